@@ -36,4 +36,5 @@ pub mod monitoring;
 pub mod peer_binding;
 mod resend;
 pub mod series_index;
+pub mod unreadable;
 pub mod weak_settings;

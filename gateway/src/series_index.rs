@@ -17,6 +17,9 @@
 //! - The cache is emptied every `CACHE_LIFETIME`, so that the attributes of an erased
 //!   study do not stay in the gateway's memory. The gateway writes no patient data to disk.
 
+#[doc(hidden)]
+pub mod fuzzing;
+
 use std::{
     collections::{BTreeMap, HashMap},
     io::{Read, Write},
@@ -41,7 +44,10 @@ use pacsvault_model::{
 use pacsvault_ports::peer::{Class, ErrorCode, Freshness, RequestError};
 
 pub use crate::index_entry::{BuildError, Entry, EntryBuilder};
-use crate::index_entry::{ENTRY_FORMAT_VERSION, EntryData};
+use crate::{
+    index_entry::{ENTRY_FORMAT_VERSION, EntryData},
+    unreadable::{Omissions, instance_name},
+};
 
 /// The lengths of the file prefixes that are read, in order, until one prefix contains the complete
 /// header of the instance.
@@ -59,11 +65,13 @@ const CACHE_LIFETIME: Duration = Duration::from_secs(600);
 /// The index of a series is written once no entry has been added for this long.
 pub const FLUSH_DELAY: Duration = Duration::from_secs(3);
 
-/// How [`SeriesIndex::entries`] treats an instance that is not valid DICOM.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+/// How [`SeriesIndex::entries`] treats an instance that is not valid DICOM or is permanently
+/// unreadable.
+#[derive(Debug, Clone)]
 pub enum Unreadable {
     Fail,
-    Omit,
+    /// Omits the instance. If it is permanently unreadable, it is also added to the list.
+    Omit(Omissions),
 }
 
 /// The byte ranges of the frames of an instance.
@@ -420,12 +428,12 @@ impl SeriesIndex {
     ///
     /// # Errors
     ///
-    /// Fails if an instance cannot be read from the cluster, if memory is exhausted, or if an
-    /// instance is not valid DICOM and `unreadable` is [`Unreadable::Fail`].
+    /// Fails if memory is exhausted, or if an instance cannot be read or is not valid DICOM and
+    /// `unreadable` does not omit it.
     pub async fn entries(
         &self,
         instances: Vec<CommittedVersion>,
-        unreadable: Unreadable,
+        unreadable: &Unreadable,
     ) -> Result<Vec<(CommittedVersion, Entry)>, RequestError> {
         let Some(series) = instances.first().and_then(series_key) else {
             return Ok(Vec::new());
@@ -445,12 +453,20 @@ impl SeriesIndex {
                         }
                         Err(error)
                             if error.code == ErrorCode::InvalidArgument
-                                && unreadable == Unreadable::Omit =>
+                                && matches!(unreadable, Unreadable::Omit(_)) =>
                         {
                             tracing::warn!(error = %error, "omitted an unreadable instance from the series metadata");
                             return Ok(None);
                         }
-                        Err(error) => return Err(error),
+                        Err(error) => {
+                            if let Unreadable::Omit(omissions) = unreadable
+                                && error.code.is_unreadable()
+                            {
+                                omissions.record(instance_name(&committed), error.code);
+                                return Ok(None);
+                            }
+                            return Err(error);
+                        }
                     },
                 };
                 Ok(Some((committed, entry)))
@@ -477,7 +493,7 @@ impl SeriesIndex {
     /// Fails if the instance cannot be read or is not valid DICOM, or if memory is exhausted.
     pub async fn entry(&self, committed: &CommittedVersion) -> Result<Entry, RequestError> {
         let instances = vec![committed.clone()];
-        let found = self.entries(instances, Unreadable::Fail).await?.pop();
+        let found = self.entries(instances, &Unreadable::Fail).await?.pop();
         found
             .map(|(_, entry)| entry)
             .ok_or_else(|| not_dicom(committed, "the object is not a DICOM instance"))

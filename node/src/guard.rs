@@ -60,11 +60,13 @@ pub fn start(
     weak_settings: Vec<WeakSetting>,
 ) -> Arc<dyn Service> {
     let replica_node = node.clone();
+    let volumes = node.volumes().clone();
     let governance = Governance::new(GovernanceParts {
         name: name.clone(),
         env: env.clone(),
         service: Arc::new(Dispatcher(node.clone())),
         replica: Box::new(move || replica_node.replica()),
+        free_bytes: Box::new(move || volumes.client_free_bytes()),
         peer,
         keys,
         trust: Box::new(NodeTrustProvider {

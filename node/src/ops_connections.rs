@@ -2,13 +2,14 @@
 //!
 //! A new connection is never rejected, because it may be a health probe. At the limit, the oldest
 //! connection of the address that has the most is closed instead. A client that opens many
-//! connections therefore evicts only its own.
+//! connections therefore evicts only its own. An IPv6 /64 network counts as one address.
 
 use std::{
     collections::{BTreeMap, VecDeque},
     net::IpAddr,
 };
 
+use pacsvault_ports::client_network::client_network;
 use tokio::task::AbortHandle;
 
 /// The maximum number of open connections. It allows for probes and a few metrics scrapers, and
@@ -34,7 +35,7 @@ impl Connections {
             task.abort();
         }
         self.0
-            .push_back((address, tokio::spawn(serve).abort_handle()));
+            .push_back((client_network(address), tokio::spawn(serve).abort_handle()));
     }
 
     fn oldest_of_busiest_address(&self) -> Option<usize> {
@@ -55,11 +56,11 @@ mod tests {
     #[tokio::test]
     async fn connection_flood_evicts_only_its_own_connections() {
         let probe = IpAddr::from([192, 0, 2, 1]);
-        let attacker = IpAddr::from([192, 0, 2, 2]);
         let mut connections = Connections::default();
         for _ in 0..2 {
             connections.spawn(probe, std::future::pending());
-            for _ in 0..CONNECTIONS_MAX {
+            for host in (0_u16..).take(CONNECTIONS_MAX) {
+                let attacker = IpAddr::from([0xfd00, 0, 0, 0, 0, 0, 0, host]);
                 connections.spawn(attacker, std::future::pending());
             }
         }

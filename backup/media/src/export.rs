@@ -7,6 +7,8 @@
 //! - A study starts on a new medium unless it is certain to fit on the current one.
 //! - Every medium that contains a part of a study also contains the study's correction.
 //! - Every skipped study is reported.
+//! - A permanently unreadable object is reported and omitted, so that it cannot prevent the export
+//!   of other objects. The exception is a correction, without which a study must not be exported.
 //! - A medium is added to the inventory only after it has been read back and verified.
 
 use std::{
@@ -28,7 +30,7 @@ use pacsvault_dicom::tags;
 use pacsvault_model::{
     catalog::{CommittedVersion, command::Attribute, reports::JobKind},
     documents::{CORRECTION, correction_key, is_disposable},
-    ids::{Collection, LogIndex, Uid, WallMillis},
+    ids::{Collection, LogIndex, ObjectKey, Uid, WallMillis},
     text::size_text,
     wire::v1,
 };
@@ -84,6 +86,8 @@ pub struct Summary {
     pub media: u64,
     /// Studies that were selected but not exported.
     pub skipped_studies: u64,
+    /// Objects that were omitted because they are permanently unreadable.
+    pub unreadable_objects: u64,
 }
 
 /// The reason why a selected study was not exported.
@@ -107,6 +111,9 @@ pub trait Observer {
 
     /// Reports a study that is not exported.
     fn study_skipped(&self, study: &Uid, reason: SkipReason);
+
+    /// Reports an object that is omitted because it is permanently unreadable.
+    fn object_unreadable(&self, key: &ObjectKey, error: &RequestError);
 
     /// Reports that a new medium is being written.
     fn medium_started(&self, name: &str);
@@ -197,7 +204,7 @@ pub async fn prepare(client: &Client, options: &Options) -> Result<String, Error
 ///
 /// # Errors
 /// Fails if an object cannot be read, or if a medium cannot be written, verified or registered. A
-/// skipped study is not an error; see [`Summary::skipped_studies`].
+/// skipped study or a permanently unreadable object is not an error; see [`Summary`].
 pub async fn run(
     client: &Client,
     options: &Options,
@@ -213,11 +220,13 @@ pub async fn run(
         min_read_index: LogIndex(0),
         finished_media: 0,
         skipped_studies: 0,
+        unreadable_objects: 0,
     };
     exporter.export_selection().await?;
     Ok(Summary {
         media: exporter.finished_media,
         skipped_studies: exporter.skipped_studies,
+        unreadable_objects: exporter.unreadable_objects,
     })
 }
 
@@ -233,6 +242,7 @@ struct Exporter<'a, O> {
     min_read_index: LogIndex,
     finished_media: u64,
     skipped_studies: u64,
+    unreadable_objects: u64,
 }
 
 /// A medium that has been started and is not yet finished.
@@ -253,6 +263,11 @@ async fn check_may_register(client: &Client, options: &Options) -> Result<(), Er
         return Err(Error::PermissionDenied);
     }
     Ok(())
+}
+
+/// Returns whether the export continues without an object whose read failed with `error`.
+fn can_omit(media_type: &str, error: &RequestError) -> bool {
+    error.code.is_unreadable() && media_type != CORRECTION
 }
 
 /// Returns the requested or default name, and checks that it is not in the inventory.
@@ -431,8 +446,15 @@ impl<O: Observer> Exporter<'_, O> {
             .map(|version| version.index)
             .fold(self.min_read_index, LogIndex::max);
         let to_item = async |version: CommittedVersion| {
-            let (claims, receipt) = self.client.verification().issue_receipt(&version).await?;
-            Ok(Item {
+            let (claims, receipt) = match self.client.verification().issue_receipt(&version).await {
+                Ok(issued) => issued,
+                Err(error) if can_omit(&version.commit.media_type, &error) => {
+                    self.observer.object_unreadable(&version.key(), &error);
+                    return Ok(None);
+                }
+                Err(error) => return Err(error),
+            };
+            Ok(Some(Item {
                 key: claims.key,
                 version: claims.version,
                 time: version.time,
@@ -442,13 +464,17 @@ impl<O: Observer> Exporter<'_, O> {
                 attributes: version.attributes().to_vec(),
                 correction: correction.to_vec(),
                 media_type: version.commit.media_type,
-            })
+            }))
         };
-        stream::iter(versions)
+        let version_count = versions.len();
+        let items: Vec<Option<Item>> = stream::iter(versions)
             .map(&to_item)
             .buffered(REQUEST_CONCURRENCY)
             .try_collect()
-            .await
+            .await?;
+        let items: Vec<Item> = items.into_iter().flatten().collect();
+        self.unreadable_objects += (version_count - items.len()) as u64;
+        Ok(items)
     }
 
     /// Writes `items` to as many media as necessary. On each of these media, `correction_item` is
@@ -475,7 +501,8 @@ impl<O: Observer> Exporter<'_, O> {
             if first_item_fits {
                 self.copy_items(&mut writer, &dir, correction_items).await?;
                 while let count @ 1.. = writer.count_fitting(items) {
-                    self.copy_items(&mut writer, &dir, &items[..count]).await?;
+                    let omitted_count = self.copy_items(&mut writer, &dir, &items[..count]).await?;
+                    self.unreadable_objects += omitted_count;
                     items = &items[count..];
                 }
             } else if writer.is_empty() {
@@ -541,13 +568,15 @@ impl<O: Observer> Exporter<'_, O> {
         })
     }
 
+    /// Copies `items` to a medium, and returns the number of items that were omitted as unreadable.
     async fn copy_items(
         &self,
         writer: &mut Writer,
         dir: &Path,
         items: &[Item],
-    ) -> Result<(), Error> {
+    ) -> Result<u64, Error> {
         let name = writer.label().name.clone();
+        let mut omitted_count = 0;
         let medium_error = |error| Error::medium(dir, error);
         let prefetch = async |item: &Item| {
             let mut chunks = Vec::new();
@@ -566,17 +595,26 @@ impl<O: Observer> Exporter<'_, O> {
             .zip(stream::iter(items));
         while let Some((chunks, item)) = prefetched.next().await {
             let mut file_writer = writer.add(item).map_err(medium_error)?;
-            let mut write = |chunk: Bytes| {
+            let write = |chunk: Bytes| {
                 self.observer.copied(chunk.len() as u64);
                 file_writer.write(&chunk).map_err(medium_error)
             };
-            chunks?.into_iter().try_for_each(&mut write)?;
-            if item.size_bytes > PREFETCH_BYTES_MAX {
-                self.read_item(item, &name, write).await?;
+            let copied = if item.size_bytes > PREFETCH_BYTES_MAX {
+                self.read_item(item, &name, write).await
+            } else {
+                chunks.and_then(|chunks| chunks.into_iter().try_for_each(write))
+            };
+            match copied {
+                Ok(()) => file_writer.finish().map_err(medium_error)?,
+                Err(Error::Request(error)) if can_omit(&item.media_type, &error) => {
+                    file_writer.discard().map_err(medium_error)?;
+                    self.observer.object_unreadable(&item.key, &error);
+                    omitted_count += 1;
+                }
+                Err(error) => return Err(error),
             }
-            file_writer.finish().map_err(medium_error)?;
         }
-        Ok(())
+        Ok(omitted_count)
     }
 
     /// Passes the content of `item` to `on_chunk`. The read is audited as an export to the medium
@@ -635,6 +673,10 @@ impl<O: Observer> Exporter<'_, O> {
         else {
             return Ok(());
         };
+        if writer.is_empty() {
+            // All of its objects were unreadable. Dropping the writer removes its directory.
+            return Ok(());
+        }
         let fingerprint = writer
             .finish()
             .map_err(|error| Error::medium(&dir, error))?;

@@ -539,6 +539,26 @@ impl ItemWriter<'_> {
         Ok(())
     }
 
+    /// Removes the content that has been written so far. The object is not added to the medium.
+    ///
+    /// # Errors
+    /// Returns [`Error::Write`] on an I/O error.
+    pub fn discard(self) -> Result<(), Error> {
+        let Some(OutputFile { path, .. }) = self.file else {
+            return Ok(());
+        };
+        let file = self.writer.dir.join(&path);
+        fs::remove_file(&file).map_err(Error::writing(&path))?;
+        let payload_dir = self.writer.dir.join(PAYLOAD_DIR);
+        for dir in file.ancestors().skip(1) {
+            // The removal fails at the first directory that contains other files.
+            if dir == payload_dir || fs::remove_dir(dir).is_err() {
+                break;
+            }
+        }
+        Ok(())
+    }
+
     /// Writes the receipt and adds the object to the manifests. Call this after the last chunk.
     ///
     /// # Errors

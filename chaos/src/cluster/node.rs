@@ -156,12 +156,15 @@ impl Cluster {
         let service = Arc::new(Dispatcher(Arc::clone(&node)));
         let replica_owner = Arc::clone(&node);
         let replica = Box::new(move || replica_owner.replica());
+        let local_volumes = Arc::clone(node.volumes());
+        let free_bytes = Box::new(move || local_volumes.client_free_bytes());
         let trust = Box::new(StubTrust);
         let governance = Governance::new(GovernanceParts {
             name,
             env,
             service,
             replica,
+            free_bytes,
             peer: peer.clone(),
             keys: keys(),
             trust,

@@ -45,6 +45,8 @@ pub struct Options {
     pub backup: bool,
     /// Whether to omit the keyring.
     pub without_keys: bool,
+    /// The name in the certificate of the gateways.
+    pub gateway_name: String,
     /// The tenants whose keys the gateways receive.
     pub gateway_tenants: Vec<Tenant>,
 }
@@ -109,7 +111,12 @@ pub fn secrets(dir: &Path, authority: &Authority, options: &Options) -> Result<V
         .into_iter()
         .chain(options.backup.then_some(Role::Backup))
     {
-        let (certificate, key) = directory.load_or_issue(role, NAME_PREFIX, &[])?;
+        let name = if role == Role::Gateway {
+            &options.gateway_name
+        } else {
+            NAME_PREFIX
+        };
+        let (certificate, key) = directory.load_or_issue(role, name, &[])?;
         let mut files = json!({"ca.pem": ca, "cert.pem": certificate, "key.pem": key});
         match (role, &mut files) {
             (Role::Gateway, Value::Object(files)) => files.extend(gateway_keyring.clone()),

@@ -103,6 +103,10 @@ pub enum Pki {
             "Create the Secrets for a site that has its own Kubernetes cluster",
             "pacsvault pki secrets ./pki --nodes b=2 | kubectl --context b apply -f -",
         ),
+        (
+            "Give the gateways of that site their own identity, gateway/site-b",
+            "pacsvault pki secrets ./pki --nodes b=2 --gateway-name site-b | kubectl --context b apply -f -",
+        ),
     ]))]
     Secrets {
         /// Directory for the CA, the keys and the certificates
@@ -129,6 +133,10 @@ pub enum Pki {
         /// have the keyring
         #[arg(long)]
         without_keys: bool,
+        /// Name in the certificate of the gateways. Roles and blocks apply to gateway/NAME, so use
+        /// a different name for each deployment that needs its own
+        #[arg(long, value_name = "NAME", default_value = "pacsvault")]
+        gateway_name: String,
         /// Tenants that the gateways serve, comma-separated. Their keyring has the keys of no other
         /// tenant
         #[arg(

@@ -62,8 +62,8 @@ pub enum Trash {
         ("Limit the trash to 2 TiB", "pacsvault trash configure --max-size 2TiB --yes"),
     ]))]
     Configure {
-        /// How long deleted data can be restored. With 0, deletions are immediately permanent. The
-        /// initial setting is 30d
+        /// How long deleted data can be restored. With 0, deletions are immediately permanent,
+        /// except those of versions whose S3 legal hold was turned off. The initial setting is 30d
         #[arg(long, value_name = "DURATION", value_parser = parse_duration, required_unless_present = "max_size")]
         window: Option<Duration>,
         /// Maximum amount of data in the trash, such as 500GiB. The initial setting is a quarter of

@@ -51,6 +51,33 @@ fn pki_init_creates_a_usable_ca_only_once() {
 }
 
 #[test]
+fn gateway_secret_contains_the_certificate_with_the_requested_name() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let cases: [(&[&str], &str); 2] = [
+        (&[], "pki/gateway-pacsvault.pem"),
+        (&["--gateway-name", "east-2"], "pki/gateway-east-2.pem"),
+    ];
+    for (flags, certificate_path) in cases {
+        let arguments = [&["pki", "secrets", "pki", "--nodes", "a=1"], flags].concat();
+        let output = pacsvault(dir.path(), &arguments);
+        assert!(output.status.success(), "{}", stderr(&output));
+        let list: serde_json::Value = serde_json::from_slice(&output.stdout).expect("JSON");
+        let items = list["items"].as_array().expect("a list of resources");
+        for (secret_name, path) in [
+            ("pacsvault-gateway", certificate_path),
+            ("pacsvault-operator", "pki/operator-pacsvault.pem"),
+        ] {
+            let secret = items
+                .iter()
+                .find(|item| item["metadata"]["name"] == secret_name)
+                .expect("the Secret exists");
+            let certificate = std::fs::read_to_string(dir.path().join(path)).expect("a file");
+            assert_eq!(secret["stringData"]["cert.pem"], certificate);
+        }
+    }
+}
+
+#[test]
 fn expiring_certificate_is_reported_until_renewed_under_a_new_ca() {
     let dir = tempfile::tempdir().expect("a directory");
     let run = |arguments: &[&str]| {

@@ -60,6 +60,8 @@ const ELECTION_RETRY_TIMEOUT: Duration = Duration::from_secs(4);
 /// The maximum lifetime of a connection. The Kubernetes API server keeps connections open, and
 /// reconnects when they are closed.
 const CONNECTION_LIFETIME_MAX: Duration = Duration::from_secs(300);
+/// The size of the read buffer of a connection, which also limits the request headers.
+const BUFFER_BYTES_MAX: usize = 64 << 10;
 /// The delay after a failure to accept a connection.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(20);
 
@@ -201,6 +203,7 @@ async fn serve(acceptor: TlsAcceptor, socket: TcpStream, router: Router) {
         Ok(stream) => {
             drop(
                 http1::Builder::new()
+                    .max_buf_size(BUFFER_BYTES_MAX)
                     .serve_connection(TokioIo::new(stream), TowerToHyperService::new(router))
                     .await,
             );

@@ -469,6 +469,8 @@ impl Cluster {
             // A denial concerns the caller. For example, an expired share link must not affect
             // where its gateway places writes.
             _ if error.is_denial() => {}
+            // The limit applies to one sender, and the volume still accepts the shards of others.
+            _ if error.code == ErrorCode::QuotaExceeded => {}
             Class::Retry | Class::Unknown if !is_volume_error => {
                 if self.state().suspects.nodes.insert(node.id) {
                     tracing::info!(node = %node.name, code = %error.code, reason = %error, "node is not responding; excluding it from new writes");

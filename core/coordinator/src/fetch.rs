@@ -126,6 +126,22 @@ pub struct FetchError {
     /// Whether a volume lacks a shard that the record places on it, which suggests that the record
     /// is stale.
     pub record_may_be_stale: bool,
+    /// Whether so many shards are absent from their volumes or corrupt that the stripe would be
+    /// unreadable even if every node responded.
+    pub lacks_shards: bool,
+}
+
+impl FetchError {
+    /// Returns the error to report if the record is known to be current.
+    pub fn for_current_record(self) -> RequestError {
+        if !self.lacks_shards {
+            return self.error;
+        }
+        RequestError {
+            code: ErrorCode::ShardsMissing,
+            ..self.error
+        }
+    }
 }
 
 impl From<RequestError> for FetchError {
@@ -133,6 +149,7 @@ impl From<RequestError> for FetchError {
         Self {
             error,
             record_may_be_stale: false,
+            lacks_shards: false,
         }
     }
 }
@@ -434,6 +451,8 @@ fn spawn_shard_read(
 #[derive(Default)]
 struct ShardErrors {
     messages: Vec<String>,
+    /// The shards that may be intact, because their volume did not report them absent or corrupt.
+    undetermined: BTreeSet<ShardIndex>,
     record_may_be_stale: bool,
 }
 
@@ -443,13 +462,25 @@ impl ShardErrors {
     fn record(&mut self, shard: ShardIndex, error: &RequestError, is_current_location: bool) {
         self.record_may_be_stale |= is_current_location && error.class == Class::NotFound;
         self.messages.push(format!("shard {shard}: {error}"));
+        if !matches!(
+            error.code,
+            ErrorCode::ShardNotFound | ErrorCode::ShardCorrupt
+        ) {
+            self.undetermined.insert(shard);
+        }
     }
 
     fn into_error(self, plan: &FetchPlan<'_>, fetched_count: usize) -> FetchError {
+        let lacks_shards =
+            fetched_count + self.undetermined.len() < plan.committed.commit.code.data();
+        let next_step = if lacks_shards {
+            "check the object with `pacsvault object verify`"
+        } else {
+            "if the other shards are on nodes that are down, restart those nodes and retry"
+        };
         let message = format!(
             "cannot read stripe {} of {}: {} shards are required, but only {fetched_count} could \
-             be read ({}); if the other shards are on nodes that are down, restart those nodes \
-             and retry",
+             be read ({}); {next_step}",
             plan.stripe,
             plan.committed.commit.key,
             plan.committed.commit.code.data(),
@@ -458,6 +489,7 @@ impl ShardErrors {
         FetchError {
             error: RequestError::new(Class::Retry, ErrorCode::DataUnavailable, message),
             record_may_be_stale: self.record_may_be_stale,
+            lacks_shards,
         }
     }
 }

@@ -39,7 +39,7 @@ use pacsvault_model::{
 };
 use pacsvault_ports::{
     peer::{Class, ErrorCode, Freshness, RequestError},
-    trace_context::TraceContext,
+    trace_context::{TraceContext, current_actor},
 };
 
 use crate::{
@@ -47,6 +47,7 @@ use crate::{
     decrypt::{Decryptor, frame_range},
     fetch::{FetchError, ShardSpan, StripeRead, Verification, fetch_stripe_range},
     memory::{PIECE_BYTES_MAX, ParkedHandle, READ_EVICTION_DELAY, ReadBuffer, ReadReservation},
+    read_share::ReadShare,
 };
 
 /// The smallest part that is fetched for a slow reader: one piece.
@@ -78,6 +79,7 @@ pub struct Download {
     current: Option<(ParkedHandle<ReadBuffer>, u64)>,
     /// The maximum size of a part. It shrinks for a slow reader.
     part_bytes_max: u64,
+    share: Option<ReadShare>,
 }
 
 impl Download {
@@ -134,6 +136,7 @@ impl Download {
         let mut download = Self {
             layout_version: cluster.layout_version(),
             pending: VecDeque::new(),
+            share: current_actor().and_then(|actor| cluster.memory.read_shares.of(&actor)),
             cluster,
             committed,
             record_refreshes: 0,
@@ -196,11 +199,12 @@ impl Download {
             if self.prefetched.is_empty()
                 && let Some(part) = self.next_part()
             {
-                match self
-                    .cluster
-                    .reserve_read_memory(self.memory_bytes(&part))
-                    .await
-                {
+                let reservation = self.cluster.memory.reserve_shared_read(
+                    self.cluster.env.as_ref(),
+                    self.share.as_ref(),
+                    self.memory_bytes(&part),
+                );
+                match reservation.await {
                     Ok(reservation) => self.start_fetch(part, reservation),
                     Err(error) => return Some(Err(self.fail(error))),
                 }
@@ -315,7 +319,10 @@ impl Download {
         let may_have_moved = fetch_error.record_may_be_stale
             || (self.layout_version.is_some()
                 && self.layout_version != self.cluster.layout_version());
-        if !may_have_moved || self.record_refreshes == RECORD_REFRESHES_MAX {
+        if !may_have_moved {
+            return Err(fetch_error.for_current_record());
+        }
+        if self.record_refreshes == RECORD_REFRESHES_MAX {
             return Err(fetch_error.error);
         }
         self.record_refreshes += 1;
@@ -345,7 +352,8 @@ impl Download {
             // The version was deleted or has different content. That error explains the failed
             // fetch.
             Err(error) if matches!(error.class, Class::NotFound | Class::Bug) => Err(error),
-            Ok(None) | Err(_) => Err(fetch_error.error),
+            Ok(None) => Err(fetch_error.for_current_record()),
+            Err(_) => Err(fetch_error.error),
         }
     }
 
@@ -445,7 +453,7 @@ impl Download {
             let Some(reservation) = self
                 .cluster
                 .memory
-                .try_reserve_read(self.memory_bytes(&part))
+                .try_reserve_shared_read(self.share.as_ref(), self.memory_bytes(&part))
             else {
                 return;
             };

@@ -45,6 +45,7 @@ mod memory;
 mod options;
 mod own_writes;
 mod put;
+mod read_share;
 mod reencode;
 mod request;
 pub mod retry;

@@ -11,6 +11,7 @@
 //! - Outstanding permits never exceed the budget passed to [`MemoryBudget::new`], rounded to KiB.
 //! - Reads and writes have separate pools, so neither can starve the other. Each also has a pool
 //!   that only small transfers may use.
+//! - The large downloads of one client hold at most half of the read pool (see [`ReadShares`]).
 //!
 //! # Liveness
 //!
@@ -44,6 +45,8 @@ use pacsvault_ports::{
     peer::{Class, ErrorCode, RequestError},
 };
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+use crate::read_share::{ReadShare, ReadShares};
 
 /// The largest piece that is returned to a reader. A stalled reader that copies pieces, as gRPC
 /// does, always retains this much.
@@ -256,6 +259,7 @@ pub struct MemoryBudget {
     reserve: Pool,
     reads: Pool,
     small_reads: Pool,
+    pub read_shares: ReadShares,
     timeout: Duration,
     /// Fetched data that is waiting for its reader.
     pub parked_reads: Arc<ParkedBuffers<ReadBuffer>>,
@@ -301,29 +305,45 @@ impl WriteReservation {
 }
 
 /// The memory reserved for one part that is being read.
-pub struct ReadReservation(OwnedSemaphorePermit);
+pub struct ReadReservation {
+    pool: OwnedSemaphorePermit,
+    /// The same amount from the share of the client, if the read counts against one.
+    share: Option<OwnedSemaphorePermit>,
+}
 
 impl ReadReservation {
+    fn unshared(pool: OwnedSemaphorePermit) -> Self {
+        Self { pool, share: None }
+    }
+
     /// Returns the reserved size in KiB.
     pub fn kib(&self) -> usize {
-        self.0.num_permits()
+        self.pool.num_permits()
     }
 
     /// Releases all memory in excess of `bytes`.
     pub fn shrink_to(&mut self, bytes: u64) {
-        let keep = usize::try_from(bytes.div_ceil(1024)).unwrap_or(usize::MAX);
-        drop(self.0.split(self.0.num_permits().saturating_sub(keep)));
+        drop(self.split_off(bytes));
     }
 
     /// Splits the reservation into one of at most `bytes` and one with the remainder.
     pub fn split_at(mut self, bytes: u64) -> (Self, Self) {
+        let rest = self.split_off(bytes);
+        (self, rest)
+    }
+
+    /// Removes and returns the memory in excess of `bytes`.
+    fn split_off(&mut self, bytes: u64) -> Self {
         let keep = usize::try_from(bytes.div_ceil(1024)).unwrap_or(usize::MAX);
-        let rest = self.0.num_permits().saturating_sub(keep);
-        let rest = self
-            .0
-            .split(rest)
-            .expect("the split does not exceed the reservation");
-        (self, Self(rest))
+        let split = |permits: &mut OwnedSemaphorePermit| {
+            permits
+                .split(permits.num_permits().saturating_sub(keep))
+                .expect("the split does not exceed the reservation")
+        };
+        Self {
+            pool: split(&mut self.pool),
+            share: self.share.as_mut().map(split),
+        }
     }
 }
 
@@ -334,11 +354,13 @@ impl MemoryBudget {
     /// total is for small transfers only. The remaining eighth is the reserve for completing
     /// stripes.
     pub fn new(bytes: u64, timeout: Duration) -> Self {
+        let reads = Pool::new(bytes / 16 * 7);
         Self {
             writes: Pool::new(bytes / 16 * 5),
             small_writes: Pool::new(bytes / 16),
             reserve: Pool::new(bytes / 8),
-            reads: Pool::new(bytes / 16 * 7),
+            read_shares: ReadShares::new(reads.capacity_kib / 2),
+            reads,
             small_reads: Pool::new(bytes / 16),
             timeout,
             parked_reads: ParkedBuffers::new(),
@@ -421,7 +443,7 @@ impl MemoryBudget {
                     from_general_pool,
                 )
                 .await
-                .map(ReadReservation);
+                .map(ReadReservation::unshared);
         }
         let from_small_pool = pin!(
             self.small_reads
@@ -436,7 +458,7 @@ impl MemoryBudget {
                 select(from_general_pool, from_small_pool),
             )
             .await?;
-        Ok(ReadReservation(permits))
+        Ok(ReadReservation::unshared(permits))
     }
 
     /// Reserves memory to prefetch `bytes` without waiting. Succeeds only if half of the pool
@@ -448,7 +470,53 @@ impl MemoryBudget {
         let permit = has_headroom
             .then(|| self.reads.permits.clone().try_acquire_many_owned(kib).ok())
             .flatten();
-        permit.map(ReadReservation)
+        permit.map(ReadReservation::unshared)
+    }
+
+    /// Like [`Self::reserve_read`], but a large read first waits for the `share` of its client.
+    ///
+    /// # Errors
+    ///
+    /// Returns `PV-OVERLOADED` if the share or the memory does not become available in time.
+    pub async fn reserve_shared_read(
+        &self,
+        env: &dyn Env,
+        share: Option<&ReadShare>,
+        bytes: u64,
+    ) -> Result<ReadReservation, RequestError> {
+        let Some(share) = share.filter(|_| bytes > SMALL_TRANSFER_BYTES_MAX) else {
+            return self.reserve_read(env, bytes).await;
+        };
+        let kib = self.reads.permits_for(bytes);
+        let share = self
+            .wait(
+                env,
+                self.timeout,
+                &self.parked_reads,
+                kib,
+                share.acquire(kib),
+            )
+            .await?;
+        Ok(ReadReservation {
+            share: Some(share),
+            ..self.reserve_read(env, bytes).await?
+        })
+    }
+
+    /// Like [`Self::try_reserve_read`], but also requires memory in the `share` of the client.
+    pub fn try_reserve_shared_read(
+        &self,
+        share: Option<&ReadShare>,
+        bytes: u64,
+    ) -> Option<ReadReservation> {
+        let share = match share {
+            Some(share) => Some(share.try_acquire(self.reads.permits_for(bytes))?),
+            None => None,
+        };
+        Some(ReadReservation {
+            share,
+            ..self.try_reserve_read(bytes)?
+        })
     }
 
     /// Waits for `permits`, periodically evicting about `kib` KiB of overdue buffers from `parked`.
@@ -516,6 +584,8 @@ pub fn buffer_capacity(filled: u64, max_bytes: u64) -> u64 {
 #[cfg(test)]
 mod tests {
     use futures::FutureExt;
+    use pacsvault_model::origin::Endpoint;
+    use pacsvault_ports::trace_context::Actor;
 
     use super::*;
     use crate::retry::tests::VirtualTimeEnv;
@@ -544,6 +614,27 @@ mod tests {
             .reserve_read(&VirtualTimeEnv::default(), bytes)
             .now_or_never()
             .and_then(Result::ok)
+    }
+
+    #[test]
+    fn stalled_downloads_of_one_client_do_not_block_another() {
+        let memory = MemoryBudget::new(384 * MIB, TIMEOUT);
+        let try_download = |host: u8| {
+            let actor = Actor {
+                client_endpoint: Endpoint::new([10, 0, 0, host].into(), None),
+                ..Actor::default()
+            };
+            let share = memory.read_shares.of(&actor);
+            memory
+                .reserve_shared_read(&VirtualTimeEnv::default(), share.as_ref(), 24 * MIB)
+                .now_or_never()
+                .and_then(Result::ok)
+        };
+        let mut stalled: Vec<ReadReservation> = std::iter::from_fn(|| try_download(1)).collect();
+        assert_eq!(stalled.len(), 3);
+        assert!(try_download(2).is_some());
+        stalled[0].shrink_to(4 * MIB);
+        assert!(try_download(1).is_some());
     }
 
     #[test]

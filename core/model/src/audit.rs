@@ -79,7 +79,7 @@ pub struct Record {
 
 impl Record {
     /// Returns the address closest to the person or system that made the request, or an empty
-    /// string if a node acted by itself.
+    /// string if a node acted automatically.
     pub fn source_address(&self) -> &str {
         if self.client_address.is_empty() {
             &self.address

@@ -105,6 +105,7 @@ error_codes! {
     NoWritableVolumes = "PV-NO-WRITABLE-VOLUMES",
     DurabilityUnconfirmed = "PV-DURABILITY-UNCONFIRMED",
     DataUnavailable = "PV-DATA-UNAVAILABLE",
+    ShardsMissing = "PV-SHARDS-MISSING",
     Degraded = "PV-DEGRADED",
     CorruptionDetected = "PV-CORRUPTION-DETECTED",
     ReadDigestMismatch = "PV-READ-DIGEST-MISMATCH",
@@ -258,6 +259,14 @@ impl ErrorCode {
                 | Self::VolumeReadOnly
                 | Self::VolumeIoError
         )
+    }
+}
+
+impl ErrorCode {
+    /// Returns whether a read failed because of a defect in the stored object, so that it would
+    /// also fail if every node were available.
+    pub const fn is_unreadable(self) -> bool {
+        matches!(self, Self::ShardsMissing | Self::DecryptionFailed)
     }
 }
 

@@ -9,7 +9,7 @@
 //!
 //! - A [`FailureCounter`] has at most [`COUNTERS_MAX`] counters. When it runs out, failures are
 //!   still counted, but without their subject or address.
-//! - One address cannot take the counters that other addresses need.
+//! - One address, or one IPv6 /64 network, cannot take the counters that other addresses need.
 //! - The counts that [`FailureCounter::take_due`] returns add up to the number of failures.
 
 use std::{
@@ -20,6 +20,8 @@ use std::{
 };
 
 use pacsvault_model::wire::{InvalidField, v1};
+
+use crate::client_network::client_network;
 
 /// How often the owner of a counter should call [`FailureCounter::take_due`].
 pub const POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -258,16 +260,17 @@ impl FailureCounter {
     pub fn add(&self, mut failure: Failure, count: u64) {
         let counters = &mut self.lock().counters;
         if !counters.contains_key(&failure) {
+            let network = failure.address.map(client_network);
             let same_address = counters
                 .keys()
-                .filter(|other| other.address == failure.address)
+                .filter(|other| other.address.map(client_network) == network)
                 .count();
             let is_full = counters.len() >= DETAILED_COUNTERS_MAX;
             if is_full || same_address >= SUBJECTS_PER_ADDRESS_MAX {
                 failure.subject.clear();
             }
-            let has_no_room = is_full || same_address >= COUNTERS_PER_ADDRESS_MAX;
-            if has_no_room && !counters.contains_key(&failure) {
+            let is_at_limit = is_full || same_address >= COUNTERS_PER_ADDRESS_MAX;
+            if is_at_limit && !counters.contains_key(&failure) {
                 failure.address = None;
             }
         }
@@ -362,6 +365,25 @@ mod tests {
         counter.add(failure(2, "ae/CT1"), 1);
         let expected = FailureCount {
             failure: failure(2, "ae/CT1"),
+            count: 1,
+        };
+        assert_eq!(counter.take_due(Duration::ZERO), [expected]);
+    }
+
+    #[test]
+    fn one_ipv6_network_cannot_hide_the_failures_of_another() {
+        let failure_from = |network: u16, host: u16| Failure {
+            address: Some(IpAddr::from([0x2001, 0xdb8, 0, network, 0, 0, 0, host])),
+            ..failure(0, "")
+        };
+        let counter = FailureCounter::new();
+        for host in 0..1_000 {
+            counter.add(failure_from(1, host), 1);
+        }
+        counter.take_due(Duration::ZERO);
+        counter.add(failure_from(2, 1), 1);
+        let expected = FailureCount {
+            failure: failure_from(2, 1),
             count: 1,
         };
         assert_eq!(counter.take_due(Duration::ZERO), [expected]);

@@ -10,6 +10,7 @@
 //! - Every operation that can take time is either async or runs under [`env::Env::run_blocking`].
 
 pub mod auth_failures;
+pub mod client_network;
 pub mod crash;
 pub mod disk;
 pub mod env;

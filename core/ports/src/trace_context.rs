@@ -53,6 +53,18 @@ pub struct Actor {
     pub recipient: String,
 }
 
+impl Actor {
+    /// Returns only the fields that identify the sender of a shard. They include no credentials.
+    #[must_use]
+    pub fn sender_only(&self) -> Self {
+        Self {
+            principal: self.principal.clone(),
+            client: self.client.clone(),
+            ..Self::default()
+        }
+    }
+}
+
 impl std::fmt::Debug for Actor {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("Actor <redacted>")

@@ -117,11 +117,7 @@ impl Credentials {
     /// Returns the earliest expiry in the process's own chain, followed by the expiry of each CA
     /// certificate.
     pub fn expiries(&self) -> Vec<(CertificateKind, Expiry)> {
-        let own_expiry = self
-            .chain
-            .iter()
-            .filter_map(|certificate| Expiry::from_certificate(certificate).ok())
-            .min();
+        let own_expiry = Expiry::of_chain(&self.chain);
         let authorities = self
             .trust
             .expiries

@@ -31,6 +31,11 @@ pub enum HeaderError {
         name: String,
         expected: &'static str,
     },
+    #[error("the {name} is longer than {bytes_max} bytes; send a shorter value")]
+    TooLong {
+        name: &'static str,
+        bytes_max: usize,
+    },
     #[error("the request has more than one {0} cookie; delete the cookies of this site")]
     RepeatedCookie(String),
 }

@@ -10,9 +10,8 @@
 //! Host names are not verified. Nodes are reached by IP address and through port forwarding and
 //! proxies, and the identity in the certificate is more specific than a DNS name.
 //!
-//! A resumed session does not exchange certificates. The invariants still hold because resumption
-//! requires the session's secret. The server stores the client's certificate with the session, and
-//! a client's sessions are confined to one [`ClientConfig`], which has a fixed expected node.
+//! Session resumption is disabled. A resumed session does not exchange certificates, so a peer could
+//! keep resuming it after its certificate has expired.
 
 use std::{fmt, sync::Arc};
 
@@ -21,12 +20,13 @@ use rustls::{
     CertificateError, ClientConfig, DigitallySignedStruct, DistinguishedName, OtherError,
     RootCertStore, ServerConfig, SignatureScheme,
     client::{
+        Resumption,
         danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
         verify_server_cert_signed_by_trust_anchor,
     },
     crypto::{CryptoProvider, WebPkiSupportedAlgorithms, aws_lc_rs, verify_tls13_signature},
     server::{
-        ParsedCertificate, WebPkiClientVerifier,
+        NoServerSessionStorage, ParsedCertificate, WebPkiClientVerifier,
         danger::{ClientCertVerified, ClientCertVerifier},
     },
     version::TLS13,
@@ -76,6 +76,8 @@ pub fn server_config(credentials: &Credentials) -> Result<Arc<ServerConfig>, Err
         .map_err(|error| config_error(&error))?;
     config.alpn_protocols = vec![ALPN_H2.to_vec()];
     config.ignore_client_order = true;
+    config.session_storage = Arc::new(NoServerSessionStorage {});
+    config.send_tls13_tickets = 0;
     Ok(Arc::new(config))
 }
 
@@ -104,6 +106,7 @@ pub fn client_config(
         .with_client_auth_cert(credentials.chain.clone(), credentials.key.clone_key())
         .map_err(|error| config_error(&error))?;
     config.alpn_protocols = vec![ALPN_H2.to_vec()];
+    config.resumption = Resumption::disabled();
     Ok(Arc::new(config))
 }
 

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use pacsvault_model::ids::WallMillis;
+use rustls_pki_types::CertificateDer;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
 use crate::Error;
@@ -22,6 +23,15 @@ pub struct Expiry {
 }
 
 impl Expiry {
+    /// Returns the earliest expiry in a certificate chain, or `None` if no certificate can be
+    /// parsed.
+    pub fn of_chain(chain: &[CertificateDer<'_>]) -> Option<Self> {
+        chain
+            .iter()
+            .filter_map(|certificate| Self::from_certificate(certificate).ok())
+            .min()
+    }
+
     /// Reads the expiry time from a DER certificate.
     pub(crate) fn from_certificate(der: &[u8]) -> Result<Self, Error> {
         let malformed = |reason: String| Error::Malformed {

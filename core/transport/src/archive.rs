@@ -120,7 +120,7 @@ impl ArchiveService {
 }
 
 /// Returns the next part of an upload, or `None` if the client has ended the stream cleanly.
-/// `StrictBody` in [`crate::dispatch`] ensures that a reset stream produces an error and not
+/// `StrictBody` in `request_body` ensures that a reset stream produces an error and not
 /// `None`.
 async fn next_part(
     stream: &mut Streaming<v1::PutRequest>,

@@ -28,14 +28,13 @@ use pacsvault_ports::{
 };
 use pacsvault_security::{Credentials, tls};
 use tokio::time::{Instant, timeout_at};
-use tonic::Status;
 
 use crate::{
     call::FORWARD_TO,
     frames::{Frames, Payload, ReadError, read_message},
     limits,
     link::{Link, RequestBody},
-    status::error_from_status,
+    status::{error_from_status, read_status},
 };
 
 /// The connections to one target.
@@ -323,7 +322,7 @@ async fn exchange(
             text,
         ));
     }
-    if let Some(status) = Status::from_header_map(&head.headers) {
+    if let Some(status) = read_status(head.headers) {
         return Err(error_from_status(&status, true));
     }
     let (frames, trailers) = match read_message(body, MESSAGE_BYTES_MAX, |_| true).await {
@@ -337,7 +336,7 @@ async fn exchange(
             ));
         }
     };
-    match trailers.as_ref().and_then(Status::from_header_map) {
+    match trailers.and_then(read_status) {
         Some(status) if status.code() == tonic::Code::Ok => decode_reply(method, frames),
         Some(status) => Err(error_from_status(&status, true)),
         None => Err(RequestError::new(

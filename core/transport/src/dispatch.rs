@@ -2,7 +2,10 @@
 //!
 //! # Invariants
 //!
-//! - The caller's role is checked before the first byte of the body is read.
+//! - The caller's role, and the expiry and revocation of its certificate, are checked before
+//!   anything is reserved and before the first byte of the body is read.
+//! - Every call that is not rejected immediately counts against a budget that its caller's key
+//!   cannot exhaust.
 //! - A unary call reserves the announced size of its request from the memory budget of its lane
 //!   ([`limits::BULK_KIB_MAX`]) until it has been handled or abandoned. A call that reads data also
 //!   reserves the size of its response until the response has been sent.
@@ -50,24 +53,25 @@ use tower::ServiceExt;
 
 use crate::{
     call::{Call, FORWARD_TO, MeteredRequestBody, MeteredResponseBody, PATH_PREFIX},
+    caller::Caller,
     frames::{Payload, ReadError, SuccessBody, read_message},
-    lane_budget::{LaneBudget, LanePermit},
-    limits,
-    status::{CallError, status_from_error},
+    lane_budget::{CallSlots, LaneBudget, LanePermit},
+    limits, metadata,
+    request_body::{SmallBody, UploadBody},
+    status::CallError,
 };
 
 /// The path prefix of the `Archive` service.
 const ARCHIVE_PREFIX: &str = "/pacsvault.v1.Archive/";
+/// The path of the only call whose request is a stream of large messages.
+const UPLOAD_PATH: &str = "/pacsvault.v1.Archive/Put";
+/// The maximum size of an `OkToStop` request, which contains only a node name.
+const OK_TO_STOP_BYTES_MAX: usize = 1 << 10;
 /// The path prefixes of the services that every role may call.
 const UNRESTRICTED_PREFIXES: [&str; 2] = [
     "/grpc.health.v1.Health/",
     "/grpc.reflection.v1.ServerReflection/",
 ];
-
-/// The digest of the public key in the peer's certificate. The server adds it to the extensions of
-/// each request.
-#[derive(Clone, Copy)]
-pub struct PeerKey(pub Digest);
 
 /// The state that all calls of a server share. Each lane has a memory budget, except that the
 /// uploads lane shares that of the bulk lane.
@@ -77,6 +81,8 @@ pub struct DispatchState {
     consensus: LaneBudget,
     control: LaneBudget,
     bulk: LaneBudget,
+    archive_calls: CallSlots,
+    unrestricted_calls: CallSlots,
 }
 
 impl DispatchState {
@@ -89,17 +95,23 @@ impl DispatchState {
             consensus: LaneBudget::new(limits::CONSENSUS_KIB_MAX),
             control: LaneBudget::new(limits::CONTROL_KIB_MAX),
             bulk: LaneBudget::new(limits::BULK_KIB_MAX),
+            archive_calls: CallSlots::new(limits::ARCHIVE_CALLS_MAX),
+            unrestricted_calls: CallSlots::new(limits::UNRESTRICTED_CALLS_MAX),
         }
     }
 
-    /// Reserves `len_bytes` from the budget of `lane`. Returns `None` if `peer` has used its share.
-    fn try_reserve(&self, peer: &Identity, lane: Lane, len_bytes: usize) -> Option<LanePermit> {
+    pub(crate) fn service(&self) -> &dyn Service {
+        self.service.as_ref()
+    }
+
+    /// Reserves `len_bytes` from the budget of `lane`. Returns `None` if `key` has used its share.
+    fn try_reserve(&self, key: Digest, lane: Lane, len_bytes: usize) -> Option<LanePermit> {
         let budget = match lane {
             Lane::Consensus => &self.consensus,
             Lane::Control => &self.control,
             Lane::Bulk | Lane::Uploads => &self.bulk,
         };
-        budget.try_reserve(peer, len_bytes)
+        budget.try_reserve(key, len_bytes)
     }
 }
 
@@ -131,6 +143,16 @@ impl Drop for ResponseReservation {
     }
 }
 
+/// Returns the maximum size of a request. A revoked key can still call `OkToStop`, so that method
+/// must not be able to reserve much memory.
+fn request_bytes_max(method: Method) -> usize {
+    if method == Method::OkToStop {
+        OK_TO_STOP_BYTES_MAX
+    } else {
+        MESSAGE_BYTES_MAX
+    }
+}
+
 /// Returns an upper bound on the payload size of the response. A shard read can include a partial
 /// chunk beyond each end of the requested range.
 fn response_bytes_max(request: &Request) -> usize {
@@ -148,13 +170,13 @@ fn response_bytes_max(request: &Request) -> usize {
 pub enum ResponseBody {
     /// A successful unary response, with its memory reservation if it has one.
     Success(SuccessBody, Option<ResponseReservation>),
-    /// A body that tonic produced.
-    Stream(tonic::body::Body),
+    /// A body that tonic produced, with the slot of its call if it has one.
+    Stream(tonic::body::Body, Option<LanePermit>),
 }
 
 impl Default for ResponseBody {
     fn default() -> Self {
-        Self::Stream(tonic::body::Body::empty())
+        Self::Stream(tonic::body::Body::empty(), None)
     }
 }
 
@@ -170,78 +192,40 @@ impl Body for ResponseBody {
             Self::Success(body, _) => Pin::new(body)
                 .poll_frame(cx)
                 .map(|frame| frame.map(|frame| frame.map_err(|never| match never {}))),
-            Self::Stream(body) => Pin::new(body).poll_frame(cx),
+            Self::Stream(body, _) => Pin::new(body).poll_frame(cx),
         }
     }
 
     fn is_end_stream(&self) -> bool {
         match self {
             Self::Success(body, _) => body.is_end_stream(),
-            Self::Stream(body) => body.is_end_stream(),
+            Self::Stream(body, _) => body.is_end_stream(),
         }
     }
 
     fn size_hint(&self) -> SizeHint {
         match self {
             Self::Success(body, _) => body.size_hint(),
-            Self::Stream(body) => body.size_hint(),
+            Self::Stream(body, _) => body.size_hint(),
         }
-    }
-}
-
-/// A request body for tonic services that ends cleanly only if the client ended the stream.
-///
-/// hyper treats a reset with `NO_ERROR` as a clean end. tonic does the same for a reset with
-/// `CANCEL`, and for trailers in the middle of a message, although no gRPC request has trailers. In
-/// each case, a partial upload would be committed as if it were complete. This wrapper reports all
-/// of these cases, and a lost connection, as errors.
-struct StrictBody(MeteredRequestBody);
-
-impl Body for StrictBody {
-    type Data = Bytes;
-    type Error = Status;
-
-    fn poll_frame(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        let truncated = |reason: &str| {
-            let text = format!("the request was truncated ({reason}) and was not processed");
-            Poll::Ready(Some(Err(status_from_error(&RequestError::new(
-                Class::Retry,
-                ErrorCode::ConnectionLost,
-                text,
-            )))))
-        };
-        match std::task::ready!(Pin::new(&mut self.0).poll_frame(cx)) {
-            Some(Ok(frame)) if frame.is_trailers() => truncated("unexpected trailers"),
-            Some(Ok(frame)) => Poll::Ready(Some(Ok(frame))),
-            Some(Err(error)) => truncated(&error.to_string()),
-            None if self.0.is_end_stream() => Poll::Ready(None),
-            None => truncated("the stream was reset"),
-        }
-    }
-
-    fn is_end_stream(&self) -> bool {
-        self.0.is_end_stream()
-    }
-
-    fn size_hint(&self) -> SizeHint {
-        self.0.size_hint()
     }
 }
 
 /// Handles one call from an authenticated peer. `response_timed_out` is notified if the peer does
 /// not read the response in time.
-pub async fn handle_call(
+pub(crate) async fn handle_call(
     state: Arc<DispatchState>,
-    peer: Arc<Identity>,
+    peer: Arc<Caller>,
     connection: Endpoint,
     response_timed_out: Arc<Notify>,
     request: HttpRequest<Incoming>,
 ) -> Response<MeteredResponseBody<ResponseBody>> {
-    let call = Call::begin(request.uri().path(), request.headers(), peer.clone())
-        .on_connection(connection);
+    let call = Call::begin(
+        request.uri().path(),
+        request.headers(),
+        peer.identity.clone(),
+    )
+    .on_connection(connection);
     let request = request.map(|body| call.meter_request(body));
     let response = call
         .trace_context()
@@ -258,23 +242,27 @@ pub async fn handle_call(
 
 async fn route_call(
     state: &DispatchState,
-    peer: &Identity,
+    peer: &Caller,
     actor_check: Result<(), RequestError>,
     response_timed_out: Arc<Notify>,
     request: HttpRequest<MeteredRequestBody>,
 ) -> Response<ResponseBody> {
+    let identity = &peer.identity;
     let path = request.uri().path();
-    let result = if let Err(error) = actor_check {
-        report_failure(peer, Reason::Malformed);
+    let result = if let Err(error) = peer.check_expiry() {
+        report_failure(identity, Reason::InvalidCertificate);
+        Err(error.into())
+    } else if let Err(error) = actor_check {
+        report_failure(identity, Reason::Malformed);
         Err(error.into())
     } else if let Some(method) = Method::from_path(path) {
         handle_unary(state, peer, method, response_timed_out, request).await
     } else if path.starts_with(ARCHIVE_PREFIX) {
-        match check_role(peer, archive_rule(path)) {
+        match check_role(identity, archive_rule(path)) {
             Ok(caller) => {
                 let mut request = request;
                 request.extensions_mut().insert(caller);
-                Ok(call_tonic_service(state, request).await)
+                call_tonic_service(state, peer, &state.archive_calls, request).await
             }
             Err(error) => Err(error.into()),
         }
@@ -282,7 +270,7 @@ async fn route_call(
         .iter()
         .any(|prefix| path.starts_with(prefix))
     {
-        Ok(call_tonic_service(state, request).await)
+        call_tonic_service(state, peer, &state.unrestricted_calls, request).await
     } else {
         let text = format!(
             "this node does not support the method {:?}",
@@ -293,61 +281,78 @@ async fn route_call(
     result.unwrap_or_else(|error| {
         let is_denied = matches!(&error, CallError::Request(error) if error.code == ErrorCode::PermissionDenied);
         if is_denied {
-            tracing::warn!(peer = %peer, error = %error, "denied");
+            tracing::warn!(peer = %identity, error = %error, "denied");
         }
         error.to_status().into_http()
     })
 }
 
+/// Calls a tonic service. The call occupies one of `slots` until its response ends.
 async fn call_tonic_service(
     state: &DispatchState,
+    peer: &Caller,
+    slots: &CallSlots,
     request: HttpRequest<MeteredRequestBody>,
-) -> Response<ResponseBody> {
-    match state
-        .routes
-        .clone()
-        .oneshot(request.map(|body| tonic::body::Body::new(StrictBody(body))))
-        .await
-    {
-        Ok(response) => response.map(ResponseBody::Stream),
+) -> Result<Response<ResponseBody>, CallError> {
+    peer.check_revocation(state.service(), None)?;
+    let slot = slots.try_acquire(peer.key).ok_or_else(|| {
+        let text = "this node has too many calls in progress for this certificate and did not \
+                    process the request; retry later or through another node";
+        RequestError::new(Class::Exhausted, ErrorCode::Overloaded, text)
+    })?;
+    let is_upload = request.uri().path() == UPLOAD_PATH;
+    let request = request.map(|body| {
+        if is_upload {
+            tonic::body::Body::new(UploadBody::new(body, state.bulk.clone(), peer.key))
+        } else {
+            tonic::body::Body::new(SmallBody::new(body))
+        }
+    });
+    match state.routes.clone().oneshot(request).await {
+        Ok(response) => Ok(response.map(|body| ResponseBody::Stream(body, Some(slot)))),
         Err(never) => match never {},
     }
 }
 
 async fn handle_unary(
     state: &DispatchState,
-    peer: &Identity,
+    peer: &Caller,
     method: Method,
     response_timed_out: Arc<Notify>,
     request: HttpRequest<MeteredRequestBody>,
 ) -> Result<Response<ResponseBody>, CallError> {
-    let caller = check_role(peer, method.spec().roles)?;
+    let caller = check_role(&peer.identity, method.spec().roles)?;
+    peer.check_revocation(state.service(), Some(method))?;
     let time_limit = parse_grpc_timeout(request.headers())?
         .unwrap_or(limits::CALL_DEADLINE)
         .min(limits::CALL_DEADLINE);
     let forward_to = parse_forward_to(request.headers())?;
-    let key = request.extensions().get::<PeerKey>().map(|key| key.0);
+    let key = peer.key;
+    let call_bytes = limits::CALL_OVERHEAD_BYTES + metadata::size_bytes(&request);
+    let _call_reservation = state
+        .try_reserve(key, method.spec().lane, call_bytes)
+        .ok_or_else(|| convert_read_error(&ReadError::BudgetExhausted))?;
     let work = async {
         let mut request_reservation: Option<LanePermit> = None;
         let admit = |len_bytes: usize| {
-            request_reservation = state.try_reserve(peer, method.spec().lane, len_bytes);
+            request_reservation = state.try_reserve(key, method.spec().lane, len_bytes);
             request_reservation.is_some()
         };
         let read_result = timeout(
             limits::RECEIVE_TIMEOUT,
-            read_message(request.into_body(), MESSAGE_BYTES_MAX, admit),
+            read_message(request.into_body(), request_bytes_max(method), admit),
         )
         .await;
         let (frames, _) = read_result
             .map_err(|_| receive_timeout_error())?
             .map_err(|error| convert_read_error(&error))?;
         let request = authorize(&caller, Request::decode(method, &caller, frames)?)
-            .inspect_err(|_| report_failure(peer, Reason::NotAllowed))?;
+            .inspect_err(|_| report_failure(&peer.identity, Reason::NotAllowed))?;
         let response_reservation = match response_bytes_max(&request) {
             0 => None,
             len_bytes => Some(
                 state
-                    .try_reserve(peer, method.spec().lane, len_bytes)
+                    .try_reserve(key, method.spec().lane, len_bytes)
                     .ok_or_else(|| convert_read_error(&ReadError::BudgetExhausted))?,
             ),
         };
@@ -358,7 +363,10 @@ async fn handle_unary(
             },
             None => request,
         };
-        let reply = state.service.handle_remote(caller, key, request).await?;
+        let reply = state
+            .service
+            .handle_remote(caller, Some(key), request)
+            .await?;
         drop(request_reservation);
         let payload: Payload = reply.encode();
         Ok::<(Payload, Option<LanePermit>), CallError>((payload, response_reservation))
@@ -424,7 +432,7 @@ fn authorize(caller: &Principal, mut request: Request) -> Result<Request, Reques
     Ok(request)
 }
 
-fn receive_timeout_error() -> CallError {
+pub(crate) fn receive_timeout_error() -> CallError {
     let text = format!(
         "the request was not fully received within {} s and was not processed",
         limits::RECEIVE_TIMEOUT.as_secs()
@@ -432,7 +440,7 @@ fn receive_timeout_error() -> CallError {
     RequestError::new(Class::Retry, ErrorCode::ConnectionLost, text).into()
 }
 
-fn convert_read_error(error: &ReadError) -> CallError {
+pub(crate) fn convert_read_error(error: &ReadError) -> CallError {
     let text = error.to_string();
     match error {
         ReadError::TooLarge { .. } => {
@@ -452,7 +460,7 @@ fn convert_read_error(error: &ReadError) -> CallError {
 }
 
 /// Returns the node to which the request must be forwarded, if any.
-fn parse_forward_to(headers: &HeaderMap) -> Result<Option<NodeName>, InvalidField> {
+pub(crate) fn parse_forward_to(headers: &HeaderMap) -> Result<Option<NodeName>, InvalidField> {
     let Some(value) = headers.get(FORWARD_TO) else {
         return Ok(None);
     };
@@ -464,7 +472,7 @@ fn parse_forward_to(headers: &HeaderMap) -> Result<Option<NodeName>, InvalidFiel
 /// Parses the `grpc-timeout` header, which has up to 8 digits and a unit.
 ///
 /// `SPEC: gRPC over HTTP/2, Requests`
-fn parse_grpc_timeout(headers: &HeaderMap) -> Result<Option<Duration>, InvalidField> {
+pub(crate) fn parse_grpc_timeout(headers: &HeaderMap) -> Result<Option<Duration>, InvalidField> {
     let Some(value) = headers.get("grpc-timeout") else {
         return Ok(None);
     };
@@ -597,9 +605,9 @@ mod tests {
     #[tokio::test]
     async fn response_keeps_its_reservation_until_it_is_sent() {
         let budget = LaneBudget::new(100);
-        let caller = crate::lane_budget::tests::gateway("main");
+        let caller = Digest::of(b"key");
         let permit = budget
-            .try_reserve(&caller, 100 << 10)
+            .try_reserve(caller, 100 << 10)
             .expect("the budget is unused");
         let response_reservation = ResponseReservation::new(permit, Arc::new(Notify::new()));
         let mut body = ResponseBody::Success(
@@ -610,12 +618,12 @@ mod tests {
         while let Poll::Ready(Some(frame)) = Pin::new(&mut body).poll_frame(&mut cx) {
             assert!(frame.is_ok());
             assert!(
-                budget.try_reserve(&caller, 1).is_none(),
+                budget.try_reserve(caller, 1).is_none(),
                 "the memory must stay reserved while frames are sent"
             );
         }
         drop(body);
-        assert!(budget.try_reserve(&caller, 100 << 10).is_some());
+        assert!(budget.try_reserve(caller, 100 << 10).is_some());
     }
 
     #[test]

@@ -28,7 +28,7 @@ use prost::{
 };
 
 /// The size of the flag and length that precede each message.
-const PREFIX_BYTES: usize = 5;
+pub(crate) const PREFIX_BYTES: usize = 5;
 /// The protobuf field number of the payload in every message that has one.
 pub const PAYLOAD_TAG: u32 = 15;
 

@@ -1,4 +1,5 @@
-//! The memory budget of one lane of a server, which its callers share.
+//! The memory budget of one lane of a server, which its callers share. A caller is identified by
+//! the digest of its public key.
 //!
 //! # Invariants
 //!
@@ -12,25 +13,29 @@ use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
-use pacsvault_security::Identity;
+use pacsvault_model::ids::Digest;
 
 /// One caller can use about three quarters of a lane, because all gateways may share one
 /// certificate.
 const HELD_TO_FREE_RATIO: usize = 3;
 
+#[derive(Clone)]
 pub struct LaneBudget(Arc<Mutex<State>>);
+
+/// A number of concurrent calls, which callers share by the same rule as memory.
+pub struct CallSlots(LaneBudget);
 
 /// Memory of a lane, which is released when the permit is dropped.
 pub struct LanePermit {
     state: Arc<Mutex<State>>,
-    caller: Identity,
+    caller: Digest,
     kib: usize,
 }
 
 struct State {
     free_kib: usize,
     /// The memory of each caller that holds any.
-    held_kib: BTreeMap<Identity, usize>,
+    held_kib: BTreeMap<Digest, usize>,
 }
 
 fn lock(state: &Mutex<State>) -> MutexGuard<'_, State> {
@@ -46,23 +51,37 @@ impl LaneBudget {
     }
 
     /// Reserves `len_bytes` for `caller`. Returns `None` if that exceeds the caller's share.
-    pub fn try_reserve(&self, caller: &Identity, len_bytes: usize) -> Option<LanePermit> {
-        let kib = len_bytes.div_ceil(1024);
+    pub fn try_reserve(&self, caller: Digest, len_bytes: usize) -> Option<LanePermit> {
+        self.try_reserve_kib(caller, len_bytes.div_ceil(1024))
+    }
+
+    fn try_reserve_kib(&self, caller: Digest, kib: usize) -> Option<LanePermit> {
         let mut state = lock(&self.0);
         if kib > 0 {
             let free_kib = state.free_kib.checked_sub(kib)?;
-            let held_kib = state.held_kib.get(caller).copied().unwrap_or(0);
+            let held_kib = state.held_kib.get(&caller).copied().unwrap_or(0);
             if held_kib > free_kib * HELD_TO_FREE_RATIO {
                 return None;
             }
             state.free_kib = free_kib;
-            state.held_kib.insert(caller.clone(), held_kib + kib);
+            state.held_kib.insert(caller, held_kib + kib);
         }
         Some(LanePermit {
             state: self.0.clone(),
-            caller: caller.clone(),
+            caller,
             kib,
         })
+    }
+}
+
+impl CallSlots {
+    pub fn new(calls_max: usize) -> Self {
+        Self(LaneBudget::new(calls_max))
+    }
+
+    /// Reserves one call for `caller`. Returns `None` if that exceeds the caller's share.
+    pub fn try_acquire(&self, caller: Digest) -> Option<LanePermit> {
+        self.0.try_reserve_kib(caller, 1)
     }
 }
 
@@ -80,33 +99,22 @@ impl Drop for LanePermit {
 }
 
 #[cfg(test)]
-pub(crate) mod tests {
-    use pacsvault_model::ids::ClusterId;
-    use pacsvault_security::Role;
-
+mod tests {
     use super::*;
-
-    pub(crate) fn gateway(name: &str) -> Identity {
-        Identity {
-            cluster: ClusterId([1; 16]),
-            role: Role::Gateway,
-            name: name.to_owned(),
-        }
-    }
 
     /// A gateway announces requests of decreasing size and never sends them, to fill the lane.
     #[test]
     fn one_caller_cannot_fill_a_lane() {
         let budget = LaneBudget::new(64 << 10);
-        let attacker = gateway("attacker");
+        let attacker = Digest::of(b"attacker");
         let mut permits = Vec::new();
         for len_bytes in [16 << 20, 1 << 20, 1] {
             permits.extend(std::iter::from_fn(|| {
-                budget.try_reserve(&attacker, len_bytes)
+                budget.try_reserve(attacker, len_bytes)
             }));
         }
-        assert!(budget.try_reserve(&gateway("other"), 8 << 20).is_some());
+        assert!(budget.try_reserve(Digest::of(b"other"), 8 << 20).is_some());
         drop(permits);
-        assert!(budget.try_reserve(&attacker, 64 << 20).is_some());
+        assert!(budget.try_reserve(attacker, 64 << 20).is_some());
     }
 }

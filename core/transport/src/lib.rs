@@ -18,21 +18,24 @@
 mod actor;
 pub mod archive;
 pub mod call;
+mod caller;
 pub mod client;
 mod cork;
 pub mod dispatch;
 pub mod frames;
+#[doc(hidden)]
+pub mod fuzzing;
 mod lane_budget;
 pub mod limits;
 pub mod link;
+mod metadata;
 mod ok_to_stop;
+mod request_body;
 pub mod server;
 pub mod signer;
 pub mod status;
 pub mod thin;
 
-#[doc(hidden)]
-pub use actor::read_headers as read_actor_headers;
 pub use client::TonicPeer;
 pub use link::check_source;
 pub use ok_to_stop::wait_until_safe_to_stop;

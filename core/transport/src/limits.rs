@@ -28,9 +28,20 @@ pub const SEND_BUFFER_BYTES: usize = 2 << 20;
 pub const TLS_BUFFER_BYTES: usize = 256 << 10;
 /// The size of one read from the socket. Without this buffer, TLS reads only 4 KiB at a time.
 pub const READ_BUFFER_BYTES: usize = 256 << 10;
-/// The maximum size of the request headers. Our requests need about 200 bytes, and error details
-/// occur only in responses.
-pub const HEADER_LIST_BYTES: u32 = 16 << 10;
+/// The maximum size of the metadata that a client sends with a request, as HTTP/2 counts it. It
+/// allows a token of 12 KiB and the other headers. A node that forwards a request applies the same
+/// limit after it has added its own headers.
+pub const METADATA_BYTES_MAX: usize = 20 << 10;
+/// The maximum size of the request headers that a server accepts. Larger headers can close the
+/// connection, so this exceeds [`METADATA_BYTES_MAX`] by more than the headers that the HTTP/2
+/// library adds.
+pub const HEADER_LIST_BYTES: u32 = 24 << 10;
+/// The length at which each text in an error response is truncated. An error travels in the
+/// response headers and can quote the request.
+pub const ERROR_TEXT_BYTES_MAX: usize = 8 << 10;
+/// The maximum size of the response headers that a client accepts. It allows for an error with one
+/// percent-encoded and three Base64-encoded texts of [`ERROR_TEXT_BYTES_MAX`].
+pub const RESPONSE_HEADER_LIST_BYTES: u32 = 64 << 10;
 
 /// The number of connections per target for shards. Two connections let two cores encrypt in
 /// parallel, and more only add handshakes.
@@ -63,10 +74,16 @@ pub const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(4);
 /// The maximum number of open connections of a server. Each needs 64 KiB of TLS and HTTP/2 state,
 /// plus its buffers and one frame while it is busy.
 pub const CONNECTIONS_MAX: usize = 4_096;
-/// The maximum number of open connections per certificate identity (role and name). It allows for
+/// The maximum number of open connections per certificate key. It allows for
 /// 100 processes that share a certificate, with five connections each. The effective limit is lower
 /// when the server has few free connections.
 pub const PEER_CONNECTIONS_MAX: usize = 512;
+/// The maximum number of open connections of a revoked key. A removed node needs a few to leave the
+/// Raft group and to learn of its removal.
+pub const REVOKED_CONNECTIONS_MAX: usize = 16;
+/// The interval at which a server checks whether the certificate of an open connection has expired
+/// or has been revoked. Each new call is checked immediately.
+pub const CERTIFICATE_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 /// A connection is closed gracefully after it has had no new call for between one and two times
 /// this duration.
 pub const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
@@ -77,6 +94,30 @@ pub const HANDSHAKES_MAX: usize = 256;
 pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The maximum number of concurrent calls on one connection.
 pub const STREAMS_MAX: u32 = 2_048;
+/// The maximum number of streams of one connection that the caller has reset before the server has
+/// accepted them. Exceeding it closes the connection. A busy server reads many frames at a time, so
+/// the limit allows a caller to cancel all of its calls together.
+pub const PENDING_RESETS_MAX: usize = STREAMS_MAX as usize;
+/// The maximum number of streams of one connection that the server resets because of a protocol
+/// error. Exceeding it closes the connection.
+pub const ERROR_RESETS_MAX: usize = 1_024;
+/// The maximum number of running handlers of one connection. Exceeding it closes the connection.
+///
+/// A stream stops counting against [`STREAMS_MAX`] as soon as it is reset, but its handler exists
+/// until it is next scheduled. Without this limit, a caller could create handlers faster than they
+/// end (the HTTP/2 rapid reset attack).
+pub const HANDLERS_MAX: usize = 4 * STREAMS_MAX as usize;
+/// The maximum number of concurrent `Archive` calls of a server. One key can use three quarters.
+pub const ARCHIVE_CALLS_MAX: usize = 512;
+/// The maximum number of concurrent health checks and reflection calls of a server. One key can use
+/// three quarters.
+pub const UNRESTRICTED_CALLS_MAX: usize = 64;
+/// The maximum total size of the request of a health check, a reflection call, or an `Archive` call
+/// other than an upload.
+pub const SMALL_REQUEST_BYTES_MAX: usize = 16 << 10;
+/// The memory that a unary call reserves for its handler, in addition to its metadata and messages.
+/// It bounds the number of calls that have not announced a message yet.
+pub const CALL_OVERHEAD_BYTES: usize = 2 << 10;
 /// The memory budget of the consensus lane, in KiB.
 ///
 /// Each [`Lane`](pacsvault_ports::peer::Lane) has a budget for the unary requests that a server is
@@ -89,8 +130,8 @@ pub const CONSENSUS_KIB_MAX: usize = 64 << 10;
 pub const CONTROL_KIB_MAX: usize = 64 << 10;
 /// The memory budget of the bulk lane, in KiB. See [`CONSENSUS_KIB_MAX`].
 pub const BULK_KIB_MAX: usize = 384 << 10;
-/// The time within which a unary request must arrive completely. It allows for a 16 MiB shard at
-/// 4.5 Mbit/s.
+/// The time within which any request other than an upload must arrive completely. It allows for a
+/// 16 MiB shard at 4.5 Mbit/s.
 pub const RECEIVE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The time within which the caller must read a response that carries data. Otherwise its
 /// connection is closed.

@@ -10,6 +10,8 @@
 //! - A link retries a request only if it was certainly not sent.
 //! - A request that was sent fails with class `Retry` only if the server rejected our certificate
 //!   with a TLS alert before it had sent any response on that connection.
+//! - A link never sends headers that exceed the server's limit.
+//! - A link sends no new request on a connection whose server certificate has expired.
 //! - A link with a source address never connects from another address.
 //! - Each address of a host name has its own timeout. An address that drops packets delays the next
 //!   one by [`limits::CONNECTION_ATTEMPT_DELAY`] but does not prevent it from being tried (RFC
@@ -38,11 +40,15 @@ use hyper::{
     client::conn::http2::{Builder, SendRequest},
 };
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use pacsvault_model::ids::WallMillis;
 use pacsvault_ports::{
     peer::{Class, ErrorCode, RequestError},
     trace_context::{current_actor, current_request_id},
 };
-use pacsvault_security::tls::{SERVER_NAME, rejection_reason};
+use pacsvault_security::{
+    Expiry,
+    tls::{SERVER_NAME, rejection_reason},
+};
 use rustls::{ClientConfig, pki_types::ServerName};
 use tokio::{
     io::BufReader,
@@ -52,7 +58,9 @@ use tokio::{
 use tokio_rustls::TlsConnector;
 use tonic::Status;
 
-use crate::{call::REQUEST_ID, cork::Corked, frames::Payload, limits};
+use crate::{
+    call::REQUEST_ID, caller::certificate_time, cork::Corked, frames::Payload, limits, metadata,
+};
 
 /// The body of an outgoing request.
 pub enum RequestBody {
@@ -107,6 +115,14 @@ struct ConnectionStatus {
 struct OpenConnection {
     sender: SendRequest<RequestBody>,
     status: Arc<ConnectionStatus>,
+    /// The expiry time of the server's certificate.
+    expires_at: WallMillis,
+}
+
+impl OpenConnection {
+    fn is_usable(&self) -> bool {
+        !self.sender.is_closed() && certificate_time() <= self.expires_at
+    }
 }
 
 /// A connection attempt that several callers can await.
@@ -154,7 +170,7 @@ impl Link {
         let dial = {
             let mut state = self.state();
             match &*state {
-                State::Open(connection) if !connection.sender.is_closed() => {
+                State::Open(connection) if connection.is_usable() => {
                     return Ok(connection.clone());
                 }
                 State::Dialing(dial) => dial.clone(),
@@ -172,7 +188,8 @@ impl Link {
     ///
     /// # Errors
     ///
-    /// Returns class `Retry` if the server certainly did not process the request, and class
+    /// Returns `PV-REQUEST-TOO-LARGE` if the metadata exceeds [`limits::METADATA_BYTES_MAX`]. Other
+    /// errors have class `Retry` if the server certainly did not process the request, and class
     /// `Unknown` otherwise.
     pub async fn send(
         self: &Arc<Self>,
@@ -186,16 +203,23 @@ impl Link {
         {
             request.headers_mut().insert(REQUEST_ID, id);
         }
-        if let Some(actor) =
-            current_actor().filter(|_| !request.uri().path().starts_with("/pacsvault.v1.Shards/"))
-        {
-            crate::actor::write_headers(&actor, request.headers_mut());
+        if let Some(actor) = current_actor() {
+            let path = request.uri().path();
+            if path == "/pacsvault.v1.Shards/PutShard" {
+                // The node counts uncommitted shards by sender.
+                crate::actor::write_headers(&actor.sender_only(), request.headers_mut());
+            } else if !path.starts_with("/pacsvault.v1.Shards/") {
+                crate::actor::write_headers(&actor, request.headers_mut());
+            }
         }
+        metadata::check_size(&request)?;
         // If the connection has closed since it was looked up, hyper returns the unsent request. It
         // is then retried once on a new connection.
         let mut can_retry = true;
         loop {
-            let OpenConnection { mut sender, status } = self.get_or_connect().await?;
+            let OpenConnection {
+                mut sender, status, ..
+            } = self.get_or_connect().await?;
             let mut error = match sender.try_send_request(request).await {
                 Ok(response) => {
                     status.has_responded.store(true, Ordering::Relaxed);
@@ -308,6 +332,8 @@ impl Link {
             .get_mut()
             .1
             .set_buffer_limit(Some(limits::TLS_BUFFER_BYTES));
+        let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
+        let expires_at = Expiry::of_chain(chain).map_or(WallMillis(0), |expiry| expiry.at);
         let mut builder = Builder::new(TokioExecutor::new());
         builder
             .timer(TokioTimer::new())
@@ -316,6 +342,7 @@ impl Link {
             .adaptive_window(false)
             .max_frame_size(limits::FRAME_BYTES)
             .max_send_buf_size(limits::SEND_BUFFER_BYTES)
+            .max_header_list_size(limits::RESPONSE_HEADER_LIST_BYTES)
             .initial_max_send_streams(usize::try_from(limits::STREAMS_MAX).unwrap_or(usize::MAX))
             .keep_alive_interval(limits::CLIENT_KEEPALIVE_INTERVAL)
             .keep_alive_timeout(limits::KEEPALIVE_TIMEOUT)
@@ -341,7 +368,11 @@ impl Link {
                 let _ = task_status.failure.set(reason);
             }
         });
-        Ok(OpenConnection { sender, status })
+        Ok(OpenConnection {
+            sender,
+            status,
+            expires_at,
+        })
     }
 
     fn resolve_error(&self, error: &io::Error) -> RequestError {

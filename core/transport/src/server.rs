@@ -6,10 +6,13 @@
 //! - Only peers that present a certificate of this cluster are served.
 //! - Connections, handshakes, streams and request bytes are bounded ([`limits`]).
 //! - Unauthenticated clients compete only for handshake slots. When the slots run out, the server
-//!   aborts the oldest handshake of the address that has the most pending handshakes.
+//!   aborts the oldest handshake of the address that has the most pending handshakes. An IPv6 /64
+//!   network counts as one address.
 //! - An authenticated peer gets another connection only while the number of its connections is
 //!   below the number of free connection slots. A quarter of all slots is reserved for nodes.
-//! - A connection is closed if it is idle or if the peer does not read a response in time.
+//!   Peers are distinguished by their public keys, and a revoked key gets only a few connections.
+//! - A connection is closed if it is idle, if its certificate has expired, if the peer does not read
+//!   a response in time, or if the peer resets streams faster than their handlers end.
 //! - Invalid TLS or HTTP/2 input affects only its own connection, which is dropped and counted.
 
 use std::{
@@ -27,26 +30,22 @@ use hyper::{server::conn::http2::Builder, service::service_fn};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use pacsvault_coordinator::Coordinator;
 use pacsvault_model::{
-    ids::{ClusterId, WallMillis},
+    ids::{ClusterId, Digest},
     limits::MESSAGE_BYTES_MAX,
     origin::Endpoint,
 };
 use pacsvault_ports::{
     auth_failures::{self, Interface, Reason},
+    client_network::client_network,
     peer::{Class, ErrorCode, RequestError, Service},
 };
 use pacsvault_proto::{DESCRIPTORS, v1::archive_server::ArchiveServer};
-use pacsvault_security::{
-    Credentials, Identity, Role, TrustStore, identity::key_digest, peer_identity, tls,
-};
-use rustls::{
-    ServerConfig,
-    pki_types::{CertificateDer, UnixTime},
-};
+use pacsvault_security::{Credentials, Role, TrustStore, tls};
+use rustls::{ServerConfig, pki_types::CertificateDer};
 use tokio::{
     io::BufReader,
     net::{TcpListener, TcpStream},
-    sync::{Notify, watch},
+    sync::{Notify, Semaphore, watch},
     task::{AbortHandle, JoinSet},
     time::{Instant, sleep, timeout},
 };
@@ -55,8 +54,9 @@ use tonic::service::Routes;
 
 use crate::{
     archive::ArchiveService,
+    caller::{Caller, certificate_time},
     cork::Corked,
-    dispatch::{DispatchState, PeerKey, handle_call},
+    dispatch::{DispatchState, handle_call},
     limits,
     link::format_error_chain,
     status::status_from_error,
@@ -186,10 +186,12 @@ impl Server {
         let reflection = tonic_reflection::server::Builder::configure()
             .register_encoded_file_descriptor_set(DESCRIPTORS)
             .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
-            .build_v1()?;
+            .build_v1()?
+            .max_decoding_message_size(limits::SMALL_REQUEST_BYTES_MAX);
         // The reporter can be dropped, because the overall status (the empty service name) is
         // `SERVING` from the start.
         let (_, health) = tonic_health::server::health_reporter();
+        let health = health.max_decoding_message_size(limits::SMALL_REQUEST_BYTES_MAX);
         let mut routes = Routes::new(health).add_service(reflection);
         if let Some(coordinator) = archive {
             let archive = ArchiveServer::new(ArchiveService::new(service.clone(), coordinator));
@@ -246,7 +248,7 @@ impl Server {
                 authenticated = pending.next() => {
                     if let Err(authenticated) = self.admit(&mut active, authenticated, &shutdown_rx) {
                         increment(&self.counters.rejected);
-                        tracing::debug!(address = %authenticated.address, peer = %authenticated.peer, "connection rejected: too many connections");
+                        tracing::debug!(address = %authenticated.address, peer = %authenticated.peer.identity, "connection rejected: too many connections");
                         self.spawn_pending(&mut pending, authenticated.address, reject_connection(authenticated.stream));
                     }
                 }
@@ -290,15 +292,18 @@ impl Server {
         authenticated: AuthenticatedConnection,
         shutdown_rx: &watch::Receiver<bool>,
     ) -> Result<(), Box<AuthenticatedConnection>> {
-        let Some(slot) = active.try_acquire(&authenticated.peer, self.connections_max) else {
+        let peer = &authenticated.peer;
+        let slot = active
+            .try_acquire(peer.identity.role, peer.key, self.connections_max)
+            .filter(|slot| !slot.exceeds_revoked_limit(peer, self.dispatch.service()));
+        let Some(slot) = slot else {
             return Err(Box::new(authenticated));
         };
         let dispatch = self.dispatch.clone();
         let counters = self.counters.clone();
         let shutdown_rx = shutdown_rx.clone();
         active.tasks.spawn(async move {
-            serve_calls(authenticated, dispatch, &counters, shutdown_rx).await;
-            drop(slot);
+            serve_calls(authenticated, slot, dispatch, &counters, shutdown_rx).await;
         });
         Ok(())
     }
@@ -309,8 +314,7 @@ struct AuthenticatedConnection {
     stream: ServerStream,
     /// The certificate chain that the peer presented.
     chain: Vec<CertificateDer<'static>>,
-    key: PeerKey,
-    peer: Identity,
+    peer: Caller,
     address: SocketAddr,
     /// Signals any change to the trusted authorities since the start of the handshake.
     trust: watch::Receiver<Arc<TrustStore>>,
@@ -333,7 +337,7 @@ impl PendingConnections {
         task: impl Future<Output = Option<AuthenticatedConnection>> + Send + 'static,
     ) -> Option<IpAddr> {
         self.waiting
-            .push_back((address.ip(), self.tasks.spawn(task)));
+            .push_back((client_network(address.ip()), self.tasks.spawn(task)));
         if self.waiting.len() <= limits::HANDSHAKES_MAX {
             return None;
         }
@@ -370,27 +374,27 @@ impl PendingConnections {
 #[derive(Default)]
 struct ActiveConnections {
     tasks: JoinSet<()>,
-    /// The number of open connections of each peer.
-    open: Arc<Mutex<BTreeMap<Identity, usize>>>,
+    /// The number of open connections of each key.
+    open: Arc<Mutex<BTreeMap<Digest, usize>>>,
 }
 
 /// Counts one connection against the limit of its peer until it is dropped.
 struct ConnectionSlot {
-    peer: Identity,
-    open: Arc<Mutex<BTreeMap<Identity, usize>>>,
+    key: Digest,
+    open: Arc<Mutex<BTreeMap<Digest, usize>>>,
 }
 
 impl ActiveConnections {
-    /// Reserves a slot for another connection of `peer`, out of `slots_max` slots in total. Peers
+    /// Reserves a slot for another connection of `key`, out of `slots_max` slots in total. Peers
     /// other than nodes can use only three quarters of them.
     ///
     /// A peer gets a slot only while the number of its slots is below the number of free slots. A
     /// single gateway can therefore use at most half of the slots that are available to its role,
     /// and later peers still find free ones.
-    fn try_acquire(&self, peer: &Identity, slots_max: usize) -> Option<ConnectionSlot> {
+    fn try_acquire(&self, role: Role, key: Digest, slots_max: usize) -> Option<ConnectionSlot> {
         let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
-        let peer_count = open.get(peer).copied().unwrap_or_default();
-        let slots_max = match peer.role {
+        let peer_count = open.get(&key).copied().unwrap_or_default();
+        let slots_max = match role {
             Role::Node => slots_max,
             Role::Gateway | Role::Operator | Role::Auditor | Role::Backup => {
                 slots_max - slots_max / 4
@@ -400,21 +404,32 @@ impl ActiveConnections {
         if peer_count >= free.min(limits::PEER_CONNECTIONS_MAX) {
             return None;
         }
-        open.insert(peer.clone(), peer_count + 1);
+        open.insert(key, peer_count + 1);
         Some(ConnectionSlot {
-            peer: peer.clone(),
+            key,
             open: self.open.clone(),
         })
+    }
+}
+
+impl ConnectionSlot {
+    /// Returns whether the key is revoked and has more than [`limits::REVOKED_CONNECTIONS_MAX`]
+    /// connections, including this one.
+    fn exceeds_revoked_limit(&self, peer: &Caller, service: &dyn Service) -> bool {
+        let open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
+        let peer_count = open.get(&self.key).copied().unwrap_or_default();
+        drop(open);
+        peer_count > limits::REVOKED_CONNECTIONS_MAX && peer.is_revoked(service)
     }
 }
 
 impl Drop for ConnectionSlot {
     fn drop(&mut self) {
         let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(peer_count) = open.get_mut(&self.peer) {
+        if let Some(peer_count) = open.get_mut(&self.key) {
             *peer_count -= 1;
             if *peer_count == 0 {
-                open.remove(&self.peer);
+                open.remove(&self.key);
             }
         }
     }
@@ -448,11 +463,9 @@ async fn handshake(
         let session = stream.get_mut().1;
         session.set_buffer_limit(Some(limits::TLS_BUFFER_BYTES));
         let chain = session.peer_certificates().unwrap_or_default().to_vec();
-        let peer = peer_identity(&chain, tls.cluster).map_err(|error| error.to_string())?;
-        let key = key_digest(&chain).map_err(|error| error.to_string())?;
+        let peer = Caller::from_chain(&chain, tls.cluster).map_err(|error| error.to_string())?;
         Ok(AuthenticatedConnection {
             stream,
-            key: PeerKey(key),
             chain,
             peer,
             address,
@@ -483,8 +496,9 @@ async fn reject_connection(stream: ServerStream) -> Option<AuthenticatedConnecti
         ));
         Ok::<_, std::convert::Infallible>(status.into_http::<tonic::body::Body>())
     });
-    let connection =
-        Builder::new(TokioExecutor::new()).serve_connection(TokioIo::new(stream), service);
+    let connection = Builder::new(TokioExecutor::new())
+        .max_header_list_size(limits::HEADER_LIST_BYTES)
+        .serve_connection(TokioIo::new(stream), service);
     let mut connection = std::pin::pin!(connection);
     connection.as_mut().graceful_shutdown();
     // Drop the connection if the peer does not read the responses in time.
@@ -494,6 +508,7 @@ async fn reject_connection(stream: ServerStream) -> Option<AuthenticatedConnecti
 
 async fn serve_calls(
     authenticated: AuthenticatedConnection,
+    slot: ConnectionSlot,
     dispatch: Arc<DispatchState>,
     counters: &Counters,
     mut shutdown_rx: watch::Receiver<bool>,
@@ -501,7 +516,6 @@ async fn serve_calls(
     let AuthenticatedConnection {
         stream,
         chain: peer_chain,
-        key,
         peer,
         address,
         mut trust,
@@ -510,17 +524,29 @@ async fn serve_calls(
     let endpoint = Endpoint::new(address.ip(), peer_chain.first().map(|leaf| &leaf[..]));
     let has_new_call = AtomicBool::new(false);
     let response_timed_out = Arc::new(Notify::new());
-    let service = service_fn(|mut request: http::Request<hyper::body::Incoming>| {
+    let handlers = Arc::new(Semaphore::new(limits::HANDLERS_MAX));
+    let too_many_handlers = Notify::new();
+    let service = service_fn(|request: http::Request<hyper::body::Incoming>| {
         has_new_call.store(true, Ordering::Relaxed);
-        request.extensions_mut().insert(key);
-        let response = handle_call(
-            dispatch.clone(),
-            peer.clone(),
-            endpoint,
-            response_timed_out.clone(),
-            request,
-        );
-        async move { Ok::<_, std::convert::Infallible>(response.await) }
+        let admitted = handlers
+            .clone()
+            .try_acquire_owned()
+            .inspect_err(|_| too_many_handlers.notify_one())
+            .map(|permit| {
+                // The box keeps the task of a call that is not admitted small.
+                let response = Box::pin(handle_call(
+                    dispatch.clone(),
+                    peer.clone(),
+                    endpoint,
+                    response_timed_out.clone(),
+                    request,
+                ));
+                (permit, response)
+            });
+        async move {
+            let (_permit, response) = admitted?;
+            Ok::<_, tokio::sync::TryAcquireError>(response.await)
+        }
     });
     let mut builder = Builder::new(TokioExecutor::new());
     builder
@@ -530,6 +556,8 @@ async fn serve_calls(
         .adaptive_window(false)
         .max_frame_size(limits::FRAME_BYTES)
         .max_concurrent_streams(limits::STREAMS_MAX)
+        .max_pending_accept_reset_streams(limits::PENDING_RESETS_MAX)
+        .max_local_error_reset_streams(limits::ERROR_RESETS_MAX)
         .max_send_buf_size(limits::SEND_BUFFER_BYTES)
         .max_header_list_size(limits::HEADER_LIST_BYTES)
         .auto_date_header(false)
@@ -538,14 +566,24 @@ async fn serve_calls(
     let mut connection =
         std::pin::pin!(builder.serve_connection(TokioIo::new(Corked::new(stream)), service));
     let mut idle_timer = std::pin::pin!(sleep(limits::IDLE_TIMEOUT));
+    let mut certificate_timer = std::pin::pin!(sleep(limits::CERTIFICATE_CHECK_INTERVAL));
     let mut is_closing = false;
     let result = loop {
         tokio::select! {
             result = &mut connection => break result.map_err(|error| format_error_chain(&error)),
             () = response_timed_out.notified() => break Err("the peer did not read a response in time".to_owned()),
+            () = too_many_handlers.notified() => break Err("the peer reset too many streams".to_owned()),
+            () = &mut certificate_timer => {
+                if peer.check_expiry().is_err() {
+                    break Err("the peer's certificate has expired".to_owned());
+                }
+                if slot.exceeds_revoked_limit(&peer, dispatch.service()) {
+                    break Err("the peer's certificate has been revoked".to_owned());
+                }
+                certificate_timer.as_mut().reset(Instant::now() + limits::CERTIFICATE_CHECK_INTERVAL);
+            }
             Ok(()) = trust.changed() => {
-                let now = WallMillis(UnixTime::now().as_secs() * 1000);
-                let verification = trust.borrow_and_update().verify(&peer_chain, now);
+                let verification = trust.borrow_and_update().verify(&peer_chain, certificate_time());
                 if let Err(error) = verification {
                     break Err(format!("the peer's certificate is no longer trusted: {error}"));
                 }
@@ -568,7 +606,7 @@ async fn serve_calls(
     };
     if let Err(error) = result {
         increment(&counters.failed);
-        tracing::debug!(%address, %peer, error, "connection failed");
+        tracing::debug!(%address, peer = %peer.identity, error, "connection failed");
     }
 }
 
@@ -597,9 +635,10 @@ mod tests {
     #[test]
     fn no_peer_can_exhaust_the_connection_slots() {
         let active = ActiveConnections::default();
-        let acquire_all = |role, name| {
-            let peer = Identity::new(ClusterId([1; 16]), role, name).expect("a name");
-            std::iter::from_fn(|| active.try_acquire(&peer, 64)).collect::<Vec<ConnectionSlot>>()
+        let acquire_all = |role: Role, name: &str| {
+            let key = Digest::of(format!("{role}/{name}").as_bytes());
+            std::iter::from_fn(|| active.try_acquire(role, key, 64))
+                .collect::<Vec<ConnectionSlot>>()
         };
         let client_slots = [
             acquire_all(Role::Gateway, "a"),
@@ -629,5 +668,17 @@ mod tests {
         assert!((1..limits::HANDSHAKES_MAX).all(|_| add(2).is_none()));
         let busiest = Some(IpAddr::from([10, 0, 0, 2]));
         assert_eq!((add(3), add(1)), (busiest, busiest));
+    }
+
+    #[tokio::test]
+    async fn handshakes_of_one_ipv6_network_are_counted_together() {
+        let mut pending = PendingConnections::default();
+        let mut add = |address: IpAddr| pending.add((address, 1).into(), std::future::pending());
+        let network_host = |host: u16| IpAddr::from([0xfd00, 0, 0, 0, 0, 0, 0, host]);
+        for _ in 0..2 {
+            assert_eq!(add(IpAddr::from([10, 0, 0, 1])), None);
+        }
+        let evicted = (1..=u16::MAX).find_map(|host| add(network_host(host)));
+        assert_eq!(evicted, Some(network_host(0)));
     }
 }

@@ -3,23 +3,30 @@
 //! # Invariants
 //!
 //! - Every error survives a round trip through [`status_from_error`] and [`error_from_status`]
-//!   unchanged. The class and code travel in `google.rpc.ErrorInfo`, so they are never inferred
-//!   from the gRPC code.
+//!   unchanged, except that a very long message is truncated. The class and code travel in
+//!   `google.rpc.ErrorInfo`, so they are never inferred from the gRPC code.
 //! - A status without our `ErrorInfo` comes from a proxy, the HTTP/2 layer or other software. It
 //!   never gets class `Retry`, which promises that the request had no effect, unless the request
 //!   was certainly not sent.
+//! - The headers and trailers of a response pass through `remove_malformed_details` before tonic
+//!   reads a status from them.
 
 use std::{collections::HashMap, time::Duration};
 
+use http::{HeaderMap, HeaderName};
 use pacsvault_model::wire::InvalidField;
 use pacsvault_ports::peer::{Class, ErrorCode, RequestError};
-use tonic::{Code, Status};
+use tonic::{Code, Status, metadata::MetadataMap};
 use tonic_types::{ErrorDetails, FieldViolation, StatusExt};
+
+use crate::metadata::truncate_error_text;
 
 /// The `ErrorInfo.domain` of all our errors.
 pub const DOMAIN: &str = "pacsvault";
 /// The key of the error class in `ErrorInfo.metadata`.
 const CLASS_KEY: &str = "class";
+/// The header that contains the details of a status in Base64.
+const DETAILS_HEADER: &str = "grpc-status-details-bin";
 
 /// The representation of one error class in gRPC.
 struct ClassMapping {
@@ -117,8 +124,15 @@ impl CallError {
             Self::Invalid(invalid) => {
                 let error = invalid_argument(invalid);
                 let mut details = error_details(&error);
-                details.set_bad_request(vec![FieldViolation::new(&invalid.field, &invalid.reason)]);
-                Status::with_error_details(grpc_code(&error), error.message, details)
+                details.set_bad_request(vec![FieldViolation::new(
+                    truncate_error_text(&invalid.field),
+                    truncate_error_text(&invalid.reason),
+                )]);
+                Status::with_error_details(
+                    grpc_code(&error),
+                    truncate_error_text(&error.message),
+                    details,
+                )
             }
         }
     }
@@ -128,9 +142,28 @@ impl CallError {
 pub fn status_from_error(error: &RequestError) -> Status {
     Status::with_error_details(
         grpc_code(error),
-        error.message.clone(),
+        truncate_error_text(&error.message),
         error_details(error),
     )
+}
+
+/// Removes status details that are not valid Base64, because tonic panics when it reads them.
+pub(crate) fn remove_malformed_details(headers: &mut HeaderMap) {
+    let Some(value) = headers.get(DETAILS_HEADER) else {
+        return;
+    };
+    let header = (HeaderName::from_static(DETAILS_HEADER), value.clone());
+    let metadata = MetadataMap::from_headers(HeaderMap::from_iter([header]));
+    let details = metadata.get_bin(DETAILS_HEADER);
+    if details.is_none_or(|details| details.to_bytes().is_err()) {
+        headers.remove(DETAILS_HEADER);
+    }
+}
+
+/// Returns the status in the headers or trailers of a response, if there is one.
+pub(crate) fn read_status(mut headers: HeaderMap) -> Option<Status> {
+    remove_malformed_details(&mut headers);
+    Status::from_header_map(&headers)
 }
 
 /// Converts a gRPC status to an error. `sent` is whether the request may have reached the server.
@@ -139,8 +172,9 @@ pub fn status_from_error(error: &RequestError) -> Status {
 /// request was sent and the status lacks our `ErrorInfo`, these codes therefore get class
 /// `Unknown`.
 pub fn error_from_status(status: &Status, sent: bool) -> RequestError {
-    let details = status.get_error_details();
-    if let Some(info) = details.error_info().filter(|info| info.domain == DOMAIN) {
+    // The other details are not decoded. An extreme delay in `RetryInfo` overflows in prost-types.
+    let info = status.get_details_error_info();
+    if let Some(info) = info.filter(|info| info.domain == DOMAIN) {
         let class_row = info
             .metadata
             .get(CLASS_KEY)
@@ -214,6 +248,7 @@ fn class_from_code(code: Code) -> Class {
 mod tests {
     use pacsvault_model::catalog::Rejection;
     use pacsvault_ports::peer::rejection_to_error;
+    use prost::Message;
 
     use super::*;
 
@@ -231,10 +266,39 @@ mod tests {
                 status_from_error(&error)
                     .add_header(&mut headers)
                     .expect("fits into headers");
-                let status = Status::from_header_map(&headers).expect("a status");
+                let status = read_status(headers).expect("a status");
                 assert_eq!(error_from_status(&status, true), error);
             }
         }
+    }
+
+    #[test]
+    fn status_details_with_invalid_base64_are_ignored() {
+        let mut headers = HeaderMap::new();
+        headers.insert("grpc-status", http::HeaderValue::from_static("5"));
+        headers.insert(DETAILS_HEADER, http::HeaderValue::from_static("!"));
+        let status = read_status(headers).expect("a status");
+        assert_eq!(status.code(), Code::NotFound);
+        assert!(status.details().is_empty());
+    }
+
+    #[test]
+    fn extreme_retry_delay_is_ignored() {
+        let retry_info = tonic_types::pb::RetryInfo {
+            retry_delay: Some(prost_types::Duration {
+                seconds: i64::MIN,
+                nanos: 0,
+            }),
+        };
+        let details = tonic_types::pb::Status {
+            details: vec![prost_types::Any {
+                type_url: tonic_types::RetryInfo::TYPE_URL.to_owned(),
+                value: retry_info.encode_to_vec(),
+            }],
+            ..Default::default()
+        };
+        let status = Status::with_details(Code::NotFound, "", details.encode_to_vec().into());
+        assert_eq!(error_from_status(&status, true).class, Class::NotFound);
     }
 
     #[test]

@@ -10,14 +10,15 @@
 //!   effect.
 
 use std::{
+    pin::Pin,
     sync::Arc,
-    task::{Context, Poll},
+    task::{Context, Poll, ready},
 };
 
 use bytes::Bytes;
 use futures::{Stream, StreamExt, stream};
 use http::{Request, Response, Uri};
-use hyper::body::Incoming;
+use hyper::body::{Body, Frame, Incoming, SizeHint};
 use pacsvault_coordinator::{GetQuery, PutHeader};
 use pacsvault_model::{
     ids::{Digest, VersionNumber},
@@ -35,7 +36,7 @@ use tonic::{Status, Streaming};
 use crate::{
     client::TonicPeer,
     link::{Link, RequestBody},
-    status::{error_from_status, invalid_argument, status_from_error},
+    status::{error_from_status, invalid_argument, remove_malformed_details, status_from_error},
 };
 
 /// Adapts a [`Link`] to the interface that generated tonic clients require.
@@ -45,9 +46,9 @@ pub struct Channel {
 }
 
 impl tower::Service<Request<tonic::body::Body>> for Channel {
-    type Response = Response<Incoming>;
+    type Response = Response<ChannelBody>;
     type Error = Status;
-    type Future = BoxFuture<'static, Result<Response<Incoming>, Status>>;
+    type Future = BoxFuture<'static, Result<Response<ChannelBody>, Status>>;
 
     fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), Status>> {
         Poll::Ready(Ok(()))
@@ -56,10 +57,41 @@ impl tower::Service<Request<tonic::body::Body>> for Channel {
     fn call(&mut self, request: Request<tonic::body::Body>) -> Self::Future {
         let link = self.link.clone();
         Box::pin(async move {
-            link.send(request.map(RequestBody::Stream))
-                .await
-                .map_err(|error| status_from_error(&error))
+            let response = link.send(request.map(RequestBody::Stream)).await;
+            let mut response = response.map_err(|error| status_from_error(&error))?;
+            remove_malformed_details(response.headers_mut());
+            Ok(response.map(ChannelBody))
         })
+    }
+}
+
+/// The body of a response on a [`Channel`]. Its trailers contain no malformed status details.
+#[derive(Debug)]
+pub struct ChannelBody(Incoming);
+
+impl Body for ChannelBody {
+    type Data = Bytes;
+    type Error = hyper::Error;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, hyper::Error>>> {
+        let mut next = ready!(Pin::new(&mut self.0).poll_frame(cx));
+        if let Some(Ok(frame)) = &mut next
+            && let Some(trailers) = frame.trailers_mut()
+        {
+            remove_malformed_details(trailers);
+        }
+        Poll::Ready(next)
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.0.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.0.size_hint()
     }
 }
 

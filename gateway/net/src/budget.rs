@@ -123,7 +123,7 @@ impl Allotments {
     }
 
     /// Returns the division of the memory with which the coordinator fills stripes, which is 7/16
-    /// of its budget. If that has room for five stripes, two are kept for configured peers and a
+    /// of its budget. If that is enough for five stripes, two are kept for configured peers and a
     /// third for peers that have no other large upload.
     pub(crate) fn upload_shares(&self) -> Shares {
         let capacity = self.stripe_bytes / 16 * 7;

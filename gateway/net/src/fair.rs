@@ -21,10 +21,11 @@
 
 use std::{
     collections::HashMap,
-    net::{IpAddr, Ipv6Addr},
+    net::IpAddr,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
+use pacsvault_ports::client_network::client_network;
 use tokio::sync::oneshot;
 
 /// The party that is charged for a resource.
@@ -85,12 +86,9 @@ impl Owner {
     /// Returns the owner for any other client. An IPv6 host can choose among the addresses of its
     /// /64 network, so that network counts as one owner.
     pub fn address(address: IpAddr) -> Self {
-        let name = match address.to_canonical() {
+        let name = match client_network(address) {
             IpAddr::V4(address) => address.to_string(),
-            IpAddr::V6(address) => {
-                let network = Ipv6Addr::from_bits(address.to_bits() >> 64 << 64);
-                format!("{network}/64")
-            }
+            IpAddr::V6(network) => format!("{network}/64"),
         };
         Self {
             name: name.into(),

@@ -1,4 +1,9 @@
 //! The HTTP and HTTPS server that the DICOMweb and S3 endpoints share.
+//!
+//! The server accepts only HTTP/1. With HTTP/2, a client can queue request bodies in the flow
+//! control windows of many streams, where the memory budget does not count them, and can start and
+//! reset requests without limit. An HTTP/1 connection has one request in progress and buffers of a
+//! fixed size. A reverse proxy can offer HTTP/2 to clients.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -7,16 +12,14 @@ use axum::{
     extract::ConnectInfo,
     http::{HeaderValue, header},
 };
+use hyper::server::conn::http1;
 use hyper_util::{
-    rt::{TokioExecutor, TokioIo, TokioTimer},
-    server::{
-        conn::auto::Builder,
-        graceful::{GracefulShutdown, Watcher},
-    },
+    rt::{TokioIo, TokioTimer},
+    server::graceful::{GracefulShutdown, Watcher},
     service::TowerToHyperService,
 };
+use pacsvault_ports::auth_failures::Interface;
 use tokio::{io, net::TcpListener};
-use tokio_rustls::TlsAcceptor;
 use tower::ServiceExt;
 
 use crate::{
@@ -24,16 +27,19 @@ use crate::{
     tls::{self, TlsSettings},
 };
 
-/// How long an HTTP/1 connection may wait for request headers. For HTTP/2, this is the interval
-/// between keep-alive pings and the timeout of each ping.
+/// How long a connection may wait for request headers.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
-/// The size of the read buffer of an HTTP/1 connection, which also limits the request headers.
-const HTTP1_BUFFER_BYTES: usize = 128 << 10;
-/// The number of concurrent requests on an HTTP/2 connection, which is the minimum that RFC 9113
-/// recommends.
-const HTTP2_STREAMS_MAX: u32 = 100;
-/// The unsent bytes of one HTTP/2 response above which its body is not polled.
-const HTTP2_SEND_BUFFER_BYTES: usize = 128 << 10;
+/// The size of the read buffer of a connection, which also limits the request headers. A response
+/// body is not polled while this many of its bytes are unsent.
+const BUFFER_BYTES: usize = 128 << 10;
+
+/// The settings of an endpoint that serves HTTPS.
+#[derive(Clone)]
+pub struct Https {
+    pub settings: TlsSettings,
+    /// The interface under which the audit log records rejected client certificates.
+    pub interface: Interface,
+}
 
 /// Serves `routes` until `stopped` resolves. Each connection counts against the [`PreAuthLimiter`]
 /// until a handler authenticates one of its requests and calls [`AdmissionHandle::admit`].
@@ -44,11 +50,11 @@ const HTTP2_SEND_BUFFER_BYTES: usize = 128 << 10;
 pub async fn serve(
     stopped: impl Future<Output = ()>,
     listener: TcpListener,
-    tls_settings: Option<TlsSettings>,
+    https: Option<Https>,
     routes: Router,
 ) -> anyhow::Result<()> {
-    if let Some(settings) = &tls_settings {
-        tls::server_config(settings, &[]).map_err(anyhow::Error::msg)?;
+    if let Some(https) = &https {
+        tls::server_config(&https.settings, &[]).map_err(anyhow::Error::msg)?;
     }
     let mut stopped = std::pin::pin!(stopped);
     let shutdown = GracefulShutdown::new();
@@ -59,21 +65,20 @@ pub async fn serve(
             () = &mut stopped => break,
         };
         let remote_addr = pending.remote_addr;
-        let tls = tls_settings.clone();
+        let https = https.clone();
         let watcher = shutdown.watcher();
         let routes = routes.clone();
         let admission = pending.admission.clone();
         let connection = async move {
-            let Some(settings) = tls else {
+            let Some(https) = https else {
                 let info = ConnectionInfo {
                     remote_addr,
                     admission,
                 };
                 return serve_connection(stream, routes, info, watcher).await;
             };
-            let acceptor = TlsAcceptor::from(tls::server_config(&settings, &[b"h2", b"http/1.1"])?);
-            let stream = acceptor
-                .accept(stream)
+            let config = tls::server_config(&https.settings, &[b"http/1.1"])?;
+            let stream = tls::accept(config, stream, https.interface, remote_addr.ip())
                 .await
                 .map_err(|error| error.to_string())?;
             let info = ConnectionInfo {
@@ -113,8 +118,8 @@ async fn serve_connection<S: io::AsyncRead + io::AsyncWrite + Send + Unpin + 'st
         move |mut request: axum::http::Request<hyper::body::Incoming>| {
             request.extensions_mut().insert(ConnectInfo(remote_addr));
             request.extensions_mut().insert(admission.clone());
-            // HTTP/2 carries the host in the `:authority` pseudo-header, but the handlers read the
-            // `Host` header.
+            // The host in an absolute request target overrides the `Host` header, which the
+            // handlers read (`SPEC: RFC 9112 §3.2.2`).
             if let Some(host) = request
                 .uri()
                 .authority()
@@ -125,24 +130,47 @@ async fn serve_connection<S: io::AsyncRead + io::AsyncWrite + Send + Unpin + 'st
             request.map(axum::body::Body::new)
         },
     );
-    let mut builder = Builder::new(TokioExecutor::new());
-    builder
-        .http1()
-        .max_buf_size(HTTP1_BUFFER_BYTES)
+    let connection = http1::Builder::new()
+        .max_buf_size(BUFFER_BYTES)
         .timer(TokioTimer::new())
-        .header_read_timeout(IDLE_TIMEOUT);
-    builder
-        .http2()
-        .max_concurrent_streams(HTTP2_STREAMS_MAX)
-        .max_send_buf_size(HTTP2_SEND_BUFFER_BYTES)
-        .timer(TokioTimer::new())
-        .keep_alive_interval(IDLE_TIMEOUT)
-        .keep_alive_timeout(IDLE_TIMEOUT);
+        .header_read_timeout(IDLE_TIMEOUT)
+        .serve_connection(TokioIo::new(stream), TowerToHyperService::new(service));
     // A graceful shutdown completes the requests in progress and closes idle connections.
-    let connection = watcher.watch(
-        builder
-            .serve_connection(TokioIo::new(stream), TowerToHyperService::new(service))
-            .into_owned(),
-    );
-    connection.await.map_err(|error| error.to_string())
+    watcher
+        .watch(connection)
+        .await
+        .map_err(|error| error.to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::{
+        io::{AsyncReadExt, AsyncWriteExt},
+        net::TcpStream,
+    };
+
+    use super::*;
+
+    /// Sends `request` to a new server, and returns the first bytes of its response, if any.
+    async fn start_of_response(request: &[u8]) -> Option<[u8; 8]> {
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
+        let address = listener.local_addr().expect("an address");
+        tokio::spawn(serve(std::future::pending(), listener, None, Router::new()));
+        let mut stream = TcpStream::connect(address).await.expect("a connection");
+        stream
+            .write_all(request)
+            .await
+            .expect("the request is sent");
+        let mut start = [0; 8];
+        stream.read_exact(&mut start).await.ok()?;
+        Some(start)
+    }
+
+    #[tokio::test]
+    async fn http2_with_prior_knowledge_is_rejected() {
+        let http1_request = b"GET / HTTP/1.1\r\nhost: gateway\r\n\r\n";
+        assert_eq!(start_of_response(http1_request).await, Some(*b"HTTP/1.1"));
+        let http2_preface = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
+        assert_eq!(start_of_response(http2_preface).await, None);
+    }
 }

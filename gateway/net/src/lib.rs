@@ -3,8 +3,9 @@
 //! [`limiter`] bounds the connections that have not authenticated, [`tls`] loads certificates, and
 //! [`http_server`] combines both for the endpoints that use HTTP. [`budget`] divides memory among
 //! the peers with the pools of [`fair`], and [`request_limits`] and [`upload`] apply it to HTTP
-//! requests and to uploads.
+//! requests and to uploads. [`browser_policy`] keeps browsers from running stored content.
 
+pub mod browser_policy;
 pub mod budget;
 pub mod fair;
 pub mod http_server;

@@ -45,7 +45,7 @@ pub const BODY_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The message of the error with which a stalled body ends.
 pub const BODY_STALLED: &str = "the request body has stalled";
 /// The number of requests per endpoint that can wait for their client's share. Each can have up to
-/// one HTTP/2 window of its body buffered.
+/// one read buffer of its body in memory.
 const WAITING_REQUESTS_MAX: usize = 32;
 /// A chunk of a request body is a slice of the connection's read buffer, and keeps all of that
 /// buffer alive. A chunk below this size is copied, so that buffering it costs about its length.

@@ -2,15 +2,23 @@
 //! secrecy and TLS 1.3.
 
 use std::{
+    io,
+    net::IpAddr,
     path::{Path, PathBuf},
     sync::Arc,
 };
 
+use pacsvault_ports::auth_failures::{self, Interface, Reason};
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject};
-use tokio_rustls::rustls::{
-    ClientConfig, RootCertStore, ServerConfig,
-    crypto::{CryptoProvider, aws_lc_rs},
-    server::WebPkiClientVerifier,
+use tokio::net::TcpStream;
+use tokio_rustls::{
+    TlsAcceptor,
+    rustls::{
+        self, ClientConfig, RootCertStore, ServerConfig,
+        crypto::{CryptoProvider, aws_lc_rs},
+        server::WebPkiClientVerifier,
+    },
+    server::TlsStream,
 };
 
 /// The certificate of an endpoint, and the certificate authorities (CAs) that it trusts for client
@@ -98,6 +106,35 @@ pub fn server_config(
         .map(|protocol| protocol.to_vec())
         .collect();
     Ok(Arc::new(config))
+}
+
+/// Performs the handshake with the client at `address`, and records a missing or rejected client
+/// certificate in the audit log.
+///
+/// # Errors
+///
+/// Fails if the handshake fails.
+pub async fn accept(
+    config: Arc<ServerConfig>,
+    stream: TcpStream,
+    interface: Interface,
+    address: IpAddr,
+) -> io::Result<TlsStream<TcpStream>> {
+    let result = TlsAcceptor::from(config).accept(stream).await;
+    if result.as_ref().is_err_and(is_certificate_failure) {
+        auth_failures::report(interface, Reason::InvalidCertificate, Some(address), "");
+    }
+    result
+}
+
+/// Returns whether a handshake failed because of the client's certificate. Other failures, such as
+/// those of a load balancer's health checks, are not attempts to authenticate.
+fn is_certificate_failure(error: &io::Error) -> bool {
+    let cause = error.get_ref().and_then(|cause| cause.downcast_ref());
+    matches!(
+        cause,
+        Some(rustls::Error::NoCertificatesPresented | rustls::Error::InvalidCertificate(_))
+    )
 }
 
 /// Returns the configuration for connections to a peer whose certificate one of `authorities`

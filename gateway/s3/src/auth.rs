@@ -17,7 +17,11 @@ use std::{
 use http::Uri;
 use pacsvault_client::Client;
 use pacsvault_gateway_net::limiter::AdmissionHandle;
-use pacsvault_model::{ids::Tenant, policy::access_keys::access_key_subject, wire::v1};
+use pacsvault_model::{
+    ids::Tenant,
+    policy::access_keys::{ACCESS_KEY_ID_BYTES_MAX, access_key_subject},
+    wire::v1,
+};
 use s3s::{
     S3Error, S3ErrorCode, S3Request, S3Result,
     access::{S3Access, S3AccessContext},
@@ -75,6 +79,13 @@ impl AccessKeyCache {
     /// Returns the access key with this ID. Fetches it from the cluster unless it was cached within
     /// [`CACHE_TTL`].
     pub async fn find(&self, id: &str) -> S3Result<Arc<Credential>> {
+        // The client is not authenticated yet, and the ID is sent to a node.
+        if id.len() > ACCESS_KEY_ID_BYTES_MAX {
+            return Err(s3_error!(
+                InvalidAccessKeyId,
+                "the access key ID is longer than {ACCESS_KEY_ID_BYTES_MAX} bytes"
+            ));
+        }
         let lock_entries = || self.entries.lock().unwrap_or_else(PoisonError::into_inner);
         let is_fresh = |entry: &Arc<Credential>| entry.fetched_at.elapsed() < CACHE_TTL;
         if let Some(fresh) = lock_entries().get(id).filter(|entry| is_fresh(entry)) {

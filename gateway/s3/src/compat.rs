@@ -3,12 +3,18 @@
 
 use axum::{body::Body, extract::Request, response::Response};
 use bytes::Bytes;
-use futures::{StreamExt, TryStreamExt, stream};
+use futures::{
+    StreamExt, TryStreamExt,
+    stream::{self, BoxStream},
+};
 use http::{StatusCode, header};
 use s3s::{S3Result, s3_error};
 
 /// The maximum size of the form fields that precede the file. Amazon S3 accepts 20 KB.
 const FIELDS_BYTES_MAX: usize = 64 << 10;
+/// How much of a form `s3s` may buffer while it looks for the file. It allows for the fields and
+/// for the start of the file that arrives in the same chunks.
+pub const FORM_BUFFER_BYTES_MAX: usize = 8 * FIELDS_BYTES_MAX;
 /// The maximum length of the file name, which equals that of an object key.
 const FILE_NAME_BYTES_MAX: usize = 1 << 10;
 const FILE_NAME_PLACEHOLDER: &str = "${filename}";
@@ -41,7 +47,7 @@ const DEFAULT_MESSAGES: [(&str, &str); 7] = [
 ];
 
 /// Finds the `Content-Disposition` line of the `file` field. Returns the offset of the end of that
-/// line and the file name, or `None` if `form` does not contain the line yet.
+/// line and the file name, or `None` if `form` does not contain the line.
 fn find_file_field(form: &[u8]) -> Option<(usize, String)> {
     let mut end = 0;
     form.split_inclusive(|byte| *byte == b'\n')
@@ -73,43 +79,64 @@ fn find_file_field(form: &[u8]) -> Option<(usize, String)> {
 
 /// Replaces `${filename}` in the fields of a POST form with the name of the uploaded file.
 /// Otherwise, all uploads under one POST policy would overwrite the same key.
+///
+/// This runs before the request is authenticated or charged for memory, so the fields are limited
+/// to [`FIELDS_BYTES_MAX`] both before and after the replacement.
 pub async fn with_file_name(request: Request) -> S3Result<Request> {
     let (head, body) = request.into_parts();
-    let mut rest = body.into_data_stream();
-    let mut buffer = Vec::new();
-    while let Some(chunk) = rest
+    let mut chunks = coalesce(body);
+    let first = chunks
         .try_next()
         .await
         .map_err(|_| s3_error!(IncompleteBody))?
-    {
-        buffer.extend_from_slice(&chunk);
-        // The result can change only when another line is complete.
-        let file = chunk
-            .contains(&b'\n')
-            .then(|| find_file_field(&buffer[..buffer.len().min(FIELDS_BYTES_MAX)]))
-            .flatten();
-        match file {
-            Some((end, name)) if name.len() <= FILE_NAME_BYTES_MAX => {
-                let fields = std::str::from_utf8(&buffer[..end])
-                    .map_err(|_| s3_error!(MalformedPOSTRequest))?;
-                buffer = [
-                    fields.replace(FILE_NAME_PLACEHOLDER, &name).as_bytes(),
-                    &buffer[end..],
-                ]
-                .concat();
-                break;
-            }
-            Some(_) => return Err(s3_error!(KeyTooLongError)),
-            None if buffer.len() > FIELDS_BYTES_MAX => {
-                return Err(s3_error!(MaxPostPreDataLengthExceededError));
-            }
-            None => {}
+        .unwrap_or_default();
+    let start = match find_file_field(&first[..first.len().min(FIELDS_BYTES_MAX)]) {
+        Some((end, name)) => [
+            replace_placeholders(&first[..end], &name)?.as_bytes(),
+            &first[end..],
+        ]
+        .concat()
+        .into(),
+        None if first.len() >= FIELDS_BYTES_MAX => {
+            return Err(s3_error!(MaxPostPreDataLengthExceededError));
         }
-    }
+        None => first,
+    };
     Ok(Request::from_parts(
         head,
-        Body::from_stream(stream::iter([Ok(Bytes::from(buffer))]).chain(rest)),
+        Body::from_stream(stream::iter([Ok(start)]).chain(chunks)),
     ))
+}
+
+fn replace_placeholders(fields: &[u8], file_name: &str) -> S3Result<String> {
+    if file_name.len() > FILE_NAME_BYTES_MAX {
+        return Err(s3_error!(KeyTooLongError));
+    }
+    let fields = std::str::from_utf8(fields).map_err(|_| s3_error!(MalformedPOSTRequest))?;
+    let added_bytes = fields.matches(FILE_NAME_PLACEHOLDER).count() * file_name.len();
+    if fields.len() + added_bytes > FIELDS_BYTES_MAX {
+        return Err(s3_error!(MaxPostPreDataLengthExceededError));
+    }
+    Ok(fields.replace(FILE_NAME_PLACEHOLDER, file_name))
+}
+
+/// Returns the content of `body` in chunks of at least [`FIELDS_BYTES_MAX`], except for the last.
+///
+/// `s3s` parses a form again from its beginning for each chunk, until it finds the file. A client
+/// that sends one byte at a time could otherwise occupy the threads that serve all requests.
+fn coalesce(body: Body) -> BoxStream<'static, Result<Bytes, axum::Error>> {
+    let chunks = stream::try_unfold(body.into_data_stream().fuse(), |mut rest| async move {
+        let mut buffer = Vec::new();
+        while buffer.len() < FIELDS_BYTES_MAX
+            && let Some(chunk) = rest.try_next().await?
+        {
+            buffer.extend_from_slice(&chunk);
+        }
+        // `s3s` keeps the chunks of the file, and they are charged by their length.
+        buffer.shrink_to_fit();
+        Ok((!buffer.is_empty()).then(|| (Bytes::from(buffer), rest)))
+    });
+    chunks.fuse().boxed()
 }
 
 /// Rewrites a response to match Amazon S3:
@@ -176,4 +203,47 @@ pub async fn rewrite_response(
     }
     head.headers.remove(header::CONTENT_LENGTH);
     Response::from_parts(head, text.into())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::convert::Infallible;
+
+    use futures::executor::block_on;
+    use s3s::S3ErrorCode;
+
+    use super::*;
+
+    fn form(key: &str, file_name: &str, content: &str) -> String {
+        format!(
+            "--B\r\nContent-Disposition: form-data; name=\"key\"\r\n\r\n{key}\r\n--B\r\n\
+             Content-Disposition: form-data; name=\"file\"; filename=\"{file_name}\"\r\n\r\n\
+             {content}\r\n--B--\r\n"
+        )
+    }
+
+    #[test]
+    fn file_name_cannot_inflate_a_form() {
+        let key = FILE_NAME_PLACEHOLDER.repeat(5_000);
+        let body = form(&key, &"a".repeat(FILE_NAME_BYTES_MAX), "");
+        let error = block_on(with_file_name(Request::new(body.into())))
+            .expect_err("the fields would grow to 5 MB");
+        assert_eq!(
+            *error.code(),
+            S3ErrorCode::MaxPostPreDataLengthExceededError
+        );
+    }
+
+    #[test]
+    fn form_that_arrives_byte_by_byte_is_parsed_in_large_chunks() {
+        let content = "\n".repeat(2 * FIELDS_BYTES_MAX);
+        let bytes = form(FILE_NAME_PLACEHOLDER, "a.txt", &content).into_bytes();
+        let bytes = stream::iter(bytes).map(|byte| Ok::<_, Infallible>(vec![byte]));
+        let request = block_on(with_file_name(Request::new(Body::from_stream(bytes))))
+            .expect("the form is valid");
+        let chunks: Vec<Bytes> = block_on(request.into_body().into_data_stream().try_collect())
+            .expect("the body is complete");
+        assert_eq!(chunks.len(), 3);
+        assert_eq!(chunks.concat(), form("a.txt", "a.txt", &content).as_bytes());
+    }
 }

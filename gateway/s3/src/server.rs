@@ -10,11 +10,17 @@ use axum::{
     Router,
     body::HttpBody,
     extract::{ConnectInfo, Request, State},
+    middleware,
     response::Response,
 };
-use http::{HeaderValue, Method, StatusCode, Version, header};
+use http::{HeaderValue, Method, StatusCode, header};
 use pacsvault_client::Client;
-use pacsvault_gateway_net::{http_server, request_limits, tls::TlsSettings};
+use pacsvault_gateway_net::{
+    browser_policy,
+    http_server::{self, Https},
+    request_limits,
+    tls::TlsSettings,
+};
 use pacsvault_model::origin::Endpoint;
 use pacsvault_ports::{
     auth_failures::{self, Interface, Reason},
@@ -155,7 +161,7 @@ pub async fn serve(
     let mut limits = S3Config::default();
     limits.post_object_max_file_size = FORM_FILE_BYTES_MAX;
     limits.xml_max_body_size = XML_BYTES_MAX;
-    limits.form_max_fields_size = XML_BYTES_MAX;
+    limits.form_max_fields_size = compat::FORM_BUFFER_BYTES_MAX;
     let mut builder = S3ServiceBuilder::new(Operations {
         client: client.clone(),
         region: region.clone(),
@@ -179,7 +185,12 @@ pub async fn serve(
         settings.trusted_proxies,
         |error| error_response(memory::to_s3_error(error)),
     );
-    http_server::serve(stopped, listener, settings.tls, routes).await
+    let routes = routes.layer(middleware::map_response(browser_policy::apply));
+    let https = settings.tls.map(|settings| Https {
+        settings,
+        interface: Interface::S3,
+    });
+    http_server::serve(stopped, listener, https, routes).await
 }
 
 /// Handles one request under a new request ID, and records its metrics.
@@ -188,7 +199,7 @@ async fn handle(State(server): State<Arc<S3Server>>, mut request: Request) -> Re
     let authenticated = Arc::new(OnceLock::<AuthenticatedRequest>::new());
     let request_id = RequestId::new(server.client.env().random());
     request.extensions_mut().insert(authenticated.clone());
-    let has_http1_body = request.version() < Version::HTTP_2 && !request.body().is_end_stream();
+    let has_body = !request.body().is_end_stream();
     let respond = TraceContext::new(request_id.clone(), "S3").attach(async {
         let cors_request = cors::CorsRequest::from_request(&request, &server.domains);
         if request.method() == Method::OPTIONS {
@@ -219,9 +230,9 @@ async fn handle(State(server): State<Arc<S3Server>>, mut request: Request) -> Re
         response
     });
     let mut response = respond.await;
-    // An HTTP/1 connection is closed if the request body was not read. Without this header, the
+    // The connection is closed if the request body was not read. Without this header, the
     // client would reuse the connection and its next request would fail.
-    if has_http1_body && !response.status().is_success() {
+    if has_body && !response.status().is_success() {
         response
             .headers_mut()
             .insert(header::CONNECTION, HeaderValue::from_static("close"));

@@ -20,6 +20,8 @@
 //!   Only the result remains charged afterward, even if the peer never reads it.
 
 mod error;
+#[doc(hidden)]
+pub mod fuzzing;
 mod job;
 mod pixels;
 mod sandbox;

@@ -21,7 +21,10 @@ use hyper::body::{Frame, SizeHint};
 use pacsvault_authz::{GrantScope, Permission, policy::grants_allow};
 use pacsvault_gateway_net::limiter::AdmissionHandle;
 use pacsvault_model::wire::v1;
-use pacsvault_ports::trace_context::{Actor, TraceContext};
+use pacsvault_ports::{
+    peer::RequestError,
+    trace_context::{Actor, TraceContext},
+};
 use pacsvault_runtime::wall_now;
 use pacsvault_security::http_auth::{HttpAuthError, SignInRedirect, WebRequest};
 use serde::Deserialize;
@@ -72,15 +75,13 @@ pub async fn serve_as(
     request: Request,
     next: Next,
 ) -> Response {
-    let has_token = !actor.token.is_empty();
+    let token = actor.token.clone();
     let is_page = request.uri().path() == "/";
     let trace = TraceContext::current().with_actor(Some(actor));
     let handler = async {
-        let check = v1::CheckAccessRequest {
-            require_role: true,
-            ..v1::CheckAccessRequest::default()
-        };
-        if has_token && let Err(error) = state.gateway.client.call(check).await {
+        if !token.is_empty()
+            && let Err(error) = verify_token(state, web_request, &token).await
+        {
             let clear_cookie = error.is_denial().then(|| {
                 [(
                     header::SET_COOKIE,
@@ -102,6 +103,23 @@ pub async fn serve_as(
         next.run(request).await
     };
     respond_in_context(trace, handler).await
+}
+
+/// Checks that the cluster accepts `token`, which the actor of the current context carries.
+async fn verify_token(
+    state: &WebState,
+    web_request: &WebRequest,
+    token: &str,
+) -> Result<(), RequestError> {
+    let check = v1::CheckAccessRequest {
+        require_role: true,
+        ..v1::CheckAccessRequest::default()
+    };
+    let result = state.gateway.client.call(check).await;
+    state
+        .authenticator
+        .record_verification(web_request, token, &result);
+    result.map(drop)
 }
 
 /// The form data of a sign-in with the shared token.

@@ -5,11 +5,10 @@ use std::{collections::HashMap, io};
 
 use axum::http::{Request, header};
 use bytes::Bytes;
-use futures::stream;
-use multer::Multipart;
+use futures::{TryStreamExt, stream};
 use pacsvault_ports::peer::FindLevel;
 
-use super::{media, retrieve, search, store, url};
+use super::{media, multipart_reader::MultipartReader, retrieve, search, store, url};
 
 const CONTENT_BYTES: u64 = 100;
 
@@ -42,12 +41,12 @@ pub async fn multipart(request: Request<Vec<Bytes>>) -> bool {
         return false;
     };
     let body = stream::iter(request.into_body().into_iter().map(io::Result::Ok));
-    let mut parts = Multipart::new(body, boundary);
+    let mut parts = MultipartReader::new(body, boundary);
     let read_all = async {
-        while let Some(part) = parts.next_field().await? {
-            part.bytes().await?;
+        while let Some(part) = parts.next_part().await.map_err(io::Error::other)? {
+            part.try_collect::<Vec<Bytes>>().await?;
         }
-        Ok::<(), multer::Error>(())
+        io::Result::Ok(())
     };
     read_all.await.is_ok()
 }

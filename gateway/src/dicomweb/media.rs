@@ -1,6 +1,8 @@
 //! Parses `Accept` headers. The parser is lenient, because many clients send malformed values.
+//! This module also builds the media types of responses.
 
 use axum::http::{HeaderMap, header};
+use pacsvault_model::ids::Uid;
 
 /// One media range of an `Accept` header.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -112,6 +114,16 @@ pub fn accepted_media(headers: &HeaderMap, query: &[(String, String)]) -> Vec<Me
     ranges
 }
 
+/// Adds the `transfer-syntax` parameter to `media_type`, unless `transfer_syntax` is not a UID. The
+/// sender of an instance chooses that value, and could otherwise add a header or a second media
+/// type to a response.
+pub fn with_transfer_syntax(media_type: &str, transfer_syntax: &str) -> String {
+    match transfer_syntax.parse::<Uid>() {
+        Ok(uid) => format!("{media_type}; transfer-syntax={uid}"),
+        Err(_) => media_type.to_owned(),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -164,5 +176,19 @@ mod tests {
             accepted_media(&HeaderMap::new(), &query)[0].media_type,
             "application/dicom+json"
         );
+    }
+
+    #[test]
+    fn stored_transfer_syntax_cannot_change_the_response_headers() {
+        assert_eq!(
+            with_transfer_syntax("application/dicom", "1.2.840.10008.1.2"),
+            "application/dicom; transfer-syntax=1.2.840.10008.1.2"
+        );
+        for stored in ["", "1.2, text/html", "1.2\r\nContent-Location: /other"] {
+            assert_eq!(
+                with_transfer_syntax("application/dicom", stored),
+                "application/dicom"
+            );
+        }
     }
 }

@@ -17,6 +17,7 @@ use super::{state::WebState, url::instance_url};
 use crate::{
     correction::{MEMORY_PER_METADATA_BYTE, correct_metadata},
     series_index::{Entry, Unreadable},
+    unreadable::Omissions,
 };
 
 /// The number of instances whose entries are in memory at the same time.
@@ -25,18 +26,21 @@ const BATCH_INSTANCES: usize = 2_000;
 /// needs more than 600 bytes.
 const MEMORY_PER_PARSED_BYTE: u64 = 48;
 
-/// Returns the pieces of a JSON array with the metadata of `instances`, which must be in key order.
-/// If there is more than one instance, those that are not valid DICOM are omitted.
+/// Returns the pieces of a JSON array with the metadata of `instances`, which should be grouped by
+/// series. If there is more than one instance, those that are not valid DICOM are omitted, and those
+/// that are permanently unreadable are added to `omissions`. If the response must then be aborted,
+/// the array has no closing bracket.
 pub fn array(
     state: WebState,
     instances: Vec<CommittedVersion>,
     correction: Vec<Attribute>,
     base: String,
+    omissions: Omissions,
 ) -> BoxStream<'static, Result<Bytes, RequestError>> {
     let unreadable = if instances.len() == 1 {
         Unreadable::Fail
     } else {
-        Unreadable::Omit
+        Unreadable::Omit(omissions.clone())
     };
     let mut batches: Vec<Vec<CommittedVersion>> = Vec::new();
     for version in instances {
@@ -52,7 +56,8 @@ pub fn array(
     let entries = stream::iter(batches)
         .then(move |batch| {
             let gateway = state.gateway.clone();
-            async move { gateway.index.entries(batch, unreadable).await }
+            let unreadable = unreadable.clone();
+            async move { gateway.index.entries(batch, &unreadable).await }
         })
         .map_ok(|entries| stream::iter(entries).map(Ok::<_, RequestError>))
         .try_flatten()
@@ -61,6 +66,7 @@ pub fn array(
         entries: Some(entries),
         correction,
         base,
+        omissions,
         is_empty: true,
     };
     stream::try_unfold(array, JsonArray::next).boxed()
@@ -105,6 +111,7 @@ struct JsonArray {
     entries: Option<BoxStream<'static, Result<(CommittedVersion, Entry), RequestError>>>,
     correction: Vec<Attribute>,
     base: String,
+    omissions: Omissions,
     is_empty: bool,
 }
 
@@ -115,6 +122,10 @@ impl JsonArray {
         };
         let Some((version, entry)) = entries.try_next().await? else {
             self.entries = None;
+            // An empty array is returned before the headers are sent, so it needs no abort.
+            if !self.is_empty && self.omissions.requires_abort() {
+                return Ok(None);
+            }
             let end = if self.is_empty { "[]" } else { "]" };
             return Ok(Some((Bytes::from(end), self)));
         };

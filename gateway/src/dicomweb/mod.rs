@@ -10,7 +10,7 @@
 //! - Except for static pages, a request is served only if the gateway's access check or the cluster
 //!   has authenticated the caller.
 //! - If a read fails partway, the response is aborted, so that a client cannot mistake it for a
-//!   complete one.
+//!   complete one. [`crate::unreadable`] describes the handling of permanently unreadable instances.
 
 mod auth;
 #[doc(hidden)]

@@ -71,7 +71,9 @@ pub fn sign_in_page() -> Response {
 }
 
 pub fn sign_in_page_with_error(error: HttpAuthError) -> Response {
-    let HttpError { status, message } = error.into();
+    let HttpError {
+        status, message, ..
+    } = error.into();
     (status, page(with_error_message(SIGN_IN_FORM, &message))).into_response()
 }
 

@@ -19,6 +19,8 @@ const BASE_URL_HEADER: &str = "x-pacsvault-base-url";
 pub struct HttpError {
     pub status: StatusCode,
     pub message: String,
+    /// The error code, if a request to the cluster failed.
+    pub code: Option<ErrorCode>,
 }
 
 impl HttpError {
@@ -26,6 +28,7 @@ impl HttpError {
         Self {
             status,
             message: message.into(),
+            code: None,
         }
     }
 }
@@ -40,7 +43,11 @@ impl From<RequestError> for HttpError {
             Class::Retry | Class::Unknown | Class::Exhausted => StatusCode::SERVICE_UNAVAILABLE,
             Class::Corrupt | Class::Bug => StatusCode::INTERNAL_SERVER_ERROR,
         };
-        Self::new(status, format!("{} [{}]", error.message, error.code))
+        Self {
+            status,
+            message: format!("{} [{}]", error.message, error.code),
+            code: Some(error.code),
+        }
     }
 }
 

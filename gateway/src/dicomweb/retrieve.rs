@@ -14,7 +14,7 @@ use axum::{
     response::{IntoResponse, Response},
 };
 use bytes::{Bytes, BytesMut};
-use futures::{StreamExt, TryStreamExt, stream};
+use futures::{StreamExt, TryStreamExt, future, stream};
 use pacsvault_coordinator::GetQuery;
 use pacsvault_dicom::{
     Patient,
@@ -32,7 +32,7 @@ use pacsvault_model::{
 use pacsvault_ports::peer::{Class, ErrorCode, Freshness, ListScope, RequestError};
 
 use super::{
-    media::{MediaRange, accepted_media},
+    media::{MediaRange, accepted_media, with_transfer_syntax},
     metadata,
     multipart::{self, Part},
     response::{HttpError, add_warning, base_url},
@@ -45,11 +45,12 @@ use crate::{
     gateway::attribute_value,
     listing,
     series_index::{Entry, content_write_id},
+    unreadable::{self, Omissions},
 };
 
 const DICOM_MEDIA_TYPE: &str = "application/dicom";
 /// The number of instances that are opened concurrently while a response is streamed.
-pub const PREFETCH_INSTANCES: usize = 3;
+const PREFETCH_INSTANCES: usize = 3;
 /// The number of frames that one request reads concurrently.
 const FRAME_READ_CONCURRENCY: usize = 8;
 /// Fewer frames are read concurrently if together they would exceed this size.
@@ -58,6 +59,8 @@ const FRAME_READ_AHEAD_BYTES: u64 = 16 << 20;
 const FRAMES_MAX: usize = 10_000;
 /// The default width and height of a thumbnail, in pixels.
 const THUMBNAIL_SIZE: (u32, u32) = (200, 200);
+const NO_ACCEPTABLE_SYNTAX: &str =
+    "cannot provide the instances in any requested transfer syntax; request transfer-syntax=*";
 
 type PathParameters = Path<HashMap<String, String>>;
 
@@ -66,6 +69,11 @@ fn not_acceptable(reason: impl Into<String>) -> HttpError {
 }
 
 fn conversion_failed(reason: ConvertError) -> HttpError {
+    if let ConvertError::Read(error) = &reason
+        && let Some(cause) = unreadable::cause(error)
+    {
+        return cause.into();
+    }
     if reason.is_temporary() {
         return HttpError::new(
             StatusCode::SERVICE_UNAVAILABLE,
@@ -169,9 +177,44 @@ fn has_patient_mismatch(instances: &[CommittedVersion], correction: &[Attribute]
         .is_some_and(|first| patients.any(|other| first.differs_from(&other)))
 }
 
+/// Returns whether the gateway has a way to send `version` in the transfer syntax `syntax`, which
+/// may be `*`. The conversion itself can still fail.
+fn can_provide(version: &CommittedVersion, syntax: &str) -> bool {
+    let stored_syntax = attribute_value(version.attributes(), tags::TRANSFER_SYNTAX_UID);
+    let can_encode = [
+        transfer_syntax::EXPLICIT_LITTLE,
+        transfer_syntax::IMPLICIT_LITTLE,
+    ]
+    .contains(&syntax);
+    syntax == "*"
+        || syntax == stored_syntax
+        || (can_encode && transfer_syntax::is_decodable(stored_syntax))
+}
+
+/// Returns the first of `media_ranges` in which all `instances` can be sent, or else the first in
+/// which some of them can be sent.
+fn select_media<'a>(
+    media_ranges: &'a [MediaRange],
+    instances: &[CommittedVersion],
+) -> Option<&'a MediaRange> {
+    let candidates = || {
+        media_ranges
+            .iter()
+            .filter(|media| media.accepts(DICOM_MEDIA_TYPE))
+    };
+    let decryptable = || instances.iter().filter(|version| version.details.is_some());
+    let suits = |media: &MediaRange, version: &CommittedVersion| {
+        let syntax = media.transfer_syntax.as_deref();
+        syntax.is_none_or(|syntax| can_provide(version, syntax))
+    };
+    candidates()
+        .find(|media| decryptable().all(|version| suits(media, version)))
+        .or_else(|| candidates().find(|media| decryptable().any(|version| suits(media, version))))
+}
+
 /// Opens an instance as a response part, with `correction` applied. It is transcoded if
 /// `target_syntax` differs from the stored transfer syntax.
-pub async fn instance_part(
+async fn instance_part(
     state: WebState,
     version: CommittedVersion,
     base: String,
@@ -188,21 +231,23 @@ pub async fn instance_part(
     let file = correct_file(reader.map_err(io::Error::other).boxed(), &correction).await;
     let file = file.map_err(|error| match error.downcast::<Exhausted>() {
         Ok(exhausted) => exhausted.into(),
-        Err(error) => not_acceptable(error.to_string()),
+        Err(error) => match error.downcast::<RequestError>() {
+            Ok(read_error) => read_error.into(),
+            Err(error) => not_acceptable(error.to_string()),
+        },
     })?;
     let Some(target_syntax) = target_syntax.filter(|target_syntax| *target_syntax != stored_syntax)
     else {
-        let content_type = if stored_syntax.is_empty() {
-            DICOM_MEDIA_TYPE.to_owned()
-        } else {
-            format!("{DICOM_MEDIA_TYPE}; transfer-syntax={stored_syntax}")
-        };
+        let content_type = with_transfer_syntax(DICOM_MEDIA_TYPE, &stored_syntax);
         return Ok(Part {
             content_type,
             location,
             content: file,
         });
     };
+    if !can_provide(&version, &target_syntax) {
+        return Err(not_acceptable(NO_ACCEPTABLE_SYNTAX));
+    }
     let file = convert::InputFile {
         chunks: file,
         size_bytes: version.commit.size_bytes,
@@ -225,10 +270,107 @@ pub async fn instance_part(
     .encode();
     let content = stream::iter([Ok(Bytes::from(meta)), Ok(data)]).boxed();
     Ok(Part {
-        content_type: format!("{DICOM_MEDIA_TYPE}; transfer-syntax={target_syntax}"),
+        content_type: with_transfer_syntax(DICOM_MEDIA_TYPE, &target_syntax),
         location,
         content,
     })
+}
+
+/// Opens `instances` in order, like [`instance_part`]. Those that are permanently unreadable are
+/// added to `omissions` instead. If there are several instances, so are those that cannot be
+/// transcoded or corrected.
+pub fn readable_parts(
+    state: WebState,
+    instances: Vec<CommittedVersion>,
+    base: String,
+    target_syntax: Option<String>,
+    correction: Vec<Attribute>,
+    omissions: Omissions,
+) -> stream::BoxStream<'static, Result<(CommittedVersion, Part), HttpError>> {
+    let is_transcoded = |version: &CommittedVersion| {
+        let stored_syntax = attribute_value(version.attributes(), tags::TRANSFER_SYNTAX_UID);
+        target_syntax
+            .as_ref()
+            .is_some_and(|target_syntax| target_syntax != stored_syntax)
+    };
+    let can_read_ahead = instances
+        .iter()
+        .all(|version| !is_transcoded(version) || convert::can_read_instance_ahead(version));
+    let concurrency = if can_read_ahead {
+        PREFETCH_INSTANCES
+    } else {
+        1
+    };
+    let has_several = instances.len() > 1;
+    let open = move |version: CommittedVersion| {
+        let part = instance_part(
+            state.clone(),
+            version.clone(),
+            base.clone(),
+            target_syntax.clone(),
+            applicable_to_instance(version.attributes(), &correction),
+        );
+        async move { (version, part.await) }
+    };
+    // The first chunk is awaited only when an instance is next in the response. A read that started
+    // earlier would occupy memory for as long as a slow client needs for the preceding instances.
+    let omit_unreadable = move |(version, part): (CommittedVersion, Result<Part, HttpError>)| {
+        let omissions = omissions.clone();
+        async move {
+            let started = async {
+                let mut part = part?;
+                part.content = unreadable::check_start(part.content).await?;
+                Ok::<_, HttpError>(part)
+            };
+            match started.await {
+                Err(HttpError {
+                    code: Some(code), ..
+                }) if code.is_unreadable() => {
+                    omissions.record(unreadable::instance_name(&version), code);
+                    None
+                }
+                Err(error) if has_several && error.status == StatusCode::NOT_ACCEPTABLE => {
+                    omissions.record(unreadable::instance_name(&version), ErrorCode::Unsupported);
+                    None
+                }
+                result => Some(result.map(|part| (version, part))),
+            }
+        }
+    };
+    stream::iter(instances)
+        .map(open)
+        .buffered(concurrency)
+        .filter_map(omit_unreadable)
+        .boxed()
+}
+
+/// Marks `response` as incomplete if some of the `instance_count` requested instances have already
+/// been omitted (`SPEC: PS3.18 §10.4.3.1`). Fails if all of them have been omitted.
+fn declare_omissions(
+    mut response: Response,
+    omissions: &Omissions,
+    instance_count: usize,
+) -> Result<Response, HttpError> {
+    if let Some(code) = omissions.total_failure(instance_count) {
+        if code == ErrorCode::Unsupported {
+            return Err(not_acceptable(
+                "none of the requested instances can be converted; request one of them to see \
+                 the reason",
+            ));
+        }
+        let message = "none of the requested instances is readable; check them with `pacsvault \
+                       study verify`";
+        return Err(RequestError::new(Class::Corrupt, code, message).into());
+    }
+    if omissions.declare() {
+        *response.status_mut() = StatusCode::PARTIAL_CONTENT;
+        response.headers_mut().remove(header::ETAG);
+        add_warning(
+            &mut response,
+            "the response is incomplete: instances that cannot be read or converted were omitted",
+        );
+    }
+    Ok(response)
 }
 
 /// Parses a `Range` header of the form `bytes=a-b`, `bytes=a-` or `bytes=-n` for content of
@@ -330,31 +472,9 @@ pub async fn instances_handler(
              /metadata for JSON",
         ));
     }
-    let instances = resolve_instances(&state, &path).await?;
-    let can_provide = |syntax: &str| {
-        let can_encode = [
-            transfer_syntax::EXPLICIT_LITTLE,
-            transfer_syntax::IMPLICIT_LITTLE,
-        ]
-        .contains(&syntax);
-        let mut stored_syntaxes = instances
-            .iter()
-            .map(|version| attribute_value(version.attributes(), tags::TRANSFER_SYNTAX_UID));
-        syntax == "*"
-            || stored_syntaxes.all(|stored_syntax| {
-                stored_syntax == syntax
-                    || (can_encode && transfer_syntax::is_decodable(stored_syntax))
-            })
-    };
-    let is_satisfiable = |media: &&MediaRange| {
-        media.accepts(DICOM_MEDIA_TYPE) && media.transfer_syntax.as_deref().is_none_or(can_provide)
-    };
-    let reason =
-        "cannot provide the instances in any requested transfer syntax; request transfer-syntax=*";
-    let media = media_ranges
-        .iter()
-        .find(is_satisfiable)
-        .ok_or_else(|| not_acceptable(reason))?;
+    let mut instances = resolve_instances(&state, &path).await?;
+    let media = select_media(&media_ranges, &instances)
+        .ok_or_else(|| not_acceptable(NO_ACCEPTABLE_SYNTAX))?;
     let target_syntax = media.transfer_syntax.clone().filter(|syntax| syntax != "*");
     let correction = study_correction(&state, &instances[0]).await?;
     let base = base_url(&headers);
@@ -383,34 +503,46 @@ pub async fn instances_handler(
             .into_response());
     }
     let is_mismatched = has_patient_mismatch(&instances, &correction);
-    let is_transcoded = |version: &CommittedVersion| {
-        let stored_syntax = attribute_value(version.attributes(), tags::TRANSFER_SYNTAX_UID);
-        target_syntax
-            .as_ref()
-            .is_some_and(|target_syntax| target_syntax != stored_syntax)
-    };
-    let can_read_ahead = instances
-        .iter()
-        .all(|version| !is_transcoded(version) || convert::can_read_instance_ahead(version));
-    let concurrency = if can_read_ahead {
-        PREFETCH_INSTANCES
-    } else {
-        1
-    };
-    let parts = stream::iter(instances).map(move |version| {
-        let correction = applicable_to_instance(version.attributes(), &correction);
-        instance_part(
-            state.clone(),
-            version,
-            base.clone(),
-            target_syntax.clone(),
-            correction,
-        )
-    });
-    Ok(warn_on_patient_mismatch(
-        multipart_response(DICOM_MEDIA_TYPE, parts.buffered(concurrency).boxed()).await?,
-        is_mismatched,
-    ))
+    // Failures that are known in advance come first, so that the headers can declare them.
+    if let Some(syntax) = &target_syntax {
+        instances.sort_by_key(|version| can_provide(version, syntax));
+    }
+    unreadable::move_undecryptable_to_front(&mut instances);
+    let instance_count = instances.len();
+    let omissions = Omissions::default();
+    let parts = readable_parts(
+        state,
+        instances,
+        base,
+        target_syntax,
+        correction,
+        omissions.clone(),
+    );
+    let last_part = stream::once(future::ready(omissions.clone()))
+        .filter_map(|omissions| future::ready(aborting_part(&omissions).map(Ok)));
+    let mut parts = parts.map_ok(|(_, part)| part).fuse();
+    // Omissions up to the first readable instance are declared in the headers, which must happen
+    // before `last_part` is evaluated.
+    let first = parts.try_next().await?;
+    let parts = stream::iter(first.map(Ok)).chain(parts).chain(last_part);
+    let parts = parts.map_err(|error| io::Error::other(error.message));
+    let response = multipart::response(DICOM_MEDIA_TYPE, parts);
+    let response = declare_omissions(response, &omissions, instance_count)?;
+    Ok(warn_on_patient_mismatch(response, is_mismatched))
+}
+
+/// Returns a part that lists the omitted instances and then aborts the response, if that is
+/// required. Its delimiter also completes the last readable instance.
+fn aborting_part(omissions: &Omissions) -> Option<Part> {
+    if !omissions.requires_abort() {
+        return None;
+    }
+    let report = stream::iter([Ok(Bytes::from(omissions.report()?))]);
+    Some(Part {
+        content_type: "text/plain".to_owned(),
+        location: unreadable::REPORT_NAME.to_owned(),
+        content: report.chain(unreadable::abort()).boxed(),
+    })
 }
 
 /// Streams `parts` as a multipart response. The first part is awaited before the headers are sent,
@@ -431,7 +563,7 @@ pub async fn metadata_handler(
     Path(path): PathParameters,
     headers: HeaderMap,
 ) -> Result<Response, HttpError> {
-    let instances = resolve_instances(&state, &path).await?;
+    let mut instances = resolve_instances(&state, &path).await?;
     let correction = study_correction(&state, &instances[0]).await?;
     let mut hasher = blake3::Hasher::new();
     for attribute in &correction {
@@ -451,18 +583,25 @@ pub async fn metadata_handler(
         return Ok((StatusCode::NOT_MODIFIED, [(header::ETAG, etag)]).into_response());
     }
     let is_mismatched = has_patient_mismatch(&instances, &correction);
-    let mut pieces = metadata::array(state, instances, correction, base_url(&headers));
+    unreadable::move_undecryptable_to_front(&mut instances);
+    let instance_count = instances.len();
+    let omissions = Omissions::default();
+    let base = base_url(&headers);
+    let mut pieces = metadata::array(state, instances, correction, base, omissions.clone());
     // Await the first piece, so that its failure can be reported as an HTTP status.
     let first = pieces.try_next().await?;
-    let body = Body::from_stream(stream::iter(first.map(Ok)).chain(pieces));
+    let abort = stream::once(future::ready(omissions.clone()))
+        .filter(|omissions| future::ready(omissions.requires_abort()))
+        .flat_map(|_| unreadable::abort());
+    let pieces = stream::iter(first.map(Ok)).chain(pieces);
+    let body = Body::from_stream(pieces.map_err(io::Error::other).chain(abort));
     let headers = [
         (header::CONTENT_TYPE, "application/dicom+json".to_owned()),
         (header::ETAG, etag),
     ];
-    Ok(warn_on_patient_mismatch(
-        (StatusCode::OK, headers, body).into_response(),
-        is_mismatched,
-    ))
+    let response = (StatusCode::OK, headers, body).into_response();
+    let response = declare_omissions(response, &omissions, instance_count)?;
+    Ok(warn_on_patient_mismatch(response, is_mismatched))
 }
 
 /// Returns the instance that a URL identifies, with its index entry. For a study or a series,
@@ -674,7 +813,7 @@ async fn frames_response(
         FrameRepresentation::Decoded => OCTET_STREAM.to_owned(),
     };
     let location = instance_url(base, &version);
-    let part_content_type = format!("{content_type}; transfer-syntax={response_syntax}");
+    let part_content_type = with_transfer_syntax(&content_type, &response_syntax);
     let largest_frame_bytes = frames.iter().map(frame_bytes).max().unwrap_or(0);
     let concurrency = if as_stored || convert::can_read_frame_ahead(&version) {
         usize::try_from(FRAME_READ_AHEAD_BYTES / largest_frame_bytes.max(1))
@@ -771,7 +910,7 @@ pub async fn bulk_data_handler(
                 .min()
                 .unwrap_or(entry.pixel_element_offset);
             let end = fragments()
-                .map(|(offset, length)| offset + length)
+                .map(|(offset, length)| offset.saturating_add(*length))
                 .max()
                 .unwrap_or(version.commit.size_bytes);
             (begin, end.saturating_sub(begin))

@@ -11,7 +11,12 @@ use axum::{
     response::{IntoResponse, Response},
     routing::{get, post},
 };
-use pacsvault_gateway_net::{http_server, request_limits};
+use pacsvault_gateway_net::{
+    browser_policy,
+    http_server::{self, Https},
+    request_limits,
+};
+use pacsvault_ports::auth_failures;
 use pacsvault_runtime::wall_now;
 use pacsvault_security::http_auth::{
     HttpAuthError, HttpAuthenticator, Interface, OIDC_PATH, WebRequest,
@@ -117,10 +122,6 @@ async fn handle(
     let headers = response.headers_mut();
     // Otherwise, a browser could show cached images and names after the session has ended.
     headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
-    headers.insert(
-        header::X_CONTENT_TYPE_OPTIONS,
-        HeaderValue::from_static("nosniff"),
-    );
     response
 }
 
@@ -229,5 +230,10 @@ pub async fn serve(
     let routes = request_limits::apply(routes, web.access.trusted_proxies.clone(), |error| {
         HttpError::from(error).into_response()
     });
-    http_server::serve(gateway.stopped(), listener, web.tls, routes).await
+    let routes = routes.layer(middleware::map_response(browser_policy::apply));
+    let https = web.tls.map(|settings| Https {
+        settings,
+        interface: auth_failures::Interface::Web,
+    });
+    http_server::serve(gateway.stopped(), listener, https, routes).await
 }

@@ -26,11 +26,12 @@ use axum::{
     response::{IntoResponse, Response},
     routing::{get, post},
 };
-use futures::{StreamExt, TryStreamExt, future::OptionFuture, stream};
-use pacsvault_dicom::{
-    correction::{applicable_to_instance, correct},
-    json as dicom_json,
+use futures::{
+    StreamExt, TryStreamExt,
+    future::{self, OptionFuture},
+    stream,
 };
+use pacsvault_dicom::{correction::correct, json as dicom_json};
 use pacsvault_gateway_net::limiter::AdmissionHandle;
 use pacsvault_model::{
     catalog::{CommittedVersion, command::Attribute, shares::SECRET_PREFIX},
@@ -42,19 +43,14 @@ use pacsvault_ports::{
     peer::ListScope,
     trace_context::{Actor, TraceContext},
 };
+use pacsvault_runtime::wall_now;
 use pacsvault_security::http_auth::WebRequest;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 use tokio::time::Instant;
 
-use super::{
-    auth::respond_in_context,
-    pages,
-    response::HttpError,
-    retrieve::{self, PREFETCH_INSTANCES, instance_part},
-    state::WebState,
-    zip,
-};
+use super::{auth::respond_in_context, pages, response::HttpError, retrieve, state::WebState, zip};
+use crate::unreadable::{self, Omissions};
 
 /// The prefix of all share URLs. No other route uses it, so a reverse proxy can expose only these
 /// routes.
@@ -102,7 +98,7 @@ pub fn routes(state: &WebState) -> Router<WebState> {
 }
 
 /// Hardens a response for external recipients: hides the details of server errors, and disables
-/// caching, referrers and content sniffing.
+/// caching and referrers.
 async fn harden_response(mut response: Response) -> Response {
     if response.status().is_server_error() {
         response = HttpError::new(
@@ -116,10 +112,6 @@ async fn harden_response(mut response: Response) -> Response {
     headers.insert(
         header::REFERRER_POLICY,
         HeaderValue::from_static("no-referrer"),
-    );
-    headers.insert(
-        header::X_CONTENT_TYPE_OPTIONS,
-        HeaderValue::from_static("nosniff"),
     );
     response
 }
@@ -152,21 +144,24 @@ async fn open_share(
         }
         return Err(invalid_link());
     }
+    let authenticator = &state.authenticator;
+    authenticator.admit_verification(web_request, secret, wall_now())?;
     let trace = TraceContext::current().with_actor(Some(Actor {
         token: secret.to_owned(),
         ..web_request.unidentified_actor()
     }));
-    let share = trace
+    let result = trace
         .clone()
         .attach(state.gateway.client.call(request))
-        .await
-        .map_err(|error| {
-            if error.is_denial() {
-                return invalid_link();
-            }
-            tracing::info!(code = %error.code, error = %error, "cannot open a share link");
-            HttpError::new(StatusCode::SERVICE_UNAVAILABLE, error.message)
-        })?;
+        .await;
+    authenticator.record_verification(web_request, secret, &result);
+    let share = result.map_err(|error| {
+        if error.is_denial() {
+            return invalid_link();
+        }
+        tracing::info!(code = %error.code, error = %error, "cannot open a share link");
+        HttpError::new(StatusCode::SERVICE_UNAVAILABLE, error.message)
+    })?;
     let local_scope = share
         .scope
         .parse::<ObjectScope>()
@@ -309,37 +304,42 @@ async fn download(
 }
 
 /// Streams the instances, as WADO-RS would return them, in one ZIP archive with the paths
-/// `SERIES/INSTANCE.dcm`. Each instance is looked up shortly before it is sent.
+/// `SERIES/INSTANCE.dcm`. Each instance is looked up shortly before it is sent. If instances are
+/// permanently unreadable, the archive ends with a file that lists them.
 async fn archive_response(
     state: WebState,
     active_share: ActiveShare,
 ) -> Result<Response, HttpError> {
     let (instances, correction) = shared_instances(&state, &active_share.study).await?;
     let client = state.gateway.client.clone();
-    let files = stream::iter(instances).map(move |version| {
-        let state = state.clone();
-        let correction = applicable_to_instance(version.attributes(), &correction);
-        async move {
-            let key = &version.commit.key;
-            let time = version.time;
-            let expected_bytes = version.commit.size_bytes;
-            let [series, instance] =
-                [key.series(), key.instance()].map(|uid| uid.map_or("", Uid::as_str));
-            let name = format!("{series}/{instance}.dcm");
-            let content = instance_part(state, version, String::new(), None, correction)
-                .await?
-                .content;
-            Ok(zip::File {
-                name,
-                time,
-                expected_bytes,
-                content,
-            })
-        }
+    let omissions = Omissions::default();
+    let latest_time = instances.iter().map(|version| version.time).max();
+    let parts = retrieve::readable_parts(
+        state,
+        instances,
+        String::new(),
+        None,
+        correction,
+        omissions.clone(),
+    );
+    let report = stream::once(future::ready(omissions)).filter_map(move |omissions| {
+        let file = omissions.report().map(|text| zip::File {
+            name: unreadable::REPORT_NAME.to_owned(),
+            time: latest_time.unwrap_or(WallMillis(0)),
+            expected_bytes: text.len() as u64,
+            content: stream::iter([Ok(text.into())]).boxed(),
+        });
+        future::ready(file.map(Ok))
     });
-    let files = files
-        .buffered(PREFETCH_INSTANCES)
-        .map_err(|error: HttpError| io::Error::other(error.message));
+    let files = parts
+        .map_ok(|(version, part)| zip::File {
+            name: format!("{}.dcm", unreadable::instance_name(&version)),
+            time: version.time,
+            expected_bytes: version.commit.size_bytes,
+            content: part.content,
+        })
+        .map_err(|error| io::Error::other(error.message))
+        .chain(report);
     let revalidate = move || {
         let client = client.clone();
         async move {

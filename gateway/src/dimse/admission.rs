@@ -12,7 +12,6 @@
 
 use std::{
     collections::BTreeSet,
-    io,
     net::IpAddr,
     sync::{Mutex, PoisonError},
     time::{Duration, Instant},
@@ -24,8 +23,10 @@ use pacsvault_authz::{
     policy,
 };
 use pacsvault_dicom::pdu::{AssociationParameters, Rejection};
-use pacsvault_ports::auth_failures::{self, Interface, Reason};
-use tokio_rustls::rustls;
+use pacsvault_ports::{
+    auth_failures::{self, Interface, Reason},
+    client_network::client_network,
+};
 
 use crate::{
     config::{Config, Peer, validate_ae_title},
@@ -275,7 +276,11 @@ impl DenialLog {
             logged.period_started_at = Some(now);
             logged.lines.clear();
         }
-        let same_address = logged.lines.iter().filter(|other| other.0 == line.0);
+        let network = client_network(line.0);
+        let same_address = logged
+            .lines
+            .iter()
+            .filter(|other| client_network(other.0) == network);
         let should_log = logged.lines.len() < LOG_LINES_MAX
             && same_address.count() < LOG_LINES_PER_ADDRESS_MAX
             && !logged.lines.contains(&line);
@@ -283,19 +288,6 @@ impl DenialLog {
             logged.lines.push(line);
         }
         should_log
-    }
-}
-
-/// Records a TLS handshake in the audit log if it failed because of the client's certificate. Other
-/// failures, such as those of a load balancer's health checks, are not attempts to authenticate.
-pub(super) fn report_failed_handshake(error: &io::Error, address: IpAddr) {
-    let cause = error.get_ref().and_then(|cause| cause.downcast_ref());
-    if matches!(
-        cause,
-        Some(rustls::Error::NoCertificatesPresented | rustls::Error::InvalidCertificate(_))
-    ) {
-        let reason = Reason::InvalidCertificate;
-        auth_failures::report(Interface::Dimse, reason, Some(address), "");
     }
 }
 
@@ -401,5 +393,16 @@ mod tests {
         assert!(log.should_log(line(2, 0), now));
         assert!(!log.should_log(line(2, 0), now));
         assert!(log.should_log(line(2, 0), now + LOG_PERIOD));
+    }
+
+    #[test]
+    fn addresses_of_one_ipv6_network_share_their_log_lines() {
+        let log = DenialLog::default();
+        let now = Instant::now();
+        let logged_count = (0..1_000)
+            .map(|host| IpAddr::from([0x2001, 0xdb8, 0, 0, 0, 0, 0, host]))
+            .filter(|address| log.should_log((*address, "CT1".to_owned(), Denial::Unlisted), now))
+            .count();
+        assert_eq!(logged_count, LOG_LINES_PER_ADDRESS_MAX);
     }
 }

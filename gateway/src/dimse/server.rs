@@ -31,6 +31,7 @@ use pacsvault_gateway_net::{
 use pacsvault_model::origin::Endpoint;
 use pacsvault_ports::{
     BoxFuture,
+    auth_failures::Interface,
     trace_context::{Actor, TraceContext},
 };
 use tokio::{
@@ -38,12 +39,11 @@ use tokio::{
     net::{TcpListener, TcpStream},
     task::JoinSet,
 };
-use tokio_rustls::TlsAcceptor;
 
 use super::{
-    admission::{Attempt, Denial, DenialLog, report_failed_handshake},
+    admission::{Attempt, Denial, DenialLog},
     association::{Association, DimseRequest, NegotiatedContext, ReadTimeouts, Service},
-    command::{field, status},
+    command::{Command, field, status},
     commitment::{CommitmentService, Reporter, STORAGE_COMMITMENT_CLASS},
     find::FindService,
     retrieve::RetrieveService,
@@ -51,7 +51,7 @@ use super::{
     store::StoreService,
 };
 use crate::{
-    config::Peer,
+    config::{Peer, validate_ae_title},
     gateway::Gateway,
     peer_binding::{ClientCertificate, Connection},
 };
@@ -223,11 +223,8 @@ async fn handshake(
         .tls
         .as_ref()
         .ok_or_else(|| io::Error::other("no TLS certificate is configured; set dicom.tls"))?;
-    let acceptor = TlsAcceptor::from(tls::server_config(settings, &[]).map_err(io::Error::other)?);
-    let stream = acceptor
-        .accept(stream)
-        .await
-        .inspect_err(|error| report_failed_handshake(error, address))?;
+    let tls_config = tls::server_config(settings, &[]).map_err(io::Error::other)?;
+    let stream = tls::accept(tls_config, stream, Interface::Dimse, address).await?;
     let chain = stream.get_ref().1.peer_certificates();
     connection.certificate = chain
         .and_then(|chain| chain.first())
@@ -521,16 +518,28 @@ impl Services {
     }
 }
 
+/// Returns the subject to which a C-MOVE request sends instances, or `None` if `command` is another
+/// request or its Move Destination is invalid. The subject is sent to the nodes in a header, so the
+/// peer must not be able to choose its size.
+fn move_recipient(command: &Command) -> Option<String> {
+    if command.field() != field::C_MOVE {
+        return None;
+    }
+    let destination = command.0.ascii(tags::MOVE_DESTINATION);
+    validate_ae_title(&destination).ok()?;
+    Some(format!("ae/{destination}"))
+}
+
 impl Service for Services {
     fn serve(self: Arc<Self>, request: DimseRequest) -> BoxFuture<'static, io::Result<()>> {
-        let mut actor = Actor {
+        let recipient = move_recipient(&request.command);
+        let has_recipient = recipient.is_some();
+        let actor = Actor {
             client: format!("ae/{}", request.association.peer_ae_title),
             client_endpoint: self.endpoint,
+            recipient: recipient.unwrap_or_default(),
             ..Actor::default()
         };
-        if request.command.field() == field::C_MOVE {
-            actor.recipient = format!("ae/{}", request.command.0.ascii(tags::MOVE_DESTINATION));
-        }
         Box::pin(
             TraceContext::current()
                 .with_actor(Some(actor))
@@ -555,6 +564,13 @@ impl Service for Services {
                             self.store.handle(request).await
                         }
                         field::C_FIND if is_query(operation) => self.find.handle(request).await,
+                        field::C_MOVE if is_query(operation) && !has_recipient => {
+                            let response = request
+                                .command
+                                .response(status::MOVE_DESTINATION_UNKNOWN)
+                                .with_comment("the Move Destination is not a valid AE title");
+                            request.respond(&response).await
+                        }
                         field::C_MOVE if is_query(operation) => {
                             self.retrieve.handle_move(request).await
                         }
@@ -615,6 +631,17 @@ mod tests {
             peer,
             peer_is_scp,
         )
+    }
+
+    /// A peer sends a Move Destination that would exceed the header limit of a node connection.
+    #[test]
+    fn oversized_move_destination_is_not_forwarded() {
+        let recipient = |destination: &str| {
+            let command = Command::request(field::C_MOVE, 1);
+            move_recipient(&command.with_text(tags::MOVE_DESTINATION, destination))
+        };
+        assert_eq!(recipient("VIEWER").as_deref(), Some("ae/VIEWER"));
+        assert_eq!(recipient(&"A".repeat(20_000)), None);
     }
 
     const CT: &str = "1.2.840.10008.5.1.4.1.1.2";

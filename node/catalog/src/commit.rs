@@ -41,7 +41,7 @@ use crate::{
     erasure, instance_uids, keys,
     objects::{by_write_id, read_object, resolve},
     overlay::Overlay,
-    replacement,
+    replacement::{self, Decision},
     txn::Txn,
     validation::{already_committed, check_structure, current_encoding, next_version},
     versions::Versions,
@@ -110,7 +110,22 @@ pub(crate) fn commit(
             created: false,
         });
     }
-    replacement::check(txn, durability, commit, object.current.as_ref())?;
+    let current = object.current.as_ref();
+    match replacement::check(txn, durability, commit, latest_profile, current)? {
+        Decision::Store => {}
+        Decision::KeepOriginal(original) => {
+            record_deduplication(
+                txn.overlay,
+                txn.context,
+                commit.write_id,
+                original.commit.write_id,
+            )?;
+            return Ok(Outcome::Committed {
+                version: original,
+                created: false,
+            });
+        }
+    }
     let uid_claim = instance_uids::claim(txn, &versions.staging, &commit.key)?;
     if object.current.is_none() {
         replacement::check_uid_reuse(txn, commit, &uid_claim)?;

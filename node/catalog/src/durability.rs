@@ -339,6 +339,16 @@ pub(crate) fn lower_recorded(layout: &Layout, committed: &mut CommittedVersion) 
     committed.degraded = !covers(&committed.durability, &committed.durability_target);
 }
 
+/// Returns whether some stripe of `commit` stays unreadable even after all temporary outages have
+/// ended, because too many of its shards are corrupt, on fenced volumes or on removed nodes.
+pub(crate) fn is_permanently_lost(layout: &Layout, commit: &CommitRecord) -> bool {
+    let layout = without_outages(layout);
+    commit.stripes.iter().any(|stripe| {
+        let remaining = persisted_shards(stripe).filter(|shard| layout.is_available(shard.volume));
+        remaining.count() < commit.code.data()
+    })
+}
+
 /// Returns a copy of `layout` in which every node that is not removed and every volume that is not
 /// fenced is up.
 fn without_outages(layout: &Layout) -> Layout {

@@ -27,7 +27,7 @@
 //! |---|---|
 //! | Storage | `overlay`, `keys`, `tables`, `context`, [`state`], [`digest`] |
 //! | Records | [`trash`], [`objects`], `derived`, [`studies`], [`audit`], `txn` |
-//! | Rules | [`approval`], [`retention`], [`object_lock`], [`history`], [`tiering`], [`shares`], `durability`, `validation`, `write_quota` |
+//! | Rules | [`approval`], [`retention`], [`object_lock`], [`history`], [`tiering`], [`shares`], `durability`, [`durability_floor`], `validation`, `write_quota` |
 //! | Versions and layout | `versions`, `cluster`, [`lease`] |
 //! | Operations | [`deletion`], [`erasure`], `restore`, [`buckets`], [`access`], [`backup`], `instance_uids`, `replacement`, `commit`, `reencode`, [`repair`], [`key_rotation`] |
 //! | Dispatch | `command_audit`, `machine` |
@@ -45,6 +45,7 @@ pub mod deletion;
 mod derived;
 pub mod digest;
 mod durability;
+pub mod durability_floor;
 pub mod erasure;
 pub mod history;
 mod instance_uids;

@@ -4,7 +4,8 @@
 //!
 //! - The version keeps its number, content and data key. Only its compression, erasure code and
 //!   placement change.
-//! - The new encoding must meet the durability target of its profile.
+//! - The new encoding must meet the durability target of its profile. Protected data must also stay
+//!   above the [durability floor](crate::durability_floor).
 //! - The old write stays recorded as deleted by this entry, which authorizes garbage collection of
 //!   its shards.
 
@@ -17,7 +18,7 @@ use pacsvault_model::{
 use crate::{
     context::CommandError,
     durability::DurabilityChecker,
-    erasure, keys,
+    durability_floor, erasure, keys,
     objects::{by_write_id, read_version, resolve},
     tiering,
     txn::Txn,
@@ -73,6 +74,7 @@ pub(crate) fn replace(
     check_fences(commit, layout)?;
     erasure::check_not_canceled(txn.overlay, commit)?;
     let tolerated = durability.check(layout, commit, latest_profile, true)?;
+    durability_floor::check_encoding(txn.overlay, &stored, &tolerated)?;
     let committed = CommittedVersion {
         degraded: !covers(&tolerated, &latest_profile.durability_target),
         durability_target: latest_profile.durability_target.clone(),

@@ -13,47 +13,71 @@
 //! - The catalog cannot verify the content ID that a writer states. A write with the same content
 //!   ID is therefore exempt from these rules only if the current version does not meet its
 //!   durability target, because sending it again may then be the only way to restore it.
+//! - In a protected study, that exemption applies only if the current version is permanently lost.
+//!   Otherwise, that version stays current and repair restores it. The write is acknowledged with
+//!   the present durability of that version, or is rejected with a retryable error.
 //!
 //! Objects in buckets are not affected. They follow the versioning and Object Lock rules of S3.
 
 use pacsvault_model::{
-    catalog::{CommitRecord, Rejection},
+    catalog::{CommitRecord, CommittedVersion, Rejection},
     documents::{CORRECTION, DELETE_MARKER, is_disposable},
     ids::ObjectScope,
+    layout::{Profile, survival::covers},
     wire::v1,
 };
 
 use crate::{
     context::CommandError,
-    durability::DurabilityChecker,
+    durability::{DurabilityChecker, is_permanently_lost},
     instance_uids::Claim,
     objects::{is_protected, resolve},
     retention, state,
     txn::Txn,
 };
 
-/// Rejects `commit` unless it may become a new version in place of `current`.
+/// The result of a write that the rules for replacement do not reject.
+pub(crate) enum Decision {
+    /// The write becomes the current version.
+    Store,
+    /// The write is acknowledged with this version, which stays current.
+    KeepOriginal(Box<CommittedVersion>),
+}
+
+/// Decides whether `commit`, which was not deduplicated, becomes a new version in place of
+/// `current`. `latest_profile` is the latest version of the profile that the write requests.
 pub(crate) fn check(
     txn: &Txn<'_, '_>,
     durability: &mut DurabilityChecker,
     commit: &CommitRecord,
+    latest_profile: &Profile,
     current: Option<&v1::StoredVersion>,
-) -> Result<(), CommandError> {
+) -> Result<Decision, CommandError> {
     let Some(current) = current.filter(|current| is_protected(current)) else {
-        return Ok(());
+        return Ok(Decision::Store);
     };
     // A disaster recovery stores all versions of each object in order, and excludes other writers.
     if commit.key.study().is_none() || state::recovery_blocker(txn.overlay)?.is_some() {
-        return Ok(());
+        return Ok(Decision::Store);
     }
-    let current = resolve(txn.overlay, current.clone())?.commit;
+    let original = resolve(txn.overlay, current.clone())?;
+    let current = &original.commit;
     let is_same_content = current.content_id == commit.content_id
         && current.size_bytes == commit.size_bytes
         && !is_disposable(&commit.media_type)
         // A delete marker hides the object from readers, whatever its bytes are.
         && commit.media_type != DELETE_MARKER;
-    if is_same_content && !meets_target(txn, durability, &current) {
-        return Ok(());
+    if is_same_content && !meets_target(txn, durability, current) {
+        let study = ObjectScope::containing(&commit.key);
+        if retention::active_protection(txn.overlay, &study)?.is_none()
+            || is_permanently_lost(txn.layout, current)
+        {
+            return Ok(Decision::Store);
+        }
+        // A delete marker cannot be acknowledged in place of an object.
+        if current.media_type != DELETE_MARKER {
+            return keep_original(txn, durability, commit, latest_profile, original);
+        }
     }
     let (operation, alternative) = if is_same_content {
         (
@@ -72,7 +96,44 @@ pub(crate) fn check(
     if !is_correction {
         check_unprotected(txn, commit, &operation, alternative)?;
     }
-    check_permitted(txn, commit, &operation, alternative)
+    check_permitted(txn, commit, &operation, alternative)?;
+    Ok(Decision::Store)
+}
+
+/// Acknowledges `commit` with the present durability of `original`, which is protected and below
+/// its durability target. Rejects the write with a retryable error if it requires more.
+fn keep_original(
+    txn: &Txn<'_, '_>,
+    durability: &mut DurabilityChecker,
+    commit: &CommitRecord,
+    latest_profile: &Profile,
+    mut original: CommittedVersion,
+) -> Result<Decision, CommandError> {
+    let stripe = match durability.check(txn.layout, &original.commit, latest_profile, true) {
+        Err(Rejection::InsufficientRedundancy { stripe, .. }) => stripe,
+        _ => 0,
+    };
+    // The original may have been committed with a weaker target. The acknowledgment must then show
+    // that it falls short of the requested one.
+    if !covers(
+        original.durability_target.failures(),
+        &latest_profile.durability_target,
+    ) {
+        original.durability_target = latest_profile.durability_target.clone();
+    }
+    // The new shards are not used, so their durability is not compared with that of the original.
+    match durability.check_duplicate(txn.layout, original, commit.strict, latest_profile, &[]) {
+        Some(original) => Ok(Decision::KeepOriginal(Box::new(original))),
+        None => Err(Rejection::InsufficientRedundancy {
+            stripe,
+            reason: format!(
+                "{} is already stored, and a legal hold or a retention date prevents its \
+                 replacement; retry after its nodes have returned or repair has finished",
+                commit.key
+            ),
+        }
+        .into()),
+    }
 }
 
 /// Applies the rules for a replacement to a new instance whose SOP Instance UID is already used in

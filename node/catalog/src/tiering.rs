@@ -37,7 +37,7 @@ use pacsvault_model::{
 use crate::{
     audit::{self, AuditEvent},
     context::CommandError,
-    keys, objects,
+    durability_floor, keys, objects,
     overlay::Overlay,
     tables::{Table, parse_scope, read_message, scan_messages, scope_prefix},
     trash,
@@ -497,21 +497,19 @@ pub(crate) fn set_study_profile(
     let layout = txn.layout;
     let key = keys::study_profile(tenant, study);
     match profile {
-        Some(name) if !layout.profiles.contains_key(name) => {
-            return Err(Rejection::Unknown(format!("profile {name}")).into());
-        }
         Some(name) => {
+            let Some(assigned) = layout.profiles.get(name) else {
+                return Err(Rejection::Unknown(format!("profile {name}")).into());
+            };
+            let scope = ObjectScope::for_study(tenant, study.clone());
+            durability_floor::check_assignment(txn.overlay, &scope, assigned)?;
             txn.overlay.put(
                 key,
                 encode_framed(&v1::StudyProfileRecord {
                     profile: name.to_string(),
                 }),
             );
-            on_pinned(
-                txn.overlay,
-                &pacsvault_model::ids::ObjectScope::for_study(tenant, study.clone()),
-                txn.context.time,
-            )?;
+            on_pinned(txn.overlay, &scope, txn.context.time)?;
         }
         None if txn.overlay.get(&key)?.is_some() => txn.overlay.delete(key),
         None => {}

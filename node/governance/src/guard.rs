@@ -113,18 +113,24 @@ impl Service for Guard {
             .is_ok()
         }) {
             let node = &self.0.node;
+            let is_from_node = matches!(certificate_only.principal, Principal::Node(_));
+            let writable_shard = match &request {
+                Request::PutShard(put) if is_from_node => {
+                    shard_access::coordinated_write(actor.as_deref(), put)
+                }
+                Request::PutShard(put) => shard_access::check_write(node, &certificate_only, put),
+                _ => None,
+            };
+            if let Some(shard) = writable_shard {
+                let caller = certificate_only.principal;
+                return shard_access::write(node, caller, actor.as_deref(), &shard, request);
+            }
             match &request {
-                _ if matches!(certificate_only.principal, Principal::Node(_)) => {
+                _ if is_from_node => {
                     return node
                         .parts
                         .service
                         .handle(certificate_only.principal, request);
-                }
-                Request::PutShard(put) => {
-                    if let Some(key) = shard_access::writable_key(node, &certificate_only, put) {
-                        let caller = certificate_only.principal;
-                        return shard_access::write(node, caller, &key.tenant, request);
-                    }
                 }
                 Request::GetShard(_) => return self.read_shard(certificate_only, actor, request),
                 _ => {}
@@ -142,12 +148,32 @@ impl Service for Guard {
         let Principal::Node(sender) = caller else {
             return self.handle(caller, request);
         };
+        // The actor of a shard write grants nothing. It only selects whose limit applies.
+        let actor = current_actor()
+            .filter(|_| matches!(request, Request::PutShard(_)))
+            .map(|actor| actor.sender_only());
         let response = members::serve(Self(self.0.clone()), sender, key, request);
         Box::pin(
             TraceContext::current()
-                .with_actor(None)
+                .with_actor(actor)
                 .attach(async move { response.await.map_err(|Error(error)| error) }),
         )
+    }
+
+    fn is_revoked(&self, caller: &Principal, key: Digest) -> bool {
+        matches!(caller, Principal::Node(name) if members::is_revoked(&self.0.node, name, key))
+    }
+
+    fn admit_revoked(
+        &self,
+        caller: &Principal,
+        key: Digest,
+        method: Option<Method>,
+    ) -> Result<(), RequestError> {
+        let Principal::Node(sender) = caller else {
+            return Ok(());
+        };
+        members::admit_revoked(&self.0.node, sender, key, method).map_err(|Error(error)| error)
     }
 
     fn before_upload(

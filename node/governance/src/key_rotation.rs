@@ -5,10 +5,10 @@
 //! - A `Rewrap` command replaces the only wrapped copy of a key in the catalog. It enters the log
 //!   only on a node that has computed the same value from the old one with its own keyring. That
 //!   node appends the command itself and never forwards it.
-//! - A node that has the keyring rejects new objects that use a retired key generation, because no
-//!   process with a current keyring could read them. It also rejects generations after the next
-//!   one. While a study needs a missing generation, no patient of its tenant can be looked up for a
-//!   hold or an erasure, so one rotation must be enough to end that state.
+//! - A node that has the keyring rejects new objects that use a key generation which it lacks. No
+//!   process with a current keyring could read an object of a retired generation. While a study
+//!   needs any missing generation, no patient of its tenant can be looked up for a hold or an
+//!   erasure.
 
 use std::collections::BTreeSet;
 
@@ -159,41 +159,45 @@ fn verify(
     )))
 }
 
-/// Rejects a commit that uses a key generation which this node's keyring has retired, or which is
-/// more than one rotation ahead of it.
+/// Rejects a commit that uses a key generation which this node's keyring lacks.
 pub fn check_generations(node: &LocalNode, commit: &CommitRecord) -> Result<(), Error> {
     let Ok(keyring) = node.parts.keys.for_read() else {
         return Ok(());
     };
-    let Some(cause) = describe_unusable_generation(&keyring, &commit.encryption) else {
+    let Some((class, cause)) = describe_unusable_generation(&keyring, &commit.encryption) else {
         return Ok(());
     };
     let text = format!(
         "cannot store the object: {cause}; install the current keyring for {} and on every node",
         commit.coordinator
     );
-    Err(RequestError::new(Class::Reject, ErrorCode::KeysUnavailable, text).into())
+    Err(RequestError::new(class, ErrorCode::KeysUnavailable, text).into())
 }
 
-/// Describes the first generation in `encryption` that a new object must not use.
+/// Returns the error class and the cause for the first generation in `encryption` that `keyring`
+/// lacks.
 ///
-/// The next generation is allowed, because a writer may receive the new keyring before this node.
-fn describe_unusable_generation(keyring: &Keyring, encryption: &Encryption) -> Option<String> {
-    let oldest = *keyring.generations.keys().next()?;
+/// The error for a later generation is retryable, because a writer may receive the new keyring
+/// before this node. The writer then tries the other nodes.
+fn describe_unusable_generation(
+    keyring: &Keyring,
+    encryption: &Encryption,
+) -> Option<(Class, String)> {
     let newest = *keyring.generations.keys().next_back()?;
     let number = [&encryption.key, &encryption.study, &encryption.series]
         .into_iter()
         .filter(|encrypted| !encrypted.is_empty())
         .map(|encrypted| generation(encrypted))
-        .find(|number| !(oldest..=newest.saturating_add(1)).contains(number))?;
-    Some(if number < oldest {
-        format!("it is encrypted with key generation {number}, which has been retired")
-    } else {
-        format!(
-            "it is encrypted with key generation {number}, but the newest generation on this node \
-             is {newest}"
-        )
-    })
+        .find(|number| !keyring.generations.contains_key(number))?;
+    if number < newest {
+        let cause = format!("it is encrypted with key generation {number}, which has been retired");
+        return Some((Class::Reject, cause));
+    }
+    let cause = format!(
+        "it is encrypted with key generation {number}, but the newest generation on this node is \
+         {newest}"
+    );
+    Some((Class::Retry, cause))
 }
 
 /// Returns a warning if stored data needs a generation that this node's keyring lacks, or if this
@@ -240,7 +244,13 @@ mod tests {
     #[test]
     fn commit_cannot_use_a_generation_that_will_never_exist() {
         let keyring = Keyring::initial(ClusterId([7; 16]), &RootKey::new([1; 32]));
-        for (number, is_allowed) in [(0, false), (1, true), (2, true), (3, false)] {
+        let cases = [
+            (0, Some(Class::Reject)),
+            (1, None),
+            (2, Some(Class::Retry)),
+            (3, Some(Class::Retry)),
+        ];
+        for (number, expected_class) in cases {
             for field in 0..3 {
                 let mut encryption = Encryption::placeholder(WriteId([0; 16]));
                 let fields = [
@@ -250,7 +260,8 @@ mod tests {
                 ];
                 *fields[field] = u32::to_be_bytes(number).repeat(17).into();
                 let cause = describe_unusable_generation(&keyring, &encryption);
-                assert_eq!(cause.is_none(), is_allowed, "{number} in field {field}");
+                let class = cause.map(|(class, _)| class);
+                assert_eq!(class, expected_class, "{number} in field {field}");
             }
         }
     }

@@ -55,6 +55,8 @@ pub struct GovernanceParts {
     pub service: Arc<dyn Service>,
     /// Returns the catalog replica, or `None` until the node is a cluster member.
     pub replica: Box<dyn Fn() -> Option<Arc<dyn Replica>> + Send + Sync>,
+    /// Returns the number of bytes that clients can still write to the node's volumes.
+    pub free_bytes: Box<dyn Fn() -> u64 + Send + Sync>,
     /// The transport to the nodes that store shards.
     pub peer: Arc<dyn Peer>,
     /// The encryption keys. A node without a keyring can still perform the operations that do not

@@ -7,7 +7,8 @@
 //! # Invariants
 //!
 //! - Membership is checked for each request, so a removal also applies to open connections.
-//! - A node never acts for anyone else: the `Actor` of its request is discarded.
+//! - A node never acts for anyone else: the `Actor` of its request is discarded, except to count a
+//!   shard against its sender.
 //! - A lagging replica does not mistake a new member for a removed node. It denies a request only
 //!   if its catalog contains the revocation, which is permanent. It returns a retryable error to a
 //!   node that it does not know.
@@ -23,7 +24,7 @@ use pacsvault_model::{
 };
 use pacsvault_ports::{
     auth_failures::Reason,
-    peer::{Class, ErrorCode, Reply, Request, RequestError, Service},
+    peer::{Class, ErrorCode, Method, Reply, Request, RequestError, Service},
 };
 
 use crate::{
@@ -45,7 +46,7 @@ enum Standing {
 }
 
 /// Serves a request from the node `sender`, whose certificate contains `key`. It must run in a
-/// context without an `Actor`.
+/// context without an `Actor`, unless the request is a `PutShard`, whose authorization ignores it.
 pub async fn serve(
     guard: Guard,
     sender: NodeName,
@@ -67,8 +68,7 @@ pub async fn serve(
         }
         (Standing::Revoked, Request::Raft(_)) if is_departing_voter(node, &sender, key)? => {}
         (Standing::Revoked, _) => {
-            failures::count(node, None, Reason::InvalidCertificate, &caller.to_string());
-            return Err(revocation_error(&sender, &request));
+            return Err(reject_revoked(node, &sender, Some(request.method())));
         }
     }
     match &mut request {
@@ -84,16 +84,39 @@ pub async fn serve(
     Ok(guard.handle(caller, request).await?)
 }
 
-/// Returns the error for a request with a revoked certificate.
+/// Returns whether the local replica knows that `key` is revoked. If the catalog cannot be read,
+/// [`serve`] reports the error.
+pub fn is_revoked(node: &LocalNode, name: &NodeName, key: Digest) -> bool {
+    matches!(standing(node, name, Some(key)), Ok(Standing::Revoked))
+}
+
+/// Rejects a call with a revoked key before its request is received, unless [`serve`] may accept
+/// that request.
+pub fn admit_revoked(
+    node: &LocalNode,
+    sender: &NodeName,
+    key: Digest,
+    method: Option<Method>,
+) -> Result<(), Error> {
+    match method {
+        Some(Method::OkToStop) => Ok(()),
+        Some(Method::Raft) if is_departing_voter(node, sender, Some(key))? => Ok(()),
+        Some(_) | None => Err(reject_revoked(node, sender, method)),
+    }
+}
+
+/// Counts a call with a revoked certificate as a failed authentication, and returns its error.
 ///
 /// A removed node that is still running passes the errors of most requests on to its own clients.
 /// These errors are retryable, so that the clients continue with another node. The requests with
 /// which a process first contacts the cluster fail permanently.
-fn revocation_error(sender: &NodeName, request: &Request) -> Error {
+fn reject_revoked(node: &LocalNode, sender: &NodeName, method: Option<Method>) -> Error {
+    let subject = Principal::Node(sender.clone()).to_string();
+    failures::count(node, None, Reason::InvalidCertificate, &subject);
     let text = node_keys::describe_revocation(sender);
     if matches!(
-        request,
-        Request::Status | Request::Join(_) | Request::GetLayout(_)
+        method,
+        None | Some(Method::Status | Method::Join | Method::GetLayout)
     ) {
         denied(text)
     } else {

@@ -11,7 +11,8 @@
 //! - After a write has been committed, a shard with its ID is accepted only if it has the
 //!   committed key and bytes. A volume never replaces an intact shard, but without this rule a
 //!   caller could replace a corrupt one, or occupy the volumes that repair needs.
-//! - Every accepted shard passes the limit in [`crate::uncommitted`].
+//! - Every accepted shard passes the limits in [`crate::uncommitted`], unless a node sends it for
+//!   itself.
 
 use pacsvault_authz::{GrantScope, Permission, Requester, policy::decide};
 use pacsvault_catalog::objects;
@@ -26,17 +27,31 @@ use pacsvault_model::{
 use pacsvault_ports::{
     BoxFuture,
     peer::{PutShard, Reply, Request, RequestError},
+    trace_context::Actor,
 };
 
 use crate::{
     context::RequestContext,
     error::{Error, denied},
     local::LocalNode,
-    uncommitted,
+    uncommitted::{self, Sender, ShardUse},
 };
 
 const READ_SHARD: Permission = Permission::READ.for_action("read-shard");
 const WRITE_SHARD: Permission = Permission::STORE_OR_CORRECT.for_action("write-shard");
+
+/// A shard that may be written.
+pub struct WritableShard {
+    tenant: Tenant,
+    shard_use: ShardUse,
+}
+
+/// The result of comparing a shard with the commit record of its write.
+enum Comparison {
+    Consistent(ShardUse),
+    /// The shard contradicts a committed write in this scope.
+    Conflict(ObjectScope),
+}
 
 /// Returns whether the certificate in `requester` alone allows it to receive the shard with this
 /// header. If it does not, [`serve`] makes the final decision.
@@ -45,24 +60,50 @@ pub fn allows_read(node: &LocalNode, requester: &Requester, header: &ShardHeader
     scope.is_ok_and(|scope| has_permission(node, requester, READ_SHARD, &scope))
 }
 
-/// Returns the key in the shard's label if the certificate in `requester` alone allows it to write
-/// the shard. If it does not, [`serve`] makes the final decision.
-pub fn writable_key(node: &LocalNode, requester: &Requester, put: &PutShard) -> Option<ObjectKey> {
-    labeled_key(&put.header).ok().filter(|key| {
-        has_permission(node, requester, WRITE_SHARD, &ObjectScope::containing(key))
-            && conflicting_scope(node, key, put).is_ok_and(|conflict| conflict.is_none())
+/// Returns `Some` if the certificate in `requester` alone allows it to write the shard. If it does
+/// not, [`serve`] makes the final decision.
+pub fn check_write(
+    node: &LocalNode,
+    requester: &Requester,
+    put: &PutShard,
+) -> Option<WritableShard> {
+    let key = labeled_key(&put.header).ok()?;
+    if !has_permission(node, requester, WRITE_SHARD, &ObjectScope::containing(&key)) {
+        return None;
+    }
+    match compare_with_commit(node, &key, put).ok()? {
+        Comparison::Consistent(shard_use) => Some(WritableShard {
+            tenant: key.tenant,
+            shard_use,
+        }),
+        Comparison::Conflict(_) => None,
+    }
+}
+
+/// Returns `Some` if a node sends the shard for an upload that it coordinates for `actor`. That node
+/// has authorized the upload and chosen its write ID.
+pub fn coordinated_write(actor: Option<&Actor>, put: &PutShard) -> Option<WritableShard> {
+    if put.repair || actor?.principal.is_none() {
+        return None;
+    }
+    Some(WritableShard {
+        tenant: labeled_key(&put.header).ok()?.tenant,
+        shard_use: ShardUse::Pending,
     })
 }
 
-/// Serves an authorized `PutShard` request, unless `caller` has too many uncommitted shards.
+/// Serves an authorized `PutShard` request, unless its sender has too many uncommitted shards.
 pub fn write(
     node: &LocalNode,
     caller: Principal,
-    tenant: &Tenant,
+    actor: Option<&Actor>,
+    shard: &WritableShard,
     request: Request,
 ) -> BoxFuture<'static, Result<Reply, RequestError>> {
-    let charged = match &request {
-        Request::PutShard(put) => uncommitted::charge(node, &caller, tenant, put),
+    let charged = match (&request, Sender::of(&caller, actor)) {
+        (Request::PutShard(put), Some(sender)) => {
+            uncommitted::charge(node, &sender, &shard.tenant, put, shard.shard_use)
+        }
         _ => Ok(None),
     };
     match charged {
@@ -82,8 +123,11 @@ pub async fn serve(context: &RequestContext<'_>, request: Request) -> Result<Rep
     }
     if let Request::PutShard(put) = &request {
         let key = labeled_key(&put.header)?;
-        authorize_write(context, &key, put).await?;
-        return Ok(write(context.node, context.caller.clone(), &key.tenant, request).await?);
+        let shard = WritableShard {
+            shard_use: authorize_write(context, &key, put).await?,
+            tenant: key.tenant,
+        };
+        return Ok(write(context.node, context.caller.clone(), None, &shard, request).await?);
     }
     let reply = context.call_service(request).await?;
     if let Reply::GetShard(shard) = &reply {
@@ -100,11 +144,12 @@ async fn authorize_write(
     context: &RequestContext<'_>,
     key: &ObjectKey,
     put: &PutShard,
-) -> Result<(), Error> {
+) -> Result<ShardUse, Error> {
     let scope = ObjectScope::containing(key);
     context.require(WRITE_SHARD, Some(&scope)).await?;
-    let Some(conflict) = conflicting_scope(context.node, key, put)? else {
-        return Ok(());
+    let conflict = match compare_with_commit(context.node, key, put)? {
+        Comparison::Consistent(shard_use) => return Ok(shard_use),
+        Comparison::Conflict(scope) => scope,
     };
     let event = context.describe_access(WRITE_SHARD.action, [conflict]);
     context.record_denial(event).await;
@@ -130,25 +175,41 @@ fn labeled_key(header: &ShardHeader) -> Result<ObjectKey, InvalidField> {
         .map_err(|_| InvalidField::new("header.label", "must be an encoded ShardLabel"))
 }
 
-/// Returns the scope of the committed write that `put` contradicts, if there is one. `key` is the
-/// key in the shard's label.
+/// Compares `put` with the commit record of its write, if there is one. `key` is the key in the
+/// shard's label.
 ///
 /// A matching shard is normal: a coordinator commits without waiting for the slowest volumes.
-fn conflicting_scope(
+fn compare_with_commit(
     node: &LocalNode,
     key: &ObjectKey,
     put: &PutShard,
-) -> Result<Option<ObjectScope>, Error> {
+) -> Result<Comparison, Error> {
     let Ok(view) = node.view() else {
-        return Ok(None);
+        return Ok(Comparison::Consistent(ShardUse::Pending));
     };
     let Some(version) = objects::by_write_id(view.as_ref(), put.header.id.write_id)? else {
-        return Ok(None);
+        return Ok(Comparison::Consistent(ShardUse::Pending));
     };
+    let commit = &version.commit;
+    let is_deleted = version.deleted.is_some();
     // The bytes of a deleted version do not matter, because garbage collection removes them.
-    let is_consistent = version.commit.key == *key
-        && (version.deleted.is_some() || has_committed_bytes(&version.commit, put));
-    Ok((!is_consistent).then(|| ObjectScope::containing(&version.commit.key)))
+    let is_consistent = commit.key == *key && (is_deleted || has_committed_bytes(commit, put));
+    Ok(if !is_consistent {
+        Comparison::Conflict(ObjectScope::containing(&commit.key))
+    } else if !is_deleted && has_committed_volume(commit, put) {
+        Comparison::Consistent(ShardUse::Referenced)
+    } else {
+        Comparison::Consistent(ShardUse::Surplus)
+    })
+}
+
+fn has_committed_volume(commit: &CommitRecord, put: &PutShard) -> bool {
+    let id = put.header.id;
+    let index = usize::try_from(id.stripe.0).unwrap_or(usize::MAX);
+    commit
+        .stripes
+        .get(index)
+        .is_some_and(|stripe| stripe.placement.get(usize::from(id.shard.0)) == Some(&put.volume))
 }
 
 fn has_committed_bytes(commit: &CommitRecord, put: &PutShard) -> bool {

@@ -8,8 +8,9 @@
 //!
 //! - A rewrite counts as complete only when every file that may contain an old value is gone from
 //!   the directory. RocksDB's C API does not report whether a manual compaction succeeded.
-//! - A rewrite does not start unless the disk has room for a second copy of the store. A compaction
-//!   that fills the disk would stop the replica, and all replicas rewrite at about the same time.
+//! - A rewrite does not start unless the disk has free space for a second copy of the store. A
+//!   compaction that fills the disk would stop the replica, and all replicas rewrite at about the
+//!   same time.
 
 use std::{
     collections::BTreeSet,

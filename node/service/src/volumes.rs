@@ -117,6 +117,16 @@ impl LocalVolumes {
             .collect()
     }
 
+    /// Returns the number of bytes that clients can still write to the volumes that are up.
+    pub fn client_free_bytes(&self) -> u64 {
+        self.statuses()
+            .iter()
+            .filter(|status| status.state == VolumeState::Up)
+            .filter_map(|status| self.get(status.volume))
+            .map(|local_volume| local_volume.volume.client_free_bytes())
+            .sum()
+    }
+
     fn local_status(
         &self,
         id: VolumeId,

@@ -74,12 +74,19 @@ pub(super) async fn authorize(
         Ok(actor) => actor,
         Err(denial) => return denial_response(&denial, is_page),
     };
+    let token = actor.token.clone();
     let serve = async {
         let check = Box::new(v1::CheckAccessRequest {
             require_role: true,
             ..v1::CheckAccessRequest::default()
         });
-        match console.backend.request(check).await {
+        let result = console.backend.request(check).await;
+        if !token.is_empty() {
+            console
+                .authenticator
+                .record_verification(&web_request, &token, &result);
+        }
+        match result {
             Ok(_) => next.run(request).await,
             Err(error) if error.is_denial() => {
                 let mut response = if error.code == ErrorCode::Unauthenticated {

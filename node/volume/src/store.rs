@@ -226,6 +226,12 @@ impl Store {
         }
     }
 
+    /// Returns the free space beyond the reserve that client writes must leave.
+    pub fn client_free_bytes(&self) -> u64 {
+        let reserve_bytes = self.capacity.reserve_bytes(Purpose::Client);
+        self.capacity.free_bytes().saturating_sub(reserve_bytes)
+    }
+
     /// Returns the resource that the process or the host currently lacks, with the error message
     /// that revealed the shortage.
     pub fn resource_shortage(&self) -> Option<(ResourceShortage, String)> {

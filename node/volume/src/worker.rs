@@ -332,6 +332,11 @@ impl Volume {
         self.shared.store.status()
     }
 
+    /// See [`Store::client_free_bytes`].
+    pub fn client_free_bytes(&self) -> u64 {
+        self.shared.store.client_free_bytes()
+    }
+
     /// Runs `work` on a blocking thread.
     fn run_blocking<T: Send + 'static>(
         &self,

@@ -3,7 +3,10 @@
 use std::{fs, io::Write, path::Path};
 
 use bytes::Bytes;
-use flate2::{Compression, write::DeflateEncoder};
+use flate2::{
+    Compression,
+    write::{DeflateEncoder, GzEncoder},
+};
 use futures::{StreamExt, TryStreamExt, stream};
 use pacsvault_dicom::{
     Encoding, INDEXED,
@@ -20,13 +23,14 @@ use pacsvault_dicom::{
     tags, transfer_syntax,
 };
 use pacsvault_gateway::{
+    convert,
     correction::{correct_file, correct_metadata},
     dimse::{
         command::{Command, field, status},
         commitment,
         find::matching_keys,
     },
-    series_index::EntryBuilder,
+    series_index::{self, EntryBuilder},
 };
 use pacsvault_model::catalog::command::Attribute;
 use pacsvault_ports::peer::FindLevel;
@@ -142,6 +146,46 @@ pub fn series_index_entry(input: &[u8]) -> bool {
     };
     assert!(entry.frames.as_ref().map_or(0, Vec::len) <= input.len());
     true
+}
+
+pub fn index_seeds() -> Vec<Vec<u8>> {
+    to_seeds(&[series_index::fuzzing::example_text()])
+}
+
+/// The input is compressed first, because an attacker would compute the gzip checksum too.
+pub fn stored_series_index(input: &[u8]) -> bool {
+    let mut encoder = GzEncoder::new(Vec::new(), Compression::none());
+    encoder.write_all(input).expect("enough memory");
+    let file = encoder.finish().expect("enough memory");
+    series_index::fuzzing::stored_index(&file, input.len() as u64)
+}
+
+pub fn conversion_seeds() -> Vec<Vec<u8>> {
+    let image = native_image();
+    let syntaxes = [
+        transfer_syntax::EXPLICIT_LITTLE,
+        transfer_syntax::DEFLATED,
+        "1.2.840.10008.1.2.4.50",
+    ];
+    let seed = |syntax| [&b"512,512,16,2,"[..], &file(syntax, &image)].concat();
+    syntaxes.map(seed).into()
+}
+
+/// The input consists of four attributes in the catalog and a file, separated by commas. A writer
+/// can choose these attributes independently of the file.
+pub fn conversion_limits(input: &[u8]) -> bool {
+    let size_tags = [
+        tags::ROWS,
+        tags::COLUMNS,
+        tags::BITS_ALLOCATED,
+        tags::NUMBER_OF_FRAMES,
+    ];
+    let mut parts = input.splitn(size_tags.len() + 1, |byte| *byte == b',');
+    let attributes = size_tags.map(|tag| Attribute {
+        tag,
+        value: String::from_utf8_lossy(parts.next().unwrap_or_default()).into_owned(),
+    });
+    convert::fuzzing::plan(parts.next().unwrap_or_default(), &attributes)
 }
 
 fn correction() -> [Attribute; 1] {

@@ -7,10 +7,11 @@ use std::{
 };
 
 use bytes::{Buf, Bytes};
+use http::HeaderMap;
 use hyper::body::{Body, Frame};
 use pacsvault_model::wire::Entry;
-use pacsvault_ports::peer::{Method, Principal, Reply, Request};
-use pacsvault_transport::frames::read_message;
+use pacsvault_ports::peer::{Class, ErrorCode, Method, Principal, Reply, Request, RequestError};
+use pacsvault_transport::{frames::read_message, fuzzing, status::status_from_error};
 use prost::{
     Message,
     encoding::{WireType, encode_key, encode_varint},
@@ -29,13 +30,45 @@ const DEPTH_MAX: usize = 6;
 pub fn header_seeds() -> Vec<Vec<u8>> {
     to_seeds(&[
         "POST /\npacsvault-for: ae/CT1\npacsvault-client-endpoint: 192.0.2.1\n\
-         pacsvault-principal: gateway/main\nauthorization: Bearer a.b.c\n\n",
+         pacsvault-principal: gateway/main\nauthorization: Bearer a.b.c\n\
+         grpc-timeout: 500m\npacsvault-node: a1\nx-request-id: 0123456789abcdef\n\n",
     ])
 }
 
 pub fn grpc_headers(input: &[u8]) -> bool {
-    parse_request(input)
-        .is_some_and(|request| pacsvault_transport::read_actor_headers(request.headers()).is_ok())
+    parse_request(input).is_some_and(|request| fuzzing::request_headers(request.headers()))
+}
+
+/// Returns an error whose status contains both an `ErrorInfo` and a `RetryInfo`.
+fn example_error() -> RequestError {
+    RequestError::new(Class::Retry, ErrorCode::Overloaded, "the node is busy")
+}
+
+/// The seed has the syntax of a request, but only its headers are used.
+pub fn status_seeds() -> Vec<Vec<u8>> {
+    let mut headers = HeaderMap::new();
+    status_from_error(&example_error())
+        .add_header(&mut headers)
+        .expect("valid headers");
+    let mut seed = b"POST /\n".to_vec();
+    for (name, value) in &headers {
+        seed.extend([name.as_str().as_bytes(), b": ", value.as_bytes(), b"\n"].concat());
+    }
+    seed.push(b'\n');
+    vec![seed]
+}
+
+/// A compromised node controls the status that its callers parse.
+pub fn grpc_status(input: &[u8]) -> bool {
+    parse_request(input).is_some_and(|request| fuzzing::response_status(request.headers().clone()))
+}
+
+pub fn details_seeds() -> Vec<Vec<u8>> {
+    to_seeds(&[status_from_error(&example_error()).details()])
+}
+
+pub fn grpc_status_details(input: &[u8]) -> bool {
+    fuzzing::status_details(input)
 }
 
 struct PiecewiseBody(vec::IntoIter<Bytes>);

@@ -10,7 +10,9 @@ use http::Request;
 use pacsvault_gateway::dicomweb;
 use pacsvault_gateway_net::proxy_protocol;
 use pacsvault_gateway_s3 as s3;
+use pacsvault_model::ids::WallMillis;
 use pacsvault_security::{
+    http_auth::{AccessSettings, HttpAuthenticator, Interface},
     http_request::{RequestSource, bearer_token, cookie},
     networks::Networks,
     oidc,
@@ -68,6 +70,40 @@ pub fn http_credentials(input: &[u8]) -> bool {
     let token = bearer_token(headers);
     let session = cookie(headers, "session");
     source.is_ok() && token.is_ok() && session.is_ok()
+}
+
+pub fn web_seeds() -> Vec<Vec<u8>> {
+    to_seeds(&[
+        "GET /\nhost: localhost:8042\norigin: http://localhost:8042\n\
+         cookie: pacsvault_web_8042_session=1; pacsvault_web_8042_login=2\n\n",
+        "GET /\nhost: [::1]:8042\nauthorization: Bearer eyJ.a.b\nsec-fetch-site: none\n\
+         pacsvault-purpose: treatment\n\n",
+        "GET /\nhost: 127.0.0.1\nauthorization: Bearer abc\nx-forwarded-for: 127.0.0.1\n\n",
+    ])
+}
+
+/// Parses a request as DICOMweb and the console do. Even if anonymous access is allowed, a remote
+/// client must be admitted only with a user's token, which the cluster then verifies.
+pub fn web_authentication(input: &[u8]) -> bool {
+    let Some(request) = parse_request(input) else {
+        return false;
+    };
+    let settings = AccessSettings {
+        allow_anonymous: true,
+        ..AccessSettings::default()
+    };
+    let authenticator =
+        HttpAuthenticator::new(Interface::Web, 8042, settings).expect("valid settings");
+    let parse = |address: [u8; 4]| {
+        let remote = SocketAddr::from((address, 4000));
+        authenticator.parse(remote, false, request.version(), request.headers())
+    };
+    if let Ok(remote_request) = parse([198, 51, 100, 1])
+        && let Ok(actor) = authenticator.authenticate(&remote_request, WallMillis(0))
+    {
+        assert!(!actor.token.is_empty());
+    }
+    parse([127, 0, 0, 1]).is_ok()
 }
 
 pub fn token_seeds() -> Vec<Vec<u8>> {

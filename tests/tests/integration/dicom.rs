@@ -37,7 +37,7 @@ fn dicom_services_stay_correct_after_site_loss_and_gateway_crash() -> anyhow::Re
             "[web.tls]\n{certificate}\n[dicom.tls]\n{certificate}\nclient_ca = \
              \"../pki/ca.pem\"\n{}{}{}",
             destination_config("PEER", peer_port),
-            peer_config("JUDGE", ""),
+            peer_config("TESTER", ""),
             peer_config("SECURE", "require_tls = true"),
         );
         let mut gateway = Gateway::start(
@@ -101,7 +101,7 @@ fn every_sample_round_trips_through_every_protocol() -> anyhow::Result<()> {
             cluster
                 .processes
                 .admin()
-                .args(["access", "grant", "ae/JUDGE", "curator"]),
+                .args(["access", "grant", "ae/TESTER", "curator"]),
         )?;
         let tools = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/tools");
         let mut script = Command::new(python);

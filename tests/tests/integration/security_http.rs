@@ -31,6 +31,11 @@ fn start_gateway(
 /// Runs a case against a gateway with the default settings, and one that has a shared token, trusts
 /// a proxy at 127.0.0.2 and accepts Signature Version 2.
 fn run_case(case: &str) -> anyhow::Result<()> {
+    run_case_with_keys(case, "")
+}
+
+/// Like [`run_case`], but adds `keys` to the `[web]` and `[s3]` tables of the first gateway.
+fn run_case_with_keys(case: &str, keys: &str) -> anyhow::Result<()> {
     let python = python()?;
     TestCluster::start(env!("CARGO_TARGET_TMPDIR"), 3, 1)?.run(|cluster| {
         let processes = &cluster.processes;
@@ -38,7 +43,7 @@ fn run_case(case: &str) -> anyhow::Result<()> {
         let proxies = "trusted_proxies = [\"127.0.0.2\"]";
         let web_keys = format!("token_file = \"../token\"\n{proxies}");
         let s3_keys = format!("allow_signature_v2 = true\n{proxies}");
-        let _default = start_gateway(processes, "default", "", "")?;
+        let _default = start_gateway(processes, "default", keys, keys)?;
         let _configured = start_gateway(processes, "configured", &web_keys, &s3_keys)?;
         let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/tools/security_http.py");
         let mut command = Command::new(python);
@@ -72,6 +77,26 @@ fn browser_session_cannot_be_reused_or_forged() -> anyhow::Result<()> {
 #[test]
 fn audit_log_uses_forwarded_address_only_from_trusted_proxy() -> anyhow::Result<()> {
     run_case("forwarded_addresses")
+}
+
+/// A client sends a credential that is larger than a node accepts, so that the node closes the
+/// connections that all clients of the gateway share.
+#[test]
+fn oversized_credentials_are_rejected_before_they_reach_a_node() -> anyhow::Result<()> {
+    run_case("oversized_credentials")
+}
+
+/// A writer stores a web page with a script, and sends its presigned URL to a user.
+#[test]
+fn responses_forbid_browsers_to_run_stored_scripts() -> anyhow::Result<()> {
+    run_case("stored_scripts")
+}
+
+/// A client without a certificate connects to HTTPS endpoints that require one.
+#[test]
+fn rejected_client_certificate_is_recorded_in_the_audit_log() -> anyhow::Result<()> {
+    let tls = "tls = { cert = \"../pki/node-a1.pem\", key = \"../pki/node-a1.key\", client_ca = \"../pki/ca.pem\" }";
+    run_case_with_keys("rejected_certificates", tls)
 }
 
 /// A client that is not the API server asks the eviction webhook for the disruption lease.

@@ -355,6 +355,16 @@ fn fencing_every_volume_leaves_objects_readable() -> anyhow::Result<()> {
     })
 }
 
+/// Restarts all nodes with a copy of `keyring`, which is faster than waiting for them to reload it.
+fn restart_with_keyring(cluster: &mut TestCluster, keyring: &str) -> anyhow::Result<()> {
+    cluster.processes.kill(|_| true)?;
+    let dir = &cluster.processes.dir;
+    fs::copy(dir.join(keyring), dir.join("pki/keyring.toml"))?;
+    cluster.processes.start(|_| true)?;
+    cluster.wait_until_ready(WAIT_TIMEOUT)?;
+    Ok(())
+}
+
 /// A gateway with a restricted keyring goes through a rotation. Retiring the old generation must
 /// not break an access key, and a gateway that missed the rotation must not acknowledge objects
 /// that no other process can read.
@@ -398,7 +408,7 @@ fn rotation_with_restricted_keyrings_leaves_nothing_unreadable() -> anyhow::Resu
             &["PV-KEYS-UNAVAILABLE", "retired"],
         )?;
 
-        // The status reports data that uses a generation which the nodes have not received.
+        // The nodes reject a generation that they have not received.
         let dir = cluster.processes.dir.clone();
         fs::create_dir(dir.join("next"))?;
         for file in ["keyring.toml", "recovery.key"] {
@@ -408,11 +418,28 @@ fn rotation_with_restricted_keyrings_leaves_nothing_unreadable() -> anyhow::Resu
             cluster,
             "key rotate --activate-after 100ms --keyring next/keyring.toml",
         )?;
+        let put_next = put_arguments("next") + " --keyring next/keyring.toml";
         let mut attempt = 0;
-        cluster.wait_until(WAIT_TIMEOUT, "a warning about the missing keys", || {
+        cluster.wait_until(WAIT_TIMEOUT, "the new generation to be rejected", || {
+            // An attempt before the activation succeeds, and that object would not be sent again.
             attempt += 1;
-            let put = put_arguments(&format!("next-{attempt}"));
-            gateway(cluster, &(put + " --keyring next/keyring.toml"))?;
+            let put = put_arguments(&format!("early-{attempt}")) + " --keyring next/keyring.toml";
+            ensure_fails(
+                gateway(cluster, &put),
+                &[
+                    "PV-KEYS-UNAVAILABLE",
+                    "the newest generation on this node is 2",
+                ],
+            )?;
+            Ok(true)
+        })?;
+
+        // They accept it once they have the keyring. The status reports if they lose it again.
+        fs::copy(dir.join("pki/keyring.toml"), dir.join("previous.toml"))?;
+        restart_with_keyring(cluster, "next/keyring.toml")?;
+        gateway(cluster, &put_next)?;
+        restart_with_keyring(cluster, "previous.toml")?;
+        cluster.wait_until(WAIT_TIMEOUT, "a warning about the missing keys", || {
             let warnings = cluster.node_status("a1")?.warnings;
             Ok(warnings
                 .iter()

@@ -16,3 +16,13 @@ fn link_grants_access_only_to_its_study_while_valid() -> anyhow::Result<()> {
 fn share_tracks_corrections_and_creator_permissions() -> anyhow::Result<()> {
     run_case("lifecycle")
 }
+
+#[test]
+fn unreadable_instances_do_not_block_their_study() -> anyhow::Result<()> {
+    run_case("unreadable_instances")
+}
+
+#[test]
+fn unconvertible_instances_do_not_block_their_study() -> anyhow::Result<()> {
+    run_case("unconvertible_instances")
+}

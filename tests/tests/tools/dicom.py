@@ -70,7 +70,7 @@ def load_samples():
     return found
 
 
-def associate(port, contexts, own="JUDGE", **kwargs):
+def associate(port, contexts, own="TESTER", **kwargs):
     ae = AE(own)
     for sop_class, syntaxes in contexts:
         ae.add_requested_context(sop_class, syntaxes)

@@ -6,6 +6,7 @@ CASE names a function in this file. CLUSTER_DIR is the directory of a running cl
 "configured", which security_http.rs describes.
 """
 
+import contextlib
 import json
 import os
 import socket
@@ -204,6 +205,55 @@ def forwarded_addresses():
         assert time.monotonic() < deadline, f"requests {missing} were not recorded:\n{log}"
         time.sleep(0.2)
     assert "198.51.100." not in log, log
+
+
+def oversized_credentials():
+    token = ("Authorization", "Bearer ey.a." + "a" * 20_000)
+    purpose = [("Authorization", f"Bearer {TOKEN}"), ("pacsvault-purpose", "a" * 20_000)]
+    web = CONFIGURED["web"]["listen"]
+    for address, path in [(web, "/dicom-web/studies"), (web, "/share/study"), (CONSOLE, "/api/status")]:
+        expect(send(address, f"GET {path} HTTP/1.1", [token]), 400, "bearer token is longer")
+        expect(send(address, f"GET {path} HTTP/1.1", purpose), 400, "pacsvault-purpose header is longer")
+    s3 = DEFAULT["s3"]["listen"]
+    client = s3_client(s3, Credentials("A" * 1_000, "secret"), "s3v4")
+    expect(send(s3, f"GET {presign(client, 'get_object')} HTTP/1.1"), 403, "access key ID is longer")
+
+
+def stored_scripts():
+    s3 = DEFAULT["s3"]["listen"]
+    web = CONFIGURED["web"]["listen"]
+    client = s3_client(s3, create_credentials(), "s3v4")
+    client.create_bucket(Bucket="held")
+    client.put_object(Bucket="held", Key="a", Body=b"<script>alert(1)</script>", ContentType="text/html")
+    for url, headers, status in [
+        (f"http://{s3}{presign(client, 'get_object')}", {}, 200),
+        (f"http://{s3}/held/a", {}, 403),
+        (f"http://{web}/dicom-web/studies", {"authorization": f"Bearer {TOKEN}"}, 200),
+    ]:
+        response = httpx.get(url, headers=headers, timeout=60)
+        assert response.status_code == status, response.text
+        assert response.headers["content-security-policy"] == "sandbox allow-downloads; default-src 'none'", url
+        assert response.headers["x-content-type-options"] == "nosniff", url
+
+
+def rejected_certificates():
+    context = ssl.create_default_context()
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE
+    for endpoint in ["web", "s3"]:
+        host, port = DEFAULT[endpoint]["listen"].split(":")
+        with contextlib.suppress(OSError):
+            with context.wrap_socket(socket.create_connection((host, int(port)), 60)) as connection:
+                connection.recv(1)
+
+    # Failed authentications are recorded in the background.
+    deadline = time.monotonic() + 60
+    while True:
+        log = run_cli("audit show")
+        if "web invalid-certificate" in log and "s3 invalid-certificate" in log:
+            break
+        assert time.monotonic() < deadline, f"the handshakes were not recorded:\n{log}"
+        time.sleep(0.2)
 
 
 def eviction_webhook():

@@ -40,7 +40,7 @@ def tls(own=None):
 web = httpx.Client(base_url=WEB, verify=tls(), http2=True, trust_env=False, timeout=60)
 
 
-def associate(contexts, own="JUDGE", port=PORT, **kwargs):
+def associate(contexts, own="TESTER", port=PORT, **kwargs):
     ae = AE(own)
     for sop_class, syntax in contexts:
         ae.add_requested_context(sop_class, syntax)
@@ -152,7 +152,8 @@ def dicomweb_returns_fields_and_patient_warning():
     )
     (study,) = map(Dataset.from_json, response.raise_for_status().json())
     assert (study.KVP, study.StationName) == (image.KVP, image.StationName), study
-    assert response.http_version == "HTTP/2" and study.RetrieveURL.startswith(WEB), study.RetrieveURL
+    assert response.http_version == "HTTP/1.1", "the gateway accepted the client's offer of HTTP/2"
+    assert study.RetrieveURL.startswith(WEB), study.RetrieveURL
     assert "warning" not in web.get(f"{study.RetrieveURL}/metadata").headers
     store(sample(StudyInstanceUID=image.StudyInstanceUID, PatientID="ANOTHER"))
     assert all(
@@ -187,7 +188,7 @@ def site_offline():
     image = sample()
     store(image)
     references = [data_set(ReferencedSOPClassUID=image.SOPClassUID, ReferencedSOPInstanceUID=image.SOPInstanceUID)]
-    for ae_title, reasons in (("PEER", None), ("JUDGE", [0x0213]), ("LENIENT", [])):
+    for ae_title, reasons in (("PEER", None), ("TESTER", [0x0213]), ("LENIENT", [])):
         association = associate([(Commitment, None)], ae_title, evt_handlers=ON_REPORT)
         request = data_set(TransactionUID=generate_uid(), ReferencedSOPSequence=references)
         assert association.send_n_action(request, 1, Commitment, "1.2.840.10008.1.20.1.1")[0].Status == 0

@@ -11,6 +11,8 @@ from pathlib import Path
 
 import httpx
 from client import open_channel, load_schema
+from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+from decrypt import content_key, decrypt_details, derive, digest, key_of_tenant
 from governance import (
     CONSOLE,
     CLEANUP,
@@ -26,11 +28,13 @@ from governance import (
     image,
     issue_certificate,
     object_key,
+    read_toml,
     wait_until,
     run_cli,
 )
 from pydicom import dcmread
-from pydicom.uid import BasicTextSRStorage
+from pydicom.encaps import encapsulate
+from pydicom.uid import MPEG2MPML, BasicTextSRStorage, ExplicitVRLittleEndian, JPEGBaseline8Bit
 
 os.environ["PACSVAULT_GATEWAY_URL"] = WEB
 # The Via header simulates a proxy. Without it, the gateway would trust this client because it is on the same machine.
@@ -470,6 +474,97 @@ def lifecycle():
     assert (
         not link.opens() and run_cli("share list 1.1 --all") == [] and "Quist" not in str(run_cli("study history 1.1"))
     )
+
+
+def forge_instance(study, number, is_decryptable):
+    """Commits a copy of the study's first record under a new UID and write ID, without storing any shards."""
+    commit = call("Catalog/Lookup", {"key": object_key(study)}).stored.commit
+    secrets = read_toml("pki/keyring.toml")["secrets"]
+    generation = bytes.fromhex(secrets["generations"][0]["secret"])
+    encryption = commit.encryption
+    data_key = content_key({1: generation}, f"main/{study}/{study}.1/{study}.1.1", commit.write_id, encryption.key)
+    commit.key.instance.instance = f"{study}.1.{number}"
+    commit.write_id = commit.write_id[:6] + os.urandom(10)
+    commit.coordinator = "demo"
+    if is_decryptable:
+        key = f"main/{study}/{study}.1/{study}.1.{number}".encode()
+        tenant_key = key_of_tenant(generation, "main")
+        context = commit.write_id + key
+        salt = digest(tenant_key, b"text", context, data_key)[:16]
+        wrapped_key = AESGCM(derive(tenant_key, b"text", salt)).encrypt(bytes(12), data_key, context)
+        encryption.key = encryption.key[:4] + salt + wrapped_key
+        content_digest = decrypt_details(data_key, encryption.details)[2:34]
+        naming_key = key_of_tenant(bytes.fromhex(secrets["names"]), "main")
+        commit.content_id = digest(naming_key, b"content", key, content_digest)
+    response = call("Catalog/Propose", {"commands": [{"commit": commit}]}, cert="gateway-demo")
+    assert not isinstance(response, str) and response.outcomes[0].HasField("committed"), response
+
+
+def read_aborted_response(url, headers):
+    """Returns the body of a response that starts successfully and is then aborted."""
+    received = []
+    with HTTP.stream("GET", url, headers=headers) as response:
+        assert response.status_code == 200, response.status_code
+        try:
+            for chunk in response.iter_raw():
+                received.append(chunk)
+        except (httpx.RemoteProtocolError, httpx.ReadError):
+            return b"".join(received)
+    raise AssertionError("the incomplete response ended without an error")
+
+
+def unreadable_instances():
+    """A compromised gateway adds a record without shards and an undecryptable record to a held study."""
+    files = store(image_with_pixels("1.1"), image_with_pixels("1.1", number=3), image_with_pixels("1.1", series=2))
+    run_cli("hold place case-1 1.1")
+    url = WEB + "/dicom-web/studies/1.1"
+    accept = {"accept": 'multipart/related; type="application/dicom"; transfer-syntax=*'}
+    has_all_files = lambda body: all(content + b"\r\n--" in body for content in files.values())
+
+    # The shards are found to be missing only after the response has started, so it is aborted at its end.
+    forge_instance("1.1", 2, is_decryptable=True)
+    assert has_all_files(read_aborted_response(url, accept))
+
+    # An undecryptable record is known in advance.
+    forge_instance("1.1", 4, is_decryptable=False)
+    response = HTTP.get(url, headers=accept)
+    assert response.status_code == 206 and "incomplete" in response.headers["warning"], response.headers
+    assert has_all_files(response.content) and response.content.endswith(b"--\r\n")
+    response = HTTP.get(url + "/metadata")
+    assert response.status_code == 206 and "incomplete" in response.headers["warning"], response.headers
+    assert [entry["00080018"]["Value"][0] for entry in response.json()] == ["1.1.1.1", "1.1.1.3", "1.1.2.1"]
+    assert HTTP.get(url + "/series/1.1.2", headers=accept).status_code == 200
+
+    downloaded = Link("1.1 --download").files()
+    report = downloaded.pop("INCOMPLETE.txt").decode()
+    assert downloaded == files
+    assert "1.1.1/1.1.1.2 [PV-SHARDS-MISSING]" in report and "1.1.1/1.1.1.4 [PV-DECRYPTION-FAILED]" in report, report
+
+    run_cli("media export --out medium --study 1.1", "unreadable objects: 2")
+    assert len([path for path in Path("medium/data").rglob("IM??????") if path.is_file()]) == len(files)
+
+
+def unconvertible_instances():
+    """A writer adds an instance with corrupt pixel data, and then one that no decoder supports."""
+
+    def store_compressed(number, transfer_syntax):
+        dataset = image_with_pixels("1.1", number=number)
+        dataset.file_meta.TransferSyntaxUID = transfer_syntax
+        dataset.PixelData = encapsulate([b"not an image"])
+        store(dataset)
+
+    files = store(image_with_pixels("1.1"), image_with_pixels("1.1", number=3))
+    url = WEB + "/dicom-web/studies/1.1"
+    accept = {"accept": 'multipart/related; type="application/dicom"; transfer-syntax=' + ExplicitVRLittleEndian}
+    has_all_files = lambda body: all(content + b"\r\n--" in body for content in files.values())
+
+    store_compressed(2, JPEGBaseline8Bit)
+    assert has_all_files(read_aborted_response(url, accept))
+
+    store_compressed(4, MPEG2MPML)
+    response = HTTP.get(url, headers=accept)
+    assert response.status_code == 206 and "incomplete" in response.headers["warning"], response.headers
+    assert has_all_files(response.content)
 
 
 with CLEANUP:

@@ -7,8 +7,8 @@ use pacsvault_media::{
     export::{self, Error, Observer, Options, SkipReason},
     verify,
 };
-use pacsvault_model::ids::{Uid, WallMillis};
-use pacsvault_ports::peer::ErrorCode;
+use pacsvault_model::ids::{ObjectKey, Uid, WallMillis};
+use pacsvault_ports::peer::{ErrorCode, RequestError};
 use serde_json::{Value, json};
 
 use super::report::{MediumVerified, medium_failure, verification_progress};
@@ -49,6 +49,13 @@ pub(super) async fn run(context: &Context, args: Export) -> Result<(), Failure> 
              it",
         );
     }
+    if summary.unreadable_objects > 0 {
+        let message = format!(
+            "the export is incomplete; unreadable objects: {}; skipped studies: {}",
+            summary.unreadable_objects, summary.skipped_studies
+        );
+        return Err(Failure::new(ErrorCode::TransferIncomplete, message));
+    }
     match (summary.skipped_studies, summary.media) {
         (0, 0) => Err(Failure::new(
             ErrorCode::NotFound,
@@ -66,6 +73,20 @@ pub(super) async fn run(context: &Context, args: Export) -> Result<(), Failure> 
 struct ExportPrinter<'a> {
     context: &'a Context,
     bar: ProgressBar,
+}
+
+impl ExportPrinter<'_> {
+    /// Prints a JSON line to standard output, or the text to standard error.
+    fn print_omission(&self, report: &impl Report) {
+        let out = self.context.out;
+        self.bar.suspend(|| {
+            if out.json {
+                out.print(report)
+            } else {
+                eprint_line(report.text())
+            }
+        });
+    }
 }
 
 impl Observer for ExportPrinter<'_> {
@@ -89,15 +110,11 @@ impl Observer for ExportPrinter<'_> {
                  --as-received to export it with a correction notice"
             }
         };
-        let report = StudySkipped { study, reason };
-        let out = self.context.out;
-        self.bar.suspend(|| {
-            if out.json {
-                out.print(&report)
-            } else {
-                eprint_line(report.text())
-            }
-        });
+        self.print_omission(&StudySkipped { study, reason });
+    }
+
+    fn object_unreadable(&self, key: &ObjectKey, error: &RequestError) {
+        self.print_omission(&ObjectUnreadable { key, error });
     }
 
     fn medium_started(&self, name: &str) {
@@ -120,8 +137,7 @@ impl Observer for ExportPrinter<'_> {
     }
 }
 
-/// A study that was not exported. The JSON line goes to standard output, and the text to standard
-/// error.
+/// A study that was not exported.
 struct StudySkipped<'a> {
     study: &'a Uid,
     reason: &'static str,
@@ -134,6 +150,29 @@ impl Report for StudySkipped<'_> {
 
     fn text(&self) -> String {
         format!("Skipped study {}: {}", self.study, self.reason)
+    }
+}
+
+/// An object that was not exported because it is permanently unreadable.
+struct ObjectUnreadable<'a> {
+    key: &'a ObjectKey,
+    error: &'a RequestError,
+}
+
+impl Report for ObjectUnreadable<'_> {
+    fn json(&self) -> Value {
+        json!({
+            "key": self.key.to_string(),
+            "code": self.error.code.as_str(),
+            "skip_reason": self.error.message,
+        })
+    }
+
+    fn text(&self) -> String {
+        format!(
+            "Skipped unreadable object {}: {} [{}]",
+            self.key, self.error.message, self.error.code
+        )
     }
 }
 

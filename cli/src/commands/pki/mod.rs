@@ -87,6 +87,7 @@ pub fn run(context: &Context, command: Pki) -> Result<(), Failure> {
             eviction_webhook,
             backup,
             without_keys,
+            gateway_name,
             gateway_tenants,
         } => {
             let nodes = nodes
@@ -99,6 +100,7 @@ pub fn run(context: &Context, command: Pki) -> Result<(), Failure> {
                 eviction_webhook,
                 backup,
                 without_keys,
+                gateway_name,
                 gateway_tenants,
             };
             return secrets::run(context, &dir, &options);

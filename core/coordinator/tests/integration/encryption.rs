@@ -78,7 +78,7 @@ async fn tampered_records_are_rejected() {
         assert!(
             matches!(
                 error.code,
-                ErrorCode::DecryptionFailed | ErrorCode::DataUnavailable
+                ErrorCode::DecryptionFailed | ErrorCode::ShardsMissing
             ),
             "{case}: {error}"
         );

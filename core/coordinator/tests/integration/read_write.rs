@@ -85,7 +85,7 @@ async fn read_treats_missing_corrupt_or_forged_shards_as_lost() {
         .expect_err("only three valid shards remain");
     assert_eq!(
         (error.class, error.code),
-        (Class::Retry, ErrorCode::DataUnavailable),
+        (Class::Retry, ErrorCode::ShardsMissing),
         "{error}"
     );
 }

@@ -183,7 +183,7 @@ async fn reencode_fails_on_merkle_root_mismatch() {
         .reencode(&old, &hot_profile())
         .await
         .expect_err("a root differs");
-    assert_eq!(error.code, ErrorCode::DataUnavailable, "{error:?}");
+    assert_eq!(error.code, ErrorCode::ShardsMissing, "{error:?}");
     assert_eq!(
         current_record(&cluster).commit.write_id,
         old.commit.write_id

@@ -199,7 +199,7 @@ async fn download_fails_if_too_many_shards_are_lost() {
         .expect_err("only three shards remain");
     assert_eq!(
         (lost.class, lost.code),
-        (Class::Retry, ErrorCode::DataUnavailable),
+        (Class::Retry, ErrorCode::ShardsMissing),
         "{lost}"
     );
     let lookups: Vec<_> = cluster
@@ -276,6 +276,20 @@ async fn verify_uses_current_shard_locations() {
             .iter()
             .all(|check| check.finding == ShardFinding::Verified)
     );
+}
+
+/// All senders of a gateway share its coordinator, so the limit of one must not degrade the writes
+/// of the others.
+#[tokio::test]
+async fn rejection_of_one_sender_does_not_exclude_the_volume() {
+    let cluster = TestCluster::new(2, 4);
+    let coordinator = cluster.coordinator(|_| {});
+    cluster.state().over_quota_nodes.insert(1);
+    put(&coordinator, 1, &content(1_000)).await;
+    cluster.state().over_quota_nodes.clear();
+    let committed = put(&coordinator, 2, &content(1_000)).await.committed;
+    let placement = &committed.commit.stripes[0].placement;
+    assert!(placement.iter().any(|volume| volume.0[0] == 1));
 }
 
 #[tokio::test]

@@ -21,6 +21,8 @@ pub const S3: &str = "s3";
 /// redaction, any caller that has the encryption keys, such as a backup job, could decrypt the
 /// secret and use it to delete data from the cluster.
 pub const REDACTED_SECRET: &str = "(hidden)";
+/// The maximum length of an access key ID.
+pub const ACCESS_KEY_ID_BYTES_MAX: usize = 128;
 /// The roles that can be granted to an access key.
 pub const ACCESS_KEY_ROLES: [&str; 4] = ["reader", "writer", "curator", "operator"];
 
@@ -85,7 +87,7 @@ pub(super) fn check(keys: &[v1::AccessKey]) -> Parsed<()> {
             )
         };
         ensure(
-            has_valid_characters && (3..=128).contains(&key.id.len()),
+            has_valid_characters && (3..=ACCESS_KEY_ID_BYTES_MAX).contains(&key.id.len()),
             "access_keys.id",
             rule,
         )?;

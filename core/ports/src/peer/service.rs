@@ -89,6 +89,27 @@ pub trait Service: Send + Sync + 'static {
         self.handle(caller, request)
     }
 
+    /// Returns whether `key`, the digest of the public key in the certificate of `caller`, is known
+    /// to be revoked. A server calls this before it reserves anything for the caller.
+    fn is_revoked(&self, _caller: &Principal, _key: Digest) -> bool {
+        false
+    }
+
+    /// Checks whether a server may receive a call from a revoked key. `method` is `None` for calls
+    /// that are not unary. [`Service::handle_remote`] still checks an admitted request.
+    ///
+    /// # Errors
+    ///
+    /// Returns the error with which the server must reject the call.
+    fn admit_revoked(
+        &self,
+        _caller: &Principal,
+        _key: Digest,
+        _method: Option<super::Method>,
+    ) -> Result<(), RequestError> {
+        Ok(())
+    }
+
     /// Rejects an upload early if its commit would be rejected, so that the upload uses no space.
     /// This is an optimization: the check at commit time is authoritative.
     fn before_upload(

@@ -14,12 +14,15 @@
 //!   one.
 //! - This module forwards a user's OpenID Connect token without verifying it. The cluster verifies
 //!   it, and the policy determines what each subject may access.
+//! - Every value that a client can place in an [`Actor`] has a size limit. The actor is sent in the
+//!   headers of requests on node connections that all clients share.
 //! - Every credential that this module rejects is reported to the audit log.
 
 mod sessions;
 #[cfg(test)]
 mod tests;
 mod throttle;
+mod verification;
 
 use std::{
     fmt, fs,
@@ -38,6 +41,7 @@ use pacsvault_ports::{
 use self::{
     sessions::{SessionCredential, Sessions},
     throttle::{Attempt, Throttle, Throttled},
+    verification::VerificationThrottle,
 };
 use crate::{
     http_request::{
@@ -52,8 +56,10 @@ pub const OIDC_PATH: &str = "/sign-in/oidc";
 /// The minimum token length. 24 hexadecimal digits provide 96 bits, which are infeasible to guess
 /// over a network.
 const TOKEN_CHARS_MIN: usize = 24;
-/// The size limit of an ID token that a session stores.
-const ID_TOKEN_BYTES_MAX: usize = 16 << 10;
+/// The size limit of an ID token. A node accepts 16 KiB of request headers in total.
+const ID_TOKEN_BYTES_MAX: usize = 12 << 10;
+/// The size limit of the purpose of use. The cluster checks the value itself.
+const PURPOSE_BYTES_MAX: usize = 64;
 /// The number of wrong shared tokens that one address may present per minute.
 const WRONG_TOKENS_MAX: u32 = 10;
 /// The number of requests for [`OIDC_PATH`] that one address may send per minute. Each causes
@@ -227,6 +233,7 @@ pub struct HttpAuthenticator {
     sessions: Sessions,
     token_throttle: Throttle,
     oidc_throttle: Throttle,
+    verification_throttle: VerificationThrottle,
 }
 
 impl HttpAuthenticator {
@@ -247,6 +254,7 @@ impl HttpAuthenticator {
             sessions: Sessions::default(),
             token_throttle: Throttle::new(WRONG_TOKENS_MAX),
             oidc_throttle: Throttle::new(OIDC_REQUESTS_MAX),
+            verification_throttle: VerificationThrottle::new(),
         };
         authenticator.token_digest()?;
         Ok(authenticator)
@@ -261,7 +269,8 @@ impl HttpAuthenticator {
     ///
     /// # Errors
     ///
-    /// Returns [`HttpAuthError::Malformed`] if one of these headers is repeated or malformed.
+    /// Returns [`HttpAuthError::Malformed`] if one of these headers is repeated, malformed or too
+    /// long.
     pub fn parse(
         &self,
         remote: SocketAddr,
@@ -298,10 +307,13 @@ impl HttpAuthenticator {
         let session_id = cookie(headers, &self.cookie_name("session", &source))?;
         let login_secret = cookie(headers, &self.cookie_name("login", &source))?;
         let purpose = single_header(headers, "pacsvault-purpose")?;
+        check_length("pacsvault-purpose header", purpose, PURPOSE_BYTES_MAX)?;
+        let token = bearer_token(headers)?;
+        check_length("bearer token", token, ID_TOKEN_BYTES_MAX)?;
         Ok(WebRequest {
             origin: origin.map(str::to_owned),
             is_cross_origin,
-            bearer_token: bearer_token(headers)?.map(str::to_owned),
+            bearer_token: token.map(str::to_owned),
             session_id: session_id.map(str::to_owned),
             login_secret: login_secret.map(str::to_owned),
             purpose: purpose.unwrap_or_default().to_owned(),
@@ -311,7 +323,8 @@ impl HttpAuthenticator {
     }
 
     /// Returns the actor on whose behalf a request is made. If the actor carries a user's token,
-    /// that token has **not been verified** yet.
+    /// that token has **not been verified** yet. The caller passes the cluster's response to
+    /// [`Self::record_verification`].
     ///
     /// # Errors
     ///
@@ -325,6 +338,7 @@ impl HttpAuthenticator {
         actor.purpose = request.purpose.clone();
         if let Some(token) = request.bearer_token() {
             if is_jwt(token) {
+                self.admit_verification(request, token, now)?;
                 actor.token = token.to_owned();
             } else {
                 self.check_token(request, token, now)?;
@@ -347,6 +361,40 @@ impl HttpAuthenticator {
             None => actor.client = format!("{}/anonymous", self.interface),
         }
         Ok(actor)
+    }
+
+    /// Checks whether the client of `request` may have the cluster verify `token`, which is an ID
+    /// token or the secret of a share link.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`HttpAuthError::Throttled`] if too many tokens from its address were rejected.
+    pub fn admit_verification(
+        &self,
+        request: &WebRequest,
+        token: &str,
+        now: WallMillis,
+    ) -> Result<(), HttpAuthError> {
+        let address = request.source.address;
+        self.verification_throttle
+            .admit(address, token, now)
+            .map_err(|Throttled| self.report_throttled(address))
+    }
+
+    /// Records the `result` of the request with which the cluster verified `token`.
+    pub fn record_verification<T>(
+        &self,
+        request: &WebRequest,
+        token: &str,
+        result: &Result<T, RequestError>,
+    ) {
+        let address = request.source.address;
+        let throttle = &self.verification_throttle;
+        match result {
+            Ok(_) => throttle.record_accepted(address, token),
+            Err(error) if error.class == Class::Reject => throttle.record_rejected(token),
+            Err(_) => throttle.record_unavailable(address, token),
+        }
     }
 
     /// Exchanges the shared token for a new session.
@@ -419,6 +467,9 @@ impl HttpAuthenticator {
                 "the ID token is larger than {ID_TOKEN_BYTES_MAX} bytes; configure the provider to \
                  include fewer groups"
             )));
+        }
+        if !is_jwt(&tokens.id_token) {
+            return Err(rejected("the provider's ID token is not a signed JWT"));
         }
         let credential = SessionCredential::IdToken {
             subject: tokens.unverified_subject(),
@@ -516,10 +567,14 @@ impl HttpAuthenticator {
         now: WallMillis,
     ) -> Result<(), HttpAuthError> {
         let address = request.source.address;
-        throttle.admit(address, attempt, now).map_err(|Throttled| {
-            self.report(address, Reason::Throttled);
-            HttpAuthError::Throttled
-        })
+        throttle
+            .admit(address, attempt, now)
+            .map_err(|Throttled| self.report_throttled(address))
+    }
+
+    fn report_throttled(&self, address: IpAddr) -> HttpAuthError {
+        self.report(address, Reason::Throttled);
+        HttpAuthError::Throttled
     }
 
     fn report(&self, address: IpAddr, reason: Reason) {
@@ -600,8 +655,22 @@ pub fn with_error_message(page: &str, reason: &str) -> String {
     )
 }
 
+fn check_length(
+    name: &'static str,
+    value: Option<&str>,
+    bytes_max: usize,
+) -> Result<(), HeaderError> {
+    if value.is_some_and(|value| value.len() > bytes_max) {
+        return Err(HeaderError::TooLong { name, bytes_max });
+    }
+    Ok(())
+}
+
+/// Returns whether `token` consists of three base64url segments. Any other character would triple
+/// in size when the token is percent-encoded for a node.
 fn is_jwt(token: &str) -> bool {
-    token.starts_with("ey") && token.split('.').count() == 3
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
+    token.starts_with("ey") && token.split('.').count() == 3 && token.bytes().all(is_allowed)
 }
 
 /// Returns whether the requested host is `localhost` or a loopback address.

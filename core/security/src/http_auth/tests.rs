@@ -3,6 +3,7 @@ use tempfile::TempDir;
 use super::{
     sessions::{ABSOLUTE_TIMEOUT_MS, IDLE_TIMEOUT_MS},
     throttle::WINDOW_MS,
+    verification::REJECTED_TOKENS_MAX,
     *,
 };
 use crate::http_request::tests::headers;
@@ -265,4 +266,86 @@ fn denial_does_not_reveal_the_token_file() {
     assert!(
         matches!(error, HttpAuthError::TokenFile(cause) if cause.to_string().contains(&directory))
     );
+}
+
+/// A client sends a value that would exceed the header limit of a shared node connection.
+#[test]
+fn oversized_values_are_not_forwarded() {
+    let server = Server::with_token();
+    let is_forwarded = |pairs: &[(&'static str, &str)]| {
+        let remote = REMOTE.parse().expect("an address");
+        let authenticator = &server.authenticator;
+        let result = authenticator
+            .parse(remote, false, Version::HTTP_11, &headers(pairs))
+            .and_then(|request| authenticator.authenticate(&request, NOW));
+        result.map(drop).map_err(|error| error.status().as_u16())
+    };
+    let bearer = |filler: &str, size_bytes: usize| {
+        format!("Bearer ey.a.{}", filler.repeat(size_bytes - "ey.a.".len()))
+    };
+    let largest = bearer("a", ID_TOKEN_BYTES_MAX);
+    assert_eq!(is_forwarded(&[("authorization", &largest)]), Ok(()));
+    let too_long = bearer("a", ID_TOKEN_BYTES_MAX + 1);
+    assert_eq!(is_forwarded(&[("authorization", &too_long)]), Err(400));
+    let grows_when_encoded = bearer("%", ID_TOKEN_BYTES_MAX);
+    assert_eq!(
+        is_forwarded(&[("authorization", &grows_when_encoded)]),
+        Err(401)
+    );
+    let purpose = "a".repeat(PURPOSE_BYTES_MAX + 1);
+    let with_purpose = [
+        ("authorization", largest.as_str()),
+        ("pacsvault-purpose", &purpose),
+    ];
+    assert_eq!(is_forwarded(&with_purpose), Err(400));
+}
+
+/// An attacker sends forged ID tokens from an address that other users share.
+#[test]
+fn abandoned_verifications_count_as_rejected() {
+    let server = Server::with_token();
+    let request = server.request(REMOTE, &[("authorization", "Bearer ey.forged.a")]);
+    for _ in 0..REJECTED_TOKENS_MAX {
+        assert!(server.authenticator.authenticate(&request, NOW).is_ok());
+    }
+    assert!(server.authenticator.authenticate(&request, NOW).is_err());
+}
+
+#[test]
+fn rejected_tokens_are_throttled_without_affecting_accepted_ones() {
+    let server = Server::with_token();
+    let authenticator = &server.authenticator;
+    let session = server.session();
+    // Returns whether the token reached the cluster, which responds with `result`.
+    let is_verified = |remote, token: &str, result: &Result<(), RequestError>, now| {
+        let authorization = format!("Bearer {token}");
+        let request = server.request(remote, &[("authorization", &authorization)]);
+        let is_admitted = authenticator.authenticate(&request, now).is_ok();
+        if is_admitted {
+            authenticator.record_verification(&request, token, result);
+        }
+        is_admitted
+    };
+    let failure = |class| {
+        Err(RequestError::new(
+            class,
+            ErrorCode::Unauthenticated,
+            "failed",
+        ))
+    };
+    let rejected = failure(Class::Reject);
+    let unavailable = failure(Class::Retry);
+    assert!(is_verified(REMOTE, "ey.known.a", &Ok(()), NOW));
+    for _ in 0..REJECTED_TOKENS_MAX {
+        assert!(is_verified(REMOTE, "ey.new.a", &unavailable, NOW));
+        assert!(is_verified(REMOTE, "ey.forged.a", &rejected, NOW));
+    }
+    assert!(!is_verified(REMOTE, "ey.forged.a", &rejected, NOW));
+    assert!(is_verified("10.0.0.8:5000", "ey.forged.a", &rejected, NOW));
+    assert_eq!(server.subject(&session, NOW), "web/token");
+    assert!(is_verified(REMOTE, "ey.known.a", &Ok(()), NOW));
+    // A token loses its exemption when it expires.
+    assert!(is_verified(REMOTE, "ey.known.a", &rejected, NOW));
+    assert!(!is_verified(REMOTE, "ey.known.a", &rejected, NOW));
+    assert!(is_verified(REMOTE, "ey.new.a", &Ok(()), after(WINDOW_MS)));
 }

@@ -2,11 +2,12 @@
 
 use std::{
     collections::HashMap,
-    net::{IpAddr, Ipv6Addr},
+    net::IpAddr,
     sync::{Mutex, PoisonError},
 };
 
 use pacsvault_model::ids::WallMillis;
+use pacsvault_ports::client_network::client_network;
 
 /// The period for which attempts are counted, starting at the first attempt of an address.
 pub(super) const WINDOW_MS: u64 = 60_000;
@@ -57,7 +58,7 @@ impl Throttle {
         attempt: Attempt,
         now: WallMillis,
     ) -> Result<(), Throttled> {
-        let key = throttle_key(address);
+        let key = client_network(address);
         let mut windows = self.windows.lock().unwrap_or_else(PoisonError::into_inner);
         match windows.get(&key) {
             Some(window) if now.0.abs_diff(window.started_at.0) >= WINDOW_MS => {
@@ -91,13 +92,13 @@ impl Throttle {
         window.last_attempt = digest;
         Ok(())
     }
-}
 
-/// An IPv6 host can use any address in its /64 network, so these addresses share a limit.
-fn throttle_key(address: IpAddr) -> IpAddr {
-    match address {
-        IpAddr::V4(_) => address,
-        IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() & (u128::MAX << 64)).into(),
+    /// Stops counting one attempt of `address`.
+    pub(super) fn refund(&self, address: IpAddr) {
+        let mut windows = self.windows.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(window) = windows.get_mut(&client_network(address)) {
+            window.count = window.count.saturating_sub(1);
+        }
     }
 }
 

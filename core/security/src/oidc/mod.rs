@@ -506,9 +506,12 @@ fn check_id_token(
 /// recently used multi-factor authentication.
 fn person_from_claims(oidc: &Oidc, claims: &Value) -> Result<Person, RequestError> {
     let claim = oidc.name_claim.as_deref().unwrap_or("sub");
+    // Some providers, such as Amazon Cognito, send this claim as a string.
+    let is_email_unverified =
+        claims["email_verified"] == false || claims["email_verified"] == "false";
     let name = claims[claim]
         .as_str()
-        .filter(|name| !name.is_empty() && (claim != "email" || claims["email_verified"] != false));
+        .filter(|name| !name.is_empty() && (claim != "email" || !is_email_unverified));
     let name =
         name.ok_or_else(|| unauthenticated(format!("the token has no verified {claim} claim")))?;
     let subject = format!("{USER_PREFIX}{name}");

@@ -138,3 +138,20 @@ fn repeated_callback_parameter_is_rejected() {
     let result = login.finish(&Oidc::default(), &format!("code=a&code=b&state={state}"));
     assert!(result.is_err_and(|error| error.message.contains("more than once")));
 }
+
+/// A user registers the email address of someone else at the provider.
+#[test]
+fn unverified_email_does_not_identify_a_user() {
+    let oidc = Oidc {
+        name_claim: Some("email".to_owned()),
+        ..Oidc::default()
+    };
+    let is_accepted = |email_verified: Value| {
+        let claims = json!({"email": "alice@example.org", "email_verified": email_verified});
+        person_from_claims(&oidc, &claims).is_ok()
+    };
+    assert!(is_accepted(json!(true)));
+    assert!(is_accepted(Value::Null));
+    assert!(!is_accepted(json!(false)));
+    assert!(!is_accepted(json!("false")));
+}

@@ -543,14 +543,15 @@ fn cluster_members_authenticate_each_other() {
     for role in Role::ALL {
         let peer = credentials(&authority, role, "p");
         let config = tls::client_config(&peer, Some("a1")).unwrap();
-        for (round, kind) in [
-            ("full", HandshakeKind::Full),
-            ("resumed", HandshakeKind::Resumed),
-        ] {
+        // Even a client that offers to resume a session must present its certificate again.
+        let mut config = Arc::unwrap_or_clone(config);
+        config.resumption = rustls::client::Resumption::default();
+        let config = Arc::new(config);
+        for round in ["first", "second"] {
             let (client, server) = handshake(config.clone(), server.clone())
                 .map_err(|(_, error)| error)
                 .expect(round);
-            assert_eq!(client.handshake_kind(), Some(kind));
+            assert_eq!(client.handshake_kind(), Some(HandshakeKind::Full));
             let identity =
                 peer_identity(server.peer_certificates().unwrap(), authority.cluster()).unwrap();
             assert_eq!(&identity, peer.identity(), "{round}");

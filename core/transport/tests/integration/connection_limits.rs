@@ -47,7 +47,8 @@ async fn excess_connection_gets_a_retryable_error() {
         .expect("create the server")
         .with_connection_limit(4);
     let server = TestServer::serve(server, tls, "node-1", "127.0.0.1:0").await;
-    let gateways = [(); 3].map(|()| pki.peer(Role::Gateway, "gateway-1"));
+    let credentials = pki.credentials(Role::Gateway, "gateway-1");
+    let gateways = [(); 3].map(|()| TonicPeer::new(credentials.clone()));
     let call_status = async |peer: &TonicPeer| {
         peer.call(&server.target, Request::Status, TEST_TIMEOUT)
             .await

@@ -3,6 +3,7 @@
 mod admin;
 mod archive;
 mod authentication;
+mod call_limits;
 mod calls;
 mod connection_limits;
 mod schema;

@@ -11,6 +11,7 @@
 
 pub(crate) mod expunge;
 pub mod rate_limit;
+mod released_hold;
 
 use pacsvault_model::{
     catalog::{Error, Outcome, Rejection, trash::VERSIONS_PER_COMMAND_MAX},
@@ -171,7 +172,8 @@ pub(crate) fn admit_deletion(
 }
 
 /// Moves versions to the trash after [`admit_deletion`] has accepted their deletion. A version is
-/// purged immediately if it is disposable or the tenant has disabled the trash.
+/// purged immediately if it is disposable or the tenant has disabled the trash, unless
+/// [`released_hold`] keeps it recoverable.
 pub(crate) fn move_to_trash(
     txn: &mut Txn<'_, '_>,
     versions: &mut Versions,
@@ -179,11 +181,12 @@ pub(crate) fn move_to_trash(
     to_delete: Vec<v1::StoredVersion>,
 ) -> Result<(), Error> {
     let name = keys::object_name(key);
-    let trash_ms = txn.settings(key.tenant.as_str()).trash_retention_ms;
+    let tenant_trash_ms = txn.settings(key.tenant.as_str()).trash_retention_ms;
     for record in to_delete {
         let version = VersionNumber(record.version);
         object_lock::audit_bypass(txn, key, &record)?;
         txn.record(AuditEvent::for_version("delete", key, version));
+        let trash_ms = tenant_trash_ms.max(released_hold::minimum_trash_ms(&record));
         if trash_ms > 0 && is_protected(&record) {
             txn.overlay
                 .put(keys::version(&name, version), encode_framed(&record));
@@ -249,12 +252,14 @@ pub(crate) fn purge(
     }
     check_purge(txn, scope)?;
     approval::check_approved(txn, scope.tenant.as_str())?;
-    for entry in TrashEntry::scan(
+    let entries = TrashEntry::scan(
         txn.overlay,
         Table::Trash.scope_key(scope),
         VERSIONS_PER_COMMAND_MAX,
-    )? {
-        purge_entry(txn, versions, &entry)?;
+    )?;
+    released_hold::check_purge(txn, &entries)?;
+    for entry in &entries {
+        purge_entry(txn, versions, entry)?;
     }
     Ok(update_state(txn.overlay, |state| state.purges += 1)?)
 }

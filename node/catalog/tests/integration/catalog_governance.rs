@@ -5,7 +5,7 @@
 use pacsvault_catalog::{
     access, approval, audit,
     deletion::rate_limit,
-    erasure,
+    durability_floor, erasure,
     objects::{self, by_write_id, lookup},
     repair::groups,
     retention, state,
@@ -20,15 +20,16 @@ use pacsvault_model::{
         staged::{CommitDecision, Settle},
     },
     documents::{CORRECTION, DELETE_MARKER, SCRATCH},
-    ids::{LogIndex, ObjectScope, ShardIndex, StripeIndex, VersionNumber, WallMillis},
-    layout::NodeState,
+    ids::{LogIndex, NodeId, ObjectScope, ShardIndex, StripeIndex, VersionNumber, WallMillis},
+    layout::{Failures, NodeState, Profile, VolumeState},
     origin::Origin,
     policy::Policy,
     wire::{Proposal, copy_bytes, v1},
 };
 
 use crate::catalog_support::{
-    ALL, Replica, START, commit_record, encryption, key, origin, spare, stage, volume, write_id_at,
+    ALL, Replica, START, commit_record, encryption, key, origin, profile, spare, stage, volume,
+    write_id_at,
 };
 
 const KEY: &str = "main/1.2/1.3/1.4";
@@ -261,6 +262,131 @@ fn protected_instance_cannot_be_replaced_by_any_role() {
         assert!(!created);
         assert_eq!(current_version(&replica), Some(2));
     }
+}
+
+/// Returns a cluster in which the current version of [`KEY`] is held. The first `shard_count` of its
+/// shards are on volumes in `state`, and each of their nodes has a spare volume.
+fn replica_with_degraded_instance(shard_count: u8, state: VolumeState) -> Replica {
+    let mut replica = replica_with_policy(v1::TenantPolicy::default());
+    place_hold(&mut replica);
+    for node in 0..shard_count {
+        replica.add_spare(node);
+        let volume = volume(node);
+        expect_success(&mut replica, Command::SetVolumeState { volume, state });
+    }
+    replica
+}
+
+/// Returns a fully redundant write that claims the content of the current version of [`KEY`]. Its
+/// first `spare_count` shards are on spare volumes.
+fn resend(spare_count: u8) -> CommitRecord {
+    let mut record = commit_record(KEY, "second", write_id_at(START, 3));
+    for node in 0..spare_count {
+        record.stripes[0].placement[usize::from(node)] = spare(node);
+    }
+    record
+}
+
+/// A gateway commits other bytes under the content ID of a held instance that has lost a shard.
+#[test]
+fn resend_does_not_replace_a_degraded_protected_instance() {
+    let mut replica = replica_with_degraded_instance(1, VolumeState::Down);
+    let (acknowledged, created) = replica.expect_commit(START, resend(1));
+    assert!(!created);
+    assert_eq!(acknowledged.commit.write_id, write_id_at(START, 2));
+    assert!(acknowledged.degraded);
+    assert_eq!(acknowledged.durability, [Failures { sites: 0, nodes: 1 }]);
+    assert_eq!(current_version(&replica), Some(2));
+}
+
+#[test]
+fn resend_is_retryable_while_the_protected_original_is_not_durable_enough() {
+    // The original is below its target, below its minimum, or temporarily unreadable.
+    for (shard_count, strict) in [(1, true), (2, false), (3, false)] {
+        let mut replica = replica_with_degraded_instance(shard_count, VolumeState::Down);
+        let record = CommitRecord {
+            strict,
+            ..resend(shard_count)
+        };
+        let rejection = replica.expect_rejection(START, commit_command(record));
+        assert!(
+            matches!(rejection, Rejection::InsufficientRedundancy { .. }),
+            "{rejection:?}"
+        );
+        assert_eq!(current_version(&replica), Some(2));
+    }
+}
+
+#[test]
+fn resend_restores_a_protected_instance_that_is_permanently_lost() {
+    let mut replica = replica_with_degraded_instance(3, VolumeState::Fenced);
+    let (_, created) = replica.expect_commit(START, resend(3));
+    assert!(created);
+    assert_eq!(current_version(&replica), Some(3));
+}
+
+/// Adds a profile that is required to survive only the loss of one node.
+fn add_weak_profile(replica: &mut Replica) -> Profile {
+    let weak = Profile {
+        name: "weak".parse().unwrap(),
+        durability_target: profile().minimum_durability,
+        ..profile()
+    };
+    let command = Command::SetProfile {
+        profile: weak.clone(),
+        make_default: false,
+    };
+    expect_success(replica, command);
+    weak
+}
+
+#[test]
+fn protected_version_cannot_be_re_encoded_below_the_loss_of_a_site() {
+    type Protect = fn(&mut Replica);
+    let cases: [(Protect, bool); 3] = [
+        (place_hold, false),
+        (|replica| retain(replica, study(), 1, 100, false), false),
+        (|_| {}, true),
+    ];
+    for (protect, is_accepted) in cases {
+        let mut replica = replica_with_policy(v1::TenantPolicy::default());
+        let weak = add_weak_profile(&mut replica);
+        protect(&mut replica);
+        // An outage must not lower the floor. It leaves five shards to both encodings.
+        let node = NodeId(1);
+        for state in [NodeState::Suspect, NodeState::Down] {
+            expect_success(&mut replica, Command::SetNodeState { node, state });
+        }
+        let Command::Replace(mut replace) = re_encode() else {
+            unreachable!()
+        };
+        replace.commit.profile = weak.name;
+        let outcome = replica.apply_one(START, Command::Replace(replace));
+        let is_denied = matches!(outcome, Outcome::Rejected(Rejection::NotAllowed(_)));
+        assert_eq!(is_denied, !is_accepted, "{outcome:?}");
+        assert_eq!(is_purged(&replica, 1), is_accepted);
+    }
+}
+
+#[test]
+fn weak_profile_cannot_be_assigned_to_a_protected_study() {
+    let mut replica = replica_with_policy(v1::TenantPolicy::default());
+    let weak = add_weak_profile(&mut replica);
+    place_hold(&mut replica);
+    let assign = |profile: &Profile| Command::SetStudyProfile {
+        tenant: study().tenant,
+        study: study().study().unwrap().clone(),
+        profile: Some(profile.name.clone()),
+    };
+    let rejection = replica.expect_rejection(START, assign(&weak));
+    assert!(
+        rejection.to_string().contains("any one site"),
+        "{rejection}"
+    );
+    expect_success(&mut replica, assign(&profile()));
+
+    let version = lookup(&replica.state, &key(KEY), None).unwrap().unwrap();
+    assert!(!durability_floor::permits_profile(&version, &weak));
 }
 
 /// An attacker sends other pixels with the SOP Instance UID of a held instance, but in a new

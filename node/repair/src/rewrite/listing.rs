@@ -9,11 +9,11 @@
 
 use std::collections::BTreeMap;
 
-use pacsvault_catalog::{objects, tiering};
+use pacsvault_catalog::{durability_floor, objects, tiering};
 use pacsvault_model::{
     catalog::{CommittedVersion, Error, View, query::ListScope},
     ids::{ObjectScope, ProfileName, Tenant, Uid, VersionNumber},
-    layout::profile::Code,
+    layout::Profile,
 };
 
 /// The number of profile assignments per catalog query.
@@ -76,12 +76,11 @@ pub(crate) fn visit_versions(
     Ok(page.next_page_token)
 }
 
-/// The profile and erasure code to which one study is re-encoded.
+/// The profile to which one study is re-encoded.
 #[derive(Debug, Clone)]
 pub(crate) struct ReencodeTarget {
     pub(crate) study: StudyKey,
-    pub(crate) profile: ProfileName,
-    pub(crate) code: Code,
+    pub(crate) profile: Profile,
 }
 
 /// The versions that need re-encoding in one page of a study's listing.
@@ -95,25 +94,26 @@ pub(crate) struct Page {
 }
 
 impl ReencodeTarget {
-    fn needs_reencoding(&self, version: &CommittedVersion) -> bool {
-        version.commit.profile != self.profile || version.commit.code != self.code
+    fn needs_reencoding(&self, version: &CommittedVersion, is_protected: bool) -> bool {
+        let differs =
+            version.commit.profile != self.profile.name || version.commit.code != self.profile.code;
+        differs && (!is_protected || durability_floor::permits_profile(version, &self.profile))
     }
 
     /// Reads the page at `token` and returns its versions that need re-encoding.
     pub(crate) fn read_page(&self, view: &dyn View, token: &[u8]) -> Result<Page, Error> {
         let (tenant, study) = &self.study;
         let mut page = Page::default();
-        page.next_token = visit_versions(
-            view,
-            &ObjectScope::for_study(tenant, study.clone()),
-            token,
-            |version| self.add_if_needed(&mut page, version),
-        )?;
+        let scope = ObjectScope::for_study(tenant, study.clone());
+        let is_protected = durability_floor::applies_to(view, &scope)?;
+        page.next_token = visit_versions(view, &scope, token, |version| {
+            self.add_if_needed(&mut page, version, is_protected)
+        })?;
         Ok(page)
     }
 
-    fn add_if_needed(&self, page: &mut Page, version: CommittedVersion) {
-        if self.needs_reencoding(&version) {
+    fn add_if_needed(&self, page: &mut Page, version: CommittedVersion, is_protected: bool) {
+        if self.needs_reencoding(&version, is_protected) {
             page.count += 1;
             if page.versions.len() < PAGE_VERSIONS_MAX {
                 page.versions.push(version);

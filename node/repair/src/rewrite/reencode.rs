@@ -13,6 +13,8 @@
 //! - Every live version of an object, not only the current one, is re-encoded if it was written
 //!   with another profile or if the erasure code of the assigned profile has changed since. A
 //!   change of the durability target alone only moves shards, which is the job of repair.
+//! - A protected version is skipped if the assigned profile could take it below the
+//!   [durability floor](pacsvault_catalog::durability_floor). It does not count as remaining work.
 //! - Re-encoding yields to repair, and to clients through the governor, which limits the rate of
 //!   background work.
 //! - A study that fails is retried with backoff and does not delay other studies.
@@ -147,19 +149,20 @@ impl Reencoder {
             progress
                 .backlog
                 .set_blocked_profiles(self.blocked_profiles(layout, &progress.backlog.profiles()));
-            let is_stale =
-                |turn: &Turn| progress.backlog.code(&turn.target.profile) != Some(turn.target.code);
+            let is_stale = |turn: &Turn| {
+                progress.backlog.code(&turn.target.profile.name) != Some(turn.target.profile.code)
+            };
             if progress.turn.as_ref().is_some_and(is_stale) {
                 progress.turn = None;
             }
             if let Some(turn) = progress
                 .turn
-                .take_if(|turn| progress.backlog.is_blocked(&turn.target.profile))
+                .take_if(|turn| progress.backlog.is_blocked(&turn.target.profile.name))
             {
                 progress.backlog.end_turn(&turn.target.study, now, None);
             }
         }
-        self.count_studies(&mut progress.backlog).await?;
+        self.count_studies(layout, &mut progress.backlog).await?;
         let is_yielding = self
             .rewriter
             .should_yield(&mut progress.yielding_since, now);
@@ -169,13 +172,9 @@ impl Reencoder {
         }
         let turn = progress.turn.take().or_else(|| {
             let (study, profile) = progress.backlog.next_study(now)?;
-            let code = progress.backlog.code(&profile)?;
+            let profile = layout.profiles.get(&profile)?.clone();
             Some(Turn {
-                target: ReencodeTarget {
-                    study,
-                    profile,
-                    code,
-                },
+                target: ReencodeTarget { study, profile },
                 token: Vec::new(),
                 failure: None,
             })
@@ -192,18 +191,21 @@ impl Reencoder {
         Ok(RoundOutcome::Continue)
     }
 
-    async fn count_studies(&self, backlog: &mut Backlog) -> Result<(), RequestError> {
+    async fn count_studies(
+        &self,
+        layout: &Layout,
+        backlog: &mut Backlog,
+    ) -> Result<(), RequestError> {
         for (study, profile) in backlog.studies_to_count(COUNT_BATCH_STUDIES) {
             // This cannot happen: the catalog rejects assignments to unknown profiles, and profiles
             // are never removed.
-            let Some(code) = backlog.code(&profile) else {
+            let Some(profile) = layout.profiles.get(&profile).cloned() else {
                 backlog.record_count(&study, 0);
                 continue;
             };
             let target = ReencodeTarget {
                 study: study.clone(),
                 profile,
-                code,
             };
             let remaining = self.catalog.read(move |view| target.count(view)).await?;
             backlog.record_count(&study, remaining);
@@ -303,7 +305,7 @@ impl Reencoder {
             .read(move |view| tiering::study_profile(view, &tenant, &study))
             .await;
         if !self.rewriter.is_leader_in(term)
-            || !matches!(assigned, Ok(Some(profile)) if profile == target.profile)
+            || !matches!(assigned, Ok(Some(profile)) if profile == target.profile.name)
         {
             return RewriteOutcome::Canceled;
         }
@@ -312,7 +314,7 @@ impl Reencoder {
             .coordinator()
             .reencode_throttled(
                 version,
-                &target.profile,
+                &target.profile.name,
                 &self.rewriter.throttle_for_term(term),
             )
             .await;

@@ -13,6 +13,8 @@
 //! - A study that fails is retried with backoff and does not delay other studies.
 //! - A version that moves to the cold tier never gets an erasure code with more overhead than its
 //!   current one.
+//! - A protected version does not get a profile that could take it below the
+//!   [durability floor](durability_floor). The transition of its study still completes.
 
 use std::{
     collections::BTreeMap,
@@ -21,7 +23,7 @@ use std::{
 };
 
 use futures::{StreamExt, stream};
-use pacsvault_catalog::{access, objects, tiering};
+use pacsvault_catalog::{access, durability_floor, objects, tiering};
 use pacsvault_consensus::Replica;
 use pacsvault_coordinator::Packing;
 use pacsvault_model::{
@@ -119,6 +121,8 @@ struct Transition {
     study: ObjectScope,
     record: v1::TierRecord,
     pinned_profile: Option<ProfileName>,
+    /// Whether the durability floor applies to the study.
+    is_protected: bool,
     layout: Arc<Layout>,
 }
 
@@ -152,7 +156,29 @@ impl Transition {
     }
 
     /// Returns the profile and packing that `version` must have after the transition.
+    ///
+    /// A protected version keeps its profile if the preferred one is too weak. It also keeps its
+    /// packing if its own profile has been changed to an erasure code that is too weak.
     fn target_encoding(&self, version: &CommittedVersion) -> (ProfileName, Packing) {
+        let is_permitted = |name: &ProfileName| {
+            let profile = self.layout.profiles.get(name);
+            !self.is_protected
+                || profile
+                    .is_some_and(|profile| durability_floor::permits_profile(version, profile))
+        };
+        let (preferred, packing) = self.preferred_encoding(version);
+        let own = &version.commit.profile;
+        if is_permitted(&preferred) {
+            (preferred, packing)
+        } else if is_permitted(own) {
+            (own.clone(), packing)
+        } else {
+            (own.clone(), Packing::from_commit(&version.commit))
+        }
+    }
+
+    /// Returns the profile and packing of `version` in the tier to which the study is moving.
+    fn preferred_encoding(&self, version: &CommittedVersion) -> (ProfileName, Packing) {
         if self.record.state() == TierState::Recalling {
             return (self.hot_profile(version).0, Packing::Plain);
         }
@@ -194,7 +220,8 @@ impl Transition {
         Ok((versions, next_token))
     }
 
-    /// Returns the total sizes of the study's versions, and the number of compressed versions.
+    /// Returns the total sizes of the study's versions, and the number of compressed versions that
+    /// should have been decompressed.
     fn measure(mut self, view: &dyn View) -> Result<(v1::TierBytes, u64), Error> {
         // Read the record again, because the hot profile was recorded during the transition.
         self.record = tiering::tier_record(view, &self.study)?;
@@ -216,7 +243,9 @@ impl Transition {
                     .iter()
                     .map(|stripe| encoded_bytes(commit.code, stripe.stripe_bytes))
                     .sum::<u64>();
-                compressed += u64::from(Packing::from_commit(commit) == Packing::Compressed);
+                let is_compressed = Packing::from_commit(commit) == Packing::Compressed;
+                let (_, target_packing) = self.target_encoding(&version);
+                compressed += u64::from(is_compressed && target_packing == Packing::Plain);
             })?;
             if token.is_empty() {
                 return Ok((bytes, compressed));
@@ -386,10 +415,12 @@ impl TierMover {
             let read_transition = |study: ObjectScope| {
                 let record = tiering::tier_record(view, &study)?;
                 let pinned = tiering::pinned_profile(view, &study)?;
+                let is_protected = durability_floor::applies_to(view, &study)?;
                 Ok(Transition {
                     study,
                     record,
                     pinned_profile: pinned,
+                    is_protected,
                     layout: layout.clone(),
                 })
             };

@@ -58,6 +58,8 @@ pub struct TestState {
     pub versions: Vec<CommittedVersion>,
     /// Nodes whose volumes reject new shards.
     pub full_nodes: BTreeSet<u8>,
+    /// The nodes on which the sender has reached its limit of uncommitted shards.
+    pub over_quota_nodes: BTreeSet<u8>,
     /// The delay with which each node responds to shard requests.
     pub shard_delays: BTreeMap<u8, Duration>,
     /// Responses to the next lookups and proposals, regardless of which node receives them.
@@ -371,6 +373,13 @@ impl TestCluster {
             ),
             Request::PutShard(put) => {
                 let mut state = self.state();
+                if state.over_quota_nodes.contains(&node) {
+                    return Err(RequestError::new(
+                        Class::Reject,
+                        ErrorCode::QuotaExceeded,
+                        "the sender has too many uncommitted shards",
+                    ));
+                }
                 if state.full_nodes.contains(&node) {
                     return Err(RequestError::new(
                         Class::Exhausted,

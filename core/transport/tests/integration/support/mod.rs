@@ -30,7 +30,7 @@ use pacsvault_ports::{
     kv::CheckpointFile,
     peer::{
         Accepted, Class, CollectionRow, ErrorCode, JoinResult, ListPage, ListScope, LookupResult,
-        NodeStatus, Principal, PutShard, Reply, Request, RequestError, Service, ShardData,
+        Method, NodeStatus, Principal, PutShard, Reply, Request, RequestError, Service, ShardData,
         ShardVerification, Target, TransferLeader, VerifyShards, VolumeStatus, Warning,
     },
 };
@@ -328,9 +328,27 @@ pub struct EchoService {
     pub callers: Mutex<Vec<Principal>>,
     pub requests: Mutex<Vec<Request>>,
     pub error: Mutex<Option<RequestError>>,
+    pub revoked_key: Mutex<Option<Digest>>,
 }
 
 impl Service for EchoService {
+    fn is_revoked(&self, _: &Principal, key: Digest) -> bool {
+        *self.revoked_key.lock().expect("no panic") == Some(key)
+    }
+
+    fn admit_revoked(
+        &self,
+        _: &Principal,
+        _: Digest,
+        _: Option<Method>,
+    ) -> Result<(), RequestError> {
+        Err(RequestError::new(
+            Class::Reject,
+            ErrorCode::PermissionDenied,
+            "the key is revoked",
+        ))
+    }
+
     fn handle(
         &self,
         caller: Principal,
