@@ -101,6 +101,9 @@ pub struct Peer {
     pub profile: Option<ProfileName>,
     /// The condition under which the peer's instances are reported as committed.
     pub commitment_policy: CommitmentPolicy,
+    /// The other senders whose instances are reported to the peer as committed. Each entry is a
+    /// subject, such as `ae/ROUTER`, or `KIND/*`.
+    pub commitment_senders: Vec<String>,
     /// Whether private SOP classes and transfer syntaxes are accepted.
     pub accept_private: bool,
 }
@@ -214,6 +217,8 @@ struct RawPeer {
     tenant: Option<String>,
     profile: Option<String>,
     storage_commitment: Option<CommitmentPolicy>,
+    #[serde(default)]
+    commitment_senders: Vec<String>,
     accept_private: Option<bool>,
 }
 
@@ -402,6 +407,7 @@ impl Config {
             tenant: cluster.tenant.clone(),
             profile: None,
             commitment_policy: dicom.storage_commitment,
+            commitment_senders: Vec::new(),
             accept_private: dicom.accept_private,
         };
         let mut peers = BTreeMap::new();
@@ -421,6 +427,16 @@ impl Config {
             let (rights, binding) = peer
                 .access(verifies_certificates)
                 .map_err(|(key, reason)| invalid(key, reason))?;
+            if let Some(sender) = peer
+                .commitment_senders
+                .iter()
+                .find(|sender| !sender.contains('/'))
+            {
+                return Err(invalid(
+                    "peers.commitment_senders",
+                    format!("{sender:?} is not a subject; write an AE title as \"ae/{sender}\""),
+                ));
+            }
             let tenant = peer.tenant.map(|tenant| tenant.parse()).transpose();
             let profile = peer.profile.map(|profile| profile.parse()).transpose();
             let validated = Peer {
@@ -437,6 +453,7 @@ impl Config {
                 commitment_policy: peer
                     .storage_commitment
                     .unwrap_or(default_peer.commitment_policy),
+                commitment_senders: peer.commitment_senders,
                 accept_private: peer.accept_private.unwrap_or(default_peer.accept_private),
             };
             if peers.insert(peer.ae_title.clone(), validated).is_some() {

@@ -228,8 +228,13 @@ fn governance_rule(command: &GovernanceCommand) -> CommandRule<'_> {
         // A recovery grants its caller access to all data, and then installs a policy.
         GovernanceCommand::Recover(_) => (DirectToLeader, Requirement::All(RECOVER, Cluster)),
         GovernanceCommand::Request(commands) => (DirectToLeader, Requirement::Commands(commands)),
+        // A gateway sees the tokens of its users, so it could otherwise act as both people.
         GovernanceCommand::Approve(digest) => {
-            (DirectToLeader, Requirement::PendingRequest(*digest))
+            return CommandRule {
+                roles: OPERATORS,
+                route: DirectToLeader,
+                requirement: Requirement::PendingRequest(*digest),
+            };
         }
         GovernanceCommand::Decline(digest) => (AnyNode, Requirement::PendingRequest(*digest)),
         GovernanceCommand::Restore(scope) => (

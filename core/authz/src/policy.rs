@@ -11,7 +11,7 @@
 //!   through a grant that names the bucket `studies` without a wildcard.
 
 use pacsvault_model::{
-    ids::STUDIES_BUCKET,
+    ids::{COMMITMENTS_BUCKET, STUDIES_BUCKET},
     origin::Principal,
     policy::{
         BACKUP, CERTIFICATE_KINDS, Person, Policy, WILDCARD, access_keys::S3, matches_subject,
@@ -21,6 +21,9 @@ use pacsvault_model::{
 };
 
 use crate::{Error, GrantScope, Permission};
+
+/// The buckets that contain DICOM data instead of the objects of S3 clients.
+const RESERVED_BUCKETS: [&str; 2] = [STUDIES_BUCKET, COMMITMENTS_BUCKET];
 
 /// The identities behind a request.
 #[derive(Debug, Clone)]
@@ -293,9 +296,9 @@ fn access_key_allows(
     }
 }
 
-/// Returns whether `grant` applies to `bucket`. A wildcard never matches the bucket of studies.
+/// Returns whether `grant` applies to `bucket`. A wildcard never matches a reserved bucket.
 pub fn covers_bucket(grant: &v1::BucketGrant, bucket: &str) -> bool {
-    let matches_prefix = |prefix| bucket != STUDIES_BUCKET && bucket.starts_with(prefix);
+    let matches_prefix = |prefix| !RESERVED_BUCKETS.contains(&bucket) && bucket.starts_with(prefix);
     grant.bucket == bucket || grant.bucket.strip_suffix('*').is_some_and(matches_prefix)
 }
 
@@ -369,7 +372,7 @@ fn describe_missing_role(subject: &str, permission: Permission, scope: GrantScop
 fn describe_missing_bucket_role(subject: &str, permission: Permission, bucket: &str) -> String {
     let name = subject.split_once('/').map_or(subject, |(_, name)| name);
     let role = permission.roles().first().unwrap_or(&"reader");
-    let note = if bucket == STUDIES_BUCKET {
+    let note = if RESERVED_BUCKETS.contains(&bucket) {
         " (wildcard grants do not include this bucket)"
     } else {
         ""

@@ -4,7 +4,8 @@
 use x509_parser::{extensions::GeneralName, parse_x509_certificate};
 
 /// Returns the names that the certificate `der` identifies: its DNS names or, only if it has none,
-/// the common names of its subject (RFC 6125 §6.4.4). A malformed certificate has no names.
+/// the common name of its subject (RFC 6125 §6.4.4). A malformed certificate has no names, and
+/// several common names are ignored, because a CA may have validated only one of them.
 ///
 /// This function does not verify the certificate.
 pub fn names(der: &[u8]) -> Vec<String> {
@@ -14,23 +15,25 @@ pub fn names(der: &[u8]) -> Vec<String> {
     let Ok(alternative_names) = certificate.subject_alternative_name() else {
         return Vec::new();
     };
-    let dns_names: Vec<String> = alternative_names
+    let mut dns_names = Vec::new();
+    for name in alternative_names
         .iter()
         .flat_map(|extension| &extension.value.general_names)
-        .filter_map(|name| match name {
-            GeneralName::DNSName(name) => Some((*name).to_owned()),
-            _ => None,
-        })
-        .collect();
+    {
+        match name {
+            GeneralName::DNSName(name) => dns_names.push((*name).to_owned()),
+            GeneralName::Invalid(..) => return Vec::new(),
+            _ => {}
+        }
+    }
     if !dns_names.is_empty() {
         return dns_names;
     }
-    certificate
-        .subject()
-        .iter_common_name()
-        .filter_map(|name| name.as_str().ok())
-        .map(str::to_owned)
-        .collect()
+    let common_names: Vec<_> = certificate.subject().iter_common_name().collect();
+    match common_names[..] {
+        [name] => name.as_str().map(str::to_owned).into_iter().collect(),
+        _ => Vec::new(),
+    }
 }
 
 #[cfg(test)]

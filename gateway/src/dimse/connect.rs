@@ -1,13 +1,20 @@
 //! Opens outgoing associations, which carry C-MOVE sub-operations and storage commitment reports.
+//!
+//! # Invariants
+//!
+//! - A connection never outlives its [`OutgoingAssociation`], whatever the peer does. The limits on
+//!   requests therefore also bound the outgoing connections.
+//! - The buffers of a connection are charged to the peer whose request opened it.
 
 use std::{collections::HashMap, io, sync::Arc, time::Duration};
 
 use pacsvault_dicom::pdu::{
     AssociationParameters, Event, PDU_BYTES_MAX, PduReader, ProposedContext, RoleSelection,
 };
+use pacsvault_gateway_net::budget::{self, Reservation};
 use pacsvault_ports::BoxFuture;
 use rustls_pki_types::ServerName;
-use tokio::{io::AsyncWriteExt, net::TcpStream, time::timeout};
+use tokio::{io::AsyncWriteExt, net::TcpStream, task::JoinSet, time::timeout};
 use tokio_rustls::{TlsConnector, rustls::ClientConfig};
 
 use super::{
@@ -19,6 +26,10 @@ use super::{
 pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
 /// The maximum number of presentation contexts in one association (`SPEC: PS3.8 §9.3.2.2`).
 pub const CONTEXTS_MAX: usize = 128;
+/// How long a peer may take to confirm a release before the connection is closed.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The memory of one connection: a PDU in each direction, a command set and the TLS buffers.
+const CONNECTION_MEMORY_BYTES: u64 = 512 << 10;
 const READ_TIMEOUTS: ReadTimeouts = ReadTimeouts {
     idle: Duration::from_secs(120),
     within_message: Duration::from_secs(60),
@@ -37,13 +48,27 @@ pub struct Destination {
     pub tls: Option<Arc<ClientConfig>>,
 }
 
-/// An association that the gateway requested. Dropping it releases the association.
-pub struct OutgoingAssociation(pub Arc<Association>);
+/// An association that the gateway requested. Dropping it closes the connection without a release.
+pub struct OutgoingAssociation {
+    pub association: Arc<Association>,
+    /// Contains the task that reads from the connection, and aborts it when dropped.
+    reader: JoinSet<()>,
+    _memory: Reservation,
+}
 
-impl Drop for OutgoingAssociation {
-    fn drop(&mut self) {
-        let association = self.0.clone();
-        tokio::spawn(async move { association.release().await });
+impl OutgoingAssociation {
+    /// Releases the association, and closes the connection even if the peer does not confirm.
+    pub async fn release(mut self) {
+        let orderly_release = async {
+            self.association.release().await;
+            self.reader.join_next().await;
+        };
+        if timeout(RELEASE_TIMEOUT, orderly_release).await.is_err() {
+            tracing::debug!(
+                peer = self.association.peer_ae_title,
+                "the peer did not confirm the release of an association"
+            );
+        }
     }
 }
 
@@ -83,7 +108,7 @@ pub async fn connect(
             CONNECT_TIMEOUT.as_secs()
         )),
         Ok(Err(error)) => Err(format!("cannot open an association with {peer}: {error}")),
-        Ok(Ok(association)) => Ok(OutgoingAssociation(association)),
+        Ok(Ok(outgoing)) => Ok(outgoing),
     }
 }
 
@@ -91,7 +116,8 @@ async fn establish(
     destination: &Destination,
     classes: &[(String, Vec<String>)],
     as_scp: bool,
-) -> io::Result<Arc<Association>> {
+) -> io::Result<OutgoingAssociation> {
+    let memory = budget::reserve(CONNECTION_MEMORY_BYTES).await?;
     let stream = TcpStream::connect(&destination.address).await?;
     stream.set_nodelay(true)?;
     let host = destination
@@ -100,13 +126,13 @@ async fn establish(
         .map_or(destination.address.as_str(), |(host, _)| host)
         .trim_matches(['[', ']']);
     match &destination.tls {
-        None => negotiate(stream, destination, classes, as_scp).await,
+        None => negotiate(stream, destination, classes, as_scp, memory).await,
         Some(config) => {
             let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
             let stream = TlsConnector::from(config.clone())
                 .connect(name, stream)
                 .await?;
-            negotiate(stream, destination, classes, as_scp).await
+            negotiate(stream, destination, classes, as_scp, memory).await
         }
     }
 }
@@ -116,7 +142,8 @@ async fn negotiate<S>(
     destination: &Destination,
     classes: &[(String, Vec<String>)],
     as_scp: bool,
-) -> io::Result<Arc<Association>>
+    memory: Reservation,
+) -> io::Result<OutgoingAssociation>
 where
     S: tokio::io::AsyncRead + tokio::io::AsyncWrite + Send + Unpin + 'static,
 {
@@ -197,7 +224,8 @@ where
         accepted.pdu_bytes_max,
     );
     let task_association = association.clone();
-    tokio::spawn(async move {
+    let mut reader = JoinSet::new();
+    reader.spawn(budget::current_peer().scope(async move {
         let result = task_association
             .run(
                 pdu_reader,
@@ -210,6 +238,43 @@ where
         if let Err(error) = result {
             tracing::debug!(peer = task_association.peer_ae_title, %error, "association ended abnormally");
         }
-    });
-    Ok(association)
+    }));
+    Ok(OutgoingAssociation {
+        association,
+        reader,
+        _memory: memory,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use pacsvault_dicom::transfer_syntax::IMPLICIT_LITTLE;
+    use tokio::{io::AsyncReadExt, net::TcpListener};
+
+    use super::*;
+
+    /// A destination that keeps its connections open would otherwise accumulate them without limit.
+    #[tokio::test]
+    async fn connection_is_closed_if_the_peer_ignores_the_release() -> anyhow::Result<()> {
+        let listener = TcpListener::bind("127.0.0.1:0").await?;
+        let destination = Destination {
+            address: listener.local_addr()?.to_string(),
+            called_ae_title: "PEER".to_owned(),
+            calling_ae_title: "PACSVAULT".to_owned(),
+            tls: None,
+        };
+        let peer = tokio::spawn(async move {
+            let (mut connection, _) = listener.accept().await?;
+            // An A-ASSOCIATE-AC PDU has the same layout as a request, and the PDU type 2.
+            let mut acceptance = AssociationParameters::default().encode();
+            acceptance[0] = 2;
+            connection.write_all(&acceptance).await?;
+            connection.read_to_end(&mut Vec::new()).await
+        });
+        let classes = [("1.2".to_owned(), vec![IMPLICIT_LITTLE.to_owned()])];
+        let outgoing = connect(&destination, &classes, false).await;
+        outgoing.map_err(anyhow::Error::msg)?.release().await;
+        timeout(READ_TIMEOUTS.within_message, peer).await???;
+        Ok(())
+    }
 }

@@ -26,7 +26,7 @@ use pacsvault_dicom::{
     dataset::DataSet,
     part10::locate_data_set,
     tags,
-    transfer_syntax::{EXPLICIT_LITTLE, IMPLICIT_LITTLE, has_native_pixel_data},
+    transfer_syntax::{EXPLICIT_LITTLE, has_native_pixel_data},
 };
 use pacsvault_gateway_net::{
     budget::{self, Reservation},
@@ -42,8 +42,9 @@ use tokio::time::timeout;
 use super::{
     association::{Association, DimseRequest},
     command::{Command, SUBOPERATION_COUNT_TAGS, field, status},
-    connect::{self, CONTEXTS_MAX, Destination},
+    connect::{self, Destination},
     find::{error_status, matching_keys, parse_level, read_identifier},
+    move_batches::{self, Batch, Format, UID_BYTES_MAX},
 };
 use crate::{
     config::Peer,
@@ -60,8 +61,6 @@ const UNIQUE_KEYS: [(FindLevel, u32); 4] = [
     (FindLevel::Series, tags::SERIES_INSTANCE_UID),
     (FindLevel::Instance, tags::SOP_INSTANCE_UID),
 ];
-/// The maximum length of a UID (`SPEC: PS3.5 §9.1`).
-const UID_BYTES_MAX: usize = 64;
 /// How long a peer may take to respond to a C-STORE sub-operation.
 pub(crate) const STORE_TIMEOUT: Duration = Duration::from_secs(120);
 /// The number of instances that are read concurrently ahead of sending.
@@ -80,7 +79,7 @@ const LIST_VALUE_MEMORY_BYTES: u64 = 128;
 const BUFFERED_INSTANCE_BYTES_MAX: u64 = 16 << 20;
 /// The File Meta Information must end within this many bytes. It usually has a few hundred.
 const FILE_META_BYTES_MAX: usize = 256 << 10;
-/// A C-MOVE stops after this many consecutive connection attempts that make no progress.
+/// A C-MOVE skips the rest of a batch after this many consecutive connection attempts that make no progress.
 const FAILED_CONNECTIONS_MAX: usize = 3;
 
 /// The progress of the sub-operations of one request.
@@ -338,7 +337,7 @@ impl RetrieveService {
     /// association.
     pub(super) async fn handle_move(&self, mut request: DimseRequest) -> io::Result<()> {
         let destination = request.command.0.ascii(tags::MOVE_DESTINATION);
-        let Some(mut remaining) = self.resolve_request(&mut request).await? else {
+        let Some(versions) = self.resolve_request(&mut request).await? else {
             return Ok(());
         };
         let config = self.gateway.config();
@@ -379,30 +378,50 @@ impl RetrieveService {
                 return request.respond(&response).await;
             }
         };
-        let mut counts = SuboperationCounts::new(remaining.len());
+        let mut counts = SuboperationCounts::new(versions.len());
+        let mut remaining = Vec::new();
+        for batch in move_batches::divide(versions, format_of) {
+            remaining.extend(
+                self.move_batch(&request, &target, batch, &mut counts)
+                    .await?,
+            );
+        }
+        self.send_final_response(&request, counts, remaining).await
+    }
+
+    /// Sends a batch to `target`, and reconnects if the association ends early. Returns the
+    /// instances that were not attempted.
+    async fn move_batch(
+        &self,
+        request: &DimseRequest,
+        target: &Destination,
+        batch: Batch<CommittedVersion>,
+        counts: &mut SuboperationCounts,
+    ) -> io::Result<Vec<CommittedVersion>> {
+        let mut remaining = batch.instances;
         let originator = Some((
             request.association.peer_ae_title.as_str(),
             request.command.message_id(),
         ));
-        let mut last_error = String::new();
+        let mut last_error = "the instances have no valid SOP Class UID".to_owned();
         let mut failed_connections = 0;
         while failed_connections < FAILED_CONNECTIONS_MAX
+            && !batch.contexts.is_empty()
             && !remaining.is_empty()
             && !request.is_cancelled()
         {
             let remaining_before = remaining.len();
-            match connect::connect(&target, &contexts_to_propose(&remaining), false).await {
+            match connect::connect(target, &batch.contexts, false).await {
                 Ok(outgoing) => {
                     let sender = InstanceSender {
-                        association: &outgoing.0,
+                        association: &outgoing.association,
                         originator,
                     };
-                    remaining = self
-                        .send_all(&request, &sender, remaining, &mut counts)
-                        .await?;
+                    remaining = self.send_all(request, &sender, remaining, counts).await?;
+                    "the destination ended the association".clone_into(&mut last_error);
                     // Release the association before the final response, because some peers stop
                     // their listener when they receive that response.
-                    outgoing.0.release().await;
+                    outgoing.release().await;
                 }
                 Err(error) => last_error = error,
             }
@@ -414,13 +433,13 @@ impl RetrieveService {
         }
         if !remaining.is_empty() && !request.is_cancelled() {
             tracing::warn!(
-                destination,
+                destination = target.called_ae_title,
                 error = last_error,
                 remaining = remaining.len(),
                 "cannot send the remaining instances to the move destination"
             );
         }
-        self.send_final_response(&request, counts, remaining).await
+        Ok(remaining)
     }
 
     /// Sends instances sequentially. Returns the instances that were not attempted because the
@@ -616,35 +635,11 @@ async fn with_keepalive<T>(
     }
 }
 
-/// Returns the presentation contexts to propose for `instances`: for each SOP class, one with the
-/// uncompressed transfer syntaxes, and one for each stored transfer syntax. The result has at most
-/// `CONTEXTS_MAX` entries.
-fn contexts_to_propose(instances: &[CommittedVersion]) -> Vec<(String, Vec<String>)> {
-    let uncompressed = || vec![EXPLICIT_LITTLE.to_owned(), IMPLICIT_LITTLE.to_owned()];
-    let class_and_syntax = |version: &CommittedVersion| {
-        (
-            attribute_value(version.attributes(), tags::SOP_CLASS_UID).to_owned(),
-            attribute_value(version.attributes(), tags::TRANSFER_SYNTAX_UID).to_owned(),
-        )
-    };
-    let combinations: BTreeSet<(String, String)> = instances
-        .iter()
-        .map(class_and_syntax)
-        .filter(|(class, _)| !class.is_empty())
-        .collect();
-    let classes: BTreeSet<&String> = combinations.iter().map(|(class, _)| class).collect();
-    let fallback_contexts = classes
-        .into_iter()
-        .map(|class| (class.clone(), uncompressed()));
-    // Propose each stored syntax in its own context, even an uncompressed one. Given a choice, the
-    // peer might select a different syntax and force transcoding.
-    let stored_contexts = combinations.iter().filter(|(_, syntax)| !syntax.is_empty());
-    let stored_contexts =
-        stored_contexts.map(|(class, syntax)| (class.clone(), vec![syntax.clone()]));
-    fallback_contexts
-        .chain(stored_contexts)
-        .take(CONTEXTS_MAX)
-        .collect()
+fn format_of(version: &CommittedVersion) -> Format {
+    Format {
+        class: attribute_value(version.attributes(), tags::SOP_CLASS_UID).to_owned(),
+        syntax: attribute_value(version.attributes(), tags::TRANSFER_SYNTAX_UID).to_owned(),
+    }
 }
 
 impl InstanceSender<'_> {

@@ -611,6 +611,7 @@ mod tests {
             tenant: "main".parse().expect("a name"),
             profile: None,
             commitment_policy: CommitmentPolicy::default(),
+            commitment_senders: Vec::new(),
             accept_private,
         }
     }

@@ -18,6 +18,7 @@ use pacsvault_ports::peer::Method;
 use crate::{
     assessment,
     context::{Authorized, RequestContext},
+    emergency::EmergencyScope,
     error::{Error, denied},
     patients,
 };
@@ -178,8 +179,8 @@ pub async fn grant_emergency_access(
     .await?;
     tracing::warn!(subject = context.requester.subject(), %tenant, "emergency access granted");
     node.confirm_with_leader().await?;
-    let studies = context
-        .emergency_studies(&tenant)?
+    let studies = EmergencyScope::of(context, &tenant)?
+        .studies
         .iter()
         .map(ToString::to_string)
         .collect();

@@ -6,22 +6,19 @@
 //!   studies and buckets whose contents the reply discloses. For a list of studies or buckets, it
 //!   names only the tenant. The lookup of a bucket object also names the object, and a search
 //!   also has its encrypted terms.
-//! - With emergency access, a reply contains only the studies of the patient for whom access was
+//! - With emergency access, a reply contains only the data of the patient for whom access was
 //!   granted.
 
 use std::collections::BTreeSet;
 
 use pacsvault_authz::{GrantScope, Permission};
 use pacsvault_catalog::audit;
-use pacsvault_dicom::tags;
-use pacsvault_model::{
-    catalog::command::Attribute,
-    ids::{Collection, ObjectScope, Uid},
-};
-use pacsvault_ports::peer::{Find, FindLevel, ListScope, Reply, Request};
+use pacsvault_model::ids::{Collection, ObjectScope};
+use pacsvault_ports::peer::{ListScope, Reply, Request};
 
 use crate::{
     context::RequestContext,
+    emergency::{EmergencyScope, study_uid_of},
     error::{Error, denied},
     patients, search_terms,
 };
@@ -74,19 +71,19 @@ pub async fn read(
         };
         context.require(history_permission, Some(&scope)).await?;
     }
-    let mut study_filter = None;
+    let mut emergency_scope = None;
     if !context.is_allowed(permission, GrantScope::from_object_scope(&scope)) {
         Box::pin(context.catch_up()).await;
-        let emergency_studies = context.emergency_studies(&scope.tenant)?;
+        let emergency = EmergencyScope::of(context, &scope.tenant)?;
         let has_emergency_access = match &mut request {
-            Request::Find(find) => restrict_search(find, &emergency_studies),
+            Request::Find(find) => emergency.restrict_search(context.node, find)?,
             _ => scope
                 .study()
-                .is_some_and(|study| emergency_studies.contains(study)),
+                .is_some_and(|study| emergency.studies.contains(study)),
         };
         if has_emergency_access {
             event.purpose = "emergency".to_owned();
-            study_filter = Some(emergency_studies);
+            emergency_scope = Some(emergency);
         } else {
             context
                 .require_for_object(permission.for_action(action), Some(&scope), &event.detail)
@@ -94,9 +91,8 @@ pub async fn read(
         }
     }
     let mut reply = context.call_service(request).await?;
-    if let (Reply::Find(page), Some(allowed)) = (&mut reply, study_filter) {
-        page.rows
-            .retain(|row| study_uid_of(row).is_some_and(|study| allowed.contains(&study)));
+    if let Some(emergency) = emergency_scope {
+        reply = Box::pin(emergency.filter(context.node, reply)).await?;
     }
     event.scopes = returned_scopes(context, &reply, scope)?
         .into_iter()
@@ -156,39 +152,4 @@ pub fn collection_of(scope: &ListScope) -> Option<Collection> {
         ListScope::Bucket { bucket, .. } => Some(Collection::Bucket(bucket.clone())),
         ListScope::Everything | ListScope::Studies | ListScope::Buckets => None,
     }
-}
-
-fn study_uid_of(row: &[Attribute]) -> Option<Uid> {
-    row.iter()
-        .find(|attribute| attribute.tag == tags::STUDY_INSTANCE_UID)?
-        .value
-        .parse()
-        .ok()
-}
-
-/// Restricts a search to `studies`. Returns `false` if the search matches none of them or is a
-/// patient-level search.
-fn restrict_search(find: &mut Find, studies: &BTreeSet<Uid>) -> bool {
-    let matches_filters = |study: &&str| {
-        let mut uid_filters = find
-            .filters
-            .iter()
-            .filter(|filter| filter.tag == tags::STUDY_INSTANCE_UID && !filter.value.is_empty());
-        uid_filters.all(|filter| filter.value.split('\\').any(|uid| uid == *study))
-    };
-    let allowed_studies: Vec<&str> = studies
-        .iter()
-        .map(Uid::as_str)
-        .filter(matches_filters)
-        .collect();
-    if allowed_studies.is_empty() || find.level == FindLevel::Patient {
-        return false;
-    }
-    find.filters
-        .retain(|filter| filter.tag != tags::STUDY_INSTANCE_UID);
-    find.filters.push(Attribute {
-        tag: tags::STUDY_INSTANCE_UID,
-        value: allowed_studies.join("\\"),
-    });
-    true
 }

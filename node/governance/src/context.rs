@@ -9,7 +9,6 @@
 //! - Only this module can create a [`Permit`], and it does so only after a check has passed.
 
 use std::{
-    collections::BTreeSet,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -22,10 +21,10 @@ use pacsvault_authz::{
     GrantScope, Permission, Requester,
     policy::{check_not_blocked, decide},
 };
-use pacsvault_catalog::{access, audit, retention, tiering};
+use pacsvault_catalog::{audit, tiering};
 use pacsvault_model::{
     catalog::{audit::AccessEvent, command::GovernanceCommand},
-    ids::{ObjectScope, Tenant, Uid},
+    ids::{ObjectScope, Tenant},
     origin::{Origin, Principal},
     policy::BACKUP,
     wire::InvalidField,
@@ -312,29 +311,6 @@ impl RequestContext<'_> {
                 )
                 .into()
             })
-    }
-
-    /// Returns the studies that the requester can read through emergency access. The set is empty
-    /// if the requester has no such access. Studies that also contain another patient are excluded.
-    pub fn emergency_studies(&self, tenant: &Tenant) -> Result<BTreeSet<Uid>, Error> {
-        let view = self.node.view()?;
-        let subject = self.requester.subject();
-        let mut studies = BTreeSet::new();
-        let grants = access::emergency_grants(view.as_ref(), self.node.now()?)?;
-        let grant = grants
-            .iter()
-            .find(|candidate| candidate.tenant == tenant.as_str() && candidate.subject == subject);
-        let Some(grant) =
-            grant.filter(|_| self.is_allowed(Permission::EMERGENCY, GrantScope::Tenant(tenant)))
-        else {
-            return Ok(studies);
-        };
-        for (_, study) in retention::patient_studies(view.as_ref(), tenant, &grant.patient)? {
-            if retention::retention(view.as_ref(), &study)?.patients == [&grant.patient[..]] {
-                studies.extend(study.study().cloned());
-            }
-        }
-        Ok(studies)
     }
 
     /// Validates and encrypts free text, such as a reason. `field` names the request field in a

@@ -24,6 +24,7 @@ mod audit;
 mod buckets;
 mod content;
 mod context;
+mod emergency;
 mod erasure;
 mod error;
 mod failures;

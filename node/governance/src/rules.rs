@@ -22,7 +22,7 @@ use pacsvault_keys::Keyring;
 use pacsvault_model::{
     catalog::{View, command::Attribute},
     documents::{correction_key, is_correction},
-    ids::{ObjectScope, WallMillis},
+    ids::{ObjectScope, Tenant, Uid, WallMillis},
     wire::{InvalidField, Parsed, copy_bytes, v1},
 };
 
@@ -225,24 +225,40 @@ fn load_attributes(
     // Exclude the attributes of corrections, because they do not come from any instance.
     historical
         .retain(|attributes| !attributes.is_empty() && parse_target_patients(attributes).is_none());
-    if let Some(correction) = objects::lookup(
-        view,
-        &keyring.catalog_key(&correction_key(tenant, study))?,
-        None,
-    )?
-    .filter(is_correction)
-    {
-        let corrected_values = ignore_undecryptable(
-            keyring
-                .decrypt_details(&correction.commit)
-                .map(|details| details.attributes),
-        )?;
-        current
-            .iter_mut()
-            .chain(&mut historical)
-            .for_each(|attributes| correct(attributes, &corrected_values));
-    }
+    let correction = load_correction(view, keyring, tenant, study)?;
+    current
+        .iter_mut()
+        .chain(&mut historical)
+        .for_each(|attributes| correct(attributes, &correction));
     Ok([current, historical])
+}
+
+/// Returns the attributes of the study's correction. The list is empty if the study has no
+/// correction, or has one that no key can ever decrypt.
+pub(crate) fn load_correction(
+    view: &dyn View,
+    keyring: &Keyring,
+    tenant: &Tenant,
+    study: &Uid,
+) -> Result<Vec<Attribute>, Error> {
+    let key = keyring.catalog_key(&correction_key(tenant, study))?;
+    let Some(correction) = objects::lookup(view, &key, None)?.filter(is_correction) else {
+        return Ok(Vec::new());
+    };
+    match keyring.decrypt_details(&correction.commit) {
+        Err(pacsvault_keys::Error::DecryptionFailed) => Ok(Vec::new()),
+        details => Ok(details?.attributes),
+    }
+}
+
+/// Returns the corrected attributes of each group of the study's current instances.
+pub(crate) fn current_attributes(
+    view: &dyn View,
+    keyring: &Keyring,
+    study: &ObjectScope,
+) -> Result<Vec<SeriesAttributes>, Error> {
+    let [current, _] = load_attributes(view, keyring, study)?;
+    Ok(current)
 }
 
 fn has_patient_id(attributes: &&SeriesAttributes) -> bool {
@@ -307,7 +323,7 @@ pub(crate) fn current_pseudonyms(
     keyring: &Keyring,
     study: &ObjectScope,
 ) -> Result<Vec<Bytes>, Error> {
-    let [current, _] = load_attributes(view, keyring, study)?;
+    let current = current_attributes(view, keyring, study)?;
     Ok(pseudonyms(keyring, study, &current)?.into_iter().collect())
 }
 

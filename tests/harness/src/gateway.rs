@@ -28,6 +28,7 @@ pub fn peer_config(ae_title: &str, settings: &str) -> String {
 ae_title = "{ae_title}"
 source_addresses = ["127.0.0.1"]
 allow = ["store", "commit", "query", "retrieve"]
+commitment_senders = ["ae/*"]
 {settings}
 "#
     )

@@ -57,6 +57,11 @@ impl<'a> Target<'a> {
             allow = ["commit"]
 
             [[peers]]
+            ae_title = "IMPOSTOR"
+            source_addresses = ["127.0.0.5"]
+            allow = ["store"]
+
+            [[peers]]
             ae_title = "PROXIED"
             source_addresses = ["10.1.7.11"]
             allow = ["store"]
@@ -194,6 +199,19 @@ fn undelivered_commitment_requests_are_bounded_per_peer() -> anyhow::Result<()> 
         target.cluster.wait_until(WAIT_TIMEOUT, description, || {
             Ok(target.pending_requests("VIEWER/")? == 0)
         })
+    })
+}
+
+/// A peer stores its own content under the UID that a modality is about to use. If the gateway
+/// confirmed that instance, the modality would delete the only copy of the genuine image.
+#[test]
+fn commitment_does_not_confirm_the_instance_of_another_sender() -> anyhow::Result<()> {
+    with_target(|target| {
+        target.attack("commitment_for_another_sender")?;
+        ensure_contains(
+            &fs::read_to_string(&target.gateway.log_path)?,
+            &["ae/IMPOSTOR", "commitment_senders"],
+        )
     })
 }
 

@@ -566,6 +566,16 @@ def user_authentication():
     }
     assert {("emergency", "unconscious"), ("read", "emergency")} <= reported, reported
 
+    # An instance of another patient must neither be disclosed nor end the access to its study.
+    put("1.1", "INTRUDER", number=2)
+    run_cli("access emergency --patient P1 --reason unconscious", token=provider.token("erin"))
+    study = "/dicom-web/studies/1.1"
+    for path in ["/dicom-web/studies", study, study + "/metadata", study + "/series", study + "/instances"]:
+        response = erin.get(path)
+        assert response.status_code == 200 and b"1.1" in response.content, (path, response)
+        assert b"INTRUDER" not in response.content and b"1.1.1.2" not in response.content, path
+    assert erin.get(study + "/series/1.1.1/instances/1.1.1.2").status_code == 404
+
     add_to_policy('[[tenants]]\nname = "main"\nrequire_approval = true\n')
     alice = provider.mfa_token("alice")
     bob = provider.mfa_token("bob")

@@ -235,15 +235,23 @@ def too_many_commitment_requests():
     statuses = [request_commitment(items) for _ in range(8)]
     assert statuses == [0] * 7 + [RESOURCE_LIMITATION], statuses
 
-    image = store_image("VIEWER", source="127.0.0.2")
+    assert is_committed_to_viewer(store_image("VIEWER", source="127.0.0.2"))
+
+
+def is_committed_to_viewer(image):
     reports = queue.Queue()
     handlers = [(evt.EVT_N_EVENT_REPORT, lambda event: reports.put(event.event_type) or (0, None))]
     association = associate("VIEWER", [Commitment], source="127.0.0.2", evt_handlers=handlers)
     references = [data_set(ReferencedSOPClassUID=image.SOPClassUID, ReferencedSOPInstanceUID=image.SOPInstanceUID)]
     request = data_set(TransactionUID=generate_uid(), ReferencedSOPSequence=references)
     assert association.send_n_action(request, 1, Commitment, COMMITMENT_INSTANCE)[0].Status == 0
-    assert reports.get(timeout=60) == 1
+    event_type = reports.get(timeout=60)
     association.abort()
+    return event_type == 1
+
+
+def commitment_for_another_sender():
+    assert not is_committed_to_viewer(store_image("IMPOSTOR", source="127.0.0.5"))
 
 
 globals()[CASE]()

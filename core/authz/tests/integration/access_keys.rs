@@ -73,6 +73,7 @@ fn access_key_roles_apply_only_to_granted_buckets() {
         ("main/@old", "r.db.."),
         ("main/@older", "r....."),
         ("main/@studies", "......"),
+        ("main/@dicom-commitments", "......"),
         ("main/1.2", "......"),
         ("main", "......"),
         ("lab/@old", "......"),

@@ -354,7 +354,7 @@ fn governance_commands_match_the_table() {
         ),
         (
             GovernanceCommand::Approve(digest),
-            "go DirectToLeader PendingRequest",
+            "o DirectToLeader PendingRequest",
         ),
         (
             GovernanceCommand::Decline(digest),

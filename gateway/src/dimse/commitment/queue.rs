@@ -18,7 +18,10 @@ use pacsvault_coordinator::{GetQuery, PutHeader};
 use pacsvault_model::{
     catalog::CommittedVersion,
     documents::SCRATCH,
-    ids::{BucketName, ObjectKey, ObjectLocation, Tenant, VersionNumber, WallMillis},
+    ids::{
+        BucketName, COMMITMENTS_BUCKET, ObjectKey, ObjectLocation, Tenant, VersionNumber,
+        WallMillis,
+    },
 };
 use pacsvault_ports::{
     peer::{Class, ErrorCode, ListScope, RequestError},
@@ -29,7 +32,6 @@ use pacsvault_runtime::wall_now;
 use super::request::{CommitmentRequest, REQUEST_BYTES_MAX};
 use crate::config::Peer;
 
-const BUCKET: &str = "dicom-commitments";
 /// The maximum number of stored requests of one peer.
 pub(super) const PENDING_MAX: usize = 1_000;
 /// The maximum total size of the stored requests of one peer.
@@ -203,7 +205,7 @@ async fn check_capacity(
 }
 
 fn bucket() -> Result<BucketName, RequestError> {
-    BUCKET.parse().map_err(internal_error)
+    COMMITMENTS_BUCKET.parse().map_err(internal_error)
 }
 
 fn internal_error(error: impl std::fmt::Display) -> RequestError {
@@ -216,7 +218,7 @@ pub(super) mod tests {
     use super::*;
 
     pub(in crate::dimse::commitment) fn entry(ae_title: &str, size_bytes: u64) -> Entry {
-        let key = format!("main/@{BUCKET}/{}0123", name_prefix(ae_title));
+        let key = format!("main/@{COMMITMENTS_BUCKET}/{}0123", name_prefix(ae_title));
         Entry {
             key: key.parse().expect("a key"),
             version: VersionNumber(1),

@@ -1,5 +1,9 @@
 //! Builds the report for a request from the current state of the catalog, and sends it in an
 //! N-EVENT-REPORT.
+//!
+//! A request identifies an instance only by its UID, and any writer can store other content under
+//! that UID first. A report therefore confirms only the instances that the requester stored, or
+//! that a sender in its `commitment_senders` setting stored.
 
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
@@ -12,7 +16,7 @@ use pacsvault_dicom::{
     transfer_syntax::{EXPLICIT_LITTLE, IMPLICIT_LITTLE},
 };
 use pacsvault_gateway_net::tls;
-use pacsvault_model::ids::{Tenant, Uid};
+use pacsvault_model::{ids::Uid, origin::Origin, policy::matches_subject};
 use pacsvault_ports::{
     peer::RequestError,
     trace_context::{Actor, TraceContext},
@@ -72,7 +76,7 @@ pub(super) async fn send(
         .attach(build(&gateway.client, peer, request))
         .await
         .map_err(|error| error.to_string())?;
-    let outgoing;
+    let mut outgoing = None;
     let (association, context_id) = match route {
         Route::Association(association, context_id) => (association, context_id),
         Route::Address(address) => {
@@ -87,8 +91,8 @@ pub(super) async fn send(
                 STORAGE_COMMITMENT_CLASS.to_owned(),
                 vec![EXPLICIT_LITTLE.to_owned(), IMPLICIT_LITTLE.to_owned()],
             )];
-            outgoing = connect::connect(&destination, &classes, true).await?;
-            let association = outgoing.0.clone();
+            let connected = connect::connect(&destination, &classes, true).await?;
+            let association = outgoing.insert(connected).association.clone();
             let context_id = association
                 .request_contexts(STORAGE_COMMITMENT_CLASS)
                 .next()
@@ -113,6 +117,9 @@ pub(super) async fn send(
         .request(context_id, command, Some(data), REPORT_TIMEOUT)
         .await
         .map_err(|error| error.to_string())?;
+    if let Some(outgoing) = outgoing {
+        outgoing.release().await;
+    }
     match response.command.status() {
         status::SUCCESS => Ok(()),
         other => Err(format!("the peer responded with status {other:#06x}")),
@@ -129,7 +136,7 @@ async fn build(
     let mut committed = Vec::new();
     let mut failed = Vec::new();
     for batch in request.references.chunks(LOCATE_BATCH_MAX) {
-        let states = instance_states(client, &peer.tenant, batch).await?;
+        let states = instance_states(client, peer, batch).await?;
         for Reference { class, instance } in batch {
             let mut item = DataSet::default();
             item.push_text(tags::REFERENCED_SOP_CLASS_UID, class, "");
@@ -158,17 +165,32 @@ async fn build(
     Ok((event_type, report))
 }
 
-/// Returns the states of the stored objects that `references` name, by SOP Instance UID.
+/// Returns the states of the stored objects that `references` name, by SOP Instance UID. Objects
+/// from senders that `peer` does not trust are omitted.
 async fn instance_states(
     client: &Client,
-    tenant: &Tenant,
+    peer: &Peer,
     references: &[Reference],
 ) -> Result<HashMap<String, Vec<InstanceState>>, RequestError> {
     let uids: Vec<Uid> = references
         .iter()
         .filter_map(|reference| reference.instance.parse().ok())
         .collect();
-    let versions = client.locate(tenant, &uids).await?;
+    let (versions, untrusted): (Vec<_>, Vec<_>) = client
+        .locate(&peer.tenant, &uids)
+        .await?
+        .into_iter()
+        .partition(|version| trusts_sender(peer, &sender_of(&version.origin)));
+    if let Some(version) = untrusted.first() {
+        let sender = sender_of(&version.origin);
+        tracing::warn!(
+            peer = peer.ae_title,
+            instance_count = untrusted.len(),
+            "storage commitment does not confirm instances that another sender stored; if {sender} \
+             sends this peer's instances, add \"{sender}\" to the peer's `commitment_senders` \
+             under [[peers]]"
+        );
+    }
     let layout = client.coordinator().recent_layout().await?;
     let mut states: HashMap<String, Vec<InstanceState>> = HashMap::new();
     for version in versions {
@@ -184,6 +206,23 @@ async fn instance_states(
         states.entry(uid.to_string()).or_default().push(state);
     }
     Ok(states)
+}
+
+/// Returns the subject that stored a version, such as `ae/CT1`.
+fn sender_of(origin: &Origin) -> String {
+    if origin.on_behalf_of.is_empty() {
+        origin.principal.to_string()
+    } else {
+        origin.on_behalf_of.clone()
+    }
+}
+
+fn trusts_sender(peer: &Peer, sender: &str) -> bool {
+    sender.strip_prefix("ae/") == Some(&peer.ae_title)
+        || peer
+            .commitment_senders
+            .iter()
+            .any(|pattern| matches_subject(pattern, sender))
 }
 
 /// The current state of one stored object with a referenced SOP Instance UID.
