@@ -35,25 +35,31 @@ impl Patient {
     /// Extracts the patient from the attributes of an instance. Returns `None` if there is neither
     /// an ID nor a name.
     pub fn from_attributes(attributes: &[Attribute]) -> Option<Self> {
-        // Ignore case, spaces and punctuation, which differ between modalities.
         let value = |tag: u32| {
-            let value = &attributes
+            attributes
                 .iter()
-                .find(|attribute| attribute.tag == tag)?
-                .value;
-            let letters = value
-                .chars()
-                .filter(|c| c.is_alphanumeric())
-                .flat_map(char::to_lowercase);
-            let normalized: String = letters.collect();
-            (!normalized.is_empty()).then(|| Digest::of(normalized.as_bytes()))
+                .find(|attribute| attribute.tag == tag)
+                .map_or("", |attribute| attribute.value.trim_matches(' '))
         };
+        let digest = |text: &str| (!text.is_empty()).then(|| Digest::of(text.as_bytes()));
+        // Identifiers are compared exactly (`SPEC: PS3.4 §C.2.2.2.1`). In names, ignore case, spaces
+        // and punctuation, which differ between modalities.
+        let normalized_name: String = value(tags::PATIENT_NAME)
+            .chars()
+            .filter(|c| c.is_alphanumeric())
+            .flat_map(char::to_lowercase)
+            .collect();
         let patient = Self {
-            id: value(tags::PATIENT_ID),
-            issuer: value(tags::ISSUER_OF_PATIENT_ID),
-            name: value(tags::PATIENT_NAME),
+            id: digest(value(tags::PATIENT_ID)),
+            issuer: digest(value(tags::ISSUER_OF_PATIENT_ID)),
+            name: digest(&normalized_name),
         };
         (patient.id.is_some() || patient.name.is_some()).then_some(patient)
+    }
+
+    /// Returns whether the patient has a Patient ID, and not only a name.
+    pub fn has_id(&self) -> bool {
+        self.id.is_some()
     }
 
     /// Returns whether the two patients are known to differ. If both have an ID, the IDs are

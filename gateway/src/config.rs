@@ -430,11 +430,13 @@ impl Config {
             if let Some(sender) = peer
                 .commitment_senders
                 .iter()
-                .find(|sender| !sender.contains('/'))
+                .find(|sender| !sender.contains('/') || sender.trim_end_matches("/*").contains('*'))
             {
                 return Err(invalid(
                     "peers.commitment_senders",
-                    format!("{sender:?} is not a subject; write an AE title as \"ae/{sender}\""),
+                    format!(
+                        "{sender:?} is not a subject such as \"ae/ROUTER\", or a wildcard such as \"ae/*\""
+                    ),
                 ));
             }
             let tenant = peer.tenant.map(|tenant| tenant.parse()).transpose();

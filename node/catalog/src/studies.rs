@@ -25,6 +25,8 @@ const SCAN_ROWS: usize = 256;
 /// The most instances examined for one SOP Instance UID. There is more than one only if a sender
 /// reused the UID.
 const SAME_UID_MAX: usize = 64;
+/// The average number of instances per UID that one request may find, beyond [`SAME_UID_MAX`].
+const INSTANCES_PER_UID_MAX: usize = 4;
 /// The maximum number of attempts of a lookup by UID while its records change concurrently.
 const LOOKUP_ATTEMPTS: usize = 3;
 
@@ -160,6 +162,24 @@ pub fn series_groups(
             return Ok(groups);
         }
     }
+}
+
+/// Checks that a request for `uid_count` SOP Instance UIDs may return `instance_count` instances.
+/// A writer that reuses UIDs could otherwise make a small request need a large amount of memory.
+///
+/// # Errors
+///
+/// Returns a message for the caller if there are too many instances.
+pub fn check_uid_reuse(uid_count: usize, instance_count: usize) -> Result<(), String> {
+    let instance_count_max = SAME_UID_MAX + INSTANCES_PER_UID_MAX * uid_count;
+    if instance_count <= instance_count_max {
+        return Ok(());
+    }
+    Err(format!(
+        "cannot look up {uid_count} SOP Instance UIDs: more than {instance_count_max} instances \
+         have these UIDs, because senders reused them; request fewer UIDs at a time, or request \
+         whole series"
+    ))
 }
 
 /// Returns the current versions of the instances with this SOP Instance UID. There is more than one

@@ -4,15 +4,19 @@
 //!
 //! - A reply contains only the studies of that patient.
 //! - Any writer can add an instance of another patient to a study. Such a *mixed* study stays
-//!   accessible, but a reply contains only the patient's own instances and the study's correction.
-//!   Its other documents, including series indexes, may describe the other patient and are omitted.
+//!   accessible, but a reply contains only the patient's own instances and a correction that
+//!   applies to them. Other documents, including series indexes, may describe the other patient and
+//!   are omitted.
 
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use pacsvault_authz::{GrantScope, Permission};
 use pacsvault_catalog::{access, retention};
-use pacsvault_dicom::{correction::correct, patient_label, tags};
+use pacsvault_dicom::{
+    correction::{correct, parse_target_patients},
+    patient_label, tags,
+};
 use pacsvault_keys::Keyring;
 use pacsvault_model::{
     catalog::{CommittedVersion, View, command::Attribute},
@@ -103,7 +107,9 @@ impl EmergencyScope {
                 .into_iter()
                 .filter(|attributes| self.is_patient(&keyring, attributes))
                 .flatten()
-                .find(|attribute| attribute.tag == tags::PATIENT_ID);
+                .filter(|attribute| attribute.tag == tags::PATIENT_ID)
+                // A forged ID of the form `ID@ISSUER` has the same pseudonym, but is longer.
+                .min_by_key(|attribute| attribute.value.len());
             let Some(patient_id) = patient_id else {
                 return Ok(false);
             };
@@ -161,15 +167,31 @@ impl EmergencyScope {
         else {
             return Ok(true);
         };
-        if !key.is_instance() {
-            return Ok(is_correction(version));
-        }
         let Ok(mut details) = keyring.decrypt_details(&version.commit) else {
             return Ok(false);
         };
+        if !key.is_instance() {
+            return Ok(is_correction(version) && self.is_corrected_by(keyring, &details.attributes));
+        }
         let correction = rules::load_correction(view, keyring, &self.tenant, study)?;
         correct(&mut details.attributes, &correction);
         Ok(self.is_patient(keyring, &details.attributes))
+    }
+
+    /// Returns whether `correction` applies to instances that then belong to the patient.
+    fn is_corrected_by(&self, keyring: &Keyring, correction: &[Attribute]) -> bool {
+        let targets = parse_target_patients(correction).unwrap_or_default();
+        targets.iter().any(|label| {
+            let (id, issuer) = label.split_once('@').unwrap_or((label, ""));
+            let mut attributes = [(tags::PATIENT_ID, id), (tags::ISSUER_OF_PATIENT_ID, issuer)]
+                .map(|(tag, value)| Attribute {
+                    tag,
+                    value: value.to_owned(),
+                })
+                .to_vec();
+            correct(&mut attributes, correction);
+            self.is_patient(keyring, &attributes)
+        })
     }
 
     fn is_patient(&self, keyring: &Keyring, attributes: &[Attribute]) -> bool {

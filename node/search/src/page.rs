@@ -1,6 +1,8 @@
 //! Computes one page of search results. Studies and series come from the database, and instances
 //! come from the catalog.
 
+use std::collections::BTreeSet;
+
 use pacsvault_catalog::{history::list, studies};
 use pacsvault_consensus::Replica;
 use pacsvault_dicom::{Level, Patient, correction::correct, lookup_searchable};
@@ -114,15 +116,20 @@ impl SearchContext<'_> {
             .ok_or_else(|| Error::Rejected("this node is still starting; retry shortly".to_owned()))
     }
 
-    /// Looks up instances by SOP Instance UID. Malformed UIDs are ignored.
+    /// Looks up instances by SOP Instance UID. Malformed and repeated UIDs are ignored.
     fn lookup_instances(&self, uids: &[String]) -> Result<Vec<CommittedVersion>, Error> {
         let view = self.replica()?.view();
         let mut found = Vec::new();
+        let mut seen = BTreeSet::new();
         for uid in uids.iter().filter_map(|uid| uid.parse::<Uid>().ok()) {
+            if !seen.insert(uid.clone()) {
+                continue;
+            }
             found.extend(
                 studies::by_uid(view.as_ref(), &self.request.tenant, &uid)
                     .map_err(from_catalog_error)?,
             );
+            studies::check_uid_reuse(seen.len(), found.len()).map_err(Error::Rejected)?;
         }
         Ok(found)
     }

@@ -4,10 +4,11 @@
 //!
 //! - A study that contains instances of two patients gets two rows, each with its own series and
 //!   counts. A patient's images are therefore never found under another patient's name.
+//! - Instances without a Patient ID never join the rows of two different IDs into one.
 //! - If the instances of one patient disagree about an attribute, the largest group of instances
 //!   that has the attribute determines its value.
 
-use std::collections::BTreeMap;
+use std::{cmp::Reverse, collections::BTreeMap};
 
 use pacsvault_dicom::{Patient, correction::correct};
 use pacsvault_keys::Keyring;
@@ -47,15 +48,10 @@ pub fn build_rows(
     keyring: &Keyring,
     tenant: &Tenant,
     study: &Uid,
-    mut groups: Vec<SeriesGroup>,
+    groups: Vec<SeriesGroup>,
     correction: &[Attribute],
 ) -> Vec<StudyRow> {
-    groups.sort_by(|a, b| {
-        b.instances
-            .cmp(&a.instances)
-            .then_with(|| a.series.cmp(&b.series))
-    });
-    let mut rows: Vec<(Option<Patient>, StudyRow)> = Vec::new();
+    let mut readable_groups = Vec::new();
     let mut decrypted: BTreeMap<&[u8], Vec<Attribute>> = BTreeMap::new();
     let mut first_error = None;
     'groups: for group in &groups {
@@ -75,31 +71,13 @@ pub fn build_rows(
         }
         let mut study_attributes = decrypted[&group.study_attributes[..]].clone();
         correct(&mut study_attributes, correction);
-        let patient = Patient::from_attributes(&study_attributes);
-        let is_same_patient = |(row_patient, _): &(Option<Patient>, _)| {
-            !row_patient
-                .as_ref()
-                .zip(patient.as_ref())
-                .is_some_and(|(a, b)| a.differs_from(b))
-        };
-        let index = find_or_push(&mut rows, is_same_patient, || {
-            (patient.clone(), StudyRow::default())
+        readable_groups.push(DecryptedGroup {
+            series: group.series.as_str(),
+            instances: group.instances,
+            patient: Patient::from_attributes(&study_attributes),
+            study_attributes,
+            series_attributes: decrypted[&group.series_attributes[..]].clone(),
         });
-        let (row_patient, row) = &mut rows[index];
-        *row_patient = row_patient.take().or(patient);
-        insert_missing(&mut row.attributes, &study_attributes);
-        let uid = group.series.as_str();
-        let create = || SeriesRow {
-            uid: uid.to_owned(),
-            ..SeriesRow::default()
-        };
-        let index = find_or_push(&mut row.series, |series| series.uid == uid, create);
-        let series = &mut row.series[index];
-        series.instances += group.instances;
-        insert_missing(
-            &mut series.attributes,
-            &decrypted[&group.series_attributes[..]],
-        );
     }
     if let Some(error) = first_error {
         tracing::warn!(
@@ -107,6 +85,46 @@ pub fn build_rows(
             %error,
             "cannot decrypt the attributes of some instances; searches by attribute will omit them"
         );
+    }
+    merge_groups(readable_groups)
+}
+
+/// Instances of one series that have the same corrected attributes.
+struct DecryptedGroup<'a> {
+    series: &'a str,
+    instances: u64,
+    patient: Option<Patient>,
+    study_attributes: Vec<Attribute>,
+    series_attributes: Vec<Attribute>,
+}
+
+fn merge_groups(mut groups: Vec<DecryptedGroup<'_>>) -> Vec<StudyRow> {
+    // The groups that have a Patient ID come first. A row that started with only a name would
+    // accept the groups of every ID with that name.
+    groups.sort_by_key(|group| {
+        let has_id = group.patient.as_ref().is_some_and(Patient::has_id);
+        (Reverse(has_id), Reverse(group.instances), group.series)
+    });
+    let mut rows: Vec<(Option<Patient>, StudyRow)> = Vec::new();
+    for group in groups {
+        let is_same_patient = |(row_patient, _): &(Option<Patient>, _)| {
+            !row_patient
+                .as_ref()
+                .zip(group.patient.as_ref())
+                .is_some_and(|(a, b)| a.differs_from(b))
+        };
+        let index = find_or_push(&mut rows, is_same_patient, Default::default);
+        let (row_patient, row) = &mut rows[index];
+        *row_patient = row_patient.take().or(group.patient);
+        insert_missing(&mut row.attributes, &group.study_attributes);
+        let create = || SeriesRow {
+            uid: group.series.to_owned(),
+            ..SeriesRow::default()
+        };
+        let index = find_or_push(&mut row.series, |series| series.uid == group.series, create);
+        let series = &mut row.series[index];
+        series.instances += group.instances;
+        insert_missing(&mut series.attributes, &group.series_attributes);
     }
     rows.into_iter().map(|(_, row)| row).collect()
 }
@@ -127,5 +145,49 @@ fn find_or_push<T>(
 fn insert_missing(merged: &mut Attributes, additional: &[Attribute]) {
     for Attribute { tag, value } in additional {
         merged.entry(*tag).or_insert_with(|| value.clone());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use pacsvault_dicom::tags;
+
+    use super::*;
+
+    fn group<'a>(series: &'a str, patient_id: &str, instances: u64) -> DecryptedGroup<'a> {
+        let attribute = |tag, value: &str| Attribute {
+            tag,
+            value: value.to_owned(),
+        };
+        let mut study_attributes = vec![attribute(tags::PATIENT_NAME, "Doe^Ann")];
+        if !patient_id.is_empty() {
+            study_attributes.push(attribute(tags::PATIENT_ID, patient_id));
+        }
+        DecryptedGroup {
+            series,
+            instances,
+            patient: Patient::from_attributes(&study_attributes),
+            study_attributes,
+            series_attributes: Vec::new(),
+        }
+    }
+
+    /// A writer adds larger series with no ID, another ID, or an ID that differs only in
+    /// punctuation or case.
+    #[test]
+    fn added_series_cannot_move_a_series_to_another_patient_id() {
+        let rows = merge_groups(vec![
+            group("1.1", "A1-23", 1),
+            group("1.2", "", 9),
+            group("1.3", "B", 8),
+            group("1.4", "A12-3", 7),
+            group("1.5", "a1-23", 6),
+        ]);
+        let row = rows
+            .iter()
+            .find(|row| row.series.iter().any(|series| series.uid == "1.1"))
+            .expect("every series has a row");
+        assert_eq!(row.attributes[&tags::PATIENT_ID], "A1-23");
+        assert_eq!(row.series.len(), 1);
     }
 }

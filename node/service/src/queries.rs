@@ -155,6 +155,8 @@ impl CatalogService {
             let (result, all_found) = self
                 .scan(move |view| locate_instances(view, &locate))
                 .await?;
+            studies::check_uid_reuse(result.processed_count, result.versions.len())
+                .map_err(|text| RequestError::new(Class::Reject, ErrorCode::Rejected, text))?;
             // As in a lookup, a miss is reported only after a linearizable read.
             if all_found || freshness == Freshness::Linearizable {
                 return Ok(Reply::Locate(Box::new(result)));

@@ -215,6 +215,13 @@ fn commitment_does_not_confirm_the_instance_of_another_sender() -> anyhow::Resul
     })
 }
 
+/// A peer stores many instances with one SOP Instance UID and then repeats that UID in a request,
+/// so that the lookup would return far more records than the gateway has reserved memory for.
+#[test]
+fn reused_uids_cannot_amplify_a_lookup() -> anyhow::Result<()> {
+    with_target(|target| target.attack("reused_uids"))
+}
+
 /// Runs `pacsvault security check`, and returns its exit code and its report.
 fn security_check(cluster: &Cluster, arguments: &[&str]) -> anyhow::Result<(Option<i32>, Value)> {
     let mut command = cluster.admin();

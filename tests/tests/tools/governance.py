@@ -575,6 +575,9 @@ def user_authentication():
         assert response.status_code == 200 and b"1.1" in response.content, (path, response)
         assert b"INTRUDER" not in response.content and b"1.1.1.2" not in response.content, path
     assert erin.get(study + "/series/1.1.1/instances/1.1.1.2").status_code == 404
+    run_cli("study correct 1.1 PatientName=Private --original-patient INTRUDER --reason typo")
+    correction = run("study correct 1.1", token=provider.token("erin"))
+    assert "Private" not in correction.stdout + correction.stderr, correction
 
     add_to_policy('[[tenants]]\nname = "main"\nrequire_approval = true\n')
     alice = provider.mfa_token("alice")

@@ -250,6 +250,18 @@ def is_committed_to_viewer(image):
     return event_type == 1
 
 
+def reused_uids():
+    image = pydicom.dcmread(get_testdata_file("CT_small.dcm", download=False))
+    association = associate("VIEWER", [CTImageStorage, Get], source="127.0.0.2")
+    for _ in range(12):
+        image.StudyInstanceUID = generate_uid()
+        assert association.send_c_store(image).Status == 0
+    query = data_set(QueryRetrieveLevel="IMAGE", SOPInstanceUID=[image.SOPInstanceUID] * 100)
+    ((status, _),) = association.send_c_get(query, Get)
+    assert status.Status != 0 and not status.get("NumberOfFailedSuboperations"), status
+    association.release()
+
+
 def commitment_for_another_sender():
     assert not is_committed_to_viewer(store_image("IMPOSTOR", source="127.0.0.5"))
 

@@ -186,8 +186,8 @@ async fn instance_states(
         tracing::warn!(
             peer = peer.ae_title,
             instance_count = untrusted.len(),
-            "storage commitment does not confirm instances that another sender stored; if {sender} \
-             sends this peer's instances, add \"{sender}\" to the peer's `commitment_senders` \
+            "storage commitment does not confirm instances that another sender stored; only if you \
+             expect {sender} to send this peer's instances, add \"{sender}\" to the peer's `commitment_senders` \
              under [[peers]]"
         );
     }
