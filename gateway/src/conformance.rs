@@ -58,8 +58,8 @@ const STORE_STATUSES: &[StatusRow] = &[
     (
         status::CANNOT_UNDERSTAND,
         "Error: Cannot understand",
-        "The data set is absent or cannot be parsed, a required UID is missing or invalid, or the \
-         cluster rejected the instance.",
+        "The data set is absent, incomplete or cannot be parsed, a required UID is missing or \
+         invalid, or the cluster rejected the instance.",
     ),
     NOT_AUTHORIZED,
 ];

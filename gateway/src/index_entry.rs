@@ -392,17 +392,6 @@ impl EntryBuilder {
         Err(BuildError::TooLong)
     }
 
-    /// Returns whether the file, which has `size_bytes` bytes, ends before the end of its pixel
-    /// data. The entire file must have been fed to the builder.
-    pub fn is_truncated(&self, size_bytes: u64) -> bool {
-        self.native_pixels
-            .is_some_and(|(offset, length)| offset + length > size_bytes)
-            || self
-                .fragment_scanner
-                .as_ref()
-                .is_some_and(|scanner| !scanner.has_ended())
-    }
-
     /// Returns the entry for a file of `size_bytes`.
     ///
     /// # Errors

@@ -8,9 +8,13 @@
 //!   stored with another prefix and cannot be replaced, the stored file is acknowledged instead.
 //! - Only the header and a few chunks of an instance are buffered here. A long header is charged to
 //!   the sender's memory budget.
-//! - An instance whose transfer is interrupted is not stored.
+//! - An instance whose transfer is interrupted, or whose data set is incomplete, is not stored.
 
-use std::{io, sync::Arc, time::Duration};
+use std::{
+    io,
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
 
 use bytes::Bytes;
 use futures::{Stream, StreamExt, stream};
@@ -18,6 +22,7 @@ use pacsvault_client::PutOutput;
 use pacsvault_coordinator::PutHeader;
 use pacsvault_dicom::{
     Header,
+    parser::completeness::Incomplete,
     part10::{locate_data_set, missing_prefix},
     read, read_start, tags,
 };
@@ -34,6 +39,7 @@ use crate::{
     gateway::{Gateway, attribute_value},
     resend::{self, DataSetSummary},
     series_index::EntryBuilder,
+    truncation::reject_incomplete,
 };
 
 /// The header is first parsed when this many bytes are buffered, and again each time the buffer has
@@ -66,6 +72,9 @@ pub enum IngestError {
     /// The instance belongs to a different study than the request specified.
     #[error("the instance belongs to study {}, which is not the study in the request", .0.study)]
     StudyMismatch(Box<Header>),
+    /// The transfer succeeded, but the data set is truncated or lacks pixel data.
+    #[error("instance {} is incomplete: {}", .0.instance, .1)]
+    Incomplete(Box<Header>, Incomplete),
     /// The transfer failed or timed out while the header was being read.
     #[error("the transfer was interrupted: {0}")]
     Interrupted(#[from] io::Error),
@@ -81,7 +90,9 @@ impl IngestError {
     /// Returns the header of the instance, if it could be parsed.
     pub fn header(&self) -> Option<&Header> {
         match self {
-            Self::StudyMismatch(header) | Self::Cluster(header, _) => Some(header),
+            Self::StudyMismatch(header)
+            | Self::Incomplete(header, _)
+            | Self::Cluster(header, _) => Some(header),
             Self::Unreadable(_) | Self::Interrupted(_) | Self::Memory(_) => None,
         }
     }
@@ -183,7 +194,7 @@ pub async fn ingest(
         bytes: Vec::new(),
         memory: Reservation::empty(),
     };
-    let mut header = head.read_header(&mut file).await?;
+    let header = head.read_header(&mut file).await?;
     if options
         .expected_study
         .is_some_and(|study| study != header.study)
@@ -203,31 +214,39 @@ pub async fn ingest(
     let mut put_header = PutHeader::new(header.key(&options.peer.tenant), "application/dicom");
     put_header.attributes.clone_from(&header.attributes);
     put_header.profile.clone_from(&options.peer.profile);
-    let builder =
-        locate_data_set(&head).map(|(syntax, data_offset)| EntryBuilder::new(&syntax, data_offset));
+    let location = locate_data_set(&head);
+    let builder = location
+        .as_ref()
+        .map(|(syntax, data_offset)| EntryBuilder::new(syntax, *data_offset));
     let builder = Arc::new(Mutex::new(builder));
     let shared_builder = builder.clone();
     let summary = Arc::new(Mutex::new(DataSetSummary::for_file(&head)));
     let shared_summary = summary.clone();
-    let content = stream::once(async { Ok(head) })
-        .chain(file)
-        .then(move |chunk| {
-            let shared_builder = shared_builder.clone();
-            let shared_summary = shared_summary.clone();
-            async move {
-                if let (Ok(chunk), Some(summary)) = (&chunk, shared_summary.lock().await.as_mut()) {
-                    summary.update(chunk);
-                }
-                let mut slot = shared_builder.lock().await;
-                if let Ok(chunk) = &chunk
-                    && let Some(builder) = slot.take()
-                {
-                    *slot = Some(builder.feed_async(chunk.clone()).await);
-                }
-                chunk
+    let defect = Arc::new(OnceLock::new());
+    let mut file = stream::once(async { Ok(head) }).chain(file).boxed();
+    if let Some((syntax, data_offset)) = &location {
+        file = reject_incomplete(file, syntax, *data_offset, defect.clone());
+    }
+    let content = file.then(move |chunk| {
+        let shared_builder = shared_builder.clone();
+        let shared_summary = shared_summary.clone();
+        async move {
+            if let (Ok(chunk), Some(summary)) = (&chunk, shared_summary.lock().await.as_mut()) {
+                summary.update(chunk);
             }
-        });
+            let mut slot = shared_builder.lock().await;
+            if let Ok(chunk) = &chunk
+                && let Some(builder) = slot.take()
+            {
+                *slot = Some(builder.feed_async(chunk.clone()).await);
+            }
+            chunk
+        }
+    });
     let mut output = upload::put(&gateway.client, put_header.clone(), content).await;
+    if let Some(defect) = defect.get() {
+        return Err(IngestError::Incomplete(Box::new(header), defect.clone()));
+    }
     if let Err(denial) = &output
         && denial.code == ErrorCode::ReplacementDenied
         && let Some(received) = summary.lock().await.take()
@@ -247,14 +266,6 @@ pub async fn ingest(
     let write_id = output.receipt.write_id.to_string();
     let size_bytes = output.receipt.size_bytes;
     let builder = builder.lock().await.take();
-    if builder
-        .as_ref()
-        .is_some_and(|builder| builder.is_truncated(size_bytes))
-    {
-        header
-            .warnings
-            .push("the file is truncated within its pixel data".to_owned());
-    }
     // If no entry can be built now, the first request for the metadata tries again.
     if let Some(builder) = builder
         && let Ok(entry) = builder

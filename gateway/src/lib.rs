@@ -36,5 +36,6 @@ pub mod monitoring;
 pub mod peer_binding;
 mod resend;
 pub mod series_index;
+mod truncation;
 pub mod unreadable;
 pub mod weak_settings;

@@ -9,12 +9,14 @@
 //! | `lenient` | A stream, in constant memory | Resumes at the next plausible element | Object keys, indexed attributes, DICOMDIR records |
 //! | `strict` | Bytes in memory | Stops and reports the offset | DIMSE messages, metadata, corrections, transcoding |
 //! | `fragments` | Chunks of encapsulated pixel data | Reports no frames | The frame index |
+//! | `completeness` | Chunks of a data set, in constant memory | Reports the data set as incomplete | Rejecting truncated instances |
 //!
 //! # Invariants
 //!
 //! - No input causes a panic or unbounded recursion.
 //! - A length from the input never causes an unbounded allocation.
 
+pub mod completeness;
 pub(crate) mod element;
 pub mod fragments;
 pub(crate) mod lenient;

@@ -125,7 +125,8 @@ impl StoreResults {
                 // again.
                 let mut item = error.header().map(sop_reference).unwrap_or_default();
                 item.extend([element(tags::FAILURE_REASON, "US", reason.into())]);
-                let list = if reason == failure_reason::CANNOT_UNDERSTAND {
+                let is_incomplete = matches!(error, IngestError::Incomplete(..));
+                let list = if reason == failure_reason::CANNOT_UNDERSTAND && !is_incomplete {
                     &mut self.other_failures
                 } else {
                     &mut self.failed

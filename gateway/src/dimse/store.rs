@@ -117,6 +117,7 @@ fn with_error_comment(response: Command, error: &IngestError) -> Command {
             "the data set is truncated or corrupt".to_owned()
         }
         IngestError::Unreadable(_) => "the data set is not a DICOM instance".to_owned(),
+        IngestError::Incomplete(_, defect) => defect.to_string(),
         IngestError::StudyMismatch(_) => "the instance belongs to a different study".to_owned(),
         IngestError::Interrupted(_) => "the transfer was interrupted".to_owned(),
         IngestError::Memory(_) => "not enough memory for the header".to_owned(),
@@ -129,7 +130,9 @@ fn error_status(error: &IngestError) -> u16 {
     match error {
         IngestError::StudyMismatch(_) => status::DATA_SET_MISMATCH,
         IngestError::Memory(_) => status::OUT_OF_RESOURCES,
-        IngestError::Unreadable(_) | IngestError::Interrupted(_) => status::CANNOT_UNDERSTAND,
+        IngestError::Unreadable(_) | IngestError::Incomplete(..) | IngestError::Interrupted(_) => {
+            status::CANNOT_UNDERSTAND
+        }
         IngestError::Cluster(_, cause) if cause.is_denial() => status::NOT_AUTHORIZED,
         IngestError::Cluster(_, cause) if cause.code == ErrorCode::ReplacementDenied => {
             status::DUPLICATE_SOP_INSTANCE

@@ -22,8 +22,8 @@ pub const METRICS: &[(&str, &[&str], &str)] = &[
     (
         "pacsvault_gateway_malformed_instances_total",
         &["peer"],
-        "DICOM instances stored unchanged despite a defect, such as truncated pixel data. The \
-         gateway logs the defect.",
+        "DICOM instances stored unchanged despite a defect in their header. The gateway logs the \
+         defect.",
     ),
     (
         "pacsvault_gateway_sent_instances_total",

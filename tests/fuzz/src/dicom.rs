@@ -17,7 +17,7 @@ use pacsvault_dicom::{
     excerpt::excerpt,
     json,
     matching::AttributeMatcher,
-    parser::strict,
+    parser::{completeness::CompletenessCheck, strict},
     part10::{FileMeta, locate_data_set},
     pdu::{self, AssociationParameters, CHUNK_BYTES_MAX, Event, PduReader, ProposedContext},
     tags, transfer_syntax,
@@ -139,7 +139,16 @@ pub fn series_index_entry(input: &[u8]) -> bool {
     for piece in pieces(input) {
         builder.feed(&piece);
     }
-    builder.is_truncated(input.len() as u64);
+    // The same bytes pass through the completeness check, whose result must not depend on how they
+    // are divided.
+    let data_set = input.get(data_offset..).unwrap_or_default();
+    let mut at_once = CompletenessCheck::new(&syntax);
+    at_once.feed(data_set);
+    let mut in_pieces = CompletenessCheck::new(&syntax);
+    for piece in pieces(data_set) {
+        in_pieces.feed(&piece);
+    }
+    assert_eq!(at_once.finish().is_ok(), in_pieces.finish().is_ok());
     let instance = "1.4".parse().expect("a UID");
     let Ok(entry) = builder.finish(&instance, String::new(), input.len() as u64) else {
         return false;

@@ -12,6 +12,7 @@ import sys
 import time
 import warnings
 
+import httpx
 import numpy
 import pydicom
 from dicomweb_client.api import DICOMwebClient
@@ -32,6 +33,8 @@ warnings.filterwarnings("ignore")
 # Send the files unchanged instead of encoding them again.
 _config.STORE_SEND_CHUNKED_DATASET = True
 GATEWAY_AE_TITLE = "PACSVAULT"
+# The samples that pydicom provides as examples of incomplete files.
+INCOMPLETE_SAMPLES = {"MR_truncated.dcm"}
 
 
 class Image:
@@ -93,6 +96,20 @@ def store(port, images):
         assert response.get("Status") == 0, f"{image.name}: {response}"
     association.release()
     print(f"stored {len(images)} images of {len(kinds)} kinds")
+
+
+def check_incomplete(port, address, images):
+    """Checks that C-STORE and STOW-RS reject incomplete instances. The caller checks that they replace nothing."""
+    assert images
+    association = associate(port, sorted({(image.sop_class, image.syntax) for image in images}))
+    for image in images:
+        response = association.send_c_store(image.path)
+        assert response.get("Status") == 0xC000 and response.ErrorComment, f"{image.name}: {response}"
+        headers = {"Content-Type": "application/dicom"}
+        response = httpx.post(f"{address}/dicom-web/studies", content=image.file, headers=headers, trust_env=False)
+        assert response.status_code == 409 and image.uid in response.text, f"{image.name}: {response.text}"
+    association.release()
+    print(f"rejected {len(images)} incomplete")
 
 
 def check_get(port, images):
@@ -261,8 +278,10 @@ def main():
     port = int(sys.argv[1])
     address = sys.argv[2]
     own_port = int(sys.argv[3])
-    sent = load_samples()
+    samples = load_samples()
+    sent = [image for image in samples if image.name not in INCOMPLETE_SAMPLES]
     store(port, sent)
+    check_incomplete(port, address, [image for image in samples if image.name in INCOMPLETE_SAMPLES])
     # Some files have the same SOP Instance UID but different content. The last one stored is the current version.
     images = list({image.uid: image for image in sent}.values())
     check_get(port, images)
