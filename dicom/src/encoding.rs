@@ -4,7 +4,7 @@
 use crate::tags;
 
 /// The length of a value that ends with a delimiter.
-pub(crate) const UNDEFINED_LENGTH: u32 = u32::MAX;
+pub const UNDEFINED_LENGTH: u32 = u32::MAX;
 
 /// The encoding of the elements of a data set.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -67,7 +67,7 @@ pub use attributes::{
     COMPUTED, INDEXED, IndexedAttribute, Level, Vr, keyword, lookup_searchable,
     lookup_searchable_by_name,
 };
-pub use encoding::Encoding;
+pub use encoding::{Encoding, UNDEFINED_LENGTH};
 pub use error::Error;
 pub use header::{FilePrefix, Header, read, read_file, read_start};
 pub use parser::stream::STREAM_BYTES_MAX;

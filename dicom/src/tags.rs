@@ -6,7 +6,7 @@
 
 use dicom_core::{
     Tag,
-    dictionary::{DataDictionary, DataDictionaryEntry},
+    dictionary::{DataDictionary, DataDictionaryEntry, VirtualVr},
 };
 use dicom_dictionary_std::StandardDataDictionary;
 
@@ -142,6 +142,7 @@ standard_tags! {
     // Group 0028
     SAMPLES_PER_PIXEL,
     PHOTOMETRIC_INTERPRETATION,
+    PLANAR_CONFIGURATION,
     NUMBER_OF_FRAMES,
     FRAME_INCREMENT_POINTER,
     ROWS,
@@ -151,14 +152,33 @@ standard_tags! {
     BITS_STORED,
     HIGH_BIT,
     PIXEL_REPRESENTATION,
+    PIXEL_PADDING_VALUE,
+    PIXEL_PADDING_RANGE_LIMIT,
     BURNED_IN_ANNOTATION,
     WINDOW_CENTER,
     WINDOW_WIDTH,
     RESCALE_INTERCEPT,
     RESCALE_SLOPE,
     RESCALE_TYPE,
+    VOILUT_FUNCTION,
+    RED_PALETTE_COLOR_LOOKUP_TABLE_DESCRIPTOR,
+    GREEN_PALETTE_COLOR_LOOKUP_TABLE_DESCRIPTOR,
+    BLUE_PALETTE_COLOR_LOOKUP_TABLE_DESCRIPTOR,
+    RED_PALETTE_COLOR_LOOKUP_TABLE_DATA,
+    GREEN_PALETTE_COLOR_LOOKUP_TABLE_DATA,
+    BLUE_PALETTE_COLOR_LOOKUP_TABLE_DATA,
+    SEGMENTED_RED_PALETTE_COLOR_LOOKUP_TABLE_DATA,
+    SEGMENTED_GREEN_PALETTE_COLOR_LOOKUP_TABLE_DATA,
+    SEGMENTED_BLUE_PALETTE_COLOR_LOOKUP_TABLE_DATA,
+    LOSSY_IMAGE_COMPRESSION,
+    MODALITY_LUT_SEQUENCE,
+    LUT_DESCRIPTOR,
+    LUT_DATA,
+    VOILUT_SEQUENCE,
     DATA_POINT_ROWS,
     DATA_POINT_COLUMNS,
+    FRAME_VOILUT_SEQUENCE,
+    PIXEL_VALUE_TRANSFORMATION_SEQUENCE,
     // Group 0040
     PERFORMED_PROCEDURE_STEP_START_DATE,
     RELATIONSHIP_TYPE,
@@ -182,6 +202,8 @@ standard_tags! {
     PRESENTATION_CREATION_TIME,
     CONTENT_CREATOR_NAME,
     BLENDING_SEQUENCE,
+    // Group 0088
+    ICON_IMAGE_SEQUENCE,
     // Group 0400
     REASON_FOR_THE_ATTRIBUTE_MODIFICATION,
     // Group 2050
@@ -202,7 +224,13 @@ standard_tags! {
     // Group 3010
     USER_CONTENT_LABEL,
     USER_CONTENT_LONG_LABEL,
+    // Group 5200
+    SHARED_FUNCTIONAL_GROUPS_SEQUENCE,
+    PER_FRAME_FUNCTIONAL_GROUPS_SEQUENCE,
     // Group 7FE0
+    EXTENDED_OFFSET_TABLE,
+    EXTENDED_OFFSET_TABLE_LENGTHS,
+    ENCAPSULATED_PIXEL_DATA_VALUE_TOTAL_LENGTH,
     FLOAT_PIXEL_DATA,
     DOUBLE_FLOAT_PIXEL_DATA,
     PIXEL_DATA,
@@ -239,13 +267,13 @@ pub fn is_group_length(tag: u32) -> bool {
 }
 
 /// Returns whether the tag holds integer or floating-point pixel data.
-pub(crate) fn is_pixel_data(tag: u32) -> bool {
+pub fn is_pixel_data(tag: u32) -> bool {
     matches!(tag, PIXEL_DATA | FLOAT_PIXEL_DATA | DOUBLE_FLOAT_PIXEL_DATA)
 }
 
 /// Returns whether the tag starts an item, or ends an item or a sequence. These tags never have a
 /// VR.
-pub(crate) fn is_delimiter(tag: u32) -> bool {
+pub fn is_delimiter(tag: u32) -> bool {
     matches!(tag, ITEM | ITEM_DELIMITER | SEQUENCE_DELIMITER)
 }
 
@@ -261,6 +289,13 @@ pub fn vr_of(tag: u32) -> VrCode {
     let known = StandardDataDictionary.by_tag(Tag(group, element));
     let vr = known.map_or("UN", |entry| entry.vr().relaxed().to_string());
     vr.as_bytes().first_chunk().copied().unwrap_or(*b"UN")
+}
+
+/// Returns whether the VR of an attribute is `US` or `SS` depending on Pixel Representation.
+pub fn follows_pixel_representation(tag: u32) -> bool {
+    let (group, element) = split(tag);
+    let known = StandardDataDictionary.by_tag(Tag(group, element));
+    known.is_some_and(|entry| entry.vr() == VirtualVr::Xs)
 }
 
 /// Parses the keyword of any standard attribute, or a tag such as `00100010` or `(0010,0010)`.

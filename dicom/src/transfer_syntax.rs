@@ -12,6 +12,8 @@ pub const EXPLICIT_LITTLE: &str = "1.2.840.10008.1.2.1";
 pub const EXPLICIT_BIG: &str = "1.2.840.10008.1.2.2";
 /// Deflated Explicit VR Little Endian.
 pub const DEFLATED: &str = "1.2.840.10008.1.2.1.99";
+/// JPEG-LS Lossless Image Compression.
+pub const JPEG_LS_LOSSLESS: &str = "1.2.840.10008.1.2.4.80";
 
 /// The properties of a transfer syntax.
 #[derive(Debug, Clone, Copy)]
@@ -110,7 +112,7 @@ pub const SYNTAXES: [TransferSyntax; 44] = [
         true,
     ),
     row(
-        "1.2.840.10008.1.2.4.80",
+        JPEG_LS_LOSSLESS,
         "JPEG-LS Lossless Image Compression",
         "image/jls",
         true,

@@ -39,7 +39,7 @@ pub(crate) fn is_well_formed(vr: VrCode) -> bool {
 }
 
 /// Pads a text value to an even length: a UID with a null byte, and any other text with a space.
-pub(crate) fn pad(vr: VrCode, value: &mut Vec<u8>) {
+pub fn pad(vr: VrCode, value: &mut Vec<u8>) {
     if !value.len().is_multiple_of(2) {
         value.push(if &vr == b"UI" { 0 } else { b' ' });
     }
@@ -47,7 +47,7 @@ pub(crate) fn pad(vr: VrCode, value: &mut Vec<u8>) {
 
 /// Returns the size of the units whose byte order depends on the transfer syntax, or 1 if there are
 /// none.
-pub(crate) fn word_size_bytes(vr: VrCode) -> usize {
+pub fn word_size_bytes(vr: VrCode) -> usize {
     match &vr {
         b"US" | b"SS" | b"OW" | b"AT" => 2,
         b"UL" | b"SL" | b"FL" | b"OF" | b"OL" => 4,

@@ -75,7 +75,7 @@ impl ElementWriter {
 
     /// Writes an element header. A value that is too long for its VR gets the VR `UN` (`SPEC: PS3.5
     /// §6.2.2`).
-    pub(crate) fn header(&mut self, tag: u32, vr: VrCode, length: u32) {
+    pub fn header(&mut self, tag: u32, vr: VrCode, length: u32) {
         let is_long = vr::has_long_length(vr);
         // Items and delimiters never have a VR, even if they are misplaced in a malformed data set.
         let has_vr = self.encoding.explicit && !tags::is_delimiter(tag);

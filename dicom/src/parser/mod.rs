@@ -17,7 +17,7 @@
 //! - A length from the input never causes an unbounded allocation.
 
 pub mod completeness;
-pub(crate) mod element;
+pub mod element;
 pub mod fragments;
 pub(crate) mod lenient;
 pub(crate) mod stream;
