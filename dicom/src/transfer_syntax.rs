@@ -316,6 +316,19 @@ pub fn is_decodable(uid: &str) -> bool {
     lookup(uid).is_some_and(|syntax| syntax.is_decodable)
 }
 
+/// Returns the media type of the pixel data if this transfer syntax is for video.
+pub fn video_media_type(uid: &str) -> Option<&'static str> {
+    let media_type = lookup(uid)?.frame_media_type;
+    media_type.starts_with("video/").then_some(media_type)
+}
+
+/// Returns whether this transfer syntax permits lossy compression.
+pub fn may_be_lossy(uid: &str) -> bool {
+    const LOSSLESS_SUFFIXES: [&str; 8] = ["57", "70", "80", "90", "92", "110", "201", "202"];
+    let suffix = uid.strip_prefix("1.2.840.10008.1.2.4.");
+    suffix.is_some_and(|suffix| !LOSSLESS_SUFFIXES.contains(&suffix))
+}
+
 /// Returns whether this transfer syntax has native pixel data, as opposed to encapsulated pixel
 /// data.
 pub fn has_native_pixel_data(uid: &str) -> bool {

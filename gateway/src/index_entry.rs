@@ -3,47 +3,39 @@
 //!
 //! # Invariants
 //!
-//! - Inflating, parsing and encoding a header each multiply its size. The memory for each step is
-//!   reserved for the current peer before the step begins.
+//! - The instance is not buffered. The memory of a builder depends only on its metadata template,
+//!   which is bounded, and on the number of compressed frames.
 //! - A builder never waits for memory. If memory is not available, it releases its buffers and
 //!   reports the amount that it lacked. Storing an instance therefore does not depend on its entry.
+//! - Offsets are counted from the start of the file. For a deflated instance, they are the offsets
+//!   that the file would have with its data set inflated.
 
-use std::{collections::BTreeMap, ops::Deref, sync::Arc};
+use std::{ops::Deref, sync::Arc};
 
 use bytes::Bytes;
 use pacsvault_dicom::{
-    Encoding,
-    dataset::{DataSet, Value},
-    json,
-    parser::{
-        fragments::{FragmentScanner, Frame, ITEMS_MAX},
-        strict::{self, PartialDataSet},
-    },
+    json::stream::{HeaderEncoder, TemplateTooLong},
+    parser::{fragments::FragmentScanner, strict::MalformedDataSet},
     tags, transfer_syntax,
 };
 use pacsvault_gateway_net::budget::{self, Reservation};
 use pacsvault_model::ids::Uid;
 use serde::{Deserialize, Serialize};
-use serde_json::{Value as Json, value::RawValue};
+use serde_json::value::RawValue;
 
-use crate::{convert::YBR_FULL_422, inflate};
+use crate::{
+    frame_layout::{self, FrameLayout},
+    inflate::Inflater,
+};
 
 /// The version of the entry format. Increment it whenever the same instance would produce a
 /// different entry. Entries of other versions are ignored and rebuilt.
-pub(crate) const ENTRY_FORMAT_VERSION: u32 = 3;
-/// The maximum size of a header that [`EntryBuilder`] buffers.
-const HEADER_BYTES_MAX: usize = 64 << 20;
-/// The number of bytes of a deflated data set that are inflated.
-const INFLATED_BYTES_MAX: u64 = 16 << 20;
-/// The size limits with which encoding the metadata is attempted, in order. The last one is the
-/// maximum size of the metadata of an instance.
-const METADATA_BYTES: [usize; 3] = [128 << 10, 2 << 20, 32 << 20];
-/// The memory for a frame with one byte range.
-const FRAME_MEMORY_BYTES: u64 = 64;
+pub(crate) const ENTRY_FORMAT_VERSION: u32 = 4;
+/// The amount of a header after which the memory of the encoder is reserved again.
+const HEADER_STEP_BYTES: usize = 4 << 10;
 /// The amount of input after which the memory of the fragment scanner is reserved again.
 const SCAN_STEP_BYTES: usize = 128 << 10;
-/// The attributes that describe the frames have short values. A longer one is invalid.
-const IMAGE_ATTRIBUTE_BYTES_MAX: usize = 256;
+const INFLATE_STEP_BYTES: usize = 16 << 10;
 
 /// The indexed data of one instance. The serialized field names are part of the stored format.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -58,17 +50,31 @@ pub struct EntryData {
     pub write_id: String,
     /// The Transfer Syntax UID.
     pub syntax: String,
-    /// The byte offset of the data set in the file.
+    /// The offset of the data set.
     #[serde(rename = "data_at")]
     pub data_offset: u64,
-    /// The byte offset of the pixel data element in the file, or 0 if the instance has none.
+    /// The offset of the pixel data element, or 0 if the instance has none.
     #[serde(rename = "pixels_at")]
     pub pixel_element_offset: u64,
-    /// The attributes as DICOM JSON, without the pixel data.
+    /// The offset from which the header has only per-frame data that does not affect rendering: the
+    /// Per-Frame Functional Groups Sequence or the Extended Offset Table.
+    pub frame_tables_offset: Option<u64>,
+    /// The Specific Character Set.
+    #[serde(default)]
+    pub character_set: String,
+    /// The attributes as a DICOM JSON template (see [`pacsvault_dicom::json::stream`]).
     pub metadata: Box<RawValue>,
-    /// The byte ranges of each frame, in order. `None` means that finding them requires a scan of
-    /// the entire file. An empty list means that the frames cannot be read as byte ranges.
-    pub frames: Option<Vec<Frame>>,
+    pub frames: FrameLayout,
+    pub document: Option<Document>,
+}
+
+/// An Encapsulated Document, without its padding.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Document {
+    pub offset: u64,
+    pub length: u64,
+    /// The media type that the instance declares, which is untrusted.
+    pub media_type: String,
 }
 
 /// An entry that is charged to the memory budget of a peer. Clones share the data.
@@ -79,13 +85,12 @@ pub struct Entry {
 }
 
 /// The reason why no entry was built.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum BuildError {
-    #[error(
-        "the header exceeds an indexing limit: 64 MiB, two million elements, or 32 MiB as DICOM \
-         JSON"
-    )]
-    TooLong,
+    #[error(transparent)]
+    TooLong(#[from] TemplateTooLong),
+    #[error(transparent)]
+    Malformed(#[from] MalformedDataSet),
     #[error("cannot reserve {needed_bytes} bytes of memory")]
     Memory { needed_bytes: u64 },
 }
@@ -94,40 +99,25 @@ pub enum BuildError {
 /// the file.
 pub struct EntryBuilder {
     syntax: String,
-    data_offset: usize,
-    head: Vec<u8>,
-    /// The length of `head` at which the next attempt to parse the header is made.
-    next_parse_len: usize,
-    /// The DICOM JSON, once the end of the header has been found.
-    metadata: Option<String>,
-    image: ImageAttributes,
+    data_offset: u64,
+    /// The bytes before the data set that have not been fed yet.
+    missing_prefix_bytes: usize,
+    inflater: Option<Inflater>,
+    header: Result<HeaderEncoder, BuildError>,
     fragment_scanner: Option<FragmentScanner>,
-    /// The file offset and length of native (not encapsulated) pixel data.
-    native_pixels: Option<(u64, u64)>,
-    /// The file offset of the pixel data element.
-    pixel_element_offset: u64,
     memory: Reservation,
-    error: Option<BuildError>,
-}
-
-/// The attributes that determine the number and the size of the frames.
-#[derive(Default)]
-struct ImageAttributes {
-    frame_count: Option<u64>,
-    rows: Option<u64>,
-    columns: Option<u64>,
-    samples_per_pixel: Option<u64>,
-    bits_allocated: Option<u64>,
-    is_subsampled: bool,
 }
 
 impl EntryData {
     /// Estimates the memory that the entry uses, including its place in an index.
     pub(crate) fn memory_bytes(&self) -> u64 {
-        let frame_bytes = |frame: &Frame| 48 + 16 * frame.capacity();
-        let frames_bytes: usize = self.frames.iter().flatten().map(frame_bytes).sum();
-        let text_bytes = 2 * self.instance.len() + self.write_id.len() + self.syntax.len();
-        (512 + text_bytes + self.metadata.get().len() + frames_bytes) as u64
+        let document = self.document.as_ref();
+        let text_bytes = 2 * self.instance.len()
+            + self.write_id.len()
+            + self.syntax.len()
+            + self.character_set.len()
+            + document.map_or(0, |document| document.media_type.len());
+        (512 + text_bytes + self.metadata.get().len()) as u64 + self.frames.memory_bytes()
     }
 }
 
@@ -144,9 +134,11 @@ impl Entry {
         self.data.clone()
     }
 
-    /// Records that there are no frames, if none have been found.
+    /// Records that the frames cannot be located, if a scan of the entire file has not found them.
     pub(crate) fn with_frames_known(mut self) -> Self {
-        Arc::make_mut(&mut self.data).frames.get_or_insert_default();
+        if self.frames == FrameLayout::Unscanned {
+            Arc::make_mut(&mut self.data).frames = FrameLayout::Irregular;
+        }
         self
     }
 }
@@ -156,44 +148,6 @@ impl Deref for Entry {
 
     fn deref(&self) -> &EntryData {
         &self.data
-    }
-}
-
-impl ImageAttributes {
-    /// Reads the values in the same way as they appear in the metadata.
-    fn new(data_set: &DataSet, encoding: Encoding) -> Self {
-        let wanted_tags = [
-            tags::NUMBER_OF_FRAMES,
-            tags::ROWS,
-            tags::COLUMNS,
-            tags::SAMPLES_PER_PIXEL,
-            tags::BITS_ALLOCATED,
-            tags::PHOTOMETRIC_INTERPRETATION,
-        ];
-        let last_short_element = |tag: &u32| {
-            let mut elements = data_set.elements.iter();
-            let element = elements.rfind(|element| element.tag == *tag)?;
-            matches!(&element.value, Value::Bytes(bytes) if bytes.len() <= IMAGE_ATTRIBUTE_BYTES_MAX)
-                .then(|| element.clone())
-        };
-        let selected = DataSet {
-            elements: wanted_tags.iter().filter_map(last_short_element).collect(),
-        };
-        let members: BTreeMap<String, Json> =
-            json::encode_data_set(&selected, encoding, None, METADATA_BYTES[0])
-                .and_then(|text| serde_json::from_str(&text).ok())
-                .unwrap_or_default();
-        let first_value = |tag: u32| members.get(&json::tag_key(tag))?.get("Value")?.get(0);
-        let number = |tag: u32| first_value(tag)?.as_u64();
-        Self {
-            frame_count: number(tags::NUMBER_OF_FRAMES),
-            rows: number(tags::ROWS),
-            columns: number(tags::COLUMNS),
-            samples_per_pixel: number(tags::SAMPLES_PER_PIXEL),
-            bits_allocated: number(tags::BITS_ALLOCATED),
-            is_subsampled: first_value(tags::PHOTOMETRIC_INTERPRETATION)
-                .is_some_and(|value| value == YBR_FULL_422),
-        }
     }
 }
 
@@ -208,22 +162,18 @@ impl EntryBuilder {
     pub(crate) fn with_memory(syntax: &str, data_offset: usize, memory: Reservation) -> Self {
         Self {
             syntax: syntax.to_owned(),
-            data_offset,
-            head: Vec::new(),
-            next_parse_len: 0,
-            metadata: None,
-            image: ImageAttributes::default(),
+            data_offset: data_offset as u64,
+            missing_prefix_bytes: data_offset,
+            inflater: (syntax == transfer_syntax::DEFLATED).then(Inflater::new),
+            header: Ok(HeaderEncoder::new(transfer_syntax::encoding(syntax))),
             fragment_scanner: None,
-            native_pixels: None,
-            pixel_element_offset: 0,
             memory,
-            error: None,
         }
     }
 
     /// Returns whether the builder is still looking for the end of the header.
     pub(crate) fn is_within_header(&self) -> bool {
-        self.metadata.is_none() && self.error.is_none()
+        self.header.as_ref().is_ok_and(|header| !header.has_ended())
     }
 
     /// Returns whether further bytes can change the entry.
@@ -232,19 +182,36 @@ impl EntryBuilder {
         self.is_within_header() || scanner.is_some_and(|scanner| !scanner.has_ended())
     }
 
-    /// Consumes the next bytes of the file.
-    pub fn feed(&mut self, bytes: &[u8]) {
-        let result = if self.is_within_header() {
-            self.feed_header(bytes)
-        } else {
-            self.feed_fragments(bytes)
-        };
-        self.record(result);
+    /// Skips the rest of a long value. Returns the number of bytes that must not be fed.
+    pub(crate) fn skip_ahead(&mut self) -> u64 {
+        match &mut self.header {
+            Ok(header) if self.inflater.is_none() => header.skip_ahead(),
+            _ => 0,
+        }
     }
 
-    /// Like [`EntryBuilder::feed`], but uses a parser thread if the header must be parsed.
+    /// Consumes the next bytes of the file.
+    pub fn feed(&mut self, bytes: &[u8]) {
+        let (prefix, data) = bytes.split_at(self.missing_prefix_bytes.min(bytes.len()));
+        self.missing_prefix_bytes -= prefix.len();
+        let result = match self.inflater.take() {
+            Some(mut inflater) => {
+                let result = self.feed_deflated(&mut inflater, data);
+                self.inflater = Some(inflater);
+                result
+            }
+            None => self.feed_data_set(data),
+        };
+        if let Err(error) = result {
+            self.header = Err(error);
+            self.fragment_scanner = None;
+            self.memory.shrink_to(0);
+        }
+    }
+
+    /// Like [`EntryBuilder::feed`], but uses a parser thread while the header is being parsed.
     pub async fn feed_async(mut self, bytes: Bytes) -> Self {
-        if !self.should_parse(self.head.len() + bytes.len()) {
+        if !self.is_within_header() {
             self.feed(&bytes);
             return self;
         }
@@ -255,184 +222,93 @@ impl EntryBuilder {
         budget::run_parser(feed).await
     }
 
-    /// Looks for the end of the header in all bytes that have been fed.
-    pub(crate) async fn parse_buffered(mut self) -> Self {
-        self.next_parse_len = 0;
-        self.feed_async(Bytes::new()).await
-    }
-
-    fn should_parse(&self, head_len: usize) -> bool {
-        self.is_within_header()
-            && head_len >= self.next_parse_len
-            && self.syntax != transfer_syntax::DEFLATED
-    }
-
-    /// Releases the buffers if `result` is an error.
-    fn record(&mut self, result: Result<(), BuildError>) {
-        if let Err(error) = result {
-            self.error = Some(error);
-            self.head = Vec::new();
-            self.metadata = None;
-            self.fragment_scanner = None;
-            self.memory.shrink_to(0);
-        }
-    }
-
-    fn reserve(&mut self, needed_bytes: u64) -> Result<(), BuildError> {
-        self.memory
-            .try_grow_to(needed_bytes)
-            .map_err(|_| BuildError::Memory { needed_bytes })
-    }
-
-    fn metadata_bytes(&self) -> u64 {
-        self.metadata.as_ref().map_or(0, String::len) as u64
-    }
-
-    fn feed_header(&mut self, bytes: &[u8]) -> Result<(), BuildError> {
-        if self.head.len() > HEADER_BYTES_MAX {
-            return Err(BuildError::TooLong);
-        }
-        let head_len = self.head.len() + bytes.len();
-        if head_len > self.head.capacity() {
-            let capacity = head_len.max(self.head.len() / 2 * 3);
-            self.reserve((self.head.len() + capacity) as u64)?;
-            self.head.reserve_exact(capacity - self.head.len());
-        }
-        self.head.extend_from_slice(bytes);
-        if self.should_parse(head_len) {
-            self.next_parse_len = (head_len * 4).min(HEADER_BYTES_MAX);
-            self.parse_header(false)?;
-        }
-        Ok(())
-    }
-
-    fn feed_fragments(&mut self, bytes: &[u8]) -> Result<(), BuildError> {
-        for step in bytes.chunks(SCAN_STEP_BYTES) {
-            let Some(scanner) = &mut self.fragment_scanner else {
-                break;
-            };
-            scanner.feed(step);
-            let scanner_bytes = scanner.memory_bytes_max();
-            self.reserve(self.metadata_bytes() + scanner_bytes)?;
-        }
-        Ok(())
-    }
-
-    /// Parses the buffered bytes up to the pixel data. `at_end` means that no more bytes will
-    /// follow, so the header counts as complete even if no pixel data is found.
-    fn parse_header(&mut self, at_end: bool) -> Result<(), BuildError> {
-        let mut used_bytes = self.head.capacity() as u64;
-        let head = Bytes::from(std::mem::take(&mut self.head));
-        let encoding = transfer_syntax::encoding(&self.syntax);
-        let mut data = head.slice(self.data_offset.min(head.len())..);
-        if self.syntax == transfer_syntax::DEFLATED {
-            // If the stream is corrupt, use the bytes that were inflated before the error.
-            let size = inflate::measure(&data, INFLATED_BYTES_MAX);
-            used_bytes += size.bytes;
-            self.reserve(used_bytes)?;
-            data = inflate::inflate(&data, &size);
-        }
-        let size = strict::measure(&data, encoding);
-        if !size.has_pixel_data && !at_end {
-            drop(data);
-            self.head = head.into();
-            return Ok(());
-        }
-        if size.element_count > strict::ELEMENTS_MAX {
-            return Err(BuildError::TooLong);
-        }
-        used_bytes += size.memory_bytes();
-        self.reserve(used_bytes)?;
-        let parsed = strict::parse_until_pixel_data(&data, encoding);
-        self.metadata = Some(self.encode(&parsed, size.bytes, used_bytes)?);
-        self.image = ImageAttributes::new(&parsed.data_set, encoding);
-        if let Some(pixels) = parsed.pixels {
-            let file_offset = self.data_offset as u64 + pixels.value_offset;
-            self.pixel_element_offset = file_offset - if encoding.explicit { 12 } else { 8 };
-            match pixels.length {
-                // The frames of these transfer syntaxes cannot be served as stored.
-                _ if [transfer_syntax::DEFLATED, transfer_syntax::EXPLICIT_BIG]
-                    .contains(&self.syntax.as_str()) => {}
-                Some(length) => self.native_pixels = Some((file_offset, u64::from(length))),
-                None => {
-                    self.fragment_scanner = Some(FragmentScanner::new(file_offset));
-                    let start = usize::try_from(pixels.value_offset).unwrap_or(usize::MAX);
-                    self.feed_fragments(data.get(start..).unwrap_or_default())?;
-                }
-            }
-        }
-        drop((parsed, data, head));
-        let scanner = self.fragment_scanner.as_ref();
-        let scanner_bytes = scanner.map_or(0, FragmentScanner::memory_bytes_max);
-        self.memory.shrink_to(self.metadata_bytes() + scanner_bytes);
-        Ok(())
-    }
-
-    /// Returns the DICOM JSON of a header of `header_bytes`. `used_bytes` are already in use.
-    fn encode(
+    fn feed_deflated(
         &mut self,
-        parsed: &PartialDataSet,
-        header_bytes: u64,
-        used_bytes: u64,
-    ) -> Result<String, BuildError> {
-        let encoding = transfer_syntax::encoding(&self.syntax);
-        for bytes_max in METADATA_BYTES {
-            // The text is copied when it grows, and converting one value to UTF-8 can triple it.
-            let text_bytes = bytes_max as u64 / 2 * 3;
-            let value_bytes = 3 * header_bytes.min(bytes_max as u64);
-            self.reserve(used_bytes + text_bytes + value_bytes)?;
-            let pixels = parsed.pixels.as_ref();
-            if let Some(mut text) =
-                json::encode_data_set(&parsed.data_set, encoding, pixels, bytes_max)
+        inflater: &mut Inflater,
+        mut bytes: &[u8],
+    ) -> Result<(), BuildError> {
+        let mut buffer = [0; INFLATE_STEP_BYTES];
+        while self.is_within_header() {
+            let inflated_bytes = inflater.step(&mut bytes, &mut buffer);
+            if inflated_bytes == 0 {
+                break;
+            }
+            self.feed_data_set(&buffer[..inflated_bytes])?;
+        }
+        Ok(())
+    }
+
+    fn feed_data_set(&mut self, mut bytes: &[u8]) -> Result<(), BuildError> {
+        let Ok(header) = &mut self.header else {
+            return Ok(());
+        };
+        while !header.has_ended() && !bytes.is_empty() {
+            let step_bytes = bytes.len().min(HEADER_STEP_BYTES);
+            reserve(&mut self.memory, header.memory_bytes_max(step_bytes))?;
+            let mut step = &bytes[..step_bytes];
+            header.feed(&mut step)?;
+            bytes = &bytes[step_bytes - step.len()..];
+            if let Some(pixels) = header.landmarks().pixel_data
+                && pixels.length.is_none()
+                && !transfer_syntax::has_native_pixel_data(&self.syntax)
             {
-                text.shrink_to_fit();
-                return Ok(text);
+                let offset = self.data_offset + pixels.value_offset;
+                self.fragment_scanner = Some(FragmentScanner::new(offset));
             }
         }
-        Err(BuildError::TooLong)
+        if let Some(scanner) = &mut self.fragment_scanner {
+            for step in bytes.chunks(SCAN_STEP_BYTES) {
+                scanner.feed(step);
+                let needed_bytes = header.memory_bytes_max(0) + scanner.memory_bytes_max();
+                reserve(&mut self.memory, needed_bytes)?;
+            }
+        }
+        Ok(())
     }
 
     /// Returns the entry for a file of `size_bytes`.
     ///
     /// # Errors
     ///
-    /// Fails if the header is too long or memory was not available.
+    /// Fails if the header is too long or malformed, or if memory was not available.
     pub fn finish(
         mut self,
         instance: &Uid,
         write_id: String,
         size_bytes: u64,
     ) -> Result<Entry, BuildError> {
-        if self.is_within_header() {
-            self.parse_header(true)?;
-        }
-        if let Some(error) = self.error {
-            return Err(error);
-        }
-        let frame_count = usize::try_from(self.image.frame_count.unwrap_or(1))
-            .unwrap_or(1)
-            .max(1);
-        let frames = match (self.fragment_scanner.take(), self.native_pixels) {
-            (Some(scanner), _) => scanner.finish(frame_count),
-            (None, Some(pixels)) => Some(self.native_frames(pixels, frame_count, size_bytes)?),
-            (None, None) => Some(Vec::new()),
+        let header = self.header?;
+        let landmarks = header.landmarks();
+        let in_file = |offset: u64| self.data_offset + offset;
+        let frames = match (landmarks.pixel_data, self.fragment_scanner) {
+            (None, _) => FrameLayout::NoPixelData,
+            (Some(_), Some(scanner)) => frame_layout::encapsulated(&header, scanner, &self.syntax),
+            (Some(pixels), None) if transfer_syntax::has_native_pixel_data(&self.syntax) => {
+                let end_offset = self.inflater.is_none().then_some(size_bytes);
+                frame_layout::native(&header, &pixels, self.data_offset, end_offset)
+            }
+            (Some(_), None) => FrameLayout::Irregular,
         };
-        let metadata = self.metadata.take().unwrap_or_default();
+        let pixel_data = landmarks.pixel_data;
         let data = EntryData {
             format_version: ENTRY_FORMAT_VERSION,
             instance: instance.to_string(),
             write_id,
-            syntax: self.syntax,
-            data_offset: self.data_offset as u64,
-            pixel_element_offset: self.pixel_element_offset,
-            metadata: RawValue::from_string(metadata).map_err(|_| BuildError::TooLong)?,
+            data_offset: self.data_offset,
+            pixel_element_offset: pixel_data.map_or(0, |pixels| in_file(pixels.header_offset)),
+            frame_tables_offset: landmarks.frame_tables_offset.map(in_file),
+            character_set: header.character_set().to_owned(),
             frames,
+            document: locate_document(&header, self.data_offset),
+            metadata: RawValue::from_string(header.finish(&self.syntax)?)
+                .map_err(|_| TemplateTooLong)?,
+            syntax: self.syntax,
         };
         self.memory.shrink_to(data.memory_bytes());
         Ok(Entry::new(Arc::new(data), Arc::new(self.memory)))
     }
 
-    /// Like [`EntryBuilder::finish`], but uses a parser thread if the header must be parsed.
+    /// Like [`EntryBuilder::finish`], but uses a parser thread if the entry is large.
     ///
     /// # Errors
     ///
@@ -443,59 +319,38 @@ impl EntryBuilder {
         write_id: String,
         size_bytes: u64,
     ) -> Result<Entry, BuildError> {
-        if !self.is_within_header() {
+        const SMALL_BUILDER_BYTES: u64 = 1 << 20;
+        if self.memory.bytes() <= SMALL_BUILDER_BYTES {
             return self.finish(instance, write_id, size_bytes);
         }
         let instance = instance.clone();
         budget::run_parser(move || self.finish(&instance, write_id, size_bytes)).await
     }
+}
 
-    /// Returns the frames of native pixel data at a file offset and with a length, or no frames if
-    /// the attributes are inconsistent.
-    fn native_frames(
-        &mut self,
-        (offset, length): (u64, u64),
-        frame_count: usize,
-        size_bytes: u64,
-    ) -> Result<Vec<Frame>, BuildError> {
-        // With 4:2:2 subsampling, each pixel takes two samples on average (`SPEC: PS3.3
-        // §C.7.6.3.1.2`).
-        let samples = if self.image.is_subsampled {
-            Some(2)
-        } else {
-            self.image.samples_per_pixel.or(Some(1))
-        };
-        let factors = [
-            self.image.rows,
-            self.image.columns,
-            samples,
-            self.image.bits_allocated,
-        ];
-        let frame_bits = factors
-            .into_iter()
-            .try_fold(1_u64, |frame_bits, factor| frame_bits.checked_mul(factor?));
-        let frame_bytes = frame_bits
-            .filter(|frame_bits| *frame_bits > 0 && frame_bits % 8 == 0)
-            .map(|frame_bits| frame_bits / 8);
-        let frame_bytes = frame_bytes.filter(|frame_bytes| {
-            frame_bytes
-                .checked_mul(frame_count as u64)
-                .is_some_and(|total| total <= length)
-        });
-        // The dimensions and the length are untrusted, so bound the frame count by the
-        // actual file size. The last frame may be truncated, but must start within the
-        // file.
-        let available_bytes = size_bytes.saturating_sub(offset);
-        let frame_bytes = frame_bytes.filter(|frame_bytes| {
-            frame_count <= ITEMS_MAX && (frame_count as u64 - 1) * frame_bytes < available_bytes
-        });
-        let Some(frame_bytes) = frame_bytes else {
-            return Ok(Vec::new());
-        };
-        self.reserve(self.metadata_bytes() + frame_count as u64 * FRAME_MEMORY_BYTES)?;
-        let frame = |index: u64| vec![(offset + index * frame_bytes, frame_bytes)];
-        Ok((0..frame_count as u64).map(frame).collect())
+fn reserve(memory: &mut Reservation, needed_bytes: u64) -> Result<(), BuildError> {
+    if needed_bytes <= memory.bytes() {
+        return Ok(());
     }
+    memory
+        .try_grow_to(needed_bytes)
+        .map_err(|_| BuildError::Memory { needed_bytes })
+}
+
+fn locate_document(header: &HeaderEncoder, data_offset: u64) -> Option<Document> {
+    let element = header.landmarks().document?;
+    let padded_length = u64::from(element.length?);
+    let declared_length = header.first_value(tags::ENCAPSULATED_DOCUMENT_LENGTH);
+    let length = declared_length
+        .and_then(|length| length.as_u64())
+        .filter(|length| length.checked_add(1) == Some(padded_length));
+    let media_type = header.first_value(tags::MIME_TYPE_OF_ENCAPSULATED_DOCUMENT);
+    let media_type = media_type.as_ref().and_then(|value| value.as_str());
+    Some(Document {
+        offset: data_offset + element.value_offset,
+        length: length.unwrap_or(padded_length),
+        media_type: media_type.unwrap_or_default().to_owned(),
+    })
 }
 
 #[cfg(test)]
@@ -503,6 +358,7 @@ mod tests {
     use std::io::Write;
 
     use flate2::{Compression, write::DeflateEncoder};
+    use pacsvault_dicom::{Encoding, dataset::DataSet};
 
     use super::*;
 
@@ -521,7 +377,7 @@ mod tests {
         builder.feed(&file);
         let uid = "1.2".parse().expect("a UID");
         let result = builder.finish(&uid, String::new(), file.len() as u64);
-        assert_eq!(result.err(), Some(BuildError::TooLong));
+        assert_eq!(result.err(), Some(TemplateTooLong.into()));
     }
 
     #[test]
@@ -545,7 +401,30 @@ mod tests {
                     file.len() as u64,
                 )
                 .expect("the header is within the limit");
-            assert_eq!(entry.frames, Some(Vec::new()));
+            assert_eq!(entry.frames, FrameLayout::Irregular);
         }
+    }
+
+    #[test]
+    fn memory_does_not_depend_on_the_size_of_a_document() {
+        let mut document = DataSet::default();
+        document.push_bytes(tags::ENCAPSULATED_DOCUMENT, vec![1; 20 << 20]);
+        document.push_text(
+            tags::MIME_TYPE_OF_ENCAPSULATED_DOCUMENT,
+            "application/pdf",
+            "",
+        );
+        let file = document.write(Encoding::EXPLICIT_LITTLE);
+        let mut builder = EntryBuilder::new(transfer_syntax::EXPLICIT_LITTLE, 0);
+        builder.feed(&file);
+        assert!(builder.memory.bytes() < 1 << 20);
+        let uid = "1.2".parse().expect("a UID");
+        let entry = builder.finish(&uid, String::new(), file.len() as u64);
+        let expected = Document {
+            offset: 12,
+            length: 20 << 20,
+            media_type: "application/pdf".to_owned(),
+        };
+        assert_eq!(entry.expect("an entry").document, Some(expected));
     }
 }

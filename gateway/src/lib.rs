@@ -26,6 +26,7 @@ pub mod convert;
 pub mod correction;
 pub mod dicomweb;
 pub mod dimse;
+pub mod frame_layout;
 pub mod gateway;
 mod index_entry;
 mod inflate;

@@ -23,7 +23,6 @@ pub mod fuzzing;
 use std::{
     collections::{BTreeMap, HashMap},
     io::{Read, Write},
-    ops::Deref,
     sync::{Arc, Mutex, PoisonError},
     time::Duration,
 };
@@ -33,7 +32,7 @@ use flate2::{Compression, read::GzDecoder, write::GzEncoder};
 use futures::{StreamExt, TryStreamExt, stream::FuturesOrdered};
 use pacsvault_client::{Client, Source};
 use pacsvault_coordinator::{GetQuery, PutHeader};
-use pacsvault_dicom::{parser::fragments::Frame, part10::locate_data_set};
+use pacsvault_dicom::part10::locate_data_set;
 use pacsvault_gateway_net::budget::{self, Exhausted, Reservation};
 use pacsvault_model::{
     catalog::CommittedVersion,
@@ -45,17 +44,19 @@ use pacsvault_ports::peer::{Class, ErrorCode, Freshness, RequestError};
 
 pub use crate::index_entry::{BuildError, Entry, EntryBuilder};
 use crate::{
+    frame_layout::FrameLayout,
     index_entry::{ENTRY_FORMAT_VERSION, EntryData},
-    unreadable::{Omissions, instance_name},
 };
 
-/// The lengths of the file prefixes that are read, in order, until one prefix contains the complete
-/// header of the instance.
-const HEADER_READ_BYTES: [u64; 4] = [64 << 10, 1 << 20, 8 << 20, 64 << 20];
+/// The length of the first read of an instance, which usually contains its complete header.
+const FIRST_READ_BYTES: u64 = 64 << 10;
+/// The length of the second read. Each further read is twice as long, up to [`READ_BYTES_MAX`].
+const SECOND_READ_BYTES: u64 = 1 << 20;
+const READ_BYTES_MAX: u64 = 64 << 20;
 /// The maximum number of headers that one request reads concurrently.
 const HEADER_READ_CONCURRENCY: usize = 16;
-/// The number of times that building an entry is attempted. Each attempt first waits for the memory
-/// that the previous one lacked.
+/// The number of times that building an entry is attempted. Each attempt first waits for twice the
+/// memory that the previous one needed.
 const BUILD_ATTEMPTS_MAX: usize = 5;
 /// The memory that decoding a stored entry can need for each list in its text.
 const LIST_MEMORY_BYTES: u64 = 128;
@@ -65,24 +66,12 @@ const CACHE_LIFETIME: Duration = Duration::from_secs(600);
 /// The index of a series is written once no entry has been added for this long.
 pub const FLUSH_DELAY: Duration = Duration::from_secs(3);
 
-/// How [`SeriesIndex::entries`] treats an instance that is not valid DICOM or is permanently
-/// unreadable.
-#[derive(Debug, Clone)]
-pub enum Unreadable {
-    Fail,
-    /// Omits the instance. If it is permanently unreadable, it is also added to the list.
-    Omit(Omissions),
-}
-
-/// The byte ranges of the frames of an instance.
-pub struct Frames(Entry);
-
-impl Deref for Frames {
-    type Target = [Frame];
-
-    fn deref(&self) -> &[Frame] {
-        self.0.frames.as_deref().unwrap_or_default()
-    }
+/// How much of an instance is read to build its entry.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum ScanScope {
+    Header,
+    /// The compressed frames are located too.
+    Frames,
 }
 
 /// Identifies a series by its tenant, Study Instance UID and Series Instance UID.
@@ -424,17 +413,16 @@ impl SeriesIndex {
     }
 
     /// Returns `instances`, which must belong to one series, with their entries and in the same
-    /// order. Missing entries are built from the headers.
+    /// order. Missing entries are built from the headers. An instance that is not valid DICOM or is
+    /// permanently unreadable has an error instead of an entry.
     ///
     /// # Errors
     ///
-    /// Fails if memory is exhausted, or if an instance cannot be read or is not valid DICOM and
-    /// `unreadable` does not omit it.
+    /// Fails if memory is exhausted, or if an instance is temporarily unavailable.
     pub async fn entries(
         &self,
         instances: Vec<CommittedVersion>,
-        unreadable: &Unreadable,
-    ) -> Result<Vec<(CommittedVersion, Entry)>, RequestError> {
+    ) -> Result<Vec<(CommittedVersion, Result<Entry, RequestError>)>, RequestError> {
         let Some(series) = instances.first().and_then(series_key) else {
             return Ok(Vec::new());
         };
@@ -444,44 +432,29 @@ impl SeriesIndex {
             let indexed = data.map(|data| Entry::new(data, memory.clone()));
             let series = series.clone();
             async move {
-                let entry = match indexed {
-                    Some(entry) => entry,
-                    None => match self.build_entry(&committed).await {
-                        Ok(entry) => {
-                            self.add(series, &entry);
-                            entry
-                        }
-                        Err(error)
-                            if error.code == ErrorCode::InvalidArgument
-                                && matches!(unreadable, Unreadable::Omit(_)) =>
-                        {
-                            tracing::warn!(error = %error, "omitted an unreadable instance from the series metadata");
-                            return Ok(None);
-                        }
-                        Err(error) => {
-                            if let Unreadable::Omit(omissions) = unreadable
-                                && error.code.is_unreadable()
-                            {
-                                omissions.record(instance_name(&committed), error.code);
-                                return Ok(None);
-                            }
-                            return Err(error);
-                        }
-                    },
-                };
-                Ok(Some((committed, entry)))
+                if let Some(entry) = indexed {
+                    return Ok((committed, Ok(entry)));
+                }
+                let entry = self.scan(&committed, ScanScope::Header).await;
+                match &entry {
+                    Ok(entry) => self.add(series, entry),
+                    Err(error) if error.code == ErrorCode::InvalidArgument => {}
+                    Err(error) if error.code.is_unreadable() => {}
+                    Err(error) => return Err(error.clone()),
+                }
+                Ok((committed, entry))
             }
         };
         let mut entries = FuturesOrdered::new();
         let mut results = Vec::new();
         for instance in instances.into_iter().zip(found) {
             if entries.len() == HEADER_READ_CONCURRENCY {
-                results.extend(entries.try_next().await?.flatten());
+                results.extend(entries.try_next().await?);
             }
             entries.push_back(with_entry(instance));
         }
         while let Some(result) = entries.try_next().await? {
-            results.extend(result);
+            results.push(result);
         }
         Ok(results)
     }
@@ -492,42 +465,50 @@ impl SeriesIndex {
     ///
     /// Fails if the instance cannot be read or is not valid DICOM, or if memory is exhausted.
     pub async fn entry(&self, committed: &CommittedVersion) -> Result<Entry, RequestError> {
-        let instances = vec![committed.clone()];
-        let found = self.entries(instances, &Unreadable::Fail).await?.pop();
-        found
-            .map(|(_, entry)| entry)
-            .ok_or_else(|| not_dicom(committed, "the object is not a DICOM instance"))
-    }
-
-    /// Builds the entry of an instance by reading its header from the cluster.
-    async fn build_entry(&self, committed: &CommittedVersion) -> Result<Entry, RequestError> {
-        let size_bytes = committed.commit.size_bytes;
-        for head_bytes in HEADER_READ_BYTES {
-            let head_bytes = head_bytes.min(size_bytes);
-            if let Some(entry) = self.scan(committed, head_bytes).await? {
-                return Ok(entry);
-            }
+        match self.entries(vec![committed.clone()]).await?.pop() {
+            Some((_, entry)) => entry,
+            None => Err(not_dicom(committed, "the object is not a DICOM instance")),
         }
-        let reason = "no pixel data was found in the first 64 MiB";
-        Err(not_dicom(committed, reason))
     }
 
-    /// Builds an entry from the first `len_bytes` of an instance. Returns `None` if its header is
-    /// longer than that.
+    /// Like [`SeriesIndex::entry`], but the frames are never [`FrameLayout::Unscanned`]. If
+    /// necessary, this method reads the entire instance and adds the result to the index.
+    ///
+    /// # Errors
+    ///
+    /// See [`SeriesIndex::entry`].
+    pub async fn entry_with_frames(
+        &self,
+        committed: &CommittedVersion,
+    ) -> Result<Entry, RequestError> {
+        let entry = self.entry(committed).await?;
+        let is_unscanned = entry.frames == FrameLayout::Unscanned;
+        let Some(series) = series_key(committed).filter(|_| is_unscanned) else {
+            return Ok(entry);
+        };
+        let scanned = self.scan(committed, ScanScope::Frames).await?;
+        let scanned = scanned.with_frames_known();
+        self.add(series, &scanned);
+        Ok(scanned)
+    }
+
+    /// Builds the entry of an instance by reading it from the cluster.
     async fn scan(
         &self,
         committed: &CommittedVersion,
-        len_bytes: u64,
-    ) -> Result<Option<Entry>, RequestError> {
+        scope: ScanScope,
+    ) -> Result<Entry, RequestError> {
         let mut reserved_bytes = 0;
         for _ in 0..BUILD_ATTEMPTS_MAX {
             let memory = budget::reserve(reserved_bytes).await?;
-            match self.scan_once(committed, len_bytes, memory).await? {
+            match self.scan_once(committed, scope, memory).await? {
                 Ok(entry) => return Ok(entry),
                 Err(BuildError::Memory { needed_bytes }) => {
-                    reserved_bytes = reserved_bytes.max(needed_bytes);
+                    let generous_bytes =
+                        (2 * needed_bytes).min(budget::reservation_bytes_max() / 2);
+                    reserved_bytes = generous_bytes.max(needed_bytes);
                 }
-                Err(error @ BuildError::TooLong) => {
+                Err(error @ (BuildError::TooLong(_) | BuildError::Malformed(_))) => {
                     return Err(not_dicom(committed, &error.to_string()));
                 }
             }
@@ -538,73 +519,52 @@ impl SeriesIndex {
     async fn scan_once(
         &self,
         committed: &CommittedVersion,
-        len_bytes: u64,
+        scope: ScanScope,
         memory: Reservation,
-    ) -> Result<Result<Option<Entry>, BuildError>, RequestError> {
+    ) -> Result<Result<Entry, BuildError>, RequestError> {
         let key = committed.key();
         let size_bytes = committed.commit.size_bytes;
         let instance = key
             .instance()
             .ok_or_else(|| not_dicom(committed, "the object is not a DICOM instance"))?;
-        let query = GetQuery {
-            key: key.clone(),
-            version: Some(committed.version),
-            offset_bytes: 0,
-            len_bytes: Some(len_bytes),
-            freshness: Freshness::AtLeast(LogIndex(0)),
+        let read = |offset_bytes: u64, len_bytes: u64| {
+            self.client.get(GetQuery {
+                key: key.clone(),
+                version: Some(committed.version),
+                offset_bytes,
+                len_bytes: Some(len_bytes.min(size_bytes - offset_bytes)),
+                freshness: Freshness::AtLeast(LogIndex(0)),
+            })
         };
-        let mut reader = self.client.get(query).await?.fuse();
+        let mut reader = read(0, FIRST_READ_BYTES).await?;
         let mut start = Vec::new();
-        while (start.len() as u64) < HEADER_READ_BYTES[0]
-            && let Some(chunk) = reader.try_next().await?
-        {
+        while let Some(chunk) = reader.try_next().await? {
             start.extend_from_slice(&chunk);
         }
+        drop(reader);
         let (syntax, data_offset) = locate_data_set(&start).ok_or_else(|| {
             not_dicom(committed, "the File Meta Information is missing or invalid")
         })?;
         let builder = EntryBuilder::with_memory(&syntax, data_offset, memory);
         let mut builder = builder.feed_async(start.into()).await;
-        while builder.needs_input()
-            && let Some(chunk) = reader.try_next().await?
-        {
-            builder = builder.feed_async(chunk).await;
-        }
-        if len_bytes < size_bytes {
-            builder = builder.parse_buffered().await;
-            if builder.is_within_header() {
-                return Ok(Ok(None));
+        let is_incomplete = |builder: &EntryBuilder| match scope {
+            ScanScope::Header => builder.is_within_header(),
+            ScanScope::Frames => builder.needs_input(),
+        };
+        let mut offset = FIRST_READ_BYTES + builder.skip_ahead();
+        let mut read_bytes = SECOND_READ_BYTES;
+        while offset < size_bytes && is_incomplete(&builder) {
+            let mut reader = read(offset, read_bytes).await?;
+            while is_incomplete(&builder)
+                && let Some(chunk) = reader.try_next().await?
+            {
+                builder = builder.feed_async(chunk).await;
             }
+            offset += read_bytes + builder.skip_ahead();
+            read_bytes = (2 * read_bytes).min(READ_BYTES_MAX);
         }
         let write_id = content_write_id(committed);
-        let entry = builder.finish_async(instance, write_id, size_bytes).await;
-        Ok(entry.map(Some))
-    }
-
-    /// Returns the byte ranges of the frames of an instance.
-    ///
-    /// If `entry` does not have the ranges, because the frames are compressed and the entry was
-    /// built from the header alone, this method scans the entire instance and adds the result to
-    /// the index.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the instance cannot be read, or if memory is exhausted.
-    pub async fn frames(
-        &self,
-        committed: &CommittedVersion,
-        entry: Entry,
-    ) -> Result<Frames, RequestError> {
-        let Some(series) = series_key(committed).filter(|_| entry.frames.is_none()) else {
-            return Ok(Frames(entry));
-        };
-        let Some(scanned) = self.scan(committed, committed.commit.size_bytes).await? else {
-            return Ok(Frames(entry));
-        };
-        // If the scan found no frames, record an empty list so that it is not repeated.
-        let scanned = scanned.with_frames_known();
-        self.add(series, &scanned);
-        Ok(Frames(scanned))
+        Ok(builder.finish_async(instance, write_id, size_bytes).await)
     }
 }
 
@@ -624,7 +584,7 @@ mod tests {
         let line = |instance: usize| {
             let entry = serde_json::json!({
                 "form": ENTRY_FORMAT_VERSION, "instance": format!("1.{instance:06}"), "attempt": "",
-                "syntax": "", "data_at": 0, "pixels_at": 0, "metadata": {}, "frames": null,
+                "syntax": "", "data_at": 0, "pixels_at": 0, "metadata": {}, "frames": "Unscanned",
             });
             format!("{entry}\n")
         };

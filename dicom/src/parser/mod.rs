@@ -7,7 +7,8 @@
 //! | Module | Input | On malformed input | Used for |
 //! |---|---|---|---|
 //! | `lenient` | A stream, in constant memory | Resumes at the next plausible element | Object keys, indexed attributes, DICOMDIR records |
-//! | `strict` | Bytes in memory | Stops and reports the offset | DIMSE messages, metadata, corrections, transcoding |
+//! | `strict` | Bytes in memory | Stops and reports the offset | DIMSE messages, corrections, transcoding |
+//! | `events` | Chunks of a data set, in constant memory | Stops and reports the offset | DICOMweb metadata |
 //! | `fragments` | Chunks of encapsulated pixel data | Reports no frames | The frame index |
 //! | `completeness` | Chunks of a data set, in constant memory | Reports the data set as incomplete | Rejecting truncated instances |
 //!
@@ -18,6 +19,7 @@
 
 pub mod completeness;
 pub mod element;
+pub mod events;
 pub mod fragments;
 pub(crate) mod lenient;
 pub(crate) mod stream;

@@ -8,7 +8,10 @@ use bytes::Bytes;
 use futures::{TryStreamExt, stream};
 use pacsvault_ports::peer::FindLevel;
 
-use super::{media, multipart_reader::MultipartReader, retrieve, search, store, url};
+use super::{
+    content, frames, media, multipart_reader::MultipartReader, rendered, search, store, url,
+    wado_uri,
+};
 
 const CONTENT_BYTES: u64 = 100;
 
@@ -20,10 +23,14 @@ pub fn url_and_headers(request: &Request<Vec<Bytes>>) -> bool {
     let query = url::parse_query(request.uri().query());
     search::parse_search_parameters(&HashMap::new(), &query, FindLevel::Instance);
     assert!(!media::accepted_media(request.headers(), &query).is_empty());
-    if let Some((center, width)) = retrieve::parse_render_options(&query, None, false).window {
+    let _ = wado_uri::translate(&query, request.headers());
+    let _ = frames::parse_frame_numbers(request.uri().path().trim_start_matches('/'));
+    if let Ok(options) = rendered::parse_render_options(&query)
+        && let Some((center, width)) = options.window
+    {
         assert!(center.is_finite() && width.is_finite());
     }
-    match retrieve::parse_range(request.headers(), CONTENT_BYTES) {
+    match content::parse_range(request.headers(), CONTENT_BYTES) {
         Some(Ok((offset, length))) => {
             assert!(length > 0 && offset + length <= CONTENT_BYTES);
             true

@@ -4,6 +4,8 @@
 use axum::http::{HeaderMap, header};
 use pacsvault_model::ids::Uid;
 
+pub const DICOM_JSON: &str = "application/dicom+json";
+
 /// One media range of an `Accept` header.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct MediaRange {
@@ -17,17 +19,22 @@ pub struct MediaRange {
 }
 
 impl MediaRange {
+    /// Returns the range that consists of `media_type` without parameters.
+    pub fn of(media_type: &str) -> Self {
+        Self {
+            media_type: media_type.to_owned(),
+            quality: 1.0,
+            ..Self::default()
+        }
+    }
+
     fn parse(text: &str) -> Option<Self> {
         let mut parts = split_unquoted(text, ';').into_iter();
         let media_type = parts.next()?.trim().trim_matches('"').to_ascii_lowercase();
         if media_type.is_empty() {
             return None;
         }
-        let mut media = Self {
-            media_type,
-            quality: 1.0,
-            ..Self::default()
-        };
+        let mut media = Self::of(&media_type);
         for part in parts {
             let Some((name, value)) = part.split_once('=') else {
                 continue;
@@ -48,7 +55,7 @@ impl MediaRange {
     pub fn content_type(&self) -> &str {
         match (&self.part_type, self.media_type.as_str()) {
             (Some(part), _) => part,
-            (None, "multipart/related") => "*/*",
+            (None, "multipart/related" | "multipart/*") => "*/*",
             (None, media_type) => media_type,
         }
     }
@@ -56,16 +63,30 @@ impl MediaRange {
     /// Returns whether this range accepts content of `media_type`.
     pub fn accepts(&self, media_type: &str) -> bool {
         let content = self.content_type();
-        let family = content.strip_suffix("/*");
-        content == "*/*"
+        let family = content
+            .strip_suffix('*')
+            .filter(|family| family.ends_with('/'));
+        let is_match = content == "*/*"
             || content == "*"
             || content == media_type
-            || family.is_some_and(|family| media_type.starts_with(family))
+            || family.is_some_and(|family| media_type.starts_with(family));
+        is_match && self.quality > 0.0
+    }
+
+    /// Returns whether this range names `syntax`, `*` or no transfer syntax.
+    pub fn accepts_syntax(&self, syntax: &str) -> bool {
+        let requested = self.transfer_syntax.as_deref();
+        requested.is_none_or(|requested| requested == "*" || requested == syntax)
     }
 
     /// Returns whether this range accepts a multipart response.
     pub fn is_multipart(&self) -> bool {
-        self.media_type.starts_with("multipart/") || self.media_type == "*/*"
+        self.requires_multipart() || self.media_type == "*/*"
+    }
+
+    /// Returns whether this range accepts only a multipart response.
+    pub fn requires_multipart(&self) -> bool {
+        self.media_type.starts_with("multipart/")
     }
 }
 
@@ -103,11 +124,7 @@ pub fn accepted_media(headers: &HeaderMap, query: &[(String, String)]) -> Vec<Me
         .filter_map(|range| MediaRange::parse(range))
         .collect();
     if ranges.is_empty() {
-        ranges.push(MediaRange {
-            media_type: "*/*".to_owned(),
-            quality: 1.0,
-            ..MediaRange::default()
-        });
+        ranges.push(MediaRange::of("*/*"));
     }
     // The sort is stable, so ranges of equal quality keep the client's order.
     ranges.sort_by(|a, b| b.quality.total_cmp(&a.quality));

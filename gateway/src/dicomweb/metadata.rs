@@ -1,25 +1,48 @@
 //! Turns series index entries into DICOM JSON for a client, within the client's memory budget.
+//!
+//! # Invariants
+//!
+//! - No instance is omitted silently. One that cannot be parsed is listed with the attributes from
+//!   the catalog and a Failure Reason. One that is permanently unreadable is added to the omissions.
+//! - Memory use does not depend on the size of an instance. A sequence that is too long for the
+//!   index is converted while it is read from the instance.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use futures::{
-    StreamExt, TryStreamExt,
+    StreamExt, TryStreamExt, future,
     stream::{self, BoxStream},
 };
-use pacsvault_dicom::{correction::applicable_to_instance, json::BULK_URL_PLACEHOLDER};
+use pacsvault_dicom::{
+    correction::applicable_to_instance,
+    json::{
+        self,
+        stream::{
+            CANNOT_UNDERSTAND, SequenceEncoder, TemplatePart, insert_bulk_data_url,
+            length_with_bulk_data_url, split_template,
+        },
+    },
+    tags,
+};
 use pacsvault_gateway_net::budget::{self, Reservation};
 use pacsvault_model::catalog::{CommittedVersion, command::Attribute};
-use pacsvault_ports::peer::RequestError;
-use serde_json::{Map, Value, value::RawValue};
+use pacsvault_ports::peer::{Class, ErrorCode, RequestError};
+use serde_json::{Map, Value, json, value::RawValue};
 
-use super::{state::WebState, url::instance_url};
+use super::{
+    content::{Chunks, Content, split_chunks},
+    state::WebState,
+    url::instance_url,
+};
 use crate::{
     correction::{MEMORY_PER_METADATA_BYTE, correct_metadata},
-    series_index::{Entry, Unreadable},
-    unreadable::Omissions,
+    series_index::Entry,
+    unreadable::{Omissions, instance_name},
 };
 
+/// The amount of a deferred sequence that is converted at a time.
+const SEQUENCE_STEP_BYTES: usize = 64 << 10;
 /// The number of instances whose entries are in memory at the same time.
 const BATCH_INSTANCES: usize = 2_000;
 /// The memory of parsed JSON values for each byte of their text. An object with one short member
@@ -27,9 +50,8 @@ const BATCH_INSTANCES: usize = 2_000;
 const MEMORY_PER_PARSED_BYTE: u64 = 48;
 
 /// Returns the pieces of a JSON array with the metadata of `instances`, which should be grouped by
-/// series. If there is more than one instance, those that are not valid DICOM are omitted, and those
-/// that are permanently unreadable are added to `omissions`. If the response must then be aborted,
-/// the array has no closing bracket.
+/// series. Those that are permanently unreadable are added to `omissions`. If the response must then
+/// be aborted, the array has no closing bracket.
 pub fn array(
     state: WebState,
     instances: Vec<CommittedVersion>,
@@ -37,11 +59,6 @@ pub fn array(
     base: String,
     omissions: Omissions,
 ) -> BoxStream<'static, Result<Bytes, RequestError>> {
-    let unreadable = if instances.len() == 1 {
-        Unreadable::Fail
-    } else {
-        Unreadable::Omit(omissions.clone())
-    };
     let mut batches: Vec<Vec<CommittedVersion>> = Vec::new();
     for version in instances {
         let batch = batches.last_mut().filter(|batch| {
@@ -53,27 +70,30 @@ pub fn array(
             None => batches.push(vec![version]),
         }
     }
+    let gateway = state.gateway.clone();
     let entries = stream::iter(batches)
         .then(move |batch| {
-            let gateway = state.gateway.clone();
-            let unreadable = unreadable.clone();
-            async move { gateway.index.entries(batch, &unreadable).await }
+            let gateway = gateway.clone();
+            async move { gateway.index.entries(batch).await }
         })
         .map_ok(|entries| stream::iter(entries).map(Ok::<_, RequestError>))
         .try_flatten()
         .boxed();
     let array = JsonArray {
+        state,
         entries: Some(entries),
         correction,
         base,
         omissions,
         is_empty: true,
     };
-    stream::try_unfold(array, JsonArray::next).boxed()
+    stream::try_unfold(array, JsonArray::next)
+        .try_flatten()
+        .boxed()
 }
 
 /// Returns the top-level attributes of `entry` that have one of the JSON keys `names`, and the
-/// reservation for them.
+/// reservation for them. A sequence that is too long for the index is not returned.
 ///
 /// # Errors
 ///
@@ -86,29 +106,28 @@ pub async fn select(
     let text = entry.metadata.get();
     let mut memory = budget::reserve(MEMORY_PER_METADATA_BYTE * text.len() as u64).await?;
     let mut members: BTreeMap<String, &RawValue> = serde_json::from_str(text).unwrap_or_default();
-    members.retain(|name, _| names.contains(name));
+    members.retain(|name, member| names.contains(name) && split_template(member.get()).len() == 1);
     let parsed_bytes = |member: &&RawValue| {
         MEMORY_PER_PARSED_BYTE * member.get().len() as u64
-            + 3 * expanded_bytes(member.get(), bulk_data_url)
+            + 3 * length_with_bulk_data_url(member.get(), bulk_data_url) as u64
     };
     let selected_bytes = members.values().map(parsed_bytes).sum();
     memory.shrink_to(selected_bytes);
     memory.grow_to(selected_bytes).await?;
     let parse = |(name, member): (String, &RawValue)| {
-        let text = member.get().replace(BULK_URL_PLACEHOLDER, bulk_data_url);
+        let mut text = String::new();
+        insert_bulk_data_url(member.get(), bulk_data_url, &mut text);
         Some((name, serde_json::from_str(&text).ok()?))
     };
     Ok((members.into_iter().filter_map(parse).collect(), memory))
 }
 
-/// Returns an upper bound on the length of `text` with `url` in place of each placeholder.
-fn expanded_bytes(text: &str, url: &str) -> u64 {
-    text.len() as u64 + text.matches(BULK_URL_PLACEHOLDER).count() as u64 * url.len() as u64
-}
+type IndexedInstance = (CommittedVersion, Result<Entry, RequestError>);
 
 struct JsonArray {
-    /// The remaining entries, or `None` after the closing bracket.
-    entries: Option<BoxStream<'static, Result<(CommittedVersion, Entry), RequestError>>>,
+    state: WebState,
+    /// The remaining instances, or `None` after the closing bracket.
+    entries: Option<BoxStream<'static, Result<IndexedInstance, RequestError>>>,
     correction: Vec<Attribute>,
     base: String,
     omissions: Omissions,
@@ -116,20 +135,49 @@ struct JsonArray {
 }
 
 impl JsonArray {
-    async fn next(mut self) -> Result<Option<(Bytes, Self)>, RequestError> {
+    /// Returns the pieces of the next instance, or the end of the array.
+    async fn next(mut self) -> Result<Option<(Chunks, Self)>, RequestError> {
         let Some(entries) = &mut self.entries else {
             return Ok(None);
         };
-        let Some((version, entry)) = entries.try_next().await? else {
-            self.entries = None;
-            // An empty array is returned before the headers are sent, so it needs no abort.
-            if !self.is_empty && self.omissions.requires_abort() {
-                return Ok(None);
-            }
-            let end = if self.is_empty { "[]" } else { "]" };
-            return Ok(Some((Bytes::from(end), self)));
+        while let Some((version, entry)) = entries.try_next().await? {
+            let entry = match entry {
+                Ok(entry) => Some(entry),
+                Err(error) if error.code.is_unreadable() => {
+                    self.omissions.record(instance_name(&version), error.code);
+                    continue;
+                }
+                Err(error) => {
+                    tracing::warn!(%error, "listed an instance with its catalog attributes only");
+                    None
+                }
+            };
+            let pieces = self.instance_pieces(&version, entry.as_ref()).await?;
+            self.is_empty = false;
+            return Ok(Some((pieces, self)));
+        }
+        self.entries = None;
+        // An empty array is returned before the headers are sent, so it needs no abort.
+        if !self.is_empty && self.omissions.requires_abort() {
+            return Ok(None);
+        }
+        let end = if self.is_empty { "[]" } else { "]" };
+        Ok(Some((stream::iter([Ok(Bytes::from(end))]).boxed(), self)))
+    }
+
+    // The receiver is exclusive because `Self` is not `Sync`.
+    async fn instance_pieces(
+        &mut self,
+        version: &CommittedVersion,
+        entry: Option<&Entry>,
+    ) -> Result<Chunks, RequestError> {
+        let from_catalog;
+        let stored = if let Some(entry) = entry {
+            entry.metadata.get()
+        } else {
+            from_catalog = catalog_metadata(version);
+            &from_catalog
         };
-        let stored = entry.metadata.get();
         let correction = applicable_to_instance(version.attributes(), &self.correction);
         let mut memory = Reservation::empty();
         let mut corrected = None;
@@ -139,19 +187,77 @@ impl JsonArray {
                 .await?;
             corrected = correct_metadata(stored, &correction);
         }
-        let text = corrected.as_deref().unwrap_or(stored);
-        let url = format!("{}/bulkdata", instance_url(&self.base, &version));
-        let piece_bytes = 1 + expanded_bytes(text, &url);
-        memory.grow_by(piece_bytes).await?;
-        let mut piece = String::with_capacity(usize::try_from(piece_bytes).unwrap_or(0));
-        piece.push(if self.is_empty { '[' } else { ',' });
-        for (index, part) in text.split(BULK_URL_PLACEHOLDER).enumerate() {
-            if index > 0 {
-                piece.push_str(&url);
+        let template = corrected.as_deref().unwrap_or(stored);
+        let url = format!("{}/bulkdata", instance_url(&self.base, version));
+        let mut prefix = if self.is_empty { "[" } else { "," };
+        let mut pieces: Vec<Chunks> = Vec::new();
+        for part in split_template(template) {
+            match (part, entry) {
+                (TemplatePart::Text(range), _) => {
+                    let piece = text_piece(prefix, &template[range], &url).await?;
+                    pieces.push(stream::once(future::ready(Ok(piece))).boxed());
+                    prefix = "";
+                }
+                (TemplatePart::Sequence { offset, length }, Some(entry)) => {
+                    let range = (entry.data_offset.saturating_add(offset), length);
+                    let content = Content::new(&self.state, version, entry, vec![range]);
+                    let encoder = SequenceEncoder::new(&entry.syntax, &entry.character_set, offset);
+                    let sequence = sequence_pieces(content, encoder, url.clone());
+                    pieces.push(stream::once(sequence).try_flatten().boxed());
+                }
+                (TemplatePart::Sequence { .. }, None) => {}
             }
-            piece.push_str(part);
         }
-        self.is_empty = false;
-        Ok(Some((memory.attach(piece.into()), self)))
+        Ok(stream::iter(pieces).flatten().boxed())
     }
+}
+
+/// Returns the metadata of an instance whose data set cannot be converted.
+fn catalog_metadata(version: &CommittedVersion) -> String {
+    // Group 0002 is File Meta Information, which does not belong in a data set.
+    let is_included =
+        |attribute: &&Attribute| attribute.tag >> 16 != 2 && !attribute.value.is_empty();
+    let attributes = version.attributes().iter().filter(is_included);
+    let mut members: Map<String, Value> = attributes.map(json::attribute).collect();
+    members.insert(
+        json::tag_key(tags::SPECIFIC_CHARACTER_SET),
+        json!({"vr": "CS", "Value": ["ISO_IR 192"]}),
+    );
+    members.insert(
+        json::tag_key(tags::FAILURE_REASON),
+        json!({"vr": "US", "Value": [CANNOT_UNDERSTAND]}),
+    );
+    Value::Object(members).to_string()
+}
+
+/// Returns `prefix` and `text`, with `url` as the start of each bulk data URI.
+async fn text_piece(prefix: &str, text: &str, url: &str) -> Result<Bytes, RequestError> {
+    let piece_bytes = prefix.len() + length_with_bulk_data_url(text, url);
+    let memory = budget::reserve(piece_bytes as u64).await?;
+    let mut piece = String::with_capacity(piece_bytes);
+    piece.push_str(prefix);
+    insert_bulk_data_url(text, url, &mut piece);
+    Ok(memory.attach(piece.into()))
+}
+
+/// Converts the sequence in `content` while it is read.
+async fn sequence_pieces(
+    content: Content,
+    encoder: SequenceEncoder,
+    url: String,
+) -> Result<Chunks, RequestError> {
+    let chunks = split_chunks(content.open().await?, SEQUENCE_STEP_BYTES);
+    let next = |(mut chunks, mut encoder, url): (Chunks, SequenceEncoder, String)| async move {
+        let Some(chunk) = chunks.try_next().await? else {
+            return Ok(None);
+        };
+        let _memory = budget::reserve(encoder.memory_bytes_max(chunk.len())).await?;
+        let (text, encoder) = budget::run_parser(move || (encoder.feed(&chunk), encoder)).await;
+        let text = text.map_err(|error| {
+            RequestError::new(Class::Reject, ErrorCode::InvalidArgument, error.to_string())
+        })?;
+        let piece = text_piece("", &text, &url).await?;
+        Ok(Some((piece, (chunks, encoder, url))))
+    };
+    Ok(stream::try_unfold((chunks, encoder, url), next).boxed())
 }

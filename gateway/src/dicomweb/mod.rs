@@ -5,6 +5,10 @@
 //! `share` serves the recipients of share links. `media` parses `Accept` headers, `url` handles
 //! URLs, and `multipart` and [`zip`] encode response bodies.
 //!
+//! `retrieve` serves instances and their `metadata`. The other WADO-RS resources are in `frames`,
+//! `bulk_data`, `rendered`, `video` and `document`, which read stored bytes through `content`.
+//! `wado_uri` implements WADO-URI, and `compression` compresses JSON responses.
+//!
 //! # Invariants
 //!
 //! - Except for static pages, a request is served only if the gateway's access check or the cluster
@@ -13,6 +17,11 @@
 //!   complete one. [`crate::unreadable`] describes the handling of permanently unreadable instances.
 
 mod auth;
+mod bulk_data;
+mod compression;
+mod content;
+mod document;
+mod frames;
 #[doc(hidden)]
 pub mod fuzzing;
 mod media;
@@ -20,6 +29,7 @@ mod metadata;
 mod multipart;
 mod multipart_reader;
 mod pages;
+mod rendered;
 mod response;
 mod retrieve;
 mod search;
@@ -28,6 +38,8 @@ mod share;
 mod state;
 mod store;
 mod url;
+mod video;
+mod wado_uri;
 pub mod zip;
 
 pub use server::serve;

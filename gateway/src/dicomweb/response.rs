@@ -81,6 +81,23 @@ impl IntoResponse for HttpError {
     }
 }
 
+pub fn bad_request(reason: impl Into<String>) -> HttpError {
+    HttpError::new(StatusCode::BAD_REQUEST, reason)
+}
+
+pub fn not_acceptable(reason: impl Into<String>) -> HttpError {
+    HttpError::new(StatusCode::NOT_ACCEPTABLE, reason)
+}
+
+/// Returns the response to a request whose `If-None-Match` header contains `etag`.
+pub fn not_modified(headers: &HeaderMap, etag: &str) -> Option<Response> {
+    let if_none_match = headers.get(header::IF_NONE_MATCH)?.to_str().ok()?;
+    let response = || (StatusCode::NOT_MODIFIED, [(header::ETAG, etag)]).into_response();
+    if_none_match
+        .contains(etag.trim_start_matches("W/"))
+        .then(response)
+}
+
 /// Determines the URL under which the client reaches this gateway, and stores it for [`base_url`].
 /// This replaces any header of the same name that the client sent.
 pub fn set_base_url(headers: &mut HeaderMap, source: &RequestSource, listen_port: u16) {

@@ -1,74 +1,113 @@
-//! WADO-RS: retrieves instances, metadata, frames, bulk data and rendered images (`SPEC: PS3.18
-//! §10.4`).
-//!
-//! Metadata comes from the series index (see `crate::series_index`). If the index has the offsets
-//! of the frames, they are read as byte ranges, so only the requested parts of an instance are read
-//! from the cluster.
+//! WADO-RS: retrieves instances and their metadata (`SPEC: PS3.18 §10.4`).
 
-use std::{collections::HashMap, io, sync::Arc};
+use std::{collections::HashMap, io};
 
 use axum::{
     body::Body,
     extract::{Path, RawQuery, State},
-    http::{HeaderMap, HeaderValue, StatusCode, header},
+    http::{HeaderMap, StatusCode, header},
     response::{IntoResponse, Response},
 };
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, future, stream};
-use pacsvault_coordinator::GetQuery;
 use pacsvault_dicom::{
     Patient,
     correction::{applicable_to_instance, correct},
-    parser::fragments::Frame,
     part10::FileMeta,
-    tags,
-    transfer_syntax::{self, OCTET_STREAM},
+    tags, transfer_syntax,
 };
-use pacsvault_gateway_net::budget::{self, Exhausted};
+use pacsvault_gateway_net::budget::Exhausted;
 use pacsvault_model::{
     catalog::{CommittedVersion, command::Attribute},
-    ids::{LogIndex, ObjectKey, StudyItem, Uid},
+    ids::{ObjectKey, StudyItem, Uid},
 };
-use pacsvault_ports::peer::{Class, ErrorCode, Freshness, ListScope, RequestError};
+use pacsvault_ports::peer::{Class, ErrorCode, ListScope, RequestError};
 
 use super::{
-    media::{MediaRange, accepted_media, with_transfer_syntax},
+    content::{Content, version_query},
+    frames::Image,
+    media::{DICOM_JSON, MediaRange, accepted_media, with_transfer_syntax},
     metadata,
     multipart::{self, Part},
-    response::{HttpError, add_warning, base_url},
+    response::{HttpError, add_warning, base_url, not_acceptable, not_modified},
     state::WebState,
     url::{instance_url, parse_query},
+    video,
 };
 use crate::{
-    convert::{self, ConvertError, RenderOptions},
+    convert::{self, ConvertError},
     correction::correct_file,
     gateway::attribute_value,
+    index_entry::ENTRY_FORMAT_VERSION,
     listing,
-    series_index::{Entry, content_write_id},
+    series_index::content_write_id,
     unreadable::{self, Omissions},
 };
 
-const DICOM_MEDIA_TYPE: &str = "application/dicom";
+pub const DICOM_MEDIA_TYPE: &str = "application/dicom";
 /// The number of instances that are opened concurrently while a response is streamed.
 const PREFETCH_INSTANCES: usize = 3;
-/// The number of frames that one request reads concurrently.
-const FRAME_READ_CONCURRENCY: usize = 8;
-/// Fewer frames are read concurrently if together they would exceed this size.
-const FRAME_READ_AHEAD_BYTES: u64 = 16 << 20;
-/// The maximum number of frames in one request.
-const FRAMES_MAX: usize = 10_000;
-/// The default width and height of a thumbnail, in pixels.
-const THUMBNAIL_SIZE: (u32, u32) = (200, 200);
 const NO_ACCEPTABLE_SYNTAX: &str =
     "cannot provide the instances in any requested transfer syntax; request transfer-syntax=*";
 
-type PathParameters = Path<HashMap<String, String>>;
+pub type PathParameters = Path<HashMap<String, String>>;
 
-fn not_acceptable(reason: impl Into<String>) -> HttpError {
-    HttpError::new(StatusCode::NOT_ACCEPTABLE, reason)
+/// The transfer syntax in which the instances of a response are sent.
+#[derive(Debug, Clone)]
+pub enum SyntaxChoice {
+    Stored,
+    /// The client has named no transfer syntax.
+    Default,
+    Named(String),
 }
 
-fn conversion_failed(reason: ConvertError) -> HttpError {
+impl SyntaxChoice {
+    fn of(media: &MediaRange) -> Self {
+        match media.transfer_syntax.as_deref() {
+            None => Self::Default,
+            Some("*") => Self::Stored,
+            Some(syntax) => Self::Named(syntax.to_owned()),
+        }
+    }
+
+    /// Returns the transfer syntax to which `version` must be transcoded, if any.
+    fn target(&self, version: &CommittedVersion) -> Option<String> {
+        let stored_syntax = attribute_value(version.attributes(), tags::TRANSFER_SYNTAX_UID);
+        let syntax = match self {
+            Self::Stored => stored_syntax,
+            Self::Default if keeps_syntax_by_default(version, stored_syntax) => stored_syntax,
+            Self::Default => transfer_syntax::EXPLICIT_LITTLE,
+            Self::Named(syntax) => syntax,
+        };
+        (syntax != stored_syntax).then(|| syntax.to_owned())
+    }
+}
+
+/// The default transfer syntax is Explicit VR Little Endian, unless the pixel data is available only
+/// in lossy form or is too long for an uncompressed value (`SPEC: PS3.18 §8.7.3.4`).
+fn keeps_syntax_by_default(version: &CommittedVersion, stored_syntax: &str) -> bool {
+    let number = |tag| {
+        let text = attribute_value(version.attributes(), tag);
+        text.parse().unwrap_or(1)
+    };
+    // The catalog does not store Samples per Pixel, so a large image is assumed to have three.
+    let decoded_bits = [
+        tags::ROWS,
+        tags::COLUMNS,
+        tags::NUMBER_OF_FRAMES,
+        tags::BITS_ALLOCATED,
+    ]
+    .map(number)
+    .into_iter()
+    .fold(3, u64::saturating_mul);
+    let is_too_long = decoded_bits / 8 >= u64::from(u32::MAX)
+        && !transfer_syntax::has_native_pixel_data(stored_syntax);
+    is_too_long
+        || transfer_syntax::may_be_lossy(stored_syntax)
+        || !transfer_syntax::is_decodable(stored_syntax)
+}
+
+pub fn conversion_failed(reason: ConvertError) -> HttpError {
     if let ConvertError::Read(error) = &reason
         && let Some(cause) = unreadable::cause(error)
     {
@@ -124,17 +163,6 @@ async fn resolve_instances(
         ))
     } else {
         Ok(instances)
-    }
-}
-
-/// Builds a query for an entire version, or for `range`, which is an offset and a length.
-fn range_query(version: &CommittedVersion, range: Option<(u64, u64)>) -> GetQuery {
-    GetQuery {
-        key: version.key(),
-        version: Some(version.version),
-        offset_bytes: range.map_or(0, |(offset, _)| offset),
-        len_bytes: range.map(|(_, length)| length),
-        freshness: Freshness::AtLeast(LogIndex(0)),
     }
 }
 
@@ -223,11 +251,7 @@ async fn instance_part(
 ) -> Result<Part, HttpError> {
     let stored_syntax = attribute_value(version.attributes(), tags::TRANSFER_SYNTAX_UID).to_owned();
     let location = instance_url(&base, &version);
-    let reader = state
-        .gateway
-        .client
-        .get(range_query(&version, None))
-        .await?;
+    let reader = state.gateway.client.get(version_query(&version)).await?;
     let file = correct_file(reader.map_err(io::Error::other).boxed(), &correction).await;
     let file = file.map_err(|error| match error.downcast::<Exhausted>() {
         Ok(exhausted) => exhausted.into(),
@@ -283,16 +307,11 @@ pub fn readable_parts(
     state: WebState,
     instances: Vec<CommittedVersion>,
     base: String,
-    target_syntax: Option<String>,
+    syntax: SyntaxChoice,
     correction: Vec<Attribute>,
     omissions: Omissions,
 ) -> stream::BoxStream<'static, Result<(CommittedVersion, Part), HttpError>> {
-    let is_transcoded = |version: &CommittedVersion| {
-        let stored_syntax = attribute_value(version.attributes(), tags::TRANSFER_SYNTAX_UID);
-        target_syntax
-            .as_ref()
-            .is_some_and(|target_syntax| target_syntax != stored_syntax)
-    };
+    let is_transcoded = |version: &CommittedVersion| syntax.target(version).is_some();
     let can_read_ahead = instances
         .iter()
         .all(|version| !is_transcoded(version) || convert::can_read_instance_ahead(version));
@@ -307,7 +326,7 @@ pub fn readable_parts(
             state.clone(),
             version.clone(),
             base.clone(),
-            target_syntax.clone(),
+            syntax.target(&version),
             applicable_to_instance(version.attributes(), &correction),
         );
         async move { (version, part.await) }
@@ -373,82 +392,6 @@ fn declare_omissions(
     Ok(response)
 }
 
-/// Parses a `Range` header of the form `bytes=a-b`, `bytes=a-` or `bytes=-n` for content of
-/// `size_bytes`. Returns the offset and length, an error if the range is outside the content, or
-/// `None` if the header is absent or malformed.
-pub fn parse_range(headers: &HeaderMap, size_bytes: u64) -> Option<Result<(u64, u64), HttpError>> {
-    let text = headers
-        .get(header::RANGE)?
-        .to_str()
-        .ok()?
-        .trim()
-        .strip_prefix("bytes=")?;
-    let (from, to) = text.split_once('-')?;
-    let range = match (from.parse::<u64>(), to.parse::<u64>()) {
-        (Ok(from), Ok(to)) => from..to.saturating_add(1).min(size_bytes),
-        (Ok(from), Err(_)) => from..size_bytes,
-        (Err(_), Ok(suffix_bytes)) => size_bytes.saturating_sub(suffix_bytes)..size_bytes,
-        (Err(_), Err(_)) => return None,
-    };
-    let unsatisfiable = || {
-        HttpError::new(
-            StatusCode::RANGE_NOT_SATISFIABLE,
-            format!("the requested range is outside the content, which is {size_bytes} bytes long"),
-        )
-    };
-    Some(if range.is_empty() {
-        Err(unsatisfiable())
-    } else {
-        Ok((range.start, range.end - range.start))
-    })
-}
-
-/// Returns a single-part response whose content is the `length` bytes at `offset` in the instance.
-/// It honors the `If-None-Match` and `Range` headers.
-async fn single_part_response(
-    state: &WebState,
-    headers: &HeaderMap,
-    version: &CommittedVersion,
-    content_type: &str,
-    offset: u64,
-    length: u64,
-) -> Result<Response, HttpError> {
-    let etag = format!("\"{}\"", content_write_id(version));
-    let if_none_match = headers
-        .get(header::IF_NONE_MATCH)
-        .and_then(|if_none_match| if_none_match.to_str().ok());
-    if if_none_match.is_some_and(|if_none_match| if_none_match.contains(&etag)) {
-        return Ok((StatusCode::NOT_MODIFIED, [(header::ETAG, etag)]).into_response());
-    }
-    let requested_range = parse_range(headers, length).transpose()?;
-    let (start, count) = requested_range.unwrap_or((0, length));
-    let reader = state
-        .gateway
-        .client
-        .get(range_query(version, Some((offset + start, count))))
-        .await?;
-    let body = Body::from_stream(reader.map_err(io::Error::other));
-    let mut response = (
-        StatusCode::OK,
-        [(header::CONTENT_TYPE, content_type.to_owned())],
-        body,
-    )
-        .into_response();
-    let headers = response.headers_mut();
-    headers.insert(header::CONTENT_LENGTH, count.into());
-    headers.insert(header::ACCEPT_RANGES, HeaderValue::from_static("bytes"));
-    if let Ok(etag) = etag.parse() {
-        headers.insert(header::ETAG, etag);
-    }
-    if requested_range.is_some() {
-        if let Ok(text) = format!("bytes {start}-{}/{length}", start + count - 1).parse() {
-            headers.insert(header::CONTENT_RANGE, text);
-        }
-        *response.status_mut() = StatusCode::PARTIAL_CONTENT;
-    }
-    Ok(response)
-}
-
 /// Retrieves the DICOM files of a study, a series or one instance.
 pub async fn instances_handler(
     State(state): State<WebState>,
@@ -456,16 +399,21 @@ pub async fn instances_handler(
     RawQuery(query): RawQuery,
     headers: HeaderMap,
 ) -> Result<Response, HttpError> {
-    let media_ranges = accepted_media(&headers, &parse_query(query.as_deref()));
+    let mut media_ranges = accepted_media(&headers, &parse_query(query.as_deref()));
     if !media_ranges
         .iter()
         .any(|media| media.accepts(DICOM_MEDIA_TYPE))
     {
-        if media_ranges
-            .iter()
-            .any(|media| media.content_type().ends_with("json"))
-        {
-            return metadata_handler(State(state), Path(path), headers).await;
+        if media_ranges.iter().any(accepts_json) {
+            return metadata_handler(State(state), Path(path), RawQuery(query), headers).await;
+        }
+        let names_video = |media: &MediaRange| media.content_type().starts_with("video/");
+        if path.contains_key("instance") && media_ranges.iter().any(names_video) {
+            let version = representative_instance(&state, &path).await?;
+            let image = Image::open(state, version).await?;
+            if video::is_video(&image) {
+                return video::response(&image, &media_ranges, &headers).await;
+            }
         }
         return Err(not_acceptable(
             "this resource is available as application/dicom; use /rendered for JPEG or PNG, or \
@@ -473,27 +421,26 @@ pub async fn instances_handler(
         ));
     }
     let mut instances = resolve_instances(&state, &path).await?;
+    if instances.len() > 1 {
+        media_ranges.retain(|media| media.is_multipart() && media.accepts(DICOM_MEDIA_TYPE));
+        if media_ranges.is_empty() {
+            return Err(not_acceptable(
+                "this resource has several instances; request multipart/related; \
+                 type=\"application/dicom\"",
+            ));
+        }
+    }
     let media = select_media(&media_ranges, &instances)
         .ok_or_else(|| not_acceptable(NO_ACCEPTABLE_SYNTAX))?;
-    let target_syntax = media.transfer_syntax.clone().filter(|syntax| syntax != "*");
+    let syntax = SyntaxChoice::of(media);
     let correction = study_correction(&state, &instances[0]).await?;
     let base = base_url(&headers);
     if let ([version], DICOM_MEDIA_TYPE) = (instances.as_slice(), media.media_type.as_str()) {
         let correction = applicable_to_instance(version.attributes(), &correction);
-        if correction.is_empty()
-            && target_syntax.as_ref().is_none_or(|target_syntax| {
-                target_syntax == attribute_value(version.attributes(), tags::TRANSFER_SYNTAX_UID)
-            })
-        {
-            return single_part_response(
-                &state,
-                &headers,
-                version,
-                DICOM_MEDIA_TYPE,
-                0,
-                version.commit.size_bytes,
-            )
-            .await;
+        let target_syntax = syntax.target(version);
+        if correction.is_empty() && target_syntax.is_none() {
+            let file = Content::stored_file(&state, version);
+            return file.single_part_response(&headers, DICOM_MEDIA_TYPE).await;
         }
         let part = instance_part(state, version.clone(), base, target_syntax, correction).await?;
         return Ok((
@@ -504,7 +451,7 @@ pub async fn instances_handler(
     }
     let is_mismatched = has_patient_mismatch(&instances, &correction);
     // Failures that are known in advance come first, so that the headers can declare them.
-    if let Some(syntax) = &target_syntax {
+    if let SyntaxChoice::Named(syntax) = &syntax {
         instances.sort_by_key(|version| can_provide(version, syntax));
     }
     unreadable::move_undecryptable_to_front(&mut instances);
@@ -514,7 +461,7 @@ pub async fn instances_handler(
         state,
         instances,
         base,
-        target_syntax,
+        syntax,
         correction,
         omissions.clone(),
     );
@@ -545,27 +492,27 @@ fn aborting_part(omissions: &Omissions) -> Option<Part> {
     })
 }
 
-/// Streams `parts` as a multipart response. The first part is awaited before the headers are sent,
-/// so that its failure can be reported as an HTTP status.
-async fn multipart_response(
-    content_type: &str,
-    mut parts: stream::BoxStream<'static, Result<Part, HttpError>>,
-) -> Result<Response, HttpError> {
-    let first = parts.try_next().await?;
-    let parts =
-        stream::iter(first.map(Ok)).chain(parts.map_err(|error| io::Error::other(error.message)));
-    Ok(multipart::response(content_type, parts))
+fn accepts_json(media: &MediaRange) -> bool {
+    media.accepts(DICOM_JSON) || media.accepts("application/json")
 }
 
 /// Retrieves the attributes of instances as DICOM JSON, without their pixel data.
 pub async fn metadata_handler(
     State(state): State<WebState>,
     Path(path): PathParameters,
+    RawQuery(query): RawQuery,
     headers: HeaderMap,
 ) -> Result<Response, HttpError> {
+    let media_ranges = accepted_media(&headers, &parse_query(query.as_deref()));
+    if !media_ranges.iter().any(accepts_json) {
+        return Err(not_acceptable(
+            "metadata is available only as application/dicom+json",
+        ));
+    }
     let mut instances = resolve_instances(&state, &path).await?;
     let correction = study_correction(&state, &instances[0]).await?;
     let mut hasher = blake3::Hasher::new();
+    hasher.update(&ENTRY_FORMAT_VERSION.to_be_bytes());
     for attribute in &correction {
         hasher
             .update(&attribute.tag.to_be_bytes())
@@ -575,12 +522,14 @@ pub async fn metadata_handler(
     for version in &instances {
         hasher.update(content_write_id(version).as_bytes());
     }
-    let etag = format!("\"{}\"", &hasher.finalize().to_hex()[..32]);
-    let if_none_match = headers
-        .get(header::IF_NONE_MATCH)
-        .and_then(|if_none_match| if_none_match.to_str().ok());
-    if if_none_match.is_some_and(|if_none_match| if_none_match.contains(&etag)) {
-        return Ok((StatusCode::NOT_MODIFIED, [(header::ETAG, etag)]).into_response());
+    // The tag is weak, because it does not depend on the content coding.
+    let etag = format!("W/\"{}\"", &hasher.finalize().to_hex()[..32]);
+    if let Some(response) = not_modified(&headers, &etag) {
+        return Ok(response);
+    }
+    // If the request is for one instance, the status can explain why it has no metadata.
+    if path.contains_key("instance") {
+        state.gateway.index.entry(&instances[0]).await?;
     }
     let is_mismatched = has_patient_mismatch(&instances, &correction);
     unreadable::move_undecryptable_to_front(&mut instances);
@@ -596,7 +545,7 @@ pub async fn metadata_handler(
     let pieces = stream::iter(first.map(Ok)).chain(pieces);
     let body = Body::from_stream(pieces.map_err(io::Error::other).chain(abort));
     let headers = [
-        (header::CONTENT_TYPE, "application/dicom+json".to_owned()),
+        (header::CONTENT_TYPE, DICOM_JSON.to_owned()),
         (header::ETAG, etag),
     ];
     let response = (StatusCode::OK, headers, body).into_response();
@@ -604,449 +553,12 @@ pub async fn metadata_handler(
     Ok(warn_on_patient_mismatch(response, is_mismatched))
 }
 
-/// Returns the instance that a URL identifies, with its index entry. For a study or a series,
-/// returns the middle instance.
-async fn representative_instance(
+/// Returns the instance that a URL identifies. For a study or a series, returns the middle instance.
+pub async fn representative_instance(
     state: &WebState,
     path: &HashMap<String, String>,
-) -> Result<(CommittedVersion, Entry), HttpError> {
+) -> Result<CommittedVersion, HttpError> {
     let mut instances = resolve_instances(state, path).await?;
     // The middle of a series usually shows the most anatomy.
-    let version = instances.swap_remove(instances.len() / 2);
-    let entry = state.gateway.index.entry(&version).await?;
-    Ok((version, entry))
-}
-
-/// Returns the stored size of a frame.
-fn frame_bytes(frame: &Frame) -> u64 {
-    frame
-        .iter()
-        .fold(0, |total, (_, length)| total.saturating_add(*length))
-}
-
-/// Reads a frame as stored, and concatenates its fragments.
-async fn read_frame(
-    state: &WebState,
-    version: &CommittedVersion,
-    frame: &Frame,
-) -> Result<Bytes, RequestError> {
-    // The lengths come from the file, which may be truncated.
-    let size_bytes = frame_bytes(frame).min(version.commit.size_bytes);
-    let memory = budget::reserve(size_bytes).await?;
-    let capacity = usize::try_from(size_bytes).unwrap_or(0);
-    let mut bytes = BytesMut::with_capacity(capacity);
-    for fragment in frame {
-        let query = range_query(version, Some(*fragment));
-        let mut reader = state.gateway.client.get(query).await?;
-        while let Some(chunk) = reader.try_next().await? {
-            if bytes.len() + chunk.len() > capacity {
-                let message = "cannot read the frame: its fragments overlap";
-                return Err(RequestError::new(
-                    Class::Reject,
-                    ErrorCode::InvalidArgument,
-                    message,
-                ));
-            }
-            bytes.extend_from_slice(&chunk);
-        }
-    }
-    Ok(memory.attach(bytes.freeze()))
-}
-
-/// Prepares the decoder input for the frame at the zero-based `index`: the header and that frame if
-/// the frame offsets are known, and otherwise the entire file.
-async fn decoder_input(
-    state: &WebState,
-    version: &CommittedVersion,
-    entry: &Entry,
-    frames: &[Frame],
-    index: usize,
-) -> Result<(convert::InputFile, convert::FrameSource), HttpError> {
-    let open_prefix = async |size_bytes| {
-        let reader = state
-            .gateway
-            .client
-            .get(range_query(version, Some((0, size_bytes))))
-            .await?;
-        Ok::<_, RequestError>(convert::InputFile {
-            chunks: reader.map_err(io::Error::other).boxed(),
-            size_bytes,
-            attributes: version.attributes().to_vec(),
-        })
-    };
-    let Some(frame) = frames.get(index) else {
-        if !frames.is_empty() {
-            return Err(HttpError::new(
-                StatusCode::NOT_FOUND,
-                format!("frame not found: the instance has {} frames", frames.len()),
-            ));
-        }
-        let frame = convert::FrameSource::InFile {
-            frame: u32::try_from(index).unwrap_or(u32::MAX),
-        };
-        return Ok((open_prefix(version.commit.size_bytes).await?, frame));
-    };
-    let (head, bytes) = futures::try_join!(
-        open_prefix(entry.pixel_element_offset),
-        read_frame(state, version, frame)
-    )?;
-    Ok((
-        head,
-        convert::FrameSource::Extracted {
-            bytes,
-            is_encapsulated: !transfer_syntax::has_native_pixel_data(&entry.syntax),
-        },
-    ))
-}
-
-/// The form in which frames are sent.
-enum FrameRepresentation {
-    /// The frames are sent as they are stored.
-    Stored { media_type: String },
-    /// The frames are decoded and sent uncompressed.
-    Decoded,
-}
-
-/// Determines how frames in `stored_syntax` can be served for `media`. Returns `None` if `media`
-/// accepts neither representation.
-fn frame_representation(media: &MediaRange, stored_syntax: &str) -> Option<FrameRepresentation> {
-    let stored_as = |media_type: &str| FrameRepresentation::Stored {
-        media_type: media_type.to_owned(),
-    };
-    let content_type = transfer_syntax::lookup(stored_syntax)
-        .map_or(OCTET_STREAM, |syntax| syntax.frame_media_type);
-    let accepts_stored_syntax = media
-        .transfer_syntax
-        .as_deref()
-        .is_some_and(|syntax| syntax == "*" || syntax == stored_syntax);
-    if transfer_syntax::has_native_pixel_data(stored_syntax) {
-        return media.accepts(OCTET_STREAM).then(|| stored_as(OCTET_STREAM));
-    }
-    if media.content_type() != OCTET_STREAM && media.accepts(content_type) {
-        return Some(stored_as(content_type));
-    }
-    media.accepts(OCTET_STREAM).then(|| {
-        if accepts_stored_syntax {
-            stored_as(OCTET_STREAM)
-        } else {
-            FrameRepresentation::Decoded
-        }
-    })
-}
-
-/// Retrieves the listed frames of an instance.
-pub async fn frames_handler(
-    State(state): State<WebState>,
-    Path(path): PathParameters,
-    RawQuery(query): RawQuery,
-    headers: HeaderMap,
-) -> Result<Response, HttpError> {
-    let bad_request = |reason: &str| HttpError::new(StatusCode::BAD_REQUEST, reason);
-    let numbers = path.get("frames").map(|list| {
-        list.split(',')
-            .map(|item| item.trim().parse::<usize>())
-            .collect()
-    });
-    let numbers: Vec<usize> = numbers.unwrap_or(Ok(Vec::new())).map_err(|_| {
-        bad_request("the frame list must contain 1 to 10,000 frame numbers, each 1 or greater")
-    })?;
-    if numbers.is_empty() || numbers.contains(&0) || numbers.len() > FRAMES_MAX {
-        return Err(bad_request(
-            "the frame list must contain 1 to 10,000 frame numbers, each 1 or greater",
-        ));
-    }
-    let (version, entry) = representative_instance(&state, &path).await?;
-    let media_ranges = accepted_media(&headers, &parse_query(query.as_deref()));
-    frames_response(
-        state,
-        version,
-        entry,
-        numbers,
-        &media_ranges,
-        &base_url(&headers),
-    )
-    .await
-}
-
-/// Returns the frames with the one-based `numbers`, in the first of `media_ranges` that can be
-/// satisfied.
-async fn frames_response(
-    state: WebState,
-    version: CommittedVersion,
-    entry: Entry,
-    numbers: Vec<usize>,
-    media_ranges: &[MediaRange],
-    base: &str,
-) -> Result<Response, HttpError> {
-    let frames = state.gateway.index.frames(&version, entry.clone()).await?;
-    let representation = media_ranges
-        .iter()
-        .find_map(|media| Some((media, frame_representation(media, &entry.syntax)?)));
-    let (media, representation) = representation.ok_or_else(|| {
-        not_acceptable(format!(
-            "cannot provide the frames in any requested media type; their stored transfer syntax \
-             is {}",
-            entry.syntax
-        ))
-    })?;
-    if let Some(number) = numbers
-        .iter()
-        .find(|number| !frames.is_empty() && **number > frames.len())
-    {
-        return Err(HttpError::new(
-            StatusCode::NOT_FOUND,
-            format!(
-                "frame {number} not found: the instance has {} frames",
-                frames.len()
-            ),
-        ));
-    }
-    let as_stored =
-        matches!(representation, FrameRepresentation::Stored { .. }) && !frames.is_empty();
-    let response_syntax = if as_stored {
-        entry.syntax.clone()
-    } else {
-        transfer_syntax::EXPLICIT_LITTLE.to_owned()
-    };
-    let content_type = match representation {
-        FrameRepresentation::Stored { media_type } => media_type,
-        FrameRepresentation::Decoded => OCTET_STREAM.to_owned(),
-    };
-    let location = instance_url(base, &version);
-    let part_content_type = with_transfer_syntax(&content_type, &response_syntax);
-    let largest_frame_bytes = frames.iter().map(frame_bytes).max().unwrap_or(0);
-    let concurrency = if as_stored || convert::can_read_frame_ahead(&version) {
-        usize::try_from(FRAME_READ_AHEAD_BYTES / largest_frame_bytes.max(1))
-            .map_or(1, |count| count.clamp(1, FRAME_READ_CONCURRENCY))
-    } else {
-        1
-    };
-    let source = Arc::new((state, version, entry, frames));
-    let load_frame = move |number: usize| {
-        let source = source.clone();
-        async move {
-            let (state, version, entry, frames) = &*source;
-            if as_stored {
-                return Ok((
-                    number,
-                    read_frame(state, version, &frames[number - 1]).await?,
-                ));
-            }
-            let (file, frame) = decoder_input(state, version, entry, frames, number - 1).await?;
-            Ok::<_, HttpError>((
-                number,
-                convert::decode_frame(file, frame)
-                    .await
-                    .map_err(conversion_failed)?,
-            ))
-        }
-    };
-    if let ([number], false) = (numbers.as_slice(), media.is_multipart()) {
-        return Ok((
-            [(header::CONTENT_TYPE, part_content_type)],
-            load_frame(*number).await?.1,
-        )
-            .into_response());
-    }
-    let parts = stream::iter(numbers)
-        .map(load_frame)
-        .buffered(concurrency)
-        .map_ok(move |(number, bytes)| {
-            let content_type = part_content_type.clone();
-            let location = format!("{location}/frames/{number}");
-            Part {
-                content_type,
-                location,
-                content: stream::iter([Ok(bytes)]).boxed(),
-            }
-        });
-    multipart_response(&content_type, parts.boxed()).await
-}
-
-/// Retrieves bulk data: either all pixel data, or one attribute value, whose URL in the metadata
-/// ends in `OFFSET-LENGTH`.
-pub async fn bulk_data_handler(
-    State(state): State<WebState>,
-    Path(path): PathParameters,
-    headers: HeaderMap,
-) -> Result<Response, HttpError> {
-    let (version, entry) = representative_instance(&state, &path).await?;
-    let name = path.get("range").map(String::as_str).unwrap_or_default();
-    let range = match name
-        .split_once('-')
-        .map(|(offset, length)| (offset.parse::<u64>(), length.parse::<u64>()))
-    {
-        Some((Ok(offset), Ok(length))) => (entry.data_offset.saturating_add(offset), length),
-        _ if name == "pixels" => {
-            let frames = state.gateway.index.frames(&version, entry.clone()).await?;
-            // Pixel data that cannot be sent as one stored byte range is sent as one part per frame
-            // (`SPEC: PS3.18 §8.7.3.3.2`).
-            if frames.is_empty() || !transfer_syntax::has_native_pixel_data(&entry.syntax) {
-                let count = attribute_value(version.attributes(), tags::NUMBER_OF_FRAMES)
-                    .parse()
-                    .unwrap_or(1)
-                    .max(1);
-                if count > FRAMES_MAX {
-                    return Err(not_acceptable(
-                        "the instance has more than 10,000 frames; retrieve them in batches from \
-                         /frames",
-                    ));
-                }
-                let numbers = (1..=count).collect();
-                let media_ranges = accepted_media(&headers, &[]);
-                return frames_response(
-                    state,
-                    version,
-                    entry,
-                    numbers,
-                    &media_ranges,
-                    &base_url(&headers),
-                )
-                .await;
-            }
-            let fragments = || frames.iter().flatten();
-            let begin = fragments()
-                .map(|(offset, _)| *offset)
-                .min()
-                .unwrap_or(entry.pixel_element_offset);
-            let end = fragments()
-                .map(|(offset, length)| offset.saturating_add(*length))
-                .max()
-                .unwrap_or(version.commit.size_bytes);
-            (begin, end.saturating_sub(begin))
-        }
-        _ => {
-            return Err(HttpError::new(
-                StatusCode::NOT_FOUND,
-                "the instance has no bulk data at this URL",
-            ));
-        }
-    };
-    if entry.syntax == transfer_syntax::DEFLATED
-        || range.0.saturating_add(range.1) > version.commit.size_bytes
-    {
-        return Err(not_acceptable(
-            "cannot retrieve this bulk data separately; retrieve the complete instance",
-        ));
-    }
-    let media = &accepted_media(&headers, &[])[0];
-    if media.media_type.starts_with("multipart/") {
-        let reader = state
-            .gateway
-            .client
-            .get(range_query(&version, Some(range)))
-            .await?;
-        let location = format!(
-            "{}/bulkdata/{name}",
-            instance_url(&base_url(&headers), &version)
-        );
-        let part = Part {
-            content_type: OCTET_STREAM.to_owned(),
-            location,
-            content: reader.map_err(io::Error::other).boxed(),
-        };
-        return Ok(multipart::response(OCTET_STREAM, stream::iter([Ok(part)])));
-    }
-    let (offset, length) = range;
-    single_part_response(&state, &headers, &version, OCTET_STREAM, offset, length).await
-}
-
-/// Parses the `window`, `viewport` and `quality` query parameters. `default_size` applies if there
-/// is no viewport.
-pub fn parse_render_options(
-    query: &[(String, String)],
-    default_size: Option<(u32, u32)>,
-    png: bool,
-) -> RenderOptions {
-    let numeric_parameter = |name: &str| {
-        let text = query
-            .iter()
-            .find(|(key, _)| key == name)
-            .map(|(_, text)| text.as_str())
-            .unwrap_or_default();
-        text.split(',')
-            .map_while(|item| item.trim().parse::<f64>().ok())
-            .take_while(|number| number.is_finite())
-            .collect::<Vec<f64>>()
-    };
-    let first_two = |list: Vec<f64>| list.first().copied().zip(list.get(1).copied());
-    let clamp_to_u32 = |number: f64| {
-        #[allow(
-            clippy::cast_possible_truncation,
-            clippy::cast_sign_loss,
-            reason = "the value is clamped to a valid range"
-        )]
-        let clamped = number.clamp(1.0, 8_192.0) as u32;
-        clamped
-    };
-    let quality = numeric_parameter("quality").first().map_or(90, |quality| {
-        u8::try_from(clamp_to_u32(*quality)).unwrap_or(100)
-    });
-    let viewport = first_two(numeric_parameter("viewport"))
-        .map(|(width, height)| (clamp_to_u32(width), clamp_to_u32(height)));
-    RenderOptions {
-        window: first_two(numeric_parameter("window")),
-        max_size: viewport.or(default_size),
-        quality,
-        png,
-    }
-}
-
-async fn render(
-    state: WebState,
-    path: HashMap<String, String>,
-    query: Option<String>,
-    headers: HeaderMap,
-    default_size: Option<(u32, u32)>,
-) -> Result<Response, HttpError> {
-    let (version, entry) = representative_instance(&state, &path).await?;
-    let query = parse_query(query.as_deref());
-    let media_ranges = accepted_media(&headers, &query);
-    let preferred = ["image/jpeg", "image/png"]
-        .into_iter()
-        .find(|content_type| media_ranges[0].accepts(content_type));
-    let content_type = preferred.or_else(|| {
-        ["image/jpeg", "image/png"]
-            .into_iter()
-            .find(|content_type| media_ranges.iter().any(|media| media.accepts(content_type)))
-    });
-    let content_type = content_type.ok_or_else(|| {
-        not_acceptable("rendered images are available only as image/jpeg or image/png")
-    })?;
-    let frames = state.gateway.index.frames(&version, entry.clone()).await?;
-    let number = path
-        .get("frames")
-        .and_then(|list| list.split(',').next()?.trim().parse::<usize>().ok())
-        .unwrap_or(1);
-    let (file, frame) =
-        decoder_input(&state, &version, &entry, &frames, number.saturating_sub(1)).await?;
-    let bytes = convert::render_frame(
-        file,
-        frame,
-        parse_render_options(&query, default_size, content_type == "image/png"),
-    )
-    .await
-    .map_err(conversion_failed)?;
-    let headers = [(header::CONTENT_TYPE, content_type)];
-    Ok((StatusCode::OK, headers, bytes).into_response())
-}
-
-/// Renders an instance as JPEG or PNG. For a study or a series, renders the middle instance.
-pub async fn rendered_handler(
-    State(state): State<WebState>,
-    Path(path): PathParameters,
-    RawQuery(query): RawQuery,
-    headers: HeaderMap,
-) -> Result<Response, HttpError> {
-    render(state, path, query, headers, None).await
-}
-
-/// Renders an instance like [`rendered_handler`], but at thumbnail size by default.
-pub async fn thumbnail_handler(
-    State(state): State<WebState>,
-    Path(path): PathParameters,
-    RawQuery(query): RawQuery,
-    headers: HeaderMap,
-) -> Result<Response, HttpError> {
-    render(state, path, query, headers, Some(THUMBNAIL_SIZE)).await
+    Ok(instances.swap_remove(instances.len() / 2))
 }

@@ -407,6 +407,10 @@ fn row_to_json(row: &[Attribute], level: FindLevel, base: &str) -> Map<String, V
             attribute_value(row, tags::SOP_INSTANCE_UID)
         );
     }
+    if level == FindLevel::Instance {
+        let stored_syntax = attribute_value(row, tags::TRANSFER_SYNTAX_UID);
+        attributes.extend([dicom_json::available_transfer_syntaxes(stored_syntax)]);
+    }
     attributes.insert(
         dicom_json::tag_key(tags::RETRIEVE_URL),
         json!({"vr": "UR", "Value": [url]}),

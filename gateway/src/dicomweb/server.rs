@@ -24,11 +24,11 @@ use pacsvault_security::http_auth::{
 use tokio::net::TcpListener;
 
 use super::{
-    auth, pages,
+    auth, bulk_data, compression, frames, pages, rendered,
     response::{HttpError, set_base_url},
     retrieve, search, share,
     state::WebState,
-    store,
+    store, wado_uri,
 };
 use crate::{config::WebSettings, gateway::Gateway};
 
@@ -42,6 +42,8 @@ fn routes() -> Router<WebState> {
     let instance = "/dicom-web/studies/{study}/series/{series}/instances/{instance}";
     let join = |path: &str, rest: &str| format!("{path}{rest}");
     Router::new()
+        .route("/dicom-web", get(wado_uri::handler))
+        .route("/dicom-web/", get(wado_uri::handler))
         .route(
             "/dicom-web/studies",
             get(search::studies).post(store::store),
@@ -60,36 +62,36 @@ fn routes() -> Router<WebState> {
             &join(instance, "/metadata"),
             get(retrieve::metadata_handler),
         )
-        .route(&join(study, "/rendered"), get(retrieve::rendered_handler))
-        .route(&join(series, "/rendered"), get(retrieve::rendered_handler))
+        .route(&join(study, "/rendered"), get(rendered::rendered_handler))
+        .route(&join(series, "/rendered"), get(rendered::rendered_handler))
         .route(
             &join(instance, "/rendered"),
-            get(retrieve::rendered_handler),
+            get(rendered::rendered_handler),
         )
-        .route(&join(study, "/thumbnail"), get(retrieve::thumbnail_handler))
+        .route(&join(study, "/thumbnail"), get(rendered::thumbnail_handler))
         .route(
             &join(series, "/thumbnail"),
-            get(retrieve::thumbnail_handler),
+            get(rendered::thumbnail_handler),
         )
         .route(
             &join(instance, "/thumbnail"),
-            get(retrieve::thumbnail_handler),
+            get(rendered::thumbnail_handler),
         )
         .route(
             &join(instance, "/frames/{frames}"),
-            get(retrieve::frames_handler),
+            get(frames::frames_handler),
         )
         .route(
             &join(instance, "/frames/{frames}/rendered"),
-            get(retrieve::rendered_handler),
+            get(rendered::rendered_handler),
         )
         .route(
             &join(instance, "/frames/{frames}/thumbnail"),
-            get(retrieve::thumbnail_handler),
+            get(rendered::thumbnail_handler),
         )
         .route(
             &join(instance, "/bulkdata/{range}"),
-            get(retrieve::bulk_data_handler),
+            get(bulk_data::bulk_data_handler),
         )
         .route("/api/studies/{study}/placement", get(pages::placement))
         .route("/", get(pages::browser_page))
@@ -195,7 +197,7 @@ async fn apply_origin_policy(
         );
         headers.insert(
             header::ACCESS_CONTROL_EXPOSE_HEADERS,
-            HeaderValue::from_static("content-location, etag, warning"),
+            HeaderValue::from_static("content-location, content-range, etag, warning"),
         );
         headers.append(header::VARY, HeaderValue::from_static("origin"));
     }
@@ -225,6 +227,7 @@ pub async fn serve(
     let routes = routes()
         .merge(share::routes(&state))
         .layer(DefaultBodyLimit::max(FORM_BYTES_MAX))
+        .layer(middleware::from_fn(compression::apply))
         .layer(auth_layer)
         .with_state(state);
     let routes = request_limits::apply(routes, web.access.trusted_proxies.clone(), |error| {

@@ -49,7 +49,10 @@ use serde::Deserialize;
 use serde_json::{Map, Value, json};
 use tokio::time::Instant;
 
-use super::{auth::respond_in_context, pages, response::HttpError, retrieve, state::WebState, zip};
+use super::{
+    auth::respond_in_context, frames, pages, rendered, response::HttpError, retrieve,
+    state::WebState, zip,
+};
 use crate::unreadable::{self, Omissions};
 
 /// The prefix of all share URLs. No other route uses it, so a reverse proxy can expose only these
@@ -79,12 +82,12 @@ pub fn routes(state: &WebState) -> Router<WebState> {
         )
         .route(
             &format!("{series}/thumbnail"),
-            get(retrieve::thumbnail_handler),
+            get(rendered::thumbnail_handler),
         )
-        .route(&frames, get(retrieve::frames_handler))
+        .route(&frames, get(frames::frames_handler))
         .route(
             &format!("{frames}/rendered"),
-            get(retrieve::rendered_handler),
+            get(rendered::rendered_handler),
         )
         .route_layer(middleware::from_fn_with_state(state.clone(), authenticate))
         .route("/share/download", post(download))
@@ -318,7 +321,7 @@ async fn archive_response(
         state,
         instances,
         String::new(),
-        None,
+        retrieve::SyntaxChoice::Stored,
         correction,
         omissions.clone(),
     );

@@ -9,6 +9,12 @@ pub fn parse_query(query: Option<&str>) -> Vec<(String, String)> {
         .collect()
 }
 
+/// Returns the value of the first parameter called `name`.
+pub fn parameter<'a>(query: &'a [(String, String)], name: &str) -> Option<&'a str> {
+    let found = query.iter().find(|(key, _)| key == name);
+    found.map(|(_, value)| value.as_str())
+}
+
 /// Returns the URL of an instance for a client that reaches the gateway at `base`.
 pub fn instance_url(base: &str, version: &CommittedVersion) -> String {
     let key = &version.commit.key;

@@ -20,7 +20,7 @@ pub fn example_text() -> String {
         "data_at": 300,
         "pixels_at": 500,
         "metadata": {"00280010": {"vr": "US", "Value": [2]}},
-        "frames": [[[512, 4]], [[516, 2], [526, 2]]],
+        "frames": {"Encapsulated": [[0, 512, 4], [1, 516, 2], [1, 526, 2]]},
     });
     format!("{entry}\n")
 }

@@ -49,7 +49,6 @@ const ENCODINGS: [&str; 3] = [
     transfer_syntax::EXPLICIT_LITTLE,
     transfer_syntax::EXPLICIT_BIG,
 ];
-const JSON_BYTES_MAX: usize = 1 << 20;
 const SEED_BYTES_MAX: usize = 4 << 10;
 
 /// Returns the attributes of a two-frame image with a sequence.
@@ -153,7 +152,9 @@ pub fn series_index_entry(input: &[u8]) -> bool {
     let Ok(entry) = builder.finish(&instance, String::new(), input.len() as u64) else {
         return false;
     };
-    assert!(entry.frames.as_ref().map_or(0, Vec::len) <= input.len());
+    if syntax != transfer_syntax::DEFLATED {
+        assert!(entry.frames.frame_count().unwrap_or(0) <= 8 * input.len() as u64);
+    }
     true
 }
 
@@ -266,8 +267,10 @@ pub fn data_set(input: &[u8]) -> bool {
     let data = Bytes::copy_from_slice(data);
     let is_valid = strict::validate(&data, encoding).is_ok();
     let parsed = strict::parse_until_pixel_data(&data, encoding);
-    let pixels = parsed.pixels.as_ref();
-    if let Some(text) = json::encode_data_set(&parsed.data_set, encoding, pixels, JSON_BYTES_MAX) {
+    let mut encoder = json::stream::HeaderEncoder::new(encoding);
+    if encoder.feed(&mut &data[..]).is_ok()
+        && let Ok(text) = encoder.finish(transfer_syntax::EXPLICIT_LITTLE)
+    {
         serde_json::from_str::<&serde_json::value::RawValue>(&text).expect("the JSON is valid");
         // `serde_json` limits the depth of a tree, but not that of a raw value.
         if let Ok(object) = serde_json::from_str(&text) {

@@ -917,14 +917,14 @@ def forged_series_index():
     run_cli("hold place case-4 4.1")
     url = f"{WEB}/dicom-web/studies/4.1/series/4.1.1/instances/4.1.1.1"
     entry = {
-        "form": 3,
+        "form": 4,
         "instance": "4.1.1.1",
         "attempt": HTTP.get(url, headers={"accept": "application/dicom"}).headers["etag"].strip('"'),
         "syntax": uid.ExplicitVRLittleEndian,
         "data_at": 0,
         "pixels_at": 0,
         "metadata": {"00100010": {"vr": "PN", "Value": [{"Alphabetic": "Forged"}]}},
-        "frames": [],
+        "frames": "NoPixelData",
     }
     Path("index.gz").write_bytes(gzip.compress(json.dumps(entry).encode()))
     media_type = "application/vnd.pacsvault.series-index"

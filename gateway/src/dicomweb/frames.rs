@@ -1,0 +1,337 @@
+//! WADO-RS: retrieves frames (`SPEC: PS3.18 §10.4.1.1.6`).
+//!
+//! Only the requested frames are read from the cluster, at the positions that the series index has.
+//! An uncompressed frame is always little endian, and starts at the lowest bit of its first byte.
+
+use std::{io, sync::Arc};
+
+use axum::{
+    extract::{Path, RawQuery, State},
+    http::{HeaderMap, StatusCode, header},
+    response::{IntoResponse, Response},
+};
+use bytes::Bytes;
+use futures::{StreamExt, TryStreamExt, stream};
+use pacsvault_dicom::{
+    part10::FileMeta,
+    transfer_syntax::{self, DEFLATED, EXPLICIT_LITTLE, IMPLICIT_LITTLE, OCTET_STREAM},
+};
+use pacsvault_model::catalog::CommittedVersion;
+use pacsvault_ports::peer::RequestError;
+
+use super::{
+    content::Content,
+    media::{MediaRange, accepted_media, with_transfer_syntax},
+    multipart::{self, Part},
+    response::{HttpError, bad_request, base_url, not_acceptable},
+    retrieve::{PathParameters, conversion_failed, representative_instance},
+    state::WebState,
+    url::{instance_url, parse_query},
+    video,
+};
+use crate::{convert, frame_layout::FrameLayout, series_index::Entry};
+
+/// The maximum number of frames in one request.
+pub const FRAMES_MAX: usize = 10_000;
+/// The number of frames that one request reads concurrently.
+const FRAME_READ_CONCURRENCY: usize = 8;
+/// Fewer frames are read concurrently if together they would exceed this size.
+const FRAME_READ_AHEAD_BYTES: u64 = 16 << 20;
+
+/// An instance whose frames have been located.
+pub struct Image {
+    pub state: WebState,
+    pub version: CommittedVersion,
+    pub entry: Entry,
+}
+
+/// The form in which frames are sent.
+#[derive(Debug, PartialEq, Eq)]
+struct Representation<'a> {
+    media_type: &'static str,
+    syntax: &'a str,
+    is_decoded: bool,
+}
+
+impl Image {
+    pub async fn open(state: WebState, version: CommittedVersion) -> Result<Self, RequestError> {
+        let entry = state.gateway.index.entry_with_frames(&version).await?;
+        Ok(Self {
+            state,
+            version,
+            entry,
+        })
+    }
+
+    /// Returns `ranges` of the instance.
+    pub fn content(&self, ranges: Vec<(u64, u64)>) -> Content {
+        Content::new(&self.state, &self.version, &self.entry, ranges)
+    }
+
+    /// Returns the value of the pixel data, if it is uncompressed.
+    pub fn native_pixel_data(&self) -> Option<Content> {
+        let FrameLayout::Native(frames) = &self.entry.frames else {
+            return None;
+        };
+        let content = self.content(vec![(frames.offset, frames.length)]);
+        Some(content.with_word_bytes(frames.word_bytes))
+    }
+
+    /// Fails if the instance is known to have no frame with one of the one-based `numbers`.
+    pub fn check_frame_numbers(&self, numbers: &[u32]) -> Result<(), HttpError> {
+        let count = self.entry.frames.frame_count().unwrap_or(u64::MAX);
+        match numbers.iter().find(|number| u64::from(**number) > count) {
+            Some(number) => Err(HttpError::new(
+                StatusCode::NOT_FOUND,
+                format!("frame {number} not found: the instance has {count} frames"),
+            )),
+            None => Ok(()),
+        }
+    }
+
+    /// Reads the frame with the zero-based `index`, without decoding it.
+    async fn read_frame(&self, index: u32) -> Result<Bytes, RequestError> {
+        let (bytes, memory) = match (&self.entry.frames, self.native_pixel_data()) {
+            (FrameLayout::Native(frames), Some(pixel_data)) => {
+                let frame = frames.frame(index.into());
+                let (offset, length) = frame.byte_range();
+                let (mut bytes, memory) = pixel_data.read(offset, length).await?;
+                frame.extract(&mut bytes);
+                (bytes, memory)
+            }
+            (layout, _) => {
+                let content = self.content(layout.fragments(index.into()).collect());
+                content.read(0, content.length()).await?
+            }
+        };
+        Ok(memory.attach(bytes.into()))
+    }
+
+    /// Prepares the decoder input for the frame with the zero-based `index`: the header and that
+    /// frame if the frames have been located, and otherwise the entire file.
+    pub async fn decoder_input(
+        &self,
+        index: u32,
+    ) -> Result<(convert::InputFile, convert::FrameSource), RequestError> {
+        let entry = &self.entry;
+        if entry.frames.frame_count().is_none() {
+            let file = Content::stored_file(&self.state, &self.version);
+            let file = self.input_file(Bytes::new(), file).await?;
+            return Ok((file, convert::FrameSource::InFile { frame: index }));
+        }
+        // The per-frame attributes grow with the number of frames, and the cost of one frame must
+        // not.
+        let header_end = entry
+            .frame_tables_offset
+            .unwrap_or(entry.pixel_element_offset);
+        let header_bytes = header_end.saturating_sub(entry.data_offset);
+        let syntax = match entry.syntax.as_str() {
+            DEFLATED => EXPLICIT_LITTLE,
+            syntax => syntax,
+        };
+        let file_meta = FileMeta::new("0", "0", syntax).encode();
+        let header = self.content(vec![(entry.data_offset, header_bytes)]);
+        let (file, bytes) = futures::try_join!(
+            self.input_file(file_meta.into(), header),
+            self.read_frame(index)
+        )?;
+        let frame = convert::FrameSource::Extracted {
+            bytes,
+            is_encapsulated: !transfer_syntax::has_native_pixel_data(syntax),
+        };
+        Ok((file, frame))
+    }
+
+    async fn input_file(
+        &self,
+        prefix: Bytes,
+        content: Content,
+    ) -> Result<convert::InputFile, RequestError> {
+        let size_bytes = content.length().saturating_add(prefix.len() as u64);
+        let chunks = stream::iter([Ok(prefix)]).chain(content.open().await?);
+        Ok(convert::InputFile {
+            chunks: chunks.map_err(io::Error::other).boxed(),
+            size_bytes,
+            attributes: self.version.attributes().to_vec(),
+        })
+    }
+
+    async fn load_frame(&self, number: u32, is_decoded: bool) -> Result<Bytes, HttpError> {
+        if !is_decoded {
+            return Ok(self.read_frame(number - 1).await?);
+        }
+        let (file, frame) = self.decoder_input(number - 1).await?;
+        convert::decode_frame(file, frame)
+            .await
+            .map_err(conversion_failed)
+    }
+}
+
+/// Parses a list of one-based frame numbers.
+pub fn parse_frame_numbers(list: &str) -> Result<Vec<u32>, HttpError> {
+    let parse = |item: &str| item.trim().parse().ok().filter(|number| *number > 0);
+    let numbers: Option<Vec<u32>> = list.split(',').map(parse).collect();
+    numbers
+        .filter(|numbers| numbers.len() <= FRAMES_MAX)
+        .ok_or_else(|| {
+            bad_request("the frame list must contain 1 to 10,000 frame numbers, each 1 or greater")
+        })
+}
+
+/// Retrieves the listed frames of an instance.
+pub async fn frames_handler(
+    State(state): State<WebState>,
+    Path(path): PathParameters,
+    RawQuery(query): RawQuery,
+    headers: HeaderMap,
+) -> Result<Response, HttpError> {
+    let numbers = parse_frame_numbers(path.get("frames").map_or("", String::as_str))?;
+    let version = representative_instance(&state, &path).await?;
+    let image = Image::open(state, version).await?;
+    let media_ranges = accepted_media(&headers, &parse_query(query.as_deref()));
+    if video::is_video(&image) {
+        video::check_frame_numbers(&numbers)?;
+        return video::response(&image, &media_ranges, &headers).await;
+    }
+    frames_response(image, numbers, &media_ranges, &base_url(&headers)).await
+}
+
+/// Returns the frames with the one-based `numbers`, in the first of `media_ranges` that can be
+/// satisfied.
+pub async fn frames_response(
+    image: Image,
+    numbers: Vec<u32>,
+    media_ranges: &[MediaRange],
+    base: &str,
+) -> Result<Response, HttpError> {
+    image.check_frame_numbers(&numbers)?;
+    let layout = &image.entry.frames;
+    let is_located = layout.frame_count().is_some();
+    let select = |media| {
+        Some((
+            media,
+            representation(media, &image.entry.syntax, is_located)?,
+        ))
+    };
+    let (media, selected) = media_ranges
+        .iter()
+        .filter(|media| numbers.len() == 1 || media.is_multipart())
+        .find_map(select)
+        .ok_or_else(|| {
+            not_acceptable(format!(
+                "cannot provide the frames in any requested media type; their stored transfer \
+                 syntax is {}, and several frames require multipart/related",
+                image.entry.syntax
+            ))
+        })?;
+    let media_type = selected.media_type;
+    let is_decoded = selected.is_decoded;
+    let content_type = with_transfer_syntax(media_type, selected.syntax);
+    if let ([number], false) = (numbers.as_slice(), media.is_multipart()) {
+        let bytes = image.load_frame(*number, is_decoded).await?;
+        return Ok(([(header::CONTENT_TYPE, content_type)], bytes).into_response());
+    }
+    let frame_bytes = |number: &u32| layout.frame_bytes((number - 1).into());
+    let largest_frame_bytes = numbers.iter().map(frame_bytes).max().unwrap_or(0);
+    let concurrency = if !is_decoded || convert::can_read_frame_ahead(&image.version) {
+        usize::try_from(FRAME_READ_AHEAD_BYTES / largest_frame_bytes.max(1))
+            .map_or(1, |count| count.clamp(1, FRAME_READ_CONCURRENCY))
+    } else {
+        1
+    };
+    let location = instance_url(base, &image.version);
+    let image = Arc::new(image);
+    let load_part = move |number: u32| {
+        let image = image.clone();
+        let content_type = content_type.clone();
+        let location = format!("{location}/frames/{number}");
+        async move {
+            let bytes = image.load_frame(number, is_decoded).await?;
+            Ok::<_, HttpError>(Part {
+                content_type,
+                location,
+                content: stream::iter([Ok(bytes)]).boxed(),
+            })
+        }
+    };
+    let mut parts = stream::iter(numbers)
+        .map(load_part)
+        .buffered(concurrency)
+        .boxed();
+    // Await the first part, so that its failure can be reported as an HTTP status.
+    let first = parts.try_next().await?;
+    let rest = parts.map_err(|error| io::Error::other(error.message));
+    Ok(multipart::response(
+        media_type,
+        stream::iter(first.map(Ok)).chain(rest),
+    ))
+}
+
+/// Determines how frames in `stored_syntax` are served for `media`, if that is possible. Frames
+/// that have not been located can only be decoded.
+fn representation<'a>(
+    media: &MediaRange,
+    stored_syntax: &'a str,
+    is_located: bool,
+) -> Option<Representation<'a>> {
+    let is_native = transfer_syntax::has_native_pixel_data(stored_syntax);
+    let requested_syntax = media.transfer_syntax.as_deref();
+    if is_located && !is_native {
+        let known = transfer_syntax::lookup(stored_syntax);
+        let frame_type = known.map_or(OCTET_STREAM, |syntax| syntax.frame_media_type);
+        // Without a transfer syntax, this media type stands for uncompressed frames.
+        let (media_type, is_possible) = if media.content_type() == OCTET_STREAM {
+            (OCTET_STREAM, requested_syntax.is_some())
+        } else {
+            (frame_type, true)
+        };
+        if is_possible && media.accepts(media_type) && media.accepts_syntax(stored_syntax) {
+            return Some(Representation {
+                media_type,
+                syntax: stored_syntax,
+                is_decoded: false,
+            });
+        }
+    }
+    // The pixel data of these two transfer syntaxes is identical.
+    let syntax = [EXPLICIT_LITTLE, IMPLICIT_LITTLE]
+        .into_iter()
+        .find(|syntax| media.accepts_syntax(syntax))?;
+    let is_possible = media.accepts(OCTET_STREAM) && transfer_syntax::is_decodable(stored_syntax);
+    is_possible.then_some(Representation {
+        media_type: OCTET_STREAM,
+        syntax,
+        is_decoded: !(is_native && is_located),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const JPEG: &str = "1.2.840.10008.1.2.4.50";
+
+    #[test]
+    fn frames_are_sent_only_in_a_requested_transfer_syntax() {
+        let lossless = "1.2.840.10008.1.2.4.70";
+        let uncompressed = Some((OCTET_STREAM, EXPLICIT_LITTLE));
+        for (stored, media_type, syntax, expected) in [
+            (JPEG, "*/*", "", Some(("image/jpeg", JPEG))),
+            (JPEG, "image/jpeg", JPEG, Some(("image/jpeg", JPEG))),
+            (JPEG, "image/jpeg", lossless, None),
+            (JPEG, "image/jp2", "", None),
+            (JPEG, OCTET_STREAM, "*", Some((OCTET_STREAM, JPEG))),
+            (JPEG, OCTET_STREAM, "", uncompressed),
+            (JPEG, OCTET_STREAM, lossless, None),
+            (JPEG, "*/*", EXPLICIT_LITTLE, uncompressed),
+            (IMPLICIT_LITTLE, OCTET_STREAM, "*", uncompressed),
+            (EXPLICIT_LITTLE, OCTET_STREAM, JPEG, None),
+        ] {
+            let mut media = MediaRange::of(media_type);
+            media.transfer_syntax = (!syntax.is_empty()).then(|| syntax.to_owned());
+            let selected = representation(&media, stored, true);
+            let actual = selected.map(|selected| (selected.media_type, selected.syntax));
+            assert_eq!(actual, expected, "{stored} as {media_type} {syntax}");
+        }
+    }
+}
