@@ -3,6 +3,8 @@
 
 use std::{io, path::Path};
 
+use crate::parser::completeness::Incomplete;
+
 /// Describes a file whose format is not recognized. Such a file may be a corrupt instance.
 pub const UNRECOGNIZED_FORMAT: &str = "data in an unrecognized format";
 
@@ -35,6 +37,9 @@ pub enum Error {
         /// The byte offset at which reading stopped.
         at: u64,
     },
+    /// The header is valid, but the content that follows it is truncated or corrupt.
+    #[error("the DICOM file is truncated or corrupt: {0}")]
+    Incomplete(Incomplete),
     /// The file was parsed to its end, but lacks one of the UIDs that form the object key.
     #[error("the DICOM file has no {missing}, which is required to store it")]
     Missing {
@@ -57,7 +62,7 @@ impl Error {
             Self::Read(_) => {
                 "check the disk or network share that contains the file, then try again"
             }
-            Self::Empty | Self::OnlyNulls | Self::Damaged { .. } => {
+            Self::Empty | Self::OnlyNulls | Self::Damaged { .. } | Self::Incomplete(_) => {
                 "copy the file from its source again, or resend it from the modality or archive"
             }
             Self::NotDicom {
@@ -90,7 +95,11 @@ impl Error {
                 found: UNRECOGNIZED_FORMAT,
             } => has_instance_name(path) || is_file_id(path),
             Self::NotDicom { .. } => has_instance_name(path),
-            Self::Read(_) | Self::Damaged { .. } | Self::Missing { .. } | Self::Uid { .. } => true,
+            Self::Read(_)
+            | Self::Damaged { .. }
+            | Self::Incomplete(_)
+            | Self::Missing { .. }
+            | Self::Uid { .. } => true,
         }
     }
 }

@@ -22,12 +22,14 @@ use crate::{
     encoding::Encoding,
     error::{Error, UNRECOGNIZED_FORMAT},
     parser::{
+        completeness::CompletenessCheck,
         element::ElementHeader,
         lenient::LenientReader,
         stream::{Stream, WINDOW_BYTES},
     },
     part10::{self, MAGIC, META_OFFSET, PREAMBLE_BYTES},
-    sop_class, tags, transfer_syntax,
+    sop_class, tags,
+    transfer_syntax::{self, DataSetFormat},
 };
 
 /// The maximum size of a decoded value. Longer values are truncated at a character boundary,
@@ -36,20 +38,15 @@ const VALUE_BYTES_MAX: usize = 500;
 /// The maximum number of encoded bytes that are read from one value. This is enough for
 /// [`VALUE_BYTES_MAX`] in every character set.
 const RAW_BYTES_MAX: usize = 2048;
-/// The maximum number of bytes that are read after the last indexed attribute to detect truncation.
+/// The maximum number of bytes that are read after the last indexed attribute to find defects.
 /// Reading this much takes about 10 ms. Only files with long sequences of undefined length and no
 /// pixel data reach this limit.
-const TRUNCATION_SCAN_BYTES_MAX: u64 = 16 << 20;
+const DEFECT_SCAN_BYTES_MAX: u64 = 16 << 20;
 /// The highest tag that is indexed.
 const LAST_INDEXED_TAG: u32 = INDEXED[INDEXED.len() - 1].tag;
 /// The payload of an instance (a report, a document, waveforms, structures or pixel data) is stored
 /// in the tags from Content Sequence upward.
 const FIRST_CONTENT_TAG: u32 = tags::CONTENT_SEQUENCE;
-/// The sequence delimiter that ends encapsulated pixel data (`SPEC: PS3.5 §A.4`).
-const SEQUENCE_END: [u8; 8] = [0xfe, 0xff, 0xdd, 0xe0, 0, 0, 0, 0];
-/// The number of bytes at the end of a file that are searched for [`SEQUENCE_END`]. Signatures and
-/// padding may follow the delimiter.
-const TAIL_BYTES: u64 = 64 << 10;
 /// The UIDs that form the object key, in tag order.
 const KEY_UIDS: [(u32, &str); 3] = [
     (tags::SOP_INSTANCE_UID, "SOP Instance UID"),
@@ -83,12 +80,13 @@ pub struct Header {
     pub instance: Uid,
     /// The indexed attributes, sorted by tag. Their values contain no control characters.
     pub attributes: Vec<Attribute>,
-    /// Warnings about unreadable or truncated parts of the file. They contain no patient data, and
+    /// Warnings about malformed parts of the file. They contain no patient data, and
     /// do not prevent the instance from being stored.
     pub warnings: Vec<String>,
-    /// Whether the pixel data has an undefined length, so that its delimiter must appear near the
-    /// end of the file.
-    expects_delimiter: bool,
+    /// The detected format of the data set, which can differ from its transfer syntax.
+    pub format: DataSetFormat,
+    /// The offset of the first element, or of the deflate stream.
+    pub data_offset_bytes: u64,
 }
 
 impl Header {
@@ -102,34 +100,34 @@ impl Header {
     }
 }
 
-/// Reads the header of a file whose cursor is at its start. In addition to the checks of [`read`],
-/// this detects truncated encapsulated pixel data.
+/// Reads the header of a file whose cursor is at its start, and checks that the file is complete.
 ///
 /// # Errors
 ///
-/// Returns the same errors as [`read`].
+/// Returns the same errors as [`read`], and [`Error::Incomplete`].
 pub fn read_file(mut file: &File) -> Result<Header, Error> {
     let size_bytes = file.metadata().map_err(Error::Read)?.len();
-    let mut header = read(file, size_bytes)?;
-    if header.expects_delimiter {
-        let mut tail = Vec::new();
-        file.seek(SeekFrom::Start(size_bytes.saturating_sub(TAIL_BYTES)))
-            .map_err(Error::Read)?;
-        file.take(TAIL_BYTES)
-            .read_to_end(&mut tail)
-            .map_err(Error::Read)?;
-        if !tail
-            .windows(SEQUENCE_END.len())
-            .any(|bytes| bytes == SEQUENCE_END)
-        {
-            header.warnings.push(truncation_warning(0));
-        }
-    }
+    let header = read(file, size_bytes)?;
+    // Without a transfer syntax, the pixel data cannot be compressed.
+    let syntax = header
+        .attributes
+        .iter()
+        .find(|attribute| attribute.tag == tags::TRANSFER_SYNTAX_UID)
+        .map_or(transfer_syntax::IMPLICIT_LITTLE, |attribute| {
+            &attribute.value
+        });
+    let mut check = CompletenessCheck::new(syntax, header.format);
+    file.seek(SeekFrom::Start(header.data_offset_bytes))
+        .map_err(Error::Read)?;
+    check
+        .feed_file(file, size_bytes.saturating_sub(header.data_offset_bytes))
+        .map_err(Error::Read)?;
+    check.finish().map_err(Error::Incomplete)?;
     Ok(header)
 }
 
 /// Reads the header of a file of `size_bytes`, starting at its first byte. The scan normally stops
-/// at the pixel data.
+/// at the pixel data, and does not check that the content is complete.
 ///
 /// # Errors
 ///
@@ -142,7 +140,7 @@ pub fn read<'a>(source: impl Read + 'a, size_bytes: u64) -> Result<Header, Error
     if builder.damaged_at.is_some() {
         return builder.into_header();
     }
-    let mut elements = open_data_set(elements, &builder).map_err(Error::Read)?;
+    let mut elements = open_data_set(elements, &mut builder).map_err(Error::Read)?;
     builder.read_data_set(&mut elements).map_err(Error::Read)?;
     if let Some(missing) = builder.ambiguous_uid.filter(|_| elements.is_uncertain) {
         return Err(Error::Damaged {
@@ -162,7 +160,7 @@ pub fn read_start(start: &[u8]) -> Option<Header> {
         ..HeaderBuilder::default()
     };
     builder.read_meta(&mut elements).ok()?;
-    let mut elements = open_data_set(elements, &builder).ok()?;
+    let mut elements = open_data_set(elements, &mut builder).ok()?;
     builder.read_data_set(&mut elements).ok()?;
     if builder.passed_indexed_tags {
         builder.into_header().ok()
@@ -195,7 +193,7 @@ pub(crate) fn open<'a>(
     let mut builder = HeaderBuilder::default();
     builder.read_meta(&mut elements).map_err(Error::Read)?;
     let prefix_bytes = elements.stream.position();
-    let elements = open_data_set(elements, &builder).map_err(Error::Read)?;
+    let elements = open_data_set(elements, &mut builder).map_err(Error::Read)?;
     let detected_syntax = match elements.encoding {
         _ if elements.stream.is_inflated => transfer_syntax::DEFLATED,
         Encoding {
@@ -276,11 +274,24 @@ fn seek_first_element(mut stream: Stream<'_>) -> Result<LenientReader<'_>, Error
     Ok(elements)
 }
 
-/// Detects the encoding of the data set, and returns a reader for it. The data set may be
-/// uncompressed, or deflated with or without a zlib header.
+/// Detects the encoding of the data set, records it in `builder`, and returns a reader for it.
 fn open_data_set<'a>(
+    elements: LenientReader<'a>,
+    builder: &mut HeaderBuilder,
+) -> io::Result<LenientReader<'a>> {
+    builder.data_offset_bytes = elements.stream.position();
+    let elements = detect_encoding(elements, builder)?;
+    builder.format = Some(DataSetFormat {
+        encoding: elements.encoding,
+        is_deflated: elements.stream.is_inflated,
+    });
+    Ok(elements)
+}
+
+/// Returns a reader for a data set that is uncompressed, or deflated with or without a zlib header.
+fn detect_encoding<'a>(
     mut elements: LenientReader<'a>,
-    builder: &HeaderBuilder,
+    builder: &mut HeaderBuilder,
 ) -> io::Result<LenientReader<'a>> {
     if let Some(encoding) = elements.encoding_at(0)? {
         elements.encoding = encoding;
@@ -292,6 +303,7 @@ fn open_data_set<'a>(
         let encoding = LenientReader::new(Stream::inflate(deflated)).encoding_at(0)?;
         if let Some(encoding) = encoding {
             elements.stream.skip(zlib_bytes as u64)?;
+            builder.data_offset_bytes = elements.stream.position();
             let mut inflated = LenientReader::new(Stream::inflate(elements.stream));
             inflated.encoding = encoding;
             return Ok(inflated);
@@ -316,7 +328,11 @@ struct HeaderBuilder {
     /// The offset at which truncation or corruption stopped the scan.
     damaged_at: Option<u64>,
     warnings: Vec<String>,
-    expects_delimiter: bool,
+    format: Option<DataSetFormat>,
+    data_offset_bytes: u64,
+    /// The SOP Class UID and the SOP Instance UID that the File Meta Information declares, by the tag
+    /// of the corresponding attribute in the data set.
+    meta_uids: BTreeMap<u32, String>,
     /// The name of a key UID that occurs more than once with different values.
     ambiguous_uid: Option<&'static str>,
     is_directory: bool,
@@ -342,7 +358,13 @@ impl HeaderBuilder {
             };
             match element.tag {
                 tags::MEDIA_STORAGE_SOP_CLASS_UID => {
-                    self.is_directory = trimmed_text(&value) == sop_class::MEDIA_STORAGE_DIRECTORY;
+                    let class = trimmed_text(&value);
+                    self.is_directory = class == sop_class::MEDIA_STORAGE_DIRECTORY;
+                    self.meta_uids.insert(tags::SOP_CLASS_UID, class);
+                }
+                tags::MEDIA_STORAGE_SOP_INSTANCE_UID => {
+                    self.meta_uids
+                        .insert(tags::SOP_INSTANCE_UID, trimmed_text(&value));
                 }
                 tags::TRANSFER_SYNTAX_UID => self.record_value(element.tag, value),
                 _ => {}
@@ -362,7 +384,6 @@ impl HeaderBuilder {
             // belong to a nested object, in which case the correct UID follows.
             elements.is_uncertain |= element.tag < previous_tag;
             let has_key = self.has_key();
-            let missing_bytes = elements.missing_bytes(element);
             has_pixels |= tags::is_pixel_data(element.tag);
             if self.is_partial_input
                 && has_key
@@ -373,11 +394,6 @@ impl HeaderBuilder {
                 return Ok(());
             }
             if has_key && has_pixels && !elements.is_uncertain {
-                self.expects_delimiter =
-                    element.has_undefined_length() && !elements.stream.is_inflated;
-                if missing_bytes > 0 {
-                    self.warnings.push(truncation_warning(missing_bytes));
-                }
                 return Ok(());
             }
             if has_key
@@ -385,7 +401,7 @@ impl HeaderBuilder {
                 && element.tag > LAST_INDEXED_TAG
                 && previous_tag <= LAST_INDEXED_TAG
             {
-                elements.stream.limit(TRUNCATION_SCAN_BYTES_MAX);
+                elements.stream.limit(DEFECT_SCAN_BYTES_MAX);
             }
             self.is_directory |= element.tag == tags::DIRECTORY_RECORD_SEQUENCE;
             if !self.read_element(elements, element)? {
@@ -394,7 +410,7 @@ impl HeaderBuilder {
                 {
                     break;
                 }
-                if !self.recover_from_overrun(elements, element, missing_bytes)? {
+                if !self.recover_from_overrun(elements, element)? {
                     return Ok(());
                 }
             }
@@ -422,12 +438,11 @@ impl HeaderBuilder {
 
     /// Handles an element that extends beyond the end of the file. Returns true if pixel data is
     /// found later in the file, which means that the element's length was wrong and the scan can
-    /// resume there. Otherwise, records the truncation and returns false.
+    /// resume there. Otherwise, returns false, and records the truncation if it precedes the content.
     fn recover_from_overrun(
         &mut self,
         elements: &mut LenientReader<'_>,
         element: ElementHeader,
-        missing_bytes: u64,
     ) -> io::Result<bool> {
         let offset = elements.stream.position();
         let has_key = self.has_key();
@@ -439,9 +454,7 @@ impl HeaderBuilder {
             ));
             return Ok(true);
         }
-        if has_key && element.tag >= FIRST_CONTENT_TAG {
-            self.warnings.push(truncation_warning(missing_bytes));
-        } else {
+        if !has_key || element.tag < FIRST_CONTENT_TAG {
             self.damaged_at = Some(offset);
         }
         Ok(false)
@@ -481,14 +494,21 @@ impl HeaderBuilder {
     }
 
     /// Retains the first non-empty value of a tag, as DCMTK and most viewers do. The value ends at
-    /// its first null byte, because the rest is padding.
+    /// its first null byte, because the rest is padding. A UID that identifies the instance is kept
+    /// complete instead, because its start could be the UID of another object.
     fn record_value(&mut self, tag: u32, mut value: Vec<u8>) {
-        value.truncate(
+        let is_identifier =
+            tag == tags::SOP_CLASS_UID || KEY_UIDS.iter().any(|(key, _)| *key == tag);
+        let end = if is_identifier {
+            let last = value.iter().rposition(|byte| !b"\0 ".contains(byte));
+            last.map_or(0, |last| last + 1)
+        } else {
             value
                 .iter()
                 .position(|byte| *byte == 0)
-                .unwrap_or(value.len()),
-        );
+                .unwrap_or(value.len())
+        };
+        value.truncate(end);
         if trimmed_text(&value).is_empty() {
             return;
         }
@@ -509,17 +529,27 @@ impl HeaderBuilder {
         let study = study?;
         let series = series?;
         let instance = instance?;
-        if let Some(at) = self.damaged_at {
+        let (None, Some(format)) = (self.damaged_at, self.format) else {
             return Err(Error::Damaged {
                 missing: "content",
-                at,
+                at: self.damaged_at.unwrap_or_default(),
             });
-        }
+        };
         let mut warnings = self.warnings;
         if let Some(name) = self.ambiguous_uid {
             warnings.push(format!(
                 "the {name} occurs more than once with different values; the first value is used"
             ));
+        }
+        for (tag, meta_uid) in &self.meta_uids {
+            let uid = self.raw_values.get(tag).map(|value| trimmed_text(value));
+            if uid.is_some_and(|uid| uid != *meta_uid) {
+                let name = keyword(*tag);
+                warnings.push(format!(
+                    "the File Meta Information and the data set have a different {name}; the \
+                     value in the data set is used"
+                ));
+            }
         }
         let declared = self
             .raw_values
@@ -563,7 +593,8 @@ impl HeaderBuilder {
             instance,
             attributes,
             warnings,
-            expects_delimiter: self.expects_delimiter,
+            format,
+            data_offset_bytes: self.data_offset_bytes,
         })
     }
 
@@ -579,16 +610,6 @@ impl HeaderBuilder {
         let first = text.split('\\').next().unwrap_or_default().trim();
         first.parse().map_err(|reason| Error::Uid { name, reason })
     }
-}
-
-/// Formats the warning for a truncated file. `missing_bytes` is 0 if the amount is unknown.
-fn truncation_warning(missing_bytes: u64) -> String {
-    let count = if missing_bytes > 0 {
-        format!(" ({missing_bytes} bytes are missing)")
-    } else {
-        String::new()
-    };
-    format!("the file is truncated{count}; obtain a complete copy from its source")
 }
 
 /// Converts a 16-bit or 32-bit binary number to decimal text. Returns an empty value for any other

@@ -28,16 +28,14 @@
 //!
 //! [`read_file`] gives these guarantees:
 //!
-//! - An instance with three valid, unambiguous UIDs is accepted unless it is truncated or corrupt
-//!   before its content (the pixel data, report or document) begins. Other defects at most drop
-//!   attributes and add warnings.
-//! - Truncation inside an element is reported, unless it lies beyond the bounded scan that follows
-//!   the indexed attributes. A file that ends between elements is reported only if it lacks a UID,
-//!   or has image attributes but no pixel data.
+//! - An instance with three valid, unambiguous UIDs is accepted unless it is incomplete: it ends
+//!   within an element or a sequence, or has less pixel data than its attributes declare. An
+//!   incorrect length can have the same effect. Other defects at most drop attributes and add
+//!   warnings.
 //! - A UID is taken from the top-level data set, never from a nested object, and never if it is
 //!   truncated.
-//! - Any input results in a header or an error, in constant memory and after reading at most
-//!   [`STREAM_BYTES_MAX`] bytes.
+//! - Any input results in a header or an error, in constant memory. At most [`STREAM_BYTES_MAX`]
+//!   bytes are read to find the header.
 //! - No input causes a panic or controls the depth of recursion.
 //! - Pixel data is not decoded, and the returned text contains no control characters.
 

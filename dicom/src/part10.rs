@@ -13,7 +13,7 @@
 
 use crate::{
     encoding::Encoding,
-    parser::element::{ElementHeader, HEADER_BYTES_MIN, Strictness},
+    parser::element::{ElementHeader, Strictness},
     tags, transfer_syntax, vr,
     writer::{ElementWriter, length_field},
 };
@@ -148,7 +148,7 @@ pub fn missing_prefix(start: &[u8], sop_class_uid: &str, sop_instance_uid: &str)
 
 /// Returns the transfer syntax of a file and the offset of its data set.
 ///
-/// The File Meta Information is taken to end at the first tag outside (0002,0000) to (0002,00FF).
+/// The File Meta Information is taken to end at the first tag outside (0002,0000) to (0002,01FF).
 /// Returns `None` if the file has no preamble, names no transfer syntax, or if `start` ends within
 /// an element of that range.
 pub fn locate_data_set(start: &[u8]) -> Option<(String, usize)> {
@@ -157,7 +157,8 @@ pub fn locate_data_set(start: &[u8]) -> Option<(String, usize)> {
     }
     let mut offset = META_OFFSET;
     let mut syntax = None;
-    while let Some([2, 0, _, 0, ..]) = start.get(offset..offset + HEADER_BYTES_MIN) {
+    // The short patterns match the start of a tag, which cannot be parsed without more data.
+    while let [2, 0, _, 0 | 1, ..] | [2, 0, _] | [2, 0] | [2] = start[offset..] {
         let header = ElementHeader::parse(
             &start[offset..],
             Encoding::EXPLICIT_LITTLE,
@@ -215,6 +216,17 @@ mod tests {
         ]
         .concat();
         assert_eq!(META.encode_enclosing(3), expected);
+    }
+
+    #[test]
+    fn private_information_is_not_part_of_the_data_set() {
+        let meta = [META.encode_enclosing(4), b"abcd".to_vec()].concat();
+        let file = [&meta[..], b"\x08\0\x18\0UI\x04\x001.33"].concat();
+        assert_eq!(locate_data_set(&file), Some(("1.4".to_owned(), meta.len())));
+        let private_offset = META.encode().len();
+        for length in private_offset + 1..private_offset + 12 {
+            assert_eq!(locate_data_set(&file[..length]), None, "{length}");
+        }
     }
 
     #[test]

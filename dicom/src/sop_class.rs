@@ -3,8 +3,10 @@
 /// The SOP class of a DICOMDIR (`SPEC: PS3.4 §I.4`).
 pub(crate) const MEDIA_STORAGE_DIRECTORY: &str = "1.2.840.10008.1.3.10";
 
-/// The UID and name of each storage SOP class in the current standard.
-pub const STORAGE: [(&str, &str); 194] = [
+/// The UID and name of each storage SOP class in the current standard whose instances belong to a
+/// study. Non-patient objects (`SPEC: PS3.4 Annex GG`), such as hanging protocols, are omitted: they
+/// have no study or series, so they cannot be stored.
+pub const STORAGE: [(&str, &str); 185] = [
     (
         "1.2.840.10008.5.1.4.1.1.1",
         "Computed Radiography Image Storage",
@@ -166,23 +168,13 @@ pub const STORAGE: [(&str, &str); 194] = [
         "Nuclear Medicine Image Storage",
     ),
     (
-        "1.2.840.10008.5.1.4.1.1.200.1",
-        "CT Defined Procedure Protocol Storage",
-    ),
-    (
         "1.2.840.10008.5.1.4.1.1.200.2",
         "CT Performed Procedure Protocol Storage",
-    ),
-    ("1.2.840.10008.5.1.4.1.1.200.3", "Protocol Approval Storage"),
-    (
-        "1.2.840.10008.5.1.4.1.1.200.7",
-        "XA Defined Procedure Protocol Storage",
     ),
     (
         "1.2.840.10008.5.1.4.1.1.200.8",
         "XA Performed Procedure Protocol Storage",
     ),
-    ("1.2.840.10008.5.1.4.1.1.201.1", "Inventory Storage"),
     (
         "1.2.840.10008.5.1.4.1.1.3.1",
         "Ultrasound Multi-frame Image Storage",
@@ -650,17 +642,6 @@ pub const STORAGE: [(&str, &str); 194] = [
         "1.2.840.10008.5.1.4.34.7",
         "RT Beams Delivery Instruction Storage",
     ),
-    ("1.2.840.10008.5.1.4.38.1", "Hanging Protocol Storage"),
-    ("1.2.840.10008.5.1.4.39.1", "Color Palette Storage"),
-    (
-        "1.2.840.10008.5.1.4.43.1",
-        "Generic Implant Template Storage",
-    ),
-    (
-        "1.2.840.10008.5.1.4.44.1",
-        "Implant Assembly Template Storage",
-    ),
-    ("1.2.840.10008.5.1.4.45.1", "Implant Template Group Storage"),
 ];
 
 /// The UID and name of each retired storage SOP class that is still in use or found in archives.

@@ -346,3 +346,21 @@ pub fn encoding(uid: &str) -> Encoding {
         _ => Encoding::EXPLICIT_LITTLE,
     }
 }
+
+/// The way in which the elements of a data set are encoded.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct DataSetFormat {
+    pub encoding: Encoding,
+    /// Whether the encoded elements are compressed as one deflate stream.
+    pub is_deflated: bool,
+}
+
+impl DataSetFormat {
+    /// Returns the format that the transfer syntax with the UID `syntax` specifies.
+    pub fn of(syntax: &str) -> Self {
+        Self {
+            encoding: encoding(syntax),
+            is_deflated: syntax == DEFLATED,
+        }
+    }
+}

@@ -39,10 +39,14 @@ const STORE_STATUSES: &[StatusRow] = &[
         "The instance is durably stored.",
     ),
     (
-        status::STORED_WITH_MISMATCH,
-        "Warning: Data Set does not match SOP Class",
-        "The SOP Instance UID in the data set differs from the Affected SOP Instance UID. The \
-         instance is stored under the UID in the data set.",
+        status::DATA_SET_MISMATCH,
+        "Error: Data Set does not match SOP Class",
+        "The SOP Class UID or the SOP Instance UID in the data set differs from the command.",
+    ),
+    (
+        status::SOP_CLASS_NOT_SUPPORTED,
+        "Refused: SOP Class not supported",
+        "The Affected SOP Class UID is not the abstract syntax of the presentation context.",
     ),
     (
         status::OUT_OF_RESOURCES,
@@ -58,8 +62,9 @@ const STORE_STATUSES: &[StatusRow] = &[
     (
         status::CANNOT_UNDERSTAND,
         "Error: Cannot understand",
-        "The data set is absent, incomplete or cannot be parsed, a required UID is missing or \
-         invalid, or the cluster rejected the instance.",
+        "The data set is absent, incomplete, cannot be parsed or is not encoded in the negotiated \
+         transfer syntax, a required UID is missing or invalid, or the cluster rejected the \
+         instance.",
     ),
     NOT_AUTHORIZED,
 ];
@@ -128,8 +133,8 @@ const RETRIEVE_STATUSES: &[StatusRow] = &[
     (
         status::DATA_SET_MISMATCH,
         "Error: Identifier does not match SOP Class",
-        "The Identifier is absent or malformed, has an invalid level, lacks the unique key of its \
-         level, or contains a wildcard.",
+        "The Identifier is absent or malformed, has a level that its information model does not \
+         have, lacks the unique key of its level, or contains a wildcard.",
     ),
     (
         status::CANNOT_UNDERSTAND,

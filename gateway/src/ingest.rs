@@ -8,7 +8,7 @@
 //!   stored with another prefix and cannot be replaced, the stored file is acknowledged instead.
 //! - Only the header and a few chunks of an instance are buffered here. A long header is charged to
 //!   the sender's memory budget.
-//! - An instance whose transfer is interrupted, or whose data set is incomplete, is not stored.
+//! - An instance whose transfer is interrupted, or that has a [`Defect`], is not stored.
 
 use std::{
     io,
@@ -22,7 +22,6 @@ use pacsvault_client::PutOutput;
 use pacsvault_coordinator::PutHeader;
 use pacsvault_dicom::{
     Header,
-    parser::completeness::Incomplete,
     part10::{locate_data_set, missing_prefix},
     read, read_start, tags,
 };
@@ -40,6 +39,7 @@ use crate::{
     resend::{self, DataSetSummary},
     series_index::EntryBuilder,
     truncation::reject_incomplete,
+    validation::{self, AffectedSop, DeclaredDataSet, Defect},
 };
 
 /// The header is first parsed when this many bytes are buffered, and again each time the buffer has
@@ -72,9 +72,9 @@ pub enum IngestError {
     /// The instance belongs to a different study than the request specified.
     #[error("the instance belongs to study {}, which is not the study in the request", .0.study)]
     StudyMismatch(Box<Header>),
-    /// The transfer succeeded, but the data set is truncated or lacks pixel data.
-    #[error("instance {} is incomplete: {}", .0.instance, .1)]
-    Incomplete(Box<Header>, Incomplete),
+    /// The transfer succeeded, but the instance is incomplete, inconsistent or not supported.
+    #[error("cannot accept instance {}: {}", .0.instance, .1)]
+    Invalid(Box<Header>, Defect),
     /// The transfer failed or timed out while the header was being read.
     #[error("the transfer was interrupted: {0}")]
     Interrupted(#[from] io::Error),
@@ -90,9 +90,9 @@ impl IngestError {
     /// Returns the header of the instance, if it could be parsed.
     pub fn header(&self) -> Option<&Header> {
         match self {
-            Self::StudyMismatch(header)
-            | Self::Incomplete(header, _)
-            | Self::Cluster(header, _) => Some(header),
+            Self::StudyMismatch(header) | Self::Invalid(header, _) | Self::Cluster(header, _) => {
+                Some(header)
+            }
             Self::Unreadable(_) | Self::Interrupted(_) | Self::Memory(_) => None,
         }
     }
@@ -176,6 +176,8 @@ pub struct IngestOptions<'a> {
     pub peer: &'a Peer,
     /// If set, an instance of any other study is rejected.
     pub expected_study: Option<Uid>,
+    /// The UIDs in the C-STORE command, with which the data set must agree.
+    pub command: Option<AffectedSop<'a>>,
 }
 
 /// Stores the DICOM file that `file` yields, and queues its entry for the series index.
@@ -201,6 +203,9 @@ pub async fn ingest(
     {
         return Err(IngestError::StudyMismatch(Box::new(header)));
     }
+    let invalid = |defect| IngestError::Invalid(Box::new(header.clone()), defect);
+    let accept_private = options.peer.accept_private;
+    validation::check_uids(&header, options.command, accept_private).map_err(invalid)?;
     let prefix = missing_prefix(
         &head.bytes,
         attribute_value(&header.attributes, tags::SOP_CLASS_UID),
@@ -211,22 +216,24 @@ pub async fn ingest(
         head.bytes = [&prefix[..], &head.bytes].concat();
     }
     let head = head.into_bytes();
+    let (syntax, offset_bytes) = locate_data_set(&head).ok_or_else(|| invalid(Defect::FileMeta))?;
+    let declared = DeclaredDataSet {
+        syntax,
+        offset_bytes,
+    };
+    validation::check_encoding(&header, &declared, prefix.len(), accept_private)
+        .map_err(invalid)?;
     let mut put_header = PutHeader::new(header.key(&options.peer.tenant), "application/dicom");
     put_header.attributes.clone_from(&header.attributes);
     put_header.profile.clone_from(&options.peer.profile);
-    let location = locate_data_set(&head);
-    let builder = location
-        .as_ref()
-        .map(|(syntax, data_offset)| EntryBuilder::new(syntax, *data_offset));
-    let builder = Arc::new(Mutex::new(builder));
+    let builder = EntryBuilder::new(&declared.syntax, declared.offset_bytes);
+    let builder = Arc::new(Mutex::new(Some(builder)));
     let shared_builder = builder.clone();
     let summary = Arc::new(Mutex::new(DataSetSummary::for_file(&head)));
     let shared_summary = summary.clone();
     let defect = Arc::new(OnceLock::new());
-    let mut file = stream::once(async { Ok(head) }).chain(file).boxed();
-    if let Some((syntax, data_offset)) = &location {
-        file = reject_incomplete(file, syntax, *data_offset, defect.clone());
-    }
+    let file = stream::once(async { Ok(head) }).chain(file).boxed();
+    let file = reject_incomplete(file, &declared, header.format, defect.clone());
     let content = file.then(move |chunk| {
         let shared_builder = shared_builder.clone();
         let shared_summary = shared_summary.clone();
@@ -245,7 +252,7 @@ pub async fn ingest(
     });
     let mut output = upload::put(&gateway.client, put_header.clone(), content).await;
     if let Some(defect) = defect.get() {
-        return Err(IngestError::Incomplete(Box::new(header), defect.clone()));
+        return Err(invalid(defect.clone()));
     }
     if let Err(denial) = &output
         && denial.code == ErrorCode::ReplacementDenied

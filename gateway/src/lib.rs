@@ -39,4 +39,5 @@ mod resend;
 pub mod series_index;
 mod truncation;
 pub mod unreadable;
+pub mod validation;
 pub mod weak_settings;

@@ -1,4 +1,5 @@
-//! Fails the upload of an instance that its sender has truncated, before the write is committed.
+//! Fails the upload of an instance whose content is truncated or wrongly encapsulated, before the
+//! write is committed.
 
 use std::{
     io,
@@ -7,26 +8,28 @@ use std::{
 
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream, stream::BoxStream};
-use pacsvault_dicom::parser::completeness::{CompletenessCheck, Incomplete};
+use pacsvault_dicom::{parser::completeness::CompletenessCheck, transfer_syntax::DataSetFormat};
 use pacsvault_gateway_net::budget;
+
+use crate::validation::{DeclaredDataSet, Defect, check_encapsulation};
 
 type Chunks = BoxStream<'static, io::Result<Bytes>>;
 
-/// Returns the chunks of `file` unchanged. Its data set starts at `data_offset` and uses the transfer
-/// syntax `syntax`.
+/// Returns the chunks of `file` unchanged. Its data set is encoded in `format`.
 ///
 /// If the data set is incomplete, stores the reason in `defect` and ends the stream with an error,
 /// so that the consumer discards what it has received.
 pub(crate) fn reject_incomplete(
     file: Chunks,
-    syntax: &str,
-    data_offset: usize,
-    defect: Arc<OnceLock<Incomplete>>,
+    declared: &DeclaredDataSet,
+    format: DataSetFormat,
+    defect: Arc<OnceLock<Defect>>,
 ) -> Chunks {
     let checked = CheckedFile {
         file,
-        skipped_bytes: data_offset,
-        check: Box::new(CompletenessCheck::new(syntax)),
+        syntax: declared.syntax.clone(),
+        skipped_bytes: declared.offset_bytes,
+        check: Box::new(CompletenessCheck::new(&declared.syntax, format)),
         defect,
     };
     stream::try_unfold(checked, CheckedFile::next).boxed()
@@ -34,16 +37,24 @@ pub(crate) fn reject_incomplete(
 
 struct CheckedFile {
     file: Chunks,
+    syntax: String,
     /// The number of bytes that remain before the data set.
     skipped_bytes: usize,
     check: Box<CompletenessCheck>,
-    defect: Arc<OnceLock<Incomplete>>,
+    defect: Arc<OnceLock<Defect>>,
 }
 
 impl CheckedFile {
+    fn finish(&self) -> Result<(), Defect> {
+        if let Some(is_encapsulated) = self.check.is_encapsulated() {
+            check_encapsulation(&self.syntax, is_encapsulated)?;
+        }
+        Ok(self.check.finish()?)
+    }
+
     async fn next(mut self) -> io::Result<Option<(Bytes, Self)>> {
         let Some(chunk) = self.file.try_next().await? else {
-            return match self.check.finish() {
+            return match self.finish() {
                 Ok(()) => Ok(None),
                 Err(defect) => Err(io::Error::other(self.defect.get_or_init(|| defect).clone())),
             };

@@ -7,10 +7,17 @@
 //! not look inside values of a defined length, and does not decode compressed frames. A data set
 //! that ends exactly between two top-level elements is detected only if it lacks its pixel data.
 
+use std::io::{self, BufRead, BufReader, Read, Seek};
+
 use flate2::{Decompress, FlushDecompress, Status};
 
 use super::element::{ElementHeader, HEADER_BYTES_MAX, HEADER_BYTES_MIN, Strictness};
-use crate::{encoding::Encoding, tags, transfer_syntax, vr};
+use crate::{
+    encoding::Encoding,
+    tags,
+    transfer_syntax::{self, DataSetFormat},
+    vr,
+};
 
 /// Pixel Data Provider URL, which replaces the pixel data in the JPIP transfer syntaxes.
 const PIXEL_DATA_PROVIDER_URL: u32 = 0x0028_7fe0;
@@ -53,21 +60,21 @@ fn format_tag(tag: u32) -> String {
 pub struct CompletenessCheck {
     elements: ElementWalker,
     inflater: Option<Inflater>,
-    /// Whether one fragment may contain several frames (`SPEC: PS3.5 §8.2.5`).
-    is_video: bool,
+    /// The transfer syntax, or `None` if it is private.
+    syntax: Option<&'static transfer_syntax::TransferSyntax>,
 }
 
 impl CompletenessCheck {
-    /// Starts the check of a data set in the transfer syntax with the UID `syntax`.
-    pub fn new(syntax: &str) -> Self {
+    /// Starts the check of a data set that is encoded in `format`, and whose pixel data is in the
+    /// transfer syntax with the UID `syntax`.
+    pub fn new(syntax: &str, format: DataSetFormat) -> Self {
         Self {
-            elements: ElementWalker::new(transfer_syntax::encoding(syntax)),
-            inflater: (syntax == transfer_syntax::DEFLATED).then(|| Inflater {
+            elements: ElementWalker::new(format.encoding),
+            inflater: format.is_deflated.then(|| Inflater {
                 state: Decompress::new(false),
                 result: None,
             }),
-            is_video: transfer_syntax::lookup(syntax)
-                .is_some_and(|syntax| syntax.frame_media_type.starts_with("video/")),
+            syntax: transfer_syntax::lookup(syntax),
         }
     }
 
@@ -84,6 +91,39 @@ impl CompletenessCheck {
         }
     }
 
+    /// Consumes a data set of `size_bytes` from the current position of `file`. Values are skipped
+    /// without being read.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the file cannot be read.
+    pub fn feed_file(&mut self, file: impl Read + Seek, size_bytes: u64) -> io::Result<()> {
+        let mut file = BufReader::new(file);
+        let mut remaining_bytes = size_bytes;
+        while remaining_bytes > 0 {
+            let buffered = file.fill_buf()?;
+            let count = clamp_len(remaining_bytes, buffered);
+            if count == 0 {
+                break;
+            }
+            self.feed(&buffered[..count]);
+            file.consume(count);
+            remaining_bytes -= count as u64;
+            if !self.inflates() && self.elements.image_value.is_none() {
+                let skipped_bytes = self.elements.missing_bytes.min(remaining_bytes);
+                file.seek_relative(skipped_bytes.cast_signed())?;
+                self.elements.missing_bytes -= skipped_bytes;
+                remaining_bytes -= skipped_bytes;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns whether Pixel Data (7FE0,0010) is encapsulated, or `None` if it has not been seen.
+    pub fn is_encapsulated(&self) -> Option<bool> {
+        self.elements.is_encapsulated
+    }
+
     /// Returns the result for the bytes that were fed.
     ///
     /// # Errors
@@ -94,9 +134,15 @@ impl CompletenessCheck {
             inflater.result.clone().ok_or(Incomplete::Deflate)??;
         }
         self.elements.check_structure()?;
+        // A private transfer syntax can store pixel data in any way.
+        let Some(syntax) = self.syntax else {
+            return Ok(());
+        };
+        // One fragment of a video can contain several frames (`SPEC: PS3.5 §8.2.5`).
+        let is_video = syntax.frame_media_type.starts_with("video/");
         self.elements
             .image
-            .check(self.elements.pixel_data, self.is_video)
+            .check(self.elements.pixel_data, is_video)
     }
 }
 
@@ -173,6 +219,7 @@ struct ElementWalker {
     has_ended: bool,
     image: ImageSize,
     pixel_data: PixelData,
+    is_encapsulated: Option<bool>,
 }
 
 impl ElementWalker {
@@ -189,6 +236,7 @@ impl ElementWalker {
             has_ended: false,
             image: ImageSize::default(),
             pixel_data: PixelData::Absent,
+            is_encapsulated: None,
         }
     }
 
@@ -226,14 +274,10 @@ impl ElementWalker {
     }
 
     /// Returns the buffered header, or `None` if it needs more bytes.
-    fn parse_header(&mut self) -> Option<ElementHeader> {
+    fn parse_header(&self) -> Option<ElementHeader> {
         let &[_, _, _, _, first, second, _, _, ..] = &self.header[..] else {
             return None;
         };
-        // Some senders do not use the kind of VR encoding that the transfer syntax specifies.
-        if self.top_level_tag.is_none() && vr::is_standard([first, second]) {
-            self.encoding.explicit = true;
-        }
         let encoding = match self.unknown_vr_depth {
             Some(_) => Encoding::IMPLICIT_LITTLE,
             None => Encoding {
@@ -241,9 +285,6 @@ impl ElementWalker {
                 ..self.encoding
             },
         };
-        if self.top_level_tag.is_none() {
-            self.encoding = encoding;
-        }
         ElementHeader::parse(&self.header, encoding, Strictness::Lenient).ok()
     }
 
@@ -288,6 +329,9 @@ impl ElementWalker {
 
     fn begin_top_level_element(&mut self, header: ElementHeader) {
         self.top_level_tag = Some(header.tag);
+        if header.tag == tags::PIXEL_DATA {
+            self.is_encapsulated = Some(header.has_undefined_length());
+        }
         match header.tag {
             tags::PIXEL_DATA if header.has_undefined_length() => {
                 self.pixel_data = PixelData::Encapsulated { items: 0 };
@@ -456,7 +500,7 @@ mod tests {
     }
 
     fn check(syntax: &str, bytes: &[u8]) -> Result<(), Incomplete> {
-        let mut check = CompletenessCheck::new(syntax);
+        let mut check = CompletenessCheck::new(syntax, DataSetFormat::of(syntax));
         check.feed(bytes);
         check.finish()
     }
@@ -470,7 +514,7 @@ mod tests {
             (EXPLICIT_LITTLE, native_image, start.len()),
             (JPEG, [start.clone(), encapsulated(2)].concat(), start.len()),
         ] {
-            let mut incremental = CompletenessCheck::new(syntax);
+            let mut incremental = CompletenessCheck::new(syntax, DataSetFormat::of(syntax));
             for (length, byte) in bytes.iter().enumerate() {
                 let is_rejected = incremental.finish().is_err();
                 assert!(

@@ -101,18 +101,6 @@ impl<'a> LenientReader<'a> {
         Ok(Some(likeliest))
     }
 
-    /// Returns the number of bytes by which `element` extends beyond the end of the file. Returns 0
-    /// if the element fits, or if its length or the size of the file is unknown.
-    pub fn missing_bytes(&self, element: ElementHeader) -> u64 {
-        if element.has_undefined_length() {
-            0
-        } else {
-            element
-                .total_bytes()
-                .saturating_sub(self.stream.remaining_bytes())
-        }
-    }
-
     /// Consumes the next element, and returns at most `bytes_max` bytes of its value. Returns
     /// `None` if the file ends within the value.
     pub fn read_value(

@@ -340,20 +340,32 @@ fn truncation_is_always_reported() {
                 .write_all(&bytes[..end])
                 .and_then(|()| truncated.rewind())
                 .expect("the temporary file is writable");
-            let warnings = read_file(&truncated)
-                .unwrap_or_else(|error| panic!("{name} cut at {end}: {error}"))
-                .warnings;
-            let is_reported = warnings.iter().any(|warning| warning.contains("truncated"));
-            assert_eq!(
-                is_reported,
-                end < bytes.len(),
-                "{name} of {} bytes, cut at {end}: {warnings:?}",
-                bytes.len()
-            );
+            match read_file(&truncated) {
+                Ok(_) => assert_eq!(end, bytes.len(), "{name}"),
+                Err(Error::Incomplete(_)) => assert!(end < bytes.len(), "{name}"),
+                Err(error) => panic!("{name} cut at {end}: {error}"),
+            }
         }
     }
     let warnings = read(&file(head)).expect("an image").warnings;
     assert!(warnings[0].contains("no pixel data"), "{warnings:?}");
+}
+
+#[test]
+fn uid_with_an_embedded_null_is_invalid() {
+    let uids = |instance: &[u8]| {
+        let elements = [
+            short_element(0x0008_0018, b"UI", instance),
+            short_element(0x0020_000d, b"UI", b"1.2.1\0"),
+            short_element(0x0020_000e, b"UI", b"1.2.2\0"),
+        ];
+        read(&file(&elements.concat()))
+    };
+    assert!(matches!(uids(b"1.2\0.3"), Err(Error::Uid { .. })));
+    assert_eq!(
+        key(&uids(b"1.2.3\0 \0").expect("only padding follows the UID")),
+        KEY
+    );
 }
 
 #[test]

@@ -23,6 +23,7 @@ use super::{
 use crate::{
     gateway::attribute_value,
     ingest::{IngestError, IngestOptions, StoredInstance, ingest},
+    validation::Defect,
 };
 
 /// The memory for the result of one part, as JSON values and then as text, without its URL.
@@ -31,9 +32,11 @@ const RESULT_MEMORY_BYTES: u64 = 6 << 10;
 /// The Failure Reason values of a response (`SPEC: PS3.18 §10.5.3.2`).
 mod failure_reason {
     pub const DUPLICATE_SOP_INSTANCE: u16 = 0x0111;
+    pub const SOP_CLASS_NOT_SUPPORTED: u16 = 0x0122;
     pub const OUT_OF_RESOURCES: u16 = 0xa700;
     pub const DATA_SET_MISMATCH: u16 = 0xa900;
     pub const CANNOT_UNDERSTAND: u16 = 0xc000;
+    pub const TRANSFER_SYNTAX_NOT_SUPPORTED: u16 = 0xc122;
 }
 
 /// The results for the parts of one request, as DICOM JSON sequence items.
@@ -118,6 +121,12 @@ impl StoreResults {
                     }
                     IngestError::Memory(_) => failure_reason::OUT_OF_RESOURCES,
                     IngestError::StudyMismatch(_) => failure_reason::DATA_SET_MISMATCH,
+                    IngestError::Invalid(_, Defect::UnsupportedClass) => {
+                        failure_reason::SOP_CLASS_NOT_SUPPORTED
+                    }
+                    IngestError::Invalid(_, Defect::UnsupportedSyntax) => {
+                        failure_reason::TRANSFER_SYNTAX_NOT_SUPPORTED
+                    }
                     _ => failure_reason::CANNOT_UNDERSTAND,
                 };
                 self.has_retryable_failure |= reason == failure_reason::OUT_OF_RESOURCES;
@@ -125,8 +134,8 @@ impl StoreResults {
                 // again.
                 let mut item = error.header().map(sop_reference).unwrap_or_default();
                 item.extend([element(tags::FAILURE_REASON, "US", reason.into())]);
-                let is_incomplete = matches!(error, IngestError::Incomplete(..));
-                let list = if reason == failure_reason::CANNOT_UNDERSTAND && !is_incomplete {
+                let is_invalid = matches!(error, IngestError::Invalid(..));
+                let list = if reason == failure_reason::CANNOT_UNDERSTAND && !is_invalid {
                     &mut self.other_failures
                 } else {
                     &mut self.failed
@@ -203,6 +212,7 @@ pub async fn store(
     let options = || IngestOptions {
         peer: &config.default_peer,
         expected_study: study.clone(),
+        command: None,
     };
     let bytes = body.into_data_stream().map_err(io::Error::other);
     let mut results = StoreResults::default();

@@ -46,7 +46,10 @@ use tokio::{
     time::timeout,
 };
 
-use super::command::Command;
+use super::{
+    command::Command,
+    fragments::{self, MessageBuffer},
+};
 
 /// The capacity, in chunks, of the channel that carries a data set to its handler.
 const DATA_CHANNEL_CAPACITY: usize = 4;
@@ -343,52 +346,38 @@ impl Association {
         command: &Command,
         data: Option<stream::BoxStream<'_, io::Result<Bytes>>>,
     ) -> io::Result<()> {
-        let bytes = command.encode(data.is_some());
         // Buffer the command, so that a small message and its data set are sent in one write.
-        let mut buffer = pdu::data_header(context_id, true, true, bytes.len()).to_vec();
-        buffer.extend(bytes);
+        let command = command.encode(data.is_some());
+        let mut buffer = MessageBuffer::new(context_id, self.max_fragment_bytes, &command);
         if let Some(mut data) = data {
-            let mut unsent = Bytes::new();
-            loop {
-                let next = data.next().await.transpose()?;
-                let is_end = next.is_none();
-                // The last fragment must be marked as the last, so each chunk is held back until
-                // the next read shows whether more data follows.
-                while unsent.len() > self.max_fragment_bytes {
-                    let fragment = unsent.split_to(self.max_fragment_bytes);
-                    self.write_fragment(writer, &mut buffer, context_id, false, &fragment)
-                        .await?;
-                }
-                if is_end {
-                    self.write_fragment(writer, &mut buffer, context_id, true, &unsent)
-                        .await?;
-                    break;
-                }
-                if !unsent.is_empty() {
-                    self.write_fragment(writer, &mut buffer, context_id, false, &unsent)
-                        .await?;
-                }
-                unsent = next.unwrap_or_default();
+            let mut has_odd_length = false;
+            while let Some(chunk) = data.next().await.transpose()? {
+                has_odd_length ^= !chunk.len().is_multiple_of(2);
+                self.write_chunk(writer, &mut buffer, chunk).await?;
             }
+            if has_odd_length && let Some(context) = self.contexts.get(&context_id) {
+                let padding = fragments::padding(&context.transfer_syntax);
+                self.write_chunk(writer, &mut buffer, padding).await?;
+            }
+            buffer.close_fragment(true);
         }
-        self.write(writer, &buffer).await?;
+        self.write(writer, buffer.complete_pdus()).await?;
         writer.flush().await
     }
 
-    /// Appends one fragment to `buffer` as a P-DATA PDU, and writes the buffer once it is full.
-    async fn write_fragment(
+    /// Appends a chunk of a data set to `buffer`, and writes the buffer whenever it is full.
+    async fn write_chunk(
         &self,
         writer: &mut BoxedWriter,
-        buffer: &mut Vec<u8>,
-        context_id: u8,
-        is_last: bool,
-        fragment: &[u8],
+        buffer: &mut MessageBuffer,
+        mut chunk: Bytes,
     ) -> io::Result<()> {
-        buffer.extend(pdu::data_header(context_id, false, is_last, fragment.len()));
-        buffer.extend_from_slice(fragment);
-        if buffer.len() >= SENT_PDU_BYTES_MAX {
-            self.write(writer, buffer).await?;
-            buffer.clear();
+        while !chunk.is_empty() {
+            buffer.fill_fragment(&mut chunk);
+            if buffer.complete_pdus().len() >= SENT_PDU_BYTES_MAX {
+                self.write(writer, buffer.complete_pdus()).await?;
+                buffer.discard_complete_pdus();
+            }
         }
         Ok(())
     }
@@ -694,5 +683,78 @@ struct PartialMessage {
 impl PartialMessage {
     fn is_in_progress(&self) -> bool {
         !self.command.is_empty() || self.data.is_some()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use pacsvault_dicom::transfer_syntax::{DEFLATED, EXPLICIT_LITTLE, IMPLICIT_LITTLE};
+
+    use super::*;
+    use crate::dimse::command::field;
+
+    /// Sends a data set in the given chunks, and returns the fragments that the peer receives.
+    async fn sent_fragments(syntax: &str, chunks: Vec<Bytes>) -> io::Result<Vec<Bytes>> {
+        let (writer, reader) = tokio::io::duplex(1 << 20);
+        let context = NegotiatedContext {
+            sop_class: "1.2".to_owned(),
+            transfer_syntax: syntax.to_owned(),
+            can_send_requests: true,
+        };
+        let contexts = HashMap::from([(1, context)]);
+        let association = Association::new(
+            String::new(),
+            String::new(),
+            contexts,
+            Box::new(writer),
+            1_007,
+        );
+        let data = stream::iter(chunks).map(Ok).boxed();
+        let command = Command::request(field::C_STORE, 1);
+        association.send_stream(1, &command, Some(data)).await?;
+        drop(association);
+        let mut reader = PduReader::new(reader);
+        let mut fragments = Vec::new();
+        loop {
+            if let Event::Data {
+                is_command: false,
+                is_last,
+                bytes,
+                ..
+            } = reader.next().await?
+            {
+                fragments.push(bytes);
+                if is_last {
+                    return Ok(fragments);
+                }
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn fragments_have_even_lengths() -> io::Result<()> {
+        let cases: [(&str, &[usize], &[u8]); 5] = [
+            (EXPLICIT_LITTLE, &[3, 0, 1_001, 300_001, 1], b""),
+            (EXPLICIT_LITTLE, &[999, 1, 0], b""),
+            (DEFLATED, &[1_001], b"\0"),
+            (
+                EXPLICIT_LITTLE,
+                &[999],
+                b"\xfc\xff\xfc\xffOB\0\0\x01\0\0\0\0",
+            ),
+            (IMPLICIT_LITTLE, &[2, 5], b"\xfc\xff\xfc\xff\x01\0\0\0\0"),
+        ];
+        for (syntax, lengths, padding) in cases {
+            let chunk = |length: &usize| (0..=250_u8).cycle().take(*length).collect::<Bytes>();
+            let chunks: Vec<Bytes> = lengths.iter().map(chunk).collect();
+            let expected = [&chunks.concat(), padding].concat();
+            let fragments = sent_fragments(syntax, chunks).await?;
+            assert!(fragments.concat() == expected, "{lengths:?}");
+            for length in fragments.iter().map(Bytes::len) {
+                assert!(length.is_multiple_of(2), "{lengths:?}: {length}");
+                assert!((2..=1_000).contains(&length), "{lengths:?}: {length}");
+            }
+        }
+        Ok(())
     }
 }

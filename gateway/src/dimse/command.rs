@@ -47,9 +47,6 @@ pub mod status {
     pub const SUBOPERATIONS_FAILED: u16 = 0xa702;
     /// The Move Destination has no usable configuration.
     pub const MOVE_DESTINATION_UNKNOWN: u16 = 0xa801;
-    /// A warning: the instance was stored, but its SOP Instance UID differs from the one in the
-    /// command.
-    pub const STORED_WITH_MISMATCH: u16 = 0xb007;
     /// The data set or identifier does not match the request.
     pub const DATA_SET_MISMATCH: u16 = 0xa900;
     /// The request cannot be parsed or processed.

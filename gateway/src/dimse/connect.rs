@@ -72,15 +72,27 @@ impl OutgoingAssociation {
     }
 }
 
+/// The reason why an association could not be opened.
+#[derive(Debug, thiserror::Error)]
+#[error("cannot open an association with {peer}: {cause}")]
+pub struct ConnectError {
+    /// The AE title and the address of the peer.
+    peer: String,
+    /// Describes the failure without the address, so that it can be reported to another peer.
+    pub cause: String,
+}
+
 /// Rejects every request, because the peer must not send any on an outgoing association.
 struct RejectAllService;
 
 impl Service for RejectAllService {
     fn serve(self: Arc<Self>, request: DimseRequest) -> BoxFuture<'static, io::Result<()>> {
         Box::pin(async move {
-            request
-                .respond(&request.command.response(status::UNRECOGNIZED_OPERATION))
-                .await
+            let response = request
+                .command
+                .response(status::UNRECOGNIZED_OPERATION)
+                .with_comment("the gateway accepts no requests on this association");
+            request.respond(&response).await
         })
     }
 }
@@ -93,23 +105,30 @@ impl Service for RejectAllService {
 ///
 /// # Errors
 ///
-/// Returns a message for the operator if the connection fails or times out, or if the peer rejects
-/// the association.
+/// Fails if the connection fails or times out, or if the peer rejects the association.
 pub async fn connect(
     destination: &Destination,
     classes: &[(String, Vec<String>)],
     as_scp: bool,
-) -> Result<OutgoingAssociation, String> {
+) -> Result<OutgoingAssociation, ConnectError> {
     let result = timeout(CONNECT_TIMEOUT, establish(destination, classes, as_scp)).await;
-    let peer = format!("{} at {}", destination.called_ae_title, destination.address);
-    match result {
-        Err(_) => Err(format!(
-            "cannot open an association with {peer}: timed out after {} s",
+    let cause = match result {
+        Ok(Ok(outgoing)) => return Ok(outgoing),
+        Ok(Err(error)) => error.to_string(),
+        Err(_) => format!(
+            "the association request timed out after {} s",
             CONNECT_TIMEOUT.as_secs()
-        )),
-        Ok(Err(error)) => Err(format!("cannot open an association with {peer}: {error}")),
-        Ok(Ok(outgoing)) => Ok(outgoing),
-    }
+        ),
+    };
+    Err(ConnectError {
+        peer: format!("{} at {}", destination.called_ae_title, destination.address),
+        cause,
+    })
+}
+
+/// Returns a function that adds the failed step to an error.
+fn in_step(step: &'static str) -> impl Fn(io::Error) -> io::Error {
+    move |error| io::Error::new(error.kind(), format!("{step} failed: {error}"))
 }
 
 async fn establish(
@@ -118,7 +137,9 @@ async fn establish(
     as_scp: bool,
 ) -> io::Result<OutgoingAssociation> {
     let memory = budget::reserve(CONNECTION_MEMORY_BYTES).await?;
-    let stream = TcpStream::connect(&destination.address).await?;
+    let stream = TcpStream::connect(&destination.address)
+        .await
+        .map_err(in_step("connection"))?;
     stream.set_nodelay(true)?;
     let host = destination
         .address
@@ -131,7 +152,8 @@ async fn establish(
             let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
             let stream = TlsConnector::from(config.clone())
                 .connect(name, stream)
-                .await?;
+                .await
+                .map_err(in_step("TLS handshake"))?;
             negotiate(stream, destination, classes, as_scp, memory).await
         }
     }
@@ -177,7 +199,11 @@ where
     writer.write_all(&request.encode()).await?;
     writer.flush().await?;
     let mut pdu_reader = PduReader::new(reader);
-    let accepted = match pdu_reader.next().await? {
+    let accepted = match pdu_reader
+        .next()
+        .await
+        .map_err(in_step("association request"))?
+    {
         Event::Accepted(accepted) => accepted,
         Event::Rejected(rejection) => {
             let text = format!(
@@ -273,7 +299,7 @@ mod tests {
         });
         let classes = [("1.2".to_owned(), vec![IMPLICIT_LITTLE.to_owned()])];
         let outgoing = connect(&destination, &classes, false).await;
-        outgoing.map_err(anyhow::Error::msg)?.release().await;
+        outgoing?.release().await;
         timeout(READ_TIMEOUTS.within_message, peer).await???;
         Ok(())
     }

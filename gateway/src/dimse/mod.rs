@@ -10,6 +10,7 @@ pub mod command;
 pub mod commitment;
 pub mod connect;
 pub mod find;
+mod fragments;
 mod move_batches;
 pub mod retrieve;
 pub mod server;

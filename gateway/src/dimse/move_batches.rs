@@ -12,9 +12,8 @@ use pacsvault_dicom::{
 };
 
 use super::connect::CONTEXTS_MAX;
+use crate::validation::is_uid;
 
-/// The maximum length of a UID (`SPEC: PS3.5 §9.1`).
-pub(super) const UID_BYTES_MAX: usize = 64;
 /// Each format needs at most two contexts: one for its stored syntax, and one for transcoding.
 const FORMATS_PER_BATCH_MAX: usize = CONTEXTS_MAX / 2;
 
@@ -81,11 +80,6 @@ fn contexts_to_propose(formats: &[Format]) -> Vec<(String, Vec<String>)> {
         .filter(|format| is_uid(&format.syntax))
         .map(|format| (format.class.clone(), vec![format.syntax.clone()]));
     fallback_contexts.chain(stored_contexts).collect()
-}
-
-fn is_uid(text: &str) -> bool {
-    let is_number = |part: &str| !part.is_empty() && part.bytes().all(|byte| byte.is_ascii_digit());
-    text.len() <= UID_BYTES_MAX && text.split('.').all(is_number)
 }
 
 #[cfg(test)]

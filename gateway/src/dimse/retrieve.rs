@@ -44,7 +44,7 @@ use super::{
     command::{Command, SUBOPERATION_COUNT_TAGS, field, status},
     connect::{self, Destination},
     find::{error_status, matching_keys, parse_level, read_identifier},
-    move_batches::{self, Batch, Format, UID_BYTES_MAX},
+    move_batches::{self, Batch, Format},
 };
 use crate::{
     config::Peer,
@@ -52,6 +52,7 @@ use crate::{
     correction::correct_file,
     gateway::{Gateway, attribute_value, search_request},
     listing,
+    validation::UID_BYTES_MAX,
 };
 
 /// The unique key of each Query/Retrieve Level, from the top of the hierarchy down.
@@ -69,8 +70,8 @@ const PREFETCH_INSTANCES: usize = 3;
 const LOOKUP_CONCURRENCY: usize = 16;
 /// The minimum interval between the pending responses that report progress after a sub-operation.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
-/// The interval between pending responses during a slow sub-operation. Many peers time out after 30
-/// seconds without a response.
+/// The interval between pending responses while the cluster or the destination is slow. Many peers
+/// time out after 30 seconds without a response.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 /// The memory for the copies of one value in the list of a unique key.
 const LIST_VALUE_MEMORY_BYTES: u64 = 128;
@@ -90,6 +91,8 @@ struct SuboperationCounts {
     failed: u16,
     warning: u16,
     failed_instances: Vec<String>,
+    /// The reason for the first failure, which becomes the Error Comment of the final response.
+    first_error: Option<String>,
 }
 
 impl SuboperationCounts {
@@ -107,11 +110,23 @@ impl SuboperationCounts {
             Ok(status::SUCCESS) => self.completed = self.completed.saturating_add(1),
             // C-STORE warning statuses have the form Bxxx (`SPEC: PS3.4 §B.2.3`).
             Ok(code) if code >> 12 == 0xb => self.warning = self.warning.saturating_add(1),
-            _ => {
-                self.failed = self.failed.saturating_add(1);
-                self.failed_instances.push(instance.to_owned());
+            Ok(code) => {
+                let reason = format!("the receiver responded to C-STORE with status {code:04X}");
+                self.record_failure(instance, &reason);
             }
+            Err(reason) => self.record_failure(instance, reason),
         }
+    }
+
+    fn record_failure(&mut self, instance: &str, reason: &str) {
+        self.failed = self.failed.saturating_add(1);
+        self.failed_instances.push(instance.to_owned());
+        self.first_error.get_or_insert_with(|| reason.to_owned());
+    }
+
+    /// Returns a pending response to `request` with the current counts.
+    fn pending(&self, request: &DimseRequest) -> Command {
+        self.add_to(request.command.response(status::PENDING), false)
     }
 
     /// Adds the counts to a response.
@@ -150,6 +165,7 @@ impl RetrieveService {
     async fn matching_instances(
         &self,
         identifier: &DataSet,
+        sop_class: &str,
     ) -> Result<Vec<CommittedVersion>, RequestError> {
         let invalid =
             |reason: &str| RequestError::new(Class::Reject, ErrorCode::InvalidArgument, reason);
@@ -157,6 +173,11 @@ impl RetrieveService {
             parse_level(&identifier.ascii(tags::QUERY_RETRIEVE_LEVEL)).ok_or_else(|| {
                 invalid("Query/Retrieve Level must be PATIENT, STUDY, SERIES or IMAGE")
             })?;
+        if !has_level(sop_class, level) {
+            return Err(invalid(
+                "the information model does not have this Query/Retrieve Level",
+            ));
+        }
         let (mut filters, _) = matching_keys(identifier, level);
         // Use only the unique keys (`SPEC: PS3.4 §C.4.2.1.4.1`). A broader key could retrieve the
         // entire archive.
@@ -213,22 +234,41 @@ impl RetrieveService {
                 is_allowed(&studies, version.commit.key.study())
                     && is_allowed(&series, version.commit.key.series())
             });
-            return Ok(versions);
+            return self.restrict_to_patient(versions, &filters).await;
         }
-        // Two patients can share a Study Instance UID. Record the patients that matched, so that
-        // only their instances are sent.
-        let mut patients_by_scope: BTreeMap<(Uid, Option<Uid>), Vec<Patient>> = BTreeMap::new();
+        let mut versions = Vec::new();
+        let matches = self.search(level, filters.clone()).await?;
+        for ((study, series), patients) in matches {
+            let scope = match series {
+                Some(series) => ListScope::Series(study.clone(), series),
+                None => ListScope::Study(study.clone()),
+            };
+            let mut instances = listing::instances(&self.gateway.client, tenant, scope).await?;
+            self.retain_patients(&mut instances, &study, &patients)
+                .await?;
+            versions.extend(instances);
+        }
+        if level == FindLevel::Series {
+            return self.restrict_to_patient(versions, &filters).await;
+        }
+        Ok(versions)
+    }
+
+    /// Returns the matching studies, or the matching series at the series level. Two patients can
+    /// share a Study Instance UID, so each match comes with the patients that matched.
+    async fn search(
+        &self,
+        level: FindLevel,
+        filters: Vec<Attribute>,
+    ) -> Result<BTreeMap<(Uid, Option<Uid>), Vec<Patient>>, RequestError> {
+        let mut patients_by_scope: BTreeMap<_, Vec<Patient>> = BTreeMap::new();
         let by_series = level == FindLevel::Series;
-        let mut search = search_request(
-            tenant,
-            if by_series {
-                FindLevel::Series
-            } else {
-                FindLevel::Study
-            },
-            filters,
-            1_000,
-        );
+        let search_level = if by_series {
+            FindLevel::Series
+        } else {
+            FindLevel::Study
+        };
+        let mut search = search_request(&self.peer.tenant, search_level, filters, 1_000);
         loop {
             let (page, memory) = listing::search(&self.gateway.client, search.clone()).await?;
             // The patients and UIDs of the rows are retained.
@@ -250,39 +290,74 @@ impl RetrieveService {
             }
             search.page_token = page.next_page_token;
             if search.page_token.is_empty() {
-                break;
+                return Ok(patients_by_scope);
             }
         }
-        let mut versions = Vec::new();
-        for ((study, series), patients) in patients_by_scope {
-            let scope = match series {
-                Some(series) => ListScope::Series(study.clone(), series),
-                None => ListScope::Study(study.clone()),
-            };
-            let mut instances = listing::instances(&self.gateway.client, tenant, scope).await?;
-            let matches_patient = |attributes: &[Attribute]| {
-                let patient = Patient::from_attributes(attributes);
-                patients.is_empty()
-                    || patient.is_none_or(|patient| {
-                        patients
-                            .iter()
-                            .any(|requested| !requested.differs_from(&patient))
-                    })
-            };
-            if !instances
-                .iter()
-                .all(|version| matches_patient(version.attributes()))
-            {
-                let correction = self.gateway.correction(tenant, &study).await?;
-                instances.retain(|version| {
-                    let mut attributes = version.attributes().to_vec();
-                    correct(&mut attributes, &correction);
-                    matches_patient(&attributes)
-                });
-            }
-            versions.extend(instances);
+    }
+
+    /// Returns the instances that a request for their study would select with the patient keys in
+    /// `filters`.
+    async fn restrict_to_patient(
+        &self,
+        versions: Vec<CommittedVersion>,
+        filters: &[Attribute],
+    ) -> Result<Vec<CommittedVersion>, RequestError> {
+        let patient_keys = filters
+            .iter()
+            .filter(|key| matches!(key.tag, tags::PATIENT_ID | tags::ISSUER_OF_PATIENT_ID));
+        if patient_keys.clone().next().is_none() {
+            return Ok(versions);
         }
-        Ok(versions)
+        let mut instances_by_study: BTreeMap<Uid, Vec<CommittedVersion>> = BTreeMap::new();
+        for version in versions {
+            if let Some(study) = version.commit.key.study().cloned() {
+                instances_by_study.entry(study).or_default().push(version);
+            }
+        }
+        let mut selected = Vec::new();
+        for (study, mut instances) in instances_by_study {
+            let mut keys: Vec<Attribute> = patient_keys.clone().cloned().collect();
+            keys.push(Attribute {
+                tag: tags::STUDY_INSTANCE_UID,
+                value: study.to_string(),
+            });
+            if let Some((_, patients)) = self.search(FindLevel::Study, keys).await?.pop_first() {
+                self.retain_patients(&mut instances, &study, &patients)
+                    .await?;
+                selected.extend(instances);
+            }
+        }
+        Ok(selected)
+    }
+
+    /// Removes the instances of `study` that belong to none of `patients`.
+    async fn retain_patients(
+        &self,
+        instances: &mut Vec<CommittedVersion>,
+        study: &Uid,
+        patients: &[Patient],
+    ) -> Result<(), RequestError> {
+        let matches_patient = |attributes: &[Attribute]| {
+            let patient = Patient::from_attributes(attributes);
+            patients.is_empty()
+                || patient.is_none_or(|patient| {
+                    patients
+                        .iter()
+                        .any(|requested| !requested.differs_from(&patient))
+                })
+        };
+        if !instances
+            .iter()
+            .all(|version| matches_patient(version.attributes()))
+        {
+            let correction = self.gateway.correction(&self.peer.tenant, study).await?;
+            instances.retain(|version| {
+                let mut attributes = version.attributes().to_vec();
+                correct(&mut attributes, &correction);
+                matches_patient(&attributes)
+            });
+        }
+        Ok(())
     }
 
     /// Reads the identifier of `request` and returns the matching instances. On failure, sends the
@@ -300,7 +375,10 @@ impl RetrieveService {
             return request.respond(&response).await.map(|()| None);
         };
         let versions = match read_identifier(data, encoding).await {
-            Ok(identifier) => self.matching_instances(&identifier).await,
+            Ok(identifier) => {
+                self.matching_instances(&identifier, &request.context()?.sop_class)
+                    .await
+            }
             Err(error) => Err(error),
         };
         match versions {
@@ -411,7 +489,8 @@ impl RetrieveService {
             && !request.is_cancelled()
         {
             let remaining_before = remaining.len();
-            match connect::connect(target, &batch.contexts, false).await {
+            let connecting = connect::connect(target, &batch.contexts, false);
+            match with_keepalive(request, counts, connecting).await? {
                 Ok(outgoing) => {
                     let sender = InstanceSender {
                         association: &outgoing.association,
@@ -423,7 +502,7 @@ impl RetrieveService {
                     // their listener when they receive that response.
                     outgoing.release().await;
                 }
-                Err(error) => last_error = error,
+                Err(error) => last_error = error.cause,
             }
             failed_connections = if remaining.len() < remaining_before {
                 0
@@ -434,10 +513,12 @@ impl RetrieveService {
         if !remaining.is_empty() && !request.is_cancelled() {
             tracing::warn!(
                 destination = target.called_ae_title,
+                address = target.address,
                 error = last_error,
                 remaining = remaining.len(),
                 "cannot send the remaining instances to the move destination"
             );
+            counts.first_error.get_or_insert(last_error);
         }
         Ok(remaining)
     }
@@ -452,7 +533,7 @@ impl RetrieveService {
         counts: &mut SuboperationCounts,
     ) -> io::Result<Vec<CommittedVersion>> {
         let client = &self.gateway.client;
-        let corrections = &self.corrections(&versions).await;
+        let corrections = &with_keepalive(request, counts, self.corrections(&versions)).await?;
         let transcodes = versions
             .iter()
             .any(|version| sender.must_transcode(version));
@@ -503,7 +584,8 @@ impl RetrieveService {
         let mut prefetched = std::pin::pin!(prefetched.buffered(PREFETCH_INSTANCES));
         let mut remaining = Vec::new();
         let mut last_progress_at: Option<Instant> = None;
-        while let Some((version, file)) = prefetched.next().await {
+        while let Some((version, file)) = with_keepalive(request, counts, prefetched.next()).await?
+        {
             if request.is_cancelled() || !sender.association.is_open() {
                 remaining.push(version);
                 continue;
@@ -516,8 +598,7 @@ impl RetrieveService {
                 .unwrap_or_default();
             let result = match file {
                 Ok(file) => {
-                    let pending = counts.add_to(request.command.response(status::PENDING), false);
-                    with_keepalive(request, &pending, sender.send_instance(&version, file)).await?
+                    with_keepalive(request, counts, sender.send_instance(&version, file)).await?
                 }
                 Err(reason) => Err(reason),
             };
@@ -531,9 +612,7 @@ impl RetrieveService {
                     .is_none_or(|last_progress_at| last_progress_at.elapsed() >= PROGRESS_INTERVAL)
             {
                 last_progress_at = Some(Instant::now());
-                request
-                    .respond(&counts.add_to(request.command.response(status::PENDING), false))
-                    .await?;
+                request.respond(&counts.pending(request)).await?;
             }
         }
         Ok(remaining)
@@ -590,7 +669,10 @@ impl RetrieveService {
         } else {
             status::SUBOPERATIONS_WARNING
         };
-        let response = counts.add_to(request.command.response(status), true);
+        let mut response = counts.add_to(request.command.response(status), true);
+        if let Some(reason) = &counts.first_error {
+            response = response.with_comment(reason);
+        }
         if counts.failed_instances.is_empty() {
             return request.respond(&response).await;
         }
@@ -604,11 +686,11 @@ impl RetrieveService {
     }
 }
 
-/// Waits for `work`, and sends the `pending` response every [`KEEPALIVE_INTERVAL`] until it
+/// Waits for `work`, and sends a pending response with `counts` every [`KEEPALIVE_INTERVAL`] until it
 /// completes.
 async fn with_keepalive<T>(
     request: &DimseRequest,
-    pending: &Command,
+    counts: &SuboperationCounts,
     work: impl Future<Output = T>,
 ) -> io::Result<T> {
     let mut work = std::pin::pin!(work);
@@ -621,7 +703,7 @@ async fn with_keepalive<T>(
         // separate task, so it is never dropped partly written.
         let association = request.association.clone();
         let context_id = request.context_id;
-        let pending = pending.clone();
+        let pending = counts.pending(request);
         let send_task =
             tokio::spawn(async move { association.send(context_id, &pending, None).await });
         let mut send_task = std::pin::pin!(send_task);
@@ -632,6 +714,18 @@ async fn with_keepalive<T>(
                 return Ok(output);
             }
         }
+    }
+}
+
+/// Returns whether the information model of a Query/Retrieve SOP class has `level` (`SPEC: PS3.4
+/// §C.6`).
+fn has_level(sop_class: &str, level: FindLevel) -> bool {
+    const STUDY_ROOT: &str = "1.2.840.10008.5.1.4.1.2.2.";
+    const PATIENT_STUDY_ONLY: &str = "1.2.840.10008.5.1.4.1.2.3.";
+    match level {
+        FindLevel::Patient => !sop_class.starts_with(STUDY_ROOT),
+        FindLevel::Study => true,
+        FindLevel::Series | FindLevel::Instance => !sop_class.starts_with(PATIENT_STUDY_ONLY),
     }
 }
 
@@ -691,9 +785,10 @@ impl InstanceSender<'_> {
                 *id,
             )
         });
-        let (context_id, context) = contexts.first().copied().ok_or_else(|| {
-            format!("the peer accepted no presentation context for SOP Class {class}")
-        })?;
+        let (context_id, context) = contexts
+            .first()
+            .copied()
+            .ok_or_else(|| format!("the receiver rejected SOP Class {class}"))?;
         let rest = Bytes::from(head.split_off(data_offset));
         let data = if context.transfer_syntax == syntax {
             stream::once(async { Ok(rest) }).chain(file).boxed()

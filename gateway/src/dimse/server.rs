@@ -18,9 +18,8 @@ use pacsvault_dicom::{
         AssociationParameters, ContextResult, Event, PDU_BYTES_MAX, PduReader, ProposedContext,
         Rejection,
     },
-    sop_class::{RETIRED, STORAGE},
     tags,
-    transfer_syntax::{self, EXPLICIT_LITTLE, IMPLICIT_LITTLE},
+    transfer_syntax::{EXPLICIT_LITTLE, IMPLICIT_LITTLE},
 };
 use pacsvault_gateway_net::{
     budget::{Account, Reservation},
@@ -54,6 +53,7 @@ use crate::{
     config::{Peer, validate_ae_title},
     gateway::Gateway,
     peer_binding::{ClientCertificate, Connection},
+    validation::{is_storage_class, is_storage_syntax},
 };
 
 /// The largest asynchronous operations window that the gateway negotiates.
@@ -133,13 +133,6 @@ const VIDEO_CLASSES: [&str; 3] = [
 const CONTEXT_ACCEPTED: u8 = 0;
 const ABSTRACT_SYNTAX_NOT_SUPPORTED: u8 = 3;
 const TRANSFER_SYNTAXES_NOT_SUPPORTED: u8 = 4;
-
-/// Returns whether `class` is a storage SOP class. If `accept_private` is set, every UID outside
-/// the DICOM root qualifies.
-pub fn is_storage_class(class: &str, accept_private: bool) -> bool {
-    let is_standard = STORAGE.iter().chain(&RETIRED).any(|(uid, _)| *uid == class);
-    is_standard || (accept_private && !class.starts_with("1.2.840.10008."))
-}
 
 /// The state that the DIMSE listeners share.
 pub struct Server {
@@ -474,14 +467,10 @@ fn select_transfer_syntax(
     if is_storage_class(&proposed.class, peer.accept_private) && !sends_uncompressed {
         // Instances are stored as received, so accept the first supported syntax in the peer's
         // order of preference.
-        let is_supported = |uid: &&String| {
-            transfer_syntax::lookup(uid).is_some()
-                || (peer.accept_private && !uid.starts_with("1.2.840.10008."))
-        };
         return proposed
             .syntaxes
             .iter()
-            .find(is_supported)
+            .find(|uid| is_storage_syntax(uid, peer.accept_private))
             .cloned()
             .ok_or(TRANSFER_SYNTAXES_NOT_SUPPORTED);
     }

@@ -6,7 +6,7 @@
 //! - A failure that a retry can resolve has the status "Out of resources". Permanent failures have
 //!   other statuses.
 
-use std::{io, sync::Arc};
+use std::{fmt::Display, io, sync::Arc};
 
 use bytes::Bytes;
 use futures::{StreamExt, stream};
@@ -22,6 +22,7 @@ use crate::{
     config::Peer,
     gateway::Gateway,
     ingest::{IngestError, IngestOptions, ingest},
+    validation::{AffectedSop, Defect, UID_BYTES_MAX},
 };
 
 /// Handles the C-STORE requests of one association.
@@ -51,9 +52,7 @@ impl StoreService {
             .get_or_try_init(|| self.gateway.check_write_access(&self.peer.tenant))
             .await
         {
-            tracing::warn!(peer = request.association.peer_ae_title, error = %cause, "C-STORE failed");
-            metrics::counter!("pacsvault_gateway_rejected_instances_total", "peer" => self.peer.ae_title.clone())
-                .increment(1);
+            self.record_rejection(&request, &cause);
             // Dropping the receiver discards the data set.
             drop(request.data.take());
             return request
@@ -75,34 +74,52 @@ impl StoreService {
                 )
                 .await;
         };
+        // These UIDs become part of the stored file.
+        let rejection = if class != request.context()?.sop_class {
+            let comment = "the presentation context is for a different SOP Class";
+            Some((status::SOP_CLASS_NOT_SUPPORTED, comment))
+        } else if instance.len() > UID_BYTES_MAX {
+            let comment = "Affected SOP Instance UID is longer than 64 characters";
+            Some((status::CANNOT_UNDERSTAND, comment))
+        } else {
+            None
+        };
+        if let Some((status, comment)) = rejection {
+            self.record_rejection(&request, &comment);
+            drop(data);
+            let response = request.command.response(status).with_comment(comment);
+            return request.respond(&response).await;
+        }
         let meta = Bytes::from(FileMeta::new(&class, &instance, &syntax).encode());
         let file = stream::once(async { Ok(meta) }).chain(data.into_stream());
         let options = IngestOptions {
             peer: &self.peer,
             expected_study: None,
+            command: Some(AffectedSop {
+                class: &class,
+                instance: &instance,
+            }),
         };
         let started_at = std::time::Instant::now();
         let result = ingest(&self.gateway, file, options).await;
         metrics::histogram!("pacsvault_gateway_store_duration_seconds")
             .record(started_at.elapsed());
         let response = match result {
-            Ok(stored) if stored.header.instance.as_str() != instance => {
-                let stored_uid = &stored.header.instance;
-                tracing::warn!(peer = request.association.peer_ae_title, instance, stored_as = %stored_uid, "instance stored, but the SOP Instance UID in its data set differs from the C-STORE command");
-                let response = request.command.response(status::STORED_WITH_MISMATCH);
-                response.with_comment("stored under the SOP Instance UID in the data set")
-            }
             Ok(_) => request.command.response(status::SUCCESS),
             // The transfer failed, so abort the association instead of responding.
             Err(IngestError::Interrupted(error)) => return Err(error),
             Err(error) => {
-                tracing::warn!(peer = request.association.peer_ae_title, error = %error, "C-STORE failed");
-                metrics::counter!("pacsvault_gateway_rejected_instances_total", "peer" => self.peer.ae_title.clone())
-                    .increment(1);
+                self.record_rejection(&request, &error);
                 with_error_comment(request.command.response(error_status(&error)), &error)
             }
         };
         request.respond(&response).await
+    }
+
+    fn record_rejection(&self, request: &DimseRequest, error: &impl Display) {
+        tracing::warn!(peer = request.association.peer_ae_title, %error, "C-STORE failed");
+        metrics::counter!("pacsvault_gateway_rejected_instances_total", "peer" => self.peer.ae_title.clone())
+            .increment(1);
     }
 }
 
@@ -117,7 +134,7 @@ fn with_error_comment(response: Command, error: &IngestError) -> Command {
             "the data set is truncated or corrupt".to_owned()
         }
         IngestError::Unreadable(_) => "the data set is not a DICOM instance".to_owned(),
-        IngestError::Incomplete(_, defect) => defect.to_string(),
+        IngestError::Invalid(_, defect) => defect.to_string(),
         IngestError::StudyMismatch(_) => "the instance belongs to a different study".to_owned(),
         IngestError::Interrupted(_) => "the transfer was interrupted".to_owned(),
         IngestError::Memory(_) => "not enough memory for the header".to_owned(),
@@ -128,9 +145,11 @@ fn with_error_comment(response: Command, error: &IngestError) -> Command {
 /// Maps an error to the status of a C-STORE response.
 fn error_status(error: &IngestError) -> u16 {
     match error {
-        IngestError::StudyMismatch(_) => status::DATA_SET_MISMATCH,
+        IngestError::StudyMismatch(_) | IngestError::Invalid(_, Defect::CommandMismatch(_)) => {
+            status::DATA_SET_MISMATCH
+        }
         IngestError::Memory(_) => status::OUT_OF_RESOURCES,
-        IngestError::Unreadable(_) | IngestError::Incomplete(..) | IngestError::Interrupted(_) => {
+        IngestError::Unreadable(_) | IngestError::Invalid(..) | IngestError::Interrupted(_) => {
             status::CANNOT_UNDERSTAND
         }
         IngestError::Cluster(_, cause) if cause.is_denial() => status::NOT_AUTHORIZED,

@@ -141,9 +141,10 @@ pub fn series_index_entry(input: &[u8]) -> bool {
     // The same bytes pass through the completeness check, whose result must not depend on how they
     // are divided.
     let data_set = input.get(data_offset..).unwrap_or_default();
-    let mut at_once = CompletenessCheck::new(&syntax);
+    let format = transfer_syntax::DataSetFormat::of(&syntax);
+    let mut at_once = CompletenessCheck::new(&syntax, format);
     at_once.feed(data_set);
-    let mut in_pieces = CompletenessCheck::new(&syntax);
+    let mut in_pieces = CompletenessCheck::new(&syntax, format);
     for piece in pieces(data_set) {
         in_pieces.feed(&piece);
     }

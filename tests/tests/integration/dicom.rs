@@ -117,7 +117,7 @@ fn every_sample_round_trips_through_every_protocol() -> anyhow::Result<()> {
             .arg(tools.join("hostile.py"))
             .arg(gateway.dicom_port.to_string());
         eprint!("{}", output(&mut hostile)?);
-        // Some of the samples are malformed, but complete.
+        // The last sample is malformed, but complete.
         ensure_contains(
             &gateway.probe("/metrics")?.1,
             &["pacsvault_gateway_malformed_instances_total{"],

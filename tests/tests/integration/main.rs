@@ -8,6 +8,7 @@ mod cold_tier;
 mod command_line;
 mod dev_cluster;
 mod dicom;
+mod dicom_ingest;
 mod disaster_recovery;
 mod disaster_recovery_buckets;
 mod disasters;

@@ -33,8 +33,9 @@ warnings.filterwarnings("ignore")
 # Send the files unchanged instead of encoding them again.
 _config.STORE_SEND_CHUNKED_DATASET = True
 GATEWAY_AE_TITLE = "PACSVAULT"
-# The samples that pydicom provides as examples of incomplete files.
-INCOMPLETE_SAMPLES = {"MR_truncated.dcm"}
+# The samples that pydicom provides as examples of a truncated file and of a mislabeled transfer syntax.
+INVALID_SAMPLES = {"MR_truncated.dcm", "SC_rgb_jpeg.dcm"}
+SAMPLES_DIR = os.path.join(os.path.dirname(pydicom.__file__), "data", "test_files")
 
 
 class Image:
@@ -57,14 +58,15 @@ class Image:
         stream = io.BytesIO(self.file)
         read_preamble(stream, False)
         _read_file_meta_info(stream)
-        return self.file[stream.tell() :]
+        data = self.file[stream.tell() :]
+        # One deflated sample has an odd length, and is padded for transmission.
+        return data + bytes(len(data) % 2)
 
 
 def load_samples():
     """Returns pydicom's usable sample images in path order. Several files may have the same SOP Instance UID."""
-    root = os.path.join(os.path.dirname(pydicom.__file__), "data", "test_files")
     found = []
-    for folder, _, names in sorted(os.walk(root)):
+    for folder, _, names in sorted(os.walk(SAMPLES_DIR)):
         for name in sorted(names):
             try:
                 found.append(Image(os.path.join(folder, name)))
@@ -98,8 +100,8 @@ def store(port, images):
     print(f"stored {len(images)} images of {len(kinds)} kinds")
 
 
-def check_incomplete(port, address, images):
-    """Checks that C-STORE and STOW-RS reject incomplete instances. The caller checks that they replace nothing."""
+def check_invalid(port, address, images):
+    """Checks that C-STORE and STOW-RS reject invalid instances. The caller checks that they replace nothing."""
     assert images
     association = associate(port, sorted({(image.sop_class, image.syntax) for image in images}))
     for image in images:
@@ -109,7 +111,15 @@ def check_incomplete(port, address, images):
         response = httpx.post(f"{address}/dicom-web/studies", content=image.file, headers=headers, trust_env=False)
         assert response.status_code == 409 and image.uid in response.text, f"{image.name}: {response.text}"
     association.release()
-    print(f"rejected {len(images)} incomplete")
+    print(f"rejected {len(images)} invalid")
+
+
+def store_malformed(address):
+    """Stores a complete sample whose File Meta Information has an incorrect SOP Instance UID."""
+    with open(os.path.join(SAMPLES_DIR, "rtplan.dcm"), "rb") as file:
+        headers = {"Content-Type": "application/dicom"}
+        response = httpx.post(f"{address}/dicom-web/studies", content=file.read(), headers=headers, trust_env=False)
+    response.raise_for_status()
 
 
 def check_get(port, images):
@@ -279,15 +289,16 @@ def main():
     address = sys.argv[2]
     own_port = int(sys.argv[3])
     samples = load_samples()
-    sent = [image for image in samples if image.name not in INCOMPLETE_SAMPLES]
+    sent = [image for image in samples if image.name not in INVALID_SAMPLES]
     store(port, sent)
-    check_incomplete(port, address, [image for image in samples if image.name in INCOMPLETE_SAMPLES])
+    check_invalid(port, address, [image for image in samples if image.name in INVALID_SAMPLES])
     # Some files have the same SOP Instance UID but different content. The last one stored is the current version.
     images = list({image.uid: image for image in sent}.values())
     check_get(port, images)
     check_find(port, images)
     check_move_and_commitment(port, own_port, images)
     check_dicomweb(address, images)
+    store_malformed(address)
 
 
 main()

@@ -109,7 +109,9 @@ impl CommitmentService {
             .0
             .u16(tags::ACTION_TYPE_ID, Encoding::IMPLICIT_LITTLE);
         if action != Some(1) {
-            return Err(command.response(status::NO_SUCH_ACTION));
+            return Err(command
+                .response(status::NO_SUCH_ACTION)
+                .with_comment("Action Type ID must be 1"));
         }
         let bytes = data
             .ok_or_else(|| reject_invalid(InvalidRequest::Malformed))?

@@ -91,7 +91,9 @@ pub(super) async fn send(
                 STORAGE_COMMITMENT_CLASS.to_owned(),
                 vec![EXPLICIT_LITTLE.to_owned(), IMPLICIT_LITTLE.to_owned()],
             )];
-            let connected = connect::connect(&destination, &classes, true).await?;
+            let connected = connect::connect(&destination, &classes, true)
+                .await
+                .map_err(|error| error.to_string())?;
             let association = outgoing.insert(connected).association.clone();
             let context_id = association
                 .request_contexts(STORAGE_COMMITMENT_CLASS)
