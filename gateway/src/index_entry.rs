@@ -56,7 +56,7 @@ pub struct EntryData {
     /// The offset of the pixel data element, or 0 if the instance has none.
     #[serde(rename = "pixels_at")]
     pub pixel_element_offset: u64,
-    /// The offset from which the header has only per-frame data that does not affect rendering: the
+    /// The offset from which the header has only per-frame data that does not affect decoding: the
     /// Per-Frame Functional Groups Sequence or the Extended Offset Table.
     pub frame_tables_offset: Option<u64>,
     /// The Specific Character Set.

@@ -480,7 +480,10 @@ const RESTRICTED_LIBRARIES: &[(&str, &[&str])] = &[
     ("rcgen", &["security"]),
     // Only the gateway has a sandbox for the image decoders.
     ("dicom-pixeldata", &["gateway"]),
-    ("dicom-transfer-syntax-registry", &["gateway"]),
+    ("charls", &["gateway"]),
+    ("jpeg-decoder", &["gateway"]),
+    ("jpeg2k", &["gateway"]),
+    ("jxl-oxide", &["gateway"]),
 ];
 
 /// The crates that the simulator runs. Their non-test code must not contain

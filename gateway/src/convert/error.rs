@@ -19,6 +19,8 @@ pub enum ConvertError {
     Crashed { limit_mib: u64, status: String },
     #[error("the decoder exceeded its time limit of {limit_s} s")]
     TimedOut { limit_s: u64 },
+    #[error("the recipient did not read the converted instance for {limit_s} s")]
+    Stalled { limit_s: u64 },
     #[error("the decoder returned a result that is too large or has the wrong format")]
     InvalidResult,
     /// A decoder never runs without its sandbox.
@@ -34,7 +36,7 @@ impl ConvertError {
     /// Returns whether the cause is the state of the gateway or the cluster, and not the instance.
     pub fn is_temporary(&self) -> bool {
         match self {
-            Self::Unavailable(_) | Self::Read(_) => true,
+            Self::Unavailable(_) | Self::Read(_) | Self::Stalled { .. } => true,
             Self::Overloaded(error) => error.is_retryable(),
             Self::Rejected(_)
             | Self::TooLarge { .. }
@@ -51,7 +53,11 @@ impl ConvertError {
             Self::TimedOut { .. } => Some("timeout"),
             Self::InvalidResult => Some("invalid_result"),
             Self::Unavailable(_) => Some("unavailable"),
-            Self::Rejected(_) | Self::TooLarge { .. } | Self::Read(_) | Self::Overloaded(_) => None,
+            Self::Rejected(_)
+            | Self::TooLarge { .. }
+            | Self::Stalled { .. }
+            | Self::Read(_)
+            | Self::Overloaded(_) => None,
         }
     }
 }

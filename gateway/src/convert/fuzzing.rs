@@ -1,7 +1,7 @@
 //! The entry point through which `tests/fuzz` reaches the part of a conversion that runs outside
 //! the sandbox.
 
-use pacsvault_dicom::transfer_syntax::EXPLICIT_LITTLE;
+use pacsvault_dicom::transfer_syntax::{EXPLICIT_LITTLE, JPEG_LS_LOSSLESS};
 use pacsvault_model::catalog::command::Attribute;
 
 use super::job::{Declared, FrameSelector, Job, Operation, RenderOptions};
@@ -20,7 +20,11 @@ pub fn plan(file: &[u8], attributes: &[Attribute]) -> bool {
         Operation::Transcode {
             target_syntax: EXPLICIT_LITTLE.to_owned(),
         },
+        Operation::Transcode {
+            target_syntax: JPEG_LS_LOSSLESS.to_owned(),
+        },
         Operation::Decode { frame },
+        Operation::Compress { frame },
         Operation::Render {
             frame,
             options: RenderOptions::default(),

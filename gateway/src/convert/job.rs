@@ -13,39 +13,62 @@ use serde::{Deserialize, Serialize};
 use super::{error::ConvertError, sandbox::Limits};
 use crate::gateway::attribute_value;
 
-/// The limit on the size of a deflated data set after it is inflated.
-pub const INFLATED_BYTES_MAX: u64 = 256 << 20;
+pub const NATIVE_TOO_LARGE: &str =
+    "the decoded pixel data exceeds 4 GiB, which an uncompressed transfer syntax cannot contain";
+/// The size of the chunks of a result after the first one.
+pub const CHUNK_BYTES: u64 = 256 << 10;
 /// The length of the prefix of a file that is searched for its transfer syntax and its number of
 /// samples per pixel.
 pub const HEAD_BYTES: usize = 32 << 10;
 
-const MIB: u64 = 1 << 20;
+pub const MIB: u64 = 1 << 20;
 /// Each term of an estimate saturates at this size, so that their sums cannot overflow.
 const TERM_BYTES_MAX: u64 = 1 << 50;
 /// The address space that a decoder process needs for any input: allocator pages, thread stacks and
 /// the DICOM dictionary.
 const BASE_BYTES: u64 = 40 * MIB;
-/// How much of a file is assumed to consist of small elements instead of bulk data.
-const HEADER_BYTES_MAX: u64 = 4 * MIB;
-/// The ratio between the parsed and the encoded size of deeply nested small elements.
-const HEADER_EXPANSION: u64 = 40;
-/// The assumed compression ratio of the attributes in a deflated data set.
-const DEFLATE_RATIO: u64 = 64;
-/// The number of simultaneous copies that the libraries make of the input and the decoded pixels,
-/// including the spare capacity of growing buffers.
-const COPY_COUNT: u64 = 4;
+/// The memory for the attributes that are loaded: lookup tables, functional groups and the icon.
+const ATTRIBUTES_BYTES: u64 = 8 * MIB;
+/// Explicit VRs and delimiters make a data set at most this many times longer.
+const ENCODING_EXPANSION: u64 = 3;
+/// The highest compression ratio of the deflate format.
+const DEFLATE_RATIO_MAX: u64 = 1_032;
+/// The limit on the size of a deflated data set after it is inflated.
+const INFLATED_BYTES_MAX: u64 = 4 << 30;
+/// Compressed noise is larger than the uncompressed frame, but less than this many times.
+const COMPRESSION_EXPANSION: u64 = 2;
+/// The item header and the marker segments of a JPEG-LS frame.
+const JPEG_LS_OVERHEAD_BYTES: u64 = 128;
+/// The first chunk of a transcoded instance holds one frame, plus the available memory divided by
+/// this number. Most instances fit into it, so a failure is known before their transfer starts.
+const FIRST_CHUNK_DIVISOR: u64 = 32;
+/// The number of later chunks that exist at once: one is being filled, one is queued, and the
+/// protocol holds back or sends two.
+const CHUNKS_IN_FLIGHT: u64 = 4;
+/// The number of simultaneous copies of a frame, including the spare capacity of growing buffers.
+const COPY_COUNT: u64 = 6;
 /// The working memory for each sample of one frame. Decoding and resizing keep several 32-bit
 /// copies of it.
 const WORKING_BYTES_PER_SAMPLE: u64 = 32;
-/// The time limit is this value plus one second for each MiB of input and decoded pixels.
+/// The initial time limit is this value plus one second for each MiB of a frame.
 const BASE_TIME_S: u64 = 30;
-const TIME_MAX_S: u64 = 600;
+
+/// The curve of a window (`SPEC: PS3.3 §C.11.2.1.3`).
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum WindowFunction {
+    #[default]
+    Linear,
+    LinearExact,
+    Sigmoid,
+}
 
 /// The options for rendering a frame.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
 pub struct RenderOptions {
     /// The window center and width, which must be finite. `None` uses the values in the instance.
     pub window: Option<(f64, f64)>,
+    /// Applies only to `window`.
+    pub window_function: WindowFunction,
     /// The maximum width and height in pixels.
     pub max_size: Option<(u32, u32)>,
     /// The JPEG quality, from 1 to 100.
@@ -57,11 +80,9 @@ pub struct RenderOptions {
 /// The location of a frame in the input of a decoder process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum FrameSelector {
-    /// The frame is at the end of the input, after a file that ends before its pixel data.
-    Appended {
-        size_bytes: usize,
-        is_encapsulated: bool,
-    },
+    /// The input starts with the frame whose zero-based index is `frame`. A file that ends before
+    /// its pixel data follows.
+    Prepended { frame: u32, size_bytes: usize },
     /// The input is a complete file, and `frame` is a zero-based index.
     InFile { frame: u32 },
 }
@@ -73,6 +94,10 @@ pub enum Operation {
         target_syntax: String,
     },
     Decode {
+        frame: FrameSelector,
+    },
+    /// Encodes a frame as JPEG-LS Lossless.
+    Compress {
         frame: FrameSelector,
     },
     Render {
@@ -137,10 +162,12 @@ impl Declared {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Job {
     pub operation: Operation,
-    /// The approximate size of the input.
-    pub input_bytes: u64,
     /// The size of the largest result that the gateway accepts.
     pub output_bytes_max: u64,
+    /// The gateway delivers nothing until it has this much of the result, or all of it.
+    pub first_chunk_bytes: u64,
+    /// The time limit before any progress. Each MiB of input or output adds one second.
+    pub initial_time_s: u64,
     pub limits: Limits,
 }
 
@@ -161,22 +188,33 @@ impl Job {
         let frame_bytes = product(frame_samples, declared.bytes_per_sample);
         let all_frames_bytes = product(frame_bytes, declared.frame_count);
         let file_bytes = if declared.syntax == transfer_syntax::DEFLATED {
-            let inflated_bytes = product(input_bytes, DEFLATE_RATIO) + all_frames_bytes;
-            inflated_bytes.min(INFLATED_BYTES_MAX).max(input_bytes)
+            product(input_bytes, DEFLATE_RATIO_MAX).min(INFLATED_BYTES_MAX)
         } else {
-            input_bytes
+            input_bytes.min(TERM_BYTES_MAX)
         };
-        let file_bytes = file_bytes.min(TERM_BYTES_MAX);
-        let header_bytes = file_bytes.min(HEADER_BYTES_MAX);
         let is_native = transfer_syntax::has_native_pixel_data(&declared.syntax);
-        let (decoded_bytes, result_bytes) = match &operation {
-            // Explicit VRs make the elements longer.
-            Operation::Transcode { .. } if is_native => (0, file_bytes + header_bytes),
-            Operation::Transcode { .. } => (
-                all_frames_bytes,
-                file_bytes + header_bytes + all_frames_bytes,
-            ),
+        let reencoded_bytes = ENCODING_EXPANSION * file_bytes;
+        // The frame that the process keeps in memory, and the size of the entire result.
+        let (loaded_bytes, result_bytes) = match &operation {
+            Operation::Transcode { target_syntax }
+                if target_syntax == transfer_syntax::JPEG_LS_LOSSLESS =>
+            {
+                let pixel_bytes = COMPRESSION_EXPANSION * all_frames_bytes;
+                let overhead_bytes = product(declared.frame_count, JPEG_LS_OVERHEAD_BYTES);
+                (frame_bytes, reencoded_bytes + pixel_bytes + overhead_bytes)
+            }
+            Operation::Transcode { .. } if is_native => (0, reencoded_bytes),
+            Operation::Transcode { .. } => {
+                // The declared size of other images can be too high, so the process checks them.
+                let is_exact = declared.is_grayscale && declared.bytes_per_sample > 1;
+                if is_exact && all_frames_bytes >= u64::from(u32::MAX) {
+                    return Err(ConvertError::Rejected(NATIVE_TOO_LARGE.to_owned()));
+                }
+                let pixel_bytes = all_frames_bytes.min(u32::MAX.into());
+                (frame_bytes, reencoded_bytes + pixel_bytes)
+            }
             Operation::Decode { .. } => (frame_bytes, frame_bytes),
+            Operation::Compress { .. } => (frame_bytes, COMPRESSION_EXPANSION * frame_bytes),
             Operation::Render { options, .. } => {
                 let viewport_pixels = options.max_size.map_or(u64::MAX, |(width, height)| {
                     u64::from(width) * u64::from(height)
@@ -188,49 +226,50 @@ impl Job {
             }
         };
         let output_bytes_max = result_bytes + MIB;
-
-        // Parsing copies the file once, and the decoded pixels are copied at least once.
-        let needed_bytes = BASE_BYTES + 2 * (file_bytes + decoded_bytes) + output_bytes_max;
-        if needed_bytes > available_bytes {
-            return Err(ConvertError::TooLarge {
-                needed_mib: needed_bytes.div_ceil(MIB),
-                available_mib: available_bytes / MIB,
-            });
+        // A chunk that is not full is the last one.
+        let mut first_chunk_bytes = output_bytes_max + 1;
+        if matches!(operation, Operation::Transcode { .. }) {
+            first_chunk_bytes =
+                first_chunk_bytes.min(loaded_bytes + available_bytes / FIRST_CHUNK_DIVISOR);
         }
-        let working_bytes = if decoded_bytes == 0 {
+        let working_bytes = if loaded_bytes == 0 {
             0
         } else {
             WORKING_BYTES_PER_SAMPLE * frame_samples
         };
-        // Some color spaces require all frames of a complete file to be decoded.
-        let decoded_bytes_max = match &operation {
-            Operation::Decode { frame } | Operation::Render { frame, .. }
-                if !is_native && matches!(frame, FrameSelector::InFile { .. }) =>
-            {
-                all_frames_bytes
-            }
-            _ => decoded_bytes,
-        };
-        let sufficient_bytes = BASE_BYTES
-            + HEADER_EXPANSION * header_bytes
-            + COPY_COUNT * (file_bytes + decoded_bytes_max)
-            + working_bytes;
-        let limits = Limits {
-            memory_bytes: sufficient_bytes.min(available_bytes - output_bytes_max),
-            time_s: TIME_MAX_S.min(BASE_TIME_S + (file_bytes + decoded_bytes) / MIB),
-            allow_threads: Format::of_syntax(&declared.syntax) == Some(Format::Jpeg),
-        };
-        Ok(Self {
+        let initial_time_s = BASE_TIME_S + loaded_bytes / MIB;
+        let mut job = Self {
             operation,
-            input_bytes,
             output_bytes_max,
-            limits,
-        })
+            first_chunk_bytes,
+            initial_time_s,
+            limits: Limits {
+                // Every conversion copies its frame at least once.
+                memory_bytes: BASE_BYTES + 2 * loaded_bytes,
+                time_s: initial_time_s + (file_bytes + output_bytes_max) / MIB,
+                allow_threads: Format::of_syntax(&declared.syntax) == Some(Format::Jpeg),
+            },
+        };
+        if job.total_bytes() > available_bytes {
+            return Err(ConvertError::TooLarge {
+                needed_mib: job.total_bytes().div_ceil(MIB),
+                available_mib: available_bytes / MIB,
+            });
+        }
+        let sufficient_bytes =
+            BASE_BYTES + ATTRIBUTES_BYTES + COPY_COUNT * loaded_bytes + working_bytes;
+        job.limits.memory_bytes = sufficient_bytes.min(available_bytes - job.buffered_bytes_max());
+        Ok(job)
+    }
+
+    /// Returns the most memory that the result occupies in the gateway at any time.
+    pub fn buffered_bytes_max(&self) -> u64 {
+        self.first_chunk_bytes + CHUNKS_IN_FLIGHT * CHUNK_BYTES
     }
 
     /// Returns the memory of the decoder process plus that of the result in the gateway.
     pub fn total_bytes(&self) -> u64 {
-        self.limits.memory_bytes + self.output_bytes_max
+        self.limits.memory_bytes + self.buffered_bytes_max()
     }
 }
 
@@ -274,6 +313,14 @@ mod tests {
         let declared = gray_jpeg_2000(512, 100_000);
         assert!(decode(&declared).is_ok());
         assert!(transcode(&declared, 82).is_err());
+    }
+
+    #[test]
+    fn transcoding_memory_is_independent_of_frame_count() -> anyhow::Result<()> {
+        let short = transcode(&gray_jpeg_2000(512, 100), 10 * MIB)?;
+        let long = transcode(&gray_jpeg_2000(512, 8_000), 800 * MIB)?;
+        assert_eq!(long.total_bytes(), short.total_bytes());
+        Ok(())
     }
 
     #[test]

@@ -7,17 +7,20 @@
 //! | Module | Runs in | Purpose |
 //! |---|---|---|
 //! | `job` | The gateway | Derives the limits from the declared size of the instance |
+//! | `task` | The gateway | Reserves the memory, and delivers the result in chunks |
 //! | `supervisor` | The gateway | Starts the process, and enforces the limits on time and output |
 //! | `worker`, `sandbox` | The decoder process | Confine the process before it reads any input |
-//! | `pixels` | The decoder process | Validates the dimensions, and calls the decoders |
+//! | `pixels` | The decoder process | Reads the instance as a stream, and converts one frame at a time |
 //!
 //! # Invariants
 //!
 //! - The process that holds the keys never decodes pixel data, even if the sandbox is unavailable.
 //! - A decoder process receives one instance, so it can neither read nor alter another one.
 //! - A crash or a hang fails only the request that caused it.
-//! - The memory of the process and of its result is charged to the peer before the process starts.
-//!   Only the result remains charged afterward, even if the peer never reads it.
+//! - The memory of the process and of its buffered result is charged to the peer before the process
+//!   starts. It depends on the size of one frame, and not on the size of the instance.
+//! - The process ends if its peer stops reading. Only the buffered result then remains charged.
+//! - A stream of chunks ends without an error only if the process has succeeded.
 
 mod error;
 #[doc(hidden)]
@@ -26,6 +29,7 @@ mod job;
 mod pixels;
 mod sandbox;
 mod supervisor;
+mod task;
 mod turn;
 mod worker;
 
@@ -33,26 +37,25 @@ use std::io;
 
 use bytes::Bytes;
 pub use error::ConvertError;
-use futures::{StreamExt, TryStreamExt, stream, stream::BoxStream};
-pub use job::RenderOptions;
-use job::{Declared, FrameSelector, HEAD_BYTES, Job, Operation};
-use pacsvault_dicom::{part10::FileMeta, tags, transfer_syntax::EXPLICIT_LITTLE};
+use futures::{StreamExt, stream, stream::BoxStream};
+use job::{Declared, FrameSelector, Operation};
+pub use job::{RenderOptions, WindowFunction};
+use pacsvault_dicom::{
+    part10::FileMeta,
+    tags,
+    transfer_syntax::{DEFLATED, EXPLICIT_LITTLE},
+};
 use pacsvault_gateway_net::budget;
 use pacsvault_model::catalog::{CommittedVersion, command::Attribute};
 pub use pixels::YBR_FULL_422;
-use tokio::task::JoinSet;
+use task::Conversion;
 pub use worker::run_if_requested as run_decoder_process_if_requested;
 
 use crate::gateway::attribute_value;
 
-/// Three seconds are enough for the running conversions of ordinary images to finish.
-static TURNS: turn::Turns = turn::Turns::new(std::time::Duration::from_secs(3));
-
-/// Each conversion reserves at least the largest possible reservation divided by this number. The
-/// memory budget therefore also bounds the number of decoder processes, in total and for each peer.
-const PROCESSES_PER_RESERVATION_MAX: u64 = 8;
 /// An item that is read ahead of a conversion may have at most the size of the largest possible
-/// reservation divided by this number. Sixteen such items fit beside the largest conversion.
+/// reservation divided by this number. Sixteen such items fit beside the largest conversion, and
+/// the result for such an item fits into the first chunk, so its process does not wait for its turn.
 const READ_AHEAD_DIVISOR: u64 = 128;
 
 /// A DICOM file, or a prefix of one, that has not been read yet.
@@ -70,8 +73,8 @@ pub enum FrameSource {
     Extracted {
         /// The bytes of the frame as stored.
         bytes: Bytes,
-        /// Whether the bytes are compressed.
-        is_encapsulated: bool,
+        /// The zero-based frame index, which selects the per-frame functional groups.
+        frame: u32,
     },
     /// The frame offsets are unknown, so the decoder finds the frame in the complete file.
     InFile {
@@ -81,17 +84,14 @@ pub enum FrameSource {
 }
 
 impl FrameSource {
-    /// Returns the location of the frame, and the bytes that follow the file in the input.
+    /// Returns the location of the frame, and the bytes that precede the file in the input.
     fn into_parts(self) -> (FrameSelector, Bytes) {
         match self {
             Self::InFile { frame } => (FrameSelector::InFile { frame }, Bytes::new()),
-            Self::Extracted {
-                bytes,
-                is_encapsulated,
-            } => {
-                let selector = FrameSelector::Appended {
+            Self::Extracted { bytes, frame } => {
+                let selector = FrameSelector::Prepended {
+                    frame,
                     size_bytes: bytes.len(),
-                    is_encapsulated,
                 };
                 (selector, bytes)
             }
@@ -106,7 +106,9 @@ impl FrameSource {
 /// conversion wait for memory until it fails.
 pub fn can_read_instance_ahead(version: &CommittedVersion) -> bool {
     let decoded_bytes = Declared::new(version.attributes(), &[]).all_frames_bytes();
-    can_read_ahead(decoded_bytes.max(version.commit.size_bytes))
+    // The inflated size is unknown.
+    let is_deflated = attribute_value(version.attributes(), tags::TRANSFER_SYNTAX_UID) == DEFLATED;
+    !is_deflated && can_read_ahead(decoded_bytes.max(version.commit.size_bytes))
 }
 
 /// Like [`can_read_instance_ahead`], but for one decoded frame of the instance.
@@ -114,20 +116,45 @@ pub fn can_read_frame_ahead(version: &CommittedVersion) -> bool {
     can_read_ahead(Declared::new(version.attributes(), &[]).frame_bytes())
 }
 
+/// Returns whether the samples of an instance have a size that JPEG-LS supports.
+pub fn can_compress(version: &CommittedVersion) -> bool {
+    ["8", "16"].contains(&attribute_value(version.attributes(), tags::BITS_ALLOCATED))
+}
+
 fn can_read_ahead(size_bytes: u64) -> bool {
     size_bytes <= budget::reservation_bytes_max() / READ_AHEAD_DIVISOR
 }
 
-/// Returns the data set of `file`, encoded in the uncompressed transfer syntax `target_syntax`.
-pub async fn transcode(file: InputFile, target_syntax: &str) -> Result<Bytes, ConvertError> {
+/// Returns the data set of `file`, encoded in `target_syntax`, which is a native transfer syntax or
+/// JPEG-LS Lossless.
+///
+/// # Errors
+///
+/// A failure within the first chunk, which has room for at least one frame, is returned directly. A
+/// later failure is the last item of the stream, and the caller must then abort the transfer.
+pub async fn transcode(
+    file: InputFile,
+    target_syntax: &str,
+) -> Result<BoxStream<'static, io::Result<Bytes>>, ConvertError> {
     let target_syntax = target_syntax.to_owned();
-    convert_in_task(Operation::Transcode { target_syntax }, file, Bytes::new()).await
+    let operation = Operation::Transcode { target_syntax };
+    let mut conversion = Conversion::start(operation, file, Bytes::new());
+    let first = conversion.first_chunk().await?;
+    let rest = stream::unfold(conversion, |mut conversion| async {
+        let chunk = conversion.next_chunk().await?;
+        Some((chunk.map_err(io::Error::other), conversion))
+    });
+    Ok(stream::iter([Ok(first)]).chain(rest.fuse()).boxed())
 }
 
 /// Returns the uncompressed pixel data of a frame, encoded as in Explicit VR Little Endian.
 pub async fn decode_frame(file: InputFile, frame: FrameSource) -> Result<Bytes, ConvertError> {
-    let (frame, appended) = frame.into_parts();
-    convert_in_task(Operation::Decode { frame }, file, appended).await
+    convert_frame(file, frame, |frame| Operation::Decode { frame }).await
+}
+
+/// Returns a frame as a JPEG-LS Lossless codestream.
+pub async fn compress_frame(file: InputFile, frame: FrameSource) -> Result<Bytes, ConvertError> {
+    convert_frame(file, frame, |frame| Operation::Compress { frame }).await
 }
 
 /// Renders a frame as a JPEG or PNG image.
@@ -136,8 +163,17 @@ pub async fn render_frame(
     frame: FrameSource,
     options: RenderOptions,
 ) -> Result<Bytes, ConvertError> {
-    let (frame, appended) = frame.into_parts();
-    convert_in_task(Operation::Render { frame, options }, file, appended).await
+    convert_frame(file, frame, |frame| Operation::Render { frame, options }).await
+}
+
+async fn convert_frame(
+    file: InputFile,
+    frame: FrameSource,
+    operation: impl FnOnce(FrameSelector) -> Operation,
+) -> Result<Bytes, ConvertError> {
+    let (selector, prepended) = frame.into_parts();
+    let mut conversion = Conversion::start(operation(selector), file, prepended);
+    conversion.first_chunk().await
 }
 
 /// Converts an empty instance, so that a host that cannot run the sandbox is reported at startup
@@ -156,59 +192,4 @@ pub async fn check_sandbox() {
              decoding\" in docs/operations/gateway.md"
         );
     }
-}
-
-/// Converts in a separate task. The caller's future is not polled while the peer is not reading, so
-/// a stalled peer could otherwise keep the process and its memory. If the caller's future is
-/// dropped, the `JoinSet` aborts the task.
-async fn convert_in_task(
-    operation: Operation,
-    file: InputFile,
-    appended: Bytes,
-) -> Result<Bytes, ConvertError> {
-    let mut task = JoinSet::new();
-    task.spawn(budget::current_peer().scope(convert(operation, file, appended)));
-    let result = task.join_next().await.and_then(Result::ok);
-    result.ok_or_else(|| ConvertError::Unavailable("the task was canceled".to_owned()))?
-}
-
-async fn convert(
-    operation: Operation,
-    file: InputFile,
-    appended: Bytes,
-) -> Result<Bytes, ConvertError> {
-    let mut head = Vec::new();
-    let mut rest_of_chunk = Bytes::new();
-    let mut chunks = file.chunks.fuse();
-    while head.len() < HEAD_BYTES {
-        let Some(chunk) = chunks.try_next().await.map_err(ConvertError::Read)? else {
-            break;
-        };
-        rest_of_chunk = chunk;
-        let taken_bytes = rest_of_chunk.len().min(HEAD_BYTES - head.len());
-        head.extend_from_slice(&rest_of_chunk.split_to(taken_bytes));
-    }
-    let declared = Declared::new(&file.attributes, &head);
-    let input_bytes = file.size_bytes.saturating_add(appended.len() as u64);
-    // The largest possible reservation would be granted only while the gateway is idle.
-    let available_bytes = budget::reservation_bytes_max() / 8 * 7;
-    let job = Job::plan(operation, &declared, input_bytes, available_bytes)?;
-    let reserved_bytes_min = budget::reservation_bytes_max() / PROCESSES_PER_RESERVATION_MAX;
-    let reservation = budget::reserve(job.total_bytes().max(reserved_bytes_min));
-    let is_large = job.total_bytes() > reserved_bytes_min;
-    let memory = TURNS.reserve(is_large, reservation).await?;
-
-    let input = stream::iter([Ok(head.into()), Ok(rest_of_chunk)])
-        .chain(chunks)
-        .chain(stream::iter([Ok(appended)]));
-    let result = supervisor::run(&job, input.boxed()).await;
-    if let Err(error) = &result
-        && let Some(reason) = error.decoder_failure()
-    {
-        metrics::counter!("pacsvault_gateway_decoder_failures_total", "reason" => reason)
-            .increment(1);
-        let instance = attribute_value(&file.attributes, tags::SOP_INSTANCE_UID);
-        tracing::warn!(%error, instance, "pixel decoder failed");
-    }
-    Ok(memory.attach(result?))
 }

@@ -42,8 +42,8 @@ const UNCONDITIONAL_CALLS: &[libc::c_long] = &[
 pub struct Limits {
     /// The memory that the process may map in addition to its program and libraries.
     pub memory_bytes: u64,
-    /// The gateway enforces this limit on the elapsed time. The kernel enforces it on the CPU time,
-    /// which also ends a process whose gateway has crashed.
+    /// The kernel enforces this limit on the CPU time, which also ends a process whose gateway has
+    /// crashed.
     pub time_s: u64,
     /// Only the JPEG decoder, which is written in safe Rust, needs threads. An exploit in another
     /// decoder therefore cannot exhaust the threads that the gateway needs.

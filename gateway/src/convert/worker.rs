@@ -3,13 +3,13 @@
 //! | Channel | Content |
 //! |---|---|
 //! | Arguments | [`ARGUMENT`], and the [`Job`] as JSON. The job contains no PHI. |
-//! | Standard input | The DICOM file, followed by the frame if it was read separately |
+//! | Standard input | The frame if it was read separately, and then the DICOM file |
 //! | Standard output | The result, which is complete only if the exit status is 0 |
 //! | Standard error | The reason for the failure, if the exit status is [`EXIT_REJECTED`] |
 
 use std::{
     ffi::OsString,
-    io::{self, BufWriter, Read, Write},
+    io::{self, BufReader, BufWriter, Write},
     os::fd::AsFd,
     process::ExitCode,
 };
@@ -23,9 +23,8 @@ pub const EXIT_REJECTED: u8 = 3;
 /// The exit status of a decoder process that cannot confine itself. It has not read any input.
 pub const EXIT_UNCONFINED: u8 = 4;
 
-const OUTPUT_BUFFER_BYTES: usize = 64 << 10;
-/// The space for the elements that a correction adds to a file whose stored size is known.
-const INPUT_MARGIN_BYTES: usize = 64 << 10;
+/// The capacity of a pipe.
+const BUFFER_BYTES: usize = 64 << 10;
 
 /// Performs a conversion and returns the exit status if this process was started as a decoder
 /// process. Otherwise, returns `None`.
@@ -48,7 +47,7 @@ pub fn run_if_requested() -> Option<ExitCode> {
     Some(match convert(&job) {
         Ok(()) => ExitCode::SUCCESS,
         Err(reason) => {
-            eprint!("{reason}");
+            eprint!("{reason:#}");
             EXIT_REJECTED.into()
         }
     })
@@ -62,17 +61,11 @@ fn prepare(job: Option<OsString>) -> anyhow::Result<Job> {
     Ok(job)
 }
 
-fn convert(job: &Job) -> Result<(), String> {
-    let input_bytes = usize::try_from(job.input_bytes).map_err(|error| error.to_string())?;
-    let mut input = Vec::with_capacity(input_bytes + INPUT_MARGIN_BYTES);
-    io::stdin()
-        .read_to_end(&mut input)
-        .map_err(|error| format!("cannot read the instance: {error}"))?;
-    let mut output = BufWriter::with_capacity(OUTPUT_BUFFER_BYTES, RawOutput(io::stdout()));
-    pixels::convert(&job.operation, input.into(), &mut output)?;
-    output
-        .flush()
-        .map_err(|error| format!("cannot write the result: {error}"))
+fn convert(job: &Job) -> anyhow::Result<()> {
+    let mut input = BufReader::with_capacity(BUFFER_BYTES, io::stdin().lock());
+    let mut output = BufWriter::with_capacity(BUFFER_BYTES, RawOutput(io::stdout()));
+    pixels::convert(&job.operation, &mut input, &mut output)?;
+    Ok(output.flush()?)
 }
 
 /// Writes to standard output without its line buffering, which would split binary data.

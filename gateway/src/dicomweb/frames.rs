@@ -14,7 +14,9 @@ use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
 use pacsvault_dicom::{
     part10::FileMeta,
-    transfer_syntax::{self, DEFLATED, EXPLICIT_LITTLE, IMPLICIT_LITTLE, OCTET_STREAM},
+    transfer_syntax::{
+        self, DEFLATED, EXPLICIT_LITTLE, IMPLICIT_LITTLE, JPEG_LS_LOSSLESS, OCTET_STREAM,
+    },
 };
 use pacsvault_model::catalog::CommittedVersion;
 use pacsvault_ports::peer::RequestError;
@@ -37,6 +39,7 @@ pub const FRAMES_MAX: usize = 10_000;
 const FRAME_READ_CONCURRENCY: usize = 8;
 /// Fewer frames are read concurrently if together they would exceed this size.
 const FRAME_READ_AHEAD_BYTES: u64 = 16 << 20;
+const JPEG_LS_MEDIA_TYPE: &str = "image/jls";
 
 /// An instance whose frames have been located.
 pub struct Image {
@@ -50,7 +53,14 @@ pub struct Image {
 struct Representation<'a> {
     media_type: &'static str,
     syntax: &'a str,
-    is_decoded: bool,
+    coding: Coding,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Coding {
+    Stored,
+    Decoded,
+    JpegLs,
 }
 
 impl Image {
@@ -112,6 +122,7 @@ impl Image {
     pub async fn decoder_input(
         &self,
         index: u32,
+        needs_frame_groups: bool,
     ) -> Result<(convert::InputFile, convert::FrameSource), RequestError> {
         let entry = &self.entry;
         if entry.frames.frame_count().is_none() {
@@ -119,10 +130,10 @@ impl Image {
             let file = self.input_file(Bytes::new(), file).await?;
             return Ok((file, convert::FrameSource::InFile { frame: index }));
         }
-        // The per-frame attributes grow with the number of frames, and the cost of one frame must
-        // not.
+        // The per-frame attributes grow with the number of frames, so they are read only if needed.
         let header_end = entry
             .frame_tables_offset
+            .filter(|_| !needs_frame_groups)
             .unwrap_or(entry.pixel_element_offset);
         let header_bytes = header_end.saturating_sub(entry.data_offset);
         let syntax = match entry.syntax.as_str() {
@@ -137,7 +148,7 @@ impl Image {
         )?;
         let frame = convert::FrameSource::Extracted {
             bytes,
-            is_encapsulated: !transfer_syntax::has_native_pixel_data(syntax),
+            frame: index,
         };
         Ok((file, frame))
     }
@@ -156,14 +167,17 @@ impl Image {
         })
     }
 
-    async fn load_frame(&self, number: u32, is_decoded: bool) -> Result<Bytes, HttpError> {
-        if !is_decoded {
+    async fn load_frame(&self, number: u32, coding: Coding) -> Result<Bytes, HttpError> {
+        if coding == Coding::Stored {
             return Ok(self.read_frame(number - 1).await?);
         }
-        let (file, frame) = self.decoder_input(number - 1).await?;
-        convert::decode_frame(file, frame)
-            .await
-            .map_err(conversion_failed)
+        let (file, frame) = self.decoder_input(number - 1, false).await?;
+        let converted = if coding == Coding::JpegLs {
+            convert::compress_frame(file, frame).await
+        } else {
+            convert::decode_frame(file, frame).await
+        };
+        converted.map_err(conversion_failed)
     }
 }
 
@@ -207,11 +221,11 @@ pub async fn frames_response(
     image.check_frame_numbers(&numbers)?;
     let layout = &image.entry.frames;
     let is_located = layout.frame_count().is_some();
+    let can_compress = convert::can_compress(&image.version);
     let select = |media| {
-        Some((
-            media,
-            representation(media, &image.entry.syntax, is_located)?,
-        ))
+        let selected = representation(media, &image.entry.syntax, is_located)
+            .filter(|selected| can_compress || selected.coding != Coding::JpegLs);
+        Some((media, selected?))
     };
     let (media, selected) = media_ranges
         .iter()
@@ -225,15 +239,15 @@ pub async fn frames_response(
             ))
         })?;
     let media_type = selected.media_type;
-    let is_decoded = selected.is_decoded;
+    let coding = selected.coding;
     let content_type = with_transfer_syntax(media_type, selected.syntax);
     if let ([number], false) = (numbers.as_slice(), media.is_multipart()) {
-        let bytes = image.load_frame(*number, is_decoded).await?;
+        let bytes = image.load_frame(*number, coding).await?;
         return Ok(([(header::CONTENT_TYPE, content_type)], bytes).into_response());
     }
     let frame_bytes = |number: &u32| layout.frame_bytes((number - 1).into());
     let largest_frame_bytes = numbers.iter().map(frame_bytes).max().unwrap_or(0);
-    let concurrency = if !is_decoded || convert::can_read_frame_ahead(&image.version) {
+    let concurrency = if coding == Coding::Stored || convert::can_read_frame_ahead(&image.version) {
         usize::try_from(FRAME_READ_AHEAD_BYTES / largest_frame_bytes.max(1))
             .map_or(1, |count| count.clamp(1, FRAME_READ_CONCURRENCY))
     } else {
@@ -246,7 +260,7 @@ pub async fn frames_response(
         let content_type = content_type.clone();
         let location = format!("{location}/frames/{number}");
         async move {
-            let bytes = image.load_frame(number, is_decoded).await?;
+            let bytes = image.load_frame(number, coding).await?;
             Ok::<_, HttpError>(Part {
                 content_type,
                 location,
@@ -268,7 +282,7 @@ pub async fn frames_response(
 }
 
 /// Determines how frames in `stored_syntax` are served for `media`, if that is possible. Frames
-/// that have not been located can only be decoded.
+/// that have not been located can only be converted.
 fn representation<'a>(
     media: &MediaRange,
     stored_syntax: &'a str,
@@ -289,9 +303,20 @@ fn representation<'a>(
             return Some(Representation {
                 media_type,
                 syntax: stored_syntax,
-                is_decoded: false,
+                coding: Coding::Stored,
             });
         }
+    }
+    // Compression takes time, so a wildcard does not select it.
+    let names_jpeg_ls =
+        media.content_type() == JPEG_LS_MEDIA_TYPE || requested_syntax == Some(JPEG_LS_LOSSLESS);
+    if names_jpeg_ls && media.accepts(JPEG_LS_MEDIA_TYPE) && media.accepts_syntax(JPEG_LS_LOSSLESS)
+    {
+        return transfer_syntax::is_decodable(stored_syntax).then_some(Representation {
+            media_type: JPEG_LS_MEDIA_TYPE,
+            syntax: JPEG_LS_LOSSLESS,
+            coding: Coding::JpegLs,
+        });
     }
     // The pixel data of these two transfer syntaxes is identical.
     let syntax = [EXPLICIT_LITTLE, IMPLICIT_LITTLE]
@@ -301,7 +326,11 @@ fn representation<'a>(
     is_possible.then_some(Representation {
         media_type: OCTET_STREAM,
         syntax,
-        is_decoded: !(is_native && is_located),
+        coding: if is_native && is_located {
+            Coding::Stored
+        } else {
+            Coding::Decoded
+        },
     })
 }
 
@@ -315,6 +344,7 @@ mod tests {
     fn frames_are_sent_only_in_a_requested_transfer_syntax() {
         let lossless = "1.2.840.10008.1.2.4.70";
         let uncompressed = Some((OCTET_STREAM, EXPLICIT_LITTLE));
+        let jpeg_ls = Some(("image/jls", JPEG_LS_LOSSLESS));
         for (stored, media_type, syntax, expected) in [
             (JPEG, "*/*", "", Some(("image/jpeg", JPEG))),
             (JPEG, "image/jpeg", JPEG, Some(("image/jpeg", JPEG))),
@@ -326,6 +356,9 @@ mod tests {
             (JPEG, "*/*", EXPLICIT_LITTLE, uncompressed),
             (IMPLICIT_LITTLE, OCTET_STREAM, "*", uncompressed),
             (EXPLICIT_LITTLE, OCTET_STREAM, JPEG, None),
+            (EXPLICIT_LITTLE, "*/*", "", uncompressed),
+            (EXPLICIT_LITTLE, "image/jls", "", jpeg_ls),
+            (JPEG, "*/*", JPEG_LS_LOSSLESS, jpeg_ls),
         ] {
             let mut media = MediaRange::of(media_type);
             media.transfer_syntax = (!syntax.is_empty()).then(|| syntax.to_owned());

@@ -20,7 +20,7 @@ use super::{
     video,
 };
 use crate::{
-    convert::{self, RenderOptions},
+    convert::{self, RenderOptions, WindowFunction},
     frame_layout::FrameLayout,
 };
 
@@ -74,8 +74,17 @@ pub async fn thumbnail_handler(
 /// Parses the `window`, `viewport` and `quality` query parameters (`SPEC: PS3.18 §8.3.5.1`).
 pub fn parse_render_options(query: &[(String, String)]) -> Result<RenderOptions, HttpError> {
     let quality = parameter(query, "quality").map(parse_quality).transpose()?;
+    let window = parameter(query, "window");
     Ok(RenderOptions {
-        window: parameter(query, "window").map(parse_window).transpose()?,
+        window: window.map(parse_window).transpose()?,
+        window_function: match window
+            .and_then(|text| text.split(',').nth(2))
+            .map(str::trim)
+        {
+            Some("linear-exact") => WindowFunction::LinearExact,
+            Some("sigmoid") => WindowFunction::Sigmoid,
+            _ => WindowFunction::Linear,
+        },
         max_size: parameter(query, "viewport")
             .map(parse_viewport)
             .transpose()?,
@@ -144,7 +153,12 @@ async fn render(
     }
     image.check_frame_numbers(numbers)?;
     options.png = media_type == PNG;
-    let (file, frame) = image.decoder_input(numbers[0] - 1).await?;
+    // Only a grayscale frame can have its own rescale and window. A match in another attribute
+    // merely makes the input longer.
+    let needs_frame_groups = image.entry.metadata.get().contains("MONOCHROME");
+    let (file, frame) = image
+        .decoder_input(numbers[0] - 1, needs_frame_groups)
+        .await?;
     let rendered = convert::render_frame(file, frame, options).await;
     let bytes = rendered.map_err(conversion_failed)?;
     Ok(([(header::CONTENT_TYPE, media_type)], bytes).into_response())

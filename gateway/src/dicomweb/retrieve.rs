@@ -77,10 +77,20 @@ impl SyntaxChoice {
             Self::Stored => stored_syntax,
             Self::Default if keeps_syntax_by_default(version, stored_syntax) => stored_syntax,
             Self::Default => transfer_syntax::EXPLICIT_LITTLE,
+            // JPEG-LS applies only to images, but a report must not be missing from their study.
+            Self::Named(syntax)
+                if syntax == transfer_syntax::JPEG_LS_LOSSLESS && !is_image(version) =>
+            {
+                transfer_syntax::EXPLICIT_LITTLE
+            }
             Self::Named(syntax) => syntax,
         };
         (syntax != stored_syntax).then(|| syntax.to_owned())
     }
+}
+
+fn is_image(version: &CommittedVersion) -> bool {
+    !attribute_value(version.attributes(), tags::BITS_ALLOCATED).is_empty()
 }
 
 /// The default transfer syntax is Explicit VR Little Endian, unless the pixel data is available only
@@ -209,11 +219,11 @@ fn has_patient_mismatch(instances: &[CommittedVersion], correction: &[Attribute]
 /// may be `*`. The conversion itself can still fail.
 fn can_provide(version: &CommittedVersion, syntax: &str) -> bool {
     let stored_syntax = attribute_value(version.attributes(), tags::TRANSFER_SYNTAX_UID);
-    let can_encode = [
-        transfer_syntax::EXPLICIT_LITTLE,
-        transfer_syntax::IMPLICIT_LITTLE,
-    ]
-    .contains(&syntax);
+    let can_encode = match syntax {
+        transfer_syntax::EXPLICIT_LITTLE | transfer_syntax::IMPLICIT_LITTLE => true,
+        transfer_syntax::JPEG_LS_LOSSLESS => !is_image(version) || convert::can_compress(version),
+        _ => false,
+    };
     syntax == "*"
         || syntax == stored_syntax
         || (can_encode && transfer_syntax::is_decodable(stored_syntax))
@@ -292,7 +302,7 @@ async fn instance_part(
         &target_syntax,
     )
     .encode();
-    let content = stream::iter([Ok(Bytes::from(meta)), Ok(data)]).boxed();
+    let content = stream::iter([Ok(Bytes::from(meta))]).chain(data).boxed();
     Ok(Part {
         content_type: with_transfer_syntax(DICOM_MEDIA_TYPE, &target_syntax),
         location,

@@ -802,7 +802,7 @@ impl InstanceSender<'_> {
             }
             head.extend_from_slice(&rest);
             let chunks = stream::once(async { Ok(head.into()) }).chain(file).boxed();
-            let data = convert::transcode(
+            convert::transcode(
                 convert::InputFile {
                     chunks,
                     size_bytes: version.commit.size_bytes,
@@ -811,8 +811,7 @@ impl InstanceSender<'_> {
                 &context.transfer_syntax,
             )
             .await
-            .map_err(|error| error.to_string())?;
-            stream::once(async { Ok(data) }).boxed()
+            .map_err(|error| error.to_string())?
         };
         let command = |message_id| {
             let command = Command::request(field::C_STORE, message_id).with_medium_priority();
