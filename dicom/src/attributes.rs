@@ -1,7 +1,7 @@
 //! The attributes that the catalog indexes: the query keys of the study, series and instance levels
 //! (`SPEC: PS3.4 §C.6.2`), and the attributes that are needed to decode an instance.
 
-use crate::tags;
+use crate::{request_attributes::ITEM_TAGS, tags};
 
 /// The value representation (VR) of an indexed attribute, which determines how its value is encoded
 /// and matched (`SPEC: PS3.5 §6.2`).
@@ -67,6 +67,15 @@ pub struct IndexedAttribute {
     pub level: Level,
 }
 
+impl IndexedAttribute {
+    /// Returns the sequence that contains the attribute, or `None` for a top-level attribute.
+    pub fn sequence(&self) -> Option<u32> {
+        ITEM_TAGS
+            .contains(&self.tag)
+            .then_some(tags::REQUEST_ATTRIBUTES_SEQUENCE)
+    }
+}
+
 const fn row(tag: u32, keyword: &'static str, vr: Vr, level: Level) -> IndexedAttribute {
     IndexedAttribute {
         tag,
@@ -77,7 +86,7 @@ const fn row(tag: u32, keyword: &'static str, vr: Vr, level: Level) -> IndexedAt
 }
 
 /// The attributes that the catalog stores for each instance, sorted by tag.
-pub const INDEXED: [IndexedAttribute; 32] = [
+pub const INDEXED: [IndexedAttribute; 38] = [
     row(
         tags::TRANSFER_SYNTAX_UID,
         "TransferSyntaxUID",
@@ -122,6 +131,13 @@ pub const INDEXED: [IndexedAttribute; 32] = [
         Level::Study,
     ),
     row(
+        tags::TIMEZONE_OFFSET_FROM_UTC,
+        "TimezoneOffsetFromUTC",
+        Vr::Sh,
+        Level::Series,
+    ),
+    row(tags::STATION_NAME, "StationName", Vr::Sh, Level::Series),
+    row(
         tags::STUDY_DESCRIPTION,
         "StudyDescription",
         Vr::Lo,
@@ -155,6 +171,7 @@ pub const INDEXED: [IndexedAttribute; 32] = [
         Vr::Cs,
         Level::Series,
     ),
+    row(tags::PROTOCOL_NAME, "ProtocolName", Vr::Lo, Level::Series),
     row(
         tags::STUDY_INSTANCE_UID,
         "StudyInstanceUID",
@@ -190,16 +207,34 @@ pub const INDEXED: [IndexedAttribute; 32] = [
         Level::Instance,
     ),
     row(
+        tags::SCHEDULED_PROCEDURE_STEP_ID,
+        "ScheduledProcedureStepID",
+        Vr::Sh,
+        Level::Series,
+    ),
+    row(
         tags::PERFORMED_PROCEDURE_STEP_START_DATE,
         "PerformedProcedureStepStartDate",
         Vr::Da,
+        Level::Series,
+    ),
+    row(
+        tags::PERFORMED_PROCEDURE_STEP_START_TIME,
+        "PerformedProcedureStepStartTime",
+        Vr::Tm,
+        Level::Series,
+    ),
+    row(
+        tags::REQUESTED_PROCEDURE_ID,
+        "RequestedProcedureID",
+        Vr::Sh,
         Level::Series,
     ),
 ];
 
 /// Attributes that are computed for query responses and are not stored in any instance (`SPEC:
 /// PS3.4 §C.3.4`).
-pub const COMPUTED: [IndexedAttribute; 5] = [
+pub const COMPUTED: [IndexedAttribute; 6] = [
     row(
         tags::MODALITIES_IN_STUDY,
         "ModalitiesInStudy",
@@ -211,6 +246,12 @@ pub const COMPUTED: [IndexedAttribute; 5] = [
         "SOPClassesInStudy",
         Vr::Ui,
         Level::Study,
+    ),
+    row(
+        tags::AVAILABLE_TRANSFER_SYNTAX_UID,
+        "AvailableTransferSyntaxUID",
+        Vr::Ui,
+        Level::Instance,
     ),
     row(
         tags::NUMBER_OF_STUDY_RELATED_SERIES,
@@ -231,6 +272,20 @@ pub const COMPUTED: [IndexedAttribute; 5] = [
         Level::Series,
     ),
 ];
+
+/// Returns the keys of C-FIND and QIDO-RS. The other indexed attributes describe how the values of
+/// an instance are encoded.
+pub fn query_keys() -> impl Iterator<Item = &'static IndexedAttribute> {
+    const ENCODING_TAGS: [u32; 3] = [
+        tags::TRANSFER_SYNTAX_UID,
+        tags::SPECIFIC_CHARACTER_SET,
+        tags::TIMEZONE_OFFSET_FROM_UTC,
+    ];
+    INDEXED
+        .iter()
+        .chain(&COMPUTED)
+        .filter(|attribute| !ENCODING_TAGS.contains(&attribute.tag))
+}
 
 /// Looks up a tag in [`INDEXED`].
 pub(crate) fn lookup_indexed(tag: u32) -> Option<&'static IndexedAttribute> {

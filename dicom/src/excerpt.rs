@@ -1,5 +1,5 @@
 //! Reads selected attributes of a file, including attributes inside sequences. They are used to
-//! build DICOMDIR records.
+//! build DICOMDIR records and to index sequences.
 //!
 //! # Invariants
 //!
@@ -16,9 +16,14 @@ use std::{
 
 use crate::{
     charset::Charset,
+    encoding::Encoding,
     error::Error,
     header::{FilePrefix, open, to_decimal_text, trimmed_text},
-    parser::{element::ElementHeader, lenient::LenientReader},
+    parser::{
+        element::ElementHeader,
+        lenient::LenientReader,
+        stream::{Stream, WINDOW_BYTES},
+    },
     tags,
     vr::VrCode,
 };
@@ -81,6 +86,29 @@ pub fn excerpt<'a>(
     Ok((prefix, values))
 }
 
+/// Reads the items of the next element, which is the sequence `key`, without consuming it. Only the
+/// first [`WINDOW_BYTES`] of the sequence are examined.
+pub(crate) fn peek_items(
+    elements: &mut LenientReader<'_>,
+    sequence: ElementHeader,
+    key: &Key,
+    charset: Charset,
+) -> io::Result<Vec<Values>> {
+    let encoding = match sequence.vr {
+        // `SPEC: PS3.5 §6.2.2`
+        Some([b'U', b'N']) => Encoding::IMPLICIT_LITTLE,
+        _ => elements.encoding,
+    };
+    let size_bytes = usize::try_from(sequence.total_bytes()).unwrap_or(usize::MAX);
+    let bytes = elements.stream.peek(size_bytes.min(WINDOW_BYTES))?;
+    let mut reader = Reader {
+        elements: LenientReader::new(Stream::new(bytes, bytes.len() as u64)),
+        remaining_elements: ELEMENTS_MAX,
+    };
+    reader.elements.encoding = encoding;
+    reader.read_items(key, sequence, charset)
+}
+
 struct Reader<'a> {
     elements: LenientReader<'a>,
     /// The number of elements and items that can still be retained.
@@ -119,7 +147,7 @@ impl Reader<'_> {
                     None
                 }
                 Some(key) if &key.vr() == b"SQ" && is_sequence => {
-                    Some(self.read_items(key, element, charset)?)
+                    Some(Value::Items(self.read_items(key, element, charset)?))
                 }
                 Some(key) if &key.vr() != b"SQ" && !element.has_undefined_length() => {
                     self.read_text(key, element, charset)?
@@ -140,7 +168,7 @@ impl Reader<'_> {
         key: &Key,
         sequence: ElementHeader,
         charset: Charset,
-    ) -> io::Result<Value> {
+    ) -> io::Result<Vec<Values>> {
         let end = self.elements.enter(sequence)?;
         let mut items = Vec::new();
         while let Some(item) = self
@@ -155,7 +183,7 @@ impl Reader<'_> {
                 items.push(values);
             }
         }
-        Ok(Value::Items(items))
+        Ok(items)
     }
 
     fn read_text(

@@ -21,6 +21,7 @@ use crate::{
     charset::Charset,
     encoding::Encoding,
     error::{Error, UNRECOGNIZED_FORMAT},
+    excerpt::{Values, peek_items},
     parser::{
         completeness::CompletenessCheck,
         element::ElementHeader,
@@ -28,13 +29,15 @@ use crate::{
         stream::{Stream, WINDOW_BYTES},
     },
     part10::{self, MAGIC, META_OFFSET, PREAMBLE_BYTES},
-    sop_class, tags,
+    request_attributes, sop_class, tags,
     transfer_syntax::{self, DataSetFormat},
 };
 
 /// The maximum size of a decoded value. Longer values are truncated at a character boundary,
 /// because the index is used for search and not for display.
 const VALUE_BYTES_MAX: usize = 500;
+/// The maximum size of a date, a time or a number. A valid one has at most 16 bytes.
+const NUMERIC_VALUE_BYTES_MAX: usize = 128;
 /// The maximum number of encoded bytes that are read from one value. This is enough for
 /// [`VALUE_BYTES_MAX`] in every character set.
 const RAW_BYTES_MAX: usize = 2048;
@@ -67,7 +70,15 @@ const OTHER_FORMATS: [(&[u8], &str); 9] = [
     (b"MZ", "a Windows executable"),
 ];
 // The indexed values of one instance must fit within the catalog's limit.
-const _: () = assert!(INDEXED.len() * (VALUE_BYTES_MAX + 4) <= ATTRIBUTES_BYTES_MAX);
+const _: () = {
+    let mut total_bytes = 0;
+    let mut index = 0;
+    while index < INDEXED.len() {
+        total_bytes += value_bytes_max(INDEXED[index].vr) + 4;
+        index += 1;
+    }
+    assert!(total_bytes <= ATTRIBUTES_BYTES_MAX);
+};
 
 /// The identity and the indexed attributes of an instance.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -325,6 +336,8 @@ fn detect_encoding<'a>(
 #[derive(Default)]
 struct HeaderBuilder {
     raw_values: BTreeMap<u32, Vec<u8>>,
+    /// The items of the first Request Attributes Sequence.
+    request_items: Option<Vec<Values>>,
     /// The offset at which truncation or corruption stopped the scan.
     damaged_at: Option<u64>,
     warnings: Vec<String>,
@@ -467,7 +480,13 @@ impl HeaderBuilder {
         elements: &mut LenientReader<'_>,
         element: ElementHeader,
     ) -> io::Result<bool> {
-        let attribute = lookup_indexed(element.tag).filter(|_| !element.has_undefined_length());
+        let key = &request_attributes::SEQUENCE_KEY;
+        if element.tag == key.tag && self.request_items.is_none() {
+            let charset = Charset::parse(&self.declared_charset()).0;
+            self.request_items = Some(peek_items(elements, element, key, charset)?);
+        }
+        let attribute = lookup_indexed(element.tag)
+            .filter(|attribute| attribute.sequence().is_none() && !element.has_undefined_length());
         let Some(attribute) = attribute else {
             return Ok(element.tag != 0 && elements.skip(element)?);
         };
@@ -485,6 +504,13 @@ impl HeaderBuilder {
             },
         );
         Ok(true)
+    }
+
+    fn declared_charset(&self) -> String {
+        self.raw_values
+            .get(&tags::SPECIFIC_CHARACTER_SET)
+            .map(|value| trimmed_text(value))
+            .unwrap_or_default()
     }
 
     fn has_key(&self) -> bool {
@@ -535,6 +561,8 @@ impl HeaderBuilder {
                 at: self.damaged_at.unwrap_or_default(),
             });
         };
+        let declared = self.declared_charset();
+        let (charset, unknown) = Charset::parse(&declared);
         let mut warnings = self.warnings;
         if let Some(name) = self.ambiguous_uid {
             warnings.push(format!(
@@ -551,22 +579,18 @@ impl HeaderBuilder {
                 ));
             }
         }
-        let declared = self
-            .raw_values
-            .get(&tags::SPECIFIC_CHARACTER_SET)
-            .map(|value| trimmed_text(value))
-            .unwrap_or_default();
-        let (charset, unknown) = Charset::parse(&declared);
         if let Some(name) = unknown {
             let name: String = name.chars().take(32).collect();
             warnings.push(format!(
                 "unknown Specific Character Set {name:?}; names may be decoded incorrectly"
             ));
         }
-        let mut attributes = Vec::new();
+        let request_items = self.request_items.unwrap_or_default();
+        let mut attributes = request_attributes::flatten(&request_items, VALUE_BYTES_MAX);
         let mut invalid_keywords = Vec::new();
         for (tag, value) in &self.raw_values {
-            let is_name = lookup_indexed(*tag).is_some_and(|attribute| attribute.vr == Vr::Pn);
+            let vr = lookup_indexed(*tag).map_or(Vr::Lo, |attribute| attribute.vr);
+            let is_name = vr == Vr::Pn;
             let (text, is_valid) = charset.decode(value, is_name);
             if !is_valid {
                 invalid_keywords.push(keyword(*tag));
@@ -575,11 +599,12 @@ impl HeaderBuilder {
             let text = text
                 .trim()
                 .trim_end_matches(if is_name { '=' } else { ' ' });
-            let value = truncate_value(text).to_owned();
+            let value = truncate_value(text, vr).to_owned();
             if !value.is_empty() {
                 attributes.push(Attribute { tag: *tag, value });
             }
         }
+        attributes.sort_by_key(|attribute| attribute.tag);
         if !invalid_keywords.is_empty() {
             let names = invalid_keywords.join(", ");
             warnings.push(format!(
@@ -630,8 +655,15 @@ pub(crate) fn trimmed_text(value: &[u8]) -> String {
         .to_owned()
 }
 
-fn truncate_value(text: &str) -> &str {
-    let mut end = text.len().min(VALUE_BYTES_MAX);
+const fn value_bytes_max(vr: Vr) -> usize {
+    match vr {
+        Vr::As | Vr::Da | Vr::Is | Vr::Tm | Vr::Us => NUMERIC_VALUE_BYTES_MAX,
+        Vr::Cs | Vr::Lo | Vr::Pn | Vr::Sh | Vr::Ui => VALUE_BYTES_MAX,
+    }
+}
+
+fn truncate_value(text: &str, vr: Vr) -> &str {
+    let mut end = text.len().min(value_bytes_max(vr));
     while !text.is_char_boundary(end) {
         end -= 1;
     }

@@ -9,14 +9,14 @@
 
 pub mod stream;
 
-use pacsvault_model::{catalog::command::Attribute, ids::Uid};
+use pacsvault_model::catalog::command::Attribute;
 use serde_json::{Map, Number, Value as Json, json};
 
 use crate::{
     charset::Charset,
     encoding::Encoding,
     tags::{self, vr_of},
-    transfer_syntax::{self, EXPLICIT_LITTLE},
+    transfer_syntax,
     vr::VrCode,
 };
 
@@ -119,14 +119,11 @@ fn decode_values(
 
 /// Returns the JSON member Available Transfer Syntax UID for an instance that is stored in
 /// `stored_syntax`. The stored transfer syntax comes first.
-pub fn available_transfer_syntaxes(stored_syntax: &str) -> (String, Json) {
+pub(crate) fn available_transfer_syntaxes(stored_syntax: &str) -> (String, Json) {
     let tag = tags::AVAILABLE_TRANSFER_SYNTAX_UID;
-    if stored_syntax.parse::<Uid>().is_err() {
+    let syntaxes = transfer_syntax::available(stored_syntax);
+    if syntaxes.is_empty() {
         return empty(tag);
-    }
-    let mut syntaxes = vec![stored_syntax];
-    if stored_syntax != EXPLICIT_LITTLE && transfer_syntax::is_decodable(stored_syntax) {
-        syntaxes.push(EXPLICIT_LITTLE);
     }
     (tag_key(tag), json!({"vr": "UI", "Value": syntaxes}))
 }

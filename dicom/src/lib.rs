@@ -6,7 +6,7 @@
 //! | Dictionary | [`tags`], [`vr`], [`transfer_syntax`], [`sop_class`] |
 //! | Reading | [`parser`], [`read_file`], [`excerpt`], [`charset`], [`codestream`] |
 //! | Writing | [`writer`], [`part10`], [`dicomdir`], [`json`] |
-//! | Data sets and queries | [`dataset`], [`matching`], [`correction`] |
+//! | Data sets and queries | [`dataset`], [`date_time`], [`matching`], [`query`], [`request_attributes`], [`correction`] |
 //! | Network | [`pdu`] |
 //!
 //! [`read_file`] returns the three UIDs that form the key of an instance, and the attributes that
@@ -44,6 +44,7 @@ pub mod charset;
 pub mod codestream;
 pub mod correction;
 pub mod dataset;
+pub mod date_time;
 pub mod dicomdir;
 mod encoding;
 mod error;
@@ -55,6 +56,8 @@ pub mod parser;
 pub mod part10;
 mod patient;
 pub mod pdu;
+pub mod query;
+pub mod request_attributes;
 pub mod sop_class;
 pub mod tags;
 pub mod transfer_syntax;
@@ -63,7 +66,7 @@ pub mod writer;
 
 pub use attributes::{
     COMPUTED, INDEXED, IndexedAttribute, Level, Vr, keyword, lookup_searchable,
-    lookup_searchable_by_name,
+    lookup_searchable_by_name, query_keys,
 };
 pub use encoding::{Encoding, UNDEFINED_LENGTH};
 pub use error::Error;

@@ -7,22 +7,30 @@
 //! - The time to match a pattern is at most proportional to its length times the length of the
 //!   value, regardless of the number of wildcards.
 
+use std::ops::RangeInclusive;
+
+use chrono::{NaiveDate, NaiveTime};
 use unicode_normalization::UnicodeNormalization;
 
-use crate::attributes::{IndexedAttribute, Vr};
+use crate::{
+    attributes::{IndexedAttribute, Vr},
+    date_time::{RangeKey, parse_date, parse_date_key, parse_time, parse_time_key},
+};
 
 /// The maximum number of values in one key. It allows for long, machine-generated lists of UIDs.
 const VALUES_MAX: usize = 10_000;
-/// Sorts after every digit, period and colon. Appending it to an upper bound includes every value
-/// that starts with that bound.
-const UPPER_BOUND_SUFFIX: char = '~';
+/// The number of component groups of a person name.
+const NAME_GROUPS: usize = 3;
+/// The number of components in one group of a person name.
+const NAME_COMPONENTS: usize = 5;
+pub(crate) const REVERSED_RANGE: &str = "the range ends before it starts";
 
 /// The value of a query key is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("invalid {keyword}: {reason}")]
 pub struct InvalidQueryKey {
     /// The keyword of the attribute.
-    pub keyword: &'static str,
+    pub keyword: String,
     pub reason: String,
 }
 
@@ -38,11 +46,18 @@ pub enum AttributeMatcher {
     /// match any component group (alphabetic, ideographic or phonetic). With several patterns, each
     /// must match the group at its position, and an empty pattern matches any group.
     PersonName(Vec<String>),
-    /// Accepts a person name if each of these strings, normalized by `fold_name`, is a prefix of
-    /// one of the name's words.
-    WordPrefixes(Vec<String>),
-    /// Accepts a date or time within an inclusive range, compared as text.
-    Range(String, String),
+    /// Accepts a person name that matches `groups` as for [`Self::PersonName`], or in which each of
+    /// `words` matches the start of a word. Both are patterns that `fold_name` has normalized.
+    FuzzyName {
+        groups: Vec<String>,
+        words: Vec<String>,
+    },
+    /// Accepts any of these numbers, regardless of leading zeros and a plus sign.
+    Numbers(Vec<i64>),
+    /// Accepts a valid date within this range.
+    Dates(RangeInclusive<NaiveDate>),
+    /// Accepts a valid time within this range.
+    Times(RangeInclusive<NaiveTime>),
 }
 
 impl AttributeMatcher {
@@ -50,45 +65,47 @@ impl AttributeMatcher {
     ///
     /// # Errors
     ///
-    /// Returns an error if a date or time is malformed, or if the key lists too many values.
+    /// Returns an error if a date, time, number or name is malformed, or if the key lists too many
+    /// values.
     pub fn parse(attribute: &IndexedAttribute, value: &str) -> Result<Self, InvalidQueryKey> {
-        let invalid = |reason: String| InvalidQueryKey {
-            keyword: attribute.keyword,
-            reason,
-        };
         let value = value.trim();
-        // A single `*` is equivalent to an empty value.
-        if value.is_empty() || value == "*" {
+        if is_universal(value) {
             return Ok(Self::Any);
         }
-        match attribute.vr {
-            Vr::Pn => Ok(Self::PersonName(value.split('=').map(fold_name).collect())),
-            Vr::Da | Vr::Tm => parse_range(attribute.vr, value).map_err(invalid),
-            _ => {
-                let values: Vec<String> = value
-                    .split('\\')
-                    .map(|item| item.trim().to_owned())
-                    .collect();
-                if values.len() > VALUES_MAX {
-                    return Err(invalid(format!(
-                        "{} values exceed the limit of {VALUES_MAX}",
-                        values.len()
-                    )));
-                }
-                Ok(Self::Patterns(values))
-            }
-        }
+        let matcher = match attribute.vr {
+            Vr::Pn => parse_name(value),
+            Vr::Da => ordered_range(parse_date_key(value)).map(Self::Dates),
+            Vr::Tm => ordered_range(parse_time_key(value)).map(Self::Times),
+            Vr::Is | Vr::Us if !value.contains(['*', '?']) => parse_numbers(value),
+            Vr::As | Vr::Cs | Vr::Is | Vr::Lo | Vr::Sh | Vr::Ui | Vr::Us => parse_patterns(value),
+        };
+        matcher.map_err(|reason| InvalidQueryKey {
+            keyword: attribute.keyword.to_owned(),
+            reason,
+        })
     }
 
-    /// Creates a matcher for the words of a name, in any order and by prefix. For example, "joh
-    /// smi" matches Smith^John.
-    pub fn word_prefixes(value: &str) -> Self {
-        let words: Vec<String> = split_words(&fold_name(value)).map(str::to_owned).collect();
+    /// Like [`Self::parse`], but a person name also matches by its words, in any order and by
+    /// prefix. For example, "joh smi" matches Smith^John.
+    ///
+    /// # Errors
+    ///
+    /// Returns the same errors as [`Self::parse`].
+    pub fn parse_fuzzy(attribute: &IndexedAttribute, value: &str) -> Result<Self, InvalidQueryKey> {
+        let groups = match Self::parse(attribute, value)? {
+            Self::PersonName(groups) => groups,
+            other => return Ok(other),
+        };
+        let words: Vec<String> = groups
+            .iter()
+            .flat_map(|group| split_words(group))
+            .filter(|word| !is_universal(word))
+            .map(|word| format!("{word}*"))
+            .collect();
         if words.is_empty() {
-            Self::Any
-        } else {
-            Self::WordPrefixes(words)
+            return Ok(Self::PersonName(groups));
         }
+        Ok(Self::FuzzyName { groups, words })
     }
 
     /// Returns whether a stored value matches. If it contains several values separated by `\`, one
@@ -101,32 +118,42 @@ impl AttributeMatcher {
                     .iter()
                     .any(|pattern| matches_wildcard(pattern, value.trim()))
             }),
-            Self::PersonName(patterns) => {
-                let groups = name_groups(stored);
-                match patterns.as_slice() {
-                    [pattern] => groups.iter().any(|group| matches_wildcard(pattern, group)),
-                    group_patterns => {
-                        let mut pairs = group_patterns.iter().zip(&groups);
-                        pairs.all(|(pattern, group)| {
-                            pattern.is_empty() || matches_wildcard(pattern, group)
-                        })
-                    }
-                }
+            Self::PersonName(patterns) => matches_name(patterns, &name_groups(stored)),
+            Self::FuzzyName { groups, words } => {
+                let stored_groups = name_groups(stored);
+                let has_word = |pattern: &String| {
+                    let mut stored_words =
+                        stored_groups.iter().flat_map(|group| split_words(group));
+                    stored_words.any(|word| matches_wildcard(pattern, word))
+                };
+                words.iter().all(has_word) || matches_name(groups, &stored_groups)
             }
-            Self::WordPrefixes(prefixes) => {
-                let groups = name_groups(stored).join("^");
-                prefixes.iter().all(|prefix| {
-                    split_words(&groups).any(|word| word.starts_with(prefix.as_str()))
-                })
-            }
-            Self::Range(from, to) => {
-                let value = normalize_date_time(stored);
-                !value.is_empty()
-                    && from.as_str() <= value.as_str()
-                    && value.as_str() <= to.as_str()
-            }
+            Self::Numbers(numbers) => stored
+                .split('\\')
+                .filter_map(|value| value.trim().parse().ok())
+                .any(|number| numbers.contains(&number)),
+            Self::Dates(range) => parse_date(stored).is_some_and(|date| range.contains(&date)),
+            Self::Times(range) => parse_time(stored).is_some_and(|time| range.contains(&time)),
         }
     }
+}
+
+/// Returns whether the value of a key matches everything, because it is empty or consists of `*`.
+pub fn is_universal(value: &str) -> bool {
+    value.trim().bytes().all(|byte| byte == b'*')
+}
+
+/// Returns `pattern`, followed by the patterns that result from removing its trailing `^*`
+/// components one at a time. A stored name omits its trailing empty components, so `doe^*^*` must
+/// also match `doe^jane` and `doe`.
+pub fn name_pattern_variants(pattern: &str) -> impl Iterator<Item = &str> {
+    std::iter::successors(Some(pattern), |pattern| {
+        let shorter = pattern.strip_suffix('*')?.trim_end_matches('*');
+        shorter
+            .ends_with('^')
+            .then(|| shorter.trim_end_matches('^'))
+    })
+    .take(NAME_COMPONENTS)
 }
 
 /// Returns the three component groups of a person name, normalized with [`fold_name`]. A missing
@@ -158,55 +185,79 @@ pub fn fold_name(text: &str) -> String {
 
 /// Splits a name that `fold_name` has normalized into words.
 fn split_words(name: &str) -> impl Iterator<Item = &str> {
-    name.split([' ', '^', ',', '-', '*', '?'])
+    name.split([' ', '^', ',', '-'])
         .filter(|word| !word.is_empty())
 }
 
-/// Returns the first value of a date or time, without the periods or colons of the legacy formats.
-pub fn normalize_date_time(value: &str) -> String {
-    let value = value.split('\\').next().unwrap_or_default().trim();
-    // A time has one period before its fraction, which must be kept. A legacy date has two.
-    let is_date = value.matches('.').count() == 2;
-    value
-        .chars()
-        .filter(|c| *c != ':' && !(is_date && *c == '.'))
-        .collect()
+fn matches_name(patterns: &[String], groups: &[String; NAME_GROUPS]) -> bool {
+    let matches_group = |pattern: &str, group: &str| {
+        name_pattern_variants(pattern).any(|variant| matches_wildcard(variant, group))
+    };
+    match patterns {
+        [pattern] => groups.iter().any(|group| matches_group(pattern, group)),
+        _ => patterns
+            .iter()
+            .zip(groups)
+            .all(|(pattern, group)| pattern.is_empty() || matches_group(pattern, group)),
+    }
 }
 
-/// Parses `A`, `A-B`, `A-` or `-B`. A bound with reduced precision covers its entire period:
-/// `202401` matches the whole month.
-fn parse_range(vr: Vr, value: &str) -> Result<AttributeMatcher, String> {
-    let expected = if vr == Vr::Da {
-        "date (YYYYMMDD)"
-    } else {
-        "time (HHMMSS)"
-    };
-    let parse_bound = |text: &str| {
-        let digits = normalize_date_time(text);
-        let max_len = if vr == Vr::Da { 8 } else { 13 };
-        let is_valid = digits.len() <= max_len
-            && digits
-                .bytes()
-                .all(|byte| byte.is_ascii_digit() || byte == b'.');
-        if is_valid {
-            Ok(digits)
-        } else {
-            Err(format!(
-                "{:?} is not a {expected}",
-                text.chars().take(40).collect::<String>()
-            ))
-        }
-    };
-    let (from, to) = value.split_once('-').unwrap_or((value, value));
-    let from = parse_bound(from)?;
-    let to = parse_bound(to)?;
-    if from.is_empty() && to.is_empty() {
-        return Err(format!("a range needs at least one {expected}"));
+fn parse_name(value: &str) -> Result<AttributeMatcher, String> {
+    if value.contains('\\') {
+        return Err("a list of names is not supported".to_owned());
     }
-    Ok(AttributeMatcher::Range(
-        from,
-        format!("{to}{UPPER_BOUND_SUFFIX}"),
-    ))
+    if value.split('=').count() > NAME_GROUPS {
+        return Err(format!("more than {NAME_GROUPS} component groups"));
+    }
+    let mut groups: Vec<String> = value.split('=').map(fold_name).collect();
+    // Clients send patterns such as `*^*` for an empty search form.
+    for group in &mut groups {
+        if group.bytes().all(|byte| matches!(byte, b'*' | b'^')) {
+            group.clear();
+        }
+    }
+    if groups.iter().all(String::is_empty) {
+        return Ok(AttributeMatcher::Any);
+    }
+    Ok(AttributeMatcher::PersonName(groups))
+}
+
+/// Splits a list into its non-empty values.
+fn split_list(value: &str) -> Result<impl Iterator<Item = &str>, String> {
+    let values = value
+        .split('\\')
+        .map(str::trim)
+        .filter(|item| !item.is_empty());
+    match values.clone().count() {
+        0 => Err("the list contains no values".to_owned()),
+        1..=VALUES_MAX => Ok(values),
+        count => Err(format!("{count} values exceed the limit of {VALUES_MAX}")),
+    }
+}
+
+fn parse_patterns(value: &str) -> Result<AttributeMatcher, String> {
+    let patterns: Vec<String> = split_list(value)?.map(str::to_owned).collect();
+    if patterns.iter().any(|pattern| is_universal(pattern)) {
+        return Ok(AttributeMatcher::Any);
+    }
+    Ok(AttributeMatcher::Patterns(patterns))
+}
+
+fn parse_numbers(value: &str) -> Result<AttributeMatcher, String> {
+    let numbers: Result<Vec<i64>, _> = split_list(value)?.map(str::parse).collect();
+    numbers
+        .map(AttributeMatcher::Numbers)
+        .map_err(|_| "expected an integer".to_owned())
+}
+
+fn ordered_range<T: PartialOrd>(
+    key: Result<RangeKey<T>, &str>,
+) -> Result<RangeInclusive<T>, String> {
+    let range = key?.range;
+    if range.is_empty() {
+        return Err(REVERSED_RANGE.to_owned());
+    }
+    Ok(range)
 }
 
 /// Returns whether `text` matches `pattern`, in which `*` matches any sequence of characters and
@@ -252,6 +303,13 @@ mod tests {
             .accepts(stored)
     }
 
+    fn accepts_fuzzy(key: &str, stored: &str) -> bool {
+        let attribute = lookup_searchable_by_name("PatientName").expect("a searchable attribute");
+        AttributeMatcher::parse_fuzzy(attribute, key)
+            .expect("a valid key")
+            .accepts(stored)
+    }
+
     #[test]
     fn names_match_regardless_of_case_accents_and_script() {
         for (key, stored) in [
@@ -281,8 +339,67 @@ mod tests {
 
     #[test]
     fn fuzzy_matching_accepts_only_word_prefixes() {
-        assert!(AttributeMatcher::word_prefixes("jör mul").accepts("MÜLLER^Jörg"));
-        assert!(!AttributeMatcher::word_prefixes("org").accepts("MÜLLER^Jörg"));
+        assert!(accepts_fuzzy("jör mul", "MÜLLER^Jörg"));
+        assert!(!accepts_fuzzy("org", "MÜLLER^Jörg"));
+    }
+
+    #[test]
+    fn fuzzy_matching_honors_wildcards() {
+        for (key, stored, expected) in [
+            ("*maier*", "Obermaier^Anna", true),
+            ("*maier, anna*", "Obermaier^Anna", true),
+            ("ann ob?rm", "Obermaier^Anna", true),
+            ("o*anna", "Obermaier^Anna", true),
+            ("yamada=山田", "Yamada^Tarou=山田^太郎", true),
+            ("*meier*", "Obermaier^Anna", false),
+            ("maier*", "Obermaier^Anna", false),
+            (",", "Obermaier^Anna", false),
+        ] {
+            assert_eq!(accepts_fuzzy(key, stored), expected, "{key}");
+        }
+    }
+
+    #[test]
+    fn trailing_wildcard_components_match_omitted_components() {
+        for (key, stored, expected) in [
+            ("DOE*^JA*^*^*^*", "Doe^Jane", true),
+            ("doe^*", "Doe", true),
+            ("doe^jane^^", "Doe^Jane", true),
+            ("*^*", "", true),
+            ("doe^*", "Doerr^Jane", false),
+            ("doe^?*", "Doe", false),
+        ] {
+            assert_eq!(accepts("PatientName", key, stored), expected, "{key}");
+        }
+    }
+
+    #[test]
+    fn numbers_match_by_value() {
+        assert!(accepts("SeriesNumber", "7", "007"));
+        assert!(accepts("SeriesNumber", "3\\+07", "7"));
+        assert!(!accepts("SeriesNumber", "7", "70"));
+    }
+
+    #[test]
+    fn unmatchable_keys_are_rejected() {
+        for (keyword, key) in [
+            ("StudyDate", "20240230"),
+            ("StudyDate", "2024-01-05"),
+            ("StudyDate", "2024011"),
+            ("StudyDate", "20240101\\20240102"),
+            ("StudyDate", "20240102-20240101"),
+            ("StudyTime", "2200-0600"),
+            ("StudyTime", "0860"),
+            ("StudyTime", "080"),
+            ("StudyTime", "08.5"),
+            ("SeriesNumber", "seven"),
+            ("PatientName", "Doe\\Roe"),
+            ("PatientName", "a=b=c=d"),
+            ("PatientID", "\\"),
+        ] {
+            let attribute = lookup_searchable_by_name(keyword).expect("a searchable attribute");
+            assert!(AttributeMatcher::parse(attribute, key).is_err(), "{key}");
+        }
     }
 
     #[test]
@@ -297,6 +414,11 @@ mod tests {
             ("StudyTime", "10", "105959.123", true),
             ("StudyTime", "100000-1030", "10:30:15", true),
             ("StudyTime", "1000-1030", "103100", false),
+            ("StudyTime", "0800-09", "08", true),
+            ("StudyTime", "080000.000-", "0800", true),
+            ("StudyTime", "0800-09", "8:30", true),
+            ("StudyTime", "-080000.1", "080000.2", false),
+            ("StudyDate", "20240101-", "UNKNOWN", false),
         ] {
             assert_eq!(
                 accepts(keyword, key, stored),

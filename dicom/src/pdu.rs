@@ -25,6 +25,9 @@ const BUFFERED_PDU_BYTES_MAX: u32 = 1 << 20;
 /// The maximum number of presentation contexts, of transfer syntaxes in one context, and of role
 /// selections. The standard allows 128 contexts.
 const ITEMS_MAX: usize = 256;
+/// The information in an extended negotiation is truncated to this length. The Query/Retrieve
+/// service class defines seven bytes.
+const EXTENDED_INFORMATION_BYTES_MAX: usize = 16;
 /// Text is truncated to this length. A valid UID has at most 64 characters.
 const TEXT_BYTES_MAX: usize = 256;
 /// The DICOM Application Context Name.
@@ -56,6 +59,7 @@ mod item_types {
     pub const ASYNC_WINDOW: u8 = 0x53;
     pub const ROLE_SELECTION: u8 = 0x54;
     pub const IMPLEMENTATION_VERSION: u8 = 0x55;
+    pub const EXTENDED_NEGOTIATION: u8 = 0x56;
 }
 
 /// An SCP/SCU role selection, which overrides the default roles for one SOP class.
@@ -68,6 +72,15 @@ pub struct RoleSelection {
     /// Whether the association requestor acts as a service class provider (SCP), which serves
     /// requests.
     pub scp: bool,
+}
+
+/// A SOP Class Extended Negotiation sub-item (`SPEC: PS3.7 §D.3.3.5`).
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ExtendedNegotiation {
+    /// The SOP Class UID.
+    pub class: String,
+    /// The options, in the format that the service class defines.
+    pub information: Vec<u8>,
 }
 
 /// A presentation context in an association request.
@@ -111,6 +124,8 @@ pub struct AssociationParameters {
     pub async_window: Option<(u16, u16)>,
     /// The SOP classes for which the default roles are overridden.
     pub roles: Vec<RoleSelection>,
+    /// The options that are requested or accepted for individual SOP classes.
+    pub extended_negotiations: Vec<ExtendedNegotiation>,
     /// The Implementation Version Name of the peer.
     pub implementation: String,
     /// Set if the peer uses an unsupported protocol version or application context. The association
@@ -487,6 +502,19 @@ impl AssociationParameters {
                     });
                 }
             }
+            (item_types::EXTENDED_NEGOTIATION, [high, low, rest @ ..]) => {
+                let length = usize::from(u16::from_be_bytes([*high, *low]));
+                // A sub-item that is ignored leaves the default behavior of its SOP class.
+                if let Some((class, information)) = rest.split_at_checked(length)
+                    && self.extended_negotiations.len() < ITEMS_MAX
+                {
+                    let kept_bytes = information.len().min(EXTENDED_INFORMATION_BYTES_MAX);
+                    self.extended_negotiations.push(ExtendedNegotiation {
+                        class: decode_text(class),
+                        information: information[..kept_bytes].to_vec(),
+                    });
+                }
+            }
             (item_types::IMPLEMENTATION_VERSION, name) => self.implementation = decode_text(name),
             _ => {}
         }
@@ -559,6 +587,14 @@ impl AssociationParameters {
             item_types::IMPLEMENTATION_VERSION,
             IMPLEMENTATION_NAME.as_bytes(),
         );
+        for ExtendedNegotiation { class, information } in &self.extended_negotiations {
+            let length = u16::try_from(class.len()).unwrap_or(u16::MAX).to_be_bytes();
+            put_item(
+                &mut user_information,
+                item_types::EXTENDED_NEGOTIATION,
+                &[&length[..], class.as_bytes(), information].concat(),
+            );
+        }
         put_item(&mut body, item_types::USER_INFORMATION, &user_information);
         let pdu_type = if is_request {
             pdu_types::ASSOCIATE_RQ

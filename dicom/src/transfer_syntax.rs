@@ -1,6 +1,8 @@
 //! The supported transfer syntaxes, with the encoding of their data sets and the media types of
 //! their frames.
 
+use pacsvault_model::ids::Uid;
+
 use crate::encoding::Encoding;
 
 /// Implicit VR Little Endian, the default transfer syntax, which every DICOM implementation
@@ -314,6 +316,19 @@ pub fn lookup(uid: &str) -> Option<&'static TransferSyntax> {
 /// Returns whether the gateway can decode frames in this transfer syntax.
 pub fn is_decodable(uid: &str) -> bool {
     lookup(uid).is_some_and(|syntax| syntax.is_decodable)
+}
+
+/// Returns the values of Available Transfer Syntax UID for an instance that is stored in
+/// `stored_syntax`, which comes first. The result is empty if `stored_syntax` is not a UID.
+pub fn available(stored_syntax: &str) -> Vec<&str> {
+    if stored_syntax.parse::<Uid>().is_err() {
+        return Vec::new();
+    }
+    let mut syntaxes = vec![stored_syntax];
+    if stored_syntax != EXPLICIT_LITTLE && is_decodable(stored_syntax) {
+        syntaxes.push(EXPLICIT_LITTLE);
+    }
+    syntaxes
 }
 
 /// Returns the media type of the pixel data if this transfer syntax is for video.

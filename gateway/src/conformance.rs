@@ -7,9 +7,9 @@
 use std::time::Duration;
 
 use pacsvault_dicom::{
-    COMPUTED, INDEXED, Level, Vr,
+    Level, Vr,
     part10::IMPLEMENTATION_CLASS_UID,
-    pdu,
+    pdu, query_keys,
     sop_class::{RETIRED, STORAGE},
     transfer_syntax::SYNTAXES,
 };
@@ -18,6 +18,7 @@ use pacsvault_gateway_net::limiter;
 use crate::{
     config,
     dimse::{association, command::status, commitment, connect, retrieve, server},
+    query_keys::PATIENT_KEYS,
 };
 
 const TEMPLATE: &str = include_str!("conformance.md");
@@ -75,7 +76,7 @@ const FIND_STATUSES: &[StatusRow] = &[
     (
         status::PENDING_WARNING,
         "Pending: Optional keys not supported",
-        "The response contains a match. At least one key with a value was not used for matching.",
+        "The response contains a match. At least one key was not matched or is not returned.",
     ),
     (status::CANCELLED, "Cancel", "The SCU sent C-CANCEL."),
     (
@@ -86,7 +87,8 @@ const FIND_STATUSES: &[StatusRow] = &[
     (
         status::DATA_SET_MISMATCH,
         "Error: Identifier does not match SOP Class",
-        "The Query/Retrieve Level or the value of a key is invalid.",
+        "The Query/Retrieve Level is not part of the information model, or the value of a key is \
+         invalid.",
     ),
     (
         status::CANNOT_UNDERSTAND,
@@ -267,11 +269,11 @@ fn transfer_syntax_rows() -> String {
 }
 
 fn query_key_rows() -> String {
-    let mut keys: Vec<_> = INDEXED.iter().chain(&COMPUTED).collect();
+    let mut keys: Vec<_> = query_keys().collect();
     keys.sort_by_key(|key| (key.level, key.tag));
     join_rows(keys.into_iter().map(|key| {
         let level = match key.level {
-            Level::Study if key.tag >> 16 == 0x0010 => "Patient, study",
+            Level::Study if PATIENT_KEYS.contains(&key.tag) => "Patient, study",
             Level::Study => "Study",
             Level::Series => "Series",
             Level::Instance => "Instance",
@@ -280,11 +282,14 @@ fn query_key_rows() -> String {
             Vr::Ui => "Single value, UID list",
             Vr::Da | Vr::Tm => "Single value, range",
             Vr::Pn => "Single value, wildcard",
-            Vr::As | Vr::Cs | Vr::Is | Vr::Lo | Vr::Sh | Vr::Us => {
-                "Single value, wildcard, value list"
-            }
+            Vr::Us => "Single value, value list",
+            Vr::As | Vr::Cs | Vr::Is | Vr::Lo | Vr::Sh => "Single value, wildcard, value list",
         };
-        let tag = format!("({:04X},{:04X})", key.tag >> 16, key.tag & 0xffff);
+        let format_tag = |tag: u32| format!("({:04X},{:04X})", tag >> 16, tag & 0xffff);
+        let tag = match key.sequence() {
+            Some(sequence) => format!("{} > {}", format_tag(sequence), format_tag(key.tag)),
+            None => format_tag(key.tag),
+        };
         format!(
             "| {level} | {} | {tag} | {} | {matching} |",
             key.keyword,

@@ -35,6 +35,7 @@ pub mod listing;
 pub mod memory_limit;
 pub mod monitoring;
 pub mod peer_binding;
+mod query_keys;
 mod resend;
 pub mod series_index;
 mod truncation;

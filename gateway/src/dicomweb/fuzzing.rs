@@ -9,8 +9,8 @@ use futures::{TryStreamExt, stream};
 use pacsvault_ports::peer::FindLevel;
 
 use super::{
-    content, frames, media, multipart_reader::MultipartReader, rendered, search, store, url,
-    wado_uri,
+    content, frames, media, multipart_reader::MultipartReader, rendered,
+    search_parameters::SearchParameters, store, url, wado_uri,
 };
 
 const CONTENT_BYTES: u64 = 100;
@@ -21,7 +21,9 @@ const CONTENT_BYTES: u64 = 100;
 /// Panics if a parser returns a value that the handlers cannot use.
 pub fn url_and_headers(request: &Request<Vec<Bytes>>) -> bool {
     let query = url::parse_query(request.uri().query());
-    search::parse_search_parameters(&HashMap::new(), &query, FindLevel::Instance);
+    if let Err(error) = SearchParameters::parse(&HashMap::new(), &query, FindLevel::Instance) {
+        assert!(error.status.is_client_error());
+    }
     assert!(!media::accepted_media(request.headers(), &query).is_empty());
     let _ = wado_uri::translate(&query, request.headers());
     let _ = frames::parse_frame_numbers(request.uri().path().trim_start_matches('/'));

@@ -33,6 +33,7 @@ mod rendered;
 mod response;
 mod retrieve;
 mod search;
+mod search_parameters;
 mod server;
 mod share;
 mod state;

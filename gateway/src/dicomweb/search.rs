@@ -10,7 +10,9 @@ use axum::{
 use bytes::Bytes;
 use futures::{StreamExt, future::try_join_all, stream};
 use pacsvault_dicom::{
-    Level, Vr, json as dicom_json, lookup_searchable, lookup_searchable_by_name, tags,
+    json as dicom_json,
+    request_attributes::{self, ITEM_TAGS, RequestItem},
+    tags,
 };
 use pacsvault_gateway_net::budget::Reservation;
 use pacsvault_model::catalog::command::Attribute;
@@ -22,6 +24,7 @@ use super::{
     metadata,
     multipart::{self, Part},
     response::{HttpError, add_warning, base_url},
+    search_parameters::SearchParameters,
     state::WebState,
     url::{instance_url, parse_query},
 };
@@ -30,14 +33,8 @@ use crate::{
     listing,
 };
 
-/// The number of results in a response if the request has no `limit`.
-const DEFAULT_LIMIT: usize = 1_000;
-/// The maximum number of results in a response.
-const LIMIT_MAX: usize = 10_000;
 /// The number of results whose `includefield` attributes are read concurrently.
 const INCLUDE_FIELD_CONCURRENCY: usize = 4;
-/// The maximum number of `includefield` attributes. Any further ones are reported as ignored.
-const INCLUDE_FIELDS_MAX: usize = 256;
 
 /// Searches for studies.
 pub async fn studies(
@@ -90,104 +87,26 @@ pub async fn instances(
     .await
 }
 
-/// The parsed parameters of a search.
-#[derive(Default)]
-pub struct SearchParameters {
-    filters: Vec<Attribute>,
-    fuzzy: bool,
-    limit: Option<usize>,
-    offset: u64,
-    /// The `includefield` attributes that the search index does not return.
-    extra_tags: Vec<u32>,
-    /// The names of unsupported parameters, which are reported in a `Warning` header.
-    ignored_parameters: Vec<String>,
-}
-
-pub fn parse_search_parameters(
-    path: &HashMap<String, String>,
-    query: &[(String, String)],
-    level: FindLevel,
-) -> SearchParameters {
-    let mut parameters = SearchParameters::default();
-    for (name, tag) in [
-        ("study", tags::STUDY_INSTANCE_UID),
-        ("series", tags::SERIES_INSTANCE_UID),
-    ] {
-        parameters
-            .filters
-            .extend(path.get(name).map(|uid| Attribute {
-                tag,
-                value: uid.clone(),
-            }));
-    }
-    for (name, text) in query {
-        match name.as_str() {
-            "limit" => parameters.limit = text.parse().ok(),
-            "offset" => parameters.offset = text.parse().unwrap_or_default(),
-            "fuzzymatching" => parameters.fuzzy = text == "true",
-            "accept" => {}
-            // Record only the attributes that results at this level do not already contain.
-            "includefield" => {
-                for name in text.split(',').filter(|name| *name != "all") {
-                    match parse_tag(name) {
-                        Some(tag) if is_returned_by_default(tag, level) => {}
-                        Some(tag) if parameters.extra_tags.len() < INCLUDE_FIELDS_MAX => {
-                            parameters.extra_tags.push(tag);
-                        }
-                        _ => parameters
-                            .ignored_parameters
-                            .push(name.chars().filter(char::is_ascii_graphic).collect()),
-                    }
-                }
-            }
-            _ => {
-                let key = lookup_searchable_by_name(name).filter(|key| {
-                    key.level != Level::Instance
-                        || level == FindLevel::Instance
-                        || key.tag == tags::SOP_INSTANCE_UID
-                });
-                match key {
-                    Some(key) => {
-                        // QIDO-RS separates list values with commas, whereas DICOM uses
-                        // backslashes.
-                        let is_list = matches!(key.vr, Vr::Ui | Vr::Cs);
-                        let value = if is_list {
-                            text.replace(',', "\\")
-                        } else {
-                            text.clone()
-                        };
-                        parameters.filters.push(Attribute {
-                            tag: key.tag,
-                            value,
-                        });
-                    }
-                    None => parameters
-                        .ignored_parameters
-                        .push(name.chars().filter(char::is_ascii_graphic).collect()),
-                }
-            }
+/// Returns whether the client prefers XML to JSON.
+///
+/// # Errors
+///
+/// Returns 406 (Not Acceptable) if the client accepts neither.
+fn prefers_xml(headers: &HeaderMap, query: &[(String, String)]) -> Result<bool, HttpError> {
+    for range in accepted_media(headers, query) {
+        let accepts_xml = range.accepts("application/dicom+xml");
+        let accepts_json =
+            range.accepts("application/dicom+json") || range.accepts("application/json");
+        // Only XML has a multipart form.
+        if accepts_xml || accepts_json {
+            return Ok(accepts_xml && (!accepts_json || range.requires_multipart()));
         }
     }
-    parameters
-}
-
-/// Returns whether search results at `level` already contain an attribute. At study level,
-/// Modalities in Study substitutes for Modality.
-fn is_returned_by_default(tag: u32, level: FindLevel) -> bool {
-    let deepest_level = match level {
-        FindLevel::Patient | FindLevel::Study => Level::Study,
-        FindLevel::Series => Level::Series,
-        FindLevel::Instance => Level::Instance,
-    };
-    tag == tags::MODALITY
-        || lookup_searchable(tag).is_some_and(|attribute| attribute.level <= deepest_level)
-}
-
-/// Parses a keyword or a hexadecimal tag. For a path into a sequence, returns the tag of the
-/// sequence.
-fn parse_tag(name: &str) -> Option<u32> {
-    let name = name.split('.').next()?.trim();
-    tags::parse(name)
+    Err(HttpError::new(
+        StatusCode::NOT_ACCEPTABLE,
+        "search results are available only as application/dicom+json or as multipart/related; \
+         type=\"application/dicom+xml\"",
+    ))
 }
 
 /// Reads the attributes `tags` of a result from the series index. For a study or a series, the
@@ -195,7 +114,7 @@ fn parse_tag(name: &str) -> Option<u32> {
 async fn read_extra_attributes(
     state: &WebState,
     row: &[Attribute],
-    tags: &[u32],
+    tags: &BTreeSet<u32>,
     base: &str,
 ) -> Result<(Map<String, Value>, Reservation), RequestError> {
     let mut attributes: Map<String, Value> =
@@ -268,13 +187,13 @@ async fn run_search(
     level: FindLevel,
 ) -> Result<Response, HttpError> {
     let query = parse_query(query);
-    let parameters = parse_search_parameters(path, &query, level);
-    let limit = parameters.limit.unwrap_or(DEFAULT_LIMIT).min(LIMIT_MAX);
+    let parameters = SearchParameters::parse(path, &query, level)?;
+    let limit = parameters.limit;
     let tenant = state.gateway.config().default_peer.tenant.clone();
     let mut request = search_request(&tenant, level, parameters.filters, limit.max(1));
     request.fuzzy = parameters.fuzzy;
     request.skip_rows = parameters.offset;
-    let wants_xml = accepted_media(headers, &query)[0].content_type() == "application/dicom+xml";
+    let wants_xml = prefers_xml(headers, &query)?;
     // Each result is encoded immediately, because its JSON values are many times larger.
     let mut rows: Vec<String> = Vec::new();
     let mut memory = Reservation::empty();
@@ -288,8 +207,20 @@ async fn run_search(
                     .map(|row| read_extra_attributes(state, row, &parameters.extra_tags, &base)),
             )
             .await?;
-            for (row, (mut attributes, _row_memory)) in batch.iter().zip(extras) {
-                attributes.extend(row_to_json(row, level, &base));
+            for (row, (extra_attributes, _row_memory)) in batch.iter().zip(extras) {
+                let mut attributes = row_to_json(row, level, &base);
+                for (name, value) in extra_attributes {
+                    if value.get("Value").is_some() || !attributes.contains_key(&name) {
+                        attributes.insert(name, value);
+                    }
+                }
+                for (name, value) in parameters
+                    .indexed_tags
+                    .iter()
+                    .map(|tag| dicom_json::empty(*tag))
+                {
+                    attributes.entry(name).or_insert(value);
+                }
                 let mut text = if wants_xml {
                     dicom_json::xml(&attributes)
                 } else {
@@ -335,12 +266,12 @@ async fn run_search(
     };
     memory.shrink_to(memory.bytes() / 2);
     memory.keep_for_request();
-    if !parameters.ignored_parameters.is_empty() {
+    if !parameters.ignored_names.is_empty() {
         add_warning(
             &mut response,
             &format!(
                 "unsupported parameters were ignored: {}",
-                parameters.ignored_parameters.join(" ")
+                parameters.ignored_names.join(" ")
             ),
         );
     }
@@ -353,8 +284,8 @@ async fn run_search(
     Ok(response)
 }
 
-/// Returns the attributes that a result must contain even if they are empty (`SPEC: PS3.18
-/// §10.6.3.3`).
+/// Returns the attributes of `level` that a result must contain even if they are empty (`SPEC:
+/// PS3.18 §10.6.3.3`).
 fn required_tags(level: FindLevel) -> &'static [u32] {
     match level {
         FindLevel::Patient | FindLevel::Study => &[
@@ -374,23 +305,51 @@ fn required_tags(level: FindLevel) -> &'static [u32] {
             tags::SERIES_DESCRIPTION,
             tags::SERIES_NUMBER,
             tags::PERFORMED_PROCEDURE_STEP_START_DATE,
+            tags::PERFORMED_PROCEDURE_STEP_START_TIME,
         ],
         FindLevel::Instance => &[tags::SOP_CLASS_UID, tags::INSTANCE_NUMBER],
     }
 }
 
+fn request_item_to_json(item: &RequestItem<'_>) -> Value {
+    let to_member = |tag: u32| match item.value(tag) {
+        "" => dicom_json::empty(tag),
+        value => dicom_json::attribute(&Attribute {
+            tag,
+            value: value.to_owned(),
+        }),
+    };
+    Value::Object(ITEM_TAGS.into_iter().map(to_member).collect())
+}
+
 /// Converts a search result to DICOM JSON, and adds its Retrieve URL.
 fn row_to_json(row: &[Attribute], level: FindLevel, base: &str) -> Map<String, Value> {
-    let mut attributes: Map<String, Value> = required_tags(level)
+    // A result also describes the entities that contain it.
+    let levels: &[FindLevel] = match level {
+        FindLevel::Patient | FindLevel::Study => &[FindLevel::Study],
+        FindLevel::Series => &[FindLevel::Study, FindLevel::Series],
+        FindLevel::Instance => &[FindLevel::Study, FindLevel::Series, FindLevel::Instance],
+    };
+    let mut attributes: Map<String, Value> = levels
         .iter()
+        .flat_map(|level| required_tags(*level))
         .map(|tag| dicom_json::empty(*tag))
         .collect();
     // Group 0002 is File Meta Information, which does not belong in a data set.
     attributes.extend(
         row.iter()
             .filter(|attribute| attribute.tag >> 16 != 2 && !attribute.value.is_empty())
+            .filter(|attribute| !ITEM_TAGS.contains(&attribute.tag))
             .map(dicom_json::attribute),
     );
+    let items = request_attributes::items(|tag| attribute_value(row, tag));
+    if !items.is_empty() {
+        let items: Vec<Value> = items.iter().map(request_item_to_json).collect();
+        attributes.insert(
+            dicom_json::tag_key(tags::REQUEST_ATTRIBUTES_SEQUENCE),
+            json!({"vr": "SQ", "Value": items}),
+        );
+    }
     let mut url = format!(
         "{base}/studies/{}",
         attribute_value(row, tags::STUDY_INSTANCE_UID)
@@ -406,10 +365,6 @@ fn row_to_json(row: &[Attribute], level: FindLevel, base: &str) -> Map<String, V
             "/instances/{}",
             attribute_value(row, tags::SOP_INSTANCE_UID)
         );
-    }
-    if level == FindLevel::Instance {
-        let stored_syntax = attribute_value(row, tags::TRANSFER_SYNTAX_UID);
-        attributes.extend([dicom_json::available_transfer_syntaxes(stored_syntax)]);
     }
     attributes.insert(
         dicom_json::tag_key(tags::RETRIEVE_URL),

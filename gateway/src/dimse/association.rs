@@ -48,6 +48,7 @@ use tokio::{
 
 use super::{
     command::Command,
+    find_options::FindOptions,
     fragments::{self, MessageBuffer},
 };
 
@@ -87,6 +88,7 @@ pub struct NegotiatedContext {
     pub transfer_syntax: String,
     /// Whether the gateway may send requests on this context.
     pub can_send_requests: bool,
+    pub find_options: FindOptions,
 }
 
 impl NegotiatedContext {
@@ -700,6 +702,7 @@ mod tests {
             sop_class: "1.2".to_owned(),
             transfer_syntax: syntax.to_owned(),
             can_send_requests: true,
+            find_options: FindOptions::default(),
         };
         let contexts = HashMap::from([(1, context)]);
         let association = Association::new(

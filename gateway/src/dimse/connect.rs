@@ -17,6 +17,7 @@ use rustls_pki_types::ServerName;
 use tokio::{io::AsyncWriteExt, net::TcpStream, task::JoinSet, time::timeout};
 use tokio_rustls::{TlsConnector, rustls::ClientConfig};
 
+use super::find_options::FindOptions;
 use super::{
     association::{Association, DimseRequest, NegotiatedContext, ReadTimeouts, Service},
     command::status,
@@ -236,6 +237,7 @@ where
                 sop_class: proposed.class.clone(),
                 transfer_syntax: context_result.syntax,
                 can_send_requests: true,
+                find_options: FindOptions::default(),
             };
             contexts.insert(context_result.id, context);
         }

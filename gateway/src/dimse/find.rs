@@ -4,34 +4,19 @@ use std::io;
 
 use pacsvault_client::Client;
 use pacsvault_dicom::{
-    Encoding, Level,
-    charset::encode,
-    dataset::{DataSet, Value},
-    lookup_searchable,
-    parser::strict,
-    tags,
+    Encoding, dataset::DataSet, parser::strict, query::combine_dates_and_times, tags,
 };
 use pacsvault_gateway_net::budget::Exhausted;
-use pacsvault_model::{catalog::command::Attribute, ids::Tenant};
+use pacsvault_model::ids::Tenant;
 use pacsvault_ports::peer::{Class, ErrorCode, FindLevel, RequestError};
 
 use super::{
     association::{DimseRequest, IncomingDataSet},
     command::status,
+    identifier::RequestKeys,
 };
-use crate::{
-    gateway::{attribute_value, search_request},
-    listing,
-};
+use crate::{gateway::search_request, listing};
 
-/// Attributes of an identifier that are not matching keys.
-const NON_KEY_TAGS: [u32; 4] = [
-    tags::QUERY_RETRIEVE_LEVEL,
-    tags::SPECIFIC_CHARACTER_SET,
-    tags::RETRIEVE_AE_TITLE,
-    tags::INSTANCE_AVAILABILITY,
-];
-const UTF_8: &str = "ISO_IR 192";
 /// The number of rows in one search request to the cluster.
 const PAGE_ROWS: usize = 200;
 /// The maximum size of an identifier, which is enough for a list of 16,000 UIDs.
@@ -74,44 +59,16 @@ pub fn parse_level(name: &str) -> Option<FindLevel> {
     }
 }
 
-/// Returns the matching keys of `identifier` that the cluster supports, and whether an unsupported
-/// key with a value was ignored.
-pub fn matching_keys(identifier: &DataSet, level: FindLevel) -> (Vec<Attribute>, bool) {
-    let charset = identifier.charset();
-    let mut keys = Vec::new();
-    let mut has_ignored_keys = false;
-    for element in &identifier.elements {
-        let Value::Bytes(bytes) = &element.value else {
-            continue;
-        };
-        if tags::is_group_length(element.tag) {
-            continue;
-        }
-        let is_person_name = &element.vr == b"PN";
-        let value = charset
-            .decode(bytes, is_person_name)
-            .0
-            .trim_matches([' ', '\0'])
-            .to_owned();
-        if value.is_empty() || NON_KEY_TAGS.contains(&element.tag) {
-            continue;
-        }
-        // Instance attributes, except for the SOP Instance UID, can be matched only at the instance
-        // level.
-        let key = lookup_searchable(element.tag).filter(|key| {
-            key.level != Level::Instance
-                || level == FindLevel::Instance
-                || key.keyword == "SOPInstanceUID"
-        });
-        match key {
-            Some(key) => keys.push(Attribute {
-                tag: key.tag,
-                value,
-            }),
-            None => has_ignored_keys = true,
-        }
+/// Returns whether the information model of a Query/Retrieve SOP class has `level` (`SPEC: PS3.4
+/// §C.6`).
+pub(super) fn has_level(sop_class: &str, level: FindLevel) -> bool {
+    const STUDY_ROOT: &str = "1.2.840.10008.5.1.4.1.2.2.";
+    const PATIENT_STUDY_ONLY: &str = "1.2.840.10008.5.1.4.1.2.3.";
+    match level {
+        FindLevel::Patient => !sop_class.starts_with(STUDY_ROOT),
+        FindLevel::Study => true,
+        FindLevel::Series | FindLevel::Instance => !sop_class.starts_with(PATIENT_STUDY_ONLY),
     }
-    (keys, has_ignored_keys)
 }
 
 /// Handles the C-FIND requests of one association.
@@ -146,20 +103,29 @@ impl FindService {
                 return request.respond(&response).await;
             }
         };
-        let Some(level) = parse_level(&identifier.ascii(tags::QUERY_RETRIEVE_LEVEL)) else {
+        let context = request.context()?;
+        let options = context.find_options;
+        let level = parse_level(&identifier.ascii(tags::QUERY_RETRIEVE_LEVEL))
+            .filter(|level| has_level(&context.sop_class, *level));
+        let Some(level) = level else {
             let response = request
                 .command
                 .response(status::DATA_SET_MISMATCH)
-                .with_comment("Query/Retrieve Level must be PATIENT, STUDY, SERIES or IMAGE");
+                .with_comment("the information model does not have this Query/Retrieve Level");
             return request.respond(&response).await;
         };
-        let (filters, has_ignored_keys) = matching_keys(&identifier, level);
-        let pending_status = if has_ignored_keys {
+        let mut keys = RequestKeys::parse(&identifier, level);
+        let pending_status = if keys.has_unsupported_keys {
             status::PENDING_WARNING
         } else {
             status::PENDING
         };
+        let filters = std::mem::take(&mut keys.filters);
         let mut search = search_request(&self.tenant, level, filters, PAGE_ROWS);
+        search.fuzzy = options.has_fuzzy_names;
+        if options.combines_date_and_time {
+            combine_dates_and_times(&mut search.filters);
+        }
         loop {
             let (page, _memory) = match listing::search(&self.client, search.clone()).await {
                 Ok(page) => page,
@@ -181,8 +147,7 @@ impl FindService {
                         .respond(&request.command.response(status::CANCELLED))
                         .await;
                 }
-                let response_identifier =
-                    self.response_identifier(&identifier, row, &request.association.local_ae_title);
+                let response_identifier = keys.response(row, &request.association.local_ae_title);
                 request
                     .respond_with_data(
                         &request.command.response(pending_status),
@@ -197,64 +162,6 @@ impl FindService {
                     .await;
             }
         }
-    }
-
-    /// Builds the identifier of a pending response, which contains every requested attribute and
-    /// the Retrieve AE Title.
-    fn response_identifier(
-        &self,
-        identifier: &DataSet,
-        row: &[Attribute],
-        local_ae_title: &str,
-    ) -> DataSet {
-        let request_charset = identifier.ascii(tags::SPECIFIC_CHARACTER_SET);
-        let mut texts = row
-            .iter()
-            .filter(|attribute| identifier.get(attribute.tag).is_some())
-            .map(|attribute| &attribute.value);
-        // Declare a character set only if a value is not ASCII. Prefer the character set of the
-        // request, and use UTF-8 if that cannot encode every value.
-        let charset = if texts.clone().all(|text| text.is_ascii()) {
-            ""
-        } else if texts.all(|text| encode(&request_charset, text).is_some()) {
-            &request_charset
-        } else {
-            UTF_8
-        };
-        let mut response = DataSet::default();
-        if identifier.get(tags::RETRIEVE_AE_TITLE).is_none() {
-            response.push_text(tags::RETRIEVE_AE_TITLE, local_ae_title, "");
-        }
-        if !charset.is_empty() {
-            response.push_text(tags::SPECIFIC_CHARACTER_SET, charset, "");
-        }
-        let is_returned = |tag| tag != tags::SPECIFIC_CHARACTER_SET && !tags::is_group_length(tag);
-        for element in identifier
-            .elements
-            .iter()
-            .filter(|element| is_returned(element.tag))
-        {
-            let text = match element.tag {
-                tags::QUERY_RETRIEVE_LEVEL => identifier.ascii(tags::QUERY_RETRIEVE_LEVEL),
-                tags::RETRIEVE_AE_TITLE => local_ae_title.to_owned(),
-                tags::INSTANCE_AVAILABILITY => "ONLINE".to_owned(),
-                // US is the only binary VR among the indexed attributes. All other values are text.
-                tag if &tags::vr_of(tag) == b"US" => {
-                    match attribute_value(row, tag).parse() {
-                        Ok(number) => response.push_u16(tag, number),
-                        Err(_) => response.push_text(tag, "", ""),
-                    }
-                    continue;
-                }
-                tag => attribute_value(row, tag).to_owned(),
-            };
-            if matches!(element.value, Value::Items(_)) {
-                response.push_items(element.tag, Vec::new());
-            } else {
-                response.push_text(element.tag, &text, charset);
-            }
-        }
-        response
     }
 }
 

@@ -43,7 +43,8 @@ use super::{
     association::{Association, DimseRequest},
     command::{Command, SUBOPERATION_COUNT_TAGS, field, status},
     connect::{self, Destination},
-    find::{error_status, matching_keys, parse_level, read_identifier},
+    find::{error_status, has_level, parse_level, read_identifier},
+    identifier::RequestKeys,
     move_batches::{self, Batch, Format},
 };
 use crate::{
@@ -178,7 +179,7 @@ impl RetrieveService {
                 "the information model does not have this Query/Retrieve Level",
             ));
         }
-        let (mut filters, _) = matching_keys(identifier, level);
+        let mut filters = RequestKeys::parse(identifier, level).filters;
         // Use only the unique keys (`SPEC: PS3.4 §C.4.2.1.4.1`). A broader key could retrieve the
         // entire archive.
         let depth = UNIQUE_KEYS
@@ -714,18 +715,6 @@ async fn with_keepalive<T>(
                 return Ok(output);
             }
         }
-    }
-}
-
-/// Returns whether the information model of a Query/Retrieve SOP class has `level` (`SPEC: PS3.4
-/// §C.6`).
-fn has_level(sop_class: &str, level: FindLevel) -> bool {
-    const STUDY_ROOT: &str = "1.2.840.10008.5.1.4.1.2.2.";
-    const PATIENT_STUDY_ONLY: &str = "1.2.840.10008.5.1.4.1.2.3.";
-    match level {
-        FindLevel::Patient => !sop_class.starts_with(STUDY_ROOT),
-        FindLevel::Study => true,
-        FindLevel::Series | FindLevel::Instance => !sop_class.starts_with(PATIENT_STUDY_ONLY),
     }
 }
 

@@ -45,6 +45,7 @@ use super::{
     command::{Command, field, status},
     commitment::{CommitmentService, Reporter, STORAGE_COMMITMENT_CLASS},
     find::FindService,
+    find_options::{self, FindOptions},
     retrieve::RetrieveService,
     slots::AssociationSlots,
     store::StoreService,
@@ -277,6 +278,7 @@ async fn negotiate<S: AsyncRead + AsyncWrite + Send + Unpin + 'static>(
             sop_class: proposed.class.clone(),
             transfer_syntax: context_result.syntax.clone(),
             can_send_requests,
+            find_options: FindOptions::negotiated(&response.extended_negotiations, &proposed.class),
         };
         contexts.insert(context_result.id, context);
     }
@@ -415,7 +417,19 @@ fn build_acceptance(request: &AssociationParameters, peer: &Peer) -> Association
             1,
         )
     });
+    let extended_negotiations = QUERY_RETRIEVE_CLASSES
+        .iter()
+        .filter(|(class, _, operation)| *operation == field::C_FIND && is_accepted(class))
+        .filter_map(|(class, ..)| {
+            request
+                .extended_negotiations
+                .iter()
+                .find(|item| item.class == *class)
+        })
+        .map(find_options::accept)
+        .collect();
     AssociationParameters {
+        extended_negotiations,
         called_ae_title: request.called_ae_title.clone(),
         calling_ae_title: request.calling_ae_title.clone(),
         roles: request

@@ -15,7 +15,8 @@ use pacsvault_catalog::{objects, retention, studies};
 use pacsvault_dicom::{
     INDEXED, Level, Patient, Vr,
     correction::{correct, parse_target_patients},
-    matching::{AttributeMatcher, normalize_date_time},
+    date_time::normalize_date_time,
+    matching::AttributeMatcher,
     patient_label, tags,
 };
 use pacsvault_keys::Keyring;
@@ -30,7 +31,13 @@ use crate::error::Error;
 
 /// Attributes that identify a patient. Rules must not match on them, because rules are stored in
 /// the audit log.
-const IDENTIFYING_TAGS: [u32; 3] = [tags::PATIENT_NAME, tags::PATIENT_ID, tags::ACCESSION_NUMBER];
+const IDENTIFYING_TAGS: [u32; 5] = [
+    tags::PATIENT_NAME,
+    tags::PATIENT_ID,
+    tags::ACCESSION_NUMBER,
+    tags::REQUESTED_PROCEDURE_ID,
+    tags::SCHEDULED_PROCEDURE_STEP_ID,
+];
 const DAY_MILLIS: u64 = 86_400_000;
 
 /// The series, study and patient attributes of one series, with corrections applied.

@@ -19,8 +19,10 @@ use std::{
 };
 
 use pacsvault_dicom::{
-    Vr, lookup_searchable,
-    matching::{fold_name, name_groups, normalize_date_time},
+    Vr,
+    date_time::{normalize_date_time, parse_date},
+    lookup_searchable,
+    matching::{fold_name, name_groups},
     tags,
 };
 use pacsvault_keys::Secret;
@@ -36,7 +38,7 @@ use crate::{
 };
 
 /// The version of the schema and of the stored values. A file with another version is rebuilt.
-const SCHEMA_VERSION: u32 = 3;
+const SCHEMA_VERSION: u32 = 4;
 /// The maximum number of concurrent searches, and of idle read connections.
 pub const READERS_MAX: usize = 4;
 /// Limits the page cache of a connection to 16 MiB. SQLite interprets a negative value as KiB. Each
@@ -74,7 +76,7 @@ fn distinct_series_values(series: &[SeriesRow], tag: u32) -> String {
     let mut values: Vec<&str> = series
         .iter()
         .filter_map(|row| row.attributes.get(&tag))
-        .map(String::as_str)
+        .flat_map(|list| list.split('\\'))
         .collect();
     values.sort_unstable();
     values.dedup();
@@ -454,6 +456,14 @@ fn write_study(
                 tags::SOP_CLASSES_IN_STUDY => {
                     distinct_series_values(&row.series, tags::SOP_CLASS_UID).into()
                 }
+                // The catalog stores the offset with the attributes of each series.
+                tags::TIMEZONE_OFFSET_FROM_UTC => {
+                    let offset = row
+                        .series
+                        .iter()
+                        .find_map(|series| series.attributes.get(&column.tag));
+                    offset.cloned().unwrap_or_default().into()
+                }
                 tags::NUMBER_OF_STUDY_RELATED_SERIES => count_value(row.series.len() as u64),
                 tags::NUMBER_OF_STUDY_RELATED_INSTANCES => {
                     count_value(row.series.iter().map(|series| series.instances).sum())
@@ -462,8 +472,8 @@ fn write_study(
             });
         }
         let date = column_value(&row.attributes, tags::STUDY_DATE);
-        let date_time = if date.is_empty() {
-            date
+        let date_time = if parse_date(&date).is_none() {
+            String::new()
         } else {
             date + &column_value(&row.attributes, tags::STUDY_TIME)
         };

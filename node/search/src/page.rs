@@ -1,11 +1,13 @@
 //! Computes one page of search results. Studies and series come from the database, and instances
 //! come from the catalog.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet, btree_map::Entry};
 
 use pacsvault_catalog::{history::list, studies};
 use pacsvault_consensus::Replica;
-use pacsvault_dicom::{Level, Patient, correction::correct, lookup_searchable};
+use pacsvault_dicom::{
+    COMPUTED, Level, Patient, correction::correct, query::Condition, tags, transfer_syntax,
+};
 use pacsvault_keys::Keys;
 use pacsvault_model::{
     catalog::{CommittedVersion, command::Attribute},
@@ -64,7 +66,8 @@ impl SearchContext<'_> {
             let instances = self.lookup_instances(&instance_uids)?;
             if self.request.level == FindLevel::Instance {
                 let skip = self.start_position()?.skip;
-                return Ok(self.page_from_instances(&instances, skip));
+                let rows = self.instance_rows(connection, &instances)?;
+                return Ok(self.page_from_instances(rows, &parsed, skip));
             }
             let series_key = |version: &CommittedVersion| {
                 Some((
@@ -134,15 +137,50 @@ impl SearchContext<'_> {
         Ok(found)
     }
 
+    /// Returns the search results for `instances`.
+    fn instance_rows(
+        &self,
+        connection: &rusqlite::Connection,
+        instances: &[CommittedVersion],
+    ) -> Result<Vec<Vec<Attribute>>, Error> {
+        let tenant = self.request.tenant.as_str();
+        let mut rows_by_series = BTreeMap::new();
+        let mut rows = Vec::new();
+        for version in instances {
+            let key = &version.commit.key;
+            let (Some(study), Some(series), Some(mut attributes)) =
+                (key.study(), key.series(), self.instance_attributes(version))
+            else {
+                continue;
+            };
+            let series_rows = match rows_by_series.entry((study, series)) {
+                Entry::Occupied(entry) => entry.into_mut(),
+                Entry::Vacant(entry) => entry.insert(query::series_rows(
+                    connection,
+                    tenant,
+                    study.as_str(),
+                    series.as_str(),
+                )?),
+            };
+            let series_row = series_rows
+                .iter()
+                .find(|row| !is_other_patient(&attributes, row));
+            add_computed_attributes(&mut attributes, series_row.map_or(&[], Vec::as_slice));
+            rows.push(attributes);
+        }
+        Ok(rows)
+    }
+
     /// Returns a page of the `instances` that match all filters, after skipping `skip` matches.
-    fn page_from_instances(&self, instances: &[CommittedVersion], skip: u64) -> FindPage {
-        let rows_with_attributes: Vec<Vec<Attribute>> = instances
-            .iter()
-            .filter_map(|version| self.instance_attributes(version))
-            .collect();
-        let matching: Vec<Vec<Attribute>> = rows_with_attributes
+    fn page_from_instances(
+        &self,
+        instances: Vec<Vec<Attribute>>,
+        parsed: &ParsedQuery,
+        skip: u64,
+    ) -> FindPage {
+        let matching: Vec<Vec<Attribute>> = instances
             .into_iter()
-            .filter(|row| self.matches_filters(row, |_| true))
+            .filter(|row| satisfies(row, &parsed.conditions))
             .collect();
         let total = self.request.count.then_some(matching.len() as u64);
         let skip = usize::try_from(skip).unwrap_or(usize::MAX);
@@ -178,28 +216,6 @@ impl SearchContext<'_> {
                 .ok()?,
         );
         Some(attributes)
-    }
-
-    /// Returns whether `row` matches all filters whose level satisfies `applies_to`.
-    fn matches_filters(&self, row: &[Attribute], applies_to: impl Fn(Level) -> bool) -> bool {
-        self.request.filters.iter().all(|Attribute { tag, value }| {
-            let Some(attribute) =
-                lookup_searchable(*tag).filter(|attribute| applies_to(attribute.level))
-            else {
-                return true;
-            };
-            let matcher = match attribute.vr {
-                pacsvault_dicom::Vr::Pn if self.request.fuzzy => Ok(
-                    pacsvault_dicom::matching::AttributeMatcher::word_prefixes(value),
-                ),
-                _ => pacsvault_dicom::matching::AttributeMatcher::parse(attribute, value),
-            };
-            let stored = row
-                .iter()
-                .find(|attribute| attribute.tag == *tag)
-                .map_or("", |attribute| &attribute.value);
-            matcher.is_ok_and(|matcher| matcher.accepts(stored))
-        })
     }
 
     /// Returns the position at which the requested page of instances starts.
@@ -275,18 +291,16 @@ impl SearchContext<'_> {
                     );
                     let listed = listed.map_err(from_catalog_error)?;
                     for version in &listed.versions {
-                        let Some(attributes) = self.instance_attributes(version) else {
+                        let Some(mut attributes) = self.instance_attributes(version) else {
                             continue;
                         };
-                        // A series that contains instances of two patients has one row for each
-                        // patient.
-                        let is_other_patient = Patient::from_attributes(&attributes)
-                            .zip(Patient::from_attributes(&row))
-                            .is_some_and(|(instance_patient, row_patient)| {
-                                instance_patient.differs_from(&row_patient)
-                            });
-                        if is_other_patient
-                            || !self.matches_filters(&attributes, |level| level == Level::Instance)
+                        add_computed_attributes(&mut attributes, &row);
+                        let conditions = parsed
+                            .conditions
+                            .iter()
+                            .filter(|condition| condition.level() == Level::Instance);
+                        if is_other_patient(&attributes, &row)
+                            || !satisfies(&attributes, conditions)
                         {
                             continue;
                         }
@@ -315,6 +329,48 @@ impl SearchContext<'_> {
             }
         }
     }
+}
+
+fn attribute_value(row: &[Attribute], tag: u32) -> &str {
+    row.iter()
+        .find(|attribute| attribute.tag == tag)
+        .map_or("", |attribute| &attribute.value)
+}
+
+fn satisfies<'a>(row: &[Attribute], conditions: impl IntoIterator<Item = &'a Condition>) -> bool {
+    conditions
+        .into_iter()
+        .all(|condition| condition.accepts(|tag| attribute_value(row, tag)))
+}
+
+/// Returns whether `instance` belongs to a different patient than `series_row`. A series that
+/// contains instances of two patients has one row for each patient.
+fn is_other_patient(instance: &[Attribute], series_row: &[Attribute]) -> bool {
+    Patient::from_attributes(instance)
+        .zip(Patient::from_attributes(series_row))
+        .is_some_and(|(instance_patient, row_patient)| instance_patient.differs_from(&row_patient))
+}
+
+/// Adds the attributes that no instance stores, such as the number of instances in its series.
+fn add_computed_attributes(instance: &mut Vec<Attribute>, series_row: &[Attribute]) {
+    for computed in &COMPUTED {
+        let value = match computed.tag {
+            tags::AVAILABLE_TRANSFER_SYNTAX_UID => {
+                let stored_syntax = attribute_value(instance, tags::TRANSFER_SYNTAX_UID);
+                transfer_syntax::available(stored_syntax).join("\\")
+            }
+            tag => attribute_value(series_row, tag).to_owned(),
+        };
+        let attribute = Attribute {
+            tag: computed.tag,
+            value,
+        };
+        instance.retain(|stored| stored.tag != computed.tag);
+        if !attribute.value.is_empty() {
+            instance.push(attribute);
+        }
+    }
+    instance.sort_by_key(|attribute| attribute.tag);
 }
 
 fn from_catalog_error(error: pacsvault_model::catalog::Error) -> Error {

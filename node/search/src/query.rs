@@ -6,7 +6,7 @@
 //!
 //! # Invariants
 //!
-//! - A row is returned if and only if [`AttributeMatcher::accepts`] is true for its values,
+//! - A row is returned if and only if [`Condition::accepts`] is true for its values,
 //!   regardless of the query plan.
 //! - A page token contains the sort key of the last row, so studies that arrive between pages cause
 //!   no duplicates.
@@ -14,8 +14,11 @@
 use std::time::{Duration, Instant};
 
 use pacsvault_dicom::{
-    Level, Vr, keyword, lookup_searchable,
-    matching::{AttributeMatcher, InvalidQueryKey},
+    IndexedAttribute, Level, Vr,
+    date_time::format_date,
+    keyword,
+    matching::{AttributeMatcher, InvalidQueryKey, name_pattern_variants},
+    query::{Condition, parse_conditions},
     tags,
 };
 use pacsvault_model::catalog::command::Attribute;
@@ -27,7 +30,9 @@ use rusqlite::{
     types::{Value, ValueRef},
 };
 
-use crate::schema::{Column, PATIENT_COUNT_TAGS, SERIES_COLUMNS, STUDY_COLUMNS, WORD_TAGS};
+use crate::schema::{
+    Column, LIST_TAGS, PATIENT_COUNT_TAGS, SERIES_COLUMNS, STUDY_COLUMNS, WORD_TAGS,
+};
 
 /// The time limit of a query. The slowest query over a million studies takes a fraction of a
 /// second.
@@ -35,6 +40,9 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(20);
 /// The number of SQLite virtual machine instructions between two checks of the time limit. They
 /// take a few milliseconds.
 const STEPS_PER_TIMEOUT_CHECK: i32 = 100_000;
+/// The maximum number of patterns that are joined with `OR`. SQLite limits the depth of an
+/// expression, so a longer list is evaluated by the function `accepted`.
+const ALTERNATIVES_MAX: usize = 100;
 /// Separates the parts of a page token.
 const TOKEN_SEPARATOR: char = '\0';
 
@@ -61,8 +69,8 @@ pub type RowsWithTokens = Vec<(Vec<Attribute>, Vec<u8>)>;
 struct Conditions {
     clauses: Vec<String>,
     values: Vec<Value>,
-    /// The matchers that SQL cannot express. The SQL function `accepted` refers to them by index.
-    matchers: Vec<AttributeMatcher>,
+    /// The conditions that SQL cannot express. The SQL function `accepted` refers to them by index.
+    matchers: Vec<Condition>,
 }
 
 /// Converts a DICOM wildcard pattern to a GLOB pattern by escaping `[`. The wildcards `*` and `?`
@@ -85,10 +93,50 @@ impl Conditions {
         self.values.extend(values.into_iter().map(Value::from));
     }
 
-    fn add_matcher(&mut self, column: &str, matcher: AttributeMatcher) {
+    /// Requires `condition` to accept `columns`, a comma-separated list in the order of
+    /// [`Condition::tags`].
+    fn add_matcher(&mut self, columns: &str, condition: Condition) {
         self.clauses
-            .push(format!("accepted({}, {column})", self.matchers.len()));
-        self.matchers.push(matcher);
+            .push(format!("accepted({}, {columns})", self.matchers.len()));
+        self.matchers.push(condition);
+    }
+
+    /// Requires a row of `table` to satisfy a condition on several of its `columns`.
+    fn add_compound(&mut self, table: &str, columns: &[Column], condition: &Condition) {
+        let argument = |tag: u32| match columns.iter().find(|column| column.tag == tag) {
+            Some(column) => format!("{table}.{}", column.name),
+            None => "''".to_owned(),
+        };
+        let arguments: Vec<String> = condition.tags().into_iter().map(argument).collect();
+        self.add_matcher(&arguments.join(", "), condition.clone());
+    }
+
+    /// Requires `column` to start with a date in the range of `matcher`, if that is a date range.
+    fn add_date_bounds(&mut self, column: &str, matcher: &AttributeMatcher) {
+        if let AttributeMatcher::Dates(dates) = matcher {
+            // `~` sorts after every digit, so the upper bound includes the times of the last day.
+            let end = format!("{}~", format_date(*dates.end()));
+            self.add(
+                format!("{column} BETWEEN ? AND ?"),
+                [format_date(*dates.start()), end],
+            );
+        }
+    }
+
+    /// Requires one of the values in the list `column` to match one of `patterns`. A wildcard can
+    /// match across values, so the caller must check such patterns again.
+    fn add_list_patterns(&mut self, column: &str, patterns: &[String]) {
+        let alternatives = repeat_joined(
+            &format!("'\\'||{column}||'\\' GLOB ?"),
+            patterns.len(),
+            " OR ",
+        );
+        self.add(
+            format!("({alternatives})"),
+            patterns
+                .iter()
+                .map(|pattern| format!("*\\{}\\*", to_glob(pattern))),
+        );
     }
 
     /// Requires `column` to match `pattern`. A literal prefix is also added as a range condition,
@@ -112,61 +160,51 @@ impl Conditions {
         self.add(format!("{column} GLOB ?"), [to_glob(pattern)]);
     }
 
-    /// Requires `column`, which stores the attribute `tag`, to match `matcher`.
-    fn add_filter(&mut self, column: &str, tag: u32, vr: Vr, matcher: AttributeMatcher) {
-        match matcher {
-            AttributeMatcher::Any => {}
-            AttributeMatcher::Range(from, to) => self.add(
-                format!("{column} <> '' AND {column} BETWEEN ? AND ?"),
-                [from, to],
-            ),
-            AttributeMatcher::Patterns(patterns) if tag == tags::MODALITIES_IN_STUDY => {
-                // The column contains several values. A `*` in the GLOB could match across them, so
-                // such patterns are checked again with the exact matcher.
-                let has_star = patterns.iter().any(|pattern| pattern.contains('*'));
-                let alternatives = repeat_joined(
-                    &format!("'\\'||{column}||'\\' GLOB ?"),
-                    patterns.len(),
-                    " OR ",
-                );
+    /// Requires `column`, which stores `attribute`, to match `matcher`.
+    fn add_filter(
+        &mut self,
+        column: &str,
+        attribute: &'static IndexedAttribute,
+        matcher: AttributeMatcher,
+    ) {
+        let column = &match attribute.vr {
+            Vr::Is => format!("CAST({column} AS TEXT)"),
+            _ => column.to_owned(),
+        };
+        self.add_date_bounds(column, &matcher);
+        if let AttributeMatcher::Patterns(patterns) = &matcher {
+            let is_list = LIST_TAGS.contains(&attribute.tag);
+            let has_wildcards = patterns.iter().any(|pattern| has_wildcard(pattern));
+            let is_short = patterns.len() <= ALTERNATIVES_MAX;
+            if is_list && is_short {
+                self.add_list_patterns(column, patterns);
+                if !has_wildcards {
+                    return;
+                }
+            } else if !is_list && (is_short || !has_wildcards) {
+                self.add_patterns(column, patterns);
+                return;
+            }
+        }
+        self.add_matcher(column, Condition::Attribute(attribute, matcher));
+    }
+
+    /// Requires `column` to match one of `patterns`.
+    fn add_patterns(&mut self, column: &str, patterns: &[String]) {
+        match patterns {
+            [pattern] => self.add_pattern(column, pattern),
+            _ if patterns.iter().any(|pattern| has_wildcard(pattern)) => {
+                let alternatives =
+                    repeat_joined(&format!("{column} GLOB ?"), patterns.len(), " OR ");
                 self.add(
                     format!("({alternatives})"),
-                    patterns
-                        .iter()
-                        .map(|pattern| format!("*\\{}\\*", to_glob(pattern))),
+                    patterns.iter().map(|pattern| to_glob(pattern)),
                 );
-                if has_star {
-                    self.add_matcher(column, AttributeMatcher::Patterns(patterns));
-                }
             }
-            AttributeMatcher::Patterns(patterns) => {
-                let column = if vr == Vr::Is {
-                    format!("CAST({column} AS TEXT)")
-                } else {
-                    column.to_owned()
-                };
-                match patterns.as_slice() {
-                    [pattern] => self.add_pattern(&column, pattern),
-                    pattern_list if pattern_list.iter().any(|pattern| has_wildcard(pattern)) => {
-                        let alternatives =
-                            repeat_joined(&format!("{column} GLOB ?"), pattern_list.len(), " OR ");
-                        self.add(
-                            format!("({alternatives})"),
-                            pattern_list.iter().map(|pattern| to_glob(pattern)),
-                        );
-                    }
-                    pattern_list => self.add(
-                        format!(
-                            "{column} IN ({})",
-                            repeat_joined("?", pattern_list.len(), ", ")
-                        ),
-                        patterns,
-                    ),
-                }
-            }
-            names @ (AttributeMatcher::PersonName(_) | AttributeMatcher::WordPrefixes(_)) => {
-                self.add_matcher(column, names)
-            }
+            _ => self.add(
+                format!("{column} IN ({})", repeat_joined("?", patterns.len(), ", ")),
+                patterns.iter().cloned(),
+            ),
         }
     }
 
@@ -178,7 +216,7 @@ impl Conditions {
 /// A query key and the column that it filters.
 struct ColumnFilter {
     column: &'static Column,
-    vr: Vr,
+    attribute: &'static IndexedAttribute,
     matcher: AttributeMatcher,
 }
 
@@ -186,6 +224,8 @@ struct ColumnFilter {
 pub struct ParsedQuery {
     study_filters: Vec<ColumnFilter>,
     series_filters: Vec<ColumnFilter>,
+    /// All conditions of the request, including those that the filters above express.
+    pub conditions: Vec<Condition>,
     /// The SOP Instance UIDs that the request lists, if any.
     pub instance_uids: Vec<String>,
     /// Restricts the search to these (study UID, series UID) pairs. It is set when a search above
@@ -203,43 +243,32 @@ impl ParsedQuery {
         let mut parsed = Self {
             study_filters: Vec::new(),
             series_filters: Vec::new(),
+            conditions: parse_conditions(&request.filters, request.fuzzy)?,
             instance_uids: Vec::new(),
             within_series: None,
         };
-        for Attribute { tag, value } in &request.filters {
-            let unknown =
-                || Error::Rejected(format!("{} is not a searchable attribute", keyword(*tag)));
-            let attribute = lookup_searchable(*tag).ok_or_else(unknown)?;
-            let matcher = match attribute.vr {
-                Vr::Pn if request.fuzzy => AttributeMatcher::word_prefixes(value),
-                _ => AttributeMatcher::parse(attribute, value)?,
-            };
-            if matcher == AttributeMatcher::Any {
+        for condition in &parsed.conditions {
+            let Condition::Attribute(attribute, matcher) = condition else {
                 continue;
-            }
-            // The SOP classes of a study are those of its series.
-            let tag = if *tag == tags::SOP_CLASSES_IN_STUDY {
-                tags::SOP_CLASS_UID
-            } else {
-                *tag
             };
-            let column =
-                |columns: &'static [Column]| columns.iter().find(|column| column.tag == tag);
-            if let Some(column) = column(&STUDY_COLUMNS) {
-                parsed.study_filters.push(ColumnFilter {
-                    column,
-                    vr: attribute.vr,
-                    matcher,
-                });
-            } else if let Some(column) = column(&SERIES_COLUMNS) {
-                parsed.series_filters.push(ColumnFilter {
-                    column,
-                    vr: attribute.vr,
-                    matcher,
-                });
-            } else if tag == tags::SOP_INSTANCE_UID && !has_wildcard(value) {
-                parsed.instance_uids = value.split('\\').map(|uid| uid.trim().to_owned()).collect();
-            } else if attribute.level != Level::Instance || request.level != FindLevel::Instance {
+            let filter = |columns: &'static [Column]| {
+                Some(ColumnFilter {
+                    column: columns.iter().find(|column| column.tag == attribute.tag)?,
+                    attribute,
+                    matcher: matcher.clone(),
+                })
+            };
+            if let Some(filter) = filter(&STUDY_COLUMNS) {
+                parsed.study_filters.push(filter);
+            } else if let Some(filter) = filter(&SERIES_COLUMNS) {
+                parsed.series_filters.push(filter);
+            } else if let AttributeMatcher::Patterns(uids) = matcher
+                && attribute.tag == tags::SOP_INSTANCE_UID
+                && parsed.instance_uids.is_empty()
+                && !uids.iter().any(|uid| has_wildcard(uid))
+            {
+                parsed.instance_uids.clone_from(uids);
+            } else if request.level != FindLevel::Instance {
                 let message = format!(
                     "{} can be searched only at the instance level",
                     attribute.keyword
@@ -248,6 +277,13 @@ impl ParsedQuery {
             }
         }
         Ok(parsed)
+    }
+
+    /// Returns the conditions that examine several attributes of `level`.
+    fn compound_conditions(&self, level: Level) -> impl Iterator<Item = &Condition> {
+        self.conditions.iter().filter(move |condition| {
+            condition.level() == level && !matches!(condition, Condition::Attribute(..))
+        })
     }
 }
 
@@ -274,14 +310,20 @@ fn selectivity_rank(filter: &ColumnFilter) -> Option<usize> {
         Some(0) => 2,
     };
     match &filter.matcher {
-        AttributeMatcher::Patterns(patterns) => patterns.iter().map(pattern_rank).max(),
+        AttributeMatcher::Patterns(patterns) => {
+            let rank = patterns.iter().map(pattern_rank).max();
+            rank.filter(|rank| *rank == 0 || patterns.len() <= ALTERNATIVES_MAX)
+        }
         AttributeMatcher::PersonName(groups) => groups
             .iter()
             .filter(|group| !group.is_empty())
             .map(pattern_rank)
             .min(),
-        AttributeMatcher::WordPrefixes(_) => Some(2),
-        AttributeMatcher::Any | AttributeMatcher::Range(..) => None,
+        AttributeMatcher::FuzzyName { .. } => Some(2),
+        AttributeMatcher::Any
+        | AttributeMatcher::Numbers(_)
+        | AttributeMatcher::Dates(_)
+        | AttributeMatcher::Times(_) => None,
     }
 }
 
@@ -303,22 +345,29 @@ fn word_conditions(request: &Find, filter: &ColumnFilter) -> (Conditions, bool) 
                 .iter()
                 .filter(|group| !group.is_empty())
                 .min_by_key(|group| group.starts_with(['*', '?']));
-            best_group
-                .into_iter()
-                .for_each(|group| conditions.add_pattern("w.word", group));
-            groups.len() == 1
+            let pattern = best_group.map_or("", String::as_str);
+            let shortest = name_pattern_variants(pattern).last().unwrap_or(pattern);
+            if shortest == pattern {
+                conditions.add_pattern("w.word", pattern);
+            } else {
+                conditions.add_pattern("w.word", &format!("{shortest}*"));
+            }
+            groups.len() == 1 && shortest == pattern
         }
-        AttributeMatcher::WordPrefixes(words) => {
-            words
-                .first()
-                .into_iter()
-                .for_each(|word| conditions.add_pattern("w.word", &format!("*{word}*")));
+        AttributeMatcher::FuzzyName { words, .. } => {
+            if let Some(word) = words.first() {
+                conditions.add_pattern("w.word", &format!("*{word}"));
+            }
             false
         }
-        other => {
-            conditions.add_filter("w.word", filter.column.tag, Vr::Lo, other.clone());
+        AttributeMatcher::Patterns(patterns) => {
+            conditions.add_patterns("w.word", patterns);
             true
         }
+        AttributeMatcher::Any
+        | AttributeMatcher::Numbers(_)
+        | AttributeMatcher::Dates(_)
+        | AttributeMatcher::Times(_) => false,
     };
     (conditions, is_complete)
 }
@@ -376,21 +425,19 @@ impl QueryPlan {
                     continue;
                 }
             } else if filter.column.tag == tags::STUDY_DATE {
-                conditions.add_filter(
-                    date_time_column,
-                    tags::STUDY_DATE,
-                    filter.vr,
-                    filter.matcher.clone(),
-                );
+                conditions.add_date_bounds(date_time_column, &filter.matcher);
                 continue;
             }
             needs_study = true;
             conditions.add_filter(
                 &format!("s.{}", filter.column.name),
-                filter.column.tag,
-                filter.vr,
+                filter.attribute,
                 filter.matcher.clone(),
             );
+        }
+        for condition in parsed.compound_conditions(Level::Study) {
+            needs_study = true;
+            conditions.add_compound("s", &STUDY_COLUMNS, condition);
         }
         needs_study |= parsed.within_series.is_some();
         let mut from = match (uses_word_index, needs_study) {
@@ -405,30 +452,24 @@ impl QueryPlan {
         };
         for ColumnFilter {
             column,
-            vr,
+            attribute,
             matcher,
         } in &parsed.series_filters
         {
             // The `study_moment` index includes the modalities of each study. Filtering on them
             // first avoids reading most series rows.
-            let is_plain = |value: &String| !value.is_empty() && !has_wildcard(value);
             if !uses_word_index
                 && column.tag == tags::MODALITY
-                && matches!(matcher, AttributeMatcher::Patterns(patterns) if patterns.iter().all(is_plain))
+                && let AttributeMatcher::Patterns(patterns) = matcher
+                && patterns.len() <= ALTERNATIVES_MAX
+                && !patterns.iter().any(|pattern| has_wildcard(pattern))
             {
-                conditions.add_filter(
-                    "s.modalities",
-                    tags::MODALITIES_IN_STUDY,
-                    *vr,
-                    matcher.clone(),
-                );
+                conditions.add_list_patterns("s.modalities", patterns);
             }
-            series_conditions.add_filter(
-                &format!("r.{}", column.name),
-                column.tag,
-                *vr,
-                matcher.clone(),
-            );
+            series_conditions.add_filter(&format!("r.{}", column.name), attribute, matcher.clone());
+        }
+        for condition in parsed.compound_conditions(Level::Series) {
+            series_conditions.add_compound("r", &SERIES_COLUMNS, condition);
         }
         if let Some(within) = &parsed.within_series {
             let pairs = repeat_joined("(?, ?)", within.len(), ", ");
@@ -496,15 +537,22 @@ impl QueryPlan {
 /// the query.
 fn prepare_connection(
     connection: &mut Connection,
-    matchers: Vec<AttributeMatcher>,
+    matchers: Vec<Condition>,
 ) -> rusqlite::Result<()> {
     let flags = FunctionFlags::SQLITE_UTF8 | FunctionFlags::SQLITE_DETERMINISTIC;
-    connection.create_scalar_function("accepted", 2, flags, move |call| {
+    let matchers: Vec<(Vec<u32>, Condition)> = matchers
+        .into_iter()
+        .map(|condition| (condition.tags(), condition))
+        .collect();
+    connection.create_scalar_function("accepted", -1, flags, move |call| {
         let index = usize::try_from(call.get::<i64>(0)?).unwrap_or(usize::MAX);
-        let value = call.get_raw(1).as_str().unwrap_or_default();
-        Ok(matchers
-            .get(index)
-            .is_some_and(|matcher| matcher.accepts(value)))
+        Ok(matchers.get(index).is_some_and(|(tags, condition)| {
+            condition.accepts(|tag| {
+                let position = tags.iter().position(|argument| *argument == tag);
+                let value = position.and_then(|position| call.get_raw(position + 1).as_str().ok());
+                value.unwrap_or_default()
+            })
+        }))
     })?;
     let deadline = Instant::now() + QUERY_TIMEOUT;
     connection.progress_handler(
@@ -527,7 +575,16 @@ fn row_attributes(
 ) -> rusqlite::Result<Vec<Attribute>> {
     let mut attributes = Vec::new();
     for (position, tag) in tags.enumerate() {
-        let value = value_to_string(row.get_ref(position)?);
+        let mut value = value_to_string(row.get_ref(position)?);
+        match tag {
+            // The column lists all classes of the series, starting with the most frequent one.
+            tags::SOP_CLASS_UID => value.truncate(value.find('\\').unwrap_or(value.len())),
+            // The offset of a series replaces that of its study.
+            tags::TIMEZONE_OFFSET_FROM_UTC => {
+                attributes.retain(|attribute: &Attribute| attribute.tag != tag);
+            }
+            _ => {}
+        }
         if !value.is_empty() {
             attributes.push(Attribute { tag, value });
         }
@@ -712,6 +769,26 @@ fn read_full_row(
             .query_row([study], |row| row_attributes(row, tags))
     };
     Ok(row?)
+}
+
+/// Returns the rows of one series: one row for each patient whose instances it contains.
+///
+/// # Errors
+///
+/// Fails if the database fails.
+pub fn series_rows(
+    connection: &Connection,
+    tenant: &str,
+    study_uid: &str,
+    series_uid: &str,
+) -> Result<Vec<Vec<Attribute>>, Error> {
+    let sql = "SELECT s.id FROM study s CROSS JOIN series r ON r.study = s.id WHERE s.tenant = ? \
+               AND s.uid = ? AND r.uid = ?";
+    let mut statement = connection.prepare_cached(sql)?;
+    let ids = statement.query_map([tenant, study_uid, series_uid], |row| row.get::<_, i64>(0))?;
+    let series_uid = series_uid.to_owned();
+    ids.map(|id| read_full_row(connection, &id?.to_string(), Some(&series_uid)))
+        .collect()
 }
 
 /// Returns the total number of matching rows.

@@ -10,12 +10,15 @@
 
 use std::{cmp::Reverse, collections::BTreeMap};
 
-use pacsvault_dicom::{Patient, correction::correct};
+use pacsvault_dicom::{Patient, correction::correct, request_attributes::ITEM_TAGS, tags};
 use pacsvault_keys::Keyring;
 use pacsvault_model::{
     catalog::{command::Attribute, query::SeriesGroup},
     ids::{Tenant, Uid},
 };
+
+/// The maximum number of SOP classes that are indexed for one series.
+const SERIES_CLASSES_MAX: usize = 16;
 
 /// Attribute values by DICOM tag.
 pub type Attributes = BTreeMap<u32, String>;
@@ -124,7 +127,7 @@ fn merge_groups(mut groups: Vec<DecryptedGroup<'_>>) -> Vec<StudyRow> {
         let index = find_or_push(&mut row.series, |series| series.uid == group.series, create);
         let series = &mut row.series[index];
         series.instances += group.instances;
-        insert_missing(&mut series.attributes, &group.series_attributes);
+        merge_series_attributes(&mut series.attributes, &group.series_attributes);
     }
     rows.into_iter().map(|(_, row)| row).collect()
 }
@@ -142,6 +145,25 @@ fn find_or_push<T>(
     })
 }
 
+/// Adds the attributes of another group to a series. The SOP Class UID becomes a list, so that a
+/// search finds the instances of every class.
+fn merge_series_attributes(merged: &mut Attributes, additional: &[Attribute]) {
+    // The IDs of a request must come from one group, because they are paired by position.
+    let has_request = ITEM_TAGS.iter().any(|tag| merged.contains_key(tag));
+    for Attribute { tag, value } in additional {
+        if has_request && ITEM_TAGS.contains(tag) {
+            continue;
+        }
+        let list = merged.entry(*tag).or_insert_with(|| value.clone());
+        if *tag == tags::SOP_CLASS_UID
+            && list.split('\\').count() < SERIES_CLASSES_MAX
+            && list.split('\\').all(|class| class != value)
+        {
+            *list = format!("{list}\\{value}");
+        }
+    }
+}
+
 fn insert_missing(merged: &mut Attributes, additional: &[Attribute]) {
     for Attribute { tag, value } in additional {
         merged.entry(*tag).or_insert_with(|| value.clone());
@@ -150,8 +172,6 @@ fn insert_missing(merged: &mut Attributes, additional: &[Attribute]) {
 
 #[cfg(test)]
 mod tests {
-    use pacsvault_dicom::tags;
-
     use super::*;
 
     fn group<'a>(series: &'a str, patient_id: &str, instances: u64) -> DecryptedGroup<'a> {

@@ -3,7 +3,7 @@
 //! | Table | One row per | Columns other than attributes |
 //! |---|---|---|
 //! | `about` | Metadata item of the file | `name`, `value` |
-//! | `study` | Study and patient | `tenant`; `moment`: the study date and time |
+//! | `study` | Study and patient | `tenant`; `moment`: the study date and time, or empty if the date is invalid |
 //! | `series` | Series of a `study` row | `study`; `place`: the series number as a sort key |
 //! | `word` | Indexed text value, or case-folded component group of a person name | `kind`: an index into [`WORD_TAGS`]; `moment` and `study` of the `study` row |
 //!
@@ -32,13 +32,14 @@ pub const PATIENT_COUNT_TAGS: [u32; 3] = [
 ];
 
 /// The attribute columns of the `study` table.
-pub const STUDY_COLUMNS: [Column; 17] = [
+pub const STUDY_COLUMNS: [Column; 18] = [
     column(tags::STUDY_DATE, "date"),
     column(tags::STUDY_TIME, "time"),
     column(tags::ACCESSION_NUMBER, "accession"),
     column(tags::MODALITIES_IN_STUDY, "modalities"),
     column(tags::SOP_CLASSES_IN_STUDY, "classes"),
     column(tags::REFERRING_PHYSICIAN_NAME, "referring"),
+    column(tags::TIMEZONE_OFFSET_FROM_UTC, "utc_offset"),
     column(tags::STUDY_DESCRIPTION, "description"),
     column(tags::PATIENT_NAME, "name"),
     column(tags::PATIENT_ID, "patient"),
@@ -53,19 +54,32 @@ pub const STUDY_COLUMNS: [Column; 17] = [
 ];
 
 /// The attribute columns of the `series` table.
-pub const SERIES_COLUMNS: [Column; 12] = [
+pub const SERIES_COLUMNS: [Column; 18] = [
     column(tags::SOP_CLASS_UID, "class"),
     column(tags::SERIES_DATE, "date"),
     column(tags::SERIES_TIME, "time"),
     column(tags::MODALITY, "modality"),
     column(tags::MANUFACTURER, "manufacturer"),
     column(tags::INSTITUTION_NAME, "institution"),
+    column(tags::TIMEZONE_OFFSET_FROM_UTC, "utc_offset"),
+    column(tags::STATION_NAME, "station"),
     column(tags::SERIES_DESCRIPTION, "description"),
     column(tags::BODY_PART_EXAMINED, "body_part"),
+    column(tags::PROTOCOL_NAME, "protocol"),
     column(tags::SERIES_INSTANCE_UID, "uid"),
     column(tags::SERIES_NUMBER, "number"),
     column(tags::NUMBER_OF_SERIES_RELATED_INSTANCES, "instances"),
+    column(tags::SCHEDULED_PROCEDURE_STEP_ID, "scheduled_steps"),
     column(tags::PERFORMED_PROCEDURE_STEP_START_DATE, "performed"),
+    column(tags::PERFORMED_PROCEDURE_STEP_START_TIME, "performed_time"),
+    column(tags::REQUESTED_PROCEDURE_ID, "requested_procedures"),
+];
+
+/// The attributes whose columns contain a list, with `\` between the values.
+pub const LIST_TAGS: [u32; 3] = [
+    tags::MODALITIES_IN_STUDY,
+    tags::SOP_CLASSES_IN_STUDY,
+    tags::SOP_CLASS_UID,
 ];
 
 /// The study attributes that the `word` table indexes. The position of a tag is stored in the
@@ -84,12 +98,15 @@ CREATE TABLE about (name TEXT PRIMARY KEY, value) WITHOUT ROWID;
 CREATE TABLE study (
   id INTEGER PRIMARY KEY, tenant TEXT, uid TEXT, moment TEXT, date TEXT, time TEXT, accession \
                                  TEXT, modalities TEXT, classes TEXT, referring TEXT,
+  utc_offset TEXT,
   description TEXT, name TEXT, patient TEXT, issuer TEXT, birth TEXT, sex TEXT, age TEXT, number \
                                  TEXT, series INTEGER, instances INTEGER
 );
 CREATE TABLE series (
   study INTEGER, uid TEXT, place INTEGER, class TEXT, date TEXT, time TEXT, modality TEXT, \
                                  manufacturer TEXT, institution TEXT,
+  utc_offset TEXT, station TEXT, protocol TEXT, scheduled_steps TEXT, performed_time TEXT,
+  requested_procedures TEXT,
   description TEXT, body_part TEXT, number TEXT, performed TEXT, instances INTEGER, PRIMARY KEY \
                                  (study, uid)
 ) WITHOUT ROWID;

@@ -9,17 +9,17 @@ use flate2::{
 };
 use futures::{StreamExt, TryStreamExt, stream};
 use pacsvault_dicom::{
-    Encoding, INDEXED,
+    Encoding,
     charset::{self, Charset},
     codestream::{self, Format},
     dataset::DataSet,
     dicomdir::{Directory, DirectoryEntry, RECORDS_BYTES_MAX, RecordType},
     excerpt::excerpt,
     json,
-    matching::AttributeMatcher,
     parser::{completeness::CompletenessCheck, strict},
     part10::{FileMeta, locate_data_set},
     pdu::{self, AssociationParameters, CHUNK_BYTES_MAX, Event, PduReader, ProposedContext},
+    query::{combine_dates_and_times, parse_conditions},
     tags, transfer_syntax,
 };
 use pacsvault_gateway::{
@@ -28,7 +28,7 @@ use pacsvault_gateway::{
     dimse::{
         command::{Command, field, status},
         commitment,
-        find::matching_keys,
+        identifier::RequestKeys,
     },
     series_index::{self, EntryBuilder},
 };
@@ -293,6 +293,7 @@ pub fn identifier_seeds() -> Vec<Vec<u8>> {
         (tags::SPECIFIC_CHARACTER_SET, "ISO_IR 192"),
         (tags::STUDY_DATE, "20240101-20241231"),
         (tags::STUDY_TIME, "0730-120000.5"),
+        (tags::TIMEZONE_OFFSET_FROM_UTC, "+0100"),
         (tags::PATIENT_NAME, "Do?^J*=A"),
         (tags::STUDY_INSTANCE_UID, "1.2\\1.3"),
         (tags::SERIES_NUMBER, "12"),
@@ -308,13 +309,16 @@ pub fn query_identifier(input: &[u8]) -> bool {
     let Ok(identifier) = strict::parse(&bytes, Encoding::IMPLICIT_LITTLE) else {
         return false;
     };
-    for key in matching_keys(&identifier, FindLevel::Instance).0 {
-        AttributeMatcher::word_prefixes(&key.value).accepts(&key.value);
-        let attribute = INDEXED.iter().find(|attribute| attribute.tag == key.tag);
-        if let Some(Ok(matcher)) = attribute.map(|found| AttributeMatcher::parse(found, &key.value))
-        {
-            matcher.accepts(&key.value);
-            matcher.accepts("20240229");
+    let mut filters = RequestKeys::parse(&identifier, FindLevel::Instance).filters;
+    combine_dates_and_times(&mut filters);
+    let own_value = |tag| {
+        let filter = filters.iter().find(|filter| filter.tag == tag);
+        filter.map_or("", |filter| filter.value.as_str())
+    };
+    for is_fuzzy in [false, true] {
+        for condition in parse_conditions(&filters, is_fuzzy).unwrap_or_default() {
+            condition.accepts(own_value);
+            condition.accepts(|_| "20240229");
         }
     }
     true

@@ -9,6 +9,7 @@ mod command_line;
 mod dev_cluster;
 mod dicom;
 mod dicom_ingest;
+mod dicom_query;
 mod disaster_recovery;
 mod disaster_recovery_buckets;
 mod disasters;
