@@ -10,6 +10,7 @@ mod dev_cluster;
 mod dicom;
 mod dicom_ingest;
 mod dicom_query;
+mod dicom_web;
 mod disaster_recovery;
 mod disaster_recovery_buckets;
 mod disasters;
