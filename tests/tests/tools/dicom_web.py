@@ -15,7 +15,7 @@ import numpy
 import pydicom
 from dicomweb_client.api import DICOMwebClient
 from PIL import Image
-from pydicom import Dataset, uid
+from pydicom import DataElement, Dataset, uid
 from pydicom.dataset import FileMetaDataset
 from pydicom.encaps import encapsulate, get_frame
 from pydicom.pixels import pack_bits
@@ -40,6 +40,11 @@ def item(**attributes):
     dataset = Dataset()
     dataset.update(attributes)
     return dataset
+
+
+def binary_element(tag, vr, value):
+    """Prevents pydicom from splitting a value with the VR OF or OD at each backslash."""
+    return DataElement(tag, vr, value, already_converted=True)
 
 
 def instance(syntax=uid.ExplicitVRLittleEndian, **attributes):
@@ -115,7 +120,7 @@ def native_images(syntax):
     for bits, keyword, vr in [(32, "FloatPixelData", "OF"), (64, "DoubleFloatPixelData", "OD")]:
         real = image(syntax, 3, 3, 5, bits)
         order = "<" if syntax.is_little_endian else ">"
-        real.add_new(keyword, vr, RANDOM.random(45).astype(f"{order}f{bits // 8}").tobytes())
+        real.add(binary_element(keyword, vr, RANDOM.random(45).astype(f"{order}f{bits // 8}").tobytes()))
         yield real
 
 
@@ -125,7 +130,7 @@ def decode_little_endian(dataset, pixel_data, frame_count):
     received.update(dataset.group_dataset(0x0028))
     received.NumberOfFrames = frame_count
     [element] = dataset.group_dataset(0x7FE0)
-    received.add_new(element.tag, element.VR, pixel_data + bytes(len(pixel_data) % 2))
+    received.add(binary_element(element.tag, element.VR, pixel_data + bytes(len(pixel_data) % 2)))
     return received.pixel_array
 
 
@@ -194,6 +199,7 @@ def long_contours_are_retrievable():
     contours = [contour + b" " * (len(contour) % 2) for contour in contours]
     items = [Dataset() for _ in contours]
     for contour_item, contour in zip(items, contours):
+        # Implicit VR does not store this VR, which keeps pydicom from parsing each number.
         contour_item.add_new("ContourData", "OB", contour)
     dataset = instance(uid.ImplicitVRLittleEndian, SOPClassUID=uid.RTStructureSetStorage, ApprovalStatus="APPROVED")
     dataset.ROIContourSequence = [item(ContourSequence=items)]
