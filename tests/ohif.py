@@ -102,6 +102,8 @@ class Page:
         command = 'exec chromium "$@" 3<&0 4>&1 </dev/null >/dev/null 2>&1'
         options = ["--headless", "--no-sandbox", "--remote-debugging-pipe", "--enable-unsafe-swiftshader"]
         options += ["--no-proxy-server", "--window-size=1400,900", f"--user-data-dir={profile}"]
+        # The script clicks with synthetic events, which do not permit playback by default.
+        options += ["--autoplay-policy=no-user-gesture-required"]
         self.process = subprocess.Popen(["sh", "-c", command, "sh", *options], stdin=-1, stdout=-1)
         self.message_ids = itertools.count(1)
         self.session = {}
@@ -180,6 +182,9 @@ def open_series(page, description):
     }})()""")
 
 
+RECORD_ERRORS = """window.errors = [];
+    addEventListener("error", (event) => errors.push(event.error?.stack ?? event.message));
+    addEventListener("unhandledrejection", (event) => errors.push(event.reason?.stack ?? event.reason));"""
 CHECKS = {
     "Report": f"document.body.innerText.includes({json.dumps(FINDING)})",
     "PDF": """fetch(document.querySelector("object").data).then((response) => response.text())
@@ -191,9 +196,13 @@ server = http.server.ThreadingHTTPServer(("127.0.0.1", 0), Server)
 threading.Thread(target=server.serve_forever, daemon=True).start()
 SCREENSHOTS.mkdir(parents=True, exist_ok=True)
 with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as profile, contextlib.closing(Page(profile)) as page:
+    page.call("Page.enable")
+    page.call("Page.addScriptToEvaluateOnNewDocument", source=RECORD_ERRORS)
     page.call("Page.navigate", url=f"http://127.0.0.1:{server.server_port}/viewer?StudyInstanceUIDs={store_study()}")
     for description, check in CHECKS.items():
         open_series(page, description)
         page.wait_for(check)
         page.screenshot(description.lower())
         print(f"{description}: displayed", flush=True)
+    errors = page.call("Runtime.evaluate", expression="errors.join('\\n')")["result"]["value"]
+    assert not errors, errors

@@ -122,7 +122,6 @@ impl Image {
     pub async fn decoder_input(
         &self,
         index: u32,
-        needs_frame_groups: bool,
     ) -> Result<(convert::InputFile, convert::FrameSource), RequestError> {
         let entry = &self.entry;
         if entry.frames.frame_count().is_none() {
@@ -130,10 +129,10 @@ impl Image {
             let file = self.input_file(Bytes::new(), file).await?;
             return Ok((file, convert::FrameSource::InFile { frame: index }));
         }
-        // The per-frame attributes grow with the number of frames, so they are read only if needed.
+        // The per-frame attributes grow with the number of frames, so they are read only if they
+        // have a rescale or a window.
         let header_end = entry
             .frame_tables_offset
-            .filter(|_| !needs_frame_groups)
             .unwrap_or(entry.pixel_element_offset);
         let header_bytes = header_end.saturating_sub(entry.data_offset);
         let syntax = match entry.syntax.as_str() {
@@ -171,7 +170,7 @@ impl Image {
         if coding == Coding::Stored {
             return Ok(self.read_frame(number - 1).await?);
         }
-        let (file, frame) = self.decoder_input(number - 1, false).await?;
+        let (file, frame) = self.decoder_input(number - 1).await?;
         let converted = if coding == Coding::JpegLs {
             convert::compress_frame(file, frame).await
         } else {

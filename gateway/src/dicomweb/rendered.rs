@@ -153,12 +153,7 @@ async fn render(
     }
     image.check_frame_numbers(numbers)?;
     options.png = media_type == PNG;
-    // Only a grayscale frame can have its own rescale and window. A match in another attribute
-    // merely makes the input longer.
-    let needs_frame_groups = image.entry.metadata.get().contains("MONOCHROME");
-    let (file, frame) = image
-        .decoder_input(numbers[0] - 1, needs_frame_groups)
-        .await?;
+    let (file, frame) = image.decoder_input(numbers[0] - 1).await?;
     let rendered = convert::render_frame(file, frame, options).await;
     let bytes = rendered.map_err(conversion_failed)?;
     Ok(([(header::CONTENT_TYPE, media_type)], bytes).into_response())
