@@ -309,6 +309,13 @@ pub fn follows_pixel_representation(tag: u32) -> bool {
     known.is_some_and(|entry| entry.vr() == VirtualVr::Xs)
 }
 
+/// Returns the keyword of a standard attribute, such as `PatientName`.
+pub fn keyword(tag: u32) -> Option<&'static str> {
+    let (group, element) = split(tag);
+    let entry = StandardDataDictionary.by_tag(Tag(group, element))?;
+    Some(entry.alias)
+}
+
 /// Parses the keyword of any standard attribute, or a tag such as `00100010` or `(0010,0010)`.
 pub fn parse(name: &str) -> Option<u32> {
     if !name.is_ascii() {

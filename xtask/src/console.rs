@@ -251,7 +251,7 @@ fn test_share_link(
     browser.press_key("Enter")?;
     browser.wait_for_text("Phantom, Demo")?;
     browser.wait_for_text("31 / 60")?;
-    browser.click("#on")?;
+    browser.click("#next")?;
     browser.wait_for_text("32 / 60")?;
     browser.wait_for_text(" W ")?;
     let download_dir = cluster.dir.join("downloads");

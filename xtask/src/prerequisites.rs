@@ -117,7 +117,7 @@ pub const CHROMIUM: Prerequisite = Prerequisite {
         programs: &["usr/lib/chromium/chromium"],
         relocation: r#"export FONTCONFIG_PATH="$prefix/etc/fonts" XDG_DATA_HOME="$prefix/usr/share""#,
     },
-    tests: NO_TESTS,
+    tests: "package(pacsvault-tests) & test(/^dicom_browser::/)",
 };
 
 const DICOM_DICTIONARY: &str = r#"for file in "$prefix"/usr/share/*dcmtk*/dicom.dic; do [ -f "$file" ] && export DCMDICTPATH="$file"; done"#;
@@ -158,6 +158,7 @@ pub const PROMTOOL: Prerequisite = Prerequisite {
 
 /// Everything that the tests need.
 pub const FOR_TESTS: &[Prerequisite] = &[
+    CHROMIUM,
     DCMTK,
     PYTHON,
     PROMTOOL,

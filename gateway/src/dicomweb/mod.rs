@@ -21,6 +21,7 @@ mod bulk_data;
 mod compression;
 mod content;
 mod document;
+mod download;
 mod frames;
 #[doc(hidden)]
 pub mod fuzzing;

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use axum::{
-    extract::{Path, State},
+    extract::{Path, RawQuery, State},
     http::{HeaderMap, StatusCode, header},
     response::{Html, IntoResponse, Response},
 };
@@ -13,36 +13,47 @@ use pacsvault_ports::peer::{ListScope, RequestError};
 use pacsvault_security::http_auth::{HttpAuthError, with_error_message};
 use serde_json::json;
 
-use super::{response::HttpError, state::WebState};
+use super::{response::HttpError, state::WebState, url::parse_query};
 
-/// Allows scripts, styles and images only from this gateway, and forbids embedding a page in a
-/// frame.
+/// Allows scripts, styles and media only from this gateway, and forbids embedding a page in a frame.
+/// A page can embed only the blobs that its own scripts create, which it does for PDF documents.
 const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; \
-                                       img-src 'self' blob: data:; connect-src 'self'; \
-                                       form-action 'self'; base-uri 'none'; frame-ancestors 'none'";
-/// The name, media type and content of each script and style sheet.
-const ASSETS: [(&str, &str, &str); 4] = [
-    (
-        "viewer.js",
-        "text/javascript",
-        include_str!("assets/viewer.js"),
-    ),
-    (
-        "share.js",
-        "text/javascript",
-        include_str!("assets/share.js"),
-    ),
-    (
-        "browser.js",
-        "text/javascript",
-        include_str!("assets/browser.js"),
-    ),
-    (
-        "browser.css",
-        "text/css",
-        include_str!("assets/browser.css"),
-    ),
+                                       img-src 'self' blob: data:; media-src 'self' blob:; \
+                                       frame-src blob:; connect-src 'self'; form-action 'self'; \
+                                       base-uri 'none'; frame-ancestors 'none'";
+
+/// Pairs the name of each file in `assets/` with its content.
+macro_rules! embed {
+    ($($name:literal),* $(,)?) => { &[$(($name, include_str!(concat!("assets/", $name)))),*] };
+}
+
+/// The scripts and style sheets.
+const ASSETS: &[(&str, &str)] = embed![
+    "attributes.js",
+    "browser.css",
+    "browser.js",
+    "controls.js",
+    "dicom.js",
+    "dom.js",
+    "frames.js",
+    "geometry.js",
+    "grayscale.js",
+    "http.js",
+    "image-view.js",
+    "media.js",
+    "patient.js",
+    "report.js",
+    "search.js",
+    "share.js",
+    "study.js",
+    "tags.js",
+    "viewer.css",
+    "viewport.js",
 ];
+/// The comment that marks the place of the study view in a page.
+const VIEWER_PLACEHOLDER: &str = "<!-- viewer.html -->";
+/// The maximum number of tags in one request for keywords.
+const KEYWORDS_MAX: usize = 200;
 
 pub const SIGN_IN_FORM: &str = include_str!("assets/sign-in.html");
 pub const EMERGENCY_FORM: &str = include_str!("assets/emergency.html");
@@ -62,8 +73,17 @@ pub fn page(text: impl IntoResponse) -> Response {
         .into_response()
 }
 
+/// Returns a page that contains the study view, which the study browser and share links both use.
+fn page_with_viewer(text: &str) -> Response {
+    page(text.replace(VIEWER_PLACEHOLDER, include_str!("assets/viewer.html")))
+}
+
 pub async fn browser_page() -> Response {
-    page(include_str!("assets/index.html"))
+    page_with_viewer(include_str!("assets/index.html"))
+}
+
+pub async fn share_page() -> Response {
+    page_with_viewer(include_str!("assets/share.html"))
 }
 
 pub fn sign_in_page() -> Response {
@@ -83,12 +103,32 @@ pub async fn emergency_page() -> Response {
 
 /// Serves an embedded script or style sheet.
 pub async fn asset(Path(name): Path<String>) -> Response {
-    match ASSETS.iter().find(|(asset_name, ..)| *asset_name == name) {
-        Some((_, content_type, text)) => {
-            ([(header::CONTENT_TYPE, *content_type)], *text).into_response()
-        }
-        None => StatusCode::NOT_FOUND.into_response(),
+    let Some((_, text)) = ASSETS.iter().find(|(asset_name, _)| *asset_name == name) else {
+        return StatusCode::NOT_FOUND.into_response();
+    };
+    let content_type = match name.rsplit_once('.') {
+        Some((_, "css")) => "text/css",
+        _ => "text/javascript",
+    };
+    ([(header::CONTENT_TYPE, content_type)], *text).into_response()
+}
+
+/// Returns the keywords of the comma-separated tags in the query parameter `tags`, for the attribute
+/// view. Private and unknown tags are omitted.
+pub async fn keywords(RawQuery(query): RawQuery) -> Result<Response, HttpError> {
+    let query = parse_query(query.as_deref());
+    let tags = query
+        .iter()
+        .filter(|(name, _)| name == "tags")
+        .flat_map(|(_, list)| list.split(','));
+    if tags.clone().count() > KEYWORDS_MAX {
+        let message = format!("cannot look up more than {KEYWORDS_MAX} tags in one request");
+        return Err(HttpError::new(StatusCode::BAD_REQUEST, message));
     }
+    let lookup = |text: &str| pacsvault_dicom::tags::keyword(u32::from_str_radix(text, 16).ok()?);
+    let keywords: BTreeMap<&str, &str> = tags.filter_map(|tag| Some((tag, lookup(tag)?))).collect();
+    let content_type = [(header::CONTENT_TYPE, "application/json")];
+    Ok((content_type, json!(keywords).to_string()).into_response())
 }
 
 /// Describes a set of tolerated failures, for example as "any site and any 2 nodes".

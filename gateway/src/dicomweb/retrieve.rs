@@ -139,7 +139,7 @@ pub fn conversion_failed(reason: ConvertError) -> HttpError {
 }
 
 /// Returns the current versions of the instances that a URL identifies. The result is never empty.
-async fn resolve_instances(
+pub async fn resolve_instances(
     state: &WebState,
     path: &HashMap<String, String>,
 ) -> Result<Vec<CommittedVersion>, HttpError> {
@@ -177,7 +177,7 @@ async fn resolve_instances(
 }
 
 /// Returns the correction of the study that an instance belongs to.
-async fn study_correction(
+pub async fn study_correction(
     state: &WebState,
     version: &CommittedVersion,
 ) -> Result<Vec<Attribute>, RequestError> {

@@ -24,7 +24,7 @@ use pacsvault_security::http_auth::{
 use tokio::net::TcpListener;
 
 use super::{
-    auth, bulk_data, compression, frames, pages, rendered,
+    auth, bulk_data, compression, download, frames, pages, rendered,
     response::{HttpError, set_base_url},
     retrieve, search, share,
     state::WebState,
@@ -94,6 +94,12 @@ fn routes() -> Router<WebState> {
             get(bulk_data::bulk_data_handler),
         )
         .route("/api/studies/{study}/placement", get(pages::placement))
+        .route("/api/studies/{study}/download", get(download::handler))
+        .route(
+            "/api/studies/{study}/series/{series}/download",
+            get(download::handler),
+        )
+        .route("/api/keywords", get(pages::keywords))
         .route("/", get(pages::browser_page))
         .route("/assets/{name}", get(pages::asset))
         .route("/sign-in", post(auth::sign_in_with_token))

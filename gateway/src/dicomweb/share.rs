@@ -19,18 +19,13 @@ use std::{io, time::Duration};
 
 use axum::{
     Extension, Router,
-    body::Body,
     extract::{Form, Request, State},
     http::{HeaderValue, StatusCode, header},
     middleware::{self, Next},
     response::{IntoResponse, Response},
     routing::{get, post},
 };
-use futures::{
-    StreamExt, TryStreamExt,
-    future::{self, OptionFuture},
-    stream,
-};
+use futures::{StreamExt, TryStreamExt, future::OptionFuture, stream};
 use pacsvault_dicom::{correction::correct, json as dicom_json};
 use pacsvault_gateway_net::limiter::AdmissionHandle;
 use pacsvault_model::{
@@ -50,10 +45,9 @@ use serde_json::{Map, Value, json};
 use tokio::time::Instant;
 
 use super::{
-    auth::respond_in_context, frames, pages, rendered, response::HttpError, retrieve,
+    auth::respond_in_context, download, frames, pages, rendered, response::HttpError, retrieve,
     state::WebState, zip,
 };
-use crate::unreadable::{self, Omissions};
 
 /// The prefix of all share URLs. No other route uses it, so a reverse proxy can expose only these
 /// routes.
@@ -84,6 +78,11 @@ pub fn routes(state: &WebState) -> Router<WebState> {
             &format!("{series}/thumbnail"),
             get(rendered::thumbnail_handler),
         )
+        .route(
+            &format!("{series}/instances/{{instance}}/rendered"),
+            get(rendered::rendered_handler),
+        )
+        .route("/share/keywords", get(pages::keywords))
         .route(&frames, get(frames::frames_handler))
         .route(
             &format!("{frames}/rendered"),
@@ -91,10 +90,7 @@ pub fn routes(state: &WebState) -> Router<WebState> {
         )
         .route_layer(middleware::from_fn_with_state(state.clone(), authenticate))
         .route("/share/download", post(download))
-        .route(
-            PATH_PREFIX,
-            get(async || pages::page(include_str!("assets/share.html"))),
-        )
+        .route(PATH_PREFIX, get(pages::share_page))
         .route("/share/closed", get(async || invalid_link_page()))
         .route("/share/assets/{name}", get(pages::asset))
         .layer(middleware::map_response(harden_response))
@@ -306,43 +302,14 @@ async fn download(
     }
 }
 
-/// Streams the instances, as WADO-RS would return them, in one ZIP archive with the paths
-/// `SERIES/INSTANCE.dcm`. Each instance is looked up shortly before it is sent. If instances are
-/// permanently unreadable, the archive ends with a file that lists them.
+/// Streams the shared instances in one ZIP archive, for as long as the link remains active.
 async fn archive_response(
     state: WebState,
     active_share: ActiveShare,
 ) -> Result<Response, HttpError> {
     let (instances, correction) = shared_instances(&state, &active_share.study).await?;
     let client = state.gateway.client.clone();
-    let omissions = Omissions::default();
-    let latest_time = instances.iter().map(|version| version.time).max();
-    let parts = retrieve::readable_parts(
-        state,
-        instances,
-        String::new(),
-        retrieve::SyntaxChoice::Stored,
-        correction,
-        omissions.clone(),
-    );
-    let report = stream::once(future::ready(omissions)).filter_map(move |omissions| {
-        let file = omissions.report().map(|text| zip::File {
-            name: unreadable::REPORT_NAME.to_owned(),
-            time: latest_time.unwrap_or(WallMillis(0)),
-            expected_bytes: text.len() as u64,
-            content: stream::iter([Ok(text.into())]).boxed(),
-        });
-        future::ready(file.map(Ok))
-    });
-    let files = parts
-        .map_ok(|(version, part)| zip::File {
-            name: format!("{}.dcm", unreadable::instance_name(&version)),
-            time: version.time,
-            expected_bytes: version.commit.size_bytes,
-            content: part.content,
-        })
-        .map_err(|error| io::Error::other(error.message))
-        .chain(report);
+    let files = download::files(state, instances, correction);
     let revalidate = move || {
         let client = client.clone();
         async move {
@@ -362,13 +329,6 @@ async fn archive_response(
         });
         async move { OptionFuture::from(check).await.transpose().map(|_| chunk) }
     });
-    let disposition = format!(
-        "attachment; filename=\"study-{}.zip\"",
-        active_share.share.id
-    );
-    let headers = [
-        (header::CONTENT_TYPE, "application/zip".to_owned()),
-        (header::CONTENT_DISPOSITION, disposition),
-    ];
-    Ok((headers, Body::from_stream(chunks)).into_response())
+    let name = format!("study-{}", active_share.share.id);
+    Ok(download::response(&name, chunks))
 }

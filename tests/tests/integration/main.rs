@@ -8,6 +8,7 @@ mod cold_tier;
 mod command_line;
 mod dev_cluster;
 mod dicom;
+mod dicom_browser;
 mod dicom_ingest;
 mod dicom_query;
 mod dicom_web;

@@ -106,6 +106,7 @@ def viewer_paths(study):
         for path in [
             series + "/metadata",
             series + "/thumbnail",
+            instance + "/rendered",
             instance + "/frames/1",
             instance + "/frames/1/rendered",
         ]
@@ -134,7 +135,10 @@ def staff_routes(study):
     paths = ["/dicom-web" + path for path in paths] + [
         "/",
         "/api/account",
+        "/api/keywords",
         f"/api/studies/{study}/placement",
+        f"/api{study_path}/download",
+        f"/api{series}/download",
         "/emergency",
     ]
     return [("GET", path) for path in paths] + [

@@ -1,0 +1,98 @@
+// Sends requests to the gateway.
+//
+// Invariant: a request never succeeds after its signal has been aborted. Code that runs directly
+// after the `await` can therefore change the page without showing data of a previous patient.
+
+const PARTIAL_CONTENT = 206;
+
+/** Contains the headers to send with every request, and the handler for a 401 response. */
+export const authentication = { headers: {}, onUnauthorized: () => {} };
+
+/** An error response from the gateway. */
+export class HttpError extends Error {
+  constructor(status, message) {
+    const sentence = message.charAt(0).toUpperCase() + message.slice(1).replace(/\.$/, "");
+    super(`${sentence} (HTTP ${status}).`);
+    this.status = status;
+  }
+}
+
+/** Returns a successful response, whose body has not been read yet. */
+export async function send(path, mediaType, signal) {
+  const headers = { Accept: mediaType, ...authentication.headers };
+  const response = await fetch(path, { headers, signal }).catch(() => {
+    throw new Error("The gateway cannot be reached. Check the network connection.");
+  });
+  if (response.status === 401) authentication.onUnauthorized();
+  if (!response.ok) {
+    const body = await response.json().catch(() => null);
+    throw new HttpError(response.status, body?.error ?? "The request failed.");
+  }
+  return response;
+}
+
+const interrupted = () => new Error("The response was interrupted or is not valid.");
+
+/** Returns the body of a response as a blob. */
+export async function fetchBlob(path, mediaType, signal) {
+  const response = await send(path, mediaType, signal);
+  const blob = await response.blob().catch(() => null);
+  signal?.throwIfAborted();
+  if (!blob) throw interrupted();
+  return blob;
+}
+
+export async function fetchJson(path, signal) {
+  const response = await send(path, "application/json", signal);
+  const value = await response.json().catch(() => null);
+  signal?.throwIfAborted();
+  if (!value) throw interrupted();
+  return value;
+}
+
+/** Returns a list of data sets, and the warnings that the user must see with it. */
+export async function fetchDatasets(path, signal) {
+  const response = await send(path, "application/dicom+json", signal);
+  const text = await readAvailableText(response);
+  signal.throwIfAborted();
+  const warnings = responseWarnings(response);
+  if (response.status === 204) return { datasets: [], warnings };
+  let datasets = parseArray(text);
+  if (!datasets) {
+    // If an instance is unreadable, the gateway aborts the response after the last readable one.
+    datasets = parseArray(`${text}]`);
+    warnings.push("the response is incomplete: it was interrupted");
+  }
+  if (!datasets) throw interrupted();
+  return { datasets, warnings };
+}
+
+/** Returns the part of the body that arrives before the response ends or is aborted. */
+async function readAvailableText(response) {
+  if (!response.body) return "";
+  const reader = response.body.getReader();
+  const decoder = new TextDecoder();
+  let text = "";
+  for (;;) {
+    const { done, value } = await reader.read().catch(() => ({ done: true }));
+    if (done) return text;
+    text += decoder.decode(value, { stream: true });
+  }
+}
+
+function parseArray(text) {
+  try {
+    const value = JSON.parse(text);
+    return Array.isArray(value) ? value : null;
+  } catch {
+    return null;
+  }
+}
+
+/** Returns the texts of the Warning headers (PS3.18 8.4.2). */
+function responseWarnings(response) {
+  const header = response.headers.get("Warning");
+  if (!header) return response.status === PARTIAL_CONTENT ? ["the response is incomplete"] : [];
+  const texts = Array.from(header.matchAll(/"([^"]*)"/g), (match) => match[1]);
+  return texts.length ? texts : [header];
+}
