@@ -217,7 +217,7 @@ fn xml_elements(data_set: &Map<String, Json>) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{dataset::DataSet, parser::strict};
+    use crate::{dataset::DataSet, parser::strict, transfer_syntax::EXPLICIT_LITTLE};
 
     fn encode(data_set: &DataSet) -> Result<String, stream::TemplateTooLong> {
         let mut encoder = stream::HeaderEncoder::new(Encoding::EXPLICIT_LITTLE);

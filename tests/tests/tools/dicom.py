@@ -19,6 +19,7 @@ from dicomweb_client.api import DICOMwebClient
 from pydicom.dataset import Dataset
 from pydicom.encaps import get_frame
 from pydicom.filereader import _read_file_meta_info, read_preamble
+from pydicom.pixels.utils import get_expected_length
 from pydicom.uid import UID, ExplicitVRBigEndian, generate_uid
 from pynetdicom import AE, ALL_TRANSFER_SYNTAXES, AllStoragePresentationContexts, _config, build_role, evt
 from pynetdicom.sop_class import (
@@ -254,7 +255,8 @@ def check_dicomweb(address, images):
         if UID(image.syntax).is_encapsulated:
             expected = get_frame(full.PixelData, count - 1, number_of_frames=count)
         else:
-            size = len(full.PixelData) // count
+            # Padding after the last frame is not part of that frame.
+            size = get_expected_length(full) // count
             last = slice((count - 1) * size, count * size)
             expected = full.PixelData[last]
             if image.syntax == ExplicitVRBigEndian:
@@ -266,10 +268,7 @@ def check_dicomweb(address, images):
                     for width in usable
                 ]
                 expected = next((order for order in orders if order.startswith(received)), expected)
-        # The pixel data may end with one padding byte that makes its length even.
-        assert len(received) - len(expected) in (0, -1) and expected.startswith(received), (
-            f"{image.name}: {len(received)} of {len(expected)} bytes"
-        )
+        assert received == expected, f"{image.name}: {len(received)} of {len(expected)} bytes"
         frames += 1
     print(f"read {frames} last frames")
     (study,) = client.search_for_studies(search_filters={"PatientName": "Citizen*"}, fields=["StudyDescription"])
