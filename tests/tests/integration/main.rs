@@ -9,6 +9,7 @@ mod command_line;
 mod dev_cluster;
 mod dicom;
 mod dicom_browser;
+mod dicom_convert;
 mod dicom_ingest;
 mod dicom_query;
 mod dicom_web;
