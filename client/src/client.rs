@@ -35,6 +35,7 @@ use crate::{
     credentials::{self, CredentialStore},
     governance::Governance,
     objects::{ObjectReader, ObjectWriter},
+    patients::Patients,
     read::ContentStream,
     report::Reports,
     source::Source,
@@ -241,7 +242,12 @@ impl Client {
         &self.apis.buckets
     }
 
-    /// Returns the API for corrections and patient merges.
+    /// Returns the API for the outgoing view of a study, merges, rejections and conflict review.
+    pub fn patients(&self) -> &Patients {
+        &self.apis.patients
+    }
+
+    /// Returns the API for the corrections of a study.
     pub fn corrections(&self) -> &Corrections {
         &self.apis.corrections
     }
@@ -538,6 +544,7 @@ struct Apis {
     buckets: Buckets,
     corrections: Corrections,
     governance: Governance,
+    patients: Patients,
     reports: Reports,
     verification: Verification,
 }
@@ -557,6 +564,7 @@ impl Apis {
                 writer.clone(),
             ),
             governance: Governance::new(coordinator.clone(), tenant.clone()),
+            patients: Patients::new(coordinator.clone(), reader.as_of()),
             reports: Reports::new(coordinator.clone()),
             verification: Verification::new(connection.clone(), reader.clone(), writer.clone()),
         }

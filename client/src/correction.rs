@@ -1,4 +1,4 @@
-//! Corrections of patient and study attributes, and patient merges.
+//! Corrections of the patient and study attributes of one study.
 //!
 //! Stored DICOM files are never modified. A correction is a document in the study whose attributes
 //! override those in the files. Each correction is a new version of that document and records its
@@ -10,12 +10,13 @@ use std::{collections::BTreeSet, fmt::Write};
 use bytes::Bytes;
 use pacsvault_coordinator::{Coordinator, PutHeader};
 use pacsvault_dicom::{
+    attribute_value,
     correction::{parse_target_patients, set_target_patients},
     patient_label, tags,
 };
 use pacsvault_model::{
     catalog::{CommittedVersion, command::Attribute},
-    documents::{CORRECTION, TARGET_PATIENT_IDS, correction_key, is_correction},
+    documents::{CORRECTION, TARGET_PATIENT_IDS, correction_key},
     ids::{Tenant, Uid},
     limits::LIST_ROWS_MAX,
 };
@@ -28,26 +29,6 @@ use crate::{
     source::Source,
     write::PutOutput,
 };
-
-/// The tags of the attributes that identify a patient and are copied by a merge: name, ID, issuer,
-/// birth date and sex.
-pub const PATIENT_IDENTITY_TAGS: [u32; 5] = [
-    tags::PATIENT_NAME,
-    tags::PATIENT_ID,
-    tags::ISSUER_OF_PATIENT_ID,
-    tags::PATIENT_BIRTH_DATE,
-    tags::PATIENT_SEX,
-];
-
-/// The result of [`Corrections::merge`].
-#[derive(Debug, Default)]
-pub struct MergeOutcome {
-    /// The studies that were moved to the target patient.
-    pub studies: Vec<Uid>,
-    /// The studies that were not moved. Each either contains instances of a third patient, or
-    /// already has a correction and contains instances of both the source and the target patient.
-    pub skipped: Vec<Uid>,
-}
 
 /// Returns the reason that was given for a correction.
 pub fn reason(correction: &CommittedVersion) -> &str {
@@ -99,7 +80,7 @@ pub fn parse_correction(content: &[u8]) -> Option<Vec<Attribute>> {
     Some(attributes)
 }
 
-/// Reads and writes corrections, and merges patients. Returned by
+/// Reads and writes corrections. Returned by
 /// [`Client::corrections`](crate::Client::corrections).
 pub struct Corrections {
     coordinator: Coordinator,
@@ -121,26 +102,6 @@ impl Corrections {
             tenant,
             reader,
             writer,
-        }
-    }
-
-    /// Returns the current correction of a study, or `None` if the study has none.
-    ///
-    /// # Errors
-    /// Fails if the caller lacks read access or no node responds.
-    pub async fn current(
-        &self,
-        tenant: &Tenant,
-        study: &Uid,
-    ) -> Result<Option<CommittedVersion>, RequestError> {
-        match self
-            .reader
-            .lookup(&correction_key(tenant, study), None)
-            .await
-        {
-            Ok(version) => Ok(Some(version).filter(is_correction)),
-            Err(error) if error.class == Class::NotFound => Ok(None),
-            Err(error) => Err(error),
         }
     }
 
@@ -167,8 +128,8 @@ impl Corrections {
     /// Replaces the correction of a study with `attributes`. An empty list restores the values in
     /// the DICOM files.
     ///
-    /// Changing the attributes in [`PATIENT_IDENTITY_TAGS`] renames the patient or moves the study
-    /// to another patient. The correction applies to the patients listed in the
+    /// Changing the Patient ID or its issuer assigns the study to another patient, and removes all
+    /// patient attributes that `attributes` does not set. The correction applies to the patients listed in the
     /// [`TARGET_PATIENT_IDS`] attribute or, if that is absent, to all patients that the study's
     /// instances currently name.
     ///
@@ -216,99 +177,6 @@ impl Corrections {
             .await
     }
 
-    /// Moves all studies of the patient with the ID `from` to the patient with the ID `into`, by
-    /// correcting each study.
-    ///
-    /// # Errors
-    /// Returns `PV-INVALID-ARGUMENT` if either ID is used by more than one issuer, and
-    /// `PV-NOT-FOUND` if `into` has no studies. The merge is not atomic. After any other error or a
-    /// cancellation, repeat the call to move the remaining studies.
-    pub async fn merge(&self, from: &str, into: &str) -> Result<MergeOutcome, RequestError> {
-        let source_studies = self.patient_studies(from).await?;
-        let target_studies = self.patient_studies(into).await?;
-        check_single_issuer(&source_studies)?;
-        check_single_issuer(&target_studies)?;
-        let target = target_studies.first().ok_or_else(|| {
-            let message = "cannot merge patients: the target patient has no studies; to change \
-                           the patient ID of a study, use `pacsvault study correct STUDY \
-                           PatientID=ID`";
-            RequestError::new(Class::NotFound, ErrorCode::NotFound, message)
-        })?;
-        let identity = PATIENT_IDENTITY_TAGS.map(|tag| Attribute {
-            tag,
-            value: attribute_value(target, tag).to_owned(),
-        });
-        let mut outcome = MergeOutcome::default();
-        for study in study_uids(&source_studies) {
-            let patients = self.patient_ids_of_study(&study).await?;
-            let mut corrected = self
-                .history(&study)
-                .await?
-                .last()
-                .map(corrected_attributes)
-                .unwrap_or_default();
-            if patients
-                .iter()
-                .any(|id| id != from && (id != into || !corrected.is_empty()))
-            {
-                outcome.skipped.push(study);
-                continue;
-            }
-            corrected.retain(|attribute| attribute.tag != TARGET_PATIENT_IDS);
-            self.correct(
-                &study,
-                with_identity(corrected, &identity),
-                &MergeMarker { from, into }.encode(),
-            )
-            .await?;
-            outcome.studies.push(study);
-        }
-        Ok(outcome)
-    }
-
-    /// Reverses a [`Corrections::merge`], and returns the studies that were moved back to `from`.
-    /// Later corrections of other attributes are preserved.
-    ///
-    /// # Errors
-    /// The operation is not atomic. After an error or a cancellation, repeat the call to move the
-    /// remaining studies.
-    pub async fn unmerge(&self, from: &str, into: &str) -> Result<Vec<Uid>, RequestError> {
-        let marker = MergeMarker { from, into };
-        let mut restored = Vec::new();
-        for study in study_uids(&self.patient_studies(into).await?) {
-            let history = self.history(&study).await?;
-            let current_attributes = history.last().map(corrected_attributes).unwrap_or_default();
-            let identity = with_identity(Vec::new(), &current_attributes);
-            let is_merge = |correction: &CommittedVersion| {
-                marker.matches(correction.attributes())
-                    && with_identity(Vec::new(), &corrected_attributes(correction)) == identity
-            };
-            let Some(merge_index) = history.iter().rposition(is_merge) else {
-                continue;
-            };
-            // Find the correction that was current before the merge. It is the preceding version,
-            // unless a restore had made an earlier version current.
-            let earlier = history
-                .iter()
-                .filter(|correction| correction.version < history[merge_index].version);
-            let pre_merge = earlier.max_by_key(|correction| {
-                (
-                    correction.highest_version.unwrap_or(correction.version),
-                    correction.highest_version.is_some(),
-                )
-            });
-            let pre_merge = pre_merge.map(corrected_attributes).unwrap_or_default();
-            self.correct(
-                &study,
-                with_identity(current_attributes, &pre_merge),
-                &format!("undo: {}", marker.encode()),
-            )
-            .await?;
-            restored.push(study);
-        }
-        Ok(restored)
-    }
-
     /// Returns the patients that a study's DICOM files name, ignoring corrections, in the format of
     /// [`patient_label`].
     ///
@@ -322,20 +190,6 @@ impl Corrections {
         Ok(instances
             .iter()
             .map(|instance| patient_label(instance.attributes()))
-            .collect())
-    }
-
-    /// Returns the patient IDs under which a search finds the study.
-    async fn patient_ids_of_study(&self, study: &Uid) -> Result<BTreeSet<String>, RequestError> {
-        let rows = self
-            .search_studies(Attribute {
-                tag: tags::STUDY_INSTANCE_UID,
-                value: study.to_string(),
-            })
-            .await?;
-        Ok(rows
-            .iter()
-            .map(|row| attribute_value(row, tags::PATIENT_ID).to_owned())
             .collect())
     }
 
@@ -416,34 +270,6 @@ impl Corrections {
     }
 }
 
-/// A merge of one patient into another, as recorded in the corrections that it writes.
-///
-/// Only the text of the reason distinguishes a merge from a manual change of the patient ID, so the
-/// encoded form is part of the stored format. If it were reworded, earlier merges could no longer
-/// be reversed.
-struct MergeMarker<'a> {
-    from: &'a str,
-    into: &'a str,
-}
-
-impl MergeMarker<'_> {
-    /// Returns the value of the [`tags::REASON_FOR_THE_ATTRIBUTE_MODIFICATION`] attribute that
-    /// identifies this merge.
-    fn encode(&self) -> String {
-        format!("patient {} merged into {}", self.from, self.into)
-    }
-
-    fn matches(&self, correction: &[Attribute]) -> bool {
-        attribute_value(correction, tags::REASON_FOR_THE_ATTRIBUTE_MODIFICATION) == self.encode()
-    }
-}
-
-fn attribute_value(row: &[Attribute], tag: u32) -> &str {
-    row.iter()
-        .find(|attribute| attribute.tag == tag)
-        .map_or("", |attribute| &attribute.value)
-}
-
 fn study_uids(studies: &[Vec<Attribute>]) -> BTreeSet<Uid> {
     studies
         .iter()
@@ -473,50 +299,12 @@ fn check_single_issuer(studies: &[Vec<Attribute>]) -> Result<(), RequestError> {
         return Ok(());
     }
     let message = format!(
-        "the patient ID is ambiguous: it is used by more than one issuer ({issuers:?}); correct \
-         individual studies with `pacsvault study correct STUDY`"
+        "the patient ID is ambiguous: it is used by more than one issuer ({issuers:?}); add \
+         IssuerOfPatientID, or select individual studies"
     );
     Err(RequestError::new(
         Class::Reject,
         ErrorCode::InvalidArgument,
         message,
     ))
-}
-
-/// Replaces the [`PATIENT_IDENTITY_TAGS`] attributes in `attributes` with those in `from`.
-fn with_identity(mut attributes: Vec<Attribute>, from: &[Attribute]) -> Vec<Attribute> {
-    attributes.retain(|attribute| !PATIENT_IDENTITY_TAGS.contains(&attribute.tag));
-    attributes.extend(
-        from.iter()
-            .filter(|attribute| PATIENT_IDENTITY_TAGS.contains(&attribute.tag))
-            .cloned(),
-    );
-    attributes
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn stored_merge_marker_is_recognized() {
-        let stored = [Attribute {
-            tag: tags::REASON_FOR_THE_ATTRIBUTE_MODIFICATION,
-            value: "patient TEMP merged into 4711".to_owned(),
-        }];
-        assert!(
-            MergeMarker {
-                from: "TEMP",
-                into: "4711"
-            }
-            .matches(&stored)
-        );
-        assert!(
-            !MergeMarker {
-                from: "4711",
-                into: "TEMP"
-            }
-            .matches(&stored)
-        );
-    }
 }

@@ -49,6 +49,11 @@ impl ObjectReader {
         Self { content, as_of }
     }
 
+    /// Returns the point in time to which this reader is fixed, if any.
+    pub fn as_of(&self) -> Option<WallMillis> {
+        self.as_of
+    }
+
     /// Returns `Freshness::AsOf` if this reader is fixed to a point in time, and `freshness`
     /// otherwise.
     pub fn effective_freshness(&self, freshness: Freshness) -> Freshness {

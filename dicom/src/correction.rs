@@ -1,14 +1,16 @@
-//! Applies corrections, which override the patient and study attributes of stored instances.
+//! Corrections, which override the patient and study attributes of stored instances.
+//! [`crate::view`] applies them.
 //!
 //! A correction is a list of attributes. It may include the pseudo-attribute `TARGET_PATIENT_IDS`,
 //! which restricts it to the instances of the listed patients.
 
 use std::collections::BTreeSet;
 
+use chrono::{NaiveDate, NaiveTime};
 use pacsvault_model::{catalog::command::Attribute, documents::TARGET_PATIENT_IDS};
 
 use crate::{
-    attributes::{Level, lookup_indexed},
+    attributes::{Level, Vr, lookup_indexed},
     patient::patient_label,
     tags,
 };
@@ -50,23 +52,76 @@ pub fn applicable_to_instance(instance: &[Attribute], correction: &[Attribute]) 
         .collect()
 }
 
-/// Applies `correction` to `attributes`, and sorts the result by tag. A corrected attribute with an
-/// empty value removes the original attribute.
-pub fn correct(attributes: &mut Vec<Attribute>, correction: &[Attribute]) {
-    for corrected in applicable_to_instance(attributes, correction) {
-        attributes.retain(|attribute| attribute.tag != corrected.tag);
-        if !corrected.value.is_empty() {
-            attributes.push(corrected);
+/// Checks that the value of an indexed attribute is valid for its VR (`SPEC: PS3.5 §6.2`). An empty
+/// value is valid.
+///
+/// # Errors
+///
+/// Returns a description of the valid values. It does not contain the value, which may be PHI.
+pub fn check_value(attribute: &Attribute) -> Result<(), String> {
+    let Some(indexed) = lookup_indexed(attribute.tag).filter(|_| !attribute.value.is_empty())
+    else {
+        return Ok(());
+    };
+    let value = attribute.value.as_str();
+    let is_text = |text: &str, chars_max: usize| {
+        text.chars().count() <= chars_max
+            && !text.contains(|character: char| character == '\\' || character.is_control())
+    };
+    let is_number = |text: &str| text.bytes().all(|byte| byte.is_ascii_digit());
+    let (is_valid, expected) = match indexed.vr {
+        _ if attribute.tag == tags::PATIENT_SEX => (["M", "F", "O"].contains(&value), "M, F or O"),
+        Vr::Da => (
+            value.len() == 8
+                && is_number(value)
+                && NaiveDate::parse_from_str(value, "%Y%m%d").is_ok(),
+            "a date in the form YYYYMMDD",
+        ),
+        Vr::Tm => {
+            let (whole, fraction) = value.split_once('.').unwrap_or((value, ""));
+            let padded = format!("{whole:0<6}");
+            (
+                [2, 4, 6].contains(&whole.len())
+                    && NaiveTime::parse_from_str(&padded, "%H%M%S").is_ok()
+                    && fraction.len() <= 6
+                    && is_number(fraction),
+                "a time in the form HHMMSS",
+            )
         }
+        Vr::As => (
+            value.len() == 4
+                && value
+                    .strip_suffix(['D', 'W', 'M', 'Y'])
+                    .is_some_and(is_number),
+            "an age such as 045Y",
+        ),
+        Vr::Pn => {
+            let is_group = |group: &str| is_text(group, 64) && group.split('^').count() <= 5;
+            (
+                value.split('=').count() <= 3 && value.split('=').all(is_group),
+                "a name in the form FAMILY^GIVEN^MIDDLE^PREFIX^SUFFIX, with at most 64 characters",
+            )
+        }
+        Vr::Sh | Vr::Cs | Vr::Is | Vr::Us => (
+            is_text(value, 16),
+            "at most 16 characters, without a backslash",
+        ),
+        Vr::Lo | Vr::Ui => (
+            is_text(value, 64),
+            "at most 64 characters, without a backslash",
+        ),
+    };
+    if is_valid {
+        return Ok(());
     }
-    attributes.sort_by_key(|attribute| attribute.tag);
+    Err(format!("{} must be {expected}", indexed.keyword))
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use super::*;
 
-    fn attribute_list(pairs: &[(u32, &str)]) -> Vec<Attribute> {
+    pub(crate) fn attribute_list(pairs: &[(u32, &str)]) -> Vec<Attribute> {
         pairs
             .iter()
             .map(|(tag, value)| Attribute {
@@ -77,28 +132,19 @@ mod tests {
     }
 
     #[test]
-    fn correction_changes_only_correctable_attributes() {
-        let mut attributes = attribute_list(&[
-            (tags::MODALITY, "CT"),
-            (tags::PATIENT_NAME, "Doe"),
-            (tags::PATIENT_ID, "1"),
-            (tags::STUDY_INSTANCE_UID, "1.2"),
-        ]);
-        let correction = attribute_list(&[
-            (tags::PATIENT_ID, "2"),
-            (tags::PATIENT_NAME, ""),
-            (tags::MODALITY, "MR"),
-            (tags::STUDY_INSTANCE_UID, "1.3"),
-        ]);
-        correct(&mut attributes, &correction);
-        assert_eq!(
-            attributes,
-            attribute_list(&[
-                (tags::MODALITY, "CT"),
-                (tags::PATIENT_ID, "2"),
-                (tags::STUDY_INSTANCE_UID, "1.2")
-            ])
-        );
+    fn values_are_checked_against_their_vr() {
+        for (tag, valid, invalid) in [
+            (tags::PATIENT_BIRTH_DATE, "20000229", "19000229"),
+            (tags::PATIENT_SEX, "O", "female"),
+            (tags::PATIENT_AGE, "045Y", "45"),
+            (tags::PATIENT_NAME, "Doe^Jane=山田", "Doe\\Jane"),
+            (tags::PATIENT_ID, "", "1\n2"),
+            (tags::STUDY_TIME, "0930", "2500"),
+        ] {
+            let values = attribute_list(&[(tag, valid), (tag, invalid)]);
+            assert!(check_value(&values[0]).is_ok(), "{valid}");
+            assert!(check_value(&values[1]).is_err(), "{invalid}");
+        }
     }
 
     #[test]
@@ -106,7 +152,7 @@ mod tests {
         let name = tags::PATIENT_NAME;
         let id = tags::PATIENT_ID;
         let issuer = tags::ISSUER_OF_PATIENT_ID;
-        let correction = attribute_list(&[(id, "2"), (TARGET_PATIENT_IDS, "13\\1@North\\Doe")]);
+        let correction = attribute_list(&[(id, "2"), (TARGET_PATIENT_IDS, "13\\1@North\\@Doe")]);
         let applies = |pairs: &[(u32, &str)]| {
             !applicable_to_instance(&attribute_list(pairs), &correction).is_empty()
         };

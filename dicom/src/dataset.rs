@@ -107,26 +107,23 @@ impl DataSet {
         self.push(tag, vr, Value::Bytes(bytes.into()));
     }
 
-    /// Replaces elements with the attributes of `correction`. If the declared character sets cannot
-    /// represent a new value, the entire data set is first converted to UTF-8.
-    pub fn correct(&mut self, correction: &[Attribute]) {
+    /// Prepares the data set for the addition of `values`, and returns the character sets in which
+    /// to encode them. If the declared character sets cannot represent a value, the entire data set
+    /// is converted to UTF-8.
+    pub fn prepare_for_text(&mut self, values: &[Attribute]) -> String {
         let is_encodable = |attribute: &Attribute| {
             encode(&self.ascii(tags::SPECIFIC_CHARACTER_SET), &attribute.value).is_some()
         };
-        if !correction.iter().all(is_encodable) {
+        if !values.iter().all(is_encodable) {
             self.convert_to_utf8(self.charset());
             self.elements
                 .retain(|element| element.tag != tags::SPECIFIC_CHARACTER_SET);
             self.push_text(tags::SPECIFIC_CHARACTER_SET, UTF8, "");
         }
-        // The group lengths would now be wrong. They are optional, so remove them.
+        // The group lengths would become wrong. They are optional, so remove them.
         self.elements
             .retain(|element| !tags::is_group_length(element.tag));
-        let declared = self.ascii(tags::SPECIFIC_CHARACTER_SET);
-        for Attribute { tag, value } in correction {
-            self.elements.retain(|element| element.tag != *tag);
-            self.push_text(*tag, value, &declared);
-        }
+        self.ascii(tags::SPECIFIC_CHARACTER_SET)
     }
 
     /// Converts all text values from `charset` to UTF-8. An item that declares its own character

@@ -6,7 +6,8 @@
 //! | Dictionary | [`tags`], [`vr`], [`transfer_syntax`], [`sop_class`] |
 //! | Reading | [`parser`], [`read_file`], [`excerpt`], [`charset`], [`codestream`] |
 //! | Writing | [`writer`], [`part10`], [`dicomdir`], [`json`] |
-//! | Data sets and queries | [`dataset`], [`date_time`], [`matching`], [`query`], [`request_attributes`], [`correction`] |
+//! | Data sets and queries | [`dataset`], [`date_time`], [`matching`], [`query`], [`request_attributes`] |
+//! | Patient identity | [`view`], [`correction`], [`edit`] |
 //! | Network | [`pdu`] |
 //!
 //! [`read_file`] returns the three UIDs that form the key of an instance, and the attributes that
@@ -46,6 +47,7 @@ pub mod correction;
 pub mod dataset;
 pub mod date_time;
 pub mod dicomdir;
+pub mod edit;
 mod encoding;
 mod error;
 pub mod excerpt;
@@ -61,6 +63,7 @@ pub mod request_attributes;
 pub mod sop_class;
 pub mod tags;
 pub mod transfer_syntax;
+pub mod view;
 pub mod vr;
 pub mod writer;
 
@@ -72,4 +75,7 @@ pub use encoding::{Encoding, UNDEFINED_LENGTH};
 pub use error::Error;
 pub use header::{FilePrefix, Header, read, read_file, read_start};
 pub use parser::stream::STREAM_BYTES_MAX;
-pub use patient::{Patient, patient_label};
+pub use patient::{
+    DEMOGRAPHIC_TAGS, Demographics, Patient, PatientId, attribute_value, label_attributes,
+    patient_label,
+};

@@ -1,60 +1,243 @@
-//! Identifies the patient of an instance, and determines whether two instances belong to different
-//! patients.
+//! The identity and the demographics of the patient of an instance.
+//!
+//! A patient is identified by the Patient ID and its issuer, which are compared exactly (`SPEC:
+//! PS3.4 §C.2.2.2.1`). The demographics only serve to detect two people under one identity.
 
-use pacsvault_model::{catalog::command::Attribute, ids::Digest};
+use std::fmt;
 
-use crate::tags;
+use pacsvault_model::catalog::command::Attribute;
+use unicode_normalization::UnicodeNormalization;
 
-/// Returns a readable label for the patient of an instance: `ID`, `ID@ISSUER`, or the name if there
-/// is no ID.
-pub fn patient_label(attributes: &[Attribute]) -> String {
-    let value = |tag: u32| {
-        attributes
-            .iter()
-            .find(|attribute| attribute.tag == tag)
-            .map_or("", |attribute| &attribute.value)
-    };
-    let label = match (value(tags::PATIENT_ID), value(tags::ISSUER_OF_PATIENT_ID)) {
-        ("", _) => value(tags::PATIENT_NAME).to_owned(),
-        (id, "") => id.to_owned(),
-        (id, issuer) => format!("{id}@{issuer}"),
-    };
-    // The backslash separates labels in a list, so a label must not contain one.
-    label.replace('\\', "/")
+use crate::{date_time::normalize_date_time, tags};
+
+/// The attributes that merges and demographic updates can set, other than the ID and its issuer.
+pub const DEMOGRAPHIC_TAGS: [u32; 3] = [
+    tags::PATIENT_NAME,
+    tags::PATIENT_BIRTH_DATE,
+    tags::PATIENT_SEX,
+];
+
+/// The characters that have a meaning in a label or in a list of labels, and their escapes.
+const ESCAPES: [(&str, &str); 3] = [("%", "%25"), ("@", "%40"), ("\\", "%5C")];
+
+/// Returns the value of the attribute with `tag` without its padding, or an empty string if the
+/// attribute is absent.
+pub fn attribute_value(attributes: &[Attribute], tag: u32) -> &str {
+    attributes
+        .iter()
+        .find(|attribute| attribute.tag == tag)
+        .map_or("", |attribute| attribute.value.trim_matches(' '))
 }
 
-/// The identity of a patient. It holds only digests, so it can be compared but not displayed.
-#[derive(Debug, Clone, Default)]
+/// A Patient ID and its issuer. It is displayed as a label: `ID@ISSUER`, or `ID` if there is no
+/// issuer.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct PatientId {
+    /// The Patient ID, which is not empty.
+    pub id: String,
+    /// The Issuer of Patient ID, or an empty string.
+    pub issuer: String,
+}
+
+impl PatientId {
+    /// Returns the identity in `attributes`, or `None` if there is no Patient ID.
+    pub fn from_attributes(attributes: &[Attribute]) -> Option<Self> {
+        let id = attribute_value(attributes, tags::PATIENT_ID);
+        (!id.is_empty()).then(|| Self {
+            id: id.to_owned(),
+            issuer: attribute_value(attributes, tags::ISSUER_OF_PATIENT_ID).to_owned(),
+        })
+    }
+
+    /// Parses `ID`, `ID@` or `ID@ISSUER`. Returns `None` if the ID is empty.
+    pub fn parse(label: &str) -> Option<Self> {
+        let (id, issuer) = label.split_once('@').unwrap_or((label, ""));
+        let patient = Self {
+            id: unescape(id.trim_matches(' ')),
+            issuer: unescape(issuer.trim_matches(' ')),
+        };
+        (!patient.id.is_empty()).then_some(patient)
+    }
+
+    /// Returns the label in a form that always contains `@`. A request that names `ID@` selects the
+    /// patient without an issuer, whereas `ID` selects the only patient with that ID.
+    pub fn exact_label(&self) -> String {
+        format!("{}@{}", escape(&self.id), escape(&self.issuer))
+    }
+
+    /// Returns the Patient ID and the Issuer of Patient ID.
+    pub fn to_attributes(&self) -> Vec<Attribute> {
+        vec![
+            Attribute {
+                tag: tags::PATIENT_ID,
+                value: self.id.clone(),
+            },
+            Attribute {
+                tag: tags::ISSUER_OF_PATIENT_ID,
+                value: self.issuer.clone(),
+            },
+        ]
+    }
+}
+
+impl fmt::Display for PatientId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.exact_label().trim_end_matches('@'))
+    }
+}
+
+impl fmt::Debug for PatientId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("PatientId <redacted>")
+    }
+}
+
+/// Returns a readable label for the patient of an instance: `ID`, `ID@ISSUER`, or `@NAME` if there
+/// is no ID. Different identities have different labels, and no label contains a backslash.
+pub fn patient_label(attributes: &[Attribute]) -> String {
+    match PatientId::from_attributes(attributes) {
+        Some(patient) => patient.to_string(),
+        None => format!(
+            "@{}",
+            escape(attribute_value(attributes, tags::PATIENT_NAME))
+        ),
+    }
+}
+
+/// Returns the attributes from which [`patient_label`] computes `label`.
+pub fn label_attributes(label: &str) -> Vec<Attribute> {
+    match PatientId::parse(label) {
+        Some(patient) => patient.to_attributes(),
+        None => vec![Attribute {
+            tag: tags::PATIENT_NAME,
+            value: unescape(label.trim_start_matches('@')),
+        }],
+    }
+}
+
+fn escape(text: &str) -> String {
+    ESCAPES
+        .iter()
+        .fold(text.to_owned(), |text, (plain, escaped)| {
+            text.replace(plain, escaped)
+        })
+}
+
+fn unescape(text: &str) -> String {
+    ESCAPES
+        .iter()
+        .rfold(text.to_owned(), |text, (plain, escaped)| {
+            text.replace(escaped, plain)
+        })
+}
+
+/// The name, birth date and sex of a patient, in DICOM format. An empty value is unknown.
+#[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Demographics {
+    pub name: String,
+    pub birth_date: String,
+    pub sex: String,
+}
+
+impl Demographics {
+    pub fn from_attributes(attributes: &[Attribute]) -> Self {
+        Self {
+            name: attribute_value(attributes, tags::PATIENT_NAME).to_owned(),
+            birth_date: attribute_value(attributes, tags::PATIENT_BIRTH_DATE).to_owned(),
+            sex: attribute_value(attributes, tags::PATIENT_SEX).to_owned(),
+        }
+    }
+
+    /// Returns the attributes in [`DEMOGRAPHIC_TAGS`], including those with empty values.
+    pub fn to_attributes(&self) -> Vec<Attribute> {
+        let values = [&self.name, &self.birth_date, &self.sex];
+        let to_attribute = |(tag, value): (u32, &String)| Attribute {
+            tag,
+            value: value.clone(),
+        };
+        DEMOGRAPHIC_TAGS
+            .into_iter()
+            .zip(values)
+            .map(to_attribute)
+            .collect()
+    }
+
+    /// Returns whether the names, the birth dates or the sexes are known to differ.
+    pub fn conflicts_with(&self, other: &Self) -> bool {
+        // Modalities send `O` or `U` if the sex was not entered.
+        let sexes = [&self.sex, &other.sex].map(|sex| sex.to_ascii_uppercase());
+        let is_other_sex = sexes == ["F", "M"] || sexes == ["M", "F"];
+        is_other_sex || self.has_other_name(other) || self.has_other_birth_date(other)
+    }
+
+    /// Returns whether both names are known and differ.
+    ///
+    /// Modalities differ in case, accents and punctuation, omit middle names, and do not always
+    /// separate the components. Two names are therefore the same if the words of one are among the
+    /// words of the other, or if they consist of the same letters. Only the component groups that
+    /// both names have are compared.
+    pub fn has_other_name(&self, other: &Self) -> bool {
+        let mut results = self
+            .name
+            .split('=')
+            .map(words)
+            .zip(other.name.split('=').map(words))
+            .filter(|(left, right)| !left.is_empty() && !right.is_empty())
+            .map(|(left, right)| {
+                left.iter().all(|word| right.contains(word))
+                    || right.iter().all(|word| left.contains(word))
+                    || left.concat() == right.concat()
+            });
+        results.any(|is_same| !is_same)
+    }
+
+    /// Returns whether both birth dates are known and differ.
+    pub fn has_other_birth_date(&self, other: &Self) -> bool {
+        let left = normalize_date_time(&self.birth_date);
+        let right = normalize_date_time(&other.birth_date);
+        !left.is_empty() && !right.is_empty() && left != right
+    }
+}
+
+impl fmt::Debug for Demographics {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Demographics <redacted>")
+    }
+}
+
+/// Splits one component group of a name into lowercase words without accents.
+fn words(group: &str) -> Vec<String> {
+    let normalize = |word: &str| -> String {
+        word.nfkd()
+            .filter(|character| character.is_alphanumeric())
+            .flat_map(char::to_lowercase)
+            .collect()
+    };
+    group
+        .split(['^', ' ', ',', '-'])
+        .map(normalize)
+        .filter(|word| !word.is_empty())
+        .collect()
+}
+
+/// The patient of an instance.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Patient {
-    id: Option<Digest>,
-    issuer: Option<Digest>,
-    name: Option<Digest>,
+    /// The identity, or `None` if the instance has only a name.
+    pub id: Option<PatientId>,
+    pub demographics: Demographics,
 }
 
 impl Patient {
     /// Extracts the patient from the attributes of an instance. Returns `None` if there is neither
     /// an ID nor a name.
     pub fn from_attributes(attributes: &[Attribute]) -> Option<Self> {
-        let value = |tag: u32| {
-            attributes
-                .iter()
-                .find(|attribute| attribute.tag == tag)
-                .map_or("", |attribute| attribute.value.trim_matches(' '))
-        };
-        let digest = |text: &str| (!text.is_empty()).then(|| Digest::of(text.as_bytes()));
-        // Identifiers are compared exactly (`SPEC: PS3.4 §C.2.2.2.1`). In names, ignore case, spaces
-        // and punctuation, which differ between modalities.
-        let normalized_name: String = value(tags::PATIENT_NAME)
-            .chars()
-            .filter(|c| c.is_alphanumeric())
-            .flat_map(char::to_lowercase)
-            .collect();
         let patient = Self {
-            id: digest(value(tags::PATIENT_ID)),
-            issuer: digest(value(tags::ISSUER_OF_PATIENT_ID)),
-            name: digest(&normalized_name),
+            id: PatientId::from_attributes(attributes),
+            demographics: Demographics::from_attributes(attributes),
         };
-        (patient.id.is_some() || patient.name.is_some()).then_some(patient)
+        let has_name = patient.demographics.name.contains(char::is_alphanumeric);
+        (patient.has_id() || has_name).then_some(patient)
     }
 
     /// Returns whether the patient has a Patient ID, and not only a name.
@@ -62,16 +245,61 @@ impl Patient {
         self.id.is_some()
     }
 
-    /// Returns whether the two patients are known to differ. If both have an ID, the IDs are
-    /// compared, and also the issuers if both have one. Names are spelled inconsistently, so they
-    /// are compared only if an ID is missing.
+    /// Returns whether the two patients have different identities or conflicting demographics.
     pub fn differs_from(&self, other: &Self) -> bool {
-        let differ = |left: Option<Digest>, right: Option<Digest>| {
-            left.zip(right).is_some_and(|(left, right)| left != right)
+        let has_other_id = self.has_id() && other.has_id() && self.id != other.id;
+        has_other_id || self.demographics.conflicts_with(&other.demographics)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn label_identifies_exactly_one_patient(id in r"[a1%@\\4025C]{1,8}", issuer in r"[a%@\\40]{0,4}") {
+            let patient = PatientId { id, issuer };
+            for label in [patient.to_string(), patient.exact_label()] {
+                prop_assert!(!label.contains('\\'));
+                prop_assert_eq!(PatientId::parse(&label), Some(patient.clone()));
+            }
+        }
+    }
+
+    #[test]
+    fn demographics_conflict_only_if_known_values_differ() {
+        let parse = |text: &str| {
+            let values = Vec::from_iter(text.split('|').map(str::to_owned));
+            Demographics {
+                name: values[0].clone(),
+                birth_date: values[1].clone(),
+                sex: values[2].clone(),
+            }
         };
-        match (self.id, other.id) {
-            (Some(id), Some(other_id)) => id != other_id || differ(self.issuer, other.issuer),
-            _ => differ(self.name, other.name),
+        let reference = parse("Müller^Anna=ミュラー^アンナ|19800214|F");
+        for (text, is_conflict) in [
+            ("MULLER^ANNA^MARIA^^|1980.02.14|O", false),
+            ("Anna Müller||", false),
+            ("||", false),
+            ("=ミュラー^アンナ||", false),
+            ("Müller^Hanna|19800214|F", true),
+            ("Müller^Anna=山田^花子|19800214|F", true),
+            ("Müller^Anna|19800215|F", true),
+            ("Müller^Anna|19800214|M", true),
+        ] {
+            assert_eq!(
+                reference.conflicts_with(&parse(text)),
+                is_conflict,
+                "{text}"
+            );
+            assert_eq!(
+                parse(text).conflicts_with(&reference),
+                is_conflict,
+                "{text}"
+            );
         }
     }
 }

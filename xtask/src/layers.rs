@@ -157,9 +157,22 @@ const CRATES: &[Crate] = &[
         ],
     },
     Crate {
+        dir: "node/patients",
+        name: "patients",
+        allowed_dependencies: &["model", "catalog", "keys", "dicom"],
+    },
+    Crate {
         dir: "node/search",
         name: "search",
-        allowed_dependencies: &["model", "catalog", "ports", "keys", "dicom", "consensus"],
+        allowed_dependencies: &[
+            "model",
+            "catalog",
+            "ports",
+            "keys",
+            "dicom",
+            "patients",
+            "consensus",
+        ],
     },
     Crate {
         dir: "node/governance",
@@ -171,6 +184,7 @@ const CRATES: &[Crate] = &[
             "ports",
             "keys",
             "dicom",
+            "patients",
             "consensus",
         ],
     },
@@ -498,6 +512,7 @@ const DETERMINISTIC_CRATES: &[&str] = &[
     "repair",
     "service",
     "governance",
+    "patients",
     "volume",
     "consensus",
 ];

@@ -30,7 +30,12 @@
 //! replica.
 
 use pacsvault_model::{
-    catalog::{Command, CommitRecord, buckets, command::GovernanceCommand, tiering},
+    catalog::{
+        Command, CommitRecord, buckets,
+        command::GovernanceCommand,
+        identity::{IdentityChange, IdentityCommand},
+        tiering,
+    },
     documents::DELETE_MARKER,
     ids::{Digest, NodeName, ObjectKey, ObjectScope, Tenant, VersionNumber},
     layout::{Layout, NodeState, VolumeState},
@@ -236,6 +241,7 @@ fn governance_rule(command: &GovernanceCommand) -> CommandRule<'_> {
                 requirement: Requirement::PendingRequest(*digest),
             };
         }
+        GovernanceCommand::Identity(command) => identity_rule(command),
         GovernanceCommand::Decline(digest) => (AnyNode, Requirement::PendingRequest(*digest)),
         GovernanceCommand::Restore(scope) => (
             AnyNode,
@@ -283,6 +289,27 @@ fn governance_rule(command: &GovernanceCommand) -> CommandRule<'_> {
         roles: WRITERS,
         route,
         requirement,
+    }
+}
+
+fn identity_rule(command: &IdentityCommand) -> (Route, Requirement<'_>) {
+    let in_tenant = |permission| Requirement::One(permission, Resource::Tenant(&command.tenant));
+    match &command.kind {
+        IdentityChange::Reject(_) => (
+            Route::AnyNode,
+            in_tenant(Permission::RECONCILE.for_action("reject")),
+        ),
+        IdentityChange::AcceptConflict(_) => (
+            Route::AnyNode,
+            in_tenant(Permission::CURATE.for_action("accept-conflict")),
+        ),
+        IdentityChange::ForgetPatient(_) => (
+            Route::DirectToLeader,
+            in_tenant(Permission::DELETE.for_action("erase")),
+        ),
+        IdentityChange::ChangePatients { .. } | IdentityChange::HoldPatient { .. } => {
+            (Route::CreatedByNode, Requirement::Internal)
+        }
     }
 }
 

@@ -28,6 +28,7 @@ use pacsvault_model::{
     catalog::{
         CommitRecord,
         command::{Attribute, SharedName, WrappedItem},
+        identity::ConflictId,
         query::OutdatedItem,
         retention::{PSEUDONYM_ID_BYTES, Pseudonym},
     },
@@ -517,6 +518,58 @@ impl Keyring {
                 id_and_issuer_digest[index]
             }
         }))
+    }
+
+    /// Returns a keyed digest of the evidence for an identity conflict, which serves as its ID.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Restricted`] unless the keyring is complete.
+    pub fn conflict_id(&self, tenant: &Tenant, evidence: &str) -> Result<ConflictId, Error> {
+        let parts = [b"conflict", tenant.as_str().as_bytes(), evidence.as_bytes()];
+        let digest = self.naming_keys.parent()?.digest(&parts);
+        Ok(ConflictId(std::array::from_fn(|index| digest[index])))
+    }
+
+    /// Encrypts the details of the patient with the pseudonym `patient`. The result is independent
+    /// of key generations.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Restricted`] unless the keyring is complete.
+    pub fn encrypt_patient(
+        &self,
+        tenant: &Tenant,
+        patient: &Pseudonym,
+        details: &v1::PatientDetails,
+    ) -> Result<Bytes, Error> {
+        Ok(encrypt(
+            &self.patient_key(tenant)?,
+            patient,
+            &details.encode_to_vec(),
+        )
+        .into())
+    }
+
+    /// Decrypts the output of [`Keyring::encrypt_patient`].
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Restricted`] unless the keyring is complete, and
+    /// [`Error::DecryptionFailed`] if the value is corrupt or belongs to another patient.
+    pub fn decrypt_patient(
+        &self,
+        tenant: &Tenant,
+        patient: &Pseudonym,
+        encrypted: &[u8],
+    ) -> Result<v1::PatientDetails, Error> {
+        let plaintext = decrypt(&self.patient_key(tenant)?, patient, encrypted)?;
+        v1::PatientDetails::decode(&plaintext[..]).map_err(|_| Error::DecryptionFailed)
+    }
+
+    fn patient_key(&self, tenant: &Tenant) -> Result<Secret, Error> {
+        let naming_key = self.naming_keys.parent()?;
+        Ok(naming_key.derive("patient details", tenant.as_str().as_bytes()))
     }
 
     /// Encrypts the reason in an audit record. The result is independent of key generations.

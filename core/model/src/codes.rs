@@ -196,6 +196,8 @@ error_codes! {
     LegalHold = "PV-LEGAL-HOLD",
     UnderRetention = "PV-UNDER-RETENTION",
     ReplacementDenied = "PV-REPLACEMENT-DENIED",
+    InstanceRejected = "PV-INSTANCE-REJECTED",
+    AmbiguousPatient = "PV-AMBIGUOUS-PATIENT",
     QuotaExceeded = "PV-QUOTA-EXCEEDED",
     DeletionsSuspended = "PV-DELETIONS-SUSPENDED",
     TrashNearlyFull = "PV-TRASH-NEARLY-FULL",

@@ -22,6 +22,10 @@ pub const CORRECTION: &str = "application/vnd.pacsvault.correction";
 /// all instances.
 pub const TARGET_PATIENT_IDS: u32 = 0x0010_1000;
 
+/// A tag that DICOM does not define. Among the catalog attributes of an instance, it indicates that
+/// the Issuer of Patient ID is the default of the sender and is not in the stored file.
+pub const ISSUER_IS_ASSIGNED: u32 = 0x0010_fffe;
+
 /// Returns the object key of a study's correction.
 ///
 /// # Panics

@@ -21,9 +21,10 @@ use crate::{
 };
 
 /// The names of all roles.
-pub const ROLES: [&str; 8] = [
+pub const ROLES: [&str; 9] = [
     "reader",
     "writer",
+    "reconciler",
     "curator",
     "auditor",
     "operator",

@@ -23,7 +23,7 @@ use crate::{
     approval,
     audit::AuditEvent,
     context::{CommandContext, CommandError},
-    history, retention, shares,
+    history, patients, retention, shares,
     state::{self, update_state},
     tables::{Table, read_message, scan_messages, scan_prefix, scope_prefix},
     tiering,
@@ -214,7 +214,8 @@ pub(crate) fn grant_emergency(
     patient: &Pseudonym,
     reason: &[u8],
 ) -> Result<(), CommandError> {
-    let studies = retention::patient_studies(txn.overlay, tenant, patient)?;
+    let members = patients::group(txn.overlay, tenant, patient)?;
+    let studies = patients::studies_of(txn.overlay, tenant, &members)?;
     if studies.is_empty() {
         return Err(Rejection::NotFound("study for this patient".to_owned()).into());
     }
@@ -238,7 +239,7 @@ pub(crate) fn grant_emergency(
         until_millis,
     };
     txn.overlay.put(key, encode_framed(&record));
-    for (_, study) in studies {
+    for study in studies {
         txn.record(AuditEvent {
             reason,
             purpose: "emergency",

@@ -21,7 +21,7 @@ use crate::{
     approval,
     audit::{self, AuditEvent},
     context::{CommandContext, CommandError},
-    objects, retention, tiering,
+    objects, rejections, retention, tiering,
     txn::Txn,
 };
 
@@ -33,6 +33,11 @@ pub(crate) fn record_outcome(
     outcome: &Result<Outcome, CommandError>,
     confirmed: Option<&StagedCommit>,
 ) -> Result<(), Error> {
+    if let (Command::Commit(_), Ok(Outcome::Committed { version, .. })) = (command, outcome) {
+        rejections::on_stored(txn, &version.commit.key)?;
+    } else if let (Ok(_), Some(staged)) = (outcome, confirmed) {
+        rejections::on_stored(txn, &staged.record.commit.key)?;
+    }
     match (command, outcome, confirmed) {
         (
             Command::Commit(_) | Command::Put(_),
@@ -74,6 +79,9 @@ pub(crate) fn record_outcome(
         }
         (_, Err(CommandError::Rejected(Rejection::ReplacementDenied(_))), _) => {
             record_denied_write(txn, command, "replace")?;
+        }
+        (_, Err(CommandError::Rejected(Rejection::InstanceRejected(_))), _) => {
+            record_denied_write(txn, command, "store-rejected")?;
         }
         (_, Err(CommandError::Rejected(Rejection::QuotaExceeded(_))), _) => {
             record_denied_write(txn, command, "exceed-quota")?;

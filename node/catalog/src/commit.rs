@@ -41,6 +41,7 @@ use crate::{
     erasure, instance_uids, keys,
     objects::{by_write_id, read_object, resolve},
     overlay::Overlay,
+    rejections,
     replacement::{self, Decision},
     txn::Txn,
     validation::{already_committed, check_structure, current_encoding, next_version},
@@ -81,7 +82,10 @@ pub(crate) fn commit(
             current_encoding(txn.overlay, earlier)?,
         )?);
     }
-    versions.staging.find_staged(commit)?;
+    // A staged commit may have been acknowledged before the instance was rejected.
+    if versions.staging.find_staged(commit)?.is_none() {
+        rejections::check_storable(txn.overlay, &commit.key)?;
+    }
     let name = keys::object_name(&commit.key);
     let object = read_object(txn.overlay, &name)?.unwrap_or_default();
     let assessment = durability.assess(layout, commit, latest_profile);
@@ -198,6 +202,7 @@ pub(crate) fn stage(
         .into());
     }
     let assessment = durability.assess(layout, commit, latest_profile);
+    rejections::check_storable(txn.overlay, &commit.key)?;
     erasure::check_not_canceled(txn.overlay, commit)?;
     let admission = write_quota::admit(txn, commit)?;
     let uid_claim = instance_uids::claim(txn, &versions.staging, &commit.key)?;

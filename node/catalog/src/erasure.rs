@@ -13,9 +13,10 @@
 
 use pacsvault_model::{
     catalog::{CommitRecord, Error, Rejection, View, erasure::ErasurePoint},
+    documents::is_disposable,
     encryption::Encryption,
-    ids::{ObjectScope, WriteId},
-    wire::{copy_bytes, encode_framed, required, v1},
+    ids::{ObjectKey, ObjectScope, VersionNumber, WriteId},
+    wire::{copy_bytes, encode_framed, parse, required, v1},
 };
 
 use crate::{
@@ -24,7 +25,7 @@ use crate::{
     context::CommandError,
     deletion, keys,
     objects::{self, all_records},
-    retention, search_terms, shares,
+    rejections, retention, search_terms, shares,
     state::{state, update_state},
     tables::{Table, read_message, scan_prefix, scope_prefix},
     tiering,
@@ -44,11 +45,20 @@ pub(crate) fn erase(
     versions.staging.check_none_staged(study)?;
     deletion::check_purge(txn, study)?;
     approval::check_approved(txn, study.tenant.as_str())?;
-    if study.study().is_none() || objects::object_count(txn.overlay, study)? > 0 {
+    let remaining = match study.study() {
+        Some(_) => remaining_disposable(txn.overlay, study)?,
+        None => None,
+    };
+    let Some(remaining) = remaining else {
         return Err(Rejection::NotAllowed(format!(
             "cannot erase {study}: it must be a study whose objects have all been deleted"
         ))
         .into());
+    };
+    // A gateway writes the index of a series several seconds after the instances, so the index can
+    // arrive after the caller has listed the objects to delete.
+    for key in remaining {
+        deletion::delete(txn, versions, &key, None)?;
     }
     for entry in TrashEntry::scan(txn.overlay, Table::Trash.scope_key(study), usize::MAX)? {
         deletion::purge_entry(txn, versions, &entry)?;
@@ -73,20 +83,45 @@ pub(crate) fn erase(
     }
     audit::erase_reasons(txn.overlay, study)?;
     search_terms::erase_study(txn.overlay, study)?;
-    retention::erase_study(txn.overlay, study)?;
+    retention::erase_study(txn, study)?;
+    rejections::erase_study(txn.overlay, study)?;
     shares::erase_study(txn.overlay, study)?;
     tiering::erase_study(txn.overlay, study)?;
     txn.record(AuditEvent::new("erase", Some(study.clone()), ""));
+    let erasure = start_sweep(txn)?;
+    txn.overlay
+        .put(Table::Erasure.scope_key(study), encode_framed(&erasure));
+    Ok(())
+}
+
+/// Records that the current command has erased data, which every node must remove from its files.
+pub(crate) fn start_sweep(txn: &mut Txn<'_, '_>) -> Result<v1::ErasureRecord, Error> {
     let erasure = v1::ErasureRecord::from(ErasurePoint {
         index: txn.context.index,
         time: txn.context.time,
     });
-    txn.overlay
-        .put(Table::Erasure.scope_key(study), encode_framed(&erasure));
-    Ok(update_state(txn.overlay, |state| {
+    update_state(txn.overlay, |state| {
         state.purges += 1;
         state.last_erasure = Some(erasure);
-    })?)
+    })?;
+    Ok(erasure)
+}
+
+/// Returns the keys of the objects that remain in `study`, or `None` unless they are all disposable.
+fn remaining_disposable(
+    view: &dyn View,
+    study: &ObjectScope,
+) -> Result<Option<Vec<ObjectKey>>, Error> {
+    let mut keys = Vec::new();
+    for visible in objects::visible_versions(view, study)? {
+        let key = parse("key", visible.key)?;
+        let version = objects::lookup(view, &key, visible.version.map(VersionNumber))?;
+        if version.is_some_and(|version| !is_disposable(&version.commit.media_type)) {
+            return Ok(None);
+        }
+        keys.push(key);
+    }
+    Ok(Some(keys))
 }
 
 /// Returns the latest erasure of any study, or the default value if there has been none.

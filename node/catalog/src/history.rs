@@ -11,6 +11,8 @@
 //!   as the parts of multipart uploads, add no rows either.
 //! - A query as of a given time includes the changes made at exactly that time.
 
+use std::collections::BTreeSet;
+
 use pacsvault_model::{
     catalog::{
         CommittedVersion, Error, Rejection, View,
@@ -19,7 +21,7 @@ use pacsvault_model::{
     documents::{CORRECTION, is_disposable},
     ids::{Date, LogIndex, ObjectKey, ObjectScope, Tenant, Uid, VersionNumber, WallMillis},
     limits::LIST_ROWS_MAX,
-    wire::{decode_framed, parse_fixed, required, v1},
+    wire::{parse_fixed, required, v1},
 };
 
 use crate::{
@@ -28,13 +30,12 @@ use crate::{
     objects::{self, read_object, read_version, resolve},
     overlay::Overlay,
     state::{state, update_state},
+    tables::visit_objects,
     tables::{Table, parse_scope, read_message, scan_prefix, scope_prefix},
     trash::{self, TrashEntry},
     txn::Txn,
 };
 
-/// The number of object rows read per scan.
-const SCAN_ROWS: usize = 128;
 /// A page ends after examining this many objects and collections, which takes some tens of
 /// milliseconds.
 const ROWS_EXAMINED_MAX: usize = 8 * LIST_ROWS_MAX;
@@ -189,29 +190,6 @@ fn totals_if_unchanged(
     Ok(totals.filter(|totals| totals.changed_millis <= time.0))
 }
 
-/// Calls `visit` with the name and record of each object in the range until it returns `false`.
-/// Returns the key at which that happened, or `None` if the range was exhausted.
-fn visit_objects(
-    view: &dyn View,
-    range: keys::Range,
-    mut visit: impl FnMut(&[u8], v1::ObjectRecord) -> Result<bool, Error>,
-) -> Result<Option<Vec<u8>>, Error> {
-    let (mut from, to) = range;
-    loop {
-        let rows = view.scan(&from, &to, SCAN_ROWS)?;
-        let is_end = rows.len() < SCAN_ROWS;
-        for (key, value) in rows {
-            if !visit(&key[1..], decode_framed("object record", &value)?)? {
-                return Ok(Some(key));
-            }
-            from = keys::after(key);
-        }
-        if is_end {
-            return Ok(None);
-        }
-    }
-}
-
 /// Returns the study or bucket of the first object in `from..to`, and the key range of all its
 /// objects. Object rows remain after deletion, so this also finds collections that are now empty.
 fn next_collection(
@@ -285,28 +263,58 @@ fn list_collections(
     Ok(page)
 }
 
-/// Like [`crate::studies::series_groups`], but as of `time`. Returns `None` if the study has not
-/// changed since.
+/// Returns whether a document of `study` is a correction at `as_of`, or at present if that is
+/// `None`. Unlike a lookup of the correction, this function needs no keys.
+pub fn has_correction(
+    view: &dyn View,
+    study: &ObjectScope,
+    as_of: Option<WallMillis>,
+) -> Result<bool, Error> {
+    let documents = keys::object(&[&scope_prefix(study)[..], b"@"].concat());
+    let found = visit_objects(view, keys::prefix_range(documents), |name, object| {
+        let record = match as_of {
+            Some(time) => readable_at(view, name, &object, time)?,
+            None => object.current,
+        };
+        let commit = record.and_then(|record| record.commit);
+        Ok(commit.is_none_or(|commit| commit.media_type != CORRECTION))
+    })?;
+    Ok(found.is_some())
+}
+
+/// Returns whether `study` has gained or lost a version after `time`.
+pub fn is_changed_after(
+    view: &dyn View,
+    study: &ObjectScope,
+    time: WallMillis,
+) -> Result<bool, Error> {
+    Ok(totals_if_unchanged(view, study, time)?.is_none())
+}
+
+/// Like [`crate::studies::series_groups`], but as of the given time if there is one, and without
+/// the instances in `hidden`. This function reads every instance of the study.
 pub fn series_groups(
     view: &dyn View,
-    tenant: &Tenant,
-    study: &Uid,
-    time: WallMillis,
-) -> Result<Option<Vec<SeriesGroup>>, Error> {
-    let scope = ObjectScope::for_study(tenant, study.clone());
-    if totals_if_unchanged(view, &scope, time)?.is_some() {
-        return Ok(None);
-    }
+    scope: &ObjectScope,
+    as_of: Option<WallMillis>,
+    hidden: &BTreeSet<Uid>,
+) -> Result<Vec<SeriesGroup>, Error> {
     let mut groups: Vec<SeriesGroup> = Vec::new();
     visit_objects(
         view,
-        keys::prefix_range(keys::object(&scope_prefix(&scope))),
+        keys::prefix_range(keys::object(&scope_prefix(scope))),
         |name, object| {
-            let Some(record) = readable_at(view, name, &object, time)? else {
+            let record = match as_of {
+                Some(time) => readable_at(view, name, &object, time)?,
+                None => object.current,
+            };
+            let Some(record) = record else {
                 return Ok(true);
             };
             let commit = resolve(view, record)?.commit;
-            let Some(series) = commit.key.series().cloned() else {
+            let instance = commit.key.instance();
+            let is_visible = instance.is_some_and(|instance| !hidden.contains(instance));
+            let Some(series) = commit.key.series().filter(|_| is_visible).cloned() else {
                 return Ok(true);
             };
             let size_bytes = commit.size_bytes;
@@ -335,7 +343,7 @@ pub fn series_groups(
             Ok(true)
         },
     )?;
-    Ok(Some(groups))
+    Ok(groups)
 }
 
 /// Returns one page of the objects in `scope` whose current state differs from their state at

@@ -26,10 +26,10 @@
 //! | Layer | Modules |
 //! |---|---|
 //! | Storage | `overlay`, `keys`, `tables`, `context`, [`state`], [`digest`] |
-//! | Records | [`trash`], [`objects`], `derived`, [`studies`], [`audit`], `txn` |
-//! | Rules | [`approval`], [`retention`], [`object_lock`], [`history`], [`tiering`], [`shares`], `durability`, [`durability_floor`], `validation`, `write_quota` |
+//! | Records | [`trash`], [`objects`], `derived`, [`studies`], [`patients`], `patient_holds`, [`audit`], `txn` |
+//! | Rules | [`approval`], [`conflicts`], [`retention`], [`rejections`], [`object_lock`], [`history`], [`tiering`], [`shares`], `durability`, [`durability_floor`], `validation`, `write_quota` |
 //! | Versions and layout | `versions`, `cluster`, [`lease`] |
-//! | Operations | [`deletion`], [`erasure`], `restore`, [`buckets`], [`access`], [`backup`], `instance_uids`, `replacement`, `commit`, `reencode`, [`repair`], [`key_rotation`] |
+//! | Operations | [`deletion`], [`erasure`], [`identity`], `restore`, [`buckets`], [`access`], [`backup`], `instance_uids`, `replacement`, `commit`, `reencode`, [`repair`], [`key_rotation`] |
 //! | Dispatch | `command_audit`, `machine` |
 
 pub mod access;
@@ -40,6 +40,7 @@ pub mod buckets;
 mod cluster;
 mod command_audit;
 mod commit;
+pub mod conflicts;
 mod context;
 pub mod deletion;
 mod derived;
@@ -48,6 +49,7 @@ mod durability;
 pub mod durability_floor;
 pub mod erasure;
 pub mod history;
+pub mod identity;
 mod instance_uids;
 pub mod key_rotation;
 mod keys;
@@ -57,7 +59,10 @@ pub mod node_keys;
 pub mod object_lock;
 pub mod objects;
 mod overlay;
+mod patient_holds;
+pub mod patients;
 mod reencode;
+pub mod rejections;
 pub mod repair;
 mod replacement;
 mod restore;

@@ -29,11 +29,14 @@ use pacsvault_model::{
 use crate::{
     approval,
     audit::AuditEvent,
+    conflicts,
     context::{CommandContext, CommandError},
     keys,
     objects::object_count,
     overlay::Overlay,
+    patient_holds, patients,
     state::{self, state, update_state},
+    studies,
     tables::{Table, parse_scope, read_message, scan_messages, scan_prefix, scope_prefix},
     txn::Txn,
 };
@@ -53,13 +56,17 @@ pub fn holds_on(view: &dyn View, scope: &ObjectScope) -> Result<Vec<v1::HoldReco
     .concat())
 }
 
-/// Returns all legal holds within a tenant.
+/// Returns all legal holds within a tenant. The holds on patients come first, so that a caller who
+/// releases the holds in order ends their extension to new studies first.
 pub fn holds_in(view: &dyn View, tenant: &Tenant) -> Result<Vec<v1::HoldRecord>, Error> {
-    scan_messages(
-        view,
-        Table::Hold.scope_key(&ObjectScope::for_tenant(tenant)),
-        HOLDS_MAX,
-    )
+    let scope = ObjectScope::for_tenant(tenant);
+    let mut holds: Vec<v1::HoldRecord> = patient_holds::in_tenant(view, tenant, HOLDS_MAX)?
+        .iter()
+        .map(|hold| patient_holds::for_scope(hold, &scope))
+        .collect();
+    let limit = HOLDS_MAX - holds.len();
+    holds.extend(scan_messages(view, Table::Hold.scope_key(&scope), limit)?);
+    Ok(holds)
 }
 
 fn hold_key(scope: &ObjectScope, hold_name: &str) -> Vec<u8> {
@@ -69,26 +76,6 @@ fn hold_key(scope: &ObjectScope, hold_name: &str) -> Vec<u8> {
 /// Returns the stored result of evaluating the retention rules for a study.
 pub fn retention(view: &dyn View, study: &ObjectScope) -> Result<v1::Retention, Error> {
     Ok(read_message(view, &Table::Retention.scope_key(study))?.unwrap_or_default())
-}
-
-/// Returns the studies of the patients whose pseudonyms begin with `patient`. Deleted studies are
-/// included until they are erased.
-pub fn patient_studies(
-    view: &dyn View,
-    tenant: &Tenant,
-    patient: &[u8],
-) -> Result<Vec<(Pseudonym, ObjectScope)>, Error> {
-    let prefix = Table::Patient.scope_key(&ObjectScope::for_tenant(tenant));
-    let parse_row = |(key, _): &(Vec<u8>, Vec<u8>)| {
-        let (patient, study) = key[prefix.len()..]
-            .split_at_checked(size_of::<Pseudonym>())
-            .unwrap_or_default();
-        Ok((parse_fixed("pseudonym", patient)?, parse_scope(study)?))
-    };
-    scan_prefix(view, [&prefix, patient].concat(), usize::MAX)?
-        .iter()
-        .map(parse_row)
-        .collect()
 }
 
 /// Returns up to `limit` studies after `after` that are queued for evaluation, each with the index
@@ -140,6 +127,12 @@ pub fn deletion_blocker(
     };
     if let Some(date) = date_blocker(view, scope)? {
         return Ok(Some(date));
+    }
+    if !patient_holds::in_tenant(view, &scope.tenant, 1)?.is_empty() && may_extend(view, scope)? {
+        return Ok(Some(Rejection::Retained(format!(
+            "{scope} may belong to a patient who is under a legal hold, because its patient has \
+             not been indexed yet (this requires a node with the keyring); retry in a few seconds"
+        ))));
     }
     let state = state(view)?;
     let awaits_evaluation = !policy
@@ -232,10 +225,12 @@ fn has_successor(
     record: &v1::Retention,
     date: &v1::RetentionDate,
 ) -> Result<bool, Error> {
+    // Merges are ignored here. A merge can be undone, so it must not end the retention of a study.
     let [patient] = &record.patients[..] else {
         return Ok(false);
     };
-    for (_, study) in patient_studies(view, tenant, patient)? {
+    let patient = parse_fixed("pseudonym", patient)?;
+    for study in patients::own_studies(view, tenant, &patient, usize::MAX)? {
         let other = retention(view, &study)?;
         let is_newer =
             other.patients == record.patients && other.dated_millis > record.dated_millis;
@@ -275,6 +270,7 @@ pub(crate) fn on_version_added(
             encode_framed(&v1::DueRecord {
                 index: context.index.0,
                 may_extend: true,
+                is_recheck: false,
             }),
         );
     }
@@ -292,12 +288,30 @@ pub(crate) fn on_version_removed(
         let pending = v1::DueRecord {
             index: context.index.0,
             may_extend: may_extend(overlay, scope)?,
+            is_recheck: false,
         };
         overlay.put(
             Table::PendingEvaluation.scope_key(scope),
             encode_framed(&pending),
         );
     }
+    Ok(())
+}
+
+/// Queues a study that has not changed, because its conflicts may have.
+pub(crate) fn queue_recheck(
+    overlay: &mut Overlay<'_>,
+    context: CommandContext<'_>,
+    study: &ObjectScope,
+) -> Result<(), Error> {
+    let key = Table::PendingEvaluation.scope_key(study);
+    let pending = read_message(overlay, &key)?.unwrap_or(v1::DueRecord {
+        index: 0,
+        may_extend: false,
+        is_recheck: true,
+    });
+    let index = context.index.0;
+    overlay.put(key, encode_framed(&v1::DueRecord { index, ..pending }));
     Ok(())
 }
 
@@ -347,30 +361,19 @@ pub(crate) fn tick(
     continue_rescan(overlay, context)
 }
 
-/// Stores the retention record of a study and updates the index from patients to studies.
+/// Stores the assessment of a study, and updates the index of patients and the review queue.
 fn store_retention(
-    overlay: &mut Overlay<'_>,
+    txn: &mut Txn<'_, '_>,
     study: &ObjectScope,
     new: &v1::Retention,
 ) -> Result<(), Error> {
-    let old = retention(overlay, study)?;
+    let old = retention(txn.overlay, study)?;
     if old != *new {
-        let key = |patient: &[u8]| {
-            Table::Patient.key(&[
-                &scope_prefix(&ObjectScope::for_tenant(&study.tenant)),
-                patient,
-                &scope_prefix(study),
-            ])
-        };
-        old.patients
-            .iter()
-            .chain(&old.former)
-            .for_each(|patient| overlay.delete(key(patient)));
-        new.patients
-            .iter()
-            .chain(&new.former)
-            .for_each(|patient| overlay.put(key(patient), Vec::new()));
-        overlay.put(Table::Retention.scope_key(study), encode_framed(new));
+        patients::reindex_study(txn.overlay, study, &old, new);
+        let now = txn.context.time;
+        conflicts::reindex_study(txn.overlay, now, study, &old.conflicts, &new.conflicts)?;
+        txn.overlay
+            .put(Table::Retention.scope_key(study), encode_framed(new));
     }
     Ok(())
 }
@@ -378,12 +381,12 @@ fn store_retention(
 /// Stores the result of an evaluation without moving any date earlier. Returns the space-separated
 /// names of the rules whose dates were extended.
 pub(crate) fn extend(
-    overlay: &mut Overlay<'_>,
+    txn: &mut Txn<'_, '_>,
     study: &ObjectScope,
     evaluated: &v1::Retention,
 ) -> Result<String, Error> {
     let mut new = v1::Retention {
-        dates: retention(overlay, study)?.dates,
+        dates: retention(txn.overlay, study)?.dates,
         ..evaluated.clone()
     };
     let mut extended_rules = Vec::new();
@@ -394,9 +397,9 @@ pub(crate) fn extend(
             extended_rules.push(date.rule.as_str());
         }
     }
-    store_retention(overlay, study, &new)?;
-    if !extended_rules.is_empty() && !state(overlay)?.has_retention_dates {
-        update_state(overlay, |state| state.has_retention_dates = true)?;
+    store_retention(txn, study, &new)?;
+    if !extended_rules.is_empty() && !state(txn.overlay)?.has_retention_dates {
+        update_state(txn.overlay, |state| state.has_retention_dates = true)?;
     }
     extended_rules.dedup();
     Ok(extended_rules.join(" "))
@@ -416,18 +419,69 @@ pub(crate) fn insert_hold(
 }
 
 /// Removes the retention dates of a study whose last version has been expunged.
-pub(crate) fn clear_dates(overlay: &mut Overlay<'_>, study: &ObjectScope) -> Result<(), Error> {
+pub(crate) fn clear_dates(txn: &mut Txn<'_, '_>, study: &ObjectScope) -> Result<(), Error> {
     let without_dates = v1::Retention {
         dates: Vec::new(),
-        ..retention(overlay, study)?
+        ..retention(txn.overlay, study)?
     };
-    store_retention(overlay, study, &without_dates)
+    store_retention(txn, study, &without_dates)
 }
 
-/// Removes the retention dates of an erased study and its association with patients.
-pub(crate) fn erase_study(overlay: &mut Overlay<'_>, study: &ObjectScope) -> Result<(), Error> {
-    overlay.delete(Table::PendingEvaluation.scope_key(study));
-    store_retention(overlay, study, &v1::Retention::default())
+/// Removes the retention dates of an erased study, its conflicts and its association with patients.
+pub(crate) fn erase_study(txn: &mut Txn<'_, '_>, study: &ObjectScope) -> Result<(), Error> {
+    txn.overlay
+        .delete(Table::PendingEvaluation.scope_key(study));
+    store_retention(txn, study, &v1::Retention::default())?;
+    recheck_dependents(txn, study)
+}
+
+fn recheck_dependents(txn: &mut Txn<'_, '_>, study: &ObjectScope) -> Result<(), Error> {
+    for dependent in conflicts::dependents(txn.overlay, study)? {
+        queue_recheck(txn.overlay, txn.context, &dependent)?;
+    }
+    Ok(())
+}
+
+/// Places each of `holds` on `study`, which belongs to their patient.
+pub(crate) fn extend_holds(
+    txn: &mut Txn<'_, '_>,
+    study: &ObjectScope,
+    holds: &[v1::PatientHoldRecord],
+    reason: &[u8],
+) -> Result<(), Error> {
+    for hold in holds {
+        if insert_hold(txn.overlay, study, &patient_holds::for_scope(hold, study))? {
+            txn.record(AuditEvent {
+                reason,
+                ..AuditEvent::new("hold", Some(study.clone()), hold.name.as_str())
+            });
+        }
+    }
+    Ok(())
+}
+
+/// Applies the holds and rules of `patient` to a study that has just been indexed under it.
+fn on_patient_added(
+    txn: &mut Txn<'_, '_>,
+    study: &ObjectScope,
+    patient: &Pseudonym,
+) -> Result<(), Error> {
+    let tenant = &study.tenant;
+    let holds = patient_holds::on_group(txn.overlay, tenant, patient)?;
+    extend_holds(txn, study, &holds, &[])?;
+    if patients::state(txn.overlay, tenant, patient, None)?.is_some() {
+        txn.record(AuditEvent::new(
+            "apply-patient-rule",
+            Some(study.clone()),
+            "",
+        ));
+        studies::mark_view_changed(txn.overlay, txn.context, study)?;
+    }
+    // The assessment could not compare the study with one that was indexed at the same time.
+    if patients::own_studies(txn.overlay, tenant, patient, 2)?.len() > 1 {
+        queue_recheck(txn.overlay, txn.context, study)?;
+    }
+    Ok(())
 }
 
 /// Rejects the command if [`deletion_blocker`] finds a reason.
@@ -452,10 +506,17 @@ pub(crate) fn apply_dates(
     if policy_version != txn.policy.message().version {
         return Err(Rejection::Changed("the policy".to_owned()).into());
     }
-    let extended_rules = extend(txn.overlay, study, evaluated)?;
+    let old_patients = Vec::from_iter(patients::all_in(&retention(txn.overlay, study)?));
+    let extended_rules = extend(txn, study, evaluated)?;
     if pending.index <= evaluated_index.0 {
         txn.overlay
             .delete(Table::PendingEvaluation.scope_key(study));
+    }
+    for patient in patients::all_in(evaluated).filter(|patient| !old_patients.contains(patient)) {
+        on_patient_added(txn, study, &patient)?;
+    }
+    if !pending.is_recheck {
+        recheck_dependents(txn, study)?;
     }
     if !extended_rules.is_empty() {
         // The date is omitted from the audit log, because it could reveal the patient's date of
@@ -482,6 +543,7 @@ pub(crate) fn place_hold(
         name,
         placed_by,
         since_millis: txn.context.time.0,
+        is_on_patient: false,
     };
     if insert_hold(txn.overlay, scope, &hold)? {
         txn.record(AuditEvent {
@@ -501,7 +563,9 @@ pub(crate) fn release_hold(
     if txn.policy.message().version > 0 {
         approval::require(txn, "releasing a legal hold")?;
     }
-    if txn.overlay.get(&hold_key(scope, hold_name))?.is_some() {
+    let is_on_patient =
+        scope.collection.is_none() && patient_holds::remove(txn.overlay, &scope.tenant, hold_name)?;
+    if is_on_patient || txn.overlay.get(&hold_key(scope, hold_name))?.is_some() {
         txn.overlay.delete(hold_key(scope, hold_name));
         txn.record(AuditEvent::new("release", Some(scope.clone()), hold_name));
     }

@@ -10,14 +10,17 @@ use pacsvault_model::{
         command::SharedName,
         query::{ChangedStudy, SeriesGroup},
     },
-    ids::{LogIndex, Tenant, Uid},
-    wire::{decode_framed, v1},
+    ids::{LogIndex, ObjectScope, Tenant, Uid, WallMillis},
+    wire::{decode_framed, parse_fixed, v1},
 };
 
 use crate::{
-    derived::studies::{SeriesTotals, parse_series_totals},
+    context::CommandContext,
+    derived::studies::{SeriesTotals, parse_series_totals, record_change},
     keys,
     objects::{read_by_write_id, resolve},
+    overlay::Overlay,
+    tables::{Table, scope_prefix, visit_objects},
 };
 
 /// The number of rows read per scan.
@@ -99,6 +102,73 @@ pub fn all_studies(
         .iter()
         .map(parse_row)
         .collect()
+}
+
+/// Records that a rejection or a change to a patient has changed how `study` is presented, so that
+/// the search indexes read it again.
+pub(crate) fn mark_view_changed(
+    overlay: &mut Overlay<'_>,
+    context: CommandContext<'_>,
+    study: &ObjectScope,
+) -> Result<(), Error> {
+    let Some(uid) = study.study() else {
+        return Ok(());
+    };
+    let time = context.time.0.to_be_bytes().to_vec();
+    overlay.put(Table::ViewChange.scope_key(study), time);
+    let encoded = keys::tenant_study(study.tenant.as_str(), uid.as_str());
+    record_change(overlay, &encoded, context.index)
+}
+
+/// Returns whether a rejection or a change to a patient has affected `study` after `time`.
+///
+/// # Errors
+///
+/// Fails if the stored state is unreadable.
+pub fn is_view_changed_after(
+    view: &dyn View,
+    study: &ObjectScope,
+    time: WallMillis,
+) -> Result<bool, Error> {
+    let Some(bytes) = view.get(&Table::ViewChange.scope_key(study))? else {
+        return Ok(false);
+    };
+    Ok(u64::from_be_bytes(parse_fixed("view change", &bytes)?) > time.0)
+}
+
+/// Returns the current versions of the instances in other studies that have the SOP Instance UID
+/// of an instance in `study`, each with that instance. The search ends after `instances_max`
+/// instances of the study, or after `results_max` results.
+///
+/// # Errors
+///
+/// Fails if the stored state is unreadable.
+pub fn duplicates(
+    view: &dyn View,
+    study: &ObjectScope,
+    instances_max: usize,
+    results_max: usize,
+) -> Result<Vec<(CommittedVersion, CommittedVersion)>, Error> {
+    let mut pairs = Vec::new();
+    let mut examined = 0;
+    let range = keys::prefix_range(keys::object(&scope_prefix(study)));
+    visit_objects(view, range, |name, object| {
+        examined += 1;
+        let last_part = name.rsplit(|byte| *byte == 0).find(|part| !part.is_empty());
+        let uid = String::from_utf8_lossy(last_part.unwrap_or_default()).parse::<Uid>();
+        if let (Ok(uid), Some(current)) = (uid, object.current) {
+            let (from, to) = keys::instances_with_uid(&study.tenant, &uid);
+            if view.scan(&from, &to, 2)?.len() > 1 {
+                let own = resolve(view, current)?;
+                let others = by_uid(view, &study.tenant, &uid)?
+                    .into_iter()
+                    .filter(|other| other.commit.key.study() != study.study());
+                pairs.extend(others.map(|other| (own.clone(), other)));
+            }
+        }
+        Ok(examined < instances_max && pairs.len() < results_max)
+    })?;
+    Ok(pairs)
 }
 
 /// Returns the instances of a study grouped by series and shared attributes. A series has one group

@@ -5,8 +5,8 @@
 
 use pacsvault_model::{
     catalog::{Error, View, view::Rows},
-    ids::ObjectScope,
-    wire::{decode_framed, parse_text},
+    ids::{ObjectScope, Tenant},
+    wire::{decode_framed, parse_text, v1},
 };
 use prost::Message;
 
@@ -97,11 +97,33 @@ pub(crate) enum Table {
     WriteQuota = 70,
     /// Study, SOP Instance UID → the UID of the series that contains the instance.
     InstanceUid = 71,
+    /// Tenant, patient pseudonym → `PatientRecord`.
+    PatientRecord = 90,
+    /// Tenant, pseudonym of the target of a merge, pseudonym of its source → empty.
+    PatientAlias = 91,
+    /// Tenant, patient pseudonym, hold name → `PatientHoldRecord`.
+    PatientHold = 92,
+    /// Study, SOP Instance UID → `RejectionRecord`.
+    Rejection = 93,
+    /// Tenant, conflict ID, study → `ConflictRecord`.
+    OpenConflict = 94,
+    /// Tenant, conflict ID → empty.
+    AcceptedConflict = 95,
+    /// Study, study with a conflict that refers to the first → empty.
+    ConflictDependent = 96,
+    /// Study → the time (u64) at which a rejection or a change to its patient last affected it.
+    ViewChange = 97,
 }
 
 impl Table {
     pub fn key(self, parts: &[&[u8]]) -> Vec<u8> {
         [&[keys::TABLES, self as u8], &parts.concat()[..]].concat()
+    }
+
+    /// Returns a key that consists of `tenant` and `parts`.
+    pub fn tenant_key(self, tenant: &Tenant, parts: &[&[u8]]) -> Vec<u8> {
+        let tenant = scope_prefix(&ObjectScope::for_tenant(tenant));
+        self.key(&[&tenant, &parts.concat()])
     }
 
     /// Returns the key for `scope`, which is also the prefix of all keys within that scope.
@@ -185,6 +207,32 @@ pub(crate) fn load_rows(
         match rows.into_iter().nth(LOAD_ROWS - 1) {
             Some((last, _)) => from = keys::after(last),
             None => return Ok(()),
+        }
+    }
+}
+
+/// The number of object rows read per scan.
+const VISIT_ROWS: usize = 128;
+
+/// Calls `visit` with the name and record of each object in the range until it returns `false`.
+/// Returns the key at which that happened, or `None` if the range was exhausted.
+pub(crate) fn visit_objects(
+    view: &dyn View,
+    range: keys::Range,
+    mut visit: impl FnMut(&[u8], v1::ObjectRecord) -> Result<bool, Error>,
+) -> Result<Option<Vec<u8>>, Error> {
+    let (mut from, to) = range;
+    loop {
+        let rows = view.scan(&from, &to, VISIT_ROWS)?;
+        let is_end = rows.len() < VISIT_ROWS;
+        for (key, value) in rows {
+            if !visit(&key[1..], decode_framed("object record", &value)?)? {
+                return Ok(Some(key));
+            }
+            from = keys::after(key);
+        }
+        if is_end {
+            return Ok(None);
         }
     }
 }

@@ -162,7 +162,7 @@ pub async fn grant_emergency_access(
     // if some studies remain unassessed, because access to the studies that are already indexed is
     // better than no access.
     assessment::catch_up(node, &tenant).await?;
-    let patient_lookup = patients::find(node, &tenant, &request.patient);
+    let patient_lookup = patients::find(node, &tenant, &request.patient).await;
     if patient_lookup.is_err() {
         context
             .record(AccessEvent {

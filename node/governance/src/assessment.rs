@@ -106,7 +106,14 @@ pub async fn catch_up(node: &LocalNode, tenant: &Tenant) -> Result<bool, Error> 
             Ok(retention::pending_evaluations(view, Some(&owned_tenant), None, BACKLOG_MAX)?.len())
         })
         .await?;
-    let all_assessed = backlog < BACKLOG_MAX && apply_rules(node, Some(tenant)).await?;
-    node.confirm_with_leader().await?;
+    let mut all_assessed = backlog < BACKLOG_MAX;
+    // An assessment can make studies due whose conflicts depend on its result. Assessing those
+    // makes no further studies due.
+    for _round in 0..2 {
+        if backlog > 0 {
+            all_assessed = all_assessed && apply_rules(node, Some(tenant)).await?;
+            node.confirm_with_leader().await?;
+        }
+    }
     Ok(all_assessed && all_queued)
 }

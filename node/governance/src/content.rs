@@ -13,14 +13,18 @@ use std::collections::BTreeSet;
 
 use pacsvault_authz::{GrantScope, Permission};
 use pacsvault_catalog::audit;
-use pacsvault_model::ids::{Collection, ObjectScope};
-use pacsvault_ports::peer::{ListScope, Reply, Request};
+use pacsvault_dicom::view::StudyView;
+use pacsvault_model::{
+    ids::{Collection, ObjectScope},
+    wire::v1,
+};
+use pacsvault_ports::peer::{ListScope, Method, Reply, Request};
 
 use crate::{
-    context::RequestContext,
+    context::{Authorized, RequestContext},
     emergency::{EmergencyScope, study_uid_of},
     error::{Error, denied},
-    patients, search_terms,
+    patients, search_terms, study_view,
 };
 
 /// Authorizes a lookup, listing or search, passes it to the service, and records the result in the
@@ -105,6 +109,45 @@ pub async fn read(
         context.record(event).await?;
     }
     Ok(reply)
+}
+
+/// Authorizes and audits a request for the outgoing view of a study.
+pub async fn get_study_view(
+    context: &RequestContext<'_>,
+    request: v1::GetStudyViewRequest,
+) -> Result<Authorized<v1::StudyView>, Error> {
+    let scope = study_view::requested_study(&request)?;
+    let mut permission = Method::GetStudyView.permission();
+    if request.as_of_millis.is_some() {
+        permission = Permission::READ_HISTORY;
+    }
+    // The view accompanies a listing, so the same audit record covers both.
+    let mut event = context.describe_access("list", [scope.clone()]);
+    let mut emergency_scope = None;
+    if request.as_of_millis.is_none()
+        && !context.is_allowed(permission, GrantScope::from_object_scope(&scope))
+    {
+        Box::pin(context.catch_up()).await;
+        let emergency = EmergencyScope::of(context, &scope.tenant)?;
+        if scope
+            .study()
+            .is_some_and(|uid| emergency.studies.contains(uid))
+        {
+            event.purpose = "emergency".to_owned();
+            permission = Permission::EMERGENCY;
+            emergency_scope = Some(emergency);
+        }
+    }
+    let permit = context.require(permission, Some(&scope)).await?;
+    let mut view = study_view::compute(context.node, &request).await?;
+    if let Some(emergency) = emergency_scope {
+        emergency.restrict_view(context.node, &mut view)?;
+    }
+    // The default view is also that of a study which does not exist, so it discloses nothing.
+    if view != StudyView::default() {
+        context.record(event).await?;
+    }
+    Ok(Authorized::new(permit, (&view).into()))
 }
 
 /// Returns the scopes that `reply` discloses. `scope` is the scope that was requested.

@@ -12,31 +12,31 @@ use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use pacsvault_authz::{GrantScope, Permission};
-use pacsvault_catalog::{access, retention};
+use pacsvault_catalog::{access, patients, retention};
 use pacsvault_dicom::{
-    correction::{correct, parse_target_patients},
-    patient_label, tags,
+    correction::parse_target_patients, label_attributes, patient_label, tags, view::StudyView,
 };
 use pacsvault_keys::Keyring;
 use pacsvault_model::{
-    catalog::{CommittedVersion, View, command::Attribute},
+    catalog::{CommittedVersion, View, command::Attribute, retention::Pseudonym},
     documents::is_correction,
     ids::{ObjectScope, Tenant, Uid},
+    wire::parse_fixed,
 };
+use pacsvault_patients::study::read_study;
 use pacsvault_ports::peer::{Find, FindLevel, Reply};
 
 use crate::{
     context::RequestContext,
     error::{Error, denied},
     local::LocalNode,
-    rules,
 };
 
 /// The data that the requester's emergency access covers.
 pub struct EmergencyScope {
     tenant: Tenant,
-    /// The pseudonym of the patient.
-    patient: Bytes,
+    /// The pseudonym under which the patient's studies are presented.
+    patient: Pseudonym,
     /// The patient's studies. The set is empty if the requester has no emergency access.
     pub studies: BTreeSet<Uid>,
     /// The subset of `studies` that also contains another patient.
@@ -50,7 +50,7 @@ impl EmergencyScope {
         let subject = context.requester.subject();
         let mut scope = Self {
             tenant: tenant.clone(),
-            patient: Bytes::new(),
+            patient: Pseudonym::default(),
             studies: BTreeSet::new(),
             mixed_studies: BTreeSet::new(),
         };
@@ -61,12 +61,21 @@ impl EmergencyScope {
         let Some(grant) = grant else {
             return Ok(scope);
         };
-        scope.patient = grant.patient;
-        for (_, study) in retention::patient_studies(view.as_ref(), tenant, &scope.patient)? {
-            let patients = retention::retention(view.as_ref(), &study)?.patients;
-            if patients.contains(&scope.patient) {
+        let granted = parse_fixed("patient", &grant.patient)?;
+        let members = patients::group(view.as_ref(), tenant, &granted)?;
+        scope.patient = patients::survivor(view.as_ref(), tenant, &granted)?;
+        let is_member = |patient: &Bytes| members.iter().any(|member| member[..] == patient[..]);
+        for study in patients::studies_of(view.as_ref(), tenant, &members)? {
+            let assessment = retention::retention(view.as_ref(), &study)?;
+            if assessment.patients.iter().any(is_member) {
                 scope.studies.extend(study.study().cloned());
-                if patients.len() > 1 {
+                // A former patient's instances can be rejected without being deleted.
+                if !assessment
+                    .patients
+                    .iter()
+                    .chain(&assessment.former)
+                    .all(is_member)
+                {
                     scope.mixed_studies.extend(study.study().cloned());
                 }
             }
@@ -103,13 +112,14 @@ impl EmergencyScope {
         if let Some(study) = self.mixed_studies.first() {
             let keyring = node.parts.keys.for_read()?;
             let study = ObjectScope::for_study(&self.tenant, study.clone());
-            let patient_id = rules::current_attributes(node.view()?.as_ref(), &keyring, &study)?
+            let presented = read_study(node.view()?.as_ref(), &keyring, &study, |study| {
+                Ok(study.presented(&study.identifying_attributes()?))
+            })?;
+            let patient_id = presented
                 .into_iter()
                 .filter(|attributes| self.is_patient(&keyring, attributes))
                 .flatten()
-                .filter(|attribute| attribute.tag == tags::PATIENT_ID)
-                // A forged ID of the form `ID@ISSUER` has the same pseudonym, but is longer.
-                .min_by_key(|attribute| attribute.value.len());
+                .find(|attribute| attribute.tag == tags::PATIENT_ID);
             let Some(patient_id) = patient_id else {
                 return Ok(false);
             };
@@ -153,6 +163,23 @@ impl EmergencyScope {
         node.scan(filter_mixed_studies).await
     }
 
+    /// Removes the data of other patients from the view of one of the scope's studies.
+    pub fn restrict_view(&self, node: &LocalNode, view: &mut StudyView) -> Result<(), Error> {
+        let keyring = node.parts.keys.for_read()?;
+        if !self.is_corrected_by(&keyring, view) {
+            view.correction.clear();
+        }
+        let complete = view.clone();
+        view.rules.retain(|patient, _| {
+            self.is_patient(
+                &keyring,
+                &complete.with_patient_rule(patient.to_attributes()),
+            )
+        });
+        view.withholds_original_values = true;
+        Ok(())
+    }
+
     /// Returns whether the scope covers `version`, which belongs to one of its studies.
     fn covers(
         &self,
@@ -167,37 +194,36 @@ impl EmergencyScope {
         else {
             return Ok(true);
         };
-        let Ok(mut details) = keyring.decrypt_details(&version.commit) else {
+        let Ok(details) = keyring.decrypt_details(&version.commit) else {
             return Ok(false);
         };
-        if !key.is_instance() {
-            return Ok(is_correction(version) && self.is_corrected_by(keyring, &details.attributes));
+        let scope = ObjectScope::for_study(&self.tenant, study.clone());
+        let study_view = read_study(view, keyring, &scope, |study| Ok(study.view.clone()))?;
+        if key.is_instance() {
+            return Ok(self.is_patient(keyring, &study_view.attributes(&details.attributes)));
         }
-        let correction = rules::load_correction(view, keyring, &self.tenant, study)?;
-        correct(&mut details.attributes, &correction);
-        Ok(self.is_patient(keyring, &details.attributes))
+        let corrected_view = StudyView {
+            correction: details.attributes,
+            ..study_view
+        };
+        Ok(is_correction(version) && self.is_corrected_by(keyring, &corrected_view))
     }
 
-    /// Returns whether `correction` applies to instances that then belong to the patient.
-    fn is_corrected_by(&self, keyring: &Keyring, correction: &[Attribute]) -> bool {
-        let targets = parse_target_patients(correction).unwrap_or_default();
-        targets.iter().any(|label| {
-            let (id, issuer) = label.split_once('@').unwrap_or((label, ""));
-            let mut attributes = [(tags::PATIENT_ID, id), (tags::ISSUER_OF_PATIENT_ID, issuer)]
-                .map(|(tag, value)| Attribute {
-                    tag,
-                    value: value.to_owned(),
-                })
-                .to_vec();
-            correct(&mut attributes, correction);
-            self.is_patient(keyring, &attributes)
-        })
+    /// Returns whether the correction in `view` applies to instances that then belong to the
+    /// patient.
+    fn is_corrected_by(&self, keyring: &Keyring, view: &StudyView) -> bool {
+        let Some(targets) = parse_target_patients(&view.correction) else {
+            return true;
+        };
+        targets
+            .iter()
+            .any(|label| self.is_patient(keyring, &view.attributes(&label_attributes(label))))
     }
 
     fn is_patient(&self, keyring: &Keyring, attributes: &[Attribute]) -> bool {
         keyring
             .pseudonym(&self.tenant, &patient_label(attributes))
-            .is_ok_and(|pseudonym| pseudonym[..] == self.patient[..])
+            .is_ok_and(|pseudonym| pseudonym == self.patient)
     }
 }
 

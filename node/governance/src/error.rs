@@ -38,6 +38,21 @@ impl From<pacsvault_keys::Error> for Error {
     }
 }
 
+impl From<pacsvault_patients::Error> for Error {
+    fn from(error: pacsvault_patients::Error) -> Self {
+        match error {
+            pacsvault_patients::Error::Catalog(error) => error.into(),
+            pacsvault_patients::Error::Keys(error) => error.into(),
+            pacsvault_patients::Error::Invalid(invalid) => invalid.into(),
+            pacsvault_patients::Error::Ambiguous(text) => Self(RequestError::new(
+                Class::Reject,
+                ErrorCode::AmbiguousPatient,
+                text,
+            )),
+        }
+    }
+}
+
 impl From<pacsvault_authz::Error> for Error {
     fn from(error: pacsvault_authz::Error) -> Self {
         Self(error.into())

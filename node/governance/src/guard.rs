@@ -27,7 +27,7 @@ use pacsvault_ports::{
 };
 
 use crate::{
-    access, audit, buckets, content,
+    access, audit, buckets, conflicts, content,
     context::{Authorized, RequestContext},
     erasure,
     error::{Error, denied, replace_unless_permanent},
@@ -35,7 +35,7 @@ use crate::{
     governance::Governance,
     identity, key_rotation,
     local::LocalNode,
-    members, proposals, protection, retention, shard_access, share, weak_settings,
+    members, patients, proposals, protection, retention, shard_access, share, weak_settings,
 };
 
 /// The service that a node exposes to its peers and clients.
@@ -351,6 +351,21 @@ async fn dispatch(
         Request::PlaceHold(request) => Box::pin(retention::place_hold(context, *request))
             .await?
             .into_reply(Reply::PlaceHold),
+        Request::GetStudyView(request) => Box::pin(content::get_study_view(context, *request))
+            .await?
+            .into_reply(Reply::GetStudyView),
+        Request::GetPatient(request) => Box::pin(patients::get_patient(context, *request))
+            .await?
+            .into_reply(Reply::GetPatient),
+        Request::ChangePatient(request) => Box::pin(patients::change_patient(context, *request))
+            .await?
+            .into_reply(Reply::ChangePatient),
+        Request::ListConflicts(request) => Box::pin(conflicts::list_conflicts(context, *request))
+            .await?
+            .into_reply(Reply::ListConflicts),
+        Request::ExportIdentity(request) => Box::pin(patients::export_identity(context, *request))
+            .await?
+            .into_reply(Reply::ExportIdentity),
         Request::VerifyErasure(request) => Box::pin(erasure::verify_erasure(context, *request))
             .await?
             .into_reply(Reply::VerifyErasure),

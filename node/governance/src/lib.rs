@@ -22,6 +22,7 @@ mod access;
 mod assessment;
 mod audit;
 mod buckets;
+mod conflicts;
 mod content;
 mod context;
 mod emergency;
@@ -45,6 +46,7 @@ mod search_terms;
 mod shard_access;
 mod share;
 mod source;
+mod study_view;
 mod uncommitted;
 mod weak_settings;
 

@@ -1,54 +1,93 @@
-//! Finds a patient's studies through the pseudonyms in the catalog. A pseudonym is derived with a
-//! secret key from the patient ID and its issuer, so the catalog can index patients without storing
-//! their IDs.
+//! The handlers that describe and change patients, and the lookup of a patient's studies.
+//!
+//! A study is indexed under its patient when it is assessed (see [`crate::assessment`]). Every
+//! handler here first assesses the studies that are due, so that it sees all acknowledged writes.
 
-use pacsvault_catalog::retention;
+use std::sync::Arc;
+
+use pacsvault_authz::{GrantScope, Permission};
+use pacsvault_catalog::{identity::export, patients};
 use pacsvault_dicom::patient_label;
+use pacsvault_keys::Keyring;
 use pacsvault_model::{
     catalog::{
-        command::Attribute,
-        retention::{PSEUDONYM_ID_BYTES, Pseudonym},
+        audit::AccessEvent,
+        command::{Attribute, Command, GovernanceCommand},
+        identity::{IdentityChange, IdentityCommand},
+        retention::Pseudonym,
     },
     ids::{ObjectScope, Tenant},
-    wire::InvalidField,
+    wire::{parse_text, v1},
 };
-use pacsvault_ports::peer::{Class, ErrorCode, RequestError};
+use pacsvault_patients::{change, describe, registry::Registry};
+use pacsvault_ports::peer::{Class, ErrorCode, Method, RequestError};
 
-use crate::{error::Error, local::LocalNode};
+use crate::{
+    assessment,
+    context::{Authorized, RequestContext},
+    error::Error,
+    local::LocalNode,
+};
 
-/// Returns the pseudonym and the studies of the patient identified by `label`, which is `ID` or
-/// `ID@ISSUER`. Fails unless exactly one patient matches.
-pub fn find(
+/// The number of characters of a description and a reason that are written to the audit log. Each
+/// character needs up to four bytes.
+const AUDIT_REASON_CHARS_MAX: usize = 250;
+
+/// Runs `read` with the patients of `tenant`, on a blocking thread.
+pub async fn read_registry<T: Send + 'static>(
+    node: &LocalNode,
+    tenant: &Tenant,
+    read: impl FnOnce(Registry<'_>) -> Result<T, pacsvault_patients::Error> + Send + 'static,
+) -> Result<T, Error> {
+    let keyring: Arc<Keyring> = node.parts.keys.for_read()?;
+    let tenant = tenant.clone();
+    node.scan(move |view| {
+        Ok(read(Registry {
+            view,
+            keyring: &keyring,
+            tenant: &tenant,
+        })?)
+    })
+    .await
+}
+
+/// Indexes all acknowledged writes of `tenant` by patient, or fails.
+pub async fn require_current_index(node: &LocalNode, tenant: &Tenant) -> Result<(), Error> {
+    node.parts.keys.for_read()?;
+    if assessment::catch_up(node, tenant).await? {
+        return Ok(());
+    }
+    Err(RequestError::new(
+        Class::Retry,
+        ErrorCode::Unavailable,
+        "cannot look up the patient: many studies are still waiting to be indexed, or this node \
+         does not have their encryption keys; retry later",
+    )
+    .into())
+}
+
+/// Returns the survivor of the patient whom `label` selects, and the studies of that survivor and
+/// all of its aliases. Fails unless exactly one patient matches.
+pub async fn find(
     node: &LocalNode,
     tenant: &Tenant,
     label: &str,
 ) -> Result<(Pseudonym, Vec<ObjectScope>), Error> {
-    let pseudonym = node.parts.keys.for_read()?.pseudonym(tenant, label)?;
-    let prefix = if label.contains('@') {
-        &pseudonym[..]
-    } else {
-        &pseudonym[..PSEUDONYM_ID_BYTES]
-    };
-    let (mut patients, studies): (Vec<_>, Vec<_>) =
-        retention::patient_studies(node.view()?.as_ref(), tenant, prefix)?
-            .into_iter()
-            .unzip();
-    patients.dedup();
-    match patients[..] {
-        [patient] => Ok((patient, studies)),
-        [] => Err(RequestError::new(
-            Class::NotFound,
-            ErrorCode::NotFound,
-            format!("no study found for this patient in tenant {tenant}"),
-        )
-        .into()),
-        _ => Err(InvalidField::new(
-            "patient",
-            "the ID is used by more than one issuer; specify ID@ISSUER, or ID@ for the patient \
-             without an issuer",
-        )
-        .into()),
-    }
+    let label = label.to_owned();
+    let found = read_registry(node, tenant, move |registry| {
+        let Some(patient) = registry.find(&label)? else {
+            return Ok(None);
+        };
+        let members = patients::group(registry.view, registry.tenant, &patient)?;
+        let studies = patients::studies_of(registry.view, registry.tenant, &members)?;
+        Ok(members.first().map(|survivor| (*survivor, studies)))
+    });
+    found.await?.ok_or_else(|| not_found(tenant))
+}
+
+fn not_found(tenant: &Tenant) -> Error {
+    let text = format!("no study found for this patient in tenant {tenant}");
+    RequestError::new(Class::NotFound, ErrorCode::NotFound, text).into()
 }
 
 /// Returns one study of the patient whom a search result row describes.
@@ -57,14 +96,129 @@ pub fn study_of_row(
     tenant: &Tenant,
     row: &[Attribute],
 ) -> Result<Option<ObjectScope>, Error> {
-    let patient = node
-        .parts
-        .keys
-        .for_read()?
-        .pseudonym(tenant, &patient_label(row))?;
-    Ok(
-        retention::patient_studies(node.view()?.as_ref(), tenant, &patient)?
-            .pop()
-            .map(|(_, study)| study),
-    )
+    let keyring = node.parts.keys.for_read()?;
+    let patient = keyring.pseudonym(tenant, &patient_label(row))?;
+    let view = node.view()?;
+    for member in patients::with_aliases(view.as_ref(), tenant, &patient)? {
+        if let Some(study) = patients::own_studies(view.as_ref(), tenant, &member, 1)?.pop() {
+            return Ok(Some(study));
+        }
+    }
+    Ok(None)
+}
+
+/// Returns the command that applies `kind` to `tenant`.
+pub fn identity_command(tenant: &Tenant, kind: IdentityChange) -> Command {
+    let tenant = tenant.clone();
+    GovernanceCommand::Identity(IdentityCommand { tenant, kind }).into()
+}
+
+pub async fn get_patient(
+    context: &RequestContext<'_>,
+    request: v1::GetPatientRequest,
+) -> Result<Authorized<v1::PatientDescription>, Error> {
+    let tenant: Tenant = parse_text("tenant", &request.tenant)?;
+    let tenant_scope = ObjectScope::for_tenant(&tenant);
+    let permit = context
+        .require(Method::GetPatient.permission(), Some(&tenant_scope))
+        .await?;
+    require_current_index(context.node, &tenant).await?;
+    let description = read_registry(context.node, &tenant, move |registry| {
+        let patient = describe::identify(registry, &request.patient, "")?;
+        describe::patient(registry, &patient)
+    })
+    .await;
+    // An error or an empty description discloses whether the person is a patient.
+    let studies = description.iter().flat_map(|found| &found.studies);
+    let mut scopes: Vec<ObjectScope> = studies.filter_map(|study| study.parse().ok()).collect();
+    scopes.push(tenant_scope);
+    context
+        .record(AccessEvent {
+            detail: "patient".to_owned(),
+            ..context.describe_access("explain", scopes)
+        })
+        .await?;
+    let mut description = description?;
+    if !context.is_allowed(Permission::READ, GrantScope::Tenant(&tenant)) {
+        describe::redact(&mut description.received);
+        describe::redact(&mut description.presented);
+        for entry in &mut description.history {
+            entry.demographics = None;
+        }
+    }
+    Ok(Authorized::new(permit, description))
+}
+
+pub async fn change_patient(
+    context: &RequestContext<'_>,
+    request: v1::ChangePatientRequest,
+) -> Result<Authorized<v1::ChangePatientResponse>, Error> {
+    let node = context.node;
+    let tenant: Tenant = parse_text("tenant", &request.tenant)?;
+    let tenant_scope = ObjectScope::for_tenant(&tenant);
+    let permit = context
+        .require(Method::ChangePatient.permission(), Some(&tenant_scope))
+        .await?;
+    if !request.reason.is_empty() {
+        // The reason is stored with the patient. This call only validates it.
+        context.encrypt_text("reason", &tenant, &request.reason)?;
+    }
+    // The response discloses whether the person is a patient, even if nothing changes.
+    context
+        .record(context.describe_access("reconcile", [tenant_scope]))
+        .await?;
+    require_current_index(node, &tenant).await?;
+    let planned = request.clone();
+    let plan = read_registry(node, &tenant, move |registry| {
+        change::plan(registry, &planned)
+    })
+    .await?;
+    let target = plan.target.map(|target| target.exact_label());
+    let response = v1::ChangePatientResponse {
+        changed: !plan.changes.is_empty(),
+        patient: plan.patient.exact_label(),
+        target: target.unwrap_or_default(),
+    };
+    if response.changed && !request.dry_run {
+        let reason = audit_reason(&plan.description, &request.reason);
+        let change = IdentityChange::ChangePatients {
+            changes: plan.changes,
+            reason: context.encrypt_text("reason", &tenant, &reason)?,
+        };
+        // If another change to the patient comes first, the error is retryable.
+        let command = identity_command(&tenant, change);
+        node.propose(context.origin()?, vec![command]).await?;
+    }
+    Ok(Authorized::new(permit, response))
+}
+
+fn audit_reason(description: &str, reason: &str) -> String {
+    let separator = if reason.is_empty() { "" } else { ": " };
+    format!("{description}{separator}{reason}")
+        .chars()
+        .filter(|character| !character.is_control())
+        .take(AUDIT_REASON_CHARS_MAX)
+        .collect()
+}
+
+pub async fn export_identity(
+    context: &RequestContext<'_>,
+    request: v1::ExportIdentityRequest,
+) -> Result<Authorized<v1::ExportIdentityResponse>, Error> {
+    let tenant: Tenant = parse_text("tenant", &request.tenant)?;
+    let tenant_scope = ObjectScope::for_tenant(&tenant);
+    let permission = Method::ExportIdentity.permission();
+    let permit = context.require(permission, Some(&tenant_scope)).await?;
+    context
+        .record(context.describe_access(permission.action, [tenant_scope]))
+        .await?;
+    let (records, next_page_token) = context
+        .node
+        .scan(move |view| Ok(export::page(view, &tenant, &request.page_token)?))
+        .await?;
+    let response = v1::ExportIdentityResponse {
+        records: records.into_iter().map(Into::into).collect(),
+        next_page_token: next_page_token.into(),
+    };
+    Ok(Authorized::new(permit, response))
 }

@@ -1,17 +1,21 @@
 //! Handlers that explain retention, list changes since a point in time, and place legal holds.
 
+use std::collections::BTreeSet;
+
 use bytes::Bytes;
 use pacsvault_authz::{GrantScope, Permission};
-use pacsvault_catalog::{history, objects, retention, tiering, trash};
+use pacsvault_catalog::{history, objects, patients::survivor, retention, tiering, trash};
 use pacsvault_model::{
-    catalog::{View, approval::COMMANDS_MAX, audit::AccessEvent, command::GovernanceCommand},
+    catalog::{
+        View, approval::COMMANDS_MAX, audit::AccessEvent, command::GovernanceCommand,
+        identity::IdentityChange,
+    },
     ids::{ObjectScope, Tenant, WallMillis},
     policy::{Policy, check_label},
-    wire::{parse_optional_text, parse_text, v1},
+    wire::{InvalidField, parse_fixed, parse_optional_text, parse_text, v1},
 };
-use pacsvault_ports::peer::{
-    Class, ErrorCode, ListScope, Method, RequestError, rejection_to_error,
-};
+use pacsvault_patients::{describe, registry::parse_label, study::read_study};
+use pacsvault_ports::peer::{ListScope, Method, rejection_to_error};
 
 use crate::{
     assessment,
@@ -42,22 +46,21 @@ pub async fn explain_retention(
         GrantScope::from_object_scope(&scope),
     );
     let keyring = node.parts.keys.for_read();
-    let is_index_current = keyring.is_ok()
-        && request.page_token.is_empty()
-        && assessment::catch_up(node, &scope.tenant).await?;
+    let describes_patients = request.describe_patients
+        && context.is_allowed(
+            Permission::EXPLAIN_PATIENT,
+            GrantScope::Tenant(&scope.tenant),
+        );
+    let shows_demographics =
+        context.is_allowed(Permission::READ, GrantScope::Tenant(&scope.tenant));
+    if !request.patient.is_empty() {
+        patients::require_current_index(node, &scope.tenant).await?;
+    } else if keyring.is_ok() && request.page_token.is_empty() {
+        assessment::catch_up(node, &scope.tenant).await?;
+    }
     let mut selected = scope.collection.is_some().then(|| vec![scope.clone()]);
     if !request.patient.is_empty() {
-        keyring.clone()?;
-        if !is_index_current {
-            return Err(RequestError::new(
-                Class::Retry,
-                ErrorCode::Unavailable,
-                "cannot look up the patient: many studies are still waiting to be indexed, or \
-                 this node does not have their encryption keys; retry later",
-            )
-            .into());
-        }
-        let patient_lookup = patients::find(node, &scope.tenant, &request.patient);
+        let patient_lookup = patients::find(node, &scope.tenant, &request.patient).await;
         if patient_lookup.is_err() {
             // The error discloses whether the person is a patient.
             context
@@ -106,6 +109,15 @@ pub async fn explain_retention(
             if request.versions && scope.study().is_some() {
                 status.versions = objects::visible_versions(view, &listed_scope)?;
                 status.versions.truncate(COMMANDS_MAX);
+            }
+            if let Some(keyring) = keyring.as_ref().ok().filter(|_| describes_patients) {
+                status.patients = read_study(view, keyring, &listed_scope, |study| {
+                    let presented = study.presented(&study.identifying_attributes()?);
+                    Ok(describe::summarize_groups(&presented))
+                })?;
+                if !shows_demographics {
+                    describe::redact(&mut status.patients);
+                }
             }
             if !shows_dates {
                 hide_dates(&mut status);
@@ -162,12 +174,37 @@ pub async fn place_hold(
     } else {
         context.encrypt_text("reason", &scope.tenant, &request.reason)?
     };
+    let name = request.name;
+    let command = if request.patient.is_empty() {
+        GovernanceCommand::Hold(scope, name, reason).into()
+    } else if scope.collection.is_some() {
+        return Err(InvalidField::new("scope", "must be a tenant if a patient is given").into());
+    } else {
+        patients::require_current_index(context.node, &scope.tenant).await?;
+        let patient = patients::read_registry(context.node, &scope.tenant, move |registry| {
+            match registry.find(&request.patient)? {
+                Some(patient) => Ok(patient),
+                // Without this check, a hold for a mistyped ID would appear to protect the patient.
+                None if !request.patient.contains('@') => Err(InvalidField::new(
+                    "patient",
+                    "no patient has this ID; to hold the future studies of a patient who has none \
+                     yet, specify ID@ISSUER, or ID@ for a patient without an issuer",
+                )
+                .into()),
+                None => registry.pseudonym(&parse_label(&request.patient)?),
+            }
+        })
+        .await?;
+        let hold = IdentityChange::HoldPatient {
+            patient,
+            name,
+            reason,
+        };
+        patients::identity_command(&scope.tenant, hold)
+    };
     context
         .node
-        .propose(
-            context.origin()?,
-            vec![GovernanceCommand::Hold(scope, request.name, reason).into()],
-        )
+        .propose(context.origin()?, vec![command])
         .await?;
     Ok(Authorized::new(permit, v1::PlaceHoldResponse {}))
 }
@@ -222,6 +259,11 @@ fn retention_status(
 ) -> Result<v1::RetentionStatus, Error> {
     let retention = retention::retention(view, scope)?;
     let trash_entries = trash::list_trash(view, scope)?;
+    let mut survivors = BTreeSet::new();
+    for patient in retention.patients.iter().chain(&retention.former) {
+        let patient = parse_fixed("patient", patient)?;
+        survivors.insert(survivor(view, &scope.tenant, &patient)?);
+    }
     Ok(v1::RetentionStatus {
         scope: scope.to_string(),
         objects: objects::object_count(view, scope)?,
@@ -233,7 +275,7 @@ fn retention_status(
             .map(|reason| reason.to_string())
             .unwrap_or_default(),
         holds: retention::holds_on(view, scope)?,
-        multiple_patients: retention.patients.len() + retention.former.len() > 1,
+        multiple_patients: survivors.len() > 1,
         dates: retention.dates,
         trashed: trash_entries.len() as u64,
         purge_millis: trash_entries

@@ -9,23 +9,19 @@
 
 use std::collections::BTreeSet;
 
-use bytes::Bytes;
 use chrono::{DateTime, Months, NaiveDate, NaiveTime};
-use pacsvault_catalog::{objects, retention, studies};
+use pacsvault_catalog::{objects, retention};
 use pacsvault_dicom::{
-    INDEXED, Level, Patient, Vr,
-    correction::{correct, parse_target_patients},
-    date_time::normalize_date_time,
-    matching::AttributeMatcher,
-    patient_label, tags,
+    INDEXED, Level, PatientId, Vr, attribute_value, date_time::normalize_date_time,
+    matching::AttributeMatcher, tags,
 };
 use pacsvault_keys::Keyring;
 use pacsvault_model::{
     catalog::{View, command::Attribute},
-    documents::{correction_key, is_correction},
-    ids::{ObjectScope, Tenant, Uid, WallMillis},
+    ids::{ObjectScope, WallMillis},
     wire::{InvalidField, Parsed, copy_bytes, v1},
 };
+use pacsvault_patients::{conflicts, study::read_study};
 
 use crate::error::Error;
 
@@ -42,13 +38,6 @@ const DAY_MILLIS: u64 = 86_400_000;
 
 /// The series, study and patient attributes of one series, with corrections applied.
 pub type SeriesAttributes = Vec<Attribute>;
-
-fn attribute_value(attributes: &[Attribute], tag: u32) -> &str {
-    attributes
-        .iter()
-        .find(|attribute| attribute.tag == tag)
-        .map_or("", |attribute| &attribute.value)
-}
 
 fn parse_conditions(rule: &v1::RetentionRule) -> Parsed<Vec<(u32, AttributeMatcher)>> {
     let parse_condition = |condition: &String| {
@@ -193,191 +182,66 @@ pub fn retention_dates(
     })
 }
 
-/// Returns two lists: the attributes of the study's current series, and all study and series
-/// attributes that the catalog still stores for the study, including those of replaced and deleted
-/// versions.
-fn load_attributes(
-    view: &dyn View,
-    keyring: &Keyring,
-    scope: &ObjectScope,
-) -> Result<[Vec<SeriesAttributes>; 2], Error> {
-    let (tenant, Some(study)) = (&scope.tenant, scope.study()) else {
-        return Ok(Default::default());
-    };
-    // A value that no key can ever decrypt is treated as having no attributes.
-    let ignore_undecryptable = |decrypted| {
-        if let Err(pacsvault_keys::Error::DecryptionFailed) = decrypted {
-            Ok(SeriesAttributes::new())
-        } else {
-            decrypted
-        }
-    };
-    let decrypt = |encrypted: &[u8]| {
-        ignore_undecryptable(keyring.decrypt_shared_attributes(tenant, study, encrypted))
-    };
-    let mut current = Vec::new();
-    for group in studies::series_groups(view, tenant, study)? {
-        current.push(
-            [
-                decrypt(&group.study_attributes)?,
-                decrypt(&group.series_attributes)?,
-            ]
-            .concat(),
-        );
-    }
-    let mut historical = objects::all_shared_attributes(view, scope)?
-        .iter()
-        .map(|encrypted| decrypt(encrypted))
-        .collect::<Result<Vec<_>, _>>()?;
-    // Exclude the attributes of corrections, because they do not come from any instance.
-    historical
-        .retain(|attributes| !attributes.is_empty() && parse_target_patients(attributes).is_none());
-    let correction = load_correction(view, keyring, tenant, study)?;
-    current
-        .iter_mut()
-        .chain(&mut historical)
-        .for_each(|attributes| correct(attributes, &correction));
-    Ok([current, historical])
-}
-
-/// Returns the attributes of the study's correction. The list is empty if the study has no
-/// correction, or has one that no key can ever decrypt.
-pub(crate) fn load_correction(
-    view: &dyn View,
-    keyring: &Keyring,
-    tenant: &Tenant,
-    study: &Uid,
-) -> Result<Vec<Attribute>, Error> {
-    let key = keyring.catalog_key(&correction_key(tenant, study))?;
-    let Some(correction) = objects::lookup(view, &key, None)?.filter(is_correction) else {
-        return Ok(Vec::new());
-    };
-    match keyring.decrypt_details(&correction.commit) {
-        Err(pacsvault_keys::Error::DecryptionFailed) => Ok(Vec::new()),
-        details => Ok(details?.attributes),
-    }
-}
-
-/// Returns the corrected attributes of each group of the study's current instances.
-pub(crate) fn current_attributes(
-    view: &dyn View,
-    keyring: &Keyring,
-    study: &ObjectScope,
-) -> Result<Vec<SeriesAttributes>, Error> {
-    let [current, _] = load_attributes(view, keyring, study)?;
-    Ok(current)
-}
-
-fn has_patient_id(attributes: &&SeriesAttributes) -> bool {
-    !attribute_value(attributes, tags::PATIENT_ID).is_empty()
-}
-
-/// Returns the patients of a study, each as `ID` or `ID@ISSUER`.
+/// Returns the patients under which a study is presented, each as `ID` or `ID@ISSUER`.
 pub(crate) fn patients(
     view: &dyn View,
     keyring: &Keyring,
-    study: &ObjectScope,
+    scope: &ObjectScope,
 ) -> Result<Vec<String>, Error> {
-    let [current, historical] = load_attributes(view, keyring, study)?;
-    let series = if current.is_empty() {
-        historical
-    } else {
-        current
-    };
-    let labels: BTreeSet<String> = series
+    let presented = read_study(view, keyring, scope, |study| {
+        Ok(study.presented(&study.identifying_attributes()?))
+    })?;
+    let identities: BTreeSet<PatientId> = presented
         .iter()
-        .filter(has_patient_id)
-        .map(|attributes| patient_label(attributes))
+        .filter_map(|attributes| PatientId::from_attributes(attributes))
         .collect();
-    Ok(labels.into_iter().collect())
+    Ok(identities.iter().map(ToString::to_string).collect())
 }
 
-/// Returns the pseudonyms of the patients in `series`.
+/// Evaluates `rules` for a study, and returns its retention dates, its conflicts, and the pseudonyms
+/// of its current and former patients.
 ///
-/// A patient with a name but no ID gets a pseudonym that is specific to this study, unless a
-/// patient with an ID in the same study has that name.
-fn pseudonyms(
-    keyring: &Keyring,
-    study: &ObjectScope,
-    series: &[SeriesAttributes],
-) -> Result<BTreeSet<Bytes>, Error> {
-    let known_patients: Vec<Patient> = series
-        .iter()
-        .filter(has_patient_id)
-        .filter_map(|attributes| Patient::from_attributes(attributes))
-        .collect();
-    let label = |attributes: &SeriesAttributes| match Patient::from_attributes(attributes) {
-        _ if has_patient_id(&attributes) => Some(patient_label(attributes)),
-        Some(named)
-            if known_patients
-                .iter()
-                .all(|other| other.differs_from(&named)) =>
-        {
-            Some(format!("{study}\\{}", patient_label(attributes)))
-        }
-        _ => None,
-    };
-    series
-        .iter()
-        .filter_map(label)
-        .map(|label| Ok(copy_bytes(&keyring.pseudonym(&study.tenant, &label)?)))
-        .collect()
-}
-
-/// Returns the pseudonyms of the patients in the study's current instances.
-pub(crate) fn current_pseudonyms(
-    view: &dyn View,
-    keyring: &Keyring,
-    study: &ObjectScope,
-) -> Result<Vec<Bytes>, Error> {
-    let current = current_attributes(view, keyring, study)?;
-    Ok(pseudonyms(keyring, study, &current)?.into_iter().collect())
-}
-
-/// Evaluates `rules` for a study, and returns its retention dates and the pseudonyms of its current
-/// and former patients.
-///
-/// A deleted study keeps its previous assessment. Its correction was deleted with it, so a new
-/// assessment would use uncorrected attributes.
+/// A deleted study keeps its previous patients and dates. Its correction was deleted with it, so a
+/// new assessment would use uncorrected attributes.
 pub(crate) fn assess(
     view: &dyn View,
     keyring: &Keyring,
     rules: &[v1::RetentionRule],
-    study: &ObjectScope,
+    scope: &ObjectScope,
     now: WallMillis,
 ) -> Result<v1::Retention, Error> {
-    let previous = retention::retention(view, study)?;
-    let [current, historical] = load_attributes(view, keyring, study)?;
-    let is_deleted = objects::object_count(view, study)? == 0;
+    let previous = retention::retention(view, scope)?;
+    let is_deleted = objects::object_count(view, scope)? == 0;
     if is_deleted && !previous.patients.is_empty() {
-        return Ok(previous);
+        return Ok(v1::Retention {
+            conflicts: Vec::new(),
+            ..previous
+        });
     }
-    let series = if current.is_empty() {
-        &historical
-    } else {
-        &current
-    };
     let first_seen_at = if previous.dated_millis == 0 {
         now
     } else {
         WallMillis(previous.dated_millis)
     };
-    let patients = pseudonyms(keyring, study, series)?;
-    let former = pseudonyms(keyring, study, &historical)?
-        .difference(&patients)
-        .cloned()
-        .collect();
-    let assessment = retention_dates(
-        if is_deleted { &[] } else { rules },
-        series,
-        first_seen_at,
-        now,
-    )?;
-    Ok(v1::Retention {
-        patients: patients.into_iter().collect(),
-        former,
-        ..assessment
-    })
+    let rules = if is_deleted { &[] } else { rules };
+    Ok(read_study(view, keyring, scope, |study| {
+        let all = study.all_attributes()?;
+        let patients = study.pseudonyms(&study.identifying_attributes()?)?;
+        let former = &study.pseudonyms(&all)? - &patients;
+        // Rejected instances are retained like the others. The later of the received and the updated
+        // birth date applies.
+        let mut series = study.current_attributes()?;
+        if series.is_empty() {
+            series = all;
+        }
+        series.extend(study.presented(&series));
+        Ok(v1::Retention {
+            patients: patients.iter().map(|patient| copy_bytes(patient)).collect(),
+            former: former.iter().map(|patient| copy_bytes(patient)).collect(),
+            conflicts: conflicts::find(study)?,
+            ..retention_dates(rules, &series, first_seen_at, now)?
+        })
+    })?)
 }
 
 #[cfg(test)]

@@ -6,8 +6,8 @@
 //!   read the shared study. Regardless of the other permissions of that certificate, only the
 //!   requests listed in `ShareAccess::serve` are served.
 //! - A link exposes an instance only if the link [covers](ShareLink::covers) it, and only in a
-//!   version that was current when the link was created and is still current. It also exposes the
-//!   study's correction and series indexes, which a gateway needs to display the instances.
+//!   version that was current when the link was created and is still current and not rejected.
+//!   It also exposes the study's view, correction and series indexes, which a gateway needs to display the instances.
 //!   Searches are denied, so that no count or patient row can disclose other data.
 //! - A lookup or listing succeeds only if the study still belongs to exactly the patient to whom it
 //!   belonged when it was shared. This is checked after the reply has been built, so that a
@@ -18,9 +18,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use pacsvault_authz::Requester;
 use pacsvault_catalog::{
-    history, objects,
+    history, objects, rejections,
     shares::{self, ShareLink},
-    studies,
 };
 use pacsvault_keys::Keyring;
 use pacsvault_model::{
@@ -28,12 +27,14 @@ use pacsvault_model::{
         CommittedVersion, View,
         audit::AccessEvent,
         command::GovernanceCommand,
+        retention::Pseudonym,
         shares::{SECRET_PREFIX, Share},
     },
     documents::{CORRECTION, SERIES_INDEX},
     ids::{Date, Digest, ObjectScope, WallMillis, WriteId},
-    wire::{InvalidField, Proposal, parse_text, v1},
+    wire::{InvalidField, Proposal, copy_bytes, parse_text, v1},
 };
+use pacsvault_patients::study::read_study;
 use pacsvault_ports::{
     auth_failures::Reason,
     peer::{
@@ -49,7 +50,7 @@ use crate::{
     error::{Error, denied},
     failures,
     local::LocalNode,
-    rules,
+    study_view,
 };
 
 /// The maximum number of shares in one page. Listing a share requires reading its study.
@@ -93,7 +94,7 @@ impl ShareState {
             return Ok(state);
         }
         let has_same_patient = objects::object_count(view, study)? > 0
-            && rules::current_pseudonyms(view, keyring, study)?.concat() == patient[..];
+            && presented_patients(view, keyring, study)?.concat() == patient[..];
         Ok(if has_same_patient {
             Self::Open
         } else {
@@ -125,6 +126,18 @@ fn summary(link: &ShareLink, state: ShareState) -> v1::ShareSummary {
         state: state.as_str().to_owned(),
         revoked_by: link.revoked_by.clone(),
     }
+}
+
+/// Returns the pseudonyms of the patients under which the visible instances of a study are presented.
+fn presented_patients(
+    view: &dyn View,
+    keyring: &Keyring,
+    scope: &ObjectScope,
+) -> Result<Vec<Pseudonym>, Error> {
+    let patients = read_study(view, keyring, scope, |study| {
+        study.pseudonyms(&study.presented(&study.visible_attributes()?))
+    })?;
+    Ok(Vec::from_iter(patients))
 }
 
 fn find_share(node: &LocalNode, digest: Digest) -> Result<Option<ShareLink>, Error> {
@@ -198,7 +211,7 @@ async fn patient_to_share(context: &RequestContext<'_>, share: &Share) -> Result
     // The result of this listing is not needed. The call waits for the study's staged writes, which
     // may already have been acknowledged.
     let tenant = study_scope.tenant.clone();
-    let scope = ListScope::Study(study.clone());
+    let scope = ListScope::Study(study);
     let freshness = Freshness::Linearizable;
     node.call(List {
         tenant,
@@ -209,7 +222,7 @@ async fn patient_to_share(context: &RequestContext<'_>, share: &Share) -> Result
     })
     .await?;
     let patient = node.scan(move |view| {
-        let groups = studies::series_groups(view, &study_scope.tenant, &study)?;
+        let groups = read_study(view, &keyring, &study_scope, |study| study.visible_groups())?;
         let missing = shared_series
             .iter()
             .find(|series| groups.iter().all(|group| group.series != **series));
@@ -223,7 +236,7 @@ async fn patient_to_share(context: &RequestContext<'_>, share: &Share) -> Result
             );
             return Err(RequestError::new(Class::NotFound, ErrorCode::NotFound, text).into());
         }
-        let mut patients = rules::current_pseudonyms(view, &keyring, &study_scope)?;
+        let mut patients = presented_patients(view, &keyring, &study_scope)?;
         if patients.len() > 1 {
             let text = format!(
                 "cannot share {study_scope}: it contains instances of more than one patient; \
@@ -231,7 +244,10 @@ async fn patient_to_share(context: &RequestContext<'_>, share: &Share) -> Result
             );
             return Err(RequestError::new(Class::Reject, ErrorCode::Rejected, text).into());
         }
-        Ok(patients.pop().unwrap_or_default())
+        Ok(patients
+            .pop()
+            .map(|patient| copy_bytes(&patient))
+            .unwrap_or_default())
     });
     patient.await
 }
@@ -334,6 +350,10 @@ impl ShareAccess<'_> {
                 };
                 ("list", scope == *study)
             }
+            Request::GetStudyView(view) => (
+                "list",
+                view.scope == study.to_string() && view.as_of_millis.is_none(),
+            ),
             Request::GetShard(get) => ("read", self.is_write_in_study(get.id.write_id).await?),
             _ => (
                 if request.is_read_only() {
@@ -356,6 +376,14 @@ impl ShareAccess<'_> {
             // The audit record was written for the preceding lookup. The study is not checked
             // again, because a node that stores shards may not have the keys.
             Request::GetShard(_) => self.context.call_service(request).await,
+            Request::GetStudyView(request) => {
+                let mut view = study_view::compute(self.context.node, &request).await?;
+                // The replaced values can describe another patient.
+                view.withholds_original_values = true;
+                self.check_study(action).await?;
+                self.context.record(self.describe_access(action)).await?;
+                Ok(Reply::GetStudyView(Box::new((&view).into())))
+            }
             Request::OpenShare(open) => {
                 self.check_study(action).await?;
                 if open.download {
@@ -459,7 +487,11 @@ fn filter_reply(view: &dyn View, link: &ShareLink, reply: Reply) -> Result<Reply
     // The version must have been current when the share was created. Otherwise, deleting a version
     // would expose the version that it replaced.
     let is_shared = |version: &CommittedVersion| {
-        Ok::<_, Error>(link.covers(version) && is_current(version, Some(link.created_at))?)
+        Ok::<_, Error>(
+            link.covers(version)
+                && is_current(version, Some(link.created_at))?
+                && rejections::reason(view, &version.commit.key)?.is_none(),
+        )
     };
     match reply {
         Reply::List(mut page) => {

@@ -13,19 +13,14 @@ use std::{
 
 use pacsvault_catalog::{
     digest::digest_at,
-    history::lookup,
-    studies::{all_studies, changed_studies, series_groups},
+    studies::{all_studies, changed_studies},
 };
 use pacsvault_keys::Keyring;
 use pacsvault_model::{
-    catalog::{
-        CommitRecord, View,
-        command::Attribute,
-        query::{ChangedStudy, SeriesGroup},
-    },
-    documents::{correction_key, is_correction},
-    ids::{Digest, LogIndex, Tenant, Uid, WallMillis},
+    catalog::{View, query::ChangedStudy},
+    ids::{Digest, LogIndex, Uid, WallMillis},
 };
+use pacsvault_patients::{registry::Registry, study::Study};
 
 use crate::{
     database::{CatalogCheckpoint, Database, StudyUpdate},
@@ -113,89 +108,50 @@ fn read_studies(
     keyring: &Keyring,
     studies: &[ChangedStudy],
 ) -> Result<Vec<StudyUpdate>, String> {
-    let read_study = |changed: &ChangedStudy| {
-        let groups = series_groups(view, &changed.tenant, &changed.study)
-            .map_err(|error| error.to_string())?;
-        study_rows(view, keyring, changed, groups, None)
-    };
+    let read_study = |changed| study_rows(view, keyring, changed, None);
     studies.iter().map(read_study).collect()
 }
 
-/// Returns the attributes in the correction of a study at the time `as_of`, or in the current
-/// correction if `as_of` is `None`. The result is empty if there is no correction.
-///
-/// # Errors
-///
-/// Fails if the correction cannot be read or decrypted.
-pub fn read_correction(
-    view: &dyn View,
-    keyring: &Keyring,
-    tenant: &Tenant,
-    study: &Uid,
-    as_of: Option<WallMillis>,
-) -> Result<Vec<Attribute>, String> {
-    let correction = lookup_correction(view, keyring, tenant, study, as_of)?;
-    decrypt_correction(keyring, correction.as_ref()).map_err(|error| error.to_string())
-}
-
-fn lookup_correction(
-    view: &dyn View,
-    keyring: &Keyring,
-    tenant: &Tenant,
-    study: &Uid,
-    as_of: Option<WallMillis>,
-) -> Result<Option<CommitRecord>, String> {
-    let key = keyring
-        .catalog_key(&correction_key(tenant, study))
-        .map_err(|error| error.to_string())?;
-    let version = lookup(view, &key, None, as_of).map_err(|error| error.to_string())?;
-    Ok(version.filter(is_correction).map(|version| version.commit))
-}
-
-fn decrypt_correction(
-    keyring: &Keyring,
-    correction: Option<&CommitRecord>,
-) -> Result<Vec<Attribute>, pacsvault_keys::Error> {
-    match correction {
-        Some(commit) => Ok(keyring.decrypt_details(commit)?.attributes),
-        None => Ok(Vec::new()),
-    }
-}
-
-/// Builds the rows of a study from `groups`. If its correction cannot be decrypted, the study gets
-/// no rows and a warning is logged. The catalog cannot verify ciphertext, so an error here would
-/// let one forged record stop the indexing of every tenant.
+/// Builds the rows of a study at the time `as_of`, or its current rows if that is `None`.
 pub(crate) fn study_rows(
     view: &dyn View,
     keyring: &Keyring,
     changed: &ChangedStudy,
-    groups: Vec<SeriesGroup>,
     as_of: Option<WallMillis>,
 ) -> Result<StudyUpdate, String> {
     let ChangedStudy { tenant, study, .. } = changed;
-    let correction = lookup_correction(view, keyring, tenant, study, as_of)?;
-    let rows = corrected_rows(keyring, tenant, study, groups, correction.as_ref());
+    let registry = Registry {
+        view,
+        keyring,
+        tenant,
+    };
+    let rows = presented_rows(study, Study::load(registry, study, as_of));
+    let rows = rows.map_err(|error| error.to_string())?;
     Ok((tenant.clone(), study.clone(), rows))
 }
 
-/// Returns the rows of a study, or none if `correction` cannot be decrypted. Uncorrected rows could
-/// list the study under the wrong patient.
-pub(crate) fn corrected_rows(
-    keyring: &Keyring,
-    tenant: &Tenant,
-    study: &Uid,
-    groups: Vec<SeriesGroup>,
-    correction: Option<&CommitRecord>,
-) -> Vec<StudyRow> {
-    match decrypt_correction(keyring, correction) {
-        Ok(correction) => build_rows(keyring, tenant, study, groups, &correction),
-        Err(error) => {
-            tracing::warn!(
-                %study,
-                %error,
-                "cannot decrypt the correction of a study; searches by attribute will not find it"
-            );
-            Vec::new()
-        }
+/// Returns the rows of a study, given the result of loading its view.
+///
+/// If its correction or the rule of its patient cannot be decrypted, the study gets no rows and a
+/// warning is logged. Rows without them could list the study under the wrong patient. The catalog
+/// cannot verify ciphertext, so an error would let one forged record stop the indexing of every
+/// tenant.
+pub(crate) fn presented_rows(
+    uid: &Uid,
+    loaded: Result<Study<'_>, pacsvault_patients::Error>,
+) -> Result<Vec<StudyRow>, pacsvault_patients::Error> {
+    if let Err(pacsvault_patients::Error::Keys(error)) = &loaded {
+        tracing::warn!(
+            study = %uid,
+            %error,
+            "cannot decrypt the correction of a study; searches by attribute will not find it"
+        );
+        return Ok(Vec::new());
     }
+    let study = loaded?;
+    let Registry {
+        keyring, tenant, ..
+    } = study.registry;
+    let groups = study.visible_groups()?;
+    Ok(build_rows(keyring, tenant, uid, groups, &study.view))
 }

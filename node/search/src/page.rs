@@ -1,24 +1,25 @@
 //! Computes one page of search results. Studies and series come from the database, and instances
 //! come from the catalog.
 
-use std::collections::{BTreeMap, BTreeSet, btree_map::Entry};
+use std::{
+    cell::RefCell,
+    collections::{BTreeMap, BTreeSet, btree_map::Entry},
+};
 
 use pacsvault_catalog::{history::list, studies};
 use pacsvault_consensus::Replica;
 use pacsvault_dicom::{
-    COMPUTED, Level, Patient, correction::correct, query::Condition, tags, transfer_syntax,
+    COMPUTED, Level, Patient, query::Condition, tags, transfer_syntax, view::StudyView,
 };
 use pacsvault_keys::Keys;
 use pacsvault_model::{
     catalog::{CommittedVersion, command::Attribute},
     ids::Uid,
 };
+use pacsvault_patients::{registry::Registry, study::Study};
 use pacsvault_ports::peer::{Find, FindLevel, FindPage, ListScope};
 
-use crate::{
-    indexer,
-    query::{self, Error, ParsedQuery},
-};
+use crate::query::{self, Error, ParsedQuery};
 
 /// The maximum number of series to scan for one page of instances.
 const SERIES_SCANNED_MAX: usize = 2_000;
@@ -41,6 +42,8 @@ pub(crate) struct SearchContext<'a> {
     pub(crate) request: &'a Find,
     pub(crate) keys: &'a Keys,
     pub(crate) replica: Option<&'a dyn Replica>,
+    /// The view of the study whose instances were read last.
+    pub(crate) last_view: RefCell<Option<(Uid, StudyView)>>,
 }
 
 impl SearchContext<'_> {
@@ -63,7 +66,8 @@ impl SearchContext<'_> {
             ));
         }
         if !instance_uids.is_empty() && !is_point_in_time {
-            let instances = self.lookup_instances(&instance_uids)?;
+            let mut instances = self.lookup_instances(&instance_uids)?;
+            instances.retain(|version| self.instance_attributes(version).is_some());
             if self.request.level == FindLevel::Instance {
                 let skip = self.start_position()?.skip;
                 let rows = self.instance_rows(connection, &instances)?;
@@ -202,20 +206,25 @@ impl SearchContext<'_> {
         }
     }
 
-    /// Returns the corrected attributes of an instance, or `None` if this node cannot read or
-    /// decrypt them.
+    /// Returns the attributes with which an instance is presented, or `None` if it is hidden or this
+    /// node cannot read or decrypt them.
     fn instance_attributes(&self, version: &CommittedVersion) -> Option<Vec<Attribute>> {
         let keyring = self.keys.for_read().ok()?;
-        let mut attributes = keyring.decrypt_details(&version.commit).ok()?.attributes;
-        let view = self.replica.map(|replica| replica.view())?;
-        let key = &version.commit.key;
-        let as_of = self.request.freshness.as_of();
-        correct(
-            &mut attributes,
-            &indexer::read_correction(view.as_ref(), &keyring, &key.tenant, key.study()?, as_of)
-                .ok()?,
-        );
-        Some(attributes)
+        let attributes = keyring.decrypt_details(&version.commit).ok()?.attributes;
+        let uid = version.commit.key.study()?;
+        let mut last_view = self.last_view.borrow_mut();
+        if last_view.as_ref().is_none_or(|(study, _)| study != uid) {
+            let catalog = self.replica?.view();
+            let registry = Registry {
+                view: catalog.as_ref(),
+                keyring: &keyring,
+                tenant: &self.request.tenant,
+            };
+            let study = Study::load(registry, uid, self.request.freshness.as_of()).ok()?;
+            *last_view = Some((uid.clone(), study.view));
+        }
+        let (_, view) = last_view.as_ref()?;
+        (!view.hides(version)).then(|| view.attributes(&attributes))
     }
 
     /// Returns the position at which the requested page of instances starts.

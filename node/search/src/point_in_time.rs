@@ -14,11 +14,14 @@ use std::{
     time::Duration,
 };
 
-use pacsvault_catalog::{history, state, studies::all_studies};
+use pacsvault_catalog::{
+    history, state,
+    studies::{all_studies, is_view_changed_after},
+};
 use pacsvault_keys::Keyring;
 use pacsvault_model::{
-    catalog::View,
-    ids::{Tenant, WallMillis},
+    catalog::{self, View},
+    ids::{ObjectScope, Tenant, WallMillis},
 };
 use pacsvault_ports::env::SharedEnv;
 
@@ -136,13 +139,14 @@ fn roll_back(
             .map_err(|error| error.to_string())?;
         let mut changed = Vec::new();
         for study in studies.iter().filter(|study| study.tenant == *tenant) {
-            let groups = history::series_groups(view, tenant, &study.study, time)
-                .map_err(|error| error.to_string())?;
-            changed.extend(
-                groups
-                    .map(|groups| study_rows(view, keyring, study, groups, Some(time)))
-                    .transpose()?,
-            );
+            let scope = ObjectScope::for_study(tenant, study.study.clone());
+            let is_changed = || {
+                Ok(history::is_changed_after(view, &scope, time)?
+                    || is_view_changed_after(view, &scope, time)?)
+            };
+            if is_changed().map_err(|error: catalog::Error| error.to_string())? {
+                changed.push(study_rows(view, keyring, study, Some(time))?);
+            }
         }
         database
             .write(&changed, None)

@@ -4,13 +4,14 @@
 //!
 //! - A study that contains instances of two patients gets two rows, each with its own series and
 //!   counts. A patient's images are therefore never found under another patient's name.
+//! - Instances with the same Patient ID but conflicting demographics count as different patients.
 //! - Instances without a Patient ID never join the rows of two different IDs into one.
 //! - If the instances of one patient disagree about an attribute, the largest group of instances
 //!   that has the attribute determines its value.
 
 use std::{cmp::Reverse, collections::BTreeMap};
 
-use pacsvault_dicom::{Patient, correction::correct, request_attributes::ITEM_TAGS, tags};
+use pacsvault_dicom::{Patient, request_attributes::ITEM_TAGS, tags, view::StudyView};
 use pacsvault_keys::Keyring;
 use pacsvault_model::{
     catalog::{command::Attribute, query::SeriesGroup},
@@ -42,8 +43,8 @@ pub struct SeriesRow {
     pub instances: u64,
 }
 
-/// Decrypts `groups` and merges them into the rows of a study. `correction` is applied to the
-/// instances that it targets.
+/// Decrypts `groups` and merges them into the rows of a study. The rows contain the attributes
+/// that `view` presents.
 ///
 /// A group that cannot be decrypted is omitted, and a warning is logged. A writer therefore cannot
 /// hide a study from searches by adding an instance with invalid ciphertext.
@@ -52,7 +53,7 @@ pub fn build_rows(
     tenant: &Tenant,
     study: &Uid,
     groups: Vec<SeriesGroup>,
-    correction: &[Attribute],
+    view: &StudyView,
 ) -> Vec<StudyRow> {
     let mut readable_groups = Vec::new();
     let mut decrypted: BTreeMap<&[u8], Vec<Attribute>> = BTreeMap::new();
@@ -72,8 +73,7 @@ pub fn build_rows(
                 }
             }
         }
-        let mut study_attributes = decrypted[&group.study_attributes[..]].clone();
-        correct(&mut study_attributes, correction);
+        let study_attributes = view.attributes(&decrypted[&group.study_attributes[..]]);
         readable_groups.push(DecryptedGroup {
             series: group.series.as_str(),
             instances: group.instances,

@@ -451,6 +451,7 @@ impl Search for SearchService {
                     request: &request,
                     keys: &keys,
                     replica: replica.as_deref(),
+                    last_view: None.into(),
                 };
                 let snapshot = request.freshness.as_of().map(|time| -> Result<_, String> {
                     let replica = replica.as_ref().ok_or("the node is starting")?;

@@ -2,22 +2,20 @@
 
 use std::collections::BTreeMap;
 
-use pacsvault_dicom::{lookup_searchable, matching::AttributeMatcher};
+use pacsvault_dicom::{lookup_searchable, matching::AttributeMatcher, view::StudyView};
 use pacsvault_keys::{Keyring, RootKey};
 use pacsvault_model::{
-    catalog::{CommitRecord, command::Attribute, query::SeriesGroup},
-    documents::{CORRECTION, correction_key},
+    catalog::{command::Attribute, query::SeriesGroup},
     encryption::Encryption,
-    ids::{ClusterId, Digest, LayoutVersion, LogIndex, ObjectKey, Tenant, WallMillis, WriteId},
-    layout::profile::Code,
+    ids::{ClusterId, Digest, LogIndex, ObjectKey, Tenant, WallMillis, WriteId},
 };
 use pacsvault_ports::peer::{Find, FindLevel, Freshness};
 
 use crate::{
     database::{CatalogCheckpoint, Database, StudyUpdate},
-    indexer::corrected_rows,
+    indexer::presented_rows,
     query::{self, ParsedQuery},
-    rows::{SeriesRow, StudyRow},
+    rows::{SeriesRow, StudyRow, build_rows},
 };
 
 const NAMES: [&str; 16] = [
@@ -394,26 +392,12 @@ fn invalid_ciphertext_affects_only_the_rows_that_depend_on_it() {
         ..genuine.clone()
     };
     let groups = vec![forged, genuine];
-    let rows = corrected_rows(&keyring, &key.tenant, study, groups.clone(), None);
+    let rows = build_rows(&keyring, &key.tenant, study, groups, &StudyView::default());
     assert_eq!(rows.len(), 1);
     assert_eq!(rows[0].attributes[&0x0010_0020], "P-1");
     assert_eq!(rows[0].series[0].instances, 1);
 
-    let correction = CommitRecord {
-        write_id,
-        key: correction_key(&key.tenant, study),
-        size_bytes: 0,
-        content_id: Digest([0; 32]),
-        profile: "standard".parse().expect("a name"),
-        profile_version: 1,
-        code: Code::new(4, 2).expect("the code is valid"),
-        layout: LayoutVersion(1),
-        stripes: Vec::new(),
-        media_type: CORRECTION.to_owned(),
-        encryption: Encryption::placeholder(write_id),
-        strict: false,
-        coordinator: "gateway".to_owned(),
-    };
-    let rows = corrected_rows(&keyring, &key.tenant, study, groups, Some(&correction));
+    let undecryptable = Err(pacsvault_keys::Error::DecryptionFailed.into());
+    let rows = presented_rows(study, undecryptable).expect("the indexer continues");
     assert!(rows.is_empty());
 }

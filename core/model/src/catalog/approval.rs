@@ -2,6 +2,7 @@
 //! and its digest.
 
 use crate::{
+    catalog::identity::{IdentityChange, IdentityCommand},
     catalog::{
         Error,
         command::{Command, GovernanceCommand, Rejection},
@@ -55,6 +56,10 @@ fn command_tenant(command: &Command) -> Result<Option<&Tenant>, Rejection> {
             | GovernanceCommand::Purge(scope)
             | GovernanceCommand::Erase(scope) => Ok(Some(&scope.tenant)),
             GovernanceCommand::Expunge(expunge) => Ok(Some(&expunge.key.tenant)),
+            GovernanceCommand::Identity(IdentityCommand {
+                tenant,
+                kind: IdentityChange::ForgetPatient(_),
+            }) => Ok(Some(tenant)),
             GovernanceCommand::SetPolicy(_) => Ok(None),
             _ => reject(),
         },

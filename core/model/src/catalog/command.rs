@@ -8,6 +8,7 @@ use crate::{
         buckets::{BucketChange, Put},
         expunge::Expunge,
         history::RestorePoint,
+        identity::IdentityCommand,
         recovery,
         reports::Report,
         retention::Pseudonym,
@@ -404,6 +405,9 @@ pub enum Rejection {
     /// The write would replace the content of an object in a study, which is not allowed.
     #[error("{0}")]
     ReplacementDenied(String),
+    /// A rejection note has withdrawn the instance for a reason that forbids storing it again.
+    #[error("{0}")]
+    InstanceRejected(String),
     /// The sender has reached its daily write quota.
     #[error("{0}")]
     QuotaExceeded(String),
@@ -497,6 +501,8 @@ pub enum GovernanceCommand {
     ResumeDeletions(Tenant),
     /// Grants the caller emergency access to a patient's studies, given an encrypted reason.
     Emergency(Tenant, Pseudonym, Bytes),
+    /// Changes patient identities, rejects instances or closes a conflict.
+    Identity(IdentityCommand),
     /// Creates a share link.
     Share(Box<Share>),
     /// Revokes a share link, given its study and ID.
@@ -538,6 +544,7 @@ impl GovernanceCommand {
             | Self::Tier(..)
             | Self::ResumeDeletions(_)
             | Self::Emergency(..)
+            | Self::Identity(_)
             | Self::Share(_)
             | Self::RevokeShare(..)
             | Self::Report(_)

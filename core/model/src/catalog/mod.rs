@@ -12,6 +12,7 @@ pub mod command;
 pub mod erasure;
 pub mod expunge;
 pub mod history;
+pub mod identity;
 pub mod query;
 mod record;
 pub mod recovery;

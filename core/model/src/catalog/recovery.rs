@@ -3,9 +3,9 @@
 use bytes::Bytes;
 
 use crate::{
-    catalog::reports::Report,
+    catalog::{identity::IdentityRecord, reports::Report},
     encoding::v1,
-    ids::{Digest, ObjectKey, ObjectScope, VersionNumber, WallMillis},
+    ids::{Digest, ObjectKey, ObjectScope, Tenant, VersionNumber, WallMillis},
     origin::Origin,
     policy::Policy,
 };
@@ -48,6 +48,8 @@ pub enum RecoveryStep {
     Report(Report, v1::JobReportRecord),
     /// Restores a bucket and its settings.
     Bucket(ObjectScope, v1::BucketRecord),
+    /// Restores merges, demographic updates, holds on patients, rejections and accepted conflicts.
+    Identity(Tenant, Vec<IdentityRecord>),
     /// Ends the recovery and reopens the cluster with the given policy.
     End(Policy),
 }
@@ -65,6 +67,7 @@ impl RecoveryStep {
             | Self::Backdate(_)
             | Self::Report(..)
             | Self::Bucket(..)
+            | Self::Identity(..)
             | Self::End(_) => 1,
         }
     }

@@ -3,7 +3,8 @@
 use v1::governance_command::Kind;
 
 use super::{
-    InvalidField, Parsed, copy_bytes, parse, parse_all, parse_fixed, parse_text, required, v1,
+    InvalidField, Parsed, copy_bytes, identity::check_finding, parse, parse_all, parse_fixed,
+    parse_text, required, v1,
 };
 use crate::{
     catalog::{
@@ -87,6 +88,7 @@ impl From<&GovernanceCommand> for v1::GovernanceCommand {
                     reason,
                 })
             }
+            GovernanceCommand::Identity(command) => Kind::Identity(command.into()),
             GovernanceCommand::Share(share) => Kind::Share((&*share).into()),
             GovernanceCommand::RevokeShare(study, id) => Kind::RevokeShare(v1::RevokeShare {
                 scope: study.to_string(),
@@ -124,6 +126,7 @@ impl TryFrom<v1::GovernanceCommand> for GovernanceCommand {
                     .try_for_each(|patient| {
                         parse_fixed("patients", patient).map(|_: Pseudonym| ())
                     })?;
+                retention.conflicts.iter().try_for_each(check_finding)?;
                 Self::Retain {
                     scope: parse_scope(&body.scope)?,
                     evaluated_at: LogIndex(body.seen),
@@ -164,6 +167,7 @@ impl TryFrom<v1::GovernanceCommand> for GovernanceCommand {
                 parse_fixed("patient", &body.patient)?,
                 body.reason,
             ),
+            Kind::Identity(body) => Self::Identity(parse("identity", Some(body))?),
             Kind::Share(body) => Self::Share(Box::new(parse("share", Some(body))?)),
             Kind::RevokeShare(body) => Self::RevokeShare(parse_scope(&body.scope)?, body.id),
             Kind::Recover(body) => Self::Recover(parse("recover", Some(body))?),

@@ -41,6 +41,7 @@
 mod command;
 mod governance;
 mod health;
+mod identity;
 mod layout;
 mod proposal;
 mod recovery;

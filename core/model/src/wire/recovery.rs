@@ -2,7 +2,9 @@
 
 use v1::recover::{self, Step as Kind};
 
-use super::{InvalidField, Parsed, copy_bytes, parse, parse_fixed, parse_text, required, v1};
+use super::{
+    InvalidField, Parsed, copy_bytes, parse, parse_all, parse_fixed, parse_text, required, v1,
+};
 use crate::{
     catalog::recovery::{RecoveredVersion, RecoveryStep},
     ids::{Digest, ObjectKey, VersionNumber, WallMillis},
@@ -67,6 +69,10 @@ impl From<RecoveryStep> for v1::Recover {
             RecoveryStep::Bucket(scope, record) => Kind::Bucket(recover::Bucket {
                 scope: scope.to_string(),
                 record: Some(record),
+            }),
+            RecoveryStep::Identity(tenant, records) => Kind::Identity(recover::Identity {
+                tenant: tenant.to_string(),
+                records: records.into_iter().map(Into::into).collect(),
             }),
             RecoveryStep::End(policy) => Kind::End(policy.message().clone()),
         };
@@ -133,6 +139,10 @@ impl TryFrom<v1::Recover> for RecoveryStep {
             Kind::Bucket(body) => Self::Bucket(
                 parse_text("scope", &body.scope)?,
                 required("record", body.record)?,
+            ),
+            Kind::Identity(body) => Self::Identity(
+                parse_text("tenant", &body.tenant)?,
+                parse_all("records", body.records)?,
             ),
             Kind::End(policy) => Self::End(parse("end", Some(policy))?),
         })

@@ -306,6 +306,41 @@ declare_rpcs! {
             roles: RoleRule::MODIFY_GOVERNANCE, permission: Permission::CURATE.for_action("hold"), check: Handler,
             effect: Mutating, policy: Latest, actor: Always, lane: Control,
         }
+        /// Returns the correction, the patient rules and the rejections that apply to a study.
+        GetStudyView = "/pacsvault.v1.Governance/GetStudyView" {
+            request: Box<v1::GetStudyViewRequest> as Generated,
+            reply: Box<v1::StudyView> as Generated,
+            roles: RoleRule::READ_CATALOG, permission: Permission::READ, check: Handler,
+            effect: ReadOnly, policy: Recent, actor: Always, lane: Control,
+        }
+        /// Describes a patient.
+        GetPatient = "/pacsvault.v1.Governance/GetPatient" {
+            request: Box<v1::GetPatientRequest> as Generated,
+            reply: Box<v1::PatientDescription> as Generated,
+            roles: RoleRule::READ_GOVERNANCE, permission: Permission::EXPLAIN_PATIENT, check: Handler,
+            effect: ReadOnly, policy: Latest, actor: Always, lane: Control,
+        }
+        /// Merges patients, undoes a merge, or updates demographics.
+        ChangePatient = "/pacsvault.v1.Governance/ChangePatient" {
+            request: Box<v1::ChangePatientRequest> as Generated,
+            reply: Box<v1::ChangePatientResponse> as Generated,
+            roles: RoleRule::MODIFY_GOVERNANCE, permission: Permission::RECONCILE, check: Handler,
+            effect: Mutating, policy: Latest, actor: Always, lane: Control,
+        }
+        /// Returns the conflicts that await review.
+        ListConflicts = "/pacsvault.v1.Governance/ListConflicts" {
+            request: Box<v1::ListConflictsRequest> as Generated,
+            reply: Box<v1::ListConflictsResponse> as Generated,
+            roles: RoleRule::READ_GOVERNANCE, permission: Permission::EXPLAIN_PATIENT, check: Handler,
+            effect: ReadOnly, policy: Latest, actor: Always, lane: Control,
+        }
+        /// Returns the identity records of a tenant, for a backup.
+        ExportIdentity = "/pacsvault.v1.Governance/ExportIdentity" {
+            request: Box<v1::ExportIdentityRequest> as Generated,
+            reply: Box<v1::ExportIdentityResponse> as Generated,
+            roles: RoleRule::READ_GOVERNANCE, permission: Permission::EXPORT_IDENTITY, check: Handler,
+            effect: ReadOnly, policy: Latest, actor: Always, lane: Control,
+        }
         /// Creates a share link for a study.
         CreateShare = "/pacsvault.v1.Governance/CreateShare" {
             request: Box<v1::CreateShareRequest> as Generated,

@@ -32,7 +32,7 @@ use crate::{
     backup::reports,
     buckets,
     context::CommandError,
-    keys, object_lock,
+    identity, keys, object_lock,
     objects::{live::LiveRecord, read_object, read_version},
     overlay::Overlay,
     retention,
@@ -130,6 +130,7 @@ pub(crate) fn apply(
                 name,
                 placed_by,
                 since_millis: since.0,
+                is_on_patient: false,
             };
             let is_new = retention::insert_hold(txn.overlay, scope, &hold)?;
             is_new.then(|| {
@@ -145,7 +146,7 @@ pub(crate) fn apply(
                 dates: dates.clone(),
                 ..retention::retention(txn.overlay, study)?
             };
-            let rules = retention::extend(txn.overlay, study, &restored)?;
+            let rules = retention::extend(txn, study, &restored)?;
             (!rules.is_empty()).then(|| {
                 AuditEvent::new(
                     AUDIT_ACTION,
@@ -176,6 +177,12 @@ pub(crate) fn apply(
         (RecoveryStep::Bucket(scope, record), Some(_)) => {
             buckets::import(txn.overlay, scope, record)?
                 .then(|| AuditEvent::new(AUDIT_ACTION, Some(scope.clone()), "bucket settings"))
+        }
+        (RecoveryStep::Identity(tenant, records), Some(_)) => {
+            identity::export::import(txn, tenant, records)?;
+            let detail = format!("{} patient identity records", records.len());
+            let scope = ObjectScope::for_tenant(tenant);
+            Some(AuditEvent::new(AUDIT_ACTION, Some(scope), detail))
         }
         (RecoveryStep::End(policy), Some(state)) => {
             if state.inherited < state.records {

@@ -73,7 +73,7 @@ pub(crate) fn expunge(
     if objects::object_count(txn.overlay, &study)? == 0
         && trash::list_trash(txn.overlay, &study)?.is_empty()
     {
-        retention::clear_dates(txn.overlay, &study)?;
+        retention::clear_dates(txn, &study)?;
     }
     Ok(update_state(txn.overlay, |state| state.purges += 1)?)
 }

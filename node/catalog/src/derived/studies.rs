@@ -122,18 +122,7 @@ impl DerivedTable for StudiesTable {
             }
         }
         for study in std::mem::take(&mut self.studies) {
-            let row = keys::study_change(&study);
-            if let Some(bytes) = overlay.get(&row)? {
-                let previous_index = LogIndex(
-                    decode_framed::<v1::StudyChangeRecord>("study change record", &bytes)?.index,
-                );
-                overlay.delete_outside_digest(keys::changed_study(previous_index, &study));
-            }
-            overlay.put_outside_digest(
-                row,
-                encode_framed(&v1::StudyChangeRecord { index: index.0 }),
-            );
-            overlay.put_outside_digest(keys::changed_study(index, &study), Vec::new());
+            record_change(overlay, &study, index)?;
         }
         for (row, is_present) in std::mem::take(&mut self.uids) {
             if is_present {
@@ -153,6 +142,25 @@ impl DerivedTable for StudiesTable {
             ..Self::default()
         };
     }
+}
+
+/// Records that the entry `index` has changed `study`, which is encoded by `keys::tenant_study`.
+pub(crate) fn record_change(
+    overlay: &mut Overlay<'_>,
+    study: &[u8],
+    index: LogIndex,
+) -> Result<(), Error> {
+    let row = keys::study_change(study);
+    if let Some(bytes) = overlay.get(&row)? {
+        let previous: v1::StudyChangeRecord = decode_framed("study change record", &bytes)?;
+        overlay.delete_outside_digest(keys::changed_study(LogIndex(previous.index), study));
+    }
+    overlay.put_outside_digest(
+        row,
+        encode_framed(&v1::StudyChangeRecord { index: index.0 }),
+    );
+    overlay.put_outside_digest(keys::changed_study(index, study), Vec::new());
+    Ok(())
 }
 
 pub(crate) fn parse_series_totals(bytes: &[u8]) -> Result<SeriesTotals, Error> {

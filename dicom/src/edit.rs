@@ -1,0 +1,221 @@
+//! Applies the changes that [`crate::view`] has computed to a data set, and documents them in the
+//! Original Attributes Sequence (`SPEC: PS3.3 §C.12.1.1.9`).
+
+use pacsvault_model::{
+    catalog::command::Attribute,
+    ids::{Date, WallMillis},
+};
+
+use crate::{
+    dataset::{DataSet, Element, Value},
+    patient::DEMOGRAPHIC_TAGS,
+    tags,
+};
+
+/// The value of Modifying System (0400,0563).
+pub const MODIFYING_SYSTEM: &str = "pacsvault";
+
+/// The attributes outside group 0010 that describe the patient or the visit (`SPEC: PS3.3 §C.7.1.1,
+/// §C.7.2.2`), as inclusive ranges.
+const OTHER_PATIENT_TAGS: [(u32, u32); 4] = [
+    // Admitting Diagnoses Description and Code Sequence.
+    (0x0008_1080, 0x0008_1084),
+    // Referenced Patient Sequence.
+    (0x0008_1120, 0x0008_1120),
+    // Reason for Visit and its Code Sequence.
+    (0x0032_1066, 0x0032_1067),
+    // The admission, the service episode and the state of the patient.
+    (0x0038_0001, 0x0038_ffff),
+];
+
+/// The attributes that can be empty but must be present (`SPEC: PS3.3 §C.7.1.1, §C.7.2.1`).
+const REQUIRED_TAGS: [u32; 6] = [
+    tags::STUDY_DATE,
+    tags::STUDY_TIME,
+    tags::ACCESSION_NUMBER,
+    tags::REFERRING_PHYSICIAN_NAME,
+    tags::PATIENT_ID,
+    tags::STUDY_ID,
+];
+
+/// Returns whether a top-level attribute belongs to the Patient module or the Patient Study module.
+pub fn describes_patient(tag: u32) -> bool {
+    // Anatomical Orientation Type (0010,2210) is needed to interpret the images.
+    (tag >> 16 == 0x0010 && tag != 0x0010_2210)
+        || OTHER_PATIENT_TAGS
+            .iter()
+            .any(|(first, last)| (*first..=*last).contains(&tag))
+}
+
+/// The Reason for the Attribute Modification (0400,0565).
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Reason {
+    /// The archive has replaced values with those of the patient's record, or has added an issuer.
+    Coerce,
+    /// A person has replaced incorrect values.
+    Correct,
+}
+
+impl Reason {
+    /// Returns the defined term.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Coerce => "COERCE",
+            Self::Correct => "CORRECT",
+        }
+    }
+}
+
+/// The changes that turn a stored instance into the instance that other systems receive.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Edit {
+    /// The new values of top-level attributes.
+    pub values: Vec<Attribute>,
+    /// Whether all attributes that describe the patient are removed before `values` are set.
+    pub replaces_patient: bool,
+    pub reason: Reason,
+    /// The time of the modification. It does not depend on the time of the request, so repeated
+    /// requests return the same bytes.
+    pub time: WallMillis,
+    /// Whether the Original Attributes Sequence names the changed attributes without their values.
+    pub withholds_original_values: bool,
+}
+
+impl Edit {
+    /// Returns whether the edit replaces or removes the top-level attribute `tag`.
+    pub fn affects(&self, tag: u32) -> bool {
+        let is_set = |tag: u32| self.values.iter().any(|value| value.tag == tag);
+        // The qualifiers describe the issuer of the original ID.
+        let is_stale_qualifier = tag == tags::ISSUER_OF_PATIENT_ID_QUALIFIERS_SEQUENCE
+            && is_set(tags::PATIENT_ID)
+            && is_set(tags::ISSUER_OF_PATIENT_ID);
+        is_set(tag) || is_stale_qualifier || (self.replaces_patient && describes_patient(tag))
+    }
+
+    /// Returns the attributes that the edit adds. An optional attribute with an empty value is only
+    /// removed.
+    pub fn added_values(&self) -> Vec<Attribute> {
+        let is_added = |value: &&Attribute| {
+            !value.value.is_empty()
+                || REQUIRED_TAGS.contains(&value.tag)
+                || DEMOGRAPHIC_TAGS.contains(&value.tag)
+        };
+        self.values.iter().filter(is_added).cloned().collect()
+    }
+
+    /// Returns the attributes of the new item of the Original Attributes Sequence, other than its
+    /// Modified Attributes Sequence.
+    pub fn provenance(&self) -> [Attribute; 4] {
+        let digits: String = Date(self.time)
+            .to_string()
+            .chars()
+            .filter(char::is_ascii_digit)
+            .take(14)
+            .collect();
+        let values = [
+            (tags::ATTRIBUTE_MODIFICATION_DATE_TIME, digits + "+0000"),
+            (tags::MODIFYING_SYSTEM, MODIFYING_SYSTEM.to_owned()),
+            (tags::SOURCE_OF_PREVIOUS_VALUES, String::new()),
+            (
+                tags::REASON_FOR_THE_ATTRIBUTE_MODIFICATION,
+                self.reason.as_str().to_owned(),
+            ),
+        ];
+        values.map(|(tag, value)| Attribute { tag, value })
+    }
+
+    /// Applies the edit to the top-level `data_set` of an instance.
+    pub fn apply(&self, data_set: &mut DataSet) {
+        let added = self.added_values();
+        let charset = data_set.prepare_for_text(&added);
+        let (mut original, kept): (Vec<Element>, Vec<Element>) =
+            std::mem::take(&mut data_set.elements)
+                .into_iter()
+                .partition(|element| self.affects(element.tag));
+        data_set.elements = kept;
+        if self.withholds_original_values {
+            original.clear();
+        }
+        let mut modified = DataSet { elements: original };
+        for Attribute { tag, value } in &added {
+            data_set.push_text(*tag, value, &charset);
+        }
+        // An attribute that was absent is recorded with an empty value.
+        for Attribute { tag, .. } in &self.values {
+            if modified.get(*tag).is_none() {
+                modified.push_text(*tag, "", "");
+            }
+        }
+        let mut item = DataSet::default();
+        item.push_items(tags::MODIFIED_ATTRIBUTES_SEQUENCE, vec![modified]);
+        for Attribute { tag, value } in self.provenance() {
+            item.push_text(tag, &value, "");
+        }
+        let mut items = Vec::new();
+        data_set.elements.retain_mut(|element| {
+            if element.tag != tags::ORIGINAL_ATTRIBUTES_SEQUENCE {
+                return true;
+            }
+            if let Value::Items(earlier) = &mut element.value {
+                items.append(earlier);
+            }
+            false
+        });
+        items.push(item);
+        data_set.push_items(tags::ORIGINAL_ATTRIBUTES_SEQUENCE, items);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::correction::tests::attribute_list;
+
+    const PATIENT_ADDRESS: u32 = 0x0010_1040;
+
+    fn reassigned(withholds_original_values: bool) -> DataSet {
+        let mut data_set = DataSet::default();
+        data_set.push_text(tags::SPECIFIC_CHARACTER_SET, "ISO_IR 100", "");
+        data_set.push_text(tags::MODALITY, "CT", "");
+        data_set.push_text(tags::PATIENT_ID, "1", "");
+        data_set.push_text(PATIENT_ADDRESS, "Köln", "ISO_IR 100");
+        let edit = Edit {
+            values: attribute_list(&[(tags::PATIENT_NAME, "山田^太郎"), (tags::PATIENT_ID, "2")]),
+            replaces_patient: true,
+            reason: Reason::Correct,
+            time: WallMillis(1_700_000_000_000),
+            withholds_original_values,
+        };
+        edit.apply(&mut data_set);
+        data_set
+    }
+
+    fn modified_attributes(data_set: &DataSet) -> &DataSet {
+        &data_set.items(tags::ORIGINAL_ATTRIBUTES_SEQUENCE)[0]
+            .items(tags::MODIFIED_ATTRIBUTES_SEQUENCE)[0]
+    }
+
+    #[test]
+    fn replaced_values_move_to_the_original_attributes_sequence() {
+        let data_set = reassigned(false);
+        assert_eq!(data_set.ascii(tags::PATIENT_NAME), "山田^太郎");
+        assert_eq!(data_set.ascii(tags::MODALITY), "CT");
+        assert!(data_set.get(PATIENT_ADDRESS).is_none());
+        let item = &data_set.items(tags::ORIGINAL_ATTRIBUTES_SEQUENCE)[0];
+        assert_eq!(
+            item.ascii(tags::ATTRIBUTE_MODIFICATION_DATE_TIME),
+            "20231114221320+0000"
+        );
+        let modified = modified_attributes(&data_set);
+        assert_eq!(modified.ascii(tags::PATIENT_ID), "1");
+        assert_eq!(modified.ascii(PATIENT_ADDRESS), "Köln");
+    }
+
+    #[test]
+    fn withheld_values_appear_nowhere() {
+        let data_set = reassigned(true);
+        let modified = modified_attributes(&data_set);
+        assert_eq!(modified.ascii(tags::PATIENT_ID), "");
+        assert!(modified.get(PATIENT_ADDRESS).is_none());
+    }
+}

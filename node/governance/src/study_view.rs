@@ -1,0 +1,72 @@
+//! Computes the outgoing view of a study for a gateway or a client.
+//!
+//! # Invariants
+//!
+//! - The view reflects every correction, merge and rejection that was acknowledged before the
+//!   request.
+//! - If the view cannot be computed, the request fails. A node without keys can respond only for a
+//!   study that nothing can have changed.
+
+use pacsvault_catalog::{history, patients, rejections};
+use pacsvault_dicom::view::StudyView;
+use pacsvault_model::{
+    ids::{ObjectScope, WallMillis},
+    wire::{InvalidField, parse_text, v1},
+};
+use pacsvault_patients::{registry::Registry, study::Study};
+use pacsvault_ports::peer::{Freshness, List, ListScope};
+
+use crate::{error::Error, local::LocalNode};
+
+/// Returns the study that `request` names.
+pub fn requested_study(request: &v1::GetStudyViewRequest) -> Result<ObjectScope, Error> {
+    Ok(parse_text("scope", &request.scope)?)
+}
+
+/// Returns the view that `request` names. The caller must authorize and audit the request.
+pub async fn compute(
+    node: &LocalNode,
+    request: &v1::GetStudyViewRequest,
+) -> Result<StudyView, Error> {
+    let scope = requested_study(request)?;
+    let uid = scope
+        .study()
+        .cloned()
+        .ok_or_else(|| InvalidField::new("scope", "must identify a study"))?;
+    let as_of = request.as_of_millis.map(WallMillis);
+    // The result of this listing is not needed. The call waits until the replica is current and the
+    // study's staged writes have been resolved, and it validates the point in time.
+    node.call(List {
+        tenant: scope.tenant.clone(),
+        scope: ListScope::Study(uid.clone()),
+        page_token: Vec::new(),
+        rows_max: 1,
+        freshness: as_of.map_or(Freshness::Linearizable, Freshness::AsOf),
+    })
+    .await?;
+    let keyring = node.parts.keys.for_read();
+    node.scan(move |view| {
+        let tenant = &scope.tenant;
+        let keyring = match keyring {
+            Ok(keyring) => keyring,
+            Err(error) => {
+                if patients::has_records(view, tenant)?
+                    || history::has_correction(view, &scope, as_of)?
+                {
+                    return Err(error.into());
+                }
+                return Ok(StudyView {
+                    hidden: rejections::hidden_instances(view, &scope, as_of)?,
+                    ..StudyView::default()
+                });
+            }
+        };
+        let registry = Registry {
+            view,
+            keyring: &keyring,
+            tenant,
+        };
+        Ok(Study::load(registry, &uid, as_of)?.view)
+    })
+    .await
+}

@@ -1,0 +1,358 @@
+//! Plans merges and demographic updates.
+//!
+//! A plan is based on the revisions of the records that it has read, and the catalog rejects it if
+//! one of the changed records has another revision.
+//!
+//! # Invariants
+//!
+//! - A request that is repeated changes nothing.
+//! - Nothing is stored for the update of a patient who has neither a study nor a record. Most
+//!   messages of an HL7 feed concern people without images.
+//! - A patient whose studies may belong to several people is not merged.
+
+use pacsvault_catalog::patients;
+use pacsvault_dicom::{
+    DEMOGRAPHIC_TAGS, Demographics, PatientId, attribute_value, correction::check_value, tags, view,
+};
+use pacsvault_model::{
+    catalog::{command::Attribute, identity::PatientChange, retention::Pseudonym},
+    wire::{
+        InvalidField,
+        v1::{self, change_patient_request::Change},
+    },
+};
+
+use crate::{
+    Error,
+    describe::{Census, identify},
+    registry::{Registry, overwrite, to_attributes, to_demographics, to_summary},
+};
+
+/// The most demographics that are remembered as describing one patient.
+const KNOWN_DEMOGRAPHICS_MAX: usize = 12;
+/// The number of characters to which a remembered value is shortened. A valid name is not longer.
+const KNOWN_VALUE_CHARS_MAX: usize = 200;
+/// The maximum length of the identifier of a request.
+const REQUEST_ID_BYTES_MAX: usize = 256;
+
+/// The result of planning a request.
+pub struct Plan {
+    pub patient: PatientId,
+    /// The target of a merge or an unmerge.
+    pub target: Option<PatientId>,
+    /// The new states. The list is empty if the request has no effect.
+    pub changes: Vec<PatientChange>,
+    /// A description of the change for the audit log. It identifies the patients.
+    pub description: String,
+}
+
+/// The record of a patient while it is being changed.
+struct Draft {
+    id: PatientId,
+    pseudonym: Pseudonym,
+    record: v1::PatientRecord,
+    merged_into: Option<Pseudonym>,
+    details: v1::PatientDetails,
+}
+
+impl Draft {
+    fn load(registry: Registry<'_>, id: &PatientId) -> Result<Self, Error> {
+        let pseudonym = registry.pseudonym(id)?;
+        let record = patients::record(registry.view, registry.tenant, &pseudonym)?;
+        let state = record.states.last();
+        let details = state
+            .map(|state| registry.decrypt(&pseudonym, state))
+            .transpose()?;
+        Ok(Self {
+            id: id.clone(),
+            pseudonym,
+            merged_into: state.and_then(patients::merge_target),
+            details: details.unwrap_or_default(),
+            record,
+        })
+    }
+
+    /// Returns whether one of the recent changes was made by the request `request_id`.
+    fn has_seen(&self, registry: Registry<'_>, request_id: &str) -> Result<bool, Error> {
+        for state in self.record.states.iter().filter(|_| !request_id.is_empty()) {
+            if registry.decrypt(&self.pseudonym, state)?.request_id == request_id {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// Records that each of `demographics` describes this patient.
+    fn remember(&mut self, demographics: impl IntoIterator<Item = Demographics>) {
+        let known = &mut self.details.known;
+        for mut entry in demographics {
+            // A stored value can be much longer than DICOM allows.
+            for value in [&mut entry.name, &mut entry.birth_date, &mut entry.sex] {
+                *value = value.chars().take(KNOWN_VALUE_CHARS_MAX).collect();
+            }
+            known.retain(|other| to_demographics(other) != entry);
+            known.push(to_summary(String::new(), entry));
+        }
+        known.drain(..known.len().saturating_sub(KNOWN_DEMOGRAPHICS_MAX));
+    }
+
+    /// Returns the demographics with which the studies of this patient itself were received.
+    fn own_demographics(&self, census: &Census) -> Vec<Demographics> {
+        let own = census
+            .received
+            .iter()
+            .filter(|patient| patient.id.as_ref() == Some(&self.id));
+        own.map(|patient| patient.demographics.clone()).collect()
+    }
+
+    fn unlink(&mut self) {
+        self.merged_into = None;
+        self.details.merged.clear();
+        if self.details.updated.is_empty() {
+            self.details.known.clear();
+        }
+    }
+
+    fn into_change(
+        self,
+        registry: Registry<'_>,
+        request: &v1::ChangePatientRequest,
+    ) -> Result<PatientChange, Error> {
+        let details = v1::PatientDetails {
+            patient: self.id.exact_label(),
+            request_id: request.request_id.clone(),
+            reason: request.reason.clone(),
+            ..self.details
+        };
+        let Registry {
+            keyring, tenant, ..
+        } = registry;
+        Ok(PatientChange {
+            patient: self.pseudonym,
+            revision: self.record.revision,
+            merged_into: self.merged_into,
+            details: keyring.encrypt_patient(tenant, &self.pseudonym, &details)?,
+        })
+    }
+}
+
+/// Validates `request` and computes its effect.
+///
+/// # Errors
+///
+/// Returns [`Error::Invalid`] for a malformed value or a merge that contradicts an earlier one, and
+/// [`Error::Ambiguous`] if a patient in the request could be more than one person.
+pub fn plan(registry: Registry<'_>, request: &v1::ChangePatientRequest) -> Result<Plan, Error> {
+    let change = request
+        .change
+        .as_ref()
+        .ok_or_else(|| InvalidField::new("change", "is required"))?;
+    if request.request_id.len() > REQUEST_ID_BYTES_MAX {
+        let reason = format!("must be at most {REQUEST_ID_BYTES_MAX} bytes long");
+        return Err(InvalidField::new("request_id", reason).into());
+    }
+    let demographics = to_attributes(&request.demographics);
+    check_demographics(&demographics)?;
+    let (patient, target) = match change {
+        Change::Update(_) | Change::Reset(_) => (identify(registry, &request.patient, "")?, None),
+        Change::MergeInto(label) | Change::UnmergeFrom(label) => {
+            // A patient who is unknown and named without an issuer has the issuer of the other one.
+            let provisional = identify(registry, &request.patient, "")?;
+            let target = identify(registry, label, &provisional.issuer)?;
+            check_identity(&target)?;
+            let patient = identify(registry, &request.patient, &target.issuer)?;
+            (patient, Some(target))
+        }
+    };
+    let draft = Draft::load(registry, &patient)?;
+    let (drafts, description) = match (change, &target) {
+        _ if draft.has_seen(registry, &request.request_id)? => (Vec::new(), String::new()),
+        (Change::MergeInto(_), Some(target)) => (
+            merge(registry, draft, target, &demographics)?,
+            format!("patient {patient} merged into {target}"),
+        ),
+        (Change::UnmergeFrom(_), Some(target)) => (
+            unmerge(registry, draft, target)?,
+            format!("merge of patient {patient} into {target} undone"),
+        ),
+        (Change::Reset(_), _) => (
+            reset(draft),
+            format!("demographic updates of patient {patient} undone"),
+        ),
+        _ => (
+            update(registry, draft, &demographics)?,
+            format!("demographics of patient {patient} updated"),
+        ),
+    };
+    let changes = drafts
+        .into_iter()
+        .map(|draft| draft.into_change(registry, request))
+        .collect::<Result<_, _>>()?;
+    Ok(Plan {
+        patient,
+        target,
+        changes,
+        description,
+    })
+}
+
+fn update(
+    registry: Registry<'_>,
+    mut draft: Draft,
+    values: &[Attribute],
+) -> Result<Vec<Draft>, Error> {
+    let members = patients::with_aliases(registry.view, registry.tenant, &draft.pseudonym)?;
+    let census = Census::of(registry, &members)?;
+    let before = to_attributes(&draft.details.updated);
+    let mut updated = before.clone();
+    overwrite(&mut updated, values);
+    let is_current = |demographics: &Demographics| {
+        let attributes = demographics.to_attributes();
+        let is_equal = |value: &Attribute| attribute_value(&attributes, value.tag) == value.value;
+        values.iter().all(is_equal)
+    };
+    let mut presented = census.presented.iter();
+    let is_unnecessary = draft.record.revision == 0
+        && members.len() == 1
+        && presented.all(|(_, patient)| is_current(&patient.demographics));
+    if updated == before || is_unnecessary {
+        return Ok(Vec::new());
+    }
+    // An update is how a changed name or a mistyped birth date is reconciled. If both differ, the
+    // update would instead give one person's images the name of another.
+    let own = draft.own_demographics(&census);
+    let is_other_person = |left: &Demographics, right: &Demographics| {
+        left.has_other_name(right) && left.has_other_birth_date(right)
+    };
+    let has_two_people = own
+        .iter()
+        .any(|left| own.iter().any(|right| is_other_person(left, right)));
+    if has_two_people {
+        census.check_unambiguous("update the patient")?;
+    }
+    let latest = census.presented.last();
+    let mut result = latest.map_or_else(Vec::new, |(_, patient)| {
+        patient.demographics.to_attributes()
+    });
+    view::replace(&mut result, &updated);
+    draft.remember(own);
+    draft.remember([Demographics::from_attributes(&result)]);
+    draft.details.updated = updated.iter().map(Into::into).collect();
+    Ok(vec![draft])
+}
+
+fn reset(mut draft: Draft) -> Vec<Draft> {
+    if draft.details.updated.is_empty() {
+        return Vec::new();
+    }
+    draft.details.updated.clear();
+    draft.details.known.clear();
+    vec![draft]
+}
+
+fn merge(
+    registry: Registry<'_>,
+    mut source: Draft,
+    target_id: &PatientId,
+    values: &[Attribute],
+) -> Result<Vec<Draft>, Error> {
+    let Registry { view, tenant, .. } = registry;
+    let mut target = Draft::load(registry, target_id)?;
+    let target_chain = patients::merge_chain(view, tenant, &target.pseudonym, None)?;
+    if source.pseudonym == target.pseudonym {
+        return Ok(Vec::new());
+    }
+    if source.merged_into.is_some() {
+        let survivor = patients::survivor(view, tenant, &source.pseudonym)?;
+        if target_chain.last() == Some(&survivor) {
+            return Ok(Vec::new());
+        }
+        return Err(InvalidField::new(
+            "patient",
+            "the patient has already been merged into another one; undo that merge with \
+             `pacsvault patient merge --undo`, or merge the surviving patient",
+        )
+        .into());
+    }
+    let source_members = patients::with_aliases(view, tenant, &source.pseudonym)?;
+    let source_census = Census::of(registry, &source_members)?;
+    source_census.check_unambiguous("merge the source patient")?;
+    let target_members = patients::with_aliases(view, tenant, &target.pseudonym)?;
+    let target_census = Census::of(registry, &target_members)?;
+    target_census.check_unambiguous("merge into the target patient")?;
+
+    let is_reversal = target_chain.contains(&source.pseudonym);
+    let target_demographics = if is_reversal {
+        // The target's studies are still presented with the demographics of the source.
+        target.own_demographics(&target_census).pop()
+    } else {
+        let latest = target_census.presented.last();
+        latest.map(|(_, patient)| patient.demographics.clone())
+    };
+    let mut merged = target_id.to_attributes();
+    // An attribute that is unknown for the target must not keep the value of a temporary identity.
+    merged.extend(
+        target_demographics
+            .iter()
+            .flat_map(Demographics::to_attributes),
+    );
+    overwrite(&mut merged, values);
+    let own = source.own_demographics(&source_census);
+    if !own.is_empty() {
+        source.remember(own);
+        let has_name = !attribute_value(&merged, tags::PATIENT_NAME).is_empty();
+        source.remember(has_name.then(|| Demographics::from_attributes(&merged)));
+    }
+    source.merged_into = Some(target.pseudonym);
+    source.details.merged = merged.iter().map(Into::into).collect();
+    if !is_reversal {
+        return Ok(vec![source]);
+    }
+    target.unlink();
+    Ok(vec![target, source])
+}
+
+fn unmerge(
+    registry: Registry<'_>,
+    mut source: Draft,
+    target: &PatientId,
+) -> Result<Vec<Draft>, Error> {
+    let Some(merged_into) = source.merged_into else {
+        return Ok(Vec::new());
+    };
+    if merged_into != registry.pseudonym(target)? {
+        return Err(InvalidField::new(
+            "unmerge_from",
+            "the patient was merged into a different patient; `pacsvault patient show` lists its \
+             merges",
+        )
+        .into());
+    }
+    source.unlink();
+    Ok(vec![source])
+}
+
+/// Checks that `patient` can be written to a DICOM instance.
+fn check_identity(patient: &PatientId) -> Result<(), InvalidField> {
+    patient
+        .to_attributes()
+        .iter()
+        .try_for_each(check_value)
+        .map_err(|reason| InvalidField::new("patient", reason))
+}
+
+fn check_demographics(values: &[Attribute]) -> Result<(), InvalidField> {
+    for (position, value) in values.iter().enumerate() {
+        let is_repeated = values[..position]
+            .iter()
+            .any(|other| other.tag == value.tag);
+        if is_repeated || !DEMOGRAPHIC_TAGS.contains(&value.tag) {
+            return Err(InvalidField::new(
+                "demographics",
+                "can contain only PatientName, PatientBirthDate and PatientSex, each at most once",
+            ));
+        }
+        check_value(value).map_err(|reason| InvalidField::new("demographics", reason))?;
+    }
+    Ok(())
+}
