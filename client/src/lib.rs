@@ -76,6 +76,7 @@ mod credentials;
 pub mod governance;
 pub mod listing;
 mod objects;
+pub mod outgoing;
 pub mod patients;
 pub mod read;
 pub mod receipt;

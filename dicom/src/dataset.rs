@@ -6,7 +6,6 @@
 //! length.
 
 use bytes::Bytes;
-use pacsvault_model::catalog::command::Attribute;
 
 use crate::{
     charset::{Charset, encode},
@@ -17,7 +16,7 @@ use crate::{
 };
 
 /// The Specific Character Set that declares UTF-8.
-const UTF8: &str = "ISO_IR 192";
+pub(crate) const UTF8: &str = "ISO_IR 192";
 
 /// The value of a data element.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -107,28 +106,9 @@ impl DataSet {
         self.push(tag, vr, Value::Bytes(bytes.into()));
     }
 
-    /// Prepares the data set for the addition of `values`, and returns the character sets in which
-    /// to encode them. If the declared character sets cannot represent a value, the entire data set
-    /// is converted to UTF-8.
-    pub fn prepare_for_text(&mut self, values: &[Attribute]) -> String {
-        let is_encodable = |attribute: &Attribute| {
-            encode(&self.ascii(tags::SPECIFIC_CHARACTER_SET), &attribute.value).is_some()
-        };
-        if !values.iter().all(is_encodable) {
-            self.convert_to_utf8(self.charset());
-            self.elements
-                .retain(|element| element.tag != tags::SPECIFIC_CHARACTER_SET);
-            self.push_text(tags::SPECIFIC_CHARACTER_SET, UTF8, "");
-        }
-        // The group lengths would become wrong. They are optional, so remove them.
-        self.elements
-            .retain(|element| !tags::is_group_length(element.tag));
-        self.ascii(tags::SPECIFIC_CHARACTER_SET)
-    }
-
     /// Converts all text values from `charset` to UTF-8. An item that declares its own character
     /// set overrides `charset`.
-    fn convert_to_utf8(&mut self, charset: Charset) {
+    pub(crate) fn convert_to_utf8(&mut self, charset: Charset) {
         for element in &mut self.elements {
             match &mut element.value {
                 Value::Items(items) => {
@@ -143,12 +123,7 @@ impl DataSet {
                             .retain(|element| element.tag != tags::SPECIFIC_CHARACTER_SET);
                     }
                 }
-                Value::Bytes(bytes)
-                    if matches!(
-                        &element.vr,
-                        b"LO" | b"LT" | b"PN" | b"SH" | b"ST" | b"UC" | b"UT"
-                    ) =>
-                {
+                Value::Bytes(bytes) if vr::is_affected_by_charset(element.vr) => {
                     let mut text = charset
                         .decode_verbatim(bytes, &element.vr == b"PN")
                         .0

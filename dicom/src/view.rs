@@ -131,6 +131,7 @@ impl StudyView {
         Some(Edit {
             values: changed_tags.into_iter().map(to_attribute).collect(),
             replaces_patient,
+            new_uids: BTreeMap::new(),
             reason: if correction.is_empty() {
                 Reason::Coerce
             } else {

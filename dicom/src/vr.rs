@@ -55,3 +55,8 @@ pub fn word_size_bytes(vr: VrCode) -> usize {
         _ => 1,
     }
 }
+
+/// Returns whether Specific Character Set applies to values with this VR (`SPEC: PS3.5 §6.1.2.3`).
+pub fn is_affected_by_charset(vr: VrCode) -> bool {
+    matches!(&vr, b"LO" | b"LT" | b"PN" | b"SH" | b"ST" | b"UC" | b"UT")
+}

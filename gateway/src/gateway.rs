@@ -2,19 +2,14 @@
 //! index and the shutdown signal.
 
 use std::{
-    collections::HashSet,
-    sync::{Arc, Mutex, PoisonError, RwLock},
+    sync::{Arc, PoisonError, RwLock},
     time::Duration,
 };
 
 use pacsvault_client::{Client, PutOutput};
-use pacsvault_dicom::{Header, tags};
-use pacsvault_model::{
-    catalog::command::Attribute,
-    ids::{Tenant, Uid},
-    limits::LIST_ROWS_MAX,
-    wire::v1,
-};
+use pacsvault_dicom::Header;
+pub use pacsvault_dicom::attribute_value;
+use pacsvault_model::{catalog::command::Attribute, ids::Tenant, limits::LIST_ROWS_MAX, wire::v1};
 use pacsvault_ports::peer::{Find, FindLevel, FindPage, Freshness, RequestError};
 use tokio::sync::watch;
 
@@ -23,9 +18,6 @@ use crate::{
     series_index::{FLUSH_DELAY, SeriesIndex},
 };
 
-/// The maximum number of studies for which a patient mismatch is remembered. A study has a patient
-/// mismatch if it contains instances of more than one patient.
-const MISMATCHED_STUDIES_MAX: usize = 100_000;
 /// How long an upload waits for its preliminary access check.
 const ACCESS_CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -34,8 +26,6 @@ pub struct Gateway {
     pub client: Client,
     pub index: SeriesIndex,
     config: RwLock<Arc<Config>>,
-    /// The studies for which a patient mismatch has already been logged.
-    mismatched_studies: Mutex<HashSet<(Tenant, Uid)>>,
     /// Becomes true when shutdown begins.
     pub stopping: watch::Sender<bool>,
 }
@@ -44,12 +34,10 @@ impl Gateway {
     pub fn new(client: Client, config: Config) -> Arc<Self> {
         let index = SeriesIndex::new(client.clone());
         let config = RwLock::new(Arc::new(config));
-        let mismatched_studies = Mutex::default();
         Arc::new(Self {
             client,
             index,
             config,
-            mismatched_studies,
             stopping: watch::Sender::new(false),
         })
     }
@@ -100,24 +88,6 @@ impl Gateway {
             .map_or(Ok(()), Err)
     }
 
-    /// Returns the corrected attributes of a study, which are empty if it has no correction.
-    /// [`pacsvault_dicom::correction::applicable_to_instance`] selects those that apply to one
-    /// instance.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the request to the cluster fails.
-    pub async fn correction(
-        &self,
-        tenant: &Tenant,
-        study: &Uid,
-    ) -> Result<Vec<Attribute>, RequestError> {
-        let correction = self.client.corrections().current(tenant, study).await?;
-        Ok(correction
-            .map(|correction| correction.attributes().to_vec())
-            .unwrap_or_default())
-    }
-
     /// Updates the metrics for a stored instance. Logs a warning if the instance is malformed, or
     /// if it replaces different content with the same SOP Instance UID.
     pub fn record_stored(&self, peer: &Peer, header: &Header, output: &PutOutput) {
@@ -139,41 +109,12 @@ impl Gateway {
         }
     }
 
-    /// Periodically writes the pending series index entries, and checks the affected studies for
-    /// patient mismatches. Never returns.
+    /// Periodically writes the pending series index entries. Never returns.
     pub async fn run_maintenance(&self) {
         loop {
             tokio::time::sleep(FLUSH_DELAY / 3).await;
             self.index.expire_cache();
-            for (tenant, study, _) in self.index.flush(FLUSH_DELAY).await {
-                self.check_patient_mismatch(&tenant, &study).await;
-            }
-        }
-    }
-
-    /// Logs a warning if the study contains instances of more than one patient, unless
-    /// `mismatched_studies` shows that the warning has already been logged.
-    async fn check_patient_mismatch(&self, tenant: &Tenant, study: &Uid) {
-        let filters = vec![Attribute {
-            tag: tags::STUDY_INSTANCE_UID,
-            value: study.to_string(),
-        }];
-        let Ok(page) = self.find(tenant, FindLevel::Study, filters, 2).await else {
-            return;
-        };
-        if page.rows.len() < 2 {
-            return;
-        }
-        let mut mismatched_studies = self
-            .mismatched_studies
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
-        if mismatched_studies.len() >= MISMATCHED_STUDIES_MAX {
-            mismatched_studies.clear();
-        }
-        if mismatched_studies.insert((tenant.clone(), study.clone())) {
-            metrics::counter!("pacsvault_gateway_patient_mismatch_studies_total").increment(1);
-            tracing::warn!(%study, "study contains instances of more than one patient; queries return one result per patient");
+            self.index.flush(FLUSH_DELAY).await;
         }
     }
 
@@ -215,12 +156,4 @@ pub fn search_request(
         count: false,
         freshness: Freshness::Linearizable,
     }
-}
-
-/// Returns the value of the attribute with `tag`, or an empty string if it is absent.
-pub fn attribute_value(attributes: &[Attribute], tag: u32) -> &str {
-    attributes
-        .iter()
-        .find(|attribute| attribute.tag == tag)
-        .map_or("", |attribute| &attribute.value)
 }

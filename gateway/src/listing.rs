@@ -4,6 +4,7 @@
 //! duration of the request to the cluster, and then replaced with the actual size.
 
 use pacsvault_client::Client;
+use pacsvault_dicom::view::StudyView;
 use pacsvault_gateway_net::budget::{self, Reservation};
 use pacsvault_model::{
     catalog::{CommittedVersion, command::Attribute},
@@ -18,6 +19,8 @@ const ROW_ESTIMATE_BYTES: u64 = 7 << 10;
 const VERSION_MEMORY_BYTES: u64 = 2 << 10;
 /// The memory of the record of one stripe.
 const STRIPE_MEMORY_BYTES: u64 = 256;
+/// The memory of one hidden SOP Instance UID in the view of a study.
+const HIDDEN_UID_MEMORY_BYTES: u64 = 128;
 
 /// Returns one page of search results, and the reservation for its rows.
 ///
@@ -80,6 +83,48 @@ pub async fn locate(
         instances.append(&mut versions);
     }
     Ok(instances)
+}
+
+/// Returns the outgoing view of `study`, and removes the instances that it hides from `instances`.
+/// The view is requested after the instances, so that it covers all of them.
+///
+/// # Errors
+///
+/// Fails if the request to the cluster fails or memory is exhausted.
+pub async fn apply_view(
+    client: &Client,
+    tenant: &Tenant,
+    study: &Uid,
+    instances: &mut Vec<CommittedVersion>,
+) -> Result<StudyView, RequestError> {
+    if instances.is_empty() {
+        return Ok(StudyView::default());
+    }
+    let view = study_view(client, tenant, study).await?;
+    instances.retain(|version| !view.hides(version));
+    Ok(view)
+}
+
+/// Returns the outgoing view of a study. Its memory stays reserved until the current request ends.
+///
+/// # Errors
+///
+/// Fails if the request to the cluster fails or memory is exhausted.
+pub async fn study_view(
+    client: &Client,
+    tenant: &Tenant,
+    study: &Uid,
+) -> Result<StudyView, RequestError> {
+    let view = client.patients().study_view(tenant, study).await?;
+    let rule_bytes = view
+        .rules
+        .values()
+        .map(|rule| attributes_bytes(&rule.attributes));
+    let bytes = view.hidden.len() as u64 * HIDDEN_UID_MEMORY_BYTES + rule_bytes.sum::<u64>();
+    if bytes > 0 {
+        budget::reserve(bytes).await?.keep_for_request();
+    }
+    Ok(view)
 }
 
 /// Reserves the estimate for one page of a listing.

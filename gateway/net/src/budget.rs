@@ -27,6 +27,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use pacsvault_client::outgoing::MemoryLimit;
 use pacsvault_ports::peer::{Class, ErrorCode, RequestError};
 use tokio::time::timeout;
 
@@ -419,6 +420,14 @@ impl From<Exhausted> for RequestError {
             Exhausted::Busy => (Class::Exhausted, ErrorCode::Overloaded),
         };
         Self::new(class, code, error.to_string())
+    }
+}
+
+impl MemoryLimit for Reservation {
+    async fn reserve(&mut self, total_bytes: u64) -> std::io::Result<()> {
+        self.grow_to(total_bytes).await?;
+        self.shrink_to(total_bytes);
+        Ok(())
     }
 }
 

@@ -13,10 +13,8 @@ use futures::{
     Stream, StreamExt, TryStreamExt, future,
     stream::{self, BoxStream},
 };
-use pacsvault_model::{
-    catalog::{CommittedVersion, command::Attribute},
-    ids::WallMillis,
-};
+use pacsvault_dicom::view::StudyView;
+use pacsvault_model::{catalog::CommittedVersion, ids::WallMillis};
 
 use super::{response::HttpError, retrieve, state::WebState, zip};
 use crate::unreadable::{self, Omissions};
@@ -26,14 +24,13 @@ pub async fn handler(
     State(state): State<WebState>,
     Path(path): Path<HashMap<String, String>>,
 ) -> Result<Response, HttpError> {
-    let instances = retrieve::resolve_instances(&state, &path).await?;
-    let correction = retrieve::study_correction(&state, &instances[0]).await?;
+    let (instances, view) = retrieve::resolve_instances(&state, &path).await?;
     // The UIDs are safe in a header, because `resolve_instances` has validated them.
     let name = ["series", "study"]
         .into_iter()
         .find_map(|level| Some(format!("{level}-{}", path.get(level)?)))
         .unwrap_or_default();
-    let chunks = zip::archive(files(state, instances, correction));
+    let chunks = zip::archive(files(state, instances, view));
     Ok(response(&name, chunks))
 }
 
@@ -43,7 +40,7 @@ pub async fn handler(
 pub fn files(
     state: WebState,
     instances: Vec<CommittedVersion>,
-    correction: Vec<Attribute>,
+    view: StudyView,
 ) -> BoxStream<'static, io::Result<zip::File>> {
     let omissions = Omissions::default();
     let latest_time = instances.iter().map(|version| version.time).max();
@@ -52,7 +49,7 @@ pub fn files(
         instances,
         String::new(),
         retrieve::SyntaxChoice::Stored,
-        correction,
+        view,
         omissions.clone(),
     );
     let report = stream::once(future::ready(omissions)).filter_map(move |omissions| {

@@ -7,6 +7,7 @@
 //! - Memory use does not depend on the size of an instance. A sequence that is too long for the
 //!   index is converted while it is read from the instance.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
@@ -15,7 +16,7 @@ use futures::{
     stream::{self, BoxStream},
 };
 use pacsvault_dicom::{
-    correction::applicable_to_instance,
+    edit::{Edit, EditError},
     json::{
         self,
         stream::{
@@ -24,9 +25,10 @@ use pacsvault_dicom::{
         },
     },
     tags,
+    view::StudyView,
 };
 use pacsvault_gateway_net::budget::{self, Reservation};
-use pacsvault_model::catalog::{CommittedVersion, command::Attribute};
+use pacsvault_model::{catalog::{CommittedVersion, command::Attribute}, documents::ISSUER_IS_ASSIGNED};
 use pacsvault_ports::peer::{Class, ErrorCode, RequestError};
 use serde_json::{Map, Value, json, value::RawValue};
 
@@ -36,7 +38,7 @@ use super::{
     url::instance_url,
 };
 use crate::{
-    correction::{MEMORY_PER_METADATA_BYTE, correct_metadata},
+    edited_metadata::{MEMORY_PER_METADATA_BYTE, edit_metadata},
     series_index::Entry,
     unreadable::{Omissions, instance_name},
 };
@@ -55,7 +57,7 @@ const MEMORY_PER_PARSED_BYTE: u64 = 48;
 pub fn array(
     state: WebState,
     instances: Vec<CommittedVersion>,
-    correction: Vec<Attribute>,
+    view: StudyView,
     base: String,
     omissions: Omissions,
 ) -> BoxStream<'static, Result<Bytes, RequestError>> {
@@ -82,7 +84,7 @@ pub fn array(
     let array = JsonArray {
         state,
         entries: Some(entries),
-        correction,
+        view,
         base,
         omissions,
         is_empty: true,
@@ -100,12 +102,14 @@ pub fn array(
 /// Fails if memory is exhausted.
 pub async fn select(
     entry: &Entry,
+    edit: Option<&Edit>,
     names: &BTreeSet<String>,
     bulk_data_url: &str,
 ) -> Result<(Map<String, Value>, Reservation), RequestError> {
     let text = entry.metadata.get();
     let mut memory = budget::reserve(MEMORY_PER_METADATA_BYTE * text.len() as u64).await?;
-    let mut members: BTreeMap<String, &RawValue> = serde_json::from_str(text).unwrap_or_default();
+    let text = edited(text, edit)?;
+    let mut members: BTreeMap<String, &RawValue> = serde_json::from_str(&text).unwrap_or_default();
     members.retain(|name, member| names.contains(name) && split_template(member.get()).len() == 1);
     let parsed_bytes = |member: &&RawValue| {
         MEMORY_PER_PARSED_BYTE * member.get().len() as u64
@@ -122,13 +126,27 @@ pub async fn select(
     Ok((members.into_iter().filter_map(parse).collect(), memory))
 }
 
+/// Applies `edit`, if there is one, to the metadata in `stored`.
+fn edited<'a>(stored: &'a str, edit: Option<&Edit>) -> Result<Cow<'a, str>, RequestError> {
+    let Some(edit) = edit else {
+        return Ok(stored.into());
+    };
+    edit_metadata(stored, edit).map(Cow::from).ok_or_else(|| {
+        RequestError::new(
+            Class::Reject,
+            ErrorCode::Rejected,
+            EditError::Malformed.to_string(),
+        )
+    })
+}
+
 type IndexedInstance = (CommittedVersion, Result<Entry, RequestError>);
 
 struct JsonArray {
     state: WebState,
     /// The remaining instances, or `None` after the closing bracket.
     entries: Option<BoxStream<'static, Result<IndexedInstance, RequestError>>>,
-    correction: Vec<Attribute>,
+    view: StudyView,
     base: String,
     omissions: Omissions,
     is_empty: bool,
@@ -178,16 +196,14 @@ impl JsonArray {
             from_catalog = catalog_metadata(version);
             &from_catalog
         };
-        let correction = applicable_to_instance(version.attributes(), &self.correction);
         let mut memory = Reservation::empty();
-        let mut corrected = None;
-        if !correction.is_empty() {
+        let edit = self.view.edit(version);
+        if edit.is_some() {
             memory
                 .grow_to(MEMORY_PER_METADATA_BYTE * stored.len() as u64)
                 .await?;
-            corrected = correct_metadata(stored, &correction);
         }
-        let template = corrected.as_deref().unwrap_or(stored);
+        let template = &*edited(stored, edit.as_ref())?;
         let url = format!("{}/bulkdata", instance_url(&self.base, version));
         let mut prefix = if self.is_empty { "[" } else { "," };
         let mut pieces: Vec<Chunks> = Vec::new();
@@ -215,8 +231,11 @@ impl JsonArray {
 /// Returns the metadata of an instance whose data set cannot be converted.
 fn catalog_metadata(version: &CommittedVersion) -> String {
     // Group 0002 is File Meta Information, which does not belong in a data set.
-    let is_included =
-        |attribute: &&Attribute| attribute.tag >> 16 != 2 && !attribute.value.is_empty();
+    let is_included = |attribute: &&Attribute| {
+        attribute.tag >> 16 != 2
+            && attribute.tag != ISSUER_IS_ASSIGNED
+            && !attribute.value.is_empty()
+    };
     let attributes = version.attributes().iter().filter(is_included);
     let mut members: Map<String, Value> = attributes.map(json::attribute).collect();
     members.insert(

@@ -10,16 +10,15 @@ use axum::{
 };
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, future, stream};
+use pacsvault_client::outgoing::edit_file;
 use pacsvault_dicom::{
-    Patient,
-    correction::{applicable_to_instance, correct},
-    part10::FileMeta,
-    tags, transfer_syntax,
+    Patient, edit::Edit, part10::FileMeta, tags, transfer_syntax, view::StudyView,
 };
-use pacsvault_gateway_net::budget::Exhausted;
+use pacsvault_gateway_net::budget::{Exhausted, Reservation};
 use pacsvault_model::{
-    catalog::{CommittedVersion, command::Attribute},
+    catalog::CommittedVersion,
     ids::{ObjectKey, StudyItem, Uid},
+    wire::{encode_framed, v1},
 };
 use pacsvault_ports::peer::{Class, ErrorCode, ListScope, RequestError};
 
@@ -36,7 +35,6 @@ use super::{
 };
 use crate::{
     convert::{self, ConvertError},
-    correction::correct_file,
     gateway::attribute_value,
     index_entry::ENTRY_FORMAT_VERSION,
     listing,
@@ -138,11 +136,12 @@ pub fn conversion_failed(reason: ConvertError) -> HttpError {
     )
 }
 
-/// Returns the current versions of the instances that a URL identifies. The result is never empty.
+/// Returns the current versions of the visible instances that a URL identifies, and the view of their
+/// study. The list is never empty.
 pub async fn resolve_instances(
     state: &WebState,
     path: &HashMap<String, String>,
-) -> Result<Vec<CommittedVersion>, HttpError> {
+) -> Result<(Vec<CommittedVersion>, StudyView), HttpError> {
     let uid = |name: &str| {
         let uid = path.get(name).map(|text| text.parse::<Uid>()).transpose();
         uid.map_err(|error| {
@@ -157,39 +156,25 @@ pub async fn resolve_instances(
     let study = uid("study")?.ok_or_else(|| {
         HttpError::new(StatusCode::BAD_REQUEST, "the URL has no Study Instance UID")
     })?;
-    let scope = match (uid("series")?, uid("instance")?) {
+    let mut instances = match (uid("series")?, uid("instance")?) {
         (Some(series), Some(instance)) => {
-            let key = ObjectKey::in_study(tenant, study, StudyItem::Instance { series, instance });
-            return Ok(vec![client.lookup(&key, None).await?]);
+            let item = StudyItem::Instance { series, instance };
+            let key = ObjectKey::in_study(tenant.clone(), study.clone(), item);
+            vec![client.lookup(&key, None).await?]
         }
-        (Some(series), None) => ListScope::Series(study, series),
-        _ => ListScope::Study(study),
+        (Some(series), None) => {
+            listing::instances(client, &tenant, ListScope::Series(study.clone(), series)).await?
+        }
+        _ => listing::instances(client, &tenant, ListScope::Study(study.clone())).await?,
     };
-    let instances = listing::instances(client, &tenant, scope).await?;
+    let view = listing::apply_view(client, &tenant, &study, &mut instances).await?;
     if instances.is_empty() {
-        Err(HttpError::new(
+        return Err(HttpError::new(
             StatusCode::NOT_FOUND,
-            "no instances found for this study or series",
-        ))
-    } else {
-        Ok(instances)
+            "no instances found at this URL; they do not exist, or have been rejected",
+        ));
     }
-}
-
-/// Returns the correction of the study that an instance belongs to.
-pub async fn study_correction(
-    state: &WebState,
-    version: &CommittedVersion,
-) -> Result<Vec<Attribute>, RequestError> {
-    match version.commit.key.study() {
-        Some(study) => {
-            state
-                .gateway
-                .correction(&version.commit.key.tenant, study)
-                .await
-        }
-        None => Ok(Vec::new()),
-    }
+    Ok((instances, view))
 }
 
 /// Adds a warning if the response contains instances of more than one patient. This happens when
@@ -204,12 +189,10 @@ fn warn_on_patient_mismatch(mut response: Response, is_mismatched: bool) -> Resp
     response
 }
 
-fn has_patient_mismatch(instances: &[CommittedVersion], correction: &[Attribute]) -> bool {
-    let mut patients = instances.iter().filter_map(|version| {
-        let mut attributes = version.attributes().to_vec();
-        correct(&mut attributes, correction);
-        Patient::from_attributes(&attributes)
-    });
+fn has_patient_mismatch(instances: &[CommittedVersion], view: &StudyView) -> bool {
+    let mut patients = instances
+        .iter()
+        .filter_map(|version| Patient::from_attributes(&view.attributes(version.attributes())));
     patients
         .next()
         .is_some_and(|first| patients.any(|other| first.differs_from(&other)))
@@ -250,19 +233,24 @@ fn select_media<'a>(
         .or_else(|| candidates().find(|media| decryptable().any(|version| suits(media, version))))
 }
 
-/// Opens an instance as a response part, with `correction` applied. It is transcoded if
+/// Opens an instance as a response part, with `edit` applied. It is transcoded if
 /// `target_syntax` differs from the stored transfer syntax.
 async fn instance_part(
     state: WebState,
     version: CommittedVersion,
     base: String,
     target_syntax: Option<String>,
-    correction: Vec<Attribute>,
+    edit: Option<Edit>,
 ) -> Result<Part, HttpError> {
     let stored_syntax = attribute_value(version.attributes(), tags::TRANSFER_SYNTAX_UID).to_owned();
     let location = instance_url(&base, &version);
     let reader = state.gateway.client.get(version_query(&version)).await?;
-    let file = correct_file(reader.map_err(io::Error::other).boxed(), &correction).await;
+    let file = edit_file(
+        reader.map_err(io::Error::other).boxed(),
+        edit,
+        Reservation::empty(),
+    )
+    .await;
     let file = file.map_err(|error| match error.downcast::<Exhausted>() {
         Ok(exhausted) => exhausted.into(),
         Err(error) => match error.downcast::<RequestError>() {
@@ -318,7 +306,7 @@ pub fn readable_parts(
     instances: Vec<CommittedVersion>,
     base: String,
     syntax: SyntaxChoice,
-    correction: Vec<Attribute>,
+    view: StudyView,
     omissions: Omissions,
 ) -> stream::BoxStream<'static, Result<(CommittedVersion, Part), HttpError>> {
     let is_transcoded = |version: &CommittedVersion| syntax.target(version).is_some();
@@ -337,7 +325,7 @@ pub fn readable_parts(
             version.clone(),
             base.clone(),
             syntax.target(&version),
-            applicable_to_instance(version.attributes(), &correction),
+            view.edit(&version),
         );
         async move { (version, part.await) }
     };
@@ -430,7 +418,7 @@ pub async fn instances_handler(
              /metadata for JSON",
         ));
     }
-    let mut instances = resolve_instances(&state, &path).await?;
+    let (mut instances, view) = resolve_instances(&state, &path).await?;
     if instances.len() > 1 {
         media_ranges.retain(|media| media.is_multipart() && media.accepts(DICOM_MEDIA_TYPE));
         if media_ranges.is_empty() {
@@ -443,23 +431,22 @@ pub async fn instances_handler(
     let media = select_media(&media_ranges, &instances)
         .ok_or_else(|| not_acceptable(NO_ACCEPTABLE_SYNTAX))?;
     let syntax = SyntaxChoice::of(media);
-    let correction = study_correction(&state, &instances[0]).await?;
     let base = base_url(&headers);
     if let ([version], DICOM_MEDIA_TYPE) = (instances.as_slice(), media.media_type.as_str()) {
-        let correction = applicable_to_instance(version.attributes(), &correction);
+        let edit = view.edit(version);
         let target_syntax = syntax.target(version);
-        if correction.is_empty() && target_syntax.is_none() {
+        if edit.is_none() && target_syntax.is_none() {
             let file = Content::stored_file(&state, version);
             return file.single_part_response(&headers, DICOM_MEDIA_TYPE).await;
         }
-        let part = instance_part(state, version.clone(), base, target_syntax, correction).await?;
+        let part = instance_part(state, version.clone(), base, target_syntax, edit).await?;
         return Ok((
             [(header::CONTENT_TYPE, part.content_type)],
             Body::from_stream(part.content),
         )
             .into_response());
     }
-    let is_mismatched = has_patient_mismatch(&instances, &correction);
+    let is_mismatched = has_patient_mismatch(&instances, &view);
     // Failures that are known in advance come first, so that the headers can declare them.
     if let SyntaxChoice::Named(syntax) = &syntax {
         instances.sort_by_key(|version| can_provide(version, syntax));
@@ -467,14 +454,7 @@ pub async fn instances_handler(
     unreadable::move_undecryptable_to_front(&mut instances);
     let instance_count = instances.len();
     let omissions = Omissions::default();
-    let parts = readable_parts(
-        state,
-        instances,
-        base,
-        syntax,
-        correction,
-        omissions.clone(),
-    );
+    let parts = readable_parts(state, instances, base, syntax, view, omissions.clone());
     let last_part = stream::once(future::ready(omissions.clone()))
         .filter_map(|omissions| future::ready(aborting_part(&omissions).map(Ok)));
     let mut parts = parts.map_ok(|(_, part)| part).fuse();
@@ -519,16 +499,10 @@ pub async fn metadata_handler(
             "metadata is available only as application/dicom+json",
         ));
     }
-    let mut instances = resolve_instances(&state, &path).await?;
-    let correction = study_correction(&state, &instances[0]).await?;
+    let (mut instances, view) = resolve_instances(&state, &path).await?;
     let mut hasher = blake3::Hasher::new();
     hasher.update(&ENTRY_FORMAT_VERSION.to_be_bytes());
-    for attribute in &correction {
-        hasher
-            .update(&attribute.tag.to_be_bytes())
-            .update(attribute.value.as_bytes())
-            .update(&[0]);
-    }
+    hasher.update(&encode_framed(&v1::StudyView::from(&view)));
     for version in &instances {
         hasher.update(content_write_id(version).as_bytes());
     }
@@ -541,12 +515,12 @@ pub async fn metadata_handler(
     if path.contains_key("instance") {
         state.gateway.index.entry(&instances[0]).await?;
     }
-    let is_mismatched = has_patient_mismatch(&instances, &correction);
+    let is_mismatched = has_patient_mismatch(&instances, &view);
     unreadable::move_undecryptable_to_front(&mut instances);
     let instance_count = instances.len();
     let omissions = Omissions::default();
     let base = base_url(&headers);
-    let mut pieces = metadata::array(state, instances, correction, base, omissions.clone());
+    let mut pieces = metadata::array(state, instances, view, base, omissions.clone());
     // Await the first piece, so that its failure can be reported as an HTTP status.
     let first = pieces.try_next().await?;
     let abort = stream::once(future::ready(omissions.clone()))
@@ -568,7 +542,7 @@ pub async fn representative_instance(
     state: &WebState,
     path: &HashMap<String, String>,
 ) -> Result<CommittedVersion, HttpError> {
-    let mut instances = resolve_instances(state, path).await?;
+    let (mut instances, _) = resolve_instances(state, path).await?;
     // The middle of a series usually shows the most anatomy.
     Ok(instances.swap_remove(instances.len() / 2))
 }

@@ -161,7 +161,11 @@ async fn read_extra_attributes(
         let version = gateway.client.lookup(&key, None).await?;
         let bulk_data_url = format!("{}/bulkdata", instance_url(base, &version));
         let entry = gateway.index.entry(&version).await?;
-        metadata::select(&entry, &names, &bulk_data_url).await
+        let Some(study) = key.study() else {
+            return Ok((Map::new(), Reservation::empty()));
+        };
+        let view = listing::study_view(&gateway.client, &key.tenant, study).await?;
+        metadata::select(&entry, view.edit(&version).as_ref(), &names, &bulk_data_url).await
     };
     match select.await {
         Ok((selected, memory)) => {

@@ -26,10 +26,10 @@ use axum::{
     routing::{get, post},
 };
 use futures::{StreamExt, TryStreamExt, future::OptionFuture, stream};
-use pacsvault_dicom::{correction::correct, json as dicom_json};
+use pacsvault_dicom::{json as dicom_json, view::StudyView};
 use pacsvault_gateway_net::limiter::AdmissionHandle;
 use pacsvault_model::{
-    catalog::{CommittedVersion, command::Attribute, shares::SECRET_PREFIX},
+    catalog::{CommittedVersion, shares::SECRET_PREFIX},
     ids::{Date, ObjectScope, Uid, WallMillis},
     wire::v1,
 };
@@ -214,19 +214,20 @@ async fn link_status() -> StatusCode {
     StatusCode::NO_CONTENT
 }
 
-/// Returns the shared instances in key order, and the correction of their study.
+/// Returns the shared instances in key order, and the view of their study.
 async fn shared_instances(
     state: &WebState,
     study: &Uid,
-) -> Result<(Vec<CommittedVersion>, Vec<Attribute>), HttpError> {
+) -> Result<(Vec<CommittedVersion>, StudyView), HttpError> {
     let gateway = &state.gateway;
     let tenant = state.gateway.config().default_peer.tenant.clone();
     let scope = ListScope::Study(study.clone());
-    let instances = crate::listing::instances(&gateway.client, &tenant, scope).await?;
+    let mut instances = crate::listing::instances(&gateway.client, &tenant, scope).await?;
+    let view = crate::listing::apply_view(&gateway.client, &tenant, study, &mut instances).await?;
     if instances.is_empty() {
         return Err(invalid_link());
     }
-    Ok((instances, gateway.correction(&tenant, study).await?))
+    Ok((instances, view))
 }
 
 /// Returns the creator and expiry of the link, and a summary of each series. The attributes of a
@@ -235,10 +236,9 @@ async fn study_summary(
     State(state): State<WebState>,
     Extension(active_share): Extension<ActiveShare>,
 ) -> Result<Response, HttpError> {
-    let (instances, correction) = shared_instances(&state, &active_share.study).await?;
+    let (instances, view) = shared_instances(&state, &active_share.study).await?;
     let describe_series = |series: &[CommittedVersion]| {
-        let mut attributes = series[0].attributes().to_vec();
-        correct(&mut attributes, &correction);
+        let attributes = view.attributes(series[0].attributes());
         let attributes: Map<String, Value> = attributes.iter().map(dicom_json::attribute).collect();
         json!({"uid": series[0].commit.key.series().map(Uid::as_str), "images": series.len(), "attributes": attributes})
     };
@@ -307,9 +307,9 @@ async fn archive_response(
     state: WebState,
     active_share: ActiveShare,
 ) -> Result<Response, HttpError> {
-    let (instances, correction) = shared_instances(&state, &active_share.study).await?;
+    let (instances, view) = shared_instances(&state, &active_share.study).await?;
     let client = state.gateway.client.clone();
-    let files = download::files(state, instances, correction);
+    let files = download::files(state, instances, view);
     let revalidate = move || {
         let client = client.clone();
         async move {

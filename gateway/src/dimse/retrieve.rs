@@ -19,14 +19,15 @@ use std::{
 
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream, stream::BoxStream};
+use pacsvault_client::outgoing::edit_file;
 use pacsvault_coordinator::GetQuery;
 use pacsvault_dicom::{
     Patient,
-    correction::{applicable_to_instance, correct},
     dataset::DataSet,
     part10::locate_data_set,
     tags,
     transfer_syntax::{EXPLICIT_LITTLE, has_native_pixel_data},
+    view::StudyView,
 };
 use pacsvault_gateway_net::{
     budget::{self, Reservation},
@@ -50,7 +51,6 @@ use super::{
 use crate::{
     config::Peer,
     convert,
-    correction::correct_file,
     gateway::{Gateway, attribute_value, search_request},
     listing,
     validation::UID_BYTES_MAX,
@@ -67,7 +67,7 @@ const UNIQUE_KEYS: [(FindLevel, u32); 4] = [
 pub(crate) const STORE_TIMEOUT: Duration = Duration::from_secs(120);
 /// The number of instances that are read concurrently ahead of sending.
 const PREFETCH_INSTANCES: usize = 3;
-/// The number of studies whose corrections are looked up concurrently.
+/// The number of studies whose views are looked up concurrently.
 const LOOKUP_CONCURRENCY: usize = 16;
 /// The minimum interval between the pending responses that report progress after a sub-operation.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
@@ -296,7 +296,7 @@ impl RetrieveService {
         }
     }
 
-    /// Returns the instances that a request for their study would select with the patient keys in
+    /// Returns the visible instances that a request for their study would select with the patient keys in
     /// `filters`.
     async fn restrict_to_patient(
         &self,
@@ -306,9 +306,6 @@ impl RetrieveService {
         let patient_keys = filters
             .iter()
             .filter(|key| matches!(key.tag, tags::PATIENT_ID | tags::ISSUER_OF_PATIENT_ID));
-        if patient_keys.clone().next().is_none() {
-            return Ok(versions);
-        }
         let mut instances_by_study: BTreeMap<Uid, Vec<CommittedVersion>> = BTreeMap::new();
         for version in versions {
             if let Some(study) = version.commit.key.study().cloned() {
@@ -318,6 +315,11 @@ impl RetrieveService {
         let mut selected = Vec::new();
         for (study, mut instances) in instances_by_study {
             let mut keys: Vec<Attribute> = patient_keys.clone().cloned().collect();
+            if keys.is_empty() {
+                self.retain_patients(&mut instances, &study, &[]).await?;
+                selected.extend(instances);
+                continue;
+            }
             keys.push(Attribute {
                 tag: tags::STUDY_INSTANCE_UID,
                 value: study.to_string(),
@@ -331,7 +333,8 @@ impl RetrieveService {
         Ok(selected)
     }
 
-    /// Removes the instances of `study` that belong to none of `patients`.
+    /// Removes the instances of `study` that are hidden. Unless `patients` is empty, also removes those
+    /// that belong to none of them.
     async fn retain_patients(
         &self,
         instances: &mut Vec<CommittedVersion>,
@@ -347,17 +350,9 @@ impl RetrieveService {
                         .any(|requested| !requested.differs_from(&patient))
                 })
         };
-        if !instances
-            .iter()
-            .all(|version| matches_patient(version.attributes()))
-        {
-            let correction = self.gateway.correction(&self.peer.tenant, study).await?;
-            instances.retain(|version| {
-                let mut attributes = version.attributes().to_vec();
-                correct(&mut attributes, &correction);
-                matches_patient(&attributes)
-            });
-        }
+        let client = &self.gateway.client;
+        let view = listing::apply_view(client, &self.peer.tenant, study, instances).await?;
+        instances.retain(|version| matches_patient(&view.attributes(version.attributes())));
         Ok(())
     }
 
@@ -534,35 +529,35 @@ impl RetrieveService {
         counts: &mut SuboperationCounts,
     ) -> io::Result<Vec<CommittedVersion>> {
         let client = &self.gateway.client;
-        let corrections = &with_keepalive(request, counts, self.corrections(&versions)).await?;
+        let views = &with_keepalive(request, counts, self.views(&versions)).await?;
         let transcodes = versions
             .iter()
             .any(|version| sender.must_transcode(version));
         let prefetched = stream::iter(versions).map(|version| async move {
-            let correction = version
+            let view = version
                 .commit
                 .key
                 .study()
-                .and_then(|study| corrections.get(study));
+                .and_then(|study| views.get(study));
             let file = async {
                 if request.is_cancelled() || !sender.association.is_open() {
                     return Err(io::Error::other("the sub-operation was not attempted"));
                 }
-                let correction = correction
-                    .ok_or_else(|| io::Error::other("the object is not a DICOM instance"))?;
-                let correction = correction
+                let view =
+                    view.ok_or_else(|| io::Error::other("the object is not a DICOM instance"))?;
+                let view = view
                     .as_ref()
                     .map_err(|error| io::Error::other(error.clone()))?;
+                if view.hides(&version) {
+                    return Err(io::Error::other("the instance has been rejected"));
+                }
                 let query = GetQuery {
                     version: Some(version.version),
                     ..GetQuery::whole(version.key())
                 };
                 let reader = client.get(query).await.map_err(io::Error::other)?;
-                let file = correct_file(
-                    reader.map_err(io::Error::other).boxed(),
-                    &applicable_to_instance(version.attributes(), correction),
-                )
-                .await?;
+                let stored = reader.map_err(io::Error::other).boxed();
+                let file = edit_file(stored, view.edit(&version), Reservation::empty()).await?;
                 let size_bytes = version.commit.size_bytes;
                 let mut memory = Reservation::empty();
                 let can_buffer = size_bytes <= BUFFERED_INSTANCE_BYTES_MAX
@@ -619,11 +614,11 @@ impl RetrieveService {
         Ok(remaining)
     }
 
-    /// Looks up the correction of each study that `instances` belong to.
-    async fn corrections(
+    /// Looks up the view of each study that `instances` belong to.
+    async fn views(
         &self,
         instances: &[CommittedVersion],
-    ) -> BTreeMap<Uid, Result<Vec<Attribute>, RequestError>> {
+    ) -> BTreeMap<Uid, Result<StudyView, RequestError>> {
         let studies: BTreeSet<Uid> = instances
             .iter()
             .filter_map(|version| version.commit.key.study().cloned())
@@ -631,7 +626,7 @@ impl RetrieveService {
         let lookup = |study: Uid| async move {
             (
                 study.clone(),
-                self.gateway.correction(&self.peer.tenant, &study).await,
+                listing::study_view(&self.gateway.client, &self.peer.tenant, &study).await,
             )
         };
         stream::iter(studies)

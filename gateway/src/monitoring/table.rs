@@ -51,11 +51,6 @@ pub const METRICS: &[(&str, &[&str], &str)] = &[
         "DICOM instances received again with the same SOP Instance UID but different content.",
     ),
     (
-        "pacsvault_gateway_patient_mismatch_studies_total",
-        &[],
-        "Studies found to contain instances of more than one patient.",
-    ),
-    (
         "pacsvault_gateway_commitment_report_failures_total",
         &[],
         "Failed attempts to deliver a Storage Commitment report. The gateway retries them.",

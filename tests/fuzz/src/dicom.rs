@@ -8,12 +8,14 @@ use flate2::{
     write::{DeflateEncoder, GzEncoder},
 };
 use futures::{StreamExt, TryStreamExt, stream};
+use pacsvault_client::outgoing::{Unlimited, edit_file};
 use pacsvault_dicom::{
     Encoding,
     charset::{self, Charset},
     codestream::{self, Format},
     dataset::DataSet,
     dicomdir::{Directory, DirectoryEntry, RECORDS_BYTES_MAX, RecordType},
+    edit::{Edit, Reason},
     excerpt::excerpt,
     json,
     parser::{completeness::CompletenessCheck, strict},
@@ -24,15 +26,15 @@ use pacsvault_dicom::{
 };
 use pacsvault_gateway::{
     convert,
-    correction::{correct_file, correct_metadata},
     dimse::{
         command::{Command, field, status},
         commitment,
         identifier::RequestKeys,
     },
+    edited_metadata::edit_metadata,
     series_index::{self, EntryBuilder},
 };
-use pacsvault_model::catalog::command::Attribute;
+use pacsvault_model::{catalog::command::Attribute, ids::WallMillis};
 use pacsvault_ports::peer::FindLevel;
 
 use crate::{block_on, pieces, to_seeds};
@@ -199,17 +201,24 @@ pub fn conversion_limits(input: &[u8]) -> bool {
     convert::fuzzing::plan(parts.next().unwrap_or_default(), &attributes)
 }
 
-fn correction() -> [Attribute; 1] {
-    [Attribute {
-        tag: tags::PATIENT_NAME,
-        value: "M\u{fc}ller^\u{5c71}\u{7530}".to_owned(),
-    }]
+fn reassignment() -> Edit {
+    Edit {
+        values: vec![Attribute {
+            tag: tags::PATIENT_NAME,
+            value: "M\u{fc}ller^\u{5c71}\u{7530}".to_owned(),
+        }],
+        replaces_patient: true,
+        new_uids: [("1.2".to_owned(), "2.25.1".to_owned())].into(),
+        reason: Reason::Correct,
+        time: WallMillis(0),
+        withholds_original_values: false,
+    }
 }
 
 pub fn corrected_file(input: &[u8]) -> bool {
     let file = stream::iter([Ok(Bytes::copy_from_slice(input))]).boxed();
     block_on(async {
-        let corrected = correct_file(file, &correction()).await?;
+        let corrected = edit_file(file, Some(reassignment()), Unlimited).await?;
         corrected.try_collect::<Vec<Bytes>>().await
     })
     .is_ok()
@@ -353,7 +362,7 @@ pub fn metadata_seeds() -> Vec<Vec<u8>> {
 
 /// Parses the DICOM JSON of a series index, which any writer of the tenant can store.
 pub fn metadata_json(input: &[u8]) -> bool {
-    correct_metadata(&String::from_utf8_lossy(input), &correction()).is_some()
+    edit_metadata(&String::from_utf8_lossy(input), &reassignment()).is_some()
 }
 
 pub fn codestream_seeds() -> Vec<Vec<u8>> {

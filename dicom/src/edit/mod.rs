@@ -1,13 +1,19 @@
-//! Applies the changes that [`crate::view`] has computed to a data set, and documents them in the
+//! Applies the changes that [`crate::view`] has computed to a file, and documents them in the
 //! Original Attributes Sequence (`SPEC: PS3.3 §C.12.1.1.9`).
 
+mod elements;
+mod file;
+
+use std::collections::BTreeMap;
+
+pub use file::FileEditor;
 use pacsvault_model::{
     catalog::command::Attribute,
     ids::{Date, WallMillis},
 };
 
 use crate::{
-    dataset::{DataSet, Element, Value},
+    dataset::{DataSet, Element},
     patient::DEMOGRAPHIC_TAGS,
     tags,
 };
@@ -69,10 +75,14 @@ impl Reason {
 /// The changes that turn a stored instance into the instance that other systems receive.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Edit {
-    /// The new values of top-level attributes.
+    /// The new values of top-level attributes. If they include the SOP Instance UID, they must also
+    /// include the SOP Class UID, because the File Meta Information is then written again.
     pub values: Vec<Attribute>,
     /// Whether all attributes that describe the patient are removed before `values` are set.
     pub replaces_patient: bool,
+    /// Replacements for the UIDs in all other attributes, at any depth. They keep the references
+    /// between instances intact when the instances are copied with new UIDs.
+    pub new_uids: BTreeMap<String, String>,
     pub reason: Reason,
     /// The time of the modification. It does not depend on the time of the request, so repeated
     /// requests return the same bytes.
@@ -124,21 +134,11 @@ impl Edit {
         values.map(|(tag, value)| Attribute { tag, value })
     }
 
-    /// Applies the edit to the top-level `data_set` of an instance.
-    pub fn apply(&self, data_set: &mut DataSet) {
-        let added = self.added_values();
-        let charset = data_set.prepare_for_text(&added);
-        let (mut original, kept): (Vec<Element>, Vec<Element>) =
-            std::mem::take(&mut data_set.elements)
-                .into_iter()
-                .partition(|element| self.affects(element.tag));
-        data_set.elements = kept;
-        if self.withholds_original_values {
-            original.clear();
-        }
-        let mut modified = DataSet { elements: original };
-        for Attribute { tag, value } in &added {
-            data_set.push_text(*tag, value, &charset);
+    /// Returns the new item of the Original Attributes Sequence, given the removed elements.
+    fn original_attributes(&self, removed: Vec<Element>) -> DataSet {
+        let mut modified = DataSet::default();
+        if !self.withholds_original_values {
+            modified.elements = removed;
         }
         // An attribute that was absent is recorded with an empty value.
         for Attribute { tag, .. } in &self.values {
@@ -151,71 +151,21 @@ impl Edit {
         for Attribute { tag, value } in self.provenance() {
             item.push_text(tag, &value, "");
         }
-        let mut items = Vec::new();
-        data_set.elements.retain_mut(|element| {
-            if element.tag != tags::ORIGINAL_ATTRIBUTES_SEQUENCE {
-                return true;
-            }
-            if let Value::Items(earlier) = &mut element.value {
-                items.append(earlier);
-            }
-            false
-        });
-        items.push(item);
-        data_set.push_items(tags::ORIGINAL_ATTRIBUTES_SEQUENCE, items);
+        item
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::correction::tests::attribute_list;
-
-    const PATIENT_ADDRESS: u32 = 0x0010_1040;
-
-    fn reassigned(withholds_original_values: bool) -> DataSet {
-        let mut data_set = DataSet::default();
-        data_set.push_text(tags::SPECIFIC_CHARACTER_SET, "ISO_IR 100", "");
-        data_set.push_text(tags::MODALITY, "CT", "");
-        data_set.push_text(tags::PATIENT_ID, "1", "");
-        data_set.push_text(PATIENT_ADDRESS, "Köln", "ISO_IR 100");
-        let edit = Edit {
-            values: attribute_list(&[(tags::PATIENT_NAME, "山田^太郎"), (tags::PATIENT_ID, "2")]),
-            replaces_patient: true,
-            reason: Reason::Correct,
-            time: WallMillis(1_700_000_000_000),
-            withholds_original_values,
-        };
-        edit.apply(&mut data_set);
-        data_set
-    }
-
-    fn modified_attributes(data_set: &DataSet) -> &DataSet {
-        &data_set.items(tags::ORIGINAL_ATTRIBUTES_SEQUENCE)[0]
-            .items(tags::MODIFIED_ATTRIBUTES_SEQUENCE)[0]
-    }
-
-    #[test]
-    fn replaced_values_move_to_the_original_attributes_sequence() {
-        let data_set = reassigned(false);
-        assert_eq!(data_set.ascii(tags::PATIENT_NAME), "山田^太郎");
-        assert_eq!(data_set.ascii(tags::MODALITY), "CT");
-        assert!(data_set.get(PATIENT_ADDRESS).is_none());
-        let item = &data_set.items(tags::ORIGINAL_ATTRIBUTES_SEQUENCE)[0];
-        assert_eq!(
-            item.ascii(tags::ATTRIBUTE_MODIFICATION_DATE_TIME),
-            "20231114221320+0000"
-        );
-        let modified = modified_attributes(&data_set);
-        assert_eq!(modified.ascii(tags::PATIENT_ID), "1");
-        assert_eq!(modified.ascii(PATIENT_ADDRESS), "Köln");
-    }
-
-    #[test]
-    fn withheld_values_appear_nowhere() {
-        let data_set = reassigned(true);
-        let modified = modified_attributes(&data_set);
-        assert_eq!(modified.ascii(tags::PATIENT_ID), "");
-        assert!(modified.get(PATIENT_ADDRESS).is_none());
-    }
+/// The reason why an [`Edit`] cannot be applied to a file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum EditError {
+    #[error(
+        "cannot apply the patient and study corrections: the stored instance is malformed; use \
+         `pacsvault study get --original` to retrieve the file as stored"
+    )]
+    Malformed,
+    #[error(
+        "cannot apply the patient and study corrections: an attribute that must be changed is too \
+         large; use `pacsvault study get --original` to retrieve the file as stored"
+    )]
+    TooLarge,
 }
