@@ -224,8 +224,9 @@ impl DifferencePages<'_> {
                         .restore
                         .client
                         .corrections()
-                        .current(&key.tenant, study)
-                        .await?;
+                        .history(study)
+                        .await?
+                        .pop();
                     let is_corrected =
                         correction.is_some_and(|record| !corrected_attributes(&record).is_empty());
                     return Ok(is_corrected.then_some(Change::Corrected));
