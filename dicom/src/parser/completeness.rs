@@ -278,10 +278,15 @@ impl ElementWalker {
         let &[_, _, _, _, first, second, _, _, ..] = &self.header[..] else {
             return None;
         };
+        // Some writers use implicit VR for part of an explicit data set, and others write VRs such
+        // as `??`. Two printable characters are far more likely to be a VR than part of a length.
+        let has_vr = [first, second]
+            .iter()
+            .all(|byte| (b' '..=b'~').contains(byte));
         let encoding = match self.unknown_vr_depth {
             Some(_) => Encoding::IMPLICIT_LITTLE,
             None => Encoding {
-                explicit: self.encoding.explicit && vr::is_well_formed([first, second]),
+                explicit: self.encoding.explicit && has_vr,
                 ..self.encoding
             },
         };
