@@ -63,6 +63,7 @@ pub async fn run(context: &Context, command: Hold) -> Result<(), Failure> {
                             scope: scope.clone(),
                             name: name.clone(),
                             reason,
+                            patient: String::new(),
                         })
                         .await?;
                 }

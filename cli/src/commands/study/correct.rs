@@ -9,7 +9,10 @@ use pacsvault_dicom::{
     correction::{is_correctable, parse_target_patients, set_target_patients},
     keyword, lookup_searchable_by_name,
 };
-use pacsvault_model::catalog::{CommittedVersion, command::Attribute};
+use pacsvault_model::{
+    catalog::{CommittedVersion, command::Attribute},
+    wire::v1,
+};
 use pacsvault_ports::peer::ErrorCode;
 use serde_json::{Map, Value, json};
 
@@ -226,29 +229,24 @@ pub async fn correct(context: &Context, args: Correct) -> Result<(), Failure> {
 /// Reassigns all studies of one patient to another patient, or reverts such a merge.
 pub async fn merge(context: &Context, args: Merge) -> Result<(), Failure> {
     let client = context.connect()?;
-    let changed_count = if args.undo {
-        client
-            .corrections()
-            .unmerge(&args.from, &args.into)
-            .await?
-            .len()
+    let change = if args.undo {
+        v1::change_patient_request::Change::UnmergeFrom(args.into.clone())
     } else {
-        let merged = client.corrections().merge(&args.from, &args.into).await?;
-        if !merged.skipped.is_empty() {
-            let skipped: Vec<&str> = merged.skipped.iter().map(|study| study.as_str()).collect();
-            let text = format!(
-                "cannot merge all studies ({} merged); these studies were skipped because they \
-                 also contain instances of another patient: {}",
-                merged.studies.len(),
-                skipped.join(" ")
-            );
-            return Err(Failure::new(ErrorCode::InvalidArgument, text).with_hint(
-                "correct each skipped study with `pacsvault study correct STUDY \
-                 --original-patient ID ATTRIBUTE=VALUE...`",
-            ));
-        }
-        merged.studies.len()
+        v1::change_patient_request::Change::MergeInto(args.into.clone())
     };
+    let tenant = &client.config().tenant;
+    let request = v1::ChangePatientRequest {
+        tenant: tenant.to_string(),
+        patient: args.from.clone(),
+        change: Some(change),
+        ..v1::ChangePatientRequest::default()
+    };
+    let response = client.patients().change(request).await?;
+    let patient = client
+        .patients()
+        .describe(tenant, &response.patient)
+        .await?;
+    let changed_count = patient.studies.len();
     context.out.print(&PatientMerge {
         from: &args.from,
         into: &args.into,
