@@ -10,6 +10,7 @@ use crate::{
     bench::Bench,
     browse::{Find, Ls, Status},
     cluster::Cluster,
+    conflict::Conflict,
     dev,
     examples::examples,
     keys::Key,
@@ -179,9 +180,16 @@ pub enum Data {
     /// tenant.
     #[command(subcommand)]
     Object(Object),
-    /// Merge or erase patients, and report who accessed their data
+    /// Show, merge, update or erase patients, and report who accessed their data
     #[command(subcommand)]
     Patient(Patient),
+    /// Review studies whose patient may be wrong
+    ///
+    /// A conflict is evidence of two people under one identity, of one image under two identities,
+    /// or of an erased study that was stored again. It closes automatically when its cause has been
+    /// corrected.
+    #[command(subcommand)]
+    Conflict(Conflict),
     /// List S3 buckets
     #[command(subcommand)]
     Bucket(Bucket),

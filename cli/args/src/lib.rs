@@ -18,6 +18,7 @@ mod bench;
 mod browse;
 mod cluster;
 mod command;
+mod conflict;
 pub mod dev;
 mod examples;
 pub mod help;
@@ -46,13 +47,14 @@ pub use self::{
     browse::{AsOf, Find, Ls, ResultLevel, Status},
     cluster::{Cluster, EvictionWebhook, Membership, Plan, WhatIf},
     command::{Cli, Command, Common, Data, Global, Operations, Protection, Security, Tools},
+    conflict::Conflict,
     keys::{Key, KeyBackup, Provider},
     node::{Node, Remove, Volume},
     object::{Bucket, Object, ObjectDelete, ObjectStat, Receipt, Verify},
-    patient::{ErasureWait, Merge, Patient},
+    patient::{ErasureWait, Merge, Patient, PatientChange, PatientUpdate},
     pki::Pki,
     repair::{Profile, Repair, Scrub, ScrubCommand},
     requests::{Drain, Get, Restore, Target, Undrain},
-    study::{Correct, Study, StudyGenerate},
+    study::{Correct, InstanceSelection, ReasonCode, Study, StudyGenerate},
     values::SiteNodes,
 };

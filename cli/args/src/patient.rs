@@ -9,22 +9,57 @@ use crate::{examples::examples, values::parse_bounded_duration};
 
 #[derive(Debug, Subcommand)]
 pub enum Patient {
-    /// Move all studies of one patient ID to another
+    /// Show a patient's identifiers, demographics, studies and legal holds
     ///
-    /// Each study receives a correction with the name, ID, issuer, birth date and sex of the target
-    /// patient, which `pacsvault study correct UID` shows. If another study arrives under the old
-    /// ID later, run the command again.
+    /// A patient is identified by a Patient ID and its issuer. Write ID@ISSUER, or ID@ for a patient
+    /// without an issuer. The ID alone is sufficient if only one issuer uses it.
     #[command(after_help = examples(&[
-        ("Merge a temporary ID into the permanent one", "pacsvault patient merge TEMP-17 4711"),
-        ("Undo that merge", "pacsvault patient merge TEMP-17 4711 --undo"),
+        ("Show a patient", "pacsvault patient show 4711"),
+        ("List the studies of the patient of one issuer", "pacsvault patient show 4711@NORTH --json | jq -r '.studies[].study'"),
+    ]))]
+    Show {
+        /// Patient ID, or ID@ISSUER
+        #[arg(value_name = "PATIENT")]
+        patient: String,
+    },
+    /// Merge two IDs of the same person
+    ///
+    /// A merge is a standing rule. All present and future studies of the source patient are
+    /// presented with the ID, issuer, name, birth date and sex of the target patient. Legal holds,
+    /// erasures and access reports then cover the studies of both. Stored files are not modified.
+    ///
+    /// Neither patient needs to have studies. A patient ID that several issuers or several people
+    /// use is rejected.
+    #[command(after_help = examples(&[
+        ("Compare the two patients", "pacsvault patient merge TEMP-17 4711"),
+        ("Merge a temporary ID into the permanent one", "pacsvault patient merge TEMP-17 4711 --yes"),
+        (
+            "Merge into a patient who has no studies yet",
+            "pacsvault patient merge TEMP-17 4711 'PatientName=Doe^Jane' PatientBirthDate=19700131 --yes",
+        ),
+        ("Undo a merge", "pacsvault patient merge TEMP-17 4711 --undo --yes"),
     ]))]
     Merge(Merge),
+    /// Update a patient's name, birth date or sex
+    ///
+    /// An update is a standing rule that applies to all present and future studies of the patient.
+    /// Stored files are not modified. If a study belongs to another person, use `pacsvault study
+    /// correct` instead.
+    #[command(after_help = examples(&[
+        ("Change a name", "pacsvault patient update 4711 'PatientName=Roe^Jane' --reason marriage --yes"),
+        ("Undo all updates", "pacsvault patient update 4711 --undo --yes"),
+    ]))]
+    Update(PatientUpdate),
     /// Permanently erase a patient's studies (GDPR Article 17)
     ///
     /// The command deletes and purges the studies, removes their encryption keys from the catalog,
     /// and then verifies that they can no longer be read. This cannot be undone. Studies under a
     /// legal hold or within their retention period are not erased, and neither are studies that
     /// also contain another patient's data.
+    ///
+    /// `--patient` includes all patients that have been merged with that patient, and also erases
+    /// their merges and updates. A patient ID that several issuers or several people use is
+    /// rejected. If an erased study is stored again, it appears in `pacsvault conflict list`.
     ///
     /// The erasure is then in progress until every node has removed the data from its disks. By
     /// default, the nodes start to do so after 12 minutes. Backups and offline media are not
@@ -66,6 +101,8 @@ pub enum Patient {
         wait: ErasureWait,
     },
     /// Report who accessed a patient's studies, when and why
+    ///
+    /// The report includes the studies of all patients that have been merged with this patient.
     #[command(after_help = examples(&[("Report on one patient", "pacsvault patient access-report --patient 4711")]))]
     AccessReport {
         /// Patient ID. Write ID@ISSUER to specify the issuer
@@ -86,13 +123,49 @@ pub struct ErasureWait {
 
 #[derive(Debug, Args)]
 pub struct Merge {
-    /// Patient ID that the studies have now
+    /// Patient whose ID is no longer used, as ID or ID@ISSUER
     #[arg(value_name = "SOURCE")]
     pub from: String,
-    /// Patient ID to move the studies to
+    /// Surviving patient, as ID or ID@ISSUER
     #[arg(value_name = "TARGET")]
     pub into: String,
-    /// Undo an earlier merge, returning the studies that came from SOURCE
+    /// PatientName, PatientBirthDate or PatientSex for the studies of SOURCE [default: the values
+    /// in the latest study of TARGET]
+    #[arg(value_name = "ATTRIBUTE=VALUE", conflicts_with = "undo")]
+    pub values: Vec<String>,
+    /// Undo an earlier merge of SOURCE into TARGET
     #[arg(long)]
     pub undo: bool,
+    #[command(flatten)]
+    pub confirmation: PatientChange,
+}
+
+#[derive(Debug, Args)]
+pub struct PatientUpdate {
+    /// Patient ID, or ID@ISSUER
+    #[arg(value_name = "PATIENT")]
+    pub patient: String,
+    /// New PatientName, PatientBirthDate or PatientSex. An empty value clears the attribute
+    #[arg(
+        value_name = "ATTRIBUTE=VALUE",
+        required_unless_present = "undo",
+        conflicts_with = "undo"
+    )]
+    pub values: Vec<String>,
+    /// Undo all updates of the patient
+    #[arg(long)]
+    pub undo: bool,
+    #[command(flatten)]
+    pub confirmation: PatientChange,
+}
+
+/// The options of the commands that change a patient.
+#[derive(Debug, Args)]
+pub struct PatientChange {
+    /// Reason, which is stored encrypted
+    #[arg(long, value_name = "TEXT")]
+    pub reason: Option<String>,
+    /// Make the change. Without this flag, the command only shows the patients
+    #[arg(long)]
+    pub yes: bool,
 }

@@ -17,7 +17,7 @@ pub struct ScopeSelection {
     /// Studies or buckets
     #[arg(value_name = "UID|@BUCKET")]
     pub names: Vec<String>,
-    /// Select the studies that this patient has now. Write ID@ISSUER to specify the issuer
+    /// Select this patient and all merged patients. Write ID@ISSUER to specify the issuer
     #[arg(long, value_name = "ID")]
     pub patient: Option<String>,
     /// Select the whole tenant
@@ -171,12 +171,19 @@ pub enum Retention {
 #[derive(Debug, Subcommand)]
 pub enum Hold {
     /// List the tenant's legal holds
+    ///
+    /// A hold on a patient has one row for the tenant that is marked `ON PATIENT`, and one row for
+    /// each study of the patient.
     #[command(after_help = examples(&[("List the holds", "pacsvault hold list")]))]
     List,
-    /// Place a legal hold on studies, buckets or the whole tenant
+    /// Place a legal hold on a patient, studies, buckets or the whole tenant
     ///
     /// Data under a hold cannot be deleted, purged from the trash or erased until the hold is
     /// released.
+    ///
+    /// With `--patient`, the hold also covers the studies that the patient gains later: new studies,
+    /// and those that a merge or a correction assigns to the patient. To hold a patient who has no
+    /// studies yet, write ID@ISSUER, or ID@ for a patient without an issuer.
     #[command(after_help = examples(&[
         ("Place a hold on a study", "pacsvault hold place case-17 1.2.840.1 --reason 'court order of May 3'"),
         (

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use clap::{Args, Subcommand};
+use clap::{Args, Subcommand, ValueEnum};
 use pacsvault_model::ids::{ProfileName, Uid, WallMillis};
 use pacsvault_transfer::upload;
 
@@ -97,13 +97,20 @@ pub enum Study {
     Restore(StudyRestore),
     /// Correct patient or study attributes, or list earlier corrections
     ///
-    /// Stored files are not modified. A correction applies immediately to searches and to
-    /// everything that the DICOM gateway sends, including instances that arrive later. `pacsvault
-    /// study get` still returns the files as they were received.
+    /// Stored files are not modified. A correction applies immediately to searches and to all
+    /// instances that the archive sends, including instances that arrive later.
+    ///
+    /// Changing PatientID or IssuerOfPatientID assigns the study to another patient, and removes all
+    /// attributes of the original patient. If the archive has studies of the new patient, the name,
+    /// birth date and sex are copied from them, and any values that you specify must agree.
     #[command(after_help = examples(&[
         ("List the corrections of a study", "pacsvault study correct 1.2.840.1"),
         (
-            "Assign a study to another patient",
+            "Assign a study to a patient who has other studies",
+            "pacsvault study correct 1.2.840.1 PatientID=4711 --reason 'wrong worklist entry'",
+        ),
+        (
+            "Assign a study to a new patient",
             "pacsvault study correct 1.2.840.1 PatientID=4711 'PatientName=Doe^Jane' \\\n  \
              PatientBirthDate=19700131 PatientSex=F --reason 'wrong patient selected at the modality'",
         ),
@@ -111,6 +118,80 @@ pub enum Study {
         ("Undo all corrections", "pacsvault study correct 1.2.840.1 --revert-to 0 --reason 'made in error'"),
     ]))]
     Correct(Correct),
+    /// Hide a study, series or instances from other systems
+    ///
+    /// This command has the same effect as an IHE IOCM rejection note. Nothing is deleted, so legal
+    /// holds and retention rules do not prevent it. Without `--series`, `--instance` or `--patient`,
+    /// all instances that the study has now are rejected.
+    #[command(after_help = examples(&[
+        (
+            "Reject a series with motion artifacts",
+            "pacsvault study reject 1.2.840.1 --series 1.2.840.1.3 --reason-code quality --yes",
+        ),
+        ("Show what a rejection would hide", "pacsvault study reject 1.2.840.1 --reason-code patient-safety"),
+    ]))]
+    Reject {
+        #[command(flatten)]
+        selection: InstanceSelection,
+        /// Reason for the rejection
+        #[arg(long, value_name = "CODE")]
+        reason_code: ReasonCode,
+        /// Reject the instances. Without this flag, the command only lists them
+        #[arg(long)]
+        yes: bool,
+    },
+    /// Make rejected instances visible again, or undo a move or a split
+    ///
+    /// If an instance was rejected because it was moved to another study, its copy in that study is
+    /// rejected. Selecting a rejection note reinstates all instances that the note has rejected. The
+    /// note itself stays hidden.
+    #[command(after_help = examples(&[
+        ("List the rejected instances of a study", "pacsvault study reinstate 1.2.840.1"),
+        ("Reinstate one series", "pacsvault study reinstate 1.2.840.1 --series 1.2.840.1.3 --yes"),
+    ]))]
+    Reinstate {
+        #[command(flatten)]
+        selection: InstanceSelection,
+        /// Reinstate the instances. Without this flag, the command only lists them
+        #[arg(long)]
+        yes: bool,
+    },
+    /// Move series or instances to another study
+    ///
+    /// The instances are copied with new UIDs and with the patient and study attributes of the
+    /// target study. After all copies are durable, the originals are rejected. If the command is
+    /// interrupted, run it again. To undo a move, reinstate the originals with `pacsvault study
+    /// reinstate`.
+    #[command(after_help = examples(&[
+        ("Show what would be moved", "pacsvault study move 1.2.840.1 1.2.840.2 --series 1.2.840.1.3"),
+        ("Move the series", "pacsvault study move 1.2.840.1 1.2.840.2 --series 1.2.840.1.3 --yes"),
+    ]))]
+    Move {
+        #[command(flatten)]
+        selection: InstanceSelection,
+        /// Study Instance UID of the study that receives the instances
+        #[arg(value_name = "TARGET", value_parser = parse_study)]
+        target: Uid,
+        /// Move the instances. Without this flag, the command only shows the plan
+        #[arg(long)]
+        yes: bool,
+    },
+    /// Move series, or the instances of one patient, to a new study
+    ///
+    /// The instances are copied with new UIDs, and keep their patient and study attributes. After
+    /// all copies are durable, the originals are rejected. If the command is interrupted, run it
+    /// again. To undo a split, reinstate the originals with `pacsvault study reinstate`.
+    #[command(after_help = examples(&[
+        ("Separate the second patient of a study", "pacsvault study split 1.2.840.1 --patient 4712 --yes"),
+        ("Give one series its own study", "pacsvault study split 1.2.840.1 --series 1.2.840.1.3 --yes"),
+    ]))]
+    Split {
+        #[command(flatten)]
+        selection: InstanceSelection,
+        /// Split the study. Without this flag, the command only shows the plan
+        #[arg(long)]
+        yes: bool,
+    },
     /// Show a study's chain of custody from the audit log
     #[command(after_help = examples(&[
         ("Show who stored, read, changed or deleted a study", "pacsvault study history 1.2.840.1"),
@@ -284,6 +365,36 @@ pub struct Correct {
     /// Return to the values after correction number N, or to the original values if N is 0
     #[arg(long, value_name = "N", conflicts_with = "values")]
     pub revert_to: Option<u32>,
+}
+
+/// The instances of a study that a command applies to.
+#[derive(Debug, Args)]
+pub struct InstanceSelection {
+    /// Study Instance UID
+    #[arg(value_name = "UID", value_parser = parse_study)]
+    pub study: Uid,
+    /// Select only this series. Can be repeated
+    #[arg(long, value_name = "UID")]
+    pub series: Vec<Uid>,
+    /// Select only the instance with this SOP Instance UID. Can be repeated
+    #[arg(long = "instance", value_name = "UID")]
+    pub instances: Vec<Uid>,
+    /// Select only the instances of this patient. Write ID@ISSUER to specify the issuer
+    #[arg(long, value_name = "ID")]
+    pub patient: Option<String>,
+}
+
+/// The reasons of the IHE Imaging Object Change Management profile.
+#[derive(Debug, Clone, Copy, ValueEnum)]
+pub enum ReasonCode {
+    /// The images are not diagnostic. They stay hidden if they are stored again
+    Quality,
+    /// The images could harm a patient. They cannot be stored again
+    PatientSafety,
+    /// The images belong to another patient or order. They cannot be stored again
+    IncorrectWorklistEntry,
+    /// The sender no longer retains the images. They become visible if they are stored again
+    RetentionExpired,
 }
 
 #[derive(Debug, Args)]

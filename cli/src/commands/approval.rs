@@ -2,7 +2,13 @@
 
 use pacsvault_cli_args::access::Approval;
 use pacsvault_model::{
-    catalog::{Command, access::differences, approval, command::GovernanceCommand},
+    catalog::{
+        Command,
+        access::differences,
+        approval,
+        command::GovernanceCommand,
+        identity::{IdentityChange, IdentityCommand},
+    },
     ids::Digest,
     wire::v1,
 };
@@ -128,6 +134,11 @@ fn describe_command(command: &Command, policy: &v1::Policy) -> Vec<String> {
             }
             GovernanceCommand::Purge(scope) => format!("empty the trash of {scope}"),
             GovernanceCommand::Erase(scope) => format!("erase {scope}"),
+            GovernanceCommand::Identity(IdentityCommand {
+                kind: IdentityChange::ForgetPatient(_),
+                ..
+            }) => "erase the merges and updates of a patient whose studies have been erased"
+                .to_owned(),
             GovernanceCommand::Expunge(expunge) => format!(
                 "permanently remove {} v{}, overriding retention ({})",
                 expunge.key, expunge.version, expunge.reason

@@ -1,14 +1,18 @@
 //! The `hold` commands, which manage legal holds.
 
-use pacsvault_cli_args::retention::Hold;
+use pacsvault_cli_args::retention::{Hold, ScopeSelection};
+use pacsvault_client::Client;
 use pacsvault_model::{
     catalog::{Command, command::GovernanceCommand},
     wire::v1,
 };
+use pacsvault_ports::peer::ErrorCode;
 use serde_json::{Value, json};
 
 use super::shared::{
-    destructive::execute_or_request_approval, retention_status::fetch_selected_statuses,
+    destructive::execute_or_request_approval,
+    patient::with_patients,
+    retention_status::{fetch_patient_statuses, fetch_selected_statuses},
 };
 use crate::{
     context::Context,
@@ -17,7 +21,7 @@ use crate::{
 };
 
 /// The fields of [`hold_json`] that a table of legal holds shows.
-pub const HOLD_FIELDS: [&str; 4] = ["name", "scope", "placed_by", "placed_at"];
+pub const HOLD_FIELDS: [&str; 5] = ["name", "scope", "placed_by", "placed_at", "on_patient"];
 
 pub fn hold_json(hold: &v1::HoldRecord) -> Value {
     json!({
@@ -25,6 +29,7 @@ pub fn hold_json(hold: &v1::HoldRecord) -> Value {
         "scope": hold.scope,
         "placed_by": hold.placed_by,
         "placed_at": time_text(hold.since_millis),
+        "on_patient": hold.is_on_patient,
     })
 }
 
@@ -49,30 +54,15 @@ pub async fn run(context: &Context, command: Hold) -> Result<(), Failure> {
             reason,
             dry_run,
         } => {
-            let tenant_scope = selection.all.then(|| client.config().tenant.to_string());
-            let statuses = fetch_selected_statuses(&client, selection).await?;
-            let scopes = statuses
-                .into_iter()
-                .map(|status| status.scope)
-                .chain(tenant_scope);
-            for scope in scopes {
-                if !dry_run {
-                    let reason = reason.clone().unwrap_or_default();
-                    client
-                        .call(v1::PlaceHoldRequest {
-                            scope: scope.clone(),
-                            name: name.clone(),
-                            reason,
-                            patient: String::new(),
-                        })
-                        .await?;
-                }
-                out.print(&HoldPlaced {
-                    name: &name,
-                    scope: &scope,
-                    dry_run,
-                });
-            }
+            let request = v1::PlaceHoldRequest {
+                name,
+                reason: reason.unwrap_or_default(),
+                ..v1::PlaceHoldRequest::default()
+            };
+            return match selection.patient {
+                Some(patient) => hold_patient(context, &client, request, patient, dry_run).await,
+                None => hold_scopes(context, &client, request, selection, dry_run).await,
+            };
         }
         Hold::Release { name, yes } => {
             let mut holds = client.governance().overview().await?.holds;
@@ -105,24 +95,103 @@ pub async fn run(context: &Context, command: Hold) -> Result<(), Failure> {
     Ok(())
 }
 
+/// Places the hold in `request` on each selected study or bucket, or on the tenant.
+async fn hold_scopes(
+    context: &Context,
+    client: &Client,
+    request: v1::PlaceHoldRequest,
+    selection: ScopeSelection,
+    dry_run: bool,
+) -> Result<(), Failure> {
+    let tenant_scope = selection.all.then(|| client.config().tenant.to_string());
+    let statuses = fetch_selected_statuses(client, selection).await?;
+    let scopes = statuses.into_iter().map(|status| status.scope);
+    for scope in scopes.chain(tenant_scope) {
+        let request = v1::PlaceHoldRequest {
+            scope,
+            ..request.clone()
+        };
+        if !dry_run {
+            client.call(request.clone()).await?;
+        }
+        context.out.print(&HoldPlaced {
+            request: &request,
+            dry_run,
+        });
+    }
+    Ok(())
+}
+
+/// Places the hold in `request` on a patient, and lists the studies that it covers now.
+async fn hold_patient(
+    context: &Context,
+    client: &Client,
+    request: v1::PlaceHoldRequest,
+    patient: String,
+    dry_run: bool,
+) -> Result<(), Failure> {
+    let statuses = match fetch_patient_statuses(client, patient.clone()).await {
+        // A patient who has no studies yet can be held, but only with an explicit issuer.
+        Err(failure) if failure.code == ErrorCode::NotFound && patient.contains('@') => Vec::new(),
+        Err(failure) if failure.code == ErrorCode::NotFound => {
+            return Err(failure.with_hint(
+                "to hold the future studies of a patient who has none yet, specify ID@ISSUER, or \
+                 ID@ for a patient without an issuer",
+            ));
+        }
+        result => result?,
+    };
+    let request = v1::PlaceHoldRequest {
+        scope: client.config().tenant.to_string(),
+        patient,
+        ..request
+    };
+    if !dry_run {
+        client.call(request.clone()).await?;
+    }
+    let out = context.out;
+    let to_row = |status: &v1::RetentionStatus| {
+        with_patients(json!({"study": status.scope}), &status.patients, out.json)
+    };
+    print_records(out, &["study", "patients"], statuses.iter().map(to_row));
+    out.print(&HoldPlaced {
+        request: &request,
+        dry_run,
+    });
+    Ok(())
+}
+
 /// A legal hold that was placed, or that a dry run would place.
 struct HoldPlaced<'a> {
-    name: &'a str,
-    scope: &'a str,
+    request: &'a v1::PlaceHoldRequest,
     dry_run: bool,
 }
 
 impl Report for HoldPlaced<'_> {
     fn json(&self) -> Value {
-        json!({"name": self.name, "scope": self.scope, "done": !self.dry_run})
+        json!({
+            "name": self.request.name,
+            "scope": self.request.scope,
+            "on_patient": !self.request.patient.is_empty(),
+            "done": !self.dry_run,
+        })
     }
 
     fn text(&self) -> String {
+        let v1::PlaceHoldRequest {
+            name,
+            scope,
+            patient,
+            ..
+        } = self.request;
         let verb = if self.dry_run {
             "Would place"
         } else {
             "Placed"
         };
-        format!("{verb} legal hold {} on {}", self.name, self.scope)
+        if patient.is_empty() {
+            return format!("{verb} legal hold {name} on {scope}");
+        }
+        format!("\n{verb} legal hold {name} on all present and future studies of patient {patient}")
     }
 }

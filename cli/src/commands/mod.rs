@@ -13,6 +13,7 @@ mod bench;
 mod bucket;
 mod cluster;
 mod completion;
+mod conflict;
 mod dev;
 mod explain;
 mod expunge;
@@ -75,6 +76,7 @@ async fn run_data(context: &Context, command: Data) -> Result<(), Failure> {
         Data::Study(command) => study::run(context, command).await,
         Data::Object(command) => object::run(context, command).await,
         Data::Patient(command) => patient::run(context, command).await,
+        Data::Conflict(command) => conflict::run(context, command).await,
         Data::Bucket(command) => bucket::run(context, command).await,
         Data::Share(command) => share::run(context, command).await,
         Data::Receipt(command) => receipt::run(context, command).await,

@@ -9,6 +9,7 @@ use super::{
     expunge, policy,
     shared::{
         destructive::{execute_or_request_approval, study_delete_commands},
+        patient::with_patients,
         retention_status::retention_request,
     },
 };
@@ -92,16 +93,22 @@ async fn expire(context: &Context, client: &Client, yes: bool) -> Result<(), Fai
             expired.push(status);
         }
     };
+    let request = v1::ExplainRetentionRequest {
+        describe_patients: true,
+        ..retention_request(&client.config().tenant)
+    };
     client
         .governance()
-        .explain_retention(retention_request(&client.config().tenant), collect_expired)
+        .explain_retention(request, collect_expired)
         .await?;
+    let to_row = |status: &v1::RetentionStatus| {
+        let row = json!({"study": status.scope, "objects": status.objects});
+        with_patients(row, &status.patients, context.out.json)
+    };
     print_records(
         context.out,
-        &["study", "objects"],
-        expired
-            .iter()
-            .map(|status| json!({"study": status.scope, "objects": status.objects})),
+        &["study", "patients", "objects"],
+        expired.iter().map(to_row),
     );
     if !yes {
         return report_dry_run(context.out);

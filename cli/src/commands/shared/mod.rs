@@ -5,5 +5,6 @@ pub mod drain;
 pub mod erasure;
 pub mod health;
 pub mod keyring;
+pub mod patient;
 pub mod retention_status;
 pub mod version;

@@ -28,7 +28,8 @@ pub async fn fetch_statuses(
     Ok(statuses)
 }
 
-/// Returns the status of each study of `patient` in the client's tenant.
+/// Returns the status of each study of `patient` in the client's tenant, including the studies of
+/// merged patients.
 pub async fn fetch_patient_statuses(
     client: &Client,
     patient: String,
@@ -41,6 +42,7 @@ pub async fn fetch_patient_statuses(
         client,
         v1::ExplainRetentionRequest {
             patient,
+            describe_patients: true,
             ..retention_request(&client.config().tenant)
         },
     )

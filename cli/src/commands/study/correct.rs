@@ -1,25 +1,26 @@
-//! The `study correct` and `patient merge` commands, which override attributes without modifying
-//! the stored files.
+//! The `study correct` command, which overrides attributes without modifying the stored files.
 
 use std::collections::BTreeSet;
 
-use pacsvault_cli_args::{Correct, Merge};
-use pacsvault_client::correction::{corrected_attributes, reason};
+use pacsvault_admin::identity::correction::CorrectableStudy;
+use pacsvault_cli_args::Correct;
+use pacsvault_client::{
+    Client,
+    correction::{corrected_attributes, reason},
+};
 use pacsvault_dicom::{
+    PatientId,
     correction::{is_correctable, parse_target_patients, set_target_patients},
-    keyword, lookup_searchable_by_name,
+    keyword, patient_label, tags,
 };
-use pacsvault_model::{
-    catalog::{CommittedVersion, command::Attribute},
-    wire::v1,
-};
-use pacsvault_ports::peer::ErrorCode;
+use pacsvault_model::catalog::{CommittedVersion, command::Attribute};
 use serde_json::{Map, Value, json};
 
 use crate::{
+    commands::shared::patient::parse_values,
     context::Context,
     failure::Failure,
-    output::{Listing, Report, Row, eprint_line, time_text},
+    output::{Listing, Row, eprint_line, time_text},
 };
 
 /// Returns the corrected attributes that were active after correction `number`. Number 0 stands for
@@ -50,7 +51,8 @@ fn select_original_patients(
     let selected = if is_unambiguous {
         stored.clone()
     } else {
-        requested.iter().cloned().collect()
+        let resolve = |text: &String| resolve_label(&stored, text);
+        requested.iter().map(resolve).collect()
     };
     if selected.is_empty() || !selected.is_subset(&stored) {
         return Err(Failure::usage(format!(
@@ -73,6 +75,27 @@ fn select_original_patients(
         ));
     }
     Ok(selected)
+}
+
+/// Returns the label in `stored` that `text` names, which is a label, an ID that only one issuer
+/// uses, or the name of a patient without an ID. Returns `text` if there is no such label.
+fn resolve_label(stored: &BTreeSet<String>, text: &str) -> String {
+    let wanted = PatientId::parse(text);
+    let has_same_id = |label: &&String| {
+        let pair = PatientId::parse(label).zip(wanted.as_ref());
+        !text.contains('@') && pair.is_some_and(|(own, wanted)| own.id == wanted.id)
+    };
+    let name = Attribute {
+        tag: tags::PATIENT_NAME,
+        value: text.to_owned(),
+    };
+    let mut candidates = Vec::from_iter(wanted.iter().map(PatientId::to_string));
+    if let [only] = Vec::from_iter(stored.iter().filter(has_same_id))[..] {
+        candidates.push(only.clone());
+    }
+    candidates.push(patient_label(&[name]));
+    let found = candidates.into_iter().find(|label| stored.contains(label));
+    found.unwrap_or_else(|| text.to_owned())
 }
 
 /// One correction of a study.
@@ -168,56 +191,11 @@ pub async fn correct(context: &Context, args: Correct) -> Result<(), Failure> {
             ),
         );
     };
-    let mut attributes = match args.revert_to {
+    let study = CorrectableStudy::load(&client, &args.study).await?;
+    let attributes = match args.revert_to {
         Some(number) => attributes_after(&history, number)?,
-        None if args.values.is_empty() => {
-            return Err(Failure::usage(
-                "specify at least one corrected value, for example PatientID=4711",
-            ));
-        }
-        None => history.last().map(corrected_attributes).unwrap_or_default(),
+        None => new_correction(&client, &study, &args).await?,
     };
-    for term in &args.values {
-        let (name, value) = term.split_once('=').ok_or_else(|| {
-            Failure::usage(format!(
-                "invalid correction {term}: expected ATTRIBUTE=VALUE"
-            ))
-        })?;
-        let tag = lookup_searchable_by_name(name)
-            .map(|attribute| attribute.tag)
-            .filter(|tag| is_correctable(*tag))
-            .ok_or_else(|| {
-                Failure::usage(format!(
-                    "cannot correct {name}: it is not a correctable attribute"
-                ))
-                .with_hint(
-                    "only patient and study attributes can be corrected, such as PatientName, \
-                     PatientID, StudyDate and AccessionNumber",
-                )
-            })?;
-        attributes.retain(|attribute| attribute.tag != tag);
-        attributes.push(Attribute {
-            tag,
-            value: value.to_owned(),
-        });
-    }
-    let patients = client.corrections().original_patients(&args.study).await?;
-    if patients.is_empty() {
-        return Err(Failure::new(
-            ErrorCode::NotFound,
-            format!(
-                "cannot correct study {}: it has no DICOM instances",
-                args.study
-            ),
-        ));
-    }
-    if args.revert_to.is_none() {
-        let previous = parse_target_patients(&attributes).unwrap_or_default();
-        set_target_patients(
-            &mut attributes,
-            select_original_patients(patients, &previous, &args.original_patients)?,
-        );
-    }
     client
         .corrections()
         .correct(&args.study, attributes, reason_text)
@@ -226,69 +204,37 @@ pub async fn correct(context: &Context, args: Correct) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Reassigns all studies of one patient to another patient, or reverts such a merge.
-pub async fn merge(context: &Context, args: Merge) -> Result<(), Failure> {
-    let client = context.connect()?;
-    let change = if args.undo {
-        v1::change_patient_request::Change::UnmergeFrom(args.into.clone())
-    } else {
-        v1::change_patient_request::Change::MergeInto(args.into.clone())
-    };
-    let tenant = &client.config().tenant;
-    let request = v1::ChangePatientRequest {
-        tenant: tenant.to_string(),
-        patient: args.from.clone(),
-        change: Some(change),
-        ..v1::ChangePatientRequest::default()
-    };
-    let response = client.patients().change(request).await?;
-    let patient = client
-        .patients()
-        .describe(tenant, &response.patient)
-        .await?;
-    let changed_count = patient.studies.len();
-    context.out.print(&PatientMerge {
-        from: &args.from,
-        into: &args.into,
-        undone: args.undo,
-        studies: changed_count,
-    });
-    Ok(())
-}
-
-/// The result of merging two patients, or of reverting a merge.
-struct PatientMerge<'a> {
-    from: &'a str,
-    into: &'a str,
-    undone: bool,
-    studies: usize,
-}
-
-impl Report for PatientMerge<'_> {
-    fn json(&self) -> Value {
-        json!({"from": self.from, "into": self.into, "undone": self.undone, "studies": self.studies})
+/// Returns the current correction of `study` with the values in `args` added.
+async fn new_correction(
+    client: &Client,
+    study: &CorrectableStudy,
+    args: &Correct,
+) -> Result<Vec<Attribute>, Failure> {
+    let values = parse_values(
+        &args.values,
+        is_correctable,
+        "only patient and study attributes can be corrected, such as PatientName, PatientID, \
+         StudyDate and AccessionNumber",
+    )?;
+    if values.is_empty() {
+        return Err(Failure::usage(
+            "specify at least one corrected value, for example PatientID=4711",
+        ));
     }
-
-    fn text(&self) -> String {
-        let Self {
-            from,
-            into,
-            undone,
-            studies,
-        } = *self;
-        match (studies, undone) {
-            (0, false) => format!("No studies found for patient ID {from}."),
-            (0, true) => {
-                format!("Patient {into} has no studies that were merged from patient {from}.")
-            }
-            (_, false) => {
-                format!("Merged patient {from} into patient {into}. Studies updated: {studies}.")
-            }
-            (_, true) => {
-                format!("Reverted the merge of patient {from}. Studies updated: {studies}.")
-            }
-        }
+    let patients = select_original_patients(
+        study.original_patients(),
+        &study.corrected_patients(),
+        &args.original_patients,
+    )?;
+    let mut correction = study.correction_with(client, &patients, &values).await?;
+    if correction.removes_name {
+        eprint_line(
+            "warning: the correction leaves the study without a patient name; to add the \
+             demographics, correct PatientName, PatientBirthDate and PatientSex",
+        );
     }
+    set_target_patients(&mut correction.attributes, patients);
+    Ok(correction.attributes)
 }
 
 #[cfg(test)]
@@ -314,6 +260,11 @@ mod tests {
             [select("A", "", ""), select("A B", "A", "A")],
             [Some(id_set("A")), Some(id_set("A"))]
         );
+        assert_eq!(
+            select("A@North B @Doe", "", "A B@ Doe"),
+            Some(id_set("A@North B @Doe"))
+        );
+        assert_eq!(select("A@North A@South", "", "A"), None);
         assert_eq!(
             [
                 select("A B", "", ""),

@@ -10,9 +10,11 @@ use crate::{
 
 /// Actions that write one record for each object version, so that one operation on a study can
 /// write hundreds of records.
-const PER_VERSION_ACTIONS: [&str; 10] = [
+const PER_VERSION_ACTIONS: [&str; 12] = [
     "store",
     "correct",
+    "reject",
+    "reinstate",
     "delete",
     "restore",
     "purge",
@@ -50,12 +52,15 @@ pub async fn run(context: &Context, study: Uid) -> Result<(), Failure> {
             && ["actor", "source", "action", "denied"]
                 .iter()
                 .all(|field| record[field] == next[field])
+            && rejection_cause(record) == rejection_cause(next)
     };
     let rows = records.chunk_by(is_same_group).map(|group| {
         let mut first = group[0].clone();
         if let [_, .., last] = group {
+            let cause = rejection_cause(last).map(|cause| format!("{cause}: "));
             first["detail"] = format!(
-                "{} records, the last at {}",
+                "{}{} records, the last at {}",
+                cause.unwrap_or_default(),
                 group.len(),
                 last["time"].as_str().unwrap_or_default()
             )
@@ -71,4 +76,10 @@ pub async fn run(context: &Context, study: Uid) -> Result<(), Failure> {
         rows,
     );
     Ok(())
+}
+
+/// Returns the reason in the record of a rejection, which follows the UID of the instance.
+fn rejection_cause(record: &Value) -> Option<&str> {
+    let (_, cause) = record["detail"].as_str()?.split_once(' ')?;
+    (record["action"] == "reject").then_some(cause)
 }

@@ -1,8 +1,9 @@
 //! The `study` commands. Most of them call the handler of the corresponding `object` command.
 
-pub mod correct;
+mod correct;
 mod generate;
 mod history;
+mod instances;
 
 use pacsvault_cli_args::{ObjectDelete, Study, Verify};
 
@@ -38,6 +39,18 @@ pub async fn run(context: &Context, command: Study) -> Result<(), Failure> {
         }
         Study::Restore(args) => restore::run(context, args.into()).await,
         Study::Correct(args) => correct::correct(context, args).await,
+        Study::Reject {
+            selection,
+            reason_code,
+            yes,
+        } => instances::reject(context, selection, reason_code, yes).await,
+        Study::Reinstate { selection, yes } => instances::reinstate(context, selection, yes).await,
+        Study::Move {
+            selection,
+            target,
+            yes,
+        } => instances::relocate(context, selection, Some(target), yes).await,
+        Study::Split { selection, yes } => instances::relocate(context, selection, None, yes).await,
         Study::History { study } => history::run(context, study).await,
         Study::SetProfile {
             study,

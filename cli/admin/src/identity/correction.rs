@@ -1,0 +1,277 @@
+//! Computes the correction of a study from the values that a person has entered.
+//!
+//! # Invariants
+//!
+//! - A correction that changes the patient keeps no demographics from an earlier correction, and
+//!   receives those of the target patient's other studies.
+//! - Entered demographics must agree with those studies. This check detects a mistyped Patient ID.
+//! - The issuer is never guessed, because two issuers can use one ID for different people.
+
+use std::collections::BTreeSet;
+
+use pacsvault_client::{
+    Client,
+    dicom::{
+        Demographics, PatientId, attribute_value,
+        correction::{check_value, is_correctable, parse_target_patients},
+        edit::describes_patient,
+        patient_label, tags,
+        view::{StudyView, replace},
+    },
+};
+use pacsvault_model::{catalog::command::Attribute, ids::Uid, wire::v1};
+use pacsvault_ports::peer::{ErrorCode, RequestError};
+
+use super::{demographics_of, not_found, rejected, selection::StudyContents};
+
+const IDENTITY_TAGS: [u32; 2] = [tags::PATIENT_ID, tags::ISSUER_OF_PATIENT_ID];
+
+/// A study that is about to be corrected.
+pub struct CorrectableStudy(StudyContents);
+
+/// The result of [`CorrectableStudy::correction_with`].
+pub struct NewCorrection {
+    /// The attributes to store.
+    pub attributes: Vec<Attribute>,
+    /// Whether the correction leaves the instances without the name that they have now.
+    pub removes_name: bool,
+}
+
+impl CorrectableStudy {
+    /// Reads the instances and the current correction of `study`.
+    ///
+    /// # Errors
+    /// Returns `PV-NOT-FOUND` if the study has no DICOM instances.
+    pub async fn load(client: &Client, study: &Uid) -> Result<Self, RequestError> {
+        let contents = StudyContents::load(client, study).await?;
+        if contents.instances.is_empty() {
+            return Err(not_found(format!(
+                "cannot correct study {study}: it has no DICOM instances"
+            )));
+        }
+        Ok(Self(contents))
+    }
+
+    /// Returns the labels of the patients to whose instances the current correction applies.
+    pub fn corrected_patients(&self) -> BTreeSet<String> {
+        parse_target_patients(&self.0.view.correction).unwrap_or_default()
+    }
+
+    /// Returns the labels of the patients that the stored files name. A patient whose instances
+    /// have all been rejected is omitted, unless the current correction applies to it or the whole
+    /// study has been rejected.
+    pub fn original_patients(&self) -> BTreeSet<String> {
+        let contents = &self.0;
+        let mut instances = contents.instances.iter();
+        let is_rejected = instances.all(|instance| !contents.is_visible(instance));
+        let corrected = self.corrected_patients();
+        let mut labels = BTreeSet::new();
+        for instance in &contents.instances {
+            let label = patient_label(instance.version.attributes());
+            if is_rejected || contents.is_visible(instance) || corrected.contains(&label) {
+                labels.insert(label);
+            }
+        }
+        labels
+    }
+
+    /// Returns the current correction with `values` added, for the instances of `patients`, which
+    /// are among [`CorrectableStudy::original_patients`].
+    ///
+    /// # Errors
+    /// Returns `PV-INVALID-ARGUMENT` for a malformed value, and `PV-AMBIGUOUS-PATIENT` if the values
+    /// do not clearly identify one person.
+    pub async fn correction_with(
+        &self,
+        client: &Client,
+        patients: &BTreeSet<String>,
+        values: &[Attribute],
+    ) -> Result<NewCorrection, RequestError> {
+        for value in values {
+            check_value(value).map_err(|reason| {
+                let message = format!("cannot correct study {}: {reason}", self.0.uid);
+                rejected(ErrorCode::InvalidArgument, message)
+            })?;
+        }
+        let view = &self.0.view;
+        let mut stored = Vec::new();
+        for instance in &self.0.instances {
+            let attributes = instance.version.attributes();
+            if patients.contains(&patient_label(attributes)) {
+                stored.push(attributes);
+            }
+        }
+        let current = Vec::from_iter(
+            stored
+                .iter()
+                .map(|stored| view.corrected_attributes(stored)),
+        );
+        let mut attributes = view.correction.clone();
+        attributes.retain(|attribute| is_correctable(attribute.tag));
+        if current
+            .iter()
+            .any(|current| is_reassignment(current, values))
+        {
+            attributes.retain(|attribute| {
+                IDENTITY_TAGS.contains(&attribute.tag) || !describes_patient(attribute.tag)
+            });
+        }
+        if let Some(target) = new_identity(&current, values)? {
+            let known = known_demographics(client, &target, values).await?;
+            let mut known = known.unwrap_or_default().to_attributes();
+            known.retain(|attribute| !attribute.value.is_empty());
+            overwrite(&mut attributes, &known);
+        }
+        overwrite(&mut attributes, values);
+        let new_view = StudyView {
+            correction: attributes.clone(),
+            ..StudyView::default()
+        };
+        let has_name =
+            |attributes: &[Attribute]| !attribute_value(attributes, tags::PATIENT_NAME).is_empty();
+        let removes_name = stored.iter().zip(&current).any(|(stored, current)| {
+            has_name(current) && !has_name(&new_view.corrected_attributes(stored))
+        });
+        Ok(NewCorrection {
+            attributes,
+            removes_name,
+        })
+    }
+}
+
+/// Replaces or adds `values`. An empty value is kept, because it clears the attribute.
+fn overwrite(attributes: &mut Vec<Attribute>, values: &[Attribute]) {
+    for value in values {
+        attributes.retain(|attribute| attribute.tag != value.tag);
+        attributes.push(value.clone());
+    }
+}
+
+/// Returns whether `values` replace the ID or the issuer in `current`.
+fn is_reassignment(current: &[Attribute], values: &[Attribute]) -> bool {
+    values.iter().any(|value| {
+        let old = attribute_value(current, value.tag);
+        IDENTITY_TAGS.contains(&value.tag)
+            && !old.is_empty()
+            && old != value.value.trim_matches(' ')
+    })
+}
+
+/// Returns the identity that `values` give the instances, or `None` if no identity changes.
+fn new_identity(
+    current: &[Vec<Attribute>],
+    values: &[Attribute],
+) -> Result<Option<PatientId>, RequestError> {
+    let mut identities = BTreeSet::new();
+    let mut is_changed = false;
+    for old in current {
+        let mut new = old.clone();
+        replace(&mut new, values);
+        let identity = PatientId::from_attributes(&new);
+        is_changed |= identity != PatientId::from_attributes(old);
+        identities.insert(identity);
+    }
+    if is_changed && identities.len() > 1 {
+        return Err(rejected(
+            ErrorCode::AmbiguousPatient,
+            "cannot determine the new patient, because the instances have different IDs or \
+             issuers; specify both PatientID and IssuerOfPatientID",
+        ));
+    }
+    Ok(identities.pop_first().flatten().filter(|_| is_changed))
+}
+
+/// Returns the demographics of `target`, or `None` if the archive has no study of that patient.
+async fn known_demographics(
+    client: &Client,
+    target: &PatientId,
+    values: &[Attribute],
+) -> Result<Option<Demographics>, RequestError> {
+    let tenant = &client.config().tenant;
+    let label = target.exact_label();
+    let description = client.patients().describe(tenant, &label).await?;
+    let mut given_tags = values.iter().map(|value| value.tag);
+    let is_issuer_given = given_tags.any(|tag| tag == tags::ISSUER_OF_PATIENT_ID);
+    if !is_known(&description) && !is_issuer_given {
+        let id = label.split('@').next().unwrap_or_default();
+        let is_used_elsewhere = match client.patients().describe(tenant, id).await {
+            Ok(other) => is_known(&other),
+            Err(error) if error.code == ErrorCode::AmbiguousPatient => true,
+            Err(error) => return Err(error),
+        };
+        if is_used_elsewhere {
+            return Err(rejected(
+                ErrorCode::AmbiguousPatient,
+                "cannot determine the new patient: the archive has this patient ID only with \
+                 another issuer than that of the study; specify IssuerOfPatientID",
+            ));
+        }
+    }
+    let known = Vec::from_iter(description.presented.iter().map(demographics_of));
+    choose_demographics(known, &Demographics::from_attributes(values))
+}
+
+fn is_known(description: &v1::PatientDescription) -> bool {
+    !description.studies.is_empty() || !description.history.is_empty()
+}
+
+/// Returns the most complete of the `known` demographics that agree with the `entered` ones.
+fn choose_demographics(
+    mut known: Vec<Demographics>,
+    entered: &Demographics,
+) -> Result<Option<Demographics>, RequestError> {
+    if known.is_empty() {
+        return Ok(None);
+    }
+    known.retain(|candidate| !candidate.conflicts_with(entered));
+    if known.is_empty() {
+        return Err(rejected(
+            ErrorCode::AmbiguousPatient,
+            "cannot assign the study to this patient ID: the ID belongs to a patient with another \
+             name, birth date or sex; check it with `pacsvault patient show`, and change outdated \
+             demographics with `pacsvault patient update`",
+        ));
+    }
+    let has_conflict = known
+        .iter()
+        .any(|left| known.iter().any(|right| left.conflicts_with(right)));
+    if has_conflict {
+        return Err(rejected(
+            ErrorCode::AmbiguousPatient,
+            "cannot determine the demographics of the new patient, because the studies with this \
+             ID disagree; specify PatientName, PatientBirthDate and PatientSex",
+        ));
+    }
+    Ok(known
+        .into_iter()
+        .max_by_key(|known| (known.birth_date.len(), known.name.len(), known.sex.len())))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn person(name: &str, birth_date: &str) -> Demographics {
+        Demographics {
+            name: name.to_owned(),
+            birth_date: birth_date.to_owned(),
+            sex: String::new(),
+        }
+    }
+
+    #[test]
+    fn demographics_are_copied_only_from_one_matching_person() {
+        let jane = person("Doe^Jane", "19800214");
+        let john = person("Roe^John", "19500101");
+        let choose = |known: &[&Demographics], entered_name: &str| {
+            let known = known.iter().copied().cloned().collect();
+            choose_demographics(known, &person(entered_name, "")).ok()
+        };
+        let found = Some(Some(jane.clone()));
+        assert_eq!(choose(&[], "Doe^Jane"), Some(None));
+        assert_eq!(choose(&[&jane, &person("DOE^JANE", "")], ""), found);
+        assert_eq!(choose(&[&jane, &john], "Doe^Jane"), found);
+        assert_eq!(choose(&[&jane, &john], ""), None);
+        assert_eq!(choose(&[&john], "Doe^Jane"), None);
+    }
+}

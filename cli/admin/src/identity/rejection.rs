@@ -1,0 +1,164 @@
+//! Rejects and reinstates the stored instances of a study.
+//!
+//! # Invariants
+//!
+//! Reinstating an instance that was moved first rejects its copies, and the copies of those copies.
+//! An image is therefore not visible under two patients, even if the procedure is interrupted.
+
+use std::collections::BTreeSet;
+
+use pacsvault_client::Client;
+use pacsvault_model::{
+    catalog::identity::{InstanceRejection, REJECTED_INSTANCES_MAX},
+    ids::Uid,
+    wire::v1::RejectionReason,
+};
+use pacsvault_ports::peer::RequestError;
+
+use super::{
+    copies::Copies,
+    selection::{Instance, Selection, SeriesSummary, StudyContents, uids_of},
+};
+
+/// The reason for which a move rejects its originals, and its reversal rejects the copies. It
+/// prevents a modality from storing the instances again.
+pub(super) const MOVED: RejectionReason = RejectionReason::IncorrectWorklistEntry;
+
+/// The instances of one study whose visibility an operation changes.
+struct Change {
+    study: Uid,
+    instances: Vec<Uid>,
+    series: Vec<SeriesSummary>,
+}
+
+impl Change {
+    fn new(contents: &StudyContents, instances: &[Instance]) -> Self {
+        Self {
+            study: contents.uid.clone(),
+            instances: uids_of(instances),
+            series: contents.summarize(instances),
+        }
+    }
+}
+
+/// A planned rejection.
+pub struct Rejection(Change);
+
+impl Rejection {
+    /// Plans the rejection of the selected instances. Instances that are already rejected are
+    /// included, because the new reason can be stronger.
+    ///
+    /// # Errors
+    /// Returns `PV-NOT-FOUND` if a part of the selection matches no instance.
+    pub async fn plan(client: &Client, selection: &Selection) -> Result<Self, RequestError> {
+        let contents = StudyContents::load(client, &selection.study).await?;
+        Ok(Self(Change::new(&contents, &contents.select(selection)?)))
+    }
+
+    /// Returns the instances that are rejected.
+    pub fn series(&self) -> &[SeriesSummary] {
+        &self.0.series
+    }
+
+    /// Rejects the instances, and returns their number.
+    ///
+    /// # Errors
+    /// Requires the `reconciler` or `curator` role.
+    pub async fn execute(
+        &self,
+        client: &Client,
+        reason: RejectionReason,
+    ) -> Result<usize, RequestError> {
+        set_reason(client, &self.0.study, &self.0.instances, reason).await?;
+        Ok(self.0.instances.len())
+    }
+}
+
+/// A planned withdrawal of rejections.
+pub struct Reinstatement {
+    originals: Change,
+    copies: Vec<Change>,
+}
+
+impl Reinstatement {
+    /// Plans the reinstatement of the selected instances. It also discards the copies that an
+    /// interrupted move has made of instances that are still visible.
+    ///
+    /// # Errors
+    /// Returns `PV-NOT-FOUND` if a part of the selection matches no instance.
+    pub async fn plan(client: &Client, selection: &Selection) -> Result<Self, RequestError> {
+        let contents = StudyContents::load(client, &selection.study).await?;
+        let mut selected = contents.select(selection)?;
+        let mut copies = Vec::new();
+        let mut pending = vec![(contents.uid.clone(), uids_of(&selected))];
+        while let Some((study, originals)) = pending.pop() {
+            let found = Copies::find(client, &study, &originals).await?;
+            for target in found.studies.values() {
+                let mut instances = target.instances.clone();
+                instances.retain(|instance| found.by_uid.contains_key(&instance.uid));
+                pending.push((target.uid.clone(), uids_of(&instances)));
+                instances.retain(|instance| target.is_visible(instance));
+                copies.push(Change::new(target, &instances));
+            }
+        }
+        selected.retain(|instance| !contents.is_visible(instance));
+        Ok(Self {
+            originals: Change::new(&contents, &selected),
+            copies,
+        })
+    }
+
+    /// Returns the selected instances that are hidden. They can include rejection notes, which stay
+    /// hidden.
+    pub fn hidden_series(&self) -> &[SeriesSummary] {
+        &self.originals.series
+    }
+
+    /// Returns the visible copies, which are rejected.
+    pub fn copied_series(&self) -> impl Iterator<Item = &SeriesSummary> {
+        self.copies.iter().flat_map(|change| &change.series)
+    }
+
+    /// Rejects the copies and reinstates the originals. Returns the number of instances that have
+    /// become visible.
+    ///
+    /// # Errors
+    /// Requires the `reconciler` or `curator` role. After an error, plan and execute the
+    /// reinstatement again.
+    pub async fn execute(&self, client: &Client) -> Result<usize, RequestError> {
+        for change in &self.copies {
+            set_reason(client, &change.study, &change.instances, MOVED).await?;
+        }
+        let Change {
+            study, instances, ..
+        } = &self.originals;
+        let tenant = &client.config().tenant;
+        let before = client.patients().study_view(tenant, study).await?;
+        set_reason(client, study, instances, RejectionReason::Withdrawn).await?;
+        let after = client.patients().study_view(tenant, study).await?;
+        Ok(before.hidden.difference(&after.hidden).count())
+    }
+}
+
+/// Rejects or reinstates `instances`. The change is atomic for up to [`REJECTED_INSTANCES_MAX`].
+pub(super) async fn set_reason(
+    client: &Client,
+    study: &Uid,
+    instances: &[Uid],
+    reason: RejectionReason,
+) -> Result<(), RequestError> {
+    let distinct = Vec::from_iter(BTreeSet::from_iter(instances.iter().cloned()));
+    for batch in distinct.chunks(REJECTED_INSTANCES_MAX) {
+        let rejection = InstanceRejection {
+            study: study.clone(),
+            reason,
+            note: None,
+            instances: batch.to_vec(),
+        };
+        client
+            .patients()
+            .reject(&client.config().tenant, rejection)
+            .await?;
+    }
+    Ok(())
+}

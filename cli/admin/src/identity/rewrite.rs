@@ -1,0 +1,89 @@
+//! Stores an edited copy of an instance. The content is streamed, and is never written to a local
+//! file.
+
+use std::io;
+
+use bytes::{Bytes, BytesMut};
+use futures::{StreamExt, TryStreamExt, stream};
+use pacsvault_client::{
+    Client, GetQuery, PutHeader, Source,
+    dicom::{self, attribute_value, edit::Edit, part10, tags},
+    outgoing::{FileStream, Unlimited, edit_file},
+};
+use pacsvault_model::{catalog::CommittedVersion, ids::ObjectKey};
+use pacsvault_ports::peer::{ErrorCode, Freshness, RequestError};
+
+use super::rejected;
+
+/// How much of a copy is held in memory. The indexed attributes must be within this part.
+const BUFFERED_BYTES_MAX: usize = 16 << 20;
+
+/// Applies `edits` to `original` in order, and stores the result under `key`. Returns after the copy
+/// is durable.
+pub(super) async fn store_copy(
+    client: &Client,
+    original: &CommittedVersion,
+    edits: Vec<Edit>,
+    key: ObjectKey,
+) -> Result<(), RequestError> {
+    let invalid = |cause: &str| {
+        let message = format!("cannot copy {}: {cause}", original.commit.key);
+        rejected(ErrorCode::InvalidDicom, message)
+    };
+    let to_request_error = |error: io::Error| {
+        error
+            .downcast::<RequestError>()
+            .unwrap_or_else(|error| invalid(&error.to_string()))
+    };
+    let mut file = open(client, original).await?;
+    for edit in edits {
+        file = edit_file(file, Some(edit), Unlimited)
+            .await
+            .map_err(to_request_error)?;
+    }
+    let mut start = BytesMut::new();
+    let mut has_ended = false;
+    while !has_ended && start.len() < BUFFERED_BYTES_MAX {
+        match file.try_next().await.map_err(to_request_error)? {
+            Some(chunk) => start.extend_from_slice(&chunk),
+            None => has_ended = true,
+        }
+    }
+    let start = start.freeze();
+    let (header, content) = if has_ended {
+        let header = dicom::read(&start[..], start.len() as u64).ok();
+        (header, Source::from(start))
+    } else {
+        let header = dicom::read_start(&start);
+        (
+            header,
+            Source::stream(stream::iter([Ok(start)]).chain(file)),
+        )
+    };
+    let header = header
+        .filter(|header| header.key(&key.tenant) == key)
+        .ok_or_else(|| invalid("the instance is malformed, so its UIDs cannot be replaced"))?;
+    let mut put_header = PutHeader::new(key, original.commit.media_type.clone());
+    put_header.attributes = header.attributes;
+    client.put(put_header, &content, &|_| {}).await?;
+    Ok(())
+}
+
+/// Returns the content of `original` as a file with a preamble and File Meta Information. `pacsvault
+/// study put` also stores files that lack them.
+async fn open(client: &Client, original: &CommittedVersion) -> Result<FileStream, RequestError> {
+    let query = GetQuery {
+        version: Some(original.version),
+        freshness: Freshness::AtLeast(original.index),
+        ..GetQuery::whole(original.key())
+    };
+    let mut content = client.get(query).await?;
+    let first = content.try_next().await?.unwrap_or_default();
+    let prefix = part10::missing_prefix(
+        &first,
+        attribute_value(original.attributes(), tags::SOP_CLASS_UID),
+        attribute_value(original.attributes(), tags::SOP_INSTANCE_UID),
+    );
+    let start = stream::iter([Ok(Bytes::from(prefix)), Ok(first)]);
+    Ok(start.chain(content.map_err(io::Error::other)).boxed())
+}

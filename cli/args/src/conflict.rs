@@ -1,0 +1,37 @@
+//! Arguments of `pacsvault conflict`.
+
+use clap::Subcommand;
+use pacsvault_model::catalog::identity::ConflictId;
+
+use crate::examples::examples;
+
+#[derive(Debug, Subcommand)]
+pub enum Conflict {
+    /// List the conflicts that await review
+    #[command(after_help = examples(&[
+        ("List the conflicts", "pacsvault conflict list"),
+        ("Print only their IDs", "pacsvault conflict list --json | jq -r .conflict"),
+    ]))]
+    List,
+    /// Show the studies of a conflict, and how to resolve it
+    #[command(after_help = examples(&[("Review a conflict", "pacsvault conflict show 3fa85f6457174562")]))]
+    Show {
+        /// ID of the conflict, as shown by `pacsvault conflict list`
+        #[arg(value_name = "CONFLICT")]
+        id: ConflictId,
+    },
+    /// Close a conflict because the data is correct
+    ///
+    /// Accepting a conflict changes no study, and cannot be undone. Accept it only if the studies
+    /// belong to one person, because the conflict then no longer prevents a merge or an erasure. New
+    /// evidence opens a new conflict.
+    #[command(after_help = examples(&[("Accept a conflict", "pacsvault conflict accept 3fa85f6457174562 --yes")]))]
+    Accept {
+        /// ID of the conflict, as shown by `pacsvault conflict list`
+        #[arg(value_name = "CONFLICT")]
+        id: ConflictId,
+        /// Close the conflict. Without this flag, the command only shows it
+        #[arg(long)]
+        yes: bool,
+    },
+}

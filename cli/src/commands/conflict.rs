@@ -1,0 +1,214 @@
+//! The `conflict` commands, which review the evidence that the patient of a study may be wrong.
+
+use pacsvault_cli_args::Conflict;
+use pacsvault_client::Client;
+use pacsvault_model::{
+    catalog::identity::{ConflictId, conflict_kind_name},
+    wire::v1::{self, ConflictKind},
+};
+use pacsvault_ports::peer::ErrorCode;
+use serde_json::{Value, json};
+
+use super::shared::patient::{with_patient, with_patients};
+use crate::{
+    context::Context,
+    failure::Failure,
+    output::{Output, eprint_line, print_records, report_done, report_dry_run, time_text},
+};
+
+/// What a type of conflict means, and how to resolve it.
+struct Advice {
+    meaning: &'static str,
+    /// Each possible cause, and the command that corrects it.
+    remedies: &'static [(&'static str, &'static str)],
+}
+
+pub async fn run(context: &Context, command: Conflict) -> Result<(), Failure> {
+    let client = context.connect()?;
+    let tenant = &client.config().tenant;
+    let out = context.out;
+    match command {
+        Conflict::List => {
+            let mut conflicts = client.patients().conflicts(tenant).await?;
+            conflicts.sort_by_key(|conflict| conflict.since_millis);
+            print_records(
+                out,
+                &["conflict", "kind", "since", "studies", "patients"],
+                conflicts.iter().map(|conflict| list_row(out, conflict)),
+            );
+            if !out.json && !conflicts.is_empty() {
+                eprint_line("\nRun `pacsvault conflict show CONFLICT` to see how to resolve one.");
+            }
+            Ok(())
+        }
+        Conflict::Show { id } => {
+            let conflict = find(&client, id).await?;
+            print_conflict(out, &conflict);
+            if !out.json {
+                out.print_line("\nTo resolve the conflict:");
+                for (cause, command) in remedies(&conflict) {
+                    out.print_line(format!("- If {cause}:\n    {command}"));
+                }
+            }
+            Ok(())
+        }
+        Conflict::Accept { id, yes } => {
+            print_conflict(out, &find(&client, id).await?);
+            if !yes {
+                return report_dry_run(out);
+            }
+            client.patients().accept_conflict(tenant, id).await?;
+            report_done(out, format!("\nAccepted conflict {id}."))
+        }
+    }
+}
+
+async fn find(client: &Client, id: ConflictId) -> Result<v1::Conflict, Failure> {
+    let id = id.to_string();
+    let conflicts = client.patients().conflicts(&client.config().tenant).await?;
+    let found = conflicts.into_iter().find(|conflict| conflict.id == id);
+    found.ok_or_else(|| {
+        let message = format!("conflict {id} is not open; it may have been resolved or accepted");
+        Failure::new(ErrorCode::NotFound, message)
+            .with_hint("run `pacsvault conflict list` to list the open conflicts")
+    })
+}
+
+fn summary_row(conflict: &v1::Conflict) -> Value {
+    json!({
+        "conflict": conflict.id,
+        "kind": conflict_kind_name(conflict.kind()),
+        "since": time_text(conflict.since_millis),
+    })
+}
+
+fn list_row(out: Output, conflict: &v1::Conflict) -> Value {
+    let mut patients = Vec::new();
+    for patient in conflict.studies.iter().flat_map(|study| &study.patients) {
+        if !patients.contains(patient) {
+            patients.push(patient.clone());
+        }
+    }
+    let mut row = summary_row(conflict);
+    row["studies"] = conflict.studies.len().into();
+    with_patients(row, &patients, out.json)
+}
+
+fn print_conflict(out: Output, conflict: &v1::Conflict) {
+    let unknown = [v1::PatientSummary::default()];
+    let mut rows = Vec::new();
+    for study in &conflict.studies {
+        let patients = if study.patients.is_empty() {
+            &unknown
+        } else {
+            &study.patients[..]
+        };
+        let to_row = |patient| with_patient(json!({"study": study.scope}), patient);
+        rows.extend(patients.iter().map(to_row));
+    }
+    if out.json {
+        let to_json = |(cause, command)| json!({"cause": cause, "command": command});
+        let mut report = summary_row(conflict);
+        report["studies"] = rows.into();
+        report["remedies"] = remedies(conflict).into_iter().map(to_json).collect();
+        return out.print_json(&report);
+    }
+    out.print_line(format!(
+        "Conflict {} ({}), found at {}\n{}\n",
+        conflict.id,
+        conflict_kind_name(conflict.kind()),
+        time_text(conflict.since_millis),
+        advice(conflict.kind()).meaning
+    ));
+    print_records(
+        out,
+        &["study", "patient", "name", "birth_date", "sex"],
+        rows,
+    );
+}
+
+/// Returns the possible causes of `conflict`, each with its command. If the conflict concerns only
+/// one study, the commands name it.
+fn remedies(conflict: &v1::Conflict) -> Vec<(&'static str, String)> {
+    let study = match &conflict.studies[..] {
+        [study] => study.scope.rsplit('/').next(),
+        _ => None,
+    };
+    let complete = |(cause, command): &(&'static str, &str)| {
+        (
+            *cause,
+            command.replace("STUDY_UID", study.unwrap_or("STUDY_UID")),
+        )
+    };
+    let mut remedies = Vec::from_iter(advice(conflict.kind()).remedies.iter().map(complete));
+    let accept = format!("pacsvault conflict accept {} --yes", conflict.id);
+    remedies.push(("the data is correct as it is", accept));
+    remedies
+}
+
+fn advice(kind: ConflictKind) -> Advice {
+    match kind {
+        ConflictKind::MixedStudy => Advice {
+            meaning: "One study contains instances of several patients.",
+            remedies: &[
+                (
+                    "the images show two people",
+                    "pacsvault study split STUDY_UID --patient ID",
+                ),
+                (
+                    "the images show one person, and some have the ID of another",
+                    "pacsvault study correct STUDY_UID --original-patient WRONG_ID PatientID=ID --reason TEXT",
+                ),
+                (
+                    "both IDs belong to the same person",
+                    "pacsvault patient merge SOURCE TARGET",
+                ),
+            ],
+        },
+        ConflictKind::Demographics => Advice {
+            meaning: "Instances with the same patient ID have different names, birth dates or sexes.",
+            remedies: &[
+                (
+                    "a study belongs to another person",
+                    "pacsvault study correct STUDY_UID PatientID=ID --reason TEXT",
+                ),
+                (
+                    "two institutions use the ID for different people",
+                    "pacsvault study correct STUDY_UID IssuerOfPatientID=ISSUER --reason TEXT",
+                ),
+                (
+                    "one study contains both people (correct the new study afterward)",
+                    "pacsvault study split STUDY_UID --series SERIES_UID",
+                ),
+                (
+                    "the name has changed, or a value was mistyped",
+                    "pacsvault patient update ID PatientName=NAME",
+                ),
+            ],
+        },
+        ConflictKind::DuplicateInstance => Advice {
+            meaning: "The same SOP Instance UID is stored under different patients.",
+            remedies: &[
+                (
+                    "one study is an outdated copy under the wrong patient",
+                    "pacsvault study reject STUDY_UID --series SERIES_UID --reason-code incorrect-worklist-entry",
+                ),
+                (
+                    "both IDs belong to the same person",
+                    "pacsvault patient merge SOURCE TARGET",
+                ),
+            ],
+        },
+        ConflictKind::ErasedStudy => Advice {
+            meaning: "A study was stored again after it had been erased.",
+            remedies: &[(
+                "the erasure still applies (first remove the study from the system that sent it)",
+                "pacsvault patient erase --study STUDY_UID",
+            )],
+        },
+        ConflictKind::Unspecified => Advice {
+            meaning: "This version of the pacsvault command does not know this type of conflict.",
+            remedies: &[],
+        },
+    }
+}

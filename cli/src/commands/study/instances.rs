@@ -1,0 +1,185 @@
+//! The `study reject`, `reinstate`, `move` and `split` commands, which change the instances that a
+//! study presents.
+
+use pacsvault_admin::identity::{
+    Selection, SeriesSummary,
+    rejection::{Reinstatement, Rejection},
+    relocation::{self, Plan},
+};
+use pacsvault_cli_args::{InstanceSelection, ReasonCode};
+use pacsvault_model::{ids::Uid, wire::v1::RejectionReason};
+use serde_json::{Value, json};
+
+use crate::{
+    commands::shared::patient::{patient_text, summary_of, with_patient},
+    context::Context,
+    failure::Failure,
+    output::{Report, count_text, print_records, report_done, report_dry_run},
+};
+
+const SERIES_FIELDS: [&str; 9] = [
+    "action",
+    "study",
+    "series",
+    "modality",
+    "description",
+    "instances",
+    "patient",
+    "name",
+    "birth_date",
+];
+
+pub async fn reject(
+    context: &Context,
+    selection: InstanceSelection,
+    code: ReasonCode,
+    yes: bool,
+) -> Result<(), Failure> {
+    let client = context.connect()?;
+    let rejection = Rejection::plan(&client, &to_selection(selection)).await?;
+    print_records(
+        context.out,
+        &SERIES_FIELDS,
+        rows("reject", rejection.series()),
+    );
+    if !yes {
+        return report_dry_run(context.out);
+    }
+    let reason = match code {
+        ReasonCode::Quality => RejectionReason::Quality,
+        ReasonCode::PatientSafety => RejectionReason::PatientSafety,
+        ReasonCode::IncorrectWorklistEntry => RejectionReason::IncorrectWorklistEntry,
+        ReasonCode::RetentionExpired => RejectionReason::RetentionExpired,
+    };
+    let count = rejection.execute(&client, reason).await?;
+    report_done(
+        context.out,
+        format!("\nRejected {}.", count_text(count, "instance")),
+    )
+}
+
+pub async fn reinstate(
+    context: &Context,
+    selection: InstanceSelection,
+    yes: bool,
+) -> Result<(), Failure> {
+    let client = context.connect()?;
+    let reinstatement = Reinstatement::plan(&client, &to_selection(selection)).await?;
+    let mut planned = rows("reinstate", reinstatement.hidden_series());
+    planned.extend(rows("reject-copy", reinstatement.copied_series()));
+    print_records(context.out, &SERIES_FIELDS, planned);
+    if !yes {
+        return report_dry_run(context.out);
+    }
+    let count = reinstatement.execute(&client).await?;
+    report_done(
+        context.out,
+        format!("\nReinstated {}.", count_text(count, "instance")),
+    )
+}
+
+/// Moves the selected instances to `target`, or to a new study if that is `None`.
+pub async fn relocate(
+    context: &Context,
+    selection: InstanceSelection,
+    target: Option<Uid>,
+    yes: bool,
+) -> Result<(), Failure> {
+    let client = context.connect()?;
+    let out = context.out;
+    let selection = to_selection(selection);
+    let relocation = match relocation::plan(&client, &selection, target.as_ref()).await? {
+        Plan::Pending(relocation) => relocation,
+        Plan::Complete(study) => {
+            out.print(&Moved {
+                study: &study,
+                instance_count: 0,
+            });
+            return Ok(());
+        }
+    };
+    print_records(out, &SERIES_FIELDS, rows("move", &relocation.series()));
+    let study = relocation.target_study();
+    let patient = summary_of(relocation.target_patient().as_ref());
+    if out.json {
+        out.print_json(&with_patient(
+            json!({"target_study": study.as_str()}),
+            &patient,
+        ));
+    } else {
+        let kind = if target.is_some() {
+            "study"
+        } else {
+            "new study"
+        };
+        let patient = patient_text(&patient);
+        out.print_line(format!("\nTarget: {kind} {study} of patient {patient}"));
+    }
+    if !yes {
+        return report_dry_run(out);
+    }
+    let instance_count = relocation.instance_count();
+    let bar = out.count_bar(instance_count as u64);
+    let result = relocation.execute(&client, || bar.inc(1)).await;
+    bar.finish_and_clear();
+    result.map_err(|error| {
+        Failure::from(error).with_hint(format!(
+            "the images may now be in both studies; run the same command again to complete it, or \
+             undo it with `pacsvault study reinstate {}` and the same selection",
+            selection.study
+        ))
+    })?;
+    out.print(&Moved {
+        study,
+        instance_count,
+    });
+    Ok(())
+}
+
+fn to_selection(args: InstanceSelection) -> Selection {
+    Selection {
+        study: args.study,
+        series: args.series,
+        instances: args.instances,
+        patient: args.patient,
+    }
+}
+
+fn rows<'a>(action: &str, series: impl IntoIterator<Item = &'a SeriesSummary>) -> Vec<Value> {
+    let to_row = |series: &SeriesSummary| {
+        let row = json!({
+            "action": action,
+            "study": series.study.as_str(),
+            "series": series.series.as_str(),
+            "modality": series.modality,
+            "description": series.description,
+            "instances": series.instance_count,
+        });
+        with_patient(row, &summary_of(series.patient.as_ref()))
+    };
+    series.into_iter().map(to_row).collect()
+}
+
+/// A completed move or split.
+struct Moved<'a> {
+    study: &'a Uid,
+    /// The number of instances that this command has moved.
+    instance_count: usize,
+}
+
+impl Report for Moved<'_> {
+    fn json(&self) -> Value {
+        json!({"done": true, "target_study": self.study.as_str(), "instances": self.instance_count})
+    }
+
+    fn text(&self) -> String {
+        let study = self.study;
+        match self.instance_count {
+            0 => format!("The instances have already been moved to study {study}."),
+            count => format!(
+                "\nMoved {} to study {study}.",
+                count_text(count, "instance")
+            ),
+        }
+    }
+}
