@@ -7,7 +7,7 @@
 //! | Reading | [`parser`], [`read_file`], [`excerpt`], [`charset`], [`codestream`] |
 //! | Writing | [`writer`], [`part10`], [`dicomdir`], [`json`] |
 //! | Data sets and queries | [`dataset`], [`date_time`], [`matching`], [`query`], [`request_attributes`] |
-//! | Patient identity | [`view`], [`correction`], [`edit`] |
+//! | Patient identity | [`view`], [`correction`], [`edit`], [`rejection_note`] |
 //! | Network | [`pdu`] |
 //!
 //! [`read_file`] returns the three UIDs that form the key of an instance, and the attributes that
@@ -59,6 +59,7 @@ pub mod part10;
 mod patient;
 pub mod pdu;
 pub mod query;
+pub mod rejection_note;
 pub mod request_attributes;
 pub mod sop_class;
 pub mod tags;

@@ -1,4 +1,4 @@
-//! The DIMSE services that an application entity can use.
+//! The DIMSE and HL7 services that an application entity can use.
 //!
 //! The gateway's configuration assigns rights to each AE title. The gateway checks them when it
 //! negotiates an association, so that a modality learns about a missing right before it sends data.
@@ -19,6 +19,12 @@ pub enum Right {
     Query,
     /// Retrieve instances, or have them sent to another application entity.
     Retrieve,
+    /// Hide instances by storing a rejection note. The note also requires [`Right::Store`].
+    Reject,
+    /// Update the demographics of a patient with an HL7 message.
+    Update,
+    /// Merge patients, or change the ID of a patient, with an HL7 message.
+    Merge,
 }
 
 impl Right {
@@ -29,6 +35,9 @@ impl Right {
             Self::Commit => "commit",
             Self::Query => "query",
             Self::Retrieve => "retrieve",
+            Self::Reject => "reject",
+            Self::Update => "update",
+            Self::Merge => "merge",
         }
     }
 
@@ -37,6 +46,7 @@ impl Right {
         match self {
             Self::Store | Self::Commit => "writer",
             Self::Query | Self::Retrieve => "reader",
+            Self::Reject | Self::Update | Self::Merge => "reconciler",
         }
     }
 }
@@ -54,6 +64,12 @@ pub enum Operation {
     Find,
     /// Request instances with C-MOVE or C-GET, and receive them.
     Retrieve,
+    /// Send a rejection note.
+    Reject,
+    /// Send the HL7 events A08 and A31.
+    UpdatePatient,
+    /// Send the HL7 events A40 and A47.
+    MergePatients,
 }
 
 /// Returns whether an application entity with `rights` can perform `operation`.
@@ -64,5 +80,8 @@ pub fn allows(rights: &[Right], operation: Operation) -> bool {
         Operation::StorageCommitment => rights.contains(&Right::Commit),
         Operation::Find => rights.contains(&Right::Query),
         Operation::Retrieve => rights.contains(&Right::Retrieve),
+        Operation::Reject => rights.contains(&Right::Reject),
+        Operation::UpdatePatient => rights.contains(&Right::Update),
+        Operation::MergePatients => rights.contains(&Right::Merge),
     }
 }

@@ -30,7 +30,7 @@ pub const WINDOW: Duration = Duration::from_secs(15 * 60);
 /// The maximum number of counters, and therefore of counts that are due together.
 pub const COUNTERS_MAX: usize = 128;
 /// The number of counters beyond which new ones have neither an address nor a subject.
-const DETAILED_COUNTERS_MAX: usize = 64;
+const DETAILED_COUNTERS_MAX: usize = 62;
 /// The number of counters of one address beyond which its new counters have no subject.
 const SUBJECTS_PER_ADDRESS_MAX: usize = 4;
 /// The number of counters of one address beyond which its failures are counted without an address.
@@ -66,10 +66,18 @@ pub enum Interface {
     Web,
     S3,
     Console,
+    Hl7,
 }
 
 impl Interface {
-    const ALL: [Self; 5] = [Self::Grpc, Self::Dimse, Self::Web, Self::S3, Self::Console];
+    const ALL: [Self; 6] = [
+        Self::Grpc,
+        Self::Dimse,
+        Self::Web,
+        Self::S3,
+        Self::Console,
+        Self::Hl7,
+    ];
 
     /// Returns the name in audit records.
     pub fn as_str(self) -> &'static str {
@@ -79,6 +87,7 @@ impl Interface {
             Self::Web => "web",
             Self::S3 => "s3",
             Self::Console => "console",
+            Self::Hl7 => "hl7",
         }
     }
 }
