@@ -109,7 +109,7 @@ async fn run_scenario(sim: Sim, cluster: Arc<Cluster>) {
             let hold = v1::PlaceHoldRequest {
                 scope,
                 name: "case".into(),
-                reason: String::new(),
+                ..v1::PlaceHoldRequest::default()
             };
             if number % 2 == 0 || curator.call(Box::new(hold)).await.is_ok() {
                 protected.push(key);

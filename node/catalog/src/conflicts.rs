@@ -9,7 +9,7 @@
 //!   has accepted it.
 //! - When a study changes, the studies whose conflicts refer to it are assessed again.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use pacsvault_model::{
     catalog::{
@@ -56,14 +56,24 @@ pub fn entries(
     scan_messages(view, open_prefix(tenant, id), limit)
 }
 
-/// Returns the number of open conflicts in all tenants. At most `rows_max` entries are examined.
-pub fn count_open(view: &dyn View, rows_max: usize) -> Result<usize, Error> {
+/// Returns the number of open conflicts of each kind in all tenants. At most `rows_max` entries are
+/// examined. A conflict has one entry for each of its studies.
+pub fn count_open(
+    view: &dyn View,
+    rows_max: usize,
+) -> Result<BTreeMap<v1::ConflictKind, usize>, Error> {
     let records: Vec<v1::ConflictRecord> =
         scan_messages(view, Table::OpenConflict.key(&[]), rows_max)?;
-    let ids = records
+    let conflicts: BTreeSet<_> = records
         .into_iter()
-        .filter_map(|record| Some(record.finding?.id));
-    Ok(BTreeSet::from_iter(ids).len())
+        .filter_map(|record| record.finding)
+        .map(|finding| (finding.kind(), finding.id))
+        .collect();
+    let mut counts = BTreeMap::new();
+    for (kind, _) in conflicts {
+        *counts.entry(kind).or_default() += 1;
+    }
+    Ok(counts)
 }
 
 /// Returns whether a curator has accepted the conflict.

@@ -11,8 +11,9 @@
 //!   as the parts of multipart uploads, add no rows either.
 //! - A query as of a given time includes the changes made at exactly that time.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
+use bytes::Bytes;
 use pacsvault_model::{
     catalog::{
         CommittedVersion, Error, Rejection, View,
@@ -344,6 +345,31 @@ pub fn series_groups(
         },
     )?;
     Ok(groups)
+}
+
+/// Returns, for each distinct value of the encrypted study attributes, the time at which the oldest
+/// instance with that value was stored. This function reads every instance of the study.
+pub fn first_stored(
+    view: &dyn View,
+    scope: &ObjectScope,
+    as_of: Option<WallMillis>,
+) -> Result<BTreeMap<Bytes, WallMillis>, Error> {
+    let mut times = BTreeMap::new();
+    let range = keys::prefix_range(keys::object(&scope_prefix(scope)));
+    visit_objects(view, range, |name, object| {
+        let record = match as_of {
+            Some(time) => readable_at(view, name, &object, time)?,
+            None => object.current,
+        };
+        let version = record.map(|record| resolve(view, record)).transpose()?;
+        if let Some(version) = version.filter(|version| version.commit.key.is_instance()) {
+            let attributes = version.commit.encryption.study;
+            let earliest = times.entry(attributes).or_insert(version.time);
+            *earliest = version.time.min(*earliest);
+        }
+        Ok(true)
+    })?;
+    Ok(times)
 }
 
 /// Returns one page of the objects in `scope` whose current state differs from their state at

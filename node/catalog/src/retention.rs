@@ -435,7 +435,8 @@ pub(crate) fn erase_study(txn: &mut Txn<'_, '_>, study: &ObjectScope) -> Result<
     recheck_dependents(txn, study)
 }
 
-fn recheck_dependents(txn: &mut Txn<'_, '_>, study: &ObjectScope) -> Result<(), Error> {
+/// Queues the studies whose conflicts refer to `study`.
+pub(crate) fn recheck_dependents(txn: &mut Txn<'_, '_>, study: &ObjectScope) -> Result<(), Error> {
     for dependent in conflicts::dependents(txn.overlay, study)? {
         queue_recheck(txn.overlay, txn.context, &dependent)?;
     }

@@ -13,6 +13,7 @@ use pacsvault_model::{
     wire::{decode_framed, parse_fixed, parse_text},
 };
 
+use super::hold_studies;
 use crate::{
     conflicts, keys, patient_holds, patients, rejections, retention, studies, tables::Table,
     txn::Txn,
@@ -90,18 +91,17 @@ pub(crate) fn import(
     records: &[IdentityRecord],
 ) -> Result<(), Error> {
     let mut changed_studies = Vec::new();
-    let mut changes_patients = false;
     for record in records {
         match record {
             IdentityRecord::Patient(patient, record) => {
                 patients::store_record(txn.overlay, tenant, patient, Some(record))?;
                 let members = patients::with_aliases(txn.overlay, tenant, patient)?;
                 changed_studies.extend(patients::studies_of(txn.overlay, tenant, &members)?);
-                changes_patients = true;
+                hold_studies(txn, tenant, patient, &[])?;
             }
             IdentityRecord::Hold(hold) => {
                 patient_holds::insert(txn.overlay, tenant, hold)?;
-                changes_patients = true;
+                hold_studies(txn, tenant, &parse_fixed("patient", &hold.patient)?, &[])?;
             }
             IdentityRecord::Rejection {
                 study,
@@ -121,10 +121,6 @@ pub(crate) fn import(
     for study in changed_studies {
         studies::mark_view_changed(txn.overlay, txn.context, &study)?;
         retention::queue_recheck(txn.overlay, txn.context, &study)?;
-    }
-    if changes_patients {
-        // The assessment of a study extends the holds of its patient to it.
-        retention::start_rescan(txn.overlay, txn.context)?;
     }
     Ok(())
 }

@@ -140,6 +140,8 @@ fn change_patient(
     for study in patients::studies_of(txn.overlay, tenant, &members)? {
         studies::mark_view_changed(txn.overlay, txn.context, &study)?;
         retention::queue_recheck(txn.overlay, txn.context, &study)?;
+        // A merge can resolve a conflict that only the study of the other patient has recorded.
+        retention::recheck_dependents(txn, &study)?;
         txn.record(AuditEvent {
             reason,
             ..AuditEvent::new(action, Some(study), "")

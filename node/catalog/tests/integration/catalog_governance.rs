@@ -116,7 +116,7 @@ fn retain(
         patients: vec![copy_bytes(&[1; 16])],
         dated_millis,
         dates,
-        former: Vec::new(),
+        ..v1::Retention::default()
     };
     expect_success(
         replica,

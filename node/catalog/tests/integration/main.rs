@@ -6,6 +6,7 @@ mod catalog_current_state;
 mod catalog_golden;
 mod catalog_governance;
 mod catalog_history;
+mod catalog_identity;
 mod catalog_keys;
 mod catalog_model;
 mod catalog_recovery;
