@@ -19,9 +19,9 @@ use pacsvault_keys::Keyring;
 use pacsvault_model::{
     catalog::{View, command::Attribute},
     ids::{ObjectScope, WallMillis},
-    wire::{InvalidField, Parsed, copy_bytes, v1},
+    wire::{InvalidField, Parsed, v1},
 };
-use pacsvault_patients::{conflicts, study::read_study};
+use pacsvault_patients::{assessment, study::read_study};
 
 use crate::error::Error;
 
@@ -225,22 +225,15 @@ pub(crate) fn assess(
     };
     let rules = if is_deleted { &[] } else { rules };
     Ok(read_study(view, keyring, scope, |study| {
-        let all = study.all_attributes()?;
-        let patients = study.pseudonyms(&study.identifying_attributes()?)?;
-        let former = &study.pseudonyms(&all)? - &patients;
         // Rejected instances are retained like the others. The later of the received and the updated
         // birth date applies.
         let mut series = study.current_attributes()?;
         if series.is_empty() {
-            series = all;
+            series = study.all_attributes()?;
         }
         series.extend(study.presented(&series));
-        Ok(v1::Retention {
-            patients: patients.iter().map(|patient| copy_bytes(patient)).collect(),
-            former: former.iter().map(|patient| copy_bytes(patient)).collect(),
-            conflicts: conflicts::find(study)?,
-            ..retention_dates(rules, &series, first_seen_at, now)?
-        })
+        let dates = retention_dates(rules, &series, first_seen_at, now)?;
+        assessment::with_patients(study, dates)
     })?)
 }
 

@@ -96,13 +96,37 @@ impl Draft {
         known.drain(..known.len().saturating_sub(KNOWN_DEMOGRAPHICS_MAX));
     }
 
-    /// Returns the demographics with which the studies of this patient itself were received.
+    /// Returns the demographics with which the studies of this patient itself were received. The
+    /// last entry belongs to the most recent study.
     fn own_demographics(&self, census: &Census) -> Vec<Demographics> {
         let own = census
             .received
             .iter()
-            .filter(|patient| patient.id.as_ref() == Some(&self.id));
-        own.map(|patient| patient.demographics.clone()).collect()
+            .filter(|(_, patient)| patient.id.as_ref() == Some(&self.id));
+        own.map(|(_, patient)| patient.demographics.clone())
+            .collect()
+    }
+
+    /// Returns the attributes that a patient who is merged into this one takes over. `aliases` are
+    /// the patients that have been merged into it before.
+    ///
+    /// The result excludes the updates and the merge of this patient itself. Those are applied when a
+    /// study is presented, and must leave no trace if they are undone.
+    fn inherited_attributes(
+        &self,
+        registry: Registry<'_>,
+        census: &Census,
+        aliases: &[Pseudonym],
+    ) -> Result<Vec<Attribute>, Error> {
+        let mut attributes = self.id.to_attributes();
+        if let Some(latest) = self.own_demographics(census).last() {
+            // An unknown attribute must not keep the value of a temporary identity.
+            attributes.extend(latest.to_attributes());
+        } else if let Some(alias) = aliases.first() {
+            let details = registry.details(alias)?.unwrap_or_default();
+            overwrite(&mut attributes, &to_attributes(&details.merged));
+        }
+        Ok(attributes)
     }
 
     fn unlink(&mut self) {
@@ -211,9 +235,13 @@ fn update(
         let is_equal = |value: &Attribute| attribute_value(&attributes, value.tag) == value.value;
         values.iter().all(is_equal)
     };
+    // The census omits rejected and deleted studies, which can become visible again.
+    let has_only_hidden_studies = census.presented.is_empty()
+        && !patients::own_studies(registry.view, registry.tenant, &draft.pseudonym, 1)?.is_empty();
     let mut presented = census.presented.iter();
     let is_unnecessary = draft.record.revision == 0
         && members.len() == 1
+        && !has_only_hidden_studies
         && presented.all(|(_, patient)| is_current(&patient.demographics));
     if updated == before || is_unnecessary {
         return Ok(Vec::new());
@@ -281,30 +309,20 @@ fn merge(
     let target_census = Census::of(registry, &target_members)?;
     target_census.check_unambiguous("merge into the target patient")?;
 
-    let is_reversal = target_chain.contains(&source.pseudonym);
-    let target_demographics = if is_reversal {
-        // The target's studies are still presented with the demographics of the source.
-        target.own_demographics(&target_census).pop()
-    } else {
-        let latest = target_census.presented.last();
-        latest.map(|(_, patient)| patient.demographics.clone())
-    };
-    let mut merged = target_id.to_attributes();
-    // An attribute that is unknown for the target must not keep the value of a temporary identity.
-    merged.extend(
-        target_demographics
-            .iter()
-            .flat_map(Demographics::to_attributes),
-    );
+    let target_aliases = &target_members[1..];
+    let mut merged = target.inherited_attributes(registry, &target_census, target_aliases)?;
     overwrite(&mut merged, values);
     let own = source.own_demographics(&source_census);
     if !own.is_empty() {
         source.remember(own);
-        let has_name = !attribute_value(&merged, tags::PATIENT_NAME).is_empty();
-        source.remember(has_name.then(|| Demographics::from_attributes(&merged)));
+        let mut presented = merged.clone();
+        overwrite(&mut presented, &to_attributes(&target.details.updated));
+        let has_name = !attribute_value(&presented, tags::PATIENT_NAME).is_empty();
+        source.remember(has_name.then(|| Demographics::from_attributes(&presented)));
     }
     source.merged_into = Some(target.pseudonym);
     source.details.merged = merged.iter().map(Into::into).collect();
+    let is_reversal = target_chain.contains(&source.pseudonym);
     if !is_reversal {
         return Ok(vec![source]);
     }

@@ -70,10 +70,10 @@ pub fn identify(
 /// The demographics in the studies of some patients.
 #[derive(Default)]
 pub struct Census {
-    /// The patients as they were received, after corrections.
-    pub received: BTreeSet<Patient>,
-    /// The patients after merges and updates, each with the date of its study. The last entry
-    /// belongs to the most recent study.
+    /// The patients as they were received, after corrections, each with the date of its study. The
+    /// last entry belongs to the most recent study.
+    pub received: BTreeSet<(u64, Patient)>,
+    /// Like `received`, but after merges and updates.
     pub presented: BTreeSet<(u64, Patient)>,
     /// The open conflicts between these demographics.
     pub conflicts: BTreeSet<ConflictId>,
@@ -108,12 +108,12 @@ impl Census {
                     .and_then(|patient| registry.pseudonym(&patient).ok())
                     .is_some_and(|patient| members.contains(&patient))
             });
-            census.received.extend(distinct_patients(&groups));
-            let presented = distinct_patients(&study.presented(&groups));
-            let dated = presented
-                .into_iter()
-                .map(|patient| (assessment.dated_millis, patient));
-            census.presented.extend(dated);
+            let dated = |groups: &[GroupAttributes]| {
+                let patients = distinct_patients(groups).into_iter();
+                patients.map(|patient| (assessment.dated_millis, patient))
+            };
+            census.received.extend(dated(&groups));
+            census.presented.extend(dated(&study.presented(&groups)));
         }
         Ok(census)
     }
@@ -170,14 +170,15 @@ pub fn patient(
             reason: details.reason,
         });
     }
-    let presented = census.presented.into_iter().map(|(_, patient)| patient);
+    let [received, presented] = [census.received, census.presented]
+        .map(|dated| summarize(dated.into_iter().map(|(_, patient)| patient).collect()));
     let studies = patients::studies_of(view, tenant, &members)?;
     Ok(v1::PatientDescription {
         patient: patient.exact_label(),
         survivor: survivor.exact_label(),
         aliases,
-        received: summarize(census.received),
-        presented: summarize(presented.collect()),
+        received,
+        presented,
         studies: studies.iter().map(ToString::to_string).collect(),
         conflicts: census.conflicts.iter().map(ToString::to_string).collect(),
         history,

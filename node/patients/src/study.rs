@@ -1,10 +1,12 @@
 //! Computes the outgoing view of a study, and the patients that the study contains.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
+use bytes::Bytes;
 use pacsvault_catalog::{history, objects, patients, rejections, studies};
 use pacsvault_dicom::{
-    Patient, PatientId, correction::parse_target_patients, patient_label, view::StudyView,
+    Patient, PatientId, attribute_value, correction::parse_target_patients, patient_label, tags,
+    view::StudyView,
 };
 use pacsvault_keys::Keyring;
 use pacsvault_model::{
@@ -14,6 +16,9 @@ use pacsvault_model::{
 };
 
 use crate::{Error, registry::Registry};
+
+/// The attributes, other than the Patient ID, by which people usually look for a study.
+const LOOKUP_TAGS: [u32; 3] = [tags::PATIENT_NAME, tags::STUDY_DATE, tags::ACCESSION_NUMBER];
 
 /// The patient, study and series attributes that a group of instances has in common.
 pub type GroupAttributes = Vec<Attribute>;
@@ -111,6 +116,33 @@ impl<'a> Study<'a> {
         } else {
             history::series_groups(view, &self.scope(), self.as_of, &self.view.hidden)?
         })
+    }
+
+    /// If `groups` disagree about one of the `LOOKUP_TAGS`, returns the time at which each value of
+    /// their encrypted study attributes was first stored. Otherwise returns an empty map, without
+    /// reading the instances.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the catalog cannot be read or a key is missing.
+    pub fn precedence(&self, groups: &[SeriesGroup]) -> Result<BTreeMap<Bytes, WallMillis>, Error> {
+        let distinct = BTreeSet::from_iter(groups.iter().map(|group| &group.study_attributes));
+        if distinct.len() < 2 {
+            return Ok(BTreeMap::new());
+        }
+        let mut presented = Vec::new();
+        for encrypted in distinct {
+            presented.push(self.view.attributes(&self.decrypt(encrypted)?));
+        }
+        let is_disputed = |tag: u32| {
+            let values = presented.iter().map(|group| attribute_value(group, tag));
+            BTreeSet::from_iter(values.filter(|value| !value.is_empty())).len() > 1
+        };
+        if !LOOKUP_TAGS.into_iter().any(is_disputed) {
+            return Ok(BTreeMap::new());
+        }
+        let view = self.registry.view;
+        Ok(history::first_stored(view, &self.scope(), self.as_of)?)
     }
 
     /// Returns the attributes of each visible group, with the correction but not the rules applied.

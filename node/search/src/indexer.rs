@@ -7,6 +7,7 @@
 //! the next round.
 
 use std::{
+    collections::BTreeMap,
     sync::{Mutex, PoisonError, mpsc},
     thread,
 };
@@ -153,5 +154,17 @@ pub(crate) fn presented_rows(
         keyring, tenant, ..
     } = study.registry;
     let groups = study.visible_groups()?;
-    Ok(build_rows(keyring, tenant, uid, groups, &study.view))
+    let precedence = match study.precedence(&groups) {
+        // `build_rows` omits and reports the groups whose keys are missing.
+        Err(pacsvault_patients::Error::Keys(_)) => BTreeMap::new(),
+        result => result?,
+    };
+    Ok(build_rows(
+        keyring,
+        tenant,
+        uid,
+        groups,
+        &study.view,
+        &precedence,
+    ))
 }

@@ -6,16 +6,23 @@
 //!   counts. A patient's images are therefore never found under another patient's name.
 //! - Instances with the same Patient ID but conflicting demographics count as different patients.
 //! - Instances without a Patient ID never join the rows of two different IDs into one.
-//! - If the instances of one patient disagree about an attribute, the largest group of instances
-//!   that has the attribute determines its value.
+//! - If the instances of one patient disagree about the name, the study date or the accession
+//!   number, the instance that was stored first determines the value. A writer therefore cannot
+//!   hide a study from searches by adding instances to it.
+//! - In a study without such a disagreement, the largest group of instances that has an attribute
+//!   determines its value.
 
-use std::{cmp::Reverse, collections::BTreeMap};
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+};
 
+use bytes::Bytes;
 use pacsvault_dicom::{Patient, request_attributes::ITEM_TAGS, tags, view::StudyView};
 use pacsvault_keys::Keyring;
 use pacsvault_model::{
     catalog::{command::Attribute, query::SeriesGroup},
-    ids::{Tenant, Uid},
+    ids::{Tenant, Uid, WallMillis},
 };
 
 /// The maximum number of SOP classes that are indexed for one series.
@@ -44,7 +51,8 @@ pub struct SeriesRow {
 }
 
 /// Decrypts `groups` and merges them into the rows of a study. The rows contain the attributes
-/// that `view` presents.
+/// that `view` presents. `precedence` is the result of
+/// [`Study::precedence`](pacsvault_patients::study::Study::precedence).
 ///
 /// A group that cannot be decrypted is omitted, and a warning is logged. A writer therefore cannot
 /// hide a study from searches by adding an instance with invalid ciphertext.
@@ -54,6 +62,7 @@ pub fn build_rows(
     study: &Uid,
     groups: Vec<SeriesGroup>,
     view: &StudyView,
+    precedence: &BTreeMap<Bytes, WallMillis>,
 ) -> Vec<StudyRow> {
     let mut readable_groups = Vec::new();
     let mut decrypted: BTreeMap<&[u8], Vec<Attribute>> = BTreeMap::new();
@@ -77,6 +86,7 @@ pub fn build_rows(
         readable_groups.push(DecryptedGroup {
             series: group.series.as_str(),
             instances: group.instances,
+            first_stored: precedence.get(&group.study_attributes).copied(),
             patient: Patient::from_attributes(&study_attributes),
             study_attributes,
             series_attributes: decrypted[&group.series_attributes[..]].clone(),
@@ -96,6 +106,8 @@ pub fn build_rows(
 struct DecryptedGroup<'a> {
     series: &'a str,
     instances: u64,
+    /// The time at which the study attributes were first stored, if it determines their precedence.
+    first_stored: Option<WallMillis>,
     patient: Option<Patient>,
     study_attributes: Vec<Attribute>,
     series_attributes: Vec<Attribute>,
@@ -106,19 +118,25 @@ fn merge_groups(mut groups: Vec<DecryptedGroup<'_>>) -> Vec<StudyRow> {
     // accept the groups of every ID with that name.
     groups.sort_by_key(|group| {
         let has_id = group.patient.as_ref().is_some_and(Patient::has_id);
-        (Reverse(has_id), Reverse(group.instances), group.series)
+        let size = Reverse(group.instances);
+        (Reverse(has_id), group.first_stored, size, group.series)
     });
-    let mut rows: Vec<(Option<Patient>, StudyRow)> = Vec::new();
-    for group in groups {
-        let is_same_patient = |(row_patient, _): &(Option<Patient>, _)| {
-            !row_patient
-                .as_ref()
-                .zip(group.patient.as_ref())
-                .is_some_and(|(a, b)| a.differs_from(b))
+    let mut rows: Vec<(BTreeSet<Patient>, StudyRow)> = Vec::new();
+    for mut group in groups {
+        // A group is compared with all patients of a row. A group without demographics would
+        // otherwise join the groups of two people.
+        let is_same_patient = |(row_patients, _): &(BTreeSet<Patient>, _)| {
+            let patient = group.patient.as_ref();
+            patient.is_none_or(|own| !row_patients.iter().any(|other| own.differs_from(other)))
         };
         let index = find_or_push(&mut rows, is_same_patient, Default::default);
-        let (row_patient, row) = &mut rows[index];
-        *row_patient = row_patient.take().or(group.patient);
+        let (row_patients, row) = &mut rows[index];
+        if !group.patient.as_ref().is_some_and(Patient::has_id) {
+            // An issuer without an ID would change the identity of the row's patient.
+            let attributes = &mut group.study_attributes;
+            attributes.retain(|attribute| attribute.tag != tags::ISSUER_OF_PATIENT_ID);
+        }
+        row_patients.extend(group.patient);
         insert_missing(&mut row.attributes, &group.study_attributes);
         let create = || SeriesRow {
             uid: group.series.to_owned(),
@@ -186,6 +204,7 @@ mod tests {
         DecryptedGroup {
             series,
             instances,
+            first_stored: None,
             patient: Patient::from_attributes(&study_attributes),
             study_attributes,
             series_attributes: Vec::new(),
@@ -209,5 +228,68 @@ mod tests {
             .expect("every series has a row");
         assert_eq!(row.attributes[&tags::PATIENT_ID], "A1-23");
         assert_eq!(row.series.len(), 1);
+    }
+
+    /// Returns a group of one series whose study attributes are `values`.
+    fn group_with<'a>(
+        series: &'a str,
+        instances: u64,
+        values: &[(u32, &str)],
+    ) -> DecryptedGroup<'a> {
+        let to_attribute = |(tag, value): &(u32, &str)| Attribute {
+            tag: *tag,
+            value: (*value).to_owned(),
+        };
+        let study_attributes = Vec::from_iter(values.iter().map(to_attribute));
+        DecryptedGroup {
+            series,
+            instances,
+            first_stored: None,
+            patient: Patient::from_attributes(&study_attributes),
+            study_attributes,
+            series_attributes: Vec::new(),
+        }
+    }
+
+    /// A writer adds a series with only the Patient ID, and another with the ID and a different name.
+    #[test]
+    fn added_series_cannot_list_a_series_under_a_conflicting_name() {
+        let id = (tags::PATIENT_ID, "1");
+        let rows = merge_groups(vec![
+            group("1.1", "1", 1),
+            group_with("1.2", 9, &[id]),
+            group_with("1.3", 8, &[id, (tags::PATIENT_NAME, "Roe^Bob")]),
+        ]);
+        assert_eq!(rows.len(), 2);
+        assert_eq!(rows[1].attributes[&tags::PATIENT_NAME], "Doe^Ann");
+        assert_eq!(rows[1].series[0].uid, "1.1");
+    }
+
+    /// A writer adds a series with the same ID and another issuer, and one with only an issuer.
+    #[test]
+    fn added_series_cannot_list_a_series_under_another_issuer() {
+        let issuer = (tags::ISSUER_OF_PATIENT_ID, "Forged");
+        let rows = merge_groups(vec![
+            group("1.1", "1", 5),
+            group_with("1.2", 4, &[(tags::PATIENT_ID, "1"), issuer]),
+            group_with("1.3", 9, &[issuer]),
+        ]);
+        assert_eq!(rows.len(), 2);
+        assert_eq!(rows[0].series[0].uid, "1.1");
+        assert!(!rows[0].attributes.contains_key(&issuer.0));
+    }
+
+    #[test]
+    fn added_series_cannot_change_the_date_of_a_study() {
+        let stored_at = |millis, series, instances, date| DecryptedGroup {
+            first_stored: Some(WallMillis(millis)),
+            ..group_with(series, instances, &[(tags::STUDY_DATE, date)])
+        };
+        let rows = merge_groups(vec![
+            stored_at(2, "1.1", 9, "19990101"),
+            stored_at(1, "1.2", 1, "20240501"),
+        ]);
+        assert_eq!(rows.len(), 1);
+        assert_eq!(rows[0].attributes[&tags::STUDY_DATE], "20240501");
     }
 }

@@ -392,7 +392,15 @@ fn invalid_ciphertext_affects_only_the_rows_that_depend_on_it() {
         ..genuine.clone()
     };
     let groups = vec![forged, genuine];
-    let rows = build_rows(&keyring, &key.tenant, study, groups, &StudyView::default());
+    let view = StudyView::default();
+    let rows = build_rows(
+        &keyring,
+        &key.tenant,
+        study,
+        groups,
+        &view,
+        &BTreeMap::new(),
+    );
     assert_eq!(rows.len(), 1);
     assert_eq!(rows[0].attributes[&0x0010_0020], "P-1");
     assert_eq!(rows[0].series[0].instances, 1);

@@ -1,0 +1,131 @@
+//! Tests the evidence that opens a conflict, and the changes that close it.
+
+use pacsvault_model::{
+    catalog::identity::IdentityChange,
+    wire::v1::{ConflictKind, RejectionReason},
+};
+use pacsvault_patients::describe;
+
+use crate::archive::{ANN, Archive, BOB, TRAUMA, patient_attributes};
+
+const BOB_AS_ANN: &str = "A|Baker^Bob|19800202";
+
+#[test]
+fn variants_of_one_name_are_not_a_conflict() {
+    let mut archive = Archive::new();
+    archive.store(1, 1, ANN);
+    archive.store(1, 2, "A|ARCHER^ANN^AMY|");
+    archive.store(2, 3, "A||19700101");
+    assert!(archive.conflicts().is_empty());
+}
+
+#[test]
+fn mixed_study_is_a_conflict_until_its_cause_is_fixed() {
+    let remedies: [fn(&mut Archive); 3] = [
+        |archive| archive.reject(1, 2, RejectionReason::PatientSafety),
+        |archive| archive.correct(1, "12-3", "1-23|Archer^Ann|19700101"),
+        |archive| assert!(archive.merge("12-3", "1-23").unwrap()),
+    ];
+    for remedy in remedies {
+        let mut archive = Archive::new();
+        archive.store(1, 1, "1-23|Archer^Ann|19700101");
+        archive.store(1, 2, "12-3|Archer^Ann|19700101");
+        assert_eq!(archive.conflict_kinds(), [ConflictKind::MixedStudy]);
+        remedy(&mut archive);
+        assert!(archive.conflicts().is_empty());
+    }
+}
+
+#[test]
+fn different_demographics_are_a_conflict_until_either_study_is_fixed() {
+    let remedies: [fn(&mut Archive); 4] = [
+        |archive| archive.correct(1, "A", "C|Archer^Ann|19700101"),
+        |archive| archive.correct(2, "A", BOB),
+        |archive| archive.reject(1, 1, RejectionReason::PatientSafety),
+        |archive| archive.erase(1, 1),
+    ];
+    for remedy in remedies {
+        let mut archive = Archive::new();
+        archive.store(1, 1, ANN);
+        archive.store(2, 2, BOB_AS_ANN);
+        assert_eq!(archive.conflict_kinds(), [ConflictKind::Demographics]);
+        assert_eq!(archive.conflicts()[0].studies.len(), 2);
+        remedy(&mut archive);
+        assert!(archive.conflicts().is_empty());
+    }
+}
+
+#[test]
+fn studies_that_are_assessed_together_are_compared() {
+    let mut archive = Archive::new();
+    archive.store_unassessed(1, 1, &patient_attributes(ANN));
+    archive.store(2, 2, BOB_AS_ANN);
+    assert_eq!(archive.conflict_kinds(), [ConflictKind::Demographics]);
+}
+
+#[test]
+fn update_resolves_a_changed_name() {
+    let mut archive = Archive::new();
+    archive.store(1, 1, ANN);
+    archive.store(2, 2, "A|Smith^Ann|19700101");
+    assert_eq!(archive.conflict_kinds(), [ConflictKind::Demographics]);
+    archive.update("A", "Smith^Ann").unwrap();
+    assert!(archive.conflicts().is_empty());
+}
+
+#[test]
+fn merge_does_not_hide_the_reuse_of_a_temporary_id() {
+    let mut archive = Archive::new();
+    archive.store(1, 1, TRAUMA);
+    archive.store(2, 2, ANN);
+    archive.merge("T", "A").unwrap();
+    archive.store(3, 3, "T|Baker^Bob|19800202");
+    assert_eq!(archive.conflict_kinds(), [ConflictKind::Demographics]);
+}
+
+#[test]
+fn duplicate_instance_is_a_conflict_until_the_patients_are_merged() {
+    for (source, target) in [("A", "B"), ("B", "A")] {
+        let mut archive = Archive::new();
+        archive.store(1, 1, ANN);
+        archive.store(2, 1, BOB);
+        assert_eq!(archive.conflict_kinds(), [ConflictKind::DuplicateInstance]);
+        archive.merge(source, target).unwrap();
+        assert!(archive.conflicts().is_empty());
+    }
+}
+
+#[test]
+fn erased_study_that_returns_is_a_conflict() {
+    let mut archive = Archive::new();
+    archive.store(1, 1, ANN);
+    archive.erase(1, 1);
+    assert!(archive.conflicts().is_empty());
+    archive.store(1, 1, ANN);
+    assert_eq!(archive.conflict_kinds(), [ConflictKind::ErasedStudy]);
+}
+
+#[test]
+fn accepted_conflict_reopens_only_for_new_evidence() {
+    let mut archive = Archive::new();
+    archive.store(1, 1, ANN);
+    archive.store(2, 2, BOB_AS_ANN);
+    let id = archive.conflicts()[0].id.parse().unwrap();
+    archive.identity(IdentityChange::AcceptConflict(id));
+    archive.store(3, 3, BOB_AS_ANN);
+    assert!(archive.conflicts().is_empty());
+    archive.store(4, 4, "A|Cook^Cy|19900303");
+    assert!(!archive.conflicts().is_empty());
+}
+
+#[test]
+fn redacted_conflict_has_no_demographics() {
+    let mut archive = Archive::new();
+    archive.store(1, 1, ANN);
+    archive.store(1, 2, BOB_AS_ANN);
+    let mut patients = archive.conflicts().remove(0).studies.remove(0).patients;
+    assert_eq!(patients.len(), 2);
+    describe::redact(&mut patients);
+    assert_eq!(patients.len(), 1);
+    assert!(patients[0].name.is_empty() && patients[0].birth_date.is_empty());
+}
