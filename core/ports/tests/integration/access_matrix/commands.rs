@@ -11,6 +11,7 @@ use pacsvault_model::{
         },
         expunge::{Expunge, ExpungeReason},
         history::RestorePoint,
+        identity::{ConflictId, IdentityChange, IdentityCommand, InstanceRejection},
         recovery::RecoveryStep,
         reports::Report,
         shares::Share,
@@ -39,6 +40,7 @@ const NODE: NodeId = NodeId(0);
 const WRITE_ID: WriteId = WriteId([1; 16]);
 const CATALOG_SCHEMA: &str = include_str!("../../../../../proto/pacsvault/v1/catalog.proto");
 const BUCKETS_SCHEMA: &str = include_str!("../../../../../proto/pacsvault/v1/buckets.proto");
+const IDENTITY_SCHEMA: &str = include_str!("../../../../../proto/pacsvault/v1/identity.proto");
 
 /// The title of a row of the matrix, which starts with the command's field name in the schema, and
 /// the command.
@@ -71,6 +73,7 @@ pub fn samples() -> Vec<Sample> {
         repair_commands(),
         governance_commands(),
         internal_governance_commands(),
+        identity_commands(),
         bucket_commands(),
     ]
     .concat()
@@ -331,6 +334,40 @@ fn internal_governance_commands() -> Vec<Sample> {
         .collect()
 }
 
+fn identity_commands() -> Vec<Sample> {
+    use IdentityChange::{AcceptConflict, ChangePatients, ForgetPatient, HoldPatient, Reject};
+
+    let reject = Reject(InstanceRejection {
+        study: "1.2".parse().expect("the UID is valid"),
+        reason: v1::RejectionReason::Quality,
+        note: None,
+        instances: Vec::new(),
+    });
+    let change = ChangePatients {
+        changes: Vec::new(),
+        reason: Bytes::new(),
+    };
+    let hold = HoldPatient {
+        patient: [0; 16],
+        name: "case".into(),
+        reason: Bytes::new(),
+    };
+    let accept = AcceptConflict(ConflictId([0; 8]));
+    let changes = [
+        ("`identity`: `reject`", reject),
+        ("`identity`: `change_patients`", change),
+        ("`identity`: `hold_patient`", hold),
+        ("`identity`: `forget_patient`", ForgetPatient([0; 16])),
+        ("`identity`: `accept_conflict`", accept),
+    ];
+    let to_sample = |(name, kind)| {
+        let tenant = instance().tenant;
+        let command = GovernanceCommand::Identity(IdentityCommand { tenant, kind });
+        (name, command.into())
+    };
+    changes.into_iter().map(to_sample).collect()
+}
+
 fn bucket_commands() -> Vec<Sample> {
     use v1::bucket_change::Kind;
 
@@ -401,6 +438,7 @@ fn access_matrix_has_every_command() {
         oneof_fields(CATALOG_SCHEMA, "Command"),
         oneof_fields(CATALOG_SCHEMA, "GovernanceCommand"),
         oneof_fields(BUCKETS_SCHEMA, "BucketChange"),
+        oneof_fields(IDENTITY_SCHEMA, "IdentityCommand"),
     ];
     for field in fields.concat() {
         let quoted = format!("`{field}`");

@@ -175,6 +175,7 @@ fn abbreviate(role: &str) -> &'static str {
     match role {
         "reader" => "R",
         "writer" => "W",
+        "reconciler" => "M",
         "curator" => "C",
         "auditor" => "A",
         "operator" => "O",
