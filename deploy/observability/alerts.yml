@@ -279,6 +279,20 @@ groups:
             intended.
           runbook_url: docs/runbooks/backup-overdue.md
 
+      # The range bridges leader elections, during which no node exports the metric. A conflict that the next message
+      # from the hospital information system resolves does not trigger this alert.
+      - alert: PacsvaultIdentityConflict
+        expr: max by (job, kind) (max_over_time(pacsvault_identity_conflicts[5m])) > 0
+        for: 30m
+        labels:
+          severity: warning
+        annotations:
+          summary: Images may be attributed to the wrong patient.
+          description: >-
+            Cluster {{ $labels.job }} has {{ $value }} patient identity conflicts of the kind {{ $labels.kind }} that
+            await review. Notify the PACS administrator, who can list them with `pacsvault conflict list`.
+          runbook_url: docs/runbooks/identity-conflicts.md
+
       # Lifecycle rules run hourly, so a single failure does not trigger this alert.
       - alert: PacsvaultS3LifecycleFailing
         expr: sum by (job) (increase(pacsvault_gateway_s3_lifecycle_failures_total[2h])) > 0

@@ -234,6 +234,20 @@ tests:
         exp_samples:
           - {labels: 'ALERTS{alertname="PacsvaultNeverBackedUp",alertstate="firing",severity="warning",job="v"}', value: 1}
 
+  - name: an identity conflict that stays open raises a warning, despite elections
+    interval: 1m
+    input_series:
+      - {series: 'pacsvault_node_info{job="v",node="a1"}', values: 1x60}
+      - {series: 'pacsvault_identity_conflicts{job="v",node="a1",kind="mixed-study"}', values: 1x15 0x45}
+      - {series: 'pacsvault_identity_conflicts{job="v",node="b1",kind="mixed-study"}', values: 0x17 1x43}
+      - {series: 'pacsvault_identity_conflicts{job="v",node="a1",kind="demographics"}', values: 2x10 0x50}
+    promql_expr_test:
+      - {expr: 'ALERTS{alertstate="firing"}', eval_time: 25m, exp_samples: []}
+      - expr: ALERTS
+        eval_time: 35m
+        exp_samples:
+          - {labels: 'ALERTS{alertname="PacsvaultIdentityConflict",alertstate="firing",severity="warning",job="v",kind="mixed-study"}', value: 1}
+
   - name: only frequent S3 server errors raise an alert
     interval: 1m
     input_series:

@@ -184,7 +184,14 @@ pub async fn account(State(state): State<WebState>) -> Result<Response, HttpErro
         .await?;
     let can_request_emergency_access =
         grants_allow(&access.grants, Permission::EMERGENCY, GrantScope::Anywhere);
-    let body = json!({"subject": access.subject, "emergency": can_request_emergency_access, "provider": access.oidc.is_some()});
+    let config = state.gateway.config();
+    let tenant = GrantScope::Tenant(&config.default_peer.tenant);
+    let body = json!({
+        "subject": access.subject,
+        "emergency": can_request_emergency_access,
+        "conflicts": grants_allow(&access.grants, Permission::EXPLAIN_PATIENT, tenant),
+        "provider": access.oidc.is_some(),
+    });
     Ok((
         [(header::CONTENT_TYPE, "application/json")],
         body.to_string(),

@@ -7,7 +7,8 @@
 //!
 //! `retrieve` serves instances and their `metadata`. The other WADO-RS resources are in `frames`,
 //! `bulk_data`, `rendered`, `video` and `document`, which read stored bytes through `content`.
-//! `wado_uri` implements WADO-URI, and `compression` compresses JSON responses.
+//! `wado_uri` implements WADO-URI, and `compression` compresses JSON responses. `conflicts` serves
+//! the review queue of patient identity conflicts.
 //!
 //! # Invariants
 //!
@@ -19,6 +20,7 @@
 mod auth;
 mod bulk_data;
 mod compression;
+mod conflicts;
 mod content;
 mod document;
 mod download;

@@ -32,6 +32,7 @@ const ASSETS: &[(&str, &str)] = embed![
     "attributes.js",
     "browser.css",
     "browser.js",
+    "conflicts.js",
     "controls.js",
     "dicom.js",
     "dom.js",

@@ -24,7 +24,7 @@ use pacsvault_security::http_auth::{
 use tokio::net::TcpListener;
 
 use super::{
-    auth, bulk_data, compression, download, frames, pages, rendered,
+    auth, bulk_data, compression, conflicts, download, frames, pages, rendered,
     response::{HttpError, set_base_url},
     retrieve, search, share,
     state::WebState,
@@ -100,7 +100,9 @@ fn routes() -> Router<WebState> {
             get(download::handler),
         )
         .route("/api/keywords", get(pages::keywords))
+        .route("/api/conflicts", get(conflicts::list))
         .route("/", get(pages::browser_page))
+        .route("/conflicts", get(conflicts::page))
         .route("/assets/{name}", get(pages::asset))
         .route("/sign-in", post(auth::sign_in_with_token))
         .route(OIDC_PATH, get(auth::sign_in_with_oidc))
@@ -150,7 +152,7 @@ async fn authenticate(
         request.extensions_mut().insert(web_request);
         return next.run(request).await;
     }
-    let is_start_page = request.method() == Method::GET && path == "/";
+    let is_start_page = request.method() == Method::GET && ["/", "/conflicts"].contains(&path);
     match state.authenticator.authenticate(&web_request, wall_now()) {
         Ok(actor) => auth::serve_as(state, &web_request, actor, request, next).await,
         Err(HttpAuthError::CredentialsRequired(_)) if is_start_page => pages::sign_in_page(),

@@ -1,4 +1,4 @@
-//! Exports metrics about backups, restore tests, offline media and the trash.
+//! Exports metrics about backups, restore tests, offline media, the trash and identity conflicts.
 //!
 //! # Invariants
 //!
@@ -12,14 +12,21 @@ use std::{
     sync::{Mutex, PoisonError},
 };
 
-use pacsvault_catalog::backup::reports;
+use pacsvault_catalog::{backup::reports, conflicts};
 use pacsvault_model::{
-    catalog::reports::{JobKind, JobState},
+    catalog::{
+        View,
+        identity::conflict_kind_name,
+        reports::{JobKind, JobState},
+    },
     ids::WallMillis,
-    wire::v1,
+    wire::v1::{self, ConflictKind},
 };
 use pacsvault_runtime::wall_now;
 use pacsvault_service::Node;
+
+/// The most entries of the review queue that are read for one scrape.
+const CONFLICT_ENTRIES_MAX: usize = 10_000;
 
 /// Gauge values, keyed by metric name and labels.
 type Gauges = BTreeMap<(&'static str, Vec<(&'static str, String)>), f64>;
@@ -34,25 +41,42 @@ pub fn update_gauges(node: &Node) {
         .lock()
         .unwrap_or_else(PoisonError::into_inner);
     exported.values_mut().for_each(|value| *value = 0.0);
-    exported.extend(status_if_leader(node).iter().flat_map(gauges_from_status));
+    exported.extend(gauges_if_leader(node).unwrap_or_default());
     for ((name, labels), value) in exported.iter() {
         metrics::gauge!(*name, labels).set(*value);
     }
 }
 
-fn status_if_leader(node: &Node) -> Option<v1::GetProtectionStatusResponse> {
+fn gauges_if_leader(node: &Node) -> Option<Gauges> {
     let replica = node.replica()?;
     let status = replica.status();
     let layout = replica
         .layout()
         .filter(|_| status.current_leader() == Some(status.node))?;
+    let view = replica.view();
+    let now = replica.catalog_time().max(wall_now());
     // Catalog read errors are ignored here, because they raise their own warnings.
-    reports::protection_status(
-        replica.view().as_ref(),
-        &layout,
-        replica.catalog_time().max(wall_now()),
-    )
-    .ok()
+    let protection = reports::protection_status(view.as_ref(), &layout, now).ok()?;
+    let mut gauges = gauges_from_status(&protection);
+    gauges.extend(conflict_gauges(view.as_ref())?);
+    Some(gauges)
+}
+
+#[allow(clippy::cast_precision_loss, reason = "the counts are small")]
+fn conflict_gauges(view: &dyn View) -> Option<Gauges> {
+    let counts = conflicts::count_open(view, CONFLICT_ENTRIES_MAX).ok()?;
+    let kinds = [
+        ConflictKind::MixedStudy,
+        ConflictKind::Demographics,
+        ConflictKind::DuplicateInstance,
+        ConflictKind::ErasedStudy,
+    ];
+    let to_gauge = |kind| {
+        let labels = vec![("kind", conflict_kind_name(kind).to_owned())];
+        let count = counts.get(&kind).copied().unwrap_or(0);
+        (("pacsvault_identity_conflicts", labels), count as f64)
+    };
+    Some(kinds.into_iter().map(to_gauge).collect())
 }
 
 #[allow(

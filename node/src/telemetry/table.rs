@@ -433,6 +433,17 @@ pub const SECTIONS: &[Section] = &[
         ],
     },
     Section {
+        title: "Patient identity",
+        note: "Only the leader exports this metric, and a former leader reports 0. `kind` is \
+               `mixed-study`, `demographics`, `duplicate-instance` or `erased-study`.",
+        metrics: &[gauge(
+            "pacsvault_identity_conflicts",
+            &["kind"],
+            "Patient identity conflicts that await review, in all tenants. The count is a lower \
+             bound if the conflicts involve more than 10,000 studies.",
+        )],
+    },
+    Section {
         title: "Redundancy and repair",
         note: "Unless noted otherwise, only the leader exports meaningful values for these \
                gauges, and other nodes report 0. Aggregate them with `max`. The counters increase \

@@ -101,9 +101,10 @@ function followFragment() {
 }
 
 async function showAccount() {
-  const { subject, emergency, provider } = await fetchJson("/api/account");
+  const { subject, emergency, conflicts, provider } = await fetchJson("/api/account");
   const userName = subject.match(/^user\/(.*)/)?.[1];
   byId("who").textContent = userName ?? "";
+  byId("review").hidden = !conflicts;
   byId("emergency").hidden = !emergency;
   byId("sign-in").hidden = Boolean(userName) || !provider;
   byId("sign-out").hidden = subject === "web/anonymous";
