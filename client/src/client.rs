@@ -467,7 +467,8 @@ impl Client {
     }
 
     /// Finds the current versions of instances by SOP Instance UID, in no particular order. An
-    /// unknown UID has no result, and a UID that occurs in several series has several results.
+    /// unknown UID has no result, and a UID that occurs in several series has several results. A
+    /// rejected instance has no result either, but a rejection note has.
     ///
     /// # Errors
     /// Fails if the caller lacks read access or no node responds.

@@ -9,7 +9,7 @@
 //!
 //! - An unknown key is an error.
 //! - A peer that is not listed has only the rights in `dicom.default_allow`, which is empty by
-//!   default and never includes storage commitment.
+//!   default and never includes storage commitment, rejection notes or HL7 messages.
 //! - A listed peer has only the rights in its `allow` setting. If it has any, it is bound to source
 //!   addresses or to a client certificate.
 
@@ -23,15 +23,19 @@ use std::{
 
 use pacsvault_authz::dimse::Right;
 use pacsvault_client::{Config as ClientConfig, Settings};
+use pacsvault_dicom::{correction::check_value, tags};
 use pacsvault_gateway_net::{budget::LIMIT_BYTES_MIN, tls::TlsSettings};
 use pacsvault_gateway_s3::S3Settings;
-use pacsvault_model::ids::{ProfileName, Tenant};
+use pacsvault_model::{
+    catalog::command::Attribute,
+    ids::{ProfileName, Tenant},
+};
 use pacsvault_runtime::environment;
 use pacsvault_security::http_auth::AccessSettings;
 use pacsvault_security::networks::Networks;
 use serde::Deserialize;
 
-use crate::peer_binding::PeerBinding;
+use crate::{hl7::is_supported_charset, peer_binding::PeerBinding};
 
 /// The maximum length of an AE title.
 const AE_TITLE_BYTES_MAX: usize = 16;
@@ -106,6 +110,44 @@ pub struct Peer {
     pub commitment_senders: Vec<String>,
     /// Whether private SOP classes and transfer syntaxes are accepted.
     pub accept_private: bool,
+    /// The issuer of the patient IDs that the peer sends without one, or an empty string.
+    pub default_issuer: String,
+    /// Set if the peer sends HL7 messages.
+    pub hl7_sender: Option<Hl7Sender>,
+}
+
+/// The values by which a peer identifies itself in HL7 messages.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Hl7Sender {
+    /// The first component of MSH-3.
+    pub application: String,
+    /// The first component of MSH-4. `None` accepts every facility.
+    pub facility: Option<String>,
+    /// The character set of a message whose MSH-18 is empty. An empty string selects ASCII.
+    pub default_charset: String,
+}
+
+/// The settings of the HL7 endpoint, which is enabled if it has a listen address.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Hl7Settings {
+    /// The listen address for unencrypted connections.
+    pub listen: Option<SocketAddr>,
+    /// The listen address for TLS connections.
+    pub listen_tls: Option<SocketAddr>,
+    /// The certificate for `listen_tls`.
+    pub tls: Option<TlsSettings>,
+    /// The proxies whose connections start with a PROXY protocol header.
+    pub trusted_proxies: Networks,
+}
+
+impl Hl7Settings {
+    pub fn is_enabled(&self) -> bool {
+        self.listen.is_some() || self.listen_tls.is_some()
+    }
+
+    fn verifies_certificates(&self) -> bool {
+        self.listen_tls.is_some() && self.tls.as_ref().is_some_and(|tls| tls.client_ca.is_some())
+    }
 }
 
 /// The settings of the DIMSE endpoint.
@@ -126,6 +168,9 @@ pub struct DicomSettings {
     pub trusted_proxies: Networks,
     /// The maximum number of concurrent associations of all DIMSE listeners together.
     pub max_associations: usize,
+    /// Whether a note with the title "Rejected for Quality Reasons" is stored as an ordinary
+    /// document, so that it and its instances stay visible. This also applies to STOW-RS.
+    pub expose_quality_rejections: bool,
 }
 
 /// The settings of the endpoint that serves DICOMweb and the study browser.
@@ -137,6 +182,9 @@ pub struct WebSettings {
     pub access: AccessSettings,
     /// The origins that may send cross-origin requests, such as that of a separately hosted viewer.
     pub allowed_origins: Vec<String>,
+    /// The issuer of the patient IDs that STOW-RS receives without one. `None` selects the issuer
+    /// of unlisted peers.
+    pub default_issuer: Option<String>,
 }
 
 /// The validated configuration of a gateway.
@@ -145,6 +193,7 @@ pub struct Config {
     /// The endpoints of the cluster and the credentials of the gateway.
     pub cluster: ClientConfig,
     pub dicom: DicomSettings,
+    pub hl7: Hl7Settings,
     /// The listed peers, by AE title.
     pub peers: BTreeMap<String, Peer>,
     /// The settings for unlisted DIMSE peers and for DICOMweb requests.
@@ -164,6 +213,8 @@ struct RawConfig {
     cluster: Settings,
     #[serde(default)]
     dicom: RawDicom,
+    #[serde(default)]
+    hl7: RawHl7,
     #[serde(default)]
     peers: Vec<RawPeer>,
     web: Option<RawWeb>,
@@ -190,6 +241,20 @@ struct RawDicom {
     accept_private: bool,
     #[serde(default)]
     storage_commitment: CommitmentPolicy,
+    #[serde(default)]
+    default_issuer: String,
+    #[serde(default)]
+    expose_quality_rejections: bool,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct RawHl7 {
+    listen: Option<SocketAddr>,
+    listen_tls: Option<SocketAddr>,
+    tls: Option<RawTls>,
+    #[serde(default)]
+    trusted_proxies: Networks,
 }
 
 #[derive(Debug, Deserialize)]
@@ -220,6 +285,10 @@ struct RawPeer {
     #[serde(default)]
     commitment_senders: Vec<String>,
     accept_private: Option<bool>,
+    default_issuer: Option<String>,
+    hl7_application: Option<String>,
+    hl7_facility: Option<String>,
+    hl7_charset: Option<String>,
 }
 
 #[derive(Debug, Deserialize)]
@@ -234,6 +303,7 @@ struct RawWeb {
     trusted_proxies: Networks,
     #[serde(default)]
     allowed_origins: Vec<String>,
+    default_issuer: Option<String>,
 }
 
 #[derive(Debug, Deserialize)]
@@ -269,7 +339,58 @@ impl RawS3 {
     }
 }
 
+impl RawHl7 {
+    /// The error contains the invalid key and the reason.
+    fn resolve(self, base_dir: &Path) -> Result<Hl7Settings, (&'static str, String)> {
+        if self.listen_tls.is_some() && self.tls.is_none() {
+            let reason = "hl7.listen_tls requires a certificate; set hl7.tls.cert and hl7.tls.key";
+            return Err(("hl7.tls", reason.to_owned()));
+        }
+        validate_proxies(&self.trusted_proxies)
+            .map_err(|reason| ("hl7.trusted_proxies", reason))?;
+        Ok(Hl7Settings {
+            listen: self.listen,
+            listen_tls: self.listen_tls,
+            tls: self.tls.map(|tls| tls.resolve(base_dir)),
+            trusted_proxies: self.trusted_proxies,
+        })
+    }
+}
+
 impl RawPeer {
+    /// Returns the identity of the peer in HL7 messages. The error contains the invalid key and the
+    /// reason.
+    fn hl7_sender(&self, rights: &[Right]) -> Result<Option<Hl7Sender>, (&'static str, String)> {
+        let ae_title = &self.ae_title;
+        let Some(application) = self.hl7_application.clone() else {
+            let uses_hl7 = rights.contains(&Right::Update)
+                || rights.contains(&Right::Merge)
+                || self.hl7_facility.is_some()
+                || self.hl7_charset.is_some();
+            if !uses_hl7 {
+                return Ok(None);
+            }
+            let reason = format!(
+                "peer {ae_title} has HL7 operations or settings; set hl7_application to the value \
+                 that it sends in MSH-3"
+            );
+            return Err(("peers.hl7_application", reason));
+        };
+        let default_charset = self.hl7_charset.clone().unwrap_or_default();
+        if !is_supported_charset(&default_charset) {
+            let reason = format!(
+                "{default_charset:?} is not a supported value of MSH-18, such as \"8859/1\" or \
+                 \"UNICODE UTF-8\""
+            );
+            return Err(("peers.hl7_charset", reason));
+        }
+        Ok(Some(Hl7Sender {
+            application,
+            facility: self.hl7_facility.clone(),
+            default_charset,
+        }))
+    }
+
     /// Returns the rights of the peer and the conditions under which a connection receives them.
     /// The error contains the invalid key and the reason.
     fn access(
@@ -280,11 +401,15 @@ impl RawPeer {
         let rights = self.allow.clone().ok_or_else(|| {
             let reason = format!(
                 "peer {ae_title} has no `allow` setting; list the operations that it needs, from \
-                 \"store\", \"commit\", \"query\" and \"retrieve\", or set `allow = []` if it is \
-                 only a C-MOVE destination"
+                 \"store\", \"commit\", \"query\", \"retrieve\", \"reject\", \"update\" and \
+                 \"merge\", or set `allow = []` if it is only a C-MOVE destination"
             );
             ("peers.allow", reason)
         })?;
+        if rights.contains(&Right::Reject) && !rights.contains(&Right::Store) {
+            let reason = format!("peer {ae_title} needs \"store\" to send rejection notes");
+            return Err(("peers.allow", reason));
+        }
         let fingerprints = self.certificate_sha256.iter().map(|text| {
             let digits = text.replace(':', "").to_ascii_lowercase();
             digits.parse().map_err(|_| {
@@ -313,11 +438,15 @@ impl RawPeer {
             return Err(("peers.source_addresses", reason));
         }
         if binding.requires_certificate() && !verifies_certificates {
+            let (table, key) = match self.hl7_application {
+                Some(_) => ("hl7", "hl7.tls.client_ca"),
+                None => ("dicom", "dicom.tls.client_ca"),
+            };
             let reason = format!(
                 "peer {ae_title} is bound to a certificate, but the gateway does not request \
-                 client certificates; set dicom.listen_tls and dicom.tls.client_ca"
+                 client certificates; set {table}.listen_tls and {key}"
             );
-            return Err(("dicom.tls.client_ca", reason));
+            return Err((key, reason));
         }
         Ok((rights, binding))
     }
@@ -348,6 +477,25 @@ pub(crate) fn validate_ae_title(ae_title: &str) -> Result<(), String> {
              characters, with no backslash and no leading or trailing space"
         ))
     }
+}
+
+fn validate_issuer(issuer: &str) -> Result<(), String> {
+    if issuer.trim() != issuer {
+        return Err(format!("{issuer:?} has a leading or trailing space"));
+    }
+    check_value(&Attribute {
+        tag: tags::ISSUER_OF_PATIENT_ID,
+        value: issuer.to_owned(),
+    })
+}
+
+fn validate_proxies(trusted_proxies: &Networks) -> Result<(), String> {
+    if trusted_proxies.is_unrestricted() {
+        let reason = "every client could choose its own source address; list only the addresses \
+                      of the proxies";
+        return Err(reason.to_owned());
+    }
+    Ok(())
 }
 
 impl Config {
@@ -387,11 +535,25 @@ impl Config {
                           \"commit\", and add a [[peers]] entry for each system that needs it";
             return Err(invalid("dicom.default_allow", reason.to_owned()));
         }
-        if dicom.trusted_proxies.is_unrestricted() {
-            let reason = "every client could choose its own source address; list only the \
-                          addresses of the proxies";
-            return Err(invalid("dicom.trusted_proxies", reason.to_owned()));
+        if let Some(right) = [Right::Reject, Right::Update, Right::Merge]
+            .into_iter()
+            .find(|right| dicom.default_allow.contains(right))
+        {
+            let reason = format!(
+                "{:?} is available only to listed peers; remove it, and add a [[peers]] entry for \
+                 each system that needs it",
+                right.as_str()
+            );
+            return Err(invalid("dicom.default_allow", reason));
         }
+        validate_proxies(&dicom.trusted_proxies)
+            .map_err(|reason| invalid("dicom.trusted_proxies", reason))?;
+        validate_issuer(&dicom.default_issuer)
+            .map_err(|reason| invalid("dicom.default_issuer", reason))?;
+        let hl7 = raw
+            .hl7
+            .resolve(base_dir)
+            .map_err(|(key, reason)| invalid(key, reason))?;
         let verifies_certificates = dicom.listen_tls.is_some()
             && dicom
                 .tls
@@ -409,6 +571,8 @@ impl Config {
             commitment_policy: dicom.storage_commitment,
             commitment_senders: Vec::new(),
             accept_private: dicom.accept_private,
+            default_issuer: dicom.default_issuer,
+            hl7_sender: None,
         };
         let mut peers = BTreeMap::new();
         for peer in raw.peers {
@@ -424,9 +588,21 @@ impl Config {
                     format!("{address:?} is not in the form HOST:PORT"),
                 ));
             }
+            let can_present_certificate = match peer.hl7_application {
+                Some(_) => hl7.verifies_certificates(),
+                None => verifies_certificates,
+            };
             let (rights, binding) = peer
-                .access(verifies_certificates)
+                .access(can_present_certificate)
                 .map_err(|(key, reason)| invalid(key, reason))?;
+            let hl7_sender = peer
+                .hl7_sender(&rights)
+                .map_err(|(key, reason)| invalid(key, reason))?;
+            let default_issuer = peer
+                .default_issuer
+                .unwrap_or_else(|| default_peer.default_issuer.clone());
+            validate_issuer(&default_issuer)
+                .map_err(|reason| invalid("peers.default_issuer", reason))?;
             if let Some(sender) = peer
                 .commitment_senders
                 .iter()
@@ -457,6 +633,8 @@ impl Config {
                     .unwrap_or(default_peer.commitment_policy),
                 commitment_senders: peer.commitment_senders,
                 accept_private: peer.accept_private.unwrap_or(default_peer.accept_private),
+                default_issuer,
+                hl7_sender,
             };
             if peers.insert(peer.ae_title.clone(), validated).is_some() {
                 return Err(invalid(
@@ -481,6 +659,7 @@ impl Config {
             check_called_ae_title: dicom.check_called_ae_title,
             trusted_proxies: dicom.trusted_proxies,
             max_associations: dicom.max_associations.unwrap_or(DEFAULT_MAX_ASSOCIATIONS),
+            expose_quality_rejections: dicom.expose_quality_rejections,
         };
         let web = raw.web.map(|web| WebSettings {
             listen: web.listen,
@@ -491,11 +670,14 @@ impl Config {
                 trusted_proxies: web.trusted_proxies,
             },
             allowed_origins: web.allowed_origins,
+            default_issuer: web.default_issuer,
         });
         if let Some(web) = &web {
             web.access
                 .check_anonymous_access(Some(web.listen))
                 .map_err(|reason| invalid("web.allow_anonymous", reason))?;
+            validate_issuer(web.default_issuer.as_deref().unwrap_or_default())
+                .map_err(|reason| invalid("web.default_issuer", reason))?;
         }
         let s3 = raw.s3.map(|s3| s3.resolve(base_dir));
         if s3.is_some() && cluster.via_node {
@@ -503,9 +685,10 @@ impl Config {
                           this setting or [s3]";
             return Err(invalid("cluster.via_node", reason.to_owned()));
         }
-        if dicom.listen.is_none() && dicom.listen_tls.is_none() && web.is_none() && s3.is_none() {
-            let reason = "no endpoint is enabled; set dicom.listen, dicom.listen_tls, web.listen \
-                          or s3.listen"
+        let has_dimse = dicom.listen.is_some() || dicom.listen_tls.is_some();
+        if !has_dimse && !hl7.is_enabled() && web.is_none() && s3.is_none() {
+            let reason = "no endpoint is enabled; set dicom.listen, dicom.listen_tls, web.listen, \
+                          hl7.listen, hl7.listen_tls or s3.listen"
                 .to_owned();
             return Err(invalid("dicom.listen", reason));
         }
@@ -517,6 +700,7 @@ impl Config {
         Ok(Self {
             cluster,
             dicom,
+            hl7,
             peers,
             default_peer,
             web,
@@ -571,6 +755,8 @@ pub(crate) mod tests {
     fn unsafe_or_ineffective_peer_settings_are_rejected() {
         let peer = "[[peers]]\nae_title = \"CT1\"";
         let storing_peer = format!("{peer}\nallow = [\"store\"]");
+        let bound_peer = format!("{peer}\nsource_addresses = [\"10.1.7.11\"]");
+        let hl7_peer = format!("{bound_peer}\nallow = [\"update\"]\nhl7_application = \"HIS\"");
         for (settings, key) in [
             (
                 format!("{peer}\nsource_addresses = [\"10.1.7.11\"]"),
@@ -594,6 +780,32 @@ pub(crate) mod tests {
                 "dicom.default_allow",
             ),
             (
+                "default_allow = [\"store\", \"reject\"]".to_owned(),
+                "dicom.default_allow",
+            ),
+            (format!("{bound_peer}\nallow = [\"reject\"]"), "peers.allow"),
+            (
+                format!("{bound_peer}\nallow = [\"merge\"]"),
+                "peers.hl7_application",
+            ),
+            (
+                format!("{hl7_peer}\nhl7_charset = \"latin\""),
+                "peers.hl7_charset",
+            ),
+            (
+                format!("{hl7_peer}\ncertificate_name = \"his\""),
+                "hl7.tls.client_ca",
+            ),
+            (
+                format!("{hl7_peer}\ndefault_issuer = 'A\\B'"),
+                "peers.default_issuer",
+            ),
+            ("[hl7]\nlisten_tls = \"0.0.0.0:2\"".to_owned(), "hl7.tls"),
+            (
+                "[hl7]\ntrusted_proxies = [\"0.0.0.0/0\"]".to_owned(),
+                "hl7.trusted_proxies",
+            ),
+            (
                 "trusted_proxies = [\"0.0.0.0/0\"]".to_owned(),
                 "dicom.trusted_proxies",
             ),
@@ -604,6 +816,22 @@ pub(crate) mod tests {
                 "{settings}: {result:?}"
             );
         }
+    }
+
+    #[test]
+    fn peer_inherits_the_default_issuer_unless_it_has_its_own() {
+        let settings = r#"
+            dicom = { listen = "0.0.0.0:1", default_issuer = "MAIN" }
+            peers = [
+                { ae_title = "A", allow = [] },
+                { ae_title = "B", allow = [], default_issuer = "NORTH" },
+                { ae_title = "C", allow = [], default_issuer = "" },
+            ]
+        "#;
+        let config =
+            load(&format!("{settings}\n{CLUSTER_SECTION}")).expect("the configuration is valid");
+        let issuers = ["A", "B", "C"].map(|title| config.peer(title).default_issuer.as_str());
+        assert_eq!(issuers, ["MAIN", "NORTH", ""]);
     }
 
     #[test]

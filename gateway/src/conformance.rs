@@ -64,10 +64,15 @@ const STORE_STATUSES: &[StatusRow] = &[
         status::CANNOT_UNDERSTAND,
         "Error: Cannot understand",
         "The data set is absent, incomplete, cannot be parsed or is not encoded in the negotiated \
-         transfer syntax, a required UID is missing or invalid, or the cluster rejected the \
-         instance.",
+         transfer syntax, a required UID is missing or invalid, a rejection note is invalid, or \
+         the cluster rejected the instance, for example because of an earlier rejection note.",
     ),
-    NOT_AUTHORIZED,
+    (
+        status::NOT_AUTHORIZED,
+        "Refused: Not authorized",
+        "The cluster's access policy denies the request, or the instance is a rejection note and \
+         the peer does not have the operation `reject`.",
+    ),
 ];
 
 const FIND_STATUSES: &[StatusRow] = &[

@@ -9,6 +9,7 @@
 //! - Only the header and a few chunks of an instance are buffered here. A long header is charged to
 //!   the sender's memory budget.
 //! - An instance whose transfer is interrupted, or that has a [`Defect`], is not stored.
+//! - A rejection note is acknowledged only after its rejections have been committed.
 
 use std::{
     io,
@@ -21,21 +22,22 @@ use futures::{Stream, StreamExt, stream};
 use pacsvault_client::PutOutput;
 use pacsvault_coordinator::PutHeader;
 use pacsvault_dicom::{
-    Header,
+    Header, PatientId,
     part10::{locate_data_set, missing_prefix},
-    read, read_start, tags,
+    read, read_start, rejection_note, tags, view,
 };
 use pacsvault_gateway_net::{
     budget::{self, Exhausted, Reservation},
     upload,
 };
-use pacsvault_model::ids::Uid;
+use pacsvault_model::{catalog::command::Attribute, documents::ISSUER_IS_ASSIGNED, ids::Uid};
 use pacsvault_ports::peer::{ErrorCode, RequestError};
 use tokio::{sync::Mutex, time::timeout};
 
 use crate::{
     config::Peer,
     gateway::{Gateway, attribute_value},
+    rejection_notes,
     resend::{self, DataSetSummary},
     series_index::EntryBuilder,
     truncation::reject_incomplete,
@@ -75,6 +77,13 @@ pub enum IngestError {
     /// The transfer succeeded, but the instance is incomplete, inconsistent or not supported.
     #[error("cannot accept instance {}: {}", .0.instance, .1)]
     Invalid(Box<Header>, Defect),
+    /// The instance is a rejection note, and its sender may only store instances.
+    #[error(
+        "cannot accept rejection note {}: the peer is not allowed to reject instances; add \
+         \"reject\" to its `allow` setting, and grant it the `reconciler` role",
+        .0.instance
+    )]
+    RejectionNotAllowed(Box<Header>),
     /// The transfer failed or timed out while the header was being read.
     #[error("the transfer was interrupted: {0}")]
     Interrupted(#[from] io::Error),
@@ -90,9 +99,10 @@ impl IngestError {
     /// Returns the header of the instance, if it could be parsed.
     pub fn header(&self) -> Option<&Header> {
         match self {
-            Self::StudyMismatch(header) | Self::Invalid(header, _) | Self::Cluster(header, _) => {
-                Some(header)
-            }
+            Self::StudyMismatch(header)
+            | Self::RejectionNotAllowed(header)
+            | Self::Invalid(header, _)
+            | Self::Cluster(header, _) => Some(header),
             Self::Unreadable(_) | Self::Interrupted(_) | Self::Memory(_) => None,
         }
     }
@@ -178,6 +188,10 @@ pub struct IngestOptions<'a> {
     pub expected_study: Option<Uid>,
     /// The UIDs in the C-STORE command, with which the data set must agree.
     pub command: Option<AffectedSop<'a>>,
+    /// The Issuer of Patient ID for an instance that has none, or an empty string.
+    pub default_issuer: &'a str,
+    /// Whether the gateway accepts rejection notes. The cluster also applies the access policy.
+    pub may_reject: bool,
 }
 
 /// Stores the DICOM file that `file` yields, and queues its entry for the series index.
@@ -199,7 +213,8 @@ pub async fn ingest(
     let header = head.read_header(&mut file).await?;
     if options
         .expected_study
-        .is_some_and(|study| study != header.study)
+        .as_ref()
+        .is_some_and(|study| *study != header.study)
     {
         return Err(IngestError::StudyMismatch(Box::new(header)));
     }
@@ -225,6 +240,7 @@ pub async fn ingest(
         .map_err(invalid)?;
     let mut put_header = PutHeader::new(header.key(&options.peer.tenant), "application/dicom");
     put_header.attributes.clone_from(&header.attributes);
+    assign_issuer(&mut put_header.attributes, options.default_issuer);
     put_header.profile.clone_from(&options.peer.profile);
     let builder = EntryBuilder::new(&declared.syntax, declared.offset_bytes);
     let builder = Arc::new(Mutex::new(Some(builder)));
@@ -233,7 +249,12 @@ pub async fn ingest(
     let shared_summary = summary.clone();
     let defect = Arc::new(OnceLock::new());
     let file = stream::once(async { Ok(head) }).chain(file).boxed();
-    let file = reject_incomplete(file, &declared, header.format, defect.clone());
+    let mut file = reject_incomplete(file, &declared, header.format, defect.clone());
+    if rejection_note::is_key_object_selection(&header) {
+        file = rejection_notes::apply_if_note(gateway, &header, &options, file)
+            .await
+            .map_err(|error| defect.get().cloned().map_or(error, invalid))?;
+    }
     let content = file.then(move |chunk| {
         let shared_builder = shared_builder.clone();
         let shared_summary = shared_summary.clone();
@@ -283,4 +304,23 @@ pub async fn ingest(
     }
     gateway.record_stored(options.peer, &header, &output);
     Ok(StoredInstance { header, output })
+}
+
+/// Adds `issuer` to the catalog attributes of an instance that has a Patient ID without an issuer.
+/// The outgoing view then adds it to the file.
+fn assign_issuer(attributes: &mut Vec<Attribute>, issuer: &str) {
+    if issuer.is_empty()
+        || PatientId::from_attributes(attributes).is_none_or(|patient| !patient.issuer.is_empty())
+    {
+        return;
+    }
+    let assigned = [
+        (tags::ISSUER_OF_PATIENT_ID, issuer),
+        (ISSUER_IS_ASSIGNED, "Y"),
+    ];
+    let assigned = assigned.map(|(tag, value)| Attribute {
+        tag,
+        value: value.to_owned(),
+    });
+    view::replace(attributes, &assigned);
 }

@@ -4,12 +4,13 @@
 //!   modality, PACS ───▶ dimse ────┐
 //!                                 ├─▶ ingest ─▶ cluster client ─▶ nodes
 //!   viewer ───────────▶ dicomweb ─┘                   ▲
+//!   HIS, RIS ─────────▶ hl7 ──────────────────────────┤
 //!   PACS, backup tool ▶ s3 ───────────────────────────┘
 //! ```
 //!
-//! [`dimse`], [`dicomweb`] and the crate [`pacsvault_gateway_s3`] implement the protocols and do
-//! not depend on each other. All three use the connection handling in [`pacsvault_gateway_net`].
-//! The two DICOM protocols also share the process state in [`gateway`].
+//! [`dimse`], [`dicomweb`], [`hl7`] and the crate [`pacsvault_gateway_s3`] implement the protocols
+//! and do not depend on each other. All use the connection handling in [`pacsvault_gateway_net`].
+//! The DICOM and HL7 protocols also share the process state in [`gateway`].
 //!
 //! # Invariants
 //!
@@ -28,6 +29,7 @@ pub mod dimse;
 pub mod edited_metadata;
 pub mod frame_layout;
 pub mod gateway;
+pub mod hl7;
 mod index_entry;
 mod inflate;
 pub mod ingest;
@@ -36,8 +38,10 @@ pub mod memory_limit;
 pub mod monitoring;
 pub mod peer_binding;
 mod query_keys;
+mod rejection_notes;
 mod resend;
 pub mod series_index;
+mod slots;
 mod truncation;
 pub mod unreadable;
 pub mod validation;

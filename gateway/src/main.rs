@@ -1,4 +1,4 @@
-//! The `pacsvault-gateway` binary, which serves a cluster over DIMSE, DICOMweb and S3.
+//! The `pacsvault-gateway` binary, which serves a cluster over DIMSE, DICOMweb, HL7 and S3.
 
 use std::{path::PathBuf, process::ExitCode, sync::Arc, time::Duration};
 
@@ -6,7 +6,7 @@ use anyhow::Context;
 use clap::Parser;
 use pacsvault_client::{Client, Mode};
 use pacsvault_gateway::{
-    auth_failures, config::Config, conformance, convert, dicomweb, dimse, gateway::Gateway,
+    auth_failures, config::Config, conformance, convert, dicomweb, dimse, gateway::Gateway, hl7,
     memory_limit, monitoring, weak_settings,
 };
 use pacsvault_gateway_net::{budget, tls};
@@ -57,7 +57,7 @@ Example configuration:
 Set PACSVAULT_LOG to change the log level, for example to info,pacsvault_gateway=debug.
 For all settings, see docs/reference/gateway-configuration.md."#;
 
-/// Serve a pacsvault cluster over DIMSE, DICOMweb and S3
+/// Serve a pacsvault cluster over DIMSE, DICOMweb, HL7 and S3
 ///
 /// The gateway is stateless. For high availability, run two or more gateways with the same
 /// configuration. SIGHUP reloads the DIMSE settings and peers. SIGTERM starts a graceful shutdown.
@@ -120,9 +120,14 @@ fn start(arguments: &Arguments) -> anyhow::Result<()> {
         }
         let web_tls = config.web.as_ref().and_then(|web| web.tls.as_ref());
         let s3_tls = config.s3.as_ref().and_then(|s3| s3.tls.as_ref());
-        for settings in [config.dicom.tls.as_ref(), web_tls, s3_tls]
-            .into_iter()
-            .flatten()
+        for settings in [
+            config.dicom.tls.as_ref(),
+            config.hl7.tls.as_ref(),
+            web_tls,
+            s3_tls,
+        ]
+        .into_iter()
+        .flatten()
         {
             tls::server_config(settings, &[]).map_err(anyhow::Error::msg)?;
         }
@@ -195,6 +200,14 @@ async fn serve(config: Config, path: PathBuf) -> anyhow::Result<()> {
                 listener,
                 with_tls,
             ));
+        }
+    }
+    let hl7_server = hl7::server::Server::new(gateway.clone());
+    for (listen, with_tls) in [(config.hl7.listen, false), (config.hl7.listen_tls, true)] {
+        if let Some(listen) = listen {
+            let listener = bind(listen).await?;
+            tracing::info!(%listen, tls = with_tls, "HL7 endpoint listening");
+            endpoints.spawn(hl7::server::listen(hl7_server.clone(), listener, with_tls));
         }
     }
     if let Some(web) = config.web.clone() {

@@ -9,7 +9,7 @@ use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
 use pacsvault_gateway_net::{budget, http_server};
 use tokio::net::TcpListener;
 
-use crate::gateway::Gateway;
+use crate::{gateway::Gateway, hl7};
 
 /// The upper bounds of the buckets of all duration histograms, in seconds.
 const DURATION_BUCKETS_SECONDS: [f64; 12] = [
@@ -44,6 +44,9 @@ pub fn install() -> anyhow::Result<PrometheusHandle> {
             metrics::describe_gauge!(name, description);
             metrics::gauge!(name).set(0.0);
         }
+    }
+    for outcome in hl7::Outcome::ALL {
+        outcome.counter().increment(0);
     }
     let upkeep_handle = handle.clone();
     tokio::spawn(async move {

@@ -3,10 +3,18 @@
 //! An AE title is not a secret, so it identifies a peer only together with a property of the
 //! connection: its source address or its client certificate.
 
-use std::net::IpAddr;
+use std::{io, net::IpAddr};
 
+use pacsvault_gateway_net::{
+    limiter::AdmissionHandle,
+    proxy_protocol,
+    tls::{self, TlsSettings},
+};
 use pacsvault_model::origin::{Endpoint, Fingerprint};
+use pacsvault_ports::auth_failures::Interface;
 use pacsvault_security::{client_certificate, networks::Networks};
+use tokio::net::TcpStream;
+use tokio_rustls::server::TlsStream;
 
 /// The properties of an incoming connection.
 #[derive(Debug, Clone)]
@@ -47,6 +55,44 @@ pub enum Mismatch {
 }
 
 impl Connection {
+    /// Determines the client of a new connection. Reads the PROXY protocol header if the connection
+    /// comes from one of `trusted_proxies`.
+    pub(crate) async fn accept(
+        stream: &mut TcpStream,
+        mut admission: AdmissionHandle,
+        trusted_proxies: &Networks,
+    ) -> io::Result<Self> {
+        let mut address = stream.peer_addr()?.ip().to_canonical();
+        if trusted_proxies.contains(address)
+            && let Some(client) = proxy_protocol::read_header(stream).await?
+        {
+            address = client.ip().to_canonical();
+            admission.reassign(address);
+        }
+        Ok(Self {
+            address,
+            is_tls: false,
+            certificate: None,
+        })
+    }
+
+    /// Performs the TLS handshake, and records the client certificate.
+    pub(crate) async fn start_tls(
+        &mut self,
+        stream: TcpStream,
+        settings: &TlsSettings,
+        interface: Interface,
+    ) -> io::Result<TlsStream<TcpStream>> {
+        let tls_config = tls::server_config(settings, &[]).map_err(io::Error::other)?;
+        let stream = tls::accept(tls_config, stream, interface, self.address).await?;
+        let chain = stream.get_ref().1.peer_certificates();
+        self.is_tls = true;
+        self.certificate = chain
+            .and_then(|chain| chain.first())
+            .map(|leaf| ClientCertificate::from_der(leaf));
+        Ok(stream)
+    }
+
     /// Returns the description of the client for the audit log.
     pub fn endpoint(&self) -> Endpoint {
         Endpoint {

@@ -8,6 +8,7 @@
 use pacsvault_dicom::{
     Header,
     parser::completeness::Incomplete,
+    rejection_note::InvalidNote,
     sop_class::{RETIRED, STORAGE},
     tags,
     transfer_syntax::{self, DataSetFormat},
@@ -45,6 +46,10 @@ pub enum Defect {
     PixelEncoding,
     #[error(transparent)]
     Incomplete(#[from] Incomplete),
+    #[error(transparent)]
+    InvalidNote(#[from] InvalidNote),
+    #[error("another instance has the SOP Instance UID of the rejection note")]
+    NoteUidInUse,
 }
 
 /// The UIDs in the command set of a C-STORE request.

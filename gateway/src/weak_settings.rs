@@ -76,6 +76,8 @@ fn instance_name(config: &Config) -> String {
         config.dicom.listen_tls,
         config.web.as_ref().map(|web| web.listen),
         config.s3.as_ref().map(|s3| s3.listen),
+        config.hl7.listen,
+        config.hl7.listen_tls,
     ];
     match listen.into_iter().flatten().next() {
         Some(listen) => format!("{} {listen}", host.trim()),
@@ -86,13 +88,20 @@ fn instance_name(config: &Config) -> String {
 fn find(startup: &Config, current: &Config) -> WeakSettings {
     let mut found = WeakSettings::default();
     found.check_ca_key(&startup.cluster.ca);
-    if startup.dicom.listen.is_some() || startup.dicom.listen_tls.is_some() {
+    if startup.dicom.listen.is_some()
+        || startup.dicom.listen_tls.is_some()
+        || startup.hl7.is_enabled()
+    {
         check_peers(&mut found, current);
     }
     if let Some(listen) = startup.dicom.listen {
         let remedy = "move the peers to dicom.listen_tls, remove dicom.listen, and restart the \
                       gateway";
         check_plaintext_listener(&mut found, "dicom", listen, remedy);
+    }
+    if let Some(listen) = startup.hl7.listen {
+        let remedy = "move the peers to hl7.listen_tls, remove hl7.listen, and restart the gateway";
+        check_plaintext_listener(&mut found, "hl7", listen, remedy);
     }
     if let Some(web) = &startup.web {
         found.check_http_access("web", &web.access);

@@ -31,8 +31,10 @@ const RESULT_MEMORY_BYTES: u64 = 6 << 10;
 
 /// The Failure Reason values of a response (`SPEC: PS3.18 §10.5.3.2`).
 mod failure_reason {
+    pub const PROCESSING_FAILURE: u16 = 0x0110;
     pub const DUPLICATE_SOP_INSTANCE: u16 = 0x0111;
     pub const SOP_CLASS_NOT_SUPPORTED: u16 = 0x0122;
+    pub const NOT_AUTHORIZED: u16 = 0x0124;
     pub const OUT_OF_RESOURCES: u16 = 0xa700;
     pub const DATA_SET_MISMATCH: u16 = 0xa900;
     pub const CANNOT_UNDERSTAND: u16 = 0xc000;
@@ -118,6 +120,12 @@ impl StoreResults {
                         if cause.code == ErrorCode::ReplacementDenied =>
                     {
                         failure_reason::DUPLICATE_SOP_INSTANCE
+                    }
+                    IngestError::Cluster(_, cause) if cause.code == ErrorCode::InstanceRejected => {
+                        failure_reason::PROCESSING_FAILURE
+                    }
+                    IngestError::Cluster(_, cause) if cause.is_denial() => {
+                        failure_reason::NOT_AUTHORIZED
                     }
                     IngestError::Memory(_) => failure_reason::OUT_OF_RESOURCES,
                     IngestError::StudyMismatch(_) => failure_reason::DATA_SET_MISMATCH,
@@ -209,10 +217,17 @@ pub async fn store(
         .gateway
         .check_write_access(&config.default_peer.tenant)
         .await?;
+    let web_issuer = config
+        .web
+        .as_ref()
+        .and_then(|web| web.default_issuer.as_ref());
     let options = || IngestOptions {
         peer: &config.default_peer,
         expected_study: study.clone(),
         command: None,
+        default_issuer: web_issuer.unwrap_or(&config.default_peer.default_issuer),
+        // Only the access policy restricts the users of DICOMweb.
+        may_reject: true,
     };
     let bytes = body.into_data_stream().map_err(io::Error::other);
     let mut results = StoreResults::default();

@@ -16,5 +16,4 @@ pub mod identifier;
 mod move_batches;
 pub mod retrieve;
 pub mod server;
-mod slots;
 pub mod store;

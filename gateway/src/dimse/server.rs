@@ -25,7 +25,6 @@ use pacsvault_gateway_net::{
     budget::{Account, Reservation},
     fair::{Grant, Owner},
     limiter::{AdmissionHandle, PreAuthLimiter},
-    proxy_protocol, tls,
 };
 use pacsvault_model::origin::Endpoint;
 use pacsvault_ports::{
@@ -47,13 +46,13 @@ use super::{
     find::FindService,
     find_options::{self, FindOptions},
     retrieve::RetrieveService,
-    slots::AssociationSlots,
     store::StoreService,
 };
 use crate::{
     config::{Peer, validate_ae_title},
     gateway::Gateway,
-    peer_binding::{ClientCertificate, Connection},
+    peer_binding::Connection,
+    slots::ConnectionSlots,
     validation::{is_storage_class, is_storage_syntax},
 };
 
@@ -139,13 +138,13 @@ const TRANSFER_SYNTAXES_NOT_SUPPORTED: u8 = 4;
 pub struct Server {
     gateway: Arc<Gateway>,
     reporter: Reporter,
-    slots: AssociationSlots,
+    slots: ConnectionSlots,
     denials: DenialLog,
 }
 
 impl Server {
     pub fn new(gateway: Arc<Gateway>, reporter: Reporter) -> Arc<Self> {
-        let slots = AssociationSlots::new(gateway.config().dicom.max_associations);
+        let slots = ConnectionSlots::new(gateway.config().dicom.max_associations);
         Arc::new(Self {
             gateway,
             reporter,
@@ -193,22 +192,12 @@ type AssociationFuture = BoxFuture<'static, ()>;
 async fn handshake(
     server: &Server,
     mut stream: TcpStream,
-    mut admission: AdmissionHandle,
+    admission: AdmissionHandle,
     with_tls: bool,
 ) -> io::Result<Option<AssociationFuture>> {
     let config = server.gateway.config();
-    let mut address = stream.peer_addr()?.ip().to_canonical();
-    if config.dicom.trusted_proxies.contains(address)
-        && let Some(client) = proxy_protocol::read_header(&mut stream).await?
-    {
-        address = client.ip().to_canonical();
-        admission.reassign(address);
-    }
-    let mut connection = Connection {
-        address,
-        is_tls: with_tls,
-        certificate: None,
-    };
+    let mut connection =
+        Connection::accept(&mut stream, admission, &config.dicom.trusted_proxies).await?;
     if !with_tls {
         return negotiate(server, stream, connection).await;
     }
@@ -217,12 +206,9 @@ async fn handshake(
         .tls
         .as_ref()
         .ok_or_else(|| io::Error::other("no TLS certificate is configured; set dicom.tls"))?;
-    let tls_config = tls::server_config(settings, &[]).map_err(io::Error::other)?;
-    let stream = tls::accept(tls_config, stream, Interface::Dimse, address).await?;
-    let chain = stream.get_ref().1.peer_certificates();
-    connection.certificate = chain
-        .and_then(|chain| chain.first())
-        .map(|leaf| ClientCertificate::from_der(leaf));
+    let stream = connection
+        .start_tls(stream, settings, Interface::Dimse)
+        .await?;
     negotiate(server, stream, connection).await
 }
 
@@ -511,7 +497,7 @@ impl Services {
         let gateway = &server.gateway;
         let peer = Arc::new(peer);
         Self {
-            store: StoreService::new(gateway.clone(), peer.clone()),
+            store: StoreService::new(gateway.clone(), peer.clone(), connection.address),
             find: FindService::new(gateway.client.clone(), peer.tenant.clone()),
             retrieve: RetrieveService::new(gateway.clone(), peer.clone()),
             commitment: CommitmentService::new(server.reporter.clone(), peer.clone()),
@@ -616,6 +602,8 @@ mod tests {
             commitment_policy: CommitmentPolicy::default(),
             commitment_senders: Vec::new(),
             accept_private,
+            default_issuer: String::new(),
+            hl7_sender: None,
         }
     }
 

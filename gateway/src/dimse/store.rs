@@ -6,12 +6,16 @@
 //! - A failure that a retry can resolve has the status "Out of resources". Permanent failures have
 //!   other statuses.
 
-use std::{fmt::Display, io, sync::Arc};
+use std::{fmt::Display, io, net::IpAddr, sync::Arc};
 
 use bytes::Bytes;
 use futures::{StreamExt, stream};
+use pacsvault_authz::dimse::{Operation, allows};
 use pacsvault_dicom::{Error as ParseError, part10::FileMeta, tags};
-use pacsvault_ports::peer::{Class, ErrorCode};
+use pacsvault_ports::{
+    auth_failures::{self, Interface, Reason},
+    peer::{Class, ErrorCode},
+};
 use tokio::sync::OnceCell;
 
 use super::{
@@ -29,15 +33,18 @@ use crate::{
 pub(super) struct StoreService {
     gateway: Arc<Gateway>,
     peer: Arc<Peer>,
+    /// The address of the peer, for the audit log.
+    address: IpAddr,
     /// Set once the access check before the first instance has passed.
     access_checked: OnceCell<()>,
 }
 
 impl StoreService {
-    pub(super) fn new(gateway: Arc<Gateway>, peer: Arc<Peer>) -> Self {
+    pub(super) fn new(gateway: Arc<Gateway>, peer: Arc<Peer>, address: IpAddr) -> Self {
         Self {
             gateway,
             peer,
+            address,
             access_checked: OnceCell::new(),
         }
     }
@@ -99,6 +106,8 @@ impl StoreService {
                 class: &class,
                 instance: &instance,
             }),
+            default_issuer: &self.peer.default_issuer,
+            may_reject: allows(&self.peer.rights, Operation::Reject),
         };
         let started_at = std::time::Instant::now();
         let result = ingest(&self.gateway, file, options).await;
@@ -109,6 +118,11 @@ impl StoreService {
             // The transfer failed, so abort the association instead of responding.
             Err(IngestError::Interrupted(error)) => return Err(error),
             Err(error) => {
+                if matches!(error, IngestError::RejectionNotAllowed(_)) {
+                    let subject = format!("ae/{}", request.association.peer_ae_title);
+                    let address = Some(self.address);
+                    auth_failures::report(Interface::Dimse, Reason::NotAllowed, address, &subject);
+                }
                 self.record_rejection(&request, &error);
                 with_error_comment(request.command.response(error_status(&error)), &error)
             }
@@ -136,6 +150,9 @@ fn with_error_comment(response: Command, error: &IngestError) -> Command {
         IngestError::Unreadable(_) => "the data set is not a DICOM instance".to_owned(),
         IngestError::Invalid(_, defect) => defect.to_string(),
         IngestError::StudyMismatch(_) => "the instance belongs to a different study".to_owned(),
+        IngestError::RejectionNotAllowed(_) => {
+            "this AE title is not allowed to send rejection notes".to_owned()
+        }
         IngestError::Interrupted(_) => "the transfer was interrupted".to_owned(),
         IngestError::Memory(_) => "not enough memory for the header".to_owned(),
     };
@@ -148,6 +165,7 @@ fn error_status(error: &IngestError) -> u16 {
         IngestError::StudyMismatch(_) | IngestError::Invalid(_, Defect::CommandMismatch(_)) => {
             status::DATA_SET_MISMATCH
         }
+        IngestError::RejectionNotAllowed(_) => status::NOT_AUTHORIZED,
         IngestError::Memory(_) => status::OUT_OF_RESOURCES,
         IngestError::Unreadable(_) | IngestError::Invalid(..) | IngestError::Interrupted(_) => {
             status::CANNOT_UNDERSTAND

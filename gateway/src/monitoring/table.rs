@@ -56,6 +56,12 @@ pub const METRICS: &[(&str, &[&str], &str)] = &[
         "Failed attempts to deliver a Storage Commitment report. The gateway retries them.",
     ),
     (
+        "pacsvault_gateway_hl7_messages_total",
+        &["result"],
+        "HL7 messages, by result: applied, unchanged, ignored, invalid, denied or failed. The last \
+         three receive a negative acknowledgement, and the gateway logs the reason.",
+    ),
+    (
         "pacsvault_gateway_decoder_failures_total",
         &["reason"],
         "Pixel decoder processes that failed, by reason: crash (which includes the memory limit), \

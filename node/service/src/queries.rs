@@ -12,12 +12,12 @@ use std::{
     sync::{Arc, OnceLock},
 };
 
-use pacsvault_catalog::{history, key_rotation, studies};
+use pacsvault_catalog::{history, key_rotation, rejections, studies};
 use pacsvault_consensus::Replica;
 use pacsvault_model::{
     catalog::{self, Command, Outcome, Rejection, View},
     ids::{LogIndex, NodeName, ObjectKey, Uid},
-    wire::Proposal,
+    wire::{Proposal, v1::RejectionReason},
 };
 use pacsvault_ports::{
     env::{SharedEnv, blocking},
@@ -264,7 +264,14 @@ fn locate_instances(
     let mut estimated_bytes = 0;
     let mut all_found = true;
     for uid in &locate.instances {
-        let mut instances = studies::by_uid(view, &locate.tenant, uid)?;
+        let mut instances = Vec::new();
+        for version in studies::by_uid(view, &locate.tenant, uid)? {
+            // Storage commitment must not confirm a rejected instance, but must confirm its note.
+            let reason = rejections::reason(view, &version.commit.key)?;
+            if reason.is_none_or(|reason| reason == RejectionReason::Note) {
+                instances.push(version);
+            }
+        }
         all_found &= !instances.is_empty();
         estimated_bytes += instances
             .iter()

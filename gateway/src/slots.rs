@@ -1,19 +1,19 @@
-//! Limits the established associations of all DIMSE listeners together.
+//! Limits the established DIMSE associations or HL7 connections of several listeners together.
 //!
-//! A peer that leaks associations must not lock out the others. One peer may therefore use a
+//! A peer that leaks connections must not lock out the others. One peer may therefore use a
 //! quarter of the slots, and the rules of [`pacsvault_gateway_net::fair`] keep slots free for peers
 //! that have few. A peer that is not listed in the configuration can invent any number of AE
 //! titles, so it is identified by its address.
 
 use pacsvault_gateway_net::fair::{Grant, Owner, Pool, Shares};
 
-pub(super) struct AssociationSlots {
+pub(crate) struct ConnectionSlots {
     pool: Pool,
     owner_slots_max: u64,
 }
 
-impl AssociationSlots {
-    pub(super) fn new(capacity: usize) -> Self {
+impl ConnectionSlots {
+    pub(crate) fn new(capacity: usize) -> Self {
         let capacity = capacity as u64;
         Self {
             pool: Pool::new(Shares::new(capacity, capacity.div_ceil(64))),
@@ -22,7 +22,7 @@ impl AssociationSlots {
     }
 
     /// Acquires a slot, or returns `None` if `owner` has used its share.
-    pub(super) fn try_acquire(&self, owner: &Owner) -> Option<Grant> {
+    pub(crate) fn try_acquire(&self, owner: &Owner) -> Option<Grant> {
         self.pool
             .try_acquire(owner, 1)
             .filter(|_| self.pool.held_by(owner) <= self.owner_slots_max)
@@ -39,7 +39,7 @@ mod tests {
     /// they can.
     #[test]
     fn association_flood_leaves_slots_for_a_modality() {
-        let slots = AssociationSlots::new(256);
+        let slots = ConnectionSlots::new(256);
         let take_all = |owner: Owner| -> Vec<Grant> {
             std::iter::from_fn(|| slots.try_acquire(&owner)).collect()
         };
