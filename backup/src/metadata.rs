@@ -27,6 +27,7 @@
 
 mod bucket;
 mod catalog;
+mod identity;
 
 use std::{
     cmp::Ordering,
@@ -57,6 +58,7 @@ pub use self::{
         HOLDS_FILE, LegalHold, POLICY_FILE, Profile, REASONS_DIR, REPORTS_FILE, RetentionDate,
         StudyRetention, export_catalog, retention_file,
     },
+    identity::{IdentityPage, read_identity_page},
 };
 
 /// The format version of all JSON files in a snapshot. Adding a field does not require a new

@@ -7,13 +7,14 @@
 //!
 //! - No state is kept locally. Each step inspects the cluster, so repeating a call after a crash
 //!   resumes the recovery.
-//! - The audit log, legal holds and retention dates are restored before any content. The original
-//!   policy is restored last, and that step opens the cluster to clients.
+//! - The audit log, legal holds, retention dates, merges and rejections are restored before any
+//!   content. The original policy is restored last, and that step opens the cluster to clients.
 //! - If content is missing, the caller must finish the recovery only after the operator has
 //!   confirmed the loss.
 
 mod bucket;
 mod content;
+mod identity;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -42,7 +43,10 @@ use pacsvault_model::{
 };
 use pacsvault_ports::peer::{Class, ErrorCode, RequestError, check_outcomes};
 
-pub use self::content::{Copier, CopyTotals, CorruptFile};
+pub use self::{
+    content::{Copier, CopyTotals, CorruptFile},
+    identity::{IdentityRecovery, IdentityTotals},
+};
 use crate::{
     Error,
     contents::{ContentsEntry, table_path},
@@ -76,6 +80,8 @@ pub struct DisasterRecovery {
     /// The studies that were erased while the backup was running. They are excluded from `scopes`.
     pub erased: Vec<ObjectScope>,
     pub holds: Vec<metadata::LegalHold>,
+    /// The merges, demographic updates, holds on patients and rejections.
+    pub identity: IdentityRecovery,
     /// The number of audit records, all of which match the signed checkpoint.
     pub audit_records: u64,
     /// The time at which the checkpoint was signed, in milliseconds since the Unix epoch.
@@ -298,6 +304,9 @@ impl DisasterRecovery {
                 break;
             }
         }
+        // A keyring belongs to one cluster ID.
+        let has_original_keys = cluster.cluster == client.credentials().cluster().to_string();
+        let identity = IdentityRecovery::open(snapshot.clone(), has_original_keys).await?;
         let audit_root: Digest = checkpoint.root.parse().map_err(verification_error)?;
         let (state, restored_records) = Self::fetch_state(client, audit_root).await?;
         let mut policy: v1::Policy = load_json(&snapshot, metadata::POLICY_FILE).await?;
@@ -322,6 +331,7 @@ impl DisasterRecovery {
         Ok(Self {
             scopes,
             erased,
+            identity,
             holds: load_json(&snapshot, metadata::HOLDS_FILE).await?,
             reports: load_json(&snapshot, metadata::REPORTS_FILE).await?,
             audit_records: checkpoint.size,
@@ -457,6 +467,11 @@ impl DisasterRecovery {
                 )
             }))
             .await?;
+        }
+        let mut number = 1;
+        while let Some(step) = self.identity.step(number).await? {
+            self.apply_steps([step]).await?;
+            number += 1;
         }
         let to_report_step = |record: &v1::JobReportRecord| {
             Some(RecoveryStep::Report(

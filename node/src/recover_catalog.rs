@@ -23,8 +23,9 @@
 //! # Limitations
 //!
 //! State that existed only in the catalog is lost: the policy, the audit log, legal holds, the
-//! profiles of studies, drains, and deletions whose shards were not yet garbage collected. Recently
-//! deleted objects therefore reappear, and a write that was never acknowledged may become visible.
+//! profiles of studies, drains, patient merges and updates, rejections, and deletions whose shards
+//! were not yet garbage collected. Recently deleted objects and rejected instances therefore
+//! reappear, and a write that was never acknowledged may become visible.
 //! Recovery places a legal hold on every tenant that has recovered objects, because the former
 //! holds are unknown.
 
@@ -585,6 +586,11 @@ pub async fn rebuild(
     println!(
         "Recent deletions, the profiles and tiers of studies, and drains were not recovered. \
          Review the result with `pacsvault ls`."
+    );
+    println!(
+        "WARNING: Patient merges, demographic updates and rejections were not recovered. Studies \
+         may appear under their former patients, and rejected images are visible again. Repeat \
+         these changes before you start the gateways."
     );
     Ok(())
 }

@@ -29,7 +29,9 @@ use pacsvault_model::{
 use pacsvault_ports::peer::{Class, ErrorCode, RequestError};
 use serde::{Deserialize, Serialize};
 
-use super::{Bucket, FORMAT_VERSION, bucket, pretty_json, text, to_timestamp};
+use super::{
+    Bucket, FORMAT_VERSION, bucket, identity::export_identity, pretty_json, text, to_timestamp,
+};
 
 pub const CATALOG_DIR: &str = "catalog";
 /// The directory of the audit log segments. Concatenated in name order, its files form an audit log
@@ -237,13 +239,15 @@ pub async fn export_catalog<E: From<RequestError>>(
     let mentioned_tenants = mentioned_tenants
         .chain(&overview.tenants)
         .filter_map(|name| name.parse().ok());
-    let holds = fetch_holds(
-        client,
-        mentioned_tenants
-            .chain([client.config().tenant.clone()])
-            .collect(),
-    )
-    .await?;
+    let mentioned_tenants: BTreeSet<Tenant> = mentioned_tenants
+        .chain([client.config().tenant.clone()])
+        .collect();
+    let holds = fetch_holds(client, &mentioned_tenants).await?;
+    let empty_tenants: Vec<Tenant> = mentioned_tenants
+        .into_iter()
+        .filter(|tenant| !tenants.contains(tenant))
+        .filter(|tenant| !overview.tenants.contains(&tenant.to_string()))
+        .collect();
     let mut buckets = Vec::new();
     for tenant in tenants {
         buckets.extend(bucket::fetch_buckets(client, tenant).await?);
@@ -268,15 +272,18 @@ pub async fn export_catalog<E: From<RequestError>>(
     };
     emit(new_file(CLUSTER_FILE, pretty_json(&cluster)))?;
     emit(new_file(HOLDS_FILE, pretty_json(&holds)))?;
+    export_identity(client, tenants, &empty_tenants, &mut emit).await?;
     emit(new_file(POLICY_FILE, pretty_json(&policy)))?;
     reasons.into_iter().try_for_each(&mut emit)?;
     emit(new_file(REPORTS_FILE, pretty_json(&overview.reports)))?;
     export_retention(client, tenants, &mut emit).await
 }
 
+/// Returns the legal holds on tenants, studies and buckets. The identity records contain those on
+/// patients.
 async fn fetch_holds(
     client: &Client,
-    tenants: BTreeSet<Tenant>,
+    tenants: &BTreeSet<Tenant>,
 ) -> Result<Vec<LegalHold>, RequestError> {
     let mut legal_holds = Vec::new();
     for tenant in tenants {
@@ -294,7 +301,8 @@ async fn fetch_holds(
             );
             return Err(RequestError::new(Class::Reject, ErrorCode::Rejected, text));
         }
-        for hold in holds {
+        // A hold on a patient is listed with the scope of its tenant.
+        for hold in holds.into_iter().filter(|hold| !hold.is_on_patient) {
             let name = hold.name;
             let placed_by = hold.placed_by;
             let placed_at = to_timestamp(hold.since_millis);

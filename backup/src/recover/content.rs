@@ -73,6 +73,9 @@ pub struct CopyTotals {
     pub replaced: u64,
     /// The number of versions whose number differs from their original one.
     pub renumbered: u64,
+    /// The number of instances that were skipped because they have been rejected, and the cluster
+    /// does not accept them again. A disaster recovery skips none.
+    pub rejected: u64,
     /// The files that could not be restored.
     pub corrupt_files: Vec<CorruptFile>,
 }
@@ -84,6 +87,7 @@ impl CopyTotals {
         self.present += other.present;
         self.replaced += other.replaced;
         self.renumbered += other.renumbered;
+        self.rejected += other.rejected;
         self.corrupt_files.extend(other.corrupt_files);
         self
     }
@@ -327,6 +331,10 @@ impl Copier<'_> {
                             reason: error.message,
                         });
                         if self.skip_corrupt { continue } else { break }
+                    }
+                    Err(error) if error.code == ErrorCode::InstanceRejected => {
+                        outcome.totals.rejected += 1;
+                        break;
                     }
                     written => written?,
                 };

@@ -544,7 +544,7 @@ impl Source {
                         path: file.path,
                         key: file.key,
                         version: file.version,
-                        digest: file.digest,
+                        digest: entry.stored_content().digest,
                         is_image: entry.is_image(),
                     }
                 });

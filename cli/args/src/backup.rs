@@ -266,7 +266,8 @@ pub struct Recover {
     /// CA certificate of the cluster that was backed up, if it differs from `--ca`
     #[arg(long, value_name = "FILE")]
     pub trust_ca: Option<PathBuf>,
-    /// Accept a snapshot that is incomplete or does not cover all tenants
+    /// Accept a snapshot that is incomplete, does not cover all tenants, or has patient merges that
+    /// depend on other keys
     #[arg(long)]
     pub partial: bool,
     /// Finish the recovery without the files that cannot be read

@@ -98,6 +98,12 @@ pub async fn run(context: &Context, args: Recover) -> Result<(), Failure> {
         })?;
     bar.finish_and_clear();
     print_unreadable(out, &copied_totals);
+    if copied_totals.rejected > 0 {
+        eprint_line(format!(
+            "note: skipped {}; to recover them, withdraw the rejection and run the command again",
+            count_text(copied_totals.rejected, "rejected instance")
+        ));
+    }
     if !copied_totals.corrupt_files.is_empty() && !args.skip_corrupt {
         let text = format!(
             "cannot complete the recovery: {} in the snapshot cannot be read",
@@ -173,6 +179,19 @@ async fn plan_cluster_recovery(
             recovery.cluster.excluded_tenants.join(", ")
         );
         return Err(Failure::new(ErrorCode::RecoveryIncomplete, text).with_hint(PARTIAL_HINT));
+    }
+    if recovery.identity.loses_patients() {
+        let text = "cannot recover merges, demographic updates and legal holds on patients: they \
+                    are encrypted with the keys of the original cluster";
+        if !args.partial {
+            return Err(Failure::new(ErrorCode::RecoveryIncomplete, text).with_hint(
+                "restore the original keys with `pacsvault key restore`, or pass --partial and \
+                 repeat these changes before you start the gateways",
+            ));
+        }
+        eprint_line(format!(
+            "WARNING: {text}. Repeat these changes before you start the gateways."
+        ));
     }
     recovery.erased.iter().for_each(|study| {
         eprint_line(format!(
@@ -275,6 +294,9 @@ impl Report for RecoveryPlan<'_> {
             plan["signed_at"] = time_text(recovery.signed_millis).into();
             plan["audit_records"] = recovery.audit_records.into();
             plan["holds"] = recovery.holds.len().into();
+            plan["changed_patients"] = recovery.identity.totals.patients.into();
+            plan["patient_holds"] = recovery.identity.totals.holds.into();
+            plan["rejections"] = recovery.identity.totals.rejections.into();
             plan["blocked_nodes"] = recovery.former_nodes.clone().into();
         } else {
             plan["replaced"] = self.totals.replaced.into();
@@ -300,6 +322,7 @@ impl Report for RecoveryPlan<'_> {
         if let Some(recovery) = recovery {
             let signed_at = time_text(recovery.signed_millis);
             let policy = recovery.policy.message();
+            let identity = recovery.identity.totals;
             let rules: usize = policy
                 .tenants
                 .iter()
@@ -318,6 +341,12 @@ impl Report for RecoveryPlan<'_> {
                     "  retention:  {}, {} and all retention dates",
                     count_text(recovery.holds.len(), "legal hold"),
                     count_text(rules, "retention rule")
+                ),
+                format!(
+                    "  patients:   {}, {} and {}",
+                    count_text(identity.patients, "merged or updated patient"),
+                    count_text(identity.holds, "patient hold"),
+                    count_text(identity.rejections, "rejection")
                 ),
                 format!(
                     "  policy:     {}; only you have access until the recovery is complete",
