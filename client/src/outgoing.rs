@@ -11,6 +11,7 @@ use futures::{
     stream::{self, BoxStream},
 };
 use pacsvault_dicom::edit::{Edit, FileEditor};
+use pacsvault_ports::peer::{Class, ErrorCode, RequestError};
 
 /// How much of the edited file is produced before [`edit_file`] returns. This covers the attributes
 /// of almost every instance.
@@ -18,6 +19,14 @@ const READ_AHEAD_BYTES: usize = 256 << 10;
 
 /// The bytes of a file, in order.
 pub type FileStream = BoxStream<'static, io::Result<Bytes>>;
+
+/// The dimensions of an edited file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct EditedSize {
+    pub size_bytes: u64,
+    /// The length of the end that the edited file has in common with the stored file.
+    pub unchanged_bytes: u64,
+}
 
 /// Limits the memory that editing a file can use.
 pub trait MemoryLimit: Send + 'static {
@@ -73,14 +82,26 @@ pub async fn edited_size(
     stored_bytes: u64,
     edit: Edit,
     memory: impl MemoryLimit,
-) -> io::Result<u64> {
+) -> io::Result<EditedSize> {
     let mut edited = EditedFile::new(file, edit, memory);
     let mut size_bytes = 0;
     while !edited.is_done() {
         size_bytes += edited.next().await?.map_or(0, |chunk| chunk.len() as u64);
     }
     let consumed_bytes = edited.received_bytes - edited.input.len() as u64;
-    Ok(size_bytes + stored_bytes.saturating_sub(consumed_bytes))
+    let unchanged_bytes = stored_bytes.saturating_sub(consumed_bytes);
+    Ok(EditedSize {
+        size_bytes: size_bytes + unchanged_bytes,
+        unchanged_bytes,
+    })
+}
+
+/// Converts an error of [`edit_file`] or [`edited_size`]. The error of a failed read is returned
+/// unchanged. A file that cannot be edited has the code `PV-UNSUPPORTED`.
+pub fn to_request_error(error: io::Error) -> RequestError {
+    error.downcast().unwrap_or_else(|error| {
+        RequestError::new(Class::Reject, ErrorCode::Unsupported, error.to_string())
+    })
 }
 
 struct EditedFile<M> {

@@ -43,6 +43,9 @@ pub struct Ls {
     /// List every stored version, oldest first
     #[arg(long, requires = "scope")]
     pub versions: bool,
+    /// Also list rejected instances and rejection notes
+    #[arg(long, requires = "scope")]
+    pub original: bool,
     #[command(flatten)]
     pub point_in_time: AsOf,
 }

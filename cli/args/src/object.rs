@@ -176,6 +176,10 @@ pub struct ObjectGet {
     /// Also download older versions that have different content, as `NAME.vN.EXTENSION`
     #[arg(long, conflicts_with_all = ["version_number", "range"])]
     all_versions: bool,
+    /// Download instances exactly as they were received, including rejected ones. The files match
+    /// their receipts, but can name the wrong patient
+    #[arg(long)]
+    original: bool,
     /// Download only this inclusive byte range. Omit LAST to read to the end
     #[arg(long, value_name = "FIRST-LAST", value_parser = parse_range)]
     range: Option<Range>,
@@ -192,6 +196,7 @@ impl From<ObjectGet> for Get {
             out,
             version_number,
             all_versions,
+            original,
             range,
             concurrency,
             point_in_time,
@@ -205,6 +210,7 @@ impl From<ObjectGet> for Get {
             out,
             version_number,
             all_versions,
+            original,
             range,
             jobs,
             point_in_time,

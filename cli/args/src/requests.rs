@@ -21,6 +21,8 @@ pub struct Get {
     /// The version to read instead of the current one.
     pub version_number: Option<u32>,
     pub all_versions: bool,
+    /// Whether instances are retrieved as they are stored, instead of through the outgoing view.
+    pub original: bool,
     pub range: Option<Range>,
     pub jobs: u16,
     pub point_in_time: AsOf,

@@ -40,9 +40,10 @@ pub enum Study {
     Put(StudyPut),
     /// Download a study or a series
     ///
-    /// Instances are written to `SERIES/INSTANCE.dcm` and documents to `documents/NAME`. The files
-    /// are exactly as they were received; corrections are not applied. Each file appears only after
-    /// its BLAKE3 digest has been verified.
+    /// Instances are written to `SERIES/INSTANCE.dcm` and documents to `documents/NAME`.
+    /// Corrections, merges and demographic updates are applied, and rejected instances are omitted,
+    /// unless you add `--original`. Each file appears only after the BLAKE3 digest of the stored
+    /// content has been verified.
     ///
     /// An existing file is replaced only if it contains a version of the same object, so use a
     /// separate directory for each study. Objects whose names collide in the file system are saved
@@ -270,6 +271,10 @@ pub struct StudyGet {
     /// Also download older versions that have different content, as `NAME.vN.EXTENSION`
     #[arg(long)]
     all_versions: bool,
+    /// Download instances exactly as they were received, including rejected ones. The files match
+    /// their receipts, but can name the wrong patient
+    #[arg(long)]
+    original: bool,
     #[command(flatten)]
     concurrency: Jobs,
     #[command(flatten)]
@@ -283,6 +288,7 @@ impl From<StudyGet> for Get {
             series,
             out,
             all_versions,
+            original,
             concurrency,
             point_in_time,
         }: StudyGet,
@@ -294,6 +300,7 @@ impl From<StudyGet> for Get {
             out,
             version_number: None,
             all_versions,
+            original,
             range: None,
             jobs: concurrency.jobs,
             point_in_time,

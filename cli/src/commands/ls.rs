@@ -14,11 +14,14 @@ use pacsvault_view::{
 };
 use serde_json::{Value, json};
 
-use super::shared::version::{DELETE_MARKER_LABEL, tolerance_text};
+use super::shared::{
+    version::{DELETE_MARKER_LABEL, tolerance_text},
+    view::outgoing_view,
+};
 use crate::{
     context::Context,
     failure::Failure,
-    output::{Listing, Row, eprint_line, size_text},
+    output::{Listing, Row, count_text, eprint_line, size_text},
     resolve::object::{no_objects_failure, parse_collection},
 };
 
@@ -36,7 +39,7 @@ pub async fn run(context: &Context, args: Ls) -> Result<(), Failure> {
     let client = context.connect_as_of(args.point_in_time).await?;
     match &args.scope {
         Some(text) => {
-            let scope = match (parse_collection(text)?, args.series) {
+            let scope = match (parse_collection(text)?, args.series.clone()) {
                 (ListScope::Study(study), Some(series)) => ListScope::Series(study, series),
                 (_, Some(_)) => {
                     return Err(Failure::usage(
@@ -45,7 +48,7 @@ pub async fn run(context: &Context, args: Ls) -> Result<(), Failure> {
                 }
                 (scope, None) => scope,
             };
-            list_objects(context, &client, text, scope, args.versions).await
+            list_objects(context, &client, text, scope, &args).await
         }
         None => list_collections(context, &client).await,
     }
@@ -78,6 +81,7 @@ struct ObjectRow {
     version: CommittedVersion,
     /// The number of older versions with different content, or `None` if all versions are listed.
     older_count: Option<usize>,
+    is_rejected: bool,
 }
 
 impl Row for ObjectRow {
@@ -86,11 +90,14 @@ impl Row for ObjectRow {
         if let Some(older_count) = self.older_count {
             value["older_distinct_versions"] = older_count.into();
         }
+        if self.is_rejected {
+            value["rejected"] = true.into();
+        }
         value
     }
 
     fn cells(&self) -> Vec<String> {
-        version_cells(&self.version, self.older_count.unwrap_or(0))
+        version_cells(self)
     }
 }
 
@@ -136,19 +143,27 @@ async fn list_objects(
     client: &Client,
     name: &str,
     scope: ListScope,
-    all_versions: bool,
+    args: &Ls,
 ) -> Result<(), Failure> {
     let mut page_token = Vec::new();
     let mut listing = Listing::new(context.out);
+    let mut omitted_count = 0_u64;
     loop {
         let page = client.list(scope.clone(), page_token).await?;
         let layout = client.layout().await?;
+        let view = outgoing_view(client, &page.versions).await?;
         for current in page.versions {
-            if all_versions {
+            let is_rejected = view.as_ref().is_some_and(|view| view.hides(&current));
+            if is_rejected && !args.original {
+                omitted_count += 1;
+                continue;
+            }
+            if args.versions {
                 for version in client.versions_of(&current).await? {
                     listing.push(&ObjectRow {
                         version: version.with_current_durability(&layout),
                         older_count: None,
+                        is_rejected,
                     });
                 }
                 continue;
@@ -157,12 +172,19 @@ async fn list_objects(
             listing.push(&ObjectRow {
                 version: current.with_current_durability(&layout),
                 older_count: Some(older_count),
+                is_rejected,
             });
         }
         page_token = page.next_page_token;
         if page_token.is_empty() {
             break;
         }
+    }
+    if omitted_count > 0 && !context.out.json {
+        eprint_line(format!(
+            "note: omitted {}; add --original to list them",
+            count_text(omitted_count, "rejected instance")
+        ));
     }
     if listing.is_empty() {
         return Err(no_objects_failure(name));
@@ -171,9 +193,9 @@ async fn list_objects(
     Ok(())
 }
 
-/// Returns the table cells of one version. `older_count` is the number of older versions with
-/// different content.
-fn version_cells(version: &CommittedVersion, older_count: usize) -> Vec<String> {
+fn version_cells(row: &ObjectRow) -> Vec<String> {
+    let version = &row.version;
+    let older_count = row.older_count.unwrap_or(0);
     let kind = match (
         version.commit.key.is_instance(),
         attribute_value(version, tags::MODALITY),
@@ -195,7 +217,11 @@ fn version_cells(version: &CommittedVersion, older_count: usize) -> Vec<String> 
             format!("{} (+{older_count} older)", version.version)
         },
         size_text(version.commit.size_bytes),
-        kind,
+        if row.is_rejected {
+            format!("{kind} (rejected)")
+        } else {
+            kind
+        },
         tolerance_text(version),
     ]
 }

@@ -4,7 +4,7 @@
 //!
 //! - A file appears under its name only after its complete content has been verified and synced.
 //! - If the name was derived from the object key, the download replaces only a file whose content
-//!   the cluster stores under the same key.
+//!   the cluster stores under the same key, or that equals the new file.
 
 use std::{
     fs::{self, File},
@@ -16,15 +16,17 @@ use std::{
 };
 
 use bytes::Bytes;
-use futures::{StreamExt, stream};
+use futures::{StreamExt, TryStreamExt, stream};
 use pacsvault_client::{
     Client,
     listing::{distinct_older_versions, list_all},
+    outgoing::{FileStream, Unlimited, edit_file, to_request_error},
 };
 use pacsvault_coordinator::{
     GetQuery,
     retry::{backoff, is_retryable},
 };
+use pacsvault_dicom::{edit::Edit, view::StudyView};
 use pacsvault_files::{IfExists, PendingFile};
 use pacsvault_model::{
     catalog::CommittedVersion,
@@ -57,6 +59,49 @@ pub struct Range {
     pub last: Option<u64>,
 }
 
+/// The bytes of a version that a download produces.
+#[derive(Debug, Clone)]
+pub enum Content {
+    /// The stored bytes, or a range of them.
+    Stored(Option<Range>),
+    /// The instance with the changes of the outgoing view.
+    Edited(Edit),
+}
+
+impl Content {
+    /// Returns the entire content of `version`, as `view` presents it. Without a view, that is the
+    /// stored content.
+    pub fn of(version: &CommittedVersion, view: Option<&StudyView>) -> Self {
+        view.filter(|_| version.commit.key.is_instance())
+            .and_then(|view| view.edit(version))
+            .map_or(Self::Stored(None), Self::Edited)
+    }
+
+    pub fn is_edited(&self) -> bool {
+        matches!(self, Self::Edited(_))
+    }
+
+    /// Starts to read this content of `version`. Convert the errors of the stream with
+    /// [`to_request_error`].
+    ///
+    /// # Errors
+    /// Fails if the version cannot be read, or if the start of the instance cannot be edited.
+    pub async fn open(
+        &self,
+        client: &Client,
+        version: &CommittedVersion,
+    ) -> Result<FileStream, RequestError> {
+        let (range, edit) = match self {
+            Self::Stored(range) => (*range, None),
+            Self::Edited(edit) => (None, Some(edit.clone())),
+        };
+        let stored = client.get(version_query(version, range)).await?;
+        edit_file(stored.map_err(io::Error::other).boxed(), edit, Unlimited)
+            .await
+            .map_err(to_request_error)
+    }
+}
+
 /// The totals of a download.
 #[derive(Debug, Default)]
 pub struct Summary {
@@ -71,6 +116,10 @@ pub struct Summary {
     pub older_versions: u64,
     /// Objects whose current version is a delete marker.
     pub delete_markers: u64,
+    /// Instances that were skipped because the outgoing view hides them.
+    pub rejected: u64,
+    /// Files that were written with the changes of the outgoing view.
+    pub edited: u64,
     /// The duration of the transfer.
     pub elapsed: Duration,
 }
@@ -85,17 +134,23 @@ pub struct Download {
 
 impl Download {
     /// Plans to download the `current` versions and, if `all_versions` is set, older versions with
-    /// different content.
+    /// different content. Instances pass through `view`, if there is one.
     ///
     /// # Errors
     /// Fails if the versions of an object cannot be listed.
     pub async fn plan(
         client: &Client,
-        current: Vec<CommittedVersion>,
+        mut current: Vec<CommittedVersion>,
         all_versions: bool,
+        view: Option<&StudyView>,
     ) -> Result<Self, RequestError> {
-        let mut summary = Summary::default();
-        let passes = plan_passes(client, current, all_versions, &mut summary).await?;
+        let listed_count = current.len();
+        current.retain(|version| !view.is_some_and(|view| view.hides(version)));
+        let mut summary = Summary {
+            rejected: (listed_count - current.len()) as u64,
+            ..Summary::default()
+        };
+        let passes = plan_passes(client, current, all_versions, view, &mut summary).await?;
         Ok(Self { passes, summary })
     }
 
@@ -128,6 +183,7 @@ impl Download {
             let reads = stream::iter(pass).map(
                 move |PlannedFile {
                           committed,
+                          content,
                           version_suffix,
                           digests,
                       }| async move {
@@ -137,16 +193,17 @@ impl Download {
                         digests: digests.clone(),
                     });
                     let target = Target { path, naming };
-                    let result = to_file(client, committed, None, &target, progress).await;
-                    (committed, target.path, result)
+                    let result = to_file(client, committed, content, &target, progress).await;
+                    (committed, content, target.path, result)
                 },
             );
             reads.buffer_unordered(usize::from(jobs))
         });
-        while let Some((version, planned_path, result)) = results.next().await {
+        while let Some((version, content, planned_path, result)) = results.next().await {
             match result {
                 Ok((path, size_bytes)) => {
                     summary.files += 1;
+                    summary.edited += u64::from(content.is_edited());
                     summary.bytes += size_bytes;
                     report(version, &path, Ok(size_bytes));
                 }
@@ -186,6 +243,7 @@ async fn replaceable_digests(
 /// A version that will be written to a file.
 struct PlannedFile {
     committed: CommittedVersion,
+    content: Content,
     /// The version number to add to the file name, or `None` for the current version.
     version_suffix: Option<VersionNumber>,
     digests: VersionDigests,
@@ -203,6 +261,7 @@ async fn plan_passes(
     client: &Client,
     current_versions: Vec<CommittedVersion>,
     all_versions: bool,
+    view: Option<&StudyView>,
     summary: &mut Summary,
 ) -> Result<[Vec<PlannedFile>; 2], RequestError> {
     let mut lookups = stream::iter(
@@ -227,6 +286,7 @@ async fn plan_passes(
             summary.delete_markers += 1;
         } else {
             current_pass.push(PlannedFile {
+                content: Content::of(&current, view),
                 committed: current,
                 version_suffix: None,
                 digests: digests.clone(),
@@ -234,6 +294,7 @@ async fn plan_passes(
         }
         if all_versions {
             let plan_older = |committed: CommittedVersion| PlannedFile {
+                content: Content::of(&committed, view),
                 version_suffix: Some(committed.version),
                 committed,
                 digests: digests.clone(),
@@ -351,7 +412,7 @@ fn file_name(key: &ObjectKey, version_suffix: Option<VersionNumber>) -> String {
 }
 
 /// Returns the query that reads exactly this version, or a range of it.
-pub fn version_query(version: &CommittedVersion, range: Option<Range>) -> GetQuery {
+fn version_query(version: &CommittedVersion, range: Option<Range>) -> GetQuery {
     let mut query = GetQuery::whole(version.key());
     query.version = Some(version.version);
     query.freshness = Freshness::AtLeast(version.index);
@@ -406,19 +467,18 @@ struct NamingPolicy {
 }
 
 impl NamingPolicy {
-    fn check_can_replace(&self, path: &Path) -> io::Result<bool> {
+    /// Succeeds if the file at `path` may be replaced by a file with the digest `new_digest`.
+    fn check_can_replace(&self, path: &Path, new_digest: Option<Digest>) -> io::Result<bool> {
         let mut hasher = blake3::Hasher::new();
         hasher.update_reader(File::open(path)?)?;
-        if self
-            .digests
-            .contains(&Digest(*hasher.finalize().as_bytes()))
-        {
+        let digest = Digest(*hasher.finalize().as_bytes());
+        if self.digests.contains(&digest) || Some(digest) == new_digest {
             return Ok(true);
         }
         Err(io::Error::new(
             io::ErrorKind::AlreadyExists,
             "a file with this name and different content already exists; it may belong to another \
-             study or to a deleted version",
+             study, to a deleted version or to an earlier correction",
         ))
     }
 }
@@ -447,7 +507,7 @@ pub fn check_replaceable(path: &Path) -> Result<(), Error> {
 pub async fn to_file(
     client: &Client,
     version: &CommittedVersion,
-    range: Option<Range>,
+    content: &Content,
     target: &Target,
     progress: &dyn Progress,
 ) -> Result<(PathBuf, u64), Error> {
@@ -467,7 +527,7 @@ pub async fn to_file(
             received_bytes += bytes;
             progress.advance(bytes);
         };
-        let result = try_to_file(client, version, range, target, &mut on_progress).await;
+        let result = try_to_file(client, version, content, target, &mut on_progress).await;
         let error = match result {
             Ok(path) => return Ok((path, received_bytes)),
             Err(AttemptError::Local(source)) if source.kind() == io::ErrorKind::AlreadyExists => {
@@ -513,16 +573,21 @@ impl From<io::Error> for AttemptError {
 async fn try_to_file(
     client: &Client,
     committed: &CommittedVersion,
-    range: Option<Range>,
+    content: &Content,
     target: &Target,
     on_progress: &mut (dyn FnMut(u64) + Send),
 ) -> Result<PathBuf, AttemptError> {
-    let mut reader = client.get(version_query(committed, range)).await?;
+    let mut reader = content.open(client, committed).await?;
+    // The catalog has the digest of the stored content, but not that of an edited file.
+    let mut hasher = content.is_edited().then(blake3::Hasher::new);
     let (sender, receiver) = mpsc::channel(QUEUED_CHUNKS_MAX);
     let path = target.path.clone();
     let writer = tokio::task::spawn_blocking(move || write_chunks(&path, receiver));
     while let Some(chunk) = reader.next().await {
-        let chunk = chunk?;
+        let chunk = chunk.map_err(to_request_error)?;
+        if let Some(hasher) = &mut hasher {
+            hasher.update(&chunk);
+        }
         on_progress(chunk.len() as u64);
         if sender.send(chunk).await.is_err() {
             break; // The writer has failed. Its error is returned below.
@@ -535,11 +600,12 @@ async fn try_to_file(
     let naming = target.naming.clone();
     let key = committed.key();
     let version = committed.version;
+    let new_digest = hasher.map(|hasher| Digest(*hasher.finalize().as_bytes()));
     let published = tokio::task::spawn_blocking(move || match naming {
         Some(naming) => naming
             .names
             .publish(pending_file, &path, &key, version, |existing_path| {
-                naming.check_can_replace(existing_path)
+                naming.check_can_replace(existing_path, new_digest)
             }),
         None => Ok(pending_file
             .publish(&path, IfExists::Replace)

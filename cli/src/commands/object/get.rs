@@ -2,7 +2,8 @@
 //!
 //! # Invariants
 //!
-//! Standard output receives only verified bytes. If the read ends early, the command fails.
+//! - Standard output receives only verified bytes. If the read ends early, the command fails.
+//! - Instances pass through the outgoing view of their study, unless `--original` is given.
 
 use std::{
     io::{self, Write},
@@ -12,20 +13,20 @@ use std::{
 
 use futures::StreamExt;
 use pacsvault_cli_args::Get;
-use pacsvault_client::Client;
+use pacsvault_client::{Client, outgoing::to_request_error};
+use pacsvault_dicom::view::StudyView;
 use pacsvault_model::{
     catalog::CommittedVersion,
     ids::{ObjectKey, VersionNumber},
 };
 use pacsvault_ports::peer::ErrorCode;
-use pacsvault_transfer::download::{
-    Download, Range, Summary, Target, find_objects, to_file, version_query,
-};
+use pacsvault_transfer::download::{Content, Download, Summary, Target, find_objects, to_file};
 use pacsvault_view::buckets::is_delete_marker;
 use serde_json::{Value, json};
 
 use super::transfer::TransferBar;
 use crate::{
+    commands::shared::view::outgoing_view,
     context::Context,
     failure::Failure,
     output::{Report, count_text, eprint_line, path_text, size_text},
@@ -68,8 +69,9 @@ async fn download_object(
                     one with --version N";
         return Err(Failure::new(ErrorCode::NotFound, text).with_hint(hint));
     }
+    let content = select_content(client, args, &version).await?;
     if args.out.as_deref() == Some(Path::new("-")) {
-        return write_to_stdout(client, &version, args.range).await;
+        return write_to_stdout(client, &version, &content).await;
     }
     let is_directory =
         |out: &Path| out.is_dir() || out.as_os_str().as_encoded_bytes().ends_with(b"/");
@@ -87,22 +89,58 @@ async fn download_object(
     };
     let started_at = Instant::now();
     let bar = TransferBar(context.out.bytes_bar(version.commit.size_bytes));
-    let (path, bytes) = to_file(client, &version, args.range, &target, &bar).await?;
+    let (path, bytes) = to_file(client, &version, &content, &target, &bar).await?;
     bar.0.finish_and_clear();
     context.out.print(&FileSaved {
         version: &version,
         path: &path,
         size_bytes: bytes,
+        is_edited: content.is_edited(),
     });
     if context.out.json {
         context.out.print(&Summary {
             files: 1,
+            edited: content.is_edited().into(),
             bytes,
             elapsed: started_at.elapsed(),
             ..Summary::default()
         });
     }
     Ok(())
+}
+
+/// Returns the view to apply to `versions`, or `None` to retrieve them as they are stored.
+async fn requested_view(
+    client: &Client,
+    args: &Get,
+    versions: &[CommittedVersion],
+) -> Result<Option<StudyView>, Failure> {
+    if args.original {
+        return Ok(None);
+    }
+    outgoing_view(client, versions).await
+}
+
+/// Returns the content of a single object that `args` selects.
+async fn select_content(
+    client: &Client,
+    args: &Get,
+    version: &CommittedVersion,
+) -> Result<Content, Failure> {
+    let view = requested_view(client, args, std::slice::from_ref(version)).await?;
+    if view.as_ref().is_some_and(|view| view.hides(version)) {
+        let text = format!("cannot retrieve {}: it has been rejected", version.key());
+        return Err(Failure::new(ErrorCode::NotFound, text)
+            .with_hint("add --original to retrieve a rejected instance"));
+    }
+    match Content::of(version, view.as_ref()) {
+        Content::Stored(_) => Ok(Content::Stored(args.range)),
+        Content::Edited(_) if args.range.is_some() => Err(Failure::usage(
+            "--range requires --original for this instance, because its patient or study \
+             attributes have been changed",
+        )),
+        edited @ Content::Edited(_) => Ok(edited),
+    }
 }
 
 async fn download_objects(
@@ -117,7 +155,8 @@ async fn download_objects(
             "cannot write multiple files to standard output; specify a directory with --out",
         ));
     }
-    let download = Download::plan(client, versions, args.all_versions).await?;
+    let view = requested_view(client, args, &versions).await?;
+    let download = Download::plan(client, versions, args.all_versions, view.as_ref()).await?;
     let bar = TransferBar(context.out.bytes_bar(download.size_bytes()));
     let print_result = |version: &CommittedVersion, path: &Path, result| {
         bar.0.suspend(|| match result {
@@ -125,6 +164,7 @@ async fn download_objects(
                 version,
                 path,
                 size_bytes,
+                is_edited: Content::of(version, view.as_ref()).is_edited(),
             }),
             Err(error) => context.out.print_notice(&DownloadFailure {
                 version,
@@ -138,6 +178,19 @@ async fn download_objects(
         .await;
     bar.0.finish_and_clear();
     context.out.print(&summary);
+    if summary.rejected > 0 && !context.out.json {
+        eprint_line(format!(
+            "note: skipped {}; add --original to retrieve them",
+            count_text(summary.rejected, "rejected instance")
+        ));
+    }
+    if summary.edited > 0 && !context.out.json {
+        eprint_line(format!(
+            "note: applied patient or study changes to {}; add --original to retrieve the stored \
+             bytes, which match the receipts",
+            count_text(summary.edited, "file")
+        ));
+    }
     if summary.delete_markers > 0 && !context.out.json {
         eprint_line(format!(
             "note: skipped {} whose current version is a delete marker",
@@ -165,11 +218,11 @@ async fn download_objects(
 async fn write_to_stdout(
     client: &Client,
     version: &CommittedVersion,
-    range: Option<Range>,
+    content: &Content,
 ) -> Result<(), Failure> {
-    let mut stream = client.get(version_query(version, range)).await?;
+    let mut stream = content.open(client, version).await?;
     while let Some(chunk) = stream.next().await {
-        let chunk = chunk?;
+        let chunk = chunk.map_err(to_request_error)?;
         let write_task = tokio::task::spawn_blocking(move || {
             let mut stdout = io::stdout().lock();
             stdout.write_all(&chunk).and_then(|()| stdout.flush())
@@ -191,13 +244,17 @@ struct FileSaved<'a> {
     version: &'a CommittedVersion,
     path: &'a Path,
     size_bytes: u64,
+    /// Whether the file differs from the stored content, so that the digest does not apply to it.
+    is_edited: bool,
 }
 
 impl Report for FileSaved<'_> {
     fn json(&self) -> Value {
+        let digest = self.version.digest().filter(|_| !self.is_edited);
         json!({
             "key": self.version.key().to_string(), "path": path_text(self.path), "size_bytes": self.size_bytes,
-            "digest": self.version.digest().map(|digest| digest.to_string()), "version": self.version.version.0,
+            "digest": digest.map(|digest| digest.to_string()), "version": self.version.version.0,
+            "edited": self.is_edited,
         })
     }
 
@@ -206,6 +263,7 @@ impl Report for FileSaved<'_> {
             version,
             path,
             size_bytes,
+            ..
         } = *self;
         format!(
             "Saved {} from {} v{} ({})",
@@ -242,11 +300,14 @@ impl Report for Summary {
             failed,
             older_versions,
             delete_markers,
+            rejected,
+            edited,
             elapsed,
         } = self;
         json!({"summary": {
             "files": files, "bytes": bytes, "seconds": elapsed.as_secs_f64(), "failed": failed,
             "older_versions_skipped": older_versions, "delete_markers": delete_markers,
+            "rejected_skipped": rejected, "edited": edited,
         }})
     }
 

@@ -8,3 +8,4 @@ pub mod keyring;
 pub mod patient;
 pub mod retention_status;
 pub mod version;
+pub mod view;
