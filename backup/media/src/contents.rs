@@ -1,7 +1,9 @@
 //! The contents list, `contents.jsonl`, which maps each exported file to the object version that it
 //! contains. Each line is one JSON object.
 
+use pacsvault_dicom::{correction::check_value, tags};
 use pacsvault_model::{
+    catalog::command::Attribute,
     documents::{CORRECTION, correction_key, is_disposable},
     ids::{Digest, ObjectKey, VersionNumber, WallMillis},
     limits::{MEDIA_TYPE_BYTES_MAX, STRIPE_BYTES_MAX, STRIPES_MAX},
@@ -31,9 +33,22 @@ pub struct Entry {
     pub media_type: String,
     /// The length of the DICOM file header that the export prepended, or 0 if it added none.
     pub added_bytes: u64,
-    /// The size of the stored content, excluding `added_bytes`.
+    /// The size of the content, excluding `added_bytes`.
     pub size_bytes: u64,
-    /// The BLAKE3 digest of the stored content.
+    /// The BLAKE3 digest of the content.
+    pub digest: Digest,
+    /// The stored content, if the export has applied the outgoing view to it. No receipt covers the
+    /// content on the medium in that case.
+    pub edited_from: Option<StoredContent>,
+    /// The Issuer of Patient ID that the cluster has assigned, if the content does not include it.
+    pub assigned_issuer: Option<String>,
+}
+
+/// The content that the cluster stores, and that a receipt describes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct StoredContent {
+    pub size_bytes: u64,
+    /// The BLAKE3 digest.
     pub digest: Digest,
 }
 
@@ -48,9 +63,36 @@ struct JsonEntry {
     added_bytes: u64,
     size_bytes: u64,
     blake3: String,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    edited_from: Option<JsonStoredContent>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    assigned_issuer: Option<String>,
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct JsonStoredContent {
+    size_bytes: u64,
+    blake3: String,
 }
 
 impl Entry {
+    /// Returns the content that the cluster stored for this version.
+    pub fn stored_content(&self) -> StoredContent {
+        self.edited_from.unwrap_or(StoredContent {
+            size_bytes: self.size_bytes,
+            digest: self.digest,
+        })
+    }
+
+    /// Returns the assigned issuer as an attribute.
+    pub(crate) fn issuer_attribute(&self) -> Option<Attribute> {
+        self.assigned_issuer.clone().map(|value| Attribute {
+            tag: tags::ISSUER_OF_PATIENT_ID,
+            value,
+        })
+    }
+
     /// Returns whether the file is an instance that the DICOMDIR lists.
     pub fn is_image(&self) -> bool {
         self.path.starts_with(IMAGES_DIR)
@@ -82,6 +124,11 @@ impl Entry {
             added_bytes: self.added_bytes,
             size_bytes: self.size_bytes,
             blake3: self.digest.to_string(),
+            edited_from: self.edited_from.map(|stored| JsonStoredContent {
+                size_bytes: stored.size_bytes,
+                blake3: stored.digest.to_string(),
+            }),
+            assigned_issuer: self.assigned_issuer.clone(),
         };
         serde_json::to_string(&line).expect("strings and integers always serialize") + "\n"
     }
@@ -95,6 +142,13 @@ impl Entry {
         {
             return Err(Defect::TooLarge.at(&line.path));
         }
+        let edited_from = match line.edited_from {
+            Some(stored) => Some(StoredContent {
+                size_bytes: stored.size_bytes,
+                digest: stored.blake3.parse().map_err(|_| malformed())?,
+            }),
+            None => None,
+        };
         let entry = Self {
             path: line.path,
             key: line.key.parse().map_err(|_| malformed())?,
@@ -104,6 +158,8 @@ impl Entry {
             added_bytes: line.added_bytes,
             size_bytes: line.size_bytes,
             digest: line.blake3.parse().map_err(|_| malformed())?,
+            edited_from,
+            assigned_issuer: line.assigned_issuer,
         };
         if entry.is_valid() {
             Ok(entry)
@@ -123,7 +179,12 @@ impl Entry {
         let media_type = &self.media_type;
         let is_well_formed =
             media_type.len() <= MEDIA_TYPE_BYTES_MAX && !media_type.contains(char::is_control);
+        let has_valid_issuer = self
+            .issuer_attribute()
+            .is_none_or(|issuer| check_value(&issuer).is_ok());
         has_valid_path
+            && has_valid_issuer
+            && (self.edited_from.is_none() || self.key.is_instance())
             && is_well_formed
             && !is_disposable(media_type)
             && (media_type != CORRECTION || self.is_correction())

@@ -3,9 +3,13 @@
 //! # Invariants
 //!
 //! - Only the records of one study and the manifests of one medium are in memory at a time.
-//! - The audit record of every read names the destination medium.
+//! - The audit record of every read that is copied names the destination medium.
 //! - A study starts on a new medium unless it is certain to fit on the current one.
-//! - Every medium that contains a part of a study also contains the study's correction.
+//! - No instance that the outgoing view hides is exported.
+//! - By default, the files have the changes of the outgoing view, and nothing on the medium has the
+//!   replaced values, which can describe another patient.
+//! - With [`Options::as_received`], the files have the stored bytes, and every medium that contains
+//!   a part of a study also contains the study's correction.
 //! - Every skipped study is reported.
 //! - A permanently unreadable object is reported and omitted, so that it cannot prevent the export
 //!   of other objects. The exception is a correction, without which a study must not be exported.
@@ -21,12 +25,16 @@ use std::{
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
 use pacsvault_authz::{GrantScope, Permission, policy::grants_allow};
-use pacsvault_client::{Client, correction::corrected_attributes, listing::list_all};
+use pacsvault_client::{
+    Client,
+    listing::list_all,
+    outgoing::{Unlimited, edited_size, to_request_error},
+};
 use pacsvault_coordinator::{
     GetQuery,
     retry::{backoff, is_retryable},
 };
-use pacsvault_dicom::tags;
+use pacsvault_dicom::{attribute_value, tags, view::StudyView};
 use pacsvault_model::{
     catalog::{CommittedVersion, command::Attribute, reports::JobKind},
     documents::{CORRECTION, correction_key, is_disposable},
@@ -35,7 +43,7 @@ use pacsvault_model::{
     wire::v1,
 };
 use pacsvault_ports::{
-    peer::{Freshness, ListScope, RequestError},
+    peer::{ErrorCode, Freshness, ListScope, RequestError},
     trace_context::{Actor, TraceContext, current_actor},
 };
 use pacsvault_runtime::wall_now;
@@ -45,7 +53,7 @@ use pacsvault_view::{
     text::{path_text, time_text},
 };
 
-use crate::{Defect, FILES_MAX, Item, Label, Medium, Writer, inventory, verify};
+use crate::{Defect, FILES_MAX, Form, Item, Label, Medium, Writer, inventory, verify};
 
 /// The maximum size of an object that is prefetched. With `REQUEST_CONCURRENCY` objects in flight,
 /// prefetching uses at most 32 MiB.
@@ -73,7 +81,7 @@ pub struct Options {
     /// The name of the medium, or the prefix of the numbered media. The default is based on the
     /// date.
     pub name: Option<String>,
-    /// Whether corrected studies are exported, although their files contain the original values.
+    /// Whether the files have their stored bytes instead of the changes of the outgoing view.
     pub as_received: bool,
     /// The number of days until the first verification is due, or 0 for none.
     pub due_days: Option<u16>,
@@ -86,19 +94,17 @@ pub struct Summary {
     pub media: u64,
     /// Studies that were selected but not exported.
     pub skipped_studies: u64,
-    /// Objects that were omitted because they are permanently unreadable.
+    /// Objects that were omitted because they are permanently unreadable or cannot be edited.
     pub unreadable_objects: u64,
 }
 
 /// The reason why a selected study was not exported.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SkipReason {
-    /// The study is empty or does not exist.
+    /// The study does not exist, is empty, or has only rejected instances.
     Empty,
     /// The study was selected by its patient, and also contains instances of another patient.
     OtherPatient,
-    /// The study was corrected, and [`Options::as_received`] is not set.
-    Corrected,
 }
 
 /// Receives the progress of an export.
@@ -112,7 +118,7 @@ pub trait Observer {
     /// Reports a study that is not exported.
     fn study_skipped(&self, study: &Uid, reason: SkipReason);
 
-    /// Reports an object that is omitted because it is permanently unreadable.
+    /// Reports an object that is omitted because it is permanently unreadable or cannot be edited.
     fn object_unreadable(&self, key: &ObjectKey, error: &RequestError);
 
     /// Reports that a new medium is being written.
@@ -267,7 +273,7 @@ async fn check_may_register(client: &Client, options: &Options) -> Result<(), Er
 
 /// Returns whether the export continues without an object whose read failed with `error`.
 fn can_omit(media_type: &str, error: &RequestError) -> bool {
-    error.code.is_unreadable() && media_type != CORRECTION
+    (error.code.is_unreadable() || error.code == ErrorCode::Unsupported) && media_type != CORRECTION
 }
 
 /// Returns the requested or default name, and checks that it is not in the inventory.
@@ -351,7 +357,9 @@ impl<O: Observer> Exporter<'_, O> {
         let mut token = Vec::new();
         loop {
             let page = self.client.list(scope.clone(), token).await?;
-            let items = self.prepare_items(page.versions, &[]).await?;
+            let items = self
+                .prepare_items(page.versions, &StudyView::default())
+                .await?;
             self.write_items(None, &items).await?;
             token = page.next_page_token;
             if token.is_empty() {
@@ -361,16 +369,22 @@ impl<O: Observer> Exporter<'_, O> {
     }
 
     async fn export_study(&mut self, study: Uid) -> Result<(), Error> {
-        let versions = list_all(self.client, &ListScope::Study(study.clone()))
+        let mut versions = list_all(self.client, &ListScope::Study(study.clone()))
             .await?
             .versions;
-        let correction_key = correction_key(&self.client.config().tenant, &study);
-        let correction = versions.iter().find(|version| {
-            version.key() == correction_key && version.commit.media_type == CORRECTION
-        });
-        let correction = correction.map(corrected_attributes).unwrap_or_default();
-        let mut items = self.prepare_items(versions, &correction).await?;
-        if let Some(reason) = self.skip_reason(&items) {
+        let tenant = &self.client.config().tenant;
+        let correction_key = correction_key(tenant, &study);
+        let view = StudyView {
+            withholds_original_values: true,
+            ..self.client.patients().study_view(tenant, &study).await?
+        };
+        versions.retain(|version| !view.hides(version));
+        if !self.options.as_received {
+            // The edited files do not need the correction, which names the original patient.
+            versions.retain(|version| version.commit.media_type != CORRECTION);
+        }
+        let mut items = self.prepare_items(versions, &view).await?;
+        if let Some(reason) = self.skip_reason(&items, &view) {
             self.skipped_studies += 1;
             self.observer.study_skipped(&study, reason);
             return Ok(());
@@ -399,33 +413,17 @@ impl<O: Observer> Exporter<'_, O> {
 
     /// Returns the reason why a study that consists of `items` must not be exported, if there is
     /// one.
-    fn skip_reason(&self, items: &[Item]) -> Option<SkipReason> {
+    fn skip_reason(&self, items: &[Item], view: &StudyView) -> Option<SkipReason> {
         let belongs_to_other_patient = |item: &Item| {
-            let corrected = item
-                .corrected_attributes()
-                .into_iter()
-                .find(|corrected| corrected.tag == tags::PATIENT_ID);
-            let id = corrected.map_or_else(
-                || item.received_value(tags::PATIENT_ID).to_owned(),
-                |corrected| corrected.value,
-            );
-            item.key.is_instance()
-                && self
-                    .options
-                    .patient
-                    .as_ref()
-                    .is_some_and(|patient| patient.trim() != id)
+            let outgoing = view.attributes(&item.attributes);
+            let id = attribute_value(&outgoing, tags::PATIENT_ID);
+            let selected = self.options.patient.as_ref();
+            item.key.is_instance() && selected.is_some_and(|patient| patient.trim() != id)
         };
         if items.is_empty() && !self.options.all {
             Some(SkipReason::Empty)
         } else if items.iter().any(belongs_to_other_patient) {
             Some(SkipReason::OtherPatient)
-        } else if !self.options.as_received
-            && items
-                .iter()
-                .any(|item| !item.corrected_attributes().is_empty())
-        {
-            Some(SkipReason::Corrected)
         } else {
             None
         }
@@ -436,7 +434,7 @@ impl<O: Observer> Exporter<'_, O> {
     async fn prepare_items(
         &mut self,
         mut versions: Vec<CommittedVersion>,
-        correction: &[Attribute],
+        view: &StudyView,
     ) -> Result<Vec<Item>, RequestError> {
         versions.retain(|version| {
             !is_disposable(&version.commit.media_type) && !is_delete_marker(version)
@@ -445,27 +443,14 @@ impl<O: Observer> Exporter<'_, O> {
             .iter()
             .map(|version| version.index)
             .fold(self.min_read_index, LogIndex::max);
-        let to_item = async |version: CommittedVersion| {
-            let (claims, receipt) = match self.client.verification().issue_receipt(&version).await {
-                Ok(issued) => issued,
+        let to_item =
+            async |version: CommittedVersion| match self.prepare_item(&version, view).await {
                 Err(error) if can_omit(&version.commit.media_type, &error) => {
                     self.observer.object_unreadable(&version.key(), &error);
-                    return Ok(None);
+                    Ok(None)
                 }
-                Err(error) => return Err(error),
+                item => item.map(Some),
             };
-            Ok(Some(Item {
-                key: claims.key,
-                version: claims.version,
-                time: version.time,
-                size_bytes: claims.size_bytes,
-                digest: claims.digest,
-                receipt,
-                attributes: version.attributes().to_vec(),
-                correction: correction.to_vec(),
-                media_type: version.commit.media_type,
-            }))
-        };
         let version_count = versions.len();
         let items: Vec<Option<Item>> = stream::iter(versions)
             .map(&to_item)
@@ -475,6 +460,42 @@ impl<O: Observer> Exporter<'_, O> {
         let items: Vec<Item> = items.into_iter().flatten().collect();
         self.unreadable_objects += (version_count - items.len()) as u64;
         Ok(items)
+    }
+
+    async fn prepare_item(
+        &self,
+        version: &CommittedVersion,
+        view: &StudyView,
+    ) -> Result<Item, RequestError> {
+        let (claims, receipt) = self.client.verification().issue_receipt(version).await?;
+        let form = match view.edit(version).filter(|_| claims.key.is_instance()) {
+            None => Form::Unchanged,
+            Some(edit) if self.options.as_received => Form::AsReceived(edit),
+            // The size must be known before the file is assigned to a medium.
+            Some(edit) => {
+                let query = GetQuery {
+                    version: Some(version.version),
+                    freshness: Freshness::AtLeast(version.index),
+                    ..GetQuery::whole(version.key())
+                };
+                let file = self.client.get(query).await?;
+                let file = file.map_err(io::Error::other).boxed();
+                let size = edited_size(file, claims.size_bytes, edit.clone(), Unlimited).await;
+                let size_bytes = size.map_err(to_request_error)?.size_bytes;
+                Form::Edited { edit, size_bytes }
+            }
+        };
+        Ok(Item {
+            key: claims.key,
+            version: claims.version,
+            time: version.time,
+            media_type: version.commit.media_type.clone(),
+            size_bytes: claims.size_bytes,
+            digest: claims.digest,
+            receipt,
+            attributes: version.attributes().to_vec(),
+            form,
+        })
     }
 
     /// Writes `items` to as many media as necessary. On each of these media, `correction_item` is

@@ -4,7 +4,8 @@
 //!
 //! - Nothing is stored until all selected files have passed every check.
 //! - Each file is checked again while it is written, and is rejected unless it matches the digest
-//!   in its receipt.
+//!   in its receipt. No receipt covers an edited file, so such a file is imported only from a
+//!   medium whose fingerprint is in the inventory.
 //! - If the cluster has different content under a file's key, the file is skipped unless
 //!   [`Options::replace`] is set. The key is checked just before the write, but not atomically with
 //!   it.
@@ -23,7 +24,7 @@ use futures::{Stream, StreamExt, TryStreamExt, stream};
 use pacsvault_client::{Client, Source};
 use pacsvault_coordinator::PutHeader;
 use pacsvault_model::ids::{Collection, Tenant, Uid};
-use pacsvault_ports::peer::{Class, Freshness, RequestError};
+use pacsvault_ports::peer::{Class, ErrorCode, Freshness, RequestError};
 use tokio::task::spawn_blocking;
 
 use crate::{ContentReader, Entry, Medium, inventory, verify};
@@ -51,7 +52,7 @@ pub struct Options {
 pub struct Comparison {
     /// Files whose key does not exist in the cluster.
     pub new: u64,
-    /// Files whose content is already the current version.
+    /// Files whose content, or the content from which they were edited, is the current version.
     pub identical: u64,
     /// Files for which the cluster has different content.
     pub conflicting: u64,
@@ -64,6 +65,8 @@ pub struct Summary {
     pub files: u64,
     /// The total size of the stored files.
     pub bytes: u64,
+    /// Instances that were not stored because they have been rejected since the export.
+    pub rejected: u64,
 }
 
 /// The reason why an import stopped.
@@ -86,6 +89,12 @@ pub enum Error {
     /// The inventory has no medium with this name.
     #[error("medium {0} is not in the inventory")]
     NotInInventory(String),
+    /// The medium is not in the inventory, and a selected file is not covered by its receipt.
+    #[error(
+        "cannot authenticate medium {0}: it is not in the inventory, and its receipts do not cover \
+         the files to which the export applied corrections"
+    )]
+    EditedFilesUnverified(String),
     /// A selected study is not on the medium.
     #[error("the medium does not contain study {0}")]
     StudyNotFound(Uid),
@@ -104,11 +113,12 @@ enum KeyState {
 
 impl KeyState {
     async fn look_up(client: &Client, entry: &Entry) -> Result<Self, RequestError> {
+        let digests = [entry.digest, entry.stored_content().digest].map(Some);
         match client
             .lookup_with_freshness(&entry.key, None, Freshness::Linearizable)
             .await
         {
-            Ok(current) if current.digest() == Some(entry.digest) => Ok(Self::Identical),
+            Ok(current) if digests.contains(&current.digest()) => Ok(Self::Identical),
             Ok(_) => Ok(Self::Conflicting),
             Err(error) if error.class == Class::NotFound => Ok(Self::Absent),
             Err(error) => Err(error),
@@ -125,6 +135,7 @@ pub struct Import<'a> {
     client: &'a Client,
     options: &'a Options,
     medium: Arc<Medium>,
+    is_in_inventory: bool,
 }
 
 impl<'a> Import<'a> {
@@ -135,7 +146,7 @@ impl<'a> Import<'a> {
     /// fails if it is not in the inventory, unless `allow_unknown` is set.
     pub async fn open(client: &'a Client, options: &'a Options) -> Result<Self, Error> {
         let medium = Arc::new(Medium::open(&options.dir)?);
-        check_origin(client, &medium, options).await?;
+        let is_in_inventory = check_origin(client, &medium, options).await?;
         let entries = medium.entries();
         if let Some(study) = options
             .studies
@@ -151,6 +162,7 @@ impl<'a> Import<'a> {
             client,
             options,
             medium,
+            is_in_inventory,
         })
     }
 
@@ -173,6 +185,10 @@ impl<'a> Import<'a> {
                     .is_some_and(|study| studies.contains(study))
         };
         let entries = Vec::from_iter(self.medium.entries().iter().filter(is_selected));
+        if !self.is_in_inventory && entries.iter().any(|entry| entry.edited_from.is_some()) {
+            let name = self.medium.label().name.clone();
+            return Err(Error::EditedFilesUnverified(name));
+        }
         verify::entries(&self.medium, &entries, trusted_cas, on_event)?;
 
         let lookups = stream::iter(&entries)
@@ -231,6 +247,7 @@ impl Plan<'_> {
             client,
             options,
             medium,
+            ..
         } = self.import;
         let (corrections, others): (Vec<_>, Vec<_>) = self
             .pending
@@ -242,7 +259,15 @@ impl Plan<'_> {
                 .map(|entry| store_file(client, medium, entry, options))
                 .buffer_unordered(WRITE_CONCURRENCY);
             while let Some(stored) = writes.next().await {
-                let Some(size_bytes) = stored? else { continue };
+                let size_bytes = match stored {
+                    Ok(Some(size_bytes)) => size_bytes,
+                    Ok(None) => continue,
+                    Err(Error::Request(error)) if error.code == ErrorCode::InstanceRejected => {
+                        summary.rejected += 1;
+                        continue;
+                    }
+                    Err(error) => return Err(error),
+                };
                 summary.files += 1;
                 summary.bytes += size_bytes;
                 on_stored(size_bytes);
@@ -253,8 +278,9 @@ impl Plan<'_> {
     }
 }
 
-/// Rejects a medium that belongs to another tenant or does not match the inventory.
-async fn check_origin(client: &Client, medium: &Medium, options: &Options) -> Result<(), Error> {
+/// Rejects a medium that belongs to another tenant or does not match the inventory. Returns whether
+/// the inventory contains it.
+async fn check_origin(client: &Client, medium: &Medium, options: &Options) -> Result<bool, Error> {
     let label = medium.label();
     let client_tenant = &client.config().tenant;
     if label.tenant != *client_tenant {
@@ -266,7 +292,7 @@ async fn check_origin(client: &Client, medium: &Medium, options: &Options) -> Re
     let is_known = label.cluster == client.credentials().cluster()
         && inventory::contains(&client.governance().overview().await?.reports, medium)?;
     if is_known || options.allow_unknown {
-        return Ok(());
+        return Ok(is_known);
     }
     Err(Error::NotInInventory(label.name.clone()))
 }

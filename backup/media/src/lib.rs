@@ -29,6 +29,7 @@ pub mod export;
 pub mod fuzzing;
 pub mod import;
 pub mod inventory;
+mod item;
 mod medium;
 mod readme;
 mod untrusted_dir;
@@ -36,7 +37,8 @@ pub mod verify;
 mod writer;
 
 pub use bag::{FILES_MAX, Label};
-pub use contents::Entry;
+pub use contents::{Entry, StoredContent};
 pub use error::{Defect, Error};
+pub use item::{Form, Item};
 pub use medium::{ContentReader, CopiedFile, Medium, Study};
-pub use writer::{Item, ItemWriter, Writer};
+pub use writer::{ItemWriter, Writer};

@@ -5,8 +5,8 @@
 //! - A [`Medium`] exists only if its manifests and contents list agree with each other, and the
 //!   directory contained exactly the listed files, with the listed sizes, when it was opened.
 //! - Consistency does not imply authenticity, because an attacker can rewrite all manifests.
-//!   Receipts authenticate each file, and the fingerprint in the inventory authenticates the medium
-//!   as a whole.
+//!   Receipts authenticate each file that has its stored content, and the fingerprint in the
+//!   inventory authenticates the medium as a whole. Only the fingerprint covers an edited file.
 //! - Every read of a file's complete content verifies its digest again. `verify_header` reads only
 //!   the header and verifies no digest.
 //! - Callers must not have a file parsed as DICOM before it has passed [`Medium::verify_entry`].
@@ -19,10 +19,11 @@ use std::{
 };
 
 use pacsvault_client::{correction::parse_correction, receipt::verify};
+use pacsvault_dicom::{attribute_value, view::replace};
 use pacsvault_files::{IfExists, PendingFile};
 use pacsvault_model::{
     catalog::command::Attribute,
-    documents::CORRECTION,
+    documents::{CORRECTION, ISSUER_IS_ASSIGNED},
     ids::{Digest, ObjectKey, Uid, VersionNumber, WallMillis},
     limits::ATTRIBUTES_BYTES_MAX,
 };
@@ -75,7 +76,7 @@ pub struct Study {
     pub uid: Uid,
     /// The number of instances and documents.
     pub files: u64,
-    /// The total size of their stored content.
+    /// The total size of their content.
     pub size_bytes: u64,
     /// The time at which the first of them was stored in the cluster.
     pub time: WallMillis,
@@ -93,7 +94,7 @@ pub struct CopiedFile {
     pub digest: Digest,
 }
 
-/// A reader for the stored content of an [`Entry`]. If a digest does not match, it returns an error
+/// A reader for the content of an [`Entry`]. If a digest does not match, it returns an error
 /// instead of the end of the file.
 pub struct ContentReader {
     file: VerifyingReader,
@@ -192,7 +193,7 @@ impl Medium {
         studies.into_values().collect()
     }
 
-    /// Copies the stored content of a study's files to `dir`, which is created if necessary. Each
+    /// Copies the content of a study's files to `dir`, which is created if necessary. Each
     /// copy receives its final name only after its digests have been verified.
     pub fn copy_study(&self, study: &Uid, dir: &Path) -> Result<Vec<CopiedFile>, Error> {
         let dir_name = dir.display().to_string();
@@ -268,7 +269,8 @@ impl Medium {
                 .find_map(|ca_pem| verify(&signed_receipt, ca_pem).ok())
                 .map(|(receipt, _)| receipt),
         };
-        let expected = (&entry.key, entry.version, entry.size_bytes, entry.digest);
+        let stored = entry.stored_content();
+        let expected = (&entry.key, entry.version, stored.size_bytes, stored.digest);
         if receipt.is_none_or(|receipt| {
             (
                 &receipt.key,
@@ -284,7 +286,7 @@ impl Medium {
             .map_err(Error::reading(&entry.path))
     }
 
-    /// Opens the stored content of `entry`, skipping any header that the export added.
+    /// Opens the content of `entry`, skipping any header that the export added.
     pub fn open_content(&self, entry: &Entry) -> Result<ContentReader, Error> {
         let mut file = self.open_verified(&entry.path, entry.added_bytes + entry.size_bytes)?;
         io::copy(&mut (&mut file).take(entry.added_bytes), &mut io::sink())
@@ -312,13 +314,22 @@ impl Medium {
     /// [`Medium::verify_entry`].
     ///
     /// No receipt covers the contents list, so attributes are derived from the content, which is
-    /// read completely and verified again.
+    /// read completely and verified again. An assigned issuer never replaces one in the content.
     pub fn describe(&self, entry: &Entry) -> Result<(String, Vec<Attribute>), Error> {
         let mut content = self.open_content(entry)?;
         let mut media_type = entry.media_type.clone();
         let mut attributes = Vec::new();
         if entry.key.is_instance() {
             attributes = header_attributes(entry, &mut content)?;
+            if let Some(issuer) = entry.issuer_attribute()
+                && attribute_value(&attributes, issuer.tag).is_empty()
+            {
+                let marker = Attribute {
+                    tag: ISSUER_IS_ASSIGNED,
+                    value: "Y".to_owned(),
+                };
+                replace(&mut attributes, &[issuer, marker]);
+            }
         } else if entry.is_correction() {
             let mut text = Vec::new();
             let mut prefix = (&mut content).take(2 * ATTRIBUTES_BYTES_MAX as u64);

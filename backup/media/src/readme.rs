@@ -10,10 +10,9 @@ use crate::bag::Label;
 pub const CORRECTION_NOTICE: &str = "\
 CORRECTION NOTICE: SOME IMAGES ON THIS MEDIUM CONTAIN INCORRECT DATA
 
-The studies below were corrected in the archive after it received them. The DICOMDIR has the \
-                                     correct
-values, but the image files are unmodified, so a workstation displays the incorrect values. Apply
-these corrections in the receiving system before anyone uses the images.
+The studies below, or their patients, were corrected in the archive after it received them. The
+DICOMDIR has the correct values, but the image files are unmodified, so a workstation displays the
+incorrect values. Apply these corrections in the receiving system before anyone uses the images.
 ";
 
 /// Returns the section of `CORRECT.TXT` that lists the received and the corrected values of a
@@ -88,9 +87,11 @@ Importing the medium into a pacsvault cluster
 
 File index
   contents.jsonl has one line for each exported file. It gives the path on this medium, and the
-  key, version, size and BLAKE3 digest of the object in the cluster. Files contain the bytes that
-  were stored. If an image was received without a DICOM file header, the export added one, and
-  added_bytes is its length. A study that is too large for one medium continues on the next.
+  key, version, size and BLAKE3 digest of the object. Files contain the bytes that were stored,
+  unless their line has the field edited_from. Those files have corrected patient or study data,
+  and their receipts describe the stored object instead of the file.
+  If an image was received without a DICOM file header, the export added one, and added_bytes is
+  its length. A study that is too large for one medium continues on the next.
   Each medium can be read and verified on its own.
 ",
         Date(*time)

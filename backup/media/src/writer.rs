@@ -14,22 +14,20 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use bytes::Bytes;
 use pacsvault_dicom::{
-    FilePrefix,
-    correction::applicable_to_instance,
+    FilePrefix, attribute_value,
     dicomdir::{
         Directory, DirectoryEntry, RECORDS_BYTES_MAX, RecordType, condense_report, missing_header,
     },
+    edit::FileEditor,
     excerpt::{Key, Value, excerpt},
     tags,
 };
 use pacsvault_files::{IfExists, sync_parent_dir};
 use pacsvault_model::{
     catalog::command::Attribute,
-    ids::{
-        Collection, Digest, ObjectKey, ObjectLocation, UID_BYTES_MAX, Uid, VersionNumber,
-        WallMillis,
-    },
+    ids::{Collection, Digest, ObjectKey, ObjectLocation, UID_BYTES_MAX, Uid},
 };
 use pacsvault_ports::crash;
 use sha2::{Digest as _, Sha256};
@@ -41,9 +39,10 @@ use crate::{
         OTHER_DIR, PAYLOAD_DIR, README, RECEIPT_BYTES_MAX, RECEIPTS_DIR, ROOT_DICOMDIR,
         TAG_MANIFEST, manifest_text, sha256,
     },
-    contents::{ADDED_BYTES_MAX, Entry},
+    contents::{ADDED_BYTES_MAX, Entry, StoredContent},
     error::{Defect, Error},
-    readme::{CORRECTION_NOTICE, correction_text, readme_text},
+    item::{Form, Item},
+    readme::{CORRECTION_NOTICE, readme_text},
     untrusted_dir::{SYSTEM_ENTRIES, ancestor_dirs},
 };
 
@@ -66,83 +65,35 @@ const PREFIX_BYTES: usize = 64 << 10;
 /// The file mode before the umask is applied. A medium is meant to be read by other users.
 const FILE_MODE: u32 = 0o666;
 
-/// An object version to write to a medium.
-#[derive(Debug, Clone)]
-pub struct Item {
-    pub key: ObjectKey,
-    pub version: VersionNumber,
-    /// The time at which the version was stored in the cluster.
-    pub time: WallMillis,
-    /// The media type, such as `application/dicom`.
-    pub media_type: String,
-    pub size_bytes: u64,
-    /// The BLAKE3 digest of the content.
-    pub digest: Digest,
-    /// The encoded, signed receipt.
-    pub receipt: Vec<u8>,
-    /// The header attributes that the catalog stores.
-    pub attributes: Vec<Attribute>,
-    /// The corrected attributes of the study. Empty if the study has no correction.
-    pub correction: Vec<Attribute>,
+/// Returns the space that the DICOMDIR record of `item` may use for sequences.
+fn sequences_bytes_max(item: &Item) -> u64 {
+    let has_sequences =
+        RecordType::for_sop_class(attribute_value(&item.attributes, tags::SOP_CLASS_UID))
+            .has_sequences();
+    if has_sequences {
+        BLOCK_BYTES
+            + item
+                .content_bytes()
+                .saturating_mul(2)
+                .min(SEQUENCES_BYTES_MAX)
+    } else {
+        BLOCK_BYTES
+    }
 }
 
-impl Item {
-    /// Returns the corrected attributes that apply to this instance and differ from its header.
-    pub fn corrected_attributes(&self) -> Vec<Attribute> {
-        let mut corrected = applicable_to_instance(&self.attributes, &self.correction);
-        corrected.retain(|corrected| {
-            self.key.is_instance() && corrected.value != self.received_value(corrected.tag)
-        });
-        corrected
-    }
-
-    /// Returns the value of a header attribute as it was received, or an empty string if it is
-    /// absent.
-    pub fn received_value(&self, tag: u32) -> &str {
-        self.attributes
-            .iter()
-            .find(|attribute| attribute.tag == tag)
-            .map_or("", |attribute| &attribute.value)
-    }
-
-    /// Returns the section of `CORRECT.TXT` for this item, or `None` if no correction changes its
-    /// attributes.
-    fn correction_notice(&self) -> Option<String> {
-        let corrected = self.corrected_attributes();
-        (!corrected.is_empty()).then(|| {
-            correction_text(
-                &self.key.collection().to_string(),
-                &self.attributes,
-                &corrected,
-            )
-        })
-    }
-
-    /// Returns the space that the item's DICOMDIR record may use for sequences.
-    fn sequences_bytes_max(&self) -> u64 {
-        let has_sequences =
-            RecordType::for_sop_class(self.received_value(tags::SOP_CLASS_UID)).has_sequences();
-        if has_sequences {
-            BLOCK_BYTES + self.size_bytes.saturating_mul(2).min(SEQUENCES_BYTES_MAX)
-        } else {
-            BLOCK_BYTES
-        }
-    }
-
-    /// Returns an upper bound on the space that this item needs, wherever it is placed.
-    fn max_usage(&self) -> SpaceUsage {
-        let metadata_bytes = LINE_BYTES_MAX
-            + MANIFEST_LINES_BYTES
-            + 2 * (RECORDS_BYTES_MAX + self.sequences_bytes_max())
-            + self.correction_notice().map_or(0, |text| text.len() as u64);
-        let files_bytes = allocated_bytes(self.size_bytes + ADDED_BYTES_MAX)
-            + allocated_bytes(self.receipt.len() as u64)
-            + DIRECTORIES_BYTES;
-        SpaceUsage {
-            files: 1,
-            files_bytes,
-            metadata_bytes,
-        }
+/// Returns an upper bound on the space that `item` needs, wherever it is placed.
+fn max_usage(item: &Item) -> SpaceUsage {
+    let metadata_bytes = LINE_BYTES_MAX
+        + MANIFEST_LINES_BYTES
+        + 2 * (RECORDS_BYTES_MAX + sequences_bytes_max(item))
+        + item.correction_notice().map_or(0, |text| text.len() as u64);
+    let files_bytes = allocated_bytes(item.content_bytes() + ADDED_BYTES_MAX)
+        + allocated_bytes(item.receipt.len() as u64)
+        + DIRECTORIES_BYTES;
+    SpaceUsage {
+        files: 1,
+        files_bytes,
+        metadata_bytes,
     }
 }
 
@@ -311,7 +262,7 @@ impl Writer {
     pub fn count_fitting<'a>(&self, items: impl IntoIterator<Item = &'a Item>) -> usize {
         let mut usage = self.usage;
         let fits = |item: &&Item| {
-            usage = usage.plus(item.max_usage());
+            usage = usage.plus(max_usage(item));
             usage.files <= FILES_MAX
                 && usage.metadata_bytes + FIXED_OVERHEAD_BYTES <= LIST_BYTES_MAX
                 && usage.files_bytes + usage.metadata_bytes <= self.capacity_bytes
@@ -335,7 +286,13 @@ impl Writer {
                 item.key.collection()
             )));
         }
+        let editor = match &item.form {
+            Form::Edited { edit, .. } => Some(FileEditor::new(edit.clone())),
+            Form::Unchanged | Form::AsReceived(_) => None,
+        };
         Ok(ItemWriter {
+            editor,
+            edited_hasher: blake3::Hasher::new(),
             counters: self.counters.next(&item.key),
             writer: self,
             item,
@@ -497,6 +454,10 @@ pub struct ItemWriter<'a> {
     writer: &'a mut Writer,
     item: &'a Item,
     counters: PathCounters,
+    /// Applies the outgoing view, if the item has the form [`Form::Edited`].
+    editor: Option<FileEditor>,
+    /// The digest of the output of `editor`.
+    edited_hasher: blake3::Hasher,
     /// The first bytes of the content, which are buffered until there are enough to decide whether
     /// the file is DICOM. That decision determines its path.
     prefix: Vec<u8>,
@@ -524,11 +485,34 @@ impl OutputFile {
 }
 
 impl ItemWriter<'_> {
-    /// Appends the next chunk of the content.
+    /// Processes the next chunk of the stored content.
     ///
     /// # Errors
-    /// Returns [`Error::Write`] on an I/O error.
+    /// Returns [`Error::Write`] on an I/O error, and [`Error::InvalidFile`] if the content cannot be
+    /// edited.
     pub fn write(&mut self, bytes: &[u8]) -> Result<(), Error> {
+        let Some(mut editor) = self.editor.take() else {
+            return self.append(bytes);
+        };
+        let mut input = Bytes::copy_from_slice(bytes);
+        while !input.is_empty() {
+            let edited = editor.step(&mut input).map_err(|_| self.edit_failed())?;
+            self.append_edited(&edited)?;
+        }
+        self.editor = Some(editor);
+        Ok(())
+    }
+
+    fn edit_failed(&self) -> Error {
+        Defect::Malformed.at(&format!("an instance in {}", self.item.key.collection()))
+    }
+
+    fn append_edited(&mut self, bytes: &[u8]) -> Result<(), Error> {
+        self.edited_hasher.update(bytes);
+        self.append(bytes)
+    }
+
+    fn append(&mut self, bytes: &[u8]) -> Result<(), Error> {
         if let Some(file) = &mut self.file {
             return file.write(bytes);
         }
@@ -565,6 +549,17 @@ impl ItemWriter<'_> {
     /// Returns [`Error::Write`] on an I/O error, and [`Error::InvalidFile`] if the number of
     /// written bytes differs from the size of the item.
     pub fn finish(mut self) -> Result<(), Error> {
+        let mut digest = self.item.digest;
+        let mut edited_from = None;
+        if let Some(editor) = self.editor.take() {
+            let end = editor.finish().map_err(|_| self.edit_failed())?;
+            self.append_edited(&end)?;
+            digest = Digest(self.edited_hasher.finalize().into());
+            edited_from = Some(StoredContent {
+                size_bytes: self.item.size_bytes,
+                digest: self.item.digest,
+            });
+        }
         let OutputFile {
             path,
             hasher,
@@ -579,7 +574,7 @@ impl ItemWriter<'_> {
             counters,
             ..
         } = self;
-        if size_bytes != added_bytes + item.size_bytes {
+        if size_bytes != added_bytes + item.content_bytes() {
             return Err(Defect::SizeMismatch.at(&path));
         }
         let Item {
@@ -587,7 +582,6 @@ impl ItemWriter<'_> {
             version,
             time,
             media_type,
-            digest,
             ..
         } = item.clone();
         let entry = Entry {
@@ -597,8 +591,10 @@ impl ItemWriter<'_> {
             time,
             media_type,
             added_bytes,
-            size_bytes: item.size_bytes,
+            size_bytes: item.content_bytes(),
             digest,
+            edited_from,
+            assigned_issuer: item.missing_issuer(),
         };
         let receipt_path = entry.receipt_path();
         let line = entry.to_json_line();
@@ -634,7 +630,7 @@ impl ItemWriter<'_> {
             files_bytes,
             metadata_bytes,
         };
-        let usage_max = item.max_usage();
+        let usage_max = max_usage(item);
         assert!(
             files_bytes <= usage_max.files_bytes && metadata_bytes <= usage_max.metadata_bytes,
             "{usage:?} {usage_max:?}"
@@ -690,7 +686,7 @@ impl ItemWriter<'_> {
             tag,
             item_keys: &[],
         });
-        let (file_prefix, mut values) = excerpt(prefix, self.item.size_bytes, &keys).ok()?;
+        let (file_prefix, mut values) = excerpt(prefix, self.item.content_bytes(), &keys).ok()?;
         let Value::Text(class) = values.remove(&tags::SOP_CLASS_UID)? else {
             return None;
         };
@@ -720,11 +716,13 @@ fn add_to_dicomdir(
         Err(_) => return Err(Defect::DigestMismatch.at(&entry.path)),
     };
     condense_report(&mut values);
-    for Attribute { tag, value } in item.corrected_attributes() {
-        values.remove(&tag);
-        values.extend((!value.is_empty()).then_some((tag, Value::Text(value))));
+    if let Form::AsReceived(edit) = &item.form {
+        values.retain(|tag, _| !edit.affects(*tag));
+        for Attribute { tag, value } in edit.values.clone() {
+            values.extend((!value.is_empty()).then_some((tag, Value::Text(value))));
+        }
     }
-    let sequences_bytes_max = usize::try_from(item.sequences_bytes_max()).unwrap_or(usize::MAX);
+    let sequences_bytes_max = usize::try_from(sequences_bytes_max(item)).unwrap_or(usize::MAX);
     let file = entry.path.trim_start_matches(PAYLOAD_DIR);
     Ok(writer.dicomdir.add(
         &DirectoryEntry {

@@ -15,8 +15,8 @@ pub enum Media {
     /// It is not encrypted. Each medium is read back and added to the media inventory, which
     /// requires the operator or backup role.
     ///
-    /// Files are exported as they were received. A study that has been corrected is therefore
-    /// skipped, and the exit code is 1, unless you add `--as-received`.
+    /// Corrections, merges and demographic updates are applied to the files, and rejected instances
+    /// are omitted. For an archive copy that has the stored bytes, add `--as-received`.
     #[command(after_help = examples(&[
         ("Export one study to a USB drive", "pacsvault media export --study 1.2.840.1 --out /mnt/usb"),
         (
@@ -25,7 +25,7 @@ pub enum Media {
         ),
         (
             "Archive one year on 25 GB discs",
-            "pacsvault media export --date 20240101-20241231 --out ./discs \\\n  --split 25GB --name year-2024",
+            "pacsvault media export --date 20240101-20241231 --out ./discs \\\n  --as-received --split 25GB --name year-2024",
         ),
     ]))]
     Export(Export),
@@ -99,8 +99,8 @@ pub struct Export {
     /// number [default: the date and six random digits]
     #[arg(long, value_name = "NAME", value_parser = parse_medium_name)]
     pub name: Option<String>,
-    /// Include corrected studies. Their files keep the original values; the DICOMDIR and a notice
-    /// show the corrections
+    /// Write the stored bytes, for an archive copy. Only the DICOMDIR and a notice show
+    /// corrections, merges and updates
     #[arg(long)]
     pub as_received: bool,
     #[command(flatten)]

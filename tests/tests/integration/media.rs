@@ -108,7 +108,7 @@ impl Fixture<'_> {
         let mut objects = BTreeSet::new();
         for collection in self.collections()? {
             for row in self.json_rows(&format!(
-                "{} get {collection} --out {out_dir}/{collection}",
+                "{} get {collection} --original --out {out_dir}/{collection}",
                 command_group(&collection)
             ))? {
                 if let (Some(key), Some(path)) = (row["key"].as_str(), row["path"].as_str()) {
@@ -200,8 +200,12 @@ fn check_export_selection(fixture: &Fixture<'_>) -> Result<()> {
 fn check_export_of_corrected_study(fixture: &Fixture<'_>) -> Result<()> {
     fixture
         .json_rows("study correct 1.2.2 PatientID=P9 PatientName=Right^Rita --reason mixed-up")?;
-    fixture.expect_failure("media export --patient P9 --out wrong", "--as-received")?;
-    assert!(!fixture.path("wrong").exists());
+    fixture.json_rows("media export --patient P9 --out corrected --name corrected")?;
+    assert_eq!(
+        fixture.validate_medium("corrected")?["patients"],
+        json!(["P9 Right^Rita"])
+    );
+    assert!(!fixture.path("corrected/data/CORRECT.TXT").exists());
     let media = fixture.listed_names(
         "media export --date 20240301-20240303 --as-received --split 1MB --out discs --name disc",
     )?;

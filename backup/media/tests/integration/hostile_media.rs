@@ -10,7 +10,7 @@ use std::{
 };
 
 use anyhow::Result;
-use pacsvault_media::{Defect, Error, FILES_MAX, Item, Label, Medium, Writer, inventory};
+use pacsvault_media::{Defect, Error, FILES_MAX, Form, Item, Label, Medium, Writer, inventory};
 use pacsvault_model::{
     ids::{Digest, LayoutVersion, LogIndex, ObjectKey, Term, VersionNumber, WallMillis, WriteId},
     receipt::Receipt,
@@ -74,7 +74,6 @@ fn signed_item(authority: &Authority, key: ObjectKey, content: &[u8]) -> Result<
     let receipt = signer.sign_receipt(receipt.encode()).encode();
     let media_type = "text/plain".to_owned();
     let attributes = Vec::new();
-    let correction = Vec::new();
     Ok(Item {
         key,
         version,
@@ -84,7 +83,7 @@ fn signed_item(authority: &Authority, key: ObjectKey, content: &[u8]) -> Result<
         digest,
         receipt,
         attributes,
-        correction,
+        form: Form::Unchanged,
     })
 }
 

@@ -100,14 +100,12 @@ impl Observer for ExportPrinter<'_> {
 
     fn study_skipped(&self, study: &Uid, reason: SkipReason) {
         let reason = match reason {
-            SkipReason::Empty => "the study is empty or does not exist",
+            SkipReason::Empty => {
+                "the study does not exist, is empty, or has only rejected instances"
+            }
             SkipReason::OtherPatient => {
                 "the study also contains instances of another patient; select it with --study to \
                  export it anyway"
-            }
-            SkipReason::Corrected => {
-                "the study was corrected, but its files contain the original values; pass \
-                 --as-received to export it with a correction notice"
             }
         };
         self.print_omission(&StudySkipped { study, reason });
@@ -153,7 +151,7 @@ impl Report for StudySkipped<'_> {
     }
 }
 
-/// An object that was not exported because it is permanently unreadable.
+/// An object that was not exported because it is permanently unreadable or cannot be edited.
 struct ObjectUnreadable<'a> {
     key: &'a ObjectKey,
     error: &'a RequestError,

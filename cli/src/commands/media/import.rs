@@ -52,6 +52,12 @@ pub(super) async fn run(context: &Context, args: Import) -> Result<(), Failure> 
         })?;
     bar.finish_and_clear();
     context.out.print(&summary);
+    if summary.rejected > 0 && !context.out.json {
+        eprint_line(format!(
+            "note: skipped {}; to import them, withdraw the rejection and run the command again",
+            count_text(summary.rejected, "rejected instance")
+        ));
+    }
     Ok(())
 }
 
@@ -80,7 +86,7 @@ fn print_plan(out: Output, plan: &Plan, options: &Options) {
 
 impl Report for Summary {
     fn json(&self) -> Value {
-        json!({"done": true, "files": self.files, "bytes": self.bytes})
+        json!({"done": true, "files": self.files, "bytes": self.bytes, "rejected": self.rejected})
     }
 
     fn text(&self) -> String {
@@ -104,6 +110,11 @@ fn import_failure(dir: &Path, error: Error) -> Failure {
             "pass --allow-unknown to rely on the receipts alone; they cannot show whether files, \
              including corrections, were removed from the medium",
         ),
+        Error::EditedFilesUnverified(_) => Failure::new(ErrorCode::InvalidMedium, message)
+            .with_hint(
+                "if you trust the medium, store its data/DICOM directory with `pacsvault study \
+                 put`",
+            ),
         Error::StudyNotFound(_) => Failure::new(ErrorCode::NotFound, message)
             .with_hint("run `pacsvault media list --study UID` to find the media that contain it"),
         Error::ReaderPanicked => Failure::new(ErrorCode::Internal, message),

@@ -191,6 +191,17 @@ pub(super) async fn verify(context: &Context, args: Verify) -> Result<(), Failur
         unchecked
             .push("receipt signatures; pass the cluster's CA certificate with --ca".to_owned());
     }
+    let has_edited_files = medium
+        .entries()
+        .iter()
+        .any(|entry| entry.edited_from.is_some());
+    if has_edited_files && inventory::find(records, &medium.label().name).is_none() {
+        unchecked.push(
+            "the authenticity of the files to which the export applied corrections; only a \
+             fingerprint that was recorded at the time of the export covers them"
+                .to_owned(),
+        );
+    }
     match &cluster {
         Ok((client, _)) => {
             let inventory_record =
