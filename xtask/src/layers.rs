@@ -352,6 +352,7 @@ const CRATES: &[Crate] = &[
         name: "gateway-s3",
         allowed_dependencies: &[
             "model",
+            "dicom",
             "authz",
             "ports",
             "coordinator",

@@ -22,7 +22,7 @@ use pacsvault_client::{PutOutput, read::ContentStream};
 use pacsvault_coordinator::PutHeader;
 use pacsvault_gateway_net::{request_limits::BODY_STALLED, upload};
 use pacsvault_model::{catalog::CommittedVersion, ids::ObjectKey, wire::v1};
-use pacsvault_ports::trace_context::TraceContext;
+use pacsvault_ports::{peer::RequestError, trace_context::TraceContext};
 use s3s::{
     S3Error, S3ErrorCode, S3Result, TrailingHeaders,
     checksum::ChecksumHasher,
@@ -301,16 +301,19 @@ pub fn read(
     version: CommittedVersion,
     range: Range<u64>,
 ) -> S3Result<BoxStream<'static, S3Result<Bytes>>> {
-    let download =
-        context
-            .client()
-            .coordinator()
-            .read(version, range.start, Some(range.end - range.start));
-    let mut reader = ContentStream::from(download.into_s3()?);
+    let chunks = read_stored(context, version, range).into_s3()?;
+    Ok(chunks.map(IntoS3Result::into_s3).boxed())
+}
+
+/// Like [`read`], but returns the errors of the cluster unchanged.
+pub fn read_stored(
+    context: &RequestContext,
+    version: CommittedVersion,
+    range: Range<u64>,
+) -> Result<BoxStream<'static, Result<Bytes, RequestError>>, RequestError> {
+    let coordinator = context.client().coordinator();
+    let download = coordinator.read(version, range.start, Some(range.end - range.start))?;
+    let mut reader = ContentStream::from(download);
     let trace = TraceContext::current();
-    Ok(
-        futures::stream::poll_fn(move |cx| trace.enter(|| reader.poll_next_unpin(cx)))
-            .map(IntoS3Result::into_s3)
-            .boxed(),
-    )
+    Ok(stream::poll_fn(move |cx| trace.enter(|| reader.poll_next_unpin(cx))).boxed())
 }

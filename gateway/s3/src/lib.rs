@@ -8,8 +8,8 @@
 //! - Operations: `buckets`, `acl`, `cors`, `object_read`, `object_write`, `multipart`, `listing`,
 //!   `delete`, `object_lock`, `tags` and `lifecycle`. [`lifecycle_worker`] expires objects in the
 //!   background.
-//! - Cluster access: `bucket_records`, `versions`, `content` and `conditions`. [`studies`] presents
-//!   the DICOM studies of a tenant as a read-only bucket.
+//! - Cluster access: `bucket_records`, `versions`, `content`, `outgoing` and `conditions`.
+//!   [`studies`] presents the DICOM studies of a tenant as a read-only bucket.
 //! - Shared types: `context`, `auth`, [`signature`], `host`, `metadata`, `error` and `values`.
 //!
 //! # Invariants
@@ -46,6 +46,7 @@ mod object_lock;
 mod object_read;
 mod object_write;
 mod operations;
+mod outgoing;
 mod server;
 pub mod signature;
 pub mod studies;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use pacsvault_model::{catalog::CommittedVersion, ids::ObjectKey, wire::v1};
+use pacsvault_model::{ids::ObjectKey, wire::v1};
 use s3s::{S3Result, dto, s3_error};
 
 use crate::{
@@ -16,6 +16,7 @@ use crate::{
         version_id, with_checksum,
     },
     object_lock::{check_lock_enabled, parse_retention},
+    outgoing::OutgoingObject,
     tags::{self, parse_tags},
     values::timestamp,
     versions,
@@ -255,12 +256,12 @@ pub async fn put_object(
     Ok(with_checksum!(checksum, output))
 }
 
-/// Returns the source version of a copy and its version ID, if the source meets `conditions`.
+/// Returns the source of a copy and its version ID, if the source meets `conditions`.
 pub async fn find_copy_source(
     context: &RequestContext,
     source: &dto::CopySource,
     conditions: &Conditions,
-) -> S3Result<(CommittedVersion, Option<String>)> {
+) -> S3Result<(OutgoingObject, Option<String>)> {
     let dto::CopySource::Bucket {
         bucket,
         key,
@@ -280,11 +281,12 @@ pub async fn find_copy_source(
             s3_error!(NoSuchKey)
         });
     }
+    let object = OutgoingObject::load(context, committed).await?;
     conditions
-        .check(&committed, &ObjectMetadata::from_version(&committed))
+        .check(&object)
         .map_err(|_| s3_error!(PreconditionFailed))?;
-    let id = Some(version_id(&committed)).filter(|id| id != "null");
-    Ok((committed, id))
+    let id = Some(version_id(&object.version)).filter(|id| id != "null");
+    Ok((object, id))
 }
 
 pub async fn copy_object(
@@ -301,7 +303,7 @@ pub async fn copy_object(
     )?;
     let (source, copy_source_version_id) =
         find_copy_source(context, &input.copy_source, &source_conditions!(input)).await?;
-    let source_metadata = ObjectMetadata::from_version(&source);
+    let source_metadata = source.metadata.clone();
     let algorithm = Algorithm::from_request(input.checksum_algorithm.as_ref())?;
     if input
         .metadata_directive
@@ -314,7 +316,7 @@ pub async fn copy_object(
                 ..
             }
         );
-        if source.commit.key == key && !has_source_version_id && algorithm.is_none() {
+        if source.version.commit.key == key && !has_source_version_id && algorithm.is_none() {
             return Err(s3_error!(
                 InvalidRequest,
                 "cannot copy an object to itself without replacing its metadata; set \
@@ -332,7 +334,7 @@ pub async fn copy_object(
         .tagging_directive
         .is_none_or(|directive| directive.as_str() != dto::TaggingDirective::REPLACE)
     {
-        settings.tags = source.settings.tags.clone();
+        settings.tags = source.version.settings.tags.clone();
     }
     let condition = |name| {
         let parsed = context
@@ -351,8 +353,8 @@ pub async fn copy_object(
     let expected_version =
         conditions::expected_version(context, &key, if_match.as_ref(), if_none_match.as_ref())
             .await?;
-    let size_bytes = source.commit.size_bytes;
-    let content = Content::new(content::read(context, source, 0..size_bytes)?, size_bytes);
+    let size_bytes = source.size_bytes;
+    let content = Content::new(source.read(context, 0..size_bytes).await?, size_bytes);
     let content = Content {
         algorithm: algorithm.or(source_metadata.checksum.map(|checksum| checksum.0)),
         ..content

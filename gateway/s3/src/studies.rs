@@ -8,8 +8,10 @@
 //!   seeking, and never has to scan from the start.
 //! - The contents of a study are read only if its UID alone does not determine the next entry. As a
 //!   result, a study that contains only documents appears as an empty folder.
+//! - Instances that the outgoing view hides are not listed.
 
 use pacsvault_client::Client;
+use pacsvault_dicom::{edit::Edit, view::StudyView};
 use pacsvault_model::{
     catalog::{CommittedVersion, query::token_from},
     ids::{ObjectKey, ObjectLocation, StudyItem, Tenant, Uid},
@@ -29,14 +31,22 @@ const WINDOWS_MAX: usize = 8;
 /// The number of rows per request when only the names of series are needed.
 const SERIES_READ_AHEAD_ROWS: usize = 32;
 /// The number of catalog requests after which a page ends early, which S3 allows. Reading a study
-/// takes one request and one audit record, so a page that reaches this limit takes several seconds
-/// if the sites are far apart.
+/// takes one such request, its view and one audit record, so a page that reaches this limit takes
+/// several seconds if the sites are far apart.
 const REQUESTS_MAX: usize = 64;
+
+/// The current version of a visible instance.
+#[derive(Debug, Clone)]
+pub struct Instance {
+    pub version: CommittedVersion,
+    /// The changes that the outgoing view makes to its file.
+    pub edit: Option<Edit>,
+}
 
 /// A page of a listing.
 #[derive(Debug)]
-pub struct Page<T = CommittedVersion> {
-    /// The object names with their current versions, in order.
+pub struct Page<T = Instance> {
+    /// The object names with their instances, in order.
     pub objects: Vec<(String, T)>,
     /// Common prefixes, in order.
     pub prefixes: Vec<String>,
@@ -121,14 +131,14 @@ struct ClusterCatalog<'a> {
 }
 
 impl Catalog for ClusterCatalog<'_> {
-    type Record = CommittedVersion;
+    type Record = Instance;
 
     async fn rows(
         &self,
         study: Option<&Uid>,
         from: &str,
         rows_max: usize,
-    ) -> Result<Rows<CommittedVersion>, RequestError> {
+    ) -> Result<Rows<Instance>, RequestError> {
         let scope = study.cloned().map_or(ListScope::Studies, ListScope::Study);
         let tenant = self.tenant.clone();
         let page_token = token_from(self.tenant, &scope, from);
@@ -146,16 +156,29 @@ impl Catalog for ClusterCatalog<'_> {
                     .iter()
                     .map(|row| (row.collection.to_string(), None)),
             );
-            for committed in page.versions {
+            let view = match study.filter(|_| !page.versions.is_empty()) {
+                Some(study) => {
+                    self.client
+                        .patients()
+                        .study_view(self.tenant, study)
+                        .await?
+                }
+                None => StudyView::default(),
+            };
+            for version in page.versions {
                 // Documents sort after all series, so there are no more instances.
                 let ObjectLocation::Study {
                     item: StudyItem::Instance { series, instance },
                     ..
-                } = &committed.commit.key.location
+                } = &version.commit.key.location
                 else {
                     return Ok((rows, true));
                 };
-                rows.push((format!("{series}\0{instance}"), Some(committed)));
+                if !view.hides(&version) {
+                    let position = format!("{series}\0{instance}");
+                    let edit = view.edit(&version);
+                    rows.push((position, Some(Instance { version, edit })));
+                }
             }
             if !rows.is_empty() || page.next_page_token.is_empty() {
                 return Ok((rows, page.next_page_token.is_empty()));
