@@ -1,5 +1,10 @@
 //! WADO-RS: retrieves the values that the metadata refers to by a bulk data URI (`SPEC: PS3.18
 //! §10.4.1.1.5`).
+//!
+//! # Invariants
+//!
+//! A URL names a range of the stored data set, which also has the attributes that the outgoing view
+//! replaces. A range is therefore served only if the outgoing metadata offers it.
 
 use axum::{
     extract::{Path, RawQuery, State},
@@ -7,7 +12,7 @@ use axum::{
     response::Response,
 };
 use pacsvault_dicom::{
-    json::stream::{BulkValue, PIXEL_DATA_NAME},
+    json::stream::PIXEL_DATA_NAME,
     tags,
     transfer_syntax::{EXPLICIT_LITTLE, OCTET_STREAM},
 };
@@ -17,8 +22,9 @@ use super::{
     document,
     frames::{FRAMES_MAX, Image, frames_response},
     media::{MediaRange, accepted_media},
+    metadata,
     response::{HttpError, base_url, not_acceptable},
-    retrieve::{PathParameters, representative_instance},
+    retrieve::{PathParameters, resolve_instances},
     state::WebState,
     url::{instance_url, parse_query},
     video,
@@ -34,7 +40,8 @@ pub async fn bulk_data_handler(
 ) -> Result<Response, HttpError> {
     let name = path.get("range").map_or("", String::as_str);
     let media_ranges = accepted_media(&headers, &parse_query(query.as_deref()));
-    let version = representative_instance(&state, &path).await?;
+    let (mut instances, view) = resolve_instances(&state, &path).await?;
+    let version = instances.swap_remove(0);
     let image = Image::open(state, version).await?;
     let content = if name == PIXEL_DATA_NAME {
         match image.native_pixel_data() {
@@ -42,10 +49,12 @@ pub async fn bulk_data_handler(
             None => return compressed_pixel_data(image, &media_ranges, &headers).await,
         }
     } else {
-        let value: BulkValue = name.parse().map_err(|_| {
+        let edit = view.edit(&image.version);
+        let value = metadata::offered_value(&image.entry, edit.as_ref(), name).await?;
+        let value = value.ok_or_else(|| {
             HttpError::new(
                 StatusCode::NOT_FOUND,
-                "the instance has no bulk data at this URL",
+                "the instance has no bulk data at this URL; use a BulkDataURI from its metadata",
             )
         })?;
         let offset = image.entry.data_offset.saturating_add(value.offset);

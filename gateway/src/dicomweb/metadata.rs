@@ -20,7 +20,7 @@ use pacsvault_dicom::{
     json::{
         self,
         stream::{
-            CANNOT_UNDERSTAND, SequenceEncoder, TemplatePart, insert_bulk_data_url,
+            BulkValue, CANNOT_UNDERSTAND, SequenceEncoder, TemplatePart, insert_bulk_data_url,
             length_with_bulk_data_url, split_template,
         },
     },
@@ -127,6 +127,47 @@ pub async fn select(
         Some((name, serde_json::from_str(&text).ok()?))
     };
     Ok((members.into_iter().filter_map(parse).collect(), memory))
+}
+
+/// Returns the bulk data value `name`, or `None` if the metadata of `entry` does not offer it after
+/// `edit`.
+///
+/// # Errors
+///
+/// Fails if memory is exhausted.
+pub async fn offered_value(
+    entry: &Entry,
+    edit: Option<&Edit>,
+    name: &str,
+) -> Result<Option<BulkValue>, RequestError> {
+    let stored = entry.metadata.get();
+    let copies = edit.map_or(1, |_| MEMORY_PER_METADATA_BYTE);
+    let _memory = budget::reserve(copies * stored.len() as u64).await?;
+    Ok(find_value(&edited(stored, edit)?, name))
+}
+
+/// Returns the value `name` if `template` has a URI for it, or if it is part of a deferred sequence.
+/// The metadata discloses such a sequence completely, so its values need not be located.
+fn find_value(template: &str, name: &str) -> Option<BulkValue> {
+    let value: BulkValue = name.parse().ok()?;
+    let end = value.offset.checked_add(value.length)?;
+    // A quotation mark within a value is escaped, so no value can imitate this text.
+    let reference = format!("\"BulkDataURI\":\"/{name}\"");
+    let offers_value = |part| match part {
+        TemplatePart::Text(range) => {
+            let text = &template[range];
+            let mut resolved = String::with_capacity(text.len());
+            insert_bulk_data_url(text, "", &mut resolved);
+            resolved.contains(&reference)
+        }
+        TemplatePart::Sequence { offset, length } => {
+            offset <= value.offset && end <= offset.saturating_add(length)
+        }
+    };
+    split_template(template)
+        .into_iter()
+        .any(offers_value)
+        .then_some(value)
 }
 
 /// Applies `edit`, if there is one, to the metadata in `stored`.
@@ -282,4 +323,61 @@ async fn sequence_pieces(
         Ok(Some((piece, (chunks, encoder, url))))
     };
     Ok(stream::try_unfold((chunks, encoder, url), next).boxed())
+}
+
+#[cfg(test)]
+mod tests {
+    use pacsvault_dicom::edit::Reason;
+    use pacsvault_model::ids::WallMillis;
+
+    use super::*;
+
+    /// Patient Comments, Other Patient IDs Sequence, Image Comments, Content Sequence and
+    /// Encapsulated Document.
+    const TEMPLATE: &str = concat!(
+        r#"{"00104000":{"vr":"LT","BulkDataURI":"%BULK%/100-70000"},"#,
+        r#""00101002":{"Deferred":[80000,5000],"vr":"SQ"},"#,
+        r#""00204000":{"vr":"LT","Value":["\"BulkDataURI\":\"%BULK%/0-99\""]},"#,
+        r#""0040A730":{"Deferred":[90000,5000],"vr":"SQ"},"#,
+        r#""00420011":{"vr":"OB","BulkDataURI":"%BULK%/99000-2000"}}"#,
+    );
+
+    #[test]
+    fn only_offered_bulk_data_is_found() {
+        for name in ["100-70000", "99000-2000", "90100-4900"] {
+            assert!(find_value(TEMPLATE, name).is_some(), "{name}");
+        }
+        let overflowing = format!("90100-{}", u64::MAX);
+        for name in [
+            "0-99",
+            "100-7000",
+            "99000-2001",
+            "89999-9",
+            "90100-4901",
+            &overflowing,
+        ] {
+            assert!(find_value(TEMPLATE, name).is_none(), "{name}");
+        }
+    }
+
+    #[test]
+    fn withheld_patient_attributes_are_not_offered() -> anyhow::Result<()> {
+        let edit = Edit {
+            values: Vec::new(),
+            replaces_patient: true,
+            new_uids: BTreeMap::new(),
+            reason: Reason::Correct,
+            time: WallMillis(0),
+            withholds_original_values: true,
+        };
+        let template = edited(TEMPLATE, Some(&edit))?;
+        assert_eq!(split_template(&template).len(), 3);
+        for name in ["100-70000", "80100-2000"] {
+            assert!(find_value(&template, name).is_none(), "{name}");
+        }
+        for name in ["99000-2000", "90100-2000"] {
+            assert!(find_value(&template, name).is_some(), "{name}");
+        }
+        Ok(())
+    }
 }
