@@ -22,7 +22,7 @@ use pacsvault_dicom::{
     part10::{FileMeta, locate_data_set},
     pdu::{self, AssociationParameters, CHUNK_BYTES_MAX, Event, PduReader, ProposedContext},
     query::{combine_dates_and_times, parse_conditions},
-    tags, transfer_syntax,
+    rejection_note, tags, transfer_syntax,
 };
 use pacsvault_gateway::{
     convert,
@@ -460,4 +460,56 @@ pub fn commitment_seeds() -> Vec<Vec<u8>> {
 
 pub fn commitment_request(input: &[u8]) -> bool {
     commitment::fuzzing::request(input)
+}
+
+pub fn rejection_note_seeds() -> Vec<Vec<u8>> {
+    let item = |values: &[(u32, &str)]| {
+        let mut item = DataSet::default();
+        for (tag, value) in values {
+            item.push_text(*tag, value, "");
+        }
+        item
+    };
+    let title = item(&[
+        (tags::CODE_VALUE, "113037"),
+        (tags::CODING_SCHEME_DESIGNATOR, "DCM"),
+    ]);
+    let reference = item(&[(tags::REFERENCED_SOP_INSTANCE_UID, "1.2")]);
+    let mut series = DataSet::default();
+    series.push_items(tags::REFERENCED_SOP_SEQUENCE, vec![reference]);
+    let mut study = item(&[(tags::STUDY_INSTANCE_UID, "1.1")]);
+    study.push_items(tags::REFERENCED_SERIES_SEQUENCE, vec![series]);
+    let mut note = item(&[
+        (
+            tags::SOP_CLASS_UID,
+            rejection_note::KEY_OBJECT_SELECTION_CLASS,
+        ),
+        (tags::SOP_INSTANCE_UID, "1.9"),
+        (tags::STUDY_INSTANCE_UID, "1.1"),
+        (tags::SERIES_INSTANCE_UID, "1.8"),
+    ]);
+    note.push_items(tags::CONCEPT_NAME_CODE_SEQUENCE, vec![title]);
+    note.push_items(
+        tags::CURRENT_REQUESTED_PROCEDURE_EVIDENCE_SEQUENCE,
+        vec![study],
+    );
+    vec![
+        note.write(Encoding::IMPLICIT_LITTLE),
+        note.write(Encoding::EXPLICIT_LITTLE),
+    ]
+}
+
+pub fn rejection_note(input: &[u8]) -> bool {
+    let Ok(header) = pacsvault_dicom::read(input, input.len() as u64) else {
+        return false;
+    };
+    let Ok(Some(note)) = rejection_note::read(&header, input) else {
+        return false;
+    };
+    assert!(
+        note.rejections
+            .iter()
+            .all(|rejection| !rejection.instances.is_empty())
+    );
+    true
 }

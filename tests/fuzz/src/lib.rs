@@ -12,6 +12,7 @@ mod dicom;
 mod files;
 mod governance;
 mod grpc;
+mod hl7;
 mod http_requests;
 pub mod mutation;
 mod raft;
@@ -61,6 +62,8 @@ targets! {
     dicom::pdu from pdu_seeds,
     dicom::dimse_command from command_seeds,
     dicom::commitment_request from commitment_seeds,
+    dicom::rejection_note from rejection_note_seeds,
+    hl7::hl7_message from message_seeds,
     http_requests::proxy_header from proxy_seeds,
     http_requests::http_credentials from credential_seeds,
     http_requests::web_authentication from web_seeds,

@@ -10,6 +10,7 @@ mod dev_cluster;
 mod dicom;
 mod dicom_browser;
 mod dicom_convert;
+mod dicom_hl7;
 mod dicom_ingest;
 mod dicom_query;
 mod dicom_web;
