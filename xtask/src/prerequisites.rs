@@ -140,7 +140,7 @@ pub const PYTHON: Prerequisite = Prerequisite {
     probe: r#""$PACSVAULT_TEST_PYTHON" -c 'import pydicom'"#,
     source: Source::Python,
     tests: "package(pacsvault-tests) & \
-            test(/^(dicom|governance|media|s3|share)::|\
+            test(/^(dicom[a-z0-9_]*|governance|media|s3|share)::|\
             ^security_(audit|dimse|http|limits|sandbox)::|^backup::.*\
             _on_s3_|^cold_tier::real_ct_|^interoperability::python_client_/)",
 };
@@ -162,6 +162,16 @@ pub const FOR_TESTS: &[Prerequisite] = &[
     DCMTK,
     PYTHON,
     PROMTOOL,
+    Prerequisite {
+        name: "dicom3tools",
+        probe: "dciodvfy -version",
+        source: Source::Debian {
+            packages: &["dicom3tools"],
+            programs: &["usr/bin/dciodvfy"],
+            relocation: "",
+        },
+        tests: "package(pacsvault-tests) & test(/^dicom_patients::/)",
+    },
     Prerequisite {
         name: "orthanc",
         probe: "Orthanc --version",

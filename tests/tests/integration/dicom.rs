@@ -382,9 +382,9 @@ fn patient_correction_is_immediate_and_reversible() -> anyhow::Result<()> {
             "typing error",
         ])?;
         ensure_patient_name("Unknown^Man")?;
-        run(&["patient", "merge", "TEMP", "4711"])?;
+        run(&["patient", "merge", "TEMP", "4711", "--yes"])?;
         ensure_patient_name("Doe^John")?;
-        run(&["patient", "merge", "TEMP", "4711", "--undo"])?;
+        run(&["patient", "merge", "TEMP", "4711", "--undo", "--yes"])?;
         ensure_patient_name("Unknown^Man")?;
         let history = run(&[
             "study",
@@ -395,13 +395,12 @@ fn patient_correction_is_immediate_and_reversible() -> anyhow::Result<()> {
             "--reason",
             "it was right",
         ])?;
+        ensure_contains(&history, &["emergency", "it was right"])?;
         ensure_contains(
-            &history,
+            &output(cluster.processes.admin().args(["study", "history", &first_uid]))?,
             &[
-                "emergency",
                 "patient TEMP merged into 4711",
-                "undo: ",
-                "it was right",
+                "merge of patient TEMP into 4711 undone",
             ],
         )?;
         ensure_patient_name("Phantom^Demo")

@@ -12,6 +12,7 @@ mod dicom_browser;
 mod dicom_convert;
 mod dicom_hl7;
 mod dicom_ingest;
+mod dicom_patients;
 mod dicom_query;
 mod dicom_web;
 mod disaster_recovery;
