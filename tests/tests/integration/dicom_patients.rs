@@ -48,5 +48,6 @@ fn images_can_be_assigned_to_the_right_patient() -> anyhow::Result<()> {
         "series_can_be_moved",
         "interrupted_move_can_be_completed",
         "rejection_can_be_withdrawn",
+        "study_put_applies_rejection_notes",
     ])
 }

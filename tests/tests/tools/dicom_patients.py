@@ -13,6 +13,7 @@ import shlex
 import subprocess
 import sys
 import time
+from pathlib import Path
 
 from pydicom import dcmread
 from pydicom.dataset import Dataset, FileMetaDataset
@@ -20,6 +21,7 @@ from pydicom.uid import (
     DeflatedExplicitVRLittleEndian,
     ExplicitVRLittleEndian,
     ImplicitVRLittleEndian,
+    KeyObjectSelectionDocumentStorage,
     SecondaryCaptureImageStorage,
     generate_uid,
 )
@@ -200,8 +202,8 @@ def merge_is_a_standing_rule():
     [patient] = cli("patient show TEMP1")
     assert (patient["patient"], patient["merged_patients"], len(patient["studies"])) == ("M1", ["TEMP1"], 3), patient
     assert_prints("patient show M1", "Merged patients: TEMP1", "Trauma^Alpha", "identified")
-    exported = {row["resource"] for row in cli("patient access-report --patient M1") if row["action"] == "export"}
-    assert {f"main/{first}", f"main/{later}"} <= exported, exported
+    accessed = {row["resource"] for row in cli("patient access-report --patient M1") if row["action"] == "read"}
+    assert {f"main/{first}", f"main/{later}"} <= accessed, accessed
 
     cli("patient merge TEMP1 M1 --undo --yes")
     assert identities(later) == [("TEMP1", UNKNOWN)]
@@ -406,22 +408,23 @@ def series_can_be_moved():
 
 def interrupted_move_can_be_completed():
     target = store(image("I1", JANE, InstanceNumber=9))
-    good = image("I2", JOHN)
-    source = store(good)
-    # A file that the editor rejects interrupts the move after the other instance has been copied.
-    bad = image("I2", JOHN, source, ImageComments="comment")
+    source = generate_uid(None)
+    intact = [image("I2", JOHN, source, source + ".1", InstanceNumber=number) for number in range(5)]
+    store(*intact)
+    # The last instance has a malformed sequence, which interrupts the move after some copies have been stored.
+    bad = image("I2", JOHN, source, source + ".2", ReferencedImageSequence=[data_set(ReferencedFrameNumber=1)])
     content = io.BytesIO()
     bad.save_as(content, enforce_file_format=True)
-    with open("malformed.dcm", "wb") as file:
-        file.write(content.getvalue().replace(b"\x20\x00\x00\x40LT", b"\x20\x00\x00\x40\0\0"))
+    Path("malformed.dcm").write_bytes(content.getvalue().replace(b"\x60\x11IS\x02", b"\x60\x11IS\x20"))
     cli("study put malformed.dcm")
     cli(f"study move {source} {target} --yes", fails="cannot copy")
-    assert not cli(f"study reinstate {source} --instance {bad.SOPInstanceUID}")[:-1]
-    assert "reject" not in custody(source)
+    assert len(retrieve(target)) > 1 and "reject" not in custody(source)
+    cli(f"study split {source} --yes", fails="an interrupted move")
 
     cli(f"study reject {source} --instance {bad.SOPInstanceUID} --reason-code quality --yes")
     cli(f"study move {source} {target} --yes")
-    assert [copy.PixelData for copy in retrieve(target)[:-1]] == [good.PixelData] and not retrieve(source)
+    assert [copy.PixelData for copy in retrieve(target)[:-1]] == [original.PixelData for original in intact]
+    assert not retrieve(source)
 
 
 def rejection_can_be_withdrawn():
@@ -439,6 +442,27 @@ def rejection_can_be_withdrawn():
     assert not retrieve(study) and c_store(blurred) != 0
     assert_prints(f"study reinstate {study} --yes", "Reinstated 2 instances")
     assert retrieve(study) == [sharp, blurred]
+
+
+def study_put_applies_rejection_notes():
+    kept = image("N1", JANE)
+    study = kept.StudyInstanceUID
+    rejected = image("N1", JANE, study, InstanceNumber=2)
+    store(kept, rejected)
+    reference = data_set(ReferencedSOPClassUID=rejected.SOPClassUID, ReferencedSOPInstanceUID=rejected.SOPInstanceUID)
+    series = data_set(SeriesInstanceUID=rejected.SeriesInstanceUID, ReferencedSOPSequence=[reference])
+    title = data_set(CodeValue="113037", CodingSchemeDesignator="DCM", CodeMeaning="Rejected for Patient Safety Reasons")
+    note = data_set(SOPClassUID=KeyObjectSelectionDocumentStorage, SOPInstanceUID=generate_uid(None), Modality="KO")
+    note.update({"PatientID": "N1", **JANE, "StudyInstanceUID": study, "SeriesInstanceUID": generate_uid(None)})
+    note.ConceptNameCodeSequence = [title]
+    note.CurrentRequestedProcedureEvidenceSequence = [data_set(StudyInstanceUID=study, ReferencedSeriesSequence=[series])]
+    note.file_meta = kept.file_meta
+    note.save_as("note.dcm", enforce_file_format=True)
+    cli("study put note.dcm")
+    assert uids(retrieve(study)) == uids([kept])
+    assert_prints(f"study reinstate {study} --instance {note.SOPInstanceUID} --yes", "Reinstated 1 instance.")
+    cli("study put note.dcm")
+    assert uids(retrieve(study)) == uids([kept, rejected])
 
 
 for case in sys.argv[3:]:
