@@ -23,6 +23,9 @@ pub enum Study {
     /// known UIDs but different content becomes a new version, with a warning. This requires the
     /// curator role, and is not possible while a legal hold or retention date protects the study.
     ///
+    /// An IHE IOCM rejection note hides the instances that it lists. Storing one requires the
+    /// reconciler or curator role.
+    ///
     /// Directories are searched recursively, and files in them that are not DICOM instances, such
     /// as a DICOMDIR, are skipped. Symbolic links to files are followed, but links to directories
     /// are not. To store other kinds of files, use `pacsvault object put`.

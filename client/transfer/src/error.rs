@@ -51,6 +51,9 @@ pub enum Error {
     /// A file that was expected to be a DICOM instance cannot be parsed as one.
     #[error(transparent)]
     InvalidDicom(pacsvault_dicom::Error),
+    /// A Key Object Selection document may be a rejection note, but cannot be applied.
+    #[error("cannot store the file: {0}")]
+    InvalidRejectionNote(pacsvault_dicom::rejection_note::InvalidNote),
     /// A file name cannot be used as an object name, because two such names could map to the same
     /// text.
     #[error("cannot use the file name {} as an object name: it is not valid UTF-8", path_text(.0))]

@@ -12,12 +12,14 @@
 //!   the last one becomes the current version. Storing all of them again changes nothing.
 //! - A file is reported as already stored only if the leader has confirmed it, and it gets a new
 //!   receipt.
+//! - A rejection note is applied before it is stored. A note that cannot be applied is not stored,
+//!   because it would suggest that its instances are hidden.
 
 use std::{
     collections::{BTreeMap, HashSet},
     fs::{self, File},
     future::ready,
-    io::{self, Write},
+    io::{self, Seek, Write},
     panic::AssertUnwindSafe,
     path::{Path, PathBuf},
     str::FromStr,
@@ -33,10 +35,16 @@ use pacsvault_client::{
     Client, PutOutput, Source, listing::distinct_older_versions, receipt, source::FileState,
 };
 use pacsvault_coordinator::PutHeader;
-use pacsvault_dicom::{Error as DicomError, Header};
+use pacsvault_dicom::{
+    Error as DicomError, Header,
+    rejection_note::{self, RejectionNote},
+};
 use pacsvault_files::PendingFile;
 use pacsvault_model::{
-    catalog::command::Attribute,
+    catalog::{
+        command::Attribute,
+        identity::{InstanceRejection, reason_name},
+    },
     ids::{
         self, BucketName, Digest, ObjectKey, ObjectLocation, ProfileName, StudyItem, Uid,
         VersionNumber,
@@ -100,7 +108,7 @@ pub struct Stored {
     pub supersedes: Option<VersionNumber>,
     /// Whether this is the first instance whose patient differs from the rest of the study.
     pub patient_mismatch: bool,
-    /// Irregularities that the DICOM parser found.
+    /// Irregularities that the DICOM parser found, and the effect of a rejection note.
     pub notes: Vec<String>,
 }
 
@@ -326,6 +334,8 @@ struct UploadItem {
     media_type: String,
     attributes: Vec<Attribute>,
     notes: Vec<String>,
+    /// The rejections that the file requests, if it is a rejection note.
+    rejections: Vec<InstanceRejection>,
 }
 
 impl UploadItem {
@@ -403,15 +413,19 @@ impl UploadContext<'_> {
         // Parse in a separate blocking task, so that a panic in the parser does not affect other
         // files.
         let read = tokio::task::spawn_blocking(move || -> io::Result<_> {
-            let file = File::open(&path_to_open)?;
+            let mut file = File::open(&path_to_open)?;
             let file_state = FileState::from_file(&file)?;
-            Ok((
-                file_state,
-                parse_dicom.then(|| pacsvault_dicom::read_file(&file)),
-            ))
+            let parsed = parse_dicom.then(|| pacsvault_dicom::read_file(&file));
+            file.rewind()?;
+            let note = match &parsed {
+                Some(Ok(header)) => rejection_note::read(header, &file),
+                Some(Err(_)) | None => Ok(None),
+            };
+            Ok((file_state, parsed, note))
         });
         let read = read.await.map_err(|_| Error::ParserPanicked)?;
-        let (file_state, parsed) = read.map_err(|error| Error::file("read", &path, error))?;
+        let (file_state, parsed, note) = read.map_err(|error| Error::file("read", &path, error))?;
+        let note = note.map_err(Error::InvalidRejectionNote)?;
         let source = Source::File {
             path: path.clone(),
             state: file_state,
@@ -431,6 +445,7 @@ impl UploadContext<'_> {
                 media_type,
                 attributes,
                 notes,
+                rejections: Vec::new(),
             })))
         };
         let error = match (parsed, &self.options.bucket) {
@@ -438,9 +453,10 @@ impl UploadContext<'_> {
                 let key = header.key(&self.client.config().tenant);
                 let Header {
                     attributes,
-                    warnings: notes,
+                    warnings: mut notes,
                     ..
                 } = header;
+                notes.extend(note.as_ref().map(describe_rejection_note));
                 let media_type = DICOM_MEDIA_TYPE.to_owned();
                 return Ok(Inspection::Store(Box::new(UploadItem {
                     path,
@@ -449,6 +465,7 @@ impl UploadContext<'_> {
                     media_type,
                     attributes,
                     notes,
+                    rejections: note.map(|note| note.rejections).unwrap_or_default(),
                 })));
             }
             (_, Some(bucket)) => {
@@ -513,6 +530,10 @@ impl UploadContext<'_> {
         item: Box<UploadItem>,
         position: KeyPosition,
     ) -> Result<FileResult, Error> {
+        for rejection in &item.rejections {
+            let patients = self.client.patients();
+            patients.reject(&item.key.tenant, rejection.clone()).await?;
+        }
         let study = match item.key.study() {
             Some(study) => self.studies.get_or_load(self.client, study).await,
             // A bucket can contain millions of objects, so it is not listed.
@@ -679,6 +700,11 @@ impl UploadContext<'_> {
         });
         write_result.map_err(|source| Error::Receipt { path, source })
     }
+}
+
+fn describe_rejection_note(note: &RejectionNote) -> String {
+    let reason = reason_name(note.reason);
+    format!("this file is a rejection note ({reason}), and has been applied to its instances")
 }
 
 /// Returns whether the file name starts with a dot. Hidden files in a directory are not stored as

@@ -397,7 +397,12 @@ fn patient_correction_is_immediate_and_reversible() -> anyhow::Result<()> {
         ])?;
         ensure_contains(&history, &["emergency", "it was right"])?;
         ensure_contains(
-            &output(cluster.processes.admin().args(["study", "history", &first_uid]))?,
+            &output(
+                cluster
+                    .processes
+                    .admin()
+                    .args(["study", "history", &first_uid]),
+            )?,
             &[
                 "patient TEMP merged into 4711",
                 "merge of patient TEMP into 4711 undone",

@@ -451,11 +451,12 @@ def study_put_applies_rejection_notes():
     store(kept, rejected)
     reference = data_set(ReferencedSOPClassUID=rejected.SOPClassUID, ReferencedSOPInstanceUID=rejected.SOPInstanceUID)
     series = data_set(SeriesInstanceUID=rejected.SeriesInstanceUID, ReferencedSOPSequence=[reference])
-    title = data_set(CodeValue="113037", CodingSchemeDesignator="DCM", CodeMeaning="Rejected for Patient Safety Reasons")
+    title = data_set(CodeValue="113037", CodingSchemeDesignator="DCM", CodeMeaning="Patient safety")
     note = data_set(SOPClassUID=KeyObjectSelectionDocumentStorage, SOPInstanceUID=generate_uid(None), Modality="KO")
     note.update({"PatientID": "N1", **JANE, "StudyInstanceUID": study, "SeriesInstanceUID": generate_uid(None)})
     note.ConceptNameCodeSequence = [title]
-    note.CurrentRequestedProcedureEvidenceSequence = [data_set(StudyInstanceUID=study, ReferencedSeriesSequence=[series])]
+    evidence = data_set(StudyInstanceUID=study, ReferencedSeriesSequence=[series])
+    note.CurrentRequestedProcedureEvidenceSequence = [evidence]
     note.file_meta = kept.file_meta
     note.save_as("note.dcm", enforce_file_format=True)
     cli("study put note.dcm")

@@ -65,6 +65,8 @@ impl From<Error> for Failure {
                 Self::new(ErrorCode::InvalidDicom, format!("{message}{source}"))
                     .with_hint(format!("{}; {STORE_AS_DOCUMENT_HINT}", error.action()))
             }
+            Error::InvalidRejectionNote(_) => Self::new(ErrorCode::InvalidDicom, message)
+                .with_hint("to hide instances without a note, use `pacsvault study reject`"),
             Error::NameNotUtf8(_) | Error::InvalidName(_) => {
                 Self::usage(message).with_hint("choose a different name with --name NAME")
             }
