@@ -177,18 +177,28 @@ impl Demographics {
     /// words of the other, or if they consist of the same letters. Only the component groups that
     /// both names have are compared.
     pub fn has_other_name(&self, other: &Self) -> bool {
-        let mut results = self
-            .name
+        self.name_groups(other).any(|(left, right)| {
+            !is_subset(&left, &right)
+                && !is_subset(&right, &left)
+                && left.concat() != right.concat()
+        })
+    }
+
+    /// Like [`Demographics::has_other_name`], but an omitted word is a difference too.
+    fn has_other_full_name(&self, other: &Self) -> bool {
+        self.name_groups(other).any(|(left, right)| {
+            let has_same_words = is_subset(&left, &right) && is_subset(&right, &left);
+            !has_same_words && left.concat() != right.concat()
+        })
+    }
+
+    /// Returns the words of each component group that both names have.
+    fn name_groups(&self, other: &Self) -> impl Iterator<Item = (Vec<String>, Vec<String>)> {
+        self.name
             .split('=')
             .map(words)
             .zip(other.name.split('=').map(words))
             .filter(|(left, right)| !left.is_empty() && !right.is_empty())
-            .map(|(left, right)| {
-                left.iter().all(|word| right.contains(word))
-                    || right.iter().all(|word| left.contains(word))
-                    || left.concat() == right.concat()
-            });
-        results.any(|is_same| !is_same)
     }
 
     /// Returns whether both birth dates are known and differ.
@@ -220,6 +230,10 @@ fn words(group: &str) -> Vec<String> {
         .collect()
 }
 
+fn is_subset(words: &[String], others: &[String]) -> bool {
+    words.iter().all(|word| others.contains(word))
+}
+
 /// The patient of an instance.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Patient {
@@ -246,9 +260,16 @@ impl Patient {
     }
 
     /// Returns whether the two patients have different identities or conflicting demographics.
+    ///
+    /// If an ID is missing, the name is the only identifier and must be complete. A family name alone
+    /// could belong to a relative.
     pub fn differs_from(&self, other: &Self) -> bool {
-        let has_other_id = self.has_id() && other.has_id() && self.id != other.id;
-        has_other_id || self.demographics.conflicts_with(&other.demographics)
+        let has_other_identity = if self.has_id() && other.has_id() {
+            self.id != other.id
+        } else {
+            self.demographics.has_other_full_name(&other.demographics)
+        };
+        has_other_identity || self.demographics.conflicts_with(&other.demographics)
     }
 }
 
@@ -267,6 +288,21 @@ mod tests {
                 prop_assert_eq!(PatientId::parse(&label), Some(patient.clone()));
             }
         }
+    }
+
+    #[test]
+    fn partial_name_does_not_identify_a_patient_without_an_id() {
+        let patient = |id: &str, name: &str| Patient {
+            id: PatientId::parse(id),
+            demographics: Demographics {
+                name: name.to_owned(),
+                ..Demographics::default()
+            },
+        };
+        let jane = patient("1", "Doe^Jane");
+        assert!(jane.differs_from(&patient("", "Doe")));
+        assert!(!jane.differs_from(&patient("", "JANE DOE")));
+        assert!(!jane.differs_from(&patient("1", "Doe")));
     }
 
     #[test]
