@@ -7,6 +7,9 @@
 
 use std::{fs, time::Instant};
 
+use pacsvault_coordinator::PutHeader;
+use pacsvault_dicom::{tags, view};
+use pacsvault_model::{catalog::command::Attribute, documents::ISSUER_IS_ASSIGNED};
 use pacsvault_testkit::{
     Operator, TestCluster, WAIT_TIMEOUT, is_full_run,
     runbook::{run_script, runbook_blocks, start_with_simulated_hosts},
@@ -27,6 +30,31 @@ const NODES: [&str; 3] = ["a1", "b1", "c1"];
 fn run_step(cluster: &mut TestCluster, name: &str) -> anyhow::Result<()> {
     let variables = [("FULL", if is_full_run() { "1" } else { "" }.to_owned())];
     run_script(cluster, name, &format!("{TOOLS}\n{name}"), &variables)
+}
+
+/// Stores the files in `study-4` as a gateway with a default issuer does. Only the catalog has that
+/// issuer.
+fn store_with_assigned_issuer(cluster: &TestCluster) -> anyhow::Result<()> {
+    let client = buckets::gateway_client(cluster)?;
+    let assigned = [
+        (tags::ISSUER_OF_PATIENT_ID, "NORTH"),
+        (ISSUER_IS_ASSIGNED, "Y"),
+    ];
+    let assigned = assigned.map(|(tag, value)| Attribute {
+        tag,
+        value: value.to_owned(),
+    });
+    for entry in fs::read_dir(cluster.processes.dir.join("study-4"))? {
+        let file = fs::read(entry?.path())?;
+        let parsed = pacsvault_dicom::read(&file[..], file.len() as u64)?;
+        let mut header = PutHeader::new(parsed.key(&client.config().tenant), "application/dicom");
+        header.attributes = parsed.attributes;
+        view::replace(&mut header.attributes, &assigned);
+        cluster
+            .runtime
+            .block_on(client.coordinator().put(header, file.into()))?;
+    }
+    Ok(())
 }
 
 fn destroy(cluster: &mut TestCluster) -> anyhow::Result<()> {
@@ -67,6 +95,8 @@ fn runbook_restores_destroyed_cluster_from_backup() -> anyhow::Result<()> {
             ("ENDPOINTS", endpoints),
         ];
         run_step(cluster, "populate")?;
+        store_with_assigned_issuer(cluster)?;
+        run_step(cluster, "change_identities")?;
         buckets::populate(cluster)?;
         let before = buckets::snapshot(cluster)?;
         run_step(cluster, "back_up")?;

@@ -69,7 +69,7 @@ fn connect(cluster: &TestCluster, stem: &str) -> anyhow::Result<Client> {
     })?)
 }
 
-fn gateway_client(cluster: &TestCluster) -> anyhow::Result<Client> {
+pub fn gateway_client(cluster: &TestCluster) -> anyhow::Result<Client> {
     connect(cluster, "outside/gateway-demo")
 }
 

@@ -43,6 +43,19 @@ populate() {
   pacsvault access block gateway/stolen
   pacsvault access grant ae/CT1 writer
   pacsvault pki issue pki --role backup nightly
+  pacsvault study generate study-4 --seed 4 --slices 3
+}
+
+# Merges the patient of the fourth study, holds the surviving patient, and rejects one image.
+change_identities() {
+  pacsvault ls --json | jq -r .study | grep -vxFf outside/studies > added
+  cat added >> outside/studies
+  local patient=$(gateway find "StudyInstanceUID=$(study 4)" --json | jq -r .PatientID)
+  local instance=$(pacsvault ls "$(study 4)" --json | jq -rs 'first.key | split("/") | last')
+  pacsvault patient merge "$patient@NORTH" SURVIVOR@NORTH 'PatientName=Merged^Mia' --yes
+  pacsvault patient update SURVIVOR@NORTH PatientBirthDate=19700131 --yes
+  pacsvault hold place case-8 --patient SURVIVOR@NORTH --reason "follows the patient"
+  pacsvault study reject "$(study 4)" --instance "$instance" --reason-code patient-safety --yes
 }
 
 # Captures all state that is visible to users.
@@ -60,11 +73,13 @@ capture_state() {
   done > "$1/catalog"
   for uid in $(cat outside/studies); do
     gateway study get "$uid" --out "$1/$uid-current"
-    gateway study get "$uid" --all-versions --out "$1/$uid"
+    gateway study get "$uid" --all-versions --original --out "$1/$uid"
   done
   pacsvault --tenant lab object get '@results/../a/B.txt' --out "$1/object"
   gateway find --level instance --limit 10000 --json | sort > "$1/images"
   gateway find PatientID=RIGHT-7 --json | tee "$1/corrected" | grep "$(study 2)"
+  gateway find PatientID=SURVIVOR PatientBirthDate=19700131 --json | grep "$(study 4)"
+  [ "$(grep -rl Merged^Mia "$1/$(study 4)-current" | wc -l)" = 2 ]
   pacsvault policy show --json | jq 'del(.version, .access_keys[]?.encrypted_secret) | .blocked -= ["node/a2"]' > "$1/policy"
 }
 
@@ -99,6 +114,7 @@ compare() {
   pacsvault audit show --action hold | grep "asked by the court"
   pacsvault receipt verify outside/receipts/*
   expect_failure PV-UNDER-RETENTION pacsvault study delete "$(study 1)" --yes
+  expect_failure PV-LEGAL-HOLD pacsvault study delete "$(study 4)" --yes
   expect_failure PV-LEGAL-HOLD pacsvault --tenant lab object delete @results --yes
 }
 
@@ -135,7 +151,12 @@ recover_from_damaged_directory() {
   expect_failure PV-AUDIT-VERIFICATION-FAILED pacsvault backup recover --from-dir files --yes
   cp catalog/audit/* files/catalog/audit/ && rm files/catalog/retention/000001.json
   expect_failure 000001.json pacsvault backup recover --from-dir files --yes
-  cp catalog/retention/* files/catalog/retention/ && mv files/lab/buckets away
+  cp catalog/retention/* files/catalog/retention/ && rm files/catalog/identity/000002.json
+  expect_failure identity/000002.json pacsvault backup recover --from-dir files --yes
+  # Under another cluster ID, the pseudonyms of the patients would match nothing.
+  cp catalog/identity/* files/catalog/identity/ && jq '.cluster = "other"' catalog/cluster.json > files/catalog/cluster.json
+  expect_failure "cannot recover merges" pacsvault backup recover --from-dir files --yes
+  cp catalog/cluster.json files/catalog/ && mv files/lab/buckets away
   local file=$(find files -name 'report~v1')
   echo eno > "$file"
   pacsvault backup recover --from-dir files --yes --jobs 1 &
@@ -156,10 +177,12 @@ recover_from_damaged_directory() {
 back_up_again() {
   export RESTIC_PASSWORD_FILE=pki/repository-password
   pacsvault backup run --force
+  restic --no-cache restore latest --include /catalog/reasons --target unerased
+  local reasons=$(jq -s 'add | length' unerased/catalog/reasons/*.json)
   pacsvault patient erase --study "$(study 3)" --yes
   pacsvault backup run
   restic --no-cache restore latest --include /catalog --target again
   cat again/catalog/audit/*.jsonl > log && pacsvault audit verify log --checkpoint outside/checkpoint
   test -f again/catalog/audit/000000000000-*.jsonl
-  jq -s -e 'add | length == 1' again/catalog/reasons/*.json
+  jq -s -e "add | length == $reasons - 1" again/catalog/reasons/*.json
 }
