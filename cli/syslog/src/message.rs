@@ -187,6 +187,7 @@ fn participant_object(name: &str, kind: &ObjectKind, detail: &str) -> String {
 /// CID 400, CID 403`).
 fn classify_event(record: &Record, concerns_study: bool) -> (char, CodedValue, Option<CodedValue>) {
     let accessed = (110_103, "DICOM Instances Accessed");
+    let patient_record = (110_110, "Patient Record");
     let alert = (110_113, "Security Alert");
     match record.action.as_str() {
         "read-audit" => ('R', (110_101, "Audit Log Used"), None),
@@ -198,17 +199,19 @@ fn classify_event(record: &Record, concerns_study: bool) -> (char, CodedValue, O
         "emergency" => ('E', alert, Some((110_127, "Emergency Override Started"))),
         "bypass-governance" => ('E', alert, Some((110_132, "Use of Restricted Function"))),
         "set-policy" => ('E', alert, Some((110_129, "Security Configuration"))),
-        "hold" | "release" | "retain" | "share" | "revoke-share" => (
+        "hold" | "hold-patient" | "release" | "retain" | "share" | "revoke-share" => (
             'E',
             alert,
             Some((110_135, "Object Security Attributes Changed")),
         ),
         "search" | "list" | "explain" if !concerns_study => ('E', (110_112, "Query"), None),
-        "list-shares" => ('E', (110_112, "Query"), None),
+        "list-shares" | "reconcile" => ('E', (110_112, "Query"), None),
         "store" => ('C', (110_104, "DICOM Instances Transferred"), None),
         "export" => ('R', (110_104, "DICOM Instances Transferred"), None),
         "read" | "read-shard" | "search" | "list" | "explain" => ('R', accessed, None),
         "delete" | "purge" | "expunge" => ('D', accessed, None),
+        "merge-patient" | "unmerge-patient" | "update-patient" => ('U', patient_record, None),
+        "erase-patient" => ('D', patient_record, None),
         "erase" => ('D', (110_105, "DICOM Study Deleted"), None),
         _ if record.resource.contains('/') => ('U', accessed, None),
         _ if record.resource.is_empty() && !record.denied => {

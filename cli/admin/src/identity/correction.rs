@@ -207,7 +207,15 @@ async fn known_demographics(
             ));
         }
     }
-    let known = Vec::from_iter(description.presented.iter().map(demographics_of));
+    // A merged patient is presented with the demographics of the survivor. They must not be stored in
+    // the correction, because the merge can be undone.
+    let known = if description.survivor == description.patient {
+        Vec::from_iter(description.presented.iter().map(demographics_of))
+    } else {
+        let received = description.received.iter();
+        let own = received.filter(|summary| summary.patient == description.patient);
+        Vec::from_iter(own.map(demographics_of))
+    };
     choose_demographics(known, &Demographics::from_attributes(values))
 }
 
