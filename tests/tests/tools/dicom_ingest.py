@@ -224,7 +224,7 @@ def invalid_instances_are_rejected():
         "not deflated": (file_with(explicit, DeflatedExplicitVRLittleEndian), "data set is not encoded"),
         "not compressed": (file_with(explicit, JPEGBaseline8Bit), "pixel data is not encoded"),
         "compressed": (file_with(with_fragments), "pixel data is not encoded"),
-        "second syntax": (file_with(with_second_syntax), "File Meta Information"),
+        "second syntax": (file_with(with_second_syntax), "data set is not encoded"),
         "embedded null": (file_with(with_embedded_null), "SOP Instance UID is invalid"),
         "long instance UID": (File(image(SOPInstanceUID=LONG_UID)), "SOP Instance UID is longer"),
         "long series UID": (File(image(SeriesInstanceUID=LONG_UID)), "Series Instance UID is longer"),
