@@ -921,7 +921,7 @@ fn audit_log_of_study_lifecycle_survives_erasure() {
     // Replicas of different builds must write the same bytes for these commands.
     assert_eq!(
         replica.machine.digest().to_string(),
-        "4c48e5b2fc671c4d8ac0a7276f846cf25e2f7c038580bd1db8bc88e898e40033"
+        "7ad696e8ded7abf6856cdc5258c715723e90c6f9c8a163bcc6be5eef0c4308b2"
     );
 }
 

@@ -116,7 +116,7 @@ impl Catalog {
         self.expect_success(GovernanceCommand::Retain {
             scope: scope(study),
             evaluated_at: LogIndex(self.replica.index),
-            policy_version: 0,
+            policy_version: self.replica.machine.policy().message().version,
             retention: v1::Retention {
                 patients: vec![copy_bytes(&pseudonym(patient))],
                 conflicts,
