@@ -304,7 +304,7 @@ def grayscale_matches_dcmtk():
         "no window": ("+Wm", new_image(values + 300, **rescale)),
         "8 bits": ("-W", new_image(noise((1, 64, 64), low=50, high=100))),
         "32 bits": ("+Wm", new_image(values.astype("u4") * 1000)),
-        "1 bit": ("-W", mask),
+        "1 bit": ("+Wm", mask),
     }
     for label, (options, image) in cases.items():
         assert_close(render(store(image)), dcmtk(f"dcm2pnm {options}", image, read_picture), 1, label)
