@@ -16,7 +16,7 @@ use crate::{
     output::{Output, eprint_line, print_records, report_done, report_dry_run, time_text},
 };
 
-/// What a type of conflict means, and how to resolve it.
+/// The meaning of a type of conflict, and its remedies.
 struct Advice {
     meaning: &'static str,
     /// Each possible cause, and the command that corrects it.

@@ -168,9 +168,14 @@ pub async fn change_patient(
         .record(context.describe_access("reconcile", [tenant_scope]))
         .await?;
     require_current_index(node, &tenant).await?;
+    let requester = if context.is_allowed(Permission::CURATE, GrantScope::Tenant(&tenant)) {
+        change::Requester::Curator
+    } else {
+        change::Requester::Reconciler
+    };
     let planned = request.clone();
     let plan = read_registry(node, &tenant, move |registry| {
-        change::plan(registry, &planned)
+        change::plan(registry, &planned, requester)
     })
     .await?;
     let target = plan.target.map(|target| target.exact_label());

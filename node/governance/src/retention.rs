@@ -111,10 +111,7 @@ pub async fn explain_retention(
                 status.versions.truncate(COMMANDS_MAX);
             }
             if let Some(keyring) = keyring.as_ref().ok().filter(|_| describes_patients) {
-                status.patients = read_study(view, keyring, &listed_scope, |study| {
-                    let presented = study.presented(&study.identifying_attributes()?);
-                    Ok(describe::summarize_groups(&presented))
-                })?;
+                status.patients = read_study(view, keyring, &listed_scope, describe::study)?;
                 if !shows_demographics {
                     describe::redact(&mut status.patients);
                 }

@@ -7,8 +7,9 @@
 //!   requests listed in `ShareAccess::serve` are served.
 //! - A link exposes an instance only if the link [covers](ShareLink::covers) it, and only in a
 //!   version that was current when the link was created and is still current and not rejected.
-//!   It also exposes the study's view, correction and series indexes, which a gateway needs to display the instances.
-//!   Searches are denied, so that no count or patient row can disclose other data.
+//!   It also exposes the study's view, correction and series indexes, which a gateway needs to
+//!   display the instances. Searches are denied, so that no count or patient row can disclose other
+//!   data.
 //! - A lookup or listing succeeds only if the study still belongs to exactly the patient to whom it
 //!   belonged when it was shared. This is checked after the reply has been built, so that a
 //!   concurrent change cannot bypass the check. Shard reads do not repeat the check.

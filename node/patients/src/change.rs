@@ -9,6 +9,8 @@
 //! - Nothing is stored for the update of a patient who has neither a study nor a record. Most
 //!   messages of an HL7 feed concern people without images.
 //! - A patient whose studies may belong to several people is not merged.
+//! - Only a curator can make a change that closes a conflict between the demographics of one ID, or
+//!   that targets an ID which has been merged away.
 
 use pacsvault_catalog::patients;
 use pacsvault_dicom::{
@@ -25,6 +27,7 @@ use pacsvault_model::{
 use crate::{
     Error,
     describe::{Census, identify},
+    known::are_different_people,
     registry::{Registry, overwrite, to_attributes, to_demographics, to_summary},
 };
 
@@ -34,6 +37,15 @@ const KNOWN_DEMOGRAPHICS_MAX: usize = 12;
 const KNOWN_VALUE_CHARS_MAX: usize = 200;
 /// The maximum length of the identifier of a request.
 const REQUEST_ID_BYTES_MAX: usize = 256;
+
+/// The kind of caller that requests a change.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Requester {
+    /// A caller who can review conflicts, and sees the affected patients before making a change.
+    Curator,
+    /// A system, such as an HL7 feed, that sends changes without knowing the state of the archive.
+    Reconciler,
+}
 
 /// The result of planning a request.
 pub struct Plan {
@@ -166,7 +178,11 @@ impl Draft {
 ///
 /// Returns [`Error::Invalid`] for a malformed value or a merge that contradicts an earlier one, and
 /// [`Error::Ambiguous`] if a patient in the request could be more than one person.
-pub fn plan(registry: Registry<'_>, request: &v1::ChangePatientRequest) -> Result<Plan, Error> {
+pub fn plan(
+    registry: Registry<'_>,
+    request: &v1::ChangePatientRequest,
+    requester: Requester,
+) -> Result<Plan, Error> {
     let change = request
         .change
         .as_ref()
@@ -192,7 +208,7 @@ pub fn plan(registry: Registry<'_>, request: &v1::ChangePatientRequest) -> Resul
     let (drafts, description) = match (change, &target) {
         _ if draft.has_seen(registry, &request.request_id)? => (Vec::new(), String::new()),
         (Change::MergeInto(_), Some(target)) => (
-            merge(registry, draft, target, &demographics)?,
+            merge(registry, draft, target, &demographics, requester)?,
             format!("patient {patient} merged into {target}"),
         ),
         (Change::UnmergeFrom(_), Some(target)) => (
@@ -204,7 +220,7 @@ pub fn plan(registry: Registry<'_>, request: &v1::ChangePatientRequest) -> Resul
             format!("demographic updates of patient {patient} undone"),
         ),
         _ => (
-            update(registry, draft, &demographics)?,
+            update(registry, draft, &demographics, requester)?,
             format!("demographics of patient {patient} updated"),
         ),
     };
@@ -224,6 +240,7 @@ fn update(
     registry: Registry<'_>,
     mut draft: Draft,
     values: &[Attribute],
+    requester: Requester,
 ) -> Result<Vec<Draft>, Error> {
     let members = patients::with_aliases(registry.view, registry.tenant, &draft.pseudonym)?;
     let census = Census::of(registry, &members)?;
@@ -246,11 +263,15 @@ fn update(
     if updated == before || is_unnecessary {
         return Ok(Vec::new());
     }
-    // An update is how a changed name or a mistyped birth date is reconciled. If both differ, the
-    // update would instead give one person's images the name of another.
+    if requester == Requester::Reconciler && draft.merged_into.is_some() {
+        return Err(retired_id_error("patient"));
+    }
+    // An update is how a curator reconciles a changed name or a mistyped birth date. A routine
+    // message is no evidence that the studies belong to one person: twins differ only in the name.
     let own = draft.own_demographics(&census);
-    let is_other_person = |left: &Demographics, right: &Demographics| {
-        left.has_other_name(right) && left.has_other_birth_date(right)
+    let is_other_person = match requester {
+        Requester::Curator => are_different_people,
+        Requester::Reconciler => Demographics::conflicts_with,
     };
     let has_two_people = own
         .iter()
@@ -283,6 +304,7 @@ fn merge(
     mut source: Draft,
     target_id: &PatientId,
     values: &[Attribute],
+    requester: Requester,
 ) -> Result<Vec<Draft>, Error> {
     let Registry { view, tenant, .. } = registry;
     let mut target = Draft::load(registry, target_id)?;
@@ -301,6 +323,12 @@ fn merge(
              `pacsvault patient merge --undo`, or merge the surviving patient",
         )
         .into());
+    }
+    let is_reversal = target_chain.contains(&source.pseudonym);
+    // An ID that was assigned in error is often given to its real owner afterward. That person's
+    // images must not follow the earlier merge.
+    if requester == Requester::Reconciler && target.merged_into.is_some() && !is_reversal {
+        return Err(retired_id_error("merge_into"));
     }
     let source_members = patients::with_aliases(view, tenant, &source.pseudonym)?;
     let source_census = Census::of(registry, &source_members)?;
@@ -322,12 +350,18 @@ fn merge(
     }
     source.merged_into = Some(target.pseudonym);
     source.details.merged = merged.iter().map(Into::into).collect();
-    let is_reversal = target_chain.contains(&source.pseudonym);
     if !is_reversal {
         return Ok(vec![source]);
     }
     target.unlink();
     Ok(vec![target, source])
+}
+
+fn retired_id_error(field: &'static str) -> Error {
+    let reason = "the ID has been merged into another patient, so it may now mean a different \
+                  person; use the surviving ID, or ask a curator to check it with `pacsvault \
+                  patient show`";
+    InvalidField::new(field, reason).into()
 }
 
 fn unmerge(

@@ -3,14 +3,16 @@
 //! # Invariants
 //!
 //! - Demographics are compared before merges and updates are applied. A rule therefore cannot hide
-//!   that a second person has been imaged under the same ID.
+//!   that another person has been imaged under the same ID.
+//! - They are also compared afterward, because a merge copies the demographics of its target, and
+//!   those can turn out to be wrong.
 //! - The ID of a conflict depends only on its evidence. Accepting a conflict closes it for every
 //!   study with the same evidence, and new evidence opens a new conflict.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use pacsvault_catalog::{erasure, patients, rejections, studies};
-use pacsvault_dicom::{Demographics, Patient, PatientId};
+use pacsvault_dicom::{Demographics, Patient, PatientId, view};
 use pacsvault_model::{
     catalog::{CommittedVersion, identity::conflict_kind_name},
     ids::Uid,
@@ -22,7 +24,8 @@ use pacsvault_model::{
 
 use crate::{
     Error,
-    registry::to_demographics,
+    known::KnownDemographics,
+    registry::Registry,
     study::{Study, distinct_patients},
 };
 
@@ -70,6 +73,7 @@ pub fn find(study: &Study<'_>) -> Result<Vec<v1::ConflictFinding>, Error> {
     let own_patients = distinct_patients(&received);
     for patient in own_patients.iter().take(COMPARED_PATIENTS_MAX) {
         compare_demographics(study, patient, &own_patients, &mut findings)?;
+        compare_merged_patients(study, patient, &mut findings)?;
     }
     find_duplicates(study, &mut findings)?;
     if let Some(erased) = erasure::of_study(registry.view, &study.scope())? {
@@ -106,14 +110,8 @@ fn compare_demographics(
     };
     let registry = study.registry;
     let pseudonym = registry.pseudonym(id)?;
-    let known: Vec<Demographics> = registry
-        .details(&pseudonym)?
-        .iter()
-        .flat_map(|details| &details.known)
-        .map(to_demographics)
-        .collect();
-    let is_conflict = |other: &Demographics| patient.demographics.conflicts_with(other);
-    if !known.is_empty() && !known.iter().all(is_conflict) {
+    let known = KnownDemographics::of(&registry.details(&pseudonym)?.unwrap_or_default());
+    if known.includes(&patient.demographics) {
         return Ok(());
     }
     let mut others: Vec<(Demographics, Option<Uid>)> = Vec::new();
@@ -129,9 +127,10 @@ fn compare_demographics(
             add_others(&distinct_patients(&other.visible_attributes()?), Some(uid));
         }
     }
-    others.retain(|(other, _)| is_conflict(other));
+    others.retain(|(other, _)| patient.demographics.conflicts_with(other));
     if others.is_empty() {
-        others.extend(known.last().map(|latest| (latest.clone(), None)));
+        let latest = known.latest_conflict(&patient.demographics);
+        others.extend(latest.map(|latest| (latest.clone(), None)));
     }
     for (other, related) in others {
         let facts = BTreeSet::from([fact(id, &patient.demographics), fact(id, &other)]);
@@ -139,6 +138,60 @@ fn compare_demographics(
         findings.entry(Evidence { kind, facts }).or_insert(related);
     }
     Ok(())
+}
+
+/// Compares `patient` with the other patients that have the same survivor, after the rules of both
+/// have been applied.
+fn compare_merged_patients(
+    study: &Study<'_>,
+    patient: &Patient,
+    findings: &mut Findings,
+) -> Result<(), Error> {
+    let Some(id) = &patient.id else {
+        return Ok(());
+    };
+    let registry = study.registry;
+    let pseudonym = registry.pseudonym(id)?;
+    let mut members = patients::group(registry.view, registry.tenant, &pseudonym)?;
+    members.retain(|member| *member != pseudonym);
+    if members.is_empty() {
+        return Ok(());
+    }
+    let (survivor, own) = apply_rule(registry, id, &patient.demographics)?;
+    let scopes = patients::studies_of(registry.view, registry.tenant, &members)?;
+    let uids = scopes.iter().filter_map(|scope| scope.study());
+    for uid in uids.take(COMPARED_STUDIES_MAX) {
+        let groups = Study::load_leniently(registry, uid)?.visible_attributes()?;
+        for other in distinct_patients(&groups)
+            .iter()
+            .take(COMPARED_PATIENTS_MAX)
+        {
+            let Some(other_id) = other.id.as_ref().filter(|other_id| *other_id != id) else {
+                continue;
+            };
+            let (other_survivor, other) = apply_rule(registry, other_id, &other.demographics)?;
+            if other_survivor == survivor && other.conflicts_with(&own) {
+                let facts = BTreeSet::from([fact(&survivor, &own), fact(&survivor, &other)]);
+                let kind = ConflictKind::Demographics;
+                let related = (uid != study.uid).then(|| uid.clone());
+                findings.entry(Evidence { kind, facts }).or_insert(related);
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Returns the identity and the demographics that result from the rule of `id`.
+fn apply_rule(
+    registry: Registry<'_>,
+    id: &PatientId,
+    demographics: &Demographics,
+) -> Result<(PatientId, Demographics), Error> {
+    let rule = registry.rule(id, None)?.unwrap_or_default();
+    let mut attributes = demographics.to_attributes();
+    view::replace(&mut attributes, &rule.attributes);
+    let survivor = PatientId::from_attributes(&rule.attributes).unwrap_or_else(|| id.clone());
+    Ok((survivor, Demographics::from_attributes(&attributes)))
 }
 
 fn fact(id: &PatientId, demographics: &Demographics) -> String {

@@ -223,8 +223,26 @@ pub fn conflict(registry: Registry<'_>, id: ConflictId) -> Result<Option<v1::Con
     }))
 }
 
+/// Describes the patients of `study` for a plan that will hold or erase it. A patient who has been
+/// merged is also listed as received, so that a wrong merge is visible in the plan.
+///
+/// # Errors
+///
+/// Fails if the catalog cannot be read or a key is missing.
+pub fn study(study: &Study<'_>) -> Result<Vec<v1::PatientSummary>, Error> {
+    let received = study.identifying_attributes()?;
+    let presented = summarize_groups(&study.presented(&received));
+    let mut merged = summarize_groups(&received);
+    merged.retain(|source| {
+        presented
+            .iter()
+            .all(|other| other.patient != source.patient)
+    });
+    Ok([presented, merged].concat())
+}
+
 /// Describes the distinct patients in `groups`.
-pub fn summarize_groups(groups: &[GroupAttributes]) -> Vec<v1::PatientSummary> {
+fn summarize_groups(groups: &[GroupAttributes]) -> Vec<v1::PatientSummary> {
     summarize(distinct_patients(groups))
 }
 

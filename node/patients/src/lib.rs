@@ -16,6 +16,7 @@ pub mod assessment;
 pub mod change;
 pub mod conflicts;
 pub mod describe;
+mod known;
 pub mod registry;
 pub mod study;
 

@@ -80,7 +80,16 @@ impl Registry<'_> {
     ///
     /// Fails if the record cannot be read or decrypted.
     pub fn details(&self, patient: &Pseudonym) -> Result<Option<v1::PatientDetails>, Error> {
-        patients::state(self.view, self.tenant, patient, None)?
+        self.details_at(patient, None)
+    }
+
+    /// Like [`Registry::details`], but returns the details at `as_of` if that is set.
+    pub(crate) fn details_at(
+        &self,
+        patient: &Pseudonym,
+        as_of: Option<WallMillis>,
+    ) -> Result<Option<v1::PatientDetails>, Error> {
+        patients::state(self.view, self.tenant, patient, as_of)?
             .map(|state| self.decrypt(patient, &state))
             .transpose()
     }

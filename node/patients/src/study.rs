@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use pacsvault_catalog::{history, objects, patients, rejections, studies};
 use pacsvault_dicom::{
-    Patient, PatientId, attribute_value, correction::parse_target_patients, patient_label, tags,
-    view::StudyView,
+    DEMOGRAPHIC_TAGS, Patient, attribute_value, correction::parse_target_patients, patient_label,
+    tags, view::StudyView,
 };
 use pacsvault_keys::Keyring;
 use pacsvault_model::{
@@ -15,7 +15,7 @@ use pacsvault_model::{
     ids::{ObjectScope, Uid, WallMillis},
 };
 
-use crate::{Error, registry::Registry};
+use crate::{Error, known::KnownDemographics, registry::Registry};
 
 /// The attributes, other than the Patient ID, by which people usually look for a study.
 const LOOKUP_TAGS: [u32; 3] = [tags::PATIENT_NAME, tags::STUDY_DATE, tags::ACCESSION_NUMBER];
@@ -53,18 +53,42 @@ impl<'a> Study<'a> {
             study.view.corrected_at = correction.time;
         }
         if patients::has_records(registry.view, registry.tenant)? {
-            let identities: BTreeSet<PatientId> = study
-                .all_attributes()?
-                .iter()
-                .filter_map(|attributes| PatientId::from_attributes(attributes))
-                .collect();
-            for patient in identities {
-                if let Some(rule) = registry.rule(&patient, as_of)? {
-                    study.view.rules.insert(patient, rule);
-                }
-            }
+            study.load_rules()?;
         }
         Ok(study)
+    }
+
+    /// Adds the rules of the study's patients to the view.
+    ///
+    /// If the study appears to be of another person than the one whom a rule describes, it keeps its
+    /// own demographics. They are the only sign of a wrong Patient ID that a reader can see.
+    fn load_rules(&mut self) -> Result<(), Error> {
+        let registry = self.registry;
+        let all_patients = distinct_patients(&self.all_attributes()?);
+        let identities = all_patients
+            .iter()
+            .filter_map(|patient| patient.id.as_ref());
+        for id in BTreeSet::from_iter(identities) {
+            let Some(mut rule) = registry.rule(id, self.as_of)? else {
+                continue;
+            };
+            let details = registry.details_at(&registry.pseudonym(id)?, self.as_of)?;
+            let known = KnownDemographics::of(&details.unwrap_or_default());
+            let has_other_person = |patients: &BTreeSet<Patient>| {
+                patients.iter().any(|patient| {
+                    patient.id.as_ref() == Some(id) && known.is_other_person(&patient.demographics)
+                })
+            };
+            // The first condition avoids reading the instances in the usual case.
+            if has_other_person(&all_patients)
+                && has_other_person(&distinct_patients(&self.identifying_attributes()?))
+            {
+                rule.attributes
+                    .retain(|attribute| !DEMOGRAPHIC_TAGS.contains(&attribute.tag));
+            }
+            self.view.rules.insert(id.clone(), rule);
+        }
+        Ok(())
     }
 
     /// Like [`Study::load`] for the present, but ignores a correction or a rule that no key can

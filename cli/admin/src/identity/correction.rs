@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 use pacsvault_client::{
     Client,
     dicom::{
-        Demographics, PatientId, attribute_value,
+        DEMOGRAPHIC_TAGS, Demographics, PatientId, attribute_value,
         correction::{check_value, is_correctable, parse_target_patients},
         edit::describes_patient,
         patient_label, tags,
@@ -121,6 +121,8 @@ impl CorrectableStudy {
             let mut known = known.unwrap_or_default().to_attributes();
             known.retain(|attribute| !attribute.value.is_empty());
             overwrite(&mut attributes, &known);
+        } else {
+            check_not_overridden(view, &current, values)?;
         }
         overwrite(&mut attributes, values);
         let new_view = StudyView {
@@ -137,6 +139,32 @@ impl CorrectableStudy {
             removes_name,
         })
     }
+}
+
+/// Fails if a merge or an update of the patient would replace one of the demographics in `values`.
+fn check_not_overridden(
+    view: &StudyView,
+    current: &[Vec<Attribute>],
+    values: &[Attribute],
+) -> Result<(), RequestError> {
+    for attributes in current {
+        let mut corrected = attributes.clone();
+        replace(&mut corrected, values);
+        let presented = view.with_patient_rule(corrected.clone());
+        let is_overridden = |value: &Attribute| {
+            DEMOGRAPHIC_TAGS.contains(&value.tag)
+                && attribute_value(&presented, value.tag) != attribute_value(&corrected, value.tag)
+        };
+        if values.iter().any(is_overridden) {
+            return Err(rejected(
+                ErrorCode::InvalidArgument,
+                "cannot correct the demographics of this study, because a merge or an update of its \
+                 patient overrides them; use `pacsvault patient update`, or specify PatientID if \
+                 the study belongs to another person",
+            ));
+        }
+    }
+    Ok(())
 }
 
 /// Replaces or adds `values`. An empty value is kept, because it clears the attribute.

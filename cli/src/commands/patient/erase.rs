@@ -264,15 +264,19 @@ impl Plan {
 /// clearly name someone else.
 fn block_other_people(statuses: &mut [v1::RetentionStatus]) {
     let summaries = statuses.iter().flat_map(|status| &status.patients);
-    let people = BTreeSet::from_iter(summaries.map(demographics_of));
+    let people = BTreeSet::from_iter(
+        summaries.map(|summary| (summary.patient.clone(), demographics_of(summary))),
+    );
     for status in statuses {
-        let names_other_person = status.patients.iter().map(demographics_of).any(|own| {
-            let mut others = people.iter();
-            others.any(|other| describe_different_people(&own, other))
+        let names_other_person = status.patients.iter().any(|summary| {
+            let own = demographics_of(summary);
+            people.iter().any(|(label, other)| {
+                *label == summary.patient && describe_different_people(&own, other)
+            })
         });
         let reason = if status.multiple_patients {
-            "the study also contains data of another patient; use `pacsvault patient erase --study \
-             UID` to erase all of it"
+            "the study also contains data of another patient; preserve that patient's images with \
+             `pacsvault study split`, then erase the rest with `pacsvault patient erase --study UID`"
         } else if names_other_person && status.retention_reason.is_empty() {
             "another study with this patient ID has a different name and birth date; use \
              `pacsvault patient erase --study UID` for the studies of the right person"

@@ -18,7 +18,9 @@ use pacsvault_model::{
     wire::v1::{self, RejectionReason, change_patient_request::Change},
 };
 use pacsvault_patients::{
-    Error, assessment, change, describe,
+    Error, assessment,
+    change::{self, Requester},
+    describe,
     registry::Registry,
     study::{Study, read_study},
 };
@@ -29,6 +31,8 @@ pub struct Archive {
     replica: Replica,
     keyring: Keyring,
     tenant: Tenant,
+    /// The caller of merges and updates.
+    pub requester: Requester,
 }
 
 pub fn study_uid(study: u8) -> Uid {
@@ -73,6 +77,7 @@ impl Archive {
             replica: Replica::with_cluster(),
             keyring: Keyring::initial(ClusterId([7; 16]), &RootKey::new([1; 32])),
             tenant: "main".parse().unwrap(),
+            requester: Requester::Curator,
         }
     }
 
@@ -192,7 +197,7 @@ impl Archive {
 
     /// Plans and applies a request, and returns whether it changed anything.
     pub fn submit(&mut self, request: &v1::ChangePatientRequest) -> Result<bool, Error> {
-        let changes = change::plan(self.registry(), request)?.changes;
+        let changes = change::plan(self.registry(), request, self.requester)?.changes;
         if changes.is_empty() {
             return Ok(false);
         }

@@ -1,7 +1,7 @@
 //! Tests which merges and updates are rejected, and which have no effect.
 
 use pacsvault_model::wire::v1::{self, change_patient_request::Change};
-use pacsvault_patients::Error;
+use pacsvault_patients::{Error, change::Requester};
 
 use crate::archive::{ANN, Archive, BOB, TRAUMA, request};
 
@@ -79,4 +79,27 @@ fn invalid_value_is_rejected_without_being_quoted() {
     let error = archive.update("A", "Archer^Ann|19701301").unwrap_err();
     assert!(matches!(error, Error::Invalid(_)));
     assert!(!error.to_string().contains("19701301"));
+}
+
+#[test]
+fn reconciler_cannot_close_a_conflict_with_an_update() {
+    let mut archive = Archive::new();
+    archive.requester = Requester::Reconciler;
+    archive.store(1, 1, ANN);
+    archive.store(2, 2, "A|Archer^Ben|19700101");
+    let result = archive.update("A", "Archer^Ann|19700101");
+    assert!(matches!(result, Err(Error::Ambiguous(_))), "{result:?}");
+}
+
+#[test]
+fn reconciler_cannot_target_a_retired_id() {
+    let mut archive = Archive::new();
+    archive.requester = Requester::Reconciler;
+    archive.store(1, 1, ANN);
+    archive.store(2, 2, BOB);
+    archive.merge("A", "C").unwrap();
+    for result in [archive.merge("B", "A"), archive.update("A", "Baker^Bob")] {
+        assert!(matches!(result, Err(Error::Invalid(_))), "{result:?}");
+    }
+    assert!(archive.merge("C", "A").unwrap(), "a merge can be reversed");
 }

@@ -129,3 +129,30 @@ fn redacted_conflict_has_no_demographics() {
     assert_eq!(patients.len(), 1);
     assert!(patients[0].name.is_empty() && patients[0].birth_date.is_empty());
 }
+
+#[test]
+fn incomplete_demographics_do_not_hide_another_person() {
+    for (incomplete, second) in [("A", BOB_AS_ANN), ("A|Archer^Ann", "A|Archer^Ann|19450505")] {
+        let mut archive = Archive::new();
+        archive.store(1, 1, incomplete);
+        archive.store(2, 2, ANN);
+        archive.update("A", "Smith^Ann").unwrap();
+        assert!(archive.conflicts().is_empty());
+        archive.store(3, 3, second);
+        assert_eq!(archive.conflict_kinds(), [ConflictKind::Demographics]);
+    }
+}
+
+#[test]
+fn demographics_that_a_merge_copied_from_a_misfiled_study_are_a_conflict() {
+    let mut archive = Archive::new();
+    archive.store(1, 1, TRAUMA);
+    archive.store(2, 2, BOB_AS_ANN);
+    archive.merge("T", "A").unwrap();
+    archive.correct(2, "A", BOB);
+    archive.store(3, 3, ANN);
+    assert_eq!(archive.conflict_kinds(), [ConflictKind::Demographics]);
+    archive.update("A", "Archer^Ann|19700101").unwrap();
+    assert_eq!(archive.presented(1), [ANN]);
+    assert!(archive.conflicts().is_empty());
+}

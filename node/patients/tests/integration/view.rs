@@ -5,7 +5,7 @@ use pacsvault_model::{
     catalog::command::Attribute,
     wire::v1::{RejectionReason, change_patient_request::Change},
 };
-use pacsvault_patients::study::Study;
+use pacsvault_patients::{describe, study::Study};
 
 use crate::archive::{ANN, Archive, BOB, TRAUMA, patient_attributes, request, study_uid};
 
@@ -137,4 +137,26 @@ fn storage_order_matters_only_if_lookup_attributes_disagree() {
             .map(|group| precedence.get(&group.study_attributes));
         assert!(times.is_sorted());
     }
+}
+
+#[test]
+fn rules_do_not_rename_another_person_who_is_imaged_under_the_id() {
+    let mut archive = three_patients();
+    archive.update("A", "Smith^Ann").unwrap();
+    archive.merge("T", "A").unwrap();
+    for (number, patient) in [(4, "A|Cook^Cy|19900303"), (5, "T|Cook^Cy|19900303")] {
+        archive.store(number, number, patient);
+        assert_eq!(archive.presented(number), ["A|Cook^Cy|19900303"]);
+    }
+}
+
+#[test]
+fn description_of_a_study_reveals_a_merge() {
+    let mut archive = three_patients();
+    archive.merge("B", "A").unwrap();
+    let uid = study_uid(3);
+    let study = Study::load(archive.registry(), &uid, None).unwrap();
+    let patients = describe::study(&study).unwrap();
+    let names = patients.iter().map(|patient| patient.name.as_str());
+    assert_eq!(Vec::from_iter(names), ["Archer^Ann", "Baker^Bob"]);
 }
