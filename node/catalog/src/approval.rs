@@ -7,6 +7,7 @@
 //!   request is removed once all its commands have succeeded. If a command is rejected, the request
 //!   stays pending, and another approval executes the list from the start.
 //! - A requested deletion names specific versions.
+//! - A study is not erased if a merge, an update or a rejection has affected it since the request.
 //! - A request by a person needs approval by a different person, and a request by a certificate
 //!   needs approval by a different certificate. A person cannot approve a certificate's request or
 //!   vice versa, because one person may have both a login and a certificate.
@@ -17,7 +18,7 @@ use pacsvault_model::{
         approval::{check, commands, digest, request_tenant},
         command::GovernanceCommand,
     },
-    ids::{Digest, ObjectScope},
+    ids::{Digest, ObjectScope, WallMillis},
     origin::USER_PREFIX,
     wire::{encode_framed, v1},
 };
@@ -27,6 +28,7 @@ use crate::{
     audit::AuditEvent,
     context::{CommandContext, CommandError},
     overlay::Overlay,
+    studies,
     tables::{Table, read_message, scan_messages},
     trash,
     txn::Txn,
@@ -84,6 +86,29 @@ fn check_trash_unchanged(
         return Err(Rejection::ApprovalRequired(format!(
             "more objects were moved to the trash of {scope} after the request was made; decline \
              this request and submit a new one"
+        ))
+        .into());
+    }
+    Ok(())
+}
+
+/// Rejects an erasure if its study may belong to another patient than at the time of `request`.
+fn check_patient_unchanged(
+    view: &dyn View,
+    command: &Command,
+    request: &v1::ApprovalRequest,
+) -> Result<(), CommandError> {
+    let Command::Governance(governance) = command else {
+        return Ok(());
+    };
+    let GovernanceCommand::Erase(scope) = &**governance else {
+        return Ok(());
+    };
+    let requested_at = WallMillis(request.until_millis.saturating_sub(REQUEST_TTL_MILLIS));
+    if studies::is_view_changed_after(view, scope, requested_at)? {
+        return Err(Rejection::ApprovalRequired(format!(
+            "a merge, an update or a rejection affected {scope} after the request was made, so the \
+             study may belong to another patient; decline this request and submit a new one"
         ))
         .into());
     }
@@ -203,9 +228,10 @@ pub(crate) fn approve(
         return Err(Rejection::Blocked(request.requested_by).into());
     }
     let commands = commands(&request)?;
-    commands
-        .iter()
-        .try_for_each(|command| check_trash_unchanged(txn.overlay, command, request.index))?;
+    for command in &commands {
+        check_trash_unchanged(txn.overlay, command, request.index)?;
+        check_patient_unchanged(txn.overlay, command, &request)?;
+    }
     txn.record(audit_event("approve", &request));
     Ok(ApprovedRequest {
         requested_by: request.requested_by,

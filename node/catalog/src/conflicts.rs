@@ -82,6 +82,20 @@ pub fn is_accepted(view: &dyn View, tenant: &Tenant, id: &[u8]) -> Result<bool, 
     Ok(view.get(&key)?.is_some())
 }
 
+/// Returns whether one of the `findings` of a study has not been accepted.
+pub(crate) fn any_open(
+    view: &dyn View,
+    tenant: &Tenant,
+    findings: &[v1::ConflictFinding],
+) -> Result<bool, Error> {
+    for finding in findings {
+        if !is_accepted(view, tenant, &finding.id)? {
+            return Ok(true);
+        }
+    }
+    Ok(false)
+}
+
 /// Returns the studies that have a conflict which refers to `study`.
 pub(crate) fn dependents(view: &dyn View, study: &ObjectScope) -> Result<Vec<ObjectScope>, Error> {
     let prefix = Table::ConflictDependent.scope_key(study);

@@ -141,9 +141,17 @@ pub(crate) fn apply(
         None => reason_name(rejection.reason).to_owned(),
     };
     for instance in instances {
-        let current = current_reason(&record(txn.overlay, &study, instance)?);
+        let record = record(txn.overlay, &study, instance)?;
+        let current = current_reason(&record);
         let is_changed = if is_withdrawal {
+            // A note cannot withdraw a rejection that an operator made. After a move, that would make
+            // the image visible under both patients.
+            let is_from_note = record
+                .events
+                .last()
+                .is_some_and(|event| !event.note.is_empty());
             !matches!(current, RejectionReason::Withdrawn | RejectionReason::Note)
+                && (note.is_none() || is_from_note)
         } else {
             severity(rejection.reason) > severity(current)
         };

@@ -31,10 +31,10 @@ use crate::{
     audit::AuditEvent,
     conflicts,
     context::{CommandContext, CommandError},
-    keys,
+    history, keys,
     objects::object_count,
     overlay::Overlay,
-    patient_holds, patients,
+    patient_holds, patients, rejections,
     state::{self, state, update_state},
     studies,
     tables::{Table, parse_scope, read_message, scan_messages, scan_prefix, scope_prefix},
@@ -217,8 +217,9 @@ fn may_extend(view: &dyn View, study: &ObjectScope) -> Result<bool, Error> {
     )
 }
 
-/// Returns whether the same patient has a newer, undeleted study that the same rule retains for at
-/// least as long.
+/// Returns whether the same patient has a newer, visible study that the same rule retains for at
+/// least as long. A study with an open conflict may belong to another person, so it neither has nor
+/// is a successor.
 fn has_successor(
     view: &dyn View,
     tenant: &Tenant,
@@ -229,6 +230,9 @@ fn has_successor(
     let [patient] = &record.patients[..] else {
         return Ok(false);
     };
+    if conflicts::any_open(view, tenant, &record.conflicts)? {
+        return Ok(false);
+    }
     let patient = parse_fixed("pseudonym", patient)?;
     for study in patients::own_studies(view, tenant, &patient, usize::MAX)? {
         let other = retention(view, &study)?;
@@ -238,11 +242,18 @@ fn has_successor(
             && covers(&other, date)
             && object_count(view, &study)? > 0
             && !may_extend(view, &study)?
+            && !conflicts::any_open(view, tenant, &other.conflicts)?
+            && !is_fully_rejected(view, &study)?
         {
             return Ok(true);
         }
     }
     Ok(false)
+}
+
+fn is_fully_rejected(view: &dyn View, study: &ObjectScope) -> Result<bool, Error> {
+    let hidden = rejections::hidden_instances(view, study, None)?;
+    Ok(!hidden.is_empty() && history::series_groups(view, study, None, &hidden)?.is_empty())
 }
 
 /// Returns whether `retention` has a date from the same rule as `date` that is at least as late.

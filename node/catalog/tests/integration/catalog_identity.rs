@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use pacsvault_catalog::{
-    audit, conflicts,
+    approval, audit, conflicts,
     identity::export,
     patients::{self, GROUP_PATIENTS_MAX},
     rejections, retention, studies,
@@ -442,6 +442,71 @@ fn repeated_note_does_not_undo_its_withdrawal() {
     catalog.reject(RejectionReason::PatientSafety, Some(NOTE), INSTANCE);
     assert_eq!(catalog.hidden(None), [NOTE]);
     assert_eq!(catalog.hidden(Some(rejected)), [INSTANCE, NOTE]);
+}
+
+#[test]
+fn note_cannot_withdraw_the_rejection_of_an_operator() {
+    let mut catalog = Catalog::new();
+    catalog.reject(RejectionReason::IncorrectWorklistEntry, None, INSTANCE);
+    catalog.reject(RejectionReason::Withdrawn, Some(NOTE), INSTANCE);
+    assert_eq!(catalog.hidden(None), [INSTANCE, NOTE]);
+}
+
+#[test]
+fn pending_erasure_cannot_be_approved_after_an_unmerge() {
+    let mut catalog = Catalog::new();
+    catalog.add_study(1, 1);
+    catalog.merge(1, 2);
+    catalog.delete(1);
+    let erase = GovernanceCommand::Erase(scope(1));
+    catalog.expect_success(GovernanceCommand::Request(vec![erase.into()]));
+    catalog.link(1, None);
+    let request = &approval::requests(&catalog.replica.state).unwrap()[0];
+    let approve = GovernanceCommand::Approve(pacsvault_model::catalog::approval::digest(request));
+    let approver = Origin {
+        principal: "operator/approver".parse().unwrap(),
+        ..origin()
+    };
+    let proposal = Proposal::new(approver, [approve.into()]);
+    let outcomes = catalog.replica.propose(catalog.now().0 + 1, proposal);
+    assert!(
+        matches!(&outcomes[0], Outcome::Rejected(reason) if reason.to_string().contains("another patient")),
+        "{outcomes:?}"
+    );
+}
+
+#[test]
+fn rejected_or_disputed_study_does_not_end_the_retention_of_an_older_one() {
+    for (is_rejected, is_disputed) in [(false, false), (true, false), (false, true)] {
+        let mut catalog = Catalog::new();
+        for (study, dated_millis) in [(1, 2020), (2, 2010)] {
+            catalog.store(study);
+            let date = v1::RetentionDate {
+                rule: "mammography".to_owned(),
+                until_millis: START + 1_000_000,
+                if_latest: true,
+            };
+            let conflicts = (is_disputed && study == 1).then(|| finding(7, ""));
+            catalog.expect_success(GovernanceCommand::Retain {
+                scope: scope(study),
+                evaluated_at: LogIndex(catalog.replica.index),
+                policy_version: 0,
+                retention: v1::Retention {
+                    patients: vec![copy_bytes(&pseudonym(1))],
+                    dated_millis,
+                    dates: vec![date],
+                    conflicts: Vec::from_iter(conflicts),
+                    ..v1::Retention::default()
+                },
+            });
+        }
+        if is_rejected {
+            catalog.reject(RejectionReason::IncorrectWorklistEntry, None, INSTANCE);
+        }
+        let outcome = catalog.delete(2);
+        let is_superseded = !is_rejected && !is_disputed;
+        assert_eq!(is_accepted(&outcome), is_superseded, "{outcome:?}");
+    }
 }
 
 #[test]
