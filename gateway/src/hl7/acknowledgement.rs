@@ -19,6 +19,8 @@ const FALLBACK_HEADER: &[u8] = b"MSH|^~\\&";
 const FALLBACK_VERSION: &[u8] = b"2.5.1";
 /// The versions whose ERR segment has only one field.
 const EARLY_VERSIONS: [&[u8]; 5] = [b"2.1", b"2.2", b"2.3", b"2.3.1", b"2.4"];
+/// The versions in which MSH-9 has no component for the message structure.
+const VERSIONS_WITHOUT_STRUCTURE: [&[u8]; 3] = [b"2.1", b"2.2", b"2.3"];
 
 /// Distinguishes the control IDs of the acknowledgements within one millisecond.
 static SEQUENCE_NUMBER: AtomicU32 = AtomicU32::new(0);
@@ -61,7 +63,7 @@ fn header_fields(message: &Message<'_>, now: WallMillis) -> Vec<Vec<u8>> {
     let sequence_number = SEQUENCE_NUMBER.fetch_add(1, Ordering::Relaxed) % 1_000_000;
     let trigger = message.header_component(msh::MESSAGE_TYPE, 2);
     let mut message_type: Vec<&[u8]> = vec![b"ACK", trigger];
-    if !is_early_version(message) {
+    if !VERSIONS_WITHOUT_STRUCTURE.contains(&message.header_component(msh::VERSION, 1)) {
         message_type.push(b"ACK");
     }
     let mut fields = vec![

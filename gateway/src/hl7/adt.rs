@@ -116,6 +116,8 @@ pub fn event(message: &Message<'_>) -> Result<Option<Event>, InvalidMessage> {
     if !message.header_component(msh::VERSION, 1).starts_with(b"2.") {
         return Err(InvalidMessage::UnsupportedVersion);
     }
+    // A second message in the frame would be lost if the first one is acknowledged and ignored.
+    message.check_single()?;
     Ok(match (message_type, trigger) {
         (b"ADT", b"A08" | b"A31") => Some(Event::Update),
         (b"ADT", b"A40" | b"A47") => Some(Event::Merge),
@@ -210,6 +212,11 @@ fn identifiers(
         let issuer = names.into_iter().find(|name| !name.is_empty());
         let by_rank = candidates.entry(issuer.unwrap_or_default()).or_default();
         by_rank.entry(rank).or_default().push(id);
+    }
+    // If other identifiers name their authority, one without it can equal the ID of an unrelated
+    // patient who has no issuer.
+    if candidates.len() > 1 {
+        candidates.remove("");
     }
     let mut patients = Vec::new();
     for (issuer, by_rank) in candidates {
@@ -363,6 +370,21 @@ mod tests {
             let changes = describe("A08", &format!("PID|||1||{fields}"));
             assert_eq!(changes, Ok(vec![format!("1@D {expected}")]));
         }
+    }
+
+    #[test]
+    fn identifier_without_any_issuer_is_ignored_next_to_a_qualified_one() {
+        let message = Message::parse(b"MSH|^~\\&|HIS||||||ADT^A08|1|P|2.5\rPID|||7^^^A~9||Doe")
+            .expect("the header is valid");
+        let changes =
+            changes(&message, Event::Update, Defaults::default()).expect("the message is valid");
+        let labels = changes.iter().map(|change| change.patient.to_string());
+        assert_eq!(Vec::from_iter(labels), ["7@A"]);
+    }
+
+    #[test]
+    fn ignored_event_cannot_be_followed_by_another_message() {
+        assert!(describe("A01", "PID|||1\rMSH|^~\\&|HIS").is_err());
     }
 
     #[test]

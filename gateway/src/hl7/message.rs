@@ -38,6 +38,9 @@ const CHARSETS: [(&str, &str); 18] = [
     ("UNICODE UTF-8", "ISO_IR 192"),
 ];
 
+const SEVERAL_MESSAGES: InvalidMessage =
+    InvalidMessage::Structure("the frame contains more than one message");
+
 /// The numbers of the fields of the MSH segment.
 pub mod msh {
     pub const ENCODING_CHARACTERS: usize = 2;
@@ -189,6 +192,17 @@ impl<'a> Message<'a> {
         Ok(Charset::parse(&names.join("\\")).0)
     }
 
+    /// Fails if the frame contains a second MSH segment. Other defects of the segments are ignored.
+    pub fn check_single(&self) -> Result<(), InvalidMessage> {
+        if self
+            .segments()
+            .any(|segment| segment == Err(SEVERAL_MESSAGES))
+        {
+            return Err(SEVERAL_MESSAGES);
+        }
+        Ok(())
+    }
+
     /// Returns the name and the bytes of each segment after MSH.
     pub fn segments(&self) -> impl Iterator<Item = Result<(&'a [u8], &'a [u8]), InvalidMessage>> {
         let terminator = self.terminator;
@@ -197,8 +211,7 @@ impl<'a> Message<'a> {
             let mut fields = segment.split(|byte| *byte == separator);
             let name = fields.next().unwrap_or_default();
             if name == b"MSH" {
-                let reason = "the frame contains more than one message";
-                Err(InvalidMessage::Structure(reason))
+                Err(SEVERAL_MESSAGES)
             } else if name.len() == 3 && name.iter().all(u8::is_ascii_alphanumeric) {
                 Ok((name, segment))
             } else {
