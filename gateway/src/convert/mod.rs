@@ -130,7 +130,7 @@ fn can_read_ahead(size_bytes: u64) -> bool {
 ///
 /// # Errors
 ///
-/// A failure within the first chunk, which has room for at least one frame, is returned directly. A
+/// A failure within the first chunk, which can hold at least one frame, is returned directly. A
 /// later failure is the last item of the stream, and the caller must then abort the transfer.
 pub async fn transcode(
     file: InputFile,

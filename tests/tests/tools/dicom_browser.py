@@ -349,7 +349,7 @@ def banner_follows_the_instance_in_a_mixed_study(page, _):
     search(page, "first")
     assert listed_studies(page) == [MIXED_STUDY]
     select_study(page, MIXED_STUDY)
-    # The second person occurs only in a series that has not been opened.
+    # The other patient occurs only in a series that has not been opened.
     page.wait_for_text("Second, Person", "#conflict")
     page.hold_requests(f"*/{MIXED_STUDY}.2.2/frames/*")
     select_series(page, 2)

@@ -168,7 +168,8 @@ def retrieve_by_dimse(image, model):
 
 def decoded_pixels_match_dcmtk():
     signed = new_image(noise((3, 31, 33), "i2", -2048, 2048), bits_stored=12)
-    narrow = new_image(noise((2, 31, 33), "u2"), bits_stored=8)
+    # If the data is incompressible, `dcmcjpls +pc` can write a frame that DCMTK itself cannot decode.
+    narrow = new_image(noise((2, 31, 33), "u2", high=32), bits_stored=8)
     color = new_image(noise((3, 31, 33, 3)), "RGB")
     planar = new_image(noise((3, 31, 33, 3)), "YBR_FULL", PlanarConfiguration=1)
     # `+fs 1 -ot` splits the frames into fragments, and omits the offset table.
@@ -221,7 +222,7 @@ def jpeg_ls_is_lossless():
     for original in [
         new_image(noise((3, 31, 33), "i2", -2048, 2048), bits_stored=12),
         new_image(noise((2, 31, 33), "u2", 0, 4096), bits_stored=12),
-        new_image(noise((2, 256, 256))),
+        new_image(noise((2, 256, 256), high=128)),
         new_image(noise((2, 31, 33, 3)), "RGB", PlanarConfiguration=1),
     ]:
         url = store(original)
@@ -232,6 +233,10 @@ def jpeg_ls_is_lossless():
         response = get(f"{url}/frames/2", "image/jls")
         assert uid.JPEGLSLossless in response.headers["Content-Type"]
         assert response.content == frames[1]
+    # The encoder cannot produce a frame that is larger than its input, and the request fails cleanly.
+    incompressible = store(new_image(noise((1, 256, 256))))
+    headers = {"Accept": f"application/dicom; transfer-syntax={uid.JPEGLSLossless}"}
+    assert requests.get(incompressible, headers=headers, timeout=TIMEOUT_S).status_code == 406
     report = retrieve(store(sample("test-SR.dcm")), uid.JPEGLSLossless)
     assert report.file_meta.TransferSyntaxUID == uid.ExplicitVRLittleEndian
 

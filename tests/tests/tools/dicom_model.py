@@ -368,7 +368,7 @@ class Protocols:
         model = self.model
         if shareable := [study for study in model.studies if len(model.survivors(study, study.visible())) == 1]:
             study = self.rng.choice(shareable)
-            [created] = run_cli(f"share create {study.uid} --recipient Dr.Quist")
+            [created] = run_cli(f"share create {study.uid} --recipient Dr.Quist --download")
             secret = created["link"].split("#")[1]
             self.links.append((secret, study, list(study.instances), model.survivors(study, study.visible())))
         for secret, study, instances, survivors in self.links:
@@ -377,7 +377,7 @@ class Protocols:
             is_open = not is_erased and model.survivors(study, study.visible()) == survivors
             expected = [(study, instance) for instance in instances if is_open and not instance.rejection]
             if not expected:
-                assert response.status_code in (401, 404), (study.uid, response.status_code)
+                assert response.status_code in ([404] if is_open else [401, 403]), (study.uid, response.status_code)
                 continue
             archive = zipfile.ZipFile(io.BytesIO(response.raise_for_status().content))
             datasets = [parse(archive.read(name)) for name in archive.namelist()]
@@ -534,7 +534,7 @@ def open_conflict_metric():
 
 
 def review_queue():
-    hostile_name = "<img src=x>^Eve"
+    hostile_name = "<img src>^Eve"
     put("1.1", "100", PatientName="Archer^Ann", PatientBirthDate="19700101", PatientSex="F", IssuerOfPatientID="NORTH")
     put("1.2", "100", PatientName="Baker^Bob", PatientBirthDate="19800202", PatientSex="M", IssuerOfPatientID="NORTH")
     put("1.3", "1-23", PatientName="Cook^Carla")
@@ -550,7 +550,7 @@ def review_queue():
         wait_until("the grant", has_status(200))
         page.open(WEB)
         page.click("#review")
-        for text in ["Archer, Ann", "1980-02-02", "NORTH", "<img src=x>, Eve", "Several patients in one study"]:
+        for text in ["Archer, Ann", "1980-02-02", "NORTH", "<img src>, Eve", "Several patients in one study"]:
             page.wait_for_text(text, "#conflicts")
         page.save_screenshot("conflicts")
         page.click('#conflicts a[href="/#1.2"]')

@@ -221,6 +221,7 @@ def update_changes_all_studies():
     cli("patient update U0 PatientName=Poe^Jane --yes", fails="PV-NOT-FOUND")
     cli("patient update U1 PatientName=Poe^Jane --yes")
     assert identities(study) == [("U1", JANE | {"PatientName": "Poe^Jane"})]
+    cli(f"study correct {study} PatientName=Loe^Jane --reason test", fails="overrides them")
     cli("patient update U1 --undo --yes")
     assert identities(study) == [("U1", JANE)]
     assert "update-patient" in custody(study)

@@ -78,9 +78,9 @@ pub fn encode_ls(frame: Frame) -> anyhow::Result<Vec<u8>> {
     Ok(codestream)
 }
 
-/// Some encoders put zero bytes or fill bytes between the scan and the End of Image marker, usually
-/// to reach an even length, and CharLS rejects them. The scan itself can also end with zero bytes,
-/// and only decoding shows how many of them it needs.
+/// Some encoders put zero bytes between the scan and the End of Image marker, usually to reach an
+/// even length, and CharLS rejects them. The scan itself can also end with zero bytes, and only
+/// decoding shows how many of them it needs.
 fn decode_ls_without_padding(codestream: &[u8]) -> Option<Vec<u8>> {
     let end = codestream
         .windows(2)
@@ -91,7 +91,7 @@ fn decode_ls_without_padding(codestream: &[u8]) -> Option<Vec<u8>> {
         .iter()
         .rposition(|byte| *byte != 0)?
         + 1;
-    (zeros_start..=zeros_end)
+    (zeros_start..zeros_end)
         .take(CODE_ZERO_BYTES_MAX + 1)
         .find_map(|scan_end| {
             let repaired = [&codestream[..scan_end], END_OF_IMAGE].concat();
