@@ -181,8 +181,12 @@ fn advice(kind: ConflictKind) -> Advice {
                     "pacsvault study split STUDY_UID --series SERIES_UID",
                 ),
                 (
-                    "the name has changed, or a value was mistyped",
+                    "the name has changed, or one value was mistyped",
                     "pacsvault patient update ID PatientName=NAME",
+                ),
+                (
+                    "it is one person, but both the name and the birth date of a study are wrong",
+                    "pacsvault study correct STUDY_UID PatientName=NAME PatientBirthDate=DATE --reason TEXT",
                 ),
             ],
         },
