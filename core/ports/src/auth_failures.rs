@@ -29,8 +29,9 @@ pub const POLL_INTERVAL: Duration = Duration::from_secs(2);
 pub const WINDOW: Duration = Duration::from_secs(15 * 60);
 /// The maximum number of counters, and therefore of counts that are due together.
 pub const COUNTERS_MAX: usize = 128;
-/// The number of counters beyond which new ones have neither an address nor a subject.
-const DETAILED_COUNTERS_MAX: usize = 62;
+/// The most counters that have an address or a subject. The remaining counters are reserved for the
+/// combinations of an interface and a reason.
+const DETAILED_COUNTERS_MAX: usize = COUNTERS_MAX - Interface::ALL.len() * Reason::ALL.len();
 /// The number of counters of one address beyond which its new counters have no subject.
 const SUBJECTS_PER_ADDRESS_MAX: usize = 4;
 /// The number of counters of one address beyond which its failures are counted without an address.
@@ -274,7 +275,11 @@ impl FailureCounter {
                 .keys()
                 .filter(|other| other.address.map(client_network) == network)
                 .count();
-            let is_full = counters.len() >= DETAILED_COUNTERS_MAX;
+            let detailed_count = counters
+                .keys()
+                .filter(|other| other.address.is_some() || !other.subject.is_empty())
+                .count();
+            let is_full = detailed_count >= DETAILED_COUNTERS_MAX;
             if is_full || same_address >= SUBJECTS_PER_ADDRESS_MAX {
                 failure.subject.clear();
             }

@@ -130,7 +130,7 @@ impl Archive {
     }
 
     fn commit(&mut self, key: &ObjectKey, media_type: &str, attributes: &[Attribute]) {
-        let write_id = write_id_at(START, self.replica.index);
+        let write_id = write_id_at(self.now().0 + 1, self.replica.index);
         let encryptor = self
             .keyring
             .begin_write(self.now(), key, write_id, attributes, [2; 32])
