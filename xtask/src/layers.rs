@@ -567,6 +567,12 @@ const ALLOWED_GENERATED_TYPES: &[(&str, &str)] = &[
     // These requests have no domain type, because it would validate nothing.
     ("node/consensus/src/snapshot.rs", "v1::SnapshotFilesRequest"),
     ("node/consensus/src/snapshot.rs", "v1::SnapshotReadRequest"),
+    // The catalog's commands use this enum directly, because a domain type would only repeat it.
+    ("dicom/src/rejection_note.rs", "v1::RejectionReason"),
+    // This file defines the domain type of a view, and therefore its conversions.
+    ("dicom/src/view.rs", "v1::StudyView"),
+    ("dicom/src/view.rs", "v1::PatientRule"),
+    ("dicom/src/view.rs", "v1::Attribute"),
 ];
 /// The files that may re-export the generated module: the file that defines it, the file through
 /// which other crates import it, and the client's public API.
