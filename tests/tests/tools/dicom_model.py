@@ -242,8 +242,8 @@ class Steps:
         # A correction stores the current name of an updated patient, and keeps it if the update is undone.
         excluded = [instance.patient, study.owner(instance), *self.model.updates]
         if target := self.choose(patient for patient in self.model.patients if patient not in excluded):
-            study.correction = (instance.patient, target)
             values = "" if self.model.has_visible_instances(target) else demographic_arguments(target)
+            study.correction = (instance.patient, target)
             return self.cli(
                 f"study correct {study.uid} --original-patient {instance.patient.label} PatientID={target.id} "
                 f"IssuerOfPatientID={target.issuer} {values} --reason test"
