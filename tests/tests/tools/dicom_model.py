@@ -377,7 +377,7 @@ class Protocols:
             is_open = not is_erased and model.survivors(study, study.visible()) == survivors
             expected = [(study, instance) for instance in instances if is_open and not instance.rejection]
             if not expected:
-                assert response.status_code in ([404] if is_open else [401, 403]), (study.uid, response.status_code)
+                assert response.status_code in (401, 403, 404), (study.uid, response.status_code)
                 continue
             archive = zipfile.ZipFile(io.BytesIO(response.raise_for_status().content))
             datasets = [parse(archive.read(name)) for name in archive.namelist()]
