@@ -55,6 +55,7 @@ PATIENT_KEYWORDS = ["PatientID", "IssuerOfPatientID", "PatientName", "PatientBir
 REASON_CODES = ["quality", "patient-safety", "incorrect-worklist-entry", "retention-expired"]
 STEPS_PER_COMPARISON = 5
 STUDY_COUNT = 6
+OUT_OF_RESOURCES = 0xA700
 PENDING_STATUSES = (0xFF00, 0xFF01)
 
 
@@ -133,7 +134,15 @@ class Peer:
             association.release()
 
     def store(self, dataset):
-        return self.request(lambda association: association.send_c_store(dataset)).Status
+        """Sends an instance. Like a modality, the peer sends it again while the archive is temporarily unavailable."""
+        statuses = []
+
+        def has_final_status():
+            statuses.append(self.request(lambda association: association.send_c_store(dataset)))
+            return statuses[-1].Status != OUT_OF_RESOURCES
+
+        wait_until("the archive to accept writes", has_final_status, 120)
+        return statuses[-1].Status
 
     def query(self, send, keys):
         """Sends a C-FIND, C-GET or C-MOVE request that must succeed. Returns the matches or the received instances."""
