@@ -82,6 +82,17 @@ pub enum Trash {
     Resume,
 }
 
+#[derive(Debug, Args)]
+pub struct ExpireArgs {
+    /// Also delete studies that had expired, or nearly expired, when they were stored. Check their
+    /// study dates first, because a modality with a wrong clock also produces such studies
+    #[arg(long)]
+    pub include_imported: bool,
+    /// Delete the studies. Without this flag, the command only lists them
+    #[arg(long)]
+    pub yes: bool,
+}
+
 #[derive(Debug, Subcommand)]
 pub enum Retention {
     /// List the tenant's retention rules
@@ -134,16 +145,14 @@ pub enum Retention {
     /// Delete the studies whose retention period has ended
     ///
     /// Expired studies are never deleted automatically. This command moves them to the trash. It
-    /// skips studies under a legal hold and studies that no rule has matched.
+    /// skips studies under a legal hold and studies that no rule has matched. It also keeps a study
+    /// if no rule with `--years` matches it, if its dates are implausible, or if it has an open
+    /// identity conflict. The output states the reason.
     #[command(after_help = examples(&[
         ("List the expired studies", "pacsvault retention expire"),
         ("Delete them", "pacsvault retention expire --yes"),
     ]))]
-    Expire {
-        /// Delete the studies. Without this flag, the command only lists them
-        #[arg(long)]
-        yes: bool,
-    },
+    Expire(ExpireArgs),
     /// Permanently remove retained data that was stored in error
     ///
     /// The command creates an approval request. When a second curator approves it, the data is

@@ -15,6 +15,7 @@ mod cluster;
 mod completion;
 mod conflict;
 mod dev;
+mod expire;
 mod explain;
 mod expunge;
 mod find;

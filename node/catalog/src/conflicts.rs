@@ -83,7 +83,7 @@ pub fn is_accepted(view: &dyn View, tenant: &Tenant, id: &[u8]) -> Result<bool, 
 }
 
 /// Returns whether one of the `findings` of a study has not been accepted.
-pub(crate) fn any_open(
+pub fn any_open(
     view: &dyn View,
     tenant: &Tenant,
     findings: &[v1::ConflictFinding],

@@ -28,6 +28,7 @@ mod context;
 mod emergency;
 mod erasure;
 mod error;
+mod expiry;
 mod failures;
 mod forwarded;
 mod governance;

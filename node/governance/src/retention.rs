@@ -21,7 +21,7 @@ use crate::{
     assessment,
     context::{Authorized, RequestContext},
     error::Error,
-    patients, rules,
+    expiry, patients, rules,
 };
 
 /// The maximum number of studies in one page of a response.
@@ -33,7 +33,7 @@ pub async fn explain_retention(
 ) -> Result<Authorized<v1::ExplainRetentionResponse>, Error> {
     let node = context.node;
     let scope = parse_text::<ObjectScope>("scope", &request.scope)?;
-    let permission = if !request.patient.is_empty() {
+    let permission = if !request.patient.is_empty() || request.assess_expiry {
         Permission::EXPLAIN_PATIENT
     } else if request.proposed_policy.is_some() {
         Permission::EXPLAIN_DATES
@@ -115,6 +115,16 @@ pub async fn explain_retention(
                 if !shows_demographics {
                     describe::redact(&mut status.patients);
                 }
+            }
+            let has_expired = status.retention_reason.is_empty() && !status.dates.is_empty();
+            if request.assess_expiry && has_expired {
+                let rules = policy.settings(scope.tenant.as_str()).retention_rules;
+                status.expiry = Some(expiry::assess(
+                    view,
+                    &*keyring.clone()?,
+                    rules,
+                    &listed_scope,
+                )?);
             }
             if !shows_dates {
                 hide_dates(&mut status);

@@ -5,6 +5,7 @@
 //! - Missing information never shortens retention. A study without a plausible Study Date is dated
 //!   to the day on which it was first assessed. A patient without a birth date is assumed to have
 //!   been born on the day of the study.
+//! - An age limit does not apply to a patient who had reached that age before the study.
 //! - Retention ends at the end of a day in UTC.
 
 use std::collections::BTreeSet;
@@ -21,7 +22,10 @@ use pacsvault_model::{
     ids::{ObjectScope, WallMillis},
     wire::{InvalidField, Parsed, v1},
 };
-use pacsvault_patients::{assessment, study::read_study};
+use pacsvault_patients::{
+    assessment,
+    study::{Study, read_study},
+};
 
 use crate::error::Error;
 
@@ -34,7 +38,7 @@ const IDENTIFYING_TAGS: [u32; 5] = [
     tags::REQUESTED_PROCEDURE_ID,
     tags::SCHEDULED_PROCEDURE_STEP_ID,
 ];
-const DAY_MILLIS: u64 = 86_400_000;
+pub(crate) const DAY_MILLIS: u64 = 86_400_000;
 
 /// The series, study and patient attributes of one series, with corrections applied.
 pub type SeriesAttributes = Vec<Attribute>;
@@ -92,12 +96,41 @@ pub fn check(rules: &[v1::RetentionRule]) -> Parsed<()> {
         .try_for_each(|rule| parse_conditions(rule).map(drop))
 }
 
-fn parse_date(attributes: &SeriesAttributes, tag: u32) -> Option<NaiveDate> {
+pub(crate) fn parse_date(attributes: &SeriesAttributes, tag: u32) -> Option<NaiveDate> {
     NaiveDate::parse_from_str(
         &normalize_date_time(attribute_value(attributes, tag)),
         "%Y%m%d",
     )
     .ok()
+}
+
+pub(crate) fn day_of(time: WallMillis) -> NaiveDate {
+    time.0
+        .try_into()
+        .ok()
+        .and_then(DateTime::from_timestamp_millis)
+        .unwrap_or_default()
+        .date_naive()
+}
+
+/// Returns the rules for which at least one of `series` meets all conditions.
+pub(crate) fn matching_rules<'a>(
+    rules: &'a [v1::RetentionRule],
+    series: &[SeriesAttributes],
+) -> Parsed<Vec<&'a v1::RetentionRule>> {
+    let mut matching = Vec::new();
+    for rule in rules {
+        let conditions = parse_conditions(rule)?;
+        let matches_conditions = |attributes: &SeriesAttributes| {
+            conditions
+                .iter()
+                .all(|(tag, matcher)| matcher.accepts(attribute_value(attributes, *tag)))
+        };
+        if conditions.is_empty() || series.iter().any(matches_conditions) {
+            matching.push(rule);
+        }
+    }
+    Ok(matching)
 }
 
 fn start_of_day_millis(day: NaiveDate) -> u64 {
@@ -127,13 +160,7 @@ pub fn retention_dates(
     let is_plausible = |day: &NaiveDate| {
         (365 * DAY_MILLIS..=now.0.saturating_add(DAY_MILLIS)).contains(&start_of_day_millis(*day))
     };
-    let first_seen = first_seen_at
-        .0
-        .try_into()
-        .ok()
-        .and_then(DateTime::from_timestamp_millis)
-        .unwrap_or_default()
-        .date_naive();
+    let first_seen = day_of(first_seen_at);
     let study_date = series
         .iter()
         .filter_map(|attributes| parse_date(attributes, tags::STUDY_DATE))
@@ -153,26 +180,18 @@ pub fn retention_dates(
         )
     };
     let mut dates = Vec::new();
-    for rule in rules {
-        let conditions = parse_conditions(rule)?;
-        let matches_conditions = |attributes: &SeriesAttributes| {
-            conditions
-                .iter()
-                .all(|(tag, matcher)| matcher.accepts(attribute_value(attributes, *tag)))
-        };
-        if conditions.is_empty() || series.iter().any(matches_conditions) {
-            let unconditional =
-                years_after(study_date, rule.years).max(years_after(birth_date, rule.until_age));
-            for (until, if_latest) in [
-                (unconditional, false),
-                (years_after(study_date, rule.years_if_latest), true),
-            ] {
-                dates.extend(until.map(|until_millis| v1::RetentionDate {
-                    rule: rule.name.clone(),
-                    until_millis,
-                    if_latest,
-                }));
-            }
+    for rule in matching_rules(rules, series)? {
+        let age_limit = years_after(birth_date, rule.until_age)
+            .filter(|until_millis| *until_millis > start_of_day_millis(study_date));
+        for (until, if_latest) in [
+            (years_after(study_date, rule.years).max(age_limit), false),
+            (years_after(study_date, rule.years_if_latest), true),
+        ] {
+            dates.extend(until.map(|until_millis| v1::RetentionDate {
+                rule: rule.name.clone(),
+                until_millis,
+                if_latest,
+            }));
         }
     }
     Ok(v1::Retention {
@@ -225,16 +244,25 @@ pub(crate) fn assess(
     };
     let rules = if is_deleted { &[] } else { rules };
     Ok(read_study(view, keyring, scope, |study| {
-        // Rejected instances are retained like the others. The later of the received and the updated
-        // birth date applies.
-        let mut series = study.current_attributes()?;
-        if series.is_empty() {
-            series = study.all_attributes()?;
-        }
-        series.extend(study.presented(&series));
+        let series = evaluated_attributes(study)?;
         let dates = retention_dates(rules, &series, first_seen_at, now)?;
         assessment::with_patients(study, dates)
     })?)
+}
+
+/// Returns the attributes to which the rules apply.
+///
+/// Rejected instances are retained like the others. The result contains both the received and the
+/// updated demographics, so the later birth date applies.
+pub(crate) fn evaluated_attributes(
+    study: &Study<'_>,
+) -> Result<Vec<SeriesAttributes>, pacsvault_patients::Error> {
+    let mut series = study.current_attributes()?;
+    if series.is_empty() {
+        series = study.all_attributes()?;
+    }
+    series.extend(study.presented(&series));
+    Ok(series)
 }
 
 #[cfg(test)]

@@ -777,6 +777,9 @@ def retention():
     ]
     run_cli(rule + " --yes")
     run_cli("retention add children --until-age 28 --yes")
+    # OPS-9: an age limit does not make the new study of an adult expire.
+    assert not run_cli("explain 1.2")[0]["retention"]
+    assert not [entry for entry in run_cli("retention expire --include-imported --yes") if "study" in entry]
     run_cli("hold place case-1 1.2 1.3 --reason HIDDEN-REASON")
     assert "children" in run_cli("explain 1.4")[0]["blocked_by"]
     run_cli("retention remove children --yes")
@@ -842,7 +845,10 @@ def retention():
     for node in range(len(NODES)):
         call("Catalog/Propose", {"commands": [forged_command]}, cert="node-a1", node=node)
     run_cli("study delete 1.5 --yes", "PV-UNDER-RETENTION")
-    assert [entry["study"] for entry in run_cli("retention expire --yes") if "study" in entry] == ["main/1.1"]
+    for option, action in [("", "keep"), ("--include-imported", "delete")]:
+        [plan] = [entry for entry in run_cli(f"retention expire --yes {option}") if "study" in entry]
+        assert (plan["study"], plan["action"], plan["rule"]) == ("main/1.1", action, "mammograms"), plan
+        assert plan["patients"] and plan["study_date"] < plan["expired"] < plan["stored"], plan
     run_cli("ls 1.1", "PV-NOT-FOUND")
     run_cli("trash restore --all --yes")
     run_cli("study get 1.1 --out restored")

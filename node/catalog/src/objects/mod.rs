@@ -23,7 +23,8 @@ use pacsvault_model::{
     },
     documents::{DELETE_MARKER, is_disposable},
     ids::{
-        LogIndex, ObjectKey, ObjectScope, PlacementId, Tenant, VersionNumber, VolumeId, WriteId,
+        LogIndex, ObjectKey, ObjectScope, PlacementId, Tenant, VersionNumber, VolumeId, WallMillis,
+        WriteId,
     },
     limits::LIST_ROWS_MAX,
     wire::{
@@ -435,6 +436,18 @@ pub fn visible_versions(view: &dyn View, study: &ObjectScope) -> Result<Vec<v1::
         }
     }
     Ok(versions)
+}
+
+/// Returns the catalog time at which the newest instance of `study` was stored, or 0 if it has none.
+pub fn last_instance_time(view: &dyn View, study: &ObjectScope) -> Result<WallMillis, Error> {
+    let mut latest_millis = 0;
+    for (_, record) in all_records(view, study)? {
+        let key: ObjectKey = parse("key", required("commit", record.commit)?.key)?;
+        if key.is_instance() {
+            latest_millis = latest_millis.max(record.time_millis);
+        }
+    }
+    Ok(WallMillis(latest_millis))
 }
 
 /// Returns whether the deletion safeguards apply to a version, which is the case unless it is
