@@ -222,12 +222,19 @@ pub async fn read_history(
     scope: String,
 ) -> Result<Vec<Value>, Failure> {
     let mut records = Vec::new();
-    let on_line = |line: v1::AuditLine| -> Result<(), Failure> {
-        records.push(record_json(&parse_record(&line.line)?, &line));
+    let on_line = |mut line: v1::AuditLine| -> Result<(), Failure> {
+        let mut record = parse_record(&line.line)?;
+        if !record.studies.is_empty() {
+            // The terms and the other results of a search can concern other patients.
+            record.resource.clone_from(&scope);
+            record.studies.clear();
+            line.search_terms.clear();
+        }
+        records.push(record_json(&record, &line));
         Ok(())
     };
     let request = ReadAuditLogRequest {
-        scope,
+        scope: scope.clone(),
         include_phi: true,
         ..ReadAuditLogRequest::default()
     };

@@ -70,6 +70,10 @@ pub struct Record {
     /// The digest of the encrypted search terms, which are also stored outside the Merkle tree.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub search_terms_digest: String,
+    /// The UIDs of the studies that a search returned, except those that a recent search record of
+    /// the same caller already lists.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub studies: Vec<String>,
     /// The number of failed attempts that the record summarizes.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub count: Option<u64>,
@@ -92,6 +96,16 @@ impl Record {
     /// entire cluster.
     pub fn scope(&self) -> Option<ObjectScope> {
         self.resource.parse().ok()
+    }
+
+    /// Returns the scopes in whose history the record appears: its own scope, followed by the
+    /// studies that it lists.
+    pub fn scopes(&self) -> impl Iterator<Item = ObjectScope> {
+        let studies = self
+            .studies
+            .iter()
+            .filter_map(|study| format!("{}/{study}", self.resource).parse().ok());
+        self.scope().into_iter().chain(studies)
     }
 }
 

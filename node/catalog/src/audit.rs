@@ -54,6 +54,8 @@ pub(crate) struct AuditEvent<'a> {
     pub reason: &'a [u8],
     /// The digest of the stored search terms.
     pub search_terms: Option<Digest>,
+    /// The UIDs of the studies that a search returned.
+    pub studies: Vec<String>,
     /// The number of failed attempts that the record summarizes.
     pub count: Option<u64>,
 }
@@ -68,7 +70,21 @@ impl<'a> AuditEvent<'a> {
             purpose: "",
             reason: &[],
             search_terms: None,
+            studies: Vec::new(),
             count: None,
+        }
+    }
+
+    fn for_access(access: &'a AccessEvent, scope: Option<ObjectScope>) -> Self {
+        let detail = match (access.detail.as_str(), access.recipient.as_str()) {
+            (only, "") | ("", only) => only.to_owned(),
+            (target, recipient) => format!("{target} to {recipient}"),
+        };
+        Self {
+            denied: access.denied,
+            purpose: &access.purpose,
+            count: (access.failure_count > 0).then_some(access.failure_count),
+            ..Self::new(&access.action, scope, detail)
         }
     }
 
@@ -134,9 +150,8 @@ impl AuditLog {
             let record = read_record(overlay, number)?.0;
             let reason = reason(overlay, &record)?.unwrap_or_default();
             record
-                .scope()
-                .iter()
-                .for_each(|scope| overlay.delete(scope_index_key(scope, number)));
+                .scopes()
+                .for_each(|scope| overlay.delete(scope_index_key(&scope, number)));
             Ok((record, reason))
         };
         let removed = (prefix.size()..self.size())
@@ -147,14 +162,15 @@ impl AuditLog {
     }
 
     /// For each scope of `access` that no unexpired session covers, appends a record and starts a
-    /// session.
+    /// session. A search has a single record, which lists the studies among those scopes.
     pub(crate) fn record_access(
         &mut self,
         overlay: &mut Overlay<'_>,
         context: CommandContext<'_>,
         access: &AccessEvent,
     ) -> Result<(), Error> {
-        for scope in unrecorded_scopes(overlay, context.origin, access, context.time)? {
+        let unrecorded = unrecorded_scopes(overlay, context.origin, access, context.time)?;
+        for &scope in &unrecorded {
             let (slot, digest) = session_slot(context.origin, access, scope);
             let until_millis = context.time.0.saturating_add(SESSION_MILLIS);
             overlay.put(
@@ -164,32 +180,33 @@ impl AuditLog {
                     until_millis,
                 }),
             );
-            let terms_digest = match (scope, terms_of(access, scope)) {
-                (Some(scope), Some(terms)) => Some(search_terms::store(
-                    overlay,
-                    &scope.tenant,
-                    &access.scopes,
-                    &terms.encrypted,
-                    context.time,
-                )?),
-                _ => None,
-            };
-            let detail = match (access.detail.as_str(), access.recipient.as_str()) {
-                (only, "") | ("", only) => only.to_owned(),
-                (target, recipient) => format!("{target} to {recipient}"),
-            };
-            let event = AuditEvent::new(&access.action, scope.cloned(), detail);
-            self.append(
+        }
+        if let (Some(terms), Some(Some(first))) = (&access.search_terms, unrecorded.first()) {
+            let digest = search_terms::store(
                 overlay,
-                context,
-                AuditEvent {
-                    denied: access.denied,
-                    purpose: &access.purpose,
-                    search_terms: terms_digest,
-                    count: (access.failure_count > 0).then_some(access.failure_count),
-                    ..event
-                },
-            );
+                &first.tenant,
+                &access.scopes,
+                &terms.encrypted,
+                context.time,
+            )?;
+            let studies = unrecorded
+                .iter()
+                .flatten()
+                .filter_map(|scope| scope.study());
+            let event = AuditEvent {
+                search_terms: Some(digest),
+                studies: studies.map(ToString::to_string).collect(),
+                ..AuditEvent::for_access(access, Some(ObjectScope::for_tenant(&first.tenant)))
+            };
+            self.append(overlay, context, event);
+        } else {
+            for scope in unrecorded {
+                self.append(
+                    overlay,
+                    context,
+                    AuditEvent::for_access(access, scope.cloned()),
+                );
+            }
         }
         Ok(())
     }
@@ -232,18 +249,19 @@ impl AuditLog {
                 Digest::of(event.reason).to_string()
             },
             search_terms_digest: text_or_empty(event.search_terms),
+            studies: event.studies,
             count: event.count,
             request_id: context.origin.request.to_string(),
         };
         let line = serde_json::to_vec(&record).expect("strings and numbers always serialize");
-        self.push(overlay, event.scope.as_ref(), line, event.reason);
+        self.push(overlay, &record, line, event.reason);
     }
 
-    /// Appends an already serialized record to the log and to the Merkle tree.
+    /// Appends `line`, the serialized form of `record`, to the log and to the Merkle tree.
     pub(crate) fn push(
         &mut self,
         overlay: &mut Overlay<'_>,
-        scope: Option<&ObjectScope>,
+        record: &Record,
         line: Vec<u8>,
         reason: &[u8],
     ) {
@@ -254,8 +272,8 @@ impl AuditLog {
             }
         });
         overlay.put(record_key(number), line);
-        if let Some(scope) = scope {
-            overlay.put(scope_index_key(scope, number), reason.to_vec());
+        for scope in record.scopes() {
+            overlay.put(scope_index_key(&scope, number), reason.to_vec());
         }
     }
 }
@@ -288,8 +306,8 @@ pub fn command_target(command: &Command) -> String {
     }
 }
 
-/// Returns the search terms that belong to the record of `scope`. Only the record of the tenant has
-/// them, so that different searches that return the same study share the record of that study.
+/// Returns the search terms that identify the session of `scope`. Only the session of the tenant has
+/// them, so that a study is listed once even if different searches return it.
 fn terms_of<'a>(access: &'a AccessEvent, scope: Option<&ObjectScope>) -> Option<&'a SearchTerms> {
     let is_tenant = scope.is_some_and(|scope| scope.collection.is_none());
     access.search_terms.as_ref().filter(|_| is_tenant)

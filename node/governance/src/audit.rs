@@ -20,6 +20,10 @@ use crate::{
     rules,
 };
 
+/// The patients of a search are returned only if its record lists at most this many studies. This
+/// bounds the work for one page and the size of a syslog message.
+const IDENTIFIED_STUDIES_MAX: usize = 8;
+
 pub async fn read_audit_log(
     context: &RequestContext<'_>,
     request: v1::ReadAuditLogRequest,
@@ -89,11 +93,16 @@ pub async fn read_audit_log(
                 let patients_of = |record_scope: &ObjectScope| {
                     rules::patients(view, keyring, record_scope).unwrap_or_default()
                 };
-                entry.patients.clone_from(
-                    patients_by_scope
-                        .entry(record_scope)
-                        .or_insert_with_key(patients_of),
-                );
+                if record.studies.len() <= IDENTIFIED_STUDIES_MAX {
+                    for scope in record.scopes() {
+                        let patients = patients_by_scope
+                            .entry(scope)
+                            .or_insert_with_key(patients_of);
+                        entry.patients.extend_from_slice(patients);
+                    }
+                    entry.patients.sort_unstable();
+                    entry.patients.dedup();
+                }
             }
             lines.push(entry);
         }

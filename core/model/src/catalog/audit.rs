@@ -32,8 +32,8 @@ pub struct AccessEvent {
     pub detail: String,
     /// The number of failed attempts that the record summarizes, or 0 for any other record.
     pub failure_count: u64,
-    /// The terms of a search. They belong to the record of the tenant, and the other scopes are the
-    /// studies that the search returned.
+    /// The terms of a search. A search has only one record, which belongs to the tenant and lists
+    /// the other scopes as the studies that were returned.
     pub search_terms: Option<SearchTerms>,
 }
 

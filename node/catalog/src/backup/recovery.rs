@@ -312,12 +312,8 @@ fn import_audit_records(
         {
             audit::erase_reasons(txn.overlay, &study)?;
         }
-        txn.audit.push(
-            txn.overlay,
-            record.scope().as_ref(),
-            line.clone().into_bytes(),
-            reason,
-        );
+        txn.audit
+            .push(txn.overlay, &record, line.clone().into_bytes(), reason);
     }
     for (record, reason) in local_records {
         let record = Record {
@@ -325,8 +321,7 @@ fn import_audit_records(
             ..record
         };
         let line = serde_json::to_vec(&record).expect("strings and numbers always serialize");
-        txn.audit
-            .push(txn.overlay, record.scope().as_ref(), line, &reason);
+        txn.audit.push(txn.overlay, &record, line, &reason);
     }
     state.inherited = tree.size();
     store(txn.overlay, &state);

@@ -191,3 +191,19 @@ fn search_terms_expire() {
     }
     assert!(!any_row_contains(&replica, &Digest::of(b"Doe^Jane").0));
 }
+
+#[test]
+fn search_has_one_record_in_the_history_of_every_result() {
+    let mut replica = Replica::with_cluster();
+    search(&mut replica, "main", "Doe*", &["1.2", "1.3"]);
+    search(&mut replica, "main", "Doe*", &["1.2", "1.3", "1.4"]);
+    let searches = records(&replica, "search");
+    assert_eq!(searches.len(), 2);
+    let size = audit::size(&replica.state).unwrap();
+    for (study, index) in [("main/1.2", 0), ("main/1.3", 0), ("main/1.4", 1)] {
+        let study: ObjectScope = study.parse().unwrap();
+        let (history, _) = audit::page(&replica.state, Some(&study), 0..size).unwrap();
+        assert_eq!(history.len(), 1);
+        assert_eq!(history[0].0, searches[index]);
+    }
+}
