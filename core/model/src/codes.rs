@@ -137,6 +137,7 @@ error_codes! {
     NodeStillRunning = "PV-NODE-STILL-RUNNING",
     UnsafeToStop = "PV-UNSAFE-TO-STOP",
     WouldBeUnreadable = "PV-WOULD-BE-UNREADABLE",
+    Unhealthy = "PV-UNHEALTHY",
     ActiveWarnings = "PV-ACTIVE-WARNINGS",
     ClockSkew = "PV-CLOCK-SKEW",
     DataDirFull = "PV-DATA-DIR-FULL",
