@@ -24,7 +24,7 @@
 use std::{
     path::Path,
     sync::{
-        Arc, LazyLock,
+        Arc,
         atomic::{AtomicU64, Ordering},
     },
     time::{Duration, Instant},
@@ -36,11 +36,10 @@ use futures::future::try_join_all;
 use http::uri::PathAndQuery;
 use pacsvault_client::{Client, Config, Settings};
 use pacsvault_harness::{Cluster, http_get, output};
-use pacsvault_keys::{Keyring, RootKey};
 use pacsvault_model::{
     catalog::{Command, CommitRecord, Outcome, StripeRecord, command::Attribute},
     encryption::stored_bytes,
-    ids::{ClusterId, Digest, ObjectKey, StripeIndex, WriteId},
+    ids::{Digest, ObjectKey, StripeIndex, WriteId},
     layout::{Layout, Profile, placement::Placer},
 };
 use pacsvault_runtime::allocator::Allocator;
@@ -56,9 +55,6 @@ static ALLOCATOR: Allocator = Allocator;
 
 /// Size of an etcd value. It is about the size of a commit record with one stripe.
 const VALUE_BYTES: usize = 600;
-/// An arbitrary keyring. The catalog cannot detect that it is not the cluster's keyring.
-static KEYRING: LazyLock<Keyring> =
-    LazyLock::new(|| Keyring::initial(ClusterId([0; 16]), &RootKey::new([1; 32])));
 /// Size of a CT slice.
 const CONTENT_BYTES: u64 = 526_000;
 /// Number of clients that share a connection, as etcd's own benchmark recommends for many clients.
@@ -305,7 +301,7 @@ impl Catalog {
         let key = format!("main/{study}/{series}/2.25.{}", random >> 32);
         let key: ObjectKey = key.parse()?;
         let attributes: Vec<Attribute> = (0x20..0x2C).map(attribute).collect();
-        let encryptor = KEYRING.begin_write(
+        let encryptor = self.client.coordinator().keyring()?.begin_write(
             client.env().wall(),
             &key,
             write_id,

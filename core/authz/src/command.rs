@@ -12,10 +12,10 @@
 //! again. To make a forged record traceable, its `coordinator` field must match the name in the
 //! gateway's certificate. A gateway cannot fence volumes, or add or stop nodes.
 //!
-//! **Nodes** propose only what repair and registration need, and only about themselves. They also
-//! forward the proposals of their clients. The leader cannot verify the origin of a forwarded
-//! proposal, so it never accepts a deletion or an administrative command that way (see
-//! [`check_forwarded`]).
+//! **Nodes** propose only what repair and registration need, and only about themselves and the
+//! gateways that report to them. They also forward the proposals of their clients. The leader cannot
+//! verify the origin of a forwarded proposal, so it never accepts a deletion or an administrative
+//! command that way (see [`check_forwarded`]).
 //!
 //! **Operators** cannot report facts that nodes determine themselves: that a node is unreachable,
 //! that a shard is damaged, or that a stripe has moved. A mistake in such a report would make the
@@ -155,11 +155,15 @@ pub fn rule(command: &Command) -> CommandRule<'_> {
         | Command::SetProfile { .. }
         | Command::SetDrain { .. }
         | Command::UnfenceVolume { .. }
+        | Command::SetOldestKeyGeneration(_)
         | Command::RetryQuarantined => (OPERATORS, One(Permission::OPERATE, Cluster)),
         Command::SetStudyProfile { tenant, .. } => (
             OPERATORS,
             One(Permission::OPERATE, Resource::Tenant(tenant)),
         ),
+        // A node proposes these for the gateway whose heartbeat it has received.
+        Command::RegisterGateway { .. } => (NODES, One(Permission::OPERATE, Cluster)),
+        Command::ForgetGateway(_) => (NODES_AND_OPERATORS, One(Permission::OPERATE, Cluster)),
         // The leader computes the new value again, so the sender cannot choose it.
         Command::Rewrap(_) => (NODES_AND_OPERATORS, One(Permission::OPERATE, Cluster)),
         Command::SetNodeState {

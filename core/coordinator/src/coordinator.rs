@@ -189,10 +189,7 @@ impl Coordinator {
             .cluster
             .lookup(&self.catalog_key(key)?, version, freshness)
             .await?;
-        Ok(with_decrypted_details(
-            self.keyring().ok().as_deref(),
-            committed,
-        ))
+        with_decrypted_details(self.keyring().ok().as_deref(), committed)
     }
 
     /// Returns one page of a listing. Without keys, the `details` of each version are `None`.
@@ -217,7 +214,7 @@ impl Coordinator {
             records
                 .into_iter()
                 .map(|committed| with_decrypted_details(Some(&keyring), committed))
-                .collect()
+                .collect::<Result<Vec<_>, _>>()
         };
         let shutdown_error = || {
             RequestError::new(
@@ -228,7 +225,7 @@ impl Coordinator {
         };
         blocking(self.cluster.env.as_ref(), decrypt)
             .await
-            .ok_or_else(shutdown_error)
+            .ok_or_else(shutdown_error)?
     }
 
     /// Marks one version as deleted, or all existing versions if `version` is `None`. Returns the
@@ -388,9 +385,12 @@ impl Coordinator {
                     freshness,
                 })
                 .await?;
-            found.extend(located.versions.into_iter().map(|committed| {
-                with_decrypted_details(self.keyring().ok().as_deref(), committed)
-            }));
+            for committed in located.versions {
+                found.push(with_decrypted_details(
+                    self.keyring().ok().as_deref(),
+                    committed,
+                )?);
+            }
             remaining = &remaining[located.processed_count.clamp(1, remaining.len())..];
         }
         Ok(found)
@@ -602,10 +602,16 @@ pub async fn rewrap_after_key_rotations(coordinator: Coordinator, is_leader: imp
 
 /// Fills in the decrypted details of a version. If decryption fails, the details stay `None`, and
 /// an attempt to read the content reports the cause.
+///
+/// A missing key generation is an error, because the version is intact. Callers would otherwise
+/// treat it as corrupt and omit it from their results.
 fn with_decrypted_details(
     keyring: Option<&Keyring>,
     mut committed: CommittedVersion,
-) -> CommittedVersion {
+) -> Result<CommittedVersion, RequestError> {
+    if let Some(keyring) = keyring {
+        keyring.check_generations(committed.commit.encryption.generations())?;
+    }
     let details = keyring.map(|keyring| keyring.decrypt_details(&committed.commit));
     committed.details = details.and_then(|details| {
         let log_error = |error: &pacsvault_keys::Error| {
@@ -613,5 +619,5 @@ fn with_decrypted_details(
         };
         details.inspect_err(log_error).ok()
     });
-    committed
+    Ok(committed)
 }

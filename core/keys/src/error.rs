@@ -17,10 +17,7 @@ pub enum Error {
     )]
     DecryptionFailed,
     /// The keyring lacks a required key generation, typically because it predates a key rotation.
-    #[error(
-        "key generation {number} is required, but the newest generation in this keyring is \
-         {newest}; install the latest keyring.toml for this process"
-    )]
+    #[error("key generation {number} is required, but {}", explain_missing(*.number, *.newest))]
     MissingGeneration {
         /// The required generation.
         number: u32,
@@ -79,6 +76,20 @@ pub enum Error {
     /// Recovery shares cannot be created, or do not reconstruct the root key.
     #[error("{reason}")]
     Shares { reason: String },
+}
+
+/// A newer keyring helps only if the missing generation is later than those in this keyring.
+fn explain_missing(number: u32, newest: u32) -> String {
+    if number < newest {
+        return format!(
+            "it has been retired from this keyring; recreate the keyring from the recovery shares \
+             with `pacsvault key import --generations {newest}`"
+        );
+    }
+    format!(
+        "the newest generation in this keyring is {newest}; install the latest keyring.toml for \
+         this process"
+    )
 }
 
 impl PartialEq for Error {

@@ -207,6 +207,17 @@ impl Keyring {
         self.naming_keys.parent().map(drop)
     }
 
+    /// Checks that the keyring has all of the generations `numbers`.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::MissingGeneration`] otherwise.
+    pub fn check_generations(&self, numbers: impl IntoIterator<Item = u32>) -> Result<(), Error> {
+        numbers
+            .into_iter()
+            .try_for_each(|number| self.generation(number).map(drop))
+    }
+
     /// Adds every missing generation between the oldest one in the keyring and `newest`. The added
     /// generations become active at `active_from`.
     ///

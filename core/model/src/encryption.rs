@@ -64,6 +64,14 @@ pub struct Encryption {
 }
 
 impl Encryption {
+    /// Returns the key generation of the data key and of each set of shared attributes.
+    pub fn generations(&self) -> impl Iterator<Item = u32> {
+        [&self.key, &self.study, &self.series]
+            .into_iter()
+            .filter(|encrypted| !encrypted.is_empty())
+            .map(|encrypted| generation(encrypted))
+    }
+
     /// Returns a well-formed value that no key can decrypt, for tests and benchmarks of code that
     /// does not use keys.
     pub fn placeholder(write_id: WriteId) -> Self {

@@ -168,6 +168,7 @@ fn success_events(view: &dyn View, command: &Command) -> Result<Vec<AuditEvent<'
             cluster_event("set-profile", format!("{} {}", profile.name, profile.code))
         }
         Command::Activate { version } => cluster_event("upgrade", version.to_string()),
+        Command::SetOldestKeyGeneration(number) => cluster_event("retire-keys", number.to_string()),
         Command::RetryQuarantined => cluster_event("retry-repair", String::new()),
         Command::GrantLease { node, .. } => cluster_event("ok-to-stop", node.to_string()),
         Command::SetDrain { target, draining } => {
@@ -209,6 +210,8 @@ fn success_events(view: &dyn View, command: &Command) -> Result<Vec<AuditEvent<'
         Command::InitCluster { .. }
         | Command::CompareDigest { .. }
         | Command::EndLease(_)
+        | Command::RegisterGateway { .. }
+        | Command::ForgetGateway(_)
         | Command::Commit(_)
         | Command::Stage(_)
         | Command::Settle(_)

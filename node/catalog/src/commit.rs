@@ -38,7 +38,7 @@ use crate::{
     buckets,
     context::{CommandContext, CommandError},
     durability::{DurabilityChecker, lower_recorded},
-    erasure, instance_uids, keys,
+    erasure, instance_uids, key_rotation, keys,
     objects::{by_write_id, read_object, resolve},
     overlay::Overlay,
     rejections,
@@ -82,9 +82,11 @@ pub(crate) fn commit(
             current_encoding(txn.overlay, earlier)?,
         )?);
     }
-    // A staged commit may have been acknowledged before the instance was rejected.
+    // A staged commit may have been acknowledged before the instance was rejected, or before its
+    // key generation was retired.
     if versions.staging.find_staged(commit)?.is_none() {
         rejections::check_storable(txn.overlay, &commit.key)?;
+        key_rotation::check_not_retired(txn.overlay, commit)?;
     }
     let name = keys::object_name(&commit.key);
     let object = read_object(txn.overlay, &name)?.unwrap_or_default();
@@ -203,6 +205,7 @@ pub(crate) fn stage(
     }
     let assessment = durability.assess(layout, commit, latest_profile);
     rejections::check_storable(txn.overlay, &commit.key)?;
+    key_rotation::check_not_retired(txn.overlay, commit)?;
     erasure::check_not_canceled(txn.overlay, commit)?;
     let admission = write_quota::admit(txn, commit)?;
     let uid_claim = instance_uids::claim(txn, &versions.staging, &commit.key)?;

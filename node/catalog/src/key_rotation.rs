@@ -7,12 +7,14 @@
 //! the ciphertext that the proposer read. The catalog cannot verify that the new ciphertext
 //! decrypts, so the leader does that before it appends the command (`key_rotation` in
 //! `pacsvault-governance`).
+//!
+//! No new version uses a retired key generation. The catalog enforces this without any keys.
 
 use std::collections::BTreeMap;
 
 use pacsvault_model::{
     catalog::{
-        Error, Outcome, Rejection, View,
+        CommitRecord, Error, Outcome, Rejection, View,
         command::{Rewrap, SharedName, WrappedItem},
         query::{OutdatedItem, OutdatedPage},
     },
@@ -22,7 +24,13 @@ use pacsvault_model::{
 };
 
 use crate::{
-    access, context::CommandError, keys, objects::live::LiveRecord, txn::Txn, versions::Versions,
+    access,
+    context::CommandError,
+    keys,
+    objects::live::LiveRecord,
+    tables::{Table, read_message},
+    txn::Txn,
+    versions::Versions,
 };
 
 /// The number of rows read per scan. It is small because a record with many stripes can take
@@ -34,6 +42,41 @@ const SCANS_MAX: usize = 64;
 const PAGE_BYTES: usize = 4 << 20;
 /// The most results in one page. The rewrap commands for a full page fit into one log entry.
 const RESULTS_MAX: usize = 256;
+
+/// Returns the oldest key generation that new objects can use, or 0 if none has been retired.
+///
+/// # Errors
+///
+/// Fails if the stored state is unreadable.
+pub fn oldest_generation(view: &dyn View) -> Result<u32, Error> {
+    let record = read_message::<v1::KeyRetirementRecord>(view, &Table::KeyRetirement.key(&[]))?;
+    Ok(record.map_or(0, |record| record.oldest_generation))
+}
+
+/// Retires the generations before `oldest_generation`. The value can be lowered again, because a
+/// wrong one would otherwise stop all writes permanently.
+pub(crate) fn set_oldest_generation(txn: &mut Txn<'_, '_>, oldest_generation: u32) -> Outcome {
+    let record = v1::KeyRetirementRecord { oldest_generation };
+    txn.overlay
+        .put(Table::KeyRetirement.key(&[]), encode_framed(&record));
+    Outcome::Done
+}
+
+/// Rejects a write that uses a retired generation, which no current keyring can decrypt.
+pub(crate) fn check_not_retired(
+    view: &dyn View,
+    commit: &CommitRecord,
+) -> Result<(), CommandError> {
+    let oldest = oldest_generation(view)?;
+    match commit
+        .encryption
+        .generations()
+        .find(|number| *number < oldest)
+    {
+        Some(number) => Err(Rejection::KeyRetired(number).into()),
+        None => Ok(()),
+    }
+}
 
 /// Replaces the ciphertext of one data key or one set of shared attributes, as a compare-and-swap.
 pub(crate) fn rewrap(

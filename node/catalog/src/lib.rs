@@ -48,6 +48,7 @@ pub mod digest;
 mod durability;
 pub mod durability_floor;
 pub mod erasure;
+pub mod gateways;
 pub mod history;
 pub mod identity;
 mod instance_uids;

@@ -38,7 +38,7 @@ use crate::{
     context::{CommandContext, CommandError},
     deletion,
     digest::{self, compare_digest},
-    erasure, identity, key_rotation, keys, lease, object_lock,
+    erasure, gateways, identity, key_rotation, keys, lease, object_lock,
     overlay::Overlay,
     reencode, repair, restore, retention, search_terms, shares, state, tiering,
     txn::Txn,
@@ -336,6 +336,13 @@ impl Machine {
             Command::Replace(replace) => {
                 reencode::replace(&mut txn?, versions, cluster.durability(), replace)
             }
+            Command::SetOldestKeyGeneration(number) => {
+                Ok(key_rotation::set_oldest_generation(&mut txn?, *number))
+            }
+            Command::RegisterGateway { name, site } => {
+                gateways::register(&mut txn?, name, site.as_ref())
+            }
+            Command::ForgetGateway(name) => gateways::forget(&mut txn?, name),
             Command::Rewrap(rewrap) => key_rotation::rewrap(&mut txn?, versions, rewrap),
             Command::Relocate(relocate) => {
                 repair::commands::relocate(&mut txn?, versions, cluster.durability(), relocate)

@@ -91,6 +91,10 @@ pub(crate) enum Table {
     LockExpiry = 42,
     /// Node ID, digest of a public key that the node has used → empty.
     NodeKey = 80,
+    /// Gateway name → `GatewayRegistration`.
+    Gateway = 81,
+    /// Single row → `KeyRetirementRecord`.
+    KeyRetirement = 82,
     /// Study → the `ErasureRecord` of its latest erasure.
     Erasure = 60,
     /// Tenant, sender → `WriteQuotaRecord`.

@@ -9,10 +9,12 @@
 //!   process with a current keyring could read an object of a retired generation. While a study
 //!   needs any missing generation, no patient of its tenant can be looked up for a hold or an
 //!   erasure.
+//! - Such a node also rejects an object whose data key it cannot decrypt, as happens if the writer's
+//!   keyring was derived from another root key.
 
 use std::collections::BTreeSet;
 
-use pacsvault_authz::Permission;
+use pacsvault_authz::{Permission, command::commit_record};
 use pacsvault_catalog::{key_rotation::key_usage, objects};
 use pacsvault_keys::Keyring;
 use pacsvault_model::{
@@ -21,8 +23,8 @@ use pacsvault_model::{
         command::{Rewrap, WrappedItem},
         query::OutdatedItem,
     },
-    encryption::{Encryption, generation},
-    ids::{ObjectScope, WallMillis},
+    encryption::Encryption,
+    ids::{NodeName, ObjectScope, WallMillis},
     origin::Principal,
     wire::Proposal,
 };
@@ -40,6 +42,8 @@ const TRANSFER_LEADER_HINT: &str =
 /// Serves an authorized `Outdated` request. Its reply contains object keys, and the name of a
 /// bucket object can be PHI. Such a reply is therefore authorized and audited like a listing.
 pub async fn list_outdated(context: &RequestContext<'_>, request: Request) -> Result<Reply, Error> {
+    // A retirement must also see the keys of staged writes.
+    context.node.wait_for_acknowledged_writes().await?;
     let reply = context.call_service(request).await?;
     if let Reply::Outdated(page) = &reply
         && !matches!(context.caller, Principal::Node(_))
@@ -159,18 +163,42 @@ fn verify(
     )))
 }
 
-/// Rejects a commit that uses a key generation which this node's keyring lacks.
-pub fn check_generations(node: &LocalNode, commit: &CommitRecord) -> Result<(), Error> {
+/// Rejects an authorized proposal if this node has a keyring that cannot decrypt one of its commits.
+pub fn check_commits(node: &LocalNode, proposal: &Proposal) -> Result<(), Error> {
     let Ok(keyring) = node.parts.keys.for_read() else {
         return Ok(());
     };
-    let Some((class, cause)) = describe_unusable_generation(&keyring, &commit.encryption) else {
-        return Ok(());
+    let mut commits = proposal.iter().filter_map(commit_record);
+    commits.try_for_each(|commit| check_commit(&node.parts.name, &keyring, commit))
+}
+
+fn check_commit(node: &NodeName, keyring: &Keyring, commit: &CommitRecord) -> Result<(), Error> {
+    let writer = &commit.coordinator;
+    let (class, reason) = match describe_unusable_generation(keyring, &commit.encryption) {
+        Some((Class::Reject, cause)) => (
+            Class::Reject,
+            format!("{cause}; install the current keyring for {writer}"),
+        ),
+        Some((class, cause)) => (
+            class,
+            format!("{cause}; install the current keyring on node {node}"),
+        ),
+        None if keyring
+            .unwrap_content_key(&commit.key, &commit.encryption)
+            .is_ok() =>
+        {
+            return Ok(());
+        }
+        // The wrong keyring may be that of this node, so the writer tries the others.
+        None => (
+            Class::Retry,
+            format!(
+                "node {node} cannot decrypt its data key; check that the keyrings of {writer} and \
+                 of the node come from the same root key"
+            ),
+        ),
     };
-    let text = format!(
-        "cannot store the object: {cause}; install the current keyring for {} and on every node",
-        commit.coordinator
-    );
+    let text = format!("cannot store the object: {reason}");
     Err(RequestError::new(class, ErrorCode::KeysUnavailable, text).into())
 }
 
@@ -184,10 +212,8 @@ fn describe_unusable_generation(
     encryption: &Encryption,
 ) -> Option<(Class, String)> {
     let newest = *keyring.generations.keys().next_back()?;
-    let number = [&encryption.key, &encryption.study, &encryption.series]
-        .into_iter()
-        .filter(|encrypted| !encrypted.is_empty())
-        .map(|encrypted| generation(encrypted))
+    let number = encryption
+        .generations()
         .find(|number| !keyring.generations.contains_key(number))?;
     if number < newest {
         let cause = format!("it is encrypted with key generation {number}, which has been retired");

@@ -70,9 +70,6 @@ pub async fn propose(context: &RequestContext<'_>, mut proposal: Proposal) -> Re
         return Ok(Reply::Propose(vec![outcome; proposal.commands.len()]));
     }
     for command in proposal.iter() {
-        if let Some(commit) = command::commit_record(command) {
-            key_rotation::check_generations(context.node, commit)?;
-        }
         match command {
             Command::Commit(commit) => check_series_index(context, commit)?,
             Command::Stage(stage) => check_series_index(context, &stage.commit)?,
@@ -84,6 +81,7 @@ pub async fn propose(context: &RequestContext<'_>, mut proposal: Proposal) -> Re
         return Box::pin(key_rotation::submit_rewraps(context.node, proposal)).await;
     }
     if is_forwarded {
+        key_rotation::check_commits(context.node, &proposal)?;
         return context.call_service(Request::Propose(proposal)).await;
     }
     if proposal
@@ -94,6 +92,7 @@ pub async fn propose(context: &RequestContext<'_>, mut proposal: Proposal) -> Re
     }
     let commands: Vec<&Command> = proposal.iter().collect();
     require_permissions(context, &commands).await?;
+    key_rotation::check_commits(context.node, &proposal)?;
     proposal.forbids_replacement |= !may_replace_content(context, &proposal);
     proposal.origin.principal = context.requester.principal.clone();
     match context.requester.on_behalf_of() {

@@ -6,6 +6,8 @@
 //! - A search waits until the database contains the log entry that it requires, or it fails.
 //! - Searches continue on the old database while its replacement is being built, after a key
 //!   rotation or for a sweep.
+//! - While the keyring lacks a generation that stored data uses, searches fail and indexing pauses.
+//!   Both would otherwise omit studies without an error.
 
 use std::{
     fs,
@@ -15,10 +17,13 @@ use std::{
 };
 
 use futures::future::select;
-use pacsvault_catalog::{digest::digest_at, erasure};
+use pacsvault_catalog::{digest::digest_at, erasure, key_rotation::key_usage};
 use pacsvault_consensus::Replica;
 use pacsvault_keys::{Keyring, Keys, Secret};
-use pacsvault_model::{catalog::erasure::ErasurePoint, ids::LogIndex};
+use pacsvault_model::{
+    catalog::{View, erasure::ErasurePoint},
+    ids::LogIndex,
+};
 use pacsvault_ports::{
     BoxFuture,
     env::{SharedEnv, blocking, tick, timeout},
@@ -183,7 +188,9 @@ impl SearchDatabase {
         self.snapshots.evict_idle();
         let sweep_target = *self.sweep_target.borrow();
         let is_swept = |active: &ActiveDatabase| active.name.swept.covers(sweep_target);
-        let Ok(keyring) = self.keys.for_read() else {
+        let is_current =
+            |keyring: &Arc<Keyring>| check_keyring(replica.view().as_ref(), keyring).is_ok();
+        let Some(keyring) = self.keys.for_read().ok().filter(is_current) else {
             // A new database cannot be built without keys, but the old one can be removed.
             if !active.as_ref().is_some_and(is_swept) && !self.is_swept(sweep_target).await {
                 *active = None;
@@ -240,6 +247,9 @@ impl SearchDatabase {
         // entry.
         let applied = replica.status().applied;
         let view = replica.view();
+        if check_keyring(view.as_ref(), &keyring).is_err() {
+            return Ok(());
+        }
         let work = move || catch_up(&database, view.as_ref(), applied, &keyring, from);
         active.applied = blocking(self.env.as_ref(), work)
             .await
@@ -336,10 +346,13 @@ impl SearchDatabase {
             let empty_database = database.clone();
             let replica = replica.clone();
             let work = move || {
+                let applied = replica.status().applied;
+                let view = replica.view();
+                check_keyring(view.as_ref(), &keyring).map_err(|error| error.to_string())?;
                 catch_up(
                     &empty_database,
-                    replica.view().as_ref(),
-                    replica.status().applied,
+                    view.as_ref(),
+                    applied,
                     &keyring,
                     LogIndex(0),
                 )
@@ -366,6 +379,23 @@ impl SearchDatabase {
         }
         Ok(active_at(checkpoint.applied))
     }
+}
+
+/// Fails if stored data uses a key generation that `keyring` lacks. The client then tries another
+/// node.
+fn check_keyring(view: &dyn View, keyring: &Keyring) -> Result<(), RequestError> {
+    let failure = |code, cause: String| {
+        RequestError::new(
+            Class::Retry,
+            code,
+            format!("cannot search on this node: {cause}"),
+        )
+    };
+    let in_use =
+        key_usage(view).map_err(|error| failure(ErrorCode::SearchFailed, error.to_string()))?;
+    keyring
+        .check_generations(in_use.into_keys())
+        .map_err(|error| failure(ErrorCode::KeysUnavailable, error.to_string()))
 }
 
 /// Opens or creates the database in `dir`, and returns it with its checkpoint.
@@ -420,6 +450,14 @@ impl Search for SearchService {
         Box::pin(async move {
             // A node whose keys have been withdrawn must not return patient data from its database.
             let keyring = service.keys.for_read()?;
+            let view = service
+                .replica
+                .borrow()
+                .as_ref()
+                .map(|replica| replica.view());
+            if let Some(view) = view {
+                check_keyring(view.as_ref(), &keyring)?;
+            }
             let database = service.wait_until_ready(at_least).await?;
             let permit = timeout(
                 service.env.as_ref(),

@@ -490,13 +490,14 @@ def forge_instance(study, number, is_decryptable):
     commit.key.instance.instance = f"{study}.1.{number}"
     commit.write_id = commit.write_id[:6] + os.urandom(10)
     commit.coordinator = "demo"
+    key = f"main/{study}/{study}.1/{study}.1.{number}".encode()
+    tenant_key = key_of_tenant(generation, "main")
+    context = commit.write_id + key
+    salt = digest(tenant_key, b"text", context, data_key)[:16]
+    wrapped_key = AESGCM(derive(tenant_key, b"text", salt)).encrypt(bytes(12), data_key, context)
+    encryption.key = encryption.key[:4] + salt + wrapped_key
+    # The nodes verify only the data key. Details that do not match the content ID fail to decrypt later.
     if is_decryptable:
-        key = f"main/{study}/{study}.1/{study}.1.{number}".encode()
-        tenant_key = key_of_tenant(generation, "main")
-        context = commit.write_id + key
-        salt = digest(tenant_key, b"text", context, data_key)[:16]
-        wrapped_key = AESGCM(derive(tenant_key, b"text", salt)).encrypt(bytes(12), data_key, context)
-        encryption.key = encryption.key[:4] + salt + wrapped_key
         content_digest = decrypt_details(data_key, encryption.details)[2:34]
         naming_key = key_of_tenant(bytes.fromhex(secrets["names"]), "main")
         commit.content_id = digest(naming_key, b"content", key, content_digest)

@@ -7,6 +7,7 @@ use crate::{
         audit::AccessEvent,
         buckets::{BucketChange, Put},
         expunge::Expunge,
+        gateways::GatewayName,
         history::RestorePoint,
         identity::IdentityCommand,
         recovery,
@@ -152,6 +153,15 @@ pub enum Command {
     EndLease(Lease),
     /// Re-encrypts a data key or shared attributes with a newer tenant key.
     Rewrap(Rewrap),
+    /// Sets the oldest key generation that new objects can use. Earlier generations are retired.
+    SetOldestKeyGeneration(u32),
+    /// Adds a gateway to the registry, or updates its site.
+    RegisterGateway {
+        name: GatewayName,
+        site: Option<SiteName>,
+    },
+    /// Removes a gateway from the registry, if it is registered.
+    ForgetGateway(GatewayName),
     /// Stages a commit whose shards are still being written (see [`super::staged`]). The outcome
     /// contains the version that the commit will create.
     Stage(Box<Stage>),
@@ -189,6 +199,9 @@ impl Command {
             | Self::GrantLease { .. }
             | Self::EndLease(_)
             | Self::Rewrap(_)
+            | Self::SetOldestKeyGeneration(_)
+            | Self::RegisterGateway { .. }
+            | Self::ForgetGateway(_)
             | Self::Commit(_)
             | Self::Stage(_)
             | Self::Settle(_)
@@ -411,6 +424,12 @@ pub enum Rejection {
     /// The sender has reached its daily write quota.
     #[error("{0}")]
     QuotaExceeded(String),
+    /// The object is encrypted with this key generation, which has been retired.
+    #[error(
+        "cannot store the object: it is encrypted with key generation {0}, which has been retired; \
+         install the current keyring on the gateway, client or node that encrypted it"
+    )]
+    KeyRetired(u32),
     /// The operation requires two-person approval.
     #[error("{0}")]
     ApprovalRequired(String),

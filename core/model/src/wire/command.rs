@@ -122,6 +122,14 @@ impl From<&Command> for v1::Command {
                 duration_millis: *duration_ms,
             }),
             Command::EndLease(lease) => Kind::EndLease((*lease).into()),
+            Command::SetOldestKeyGeneration(number) => Kind::SetOldestKeyGeneration(*number),
+            Command::RegisterGateway { name, site } => {
+                Kind::RegisterGateway(v1::GatewayRegistration {
+                    name: name.to_string(),
+                    site: site.as_ref().map(ToString::to_string).unwrap_or_default(),
+                })
+            }
+            Command::ForgetGateway(name) => Kind::ForgetGateway(name.to_string()),
             Command::Rewrap(rewrap) => Kind::Rewrap(rewrap.into()),
             Command::Stage(stage) => Kind::Stage(v1::Stage {
                 commit: Some((&stage.commit).into()),
@@ -222,6 +230,14 @@ impl TryFrom<v1::Command> for Command {
                 duration_ms: grant.duration_millis,
             },
             Kind::EndLease(lease) => Self::EndLease(lease.into()),
+            Kind::SetOldestKeyGeneration(number) => Self::SetOldestKeyGeneration(number),
+            Kind::RegisterGateway(gateway) => Self::RegisterGateway {
+                name: parse_text("name", &gateway.name)?,
+                site: (!gateway.site.is_empty())
+                    .then(|| parse_text("site", &gateway.site))
+                    .transpose()?,
+            },
+            Kind::ForgetGateway(name) => Self::ForgetGateway(parse_text("forget_gateway", &name)?),
             Kind::Rewrap(rewrap) => Self::Rewrap(parse("rewrap", Some(rewrap))?),
             Kind::Stage(stage) => Self::Stage(Box::new(Stage {
                 commit: parse("stage.commit", stage.commit)?,
@@ -603,6 +619,7 @@ impl From<&Rejection> for v1::Rejection {
             Rejection::TrashFull(text) => Kind::TrashFull(text),
             Rejection::ReplacementDenied(text) => Kind::ReplacementDenied(text),
             Rejection::InstanceRejected(text) => Kind::InstanceRejected(text),
+            Rejection::KeyRetired(number) => Kind::KeyRetired(number),
             Rejection::QuotaExceeded(text) => Kind::QuotaExceeded(text),
             Rejection::DeletionsSuspended(text) => Kind::DeletionsSuspended(text),
             Rejection::ApprovalRequired(text) => Kind::Unapproved(text),
@@ -653,6 +670,7 @@ impl TryFrom<v1::Rejection> for Rejection {
             Kind::TrashFull(text) => Self::TrashFull(text),
             Kind::ReplacementDenied(text) => Self::ReplacementDenied(text),
             Kind::InstanceRejected(text) => Self::InstanceRejected(text),
+            Kind::KeyRetired(number) => Self::KeyRetired(number),
             Kind::QuotaExceeded(text) => Self::QuotaExceeded(text),
             Kind::DeletionsSuspended(text) => Self::DeletionsSuspended(text),
             Kind::Unapproved(text) => Self::ApprovalRequired(text),

@@ -69,6 +69,7 @@ pub fn rejection_to_error(rejection: &Rejection) -> RequestError {
         Rejection::TrashFull(_) => (Class::Reject, ErrorCode::TrashFull),
         Rejection::ReplacementDenied(_) => (Class::Reject, ErrorCode::ReplacementDenied),
         Rejection::InstanceRejected(_) => (Class::Reject, ErrorCode::InstanceRejected),
+        Rejection::KeyRetired(_) => (Class::Reject, ErrorCode::KeysUnavailable),
         Rejection::QuotaExceeded(_) => (Class::Reject, ErrorCode::QuotaExceeded),
         Rejection::DeletionsSuspended(_) => (Class::Reject, ErrorCode::DeletionsSuspended),
         Rejection::ApprovalRequired(_) => (Class::Reject, ErrorCode::ApprovalRequired),

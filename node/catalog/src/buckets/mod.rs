@@ -40,7 +40,7 @@ use crate::{
     context::{CommandContext, CommandError, not_allowed},
     deletion,
     durability::DurabilityChecker,
-    keys,
+    key_rotation, keys,
     object_lock::{
         self, active_retention, check_settings, initial_settings, mode_name, retention_error,
         schedule_expiry,
@@ -272,6 +272,7 @@ pub(crate) fn put(
     if versions.staging.find_staged(commit)?.is_some() {
         return Err(Rejection::CommitPending.into());
     }
+    key_rotation::check_not_retired(txn.overlay, commit)?;
     let is_part = is_part(put)?;
     let scope = ObjectScope::containing(&commit.key);
     let name = keys::object_name(&commit.key);

@@ -169,3 +169,38 @@ fn shared_attributes_are_stored_once() {
         "only the first instance stores the shared attributes"
     );
 }
+
+/// OPS-1: the catalog needs no keyring to reject a retired generation.
+#[test]
+fn retired_generation_is_rejected_in_every_field() {
+    let mut replica = Replica::with_cluster();
+    let earlier = commit_record(KEYS[1], "abc", write_id_at(START, 1));
+    replica.expect_commit(START, earlier.clone());
+    replica.apply_one(START, Command::SetOldestKeyGeneration(2));
+    let with_generations = |numbers: [u32; 3]| {
+        let mut commit = commit_record(KEYS[0], "abc", write_id_at(START, 2));
+        let encryption = &mut commit.encryption;
+        let length = encryption.key.len();
+        let fields = [
+            &mut encryption.key,
+            &mut encryption.study,
+            &mut encryption.series,
+        ];
+        for (field, number) in fields.into_iter().zip(numbers) {
+            let mut encrypted = number.to_be_bytes().to_vec();
+            encrypted.resize(length, 7);
+            *field = encrypted.into();
+        }
+        commit
+    };
+    for numbers in [[1, 2, 2], [2, 1, 2], [2, 2, 1]] {
+        let command = Command::Commit(Box::new(with_generations(numbers)));
+        assert_eq!(
+            replica.expect_rejection(START, command),
+            Rejection::KeyRetired(1)
+        );
+    }
+    replica.expect_commit(START, with_generations([2, 2, 2]));
+    let retry = replica.apply_one(START, Command::Commit(Box::new(earlier)));
+    assert!(matches!(retry, Outcome::Committed { .. }), "{retry:?}");
+}

@@ -139,6 +139,7 @@ fn object_commands() -> Vec<Sample> {
 }
 
 fn cluster_commands() -> Vec<Sample> {
+    let gateway = || "main@host".parse().expect("the name is valid");
     let topology = Topology::from_layout(&testing::cluster(&[2, 2, 2], 1));
     let profile = defaults_for(&topology).remove(0);
     let init = Command::InitCluster {
@@ -252,6 +253,18 @@ fn repair_commands() -> Vec<Sample> {
         ("`retry_quarantined`", Command::RetryQuarantined),
         ("`grant_lease`", grant_lease),
         ("`end_lease`", Command::EndLease(lease)),
+        (
+            "`register_gateway`",
+            Command::RegisterGateway {
+                name: gateway(),
+                site: None,
+            },
+        ),
+        ("`forget_gateway`", Command::ForgetGateway(gateway())),
+        (
+            "`set_oldest_key_generation`",
+            Command::SetOldestKeyGeneration(2),
+        ),
         ("`compare_digest`", compare_digest),
     ]
 }
