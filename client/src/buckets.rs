@@ -152,6 +152,7 @@ impl Buckets {
             versions,
             prefixes,
             next_page_token,
+            ..
         } = call(&self.coordinator, request).await?;
         let current_flags: Vec<bool> = versions.iter().map(|version| version.is_current).collect();
         let records = versions

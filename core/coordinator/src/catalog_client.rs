@@ -512,6 +512,7 @@ fn hedge_delay_for(options: &Options, request: &Request) -> Option<Duration> {
         | Request::Locate(_)
         | Request::ListBuckets(_)
         | Request::ListObjects(_)
+        | Request::ListChangedObjects(_)
         | Request::ListUploads(_)
         | Request::GetAccessKey(_) => Some(options.proposal_hedge_delay),
         Request::Propose(proposal) => {

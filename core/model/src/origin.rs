@@ -141,6 +141,18 @@ impl Origin {
         }
     }
 
+    /// Returns the subject to which quotas and rate limits apply: the client of the principal, such
+    /// as an access key or an AE title, or the principal if it acts for itself.
+    pub fn sender(&self) -> String {
+        // Only a name of the form `KIND/NAME` was authorized as a client. Any other name is free
+        // text.
+        if self.on_behalf_of.contains('/') {
+            self.on_behalf_of.clone()
+        } else {
+            self.principal.to_string()
+        }
+    }
+
     /// Returns the authenticated subject: the user if there is one, and otherwise the certificate's
     /// principal.
     pub fn authenticated_subject(&self) -> String {

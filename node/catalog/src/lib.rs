@@ -57,6 +57,7 @@ mod keys;
 pub mod lease;
 mod machine;
 pub mod node_keys;
+pub mod object_changes;
 pub mod object_lock;
 pub mod objects;
 mod overlay;

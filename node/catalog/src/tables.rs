@@ -26,7 +26,7 @@ pub(crate) enum Table {
     Policy = 2,
     /// Scope, 00, hold name → `HoldRecord`.
     Hold = 3,
-    /// Tenant (for deletions) or bucket (for overwrites) → `DeletionRateRecord`.
+    /// Tenant, counter (see `crate::deletion::rate_limit`) → `DeletionRateRecord`.
     DeletionRate = 4,
     /// Request digest → `ApprovalRequest`.
     ApprovalRequest = 5,
@@ -75,7 +75,7 @@ pub(crate) enum Table {
     /// Object name, time u64 → the version number (u32) that was current until that time, or 0 for
     /// none.
     Timeline = 17,
-    /// Tenant → `TrashTotalRecord`.
+    /// Tenant, sender (empty for the whole tenant) → `TrashTotalRecord`.
     TrashTotal = 18,
     /// Study → `TierRecord`.
     Tier = 26,
@@ -89,6 +89,10 @@ pub(crate) enum Table {
     Upload = 41,
     /// Second (u64) in which the Object Lock retention of some version ends → empty.
     LockExpiry = 42,
+    /// Bucket, time u64, log index u64, name of the object within the bucket → empty.
+    ObjectChange = 43,
+    /// Object name → the time (u64) and log index (u64) of its `ObjectChange` row.
+    LastObjectChange = 44,
     /// Node ID, digest of a public key that the node has used → empty.
     NodeKey = 80,
     /// Gateway name → `GatewayRegistration`.

@@ -7,6 +7,8 @@
 //! readers of the current state. Its shards are released only when it is purged, or when
 //! re-encoding replaces them.
 
+use std::iter;
+
 use pacsvault_model::{
     catalog::{Error, View},
     ids::{ObjectKey, ObjectScope, Tenant, VersionNumber, WallMillis},
@@ -34,6 +36,8 @@ pub(crate) struct TrashEntry {
     pub index: u64,
     pub deleted_millis: u64,
     pub size_bytes: u64,
+    /// The sender whose share of the trash the version uses.
+    pub sender: Option<String>,
 }
 
 impl TrashEntry {
@@ -44,6 +48,7 @@ impl TrashEntry {
                                 index,
                                 deleted_millis,
                                 size_bytes,
+                                sender,
                             }| {
             let target = required("what", target)?;
             let version = VersionNumber(target.version());
@@ -55,6 +60,7 @@ impl TrashEntry {
                 index,
                 deleted_millis,
                 size_bytes,
+                sender: Some(sender).filter(|sender| !sender.is_empty()),
             })
         };
         scan_messages(view, prefix, limit)?
@@ -83,10 +89,14 @@ impl TrashEntry {
         overlay: &mut Overlay<'_>,
         change: fn(u64, u64) -> u64,
     ) -> Result<(), Error> {
-        if self.size_bytes > 0 {
-            let size_bytes = change(total_bytes(overlay, &self.key.tenant)?, self.size_bytes);
+        if self.size_bytes == 0 {
+            return Ok(());
+        }
+        let tenant = &self.key.tenant;
+        for sender in iter::once(None).chain(self.sender.as_deref().map(Some)) {
+            let size_bytes = change(total_bytes(overlay, tenant, sender)?, self.size_bytes);
             overlay.put(
-                Table::TrashTotal.scope_key(&ObjectScope::for_tenant(&self.key.tenant)),
+                total_key(tenant, sender),
                 encode_framed(&v1::TrashTotalRecord { size_bytes }),
             );
         }
@@ -111,6 +121,7 @@ impl TrashEntry {
             index,
             deleted_millis,
             size_bytes,
+            sender: self.sender.clone().unwrap_or_default(),
         });
         self.row_keys()
             .into_iter()
@@ -152,11 +163,17 @@ pub(crate) fn is_trashed(view: &dyn View, name: &[u8], version: u32) -> Result<b
     Ok(deleted_at(view, name, version)?.is_some())
 }
 
-fn total_bytes(view: &dyn View, tenant: &Tenant) -> Result<u64, Error> {
-    let total: Option<v1::TrashTotalRecord> = read_message(
-        view,
-        &Table::TrashTotal.scope_key(&ObjectScope::for_tenant(tenant)),
-    )?;
+fn total_key(tenant: &Tenant, sender: Option<&str>) -> Vec<u8> {
+    Table::TrashTotal.tenant_key(tenant, &[sender.unwrap_or_default().as_bytes()])
+}
+
+/// Returns the size of a tenant's trash, or of the part that is charged to `sender`.
+pub(crate) fn total_bytes(
+    view: &dyn View,
+    tenant: &Tenant,
+    sender: Option<&str>,
+) -> Result<u64, Error> {
+    let total: Option<v1::TrashTotalRecord> = read_message(view, &total_key(tenant, sender))?;
     Ok(total.map_or(0, |total| total.size_bytes))
 }
 
@@ -192,7 +209,7 @@ pub fn tenant_usage(
     let bytes_max = settings.max_trash_bytes.unwrap_or_else(default_limit);
     let retention_s = settings.trash_retention_ms / 1_000;
     Ok(TrashUsage {
-        bytes: total_bytes(view, &tenant)?,
+        bytes: total_bytes(view, &tenant, None)?,
         tenant,
         bytes_max,
         retention_s,

@@ -66,12 +66,7 @@ pub(crate) fn admit(txn: &Txn<'_, '_>, commit: &CommitRecord) -> Result<Admissio
         return Ok(Admission(Vec::new()));
     }
     let certificate = origin.principal.to_string();
-    // Only a name of the form `KIND/NAME` was authorized as a client. Any other name is free text.
-    let sender = if origin.on_behalf_of.contains('/') {
-        &origin.on_behalf_of
-    } else {
-        &certificate
-    };
+    let sender = origin.sender();
     let prefix = scope_prefix(&ObjectScope::for_tenant(tenant));
     let sender_row = Table::WriteQuota.key(&[&prefix, sender.as_bytes()]);
     // The name of a sender cannot contain a control character, so the rows cannot collide.
@@ -85,7 +80,7 @@ pub(crate) fn admit(txn: &Txn<'_, '_>, commit: &CommitRecord) -> Result<Admissio
     };
     let bytes = commit.size_bytes.max(VERSION_BYTES_MIN);
     let sender_usage = add_usage(txn, &sender_row, bytes, limit_bytes)?
-        .ok_or_else(|| exceeded(sender, limit_bytes))?;
+        .ok_or_else(|| exceeded(&sender, limit_bytes))?;
     // Without the cap, one sender could use up the certificate's quota with one large object.
     let capped_bytes = bytes.min(limit_bytes);
     let total_limit_bytes = limit_bytes.saturating_mul(CERTIFICATE_QUOTA_FACTOR);

@@ -1,7 +1,10 @@
 //! Handlers of the `Buckets` service: bucket listings and S3 access keys.
 
 use pacsvault_authz::{GrantScope, Permission, certificate};
-use pacsvault_catalog::buckets::{self, listing};
+use pacsvault_catalog::{
+    buckets::{self, listing},
+    object_changes,
+};
 use pacsvault_model::{
     catalog::{Rejection, buckets::RESERVED_PREFIX},
     ids::{BucketName, ObjectScope, Tenant},
@@ -100,6 +103,20 @@ pub async fn list_objects(
     let page = context
         .node
         .scan(move |view| Ok(listing::objects(view, &scope, &request)?))
+        .await?;
+    Ok(Authorized::new(permit, page))
+}
+
+pub async fn list_changed_objects(
+    context: &RequestContext<'_>,
+    request: v1::ListChangedObjectsRequest,
+) -> Result<Authorized<v1::ListChangedObjectsResponse>, Error> {
+    let scope = parse_bucket_scope(&request.scope)?;
+    let permission = Method::ListChangedObjects.permission();
+    let permit = authorize_listing(context, permission, &scope).await?;
+    let page = context
+        .node
+        .scan(move |view| Ok(object_changes::list(view, &scope, &request.cursor)?))
         .await?;
     Ok(Authorized::new(permit, page))
 }

@@ -74,7 +74,7 @@ impl Governance {
                     Warning::new(
                         ErrorCode::DeletionsSuspended,
                         format!(
-                            "deletions in tenant {tenant} are suspended because the hourly \
+                            "some deletions in tenant {tenant} are suspended because an hourly \
                              deletion limit was reached"
                         ),
                         action,

@@ -384,6 +384,11 @@ async fn dispatch(
         Request::ListObjects(request) => Box::pin(buckets::list_objects(context, *request))
             .await?
             .into_reply(Reply::ListObjects),
+        Request::ListChangedObjects(request) => {
+            Box::pin(buckets::list_changed_objects(context, *request))
+                .await?
+                .into_reply(Reply::ListChangedObjects)
+        }
         Request::ListUploads(request) => Box::pin(buckets::list_uploads(context, *request))
             .await?
             .into_reply(Reply::ListUploads),

@@ -400,17 +400,11 @@ pub enum Rejection {
     /// A retention period prevents the operation.
     #[error("{0}")]
     Retained(String),
-    /// Deletions in this tenant are suspended because the rate limit was reached.
-    #[error(
-        "deletions in tenant {0} are suspended because the hourly deletion limit was reached; an \
-         operator can resume them with `pacsvault trash resume --tenant {0}`"
-    )]
+    /// Deletions are suspended because an hourly limit was reached.
+    #[error("{0}")]
     DeletionsSuspended(String),
-    /// The trash of this tenant has reached its size limit.
-    #[error(
-        "cannot delete: the trash of tenant {0} has reached its size limit; review it with \
-         `pacsvault trash list --tenant {0}`"
-    )]
+    /// The trash of a tenant, or the sender's share of it, has reached its size limit.
+    #[error("{0}")]
     TrashFull(String),
     /// A precondition of the request is not met.
     #[error("{0}")]

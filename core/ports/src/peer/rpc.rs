@@ -397,6 +397,13 @@ declare_rpcs! {
             roles: RoleRule::READ_CATALOG, permission: Permission::LIST, check: Handler,
             effect: ReadOnly, policy: Recent, actor: Always, lane: Control,
         }
+        /// Lists the objects of a bucket that have changed since an earlier call.
+        ListChangedObjects = "/pacsvault.v1.Buckets/ListChangedObjects" {
+            request: Box<v1::ListChangedObjectsRequest> as Generated,
+            reply: Box<v1::ListChangedObjectsResponse> as Generated,
+            roles: RoleRule::READ_CATALOG, permission: Permission::LIST, check: Handler,
+            effect: ReadOnly, policy: Recent, actor: Always, lane: Control,
+        }
         /// Lists the multipart uploads in a bucket.
         ListUploads = "/pacsvault.v1.Buckets/ListUploads" {
             request: Box<v1::ListUploadsRequest> as Generated,

@@ -289,6 +289,9 @@ impl ObjectLister<'_> {
             highest_version,
             current,
         } = decode_framed("object record", value)?;
+        if request.exact {
+            self.page.highest_version = highest_version;
+        }
         let Some(current) =
             current.filter(|current| request.versions || !is_delete_marker(current))
         else {

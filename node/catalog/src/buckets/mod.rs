@@ -308,9 +308,7 @@ pub(crate) fn put(
     };
     let admission = write_quota::admit(txn, commit)?;
     let superseded = superseded_versions(txn.overlay, &name, &object, versioning)?;
-    // Overwrites are rate limited per bucket, so that one writer cannot suspend all deletions in
-    // its tenant.
-    deletion::admit_deletion(txn, &commit.key, &scope, &superseded)?;
+    deletion::admit_deletion(txn, &commit.key, &superseded)?;
 
     admission.count(txn);
     versions.store_version(txn, &name, object, &committed)?;

@@ -4,18 +4,19 @@
 //!
 //! - Deleting a version that is already deleted changes nothing.
 //! - Unless it is disposable (such as a part of a multipart upload), a version is not purged while
-//!   [retention](crate::retention::deletion_blocker) protects it or deletions are suspended in its
-//!   tenant. Only an expunge overrides a retention date.
+//!   [retention](crate::retention::deletion_blocker) protects it or a [suspension](rate_limit)
+//!   applies to it. Only an expunge overrides a retention date.
 //! - A full trash rejects deletions and purges nothing early. Otherwise, a flood of deletions could
 //!   push out the data that the trash should protect.
 
 pub(crate) mod expunge;
 pub mod rate_limit;
 mod released_hold;
+mod trash_limit;
 
 use pacsvault_model::{
     catalog::{Error, Outcome, Rejection, trash::VERSIONS_PER_COMMAND_MAX},
-    ids::{ObjectKey, ObjectScope, Tenant, VersionNumber},
+    ids::{ObjectKey, ObjectScope, VersionNumber},
     wire::{encode_framed, required, v1},
 };
 use rate_limit::check_not_suspended;
@@ -29,7 +30,7 @@ use crate::{
     retention,
     state::{state, update_state},
     tables::Table,
-    trash::{TrashEntry, tenant_usage},
+    trash::TrashEntry,
     txn::Txn,
     versions::Versions,
 };
@@ -51,7 +52,7 @@ pub(crate) fn delete(
         .map(|record| VersionNumber(record.version))
         .collect();
     if !to_delete.is_empty() {
-        admit_deletion(txn, key, &ObjectScope::for_tenant(&key.tenant), &to_delete)?;
+        admit_deletion(txn, key, &to_delete)?;
         move_to_trash(txn, versions, key, to_delete)?;
         selection.keep_remaining(txn, versions, key)?;
     }
@@ -147,11 +148,10 @@ fn choose_current(
 }
 
 /// Checks that the versions of `key` in `to_delete` may be deleted, and counts them against the
-/// rate limit of `rate_limit_scope`. A rejection happens before any change.
+/// rate limits. A rejection happens before any change.
 pub(crate) fn admit_deletion(
     txn: &mut Txn<'_, '_>,
     key: &ObjectKey,
-    rate_limit_scope: &ObjectScope,
     to_delete: &[v1::StoredVersion],
 ) -> Result<(), CommandError> {
     to_delete.iter().try_for_each(|record| {
@@ -163,9 +163,9 @@ pub(crate) fn admit_deletion(
         .count() as u64;
     if count > 0 {
         retention::check_deletable(txn, &ObjectScope::containing(key))?;
-        check_trash_space(txn, &key.tenant)?;
+        trash_limit::check(txn, key, to_delete)?;
         approval::check_approved(txn, key.tenant.as_str())?;
-        rate_limit::count_deletions(txn, rate_limit_scope, count)?;
+        rate_limit::count_deletions(txn, key, count)?;
         retention::on_version_removed(txn.overlay, txn.context, &ObjectScope::containing(key))?;
     }
     Ok(())
@@ -200,6 +200,7 @@ pub(crate) fn move_to_trash(
                 index: txn.context.index.0,
                 deleted_millis,
                 size_bytes,
+                sender: trash_limit::charged_sender(txn, key),
             }
             .put(txn.overlay)?;
         } else {
@@ -207,18 +208,6 @@ pub(crate) fn move_to_trash(
         }
     }
     Ok(())
-}
-
-/// Rejects the deletion if the tenant's trash has reached its size limit.
-fn check_trash_space(txn: &Txn<'_, '_>, tenant: &Tenant) -> Result<(), CommandError> {
-    let usage = tenant_usage(txn.overlay, txn.layout, txn.policy, tenant.clone())?;
-    let has_limit = usage.retention_s > 0 && usage.bytes_max > 0;
-    let is_full = has_limit && usage.bytes >= usage.bytes_max;
-    if is_full {
-        Err(Rejection::TrashFull(tenant.to_string()).into())
-    } else {
-        Ok(())
-    }
 }
 
 /// Rejects a purge while deletions are suspended or retention protects `scope`.

@@ -1,112 +1,230 @@
-//! The hourly deletion limit. When a tenant or bucket reaches it, further deletions are suspended
-//! until an operator resumes them.
+//! The hourly deletion limits. When a counter reaches its limit, the deletions that it counts are
+//! suspended until an operator resumes them.
+//!
+//! All studies of a tenant share one counter. In buckets, where deletions and overwrites are
+//! routine, each sender has its own counter, so that one application cannot block the others. An
+//! attacker may have several access keys, or a gateway that can claim any of them, so a further
+//! counter limits all senders together.
+//!
+//! # Invariants
+//!
+//! - One sender alone cannot reach the limit of all senders before it is suspended.
+//! - While a counter is suspended, no version that it has counted is purged from the trash.
 
 use pacsvault_model::{
     catalog::{Error, Rejection, View},
-    ids::{ObjectScope, Tenant},
-    wire::{decode_framed, encode_framed, v1},
+    ids::{ObjectKey, ObjectScope, Tenant},
+    wire::{decode_framed, encode_framed, parse_text, v1},
 };
 
 use crate::{
     audit::AuditEvent,
     context::CommandError,
-    tables::{Table, parse_scope, read_message, scan_prefix},
+    tables::{Table, read_message, scan_prefix},
     txn::Txn,
 };
 
 const HOUR_MILLIS: u64 = 3_600_000;
+/// The limit of all senders in the buckets of a tenant, as a multiple of the limit of one sender.
+const ALL_SENDERS_FACTOR: u64 = 2;
 
-/// Returns the suspended tenants and buckets whose row keys begin with `prefix`.
-fn suspended_scopes(view: &dyn View, prefix: Vec<u8>) -> Result<Vec<ObjectScope>, Error> {
-    let mut scopes = Vec::new();
-    for (key, value) in scan_prefix(view, prefix, usize::MAX)? {
-        if decode_framed::<v1::DeletionRateRecord>("burst", &value)?.suspended {
-            scopes.push(parse_scope(&key[2..])?);
-        }
-    }
-    Ok(scopes)
+/// The deletions that one counter covers.
+enum Coverage {
+    Studies,
+    /// The deletions and overwrites of all senders in buckets.
+    Buckets,
+    /// The deletions and overwrites of one sender in buckets.
+    Sender(String),
 }
 
-/// Returns the tenants in which deletions, or overwrites in some bucket, are suspended.
+struct Counter {
+    tenant: Tenant,
+    coverage: Coverage,
+}
+
+impl Counter {
+    fn new(tenant: &Tenant, coverage: Coverage) -> Self {
+        Self {
+            tenant: tenant.clone(),
+            coverage,
+        }
+    }
+
+    fn row(&self) -> Vec<u8> {
+        // The name of a sender contains a slash, so the rows cannot collide.
+        let name = match &self.coverage {
+            Coverage::Studies => "",
+            Coverage::Buckets => "@",
+            Coverage::Sender(sender) => sender.as_str(),
+        };
+        Table::DeletionRate.tenant_key(&self.tenant, &[name.as_bytes()])
+    }
+
+    fn from_row(row: &[u8]) -> Result<Self, Error> {
+        let text = String::from_utf8_lossy(&row[2..]);
+        let (tenant, name) = text.split_once('\0').unwrap_or_default();
+        let coverage = match name {
+            "" => Coverage::Studies,
+            "@" => Coverage::Buckets,
+            sender => Coverage::Sender(sender.to_owned()),
+        };
+        Ok(Self {
+            tenant: parse_text("tenant", tenant)?,
+            coverage,
+        })
+    }
+
+    fn description(&self) -> String {
+        match &self.coverage {
+            Coverage::Studies => "deletions of study data".to_owned(),
+            Coverage::Buckets => "deletions and overwrites in all buckets".to_owned(),
+            Coverage::Sender(sender) => format!("deletions and overwrites by {sender}"),
+        }
+    }
+
+    fn rejection(&self) -> CommandError {
+        let tenant = &self.tenant;
+        CommandError::from(Rejection::DeletionsSuspended(format!(
+            "{} are suspended in tenant {tenant} because the hourly deletion limit was reached; an \
+             operator can resume them with `pacsvault trash resume --tenant {tenant}`",
+            self.description()
+        )))
+    }
+
+    /// Returns the stored counts. Rejects the command if the counter is suspended.
+    fn check(&self, view: &dyn View) -> Result<v1::DeletionRateRecord, CommandError> {
+        let rate: v1::DeletionRateRecord = read_message(view, &self.row())?.unwrap_or_default();
+        if rate.suspended {
+            Err(self.rejection())
+        } else {
+            Ok(rate)
+        }
+    }
+
+    /// Adds `count` to `rate`, and suspends the counter if it reaches `limit`. Returns the part of
+    /// `count` that was within the limit.
+    ///
+    /// The count approximates a sliding window: the previous hour is weighted by the fraction of it
+    /// that falls within the last 60 minutes.
+    fn add(
+        &self,
+        txn: &mut Txn<'_, '_>,
+        mut rate: v1::DeletionRateRecord,
+        count: u64,
+        limit: u64,
+    ) -> u64 {
+        let hour = txn.context.time.0 / HOUR_MILLIS;
+        if hour != rate.hour {
+            let previous_count = if hour == rate.hour + 1 { rate.count } else { 0 };
+            rate = v1::DeletionRateRecord {
+                hour,
+                previous_count,
+                ..v1::DeletionRateRecord::default()
+            };
+        }
+        let overlap_ms = HOUR_MILLIS - txn.context.time.0 % HOUR_MILLIS;
+        let carried_over = (rate.previous_count * overlap_ms).div_ceil(HOUR_MILLIS);
+        let remaining = limit.saturating_sub(rate.count + carried_over);
+        rate.count += count;
+        rate.suspended = count >= remaining;
+        txn.overlay.put(self.row(), encode_framed(&rate));
+        if rate.suspended {
+            txn.record(AuditEvent::new(
+                "suspend-deletions",
+                Some(ObjectScope::for_tenant(&self.tenant)),
+                format!(
+                    "{} reached the limit of {limit} per hour",
+                    self.description()
+                ),
+            ));
+        }
+        count.min(remaining)
+    }
+}
+
+/// Returns the suspended counters whose row keys begin with `prefix`.
+fn suspended_counters(view: &dyn View, prefix: Vec<u8>) -> Result<Vec<Counter>, Error> {
+    let mut counters = Vec::new();
+    for (row, value) in scan_prefix(view, prefix, usize::MAX)? {
+        if decode_framed::<v1::DeletionRateRecord>("deletion rate", &value)?.suspended {
+            counters.push(Counter::from_row(&row)?);
+        }
+    }
+    Ok(counters)
+}
+
+/// Returns the tenants in which some deletions are suspended.
 pub fn suspended_tenants(view: &dyn View) -> Result<Vec<Tenant>, Error> {
-    let mut tenants = Vec::from_iter(
-        suspended_scopes(view, Table::DeletionRate.key(&[]))?
-            .into_iter()
-            .map(|scope| scope.tenant),
-    );
+    let counters = suspended_counters(view, Table::DeletionRate.key(&[]))?;
+    let mut tenants = Vec::from_iter(counters.into_iter().map(|counter| counter.tenant));
     tenants.dedup();
     Ok(tenants)
 }
 
-/// Returns the deletion counter of a tenant or the overwrite counter of a bucket. Rejects the
-/// command if the scope or its tenant is suspended.
+/// Rejects the permanent removal of data in `scope` during a suspension. Every suspension in the
+/// tenant protects its buckets, but a suspension in buckets does not affect studies.
 pub(crate) fn check_not_suspended(
     view: &dyn View,
     scope: &ObjectScope,
-) -> Result<v1::DeletionRateRecord, CommandError> {
-    if scope.collection.is_some() {
-        check_not_suspended(view, &ObjectScope::for_tenant(&scope.tenant))?;
+) -> Result<(), CommandError> {
+    if scope.study().is_some() {
+        return Counter::new(&scope.tenant, Coverage::Studies)
+            .check(view)
+            .map(drop);
     }
-    let rate: v1::DeletionRateRecord =
-        read_message(view, &Table::DeletionRate.scope_key(scope))?.unwrap_or_default();
-    if rate.suspended {
-        Err(Rejection::DeletionsSuspended(scope.tenant.to_string()).into())
-    } else {
-        Ok(rate)
-    }
+    let counters = suspended_counters(view, Table::DeletionRate.tenant_key(&scope.tenant, &[]))?;
+    counters
+        .first()
+        .map_or(Ok(()), |counter| Err(counter.rejection()))
 }
 
-/// Counts deletions against the hourly limit, and suspends further deletions once it is reached. If
-/// the tenant requires two-person approval, approved deletions are not counted. They are still
-/// rejected during a suspension.
-///
-/// The count approximates a sliding window: the previous hour is weighted by the fraction of it
-/// that falls within the last 60 minutes.
+/// Counts the deletion of `count` versions of `key` against the hourly limits. If the tenant
+/// requires two-person approval, approved deletions are not counted. They are still rejected during
+/// a suspension.
 pub(crate) fn count_deletions(
     txn: &mut Txn<'_, '_>,
-    scope: &ObjectScope,
+    key: &ObjectKey,
     count: u64,
 ) -> Result<(), CommandError> {
-    let mut rate = check_not_suspended(txn.overlay, scope)?;
-    let hour = txn.context.time.0 / HOUR_MILLIS;
-    let settings = txn.policy.settings(scope.tenant.as_str());
+    let settings = txn.settings(key.tenant.as_str());
     let limit = settings.max_deletions_per_hour;
-    if limit == 0 || (txn.context.requested_by.is_some() && settings.require_approval) {
+    let is_approved = txn.context.requested_by.is_some() && settings.require_approval;
+    let is_counted = limit > 0 && !is_approved;
+    if key.object_name().is_none() {
+        let studies = Counter::new(&key.tenant, Coverage::Studies);
+        let rate = studies.check(txn.overlay)?;
+        if is_counted {
+            studies.add(txn, rate, count, limit);
+        }
         return Ok(());
     }
-    if hour != rate.hour {
-        let previous_count = if hour == rate.hour + 1 { rate.count } else { 0 };
-        rate = v1::DeletionRateRecord {
-            hour,
-            previous_count,
-            ..v1::DeletionRateRecord::default()
-        };
-    }
-    rate.count += count;
-    let overlap_ms = HOUR_MILLIS - txn.context.time.0 % HOUR_MILLIS;
-    let carried_over = (rate.previous_count * overlap_ms).div_ceil(HOUR_MILLIS);
-    rate.suspended = rate.count + carried_over >= limit;
-    txn.overlay
-        .put(Table::DeletionRate.scope_key(scope), encode_framed(&rate));
-    if rate.suspended {
-        txn.record(AuditEvent::new(
-            "suspend-deletions",
-            Some(scope.clone()),
-            format!("limit of {limit} deletions per hour reached"),
-        ));
+    let sender = Counter::new(&key.tenant, Coverage::Sender(txn.context.origin.sender()));
+    let all_senders = Counter::new(&key.tenant, Coverage::Buckets);
+    let sender_rate = sender.check(txn.overlay)?;
+    let total_rate = all_senders.check(txn.overlay)?;
+    if is_counted {
+        let within_limit = sender.add(txn, sender_rate, count, limit);
+        all_senders.add(txn, total_rate, within_limit, limit * ALL_SENDERS_FACTOR);
     }
     Ok(())
 }
 
 pub(crate) fn resume(txn: &mut Txn<'_, '_>, tenant: &Tenant) -> Result<(), Error> {
-    // Reset only the counters of suspended scopes. Otherwise, repeated resumes could keep a mass
-    // deletion below the limit.
-    for scope in suspended_scopes(
-        txn.overlay,
-        Table::DeletionRate.scope_key(&ObjectScope::for_tenant(tenant)),
-    )? {
-        txn.overlay.delete(Table::DeletionRate.scope_key(&scope));
-        txn.record(AuditEvent::new("resume-deletions", Some(scope), ""));
+    // Reset only the suspended counters. Otherwise, repeated resumes could keep a mass deletion
+    // below the limit.
+    for counter in suspended_counters(txn.overlay, Table::DeletionRate.tenant_key(tenant, &[]))? {
+        txn.overlay.delete(counter.row());
+        if matches!(counter.coverage, Coverage::Sender(_)) {
+            // The operator has accepted this sender's deletions, so they must not bring the other
+            // senders closer to a suspension.
+            txn.overlay
+                .delete(Counter::new(tenant, Coverage::Buckets).row());
+        }
+        txn.record(AuditEvent::new(
+            "resume-deletions",
+            Some(ObjectScope::for_tenant(tenant)),
+            counter.description(),
+        ));
     }
     Ok(())
 }

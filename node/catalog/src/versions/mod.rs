@@ -29,7 +29,7 @@ use staging::Staging;
 use crate::{
     context::CommandContext,
     derived::DerivedTables,
-    history, keys, object_lock,
+    history, keys, object_changes, object_lock,
     objects::{live::LiveRecord, shared::intern_attributes},
     overlay::Overlay,
     tiering,
@@ -131,6 +131,7 @@ impl Versions {
         let before = before.current.as_ref();
         let after = after.current.as_ref();
         self.derived.on_current_changed(before, after)?;
+        object_changes::record(txn, key, before, after)?;
         tiering::on_versions_changed(
             txn.overlay,
             &pacsvault_model::ids::ObjectScope::containing(key),
