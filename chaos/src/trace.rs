@@ -496,7 +496,7 @@ pub fn describe_request(kind: &str, request: &Request) -> String {
         Request::TransferLeader(TransferLeader { to }) => format!("to node {to}"),
         Request::Repair(task) => format!("{task:?}"),
         Request::DrainPlan(target) => format!("{target:?}"),
-        Request::OkToStop(node) => node.to_string(),
+        Request::OkToStop(stop) => stop.node.to_string(),
         Request::VerifyShards(VerifyShards { volume, shards }) => {
             let shards: Vec<String> = shards.iter().map(ToString::to_string).collect();
             format!("on volume {volume}: {}", shards.join(" "))

@@ -13,10 +13,11 @@ use pacsvault_model::{
     catalog::{Command, Outcome, command::DrainTarget},
     health::{
         FailureScenario,
-        report::{DrainPlan, Health, WhatIf},
+        report::{DrainPlan, Health, StopRequest, WhatIf},
     },
-    ids::{NodeId, NodeName, ProfileName, Uid, VolumeId},
+    ids::{NodeId, ProfileName, Uid, VolumeId},
     layout::{NodeState, Profile, VolumeState},
+    wire::v1,
 };
 use pacsvault_ports::peer::{
     Call, Class, ErrorCode, FindOutdated, GetHealth, PeerExt, RequestError, Target,
@@ -64,6 +65,15 @@ impl ClusterAdmin {
     /// Fails if a site, node or volume does not exist, or if no leader can be reached.
     pub async fn what_if(&self, loss: FailureScenario) -> Result<WhatIf, RequestError> {
         self.query_any_node(loss).await.map(|what_if| *what_if)
+    }
+
+    /// Returns the usable capacity of each profile and the disk space of each site.
+    ///
+    /// # Errors
+    /// Fails if no leader can be reached.
+    pub async fn capacity(&self) -> Result<v1::CapacityReport, RequestError> {
+        let request = Box::new(v1::GetCapacityRequest {});
+        self.query_any_node(request).await.map(|report| *report)
     }
 
     /// Checks whether a node or volume can be drained safely, and estimates the remaining work.
@@ -129,14 +139,22 @@ impl ClusterAdmin {
     /// Permanently removes a node from the cluster. This is a destructive operation.
     ///
     /// # Errors
-    /// Fails if one of the node's volumes still stores shards, or if a durability target could not
-    /// be met without the node.
+    /// Fails if one of the node's volumes still stores shards, or if the cluster would lose one of
+    /// the guarantees in [`DrainPlan::removal_risks`].
     pub async fn remove_node(&self, node: NodeId) -> Result<(), RequestError> {
         self.propose_change(Command::SetNodeState {
             node,
             state: NodeState::Removed,
         })
         .await
+    }
+
+    /// Like [`ClusterAdmin::remove_node`], but accepts the [`DrainPlan::removal_risks`].
+    ///
+    /// # Errors
+    /// Fails if the node still stores shards or is the last voter.
+    pub async fn force_remove_node(&self, node: NodeId) -> Result<(), RequestError> {
+        self.propose_change(Command::ForceRemoveNode { node }).await
     }
 
     /// Takes a volume out of service. This is a destructive operation.
@@ -226,17 +244,18 @@ impl ClusterAdmin {
             .map(|_| ())
     }
 
-    /// Waits up to `wait` until `node` can be stopped safely, and acquires the disruption lease for
+    /// Waits up to `wait` until a node can be stopped safely, and acquires the disruption lease for
     /// it.
     ///
     /// `on_wait` is called with each new reason for waiting. No other node is granted the lease
     /// until this node returns or the lease expires after 15 minutes.
     ///
     /// # Errors
-    /// Returns `PV-UNSAFE-TO-STOP` with the last reason if the time runs out.
+    /// Returns `PV-UNSAFE-TO-STOP` with the last reason if the time runs out, and `PV-WRITE-OUTAGE`
+    /// if even a healthy cluster would reject writes without the node.
     pub async fn ok_to_stop(
         &self,
-        node: &NodeName,
+        request: &StopRequest,
         wait: Duration,
         on_wait: impl FnMut(&str),
     ) -> Result<(), RequestError> {
@@ -244,7 +263,7 @@ impl ClusterAdmin {
         pacsvault_transport::wait_until_safe_to_stop(
             self.connection.peer.as_ref(),
             &members,
-            node,
+            request,
             wait,
             on_wait,
         )

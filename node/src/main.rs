@@ -83,6 +83,10 @@ struct Arguments {
     /// running.
     #[arg(long)]
     ok_to_stop: bool,
+    /// With --ok-to-stop, accept that writes are rejected while this node is down if even a healthy
+    /// cluster could not avoid that.
+    #[arg(long, requires = "ok_to_stop")]
+    allow_unavoidable_outage: bool,
     /// How long --ok-to-stop waits for permission, for example 30s or 5min.
     #[arg(long, value_name = "DURATION", default_value = "0s", value_parser = parse_duration, requires = "ok_to_stop")]
     timeout: Duration,
@@ -236,7 +240,11 @@ fn start(arguments: &Arguments, log_rate_limiter: log::LogRateLimiter) -> anyhow
         .thread_name("pacsvault")
         .build()?;
     if arguments.ok_to_stop {
-        return runtime.block_on(ok_to_stop::wait_for_permission(&config, arguments.timeout));
+        return runtime.block_on(ok_to_stop::wait_for_permission(
+            &config,
+            arguments.timeout,
+            arguments.allow_unavoidable_outage,
+        ));
     }
     if arguments.unsafe_recover {
         return runtime.block_on(recover_quorum::run(&config, &arguments.lost, arguments.yes));

@@ -2,21 +2,29 @@
 //! node. A Kubernetes preStop hook runs it as a separate process, which uses the node's
 //! certificate.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::Context;
-use pacsvault_ports::peer::Target;
-use pacsvault_transport::TonicPeer;
+use pacsvault_model::health::report::StopRequest;
+use pacsvault_ports::peer::{ErrorCode, Target};
+use pacsvault_transport::{TonicPeer, wait_until_safe_to_stop};
 
 use crate::{config::Config, credentials};
 
 /// Waits until the cluster grants this node permission to stop.
 ///
+/// With `allow_unavoidable_outage`, an interruption of writes is accepted if waiting cannot prevent
+/// it. A stop hook cannot cancel the stop, so failing would only stop the node without a lease.
+///
 /// # Errors
 ///
 /// Returns the reason if permission is not granted within `timeout`. The caller must then decide
 /// whether to stop the node without a disruption lease.
-pub async fn wait_for_permission(config: &Config, timeout: Duration) -> anyhow::Result<()> {
+pub async fn wait_for_permission(
+    config: &Config,
+    timeout: Duration,
+    allow_unavoidable_outage: bool,
+) -> anyhow::Result<()> {
     let peer = TonicPeer::with_source(config.source_address, credentials::load(config)?);
     // Try this node first, because it knows the leader. Fall back to the other nodes if it does not
     // respond.
@@ -36,18 +44,22 @@ pub async fn wait_for_permission(config: &Config, timeout: Duration) -> anyhow::
             "waiting until it is safe to stop this node"
         )
     };
-    let result = pacsvault_transport::wait_until_safe_to_stop(
-        &peer,
-        &members,
-        &config.name,
-        timeout,
-        log_wait,
-    )
-    .await;
+    let started_at = Instant::now();
+    let mut request = StopRequest::new(config.name.clone());
+    let mut result = wait_until_safe_to_stop(&peer, &members, &request, timeout, log_wait).await;
+    if allow_unavoidable_outage
+        && let Err(error) = &result
+        && error.code == ErrorCode::WriteOutage
+    {
+        tracing::warn!(code = %error.code, %error, "writes will be rejected while this node is down");
+        request.allow_write_outage = true;
+        let remaining = timeout.saturating_sub(started_at.elapsed());
+        result = wait_until_safe_to_stop(&peer, &members, &request, remaining, log_wait).await;
+    }
     result.with_context(|| {
         format!(
             "cannot confirm that it is safe to stop this node (waited {} s)",
-            timeout.as_secs()
+            started_at.elapsed().as_secs()
         )
     })
 }

@@ -21,7 +21,7 @@ const PACKAGE: &str = "pacsvault.v1";
 const PACKAGE_DIR: &str = "pacsvault/v1";
 
 /// The public files in the order of the page, each with the title of its section.
-const PUBLIC_FILES: [(&str, &str); 15] = [
+const PUBLIC_FILES: [(&str, &str); 16] = [
     ("archive.proto", "Archive types"),
     (COMMON_FILE, "Common types"),
     ("admin.proto", "Administration types"),
@@ -30,6 +30,7 @@ const PUBLIC_FILES: [(&str, &str); 15] = [
     ("identity.proto", "Patient identity types"),
     ("policy.proto", "Policy types"),
     ("share.proto", "Share link types"),
+    ("capacity.proto", "Capacity types"),
     ("report.proto", "Job report types"),
     ("tier.proto", "Cold tier types"),
     ("buckets.proto", "Bucket types"),

@@ -745,6 +745,7 @@ impl Disk for SimDisk {
             total_bytes.saturating_sub(used_bytes)
         };
         Ok(DiskSpace {
+            file_system: None,
             total_bytes,
             free_bytes,
         })

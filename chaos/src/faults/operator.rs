@@ -241,8 +241,8 @@ impl Operator {
     }
 
     async fn try_remove(&self, node: NodeId) -> bool {
-        let state = NodeState::Removed;
-        match self.propose(Command::SetNodeState { node, state }).await {
+        // The node may be the last of its site. Its machine always joins again as a replacement.
+        match self.propose(Command::ForceRemoveNode { node }).await {
             Some(Outcome::Rejected(rejection)) => {
                 self.cluster.sim.event("operator rejected", &[node.0], || {
                     format!("removal: {rejection}")

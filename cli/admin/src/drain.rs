@@ -8,6 +8,7 @@
 //! - A target is reported as empty only when the cluster's drain plan shows that it is empty.
 //! - A node is removed only if it is empty.
 //! - A node is declared lost only if it does not respond and all data is readable without it.
+//! - A removal that requires force is rejected before any volume is fenced.
 
 use std::time::Duration;
 
@@ -47,6 +48,13 @@ pub enum Error {
         /// The reasons from the drain plan.
         reasons: Vec<String>,
     },
+    /// The cluster would lose a guarantee, and the operation was not forced.
+    #[error("cannot {operation}: {}", .risks.join("; "))]
+    StillRequired {
+        /// The operation and its object, for example `remove node a1`.
+        operation: String,
+        risks: Vec<String>,
+    },
     /// The node to be declared lost is still running.
     #[error(
         "cannot declare node {node} lost: {}",
@@ -78,25 +86,36 @@ pub enum Error {
 #[derive(Debug)]
 pub struct Removal {
     node: NodeId,
+    force: bool,
 }
 
 impl Removal {
-    /// Checks that `node` is empty and that the cluster meets its durability targets without it.
+    /// Checks that `node` is empty and, unless `force` is true, that the cluster keeps its
+    /// guarantees without it.
     ///
     /// # Errors
     ///
-    /// Returns [`Error::NodeNotEmpty`] or [`Error::Unsafe`] if a check fails, and
+    /// Returns [`Error::NodeNotEmpty`] or [`Error::StillRequired`] if a check fails, and
     /// [`Error::Request`] if the drain plan is unavailable.
-    pub async fn plan(client: &Client, node: &Node) -> Result<Self, Error> {
+    pub async fn plan(client: &Client, node: &Node, force: bool) -> Result<Self, Error> {
         let plan = plan(client, DrainTarget::Node(node.id)).await?;
         check_empty(&plan, node)?;
-        check_safe(&plan, &format!("node {}", node.name))?;
-        Ok(Self { node: node.id })
+        if !force {
+            check_risks(format!("remove node {}", node.name), &plan.removal_risks)?;
+        }
+        Ok(Self {
+            node: node.id,
+            force,
+        })
     }
 
     /// Permanently removes the node.
     pub async fn apply(self, client: &Client) -> Result<(), Error> {
-        client.admin().remove_node(self.node).await?;
+        if self.force {
+            client.admin().force_remove_node(self.node).await?;
+        } else {
+            client.admin().remove_node(self.node).await?;
+        }
         Ok(())
     }
 }
@@ -115,9 +134,14 @@ impl Rebuild {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::NodeStillRunning`] or [`Error::WouldBeUnreadable`] if a check fails, and
-    /// [`Error::Request`] if the cluster cannot be queried.
-    pub async fn plan(client: &Client, layout: &Layout, node: &Node) -> Result<Self, Error> {
+    /// Returns [`Error::NodeStillRunning`], [`Error::WouldBeUnreadable`] or, unless `force` is
+    /// true, [`Error::StillRequired`]. Returns [`Error::Request`] if the cluster cannot be queried.
+    pub async fn plan(
+        client: &Client,
+        layout: &Layout,
+        node: &Node,
+        force: bool,
+    ) -> Result<Self, Error> {
         let responds = client
             .admin()
             .status()
@@ -134,6 +158,9 @@ impl Rebuild {
             retry::during_election(async || client.admin().what_if(loss.clone()).await).await?;
         check_rebuildable(&what_if, node)?;
         let plan = plan(client, DrainTarget::Node(node.id)).await?;
+        if !force {
+            check_risks(format!("remove node {}", node.name), &plan.removal_risks)?;
+        }
         let volumes = layout
             .volumes
             .values()
@@ -223,6 +250,38 @@ impl Monitor {
 /// Requests the drain plan for `target`, and retries during a leader election.
 pub async fn plan(client: &Client, target: DrainTarget) -> Result<DrainPlan, RequestError> {
     retry::during_election(async || client.admin().drain_plan(target).await).await
+}
+
+/// Rejects fencing a working volume on which stored data or a profile depends.
+///
+/// A volume that is already unavailable can always be fenced. The catalog does not make this check,
+/// because nodes use the same command to record that a disk has failed.
+pub async fn check_fence(client: &Client, volume: VolumeId) -> Result<(), Error> {
+    if !client.layout().await?.is_available(volume) {
+        return Ok(());
+    }
+    let plan = plan(client, DrainTarget::Volume(volume)).await?;
+    let mut risks = plan.removal_risks;
+    let loss = FailureScenario {
+        volumes: vec![volume],
+        ..FailureScenario::default()
+    };
+    let what_if =
+        retry::during_election(async || client.admin().what_if(loss.clone()).await).await?;
+    if !plan.empty && !what_if.all_readable {
+        risks.push("some data cannot be read from the other volumes".to_owned());
+    }
+    check_risks(format!("fence volume {volume}"), &risks)
+}
+
+fn check_risks(operation: String, risks: &[String]) -> Result<(), Error> {
+    if risks.is_empty() {
+        return Ok(());
+    }
+    Err(Error::StillRequired {
+        operation,
+        risks: risks.to_vec(),
+    })
 }
 
 /// Rejects a drain that would violate a durability target. `name` is the display name of the node

@@ -67,18 +67,21 @@ pub enum Membership {
     /// topology, and a profile that could not meet its durability target on it is rejected. The
     /// first profile becomes the default. Use `pacsvault cluster plan` to compare the choices.
     ///
+    /// With three or more storage nodes, the built-in profiles accept writes while any one node is
+    /// down. A profile that does not requires `--allow-write-outage`.
+    ///
     /// The certificate that runs this command receives the roles `operator` and `access-admin`.
     /// Everything else is denied until you allow it with `pacsvault access grant`.
     #[command(after_help = examples(&[
         (
             "Initialize a cluster for three sites with two nodes each",
-            "pacsvault cluster init --endpoints 10.1.0.5:7400",
+            "pacsvault cluster init --sites 2,2,2 --endpoints 10.1.0.5:7400",
         ),
         ("Initialize a cluster for two sites and a witness", "pacsvault cluster init --sites 3,3 --witness"),
         ("Use a custom profile", "pacsvault cluster init --sites 3,3,3 --profile-spec 'archive=6+3:1 site'"),
         (
             "Initialize from a script that may run more than once",
-            "pacsvault cluster init --if-not-exists \\\n  --endpoints 10.1.0.5:7400,10.2.0.5:7400,10.3.0.5:7400",
+            "pacsvault cluster init --sites 2,2,2 --if-not-exists \\\n  --endpoints 10.1.0.5:7400,10.2.0.5:7400,10.3.0.5:7400",
         ),
     ]))]
     Init {
@@ -87,7 +90,7 @@ pub enum Membership {
             long,
             value_name = "COUNTS",
             value_delimiter = ',',
-            default_value = "2,2,2",
+            required = true,
             value_parser = clap::value_parser!(u8).range(1..=32)
         )]
         sites: Vec<u8>,
@@ -97,6 +100,9 @@ pub enum Membership {
         /// Profile to create instead of the built-in ones, as NAME=K+M:TARGET. Can be repeated
         #[arg(long = "profile-spec", value_name = "SPEC")]
         profiles: Vec<ProfileArg>,
+        /// Accept a profile that rejects writes while one node is down
+        #[arg(long)]
+        allow_write_outage: bool,
         /// Address of the node to initialize [default: the first endpoint]
         #[arg(long, value_name = "HOST:PORT")]
         first_node: Option<String>,

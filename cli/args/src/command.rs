@@ -228,6 +228,13 @@ pub enum Protection {
 
 #[derive(Debug, Subcommand)]
 pub enum Operations {
+    /// Show the usable space and the estimated days until it is full
+    ///
+    /// For each profile, the command shows how much more data can be stored at the durability
+    /// target, and which site runs out of space first. The profiles share the same disks, so their
+    /// values do not add up. The estimate of the remaining days needs three days of history.
+    #[command(after_help = examples(&[("Show the capacity", "pacsvault capacity")]))]
+    Capacity,
     /// Initialize a cluster, add nodes and plan for failures
     #[command(subcommand)]
     Cluster(Cluster),

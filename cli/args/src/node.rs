@@ -42,6 +42,9 @@ pub enum Node {
     /// A node that still stores shards cannot be removed (PV-NODE-NOT-EMPTY). Drain it first or, if
     /// it has been destroyed, use `--lost`. Removal cannot be undone, and the node's ID is never
     /// reused.
+    ///
+    /// Without `--force`, the removal is rejected (PV-TARGET-UNACHIEVABLE) if the node is the last
+    /// one in its site, if a profile needs it, or if a majority of the voters would be in one site.
     #[command(after_help = examples(&[
         ("Decommission a working node", "pacsvault node drain east-1 --yes --wait\npacsvault node remove east-1 --yes"),
         (
@@ -52,12 +55,14 @@ pub enum Node {
     Remove(Remove),
     /// Check whether a node can be stopped safely
     ///
-    /// A node can be stopped if all data remains readable and a quorum of voters remains, taking
-    /// into account the nodes that are already down. The cluster gives this permission to one node
-    /// at a time, and denies it to other nodes until that node is back.
+    /// A node can be stopped if all data remains readable, a quorum of voters remains, and writes
+    /// continue with every profile in use. The check takes into account the nodes, volumes and
+    /// links that are already unavailable. The cluster gives this permission to one node at a time,
+    /// and denies it to other nodes until that node is back.
     ///
-    /// If stopping is unsafe, the exit code is 1 (PV-UNSAFE-TO-STOP) and the message gives the
-    /// reason. The check is advisory: it does not prevent you from stopping the node.
+    /// If stopping is unsafe, the exit code is 1 and the message gives the reason. The error is
+    /// PV-UNSAFE-TO-STOP if waiting can help, and PV-WRITE-OUTAGE otherwise. The check is advisory:
+    /// it does not prevent you from stopping the node.
     #[command(after_help = examples(&[
         (
             "Restart a node as soon as that is safe",
@@ -70,6 +75,9 @@ pub enum Node {
         /// Keep checking for up to this long, from 100ms to 24h [default: check once]
         #[arg(long, value_name = "DURATION", value_parser = parse_bounded_duration)]
         timeout: Option<Duration>,
+        /// Accept that writes are rejected while the node is down. The other checks still apply
+        #[arg(long)]
+        allow_write_outage: bool,
     },
 }
 
@@ -110,6 +118,9 @@ pub enum Volume {
         /// Confirm the operation
         #[arg(long, required = true)]
         yes: bool,
+        /// Fence a working volume even if stored data or a profile depends on it
+        #[arg(long)]
+        force: bool,
     },
     /// Return a fenced volume to service
     ///
@@ -162,4 +173,7 @@ pub struct Remove {
     /// With `--lost`, wait until the shards are rebuilt and then remove the node
     #[arg(long, requires_all = ["lost", "yes"])]
     pub wait: bool,
+    /// Remove the node even if the cluster loses a site or cannot meet a durability target
+    #[arg(long)]
+    pub force: bool,
 }

@@ -27,6 +27,9 @@ pub enum Profile {
         /// Use this profile for writes that do not specify one
         #[arg(long)]
         default: bool,
+        /// Accept a profile that rejects writes while one node is down
+        #[arg(long)]
+        allow_write_outage: bool,
     },
 }
 

@@ -11,6 +11,7 @@ mod auth;
 mod backup;
 mod bench;
 mod bucket;
+mod capacity;
 mod cluster;
 mod completion;
 mod conflict;
@@ -96,6 +97,7 @@ async fn run_protection(context: &Context, command: Protection) -> Result<(), Fa
 
 async fn run_operations(context: &Context, command: Operations) -> Result<(), Failure> {
     match command {
+        Operations::Capacity => capacity::run(context).await,
         Operations::Cluster(command) => cluster::run(context, command).await,
         Operations::Node(command) => node::run(context, command).await,
         Operations::Volume(command) => volume::run(context, command).await,

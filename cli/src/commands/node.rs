@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use pacsvault_cli_args::{Node, Target, Undrain};
 use pacsvault_client::Client;
+use pacsvault_model::health::report::StopRequest;
 use serde_json::{Value, json};
 
 use super::shared::drain;
@@ -29,12 +30,17 @@ pub async fn run(context: &Context, command: Node) -> Result<(), Failure> {
             .await
         }
         Node::Remove(args) => drain::remove(context, args).await,
-        Node::OkToStop { node, timeout } => {
+        Node::OkToStop {
+            node,
+            timeout,
+            allow_write_outage,
+        } => {
             ok_to_stop(
                 context,
                 &context.connect()?,
                 &node,
                 timeout.unwrap_or_default(),
+                allow_write_outage,
             )
             .await
         }
@@ -47,17 +53,23 @@ async fn ok_to_stop(
     client: &Client,
     node: &str,
     timeout: Duration,
+    allow_write_outage: bool,
 ) -> Result<(), Failure> {
     let layout = client.layout().await?;
     let name = &resolve::cluster::node(&layout, node)?.name;
+    let request = StopRequest {
+        node: name.clone(),
+        allow_write_outage,
+    };
     client
         .admin()
-        .ok_to_stop(name, timeout, |reason| {
+        .ok_to_stop(&request, timeout, |reason| {
             eprint_line(format!("not yet safe to stop: {reason}"))
         })
         .await?;
     context.out.print(&StopPermission {
         node: name.as_str(),
+        allow_write_outage,
     });
     Ok(())
 }
@@ -65,6 +77,7 @@ async fn ok_to_stop(
 /// The confirmation that a node can be stopped safely.
 struct StopPermission<'a> {
     node: &'a str,
+    allow_write_outage: bool,
 }
 
 impl Report for StopPermission<'_> {
@@ -73,8 +86,13 @@ impl Report for StopPermission<'_> {
     }
 
     fn text(&self) -> String {
+        let caveat = if self.allow_write_outage {
+            ", but writes may be rejected while it is down"
+        } else {
+            ""
+        };
         format!(
-            "It is safe to stop {}. Do not stop another node until it is back.",
+            "It is safe to stop {}{caveat}. Do not stop another node until it is back.",
             self.node
         )
     }

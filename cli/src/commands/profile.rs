@@ -4,11 +4,12 @@
 use pacsvault_cli_args::Profile;
 use pacsvault_model::{
     ids::{ProfileName, Uid},
-    layout::{Layout, Profile as StorageProfile},
+    layout::{Layout, Profile as StorageProfile, Topology, plan::check_achievable},
 };
 use pacsvault_view::json;
 use serde_json::{Value, json};
 
+use super::shared::write_outage;
 use crate::{
     context::Context,
     failure::Failure,
@@ -37,7 +38,16 @@ pub async fn run(context: &Context, command: Profile) -> Result<(), Failure> {
             ]);
             Ok(())
         }
-        Profile::Set { profile, default } => {
+        Profile::Set {
+            profile,
+            default,
+            allow_write_outage,
+        } => {
+            let topology = Topology::after_drain(&*client.layout().await?);
+            // The catalog rejects an unachievable profile with a more specific error.
+            if !allow_write_outage && check_achievable(&profile.0, &topology).is_ok() {
+                write_outage::check_profile(&profile.0, &topology)?;
+            }
             client.admin().set_profile(profile.0, default).await?;
             report_done(context.out, "Saved the profile. It applies to new writes.")
         }

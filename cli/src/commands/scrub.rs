@@ -329,6 +329,7 @@ mod tests {
             shards: 10,
             used_bytes: 0,
             free_bytes: 0,
+            limits: Default::default(),
             capacity_bytes: 0,
             scrub,
         };

@@ -32,13 +32,25 @@ pub async fn run(context: &Context, command: Volume) -> Result<(), Failure> {
             )
             .await
         }
-        Volume::Fence { volume, yes: _ } => fence(context, &context.connect()?, volume).await,
+        Volume::Fence {
+            volume,
+            yes: _,
+            force,
+        } => fence(context, &context.connect()?, volume, force).await,
         Volume::Unfence { volume } => unfence(context, &context.connect()?, volume).await,
     }
 }
 
 /// Takes a volume out of service.
-async fn fence(context: &Context, client: &Client, volume: VolumeId) -> Result<(), Failure> {
+async fn fence(
+    context: &Context,
+    client: &Client,
+    volume: VolumeId,
+    force: bool,
+) -> Result<(), Failure> {
+    if !force {
+        pacsvault_admin::drain::check_fence(client, volume).await?;
+    }
     client.admin().fence_volume(volume).await?;
     let text = "Fenced the volume. Its shards are being moved to other volumes. Repair may still \
                 read from the disk, so keep it attached until `pacsvault repair status` shows \

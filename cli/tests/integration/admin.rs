@@ -187,6 +187,7 @@ impl MockNode {
             shards: 10,
             used_bytes: 1,
             free_bytes: 2,
+            limits: Default::default(),
             capacity_bytes: 1 << 30,
             scrub: ScrubStatus {
                 verified: 10 * scrub_count,
@@ -231,6 +232,7 @@ impl MockNode {
             duration_s: Some(remaining),
             rate_bytes_per_s: 1 << 20,
             empty: remaining == 0,
+            removal_risks: Vec::new(),
         }
     }
 

@@ -39,7 +39,7 @@ use axum::{
 use hyper::server::conn::http1;
 use hyper_util::{rt::TokioIo, service::TowerToHyperService};
 use pacsvault_client::Client;
-use pacsvault_model::ids::NodeName;
+use pacsvault_model::{health::report::StopRequest, ids::NodeName};
 use pacsvault_ports::peer::{ErrorCode, RequestError};
 use pacsvault_security::{http_auth::read_token_digest, tls::provider};
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject};
@@ -305,19 +305,25 @@ fn node_to_check(request: &AdmissionRequest) -> Option<NodeName> {
 /// Requests the disruption lease for `node`. If the request fails for a reason other than an unsafe
 /// stop, it is retried for the duration of a leader election.
 async fn request_disruption_lease(client: &Client, node: &NodeName) -> Result<(), RequestError> {
+    let request = StopRequest::new(node.clone());
     match client
         .admin()
-        .ok_to_stop(node, Duration::ZERO, |_| {})
+        .ok_to_stop(&request, Duration::ZERO, |_| {})
         .await
     {
-        Err(error) if error.code != ErrorCode::UnsafeToStop => {
+        Err(error) if !is_unsafe_stop(&error) => {
             client
                 .admin()
-                .ok_to_stop(node, ELECTION_RETRY_TIMEOUT, |_| {})
+                .ok_to_stop(&request, ELECTION_RETRY_TIMEOUT, |_| {})
                 .await
         }
         result => result,
     }
+}
+
+/// Returns whether the cluster evaluated the request and denied it.
+fn is_unsafe_stop(error: &RequestError) -> bool {
+    matches!(error.code, ErrorCode::UnsafeToStop | ErrorCode::WriteOutage)
 }
 
 /// Builds the `AdmissionReview` response. `error` is the reason why the lease was not granted.
@@ -325,7 +331,7 @@ fn admission_response(uid: &str, error: Option<&RequestError>) -> Value {
     let response = match error {
         None => json!({"uid": uid, "allowed": true}),
         Some(error) => {
-            let message = if error.code == ErrorCode::UnsafeToStop {
+            let message = if is_unsafe_stop(error) {
                 error.message.clone()
             } else {
                 format!(

@@ -169,7 +169,8 @@ pub fn rule(command: &Command) -> CommandRule<'_> {
         Command::SetNodeState {
             state: NodeState::Removed,
             ..
-        } => (OPERATORS, One(Permission::CONTROL, Cluster)),
+        }
+        | Command::ForceRemoveNode { .. } => (OPERATORS, One(Permission::CONTROL, Cluster)),
         Command::SetVolumeState {
             state: VolumeState::Fenced,
             ..
@@ -182,6 +183,7 @@ pub fn rule(command: &Command) -> CommandRule<'_> {
         }
         Command::Activate { .. }
         | Command::Quarantine { .. }
+        | Command::RecordUsage { .. }
         | Command::GrantLease { .. }
         | Command::EndLease(_) => (LEADER_ONLY, One(Permission::OPERATE, Cluster)),
         // `Replace` frees the old shards of a version, and the receiving node cannot verify that

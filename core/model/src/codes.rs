@@ -136,6 +136,7 @@ error_codes! {
     NodeNotEmpty = "PV-NODE-NOT-EMPTY",
     NodeStillRunning = "PV-NODE-STILL-RUNNING",
     UnsafeToStop = "PV-UNSAFE-TO-STOP",
+    WriteOutage = "PV-WRITE-OUTAGE",
     WouldBeUnreadable = "PV-WOULD-BE-UNREADABLE",
     Unhealthy = "PV-UNHEALTHY",
     ActiveWarnings = "PV-ACTIVE-WARNINGS",

@@ -58,6 +58,8 @@ pub struct DiskSpace {
     pub total_bytes: u64,
     /// The space that is available to an unprivileged process.
     pub free_bytes: u64,
+    /// Identifies the file system among those of this host, if it is known.
+    pub file_system: Option<u64>,
 }
 
 /// A data directory. File names must not contain `/`. All methods block.

@@ -9,7 +9,7 @@
 
 use std::time::Duration;
 
-use pacsvault_model::{health::report::StopDecision, ids::NodeName};
+use pacsvault_model::health::report::{StopDecision, StopRequest};
 use pacsvault_ports::peer::{Class, ErrorCode, Peer, PeerExt, RequestError, Target};
 use tokio::time::{Instant, sleep};
 
@@ -21,7 +21,7 @@ const NO_RESPONSE_TIMEOUT: Duration = Duration::from_secs(300);
 /// transfer leadership first.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// Waits for up to `wait` until it is safe to stop `node`. Each poll queries `members` in order
+/// Waits for up to `wait` until it is safe to stop a node. Each poll queries `members` in order
 /// until one responds. `on_wait` is called whenever the reason for waiting changes.
 ///
 /// # Errors
@@ -32,15 +32,16 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(8);
 pub async fn wait_until_safe_to_stop(
     peer: &dyn Peer,
     members: &[Target],
-    node: &NodeName,
+    request: &StopRequest,
     wait: Duration,
     mut on_wait: impl FnMut(&str),
 ) -> Result<(), RequestError> {
+    let node = &request.node;
     let deadline = Instant::now() + wait;
     let mut last_response_at = Instant::now();
     let mut last_message = String::new();
     loop {
-        let error = match query_members(peer, members, node).await {
+        let error = match query_members(peer, members, request).await {
             Ok(StopDecision::Granted) => return Ok(()),
             Ok(StopDecision::Deferred(reason)) => {
                 last_response_at = Instant::now();
@@ -68,7 +69,7 @@ pub async fn wait_until_safe_to_stop(
 async fn query_members(
     peer: &dyn Peer,
     members: &[Target],
-    node: &NodeName,
+    request: &StopRequest,
 ) -> Result<StopDecision, RequestError> {
     let mut last_error = RequestError::new(
         Class::Retry,
@@ -76,12 +77,12 @@ async fn query_members(
         "cannot check whether it is safe to stop: no other cluster member is known",
     );
     for member in members {
-        last_error = match peer.invoke(member, node.clone(), REQUEST_TIMEOUT).await {
+        last_error = match peer.invoke(member, request.clone(), REQUEST_TIMEOUT).await {
             Ok(response) => return Ok(response),
             Err(error) if error.class == Class::Reject => return Err(error),
             Err(error) => error,
         };
-        if last_error.code == ErrorCode::NotMember && member.name.as_ref() == Some(node) {
+        if last_error.code == ErrorCode::NotMember && member.name.as_ref() == Some(&request.node) {
             // The node itself reports that it is not a member, so the cluster does not depend on it
             // yet.
             return Ok(StopDecision::Granted);

@@ -156,6 +156,9 @@ fn success_events(view: &dyn View, command: &Command) -> Result<Vec<AuditEvent<'
             "set-node-state",
             format!("{node} {}", node_state_name(*state)),
         ),
+        Command::ForceRemoveNode { node } => {
+            cluster_event("set-node-state", format!("{node} removed (forced)"))
+        }
         Command::AddVolume { node, volume, .. } => {
             cluster_event("add-volume", format!("{volume} on node {node}"))
         }
@@ -209,6 +212,7 @@ fn success_events(view: &dyn View, command: &Command) -> Result<Vec<AuditEvent<'
         },
         Command::InitCluster { .. }
         | Command::CompareDigest { .. }
+        | Command::RecordUsage { .. }
         | Command::EndLease(_)
         | Command::RegisterGateway { .. }
         | Command::ForgetGateway(_)

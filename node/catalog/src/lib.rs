@@ -77,6 +77,7 @@ mod tables;
 pub mod tiering;
 pub mod trash;
 mod txn;
+pub mod usage_history;
 mod validation;
 mod versions;
 mod write_quota;

@@ -23,7 +23,7 @@ use pacsvault_model::{
         staged::{CommitDecision, StagedCommits},
     },
     ids::{Digest, LogIndex, Term, WallMillis},
-    layout::Layout,
+    layout::{Layout, NodeState},
     policy::Policy,
     wire::{Entry, copy_bytes, decode_framed, encode_framed, parse_fixed, v1},
 };
@@ -33,7 +33,7 @@ use crate::{
     approval,
     audit::AuditLog,
     backup, buckets,
-    cluster::Cluster,
+    cluster::{Cluster, removal::RemovalRisks},
     command_audit, commit,
     context::{CommandContext, CommandError},
     deletion,
@@ -42,6 +42,7 @@ use crate::{
     overlay::Overlay,
     reencode, repair, restore, retention, search_terms, shares, state, tiering,
     txn::Txn,
+    usage_history,
     versions::Versions,
 };
 
@@ -296,8 +297,24 @@ impl Machine {
                 default_profile,
             } => cluster.init(overlay, *id, profiles, default_profile),
             Command::JoinNode(join) => cluster.join_node(overlay, join),
-            Command::SetNodeState { node, state } => {
-                cluster.set_node_state(overlay, context, versions, *node, *state)
+            Command::SetNodeState { node, state } => cluster.set_node_state(
+                overlay,
+                context,
+                versions,
+                *node,
+                *state,
+                RemovalRisks::Reject,
+            ),
+            Command::ForceRemoveNode { node } => cluster.set_node_state(
+                overlay,
+                context,
+                versions,
+                *node,
+                NodeState::Removed,
+                RemovalRisks::Accept,
+            ),
+            Command::RecordUsage { stored_bytes } => {
+                usage_history::record(&mut txn?, *stored_bytes)
             }
             Command::AddVolume {
                 node,

@@ -95,6 +95,8 @@ pub(crate) enum Table {
     LastObjectChange = 44,
     /// Node ID, digest of a public key that the node has used → empty.
     NodeKey = 80,
+    /// Single row → `UsageHistoryRecord`.
+    UsageHistory = 85,
     /// Gateway name → `GatewayRegistration`.
     Gateway = 81,
     /// Single row → `KeyRetirementRecord`.

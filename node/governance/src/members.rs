@@ -63,7 +63,7 @@ pub async fn serve(
         (Standing::Member, _) => {}
         (Standing::Unknown, _) => Box::pin(admit_unknown(node, &sender, key, &request)).await?,
         // The cluster does not depend on a removed node, so its shutdown must not be delayed.
-        (Standing::Revoked, Request::OkToStop(name)) if *name == sender => {
+        (Standing::Revoked, Request::OkToStop(stop)) if stop.node == sender => {
             return Ok(Reply::OkToStop(StopDecision::Granted));
         }
         (Standing::Revoked, Request::Raft(_)) if is_departing_voter(node, &sender, key)? => {}

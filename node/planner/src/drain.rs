@@ -3,10 +3,9 @@
 //! A drain is **safe** if three conditions hold:
 //!
 //! 1. Every durability target that can be met with the drained volumes can also be met without
-//!    them. Like the catalog's own validation of a drain, this check does not count volumes that
-//!    are already draining. Unlike that validation, it is repeated as if the fenced volumes had
-//!    been replaced. Otherwise, a drain that starts during an outage could remove volumes that the
-//!    target needs after the replacement.
+//!    them. This check does not count volumes that are already draining. It is repeated as if the
+//!    fenced volumes had been replaced. Otherwise, a drain that starts during an outage could remove
+//!    volumes that the target needs after the replacement.
 //! 2. Every stripe on the drained volumes that meets its durability target can meet it elsewhere.
 //! 3. There is free space for the shards that move.
 //!
@@ -30,6 +29,7 @@ use pacsvault_model::{
     layout::{
         DurabilityTarget, Layout, NodeState, VolumeState,
         plan::{Topology, check_achievable},
+        removal::{node_risks, volume_risks},
         survival::{PlacedShard, survives},
     },
     text::size_text,
@@ -122,6 +122,19 @@ pub fn drain_plan(
         duration_s: transfer_time_s(moves.shard_bytes, rate_bytes_per_s),
         rate_bytes_per_s,
         empty: moves.stripes == 0,
+        removal_risks: removal_risks(target, layout, groups),
+    }
+}
+
+fn removal_risks(target: DrainTarget, layout: &Layout, groups: &[StripeGroup]) -> Vec<String> {
+    let profiles = layout.profiles_in_use(groups);
+    match target {
+        DrainTarget::Node(id) => layout
+            .nodes
+            .get(&id)
+            .map(|node| node_risks(layout, &profiles, node))
+            .unwrap_or_default(),
+        DrainTarget::Volume(id) => volume_risks(layout, &profiles, |volume| volume.id == id),
     }
 }
 

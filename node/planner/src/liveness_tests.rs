@@ -22,6 +22,7 @@ fn heartbeat(node: u64, volumes: &[(u64, VolumeState)]) -> Heartbeat {
         shards: 0,
         used_bytes: 10,
         free_bytes: 20,
+        limits: Default::default(),
         scrub: ScrubStatus::default(),
     };
     Heartbeat {

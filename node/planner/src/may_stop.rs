@@ -1,5 +1,5 @@
 //! Decides whether a node can be stopped, by evaluating the cluster without that node and without
-//! the nodes that are already unavailable.
+//! the nodes that are already unavailable. [`crate::write_outage`] checks the effect on new writes.
 //!
 //! # Invariants
 //!
@@ -124,7 +124,7 @@ pub fn may_stop(
 }
 
 /// Returns a copy of `layout` in which all members and volumes are up.
-fn with_all_up(layout: &Layout) -> Layout {
+pub(crate) fn with_all_up(layout: &Layout) -> Layout {
     let mut healthy = layout.clone();
     let members = healthy
         .nodes

@@ -15,6 +15,7 @@ use pacsvault_ports::{
 };
 
 use crate::{
+    capacity::CapacityMonitor,
     failure_detector::FailureDetector,
     forecast::Forecaster,
     health::HealthReporter,
@@ -60,6 +61,7 @@ pub struct Healer {
     leases: Arc<LeaseManager>,
     health: HealthReporter,
     forecaster: Forecaster,
+    capacity: CapacityMonitor,
 }
 
 impl Healer {
@@ -145,6 +147,12 @@ impl Healer {
             leases.clone(),
             rewrites.clone(),
         );
+        let capacity = CapacityMonitor::new(
+            env.clone(),
+            peer.clone(),
+            replica.clone(),
+            leadership.clone(),
+        );
         let forecaster = Forecaster::new(env, peer, replica, leadership);
         Arc::new(Self {
             worker,
@@ -156,6 +164,7 @@ impl Healer {
             leases,
             health,
             forecaster,
+            capacity,
         })
     }
 
@@ -167,6 +176,7 @@ impl Healer {
             self.rewrites.run(),
             self.commit_resolver.run(),
             self.scheduler.clone().run(),
+            self.capacity.run(),
         );
     }
 
@@ -188,6 +198,11 @@ impl Healer {
     /// Returns the component that reports cluster health.
     pub fn health(&self) -> &HealthReporter {
         &self.health
+    }
+
+    /// Returns the component that reports the usable space.
+    pub fn capacity(&self) -> &CapacityMonitor {
+        &self.capacity
     }
 
     /// Returns the component that serves what-if analyses and drain plans.

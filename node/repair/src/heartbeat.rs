@@ -104,6 +104,7 @@ impl HeartbeatSender {
                 shards: status.shards,
                 used_bytes: status.used_bytes,
                 free_bytes: status.free_bytes,
+                limits: status.limits,
                 scrub: status.scrub,
             });
         Heartbeat {

@@ -7,14 +7,16 @@
 //! - The lock on the state is never held across an await.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
 use pacsvault_consensus::Replica;
 use pacsvault_model::{
     catalog::{Command, Outcome},
-    ids::Term,
+    health::report::ServedVolume,
+    ids::{Term, VolumeId},
+    layout::Layout,
     limits::COMMANDS_PER_ENTRY_MAX,
 };
 use pacsvault_planner::{config::HealingConfig, liveness::Liveness};
@@ -34,6 +36,22 @@ pub(crate) struct LeaderState {
     pub last_survey: Option<Arc<CatalogSurvey>>,
     /// The reasons for which the current planning pass has delayed work.
     pub delay_reasons: BTreeSet<String>,
+}
+
+impl LeaderState {
+    /// Returns the latest report on each volume from the node that owns it.
+    pub(crate) fn volume_reports(&self, layout: &Layout) -> BTreeMap<VolumeId, ServedVolume> {
+        let heartbeats = self.liveness.last_heartbeats();
+        let reports = layout.volumes.values().filter_map(|volume| {
+            let (_, heartbeat) = heartbeats.get(&volume.node)?;
+            let report = heartbeat
+                .volumes
+                .iter()
+                .find(|report| report.volume == volume.id)?;
+            Some((volume.id, report.clone()))
+        });
+        reports.collect()
+    }
 }
 
 /// Creates and discards the [`LeaderState`] as this node gains and loses leadership.

@@ -13,19 +13,20 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use pacsvault_catalog::lease;
+use pacsvault_catalog::{lease, repair};
 use pacsvault_consensus::Replica;
 use pacsvault_model::{
     catalog::{Command, Lease, Outcome},
-    health::report::StopDecision,
-    ids::{NodeId, NodeName, WallMillis},
-    layout::{Layout, Node, NodeState},
+    health::report::{StopDecision, StopRequest},
+    ids::{NodeId, SiteName, WallMillis},
+    layout::{Layout, Node, NodeState, VolumeState},
     limits::LEASE_MILLIS,
 };
 use pacsvault_planner::{
     config::HealingConfig,
     may_stop::may_stop,
     survey::{StripePlan, plan_stripe},
+    write_outage::{Impairments, WriteOutage, write_outage},
 };
 use pacsvault_ports::{
     env::{SharedEnv, blocking},
@@ -33,11 +34,14 @@ use pacsvault_ports::{
 };
 
 use crate::{
-    catalog_reader::{catalog_read_failed, shutting_down},
+    catalog_reader::{CatalogReader, catalog_read_failed, shutting_down},
     forward::{FORWARD_DEADLINE, not_leader, remote_leader},
     leadership::Leadership,
     pass::{CatalogSurvey, INCOMPLETE_MAX, read_stripes},
 };
+
+/// The ordered pairs of sites whose link cannot carry writes.
+pub type BadLinks = BTreeSet<(SiteName, SiteName)>;
 
 /// The availability of the members according to the leader's heartbeats, for a request to stop one
 /// node.
@@ -79,17 +83,25 @@ impl LeaseManager {
         }
     }
 
-    /// Decides whether the node `name` may be stopped now, and grants it the lease if necessary.
-    /// Forwards the request to the leader.
+    /// Decides whether a node may be stopped now, and grants it the lease if necessary. Forwards
+    /// the request to the leader.
+    ///
+    /// `bad_links` yields the ordered pairs of sites whose link cannot carry writes. It is awaited
+    /// only if this node makes the decision.
     ///
     /// # Errors
     ///
-    /// Fails if there is no leader or the leader does not respond.
-    pub async fn may_stop(&self, name: NodeName) -> Result<StopDecision, RequestError> {
+    /// Fails if there is no leader or the leader does not respond. Fails with `PV-WRITE-OUTAGE` if
+    /// even a healthy cluster would reject writes without the node, unless the request allows that.
+    pub async fn may_stop(
+        &self,
+        request: StopRequest,
+        bad_links: impl Future<Output = BadLinks>,
+    ) -> Result<StopDecision, RequestError> {
         let Some(target) = remote_leader(self.replica.as_ref())? else {
-            return self.may_stop_local(name).await;
+            return self.may_stop_local(request, bad_links.await).await;
         };
-        self.peer.invoke(&target, name, FORWARD_DEADLINE).await
+        self.peer.invoke(&target, request, FORWARD_DEADLINE).await
     }
 
     /// Like [`LeaseManager::may_stop`], but does not forward the request.
@@ -97,7 +109,11 @@ impl LeaseManager {
     /// # Errors
     ///
     /// Fails if this node is not the leader or cannot confirm its leadership with a quorum.
-    pub async fn may_stop_local(&self, name: NodeName) -> Result<StopDecision, RequestError> {
+    pub async fn may_stop_local(
+        &self,
+        request: StopRequest,
+        bad_links: BadLinks,
+    ) -> Result<StopDecision, RequestError> {
         self.replica.wait(Freshness::Linearizable).await?;
         let defer = |reason: String| Ok(StopDecision::Deferred(reason));
         let layout = self.replica.layout().ok_or_else(shutting_down)?;
@@ -108,7 +124,7 @@ impl LeaseManager {
                 .filter(|node| node.state != NodeState::Removed)
         };
         // The cluster does not depend on a node that is not a member.
-        let Some(node) = members().find(|node| node.name == name) else {
+        let Some(node) = members().find(|node| node.name == request.node) else {
             return Ok(StopDecision::Granted);
         };
         let availability = self.availability(&layout, node.id)?;
@@ -136,10 +152,40 @@ impl LeaseManager {
         });
         if !already_has_lease
             && let Err(reason) = self
-                .check_safe_to_stop(layout.clone(), node.id, availability.unavailable)
+                .check_safe_to_stop(layout.clone(), node.id, availability.unavailable.clone())
                 .await?
         {
             return defer(reason);
+        }
+        if !already_has_lease && !request.allow_write_outage {
+            let outage = self.predict_write_outage(
+                layout.clone(),
+                node.id,
+                availability.unavailable,
+                bad_links,
+            );
+            let next_step = format!(
+                "to accept the outage, run `pacsvault node ok-to-stop {} --allow-write-outage`",
+                node.name
+            );
+            match outage.await? {
+                None => {}
+                Some(WriteOutage::Avoidable(reason)) => {
+                    return defer(format!("{reason}; {next_step}"));
+                }
+                Some(WriteOutage::Unavoidable(reason)) => {
+                    let message = format!(
+                        "it is not safe to stop node {}: {reason}; add a node or change the \
+                         profile; {next_step}",
+                        node.name
+                    );
+                    return Err(RequestError::new(
+                        Class::Reject,
+                        ErrorCode::WriteOutage,
+                        message,
+                    ));
+                }
+            }
         }
         let grant = Command::GrantLease {
             node: node.id,
@@ -274,6 +320,39 @@ impl LeaseManager {
             .await
             .ok_or_else(shutting_down)?
             .map_err(|error| catalog_read_failed(&error))
+    }
+
+    /// Returns the interruption of writes that stopping `node` would cause, if any.
+    async fn predict_write_outage(
+        &self,
+        layout: Arc<Layout>,
+        node: NodeId,
+        unavailable: BTreeSet<NodeId>,
+        bad_links: BadLinks,
+    ) -> Result<Option<WriteOutage>, RequestError> {
+        let reports = self
+            .leadership
+            .with_state(|leader| leader.volume_reports(&layout));
+        let mut reports = reports.ok_or_else(not_leader)?;
+        reports.retain(|_, report| report.state != VolumeState::Up);
+        let impairments = Impairments {
+            nodes: unavailable,
+            volumes: reports.into_keys().collect(),
+            links: bad_links,
+        };
+        let voters = self.replica.status().voters;
+        CatalogReader::new(self.env.clone(), self.replica.clone())
+            .read(move |view| {
+                let profiles = layout.profiles_in_use(&repair::groups(view)?);
+                Ok(write_outage(
+                    node,
+                    &layout,
+                    &voters,
+                    &profiles,
+                    &impairments,
+                ))
+            })
+            .await
     }
 
     /// Describes to an operator why another node still has the lease.

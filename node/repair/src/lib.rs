@@ -10,6 +10,7 @@
 //! - `rewrite` re-encodes studies and moves them between the hot and the cold tier.
 //! - `pending_commits` resolves staged commits that their coordinators have abandoned.
 //! - [`lease`] decides whether a node may be stopped.
+//! - [`capacity`] reports the usable space and records its history.
 //! - [`health`] and [`forecast`] serve health reports, what-if analyses and drain plans.
 //!
 //! Separately, [`maintenance`] scrubs, reconciles and compacts the node's own volumes, and reports
@@ -30,6 +31,7 @@
 //! - When client latency rises, repair slows down, but not below a minimum rate. The minimum is
 //!   higher for stripes that one more failure could destroy.
 
+pub mod capacity;
 mod catalog_reader;
 pub mod failure_detector;
 pub mod forecast;

@@ -174,16 +174,26 @@ impl Dispatcher {
                 };
                 Ok(Reply::DrainPlan(Box::new(plan)))
             }
-            Request::OkToStop(name) => {
+            Request::GetCapacity(_) => {
+                let healer = node.repair.require_healer()?;
+                let report = if is_forwarded {
+                    healer.capacity().report_local().await?
+                } else {
+                    healer.capacity().report().await?
+                };
+                Ok(Reply::GetCapacity(Box::new(report)))
+            }
+            Request::OkToStop(stop) => {
                 let healer = node.repair.require_healer()?;
                 // A node that requests permission to stop itself authenticates with its node
                 // certificate. It is the original caller, so its request does not count as
                 // forwarded.
-                let is_forwarded = is_forwarded && caller != Principal::Node(name.clone());
+                let is_forwarded = is_forwarded && caller != Principal::Node(stop.node.clone());
+                let bad_links = std::future::ready(Default::default());
                 let response = if is_forwarded {
-                    healer.leases().may_stop_local(name).await?
+                    Box::pin(healer.leases().may_stop_local(stop, bad_links.await)).await?
                 } else {
-                    healer.leases().may_stop(name).await?
+                    Box::pin(healer.leases().may_stop(stop, bad_links)).await?
                 };
                 Ok(Reply::OkToStop(response))
             }

@@ -473,6 +473,18 @@ pub const SECTIONS: &[Section] = &[
                  the reporting node is no longer the leader.",
             ),
             gauge(
+                "pacsvault_capacity_usable_bytes",
+                &["profile"],
+                "Content that the profile can still store at its durability target. NaN on a \
+                 former leader.",
+            ),
+            gauge(
+                "pacsvault_capacity_until_full_seconds",
+                &["profile"],
+                "Estimated time until the profile has no usable space. NaN if the growth is \
+                 unknown or zero, and on a former leader.",
+            ),
+            gauge(
                 "pacsvault_repair_pending_stripes",
                 &["cause"],
                 "Stripes that are ready to be repaired or moved, by cause: repair, redistribute \

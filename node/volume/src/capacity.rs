@@ -3,7 +3,13 @@
 //! As a volume fills up, client writes stop first, then repair writes, and then compaction.
 //! Deletions are never rejected because of a reserve, since they need little space and free a lot.
 
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{
+    Mutex, PoisonError,
+    atomic::{AtomicU64, Ordering},
+};
+
+use pacsvault_model::health::SpaceLimits;
+use pacsvault_ports::disk::DiskSpace;
 
 use crate::{
     format::{SECTOR_BYTES, align},
@@ -37,6 +43,8 @@ pub(crate) struct Capacity {
     /// The free space at the time when a client write was last rejected because of the client
     /// reserve.
     rejected_at_bytes: AtomicU64,
+    /// The latest measurement of the file system.
+    disk_space: Mutex<Option<DiskSpace>>,
 }
 
 impl Capacity {
@@ -49,6 +57,7 @@ impl Capacity {
             segment_bytes: choose_segment_bytes(options, capacity_bytes),
             free_bytes: AtomicU64::new(0),
             rejected_at_bytes: AtomicU64::new(0),
+            disk_space: Mutex::new(None),
         }
     }
 
@@ -68,6 +77,26 @@ impl Capacity {
 
     pub(crate) fn set_free_bytes(&self, free_bytes: u64) {
         self.free_bytes.store(free_bytes, Ordering::Relaxed);
+    }
+
+    pub(crate) fn record_disk_space(&self, space: DiskSpace) {
+        *self
+            .disk_space
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner) = Some(space);
+    }
+
+    /// Returns the limits on the use of the free space by client writes.
+    pub(crate) fn limits(&self) -> SpaceLimits {
+        let space = *self
+            .disk_space
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        SpaceLimits {
+            reserve_bytes: self.reserve_bytes(Purpose::Client),
+            file_system: space.and_then(|space| space.file_system),
+            file_system_free_bytes: space.map_or(0, |space| space.free_bytes),
+        }
     }
 
     /// Records that a client write was rejected while `free_bytes` were free.

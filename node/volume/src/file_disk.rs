@@ -242,6 +242,8 @@ impl Disk for FileDisk {
         Ok(DiskSpace {
             total_bytes: bytes(stat.f_blocks),
             free_bytes: bytes(stat.f_bavail),
+            // Some file systems have no ID and report 0.
+            file_system: (stat.f_fsid != 0).then_some(stat.f_fsid),
         })
     }
 

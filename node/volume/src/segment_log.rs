@@ -264,6 +264,7 @@ impl SegmentLog {
             + spare_bytes
             + growth_bytes / self.capacity.segment_bytes() * self.capacity.segment_bytes();
         self.capacity.set_free_bytes(free_bytes);
+        self.capacity.record_disk_space(space);
         Ok(free_bytes)
     }
 

@@ -221,6 +221,7 @@ impl Store {
             shards: table.shard_count(),
             used_bytes: table.live_bytes(),
             free_bytes,
+            limits: self.capacity.limits(),
             capacity_bytes: self.capacity.total_bytes(),
             scrub: ScrubStatus::default(),
         }

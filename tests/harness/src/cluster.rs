@@ -526,7 +526,8 @@ impl Cluster {
     /// [`Self::wait_until_ready`] does.
     pub fn initialize(&self) -> anyhow::Result<()> {
         let first = &self.nodes[0].address;
-        let init = ["cluster", "init", "--development-policy"];
+        // Every test cluster uses the profiles of the standard topology, regardless of its size.
+        let init = ["cluster", "init", "--sites=2,2,2", "--development-policy"];
         self.wait_until(
             Duration::from_secs(60),
             "the first node to initialize the cluster",

@@ -946,7 +946,7 @@ fn errors_explain_their_cause() -> anyhow::Result<()> {
     let first = processes.nodes[0].address.as_str();
     let (_, stderr) = fixture.expect_failure(
         processes.client(),
-        &["--endpoints", first, "cluster", "init"],
+        &["--endpoints", first, "cluster", "init", "--sites=2,2,2"],
     )?;
     ensure_contains(
         &stderr,
@@ -958,7 +958,7 @@ fn errors_explain_their_cause() -> anyhow::Result<()> {
     )?;
     let (_, stderr) = fixture.expect_failure(
         processes.admin(),
-        &["--endpoints", first, "cluster", "init"],
+        &["--endpoints", first, "cluster", "init", "--sites=2,2,2"],
     )?;
     ensure_contains(
         &stderr,

@@ -4,7 +4,7 @@
 use std::{fs, process::Command, time::Duration};
 
 use anyhow::ensure;
-use pacsvault_model::health::report::StopDecision;
+use pacsvault_model::health::report::{StopDecision, StopRequest};
 use pacsvault_ports::peer::{Reply, Request};
 use pacsvault_testkit::{Operator, TestCluster, WAIT_TIMEOUT, scenario::FAST_HEALING_CONFIG};
 
@@ -65,7 +65,12 @@ fn request_stop(
     let output = command
         .arg("--config")
         .arg(&cluster.node(name).config_path)
-        .args(["--ok-to-stop", "--timeout", timeout])
+        .args([
+            "--ok-to-stop",
+            "--allow-unavoidable-outage",
+            "--timeout",
+            timeout,
+        ])
         .output()?;
     Ok((
         output.status.success(),
@@ -99,7 +104,7 @@ fn disruption_lease_lets_one_node_stop_at_a_time() -> anyhow::Result<()> {
             |cluster: &TestCluster, via: &str, node: &str| -> anyhow::Result<StopDecision> {
                 match cluster.call_node(
                     via,
-                    Request::OkToStop(node.parse()?),
+                    Request::OkToStop(StopRequest::new(node.parse()?)),
                     Duration::from_secs(10),
                 )? {
                     Reply::OkToStop(decision) => Ok(decision),

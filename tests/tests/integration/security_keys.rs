@@ -14,7 +14,6 @@ use pacsvault_model::{
         query::OutdatedItem,
     },
     ids::{ObjectKey, ShardIndex, StripeIndex, VolumeId, WriteId},
-    layout::NodeState,
     origin::{Origin, Principal, RequestId},
     shard::{Label, ShardHeader, ShardId, build_headers},
     wire::Proposal,
@@ -331,7 +330,7 @@ fn fencing_every_volume_leaves_objects_readable() -> anyhow::Result<()> {
         gateway(cluster, &put_arguments("kept"))?;
         let layout = cluster.layout()?;
         for volume in layout.volumes.keys() {
-            admin(cluster, &format!("volume fence {volume} --yes"))?;
+            admin(cluster, &format!("volume fence {volume} --yes --force"))?;
         }
         let operator = Attacker::new(cluster, "operator-admin")?;
         // Repair may have emptied the first volume before the others were fenced, so the
@@ -339,10 +338,7 @@ fn fencing_every_volume_leaves_objects_readable() -> anyhow::Result<()> {
         let placement = &commit_record(cluster, "main", "kept")?.stripes[0].placement;
         for volume in placement {
             let node = layout.volumes[volume].node;
-            let removal = Command::SetNodeState {
-                node,
-                state: NodeState::Removed,
-            };
+            let removal = Command::ForceRemoveNode { node };
             let origin = Origin::new(Principal::Operator("admin".to_owned()), RequestId::new(0));
             let (_, leader) = cluster.leader()?;
             let outcomes = operator.call(&leader, Proposal::new(origin, [removal]))?;

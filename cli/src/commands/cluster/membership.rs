@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 
 use super::plan;
 use crate::{
-    commands::shared::keyring,
+    commands::shared::{keyring, write_outage},
     context::Context,
     failure::Failure,
     output::{Report, eprint_line, report_done},
@@ -35,6 +35,7 @@ pub async fn run(context: &Context, command: Membership) -> Result<(), Failure> 
             sites,
             witness,
             profiles,
+            allow_write_outage,
             first_node: node,
             development_policy,
             if_not_exists,
@@ -45,6 +46,7 @@ pub async fn run(context: &Context, command: Membership) -> Result<(), Failure> 
                 &sites,
                 witness,
                 profiles.into_iter().map(|profile| profile.0).collect(),
+                allow_write_outage,
             )?;
             let already_initialized =
                 "The cluster is already initialized. Run `pacsvault status` to see its state.";
@@ -111,6 +113,7 @@ fn validate_profiles(
     sites: &[u8],
     witness: bool,
     requested: Vec<Profile>,
+    allow_write_outage: bool,
 ) -> Result<Vec<Profile>, Failure> {
     let topology = plan::build_topology(sites, witness)?;
     let profiles = if requested.is_empty() {
@@ -129,6 +132,9 @@ fn validate_profiles(
             Failure::new(ErrorCode::TargetUnachievable, error.to_string())
                 .with_hint("use `pacsvault cluster plan` to compare profiles and topologies")
         })?;
+        if !allow_write_outage {
+            write_outage::check_profile(profile, &topology)?;
+        }
     }
     Ok(profiles)
 }

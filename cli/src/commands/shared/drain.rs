@@ -164,7 +164,7 @@ pub async fn remove(context: &Context, args: Remove) -> Result<(), Failure> {
     if args.lost && !declare_lost(context, &client, &layout, node, &args).await? {
         return Ok(());
     }
-    let removal = Removal::plan(&client, node).await?;
+    let removal = Removal::plan(&client, node, args.force).await?;
     if !args.yes {
         let text = format!(
             "permanently removing node {} requires confirmation",
@@ -187,7 +187,7 @@ async fn declare_lost(
     node: &Node,
     args: &Remove,
 ) -> Result<bool, Failure> {
-    let rebuild = Rebuild::plan(client, layout, node).await?;
+    let rebuild = Rebuild::plan(client, layout, node, args.force).await?;
     let plan = &rebuild.plan;
     let bytes = size_text(plan.moves.shard_bytes);
     let count = stripe_count_text(plan.moves.stripes);
@@ -201,8 +201,9 @@ async fn declare_lost(
     }
     rebuild.start(client).await?;
     let next_step = format!(
-        "when the rebuild has finished, run `pacsvault node remove {} --yes`",
-        node.name
+        "when the rebuild has finished, run `pacsvault node remove {} --yes{}`",
+        node.name,
+        if args.force { " --force" } else { "" }
     );
     // With `--wait`, the operator needs `next_step` only if the wait is interrupted or fails.
     let printed_step = if args.wait {
@@ -237,6 +238,11 @@ impl From<Error> for Failure {
                 "add a node or a volume first; `pacsvault cluster plan` shows what each topology \
                  can tolerate",
             ),
+            Error::StillRequired { .. } => Self::new(ErrorCode::TargetUnachievable, message)
+                .with_hint(
+                    "add a replacement to the same site first, or add --force to accept these \
+                 consequences; see docs/runbooks/site-redundancy.md",
+                ),
             Error::NodeStillRunning { node, .. } => Self::new(ErrorCode::NodeStillRunning, message)
                 .with_hint(format!(
                     "drain it with `pacsvault node drain {node} --yes --wait`, or shut it down \
@@ -409,7 +415,7 @@ impl Report for NodeRemoved<'_> {
     fn text(&self) -> String {
         format!(
             "Removed node {}. Stop its process, and sanitize its disks before you reuse or discard \
-             them. Run `pacsvault status` to check the redundancy of the remaining nodes.",
+             them. Run `pacsvault health` to check the redundancy of the remaining nodes.",
             self.node.name
         )
     }
@@ -474,6 +480,7 @@ mod tests {
             duration_s: Some(5),
             rate_bytes_per_s: 1 << 20,
             empty,
+            removal_risks: Vec::new(),
         }
     }
 

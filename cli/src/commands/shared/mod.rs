@@ -9,3 +9,4 @@ pub mod patient;
 pub mod retention_status;
 pub mod version;
 pub mod view;
+pub mod write_outage;

@@ -58,6 +58,10 @@ pub enum Command {
     JoinNode(JoinNode),
     /// Changes the state of a node, which determines whether its shards are available.
     SetNodeState { node: NodeId, state: NodeState },
+    /// Removes an empty node despite the risks that [`crate::layout::removal`] finds.
+    ForceRemoveNode { node: NodeId },
+    /// Adds the size of all stripes, including parity, to the history of daily usage.
+    RecordUsage { stored_bytes: u64 },
     /// Adds a formatted volume to a node.
     AddVolume {
         node: NodeId,
@@ -188,6 +192,8 @@ impl Command {
             | Self::Delete { .. }
             | Self::CompareDigest { .. }
             | Self::SetNodeState { .. }
+            | Self::ForceRemoveNode { .. }
+            | Self::RecordUsage { .. }
             | Self::SetVolumeState { .. }
             | Self::Relocate(_)
             | Self::ReportCorruption { .. }

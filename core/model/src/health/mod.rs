@@ -214,5 +214,25 @@ pub struct VolumeSpace {
     pub free_bytes: u64,
 }
 
+/// The limits on the use of a volume's free space.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct SpaceLimits {
+    /// The space that client writes must leave free.
+    pub reserve_bytes: u64,
+    /// Identifies the volume's file system among those of its node, if it is known.
+    pub file_system: Option<u64>,
+    /// The free space of the file system, for which all of its volumes compete.
+    pub file_system_free_bytes: u64,
+}
+
+/// The size of the stored data at one time.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct UsageSample {
+    /// The catalog time of the sample.
+    pub time: crate::ids::WallMillis,
+    /// The size of all stripes, including parity.
+    pub stored_bytes: u64,
+}
+
 /// The failure scenarios that a stripe or write tolerates.
 pub type ToleratedFailures = Vec<Failures>;

@@ -56,6 +56,24 @@ pub struct Health {
     pub lease: Option<Lease>,
 }
 
+/// A request for permission to stop a node for maintenance.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct StopRequest {
+    pub node: crate::ids::NodeName,
+    /// Whether the caller accepts that writes are rejected while the node is down.
+    pub allow_write_outage: bool,
+}
+
+impl StopRequest {
+    /// Creates a request that is granted only if writes continue.
+    pub fn new(node: crate::ids::NodeName) -> Self {
+        Self {
+            node,
+            allow_write_outage: false,
+        }
+    }
+}
+
 /// The response to a request to stop a node for maintenance.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum StopDecision {
@@ -124,6 +142,7 @@ pub struct ServedVolume {
     pub used_bytes: u64,
     /// The free disk space in bytes.
     pub free_bytes: u64,
+    pub limits: super::SpaceLimits,
     pub scrub: ScrubStatus,
 }
 
@@ -216,4 +235,6 @@ pub struct DrainPlan {
     pub rate_bytes_per_s: u64,
     /// Whether the drain is complete, so that the node or volume can be removed.
     pub empty: bool,
+    /// The guarantees that the cluster would lose if the target were removed permanently.
+    pub removal_risks: Vec<String>,
 }

@@ -4,6 +4,7 @@
 //! - [`placement`] chooses the volumes for the shards of a stripe.
 //! - [`survival`] determines which failures a set of persisted shards survives.
 //! - [`plan`] determines what a profile can guarantee on a topology before any data is written.
+//! - [`removal`] determines which guarantees are lost with a node or volume.
 //!
 //! # Invariants
 //!
@@ -14,6 +15,7 @@
 pub mod placement;
 pub mod plan;
 pub mod profile;
+pub mod removal;
 mod spread;
 pub mod survival;
 #[doc(hidden)]
@@ -132,6 +134,15 @@ impl Layout {
         self.nodes
             .get(&node)
             .map_or_else(|| node.to_string(), |record| record.name.to_string())
+    }
+
+    /// Returns the default profile and the profiles of `groups`.
+    pub fn profiles_in_use(&self, groups: &[crate::health::StripeGroup]) -> Vec<&Profile> {
+        let is_in_use = |profile: &&Profile| {
+            profile.name == self.default_profile
+                || groups.iter().any(|group| group.profile == profile.name)
+        };
+        self.profiles.values().filter(is_in_use).collect()
     }
 
     /// Returns the node that owns `volume`, if both are known.

@@ -284,6 +284,11 @@ impl Placer {
         !self.meets_target
     }
 
+    /// Returns the copysets. [`Self::place`] chooses each of them with the same probability.
+    pub fn copysets(&self) -> &[Vec<VolumeId>] {
+        &self.copysets
+    }
+
     /// Returns one volume for each shard of a stripe, in shard order.
     pub fn place(&self, write_id: WriteId, stripe: StripeIndex) -> Vec<VolumeId> {
         let (choice_hash, order_hash) = stripe_hashes(write_id, stripe);

@@ -8,6 +8,8 @@
 //! - A profile is achievable if and only if the `spread` module finds a distribution of shards that
 //!   meets its durability target while all nodes of the topology are available.
 //! - Each built-in profile is achievable on the topology for which it was selected.
+//! - With three or more storage nodes, each built-in profile accepts writes while any one node is
+//!   down.
 //! - A guarantee is never lowered implicitly. A topology that is too small for any redundancy has
 //!   no built-in profile.
 
@@ -167,6 +169,18 @@ pub fn check_achievable(profile: &Profile, topology: &Topology) -> Result<(), Un
     achievable_spread(profile, &topology.nodes_per_site()).map(|_| ())
 }
 
+/// Returns whether a profile can meet its minimum durability while all nodes are available.
+pub fn accepts_writes(profile: &Profile, topology: &Topology) -> bool {
+    spread_over(profile, &topology.nodes_per_site()).is_some_and(|spread| spread.meets_minimum)
+}
+
+/// Returns whether a profile can meet its minimum durability while any one node is down.
+pub fn tolerates_node_outage(profile: &Profile, topology: &Topology) -> bool {
+    let one_node = Failures { sites: 0, nodes: 1 };
+    let writes = writes_during_outage(profile, &topology.nodes_per_site(), one_node);
+    !matches!(writes, WriteAvailability::Rejected(_))
+}
+
 fn achievable_spread(profile: &Profile, nodes: &[usize]) -> Result<Spread, UnachievableTarget> {
     let spread = spread_over(profile, nodes);
     if let Some(spread) = spread.filter(|spread| spread.meets_target) {
@@ -277,18 +291,22 @@ fn suggest_remedies(profile: &Profile, nodes: &[usize]) -> Vec<String> {
 pub fn defaults_for(topology: &Topology) -> Vec<Profile> {
     let nodes = topology.nodes_per_site();
     let smallest_site = nodes.iter().copied().min().unwrap_or(0);
+    let largest_site = nodes.iter().copied().max().unwrap_or(0);
+    let nodes_after_site_loss = nodes.iter().sum::<usize>() - largest_site;
     let failures = |sites, nodes| Failures { sites, nodes };
     // Selects the data shards, parity shards and durability target from the number of sites and the
     // number of nodes in the smallest site.
     let standard = match (nodes.len(), smallest_site) {
         (0, _) | (1, ..=1) => return Vec::new(),
         (1, 2) => (1, 1, failures(0, 1)),
-        (1, 3) => (2, 1, failures(0, 1)),
+        (1, 3) => (2, 2, failures(0, 1)),
         (1, 4..=5) => (2, 2, failures(0, 2)),
         (1, _) => (4, 2, failures(0, 2)),
         (2, 1) => (1, 1, failures(1, 0)),
         (2, 2) => (2, 2, failures(1, 0)),
         (2, _) => (3, 3, failures(1, 0)),
+        // A 2+1 stripe needs three nodes to survive a failure, while a 2+2 stripe needs only two.
+        (3, 1) if nodes_after_site_loss < 3 => (2, 2, failures(1, 0)),
         (3, 1) => (2, 1, failures(1, 0)),
         (_, ..=2) => (4, 2, failures(1, 0)),
         _ => (5, 4, failures(1, 1)),

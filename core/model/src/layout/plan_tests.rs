@@ -31,9 +31,27 @@ fn default_profile_depends_on_topology() {
     );
     assert_eq!(default_profile_text(&[3, 3, 0]), "3+3 any one site");
     assert_eq!(default_profile_text(&[4]), "2+2 any 2 nodes");
-    assert_eq!(default_profile_text(&[1, 1, 1]), "2+1 any one site");
+    assert_eq!(default_profile_text(&[1, 1, 1]), "2+2 any one site");
     assert_eq!(default_profile_text(&[1]), "none");
     assert_eq!(default_profile_text(&[]), "none");
+}
+
+/// OPS-8: a rolling upgrade must not interrupt writes.
+#[test]
+fn built_in_profiles_tolerate_a_node_outage_from_three_nodes() {
+    for number in 0..7 * 4 * 4 * 2 {
+        let sites = [number % 7, number / 7 % 4, number / 28 % 4, number / 112];
+        let topology = topology(&sites);
+        for profile in defaults_for(&topology) {
+            assert_eq!(profile.minimum_durability.to_string(), "any one node");
+            assert_eq!(
+                tolerates_node_outage(&profile, &topology),
+                sites.iter().sum::<usize>() >= 3,
+                "{} on {sites:?}",
+                profile.code
+            );
+        }
+    }
 }
 
 #[test]

@@ -111,6 +111,8 @@ impl From<&Command> for v1::Command {
                 target: Some((*target).into()),
                 draining: *draining,
             }),
+            Command::ForceRemoveNode { node } => Kind::ForceRemoveNode(node.0),
+            Command::RecordUsage { stored_bytes } => Kind::RecordUsage(*stored_bytes),
             Command::UnfenceVolume { volume } => Kind::UnfenceVolume(copy_bytes(&volume.0)),
             Command::GrantLease {
                 node,
@@ -221,6 +223,8 @@ impl TryFrom<v1::Command> for Command {
                 target: parse("set_drain.target", set.target)?,
                 draining: set.draining,
             },
+            Kind::ForceRemoveNode(node) => Self::ForceRemoveNode { node: NodeId(node) },
+            Kind::RecordUsage(stored_bytes) => Self::RecordUsage { stored_bytes },
             Kind::UnfenceVolume(volume) => Self::UnfenceVolume {
                 volume: VolumeId(parse_fixed("unfence_volume", &volume)?),
             },

@@ -12,8 +12,8 @@ use super::{
 };
 use crate::{
     health::{
-        Cause, FailureScenario, QuarantinedStripe, RedundancyMargin, StripeTotals, Task,
-        TotalsByMargin,
+        Cause, FailureScenario, QuarantinedStripe, RedundancyMargin, SpaceLimits, StripeTotals,
+        Task, TotalsByMargin,
         report::{
             DrainPlan, Health, Heartbeat, RepairOutcome, ScrubStatus, ServedVolume, StopDecision,
             VolumeHealth, WhatIf, WriteImpact,
@@ -448,6 +448,7 @@ impl From<&DrainPlan> for v1::DrainPlanResponse {
             duration_s: plan.duration_s,
             rate_bytes_per_s: plan.rate_bytes_per_s,
             empty: plan.empty,
+            removal_risks: plan.removal_risks.clone(),
         }
     }
 }
@@ -469,7 +470,28 @@ impl TryFrom<v1::DrainPlanResponse> for DrainPlan {
             duration_s: message.duration_s,
             rate_bytes_per_s: message.rate_bytes_per_s,
             empty: message.empty,
+            removal_risks: message.removal_risks,
         })
+    }
+}
+
+impl From<SpaceLimits> for v1::SpaceLimits {
+    fn from(limits: SpaceLimits) -> Self {
+        Self {
+            reserve_bytes: limits.reserve_bytes,
+            file_system: limits.file_system,
+            file_system_free_bytes: limits.file_system_free_bytes,
+        }
+    }
+}
+
+impl From<v1::SpaceLimits> for SpaceLimits {
+    fn from(limits: v1::SpaceLimits) -> Self {
+        Self {
+            reserve_bytes: limits.reserve_bytes,
+            file_system: limits.file_system,
+            file_system_free_bytes: limits.file_system_free_bytes,
+        }
     }
 }
 
@@ -481,6 +503,7 @@ impl From<&Heartbeat> for v1::HeartbeatRequest {
             shards: volume.shards,
             used_bytes: volume.used_bytes,
             free_bytes: volume.free_bytes,
+            limits: Some(volume.limits.into()),
             scrub: Some((&volume.scrub).into()),
         };
         Self {
@@ -504,6 +527,7 @@ impl TryFrom<v1::HeartbeatRequest> for Heartbeat {
                 shards: volume.shards,
                 used_bytes: volume.used_bytes,
                 free_bytes: volume.free_bytes,
+                limits: volume.limits.unwrap_or_default().into(),
                 scrub: parse_scrub_status(volume.scrub).map_err(|error| error.within("volumes"))?,
             })
         });

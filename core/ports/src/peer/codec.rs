@@ -13,8 +13,8 @@ use std::{marker::PhantomData, mem, sync::Arc};
 use bytes::{Buf, Bytes};
 use pacsvault_model::{
     catalog::{Outcome, command::DrainTarget},
-    health::FailureScenario,
-    ids::{LogIndex, NodeName, VolumeId},
+    health::{FailureScenario, report::StopRequest},
+    ids::{LogIndex, VolumeId},
     layout::Layout,
     origin::Principal,
     wire::{
@@ -242,15 +242,20 @@ impl Codec<DrainTarget> for v1::DrainPlanRequest {
     }
 }
 
-impl Codec<NodeName> for v1::OkToStopRequest {
-    fn encode<E: Encoded>(node: &NodeName) -> E {
+impl Codec<StopRequest> for v1::OkToStopRequest {
+    fn encode<E: Encoded>(request: &StopRequest) -> E {
         encode_message(&Self {
-            node: node.to_string(),
+            node: request.node.to_string(),
+            allow_write_outage: request.allow_write_outage,
         })
     }
 
-    fn decode(bytes: impl Buf) -> Parsed<NodeName> {
-        parse_text("node", &decode_message::<Self>(bytes)?.node)
+    fn decode(bytes: impl Buf) -> Parsed<StopRequest> {
+        let message = decode_message::<Self>(bytes)?;
+        Ok(StopRequest {
+            node: parse_text("node", &message.node)?,
+            allow_write_outage: message.allow_write_outage,
+        })
     }
 }
 

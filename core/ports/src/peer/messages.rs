@@ -5,7 +5,7 @@ use bytes::Bytes;
 use pacsvault_model::{
     catalog::{CommittedVersion, command::Attribute},
     codes::ErrorCode,
-    health::report::ScrubStatus,
+    health::{SpaceLimits, report::ScrubStatus},
     ids::{
         ClusterId, Digest, Incarnation, LogIndex, NodeId, NodeName, ObjectKey, SiteName, Tenant,
         Term, Uid, VersionNumber, VolumeId, WallMillis,
@@ -212,6 +212,7 @@ pub struct VolumeStatus {
     pub used_bytes: u64,
     /// The free space on the volume's disk.
     pub free_bytes: u64,
+    pub limits: SpaceLimits,
     /// The maximum space that the volume can use.
     pub capacity_bytes: u64,
     /// How recently the shards were verified. The shard store leaves this empty, and the node fills

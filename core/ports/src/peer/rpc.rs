@@ -22,7 +22,7 @@ use pacsvault_model::{
     },
     health::{
         FailureScenario, Task,
-        report::{DrainPlan, Health, Heartbeat, RepairOutcome, StopDecision, WhatIf},
+        report::{DrainPlan, Health, Heartbeat, RepairOutcome, StopDecision, StopRequest, WhatIf},
     },
     ids::{LogIndex, NodeName, VolumeId, WallMillis},
     layout::Layout,
@@ -219,10 +219,17 @@ declare_rpcs! {
             roles: RoleRule::VIEW_STATUS, permission: Permission::STATUS, check: AnyTenant,
             effect: ReadOnly, policy: Local, actor: UnlessFromNode, lane: Control,
         }
+        /// Returns the usable capacity of each profile. The request is forwarded to the leader.
+        GetCapacity = "/pacsvault.v1.Admin/GetCapacity" {
+            request: Box<v1::GetCapacityRequest> as Generated,
+            reply: Box<v1::CapacityReport> as Generated,
+            roles: RoleRule::VIEW_STATUS, permission: Permission::STATUS, check: AnyTenant,
+            effect: ReadOnly, policy: Local, actor: UnlessFromNode, lane: Control,
+        }
         /// Checks whether a node can be stopped safely, and if so acquires the disruption lease.
         /// The request is forwarded to the leader.
         OkToStop = "/pacsvault.v1.Admin/OkToStop" {
-            request: NodeName as v1::OkToStopRequest,
+            request: StopRequest as v1::OkToStopRequest,
             reply: StopDecision as Converted<v1::OkToStopResponse>,
             roles: RoleRule::ADMINISTER, permission: Permission::OPERATE, check: Cluster,
             effect: Mutating, policy: Local, actor: UnlessFromNode, lane: Control,

@@ -433,6 +433,7 @@ impl From<&VolumeStatus> for v1::VolumeStatus {
             shards: volume.shards,
             used_bytes: volume.used_bytes,
             free_bytes: volume.free_bytes,
+            limits: Some(volume.limits.into()),
             capacity_bytes: volume.capacity_bytes,
             scrub: Some((&volume.scrub).into()),
         }
@@ -449,6 +450,7 @@ impl TryFrom<v1::VolumeStatus> for VolumeStatus {
             shards: message.shards,
             used_bytes: message.used_bytes,
             free_bytes: message.free_bytes,
+            limits: message.limits.unwrap_or_default().into(),
             capacity_bytes: message.capacity_bytes,
             scrub: parse_scrub_status(message.scrub)?,
         })

@@ -8,7 +8,7 @@ use pacsvault_model::{
     catalog::{Command, command::DrainTarget},
     health::{
         Cause, FailureScenario, RedundancyMargin, Task,
-        report::{Heartbeat, RepairOutcome, ServedVolume, StopDecision},
+        report::{Heartbeat, RepairOutcome, ServedVolume, StopDecision, StopRequest},
     },
     ids::{Digest, Incarnation, NodeId, ShardIndex, StripeIndex, VolumeId, WallMillis, WriteId},
     layout::VolumeState,
@@ -75,6 +75,7 @@ fn heartbeat_request() -> Request {
         shards: 5,
         used_bytes: 6,
         free_bytes: 7,
+        limits: Default::default(),
         scrub: scrub_status(),
     };
     Request::Heartbeat(Box::new(Heartbeat {
@@ -131,7 +132,10 @@ async fn repair_and_admin_messages_round_trip() {
         Request::WhatIf(failure_scenario()),
         Request::DrainPlan(DrainTarget::Node(NodeId(5))),
         Request::DrainPlan(volume),
-        Request::OkToStop("b1".parse().expect("a name")),
+        Request::OkToStop(StopRequest {
+            node: "b1".parse().expect("a name"),
+            allow_write_outage: true,
+        }),
         Request::StartScrub(None),
         Request::StartScrub(Some(VolumeId([8; 16]))),
         verify_shards_request(),
@@ -198,7 +202,10 @@ async fn repair_and_admin_methods_enforce_roles() {
         (Request::WhatIf(failure_scenario()), true, true),
         (plan, true, true),
         (
-            Request::OkToStop("b1".parse().expect("a name")),
+            Request::OkToStop(StopRequest {
+                node: "b1".parse().expect("a name"),
+                allow_write_outage: true,
+            }),
             false,
             true,
         ),

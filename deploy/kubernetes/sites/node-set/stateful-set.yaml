@@ -86,7 +86,7 @@ spec:
             # clusters. The hook stops waiting if the cluster is unreachable.
             preStop:
               exec:
-                command: [/usr/local/bin/pacsvault-node, --ok-to-stop, --timeout, 1h]
+                command: [/usr/local/bin/pacsvault-node, --ok-to-stop, --allow-unavoidable-outage, --timeout, 1h]
           resources:
             requests: {cpu: 250m, memory: 1Gi}
             limits: {memory: 4Gi}

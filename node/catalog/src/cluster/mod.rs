@@ -27,7 +27,7 @@ use pacsvault_model::{
     },
     wire::{copy_bytes, decode_framed, encode_framed, parse_fixed, parse_text, v1},
 };
-use removal::{check_satisfiable_without, is_draining};
+use removal::{RemovalRisks, check_drain, is_draining};
 
 use crate::{
     context::{CommandContext, CommandError},
@@ -271,6 +271,7 @@ impl Cluster {
         versions: &mut Versions,
         node: NodeId,
         state: NodeState,
+        risks: RemovalRisks,
     ) -> Result<Outcome, CommandError> {
         let layout = self.require_layout()?;
         let current = layout
@@ -288,7 +289,7 @@ impl Cluster {
             .into());
         }
         if state == NodeState::Removed {
-            removal::check_removal(overlay, context, versions, &layout, current)?;
+            removal::check_removal(overlay, context, versions, &layout, current, risks)?;
         }
         let mut updated = Layout::clone(&layout);
         store_node(
@@ -480,10 +481,7 @@ impl Cluster {
             return Ok(Outcome::Done);
         }
         if draining {
-            check_satisfiable_without(&layout, layout.profiles.values(), |volume| match target {
-                DrainTarget::Node(node) => volume.node == node,
-                DrainTarget::Volume(id) => volume.id == id,
-            })?;
+            check_drain(&layout, target)?;
         }
         let mut updated = Layout::clone(&layout);
         match target {

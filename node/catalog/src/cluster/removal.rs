@@ -3,10 +3,9 @@
 //! # Invariants
 //!
 //! - A node is removed only if no live or staged stripe refers to one of its volumes and it is not
-//!   the last voter. In addition, every profile in use that is satisfiable with the node must
-//!   remain satisfiable without it.
-//! - A drain starts only if every satisfiable profile remains satisfiable without the drained
-//!   volumes. Volumes that are already draining do not count toward satisfying a profile.
+//!   the last voter. Unless the removal is forced, it must also have none of the risks that
+//!   [`pacsvault_model::layout::removal`] finds for the profiles in use.
+//! - A drain starts only if no profile loses its durability target or its minimum durability.
 
 use std::collections::BTreeSet;
 
@@ -15,8 +14,8 @@ use pacsvault_model::{
     health::StripeTotals,
     ids::{ProfileName, VolumeId},
     layout::{
-        Layout, Node, NodeState, Profile, Volume, VolumeState,
-        plan::{Topology, check_achievable},
+        Layout, Node, NodeState, Profile, VolumeState,
+        removal::{node_risks, volume_risks},
     },
 };
 
@@ -31,6 +30,13 @@ use crate::{
 /// The number of rows read per scan.
 const SCAN_ROWS: usize = 1_024;
 
+/// Whether a node can be removed although the cluster loses a guarantee with it.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum RemovalRisks {
+    Reject,
+    Accept,
+}
+
 /// Rejects the removal of a node that the cluster still depends on.
 pub(crate) fn check_removal(
     overlay: &mut Overlay<'_>,
@@ -38,6 +44,7 @@ pub(crate) fn check_removal(
     versions: &mut Versions,
     layout: &Layout,
     node: &Node,
+    risks: RemovalRisks,
 ) -> Result<(), CommandError> {
     // Flush the derived tables so that the totals include earlier commands of this entry.
     versions.derived.flush(overlay, context.index)?;
@@ -61,16 +68,10 @@ pub(crate) fn check_removal(
         return Err(Rejection::NotAllowed(format!(
             "node {} still holds {shard_count} shards; drain it, or wait until they are rebuilt \
              on other nodes",
-            node.id
+            node.name
         ))
         .into());
     }
-    let names_in_use = profiles_in_use(overlay, layout)?;
-    let profiles = layout
-        .profiles
-        .values()
-        .filter(|profile| names_in_use.contains(&profile.name));
-    check_satisfiable_without(layout, profiles, |volume| volume.node == node.id)?;
     let mut other_voters = layout
         .nodes
         .values()
@@ -78,9 +79,26 @@ pub(crate) fn check_removal(
     if node.roles.voter && other_voters.all(|other| other.state == NodeState::Removed) {
         return Err(Rejection::NotAllowed(format!(
             "cannot remove node {}: it is the last voter",
-            node.id
+            node.name
         ))
         .into());
+    }
+    if risks == RemovalRisks::Reject {
+        let names_in_use = profiles_in_use(overlay, layout)?;
+        let profiles: Vec<&Profile> = layout
+            .profiles
+            .values()
+            .filter(|profile| names_in_use.contains(&profile.name))
+            .collect();
+        let found = node_risks(layout, &profiles, node);
+        if !found.is_empty() {
+            return Err(Rejection::TargetUnachievable(format!(
+                "cannot remove node {}: {}; add a replacement node first, or force the removal",
+                node.name,
+                found.join("; ")
+            ))
+            .into());
+        }
     }
     pacsvault_model::sometimes!("recovery: empty node removed");
     Ok(())
@@ -108,24 +126,20 @@ pub(crate) fn is_draining(layout: &Layout, target: DrainTarget) -> Result<bool, 
     }
 }
 
-/// Rejects the operation if a profile is satisfiable with the leaving volumes but not without them.
-/// The rejection explains the shortfall.
-pub(crate) fn check_satisfiable_without<'p>(
-    layout: &Layout,
-    profiles: impl Iterator<Item = &'p Profile>,
-    is_leaving: impl Fn(&Volume) -> bool,
-) -> Result<(), Rejection> {
-    let is_staying = |volume: &Volume| !layout.is_draining(volume.id);
-    let before =
-        Topology::from_matching_volumes(layout, |volume| is_staying(volume) || is_leaving(volume));
-    let after =
-        Topology::from_matching_volumes(layout, |volume| is_staying(volume) && !is_leaving(volume));
-    for profile in profiles.filter(|profile| check_achievable(profile, &before).is_ok()) {
-        check_achievable(profile, &after).map_err(|reason| {
-            Rejection::TargetUnachievable(format!("without this node or volume, {reason}"))
-        })?;
+/// Rejects a drain that makes a profile lose its durability target or its minimum durability.
+pub(crate) fn check_drain(layout: &Layout, target: DrainTarget) -> Result<(), Rejection> {
+    let profiles: Vec<&Profile> = layout.profiles.values().collect();
+    let risks = volume_risks(layout, &profiles, |volume| match target {
+        DrainTarget::Node(node) => volume.node == node,
+        DrainTarget::Volume(id) => volume.id == id,
+    });
+    if risks.is_empty() {
+        return Ok(());
     }
-    Ok(())
+    Err(Rejection::TargetUnachievable(format!(
+        "cannot drain the node or volume: {}; add a replacement first",
+        risks.join("; ")
+    )))
 }
 
 /// Returns the totals over the live stripes whose placement includes `volume`, whether or not the

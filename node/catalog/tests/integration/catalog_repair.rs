@@ -48,6 +48,10 @@ fn set_node(node: u64, state: NodeState) -> Command {
     }
 }
 
+fn force_removal(node: u64) -> Command {
+    Command::ForceRemoveNode { node: NodeId(node) }
+}
+
 fn set_volume(volume: VolumeId, state: VolumeState) -> Command {
     Command::SetVolumeState { volume, state }
 }
@@ -1036,7 +1040,7 @@ fn only_live_stripes_block_node_removal() {
     assert!(
         rejection
             .to_string()
-            .contains("node 1 still holds 1 shards"),
+            .contains("node node-0 still holds 1 shards"),
         "{rejection}"
     );
     replica.apply_one(START, set_node(1, NodeState::Lost));
@@ -1081,6 +1085,45 @@ fn node_required_by_default_profile_cannot_be_removed() {
         matches!(&rejection, Rejection::TargetUnachievable(reason) if reason.contains("(4+2) cannot meet its durability target on 2 sites with 2 and 2 nodes")),
         "{rejection}"
     );
+}
+
+/// OPS-7: fencing the volumes first must not bypass the check.
+#[test]
+fn last_node_of_a_site_is_removed_only_by_force() {
+    let mut replica = Replica::with_cluster();
+    replica.apply_one(START, set_node(1, NodeState::Removed));
+    replica.apply_one(START, set_volume(volume(3), VolumeState::Fenced));
+    let rejection = replica.expect_rejection(START, set_node(4, NodeState::Removed));
+    assert!(
+        rejection.to_string().contains("last node of site site-0"),
+        "{rejection}"
+    );
+    for _ in 0..2 {
+        assert_eq!(replica.apply_one(START, force_removal(4)), Outcome::Done);
+    }
+    let layout = replica.machine.layout().unwrap();
+    assert_eq!(layout.nodes[&NodeId(4)].state, NodeState::Removed);
+}
+
+#[test]
+fn force_does_not_remove_a_node_that_stores_shards() {
+    let (mut replica, _) = replica_with_object();
+    let rejection = replica.expect_rejection(START, force_removal(1));
+    assert!(rejection.to_string().contains("still holds"), "{rejection}");
+}
+
+#[test]
+fn usage_history_keeps_one_sample_per_day_for_four_weeks() {
+    const HALF_DAY_MILLIS: u64 = 12 * 60 * 60 * 1_000;
+    let mut replica = Replica::with_cluster();
+    for step in 0..80 {
+        let command = Command::RecordUsage { stored_bytes: step };
+        replica.apply_one(START + step * HALF_DAY_MILLIS, command);
+        replica.reload();
+    }
+    let samples = pacsvault_catalog::usage_history::samples(&replica.state).unwrap();
+    let sizes: Vec<u64> = samples.iter().map(|sample| sample.stored_bytes).collect();
+    assert_eq!(sizes, Vec::from_iter((22..80).step_by(2)));
 }
 
 /// A profile other than the default blocks removal only while data is stored with it.
@@ -1142,15 +1185,12 @@ fn last_voter_cannot_be_removed() {
         START,
         [vec![crate::catalog_support::init()], joins].concat(),
     );
-    let rejection = replica.expect_rejection(START, set_node(1, NodeState::Removed));
+    let rejection = replica.expect_rejection(START, force_removal(1));
     assert!(
         rejection.to_string().contains("it is the last voter"),
         "{rejection}"
     );
-    assert_eq!(
-        replica.apply_one(START, set_node(2, NodeState::Removed)),
-        Outcome::Done
-    );
+    assert_eq!(replica.apply_one(START, force_removal(2)), Outcome::Done);
 }
 
 #[test]

@@ -300,7 +300,9 @@ async fn removed_leader_leaves_the_raft_group() {
         propose(
             &cluster,
             other,
-            set_node_state(old_leader, NodeState::Removed)
+            Command::ForceRemoveNode {
+                node: NodeId(old_leader)
+            }
         )
         .await,
         Outcome::Done

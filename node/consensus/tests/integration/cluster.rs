@@ -7,7 +7,6 @@ use pacsvault_consensus::{Options, Replica, Status};
 use pacsvault_model::{
     catalog::{Command, Outcome},
     ids::{Digest, LogIndex, NodeId, VolumeId},
-    layout::NodeState,
 };
 use pacsvault_ports::{
     kv::{Batch, Durability, Kv as _},
@@ -388,10 +387,7 @@ async fn writes_resume_soon_after_leader_stops_responding() {
 async fn removed_node_leaves_the_raft_group() {
     let mut cluster = TestCluster::init(default_options).await;
     cluster.grow(4, 3).await;
-    let remove = Command::SetNodeState {
-        node: NodeId(3),
-        state: NodeState::Removed,
-    };
+    let remove = Command::ForceRemoveNode { node: NodeId(3) };
     cluster
         .replica(1)
         .propose_own(vec![remove])

@@ -183,10 +183,7 @@ async fn snapshot_install_survives_a_crash_at_every_operation() {
                 volumes(cluster.replica(id).as_ref()).len() == 40
             })
             .await;
-        let remove = Command::SetNodeState {
-            node: NodeId(id),
-            state: pacsvault_model::layout::NodeState::Removed,
-        };
+        let remove = Command::ForceRemoveNode { node: NodeId(id) };
         cluster
             .replica(1)
             .propose_own(vec![remove])

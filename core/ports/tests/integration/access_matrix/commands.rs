@@ -191,6 +191,10 @@ fn cluster_commands() -> Vec<Sample> {
         ("`join_node` (the sender)", join(SENDER)),
         ("`join_node` (another node)", join("node-1")),
         ("`set_node_state` (removed)", node_state(NodeState::Removed)),
+        (
+            "`force_remove_node`",
+            Command::ForceRemoveNode { node: NODE },
+        ),
         ("`set_node_state` (other)", node_state(NodeState::Down)),
         ("`add_volume`", add_volume),
         (
@@ -253,6 +257,7 @@ fn repair_commands() -> Vec<Sample> {
         ("`retry_quarantined`", Command::RetryQuarantined),
         ("`grant_lease`", grant_lease),
         ("`end_lease`", Command::EndLease(lease)),
+        ("`record_usage`", Command::RecordUsage { stored_bytes: 1 }),
         (
             "`register_gateway`",
             Command::RegisterGateway {

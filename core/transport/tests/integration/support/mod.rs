@@ -195,6 +195,7 @@ pub fn status() -> NodeStatus {
             shards: 5,
             used_bytes: 6,
             free_bytes: 7,
+            limits: Default::default(),
             capacity_bytes: 8,
             scrub: scrub_status(),
         }],
@@ -459,8 +460,10 @@ fn reply_to(request: Request) -> Result<Reply, RequestError> {
             duration_s: Some(10),
             rate_bytes_per_s: 11,
             empty: false,
+            removal_risks: Vec::new(),
         })),
-        Request::OkToStop(name) => {
+        Request::OkToStop(stop) => {
+            let name = &stop.node;
             Reply::OkToStop(StopDecision::Deferred(format!("{name} waits for a1")))
         }
         Request::VerifyShards(VerifyShards { shards, .. }) => {

@@ -426,6 +426,7 @@ impl VolumeStatusSource for FakeVolumes {
                 shards: 0,
                 used_bytes: 0,
                 free_bytes: volume.capacity_bytes,
+                limits: Default::default(),
                 capacity_bytes: volume.capacity_bytes,
                 scrub: Default::default(),
             })
