@@ -16,6 +16,7 @@ use std::{
     time::Duration,
 };
 
+use pacsvault_health::ProbeOptions;
 use pacsvault_model::{
     ids::{NodeName, SiteName},
     layout::Roles,
@@ -112,6 +113,7 @@ struct RawTls {
 #[serde(deny_unknown_fields)]
 struct RawNetwork {
     source: Option<IpAddr>,
+    min_throughput_mbit_per_s: Option<u32>,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -355,6 +357,8 @@ pub struct Config {
     pub advertise: String,
     /// The source address of outgoing connections. If `None`, the operating system chooses it.
     pub source_address: Option<IpAddr>,
+    /// The settings of the probes that supply evidence for the health checks.
+    pub probes: ProbeOptions,
     /// The address that serves metrics, health probes and the console. `None` disables them.
     pub ops_listen: Option<SocketAddr>,
     pub roles: Roles,
@@ -469,6 +473,10 @@ impl Config {
             );
             return Err(invalid("network.source", reason));
         }
+        let mut probes = ProbeOptions::default();
+        if let Some(mbit_per_s) = raw.network.min_throughput_mbit_per_s {
+            probes.min_throughput_bytes_per_s = u64::from(mbit_per_s) * 1_000_000 / 8;
+        }
         let raft_timing =
             parse_raft_timing(&raw.consensus).map_err(|reason| invalid("consensus", reason))?;
         let healing = parse_healing(&raw.healing).map_err(|reason| invalid("healing", reason))?;
@@ -545,6 +553,7 @@ impl Config {
             listen: raw.listen,
             advertise,
             source_address: raw.network.source,
+            probes,
             ops_listen: raw.ops_listen,
             roles,
             join: join

@@ -404,6 +404,8 @@ pub async fn run(config: Config) -> anyhow::Result<ExitReason> {
     }
     node.add_warning_source(Arc::new(move || keys.warnings()));
     let coordinator = Coordinator::new(options, env.clone(), peer.clone(), signer.clone());
+    node.health().set_coordinator(coordinator.clone());
+    env.spawn(Box::pin(node.health().run(config.probes)));
     let rewrapping_node = node.clone();
     let is_leader = move || {
         let status = rewrapping_node.replica().map(|replica| replica.status());

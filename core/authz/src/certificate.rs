@@ -113,6 +113,11 @@ impl RoleRule {
         &[Role::Gateway, Role::Operator, Role::Backup],
     );
     pub const REPAIR: Self = Self::new("participate in repair", &[Role::Node]);
+    pub const COLLECT_EVIDENCE: Self = Self::new("collect health evidence", &[Role::Node]);
+    pub const PROBE: Self = Self::new(
+        "probe network links",
+        &[Role::Node, Role::Gateway, Role::Backup],
+    );
     pub const VERIFY_SHARDS: Self =
         Self::new("verify shards on disk", &[Role::Node, Role::Operator]);
     pub const READ_GOVERNANCE: Self = Self::new(

@@ -34,6 +34,7 @@ use crate::{
     cluster_state::{ClusterState, PlacerKey, rpc_target},
     latency::WINDOW_MIN,
     memory::{MemoryBudget, ReadReservation},
+    operations::OperationTracker,
     options::Options,
 };
 
@@ -55,6 +56,7 @@ pub struct Cluster {
     pub env: SharedEnv,
     pub peer: Arc<dyn Peer>,
     pub memory: MemoryBudget,
+    pub operations: Arc<OperationTracker>,
     /// A channel that has one receiver for each staged commit whose confirmation is in flight.
     /// Waiting for the channel to close therefore waits for all confirmations.
     pub pending_confirmations: tokio::sync::watch::Sender<()>,
@@ -73,6 +75,7 @@ impl Cluster {
             state.clone(),
         ));
         Self {
+            operations: OperationTracker::new(env.clone()),
             options,
             env,
             peer,

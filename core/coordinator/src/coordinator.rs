@@ -30,6 +30,7 @@ use crate::{
     commit::{Committer, CompletedWrite, ReceiptSigner},
     encrypt::Packing,
     get::Download,
+    operations::{Operation, OperationTracker},
     options::Options,
     put::Upload,
     reencode::{ReencodeOutcome, Reencoder},
@@ -77,6 +78,11 @@ impl Coordinator {
     /// Returns `PV-KEYS-UNAVAILABLE` with a description of what is missing.
     pub fn check_keys(&self) -> Result<(), RequestError> {
         self.keyring().map(|_| ())
+    }
+
+    /// Returns the recent outcomes of client operations.
+    pub fn operations(&self) -> &OperationTracker {
+        &self.cluster.operations
     }
 
     /// Returns a coordinator that acts for another caller. The audit log and catalog records name
@@ -155,10 +161,15 @@ impl Coordinator {
         offset_bytes: u64,
         len_bytes: Option<u64>,
     ) -> Result<Download, RequestError> {
-        committed.details = Some(self.committer.details(&committed)?);
-        let key = self
-            .keyring()?
-            .unwrap_content_key(&committed.commit.key, &committed.commit.encryption)?;
+        let mut decrypt_record = || -> Result<_, RequestError> {
+            committed.details = Some(self.committer.details(&committed)?);
+            let commit = &committed.commit;
+            Ok(self
+                .keyring()?
+                .unwrap_content_key(&commit.key, &commit.encryption)?)
+        };
+        let key = decrypt_record()
+            .inspect_err(|error| self.operations().record_error(Operation::Read, error))?;
         Download::new(
             self.cluster.clone(),
             committed,
@@ -185,17 +196,17 @@ impl Coordinator {
         version: Option<VersionNumber>,
         freshness: Freshness,
     ) -> Result<CommittedVersion, RequestError> {
-        let committed = self
-            .cluster
-            .lookup(&self.catalog_key(key)?, version, freshness)
-            .await?;
+        let key = self.catalog_key(key)?;
+        let step = self.cluster.operations.begin(Operation::Read);
+        let committed = step.end(self.cluster.lookup(&key, version, freshness).await)?;
         with_decrypted_details(self.keyring().ok().as_deref(), committed)
     }
 
     /// Returns one page of a listing. Without keys, the `details` of each version are `None`.
     pub async fn list(&self, mut list: List) -> Result<ListPage, RequestError> {
         list.freshness = self.cluster.freshness_for_all_writes(list.freshness);
-        let page = *self.cluster.catalog.call(list).await?;
+        let step = self.cluster.operations.begin(Operation::Search);
+        let page = *step.complete(self.cluster.catalog.call(list).await)?;
         Ok(ListPage {
             versions: self.decrypt_details(page.versions).await?,
             ..page
@@ -357,7 +368,8 @@ impl Coordinator {
     /// Returns `PV-SEARCH-UNAVAILABLE` if no node has a search database.
     pub async fn search(&self, mut find: Find) -> Result<FindPage, RequestError> {
         find.freshness = self.required_freshness(None, find.freshness);
-        Ok(*self.cluster.catalog.call(Box::new(find)).await?)
+        let step = self.cluster.operations.begin(Operation::Search);
+        Ok(*step.complete(self.cluster.catalog.call(Box::new(find)).await)?)
     }
 
     /// Returns the newest versions of the instances with these SOP Instance UIDs, in no particular
@@ -376,6 +388,7 @@ impl Coordinator {
         while !remaining.is_empty() {
             let batch = remaining[..remaining.len().min(LIST_ROWS_MAX)].to_vec();
             let freshness = self.required_freshness(None, Freshness::AtLeast(LogIndex(0)));
+            let step = self.cluster.operations.begin(Operation::Search);
             let located = self
                 .cluster
                 .catalog
@@ -384,7 +397,8 @@ impl Coordinator {
                     instances: batch,
                     freshness,
                 })
-                .await?;
+                .await;
+            let located = step.complete(located)?;
             for committed in located.versions {
                 found.push(with_decrypted_details(
                     self.keyring().ok().as_deref(),

@@ -47,6 +47,7 @@ use crate::{
     decrypt::{Decryptor, frame_range},
     fetch::{FetchError, ShardSpan, StripeRead, Verification, fetch_stripe_range},
     memory::{PIECE_BYTES_MAX, ParkedHandle, READ_EVICTION_DELAY, ReadBuffer, ReadReservation},
+    operations::Operation,
     read_share::ReadShare,
 };
 
@@ -178,6 +179,16 @@ impl Download {
 
     /// Returns the next piece of content, or `None` at the end. An error ends the download.
     pub async fn next(&mut self) -> Option<Result<Bytes, RequestError>> {
+        let step = self.cluster.operations.begin(Operation::Read);
+        let piece = self.next_piece().await;
+        if piece.is_some() && self.position == self.range.end {
+            step.complete(piece.transpose()).transpose()
+        } else {
+            step.end(piece.transpose()).transpose()
+        }
+    }
+
+    async fn next_piece(&mut self) -> Option<Result<Bytes, RequestError>> {
         loop {
             match self.take_content() {
                 Ok(Some(piece)) => {

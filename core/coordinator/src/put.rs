@@ -37,6 +37,7 @@ use crate::{
     commit::{Committer, CompletedWrite},
     encrypt::{ReencodeSource, UploadInput},
     memory::{GrowRequest, ParkedHandle, PartialStripe, buffer_capacity},
+    operations::Operation,
     request::PutHeader,
     stripe::{self, DurabilityRequirement, EncodedStripe, WrittenStripe},
 };
@@ -154,7 +155,8 @@ impl Upload {
     /// to readers.
     pub async fn write(&mut self, bytes: Bytes) -> Result<(), RequestError> {
         self.unpark()?;
-        self.fill(bytes).await?;
+        let step = self.committer.cluster.operations.begin(Operation::Store);
+        step.end(self.fill(bytes).await)?;
         self.park();
         Ok(())
     }
@@ -318,7 +320,16 @@ impl Upload {
     ///
     /// If the class is `Unknown`, the write may have been stored, and it is safe to write the same
     /// content again. For all other classes, nothing is visible.
-    pub async fn finish(mut self) -> Result<CompletedWrite, RequestError> {
+    pub async fn finish(self) -> Result<CompletedWrite, RequestError> {
+        let operations = self.committer.cluster.operations.clone();
+        let step = operations.begin(Operation::Store);
+        let write = step.end(Box::pin(self.commit()).await)?;
+        // The receipt of a duplicate describes the earlier write.
+        operations.record_success(Operation::Store, write.created && write.receipt.degraded);
+        Ok(write)
+    }
+
+    async fn commit(mut self) -> Result<CompletedWrite, RequestError> {
         self.end_content().await?;
         if self.next_stripe == 1
             && self.header.bucket.is_none()

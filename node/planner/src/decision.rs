@@ -53,6 +53,8 @@ pub(super) struct Assessment {
     pub(super) effective_margin: RedundancyMargin,
     /// Whether the stripe misses the durability target of its profile.
     pub(super) below_target: bool,
+    /// Whether the stripe remains readable after the loss of any one site.
+    pub(super) survives_site_loss: bool,
     pub(super) action: Action,
     /// The reasons why some work is deferred, each with the number of shards that it affects.
     pub(super) deferrals: Vec<(Deferral, u8)>,
@@ -72,6 +74,7 @@ pub(super) fn assess_stripe(state: &StripeState, classifier: &ShardClassifier<'_
         .map(|profile| &profile.durability_target);
     let below_target =
         target.is_some_and(|target| !covers(&durability, target)) || durability.is_empty();
+    let survives_site_loss = durability.iter().any(|failures| failures.sites > 0);
     if durability.is_empty() {
         if let Some((action, deferrals)) = plan_repair_from_fenced(state, classifier, &shard_states)
         {
@@ -80,6 +83,7 @@ pub(super) fn assess_stripe(state: &StripeState, classifier: &ShardClassifier<'_
                 margin,
                 effective_margin: margin,
                 below_target,
+                survives_site_loss,
                 action,
                 deferrals,
             };
@@ -89,6 +93,7 @@ pub(super) fn assess_stripe(state: &StripeState, classifier: &ShardClassifier<'_
             margin,
             effective_margin: margin,
             below_target,
+            survives_site_loss,
             action,
             deferrals,
         };
@@ -117,6 +122,7 @@ pub(super) fn assess_stripe(state: &StripeState, classifier: &ShardClassifier<'_
             margin,
             effective_margin: margin,
             below_target,
+            survives_site_loss,
             action: Action::Nothing,
             deferrals: Vec::new(),
         };
@@ -139,6 +145,7 @@ pub(super) fn assess_stripe(state: &StripeState, classifier: &ShardClassifier<'_
         margin,
         effective_margin,
         below_target,
+        survives_site_loss,
         action,
         deferrals: planner.deferrals.into_iter().collect(),
     }

@@ -58,6 +58,10 @@ pub struct Survey {
     pub by_margin: TotalsByMargin,
     /// The data that misses the durability target of its profile.
     pub below_target: StripeTotals,
+    /// The data that would not survive the loss of a site, although its profile requires it to.
+    pub exposed_to_site_loss: StripeTotals,
+    /// The data that would not survive the loss of a site, and is not required to.
+    pub without_site_target: StripeTotals,
     /// The lowest margin of any stripe, or `None` if nothing is stored.
     pub lowest_margin: Option<RedundancyMargin>,
     /// The totals of the pending work by cause. Their `shard_bytes` is the size of all shards to be
@@ -477,6 +481,18 @@ impl<'a> Surveyor<'a> {
         self.survey.by_margin.add(assessment.margin, totals);
         if assessment.below_target {
             add_totals(&mut self.survey.below_target, totals);
+        }
+        if !assessment.survives_site_loss {
+            let profiles = &self.classifier.input.layout.profiles;
+            let is_required = profiles.get(profile).is_some_and(|profile| {
+                let target = profile.durability_target.failures();
+                target.iter().any(|failures| failures.sites > 0)
+            });
+            if is_required {
+                add_totals(&mut self.survey.exposed_to_site_loss, totals);
+            } else {
+                add_totals(&mut self.survey.without_site_target, totals);
+            }
         }
         for (deferral, shard_count) in &assessment.deferrals {
             add_totals(

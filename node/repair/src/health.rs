@@ -7,10 +7,13 @@
 
 use std::{sync::Arc, time::Duration};
 
-use pacsvault_catalog::repair;
+use pacsvault_catalog::{key_rotation::key_usage, repair, state::recovery};
 use pacsvault_consensus::Replica;
 use pacsvault_model::{
-    health::report::{Health, VolumeHealth},
+    health::{
+        RedundancyMargin, StripeTotals,
+        report::{Health, VolumeHealth},
+    },
     layout::{Layout, NodeState, VolumeState},
     wire::v1,
 };
@@ -148,6 +151,47 @@ impl HealthReporter {
             .into_iter()
             .map(|message| Warning::new(ErrorCode::NoWritableVolumes, message, action))
             .collect()
+    }
+
+    /// Returns the state of the stored data for the health checks, without waiting. Returns `None`
+    /// if this node is not the leader, has no recent survey, or cannot read its catalog.
+    pub fn data_evidence(&self) -> Option<v1::DataEvidence> {
+        let now = self.env.now().0;
+        let (catalog_survey, repair_failure) = self.leadership.with_state(|leader| {
+            let recent_survey = leader
+                .last_survey
+                .clone()
+                .filter(|_| now <= leader.survey_expires_at);
+            Some((recent_survey?, leader.queue.failure_summary(now)))
+        })??;
+        let survey = &catalog_survey.survey;
+        let amount = |totals: &StripeTotals| v1::DataAmount {
+            stripes: totals.stripes,
+            content_bytes: totals.content_bytes,
+        };
+        let view = self.replica.view();
+        let recovery = recovery(view.as_ref()).ok()?;
+        let versions_by_generation = key_usage(view.as_ref()).ok()?;
+        Some(v1::DataEvidence {
+            unreadable: survey
+                .by_margin
+                .0
+                .get(&RedundancyMargin::Unreadable)
+                .map(amount),
+            below_target: Some(amount(&survey.below_target)),
+            exposed_to_site_loss: Some(amount(&survey.exposed_to_site_loss)),
+            without_site_target: Some(amount(&survey.without_site_target)),
+            node_failures_tolerated: survey.by_margin.0.keys().find_map(|margin| match margin {
+                RedundancyMargin::Unreadable => None,
+                RedundancyMargin::Tolerates(failures) => Some(u32::from(*failures)),
+            }),
+            quarantined_stripes: catalog_survey.quarantined.1,
+            blocked_reasons: survey.blocked_reasons.clone(),
+            repair_failure: repair_failure.unwrap_or_default(),
+            rewrites_delayed: !self.rewrites.delay_reasons().is_empty(),
+            recovery_in_progress: recovery.is_some_and(|record| !record.ended),
+            versions_with_old_keys: versions_by_generation.values().rev().skip(1).sum(),
+        })
     }
 
     fn build_report(

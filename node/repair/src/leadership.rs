@@ -9,6 +9,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
 };
 
 use pacsvault_consensus::Replica;
@@ -34,6 +35,8 @@ pub(crate) struct LeaderState {
     pub queue: TaskQueue,
     /// The most recent survey of the catalog.
     pub last_survey: Option<Arc<CatalogSurvey>>,
+    /// The time after which `last_survey` is too old to be evidence of health.
+    pub survey_expires_at: Duration,
     /// The reasons for which the current planning pass has delayed work.
     pub delay_reasons: BTreeSet<String>,
 }
@@ -101,6 +104,7 @@ impl Leadership {
                 liveness: Liveness::new(config.clone(), self.env.now().0),
                 queue: TaskQueue::new(config.repair_concurrency),
                 last_survey: None,
+                survey_expires_at: Duration::ZERO,
                 delay_reasons: BTreeSet::new(),
             });
         }

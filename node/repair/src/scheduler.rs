@@ -50,6 +50,8 @@ const SURVEY_COST_MAX: Duration = Duration::from_secs(6);
 /// The interval between surveys while there is no work or a pass is still in progress, in heartbeat
 /// intervals. A follower sleeps for the same time between steps.
 const IDLE_HEARTBEATS: u32 = 5;
+/// The time by which a survey can be overdue before the previous one stops being evidence of health.
+const SURVEY_DELAY_MAX: Duration = Duration::from_secs(30);
 /// The leader's minimum sleep between two steps, unless the scheduler is woken.
 const PAUSE_MIN: Duration = Duration::from_millis(20);
 
@@ -232,7 +234,10 @@ impl Scheduler {
             .as_ref()
             .is_none_or(|pass| pass.catalog_survey.inputs.layout.version != layout.version);
         state.pass = Some(PlanningPass::new(catalog_survey.clone(), state.pass.take()));
+        let interval = (self.config.heartbeat_interval * IDLE_HEARTBEATS)
+            .max(state.survey_cost * SURVEY_INTERVAL_FACTOR);
         self.leadership.with_state(|leader| {
+            leader.survey_expires_at = now + interval * 2 + SURVEY_DELAY_MAX;
             if layout_changed {
                 leader.queue.layout_changed(layout);
             }

@@ -2,6 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
+use pacsvault_health::respond_to_link_probe;
 use pacsvault_model::{
     health::report::Heartbeat, ids::NodeName, layout::NodeState, policy::Policy, wire::v1,
 };
@@ -144,6 +145,17 @@ impl Dispatcher {
             Request::Repair(task) => Box::pin(node.repair.require_healer()?.worker().run(*task))
                 .await
                 .map(Reply::Repair),
+            Request::CheckHealth(_) => {
+                let monitor = node.health();
+                let report = Box::pin(monitor.report()).await?;
+                Ok(Reply::CheckHealth(Box::new(report)))
+            }
+            Request::GetEvidence(_) => {
+                let evidence = node.health().evidence(&node.status.status());
+                Ok(Reply::GetEvidence(Box::new(evidence)))
+            }
+            Request::Ping(_) => Ok(Reply::Ping(node.health().respond_to_ping())),
+            Request::ProbeLink(request) => respond_to_link_probe(&request).map(Reply::ProbeLink),
             Request::GetSweepStatus(request) => Box::pin(node.sweeper.status(*request))
                 .await
                 .map(|status| Reply::GetSweepStatus(Box::new(status))),

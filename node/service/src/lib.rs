@@ -11,6 +11,7 @@
 //! - [`gc`] deletes shards that are no longer needed.
 //! - `sweep` removes the bytes of erased studies from the disks.
 //! - `status` reports the node's status and warnings.
+//! - `health` runs the node's probes and evaluates the health checks.
 //!
 //! # Invariants
 //!
@@ -26,6 +27,7 @@
 
 mod dispatcher;
 pub mod gc;
+mod health;
 mod identity;
 mod launcher;
 pub mod loopback;
@@ -41,6 +43,7 @@ mod volumes;
 mod warnings;
 
 pub use dispatcher::Dispatcher;
+pub use health::HealthMonitor;
 pub use identity::{FORMAT_VERSION, MemberIdentity};
 pub use launcher::ReplicaStarter;
 pub use loopback::LoopbackPeer;

@@ -18,6 +18,7 @@ use pacsvault_ports::{
 
 use crate::{
     gc::GarbageCollector,
+    health::HealthMonitor,
     identity::MemberIdentity,
     launcher::{Launcher, ReplicaStarter},
     membership::{MembershipManager, Registrar, Registry},
@@ -44,6 +45,7 @@ pub struct Node {
     pub(crate) shards: ShardService,
     pub(crate) catalog: CatalogService,
     pub(crate) status: StatusReporter,
+    health: Arc<HealthMonitor>,
     garbage_collector: GarbageCollector,
     pub(crate) sweeper: ErasureSweeper,
 }
@@ -116,6 +118,13 @@ impl Node {
             volumes.clone(),
             membership.clone(),
         );
+        let health = HealthMonitor::new(
+            identity.clone(),
+            env.clone(),
+            peer.clone(),
+            replica.clone(),
+            repair.clone(),
+        );
         let sweeper = ErasureSweeper::new(
             identity.name.clone(),
             env.clone(),
@@ -142,6 +151,7 @@ impl Node {
             shards,
             catalog,
             status,
+            health,
             garbage_collector,
             sweeper,
         })
@@ -214,6 +224,11 @@ impl Node {
     /// Returns the catalog replica, once this node is a member.
     pub fn replica(&self) -> Option<Arc<dyn Replica>> {
         self.replica.get()
+    }
+
+    /// Returns the health monitor. Run [`HealthMonitor::run`] as a task.
+    pub fn health(&self) -> Arc<HealthMonitor> {
+        self.health.clone()
     }
 
     pub fn volumes(&self) -> &Arc<LocalVolumes> {

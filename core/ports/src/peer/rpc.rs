@@ -198,6 +198,34 @@ declare_rpcs! {
             roles: RoleRule::REPAIR, permission: Permission::OPERATE, check: Cluster,
             effect: Mutating, policy: Local, actor: UnlessFromNode, lane: Control,
         }
+        /// Evaluates the health checks on the node that receives the request.
+        CheckHealth = "/pacsvault.v1.Admin/CheckHealth" {
+            request: Box<v1::CheckHealthRequest> as Generated,
+            reply: Box<v1::HealthReport> as Generated,
+            roles: RoleRule::VIEW_STATUS, permission: Permission::STATUS, check: AnyTenant,
+            effect: ReadOnly, policy: Local, actor: UnlessFromNode, lane: Control,
+        }
+        /// Returns the node's evidence for the health checks.
+        GetEvidence = "/pacsvault.v1.Monitoring/GetEvidence" {
+            request: v1::GetEvidenceRequest as Generated,
+            reply: Box<v1::NodeEvidence> as Generated,
+            roles: RoleRule::COLLECT_EVIDENCE, permission: Permission::OPERATE, check: Cluster,
+            effect: ReadOnly, policy: Local, actor: UnlessFromNode, lane: Control,
+        }
+        /// Responds immediately, so that the caller can measure the round-trip time.
+        Ping = "/pacsvault.v1.Monitoring/Ping" {
+            request: v1::PingRequest as Generated,
+            reply: v1::PingResponse as Generated,
+            roles: RoleRule::PROBE, permission: Permission::STATUS, check: NotBlocked,
+            effect: ReadOnly, policy: Local, actor: Never, lane: Control,
+        }
+        /// Receives and returns a payload, so that the caller can measure the throughput.
+        ProbeLink = "/pacsvault.v1.Monitoring/ProbeLink" {
+            request: v1::ProbeLinkRequest as Generated,
+            reply: v1::ProbeLinkResponse as Generated,
+            roles: RoleRule::PROBE, permission: Permission::STATUS, check: NotBlocked,
+            effect: ReadOnly, policy: Local, actor: Never, lane: Bulk,
+        }
         /// Reports whether the node has removed the data of an erasure from its files.
         GetSweepStatus = "/pacsvault.v1.Healing/GetSweepStatus" {
             request: Box<v1::GetSweepStatusRequest> as Generated,

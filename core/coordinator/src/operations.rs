@@ -1,0 +1,214 @@
+//! Counts the recent outcomes of client operations, which the health checks use as evidence.
+//!
+//! An operation consists of steps in which the coordinator waits for the cluster. The time between
+//! steps belongs to the client, so a slow client never makes an operation appear to be stuck.
+//!
+//! # Invariants
+//!
+//! - An invalid or denied request counts as neither a success nor a failure.
+//! - Only error codes are kept, because messages can identify a study.
+//! - Memory is bounded by one bucket for each second of [`OPERATION_WINDOW`], and one entry for
+//!   each step in progress.
+
+use std::{
+    collections::{BTreeMap, VecDeque},
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use pacsvault_ports::{
+    env::SharedEnv,
+    peer::{Class, ErrorCode, RequestError},
+};
+
+/// The period for which outcomes are kept. A step that takes longer than this is stuck.
+pub const OPERATION_WINDOW: Duration = Duration::from_secs(45);
+/// A step that its client abandons after at least this time counts as a timeout.
+const ABANDONED_AFTER: Duration = Duration::from_secs(10);
+
+/// A kind of client operation.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Operation {
+    Store,
+    Read,
+    /// A search or a listing.
+    Search,
+}
+
+/// The outcomes of one kind of operation within [`OPERATION_WINDOW`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct OperationCounts {
+    pub succeeded: u64,
+    pub failed: u64,
+    /// The successful writes that missed their durability target.
+    pub degraded: u64,
+    /// The operations that have been waiting for the cluster for the whole window.
+    pub stuck: u64,
+    pub last_error: Option<ErrorCode>,
+}
+
+/// Records the outcomes of the operations of one coordinator.
+pub struct OperationTracker {
+    env: SharedEnv,
+    /// The history of each [`Operation`], indexed by its discriminant.
+    histories: [Mutex<History>; 3],
+}
+
+#[derive(Default)]
+struct History {
+    /// The outcomes by second of monotonic time, oldest first.
+    buckets: VecDeque<(u64, OperationCounts)>,
+    /// The start time of each step in progress.
+    steps: BTreeMap<u64, Duration>,
+    next_step_id: u64,
+}
+
+impl History {
+    fn expire(&mut self, now: Duration) {
+        let oldest_second = now.saturating_sub(OPERATION_WINDOW).as_secs();
+        self.buckets.retain(|(second, _)| *second >= oldest_second);
+    }
+}
+
+impl OperationTracker {
+    pub(crate) fn new(env: SharedEnv) -> Arc<Self> {
+        Arc::new(Self {
+            env,
+            histories: Default::default(),
+        })
+    }
+
+    /// Returns the recent outcomes of `operation`.
+    pub fn counts(&self, operation: Operation) -> OperationCounts {
+        let now = self.env.now().0;
+        let mut history = self.history(operation);
+        history.expire(now);
+        let mut total = OperationCounts::default();
+        for (_, counts) in &history.buckets {
+            total.succeeded += counts.succeeded;
+            total.failed += counts.failed;
+            total.degraded += counts.degraded;
+            total.last_error = counts.last_error.or(total.last_error);
+        }
+        let is_stuck = |started_at: &&Duration| **started_at + OPERATION_WINDOW <= now;
+        total.stuck = history.steps.values().filter(is_stuck).count() as u64;
+        total
+    }
+
+    /// Records that `operation` failed, unless the caller caused the error. A front end calls this
+    /// for a request that it rejects without involving the coordinator.
+    pub fn record_error(&self, operation: Operation, error: &RequestError) {
+        if is_service_failure(error) {
+            self.record_failure(operation, error.code);
+        }
+    }
+
+    pub(crate) fn record_success(&self, operation: Operation, is_degraded: bool) {
+        self.update(operation, |counts| {
+            counts.succeeded += 1;
+            counts.degraded += u64::from(is_degraded);
+        });
+    }
+
+    /// Starts a step of `operation`.
+    pub(crate) fn begin(self: &Arc<Self>, operation: Operation) -> Step {
+        let mut history = self.history(operation);
+        let id = history.next_step_id;
+        history.next_step_id += 1;
+        history.steps.insert(id, self.env.now().0);
+        Step {
+            tracker: self.clone(),
+            operation,
+            id,
+            has_ended: false,
+        }
+    }
+
+    fn record_failure(&self, operation: Operation, code: ErrorCode) {
+        self.update(operation, |counts| {
+            counts.failed += 1;
+            counts.last_error = Some(code);
+        });
+    }
+
+    fn update(&self, operation: Operation, change: impl FnOnce(&mut OperationCounts)) {
+        let mut history = self.history(operation);
+        let now = self.env.now().0;
+        match history.buckets.back_mut() {
+            Some((second, counts)) if *second == now.as_secs() => change(counts),
+            Some(_) | None => {
+                let mut counts = OperationCounts::default();
+                change(&mut counts);
+                history.expire(now);
+                history.buckets.push_back((now.as_secs(), counts));
+            }
+        }
+    }
+
+    fn history(&self, operation: Operation) -> MutexGuard<'_, History> {
+        self.histories[operation as usize]
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// A wait for the cluster. Dropping it without a result means that the client abandoned it.
+pub(crate) struct Step {
+    tracker: Arc<OperationTracker>,
+    operation: Operation,
+    id: u64,
+    has_ended: bool,
+}
+
+impl Step {
+    /// Ends a step after which the operation continues unless `result` is an error.
+    pub(crate) fn end<T>(mut self, result: Result<T, RequestError>) -> Result<T, RequestError> {
+        self.has_ended = true;
+        result.inspect_err(|error| self.tracker.record_error(self.operation, error))
+    }
+
+    /// Ends the last step of an operation.
+    pub(crate) fn complete<T>(self, result: Result<T, RequestError>) -> Result<T, RequestError> {
+        if result.is_ok() {
+            self.tracker.record_success(self.operation, false);
+        }
+        self.end(result)
+    }
+}
+
+impl Drop for Step {
+    fn drop(&mut self) {
+        let started_at = self.tracker.history(self.operation).steps.remove(&self.id);
+        let has_timed_out = |started_at| started_at + ABANDONED_AFTER <= self.tracker.env.now().0;
+        if !self.has_ended && started_at.is_some_and(has_timed_out) {
+            self.tracker
+                .record_failure(self.operation, ErrorCode::Timeout);
+        }
+    }
+}
+
+/// Returns whether `error` shows a problem of the cluster or of this process, as opposed to a
+/// problem of the request.
+fn is_service_failure(error: &RequestError) -> bool {
+    match error.class {
+        Class::NotFound => false,
+        Class::Reject => matches!(
+            error.code,
+            ErrorCode::KeysUnavailable
+                | ErrorCode::DecryptionFailed
+                | ErrorCode::ClockSkew
+                | ErrorCode::WriteExpired
+                | ErrorCode::UntrustedCertificate
+                | ErrorCode::CertificateExpired
+                | ErrorCode::InsufficientRedundancy
+                | ErrorCode::NoWritableVolumes
+                | ErrorCode::SearchUnavailable
+        ),
+        Class::Retry | Class::Unknown | Class::Corrupt | Class::Exhausted | Class::Bug => {
+            !matches!(
+                error.code,
+                ErrorCode::UploadStalled | ErrorCode::Conflict | ErrorCode::QuotaExceeded
+            )
+        }
+    }
+}

@@ -1,0 +1,82 @@
+//! The checks of the stored data, its durability and its repair.
+
+use std::collections::BTreeSet;
+
+use pacsvault_model::{layout::placement::Placer, text::size_text, wire::v1};
+
+use super::requests::is_significant;
+use crate::{ClusterEvidence, findings::Findings};
+
+/// Returns the size of `amount` as text, or `None` if it contains no stripe.
+pub(crate) fn describe_amount(amount: Option<v1::DataAmount>) -> Option<String> {
+    let amount = amount.filter(|amount| amount.stripes > 0)?;
+    Some(format!(
+        "{} of stored data",
+        size_text(amount.content_bytes)
+    ))
+}
+
+pub(crate) fn availability(evidence: &ClusterEvidence, findings: &mut Findings) {
+    let Some(data) = findings.require_data(evidence) else {
+        return;
+    };
+    if let Some(amount) = describe_amount(data.unreadable) {
+        findings.critical(format!(
+            "{amount} is unreadable because too few shards are available"
+        ));
+    }
+}
+
+pub(crate) fn capacity(evidence: &ClusterEvidence, findings: &mut Findings) {
+    findings.require_data(evidence);
+}
+
+pub(crate) fn durability_target(evidence: &ClusterEvidence, findings: &mut Findings) {
+    let layout = &evidence.layout;
+    if let Some(profile) = layout.profiles.get(&layout.default_profile) {
+        match Placer::new(layout, profile, &BTreeSet::new()) {
+            Ok(placer) if placer.is_degraded() => findings.warning(format!(
+                "new writes cannot meet the durability target of profile {} ({})",
+                profile.name, profile.durability_target
+            )),
+            Ok(_) => {}
+            Err(error) => findings.critical(format!("new writes are rejected: {error}")),
+        }
+    }
+    if let Some(data) = findings.require_data(evidence)
+        && let Some(amount) = describe_amount(data.below_target)
+    {
+        findings.warning(format!("{amount} is below its durability target"));
+    }
+    for process in evidence.processes() {
+        if let Some(stores) = &process.evidence.stores
+            && is_significant(stores.degraded, stores.succeeded)
+        {
+            findings.warning(format!(
+                "{} of {} recent writes through {process} missed their durability target",
+                stores.degraded, stores.succeeded
+            ));
+        }
+    }
+}
+
+pub(crate) fn repair(evidence: &ClusterEvidence, findings: &mut Findings) {
+    let Some(data) = findings.require_data(evidence) else {
+        return;
+    };
+    if data.quarantined_stripes > 0 {
+        findings.critical(format!(
+            "stripes that could not be repaired are quarantined ({} in total)",
+            data.quarantined_stripes
+        ));
+    }
+    if describe_amount(data.below_target).is_none() {
+        return;
+    }
+    if !data.repair_failure.is_empty() {
+        findings.warning(&data.repair_failure);
+    }
+    for reason in &data.blocked_reasons {
+        findings.warning(format!("repair is waiting: {reason}"));
+    }
+}

@@ -1,0 +1,262 @@
+//! Determines whether each site can store and read.
+//!
+//! Clients enter a site through its gateways or, if none is running, through its nodes. The site
+//! can serve them if one of those processes can, unless all recent attempts have failed.
+
+use std::collections::BTreeSet;
+
+use pacsvault_model::{
+    layout::{Node, NodeState, placement::Placer},
+    wire::v1,
+};
+
+use super::{consensus::quorum_problem, data::describe_amount, requests::OUTAGE_FAILURES_MIN};
+use crate::{ClusterEvidence, evidence::Process, findings::Findings};
+
+/// The reason that a site or process is not known to be able to serve clients. The variants are
+/// ordered from best to worst.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum Obstacle {
+    NoEvidence(String),
+    Failure(String),
+}
+
+/// Describes how one capability of a site is evaluated.
+struct Capability {
+    verb: &'static str,
+    operations: fn(&v1::ProcessEvidence) -> Option<&v1::OperationEvidence>,
+    check_shards: fn(&ClusterEvidence, Process<'_>) -> Result<(), Obstacle>,
+}
+
+/// Returns an entry without results for each site that has a storage node or a gateway.
+pub(crate) fn serving_sites(evidence: &ClusterEvidence) -> Vec<v1::SiteHealth> {
+    let storage_nodes = evidence.members().filter(|node| node.roles.storage);
+    let names: BTreeSet<&str> = storage_nodes
+        .map(|node| node.site.as_str())
+        .chain(
+            evidence
+                .gateways
+                .iter()
+                .map(|gateway| gateway.site.as_str()),
+        )
+        .filter(|name| !name.is_empty())
+        .collect();
+    let entry = |name: &str| v1::SiteHealth {
+        site: name.to_owned(),
+        can_store: None,
+        can_read: None,
+    };
+    names.into_iter().map(entry).collect()
+}
+
+pub(crate) fn writes(
+    evidence: &ClusterEvidence,
+    findings: &mut Findings,
+    sites: &mut [v1::SiteHealth],
+) {
+    let capability = Capability {
+        verb: "store",
+        operations: |process| process.stores.as_ref(),
+        check_shards: check_placement,
+    };
+    for site in sites {
+        site.can_store = capability.evaluate(evidence, &site.site, findings);
+    }
+}
+
+pub(crate) fn reads(
+    evidence: &ClusterEvidence,
+    findings: &mut Findings,
+    sites: &mut [v1::SiteHealth],
+) {
+    let capability = Capability {
+        verb: "read",
+        operations: |process| process.reads.as_ref(),
+        check_shards: check_stored_data,
+    };
+    for site in sites {
+        site.can_read = capability.evaluate(evidence, &site.site, findings);
+    }
+}
+
+impl Capability {
+    fn evaluate(
+        &self,
+        evidence: &ClusterEvidence,
+        site: &str,
+        findings: &mut Findings,
+    ) -> Option<bool> {
+        let verb = self.verb;
+        match self.check_site(evidence, site) {
+            Ok(()) => Some(true),
+            Err(Obstacle::NoEvidence(reason)) => {
+                findings.unknown(format!(
+                    "it is unknown whether site {site} can {verb}: {reason}"
+                ));
+                None
+            }
+            Err(Obstacle::Failure(reason)) => {
+                findings.critical(format!("site {site} cannot {verb}: {reason}"));
+                Some(false)
+            }
+        }
+    }
+
+    fn check_site(&self, evidence: &ClusterEvidence, site: &str) -> Result<(), Obstacle> {
+        let mut processes: Vec<Process<'_>> = evidence
+            .processes()
+            .filter(|process| process.evidence.site == site)
+            .collect();
+        if processes.iter().any(|process| process.is_gateway) {
+            processes.retain(|process| process.is_gateway);
+        }
+        let mut results = processes.iter().map(|process| {
+            check_catalog(evidence, *process)?;
+            (self.check_shards)(evidence, *process)
+        });
+        let first_result = results
+            .next()
+            .ok_or_else(|| unresponsive_site(evidence, site))?;
+        if first_result.is_err() {
+            results.fold(first_result, Ord::min)?;
+        }
+        let operations = || {
+            processes
+                .iter()
+                .filter_map(|process| (self.operations)(process.evidence))
+        };
+        if operations().all(|counts| counts.succeeded == 0)
+            && let Some(counts) = operations().find(|counts| counts.failed >= OUTAGE_FAILURES_MIN)
+        {
+            let reason = format!("all recent attempts failed [{}]", counts.last_error_code);
+            return Err(Obstacle::Failure(reason));
+        }
+        Ok(())
+    }
+}
+
+/// Describes a site without evidence. The evaluating node may itself be the one that is cut off, so
+/// the site has failed only if the leader has also lost contact with it.
+fn unresponsive_site(evidence: &ClusterEvidence, site: &str) -> Obstacle {
+    let reason = "none of its nodes or gateways responds".to_owned();
+    if evidence.leader().is_none()
+        || evidence
+            .silent_nodes()
+            .any(|node| node.site.as_str() == site)
+    {
+        Obstacle::NoEvidence(reason)
+    } else {
+        Obstacle::Failure(reason)
+    }
+}
+
+/// Checks that `process` can use the catalog. Reads also need a leader, which commits their audit
+/// records.
+fn check_catalog(evidence: &ClusterEvidence, process: Process<'_>) -> Result<(), Obstacle> {
+    if let Some(problem) = quorum_problem(evidence) {
+        return Err(Obstacle::Failure(problem));
+    }
+    if evidence
+        .data()
+        .is_some_and(|data| data.recovery_in_progress)
+    {
+        let reason = "clients are denied access until the disaster recovery has finished";
+        return Err(Obstacle::Failure(reason.to_owned()));
+    }
+    match &process.evidence.catalog {
+        None => Err(Obstacle::NoEvidence(format!(
+            "{process} has not read the catalog recently"
+        ))),
+        Some(probe) if probe.error_code.is_empty() => Ok(()),
+        Some(probe) => Err(Obstacle::Failure(format!(
+            "{process} cannot read the catalog [{}]",
+            probe.error_code
+        ))),
+    }
+}
+
+/// Returns the storage nodes that the layout considers available, but with which `process` cannot
+/// exchange shards in the given direction. A large probe represents the whole site of its target.
+fn unreachable_nodes<'a>(
+    evidence: &'a ClusterEvidence,
+    process: Process<'_>,
+    direction: fn(&v1::TransferEvidence) -> Option<v1::TransferResult>,
+) -> Vec<&'a Node> {
+    let is_lost =
+        |result: v1::TransferResult| result.impaired && result.throughput_bytes_per_s.is_none();
+    let transfers = process.evidence.transfers.iter();
+    let lossy_sites: Vec<&str> = transfers
+        .filter(|transfer| direction(transfer).is_some_and(is_lost))
+        .filter_map(|transfer| evidence.member_named(&transfer.node))
+        .map(|node| node.site.as_str())
+        .collect();
+    let fails_pings = |node: &Node| {
+        let mut pings = process.evidence.pings.iter();
+        pings.any(|ping| ping.node == node.name.as_str() && !ping.error_code.is_empty())
+    };
+    evidence
+        .members()
+        .filter(|node| {
+            node.roles.storage && matches!(node.state, NodeState::Up | NodeState::Suspect)
+        })
+        .filter(|node| fails_pings(node) || lossy_sites.contains(&node.site.as_str()))
+        .collect()
+}
+
+fn describe_unreachable(process: Process<'_>, nodes: &[&Node]) -> String {
+    let names: Vec<&str> = nodes.iter().map(|node| node.name.as_str()).collect();
+    format!("{process} cannot exchange shards with {}", names.join(", "))
+}
+
+fn check_placement(evidence: &ClusterEvidence, process: Process<'_>) -> Result<(), Obstacle> {
+    let layout = &evidence.layout;
+    let Some(profile) = layout.profiles.get(&layout.default_profile) else {
+        return Err(Obstacle::NoEvidence(
+            "the layout has no default profile".to_owned(),
+        ));
+    };
+    let unreachable = unreachable_nodes(evidence, process, |transfer| transfer.sent);
+    let avoided = layout
+        .volumes
+        .values()
+        .filter(|volume| unreachable.iter().any(|node| node.id == volume.node))
+        .map(|volume| volume.id)
+        .collect();
+    match Placer::new(layout, profile, &avoided) {
+        Ok(_) => Ok(()),
+        Err(error) if unreachable.is_empty() => Err(Obstacle::Failure(error.to_string())),
+        Err(_) => Err(Obstacle::Failure(describe_unreachable(
+            process,
+            &unreachable,
+        ))),
+    }
+}
+
+fn check_stored_data(evidence: &ClusterEvidence, process: Process<'_>) -> Result<(), Obstacle> {
+    let Some(data) = evidence.data() else {
+        return Err(Obstacle::NoEvidence(
+            "there is no recent report from a leader".to_owned(),
+        ));
+    };
+    if let Some(amount) = describe_amount(data.unreadable) {
+        return Err(Obstacle::Failure(format!("{amount} is unreadable")));
+    }
+    let unreachable = unreachable_nodes(evidence, process, |transfer| transfer.received);
+    let tolerates_nodes = data
+        .node_failures_tolerated
+        .is_none_or(|tolerated| unreachable.len() as u64 <= u64::from(tolerated));
+    let tolerates_site = unreachable
+        .windows(2)
+        .all(|pair| pair[0].site == pair[1].site)
+        && describe_amount(data.exposed_to_site_loss).is_none()
+        && describe_amount(data.without_site_target).is_none();
+    if tolerates_nodes || tolerates_site {
+        Ok(())
+    } else {
+        // The margins describe the worst case, so the data may still be readable.
+        Err(Obstacle::NoEvidence(describe_unreachable(
+            process,
+            &unreachable,
+        )))
+    }
+}

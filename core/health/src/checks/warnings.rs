@@ -1,0 +1,51 @@
+//! Assigns the warnings of nodes and gateways to checks.
+
+use pacsvault_model::wire::v1::HealthStatus::{self, Critical, Warning};
+use pacsvault_ports::peer::ErrorCode;
+
+use crate::{Check, ClusterEvidence, findings::Findings};
+
+/// The check and the severity of each warning code. Any other code fails `node-warnings`.
+const ASSIGNMENTS: &[(ErrorCode, Check, HealthStatus)] = &[
+    (ErrorCode::CertificateExpiring, Check::Certificates, Warning),
+    (ErrorCode::CertificateExpired, Check::Certificates, Critical),
+    (ErrorCode::KeysUnavailable, Check::Keyrings, Critical),
+    (ErrorCode::KeysNotExported, Check::Keyrings, Warning),
+    (ErrorCode::ClockSkew, Check::Clocks, Warning),
+    (ErrorCode::VolumeFenced, Check::Volumes, Warning),
+    (ErrorCode::VolumeMissing, Check::Volumes, Warning),
+    (ErrorCode::VolumeUnmounted, Check::Volumes, Warning),
+    (ErrorCode::NoWritableVolumes, Check::Capacity, Critical),
+    (ErrorCode::DataDirFull, Check::Capacity, Warning),
+    (ErrorCode::NoLeader, Check::Quorum, Warning),
+    (
+        ErrorCode::ReplicationStalled,
+        Check::CatalogReplicas,
+        Warning,
+    ),
+    (ErrorCode::RollbackDetected, Check::CatalogReplicas, Warning),
+    (ErrorCode::BackupJobFailed, Check::Backups, Warning),
+    (ErrorCode::BackupJobOverdue, Check::Backups, Warning),
+    (ErrorCode::MediaVerificationDue, Check::Backups, Warning),
+];
+
+/// Adds the warnings that belong to `check`.
+pub(crate) fn add_to_check(check: Check, evidence: &ClusterEvidence, findings: &mut Findings) {
+    for process in evidence.processes() {
+        for warning in &process.evidence.warnings {
+            let (assigned_check, status) = ASSIGNMENTS
+                .iter()
+                .find(|(code, ..)| code.as_str() == warning.code)
+                .map_or((Check::NodeWarnings, Warning), |(_, check, status)| {
+                    (*check, *status)
+                });
+            if assigned_check == check {
+                let text = format!(
+                    "{process} reports {}: {}; {}",
+                    warning.code, warning.message, warning.action
+                );
+                findings.add(status, text);
+            }
+        }
+    }
+}

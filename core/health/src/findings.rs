@@ -1,0 +1,128 @@
+//! Accumulates the findings of one check, and bounds their size.
+
+use std::cmp::Reverse;
+
+use pacsvault_model::wire::v1::{self, HealthStatus};
+
+use crate::{Check, ClusterEvidence};
+
+/// The maximum number of findings that a check lists after its summary.
+const DETAILS_MAX: usize = 10;
+/// The maximum length of a finding, in characters.
+const TEXT_CHARS_MAX: usize = 400;
+
+/// The findings of one check. The most severe one becomes its summary.
+#[derive(Debug, Default)]
+pub(crate) struct Findings(Vec<(HealthStatus, String)>);
+
+impl Findings {
+    /// Adds a finding. A finding with the status `Ok` qualifies the result without failing it.
+    pub fn add(&mut self, status: HealthStatus, text: impl AsRef<str>) {
+        let finding = (status, bounded(text.as_ref()));
+        if !self.0.contains(&finding) {
+            self.0.push(finding);
+        }
+    }
+
+    pub fn unknown(&mut self, text: impl AsRef<str>) {
+        self.add(HealthStatus::Unknown, text);
+    }
+
+    pub fn warning(&mut self, text: impl AsRef<str>) {
+        self.add(HealthStatus::Warning, text);
+    }
+
+    pub fn critical(&mut self, text: impl AsRef<str>) {
+        self.add(HealthStatus::Critical, text);
+    }
+
+    /// Makes the result unknown unless every node that is in service has supplied evidence.
+    pub fn require_nodes(&mut self, evidence: &ClusterEvidence) {
+        let names: Vec<&str> = evidence
+            .silent_nodes()
+            .map(|node| node.name.as_str())
+            .collect();
+        if !names.is_empty() {
+            self.unknown(format!("there is no evidence from {}", names.join(", ")));
+        }
+    }
+
+    /// Returns the leader's survey, or makes the result unknown if there is none.
+    pub fn require_data<'a>(
+        &mut self,
+        evidence: &'a ClusterEvidence,
+    ) -> Option<&'a v1::DataEvidence> {
+        let data = evidence.data();
+        if data.is_none() {
+            self.unknown("there is no recent report from a leader");
+        }
+        data
+    }
+
+    pub fn into_result(mut self, check: Check) -> v1::HealthCheck {
+        let spec = check.spec();
+        self.0.sort_by_key(|(status, _)| Reverse(*status));
+        let status = self
+            .0
+            .first()
+            .map_or(HealthStatus::Ok, |(status, _)| *status);
+        let mut sentences = self.0.iter().map(|(_, text)| sentence(text));
+        let summary = sentences
+            .next()
+            .unwrap_or_else(|| spec.ok_summary.to_owned());
+        let mut details: Vec<String> = sentences.by_ref().take(DETAILS_MAX).collect();
+        let omitted_count = sentences.len();
+        if omitted_count > 0 {
+            details.push(format!(
+                "Further findings that are not shown: {omitted_count}."
+            ));
+        }
+        let (impact, next_step) = match status {
+            HealthStatus::Ok => ("", ""),
+            HealthStatus::Unspecified | HealthStatus::Unknown => (
+                "A problem in this area would not be detected.",
+                "Resolve the other failed checks first. If a process has just started, retry in a \
+                 few seconds.",
+            ),
+            HealthStatus::Warning | HealthStatus::Critical => (spec.impact, spec.next_step),
+        };
+        v1::HealthCheck {
+            name: spec.name.to_owned(),
+            status: status.into(),
+            summary,
+            details,
+            impact: impact.to_owned(),
+            next_step: next_step.to_owned(),
+            runbook: spec.runbook.to_owned(),
+        }
+    }
+}
+
+/// Truncates `text` and replaces its control characters, because other processes supply parts of
+/// it.
+pub(crate) fn bounded(text: &str) -> String {
+    let mut characters = text.chars().map(|character| {
+        if character.is_control() {
+            ' '
+        } else {
+            character
+        }
+    });
+    let mut result: String = characters.by_ref().take(TEXT_CHARS_MAX).collect();
+    if characters.next().is_some() {
+        result.push_str("...");
+    }
+    result
+}
+
+/// Capitalizes `text` and ends it with a period. A finding must therefore not start with a name.
+fn sentence(text: &str) -> String {
+    let mut result = text.to_owned();
+    if let Some(initial) = result.get_mut(..1) {
+        initial.make_ascii_uppercase();
+    }
+    if !result.ends_with('.') {
+        result.push('.');
+    }
+    result
+}

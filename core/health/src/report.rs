@@ -1,0 +1,108 @@
+//! Runs every check and assembles the report.
+
+use std::cmp::Reverse;
+
+use pacsvault_model::wire::v1::{self, HealthStatus};
+use pacsvault_ports::peer::RequestError;
+
+use crate::{
+    Check, ClusterEvidence,
+    checks::{consensus, data, links, nodes, requests, site_loss, sites, unfinished, warnings},
+    findings::Findings,
+};
+
+/// Evaluates every check.
+pub fn evaluate(evidence: &ClusterEvidence) -> v1::HealthReport {
+    let mut report = v1::HealthReport {
+        evaluated_by: evidence.evaluated_by.clone(),
+        sites: sites::serving_sites(evidence),
+        ..v1::HealthReport::default()
+    };
+    for &check in Check::ALL {
+        let mut findings = Findings::default();
+        warnings::add_to_check(check, evidence, &mut findings);
+        run_check(check, evidence, &mut findings, &mut report);
+        report.checks.push(findings.into_result(check));
+    }
+    finish(report)
+}
+
+/// Returns the report for a cluster in which no node can evaluate the checks.
+pub fn unreachable_report(error: &RequestError) -> v1::HealthReport {
+    let mut report = v1::HealthReport::default();
+    for &check in Check::ALL {
+        let mut findings = Findings::default();
+        if check == Check::Nodes {
+            findings.critical(format!(
+                "no node returned a health report [{}]: {error}",
+                error.code
+            ));
+        } else {
+            findings.unknown("there is no evidence from any node");
+        }
+        report.checks.push(findings.into_result(check));
+    }
+    finish(report)
+}
+
+/// Adds the findings of `check` that do not come from warnings, and fills in its part of `report`.
+fn run_check(
+    check: Check,
+    evidence: &ClusterEvidence,
+    findings: &mut Findings,
+    report: &mut v1::HealthReport,
+) {
+    match check {
+        Check::DiskStalls | Check::Certificates | Check::Keyrings | Check::NodeWarnings => {
+            findings.require_nodes(evidence);
+        }
+        // The leader reports the warnings of these checks.
+        Check::Clocks | Check::Backups => {
+            findings.require_data(evidence);
+        }
+        Check::Gateways => findings.require_nodes(evidence),
+        Check::Nodes => nodes::nodes(evidence, findings),
+        Check::Links => report.links = links::links(evidence, findings),
+        Check::Volumes => nodes::volumes(evidence, findings),
+        Check::Capacity => data::capacity(evidence, findings),
+        Check::UnfinishedOperations => unfinished::unfinished_operations(evidence, findings),
+        Check::Quorum => consensus::quorum(evidence, findings),
+        Check::CatalogReplicas => consensus::catalog_replicas(evidence, findings),
+        Check::DataAvailability => data::availability(evidence, findings),
+        Check::SiteRedundancy => {
+            report.survives_site_loss = site_loss::site_redundancy(evidence, findings);
+        }
+        Check::DurabilityTarget => data::durability_target(evidence, findings),
+        Check::Repair => data::repair(evidence, findings),
+        Check::SiteWrites => sites::writes(evidence, findings, &mut report.sites),
+        Check::SiteReads => sites::reads(evidence, findings, &mut report.sites),
+        Check::ClientRequests => requests::client_requests(evidence, findings),
+    }
+}
+
+/// Orders the checks and sets the overall status. `report.checks` must be in declaration order.
+fn finish(mut report: v1::HealthReport) -> v1::HealthReport {
+    // An effect is often more severe than its cause, and is then listed first. It therefore refers
+    // to the first failed check, which is the most likely cause.
+    let first_failure = report
+        .checks
+        .iter()
+        .find(|check| check.status() >= HealthStatus::Warning);
+    let cause = first_failure
+        .filter(|check| check.status() == HealthStatus::Warning)
+        .map(|check| format!("Possible cause ({}): {}", check.name, check.summary));
+    for (check, result) in Check::ALL.iter().zip(&mut report.checks) {
+        if *check >= Check::Quorum && result.status() == HealthStatus::Critical {
+            result.details.extend(cause.clone());
+        }
+    }
+    report.checks.sort_by_key(|check| Reverse(check.status()));
+    let status = match report.checks.first().map(v1::HealthCheck::status) {
+        Some(status @ (HealthStatus::Ok | HealthStatus::Critical)) => status,
+        Some(HealthStatus::Unspecified | HealthStatus::Unknown | HealthStatus::Warning) | None => {
+            HealthStatus::Warning
+        }
+    };
+    report.set_status(status);
+    report
+}
