@@ -63,8 +63,8 @@ const CHUNK_BYTES: u64 = 256 << 10;
 const RETRIES_MAX: u32 = 6;
 /// The maximum number of nodes that a deletion tries in search of the leader.
 const REDIRECTS_MAX: u32 = 128;
-/// The idle timeout during a read. It is longer than the time that a node waits for memory or for a
-/// shard.
+/// The idle timeout during a read. A node that is waiting for memory or for shards sends empty
+/// chunks more often than this.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Delegates to a node, except for metadata operations that this process can perform itself.
@@ -527,6 +527,7 @@ impl ResumableDownload {
                 )))
             };
             let error = match next.unwrap_or_else(timed_out) {
+                Some(Ok(chunk)) if chunk.is_empty() => continue,
                 Some(Ok(chunk)) if chunk.len() as u64 <= self.remaining_bytes => {
                     self.remaining_bytes -= chunk.len() as u64;
                     self.position += chunk.len() as u64;

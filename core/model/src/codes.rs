@@ -91,6 +91,7 @@ error_codes! {
     Timeout = "PV-TIMEOUT",
     ConnectionLost = "PV-CONNECTION-LOST",
     NodeUnreachable = "PV-NODE-UNREACHABLE",
+    NodesUnresponsive = "PV-NODES-UNRESPONSIVE",
     NoKnownNodes = "PV-NO-KNOWN-NODES",
     Unavailable = "PV-UNAVAILABLE",
     Overloaded = "PV-OVERLOADED",

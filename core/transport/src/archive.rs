@@ -16,7 +16,8 @@ pub mod fuzzing;
 
 use std::{collections::VecDeque, pin::Pin, sync::Arc};
 
-use futures::{Stream, stream};
+use bytes::Bytes;
+use futures::{Stream, StreamExt, stream};
 use pacsvault_coordinator::{
     CompletedWrite, Coordinator, Download, GetQuery, PutHeader, ShardCheck, ShardFinding,
 };
@@ -227,10 +228,8 @@ impl Archive for ArchiveService {
             download,
             failed: false,
         };
-        Ok(Response::new(Box::pin(stream::unfold(
-            download_stream,
-            DownloadStream::step,
-        ))))
+        let messages = stream::unfold(download_stream, DownloadStream::step);
+        Ok(Response::new(with_keepalives(Box::pin(messages))))
     }
 
     async fn head(
@@ -370,6 +369,20 @@ impl DownloadStream {
             }
         }
     }
+}
+
+/// Inserts empty chunks while a download waits, so that the client does not abandon a node that is
+/// fetching a stripe over a slow link. The coordinator ends the download if the fetch stalls.
+fn with_keepalives(messages: ResponseStream<v1::GetResponse>) -> ResponseStream<v1::GetResponse> {
+    Box::pin(stream::unfold(messages, |mut messages| async move {
+        let message = match timeout(limits::DOWNLOAD_KEEPALIVE_INTERVAL, messages.next()).await {
+            Ok(message) => message?,
+            Err(_) => Ok(v1::GetResponse {
+                part: Some(v1::get_response::Part::Data(Bytes::new())),
+            }),
+        };
+        Some((message, messages))
+    }))
 }
 
 /// A verification in progress, of either one object or all objects of a study.

@@ -33,6 +33,11 @@ use crate::status::{class_name, error_from_status};
 pub const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 /// The header that names the node to which a request must be forwarded. See `Request::Forward`.
 pub const FORWARD_TO: &str = "pacsvault-node";
+/// The standard header that limits the total duration of a call.
+pub(crate) const GRPC_TIMEOUT: &str = "grpc-timeout";
+/// The header that limits the duration of a call after its request has arrived completely. It has
+/// the format of [`GRPC_TIMEOUT`].
+pub(crate) const HANDLER_TIMEOUT: &str = "pacsvault-handler-timeout";
 /// The prefix of every gRPC path in the API.
 pub(crate) const PATH_PREFIX: &str = "/pacsvault.v1.";
 

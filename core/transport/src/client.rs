@@ -4,7 +4,8 @@
 //!
 //! - Each target has separate connections for consensus, control, bulk data and uploads, so a Raft
 //!   message never waits behind a shard.
-//! - Every call returns by its deadline.
+//! - A call fails when its connection has made no progress for the idle timeout. While the
+//!   connection makes progress, the server applies the same timeout to the handler.
 //! - An error has class `Retry` only if the request was certainly not sent, the server returned
 //!   that class, or the request is read-only. Otherwise, a request that was sent and got no
 //!   response has class `Unknown`.
@@ -24,13 +25,16 @@ use metrics::{counter, histogram};
 use pacsvault_model::{ids::NodeName, limits::MESSAGE_BYTES_MAX};
 use pacsvault_ports::{
     BoxFuture,
-    peer::{Class, ErrorCode, Lane, Method, Peer, Reply, Request, RequestError, Target},
+    peer::{
+        CALL_DURATION_MAX, Class, ErrorCode, Lane, Method, Peer, Reply, Request, RequestError,
+        Target,
+    },
 };
 use pacsvault_security::{Credentials, tls};
 use tokio::time::{Instant, timeout_at};
 
 use crate::{
-    call::FORWARD_TO,
+    call::{FORWARD_TO, HANDLER_TIMEOUT},
     frames::{Frames, Payload, ReadError, read_message},
     limits,
     link::{Link, RequestBody},
@@ -125,12 +129,21 @@ impl TonicPeer {
                 error.to_string(),
             )
         })?;
-        let link = || Link::new(target.address.clone(), self.source, config.clone());
+        let link = |connect_timeout| {
+            Link::new(
+                target.address.clone(),
+                self.source,
+                config.clone(),
+                connect_timeout,
+            )
+        };
         let links = Arc::new(Links {
-            consensus: link(),
-            control: link(),
-            bulk: (0..limits::BULK_CONNECTIONS).map(|_| link()).collect(),
-            uploads: link(),
+            consensus: link(limits::CONNECT_TIMEOUT),
+            control: link(limits::CONNECT_TIMEOUT),
+            bulk: (0..limits::BULK_CONNECTIONS)
+                .map(|_| link(limits::BULK_CONNECT_TIMEOUT))
+                .collect(),
+            uploads: link(limits::BULK_CONNECT_TIMEOUT),
             next_bulk: AtomicUsize::new(0),
         });
         targets.insert(target.clone(), links.clone());
@@ -143,7 +156,7 @@ impl Peer for TonicPeer {
         &self,
         target: &Target,
         request: Request,
-        deadline: Duration,
+        idle_timeout: Duration,
     ) -> BoxFuture<'static, Result<Reply, RequestError>> {
         let is_read_only = request.is_read_only();
         let (forward_to, request) = match request {
@@ -166,7 +179,7 @@ impl Peer for TonicPeer {
         });
         match prepared {
             Ok((link, method, payload)) => {
-                let response = call_with_deadline(link, method, payload, forward_to, deadline);
+                let response = call_until_stalled(link, method, payload, forward_to, idle_timeout);
                 let response = async move {
                     response.await.map_err(|error| {
                         if is_read_only {
@@ -222,15 +235,7 @@ async fn record_peer_metrics(
     let started_at = Instant::now();
     let result = response.await;
     match &result {
-        Err(error)
-            if matches!(
-                error.code,
-                ErrorCode::ConnectionLost
-                    | ErrorCode::Timeout
-                    | ErrorCode::UntrustedCertificate
-                    | ErrorCode::NodeUnreachable
-            ) =>
-        {
+        Err(error) if error.is_connection_failure() => {
             counter!("pacsvault_peer_failures_total", "peer" => peer.to_string(), "code" => error.code.as_str())
                 .increment(1);
         }
@@ -246,47 +251,53 @@ async fn record_peer_metrics(
     result
 }
 
-async fn call_with_deadline(
+async fn call_until_stalled(
     link: Arc<Link>,
     method: Method,
     payload: Payload,
     forward_to: Option<NodeName>,
-    deadline: Duration,
+    idle_timeout: Duration,
 ) -> Result<Reply, RequestError> {
-    let expires_at = Instant::now() + deadline;
-    match timeout_at(expires_at, link.ready()).await {
+    let started_at = Instant::now();
+    let progress = match timeout_at(started_at + idle_timeout, link.ready()).await {
         Ok(ready) => ready?,
         Err(_) => {
-            let text = format!("connection timed out after {} ms", deadline.as_millis());
+            let text = format!("connection timed out after {} ms", idle_timeout.as_millis());
             return Err(RequestError::new(
                 Class::Retry,
                 ErrorCode::NodeUnreachable,
                 text,
             ));
         }
-    }
-    let mut request = build_http_request(
-        method,
-        payload,
-        expires_at.saturating_duration_since(Instant::now()),
-    )?;
+    };
+    let mut request = build_http_request(method, payload, idle_timeout)?;
     if let Some(node) = forward_to {
         let name = HeaderValue::from_str(node.as_str()).expect("a DNS label");
         request.headers_mut().insert(FORWARD_TO, name);
     }
-    let exchange = exchange(&link, method, request);
-    timeout_at(expires_at, exchange).await.unwrap_or_else(|_| {
-        let text = format!("no response within {} ms", deadline.as_millis());
-        Err(RequestError::new(Class::Unknown, ErrorCode::Timeout, text))
-    })
+    let exchange = timeout_at(
+        started_at + CALL_DURATION_MAX,
+        exchange(&link, method, request),
+    );
+    let text = tokio::select! {
+        biased;
+        finished = exchange => match finished {
+            Ok(result) => return result,
+            Err(_) => format!("the transfer took more than {} s", CALL_DURATION_MAX.as_secs()),
+        },
+        () = progress.stalled(started_at, idle_timeout) => {
+            format!("no response or progress for {} ms", idle_timeout.as_millis())
+        }
+    };
+    Err(RequestError::new(Class::Unknown, ErrorCode::Timeout, text))
 }
 
 fn build_http_request(
     method: Method,
     payload: Payload,
-    remaining: Duration,
+    handler_timeout: Duration,
 ) -> Result<HttpRequest<RequestBody>, RequestError> {
-    let millis = remaining.as_millis().clamp(1, 99_999_999);
+    let millis = handler_timeout.as_millis().clamp(1, 99_999_999);
     let timeout = HeaderValue::from_str(&format!("{millis}m"))
         .expect("digits and a unit are a valid header value");
     let uri = Uri::builder()
@@ -304,7 +315,7 @@ fn build_http_request(
         header::CONTENT_TYPE,
         HeaderValue::from_static("application/grpc"),
     );
-    headers.insert("grpc-timeout", timeout);
+    headers.insert(HANDLER_TIMEOUT, timeout);
     Ok(request)
 }
 

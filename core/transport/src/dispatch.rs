@@ -12,7 +12,8 @@
 //! - If the budget is exhausted, the call is rejected immediately and is never queued.
 //! - A peer cannot keep a reservation indefinitely. A request that arrives too slowly fails, and a
 //!   response that is read too slowly closes the connection.
-//! - A unary call ends by the caller's deadline.
+//! - A unary call ends by the caller's deadline if it has one, and its handler ends by the caller's
+//!   handler timeout.
 //! - A truncated request is never treated as complete.
 
 use std::{
@@ -43,20 +44,20 @@ use pacsvault_ports::{
     trace_context::current_connection,
 };
 use pacsvault_security::Identity;
-use tokio::{
-    sync::Notify,
-    task::AbortHandle,
-    time::{sleep, timeout},
-};
+use tokio::{sync::Notify, task::AbortHandle, time::timeout};
 use tonic::{Status, service::Routes};
 use tower::ServiceExt;
 
 use crate::{
-    call::{Call, FORWARD_TO, MeteredRequestBody, MeteredResponseBody, PATH_PREFIX},
+    call::{
+        Call, FORWARD_TO, GRPC_TIMEOUT, HANDLER_TIMEOUT, MeteredRequestBody, MeteredResponseBody,
+        PATH_PREFIX,
+    },
     caller::Caller,
     frames::{Payload, ReadError, SuccessBody, read_message},
     lane_budget::{CallSlots, LaneBudget, LanePermit},
     limits, metadata,
+    progress::Progress,
     request_body::{SmallBody, UploadBody},
     status::CallError,
 };
@@ -115,9 +116,25 @@ impl DispatchState {
     }
 }
 
+/// The state that the calls of one connection share.
+pub(crate) struct ConnectionState {
+    progress: Arc<Progress>,
+    /// Notified if the peer reads a response too slowly.
+    pub(crate) response_timed_out: Notify,
+}
+
+impl ConnectionState {
+    pub(crate) fn new(progress: Arc<Progress>) -> Arc<Self> {
+        Arc::new(Self {
+            progress,
+            response_timed_out: Notify::new(),
+        })
+    }
+}
+
 /// The memory reservation for a response. It lasts until the response has been sent or the
-/// connection has closed. The connection is closed if the caller does not read the response within
-/// [`limits::RESPONSE_TIMEOUT`].
+/// connection has closed. The connection is closed if the caller reads the response too slowly
+/// ([`limits::TRANSFER_BYTES_MIN`]).
 pub struct ResponseReservation {
     _permit: LanePermit,
     /// The task that notifies the connection when the timeout expires.
@@ -125,10 +142,10 @@ pub struct ResponseReservation {
 }
 
 impl ResponseReservation {
-    fn new(permit: LanePermit, response_timed_out: Arc<Notify>) -> Self {
+    fn new(permit: LanePermit, connection_state: Arc<ConnectionState>) -> Self {
         let timer = tokio::spawn(async move {
-            sleep(limits::RESPONSE_TIMEOUT).await;
-            response_timed_out.notify_one();
+            connection_state.progress.too_slow().await;
+            connection_state.response_timed_out.notify_one();
         });
         Self {
             _permit: permit,
@@ -211,13 +228,12 @@ impl Body for ResponseBody {
     }
 }
 
-/// Handles one call from an authenticated peer. `response_timed_out` is notified if the peer does
-/// not read the response in time.
+/// Handles one call from an authenticated peer.
 pub(crate) async fn handle_call(
     state: Arc<DispatchState>,
     peer: Arc<Caller>,
     connection: Endpoint,
-    response_timed_out: Arc<Notify>,
+    connection_state: Arc<ConnectionState>,
     request: HttpRequest<Incoming>,
 ) -> Response<MeteredResponseBody<ResponseBody>> {
     let call = Call::begin(
@@ -233,7 +249,7 @@ pub(crate) async fn handle_call(
             &state,
             &peer,
             call.check_actor(),
-            response_timed_out,
+            connection_state,
             request,
         ))
         .await;
@@ -244,7 +260,7 @@ async fn route_call(
     state: &DispatchState,
     peer: &Caller,
     actor_check: Result<(), RequestError>,
-    response_timed_out: Arc<Notify>,
+    connection_state: Arc<ConnectionState>,
     request: HttpRequest<MeteredRequestBody>,
 ) -> Response<ResponseBody> {
     let identity = &peer.identity;
@@ -256,7 +272,7 @@ async fn route_call(
         report_failure(identity, Reason::Malformed);
         Err(error.into())
     } else if let Some(method) = Method::from_path(path) {
-        handle_unary(state, peer, method, response_timed_out, request).await
+        handle_unary(state, peer, method, connection_state, request).await
     } else if path.starts_with(ARCHIVE_PREFIX) {
         match check_role(identity, archive_rule(path)) {
             Ok(caller) => {
@@ -318,12 +334,13 @@ async fn handle_unary(
     state: &DispatchState,
     peer: &Caller,
     method: Method,
-    response_timed_out: Arc<Notify>,
+    connection_state: Arc<ConnectionState>,
     request: HttpRequest<MeteredRequestBody>,
 ) -> Result<Response<ResponseBody>, CallError> {
     let caller = check_role(&peer.identity, method.spec().roles)?;
     peer.check_revocation(state.service(), Some(method))?;
-    let time_limit = parse_grpc_timeout(request.headers())?
+    let total_timeout = parse_timeout(request.headers(), GRPC_TIMEOUT)?;
+    let handler_timeout = parse_timeout(request.headers(), HANDLER_TIMEOUT)?
         .unwrap_or(limits::CALL_DEADLINE)
         .min(limits::CALL_DEADLINE);
     let forward_to = parse_forward_to(request.headers())?;
@@ -338,14 +355,12 @@ async fn handle_unary(
             request_reservation = state.try_reserve(key, method.spec().lane, len_bytes);
             request_reservation.is_some()
         };
-        let read_result = timeout(
-            limits::RECEIVE_TIMEOUT,
-            read_message(request.into_body(), request_bytes_max(method), admit),
-        )
-        .await;
-        let (frames, _) = read_result
-            .map_err(|_| receive_timeout_error())?
-            .map_err(|error| convert_read_error(&error))?;
+        let receive = read_message(request.into_body(), request_bytes_max(method), admit);
+        let (frames, _) = tokio::select! {
+            biased;
+            received = receive => received.map_err(|error| convert_read_error(&error))?,
+            () = connection_state.progress.too_slow() => return Err(receive_timeout_error()),
+        };
         let request = authorize(&caller, Request::decode(method, &caller, frames)?)
             .inspect_err(|_| report_failure(&peer.identity, Reason::NotAllowed))?;
         let response_reservation = match response_bytes_max(&request) {
@@ -363,21 +378,18 @@ async fn handle_unary(
             },
             None => request,
         };
-        let reply = state
-            .service
-            .handle_remote(caller, Some(key), request)
-            .await?;
+        let handler = state.service.handle_remote(caller, Some(key), request);
+        let reply = with_timeout(handler_timeout, handler).await??;
         drop(request_reservation);
         let payload: Payload = reply.encode();
         Ok::<(Payload, Option<LanePermit>), CallError>((payload, response_reservation))
     };
-    let Ok(result) = timeout(time_limit, work).await else {
-        let text = format!("the request timed out after {} ms", time_limit.as_millis());
-        return Err(RequestError::new(Class::Unknown, ErrorCode::Timeout, text).into());
+    let (payload, response_reservation) = match total_timeout {
+        Some(limit) => with_timeout(limit, work).await??,
+        None => work.await?,
     };
-    let (payload, response_reservation) = result?;
     let response_reservation =
-        response_reservation.map(|permit| ResponseReservation::new(permit, response_timed_out));
+        response_reservation.map(|permit| ResponseReservation::new(permit, connection_state));
     let mut response = Response::new(ResponseBody::Success(
         SuccessBody::new(payload),
         response_reservation,
@@ -387,6 +399,19 @@ async fn handle_unary(
         HeaderValue::from_static("application/grpc"),
     );
     Ok(response)
+}
+
+async fn with_timeout<T>(
+    limit: Duration,
+    work: impl Future<Output = T>,
+) -> Result<T, RequestError> {
+    timeout(limit, work).await.map_err(|_| {
+        let text = format!(
+            "the node did not complete the request within {} ms",
+            limit.as_millis()
+        );
+        RequestError::new(Class::Unknown, ErrorCode::Timeout, text)
+    })
 }
 
 /// Returns the rule for a path of the `Archive` service. An unknown method gets the rule for
@@ -433,10 +458,7 @@ fn authorize(caller: &Principal, mut request: Request) -> Result<Request, Reques
 }
 
 pub(crate) fn receive_timeout_error() -> CallError {
-    let text = format!(
-        "the request was not fully received within {} s and was not processed",
-        limits::RECEIVE_TIMEOUT.as_secs()
-    );
+    let text = "the request arrived too slowly and was not processed";
     RequestError::new(Class::Retry, ErrorCode::ConnectionLost, text).into()
 }
 
@@ -469,16 +491,19 @@ pub(crate) fn parse_forward_to(headers: &HeaderMap) -> Result<Option<NodeName>, 
         .ok_or_else(|| InvalidField::new(FORWARD_TO, "must be a node name"))
 }
 
-/// Parses the `grpc-timeout` header, which has up to 8 digits and a unit.
+/// Parses the timeout header `name`, which has up to 8 digits and a unit.
 ///
 /// `SPEC: gRPC over HTTP/2, Requests`
-pub(crate) fn parse_grpc_timeout(headers: &HeaderMap) -> Result<Option<Duration>, InvalidField> {
-    let Some(value) = headers.get("grpc-timeout") else {
+pub(crate) fn parse_timeout(
+    headers: &HeaderMap,
+    name: &'static str,
+) -> Result<Option<Duration>, InvalidField> {
+    let Some(value) = headers.get(name) else {
         return Ok(None);
     };
     let invalid = || {
         InvalidField::new(
-            "grpc-timeout",
+            name,
             "must be 1 to 8 digits followed by a unit (H, M, S, m, u or n)",
         )
     };
@@ -609,7 +634,8 @@ mod tests {
         let permit = budget
             .try_reserve(caller, 100 << 10)
             .expect("the budget is unused");
-        let response_reservation = ResponseReservation::new(permit, Arc::new(Notify::new()));
+        let response_reservation =
+            ResponseReservation::new(permit, ConnectionState::new(Progress::new()));
         let mut body = ResponseBody::Success(
             SuccessBody::new(Payload::default()),
             Some(response_reservation),
@@ -633,7 +659,7 @@ mod tests {
                 http::HeaderName::from_static("grpc-timeout"),
                 text.parse().expect("a value"),
             )]);
-            parse_grpc_timeout(&headers)
+            parse_timeout(&headers, GRPC_TIMEOUT)
         };
         assert_eq!(parse("250m"), Ok(Some(Duration::from_millis(250))));
         assert_eq!(
@@ -643,6 +669,6 @@ mod tests {
         for invalid in ["", "m", "5", "5x", "123456789m", "-1m"] {
             assert!(parse(invalid).is_err(), "{invalid}");
         }
-        assert_eq!(parse_grpc_timeout(&HeaderMap::new()), Ok(None));
+        assert_eq!(parse_timeout(&HeaderMap::new(), GRPC_TIMEOUT), Ok(None));
     }
 }

@@ -8,8 +8,8 @@ use tonic::{Code, Status};
 
 use crate::{
     actor,
-    call::REQUEST_ID,
-    dispatch::{parse_forward_to, parse_grpc_timeout},
+    call::{GRPC_TIMEOUT, HANDLER_TIMEOUT, REQUEST_ID},
+    dispatch::{parse_forward_to, parse_timeout},
     status::{error_from_status, read_status},
 };
 
@@ -19,7 +19,8 @@ pub fn request_headers(headers: &HeaderMap) -> bool {
     let results = [
         request_id.is_none_or(|id| RequestId::parse(id).is_some()),
         actor::read_headers(headers).is_ok(),
-        parse_grpc_timeout(headers).is_ok(),
+        parse_timeout(headers, GRPC_TIMEOUT).is_ok(),
+        parse_timeout(headers, HANDLER_TIMEOUT).is_ok(),
         parse_forward_to(headers).is_ok(),
     ];
     !results.contains(&false)

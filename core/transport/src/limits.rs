@@ -18,11 +18,13 @@ pub const RESPONSE_WINDOW_BYTES: u32 = (1 << 31) - 1;
 /// then passed on without a copy.
 ///
 /// At 1 Gbit/s, a frame of this size delays other streams on its connection by 34 ms, about as much
-/// as a full kernel send buffer does. The frame also delays keepalive pings, so a connection needs
-/// 8.4 Mbit/s to send the frame within [`KEEPALIVE_TIMEOUT`].
+/// as a full kernel send buffer does.
 pub const FRAME_BYTES: u32 = 4 << 20;
 /// The number of unsent bytes above which a stream's body is not polled for more data.
 pub const SEND_BUFFER_BYTES: usize = 2 << 20;
+/// The amount of unsent data that the kernel buffers for a connection (`TCP_NOTSENT_LOWAT`). It does
+/// not limit the data in flight. By default, a blocked write would resume only after megabytes.
+pub const UNSENT_BYTES_MAX: u32 = 512 << 10;
 /// The amount of plaintext that TLS may buffer. It is small enough to be copied, encrypted and sent
 /// while it is in the L2 cache.
 pub const TLS_BUFFER_BYTES: usize = 256 << 10;
@@ -52,10 +54,14 @@ pub const TARGETS_MAX: usize = 1_024;
 /// The timeout for the TCP and TLS handshakes together, for each address of a target. It allows
 /// three round trips of 160 ms with a margin.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+/// Replaces [`CONNECT_TIMEOUT`] for connections that carry shards or uploads. They are often opened
+/// while other transfers saturate the link, and a failure would leave a site out of a write. The
+/// timeout allows for two lost handshake packets.
+pub const BULK_CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The time after which the next address of a host name is tried in parallel (the connection
 /// attempt delay of RFC 8305).
 pub const CONNECTION_ATTEMPT_DELAY: Duration = Duration::from_millis(250);
-/// The maximum number of addresses of a host name that are tried. All attempts finish within three
+/// The maximum number of addresses of a host name that are tried. All attempts start within two
 /// seconds.
 pub const ADDRESSES_MAX: usize = 8;
 /// The timeout for DNS resolution. It allows for two unresponsive name servers, at 5 s each, before
@@ -68,8 +74,12 @@ pub const CLIENT_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 /// costs only some memory. When both the client's and the server's intervals were 5 s, pings
 /// accounted for half of the work of an idle node.
 pub const SERVER_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(60);
-/// A connection is closed if a ping is not acknowledged within this time.
+/// A connection is closed if it makes no progress for this long after a ping was due.
 pub const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(4);
+/// The interval at which a server reports that a request is still arriving.
+pub const PROGRESS_FRAME_INTERVAL: Duration = Duration::from_millis(100);
+/// The interval at which a download that is waiting for shards sends an empty chunk.
+pub const DOWNLOAD_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The maximum number of open connections of a server. Each needs 64 KiB of TLS and HTTP/2 state,
 /// plus its buffers and one frame while it is busy.
@@ -130,13 +140,15 @@ pub const CONSENSUS_KIB_MAX: usize = 64 << 10;
 pub const CONTROL_KIB_MAX: usize = 64 << 10;
 /// The memory budget of the bulk lane, in KiB. See [`CONSENSUS_KIB_MAX`].
 pub const BULK_KIB_MAX: usize = 384 << 10;
-/// The time within which any request other than an upload must arrive completely. It allows for a
-/// 16 MiB shard at 4.5 Mbit/s.
+/// The time within which a request of at most [`SMALL_REQUEST_BYTES_MAX`] must arrive completely.
 pub const RECEIVE_TIMEOUT: Duration = Duration::from_secs(30);
-/// The time within which the caller must read a response that carries data. Otherwise its
-/// connection is closed.
-pub const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
-/// The maximum duration of a unary call. The caller can set a shorter deadline.
+/// The period over which a server measures the throughput of a connection while it receives a unary
+/// request or sends a response that carries data.
+pub const TRANSFER_WINDOW: Duration = Duration::from_secs(30);
+/// The least that such a connection must carry in each [`TRANSFER_WINDOW`], about 35 kbit/s.
+/// Otherwise the request fails, or the connection of the response is closed.
+pub const TRANSFER_BYTES_MIN: u64 = 128 << 10;
+/// The maximum duration of the handler of a unary call. The caller can set a shorter timeout.
 pub const CALL_DEADLINE: Duration = Duration::from_secs(120);
 /// An upload is abandoned if no message arrives for this long.
 pub const UPLOAD_IDLE_TIMEOUT: Duration = Duration::from_secs(60);

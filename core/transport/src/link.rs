@@ -26,6 +26,7 @@ use std::{
         atomic::{AtomicBool, Ordering},
     },
     task::{Context, Poll},
+    time::Duration,
 };
 
 use bytes::Bytes;
@@ -42,7 +43,7 @@ use hyper::{
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use pacsvault_model::ids::WallMillis;
 use pacsvault_ports::{
-    peer::{Class, ErrorCode, RequestError},
+    peer::{CALL_DURATION_MAX, Class, ErrorCode, RequestError},
     trace_context::{current_actor, current_request_id},
 };
 use pacsvault_security::{
@@ -59,7 +60,12 @@ use tokio_rustls::TlsConnector;
 use tonic::Status;
 
 use crate::{
-    call::REQUEST_ID, caller::certificate_time, cork::Corked, frames::Payload, limits, metadata,
+    call::REQUEST_ID,
+    caller::certificate_time,
+    cork::Corked,
+    frames::Payload,
+    limits, metadata,
+    progress::{MonitoredSocket, Progress},
 };
 
 /// The body of an outgoing request.
@@ -115,6 +121,7 @@ struct ConnectionStatus {
 struct OpenConnection {
     sender: SendRequest<RequestBody>,
     status: Arc<ConnectionStatus>,
+    progress: Arc<Progress>,
     /// The expiry time of the server's certificate.
     expires_at: WallMillis,
 }
@@ -139,6 +146,8 @@ pub struct Link {
     address: String,
     source: Option<IpAddr>,
     tls: Arc<ClientConfig>,
+    /// The timeout for the handshakes with each address.
+    connect_timeout: Duration,
     state: Mutex<State>,
     /// The address of the last successful connection, which is tried first.
     last_address: Mutex<Option<SocketAddr>>,
@@ -147,23 +156,29 @@ pub struct Link {
 impl Link {
     /// Creates a link without connecting. It will connect from `source`, or from an address that
     /// the operating system chooses if `source` is `None`.
-    pub fn new(address: String, source: Option<IpAddr>, tls: Arc<ClientConfig>) -> Arc<Self> {
+    pub fn new(
+        address: String,
+        source: Option<IpAddr>,
+        tls: Arc<ClientConfig>,
+        connect_timeout: Duration,
+    ) -> Arc<Self> {
         Arc::new(Self {
             address,
             source,
             tls,
+            connect_timeout,
             state: Mutex::new(State::Idle),
             last_address: Mutex::default(),
         })
     }
 
-    /// Waits for a usable connection.
+    /// Waits for a usable connection, and returns its progress.
     ///
     /// # Errors
     ///
     /// Returns an error of class `Retry`, because nothing has been sent.
-    pub async fn ready(self: &Arc<Self>) -> Result<(), RequestError> {
-        self.get_or_connect().await.map(drop)
+    pub(crate) async fn ready(self: &Arc<Self>) -> Result<Arc<Progress>, RequestError> {
+        Ok(self.get_or_connect().await?.progress)
     }
 
     async fn get_or_connect(self: &Arc<Self>) -> Result<OpenConnection, RequestError> {
@@ -298,17 +313,19 @@ impl Link {
             );
             return Err(unreachable_error(&self.address, &reason));
         }
-        let (address, connection) = race_addresses(&addresses, |address| self.connect_to(address))
-            .await
-            .map_err(|errors| {
-                let certificate_error = errors
-                    .iter()
-                    .find(|(_, error)| error.code == ErrorCode::UntrustedCertificate)
-                    .map(|(_, error)| error.clone());
-                certificate_error.unwrap_or_else(|| {
-                    unreachable_error(&self.address, &format_attempt_errors(&errors))
-                })
-            })?;
+        let (address, connection) = race_addresses(&addresses, self.connect_timeout, |address| {
+            self.connect_to(address)
+        })
+        .await
+        .map_err(|errors| {
+            let certificate_error = errors
+                .iter()
+                .find(|(_, error)| error.code == ErrorCode::UntrustedCertificate)
+                .map(|(_, error)| error.clone());
+            certificate_error.unwrap_or_else(|| {
+                unreachable_error(&self.address, &format_attempt_errors(&errors))
+            })
+        })?;
         *last_address() = Some(address);
         Ok(connection)
     }
@@ -321,7 +338,8 @@ impl Link {
         let socket = connect_from(self.source, address)
             .await
             .map_err(to_request_error)?;
-        socket.set_nodelay(true).map_err(to_request_error)?;
+        let socket = MonitoredSocket::for_client(socket).map_err(to_request_error)?;
+        let progress = socket.progress();
         let name = ServerName::try_from(SERVER_NAME).expect("a valid DNS name");
         let socket = BufReader::with_capacity(limits::READ_BUFFER_BYTES, socket);
         let mut stream = TlsConnector::from(self.tls.clone())
@@ -345,7 +363,7 @@ impl Link {
             .max_header_list_size(limits::RESPONSE_HEADER_LIST_BYTES)
             .initial_max_send_streams(usize::try_from(limits::STREAMS_MAX).unwrap_or(usize::MAX))
             .keep_alive_interval(limits::CLIENT_KEEPALIVE_INTERVAL)
-            .keep_alive_timeout(limits::KEEPALIVE_TIMEOUT)
+            .keep_alive_timeout(CALL_DURATION_MAX)
             .keep_alive_while_idle(true);
         let handshake = builder
             .handshake::<_, RequestBody>(TokioIo::new(Corked::new(stream)))
@@ -371,6 +389,7 @@ impl Link {
         Ok(OpenConnection {
             sender,
             status,
+            progress,
             expires_at,
         })
     }
@@ -449,10 +468,11 @@ fn order_addresses(
 /// Tries `addresses` in order, and returns the first success or the errors of all attempts.
 ///
 /// The next attempt starts when an attempt fails or after [`limits::CONNECTION_ATTEMPT_DELAY`].
-/// Each attempt is limited to [`limits::CONNECT_TIMEOUT`]. The first success cancels the other
+/// Each attempt is limited to `connect_timeout`. The first success cancels the other
 /// attempts.
 async fn race_addresses<T, F: Future<Output = Result<T, RequestError>>>(
     addresses: &[SocketAddr],
+    connect_timeout: Duration,
     attempt: impl Fn(SocketAddr) -> F,
 ) -> Result<(SocketAddr, T), Vec<(SocketAddr, RequestError)>> {
     let mut untried = addresses.iter().copied();
@@ -460,7 +480,7 @@ async fn race_addresses<T, F: Future<Output = Result<T, RequestError>>>(
     let mut errors = Vec::new();
     loop {
         if let Some(address) = untried.next() {
-            let attempt = timeout(limits::CONNECT_TIMEOUT, attempt(address));
+            let attempt = timeout(connect_timeout, attempt(address));
             attempts.push(async move {
                 let timeout_error = || {
                     RequestError::new(
@@ -622,13 +642,13 @@ mod tests {
                 .map_err(failed)
         };
         assert_eq!(
-            race_addresses(&addresses, attempt)
+            race_addresses(&addresses, limits::CONNECT_TIMEOUT, attempt)
                 .await
                 .expect("the last address responds"),
             (last, b'!')
         );
         addresses.truncate(2);
-        let errors = race_addresses(&addresses, attempt)
+        let errors = race_addresses(&addresses, limits::CONNECT_TIMEOUT, attempt)
             .await
             .expect_err("no address responds");
         let text = format_attempt_errors(&errors);

@@ -37,7 +37,7 @@ use pacsvault_model::{
 use pacsvault_ports::{
     auth_failures::{self, Interface, Reason},
     client_network::client_network,
-    peer::{Class, ErrorCode, RequestError, Service},
+    peer::{CALL_DURATION_MAX, Class, ErrorCode, RequestError, Service},
 };
 use pacsvault_proto::{DESCRIPTORS, v1::archive_server::ArchiveServer};
 use pacsvault_security::{Credentials, Role, TrustStore, tls};
@@ -56,13 +56,14 @@ use crate::{
     archive::ArchiveService,
     caller::{Caller, certificate_time},
     cork::Corked,
-    dispatch::{DispatchState, handle_call},
+    dispatch::{ConnectionState, DispatchState, handle_call},
     limits,
     link::format_error_chain,
+    progress::{MonitoredSocket, ProgressReporter},
     status::status_from_error,
 };
 
-type ServerStream = TlsStream<BufReader<TcpStream>>;
+type ServerStream = TlsStream<BufReader<MonitoredSocket>>;
 
 /// The reason why a server cannot be created. Retrying does not help.
 #[derive(Debug, thiserror::Error)]
@@ -446,9 +447,7 @@ async fn handshake(
         // missed.
         let trust = tls.trust.subscribe();
         let config = tls.config();
-        socket
-            .set_nodelay(true)
-            .map_err(|error| error.to_string())?;
+        let socket = MonitoredSocket::for_server(socket).map_err(|error| error.to_string())?;
         let socket = BufReader::with_capacity(limits::READ_BUFFER_BYTES, socket);
         let mut stream = TlsAcceptor::from(config)
             .accept(socket)
@@ -523,7 +522,8 @@ async fn serve_calls(
     let peer = Arc::new(peer);
     let endpoint = Endpoint::new(address.ip(), peer_chain.first().map(|leaf| &leaf[..]));
     let has_new_call = AtomicBool::new(false);
-    let response_timed_out = Arc::new(Notify::new());
+    let progress = stream.get_ref().0.get_ref().progress();
+    let connection_state = ConnectionState::new(progress.clone());
     let handlers = Arc::new(Semaphore::new(limits::HANDLERS_MAX));
     let too_many_handlers = Notify::new();
     let service = service_fn(|request: http::Request<hyper::body::Incoming>| {
@@ -538,7 +538,7 @@ async fn serve_calls(
                     dispatch.clone(),
                     peer.clone(),
                     endpoint,
-                    response_timed_out.clone(),
+                    connection_state.clone(),
                     request,
                 ));
                 (permit, response)
@@ -562,16 +562,16 @@ async fn serve_calls(
         .max_header_list_size(limits::HEADER_LIST_BYTES)
         .auto_date_header(false)
         .keep_alive_interval(limits::SERVER_KEEPALIVE_INTERVAL)
-        .keep_alive_timeout(limits::KEEPALIVE_TIMEOUT);
-    let mut connection =
-        std::pin::pin!(builder.serve_connection(TokioIo::new(Corked::new(stream)), service));
+        .keep_alive_timeout(CALL_DURATION_MAX);
+    let stream = ProgressReporter::new(Corked::new(stream), progress);
+    let mut connection = std::pin::pin!(builder.serve_connection(TokioIo::new(stream), service));
     let mut idle_timer = std::pin::pin!(sleep(limits::IDLE_TIMEOUT));
     let mut certificate_timer = std::pin::pin!(sleep(limits::CERTIFICATE_CHECK_INTERVAL));
     let mut is_closing = false;
     let result = loop {
         tokio::select! {
             result = &mut connection => break result.map_err(|error| format_error_chain(&error)),
-            () = response_timed_out.notified() => break Err("the peer did not read a response in time".to_owned()),
+            () = connection_state.response_timed_out.notified() => break Err("the peer did not read a response in time".to_owned()),
             () = too_many_handlers.notified() => break Err("the peer reset too many streams".to_owned()),
             () = &mut certificate_timer => {
                 if peer.check_expiry().is_err() {

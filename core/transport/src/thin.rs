@@ -279,7 +279,8 @@ impl ThinArchive {
 }
 
 impl ThinDownload {
-    /// Returns the next chunk of content, or `None` at the end.
+    /// Returns the next chunk of content, or `None` at the end. An empty chunk means that the node
+    /// is still fetching shards.
     pub async fn next(&mut self) -> Option<Result<Bytes, RequestError>> {
         match self.stream.message().await {
             Ok(Some(v1::GetResponse {

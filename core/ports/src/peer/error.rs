@@ -3,6 +3,7 @@
 use pacsvault_model::{
     catalog::{Outcome, Rejection},
     codes::{Class, ErrorCode},
+    text::{MESSAGE_TEXT_BYTES_MAX, shorten},
 };
 
 /// The error returned by a failed request.
@@ -19,13 +20,25 @@ pub struct RequestError {
 }
 
 impl RequestError {
-    /// Creates an error with the given class, code and message.
+    /// Creates an error with the given class, code and message. The message is shortened to
+    /// [`MESSAGE_TEXT_BYTES_MAX`].
     pub fn new(class: Class, code: ErrorCode, message: impl Into<String>) -> Self {
         Self {
             class,
             code,
-            message: message.into(),
+            message: shorten(message.into(), MESSAGE_TEXT_BYTES_MAX),
         }
+    }
+
+    /// Returns whether the node could not be reached or did not respond.
+    pub fn is_connection_failure(&self) -> bool {
+        matches!(
+            self.code,
+            ErrorCode::ConnectionLost
+                | ErrorCode::Timeout
+                | ErrorCode::UntrustedCertificate
+                | ErrorCode::NodeUnreachable
+        )
     }
 
     /// Returns whether the request was denied because the caller lacks permission, is not

@@ -12,6 +12,7 @@ use pacsvault_model::{
     },
     layout::VolumeState,
     shard::{ShardHeader, ShardId},
+    text::{MESSAGE_TEXT_BYTES_MAX, shorten},
 };
 
 /// A request to write one shard durably.
@@ -273,7 +274,7 @@ impl Warning {
     pub fn new(code: ErrorCode, message: impl Into<String>, action: impl Into<String>) -> Self {
         Self {
             code,
-            message: message.into(),
+            message: shorten(message.into(), MESSAGE_TEXT_BYTES_MAX),
             action: action.into(),
         }
     }

@@ -9,8 +9,8 @@
 //!
 //! # Invariants
 //!
-//! - Every call ends no later than the sender's deadline, with either a reply or a
-//!   [`RequestError`].
+//! - Every call ends with either a reply or a [`RequestError`]. Its timeout measures lack of
+//!   progress and not total duration (see [`Peer::call`]).
 //! - After an error of class `Unknown`, the request may or may not have been executed.
 //! - Every request is safe to repeat.
 
@@ -31,5 +31,5 @@ pub use pacsvault_model::{
     origin::Principal,
 };
 pub use rpc::*;
-pub use service::{Peer, PeerExt, Search, Service, extract_reply};
+pub use service::{CALL_DURATION_MAX, Peer, PeerExt, Search, Service, extract_reply};
 pub use spec::{ActorUse, Authorization, Check, Effect, Lane, PolicyFreshness, Spec};

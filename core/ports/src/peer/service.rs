@@ -16,6 +16,10 @@ use super::{
 };
 use crate::BoxFuture;
 
+/// The longest duration of a call that keeps making progress. It allows for the 256 MiB that a
+/// coordinator can have in flight at 4 Mbit/s.
+pub const CALL_DURATION_MAX: Duration = Duration::from_secs(600);
+
 /// Extracts the reply to a call of type `C`.
 ///
 /// # Errors
@@ -38,27 +42,32 @@ pub fn extract_reply<C: Call>(reply: Reply, is_read_only: bool) -> Result<C::Rep
 
 /// Sends requests to nodes.
 pub trait Peer: Send + Sync + 'static {
-    /// Sends `request` to `target` and waits up to `deadline` for the reply.
+    /// Sends `request` to `target` and waits for the reply.
+    ///
+    /// The call fails if no data moves for `idle_timeout`, or if the node takes that long to handle
+    /// the request after it has arrived completely. The time in which the request or the reply is
+    /// being transferred does not count, up to [`CALL_DURATION_MAX`]. A caller that needs a bound on
+    /// the total duration must use [`crate::env::timeout`].
     fn call(
         &self,
         target: &Target,
         request: Request,
-        deadline: Duration,
+        idle_timeout: Duration,
     ) -> BoxFuture<'static, Result<Reply, RequestError>>;
 }
 
 /// Adds typed calls to every [`Peer`].
 pub trait PeerExt: Peer {
-    /// Sends `call` to `target` and waits up to `deadline` for its typed reply.
+    /// Sends `call` to `target` and waits for its typed reply. See [`Peer::call`].
     fn invoke<C: Call>(
         &self,
         target: &Target,
         call: C,
-        deadline: Duration,
+        idle_timeout: Duration,
     ) -> impl Future<Output = Result<C::Reply, RequestError>> + Send + 'static {
         let request = call.request();
         let is_read_only = request.is_read_only();
-        let response = self.call(target, request, deadline);
+        let response = self.call(target, request, idle_timeout);
         async move { extract_reply::<C>(response.await?, is_read_only) }
     }
 }
