@@ -16,16 +16,30 @@ use serde_json::{Value, json};
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ExitStatus {
     /// The operation failed.
-    Failed = 1,
+    Failed,
     /// The arguments or the configuration are invalid.
-    Usage = 2,
-    /// The operation may or may not have taken effect.
-    Unknown = 3,
+    Usage,
+    /// The operation may or may not have taken effect, or the health could not be determined.
+    Unknown,
+    /// The health of the cluster is `WARNING`.
+    HealthWarning,
+    /// The health of the cluster is `CRITICAL`.
+    HealthCritical,
+}
+
+impl ExitStatus {
+    pub fn code(self) -> u8 {
+        match self {
+            Self::Failed | Self::HealthWarning => 1,
+            Self::Usage | Self::HealthCritical => 2,
+            Self::Unknown => 3,
+        }
+    }
 }
 
 impl From<ExitStatus> for ExitCode {
     fn from(exit: ExitStatus) -> Self {
-        Self::from(exit as u8)
+        Self::from(exit.code())
     }
 }
 

@@ -7,7 +7,7 @@
 //! - An error is printed as `error[PV-CODE]: message` with an optional hint, or with `--json` as
 //!   `{"error":{"code","message","hint"}}`.
 //! - The exit code is 0 for success, 1 for failure, 2 for invalid usage and 3 for an unknown
-//!   outcome.
+//!   outcome. `health` reports its result with the exit codes of a Nagios plugin instead.
 //! - Every command that connects to a cluster warns if its certificate expires soon.
 
 mod commands;

@@ -32,6 +32,10 @@ use crate::{connection::Connection, status};
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);
 /// The delay after which a query is also sent to the next node.
 const HEDGE_DELAY: Duration = Duration::from_millis(500);
+/// The timeout for one node's health checks, which wait 3 seconds for unresponsive nodes.
+const HEALTH_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(6);
+/// The hedge delay for the health checks, which is longer because each attempt queries every node.
+const HEALTH_HEDGE_DELAY: Duration = Duration::from_secs(1);
 /// The total time allowed for a query, across all nodes.
 pub const QUERY_TIMEOUT: Duration = Duration::from_secs(12);
 
@@ -49,6 +53,17 @@ impl ClusterAdmin {
     /// reported in the result.
     pub async fn status(&self) -> ClusterView {
         status::gather(&self.connection).await
+    }
+
+    /// Runs the health checks on any node that responds. The cluster does not need a leader.
+    ///
+    /// # Errors
+    /// Fails if no node responds or the request is denied. A check that fails is not an error.
+    pub async fn check_health(&self) -> Result<v1::HealthReport, RequestError> {
+        let request = Box::new(v1::CheckHealthRequest {});
+        self.query_with_timeouts(request, HEALTH_HEDGE_DELAY, HEALTH_ATTEMPT_TIMEOUT)
+            .await
+            .map(|report| *report)
     }
 
     /// Returns the leader's view of data redundancy and repair progress.
@@ -292,19 +307,29 @@ impl ClusterAdmin {
 
     /// Sends a query to one node after another until one returns a result or a permanent error.
     async fn query_any_node<C: Call>(&self, call: C) -> Result<C::Reply, RequestError> {
+        self.query_with_timeouts(call, HEDGE_DELAY, ATTEMPT_TIMEOUT)
+            .await
+    }
+
+    async fn query_with_timeouts<C: Call>(
+        &self,
+        call: C,
+        hedge_delay: Duration,
+        attempt_timeout: Duration,
+    ) -> Result<C::Reply, RequestError> {
         let send = |host: Target| {
             let call = call.clone();
             async move {
                 self.connection
                     .peer
-                    .invoke(&host, call, ATTEMPT_TIMEOUT)
+                    .invoke(&host, call, attempt_timeout)
                     .await
             }
         };
         let result = timeout(
             QUERY_TIMEOUT,
             self.connection
-                .call_any_node(HEDGE_DELAY, ATTEMPT_TIMEOUT, send),
+                .call_any_node(hedge_delay, attempt_timeout, send),
         )
         .await;
         result.unwrap_or_else(|_| {

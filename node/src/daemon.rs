@@ -451,6 +451,7 @@ pub async fn run(config: Config) -> anyhow::Result<ExitReason> {
     let ops = OpsState {
         node,
         metrics,
+        health_metrics: Arc::new(telemetry::health::HealthExporter::new(&config)),
         connections,
         warnings,
         certificates,

@@ -14,7 +14,8 @@
 //! - The endpoint responds while the volumes are being opened, which takes minutes if they contain
 //!   many millions of shards.
 //! - Probes use only local state and never send a request to another node, so a failed node cannot
-//!   make another node's probe hang.
+//!   make another node's probe hang. Readiness does not depend on the health of the whole cluster,
+//!   because a problem in one site would then take every node out of service.
 //!
 //! [`console`]: crate::console
 
@@ -56,6 +57,7 @@ use crate::{
     console::{Console, RemoteAddress},
     disk_space::DiskSpaceMonitor,
     ops_connections::Connections,
+    telemetry::health::HealthExporter,
     warnings::WarningReporter,
 };
 
@@ -64,6 +66,7 @@ use crate::{
 pub struct OpsState {
     pub node: Arc<Node>,
     pub metrics: PrometheusHandle,
+    pub health_metrics: Arc<HealthExporter>,
     /// Connection counters of the gRPC server.
     pub connections: Arc<Counters>,
     pub warnings: Arc<WarningReporter>,
@@ -224,6 +227,7 @@ fn not_ready_reason(status: &Status) -> Option<String> {
 }
 
 async fn handle_metrics(State(ops): State<OpsState>) -> String {
+    let health_metrics = ops.health_metrics.scrape(&ops.node).await;
     update_gauges(&ops.node);
     crate::telemetry::protection::update_gauges(&ops.node);
     ops.warnings.report(&ops.node.warnings());
@@ -235,7 +239,7 @@ async fn handle_metrics(State(ops): State<OpsState>) -> String {
     metrics::counter!("pacsvault_tls_handshake_failures_total").absolute(counts.handshakes_failed);
     metrics::counter!("pacsvault_connection_errors_total").absolute(counts.failed);
     ops.metrics.run_upkeep();
-    ops.metrics.render()
+    ops.metrics.render() + &health_metrics
 }
 
 /// Updates the gauges that are sampled from the node's current state.

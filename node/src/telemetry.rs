@@ -7,6 +7,7 @@
 //! - Memory use does not grow when the metrics are not scraped, provided that upkeep runs every
 //!   [`UPKEEP_INTERVAL`].
 
+pub mod health;
 pub mod protection;
 pub mod table;
 

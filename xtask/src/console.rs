@@ -74,8 +74,11 @@ pub fn run(options: &Options) -> anyhow::Result<()> {
         .clone();
     let mut browser = Browser::start(&dir, &ops_address)?;
     let docs_image_dir = options.pictures.then(|| tools::root().join("docs/images"));
+    let gateway = Gateway::start(&cluster, "gateway", "", "")?;
     test_console(&mut browser, &mut cluster, docs_image_dir.as_deref())?;
-    test_study_browser(&mut browser, &cluster, docs_image_dir.as_deref())?;
+    test_study_browser(&mut browser, &cluster, &gateway, docs_image_dir.as_deref())?;
+    browser.address = ops_address;
+    test_stale_report(&mut browser, &mut cluster)?;
     browser.close()?;
     println!(
         "The console, study browser and share link tests passed without script errors or policy \
@@ -91,10 +94,18 @@ fn test_console(
     docs_image_dir: Option<&Path>,
 ) -> anyhow::Result<()> {
     browser.open("/")?;
-    browser.wait_for_text("All data meets its durability target")?;
+    browser.wait_for_text("OK: all")?;
+    browser.wait_for_text("All data survives the loss of a site: yes")?;
     browser.wait_for_text("6 of 6 nodes up")?;
     browser.wait_for_text("No backup has been reported")?;
+    browser.click("#all-checks summary")?;
+    browser.wait_for_text("site-redundancy")?;
     browser.check_layout("overview")?;
+
+    browser.open("/#/topology")?;
+    browser.wait_for_text("Certificate expires")?;
+    browser.wait_for_elements(".topology .arc.good", 3)?;
+    browser.check_layout("topology")?;
 
     // Navigate to the what-if page and select a site, using only the keyboard.
     browser.evaluate("document.querySelector('nav a[href=\"#/what-if\"]').focus()")?;
@@ -127,11 +138,29 @@ fn test_console(
     cluster.kill(|node| node.site == "b")?;
     browser.wait_for_text("Site b is down")?;
     browser.wait_for_text("All storage nodes in site b are down")?;
+    browser.wait_for_elements("#health.bad", 1)?;
+    browser.wait_for_elements("#check-nodes", 1)?;
+    browser.evaluate("document.querySelector('#check-nodes summary').click()")?;
+    browser.wait_for_text("docs/runbooks/")?;
     browser.check_layout("outage")?;
     browser.save_docs_screenshot(docs_image_dir, "overview", false)?;
+    browser.open("/#/topology")?;
+    browser.wait_for_elements(".topology .arc:not(.good)", 2)?;
+    browser.check_layout("topology-outage")?;
+    browser.save_docs_screenshot(docs_image_dir, "topology", false)?;
     browser.open("/#/events")?;
     browser.wait_for_text("is down. Its shards are unavailable")?;
     browser.check_layout("events")
+}
+
+/// Checks that the console withdraws its health report when its node stops responding. The node is
+/// suspended, so the requests of the page hang instead of failing.
+fn test_stale_report(browser: &mut Browser, cluster: &mut Cluster) -> anyhow::Result<()> {
+    browser.open("/")?;
+    browser.wait_for_text("All health checks")?;
+    cluster.signal("STOP", |node| node.site == "a")?;
+    browser.wait_for_text("UNKNOWN: there is no recent health report")?;
+    browser.check_layout("stale")
 }
 
 /// Tests the buckets page. Every reader sees the buckets, but access keys require a role that may
@@ -177,9 +206,9 @@ fn test_buckets_page(browser: &mut Browser, cluster: &Cluster) -> anyhow::Result
 fn test_study_browser(
     browser: &mut Browser,
     cluster: &Cluster,
+    gateway: &Gateway,
     docs_image_dir: Option<&Path>,
 ) -> anyhow::Result<()> {
-    let gateway = Gateway::start(cluster, "gateway", "", "")?;
     gateway
         .web_url
         .trim_start_matches("http://")
@@ -211,7 +240,7 @@ fn test_study_browser(
         thread::sleep(Duration::from_millis(50));
     }
     browser.check_layout("browser")?;
-    test_share_link(browser, cluster, &gateway, docs_image_dir)
+    test_share_link(browser, cluster, gateway, docs_image_dir)
 }
 
 /// Opens a share link, enters its access code and downloads the study. Then revokes the link while
@@ -436,11 +465,27 @@ impl Browser {
 
     /// Waits until the text of the page contains `expected`.
     fn wait_for_text(&mut self, expected: &str) -> anyhow::Result<()> {
+        self.wait_until(&format!(
+            "document.body?.innerText.includes({})",
+            json!(expected)
+        ))
+    }
+
+    /// Waits until exactly `count` elements match `selector`.
+    fn wait_for_elements(&mut self, selector: &str, count: usize) -> anyhow::Result<()> {
+        self.wait_until(&format!(
+            "document.querySelectorAll({}).length === {count}",
+            json!(selector)
+        ))
+    }
+
+    /// Waits until a JavaScript expression is true.
+    fn wait_until(&mut self, condition: &str) -> anyhow::Result<()> {
         let started_at = Instant::now();
-        while !self.text()?.contains(expected) {
+        while self.evaluate(condition)? != true {
             if started_at.elapsed() > PAGE_TIMEOUT {
                 bail!(
-                    "timed out waiting for {expected:?}; the page shows:\n{}\n{}",
+                    "timed out waiting for {condition}; the page shows:\n{}\n{}",
                     self.text()?,
                     self.page_errors.join("\n")
                 );

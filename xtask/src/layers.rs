@@ -335,6 +335,7 @@ const CRATES: &[Crate] = &[
             "runtime",
             "security",
             "coordinator",
+            "health",
             "view",
             "transport",
             "dicom",

@@ -1,4 +1,4 @@
-//! Arguments of `status`, `ls` and `find`.
+//! Arguments of `health`, `status`, `ls` and `find`.
 
 use std::time::Duration;
 
@@ -6,6 +6,26 @@ use clap::{Args, ValueEnum};
 use pacsvault_model::ids::{Uid, WallMillis};
 
 use crate::values::{parse_bounded_duration, parse_past_time};
+
+#[derive(Debug, Args)]
+pub struct Health {
+    /// Also list the checks that pass, the gateways and the links between sites. The JSON output
+    /// always includes them
+    #[arg(long)]
+    pub all: bool,
+    /// Repeat the checks until the health is OK, and print only the last report
+    #[arg(long)]
+    pub wait: bool,
+    /// Stop waiting after this time, from 100ms to 24h
+    #[arg(
+        long,
+        value_name = "DURATION",
+        default_value = "5m",
+        value_parser = parse_bounded_duration,
+        requires = "wait"
+    )]
+    pub timeout: Duration,
+}
 
 #[derive(Debug, Args)]
 pub struct Status {

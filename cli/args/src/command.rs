@@ -8,7 +8,7 @@ use clap_complete::Shell;
 use crate::{
     access, access_key, audit, backup,
     bench::Bench,
-    browse::{Find, Ls, Status},
+    browse::{Find, Health, Ls, Status},
     cluster::Cluster,
     conflict::Conflict,
     dev,
@@ -106,13 +106,33 @@ pub enum Command {
 
 #[derive(Debug, Subcommand)]
 pub enum Common {
-    /// Show the health of the cluster, its nodes and its data
+    /// Check whether the cluster can store, read and protect data
     ///
-    /// The report covers nodes, volumes, capacity, repair progress, backups and active warnings. It
-    /// also shows how many more node failures the stored data tolerates. If that number is 0, the
-    /// next failure can make data unreadable.
+    /// The command prints OK, WARNING or CRITICAL. It shows whether each site can store and read
+    /// data, and whether all data survives the loss of a site. For each check that does not pass,
+    /// it prints the findings, the impact, the next step and a runbook.
     ///
-    /// The exit code is 1 if a node is unreachable, there is no leader, or a warning needs
+    /// A check that cannot be evaluated does not pass. If no node responds, the command reports
+    /// CRITICAL within 10 seconds.
+    ///
+    /// The exit codes are those of a Nagios plugin: 0 for OK, 1 for WARNING, 2 for CRITICAL, and 3
+    /// if the checks cannot be requested, for example because access is denied. As with every
+    /// command, an invalid command line also exits with 2.
+    #[command(after_help = examples(&[
+        ("Show the problems of the cluster", "pacsvault health"),
+        ("List every check, gateway and link", "pacsvault health --all"),
+        ("Wait until the cluster has recovered", "pacsvault health --wait --timeout 10m"),
+        ("Print the result of each check", "pacsvault health --json | jq '.checks[] | {name, status}'"),
+    ]))]
+    Health(Health),
+    /// Show the state of the nodes, gateways, links and data
+    ///
+    /// The report covers the result of `pacsvault health`, nodes, volumes, gateways, links between
+    /// sites, repair progress, backups and active warnings. It also shows how many more node
+    /// failures the stored data tolerates. If that number is 0, the next failure can make data
+    /// unreadable.
+    ///
+    /// The exit code is 1 if the health is not OK, a node is unreachable, or a warning needs
     /// attention.
     #[command(after_help = examples(&[
         ("Show the current state", "pacsvault status"),

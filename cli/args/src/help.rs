@@ -87,7 +87,10 @@ ago.",
 - 0: The command succeeded.
 - 1: The command failed.
 - 2: The command line or the configuration is invalid.
-- 3: The outcome is unknown. It is safe to run the command again.",
+- 3: The outcome is unknown. It is safe to run the command again.
+
+`pacsvault health` exits with 0 for OK, 1 for WARNING, 2 for CRITICAL and 3 if
+it cannot request the checks.",
     ),
 ];
 

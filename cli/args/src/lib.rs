@@ -44,7 +44,7 @@ mod values;
 
 pub use self::{
     bench::{Bench, Benchmark, Load, Probe},
-    browse::{AsOf, Find, Ls, ResultLevel, Status},
+    browse::{AsOf, Find, Health, Ls, ResultLevel, Status},
     cluster::{Cluster, EvictionWebhook, Membership, Plan, WhatIf},
     command::{Cli, Command, Common, Data, Global, Operations, Protection, Security, Tools},
     conflict::Conflict,

@@ -217,6 +217,7 @@ fn invalid_combinations_are_rejected() {
         "pacsvault node remove",
         "pacsvault node remove east-1 --yes --wait",
         "pacsvault status --interval 2s",
+        "pacsvault health --timeout 2s",
         "pacsvault study put x --bucket backups",
         "pacsvault study set-profile 1.2",
         "pacsvault study set-profile 1.2 archive --clear",

@@ -20,6 +20,7 @@ mod expire;
 mod explain;
 mod expunge;
 mod find;
+mod health;
 mod hold;
 mod key;
 mod ls;
@@ -65,6 +66,7 @@ pub async fn run(context: &Context, command: Command) -> Result<(), Failure> {
 
 async fn run_common(context: &Context, command: Common) -> Result<(), Failure> {
     match command {
+        Common::Health(args) => health::run(context, args).await,
         Common::Status(args) => status::run(context, args).await,
         Common::Ls(args) => ls::run(context, args).await,
         Common::Find(args) => find::run(context, args).await,

@@ -8,18 +8,19 @@ use pacsvault_client::{
     status::{ClusterView, NODE_STATUS_TIMEOUT, NodeView, StatusSnapshot},
 };
 use pacsvault_model::{
-    health::RedundancyMargin,
     layout::{Layout, NodeState, Profile, VolumeState},
+    wire::v1::HealthReport,
 };
 use pacsvault_ports::peer::{Class, ErrorCode, FAULTS_SUFFIX, RequestError, Warning};
 use pacsvault_runtime::wall_now;
 use pacsvault_view::{
+    health::Problems,
     json, protection,
     text::{labeled, node_state, volume_state},
 };
 use serde_json::Value;
 
-use super::shared::health;
+use super::shared::{health, health_report};
 use crate::{
     context::Context,
     failure::{ExitStatus, Failure},
@@ -30,27 +31,19 @@ use crate::{
 pub async fn run(context: &Context, args: Status) -> Result<(), Failure> {
     let client = context.connect_quietly()?;
     if !args.watch {
-        let snapshot = fetch_snapshot(&client).await;
-        if let Some(denial) = snapshot
-            .health
-            .as_ref()
-            .err()
-            .filter(|error| error.is_denial())
-        {
-            return Err(denial.clone().into());
-        }
+        let snapshot = fetch_snapshot(&client).await?;
         context.out.print(&ClusterStatus {
             snapshot: &snapshot,
             now_millis: wall_now().0,
         });
-        return check_cluster(&snapshot.view);
+        return check_cluster(&snapshot);
     }
     let clears_screen = !context.out.json && std::io::stdout().is_terminal();
     // The signal listener is created once, outside the loop, because a signal that arrives while no
     // listener exists is discarded.
     let mut interrupted = std::pin::pin!(tokio::signal::ctrl_c());
     loop {
-        let snapshot = fetch_snapshot(&client).await;
+        let snapshot = fetch_snapshot(&client).await?;
         if clears_screen {
             context.out.clear_screen();
         }
@@ -58,7 +51,7 @@ pub async fn run(context: &Context, args: Status) -> Result<(), Failure> {
             snapshot: &snapshot,
             now_millis: wall_now().0,
         });
-        if let (false, Err(failure)) = (context.out.json, check_cluster(&snapshot.view)) {
+        if let (false, Err(failure)) = (context.out.json, check_cluster(&snapshot)) {
             context.out.print_line(failure.to_string());
         }
         tokio::select! {
@@ -68,7 +61,8 @@ pub async fn run(context: &Context, args: Status) -> Result<(), Failure> {
     }
 }
 
-async fn fetch_snapshot(client: &Client) -> StatusSnapshot {
+/// Fails only if access is denied. Every other error is part of the snapshot.
+async fn fetch_snapshot(client: &Client) -> Result<StatusSnapshot, RequestError> {
     // An unreachable node must not stall the display, so the cluster-wide requests time out after
     // twice the timeout of a node's status request.
     let health = async {
@@ -77,7 +71,7 @@ async fn fetch_snapshot(client: &Client) -> StatusSnapshot {
             Err(RequestError::new(
                 Class::Retry,
                 ErrorCode::Unavailable,
-                "timed out waiting for the health report",
+                "timed out waiting for the leader's redundancy report",
             ))
         })
     };
@@ -85,18 +79,26 @@ async fn fetch_snapshot(client: &Client) -> StatusSnapshot {
         NODE_STATUS_TIMEOUT * 2,
         client.reports().protection_status(),
     );
-    let (view, health, protection_status) =
-        tokio::join!(client.admin().status(), health, protection_status);
-    StatusSnapshot {
+    let (view, health_report, health, protection_status) = tokio::join!(
+        client.admin().status(),
+        health_report::fetch(client),
+        health,
+        protection_status
+    );
+    Ok(StatusSnapshot {
         view,
+        health_report: health_report?,
         health,
         protection: protection_status.ok().and_then(Result::ok),
-    }
+    })
 }
 
-/// Succeeds only if all nodes are reachable, the cluster is initialized and has a leader, and no
-/// warning is active.
-fn check_cluster(view: &ClusterView) -> Result<(), Failure> {
+/// Succeeds only if the health is OK, and the output is complete and contains no warning.
+///
+/// The health checks run on a node, so they cannot detect that this client fails to reach another
+/// node or that its own certificate expires.
+fn check_cluster(snapshot: &StatusSnapshot) -> Result<(), Failure> {
+    let view = &snapshot.view;
     let unreachable: Vec<&str> = view
         .nodes
         .iter()
@@ -133,11 +135,7 @@ fn check_cluster(view: &ClusterView) -> Result<(), Failure> {
         );
         return Err(Failure::new(ErrorCode::NodesDown, text));
     }
-    if view.leader.is_none() {
-        let text = "the cluster has no leader; writes are blocked until a majority of the voters \
-                    elects one";
-        return Err(Failure::new(ErrorCode::NoLeader, text));
-    }
+    health_report::ensure_ok(&snapshot.health_report)?;
     match view.warnings().count() {
         0 => Ok(()),
         count => Err(Failure::new(
@@ -197,7 +195,7 @@ impl Report for ClusterStatus<'_> {
             .map_or_else(|| "none".to_owned(), ToString::to_string);
         let mut lines = vec!["cluster:".to_owned()];
         lines.extend(labeled("id", [view.cluster.to_string()]));
-        lines.extend(labeled("health", health_summary(snapshot)));
+        lines.extend(labeled("health", health_summary(&snapshot.health_report)));
         lines.extend(labeled(
             "nodes",
             [format!("{reachable_count} of {} up", view.nodes.len())],
@@ -260,121 +258,23 @@ impl Report for ClusterStatus<'_> {
             lines.push(String::new());
             lines.push(health::volume_table(health, layout, now_millis));
         }
+        lines.extend(health_report::topology_lines(&snapshot.health_report));
         lines.join("\n")
     }
 }
 
-/// Returns the overall state, followed by one line for each problem. `ERROR` means that the cluster
-/// is unreachable, is not initialized, has no leader or has unreadable data. `WARNING` covers every
-/// other problem.
-fn health_summary(snapshot: &StatusSnapshot) -> Vec<String> {
-    let view = &snapshot.view;
-    let mut errors = Vec::new();
-    let mut warnings = node_problems(view);
-    if view.layout.is_err() {
-        errors.push(
-            "the cluster is unreachable, rejects this certificate, or is not initialized"
-                .to_owned(),
-        );
-    } else if view.leader.is_none() {
-        errors.push("there is no leader, so writes are blocked".to_owned());
+/// Returns the overall health, followed by one line for each problem.
+fn health_summary(report: &HealthReport) -> Vec<String> {
+    let mut lines = vec![health_report::status_label(report.status())];
+    let problems = Problems::from_report(report);
+    for check in problems.primary {
+        lines.push(format!("{}: {}", check.name, check.summary));
     }
-    match &snapshot.health {
-        Ok(health) => {
-            let size_at = |margin| {
-                health
-                    .by_margin
-                    .0
-                    .get(&margin)
-                    .map(|totals| size_text(totals.content_bytes))
-            };
-            errors.extend(
-                size_at(RedundancyMargin::Unreadable)
-                    .map(|size| format!("{size} of data is unreadable")),
-            );
-            warnings.extend(
-                health
-                    .sites_down
-                    .iter()
-                    .map(|site| format!("site {site} is down")),
-            );
-            if health.below_target.stripes > 0 {
-                warnings.push(format!(
-                    "{} of data is degraded",
-                    size_text(health.below_target.content_bytes)
-                ));
-            }
-            if let Some(size) = size_at(RedundancyMargin::Tolerates(0)) {
-                warnings.push(format!(
-                    "{size} of data cannot tolerate another node failure"
-                ));
-            }
-            if health.quarantined_total > 0 {
-                warnings.push(format!(
-                    "{} cannot be repaired",
-                    health::stripe_count_text(health.quarantined_total)
-                ));
-            }
-        }
-        Err(_) => warnings.push("the redundancy of stored data is unknown".to_owned()),
+    if !problems.unevaluated.is_empty() {
+        let count = count_text(problems.unevaluated.len(), "check");
+        lines.push(format!("{count} could not be evaluated"));
     }
-    let warning_count = view.warnings().count();
-    if warning_count > 0 {
-        warnings.push(format!(
-            "{} (see below)",
-            count_text(warning_count, "active warning")
-        ));
-    }
-    let state = match (errors.is_empty(), warnings.is_empty()) {
-        (false, _) => "ERROR",
-        (true, false) => "WARNING",
-        (true, true) => "OK",
-    };
-    std::iter::once(state.to_owned())
-        .chain(errors)
-        .chain(warnings)
-        .collect()
-}
-
-/// Summarizes the nodes that are unreachable or not up, and the volumes that do not accept writes.
-fn node_problems(view: &ClusterView) -> Vec<String> {
-    let mut problems = Vec::new();
-    let unreachable: Vec<&str> = view
-        .nodes
-        .iter()
-        .filter(|node| node.status.is_err())
-        .map(NodeView::name)
-        .collect();
-    if !unreachable.is_empty() {
-        problems.push(format!(
-            "{} unreachable: {}",
-            count_text(unreachable.len(), "node"),
-            unreachable.join(", ")
-        ));
-    }
-    for node in &view.nodes {
-        let Ok(status) = &node.status else { continue };
-        if let Some(state) = node.state.filter(|state| *state != NodeState::Up) {
-            problems.push(format!(
-                "node {} is marked as {}",
-                node.name(),
-                node_state(state)
-            ));
-        }
-        let unwritable_count = status
-            .volumes
-            .iter()
-            .filter(|volume| volume.state != VolumeState::Up)
-            .count();
-        if unwritable_count > 0 {
-            problems.push(format!(
-                "node {} has {} not accepting writes",
-                node.name(),
-                count_text(unwritable_count, "volume")
-            ));
-        }
-    }
-    problems
+    lines
 }
 
 /// Describes the upgrade that is in progress, if there is one.
@@ -491,13 +391,15 @@ mod tests {
         health::report::Health,
         ids::{ClusterId, Digest, LogIndex, NodeId, Term},
         layout::Node,
+        wire::v1::HealthStatus,
     };
     use pacsvault_ports::peer::NodeStatus;
     use serde_json::{Value, json};
 
     use super::*;
     use crate::{
-        commands::shared::health::tests::sample_health, resolve::cluster::tests::sample_layout,
+        commands::shared::{health::tests::sample_health, health_report::tests::sample_report},
+        resolve::cluster::tests::sample_layout,
     };
 
     /// Returns a snapshot in which every node is unreachable.
@@ -535,6 +437,10 @@ mod tests {
         };
         StatusSnapshot {
             view,
+            health_report: HealthReport {
+                status: HealthStatus::Ok.into(),
+                ..HealthReport::default()
+            },
             health,
             protection: None,
         }
@@ -591,32 +497,18 @@ mod tests {
     }
 
     #[test]
-    fn health_summary_reports_the_most_severe_state() {
+    fn status_shows_the_health_report() {
         let mut snapshot = snapshot_with(Ok(Health::default()));
-        assert_eq!(
-            health_summary(&snapshot)[..2],
-            ["ERROR", "there is no leader, so writes are blocked"]
-        );
-        snapshot.view.leader = snapshot.view.nodes[0].name.clone();
-        assert_eq!(
-            health_summary(&snapshot),
-            ["WARNING", "3 nodes unreachable: 7, east-1, west-1"]
-        );
-        let cluster = snapshot.view.cluster;
-        for node in &mut snapshot.view.nodes {
-            node.status = Ok(Box::new(status_of(node, cluster)));
+        snapshot.health_report = sample_report();
+        let text = status_text(&snapshot, 0);
+        for expected in [
+            "health:      WARNING",
+            "links: A link is slow.",
+            "east -> west",
+            "radiology",
+        ] {
+            assert!(text.contains(expected), "{expected}: {text}");
         }
-        assert_eq!(
-            health_summary(&snapshot),
-            ["WARNING", "node east-1 is marked as suspect"]
-        );
-        snapshot.view.nodes[1].state = Some(NodeState::Up);
-        assert_eq!(health_summary(&snapshot), ["OK"]);
-        snapshot.health = Ok(sample_health());
-        assert_eq!(
-            health_summary(&snapshot)[..2],
-            ["ERROR", "1.0 MiB of data is unreadable"]
-        );
     }
 
     #[test]
@@ -645,7 +537,7 @@ mod tests {
         for node in &mut snapshot.view.nodes {
             node.status = Ok(Box::new(status_of(node, cluster)));
         }
-        assert!(check_cluster(&snapshot.view).is_ok());
+        assert!(check_cluster(&snapshot).is_ok());
         let warning = Warning::new(
             ErrorCode::ClockSkew,
             "its clock is a year ahead",
@@ -658,7 +550,7 @@ mod tests {
             .warnings
             .push(warning);
         assert!(
-            check_cluster(&snapshot.view)
+            check_cluster(&snapshot)
                 .is_err_and(|failure| failure.to_string().contains("PV-ACTIVE-WARNINGS"))
         );
         assert!(
@@ -695,7 +587,7 @@ mod tests {
     }
 
     #[test]
-    fn status_is_printed_without_a_health_report() {
+    fn status_is_printed_without_a_redundancy_report() {
         let error = RequestError::new(Class::Retry, ErrorCode::NoLeader, "no leader");
         let snapshot = snapshot_with(Err(error));
         assert!(status_text(&snapshot, 0).contains("durability:  unknown: no leader"));

@@ -30,6 +30,7 @@ use pacsvault_model::{
         profile::{Code, ReadPreference},
     },
     origin::{Origin, RequestId},
+    wire::v1::{HealthReport, HealthStatus},
 };
 use pacsvault_ports::{
     BoxFuture,
@@ -48,6 +49,8 @@ struct MockNode {
     version: Mutex<CommittedVersion>,
     /// The number of stripes left to move. Each drain plan request decrements it.
     stripes_to_move: Mutex<u64>,
+    /// The results of the next health requests. The last result is repeated.
+    health_results: Mutex<Vec<Result<HealthStatus, RequestError>>>,
     is_drain_safe: bool,
     is_readable_after_loss: bool,
     rejection: Option<Rejection>,
@@ -156,6 +159,7 @@ impl MockNode {
             layout: layout(cluster, address),
             version: Mutex::new(committed_version()),
             stripes_to_move: Mutex::new(3),
+            health_results: Mutex::new(vec![Ok(HealthStatus::Ok)]),
             is_drain_safe: true,
             is_readable_after_loss: true,
             rejection: None,
@@ -236,6 +240,22 @@ impl MockNode {
         }
     }
 
+    fn health_report(&self) -> Result<HealthReport, RequestError> {
+        let mut results = self
+            .health_results
+            .lock()
+            .expect("the mutex is not poisoned");
+        let result = if results.len() > 1 {
+            results.remove(0)
+        } else {
+            results[0].clone()
+        };
+        Ok(HealthReport {
+            status: result?.into(),
+            ..HealthReport::default()
+        })
+    }
+
     fn verify_shard(&self, requested_volume: VolumeId, shard: u8) -> ShardVerification {
         if shard == 1
             && let Some(destination) = self
@@ -273,6 +293,7 @@ impl MockNode {
         Ok(match request {
             Request::GetLayout(_) => Reply::GetLayout(Arc::new(self.layout.clone())),
             Request::Status => Reply::Status(Box::new(self.status())),
+            Request::CheckHealth(_) => Reply::CheckHealth(Box::new(self.health_report()?)),
             Request::Health => Reply::Health(Box::new(Health {
                 leader: NodeId(1),
                 cluster_version: 1,
@@ -520,6 +541,39 @@ async fn status_reports_nodes_and_health_in_one_json_object() {
         (&0.into(), &"no free space".into())
     );
     assert_eq!(value["nodes"][0]["layout_state"], "up");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn exit_codes_follow_the_health_report() {
+    let denial = RequestError::new(Class::Reject, ErrorCode::PermissionDenied, "denied");
+    let outage = RequestError::new(Class::Retry, ErrorCode::Unavailable, "unavailable");
+    for (result, health_exit_code, status_exit_code) in [
+        (Ok(HealthStatus::Ok), 0, 0),
+        (Ok(HealthStatus::Warning), 1, 1),
+        (Ok(HealthStatus::Critical), 2, 1),
+        (Ok(HealthStatus::Unspecified), 3, 1),
+        (Err(outage), 2, 1),
+        (Err(denial), 3, 1),
+    ] {
+        let results = Mutex::new(vec![result.clone()]);
+        let cluster = TestCluster::start(|mock| mock.health_results = results).await;
+        for command in ["health", "health --wait --timeout 100ms"] {
+            let health = cluster.run(command).await;
+            assert_eq!(health.exit_code, Some(health_exit_code), "{result:?}");
+        }
+        let status = cluster.run("status").await;
+        assert_eq!(status.exit_code, Some(status_exit_code), "{result:?}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn health_waits_until_the_cluster_has_recovered() {
+    let results = Mutex::new(vec![Ok(HealthStatus::Critical), Ok(HealthStatus::Ok)]);
+    let cluster = TestCluster::start(|mock| mock.health_results = results).await;
+    let result = cluster.run("health --wait").await;
+    assert_eq!(result.exit_code, Some(0), "{}", result.message);
+    assert_eq!(result.values.len(), 1);
+    assert_eq!(result.values[0]["status"], "ok");
 }
 
 #[tokio::test(flavor = "multi_thread")]

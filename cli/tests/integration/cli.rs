@@ -384,6 +384,7 @@ fn status_of_unreachable_cluster_fails_with_a_hint() {
         (&value["nodes"][0]["state"], &value["leader"]),
         (&"unreachable".into(), &serde_json::Value::Null)
     );
+    assert_eq!(value["health_report"]["status"], "critical");
     let error: serde_json::Value = serde_json::from_slice(&output.stderr).expect("one JSON object");
     assert!(
         error["error"]["code"].is_string() && error["error"]["hint"].is_string(),

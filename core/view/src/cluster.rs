@@ -84,6 +84,8 @@ pub struct ClusterView {
 #[derive(Debug, Clone)]
 pub struct StatusSnapshot {
     pub view: ClusterView,
+    /// The results of the health checks.
+    pub health_report: v1::HealthReport,
     /// The leader's report on redundancy and repair.
     pub health: Result<Health, RequestError>,
     /// The status of backups, restore tests, offline media and the trash, if it is available.

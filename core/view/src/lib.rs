@@ -9,6 +9,7 @@
 
 pub mod buckets;
 pub mod cluster;
+pub mod health;
 pub mod json;
 pub mod protection;
 pub mod text;

@@ -290,7 +290,9 @@ fn volume_health(leader: &LeaderState, catalog_survey: &CatalogSurvey) -> Vec<Vo
         // The volume of a replaced disk stays fenced permanently. Omit it once its node no longer
         // reports it.
         let is_listed = volume.state != VolumeState::Fenced || status.is_some();
-        is_listed.then(|| VolumeHealth {
+        // The leader keeps the last heartbeat of a removed node, which still lists its volumes.
+        let node = catalog_survey.inputs.layout.nodes.get(&volume.node)?;
+        (is_listed && node.state != NodeState::Removed).then(|| VolumeHealth {
             volume: volume.id,
             catalog_bytes: totals
                 .get(&volume.id)

@@ -4,7 +4,8 @@
 use std::{sync::Arc, time::Duration};
 
 use pacsvault_coordinator::Coordinator;
-use pacsvault_model::{health::report::Health, ids::ClusterId, layout::Layout};
+use pacsvault_health::unreachable_report;
+use pacsvault_model::{health::report::Health, ids::ClusterId, layout::Layout, wire::v1};
 use pacsvault_ports::peer::{
     Call, Class, ErrorCode, GetHealth, Peer, PeerExt, RequestError, Target,
 };
@@ -29,6 +30,14 @@ impl Backend {
         self.peer
             .invoke(&self.local_target, request, REQUEST_TIMEOUT)
             .await
+    }
+
+    /// Runs the health checks. The report is critical if they cannot be run.
+    pub(super) async fn health_report(&self) -> v1::HealthReport {
+        match self.request(Box::new(v1::CheckHealthRequest {})).await {
+            Ok(report) => *report,
+            Err(error) => unreachable_report(&error),
+        }
     }
 
     pub(super) async fn health(&self) -> Result<Health, RequestError> {

@@ -1,5 +1,5 @@
-//! The read-only web console. It shows the cluster status, what-if analyses, object placement,
-//! receipts and buckets.
+//! The read-only web console. It shows the health checks, the topology, what-if analyses, object
+//! placement, receipts and buckets.
 //!
 //! The data comes from the node's service, and `pacsvault-view` renders it as the same JSON that
 //! the CLI prints.
@@ -114,6 +114,16 @@ const ASSETS: &[(&str, &str, &str)] = &[
         "buckets.js",
         "text/javascript; charset=utf-8",
         include_str!("assets/buckets.js"),
+    ),
+    (
+        "health.js",
+        "text/javascript; charset=utf-8",
+        include_str!("assets/health.js"),
+    ),
+    (
+        "topology.js",
+        "text/javascript; charset=utf-8",
+        include_str!("assets/topology.js"),
     ),
     ("icon.svg", "image/svg+xml", include_str!("assets/icon.svg")),
 ];
@@ -260,10 +270,15 @@ impl Console {
             Box::new(v1::GetProtectionStatusRequest {}),
             NODE_STATUS_TIMEOUT * 2,
         );
-        let (view, health, protection) =
-            tokio::join!(cluster_view, self.backend.health(), protection);
+        let (view, health_report, health, protection) = tokio::join!(
+            cluster_view,
+            self.backend.health_report(),
+            self.backend.health(),
+            protection
+        );
         let mut value = view_json::status(&StatusSnapshot {
             view,
+            health_report,
             health,
             protection: protection.ok().map(|response| *response),
         });

@@ -78,8 +78,75 @@ const fn histogram(
     }
 }
 
+/// The metrics that are derived from the health report.
+pub const HEALTH_SECTION: Section = Section {
+    title: "Health",
+    note: "These metrics contain the results of the [health checks](health-checks.md), which run \
+           during the scrape. The leader exports them, and so does a node that has no contact \
+           with a leader. They are absent on other nodes, and if the checks do not finish within \
+           5 seconds. `runbook` is the path of the check's runbook.",
+    metrics: &[
+        gauge(
+            "pacsvault_health_status",
+            &[],
+            "Overall health of the cluster: 0 OK, 2 warning, 3 critical.",
+        ),
+        gauge(
+            "pacsvault_health_check_status",
+            &["check", "runbook"],
+            "Result of a health check: 0 OK, 1 unknown, 2 warning, 3 critical.",
+        ),
+        gauge(
+            "pacsvault_health_survives_site_loss",
+            &[],
+            "1 if all data survives the loss of a site. 0 if it does not, or if this is unknown.",
+        ),
+        gauge(
+            "pacsvault_health_site_can_store",
+            &["client_site"],
+            "1 if clients in the site can store data. 0 if they cannot, or if this is unknown.",
+        ),
+        gauge(
+            "pacsvault_health_site_can_read",
+            &["client_site"],
+            "1 if clients in the site can read data. 0 if they cannot, or if this is unknown.",
+        ),
+        gauge(
+            "pacsvault_health_link_status",
+            &["from_site", "to_site"],
+            "State of the link between two sites: 0 OK, 1 unknown, 2 warning, 3 critical.",
+        ),
+        gauge(
+            "pacsvault_health_link_round_trip_seconds",
+            &["from_site", "to_site"],
+            "Round-trip time of a small probe. Absent if no recent probe succeeded.",
+        ),
+        gauge(
+            "pacsvault_health_link_throughput_bytes_per_second",
+            &["from_site", "to_site"],
+            "Throughput of a large probe. Absent if no recent probe succeeded.",
+        ),
+        gauge(
+            "pacsvault_health_gateway_status",
+            &["gateway"],
+            "State of a registered gateway: 0 OK, 1 unknown, 2 warning, 3 critical.",
+        ),
+        gauge(
+            "pacsvault_health_gateway_ready",
+            &["gateway"],
+            "1 if the gateway has recently reported that it is ready.",
+        ),
+        gauge(
+            "pacsvault_health_gateway_heartbeat_age_seconds",
+            &["gateway"],
+            "Time since the gateway's last heartbeat. Absent if no running node has received one.",
+        ),
+    ],
+};
+
 /// All metrics that a node exports.
 pub const SECTIONS: &[Section] = &[
+    HEALTH_SECTION,
     Section {
         title: "Requests",
         note: "These metrics cover requests to the node's gRPC port, and exclude operations that \

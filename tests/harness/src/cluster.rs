@@ -568,10 +568,22 @@ impl Cluster {
         )
     }
 
-    /// Returns the output of `pacsvault status --json`.
+    /// Returns the output of `pacsvault status --json`, even if the cluster is not healthy.
     pub fn status(&self) -> anyhow::Result<Value> {
-        let text = output(self.admin().args(["status", "--json"]))?;
-        Ok(serde_json::from_str(text.trim())?)
+        self.json_report("status")
+    }
+
+    /// Returns the output of `pacsvault health --json`, even if the cluster is not healthy.
+    pub fn health(&self) -> anyhow::Result<Value> {
+        self.json_report("health")
+    }
+
+    fn json_report(&self, command: &str) -> anyhow::Result<Value> {
+        let result = self.admin().args([command, "--json"]).output()?;
+        serde_json::from_slice(&result.stdout).with_context(|| {
+            let stderr = String::from_utf8_lossy(&result.stderr);
+            format!("`pacsvault {command}` printed no report: {stderr}")
+        })
     }
 
     /// Returns the site and the name of the current leader.

@@ -14,6 +14,7 @@
 //!
 //! - [`cluster`]: a test cluster and its clients.
 //! - [`operator`]: administrative requests to nodes.
+//! - [`health`]: waits for the results of health checks.
 //! - [`session`]: a client that records each of its operations.
 //! - [`load`]: concurrent sessions that run a random workload.
 //! - [`history`]: the record of all requests and responses.
@@ -32,6 +33,7 @@ pub mod checks;
 pub mod cluster;
 pub mod disk;
 mod gateway_scripts;
+pub mod health;
 pub mod history;
 pub mod inventory;
 pub mod load;

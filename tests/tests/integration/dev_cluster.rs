@@ -120,7 +120,7 @@ fn stored_study_survives_site_outage_and_restart() -> Result<()> {
     };
 
     let cluster = installation.start(&["--data-dir", &data_dir])?;
-    cluster.run(&["status"])?;
+    cluster.run(&["health", "--wait"])?;
     cluster.run(&[
         "study", "generate", "study", "--slices", "3", "--frames", "0", "--seed", "1",
     ])?;

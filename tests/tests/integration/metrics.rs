@@ -25,7 +25,10 @@ mod table;
 
 const TMP: &str = env!("CARGO_TARGET_TMPDIR");
 /// Metrics that are exported only after their first event, which may not occur in this test.
-const EVENT_DRIVEN_METRICS: [&str; 8] = [
+const EVENT_DRIVEN_METRICS: &[&str] = &[
+    "pacsvault_health_gateway_status",
+    "pacsvault_health_gateway_ready",
+    "pacsvault_health_gateway_heartbeat_age_seconds",
     "pacsvault_peer_failures_total",
     "pacsvault_warning",
     "pacsvault_fault_injection_enabled",
@@ -123,7 +126,9 @@ fn nodes_export_exactly_the_documented_metrics() -> anyhow::Result<()> {
             ensure!(missing.is_empty(), "no node exports {missing:?}");
             Ok(true)
         })?;
-        let node = &cluster.processes.nodes[0];
+        // The leader exports the most metrics.
+        let (_, leader) = cluster.leader()?;
+        let node = cluster.node(&leader);
         let text = scrape(&node.ops)?;
         let node_labels = format!("site=\"{}\",node=\"{}\"", node.site, node.name);
         ensure!(

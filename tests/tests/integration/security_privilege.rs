@@ -140,7 +140,7 @@ fn node_certificate_cannot_read_phi() -> anyhow::Result<()> {
             let denial = ["PV-PERMISSION-DENIED", "node/c1 cannot"];
             ensure_fails(run_as(cluster, "node-c1", &arguments), &denial).context(arguments)?;
         }
-        run_as(cluster, "node-c1", "status")?;
+        run_as(cluster, "node-c1", "health --wait")?;
 
         let attacker = Attacker::new(cluster, "c1")?;
         let lookup = Request::Lookup(Lookup {
@@ -386,7 +386,7 @@ fn operator_role_cannot_reach_phi() -> anyhow::Result<()> {
         }
         store_study(cluster)?;
         let operator = |arguments: &str| run_as(cluster, "operator-ops", arguments);
-        operator("status")?;
+        operator("health --wait")?;
         for arguments in [
             "find PHANTOM".to_owned(),
             format!("study get {STUDY} --out stolen"),

@@ -472,7 +472,7 @@ class Failover:
 
     def kill_leader(self):
         wait_until("a healthy cluster", self.is_healthy, 120)
-        [status] = run_cli("status")
+        [status] = run_cli("repair status")
         self.name = status["leader"]
         os.kill(self.pids[self.name], signal.SIGKILL)
         wait_until("a new leader", lambda: HTTP.get(f"{WEB}/api/conflicts").status_code == 200, 120)

@@ -400,7 +400,7 @@ def backup():
     put("2.1", tenant="other")
     job = {"cert": "backup-main"}
     send = lambda *request, **kwargs: call(*request, cert="backup-main", **kwargs)
-    protection = lambda: run_cli("status")[0]["data_protection"]
+    protection = lambda: json.loads(run("status").stdout)["data_protection"]
     assert protection()["backup_jobs"] == [], "a cluster that never had a backup must have no backup jobs"
     for option in ["", "--via-node"]:
         run_cli(f"study get 2.1 --tenant other --out back --purpose treatment {option}", **job)

@@ -678,7 +678,7 @@ def site_loss():
     pieces = [os.urandom(5 * MIB) for _ in range(3)]
     upload = bucket.begin_upload("large")
     parts = [bucket.put_part(upload, 1, pieces[0])]
-    site = json.loads(run_cli("status --json"))["leader"][0]
+    site = json.loads(run_cli("repair status --json"))["leader"][0]
     url = bucket.s3.generate_presigned_url("upload_part", {"Bucket": "burning", "PartNumber": 2} | upload)
 
     def body():

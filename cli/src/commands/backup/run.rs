@@ -38,7 +38,7 @@ pub async fn run(context: &Context, args: Run) -> Result<(), Failure> {
         eprint_line("Saving an incomplete snapshot. Interrupt again to exit immediately.");
         progress.stop.store(true, Relaxed);
         wait_for_interrupt().await;
-        std::process::exit(ExitStatus::Failed as i32);
+        std::process::exit(ExitStatus::Failed.code().into());
     });
     let worker_client = client.clone();
     let runtime = Handle::current();

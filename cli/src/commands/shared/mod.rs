@@ -4,6 +4,7 @@ pub mod destructive;
 pub mod drain;
 pub mod erasure;
 pub mod health;
+pub mod health_report;
 pub mod keyring;
 pub mod patient;
 pub mod retention_status;

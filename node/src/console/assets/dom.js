@@ -5,9 +5,18 @@
  * Attributes and children that are null, undefined or false are omitted. `style` is an object.
  */
 export function h(tag, attributes, ...children) {
+  return createElement("http://www.w3.org/1999/xhtml", tag, attributes, children);
+}
+
+/** Creates an SVG element. The arguments are the same as those of `h`. */
+export function svg(tag, attributes, ...children) {
+  return createElement("http://www.w3.org/2000/svg", tag, attributes, children);
+}
+
+function createElement(namespace, tag, attributes, children) {
   const [name, ...classes] = tag.split(".");
-  const element = document.createElement(name);
-  if (classes.length) element.className = classes.join(" ");
+  const element = document.createElementNS(namespace, name);
+  element.classList.add(...classes);
   for (const [key, value] of Object.entries(attributes ?? {})) {
     if (value === null || value === undefined || value === false) continue;
     if (key === "style") Object.assign(element.style, value);

@@ -2,8 +2,10 @@
 
 import { renderBucketsPage } from "./buckets.js";
 import { h, patchChildren } from "./dom.js";
+import { renderStaleBanner } from "./health.js";
 import { renderEventsPage, renderOverviewPage } from "./overview.js";
 import { buildApiQuery, renderStudyPage } from "./study.js";
+import { renderTopologyPage } from "./topology.js";
 import { renderWhatIfPage } from "./what-if.js";
 import { renderTime } from "./words.js";
 
@@ -43,6 +45,12 @@ const PAGES = {
     load: () => [loadStatus(), fetchJson("/api/events")],
     render: renderOverviewPage,
   },
+  "/topology": {
+    title: "Topology",
+    refreshSeconds: 3,
+    load: () => [loadStatus()],
+    render: renderTopologyPage,
+  },
   "/events": {
     title: "Events",
     refreshSeconds: 3,
@@ -77,9 +85,20 @@ const PAGES = {
 
 /** The delay in seconds before a failed request is retried. */
 const RETRY_DELAY_SECONDS = 3;
+/** The age in seconds at which a health report is out of date, for example because a request hangs. */
+const REPORT_AGE_MAX_SECONDS = 15;
 
 let latestRefreshId = 0;
 let refreshTimer;
+let staleTimer;
+
+/** Withdraws the health that the page shows, because an old report is no evidence of health. */
+function markHealthStale() {
+  const banner = document.getElementById("health");
+  if (!banner) return;
+  banner.replaceWith(renderStaleBanner());
+  main.classList.add("stale");
+}
 
 async function refreshPage() {
   clearTimeout(refreshTimer);
@@ -100,8 +119,12 @@ async function refreshPage() {
     if (refreshId !== latestRefreshId) return;
     patchChildren(main, h("main", null, page.render(responses, query)));
     errorBanner.hidden = true;
+    main.classList.remove("stale");
+    clearTimeout(staleTimer);
+    staleTimer = setTimeout(markHealthStale, REPORT_AGE_MAX_SECONDS * 1000);
   } catch (error) {
     if (refreshId !== latestRefreshId) return;
+    markHealthStale();
     errorBanner.hidden = false;
     errorBanner.textContent =
       error instanceof TypeError

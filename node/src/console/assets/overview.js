@@ -1,7 +1,8 @@
-// Renders the overview page (problems, redundancy, repair activity and nodes) and the event list.
+// Renders the overview page (health, redundancy, repair activity and nodes) and the event list.
 
 import { h } from "./dom.js";
 import { formatLastBackup, renderBackupCards } from "./backups.js";
+import { renderChecks, renderHealthBanner } from "./health.js";
 import {
   formatCount,
   groupBy,
@@ -18,7 +19,8 @@ import {
 export function renderOverviewPage([status, eventLog]) {
   return [
     h("h1.sr", null, "Overview"),
-    renderHealthSummary(status),
+    renderHealthBanner(status.health_report, clusterFacts(status)),
+    renderChecks(status.health_report),
     renderWarnings(status),
     h("div.columns", null, renderRedundancyCard(status), renderRepairCard(status)),
     renderBackupCards(status),
@@ -44,43 +46,10 @@ export function renderOverviewPage([status, eventLog]) {
   ];
 }
 
-/** Lists all problems, most severe first, or reports that the cluster is healthy. */
-function renderHealthSummary(status) {
-  const { nodes, health, warnings } = status;
+/** Returns the facts that are listed below the overall health. */
+function clusterFacts(status) {
+  const { nodes, health } = status;
   const unreachableNodes = nodes.filter((node) => node.state === "unreachable");
-  const unreadable = health?.redundancy.find((row) => !row.readable);
-  const atRisk = health?.redundancy.find((row) => row.failures_tolerated === 0);
-  const belowTarget = health?.below_target;
-  const problems = [
-    status.layout_version === null && ["watch", "This node has not joined a cluster yet"],
-    unreadable && ["bad", `${formatBytes(unreadable.content_bytes)} of data is unreadable`],
-    status.layout_version !== null &&
-      !status.leader && ["bad", "There is no leader, so writes are blocked"],
-    atRisk && [
-      "bad",
-      `${formatBytes(atRisk.content_bytes)} of data cannot tolerate another node failure`,
-    ],
-    unreachableNodes.length > 0 && [
-      "watch",
-      `${formatCount(unreachableNodes.length, "node")} unreachable: ${unreachableNodes.map((node) => node.name ?? node.address).join(", ")}`,
-    ],
-    belowTarget?.stripes > 0 && [
-      "watch",
-      `${formatBytes(belowTarget.content_bytes)} below the durability target`,
-    ],
-    warnings.length > 0 && ["watch", formatCount(warnings.length, "active warning")],
-    !health && ["watch", "The redundancy of stored data is unknown"],
-  ].filter(Boolean);
-  const [first, ...others] = problems.length
-    ? problems
-    : [
-        [
-          "good",
-          health.lowest_redundancy
-            ? "All data meets its durability target"
-            : "The cluster is healthy and has no data yet",
-        ],
-      ];
   const versions = [...new Set(nodes.map((node) => node.version).filter(Boolean))];
   const storedBytes = health?.redundancy.reduce((sum, row) => sum + row.content_bytes, 0);
   const facts = [
@@ -90,18 +59,7 @@ function renderHealthSummary(status) {
     storedBytes > 0 && formatLastBackup(status),
     versions.length > 0 && `version ${versions.join(" and ")}`,
   ];
-  return h(
-    `div.verdict.${first[0]}`,
-    { role: "status" },
-    h("p", null, statusBadge(...first)),
-    others.length > 0 &&
-      h(
-        "p.others",
-        null,
-        others.map((problem) => statusBadge(...problem)),
-      ),
-    h("p.quiet", null, facts.filter(Boolean).join(" · ")),
-  );
+  return facts.filter(Boolean);
 }
 
 function renderWarnings({ warnings }) {
@@ -170,7 +128,7 @@ function renderRepairCard({ health }) {
       "section",
       { "aria-labelledby": "work" },
       heading,
-      h("p.quiet", null, "Unavailable because the leader did not return a health report."),
+      h("p.quiet", null, "Unavailable because the leader did not respond."),
     );
   const pending = health.pending.filter((row) => row.stripes > 0);
   const busy = pending.length > 0 || health.in_progress > 0;
