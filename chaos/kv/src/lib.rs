@@ -510,6 +510,7 @@ fn kv_error(step: &'static str, message: &str) -> KvError {
     KvError {
         step,
         message: message.to_owned(),
+        is_corruption: false,
     }
 }
 

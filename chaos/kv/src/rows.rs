@@ -34,6 +34,7 @@ pub(crate) fn decode(mut bytes: &[u8]) -> Result<Content, KvError> {
         let truncated = || KvError {
             step: "reading a checkpoint",
             message: "the file ends in the middle of a row".to_owned(),
+            is_corruption: false,
         };
         let (lengths, rest) = bytes.split_first_chunk::<8>().ok_or_else(truncated)?;
         let length = |offset: usize| {

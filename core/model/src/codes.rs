@@ -143,6 +143,7 @@ error_codes! {
     ActiveWarnings = "PV-ACTIVE-WARNINGS",
     ClockSkew = "PV-CLOCK-SKEW",
     DataDirFull = "PV-DATA-DIR-FULL",
+    DiskStalled = "PV-DISK-STALLED",
     TooManyOpenFiles = "PV-TOO-MANY-OPEN-FILES",
     OutOfMemory = "PV-OUT-OF-MEMORY",
     FilePermission = "PV-FILE-PERMISSION",
@@ -160,10 +161,12 @@ error_codes! {
     InvalidRaftMessage = "PV-INVALID-RAFT-MESSAGE",
     MetadataOpenFailed = "PV-METADATA-OPEN-FAILED",
     CatalogReadFailed = "PV-CATALOG-READ-FAILED",
+    CatalogCorrupt = "PV-CATALOG-CORRUPT",
 
     // Volumes and shards
     VolumeMissing = "PV-VOLUME-MISSING",
     VolumeBusy = "PV-VOLUME-BUSY",
+    VolumeStalled = "PV-VOLUME-STALLED",
     VolumeClosed = "PV-VOLUME-CLOSED",
     VolumeUnmounted = "PV-VOLUME-UNMOUNTED",
     VolumeFenced = "PV-VOLUME-FENCED",
@@ -254,6 +257,7 @@ impl ErrorCode {
             self,
             Self::VolumeMissing
                 | Self::VolumeBusy
+                | Self::VolumeStalled
                 | Self::VolumeClosed
                 | Self::VolumeUnmounted
                 | Self::VolumeFenced

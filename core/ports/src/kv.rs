@@ -7,7 +7,8 @@
 //!   all earlier batches.
 //! - A write with [`Durability::Synced`] returns only after its batch and all earlier batches are
 //!   durable.
-//! - After a [`KvError`], the store must not be used again, and the process stops.
+//! - After a modification returns a [`KvError`], the store must not be used again, and the process
+//!   stops.
 
 use std::sync::Arc;
 
@@ -24,7 +25,8 @@ pub enum Durability {
     Buffered,
 }
 
-/// A fatal failure of the store. The process must stop, and recovers by reopening the store.
+/// A failure of the store. After a failed modification, the process must stop, and recovers by
+/// reopening the store.
 #[derive(Debug, Clone, thiserror::Error)]
 #[error("metadata store failed while {step}: {message}")]
 pub struct KvError {
@@ -32,6 +34,8 @@ pub struct KvError {
     pub step: &'static str,
     /// The error message of the storage engine.
     pub message: String,
+    /// Whether stored data failed verification. Reopening the store does not repair such data.
+    pub is_corruption: bool,
 }
 
 /// The reason why installing a checkpoint failed.
@@ -132,6 +136,17 @@ pub trait Kv: Send + Sync {
     /// Starts or resumes receiving the checkpoint `id`. Data that was received for a different ID
     /// is discarded.
     fn begin_install(&self, id: &str) -> Result<Box<dyn CheckpointInstaller>, KvError>;
+    /// Writes and syncs a few bytes on the store's disk, without changing the content of the store.
+    /// The store remains usable after an error. A store without files has nothing to write.
+    fn probe_disk(&self) -> Result<(), KvError> {
+        Ok(())
+    }
+    /// Verifies the checksums of about `bytes_max` bytes of rows, starting at the key `from`.
+    /// Returns the key at which to continue, or `None` at the end of the store. A store without
+    /// files has no checksums.
+    fn verify(&self, _from: &[u8], _bytes_max: usize) -> Result<Option<Vec<u8>>, KvError> {
+        Ok(None)
+    }
 }
 
 /// Adapts a [`Kv`] to the catalog's read-only [`View`]. Clones share the same store.
@@ -153,7 +168,7 @@ impl View for KvView {
 }
 
 impl From<KvError> for ViewError {
-    fn from(KvError { step, message }: KvError) -> Self {
+    fn from(KvError { step, message, .. }: KvError) -> Self {
         Self { step, message }
     }
 }

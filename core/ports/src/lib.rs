@@ -16,6 +16,7 @@ pub mod disk;
 pub mod env;
 pub mod kv;
 pub mod peer;
+pub mod stall;
 pub mod trace_context;
 
 /// A boxed, sendable future: the return type of async methods of object-safe traits.

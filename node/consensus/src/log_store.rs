@@ -349,6 +349,7 @@ impl LogStore {
             inner.failure = Some(KvError {
                 step: "writing the Raft log",
                 message: reason.to_owned(),
+                is_corruption: false,
             });
         }
     }

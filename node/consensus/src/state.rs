@@ -359,6 +359,7 @@ impl State {
         let stopped = |reason: &String| KvError {
             step: "updating the catalog",
             message: format!("the replica has stopped: {reason}"),
+            is_corruption: false,
         };
         lock(&self.published)
             .fatal

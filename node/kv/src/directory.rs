@@ -21,6 +21,7 @@ use crate::error::{kv_error, step_failed};
 const CURRENT: &str = "CURRENT";
 const CURRENT_TEMP: &str = "CURRENT.part";
 const LOCK: &str = "LOCK";
+const PROBE: &str = "PROBE";
 const CHECKPOINTS: &str = "checkpoints";
 const INCOMING: &str = "incoming";
 const CREATING_PREFIX: &str = "creating ";
@@ -102,8 +103,8 @@ impl Directory {
     }
 
     pub(crate) fn read_pointer(&self) -> Result<Pointer, KvError> {
-        let text = match fs::read_to_string(self.path.join(CURRENT)) {
-            Ok(text) => text,
+        let text = match fs::read(self.path.join(CURRENT)) {
+            Ok(bytes) => String::from_utf8_lossy(&bytes).into_owned(),
             Err(error) if error.kind() == ErrorKind::NotFound => {
                 return self.check_no_generations();
             }
@@ -114,15 +115,26 @@ impl Directory {
             Some(text) => parse_number(text).map(Pointer::Creating),
             None => parse_number(&text).map(Pointer::Active),
         };
-        pointer.ok_or_else(|| {
-            kv_error(
-                STEP,
-                format!(
-                    "the {CURRENT} file is corrupt (content: {text:?}); restore the data \
-                     directory, or replace this node"
-                ),
-            )
+        pointer.ok_or_else(|| KvError {
+            step: STEP,
+            message: format!("the {CURRENT} file is corrupt (content: {text:?})"),
+            is_corruption: true,
         })
+    }
+
+    /// Writes and syncs the probe file. The file is never read, so a crash can leave it in any
+    /// state. It is overwritten in place, which needs no free space.
+    pub(crate) fn probe(&self) -> Result<(), KvError> {
+        let write = || {
+            let mut file = File::options()
+                .create(true)
+                .truncate(false)
+                .write(true)
+                .open(self.path.join(PROBE))?;
+            file.write_all(PROBE.as_bytes())?;
+            file.sync_data()
+        };
+        write().map_err(step_failed("probing the disk"))
     }
 
     /// Handles a missing `CURRENT` file. This is an error if any generation exists, because
@@ -132,10 +144,7 @@ impl Directory {
             None => Ok(Pointer::Absent),
             Some(_) => Err(kv_error(
                 STEP,
-                format!(
-                    "the directory contains data but no {CURRENT} file; restore the data \
-                     directory, or replace this node"
-                ),
+                format!("the directory contains data but no {CURRENT} file"),
             )),
         }
     }

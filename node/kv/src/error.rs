@@ -7,6 +7,7 @@ pub(crate) fn step_failed<E: std::fmt::Display>(step: &'static str) -> impl Fn(E
     move |error| KvError {
         step,
         message: error.to_string(),
+        is_corruption: false,
     }
 }
 
@@ -14,5 +15,15 @@ pub(crate) fn kv_error(step: &'static str, message: impl Into<String>) -> KvErro
     KvError {
         step,
         message: message.into(),
+        is_corruption: false,
+    }
+}
+
+/// Like [`step_failed`], but preserves whether RocksDB reported corruption.
+pub(crate) fn rocksdb_failed(step: &'static str) -> impl Fn(rocksdb::Error) -> KvError {
+    move |error| KvError {
+        step,
+        message: error.to_string(),
+        is_corruption: matches!(error.kind(), rocksdb::ErrorKind::Corruption),
     }
 }

@@ -18,7 +18,7 @@ use rocksdb::{
 
 use crate::{
     directory::remove_dir,
-    error::step_failed,
+    error::{rocksdb_failed, step_failed},
     options::{Journal, Options},
 };
 
@@ -51,7 +51,7 @@ impl Generation {
         let mut settings = rocksdb_options(options);
         settings.create_if_missing(mode == OpenMode::New);
         settings.set_error_if_exists(mode == OpenMode::New);
-        let db = DB::open(&settings, &path).map_err(step_failed("opening RocksDB"))?;
+        let db = DB::open(&settings, &path).map_err(rocksdb_failed("opening RocksDB"))?;
         Ok(Self {
             db: Some(db),
             path,

@@ -23,6 +23,7 @@
 //! ```text
 //! LOCK                      locked while the store is open
 //! CURRENT                   "gen-00000001\n", or "creating gen-00000001\n" during initialization
+//! PROBE                     written periodically to detect a stalled disk
 //! gen-<number>/             a RocksDB database
 //! checkpoints/<number>/     hard links; removed when dropped, or at the next open
 //! incoming/<digest of ID>/  the files of a partially received checkpoint
@@ -37,6 +38,7 @@ mod options;
 mod rewrite;
 mod shared;
 mod store;
+mod verify;
 
 pub use options::{Journal, Options};
 pub use store::RocksKv;

@@ -25,7 +25,7 @@ use pacsvault_ports::{
 };
 use rocksdb::{BottommostLevelCompaction, CompactOptions};
 
-use crate::{directory::sync_dir, error::step_failed, shared::SharedState};
+use crate::{directory::sync_dir, error::rocksdb_failed, shared::SharedState};
 
 /// The space that must remain free during a rewrite, for the writes that continue meanwhile.
 const FREE_MARGIN_BYTES: u64 = 256 << 20;
@@ -40,7 +40,7 @@ pub(crate) fn rewrite(shared: &SharedState) -> Result<RemovalCheck, RewriteError
     // argument of kv.13 applies.
     crash::point("kv.14");
     db.flush()
-        .map_err(step_failed("flushing"))
+        .map_err(rocksdb_failed("flushing"))
         .inspect_err(|error| shared.poison(error))?;
     let tables = db.live_files().map_err(deferred)?;
     check_free_space(&dir, tables.iter().map(|table| table.size as u64).sum())?;

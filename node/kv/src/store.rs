@@ -17,12 +17,13 @@ use rocksdb::{DBRawIterator, ReadOptions, WriteBatch, WriteOptions};
 use crate::{
     checkpoint::RocksCheckpoint,
     directory::{Directory, Pointer, missing_store_error},
-    error::step_failed,
+    error::rocksdb_failed,
     generation::{Generation, OpenMode, discard},
     install::RocksInstaller,
     options::{Journal, Options},
     rewrite::rewrite,
     shared::SharedState,
+    verify::verify,
 };
 
 /// A key-value store backed by RocksDB.
@@ -137,7 +138,7 @@ impl Kv for RocksKv {
             .generation_for_read()?
             .db()
             .get_opt(key, &READ_OPTIONS)
-            .map_err(step_failed("reading"))
+            .map_err(rocksdb_failed("reading"))
     }
 
     fn scan(&self, from: &[u8], to: &[u8], limit: usize) -> Result<Rows, KvError> {
@@ -192,7 +193,7 @@ impl Kv for RocksKv {
                 generation
                     .db()
                     .write_opt(batch, &write_options)
-                    .map_err(step_failed("writing"))?;
+                    .map_err(rocksdb_failed("writing"))?;
             }
             match (durability, journal) {
                 (Durability::Buffered, _) => Ok(()),
@@ -220,7 +221,7 @@ impl Kv for RocksKv {
         let flushed = generation
             .db()
             .flush()
-            .map_err(step_failed("creating a checkpoint"));
+            .map_err(rocksdb_failed("creating a checkpoint"));
         let checkpoint = flushed.and_then(|()| {
             RocksCheckpoint::create(Arc::clone(&self.shared), generation.db(), path)
         });
@@ -241,6 +242,15 @@ impl Kv for RocksKv {
             id,
         )?))
     }
+
+    fn probe_disk(&self) -> Result<(), KvError> {
+        self.shared.directory().probe()
+    }
+
+    fn verify(&self, from: &[u8], bytes_max: usize) -> Result<Option<Vec<u8>>, KvError> {
+        let generation = self.shared.generation_for_read()?;
+        verify(generation.db(), from, bytes_max).map_err(rocksdb_failed("verifying checksums"))
+    }
 }
 
 fn flush(generation: &Generation, journal: Journal) -> Result<(), KvError> {
@@ -252,7 +262,7 @@ fn flush(generation: &Generation, journal: Journal) -> Result<(), KvError> {
         Journal::Synced => generation.db().flush_wal(true),
         Journal::Off => generation.db().flush(),
     };
-    flushed.map_err(step_failed("flushing"))
+    flushed.map_err(rocksdb_failed("flushing"))
 }
 
 fn to_write_batch(batch: Batch) -> WriteBatch {
@@ -296,6 +306,6 @@ fn current_row(cursor: &DBRawIterator<'_>) -> Result<Option<Row>, KvError> {
         None => cursor
             .status()
             .map(|()| None)
-            .map_err(step_failed("scanning")),
+            .map_err(rocksdb_failed("scanning")),
     }
 }

@@ -18,6 +18,10 @@
 //! that a volume is fenced takes effect immediately. When an operator unfences a volume, earlier
 //! reports about it are discarded.
 //!
+//! A volume that is reported as stalled becomes `Down` immediately, because its node has already
+//! waited. The time of a stall does not count toward `lost_after`: the data is probably intact, and
+//! only an operator could undo the fencing.
+//!
 //! # Time
 //!
 //! Timeouts are measured in *active time*, which advances only while the leader is running: a gap
@@ -126,6 +130,8 @@ struct VolumeTracker {
     reported: Option<(VolumeState, Duration)>,
     /// How long the node has sent heartbeats without serving the volume.
     unserved_for: Duration,
+    /// Whether the latest heartbeat reported the volume as stalled.
+    is_stalled: bool,
     flaps: FlapHistory<VolumeState>,
 }
 
@@ -229,6 +235,10 @@ impl NodeTracker {
             self.volumes.entry(*volume).or_default();
         }
         for (volume, tracker) in &mut self.volumes {
+            tracker.is_stalled = heartbeat
+                .volumes
+                .iter()
+                .any(|report| report.volume == *volume && report.stalled);
             // A volume that is reported as down counts as not served.
             match reports
                 .get(volume)
@@ -243,6 +253,7 @@ impl NodeTracker {
                     tracker.reported = Some((state, since.unwrap_or(active_time)));
                     tracker.unserved_for = Duration::ZERO;
                 }
+                None if tracker.is_stalled => tracker.reported = None,
                 None => {
                     tracker.reported = None;
                     tracker.unserved_for += elapsed;
@@ -322,9 +333,9 @@ impl VolumeTracker {
             (VolumeState::Down, None) => {
                 (self.unserved_for >= config.lost_after).then_some(VolumeState::Fenced)
             }
-            (VolumeState::Up | VolumeState::ReadOnly, None) => {
-                (self.unserved_for >= config.down_after).then_some(VolumeState::Down)
-            }
+            (VolumeState::Up | VolumeState::ReadOnly, None) => (self.is_stalled
+                || self.unserved_for >= config.down_after)
+                .then_some(VolumeState::Down),
         }
     }
 }

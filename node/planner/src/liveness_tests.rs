@@ -24,6 +24,7 @@ fn heartbeat(node: u64, volumes: &[(u64, VolumeState)]) -> Heartbeat {
         free_bytes: 20,
         limits: Default::default(),
         scrub: ScrubStatus::default(),
+        stalled: false,
     };
     Heartbeat {
         process_started_at: WallMillis(1),
@@ -111,6 +112,28 @@ fn apply(layout: &mut Layout, command: &Command) {
         }
         other => panic!("unexpected command: {other:?}"),
     }
+}
+
+#[test]
+fn stalled_volume_is_down_until_it_recovers() {
+    let mut fixture = Fixture::new();
+    let config = HealingConfig {
+        lost_after: seconds(60),
+        ..HealingConfig::default()
+    };
+    fixture.liveness = Liveness::new(config, fixture.now);
+    fixture.run(5);
+    fixture.reports.remove(&0);
+    let mut stalled = heartbeat(0, &[(0, VolumeState::Down)]);
+    stalled.volumes[0].stalled = true;
+    for _ in 0..120 {
+        fixture.liveness.record_heartbeat(fixture.now, &stalled);
+        fixture.run(1);
+        assert_eq!(fixture.volume(0), VolumeState::Down);
+    }
+    fixture.reports.insert(0, vec![(0, VolumeState::Up)]);
+    fixture.run(5);
+    assert_eq!(fixture.volume(0), VolumeState::Up);
 }
 
 #[test]

@@ -11,7 +11,7 @@ use futures::future::join_all;
 use pacsvault_consensus::Replica;
 use pacsvault_model::{
     health::report::{Heartbeat, ServedVolume},
-    ids::{Incarnation, NodeId, WallMillis},
+    ids::{Incarnation, NodeId, VolumeId, WallMillis},
 };
 use pacsvault_planner::config::HealingConfig;
 use pacsvault_ports::{
@@ -29,6 +29,8 @@ const HEARTBEAT_DEADLINE: Duration = Duration::from_secs(2);
 pub trait VolumeStatusSource: Send + Sync + 'static {
     /// Returns the current status of every volume.
     fn volumes(&self) -> Vec<VolumeStatus>;
+    /// Returns whether I/O on `volume` has stalled.
+    fn is_stalled(&self, volume: VolumeId) -> bool;
 }
 
 /// Sends the heartbeats of this node.
@@ -106,6 +108,7 @@ impl HeartbeatSender {
                 free_bytes: status.free_bytes,
                 limits: status.limits,
                 scrub: status.scrub,
+                stalled: self.volume_status.is_stalled(status.volume),
             });
         Heartbeat {
             node,

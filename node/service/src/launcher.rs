@@ -98,6 +98,14 @@ impl VolumeStatusSource for WeakVolumes {
             .map(|volumes| volumes.local_statuses())
             .unwrap_or_default()
     }
+
+    fn is_stalled(&self, volume: VolumeId) -> bool {
+        self.0.upgrade().is_some_and(|volumes| {
+            volumes
+                .get(volume)
+                .is_some_and(|local| local.volume.stalled_for().is_some())
+        })
+    }
 }
 
 impl VolumeTrust for WeakVolumes {

@@ -154,6 +154,8 @@ impl LocalVolumes {
                 "testing whether the volume accepts writes again".to_owned(),
             ),
             (_, Some(reason), _) => (VolumeState::Fenced, reason),
+            // The disk is stalled.
+            (VolumeState::Down, None, _) => (status.state, status.reason),
             (_, None, Some(VolumeState::Down)) if !is_reconciled() => (
                 VolumeState::Down,
                 "reconciling its shards with the catalog".to_owned(),
@@ -186,8 +188,8 @@ impl LocalVolumes {
             .remove(&volume);
     }
 
-    /// Returns warnings for volumes that are fenced, unmounted, or affected by a system limit or
-    /// file permissions.
+    /// Returns warnings for volumes that are fenced, stalled, unmounted, or affected by a system
+    /// limit or file permissions.
     pub(crate) fn warnings(&self) -> Vec<Warning> {
         let mut warnings = Vec::new();
         for status in self
@@ -213,6 +215,20 @@ impl LocalVolumes {
             warnings.push(Warning::new(ErrorCode::VolumeFenced, message, action));
         }
         for (id, local_volume) in &self.volumes {
+            if let Some(stalled_for) = local_volume.volume.stalled_for() {
+                let message = format!(
+                    "I/O on volume {id} of {} has been stalled for {} s, so the volume is out of \
+                     service",
+                    local_volume.volume.store().identity().node,
+                    stalled_for.as_secs()
+                );
+                let action = "check whether the file system is frozen or the disk is failing \
+                              (identity.toml in data_dir lists the volume's path); the volume \
+                              returns automatically when the disk responds";
+                warnings.push(Warning::new(ErrorCode::VolumeStalled, message, action));
+                // The check of the path below could block on this disk.
+                continue;
+            }
             let store = local_volume.volume.store();
             if let Some((shortage, detail)) = store.resource_shortage() {
                 let message = format!(

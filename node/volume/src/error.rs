@@ -139,6 +139,10 @@ pub enum Error {
         /// The number of queued requests.
         waiting: usize,
     },
+    /// The disk does not complete operations. The request had no effect, so use another volume. The
+    /// volume recovers automatically when the disk responds again.
+    #[error("volume {volume} is out of service because I/O on its disk has stalled")]
+    Stalled { volume: VolumeId },
     /// The node is shutting down. The outcome of the operation is unknown.
     #[error("volume {volume} is shutting down")]
     Closed { volume: VolumeId },
@@ -173,6 +177,7 @@ impl Error {
             Self::Poisoned { .. } => (Class::Retry, ErrorCode::VolumeReadOnly),
             Self::Full { .. } => (Class::Exhausted, ErrorCode::VolumeFull),
             Self::Busy { .. } => (Class::Exhausted, ErrorCode::VolumeBusy),
+            Self::Stalled { .. } => (Class::Retry, ErrorCode::VolumeStalled),
             Self::Closed { .. } => (Class::Unknown, ErrorCode::VolumeClosed),
         }
     }

@@ -41,6 +41,7 @@
 //! | `checkpointer` | `Checkpointer` | Saves index checkpoints in the background |
 //! | `metadata_repair` | `MetadataRepairer` | Verifies and rewrites segment headers and marks |
 //! | `state_file` | `StateFiles` | Stores small durable files for users of the volume |
+//! | `probe` | `ProbeFile` | Writes the file that reveals a stalled disk |
 //! | `writer` | `BatchWriter` | Validates operations, then writes, syncs and acknowledges them in batches |
 //! | `recycler` | `SegmentRecycler` | Frees obsolete segments and maintains the pool of spare files |
 //! | `segment_log` | `SegmentLog` | Owns the active segment, the writer lock and the sync lock |
@@ -71,6 +72,7 @@ mod location;
 mod metadata_repair;
 mod operation;
 mod options;
+mod probe;
 mod reader;
 mod record_cursor;
 mod recovery;

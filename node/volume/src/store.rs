@@ -37,6 +37,7 @@ use crate::{
     metadata_repair::MetadataRepairer,
     operation::{Op, OpOutcome, Purpose},
     options::Options,
+    probe::ProbeFile,
     reader::{ShardReader, VerifiedShard},
     recovery::{RecoveredVolume, RecoveryReport, recover},
     recycler::SegmentRecycler,
@@ -63,6 +64,7 @@ pub struct Store {
     checkpointer: Checkpointer,
     metadata_repairer: MetadataRepairer,
     state_files: StateFiles,
+    pub(crate) probe_file: ProbeFile,
 }
 
 impl Store {
@@ -165,6 +167,7 @@ impl Store {
         let metadata_repairer =
             MetadataRepairer::new(volume, health.clone(), index.clone(), log.clone());
         let state_files = StateFiles::new(disk.clone(), volume, health.clone(), replace_lock);
+        let probe_file = ProbeFile::new(disk.clone(), health.clone());
 
         if let Some(error) = checkpoint_error {
             // The volume remains readable even if this error poisons it.
@@ -189,6 +192,7 @@ impl Store {
             checkpointer,
             metadata_repairer,
             state_files,
+            probe_file,
         };
         Ok((store, report))
     }

@@ -9,7 +9,11 @@
 //! - The queue is bounded by [`QUEUED_WRITES_MAX`] and [`QUEUED_BYTES_MAX`]. Further writes are
 //!   rejected immediately. An empty queue accepts a write of any size.
 //! - Dropping the future of a write does not cancel the write.
-//! - At most [`REPAIR_READS_MAX`] repair reads access the disk concurrently.
+//! - At most [`REPAIR_READS_MAX`] repair reads and [`CLIENT_READS_MAX`] client reads access the
+//!   disk concurrently.
+//! - While the disk is stalled, the volume reports itself as down and new operations fail
+//!   immediately. Reads are still attempted briefly, because a frozen file system serves them.
+//!   Operations that started before the stall was detected complete when the disk recovers.
 //!
 //! This module does not depend on a particular async runtime. Jobs run through
 //! [`pacsvault_ports::env::Env::run_blocking`], which the simulator executes inline.
@@ -17,6 +21,7 @@
 use std::{
     collections::VecDeque,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
 };
 
 use bytes::Bytes;
@@ -24,12 +29,14 @@ use futures::channel::oneshot;
 use metrics::{Counter, Histogram, counter, histogram};
 use pacsvault_model::{
     ids::{LogIndex, VolumeId},
+    layout::VolumeState,
     shard::{DurableShard, ShardHeader, ShardId},
 };
 use pacsvault_ports::{
     BoxFuture,
-    env::{MonoTime, SharedEnv, blocking},
+    env::{MonoTime, SharedEnv, blocking, timeout},
     peer::{ShardData, VolumeStatus},
+    stall::StallDetector,
 };
 use tokio::sync::Semaphore;
 
@@ -54,6 +61,11 @@ pub const QUEUED_BYTES_MAX: u64 = 128 << 20;
 /// The maximum number of concurrent repair reads. Repair workers request hundreds of reads at a
 /// time. Without a limit, each would occupy a thread and delay client reads.
 pub const REPAIR_READS_MAX: usize = 4;
+/// The maximum number of concurrent client reads. Without a limit, one stalled disk would occupy
+/// all blocking threads of the node.
+pub const CLIENT_READS_MAX: usize = 64;
+/// How long a read waits for a disk that is known to be stalled.
+const STALLED_READ_TIMEOUT: Duration = Duration::from_secs(1);
 /// The maximum number of operations in a batch. It bounds the number of records whose payloads
 /// recovery must verify after a crash.
 const BATCH_OPS_MAX: usize = 1024;
@@ -102,6 +114,8 @@ struct Shared {
     env: SharedEnv,
     queue: Mutex<Queue>,
     repair_reads: Arc<Semaphore>,
+    client_reads: Arc<Semaphore>,
+    stall: StallDetector,
     metrics: VolumeMetrics,
 }
 
@@ -130,6 +144,26 @@ impl Shared {
     fn queue(&self) -> MutexGuard<'_, Queue> {
         self.queue.lock().unwrap_or_else(PoisonError::into_inner)
     }
+
+    fn ensure_responsive(&self) -> Result<(), Error> {
+        match self.stall.stalled_for() {
+            Some(_) => Err(Error::Stalled {
+                volume: self.store.volume(),
+            }),
+            None => Ok(()),
+        }
+    }
+
+    /// Runs `work` on a blocking thread, even if the disk is stalled.
+    async fn run<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&Store) -> Result<T, Error> + Send + 'static,
+    ) -> Result<T, Error> {
+        let store = self.store.clone();
+        let volume = store.volume();
+        let result = blocking(&*self.env, move || work(&store)).await;
+        result.unwrap_or(Err(Error::Closed { volume }))
+    }
 }
 
 impl Volume {
@@ -143,6 +177,8 @@ impl Volume {
                 env,
                 queue: Mutex::default(),
                 repair_reads,
+                client_reads: Arc::new(Semaphore::new(CLIENT_READS_MAX)),
+                stall: StallDetector::default(),
                 metrics,
             }),
         }
@@ -162,8 +198,9 @@ impl Volume {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::Busy`] if the queue is full, and `Error::Closed` if the write is dropped
-    /// without a result. Otherwise fails like [`Store::commit`].
+    /// Returns [`Error::Busy`] if the queue is full, [`Error::Stalled`] if the disk is stalled, and
+    /// `Error::Closed` if the write is dropped without a result. Otherwise fails like
+    /// [`Store::commit`].
     pub fn put(
         &self,
         header: ShardHeader,
@@ -214,27 +251,43 @@ impl Volume {
         len_bytes: u64,
         purpose: Purpose,
     ) -> BoxFuture<'static, Result<ShardData, Error>> {
-        let volume = self.clone();
+        let shared = self.shared.clone();
         Box::pin(async move {
-            let shared = &volume.shared;
-            let (may_be_cached, permit) = match purpose {
-                Purpose::Client => (true, None),
-                Purpose::Repair => (
-                    false,
-                    shared.repair_reads.clone().acquire_owned().await.ok(),
-                ),
+            let mut started_at = shared.env.now();
+            let responsive = shared.ensure_responsive();
+            let is_for_client = matches!(purpose, Purpose::Client);
+            // Every read of a stalled disk may occupy its thread indefinitely, so the lower limit
+            // applies to all of them.
+            let permits = if is_for_client && responsive.is_ok() {
+                &shared.client_reads
+            } else {
+                &shared.repair_reads
             };
-            let started_at = shared.env.now();
-            let read_from_disk = move |store: &Store| {
-                let _permit = permit;
-                store.read_for(purpose, id, offset_bytes, len_bytes)
+            let read_from_disk = async {
+                let permit = permits.clone().acquire_owned().await.ok();
+                started_at = shared.env.now();
+                let operation = shared.stall.begin();
+                let read = move |store: &Store| {
+                    let _permit = permit;
+                    let _operation = operation;
+                    store.read_for(purpose, id, offset_bytes, len_bytes)
+                };
+                shared.run(read).await
             };
-            let read = match may_be_cached
-                .then(|| shared.store.read_cached(id, offset_bytes, len_bytes))
-                .flatten()
-            {
-                Some(read) => read,
-                None => volume.run_blocking(read_from_disk).await?,
+            let read_shard = async {
+                let cached = is_for_client
+                    .then(|| shared.store.read_cached(id, offset_bytes, len_bytes))
+                    .flatten();
+                match cached {
+                    Some(read) => Ok(read),
+                    None => read_from_disk.await,
+                }
+            };
+            let read = match responsive {
+                Ok(()) => read_shard.await?,
+                Err(stalled) => timeout(&*shared.env, STALLED_READ_TIMEOUT, read_shard)
+                    .await
+                    .ok_or(stalled)??,
             };
             shared
                 .metrics
@@ -256,7 +309,11 @@ impl Volume {
 
     /// Reads a shard from the device and verifies it. See [`Store::verify`].
     pub fn verify(&self, id: ShardId) -> BoxFuture<'static, Result<VerifiedShard, Error>> {
-        self.run_blocking(move |store| store.verify(id))
+        let stall = self.shared.stall.clone();
+        self.run_blocking(move |store| {
+            let _operation = stall.begin();
+            store.verify(id)
+        })
     }
 
     /// Runs one bounded step of compaction. See [`Store::compact_step`].
@@ -329,7 +386,38 @@ impl Volume {
 
     /// Returns the state and the space usage of the volume, without performing I/O.
     pub fn status(&self) -> VolumeStatus {
-        self.shared.store.status()
+        let mut status = self.shared.store.status();
+        if status.state != VolumeState::Fenced && self.stalled_for().is_some() {
+            status.state = VolumeState::Down;
+            status.reason = "I/O on its disk has stalled".to_owned();
+        }
+        status
+    }
+
+    /// Returns how long the disk has been stalled, or `None` if it is not stalled.
+    pub fn stalled_for(&self) -> Option<Duration> {
+        self.shared.stall.stalled_for()
+    }
+
+    /// Returns the task that detects stalls. It probes the disk only while `may_write` returns
+    /// `true`, and it ends when the volume is dropped.
+    pub fn detect_stalls(
+        &self,
+        may_write: impl Fn() -> bool + Send + 'static,
+    ) -> BoxFuture<'static, ()> {
+        let weak_shared = Arc::downgrade(&self.shared);
+        let start_probe = move || -> Option<BoxFuture<'static, ()>> {
+            let shared = weak_shared.upgrade()?;
+            let may_write = may_write();
+            Some(Box::pin(async move {
+                if may_write {
+                    let store = shared.store.clone();
+                    blocking(&*shared.env, move || store.probe_file.write()).await;
+                }
+            }))
+        };
+        let detector = self.shared.stall.clone();
+        Box::pin(detector.run(self.shared.env.clone(), start_probe))
     }
 
     /// See [`Store::client_free_bytes`].
@@ -337,17 +425,15 @@ impl Volume {
         self.shared.store.client_free_bytes()
     }
 
-    /// Runs `work` on a blocking thread.
+    /// Runs `work` on a blocking thread, unless the disk is stalled.
     fn run_blocking<T: Send + 'static>(
         &self,
         work: impl FnOnce(&Store) -> Result<T, Error> + Send + 'static,
     ) -> BoxFuture<'static, Result<T, Error>> {
         let shared = self.shared.clone();
         Box::pin(async move {
-            let store = shared.store.clone();
-            let volume = store.volume();
-            let result = blocking(&*shared.env, move || work(&store)).await;
-            result.unwrap_or(Err(Error::Closed { volume }))
+            shared.ensure_responsive()?;
+            shared.run(work).await
         })
     }
 
@@ -361,7 +447,9 @@ impl Volume {
             Op::Delete { ids, .. } => 40 * ids.len() as u64,
         };
         let queued_at = self.shared.env.now();
-        let rejection = {
+        let rejection = if let Err(stalled) = self.shared.ensure_responsive() {
+            Some(stalled)
+        } else {
             let mut queue = self.shared.queue();
             let waiting = queue.writes.len();
             let is_full = waiting >= QUEUED_WRITES_MAX
@@ -424,7 +512,9 @@ fn drain_queue(mut slot: JobSlot) {
             .into_iter()
             .map(|write| (write.op, write.reply))
             .unzip();
+        let operation = shared.stall.begin();
         let results = shared.store.commit(ops);
+        drop(operation);
         metrics
             .write_duration
             .record(shared.env.now().0.saturating_sub(started_at.0));

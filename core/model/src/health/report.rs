@@ -144,6 +144,8 @@ pub struct ServedVolume {
     pub free_bytes: u64,
     pub limits: super::SpaceLimits,
     pub scrub: ScrubStatus,
+    /// Whether I/O on the volume has stalled.
+    pub stalled: bool,
 }
 
 /// The result of a repair task.

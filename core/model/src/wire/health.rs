@@ -505,6 +505,7 @@ impl From<&Heartbeat> for v1::HeartbeatRequest {
             free_bytes: volume.free_bytes,
             limits: Some(volume.limits.into()),
             scrub: Some((&volume.scrub).into()),
+            stalled: volume.stalled,
         };
         Self {
             node: heartbeat.node.0,
@@ -529,6 +530,7 @@ impl TryFrom<v1::HeartbeatRequest> for Heartbeat {
                 free_bytes: volume.free_bytes,
                 limits: volume.limits.unwrap_or_default().into(),
                 scrub: parse_scrub_status(volume.scrub).map_err(|error| error.within("volumes"))?,
+                stalled: volume.stalled,
             })
         });
         Ok(Self {

@@ -70,6 +70,7 @@ impl Fixture {
 
 fn heartbeat_request() -> Request {
     let volume = |state| ServedVolume {
+        stalled: true,
         volume: VolumeId([4; 16]),
         state,
         shards: 5,

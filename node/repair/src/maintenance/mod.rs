@@ -1,5 +1,5 @@
 //! Background maintenance of a node's own volumes: scrubbing, reconciliation with the catalog,
-//! compaction, and damage reports.
+//! compaction, stall detection, and damage reports.
 //!
 //! # Invariants
 //!
@@ -123,6 +123,11 @@ impl Maintenance {
                 self.volumes.clone(),
                 id,
             )));
+            if let Some(managed) = self.volumes.get(id) {
+                let volumes = self.volumes.clone();
+                let may_write = move || volumes.is_healthy(id);
+                self.env.spawn(managed.volume.detect_stalls(may_write));
+            }
         }
         self.env.spawn(Box::pin(self.damage.clone().run()));
     }

@@ -412,6 +412,10 @@ struct FakeVolumes {
 }
 
 impl VolumeStatusSource for FakeVolumes {
+    fn is_stalled(&self, _: VolumeId) -> bool {
+        false
+    }
+
     fn volumes(&self) -> Vec<VolumeStatus> {
         let layout = self.cluster.layout();
         let own_volumes = layout
