@@ -11,7 +11,7 @@ use std::{
 };
 
 use anyhow::Context;
-use pacsvault_consensus::{Options, Replica, TokioRuntime};
+use pacsvault_consensus::{Options, Quarantine, Replica, TokioRuntime};
 use pacsvault_coordinator::{
     Coordinator, Options as CoordinatorOptions, rewrap_after_key_rotations,
 };
@@ -48,6 +48,7 @@ use crate::{
     guard,
     identity::IdentityFile,
     ops::{OpsServer, OpsState},
+    quarantine::QuarantineDirectory,
     stop_signals::StopSignals,
     telemetry, volumes,
     warnings::{WARNING_POLL_INTERVAL, WarningReporter},
@@ -64,8 +65,8 @@ const MEMBERSHIP_POLL_INTERVAL: Duration = Duration::from_millis(200);
 pub enum ExitReason {
     /// The node received a stop signal.
     StopRequested,
-    /// The replica was rolled back. The process must restart so that the replica can rejoin with an
-    /// empty log.
+    /// The replica was rolled back or is corrupt. The process must restart so that the node can
+    /// rejoin with an empty log.
     RestartRequired,
 }
 
@@ -77,6 +78,7 @@ struct LocalReplicaStarter {
     peer: Arc<dyn Peer>,
     identity: Arc<IdentityFile>,
     data_dir: &'static OpenDirectory,
+    quarantine: Arc<QuarantineDirectory>,
 }
 
 impl ReplicaStarter for LocalReplicaStarter {
@@ -96,11 +98,12 @@ impl ReplicaStarter for LocalReplicaStarter {
         options.election_max = Duration::from_millis(self.config.raft_timing.election_max_ms);
         options.voter_grace = self.config.healing.voter_grace_period;
         options.preferred_site = self.config.healing.preferred_leader_site.clone();
+        options.quarantine = Some(self.quarantine.clone());
         let env = self.env.clone();
         let peer = self.peer.clone();
         let data_dir = self.data_dir;
         let identity = self.identity.clone();
-        Box::pin(async move {
+        let start = async move {
             let shutdown_error = || {
                 RequestError::new(
                     Class::Retry,
@@ -119,15 +122,47 @@ impl ReplicaStarter for LocalReplicaStarter {
             )
             .await;
             let replica = replica.map_err(|error| {
-                RequestError::new(
-                    Class::Reject,
-                    ErrorCode::MetadataOpenFailed,
-                    format_error_chain(&error),
-                )
+                let code = if matches!(error, pacsvault_consensus::Error::StoreCorrupt(_)) {
+                    ErrorCode::CatalogCorrupt
+                } else {
+                    ErrorCode::MetadataOpenFailed
+                };
+                RequestError::new(Class::Reject, code, format_error_chain(&error))
             })?;
-            Ok(Arc::new(replica) as Arc<dyn Replica>)
+            Ok::<Arc<dyn Replica>, RequestError>(Arc::new(replica))
+        };
+        let env = self.env.clone();
+        let quarantine = self.quarantine.clone();
+        Box::pin(async move {
+            match start.await {
+                Err(error) if error.code == ErrorCode::CatalogCorrupt => {
+                    Err(replace_unusable_replica(&env, quarantine, error).await)
+                }
+                result => result,
+            }
         })
     }
+}
+
+/// Requests the replacement of a replica that cannot start because it is corrupt. Returns the error
+/// that ends this run of the process.
+async fn replace_unusable_replica(
+    env: &SharedEnv,
+    quarantine: Arc<QuarantineDirectory>,
+    mut error: RequestError,
+) -> RequestError {
+    let request = move || {
+        quarantine.check_admission()?;
+        quarantine.request_replacement()
+    };
+    if let Some(Err(obstacle)) = blocking(env.as_ref(), request).await {
+        error.message = format!(
+            "{}; cannot replace the catalog replica automatically: {obstacle}; see \
+             docs/runbooks/catalog-corruption.md",
+            error.message
+        );
+    }
+    error
 }
 
 /// The Raft log and the state machine store (the catalog) of a replica.
@@ -171,9 +206,13 @@ fn open_stores(dir: &std::path::Path, identity: &IdentityFile) -> Result<Stores,
             RocksKv::open(&path, options)
         };
         let store = opened.map_err(|error| {
+            if error.is_corruption {
+                let message = format!("{} is corrupt: {error}", path.display());
+                return RequestError::new(Class::Reject, ErrorCode::CatalogCorrupt, message);
+            }
             let advice = "mount or restore it and start the node again; if the log or the catalog \
-                          is permanently lost, remove the node from the cluster and join it as a \
-                          new node with an empty data directory";
+                          is permanently lost, run `pacsvault-node --reset-replica`, which keeps \
+                          the node's volumes";
             let advice = if already_created {
                 format!("; {advice}")
             } else {
@@ -271,6 +310,10 @@ pub async fn run(config: Config) -> anyhow::Result<ExitReason> {
     // exits.
     let data_dir: &'static OpenDirectory =
         Box::leak(Box::new(OpenDirectory::open(&config.data_dir)?));
+    let quarantine = QuarantineDirectory::open(data_dir.stable_path()).context(
+        "cannot set the catalog replica aside in the `quarantine` directory of data_dir",
+    )?;
+    let quarantine = Arc::new(quarantine);
     let member = MemberIdentity {
         cluster,
         name: config.name.clone(),
@@ -337,6 +380,7 @@ pub async fn run(config: Config) -> anyhow::Result<ExitReason> {
         peer: peer.clone(),
         identity: identity.clone(),
         data_dir,
+        quarantine: quarantine.clone(),
     });
     let registry: Arc<dyn Registry> = identity;
     let descriptor_budget = DescriptorBudget::new(
@@ -400,6 +444,11 @@ pub async fn run(config: Config) -> anyhow::Result<ExitReason> {
     if let Some(dir) = &config.search_dir {
         let search = SearchDatabase::new(env.clone(), keys.clone(), dir.clone());
         node.set_search(Arc::new(SearchService(search.clone())));
+        let monitor = search.monitor.clone();
+        let name = config.name.clone();
+        node.add_warning_source(Arc::new(move || {
+            monitor.warning(&name).into_iter().collect()
+        }));
         tokio::spawn(follow_catalog(search, node.clone()));
     }
     node.add_warning_source(Arc::new(move || keys.warnings()));
@@ -460,7 +509,13 @@ pub async fn run(config: Config) -> anyhow::Result<ExitReason> {
         stopping,
     };
     ops_server.mark_started(ops.clone());
-    serve(&config, data_dir, server, listener, ops, stop_signals).await
+    match serve(&config, data_dir, server, listener, ops, stop_signals).await {
+        Err(error) if quarantine.needs_restart() => {
+            tracing::error!(code = %ErrorCode::CatalogCorrupt, %error, "restarting to replace the corrupt catalog replica");
+            Ok(ExitReason::RestartRequired)
+        }
+        result => result,
+    }
 }
 
 /// Waits until the node has a replica, then keeps the search database up to date with it.
@@ -638,7 +693,7 @@ mod tests {
                 (error.class, error.code),
                 (Class::Reject, ErrorCode::MetadataOpenFailed)
             );
-            assert!(error.message.contains("join it as a new node"), "{error}");
+            assert!(error.message.contains("--reset-replica"), "{error}");
             assert!(
                 !dir.path().join(lost_store).exists(),
                 "the {lost_store} store must not be recreated"

@@ -21,6 +21,7 @@ pub mod identity;
 pub mod ok_to_stop;
 pub mod ops;
 mod ops_connections;
+pub mod quarantine;
 pub mod recover_catalog;
 pub mod recover_quorum;
 mod stop_signals;

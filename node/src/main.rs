@@ -15,7 +15,7 @@ use pacsvault_node::{
     console, credentials,
     daemon::{self, ExitReason},
     disk_space::DiskSpaceMonitor,
-    ok_to_stop, recover_catalog, recover_quorum, threads, volumes,
+    ok_to_stop, quarantine, recover_catalog, recover_quorum, threads, volumes,
 };
 use pacsvault_ports::peer::{ErrorCode, RequestError};
 use pacsvault_runtime::{
@@ -75,6 +75,13 @@ struct Arguments {
     /// volume there. The cluster rebuilds the shards of the old volume from other volumes.
     #[arg(long, value_name = "PATH")]
     forget_volume: Option<PathBuf>,
+    /// Make the next start replace this node's Raft log and catalog, then exit.
+    ///
+    /// Stop the node first. The node keeps its identity and its volumes, and receives the catalog
+    /// from the leader, so a majority of the voters must be available without it. The old files are
+    /// kept until the new replica is verified. See docs/runbooks/catalog-corruption.md.
+    #[arg(long, conflicts_with_all = ["check", "forget_volume", "ok_to_stop", "unsafe_recover"])]
+    reset_replica: bool,
     /// Request the cluster's permission to stop this node, then exit.
     ///
     /// Exits with status 0 if the node can be stopped safely. Other nodes are then denied
@@ -151,7 +158,10 @@ fn main() -> ExitCode {
     match start(&arguments, log_rate_limiter) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error)
-            if arguments.ok_to_stop || arguments.unsafe_recover || arguments.command.is_some() =>
+            if arguments.ok_to_stop
+                || arguments.reset_replica
+                || arguments.unsafe_recover
+                || arguments.command.is_some() =>
         {
             eprintln!("error: {error:#}");
             ExitCode::FAILURE
@@ -229,6 +239,14 @@ fn start(arguments: &Arguments, log_rate_limiter: log::LogRateLimiter) -> anyhow
             path.display()
         );
         println!("To rebuild its shards immediately, run: pacsvault volume fence {volume} --yes");
+        return Ok(());
+    }
+    if arguments.reset_replica {
+        quarantine::reset_replica(&config, credentials::load(&config)?.cluster())?;
+        println!(
+            "The next start sets this node's Raft log and catalog aside, and receives new ones \
+             from the leader. The volumes are not changed."
+        );
         return Ok(());
     }
     if !arguments.ok_to_stop {

@@ -200,6 +200,12 @@ async fn handle_readyz(State(ops): State<OpsState>) -> (StatusCode, String) {
 
 /// Returns the reason why the replica cannot serve up-to-date reads, or `None` if it can.
 fn not_ready_reason(status: &Status) -> Option<String> {
+    if let Some(stalled_for) = status.storage.stalled_for {
+        return Some(format!(
+            "I/O in data_dir has been stalled for {} s",
+            stalled_for.as_secs()
+        ));
+    }
     if let Some(lost_index) = status.missing_up_to {
         return Some(format!(
             "this replica was rolled back and is missing log entries up to index {lost_index}; \
@@ -329,6 +335,7 @@ mod tests {
             clocks: Vec::new(),
             time_ahead: None,
             reset_pending: false,
+            storage: pacsvault_consensus::StorageStatus::default(),
         };
         assert_eq!(not_ready_reason(&status), None);
         status.stalled = Some(Duration::from_secs(30));

@@ -85,6 +85,7 @@ use crate::{
     credentials,
     daemon::open_stores_at,
     identity::{self, IdentityFile},
+    quarantine::QUARANTINE_DIR,
     volumes,
 };
 
@@ -214,7 +215,7 @@ pub fn take_inventory(config: &Config, output_path: &Path, confirmed: bool) -> a
 fn move_catalog_aside(dir: &Path) -> anyhow::Result<PathBuf> {
     let backup_dir = dir.join(format!("lost-catalog-{}", wall_now().0));
     fs::create_dir(&backup_dir)?;
-    for name in ["log", "state", "identity.toml"] {
+    for name in ["log", "state", QUARANTINE_DIR, "identity.toml"] {
         match fs::rename(dir.join(name), backup_dir.join(name)) {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
                 return Err(error)

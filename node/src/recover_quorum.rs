@@ -33,6 +33,7 @@ use crate::{
     credentials,
     daemon::open_stores_at,
     identity::{self, IdentityFile},
+    quarantine::is_replacement_pending,
 };
 
 /// The timeout of a status request. It is long enough that a member that is still starting is not
@@ -66,6 +67,11 @@ pub async fn run(config: &Config, lost: &[NodeName], confirmed: bool) -> anyhow:
     let membership = identity
         .load()?
         .context("cannot recover the quorum: this node has never been a member of a cluster")?;
+    ensure!(
+        !is_replacement_pending(&config.data_dir)?,
+        "cannot recover the quorum from this node: its next start will set its catalog replica \
+         aside; use another node, or see docs/runbooks/catalog-corruption.md"
+    );
     let data_dir = Box::leak(Box::new(OpenDirectory::open(&config.data_dir)?));
     let stores = open_stores_at(data_dir, &identity)?;
     let options = Options::new(

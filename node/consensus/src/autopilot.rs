@@ -164,7 +164,7 @@ pub(crate) async fn run<R: AsyncRuntime>(weak_replica: Weak<LocalReplica<R>>) {
         if let Some(match_indexes) = replica.net.match_indexes.take_unsaved() {
             replica.net.log.save_match_indexes(&match_indexes);
         }
-        if metrics.state == ServerState::Leader {
+        if metrics.state == ServerState::Leader && !replica.net.storage.is_withdrawn() {
             if replica.leaderless_for(&metrics).is_none() {
                 replica.net.record_leader_contact();
             }
@@ -711,7 +711,8 @@ fn plan_rollback_removal<R: AsyncRuntime>(
         node = replica.net.name_of(rolled_back),
         code = %ErrorCode::RollbackDetected,
         "Raft log rollback detected on a member: it is missing entries that it acknowledged, probably because it was \
-         restored from a snapshot; the leader will remove it and add it again automatically"
+         restored from a snapshot or has replaced a corrupt replica; the leader will remove it and add it again \
+         automatically"
     );
     Some(MembershipChange::RemoveRolledBack(
         rolled_back,

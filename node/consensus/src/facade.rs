@@ -37,11 +37,15 @@ use crate::{
     match_index::MatchIndexes,
     network::{self, Network},
     options::{CHUNK_BYTES_MAX, Error, Options},
+    persistence,
     propose::Batcher,
     raft_network::ClientFactory,
+    replacement,
     replica::{Replica, Status},
+    scrub::Scrubber,
     server::Server,
     state::{State, StateMachine},
+    storage::Storage,
     sweep, ticks,
     types::{Types, node_of},
 };
@@ -69,6 +73,23 @@ pub async fn start<R: AsyncRuntime>(
     log: Arc<dyn Kv>,
     state: Arc<dyn Kv>,
 ) -> Result<Consensus<R>, Error> {
+    let storage = Storage::new(options.name.clone(), env.clone(), log, state);
+    let started = start_on(options, env, peer, storage.clone()).await;
+    // The catalog and openraft do not preserve the type of a store's error.
+    started.map_err(|error| match storage.corruption() {
+        Some(reason) => Error::StoreCorrupt(reason.to_owned()),
+        None => error,
+    })
+}
+
+async fn start_on<R: AsyncRuntime>(
+    options: Options,
+    env: SharedEnv,
+    peer: Arc<dyn Peer>,
+    storage: Arc<Storage>,
+) -> Result<Consensus<R>, Error> {
+    let log = storage.log.clone();
+    let state = storage.state.clone();
     let config = Arc::new(options.config()?);
     let open_options = options.clone();
     let open_env = env.clone();
@@ -92,6 +113,7 @@ pub async fn start<R: AsyncRuntime>(
         env: env.clone(),
         peer,
         state: state.clone(),
+        storage: storage.clone(),
         log: log.clone(),
         match_indexes,
         append_deadline: options.append_deadline,
@@ -128,8 +150,24 @@ pub async fn start<R: AsyncRuntime>(
         proposals: Mutex::new(Some(proposals)),
         stopped: AtomicBool::new(false),
         autopilot_report: Mutex::default(),
+        replacement: Mutex::default(),
     });
     env.spawn(Box::pin(ticks::run(Arc::downgrade(&inner))));
+    env.spawn(storage.detect_stalls());
+    let scrubber = Scrubber {
+        replica: Arc::downgrade(&inner),
+        observations: storage.observations.clone(),
+        env: env.clone(),
+    };
+    env.spawn(Box::pin(scrubber.run()));
+    if let Some(quarantine) = inner.options.quarantine.clone() {
+        let observations = storage.observations.clone();
+        env.spawn(Box::pin(replacement::run(
+            Arc::downgrade(&inner),
+            observations,
+            quarantine,
+        )));
+    }
     if inner.options.autopilot {
         env.spawn(Box::pin(autopilot::run(Arc::downgrade(&inner))));
     }
@@ -155,7 +193,12 @@ fn open(
     log: Arc<dyn Kv>,
     state: Arc<dyn Kv>,
 ) -> Result<OpenedStores, Error> {
-    let identity = Arc::new(Identity::open(options, log.clone(), state.as_ref())?);
+    let identity = Arc::new(Identity::open(
+        options,
+        env.as_ref(),
+        log.clone(),
+        state.as_ref(),
+    )?);
     let state = State::open(state, env.clone())?;
     let bounds = LogLimits {
         cache_bytes_max: options.cache_bytes_max,
@@ -310,6 +353,18 @@ impl<R: AsyncRuntime> Replica for Consensus<R> {
     fn step_down(&self) -> BoxFuture<'static, Result<(), RequestError>> {
         let replica = self.inner.clone();
         Box::pin(async move { step_down(&replica).await })
+    }
+
+    fn confirm_quorum_without(&self, node: NodeId) -> BoxFuture<'static, Result<(), Vec<NodeId>>> {
+        let replica = self.inner.clone();
+        Box::pin(async move {
+            let confirmations = persistence::collect(&replica, node).await;
+            if confirmations.has_quorum {
+                Ok(())
+            } else {
+                Err(confirmations.unconfirmed)
+            }
+        })
     }
 
     fn sweep(

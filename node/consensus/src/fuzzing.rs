@@ -45,7 +45,7 @@ pub fn request(input: &[u8]) -> bool {
                 (Some(_), Some(Ok(_)), Some(Ok(_)))
             )
         }
-        RequestBody::Probe(_) | RequestBody::Handshake(_) => true,
+        RequestBody::Probe(_) | RequestBody::Handshake(_) | RequestBody::Confirm(_) => true,
     }
 }
 
@@ -62,7 +62,8 @@ pub fn response(input: &[u8]) -> bool {
         ResponseBody::Offer(_)
         | ResponseBody::Probe(_)
         | ResponseBody::NewerReplica(_)
-        | ResponseBody::Matched(_) => true,
+        | ResponseBody::Matched(_)
+        | ResponseBody::Confirm(_) => true,
     }
 }
 

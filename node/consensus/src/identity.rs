@@ -41,6 +41,7 @@ use bytes::Bytes;
 use pacsvault_model::ids::NodeId;
 use pacsvault_ports::{
     crash,
+    env::Env,
     kv::{Batch, Change, Durability, Kv, KvError},
     peer::{Class, ErrorCode, RequestError},
 };
@@ -97,9 +98,10 @@ pub(crate) enum Participation {
 /// The identity of one replica.
 pub(crate) struct Identity {
     log: Arc<dyn Kv>,
-    /// Locked during writes to the store. A rollback normally causes only two such writes, so the
-    /// lock is rarely contended.
+    /// Never locked during I/O, which may be stalled, because every status request reads the row.
     row: Mutex<IdentityRow>,
+    /// Serializes the changes of the row with their writes to the store.
+    write_lock: Mutex<()>,
 }
 
 /// Generates a replica ID for the same node that is greater than `greatest`.
@@ -116,8 +118,13 @@ fn next_replica_id(greatest: u64, random: u64) -> u64 {
 impl Identity {
     /// Loads the identity from `log`, or creates it. Empties both stores if a reset is pending.
     /// Performs blocking I/O.
-    pub(crate) fn open(options: &Options, log: Arc<dyn Kv>, state: &dyn Kv) -> Result<Self, Error> {
-        let expected = IdentityRow {
+    pub(crate) fn open(
+        options: &Options,
+        env: &dyn Env,
+        log: Arc<dyn Kv>,
+        state: &dyn Kv,
+    ) -> Result<Self, Error> {
+        let mut expected = IdentityRow {
             cluster: Bytes::copy_from_slice(&options.cluster.0),
             node: options.node.0,
             incarnation: Bytes::copy_from_slice(&options.incarnation.0),
@@ -133,11 +140,16 @@ impl Identity {
             }
             None if state.get(APPLIED)?.is_some() => {
                 // Without its stored vote, this replica could vote twice in one term.
-                let message = "a replica whose Raft log is missing; empty the data directory and \
-                               join the cluster as a new node";
+                let message = "a replica whose Raft log is missing; restore the log, or run \
+                               `pacsvault-node --reset-replica`";
                 return Err(Error::ForeignData(message.into()));
             }
             None => {
+                if options.is_replacement() {
+                    // The previous ID may be unreadable. If it is greater than this one, the first
+                    // message from a leader retires this replica in favor of a still greater ID.
+                    expected.replica = next_replica_id(options.node.0, env.random());
+                }
                 let mut batch = Batch::default();
                 batch.put(KEY, encode_row(&expected));
                 // CRASH(consensus.8): if this write is lost, the stores are still empty and the
@@ -150,6 +162,7 @@ impl Identity {
         Ok(Self {
             log,
             row: Mutex::new(row),
+            write_lock: Mutex::new(()),
         })
     }
 
@@ -214,6 +227,10 @@ impl Identity {
         known_id: u64,
         random: u64,
     ) -> Result<bool, KvError> {
+        let _write_guard = self
+            .write_lock
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
         let mut row = self.row();
         let previous = row.clone();
         let greatest = previous.node.max(previous.replica).max(known_id);
@@ -227,6 +244,7 @@ impl Identity {
         }
         let mut batch = Batch::default();
         batch.put(KEY, encode_row(&*row));
+        drop(row);
         // CRASH(consensus.10): if this write is lost, the replica is active at the next start. A
         // peer with a record of its log then retires it again, before any message between the two
         // has an effect.
@@ -237,16 +255,22 @@ impl Identity {
 
     /// Records that a leader addressed the node by its next ID. Blocks until the change is durable.
     pub(crate) fn mark_reset_pending(&self) -> Result<(), KvError> {
-        let mut row = self.row();
+        let _write_guard = self
+            .write_lock
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        let mut row = self.row().clone();
         if row.next == 0 || row.reset_pending {
             return Ok(());
         }
         row.reset_pending = true;
         let mut batch = Batch::default();
-        batch.put(KEY, encode_row(&*row));
+        batch.put(KEY, encode_row(&row));
         // CRASH(consensus.11): if this write is lost, the leader's next message repeats it.
         crash::point("consensus.11");
-        self.log.write(batch, Durability::Synced)
+        self.log.write(batch, Durability::Synced)?;
+        *self.row() = row;
+        Ok(())
     }
 }
 

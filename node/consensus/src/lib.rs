@@ -15,6 +15,8 @@
 //! - An entry's timestamp is a time that a majority of the voters' clocks has reached (`clock`).
 //! - A replica that has lost acknowledged entries never participates again. Its node rejoins as a
 //!   new replica (`identity`).
+//! - A replica whose disk is stalled withdraws from Raft until the disk recovers (`storage`).
+//! - A corrupt replica is replaced by a new replica of the same node (`replacement`).
 //! - A restarted leader never resumes its term (openraft's leader restore is disabled).
 //!
 //! # Linearizable reads
@@ -43,15 +45,20 @@ mod match_index;
 mod messages;
 mod network;
 pub mod options;
+mod persistence;
 mod propose;
+mod quarantine;
 mod raft_network;
+mod replacement;
 pub mod replica;
 mod replicate;
 pub mod rescue;
 mod rows;
+mod scrub;
 mod server;
 mod snapshot;
 pub mod state;
+mod storage;
 pub mod suite;
 mod sweep;
 mod terms;
@@ -62,5 +69,6 @@ pub mod voters;
 pub use facade::{Consensus, start};
 pub use openraft_rt_tokio::TokioRuntime;
 pub use options::{Error, Options};
-pub use replica::{ClockOffset, MemberStatus, Replica, ReplicationState, Status};
+pub use quarantine::Quarantine;
+pub use replica::{ClockOffset, MemberStatus, Replica, ReplicationState, Status, StorageStatus};
 pub use types::{Member, Types};

@@ -43,7 +43,7 @@ use crate::{
     network::Network,
     options::Options,
     propose::{PendingProposal, not_leader, unknown_outcome},
-    replica::{MemberStatus, RESET_PENDING_REASON, Status},
+    replica::{MemberStatus, RESET_PENDING_REASON, Status, StorageStatus},
     server::Server,
     state::{State, StateMachine, stopped},
     types::{Member, Types, node_of},
@@ -67,6 +67,16 @@ pub(crate) struct LocalReplica<R: AsyncRuntime> {
     pub(crate) proposals: Mutex<Option<mpsc::Sender<PendingProposal>>>,
     pub(crate) stopped: AtomicBool,
     pub(crate) autopilot_report: Mutex<AutopilotReport>,
+    pub(crate) replacement: Mutex<ReplacementProgress>,
+}
+
+/// The result of the latest attempt to replace this replica because it is corrupt.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct ReplacementProgress {
+    /// See [`StorageStatus::replacement_obstacle`].
+    pub(crate) obstacle: Option<String>,
+    /// Whether the replica has stopped and no further attempt will be made.
+    pub(crate) is_finished: bool,
 }
 
 /// The observations from the autopilot's latest tick.
@@ -95,6 +105,12 @@ impl<R: AsyncRuntime> LocalReplica<R> {
             .as_ref()
             .map(|_| ())
             .map_err(stopped)
+    }
+
+    /// Like [`LocalReplica::ensure_running`], but also fails while the replica is withdrawn.
+    fn ensure_serving(&self) -> Result<(), RequestError> {
+        self.ensure_running()?;
+        self.net.storage.ensure_in_service()
     }
 
     /// Returns the replica ID of the last known leader, and its entry in the membership if there is
@@ -137,7 +153,7 @@ impl<R: AsyncRuntime> LocalReplica<R> {
         &self,
         proposal: Proposal,
     ) -> Result<Vec<Outcome>, RequestError> {
-        self.ensure_running()?;
+        self.ensure_serving()?;
         let Some(rejections) = self.check_versions(&proposal.commands).await? else {
             return self.submit(proposal).await;
         };
@@ -277,7 +293,7 @@ impl<R: AsyncRuntime> LocalReplica<R> {
                 Err(error) if is_retryable(error.class) => error,
                 result => return result,
             };
-            self.ensure_running()?;
+            self.ensure_serving()?;
             if self.stopped.load(Ordering::SeqCst) || self.remaining(deadline).is_zero() {
                 return Err(error);
             }
@@ -292,7 +308,7 @@ impl<R: AsyncRuntime> LocalReplica<R> {
 
     pub(crate) async fn propose(&self, proposal: Proposal) -> Result<Vec<Outcome>, RequestError> {
         validate_proposal(&proposal)?;
-        self.ensure_running()?;
+        self.ensure_serving()?;
         // Check before forwarding, because a leader of an older release could not even decode the
         // request.
         let Some(rejections) = self.check_versions(&proposal.commands).await? else {
@@ -315,7 +331,7 @@ impl<R: AsyncRuntime> LocalReplica<R> {
     }
 
     pub(crate) async fn read_index(&self) -> Result<LogIndex, RequestError> {
-        self.ensure_running()?;
+        self.ensure_serving()?;
         let request = self.raft.get_read_linearizer(ReadPolicy::ReadIndex);
         let response = timeout(self.env.as_ref(), self.options.deadline, request)
             .await
@@ -348,15 +364,15 @@ impl<R: AsyncRuntime> LocalReplica<R> {
             let wakeup = timeout(self.env.as_ref(), self.remaining(deadline), applied).await;
             wakeup
                 .and_then(Result::ok)
-                .ok_or_else(|| self.ensure_running().err().unwrap_or_else(lagging_error))?;
+                .ok_or_else(|| self.ensure_serving().err().unwrap_or_else(lagging_error))?;
         }
-        self.ensure_running()?;
+        self.ensure_serving()?;
         self.state.ensure_readable()?;
         Ok(self.state.published().applied)
     }
 
     pub(crate) async fn wait(&self, freshness: Freshness) -> Result<LogIndex, RequestError> {
-        self.ensure_running()?;
+        self.ensure_serving()?;
         let deadline = self.deadline();
         let index = match freshness {
             Freshness::AtLeast(index) => index,
@@ -376,7 +392,7 @@ impl<R: AsyncRuntime> LocalReplica<R> {
     }
 
     pub(crate) async fn transfer_leader(&self, to: NodeId) -> Result<(), RequestError> {
-        self.ensure_running()?;
+        self.ensure_serving()?;
         let metrics = self.metrics();
         if metrics.state != ServerState::Leader {
             return Err(RequestError::new(
@@ -428,7 +444,7 @@ impl<R: AsyncRuntime> LocalReplica<R> {
     }
 
     pub(crate) async fn initialize(&self) -> Result<(), RequestError> {
-        self.ensure_running()?;
+        self.ensure_serving()?;
         let replica_id = self.net.identity.replica_id();
         let already_initialized =
             |reason| RequestError::new(Class::Reject, ErrorCode::AlreadyInitialized, reason);
@@ -521,7 +537,16 @@ impl<R: AsyncRuntime> LocalReplica<R> {
     }
 
     pub(crate) fn status(&self) -> Status {
-        let metrics = self.metrics();
+        let mut metrics = self.metrics();
+        let storage = &self.net.storage;
+        if storage.is_withdrawn() {
+            // openraft receives no messages, so it does not learn that another node is the leader.
+            let previous_leader = metrics.current_leader.filter(|id| *id != metrics.id);
+            metrics.current_leader = storage
+                .rejected_leader(metrics.current_term)
+                .or(previous_leader);
+            metrics.state = ServerState::Follower;
+        }
         let is_leader = metrics.state == ServerState::Leader;
         let now = self.env.now();
         let report = self
@@ -541,9 +566,19 @@ impl<R: AsyncRuntime> LocalReplica<R> {
                     .map(ToString::to_string)
             })
         };
+        let replacement = self
+            .replacement
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clone();
+        let may_be_replaced = storage.corruption().is_some()
+            && self.options.quarantine.is_some()
+            && !replacement.is_finished;
         let participation = self.net.identity.participation();
         let reset_pending = matches!(participation, Participation::ResetPending);
         let fatal = match participation {
+            // The process must not exit before the replacement has been requested or ruled out.
+            Participation::Active if may_be_replaced => None,
             Participation::Active => stop_reason(),
             // openraft is expected to have stopped. The process keeps running, because its volumes
             // are still usable.
@@ -565,6 +600,12 @@ impl<R: AsyncRuntime> LocalReplica<R> {
             fatal,
             reset_pending,
             stalled: report.stalled,
+            storage: StorageStatus {
+                stalled_for: storage.observations.stall.stalled_for(),
+                corruption: storage.corruption().map(str::to_owned),
+                replacement_obstacle: replacement.obstacle,
+                is_replacement: self.options.is_replacement(),
+            },
             missing_up_to: self
                 .net
                 .identity

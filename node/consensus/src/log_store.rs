@@ -305,10 +305,14 @@ impl LogStore {
         inner.purged.is_some_and(|id| id.index >= index.0) && inner.written_seq >= inner.purge_seq
     }
 
+    /// Fails if a write has failed or the log is closed.
+    pub(crate) fn ensure_writable(&self) -> Result<(), KvError> {
+        self.shared.lock().failure.clone().map_or(Ok(()), Err)
+    }
+
     /// Rewrites the store without the purged and truncated entries. Performs blocking I/O.
     pub(crate) fn rewrite(&self) -> Result<RemovalCheck, RewriteError> {
-        let failure = self.shared.lock().failure.clone();
-        failure.map_or(Ok(()), Err)?;
+        self.ensure_writable()?;
         self.shared.kv.rewrite().inspect_err(|error| {
             if let RewriteError::Store(error) = error {
                 self.shared.lock().failure.get_or_insert(error.clone());

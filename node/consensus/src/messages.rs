@@ -39,7 +39,7 @@ pub(crate) struct Envelope {
     /// The sender's replica ID.
     #[prost(uint64, tag = "4")]
     pub(crate) from: u64,
-    #[prost(oneof = "RequestBody", tags = "5, 6, 7, 8, 9, 10, 14")]
+    #[prost(oneof = "RequestBody", tags = "5, 6, 7, 8, 9, 10, 14, 20")]
     pub(crate) body: Option<RequestBody>,
     /// The sender's current `host:port`, which may be newer than the address in the layout.
     #[prost(string, tag = "11")]
@@ -70,16 +70,34 @@ pub(crate) enum RequestBody {
     /// Requests the recipient's match index for the sender.
     #[prost(message, tag = "14")]
     Handshake(HandshakeRequest),
+    #[prost(message, tag = "20")]
+    Confirm(ConfirmRequest),
 }
 
 /// The handshake request. The envelope carries all of its information.
 #[derive(Clone, Copy, PartialEq, prost::Message)]
 pub(crate) struct HandshakeRequest {}
 
+/// Requests a confirmation that the recipient can persist entries.
+#[derive(Clone, Copy, PartialEq, prost::Message)]
+pub(crate) struct ConfirmRequest {
+    /// The index of the last entry that the sender has applied.
+    #[prost(uint64, tag = "1")]
+    pub(crate) applied: u64,
+}
+
+/// Confirms that the responder can persist entries.
+#[derive(Clone, Copy, PartialEq, prost::Message)]
+pub(crate) struct ConfirmReply {
+    /// Whether the responder has found corruption in its stores.
+    #[prost(bool, tag = "1")]
+    pub(crate) is_corrupt: bool,
+}
+
 /// A response.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(crate) struct ResponseEnvelope {
-    #[prost(oneof = "ResponseBody", tags = "1, 2, 3, 4, 5, 7, 8")]
+    #[prost(oneof = "ResponseBody", tags = "1, 2, 3, 4, 5, 7, 8, 20")]
     pub(crate) body: Option<ResponseBody>,
     /// The responder's wall clock, in milliseconds since the Unix epoch.
     #[prost(uint64, tag = "6")]
@@ -110,6 +128,8 @@ pub(crate) enum ResponseBody {
     /// means that the request was not executed because the sender's log ends before this entry.
     #[prost(message, tag = "8")]
     Matched(LogIdRow),
+    #[prost(message, tag = "20")]
+    Confirm(ConfirmReply),
 }
 
 /// The members to probe (in a request), or the members that responded (in a response).

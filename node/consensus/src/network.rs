@@ -45,6 +45,7 @@ use crate::{
     rows::{LogIdRow, RowError, VoteRow, decode_row, encode_row, member_row, membership_row},
     snapshot::Checkpoints,
     state::State,
+    storage::Storage,
     types::{LogId, Member, SnapshotMeta, StoredMembership, Types, Vote, node_of},
 };
 
@@ -78,6 +79,7 @@ pub(crate) struct Network {
     pub(crate) env: SharedEnv,
     pub(crate) peer: Arc<dyn Peer>,
     pub(crate) state: Arc<State>,
+    pub(crate) storage: Arc<Storage>,
     pub(crate) checkpoints: Checkpoints,
     pub(crate) append_deadline: Duration,
     /// The chunk size for snapshot transfers.
@@ -110,6 +112,7 @@ pub(crate) struct NetworkParts {
     pub(crate) env: SharedEnv,
     pub(crate) peer: Arc<dyn Peer>,
     pub(crate) state: Arc<State>,
+    pub(crate) storage: Arc<Storage>,
     pub(crate) log: LogStore,
     pub(crate) match_indexes: MatchIndexes,
     pub(crate) append_deadline: Duration,
@@ -130,6 +133,7 @@ impl Network {
             env,
             peer,
             state,
+            storage,
             log,
             match_indexes,
             append_deadline,
@@ -145,6 +149,7 @@ impl Network {
             env,
             peer,
             state,
+            storage,
             append_deadline,
             chunk_bytes,
             log,
@@ -486,7 +491,7 @@ impl Network {
     }
 
     /// Sends a request to `to`, after the handshake.
-    async fn send(
+    pub(crate) async fn send(
         &self,
         to: u64,
         member: &Member,
@@ -517,6 +522,9 @@ impl Network {
         deadline: Duration,
     ) -> Result<ResponseBody, RequestError> {
         self.identity.ensure_active()?;
+        if !matches!(request, RequestBody::Handshake(_) | RequestBody::Confirm(_)) {
+            self.storage.ensure_in_service()?;
+        }
         let envelope = Envelope {
             cluster: Bytes::copy_from_slice(&self.cluster.0),
             to,
@@ -694,6 +702,8 @@ impl Client {
         min_log_id: Option<LogId>,
         ttl: Duration,
     ) -> Result<Vote, RequestError> {
+        self.net.storage.ensure_in_service()?;
+        self.net.storage.ensure_intact()?;
         let (id, meta) = self.net.checkpoints.offer(min_log_id).await?;
         if meta
             .last_log_id
@@ -706,6 +716,41 @@ impl Client {
             ));
         }
         let offer = self.offer(&id, &vote, &meta);
+        let mut started_at = None;
+        let result = self.repeat_offer(&offer, ttl, &mut started_at).await;
+        // An offer to an unreachable node is not a transfer, and is repeated for as long as that
+        // node is down.
+        if let Some(started_at) = started_at {
+            let to = self.net.name_of(self.to);
+            let duration_ms = self
+                .net
+                .env
+                .now()
+                .0
+                .saturating_sub(started_at.0)
+                .as_millis();
+            match &result {
+                Ok(_) => tracing::info!(
+                    snapshot = id,
+                    to,
+                    duration_ms,
+                    "finished sending a catalog snapshot"
+                ),
+                Err(error) => {
+                    tracing::warn!(snapshot = id, to, duration_ms, %error, "cannot send a catalog snapshot")
+                }
+            }
+        }
+        result
+    }
+
+    /// Repeats `offer` until the transfer ends. Sets `started_at` when the receiver accepts it.
+    async fn repeat_offer(
+        &self,
+        offer: &Offer,
+        ttl: Duration,
+        started_at: &mut Option<MonoTime>,
+    ) -> Result<Vote, RequestError> {
         let mut failures = 0_u32;
         let mut last_received_bytes = 0_u64;
         let mut last_progress: MonoTime = self.net.env.now();
@@ -731,7 +776,17 @@ impl Client {
                 }
                 Ok(OfferReply { received_bytes, .. }) => {
                     failures = 0;
-                    self.net.checkpoints.keep_alive(&id);
+                    self.net.checkpoints.keep_alive(&offer.id);
+                    if started_at.is_none() {
+                        *started_at = Some(self.net.env.now());
+                        self.net.storage.observations.scrub_requested.notify_one();
+                        tracing::info!(
+                            snapshot = offer.id,
+                            to = self.net.name_of(self.to),
+                            size_bytes = self.net.checkpoints.size_bytes(&offer.id),
+                            "sending a catalog snapshot"
+                        );
+                    }
                     if received_bytes != last_received_bytes {
                         last_received_bytes = received_bytes;
                         last_progress = self.net.env.now();

@@ -7,7 +7,7 @@
 //! - openraft's leader restore is disabled.
 //! - Elections are disabled until the startup handshake completes.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use openraft::{Config, SnapshotPolicy, StepDownPolicy};
 use pacsvault_model::ids::{ClusterId, Incarnation, NodeId, NodeName, SiteName};
@@ -16,7 +16,7 @@ use pacsvault_ports::{
     peer::Target,
 };
 
-use crate::types::Member;
+use crate::{quarantine::Quarantine, types::Member};
 
 /// The maximum size of one chunk of a snapshot. 1 MiB fits within every message limit.
 pub(crate) const CHUNK_BYTES_MAX: u32 = 1 << 20;
@@ -28,11 +28,14 @@ pub enum Error {
     /// A store failed. It must be reopened before it is used again.
     #[error("the Raft store failed")]
     Store(#[from] KvError),
+    /// The files of a store failed verification. The replica must be replaced.
+    #[error("{0}")]
+    StoreCorrupt(String),
     /// A snapshot could not be installed.
     #[error("cannot install the catalog snapshot")]
     Install(#[from] InstallError),
-    /// A stored record cannot be decoded. Do not retry: wipe this replica and let it join as a new
-    /// node.
+    /// A stored record cannot be decoded. Either a newer release wrote it, or an operator must
+    /// reset this replica.
     #[error("Raft record \"{record}\" is corrupt: {reason}")]
     Corrupt { record: String, reason: String },
     /// The options are inconsistent, for example because the heartbeat interval exceeds the
@@ -132,6 +135,9 @@ pub struct Options {
     /// The interval between comparisons of the replicas' digests. Each comparison appends one
     /// entry, and digests are kept for the last 4,096 entries. The default is 30 s.
     pub compare_every: Duration,
+    /// Keeps the files of a corrupt replica. Unset by default, in which case corruption is reported
+    /// but the replica is not replaced.
+    pub quarantine: Option<Arc<dyn Quarantine>>,
 }
 
 impl Options {
@@ -172,6 +178,7 @@ impl Options {
             preferred_site: None,
             leader_settle: Duration::from_secs(10),
             compare_every: Duration::from_secs(30),
+            quarantine: None,
         }
     }
 
@@ -183,6 +190,13 @@ impl Options {
             site: Some(self.site.clone()),
             incarnation: self.incarnation,
         }
+    }
+
+    /// Returns whether this replica replaces an earlier one whose files are still kept.
+    pub(crate) fn is_replacement(&self) -> bool {
+        self.quarantine
+            .as_ref()
+            .is_some_and(|quarantine| quarantine.has_copy())
     }
 
     /// Builds and validates the openraft configuration.

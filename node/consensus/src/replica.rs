@@ -78,6 +78,20 @@ pub struct Status {
     /// How far cluster time is ahead of the majority of the voters' clocks, if by more than an
     /// hour. Only the leader reports this.
     pub time_ahead: Option<Duration>,
+    pub storage: StorageStatus,
+}
+
+/// The condition of a replica's stores. The default value means that no problem is known.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct StorageStatus {
+    /// How long I/O has been stalled. The replica does not participate in Raft during a stall.
+    pub stalled_for: Option<Duration>,
+    /// The first error that reported corruption.
+    pub corruption: Option<String>,
+    /// The reason why the corrupt replica has not been replaced yet.
+    pub replacement_obstacle: Option<String>,
+    /// Whether this replica replaces an earlier one, and is not yet up to date and verified.
+    pub is_replacement: bool,
 }
 
 impl Status {
@@ -211,6 +225,11 @@ pub trait Replica: Send + Sync + 'static {
     /// Call this before shutdown, so that the other voters need not wait for an election timeout.
     /// It completes within a few election timeouts, whether or not the transfer succeeds.
     fn step_down(&self) -> BoxFuture<'static, Result<(), RequestError>>;
+
+    /// Confirms that the voters other than `node` form a quorum that can persist entries now. Each
+    /// of them must be up to date and complete a synced write. The error lists the voters that did
+    /// not do so within a few seconds.
+    fn confirm_quorum_without(&self, node: NodeId) -> BoxFuture<'static, Result<(), Vec<NodeId>>>;
 
     /// Removes the data of `erasure` and of all earlier erasures from the files of the log, the
     /// catalog and the snapshots. An error describes why the data remains.

@@ -11,7 +11,7 @@
 //!   ([`Network::check_rollback`]).
 //! - At most one snapshot is fetched at a time. A newer offer supersedes the current one.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, atomic::Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, TryLockError, atomic::Ordering};
 
 use bytes::Bytes;
 use openraft::{
@@ -29,6 +29,7 @@ use crate::{
         ResponseBody, ResponseEnvelope, TransferReply, VoteReply, required,
     },
     network::Network,
+    persistence,
     rows::{LogIdRow, RowError, VoteRow, decode_row, encode_row, member_from_row, snapshot_meta},
     snapshot::SnapshotDownload,
     state::{StateMachine, stopped},
@@ -72,7 +73,7 @@ fn named_sender(envelope: &Envelope) -> Option<u64> {
         RequestBody::Vote(request) | RequestBody::PreVote(request) => request.vote.as_ref(),
         RequestBody::Transfer(transfer) => transfer.vote.as_ref(),
         RequestBody::Offer(offer) => offer.vote.as_ref(),
-        RequestBody::Probe(_) | RequestBody::Handshake(_) => None,
+        RequestBody::Probe(_) | RequestBody::Handshake(_) | RequestBody::Confirm(_) => None,
     };
     vote.map(|vote| vote.node)
 }
@@ -98,6 +99,7 @@ impl<R: AsyncRuntime> Server<R> {
         let envelope: Envelope = decode_row(message).map_err(undecodable_request)?;
         self.check_envelope(from, &envelope)?;
         self.net.state.ensure_running()?;
+        self.reject_if_withdrawn(&envelope)?;
         let body = match self.net.check_rollback(&envelope).await? {
             Some(body) => body,
             None => {
@@ -115,6 +117,23 @@ impl<R: AsyncRuntime> Server<R> {
             wall_millis,
             has_readers,
         })))
+    }
+
+    /// Fails if this replica has withdrawn (see [`crate::storage`]). A handshake is still answered,
+    /// because the sender needs this replica's record of its log to detect a rollback.
+    fn reject_if_withdrawn(&self, envelope: &Envelope) -> Result<(), RequestError> {
+        if matches!(envelope.body, Some(RequestBody::Handshake(_))) {
+            return Ok(());
+        }
+        self.net.storage.ensure_in_service().inspect_err(|_| {
+            if let Some(RequestBody::Append(Append {
+                vote: Some(vote), ..
+            })) = &envelope.body
+            {
+                self.net.storage.record_rejected_leader(vote);
+                self.net.record_leader_contact();
+            }
+        })
     }
 
     async fn dispatch(self: Arc<Self>, envelope: Envelope) -> Result<ResponseBody, RequestError> {
@@ -148,6 +167,11 @@ impl<R: AsyncRuntime> Server<R> {
                     ResponseBody::Transfer(TransferReply::new(&response))
                 }
                 RequestBody::Offer(offer) => ResponseBody::Offer(self.clone().handle_offer(offer)?),
+                RequestBody::Confirm(request) => {
+                    let running_state = self.raft.metrics().borrow_watched().running_state.clone();
+                    running_state.map_err(stopped)?;
+                    ResponseBody::Confirm(persistence::confirm(&self.net, request).await?)
+                }
                 RequestBody::Probe(ReplicaIds { ids }) => {
                     let members = self
                         .raft
@@ -278,7 +302,19 @@ impl<R: AsyncRuntime> Server<R> {
                 ..OfferReply::default()
             });
         }
-        let mut slot = self.incoming();
+        let mut slot = match self.incoming.try_lock() {
+            Ok(slot) => slot,
+            Err(TryLockError::Poisoned(poisoned)) => poisoned.into_inner(),
+            // `discard_partial_snapshot` holds the lock during I/O, which may be stalled.
+            Err(TryLockError::WouldBlock) => {
+                let message = "this replica is busy with another snapshot operation; retry shortly";
+                return Err(RequestError::new(
+                    Class::Retry,
+                    ErrorCode::SnapshotTransferFailed,
+                    message,
+                ));
+            }
+        };
         // A re-elected leader offers the same snapshot again. The offer from its previous term was
         // rejected with the current vote, and returning that result now would look like success.
         let is_same = |incoming: &&IncomingSnapshot| {
@@ -328,6 +364,7 @@ impl<R: AsyncRuntime> Server<R> {
         meta: SnapshotMeta,
         from: Target,
     ) {
+        let started_at = self.net.env.now();
         let download = SnapshotDownload {
             state: self.net.state.clone(),
             env: self.net.env.clone(),
@@ -351,8 +388,28 @@ impl<R: AsyncRuntime> Server<R> {
                 .map_err(|error| error.to_string()),
             Ok(_) => Err("the snapshot was superseded by a newer one".to_owned()),
         };
-        if let Err(reason) = &result {
-            tracing::warn!(snapshot = id, reason = reason, "cannot install a snapshot");
+        let duration_ms = self
+            .net
+            .env
+            .now()
+            .0
+            .saturating_sub(started_at.0)
+            .as_millis();
+        match &result {
+            Ok(_) => {
+                tracing::info!(
+                    snapshot = id,
+                    duration_ms,
+                    "finished receiving a catalog snapshot"
+                );
+                self.net.storage.observations.scrub_requested.notify_one();
+            }
+            Err(reason) => tracing::warn!(
+                snapshot = id,
+                duration_ms,
+                reason = reason,
+                "cannot install a snapshot"
+            ),
         }
         self.update_incoming(generation, |incoming| incoming.result = Some(result));
     }

@@ -62,6 +62,13 @@ pub(crate) struct Checkpoints {
     retained: Mutex<BTreeMap<String, RetainedCheckpoint>>,
 }
 
+fn total_bytes(files: &[CheckpointFile]) -> u64 {
+    files
+        .iter()
+        .map(|file| file.len_bytes)
+        .fold(0, u64::saturating_add)
+}
+
 fn snapshot_unavailable(id: &str) -> RequestError {
     RequestError::new(
         Class::Retry,
@@ -100,16 +107,41 @@ impl Checkpoints {
     fn retained(&self) -> MutexGuard<'_, BTreeMap<String, RetainedCheckpoint>> {
         let mut retained = self.retained.lock().unwrap_or_else(PoisonError::into_inner);
         let now = self.env.now();
-        retained.retain(|_, entry| now.0.saturating_sub(entry.last_used.0) < IDLE_MAX);
+        self.release(&mut retained, |_, entry| {
+            now.0.saturating_sub(entry.last_used.0) >= IDLE_MAX
+        });
         retained
     }
 
-    /// Drops the checkpoints that no transfer is using, which removes their files. Performs
-    /// blocking I/O.
+    /// Drops the selected checkpoints on a blocking thread. Dropping a checkpoint removes its
+    /// files, which on a stalled disk would block the caller and every user of the lock.
+    fn release(
+        &self,
+        retained: &mut BTreeMap<String, RetainedCheckpoint>,
+        is_selected: impl Fn(&str, &RetainedCheckpoint) -> bool,
+    ) {
+        for (id, entry) in std::mem::take(retained) {
+            if is_selected(&id, &entry) {
+                self.env.run_blocking(Box::new(move || drop(entry)));
+            } else {
+                retained.insert(id, entry);
+            }
+        }
+    }
+
+    /// Returns the total size of the files of checkpoint `id`, if it is still retained.
+    pub(crate) fn size_bytes(&self, id: &str) -> Option<u64> {
+        self.touch(id)
+            .map(|checkpoint| total_bytes(checkpoint.files()))
+    }
+
+    /// Drops the checkpoints that no transfer is using, which removes their files in the
+    /// background.
     pub(crate) fn release_unused(&self) {
         let now = self.env.now();
-        self.retained()
-            .retain(|_, entry| now.0.saturating_sub(entry.last_fetched.0) < UNFETCHED_MAX);
+        self.release(&mut self.retained(), |_, entry| {
+            now.0.saturating_sub(entry.last_fetched.0) >= UNFETCHED_MAX
+        });
     }
 
     fn touch(&self, id: &str) -> Option<Arc<dyn Checkpoint>> {
@@ -162,7 +194,7 @@ impl Checkpoints {
             else {
                 break;
             };
-            retained.remove(&oldest);
+            self.release(&mut retained, |id, _| id == oldest);
         }
         retained.insert(
             id.clone(),
@@ -245,6 +277,16 @@ impl SnapshotDownload {
                 CHUNK_DEADLINE,
             )
             .await?;
+        tracing::info!(
+            snapshot = self.id,
+            from = self
+                .from
+                .name
+                .as_ref()
+                .map_or(self.from.address.as_str(), |name| name.as_str()),
+            size_bytes = total_bytes(&files),
+            "receiving a catalog snapshot"
+        );
         let state = self.state.clone();
         let id = self.id.clone();
         let started = blocking(self.env.as_ref(), move || state.begin_install(&id)).await;

@@ -173,6 +173,9 @@ pub struct State {
     /// Locked while a batch is applied and while a checkpoint is started, so that a checkpoint
     /// reflects exactly one position.
     applied_state: Mutex<AppliedState>,
+    /// A copy of the position and the membership in `applied_state`. Async code reads this copy,
+    /// because that lock is held during I/O, which may be stalled.
+    applied_meta: Mutex<SnapshotMeta>,
     published: Mutex<PublishedState>,
     waiters: Mutex<Waiters>,
     durable_index: AtomicU64,
@@ -296,6 +299,7 @@ impl State {
             view,
             kv,
             env,
+            applied_meta: Mutex::new(applied_state.meta()),
             applied_state: Mutex::new(applied_state),
             published: Mutex::new(published),
             waiters: Mutex::default(),
@@ -325,7 +329,7 @@ impl State {
 
     /// Returns the voters and learners as of the last applied entry.
     pub(crate) fn membership(&self) -> StoredMembership {
-        lock(&self.applied_state).membership.clone()
+        lock(&self.applied_meta).last_membership.clone()
     }
 
     /// Stops the replica and releases all waiters. Only the first reason is recorded.
@@ -515,6 +519,9 @@ impl State {
         applied_state.applied = applied;
         if let Some(next) = new_membership {
             applied_state.membership = next;
+            *lock(&self.applied_meta) = applied_state.meta();
+        } else {
+            lock(&self.applied_meta).last_log_id = applied;
         }
         self.publish(applied_state.published());
         Ok(outcomes_by_entry(entries, outcomes))
@@ -566,6 +573,7 @@ impl State {
         let published = applied_state.published();
         self.durable_index
             .fetch_max(published.applied.0, Ordering::SeqCst);
+        *lock(&self.applied_meta) = applied_state.meta();
         *lock(&self.snapshot) = Some(meta.clone());
         self.publish(published);
         Ok(())
@@ -652,8 +660,8 @@ impl<R: AsyncRuntime> RaftStateMachine<Types<R>> for StateMachine {
     type SnapshotBuilder = SnapshotBuilder;
 
     async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembership), io::Error> {
-        let applied_state = lock(&self.0.applied_state);
-        Ok((applied_state.applied, applied_state.membership.clone()))
+        let meta = lock(&self.0.applied_meta).clone();
+        Ok((meta.last_log_id, meta.last_membership))
     }
 
     async fn apply<Strm>(&mut self, mut entries: Strm) -> Result<(), io::Error>
@@ -682,7 +690,7 @@ impl<R: AsyncRuntime> RaftStateMachine<Types<R>> for StateMachine {
 
     async fn get_snapshot_builder(&mut self) -> SnapshotBuilder {
         SnapshotBuilder {
-            meta: lock(&self.0.applied_state).meta(),
+            meta: lock(&self.0.applied_meta).clone(),
             state: self.0.clone(),
         }
     }

@@ -12,6 +12,7 @@
 //!   is written only after the old files are gone, so a sweep that is interrupted starts again.
 //! - The marker of the state store is part of a snapshot. A replica that installs the snapshot of a
 //!   leader that has not swept yet therefore sweeps again.
+//! - No erasure counts as swept while the files of a replaced replica are kept.
 
 use std::{sync::Arc, time::Duration};
 
@@ -38,6 +39,9 @@ const REMOVAL_TIMEOUT: Duration = Duration::from_secs(3_600);
 
 /// Implements [`crate::Replica::swept`].
 pub(crate) async fn swept<R: AsyncRuntime>(replica: &LocalReplica<R>) -> ErasurePoint {
+    if replica.options.is_replacement() {
+        return ErasurePoint::default();
+    }
     let (log, state) = read_markers(replica).await;
     ErasurePoint {
         index: log.index.min(state.index),
@@ -52,6 +56,11 @@ pub(crate) async fn sweep<R: AsyncRuntime>(
     purge_through: LogIndex,
 ) -> Result<(), String> {
     replica.ensure_running().map_err(|error| error.message)?;
+    if replica.options.is_replacement() {
+        let reason = "the files of the previous catalog replica are kept until its replacement is \
+                      up to date and verified";
+        return Err(reason.to_owned());
+    }
     let (log_marker, state_marker) = read_markers(replica).await;
     if !log_marker.covers(erasure) {
         purge_log(replica, purge_through.max(erasure.index)).await?;

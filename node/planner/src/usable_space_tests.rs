@@ -19,6 +19,7 @@ const RESERVE_MIB: u64 = 8;
 fn reports(layout: &Layout, free_mib: &[u64]) -> BTreeMap<VolumeId, ServedVolume> {
     let report = |(volume, free_mib): (&VolumeId, &u64)| {
         let report = ServedVolume {
+            stalled: false,
             volume: *volume,
             state: VolumeState::Up,
             shards: 0,

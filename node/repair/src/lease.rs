@@ -38,6 +38,7 @@ use crate::{
     forward::{FORWARD_DEADLINE, not_leader, remote_leader},
     leadership::Leadership,
     pass::{CatalogSurvey, INCOMPLETE_MAX, read_stripes},
+    remaining_quorum,
 };
 
 /// The ordered pairs of sites whose link cannot carry writes.
@@ -186,6 +187,10 @@ impl LeaseManager {
                     ));
                 }
             }
+        }
+        if let Err(reason) = remaining_quorum::check(self.replica.as_ref(), &layout, node.id).await
+        {
+            return defer(reason);
         }
         let grant = Command::GrantLease {
             node: node.id,

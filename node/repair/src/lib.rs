@@ -45,6 +45,7 @@ pub mod lease;
 pub mod maintenance;
 pub mod pass;
 mod pending_commits;
+mod remaining_quorum;
 mod rewrite;
 mod scheduler;
 pub mod task_queue;

@@ -32,7 +32,9 @@ pub mod query;
 pub mod rows;
 mod schema;
 mod service;
+mod stall;
 #[cfg(test)]
 mod tests;
 
 pub use service::{SearchDatabase, SearchService};
+pub use stall::SearchMonitor;

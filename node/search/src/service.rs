@@ -38,6 +38,7 @@ use crate::{
     page::SearchContext,
     point_in_time::SnapshotCache,
     query::Error,
+    stall::SearchMonitor,
 };
 
 /// How long a search waits for its required log entry, and then again for one of the
@@ -91,6 +92,7 @@ pub struct SearchDatabase {
     snapshots: SnapshotCache,
     /// The erasure whose data is being removed from the files, or the default value.
     sweep_target: watch::Sender<ErasurePoint>,
+    pub monitor: Arc<SearchMonitor>,
 }
 
 impl SearchDatabase {
@@ -105,6 +107,7 @@ impl SearchDatabase {
         Arc::new(Self {
             env,
             keys,
+            monitor: SearchMonitor::new(dir.clone()),
             dir,
             permits,
             published,
@@ -165,6 +168,16 @@ impl SearchDatabase {
     /// Keeps the database up to date with `replica`. This future never completes.
     pub async fn run_indexer(self: Arc<Self>, replica: Arc<dyn Replica>) {
         self.replica.send_replace(Some(replica.clone()));
+        let service = self.clone();
+        let monitored_replica = replica.clone();
+        let behind_at = move || {
+            // The indexer is idle without keys, which the node reports separately.
+            service.keys.for_read().ok()?;
+            let indexed = service.published.borrow().as_ref()?.applied;
+            (indexed < monitored_replica.status().applied).then_some(indexed)
+        };
+        let monitoring = self.monitor.clone().run(self.env.clone(), behind_at);
+        self.env.spawn(Box::pin(monitoring));
         let mut active = None;
         let mut pending = None;
         loop {
@@ -458,6 +471,7 @@ impl Search for SearchService {
             if let Some(view) = view {
                 check_keyring(view.as_ref(), &keyring)?;
             }
+            service.monitor.ensure_responsive()?;
             let database = service.wait_until_ready(at_least).await?;
             let permit = timeout(
                 service.env.as_ref(),

@@ -64,7 +64,13 @@ impl StatusReporter {
             .clone();
         let replica = self.replica.get();
         let replica_warnings = replica.iter().flat_map(|running| {
-            warnings::replica_warnings(&running.status(), running.layout().as_deref())
+            let status = running.status();
+            let mut found = warnings::storage_warnings(&status.storage, &self.identity.name);
+            found.extend(warnings::replica_warnings(
+                &status,
+                running.layout().as_deref(),
+            ));
+            found
         });
         let repair_warnings = self
             .repair

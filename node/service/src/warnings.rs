@@ -6,9 +6,9 @@
 
 use std::time::Duration;
 
-use pacsvault_consensus::{ClockOffset, MemberStatus, ReplicationState, Status};
+use pacsvault_consensus::{ClockOffset, MemberStatus, ReplicationState, Status, StorageStatus};
 use pacsvault_model::{
-    ids::{DisplayDuration, NodeId},
+    ids::{DisplayDuration, NodeId, NodeName},
     layout::Layout,
 };
 use pacsvault_ports::peer::{ErrorCode, Warning};
@@ -71,6 +71,42 @@ pub(crate) fn replica_warnings(status: &Status, layout: Option<&Layout>) -> Vec<
     warnings
 }
 
+/// Returns the warnings about the stores of the replica on the node `name`.
+pub(crate) fn storage_warnings(storage: &StorageStatus, name: &NodeName) -> Vec<Warning> {
+    let mut warnings = Vec::new();
+    if let Some(stalled_for) = storage.stalled_for {
+        let message = format!(
+            "I/O in the data_dir of {name} has been stalled for {} s, so the node does not vote or \
+             serve the catalog",
+            stalled_for.as_secs()
+        );
+        let action = "check whether the file system is frozen or the disk is failing, and do not \
+                      stop another voter; the node returns automatically when the disk responds";
+        warnings.push(Warning::new(ErrorCode::DiskStalled, message, action));
+    }
+    if let Some(corruption) = &storage.corruption {
+        let message = match &storage.replacement_obstacle {
+            Some(obstacle) => format!(
+                "the catalog replica of {name} is corrupt and cannot be replaced yet, because \
+                 {obstacle} ({corruption})"
+            ),
+            None => format!("the catalog replica of {name} is corrupt ({corruption})"),
+        };
+        let action = "start all other voters so that the node can replace its replica \
+                      automatically, and check the disk of its data_dir; do not delete any files";
+        warnings.push(Warning::new(ErrorCode::CatalogCorrupt, message, action));
+    } else if storage.is_replacement {
+        let message = format!(
+            "{name} has set its previous catalog replica aside, and has not finished receiving and \
+             verifying a new one"
+        );
+        let action = "wait, and check the disk of its data_dir; if the cluster has no leader, start \
+                      the other voters; do not delete any files";
+        warnings.push(Warning::new(ErrorCode::CatalogCorrupt, message, action));
+    }
+    warnings
+}
+
 /// Returns the warning for a cluster time that is ahead of the nodes' clocks. This happens if a
 /// majority of the clocks, or the clock of the node that initialized the cluster, were ahead and
 /// have since been corrected.
@@ -104,8 +140,8 @@ fn member_warning(member: &MemberStatus, name: &str) -> Option<Warning> {
             "{name} is reachable, but its replica has stalled and is falling behind the leader"
         ))),
         ReplicationState::RolledBack => Some(rollback_warning(format!(
-            "{name} was rolled back to an older state and is missing log entries that it \
-             acknowledged"
+            "{name} was rolled back to an older state or has discarded a corrupt replica, and is \
+             missing log entries that it acknowledged"
         ))),
     }
 }
@@ -178,6 +214,7 @@ mod tests {
             clocks: Vec::new(),
             time_ahead: None,
             reset_pending: false,
+            storage: StorageStatus::default(),
         }
     }
 

@@ -167,10 +167,11 @@ impl MembershipManager {
             }
             self.registrar.check_not_duplicate().await?;
             let replica = self.replica.require()?;
-            let was_rolled_back = replica.status().missing_up_to.is_some();
+            let status = replica.status();
+            let is_rejoining = status.missing_up_to.is_some() || status.storage.is_replacement;
             if membership.origin == MembershipOrigin::Initialized
                 && replica.layout().is_none()
-                && !was_rolled_back
+                && !is_rejoining
             {
                 tracing::warn!(
                     "this node has no catalog yet; if cluster initialization was interrupted, run \

@@ -686,6 +686,7 @@ impl Replica for FakeReplica {
             clocks: Vec::new(),
             time_ahead: None,
             reset_pending: false,
+            storage: pacsvault_consensus::StorageStatus::default(),
         }
     }
 
@@ -693,6 +694,10 @@ impl Replica for FakeReplica {
 
     fn transfer_leader(&self, _: NodeId) -> BoxFuture<'static, Result<(), RequestError>> {
         unsupported()
+    }
+
+    fn confirm_quorum_without(&self, _: NodeId) -> BoxFuture<'static, Result<(), Vec<NodeId>>> {
+        Box::pin(std::future::ready(Ok(())))
     }
 
     fn step_down(&self) -> BoxFuture<'static, Result<(), RequestError>> {
