@@ -29,6 +29,9 @@ pub struct ContentsEntry {
     pub complete: bool,
     /// The listing at the time of the backup.
     pub listing: CollectionListing,
+    /// For a bucket, the Base64 position in its change feed up to which the snapshot has all changes.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub change_cursor: String,
 }
 
 /// The cluster's listing of a study or bucket. If the listing is unchanged, the content is

@@ -36,6 +36,9 @@ pub struct SnapshotInfo {
     pub finished_millis: u64,
     /// Whether the snapshot contains everything that the cluster listed.
     pub complete: bool,
+    /// Whether a backup wrote this incomplete snapshot to save its progress, and then continued.
+    #[serde(default)]
+    pub checkpoint: bool,
     /// The number of studies.
     pub studies: u64,
     /// The number of versions in all studies and buckets.

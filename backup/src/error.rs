@@ -25,6 +25,13 @@ pub enum Error {
 }
 
 impl Error {
+    /// Returns the error for data that a backup cannot reuse.
+    pub(crate) fn damaged_parent() -> Self {
+        let text = "the previous snapshot refers to data that is missing from the repository; run \
+                    `pacsvault backup run --force`";
+        Self::Corrupt(text.to_owned())
+    }
+
     /// Converts an error from reading a snapshot through [`io::Read`].
     pub(crate) fn corrupt(error: io::Error) -> Self {
         Self::Corrupt(error.to_string())

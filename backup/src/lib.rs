@@ -18,18 +18,22 @@
 //!   environment variables.
 //! - Format: [`repository`] opens a repository, [`entry`] describes its snapshots, and [`snapshot`]
 //!   reads one. [`contents`] and [`metadata`] define the files in a snapshot.
-//! - Backup: [`run`], `walk` and `source` create a snapshot. [`pruning`] decides which snapshots
-//!   can be removed.
+//! - Backup: [`run`], `walk` and `source` create a snapshot, with the help of `changes` and
+//!   `checkpoint`. [`pruning`] decides which snapshots can be removed.
 //! - Restore: [`restore`] and [`verify`] read files and verify their digests, [`restore_test`]
-//!   restores sample studies, and [`recover`] copies a snapshot into a cluster.
+//!   restores sample studies, and [`recover`] copies a snapshot into a cluster. `key_paths` names the
+//!   restored objects of a bucket.
 //! - Monitoring: [`job`] reports results to the cluster.
 
 mod backend;
+mod changes;
+mod checkpoint;
 pub mod contents;
 pub mod entry;
 pub mod environment;
 mod error;
 pub mod job;
+mod key_paths;
 mod location;
 pub mod metadata;
 mod progress;

@@ -4,12 +4,12 @@
 //! TENANT/studies/3fa/UID/SERIES/INSTANCE.dcm  the current version; others are INSTANCE~v2.dcm
 //! TENANT/studies/3fa/UID/documents/NAME
 //! TENANT/studies/3fa/UID/metadata.json        a Collection
-//! TENANT/buckets/BUCKET/objects/NAME          in a large bucket: objects/3fa/NAME
+//! TENANT/buckets/BUCKET/objects/NAME          in a large bucket: objects/GROUP/NAME (see `groups`)
 //! TENANT/buckets/BUCKET/metadata.json         a Collection
 //! catalog/                                    cluster-wide data; a tenant named "catalog" uses catalog~
 //! ```
 //!
-//! `3fa` stands for the first three hexadecimal digits of the BLAKE3 digest of the UID or key. This
+//! `3fa` stands for the first three hexadecimal digits of the BLAKE3 digest of the UID. This
 //! fan-out keeps directories small, because restic rewrites the entire listing of a directory when
 //! any entry changes.
 //!
@@ -27,6 +27,7 @@
 
 mod bucket;
 mod catalog;
+pub mod groups;
 mod identity;
 
 use std::{
@@ -76,10 +77,7 @@ const STEM_BYTES_MAX: usize = 80;
 /// with the same suffix.
 const HASH_SUFFIX_DIGITS: usize = 24;
 /// The number of objects whose versions are looked up concurrently.
-const LOOKUP_CONCURRENCY: usize = 16;
-/// The maximum number of files that a bucket stores in a single directory. The listing of that
-/// directory is then about 3 MiB.
-const FLAT_BUCKET_FILES_MAX: usize = 10_000;
+pub(crate) const LOOKUP_CONCURRENCY: usize = 16;
 
 /// All versions of a study or bucket, except for deleted versions and disposable ones (derived or
 /// temporary data; see `is_disposable`).
@@ -90,12 +88,15 @@ pub struct Collection {
     /// `TENANT/STUDY` or `TENANT/@BUCKET`.
     #[serde(with = "text")]
     pub scope: ObjectScope,
-    /// The versions that have content, sorted by path. The order ignores the fan-out directories of
-    /// a large bucket.
+    /// The versions that have content, sorted by path.
     pub versions: Vec<Version>,
     /// S3 delete markers. They have no file, and their `path` is empty.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub delete_markers: Vec<Version>,
+    /// The groups of a large bucket, whose versions are listed in separate files.
+    /// [`read_collection`] replaces them with their versions.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub groups: BTreeMap<String, groups::Totals>,
 }
 
 /// The metadata of one object version. It does not implement `Debug`, because names and attributes
@@ -143,7 +144,7 @@ pub struct Origin {
 }
 
 impl Collection {
-    fn new(scope: &ObjectScope, mut versions: Vec<Version>) -> Self {
+    pub(crate) fn new(scope: &ObjectScope, mut versions: Vec<Version>) -> Self {
         versions.sort_by(Version::walk_order);
         let mut delete_markers: Vec<Version> = versions
             .extract_if(.., |version| version.is_delete_marker())
@@ -151,20 +152,12 @@ impl Collection {
         delete_markers
             .iter_mut()
             .for_each(|marker| marker.path.clear());
-        if scope.bucket().is_some() && versions.len() > FLAT_BUCKET_FILES_MAX {
-            for version in &mut versions {
-                version.path = version.path.replacen(
-                    '/',
-                    &format!("/{}/", fanout_dir(&version.key.to_string())),
-                    1,
-                );
-            }
-        }
         Self {
             format: FORMAT_VERSION,
             scope: scope.clone(),
             versions,
             delete_markers,
+            groups: BTreeMap::new(),
         }
     }
 
@@ -176,6 +169,19 @@ impl Collection {
     /// Returns the content of [`METADATA_FILE`].
     pub fn to_json(&self) -> Vec<u8> {
         pretty_json(self)
+    }
+
+    /// Returns the totals of the versions and groups, or `None` if there are none.
+    pub(crate) fn totals(&self) -> Option<groups::Totals> {
+        let versions = self.versions.iter().chain(&self.delete_markers);
+        versions
+            .map(|version| groups::Totals {
+                objects: u64::from(!version.is_delete_marker()),
+                size_bytes: version.size_bytes,
+                first_stored_millis: to_wall_millis(version.time).0,
+            })
+            .chain(self.groups.values().copied())
+            .reduce(groups::Totals::merge)
     }
 
     /// Returns the total size of the content of all versions.
@@ -248,18 +254,28 @@ pub async fn fetch_collection(
     client: &Client,
     scope: &ObjectScope,
 ) -> Result<Collection, RequestError> {
+    Ok(Collection::new(
+        scope,
+        fetch_versions(client, scope, None).await?,
+    ))
+}
+
+/// Fetches the versions and delete markers of a study or bucket, or only those of the object `name`
+/// in a bucket.
+pub(crate) async fn fetch_versions(
+    client: &Client,
+    scope: &ObjectScope,
+    name: Option<&str>,
+) -> Result<Vec<Version>, RequestError> {
     let can_list_versions = scope.bucket().is_some() && client.coordinator().keyring().is_ok();
     if can_list_versions {
-        return Ok(Collection::new(
-            scope,
-            bucket::fetch_versions(client, scope).await?,
-        ));
+        return bucket::fetch_versions(client, scope, name).await;
     }
     let list_scope = match scope.collection.clone() {
         Some(ids::Collection::Study(study)) => ListScope::Study(study),
         Some(ids::Collection::Bucket(bucket)) => ListScope::Bucket {
             bucket,
-            prefix: String::new(),
+            prefix: name.unwrap_or_default().to_owned(),
         },
         None => {
             return Err(RequestError::new(
@@ -272,10 +288,22 @@ pub async fn fetch_collection(
     let mut versions = Vec::new();
     let mut token = Vec::new();
     loop {
-        let page = client
+        let mut page = client
             .list_in_tenant(&scope.tenant, list_scope.clone(), token)
             .await?;
-        let fetch_versions = |current: CommittedVersion| async move {
+        if name.is_some() {
+            // A name sorts before all other names that begin with it, so it is on the first page.
+            page.versions.retain(|version| {
+                version
+                    .commit
+                    .key
+                    .object_name()
+                    .map(|listed| listed.as_str())
+                    == name
+            });
+            page.next_page_token.clear();
+        }
+        let fetch_history = |current: CommittedVersion| async move {
             let history = client.versions_of(&current).await?;
             let retained = history
                 .iter()
@@ -285,14 +313,14 @@ pub async fn fetch_collection(
                 .collect::<Result<Vec<_>, RequestError>>()
         };
         let per_object: Vec<Vec<Version>> = stream::iter(page.versions)
-            .map(fetch_versions)
+            .map(fetch_history)
             .buffered(LOOKUP_CONCURRENCY)
             .try_collect()
             .await?;
         versions.extend(per_object.into_iter().flatten());
         token = page.next_page_token;
         if token.is_empty() {
-            return Ok(Collection::new(scope, versions));
+            return Ok(versions);
         }
     }
 }
@@ -472,8 +500,52 @@ pub fn read_collection(
     scope: &ObjectScope,
 ) -> io::Result<Collection> {
     let file = format!("{}/{METADATA_FILE}", scope_dir(scope));
-    let collection: Collection = read_json(snapshot, &file)?;
-    check_format(&file, collection.format)?;
+    let mut collection = read_metadata_file(snapshot, scope, &file)?;
+    for (name, totals) in std::mem::take(&mut collection.groups) {
+        let group = read_group(snapshot, scope, &name, totals)?;
+        collection.versions.extend(group.versions);
+        collection.delete_markers.extend(group.delete_markers);
+    }
+    Ok(collection)
+}
+
+/// Reads the metadata of one group of a large bucket, and checks that it has the given totals.
+pub(crate) fn read_group(
+    snapshot: &dyn SnapshotFiles,
+    scope: &ObjectScope,
+    name: &str,
+    totals: groups::Totals,
+) -> io::Result<Collection> {
+    let file = format!("{}/{}", scope_dir(scope), groups::metadata_path(name));
+    let group = read_metadata_file(snapshot, scope, &file)?;
+    let is_member = |version: &Version| groups::name_of(&version.key, name.len()) == name;
+    if group.totals() == Some(totals)
+        && group
+            .versions
+            .iter()
+            .chain(&group.delete_markers)
+            .all(is_member)
+    {
+        Ok(group)
+    } else {
+        Err(invalid_data(
+            &file,
+            "does not match the metadata of its bucket",
+        ))
+    }
+}
+
+/// Reads and validates one file that contains a [`Collection`], without reading its groups.
+pub(crate) fn read_metadata_file(
+    snapshot: &dyn SnapshotFiles,
+    scope: &ObjectScope,
+    file: &str,
+) -> io::Result<Collection> {
+    let collection: Collection = read_json(snapshot, file)?;
+    check_format(file, collection.format)?;
+    let has_versions = !collection.versions.is_empty() || !collection.delete_markers.is_empty();
+    let has_valid_groups = collection.groups.is_empty()
+        || (!has_versions && groups::digits_of(&collection.groups).is_some());
     let mut seen = BTreeSet::new();
     let is_relative_path = |version: &Version| {
         version
@@ -496,11 +568,11 @@ pub fn read_collection(
                     && ObjectScope::containing(&version.key) == *scope
                     && seen.insert((&version.key, version.version))
             });
-    if is_valid && collection.scope == *scope {
+    if is_valid && has_valid_groups && collection.scope == *scope {
         Ok(collection)
     } else {
         Err(invalid_data(
-            &file,
+            file,
             "contains an invalid entry, or an entry for another study or bucket",
         ))
     }

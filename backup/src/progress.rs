@@ -23,14 +23,18 @@ pub struct Problem {
 /// The state that a job's worker threads share with the code that monitors it.
 #[derive(Debug, Default)]
 pub struct JobProgress {
-    /// The number of studies and buckets to process.
+    /// The number of studies and buckets to process. A backup counts objects instead.
     pub total: AtomicU64,
-    /// The number of studies and buckets that have been processed.
+    /// The part of `total` that has been processed.
     pub done: AtomicU64,
     /// The number of versions that were read completely and had the correct digest.
     pub objects: AtomicU64,
     /// The total size of these versions.
     pub size_bytes: AtomicU64,
+    /// The number of versions whose metadata a backup has fetched from the cluster.
+    pub listed: AtomicU64,
+    /// The number of current objects that a restore could not name after their keys.
+    pub renamed: AtomicU64,
     /// Requests that a backup save the data that it has and stop.
     pub stop: AtomicBool,
     /// The total number of problems, and the first `RETAINED_PROBLEMS_MAX` of them.

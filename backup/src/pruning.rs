@@ -105,6 +105,17 @@ fn storage_order(entries: &[SnapshotEntry]) -> Vec<usize> {
     order
 }
 
+/// Returns whether `entry` is a checkpoint that a later snapshot of its series has made obsolete.
+pub fn is_obsolete_checkpoint(entry: &SnapshotEntry, entries: &[SnapshotEntry]) -> bool {
+    entry.info.as_ref().is_some_and(|info| {
+        let mut later = entries
+            .iter()
+            .filter(|other| other.time > entry.time)
+            .filter_map(|other| other.info.as_ref());
+        info.checkpoint && !info.complete && later.any(|other| series(other) == series(info))
+    })
+}
+
 /// Returns the state of each snapshot in `entries`.
 pub fn classify(entries: &[SnapshotEntry], now: WallMillis) -> Vec<SnapshotState> {
     let mut states = vec![SnapshotState::Unreadable; entries.len()];

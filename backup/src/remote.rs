@@ -13,10 +13,11 @@ use std::{env, io, ops::Range, sync::mpsc, thread, time::Duration};
 use bytes::Bytes;
 use futures::TryStreamExt;
 use opendal::{
-    ErrorKind, Operator,
+    ErrorKind, HttpTransporter, Operator,
     layers::{RetryLayer, TimeoutLayer},
     services::{S3, Sftp},
 };
+use opendal_http_transport_reqwest::ReqwestTransport;
 use rustic_core::Id;
 use tokio::runtime::{Builder, Runtime};
 
@@ -42,7 +43,7 @@ pub struct RemoteStore {
 
 impl RemoteStore {
     pub fn s3(endpoint: &str, bucket: &str, path: &str) -> io::Result<Self> {
-        opendal::install_default();
+        HttpTransporter::install_default(ReqwestTransport::new(http_client(endpoint)?));
         let region = ["AWS_REGION", "AWS_DEFAULT_REGION"]
             .iter()
             .find_map(|name| env::var(name).ok());
@@ -101,7 +102,9 @@ impl RemoteStore {
         runtime.spawn(async move { sender.send(work.await).is_ok() });
         receiver
             .recv()
-            .map_err(io::Error::other)?
+            .map_err(|_| {
+                io::Error::other("internal error: the storage client stopped unexpectedly")
+            })?
             .map_err(to_io_error)
     }
 }
@@ -180,6 +183,23 @@ impl Store for RemoteStore {
 
     fn remove(&self, path: &str) -> io::Result<()> {
         self.block_on(path, async |operator, path| operator.delete(&path).await)
+    }
+}
+
+/// Returns a client that trusts the CA certificates of the system. The default client of `opendal`
+/// panics if there are none, although a plain HTTP endpoint does not need any.
+fn http_client(endpoint: &str) -> io::Result<reqwest::Client> {
+    match reqwest::Client::builder().build() {
+        Ok(client) => Ok(client),
+        Err(_) if endpoint.starts_with("http://") => reqwest::Client::builder()
+            .tls_certs_only([])
+            .build()
+            .map_err(io::Error::other),
+        Err(error) => Err(io::Error::other(format!(
+            "cannot set up HTTPS: {}; install the ca-certificates package, or set SSL_CERT_FILE to a \
+             file that contains the CA certificate of the endpoint",
+            std::error::Error::source(&error).unwrap_or(&error)
+        ))),
     }
 }
 

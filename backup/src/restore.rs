@@ -25,6 +25,7 @@ use pacsvault_model::ids::{Digest, ObjectScope, Tenant};
 use crate::{
     Error, JobProgress, Snapshot,
     contents::table_path,
+    key_paths::KeyPaths,
     metadata::{self, CATALOG_DIR, Collection, METADATA_FILE, POLICY_FILE, Version},
     redacted_name,
     store::create_private_dir,
@@ -38,7 +39,7 @@ const DEPTH_MAX: usize = 4;
 
 impl Snapshot {
     /// Restores one tenant, or the entire snapshot, to `target`, using the snapshot's directory
-    /// layout.
+    /// layout. The objects of a bucket are named after their keys.
     ///
     /// # Errors
     /// Fails if a table of contents cannot be read, or if `target` cannot be written.
@@ -86,33 +87,37 @@ impl Snapshot {
         target: &Path,
         progress: &JobProgress,
     ) -> Result<Option<Collection>, Error> {
-        let collection = self.for_each_version(scope, progress, |path, version| {
-            self.copy_verified(path, version.blake3, &target.join(&version.path))?;
+        let Some(mut collection) = self.load_collection(scope, progress)? else {
+            return Ok(None);
+        };
+        let paths = KeyPaths::new(&collection);
+        Self::for_each_version(&collection, progress, |path, version| {
+            self.copy_verified(path, version.blake3, &target.join(paths.path(version)))?;
             progress.record_version(version.size_bytes);
+            progress
+                .renamed
+                .fetch_add(u64::from(paths.is_renamed(version)), Relaxed);
             Ok(())
         })?;
-        if collection.is_some() {
-            record_corruption(
-                self.copy_metadata_file(
-                    &format!("{}/{METADATA_FILE}", metadata::scope_dir(scope)),
-                    &target.join(METADATA_FILE),
-                ),
-                progress,
-            )?;
+        // The metadata lists the new paths, so that a recovery can use the restored directory.
+        for version in &mut collection.versions {
+            version.path = paths.path(version);
         }
-        Ok(collection)
+        let json = collection.to_json();
+        create_file(&target.join(METADATA_FILE), Digest::of(&json), |write| {
+            write(&json)
+        })?;
+        Ok(Some(collection))
     }
 
-    /// Calls `visit` concurrently with the path and metadata of each version in a study or bucket.
-    /// Corruption is recorded in `progress` and does not stop the iteration. Returns the metadata
-    /// of the study or bucket, or `None` if it is unreadable.
-    pub(crate) fn for_each_version(
+    /// Returns the metadata of a study or bucket. If it is unreadable, records a problem and returns
+    /// `None`.
+    pub(crate) fn load_collection(
         &self,
         scope: &ObjectScope,
         progress: &JobProgress,
-        visit: impl Fn(&str, &Version) -> Result<(), Error> + Sync,
     ) -> Result<Option<Collection>, Error> {
-        let collection = on_corruption(
+        on_corruption(
             metadata::read_collection(self, scope).map_err(Error::corrupt),
             |message| {
                 progress.record_sensitive_problem(
@@ -120,11 +125,18 @@ impl Snapshot {
                     format!("cannot read the metadata of {}", redacted_name(scope)),
                 );
             },
-        )?;
-        let versions = collection
-            .as_ref()
-            .map_or(&[][..], |collection| &collection.versions);
-        let dir = metadata::scope_dir(scope);
+        )
+    }
+
+    /// Calls `visit` concurrently with the path and metadata of each version in a study or bucket.
+    /// Corruption is recorded in `progress` and does not stop the iteration.
+    pub(crate) fn for_each_version(
+        collection: &Collection,
+        progress: &JobProgress,
+        visit: impl Fn(&str, &Version) -> Result<(), Error> + Sync,
+    ) -> Result<(), Error> {
+        let versions = &collection.versions;
+        let dir = metadata::scope_dir(&collection.scope);
         let next_index = AtomicUsize::new(0);
         let work = || {
             while let Some(version) = versions.get(next_index.fetch_add(1, Relaxed)) {
@@ -152,7 +164,7 @@ impl Snapshot {
             })
         })?;
         progress.done.fetch_add(1, Relaxed);
-        Ok(collection)
+        Ok(())
     }
 
     /// Reads a file completely, passes each chunk to `visit`, and returns the BLAKE3 digest.
@@ -190,37 +202,9 @@ impl Snapshot {
     /// Copies a file to `target`, where it appears only if it has the given digest. An existing
     /// identical file is accepted.
     fn copy_verified(&self, path: &str, digest: Digest, target: &Path) -> Result<(), Error> {
-        let write_error = |source| Error::File {
-            path: target.to_owned(),
-            source,
-        };
-        if let Ok(existing) = File::open(target) {
-            // Skipping identical files lets an interrupted restore resume.
-            if blake3::Hasher::new()
-                .update_reader(existing)
-                .map_err(write_error)?
-                .finalize()
-                == digest.0
-            {
-                return Ok(());
-            }
-            return Err(write_error(io::Error::other(
-                "a different file with this name already exists; restore into an empty directory",
-            )));
-        }
-        let mut pending = target
-            .parent()
-            .map_or(Ok(()), create_private_dir)
-            .and_then(|()| PendingFile::for_path(target, 0o600))
-            .map_err(write_error)?;
-        self.read_verified(path, digest, |chunk| {
-            pending.write_all(chunk).map_err(write_error)
-        })?;
-        pending
-            .publish(target, IfExists::Fail)
-            .map_err(io::Error::from)
-            .and_then(|()| sync_parent_dir(target))
-            .map_err(write_error)
+        create_file(target, digest, |write| {
+            self.read_verified(path, digest, write)
+        })
     }
 
     /// Copies a file for which the metadata records no digest.
@@ -259,6 +243,44 @@ impl Snapshot {
             self.for_each_file(&format!("{path}/{name}"), depth - 1, visit)
         })
     }
+}
+
+/// Creates `target` from the chunks that `produce` writes, unless it already exists with `digest`.
+/// The file appears only if `produce` succeeds.
+fn create_file(
+    target: &Path,
+    digest: Digest,
+    produce: impl FnOnce(&mut dyn FnMut(&[u8]) -> Result<(), Error>) -> Result<(), Error>,
+) -> Result<(), Error> {
+    let write_error = |source| Error::File {
+        path: target.to_owned(),
+        source,
+    };
+    if let Ok(existing) = File::open(target) {
+        // Skipping identical files lets an interrupted restore resume.
+        if blake3::Hasher::new()
+            .update_reader(existing)
+            .map_err(write_error)?
+            .finalize()
+            == digest.0
+        {
+            return Ok(());
+        }
+        return Err(write_error(io::Error::other(
+            "a different file with this name already exists; restore into an empty directory",
+        )));
+    }
+    let mut pending = target
+        .parent()
+        .map_or(Ok(()), create_private_dir)
+        .and_then(|()| PendingFile::for_path(target, 0o600))
+        .map_err(write_error)?;
+    produce(&mut |chunk: &[u8]| pending.write_all(chunk).map_err(write_error))?;
+    pending
+        .publish(target, IfExists::Fail)
+        .map_err(io::Error::from)
+        .and_then(|()| sync_parent_dir(target))
+        .map_err(write_error)
 }
 
 /// If `result` reports corruption, records it as a problem and returns `None`. The message is not

@@ -4,15 +4,15 @@
 //! # Invariants
 //!
 //! - The snapshot file is written last, when it is known whether the backup is complete. A run that
-//!   is killed earlier leaves only packs (restic data files) and index files that no snapshot
-//!   needs.
+//!   is killed earlier leaves its checkpoints, and packs (restic data files) and index files that
+//!   no snapshot needs.
 //! - The parent of an incremental backup (the snapshot whose unchanged data it reuses) is always a
 //!   snapshot of the same cluster. Changes are detected with the Raft log index of the last change
 //!   to each study or bucket, and the indexes of different clusters are not comparable.
 
-use std::sync::{Arc, atomic::Ordering::Relaxed};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use jiff::{Timestamp, tz::TimeZone};
+use jiff::{SignedDuration, Timestamp, tz::TimeZone};
 use pacsvault_client::Client;
 use pacsvault_model::ids::{ObjectScope, Tenant};
 use rustic_core::repofile::SnapshotFile;
@@ -21,11 +21,13 @@ use tokio::runtime::Handle;
 use crate::{
     Error, JobProgress, Repository, Snapshot,
     backend::AccessMode,
+    checkpoint::CheckpointTimer,
     contents::{ContentsEntry, table_path},
     entry::{SnapshotEntry, SnapshotInfo},
     metadata::{self, CATALOG_DIR, to_wall_millis},
     pruning::{SnapshotState, classify},
     repository::{FORMAT_VERSION, has_plausible_time},
+    snapshot::IndexedRepository,
     source::{ClusterSource, Feed, archive},
     walk::{Baseline, Walk},
 };
@@ -36,12 +38,14 @@ use crate::{
 const PASSES_MAX: usize = 2;
 
 /// The options of a backup.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone)]
 pub struct Options {
     /// Restricts the backup to one tenant.
     pub tenant_filter: Option<Tenant>,
     /// Whether to read all data instead of building on a parent snapshot.
     pub force: bool,
+    /// How long the backup reads content before it writes its first checkpoint.
+    pub checkpoint_interval: Duration,
 }
 
 /// The result of a backup. The amount of data read and any problems are in the [`JobProgress`].
@@ -66,8 +70,8 @@ impl Repository {
     /// can build on it.
     ///
     /// # Errors
-    /// Fails if the cluster or the repository cannot be accessed. No snapshot was written in that
-    /// case, unless the storage reported an error after it had stored the snapshot file.
+    /// Fails if the cluster or the repository cannot be accessed. Only checkpoints were written in
+    /// that case, unless the storage reported an error after it had stored the snapshot file.
     pub fn back_up(
         &self,
         client: &Client,
@@ -75,8 +79,7 @@ impl Repository {
         options: &Options,
         progress: &Arc<JobProgress>,
     ) -> Result<BackupSummary, Error> {
-        let started_at = Timestamp::now();
-        let cluster = ClusterSource::new(client.clone(), runtime.clone(), progress.clone());
+        let mut started_at = Timestamp::now();
         let layout = runtime.block_on(client.coordinator().recent_layout())?;
         let mut tenants = runtime.block_on(client.governance().tenants())?;
         if let Some(tenant_filter) = &options.tenant_filter {
@@ -100,21 +103,45 @@ impl Repository {
         let parent = select_parent(&entries, &info)
             .filter(|_| !options.force)
             .cloned();
-        let (mut file, changed) =
-            self.write_data(&cluster, &tenants, parent.as_ref(), &mut info)?;
-        info.complete = progress.problems().0 == 0 && !cluster.is_stopped();
-        info.finished_millis = to_wall_millis(Timestamp::now()).0;
-        file.time = started_at.to_zoned(TimeZone::UTC);
-        let id = self.write_snapshot_file(file, &info)?;
-        let time = to_wall_millis(started_at);
-        let stored_at = to_wall_millis(Timestamp::now());
-        entries.push(SnapshotEntry {
-            id: id.clone(),
-            time,
-            stored_at,
-            info: Some(info.clone()),
-            tree: None,
-        });
+        let mut changed = BTreeSet::new();
+        let mut round_parent = parent.clone();
+        let mut timer = CheckpointTimer::new(options.checkpoint_interval);
+        let entry = loop {
+            let cluster =
+                ClusterSource::new(client.clone(), runtime.clone(), progress.clone(), timer);
+            let mut file = self.write_data(
+                &cluster,
+                &tenants,
+                round_parent.as_ref(),
+                &mut info,
+                &mut changed,
+            )?;
+            let has_problems = progress.problems().0 > 0;
+            info.checkpoint = cluster.checkpoint.has_postponed() && !cluster.is_stopped();
+            info.complete = !has_problems && !cluster.is_stopped() && !info.checkpoint;
+            info.finished_millis = to_wall_millis(Timestamp::now()).0;
+            file.time = started_at.to_zoned(TimeZone::UTC);
+            let tree = Some(file.tree);
+            let entry = SnapshotEntry {
+                id: self.write_snapshot_file(file, &info)?,
+                time: to_wall_millis(started_at),
+                stored_at: to_wall_millis(Timestamp::now()),
+                info: Some(info.clone()),
+                tree,
+            };
+            if !info.checkpoint {
+                break entry;
+            }
+            // The next round tries the failed reads again.
+            progress.clear_problems();
+            timer = cluster.checkpoint.next_round(has_problems);
+            round_parent = Some(entry);
+            // The snapshots of one backup must sort in the order in which they were written.
+            started_at += SignedDuration::from_millis(1);
+        };
+        let id = entry.id.clone();
+        let stored_at = entry.stored_at;
+        entries.push(entry);
         let is_comparable = |other: &SnapshotInfo| {
             other.complete
                 && (&other.cluster, &other.tenant_filter) == (&info.cluster, &info.tenant_filter)
@@ -129,51 +156,53 @@ impl Repository {
             id,
             parent: parent.map(|parent| parent.id),
             info,
-            changed,
+            changed: changed.len() as u64,
             has_shrunk,
         })
     }
 
-    /// Writes all data that the snapshot will reference, and records the totals in `info`. Returns
-    /// the unsaved snapshot file and the number of changed studies and buckets.
+    /// Writes all data that the snapshot will reference, records the totals in `info`, and adds the
+    /// changed studies and buckets to `changed`. Returns the unsaved snapshot file.
     fn write_data(
         &self,
         cluster: &Arc<ClusterSource>,
         tenants: &[Tenant],
         parent: Option<&SnapshotEntry>,
         info: &mut SnapshotInfo,
-    ) -> Result<(SnapshotFile, u64), Error> {
+        changed: &mut BTreeSet<ObjectScope>,
+    ) -> Result<SnapshotFile, Error> {
         let (mut repository, mut backend) = self.open_indexed(AccessMode::Archive)?;
-        let parent_id = parent.map(|parent| parent.id.as_str());
+        let open_parent = |repository: &Arc<IndexedRepository>| {
+            let entry = parent?;
+            Some(Snapshot::new(
+                entry.clone(),
+                entry.tree?,
+                repository.clone(),
+            ))
+        };
         // If the parent's tables of contents are unreadable, every study and bucket is treated as
         // changed.
-        let mut baseline = parent.and_then(|entry| {
-            let snapshot = Snapshot::new(entry.clone(), entry.tree?, repository.clone());
+        let mut baseline = open_parent(&repository).and_then(|snapshot| {
             let table_entries = snapshot.contents(None).ok()?;
             Some(Baseline::new(snapshot, table_entries))
         });
         let mut passes = 0;
-        let mut changed = 0;
         let (content_snapshot, table_entries) = loop {
-            let mut walk = Walk {
-                cluster,
-                baseline: baseline.as_ref(),
-                contents: Vec::new(),
-                changed: 0,
-            };
+            let mut walk = Walk::new(cluster, baseline.as_ref());
             let feed_tenants = |feed: &mut Feed| {
                 tenants
                     .iter()
                     .try_for_each(|tenant| walk.feed_tenant(tenant, feed))
             };
-            let ((), file) = archive(&repository, &backend, cluster, parent_id, feed_tenants)?;
-            let mut table_entries = walk.contents;
-            let incomplete_scopes = cluster.take_incomplete_scopes();
-            table_entries.iter_mut().for_each(|table_entry| {
-                table_entry.complete &= !incomplete_scopes.contains(&table_entry.scope)
-            });
+            let ((), file) = archive(
+                &repository,
+                &backend,
+                cluster,
+                open_parent(&repository).as_ref(),
+                feed_tenants,
+            )?;
+            let table_entries = walk.finish(changed);
             passes += 1;
-            changed = walk.changed.max(changed);
             info.added_bytes += added_bytes(&file);
             // Reload the index so that it includes the new data. The old one is dropped first, so
             // that only one is in memory at a time.
@@ -181,33 +210,34 @@ impl Repository {
             (repository, backend) = self.open_indexed(AccessMode::Archive)?;
             let content_snapshot =
                 Snapshot::new(SnapshotEntry::default(), file.tree, repository.clone());
-            if passes == PASSES_MAX || cluster.is_stopped() || cluster.progress.problems().0 == 0 {
+            if passes == PASSES_MAX || cluster.progress.problems().0 == 0 || cluster.must_postpone()
+            {
                 break (content_snapshot, table_entries);
             }
             cluster.progress.clear_problems();
             baseline = Some(Baseline::new(content_snapshot, table_entries));
         };
-        let parent_snapshot = parent.and_then(|entry| {
-            Some(Snapshot::new(
-                entry.clone(),
-                entry.tree?,
-                repository.clone(),
-            ))
-        });
+        let parent_snapshot = open_parent(&repository);
         // The archiver needs sorted input, so `catalog/` is fed between the tenants that sort
         // before and after it.
         let catalog_position = tenants.partition_point(|tenant| {
             metadata::scope_dir(&ObjectScope::for_tenant(tenant)).as_str() < CATALOG_DIR
         });
-        let ((), file) = archive(&repository, &backend, cluster, parent_id, |feed| {
-            tenants[..catalog_position].iter().try_for_each(|tenant| {
-                feed_tenant(tenant, &content_snapshot, &table_entries, feed)
-            })?;
-            feed_catalog(cluster, tenants, parent_snapshot.as_ref(), feed)?;
-            tenants[catalog_position..]
-                .iter()
-                .try_for_each(|tenant| feed_tenant(tenant, &content_snapshot, &table_entries, feed))
-        })?;
+        let ((), file) = archive(
+            &repository,
+            &backend,
+            cluster,
+            parent_snapshot.as_ref(),
+            |feed| {
+                tenants[..catalog_position].iter().try_for_each(|tenant| {
+                    feed_tenant(tenant, &content_snapshot, &table_entries, feed)
+                })?;
+                feed_catalog(cluster, tenants, parent_snapshot.as_ref(), feed)?;
+                tenants[catalog_position..].iter().try_for_each(|tenant| {
+                    feed_tenant(tenant, &content_snapshot, &table_entries, feed)
+                })
+            },
+        )?;
         info.added_bytes += added_bytes(&file);
         info.studies = table_entries
             .iter()
@@ -221,11 +251,7 @@ impl Repository {
             .iter()
             .map(|table_entry| table_entry.size_bytes)
             .sum();
-        cluster
-            .progress
-            .done
-            .store(cluster.progress.total.load(Relaxed), Relaxed);
-        Ok((file, changed))
+        Ok(file)
     }
 
     fn write_snapshot_file(
@@ -244,6 +270,9 @@ impl Repository {
             }
             .to_owned(),
         );
+        if info.checkpoint {
+            file.tags.add("checkpoint".to_owned());
+        }
         info.tenant_filter
             .iter()
             .for_each(|tenant| file.tags.add(format!("only-{tenant}")));

@@ -21,7 +21,10 @@ use std::{
 };
 
 use bytes::{Buf, Bytes};
-use futures::StreamExt;
+use futures::{
+    StreamExt, TryStreamExt,
+    stream::{self, BoxStream},
+};
 use jiff::{SignedDuration, Timestamp};
 use pacsvault_client::{Client, read::ContentStream};
 use pacsvault_coordinator::GetQuery;
@@ -34,8 +37,9 @@ use rustic_core::{
 use tokio::runtime::Handle;
 
 use crate::{
-    Error, JobProgress,
+    Error, JobProgress, Snapshot,
     backend::Backend,
+    checkpoint::CheckpointTimer,
     metadata::{Version, to_wall_millis},
     snapshot::IndexedRepository,
 };
@@ -43,6 +47,9 @@ use crate::{
 /// The maximum number of files queued for the archiver. Catalog files are held in memory and can
 /// be a few megabytes each.
 const QUEUED_FILES_MAX: usize = 32;
+/// Versions up to this size are read while they are queued. The archiver reads only one file per CPU
+/// at a time, so the latency of each read would otherwise limit a backup of small objects.
+const PREFETCH_BYTES_MAX: u64 = 2 << 20;
 /// The errors that indicate that the entire cluster is unavailable, or inaccessible to this client.
 const OUTAGE_CODES: [ErrorCode; 6] = [
     ErrorCode::NoKnownNodes,
@@ -60,11 +67,12 @@ const MODE_DIR: u32 = 1 << 31;
 type Content = Box<dyn Read + Send>;
 type Item = ReadSourceEntry<Content>;
 
-/// The cluster connection and error state that the threads of one backup share.
+/// The cluster connection and error state that the threads of one round of a backup share.
 pub struct ClusterSource {
     pub client: Client,
     pub runtime: Handle,
     pub progress: Arc<JobProgress>,
+    pub checkpoint: CheckpointTimer,
     /// The studies and buckets in which a file was skipped.
     incomplete_scopes: Mutex<BTreeSet<ObjectScope>>,
     skipped_files: AtomicU64,
@@ -73,11 +81,17 @@ pub struct ClusterSource {
 }
 
 impl ClusterSource {
-    pub fn new(client: Client, runtime: Handle, progress: Arc<JobProgress>) -> Arc<Self> {
+    pub fn new(
+        client: Client,
+        runtime: Handle,
+        progress: Arc<JobProgress>,
+        checkpoint: CheckpointTimer,
+    ) -> Arc<Self> {
         Arc::new(Self {
             client,
             runtime,
             progress,
+            checkpoint,
             incomplete_scopes: Mutex::default(),
             skipped_files: 0.into(),
             outage_errors: 0.into(),
@@ -86,6 +100,19 @@ impl ClusterSource {
 
     pub fn is_stopped(&self) -> bool {
         self.progress.stop.load(Relaxed)
+    }
+
+    /// Returns whether the caller must leave its work to a later round or a later backup.
+    pub fn must_postpone(&self) -> bool {
+        self.is_stopped() || self.checkpoint.postpone_if_due()
+    }
+
+    /// Records that the snapshot lacks some data of a study or bucket.
+    pub fn mark_incomplete(&self, scope: ObjectScope) {
+        self.incomplete_scopes
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .insert(scope);
     }
 
     /// Records that `subject` cannot be read. `subject` is logged, so it must not name a document,
@@ -143,6 +170,7 @@ impl ClusterSource {
 pub struct Feed {
     sender: SyncSender<Item>,
     backend: Arc<Backend>,
+    parent: Option<Snapshot>,
     /// The path components of the archiver's current directory.
     current_dir: Vec<String>,
     /// The number of files and reused directory trees that were added.
@@ -158,16 +186,17 @@ pub fn archive<T: Send>(
     indexed: &Arc<IndexedRepository>,
     backend: &Arc<Backend>,
     cluster: &ClusterSource,
-    parent: Option<&str>,
+    parent: Option<&Snapshot>,
     walk: impl FnOnce(&mut Feed) -> Result<T, Error> + Send,
 ) -> Result<(T, SnapshotFile), Error> {
     let mut options = BackupOptions::default().no_scan(true);
     options.parent_opts.force = parent.is_none();
-    options.parent_opts.parents = Vec::from_iter(parent.map(str::to_owned));
+    options.parent_opts.parents = Vec::from_iter(parent.map(|parent| parent.entry().id.clone()));
     let (sender, receiver) = mpsc::sync_channel(QUEUED_FILES_MAX);
     let mut feed = Feed {
         sender,
         backend: backend.clone(),
+        parent: parent.cloned(),
         current_dir: Vec::new(),
         sent_entries: 0,
     };
@@ -196,16 +225,14 @@ pub fn archive<T: Send>(
         .as_ref()
         .map_or(0, |summary| summary.total_files_processed);
     if processed + cluster.skipped_files.swap(0, Relaxed) != sent {
-        let text = "the previous snapshot refers to data that is missing from the repository; run \
-                    `pacsvault backup run --force`";
-        return Err(Error::Corrupt(text.to_owned()));
+        return Err(Error::damaged_parent());
     }
     Ok((output, file))
 }
 
 impl Feed {
-    /// Adds a version that is stored in the cluster. Its content is fetched only if and when the
-    /// archiver reads it.
+    /// Adds a version that is stored in the cluster. Its content is fetched only if the parent
+    /// snapshot lacks it. If the read must be postponed, the version is omitted.
     pub fn add_version(
         &mut self,
         path: &str,
@@ -221,6 +248,39 @@ impl Feed {
             version.size_bytes,
             version.time.checked_add(offset).ok(),
         );
+        let is_in_parent = self
+            .parent
+            .as_ref()
+            .and_then(|parent| parent.node(path).ok()?)
+            .is_some_and(|saved| {
+                saved.meta.size == node.meta.size && saved.meta.mtime == node.meta.mtime
+            });
+        if !is_in_parent {
+            if cluster.must_postpone() {
+                cluster.mark_incomplete(ObjectScope::containing(&version.key));
+                return Ok(());
+            }
+            cluster.checkpoint.start();
+        }
+        let open = open_version(cluster.clone(), version.clone());
+        let content = if is_in_parent || version.size_bytes > PREFETCH_BYTES_MAX {
+            stream::once(open).try_flatten().boxed()
+        } else {
+            let prefetch = cluster
+                .runtime
+                .spawn(async move { open.await?.bytes().await });
+            stream::once(prefetch)
+                .map(|joined| {
+                    joined.unwrap_or_else(|error| {
+                        Err(RequestError::new(
+                            Class::Bug,
+                            ErrorCode::Internal,
+                            error.to_string(),
+                        ))
+                    })
+                })
+                .boxed()
+        };
         let hasher = blake3::Hasher::new();
         let chunk = Bytes::new();
         self.send(
@@ -229,7 +289,8 @@ impl Feed {
             Some(Box::new(VersionReader {
                 cluster: cluster.clone(),
                 version,
-                state: ReadState::NotStarted,
+                content,
+                is_verified: false,
                 hasher,
                 chunk,
             })),
@@ -338,60 +399,49 @@ impl ReadSource for ChannelSource {
     }
 }
 
+async fn open_version(
+    cluster: Arc<ClusterSource>,
+    version: Version,
+) -> Result<ContentStream, RequestError> {
+    let query = GetQuery {
+        version: Some(VersionNumber(version.version)),
+        freshness: Freshness::Linearizable,
+        ..GetQuery::whole(version.key.clone())
+    };
+    match cluster.client.get(query.clone()).await {
+        // Listing a bucket is slow, and clients may delete objects in the meantime. A version that
+        // was deleted since the listing can still be read from the trash.
+        Err(not_found)
+            if not_found.class == Class::NotFound && version.key.object_name().is_some() =>
+        {
+            let freshness = Freshness::AsOf(to_wall_millis(version.time));
+            cluster
+                .client
+                .get(GetQuery { freshness, ..query })
+                .await
+                .map_err(|_| not_found)
+        }
+        content => content,
+    }
+}
+
 /// Streams the content of one version from the cluster, and verifies its size and digest.
 struct VersionReader {
     cluster: Arc<ClusterSource>,
     version: Version,
-    state: ReadState,
+    content: BoxStream<'static, Result<Bytes, RequestError>>,
+    is_verified: bool,
     hasher: blake3::Hasher,
     chunk: Bytes,
 }
 
-enum ReadState {
-    NotStarted,
-    Streaming(Box<ContentStream>),
-    Verified,
-}
-
 impl VersionReader {
-    /// Opens the stream, reads its next chunk, or verifies the content at the end of the stream,
-    /// depending on the state.
+    /// Reads the next chunk, or verifies the content at the end of the stream.
     async fn advance(&mut self) -> Result<(), RequestError> {
         let Version {
-            key,
-            version,
-            size_bytes,
-            blake3,
-            time,
-            ..
+            size_bytes, blake3, ..
         } = &self.version;
-        let ReadState::Streaming(content) = &mut self.state else {
-            let version = Some(VersionNumber(*version));
-            let freshness = Freshness::Linearizable;
-            let query = GetQuery {
-                version,
-                freshness,
-                ..GetQuery::whole(key.clone())
-            };
-            let content = match self.cluster.client.get(query.clone()).await {
-                // Listing a bucket is slow, and clients may delete objects in the meantime. A
-                // version that was deleted since the listing can still be read from the trash.
-                Err(not_found)
-                    if not_found.class == Class::NotFound && key.object_name().is_some() =>
-                {
-                    let freshness = Freshness::AsOf(to_wall_millis(*time));
-                    self.cluster
-                        .client
-                        .get(GetQuery { freshness, ..query })
-                        .await
-                        .map_err(|_| not_found)?
-                }
-                content => content?,
-            };
-            self.state = ReadState::Streaming(Box::new(content));
-            return Ok(());
-        };
-        if let Some(chunk) = content.next().await {
+        if let Some(chunk) = self.content.next().await {
             self.chunk = chunk?;
             self.hasher.update(&self.chunk);
             return Ok(());
@@ -405,7 +455,7 @@ impl VersionReader {
         }
         self.cluster.progress.record_version(*size_bytes);
         self.cluster.outage_errors.store(0, Relaxed);
-        self.state = ReadState::Verified;
+        self.is_verified = true;
         Ok(())
     }
 
@@ -414,17 +464,14 @@ impl VersionReader {
     fn record_skipped(&self) -> io::Error {
         self.cluster.skipped_files.fetch_add(1, Relaxed);
         self.cluster
-            .incomplete_scopes
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .insert(ObjectScope::containing(&self.version.key));
+            .mark_incomplete(ObjectScope::containing(&self.version.key));
         io::ErrorKind::Other.into()
     }
 }
 
 impl Read for VersionReader {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        while self.chunk.is_empty() && !matches!(self.state, ReadState::Verified) {
+        while self.chunk.is_empty() && !self.is_verified {
             if self.cluster.is_stopped() {
                 return Err(self.record_skipped());
             }

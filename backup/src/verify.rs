@@ -191,7 +191,10 @@ impl Snapshot {
         for table_entry in table_entries {
             let read_content =
                 data_subset.is_some_and(|subset| subset.contains(&table_entry.scope.to_string()));
-            self.for_each_version(&table_entry.scope, progress, |path, version| {
+            let Some(collection) = self.load_collection(&table_entry.scope, progress)? else {
+                continue;
+            };
+            Self::for_each_version(&collection, progress, |path, version| {
                 if self.size(path)? != Some(version.size_bytes) {
                     return Err(Error::Corrupt(format!(
                         "file is missing or has the wrong size: {path}"

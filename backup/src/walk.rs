@@ -14,7 +14,7 @@
 //!   problem is recorded.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     sync::{Arc, atomic::Ordering::Relaxed},
 };
 
@@ -23,8 +23,9 @@ use pacsvault_ports::peer::{ListScope, RequestError};
 
 use crate::{
     Error, Snapshot,
+    changes::{self, PreviousBucket},
     contents::{CollectionListing, ContentsEntry},
-    metadata::{self, METADATA_FILE, Version},
+    metadata::{self, Collection, METADATA_FILE, groups},
     source::{ClusterSource, Feed},
 };
 
@@ -45,12 +46,13 @@ struct ListingRow {
 
 /// The state of one pass over the cluster.
 pub struct Walk<'a> {
-    pub cluster: &'a Arc<ClusterSource>,
-    pub baseline: Option<&'a Baseline>,
+    cluster: &'a Arc<ClusterSource>,
+    baseline: Option<&'a Baseline>,
     /// The table of contents of everything that has been fed so far.
-    pub contents: Vec<ContentsEntry>,
-    /// The number of studies and buckets that were read from the cluster instead of the baseline.
-    pub changed: u64,
+    contents: Vec<ContentsEntry>,
+    /// The studies and buckets that were read from the cluster instead of the baseline, each with
+    /// its [`changes::Changes::start_cursor`].
+    changed: BTreeMap<ObjectScope, String>,
 }
 
 impl Baseline {
@@ -78,7 +80,41 @@ impl Baseline {
     }
 }
 
-impl Walk<'_> {
+impl<'a> Walk<'a> {
+    /// Starts a pass, and resets the progress.
+    pub fn new(cluster: &'a Arc<ClusterSource>, baseline: Option<&'a Baseline>) -> Self {
+        cluster.progress.done.store(0, Relaxed);
+        cluster.progress.total.store(0, Relaxed);
+        Self {
+            cluster,
+            baseline,
+            contents: Vec::new(),
+            changed: BTreeMap::new(),
+        }
+    }
+
+    /// Returns the table of contents, and adds the changed studies and buckets to `changed`. The
+    /// archiver must have finished, so that all skipped files are known.
+    pub fn finish(mut self, changed: &mut BTreeSet<ObjectScope>) -> Vec<ContentsEntry> {
+        let incomplete_scopes = self.cluster.take_incomplete_scopes();
+        for entry in &mut self.contents {
+            if incomplete_scopes.contains(&entry.scope) {
+                entry.complete = false;
+                // The next pass must see the same changes again.
+                entry.change_cursor = self.changed.get(&entry.scope).cloned().unwrap_or_default();
+            }
+        }
+        changed.extend(self.changed.into_keys());
+        self.contents
+    }
+
+    /// Advances the progress, unless this pass is only skipping its remaining work.
+    fn report_done(&self, objects: u64) {
+        if !self.cluster.is_stopped() && !self.cluster.checkpoint.has_postponed() {
+            self.cluster.progress.done.fetch_add(objects, Relaxed);
+        }
+    }
+
     /// Feeds all studies and buckets of `tenant`.
     pub fn feed_tenant(&mut self, tenant: &Tenant, feed: &mut Feed) -> Result<(), Error> {
         let mut rows = self.list_or_reuse_rows(tenant);
@@ -86,7 +122,7 @@ impl Walk<'_> {
         self.cluster
             .progress
             .total
-            .fetch_add(rows.len() as u64, Relaxed);
+            .fetch_add(object_count(&rows), Relaxed);
         for group in rows.chunk_by(|left, right| parent_dir(&left.dir) == parent_dir(&right.dir)) {
             let dir = parent_dir(&group[0].dir);
             let is_unchanged = |baseline: &Baseline| {
@@ -183,15 +219,12 @@ impl Walk<'_> {
                 .filter_map(|row| baseline.contents.get(&row.dir))
                 .cloned(),
         );
-        self.cluster
-            .progress
-            .done
-            .fetch_add(rows.len() as u64, Relaxed);
+        self.report_done(object_count(rows));
         Ok(true)
     }
 
     /// Feeds one study or bucket. The baseline's copy is reused if it is unchanged, if the metadata
-    /// cannot be fetched, or if the backup was stopped.
+    /// cannot be fetched, or if the work must be postponed.
     fn feed_collection(&mut self, row: &ListingRow, feed: &mut Feed) -> Result<(), Error> {
         let cluster = self.cluster;
         let single_row = std::slice::from_ref(row);
@@ -202,60 +235,98 @@ impl Walk<'_> {
         {
             return Ok(());
         }
-        let fetch = |listing| {
-            let collection = cluster
-                .runtime
-                .block_on(metadata::fetch_collection(&cluster.client, &row.scope));
-            Some((
-                listing,
-                collection
-                    .inspect_err(|error| cluster.record_collection_failure(&row.scope, error))
-                    .ok()?,
-            ))
-        };
-        let Some((listing, mut collection)) = row
-            .listing
-            .filter(|_| !cluster.is_stopped())
-            .and_then(fetch)
-        else {
+        let Some(listing) = row.listing.filter(|_| !cluster.must_postpone()) else {
             return self.reuse_dir(&row.dir, single_row, feed).map(drop);
         };
-        self.changed += 1;
-        cluster.progress.done.fetch_add(1, Relaxed);
-        let times = collection
-            .versions
-            .iter()
-            .chain(&collection.delete_markers)
-            .map(|version| version.time);
-        let Some(first_stored) = times.min() else {
-            return Ok(());
-        };
-        let objects = collection.versions.len() as u64;
-        let size_bytes = collection.size_bytes();
-        let first_stored_millis = metadata::to_wall_millis(first_stored).0;
-        self.contents.push(ContentsEntry {
-            scope: row.scope.clone(),
-            objects,
-            size_bytes,
-            first_stored_millis,
-            complete: true,
-            listing,
+        let previous = self.baseline.and_then(|baseline| {
+            PreviousBucket::load(&baseline.snapshot, baseline.contents.get(&row.dir)?)
         });
+        let changes = match changes::fetch(cluster, &row.scope, previous) {
+            Ok(changes) => changes,
+            Err(error) => {
+                cluster.record_collection_failure(&row.scope, &error);
+                return self.reuse_dir(&row.dir, single_row, feed).map(drop);
+            }
+        };
+        self.changed.insert(row.scope.clone(), changes.start_cursor);
+        let expected_done = cluster.progress.done.load(Relaxed) + listing.objects;
+        let mut collection = Collection::new(&row.scope, changes.ungrouped);
+        collection.groups = changes.previous_groups;
+        let mut changed_groups = BTreeMap::new();
+        for (name, versions) in changes.changed_groups {
+            let group = Collection::new(&row.scope, versions);
+            match group.totals() {
+                Some(totals) => collection.groups.insert(name.clone(), totals),
+                None => collection.groups.remove(&name),
+            };
+            changed_groups.insert(name, group);
+        }
+        if let Some(totals) = collection.totals() {
+            self.contents.push(ContentsEntry {
+                scope: row.scope.clone(),
+                objects: totals.objects,
+                size_bytes: totals.size_bytes,
+                first_stored_millis: totals.first_stored_millis,
+                complete: true,
+                listing,
+                change_cursor: changes.cursor,
+            });
+            let group_names = Vec::from_iter(collection.groups.keys().cloned());
+            self.feed_files(&row.dir, METADATA_FILE, collection, feed)?;
+            for name in group_names {
+                match changed_groups.remove(&name) {
+                    Some(group) => {
+                        self.feed_files(&row.dir, &groups::metadata_path(&name), group, feed)?
+                    }
+                    None => {
+                        self.reuse_group(&format!("{}/{}", row.dir, groups::dir(&name)), feed)?
+                    }
+                }
+            }
+        }
+        self.report_done(expected_done.saturating_sub(cluster.progress.done.load(Relaxed)));
+        Ok(())
+    }
+
+    fn reuse_group(&self, dir: &str, feed: &mut Feed) -> Result<(), Error> {
+        let node = self
+            .baseline
+            .and_then(|baseline| baseline.snapshot.node(dir).ok()?);
+        feed.add_existing(dir, node.ok_or_else(Error::damaged_parent)?)
+    }
+
+    /// Feeds the versions of `collection`, and its metadata as `metadata_path`. The paths are
+    /// relative to `dir`.
+    fn feed_files(
+        &self,
+        dir: &str,
+        metadata_path: &str,
+        collection: Collection,
+        feed: &mut Feed,
+    ) -> Result<(), Error> {
         let mut json = Some(collection.to_json());
-        let path = |name: &str| format!("{}/{name}", row.dir);
-        collection.versions.sort_by(Version::walk_order);
+        let path = |name: &str| format!("{dir}/{name}");
         for version in collection.versions {
             // The archiver needs sorted input, so the metadata file goes before the first path that
             // sorts after it.
             if let Some(json) =
-                json.take_if(|_| version.path.split('/').next() > Some(METADATA_FILE))
+                json.take_if(|_| version.path.split('/').gt(metadata_path.split('/')))
             {
-                feed.add_bytes(&path(METADATA_FILE), json)?;
+                feed.add_bytes(&path(metadata_path), json)?;
             }
-            feed.add_version(&path(&version.path), version, cluster)?;
+            let objects = u64::from(version.current);
+            feed.add_version(&path(&version.path), version, self.cluster)?;
+            self.report_done(objects);
         }
-        json.map_or(Ok(()), |json| feed.add_bytes(&path(METADATA_FILE), json))
+        json.map_or(Ok(()), |json| feed.add_bytes(&path(metadata_path), json))
     }
+}
+
+fn object_count(rows: &[ListingRow]) -> u64 {
+    rows.iter()
+        .filter_map(|row| row.listing)
+        .map(|listing| listing.objects)
+        .sum()
 }
 
 fn parent_dir(path: &str) -> &str {

@@ -31,7 +31,8 @@ impl ContentStream {
     ) -> Self {
         Self {
             version,
-            chunks: chunks.boxed(),
+            // A caller that has read ahead to the end may poll the stream again.
+            chunks: chunks.fuse().boxed(),
         }
     }
 

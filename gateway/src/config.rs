@@ -315,6 +315,7 @@ struct RawS3 {
     #[serde(default)]
     domains: Vec<String>,
     lifecycle_interval_s: Option<NonZeroU32>,
+    keep_alive_delay_ms: Option<NonZeroU32>,
     #[serde(default)]
     allow_signature_v2: bool,
     #[serde(default)]
@@ -330,6 +331,11 @@ impl RawS3 {
             domains: self.domains,
             allow_signature_v2: self.allow_signature_v2,
             trusted_proxies: self.trusted_proxies,
+            keep_alive_delay: Duration::from_millis(
+                self.keep_alive_delay_ms
+                    .map_or(20_000, NonZeroU32::get)
+                    .into(),
+            ),
             lifecycle_interval: Duration::from_secs(
                 self.lifecycle_interval_s
                     .map_or(3_600, NonZeroU32::get)

@@ -500,7 +500,7 @@ const RESTRICTED_LIBRARIES: &[(&str, &[&str])] = &[
     ("openraft", &["consensus", "chaos"]),
     ("tonic", &["transport", "proto"]),
     ("rustic_core", &["backup"]),
-    ("reqwest", &["http"]),
+    ("reqwest", &["http", "backup"]),
     ("rcgen", &["security"]),
     // Only the gateway has a sandbox for the image decoders.
     ("dicom-pixeldata", &["gateway"]),

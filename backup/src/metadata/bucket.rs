@@ -179,23 +179,25 @@ pub(super) async fn fetch_buckets(
     Ok(buckets)
 }
 
-/// Returns all versions of a bucket except disposable ones, fetching up to 1,000 per request. The
-/// client must have the keyring.
+/// Returns all versions of a bucket or of its object `name`, except disposable ones, fetching up to
+/// 1,000 per request. The client must have the keyring.
 pub(super) async fn fetch_versions(
     client: &Client,
     bucket: &ObjectScope,
+    name: Option<&str>,
 ) -> Result<Vec<Version>, RequestError> {
     let mut versions = Vec::new();
     let mut last_current = None;
     // Listings omit the reserved prefix by default, but interfaces other than S3 can store objects
     // under it.
-    for prefix in ["", RESERVED_PREFIX] {
+    for prefix in name.map_or_else(|| vec!["", RESERVED_PREFIX], |name| vec![name]) {
         let scope = bucket.to_string();
         let prefix = prefix.to_owned();
         let mut request = v1::ListObjectsRequest {
             scope,
             prefix,
             versions: true,
+            exact: name.is_some(),
             ..Default::default()
         };
         loop {

@@ -5,11 +5,14 @@ use std::{path::PathBuf, time::Duration};
 use clap::{Args, Subcommand};
 use pacsvault_backup::verify::DataSubset;
 use pacsvault_model::{
-    ids::{BucketName, Uid},
+    ids::{BucketName, Collection},
     policy::check_label,
 };
 
-use crate::{examples::examples, values::parse_duration};
+use crate::{
+    examples::examples,
+    values::{parse_bounded_duration, parse_duration},
+};
 
 /// The default name of a repository in job reports.
 pub const DEFAULT_REPO_NAME: &str = "main";
@@ -90,6 +93,10 @@ pub enum Backup {
         (
             "Restore one study and store it in the cluster again",
             "pacsvault backup restore --study 1.2.840.1 --out ./restored\npacsvault study put ./restored",
+        ),
+        (
+            "Restore the objects of a bucket under their keys",
+            "pacsvault backup restore --bucket reports --out ./restored",
         ),
         (
             "Restore everything in a particular snapshot",
@@ -186,6 +193,9 @@ pub struct Run {
     /// Read all data from the cluster, including data that has not changed
     #[arg(long)]
     pub force: bool,
+    /// Time until the progress is first saved. It doubles after each checkpoint, up to one hour
+    #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = parse_bounded_duration)]
+    pub checkpoint_interval: Duration,
     #[command(flatten)]
     pub repo: Repo,
     #[command(flatten)]
@@ -239,9 +249,12 @@ pub struct Restore {
     /// Directory for the restored files
     #[arg(long, short = 'o', value_name = "PATH")]
     pub out: PathBuf,
-    /// Restore only this study, into a subdirectory named after its UID. Can be repeated
-    #[arg(long, value_name = "UID")]
-    pub study: Vec<Uid>,
+    /// Restore only this study or @BUCKET, into a subdirectory with its name. Can be repeated
+    #[arg(long, value_name = "UID", value_parser = parse_collection)]
+    pub study: Vec<Collection>,
+    /// Restore only this bucket, into the subdirectory @BUCKET. Can be repeated
+    #[arg(long, value_name = "BUCKET")]
+    pub bucket: Vec<BucketName>,
     /// Snapshot to restore from [default: the latest complete snapshot]
     #[arg(long, value_name = "ID")]
     pub snapshot: Option<String>,
@@ -352,4 +365,11 @@ fn parse_subset(text: &str) -> Result<DataSubset, String> {
         .ok_or_else(|| {
             "expected a percentage from 1% to 100%, or N/M for the Nth of M parts".to_owned()
         })
+}
+
+fn parse_collection(text: &str) -> Result<Collection, pacsvault_model::ids::Error> {
+    match text.strip_prefix('@') {
+        Some(bucket) => bucket.parse().map(Collection::Bucket),
+        None => text.parse().map(Collection::Study),
+    }
 }

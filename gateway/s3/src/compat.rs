@@ -170,7 +170,7 @@ pub async fn rewrite_response(
     // `s3s` raises these errors before it calls the gateway, returns them only as XML, and uses
     // their codes for other causes too, so only the message identifies them.
     // `tests/tests/tools/s3_scenarios.py` fails if one of the messages changes: it posts forms with
-    // a wrong key and a wrong bucket, and signs a request for the region `US`.
+    // a wrong key and a wrong bucket, and signs a form for the region `US`.
     if [
         "<Message>Policy condition ",
         "<Message>Bucket in form field ",

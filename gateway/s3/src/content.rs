@@ -18,10 +18,14 @@ use futures::{
     StreamExt, TryStreamExt,
     stream::{self, BoxStream},
 };
-use pacsvault_client::{PutOutput, read::ContentStream};
+use pacsvault_client::read::ContentStream;
 use pacsvault_coordinator::PutHeader;
 use pacsvault_gateway_net::{request_limits::BODY_STALLED, upload};
-use pacsvault_model::{catalog::CommittedVersion, ids::ObjectKey, wire::v1};
+use pacsvault_model::{
+    catalog::CommittedVersion,
+    ids::{ObjectKey, VersionNumber, WallMillis},
+    wire::v1,
+};
 use pacsvault_ports::{peer::RequestError, trace_context::TraceContext};
 use s3s::{
     S3Error, S3ErrorCode, S3Result, TrailingHeaders,
@@ -33,7 +37,9 @@ use s3s::{
 use crate::{
     context::RequestContext,
     error::{IntoS3Result, custom_error},
+    guarantees::announced_trailers,
     metadata::{Algorithm, Checksum, ObjectMetadata, checksum_in},
+    retried_write,
     values::hex,
 };
 
@@ -120,6 +126,7 @@ struct Digests {
     expected_md5: Option<Vec<u8>>,
     expected_checksum: Option<Checksum>,
     trailers: Option<TrailingHeaders>,
+    announced_trailers: Vec<String>,
 }
 
 impl Digests {
@@ -150,6 +157,16 @@ impl Digests {
             .trailers
             .and_then(|trailers| trailers.take())
             .unwrap_or_default();
+        if let Some(name) = self
+            .announced_trailers
+            .iter()
+            .find(|name| !trailers.contains_key(name.as_str()))
+        {
+            return Err(s3_error!(
+                InvalidRequest,
+                "the announced trailer {name} is missing; the object was not stored"
+            ));
+        }
         let trailer_checksums = Algorithm::ALL.into_iter().filter_map(|algorithm| {
             let value = trailers.get(format!(
                 "x-amz-checksum-{}",
@@ -183,7 +200,10 @@ impl Digests {
 }
 
 pub struct StoredObject {
-    pub output: PutOutput,
+    /// `None` for the null version.
+    version: Option<VersionNumber>,
+    pub size_bytes: u64,
+    pub time: WallMillis,
     pub metadata: ObjectMetadata,
 }
 
@@ -191,7 +211,7 @@ impl StoredObject {
     /// Returns the version ID, or `None` for the null version that is written if versioning is not
     /// enabled.
     pub fn version_id(&self) -> Option<String> {
-        (!self.output.is_null_version).then(|| self.output.receipt.version.to_string())
+        self.version.map(|version| version.to_string())
     }
 }
 
@@ -236,6 +256,7 @@ pub async fn store(
             .transpose()?,
         expected_checksum: content.checksum,
         trailers: context.trailers.clone(),
+        announced_trailers: announced_trailers(&context.headers),
         metadata,
     };
     // The metadata is complete only at the end of the content, so the coordinator receives it
@@ -282,16 +303,34 @@ pub async fn store(
     } else {
         S3ErrorCode::NoSuchBucket
     };
-    let mut header = PutHeader::new(key, media_type);
+    let mut header = PutHeader::new(key.clone(), media_type);
     header.declared_size_bytes = content.size_bytes;
-    header.bucket = Some(options);
+    header.bucket = Some(options.clone());
     header.late_attributes = Some(late_attributes);
     let put_result = upload::put(context.client(), header, verified_stream).await;
     // An error in the request body takes precedence over the write failure that it caused.
-    let metadata = result_receiver.try_recv().ok().transpose()?;
+    let metadata = result_receiver
+        .try_recv()
+        .ok()
+        .transpose()?
+        .unwrap_or_default();
+    if let Err(error) = &put_result
+        && let Some(earlier) =
+            retried_write::find_earlier(context, error, &key, &metadata, &options).await
+    {
+        return Ok(StoredObject {
+            version: None,
+            size_bytes: earlier.commit.size_bytes,
+            time: earlier.time,
+            metadata,
+        });
+    }
+    let output = put_result.into_s3_with_not_found(not_found_code)?;
     Ok(StoredObject {
-        output: put_result.into_s3_with_not_found(not_found_code)?,
-        metadata: metadata.unwrap_or_default(),
+        version: (!output.is_null_version).then_some(output.receipt.version),
+        size_bytes: output.receipt.size_bytes,
+        time: output.receipt.time,
+        metadata,
     })
 }
 

@@ -9,11 +9,16 @@ use pacsvault_client::Client;
 use pacsvault_model::{
     catalog::buckets::RESERVED_PREFIX,
     ids::{ObjectKey, ObjectScope, STUDIES_BUCKET, Tenant},
+    policy::access_keys::access_key_subject,
     wire::v1,
 };
 use s3s::{S3Error, S3Request, S3Result, TrailingHeaders, dto, s3_error};
 
-use crate::{auth::Credential, error::IntoS3Result};
+use crate::{
+    auth::Credential,
+    error::IntoS3Result,
+    keep_alive::{KeepAlive, SlowOperation},
+};
 
 /// The caller, tenant and cluster client of one request. Cheap to clone.
 #[derive(Clone)]
@@ -26,6 +31,7 @@ pub struct RequestContext {
     pub headers: Arc<http::HeaderMap>,
     /// The headers that follow the request body.
     pub trailers: Option<TrailingHeaders>,
+    keep_alive: Option<KeepAlive>,
 }
 
 impl RequestContext {
@@ -37,6 +43,7 @@ impl RequestContext {
             caller: Some(caller),
             headers: Arc::new(request.headers.clone()),
             trailers: request.trailing_headers.clone(),
+            keep_alive: request.extensions.get().cloned(),
         }
     }
 
@@ -48,6 +55,7 @@ impl RequestContext {
             caller: None,
             headers: Arc::default(),
             trailers: None,
+            keep_alive: None,
         }
     }
 
@@ -58,6 +66,18 @@ impl RequestContext {
             trailers: None,
             ..self.clone()
         }
+    }
+
+    /// Allows the server to start the response before the operation has finished.
+    pub fn allow_keep_alive(&self, operation: SlowOperation) {
+        if let Some(keep_alive) = &self.keep_alive {
+            keep_alive.allow(operation);
+        }
+    }
+
+    /// Returns the subject under which the cluster records the caller's writes.
+    pub fn subject(&self) -> Option<String> {
+        Some(access_key_subject(&self.caller.as_ref()?.access_key))
     }
 
     /// Returns the bucket grants of the caller's access key.

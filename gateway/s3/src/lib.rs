@@ -3,14 +3,15 @@
 //!
 //! The modules form four layers. Each layer uses only itself and the layers after it.
 //!
-//! - HTTP: `server` accepts requests with the help of `chunked` and `compat`, and `operations`
-//!   dispatches them.
+//! - HTTP: `server` accepts requests with the help of `chunked`, `normalize` and `compat`, and
+//!   `operations` dispatches them.
 //! - Operations: `buckets`, `acl`, `cors`, `object_read`, `object_write`, `multipart`, `listing`,
 //!   `delete`, `object_lock`, `tags` and `lifecycle`. [`lifecycle_worker`] expires objects in the
 //!   background.
-//! - Cluster access: `bucket_records`, `versions`, `content`, `outgoing` and `conditions`.
-//!   [`studies`] presents the DICOM studies of a tenant as a read-only bucket.
-//! - Shared types: `context`, `auth`, [`signature`], `host`, `metadata`, `error` and `values`.
+//! - Cluster access: `bucket_records`, `versions`, `content`, `outgoing`, `conditions` and
+//!   `retried_write`. [`studies`] presents the DICOM studies of a tenant as a read-only bucket.
+//! - Shared types: `context`, `auth`, [`signature`], `host`, `metadata`, `keep_alive`,
+//!   `guarantees`, `version_order`, `error` and `values`.
 //!
 //! # Invariants
 //!
@@ -35,23 +36,28 @@ mod delete;
 mod error;
 #[doc(hidden)]
 pub mod fuzzing;
+mod guarantees;
 mod host;
+mod keep_alive;
 mod lifecycle;
 pub mod lifecycle_worker;
 mod listing;
 mod memory;
 mod metadata;
 mod multipart;
+mod normalize;
 mod object_lock;
 mod object_read;
 mod object_write;
 mod operations;
 mod outgoing;
+mod retried_write;
 mod server;
 pub mod signature;
 pub mod studies;
 mod tags;
 mod values;
+mod version_order;
 mod versions;
 
 pub use server::{S3Settings, serve};

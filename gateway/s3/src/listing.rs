@@ -10,7 +10,7 @@ use futures::{StreamExt, TryStreamExt, stream};
 use pacsvault_model::{
     catalog::buckets::RESERVED_PREFIX, ids::STUDIES_BUCKET, limits::LIST_ROWS_MAX, wire::v1,
 };
-use s3s::{S3ErrorCode, S3Result, dto, s3_error};
+use s3s::{S3ErrorCode, S3Response, S3Result, dto, s3_error};
 
 use crate::{
     bucket_records,
@@ -20,6 +20,7 @@ use crate::{
     outgoing::OutgoingObject,
     studies,
     values::{timestamp, to_signed},
+    version_order::{EntryKind, VersionOrder},
     versions,
 };
 
@@ -380,7 +381,7 @@ async fn marker_version(
 pub async fn list_object_versions(
     context: &RequestContext,
     input: dto::ListObjectVersionsInput,
-) -> S3Result<dto::ListObjectVersionsOutput> {
+) -> S3Result<S3Response<dto::ListObjectVersionsOutput>> {
     let encoding = NameEncoding::from_request(input.encoding_type.as_ref())?;
     let name = input.key_marker.as_deref();
     let version = marker_version(
@@ -401,6 +402,7 @@ pub async fn list_object_versions(
     .await?;
     let mut versions = Vec::new();
     let mut markers = Vec::new();
+    let mut order = Vec::new();
     let objects = to_objects(context, &page, encoding);
     for (object, (_, listed)) in objects.into_iter().zip(&page.versions) {
         let committed = &listed.object.version;
@@ -417,6 +419,7 @@ pub async fn list_object_versions(
         let is_latest = Some(listed.is_current);
         let version_id = Some(version_id(committed));
         if is_delete_marker(committed) {
+            order.push(EntryKind::DeleteMarker);
             markers.push(dto::DeleteMarkerEntry {
                 is_latest,
                 key,
@@ -426,6 +429,7 @@ pub async fn list_object_versions(
             });
             continue;
         }
+        order.push(EntryKind::Version);
         versions.push(dto::ObjectVersion {
             checksum_algorithm,
             checksum_type,
@@ -442,7 +446,7 @@ pub async fn list_object_versions(
             version_id,
         });
     }
-    Ok(dto::ListObjectVersionsOutput {
+    let mut response = S3Response::new(dto::ListObjectVersionsOutput {
         versions: Some(versions),
         delete_markers: Some(markers),
         common_prefixes: encoding.encode_prefixes(&page.prefixes),
@@ -463,5 +467,7 @@ pub async fn list_object_versions(
         name: Some(input.bucket),
         encoding_type: input.encoding_type,
         ..Default::default()
-    })
+    });
+    response.extensions.insert(VersionOrder(order));
+    Ok(response)
 }

@@ -8,7 +8,7 @@
 use std::{
     pin::Pin,
     sync::{
-        Arc, OnceLock,
+        Arc, Mutex, OnceLock, PoisonError,
         atomic::{AtomicBool, Ordering},
     },
     task::{Context, Poll, ready},
@@ -42,12 +42,16 @@ pub struct BodyState {
     is_streamed: AtomicBool,
     /// The reason why reading failed. `s3s` would report it as an internal error.
     failure: OnceLock<Exhausted>,
+    /// The chunks of the XML document that `s3s` has read.
+    document: Mutex<Vec<Bytes>>,
 }
 
 impl BodyState {
-    /// Stops charging for the body. Called when a handler starts.
-    pub fn begin_streaming(&self) {
+    /// Stops charging for the body. Called when a handler starts. Returns the XML document of the
+    /// request, if it has one.
+    pub fn begin_streaming(&self) -> Vec<Bytes> {
         self.is_streamed.store(true, Ordering::Relaxed);
+        std::mem::take(&mut *self.document.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
     /// Returns the error if the body did not fit in the budget.
@@ -130,6 +134,13 @@ impl HttpBody for ChargedBody {
                 return Poll::Ready(Some(match result {
                     Ok((chunk, memory)) => {
                         self.memory = Some(memory);
+                        if !self.is_form {
+                            self.state
+                                .document
+                                .lock()
+                                .unwrap_or_else(PoisonError::into_inner)
+                                .push(chunk.clone());
+                        }
                         Ok(Frame::data(chunk))
                     }
                     Err(error) => {

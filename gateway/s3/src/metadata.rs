@@ -121,6 +121,22 @@ impl Algorithm {
         ["CRC32", "CRC32C", "CRC64NVME", "SHA1", "SHA256"][self as usize]
     }
 
+    /// Returns the algorithm of a header such as `x-amz-checksum-crc32`.
+    pub fn from_header_name(header: &str) -> Option<Self> {
+        let name = header.strip_prefix("x-amz-checksum-")?;
+        Self::ALL
+            .into_iter()
+            .find(|algorithm| algorithm.name().eq_ignore_ascii_case(name))
+    }
+
+    /// Returns whether `expected` is the Base64 checksum of `chunks`.
+    pub fn verifies(self, chunks: &[bytes::Bytes], expected: &[u8]) -> bool {
+        let mut hasher = self.hasher();
+        chunks.iter().for_each(|chunk| hasher.update(chunk));
+        let computed = hasher.finalize();
+        matches!(checksum_in!(computed), Ok(Some(checksum)) if checksum.1.as_bytes() == expected)
+    }
+
     /// Parses the algorithm that a request specifies, if any.
     pub fn from_request(name: Option<&dto::ChecksumAlgorithm>) -> S3Result<Option<Self>> {
         let Some(name) = name else { return Ok(None) };

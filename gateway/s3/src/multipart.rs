@@ -12,7 +12,6 @@
 use std::{
     collections::BTreeMap,
     sync::{Arc, Mutex, PoisonError, Weak},
-    time::Duration,
 };
 
 use futures::{StreamExt, TryStreamExt, stream};
@@ -42,6 +41,7 @@ use crate::{
     content::{self, Content, StoredObject},
     context::RequestContext,
     error::IntoS3Result,
+    keep_alive::SlowOperation,
     listing::{NameEncoding, page_size},
     metadata::{
         Algorithm, Checksum, ObjectMetadata, checksum_in, object_name, sse_algorithm, version_id,
@@ -54,10 +54,6 @@ use crate::{
 
 /// The minimum size of every part except the last, as in Amazon S3.
 const PART_BYTES_MIN: u64 = 5 << 20;
-/// If a completion takes longer than this, the gateway responds with status 200 and sends
-/// whitespace until it finishes, as Amazon S3 does. Otherwise, clients would time out after waiting
-/// 60 seconds for the first byte.
-const KEEP_ALIVE_DELAY: Duration = Duration::from_secs(20);
 
 /// The metadata and checksum settings of the object that an upload will create. It is stored
 /// encrypted in the upload record.
@@ -545,6 +541,10 @@ pub async fn upload_part_copy(
             ));
         }
     };
+    context.allow_keep_alive(SlowOperation {
+        target: None,
+        copy_source_version_id: copy_source_version_id.clone(),
+    });
     let content = Content::new(
         source.read(context, range.clone()).await?,
         range.end - range.start,
@@ -558,7 +558,7 @@ pub async fn upload_part_copy(
         content,
     )
     .await?;
-    let last_modified = Some(timestamp(part.output.receipt.time.0));
+    let last_modified = Some(timestamp(part.time.0));
     let result = dto::CopyPartResult {
         e_tag: part.metadata.e_tag(),
         last_modified,
@@ -581,15 +581,9 @@ pub async fn complete_multipart_upload(
     // complete.
     let completion = async move { complete_upload(&context, input).await };
     let completion = budget::current_peer().scope(TraceContext::current().attach(completion));
-    let completion = tokio::spawn(completion);
-    let mut completion = Box::pin(async { completion.await.map_err(S3Error::internal_error)? });
-    match tokio::time::timeout(KEEP_ALIVE_DELAY, &mut completion).await {
-        Ok(completed) => completed,
-        Err(_) => Ok(dto::CompleteMultipartUploadOutput {
-            future: Some(completion),
-            ..Default::default()
-        }),
-    }
+    tokio::spawn(completion)
+        .await
+        .map_err(S3Error::internal_error)?
 }
 
 /// Completes an upload. Also succeeds if an earlier attempt has already completed it with the same
@@ -600,6 +594,10 @@ async fn complete_upload(
 ) -> S3Result<dto::CompleteMultipartUploadOutput> {
     let key = context.object_key(&input.bucket, &input.key)?;
     bucket_records::get_for_write(context, &input.bucket).await?;
+    context.allow_keep_alive(SlowOperation {
+        target: Some(key.clone()),
+        copy_source_version_id: None,
+    });
     let _guard = completion_lock(&input.upload_id).lock_owned().await;
     let listed_parts = input
         .multipart_upload
@@ -611,30 +609,31 @@ async fn complete_upload(
         // An earlier attempt whose response was lost may have completed the upload with the same
         // parts.
         Err(error) => {
-            // Look up the object as the gateway, because a caller with write access does not
-            // necessarily have read access.
-            let current = TraceContext::current()
-                .with_actor(None)
-                .attach(versions::current(context, &key))
-                .await;
             let etags = listed_parts.iter().map(|part| {
                 part.e_tag
                     .as_ref()
                     .map_or("", |tag| tag.value().trim_matches('"'))
             });
             let etag = multipart_etag(etags);
-            let current = current.ok().flatten().map(|committed| {
-                (
-                    ObjectMetadata::from_version(&committed),
-                    version_id(&committed),
-                )
-            });
-            let (metadata, id) = current
-                .filter(|(metadata, _)| {
-                    metadata.upload_id == input.upload_id && metadata.etag == etag
-                })
-                .ok_or(error)?;
-            (metadata, Some(id).filter(|id| id != "null"))
+            let is_result = |committed: &CommittedVersion| {
+                let metadata = ObjectMetadata::from_version(committed);
+                metadata.upload_id == input.upload_id && metadata.etag == etag
+            };
+            // List the versions as the gateway, because a caller with write access does not
+            // necessarily have read access.
+            let listed = TraceContext::current()
+                .with_actor(None)
+                .attach(versions::list(
+                    context,
+                    &input.bucket,
+                    &input.key,
+                    is_result,
+                    1,
+                ))
+                .await;
+            let committed = listed.unwrap_or_default().pop().ok_or(error)?.committed;
+            let id = Some(version_id(&committed)).filter(|id| id != "null");
+            (ObjectMetadata::from_version(&committed), id)
         }
     };
     let output = dto::CompleteMultipartUploadOutput {

@@ -80,12 +80,6 @@ async fn prepare_response(
     context: &RequestContext,
     input: dto::GetObjectInput,
 ) -> S3Result<(dto::GetObjectOutput, OutgoingObject, Range<u64>)> {
-    if input.sse_customer_algorithm.is_some() {
-        return Err(s3_error!(
-            InvalidRequest,
-            "server-side encryption with customer-provided keys (SSE-C) is not supported"
-        ));
-    }
     let object = OutgoingObject::find(
         context,
         &input.bucket,
@@ -197,7 +191,7 @@ pub async fn head_object(
 ) -> S3Result<S3Response<dto::HeadObjectOutput>> {
     let bucket_name = input.bucket.clone();
     let is_current = input.version_id.is_none();
-    let get_input = copy_fields!(input => GetObjectInput: bucket key version_id range part_number checksum_mode sse_customer_algorithm
+    let get_input = copy_fields!(input => GetObjectInput: bucket key version_id range part_number checksum_mode
         if_match if_none_match if_modified_since if_unmodified_since);
     let ((head, object, _), bucket) = futures::try_join!(
         prepare_response(context, get_input),

@@ -10,6 +10,7 @@ use crate::{
     conditions::{self, Conditions, source_conditions},
     content::{self, Content},
     context::RequestContext,
+    keep_alive::SlowOperation,
     lifecycle,
     metadata::{
         Algorithm, Checksum, ObjectMetadata, checksum_in, is_delete_marker, sse_algorithm,
@@ -21,6 +22,16 @@ use crate::{
     values::timestamp,
     versions,
 };
+
+/// The storage classes that are accepted and stored as `STANDARD`. None of them promises more than
+/// that class does.
+pub const STORAGE_CLASSES: [&str; 5] = [
+    "STANDARD",
+    "REDUCED_REDUNDANCY",
+    "STANDARD_IA",
+    "ONEZONE_IA",
+    "INTELLIGENT_TIERING",
+];
 
 /// The options that a request specifies for a new object.
 pub struct ObjectOptions {
@@ -62,8 +73,8 @@ macro_rules! object_options {
                 $input
                     .storage_class
                     .as_ref()
-                    .is_some_and(|class| class.as_str() != "STANDARD"),
-                "storage classes other than STANDARD",
+                    .is_some_and(|class| !object_write::STORAGE_CLASSES.contains(&class.as_str())),
+                "archival and unknown storage classes",
             ),
             (
                 $input.website_redirect_location.is_some(),
@@ -237,15 +248,14 @@ pub async fn put_object(
     )
     .await?;
     let checksum = stored.metadata.checksum.as_ref();
-    let receipt = &stored.output.receipt;
     let output = dto::PutObjectOutput {
         expiration: lifecycle::expiration_header(
             context,
             &bucket,
             &input.key,
-            receipt.size_bytes,
+            stored.size_bytes,
             &settings,
-            receipt.time.0,
+            stored.time.0,
         ),
         e_tag: stored.metadata.e_tag(),
         version_id: stored.version_id(),
@@ -353,6 +363,10 @@ pub async fn copy_object(
     let expected_version =
         conditions::expected_version(context, &key, if_match.as_ref(), if_none_match.as_ref())
             .await?;
+    context.allow_keep_alive(SlowOperation {
+        target: Some(key.clone()),
+        copy_source_version_id: copy_source_version_id.clone(),
+    });
     let size_bytes = source.size_bytes;
     let content = Content::new(source.read(context, 0..size_bytes).await?, size_bytes);
     let content = Content {
@@ -376,7 +390,7 @@ pub async fn copy_object(
     let checksum = stored.metadata.checksum.as_ref();
     let result = dto::CopyObjectResult {
         e_tag: stored.metadata.e_tag(),
-        last_modified: Some(timestamp(stored.output.receipt.time.0)),
+        last_modified: Some(timestamp(stored.time.0)),
         checksum_type: checksum.map(Checksum::checksum_type),
         ..Default::default()
     };

@@ -12,7 +12,7 @@ use crate::{
     auth::Credential,
     buckets,
     context::RequestContext,
-    cors, delete, lifecycle, listing,
+    cors, delete, guarantees, lifecycle, listing,
     memory::{self, BodyState},
     multipart, object_lock, object_read, object_write, tags,
 };
@@ -30,14 +30,20 @@ macro_rules! operations {
         #[async_trait::async_trait]
         impl S3 for Operations {
             $(async fn $name(&self, request: S3Request<dto::$input>) -> S3Result<S3Response<dto::$output>> {
-                let (context, trace) = self.context(&request)?;
+                let (context, trace) = self.context(&request, stringify!($name))?;
                 memory::reserve_for_operation(stringify!($name)).await?;
                 trace.attach($module::$name(&context, request.input $(, &self.$setting)?)).await.map(S3Response::new)
             })*
 
             async fn head_object(&self, request: S3Request<dto::HeadObjectInput>) -> S3Result<S3Response<dto::HeadObjectOutput>> {
-                let (context, trace) = self.context(&request)?;
+                let (context, trace) = self.context(&request, "head_object")?;
                 trace.attach(object_read::head_object(&context, request.input)).await
+            }
+
+            async fn list_object_versions(&self, request: S3Request<dto::ListObjectVersionsInput>) -> S3Result<S3Response<dto::ListObjectVersionsOutput>> {
+                let (context, trace) = self.context(&request, "list_object_versions")?;
+                memory::reserve_for_operation("list_object_versions").await?;
+                trace.attach(listing::list_object_versions(&context, request.input)).await
             }
         }
     };
@@ -69,7 +75,6 @@ operations! {
     lifecycle::delete_bucket_lifecycle(DeleteBucketLifecycleInput) -> DeleteBucketLifecycleOutput;
     listing::list_objects(ListObjectsInput) -> ListObjectsOutput;
     listing::list_objects_v2(ListObjectsV2Input) -> ListObjectsV2Output;
-    listing::list_object_versions(ListObjectVersionsInput) -> ListObjectVersionsOutput;
     object_read::get_object(GetObjectInput) -> GetObjectOutput;
     object_read::get_object_attributes(GetObjectAttributesInput) -> GetObjectAttributesOutput;
     object_write::put_object(PutObjectInput) -> PutObjectOutput;
@@ -96,14 +101,20 @@ operations! {
 
 impl Operations {
     /// Returns the context of an authenticated request, and the trace context that identifies its
-    /// caller to the cluster.
-    fn context<T>(&self, request: &S3Request<T>) -> S3Result<(RequestContext, TraceContext)> {
+    /// caller to the cluster. Fails if the request asks for a guarantee that is not met.
+    fn context<T>(
+        &self,
+        request: &S3Request<T>,
+        operation: &str,
+    ) -> S3Result<(RequestContext, TraceContext)> {
         let caller: &Arc<Credential> = request
             .extensions
             .get()
             .ok_or_else(|| s3_error!(AccessDenied))?;
+        guarantees::check_supported(&request.headers)?;
         if let Some(body) = request.extensions.get::<Arc<BodyState>>() {
-            body.begin_streaming();
+            let document = body.begin_streaming();
+            guarantees::verify_document(operation, &request.headers, &document)?;
         }
         let trace = TraceContext::current().with_actor(Some(Actor {
             client: access_key_subject(&caller.access_key),

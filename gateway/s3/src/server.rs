@@ -39,9 +39,10 @@ use crate::{
     auth::{self, AccessKeyCache, AuthenticatedRequest},
     chunked, compat, cors,
     host::Domains,
-    memory,
+    keep_alive, memory, normalize,
     operations::Operations,
     signature::Signature,
+    version_order,
 };
 
 /// The maximum size of the file in a POST form. `s3s` buffers the file in memory before it
@@ -57,12 +58,14 @@ pub struct S3Settings {
     pub listen: SocketAddr,
     /// If set, the endpoint serves HTTPS.
     pub tls: Option<TlsSettings>,
-    /// The region that buckets report. Signatures may name any well-formed region.
+    /// The region that buckets report. Signatures may name any region.
     pub region: String,
     /// The domains for virtual-hosted-style requests, such as `BUCKET.s3.example.org`.
     pub domains: Vec<String>,
     /// The longest interval between two scans of the buckets that have lifecycle rules.
     pub lifecycle_interval: Duration,
+    /// How long a copy or a multipart completion runs before its response is started.
+    pub keep_alive_delay: Duration,
     /// Whether the deprecated Signature Version 2 is accepted.
     pub allow_signature_v2: bool,
     /// The reverse proxies whose `X-Forwarded-For` header is honored.
@@ -76,6 +79,7 @@ struct S3Server {
     access_keys: AccessKeyCache,
     domains: Domains,
     region: Arc<str>,
+    keep_alive_delay: Duration,
     allow_signature_v2: bool,
     trusted_proxies: Networks,
 }
@@ -111,7 +115,14 @@ impl S3Server {
             .extensions_mut()
             .insert(Endpoint::from_address(address));
         let is_form = matches!(*signature, Signature::Form);
-        let response = self.dispatch(request, is_form).await?;
+        let (mut head, body) = request.into_parts();
+        let response = match normalize::apply(&mut head, &signature, &self.access_keys).await {
+            Ok(()) => {
+                self.dispatch(Request::from_parts(head, body), is_form)
+                    .await?
+            }
+            Err(error) => error_response(error),
+        };
         if response.status() == StatusCode::FORBIDDEN && authenticated.get().is_none() {
             // An unknown ID is not recorded, because it may be a secret in the wrong field.
             match signature.access_key_id() {
@@ -133,15 +144,21 @@ impl S3Server {
             request
         };
         let request = chunked::with_validated_framing(request);
-        let (request, body) = memory::with_charged_body(request, is_form);
-        let result = self
-            .service
-            .call(request.map(s3s::Body::http_body_unsync))
+        let (mut request, body) = memory::with_charged_body(request, is_form);
+        let (keep_alive, responder) = keep_alive::channel();
+        request.extensions_mut().insert(keep_alive);
+        let service = self.service.clone();
+        let response = TraceContext::current().attach(async move {
+            match service.call(request.map(s3s::Body::http_body_unsync)).await {
+                Ok(response) => response.map(axum::body::Body::new),
+                Err(_) => error_response(s3_error!(InternalError)),
+            }
+        });
+        let response = responder
+            .respond(&self.client, self.keep_alive_delay, Box::pin(response))
             .await;
         body.check()?;
-        Ok(result
-            .map_err(|_| s3_error!(InternalError))?
-            .map(axum::body::Body::new))
+        version_order::apply(response).await
     }
 }
 
@@ -177,6 +194,7 @@ pub async fn serve(
         access_keys,
         domains,
         region,
+        keep_alive_delay: settings.keep_alive_delay,
         allow_signature_v2: settings.allow_signature_v2,
         trusted_proxies: settings.trusted_proxies.clone(),
     });

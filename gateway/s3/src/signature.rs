@@ -25,7 +25,7 @@ use s3s::{
     s3_error,
 };
 
-use crate::values::millis;
+use crate::{metadata::Algorithm, values::millis};
 
 /// The maximum difference between the date of a request and the gateway's clock, as in Amazon S3.
 const CLOCK_SKEW_MS_MAX: u64 = 15 * 60_000;
@@ -33,7 +33,7 @@ const CLOCK_SKEW_MS_MAX: u64 = 15 * 60_000;
 const PRESIGNED_LIFETIME_MS_MAX: u64 = 7 * 86_400_000;
 /// Enough for any valid user metadata in a presigned URL, which is limited to 2 KiB in total.
 const QUERY_PARAMETERS_MAX: usize = 2_048;
-const ALGORITHM_V4: &str = "AWS4-HMAC-SHA256";
+pub(crate) const ALGORITHM_V4: &str = "AWS4-HMAC-SHA256";
 /// The headers other than `x-amz-*` that affect authentication or the operation.
 const SIGNIFICANT_HEADERS: [&str; 12] = [
     "authorization",
@@ -55,11 +55,9 @@ const LIST_HEADER_PREFIXES: [&str; 3] = [
     "x-amz-object-attributes",
     "x-amz-optional-object-attributes",
 ];
-/// The prefixes of the `x-amz-*` query parameters that do not stand for a header. Checksums are
-/// among them, because signers put the checksum of empty content there.
-const SIGNING_PARAMETER_PREFIXES: [&str; 10] = [
+/// The prefixes of the `x-amz-*` query parameters that do not stand for a header.
+const SIGNING_PARAMETER_PREFIXES: [&str; 9] = [
     "x-amz-algorithm",
-    "x-amz-checksum-",
     "x-amz-content-sha256",
     "x-amz-credential",
     "x-amz-date",
@@ -114,10 +112,20 @@ pub struct RequestSignature {
     query_headers: HeaderMap,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone)]
 enum Version {
     V2,
-    V4,
+    V4(Box<FieldsV4>),
+}
+
+/// The fields of Signature Version 4.
+#[derive(Debug, Clone)]
+pub(crate) struct FieldsV4 {
+    /// `ID/DATE/REGION/s3/aws4_request`.
+    pub credential: String,
+    pub signed_headers: String,
+    pub signature: String,
+    pub is_presigned: bool,
 }
 
 /// The times are in milliseconds since the Unix epoch.
@@ -169,8 +177,18 @@ impl Signature {
         }
     }
 
+    pub(crate) fn fields_v4(&self) -> Option<&FieldsV4> {
+        match self {
+            Self::Request(RequestSignature {
+                version: Version::V4(fields),
+                ..
+            }) => Some(fields.as_ref()),
+            Self::Absent | Self::Form | Self::Request(_) => None,
+        }
+    }
+
     pub(crate) fn is_version_2(&self) -> bool {
-        matches!(self, Self::Request(signature) if signature.version == Version::V2)
+        matches!(self, Self::Request(signature) if matches!(signature.version, Version::V2))
     }
 
     /// Checks that the signature is valid at `now_ms`. `s3s` checks the policy of a form.
@@ -246,11 +264,11 @@ fn parse_header_v4(authorization: &str, headers: &HeaderMap) -> S3Result<Request
     let [credential, signed_headers, signature] = fields[..] else {
         return Err(malformed());
     };
-    let access_key_id = credential
+    let credential = credential
         .strip_prefix("Credential=")
-        .and_then(access_key_id_v4)
-        .filter(|_| signature.starts_with("Signature="))
         .ok_or_else(malformed)?;
+    let signature = signature.strip_prefix("Signature=").ok_or_else(malformed)?;
+    let access_key_id = access_key_id_v4(credential).ok_or_else(malformed)?;
     let signed_headers = signed_headers
         .strip_prefix("SignedHeaders=")
         .ok_or_else(malformed)?;
@@ -260,7 +278,12 @@ fn parse_header_v4(authorization: &str, headers: &HeaderMap) -> S3Result<Request
         .ok_or_else(invalid_date)?;
     Ok(RequestSignature {
         access_key_id,
-        version: Version::V4,
+        version: Version::V4(Box::new(FieldsV4 {
+            credential: credential.to_owned(),
+            signed_headers: signed_headers.to_owned(),
+            signature: signature.to_owned(),
+            is_presigned: false,
+        })),
         validity: Validity::Header { signed_at },
         query_headers: HeaderMap::new(),
     })
@@ -270,7 +293,7 @@ fn parse_query_v4(query: &Query, headers: &HeaderMap) -> S3Result<RequestSignatu
     required_parameter(query, "X-Amz-Algorithm", |text| {
         (text == ALGORITHM_V4).then_some(())
     })?;
-    required_parameter(query, "X-Amz-Signature", Some)?;
+    let signature = required_parameter(query, "X-Amz-Signature", Some)?;
     let signed_at = required_parameter(query, "X-Amz-Date", parse_date_v4)?;
     let lifetime_ms = required_parameter(query, "X-Amz-Expires", parse_seconds)?;
     if lifetime_ms > PRESIGNED_LIFETIME_MS_MAX {
@@ -281,7 +304,12 @@ fn parse_query_v4(query: &Query, headers: &HeaderMap) -> S3Result<RequestSignatu
     check_signed_headers(signed_headers, headers, &query_headers)?;
     Ok(RequestSignature {
         access_key_id: required_parameter(query, "X-Amz-Credential", access_key_id_v4)?,
-        version: Version::V4,
+        version: Version::V4(Box::new(FieldsV4 {
+            credential: required_parameter(query, "X-Amz-Credential", Some)?.to_owned(),
+            signed_headers: signed_headers.to_owned(),
+            signature: signature.to_owned(),
+            is_presigned: true,
+        })),
         validity: Validity::Presigned {
             expires_at: signed_at + lifetime_ms,
         },
@@ -439,10 +467,12 @@ fn check_signed_headers(
 /// signer can read.
 ///
 /// `x-amz-content-sha256` is exempt. A signature in the `Authorization` header always covers it,
-/// and in other requests it can only cause the content to be rejected.
+/// and in other requests it can only cause the content to be rejected. `x-amz-user-agent`, which
+/// browser SDKs add after signing, has no effect on the operation.
 fn check_coverage(headers: &HeaderMap, is_signed: impl Fn(&str) -> bool) -> S3Result<()> {
     for name in headers.keys().map(HeaderName::as_str) {
-        if name.starts_with("x-amz-") && name != "x-amz-content-sha256" && !is_signed(name) {
+        let is_exempt = matches!(name, "x-amz-content-sha256" | "x-amz-user-agent");
+        if name.starts_with("x-amz-") && !is_exempt && !is_signed(name) {
             return Err(unsigned_header(name));
         }
     }
@@ -488,7 +518,10 @@ fn query_headers(query: &Query) -> S3Result<HeaderMap> {
         let is_signing_parameter = SIGNING_PARAMETER_PREFIXES
             .iter()
             .any(|prefix| name.starts_with(prefix));
-        if !name.starts_with("x-amz-") || is_signing_parameter {
+        // Some SDKs add the checksum of empty content when they do not know the content.
+        let is_placeholder = Algorithm::from_header_name(&name)
+            .is_some_and(|algorithm| algorithm.verifies(&[], value.as_bytes()));
+        if !name.starts_with("x-amz-") || is_signing_parameter || is_placeholder {
             continue;
         }
         let name = name.parse::<HeaderName>().ok();

@@ -43,6 +43,7 @@ pub fn tenant_filter(context: &Context) -> Result<Option<Tenant>, Failure> {
 /// recorded.
 pub async fn run_with_progress<T: Send + 'static>(
     out: Output,
+    unit: &str,
     progress: &Arc<JobProgress>,
     work: impl FnOnce(&Arc<JobProgress>) -> Result<T, Failure> + Send + 'static,
 ) -> Result<T, Failure> {
@@ -56,7 +57,8 @@ pub async fn run_with_progress<T: Send + 'static>(
         bar.set_length(progress.total.load(Relaxed));
         bar.set_position(progress.done.load(Relaxed));
         bar.set_message(format!(
-            "studies and buckets, {} read",
+            "{unit}, {} versions ({}) read",
+            progress.objects.load(Relaxed),
             size_text(progress.size_bytes.load(Relaxed))
         ));
     };

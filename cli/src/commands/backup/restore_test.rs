@@ -144,7 +144,7 @@ impl TestRun {
         let out = self.out;
         let tester = self.tester.clone();
         let source_name = name.clone();
-        let test_result = run_with_progress(out, &job.progress, move |progress| {
+        let test_result = run_with_progress(out, "studies", &job.progress, move |progress| {
             let source = match target {
                 Target::Repository(repo, id) => {
                     Source::snapshot(&super::repository::open(&repo)?, id.as_deref(), progress)?

@@ -24,6 +24,7 @@ pub async fn run(context: &Context, args: Run) -> Result<(), Failure> {
     let options = Options {
         tenant_filter: tenant_filter(context)?,
         force: args.force,
+        checkpoint_interval: args.checkpoint_interval,
     };
     if options.tenant_filter.is_some() && args.reporting.repo_name == DEFAULT_REPO_NAME {
         let text = "a single-tenant backup cannot use the default name, which identifies the \
@@ -44,7 +45,7 @@ pub async fn run(context: &Context, args: Run) -> Result<(), Failure> {
     let runtime = Handle::current();
     let repo = args.repo;
     let worker =
-        run_with_progress(context.out, &job.progress, move |progress| {
+        run_with_progress(context.out, "objects", &job.progress, move |progress| {
             Ok(super::repository::open(&repo)?.back_up(
                 &worker_client,
                 &runtime,
@@ -70,6 +71,7 @@ fn print_and_check_snapshot(
     let progress = &job.progress;
     let report = SnapshotCreated {
         summary,
+        listed_objects: progress.listed.load(Relaxed),
         read_objects: progress.objects.load(Relaxed),
         read_bytes: progress.size_bytes.load(Relaxed),
         duration_ms: job.elapsed_ms(),
@@ -98,6 +100,7 @@ fn print_and_check_snapshot(
 /// A new snapshot, with the amount of data that was read to create it and the duration of the job.
 struct SnapshotCreated<'a> {
     summary: &'a BackupSummary,
+    listed_objects: u64,
     read_objects: u64,
     read_bytes: u64,
     duration_ms: u64,
@@ -138,7 +141,7 @@ impl Report for SnapshotCreated<'_> {
         json!({
             "snapshot": summary.id, "parent": summary.parent, "complete": metadata.complete, "shrunk": summary.has_shrunk,
             "tenants": metadata.tenants, "studies": metadata.studies, "objects": metadata.objects, "bytes": metadata.size_bytes,
-            "changed_studies_and_buckets": summary.changed,
+            "changed_studies_and_buckets": summary.changed, "listed_objects": self.listed_objects,
             "read_objects": self.read_objects, "read_bytes": self.read_bytes, "reused_objects": self.reused_objects(),
             "reused_bytes": self.reused_bytes(), "added_bytes": metadata.added_bytes, "duration_ms": self.duration_ms,
         })

@@ -18,7 +18,7 @@ use pacsvault_backup::{
 use pacsvault_cli_args::backup::{Forget, Repo, Restore, Verify};
 use pacsvault_model::{
     catalog::reports::JobKind,
-    ids::{Date, DisplayDuration, Tenant, Uid},
+    ids::{Collection, Date, DisplayDuration, Tenant},
 };
 use pacsvault_ports::peer::ErrorCode;
 use pacsvault_runtime::wall_now;
@@ -64,6 +64,7 @@ pub fn list(out: Output, repo: &Repo) -> Result<(), Failure> {
         entries
             .iter()
             .zip(states)
+            .filter(|(entry, _)| !pruning::is_obsolete_checkpoint(entry, &entries))
             .map(|(entry, state)| snapshot_row(entry, state)),
     );
     Ok(())
@@ -83,12 +84,17 @@ pub async fn verify(context: &Context, args: Verify) -> Result<(), Failure> {
     let repo = args.repo;
     let id = args.snapshot;
     let progress = &job.progress;
-    let verify_result = run_with_progress(context.out, progress, move |progress| {
-        Ok(super::repository::open(&repo)?
-            .verify(id.as_deref(), data_subset, progress)?
-            .entry()
-            .clone())
-    })
+    let verify_result = run_with_progress(
+        context.out,
+        "studies and buckets",
+        progress,
+        move |progress| {
+            Ok(super::repository::open(&repo)?
+                .verify(id.as_deref(), data_subset, progress)?
+                .entry()
+                .clone())
+        },
+    )
     .await;
     let outcome = verify_result.and_then(|entry| {
         check_no_problems(
@@ -112,36 +118,44 @@ pub async fn restore(context: &Context, args: Restore) -> Result<(), Failure> {
     let tenant = tenant_filter(context)?;
     let progress = Arc::<JobProgress>::default();
     let destination = path_text(&args.out);
-    let restore_task = run_with_progress(context.out, &progress, move |progress| {
-        let repository = super::repository::open(&args.repo)?;
-        let entries = repository.snapshots()?;
-        let entry = match args.snapshot.as_deref().filter(|id| *id != "latest") {
-            Some(id) => find_by_prefix(&entries, id)?,
-            None => find_latest(&entries, tenant.as_ref().map(Tenant::as_str))?,
-        };
-        let mut states = entries.iter().zip(pruning::classify(&entries, wall_now()));
-        if let Some((_, state)) = states
-            .find(|(candidate, state)| candidate.id == entry.id && *state != SnapshotState::Good)
-        {
-            eprint_line(format!(
-                "warning: the state of snapshot {} is {}; run `pacsvault backup list` to see \
+    let restore_task = run_with_progress(
+        context.out,
+        "studies and buckets",
+        &progress,
+        move |progress| {
+            let repository = super::repository::open(&args.repo)?;
+            let entries = repository.snapshots()?;
+            let entry = match args.snapshot.as_deref().filter(|id| *id != "latest") {
+                Some(id) => find_by_prefix(&entries, id)?,
+                None => find_latest(&entries, tenant.as_ref().map(Tenant::as_str))?,
+            };
+            let mut states = entries.iter().zip(pruning::classify(&entries, wall_now()));
+            if let Some((_, state)) = states.find(|(candidate, state)| {
+                candidate.id == entry.id && *state != SnapshotState::Good
+            }) {
+                eprint_line(format!(
+                    "warning: the state of snapshot {} is {}; run `pacsvault backup list` to see \
                  other snapshots",
-                entry.short_id(),
-                state.name()
-            ));
-        }
-        let snapshot = repository.open_snapshot(entry)?;
-        if args.study.is_empty() {
-            snapshot.restore(tenant.as_ref(), &args.out, progress)?;
-        } else {
-            restore_studies(&snapshot, tenant.as_ref(), &args.study, &args.out, progress)?;
-        }
-        Ok(entry.clone())
-    });
+                    entry.short_id(),
+                    state.name()
+                ));
+            }
+            let snapshot = repository.open_snapshot(entry)?;
+            let mut selected = args.study;
+            selected.extend(args.bucket.into_iter().map(Collection::Bucket));
+            if selected.is_empty() {
+                snapshot.restore(tenant.as_ref(), &args.out, progress)?;
+            } else {
+                restore_selected(&snapshot, tenant.as_ref(), &selected, &args.out, progress)?;
+            }
+            Ok(entry.clone())
+        },
+    );
     let entry = restore_task.await?;
     context.out.print(&SnapshotRestored {
         entry: &entry,
         directory: &destination,
+        renamed: progress.renamed.load(Relaxed),
         objects: progress.objects.load(Relaxed),
         size_bytes: progress.size_bytes.load(Relaxed),
     });
@@ -152,40 +166,37 @@ pub async fn restore(context: &Context, args: Restore) -> Result<(), Failure> {
     )
 }
 
-/// Restores each of `studies` to a subdirectory of `destination` that is named after its UID.
-fn restore_studies(
+/// Restores each selected study or bucket to a subdirectory of `destination` that is named after it.
+fn restore_selected(
     snapshot: &Snapshot,
     tenant: Option<&Tenant>,
-    studies: &[Uid],
+    selected: &[Collection],
     destination: &Path,
     progress: &JobProgress,
 ) -> Result<(), Failure> {
     let contents = snapshot.contents(tenant)?;
-    let locate_study = |study: &Uid| match Vec::from_iter(
+    let locate = |collection: &Collection| match Vec::from_iter(
         contents
             .iter()
-            .filter(|entry| entry.scope.study() == Some(study)),
+            .filter(|entry| entry.scope.collection.as_ref() == Some(collection)),
     )[..]
     {
-        [entry] => Ok((&entry.scope, destination.join(study.as_str()))),
+        [entry] => Ok((&entry.scope, destination.join(collection.to_string()))),
         [] => Err(Failure::new(
             ErrorCode::NotFound,
             format!(
-                "snapshot {} does not contain study {study}",
+                "snapshot {} does not contain {collection}",
                 snapshot.entry().short_id()
             ),
         )
         .with_hint("run `pacsvault backup list`, and choose an earlier snapshot with --snapshot")),
         _ => Err(Failure::usage(format!(
-            "study {study} exists in more than one tenant; choose one with --tenant"
+            "{collection} exists in more than one tenant; choose one with --tenant"
         ))),
     };
-    progress.total.store(studies.len() as u64, Relaxed);
-    // All studies are located first, so that nothing is restored if one of them is missing.
-    let locations = studies
-        .iter()
-        .map(locate_study)
-        .collect::<Result<Vec<_>, _>>()?;
+    progress.total.store(selected.len() as u64, Relaxed);
+    // All of them are located first, so that nothing is restored if one of them is missing.
+    let locations = selected.iter().map(locate).collect::<Result<Vec<_>, _>>()?;
     for (scope, directory) in locations {
         snapshot.restore_collection(scope, &directory, progress)?;
     }
@@ -295,6 +306,8 @@ impl Report for SnapshotVerified<'_> {
 struct SnapshotRestored<'a> {
     entry: &'a SnapshotEntry,
     directory: &'a str,
+    /// The number of objects whose keys cannot be file paths.
+    renamed: u64,
     objects: u64,
     size_bytes: u64,
 }
@@ -303,12 +316,20 @@ impl Report for SnapshotRestored<'_> {
     fn json(&self) -> Value {
         json!({
             "snapshot": self.entry.id, "objects": self.objects, "bytes": self.size_bytes, "directory": self.directory,
+            "renamed": self.renamed,
         })
     }
 
     fn text(&self) -> String {
+        let note = match self.renamed {
+            0 => String::new(),
+            count => format!(
+                "\nCannot use {} as a file path; see other/ and metadata.json in the bucket",
+                count_text(count, "key")
+            ),
+        };
         format!(
-            "Restored and verified {} ({}) from snapshot {} ({}) in {}",
+            "Restored and verified {} ({}) from snapshot {} ({}) in {}{note}",
             count_text(self.objects, "file"),
             size_text(self.size_bytes),
             self.entry.short_id(),
