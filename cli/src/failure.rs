@@ -244,7 +244,12 @@ fn specific_hint(class: Class, code: ErrorCode) -> Option<&'static str> {
         (_, ErrorCode::UpgradePending) => {
             "run `pacsvault status` to see which nodes still run an older version"
         }
-        (_, ErrorCode::InsufficientRedundancy | ErrorCode::NoWritableVolumes) => {
+        (
+            _,
+            ErrorCode::InsufficientRedundancy
+            | ErrorCode::NoWritableVolumes
+            | ErrorCode::NodesUnresponsive,
+        ) => {
             "nothing was stored; run `pacsvault status` to see which nodes and volumes are \
              unavailable"
         }

@@ -202,7 +202,11 @@ impl Client {
             write_path.clone()
         };
         let reader = ObjectReader::new(content.clone(), None);
-        let writer = ObjectWriter::new(write_path, connection.env.clone());
+        let writer = ObjectWriter::new(
+            write_path,
+            connection.env.clone(),
+            connection.coordinator.leader_watch(),
+        );
         let apis = Arc::new(Apis::new(&connection, &reader, &writer));
         Ok(Self {
             connection,

@@ -140,6 +140,8 @@ impl Connection {
         let mut hosts = self.coordinator.coordinator_nodes().await.into_iter();
         let mut in_flight = FuturesUnordered::new();
         let mut last_error = None;
+        let leader_watch = self.coordinator.leader_watch();
+        let mut outage = std::pin::pin!(leader_watch.outage());
         loop {
             if let Some(host) = hosts.next() {
                 let response = timeout(attempt_timeout, send(host.clone()));
@@ -157,6 +159,7 @@ impl Connection {
             }
             let completed = tokio::select! {
                 completed = in_flight.next() => completed,
+                cause = &mut outage => return Err(cause),
                 () = sleep(hedge_delay), if hosts.len() > 0 => continue,
             };
             match completed {

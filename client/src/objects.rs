@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use futures::{StreamExt, TryStreamExt, stream};
 use pacsvault_coordinator::{
-    GetQuery, PutHeader, ShardCheck,
+    GetQuery, LeaderWatch, PutHeader, ShardCheck,
     retry::{RetriedWrite, retry_write},
 };
 use pacsvault_model::{
@@ -182,11 +182,16 @@ impl ObjectReader {
 pub struct ObjectWriter {
     content: Arc<dyn Content>,
     env: SharedEnv,
+    leader_watch: Arc<LeaderWatch>,
 }
 
 impl ObjectWriter {
-    pub fn new(content: Arc<dyn Content>, env: SharedEnv) -> Self {
-        Self { content, env }
+    pub fn new(content: Arc<dyn Content>, env: SharedEnv, leader_watch: Arc<LeaderWatch>) -> Self {
+        Self {
+            content,
+            env,
+            leader_watch,
+        }
     }
 
     /// Implements [`Client::put`](crate::Client::put).
@@ -200,16 +205,26 @@ impl ObjectWriter {
             progress(0);
             self.put_once(header.clone(), source, progress)
         };
+        let can_retry = || async move {
+            self.leader_watch.recent_outage().is_none() && source.is_replayable().await
+        };
+        let mut write = Box::pin(retry_write(
+            self.env.as_ref(),
+            &header.key,
+            can_retry,
+            attempt,
+        ));
+        // An outage prevents further attempts. It does not cancel the running attempt, which may be
+        // a long upload that outlasts the outage.
         let RetriedWrite {
             value: output,
             attempts,
-        } = retry_write(
-            self.env.as_ref(),
-            &header.key,
-            || source.is_replayable(),
-            attempt,
-        )
-        .await?;
+        } = loop {
+            tokio::select! {
+                result = &mut write => break result?,
+                _ = self.leader_watch.outage() => {}
+            }
+        };
         Ok(PutOutput { attempts, ..output })
     }
 

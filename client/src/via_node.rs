@@ -37,7 +37,7 @@ use pacsvault_transport::{
     status::error_from_status,
     thin::{Channel, ThinDownload},
 };
-use tokio::sync::oneshot;
+use tokio::{sync::oneshot, time::Instant};
 
 use crate::{
     connection::Connection,
@@ -52,8 +52,11 @@ use crate::{
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 /// The timeout for the first response to a read.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
-/// The timeout for verifying all shards of an object.
+/// The timeout for verifying all shards of a small object.
 const VERIFY_TIMEOUT: Duration = Duration::from_secs(30);
+/// Each multiple of this size adds a second to [`VERIFY_TIMEOUT`], which allows for a link of about
+/// 1 Mbit/s. The node fails sooner if a shard stops making progress.
+const VERIFY_BYTES_PER_SECOND_MIN: u64 = 64 << 10;
 /// The delay after which a read-only request is also sent to the next node.
 const HEDGE_DELAY: Duration = Duration::from_secs(2);
 /// The size of one upload message.
@@ -61,6 +64,8 @@ const CHUNK_BYTES: u64 = 256 << 10;
 /// The number of consecutive failures without progress that are retried. The backoff totals about
 /// six to nine seconds, depending on jitter.
 const RETRIES_MAX: u32 = 6;
+/// How long a read is retried while the nodes report that they cannot reach enough shards.
+const UNAVAILABLE_RETRY_WINDOW: Duration = Duration::from_millis(4_900);
 /// The maximum number of nodes that a deletion tries in search of the leader.
 const REDIRECTS_MAX: u32 = 128;
 /// The idle timeout during a read. A node that is waiting for memory or for shards sends empty
@@ -330,9 +335,8 @@ async fn put_on_node(
     let response = response
         .inspect_err(|error| connection.record_failure(&host, error))
         .map_err(|error| match error.code {
-            // Only this node is known to have no leader. Another node may still be in contact with
-            // a leader.
-            ErrorCode::NoLeader => RequestError {
+            // Only this node is known to be cut off. Another node may still reach the cluster.
+            ErrorCode::NoLeader | ErrorCode::NodesUnresponsive => RequestError {
                 code: ErrorCode::Unavailable,
                 ..error
             },
@@ -475,6 +479,7 @@ async fn read_on_node(
         position: offset,
         remaining_bytes,
         failures: 0,
+        failing_since: None,
         hasher,
         is_finished: false,
     };
@@ -501,6 +506,8 @@ struct ResumableDownload {
     remaining_bytes: u64,
     /// The number of failures since the last chunk was received.
     failures: u32,
+    /// The time of the first of those failures.
+    failing_since: Option<Instant>,
     /// The hash of the bytes received so far. It is `None` for a partial read, because the stored
     /// digest covers the entire object.
     hasher: Option<blake3::Hasher>,
@@ -532,6 +539,7 @@ impl ResumableDownload {
                     self.remaining_bytes -= chunk.len() as u64;
                     self.position += chunk.len() as u64;
                     self.failures = 0;
+                    self.failing_since = None;
                     if let Some(hasher) = &mut self.hasher {
                         hasher.update(&chunk);
                     }
@@ -574,7 +582,10 @@ impl ResumableDownload {
     /// Resumes the read after a failure, on another node if possible.
     async fn resume(&mut self, error: RequestError) -> Result<(), RequestError> {
         self.failures += 1;
-        if !is_retryable(error.class) || self.failures > RETRIES_MAX {
+        let failing_since = *self.failing_since.get_or_insert_with(Instant::now);
+        let lacks_shards = error.code == ErrorCode::DataUnavailable
+            && failing_since.elapsed() > UNAVAILABLE_RETRY_WINDOW;
+        if !is_retryable(error.class) || self.failures > RETRIES_MAX || lacks_shards {
             return Err(error);
         }
         self.connection.record_failure(&self.response.host, &error);
@@ -675,8 +686,10 @@ async fn verify_on_node(
     };
     // Verification reads every shard. The hedge delay equals the timeout, so that two nodes do not
     // do this work concurrently.
+    let transfer_s = committed.commit.size_bytes / VERIFY_BYTES_PER_SECOND_MIN;
+    let time_limit = VERIFY_TIMEOUT + Duration::from_secs(transfer_s);
     let reply = connection
-        .call_any_node(VERIFY_TIMEOUT, VERIFY_TIMEOUT, send)
+        .call_any_node(time_limit, time_limit, send)
         .await?;
     if reply.version != committed.version.0 {
         let message = format!(

@@ -294,6 +294,16 @@ fi"#,
         tests: "package(pacsvault-keys) & test(/^providers::pkcs11_token_/)",
     },
     Prerequisite {
+        name: "traffic-shaping",
+        probe: "unshare --net sh -c 'tc qdisc add dev lo root handle 1: htb && \
+                tc filter add dev lo parent 1: protocol ip u32 match ip src 127.0.0.2 flowid 1:1 && \
+                tc qdisc replace dev lo root handle 2: tbf rate 1mbit burst 32kb latency 1s'",
+        source: Source::Machine {
+            requirement: "shaping a link requires root, iproute2, and a kernel with HTB, TBF and u32",
+        },
+        tests: "package(pacsvault-tests) & test(/^slow_links::/)",
+    },
+    Prerequisite {
         name: "mounts",
         probe: r#"test "$(id -u)" = 0 && unshare --mount mount -t tmpfs probe /tmp"#,
         source: Source::Machine {

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use bytes::Bytes;
 use pacsvault_coordinator::{
     CompletedWrite, PutHeader,
-    retry::{ATTEMPTS_MAX, RETRY_WINDOW, is_retryable, retry_write},
+    retry::{ATTEMPTS_MAX, RETRY_WINDOW, is_outage, is_retryable, is_shortage, retry_write},
 };
 use pacsvault_model::catalog::StripeRecord;
 use pacsvault_ports::peer::{Class, ErrorCode, RequestError};
@@ -138,7 +138,9 @@ impl Client {
                     self.pending_retry = Some((key, content));
                     RetryOutcome::Unknown
                 } else {
-                    if has_attempts_left && is_retryable(error.class) {
+                    let must_fail_fast =
+                        is_outage(error.code) || (is_shortage(error.code) && attempts.len() > 1);
+                    if has_attempts_left && is_retryable(error.class) && !must_fail_fast {
                         workload.report_violation(format!(
                             "a write was abandoned after only {} attempts: {error}",
                             attempts.len()

@@ -15,7 +15,8 @@
 //! - A read-only request never has an unknown outcome.
 
 use std::{
-    collections::{BTreeSet, VecDeque},
+    collections::{BTreeMap, BTreeSet, VecDeque},
+    pin::pin,
     sync::{Arc, Mutex},
     time::Duration,
 };
@@ -33,13 +34,15 @@ use pacsvault_model::{
 };
 use pacsvault_ports::{
     BoxFuture,
-    env::{MonoTime, SharedEnv},
+    env::{MonoTime, SharedEnv, timeout},
     peer::{Call, Class, ErrorCode, Peer, Reply, Request, RequestError, Target, extract_reply},
     trace_context::TraceContext,
 };
 
 use crate::{
+    causes::describe_unreachable,
     cluster_state::{ClusterState, rpc_target},
+    leader_watch::LeaderWatch,
     options::Options,
     retry::is_retryable,
 };
@@ -63,6 +66,9 @@ const NO_LEADER_TIMEOUT: Duration = Duration::from_secs(3);
 /// The maximum number of concurrent attempts per request. Three attempts tolerate two unresponsive
 /// nodes, and at most triple the load on a slow cluster.
 const CONCURRENT_ATTEMPTS_MAX: usize = 3;
+/// How long a request waits for its running attempts once no leader is reachable. An attempt that is
+/// still connecting ends within this time, which makes the failure definite.
+const SETTLE_TIMEOUT: Duration = Duration::from_millis(1_100);
 
 /// The reply to a request that may have been sent more than once.
 pub struct CatalogResponse<T> {
@@ -76,6 +82,7 @@ pub struct CatalogClient {
     options: Options,
     pub env: SharedEnv,
     pub peer: Arc<dyn Peer>,
+    pub leader_watch: Arc<LeaderWatch>,
     state: Arc<Mutex<ClusterState>>,
 }
 
@@ -86,7 +93,9 @@ impl CatalogClient {
         peer: Arc<dyn Peer>,
         state: Arc<Mutex<ClusterState>>,
     ) -> Self {
+        let leader_watch = LeaderWatch::new(&options, env.clone(), peer.clone(), state.clone());
         Self {
+            leader_watch: Arc::new(leader_watch),
             options,
             env,
             peer,
@@ -101,7 +110,7 @@ impl CatalogClient {
             .unwrap_or_else(std::sync::PoisonError::into_inner)
     }
 
-    /// Tries nodes until one responds or the operation deadline expires.
+    /// Tries nodes until one responds, no leader is reachable, or the operation deadline expires.
     pub async fn call<C: Call>(self: &Arc<Self>, call: C) -> Result<C::Reply, RequestError> {
         Ok(self.call_detailed(call).await?.reply)
     }
@@ -158,9 +167,34 @@ impl CatalogClient {
             round_error_codes: BTreeSet::new(),
             calls: FuturesUnordered::new(),
             awaited_targets: Vec::new(),
+            unreachable: BTreeMap::new(),
         };
+        let cause = {
+            let rounds = pin!(self.run_rounds(&mut pending, started_at));
+            let outage = pin!(self.leader_watch.outage());
+            match select(rounds, outage).await {
+                Either::Left((result, _)) => return result,
+                Either::Right((cause, _)) => cause,
+            }
+        };
+        let settled = timeout(
+            self.env.as_ref(),
+            SETTLE_TIMEOUT,
+            pending.run_round(VecDeque::new()),
+        )
+        .await;
+        let response = settled.transpose()?.flatten();
+        response.ok_or_else(|| pending.final_error(cause))
+    }
+
+    async fn run_rounds(
+        &self,
+        pending: &mut PendingRequest<'_>,
+        started_at: Duration,
+    ) -> Result<CatalogResponse<Reply>, RequestError> {
         loop {
-            if let Some(response) = pending.run_round().await? {
+            let targets = self.targets(pending.primary);
+            if let Some(response) = pending.run_round(targets).await? {
                 return Ok(response);
             }
             let now = self.env.now().0;
@@ -169,7 +203,7 @@ impl CatalogClient {
                 && pending.round_error_codes.contains(&ErrorCode::NotLeader);
             let elapsed = now.saturating_sub(started_at);
             if must_redirect || should_stop_retrying(&pending.round_error_codes, elapsed) {
-                let mut last_error = pending.last_error.clone();
+                let mut last_error = pending.detailed_last_error();
                 if last_error.code == ErrorCode::UntrustedCertificate {
                     last_error.class = Class::Reject;
                 }
@@ -336,12 +370,16 @@ struct PendingRequest<'a> {
     calls: FuturesUnordered<BoxFuture<'static, (Target, Result<Reply, RequestError>)>>,
     /// The targets of the attempts in `calls`.
     awaited_targets: Vec<Target>,
+    /// The targets whose latest attempt failed to reach them.
+    unreachable: BTreeMap<Target, RequestError>,
 }
 
 impl PendingRequest<'_> {
-    /// Tries every node once. Returns `None` if all attempts have ended without a response.
-    async fn run_round(&mut self) -> Result<Option<CatalogResponse<Reply>>, RequestError> {
-        let mut targets = self.client.targets(self.primary);
+    /// Tries every target once. Returns `None` if all attempts have ended without a response.
+    async fn run_round(
+        &mut self,
+        mut targets: VecDeque<Target>,
+    ) -> Result<Option<CatalogResponse<Reply>>, RequestError> {
         self.round_error_codes.clear();
         self.start_next_attempt(&mut targets)?;
         loop {
@@ -383,6 +421,11 @@ impl PendingRequest<'_> {
                     }));
                 }
                 Err(error) => {
+                    if error.is_connection_failure() {
+                        self.unreachable.insert(target, error.clone());
+                    } else {
+                        self.unreachable.remove(&target);
+                    }
                     self.handle_error(error)?;
                     self.start_next_attempt(&mut targets)?;
                 }
@@ -478,9 +521,21 @@ impl PendingRequest<'_> {
         }
     }
 
+    /// Returns the last error. If it reports that there is no leader, adds the unreachable nodes.
+    fn detailed_last_error(&self) -> RequestError {
+        let error = &self.last_error;
+        if error.code != ErrorCode::NoLeader {
+            return error.clone();
+        }
+        let state = self.client.state();
+        let layout = state.layout.as_ref().map(|(layout, _)| layout.as_ref());
+        let unreachable = describe_unreachable(layout, &self.unreachable);
+        RequestError::new(error.class, error.code, format!("{error}{unreachable}"))
+    }
+
     fn deadline_error(&self) -> RequestError {
         let seconds = self.client.options.operation_deadline.as_secs();
-        let last_error = &self.last_error;
+        let last_error = self.detailed_last_error();
         if self.is_in_doubt() {
             let message = format!(
                 "the outcome of the request is unknown after {seconds} s: {last_error}; it is \

@@ -15,7 +15,7 @@ use pacsvault_model::{
     codec::Coder,
     ids::{LayoutVersion, LogIndex, NodeId, ObjectKey, VersionNumber, VolumeId, WriteId},
     layout::{
-        Layout, NodeState, Profile,
+        Layout, Node, NodeState, Profile,
         placement::{self, Placer},
         profile::Code,
     },
@@ -25,7 +25,7 @@ use pacsvault_ports::{
     env::{MonoTime, SharedEnv},
     peer::{
         Class, ErrorCode, Freshness, GetStatus, Lookup, Peer, PeerExt, Request, RequestError,
-        Target,
+        Target, probe_link,
     },
 };
 
@@ -437,7 +437,7 @@ impl Cluster {
 
     /// Returns the nodes that recently failed to respond to shard requests.
     pub fn suspects(&self) -> BTreeSet<NodeId> {
-        self.state().suspects.nodes.clone()
+        self.state().suspects.nodes.keys().copied().collect()
     }
 
     /// Returns the volumes that new writes should avoid.
@@ -452,7 +452,7 @@ impl Cluster {
             .suspects
             .volumes
             .iter()
-            .filter(|(_, until)| **until > now)
+            .filter(|(_, (until, _))| *until > now)
             .map(|(volume, _)| *volume);
         on_suspect_nodes
             .map(|volume| volume.id)
@@ -474,13 +474,7 @@ impl Cluster {
             _ if error.is_denial() => {}
             // The limit applies to one sender, and the volume still accepts the shards of others.
             _ if error.code == ErrorCode::QuotaExceeded => {}
-            Class::Retry | Class::Unknown if !is_volume_error => {
-                if self.state().suspects.nodes.insert(node.id) {
-                    tracing::info!(node = %node.name, code = %error.code, reason = %error, "node is not responding; excluding it from new writes");
-                    self.env
-                        .spawn(Box::pin(probe(Arc::downgrade(&self.catalog), node.id)));
-                }
-            }
+            Class::Retry | Class::Unknown if !is_volume_error => self.suspect(node, error),
             Class::Retry
             | Class::Unknown
             | Class::Exhausted
@@ -488,9 +482,22 @@ impl Cluster {
             | Class::Corrupt
             | Class::Bug => {
                 let until = MonoTime(self.env.now().0 + VOLUME_EXCLUSION_PERIOD);
-                self.state().suspects.volumes.insert(volume, until);
+                self.state()
+                    .suspects
+                    .volumes
+                    .insert(volume, (until, error.clone()));
             }
             Class::NotFound => {}
+        }
+    }
+
+    /// Excludes `node` from new writes until it responds to a probe.
+    pub fn suspect(&self, node: &Node, error: &RequestError) {
+        let previous_error = self.state().suspects.nodes.insert(node.id, error.clone());
+        if previous_error.is_none() {
+            tracing::info!(node = %node.name, code = %error.code, reason = %error, "node is not responding; excluding it from new writes");
+            self.env
+                .spawn(Box::pin(probe(Arc::downgrade(&self.catalog), node.id)));
         }
     }
 
@@ -534,11 +541,13 @@ async fn probe(client: Weak<CatalogClient>, id: NodeId) {
         let Some(node) = node.filter(|node| node.state != NodeState::Removed) else {
             break strong_client;
         };
-        if strong_client
-            .peer
-            .call(&rpc_target(&node), Request::Status, PROBE_DEADLINE)
-            .await
-            .is_ok()
+        if probe_link(
+            strong_client.peer.as_ref(),
+            &rpc_target(&node),
+            PROBE_DEADLINE,
+        )
+        .await
+        .is_ok()
         {
             tracing::info!(node = %node.name, "node is responding again");
             break strong_client;

@@ -14,7 +14,9 @@ use pacsvault_model::{
 };
 use pacsvault_ports::{env::MonoTime, peer::Target};
 
-use crate::{latency::MinLatencies, own_writes::OwnWrites, suspects::Suspects};
+use crate::{
+    latency::MinLatencies, own_writes::OwnWrites, slow_reads::SlowReads, suspects::Suspects,
+};
 
 /// The mutable state of a coordinator.
 #[derive(Default)]
@@ -25,6 +27,7 @@ pub struct ClusterState {
     pub is_refreshing_layout: bool,
     pub own_writes: OwnWrites,
     pub suspects: Suspects,
+    pub slow_reads: SlowReads,
     pub min_latencies: MinLatencies,
     /// The epoch that each volume reported with its most recently acknowledged shard.
     pub epochs: BTreeMap<VolumeId, u64>,

@@ -30,6 +30,7 @@ use crate::{
     commit::{Committer, CompletedWrite, ReceiptSigner},
     encrypt::Packing,
     get::Download,
+    leader_watch::LeaderWatch,
     operations::{Operation, OperationTracker},
     options::Options,
     put::Upload,
@@ -426,6 +427,11 @@ impl Coordinator {
         self.cluster.suspects()
     }
 
+    /// Returns the component that detects whether this process can reach a leader.
+    pub fn leader_watch(&self) -> Arc<LeaderWatch> {
+        self.cluster.catalog.leader_watch.clone()
+    }
+
     /// Returns the nodes that can coordinate on behalf of this caller, best first.
     pub async fn coordinator_nodes(&self) -> Vec<Target> {
         self.cluster.coordinator_nodes().await
@@ -541,7 +547,12 @@ impl Coordinator {
             .cluster
             .placer(layout, profile, &self.cluster.volumes_to_avoid(layout))
         {
-            Ok(placer) if placer.is_degraded() => Err(insufficient_redundancy(profile, &placer)),
+            Ok(placer) if placer.is_degraded() => Err(insufficient_redundancy(
+                &self.cluster,
+                layout,
+                profile,
+                &placer,
+            )),
             Ok(_) => Ok(()),
             Err(error) => Err(RequestError::new(
                 Class::Retry,

@@ -15,6 +15,7 @@ use std::{
     collections::{BTreeSet, VecDeque},
     ops::Range,
     sync::Arc,
+    time::Duration,
 };
 
 use bytes::Bytes;
@@ -35,7 +36,14 @@ use pacsvault_ports::{
     trace_context::TraceContext,
 };
 
-use crate::{cluster::Cluster, cluster_state::rpc_target, memory::ReadReservation};
+use crate::{
+    causes::Causes, cluster::Cluster, cluster_state::rpc_target, memory::ReadReservation,
+    slow_reads::ReadSample,
+};
+
+/// A fetch hedges to a slow node only after it has waited this many times as long as that node is
+/// expected to take.
+const SLOW_HEDGE_FACTOR: u32 = 3;
 
 /// How the data of a fetched shard is verified.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -78,6 +86,10 @@ pub struct FetchPlan<'a> {
 }
 
 impl FetchPlan<'_> {
+    fn len_bytes(&self) -> u64 {
+        self.columns.end - self.columns.start
+    }
+
     fn stripe_record(&self) -> &StripeRecord {
         &self.committed.commit.stripes[self.stripe.0 as usize]
     }
@@ -254,20 +266,26 @@ fn ranked_candidates(
 ) -> VecDeque<Candidate> {
     let stripe = plan.stripe_record();
     let is_full_stripe = plan.data_shards.len() == plan.committed.commit.code.data();
-    let suspects = cluster.suspects();
+    let now = cluster.env.now();
+    let state = cluster.state();
     let rank = |index: u8| {
         let volume = stripe.placement[usize::from(index)];
         let node = layout.node_of(volume);
-        let is_unavailable =
-            !layout.is_available(volume) || node.is_none_or(|node| suspects.contains(&node.id));
+        let is_unavailable = !layout.is_available(volume)
+            || node.is_none_or(|node| state.suspects.contains(node.id));
+        let is_slow = node.is_some_and(|node| {
+            state
+                .slow_reads
+                .should_avoid(node.id, plan.len_bytes(), now)
+        });
         let is_local = node.is_some_and(|node| Some(&node.site) == cluster.options.site.as_ref());
         let is_wanted = plan.data_shards.contains(&index);
         // A partial read is cheapest from the data shards that contain it. A full stripe is
         // cheapest from local shards.
         if is_full_stripe {
-            (is_unavailable, !is_local, !is_wanted, index)
+            (is_unavailable, is_slow, !is_local, !is_wanted, index)
         } else {
-            (is_unavailable, !is_wanted, !is_local, index)
+            (is_unavailable, !is_wanted, is_slow, !is_local, index)
         }
     };
     let total = u8::try_from(stripe.placement.len()).unwrap_or(u8::MAX);
@@ -305,6 +323,7 @@ pub async fn fetch_shards(
     let mut calls = FuturesUnordered::new();
     let mut parts: Vec<ShardPart> = Vec::with_capacity(k);
     let mut errors = ShardErrors::default();
+    let started_at = cluster.env.now().0;
     let mut hedge_delay = cluster.options.shard_hedge_delay;
     let mut tried_former_locations = false;
     let request_shard = |candidate: Candidate| spawn_shard_read(cluster, layout, plan, candidate);
@@ -346,12 +365,22 @@ pub async fn fetch_shards(
                     next
                 }
                 Either::Right(((), _)) => {
-                    pacsvault_model::sometimes!("recovery: slow read hedged");
                     // Request one shard more than necessary, so that the fetch does not depend on
                     // the slowest request.
                     let needed_count = (k + 1).saturating_sub(parts.len() + calls.len()).max(1);
-                    for candidate in take_candidates(&mut queue, needed_count) {
-                        calls.push(request_shard(candidate));
+                    let waited = cluster.env.now().0.saturating_sub(started_at);
+                    for _ in 0..needed_count {
+                        let position = queue.iter().position(|(_, volume)| {
+                            waited
+                                >= expected_duration(cluster, layout, plan, *volume)
+                                    * SLOW_HEDGE_FACTOR
+                        });
+                        if let Some(candidate) =
+                            position.and_then(|position| queue.remove(position))
+                        {
+                            pacsvault_model::sometimes!("recovery: slow read hedged");
+                            calls.push(request_shard(candidate));
+                        }
                     }
                     hedge_timer = Some(cluster.env.sleep(cluster.options.shard_hedge_delay));
                     continue;
@@ -367,6 +396,7 @@ pub async fn fetch_shards(
             Some((shard, volume, Err(error))) => {
                 tracing::warn!(stripe = %plan.stripe, %shard, %volume, code = %error.code, reason = %error, "cannot read shard; reconstructing the data from other shards");
                 pacsvault_model::sometimes!("recovery: read bypassed a failed shard");
+                errors.causes.add_error(layout.node_of(volume), &error);
                 errors.record(
                     shard,
                     &error,
@@ -394,6 +424,22 @@ pub async fn fetch_shards(
             }
         }
     }
+}
+
+/// Returns how long a read from `volume` is expected to take, or zero if it has not been slow.
+fn expected_duration(
+    cluster: &Cluster,
+    layout: &Layout,
+    plan: &FetchPlan<'_>,
+    volume: VolumeId,
+) -> Duration {
+    let now = cluster.env.now();
+    layout.node_of(volume).map_or(Duration::ZERO, |node| {
+        cluster
+            .state()
+            .slow_reads
+            .expected_duration(node.id, plan.len_bytes(), now)
+    })
 }
 
 fn take_candidates(queue: &mut VecDeque<Candidate>, count: usize) -> Vec<Candidate> {
@@ -450,7 +496,7 @@ fn spawn_shard_read(
 /// The shard errors collected while fetching one stripe.
 #[derive(Default)]
 struct ShardErrors {
-    messages: Vec<String>,
+    causes: Causes,
     /// The shards that may be intact, because their volume did not report them absent or corrupt.
     undetermined: BTreeSet<ShardIndex>,
     record_may_be_stale: bool,
@@ -461,7 +507,6 @@ impl ShardErrors {
     /// the volume that failed.
     fn record(&mut self, shard: ShardIndex, error: &RequestError, is_current_location: bool) {
         self.record_may_be_stale |= is_current_location && error.class == Class::NotFound;
-        self.messages.push(format!("shard {shard}: {error}"));
         if !matches!(
             error.code,
             ErrorCode::ShardNotFound | ErrorCode::ShardCorrupt
@@ -476,7 +521,7 @@ impl ShardErrors {
         let next_step = if lacks_shards {
             "check the object with `pacsvault object verify`"
         } else {
-            "if the other shards are on nodes that are down, restart those nodes and retry"
+            "restart those nodes or restore the links to them, and retry"
         };
         let message = format!(
             "cannot read stripe {} of {}: {} shards are required, but only {fetched_count} could \
@@ -484,7 +529,7 @@ impl ShardErrors {
             plan.stripe,
             plan.committed.commit.key,
             plan.committed.commit.code.data(),
-            self.messages.join("; ")
+            self.causes
         );
         FetchError {
             error: RequestError::new(Class::Retry, ErrorCode::DataUnavailable, message),
@@ -557,11 +602,19 @@ impl ShardRead {
             background: cluster.options.background,
         };
         let started_at = cluster.env.now();
+        let _transfer = cluster.memory.transfers.begin(started_at);
         let shard = cluster
             .peer
             .invoke(&rpc_target(node), get, cluster.options.shard_deadline)
             .await?;
-        cluster.record_latency(node.id, cluster.env.now().0.saturating_sub(started_at.0));
+        let finished_at = cluster.env.now();
+        let sample = ReadSample {
+            len_bytes: shard.data.len() as u64,
+            duration: finished_at.0.saturating_sub(started_at.0),
+            finished_at,
+        };
+        cluster.record_latency(node.id, sample.duration);
+        cluster.state().slow_reads.record(node.id, sample);
         self.verify(*shard)
     }
 

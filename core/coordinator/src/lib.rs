@@ -30,7 +30,9 @@
 //! Other crates provide networking and authentication (`transport`), durable shard storage
 //! (`volume`) and the authoritative metadata (`catalog`).
 
+mod active_transfers;
 mod catalog_client;
+mod causes;
 mod cluster;
 mod cluster_state;
 mod commit;
@@ -41,11 +43,13 @@ mod encrypt;
 mod fetch;
 mod get;
 mod latency;
+mod leader_watch;
 mod memory;
 mod operations;
 mod options;
 mod own_writes;
 mod put;
+mod reachability;
 mod read_share;
 mod reencode;
 mod request;
@@ -53,6 +57,7 @@ pub mod retry;
 mod rewrap;
 mod router;
 mod shards;
+mod slow_reads;
 mod stripe;
 mod suspects;
 mod throttle;
@@ -62,6 +67,7 @@ pub use commit::{CompletedWrite, ReceiptSigner};
 pub use coordinator::{Coordinator, rewrap_after_key_rotations};
 pub use encrypt::Packing;
 pub use get::Download;
+pub use leader_watch::LeaderWatch;
 pub use operations::{OPERATION_WINDOW, Operation, OperationCounts, OperationTracker};
 pub use options::Options;
 pub use put::Upload;

@@ -17,8 +17,8 @@
 //!
 //! No transfer waits indefinitely, or depends on the progress of another transfer's client:
 //!
-//! - Parked memory can be evicted. Memory that is not parked waits only for volumes, which is
-//!   bounded by the shard deadline.
+//! - Parked memory can be evicted. Memory that is not parked waits only for volumes, and a shard
+//!   request fails when it stops making progress.
 //! - A download waits only while it has no reservation ([`MemoryBudget::reserve_read`]).
 //!   Prefetching never waits ([`MemoryBudget::try_reserve_read`]).
 //! - An upload grows its reservation as data arrives, so it does wait while it has one. It waits
@@ -27,7 +27,8 @@
 //!   that stripe. The reserve is therefore always released, and every waiter is eventually served.
 //! - A transfer that has no memory yet fails with `PV-OVERLOADED` after a timeout, because another
 //!   process may have capacity. An upload that has started waits without a timeout, because it
-//!   would have to start again from its first byte elsewhere.
+//!   would have to start again from its first byte elsewhere. The timeout does not run while
+//!   slow shard transfers make progress, for up to [`CALL_DURATION_MAX`].
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -42,11 +43,14 @@ use futures::future::{Either, select};
 use metrics::histogram;
 use pacsvault_ports::{
     env::{Env, MonoTime},
-    peer::{Class, ErrorCode, RequestError},
+    peer::{CALL_DURATION_MAX, Class, ErrorCode, RequestError},
 };
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use crate::read_share::{ReadShare, ReadShares};
+use crate::{
+    active_transfers::ActiveTransfers,
+    read_share::{ReadShare, ReadShares},
+};
 
 /// The largest piece that is returned to a reader. A stalled reader that copies pieces, as gRPC
 /// does, always retains this much.
@@ -261,6 +265,7 @@ pub struct MemoryBudget {
     small_reads: Pool,
     pub read_shares: ReadShares,
     timeout: Duration,
+    pub transfers: ActiveTransfers,
     /// Fetched data that is waiting for its reader.
     pub parked_reads: Arc<ParkedBuffers<ReadBuffer>>,
     /// Partial stripes that are waiting for their writer.
@@ -363,6 +368,7 @@ impl MemoryBudget {
             reads,
             small_reads: Pool::new(bytes / 16),
             timeout,
+            transfers: ActiveTransfers::default(),
             parked_reads: ParkedBuffers::new(),
             parked_writes: ParkedBuffers::new(),
         }
@@ -533,7 +539,7 @@ impl MemoryBudget {
             return Ok(granted);
         }
         let started_at = env.now().0;
-        let deadline = started_at.saturating_add(timeout);
+        let mut deadline = started_at.saturating_add(timeout);
         let record_wait = || {
             histogram!("pacsvault_memory_wait_seconds")
                 .record(env.now().0.saturating_sub(started_at))
@@ -541,6 +547,9 @@ impl MemoryBudget {
         loop {
             let now = env.now();
             parked.evict(now, kib);
+            if now.0 < started_at + CALL_DURATION_MAX && self.transfers.has_slow_transfer(now) {
+                deadline = now.0.saturating_add(timeout);
+            }
             let remaining = deadline.saturating_sub(now.0);
             match select(
                 permits.as_mut(),

@@ -25,11 +25,12 @@ pub struct Options {
     pub stripe_memory_bytes: u64,
     /// How long a new transfer waits for memory before it fails with `PV-OVERLOADED`. Use a short
     /// timeout if callers can switch to another process. An upload that has already started waits
-    /// without a timeout.
+    /// without a timeout. The timeout does not run while slow shard transfers make progress.
     pub memory_timeout: Duration,
     /// The maximum size of an encrypted stripe. This is `STRIPE_BYTES_MAX` except in tests.
     pub stripe_bytes: u64,
-    /// The timeout for reading or writing one shard. After it, the transfer uses another volume.
+    /// How long the read or write of a shard may make no progress. After that, the transfer uses
+    /// another volume.
     pub shard_deadline: Duration,
     /// The timeout for one attempt of a catalog request. After it, another node is tried.
     pub catalog_deadline: Duration,
@@ -39,6 +40,7 @@ pub struct Options {
     /// How long a commit, a deletion or a listing waits for one node before it also tries another.
     pub proposal_hedge_delay: Duration,
     /// How long an operation keeps retrying before it reports a failure or an unknown outcome.
+    /// It fails sooner if no leader is reachable (see [`crate::LeaderWatch`]).
     pub operation_deadline: Duration,
     /// How long a write waits for outstanding shards once the durability target is met.
     pub straggler_grace: Duration,

@@ -24,6 +24,8 @@ use pacsvault_ports::{
 pub const ATTEMPTS_MAX: u32 = 6;
 /// No retry is scheduled once this much time has passed since the first attempt started.
 pub const RETRY_WINDOW: Duration = Duration::from_secs(60);
+/// A write that repeatedly lacks nodes is not retried if the next attempt would end later than this.
+const SHORTAGE_WINDOW: Duration = Duration::from_secs(9);
 /// The delay before the second attempt. It doubles for each further attempt, with up to 50% jitter
 /// added.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(100);
@@ -58,6 +60,7 @@ pub async fn retry_write<
     let mut unknown_outcome: Option<RequestError> = None;
     let mut attempts = 1;
     loop {
+        let attempt_started_at = env.now().0;
         let error = match attempt().await {
             Ok(value) => return Ok(RetriedWrite { value, attempts }),
             Err(error) => error,
@@ -65,18 +68,22 @@ pub async fn retry_write<
         if error.class == Class::Unknown {
             unknown_outcome = Some(error.clone());
         }
-        let is_within_window = env.now().0.saturating_sub(started_at) < RETRY_WINDOW;
-        // Do not retry `NoLeader`. The coordinator has already waited about as long for a leader as
-        // all retries would.
+        let now = env.now().0;
+        let elapsed = now.saturating_sub(started_at);
+        let pause = backoff(attempts, env.random());
+        let next_attempt_end = elapsed + pause + now.saturating_sub(attempt_started_at);
+        let is_lasting_shortage =
+            is_shortage(error.code) && attempts > 1 && next_attempt_end > SHORTAGE_WINDOW;
         let should_retry = is_retryable(error.class)
-            && error.code != ErrorCode::NoLeader
+            && !is_outage(error.code)
+            && !is_lasting_shortage
             && attempts < ATTEMPTS_MAX
-            && is_within_window;
+            && elapsed < RETRY_WINDOW;
         if !should_retry || !can_retry().await {
             return Err(final_error(error, unknown_outcome, attempts));
         }
         tracing::info!(%key, attempts, code = %error.code, reason = %error, "write failed; retrying");
-        env.sleep(backoff(attempts, env.random())).await;
+        env.sleep(pause).await;
         attempts += 1;
     }
 }
@@ -87,6 +94,18 @@ pub fn is_retryable(class: Class) -> bool {
         Class::Retry | Class::Unknown | Class::Exhausted => true,
         Class::Reject | Class::NotFound | Class::Corrupt | Class::Bug => false,
     }
+}
+
+/// Returns whether `code` reports an outage for whose end the coordinator has already waited about as
+/// long as all retries would. Such a write is not retried.
+pub fn is_outage(code: ErrorCode) -> bool {
+    matches!(code, ErrorCode::NoLeader | ErrorCode::NodesUnresponsive)
+}
+
+/// Returns whether `code` reports that the layout has too few writable nodes. Such a write is retried
+/// at least once, and then only briefly.
+pub fn is_shortage(code: ErrorCode) -> bool {
+    code == ErrorCode::NoWritableVolumes
 }
 
 /// Returns the delay before attempt number `attempt + 1`.
@@ -118,10 +137,7 @@ fn final_error(
             );
             RequestError::new(Class::Unknown, ErrorCode::UnknownOutcome, message)
         }
-        _ => RequestError {
-            message: format!("{last}{attempts_suffix}"),
-            ..last
-        },
+        _ => RequestError::new(last.class, last.code, format!("{last}{attempts_suffix}")),
     }
 }
 

@@ -8,20 +8,27 @@
 //! - A shard is marked as persisted only after its volume has returned a matching [`DurableShard`].
 //! - If the placement for a strict write cannot meet the durability target, nothing is sent.
 //!   Otherwise the shards would become orphans on volumes that may already be short of space.
+//! - Until the durability target is met, a write waits for every shard that is making progress. A
+//!   slow link therefore delays a write but does not reduce its durability.
 //! - Every shard request runs to completion, even if its result is no longer needed. It keeps the
 //!   stripe's memory reserved until then, and a failure is recorded.
 
-use std::sync::Arc;
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use futures::{StreamExt, channel::oneshot, future::Either, stream::FuturesUnordered};
+use futures::{
+    StreamExt,
+    channel::oneshot,
+    future::{Either, join},
+    stream::FuturesUnordered,
+};
 use pacsvault_model::{
     catalog::StripeRecord,
     codec::Coder,
     encryption::Salt,
-    ids::{Digest, ShardIndex, StripeIndex, VolumeId, WriteId},
+    ids::{Digest, NodeId, ShardIndex, SiteName, StripeIndex, VolumeId, WriteId},
     layout::{
-        Layout, Profile,
+        DurabilityTarget, Layout, Profile,
         placement::{self, Placer},
         survival::{PlacedShard, survives},
     },
@@ -29,16 +36,21 @@ use pacsvault_model::{
 };
 use pacsvault_ports::{
     BoxFuture,
+    env::timeout,
     peer::{Class, ErrorCode, PeerExt, PutShard, RequestError},
     trace_context::TraceContext,
 };
 
-use crate::{cluster::Cluster, cluster_state::rpc_target, memory::WriteReservation};
+use crate::{
+    causes::Causes, cluster::Cluster, cluster_state::rpc_target, memory::WriteReservation,
+    reachability::probe_nodes,
+};
 
 /// The maximum number of placement rounds per stripe. Each round excludes at least one more volume.
 const ROUNDS_MAX: usize = 6;
-/// The maximum number of distinct shard errors to include in the error for the client.
-const REASONS_MAX: usize = 3;
+/// How long a write that cannot be placed waits for a newer layout. In a site that is cut off, none
+/// will arrive.
+const LAYOUT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A stripe ready to be sent.
 pub struct EncodedStripe {
@@ -88,6 +100,17 @@ pub struct DurabilityRequirement<'a> {
     pub strict: bool,
 }
 
+impl DurabilityRequirement<'_> {
+    /// Returns the failures that the write must survive.
+    fn failures(&self) -> &DurabilityTarget {
+        if self.strict {
+            &self.profile.durability_target
+        } else {
+            &self.profile.minimum_durability
+        }
+    }
+}
+
 /// A stripe that has been written to its volumes.
 #[derive(PartialEq, Eq)]
 pub struct WrittenStripe {
@@ -102,18 +125,13 @@ struct WriteProgress {
     volumes: Vec<VolumeId>,
     durable: Vec<bool>,
     epochs: Vec<u64>,
-    /// The first few distinct shard errors, for the error message.
-    reasons: Vec<String>,
+    /// The shard errors, for the error message.
+    causes: Causes,
+    /// Whether a node failed to respond to a probe.
+    has_silent_node: bool,
 }
 
 impl WriteProgress {
-    fn record_error(&mut self, error: &RequestError) {
-        let reason = format!("{}: {error}", error.code);
-        if self.reasons.len() < REASONS_MAX && !self.reasons.contains(&reason) {
-            self.reasons.push(reason);
-        }
-    }
-
     fn durable_shards(&self) -> Vec<PlacedShard> {
         let pairs = self.volumes.iter().zip(&self.durable).zip(0_u8..);
         let durable = pairs.filter(|((_, durable), _)| **durable);
@@ -179,32 +197,38 @@ pub async fn persist(
     }
     if requirement.strict && !placer.as_ref().is_ok_and(|placer| !placer.is_degraded()) {
         // The cached layout may predate the recovery of some volumes.
-        layout = cluster.linearizable_layout().await?;
+        layout = newest_layout(cluster).await?;
         avoid = cluster.volumes_to_avoid(&layout);
         placer = cluster.placer(&layout, profile, &avoid);
         if let Ok(degraded) = placer.as_ref()
             && degraded.is_degraded()
         {
             pacsvault_model::sometimes!("recovery: strict write rejected before upload");
-            return Err(insufficient_redundancy(profile, degraded));
+            return Err(insufficient_redundancy(cluster, &layout, profile, degraded));
         }
     }
     let volumes = match placer {
         Ok(placer) => placer.place(id.write_id, id.stripe),
         // Placement may have failed only because of the volumes that this coordinator avoids. Fetch
-        // the current layout, and try once more without avoiding any volume.
+        // the current layout, and try once more with all nodes, unless that would cost a timeout.
         Err(_) => {
-            layout = cluster.linearizable_layout().await?;
-            avoid.clear();
-            placement::place(&layout, profile, id.write_id, id.stripe, &avoid).map_err(|error| {
-                RequestError::new(
-                    Class::Retry,
-                    ErrorCode::NoWritableVolumes,
-                    format!(
-                        "cannot place a stripe with profile {}: {error}",
-                        profile.name
-                    ),
-                )
+            let suspects = cluster.suspects();
+            let probes = probe_nodes(cluster, &layout, &suspects);
+            let (newest, reachability) = join(newest_layout(cluster), probes).await;
+            layout = newest?;
+            avoid.retain(|volume| {
+                let node = layout.node_of(*volume);
+                reachability.has_silent_node
+                    && node.is_some_and(|node| reachability.failed.contains(&node.id))
+            });
+            let code = if reachability.has_silent_node {
+                ErrorCode::NodesUnresponsive
+            } else {
+                ErrorCode::NoWritableVolumes
+            };
+            placement::place(&layout, profile, id.write_id, id.stripe, &avoid).map_err(|_| {
+                let causes = with_known_causes(cluster, &layout, Causes::default());
+                durability_error(code, requirement, &causes)
             })?
         }
     };
@@ -212,7 +236,8 @@ pub async fn persist(
         durable: vec![false; volumes.len()],
         epochs: vec![0; volumes.len()],
         volumes,
-        reasons: Vec::new(),
+        causes: Causes::default(),
+        has_silent_node: false,
     };
     // Only staged writes use this value, so the receiver may be gone.
     let _ = placement_sender.send(StripeRecord {
@@ -221,6 +246,7 @@ pub async fn persist(
     });
     let mut to_send = progress.missing_shards();
     for round in 0..ROUNDS_MAX {
+        let started_at = cluster.env.now().0;
         let calls = to_send
             .iter()
             .map(|shard| spawn_shard_write(cluster, &layout, &encoded, &progress, *shard, memory))
@@ -231,6 +257,17 @@ pub async fn persist(
         }
         pacsvault_model::sometimes!("recovery: shards of a write placed again");
         tracing::debug!(stripe = %id.stripe, round, failed = failures.len(), "some shard writes failed; retrying on other volumes");
+        if cluster.env.now().0 >= started_at + cluster.options.shard_deadline / 2 {
+            // This site may be cut off, which the commit would otherwise take seconds to discover.
+            let catalog = cluster.catalog.clone();
+            cluster.env.spawn(Box::pin(async move {
+                catalog.leader_watch.investigate().await;
+            }));
+            let untried = untried_nodes(cluster, &layout, &progress);
+            progress.has_silent_node |= probe_nodes(cluster, &layout, &untried)
+                .await
+                .has_silent_node;
+        }
         avoid.extend(failures);
         avoid.extend(cluster.volumes_to_avoid(&layout));
         let Ok(moves) = placement::place_missing(
@@ -251,24 +288,123 @@ pub async fn persist(
             break;
         }
     }
-    check_durability(&progress, requirement, &layout)?;
+    if !meets_requirement(&progress, requirement, &layout) {
+        return Err(failed_write_error(cluster, &layout, requirement, progress).await);
+    }
     Ok(WrittenStripe {
         stripe: progress.to_record(&encoded),
         epochs: progress.epochs,
     })
 }
 
+/// Returns the leader's layout, or the cached one if that takes too long.
+async fn newest_layout(cluster: &Arc<Cluster>) -> Result<Arc<Layout>, RequestError> {
+    match timeout(
+        cluster.env.as_ref(),
+        LAYOUT_TIMEOUT,
+        cluster.linearizable_layout(),
+    )
+    .await
+    {
+        Some(result) => result,
+        None => cluster.layout().await,
+    }
+}
+
+/// Returns the writable nodes that are not suspects, in the sites that have stored no shard.
+fn untried_nodes(cluster: &Cluster, layout: &Layout, progress: &WriteProgress) -> BTreeSet<NodeId> {
+    let working_sites: BTreeSet<&SiteName> = progress
+        .durable_shards()
+        .iter()
+        .filter_map(|shard| Some(&layout.node_of(shard.volume)?.site))
+        .collect();
+    let suspects = cluster.suspects();
+    let writable = layout
+        .volumes
+        .keys()
+        .filter(|volume| layout.is_writable(**volume));
+    writable
+        .filter_map(|volume| layout.node_of(*volume))
+        .filter(|node| !working_sites.contains(&node.site) && !suspects.contains(&node.id))
+        .map(|node| node.id)
+        .collect()
+}
+
+/// Adds the reasons why placement has left out nodes to `causes`.
+fn with_known_causes(cluster: &Cluster, layout: &Layout, mut causes: Causes) -> Causes {
+    let now = cluster.env.now();
+    let state = cluster.state();
+    for (node, error) in &state.suspects.nodes {
+        causes.add_error(layout.nodes.get(node), error);
+    }
+    for (volume, (until, error)) in &state.suspects.volumes {
+        if *until > now {
+            causes.add_error(layout.node_of(*volume), error);
+        }
+    }
+    causes.add_unwritable_nodes(layout);
+    causes
+}
+
+/// Returns the error for a stripe whose durable shards do not meet `requirement`.
+async fn failed_write_error(
+    cluster: &Cluster,
+    layout: &Layout,
+    requirement: &DurabilityRequirement<'_>,
+    progress: WriteProgress,
+) -> RequestError {
+    // A node that responds to a probe was only busy, so the write is worth retrying.
+    let has_silent_node = progress.has_silent_node
+        || probe_nodes(cluster, layout, &cluster.suspects())
+            .await
+            .has_silent_node;
+    let code = if has_silent_node {
+        ErrorCode::NodesUnresponsive
+    } else {
+        ErrorCode::InsufficientRedundancy
+    };
+    durability_error(
+        code,
+        requirement,
+        &with_known_causes(cluster, layout, progress.causes),
+    )
+}
+
+fn durability_error(
+    code: ErrorCode,
+    requirement: &DurabilityRequirement<'_>,
+    causes: &Causes,
+) -> RequestError {
+    let requirement_name = if requirement.strict {
+        "durability target"
+    } else {
+        "minimum durability"
+    };
+    let message = format!(
+        "cannot store the data: {causes}; the remaining nodes cannot meet the {requirement_name} \
+         of profile {} (the loss of {}); the write was not acknowledged; run `pacsvault health`",
+        requirement.profile.name,
+        requirement.failures()
+    );
+    RequestError::new(Class::Retry, code, message)
+}
+
 /// Returns the error for a strict write that is rejected before any shard is sent.
-pub fn insufficient_redundancy(profile: &Profile, placer: &Placer) -> RequestError {
+pub fn insufficient_redundancy(
+    cluster: &Cluster,
+    layout: &Layout,
+    profile: &Profile,
+    placer: &Placer,
+) -> RequestError {
     let tolerated_failures: Vec<String> = placer
         .durability()
         .iter()
         .map(ToString::to_string)
         .collect();
     let message = format!(
-        "cannot meet the durability target: the writable volumes can tolerate {}, but profile {} \
-         must tolerate the loss of {}; no data was sent; check `pacsvault status` and retry when \
-         more volumes are writable",
+        "cannot meet the durability target: {}; the writable volumes can tolerate {}, but profile \
+         {} must tolerate the loss of {}; no data was sent; run `pacsvault health`",
+        with_known_causes(cluster, layout, Causes::default()),
         if tolerated_failures.is_empty() {
             "no failures".to_owned()
         } else {
@@ -290,39 +426,21 @@ fn meets_target(progress: &WriteProgress, profile: &Profile, layout: &Layout) ->
     .is_ok()
 }
 
-/// Checks that the durable shards meet the minimum durability, or the durability target for a
-/// strict write. This is the final check of a stripe before it can be committed.
-fn check_durability(
+/// Returns whether the durable shards meet `requirement`. This is the final check of a stripe before
+/// it can be committed.
+fn meets_requirement(
     progress: &WriteProgress,
     requirement: &DurabilityRequirement<'_>,
     layout: &Layout,
-) -> Result<(), RequestError> {
-    let profile = requirement.profile;
-    let (required, requirement_name) = if requirement.strict {
-        (&profile.durability_target, "durability target")
-    } else {
-        (&profile.minimum_durability, "minimum durability")
-    };
+) -> bool {
+    let data_shards = requirement.profile.code.data();
     survives(
         &progress.durable_shards(),
-        profile.code.data(),
-        required,
+        data_shards,
+        requirement.failures(),
         layout,
     )
-    .map_err(|violation| {
-        let reasons = if progress.reasons.is_empty() {
-            String::new()
-        } else {
-            format!(" ({})", progress.reasons.join("; "))
-        };
-        let message = format!(
-            "too few shards were stored to meet the {requirement_name} of profile {} \
-             ({required}): {violation}{reasons}; the write was not acknowledged; check `pacsvault \
-             status` and retry when more volumes are writable",
-            profile.name
-        );
-        RequestError::new(Class::Retry, ErrorCode::InsufficientRedundancy, message)
-    })
+    .is_ok()
 }
 
 /// The shard index, the volume and the volume's response. The response is `Canceled` if this
@@ -403,7 +521,7 @@ async fn collect_responses(
                 progress.epochs[index] = durable.epoch;
             }
             Ok(Err(error)) => {
-                progress.record_error(&error);
+                progress.causes.add_error(layout.node_of(volume), &error);
                 failures.push(volume);
             }
             Err(_) => failures.push(volume),
@@ -438,6 +556,7 @@ async fn put_shard(
         data,
         repair: false,
     });
+    let _transfer = cluster.memory.transfers.begin(cluster.env.now());
     let durable = cluster
         .peer
         .invoke(&rpc_target(node), put, cluster.options.shard_deadline)

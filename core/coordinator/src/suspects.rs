@@ -10,19 +10,20 @@
 //! - Each suspect node has exactly one probe task. The task ends when the node responds or is
 //!   removed, or when the coordinator is dropped.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use pacsvault_model::ids::{NodeId, VolumeId};
-use pacsvault_ports::env::MonoTime;
+use pacsvault_ports::{env::MonoTime, peer::RequestError};
 
 /// The nodes and volumes to avoid.
 #[derive(Default)]
 pub struct Suspects {
-    /// Nodes that did not respond to a shard request. Placement avoids them until they respond to a
-    /// probe.
-    pub nodes: BTreeSet<NodeId>,
-    /// Volumes that rejected a shard request, and the time until which placement avoids them.
-    pub volumes: BTreeMap<VolumeId, MonoTime>,
+    /// Nodes that did not respond to a shard request, with the latest error. Placement avoids them
+    /// until they respond to a large probe, because a link may drop only large messages.
+    pub nodes: BTreeMap<NodeId, RequestError>,
+    /// Volumes that rejected a shard request, with the time until which placement avoids them and
+    /// the error.
+    pub volumes: BTreeMap<VolumeId, (MonoTime, RequestError)>,
     /// Addresses that failed a request, and the time until which they are tried last. An
     /// unreachable site therefore does not delay every request with a timeout.
     addresses: BTreeMap<String, MonoTime>,
@@ -31,7 +32,7 @@ pub struct Suspects {
 impl Suspects {
     /// Returns whether `node` recently failed to respond to a shard request.
     pub fn contains(&self, node: NodeId) -> bool {
-        self.nodes.contains(&node)
+        self.nodes.contains_key(&node)
     }
 
     /// Returns the time until which `address` is tried last, if it is currently deprioritized.

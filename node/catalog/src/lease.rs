@@ -57,8 +57,8 @@ pub(crate) fn grant(
         lease(txn.overlay)?.filter(|active| active.node != node && active.until > txn.context.time);
     if let Some(holder) = active.and_then(|active| find_member(active.node)) {
         return Err(Rejection::NotAllowed(format!(
-            "node {} ({}) has already been cleared to stop",
-            holder.id, holder.name
+            "node {} has already been cleared to stop",
+            holder.name
         ))
         .into());
     }

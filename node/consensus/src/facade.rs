@@ -30,8 +30,9 @@ use pacsvault_ports::{
 use tokio::sync::mpsc;
 
 use crate::{
-    autopilot, handshake,
+    autopilot, handshake, heartbeats,
     identity::{Identity, Participation},
+    isolation,
     local_replica::{LocalReplica, no_leader, validate_proposal},
     log_store::{LogLimits, LogStore},
     match_index::MatchIndexes,
@@ -47,7 +48,7 @@ use crate::{
     state::{State, StateMachine},
     storage::Storage,
     sweep, ticks,
-    types::{Types, node_of},
+    types::Types,
 };
 
 /// How long a leader that is shutting down tries to transfer leadership, in maximum election
@@ -152,6 +153,8 @@ async fn start_on<R: AsyncRuntime>(
         autopilot_report: Mutex::default(),
         replacement: Mutex::default(),
     });
+    env.spawn(Box::pin(heartbeats::run(Arc::downgrade(&inner))));
+    env.spawn(Box::pin(isolation::run(Arc::downgrade(&inner))));
     env.spawn(Box::pin(ticks::run(Arc::downgrade(&inner))));
     env.spawn(storage.detect_stalls());
     let scrubber = Scrubber {
@@ -246,7 +249,7 @@ impl<R: AsyncRuntime> Replica for Consensus<R> {
                 Some((leader, _)) => {
                     let message = format!(
                         "this node is not the leader; the last known leader is node {}",
-                        node_of(leader)
+                        replica.net.name_of(leader)
                     );
                     Err(RequestError::new(
                         Class::Retry,

@@ -404,6 +404,7 @@ impl<R: AsyncRuntime> LocalReplica<R> {
         if to == self.options.node {
             return Ok(());
         }
+        let name = self.net.name_of(to.0);
         let Some(voter) = metrics
             .membership_config
             .voter_ids()
@@ -412,7 +413,7 @@ impl<R: AsyncRuntime> LocalReplica<R> {
             return Err(RequestError::new(
                 Class::Reject,
                 ErrorCode::LeaderTransferFailed,
-                format!("cannot transfer leadership: node {to} is not a voter"),
+                format!("cannot transfer leadership: node {name} is not a voter"),
             ));
         };
         self.raft
@@ -427,7 +428,7 @@ impl<R: AsyncRuntime> LocalReplica<R> {
                     Class::Retry,
                     ErrorCode::LeaderTransferFailed,
                     format!(
-                        "cannot transfer leadership: node {to} did not become the leader before \
+                        "cannot transfer leadership: node {name} did not become the leader before \
                          the timeout"
                     ),
                 )

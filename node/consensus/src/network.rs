@@ -3,7 +3,8 @@
 //!
 //! # Invariants
 //!
-//! - Every call ends by its deadline, whether or not the peer responds.
+//! - Every call ends by its deadline, whether or not the peer responds. The exception is an append
+//!   with entries, which continues while it makes progress.
 //! - A message is sent to the layout's address for that incarnation of the node, or to a newer
 //!   address that the node has reported. It names the intended node and incarnation, and any other
 //!   node at that address rejects it.
@@ -12,7 +13,10 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Arc, Mutex, MutexGuard, PoisonError, atomic::AtomicBool},
+    sync::{
+        Arc, Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicBool, Ordering},
+    },
     time::Duration,
 };
 
@@ -93,6 +97,8 @@ pub(crate) struct Network {
     completed_handshakes: Mutex<BTreeSet<u64>>,
     /// Set once the startup handshake is complete and this replica may participate.
     pub(crate) handshake_complete: AtomicBool,
+    /// Set while this replica must neither lead nor campaign ([`crate::isolation`]).
+    pub(crate) is_withdrawn: AtomicBool,
     /// The members whose address differs from the layout.
     address_overrides: Mutex<BTreeMap<NodeId, AddressOverride>>,
     started_at: MonoTime,
@@ -158,6 +164,7 @@ impl Network {
             verified_match: Mutex::default(),
             completed_handshakes: Mutex::default(),
             handshake_complete: AtomicBool::new(false),
+            is_withdrawn: AtomicBool::new(false),
             address_overrides: Mutex::default(),
             last_leader_contact: Mutex::default(),
             lease_started_at: Mutex::default(),
@@ -188,7 +195,7 @@ impl Network {
         }
     }
 
-    /// Returns the node name of replica `id`, for log messages.
+    /// Returns the node name of replica `id`, for messages.
     pub(crate) fn name_of(&self, id: u64) -> String {
         let layout = self.state.published().layout;
         layout.map_or_else(
@@ -392,7 +399,7 @@ impl Network {
         }
     }
 
-    /// Calls `target`, and enforces `deadline` even if the `Peer` implementation does not.
+    /// Calls `target`, and limits the total duration of the call to `deadline`.
     pub(crate) async fn call<C: Call>(
         &self,
         target: &Target,
@@ -525,6 +532,23 @@ impl Network {
         if !matches!(request, RequestBody::Handshake(_) | RequestBody::Confirm(_)) {
             self.storage.ensure_in_service()?;
         }
+        let claims_leadership = matches!(
+            request,
+            RequestBody::Append(_)
+                | RequestBody::Offer(_)
+                | RequestBody::Vote(_)
+                | RequestBody::PreVote(_)
+        );
+        if claims_leadership && self.is_withdrawn.load(Ordering::SeqCst) {
+            let message = "this node cannot lead, because its links drop large messages";
+            return Err(RequestError::new(
+                Class::Retry,
+                ErrorCode::NotLeader,
+                message,
+            ));
+        }
+        let has_entries =
+            matches!(&request, RequestBody::Append(append) if !append.entries.is_empty());
         let envelope = Envelope {
             cluster: Bytes::copy_from_slice(&self.cluster.0),
             to,
@@ -535,13 +559,13 @@ impl Network {
             matched: self.match_indexes.matched(to).as_ref().map(LogIdRow::from),
             last_index: Some(self.log.last_index()),
         };
-        let reply = self
-            .call(
-                &self.target(to, member),
-                Bytes::from(encode_row(&envelope)),
-                deadline,
-            )
-            .await?;
+        let target = self.target(to, member);
+        let message = Bytes::from(encode_row(&envelope));
+        let reply = if has_entries {
+            self.peer.invoke(&target, message, deadline).await?
+        } else {
+            self.call(&target, message, deadline).await?
+        };
         let response = decode_row::<ResponseEnvelope>(reply)
             .map_err(|_| invalid_response("the response cannot be decoded"))?;
         match response
@@ -555,7 +579,7 @@ impl Network {
                 self.match_indexes.record_rollback(id);
                 let message = format!(
                     "node {} was rolled back and now has a new replica ID",
-                    node_of(id)
+                    self.name_of(id)
                 );
                 Err(RequestError::new(
                     Class::Retry,
@@ -616,8 +640,8 @@ impl Client {
         self.net.followers().waiter(self.to, now)
     }
 
-    /// Sends one append. `ttl` is openraft's timeout of one heartbeat interval. It suits heartbeats
-    /// but is too short for megabytes over a WAN, so an append with entries gets at least
+    /// Sends one append. `ttl` is openraft's timeout for a heartbeat. It is too short for a sync on
+    /// a busy disk, so an append with entries gets at least
     /// `append_deadline`.
     pub(crate) fn append<R: AsyncRuntime>(
         &self,

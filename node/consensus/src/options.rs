@@ -73,8 +73,8 @@ pub struct Options {
     /// Addresses of possible members in addition to those in the log. A sole voter queries them
     /// before it becomes the leader. Empty by default.
     pub seeds: Vec<Target>,
-    /// The heartbeat interval, which is also the timeout of a heartbeat. The default of 200 ms
-    /// covers two round trips of 80 ms and fits five times into a lease.
+    /// The heartbeat interval. The default of 200 ms fits five times into a lease. A heartbeat times
+    /// out just before `election_min`.
     pub heartbeat: Duration,
     /// The minimum election timeout. The default of 500 ms covers six round trips of 80 ms, of
     /// which an election needs two.
@@ -113,9 +113,8 @@ pub struct Options {
     pub queue_max: usize,
     /// How long a proposal or a linearizable read waits for a leader. The default is 10 s.
     pub deadline: Duration,
-    /// The timeout of one replication message with entries, and of one snapshot offer. A message
-    /// that is silently dropped delays its follower for this long. The default of 2 s allows for 4
-    /// MiB at 20 Mbit/s.
+    /// How long a replication message with entries or a snapshot offer may make no progress. A
+    /// message that is silently dropped delays its follower for this long. The default is 2 s.
     pub append_deadline: Duration,
     /// Whether this node runs the autopilot, which manages the membership while the node is the
     /// leader. The default is `true`. Tests that change the membership manually disable it.
@@ -205,7 +204,12 @@ impl Options {
         let election_max = millis(self.election_max);
         let config = Config {
             cluster_name: self.cluster.to_string(),
-            heartbeat_interval: millis(self.heartbeat),
+            // This is only the timeout of a heartbeat (see `heartbeats.rs`). Validation rejects it if
+            // `heartbeat` is not below `election_min`.
+            heartbeat_interval: millis(self.election_min)
+                .saturating_sub(1)
+                .max(millis(self.heartbeat)),
+            enable_heartbeat: false,
             election_timeout_min: millis(self.election_min),
             election_timeout_max: election_max,
             install_snapshot_timeout: millis(self.append_deadline),

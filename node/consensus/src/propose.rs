@@ -34,7 +34,7 @@ use crate::{
     clock::entry_time,
     network::Network,
     state::StateMachine,
-    types::{EncodedEntry, Types, node_of},
+    types::{EncodedEntry, Types},
 };
 
 /// The maximum number of entries that are proposed but not yet applied. With the default
@@ -53,11 +53,11 @@ pub(crate) struct PendingProposal {
 
 /// Returns the error for a request that was not executed because this node is not the leader.
 pub(crate) fn not_leader<R: AsyncRuntime>(forward: &ForwardToLeader<Types<R>>) -> RequestError {
-    let message = match forward.leader_id {
+    let leader = forward.leader_node.as_ref();
+    let message = match leader.and_then(|member| member.name.as_ref()) {
         Some(leader) => format!(
             "this node is not the leader ({:?}); the last known leader is node {}",
-            forward.reason,
-            node_of(leader)
+            forward.reason, leader
         ),
         None => format!(
             "this node is not the leader ({:?}), and no leader is known",

@@ -216,8 +216,8 @@ impl<R: AsyncRuntime> Server<R> {
         if let Some(named) = named_sender(envelope).filter(|named| *named != envelope.from) {
             let message = format!(
                 "the Raft message from node {} names node {} as the leader or candidate",
-                node_of(envelope.from),
-                node_of(named)
+                self.net.name_of(envelope.from),
+                self.net.name_of(named)
             );
             return Err(rejection(ErrorCode::RaftPeerMismatch, message));
         }

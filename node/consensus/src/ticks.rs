@@ -1,4 +1,4 @@
-//! Suspends openraft's timer ticks on an idle follower. openraft ticks five times per heartbeat,
+//! Suspends openraft's timer ticks on an idle follower. openraft ticks ten times per second,
 //! and these ticks would otherwise be the main reason that an idle follower wakes up.
 //!
 //! # Invariants

@@ -62,8 +62,8 @@ impl FailureDetector {
             && node.incarnation != heartbeat.incarnation
         {
             return reject(format!(
-                "heartbeat rejected: node {} ({}) is registered with a different data directory",
-                node.id, node.name
+                "heartbeat rejected: node {} is registered with a different data directory",
+                node.name
             ));
         }
         let now = self.env.now().0;

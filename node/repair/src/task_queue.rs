@@ -100,6 +100,7 @@ fn sort_key(task: &Task) -> (Priority, RedundancyMargin, Cause) {
 #[derive(Debug, Clone)]
 pub struct Assignment {
     pub worker: NodeId,
+    pub worker_name: String,
     pub task: Task,
     pub started_at: Duration,
 }
@@ -377,6 +378,7 @@ impl TaskQueue {
             candidates.min_by_key(|(index, _)| (sort_key(&self.ready[*index]), *index))?;
         let assignment = Assignment {
             worker,
+            worker_name: layout.name_of(worker),
             task: self.ready.remove(index),
             started_at: now,
         };
@@ -468,7 +470,7 @@ impl TaskQueue {
                 self.record_miss(
                     stripe,
                     now,
-                    format!("{} on node {}: {error}", error.code, assignment.worker),
+                    format!("{} on node {}: {error}", error.code, assignment.worker_name),
                 );
                 FollowUp::Nothing
             }

@@ -285,7 +285,7 @@ impl Dispatcher {
             None => Err(RequestError::new(
                 Class::Retry,
                 ErrorCode::NotMember,
-                format!("node {} is not a member of the cluster yet", heartbeat.node),
+                format!("node {name} is not a member of the cluster yet"),
             )),
             Some(node) if node.name != *name => {
                 let text = format!(

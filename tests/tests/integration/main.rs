@@ -44,5 +44,6 @@ mod security_limits;
 mod security_privilege;
 mod security_sandbox;
 mod share;
+mod slow_links;
 mod startup_checks;
 mod tutorial;

@@ -6,5 +6,6 @@ mod read_write;
 mod reencode;
 mod shard_moves;
 mod slow_clients;
+mod slow_links;
 mod support;
 mod tiering;

@@ -205,7 +205,6 @@ async fn suspect_node_is_probed_at_its_new_address() {
         .state()
         .partitioned_nodes
         .extend((1..=NODES).map(|node| (node, moved.clone())));
-    cluster.state().recovered_addresses.insert(33);
     coordinator
         .layout()
         .await

@@ -64,8 +64,8 @@ pub struct DurabilityViolation {
     /// The failed sites of the counterexample. Both `sites` and `nodes` are empty if the stripe is
     /// already unreadable.
     pub sites: Vec<SiteName>,
-    /// The additional failed nodes of the counterexample.
-    pub nodes: Vec<NodeId>,
+    /// The names of the additional failed nodes of the counterexample.
+    pub nodes: Vec<String>,
     /// The number of distinct shards that are guaranteed to remain after these failures.
     pub remaining: usize,
     /// The number of shards required to read the stripe, `k`.
@@ -132,7 +132,7 @@ pub fn survives(
     match target
         .failures()
         .iter()
-        .find_map(|&failures| distribution.find_violation(failures, k))
+        .find_map(|&failures| distribution.find_violation(failures, k, layout))
     {
         Some(violation) => Err(violation),
         None => Ok(()),
@@ -337,13 +337,18 @@ impl<'a> ShardDistribution<'a> {
     }
 
     /// Returns a counterexample if the stripe does not survive `failures`.
-    fn find_violation(&self, failures: Failures, k: usize) -> Option<DurabilityViolation> {
+    fn find_violation(
+        &self,
+        failures: Failures,
+        k: usize,
+        layout: &Layout,
+    ) -> Option<DurabilityViolation> {
         let available_shards = self.available_shards();
-        let violation = |sites, nodes, remaining| {
+        let violation = |sites, nodes: Vec<NodeId>, remaining| {
             Some(DurabilityViolation {
                 failures,
                 sites,
-                nodes,
+                nodes: nodes.into_iter().map(|node| layout.name_of(node)).collect(),
                 remaining,
                 needed: k,
             })

@@ -109,7 +109,7 @@ proptest! {
                     prop_assert!(violation.remaining < k && violation.remaining >= remaining);
                     prop_assert!(violation.sites.len() <= usize::from(sites) && violation.nodes.len() <= usize::from(nodes));
                     let is_surviving = |entry: &&PlacedShard| layout.node_of(entry.volume).is_some_and(|node|
-                        !violation.sites.contains(&node.site) && !violation.nodes.contains(&node.id));
+                        !violation.sites.contains(&node.site) && !violation.nodes.contains(&node.name.to_string()));
                     let available = placed.iter().filter(|entry| layout.is_available(entry.volume)).filter(is_surviving);
                     let distinct = available.map(|entry| entry.shard).collect::<BTreeSet<_>>().len();
                     prop_assert_eq!(distinct, violation.remaining, "the counterexample must leave the reported number of shards");

@@ -18,6 +18,7 @@ mod codec;
 mod error;
 mod macros;
 mod messages;
+mod probe;
 mod rpc;
 mod service;
 mod spec;
@@ -30,6 +31,7 @@ pub use pacsvault_model::{
     codes::{Class, ErrorCode},
     origin::Principal,
 };
+pub use probe::probe_link;
 pub use rpc::*;
 pub use service::{CALL_DURATION_MAX, Peer, PeerExt, Search, Service, extract_reply};
 pub use spec::{ActorUse, Authorization, Check, Effect, Lane, PolicyFreshness, Spec};

@@ -7,4 +7,5 @@ mod call_limits;
 mod calls;
 mod connection_limits;
 mod schema;
+mod slow_links;
 mod support;

@@ -283,8 +283,9 @@ impl Cluster {
         }
         if current.state == NodeState::Removed {
             return Err(Rejection::NotAllowed(format!(
-                "node {node} has been removed and cannot rejoin; format its volumes and join it \
-                 as a new node"
+                "node {} has been removed and cannot rejoin; format its volumes and join it \
+                 as a new node",
+                current.name
             ))
             .into());
         }
@@ -319,7 +320,8 @@ impl Cluster {
         let owner = owner.ok_or_else(|| Rejection::Unknown(format!("node {node}")))?;
         if !owner.roles.storage {
             return Err(Rejection::NotAllowed(format!(
-                "node {node} does not have the storage role"
+                "node {} does not have the storage role",
+                owner.name
             ))
             .into());
         }
@@ -545,9 +547,9 @@ impl Cluster {
         }
         if let Some(outdated) = members.find(|node| node.version < version) {
             return Err(Rejection::NotAllowed(format!(
-                "node {} ({}) supports only cluster version {}, not {version}; upgrade or remove \
+                "node {} supports only cluster version {}, not {version}; upgrade or remove \
                  it first",
-                outdated.id, outdated.name, outdated.version
+                outdated.name, outdated.version
             ))
             .into());
         }
@@ -575,23 +577,23 @@ fn find_member<'a>(layout: &'a Layout, join: &JoinNode) -> Result<Option<&'a Nod
     if let Some(node) = same_incarnation {
         if node.name != join.name {
             return Err(Rejection::NotAllowed(format!(
-                "the data directory of node {} belongs to node {} ({}); each node needs its own \
+                "the data directory of node {} belongs to node {}; each node needs its own \
                  data directory",
-                join.name, node.id, node.name
+                join.name, node.name
             )));
         }
         if node.state == NodeState::Removed {
             return Err(Rejection::NotAllowed(format!(
                 "node {} has been removed and its ID cannot be reused; erase its data directory \
                  and join it as a new node",
-                node.id
+                node.name
             )));
         }
         if node.site != join.site {
             return Err(Rejection::NotAllowed(format!(
                 "node {} joined in site {} and cannot move to site {}; remove it and join it as a \
                  new node",
-                node.id, node.site, join.site
+                node.name, node.site, join.site
             )));
         }
         return Ok(Some(node));
@@ -610,7 +612,7 @@ fn check_owner(layout: &Layout, volume: VolumeId, owner: Option<NodeId>) -> Resu
         Some(existing) if Some(existing.node) != owner => Err(Rejection::NotAllowed(format!(
             "volume {volume} already belongs to node {}; format the disk before moving it to \
              another node",
-            existing.node
+            layout.name_of(existing.node)
         ))),
         _ => Ok(()),
     }

@@ -109,7 +109,8 @@ pub(crate) fn is_draining(layout: &Layout, target: DrainTarget) -> Result<bool, 
         DrainTarget::Node(id) => match layout.nodes.get(&id) {
             None => Err(Rejection::Unknown(format!("node {id}"))),
             Some(node) if node.state == NodeState::Removed => Err(Rejection::NotAllowed(format!(
-                "cannot drain node {id}: it has been removed"
+                "cannot drain node {}: it has been removed",
+                node.name
             ))),
             Some(node) => Ok(node.draining),
         },

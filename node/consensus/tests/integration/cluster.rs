@@ -568,3 +568,20 @@ async fn rejoining_with_same_incarnation_returns_same_id() {
             .is_err_and(|error| error.class == Class::Reject)
     );
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn leader_that_cannot_send_large_entries_is_replaced() {
+    let mut cluster = TestCluster::init(default_options).await;
+    cluster.grow(3, 3).await;
+    cluster
+        .wait_until("there is a leader", |cluster| cluster.leader().is_some())
+        .await;
+    let old_leader = cluster.leader().expect("a leader");
+    cluster.drop_large_messages_from(Some(old_leader));
+    let large_entry = (0..400).flat_map(add_volume).collect();
+    tokio::spawn(cluster.replica(old_leader).propose_own(large_entry));
+    let is_replaced = |cluster: &TestCluster| cluster.leader().is_some_and(|id| id != old_leader);
+    cluster.wait_until("another voter leads", is_replaced).await;
+    cluster.drop_large_messages_from(None);
+    cluster.wait_until_converged().await;
+}

@@ -170,7 +170,9 @@ impl Rewriter {
                 let message = format!("{object}: {} {error}", error.code);
                 if matches!(
                     error.code,
-                    ErrorCode::InsufficientRedundancy | ErrorCode::NoWritableVolumes
+                    ErrorCode::InsufficientRedundancy
+                        | ErrorCode::NoWritableVolumes
+                        | ErrorCode::NodesUnresponsive
                 ) {
                     RewriteOutcome::InsufficientRedundancy(message)
                 } else {

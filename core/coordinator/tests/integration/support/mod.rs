@@ -1,6 +1,8 @@
 //! An in-memory cluster behind the `Peer` trait. It has three sites of two nodes, and each node has
 //! one volume. Its minimal catalog accepts every commit, and tests can inject faults per node.
 
+pub mod virtual_time;
+
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
     sync::{Arc, Mutex, MutexGuard},
@@ -60,7 +62,7 @@ pub struct TestState {
     pub full_nodes: BTreeSet<u8>,
     /// The nodes on which the sender has reached its limit of uncommitted shards.
     pub over_quota_nodes: BTreeSet<u8>,
-    /// The delay with which each node responds to shard requests.
+    /// The delay with which each node responds to shard requests and link probes.
     pub shard_delays: BTreeMap<u8, Duration>,
     /// Responses to the next lookups and proposals, regardless of which node receives them.
     pub script: VecDeque<ScriptedResponse>,
@@ -75,8 +77,6 @@ pub struct TestState {
     pub shard_requests: Vec<u8>,
     /// The node and freshness of each lookup, in order.
     pub lookups: Vec<(u8, Freshness)>,
-    /// Addresses that respond to probes.
-    pub recovered_addresses: BTreeSet<u8>,
     /// Nodes that are partitioned from the leader, with the layout that each of them returns.
     pub partitioned_nodes: BTreeMap<u8, Arc<Layout>>,
     /// The number of lookups and proposals so far.
@@ -164,7 +164,7 @@ impl TestCluster {
         self.coordinator_with_env(TokioEnv::current(), configure)
     }
 
-    /// Like `coordinator`, but with a custom environment.
+    /// Like `coordinator`, but the coordinator and the nodes use a custom environment.
     pub fn coordinator_with_env(
         self: &Arc<Self>,
         env: SharedEnv,
@@ -186,8 +186,8 @@ impl TestCluster {
         configure(&mut options);
         Coordinator::new(
             options,
-            env,
-            Arc::new(InMemoryPeer(self.clone())),
+            env.clone(),
+            Arc::new(InMemoryPeer(self.clone(), env)),
             Arc::new(NoopSigner),
         )
     }
@@ -274,6 +274,7 @@ impl TestCluster {
     /// Returns `None` on timeout.
     async fn wait_until_ready(
         &self,
+        env: &SharedEnv,
         node: u8,
         request: &Request,
         deadline: Duration,
@@ -288,7 +289,7 @@ impl TestCluster {
             Request::Propose(_) => Freshness::AtLeast(LogIndex(0)),
             _ => return Some(()),
         };
-        let expires_at = tokio::time::Instant::now() + deadline;
+        let expires_at = env.now().0 + deadline;
         let must_wait = || {
             let state = self.state();
             let is_behind = match (freshness, state.applied) {
@@ -300,10 +301,10 @@ impl TestCluster {
             is_behind || state.unresponsive_nodes.contains(&node)
         };
         while must_wait() {
-            if tokio::time::Instant::now() >= expires_at {
+            if env.now().0 >= expires_at {
                 return None;
             }
-            tokio::time::sleep(Duration::from_millis(2)).await;
+            env.sleep(Duration::from_millis(2)).await;
         }
         Some(())
     }
@@ -351,14 +352,11 @@ impl TestCluster {
             }
         }
         Ok(match request {
-            Request::Status if self.state().recovered_addresses.contains(&node) => {
-                Reply::ReadIndex(LogIndex(0))
-            }
+            Request::ProbeLink(_) => Reply::ProbeLink(Default::default()),
             Request::Status => {
                 let leader = self.state().leader.map(|leader| NodeId(leader.into()));
-                let unreachable = || {
-                    RequestError::new(Class::Retry, ErrorCode::NodeUnreachable, "stays suspected")
-                };
+                let unreachable =
+                    || RequestError::new(Class::Retry, ErrorCode::NodeUnreachable, "no route");
                 Reply::Status(Box::new(status(
                     NodeId(node.into()),
                     leader.ok_or_else(unreachable)?,
@@ -494,7 +492,7 @@ fn status(node: NodeId, leader: NodeId) -> NodeStatus {
     }
 }
 
-struct InMemoryPeer(Arc<TestCluster>);
+struct InMemoryPeer(Arc<TestCluster>, SharedEnv);
 
 impl Peer for InMemoryPeer {
     fn call(
@@ -504,7 +502,10 @@ impl Peer for InMemoryPeer {
         deadline: Duration,
     ) -> BoxFuture<'static, Result<Reply, RequestError>> {
         let node: u8 = target.address.parse().expect("a number");
-        let is_shard_request = matches!(request, Request::PutShard(_) | Request::GetShard(_));
+        let is_large = matches!(
+            request,
+            Request::ProbeLink(_) | Request::PutShard(_) | Request::GetShard(_)
+        );
         let shard_delay = {
             let mut state = self.0.state();
             match request {
@@ -512,16 +513,13 @@ impl Peer for InMemoryPeer {
                 Request::Propose(_) => state.proposed_to.push(node),
                 _ => {}
             }
-            state
-                .shard_delays
-                .get(&node)
-                .copied()
-                .filter(|_| is_shard_request)
+            state.shard_delays.get(&node).copied().filter(|_| is_large)
         };
         let cluster = self.0.clone();
+        let env = self.1.clone();
         Box::pin(async move {
             if cluster
-                .wait_until_ready(node, &request, deadline)
+                .wait_until_ready(&env, node, &request, deadline)
                 .await
                 .is_none()
             {
@@ -533,14 +531,14 @@ impl Peer for InMemoryPeer {
             }
             match shard_delay {
                 Some(delay) if delay >= deadline => {
-                    tokio::time::sleep(deadline).await;
+                    env.sleep(deadline).await;
                     return Err(RequestError::new(
                         Class::Unknown,
                         ErrorCode::Timeout,
                         "no reply in time",
                     ));
                 }
-                Some(delay) => tokio::time::sleep(delay).await,
+                Some(delay) => env.sleep(delay).await,
                 None => tokio::task::yield_now().await,
             }
             cluster.handle_request(node, request)

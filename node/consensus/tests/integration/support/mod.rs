@@ -39,6 +39,8 @@ pub const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 /// The state of the simulated network.
 #[derive(Default)]
 pub struct Links {
+    /// The node whose requests are lost if they do not fit in one packet.
+    drops_large_from: Mutex<Option<String>>,
     replicas: Mutex<BTreeMap<String, Arc<dyn Replica>>>,
     disconnected: Mutex<BTreeSet<String>>,
     /// Sorted pairs of node names between which messages are silently dropped.
@@ -118,7 +120,17 @@ impl Peer for Loopback {
                 .expect("no panic")
                 .contains(name)
         };
-        let is_unreachable = is_disconnected(&self.from) || is_disconnected(&target.address);
+        let is_large = matches!(&request, Request::ProbeLink(_))
+            || matches!(&request, Request::Raft(message) if message.len() > 1_400);
+        let drops_large_from = self
+            .links
+            .drops_large_from
+            .lock()
+            .expect("no panic")
+            .clone();
+        let is_too_large = is_large && drops_large_from.as_ref() == Some(&self.from);
+        let is_unreachable =
+            is_too_large || is_disconnected(&self.from) || is_disconnected(&target.address);
         let replica = self
             .links
             .replicas
@@ -501,6 +513,10 @@ impl TestCluster {
                 && (1..=count).all(|id| is_caught_up(&id))
         })
         .await;
+    }
+
+    pub fn drop_large_messages_from(&self, id: Option<u64>) {
+        *self.links.drops_large_from.lock().expect("no panic") = id.map(name);
     }
 
     pub fn statuses(&self) -> Vec<Status> {
