@@ -3,9 +3,73 @@
 #   critical  An operator must act now, because the cluster cannot recover automatically.
 #   warning   The problem can wait until the next working day.
 #
+# The PacsvaultHealth alerts report the checks of `pacsvault health`. The other alerts cover trends and events that
+# those checks do not evaluate.
+#
 # Every alert has a runbook in docs/runbooks/ and a test in alerts_test.yml. After changing this file, run
 # `cargo xtask fix` to regenerate docs/reference/alerts.md.
 groups:
+  - name: pacsvault-health
+    rules:
+      # A node that has lost contact with the leader exports its own view, in which most checks fail. The results of the
+      # leader therefore take precedence. The values are 0 (OK), 1 (unknown), 2 (warning) and 3 (critical).
+      - record: job_check:health_status:max
+        expr: |
+          max by (job, check, runbook) (pacsvault_health_check_status and on (job, node) pacsvault_raft_is_leader == 1)
+            or max by (job, check, runbook) (pacsvault_health_check_status)
+
+      # The range keeps an alert pending across elections, missed scrapes and intermittent failures.
+      - alert: PacsvaultHealthCritical
+        expr: max_over_time(job_check:health_status:max[90s]) == 3
+        for: 3m
+        labels:
+          severity: critical
+        annotations:
+          summary: A health check is critical.
+          description: >-
+            The check {{ $labels.check }} of cluster {{ $labels.job }} is critical, so clients are affected or data is
+            at risk. Run `pacsvault health` for the cause and the next step.
+          runbook_url: docs/runbooks/{{ $labels.runbook }}.md
+
+      # A check that is critical too briefly for the previous alert must not reset this one.
+      - alert: PacsvaultHealthWarning
+        expr: |
+          max_over_time(job_check:health_status:max[90s]) >= 2
+            unless on (job, check) ALERTS{alertname="PacsvaultHealthCritical", alertstate="firing"}
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: A health check reports a warning.
+          description: >-
+            The check {{ $labels.check }} of cluster {{ $labels.job }} needs attention. Run `pacsvault health` for the
+            cause and the next step.
+          runbook_url: docs/runbooks/{{ $labels.runbook }}.md
+
+      - alert: PacsvaultHealthUnknown
+        expr: count by (job) (max_over_time(job_check:health_status:max[90s]) == 1)
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: Some health checks cannot be evaluated.
+          description: >-
+            Cluster {{ $labels.job }} has no recent evidence for {{ $value }} of its checks, so a problem could go
+            unnoticed. Run `pacsvault health --all` to see which evidence is missing.
+          runbook_url: docs/runbooks/health-unknown.md
+
+      - alert: PacsvaultHealthMetricsAbsent
+        expr: group by (job) (pacsvault_node_info) unless group by (job) (pacsvault_health_status)
+        for: 5m
+        labels:
+          severity: critical
+        annotations:
+          summary: The results of the health checks are not being collected.
+          description: >-
+            No monitored node of cluster {{ $labels.job }} exports health metrics, so the health alerts cannot fire.
+            Run `pacsvault health`, and check that Prometheus can scrape the leader.
+          runbook_url: docs/runbooks/health-unknown.md
+
   - name: pacsvault-critical
     rules:
       - alert: PacsvaultMetricsAbsent
@@ -21,30 +85,6 @@ groups:
             Prometheus has no metrics from any node of cluster {{ $labels.job }}, so other node alerts cannot fire.
             Check whether the cluster is down or only its monitoring has failed.
           runbook_url: docs/runbooks/metrics-absent.md
-
-      - alert: PacsvaultNoLeader
-        expr: max by (job) (pacsvault_raft_has_leader) == 0
-        for: 2m
-        labels:
-          severity: critical
-        annotations:
-          summary: The cluster has no Raft leader.
-          description: >-
-            No monitored node of cluster {{ $labels.job }} is in contact with a leader, so writes through these nodes
-            fail. Restore voters, or the network between them, until a majority is reachable.
-          runbook_url: docs/runbooks/no-leader.md
-
-      - alert: PacsvaultDataUnreadable
-        expr: max by (job) (pacsvault_content_bytes{failures_tolerated="unreadable"}) > 0
-        for: 2m
-        labels:
-          severity: critical
-        annotations:
-          summary: Some stored data is unreadable.
-          description: >-
-            Cluster {{ $labels.job }} cannot read {{ $value | humanize1024 }}B of data because too few shards are
-            available. Bring the unavailable nodes and disks back online. Do not erase or discard any of them.
-          runbook_url: docs/runbooks/data-unreadable.md
 
       - alert: PacsvaultRepairStalled
         expr: |
@@ -97,18 +137,6 @@ groups:
             failing with server errors. Check `pacsvault status` and the gateway logs.
           runbook_url: docs/runbooks/s3-errors.md
 
-      - alert: PacsvaultStorageFull
-        expr: max by (job) (pacsvault_warning{code="PV-NO-WRITABLE-VOLUMES"}) == 1
-        for: 5m
-        labels:
-          severity: critical
-        annotations:
-          summary: Too few volumes have free space.
-          description: >-
-            Volumes in cluster {{ $labels.job }} are full, so new writes are rejected or degraded data cannot be
-            repaired. Add volumes or nodes, or delete data that is no longer needed.
-          runbook_url: docs/runbooks/low-disk-space.md
-
       - alert: PacsvaultSecurityWarning
         expr: max by (job, code) (pacsvault_warning{code=~"PV-EMERGENCY-ACCESS|PV-DELETIONS-SUSPENDED"}) == 1
         labels:
@@ -122,53 +150,20 @@ groups:
 
   - name: pacsvault-warning
     rules:
-      - alert: PacsvaultNodeDown
-        expr: max by (job, member) (pacsvault_member_state) > 1
-        for: 15m
+      # The check client-requests reports only failures of the cluster. This alert also covers invalid and denied images.
+      # The second term detects the first rejection for a peer, which creates the series instead of increasing it.
+      - alert: PacsvaultImagesRejected
+        expr: |
+          increase(pacsvault_gateway_rejected_instances_total[1h]) > 0
+            or (pacsvault_gateway_rejected_instances_total > 0 unless pacsvault_gateway_rejected_instances_total offset 1h)
         labels:
           severity: warning
         annotations:
-          summary: A node is unreachable.
+          summary: A gateway has rejected images.
           description: >-
-            Node {{ $labels.member }} of cluster {{ $labels.job }} is unreachable. Its shards are rebuilt on other nodes
-            where possible. Restore the node within a day, or remove it if it is permanently lost.
-          runbook_url: docs/runbooks/node-down.md
-
-      - alert: PacsvaultVolumeDown
-        expr: pacsvault_volume_up == 0
-        for: 15m
-        labels:
-          severity: warning
-        annotations:
-          summary: A volume is not accepting new shards.
-          description: >-
-            Volume {{ $labels.volume }} on node {{ $labels.node }} of cluster {{ $labels.job }} is full or its disk has
-            failed. Run `pacsvault status` to see the cause.
-          runbook_url: docs/runbooks/volume-down.md
-
-      - alert: PacsvaultNodeWarning
-        expr: pacsvault_warning{code!~"PV-NO-WRITABLE-VOLUMES|PV-EMERGENCY-ACCESS|PV-DELETIONS-SUSPENDED|PV-BACKUP-JOB-.+|PV-MEDIA-VERIFICATION-DUE|PV-TRASH-NEARLY-FULL"} == 1
-        for: 15m
-        labels:
-          severity: warning
-        annotations:
-          summary: A node reports a warning.
-          description: >-
-            Node {{ $labels.node }} of cluster {{ $labels.job }} reports {{ $labels.code }}. Run `pacsvault status` to
-            see the recommended action.
-          runbook_url: docs/runbooks/node-warning.md
-
-      - alert: PacsvaultLowDiskSpace
-        expr: sum by (job) (pacsvault_volume_free_bytes) / sum by (job) (pacsvault_volume_capacity_bytes) < 0.2
-        for: 1h
-        labels:
-          severity: warning
-        annotations:
-          summary: Less than 20% of cluster capacity is free.
-          description: >-
-            Cluster {{ $labels.job }} has {{ $value | humanizePercentage }} of its capacity free. New writes are
-            rejected below 10%. Add volumes or nodes.
-          runbook_url: docs/runbooks/low-disk-space.md
+            Gateway {{ $labels.instance }} of cluster {{ $labels.job }} did not store some images from
+            {{ $labels.peer }} in the last hour. Find the reason in the gateway's log, and have the images sent again.
+          runbook_url: docs/runbooks/rejected-requests.md
 
       - alert: PacsvaultFrequentLeaderChanges
         expr: delta(max by (job) (pacsvault_raft_term)[1h:1m]) > 5
@@ -218,30 +213,6 @@ groups:
             {{ $labels.volume }} of node {{ $labels.node }} in cluster {{ $labels.job }}. Replace the disk.
           runbook_url: docs/runbooks/disk-corruption.md
 
-      - alert: PacsvaultBackupFailed
-        expr: max by (job, kind, name) (pacsvault_backup_job_state) == 3
-        for: 15m
-        labels:
-          severity: warning
-        annotations:
-          summary: A backup, backup verification or restore test failed.
-          description: >-
-            The last {{ $labels.kind }} job for repository {{ $labels.name }} of cluster {{ $labels.job }} failed. Check
-            the log of the job, fix the cause and run the job again.
-          runbook_url: docs/runbooks/backup-overdue.md
-
-      - alert: PacsvaultBackupOverdue
-        expr: max by (job, kind, name) (pacsvault_backup_job_state) == 2
-        for: 1h
-        labels:
-          severity: warning
-        annotations:
-          summary: A backup, backup verification or restore test is overdue.
-          description: >-
-            The {{ $labels.kind }} job for repository {{ $labels.name }} of cluster {{ $labels.job }} has not succeeded
-            within its expected interval. Check its CronJob or systemd timer.
-          runbook_url: docs/runbooks/backup-overdue.md
-
       - alert: PacsvaultNeverBackedUp
         expr: max by (job) (max_over_time(pacsvault_never_backed_up[10m])) == 1 and sum by (job) (max_over_time(pacsvault_content_bytes[10m])) > 0
         for: 1d
@@ -252,31 +223,6 @@ groups:
           description: >-
             Cluster {{ $labels.job }} stores data, but no successful backup has been reported. Schedule backups and
             restore tests.
-          runbook_url: docs/runbooks/backup-overdue.md
-
-      - alert: PacsvaultMediaVerificationDue
-        expr: max by (job, state) (pacsvault_media{state!="good"}) > 0
-        for: 1h
-        labels:
-          severity: warning
-        annotations:
-          summary: Offline media are overdue for verification or have failed it.
-          description: >-
-            Cluster {{ $labels.job }} has {{ $value }} offline media in the {{ $labels.state }} state. Check overdue
-            media with `pacsvault media verify`, and export the studies on failed media again.
-          runbook_url: docs/runbooks/backup-overdue.md
-
-      - alert: PacsvaultTrashNearlyFull
-        expr: max by (job, tenant) (pacsvault_trash_bytes / (pacsvault_trash_limit_bytes > 0)) >= 0.8
-        for: 15m
-        labels:
-          severity: warning
-        annotations:
-          summary: A tenant's trash is close to its size limit.
-          description: >-
-            The trash of tenant {{ $labels.tenant }} in cluster {{ $labels.job }} is at
-            {{ $value | humanizePercentage }} of its limit. Review the audit log to confirm that the deletions were
-            intended.
           runbook_url: docs/runbooks/backup-overdue.md
 
       # The range bridges leader elections, during which no node exports the metric. A conflict that the next message

@@ -6,19 +6,15 @@ tests:
     interval: 1m
     input_series:
       - {series: 'pacsvault_node_info{job="v",node="a1",version="1"}', values: 1x300}
+      - {series: 'pacsvault_health_status{job="v",node="a1"}', values: 0x300}
       - {series: 'pacsvault_raft_has_leader{job="v",node="a1"}', values: 1x300}
       - {series: 'pacsvault_raft_term{job="v",node="a1"}', values: 3x300}
-      - {series: 'pacsvault_content_bytes{job="v",node="a1",failures_tolerated="unreadable"}', values: 0x300}
+      - {series: 'pacsvault_health_check_status{job="v",node="a1",check="quorum",runbook="no-leader"}', values: 0x300}
       - {series: 'pacsvault_content_bytes{job="v",node="a1",failures_tolerated="0"}', values: 0x300}
       - {series: 'pacsvault_content_below_target_bytes{job="v",node="a1"}', values: 0x300}
       - {series: 'pacsvault_repair_written_bytes_total{job="v",node="a1"}', values: 0x300}
-      - {series: 'pacsvault_member_state{job="v",node="a1",member="b1"}', values: 1x300}
-      - {series: 'pacsvault_volume_up{job="v",node="a1",volume="f0"}', values: 1x300}
-      - {series: 'pacsvault_volume_free_bytes{job="v",node="a1",volume="f0"}', values: 50x300}
-      - {series: 'pacsvault_volume_capacity_bytes{job="v",node="a1",volume="f0"}', values: 100x300}
       - {series: 'pacsvault_scrub_oldest_age_seconds{job="v",node="a1",volume="f0"}', values: 86400x300}
       - {series: 'pacsvault_scrub_corrupt_shards_total{job="v",node="a1",volume="f0"}', values: 2x300}
-      - {series: 'pacsvault_warning{job="v",node="a1",code="PV-CLOCK-SKEW"}', values: 0x300}
       - {series: 'pacsvault_raft_log_sync_duration_seconds_bucket{job="v",site="a",node="a1",le="0.01"}', values: 0+99x300}
       - {series: 'pacsvault_raft_log_sync_duration_seconds_bucket{job="v",site="a",node="a1",le="+Inf"}', values: 0+99x300}
       # Requests for objects that do not exist are client errors.
@@ -42,8 +38,10 @@ tests:
     interval: 1m
     input_series:
       - {series: 'pacsvault_node_info{job="v",node="a1"}', values: 1x60}
+      - {series: 'pacsvault_health_status{job="v",node="a1"}', values: 0x60}
       - {series: 'pacsvault_raft_has_leader{job="v",node="a1"}', values: 1x9 0x50}
       - {series: 'pacsvault_raft_has_leader{job="v",node="b1"}', values: 0x60}
+      - {series: 'pacsvault_health_check_status{job="v",node="a1",check="quorum",runbook="no-leader"}', values: 0x9 3x50}
       - {series: 'pacsvault_request_failures_total{job="v",node="a1",operation="Archive/Put",role="gateway",class="retry",code="PV-UNAVAILABLE"}', values: 0x9 0+60x50}
       - {series: 'pacsvault_request_duration_seconds_count{job="v",node="a1",operation="Archive/Put",role="gateway"}', values: 0+60x60}
     promql_expr_test:
@@ -51,30 +49,13 @@ tests:
       - expr: ALERTS
         eval_time: 40m
         exp_samples:
-          - {labels: 'ALERTS{alertname="PacsvaultNoLeader",alertstate="firing",severity="critical",job="v"}', value: 1}
-
-  - name: unreadable data raises an alert
-    interval: 1m
-    input_series:
-      - {series: 'pacsvault_node_info{job="v",node="a1"}', values: 1x60}
-      - {series: 'pacsvault_content_bytes{job="v",node="a1",failures_tolerated="unreadable"}', values: 5e9x60}
-      - {series: 'pacsvault_content_bytes{job="v",node="b1",failures_tolerated="unreadable"}', values: 0x60}
-    alert_rule_test:
-      - alertname: PacsvaultDataUnreadable
-        eval_time: 5m
-        exp_alerts:
-          - exp_labels: {severity: critical, job: v}
-            exp_annotations:
-              summary: Some stored data is unreadable.
-              description: >-
-                Cluster v cannot read 4.657GiB of data because too few shards are available. Bring the unavailable nodes
-                and disks back online. Do not erase or discard any of them.
-              runbook_url: docs/runbooks/data-unreadable.md
+          - {labels: 'ALERTS{alertname="PacsvaultHealthCritical",alertstate="firing",severity="critical",job="v",check="quorum",runbook="no-leader"}', value: 1}
 
   - name: data at risk raises an alert only when repair is stalled
     interval: 1m
     input_series:
       - {series: 'pacsvault_node_info{job="v",node="a1"}', values: 1x200}
+      - {series: 'pacsvault_health_status{job="v",node="a1"}', values: 0x200}
       - {series: 'pacsvault_content_bytes{job="v",node="a1",failures_tolerated="0"}', values: 9x200}
       - {series: 'pacsvault_content_below_target_bytes{job="v",node="a1"}', values: 9x200}
       - {series: 'pacsvault_repair_written_bytes_total{job="v",node="a1"}', values: 0+5x60 300x140}
@@ -93,6 +74,7 @@ tests:
     interval: 1m
     input_series:
       - {series: 'pacsvault_node_info{job="v",node="a1"}', values: 1x60}
+      - {series: 'pacsvault_health_status{job="v",node="a1"}', values: 0x60}
       - {series: 'pacsvault_raft_has_leader{job="v",node="a1"}', values: 1x60}
       - {series: 'pacsvault_request_failures_total{job="v",node="a1",operation="Archive/Put",role="gateway",class="exhausted",code="PV-OVERLOADED"}', values: 0+20x60}
       - {series: 'pacsvault_request_duration_seconds_count{job="v",node="a1",operation="Archive/Put",role="gateway"}', values: 0+100x60}
@@ -102,68 +84,42 @@ tests:
         exp_samples:
           - {labels: 'ALERTS{alertname="PacsvaultHighErrorRate",alertstate="firing",severity="critical",job="v",operation="Archive/Put"}', value: 1}
 
-  - name: a node outage raises an alert but a short restart does not
+  - name: fault injection raises a warning
     interval: 1m
     input_series:
       - {series: 'pacsvault_node_info{job="v",node="a1"}', values: 1x60}
-      - {series: 'pacsvault_member_state{job="v",node="a1",member="b1"}', values: 1x5 2x5 1x50}
-      - {series: 'pacsvault_member_state{job="v",node="a1",member="c1"}', values: 4 2x60}
-    promql_expr_test:
-      - expr: ALERTS
-        eval_time: 20m
-        exp_samples:
-          - {labels: 'ALERTS{alertname="PacsvaultNodeDown",alertstate="firing",severity="warning",job="v",member="c1"}', value: 1}
-
-  - name: node and volume conditions raise warnings
-    interval: 1m
-    input_series:
-      - {series: 'pacsvault_node_info{job="v",node="a1"}', values: 1x60}
-      - {series: 'pacsvault_volume_up{job="v",node="a1",volume="f0"}', values: 0x60}
-      - {series: 'pacsvault_warning{job="v",node="a1",code="PV-CLOCK-SKEW"}', values: 1x60}
+      - {series: 'pacsvault_health_status{job="v",node="a1"}', values: 0x60}
       - {series: 'pacsvault_fault_injection_enabled{job="v",node="a1"}', values: 1x60}
     promql_expr_test:
       - expr: ALERTS
         eval_time: 20m
         exp_samples:
-          - {labels: 'ALERTS{alertname="PacsvaultVolumeDown",alertstate="firing",severity="warning",job="v",node="a1",volume="f0"}', value: 1}
-          - {labels: 'ALERTS{alertname="PacsvaultNodeWarning",alertstate="firing",severity="warning",job="v",node="a1",code="PV-CLOCK-SKEW"}', value: 1}
           - {labels: 'ALERTS{alertname="PacsvaultFaultInjectionEnabled",alertstate="firing",severity="warning",job="v",node="a1"}', value: 1}
-
-  - name: full volumes raise only the critical alert
-    interval: 1m
-    input_series:
-      - {series: 'pacsvault_node_info{job="v",node="a1"}', values: 1x60}
-      - {series: 'pacsvault_warning{job="v",node="a1",code="PV-NO-WRITABLE-VOLUMES"}', values: 1x60}
-    promql_expr_test:
-      - expr: ALERTS
-        eval_time: 20m
-        exp_samples:
-          - {labels: 'ALERTS{alertname="PacsvaultStorageFull",alertstate="firing",severity="critical",job="v"}', value: 1}
 
   - name: absent metrics are detected for each cluster separately
     interval: 1m
     input_series:
       - {series: 'pacsvault_node_info{job="v",node="a1"}', values: 1x10 _x50}
+      - {series: 'pacsvault_health_status{job="v",node="a1"}', values: 0x10 _x50}
       - {series: 'pacsvault_node_info{job="w",node="a1"}', values: 1x60}
+      - {series: 'pacsvault_health_status{job="w",node="a1"}', values: 0x60}
     promql_expr_test:
       - expr: 'ALERTS{alertstate="firing"}'
         eval_time: 40m
         exp_samples:
           - {labels: 'ALERTS{alertname="PacsvaultMetricsAbsent",alertstate="firing",severity="critical",job="v"}', value: 1}
 
-  - name: low disk space, corruption and an overdue scrub raise warnings
+  - name: corruption and an overdue scrub raise warnings
     interval: 1m
     input_series:
       - {series: 'pacsvault_node_info{job="v",node="a1"}', values: 1x200}
-      - {series: 'pacsvault_volume_free_bytes{job="v",node="a1",volume="f0"}', values: 15x200}
-      - {series: 'pacsvault_volume_capacity_bytes{job="v",node="a1",volume="f0"}', values: 100x200}
+      - {series: 'pacsvault_health_status{job="v",node="a1"}', values: 0x200}
       - {series: 'pacsvault_scrub_corrupt_shards_total{job="v",node="a1",volume="f0"}', values: 0+1x200}
       - {series: 'pacsvault_scrub_oldest_age_seconds{job="v",node="a1",volume="f0"}', values: 2500000x200}
     promql_expr_test:
       - expr: ALERTS
         eval_time: 90m
         exp_samples:
-          - {labels: 'ALERTS{alertname="PacsvaultLowDiskSpace",alertstate="firing",severity="warning",job="v"}', value: 1}
           - {labels: 'ALERTS{alertname="PacsvaultDiskCorruption",alertstate="firing",severity="warning",job="v",node="a1",volume="f0"}', value: 1}
           - {labels: 'ALERTS{alertname="PacsvaultScrubOverdue",alertstate="firing",severity="warning",job="v",node="a1",volume="f0"}', value: 1}
 
@@ -171,6 +127,7 @@ tests:
     interval: 1m
     input_series:
       - {series: 'pacsvault_node_info{job="v",node="a1"}', values: 1x200}
+      - {series: 'pacsvault_health_status{job="v",node="a1"}', values: 0x200}
       - {series: 'pacsvault_raft_term{job="v",node="a1"}', values: 0+0.2x200}
       - {series: 'pacsvault_raft_log_sync_duration_seconds_bucket{job="v",site="a",node="a1",le="0.25"}', values: 0+90x200}
       - {series: 'pacsvault_raft_log_sync_duration_seconds_bucket{job="v",site="a",node="a1",le="0.5"}', values: 0+100x200}
@@ -186,6 +143,7 @@ tests:
     interval: 1m
     input_series:
       - {series: 'pacsvault_node_info{job="v",node="a1"}', values: 1x5}
+      - {series: 'pacsvault_health_status{job="v",node="a1"}', values: 0x5}
       - {series: 'pacsvault_warning{job="v",node="a1",code="PV-EMERGENCY-ACCESS"}', values: 0 1x4}
     promql_expr_test:
       - expr: ALERTS{alertstate="firing"}
@@ -193,36 +151,11 @@ tests:
         exp_samples:
           - {labels: 'ALERTS{alertname="PacsvaultSecurityWarning",alertstate="firing",severity="critical",job="v",code="PV-EMERGENCY-ACCESS"}', value: 1}
 
-  - name: backup, media and trash alerts are not duplicated after a leader change
-    interval: 1m
-    input_series:
-      - {series: 'pacsvault_node_info{job="v",node="a1"}', values: 1x90}
-      - {series: 'pacsvault_backup_job_state{job="v",node="a1",kind="restore-test",name="main"}', values: 1x9 3x20 0x60}
-      - {series: 'pacsvault_backup_job_state{job="v",node="b1",kind="restore-test",name="main"}', values: 0x30 3x60}
-      - {series: 'pacsvault_backup_job_state{job="v",node="b1",kind="backup",name="main"}', values: 1x9 2x80}
-      - {series: 'pacsvault_backup_job_state{job="v",node="b1",kind="verify",name="main"}', values: 1x90}
-      - {series: 'pacsvault_backup_job_state{job="v",node="b1",kind="restore-test",name="new"}', values: 4x90}
-      - {series: 'pacsvault_media{job="v",node="b1",state="good"}', values: 7x90}
-      - {series: 'pacsvault_media{job="v",node="b1",state="overdue"}', values: 0x9 2x80}
-      - {series: 'pacsvault_trash_bytes{job="v",node="b1",tenant="main"}', values: 70+1x90}
-      - {series: 'pacsvault_trash_limit_bytes{job="v",node="b1",tenant="main"}', values: 100x90}
-      - {series: 'pacsvault_trash_bytes{job="v",node="b1",tenant="unbounded"}', values: 70x90}
-      - {series: 'pacsvault_trash_limit_bytes{job="v",node="b1",tenant="unbounded"}', values: 0x90}
-      - {series: 'pacsvault_warning{job="v",node="b1",code="PV-BACKUP-JOB-FAILED"}', values: 0x9 1x80}
-    promql_expr_test:
-      - {expr: 'ALERTS{alertstate="firing"}', eval_time: 20m, exp_samples: []}
-      - expr: ALERTS
-        eval_time: 75m
-        exp_samples:
-          - {labels: 'ALERTS{alertname="PacsvaultBackupFailed",alertstate="firing",severity="warning",job="v",kind="restore-test",name="main"}', value: 1}
-          - {labels: 'ALERTS{alertname="PacsvaultBackupOverdue",alertstate="firing",severity="warning",job="v",kind="backup",name="main"}', value: 1}
-          - {labels: 'ALERTS{alertname="PacsvaultMediaVerificationDue",alertstate="firing",severity="warning",job="v",state="overdue"}', value: 1}
-          - {labels: 'ALERTS{alertname="PacsvaultTrashNearlyFull",alertstate="firing",severity="warning",job="v",tenant="main"}', value: 1}
-
   - name: a cluster with data but no backup raises a warning after a day, despite elections
     interval: 1m
     input_series:
       - {series: 'pacsvault_node_info{job="v",node="a1"}', values: 1x1500}
+      - {series: 'pacsvault_health_status{job="v",node="a1"}', values: 0x1500}
       - {series: 'pacsvault_never_backed_up{job="v",node="a1"}', values: 1x700 0 1x800}
       - {series: 'pacsvault_content_bytes{job="v",node="a1",failures_tolerated="2+"}', values: 5x700 0 5x800}
       - {series: 'pacsvault_never_backed_up{job="empty",node="a1"}', values: 1x1500}
@@ -238,6 +171,7 @@ tests:
     interval: 1m
     input_series:
       - {series: 'pacsvault_node_info{job="v",node="a1"}', values: 1x60}
+      - {series: 'pacsvault_health_status{job="v",node="a1"}', values: 0x60}
       - {series: 'pacsvault_identity_conflicts{job="v",node="a1",kind="mixed-study"}', values: 1x15 0x45}
       - {series: 'pacsvault_identity_conflicts{job="v",node="b1",kind="mixed-study"}', values: 0x17 1x43}
       - {series: 'pacsvault_identity_conflicts{job="v",node="a1",kind="demographics"}', values: 2x10 0x50}
@@ -252,6 +186,7 @@ tests:
     interval: 1m
     input_series:
       - {series: 'pacsvault_node_info{job="v",node="a1"}', values: 1x30}
+      - {series: 'pacsvault_health_status{job="v",node="a1"}', values: 0x30}
       - {series: 'pacsvault_gateway_s3_requests_total{job="v",operation="PutObject",status="200"}', values: 0+40x30}
       - {series: 'pacsvault_gateway_s3_requests_total{job="v",operation="PutObject",status="503"}', values: 0+10x30}
       - {series: 'pacsvault_gateway_s3_requests_total{job="v",operation="HeadObject",status="404"}', values: 0+90x30}
@@ -268,6 +203,7 @@ tests:
     interval: 1m
     input_series:
       - {series: 'pacsvault_node_info{job="v",node="a1"}', values: 1x320}
+      - {series: 'pacsvault_health_status{job="v",node="a1"}', values: 0x320}
       - {series: 'pacsvault_gateway_s3_lifecycle_failures_total{job="v"}', values: 0x9 1x59 2x59 3x59 4x59 5x70}
       - {series: 'pacsvault_gateway_s3_lifecycle_failures_total{job="once"}', values: 0x9 1x310}
     promql_expr_test:
@@ -276,3 +212,133 @@ tests:
         eval_time: 300m
         exp_samples:
           - {labels: 'ALERTS{alertname="PacsvaultS3LifecycleFailing",alertstate="firing",severity="warning",job="v"}', value: 1}
+
+  - name: a missing gateway, failing writes and a full site raise only critical alerts (OPS-4, OPS-6)
+    interval: 1m
+    input_series:
+      - {series: 'pacsvault_node_info{job="v",node="a1"}', values: 1x200}
+      - {series: 'pacsvault_health_status{job="v",node="a1"}', values: 0x200}
+      - {series: 'pacsvault_health_check_status{job="v",node="a1",check="gateways",runbook="gateway-unavailable"}', values: 3x60}
+      - {series: 'pacsvault_health_check_status{job="v",node="a1",check="client-requests",runbook="rejected-requests"}', values: 3x60}
+      - {series: 'pacsvault_health_check_status{job="v",node="a1",check="capacity",runbook="low-disk-space"}', values: 3x60}
+    promql_expr_test:
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 2m
+        exp_samples: []
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 30m
+        exp_samples:
+          - {labels: 'ALERTS{alertname="PacsvaultHealthCritical",alertstate="firing",severity="critical",job="v",check="gateways",runbook="gateway-unavailable"}', value: 1}
+          - {labels: 'ALERTS{alertname="PacsvaultHealthCritical",alertstate="firing",severity="critical",job="v",check="client-requests",runbook="rejected-requests"}', value: 1}
+          - {labels: 'ALERTS{alertname="PacsvaultHealthCritical",alertstate="firing",severity="critical",job="v",check="capacity",runbook="low-disk-space"}', value: 1}
+
+  - name: a warning survives a leader change and links to the runbook of its check
+    interval: 1m
+    input_series:
+      - {series: 'pacsvault_node_info{job="v",node="a1"}', values: 1x200}
+      - {series: 'pacsvault_health_status{job="v",node="a1"}', values: 0x200}
+      - {series: 'pacsvault_raft_is_leader{job="v",node="a1"}', values: 1x7 0x50}
+      - {series: 'pacsvault_raft_is_leader{job="v",node="b1"}', values: 0x8 1x50}
+      - {series: 'pacsvault_health_check_status{job="v",node="a1",check="links",runbook="slow-link"}', values: 2x7 stale}
+      - {series: 'pacsvault_health_check_status{job="v",node="b1",check="links",runbook="slow-link"}', values: _x9 2x50}
+    promql_expr_test:
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 14m
+        exp_samples: []
+    alert_rule_test:
+      - alertname: PacsvaultHealthWarning
+        eval_time: 16m
+        exp_alerts:
+          - exp_labels: {severity: warning, job: v, check: links, runbook: slow-link}
+            exp_annotations:
+              summary: A health check reports a warning.
+              description: >-
+                The check links of cluster v needs attention. Run `pacsvault health` for the cause and the next step.
+              runbook_url: docs/runbooks/slow-link.md
+
+  - name: a short restart raises no alert
+    interval: 1m
+    input_series:
+      - {series: 'pacsvault_node_info{job="v",node="a1"}', values: 1x200}
+      - {series: 'pacsvault_health_status{job="v",node="a1"}', values: 0x200}
+      - {series: 'pacsvault_health_check_status{job="v",node="a1",check="nodes",runbook="node-down"}', values: 0 2x5 0x50}
+      - {series: 'pacsvault_health_check_status{job="v",node="a1",check="site-redundancy",runbook="site-redundancy"}', values: 0 3 0x50}
+    promql_expr_test:
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 4m
+        exp_samples: []
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 17m
+        exp_samples: []
+
+  - name: brief critical results do not reset a warning
+    interval: 1m
+    input_series:
+      - {series: 'pacsvault_node_info{job="v",node="a1"}', values: 1x200}
+      - {series: 'pacsvault_health_status{job="v",node="a1"}', values: 0x200}
+      - {series: 'pacsvault_health_check_status{job="v",node="a1",check="links",runbook="slow-link"}', values: 2x7 3 2x50}
+    promql_expr_test:
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 16m
+        exp_samples:
+          - {labels: 'ALERTS{alertname="PacsvaultHealthWarning",alertstate="firing",severity="warning",job="v",check="links",runbook="slow-link"}', value: 1}
+
+  - name: the view of an isolated node does not override the leader
+    interval: 1m
+    input_series:
+      - {series: 'pacsvault_node_info{job="v",node="a1"}', values: 1x200}
+      - {series: 'pacsvault_health_status{job="v",node="a1"}', values: 0x200}
+      - {series: 'pacsvault_raft_is_leader{job="v",node="a1"}', values: 1x60}
+      - {series: 'pacsvault_raft_is_leader{job="v",node="b1"}', values: 0x60}
+      - {series: 'pacsvault_health_check_status{job="v",node="a1",check="quorum",runbook="no-leader"}', values: 0x60}
+      - {series: 'pacsvault_health_check_status{job="v",node="b1",check="quorum",runbook="no-leader"}', values: 3x60}
+    promql_expr_test:
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 30m
+        exp_samples: []
+
+  - name: checks without evidence raise one warning
+    interval: 1m
+    input_series:
+      - {series: 'pacsvault_node_info{job="v",node="a1"}', values: 1x200}
+      - {series: 'pacsvault_health_status{job="v",node="a1"}', values: 0x200}
+      - {series: 'pacsvault_health_check_status{job="v",node="a1",check="clocks",runbook="clock-skew"}', values: 1x60}
+      - {series: 'pacsvault_health_check_status{job="v",node="a1",check="links",runbook="slow-link"}', values: 1x60}
+    promql_expr_test:
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 16m
+        exp_samples:
+          - {labels: 'ALERTS{alertname="PacsvaultHealthUnknown",alertstate="firing",severity="warning",job="v"}', value: 1}
+
+  - name: the first rejected image raises a warning, and so does a later one (OPS-4)
+    interval: 1m
+    input_series:
+      - {series: 'pacsvault_node_info{job="v",node="a1"}', values: 1x200}
+      - {series: 'pacsvault_health_status{job="v",node="a1"}', values: 0x200}
+      - {series: 'pacsvault_gateway_rejected_instances_total{job="v",peer="CT"}', values: _x5 1x100 2x50}
+    promql_expr_test:
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 6m
+        exp_samples:
+          - {labels: 'ALERTS{alertname="PacsvaultImagesRejected",alertstate="firing",severity="warning",job="v",peer="CT"}', value: 1}
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 90m
+        exp_samples: []
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 110m
+        exp_samples:
+          - {labels: 'ALERTS{alertname="PacsvaultImagesRejected",alertstate="firing",severity="warning",job="v",peer="CT"}', value: 1}
+
+  - name: absent health metrics raise an alert
+    interval: 1m
+    input_series:
+      - {series: 'pacsvault_node_info{job="v",node="a1"}', values: 1x200}
+      - {series: 'pacsvault_health_status{job="v",node="a1"}', values: 0x9 stale}
+    promql_expr_test:
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 14m
+        exp_samples: []
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 16m
+        exp_samples:
+          - {labels: 'ALERTS{alertname="PacsvaultHealthMetricsAbsent",alertstate="firing",severity="critical",job="v"}', value: 1}

@@ -19,6 +19,7 @@ mod debian;
 mod demo;
 mod docs;
 mod grpc_reference;
+mod health_reference;
 mod image;
 mod image_test;
 mod layers;

@@ -1,4 +1,5 @@
-//! Generates the reference pages for metrics and alerts, and checks the alerts and the dashboards.
+//! Generates the reference pages for health checks, metrics and alerts, and checks the alerts and
+//! the dashboards.
 //!
 //! # Invariants
 //!
@@ -17,7 +18,7 @@ use std::{
 use anyhow::{Context, bail, ensure};
 use serde_json::Value;
 
-use crate::{prerequisites, tools};
+use crate::{health_reference, prerequisites, tools};
 
 #[path = "../../gateway/src/monitoring/table.rs"]
 mod gateway;
@@ -27,6 +28,9 @@ mod table;
 const DIR: &str = "deploy/observability";
 /// The label matcher that restricts a dashboard query to the cluster that the user has selected.
 const CLUSTER_MATCHER: &str = r#"job="$job""#;
+/// The runbook of an alert that fires for any health check. [`health_reference`] verifies that each
+/// of these runbooks exists.
+const CHECK_RUNBOOK: &str = "docs/runbooks/{{ $labels.runbook }}.md";
 const GATEWAY_SECTION_NOTE: &str = "`pacsvault-gateway` exports these metrics on its `ops_listen` address, without the `site` \
      and `node` labels. `peer` is the AE title of a configured peer, or `other` for all other \
      callers. Labels never contain bucket names, object keys or access keys.";
@@ -87,6 +91,10 @@ struct Alert {
 fn generated_files() -> anyhow::Result<Vec<(PathBuf, String)>> {
     Ok(vec![
         (
+            tools::root().join("docs/reference/health-checks.md"),
+            health_reference::page()?,
+        ),
+        (
             tools::root().join("docs/reference/metrics.md"),
             metrics_page()?,
         ),
@@ -97,7 +105,7 @@ fn generated_files() -> anyhow::Result<Vec<(PathBuf, String)>> {
     ])
 }
 
-/// Writes the reference pages for metrics and alerts.
+/// Writes the reference pages.
 pub fn write() -> anyhow::Result<()> {
     tools::write_generated(&generated_files()?)
 }
@@ -172,11 +180,15 @@ fn alerts_page(alerts: &[Alert]) -> anyhow::Result<String> {
                 .as_deref()
                 .unwrap_or("none (fires immediately)")
         )?;
-        writeln!(
-            page,
-            "- **Runbook:** [{}](../runbooks/{runbook})",
-            runbook.trim_end_matches(".md")
-        )?;
+        let link = if alert.runbook == CHECK_RUNBOOK {
+            "the runbook of the [health check](health-checks.md)".to_owned()
+        } else {
+            format!(
+                "[{}](../runbooks/{runbook})",
+                runbook.trim_end_matches(".md")
+            )
+        };
+        writeln!(page, "- **Runbook:** {link}")?;
         writeln!(
             page,
             "- **Condition:**\n\n```text\n{}\n```",
@@ -376,7 +388,7 @@ fn is_defined_metric(name: &str) -> bool {
 /// Checks that every alert has an existing runbook and a test in which it fires.
 fn check_runbooks_and_tests(alerts: &[Alert], tests: &str) -> anyhow::Result<()> {
     for Alert { name, runbook, .. } in alerts {
-        if !tools::root().join(runbook).is_file() {
+        if runbook != CHECK_RUNBOOK && !tools::root().join(runbook).is_file() {
             bail!("alerts.yml: {name} links to {runbook}, which does not exist");
         }
         if !tests.contains(&format!("alertname=\"{name}\""))

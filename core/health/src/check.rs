@@ -1,4 +1,5 @@
-//! The table of health checks.
+//! The table of health checks. `xtask` includes this file directly to generate
+//! `docs/reference/health-checks.md`, so it must not import anything.
 
 /// The fixed texts of a check.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -8,7 +8,10 @@
 //! - A node that follows a leader exports nothing. An evaluation queries every node, so the number
 //!   of requests would otherwise grow with the square of the cluster size.
 
-use std::time::{Duration, Instant};
+use std::{
+    path::Path,
+    time::{Duration, Instant},
+};
 
 use metrics::{describe_gauge, gauge};
 use metrics_exporter_prometheus::PrometheusBuilder;
@@ -93,9 +96,10 @@ fn record_report(report: &HealthReport) {
     }
     gauge!("pacsvault_health_status").set(status_value(report.status()));
     for check in &report.checks {
+        let runbook = Path::new(&check.runbook).file_stem().unwrap_or_default();
         let labels = [
             ("check", check.name.clone()),
-            ("runbook", check.runbook.clone()),
+            ("runbook", runbook.display().to_string()),
         ];
         gauge!("pacsvault_health_check_status", &labels).set(status_value(check.status()));
     }

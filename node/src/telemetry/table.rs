@@ -84,7 +84,7 @@ pub const HEALTH_SECTION: Section = Section {
     note: "These metrics contain the results of the [health checks](health-checks.md), which run \
            during the scrape. The leader exports them, and so does a node that has no contact \
            with a leader. They are absent on other nodes, and if the checks do not finish within \
-           5 seconds. `runbook` is the path of the check's runbook.",
+           5 seconds. `runbook` names the check's page in `docs/runbooks`.",
     metrics: &[
         gauge(
             "pacsvault_health_status",
