@@ -183,11 +183,6 @@ impl Collection {
             .chain(self.groups.values().copied())
             .reduce(groups::Totals::merge)
     }
-
-    /// Returns the total size of the content of all versions.
-    pub fn size_bytes(&self) -> u64 {
-        self.versions.iter().map(|version| version.size_bytes).sum()
-    }
 }
 
 impl Version {

@@ -210,7 +210,7 @@ pub const FOR_TESTS: &[Prerequisite] = &[
             programs: &["usr/bin/rclone"],
             relocation: "",
         },
-        tests: "package(pacsvault-tests) & test(/^s3::migration_/)",
+        tests: "package(pacsvault-tests) & test(/^s3::(migration|third_party)_/)",
     },
     Prerequisite {
         name: "minio",
@@ -221,6 +221,27 @@ pub const FOR_TESTS: &[Prerequisite] = &[
             program: "minio",
         },
         tests: "package(pacsvault-tests) & test(/^s3::migration_/)",
+    },
+    Prerequisite {
+        name: "mc",
+        // Midnight Commander has the same name.
+        probe: "mc --version | grep -F MinIO",
+        source: Source::Conda {
+            package: "minio-client",
+            version: "2025.08.13.08.35.41",
+            program: "mc",
+        },
+        tests: "package(pacsvault-tests) & test(/^s3::(migration|third_party)_/)",
+    },
+    Prerequisite {
+        name: "haproxy",
+        probe: "haproxy -v",
+        source: Source::Debian {
+            packages: &["haproxy"],
+            programs: &["usr/sbin/haproxy"],
+            relocation: "",
+        },
+        tests: "package(pacsvault-tests) & test(/^s3::migration_|^dicom_web::/)",
     },
     Prerequisite {
         name: "curl",

@@ -549,6 +549,7 @@ fn check_append_only_repository(fixture: &Fixture) -> Result<()> {
     fixture.restic("check --read-data --no-lock").map(drop)
 }
 
+/// The backup host has no CA certificates, which only HTTPS needs (BAK-3).
 #[test]
 fn repository_on_s3_needs_no_delete_permission() -> Result<()> {
     let python = python()?;
@@ -572,7 +573,13 @@ fn repository_on_s3_needs_no_delete_permission() -> Result<()> {
             ("AWS_ACCESS_KEY_ID", "writer".to_owned()),
             ("AWS_SECRET_ACCESS_KEY", "secret".to_owned()),
             ("NO_PROXY", "127.0.0.1".to_owned()),
+            ("SSL_CERT_FILE", "/dev/null".to_owned()),
+            ("SSL_CERT_DIR", "/nonexistent".to_owned()),
         ]);
+        fixture.expect_failure(
+            &format!("backup init --repo s3:https://127.0.0.1:{port}/backups/vault"),
+            &["PV-BACKUP-REPOSITORY-ERROR", "ca-certificates"],
+        )?;
         check_append_only_repository(fixture)?;
         fixture
             .environment

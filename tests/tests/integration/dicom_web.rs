@@ -14,7 +14,8 @@ fn every_kind_of_object_is_retrieved_correctly() -> anyhow::Result<()> {
         let mut command = Command::new(&python);
         command
             .arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/tools/dicom_web.py"))
-            .arg(&gateway.web_url);
+            .arg(&gateway.web_url)
+            .current_dir(&cluster.processes.dir);
         eprint!("{}", output(&mut command)?);
         Ok(())
     })

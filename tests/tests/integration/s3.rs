@@ -1,4 +1,4 @@
-//! Tests the S3 interface with boto3, awscli, rclone and restic. The test cases are in
+//! Tests the S3 interface with boto3, awscli, mc, rclone and restic. The test cases are in
 //! `tools/s3_scenarios.py`.
 
 use std::{path::Path, process::Command};
@@ -11,9 +11,22 @@ const TMP: &str = env!("CARGO_TARGET_TMPDIR");
 /// authentication.
 const TLS: &str = "tls = { cert = \"../pki/node-a1.pem\", key = \"../pki/node-a1.key\" }\n";
 
-/// Runs `cases` in order against a cluster with three sites and two gateways. The second gateway
-/// uses TLS.
-fn run_cases(nodes_per_site: usize, cases: &[&str]) -> anyhow::Result<()> {
+/// The cases that run over both HTTP versions.
+const PROTOCOL_CASES: [&str; 9] = [
+    "objects",
+    "checksums",
+    "multipart",
+    "versions",
+    "slow_operations",
+    "variations",
+    "guarantees",
+    "mc",
+    "rclone",
+];
+
+/// Runs `cases` in order against a cluster with three sites, and then `http2_cases` through a reverse
+/// proxy that offers HTTP/2. The second gateway uses TLS, and the third treats every copy as slow.
+fn run_cases(nodes_per_site: usize, cases: &[&str], http2_cases: &[&str]) -> anyhow::Result<()> {
     let python = python()?;
     TestCluster::start(TMP, 3, nodes_per_site)?.run(|cluster| {
         let processes = &cluster.processes;
@@ -27,56 +40,65 @@ fn run_cases(nodes_per_site: usize, cases: &[&str]) -> anyhow::Result<()> {
         let _gateways = [
             start("plain", "domains = [\"s3.test\"]\n")?,
             start("secure", TLS)?,
+            start("eager", "keep_alive_delay_ms = 1\n")?,
         ];
-        let pids = processes
-            .nodes
-            .iter()
-            .filter_map(|node| Some(format!("{}={}", node.name, processes.pid(&node.name)?)));
-        let mut script = Command::new(python);
-        script.arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/tools/s3_scenarios.py"));
-        script.env("SPARE_PORT", free_ports(1)?[0].to_string());
-        eprint!(
-            "{}",
-            output(
-                script
-                    .arg(cases.join(","))
-                    .arg(&processes.bin_dir)
-                    .arg(&processes.dir)
-                    .args(pids)
-            )?
-        );
+        for (http_version, cases) in [("1", cases), ("2", http2_cases)] {
+            if cases.is_empty() {
+                continue;
+            }
+            let pids = processes
+                .nodes
+                .iter()
+                .filter_map(|node| Some(format!("{}={}", node.name, processes.pid(&node.name)?)));
+            let mut script = Command::new(&python);
+            script.env("HTTP_VERSION", http_version);
+            script.arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/tools/s3_scenarios.py"));
+            script.env("SPARE_PORT", free_ports(1)?[0].to_string());
+            eprint!(
+                "{}",
+                output(
+                    script
+                        .arg(cases.join(","))
+                        .arg(&processes.bin_dir)
+                        .arg(&processes.dir)
+                        .args(pids)
+                )?
+            );
+        }
         Ok(())
     })
 }
 
 #[test]
 fn third_party_clients_work_over_s3() -> anyhow::Result<()> {
-    let protocol = [
-        "objects",
-        "checksums",
-        "multipart",
+    let other_cases = [
         "races",
-        "versions",
         "browsers",
         "lifecycle",
         "unsupported",
+        "roles",
+        "studies",
+        "awscli",
+        "restic",
+        "many_keys",
+        "deletion_limits",
     ];
-    run_cases(
-        1,
-        &[
-            &protocol[..],
-            &["roles", "studies", "awscli", "restic", "many_keys"],
-        ]
-        .concat(),
-    )
+    run_cases(1, &[&PROTOCOL_CASES[..], &other_cases].concat(), &[])
 }
 
+/// The HTTP/2 cases (OBJ-2) share this cluster, in which their bucket names are unused.
 #[test]
 fn migration_from_minio_works_as_documented() -> anyhow::Result<()> {
-    run_cases(1, &["minio_migration"])
+    run_cases(1, &["minio_migration"], &PROTOCOL_CASES)
 }
 
 #[test]
 fn object_lock_is_enforced_and_multipart_upload_survives_site_loss() -> anyhow::Result<()> {
-    run_cases(2, &["locks", "site_loss"])
+    run_cases(2, &["locks", "site_loss"], &[])
+}
+
+/// BAK-1 and BAK-2.
+#[test]
+fn large_bucket_is_backed_up_incrementally() -> anyhow::Result<()> {
+    run_cases(1, &["bucket_backup"], &[])
 }

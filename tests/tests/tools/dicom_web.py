@@ -1,6 +1,8 @@
 """Stores many kinds of objects, and compares their WADO-RS and WADO-URI responses with pydicom and wsidicom.
 
 usage: dicom_web.py WEB_URL [CASE...]
+
+Run it in the directory of the cluster. The cases run over HTTP/1.1, and most of them again over HTTP/2 (OBJ-2).
 """
 
 import io
@@ -14,6 +16,7 @@ import httpx
 import numpy
 import pydicom
 from dicomweb_client.api import DICOMwebClient
+from http2_proxy import Http2Proxy
 from PIL import Image
 from pydicom import DataElement, Dataset, uid
 from pydicom.dataset import FileMetaDataset
@@ -359,9 +362,20 @@ CASES = [
     json_is_compressed_on_request,
 ]
 
-if __name__ == "__main__":
-    for case in CASES:
+# These cases spend their time on pixel data, and use no kind of response that the others do not.
+HTTP1_ONLY = [rendered_frames_match_pydicom, native_frames_match_pydicom]
+
+
+def run_cases(cases, http_version):
+    for case in cases:
         if case.__name__ in (sys.argv[2:] or [case.__name__]):
             started_at = time.monotonic()
             case()
-            print(f"{case.__name__}: {time.monotonic() - started_at:.1f} s", flush=True)
+            print(f"{case.__name__} over {http_version}: {time.monotonic() - started_at:.1f} s", flush=True)
+
+
+if __name__ == "__main__":
+    run_cases(CASES, "HTTP/1.1")
+    BASE = Http2Proxy(sys.argv[1]).bridge_url + "/dicom-web"
+    CLIENT = DICOMwebClient(BASE)
+    run_cases([case for case in CASES if case not in HTTP1_ONLY], "HTTP/2")

@@ -1,4 +1,4 @@
-"""Shared helpers for s3_scenarios.py: the cluster, its two gateways, access keys and external programs."""
+"""Shared helpers for s3_scenarios.py: the cluster, its gateways, access keys and external programs."""
 
 import json
 import os
@@ -13,6 +13,7 @@ from pathlib import Path
 import boto3
 from botocore.config import Config
 from botocore.exceptions import ClientError
+from http2_proxy import Http2Proxy
 
 SCENARIOS, BIN_DIR, CLUSTER_DIR, *PIDS = sys.argv[1:]
 DOCS = Path(__file__).resolve().parents[3] / "docs"
@@ -31,9 +32,18 @@ os.environ |= {
     "AWS_DEFAULT_REGION": "us-east-1",
 }
 os.environ["PATH"] = os.pathsep.join([BIN_DIR, str(Path(sys.executable).parent), os.environ["PATH"]])
-GATEWAYS = {name: tomllib.loads(Path(name, "gateway.toml").read_text()) for name in ["plain", "secure"]}
+GATEWAYS = {name: tomllib.loads(Path(name, "gateway.toml").read_text()) for name in ["plain", "secure", "eager"]}
 HTTP_URL = "http://" + GATEWAYS["plain"]["s3"]["listen"]
 HTTPS_URL = "https://" + GATEWAYS["secure"]["s3"]["listen"]
+EAGER_URL = "http://" + GATEWAYS["eager"]["s3"]["listen"]
+HTTP_VERSION = os.environ["HTTP_VERSION"]
+# The endpoint for clients that negotiate the HTTP version themselves.
+NEGOTIATED_URL = HTTPS_URL
+if HTTP_VERSION == "2":
+    proxy = Http2Proxy(HTTP_URL)
+    HTTP_URL = proxy.bridge_url
+    NEGOTIATED_URL = proxy.url
+    EAGER_URL = Http2Proxy(EAGER_URL).bridge_url
 
 
 def run(*argv, env={}, succeeds=True):

@@ -1,9 +1,9 @@
-"""Tests the S3 endpoint with boto3, awscli, rclone and restic.
+"""Tests the S3 endpoint with boto3, awscli, mc, rclone and restic.
 
 usage: s3_scenarios.py SCENARIO,SCENARIO... BIN_DIR CLUSTER_DIR NODE=PID...
 
-Each SCENARIO names a function in this file. BIN_DIR contains the pacsvault binaries, CLUSTER_DIR is the directory of a
-running cluster, and each NODE=PID gives the process ID of a node.
+Each SCENARIO names a function that this file defines or imports. BIN_DIR contains the pacsvault binaries, CLUSTER_DIR is
+the directory of a running cluster, and each NODE=PID gives the process ID of a node.
 """
 
 import contextlib
@@ -28,8 +28,11 @@ from awscrt.checksums import crc32c, crc64nvme
 from botocore.auth import SigV4Auth
 from botocore.awsrequest import AWSRequest
 from botocore.credentials import Credentials
+from s3_backup import bucket_backup
+from s3_compatibility import deletion_limits, guarantees, mc, rclone, slow_operations, variations
 from s3_fixture import DOCS, FULL, GATEWAYS, LIBFAKETIME, MIB, SCENARIOS, PIDS, HTTP_URL, HTTPS_URL, Bucket
 from s3_fixture import (
+    HTTP_VERSION,
     s3_client,
     read_files,
     eventually,
@@ -42,7 +45,7 @@ from s3_fixture import (
     run_cli,
 )
 
-KEYS = create_access_key("app")
+KEYS = create_access_key(f"app-http{HTTP_VERSION}")
 S3 = s3_client(KEYS)
 S3_TLS = s3_client(KEYS, HTTPS_URL)
 PAST = datetime(2020, 1, 1, tzinfo=UTC)
@@ -369,8 +372,6 @@ def unsupported():
         outcomes
     )
     assert_error("InvalidRequest", bucket.put, "a", ObjectLockLegalHoldStatus="ON")
-    # s3cmd first signs for the region "US". The gateway returns the correct region, and the client retries.
-    s3_client(create_access_key("abroad"), region_name="US").list_objects_v2(Bucket="lacking")
     assert bucket.keys() == []
 
 

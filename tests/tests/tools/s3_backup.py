@@ -1,0 +1,62 @@
+"""A scenario for s3_scenarios.py: backs up and restores a bucket that is large enough to be divided into groups."""
+
+import json
+import os
+import subprocess
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+from s3_fixture import Bucket, create_access_key, eventually, read_files, run, run_cli, s3_client
+
+ENV = {"PACSVAULT_CONFIG": "backup.toml", "RESTIC_REPOSITORY": "repository", "RESTIC_PASSWORD": "secret"}
+HOSTILE_KEYS = ["../../../escaped", "/absolute", "2026", "folder/", "a//b", "x" * 300]
+
+
+def backup(line):
+    return [json.loads(row) for row in run_cli(f"backup {line} --json", env=ENV).splitlines()]
+
+
+def kill_backup_after_checkpoint():
+    argv = ["pacsvault", "backup", "run", "--checkpoint-interval", "100ms"]
+    with subprocess.Popen(argv, env=os.environ | ENV) as process:
+        eventually("a checkpoint exists", lambda: any(Path("repository/snapshots").glob("?" * 64)))
+        process.kill()
+
+
+def bucket_backup():
+    bucket = Bucket(s3_client(create_access_key("saved")), "saved").create()
+    files = {f"2026/{index % 12}/{index:X}A": b"%d" % index for index in range(1_000)}
+    hostile = {key: key.encode() for key in HOSTILE_KEYS}
+    with ThreadPoolExecutor(32) as pool:
+        list(pool.map(lambda item: bucket.put(*item), (files | hostile).items()))
+    backup("init")
+
+    # BAK-2: a killed backup keeps its progress.
+    kill_backup_after_checkpoint()
+    assert [row["state"] for row in backup("list")] == ["incomplete"]
+    [resumed] = backup("run --checkpoint-interval 1s")
+    assert resumed["objects"] == len(files | hostile) and resumed["reused_objects"] > 0, resumed
+    assert [row["state"] for row in backup("list")] == ["good"]
+
+    # BAK-2: only the changed objects are listed and read.
+    for key in ["2026/0/0A", "New object"]:
+        files[key] = b"new"
+        bucket.put(key, b"new")
+    bucket.delete_object(Key="2026/1/1A")
+    bucket.put_bucket_versioning(VersioningConfiguration={"Status": "Enabled"})
+    bucket.delete_object(Key="2026/2/2A")
+    del files["2026/1/1A"]
+    noncurrent = files.pop("2026/2/2A")
+    [incremental] = backup("run")
+    assert (incremental["listed_objects"], incremental["read_objects"]) == (4, 3), incremental
+    run("restic", "--no-cache", "check", env=ENV)
+    backup("verify")
+
+    # BAK-1: objects are restored under their keys, unless those are not safe paths.
+    [restored] = backup("restore --study @saved --out restored")
+    assert read_files("restored/@saved/objects") == files
+    assert sorted(read_files("restored/@saved/other").values()) == sorted([*hostile.values(), noncurrent])
+    assert restored["renamed"] == len(hostile) and not Path("escaped").exists()
+    metadata = json.loads(Path("restored/@saved/metadata.json").read_text())
+    listed_paths = {version["path"] for version in metadata["versions"]}
+    assert listed_paths | {"metadata.json"} == set(read_files("restored/@saved"))
