@@ -10,7 +10,7 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use pacsvault_model::{
-    catalog::{Command, Outcome, command::DrainTarget},
+    catalog::{Command, Outcome, command::DrainTarget, gateways::GatewayName},
     health::{
         FailureScenario,
         report::{DrainPlan, Health, StopRequest, WhatIf},
@@ -64,6 +64,23 @@ impl ClusterAdmin {
         self.query_with_timeouts(request, HEALTH_HEDGE_DELAY, HEALTH_ATTEMPT_TIMEOUT)
             .await
             .map(|report| *report)
+    }
+
+    /// Removes a gateway from the registry. A gateway that is still running registers again.
+    ///
+    /// # Errors
+    /// Fails if the caller is not an operator or the cluster is unavailable.
+    pub async fn forget_gateway(&self, name: GatewayName) -> Result<(), RequestError> {
+        self.propose_change(Command::ForgetGateway(name)).await
+    }
+
+    /// Makes the catalog reject new objects that use a key generation before `oldest`.
+    ///
+    /// # Errors
+    /// Fails if the caller is not an operator or the cluster is unavailable.
+    pub async fn set_oldest_key_generation(&self, oldest: u32) -> Result<(), RequestError> {
+        self.propose_change(Command::SetOldestKeyGeneration(oldest))
+            .await
     }
 
     /// Returns the leader's view of data redundancy and repair progress.

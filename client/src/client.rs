@@ -95,7 +95,7 @@ pub enum Mode {
 /// See the [crate documentation](crate) for an example, error handling and cancellation safety.
 #[derive(Clone)]
 pub struct Client {
-    connection: Arc<Connection>,
+    pub(crate) connection: Arc<Connection>,
     mode: Mode,
     content: Arc<dyn Content>,
     reader: ObjectReader,
@@ -180,6 +180,7 @@ impl Client {
             current,
             peer: peer.clone(),
             signer: own_signer,
+            reload_error: RwLock::default(),
         });
         env.spawn(Box::pin(credentials::reload_periodically(
             Arc::downgrade(&credential_store),

@@ -9,7 +9,10 @@ use std::{
     time::Duration,
 };
 
-use pacsvault_ports::env::{SharedEnv, blocking};
+use pacsvault_ports::{
+    env::{SharedEnv, blocking},
+    peer::{ErrorCode, Warning},
+};
 use pacsvault_runtime::wall_now;
 use pacsvault_security::{Credentials, Error, credentials::CredentialPaths};
 use pacsvault_transport::{CertificateSigner, TonicPeer};
@@ -36,6 +39,8 @@ pub struct CredentialStore {
     pub peer: Arc<TonicPeer>,
     /// `None` if nodes sign the receipts.
     pub signer: Option<Arc<CertificateSigner>>,
+    /// The reason why the last reload failed, if it did.
+    pub reload_error: RwLock<Option<String>>,
 }
 
 impl CredentialStore {
@@ -45,6 +50,20 @@ impl CredentialStore {
             .read()
             .unwrap_or_else(PoisonError::into_inner)
             .clone()
+    }
+
+    /// Returns a warning if the files on disk cannot replace the current credentials.
+    pub fn reload_warning(&self) -> Option<Warning> {
+        let error = self
+            .reload_error
+            .read()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clone()?;
+        Some(Warning::new(
+            ErrorCode::InvalidConfig,
+            format!("the certificate files cannot be loaded: {error}"),
+            "correct the files; the previous certificates remain in use until a restart",
+        ))
     }
 
     /// Reloads the files, and returns whether the credentials changed.
@@ -82,7 +101,16 @@ pub async fn reload_periodically(store: Weak<CredentialStore>, env: SharedEnv) {
     loop {
         env.sleep(RELOAD_INTERVAL).await;
         let Some(store) = store.upgrade() else { return };
-        match blocking(env.as_ref(), move || store.reload()).await {
+        let reload = move || {
+            let result = store.reload();
+            let error = result.as_ref().err().map(ToString::to_string);
+            *store
+                .reload_error
+                .write()
+                .unwrap_or_else(PoisonError::into_inner) = error;
+            result
+        };
+        match blocking(env.as_ref(), reload).await {
             Some(Ok(false)) => last_logged = None,
             Some(Ok(true)) => tracing::info!("certificates reloaded"),
             // Log a repeated error only once. Compare its kind, because its message can contain the
@@ -150,6 +178,7 @@ mod tests {
             current: RwLock::new(initial.clone()),
             peer,
             signer,
+            reload_error: RwLock::default(),
         };
         assert!(!store.reload().expect("readable"), "nothing has changed");
         // Only the CA certificate has been replaced so far.

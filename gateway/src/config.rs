@@ -27,7 +27,7 @@ use pacsvault_dicom::{correction::check_value, tags};
 use pacsvault_gateway_net::{budget::LIMIT_BYTES_MIN, tls::TlsSettings};
 use pacsvault_gateway_s3::S3Settings;
 use pacsvault_model::{
-    catalog::command::Attribute,
+    catalog::{command::Attribute, gateways::GatewayName},
     ids::{ProfileName, Tenant},
 };
 use pacsvault_runtime::environment;
@@ -188,7 +188,7 @@ pub struct WebSettings {
 }
 
 /// The validated configuration of a gateway.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Config {
     /// The endpoints of the cluster and the credentials of the gateway.
     pub cluster: ClientConfig,
@@ -204,6 +204,8 @@ pub struct Config {
     pub ops_listen: Option<SocketAddr>,
     /// The memory limit of the process. `None` derives it from the environment.
     pub memory_limit_bytes: Option<u64>,
+    /// Replaces the default of [`Config::instance`].
+    pub instance_name: Option<String>,
 }
 
 #[derive(Debug, Deserialize)]
@@ -221,6 +223,7 @@ struct RawConfig {
     s3: Option<RawS3>,
     ops_listen: Option<SocketAddr>,
     memory_limit_mib: Option<u32>,
+    instance_name: Option<String>,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -505,6 +508,38 @@ fn validate_proxies(trusted_proxies: &Networks) -> Result<(), String> {
 }
 
 impl Config {
+    /// Returns the name that distinguishes this process from others with the same certificate. The
+    /// default consists of the host name and the first port, which stay the same across a restart.
+    pub fn instance(&self) -> String {
+        self.instance_name.clone().unwrap_or_else(|| {
+            let mut host = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
+            host.retain(GatewayName::allows);
+            let first = self.listen_addresses().into_iter().flatten().next();
+            format!("{host}:{}", first.map_or(0, |address| address.port()))
+        })
+    }
+
+    /// Returns the address of each protocol endpoint, or `None` for one that is disabled.
+    pub fn listen_addresses(&self) -> [Option<SocketAddr>; 6] {
+        [
+            self.dicom.listen,
+            self.dicom.listen_tls,
+            self.web.as_ref().map(|web| web.listen),
+            self.s3.as_ref().map(|s3| s3.listen),
+            self.hl7.listen,
+            self.hl7.listen_tls,
+        ]
+    }
+
+    /// Returns the TLS settings of the endpoints that have them.
+    pub fn tls_settings(&self) -> impl Iterator<Item = &TlsSettings> {
+        let web = self.web.as_ref().and_then(|web| web.tls.as_ref());
+        let s3 = self.s3.as_ref().and_then(|s3| s3.tls.as_ref());
+        [self.dicom.tls.as_ref(), self.hl7.tls.as_ref(), web, s3]
+            .into_iter()
+            .flatten()
+    }
+
     /// Reads and validates the configuration file at `path`.
     ///
     /// # Errors
@@ -698,6 +733,10 @@ impl Config {
                 .to_owned();
             return Err(invalid("dicom.listen", reason));
         }
+        if let Some(name) = &raw.instance_name {
+            GatewayName::new("gateway", name)
+                .map_err(|error| invalid("instance_name", error.to_string()))?;
+        }
         let memory_limit_bytes = raw.memory_limit_mib.map(|mib| u64::from(mib) << 20);
         if memory_limit_bytes.is_some_and(|bytes| bytes < LIMIT_BYTES_MIN) {
             let reason = format!("the limit must be at least {}", LIMIT_BYTES_MIN >> 20);
@@ -713,6 +752,7 @@ impl Config {
             s3,
             ops_listen: raw.ops_listen,
             memory_limit_bytes,
+            instance_name: raw.instance_name,
         })
     }
 

@@ -6,11 +6,14 @@ use std::{
     time::Duration,
 };
 
-use pacsvault_client::{Client, PutOutput};
+use pacsvault_client::{
+    Client, PutOutput,
+    gateway::{self, GatewayMonitor},
+};
 use pacsvault_dicom::Header;
 pub use pacsvault_dicom::attribute_value;
 use pacsvault_model::{catalog::command::Attribute, ids::Tenant, limits::LIST_ROWS_MAX, wire::v1};
-use pacsvault_ports::peer::{Find, FindLevel, FindPage, Freshness, RequestError};
+use pacsvault_ports::peer::{Find, FindLevel, FindPage, Freshness, RequestError, Warning};
 use tokio::sync::watch;
 
 use crate::{
@@ -25,6 +28,9 @@ const ACCESS_CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 pub struct Gateway {
     pub client: Client,
     pub index: SeriesIndex,
+    pub monitor: Arc<GatewayMonitor>,
+    /// The latest result of [`crate::file_checks`].
+    pub file_warnings: watch::Sender<Vec<Warning>>,
     config: RwLock<Arc<Config>>,
     /// Becomes true when shutdown begins.
     pub stopping: watch::Sender<bool>,
@@ -33,10 +39,16 @@ pub struct Gateway {
 impl Gateway {
     pub fn new(client: Client, config: Config) -> Arc<Self> {
         let index = SeriesIndex::new(client.clone());
+        let (file_warnings, latest_warnings) = watch::channel(Vec::new());
+        let monitor = gateway::monitor(&client, config.instance(), move || {
+            latest_warnings.borrow().clone()
+        });
         let config = RwLock::new(Arc::new(config));
         Arc::new(Self {
             client,
             index,
+            monitor,
+            file_warnings,
             config,
             stopping: watch::Sender::new(false),
         })

@@ -19,7 +19,7 @@ use std::{
 
 use bytes::Bytes;
 use futures::{Stream, StreamExt, stream};
-use pacsvault_client::PutOutput;
+use pacsvault_client::{PutOutput, gateway::for_client};
 use pacsvault_coordinator::PutHeader;
 use pacsvault_dicom::{
     Header, PatientId,
@@ -238,6 +238,8 @@ pub async fn ingest(
     };
     validation::check_encoding(&header, &declared, prefix.len(), accept_private)
         .map_err(invalid)?;
+    let cluster_error = |error| IngestError::Cluster(Box::new(header.clone()), for_client(error));
+    gateway.monitor.admit_write().await.map_err(cluster_error)?;
     let mut put_header = PutHeader::new(header.key(&options.peer.tenant), "application/dicom");
     put_header.attributes.clone_from(&header.attributes);
     assign_issuer(&mut put_header.attributes, options.default_issuer);
@@ -285,7 +287,7 @@ pub async fn ingest(
             Err(error) => output = Err(error),
         }
     }
-    let output = output.map_err(|error| IngestError::Cluster(Box::new(header.clone()), error))?;
+    let output = output.map_err(cluster_error)?;
     let series_key = (
         options.peer.tenant.clone(),
         header.study.clone(),

@@ -27,6 +27,7 @@ pub mod convert;
 pub mod dicomweb;
 pub mod dimse;
 pub mod edited_metadata;
+pub mod file_checks;
 pub mod frame_layout;
 pub mod gateway;
 pub mod hl7;

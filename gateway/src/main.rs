@@ -6,8 +6,8 @@ use anyhow::Context;
 use clap::Parser;
 use pacsvault_client::{Client, Mode};
 use pacsvault_gateway::{
-    auth_failures, config::Config, conformance, convert, dicomweb, dimse, gateway::Gateway, hl7,
-    memory_limit, monitoring, weak_settings,
+    auth_failures, config::Config, conformance, convert, dicomweb, dimse, file_checks,
+    gateway::Gateway, hl7, memory_limit, monitoring, weak_settings,
 };
 use pacsvault_gateway_net::{budget, tls};
 use pacsvault_gateway_s3 as s3;
@@ -118,17 +118,7 @@ fn start(arguments: &Arguments) -> anyhow::Result<()> {
         if let Some(web) = &config.web {
             HttpAuthenticator::new(Interface::Web, web.listen.port(), web.access.clone())?;
         }
-        let web_tls = config.web.as_ref().and_then(|web| web.tls.as_ref());
-        let s3_tls = config.s3.as_ref().and_then(|s3| s3.tls.as_ref());
-        for settings in [
-            config.dicom.tls.as_ref(),
-            config.hl7.tls.as_ref(),
-            web_tls,
-            s3_tls,
-        ]
-        .into_iter()
-        .flatten()
-        {
+        for settings in config.tls_settings() {
             tls::server_config(settings, &[]).map_err(anyhow::Error::msg)?;
         }
         println!("{}: configuration is valid", path.display());
@@ -245,6 +235,12 @@ async fn serve(config: Config, path: PathBuf) -> anyhow::Result<()> {
         let listener = bind(listen).await?;
         tokio::spawn(monitoring::serve(gateway.clone(), listener, metrics));
     }
+    tokio::spawn(file_checks::run(
+        gateway.clone(),
+        path.clone(),
+        gateway.config(),
+    ));
+    tokio::spawn(gateway.monitor.clone().run());
     tokio::spawn(convert::check_sandbox());
     tokio::spawn(auth_failures::run(gateway.client.clone()));
     let maintenance_gateway = gateway.clone();
@@ -273,10 +269,13 @@ async fn serve(config: Config, path: PathBuf) -> anyhow::Result<()> {
     tracing::info!("shutting down; waiting for active associations and requests to finish");
     gateway.stopping.send_replace(true);
     let drained = async { while endpoints.join_next().await.is_some() {} };
-    if tokio::time::timeout(SHUTDOWN_TIMEOUT, drained)
-        .await
-        .is_err()
-    {
+    let drained = tokio::time::timeout(SHUTDOWN_TIMEOUT, drained);
+    let (drained, deregistered) =
+        futures::future::join(drained, gateway.monitor.deregister()).await;
+    if let Err(error) = deregistered {
+        tracing::warn!(%error, "cannot deregister; if this gateway does not return, run `pacsvault gateway forget`");
+    }
+    if drained.is_err() {
         tracing::warn!("graceful shutdown timed out; closing the remaining connections");
     }
     gateway.index.flush(Duration::ZERO).await;

@@ -69,7 +69,7 @@ pub async fn serve(gateway: Arc<Gateway>, listener: TcpListener, metrics: Promet
     let routes = Router::new()
         .route(
             "/metrics",
-            get(async |State(state): State<MonitoringState>| render(&state.metrics)),
+            get(async |State(state): State<MonitoringState>| render(&state)),
         )
         .route("/livez", get(async || "alive\n"))
         .route("/readyz", get(readiness))
@@ -79,26 +79,35 @@ pub async fn serve(gateway: Arc<Gateway>, listener: TcpListener, metrics: Promet
     }
 }
 
-/// Returns the metrics, after sampling those of the memory budget.
-fn render(handle: &PrometheusHandle) -> String {
+/// Returns the metrics, after sampling those of readiness and the memory budget.
+fn render(state: &MonitoringState) -> String {
+    // An alert detects the first rejection only if the counter was exported as 0 before it.
+    for ae_title in state.gateway.config().peers.keys() {
+        metrics::counter!("pacsvault_gateway_rejected_instances_total", "peer" => ae_title.clone())
+            .increment(0);
+    }
+    let readiness = state.gateway.monitor.readiness();
+    metrics::gauge!("pacsvault_gateway_ready").set(f64::from(readiness.is_ready()));
+    metrics::gauge!("pacsvault_gateway_can_store").set(f64::from(readiness.store.is_ok()));
+    metrics::gauge!("pacsvault_gateway_can_read").set(f64::from(readiness.read.is_ok()));
     let allotments = budget::allotments();
     metrics::gauge!("pacsvault_gateway_working_memory_limit_bytes")
         .set(allotments.working_bytes as f64);
     metrics::gauge!("pacsvault_gateway_working_memory_bytes").set(budget::reserved_bytes() as f64);
     metrics::gauge!("pacsvault_gateway_requests_in_progress").set(budget::request_count() as f64);
-    handle.render()
+    state.metrics.render()
 }
 
-/// Reports the gateway as ready if it is not shutting down and the cluster responds.
+/// Reports the gateway as ready if it is not shutting down and can store or read.
 async fn readiness(State(state): State<MonitoringState>) -> (StatusCode, String) {
     if *state.gateway.stopping.borrow() {
         return (StatusCode::SERVICE_UNAVAILABLE, "stopping\n".to_owned());
     }
-    match state.gateway.client.layout().await {
-        Ok(_) => (StatusCode::OK, "ready\n".to_owned()),
-        Err(error) => (
-            StatusCode::SERVICE_UNAVAILABLE,
-            format!("not ready: cannot reach the cluster: {error}\n"),
-        ),
-    }
+    let readiness = state.gateway.monitor.readiness();
+    let status = if readiness.is_ready() {
+        StatusCode::OK
+    } else {
+        StatusCode::SERVICE_UNAVAILABLE
+    };
+    (status, format!("{readiness}\n"))
 }

@@ -30,7 +30,7 @@ const NAMED_PEERS_MAX: usize = 20;
 /// Reports to every node immediately, after each notification of `reloads`, and periodically. Never
 /// returns. `startup` is the configuration with which the process started.
 pub async fn report_periodically(gateway: Arc<Gateway>, startup: Config, reloads: Arc<Notify>) {
-    let instance = instance_name(&startup);
+    let instance = startup.instance();
     loop {
         let mut found = find(&startup, &gateway.config());
         check_keyring(&mut found, &gateway.client);
@@ -65,24 +65,6 @@ async fn send(
         .map(|result| result.map(drop))
         .reduce(Result::or)
         .unwrap_or(Ok(()))
-}
-
-/// Returns the host name and the first listen address. They stay the same across a restart, so the
-/// next report replaces that of the previous process.
-fn instance_name(config: &Config) -> String {
-    let host = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
-    let listen = [
-        config.dicom.listen,
-        config.dicom.listen_tls,
-        config.web.as_ref().map(|web| web.listen),
-        config.s3.as_ref().map(|s3| s3.listen),
-        config.hl7.listen,
-        config.hl7.listen_tls,
-    ];
-    match listen.into_iter().flatten().next() {
-        Some(listen) => format!("{} {listen}", host.trim()),
-        None => host.trim().to_owned(),
-    }
 }
 
 fn find(startup: &Config, current: &Config) -> WeakSettings {

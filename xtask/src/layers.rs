@@ -83,7 +83,7 @@ const CRATES: &[Crate] = &[
     Crate {
         dir: "core/health",
         name: "health",
-        allowed_dependencies: &["model", "ports", "coordinator"],
+        allowed_dependencies: &["model", "ports", "keys", "coordinator"],
     },
     Crate {
         dir: "core/view",
@@ -231,6 +231,7 @@ const CRATES: &[Crate] = &[
             "runtime",
             "security",
             "coordinator",
+            "health",
             "view",
             "proto",
             "transport",

@@ -64,6 +64,9 @@ pub enum Error {
         .0.join(", ")
     )]
     OutdatedAccessKeys(Vec<String>),
+    /// These findings show that a process may still depend on a generation that would be retired.
+    #[error("cannot retire old key generations: {0}")]
+    KeyringsNotCurrent(String),
     /// A restricted keyring would replace this file, which may be the only copy of other keys.
     #[error(
         "cannot replace {}: it is not a restricted keyring of this cluster",

@@ -20,12 +20,19 @@ use pacsvault_keys::{
     file::{KEYRING_FILE, ROOT_KEY_FILE},
     shares,
 };
-use pacsvault_model::ids::{ClusterId, Tenant, WallMillis};
+use pacsvault_model::{
+    ids::{ClusterId, Tenant, WallMillis},
+    text::list_text,
+    wire::v1,
+};
 use pacsvault_runtime::wall_now;
 use pacsvault_security::credentials::TrustStore;
 use pacsvault_view::text::path_text;
 
 use crate::error::Error;
+
+/// The maximum number of processes that an error names.
+const NAMED_PROCESSES_MAX: usize = 10;
 
 /// The result of [`retire`].
 #[derive(Debug)]
@@ -203,9 +210,12 @@ pub fn rotate(path: &Path, active_from: WallMillis) -> Result<u32, Error> {
 }
 
 /// Removes the generations that precede the active one from `keyring_file`, and saves the result at
-/// `path`.
+/// `path`. The catalog rejects new objects that use those generations.
 ///
 /// # Errors
+///
+/// Unless `force` is set, returns [`Error::KeyringsNotCurrent`] if a node or gateway is not known to
+/// use the active generation.
 ///
 /// Returns [`Error::RetireWithoutShares`] if no recovery shares have been exported,
 /// [`Error::GenerationInUse`] if stored data may still need an older generation, and
@@ -215,6 +225,7 @@ pub async fn retire(
     client: &Client,
     path: &Path,
     keyring_file: KeyringFile,
+    force: bool,
 ) -> Result<Retirement, Error> {
     let KeyringFile {
         mut keyring,
@@ -225,6 +236,53 @@ pub async fn retire(
         return Err(Error::RetireWithoutShares);
     }
     let active = keyring.active_generation(wall_now());
+    if !force {
+        check_processes(&client.admin().check_health().await?, active)?;
+    }
+    check_unused(client, &keyring, active).await?;
+    client.admin().set_oldest_key_generation(active).await?;
+    // A client may have used an old generation until the catalog began to reject it.
+    check_unused(client, &keyring, active).await?;
+    let retained = keyring.generations.split_off(&active);
+    let retired = std::mem::replace(&mut keyring.generations, retained)
+        .into_keys()
+        .collect();
+    KeyringFile { keyring, provider }.save(path, IfExists::Replace)?;
+    Ok(Retirement { retired, active })
+}
+
+/// Checks that every node and gateway either has no keyring or encrypts with generation `active`.
+fn check_processes(report: &v1::HealthReport, active: u32) -> Result<(), Error> {
+    let mut findings = Vec::new();
+    match report.oldest_key_generation {
+        None => findings.push("the list of gateways is unavailable".to_owned()),
+        Some(oldest) if oldest > active => findings.push(format!(
+            "generation {active} of this keyring is already retired"
+        )),
+        Some(_) => {}
+    }
+    for entry in &report.keyrings {
+        let process = &entry.process;
+        let generation = entry.keyring.map(|keyring| keyring.active_generation);
+        if !entry.responding {
+            findings.push(format!("{process} does not respond"));
+        } else if let Some(number) = generation.filter(|number| *number != active) {
+            findings.push(format!(
+                "{process} uses generation {number} instead of {active}"
+            ));
+        }
+    }
+    if findings.is_empty() {
+        return Ok(());
+    }
+    Err(Error::KeyringsNotCurrent(list_text(
+        findings,
+        NAMED_PROCESSES_MAX,
+    )))
+}
+
+/// Checks that no stored data and no access key uses a generation before `active`.
+async fn check_unused(client: &Client, keyring: &Keyring, active: u32) -> Result<(), Error> {
     // Rewrapping re-encrypts data keys with the active generation. It visits every data key,
     // including the keys of records that several instances share.
     let outdated = client.coordinator().rewrap(&|_| ()).await?;
@@ -244,12 +302,7 @@ pub async fn retire(
     if !access_keys.is_empty() {
         return Err(Error::OutdatedAccessKeys(access_keys.into_keys().collect()));
     }
-    let retained = keyring.generations.split_off(&active);
-    let retired = std::mem::replace(&mut keyring.generations, retained)
-        .into_keys()
-        .collect();
-    KeyringFile { keyring, provider }.save(path, IfExists::Replace)?;
-    Ok(Retirement { retired, active })
+    Ok(())
 }
 
 /// Recovers the root key from the recovery shares in `files`, and returns the path of the file that

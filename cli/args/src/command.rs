@@ -13,6 +13,7 @@ use crate::{
     conflict::Conflict,
     dev,
     examples::examples,
+    gateway::Gateway,
     keys::Key,
     media,
     node::{Node, Volume},
@@ -264,6 +265,9 @@ pub enum Operations {
     /// Drain a volume or take it out of service
     #[command(subcommand)]
     Volume(Volume),
+    /// List gateways, and forget those that no longer exist
+    #[command(subcommand)]
+    Gateway(Gateway),
     /// List and define storage profiles
     ///
     /// A profile combines an erasure code, such as 4+2, with the failures that data must survive,

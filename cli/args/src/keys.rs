@@ -70,13 +70,20 @@ pub enum Key {
     /// generations are removed, the keyring can no longer decrypt data that was encrypted with
     /// them.
     ///
+    /// The command first checks that every node and gateway uses the active generation. Afterward,
+    /// the cluster rejects writes that use a retired one.
+    ///
     /// You must first export recovery shares with `pacsvault key export`, because rebuilding a lost
     /// catalog requires the old generations. Anyone who has the root key or enough shares can still
     /// derive them.
     #[command(after_help = examples(&[
         ("Retire old generations after rewrapping has finished", "pacsvault key retire --keyring pki/keyring.toml"),
     ]))]
-    Retire,
+    Retire {
+        /// Continue even if a node or gateway does not use the active generation or does not respond
+        #[arg(long)]
+        force: bool,
+    },
     /// Split the root key into recovery shares
     ///
     /// Print the shares and give them to different people in different buildings. Fewer shares than

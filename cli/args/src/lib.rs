@@ -21,6 +21,7 @@ mod command;
 mod conflict;
 pub mod dev;
 mod examples;
+mod gateway;
 pub mod help;
 mod keys;
 pub mod man;
@@ -48,6 +49,7 @@ pub use self::{
     cluster::{Cluster, EvictionWebhook, Membership, Plan, WhatIf},
     command::{Cli, Command, Common, Data, Global, Operations, Protection, Security, Tools},
     conflict::Conflict,
+    gateway::Gateway,
     keys::{Key, KeyBackup, Provider},
     node::{Node, Remove, Volume},
     object::{Bucket, Object, ObjectDelete, ObjectStat, Receipt, Verify},

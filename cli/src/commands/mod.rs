@@ -20,6 +20,7 @@ mod expire;
 mod explain;
 mod expunge;
 mod find;
+mod gateway;
 mod health;
 mod hold;
 mod key;
@@ -103,6 +104,7 @@ async fn run_operations(context: &Context, command: Operations) -> Result<(), Fa
         Operations::Cluster(command) => cluster::run(context, command).await,
         Operations::Node(command) => node::run(context, command).await,
         Operations::Volume(command) => volume::run(context, command).await,
+        Operations::Gateway(command) => gateway::run(context, command).await,
         Operations::Profile(command) => profile::run(context, command).await,
         Operations::Tier(command) => tier::run(context, command).await,
         Operations::Repair(command) => repair::run(context, command).await,

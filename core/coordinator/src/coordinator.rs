@@ -442,6 +442,11 @@ impl Coordinator {
         self.cluster.catalog.record_request_failure(target, error);
     }
 
+    /// Returns the cache from which this coordinator takes its keyring.
+    pub fn keys(&self) -> &Arc<pacsvault_keys::Keys> {
+        &self.cluster.options.keys
+    }
+
     /// Returns the keyring for decrypting content.
     ///
     /// # Errors

@@ -162,11 +162,13 @@ checks! {
     }
     Gateways {
         name: "gateways",
-        description: "Fails if a registered gateway sends no heartbeats or is not ready.",
+        description: "Fails if a registered gateway sends no heartbeats, cannot store or read, or \
+            has configuration changes that are not in effect.",
         ok_summary: "All registered gateways are ready.",
-        impact: "Modalities and viewers that use the gateway cannot store or retrieve \
-            studies.",
-        next_step: "Check that the named gateway is running and can reach the nodes.",
+        impact: "Modalities and viewers that use the gateway may be unable to store or \
+            retrieve studies.",
+        next_step: "Take the action in the finding, or request /readyz from the gateway for the \
+            cause. If the gateway no longer exists, run `pacsvault gateway forget`.",
         runbook: "docs/runbooks/gateway-unavailable.md",
     }
     DataAvailability {

@@ -27,6 +27,9 @@ pub struct NodeEvidence {
     /// The status of the node. Its warnings are in `process`.
     pub status: NodeStatus,
     pub process: v1::ProcessEvidence,
+    /// The gateways that the node knows, unless it cannot read its catalog.
+    pub gateways: Option<v1::GatewayEvidence>,
+    pub keyring: Option<v1::KeyringState>,
     /// The state of the stored data, if the node is the leader and has a recent survey.
     pub data: Option<v1::DataEvidence>,
     /// How long the node has had Raft log entries to apply without applying any.

@@ -17,10 +17,12 @@ mod check;
 mod checks;
 mod evidence;
 mod findings;
+pub mod gateway;
 mod probe;
 mod report;
 
 pub use check::{Check, CheckSpec};
+pub use checks::gateways::recent_gateway_evidence;
 pub use evidence::{ClusterEvidence, NodeEvidence};
 pub use probe::{CatalogSource, ProbeOptions, Prober, respond_to_link_probe};
 pub use report::{evaluate, unreachable_report};

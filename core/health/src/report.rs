@@ -7,7 +7,10 @@ use pacsvault_ports::peer::RequestError;
 
 use crate::{
     Check, ClusterEvidence,
-    checks::{consensus, data, links, nodes, requests, site_loss, sites, unfinished, warnings},
+    checks::{
+        consensus, data, gateways, keyrings, links, nodes, requests, site_loss, sites, unfinished,
+        warnings,
+    },
     findings::Findings,
 };
 
@@ -53,14 +56,15 @@ fn run_check(
     report: &mut v1::HealthReport,
 ) {
     match check {
-        Check::DiskStalls | Check::Certificates | Check::Keyrings | Check::NodeWarnings => {
+        Check::DiskStalls | Check::Certificates | Check::NodeWarnings => {
             findings.require_nodes(evidence);
         }
         // The leader reports the warnings of these checks.
         Check::Clocks | Check::Backups => {
             findings.require_data(evidence);
         }
-        Check::Gateways => findings.require_nodes(evidence),
+        Check::Gateways => report.gateways = gateways::gateways(evidence, findings),
+        Check::Keyrings => keyrings::keyrings(evidence, findings, report),
         Check::Nodes => nodes::nodes(evidence, findings),
         Check::Links => report.links = links::links(evidence, findings),
         Check::Volumes => nodes::volumes(evidence, findings),

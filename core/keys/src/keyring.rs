@@ -207,6 +207,22 @@ impl Keyring {
         self.naming_keys.parent().map(drop)
     }
 
+    /// Describes the keyring for the health checks.
+    pub fn state(&self, now: WallMillis) -> v1::KeyringState {
+        // A restricted keyring has no cluster-wide key, so that of the default tenant is used.
+        let tenant: Tenant = "main".parse().expect("the tenant name is valid");
+        let fingerprint = self.naming_keys.key_of(&tenant).ok().map(|key| {
+            let digest = key.digest(&[b"fingerprint"]);
+            u64::from_be_bytes(std::array::from_fn(|index| digest[index]))
+        });
+        v1::KeyringState {
+            oldest_generation: self.generations.keys().next().copied().unwrap_or(0),
+            active_generation: self.active_generation(now),
+            newest_generation: self.generations.keys().next_back().copied().unwrap_or(0),
+            fingerprint,
+        }
+    }
+
     /// Checks that the keyring has all of the generations `numbers`.
     ///
     /// # Errors

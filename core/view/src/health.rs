@@ -93,7 +93,8 @@ fn link_json(link: &LinkHealth) -> Value {
     })
 }
 
-fn gateway_json(gateway: &GatewayHealth) -> Value {
+/// Returns the JSON form of one gateway.
+pub fn gateway_json(gateway: &GatewayHealth) -> Value {
     json!({
         "name": gateway.name,
         "site": non_empty(&gateway.site),

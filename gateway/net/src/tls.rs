@@ -37,7 +37,12 @@ fn crypto_provider() -> Arc<CryptoProvider> {
     Arc::new(aws_lc_rs::default_provider())
 }
 
-fn load_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
+/// Reads the certificates in a PEM file.
+///
+/// # Errors
+///
+/// Returns a message for the operator if the file is unreadable or invalid.
+pub fn load_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
     let certificates =
         CertificateDer::pem_file_iter(path).and_then(Iterator::collect::<Result<Vec<_>, _>>);
     certificates

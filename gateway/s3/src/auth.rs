@@ -18,6 +18,7 @@ use http::Uri;
 use pacsvault_client::Client;
 use pacsvault_gateway_net::limiter::AdmissionHandle;
 use pacsvault_model::{
+    encryption::secret_generation,
     ids::Tenant,
     policy::access_keys::{ACCESS_KEY_ID_BYTES_MAX, access_key_subject},
     wire::v1,
@@ -102,6 +103,18 @@ impl AccessKeyCache {
             .parse()
             .map_err(|_| s3_error!(InvalidAccessKeyId, "the access key has an invalid tenant"))?;
         let keyring = self.client.coordinator().keyring().into_s3()?;
+        // An outdated keyring is a temporary failure of this gateway, and the access key is valid.
+        let generation = secret_generation(&access_key.encrypted_secret);
+        if keyring
+            .generations
+            .keys()
+            .all(|number| *number < generation)
+        {
+            keyring
+                .check_generations([generation])
+                .map_err(pacsvault_client::RequestError::from)
+                .into_s3()?;
+        }
         let secret = keyring.decrypt_secret(&tenant, id, &access_key.encrypted_secret);
         // The request is not authenticated yet, so only the log names the tenant and the cause.
         let secret = secret.map_err(|error| {

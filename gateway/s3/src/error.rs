@@ -18,6 +18,7 @@ pub trait IntoS3Result<T>: Sized {
 impl<T> IntoS3Result<T> for Result<T, RequestError> {
     fn into_s3_with_not_found(self, not_found_code: S3ErrorCode) -> S3Result<T> {
         self.map_err(|cause| {
+            let cause = pacsvault_client::gateway::for_client(cause);
             let code = match (cause.class, cause.code) {
                 (Class::NotFound, _) => not_found_code,
                 (_, ErrorCode::PreconditionFailed) => S3ErrorCode::PreconditionFailed,

@@ -35,6 +35,7 @@ impl HttpError {
 
 impl From<RequestError> for HttpError {
     fn from(error: RequestError) -> Self {
+        let error = pacsvault_client::gateway::for_client(error);
         let status = match error.class {
             Class::Reject if error.code == ErrorCode::PermissionDenied => StatusCode::FORBIDDEN,
             Class::Reject if error.is_denial() => StatusCode::UNAUTHORIZED,

@@ -51,6 +51,8 @@ struct StoreResults {
     other_failures: Vec<Value>,
     /// Whether a part failed because the cluster was full, overloaded or unavailable.
     has_retryable_failure: bool,
+    /// The code of the latest error that the cluster returned.
+    cluster_error: Option<ErrorCode>,
 }
 
 fn element(tag: u32, vr: &str, value: Value) -> (String, Value) {
@@ -81,6 +83,16 @@ impl StoreResults {
         result: Result<StoredInstance, IngestError>,
         base: &str,
     ) -> Result<(), HttpError> {
+        if result
+            .as_ref()
+            .is_err_and(|error| !matches!(error, IngestError::Interrupted(_)))
+        {
+            metrics::counter!("pacsvault_gateway_rejected_instances_total", "peer" => "other")
+                .increment(1);
+        }
+        if let Err(IngestError::Cluster(_, cause)) = &result {
+            self.cluster_error = Some(cause.code);
+        }
         match result {
             Ok(StoredInstance { header, .. }) => {
                 let url = format!(
@@ -272,6 +284,13 @@ pub async fn store(
             "the multipart request contains no parts".to_owned(),
         ));
     }
+    // A Failure Reason is only a number, so a header names the cause.
+    let warning = results.cluster_error.map(|code| {
+        [(
+            header::WARNING,
+            format!("299 pacsvault \"cannot store an instance [{code}]\""),
+        )]
+    });
     let (status, data_set) = results.into_status_and_body(path.get("study").cloned(), &base);
     let wants_xml = accepted_media(&headers, &[])[0]
         .content_type()
@@ -284,7 +303,13 @@ pub async fn store(
             Value::Object(data_set).to_string(),
         )
     };
-    Ok((status, [(header::CONTENT_TYPE, content_type)], text).into_response())
+    Ok((
+        status,
+        warning,
+        [(header::CONTENT_TYPE, content_type)],
+        text,
+    )
+        .into_response())
 }
 
 /// Returns the `boundary` parameter of a `Content-Type` header, without any quotes.

@@ -5,6 +5,21 @@
 /// `_total`, histograms end with `_seconds`, and all other metrics are gauges.
 pub const METRICS: &[(&str, &[&str], &str)] = &[
     (
+        "pacsvault_gateway_can_store",
+        &[],
+        "1 if recent heartbeats show that the gateway can store data, and 0 otherwise.",
+    ),
+    (
+        "pacsvault_gateway_can_read",
+        &[],
+        "1 if recent heartbeats show that the gateway can read data, and 0 otherwise.",
+    ),
+    (
+        "pacsvault_gateway_ready",
+        &[],
+        "1 if the gateway can store or read, and 0 otherwise.",
+    ),
+    (
         "pacsvault_gateway_stored_instances_total",
         &["peer"],
         "DICOM instances stored.",

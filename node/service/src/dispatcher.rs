@@ -154,6 +154,11 @@ impl Dispatcher {
                 let evidence = node.health().evidence(&node.status.status());
                 Ok(Reply::GetEvidence(Box::new(evidence)))
             }
+            Request::SendGatewayHeartbeat(request) => {
+                let health = node.health();
+                let response = Box::pin(health.gateways.receive(&caller, *request)).await?;
+                Ok(Reply::SendGatewayHeartbeat(Box::new(response)))
+            }
             Request::Ping(_) => Ok(Reply::Ping(node.health().respond_to_ping())),
             Request::ProbeLink(request) => respond_to_link_probe(&request).map(Reply::ProbeLink),
             Request::GetSweepStatus(request) => Box::pin(node.sweeper.status(*request))

@@ -26,6 +26,7 @@
 //! command, and the volume store defines when data is durable.
 
 mod dispatcher;
+mod gateways;
 pub mod gc;
 mod health;
 mod identity;

@@ -21,6 +21,7 @@ mod disaster_recovery;
 mod disaster_recovery_buckets;
 mod disasters;
 mod full_disks;
+mod gateway_health;
 mod governance;
 mod healing;
 mod host_failures;

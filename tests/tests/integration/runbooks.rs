@@ -29,6 +29,8 @@ fn maintenance_runbooks_work_as_documented() -> anyhow::Result<()> {
     start_cluster(2)?.run(|cluster| {
         run_script(cluster, "store", STORE_SCRIPT, &[])?;
         run_runbook(cluster, "README", &[])?;
+        run_runbook(cluster, "gateway-unavailable", &[])?;
+        run_runbook(cluster, "keyring-outdated", &[])?;
         run_runbook(cluster, "add-capacity", &[])?;
         let layout = cluster.layout()?;
         let is_on_a1 = |volume: &&Volume| {

@@ -56,7 +56,7 @@ pub async fn run(context: &Context, command: Key) -> Result<(), Failure> {
             Ok(())
         }
         Key::Rewrap => rewrap(context).await,
-        Key::Retire => retire(context, &keyring_path()?).await,
+        Key::Retire { force } => retire(context, &keyring_path()?, force).await,
         Key::Rotate {
             activate_after: delay,
         } => {
@@ -149,9 +149,9 @@ fn rotate(context: &Context, path: &Path, active_from: WallMillis) -> Result<(),
     Ok(())
 }
 
-async fn retire(context: &Context, path: &Path) -> Result<(), Failure> {
+async fn retire(context: &Context, path: &Path, force: bool) -> Result<(), Failure> {
     let keyring_file = load(path)?;
-    let retirement = keyring::retire(&context.connect()?, path, keyring_file).await?;
+    let retirement = keyring::retire(&context.connect()?, path, keyring_file, force).await?;
     context.out.print(&retirement);
     Ok(())
 }

@@ -19,7 +19,7 @@ use crate::{
 /// check command after 10 seconds.
 const REPORT_TIMEOUT: Duration = Duration::from_secs(8);
 
-const GATEWAY_HEADERS: [&str; 8] = [
+pub const GATEWAY_HEADERS: [&str; 8] = [
     "GATEWAY",
     "SITE",
     "HEALTH",
@@ -119,7 +119,7 @@ pub fn topology_lines(report: &HealthReport) -> Vec<String> {
     lines
 }
 
-fn gateway_row(gateway: &GatewayHealth) -> Vec<String> {
+pub fn gateway_row(gateway: &GatewayHealth) -> Vec<String> {
     let heartbeat = gateway
         .heartbeat_age_millis
         .map(|age_millis| format!("{} ago", seconds_text(age_millis / 1_000)));

@@ -68,6 +68,11 @@ impl From<Error> for Failure {
                 "distribute the current keyring.toml to all nodes, gateways and clients, then run \
                  this command again",
             ),
+Error::KeyringsNotCurrent(_) => Self::new(ErrorCode::KeysUnavailable, message).with_hint(
+                "install the current keyring everywhere and wait 20 seconds; remove a gateway that \
+                 no longer exists with `pacsvault gateway forget`; with --force, outdated processes \
+                 can no longer store data",
+),
             Error::OutdatedAccessKeys(_) => Self::usage(message).with_hint(
                 "run `pacsvault access-key rotate NAME` for each of them, then run this command \
                  again",

@@ -2,6 +2,8 @@
 
 pub(crate) mod consensus;
 pub(crate) mod data;
+pub(crate) mod gateways;
+pub(crate) mod keyrings;
 pub(crate) mod links;
 pub(crate) mod nodes;
 pub(crate) mod requests;

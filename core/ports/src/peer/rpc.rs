@@ -219,6 +219,13 @@ declare_rpcs! {
             roles: RoleRule::PROBE, permission: Permission::STATUS, check: NotBlocked,
             effect: ReadOnly, policy: Local, actor: Never, lane: Control,
         }
+        /// Records the state of the calling gateway, and optionally changes its registration.
+        SendGatewayHeartbeat = "/pacsvault.v1.Monitoring/SendGatewayHeartbeat" {
+            request: Box<v1::SendGatewayHeartbeatRequest> as Generated,
+            reply: Box<v1::SendGatewayHeartbeatResponse> as Generated,
+            roles: RoleRule::GATEWAY_HEARTBEAT, permission: Permission::STATUS, check: NotBlocked,
+            effect: Mutating, policy: Local, actor: Never, lane: Control,
+        }
         /// Receives and returns a payload, so that the caller can measure the throughput.
         ProbeLink = "/pacsvault.v1.Monitoring/ProbeLink" {
             request: v1::ProbeLinkRequest as Generated,

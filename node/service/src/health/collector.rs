@@ -8,7 +8,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use futures::future::join_all;
 use pacsvault_consensus::Replica;
-use pacsvault_health::{ClusterEvidence, NodeEvidence, evaluate};
+use pacsvault_health::{ClusterEvidence, NodeEvidence, evaluate, recent_gateway_evidence};
 use pacsvault_model::{
     ids::{NodeId, NodeName},
     layout::{Layout, Node, NodeState},
@@ -114,12 +114,14 @@ impl Collector {
             };
             nodes.insert(node.id, response);
         }
-        ClusterEvidence {
+        let mut evidence = ClusterEvidence {
             evaluated_by: self.name.to_string(),
             layout,
             nodes,
             gateways: Vec::new(),
-        }
+        };
+        evidence.gateways = recent_gateway_evidence(&evidence);
+        evidence
     }
 
     async fn request_evidence(
@@ -152,6 +154,8 @@ impl Collector {
         Ok(NodeEvidence {
             status,
             process: message.process.unwrap_or_default(),
+            gateways: message.gateways,
+            keyring: message.keyring,
             data: message.data,
             log_stalled_for: Duration::from_millis(message.log_stalled_millis),
         })

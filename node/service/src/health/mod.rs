@@ -28,6 +28,7 @@ use pacsvault_ports::{
 
 use self::collector::Collector;
 use crate::{
+    gateways::GatewayHeartbeats,
     identity::MemberIdentity,
     slots::{RepairSlot, ReplicaSlot},
 };
@@ -43,6 +44,7 @@ pub struct HealthMonitor {
     replica: Arc<ReplicaSlot>,
     repair: Arc<RepairSlot>,
     collector: Collector,
+    pub(crate) gateways: GatewayHeartbeats,
     prober: OnceLock<Arc<Prober>>,
     coordinator: OnceLock<Coordinator>,
     /// While log entries are pending, the applied index and the time at which it was first seen.
@@ -58,6 +60,7 @@ impl HealthMonitor {
         repair: Arc<RepairSlot>,
     ) -> Arc<Self> {
         Arc::new(Self {
+            gateways: GatewayHeartbeats::new(env.clone(), replica.clone()),
             collector: Collector::new(identity.name.clone(), env.clone(), peer.clone()),
             identity,
             env,
@@ -142,9 +145,15 @@ impl HealthMonitor {
         let stalled_for = self.observe_log(status.applied, status.last_log);
         let is_leader = status.leader == status.node;
         let healer = self.repair.healer().filter(|_| is_leader);
+        let keyring = self
+            .coordinator
+            .get()
+            .and_then(|coordinator| coordinator.keyring().ok());
         v1::NodeEvidence {
             status: Some(message),
             process: Some(process),
+            gateways: self.gateways.evidence().ok(),
+            keyring: keyring.map(|keyring| keyring.state(self.env.wall())),
             data: healer.and_then(|healer| healer.health().data_evidence()),
             log_stalled_millis: u64::try_from(stalled_for.as_millis()).unwrap_or(u64::MAX),
         }

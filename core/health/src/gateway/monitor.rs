@@ -1,0 +1,345 @@
+//! Sends a gateway's heartbeats, maintains its registration, and publishes its readiness.
+//!
+//! # Invariants
+//!
+//! - An unresponsive node does not delay the heartbeats to other nodes.
+//! - At most [`HEARTBEAT_TIMEOUT`] / [`PAUSE_MIN`] heartbeats to one node are in flight.
+//! - No registration is sent after the deregistration.
+
+use std::{
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use futures::future::join_all;
+use pacsvault_coordinator::{Coordinator, Operation};
+use pacsvault_keys::Keys;
+use pacsvault_model::{
+    ids::{SiteName, WallMillis},
+    layout::{Layout, NodeState},
+    wire::v1::{self, RegistrationChange},
+};
+use pacsvault_ports::{
+    env::{SharedEnv, timeout},
+    peer::{Class, ErrorCode, Peer, PeerExt, RequestError, Target, Warning},
+};
+use tokio::sync::{Notify, watch};
+
+use super::readiness::{Readiness, Responses, temporary};
+use crate::Prober;
+
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2);
+const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(5);
+/// The shortest pause before an additional heartbeat, which reports a change or tests for recovery.
+const PAUSE_MIN: Duration = Duration::from_millis(250);
+/// How long a write waits for a gateway that is not ready, in case the cause has just ended.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The identity and the dependencies of a [`GatewayMonitor`].
+pub struct GatewayOptions {
+    /// Distinguishes this process from others with the same certificate. It should stay the same
+    /// across a restart.
+    pub instance: String,
+    pub site: Option<SiteName>,
+    pub env: SharedEnv,
+    pub peer: Arc<dyn Peer>,
+    pub coordinator: Coordinator,
+    /// The source of probe results. The caller runs it.
+    pub prober: Arc<Prober>,
+    /// The configured endpoints.
+    pub seeds: Vec<Target>,
+    /// The keys with which the gateway encrypts data, or `None` if it sends its data through a node.
+    pub keys: Option<Arc<Keys>>,
+    /// Called before each heartbeat. It must not block.
+    pub local_state: Box<dyn Fn() -> LocalState + Send + Sync>,
+}
+
+/// The facts about a gateway that only its process knows.
+#[derive(Debug, Clone, Default)]
+pub struct LocalState {
+    /// The expiry time of the certificate with which the gateway connects to the nodes.
+    pub certificate_expiry: Option<WallMillis>,
+    pub warnings: Vec<Warning>,
+}
+
+/// Reports one gateway to the cluster. Run [`GatewayMonitor::run`] as a task.
+pub struct GatewayMonitor {
+    options: GatewayOptions,
+    state: Mutex<State>,
+    readiness: watch::Sender<Readiness>,
+    /// Requests a heartbeat before the end of the interval.
+    wake: Notify,
+    /// Held during a change of the registration.
+    registration_lock: tokio::sync::Mutex<()>,
+}
+
+#[derive(Default)]
+struct State {
+    responses: Responses,
+    layout: Option<Arc<Layout>>,
+    local: LocalState,
+    /// The reason why the catalog rejected the last registration.
+    registration_error: Option<RequestError>,
+    is_stopping: bool,
+}
+
+impl GatewayMonitor {
+    /// Creates a monitor, which is not ready until nodes have responded to it.
+    pub fn new(options: GatewayOptions) -> Arc<Self> {
+        let state = State::default();
+        let readiness = Readiness::from_condition(state.responses.check_catalog());
+        Arc::new(Self {
+            options,
+            state: Mutex::new(state),
+            readiness: watch::Sender::new(readiness),
+            wake: Notify::new(),
+            registration_lock: tokio::sync::Mutex::new(()),
+        })
+    }
+
+    /// Returns what the gateway can currently do.
+    pub fn readiness(&self) -> Readiness {
+        self.readiness.borrow().clone()
+    }
+
+    /// Lets a write fail early if the gateway is not ready.
+    ///
+    /// A gateway that can only read admits the write, because it may use another profile than the
+    /// default one, and the coordinator reports those failures promptly.
+    ///
+    /// # Errors
+    ///
+    /// Returns the reason why the gateway cannot store, unless an immediate heartbeat shows that it
+    /// has recovered.
+    pub async fn admit_write(&self) -> Result<(), RequestError> {
+        if self.readiness.borrow().is_ready() {
+            return Ok(());
+        }
+        self.wake.notify_one();
+        let mut changes = self.readiness.subscribe();
+        let recovery = async { changes.wait_for(Readiness::is_ready).await.is_ok() };
+        match timeout(self.options.env.as_ref(), RECOVERY_TIMEOUT, recovery).await {
+            Some(true) => Ok(()),
+            Some(false) | None => self.readiness().store.inspect_err(|error| {
+                self.options
+                    .coordinator
+                    .operations()
+                    .record_error(Operation::Store, error);
+            }),
+        }
+    }
+
+    /// Sends heartbeats until [`GatewayMonitor::deregister`] is called.
+    pub async fn run(self: Arc<Self>) {
+        let env = self.options.env.clone();
+        let mut next_round = Duration::ZERO;
+        loop {
+            // This waits only until the first layout has been fetched.
+            let layout = timeout(
+                env.as_ref(),
+                HEARTBEAT_TIMEOUT,
+                self.options.coordinator.layout(),
+            )
+            .await;
+            let local = (self.options.local_state)();
+            {
+                let mut state = self.state();
+                if state.is_stopping {
+                    return;
+                }
+                state.layout = layout.and_then(Result::ok);
+                state.local = local;
+                if env.now().0 >= next_round {
+                    next_round = env.now().0 + HEARTBEAT_INTERVAL;
+                    state.responses.start_round();
+                }
+            }
+            self.publish_readiness();
+            let heartbeat = self.heartbeat();
+            for target in self.targets() {
+                env.spawn(Box::pin(self.clone().report_to(target, heartbeat.clone())));
+            }
+            env.sleep(PAUSE_MIN).await;
+            let remaining = next_round.saturating_sub(env.now().0);
+            timeout(env.as_ref(), remaining, self.wake.notified()).await;
+        }
+    }
+
+    /// Stops the heartbeats and removes the gateway from the registry. Call this at the start of a
+    /// graceful shutdown.
+    ///
+    /// # Errors
+    ///
+    /// Fails if no node confirms the removal. The cluster may then report the gateway as missing.
+    pub async fn deregister(&self) -> Result<(), RequestError> {
+        self.state().is_stopping = true;
+        let _registration = self.registration_lock.lock().await;
+        let heartbeat = self.heartbeat();
+        let targets = self.targets();
+        let mut requests = Vec::new();
+        for target in &targets {
+            requests.push(self.send(target, &heartbeat, RegistrationChange::Deregister));
+        }
+        let results = join_all(requests).await;
+        results
+            .into_iter()
+            .map(|result| result.map(drop))
+            .reduce(Result::or)
+            .unwrap_or(Ok(()))
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn targets(&self) -> Vec<Target> {
+        let Some(layout) = self.state().layout.clone() else {
+            return self.options.seeds.clone();
+        };
+        let members = layout
+            .nodes
+            .values()
+            .filter(|node| node.state != NodeState::Removed);
+        let mut targets: Vec<Target> = members
+            .map(|node| Target {
+                address: node.address.clone(),
+                name: Some(node.name.clone()),
+            })
+            .collect();
+        // A gateway that sends its data through a node may be able to reach only a load balancer.
+        if self.options.keys.is_none() {
+            targets.extend(self.options.seeds.iter().cloned());
+        }
+        targets
+    }
+
+    fn heartbeat(&self) -> v1::GatewayHeartbeat {
+        let options = &self.options;
+        let site = options.site.as_ref().map_or("", SiteName::as_str);
+        let mut evidence =
+            options
+                .prober
+                .evidence(&options.instance, site, Some(&options.coordinator));
+        let readiness = self.readiness();
+        let state = self.state();
+        let mut warnings = state.local.warnings.clone();
+        // The nodes report missing recovery shares, and a gateway's keyring is not affected by them.
+        let key_warnings = options.keys.iter().flat_map(|keys| keys.warnings());
+        warnings.extend(key_warnings.filter(|warning| warning.code != ErrorCode::KeysNotExported));
+        evidence.warnings = warnings
+            .into_iter()
+            .map(|warning| v1::Warning {
+                code: warning.code.to_string(),
+                message: warning.message,
+                action: warning.action,
+            })
+            .collect();
+        let keyring = options.keys.as_ref().and_then(|keys| keys.for_read().ok());
+        let registration_problem = state
+            .registration_error
+            .as_ref()
+            .map(|error| error.message.clone());
+        v1::GatewayHeartbeat {
+            evidence: Some(evidence),
+            binary_version: env!("CARGO_PKG_VERSION").to_owned(),
+            keyring: keyring.map(|keyring| keyring.state(options.env.wall())),
+            certificate_expiry_millis: state.local.certificate_expiry.map(|time| time.0),
+            can_store: readiness.store.is_ok(),
+            can_read: readiness.read.is_ok(),
+            problem: readiness
+                .problem()
+                .or(registration_problem)
+                .unwrap_or_default(),
+        }
+    }
+
+    async fn send(
+        &self,
+        target: &Target,
+        heartbeat: &v1::GatewayHeartbeat,
+        change: RegistrationChange,
+    ) -> Result<v1::SendGatewayHeartbeatResponse, RequestError> {
+        let request = Box::new(v1::SendGatewayHeartbeatRequest {
+            heartbeat: Some(heartbeat.clone()),
+            change: change.into(),
+        });
+        let call = self.options.peer.invoke(target, request, HEARTBEAT_TIMEOUT);
+        // The transport limits only the time without progress.
+        let response = timeout(self.options.env.as_ref(), HEARTBEAT_TIMEOUT, call).await;
+        let no_response = || {
+            temporary(
+                ErrorCode::Timeout,
+                format!("no response from {}", target.address),
+            )
+        };
+        Ok(*response.ok_or_else(no_response)??)
+    }
+
+    /// Sends one heartbeat, and registers through the same node if that is necessary.
+    async fn report_to(self: Arc<Self>, target: Target, heartbeat: v1::GatewayHeartbeat) {
+        let result = self
+            .send(&target, &heartbeat, RegistrationChange::Unspecified)
+            .await;
+        let must_register = result
+            .as_ref()
+            .is_ok_and(|response| response.has_leader && !response.is_registered);
+        self.state().responses.record(&target.address, result);
+        self.publish_readiness();
+        if !must_register {
+            return;
+        }
+        let Ok(_registration) = self.registration_lock.try_lock() else {
+            return;
+        };
+        if self.state().is_stopping {
+            return;
+        }
+        let result = self
+            .send(&target, &self.heartbeat(), RegistrationChange::Register)
+            .await;
+        self.state().registration_error = result.err().filter(|error| error.class == Class::Reject);
+    }
+
+    fn publish_readiness(&self) {
+        let mut state = self.state();
+        let current = self.assess(&mut state);
+        let previous = self.readiness.send_replace(current.clone());
+        if previous.store.is_ok() != current.store.is_ok()
+            || previous.read.is_ok() != current.read.is_ok()
+        {
+            tracing::info!(readiness = %current, "gateway readiness changed");
+            self.wake.notify_one();
+        }
+    }
+
+    fn assess(&self, state: &mut State) -> Readiness {
+        let now = self.options.env.wall();
+        // A certificate is valid until the end of its last second.
+        if state
+            .local
+            .certificate_expiry
+            .is_some_and(|expiry| expiry.0 / 1_000 < now.0 / 1_000)
+        {
+            let text = "the gateway's certificate has expired; renew it with `pacsvault pki renew` \
+                        and replace the old files";
+            return Readiness::from_condition(Err(temporary(ErrorCode::CertificateExpired, text)));
+        }
+        let catalog = Readiness::from_condition(state.responses.check_catalog());
+        let Some(keys) = &self.options.keys else {
+            return catalog;
+        };
+        let mut keyring = match keys.for_read() {
+            Ok(keyring) => state.responses.check_keyring(&keyring, now),
+            Err(error) => Readiness::from_condition(Err(error)),
+        };
+        keyring.store = keyring.store.and(keys.for_write().map(drop));
+        let shards = match &state.layout {
+            Some(layout) => state.responses.check_shards(layout),
+            None => Readiness::from_condition(Err(temporary(
+                ErrorCode::Unavailable,
+                "the cluster layout has not been fetched yet",
+            ))),
+        };
+        catalog.and(keyring).and(shards)
+    }
+}
