@@ -13,7 +13,8 @@ use std::{
 use crate::{
     run::run,
     scenario::{
-        ExcessFailure, Fault, FollowUp, PersistentFailure, PlantedBug, Scenario, planted_bugs,
+        ExcessFailure, Fault, FollowUp, HealthTrial, PersistentFailure, PlantedBug, Scenario,
+        overrides::Overrides, planted_bugs,
     },
 };
 
@@ -29,6 +30,8 @@ struct DetectionBound {
     expected_text: &'static str,
     /// Selects the scenarios in which the bug can have an effect.
     applies_to: fn(&Scenario) -> bool,
+    /// The health trial that each seed runs instead of its usual phases.
+    health_trial: Option<HealthTrial>,
 }
 
 const fn within_seeds(seeds: u64, expected_text: &'static str) -> DetectionBound {
@@ -36,6 +39,14 @@ const fn within_seeds(seeds: u64, expected_text: &'static str) -> DetectionBound
         seeds,
         expected_text,
         applies_to: |_| true,
+        health_trial: None,
+    }
+}
+
+const fn in_health_trial(trial: HealthTrial, expected_text: &'static str) -> DetectionBound {
+    DetectionBound {
+        health_trial: Some(trial),
+        ..within_seeds(12, expected_text)
     }
 }
 
@@ -116,6 +127,26 @@ const BOUNDS: &[(&str, DetectionBound)] = &[
     ),
     ("unverified-read", within_seeds(250, "")),
     ("write-window-ignored", within_seeds(40, "had expired")),
+    (
+        "gateway-hides-problems",
+        in_health_trial(HealthTrial::OutdatedKeyring, "clients have been impaired"),
+    ),
+    (
+        "no-failover",
+        in_health_trial(HealthTrial::StalledLog, "not routed around"),
+    ),
+    (
+        "probes-slow-down",
+        in_health_trial(HealthTrial::NoFault, "did not stay OK"),
+    ),
+    (
+        "stall-never-cleared",
+        in_health_trial(HealthTrial::StalledVolume, "did not return to OK"),
+    ),
+    (
+        "warnings-omitted",
+        in_health_trial(HealthTrial::StalledVolume, "does not name"),
+    ),
 ];
 
 /// Whether a link remains cut after the fault phase.
@@ -242,8 +273,15 @@ fn search_one(bug: PlantedBug, seeds: Option<u64>) -> BugSearchResult {
         seeds: default_seeds,
         expected_text,
         applies_to,
+        health_trial,
     } = bound_for(bug);
-    let scenarios = (0..u64::MAX).map(Scenario::draw).filter(applies_to);
+    let overrides = Overrides {
+        health_trial,
+        ..Overrides::default()
+    };
+    let scenarios = (0..u64::MAX)
+        .map(|seed| overrides.draw(seed))
+        .filter(applies_to);
     for baseline in
         scenarios.take(usize::try_from(seeds.unwrap_or(default_seeds)).unwrap_or(usize::MAX))
     {

@@ -31,6 +31,7 @@ const HARNESS_TAGS: &[&str] = &[
     "follow-up: all orphans garbage collected",
     "follow-up: volumes scanned for orphans",
     "follow-up: disks of a machine corrupted",
+    "health returned to OK",
     "all versions requested after disk corruption",
     "all versions verified on disk",
     "machine restarted with a write only in its disk cache",

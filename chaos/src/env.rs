@@ -5,12 +5,16 @@
 //! Every task started through a `SimEnv` belongs to that environment's process, regardless of the
 //! calling task. After the process has been killed, its `SimEnv` starts no more tasks.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, Mutex, PoisonError},
+    time::Duration,
+};
 
+use futures::channel::oneshot;
 use pacsvault_model::ids::WallMillis;
 use pacsvault_ports::{
     BoxFuture,
-    env::{Env, Job, MonoTime},
+    env::{Env, Job, MonoTime, SharedEnv},
 };
 
 use crate::exec::{ProcessId, Sim};
@@ -38,12 +42,50 @@ impl BlockingLatency {
     }
 }
 
+/// A switch that stalls one disk. Clones share the same state.
+///
+/// A blocking job runs in a single step, so it cannot hang inside a disk operation. A stall instead
+/// withholds the jobs of the component that owns the disk.
+#[derive(Debug, Clone, Default)]
+pub struct DiskStall {
+    /// One sender for each withheld job, or `None` if the disk is not stalled.
+    waiting_jobs: Arc<Mutex<Option<Vec<oneshot::Sender<()>>>>>,
+}
+
+impl DiskStall {
+    /// Starts or ends the stall. When it ends, the withheld jobs run in random order.
+    pub fn set(&self, stalled: bool) {
+        let mut waiting_jobs = self
+            .waiting_jobs
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        if stalled {
+            waiting_jobs.get_or_insert_default();
+        } else {
+            *waiting_jobs = None;
+        }
+    }
+
+    /// Returns a future that resolves when the stall ends, or `None` if the disk is not stalled.
+    fn end(&self) -> Option<oneshot::Receiver<()>> {
+        let mut waiting_jobs = self
+            .waiting_jobs
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        let senders = waiting_jobs.as_mut()?;
+        let (sender, receiver) = oneshot::channel();
+        senders.push(sender);
+        Some(receiver)
+    }
+}
+
 /// Provides the clocks, randomness and task spawning of one process.
 #[derive(Debug, Clone)]
 pub struct SimEnv {
     sim: Sim,
     process: ProcessId,
     latency: Arc<BlockingLatency>,
+    stall: DiskStall,
 }
 
 impl SimEnv {
@@ -52,7 +94,16 @@ impl SimEnv {
             sim,
             process,
             latency,
+            stall: DiskStall::default(),
         }
+    }
+
+    /// Returns an environment of the same process whose blocking jobs are subject to `stall`.
+    pub fn for_disk(&self, stall: &DiskStall) -> SharedEnv {
+        Arc::new(Self {
+            stall: stall.clone(),
+            ..self.clone()
+        })
     }
 }
 
@@ -77,10 +128,15 @@ impl Env for SimEnv {
         let max = self.latency.max_micros();
         let delay = self.sim.random(|rng| rng.micros(max / 20, max));
         let sleep = self.sim.sleep(self.process, delay);
+        let stall = self.stall.clone();
         self.sim.spawn(
             self.process,
             Box::pin(async move {
                 sleep.await;
+                if let Some(end) = stall.end() {
+                    // The end of the stall is signaled by dropping the sender.
+                    let _ = end.await;
+                }
                 job();
             }),
         );

@@ -5,7 +5,7 @@ use std::sync::{Arc, LazyLock};
 use pacsvault_governance::TrustProvider;
 use pacsvault_keys::{Keyring, Keys, RootKey};
 use pacsvault_model::{
-    ids::{ClusterId, Digest},
+    ids::{ClusterId, Digest, WallMillis},
     policy::Person,
     wire::v1::Oidc,
 };
@@ -14,8 +14,26 @@ use pacsvault_ports::{
     peer::{Class, ErrorCode, RequestError},
 };
 
-static KEYS: LazyLock<Arc<Keys>> =
-    LazyLock::new(|| Keys::fixed(Keyring::initial(ClusterId([0; 16]), &RootKey::new([7; 32]))));
+/// The only generation in the current keyring. The keys have been rotated once.
+pub const CURRENT_GENERATION: u32 = 2;
+
+static KEYS: LazyLock<Arc<Keys>> = LazyLock::new(|| keys_of_generation(CURRENT_GENERATION));
+
+fn keys_of_generation(generation: u32) -> Arc<Keys> {
+    let root = RootKey::new([7; 32]);
+    let mut keyring = Keyring::initial(ClusterId([0; 16]), &root)
+        .with_generations(&root, generation, WallMillis(0))
+        .expect("the keyring was derived from this root key");
+    keyring
+        .generations
+        .retain(|number, _| *number == generation);
+    Keys::fixed(keyring)
+}
+
+/// Returns the keys of a process that has missed the key rotation.
+pub fn outdated_keys() -> Arc<Keys> {
+    keys_of_generation(CURRENT_GENERATION - 1)
+}
 
 /// Returns the keys with which gateways encrypt data.
 pub fn keys() -> Arc<Keys> {

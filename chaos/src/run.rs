@@ -28,7 +28,7 @@ use crate::{
     probes,
     scenario::{Scenario, overrides::Overrides},
     trace::{self, Event},
-    trials::{requests::read_after_corruption, run_final_trials},
+    trials::{health, requests::read_after_corruption, run_final_trials},
 };
 
 /// The maximum number of violations reported per seed. Later violations are dropped, because the
@@ -117,6 +117,9 @@ async fn run_phases(workload: Arc<Workload>) {
         workload.report_violation(error);
         return;
     }
+    if let Some(kind) = cluster.scenario.health_trial {
+        return health::run_trial(&workload, &nemesis, kind).await;
+    }
     sim.spawn(
         ProcessId::HARNESS,
         Box::pin(monitor_digests(Arc::clone(&workload))),
@@ -204,6 +207,7 @@ pub fn scenario_replay_command(scenario: &Scenario) -> String {
         scenario.seed,
         &Overrides {
             bug: scenario.bug,
+            health_trial: scenario.health_trial,
             ..Overrides::default()
         },
     )

@@ -36,8 +36,9 @@ const ID_DIGITS: usize = 6;
 const TAIL_DURATION: Duration = Duration::from_secs(1);
 const TAIL_ROWS_MAX: usize = 200;
 /// Kinds of frequent background events, which are hidden by default.
-const BACKGROUND_KINDS: [&str; 7] = [
+const BACKGROUND_KINDS: [&str; 8] = [
     "raft",
+    "monitoring",
     "heartbeat",
     "read-index",
     "layout",

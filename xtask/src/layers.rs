@@ -407,6 +407,7 @@ const CRATES: &[Crate] = &[
         dir: "chaos",
         name: "chaos",
         allowed_dependencies: &[
+            "health",
             "model",
             "catalog",
             "planner",

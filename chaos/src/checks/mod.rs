@@ -6,6 +6,7 @@
 pub mod capacity;
 pub mod disks;
 pub mod durability;
+pub(crate) mod health;
 pub mod model;
 pub mod orphans;
 pub mod receipts;

@@ -105,7 +105,7 @@ impl Peer for LossyPeer {
 }
 
 /// A receipt signer that returns the payload unchanged. Signatures are tested elsewhere.
-struct StubSigner;
+pub(crate) struct StubSigner;
 
 impl ReceiptSigner for StubSigner {
     fn name(&self) -> String {

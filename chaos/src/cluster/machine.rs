@@ -25,7 +25,7 @@ use pacsvault_simkv::{self as simkv, SimKvMedia};
 use pacsvault_volume::Volume;
 
 use crate::{
-    env::BlockingLatency,
+    env::{BlockingLatency, DiskStall},
     exec::{ClockSkew, PowerLost, ProcessId, Sim},
     net::HostId,
     rng::SimRng,
@@ -149,6 +149,7 @@ fn new_store(kind: Fault) -> SimKvMedia {
 pub struct SimVolume {
     pub id: VolumeId,
     pub disk: SimDisk,
+    pub stall: DiskStall,
     /// The shards that the volume stored when its process was last stopped between two operations.
     /// The next process must find exactly these shards, except for any that a fault may have
     /// corrupted.
@@ -172,6 +173,7 @@ impl SimVolume {
         Self {
             id: VolumeId(random_id(sim)),
             disk: SimDisk::new(options, sim.random(SimRng::bits)),
+            stall: DiskStall::default(),
             shards_before_restart: None,
         }
     }
@@ -233,6 +235,8 @@ pub struct Machine {
     pub log: SimKvMedia,
     /// The storage for the catalog.
     pub state: SimKvMedia,
+    pub log_stall: DiskStall,
+    pub catalog_stall: DiskStall,
     /// The latency of the machine's disks.
     pub latency: Arc<BlockingLatency>,
     pub power_loss: Arc<PowerLossCountdown>,
@@ -290,6 +294,8 @@ impl Machine {
             volumes,
             log: new_store(Fault::FailingLogSync),
             state: new_store(Fault::FailingStateStore),
+            log_stall: DiskStall::default(),
+            catalog_stall: DiskStall::default(),
             latency: BlockingLatency::new(HEALTHY_LATENCY_MICROS),
             power_loss,
             is_initial_node: false,

@@ -44,6 +44,7 @@ use crate::{
 
 pub mod corruption;
 pub mod damage;
+pub(crate) mod health_bugs;
 pub mod log_history;
 pub mod machine;
 mod node;

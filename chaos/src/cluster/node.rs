@@ -13,6 +13,7 @@ use std::{
 
 use pacsvault_catalog::objects;
 use pacsvault_governance::{Governance, GovernanceParts, Guard};
+use pacsvault_health::ProbeOptions;
 use pacsvault_model::{ids::VolumeId, layout::Roles, policy::Policy, shard::ShardId};
 use pacsvault_ports::{
     disk::Disk,
@@ -28,6 +29,7 @@ use pacsvault_volume::{Identity, Options as VolumeOptions, Owner, Store, Volume}
 
 use super::{
     Cluster,
+    health_bugs::with_health_bug,
     machine::Machine,
     starter::SimReplicaStarter,
     wrappers::{
@@ -54,21 +56,24 @@ impl Cluster {
         let (member, env, peer, registry, starter, disks, host) = {
             let machines = self.machines();
             let machine = &machines[index];
-            let env: SharedEnv = Arc::new(SimEnv::new(
-                self.sim.clone(),
-                process,
-                Arc::clone(&machine.latency),
-            ));
+            let sim_env = SimEnv::new(self.sim.clone(), process, Arc::clone(&machine.latency));
+            let env: SharedEnv = Arc::new(sim_env.clone());
             let remote =
                 self.net
                     .peer(machine.host, process, Principal::Node(machine.name.clone()));
             let local = LoopbackPeer::new(machine.name.clone(), env.clone(), remote);
             let member = self.member_identity(machine, &machines);
-            let starter = self.starter(machine, &member, &env, &local);
-            let disks: Vec<(VolumeId, SimDisk)> = machine
+            let starter = self.starter(machine, &member, &sim_env, &local);
+            let disks: Vec<(VolumeId, SimDisk, SharedEnv)> = machine
                 .volumes
                 .iter()
-                .map(|volume| (volume.id, volume.disk.clone()))
+                .map(|volume| {
+                    (
+                        volume.id,
+                        volume.disk.clone(),
+                        sim_env.for_disk(&volume.stall),
+                    )
+                })
                 .collect();
             (
                 member,
@@ -83,7 +88,7 @@ impl Cluster {
         let mut volumes = BTreeMap::new();
         let mut stores = Vec::new();
         let mut poisoned_volumes = Vec::new();
-        for (id, disk) in disks {
+        for (id, disk, volume_env) in disks {
             let disk = CheckedDisk::new(disk, self.deletion_checker(id));
             let node = member.name.clone();
             let incarnation = member.incarnation;
@@ -105,7 +110,7 @@ impl Cluster {
                 _ => Arc::new(disk),
             };
             let result =
-                open_volume(disk, identity, env.clone(), self.scenario.tuning.clone()).await;
+                open_volume(disk, identity, volume_env, self.scenario.tuning.clone()).await;
             let (volume, was_poisoned) = result.map_err(|error| {
                 let cause = std::error::Error::source(&error)
                     .map(ToString::to_string)
@@ -131,7 +136,7 @@ impl Cluster {
             "a process opens its volumes only once"
         );
         let outgoing = Arc::new(FaultyPeer {
-            inner: Arc::clone(&peer) as Arc<dyn Peer>,
+            inner: with_health_bug(&self, peer.clone()),
             bug: self.scenario.bug,
             sim: self.sim.clone(),
         });
@@ -180,6 +185,8 @@ impl Cluster {
             node_slot.set(Arc::clone(&node)).is_ok(),
             "a process creates only one node"
         );
+        let probes = node.health().run(self.probe_options());
+        self.sim.spawn(process, Box::pin(probes));
         let garbage_collector = Arc::clone(&node).run_garbage_collector(self.scenario.gc_interval);
         self.sim.spawn(process, Box::pin(garbage_collector));
         let sweeper = Arc::clone(&node).run_erasure_sweeper(self.scenario.gc_interval);
@@ -207,6 +214,17 @@ impl Cluster {
         node.run()
             .await
             .map_err(|error| format!("{}: {error}", error.code))
+    }
+
+    /// Returns the production settings in a health trial. In other runs, the probes are scaled down
+    /// like the objects, which makes them too small to measure throughput.
+    fn probe_options(&self) -> ProbeOptions {
+        let mut options = ProbeOptions::default();
+        if self.scenario.health_trial.is_none() {
+            options.payload_bytes = 2 << 10;
+            options.min_throughput_bytes_per_s = 0;
+        }
+        options
     }
 
     /// Returns an observer that panics if volume `id` writes a deletion that no log entry
@@ -295,12 +313,13 @@ impl Cluster {
         &self,
         machine: &Machine,
         member: &MemberIdentity,
-        env: &SharedEnv,
+        env: &SimEnv,
         peer: &Arc<LoopbackPeer>,
     ) -> Arc<dyn ReplicaStarter> {
         Arc::new(SimReplicaStarter {
             member: member.clone(),
-            env: env.clone(),
+            env: env.for_disk(&machine.catalog_stall),
+            log_env: env.for_disk(&machine.log_stall),
             peer: Arc::clone(peer) as Arc<dyn Peer>,
             log: machine.log.clone(),
             state: machine.state.clone(),

@@ -26,6 +26,7 @@ use crate::{
 pub(super) struct SimReplicaStarter {
     pub(super) member: MemberIdentity,
     pub(super) env: SharedEnv,
+    pub(super) log_env: SharedEnv,
     pub(super) peer: Arc<dyn Peer>,
     pub(super) log: SimKvMedia,
     pub(super) state: SimKvMedia,
@@ -74,10 +75,13 @@ impl ReplicaStarter for SimReplicaStarter {
         options.linger = Duration::from_micros(tuning.linger_micros);
         options.compare_every = Duration::from_millis(tuning.digest_interval_millis);
         let env = self.env.clone();
+        let log_env = self.log_env.clone();
         let peer = Arc::clone(&self.peer);
         Box::pin(async move {
-            let result =
-                pacsvault_consensus::start::<SimRuntime>(options, env, peer, log, state).await;
+            let result = pacsvault_consensus::start_with_log_env::<SimRuntime>(
+                options, env, log_env, peer, log, state,
+            )
+            .await;
             let replica = result.map_err(|error| {
                 RequestError::new(Class::Bug, ErrorCode::Internal, error.to_string())
             })?;

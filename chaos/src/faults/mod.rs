@@ -13,17 +13,21 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use pacsvault_simdisk::ResourceShortage;
 
-use self::operator::{AfterDrain, Operator};
+use self::{
+    gray::GrayFault,
+    operator::{AfterDrain, Operator},
+};
 use crate::{
     cluster::{Cluster, StopMode, machine::HEALTHY_LATENCY_MICROS, supervisor::Supervisor},
     exec::ProcessId,
-    net::{HostId, NetworkConditions, Trigger},
+    net::{Bottleneck, HostId, NetworkConditions, Trigger},
     rng::SimRng,
     scenario::Fault,
 };
 
 pub mod corrupt;
 mod disks;
+pub(crate) mod gray;
 mod links;
 pub mod operator;
 
@@ -139,6 +143,24 @@ impl Nemesis {
             | Fault::FlappingLink
             | Fault::FlappingSite
             | Fault::LeaderSiteFlap => self.inject_network_fault(kind, target, site, rng),
+            Fault::StalledLog => self.inject_gray_fault(kind, GrayFault::StalledLog, target, rng),
+            Fault::StalledCatalog => {
+                self.inject_gray_fault(kind, GrayFault::StalledCatalog, target, rng)
+            }
+            Fault::StalledVolume => {
+                self.inject_gray_fault(kind, GrayFault::StalledVolume, target, rng)
+            }
+            Fault::FullSite => self.inject_gray_fault(kind, GrayFault::FullSite, target, rng),
+            Fault::BandwidthLimit => {
+                // The limit is scaled down like the sizes of the objects.
+                let bits_per_second = rng.range(50_000, 2_000_000);
+                let fault = GrayFault::RestrictedSite(Bottleneck::Bandwidth { bits_per_second });
+                self.inject_gray_fault(kind, fault, target, rng);
+            }
+            Fault::LargePacketLoss => {
+                let fault = GrayFault::RestrictedSite(Bottleneck::LargePacketLoss);
+                self.inject_gray_fault(kind, fault, target, rng);
+            }
             Fault::SlowDisk => {
                 cluster.sim.hit(kind.coverage_tag());
                 cluster.machines()[target]
@@ -436,7 +458,7 @@ impl Nemesis {
             .position(|machine| machine.host == host)
     }
 
-    fn leader_machine(&self) -> Option<usize> {
+    pub(crate) fn leader_machine(&self) -> Option<usize> {
         let is_leader = |index: &usize| {
             self.cluster
                 .replica(*index)
@@ -566,6 +588,12 @@ impl Nemesis {
                 disk.cancel_failures();
                 disk.crash_at(u64::MAX);
             }
+            machine
+                .volumes
+                .iter()
+                .for_each(|volume| volume.stall.set(false));
+            machine.log_stall.set(false);
+            machine.catalog_stall.set(false);
             machine.latency.set(HEALTHY_LATENCY_MICROS);
             machine.power_loss.schedule(0);
             for store in [&machine.log, &machine.state] {

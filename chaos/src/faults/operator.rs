@@ -134,7 +134,7 @@ impl Operator {
 
     /// Proposes `command`, retrying until it has an outcome. Returns `None` if retries were stopped
     /// first.
-    async fn propose(&self, command: Command) -> Option<Outcome> {
+    pub(crate) async fn propose(&self, command: Command) -> Option<Outcome> {
         while self.should_retry() {
             if let Some(Reply::Propose(outcomes)) =
                 self.call_any_node(proposal(command.clone())).await

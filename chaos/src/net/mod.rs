@@ -2,7 +2,9 @@
 //!
 //! # Invariants
 //!
-//! - Every call ends by its deadline, measured on the caller's clock.
+//! - A call ends when it has made no progress for the duration of its deadline, measured on the
+//!   caller's clock. Only a message on a restricted path (see [`Bottleneck`]) makes progress in
+//!   steps, so for all other calls the deadline limits the total duration.
 //! - A network error of class `Retry` means that the request reached no service. If that is
 //!   uncertain, the class is `Unknown`.
 //! - A request runs as a task of the callee's process, so a crash of the callee abandons it midway.
@@ -14,7 +16,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard, PoisonError, Weak},
     time::Duration,
 };
 
@@ -25,7 +27,10 @@ use futures::{
 use pacsvault_model::{ids::LogIndex, shard::DurableShard};
 use pacsvault_ports::{
     BoxFuture,
-    peer::{Class, ErrorCode, Peer, Principal, Reply, Request, RequestError, Service, Target},
+    peer::{
+        CALL_DURATION_MAX, Class, ErrorCode, Peer, Principal, Reply, Request, RequestError,
+        Service, Target,
+    },
 };
 
 use crate::{
@@ -34,8 +39,11 @@ use crate::{
     trace,
 };
 
+mod bottleneck;
 mod trigger;
 
+pub use bottleneck::Bottleneck;
+use bottleneck::{Bottlenecks, CallProgress, request_bytes, response_bytes};
 pub use trigger::Trigger;
 use trigger::{request_fingerprint, request_kind, response_fingerprint};
 
@@ -121,6 +129,7 @@ struct State {
 pub struct Net {
     sim: Sim,
     state: Mutex<State>,
+    bottlenecks: Bottlenecks,
 }
 
 /// The network's decision for one message.
@@ -165,6 +174,7 @@ impl Net {
         Arc::new(Self {
             sim,
             state: Mutex::new(state),
+            bottlenecks: Bottlenecks::default(),
         })
     }
 
@@ -261,6 +271,11 @@ impl Net {
         }
     }
 
+    /// Restricts the path from one site to another. `None` removes the restriction.
+    pub fn set_bottleneck(&self, from_site: usize, to_site: usize, bottleneck: Option<Bottleneck>) {
+        self.bottlenecks.set((from_site, to_site), bottleneck);
+    }
+
     /// Sets a partition that lasts until [`Net::heal`].
     pub fn set_partition(&self, partition: Partition) {
         self.sim
@@ -272,6 +287,7 @@ impl Net {
 
     /// Removes the partition and all per-link faults, and delivers queued messages.
     pub fn heal(&self) {
+        self.bottlenecks.clear();
         let blocked: Vec<(HostId, HostId)> = {
             let mut state = self.state();
             state.cuts.clear();
@@ -368,6 +384,26 @@ impl Net {
     async fn transmit(&self, from: HostId, to: HostId) -> bool {
         let delivery = self.plan_delivery(from, to);
         self.await_delivery(delivery).await
+    }
+
+    /// Waits until a message has passed the bottleneck on its path, if there is one. Returns `false`
+    /// if the message is lost.
+    async fn pass_bottleneck(
+        &self,
+        from: HostId,
+        to: HostId,
+        size_bytes: impl FnOnce() -> u64,
+        progress: &Weak<CallProgress>,
+    ) -> bool {
+        let sites = {
+            let state = self.state();
+            (state.hosts[from.0].site, state.hosts[to.0].site)
+        };
+        !self.bottlenecks.restricts(sites)
+            || self
+                .bottlenecks
+                .transfer(&self.sim, sites, size_bytes(), progress)
+                .await
     }
 
     /// Waits for a message to arrive. Returns `false` if it is lost.
@@ -487,17 +523,20 @@ impl Peer for SimPeer {
         deadline: Duration,
     ) -> BoxFuture<'static, Result<Reply, RequestError>> {
         let address = target.address.clone();
+        let sim = self.net.sim.clone();
+        let progress = Arc::new(CallProgress::new(&sim, self.process));
         let exchange = Exchange {
             net: Arc::clone(&self.net),
             from: self.host,
             caller: self.caller.clone(),
             to: self.net.resolve(target),
             address: address.clone(),
+            progress: Arc::downgrade(&progress),
         };
         // Clamp the deadline, so that it is never zero and every call ends.
-        let deadline = deadline.clamp(Duration::from_nanos(1), Duration::from_secs(3_600));
-        let timeout = self.net.sim.sleep(self.process, deadline);
+        let deadline = deadline.clamp(Duration::from_nanos(1), CALL_DURATION_MAX);
         Box::pin(async move {
+            let timeout = std::pin::pin!(progress.stalled_for(&sim, deadline));
             match select(Box::pin(exchange.run(request)), timeout).await {
                 Either::Left((result, _)) => result,
                 Either::Right(((), _)) => Err(timed_out(&address, deadline)),
@@ -514,6 +553,8 @@ struct Exchange {
     caller: Principal,
     to: Result<HostId, RequestError>,
     address: String,
+    /// Expires when the caller stops waiting.
+    progress: Weak<CallProgress>,
 }
 
 impl Exchange {
@@ -540,7 +581,13 @@ impl Exchange {
         let exchange = self.clone();
         // A request that has been sent stays in flight even if its sender dies or stops waiting.
         let delivery_task = async move {
-            if exchange.net.await_delivery(delivery).await {
+            let net = &exchange.net;
+            let size_bytes = || request_bytes(&request);
+            if net
+                .pass_bottleneck(exchange.from, to, size_bytes, &exchange.progress)
+                .await
+                && net.await_delivery(delivery).await
+            {
                 exchange
                     .handle_arrival(to, request, reply, cancel_receiver)
                     .await;
@@ -657,6 +704,7 @@ impl Exchange {
         let net = Arc::clone(&self.net);
         let from = self.from;
         let caller = self.caller.clone();
+        let progress = self.progress.clone();
         self.net.fire_trigger(self.from, to, &request);
         let kind = request_kind(&request);
         if kind == "snapshot-read" {
@@ -693,7 +741,10 @@ impl Exchange {
                     // A response that has been sent stays in flight even if its sender dies.
                     let sim = net.sim.clone();
                     let delivery_task = async move {
-                        if net.await_delivery(delivery).await {
+                        let size_bytes = || response_bytes(&result);
+                        if net.pass_bottleneck(to, from, size_bytes, &progress).await
+                            && net.await_delivery(delivery).await
+                        {
                             drop(reply.send(result));
                         }
                     };

@@ -60,6 +60,18 @@ impl Fixture {
     }
 
     async fn call(&self, deadline_millis: u64) -> Result<Reply, RequestError> {
+        self.send(Request::Status, deadline_millis).await
+    }
+
+    /// Sends a request of `size_bytes` with a deadline of one second. Returns the time at which the
+    /// call succeeded, in whole seconds.
+    async fn upload(&self, size_bytes: usize) -> Option<u64> {
+        let request = Request::Raft(vec![0; size_bytes].into());
+        self.send(request, 1_000).await.ok()?;
+        Some(self.sim.now().as_secs())
+    }
+
+    async fn send(&self, request: Request, deadline_millis: u64) -> Result<Reply, RequestError> {
         let peer = self.net.peer(
             self.hosts[0],
             ProcessId::HARNESS,
@@ -69,12 +81,8 @@ impl Fixture {
             address: self.net.address(self.hosts[1]),
             name: None,
         };
-        peer.call(
-            &target,
-            Request::Status,
-            Duration::from_millis(deadline_millis),
-        )
-        .await
+        peer.call(&target, request, Duration::from_millis(deadline_millis))
+            .await
     }
 
     /// Returns the number of requests that the service has started and finished.
@@ -302,6 +310,34 @@ fn duplicate_request_completes_after_caller_timeout() {
             [2, 1],
             "only the original request is canceled"
         );
+    });
+    fixture.sim.shutdown();
+}
+
+#[test]
+fn transfers_share_limited_bandwidth_without_timing_out() {
+    let fixture = Fixture::new(10);
+    let limit = Bottleneck::Bandwidth {
+        bits_per_second: 800_000,
+    };
+    fixture.net.set_bottleneck(0, 1, Some(limit));
+    let uploads = [225_000, 225_000, 100].map(|size_bytes| fixture.upload(size_bytes));
+    let finished_at = fixture.sim.block_on(futures::future::join_all(uploads));
+    assert_eq!(finished_at, [Some(4), Some(4), Some(0)]);
+    fixture.sim.shutdown();
+}
+
+#[test]
+fn large_packet_loss_affects_only_large_messages() {
+    let fixture = Fixture::new(10);
+    fixture
+        .net
+        .set_bottleneck(0, 1, Some(Bottleneck::LargePacketLoss));
+    fixture.sim.block_on(async {
+        assert!(fixture.upload(1_000).await.is_some());
+        assert!(fixture.upload(2_000).await.is_none());
+        fixture.net.heal();
+        assert!(fixture.upload(2_000).await.is_some());
     });
     fixture.sim.shutdown();
 }

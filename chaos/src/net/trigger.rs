@@ -32,6 +32,11 @@ pub(super) fn request_kind(request: &Request) -> &'static str {
         Request::StartScrub(_) => "scrub-now",
         Request::VerifyShards(_) => "verify-shards",
         Request::Health => "health",
+        Request::CheckHealth(_)
+        | Request::GetEvidence(_)
+        | Request::Ping(_)
+        | Request::ProbeLink(_)
+        | Request::SendGatewayHeartbeat(_) => "monitoring",
         _ => "other",
     }
 }

@@ -114,10 +114,22 @@ pub enum Fault {
     ClockRate,
     /// A study is assigned another profile, or its profile override is removed.
     ChangeProfile,
+    /// I/O on one node's Raft log temporarily does not complete.
+    StalledLog,
+    /// I/O on one node's catalog temporarily does not complete.
+    StalledCatalog,
+    /// I/O on one volume temporarily does not complete.
+    StalledVolume,
+    /// The links of one site temporarily have little bandwidth.
+    BandwidthLimit,
+    /// The links of one site temporarily deliver only small messages.
+    LargePacketLoss,
+    /// All volumes of one site are temporarily full.
+    FullSite,
 }
 
 /// All fault types. The order affects the scenario that each seed produces.
-pub const FAULTS: [Fault; 50] = [
+pub const FAULTS: [Fault; 56] = [
     Fault::Crash,
     Fault::PowerLoss,
     Fault::PowerLossInOperation,
@@ -168,6 +180,22 @@ pub const FAULTS: [Fault; 50] = [
     Fault::MisdirectedRead,
     Fault::Shortage,
     Fault::LargeClockError,
+    Fault::StalledLog,
+    Fault::StalledCatalog,
+    Fault::StalledVolume,
+    Fault::BandwidthLimit,
+    Fault::LargePacketLoss,
+    Fault::FullSite,
+];
+
+/// The fault types that `faults::gray` implements.
+pub(super) const GRAY_FAULTS: [Fault; 6] = [
+    Fault::StalledLog,
+    Fault::StalledCatalog,
+    Fault::StalledVolume,
+    Fault::BandwidthLimit,
+    Fault::LargePacketLoss,
+    Fault::FullSite,
 ];
 
 impl Fault {
@@ -224,6 +252,12 @@ impl Fault {
             Self::PausedLeader => "fault: leader paused",
             Self::ClockRate => "fault: clock drift",
             Self::ChangeProfile => "operator: changes the profile of a study",
+            Self::StalledLog => "fault: log stalled",
+            Self::StalledCatalog => "fault: catalog stalled",
+            Self::StalledVolume => "fault: volume stalled",
+            Self::BandwidthLimit => "fault: bandwidth limited",
+            Self::LargePacketLoss => "fault: large packets lost",
+            Self::FullSite => "fault: site full",
         }
     }
 }

@@ -15,13 +15,16 @@ use pacsvault_planner::config::HealingConfig;
 use crate::rng::{SimRng, splitmix};
 
 mod fault;
+mod health;
 pub mod overrides;
 mod planted;
 mod profiles;
 mod sites;
 mod tuning;
 
+use fault::GRAY_FAULTS;
 pub use fault::{FAULTS, Fault};
+pub use health::HealthTrial;
 pub use planted::{PlantedBug, planted_bugs};
 pub use sites::{SITES_MAX, site_letter, site_name};
 pub use tuning::{Tuning, WorkloadMix};
@@ -154,6 +157,8 @@ pub struct Scenario {
     pub persistent_failure: Option<PersistentFailure>,
     /// The failure beyond the durability target that ends the run, if any.
     pub excess_failure: Option<ExcessFailure>,
+    /// The health trial that replaces all phases of the run, if any. It is never drawn.
+    pub health_trial: Option<HealthTrial>,
     pub tuning: Tuning,
     pub workload: WorkloadMix,
     pub bug: Option<PlantedBug>,
@@ -242,7 +247,8 @@ impl Scenario {
             Fault::MisdirectedRead,
             Fault::LargeClockError,
         ];
-        let is_drawn_now = |fault: &Fault| !deferred_faults.contains(fault);
+        let is_drawn_now =
+            |fault: &Fault| !deferred_faults.contains(fault) && !GRAY_FAULTS.contains(fault);
         let independent = FAULTS.into_iter().filter(is_drawn_now);
         let mut faults: BTreeSet<Fault> = independent
             .filter(|_| rng.chance(fault_per_mille))
@@ -312,6 +318,7 @@ impl Scenario {
             }),
             tuning: Tuning::draw(rng),
             workload: WorkloadMix::draw(rng),
+            health_trial: None,
             bug: None,
             disabled_faults: BTreeSet::new(),
             skipped_faults: BTreeSet::new(),
@@ -371,6 +378,12 @@ impl Scenario {
         let rng = &mut SimRng::new(splitmix(seed ^ 0x0c10_c4a5));
         if !scenario.faults.is_empty() && rng.chance(300) {
             scenario.faults.insert(Fault::LargeClockError);
+        }
+        if !scenario.faults.is_empty() {
+            let drawn = GRAY_FAULTS
+                .into_iter()
+                .filter(|_| rng.chance(fault_per_mille));
+            scenario.faults.extend(drawn);
         }
         scenario
     }

@@ -11,7 +11,7 @@ use std::{collections::BTreeSet, fmt, time::Duration};
 
 use clap::Args;
 
-use super::{Fault, FollowUp, PlantedBug, Scenario, sites::latencies};
+use super::{Fault, FollowUp, HealthTrial, PlantedBug, Scenario, sites::latencies};
 
 /// Changes to drawn scenarios.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Args)]
@@ -19,6 +19,9 @@ pub struct Overrides {
     /// Enable this planted bug
     #[arg(long)]
     pub bug: Option<PlantedBug>,
+    /// Inject one lasting gray failure instead of the usual faults, and check the health reports
+    #[arg(long, value_name = "FAILURE")]
+    pub health_trial: Option<HealthTrial>,
     /// Inject only these of the seed's fault types, for example crash,bit-rot, or `none`
     #[arg(long, value_delimiter = ',', value_parser = parse_fault_or_none)]
     pub only: Option<Vec<Option<Fault>>>,
@@ -101,6 +104,9 @@ impl Overrides {
     pub fn draw(&self, seed: u64) -> Scenario {
         let mut scenario = Scenario::draw(seed);
         scenario.bug = self.bug;
+        if let Some(trial) = self.health_trial {
+            trial.apply(&mut scenario);
+        }
         if let Some(nodes) = self.nodes {
             scenario.resize(usize::from(nodes));
         }
@@ -142,6 +148,9 @@ impl fmt::Display for Overrides {
         let list = |items: Vec<String>| items.join(",");
         if let Some(bug) = self.bug {
             write!(f, " --bug {bug}")?;
+        }
+        if let Some(trial) = self.health_trial {
+            write!(f, " --health-trial {trial}")?;
         }
         if let Some(kinds) = &self.only {
             let name = |kind: &Option<Fault>| {
@@ -197,7 +206,8 @@ mod tests {
 
     #[test]
     fn overrides_round_trip_through_the_command_line() {
-        let line = "x --bug volume-acks-before-sync --only crash,bit-rot --skip-fault 3,7 \
+        let line = "x --bug volume-acks-before-sync --health-trial full-site \
+                    --only crash,bit-rot --skip-fault 3,7 \
                     --fault-time 6500ms --clients 1 --keys 2 --nodes 1 --no-follow-up \
                     --no-liveness-check --no-excess-failures --no-clock-skew --low-latency";
         let parsed = CommandLine::try_parse_from(line.split_whitespace())

@@ -23,13 +23,23 @@ pub enum PlantedBug {
     PrematureGarbageCollection,
     /// Repair writes rebuilt shards that do not match the stripe's root hash.
     RepairIgnoresRoot,
+    /// A gateway's heartbeats omit its keyring, its readiness and its failed operations.
+    GatewayHidesProblems,
+    /// A gateway sends every proposal to the node that accepted its first one.
+    NoFailover,
+    /// Link probes wait in a growing queue, so healthy links appear to be slow.
+    ProbesSlowDown,
+    /// The warning about a stalled volume remains after the stall has ended.
+    StallNeverCleared,
+    /// The evidence of a node omits its warnings.
+    WarningsOmitted,
     /// A bug in production code, defined by `chaos/bugs/NAME.patch`. `cargo xtask sim` applies the
     /// patch to a copy of the source tree.
     Patch(&'static str),
 }
 
 /// The bugs that the harness implements without changing production code.
-const HARNESS_BUGS: [PlantedBug; 8] = [
+const HARNESS_BUGS: [PlantedBug; 13] = [
     PlantedBug::VolumeAcksBeforeSync,
     PlantedBug::LogAcksBeforeSync,
     PlantedBug::VolumeSkipsDirectorySync,
@@ -38,6 +48,11 @@ const HARNESS_BUGS: [PlantedBug; 8] = [
     PlantedBug::RelocationsUnwritten,
     PlantedBug::PrematureGarbageCollection,
     PlantedBug::RepairIgnoresRoot,
+    PlantedBug::GatewayHidesProblems,
+    PlantedBug::NoFailover,
+    PlantedBug::ProbesSlowDown,
+    PlantedBug::StallNeverCleared,
+    PlantedBug::WarningsOmitted,
 ];
 
 /// Returns all bugs that this build can enable. Bugs in production code exist only in the patched
@@ -61,6 +76,11 @@ impl fmt::Display for PlantedBug {
             Self::RelocationsUnwritten => "relocations-unwritten",
             Self::PrematureGarbageCollection => "sweeps-at-once",
             Self::RepairIgnoresRoot => "repair-ignores-root",
+            Self::GatewayHidesProblems => "gateway-hides-problems",
+            Self::NoFailover => "no-failover",
+            Self::ProbesSlowDown => "probes-slow-down",
+            Self::StallNeverCleared => "stall-never-cleared",
+            Self::WarningsOmitted => "warnings-omitted",
             Self::Patch(name) => name,
         })
     }

@@ -12,7 +12,10 @@ use self::{
     requests::{RequiredDurability, accepts_write, read_all, read_every_version, verify_all},
 };
 use crate::{
-    checks::{capacity::can_meet_minimum_durability, replicas::wait_converged, workload::Workload},
+    checks::{
+        capacity::can_meet_minimum_durability, health::check_recovery, replicas::wait_converged,
+        workload::Workload,
+    },
     clients::Client,
     cluster::StopMode,
     faults::Nemesis,
@@ -23,6 +26,7 @@ mod excess_loss;
 mod follow_up;
 mod garbage_collection;
 mod healing;
+pub mod health;
 pub mod liveness;
 mod outage;
 mod quorum_loss;
@@ -69,6 +73,9 @@ pub async fn run_final_trials(workload: &Arc<Workload>, nemesis: &Arc<Nemesis>) 
         return;
     }
     verify_all(workload, &reader).await;
+    if let Err(violation) = check_recovery(&workload.cluster).await {
+        return workload.report_violation(violation);
+    }
     let wrote = check_site_outage(workload, nemesis, &mut rng).await;
     sim.phase("follow-up");
     nemesis.heal();

@@ -3,6 +3,7 @@
 mod erasure;
 mod executor;
 mod governance;
+mod health;
 mod raft_groups;
 mod restore;
 mod seeds;

@@ -74,7 +74,24 @@ pub async fn start<R: AsyncRuntime>(
     log: Arc<dyn Kv>,
     state: Arc<dyn Kv>,
 ) -> Result<Consensus<R>, Error> {
-    let storage = Storage::new(options.name.clone(), env.clone(), log, state);
+    start_with_log_env(options, env.clone(), env, peer, log, state).await
+}
+
+/// Like [`start`], but accesses the log entries through the blocking jobs of `log_env`. This lets
+/// the simulator stall the two stores independently.
+///
+/// # Errors
+///
+/// Fails like [`start`].
+pub async fn start_with_log_env<R: AsyncRuntime>(
+    options: Options,
+    env: SharedEnv,
+    log_env: SharedEnv,
+    peer: Arc<dyn Peer>,
+    log: Arc<dyn Kv>,
+    state: Arc<dyn Kv>,
+) -> Result<Consensus<R>, Error> {
+    let storage = Storage::new(options.name.clone(), env.clone(), log_env, log, state);
     let started = start_on(options, env, peer, storage.clone()).await;
     // The catalog and openraft do not preserve the type of a store's error.
     started.map_err(|error| match storage.corruption() {
@@ -94,8 +111,9 @@ async fn start_on<R: AsyncRuntime>(
     let config = Arc::new(options.config()?);
     let open_options = options.clone();
     let open_env = env.clone();
+    let log_env = storage.log_env.clone();
     let opened = blocking(env.as_ref(), move || {
-        open(&open_options, &open_env, log, state)
+        open(&open_options, &open_env, log_env, log, state)
     })
     .await;
     let OpenedStores {
@@ -193,6 +211,7 @@ struct OpenedStores {
 fn open(
     options: &Options,
     env: &SharedEnv,
+    log_env: SharedEnv,
     log: Arc<dyn Kv>,
     state: Arc<dyn Kv>,
 ) -> Result<OpenedStores, Error> {
@@ -207,7 +226,7 @@ fn open(
         cache_bytes_max: options.cache_bytes_max,
         payload_bytes_max: options.payload_bytes_max,
     };
-    let log = LogStore::open(log, env.clone(), state.clone(), bounds)?;
+    let log = LogStore::open(log, log_env, state.clone(), bounds)?;
     let match_indexes = MatchIndexes::from_row(log.load_match_indexes()?);
     Ok(OpenedStores {
         identity,

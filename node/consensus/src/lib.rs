@@ -68,7 +68,7 @@ mod ticks;
 pub mod types;
 pub mod voters;
 
-pub use facade::{Consensus, start};
+pub use facade::{Consensus, start, start_with_log_env};
 pub use openraft_rt_tokio::TokioRuntime;
 pub use options::{Error, Options};
 pub use quarantine::Quarantine;

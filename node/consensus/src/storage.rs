@@ -54,6 +54,8 @@ pub(crate) struct Storage {
     pub(crate) log: Arc<dyn Kv>,
     pub(crate) state: Arc<dyn Kv>,
     pub(crate) observations: Arc<Observations>,
+    /// Runs the blocking jobs of the log store.
+    pub(crate) log_env: SharedEnv,
     name: NodeName,
     env: SharedEnv,
     probe_lock: Arc<tokio::sync::Mutex<()>>,
@@ -66,6 +68,7 @@ impl Storage {
     pub(crate) fn new(
         name: NodeName,
         env: SharedEnv,
+        log_env: SharedEnv,
         log: Arc<dyn Kv>,
         state: Arc<dyn Kv>,
     ) -> Arc<Self> {
@@ -80,6 +83,7 @@ impl Storage {
             log: monitor(log),
             state: monitor(state),
             observations,
+            log_env,
             name,
             env,
             probe_lock: Arc::default(),
@@ -109,9 +113,13 @@ impl Storage {
         let guard = self.probe_lock.clone().lock_owned().await;
         let log = self.log.clone();
         let state = self.state.clone();
+        let (guard, log_result) =
+            blocking(self.log_env.as_ref(), move || (guard, log.probe_disk()))
+                .await
+                .ok_or_else(|| stopped("the node is shutting down"))?;
         let probe = move || {
             let _guard = guard;
-            log.probe_disk()?;
+            log_result?;
             state.probe_disk()
         };
         blocking(self.env.as_ref(), probe)

@@ -1,0 +1,59 @@
+//! The scenarios of health trials, which `crate::trials::health` runs.
+
+use std::fmt;
+
+use clap::ValueEnum;
+use pacsvault_planner::config::HealingConfig;
+
+use super::Scenario;
+
+/// The single, lasting failure of a health trial.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum HealthTrial {
+    /// Nothing fails.
+    NoFault,
+    /// I/O on one node's Raft log does not complete.
+    StalledLog,
+    /// I/O on one node's catalog does not complete.
+    StalledCatalog,
+    /// I/O on one volume does not complete.
+    StalledVolume,
+    /// The links of one site are limited to between 2 and 10 Mbit/s.
+    BandwidthLimit,
+    /// The links of one site deliver only small messages.
+    LargePacketLoss,
+    /// All volumes of one site are full.
+    FullSite,
+    /// One gateway restarts with a keyring that has only a retired generation.
+    OutdatedKeyring,
+    /// One gateway cannot reach any node.
+    IsolatedGateway,
+}
+
+/// Formats the name used on the command line.
+impl fmt::Display for HealthTrial {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.to_possible_value().ok_or(fmt::Error)?.get_name())
+    }
+}
+
+impl HealthTrial {
+    /// Turns `scenario` into this trial, keeping its topology, profiles and latencies.
+    ///
+    /// The trial checks time limits that are promised to operators, so failure detection and repair
+    /// use the production settings.
+    pub(super) fn apply(self, scenario: &mut Scenario) {
+        scenario.health_trial = Some(self);
+        scenario.faults.clear();
+        scenario.clock_offset_millis = 0;
+        scenario.healing = HealingConfig {
+            preferred_leader_site: scenario.healing.preferred_leader_site.take(),
+            ..HealingConfig::default()
+        };
+        scenario.gc_interval *= 20;
+        scenario.tuning.segment_bytes = 1 << 20;
+        scenario.tuning.capacity_bytes = 1 << 40;
+        scenario.tuning.snapshot_chunk_bytes = 1 << 20;
+        scenario.tuning.payload_entries_max = 64;
+    }
+}
