@@ -8,8 +8,8 @@ use pacsvault_ports::peer::RequestError;
 use crate::{
     Check, ClusterEvidence,
     checks::{
-        consensus, data, gateways, keyrings, links, nodes, requests, site_loss, sites, unfinished,
-        warnings,
+        capacity, consensus, data, gateways, keyrings, links, nodes, requests, site_loss, sites,
+        unfinished, warnings,
     },
     findings::Findings,
 };
@@ -68,7 +68,7 @@ fn run_check(
         Check::Nodes => nodes::nodes(evidence, findings),
         Check::Links => report.links = links::links(evidence, findings),
         Check::Volumes => nodes::volumes(evidence, findings),
-        Check::Capacity => data::capacity(evidence, findings),
+        Check::Capacity => capacity::capacity(evidence, findings),
         Check::UnfinishedOperations => unfinished::unfinished_operations(evidence, findings),
         Check::Quorum => consensus::quorum(evidence, findings),
         Check::CatalogReplicas => consensus::catalog_replicas(evidence, findings),

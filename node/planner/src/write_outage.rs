@@ -47,7 +47,18 @@ pub fn write_outage(
         voters,
         impairments,
     };
-    let reason = current.lost_writes(node, profiles)?;
+    // A bad link may still carry some writes, and those must continue too.
+    let with_working_links = Conditions {
+        layout,
+        voters,
+        impairments: &Impairments {
+            links: BTreeSet::new(),
+            ..impairments.clone()
+        },
+    };
+    let reason = current
+        .lost_writes(node, profiles)
+        .or_else(|| with_working_links.lost_writes(node, profiles))?;
     let healthy = Conditions {
         layout: &with_all_up(layout),
         voters,
@@ -231,6 +242,17 @@ mod tests {
             stop_first_node(&[1, 1, 1], "2+2", &impairments),
             "no quorum",
         );
+    }
+
+    #[test]
+    fn bad_links_do_not_hide_an_outage() {
+        let impairments = Impairments {
+            links: [(0, 1), (1, 2), (2, 0)]
+                .map(|(from, to)| (site(from), site(to)))
+                .into(),
+            ..Impairments::default()
+        };
+        assert!(stop_first_node(&[1, 1, 1], "2+1", &impairments).is_some());
     }
 
     #[test]

@@ -4,14 +4,19 @@
 //!
 //! Only the leader builds a report, because only it receives the free space of all volumes.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
 
 use metrics::gauge;
 use pacsvault_catalog::{repair, usage_history};
 use pacsvault_consensus::Replica;
 use pacsvault_model::{
-    catalog::Command,
-    health::StripeGroup,
+    catalog::{Command, Error, View},
+    health::{StripeGroup, report::ServedVolume},
+    ids::VolumeId,
     layout::{Layout, Profile, Topology, plan::tolerates_node_outage},
     wire::v1,
 };
@@ -27,8 +32,10 @@ use crate::{
     leadership::Leadership,
 };
 
-/// The interval at which the metrics are updated.
-const EXPORT_INTERVAL: Duration = Duration::from_secs(15);
+/// The interval at which the leader refreshes the report for the health checks and the metrics.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(10);
+/// The age up to which the health checks use a report.
+const REPORT_AGE_MAX: Duration = Duration::from_secs(20);
 /// The interval at which the leader checks whether the daily usage sample is due.
 const SAMPLE_CHECK_INTERVAL: Duration = Duration::from_secs(15 * 60);
 const DAY_SECONDS: f64 = 86_400.0;
@@ -40,6 +47,8 @@ pub struct CapacityMonitor {
     replica: Arc<dyn Replica>,
     catalog: CatalogReader,
     leadership: Arc<Leadership>,
+    /// The latest report, and the time at which its inputs were read.
+    latest: Mutex<Option<(Duration, v1::CapacityReport)>>,
 }
 
 impl CapacityMonitor {
@@ -55,6 +64,7 @@ impl CapacityMonitor {
             peer,
             replica,
             leadership,
+            latest: Mutex::default(),
         }
     }
 
@@ -77,20 +87,28 @@ impl CapacityMonitor {
     ///
     /// Fails if this node is not the leader or cannot read the catalog.
     pub async fn report_local(&self) -> Result<v1::CapacityReport, RequestError> {
-        let layout = self.replica.layout().ok_or_else(not_leader)?;
-        let reports = self
-            .leadership
-            .with_state(|leader| leader.volume_reports(&layout));
-        let reports = reports.ok_or_else(not_leader)?;
-        self.catalog
-            .read(move |view| {
-                let groups = repair::groups(view)?;
-                let space =
-                    ClusterSpace::new(&layout, &reports, &repair::totals_by_volume(&groups));
-                let growth = growth::bytes_per_day(&usage_history::samples(view)?);
-                Ok(build_report(&layout, &groups, &space, growth))
-            })
-            .await
+        let now = self.env.now().0;
+        let (layout, volumes) = self.inputs().ok_or_else(not_leader)?;
+        let query =
+            move |view: &dyn View| build_report(view, &layout, &repair::groups(view)?, &volumes);
+        let report = self.catalog.read(query).await?;
+        *self.latest() = Some((now, report.clone()));
+        Ok(report)
+    }
+
+    /// Returns a recent report for the health checks. A new leader has none yet, and builds one from
+    /// `groups` so that an election does not make the result unknown.
+    pub(crate) fn recent_report(&self, groups: &[StripeGroup]) -> Option<v1::CapacityReport> {
+        let now = self.env.now().0;
+        if let Some((built_at, report)) = &*self.latest()
+            && now <= *built_at + REPORT_AGE_MAX
+        {
+            return Some(report.clone());
+        }
+        let (layout, volumes) = self.inputs()?;
+        let report = build_report(self.replica.view().as_ref(), &layout, groups, &volumes).ok()?;
+        *self.latest() = Some((now, report.clone()));
+        Some(report)
     }
 
     /// Updates the metrics and the usage history until the node stops.
@@ -98,7 +116,7 @@ impl CapacityMonitor {
         let mut exported = Vec::new();
         let mut checked_at = self.env.now().0;
         loop {
-            tick(self.env.as_ref(), EXPORT_INTERVAL).await;
+            tick(self.env.as_ref(), REFRESH_INTERVAL).await;
             let Ok(report) = self.report_local().await else {
                 // A value of 0 would be mistaken for a full cluster.
                 for profile in std::mem::take(&mut exported) {
@@ -119,6 +137,19 @@ impl CapacityMonitor {
         }
     }
 
+    /// Returns the layout and the reports on its volumes, if this node is the leader.
+    fn inputs(&self) -> Option<(Arc<Layout>, BTreeMap<VolumeId, ServedVolume>)> {
+        let layout = self.replica.layout()?;
+        let volumes = self
+            .leadership
+            .with_state(|leader| leader.volume_reports(&layout))?;
+        Some((layout, volumes))
+    }
+
+    fn latest(&self) -> MutexGuard<'_, Option<(Duration, v1::CapacityReport)>> {
+        self.latest.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     async fn record_usage(&self) -> Result<(), RequestError> {
         let now = self.replica.catalog_time().max(self.env.wall());
         let commands = self.catalog.read(move |view| {
@@ -134,11 +165,13 @@ impl CapacityMonitor {
 }
 
 fn build_report(
+    view: &dyn View,
     layout: &Layout,
     groups: &[StripeGroup],
-    space: &ClusterSpace,
-    growth_bytes_per_day: Option<u64>,
-) -> v1::CapacityReport {
+    volumes: &BTreeMap<VolumeId, ServedVolume>,
+) -> Result<v1::CapacityReport, Error> {
+    let space = ClusterSpace::new(layout, volumes, &repair::totals_by_volume(groups));
+    let growth_bytes_per_day = growth::bytes_per_day(&usage_history::samples(view)?);
     let in_use = layout.profiles_in_use(groups);
     let topology = Topology::after_drain(layout);
     let profile_capacity = |profile: &Profile| {
@@ -169,12 +202,12 @@ fn build_report(
             used_bytes: space.used_bytes,
             available_bytes: space.available_bytes,
         });
-    v1::CapacityReport {
+    Ok(v1::CapacityReport {
         profiles: layout.profiles.values().map(profile_capacity).collect(),
         sites: sites.collect(),
         growth_bytes_per_day,
         estimated_volumes: space.estimated_volumes(),
-    }
+    })
 }
 
 /// Sets the gauges of one profile to its values, as converted by `to_gauge`.

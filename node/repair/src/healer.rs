@@ -61,7 +61,7 @@ pub struct Healer {
     leases: Arc<LeaseManager>,
     health: HealthReporter,
     forecaster: Forecaster,
-    capacity: CapacityMonitor,
+    capacity: Arc<CapacityMonitor>,
 }
 
 impl Healer {
@@ -139,6 +139,12 @@ impl Healer {
             worker.clone(),
         ));
         let commit_resolver = CommitResolver::new(env.clone(), peer.clone(), replica.clone());
+        let capacity = Arc::new(CapacityMonitor::new(
+            env.clone(),
+            peer.clone(),
+            replica.clone(),
+            leadership.clone(),
+        ));
         let health = HealthReporter::new(
             env.clone(),
             peer.clone(),
@@ -146,12 +152,7 @@ impl Healer {
             leadership.clone(),
             leases.clone(),
             rewrites.clone(),
-        );
-        let capacity = CapacityMonitor::new(
-            env.clone(),
-            peer.clone(),
-            replica.clone(),
-            leadership.clone(),
+            capacity.clone(),
         );
         let forecaster = Forecaster::new(env, peer, replica, leadership);
         Arc::new(Self {

@@ -24,6 +24,7 @@ use pacsvault_ports::{
 };
 
 use crate::{
+    capacity::CapacityMonitor,
     forward::{FORWARD_DEADLINE, not_leader, remote_leader},
     leadership::{LeaderState, Leadership},
     lease::LeaseManager,
@@ -44,6 +45,7 @@ pub struct HealthReporter {
     leadership: Arc<Leadership>,
     leases: Arc<LeaseManager>,
     rewrites: Arc<RewriteService>,
+    capacity: Arc<CapacityMonitor>,
 }
 
 impl HealthReporter {
@@ -54,6 +56,7 @@ impl HealthReporter {
         leadership: Arc<Leadership>,
         leases: Arc<LeaseManager>,
         rewrites: Arc<RewriteService>,
+        capacity: Arc<CapacityMonitor>,
     ) -> Self {
         Self {
             env,
@@ -62,6 +65,7 @@ impl HealthReporter {
             leadership,
             leases,
             rewrites,
+            capacity,
         }
     }
 
@@ -173,6 +177,7 @@ impl HealthReporter {
         let recovery = recovery(view.as_ref()).ok()?;
         let versions_by_generation = key_usage(view.as_ref()).ok()?;
         Some(v1::DataEvidence {
+            capacity: self.capacity.recent_report(&catalog_survey.groups),
             unreadable: survey
                 .by_margin
                 .0

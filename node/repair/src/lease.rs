@@ -88,7 +88,7 @@ impl LeaseManager {
     /// the request to the leader.
     ///
     /// `bad_links` yields the ordered pairs of sites whose link cannot carry writes. It is awaited
-    /// only if this node makes the decision.
+    /// only if the decision depends on it.
     ///
     /// # Errors
     ///
@@ -100,7 +100,7 @@ impl LeaseManager {
         bad_links: impl Future<Output = BadLinks>,
     ) -> Result<StopDecision, RequestError> {
         let Some(target) = remote_leader(self.replica.as_ref())? else {
-            return self.may_stop_local(request, bad_links.await).await;
+            return self.may_stop_local(request, bad_links).await;
         };
         self.peer.invoke(&target, request, FORWARD_DEADLINE).await
     }
@@ -113,7 +113,7 @@ impl LeaseManager {
     pub async fn may_stop_local(
         &self,
         request: StopRequest,
-        bad_links: BadLinks,
+        bad_links: impl Future<Output = BadLinks>,
     ) -> Result<StopDecision, RequestError> {
         self.replica.wait(Freshness::Linearizable).await?;
         let defer = |reason: String| Ok(StopDecision::Deferred(reason));
@@ -163,7 +163,7 @@ impl LeaseManager {
                 layout.clone(),
                 node.id,
                 availability.unavailable,
-                bad_links,
+                bad_links.await,
             );
             let next_step = format!(
                 "to accept the outage, run `pacsvault node ok-to-stop {} --allow-write-outage`",

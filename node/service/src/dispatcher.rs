@@ -206,9 +206,10 @@ impl Dispatcher {
                 // certificate. It is the original caller, so its request does not count as
                 // forwarded.
                 let is_forwarded = is_forwarded && caller != Principal::Node(stop.node.clone());
-                let bad_links = std::future::ready(Default::default());
+                let monitor = node.health();
+                let bad_links = Box::pin(monitor.bad_links());
                 let response = if is_forwarded {
-                    Box::pin(healer.leases().may_stop_local(stop, bad_links.await)).await?
+                    Box::pin(healer.leases().may_stop_local(stop, bad_links)).await?
                 } else {
                     Box::pin(healer.leases().may_stop(stop, bad_links)).await?
                 };

@@ -36,6 +36,7 @@ mod reencode;
 mod rolling_upgrade;
 mod runbooks;
 mod s3;
+mod safe_operations;
 mod security_audit;
 mod security_dimse;
 mod security_erasure;

@@ -1,10 +1,8 @@
 //! The checks of the stored data, its durability and its repair.
 
-use std::collections::BTreeSet;
+use pacsvault_model::{text::size_text, wire::v1};
 
-use pacsvault_model::{layout::placement::Placer, text::size_text, wire::v1};
-
-use super::requests::is_significant;
+use super::{capacity::new_writes, requests::is_significant};
 use crate::{ClusterEvidence, findings::Findings};
 
 /// Returns the size of `amount` as text, or `None` if it contains no stripe.
@@ -27,22 +25,8 @@ pub(crate) fn availability(evidence: &ClusterEvidence, findings: &mut Findings) 
     }
 }
 
-pub(crate) fn capacity(evidence: &ClusterEvidence, findings: &mut Findings) {
-    findings.require_data(evidence);
-}
-
 pub(crate) fn durability_target(evidence: &ClusterEvidence, findings: &mut Findings) {
-    let layout = &evidence.layout;
-    if let Some(profile) = layout.profiles.get(&layout.default_profile) {
-        match Placer::new(layout, profile, &BTreeSet::new()) {
-            Ok(placer) if placer.is_degraded() => findings.warning(format!(
-                "new writes cannot meet the durability target of profile {} ({})",
-                profile.name, profile.durability_target
-            )),
-            Ok(_) => {}
-            Err(error) => findings.critical(format!("new writes are rejected: {error}")),
-        }
-    }
+    new_writes(evidence, findings);
     if let Some(data) = findings.require_data(evidence)
         && let Some(amount) = describe_amount(data.below_target)
     {

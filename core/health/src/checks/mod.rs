@@ -1,5 +1,6 @@
 //! The functions that evaluate the checks, grouped by subject.
 
+pub(crate) mod capacity;
 pub(crate) mod consensus;
 pub(crate) mod data;
 pub(crate) mod gateways;

@@ -7,15 +7,15 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use pacsvault_model::{
     ids::SiteName,
-    layout::{Failures, Layout, NodeState, Profile, VolumeState, placement::Placer},
+    layout::{
+        Failures, Layout, NodeState, Profile, VolumeState, placement::Placer,
+        removal::VOTER_SITES_MIN,
+    },
     wire::v1::HealthStatus,
 };
 
 use super::data::describe_amount;
 use crate::{ClusterEvidence, findings::Findings};
-
-/// The number of sites that is needed to keep a majority of the voters after the loss of any one.
-const QUORUM_SITES_MIN: usize = 3;
 
 /// Returns whether all data survives the loss of a site, or `None` if this is unknown.
 pub(crate) fn site_redundancy(evidence: &ClusterEvidence, findings: &mut Findings) -> Option<bool> {
@@ -127,7 +127,14 @@ fn check_voters(evidence: &ClusterEvidence, is_required: bool, findings: &mut Fi
             .filter(|node| voter_ids.contains(&node.id))
     };
     let sites: BTreeSet<&SiteName> = evidence.members().map(|node| &node.site).collect();
-    let status = if is_required && sites.len() >= QUORUM_SITES_MIN {
+    // Former sites are included, so that the forced removal of a witness remains visible.
+    let all_sites: BTreeSet<&SiteName> = evidence
+        .layout
+        .nodes
+        .values()
+        .map(|node| &node.site)
+        .collect();
+    let status = if is_required && all_sites.len() >= VOTER_SITES_MIN {
         HealthStatus::Warning
     } else {
         HealthStatus::Ok

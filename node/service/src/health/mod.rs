@@ -25,6 +25,7 @@ use pacsvault_ports::{
     env::{SharedEnv, tick},
     peer::{Class, ErrorCode, Freshness, NodeStatus, Peer, RequestError},
 };
+use pacsvault_repair::lease::BadLinks;
 
 use self::collector::Collector;
 use crate::{
@@ -119,6 +120,17 @@ impl HealthMonitor {
     pub async fn report(&self) -> Result<v1::HealthReport, RequestError> {
         let replica = self.replica.require()?;
         self.collector.report(replica.as_ref()).await
+    }
+
+    /// Returns the links between sites for which a probe has found a problem.
+    pub(crate) async fn bad_links(&self) -> BadLinks {
+        // A report fails only without a layout, in which case no links are known.
+        let links = self.report().await.unwrap_or_default().links;
+        links
+            .into_iter()
+            .filter(|link| link.status() >= v1::HealthStatus::Warning)
+            .filter_map(|link| Some((link.from_site.parse().ok()?, link.to_site.parse().ok()?)))
+            .collect()
     }
 
     pub(crate) fn respond_to_ping(&self) -> v1::PingResponse {
