@@ -205,6 +205,7 @@ pub mod tests {
                 problem: "no heartbeat".to_owned(),
                 ..GatewayHealth::default()
             }],
+            ..HealthReport::default()
         }
     }
 
