@@ -141,7 +141,9 @@ async fn has_no_objects(context: &RequestContext, bucket: &str) -> S3Result<bool
         max_keys: Some(1),
         ..Default::default()
     };
-    let page = listing::list_object_versions(context, request).await?;
+    let page = listing::list_object_versions(context, request)
+        .await?
+        .output;
     Ok(page.versions.unwrap_or_default().is_empty()
         && page.delete_markers.unwrap_or_default().is_empty())
 }
