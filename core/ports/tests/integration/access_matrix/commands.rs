@@ -139,7 +139,6 @@ fn object_commands() -> Vec<Sample> {
 }
 
 fn cluster_commands() -> Vec<Sample> {
-    let gateway = || "main@host".parse().expect("the name is valid");
     let topology = Topology::from_layout(&testing::cluster(&[2, 2, 2], 1));
     let profile = defaults_for(&topology).remove(0);
     let init = Command::InitCluster {
@@ -218,6 +217,7 @@ fn cluster_commands() -> Vec<Sample> {
 }
 
 fn repair_commands() -> Vec<Sample> {
+    let gateway = || "main@host".parse().expect("the name is valid");
     let relocate = Relocate {
         write_id: WRITE_ID,
         stripe: StripeIndex(0),
