@@ -10,6 +10,7 @@ use pacsvault_model::{
     wire::v1,
 };
 
+use super::gateways::{Gateway, known_gateways};
 use super::{consensus::quorum_problem, data::describe_amount, requests::OUTAGE_FAILURES_MIN};
 use crate::{ClusterEvidence, evidence::Process, findings::Findings};
 
@@ -24,6 +25,7 @@ enum Obstacle {
 /// Describes how one capability of a site is evaluated.
 struct Capability {
     verb: &'static str,
+    is_reported: fn(&v1::GatewayHeartbeat) -> bool,
     operations: fn(&v1::ProcessEvidence) -> Option<&v1::OperationEvidence>,
     check_shards: fn(&ClusterEvidence, Process<'_>) -> Result<(), Obstacle>,
 }
@@ -56,6 +58,7 @@ pub(crate) fn writes(
 ) {
     let capability = Capability {
         verb: "store",
+        is_reported: |heartbeat| heartbeat.can_store,
         operations: |process| process.stores.as_ref(),
         check_shards: check_placement,
     };
@@ -71,6 +74,7 @@ pub(crate) fn reads(
 ) {
     let capability = Capability {
         verb: "read",
+        is_reported: |heartbeat| heartbeat.can_read,
         operations: |process| process.reads.as_ref(),
         check_shards: check_stored_data,
     };
@@ -110,7 +114,23 @@ impl Capability {
         if processes.iter().any(|process| process.is_gateway) {
             processes.retain(|process| process.is_gateway);
         }
+        let gateways = known_gateways(evidence);
         let mut results = processes.iter().map(|process| {
+            let gateway = gateways
+                .iter()
+                .find(|gateway| gateway.name == process.evidence.name);
+            if let Some(heartbeat) = gateway.and_then(Gateway::recent_heartbeat) {
+                if !(self.is_reported)(heartbeat) {
+                    return Err(Obstacle::Failure(format!(
+                        "{process} {}",
+                        heartbeat.problem
+                    )));
+                }
+                // A working gateway without a keyring sends its data through a node, and runs no probes.
+                if heartbeat.keyring.is_none() {
+                    return Ok(());
+                }
+            }
             check_catalog(evidence, *process)?;
             (self.check_shards)(evidence, *process)
         });
