@@ -170,7 +170,7 @@ pub fn run() -> anyhow::Result<()> {
     cluster.verify_study("1")?;
     cluster.verify_study("2")?;
     // Check that an operator can run the CLI inside a container, as with `kubectl exec`.
-    podman(&["exec", &connected[0].name, "pacsvault", "status"])?;
+    podman(&["exec", &connected[0].name, "pacsvault", "health", "--wait"])?;
     report("Reconnected site a and read both studies back");
     Ok(())
 }

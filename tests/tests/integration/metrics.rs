@@ -60,6 +60,21 @@ fn metric_types(text: &str) -> impl Iterator<Item = (String, String)> {
     rows.map(|(name, kind)| (name.to_owned(), kind.to_owned()))
 }
 
+/// Waits until the leader exports the expected value for the health check `nodes`.
+fn wait_for_nodes_check(
+    cluster: &TestCluster,
+    is_expected: fn(&str) -> bool,
+) -> anyhow::Result<()> {
+    cluster.wait_until(WAIT_TIMEOUT, "the metric of the check `nodes`", || {
+        let (_, leader) = cluster.leader()?;
+        let text = scrape(&cluster.node(&leader).ops)?;
+        Ok(text
+            .lines()
+            .filter_map(|line| line.split_once(r#"check="nodes",runbook="node-down"} "#))
+            .any(|(_, value)| is_expected(value)))
+    })
+}
+
 #[test]
 fn nodes_export_exactly_the_documented_metrics() -> anyhow::Result<()> {
     TestCluster::start(TMP, 3, 1)?.run(|cluster| {
@@ -151,6 +166,8 @@ fn nodes_export_exactly_the_documented_metrics() -> anyhow::Result<()> {
             promtool.wait()?.success(),
             "promtool rejected the metrics; see its output above"
         );
-        Ok(())
+        wait_for_nodes_check(cluster, |value| value == "0")?;
+        cluster.processes.kill(|node| node.name == leader)?;
+        wait_for_nodes_check(cluster, |value| matches!(value, "2" | "3"))
     })
 }

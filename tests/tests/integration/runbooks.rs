@@ -57,6 +57,19 @@ fn maintenance_runbooks_work_as_documented() -> anyhow::Result<()> {
         })?;
         run_runbook(cluster, "replace-lost-node", &[])?;
         cluster.wait_until_ready(WAIT_TIMEOUT)?;
+        cluster.wait_until(
+            WAIT_TIMEOUT,
+            "only the new volume of c2 to be listed",
+            || {
+                let status = cluster.processes.status()?;
+                let volumes = status["health"]["volumes"].as_array().into_iter().flatten();
+                let states: Vec<_> = volumes
+                    .filter(|volume| volume["node"] == "c2")
+                    .map(|volume| &volume["state"])
+                    .collect();
+                Ok(states.len() == 1 && states[0] == "up")
+            },
+        )?;
         run_runbook(cluster, "rolling-upgrade", &[])?;
         cluster.processes.kill(|node| node.site == "a")?;
         run_runbook(cluster, "site-outage", &[])?;
