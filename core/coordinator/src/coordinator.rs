@@ -201,15 +201,17 @@ impl Coordinator {
         let step = self.cluster.operations.begin(Operation::Read);
         let committed = step.end(self.cluster.lookup(&key, version, freshness).await)?;
         with_decrypted_details(self.keyring().ok().as_deref(), committed)
+            .inspect_err(|error| self.operations().record_error(Operation::Read, error))
     }
 
     /// Returns one page of a listing. Without keys, the `details` of each version are `None`.
     pub async fn list(&self, mut list: List) -> Result<ListPage, RequestError> {
         list.freshness = self.cluster.freshness_for_all_writes(list.freshness);
         let step = self.cluster.operations.begin(Operation::Search);
-        let page = *step.complete(self.cluster.catalog.call(list).await)?;
+        let page = *step.end(self.cluster.catalog.call(list).await)?;
+        let step = self.cluster.operations.begin(Operation::Search);
         Ok(ListPage {
-            versions: self.decrypt_details(page.versions).await?,
+            versions: step.complete(self.decrypt_details(page.versions).await)?,
             ..page
         })
     }

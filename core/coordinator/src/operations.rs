@@ -212,3 +212,77 @@ fn is_service_failure(error: &RequestError) -> bool {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicU64, Ordering};
+
+    use pacsvault_model::ids::WallMillis;
+    use pacsvault_ports::{
+        BoxFuture,
+        env::{Env, Job, MonoTime},
+    };
+
+    use super::*;
+
+    /// A monotonic clock, in seconds, that the test sets.
+    #[derive(Default)]
+    struct ManualClock(AtomicU64);
+
+    impl Env for ManualClock {
+        fn now(&self) -> MonoTime {
+            MonoTime(Duration::from_secs(self.0.load(Ordering::Relaxed)))
+        }
+
+        fn wall(&self) -> WallMillis {
+            unreachable!("the tracker uses only the monotonic clock")
+        }
+
+        fn sleep(&self, _: Duration) -> BoxFuture<'static, ()> {
+            unreachable!("the tracker never waits")
+        }
+
+        fn spawn(&self, _: BoxFuture<'static, ()>) {}
+
+        fn run_blocking(&self, _: Job) {}
+
+        fn random(&self) -> u64 {
+            0
+        }
+    }
+
+    #[test]
+    fn only_recent_service_failures_are_counted() {
+        let clock = Arc::new(ManualClock::default());
+        let tracker = OperationTracker::new(clock.clone());
+        for (class, code) in [
+            (Class::Retry, ErrorCode::NoLeader),
+            (Class::Reject, ErrorCode::KeysUnavailable),
+            (Class::Reject, ErrorCode::PermissionDenied),
+            (Class::NotFound, ErrorCode::NotFound),
+            (Class::Retry, ErrorCode::UploadStalled),
+        ] {
+            tracker.record_error(Operation::Store, &RequestError::new(class, code, ""));
+        }
+        let counts = tracker.counts(Operation::Store);
+        assert_eq!(counts.failed, 2);
+        assert_eq!(counts.last_error, Some(ErrorCode::KeysUnavailable));
+        assert_eq!(tracker.counts(Operation::Read), OperationCounts::default());
+        clock.0.store(46, Ordering::Relaxed);
+        assert_eq!(tracker.counts(Operation::Store), OperationCounts::default());
+    }
+
+    #[test]
+    fn stuck_step_becomes_a_failure_when_it_is_abandoned() {
+        let clock = Arc::new(ManualClock::default());
+        let tracker = OperationTracker::new(clock.clone());
+        let step = tracker.begin(Operation::Read);
+        clock.0.store(45, Ordering::Relaxed);
+        // A step that is canceled immediately is not a failure.
+        drop(tracker.begin(Operation::Read));
+        assert_eq!(tracker.counts(Operation::Read).stuck, 1);
+        drop(step);
+        assert_eq!(tracker.counts(Operation::Read).stuck, 0);
+        assert_eq!(tracker.counts(Operation::Read).failed, 1);
+    }
+}

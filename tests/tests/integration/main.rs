@@ -24,6 +24,7 @@ mod full_disks;
 mod gateway_health;
 mod governance;
 mod healing;
+mod health_soak;
 mod host_failures;
 mod interoperability;
 mod kill_loop;

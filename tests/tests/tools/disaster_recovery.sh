@@ -5,6 +5,7 @@ export RESTIC_REPOSITORY=$PWD/repository RESTIC_PASSWORD_FILE=$PWD/password
 gateway() { pacsvault --cert outside/gateway-demo.pem --key outside/gateway-demo.key "$@"; }
 put_note() { echo "$2" > note.txt && gateway object put note.txt --study "$1" --name "${3:-Report: Müller.txt}" --receipts outside/receipts; }
 study() { sed -n "$1p" outside/studies; }
+check_status() { { pacsvault health --json || true; } | jq -r --arg name "$1" '.checks[]? | select(.name == $name) | .status'; }
 # Asserts that the command fails with the given message.
 expect_failure() {
   local expected=$1
@@ -162,6 +163,9 @@ recover_from_damaged_directory() {
   pacsvault backup recover --from-dir files --yes --jobs 1 &
   until [ -n "$(pacsvault ls --json)" ]; do kill -0 $!; done
   kill -9 $! || true
+  # OPS-5: the interrupted recovery is reported until it has been completed.
+  expect_failure "disaster recovery has not finished" pacsvault status
+  [ "$(check_status unfinished-operations)" = critical ]
   expect_failure PV-RECOVERY-INCOMPLETE pacsvault backup recover --from-dir files --yes
   grep 'report~v1' failure.txt && grep lab/buckets/results failure.txt || false
   expect_failure PV-PERMISSION-DENIED gateway ls
@@ -171,6 +175,8 @@ recover_from_damaged_directory() {
   jq -s add more files/catalog/holds.json > holds.json && mv holds.json files/catalog/
   echo one > "$file" && mv away files/lab/buckets
   pacsvault backup recover --from-dir files --yes
+  local deadline=$((SECONDS + 120))
+  until [ "$(check_status unfinished-operations)" = ok ]; do [ $SECONDS -lt $deadline ]; done
 }
 
 # Backups continue in the same repository. They keep the complete audit log chunks, but omit erased reasons.

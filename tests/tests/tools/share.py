@@ -204,7 +204,7 @@ def all_methods():
     with open_channel(
         NODES[0]["advertise"], "pki/ca.pem", "pki/operator-admin.pem", "pki/operator-admin.key"
     ) as channel:
-        for name in ["Archive", "Catalog", "Shards", "Governance", "Admin", "Healing", "Consensus"]:
+        for name in ["Archive", "Catalog", "Shards", "Governance", "Admin", "Healing", "Consensus", "Monitoring"]:
             service = load_schema(channel, "pacsvault.v1." + name).FindServiceByName("pacsvault.v1." + name)
             yield from (f"{name}/{method.name}" for method in service.methods)
 

@@ -18,7 +18,7 @@ const HEARTBEAT_AGE_MAX_MILLIS: u64 = 20_000;
 /// The combined knowledge of all nodes about one gateway.
 pub(crate) struct Gateway<'a> {
     pub name: &'a str,
-    site: &'a str,
+    pub site: &'a str,
     /// The latest heartbeat that any node has received, and its age in milliseconds.
     latest: Option<(&'a v1::GatewayHeartbeat, u64)>,
 }

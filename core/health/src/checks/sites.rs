@@ -1,6 +1,6 @@
 //! Determines whether each site can store and read.
 //!
-//! Clients enter a site through its gateways or, if none is running, through its nodes. The site
+//! Clients enter a site through its gateways or, if it has none, through its nodes. The site
 //! can serve them if one of those processes can, unless all recent attempts have failed.
 
 use std::collections::BTreeSet;
@@ -11,7 +11,10 @@ use pacsvault_model::{
 };
 
 use super::gateways::{Gateway, known_gateways};
-use super::{consensus::quorum_problem, data::describe_amount, requests::OUTAGE_FAILURES_MIN};
+use super::{
+    consensus::quorum_problem, data::describe_amount, gateways::known_gateways,
+    requests::OUTAGE_FAILURES_MIN,
+};
 use crate::{ClusterEvidence, evidence::Process, findings::Findings};
 
 /// The reason that a site or process is not known to be able to serve clients. The variants are
@@ -25,6 +28,7 @@ enum Obstacle {
 /// Describes how one capability of a site is evaluated.
 struct Capability {
     verb: &'static str,
+    is_gateway_ready: fn(&v1::GatewayHeartbeat) -> bool,
     is_reported: fn(&v1::GatewayHeartbeat) -> bool,
     operations: fn(&v1::ProcessEvidence) -> Option<&v1::OperationEvidence>,
     check_shards: fn(&ClusterEvidence, Process<'_>) -> Result<(), Obstacle>,
@@ -36,10 +40,9 @@ pub(crate) fn serving_sites(evidence: &ClusterEvidence) -> Vec<v1::SiteHealth> {
     let names: BTreeSet<&str> = storage_nodes
         .map(|node| node.site.as_str())
         .chain(
-            evidence
-                .gateways
-                .iter()
-                .map(|gateway| gateway.site.as_str()),
+            known_gateways(evidence)
+                .into_iter()
+                .map(|gateway| gateway.site),
         )
         .filter(|name| !name.is_empty())
         .collect();
@@ -58,6 +61,7 @@ pub(crate) fn writes(
 ) {
     let capability = Capability {
         verb: "store",
+        is_gateway_ready: |heartbeat| heartbeat.can_store,
         is_reported: |heartbeat| heartbeat.can_store,
         operations: |process| process.stores.as_ref(),
         check_shards: check_placement,
@@ -74,6 +78,7 @@ pub(crate) fn reads(
 ) {
     let capability = Capability {
         verb: "read",
+        is_gateway_ready: |heartbeat| heartbeat.can_read,
         is_reported: |heartbeat| heartbeat.can_read,
         operations: |process| process.reads.as_ref(),
         check_shards: check_stored_data,
@@ -106,15 +111,42 @@ impl Capability {
         }
     }
 
-    fn check_site(&self, evidence: &ClusterEvidence, site: &str) -> Result<(), Obstacle> {
-        let mut processes: Vec<Process<'_>> = evidence
-            .processes()
-            .filter(|process| process.evidence.site == site)
-            .collect();
-        if processes.iter().any(|process| process.is_gateway) {
-            processes.retain(|process| process.is_gateway);
+    /// Returns the gateways of `site` that are ready, or its nodes if it has no gateway.
+    fn entry_points<'a>(
+        &self,
+        evidence: &'a ClusterEvidence,
+        site: &str,
+    ) -> Result<Vec<Process<'a>>, Obstacle> {
+        let mut ready = Vec::new();
+        let mut problem = None;
+        for gateway in known_gateways(evidence)
+            .iter()
+            .filter(|gateway| gateway.site == site)
+        {
+            match gateway.recent_heartbeat() {
+                Some(heartbeat) if (self.is_gateway_ready)(heartbeat) => ready.push(gateway.name),
+                Some(heartbeat) => {
+                    problem = Some(format!("gateway {} {}", gateway.name, heartbeat.problem))
+                }
+                None => problem = Some(format!("gateway {} sends no heartbeats", gateway.name)),
+            }
         }
-        let gateways = known_gateways(evidence);
+        let local = evidence
+            .processes()
+            .filter(|process| process.evidence.site == site);
+        if ready.is_empty() {
+            return problem.map_or_else(
+                || Ok(local.collect()),
+                |problem| Err(Obstacle::Failure(problem)),
+            );
+        }
+        Ok(local
+            .filter(|process| process.is_gateway && ready.contains(&process.evidence.name.as_str()))
+            .collect())
+    }
+
+    fn check_site(&self, evidence: &ClusterEvidence, site: &str) -> Result<(), Obstacle> {
+        let processes = self.entry_points(evidence, site)?;
         let mut results = processes.iter().map(|process| {
             let gateway = gateways
                 .iter()

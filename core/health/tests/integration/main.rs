@@ -1,0 +1,5 @@
+//! Tests the health checks with constructed evidence, and the probes in virtual time.
+
+mod checks;
+mod probes;
+mod virtual_time;
