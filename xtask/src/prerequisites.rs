@@ -334,6 +334,14 @@ fi"#,
                 (package(pacsvault-chaos-live) & \
                 test(/^interrupted::sigkill_leaves_no_processes_or_mounts/))",
     },
+    Prerequisite {
+        name: "loop-devices",
+        probe: r#"test "$(id -u)" = 0 && losetup --find && command -v mkfs.ext4 && command -v fsfreeze"#,
+        source: Source::Machine {
+            requirement: "freezing a file system requires root, a loop device, mkfs.ext4 and fsfreeze",
+        },
+        tests: "package(pacsvault-tests) & test(/^disk_stalls::/)",
+    },
 ];
 
 impl Prerequisite {

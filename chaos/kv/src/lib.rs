@@ -79,6 +79,8 @@ struct State {
     /// The error with which the current incarnation failed. All later calls return it.
     failure: Option<KvError>,
     on_fault: Option<KvFaultHook>,
+    /// The key whose lookup reports corruption.
+    corrupt_key: Option<Vec<u8>>,
 }
 
 impl SimKvMedia {
@@ -123,6 +125,11 @@ impl SimKvMedia {
     /// The store is then unusable until it is reopened.
     pub fn fail_at(&self, operation: u64, timing: FailureTiming) {
         self.lock().fault = Some((operation, timing));
+    }
+
+    /// Makes every lookup of `key` report corruption. The rest of the store remains usable.
+    pub fn corrupt(&self, key: &[u8]) {
+        self.lock().corrupt_key = Some(key.to_vec());
     }
 
     /// Returns the number of mutating operations started so far: writes, flushes, checkpoints and
@@ -240,7 +247,14 @@ impl SimKv {
 
 impl Kv for SimKv {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, KvError> {
-        Ok(self.lock_if_usable("reading")?.visible.get(key).cloned())
+        let state = self.lock_if_usable("reading")?;
+        if state.corrupt_key.as_deref() == Some(key) {
+            return Err(KvError {
+                is_corruption: true,
+                ..kv_error("reading", INJECTED)
+            });
+        }
+        Ok(state.visible.get(key).cloned())
     }
 
     fn scan(&self, from: &[u8], to: &[u8], limit: usize) -> Result<Rows, KvError> {

@@ -14,8 +14,15 @@ impl From<RequestError> for Error {
 
 impl From<catalog::Error> for Error {
     fn from(error: catalog::Error) -> Self {
+        // After a failure of the store, such as a corrupt block, the client can repeat the request
+        // on another node. The handler may already have proposed a command.
+        let class = if matches!(error, catalog::Error::View(_)) {
+            Class::Unknown
+        } else {
+            Class::Bug
+        };
         Self(RequestError::new(
-            Class::Bug,
+            class,
             ErrorCode::CatalogReadFailed,
             format!("cannot read this node's catalog: {error}"),
         ))

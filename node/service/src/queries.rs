@@ -360,8 +360,14 @@ fn require_recent_leader(replica: &dyn Replica) -> Result<(), RequestError> {
 }
 
 fn catalog_read_error(error: &catalog::Error) -> RequestError {
+    // A failure of the store, such as a corrupt block, does not affect the other nodes.
+    let class = if matches!(error, catalog::Error::View(_)) {
+        Class::Retry
+    } else {
+        Class::Bug
+    };
     RequestError::new(
-        Class::Bug,
+        class,
         ErrorCode::CatalogReadFailed,
         format!("cannot read the catalog on this node: {error}; try another node"),
     )

@@ -1,5 +1,5 @@
-//! Disk fault injection: full file systems, corrupt bytes, and disks that are detached from a
-//! running node.
+//! Disk fault injection: full or frozen file systems, corrupt bytes, and disks that are detached
+//! from a running node.
 
 use std::{
     fs,
@@ -10,7 +10,7 @@ use std::{
 };
 
 use anyhow::{Context, ensure};
-use pacsvault_harness::output;
+use pacsvault_harness::{CleanupGuard, output};
 use rand::{Rng, RngCore, SeedableRng, rngs::StdRng};
 
 const FILLER_FILE_NAME: &str = "filler";
@@ -20,6 +20,10 @@ const SEGMENT_HEADER_BYTES: u64 = 4_096;
 const CORRUPTION_BYTES: usize = 64;
 /// File name extension of a directory while its disk is detached.
 const DETACHED_EXTENSION: &str = "detached";
+/// The size of the sparse image of a [`FreezableDisk`].
+const IMAGE_BYTES: u64 = 1 << 30;
+/// Thaws the file system that is mounted at `$1`, and never the one that contains that directory.
+const THAW_SCRIPT: &str = r#"mountpoint -q "$1" && fsfreeze --unfreeze "$1""#;
 
 /// A small tmpfs that a test can fill. It is unmounted when dropped. Mounting requires root.
 pub struct SmallDisk {
@@ -74,6 +78,45 @@ impl Drop for SmallDisk {
     fn drop(&mut self) {
         // Unmount lazily, because an exiting process may still have files open.
         let _ = Command::new("umount").arg("-l").arg(&self.path).status();
+    }
+}
+
+/// An ext4 file system on a loop device, which a test can freeze. It is thawed and unmounted when
+/// dropped, and also if the test process is killed. Mounting requires root.
+pub struct FreezableDisk {
+    path: String,
+    _cleanup: CleanupGuard,
+}
+
+impl FreezableDisk {
+    /// Mounts a new file system at `path`, and creates the directory if necessary.
+    pub fn mount(path: &Path) -> anyhow::Result<Self> {
+        fs::create_dir_all(path)?;
+        let image = path.with_extension("image");
+        fs::File::create(&image)?.set_len(IMAGE_BYTES)?;
+        output(Command::new("mkfs.ext4").arg("-q").arg(&image))?;
+        let path = path.to_str().context("the path is not valid UTF-8")?;
+        let cleanup = CleanupGuard::spawn(&format!(r#"{THAW_SCRIPT}; umount -l "$1""#), [path])?;
+        output(
+            Command::new("mount")
+                .args(["-o", "loop"])
+                .arg(&image)
+                .arg(path),
+        )?;
+        // The loop device keeps the image until the file system is unmounted.
+        fs::remove_file(image)?;
+        Ok(Self {
+            path: path.to_owned(),
+            _cleanup: cleanup,
+        })
+    }
+
+    /// Blocks all writes until the returned guard is dropped. A process that is blocked in a write
+    /// cannot be killed, so drop the guard before the cluster.
+    pub fn freeze(&self) -> anyhow::Result<CleanupGuard> {
+        let thaw = CleanupGuard::spawn(THAW_SCRIPT, [self.path.as_str()])?;
+        output(Command::new("fsfreeze").arg("--freeze").arg(&self.path))?;
+        Ok(thaw)
     }
 }
 

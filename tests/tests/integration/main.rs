@@ -3,6 +3,7 @@
 mod backup;
 mod bad_input;
 mod canary;
+mod catalog_corruption;
 mod client_examples;
 mod cold_tier;
 mod command_line;
@@ -20,6 +21,7 @@ mod dicom_web;
 mod disaster_recovery;
 mod disaster_recovery_buckets;
 mod disasters;
+mod disk_stalls;
 mod full_disks;
 mod gateway_health;
 mod governance;

@@ -5,6 +5,7 @@ mod cluster;
 mod crash_points;
 mod detection;
 mod power_loss;
+mod replacement;
 mod rescue;
 mod storage;
 mod support;

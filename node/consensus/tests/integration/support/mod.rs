@@ -12,7 +12,7 @@ use std::{
 };
 
 use pacsvault_consensus::{
-    Consensus, Error, Options, Replica, Status, TokioRuntime, rescue::Survivor, start,
+    Consensus, Error, Options, Quarantine, Replica, Status, TokioRuntime, rescue::Survivor, start,
 };
 use pacsvault_model::{
     catalog::{Command, Outcome, command::JoinNode},
@@ -234,6 +234,8 @@ pub struct TestCluster {
     pub clocks: BTreeMap<u64, Arc<AtomicI64>>,
     /// The addresses of nodes whose address is not their name.
     pub moved_addresses: BTreeMap<u64, String>,
+    /// The quarantines of the nodes that replace a corrupt replica.
+    pub quarantines: BTreeMap<u64, Arc<dyn Quarantine>>,
 }
 
 pub fn name(id: u64) -> String {
@@ -273,6 +275,7 @@ impl TestCluster {
             configure,
             clocks: BTreeMap::new(),
             moved_addresses: BTreeMap::new(),
+            quarantines: BTreeMap::new(),
         }
     }
 
@@ -332,6 +335,7 @@ impl TestCluster {
         options.heartbeat = Duration::from_millis(50);
         options.election_min = Duration::from_millis(300);
         options.election_max = Duration::from_millis(600);
+        options.quarantine = self.quarantines.get(&id).cloned();
         (self.configure)(&mut options);
         options
     }
