@@ -10,7 +10,6 @@ use pacsvault_model::{
     wire::v1,
 };
 
-use super::gateways::{Gateway, known_gateways};
 use super::{
     consensus::quorum_problem, data::describe_amount, gateways::known_gateways,
     requests::OUTAGE_FAILURES_MIN,
@@ -29,7 +28,6 @@ enum Obstacle {
 struct Capability {
     verb: &'static str,
     is_gateway_ready: fn(&v1::GatewayHeartbeat) -> bool,
-    is_reported: fn(&v1::GatewayHeartbeat) -> bool,
     operations: fn(&v1::ProcessEvidence) -> Option<&v1::OperationEvidence>,
     check_shards: fn(&ClusterEvidence, Process<'_>) -> Result<(), Obstacle>,
 }
@@ -62,7 +60,6 @@ pub(crate) fn writes(
     let capability = Capability {
         verb: "store",
         is_gateway_ready: |heartbeat| heartbeat.can_store,
-        is_reported: |heartbeat| heartbeat.can_store,
         operations: |process| process.stores.as_ref(),
         check_shards: check_placement,
     };
@@ -79,7 +76,6 @@ pub(crate) fn reads(
     let capability = Capability {
         verb: "read",
         is_gateway_ready: |heartbeat| heartbeat.can_read,
-        is_reported: |heartbeat| heartbeat.can_read,
         operations: |process| process.reads.as_ref(),
         check_shards: check_stored_data,
     };
@@ -148,20 +144,8 @@ impl Capability {
     fn check_site(&self, evidence: &ClusterEvidence, site: &str) -> Result<(), Obstacle> {
         let processes = self.entry_points(evidence, site)?;
         let mut results = processes.iter().map(|process| {
-            let gateway = gateways
-                .iter()
-                .find(|gateway| gateway.name == process.evidence.name);
-            if let Some(heartbeat) = gateway.and_then(Gateway::recent_heartbeat) {
-                if !(self.is_reported)(heartbeat) {
-                    return Err(Obstacle::Failure(format!(
-                        "{process} {}",
-                        heartbeat.problem
-                    )));
-                }
-                // A working gateway without a keyring sends its data through a node, and runs no probes.
-                if heartbeat.keyring.is_none() {
-                    return Ok(());
-                }
+            if relays_through_node(evidence, *process) {
+                return Ok(());
             }
             check_catalog(evidence, *process)?;
             (self.check_shards)(evidence, *process)
@@ -185,6 +169,17 @@ impl Capability {
         }
         Ok(())
     }
+}
+
+/// Returns whether a ready gateway sends its data through a node. Such a gateway reports no keyring
+/// and runs no probes, so its readiness is the only evidence.
+fn relays_through_node(evidence: &ClusterEvidence, process: Process<'_>) -> bool {
+    process.evidence.catalog.is_none()
+        && known_gateways(evidence)
+            .iter()
+            .filter(|gateway| gateway.name == process.evidence.name)
+            .filter_map(|gateway| gateway.recent_heartbeat())
+            .any(|heartbeat| heartbeat.keyring.is_none())
 }
 
 /// Describes a site without evidence. The evaluating node may itself be the one that is cut off, so
