@@ -3,8 +3,8 @@
 mod catalog_audit;
 mod catalog_buckets;
 mod catalog_current_state;
-mod catalog_gateways;
 mod catalog_deletion_limits;
+mod catalog_gateways;
 mod catalog_golden;
 mod catalog_governance;
 mod catalog_history;
