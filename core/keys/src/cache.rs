@@ -9,7 +9,7 @@
 //!   fails more than [`MAX_STALENESS`] after the first failure. Writes are rejected after the third
 //!   consecutive failure. Disabling the key at the provider therefore stops writes after about a
 //!   minute and reads after about an hour.
-//! - The cached keyring is never replaced by one that lacks its newest generation.
+//! - The cached keyring is never replaced by one whose newest generation is older.
 //! - The cache of a node never contains a restricted keyring, because a node evaluates the
 //!   retention rules and maintains the search index of every tenant.
 
@@ -39,8 +39,8 @@ const TOLERATED_RELOAD_FAILURES: u32 = 2;
 #[derive(Default)]
 struct CacheState {
     keyring: Option<Arc<Keyring>>,
-    /// Whether the file lacks the newest generation of `keyring`, which means that an older file
-    /// was restored.
+    /// Whether the file ends before the newest generation of `keyring`, which means that an older
+    /// file was restored.
     is_file_outdated: bool,
     /// The current run of failed reloads, or `None` if the last reload succeeded.
     reload_failures: Option<ReloadFailures>,
@@ -185,13 +185,9 @@ impl Keys {
         match loaded {
             Err(Error::Read { .. }) if self.is_optional && state.keyring.is_none() => {}
             Ok(keyring) => {
-                let newest_cached = state
-                    .keyring
-                    .iter()
-                    .flat_map(|cached| cached.generations.keys().next_back());
-                state.is_file_outdated = newest_cached
-                    .copied()
-                    .any(|number| !keyring.generations.contains_key(&number));
+                let newest = |keyring: &Keyring| keyring.generations.keys().next_back().copied();
+                state.is_file_outdated =
+                    newest(&keyring) < state.keyring.as_deref().and_then(newest);
                 if !state.is_file_outdated && state.keyring.as_deref() != Some(&keyring) {
                     tracing::info!(
                         newest = keyring.generations.keys().next_back(),
@@ -448,6 +444,20 @@ mod tests {
         std::fs::rename(&hidden, &path).expect("restore the file");
         keys.reload(CLUSTER, minutes(63));
         assert!(keys.for_read().is_ok() && keys.for_write().is_ok());
+    }
+
+    /// OPS-1: the process missed a rotation, and its only generation has since been retired.
+    #[test]
+    fn later_keyring_is_loaded_without_a_common_generation() {
+        let (_dir, path) = saved_keyring();
+        let keys = Keys::load(&path, CLUSTER, WallMillis(0)).expect("load the keyring");
+        let mut later = initial_keyring()
+            .with_generations(&RootKey::new([1; 32]), 2, minutes(1))
+            .expect("the root key matches");
+        later.generations.remove(&1);
+        save(&path, later.clone());
+        keys.reload(CLUSTER, minutes(2));
+        assert_eq!(*keys.for_write().expect("writes continue"), later);
     }
 
     #[test]
