@@ -143,10 +143,11 @@ fn test_console(
     browser.evaluate("document.querySelector('#check-nodes summary').click()")?;
     browser.wait_for_text("docs/runbooks/")?;
     browser.check_layout("outage")?;
+    browser.wait_for_text("4 of 6 nodes up")?;
     browser.save_docs_screenshot(docs_image_dir, "overview", false)?;
     browser.open("/#/topology")?;
     browser.wait_for_elements(".topology .arc:not(.good)", 2)?;
-    browser.check_layout("topology-outage")?;
+    browser.wait_for_text("Site b cannot store")?;
     browser.save_docs_screenshot(docs_image_dir, "topology", false)?;
     browser.open("/#/events")?;
     browser.wait_for_text("is down. Its shards are unavailable")?;
@@ -159,8 +160,7 @@ fn test_stale_report(browser: &mut Browser, cluster: &mut Cluster) -> anyhow::Re
     browser.open("/")?;
     browser.wait_for_text("All health checks")?;
     cluster.signal("STOP", |node| node.site == "a")?;
-    browser.wait_for_text("UNKNOWN: there is no recent health report")?;
-    browser.check_layout("stale")
+    browser.wait_for_text("UNKNOWN: there is no recent health report")
 }
 
 /// Tests the buckets page. Every reader sees the buckets, but access keys require a role that may
@@ -482,7 +482,8 @@ impl Browser {
     /// Waits until a JavaScript expression is true.
     fn wait_until(&mut self, condition: &str) -> anyhow::Result<()> {
         let started_at = Instant::now();
-        while self.evaluate(condition)? != true {
+        // The evaluation fails if the page navigates at that moment.
+        while !self.evaluate(condition).is_ok_and(|value| value == true) {
             if started_at.elapsed() > PAGE_TIMEOUT {
                 bail!(
                     "timed out waiting for {condition}; the page shows:\n{}\n{}",

@@ -1,8 +1,8 @@
 // Renders the topology page: a diagram of the sites and the links between them, followed by tables
 // of the links and gateways.
 //
-// The sites are drawn in one row. Each pair is connected by an arc whose height grows with the
-// distance between the two sites, so that labels do not overlap for any number of sites.
+// The sites are drawn in one row, and arcs above the row connect them. The arcs between neighbors
+// share the lowest level. Every other arc has its own level, so that no labels overlap.
 
 import { h, svg } from "./dom.js";
 import {
@@ -15,16 +15,16 @@ import {
 import { describeNodeState, formatDuration, renderTime } from "./words.js";
 
 // All dimensions are in pixels.
-const SITE_WIDTH = 300;
-const SITE_GAP = 70;
+const SITE_WIDTH = 260;
+const SITE_GAP = 22;
 const PADDING = 14;
 const ROW_HEIGHT = 22;
-const ARC_HEIGHT_STEP = 72;
-const LINK_LABEL_WIDTH = 260;
+const ARC_HEIGHT_STEP = 66;
+const LINK_LABEL_WIDTH = 236;
 
 /** Longer names are shortened in the diagram. The tooltip has the complete name. */
-const NAME_LENGTH_MAX = 22;
-const LINK_SITE_LENGTH_MAX = 8;
+const NAME_LENGTH_MAX = 18;
+const LINK_SITE_LENGTH_MAX = 6;
 
 /** The outlines of the severity symbols, which match those of `statusBadge`. */
 const SYMBOLS = {
@@ -50,8 +50,8 @@ function renderDiagram(status) {
   const sites = [...new Set(members.map((member) => member.site).filter(Boolean))].sort();
   if (members.some((member) => !member.site)) sites.push(null);
   const pairs = groupLinksByPair(sites, links);
-  const distanceMax = Math.max(0, ...pairs.map((pair) => pair.right - pair.left));
-  const top = PADDING + ROW_HEIGHT + distanceMax * ARC_HEIGHT_STEP;
+  const levelMax = Math.max(0, ...pairs.map((pair) => pair.level));
+  const top = PADDING + ROW_HEIGHT + levelMax * ARC_HEIGHT_STEP;
   const rowsBySite = sites.map((site) => siteRows(status, site));
   const siteHeight = Math.max(...rowsBySite.map((rows) => rows.length)) * ROW_HEIGHT + PADDING;
   return svg(
@@ -73,13 +73,16 @@ function renderDiagram(status) {
 /** Returns the positions of each pair of connected sites, with its links in both directions. */
 function groupLinksByPair(sites, links) {
   const pairs = [];
+  let highestLevel = 1;
   for (let left = 0; left < sites.length; left += 1) {
     for (let right = left + 1; right < sites.length; right += 1) {
       const ends = [sites[left], sites[right]];
       const directions = links.filter(
         (link) => ends.includes(link.from_site) && ends.includes(link.to_site),
       );
-      if (directions.length) pairs.push({ left, right, directions });
+      if (!directions.length) continue;
+      const level = right === left + 1 ? 1 : ++highestLevel;
+      pairs.push({ left, right, level, directions });
     }
   }
   return pairs;
@@ -99,6 +102,7 @@ function siteRows({ nodes, health_report: report }, site) {
     addRow("Can read", describeAnswer(answers.can_read));
   }
   const siteNodes = nodes.filter((node) => node.site === site);
+  siteNodes.sort((left, right) => (left.name ?? "").localeCompare(right.name ?? ""));
   if (siteNodes.length) rows.push({ name: "Nodes" });
   for (const node of siteNodes) {
     const [severity, state] = describeNodeState(node);
@@ -112,16 +116,18 @@ function siteRows({ nodes, health_report: report }, site) {
   return rows;
 }
 
-function renderArc({ left, right, directions }, top) {
+function renderArc({ left, right, level, directions }, top) {
   const severities = directions.map((link) => severityOf(link.status));
   const worst = ["bad", "watch", "good"].find((severity) => severities.includes(severity));
-  const start = siteLeft(left) + SITE_WIDTH / 2;
-  const end = siteLeft(right) + SITE_WIDTH / 2;
-  const radii = `${(end - start) / 2},${(right - left) * ARC_HEIGHT_STEP}`;
-  return svg(`path.arc.${worst}`, { d: `M${start},${top} A${radii} 0 0 1 ${end},${top}` });
+  // Separate the arcs that end at the same site.
+  const inset = PADDING / level ** 2;
+  const start = siteLeft(left) + SITE_WIDTH / 2 + inset;
+  const end = siteLeft(right) + SITE_WIDTH / 2 - inset;
+  const y = top - level * ARC_HEIGHT_STEP;
+  return svg(`path.arc.${worst}`, { d: `M${start},${top} V${y} H${end} V${top}` });
 }
 
-function renderLinkLabel({ left, right, directions }, top) {
+function renderLinkLabel({ left, right, level, directions }, top) {
   const rows = directions.map((link) => ({
     name: `to ${shorten(link.to_site, LINK_SITE_LENGTH_MAX)}`,
     severity: severityOf(link.status),
@@ -129,7 +135,7 @@ function renderLinkLabel({ left, right, directions }, top) {
   }));
   const height = rows.length * ROW_HEIGHT + PADDING;
   const x = (siteLeft(left) + siteLeft(right) + SITE_WIDTH - LINK_LABEL_WIDTH) / 2;
-  const y = top - (right - left) * ARC_HEIGHT_STEP - height / 2;
+  const y = top - level * ARC_HEIGHT_STEP - height / 2;
   return renderBox({ x, y, width: LINK_LABEL_WIDTH, height }, rows);
 }
 
