@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use pacsvault_model::{
-    layout::{Layout, Profile, Topology, placement::Placer, plan::check_achievable},
+    layout::{Layout, Profile, Topology, VolumeState, placement::Placer, plan::check_achievable},
     text::size_text,
     wire::v1,
 };
@@ -27,6 +27,22 @@ pub(crate) fn capacity(evidence: &ClusterEvidence, findings: &mut Findings) {
     for profile in report.profiles.iter().filter(|profile| profile.in_use) {
         check_space(profile, findings);
     }
+    // The other sites may still meet every durability target, but not during an outage.
+    for site in &report.sites {
+        if site.available_bytes == 0 && has_read_only_volume(&evidence.layout, &site.site) {
+            findings.warning(format!("site {} has no space for new writes", site.site));
+        }
+    }
+}
+
+/// Distinguishes a full site from one that has no space because it is being drained.
+fn has_read_only_volume(layout: &Layout, site: &str) -> bool {
+    layout
+        .volumes
+        .values()
+        .filter(|volume| volume.state == VolumeState::ReadOnly)
+        .filter_map(|volume| layout.node_of(volume.id))
+        .any(|node| node.site.as_str() == site)
 }
 
 /// Checks that new writes meet the durability target of every profile in use.
