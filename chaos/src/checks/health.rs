@@ -49,13 +49,10 @@ fn failing_checks(report: &v1::HealthReport) -> impl Iterator<Item = &v1::Health
         .filter(|check| check.status() != HealthStatus::Ok)
 }
 
-/// Returns the status of a report and the first finding of each check that does not pass.
+/// Returns the status of a report and the summary of each check that does not pass.
 pub(crate) fn describe(report: &v1::HealthReport) -> String {
     let findings: String = failing_checks(report)
-        .map(|check| {
-            let finding = check.details.first().unwrap_or(&check.summary);
-            format!("; {} ({:?}): {finding}", check.name, check.status())
-        })
+        .map(|check| format!("; {} ({:?}): {}", check.name, check.status(), check.summary))
         .collect();
     format!(
         "node {} reports {:?}{findings}",
@@ -68,7 +65,7 @@ pub(crate) fn describe(report: &v1::HealthReport) -> String {
 pub(crate) fn names(report: &v1::HealthReport, check: Check, component: &str) -> bool {
     failing_checks(report)
         .filter(|result| result.name == check.name() && result.status() != HealthStatus::Unknown)
-        .flat_map(|result| &result.details)
+        .flat_map(|result| result.details.iter().chain([&result.summary]))
         .any(|finding| finding.contains(component))
 }
 

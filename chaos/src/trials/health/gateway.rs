@@ -46,11 +46,18 @@ const PAUSE_MICROS_MAX: u64 = 8_000_000;
 pub(super) struct Traffic {
     pub(super) observations: Observations,
     next_object: AtomicU64,
-    acknowledged: Mutex<BTreeMap<u64, Bytes>>,
+    acknowledged: Mutex<BTreeMap<u64, StoredObject>>,
+}
+
+struct StoredObject {
+    content: Bytes,
+    /// The site of the writer, if the write missed its durability target. The object may then be
+    /// stored only in that site, so other sites cannot read it while the links are faulty.
+    degraded_in: Option<usize>,
 }
 
 impl Traffic {
-    fn acknowledged(&self) -> MutexGuard<'_, BTreeMap<u64, Bytes>> {
+    fn acknowledged(&self) -> MutexGuard<'_, BTreeMap<u64, StoredObject>> {
         self.acknowledged
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
@@ -58,6 +65,15 @@ impl Traffic {
 
     fn acknowledged_numbers(&self) -> Vec<u64> {
         self.acknowledged().keys().copied().collect()
+    }
+
+    /// Returns the numbers of the objects that must be available in `site` despite the fault.
+    fn available_in(&self, site: usize) -> Vec<u64> {
+        self.acknowledged()
+            .iter()
+            .filter(|(_, object)| object.degraded_in.is_none_or(|writer| writer == site))
+            .map(|(number, _)| *number)
+            .collect()
     }
 }
 
@@ -166,7 +182,7 @@ impl Gateway {
         loop {
             sim.wait(sim.random(|rng| rng.micros(0, PAUSE_MICROS_MAX)))
                 .await;
-            let stored = self.traffic.acknowledged_numbers();
+            let stored = self.traffic.available_in(self.site);
             if stored.is_empty() && operation != Operation::Store {
                 continue;
             }
@@ -205,7 +221,14 @@ impl Gateway {
         let write = retry_write(self.env.as_ref(), &key, async || true, attempt)
             .await?
             .value;
-        self.traffic.acknowledged().insert(number, content);
+        let degraded_in = write.committed.degraded.then_some(self.site);
+        self.traffic.acknowledged().insert(
+            number,
+            StoredObject {
+                content,
+                degraded_in,
+            },
+        );
         self.workload.update_stats(|stats| stats.acked += 1);
         Ok(if write.committed.degraded {
             Outcome::Degraded
@@ -223,7 +246,7 @@ impl Gateway {
             }
         })?;
         let content = download.bytes().await?;
-        if content != self.traffic.acknowledged()[&number] {
+        if content != self.traffic.acknowledged()[&number].content {
             self.workload
                 .report_violation(format!("object {number} was read with wrong content"));
         }
