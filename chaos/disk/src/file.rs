@@ -49,6 +49,12 @@ pub(crate) struct Inode {
     content: Mutex<Content>,
 }
 
+/// Returns whether `bytes`, which must not be longer than a sector, are all zero.
+fn is_zero(bytes: &[u8]) -> bool {
+    static ZEROS: [u8; SECTOR_BYTES] = [0; SECTOR_BYTES];
+    bytes == &ZEROS[..bytes.len()]
+}
+
 fn set_sector(sectors: &mut Sectors, index: u64, sector: Sector) {
     match sector {
         Some(bytes) => {
@@ -171,12 +177,12 @@ impl Inode {
         for_each_sector(offset, bytes.len(), |index, sector_offset, range| {
             let piece = &bytes[range];
             let old = content.visible.get(&index);
-            let sector: Sector = if old.is_none() && piece.iter().all(|&byte| byte == 0) {
+            let sector: Sector = if old.is_none() && is_zero(piece) {
                 None
             } else {
                 let mut sector = old.map_or_else(|| vec![0; SECTOR_BYTES], |old| old.to_vec());
                 sector[sector_offset..sector_offset + piece.len()].copy_from_slice(piece);
-                sector.iter().any(|&byte| byte != 0).then(|| sector.into())
+                (!is_zero(&sector)).then(|| sector.into())
             };
             set_sector(&mut content.visible, index, sector.clone());
             // A drive remaps an unreadable sector when it is written.

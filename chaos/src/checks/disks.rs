@@ -136,20 +136,19 @@ pub fn survives(
             .filter(move |set| set.count_ones() == u32::from(count))
             .collect::<Vec<_>>()
     };
+    let node_sets = subsets(node_count, failures.nodes);
     subsets(site_count, failures.sites)
         .iter()
         .all(|failed_sites| {
-            subsets(node_count, failures.nodes)
-                .iter()
-                .all(|failed_nodes| {
-                    let remaining = shards.iter().filter(|(_, node, site)| {
+            node_sets.iter().all(|failed_nodes| {
+                let remaining_mask = shards
+                    .iter()
+                    .filter(|(_, node, site)| {
                         failed_sites & (1 << site) == 0 && failed_nodes & (1 << node) == 0
-                    });
-                    let mut distinct: Vec<u8> = remaining.map(|(shard, _, _)| *shard).collect();
-                    distinct.sort_unstable();
-                    distinct.dedup();
-                    distinct.len() >= k
-                })
+                    })
+                    .fold(0_u32, |mask, (shard, _, _)| mask | 1 << shard);
+                remaining_mask.count_ones() as usize >= k
+            })
         })
 }
 

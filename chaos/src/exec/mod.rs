@@ -546,10 +546,13 @@ impl Sim {
                 .first_key_value()
                 .expect("stuck: nothing ready and no timer");
             state.now_nanos = state.now_nanos.max(deadline);
-            let later = state.timers.split_off(&(deadline + 1, 0));
-            std::mem::replace(&mut state.timers, later)
-                .into_values()
-                .collect()
+            let mut due = Vec::new();
+            while let Some(timer) = state.timers.first_entry()
+                && timer.key().0 == deadline
+            {
+                due.push(timer.remove());
+            }
+            due
         };
         due.iter().for_each(Waker::wake_by_ref);
     }
