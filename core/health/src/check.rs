@@ -123,7 +123,7 @@ checks! {
     Capacity {
         name: "capacity",
         description: "Fails if a profile in use has less than 15% or 30 days of usable space \
-            left, or if a data directory is running out of space.",
+            left, if a site is full, or if a data directory is running out of space.",
         ok_summary: "There is enough free space.",
         impact: "When the space runs out, writes miss their durability target or are \
             rejected.",
