@@ -66,7 +66,7 @@ use crate::{
 const ARCHIVE_PREFIX: &str = "/pacsvault.v1.Archive/";
 /// The path of the only call whose request is a stream of large messages.
 const UPLOAD_PATH: &str = "/pacsvault.v1.Archive/Put";
-/// The maximum size of an `OkToStop` request, which contains only a node name.
+/// The maximum size of an `OkToStop` request, which contains only a node name and a flag.
 const OK_TO_STOP_BYTES_MAX: usize = 1 << 10;
 /// The path prefixes of the services that every role may call.
 const UNRESTRICTED_PREFIXES: [&str; 2] = [

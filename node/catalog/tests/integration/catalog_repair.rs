@@ -266,10 +266,11 @@ fn cluster_version_activates_only_when_all_members_support_it() {
     let version = COMMANDS_VERSION + 1;
     for node in 1..NODES {
         let rejection = replica.expect_rejection(START, Command::Activate { version });
-        assert!(rejection.to_string().contains(&format!(
-            "node {} (node-{node}) supports only cluster version 1",
-            node + 1
-        )));
+        assert!(
+            rejection
+                .to_string()
+                .contains(&format!("node node-{node} supports only cluster version 1"))
+        );
         replica.apply_one(
             START,
             Command::JoinNode(JoinNode {
