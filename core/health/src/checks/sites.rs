@@ -153,21 +153,23 @@ impl Capability {
         let first_result = results
             .next()
             .ok_or_else(|| unresponsive_site(evidence, site))?;
-        if first_result.is_err() {
-            results.fold(first_result, Ord::min)?;
-        }
+        let best_result = match first_result {
+            Ok(()) => Ok(()),
+            Err(obstacle) => results.fold(Err(obstacle), Ord::min),
+        };
         let operations = || {
             processes
                 .iter()
                 .filter_map(|process| (self.operations)(process.evidence))
         };
-        if operations().all(|counts| counts.succeeded == 0)
+        if !matches!(best_result, Err(Obstacle::Failure(_)))
+            && operations().all(|counts| counts.succeeded == 0)
             && let Some(counts) = operations().find(|counts| counts.failed >= OUTAGE_FAILURES_MIN)
         {
             let reason = format!("all recent attempts failed [{}]", counts.last_error_code);
             return Err(Obstacle::Failure(reason));
         }
-        Ok(())
+        best_result
     }
 }
 
@@ -252,7 +254,7 @@ fn unreachable_nodes<'a>(
 
 fn describe_unreachable(process: Process<'_>, nodes: &[&Node]) -> String {
     let names: Vec<&str> = nodes.iter().map(|node| node.name.as_str()).collect();
-    format!("{process} cannot exchange shards with {}", names.join(", "))
+    format!("the probes from {process} to {} fail", names.join(", "))
 }
 
 fn check_placement(evidence: &ClusterEvidence, process: Process<'_>) -> Result<(), Obstacle> {
@@ -272,6 +274,10 @@ fn check_placement(evidence: &ClusterEvidence, process: Process<'_>) -> Result<(
     match Placer::new(layout, profile, &avoided) {
         Ok(_) => Ok(()),
         Err(error) if unreachable.is_empty() => Err(Obstacle::Failure(error.to_string())),
+        // A large probe also times out on a saturated link, over which writes still make progress.
+        Err(_) if unreachable_nodes(evidence, process, |_| None).len() < unreachable.len() => Err(
+            Obstacle::NoEvidence(describe_unreachable(process, &unreachable)),
+        ),
         Err(_) => Err(Obstacle::Failure(describe_unreachable(
             process,
             &unreachable,

@@ -293,6 +293,22 @@ fn site_can_store_while_any_of_its_nodes_can() {
     assert_eq!(fixture.can_store(), [Some(true), Some(true), Some(false)]);
 }
 
+#[test]
+fn lost_large_probes_are_an_outage_only_if_writes_fail() {
+    let mut fixture = Fixture::healthy();
+    for id in [4, 5] {
+        for transfer in &mut fixture.node(id).process.transfers {
+            transfer.sent = Some(v1::TransferResult {
+                impaired: true,
+                throughput_bytes_per_s: None,
+            });
+        }
+    }
+    assert_eq!(fixture.can_store()[2], None);
+    fixture.inject_fault(Check::SiteWrites);
+    assert_eq!(fixture.can_store()[2], Some(false));
+}
+
 /// OPS-1 and OPS-4.
 #[test]
 fn site_with_a_gateway_depends_on_that_gateway() {
