@@ -151,11 +151,8 @@ groups:
   - name: pacsvault-warning
     rules:
       # The check client-requests reports only failures of the cluster. This alert also covers invalid and denied images.
-      # The second term detects the first rejection for a peer, which creates the series instead of increasing it.
       - alert: PacsvaultImagesRejected
-        expr: |
-          increase(pacsvault_gateway_rejected_instances_total[1h]) > 0
-            or (pacsvault_gateway_rejected_instances_total > 0 unless pacsvault_gateway_rejected_instances_total offset 1h)
+        expr: increase(pacsvault_gateway_rejected_instances_total[1h]) > 0
         labels:
           severity: warning
         annotations:

@@ -315,7 +315,7 @@ tests:
     input_series:
       - {series: 'pacsvault_node_info{job="v",node="a1"}', values: 1x200}
       - {series: 'pacsvault_health_status{job="v",node="a1"}', values: 0x200}
-      - {series: 'pacsvault_gateway_rejected_instances_total{job="v",peer="CT"}', values: _x5 1x100 2x50}
+      - {series: 'pacsvault_gateway_rejected_instances_total{job="v",peer="CT"}', values: 0x4 1x100 2x50}
     promql_expr_test:
       - expr: ALERTS{alertstate="firing"}
         eval_time: 6m
