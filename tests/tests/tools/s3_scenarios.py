@@ -461,9 +461,7 @@ def restic():
 @contextlib.contextmanager
 def background_process(*argv, env={}):
     """Starts a program, and kills its whole process group when the context exits."""
-    with subprocess.Popen(
-        argv, env=os.environ | env, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL, process_group=0
-    ) as process:
+    with subprocess.Popen(argv, env=os.environ | env, stdout=subprocess.DEVNULL, process_group=0) as process:
         try:
             yield process
         finally:
