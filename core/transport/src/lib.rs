@@ -30,6 +30,7 @@ pub mod limits;
 pub mod link;
 mod metadata;
 mod ok_to_stop;
+mod pacing;
 mod progress;
 mod request_body;
 pub mod server;

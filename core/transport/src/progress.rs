@@ -32,7 +32,7 @@ use tokio::{
     time::{Instant, Sleep, sleep, sleep_until},
 };
 
-use crate::limits;
+use crate::{limits, pacing::Pacer};
 
 /// An empty HTTP/2 extension frame of type 0xf5 on stream 0. Receivers ignore it.
 ///
@@ -115,6 +115,7 @@ impl Progress {
 /// connection on which the ping is queued behind data.
 pub(crate) struct MonitoredSocket {
     socket: TcpStream,
+    pacer: Pacer,
     progress: Arc<Progress>,
     keepalive_interval: Duration,
     keepalive_timer: Pin<Box<Sleep>>,
@@ -142,10 +143,10 @@ impl MonitoredSocket {
     fn new(socket: TcpStream, keepalive_interval: Duration) -> io::Result<Self> {
         socket.set_nodelay(true)?;
         // Some sandboxes lack this option. Without it, progress is only observed in larger steps.
-        #[cfg(target_os = "linux")]
         let _ = socket2::SockRef::from(&socket).set_tcp_notsent_lowat(limits::UNSENT_BYTES_MAX);
         Ok(Self {
             socket,
+            pacer: Pacer::default(),
             progress: Progress::new(),
             keepalive_interval,
             keepalive_timer: Box::pin(sleep(keepalive_interval)),
@@ -158,6 +159,10 @@ impl MonitoredSocket {
 
     pub(crate) fn progress(&self) -> Arc<Progress> {
         self.progress.clone()
+    }
+
+    fn pace(&mut self, cx: &mut Context<'_>) {
+        self.pacer.poll(&self.socket, cx);
     }
 
     /// Returns an error once the peer has been silent for too long. The wait for the response to a
@@ -226,6 +231,7 @@ impl AsyncRead for MonitoredSocket {
             .poll_read(cx, buffer)?
             .is_pending()
         {
+            self.pace(cx);
             return self.poll_silence(cx).map(Err);
         }
         self.progress
@@ -252,8 +258,11 @@ impl AsyncWrite for MonitoredSocket {
         else {
             self.is_write_blocked = true;
             self.fill_read_ahead(cx)?;
+            self.pace(cx);
             return self.poll_silence(cx).map(Err);
         };
+        self.pacer.record_write(written);
+        self.pace(cx);
         self.unconfirmed_bytes = self.unconfirmed_bytes.saturating_add(written);
         // A full buffer accepts more data only after the peer has acknowledged some.
         if std::mem::take(&mut self.is_write_blocked) {
