@@ -787,4 +787,15 @@ mod tests {
         assert_eq!(buffer_capacity(MIB + 1, 16 * MIB), 2 * MIB);
         assert_eq!(buffer_capacity(9 * MIB, 10 * MIB), 10 * MIB);
     }
+
+    /// OPS-2: transfers over a slow link keep their memory for longer than the timeout.
+    #[tokio::test]
+    async fn slow_transfer_extends_the_wait_for_memory() {
+        let env = VirtualTimeEnv::default();
+        let memory = MemoryBudget::new(16 << 20, TIMEOUT);
+        let _reservation = memory.reserve_read(&env, 16 << 20).await;
+        let _transfer = memory.transfers.begin(env.now());
+        assert!(memory.reserve_read(&env, 16 << 20).await.is_err());
+        assert!(env.now().0 >= CALL_DURATION_MAX);
+    }
 }
