@@ -14,6 +14,11 @@ use crate::{
     findings::Findings,
 };
 
+const UNREACHABLE_IMPACT: &str =
+    "Either the whole cluster is out of service, or this host cannot reach it.";
+const UNREACHABLE_NEXT_STEP: &str = "Check the endpoints, the certificate and the network of this \
+                                     host, and then check that the nodes are running.";
+
 /// Evaluates every check.
 pub fn evaluate(evidence: &ClusterEvidence) -> v1::HealthReport {
     let mut report = v1::HealthReport {
@@ -43,7 +48,12 @@ pub fn unreachable_report(error: &RequestError) -> v1::HealthReport {
         } else {
             findings.unknown("there is no evidence from any node");
         }
-        report.checks.push(findings.into_result(check));
+        let mut result = findings.into_result(check);
+        if check == Check::Nodes {
+            result.impact = UNREACHABLE_IMPACT.to_owned();
+            result.next_step = UNREACHABLE_NEXT_STEP.to_owned();
+        }
+        report.checks.push(result);
     }
     finish(report)
 }

@@ -19,7 +19,6 @@ use crate::{ClusterEvidence, findings::Findings};
 
 /// Returns whether all data survives the loss of a site, or `None` if this is unknown.
 pub(crate) fn site_redundancy(evidence: &ClusterEvidence, findings: &mut Findings) -> Option<bool> {
-    let data = findings.require_data(evidence)?;
     let layout = &evidence.layout;
     let Some(profile) = layout.profiles.get(&layout.default_profile) else {
         findings.unknown("the layout has no default profile");
@@ -30,6 +29,9 @@ pub(crate) fn site_redundancy(evidence: &ClusterEvidence, findings: &mut Finding
     if !survives {
         report_new_writes(layout, profile, is_required, findings);
     }
+    let Some(data) = findings.require_data(evidence) else {
+        return (!survives).then_some(false);
+    };
     if let Some(amount) = describe_amount(data.exposed_to_site_loss) {
         survives = false;
         findings.warning(format!("{amount} would not survive the loss of one site"));
@@ -64,8 +66,8 @@ fn new_writes_survive(layout: &Layout, profile: &Profile) -> bool {
         .is_ok_and(|placer| includes_site(placer.durability()))
 }
 
-/// Reports that new writes would not survive the loss of a site. This is critical if the return of
-/// all unavailable nodes and volumes would not resolve it.
+/// Reports that new writes would not survive the loss of a site. This is critical if an entire site
+/// is down, or if the return of all unavailable nodes and volumes would not resolve it.
 fn report_new_writes(
     layout: &Layout,
     profile: &Profile,
@@ -91,7 +93,10 @@ fn report_new_writes(
     for (site, _) in writable_by_site.iter().filter(|(_, count)| **count == 0) {
         text.push_str(&format!("; site {site} has no writable volume"));
     }
-    if new_writes_survive(&without_outages(layout), profile) {
+    let is_site_down = writable_by_site
+        .keys()
+        .any(|site| layout.is_site_down(site));
+    if !is_site_down && new_writes_survive(&without_outages(layout), profile) {
         findings.warning(text);
     } else {
         findings.critical(text);

@@ -185,13 +185,12 @@ fn relays_through_node(evidence: &ClusterEvidence, process: Process<'_>) -> bool
 }
 
 /// Describes a site without evidence. The evaluating node may itself be the one that is cut off, so
-/// the site has failed only if the leader has also lost contact with it.
+/// the site has failed only if a leader has also taken its nodes out of service.
 fn unresponsive_site(evidence: &ClusterEvidence, site: &str) -> Obstacle {
     let reason = "none of its nodes or gateways responds".to_owned();
-    if evidence.leader().is_none()
-        || evidence
-            .silent_nodes()
-            .any(|node| node.site.as_str() == site)
+    if evidence
+        .silent_nodes()
+        .any(|node| node.site.as_str() == site)
     {
         Obstacle::NoEvidence(reason)
     } else {

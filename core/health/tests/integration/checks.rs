@@ -349,16 +349,21 @@ fn no_site_can_store_without_a_leader() {
 fn lasting_loss_of_site_redundancy_is_critical() {
     let mut full = Fixture::healthy();
     let mut removed = Fixture::healthy();
+    let mut down = Fixture::healthy();
+    // The result must not become less severe while the leader's evidence is missing.
+    down.0.nodes.clear();
     let mut restarting = Fixture::healthy();
     for id in [4, 5] {
         let volume = full.layout().volumes.get_mut(&testing::volume(id));
         volume.expect("a volume").state = VolumeState::ReadOnly;
         removed.member(id).state = NodeState::Removed;
-        restarting.member(id).state = NodeState::Down;
+        down.member(id).state = NodeState::Down;
+        restarting.member(id).state = NodeState::Suspect;
     }
     for (fixture, status) in [
         (full, HealthStatus::Critical),
         (removed, HealthStatus::Critical),
+        (down, HealthStatus::Critical),
         (restarting, HealthStatus::Warning),
     ] {
         fixture.assert_result(
