@@ -176,6 +176,7 @@ fn response_bytes_max(request: &Request) -> usize {
     let requested_bytes = match request {
         Request::GetShard(get) => get.len_bytes.saturating_add(2 * CHUNK_BYTES as u64),
         Request::SnapshotRead(read) => u64::from(read.len_bytes),
+        Request::ProbeLink(probe) => probe.response_bytes,
         _ => 0,
     };
     usize::try_from(requested_bytes)
@@ -624,6 +625,11 @@ mod tests {
             (4 << 20) + 2 * CHUNK_BYTES
         );
         assert_eq!(response_bytes_max(&get(u64::MAX)), MESSAGE_BYTES_MAX);
+        let probe = pacsvault_model::wire::v1::ProbeLinkRequest {
+            response_bytes: 1 << 20,
+            payload: Bytes::new(),
+        };
+        assert_eq!(response_bytes_max(&Request::ProbeLink(probe)), 1 << 20);
         assert_eq!(response_bytes_max(&Request::Status), 0);
     }
 

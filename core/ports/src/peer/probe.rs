@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use pacsvault_model::{codes::Class, wire::v1};
+use pacsvault_model::wire::v1;
 
 use super::{
     error::RequestError,
@@ -18,8 +18,8 @@ static PAYLOAD: [u8; 64 << 10] = [0; 64 << 10];
 /// Exchanges a large message with `target` on the connections that carry shards.
 ///
 /// # Errors
-/// Fails if the exchange does not complete. A rejection is not an error, because it concerns the
-/// caller and not the link.
+/// Fails if the exchange does not complete. An error that the node returns, such as a denial or
+/// `PV-OVERLOADED`, is not a failure of the link.
 pub async fn probe_link(
     peer: &dyn Peer,
     target: &Target,
@@ -30,7 +30,7 @@ pub async fn probe_link(
         payload: Bytes::from_static(&PAYLOAD),
     };
     match peer.invoke(target, request, idle_timeout).await {
-        Err(error) if error.class != Class::Reject => Err(error),
+        Err(error) if error.is_connection_failure() => Err(error),
         Ok(_) | Err(_) => Ok(()),
     }
 }
