@@ -11,6 +11,9 @@ use pacsvault_transport::{TonicPeer, wait_until_safe_to_stop};
 
 use crate::{config::Config, credentials};
 
+/// The delay after a request that accepted an outage was denied for another reason.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
 /// Waits until the cluster grants this node permission to stop.
 ///
 /// With `allow_unavoidable_outage`, an interruption of writes is accepted if waiting cannot prevent
@@ -45,17 +48,27 @@ pub async fn wait_for_permission(
         )
     };
     let started_at = Instant::now();
-    let mut request = StopRequest::new(config.name.clone());
-    let mut result = wait_until_safe_to_stop(&peer, &members, &request, timeout, log_wait).await;
-    if allow_unavoidable_outage
-        && let Err(error) = &result
-        && error.code == ErrorCode::WriteOutage
-    {
-        tracing::warn!(code = %error.code, %error, "writes will be rejected while this node is down");
-        request.allow_write_outage = true;
+    let strict = StopRequest::new(config.name.clone());
+    let lenient = StopRequest {
+        allow_write_outage: true,
+        ..strict.clone()
+    };
+    let result = loop {
         let remaining = timeout.saturating_sub(started_at.elapsed());
-        result = wait_until_safe_to_stop(&peer, &members, &request, remaining, log_wait).await;
-    }
+        match wait_until_safe_to_stop(&peer, &members, &strict, remaining, log_wait).await {
+            Err(error) if allow_unavoidable_outage && error.code == ErrorCode::WriteOutage => {
+                tracing::warn!(code = %error.code, %error, "writes will be rejected while this node is down");
+            }
+            result => break result,
+        }
+        // This request does not wait, because an avoidable outage could arise in the meantime.
+        let result =
+            wait_until_safe_to_stop(&peer, &members, &lenient, Duration::ZERO, log_wait).await;
+        if result.is_ok() || started_at.elapsed() >= timeout {
+            break result;
+        }
+        tokio::time::sleep(RETRY_INTERVAL).await;
+    };
     result.with_context(|| {
         format!(
             "cannot confirm that it is safe to stop this node (waited {} s)",

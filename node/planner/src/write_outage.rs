@@ -56,21 +56,29 @@ pub fn write_outage(
             ..impairments.clone()
         },
     };
-    let reason = current
-        .lost_writes(node, profiles)
-        .or_else(|| with_working_links.lost_writes(node, profiles))?;
+    let lost_writes = |profiles: &[&Profile]| {
+        current
+            .lost_writes(node, profiles)
+            .or_else(|| with_working_links.lost_writes(node, profiles))
+    };
+    let reason = lost_writes(profiles)?;
     let healthy = Conditions {
         layout: &with_all_up(layout),
         voters,
         impairments: &Impairments::default(),
     };
-    Some(match healthy.lost_writes(node, profiles) {
-        Some(reason) => WriteOutage::Unavoidable(reason),
-        None => WriteOutage::Avoidable(format!(
-            "{reason}; waiting for {} to recover",
+    // An avoidable outage takes precedence, because stop hooks accept an unavoidable one.
+    let mut protected = profiles.to_vec();
+    protected.retain(|profile| healthy.lost_writes(node, &[*profile]).is_none());
+    if !protected.is_empty()
+        && let Some(avoidable) = lost_writes(&protected)
+    {
+        return Some(WriteOutage::Avoidable(format!(
+            "{avoidable}; waiting for {} to recover",
             current.impaired_components().join(", ")
-        )),
-    })
+        )));
+    }
+    Some(WriteOutage::Unavoidable(reason))
 }
 
 /// The maximum number of components that a message names.
@@ -227,6 +235,28 @@ mod tests {
             stop_first_node(&[1, 1, 1], "2+2", &impairments),
             "volumes of node-2",
         );
+    }
+
+    #[test]
+    fn unavoidable_outage_does_not_hide_an_avoidable_one() {
+        let layout = cluster(&[1, 1, 1], 1);
+        let voters: Vec<NodeId> = layout.nodes.keys().copied().collect();
+        let [cheap, standard] = ["2+1", "2+2"].map(|code| Profile {
+            minimum_durability: "1 node".parse().expect("a durability target"),
+            ..profile(code, "1 site")
+        });
+        let impairments = Impairments {
+            volumes: [volume(2)].into(),
+            ..Impairments::default()
+        };
+        let outage = write_outage(
+            NodeId(0),
+            &layout,
+            &voters,
+            &[&cheap, &standard],
+            &impairments,
+        );
+        assert_waits_for(outage, "(2+2)");
     }
 
     #[test]
