@@ -10,7 +10,7 @@ pub enum Gateway {
     /// List the gateways and their state
     ///
     /// A gateway registers when it starts, and deregisters during a graceful shutdown. A gateway that
-    /// stops in any other way remains listed.
+    /// stops in any other way remains listed, as does the last gateway of a site.
     #[command(after_help = examples(&[("List all gateways", "pacsvault gateway list")]))]
     List,
     /// Stop reporting a gateway that no longer exists

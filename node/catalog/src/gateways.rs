@@ -6,6 +6,8 @@
 //! # Invariants
 //!
 //! - A registration never expires. It ends with a graceful shutdown or an operator's command.
+//! - The last gateway of a site remains registered after its shutdown, until any gateway registers
+//!   in that site. A restart that fails is therefore reported.
 //! - The number of registrations is limited, both in total and for each certificate.
 
 use std::collections::BTreeMap;
@@ -35,8 +37,14 @@ pub fn all(view: &dyn View) -> Result<BTreeMap<GatewayName, v1::GatewayRegistrat
         .collect()
 }
 
-/// Returns the registration of one gateway.
-pub fn get(view: &dyn View, name: &GatewayName) -> Result<Option<v1::GatewayRegistration>, Error> {
+/// Returns the registration of one gateway, unless that gateway has shut down.
+pub fn running(
+    view: &dyn View,
+    name: &GatewayName,
+) -> Result<Option<v1::GatewayRegistration>, Error> {
+    if view.get(&stopped_key(name))?.is_some() {
+        return Ok(None);
+    }
     read_message(view, &row_key(name))
 }
 
@@ -45,7 +53,8 @@ pub(crate) fn register(
     name: &GatewayName,
     site: Option<&SiteName>,
 ) -> Result<Outcome, CommandError> {
-    if !name.fits_among(all(txn.overlay)?.keys()) {
+    let registry = all(txn.overlay)?;
+    if !name.fits_among(registry.keys()) {
         let reason = format!(
             "cannot register gateway {name}: the limit is {GATEWAYS_MAX} gateways, and \
              {GATEWAYS_PER_CERTIFICATE_MAX} for each certificate; remove those that no longer exist \
@@ -57,20 +66,41 @@ pub(crate) fn register(
         name: name.to_string(),
         site: site.map(ToString::to_string).unwrap_or_default(),
     };
+    for (other, entry) in &registry {
+        let is_replaced = other == name || entry.site == registration.site;
+        if is_replaced && running(txn.overlay, other)?.is_none() {
+            remove(txn, other);
+        }
+    }
     txn.overlay.put(row_key(name), encode_framed(&registration));
     Ok(Outcome::Done)
 }
 
+/// Applies an operator's command or, if a node is the origin, the shutdown of a gateway.
 pub(crate) fn forget(txn: &mut Txn<'_, '_>, name: &GatewayName) -> Result<Outcome, CommandError> {
-    if get(txn.overlay, name)?.is_none() {
+    let mut others = all(txn.overlay)?;
+    let Some(registration) = others.remove(name) else {
         return Ok(Outcome::Done);
-    }
-    txn.overlay.delete(row_key(name));
+    };
     // A shutdown is not audited, because a gateway could grow the audit log by repeating it.
     if !matches!(txn.context.origin.principal, Principal::Node(_)) {
+        remove(txn, name);
         txn.record(AuditEvent::new("forget-gateway", None, name.to_string()));
+    } else if others.values().any(|other| other.site == registration.site) {
+        remove(txn, name);
+    } else {
+        txn.overlay.put(stopped_key(name), Vec::new());
     }
     Ok(Outcome::Done)
+}
+
+fn remove(txn: &mut Txn<'_, '_>, name: &GatewayName) {
+    txn.overlay.delete(row_key(name));
+    txn.overlay.delete(stopped_key(name));
+}
+
+fn stopped_key(name: &GatewayName) -> Vec<u8> {
+    Table::StoppedGateway.key(&[name.to_string().as_bytes()])
 }
 
 fn row_key(name: &GatewayName) -> Vec<u8> {

@@ -101,6 +101,8 @@ pub(crate) enum Table {
     Gateway = 81,
     /// Single row → `KeyRetirementRecord`.
     KeyRetirement = 82,
+    /// Name of a registered gateway that has shut down as the last one of its site → empty.
+    StoppedGateway = 83,
     /// Study → the `ErasureRecord` of its latest erasure.
     Erasure = 60,
     /// Tenant, sender → `WriteQuotaRecord`.

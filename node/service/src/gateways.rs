@@ -68,7 +68,7 @@ impl GatewayHeartbeats {
         let replica = self.replica.require()?;
         let status = replica.status();
         let view = replica.view();
-        let registration = gateways::get(view.as_ref(), &name).map_err(unreadable)?;
+        let registration = gateways::running(view.as_ref(), &name).map_err(unreadable)?;
         let site_text = site.as_ref().map_or("", SiteName::as_str);
         let in_use = key_rotation::key_usage(view.as_ref()).map_err(unreadable)?;
         let response = v1::SendGatewayHeartbeatResponse {

@@ -42,7 +42,8 @@ impl TestedGateway {
         )?;
         process.signal("TERM")?;
         process.wait_for_exit(WAIT_TIMEOUT)?;
-        wait_for_finding(cluster, "gateways", "No gateway is registered")?;
+        // The last gateway is reported after its shutdown, until one with any name replaces it.
+        wait_for_check(cluster, "gateways", "critical")?;
         let config = fs::read_to_string(&process.config_path)?.replace("../pki/", "");
         fs::write(
             &process.config_path,
