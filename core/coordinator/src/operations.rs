@@ -25,6 +25,8 @@ use pacsvault_ports::{
 pub const OPERATION_WINDOW: Duration = Duration::from_secs(45);
 /// A step that its client abandons after at least this time counts as a timeout.
 const ABANDONED_AFTER: Duration = Duration::from_secs(10);
+/// The longest time for which a [`FailureStreak`] is kept after its latest failure.
+const STREAK_AGE_MAX: Duration = Duration::from_secs(15 * 60);
 
 /// A kind of client operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -39,6 +41,7 @@ pub enum Operation {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct OperationCounts {
     pub succeeded: u64,
+    /// Includes older failures if infrequent attempts have kept failing since the last success.
     pub failed: u64,
     /// The successful writes that missed their durability target.
     pub degraded: u64,
@@ -61,6 +64,40 @@ struct History {
     /// The start time of each step in progress.
     steps: BTreeMap<u64, Duration>,
     next_step_id: u64,
+    streak: Option<FailureStreak>,
+}
+
+/// The failures since the last success.
+///
+/// A modality may retry only every few minutes. Its failures are therefore reported until its next
+/// attempt is overdue, so that the cluster does not appear to recover between the attempts.
+#[derive(Clone, Copy)]
+struct FailureStreak {
+    count: u64,
+    last_error: ErrorCode,
+    last_failed_at: Duration,
+    longest_gap: Duration,
+}
+
+impl FailureStreak {
+    fn extend(previous: Option<Self>, now: Duration, code: ErrorCode) -> Self {
+        let previous = previous.filter(|streak| now <= streak.last_failed_at + STREAK_AGE_MAX);
+        Self {
+            count: previous.map_or(1, |streak| streak.count + 1),
+            last_error: code,
+            last_failed_at: now,
+            longest_gap: previous.map_or(Duration::ZERO, |streak| {
+                streak
+                    .longest_gap
+                    .max(now.saturating_sub(streak.last_failed_at))
+            }),
+        }
+    }
+
+    fn awaits_next_attempt(&self, now: Duration) -> bool {
+        self.longest_gap > OPERATION_WINDOW
+            && now <= self.last_failed_at + (self.longest_gap * 2).min(STREAK_AGE_MAX)
+    }
 }
 
 impl History {
@@ -90,6 +127,13 @@ impl OperationTracker {
             total.degraded += counts.degraded;
             total.last_error = counts.last_error.or(total.last_error);
         }
+        if let Some(streak) = history
+            .streak
+            .filter(|streak| streak.awaits_next_attempt(now))
+        {
+            total.failed = total.failed.max(streak.count);
+            total.last_error = Some(streak.last_error);
+        }
         let is_stuck = |started_at: &&Duration| **started_at + OPERATION_WINDOW <= now;
         total.stuck = history.steps.values().filter(is_stuck).count() as u64;
         total
@@ -104,6 +148,7 @@ impl OperationTracker {
     }
 
     pub(crate) fn record_success(&self, operation: Operation, is_degraded: bool) {
+        self.history(operation).streak = None;
         self.update(operation, |counts| {
             counts.succeeded += 1;
             counts.degraded += u64::from(is_degraded);
@@ -129,6 +174,12 @@ impl OperationTracker {
             counts.failed += 1;
             counts.last_error = Some(code);
         });
+        let mut history = self.history(operation);
+        history.streak = Some(FailureStreak::extend(
+            history.streak,
+            self.env.now().0,
+            code,
+        ));
     }
 
     fn update(&self, operation: Operation, change: impl FnOnce(&mut OperationCounts)) {
@@ -270,6 +321,25 @@ mod tests {
         assert_eq!(tracker.counts(Operation::Read), OperationCounts::default());
         clock.0.store(46, Ordering::Relaxed);
         assert_eq!(tracker.counts(Operation::Store), OperationCounts::default());
+    }
+
+    #[test]
+    fn infrequent_failures_are_reported_between_attempts() {
+        let clock = Arc::new(ManualClock::default());
+        let tracker = OperationTracker::new(clock.clone());
+        let failures_at = |second: u64| {
+            clock.0.store(second, Ordering::Relaxed);
+            tracker.counts(Operation::Store).failed
+        };
+        tracker.record_failure(Operation::Store, ErrorCode::Timeout);
+        assert_eq!(failures_at(300), 0);
+        tracker.record_failure(Operation::Store, ErrorCode::Timeout);
+        assert_eq!(failures_at(600), 2);
+        assert_eq!(failures_at(901), 0);
+        tracker.record_failure(Operation::Store, ErrorCode::Timeout);
+        assert_eq!(failures_at(1_000), 3);
+        tracker.record_success(Operation::Store, false);
+        assert_eq!(failures_at(1_000), 0);
     }
 
     #[test]

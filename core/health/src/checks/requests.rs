@@ -33,8 +33,7 @@ pub(crate) fn client_requests(evidence: &ClusterEvidence, findings: &mut Finding
                     HealthStatus::Warning
                 };
                 let text = format!(
-                    "{} of {total} {kind} through {process} failed in the last {window_s} s, most \
-                     recently with {}",
+                    "{} of {total} recent {kind} through {process} failed, most recently with {}",
                     counts.failed, counts.last_error_code
                 );
                 findings.add(status, text);
