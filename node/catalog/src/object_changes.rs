@@ -8,6 +8,9 @@
 //!   misses no change.
 //! - A position begins with the catalog time, because log indexes start again when the catalog is
 //!   rebuilt. A cursor from before the rebuild requires a full listing.
+//! - A cursor whose change was lost in an unsafe recovery of the quorum also requires a full
+//!   listing. The recovered cluster continues in a new term, so such a cursor is outside the span
+//!   of positions that is recorded for each term.
 
 use pacsvault_model::{
     catalog::{Error, View, buckets::RESERVED_PREFIX},
@@ -20,7 +23,7 @@ use crate::{
     keys,
     objects::is_protected,
     state::state,
-    tables::{Table, scope_prefix},
+    tables::{Table, scan_prefix, scope_prefix},
     txn::Txn,
 };
 
@@ -52,6 +55,14 @@ pub(crate) fn record(
     ]
     .concat();
     txn.overlay.put(feed_row(&position), Vec::new());
+    let span_row = Table::ObjectChangeSpan.key(&[&bucket, &txn.context.term.0.to_be_bytes()]);
+    let mut span = txn
+        .overlay
+        .get(&span_row)?
+        .unwrap_or_else(|| position.clone());
+    span.truncate(POSITION_BYTES);
+    span.extend_from_slice(&position);
+    txn.overlay.put(span_row, span);
     txn.overlay.put(last_change_row, position);
     Ok(())
 }
@@ -67,14 +78,14 @@ pub fn list(
     cursor: &[u8],
 ) -> Result<v1::ListChangedObjectsResponse, Error> {
     let (start, end) = keys::prefix_range(Table::ObjectChange.scope_key(bucket));
-    let latest = view
-        .last(&start, &end)?
-        .map(|(row, _)| row[start.len()..].to_vec())
-        .unwrap_or_default();
     let cursor_millis = cursor
         .first_chunk()
         .map_or(0, |time| u64::from_be_bytes(*time));
-    if cursor_millis <= state(view)?.history_millis || cursor > latest.as_slice() {
+    if cursor_millis <= state(view)?.history_millis || !is_in_history(view, bucket, cursor)? {
+        let latest = view
+            .last(&start, &end)?
+            .map(|(row, _)| row[start.len()..].to_vec())
+            .unwrap_or_default();
         return Ok(v1::ListChangedObjectsResponse {
             cursor: latest.into(),
             needs_full_listing: true,
@@ -93,4 +104,16 @@ pub fn list(
         truncated: rows.len() == LIST_ROWS_MAX,
         needs_full_listing: false,
     })
+}
+
+/// Returns whether this catalog has applied the change at which `cursor` points.
+fn is_in_history(view: &dyn View, bucket: &ObjectScope, cursor: &[u8]) -> Result<bool, Error> {
+    let Some(position) = cursor.get(..POSITION_BYTES) else {
+        return Ok(false);
+    };
+    let spans = scan_prefix(view, Table::ObjectChangeSpan.scope_key(bucket), usize::MAX)?;
+    Ok(spans
+        .iter()
+        .filter_map(|(_, span)| span.split_at_checked(POSITION_BYTES))
+        .any(|(first, last)| first <= position && position <= last))
 }

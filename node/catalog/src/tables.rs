@@ -93,6 +93,8 @@ pub(crate) enum Table {
     ObjectChange = 43,
     /// Object name → the time (u64) and log index (u64) of its `ObjectChange` row.
     LastObjectChange = 44,
+    /// Bucket, Raft term u64 → the time and log index of the first and the last change in that term.
+    ObjectChangeSpan = 45,
     /// Node ID, digest of a public key that the node has used → empty.
     NodeKey = 80,
     /// Single row → `UsageHistoryRecord`.

@@ -266,7 +266,9 @@ pub(crate) fn purge_expired(txn: &mut Txn<'_, '_>, versions: &mut Versions) -> R
         .into_iter()
         .take_while(|entry| entry.until_millis <= now)
     {
-        match check_purge(txn, &ObjectScope::containing(&entry.key)) {
+        let permission = rate_limit::check_expiry(txn.overlay, &entry)
+            .and_then(|()| retention::check_deletable(txn, &ObjectScope::containing(&entry.key)));
+        match permission {
             Ok(()) => purge_entry(txn, versions, &entry)?,
             Err(CommandError::Fatal(error)) => return Err(error),
             Err(CommandError::Rejected(_)) => {

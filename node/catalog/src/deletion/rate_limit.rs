@@ -21,6 +21,7 @@ use crate::{
     audit::AuditEvent,
     context::CommandError,
     tables::{Table, read_message, scan_prefix},
+    trash::TrashEntry,
     txn::Txn,
 };
 
@@ -161,7 +162,7 @@ pub fn suspended_tenants(view: &dyn View) -> Result<Vec<Tenant>, Error> {
     Ok(tenants)
 }
 
-/// Rejects the permanent removal of data in `scope` during a suspension. Every suspension in the
+/// Rejects the early removal of data in `scope` during a suspension. Every suspension in the
 /// tenant protects its buckets, but a suspension in buckets does not affect studies.
 pub(crate) fn check_not_suspended(
     view: &dyn View,
@@ -176,6 +177,20 @@ pub(crate) fn check_not_suspended(
     counters
         .first()
         .map_or(Ok(()), |counter| Err(counter.rejection()))
+}
+
+/// Rejects the scheduled purge of a version if a counter that counted its deletion is suspended.
+pub(super) fn check_expiry(view: &dyn View, entry: &TrashEntry) -> Result<(), CommandError> {
+    let check = |coverage: Coverage| {
+        Counter::new(&entry.key.tenant, coverage)
+            .check(view)
+            .map(drop)
+    };
+    let Some(sender) = &entry.sender else {
+        return check(Coverage::Studies);
+    };
+    check(Coverage::Sender(sender.clone()))?;
+    check(Coverage::Buckets)
 }
 
 /// Counts the deletion of `count` versions of `key` against the hourly limits. If the tenant

@@ -48,10 +48,13 @@ pub(super) fn check(
         .filter_map(|record| record.commit.as_ref())
         .map(|commit| commit.size_bytes)
         .sum();
-    // A sender's first version may have any size. Otherwise, an object that is larger than the
-    // trash could never be deleted.
-    let leaves_no_space = used_bytes > 0 && added_bytes >= free_bytes;
-    if leaves_no_space || used_bytes >= free_bytes.saturating_mul(SHARE_PER_FREE_BYTE) {
+    if added_bytes >= free_bytes {
+        return Err(full(format!(
+            "the object does not fit in the {free_bytes} bytes that are free in the trash of tenant \
+             {tenant}"
+        )));
+    }
+    if used_bytes >= free_bytes.saturating_mul(SHARE_PER_FREE_BYTE) {
         return Err(full(format!(
             "{sender} has used its share of the trash of tenant {tenant}"
         )));

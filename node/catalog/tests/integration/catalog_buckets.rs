@@ -472,7 +472,7 @@ fn completing_or_aborting_upload_is_final_and_removes_parts() {
 
 /// Proposes a retention tick `days` after the start. The leader reports that `elapsed_days` have
 /// passed since its previous tick.
-fn tick(replica: &mut Replica, days: u64, elapsed_days: u64) {
+pub fn tick(replica: &mut Replica, days: u64, elapsed_days: u64) {
     let retention_clock = WallMillis(state::state(&replica.state).unwrap().clock_millis);
     replica.apply_one(
         START + days * DAY_MILLIS,

@@ -123,3 +123,23 @@ fn sender_cannot_fill_the_trash_for_others() {
     expect_success(&mut replica, GovernanceCommand::Purge(bucket()).into());
     assert_eq!(accepted_overwrites(&mut replica, "s3/offender"), 40);
 }
+
+#[test]
+fn one_large_object_cannot_fill_the_trash() {
+    let mut replica = replica_with(v1::TenantPolicy {
+        max_trash_bytes: Some(9),
+        ..Default::default()
+    });
+    assert!(!write(&mut replica, "s3/offender"));
+}
+
+#[test]
+fn trash_of_other_senders_expires_during_a_suspension() {
+    let mut replica = replica_with_hourly_limit(5);
+    assert!(write(&mut replica, "s3/other"));
+    accepted_overwrites(&mut replica, "s3/offender");
+    crate::catalog_buckets::tick(&mut replica, 31, 31);
+    let remaining = pacsvault_catalog::trash::list_trash(&replica.state, &bucket()).unwrap();
+    assert_eq!(remaining.len(), 5);
+    assert!(remaining.iter().all(|entry| entry.sender == "s3/offender"));
+}

@@ -1,17 +1,22 @@
 //! Tests the change feed of a bucket (BAK-2).
 #![allow(clippy::unwrap_used, reason = "tests")]
 
-use pacsvault_catalog::object_changes;
+use pacsvault_catalog::{Overlay, object_changes};
 use pacsvault_model::{
     catalog::command::GovernanceCommand,
+    ids::{LogIndex, Term},
     wire::{
         copy_bytes,
         v1::{bucket_change::Kind, update_version::Kind::Tags},
     },
 };
 
-use crate::catalog_support::buckets::{
-    CountingView, bucket, delete, expect_success, put, update_version_command, with_bucket,
+use crate::catalog_support::{
+    START,
+    buckets::{
+        CountingView, bucket, delete, expect_success, put, update_version_command, with_bucket,
+    },
+    entry,
 };
 
 #[test]
@@ -43,13 +48,24 @@ fn every_kind_of_change_is_listed_without_reading_other_objects() {
 }
 
 #[test]
-fn cursor_that_the_catalog_does_not_know_requires_a_full_listing() {
-    let mut replica = with_bucket(Kind::Create(false));
-    expect_success(&mut replica, put("a", 1));
-    let rolled_back = replica.state.clone();
-    expect_success(&mut replica, put("b", 2));
-    let first = object_changes::list(&replica.state, &bucket(), &[]).unwrap();
-    assert!(first.needs_full_listing);
-    let second = object_changes::list(&rolled_back, &bucket(), &first.cursor).unwrap();
-    assert!(second.needs_full_listing);
+fn cursor_of_a_lost_change_requires_a_full_listing() {
+    let [mut lost, mut survivor] = [(); 2].map(|()| with_bucket(Kind::Create(false)));
+    expect_success(&mut lost, put("a", 1));
+    expect_success(&mut survivor, put("a", 1));
+    let shared = object_changes::list(&lost.state, &bucket(), &[]).unwrap();
+    assert!(shared.needs_full_listing);
+    expect_success(&mut lost, put("b", 2));
+    let ahead = object_changes::list(&lost.state, &bucket(), &[]).unwrap();
+
+    let mut recovered = Overlay::new(&survivor.state);
+    let index = LogIndex(survivor.index + 1);
+    let write = entry(START + 1, vec![put("c", 3)]);
+    survivor
+        .machine
+        .apply(&mut recovered, index, Term(4), &write)
+        .unwrap();
+    let page = object_changes::list(&recovered, &bucket(), &ahead.cursor).unwrap();
+    assert!(page.needs_full_listing);
+    let page = object_changes::list(&recovered, &bucket(), &shared.cursor).unwrap();
+    assert_eq!(page.names, ["c"]);
 }
