@@ -2,8 +2,8 @@
 //! index and the shutdown signal.
 
 use std::{
-    sync::{Arc, PoisonError, RwLock},
-    time::Duration,
+    sync::{Arc, Mutex, PoisonError, RwLock},
+    time::{Duration, Instant},
 };
 
 use pacsvault_client::{
@@ -12,12 +12,14 @@ use pacsvault_client::{
 };
 use pacsvault_dicom::Header;
 pub use pacsvault_dicom::attribute_value;
+use pacsvault_gateway_net::budget;
 use pacsvault_model::{catalog::command::Attribute, ids::Tenant, limits::LIST_ROWS_MAX, wire::v1};
 use pacsvault_ports::peer::{Find, FindLevel, FindPage, Freshness, RequestError, Warning};
 use tokio::sync::watch;
 
 use crate::{
     config::{Config, Peer},
+    overload::OverloadDetector,
     series_index::{FLUSH_DELAY, SeriesIndex},
 };
 
@@ -40,8 +42,12 @@ impl Gateway {
     pub fn new(client: Client, config: Config) -> Arc<Self> {
         let index = SeriesIndex::new(client.clone());
         let (file_warnings, latest_warnings) = watch::channel(Vec::new());
+        let overload = Mutex::new(OverloadDetector::default());
         let monitor = gateway::monitor(&client, config.instance(), move || {
-            latest_warnings.borrow().clone()
+            let mut warnings: Vec<Warning> = latest_warnings.borrow().clone();
+            let mut detector = overload.lock().unwrap_or_else(PoisonError::into_inner);
+            warnings.extend(detector.observe(budget::exhaustion_count(), Instant::now()));
+            warnings
         });
         let config = RwLock::new(Arc::new(config));
         Arc::new(Self {

@@ -37,6 +37,7 @@ pub mod ingest;
 pub mod listing;
 pub mod memory_limit;
 pub mod monitoring;
+mod overload;
 pub mod peer_binding;
 mod query_keys;
 mod rejection_notes;

@@ -236,8 +236,10 @@ pub async fn retire(
         return Err(Error::RetireWithoutShares);
     }
     let active = keyring.active_generation(wall_now());
+    let report = client.admin().check_health().await?;
+    check_not_reverting(&report, active)?;
     if !force {
-        check_processes(&client.admin().check_health().await?, active)?;
+        check_processes(&report, active)?;
     }
     check_unused(client, &keyring, active).await?;
     client.admin().set_oldest_key_generation(active).await?;
@@ -249,6 +251,20 @@ pub async fn retire(
         .collect();
     KeyringFile { keyring, provider }.save(path, IfExists::Replace)?;
     Ok(Retirement { retired, active })
+}
+
+/// Prevents an outdated keyring from undoing an earlier retirement, even with `force`. Only a limit
+/// that is beyond every reported keyring can be lowered, because such a limit stops all writes.
+fn check_not_reverting(report: &v1::HealthReport, active: u32) -> Result<(), Error> {
+    let oldest = report.oldest_key_generation.unwrap_or(u32::MAX);
+    let keyrings = report.keyrings.iter().filter_map(|entry| entry.keyring);
+    let newest = keyrings.map(|keyring| keyring.newest_generation).max();
+    if oldest <= active || (report.oldest_key_generation.is_some() && newest == Some(active)) {
+        return Ok(());
+    }
+    Err(Error::KeyringsNotCurrent(format!(
+        "generation {active} of this keyring may already be retired"
+    )))
 }
 
 /// Checks that every node and gateway either has no keyring or encrypts with generation `active`.

@@ -22,7 +22,10 @@
 
 use std::{
     io,
-    sync::{Arc, Mutex, OnceLock, PoisonError},
+    sync::{
+        Arc, Mutex, OnceLock, PoisonError,
+        atomic::{AtomicU64, Ordering},
+    },
     time::Duration,
 };
 
@@ -53,6 +56,7 @@ const OTHER_DESCRIPTORS: u64 = 2_048;
 const CONNECTIONS_MIN: u64 = 256;
 
 static BUDGET: OnceLock<Budget> = OnceLock::new();
+static EXHAUSTION_COUNT: AtomicU64 = AtomicU64::new(0);
 
 tokio::task_local! {
     static ACCOUNT: Account;
@@ -228,8 +232,14 @@ pub async fn run_parser<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'st
     }
 }
 
+/// Returns the number of requests that have failed because a resource was exhausted.
+pub fn exhaustion_count() -> u64 {
+    EXHAUSTION_COUNT.load(Ordering::Relaxed)
+}
+
 /// Counts a request that failed because its peer had used its share of `resource`.
 pub(crate) fn record_exhaustion(resource: &'static str, owner: &Owner) {
+    EXHAUSTION_COUNT.fetch_add(1, Ordering::Relaxed);
     metrics::counter!("pacsvault_gateway_overloaded_requests_total").increment(1);
     tracing::warn!(
         peer = owner.name(),

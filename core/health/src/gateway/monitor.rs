@@ -25,7 +25,7 @@ use pacsvault_ports::{
 };
 use tokio::sync::{Notify, watch};
 
-use super::readiness::{Readiness, Responses, temporary};
+use super::readiness::{Readiness, Responses, TRANSFERS_LOST, check_transfers, temporary};
 use crate::Prober;
 
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2);
@@ -78,6 +78,8 @@ struct State {
     responses: Responses,
     layout: Option<Arc<Layout>>,
     local: LocalState,
+    /// The capabilities according to the probes with large messages.
+    transfers: Option<Readiness>,
     /// The reason why the catalog rejected the last registration.
     registration_error: Option<RequestError>,
     is_stopping: bool,
@@ -112,7 +114,13 @@ impl GatewayMonitor {
     /// Returns the reason why the gateway cannot store, unless an immediate heartbeat shows that it
     /// has recovered.
     pub async fn admit_write(&self) -> Result<(), RequestError> {
-        if self.readiness.borrow().is_ready() {
+        let readiness = self.readiness();
+        // A write can succeed over a link that is too slow for the probes.
+        if readiness.is_ready()
+            || readiness
+                .store
+                .is_err_and(|error| error.code == TRANSFERS_LOST)
+        {
             return Ok(());
         }
         self.wake.notify_one();
@@ -142,6 +150,7 @@ impl GatewayMonitor {
             )
             .await;
             let local = (self.options.local_state)();
+            let evidence = self.evidence();
             {
                 let mut state = self.state();
                 if state.is_stopping {
@@ -149,6 +158,10 @@ impl GatewayMonitor {
                 }
                 state.layout = layout.and_then(Result::ok);
                 state.local = local;
+                state.transfers = state
+                    .layout
+                    .as_deref()
+                    .map(|layout| check_transfers(layout, &evidence));
                 if env.now().0 >= next_round {
                     next_round = env.now().0 + HEARTBEAT_INTERVAL;
                     state.responses.start_round();
@@ -213,13 +226,17 @@ impl GatewayMonitor {
         targets
     }
 
-    fn heartbeat(&self) -> v1::GatewayHeartbeat {
+    fn evidence(&self) -> v1::ProcessEvidence {
         let options = &self.options;
         let site = options.site.as_ref().map_or("", SiteName::as_str);
-        let mut evidence =
-            options
-                .prober
-                .evidence(&options.instance, site, Some(&options.coordinator));
+        options
+            .prober
+            .evidence(&options.instance, site, Some(&options.coordinator))
+    }
+
+    fn heartbeat(&self) -> v1::GatewayHeartbeat {
+        let options = &self.options;
+        let mut evidence = self.evidence();
         let readiness = self.readiness();
         let state = self.state();
         let mut warnings = state.local.warnings.clone();
@@ -340,6 +357,10 @@ impl GatewayMonitor {
                 "the cluster layout has not been fetched yet",
             ))),
         };
-        catalog.and(keyring).and(shards)
+        let transfers = state
+            .transfers
+            .clone()
+            .unwrap_or(Readiness::from_condition(Ok(())));
+        catalog.and(keyring).and(shards).and(transfers)
     }
 }

@@ -25,6 +25,8 @@ use pacsvault_ports::peer::{Class, ErrorCode, RequestError};
 const RECENT_ROUNDS: u64 = 6;
 /// The maximum number of nodes that one message names.
 const NAMED_NODES_MAX: usize = 6;
+/// The error code of [`check_transfers`].
+pub(super) const TRANSFERS_LOST: ErrorCode = ErrorCode::NodesUnresponsive;
 
 /// The capabilities of a gateway. An error states why a capability is missing.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -211,6 +213,57 @@ impl Responses {
     }
 }
 
+/// Checks the probes with large messages, because a path can lose those and still carry heartbeats.
+///
+/// A probe also fails on a very slow link, so client operations that all succeed take precedence.
+pub(super) fn check_transfers(layout: &Layout, evidence: &v1::ProcessEvidence) -> Readiness {
+    let sending = assess_direction(layout, evidence, |transfer| transfer.sent);
+    let receiving = assess_direction(layout, evidence, |transfer| transfer.received);
+    let decide = |probed: Result<(), RequestError>, operations: Option<&v1::OperationEvidence>| {
+        if probed.is_ok()
+            || operations.is_some_and(|counts| counts.succeeded > 0 && counts.failed == 0)
+        {
+            return Ok(());
+        }
+        let text =
+            "large messages to or from too many sites are lost; check the network path and its MTU";
+        Err(temporary(TRANSFERS_LOST, text))
+    };
+    Readiness {
+        store: decide(sending.store, evidence.stores.as_ref()),
+        read: decide(receiving.read, evidence.reads.as_ref()),
+    }
+}
+
+fn assess_direction(
+    layout: &Layout,
+    evidence: &v1::ProcessEvidence,
+    direction: fn(&v1::TransferEvidence) -> Option<v1::TransferResult>,
+) -> Readiness {
+    let mut lossy_sites: BTreeSet<&str> = BTreeSet::new();
+    for transfer in &evidence.transfers {
+        if direction(transfer)
+            .is_some_and(|result| result.impaired && result.throughput_bytes_per_s.is_none())
+        {
+            let partner = layout
+                .nodes
+                .values()
+                .find(|node| node.name.as_str() == transfer.node);
+            lossy_sites.extend(partner.map(|node| node.site.as_str()));
+        }
+    }
+    if lossy_sites.is_empty() {
+        return Readiness::from_condition(Ok(()));
+    }
+    let is_affected = |volume: &VolumeId| {
+        layout
+            .node_of(*volume)
+            .is_some_and(|node| lossy_sites.contains(&node.site.as_str()))
+    };
+    let affected: BTreeSet<VolumeId> = layout.volumes.keys().copied().filter(is_affected).collect();
+    assess_volumes(layout, &affected)
+}
+
 fn assess_volumes(layout: &Layout, unreachable: &BTreeSet<VolumeId>) -> Readiness {
     let Some(profile) = layout.profiles.get(&layout.default_profile) else {
         let error = temporary(ErrorCode::Unavailable, "the cluster has no default profile");
@@ -268,6 +321,8 @@ pub(super) fn temporary(code: ErrorCode, message: impl Into<String>) -> RequestE
 
 #[cfg(test)]
 mod tests {
+    use pacsvault_model::layout::testing;
+
     use super::*;
 
     fn run_rounds(responses: &mut Responses, count: u64, has_leader: bool) -> Option<ErrorCode> {
@@ -297,6 +352,35 @@ mod tests {
             Some(ErrorCode::NoLeader)
         );
         assert_eq!(run_rounds(&mut responses, 1, true), None);
+    }
+
+    #[test]
+    fn lost_large_messages_end_readiness_unless_clients_succeed() {
+        let mut layout = testing::cluster(&[2, 2, 2], 1);
+        let profile = testing::profile("4+2", "1 site");
+        layout
+            .profiles
+            .insert(layout.default_profile.clone(), profile);
+        let lost = Some(v1::TransferResult {
+            impaired: true,
+            ..Default::default()
+        });
+        let mut evidence = v1::ProcessEvidence::default();
+        assert!(check_transfers(&layout, &evidence).is_ready());
+        for node in layout.nodes.values() {
+            evidence.transfers.push(v1::TransferEvidence {
+                node: node.name.to_string(),
+                sent: lost,
+                received: lost,
+                ..Default::default()
+            });
+        }
+        assert!(!check_transfers(&layout, &evidence).is_ready());
+        evidence.stores = Some(v1::OperationEvidence {
+            succeeded: 1,
+            ..Default::default()
+        });
+        assert!(check_transfers(&layout, &evidence).is_ready());
     }
 
     #[test]
