@@ -34,14 +34,14 @@ const QUEUE_DELAY_MAX: Duration = Duration::from_millis(60);
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(200);
 /// Sampling starts after this much data has been written.
 const SAMPLING_BYTES_MIN: usize = 64 << 10;
-/// The lowest limit, in bytes per second. A link of 10 Mbit/s carries 50 such connections.
-const RATE_MIN: u64 = 24 << 10;
+/// The lowest limit, in bytes per second. A link of 10 Mbit/s carries 38 such connections.
+const RATE_MIN: u64 = 32 << 10;
 /// The rate above which the limit is removed, in bytes per second.
 const RATE_MAX: u64 = 1 << 30;
 /// The additive increase per sample, which makes connections converge to equal rates.
 const RATE_STEP: u64 = 2 << 10;
 /// After this many consecutive samples without a queue, the limit doubles with each further one.
-const CLEAR_SAMPLES_MAX: u32 = 15;
+const CLEAR_SAMPLES_MAX: u32 = 20;
 /// After this many consecutive samples with a queue, the limit is suspended.
 const QUEUED_SAMPLES_MAX: u32 = 25;
 /// The number of samples for which the limit is suspended.
@@ -89,6 +89,18 @@ impl Pacer {
             let info = tcp_info(socket);
             let queue_delay = queue_delay(socket, &info);
             let has_backlog = info.tcpi_notsent_bytes > 0;
+            // The kernel can send in bursts of 64 KiB. Between two bursts, the round-trip time is
+            // out of date, so the interval continues.
+            if let Some(interval) = &mut self.interval
+                && has_backlog
+                && interval.acked_bytes == info.tcpi_bytes_acked
+            {
+                interval
+                    .timer
+                    .as_mut()
+                    .reset(Instant::now() + SAMPLE_INTERVAL);
+                continue;
+            }
             // Without a backlog, the measured rate is that of the application and not of the link.
             if let Some(interval) = self.interval.take()
                 && (has_backlog || queue_delay <= QUEUE_DELAY_MAX)

@@ -229,7 +229,7 @@ fn write_fails_only_while_the_link_makes_no_progress() -> anyhow::Result<()> {
 
 /// OPS-2: the reported cases.
 #[test]
-#[ignore = "takes three minutes, and an overloaded machine can cause elections"]
+#[ignore = "takes four minutes, and an overloaded machine can cause elections"]
 fn concurrent_transfers_do_not_starve_heartbeats() -> anyhow::Result<()> {
     with_shaped_site(|site| {
         let before = site.term_and_layout()?;
@@ -246,7 +246,7 @@ fn concurrent_transfers_do_not_starve_heartbeats() -> anyhow::Result<()> {
 }
 
 #[test]
-#[ignore = "takes six minutes"]
+#[ignore = "takes seven minutes"]
 fn instance_of_500_mib_is_stored_at_20_mbit_per_second() -> anyhow::Result<()> {
     with_shaped_site(|site| {
         let before = site.term_and_layout()?;
