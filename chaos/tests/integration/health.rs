@@ -6,24 +6,30 @@ use pacsvault_chaos::{
     scenario::{HealthTrial, PlantedBug, overrides::Overrides},
 };
 
-/// The number of seeds for each trial, by default and if `PACSVAULT_FULL` is set.
-const SEEDS: u64 = 2;
+/// The seed that runs by default. Its fault affects the leader, and its profile needs every site.
+const DEFAULT_SEED: u64 = 1;
+/// The number of seeds for each trial if `PACSVAULT_FULL` is set.
 const FULL_RUN_SEEDS: u64 = 20;
 
-fn assert_passes(trial: HealthTrial) {
+fn assert_seed_passes(trial: HealthTrial, seed: u64) {
     let overrides = Overrides {
         health_trial: Some(trial),
         ..Overrides::default()
     };
-    let seeds = std::env::var_os("PACSVAULT_FULL").map_or(SEEDS, |_| FULL_RUN_SEEDS);
-    for seed in 0..seeds {
-        let report = run(&overrides.draw(seed), false);
-        assert!(
-            report.passed(),
-            "{}\n  {}",
-            replay_command(seed, &overrides),
-            report.violations.join("\n  ")
-        );
+    let report = run(&overrides.draw(seed), false);
+    assert!(
+        report.passed(),
+        "{}\n  {}",
+        replay_command(seed, &overrides),
+        report.violations.join("\n  ")
+    );
+}
+
+fn assert_passes(trial: HealthTrial) {
+    if std::env::var_os("PACSVAULT_FULL").is_some() {
+        (0..FULL_RUN_SEEDS).for_each(|seed| assert_seed_passes(trial, seed));
+    } else {
+        assert_seed_passes(trial, DEFAULT_SEED);
     }
 }
 
@@ -92,4 +98,10 @@ fn outdated_keyring_is_reported_until_resolved() {
 #[test]
 fn isolated_gateway_is_reported_until_resolved() {
     assert_passes(HealthTrial::IsolatedGateway);
+}
+
+/// Seed 0 has a 2+2 profile, for which two of its three sites are enough.
+#[test]
+fn full_site_is_reported_although_writes_meet_their_target() {
+    assert_seed_passes(HealthTrial::FullSite, 0);
 }

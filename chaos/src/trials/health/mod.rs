@@ -49,8 +49,6 @@ const OBSERVATION_TIME: Duration = Duration::from_secs(20);
 const FAULT_FREE_TIME: Duration = Duration::from_secs(180);
 /// The time for the first probes and heartbeats of a gateway, or for a change to reach all nodes.
 const SETTLING_TIME: Duration = Duration::from_secs(5);
-/// The share of trials, per 1,000, in which the fault affects the leader or its site.
-const LEADER_PER_MILLE: u64 = 600;
 
 struct Trial {
     kind: HealthTrial,
@@ -195,7 +193,7 @@ impl Trial {
             .map_err(|client| format!("a client is not served although health is OK: {client}"))
     }
 
-    /// Chooses a machine that stores data.
+    /// Chooses a machine that stores data. Odd seeds choose the leader unless it is a witness.
     fn choose_location(&self, nemesis: &Nemesis) -> Location {
         let cluster = &self.workload.cluster;
         let candidates: Vec<usize> = (0..self.gateways.len())
@@ -204,11 +202,9 @@ impl Trial {
         let leader = nemesis
             .leader_machine()
             .filter(|leader| candidates.contains(leader));
-        let machine = cluster.sim.random(|rng| {
-            leader
-                .filter(|_| rng.chance(LEADER_PER_MILLE))
-                .unwrap_or_else(|| *rng.pick(&candidates))
-        });
+        let machine = leader
+            .filter(|_| cluster.scenario.seed % 2 == 1)
+            .unwrap_or_else(|| cluster.sim.random(|rng| *rng.pick(&candidates)));
         Location {
             machine,
             site: cluster.machines()[machine].site,
