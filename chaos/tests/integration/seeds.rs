@@ -111,7 +111,14 @@ fn all_seeds_pass_with_full_fault_coverage() {
         from..from.saturating_add(ADDITIONAL_SEEDS)
     };
     println!("seeds 0 to {seeds}, and {additional:?}");
-    let all_seeds: BTreeSet<u64> = (0..seeds).chain(additional).collect();
+    let mut all_seeds: BTreeSet<u64> = (0..seeds).chain(additional).collect();
+    if seeds == SEEDS {
+        // `same_seed_produces_identical_run` already requires these seeds to pass. A larger batch
+        // still runs them, because its coverage requirements count them.
+        for scenario in scenarios_per_topology() {
+            all_seeds.remove(&scenario.seed);
+        }
+    }
     let scenarios: Vec<Scenario> = all_seeds.into_iter().map(Scenario::draw).collect();
     let progress = Progress::new(scenarios.len() as u64);
     let reports = run_many_with_progress(&scenarios, threads(), 3, &|report| {
@@ -157,11 +164,12 @@ fn scenarios_per_topology() -> Vec<Scenario> {
     chosen
 }
 
-/// A seed must produce the same run on any thread, with or without tracing.
+/// A seed must pass, and must produce the same run on any thread, with or without tracing.
 #[test]
 fn same_seed_produces_identical_run() {
     let scenarios = scenarios_per_topology();
     let parallel = run_many(&scenarios, threads().max(2), usize::MAX);
+    assert_all_passed(&parallel);
     for report in &parallel {
         let scenario = Scenario::draw(report.seed);
         let traced = run(&scenario, true);
