@@ -460,9 +460,13 @@ impl Sim {
                 state.rng.index(count)
             };
             let task = state.ready.swap_remove(position);
+            let process = state.tasks.get(&task).map(|slot| slot.process);
+            if process.is_none() && task != MAIN_TASK {
+                // The task woke itself during its final poll.
+                continue;
+            }
             // A task of a paused process stays marked as queued, so that a wakeup does not queue it
             // twice.
-            let process = state.tasks.get(&task).map(|slot| slot.process);
             match process.and_then(|process| state.processes[process.0 as usize].parked.as_mut()) {
                 Some(parked) => parked.push(task),
                 None => break task,
@@ -483,7 +487,7 @@ impl Sim {
         let slot = state
             .tasks
             .get_mut(&task)
-            .expect("a queued task exists; kill() also cleans the queue");
+            .expect("finished tasks were skipped above");
         slot.queued = false;
         let future = slot
             .future

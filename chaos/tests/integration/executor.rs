@@ -91,3 +91,17 @@ fn sleep_follows_changes_in_clock_rate() {
     });
     sim.shutdown();
 }
+
+#[test]
+fn task_can_wake_itself_during_its_final_poll() {
+    let sim = Sim::new(1);
+    let process = sim.start_process("node", ClockSkew::default());
+    let task = std::future::poll_fn(|context| {
+        context.waker().wake_by_ref();
+        std::task::Poll::Ready(())
+    });
+    sim.spawn(process, Box::pin(task));
+    sim.block_on(sim.wait(Duration::from_secs(1)));
+    assert!(sim.panics().is_empty());
+    sim.shutdown();
+}
