@@ -156,12 +156,15 @@ impl Operator {
         None
     }
 
-    /// Proposes `command` until it is accepted or is rejected because its target is unknown.
-    /// Returns `false` if retries were stopped first.
+    /// Proposes `command` until it is accepted or is rejected because its target is unknown or
+    /// has been removed. Returns `false` if retries were stopped first.
     async fn propose_until_accepted(&self, command: Command) -> bool {
         while self.should_retry() {
             match self.propose(command.clone()).await {
                 Some(Outcome::Rejected(Rejection::Unknown(_))) => return true,
+                Some(Outcome::Rejected(_)) if self.changes_drain_of_removed_node(&command) => {
+                    return true;
+                }
                 Some(Outcome::Rejected(rejection)) => {
                     self.cluster.sim.event("operator rejected", &[], || {
                         format!("{command:?}: {rejection}")
@@ -173,6 +176,24 @@ impl Operator {
             self.sleep(RETRY_INTERVAL).await;
         }
         false
+    }
+
+    /// The running replicas can briefly show a removed node as draining if that node was the leader
+    /// and was shut down right after it applied its own removal.
+    fn changes_drain_of_removed_node(&self, command: &Command) -> bool {
+        let Command::SetDrain {
+            target: DrainTarget::Node(id),
+            ..
+        } = command
+        else {
+            return false;
+        };
+        self.cluster.layout().is_some_and(|layout| {
+            layout
+                .nodes
+                .get(id)
+                .is_some_and(|node| node.state == NodeState::Removed)
+        })
     }
 
     /// Returns the ID of a machine's node, if the layout contains it.
