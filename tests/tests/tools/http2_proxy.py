@@ -20,6 +20,7 @@ listen proxy
     server gateway {gateway_address}
 listen bridge
     bind fd@{bridge_fd}
+    option http-buffer-request
     server proxy {proxy_address} ssl verify none alpn h2
 """
 

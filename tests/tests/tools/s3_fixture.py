@@ -13,6 +13,7 @@ from pathlib import Path
 import boto3
 from botocore.config import Config
 from botocore.exceptions import ClientError
+from botocore.handlers import add_expect_header
 from http2_proxy import Http2Proxy
 
 SCENARIOS, BIN_DIR, CLUSTER_DIR, *PIDS = sys.argv[1:]
@@ -74,9 +75,13 @@ def s3_client(keys, url=HTTP_URL, tries=1, **config):
     config = Config(
         **{"signature_version": "s3v4", "retries": {"total_max_attempts": tries}, "max_pool_connections": 32} | config
     )
-    return boto3.client(
+    client = boto3.client(
         "s3", endpoint_url=url, verify="pki/ca.pem", config=config, **{name.lower(): keys[name] for name in keys}
     )
+    if HTTP_VERSION == "2":
+        # botocore cannot parse a response to `Expect` without a reason phrase, which HTTP/2 does not have.
+        client.meta.events.unregister("before-call.s3", add_expect_header)
+    return client
 
 
 class Bucket:
