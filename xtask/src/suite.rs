@@ -179,6 +179,9 @@ fn nextest(subcommand: &str, selection: &Selection, filterset: &str) -> Command 
             .env_remove("PACSVAULT_SIM_SEEDS")
             .env_remove("PROPTEST_CASES");
     }
+    // Many container images set this variable, so that every test would compile its Python packages
+    // again.
+    command.env_remove("PYTHONDONTWRITEBYTECODE");
     Build::Development.select_rocksdb(&mut command);
     command.env(BIN_DIR_VARIABLE, Build::Development.bin_dir());
     command
