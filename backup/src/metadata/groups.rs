@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 /// The number of digits in the names of the groups, for buckets with more than a number of versions.
 /// There are few steps, because a backup reads all content again when the paths change.
-const DIGITS_BY_SIZE: [(usize, u64); 2] = [(2, 1_000), (3, 250_000)];
+const DIGITS_BY_SIZE: [(usize, u64); 3] = [(1, 100), (2, 10_000), (3, 250_000)];
 
 /// The totals of a group, a bucket or a study.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

@@ -86,19 +86,13 @@ fn third_party_clients_work_over_s3() -> anyhow::Result<()> {
     run_cases(1, &[&PROTOCOL_CASES[..], &other_cases].concat(), &[])
 }
 
-/// The HTTP/2 cases (OBJ-2) share this cluster, in which their bucket names are unused.
+/// The bucket backup (BAK-1, BAK-2) and the HTTP/2 cases (OBJ-2) share this cluster.
 #[test]
 fn migration_from_minio_works_as_documented() -> anyhow::Result<()> {
-    run_cases(1, &["minio_migration"], &PROTOCOL_CASES)
+    run_cases(1, &["bucket_backup", "minio_migration"], &PROTOCOL_CASES)
 }
 
 #[test]
 fn object_lock_is_enforced_and_multipart_upload_survives_site_loss() -> anyhow::Result<()> {
     run_cases(2, &["locks", "site_loss"], &[])
-}
-
-/// BAK-1 and BAK-2.
-#[test]
-fn large_bucket_is_backed_up_incrementally() -> anyhow::Result<()> {
-    run_cases(1, &["bucket_backup"], &[])
 }

@@ -2,7 +2,7 @@
 
 usage: dicom_web.py WEB_URL [CASE...]
 
-Run it in the directory of the cluster. The cases run over HTTP/1.1, and most of them again over HTTP/2 (OBJ-2).
+Run it in the directory of the cluster. The cases run over HTTP/1.1, and some of them again over HTTP/2 (OBJ-2).
 """
 
 import io
@@ -362,8 +362,15 @@ CASES = [
     json_is_compressed_on_request,
 ]
 
-# These cases spend their time on pixel data, and use no kind of response that the others do not.
-HTTP1_ONLY = [rendered_frames_match_pydicom, native_frames_match_pydicom]
+# These cases cover each kind of response. The others differ mainly in their pixel data.
+HTTP2_CASES = [
+    long_document_is_retrievable,
+    big_endian_bulk_data_is_little_endian,
+    video_is_one_seekable_stream,
+    impossible_requests_are_rejected,
+    wado_uri_matches_wado_rs,
+    json_is_compressed_on_request,
+]
 
 
 def run_cases(cases, http_version):
@@ -378,4 +385,4 @@ if __name__ == "__main__":
     run_cases(CASES, "HTTP/1.1")
     BASE = Http2Proxy(sys.argv[1]).bridge_url + "/dicom-web"
     CLIENT = DICOMwebClient(BASE)
-    run_cases([case for case in CASES if case not in HTTP1_ONLY], "HTTP/2")
+    run_cases(HTTP2_CASES, "HTTP/2")

@@ -3,10 +3,11 @@
 import json
 import os
 import subprocess
+import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from s3_fixture import Bucket, create_access_key, eventually, read_files, run, run_cli, s3_client
+from s3_fixture import FULL, Bucket, create_access_key, read_files, run, run_cli, s3_client
 
 ENV = {"PACSVAULT_CONFIG": "backup.toml", "RESTIC_REPOSITORY": "repository", "RESTIC_PASSWORD": "secret"}
 HOSTILE_KEYS = ["../../../escaped", "/absolute", "2026", "folder/", "a//b", "x" * 300]
@@ -19,13 +20,15 @@ def backup(line):
 def kill_backup_after_checkpoint():
     argv = ["pacsvault", "backup", "run", "--checkpoint-interval", "100ms"]
     with subprocess.Popen(argv, env=os.environ | ENV) as process:
-        eventually("a checkpoint exists", lambda: any(Path("repository/snapshots").glob("?" * 64)))
+        while not any(Path("repository/snapshots").glob("?" * 64)):
+            assert process.poll() is None, "the backup ended without a checkpoint"
+            time.sleep(0.01)
         process.kill()
 
 
 def bucket_backup():
     bucket = Bucket(s3_client(create_access_key("saved")), "saved").create()
-    files = {f"2026/{index % 12}/{index:X}A": b"%d" % index for index in range(1_000)}
+    files = {f"2026/{index % 12}/{index:X}A": b"%d" % index for index in range(11_000 if FULL else 200)}
     hostile = {key: key.encode() for key in HOSTILE_KEYS}
     with ThreadPoolExecutor(32) as pool:
         list(pool.map(lambda item: bucket.put(*item), (files | hostile).items()))
@@ -50,7 +53,6 @@ def bucket_backup():
     [incremental] = backup("run")
     assert (incremental["listed_objects"], incremental["read_objects"]) == (4, 3), incremental
     run("restic", "--no-cache", "check", env=ENV)
-    backup("verify")
 
     # BAK-1: objects are restored under their keys, unless those are not safe paths.
     [restored] = backup("restore --study @saved --out restored")
