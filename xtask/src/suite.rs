@@ -179,6 +179,9 @@ fn nextest(subcommand: &str, selection: &Selection, filterset: &str) -> Command 
             .env_remove("PACSVAULT_SIM_SEEDS")
             .env_remove("PROPTEST_CASES");
     }
+    if !selection.full && std::env::var_os("RUSTC_WRAPPER").is_none() {
+        command.env("RUSTC_WRAPPER", tools::root().join("xtask/rustc-wrapper"));
+    }
     // Many container images set this variable, so that every test would compile its Python packages
     // again.
     command.env_remove("PYTHONDONTWRITEBYTECODE");
