@@ -71,7 +71,9 @@ impl TransferPlan {
     }
 
     fn throughput_bytes_per_s(&self, elapsed: Duration) -> u64 {
-        let micros = elapsed.saturating_sub(self.round_trip).as_micros().max(1);
+        // A round-trip time that was measured under load can exceed the duration of the transfer.
+        let sending_time = elapsed - self.round_trip.min(elapsed / 2);
+        let micros = sending_time.as_micros().max(1);
         u64::try_from(u128::from(self.size_bytes) * 1_000_000 / micros).unwrap_or(u64::MAX)
     }
 }
