@@ -127,8 +127,8 @@ checks! {
         ok_summary: "There is enough free space.",
         impact: "When the space runs out, writes miss their durability target or are \
             rejected.",
-        next_step: "Run `pacsvault capacity`, and add volumes or nodes to the site that limits \
-            the usable space.",
+        next_step: "Run `pacsvault capacity`, and add volumes or nodes to the site that this \
+            check names.",
         runbook: "docs/runbooks/low-disk-space.md",
     }
     UnfinishedOperations {
