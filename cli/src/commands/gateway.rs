@@ -48,5 +48,11 @@ fn print_list(out: Output, gateways: &[GatewayHealth]) {
     } else {
         let rows: Vec<Vec<String>> = gateways.iter().map(gateway_row).collect();
         out.print_line(format_table(&GATEWAY_HEADERS, &rows));
+        for gateway in gateways
+            .iter()
+            .filter(|gateway| !gateway.problem.is_empty())
+        {
+            out.print_line(format!("\n{}: {}", gateway.name, gateway.problem));
+        }
     }
 }
