@@ -132,7 +132,7 @@ fn check_row(check: &HealthCheck) -> Vec<String> {
 fn failing_check_lines(check: &HealthCheck) -> Vec<String> {
     let status = status_label(check.status());
     let mut lines = vec![format!("\n[{status}] {}: {}", check.name, check.summary)];
-    lines.extend(labeled("details", check.details.iter().cloned()));
+    lines.extend(labeled("also", check.details.iter().cloned()));
     lines.extend(labeled("impact", [check.impact.clone()]));
     lines.extend(labeled("next step", [check.next_step.clone()]));
     lines.extend(labeled("runbook", [check.runbook.clone()]));
@@ -164,7 +164,7 @@ All data survives the loss of a site: yes
 Evaluated by node east-1
 
 [WARNING] links: A link is slow.
-  details:     east to west carries 10 Mbit/s
+  also:        east to west carries 10 Mbit/s
   impact:      Writes are slow.
   next step:   Check the network.
   runbook:     docs/runbooks/slow-link.md";

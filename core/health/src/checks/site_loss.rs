@@ -15,7 +15,7 @@ use pacsvault_model::{
 };
 
 use super::data::describe_amount;
-use crate::{ClusterEvidence, findings::Findings};
+use crate::{ClusterEvidence, NodeEvidence, findings::Findings};
 
 /// Returns whether all data survives the loss of a site, or `None` if this is unknown.
 pub(crate) fn site_redundancy(evidence: &ClusterEvidence, findings: &mut Findings) -> Option<bool> {
@@ -150,6 +150,11 @@ fn check_voters(evidence: &ClusterEvidence, is_required: bool, findings: &mut Fi
         let local = voters().filter(|node| node.site == *site).count();
         let remaining = voters()
             .filter(|node| node.site != *site && node.state == NodeState::Up)
+            .filter(|node| {
+                !evidence
+                    .response_of(node.id)
+                    .is_some_and(has_failed_replica)
+            })
             .count();
         spans_sites &= local * 2 <= total;
         if remaining * 2 <= total {
@@ -161,4 +166,10 @@ fn check_voters(evidence: &ClusterEvidence, is_required: bool, findings: &mut Fi
         }
     }
     spans_sites
+}
+
+/// Returns whether a running node cannot act as a voter, for example because its disk has stalled.
+fn has_failed_replica(node: &NodeEvidence) -> bool {
+    let probe = node.process.catalog.as_ref();
+    probe.is_some_and(|probe| !probe.error_code.is_empty())
 }

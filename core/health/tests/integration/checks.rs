@@ -387,6 +387,18 @@ fn majority_of_voters_in_one_site_is_reported() {
     assert_eq!(fixture.report().survives_site_loss, Some(false));
 }
 
+/// OPS-3.
+#[test]
+fn voter_with_a_failed_replica_does_not_count() {
+    let mut fixture = Fixture::healthy();
+    fixture.inject_fault(Check::CatalogReplicas);
+    fixture.assert_result(
+        Check::SiteRedundancy,
+        HealthStatus::Warning,
+        "1 of 3 voters",
+    );
+}
+
 #[test]
 fn single_site_is_ok_without_claiming_site_redundancy() {
     let fixture = Fixture::new(&[6], "2 nodes");
