@@ -72,10 +72,10 @@ checks! {
         description: "Fails if the keyring of a node or gateway is outdated or unreadable, or \
             has no recovery shares.",
         ok_summary: "No running process has an outdated or unreadable keyring.",
-        impact: "A process without the current keys cannot store or read all studies. Keys \
-            without recovery shares cannot be restored.",
-        next_step: "Install the current keyring.toml on the named process, or take the action \
-            in the finding.",
+        impact: "Studies cannot be stored or read wherever their keys are missing.",
+        next_step: "Take the action in the finding, or install the current keyring.toml on the \
+            named process. For a gateway, create the file with `pacsvault key \
+            restrict`.",
         runbook: "docs/runbooks/keyring-outdated.md",
     }
     Clocks {
@@ -136,9 +136,8 @@ checks! {
         description: "Fails while a disaster recovery, a drain, a key rotation or an upgrade is \
             incomplete, or a re-encoding is delayed.",
         ok_summary: "No operation is waiting to be completed.",
-        impact: "The cluster is in a transitional state. During a disaster recovery, \
-            studies are missing and clients are denied access.",
-        next_step: "Complete or cancel the named operation.",
+        impact: "The operation does not have its full effect until it has finished.",
+        next_step: "Wait if the operation is making progress. Otherwise, resume or cancel it.",
         runbook: "docs/runbooks/unfinished-operation.md",
     }
     Quorum {

@@ -18,6 +18,8 @@ use crate::{
 struct Link {
     round_trips_micros: Vec<u64>,
     throughputs_bytes_per_s: Vec<u64>,
+    /// The throughput of each impaired transfer, or `None` if it did not complete.
+    impaired_throughputs: Vec<Option<u64>>,
     problems: Vec<String>,
 }
 
@@ -52,7 +54,9 @@ pub(crate) fn links(evidence: &ClusterEvidence, findings: &mut Findings) -> Vec<
 }
 
 fn summarize(from: &str, to: &str, link: &Link, findings: &mut Findings) -> v1::LinkHealth {
-    let throughput_bytes_per_s = link.throughputs_bytes_per_s.iter().copied().max();
+    let best = link.throughputs_bytes_per_s.iter().copied().max();
+    let worst_impaired = link.impaired_throughputs.iter().copied().min();
+    let throughput_bytes_per_s = worst_impaired.unwrap_or(best);
     let (status, problem) = if !link.problems.is_empty() {
         (HealthStatus::Warning, bounded(&link.problems.join("; ")))
     } else if throughput_bytes_per_s.is_none() {
@@ -127,13 +131,17 @@ fn add_transfers<'a>(evidence: &'a ClusterEvidence, process: Process<'a>, links:
             if !result.impaired {
                 continue;
             }
+            link.impaired_throughputs
+                .push(result.throughput_bytes_per_s);
             link.problems.push(match result.throughput_bytes_per_s {
                 Some(throughput) => format!(
                     "the throughput {path} is {} (required: {})",
                     rate_text(throughput),
                     rate_text(transfer.min_throughput_bytes_per_s)
                 ),
-                None => format!("large messages {path} fail, although small messages arrive"),
+                None => format!(
+                    "large messages {path} fail or time out, although small messages arrive"
+                ),
             });
         }
     }

@@ -122,7 +122,10 @@ impl Capability {
             match gateway.recent_heartbeat() {
                 Some(heartbeat) if (self.is_gateway_ready)(heartbeat) => ready.push(gateway.name),
                 Some(heartbeat) => {
-                    problem = Some(format!("gateway {} {}", gateway.name, heartbeat.problem))
+                    problem = Some(format!(
+                        "gateway {} reports \"{}\"",
+                        gateway.name, heartbeat.problem
+                    ))
                 }
                 None => problem = Some(format!("gateway {} sends no heartbeats", gateway.name)),
             }

@@ -279,6 +279,12 @@ fn slow_link_is_named_as_the_cause_of_failed_writes() {
     let cause =
         "site site-2 to site site-0: the throughput from node node-4 to node node-0 is 10.0 Mbit/s";
     fixture.assert_result(Check::Links, HealthStatus::Warning, cause);
+    let links = fixture.report().links;
+    let slow = links
+        .iter()
+        .find(|link| !link.problem.is_empty())
+        .expect("a slow link");
+    assert_eq!(slow.throughput_bytes_per_s, Some(1_250_000));
     assert!(fixture.report().checks[0].details.concat().contains(cause));
 }
 
