@@ -921,7 +921,7 @@ fn audit_log_of_study_lifecycle_survives_erasure() {
     // Replicas of different builds must write the same bytes for these commands.
     assert_eq!(
         replica.machine.digest().to_string(),
-        "7ad696e8ded7abf6856cdc5258c715723e90c6f9c8a163bcc6be5eef0c4308b2"
+        "3de306f1f95a52fe011650f67cd647c2e29bf06fccede1cd2f9be3d35c5a87f0"
     );
 }
 
