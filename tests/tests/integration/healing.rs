@@ -26,12 +26,16 @@ const TMP: &str = env!("CARGO_TARGET_TMPDIR");
 const HEAL_TIMEOUT: Duration = Duration::from_secs(300);
 
 fn start_scenario() -> anyhow::Result<Scenario> {
+    start_scenario_with(FAST_HEALING_CONFIG)
+}
+
+fn start_scenario_with(node_config: &str) -> anyhow::Result<Scenario> {
     let load_config = LoadConfig {
         bytes_max: 192 << 20,
         large_per_mille: 4,
         ..LoadConfig::default()
     };
-    Scenario::start_with_load(TMP, 3, 2, FAST_HEALING_CONFIG, load_config)
+    Scenario::start_with_load(TMP, 3, 2, node_config, load_config)
 }
 
 /// Returns the name of a node that is not the leader.
@@ -185,7 +189,15 @@ fn wiped_volume_is_rebuilt() -> anyhow::Result<()> {
 
 #[test]
 fn corruption_within_parity_limit_is_repaired() -> anyhow::Result<()> {
-    start_scenario()?.run(|scenario| {
+    // If repair moved the shards away while their nodes are stopped, only unreferenced copies would
+    // be corrupt, and the scrub does not count those.
+    let node_config = FAST_HEALING_CONFIG
+        .replace(
+            r#"urgent_repair_after = "3s""#,
+            r#"urgent_repair_after = "5min""#,
+        )
+        .replace(r#"down_after = "4s""#, r#"down_after = "5min""#);
+    start_scenario_with(&node_config)?.run(|scenario| {
         scenario.load().run_for(load_duration(3));
         scenario.stop_load()?;
         // Corrupt both nodes of one site. Together they store at most two shards of each stripe,
