@@ -116,7 +116,12 @@ fn shard_bytes(cluster: &TestCluster, node: &str, study: &str) -> Vec<Vec<u8>> {
 
 fn search_files(cluster: &TestCluster, node: &str) -> Vec<PathBuf> {
     let files = read_files(&cluster.processes.dir.join(node).join("data/search"));
-    files.into_iter().map(|(path, _)| path).collect()
+    // The file that detects disk stalls has constant content, and outlives every database.
+    files
+        .into_iter()
+        .map(|(path, _)| path)
+        .filter(|path| !path.ends_with("search/probe"))
+        .collect()
 }
 
 /// Returns the node and the kind of each location that `status` reports as pending.
