@@ -201,9 +201,9 @@ async fn declare_lost(
     }
     rebuild.start(client).await?;
     let next_step = format!(
-        "when the rebuild has finished, run `pacsvault node remove {} --yes{}`",
+        "when the rebuild has finished, run `pacsvault node remove {} {}`",
         node.name,
-        if args.force { " --force" } else { "" }
+        if args.force { "--yes --force" } else { "--yes" }
     );
     // With `--wait`, the operator needs `next_step` only if the wait is interrupted or fails.
     let printed_step = if args.wait {
