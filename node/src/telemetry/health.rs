@@ -2,9 +2,9 @@
 //!
 //! # Invariants
 //!
-//! - The series come from a report that was completed at most [`CACHE_TTL`] ago. They bypass the
+//! - The series come from a report that was completed at most `CACHE_TTL` ago. They bypass the
 //!   global recorder, which never removes a series and would keep exporting an old result.
-//! - A scrape waits at most [`REPORT_TIMEOUT`] for the report. It then omits the series.
+//! - A scrape waits at most `REPORT_TIMEOUT` for the report. It then omits the series.
 //! - A node that follows a leader exports nothing. An evaluation queries every node, so the number
 //!   of requests would otherwise grow with the square of the cluster size.
 

@@ -8,8 +8,8 @@
 //!
 //! - Health stays OK, and all clients are served, while there is no fault.
 //! - Health is not OK if the operations of a client have been failing, incomplete or below the
-//!   durability target for [`DETECTION_TIMEOUT`].
-//! - From [`DETECTION_TIMEOUT`] after the start of the fault, the appropriate check names the
+//!   durability target for `DETECTION_TIMEOUT`.
+//! - From `DETECTION_TIMEOUT` after the start of the fault, the appropriate check names the
 //!   affected component, and all clients that can avoid the component are served.
 //! - Health returns to OK after the fault, without an operator, and no acknowledged data is lost.
 
