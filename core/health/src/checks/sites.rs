@@ -130,6 +130,9 @@ impl Capability {
                 None => problem = Some(format!("gateway {} sends no heartbeats", gateway.name)),
             }
         }
+        if problem.is_none() && self.are_all_gateways_unready(evidence) {
+            problem = Some("no gateway of the cluster is ready".to_owned());
+        }
         let local = evidence
             .processes()
             .filter(|process| process.evidence.site == site);
@@ -142,6 +145,15 @@ impl Capability {
         Ok(local
             .filter(|process| process.is_gateway && ready.contains(&process.evidence.name.as_str()))
             .collect())
+    }
+
+    /// Returns whether the cluster has gateways, but none that a site without its own could use.
+    fn are_all_gateways_unready(&self, evidence: &ClusterEvidence) -> bool {
+        let gateways = known_gateways(evidence);
+        let mut heartbeats = gateways
+            .iter()
+            .filter_map(|gateway| gateway.recent_heartbeat());
+        !gateways.is_empty() && !heartbeats.any(self.is_gateway_ready)
     }
 
     fn check_site(&self, evidence: &ClusterEvidence, site: &str) -> Result<(), Obstacle> {

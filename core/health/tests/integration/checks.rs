@@ -320,7 +320,7 @@ fn lost_large_probes_are_an_outage_only_if_writes_fail() {
 fn site_with_a_gateway_depends_on_that_gateway() {
     let mut fixture = Fixture::healthy();
     fixture.register_gateway();
-    assert_eq!(fixture.can_store(), [Some(true), Some(true), Some(false)]);
+    assert_eq!(fixture.can_store(), [Some(false); 3]);
     for can_store in [false, true] {
         let heartbeat = v1::GatewayHeartbeat {
             evidence: Some(v1::ProcessEvidence {
@@ -335,7 +335,8 @@ fn site_with_a_gateway_depends_on_that_gateway() {
             heartbeat: Some(heartbeat),
             age_millis: 0,
         });
-        assert_eq!(fixture.can_store()[2], Some(can_store));
+        // The other sites have no gateway, so they also depend on this one.
+        assert_eq!(fixture.can_store(), [Some(can_store); 3]);
         assert_eq!(fixture.report().sites[2].can_read, Some(true));
     }
 }
