@@ -139,14 +139,19 @@ fn record_json(record: &Record, line: &v1::AuditLine) -> Value {
     value
 }
 
-/// Adds the search terms and the number of attempts to the `detail` of a record, because the table
-/// has no columns for them.
-fn add_table_details(row: &mut Value) {
+/// Adds the search terms and the count to the `detail` of a record, because the table has no
+/// columns for them.
+pub(crate) fn add_table_details(row: &mut Value) {
     if let Some(terms) = row.get("search_terms").cloned() {
         row["detail"] = terms;
     } else if let Some(count) = row.get("count").and_then(Value::as_u64) {
         let detail = row["detail"].as_str().unwrap_or_default();
-        row["detail"] = format!("{detail} (attempts: {count})").into();
+        let unit = if row["denied"] == true {
+            "attempts"
+        } else {
+            "instances"
+        };
+        row["detail"] = format!("{detail} ({unit}: {count})").into();
     }
 }
 

@@ -41,13 +41,14 @@ pub fn format_audit_message(record: &Record, line: &AuditLine, source: &str) -> 
     } else {
         (record.principal.as_str(), record.source_address())
     };
-    let mut participants = if record.count.is_some() {
+    let counts_failures = record.denied && record.count.is_some();
+    let mut participants = if counts_failures {
         // The client was not identified, and the principal only reports its attempts.
         active_participant("unknown", &record.client_address, true, None)
     } else {
         active_participant(requestor, requestor_address, true, requestor_role)
     };
-    if has_client || record.count.is_some() {
+    if has_client || counts_failures {
         let principal = active_participant(&record.principal, &record.address, false, None);
         participants.push_str(&principal);
     }
@@ -93,7 +94,8 @@ pub fn format_audit_message(record: &Record, line: &AuditLine, source: &str) -> 
         .map(|code| coded_element("EventTypeCode", "DCM", code))
         .unwrap_or_default();
     let explanation = match record.count {
-        Some(count) => format!("{} (attempts: {count})", record.detail),
+        Some(count) if counts_failures => format!("{} (attempts: {count})", record.detail),
+        Some(count) => format!("{} (instances: {count})", record.detail),
         None if line.search_terms.is_empty() => line.reason.clone(),
         None => line.search_terms.chars().take(TERMS_CHARS_MAX).collect(),
     };

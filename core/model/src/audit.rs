@@ -74,7 +74,7 @@ pub struct Record {
     /// the same caller already lists.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub studies: Vec<String>,
-    /// The number of failed attempts that the record summarizes.
+    /// The number of failed attempts or of instances that the record summarizes.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub count: Option<u64>,
     /// The request ID, which also appears in process logs.

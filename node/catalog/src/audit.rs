@@ -5,7 +5,8 @@
 //! # Invariants
 //!
 //! - A change and its record are written in the same batch of the same entry, so they are as
-//!   durable as the Raft log and a crash cannot separate them.
+//!   durable as the Raft log and a crash cannot separate them. The exception is a new
+//!   instance that joins an [audit batch](crate::audit_batches), which is equally durable.
 //! - No command changes or removes a record, except that a [disaster
 //!   recovery](crate::backup::recovery) renumbers the records of an empty cluster.
 //! - The state digest covers the records, so all replicas have the same Merkle tree.
@@ -56,7 +57,7 @@ pub(crate) struct AuditEvent<'a> {
     pub search_terms: Option<Digest>,
     /// The UIDs of the studies that a search returned.
     pub studies: Vec<String>,
-    /// The number of failed attempts that the record summarizes.
+    /// The number of failed attempts or of instances that the record summarizes.
     pub count: Option<u64>,
 }
 

@@ -20,6 +20,7 @@ use pacsvault_model::{
 use crate::{
     approval,
     audit::{self, AuditEvent},
+    audit_batches,
     context::{CommandContext, CommandError},
     objects, rejections, retention, tiering,
     txn::Txn,
@@ -129,18 +130,16 @@ fn record_commit(
             &ObjectScope::containing(&commit.key),
         )?;
     }
-    let action = if commit.media_type == CORRECTION {
-        "correct"
-    } else {
-        "store"
-    };
-    txn.with_context(writer_context)
-        .record(AuditEvent::for_version(
-            action,
+    let txn = &mut txn.with_context(writer_context);
+    if commit.media_type == CORRECTION {
+        txn.record(AuditEvent::for_version(
+            "correct",
             &commit.key,
             committed.version,
         ));
-    Ok(())
+        return Ok(());
+    }
+    audit_batches::record_store(txn, committed)
 }
 
 /// Returns the audit events for an accepted command that does not write its own.

@@ -22,6 +22,7 @@ use pacsvault_model::{
 use crate::{
     approval,
     audit::{self, AuditEvent},
+    audit_batches,
     context::CommandError,
     deletion, keys,
     objects::{self, all_records},
@@ -87,6 +88,7 @@ pub(crate) fn erase(
     rejections::erase_study(txn.overlay, study)?;
     shares::erase_study(txn.overlay, study)?;
     tiering::erase_study(txn.overlay, study)?;
+    audit_batches::close_study(txn, study)?;
     txn.record(AuditEvent::new("erase", Some(study.clone()), ""));
     let erasure = start_sweep(txn)?;
     txn.overlay

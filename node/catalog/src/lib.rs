@@ -27,7 +27,7 @@
 //! |---|---|
 //! | Storage | `overlay`, `keys`, `tables`, `context`, [`state`], [`digest`] |
 //! | Records | [`trash`], [`objects`], `derived`, [`studies`], [`patients`], `patient_holds`, [`audit`], `txn` |
-//! | Rules | [`approval`], [`conflicts`], [`retention`], [`rejections`], [`object_lock`], [`object_changes`], [`history`], [`tiering`], [`shares`], `durability`, [`durability_floor`], `validation`, `write_quota` |
+//! | Rules | [`approval`], [`audit_batches`], [`conflicts`], [`retention`], [`rejections`], [`object_lock`], [`object_changes`], [`history`], [`tiering`], [`shares`], `durability`, [`durability_floor`], `validation`, `write_quota` |
 //! | Versions and layout | `versions`, `cluster`, [`lease`] |
 //! | Operations | [`deletion`], [`erasure`], [`identity`], `restore`, [`buckets`], [`access`], [`backup`], `instance_uids`, `replacement`, `commit`, `reencode`, [`repair`], [`key_rotation`] |
 //! | Dispatch | `command_audit`, `machine` |
@@ -35,6 +35,7 @@
 pub mod access;
 pub mod approval;
 pub mod audit;
+pub mod audit_batches;
 pub mod backup;
 pub mod buckets;
 mod cluster;

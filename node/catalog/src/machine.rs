@@ -32,7 +32,7 @@ use crate::{
     access::{self, Access},
     approval,
     audit::AuditLog,
-    backup, buckets,
+    audit_batches, backup, buckets,
     cluster::{Cluster, removal::RemovalRisks},
     command_audit, commit,
     context::{CommandContext, CommandError},
@@ -432,6 +432,7 @@ impl Machine {
             GovernanceCommand::Release(scope, name) => retention::release_hold(txn, scope, name),
             GovernanceCommand::Tick(clock, elapsed_ms) => {
                 retention::tick(txn.overlay, context, *clock, *elapsed_ms)?;
+                audit_batches::close_expired(txn)?;
                 object_lock::remove_expired(txn.overlay)?;
                 search_terms::remove_expired(txn.overlay, context.time)?;
                 Ok(deletion::purge_expired(txn, versions)?)

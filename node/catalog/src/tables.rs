@@ -64,6 +64,12 @@ pub(crate) enum Table {
     AuditRecord = 15,
     /// End u64, count u64 → the Merkle root of the `count` audit records before `end`.
     AuditSubtree = 16,
+    /// Study, batch ID → `AuditBatchRecord`.
+    AuditBatch = 55,
+    /// Batch ID, SOP Instance UID → empty.
+    AuditBatchInstance = 56,
+    /// Expiration time u64, batch ID → the key of the `AuditBatch` row.
+    AuditBatchExpiry = 57,
     /// Digest of the encrypted terms of a search → `SearchTermsRecord`.
     SearchTerms = 50,
     /// Study that a search returned, digest of its terms → empty.

@@ -11,7 +11,7 @@
 
 use std::time::Duration;
 
-use pacsvault_catalog::{object_lock, retention, state, trash};
+use pacsvault_catalog::{audit_batches, object_lock, retention, state, trash};
 use pacsvault_model::{
     catalog::command::GovernanceCommand,
     ids::{LogIndex, ObjectScope, WallMillis},
@@ -129,7 +129,13 @@ async fn advance_clock(
         .saturating_add(elapsed_ms + elapsed_ms / 8)
         .min(node.parts.env.wall().0);
     let deadlines = node
-        .scan(|view| Ok([trash::next_purge(view)?, object_lock::next_expiry(view)?]))
+        .scan(|view| {
+            Ok([
+                trash::next_purge(view)?,
+                object_lock::next_expiry(view)?,
+                audit_batches::next_expiry(view)?,
+            ])
+        })
         .await?;
     let is_deadline_reached = deadlines
         .iter()

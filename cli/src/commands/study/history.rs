@@ -5,7 +5,10 @@ use pacsvault_ports::peer::ErrorCode;
 use serde_json::Value;
 
 use crate::{
-    commands::audit::read_history, context::Context, failure::Failure, output::print_records,
+    commands::audit::{add_table_details, read_history},
+    context::Context,
+    failure::Failure,
+    output::print_records,
 };
 
 /// Actions that write one record for each object version, so that one operation on a study can
@@ -42,6 +45,7 @@ pub async fn run(context: &Context, study: Uid) -> Result<(), Failure> {
     // one row.
     let is_per_version = |record: &Value| {
         record["denied"] != true
+            && record["count"].is_null()
             && PER_VERSION_ACTIONS
                 .iter()
                 .any(|action| record["action"] == *action)
@@ -49,6 +53,7 @@ pub async fn run(context: &Context, study: Uid) -> Result<(), Failure> {
     let is_same_group = |record: &Value, next: &Value| {
         !context.out.json
             && is_per_version(record)
+            && is_per_version(next)
             && ["actor", "source", "action", "denied"]
                 .iter()
                 .all(|field| record[field] == next[field])
@@ -65,6 +70,8 @@ pub async fn run(context: &Context, study: Uid) -> Result<(), Failure> {
                 last["time"].as_str().unwrap_or_default()
             )
             .into();
+        } else if !context.out.json && !first["count"].is_null() {
+            add_table_details(&mut first);
         }
         first
     });

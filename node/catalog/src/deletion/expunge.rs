@@ -16,6 +16,7 @@ use super::{Selection, rate_limit::check_not_suspended};
 use crate::{
     approval,
     audit::AuditEvent,
+    audit_batches,
     context::{CommandError, not_allowed},
     keys, objects, retention, state,
     state::update_state,
@@ -65,6 +66,7 @@ pub(crate) fn expunge(
     } else {
         return Ok(());
     }
+    audit_batches::close_study(txn, &study)?;
     let mut event = AuditEvent::for_version("expunge", key, *version);
     event.detail = format!("{} ({reason})", event.detail);
     txn.record(event);

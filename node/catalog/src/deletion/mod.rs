@@ -24,6 +24,7 @@ use rate_limit::check_not_suspended;
 use crate::{
     approval,
     audit::AuditEvent,
+    audit_batches,
     context::CommandError,
     keys, object_lock,
     objects::{is_protected, noncurrent_versions, precedence, read_object},
@@ -180,6 +181,7 @@ pub(crate) fn move_to_trash(
     key: &ObjectKey,
     to_delete: Vec<v1::StoredVersion>,
 ) -> Result<(), Error> {
+    audit_batches::close_study(txn, &ObjectScope::containing(key))?;
     let name = keys::object_name(key);
     let tenant_trash_ms = txn.settings(key.tenant.as_str()).trash_retention_ms;
     for record in to_delete {

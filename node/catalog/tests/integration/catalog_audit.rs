@@ -2,7 +2,7 @@
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use pacsvault_catalog::{
-    audit,
+    audit, audit_batches,
     objects::lookup,
     search_terms::{self, INDEXED_STUDIES_MAX, RETENTION_MILLIS},
     state,
@@ -20,7 +20,7 @@ use pacsvault_model::{
     wire::{Proposal, copy_bytes},
 };
 
-use crate::catalog_support::{ALL, Replica, START, key, origin, stage, write_id_at};
+use crate::catalog_support::{ALL, Replica, START, commit_record, key, origin, stage, write_id_at};
 
 fn origin_from(client_address: &str) -> Origin {
     Origin {
@@ -206,4 +206,58 @@ fn search_has_one_record_in_the_history_of_every_result() {
         assert_eq!(history.len(), 1);
         assert_eq!(history[0].0, searches[index]);
     }
+}
+
+/// Stores new content as `instance`, which has the form `SERIES/INSTANCE`, in study 1.2.
+fn store(replica: &mut Replica, address: &str, instance: &str) {
+    let number = replica.machine.applied().0;
+    let commit = commit_record(
+        &format!("main/1.2/{instance}"),
+        &number.to_string(),
+        write_id_at(START, number),
+    );
+    let proposal = Proposal::new(origin_from(address), [Command::Commit(Box::new(commit))]);
+    let outcomes = replica.propose(START, proposal);
+    assert!(
+        matches!(outcomes[..], [Outcome::Committed { created: true, .. }]),
+        "{outcomes:?}"
+    );
+}
+
+#[test]
+fn only_new_instances_of_one_sender_and_series_share_a_record() {
+    let mut replica = Replica::with_cluster();
+    for (address, instance) in [
+        ("10.1.0.1", "1.3/1.1"),
+        ("10.1.0.1", "1.3/1.9"),
+        ("10.6.6.6", "1.3/1.2"),
+        ("10.1.0.1", "1.4/1.3"),
+        ("10.1.0.1", "1.3/1.10"),
+        ("10.1.0.1", "1.3/1.1"),
+    ] {
+        store(&mut replica, address, instance);
+    }
+    let details: Vec<String> = records(&replica, "store")
+        .into_iter()
+        .map(|record| record.detail)
+        .collect();
+    assert_eq!(
+        details,
+        ["1.3/1.1 v1", "1.3/1.2 v1", "1.4/1.3 v1", "1.3/1.1 v2"]
+    );
+
+    replica.reload();
+    let expiry = audit_batches::next_expiry(&replica.state).unwrap().unwrap();
+    let clock = WallMillis(state::state(&replica.state).unwrap().clock_millis);
+    replica.apply_one(expiry.0, GovernanceCommand::Tick(clock, 0).into());
+    let batches = records(&replica, "store").split_off(details.len());
+    assert_eq!(batches.len(), 1);
+    assert_eq!(batches[0].count, Some(2));
+    assert_eq!(batches[0].client_address, "10.1.0.1");
+    assert!(
+        batches[0]
+            .detail
+            .ends_with(&Digest::of(b"1.10\n1.9\n").to_string())
+    );
+    assert_eq!(audit_batches::next_expiry(&replica.state).unwrap(), None);
 }

@@ -894,7 +894,8 @@ fn audit_log_of_study_lifecycle_survives_erasure() {
     actions.dedup();
     assert_eq!(
         actions.join(" "),
-        "store repair re-encode retain emergency read delete purge erase"
+        "store repair re-encode retain emergency read store delete purge erase",
+        "the deletion closes the batch that contains the second instance"
     );
     let versions = objects::all_versions(&replica.state, &study()).unwrap();
     assert!(
