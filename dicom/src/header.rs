@@ -21,7 +21,6 @@ use crate::{
     charset::Charset,
     encoding::Encoding,
     error::{Error, UNRECOGNIZED_FORMAT},
-    excerpt::{Values, peek_items},
     parser::{
         completeness::CompletenessCheck,
         element::ElementHeader,
@@ -29,7 +28,9 @@ use crate::{
         stream::{Stream, WINDOW_BYTES},
     },
     part10::{self, MAGIC, META_OFFSET, PREAMBLE_BYTES},
-    request_attributes, sop_class, tags,
+    request_attributes,
+    selected_attributes::{Values, peek_items},
+    sop_class, tags,
     transfer_syntax::{self, DataSetFormat},
 };
 

@@ -4,7 +4,7 @@
 //! | Area | Modules |
 //! |---|---|
 //! | Dictionary | [`tags`], [`vr`], [`transfer_syntax`], [`sop_class`] |
-//! | Reading | [`parser`], [`read_file`], [`excerpt`], [`charset`], [`codestream`] |
+//! | Reading | [`parser`], [`read_file`], [`selected_attributes`], [`excerpt`], [`charset`], [`codestream`] |
 //! | Writing | [`writer`], [`part10`], [`dicomdir`], [`json`] |
 //! | Data sets and queries | [`dataset`], [`date_time`], [`matching`], [`query`], [`request_attributes`] |
 //! | Patient identity | [`view`], [`correction`], [`edit`], [`rejection_note`] |
@@ -61,6 +61,7 @@ pub mod pdu;
 pub mod query;
 pub mod rejection_note;
 pub mod request_attributes;
+pub mod selected_attributes;
 pub mod sop_class;
 pub mod tags;
 pub mod transfer_syntax;

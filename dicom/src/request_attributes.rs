@@ -13,8 +13,8 @@
 use pacsvault_model::catalog::command::Attribute;
 
 use crate::{
-    excerpt::{Key, Value, Values},
     matching::AttributeMatcher,
+    selected_attributes::{Key, Value, Values},
     tags,
 };
 

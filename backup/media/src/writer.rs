@@ -21,7 +21,7 @@ use pacsvault_dicom::{
         Directory, DirectoryEntry, RECORDS_BYTES_MAX, RecordType, condense_report, missing_header,
     },
     edit::FileEditor,
-    excerpt::{Key, Value, excerpt},
+    selected_attributes::{Key, Value, read_selected},
     tags,
 };
 use pacsvault_files::{IfExists, sync_parent_dir};
@@ -686,7 +686,8 @@ impl ItemWriter<'_> {
             tag,
             item_keys: &[],
         });
-        let (file_prefix, mut values) = excerpt(prefix, self.item.content_bytes(), &keys).ok()?;
+        let (file_prefix, mut values) =
+            read_selected(prefix, self.item.content_bytes(), &keys).ok()?;
         let Value::Text(class) = values.remove(&tags::SOP_CLASS_UID)? else {
             return None;
         };
@@ -706,7 +707,7 @@ fn add_to_dicomdir(
     syntax: &str,
 ) -> Result<u64, Error> {
     let file = File::open(writer.dir.join(&entry.path)).map_err(Error::reading(&entry.path))?;
-    let mut values = match excerpt(
+    let mut values = match read_selected(
         file,
         entry.added_bytes + entry.size_bytes,
         &RecordType::for_sop_class(class).keys_to_read(),

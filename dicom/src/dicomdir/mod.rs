@@ -19,9 +19,9 @@ use self::records::{PATIENT, Requirement, SERIES, STUDY};
 pub use self::records::{RecordType, condense_report};
 use crate::{
     encoding::Encoding,
-    excerpt::{Key, Value, Values},
     header::FilePrefix,
     part10::FileMeta,
+    selected_attributes::{Key, Value, Values},
     sop_class, tags, transfer_syntax,
     writer::ElementWriter,
 };

@@ -2,7 +2,7 @@
 //! (`SPEC: PS3.3 §F.5`). A key is an attribute that a record copies from the instance.
 
 use crate::{
-    excerpt::{Key, Value, Values},
+    selected_attributes::{Key, Value, Values},
     tags,
 };
 

@@ -549,7 +549,8 @@ fn resolve_vr(element: &ElementLocation) -> (VrCode, Encoding) {
     }
 }
 
-fn is_inline(element: &ElementLocation) -> bool {
+/// Returns whether DICOM JSON includes the value of `element`, instead of a bulk data URI.
+pub(crate) fn is_inline(element: &ElementLocation) -> bool {
     let bytes_max = match resolve_vr(element).0 {
         vr if is_binary(vr) => INLINE_BINARY_BYTES_MAX,
         [b'U', b'T'] => INLINE_TEXT_BYTES_MAX,

@@ -82,6 +82,42 @@ impl FragmentScanner {
         (self.ended && !self.exceeded_limit).then(|| self.into_frames(count))
     }
 
+    /// Returns the file offset of the next byte.
+    pub(crate) fn offset(&self) -> u64 {
+        self.offset
+    }
+
+    /// Returns how many of the next bytes are known to affect the result.
+    pub(crate) fn needed_bytes(&self) -> u64 {
+        match &self.items[..] {
+            _ if self.remaining_bytes == 0 => (HEADER_BYTES_MIN - self.header.len()) as u64,
+            [] | [_] => self.remaining_bytes,
+            [_, .., fragment] => {
+                let marker_bytes = fragment.first_bytes.len() as u64;
+                let ignored_bytes = fragment.size_bytes.saturating_sub(marker_bytes);
+                self.remaining_bytes.saturating_sub(ignored_bytes)
+            }
+        }
+    }
+
+    /// Returns how many of the next bytes cannot affect the result.
+    pub(crate) fn skippable_bytes(&self) -> u64 {
+        if self.ended || self.needed_bytes() > 0 {
+            0
+        } else {
+            self.remaining_bytes
+        }
+    }
+
+    /// Skips the rest of the current fragment if its start has been scanned. Returns the number of
+    /// bytes that the caller must leave out of the input.
+    pub fn skip_ahead(&mut self) -> u64 {
+        let skipped_bytes = self.skippable_bytes();
+        self.remaining_bytes -= skipped_bytes;
+        self.offset += skipped_bytes;
+        skipped_bytes
+    }
+
     /// Scans the next bytes of the file.
     pub fn feed(&mut self, mut bytes: &[u8]) {
         while !bytes.is_empty() && !self.ended {
@@ -110,7 +146,7 @@ impl FragmentScanner {
             for (slot, byte) in first_bytes
                 .iter_mut()
                 .skip(usize::try_from(scanned_bytes).unwrap_or(2))
-                .zip(bytes)
+                .zip(&bytes[..consumed_bytes])
             {
                 *slot = *byte;
             }

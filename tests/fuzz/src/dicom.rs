@@ -16,13 +16,14 @@ use pacsvault_dicom::{
     dataset::DataSet,
     dicomdir::{Directory, DirectoryEntry, RECORDS_BYTES_MAX, RecordType},
     edit::{Edit, Reason},
-    excerpt::excerpt,
     json,
     parser::{completeness::CompletenessCheck, strict},
     part10::{FileMeta, locate_data_set},
     pdu::{self, AssociationParameters, CHUNK_BYTES_MAX, Event, PduReader, ProposedContext},
     query::{combine_dates_and_times, parse_conditions},
-    rejection_note, tags, transfer_syntax,
+    rejection_note,
+    selected_attributes::read_selected,
+    tags, transfer_syntax,
 };
 use pacsvault_gateway::{
     convert,
@@ -228,7 +229,7 @@ pub fn corrected_file(input: &[u8]) -> bool {
 pub fn dicomdir_record(input: &[u8]) -> bool {
     let class = CLASSES[input.len() % CLASSES.len()];
     let keys = RecordType::for_sop_class(class).keys_to_read();
-    let Ok((_, values)) = excerpt(input, input.len() as u64, &keys) else {
+    let Ok((_, values)) = read_selected(input, input.len() as u64, &keys) else {
         return false;
     };
     let entry = DirectoryEntry {
