@@ -11,7 +11,7 @@
 //!
 //! - Basic types: [`ids`], [`origin`], [`limits`] and [`batch`].
 //! - Data placement and integrity: [`layout`], [`codec`], [`checksum`], [`merkle`], [`encryption`],
-//!   [`shard`] and [`health`].
+//!   [`interleave`], [`shard`] and [`health`].
 //! - Replicated metadata: [`catalog`], [`policy`], [`documents`], [`audit`] and [`receipt`].
 //! - Serialization and formatting: [`wire`] and [`text`].
 //! - Diagnostics: [`codes`] defines the error codes, and [`probe`] defines the simulator's coverage
@@ -30,6 +30,7 @@ pub mod encryption;
 mod error;
 pub mod health;
 pub mod ids;
+pub mod interleave;
 pub mod layout;
 pub mod limits;
 pub mod merkle;

@@ -127,7 +127,7 @@ impl ShardService {
             self.mark_suspect(get.volume, get.id);
         }
         result
-            .map(|shard| Reply::GetShard(Box::new(shard)))
+            .map(|shard| Reply::GetShard(Box::new(shard.trimmed(get.offset_bytes, get.len_bytes))))
             .map_err(RequestError::from)
     }
 

@@ -39,7 +39,7 @@ use crate::{
 /// Client reads of at least this size bypass the page cache, because they do not benefit from
 /// read-ahead.
 const DIRECT_READ_BYTES_MIN: usize = 1 << 20;
-/// The largest record that is read on the calling thread. Copying and verifying it takes about as
+/// The largest range that is read on the calling thread. Copying and verifying it takes about as
 /// long as handing the read to another thread.
 const CACHED_READ_BYTES_MAX: u64 = 256 << 10;
 
@@ -100,8 +100,8 @@ impl ShardReader {
         })
     }
 
-    /// Reads a small shard from the page cache without blocking. Returns `None` if that fails for
-    /// any reason.
+    /// Reads a small shard or range from the page cache without blocking. Returns `None` if that
+    /// fails for any reason.
     pub(crate) fn read_cached(
         &self,
         id: ShardId,
@@ -109,7 +109,7 @@ impl ShardReader {
         len_bytes: u64,
     ) -> Option<ShardData> {
         let (location, file) = self.index.try_read()?.locate(id)?;
-        if location.span_bytes() > CACHED_READ_BYTES_MAX {
+        if location.span_bytes().min(len_bytes) > CACHED_READ_BYTES_MAX {
             return None;
         }
         let read = |offset, len| {

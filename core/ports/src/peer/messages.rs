@@ -43,15 +43,31 @@ pub struct GetShard {
     pub background: bool,
 }
 
-/// A range of a shard that the volume has verified against its chunk checksums. The requested range
-/// is extended to chunk boundaries at both ends.
+/// A range of a shard that the volume has verified against its chunk checksums. It contains at least
+/// the requested range. A volume returns complete chunks, and a node sends only the requested bytes.
 #[derive(Debug, Clone)]
 pub struct ShardData {
     pub header: ShardHeader,
-    /// The offset of `data` in the shard, which is a multiple of `CHUNK_BYTES`.
+    /// The offset of `data` in the shard.
     pub offset_bytes: u64,
-    /// The complete chunks that cover the requested range.
     pub data: Bytes,
+}
+
+impl ShardData {
+    /// Removes the bytes that are outside the range of `len_bytes` at `offset_bytes` of the shard.
+    #[must_use]
+    pub fn trimmed(mut self, offset_bytes: u64, len_bytes: u64) -> Self {
+        let position = |offset: u64| {
+            usize::try_from(offset.saturating_sub(self.offset_bytes))
+                .unwrap_or(usize::MAX)
+                .min(self.data.len())
+        };
+        let start = position(offset_bytes);
+        let end = position(offset_bytes.saturating_add(len_bytes));
+        self.offset_bytes += start as u64;
+        self.data = self.data.slice(start..end);
+        self
+    }
 }
 
 /// The consistency requirement for a catalog read.
