@@ -71,6 +71,11 @@ const CRATES: &[Crate] = &[
         allowed_dependencies: &["model", "ports", "files", "http"],
     },
     Crate {
+        dir: "core/pack",
+        name: "pack",
+        allowed_dependencies: &[],
+    },
+    Crate {
         dir: "core/security",
         name: "security",
         allowed_dependencies: &["model", "authz", "ports", "files", "http"],
@@ -78,7 +83,7 @@ const CRATES: &[Crate] = &[
     Crate {
         dir: "core/coordinator",
         name: "coordinator",
-        allowed_dependencies: &["model", "ports", "keys"],
+        allowed_dependencies: &["model", "ports", "keys", "pack"],
     },
     Crate {
         dir: "core/health",
@@ -450,6 +455,7 @@ const CRATES: &[Crate] = &[
         dir: "tests/fuzz",
         name: "fuzz",
         allowed_dependencies: &[
+            "pack",
             "proto",
             "model",
             "ports",
@@ -516,6 +522,7 @@ const RESTRICTED_LIBRARIES: &[(&str, &[&str])] = &[
 /// [`NONDETERMINISTIC_PATTERNS`].
 const DETERMINISTIC_CRATES: &[&str] = &[
     "model",
+    "pack",
     "authz",
     "catalog",
     "planner",
@@ -544,7 +551,7 @@ const NONDETERMINISTIC_PATTERNS: &[&str] = &[
 ];
 /// The crates that must not perform I/O or wait. Their non-test code must not contain
 /// [`IO_PATTERNS`].
-const IO_FREE_CRATES: &[&str] = &["model", "catalog", "planner"];
+const IO_FREE_CRATES: &[&str] = &["model", "pack", "catalog", "planner"];
 const IO_PATTERNS: &[&str] = &[
     "std::fs",
     "std::net",

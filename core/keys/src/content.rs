@@ -21,8 +21,6 @@
 //!   last-frame flag. Modified, reordered, spliced or truncated content therefore fails
 //!   authentication instead of yielding wrong bytes.
 
-use std::ops::Range;
-
 use aws_lc_rs::aead::{Aad, LessSafeKey, NONCE_LEN, Nonce};
 use pacsvault_model::{
     encryption::{FRAME_BYTES, Salt, TAG_BYTES, stored_bytes},
@@ -42,7 +40,7 @@ const fn as_usize(value: u64) -> usize {
     value as usize
 }
 
-/// The data key of one object version.
+/// The data key of one object version or pack.
 #[derive(Debug, Clone)]
 pub struct ContentKey(pub(crate) Secret);
 
@@ -57,31 +55,10 @@ impl ContentKey {
             .salt(&[&prefix_digest.0, &(plaintext_len as u64).to_be_bytes()])
     }
 
-    /// Derives the key of an uncompressed stripe.
+    /// Derives the key of a stripe.
     pub fn stripe_key(&self, stripe: StripeIndex, salt: &Salt) -> StripeKey {
         let data = [&stripe.0.to_be_bytes()[..], salt].concat();
         StripeKey(cipher(&self.0.derive("stripe", &data)))
-    }
-
-    /// Derives the key of a stripe that stores the byte range `content` in compressed form.
-    ///
-    /// The caller computes `salt` from the compressed blocks, using their BLAKE3 digest and their
-    /// length. The derivation has its own label and includes the range, so the stripe cannot be
-    /// decrypted as uncompressed content, at another offset or with another length.
-    pub fn compressed_stripe_key(
-        &self,
-        stripe: StripeIndex,
-        salt: &Salt,
-        content: Range<u64>,
-    ) -> StripeKey {
-        let data = [
-            &stripe.0.to_be_bytes()[..],
-            salt,
-            &content.start.to_be_bytes(),
-            &content.end.to_be_bytes(),
-        ]
-        .concat();
-        StripeKey(cipher(&self.0.derive("compressed stripe", &data)))
     }
 }
 

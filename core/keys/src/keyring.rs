@@ -4,9 +4,9 @@
 //! root key                    in recovery.key; generated once, kept offline, split into shares
 //!  ├─ generation 1, 2, …      key rotation adds a generation
 //!  │   └─ tenant key          wraps data keys; encrypts shared attributes and S3 secrets
-//!  │       └─ data key        random; encrypts the content and details of one object version
+//!  │       └─ data key        random; encrypts the content and details of one version or pack
 //!  └─ naming key              never rotated; keys patient pseudonyms; encrypts audit reasons
-//!      └─ tenant naming key   keys the digests of document names and content; encrypts tags
+//!      └─ tenant naming key   keys the digests of document names; encrypts content IDs and tags
 //! ```
 //!
 //! A complete keyring contains the generations and the naming key. A restricted keyring contains
@@ -19,7 +19,7 @@
 //!   generation or tenant that it does not contain.
 //! - The naming key and all generations of a keyring cover the same tenants.
 //! - The wrapped data key in a commit record is bound to the object key and the write ID. It cannot
-//!   be unwrapped for any other object or write.
+//!   be unwrapped for any other object or write. The members of a pack share the pack's data key.
 
 use std::collections::BTreeMap;
 
@@ -38,6 +38,7 @@ use pacsvault_model::{
         WallMillis, WriteId,
     },
     limits::{ATTRIBUTES_BYTES_MAX, details_bytes_max},
+    pack::pack_key,
     wire::v1,
 };
 use prost::Message;
@@ -45,7 +46,8 @@ use prost::Message;
 use crate::{
     Error,
     content::ContentKey,
-    hex,
+    content_id, hex,
+    member::MemberContext,
     message::{decrypt, encrypt},
     secret::Secret,
     tenant_keys::TenantKeys,
@@ -132,9 +134,16 @@ pub struct WriteEncryptor {
     /// The data key, encrypted with the tenant key.
     wrapped_key: Bytes,
     tenant_naming_key: Secret,
-    details: Details,
-    encrypted_study_attributes: Bytes,
-    encrypted_series_attributes: Bytes,
+    attributes: WriteAttributes,
+}
+
+/// The attributes of a new version, divided by level and checked against the catalog's limits.
+#[derive(Debug, Clone)]
+pub(crate) struct WriteAttributes {
+    /// The instance-level attributes and the document name. The digest is not known yet.
+    pub(crate) details: Details,
+    pub(crate) encrypted_study: Bytes,
+    pub(crate) encrypted_series: Bytes,
 }
 
 /// Returns the associated data that binds a wrapped data key to its object and write.
@@ -360,67 +369,15 @@ impl Keyring {
         attributes: &[Attribute],
         data_key: [u8; 32],
     ) -> Result<WriteEncryptor, Error> {
-        let length = attributes
-            .iter()
-            .map(|attribute| attribute.value.len() + 4)
-            .sum();
-        if length > ATTRIBUTES_BYTES_MAX {
-            return Err(Error::AttributesTooLong {
-                length,
-                limit: ATTRIBUTES_BYTES_MAX,
-            });
-        }
-        let generation_number = self.active_generation(now);
-        let tenant = &key.tenant;
+        let attributes = WriteAttributes::new(self, now, key, attributes)?;
         let catalog_key = self.catalog_key(key)?;
-        let wrapped = self.encrypt_for_tenant(
-            generation_number,
-            tenant,
-            &data_key_context(&catalog_key, write_id),
-            &data_key,
-        )?;
-        let [study, series, instance_attributes] = split_by_level(key, attributes);
-        let encrypt_shared = |attributes: Vec<Attribute>| match key.study() {
-            Some(study) if !attributes.is_empty() => {
-                let name = SharedName {
-                    tenant: key.tenant.clone(),
-                    study: study.clone(),
-                    id: [0; 8],
-                };
-                let attributes = attributes.iter().map(v1::Attribute::from).collect();
-                let plaintext = v1::Details {
-                    attributes,
-                    ..v1::Details::default()
-                }
-                .encode_to_vec();
-                self.encrypt_for_tenant(
-                    generation_number,
-                    tenant,
-                    &shared_context(&name),
-                    &plaintext,
-                )
-            }
-            _ => Ok(Bytes::new()),
-        };
-        let details = Details {
-            digest: Digest([0; 32]),
-            document: key.document().cloned(),
-            attributes: instance_attributes,
-        };
-        check_details_size(key, &details)?;
-        Ok(WriteEncryptor {
-            content_key: ContentKey(Secret::new(data_key)),
-            write_id,
-            wrapped_key: wrapped,
-            tenant_naming_key: self.naming_keys.key_of(tenant)?,
-            details,
-            encrypted_study_attributes: encrypt_shared(study)?,
-            encrypted_series_attributes: encrypt_shared(series)?,
-            key: catalog_key,
-        })
+        WriteEncryptor::new(self, now, catalog_key, write_id, attributes, data_key)
     }
 
     /// Unwraps the data key of a version. `key` is the object's catalog key.
+    ///
+    /// For a pack member, this is the data key of the pack. Only [`Keyring::decrypt_details`]
+    /// authenticates the member's extent within that pack.
     ///
     /// # Errors
     ///
@@ -432,11 +389,14 @@ impl Keyring {
         key: &ObjectKey,
         encryption: &Encryption,
     ) -> Result<ContentKey, Error> {
-        let data_key = self.decrypt_for_tenant(
-            &key.tenant,
-            &data_key_context(key, encryption.write_id),
-            &encryption.key,
-        )?;
+        let write_id = encryption.write_id;
+        let context = if encryption.extent.is_some() {
+            let study = key.study().ok_or(Error::DecryptionFailed)?;
+            data_key_context(&pack_key(&key.tenant, study, write_id), write_id)
+        } else {
+            data_key_context(key, write_id)
+        };
+        let data_key = self.decrypt_for_tenant(&key.tenant, &context, &encryption.key)?;
         Ok(ContentKey(Secret::new(
             data_key.try_into().map_err(|_| Error::DecryptionFailed)?,
         )))
@@ -450,15 +410,7 @@ impl Keyring {
     /// Returns [`Error::MissingGeneration`] if the keyring lacks a required generation, and
     /// [`Error::DecryptionFailed`] if decryption fails or the digest does not match the content ID.
     pub fn decrypt_details(&self, commit: &CommitRecord) -> Result<Details, Error> {
-        let content_key = self.unwrap_content_key(&commit.key, &commit.encryption)?;
-        let details_key = content_key.0.derive("details", &[]);
-        let plaintext = decrypt(&details_key, &[], &commit.encryption.details)?;
-        let mut details =
-            Details::try_from(decode_details(&plaintext)?).map_err(|_| Error::DecryptionFailed)?;
-        let tenant_naming_key = self.naming_keys.key_of(&commit.key.tenant)?;
-        if content_id(&tenant_naming_key, &commit.key, details.digest) != commit.content_id {
-            return Err(Error::DecryptionFailed);
-        }
+        let mut details = decrypt_own_details(self, commit)?;
         for shared in [&commit.encryption.study, &commit.encryption.series] {
             let Some(study) = commit.key.study() else {
                 continue;
@@ -759,10 +711,36 @@ fn decode_details(plaintext: &[u8]) -> Result<v1::Details, Error> {
     v1::Details::decode(plaintext).map_err(|_| Error::DecryptionFailed)
 }
 
-/// Returns the content ID: a keyed digest that identifies an object's content without revealing its
-/// BLAKE3 digest.
-fn content_id(tenant_naming_key: &Secret, key: &ObjectKey, digest: Digest) -> Digest {
-    Digest(tenant_naming_key.digest(&[b"content", key.to_string().as_bytes(), &digest.0]))
+/// Decrypts the details of a version without the attributes that it shares with other instances.
+pub(crate) fn decrypt_own_details(
+    keyring: &Keyring,
+    commit: &CommitRecord,
+) -> Result<Details, Error> {
+    let content_key = keyring.unwrap_content_key(&commit.key, &commit.encryption)?;
+    let tenant_naming_key = keyring.naming_keys.key_of(&commit.key.tenant)?;
+    let digest = content_id::to_digest(&tenant_naming_key, &commit.key, commit.content_id);
+    if let Some(extent) = commit.encryption.extent {
+        let context = MemberContext {
+            pack_key: &content_key,
+            key: &commit.key,
+            digest,
+            size_bytes: commit.size_bytes,
+            extent,
+        };
+        return Ok(Details {
+            digest,
+            document: None,
+            attributes: context.decrypt(&commit.encryption.details)?,
+        });
+    }
+    let details_key = content_key.0.derive("details", &[]);
+    let plaintext = decrypt(&details_key, &[], &commit.encryption.details)?;
+    let details =
+        Details::try_from(decode_details(&plaintext)?).map_err(|_| Error::DecryptionFailed)?;
+    if details.digest != digest {
+        return Err(Error::DecryptionFailed);
+    }
+    Ok(details)
 }
 
 /// Splits attributes into study, series and instance level, in that order. Omits the SOP Instance
@@ -797,7 +775,86 @@ fn has_instance_uid(key: &ObjectKey, uid: &str) -> bool {
     )
 }
 
+impl WriteAttributes {
+    pub(crate) fn new(
+        keyring: &Keyring,
+        now: WallMillis,
+        key: &ObjectKey,
+        attributes: &[Attribute],
+    ) -> Result<Self, Error> {
+        let length = attributes
+            .iter()
+            .map(|attribute| attribute.value.len() + 4)
+            .sum();
+        if length > ATTRIBUTES_BYTES_MAX {
+            return Err(Error::AttributesTooLong {
+                length,
+                limit: ATTRIBUTES_BYTES_MAX,
+            });
+        }
+        let generation_number = keyring.active_generation(now);
+        let [study, series, instance_attributes] = split_by_level(key, attributes);
+        let encrypt_shared = |attributes: Vec<Attribute>| match key.study() {
+            Some(study) if !attributes.is_empty() => {
+                let name = SharedName {
+                    tenant: key.tenant.clone(),
+                    study: study.clone(),
+                    id: [0; 8],
+                };
+                let attributes = attributes.iter().map(v1::Attribute::from).collect();
+                let plaintext = v1::Details {
+                    attributes,
+                    ..v1::Details::default()
+                }
+                .encode_to_vec();
+                keyring.encrypt_for_tenant(
+                    generation_number,
+                    &key.tenant,
+                    &shared_context(&name),
+                    &plaintext,
+                )
+            }
+            _ => Ok(Bytes::new()),
+        };
+        let details = Details {
+            digest: Digest([0; 32]),
+            document: key.document().cloned(),
+            attributes: instance_attributes,
+        };
+        check_details_size(key, &details)?;
+        Ok(Self {
+            details,
+            encrypted_study: encrypt_shared(study)?,
+            encrypted_series: encrypt_shared(series)?,
+        })
+    }
+}
+
 impl WriteEncryptor {
+    pub(crate) fn new(
+        keyring: &Keyring,
+        now: WallMillis,
+        catalog_key: ObjectKey,
+        write_id: WriteId,
+        attributes: WriteAttributes,
+        data_key: [u8; 32],
+    ) -> Result<Self, Error> {
+        let wrapped_key = keyring.encrypt_for_tenant(
+            keyring.active_generation(now),
+            &catalog_key.tenant,
+            &data_key_context(&catalog_key, write_id),
+            &data_key,
+        )?;
+        Ok(Self {
+            content_key: ContentKey(Secret::new(data_key)),
+            write_id,
+            wrapped_key,
+            tenant_naming_key: keyring.naming_keys.key_of(&catalog_key.tenant)?,
+            attributes,
+            key: catalog_key,
+        })
+    }
+
     /// Returns the key under which the catalog will store the object.
     pub fn catalog_key(&self) -> &ObjectKey {
         &self.key
@@ -810,8 +867,10 @@ impl WriteEncryptor {
     /// Returns [`Error::AttributesTooLong`] if the details would exceed the catalog's limit.
     pub fn with_attributes(&self, extra: &[Attribute]) -> Result<Self, Error> {
         let mut encryptor = self.clone();
-        encryptor.details.attributes.extend_from_slice(extra);
-        check_details_size(&self.key, &encryptor.details).map(|()| encryptor)
+        let details = &mut encryptor.attributes.details;
+        details.attributes.extend_from_slice(extra);
+        check_details_size(&self.key, details)?;
+        Ok(encryptor)
     }
 
     /// Returns the plaintext details, encoded as `v1::Details`, for content with the BLAKE3 digest
@@ -819,7 +878,7 @@ impl WriteEncryptor {
     pub fn encode_details(&self, digest: Digest) -> Vec<u8> {
         v1::Details::from(&Details {
             digest,
-            ..self.details.clone()
+            ..self.attributes.details.clone()
         })
         .encode_to_vec()
     }
@@ -832,18 +891,18 @@ impl WriteEncryptor {
             write_id: self.write_id,
             key: self.wrapped_key.clone(),
             details: encrypt(&self.content_key.0.derive("details", &[]), &[], &plaintext).into(),
-            study: self.encrypted_study_attributes.clone(),
-            series: self.encrypted_series_attributes.clone(),
-            compressed_stripe_bytes: None,
+            study: self.attributes.encrypted_study.clone(),
+            series: self.attributes.encrypted_series.clone(),
+            extent: None,
         };
         (
-            content_id(&self.tenant_naming_key, &self.key, digest),
+            content_id::from_digest(&self.tenant_naming_key, &self.key, digest),
             encryption,
         )
     }
 
     /// Returns the document name that the client supplied, if the object is a document.
     pub fn document(&self) -> Option<&DocumentName> {
-        self.details.document.as_ref()
+        self.attributes.details.document.as_ref()
     }
 }

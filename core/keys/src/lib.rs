@@ -6,9 +6,9 @@
 //!
 //! # Invariants
 //!
-//! - Every cipher key is derived from a digest of the plaintext that it encrypts. A key and nonce
-//!   are therefore never used for two different plaintexts, even if the random number generator
-//!   repeats its output.
+//! - Every cipher key that is used with a nonce is derived from a digest of the plaintext that it
+//!   encrypts. A key and nonce are therefore never used for two different plaintexts, even if the
+//!   random number generator repeats its output.
 //! - Plaintext is returned only after it has been authenticated.
 //! - If keys are unavailable, an operation fails. It never falls back to storing plaintext.
 //!
@@ -17,7 +17,10 @@
 //! - `secret`: key derivation.
 //! - `message`: encryption of short values.
 //! - [`content`]: encryption of object content in frames.
+//! - `content_id`: encryption of content digests.
+//! - `member`: encryption of the details of a pack member.
 //! - [`keyring`]: the key hierarchy.
+//! - [`pack`]: encryption of packs.
 //! - `tenant_keys`: the keys of all tenants, or of only some.
 //! - [`mod@file`]: the keyring and root key files.
 //! - [`provider`]: external key providers that encrypt the keyring file.
@@ -28,11 +31,14 @@
 pub mod bundle;
 pub mod cache;
 pub mod content;
+mod content_id;
 mod error;
 pub mod file;
 mod hex;
 pub mod keyring;
+mod member;
 mod message;
+pub mod pack;
 pub mod provider;
 mod secret;
 pub mod shares;

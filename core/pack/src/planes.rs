@@ -1,0 +1,88 @@
+//! The byte-plane transform, which makes 16-bit pixel data compressible.
+//!
+//! Neighboring pixels are similar, so each little-endian word is replaced by its zigzag-encoded
+//! difference from the previous word. The output contains all low bytes, then all high bytes, then
+//! the final byte if the length is odd.
+//!
+//! The loops carry no state between iterations where possible, so that the compiler vectorizes them.
+
+/// The approximate number of words from which [`is_beneficial`] estimates the entropy.
+const SAMPLE_WORDS: usize = 1024;
+/// The estimate is too inaccurate for content with fewer words.
+const WORDS_MIN: usize = 512;
+/// The transform is used only if it reduces the entropy to this fraction or less.
+const ENTROPY_RATIO_MAX: f64 = 0.95;
+
+/// Estimates from a sample whether `content` compresses better after the transform. This avoids
+/// compressing every block twice.
+pub(crate) fn is_beneficial(content: &[u8]) -> bool {
+    let (words, _) = content.as_chunks::<2>();
+    if words.len() < WORDS_MIN {
+        return false;
+    }
+    let mut original_counts = [0; 256];
+    let mut low_counts = [0; 256];
+    let mut high_counts = [0; 256];
+    // Image widths are usually even, so an odd step samples different columns in each row.
+    let step = (words.len() / SAMPLE_WORDS) | 1;
+    for pair in words.windows(2).step_by(step) {
+        for byte in pair[1] {
+            original_counts[usize::from(byte)] += 1;
+        }
+        let [low, high] = difference(pair[0], pair[1]);
+        low_counts[usize::from(low)] += 1;
+        high_counts[usize::from(high)] += 1;
+    }
+    let transformed_bits = entropy_bits(&low_counts) + entropy_bits(&high_counts);
+    transformed_bits < entropy_bits(&original_counts) * ENTROPY_RATIO_MAX
+}
+
+/// Applies the transform.
+pub(crate) fn split(content: &[u8]) -> Vec<u8> {
+    let mut planes = content.to_vec();
+    let (words, _) = content.as_chunks::<2>();
+    let Some((first, following)) = words.split_first() else {
+        return planes;
+    };
+    let (lows, highs) = planes.split_at_mut(words.len());
+    [lows[0], highs[0]] = difference([0; 2], *first);
+    let inputs = words.iter().zip(following);
+    let outputs = lows[1..].iter_mut().zip(&mut highs[1..]);
+    for ((previous, word), (low, high)) in inputs.zip(outputs) {
+        [*low, *high] = difference(*previous, *word);
+    }
+    planes
+}
+
+/// Reverses [`split`].
+pub(crate) fn join(planes: &[u8]) -> Vec<u8> {
+    let mut content = planes.to_vec();
+    let (words, _) = content.as_chunks_mut::<2>();
+    let (lows, highs) = planes.split_at(words.len());
+    for (word, (low, high)) in words.iter_mut().zip(lows.iter().zip(highs)) {
+        let zigzag = u16::from(*low) | (u16::from(*high) << 8);
+        *word = ((zigzag >> 1) ^ (zigzag & 1).wrapping_neg()).to_le_bytes();
+    }
+    let mut sum = 0_u16;
+    for word in words {
+        sum = sum.wrapping_add(u16::from_le_bytes(*word));
+        *word = sum.to_le_bytes();
+    }
+    content
+}
+
+#[inline]
+fn difference(previous: [u8; 2], word: [u8; 2]) -> [u8; 2] {
+    let delta = i16::from_le_bytes(word).wrapping_sub(i16::from_le_bytes(previous));
+    ((delta << 1) ^ (delta >> 15)).to_le_bytes()
+}
+
+/// Returns the size of an ideal encoding of bytes whose values occur with the given counts.
+fn entropy_bits(counts: &[u32; 256]) -> f64 {
+    let total = f64::from(counts.iter().sum::<u32>());
+    counts
+        .iter()
+        .filter(|count| **count > 0)
+        .map(|count| f64::from(*count) * (total / f64::from(*count)).log2())
+        .sum()
+}
