@@ -156,6 +156,7 @@ pub fn rule(command: &Command) -> CommandRule<'_> {
         | Command::SetDrain { .. }
         | Command::UnfenceVolume { .. }
         | Command::SetOldestKeyGeneration(_)
+        | Command::SetPackingPaused(_)
         | Command::RetryQuarantined => (OPERATORS, One(Permission::OPERATE, Cluster)),
         Command::SetStudyProfile { tenant, .. } => (
             OPERATORS,

@@ -125,6 +125,8 @@ error_codes! {
     InvalidReceipt = "PV-INVALID-RECEIPT",
     ReencodeFailed = "PV-REENCODE-FAILED",
     RepairFailed = "PV-REPAIR-FAILED",
+    PackingStalled = "PV-PACKING-STALLED",
+    PackVerificationFailed = "PV-PACK-VERIFICATION-FAILED",
 
     // Cluster membership and node health
     AlreadyMember = "PV-ALREADY-MEMBER",

@@ -172,6 +172,8 @@ fn success_events(view: &dyn View, command: &Command) -> Result<Vec<AuditEvent<'
         Command::Activate { version } => cluster_event("upgrade", version.to_string()),
         Command::SetOldestKeyGeneration(number) => cluster_event("retire-keys", number.to_string()),
         Command::RetryQuarantined => cluster_event("retry-repair", String::new()),
+        Command::SetPackingPaused(true) => cluster_event("pause-packing", String::new()),
+        Command::SetPackingPaused(false) => cluster_event("resume-packing", String::new()),
         Command::GrantLease { node, .. } => cluster_event("ok-to-stop", node.to_string()),
         Command::SetDrain { target, draining } => {
             let target_name = match target {

@@ -33,12 +33,13 @@
 //! | 2a | digest (8 bytes) of tenant and SOP Instance UID, write ID | – | a version becoming current | the version ceasing to be current |
 //! | 2b | tenant 00 study 00 | index of the last entry that changed the study | any change of the study | not yet |
 //! | 2c | log index u64, tenant 00 study 00 | – | with 2b | the next change of the study |
+//! | 2f | tenant 00 study 00, second u64; no fields for the totals | count and bytes of the current instance versions that are not packed | any change of the totals | reaching 0 |
 //! | 30 | log index u64, write ID | – (a tombstone) | purge, replace | not yet |
 //! | 31 | tenant 00 study 00 | profile to which the study is pinned | set study profile | clearing the profile |
 //! | 32 | see [`crate::tables`] | policy, audit log, legal holds, retention, trash, timeline | | |
 //!
 //! A future command that records completed garbage collection may remove the rows marked "not yet".
-//! The state digest does not cover rows 01 and 02, which store the digest, or rows 25 and 27 to 2c,
+//! The state digest does not cover rows 01 and 02, which store the digest, or rows 25 and 27 to 2f,
 //! which belong to the derived tables (see `crate::derived`).
 //!
 //! An object name is `tenant 00 study 00 series 00 instance 00`, `tenant 00 study 00 @ name 00` or
@@ -88,6 +89,7 @@ const SERIES_GROUP: u8 = 0x29;
 const INSTANCE_UID: u8 = 0x2a;
 const STUDY_CHANGE: u8 = 0x2b;
 const CHANGED_STUDY: u8 = 0x2c;
+const PACK_BACKLOG: u8 = 0x2f;
 const TOMBSTONE: u8 = 0x30;
 const STUDY_PROFILE: u8 = 0x31;
 pub(crate) const TABLES: u8 = 0x32;
@@ -163,6 +165,12 @@ pub(crate) fn staged(write_id: WriteId) -> Vec<u8> {
 
 pub(crate) fn all_staged() -> Range {
     prefix_range(vec![STAGED])
+}
+
+/// Returns the prefix of the packing backlog of `study`, which is encoded by [`tenant_study`]. If
+/// `study` is empty, the result is the key of the totals.
+pub(crate) fn pack_backlog(study: &[u8]) -> Vec<u8> {
+    build(PACK_BACKLOG, &[study])
 }
 
 pub(crate) fn lease() -> Vec<u8> {

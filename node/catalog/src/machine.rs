@@ -356,6 +356,9 @@ impl Machine {
             Command::SetOldestKeyGeneration(number) => {
                 Ok(key_rotation::set_oldest_generation(&mut txn?, *number))
             }
+            Command::SetPackingPaused(paused) => {
+                Ok(crate::packs::queue::set_paused(txn?.overlay, *paused))
+            }
             Command::RegisterGateway { name, site } => {
                 gateways::register(&mut txn?, name, site.as_ref())
             }

@@ -89,6 +89,10 @@ pub(crate) enum Table {
     TierMoving = 27,
     /// Tenant → `TierTotals`.
     TierTotals = 28,
+    /// Study, ID of a pack that contains purged versions → the time (u64) of the first purge.
+    PackRewrite = 110,
+    /// Single row → empty. It exists while automatic packing is paused.
+    PackingPaused = 111,
     /// Bucket → `BucketRecord`.
     Bucket = 40,
     /// Object name, upload ID → `UploadRecord`.

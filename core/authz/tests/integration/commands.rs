@@ -274,6 +274,7 @@ fn cluster_commands_match_the_table() {
         ),
         (Command::UnfenceVolume { volume: VOLUME }, operator),
         (Command::RetryQuarantined, operator),
+        (Command::SetPackingPaused(true), operator),
         (
             Command::SetStudyProfile {
                 tenant: tenant(),

@@ -159,6 +159,8 @@ pub enum Command {
     Rewrap(Rewrap),
     /// Sets the oldest key generation that new objects can use. Earlier generations are retired.
     SetOldestKeyGeneration(u32),
+    /// Pauses or resumes automatic packing.
+    SetPackingPaused(bool),
     /// Adds a gateway to the registry, or updates its site.
     RegisterGateway {
         name: GatewayName,
@@ -206,6 +208,7 @@ impl Command {
             | Self::EndLease(_)
             | Self::Rewrap(_)
             | Self::SetOldestKeyGeneration(_)
+            | Self::SetPackingPaused(_)
             | Self::RegisterGateway { .. }
             | Self::ForgetGateway(_)
             | Self::Commit(_)

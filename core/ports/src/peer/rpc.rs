@@ -261,6 +261,27 @@ declare_rpcs! {
             roles: RoleRule::VIEW_STATUS, permission: Permission::STATUS, check: AnyTenant,
             effect: ReadOnly, policy: Local, actor: UnlessFromNode, lane: Control,
         }
+        /// Returns the backlog and the state of packing. The request is forwarded to the leader.
+        GetPackingStatus = "/pacsvault.v1.Admin/GetPackingStatus" {
+            request: Box<v1::GetPackingStatusRequest> as Generated,
+            reply: Box<v1::PackingStatus> as Generated,
+            roles: RoleRule::VIEW_STATUS, permission: Permission::STATUS, check: AnyTenant,
+            effect: ReadOnly, policy: Local, actor: UnlessFromNode, lane: Control,
+        }
+        /// Packs studies without waiting until they are idle. The request is forwarded to the leader.
+        RequestPacking = "/pacsvault.v1.Admin/RequestPacking" {
+            request: Box<v1::RequestPackingRequest> as Generated,
+            reply: Box<v1::RequestPackingResponse> as Generated,
+            roles: RoleRule::ADMINISTER, permission: Permission::OPERATE, check: Cluster,
+            effect: Mutating, policy: Local, actor: UnlessFromNode, lane: Control,
+        }
+        /// Starts or continues a packing task for the leader.
+        RunPackTask = "/pacsvault.v1.Healing/RunPackTask" {
+            request: Box<v1::RunPackTaskRequest> as Generated,
+            reply: Box<v1::RunPackTaskResponse> as Generated,
+            roles: RoleRule::REPAIR, permission: Permission::OPERATE, check: Cluster,
+            effect: Mutating, policy: Local, actor: UnlessFromNode, lane: Control,
+        }
         /// Checks whether a node can be stopped safely, and if so acquires the disruption lease.
         /// The request is forwarded to the leader.
         OkToStop = "/pacsvault.v1.Admin/OkToStop" {

@@ -16,6 +16,7 @@
 //!   table is never trusted.
 
 pub(crate) mod key_usage;
+pub(crate) mod pack_backlog;
 pub(crate) mod stripe_totals;
 pub(crate) mod studies;
 pub(crate) mod table;
@@ -23,6 +24,7 @@ pub(crate) mod table;
 use std::collections::VecDeque;
 
 use key_usage::KeyUsageTable;
+use pack_backlog::PackBacklogTable;
 use pacsvault_model::{
     catalog::{Error, View},
     ids::LogIndex,
@@ -61,6 +63,7 @@ impl Default for DerivedTables {
             Box::new(StripeTotalsTable::default()),
             Box::new(KeyUsageTable::default()),
             Box::new(StudiesTable::default()),
+            Box::new(PackBacklogTable::default()),
         ];
         Self {
             tables,

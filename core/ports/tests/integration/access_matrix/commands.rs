@@ -255,6 +255,7 @@ fn repair_commands() -> Vec<Sample> {
         ("`report_corruption` (other volume)", report(1)),
         ("`quarantine`", quarantine),
         ("`retry_quarantined`", Command::RetryQuarantined),
+        ("`set_packing_paused`", Command::SetPackingPaused(true)),
         ("`grant_lease`", grant_lease),
         ("`end_lease`", Command::EndLease(lease)),
         ("`record_usage`", Command::RecordUsage { stored_bytes: 1 }),
