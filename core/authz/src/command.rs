@@ -12,8 +12,9 @@
 //! again. To make a forged record traceable, its `coordinator` field must match the name in the
 //! gateway's certificate. A gateway cannot fence volumes, or add or stop nodes.
 //!
-//! **Nodes** propose only what repair and registration need, and only about themselves and the
-//! gateways that report to them. They also forward the proposals of their clients. The leader cannot
+//! **Nodes** propose only what repair, packing and registration need, and register only themselves
+//! and the gateways that report to them.
+//! They also forward the proposals of their clients. The leader cannot
 //! verify the origin of a forwarded proposal, so it never accepts a deletion or an administrative
 //! command that way (see [`check_forwarded`]).
 //!
@@ -40,6 +41,7 @@ use pacsvault_model::{
     ids::{Digest, NodeName, ObjectKey, ObjectScope, Tenant, VersionNumber},
     layout::{Layout, NodeState, VolumeState},
     origin::Principal,
+    pack::PackCommand,
     policy::{access_keys::S3, subject_kind},
     wire::{Proposal, v1},
 };
@@ -192,6 +194,15 @@ pub fn rule(command: &Command) -> CommandRule<'_> {
         Command::Replace(_) | Command::CompareDigest { .. } => {
             (LEADER_ONLY, One(Permission::OPERATE, Cluster))
         }
+        Command::Pack(pack) => match pack.as_ref() {
+            PackCommand::Import { commit, .. } => (WRITERS, Requirement::Commit(commit)),
+            // The catalog requires two different nodes. `Route::CreatedByNode` would let one node
+            // name another as the origin.
+            PackCommand::Prepare { .. }
+            | PackCommand::Activate { .. }
+            | PackCommand::Discard { .. } => (NODES, One(Permission::OPERATE, Cluster)),
+            PackCommand::Recover { .. } => (LEADER_ONLY, One(Permission::OPERATE, Cluster)),
+        },
         Command::Governance(command) => return governance_rule(command),
         Command::Bucket(change) => return bucket_rule(change),
     };
@@ -498,7 +509,8 @@ pub fn check_forwarded(
     )))
 }
 
-/// Returns the commit record of a `Commit`, `Stage` or `Put`, or `None` for any other command.
+/// Returns the commit record of a `Commit`, `Stage`, `Put` or pack import, or `None` for any other
+/// command.
 pub fn commit_record(command: &Command) -> Option<&CommitRecord> {
     if let Command::Put(put) = command {
         return Some(&put.commit);

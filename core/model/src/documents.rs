@@ -11,6 +11,8 @@ use crate::{
 pub const SERIES_INDEX: &str = "application/vnd.pacsvault.series-index";
 /// The media type of temporary data, such as the objects that a benchmark writes.
 pub const SCRATCH: &str = "application/vnd.pacsvault.scratch";
+/// The media type of a pack. Clients cannot store objects of this type.
+pub const PACK: &str = crate::catalog::PACK_MEDIA_TYPE;
 /// The media type of an S3 delete marker: an empty version that marks an object in a bucket as
 /// deleted.
 pub const DELETE_MARKER: &str = "application/vnd.pacsvault.delete-marker";
@@ -43,6 +45,11 @@ pub fn correction_key(tenant: &Tenant, study: &Uid) -> ObjectKey {
 /// could not undo a correction that had another media type.
 pub fn is_correction(version: &CommittedVersion) -> bool {
     version.commit.media_type == CORRECTION
+}
+
+/// Returns whether a version with this key and media type can be a member of a pack.
+pub fn is_packable(key: &ObjectKey, media_type: &str) -> bool {
+    key.is_instance() && !is_disposable(media_type) && ![DELETE_MARKER, PACK].contains(&media_type)
 }
 
 /// Returns whether content of this media type is derived or temporary data. Writers may delete such

@@ -9,10 +9,9 @@
 //! # Invariants
 //!
 //! Moving, verifying and repairing a stripe, and changing its erasure code, require no keys,
-//! because these operations leave the ciphertext unchanged. Compressing or decompressing a stripe
-//! does require keys.
+//! because these operations leave the ciphertext unchanged. Packing does require keys.
 
-use std::{fmt, num::NonZeroU64};
+use std::{fmt, ops::Range};
 
 use bytes::Bytes;
 
@@ -44,6 +43,19 @@ pub fn stored_bytes(content: u64) -> u64 {
     content + content.div_ceil(FRAME_BYTES - TAG_BYTES).max(1) * TAG_BYTES
 }
 
+/// The range of a pack's plaintext that holds the compressed content of one member.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct PackExtent {
+    pub offset: u64,
+    pub length: u64,
+}
+
+impl PackExtent {
+    pub fn range(self) -> Range<u64> {
+        self.offset..self.offset.saturating_add(self.length)
+    }
+}
+
 /// The encryption parameters and the encrypted metadata of an object version.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Encryption {
@@ -58,9 +70,8 @@ pub struct Encryption {
     pub study: Bytes,
     /// The attributes that all instances of the series share, stored like `study`.
     pub series: Bytes,
-    /// If the content was compressed before encryption, the number of content bytes in each stripe
-    /// except the last.
-    pub compressed_stripe_bytes: Option<NonZeroU64>,
+    /// Set if the version is a member of a pack. `write_id` and `key` are then those of the pack.
+    pub extent: Option<PackExtent>,
 }
 
 impl Encryption {
@@ -83,7 +94,7 @@ impl Encryption {
             details: Bytes::from_static(&[0; 80]),
             study: Bytes::new(),
             series: Bytes::new(),
-            compressed_stripe_bytes: None,
+            extent: None,
         }
     }
 }

@@ -41,3 +41,5 @@ pub mod receipt;
 pub mod shard;
 pub mod text;
 pub mod wire;
+
+pub use catalog::pack;

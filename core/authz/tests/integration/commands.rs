@@ -23,6 +23,7 @@ use pacsvault_model::{
     },
     layout::{NodeState, VolumeState, profile::Code},
     origin::{Origin, Principal, RequestId},
+    pack::{PackCommand, PackManifest},
     policy::Policy,
     wire::{Proposal, v1},
 };
@@ -230,6 +231,32 @@ fn object_commands_match_the_table() {
         ),
         (replace(), " AnyNode operate:operator cluster"),
     ]);
+}
+
+#[test]
+fn pack_commands_match_the_table() {
+    let node = "n AnyNode operate:operator cluster";
+    let import = |coordinator| PackCommand::Import {
+        commit: commit_by(coordinator),
+        manifest: PackManifest::default(),
+    };
+    let prepare = PackCommand::Prepare {
+        commit: commit_by("n"),
+        manifest: PackManifest::default(),
+    };
+    let recover = PackCommand::Recover {
+        commit: commit_by("n"),
+        manifest: PackManifest::default(),
+    };
+    let table = [
+        (prepare, node),
+        (PackCommand::Activate { write_id: WRITE_ID }, node),
+        (PackCommand::Discard { write_id: WRITE_ID }, node),
+        (import("g"), "go AnyNode Commit"),
+        (import("h"), "o AnyNode Commit"),
+        (recover, " AnyNode operate:operator cluster"),
+    ];
+    assert_rules(table.map(|(command, expected)| (Command::Pack(Box::new(command)), expected)));
 }
 
 #[test]

@@ -10,6 +10,7 @@ use crate::{
         gateways::GatewayName,
         history::RestorePoint,
         identity::IdentityCommand,
+        pack::PackCommand,
         recovery,
         reports::Report,
         retention::Pseudonym,
@@ -126,6 +127,8 @@ pub enum Command {
     RetryQuarantined,
     /// Replaces the encoding of a live version without changing its content.
     Replace(Box<Replace>),
+    /// A change to the packs of a study.
+    Pack(Box<PackCommand>),
     /// Sets the profile to which a study's instances are re-encoded in the background.
     SetStudyProfile {
         tenant: Tenant,
@@ -215,6 +218,7 @@ impl Command {
             | Self::Stage(_)
             | Self::Settle(_)
             | Self::Replace(_)
+            | Self::Pack(_)
             | Self::Put(_)
             | Self::Bucket(_) => 1,
             Self::Governance(command) => command.version(),

@@ -14,6 +14,7 @@ pub mod expunge;
 pub mod gateways;
 pub mod history;
 pub mod identity;
+pub mod pack;
 pub mod query;
 mod record;
 pub mod recovery;
@@ -32,3 +33,4 @@ pub use command::{
 pub use view::{View, ViewError};
 
 pub use crate::error::Error;
+pub(crate) use record::PACK_MEDIA_TYPE;

@@ -25,6 +25,9 @@ use crate::{
     shard::{Label, ObjectLabel},
 };
 
+/// The media type of a pack.
+pub(crate) const PACK_MEDIA_TYPE: &str = "application/vnd.pacsvault.pack";
+
 /// The size, checksum and shard placement of one stripe in a [`CommitRecord`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StripeRecord {
@@ -76,26 +79,32 @@ pub struct CommitRecord {
 }
 
 impl CommitRecord {
-    /// Returns the range of content bytes in each stripe, in order. In a valid record, the last
-    /// range ends at `size_bytes`.
+    /// Returns the stripes that hold encrypted content: all of them, except for the manifest stripe
+    /// in the record of a pack or a member.
+    pub fn content_stripes(&self) -> &[StripeRecord] {
+        let has_manifest = self.encryption.extent.is_some() || self.media_type == PACK_MEDIA_TYPE;
+        &self.stripes[..self.stripes.len().saturating_sub(usize::from(has_manifest))]
+    }
+
+    /// Returns the range of plaintext bytes in each content stripe, in order. For a member, these
+    /// are ranges of the pack's plaintext.
     pub fn content_ranges(&self) -> impl Iterator<Item = Range<u64>> {
-        self.stripes.iter().scan(0_u64, |end, stripe| {
+        self.content_stripes().iter().scan(0_u64, |end, stripe| {
             let start = *end;
-            *end = match self.encryption.compressed_stripe_bytes {
-                Some(stripe_content_bytes) => start
-                    .saturating_add(stripe_content_bytes.get())
-                    .min(self.size_bytes),
-                None => start.saturating_add(content_bytes(stripe.stripe_bytes)),
-            };
+            *end = start.saturating_add(content_bytes(stripe.stripe_bytes));
             Some(start..*end)
         })
     }
 
-    /// Returns whether the content sizes of the stripes add up to `size_bytes`.
+    /// Returns whether the content stripes add up to `size_bytes` or, for a member, contain its
+    /// extent.
     pub fn has_consistent_size(&self) -> bool {
         self.content_ranges()
             .last()
-            .is_some_and(|last| last.end == self.size_bytes)
+            .is_some_and(|last| match self.encryption.extent {
+                Some(extent) => extent.range().end <= last.end,
+                None => last.end == self.size_bytes,
+            })
     }
 }
 

@@ -90,6 +90,7 @@ impl From<&Command> for v1::Command {
                 reason: reason.clone(),
             }),
             Command::RetryQuarantined => Kind::RetryQuarantined(true),
+            Command::Pack(pack) => Kind::Pack(pack.as_ref().into()),
             Command::Replace(replace) => Kind::Replace(v1::Replace {
                 commit: Some((&replace.commit).into()),
                 version: replace.version.0,
@@ -210,6 +211,7 @@ impl TryFrom<v1::Command> for Command {
                     "must be true when set",
                 ));
             }
+            Kind::Pack(pack) => Self::Pack(Box::new(parse("pack", Some(pack))?)),
             Kind::Replace(replace) => Self::Replace(Box::new(Replace {
                 commit: parse("replace.commit", replace.commit)?,
                 version: VersionNumber(replace.version),

@@ -43,6 +43,7 @@ mod governance;
 mod health;
 mod identity;
 mod layout;
+mod pack;
 mod proposal;
 mod recovery;
 mod shard;

@@ -6,8 +6,6 @@
 //! to an interned placement instead: a list of volumes that the catalog stores once, under an ID.
 //! Parsing rejects a stripe that has both, and rejects a placement ID in a transmitted message.
 
-use std::num::NonZeroU64;
-
 use bytes::Bytes;
 
 use super::{
@@ -84,9 +82,7 @@ pub(super) fn encryption_message(
         details: encryption.details.clone(),
         study: encryption.study.clone(),
         series: encryption.series.clone(),
-        compressed_stripe_bytes: encryption
-            .compressed_stripe_bytes
-            .map_or(0, NonZeroU64::get),
+        extent: encryption.extent.map(Into::into),
     }
 }
 
@@ -103,7 +99,7 @@ pub(super) fn parse_encryption(
         details,
         study,
         series,
-        compressed_stripe_bytes,
+        extent,
         ..
     } = message;
     Ok(Encryption {
@@ -112,7 +108,7 @@ pub(super) fn parse_encryption(
         details,
         study,
         series,
-        compressed_stripe_bytes: NonZeroU64::new(compressed_stripe_bytes),
+        extent: extent.map(Into::into),
     })
 }
 

@@ -30,6 +30,7 @@ use pacsvault_model::{
         profile::Code,
         testing::{self, volume},
     },
+    pack::{PackCommand, PackManifest},
     policy::Policy,
     wire::v1,
 };
@@ -69,6 +70,7 @@ pub fn erase() -> Command {
 pub fn samples() -> Vec<Sample> {
     [
         object_commands(),
+        pack_commands(),
         cluster_commands(),
         repair_commands(),
         governance_commands(),
@@ -136,6 +138,33 @@ fn object_commands() -> Vec<Sample> {
         ("`replace`", Command::Replace(Box::new(replace))),
         ("`rewrap`", Command::Rewrap(rewrap)),
     ]
+}
+
+fn pack_commands() -> Vec<Sample> {
+    let prepare = PackCommand::Prepare {
+        commit: commit_record(instance(), ""),
+        manifest: PackManifest::default(),
+    };
+    let import = PackCommand::Import {
+        commit: commit_record(instance(), ""),
+        manifest: PackManifest::default(),
+    };
+    let recover = PackCommand::Recover {
+        commit: commit_record(instance(), ""),
+        manifest: PackManifest::default(),
+    };
+    let write_id = WRITE_ID;
+    let commands = [
+        ("`pack`: `prepare`", prepare),
+        ("`pack`: `activate`", PackCommand::Activate { write_id }),
+        ("`pack`: `discard`", PackCommand::Discard { write_id }),
+        ("`pack`: `import`", import),
+        ("`pack`: `recover`", recover),
+    ];
+    commands
+        .into_iter()
+        .map(|(name, command)| (name, Command::Pack(Box::new(command))))
+        .collect()
 }
 
 fn cluster_commands() -> Vec<Sample> {
@@ -456,6 +485,7 @@ fn access_matrix_has_every_command() {
     let fields = [
         oneof_fields(CATALOG_SCHEMA, "Command"),
         oneof_fields(CATALOG_SCHEMA, "GovernanceCommand"),
+        oneof_fields(CATALOG_SCHEMA, "PackCommand"),
         oneof_fields(BUCKETS_SCHEMA, "BucketChange"),
         oneof_fields(IDENTITY_SCHEMA, "IdentityCommand"),
     ];

@@ -1,0 +1,205 @@
+//! Packs, which store many instances of one study as a single compressed write.
+//!
+//! A *pack* is an ordinary write under a reserved key. A *member* is a version of an instance whose
+//! content is in a pack, and a version that has a write of its own is *loose*. The record of a
+//! member combines its own identity with the write ID, stripes and data key of the pack. A write ID
+//! therefore does not identify a version.
+//!
+//! # Invariants
+//!
+//! - The ID of a pack is the `encryption.write_id` of its record, which re-encoding preserves.
+//! - The last stripe of a pack holds its [`PackManifest`] and is not part of its content.
+
+use bytes::Bytes;
+
+use super::record::{CommitRecord, CommittedVersion, PACK_MEDIA_TYPE};
+pub use crate::encryption::PackExtent;
+use crate::{
+    encryption::Encryption,
+    ids::{Digest, ObjectKey, StudyItem, Tenant, Uid, VersionNumber, WallMillis, WriteId},
+    limits::{DETAILS_BYTES_MAX, MEDIA_TYPE_BYTES_MAX},
+};
+
+/// The maximum number of members in a pack. It bounds the work of one catalog command.
+pub const MEMBERS_MAX: usize = 2_048;
+/// The content size in bytes at which writers end a pack. It bounds the cost of rewriting the pack
+/// after a member is purged. A larger instance gets a pack of its own.
+pub const CONTENT_BYTES_MAX: u64 = 512 << 20;
+/// The maximum size of an encoded manifest in bytes. A typical member needs 130 bytes.
+pub const MANIFEST_BYTES_MAX: usize = 4 << 20;
+/// The start of the document name of a pack. The catalog stores the names of other documents as
+/// hexadecimal digests, so they never have this prefix.
+pub const NAME_PREFIX: &str = "pack-";
+
+/// Returns the reserved key under which the catalog stores a pack.
+///
+/// # Panics
+///
+/// Never panics, because the prefix and a hexadecimal ID form a valid document name.
+pub fn pack_key(tenant: &Tenant, study: &Uid, pack_id: WriteId) -> ObjectKey {
+    let name = format!("{NAME_PREFIX}{pack_id}");
+    let name = name.parse().expect("the name is valid");
+    ObjectKey::in_study(tenant.clone(), study.clone(), StudyItem::Document(name))
+}
+
+/// Returns whether `key`, in the form in which the catalog stores it, is reserved for packs.
+pub fn is_pack_key(key: &ObjectKey) -> bool {
+    key.document()
+        .is_some_and(|name| name.as_str().starts_with(NAME_PREFIX))
+}
+
+/// Returns whether `commit` is the record of a pack itself.
+pub fn is_pack(commit: &CommitRecord) -> bool {
+    commit.media_type == PACK_MEDIA_TYPE
+}
+
+/// Returns whether the content of `commit` is stored in a pack.
+pub fn is_member(commit: &CommitRecord) -> bool {
+    commit.encryption.extent.is_some()
+}
+
+/// One version of an instance in a pack.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PackMember {
+    pub key: ObjectKey,
+    pub version: VersionNumber,
+    /// The time at which the version was first committed.
+    pub time: WallMillis,
+    /// The `write_id` of the record from which the content was copied, which is a loose write or an
+    /// older pack. `None` for an imported instance.
+    pub source: Option<WriteId>,
+    /// The size of the content in bytes, before compression.
+    pub size_bytes: u64,
+    pub content_id: Digest,
+    pub media_type: String,
+    pub extent: PackExtent,
+    /// The attributes of the instance, encrypted and authenticated with the pack's data key.
+    pub details: Bytes,
+    /// See [`Encryption::study`].
+    pub study: Bytes,
+    /// See [`Encryption::series`].
+    pub series: Bytes,
+}
+
+impl PackMember {
+    /// Returns the commit record of this member in `pack`.
+    pub fn to_commit(&self, pack: &CommitRecord) -> CommitRecord {
+        CommitRecord {
+            key: self.key.clone(),
+            size_bytes: self.size_bytes,
+            content_id: self.content_id,
+            media_type: self.media_type.clone(),
+            encryption: Encryption {
+                write_id: pack.encryption.write_id,
+                key: pack.encryption.key.clone(),
+                details: self.details.clone(),
+                study: self.study.clone(),
+                series: self.series.clone(),
+                extent: Some(self.extent),
+            },
+            ..pack.clone()
+        }
+    }
+
+    /// Returns the version record of this member in `pack`, with the origin of the pack.
+    pub fn to_version(&self, pack: &CommittedVersion) -> CommittedVersion {
+        CommittedVersion {
+            commit: self.to_commit(&pack.commit),
+            version: self.version,
+            time: self.time,
+            details: None,
+            ..pack.clone()
+        }
+    }
+}
+
+/// The list of the members of a pack.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct PackManifest {
+    /// The members, ordered by key and version. All are instances of the same study.
+    pub members: Vec<PackMember>,
+}
+
+impl PackManifest {
+    /// Checks that the manifest is well formed and fits `pack`. Gaps between extents are allowed,
+    /// because catalog recovery can omit members.
+    ///
+    /// # Errors
+    ///
+    /// Returns a description of the first violation.
+    pub fn validate(&self, pack: &CommitRecord) -> Result<(), String> {
+        let has_pack_key = pack.key.study().is_some_and(|study| {
+            pack.key == pack_key(&pack.key.tenant, study, pack.encryption.write_id)
+        });
+        if !has_pack_key || !is_pack(pack) || is_member(pack) {
+            return Err("the record does not have the key and media type of a pack".to_owned());
+        }
+        if !(1..=MEMBERS_MAX).contains(&self.members.len()) {
+            return Err(format!("a pack must have 1 to {MEMBERS_MAX} members"));
+        }
+        let mut previous = None;
+        for (position, member) in self.members.iter().enumerate() {
+            validate_member(pack, previous, member)
+                .map_err(|violation| format!("member {position} of the pack {violation}"))?;
+            previous = Some(member);
+        }
+        Ok(())
+    }
+}
+
+fn validate_member(
+    pack: &CommitRecord,
+    previous: Option<&PackMember>,
+    member: &PackMember,
+) -> Result<(), &'static str> {
+    /// The size of the largest object, which keeps sums of sizes far from overflowing.
+    const SIZE_BYTES_MAX: u64 = 1 << 40;
+
+    let key = &member.key;
+    if !key.is_instance() || key.tenant != pack.key.tenant || key.study() != pack.key.study() {
+        return Err("is not an instance of the pack's study");
+    }
+    if previous.is_some_and(|previous| (&previous.key, previous.version) >= (key, member.version)) {
+        return Err("is out of order");
+    }
+    let extent = member.extent.range();
+    let previous_end = previous.map_or(0, |previous| previous.extent.range().end);
+    if extent.is_empty() || extent.start < previous_end || extent.end > pack.size_bytes {
+        return Err("has an invalid extent");
+    }
+    if member.version.0 == 0 || member.size_bytes > SIZE_BYTES_MAX {
+        return Err("has an invalid version or size");
+    }
+    if member.media_type.len() > MEDIA_TYPE_BYTES_MAX || member.media_type == PACK_MEDIA_TYPE {
+        return Err("has an invalid media type");
+    }
+    if !(1..=DETAILS_BYTES_MAX).contains(&member.details.len()) {
+        return Err("has invalid details");
+    }
+    Ok(())
+}
+
+/// A change to the packs of a study.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum PackCommand {
+    /// Records a pending pack, whose members are copies of existing versions. It releases nothing.
+    Prepare {
+        commit: CommitRecord,
+        manifest: PackManifest,
+    },
+    /// Moves the versions into a pending pack and releases their previous writes. The sender must
+    /// have verified the pack, and must not be the node that prepared it.
+    Activate { write_id: WriteId },
+    /// Drops a pending pack.
+    Discard { write_id: WriteId },
+    /// Commits new instances that were written directly as a pack.
+    Import {
+        commit: CommitRecord,
+        manifest: PackManifest,
+    },
+    /// Restores a pack that catalog recovery found on the volumes, with the listed members.
+    Recover {
+        commit: CommitRecord,
+        manifest: PackManifest,
+    },
+}
