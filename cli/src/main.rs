@@ -98,8 +98,8 @@ fn is_output_only(command: &Command) -> bool {
     }
 }
 
-/// Returns whether the command reads data only to copy it. Such reads must not recall studies from
-/// the cold tier.
+/// Returns whether the command reads data only to copy it. Such reads must not keep studies out
+/// of the cold tier.
 fn copies_archive(command: &Command) -> bool {
     match command {
         Command::Protection(Protection::Backup(backup)) => !matches!(backup, Backup::Reports(_)),

@@ -838,6 +838,12 @@ impl DiskFile for FileHandle {
         Ok(())
     }
 
+    /// Models the effect of a hole on the contents, which is that of an unsynced write of zeros.
+    fn punch_hole(&self, offset: u64, len_bytes: u64) -> io::Result<()> {
+        let zeros = vec![0; usize::try_from(len_bytes).map_err(io::Error::other)?];
+        self.write_at(offset, &[&zeros])
+    }
+
     fn len(&self) -> io::Result<u64> {
         if self.disk.is_dead() {
             Err(power_lost())

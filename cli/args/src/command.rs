@@ -274,10 +274,10 @@ pub enum Operations {
     /// such as the loss of one site.
     #[command(subcommand)]
     Profile(Profile),
-    /// Move rarely used studies to the cold tier and back
+    /// Move rarely used studies to the cold tier
     ///
-    /// Cold studies are compressed and can use a profile with less storage overhead. They remain
-    /// readable at all times.
+    /// Cold studies use a profile with less storage overhead. They remain readable, and reading
+    /// them does not move them back.
     #[command(subcommand)]
     Tier(tier::Tier),
     /// Monitor automatic repair, and retry failed repairs

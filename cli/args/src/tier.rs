@@ -9,10 +9,10 @@ use crate::{examples::examples, values::parse_duration};
 
 #[derive(Debug, Subcommand)]
 pub enum Tier {
-    /// Show cold tier usage and savings, or the state of studies
+    /// Show cold tier usage, or the state of studies
     ///
-    /// A study is hot, cooling, cold or recalling, and can be read in every state. If a study does
-    /// not reach its next state, `pacsvault status` shows the reason.
+    /// A study is hot, cooling or cold, and can be read in every state. If a study remains in the
+    /// cooling state, `pacsvault status` shows the reason.
     #[command(after_help = examples(&[
         ("Show how much data is cold", "pacsvault tier status"),
         ("Show the state of one study", "pacsvault tier status 1.2.840.1"),
@@ -31,9 +31,9 @@ pub enum Tier {
     /// A study moves when it has not been read or written for the given time. Searches and backups
     /// do not count as reads. For help with choosing a profile, see docs/operations/cold-tier.md.
     #[command(after_help = examples(&[
-        ("Compress studies after 180 days", "pacsvault tier enable --after 180d --yes"),
+        ("Use the default profile after 180 days", "pacsvault tier enable --after 180d --yes"),
         (
-            "Also re-encode them with a dedicated profile",
+            "Use a dedicated profile for cold studies",
             "pacsvault profile set 'archive=6+3:1 site'\npacsvault tier enable --after 180d --profile archive --yes",
         ),
     ]))]
@@ -51,9 +51,10 @@ pub enum Tier {
     },
     /// Stop moving studies to the cold tier automatically
     ///
-    /// Studies that are already cold stay cold until they are read or recalled.
+    /// Studies that are already cold stay cold. To give one of them another profile, use
+    /// `pacsvault study set-profile`.
     #[command(after_help = examples(&[
-        ("Disable the cold tier and recall all studies", "pacsvault tier disable\npacsvault tier recall --all --yes"),
+        ("Disable automatic tiering", "pacsvault tier disable"),
     ]))]
     Disable,
     /// Move studies to the cold tier now
@@ -65,28 +66,6 @@ pub enum Tier {
         #[arg(required = true, value_name = "UID")]
         studies: Vec<Uid>,
         /// Wait until the studies are cold
-        #[arg(long)]
-        wait: bool,
-    },
-    /// Move studies back to the hot tier
-    ///
-    /// The studies are decompressed and return to their previous profile. Reading a cold study also
-    /// recalls it.
-    #[command(after_help = examples(&[
-        ("Recall a study and wait for the result", "pacsvault tier recall 1.2.840.1 --wait"),
-        ("Show how much space recalling all studies would need", "pacsvault tier recall --all"),
-    ]))]
-    Recall {
-        /// Study Instance UIDs
-        #[arg(value_name = "UID", required_unless_present = "all")]
-        studies: Vec<Uid>,
-        /// Select all cooling and cold studies of the tenant
-        #[arg(long, conflicts_with = "studies")]
-        all: bool,
-        /// Confirm `--all`. Without this flag, the command only shows the space needed
-        #[arg(long, conflicts_with = "studies")]
-        yes: bool,
-        /// Wait until the studies are hot
         #[arg(long)]
         wait: bool,
     },

@@ -56,6 +56,10 @@ impl Report for RepairStatus<'_> {
             .iter()
             .map(|entry| {
                 vec![
+                    entry
+                        .scope
+                        .as_ref()
+                        .map_or_else(|| "-".to_owned(), ToString::to_string),
                     entry.write_id.to_string(),
                     entry.stripe.to_string(),
                     time_text(entry.since.0),
@@ -65,7 +69,13 @@ impl Report for RepairStatus<'_> {
             .collect();
         lines.push(String::new());
         lines.push(format_table(
-            &["WRITE ID", "STRIPE", "QUARANTINED AT", "REASON"],
+            &[
+                "STUDY OR BUCKET",
+                "WRITE ID",
+                "STRIPE",
+                "QUARANTINED AT",
+                "REASON",
+            ],
             &rows,
         ));
         let listed_count = health.quarantined.len() as u64;
@@ -75,6 +85,11 @@ impl Report for RepairStatus<'_> {
                 health.quarantined_total - listed_count
             ));
         }
+        lines.push(
+            "One stripe of a pack contains many instances. To list the affected instances, run \
+             `pacsvault study verify STUDY_UID`."
+                .to_owned(),
+        );
         lines.push(
             "Quarantined stripes are retried when the cluster layout changes. To retry now, run \
              `pacsvault repair retry`."
@@ -113,6 +128,7 @@ mod tests {
             layout: None,
         }
         .text();
+        assert!(text.contains("main/1.2.840.1"), "{text}");
         assert!(
             text.contains("1 of 2 shards") && text.contains("and 4 more"),
             "{text}"

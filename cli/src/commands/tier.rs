@@ -1,4 +1,4 @@
-//! The `tier` commands, which configure the cold tier and move studies between tiers.
+//! The `tier` commands, which configure the cold tier and move studies to it.
 
 use std::time::Duration;
 
@@ -24,8 +24,7 @@ use crate::{
     context::Context,
     failure::Failure,
     output::{
-        Listing, Output, Report, Row, eprint_line, report_done, report_dry_run, seconds_text,
-        size_text, time_text,
+        Listing, Output, Report, Row, eprint_line, report_done, seconds_text, size_text, time_text,
     },
 };
 
@@ -70,9 +69,8 @@ pub async fn run(context: &Context, command: Tier) -> Result<(), Failure> {
                     "STATE",
                     "SINCE",
                     "LAST USED",
-                    "HOT PROFILE",
+                    "COLD PROFILE",
                     "STORED",
-                    "SAVED",
                 ]);
             }
             Ok(())
@@ -91,63 +89,12 @@ pub async fn run(context: &Context, command: Tier) -> Result<(), Failure> {
             set_tiering_rule(context, &client, Some(after_s), profile, yes).await
         }
         Tier::Disable => set_tiering_rule(context, &client, None, None, true).await,
-        Tier::Freeze { studies, wait } => {
-            move_studies(
-                out,
-                &client,
-                &to_scopes(studies),
-                TierTransition::Freeze,
-                wait,
-            )
-            .await
-        }
-        Tier::Recall {
-            studies,
-            all: false,
-            wait,
-            ..
-        } => {
-            move_studies(
-                out,
-                &client,
-                &to_scopes(studies),
-                TierTransition::Recall,
-                wait,
-            )
-            .await
-        }
-        Tier::Recall { yes, wait, .. } => {
-            let mut statuses = list_non_hot_studies(&client).await?;
-            statuses.retain(|status| tier_record(status).state() != TierState::Recalling);
-            let additional_bytes: u64 = statuses
-                .iter()
-                .map(|status| saved_bytes(tier_record(status).bytes.unwrap_or_default()))
-                .sum();
-            out.print(&RecallPlan {
-                studies: statuses.len(),
-                additional_bytes,
-            });
-            let studies = Vec::from_iter(
-                statuses
-                    .iter()
-                    .filter_map(|status| status.scope.parse().ok()),
-            );
-            if yes {
-                move_studies(out, &client, &studies, TierTransition::Recall, wait).await
-            } else {
-                report_dry_run(out)
-            }
-        }
+        Tier::Freeze { studies, wait } => freeze(out, &client, &to_scopes(studies), wait).await,
     }
 }
 
 fn tier_record(status: &v1::RetentionStatus) -> v1::TierRecord {
     status.tier.clone().unwrap_or_default()
-}
-
-/// Returns the disk space that a study saves in the cold tier, compared with the hot tier.
-fn saved_bytes(bytes: v1::TierBytes) -> u64 {
-    bytes.hot_bytes.saturating_sub(bytes.stored_bytes)
 }
 
 /// Returns the tier of a study as JSON.
@@ -226,7 +173,6 @@ async fn print_summary(out: Output, client: &Client) -> Result<(), Failure> {
         profile: &profile,
         cooling: totals.cooling,
         cold: totals.cold,
-        recalling: totals.recalling,
         bytes,
     });
     Ok(())
@@ -257,10 +203,9 @@ fn print_profile_comparison(
     });
     if !is_cheaper {
         eprint_line(format!(
-            "note: profile {} does not use less space than the default profile. Studies in the \
-             default profile will only be compressed, if that saves space. Run `pacsvault cluster \
-             plan --profile-spec SPEC` to check whether this cluster supports a more efficient \
-             erasure code",
+            "note: profile {} does not use less space than the default profile, so studies in the \
+             default profile will not be re-encoded. Run `pacsvault cluster plan --profile-spec \
+             SPEC` to check whether this cluster supports a more efficient erasure code",
             cold.name
         ));
     } else if !covers(
@@ -309,25 +254,18 @@ async fn set_tiering_rule(
     policy::update(context, client, &old, new, yes).await
 }
 
-/// Starts to move `studies` to the cold or the hot tier, as `step` specifies. With `wait`, returns
-/// only after all of them have been moved.
-async fn move_studies(
+/// Starts to move `studies` to the cold tier. With `wait`, returns only after all of them are cold.
+async fn freeze(
     out: Output,
     client: &Client,
     studies: &[ObjectScope],
-    step: TierTransition,
     wait: bool,
 ) -> Result<(), Failure> {
-    let (transitional_state, final_state) = if step == TierTransition::Freeze {
-        (TierState::Cooling, TierState::Cold)
-    } else {
-        (TierState::Recalling, TierState::Hot)
-    };
     let bar = out.count_bar(studies.len() as u64);
     for study in studies {
         client
             .governance()
-            .execute(&[GovernanceCommand::Tier(study.clone(), step.clone()).into()])
+            .execute(&[GovernanceCommand::Tier(study.clone(), TierTransition::Freeze).into()])
             .await?;
         bar.inc(1);
     }
@@ -335,26 +273,22 @@ async fn move_studies(
         bar.finish_and_clear();
         return report_done(
             out,
-            format!(
-                "The studies are {} in the background and remain readable. Run `pacsvault tier \
-                 status` to follow the progress.",
-                state_name(transitional_state)
-            ),
+            "The studies are cooling in the background and remain readable. Run `pacsvault tier \
+             status` to follow the progress.",
         );
     }
     bar.reset();
     for study in studies {
         for poll_count in 1.. {
             match tier_record(&fetch_study_status(client, study).await?).state() {
-                state if state == final_state => break,
-                state if state == transitional_state => tokio::time::sleep(POLL_INTERVAL).await,
-                state => {
+                TierState::Cold => break,
+                TierState::Cooling => tokio::time::sleep(POLL_INTERVAL).await,
+                TierState::Hot => {
                     return Err(Failure::new(
                         ErrorCode::Conflict,
                         format!(
-                            "stopped waiting for study {study}: it is now {}, because it was \
-                             accessed or moved by another request",
-                            state_name(state)
+                            "stopped waiting for study {study}: it is hot again, because another \
+                             request assigned a profile to it"
                         ),
                     ));
                 }
@@ -362,9 +296,8 @@ async fn move_studies(
             if poll_count == POLLS_BEFORE_HINT {
                 bar.suspend(|| {
                     eprint_line(format!(
-                        "Study {study} is still {}. Run `pacsvault status` to check whether \
-                         re-encoding is blocked.",
-                        state_name(transitional_state)
+                        "Study {study} is still cooling. Run `pacsvault status` to check whether \
+                         re-encoding is blocked."
                     ))
                 });
             }
@@ -372,10 +305,7 @@ async fn move_studies(
         bar.inc(1);
     }
     bar.finish_and_clear();
-    report_done(
-        out,
-        format!("The studies are now {}.", state_name(final_state)),
-    )
+    report_done(out, "The studies are now cold.")
 }
 
 /// The tier of one study.
@@ -384,7 +314,7 @@ struct StudyTier<'a> {
     state: TierState,
     since: Option<String>,
     last_used: Option<String>,
-    hot_profile: Option<String>,
+    cold_profile: Option<String>,
     pinned_profile: Option<String>,
     bytes: Option<v1::TierBytes>,
 }
@@ -399,7 +329,7 @@ impl<'a> StudyTier<'a> {
             state: record.state(),
             since: time(record.since_millis),
             last_used: time(record.used_millis),
-            hot_profile: name(&record.hot_profile),
+            cold_profile: name(&record.cold_profile),
             pinned_profile: name(&status.pinned_profile),
             bytes: record.bytes,
         }
@@ -410,9 +340,9 @@ impl Row for StudyTier<'_> {
     fn json(&self) -> Value {
         json!({
             "study": self.study, "state": state_name(self.state), "since": self.since, "last_used": self.last_used,
-            "hot_profile": self.hot_profile, "pinned_profile": self.pinned_profile,
+            "cold_profile": self.cold_profile, "pinned_profile": self.pinned_profile,
             "content_bytes": self.bytes.map(|bytes| bytes.content_bytes),
-            "stored_bytes": self.bytes.map(|bytes| bytes.stored_bytes), "saved_bytes": self.bytes.map(saved_bytes),
+            "stored_bytes": self.bytes.map(|bytes| bytes.stored_bytes),
         })
     }
 
@@ -422,26 +352,22 @@ impl Row for StudyTier<'_> {
             state_name(self.state).to_owned(),
             self.since.clone().unwrap_or_default(),
             self.last_used.clone().unwrap_or_default(),
-            self.hot_profile.clone().unwrap_or_default(),
+            self.cold_profile.clone().unwrap_or_default(),
             self.bytes
                 .map(|bytes| size_text(bytes.stored_bytes))
-                .unwrap_or_default(),
-            self.bytes
-                .map(|bytes| size_text(saved_bytes(bytes)))
                 .unwrap_or_default(),
         ]
     }
 }
 
 /// The tiering rule of a tenant and the number of its studies that are cooling (moving to the cold
-/// tier), cold or recalling (moving back to the hot tier).
+/// tier) or cold.
 struct TierSummary<'a> {
     tenant: &'a str,
     after_s: Option<u32>,
     profile: &'a str,
     cooling: u64,
     cold: u64,
-    recalling: u64,
     bytes: v1::TierBytes,
 }
 
@@ -453,13 +379,12 @@ impl Report for TierSummary<'_> {
             profile,
             cooling,
             cold,
-            recalling,
             bytes,
         } = *self;
         json!({
             "tenant": tenant, "after_s": after_s, "profile": profile,
-            "cooling": cooling, "cold": cold, "recalling": recalling,
-            "content_bytes": bytes.content_bytes, "stored_bytes": bytes.stored_bytes, "saved_bytes": saved_bytes(bytes),
+            "cooling": cooling, "cold": cold,
+            "content_bytes": bytes.content_bytes, "stored_bytes": bytes.stored_bytes,
         })
     }
 
@@ -470,7 +395,6 @@ impl Report for TierSummary<'_> {
             profile,
             cooling,
             cold,
-            recalling,
             bytes,
         } = *self;
         let rule = match after_s {
@@ -483,36 +407,11 @@ impl Report for TierSummary<'_> {
                      180d`"
                 .to_owned(),
         };
-        let [content, stored, hot, saved] = [
-            bytes.content_bytes,
-            bytes.stored_bytes,
-            bytes.hot_bytes,
-            saved_bytes(bytes),
-        ]
-        .map(size_text);
+        let content = size_text(bytes.content_bytes);
+        let stored = size_text(bytes.stored_bytes);
         format!(
-            "Tenant {tenant}: {rule}\nStudies: {cold} cold, {cooling} cooling, {recalling} \
-             recalling\nCold data: {content}, using {stored} of disk space instead of {hot} \
-             ({saved} saved)"
-        )
-    }
-}
-
-struct RecallPlan {
-    studies: usize,
-    additional_bytes: u64,
-}
-
-impl Report for RecallPlan {
-    fn json(&self) -> Value {
-        json!({"studies": self.studies, "additional_bytes": self.additional_bytes})
-    }
-
-    fn text(&self) -> String {
-        format!(
-            "Studies to recall: {}. Additional disk space required: {}.",
-            self.studies,
-            size_text(self.additional_bytes)
+            "Tenant {tenant}: {rule}\nStudies: {cold} cold, {cooling} cooling\nCold data: \
+             {content} after compression, {stored} including parity"
         )
     }
 }

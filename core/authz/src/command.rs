@@ -277,9 +277,6 @@ fn governance_rule(command: &GovernanceCommand) -> CommandRule<'_> {
             AnyNode,
             One(Permission::OPERATE.for_action("tier"), Scope(study)),
         ),
-        GovernanceCommand::Tier(study, tiering::TierTransition::Recall) => {
-            (AnyNode, One(Permission::RECALL, Scope(study)))
-        }
         GovernanceCommand::Report(report) if report.message().retired => (
             AnyNode,
             One(Permission::OPERATE.for_action("retire"), Cluster),

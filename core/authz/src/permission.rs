@@ -58,8 +58,6 @@ impl Permission {
         destructive: true,
         ..Self::new("delete", &["curator"])
     };
-    /// Recall a study from the cold tier.
-    pub const RECALL: Self = Self::new("tier", &["reader", "curator", "operator"]);
     /// View the reasons why studies are retained.
     pub const EXPLAIN: Self = Self::new(
         "explain",

@@ -45,6 +45,17 @@ pub trait DiskFile: Send + Sync {
     fn write_at(&self, offset: u64, parts: &[&[u8]]) -> io::Result<()>;
     /// Makes everything written to this file durable (`fdatasync`).
     fn sync_data(&self) -> io::Result<()>;
+    /// Returns the blocks of a range to the file system, without changing the length of the file.
+    /// The range then reads as zeros, and a later write to it can fail for lack of space. After a
+    /// crash, any part of it may have its old contents again. Does nothing if the file system does
+    /// not support holes.
+    fn punch_hole(&self, _offset: u64, _len_bytes: u64) -> io::Result<()> {
+        Ok(())
+    }
+    /// Returns the number of bytes of the file for which no blocks are allocated.
+    fn hole_bytes(&self) -> io::Result<u64> {
+        Ok(0)
+    }
     /// Returns the length of the file in bytes.
     fn len(&self) -> io::Result<u64>;
     fn is_empty(&self) -> io::Result<bool> {

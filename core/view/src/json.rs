@@ -149,6 +149,7 @@ pub fn quarantined(stripe: &QuarantinedStripe) -> Value {
     json!({
         "write_id": stripe.write_id.to_string(), "stripe": stripe.stripe.0, "reason": stripe.reason,
         "since": time_text(stripe.since.0), "layout_version": stripe.layout.0,
+        "scope": stripe.scope.as_ref().map(ToString::to_string),
     })
 }
 

@@ -23,11 +23,7 @@ fn optional_time(millis: u64) -> Option<String> {
 pub fn json(status: &v1::GetProtectionStatusResponse) -> Value {
     let media = status.media.unwrap_or_default();
     let tier = status.tier.unwrap_or_default();
-    let v1::TierBytes {
-        hot_bytes,
-        stored_bytes,
-        ..
-    } = tier.bytes.unwrap_or_default();
+    let stored_bytes = tier.bytes.unwrap_or_default().stored_bytes;
     let trash_json = |trash: &v1::TrashStatus| {
         json!({
             "tenant": trash.tenant, "retention_s": trash.retention_s, "bytes": trash.bytes, "max_bytes": trash.max_bytes,
@@ -39,7 +35,7 @@ pub fn json(status: &v1::GetProtectionStatusResponse) -> Value {
         "media": {"count": media.count, "failed": media.failed, "overdue": media.overdue, "next_due": optional_time(media.next_due_millis)},
         "trash": Vec::from_iter(status.trash.iter().map(trash_json)),
         "cold_tier": {
-            "cold": tier.cold, "cooling": tier.cooling, "recalling": tier.recalling, "hot_bytes": hot_bytes, "stored_bytes": stored_bytes,
+            "cold": tier.cold, "cooling": tier.cooling, "stored_bytes": stored_bytes,
         },
         "share_links": status.shares,
     })

@@ -20,7 +20,6 @@ use crate::{
     durability::DurabilityChecker,
     durability_floor, erasure, keys,
     objects::{by_write_id, read_version, resolve},
-    tiering,
     txn::Txn,
     validation::{already_committed, check_fences, check_structure, check_write_window},
     versions::Versions,
@@ -95,7 +94,6 @@ pub(crate) fn replace(
         details: None,
     };
     versions.store_replacement(txn, replace, &committed)?;
-    tiering::on_reencoded(txn.overlay, layout, &stored.commit, commit)?;
     Ok(Outcome::Committed {
         version: Box::new(committed),
         created: true,

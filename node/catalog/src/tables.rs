@@ -85,8 +85,8 @@ pub(crate) enum Table {
     TrashTotal = 18,
     /// Study → `TierRecord`.
     Tier = 26,
-    /// Tier state u8, study that is cooling or being recalled → empty.
-    TierMoving = 27,
+    /// Study that is cooling → empty.
+    TierCooling = 27,
     /// Tenant → `TierTotals`.
     TierTotals = 28,
     /// Study, ID of a pack that contains purged versions → the time (u64) of the first purge.

@@ -1,31 +1,31 @@
-//! The cold tier: when each study was last used, whether it is hot, cooling, cold or being
-//! recalled, and which profile it is pinned to. A study is *cooling* while it moves to the cold
-//! tier, and is *recalled* to move it back to the hot tier.
+//! The choice of a study's profile: the profile to which an operator has pinned it, or the cold
+//! profile once it is no longer used. A study is *cooling* while its writes are being re-encoded
+//! with the cold profile.
 //!
-//! A study gets a tier record when it moves between tiers, or when it is used while its tenant has
+//! A study gets a tier record when it starts cooling, or when it is used while its tenant has
 //! a cold tier. For all other studies, the audit log shows the last use.
 //!
 //! # Invariants
 //!
 //! - A tier state describes the intended placement and never determines whether content is
-//!   readable. Only `Replace` commands, which re-encode a version, move data between tiers.
-//! - Using a cooling or cold study recalls it. A study that an operator has pinned to a profile
-//!   does not cool.
+//!   readable. Only `Replace` commands, which re-encode a write, move data.
+//! - Reading a study never changes its tier state. Only pinning it to a profile makes it hot again,
+//!   and a pinned study does not cool.
 //! - The generation of a tier record is incremented when the tier state changes, and when the
 //!   versions of a cooling or cold study change. A move completes only if the generation is still
 //!   the one that the leader read when it processed the study. Otherwise, the leader processes the
 //!   study again.
-//! - The index of moving studies and the totals of the tenant change together with the record of
+//! - The index of cooling studies and the totals of the tenant change together with the record of
 //!   the study. The function `store` updates all three.
 
 use pacsvault_model::{
     catalog::{
-        CommitRecord, Error, Outcome, Rejection, View,
+        CommittedVersion, Error, Outcome, Rejection, View,
         audit::AccessEvent,
         tiering::{TierTransition, state_name},
     },
     ids::{ObjectScope, ProfileName, Tenant, Uid, WallMillis},
-    layout::Layout,
+    layout::{Layout, Profile},
     origin::Origin,
     policy::{Policy, subject_kind},
     wire::{
@@ -39,8 +39,7 @@ use crate::{
     context::CommandError,
     durability_floor, keys, objects,
     overlay::Overlay,
-    tables::{Table, parse_scope, read_message, scan_messages, scope_prefix},
-    trash,
+    tables::{Table, parse_scope, read_message, scan_messages},
     txn::Txn,
 };
 
@@ -70,17 +69,48 @@ pub fn totals(view: &dyn View, tenant: Option<&Tenant>) -> Result<v1::TierTotals
         }))
 }
 
-/// Returns up to `limit` studies after `after` that are in `state`, which must be cooling or
-/// recalling.
-pub fn moving_studies(
+/// Returns the profile with which `version` should be stored, if that is not its current profile
+/// and erasure code. This is the pinned profile of its study or, for a study that is not hot, the
+/// cold profile if it needs less space. A profile that could take a protected version below the
+/// [durability floor](durability_floor) is never returned.
+pub fn preferred_profile<'a>(
     view: &dyn View,
-    state: TierState,
+    layout: &'a Layout,
+    version: &CommittedVersion,
+) -> Result<Option<&'a Profile>, Error> {
+    let commit = &version.commit;
+    let study = ObjectScope::containing(&commit.key);
+    let preferred = match pinned_profile(view, &study)? {
+        Some(name) => layout
+            .profiles
+            .get(&name)
+            .filter(|pinned| pinned.name != commit.profile || pinned.code != commit.code),
+        None => tier_record(view, &study)?
+            .cold_profile
+            .parse::<ProfileName>()
+            .ok()
+            .and_then(|name| layout.profiles.get(&name))
+            .filter(|cold| cold.code.is_cheaper_than(commit.code)),
+    };
+    let Some(profile) = preferred else {
+        return Ok(None);
+    };
+    let is_permitted = durability_floor::permits_profile(version, profile)
+        || !durability_floor::applies_to(view, &study)?;
+    Ok(is_permitted.then_some(profile))
+}
+
+/// Returns up to `limit` cooling studies after `after`.
+pub fn cooling_studies(
+    view: &dyn View,
     after: Option<&ObjectScope>,
     limit: usize,
 ) -> Result<Vec<ObjectScope>, Error> {
-    let prefix = Table::TierMoving.key(&[&[state as u8]]);
+    let prefix = Table::TierCooling.key(&[]);
     let (first, to) = keys::prefix_range(prefix.clone());
-    let from = after.map_or(first, |study| keys::after(moving_key(state, study)));
+    let from = after.map_or(first, |study| {
+        keys::after(Table::TierCooling.scope_key(study))
+    });
     view.scan(&from, &to, limit)?
         .iter()
         .map(|(key, _)| parse_scope(&key[prefix.len()..]))
@@ -124,20 +154,6 @@ pub fn filter_unused(
     Ok(unused)
 }
 
-/// Returns whether this access starts the recall of a study.
-pub fn triggers_recall(
-    view: &dyn View,
-    origin: &Origin,
-    access: &AccessEvent,
-) -> Result<bool, Error> {
-    for study in studies_read(origin, access) {
-        if is_cooling_or_cold(&tier_record(view, study)?) {
-            return Ok(true);
-        }
-    }
-    Ok(false)
-}
-
 /// Returns whether an access counts as use of a study. Searches, listings, backups and a node's own
 /// reads do not.
 fn counts_as_use(action: &str, purpose: &str, principal: &str, on_behalf_of: &str) -> bool {
@@ -158,14 +174,6 @@ fn studies_read<'a>(origin: &Origin, access: &'a AccessEvent) -> &'a [ObjectScop
     if is_use { &access.scopes } else { &[] }
 }
 
-fn is_cooling_or_cold(record: &v1::TierRecord) -> bool {
-    matches!(record.state(), TierState::Cooling | TierState::Cold)
-}
-
-fn is_moving(state: TierState) -> bool {
-    matches!(state, TierState::Cooling | TierState::Recalling)
-}
-
 fn may_cool(
     view: &dyn View,
     study: &ObjectScope,
@@ -175,10 +183,6 @@ fn may_cool(
     Ok(current.state() == TierState::Hot
         && current.used_millis <= horizon.0
         && pinned_profile(view, study)?.is_none())
-}
-
-fn moving_key(state: TierState, study: &ObjectScope) -> Vec<u8> {
-    Table::TierMoving.key(&[&[state as u8], &scope_prefix(study)])
 }
 
 fn combine_totals(
@@ -191,10 +195,8 @@ fn combine_totals(
     v1::TierTotals {
         cooling: combine(left.cooling, right.cooling),
         cold: combine(left.cold, right.cold),
-        recalling: combine(left.recalling, right.recalling),
         bytes: Some(v1::TierBytes {
             content_bytes: combine(left_bytes.content_bytes, right_bytes.content_bytes),
-            hot_bytes: combine(left_bytes.hot_bytes, right_bytes.hot_bytes),
             stored_bytes: combine(left_bytes.stored_bytes, right_bytes.stored_bytes),
         }),
     }
@@ -209,12 +211,11 @@ fn contribution(record: &v1::TierRecord) -> v1::TierTotals {
             .bytes
             .is_some_and(|bytes| bytes.stored_bytes > 0)
             .into(),
-        recalling: (record.state() == TierState::Recalling).into(),
         bytes: record.bytes,
     }
 }
 
-/// Replaces the record `old` with `new`, and updates the index of moving studies and the tenant's
+/// Replaces the record `old` with `new`, and updates the index of cooling studies and the tenant's
 /// totals.
 fn store(
     overlay: &mut Overlay<'_>,
@@ -231,11 +232,11 @@ fn store(
         overlay.put(Table::Tier.scope_key(study), encode_framed(new));
     }
     if old.state != new.state {
-        if is_moving(old.state()) {
-            overlay.delete(moving_key(old.state(), study));
+        if old.state() == TierState::Cooling {
+            overlay.delete(Table::TierCooling.scope_key(study));
         }
-        if is_moving(new.state()) {
-            overlay.put(moving_key(new.state(), study), Vec::new());
+        if new.state() == TierState::Cooling {
+            overlay.put(Table::TierCooling.scope_key(study), Vec::new());
         }
         let row = Table::TierTotals.scope_key(&ObjectScope::for_tenant(&study.tenant));
         let remainder = combine_totals(
@@ -278,58 +279,31 @@ pub(crate) fn on_versions_changed(
     study: &ObjectScope,
     now: WallMillis,
 ) -> Result<(), Error> {
-    transition_if_cold(overlay, study, TierState::Cooling, now)
-}
-
-/// Handles the pinning of a study to a profile. A cooling or cold study is recalled.
-fn on_pinned(overlay: &mut Overlay<'_>, study: &ObjectScope, now: WallMillis) -> Result<(), Error> {
-    transition_if_cold(overlay, study, TierState::Recalling, now)
-}
-
-fn transition_if_cold(
-    overlay: &mut Overlay<'_>,
-    study: &ObjectScope,
-    state: TierState,
-    now: WallMillis,
-) -> Result<(), Error> {
     let old = tier_record(overlay, study)?;
-    if is_cooling_or_cold(&old) {
-        store(overlay, study, &old, &next_generation(&old, state, now))
-    } else {
-        Ok(())
+    if old.state() == TierState::Hot {
+        return Ok(());
     }
+    store(
+        overlay,
+        study,
+        &old,
+        &next_generation(&old, TierState::Cooling, now),
+    )
 }
 
-/// Handles the re-encoding of a version. The versions of a cooling study may come from several
-/// profiles. Of these source profiles, the tier record keeps the one with the highest storage
-/// overhead, and a recall returns the study to that profile.
-pub(crate) fn on_reencoded(
-    overlay: &mut Overlay<'_>,
-    layout: &Layout,
-    from: &CommitRecord,
-    to: &CommitRecord,
-) -> Result<(), Error> {
-    let study = ObjectScope::containing(&from.key);
-    let old = tier_record(overlay, &study)?;
-    let recorded = old
-        .hot_profile
-        .parse()
-        .ok()
-        .and_then(|name: ProfileName| layout.profiles.get(&name));
-    let is_most_expensive =
-        recorded.is_none_or(|recorded| recorded.code.is_cheaper_than(from.code));
-    if old.state() == TierState::Cooling && from.profile != to.profile && is_most_expensive {
-        store(
-            overlay,
-            &study,
-            &old,
-            &v1::TierRecord {
-                hot_profile: from.profile.to_string(),
-                ..old.clone()
-            },
-        )?;
+/// Handles the pinning of a study to a profile. A cooling or cold study becomes hot, and its idle
+/// period starts again.
+fn on_pinned(overlay: &mut Overlay<'_>, study: &ObjectScope, now: WallMillis) -> Result<(), Error> {
+    let old = tier_record(overlay, study)?;
+    if old.state() == TierState::Hot {
+        return Ok(());
     }
-    Ok(())
+    let new = v1::TierRecord {
+        used_millis: now.0,
+        cold_profile: String::new(),
+        ..next_generation(&old, TierState::Hot, now)
+    };
+    store(overlay, study, &old, &new)
 }
 
 /// Removes the tier record of an erased study.
@@ -358,32 +332,22 @@ pub(crate) fn on_access(txn: &mut Txn<'_, '_>, access: &AccessEvent) -> Result<(
         .try_for_each(|study| mark_used(txn, study))
 }
 
-/// Records that `study` was read or written, and recalls it if it is cooling or cold. Does nothing
-/// for a scope that is not a study, or for a study that has no tier record while its tenant has no
-/// cold tier.
+/// Records that `study` was read or written. Does nothing for a scope that is not a study, or for a
+/// study that has no tier record while its tenant has no cold tier.
 pub(crate) fn mark_used(txn: &mut Txn<'_, '_>, study: &ObjectScope) -> Result<(), Error> {
     let old = tier_record(txn.overlay, study)?;
     let has_cold_tier = txn.policy.cold_after_ms(study.tenant.as_str()).is_some();
     if study.study().is_none() || (!has_cold_tier && old == v1::TierRecord::default()) {
         return Ok(());
     }
-    let new = if is_cooling_or_cold(&old) {
-        next_generation(&old, TierState::Recalling, txn.context.time)
-    } else {
-        old.clone()
+    let new = v1::TierRecord {
+        used_millis: txn.context.time.0,
+        ..old.clone()
     };
-    change_tier(
-        txn,
-        study,
-        &old,
-        &v1::TierRecord {
-            used_millis: txn.context.time.0,
-            ..new
-        },
-    )
+    store(txn.overlay, study, &old, &new)
 }
 
-/// Applies one step of a study's move between the hot and cold tiers.
+/// Applies one step of a study's move to the cold tier.
 pub(crate) fn apply(
     txn: &mut Txn<'_, '_>,
     study: &ObjectScope,
@@ -434,12 +398,6 @@ pub(crate) fn apply(
             )?;
             is_due.then_some(cooling).ok_or_else(changed_error)?
         }
-        // A hot study can be recalled too, because it may have cold versions after a restore from
-        // the trash or a rebuild of the catalog.
-        (TierTransition::Recall, _) => v1::TierRecord {
-            used_millis: txn.context.time.0,
-            ..next_generation(&old, TierState::Recalling, txn.context.time)
-        },
         (TierTransition::Complete(generation, bytes), TierState::Cooling)
             if *generation == old.generation =>
         {
@@ -448,35 +406,8 @@ pub(crate) fn apply(
                 ..next_generation(&old, TierState::Cold, txn.context.time)
             }
         }
-        (TierTransition::Complete(generation, _), TierState::Recalling)
-            if *generation == old.generation =>
-        {
-            // Versions in the trash were not recalled, so the hot profile is still needed unless
-            // the study has no versions in the trash.
-            let is_trash_empty = trash::list_trash(txn.overlay, study)?.is_empty();
-            let hot_profile = if is_trash_empty {
-                String::new()
-            } else {
-                old.hot_profile.clone()
-            };
-            v1::TierRecord {
-                hot_profile,
-                cold_profile: String::new(),
-                ..next_generation(&old, TierState::Hot, txn.context.time)
-            }
-        }
         (TierTransition::Complete(..), _) => return Err(changed_error()),
     };
-    Ok(change_tier(txn, study, &old, &new)?)
-}
-
-/// Stores a tier record, and writes an audit record if the state changes.
-fn change_tier(
-    txn: &mut Txn<'_, '_>,
-    study: &ObjectScope,
-    old: &v1::TierRecord,
-    new: &v1::TierRecord,
-) -> Result<(), Error> {
     if old.state != new.state {
         txn.record(AuditEvent::new(
             "tier",
@@ -484,7 +415,7 @@ fn change_tier(
             state_name(new.state()),
         ));
     }
-    store(txn.overlay, study, old, new)
+    Ok(store(txn.overlay, study, &old, &new)?)
 }
 
 /// Pins a study to `profile`, or unpins it if `profile` is `None`.

@@ -21,7 +21,7 @@ use pacsvault_authz::{
     GrantScope, Permission, Requester,
     policy::{check_not_blocked, decide},
 };
-use pacsvault_catalog::{audit, tiering};
+use pacsvault_catalog::audit;
 use pacsvault_model::{
     catalog::{audit::AccessEvent, command::GovernanceCommand},
     ids::{ObjectScope, Tenant},
@@ -42,8 +42,7 @@ use crate::{
     source,
 };
 
-/// The timeout of the steps whose failure does not affect the response: recording a denial, and
-/// triggering a recall from the cold tier.
+/// The timeout for recording a denial, whose failure does not affect the response.
 const BEST_EFFORT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The maximum length of free text, such as the reason for a legal hold or the recipient of a share
 /// link.
@@ -289,13 +288,6 @@ impl RequestContext<'_> {
         let origin = self.origin()?;
         if audit::unrecorded_scopes(node.view()?.as_ref(), &origin, &event, node.now()?)?.is_empty()
         {
-            // The study may have moved to the cold tier since the existing record was written. A
-            // new record triggers its recall, but the read succeeds even if that proposal fails.
-            if tiering::triggers_recall(node.view()?.as_ref(), &origin, &event)? {
-                let recall =
-                    Box::pin(node.propose(origin, vec![GovernanceCommand::Record(event).into()]));
-                let _ = timeout(node.parts.env.as_ref(), BEST_EFFORT_TIMEOUT, recall).await;
-            }
             return Ok(());
         }
         Box::pin(node.propose(origin, vec![GovernanceCommand::Record(event).into()]))

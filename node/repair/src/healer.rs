@@ -6,7 +6,6 @@
 use std::sync::Arc;
 
 use pacsvault_consensus::Replica;
-use pacsvault_keys::Keys;
 use pacsvault_model::ids::{Incarnation, NodeName, SiteName};
 use pacsvault_planner::config::HealingConfig;
 use pacsvault_ports::{
@@ -46,8 +45,6 @@ pub struct HealerParts {
     /// The incarnation of this node's data directory.
     pub incarnation: Incarnation,
     pub config: HealingConfig,
-    /// The keyring. It is needed only to compress or decompress versions that change tier.
-    pub keys: Arc<Keys>,
 }
 
 /// The repair components of one node.
@@ -78,7 +75,6 @@ impl Healer {
             site,
             incarnation,
             config,
-            keys,
         } = parts;
         let own_target = Target {
             address,
@@ -91,7 +87,6 @@ impl Healer {
             own_target,
             site,
             config.repair_rate,
-            keys,
         ));
         let leadership = Arc::new(Leadership::new(
             env.clone(),

@@ -144,17 +144,12 @@ pub fn record_reencoded_version() {
 
 /// Exports the totals of the studies that are not in the hot tier.
 pub fn set_tier_totals(totals: &v1::TierTotals) {
-    for (state, count) in [
-        ("cooling", totals.cooling),
-        ("cold", totals.cold),
-        ("recalling", totals.recalling),
-    ] {
+    for (state, count) in [("cooling", totals.cooling), ("cold", totals.cold)] {
         gauge!("pacsvault_tier_studies", "state" => state).set(count as f64);
     }
     let bytes = totals.bytes.unwrap_or_default();
     gauge!("pacsvault_tier_cold_content_bytes").set(bytes.content_bytes as f64);
-    gauge!("pacsvault_tier_saved_bytes")
-        .set(bytes.hot_bytes.saturating_sub(bytes.stored_bytes) as f64);
+    gauge!("pacsvault_tier_cold_stored_bytes").set(bytes.stored_bytes as f64);
 }
 
 /// Exports the number of versions that are known to need re-encoding.

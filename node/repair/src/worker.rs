@@ -41,7 +41,6 @@ use futures::{StreamExt, future::join_all, stream::FuturesUnordered};
 use pacsvault_catalog::objects;
 use pacsvault_consensus::Replica;
 use pacsvault_coordinator::{Coordinator, Options, ReceiptSigner};
-use pacsvault_keys::Keys;
 use pacsvault_model::{
     catalog::{Command, CommittedVersion, Outcome, Rejection, Relocate},
     codec::Coder,
@@ -181,7 +180,6 @@ impl Worker {
         own_target: Target,
         site: SiteName,
         rate_bytes_per_s: u64,
-        keys: Arc<Keys>,
     ) -> Self {
         let mut options = Options::new(replica.origin().principal, vec![own_target]);
         options.is_in_node = true;
@@ -189,7 +187,6 @@ impl Worker {
         options.shard_deadline = READ_DEADLINE;
         options.shard_hedge_delay = HEDGE_AFTER;
         options.background = true;
-        options.keys = keys;
         // The coordinator allows 7/16 of this budget (896 MiB) for reads of any size. Tasks read at
         // most twice their own budget (512 MiB), and two re-encodings read three 16 MiB stripes
         // each at twice their content size (192 MiB). The total fits, so no task waits for the

@@ -67,7 +67,6 @@ impl Launcher {
             site: identity.site.clone(),
             incarnation: identity.incarnation,
             config: self.healing_config.clone(),
-            keys: self.keys.get_or_init(Keys::none).clone(),
         });
         let maintenance = Maintenance::new(MaintenanceParts {
             env: self.env.clone(),

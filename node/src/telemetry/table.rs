@@ -372,7 +372,7 @@ pub const SECTIONS: &[Section] = &[
             gauge(
                 "pacsvault_volume_reclaimable_bytes",
                 &["volume"],
-                "Bytes in obsolete records that compaction can reclaim.",
+                "Space of deleted shards that is waiting for compaction.",
             ),
             counter(
                 "pacsvault_compaction_moved_bytes_total",
@@ -540,6 +540,21 @@ pub const SECTIONS: &[Section] = &[
                  the reporting node is no longer the leader.",
             ),
             gauge(
+                "pacsvault_capacity_logical_bytes",
+                &[],
+                "Size of the stored data before compression. NaN on a former leader.",
+            ),
+            gauge(
+                "pacsvault_capacity_compressed_bytes",
+                &[],
+                "Size of the stored data after compression. NaN on a former leader.",
+            ),
+            gauge(
+                "pacsvault_capacity_stored_bytes",
+                &[],
+                "Size of the compressed data and its parity. NaN on a former leader.",
+            ),
+            gauge(
                 "pacsvault_capacity_usable_bytes",
                 &["profile"],
                 "Content that the profile can still store at its durability target. NaN on a \
@@ -618,27 +633,27 @@ pub const SECTIONS: &[Section] = &[
             gauge(
                 "pacsvault_reencode_pending_versions",
                 &[],
-                "Object versions waiting to be re-encoded with a different profile.",
+                "Packs and unpacked versions waiting to be re-encoded with a different profile.",
             ),
             counter(
                 "pacsvault_reencode_versions_total",
                 &[],
-                "Object versions re-encoded.",
+                "Packs and unpacked versions re-encoded.",
             ),
             gauge(
                 "pacsvault_tier_studies",
                 &["state"],
-                "Studies by cold tier state: cooling, cold or recalling.",
+                "Studies by cold tier state: cooling or cold.",
             ),
             gauge(
                 "pacsvault_tier_cold_content_bytes",
                 &[],
-                "Size of the studies in the cold tier.",
+                "Size of the studies in the cold tier after compression, without parity.",
             ),
             gauge(
-                "pacsvault_tier_saved_bytes",
+                "pacsvault_tier_cold_stored_bytes",
                 &[],
-                "Volume space saved by storing studies in the cold tier instead of the hot tier.",
+                "Size of the shards of the studies in the cold tier.",
             ),
         ],
     },

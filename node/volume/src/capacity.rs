@@ -87,7 +87,7 @@ impl Capacity {
     }
 
     /// Returns the limits on the use of the free space by client writes.
-    pub(crate) fn limits(&self) -> SpaceLimits {
+    pub(crate) fn limits(&self, reclaimable_bytes: u64) -> SpaceLimits {
         let space = *self
             .disk_space
             .lock()
@@ -96,6 +96,7 @@ impl Capacity {
             reserve_bytes: self.reserve_bytes(Purpose::Client),
             file_system: space.and_then(|space| space.file_system),
             file_system_free_bytes: space.map_or(0, |space| space.free_bytes),
+            reclaimable_bytes,
         }
     }
 

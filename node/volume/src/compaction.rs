@@ -37,8 +37,9 @@
 //!   that is more than half live is compacted only if the volume is nearly full, at least a quarter
 //!   of the segment is reclaimable, and no record exceeds an eighth of it. In a segment that
 //!   compaction has just filled, less than a quarter is reclaimable, so that segment is not chosen
-//!   again until more of its records become obsolete. The exception is a segment that a sweep has
-//!   condemned (see `sweep`), which is compacted once however much of it is live.
+//!   again until more of its records become obsolete. The exceptions are a segment that a sweep has
+//!   condemned (see `sweep`) and one whose compaction was requested. Each is compacted once, however
+//!   much of it is live.
 //!
 //! The client and repair reserves keep an entire segment free for compaction, unless the volume is
 //! very small (see `capacity`). Compaction in turn leaves a quarter of a segment free for
@@ -125,6 +126,22 @@ pub(crate) struct SegmentIo {
     pub(crate) recycler: Arc<SegmentRecycler>,
 }
 
+impl SegmentIo {
+    /// Writes the mark with which this run continues the log, if no write has done so yet. Ending
+    /// the active segment would otherwise separate the mark from the torn records that it declares
+    /// void.
+    pub(crate) fn write_pending_mark(&self) -> Result<(), Error> {
+        if self.log.lock_clean_writer()?.pending_mark.is_none() {
+            return Ok(());
+        }
+        let empty_record = WriteRequest::TombstoneSuperseded {
+            tombstones: Vec::new(),
+        };
+        let results = self.writer.write_internal(vec![empty_record]);
+        results.into_iter().try_for_each(|result| result.map(drop))
+    }
+}
+
 /// Compacts one segment at a time.
 pub(crate) struct Compactor {
     volume: VolumeId,
@@ -153,6 +170,31 @@ impl Compactor {
             io,
             source: Mutex::default(),
         }
+    }
+
+    /// Makes the following steps compact the given segments. The active segment is ended first, or
+    /// is left alone if losing its unused end for a while would make the volume nearly full.
+    pub(crate) fn request(&self, sequences: &[u64]) -> Result<(), Error> {
+        if sequences.is_empty() {
+            return Ok(());
+        }
+        self.io.write_pending_mark()?;
+        let mut writer = self.io.log.lock_clean_writer()?;
+        let active_sequence = writer.active.as_ref().map(|active| active.sequence);
+        for sequence in sequences {
+            if active_sequence == Some(*sequence) {
+                let free_bytes = self.io.log.measure_free_space(&writer)?;
+                let remaining_bytes = free_bytes.saturating_sub(self.capacity.segment_bytes());
+                if self.capacity.is_nearly_full(remaining_bytes) {
+                    continue;
+                }
+                self.io.log.end_active_segment(&mut writer)?;
+            }
+            if let Some(segment) = self.index.write().segments.get_mut(sequence) {
+                segment.is_compaction_requested = true;
+            }
+        }
+        Ok(())
     }
 
     /// Copies about `bytes_max` bytes out of the source segment, first choosing a segment if

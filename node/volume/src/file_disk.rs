@@ -19,7 +19,7 @@ use std::{
     fs::File,
     io::{self, IoSlice, IoSliceMut},
     num::NonZeroU64,
-    os::unix::fs::FileExt,
+    os::unix::fs::{FileExt, MetadataExt},
     path::{Path, PathBuf},
     sync::{Arc, Mutex, PoisonError},
 };
@@ -46,6 +46,8 @@ const BUFFERS_MAX: usize = 2;
 const DIRECT_BYTES_MAX: usize = 1 << 20;
 /// The maximum number of buffers in one vectored write (`IOV_MAX`).
 const PARTS_MAX: usize = 1024;
+/// The unit in which `stat` counts the blocks of a file.
+const STAT_BLOCK_BYTES: u64 = 512;
 
 /// Settings for opening a [`FileDisk`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -379,6 +381,21 @@ impl DiskFile for OpenFile {
 
     fn sync_data(&self) -> io::Result<()> {
         rustix::io::retry_on_intr(|| rustix::fs::fdatasync(&self.file)).map_err(io::Error::from)
+    }
+
+    fn punch_hole(&self, offset: u64, len_bytes: u64) -> io::Result<()> {
+        let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
+        let punch = || rustix::fs::fallocate(&self.file, flags, offset, len_bytes);
+        match rustix::io::retry_on_intr(punch) {
+            Ok(()) | Err(rustix::io::Errno::OPNOTSUPP | rustix::io::Errno::NOSYS) => Ok(()),
+            Err(error) => Err(error.into()),
+        }
+    }
+
+    fn hole_bytes(&self) -> io::Result<u64> {
+        let metadata = self.file.metadata()?;
+        let allocated_bytes = metadata.blocks().saturating_mul(STAT_BLOCK_BYTES);
+        Ok(metadata.len().saturating_sub(allocated_bytes))
     }
 
     fn len(&self) -> io::Result<u64> {

@@ -35,6 +35,10 @@ use crate::{
 /// far exceeds the padding that compaction adds to its batches.
 const RECLAIMABLE_BYTES_MIN: u64 = 64 << 10;
 
+/// A segment is a candidate for compaction once obsolete shards are this percentage of its shards
+/// by size. This bounds both the space that is never reclaimed and the cost of reclaiming the rest.
+const CANDIDATE_OBSOLETE_PERCENT: u64 = 10;
+
 /// The checkpoint of the newest segment is saved again only after the segment has grown by this
 /// multiple of the checkpoint's size. This limits the additional writes to about 3%.
 const RESAVE_FACTOR: u64 = 32;
@@ -70,6 +74,18 @@ pub(crate) enum CompactionReason {
     LowFreeSpace,
     /// The segment may contain erased shards.
     Condemned,
+    /// The user of the volume selected the segment from the candidates.
+    Requested,
+}
+
+/// A segment that is worth compacting.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct CompactionCandidate {
+    pub sequence: u64,
+    /// The amount by which compacting the segment would increase the free space.
+    pub reclaimable_bytes: u64,
+    /// Whether records are still being appended to the segment.
+    pub is_active: bool,
 }
 
 /// The in-memory state of a segment.
@@ -78,6 +94,10 @@ pub(crate) struct Segment {
     pub(crate) len: u64,
     pub(crate) live_records: u64,
     pub(crate) live_bytes: u64,
+    /// The size of the shard records that have been deleted or superseded.
+    obsolete_bytes: u64,
+    /// Whether the segment is to be compacted once, however much of it is live.
+    pub(crate) is_compaction_requested: bool,
     /// The number of invalidators in this segment, keyed by the other segment that contains their
     /// targets. Only segments that still exist are listed.
     pub(crate) invalidators: BTreeMap<u64, u64>,
@@ -119,6 +139,8 @@ impl Segment {
             len,
             live_records: 0,
             live_bytes: 0,
+            obsolete_bytes: 0,
+            is_compaction_requested: false,
             invalidators,
             is_damaged: false,
             is_condemned: false,
@@ -144,6 +166,22 @@ impl Segment {
     fn is_skipped(&self) -> bool {
         self.skipped_at_live_records
             .is_some_and(|previous_live| self.live_records >= previous_live)
+    }
+
+    /// Returns the space that compaction would gain, or `None` if the gain is too small or the
+    /// segment cannot be freed.
+    fn compaction_gain_bytes(&self, is_active: bool) -> Option<u64> {
+        if self.is_damaged || self.is_skipped() {
+            return None;
+        }
+        let unused_bytes = self.len.saturating_sub(self.retained_bytes());
+        if !is_active && unused_bytes > self.len / 2 {
+            return Some(unused_bytes);
+        }
+        // The unused end of the segment does not count, because the copies would leave one too.
+        let shard_bytes = self.live_bytes + self.obsolete_bytes;
+        (self.obsolete_bytes * 100 > shard_bytes * CANDIDATE_OBSOLETE_PERCENT)
+            .then_some(self.obsolete_bytes)
     }
 
     fn record_change(&mut self, change: Change) {
@@ -201,6 +239,7 @@ impl IndexTable {
         if let Some(segment) = self.segments.get_mut(&location.sequence()) {
             segment.live_records -= 1;
             segment.live_bytes -= location.span_bytes();
+            segment.obsolete_bytes += location.span_bytes();
         }
     }
 
@@ -370,11 +409,11 @@ impl IndexTable {
 
     /// Returns the segment before segment `active` that should be compacted next.
     ///
-    /// Normally this is a condemned segment, or else the oldest segment of which more than half is
-    /// reclaimable. If the volume is nearly full, it is the segment with the most reclaimable
-    /// space, and a quarter suffices if that is at least `RECLAIMABLE_BYTES_MIN`. Condemned
-    /// segments then come last, because copying them may not fit and would block the recovery of
-    /// free space.
+    /// Normally this is a condemned segment, or else the oldest segment that was requested or of
+    /// which more than half is reclaimable. If the volume is nearly full, it is the segment with
+    /// the most reclaimable space, and a quarter suffices if that is at least
+    /// `RECLAIMABLE_BYTES_MIN`. Requests are then ignored and condemned segments come last, because
+    /// copying them may not fit and would block the recovery of free space.
     pub(crate) fn compaction_victim(
         &self,
         active: u64,
@@ -390,6 +429,8 @@ impl IndexTable {
                     CompactionReason::MostlyObsolete
                 } else if segment.is_condemned {
                     return None;
+                } else if segment.is_compaction_requested && !is_nearly_full {
+                    CompactionReason::Requested
                 } else if is_nearly_full
                     && reclaimable_bytes(segment) >= RECLAIMABLE_BYTES_MIN.max(segment.len / 4)
                 {
@@ -487,15 +528,23 @@ impl IndexTable {
         self.locations.len() as u64
     }
 
-    /// Estimates the number of bytes that compacting every segment except the newest would reclaim.
+    /// Returns the segments that are worth compacting, oldest first.
+    pub(crate) fn compaction_candidates(&self) -> impl Iterator<Item = CompactionCandidate> {
+        let newest = self.segments.keys().next_back().copied();
+        self.segments.iter().filter_map(move |(sequence, segment)| {
+            let is_active = Some(*sequence) == newest;
+            Some(CompactionCandidate {
+                sequence: *sequence,
+                reclaimable_bytes: segment.compaction_gain_bytes(is_active)?,
+                is_active,
+            })
+        })
+    }
+
+    /// Returns the space that compacting all candidates would gain.
     pub(crate) fn reclaimable_bytes(&self) -> u64 {
-        let newest = self
-            .segments
-            .last_key_value()
-            .map_or(0, |(sequence, _)| *sequence);
-        self.segments
-            .range(..newest)
-            .map(|(_, segment)| segment.len.saturating_sub(segment.retained_bytes()))
+        self.compaction_candidates()
+            .map(|candidate| candidate.reclaimable_bytes)
             .sum()
     }
 

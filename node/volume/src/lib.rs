@@ -37,7 +37,7 @@
 //! | Module | Type | Responsibility |
 //! |---|---|---|
 //! | `sweep` | `Sweeper` | Removes the bytes of erased shards from all files |
-//! | `compaction` | `Compactor` | Moves live records out of segments that are mostly obsolete |
+//! | `compaction` | `Compactor` | Moves live records out of segments that contain obsolete ones |
 //! | `checkpointer` | `Checkpointer` | Saves index checkpoints in the background |
 //! | `metadata_repair` | `MetadataRepairer` | Verifies and rewrites segment headers and marks |
 //! | `state_file` | `StateFiles` | Stores small durable files for users of the volume |
@@ -95,6 +95,7 @@ pub use error::Error;
 pub use file_disk::FileDisk;
 pub use format::Identity;
 pub use identity::Owner;
+pub use index::CompactionCandidate;
 pub use io_error::{IoErrorCause, ResourceShortage};
 pub use operation::{Op, OpOutcome, Purpose};
 pub use options::Options;

@@ -7,6 +7,7 @@
 //! - At most [`SPARES_MAX`] spares are kept. The others are returned to the file system.
 //! - The newest segment is never freed, so file numbers always increase, regardless of which files
 //!   are removed.
+//! - Trimming never affects a sector that contains a record of the log.
 
 use std::{io, sync::Arc};
 
@@ -27,6 +28,13 @@ use crate::{
 
 /// The number of spares to keep: one for the next segment and one for concurrent compaction.
 const SPARES_MAX: usize = 2;
+/// A volume is trimmed only if it has fewer segments than this, and its file system has space for
+/// this many more. On a larger volume, the preallocated space is negligible. On a fuller file
+/// system, it protects compaction from the other users of the disk.
+const TRIM_SEGMENTS: u64 = 16;
+/// The part of the active segment that trimming leaves allocated, so that tombstones can be written
+/// even if the file system fills up.
+const TRIM_KEPT_BYTES: u64 = 64 << 10;
 
 /// Decides when spare files are created and removed, and turns obsolete segments into spares.
 pub(crate) struct SegmentRecycler {
@@ -184,6 +192,38 @@ impl SegmentRecycler {
             .collect();
         drop(writer);
         self.remove_spares(reused)
+    }
+
+    /// Returns the blocks of the spares and of the unused end of the active segment to the file
+    /// system, if they are a large part of the volume's files. The files stay open and keep their
+    /// length.
+    pub(crate) fn trim(&self) -> Result<(), Error> {
+        let writer = self.log.lock_clean_writer()?;
+        let trim_error = |error| self.health.record_error("trim the unused space", error);
+        let space = self.disk.space().map_err(trim_error)?;
+        let segment_count = self.index.read().segments.len() as u64;
+        if segment_count >= TRIM_SEGMENTS
+            || space.free_bytes < TRIM_SEGMENTS * self.capacity.segment_bytes()
+            || writer.pending_mark.is_some()
+        {
+            return Ok(());
+        }
+        let active = writer
+            .active
+            .iter()
+            .map(|active| (&active.file, active.offset + TRIM_KEPT_BYTES, active.len));
+        let spares = writer
+            .spares
+            .iter()
+            .map(|spare| (&spare.file, 0, spare.len));
+        for (file, start, end) in active.chain(spares).filter(|(_, start, end)| start < end) {
+            // CRASH(volume.trim.1): any part of the range may be zeroed. It follows the last record
+            // of the log, or belongs to a spare. A segment joins the spares only after its new name
+            // is durable, and recovery never reads a spare. No sync is needed.
+            crash::point("volume.trim.1");
+            file.punch_hole(start, end - start).map_err(trim_error)?;
+        }
+        Ok(())
     }
 
     fn needs_spare(&self, writer: &WriterState) -> bool {

@@ -96,6 +96,13 @@ pub(crate) struct WriterState {
 }
 
 impl WriterState {
+    /// Returns the size of the holes in the active segment and the spares.
+    fn hole_bytes(&self) -> std::io::Result<u64> {
+        let active = self.active.iter().map(|active| &active.file);
+        let spares = self.spares.iter().map(|spare| &spare.file);
+        active.chain(spares).map(|file| file.hole_bytes()).sum()
+    }
+
     /// Returns the space needed for both copies of the pending mark, or zero if no mark is pending.
     pub(crate) fn mark_bytes(&self) -> u64 {
         self.pending_mark.as_ref().map_or(0, |mark| {
@@ -255,13 +262,18 @@ impl SegmentLog {
             .active
             .as_ref()
             .map_or(0, |active| active.len.saturating_sub(active.offset));
-        let growth_bytes = space.free_bytes.min(
+        // Filling a hole takes space from the file system, so that space must not be counted twice.
+        let hole_bytes = writer
+            .hole_bytes()
+            .map_err(|error| self.health.record_error("measure the free space", error))?
+            .min(active_free_bytes + spare_bytes);
+        let unfillable_bytes = hole_bytes.saturating_sub(space.free_bytes);
+        let growth_bytes = space.free_bytes.saturating_sub(hole_bytes).min(
             self.capacity
                 .total_bytes()
                 .saturating_sub(segment_file_bytes + spare_bytes),
         );
-        let free_bytes = active_free_bytes
-            + spare_bytes
+        let free_bytes = active_free_bytes + spare_bytes - unfillable_bytes
             + growth_bytes / self.capacity.segment_bytes() * self.capacity.segment_bytes();
         self.capacity.set_free_bytes(free_bytes);
         self.capacity.record_disk_space(space);

@@ -32,7 +32,7 @@ use crate::{
     format::Identity,
     health::Health,
     identity::{Owner, create_identity},
-    index::Index,
+    index::{CompactionCandidate, Index},
     io_error::ResourceShortage,
     metadata_repair::MetadataRepairer,
     operation::{Op, OpOutcome, Purpose},
@@ -225,7 +225,7 @@ impl Store {
             shards: table.shard_count(),
             used_bytes: table.live_bytes(),
             free_bytes,
-            limits: self.capacity.limits(),
+            limits: self.capacity.limits(table.reclaimable_bytes()),
             capacity_bytes: self.capacity.total_bytes(),
             scrub: ScrubStatus::default(),
         }
@@ -429,9 +429,31 @@ impl Store {
         self.recycler.prepare_spare()
     }
 
-    /// Returns the number of bytes that compaction can reclaim, excluding the active segment.
-    pub fn reclaimable_bytes(&self) -> u64 {
-        self.index.read().reclaimable_bytes()
+    /// Returns the size of new segments, without blocking.
+    pub fn segment_bytes(&self) -> u64 {
+        self.capacity.segment_bytes()
+    }
+
+    /// Returns the segments that are worth compacting, oldest first, without performing I/O.
+    pub fn compaction_candidates(&self) -> Vec<CompactionCandidate> {
+        self.index.read().compaction_candidates().collect()
+    }
+
+    /// Makes [`Store::compact_step`] compact the segments with these sequence numbers, even if
+    /// they are active or mostly live. The request lasts until the volume is closed.
+    ///
+    /// # Errors
+    /// Fails like [`Store::compact_step`].
+    pub fn request_compaction(&self, sequences: &[u64]) -> Result<(), Error> {
+        self.compactor.request(sequences)
+    }
+
+    /// Returns the preallocated space of a volume with little data to the file system.
+    ///
+    /// # Errors
+    /// Fails like [`Store::prepare_spare`].
+    pub fn trim(&self) -> Result<(), Error> {
+        self.recycler.trim()
     }
 
     /// Runs one step of compaction, which copies about `bytes_max` bytes (64 KiB to 64 MiB) of live

@@ -41,7 +41,6 @@ use crate::{
     health::Health,
     index::Index,
     segment_log::WriterState,
-    writer::WriteRequest,
     zero_fill::write_zeros,
 };
 
@@ -124,7 +123,7 @@ impl Sweeper {
         self.health.check_poison()?;
         match sweep.phase {
             Phase::Start => {
-                self.write_pending_mark()?;
+                self.io.write_pending_mark()?;
                 let table = self.index.read();
                 let last = table.segments.keys().next_back().copied().unwrap_or(0);
                 sweep.phase = Phase::Inspect { next: 0, last };
@@ -167,20 +166,6 @@ impl Sweeper {
             }
             Phase::Clear { sequence, offset } => self.clear(sweep, sequence, offset),
         }
-    }
-
-    /// Writes the mark with which this run continues the log, if no write has done so yet. Ending
-    /// the active segment would otherwise separate the mark from the torn records that it declares
-    /// void.
-    fn write_pending_mark(&self) -> Result<(), Error> {
-        if self.io.log.lock_clean_writer()?.pending_mark.is_none() {
-            return Ok(());
-        }
-        let empty_record = WriteRequest::TombstoneSuperseded {
-            tombstones: Vec::new(),
-        };
-        let results = self.io.writer.write_internal(vec![empty_record]);
-        results.into_iter().try_for_each(|result| result.map(drop))
     }
 
     /// Returns whether the log of a segment consists only of live shards, deleted shards that were

@@ -10,6 +10,7 @@ mod corruption;
 mod crashes;
 mod faults;
 mod handle;
+mod requested_compaction;
 mod state_files;
 mod sweep;
 

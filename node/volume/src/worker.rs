@@ -378,10 +378,14 @@ impl Volume {
         self.run_blocking(Store::refresh_free_space)
     }
 
-    /// Returns the number of bytes that compaction can reclaim, without performing I/O. See
-    /// [`Store::reclaimable_bytes`].
-    pub fn reclaimable_bytes(&self) -> u64 {
-        self.shared.store.reclaimable_bytes()
+    /// Selects segments for compaction. See [`Store::request_compaction`].
+    pub fn request_compaction(&self, sequences: Vec<u64>) -> BoxFuture<'static, Result<(), Error>> {
+        self.run_blocking(move |store| store.request_compaction(&sequences))
+    }
+
+    /// Returns preallocated space to the file system. See [`Store::trim`].
+    pub fn trim(&self) -> BoxFuture<'static, Result<(), Error>> {
+        self.run_blocking(Store::trim)
     }
 
     /// Returns the state and the space usage of the volume, without performing I/O.

@@ -236,6 +236,7 @@ pub mod tests {
                 },
             });
         let quarantined = QuarantinedStripe {
+            scope: "main/1.2.840.1".parse().ok(),
             write_id: WriteId([1; 16]),
             stripe: StripeIndex(2),
             reason: "1 of 2 shards".to_owned(),

@@ -401,10 +401,6 @@ fn governance_commands_match_the_table() {
             "go AnyNode tier:operator study",
         ),
         (
-            GovernanceCommand::Tier(study(), tiering::TierTransition::Recall),
-            "go AnyNode tier:reader,curator,operator study",
-        ),
-        (
             GovernanceCommand::Tier(study(), tiering::TierTransition::Cool),
             "go CreatedByLeader Internal",
         ),

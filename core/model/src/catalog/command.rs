@@ -521,7 +521,7 @@ pub enum GovernanceCommand {
     Erase(ObjectScope),
     /// Permanently removes a version that was stored in error.
     Expunge(Expunge),
-    /// Moves a study toward the cold tier or back to the hot tier.
+    /// Moves a study toward the cold tier.
     Tier(ObjectScope, tiering::TierTransition),
     /// Resumes deletions in a tenant after the rate limit suspended them.
     ResumeDeletions(Tenant),

@@ -7,11 +7,9 @@ use crate::encoding::v1;
 pub enum TierTransition {
     /// A user requests that the study move to the cold tier now.
     Freeze,
-    /// A user requests that the study return to the hot tier.
-    Recall,
     /// The leader found that the study is idle and starts moving it to the cold tier.
     Cool,
-    /// The leader verified that all versions of the study match its target tier. The fields are the
+    /// The leader verified that no write of the study remains to be re-encoded. The fields are the
     /// generation of the tier record that the leader checked, and the space that the study uses.
     Complete(u64, v1::TierBytes),
 }
@@ -22,6 +20,5 @@ pub fn state_name(state: v1::TierState) -> &'static str {
         v1::TierState::Hot => "hot",
         v1::TierState::Cooling => "cooling",
         v1::TierState::Cold => "cold",
-        v1::TierState::Recalling => "recalling",
     }
 }

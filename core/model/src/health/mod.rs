@@ -125,6 +125,8 @@ pub struct StripeState {
 /// A stripe that cannot currently be repaired.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct QuarantinedStripe {
+    /// The study or bucket that contains the stripe, if it is known.
+    pub scope: Option<crate::ids::ObjectScope>,
     pub write_id: WriteId,
     pub stripe: StripeIndex,
     pub reason: String,
@@ -223,6 +225,8 @@ pub struct SpaceLimits {
     pub file_system: Option<u64>,
     /// The free space of the file system, for which all of its volumes compete.
     pub file_system_free_bytes: u64,
+    /// The space of deleted shards that cannot be used until it has been compacted.
+    pub reclaimable_bytes: u64,
 }
 
 /// The size of the stored data at one time.

@@ -65,9 +65,6 @@ impl From<&GovernanceCommand> for v1::GovernanceCommand {
             GovernanceCommand::Tier(study, TierTransition::Freeze) => {
                 Kind::Freeze(study.to_string())
             }
-            GovernanceCommand::Tier(study, TierTransition::Recall) => {
-                Kind::Recall(study.to_string())
-            }
             GovernanceCommand::Tier(study, TierTransition::Cool) => Kind::TierStep(v1::TierStep {
                 scope: study.to_string(),
                 completed: None,
@@ -154,7 +151,6 @@ impl TryFrom<v1::GovernanceCommand> for GovernanceCommand {
                 reason: parse_text("reason", &body.reason)?,
             }),
             Kind::Freeze(body) => Self::Tier(parse_scope(&body)?, TierTransition::Freeze),
-            Kind::Recall(body) => Self::Tier(parse_scope(&body)?, TierTransition::Recall),
             Kind::TierStep(body) => Self::Tier(
                 parse_scope(&body.scope)?,
                 body.completed.map_or(TierTransition::Cool, |bytes| {

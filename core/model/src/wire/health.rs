@@ -176,6 +176,11 @@ impl From<&QuarantinedStripe> for v1::QuarantinedStripe {
             reason: quarantined.reason.clone(),
             since_millis: quarantined.since.0,
             layout_version: quarantined.layout.0,
+            scope: quarantined
+                .scope
+                .as_ref()
+                .map(ToString::to_string)
+                .unwrap_or_default(),
         }
     }
 }
@@ -188,6 +193,9 @@ impl TryFrom<v1::QuarantinedStripe> for QuarantinedStripe {
             stripe: StripeIndex(message.stripe),
             reason: message.reason,
             since: WallMillis(message.since_millis),
+            scope: (!message.scope.is_empty())
+                .then(|| super::parse_text("scope", &message.scope))
+                .transpose()?,
             layout: LayoutVersion(message.layout_version),
         })
     }
@@ -481,6 +489,7 @@ impl From<SpaceLimits> for v1::SpaceLimits {
             reserve_bytes: limits.reserve_bytes,
             file_system: limits.file_system,
             file_system_free_bytes: limits.file_system_free_bytes,
+            reclaimable_bytes: limits.reclaimable_bytes,
         }
     }
 }
@@ -491,6 +500,7 @@ impl From<v1::SpaceLimits> for SpaceLimits {
             reserve_bytes: limits.reserve_bytes,
             file_system: limits.file_system,
             file_system_free_bytes: limits.file_system_free_bytes,
+            reclaimable_bytes: limits.reclaimable_bytes,
         }
     }
 }

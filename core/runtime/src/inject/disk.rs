@@ -105,6 +105,15 @@ impl DiskFile for FaultyFile {
         self.inner.sync_data()
     }
 
+    fn punch_hole(&self, offset: u64, len_bytes: u64) -> io::Result<()> {
+        self.faults.delay();
+        self.inner.punch_hole(offset, len_bytes)
+    }
+
+    fn hole_bytes(&self) -> io::Result<u64> {
+        self.inner.hole_bytes()
+    }
+
     fn len(&self) -> io::Result<u64> {
         self.inner.len()
     }

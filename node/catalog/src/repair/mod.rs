@@ -20,8 +20,8 @@ use pacsvault_model::{
     },
     health::{QuarantinedStripe, StripeGroup, StripeState, StripeTotals},
     ids::{
-        LayoutVersion, LogIndex, PlacementId, ProfileName, ShardIndex, StripeIndex, VolumeId,
-        WallMillis, WriteId,
+        LayoutVersion, LogIndex, ObjectScope, PlacementId, ProfileName, ShardIndex, StripeIndex,
+        VolumeId, WallMillis, WriteId,
     },
     layout::{Profile, profile::Code},
     wire::{decode_framed, parse, parse_relocation, parse_text, required, v1},
@@ -30,7 +30,7 @@ use pacsvault_model::{
 use crate::{
     derived::stripe_totals::parse_totals,
     keys,
-    objects::{PlacementReader, read_by_write_id},
+    objects::{PlacementReader, by_write_id, read_by_write_id},
 };
 
 /// The number of rows read per scan.
@@ -162,7 +162,7 @@ pub fn quarantined(view: &dyn View, limit: usize) -> Result<(Vec<QuarantinedStri
         for (key, value) in rows {
             if stripes.len() < limit {
                 let (write_id, stripe) = keys::parse_quarantined(&key)?;
-                stripes.push(read_quarantined(write_id, stripe, &value)?);
+                stripes.push(read_quarantined(view, write_id, stripe, &value)?);
             }
             total += 1;
             from = keys::after(key);
@@ -184,11 +184,12 @@ pub fn quarantined_stripe(
     stripe: StripeIndex,
 ) -> Result<Option<QuarantinedStripe>, Error> {
     view.get(&keys::quarantined(write_id, stripe))?
-        .map(|value| read_quarantined(write_id, stripe, &value))
+        .map(|value| read_quarantined(view, write_id, stripe, &value))
         .transpose()
 }
 
 fn read_quarantined(
+    view: &dyn View,
     write_id: WriteId,
     stripe: StripeIndex,
     value: &[u8],
@@ -197,6 +198,7 @@ fn read_quarantined(
     let since = WallMillis(record.since_millis);
     let layout = LayoutVersion(record.layout_version);
     Ok(QuarantinedStripe {
+        scope: by_write_id(view, write_id)?.map(|write| ObjectScope::containing(&write.commit.key)),
         write_id,
         stripe,
         reason: record.reason,

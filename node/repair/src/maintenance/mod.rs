@@ -11,6 +11,7 @@
 
 mod activity;
 mod compaction;
+mod compaction_schedule;
 pub mod damage;
 mod reconcile;
 mod scrub;

@@ -1,19 +1,21 @@
 //! The catalog queries that re-encoding uses to find the assigned profile of each study and the
-//! versions that are not yet encoded with that profile.
+//! writes that are not yet encoded with that profile.
 //!
 //! # Invariants
 //!
 //! - This module only reads the catalog.
+//! - A pack is listed once, as its own version. Its members are never listed.
 //! - A page contains at most [`PAGE_VERSIONS_MAX`] versions, regardless of how many versions an
 //!   instance has.
 
 use std::collections::BTreeMap;
 
-use pacsvault_catalog::{durability_floor, objects, tiering};
+use pacsvault_catalog::{durability_floor, objects, packs, tiering};
 use pacsvault_model::{
     catalog::{CommittedVersion, Error, View, query::ListScope},
     ids::{ObjectScope, ProfileName, Tenant, Uid, VersionNumber},
     layout::Profile,
+    pack::is_member,
 };
 
 /// The number of profile assignments per catalog query.
@@ -45,9 +47,10 @@ pub(crate) fn read_assignments(view: &dyn View) -> Result<BTreeMap<StudyKey, Pro
     }
 }
 
-/// Calls `visitor` for every live version in one page of a study's listing. Returns the token of
-/// the next page, which is empty after the last page.
-pub(crate) fn visit_versions(
+/// Calls `visitor` for every live, unpacked version in one page of a study's listing. The first page
+/// also contains the packs of the study. Returns the token of the next page, which is empty after
+/// the last page.
+pub(crate) fn visit_writes(
     view: &dyn View,
     study: &ObjectScope,
     token: &[u8],
@@ -55,6 +58,16 @@ pub(crate) fn visit_versions(
 ) -> Result<Vec<u8>, Error> {
     let Some(uid) = study.study() else {
         return Ok(Vec::new());
+    };
+    if token.is_empty() {
+        packs::of_study(view, study)?
+            .into_iter()
+            .for_each(&mut visitor);
+    }
+    let mut visit_unpacked = |version: CommittedVersion| {
+        if !is_member(&version.commit) {
+            visitor(version);
+        }
     };
     let page = objects::list(
         view,
@@ -69,9 +82,9 @@ pub(crate) fn visit_versions(
         {
             objects::lookup(view, &newest.commit.key, Some(VersionNumber(number)))?
                 .into_iter()
-                .for_each(&mut visitor);
+                .for_each(&mut visit_unpacked);
         }
-        visitor(newest);
+        visit_unpacked(newest);
     }
     Ok(page.next_page_token)
 }
@@ -106,7 +119,7 @@ impl ReencodeTarget {
         let mut page = Page::default();
         let scope = ObjectScope::for_study(tenant, study.clone());
         let is_protected = durability_floor::applies_to(view, &scope)?;
-        page.next_token = visit_versions(view, &scope, token, |version| {
+        page.next_token = visit_writes(view, &scope, token, |version| {
             self.add_if_needed(&mut page, version, is_protected)
         })?;
         Ok(page)

@@ -1,11 +1,15 @@
-//! Rewrites stored object versions in the background: [`reencode`] changes their profile, and
-//! [`tiering`] changes their tier. Both run only on the leader.
+//! Re-encodes packs and unpacked versions in the background: [`reencode`] gives them the profile
+//! that an operator assigned, and [`tiering`] gives them the cold profile. Both run only on the
+//! leader, and neither needs any key.
 //!
 //! # Invariants
 //!
 //! - Rounds of re-encoding and tiering alternate, so they share one memory budget and never process
 //!   the same version concurrently.
 //! - The progress of re-encoding and tiering is discarded when the term changes.
+//! - A re-encoding and a switch-over to a pack each name the write that they replace, so only the
+//!   first of the two takes effect. They cannot undo each other: re-encoding never unpacks a
+//!   version, and a change of profile is no reason to rewrite a pack.
 
 mod backlog;
 mod listing;

@@ -114,7 +114,7 @@ impl Reencoder {
         let mut reasons = backlog.delay_reasons();
         if is_yielding && backlog.remaining_versions() > 0 {
             reasons.push(format!(
-                "re-encoding of {} instances is waiting for repair to finish",
+                "re-encoding of {} packs or objects is waiting for repair to finish",
                 backlog.remaining_versions()
             ));
         }
@@ -304,20 +304,11 @@ impl Reencoder {
             .catalog
             .read(move |view| tiering::study_profile(view, &tenant, &study))
             .await;
-        if !self.rewriter.is_leader_in(term)
-            || !matches!(assigned, Ok(Some(profile)) if profile == target.profile.name)
-        {
+        if !matches!(assigned, Ok(Some(profile)) if profile == target.profile.name) {
             return RewriteOutcome::Canceled;
         }
-        let result = self
-            .rewriter
-            .coordinator()
-            .reencode_throttled(
-                version,
-                &target.profile.name,
-                &self.rewriter.throttle_for_term(term),
-            )
-            .await;
-        self.rewriter.classify_result(term, version, result)
+        self.rewriter
+            .reencode(term, version, &target.profile.name)
+            .await
     }
 }

@@ -15,7 +15,7 @@ use pacsvault_coordinator::{Coordinator, ReencodeOutcome};
 use pacsvault_model::{
     catalog::{CommittedVersion, Rejection},
     health::Cause,
-    ids::Term,
+    ids::{ProfileName, Term},
 };
 use pacsvault_planner::survey::Survey;
 use pacsvault_ports::{
@@ -114,9 +114,27 @@ impl Rewriter {
         true
     }
 
+    /// Re-encodes a pack or an unpacked version with `profile`, as the leader of `term`.
+    pub(crate) async fn reencode(
+        self: &Arc<Self>,
+        term: Term,
+        version: &CommittedVersion,
+        profile: &ProfileName,
+    ) -> RewriteOutcome {
+        if !self.is_leader_in(term) {
+            return RewriteOutcome::Canceled;
+        }
+        let throttle = self.throttle_for_term(term);
+        let result = self
+            .coordinator()
+            .reencode_throttled(version, profile, &throttle)
+            .await;
+        self.classify_result(term, version, result)
+    }
+
     /// Returns a callback that throttles a rewrite through the governor. The callback fails once
     /// this node is no longer the leader of `term`.
-    pub(crate) fn throttle_for_term(
+    fn throttle_for_term(
         self: &Arc<Self>,
         term: Term,
     ) -> impl Fn(u64) -> BoxFuture<'static, Result<(), RequestError>> + Send + Sync + use<> {
@@ -138,7 +156,7 @@ impl Rewriter {
     }
 
     /// Logs the result of rewriting `version` and converts it to a [`RewriteOutcome`].
-    pub(crate) fn classify_result(
+    fn classify_result(
         &self,
         term: Term,
         version: &CommittedVersion,
@@ -154,7 +172,6 @@ impl Rewriter {
                 tracing::debug!(object = object, from = %version.commit.write_id, to = %new.commit.write_id, "re-encoded an object version");
                 RewriteOutcome::Done
             }
-            Ok(ReencodeOutcome::Unchanged) => RewriteOutcome::Done,
             Ok(ReencodeOutcome::Rejected(reason)) => {
                 tracing::info!(object = object, reason = %reason, "re-encoded object version was rejected by the catalog");
                 let message = format!("{object}: {reason}");

@@ -1,7 +1,6 @@
-//! Finds unused studies and moves studies to and from the cold tier.
+//! Finds unused studies and re-encodes them with the cold profile.
 //!
-//! A round performs the first applicable step: it processes one page of a study that is being
-//! recalled to the hot tier, processes one page of a study that is moving to the cold tier, or
+//! A round processes one batch of the writes of a cooling study. If no such study is ready, it
 //! checks one page of a tenant's studies for unused ones. Tiering yields to repair and to clients
 //! in the same way as re-encoding.
 //!
@@ -14,7 +13,7 @@
 //! - A version that moves to the cold tier never gets an erasure code with more overhead than its
 //!   current one.
 //! - A protected version does not get a profile that could take it below the
-//!   [durability floor](durability_floor). The transition of its study still completes.
+//!   [durability floor](pacsvault_catalog::durability_floor). Its study still becomes cold.
 
 use std::{
     collections::BTreeMap,
@@ -23,25 +22,23 @@ use std::{
 };
 
 use futures::{StreamExt, stream};
-use pacsvault_catalog::{access, durability_floor, objects, tiering};
+use pacsvault_catalog::{access, objects, tiering};
 use pacsvault_consensus::Replica;
-use pacsvault_coordinator::Packing;
 use pacsvault_model::{
     catalog::{
-        Command, CommittedVersion, Error, View,
+        Command, Error, View,
         command::GovernanceCommand,
         query::{self, ListScope},
         tiering::TierTransition,
     },
-    encryption::stored_bytes,
-    ids::{ObjectKey, ObjectScope, ProfileName, Tenant, Term, VersionNumber, WallMillis},
-    layout::{Layout, profile::Code},
+    ids::{ObjectScope, Tenant, Term, WallMillis, WriteId},
+    layout::Layout,
     wire::v1::{self, TierState},
 };
 use pacsvault_ports::{env::SharedEnv, peer::RequestError};
 
 use super::{
-    listing::visit_versions,
+    listing::visit_writes,
     rewriter::{
         CONCURRENCY, POLL_INTERVAL, REASONS_MAX, RETRY_AFTER, RewriteOutcome, Rewriter,
         RoundOutcome,
@@ -65,15 +62,16 @@ const RETRY_DOUBLINGS_MAX: u32 = 10;
 /// idle period is how long a study must be unused before it moves to the cold tier.
 const SCANS_PER_IDLE_PERIOD: u64 = 100;
 const SCAN_INTERVAL_MAX: Duration = Duration::from_secs(3_600);
-
-/// Identifies a stored version.
-type VersionKey = (ObjectKey, VersionNumber);
+/// The maximum number of writes that one round re-encodes.
+const BATCH_WRITES_MAX: usize = 256;
+/// A batch also ends at this size, so that tiering soon yields to new repair work.
+const BATCH_BYTES_MAX: u64 = 512 << 20;
 
 /// The progress of tiering within one term.
 #[derive(Default)]
 pub(crate) struct TieringProgress {
-    /// The cursor for recalls, followed by the cursor for moves to the cold tier.
-    cursors: [TransitionCursor; 2],
+    /// The round-robin position among the cooling studies.
+    last_study: Option<ObjectScope>,
     backoffs: BTreeMap<ObjectScope, Backoff>,
     /// The policy version to which `scans` applies.
     policy_version: u64,
@@ -82,21 +80,6 @@ pub(crate) struct TieringProgress {
     paused_until: Duration,
     /// The last observed catalog time, and the monotonic time at which it was first observed.
     observed_time: (WallMillis, Duration),
-}
-
-/// The round-robin position among the studies that move in one direction.
-#[derive(Default)]
-struct TransitionCursor {
-    /// The study that was most recently selected or skipped.
-    last_study: Option<ObjectScope>,
-    turn: Option<Turn>,
-}
-
-/// The progress of one page-by-page iteration over a study.
-struct Turn {
-    transition: Transition,
-    token: Vec<u8>,
-    failure: Option<String>,
 }
 
 /// The retry state of a study whose transition failed.
@@ -115,149 +98,48 @@ struct Scan {
     not_before: Duration,
 }
 
-/// The tier transition of one study, which determines the target encoding of each of its versions.
-#[derive(Clone)]
+/// A cooling study, and the generation of its tier record before its writes were listed.
 struct Transition {
     study: ObjectScope,
-    record: v1::TierRecord,
-    pinned_profile: Option<ProfileName>,
-    /// Whether the durability floor applies to the study.
-    is_protected: bool,
-    layout: Arc<Layout>,
+    generation: u64,
 }
 
-impl Transition {
-    fn resolve_profile(&self, profile: &str) -> Option<(ProfileName, Code)> {
-        let profile = self
-            .layout
-            .profiles
-            .get(&profile.parse::<ProfileName>().ok()?)?;
-        Some((profile.name.clone(), profile.code))
-    }
-
-    /// Returns the profile that `version` has in the hot tier.
-    ///
-    /// A pinned profile, which was explicitly assigned to the study, takes precedence. The hot
-    /// profile in the tier record, which is the profile from before the move to the cold tier,
-    /// applies only to a version that was re-encoded, because any other version still has its
-    /// original profile.
-    fn hot_profile(&self, version: &CommittedVersion) -> (ProfileName, Code) {
-        let commit = &version.commit;
-        let original = self
-            .resolve_profile(&self.record.hot_profile)
-            .filter(|_| commit.encryption.write_id != commit.write_id);
-        let pinned = self
-            .pinned_profile
-            .as_ref()
-            .and_then(|name| self.resolve_profile(name.as_str()));
-        pinned
-            .or(original)
-            .unwrap_or_else(|| (commit.profile.clone(), commit.code))
-    }
-
-    /// Returns the profile and packing that `version` must have after the transition.
-    ///
-    /// A protected version keeps its profile if the preferred one is too weak. It also keeps its
-    /// packing if its own profile has been changed to an erasure code that is too weak.
-    fn target_encoding(&self, version: &CommittedVersion) -> (ProfileName, Packing) {
-        let is_permitted = |name: &ProfileName| {
-            let profile = self.layout.profiles.get(name);
-            !self.is_protected
-                || profile
-                    .is_some_and(|profile| durability_floor::permits_profile(version, profile))
-        };
-        let (preferred, packing) = self.preferred_encoding(version);
-        let own = &version.commit.profile;
-        if is_permitted(&preferred) {
-            (preferred, packing)
-        } else if is_permitted(own) {
-            (own.clone(), packing)
-        } else {
-            (own.clone(), Packing::from_commit(&version.commit))
-        }
-    }
-
-    /// Returns the profile and packing of `version` in the tier to which the study is moving.
-    fn preferred_encoding(&self, version: &CommittedVersion) -> (ProfileName, Packing) {
-        if self.record.state() == TierState::Recalling {
-            return (self.hot_profile(version).0, Packing::Plain);
-        }
-        let cheaper = self
-            .resolve_profile(&self.record.cold_profile)
-            .filter(|(_, code)| code.is_cheaper_than(version.commit.code));
-        (
-            cheaper.map_or_else(|| version.commit.profile.clone(), |(name, _)| name),
-            Packing::Compressed,
-        )
-    }
-
-    /// Returns whether the study's tier generation and pinned profile are unchanged.
-    fn is_current(&self, view: &dyn View) -> Result<bool, Error> {
-        Ok(
-            tiering::tier_record(view, &self.study)?.generation == self.record.generation
-                && tiering::pinned_profile(view, &self.study)? == self.pinned_profile,
-        )
-    }
-
-    /// Returns the versions in one page of the study that may need rewriting, and the token of the
-    /// next page.
-    fn read_page(
-        &self,
-        view: &dyn View,
-        token: &[u8],
-    ) -> Result<(Vec<VersionKey>, Vec<u8>), Error> {
-        let mut versions = Vec::new();
-        let next_token = visit_versions(view, &self.study, token, |version| {
-            if self.target_encoding(&version)
-                != (
-                    version.commit.profile.clone(),
-                    Packing::from_commit(&version.commit),
-                )
-            {
-                versions.push((version.commit.key, version.version));
+/// Returns the next batch of writes of `study` to re-encode, and the size of all its writes.
+fn survey(
+    view: &dyn View,
+    layout: &Layout,
+    study: &ObjectScope,
+) -> Result<(Vec<WriteId>, v1::TierBytes), Error> {
+    let mut batch = Vec::new();
+    let mut batch_bytes = 0;
+    let mut bytes = v1::TierBytes::default();
+    let mut token = Vec::new();
+    loop {
+        let mut page = Vec::new();
+        token = visit_writes(view, study, &token, |write| page.push(write))?;
+        for write in page {
+            let commit = &write.commit;
+            bytes.content_bytes += commit.size_bytes;
+            for stripe in &commit.stripes {
+                bytes.stored_bytes +=
+                    commit.code.shard_bytes(stripe.stripe_bytes) * commit.code.total() as u64;
             }
-        })?;
-        Ok((versions, next_token))
-    }
-
-    /// Returns the total sizes of the study's versions, and the number of compressed versions that
-    /// should have been decompressed.
-    fn measure(mut self, view: &dyn View) -> Result<(v1::TierBytes, u64), Error> {
-        // Read the record again, because the hot profile was recorded during the transition.
-        self.record = tiering::tier_record(view, &self.study)?;
-        let mut bytes = v1::TierBytes::default();
-        let mut compressed = 0;
-        let mut token = Vec::new();
-        let encoded_bytes =
-            |code: Code, stored: u64| code.shard_bytes(stored) * code.total() as u64;
-        loop {
-            token = visit_versions(view, &self.study, &token, |version| {
-                let commit = &version.commit;
-                bytes.content_bytes += commit.size_bytes;
-                bytes.hot_bytes += encoded_bytes(
-                    self.hot_profile(&version).1,
-                    stored_bytes(commit.size_bytes),
-                );
-                bytes.stored_bytes += commit
-                    .stripes
-                    .iter()
-                    .map(|stripe| encoded_bytes(commit.code, stripe.stripe_bytes))
-                    .sum::<u64>();
-                let is_compressed = Packing::from_commit(commit) == Packing::Compressed;
-                let (_, target_packing) = self.target_encoding(&version);
-                compressed += u64::from(is_compressed && target_packing == Packing::Plain);
-            })?;
-            if token.is_empty() {
-                return Ok((bytes, compressed));
+            let is_full = batch.len() >= BATCH_WRITES_MAX || batch_bytes >= BATCH_BYTES_MAX;
+            if !is_full && tiering::preferred_profile(view, layout, &write)?.is_some() {
+                batch.push(commit.write_id);
+                batch_bytes += commit.size_bytes;
             }
+        }
+        if token.is_empty() {
+            return Ok((batch, bytes));
         }
     }
 }
 
 impl TieringProgress {
-    /// Records a failed turn and puts the study into backoff.
+    /// Records a failed batch and puts the study into backoff.
     fn record_failure(&mut self, transition: &Transition, now: Duration, reason: String) {
-        let generation = transition.record.generation;
+        let generation = transition.generation;
         let failures = self
             .backoffs
             .get(&transition.study)
@@ -294,7 +176,7 @@ impl TieringProgress {
     }
 }
 
-/// Moves studies between the hot and the cold tier.
+/// Moves studies to the cold tier.
 pub(crate) struct TierMover {
     env: SharedEnv,
     replica: Arc<dyn Replica>,
@@ -346,11 +228,11 @@ impl TierMover {
             .catalog
             .read(|view| tiering::totals(view, None))
             .await?;
-        if totals.cooling + totals.recalling == 0 {
+        if totals.cooling == 0 {
             progress.backoffs.clear();
         }
         let mut reasons = progress.delay_reasons();
-        let is_yielding = totals.cooling + totals.recalling > 0
+        let is_yielding = totals.cooling > 0
             && self
                 .rewriter
                 .should_yield(&mut progress.yielding_since, self.env.now().0);
@@ -368,21 +250,14 @@ impl TierMover {
         if is_yielding || is_paused {
             return Ok(RoundOutcome::Idle);
         }
-        for (direction, (state, count)) in [
-            (TierState::Recalling, totals.recalling),
-            (TierState::Cooling, totals.cooling),
-        ]
-        .into_iter()
-        .enumerate()
+        if totals.cooling > 0
+            && let Some(transition) = self.next_transition(progress).await?
         {
-            let turn = match progress.cursors[direction].turn.take() {
-                None if count > 0 => self.next_turn(progress, direction, state, &layout).await?,
-                current => current,
-            };
-            if let Some(turn) = turn {
-                progress.cursors[direction].turn = self.rewrite_page(term, progress, turn).await?;
-                return Ok(RoundOutcome::Continue);
+            match self.advance(term, &layout, &transition).await? {
+                Some(reason) => progress.record_failure(&transition, self.env.now().0, reason),
+                None => drop(progress.backoffs.remove(&transition.study)),
             }
+            return Ok(RoundOutcome::Continue);
         }
         self.scan_for_unused_studies(progress).await
     }
@@ -395,80 +270,77 @@ impl TierMover {
             .unwrap_or_else(PoisonError::into_inner) = reasons;
     }
 
-    /// Starts a turn for the next study in `state`, in round-robin order, that is not in backoff.
-    async fn next_turn(
+    /// Returns the next cooling study, in round-robin order, that is not in backoff.
+    async fn next_transition(
         &self,
         progress: &mut TieringProgress,
-        direction: usize,
-        state: TierState,
-        layout: &Arc<Layout>,
-    ) -> Result<Option<Turn>, RequestError> {
-        let last_study = progress.cursors[direction].last_study.take();
-        let layout = layout.clone();
+    ) -> Result<Option<Transition>, RequestError> {
+        let last_study = progress.last_study.take();
         let now = self.env.now().0;
-        let transitions = self.catalog.read(move |view| {
-            let mut studies =
-                tiering::moving_studies(view, state, last_study.as_ref(), PAGE_STUDIES)?;
+        let query = self.catalog.read(move |view| {
+            let mut studies = tiering::cooling_studies(view, last_study.as_ref(), PAGE_STUDIES)?;
             if studies.is_empty() {
-                studies = tiering::moving_studies(view, state, None, PAGE_STUDIES)?;
+                studies = tiering::cooling_studies(view, None, PAGE_STUDIES)?;
             }
-            let read_transition = |study: ObjectScope| {
+            let mut transitions = Vec::new();
+            for study in studies {
                 let record = tiering::tier_record(view, &study)?;
-                let pinned = tiering::pinned_profile(view, &study)?;
-                let is_protected = durability_floor::applies_to(view, &study)?;
-                Ok(Transition {
-                    study,
-                    record,
-                    pinned_profile: pinned,
-                    is_protected,
-                    layout: layout.clone(),
-                })
-            };
-            studies
-                .into_iter()
-                .map(read_transition)
-                .collect::<Result<Vec<Transition>, Error>>()
+                // The view is not a snapshot, so the state may have changed since the listing.
+                if record.state() == TierState::Cooling {
+                    transitions.push(Transition {
+                        study,
+                        generation: record.generation,
+                    });
+                }
+            }
+            Ok(transitions)
         });
-        for transition in transitions.await? {
-            progress.cursors[direction].last_study = Some(transition.study.clone());
+        for transition in query.await? {
+            progress.last_study = Some(transition.study.clone());
             let in_backoff = progress
                 .backoffs
                 .get(&transition.study)
                 .is_some_and(|backoff| {
-                    backoff.generation == transition.record.generation && now < backoff.not_before
+                    backoff.generation == transition.generation && now < backoff.not_before
                 });
-            // The view is not a snapshot, so the state may have changed since the study was listed.
-            if !in_backoff && transition.record.state() == state {
-                return Ok(Some(Turn {
-                    transition,
-                    token: Vec::new(),
-                    failure: None,
-                }));
+            if !in_backoff {
+                return Ok(Some(transition));
             }
         }
         Ok(None)
     }
 
-    /// Rewrites one page of the study in `turn`. Returns the turn if it has more pages.
-    async fn rewrite_page(
+    /// Re-encodes one batch of a study's writes, or completes the transition if none remains.
+    /// Returns the reason if a write could not be re-encoded.
+    async fn advance(
         self: &Arc<Self>,
         term: Term,
-        progress: &mut TieringProgress,
-        mut turn: Turn,
-    ) -> Result<Option<Turn>, RequestError> {
-        let transition = turn.transition.clone();
-        let token = std::mem::take(&mut turn.token);
-        let (versions, next_token) = self
-            .catalog
-            .read(move |view| transition.read_page(view, &token))
-            .await?;
-        let transition = turn.transition.clone();
-        let rewrites = versions.into_iter().map(|version| {
-            self.clone()
-                .rewrite_version(term, transition.clone(), version)
-        });
+        layout: &Arc<Layout>,
+        transition: &Transition,
+    ) -> Result<Option<String>, RequestError> {
+        let query = {
+            let layout = layout.clone();
+            let study = transition.study.clone();
+            move |view: &dyn View| survey(view, &layout, &study)
+        };
+        let (batch, bytes) = self.catalog.read(query).await?;
+        if batch.is_empty() {
+            // The catalog rejects this command if the study has changed in the meantime. A later
+            // round then processes the study again.
+            let completion = GovernanceCommand::Tier(
+                transition.study.clone(),
+                TierTransition::Complete(transition.generation, bytes),
+            );
+            self.replica
+                .propose_own_local(vec![completion.into()])
+                .await?;
+            return Ok(None);
+        }
+        let rewrites = batch
+            .into_iter()
+            .map(|write_id| self.clone().reencode(term, layout.clone(), write_id));
         let mut running = stream::iter(rewrites).buffer_unordered(CONCURRENCY);
-        let mut has_more = !next_token.is_empty();
+        let mut failure = None;
         while let Some(outcome) = running.next().await {
             let reason = match outcome? {
                 RewriteOutcome::Done => continue,
@@ -477,92 +349,34 @@ impl TierMover {
                     "an object version changed during the transition".to_owned()
                 }
                 RewriteOutcome::Failed(reason) => reason,
-                // All remaining versions would fail in the same way.
-                RewriteOutcome::InsufficientRedundancy(reason) => {
-                    turn.failure = Some(reason);
-                    has_more = false;
-                    break;
-                }
+                // All remaining writes would fail in the same way.
+                RewriteOutcome::InsufficientRedundancy(reason) => return Ok(Some(reason)),
             };
-            turn.failure.get_or_insert(reason);
+            failure.get_or_insert(reason);
         }
-        drop(running);
-        if has_more {
-            return Ok(Some(Turn {
-                token: next_token,
-                ..turn
-            }));
-        }
-        let failure = match turn.failure {
-            None => self.complete_transition(&transition).await?,
-            failure => failure,
-        };
-        match failure {
-            Some(reason) => progress.record_failure(&transition, self.env.now().0, reason),
-            None => drop(progress.backoffs.remove(&transition.study)),
-        }
-        Ok(None)
+        Ok(failure)
     }
 
-    async fn rewrite_version(
+    /// Re-encodes one write, unless it has been deleted or packed since it was listed, or no longer
+    /// needs another profile.
+    async fn reencode(
         self: Arc<Self>,
         term: Term,
-        transition: Transition,
-        version_key: VersionKey,
+        layout: Arc<Layout>,
+        write_id: WriteId,
     ) -> Result<RewriteOutcome, RequestError> {
-        let (key, version) = version_key;
-        let expected = transition.clone();
-        let query = move |view: &dyn View| {
-            Ok((
-                expected.is_current(view)?,
-                objects::lookup(view, &key, Some(version))?,
-            ))
-        };
-        let (is_current, stored_version) = self.catalog.read(query).await?;
-        if !is_current || !self.rewriter.is_leader_in(term) {
-            return Ok(RewriteOutcome::Canceled);
-        }
-        // The version was deleted in the meantime.
-        let Some(committed) = stored_version else {
-            return Ok(RewriteOutcome::Done);
-        };
-        let (profile, packing) = transition.target_encoding(&committed);
-        let throttle = self.rewriter.throttle_for_term(term);
-        let result = self
-            .rewriter
-            .coordinator()
-            .change_tier(&committed, &profile, packing, &throttle)
-            .await;
-        Ok(self.rewriter.classify_result(term, &committed, result))
-    }
-
-    /// Proposes that the study's transition is complete. If a recalled study still has compressed
-    /// versions, proposes nothing and returns the reason.
-    async fn complete_transition(
-        &self,
-        transition: &Transition,
-    ) -> Result<Option<String>, RequestError> {
-        let measured = transition.clone();
-        let (bytes, compressed) = self
-            .catalog
-            .read(move |view| measured.measure(view))
-            .await?;
-        if transition.record.state() == TierState::Recalling && compressed > 0 {
-            return Ok(Some(format!(
-                "PV-KEYS-UNAVAILABLE {compressed} versions remain compressed until a node with \
-                 the keyring becomes the leader"
-            )));
-        }
-        // The catalog rejects this command if the study has changed in the meantime. The study then
-        // gets another turn.
-        let completion = GovernanceCommand::Tier(
-            transition.study.clone(),
-            TierTransition::Complete(transition.record.generation, bytes),
-        );
-        self.replica
-            .propose_own_local(vec![completion.into()])
-            .await?;
-        Ok(None)
+        let query = self.catalog.read(move |view| {
+            let write = objects::by_write_id(view, write_id)?;
+            let Some(write) = write.filter(|write| write.deleted.is_none()) else {
+                return Ok(None);
+            };
+            let profile = tiering::preferred_profile(view, &layout, &write)?;
+            Ok(profile.map(|profile| (write, profile.name.clone())))
+        });
+        Ok(match query.await? {
+            Some((write, profile)) => self.rewriter.reencode(term, &write, &profile).await,
+            None => RewriteOutcome::Done,
+        })
     }
 
     /// Scans one page of one tenant's studies, and starts moving the unused ones to the cold tier.

@@ -340,7 +340,6 @@ fn governance_commands() -> Vec<Sample> {
         ("`revert`", Revert(instance(), restore_point)),
         ("`revoke_share`", RevokeShare(study(), "id".into())),
         ("`freeze`", Tier(study(), TierTransition::Freeze)),
-        ("`recall`", Tier(study(), TierTransition::Recall)),
         ("`report`", report(false)),
         ("`report` (retire)", report(true)),
     ];

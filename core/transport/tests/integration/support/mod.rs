@@ -258,6 +258,7 @@ pub fn health() -> Health {
         eta_s: None,
         blocked_reasons: vec!["site-b is unreachable".to_owned()],
         quarantined: vec![QuarantinedStripe {
+            scope: "main/1.2.840.1".parse().ok(),
             write_id: WriteId([3; 16]),
             stripe: StripeIndex(12),
             reason: "3 of 4 shards".to_owned(),

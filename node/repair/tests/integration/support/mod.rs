@@ -198,7 +198,6 @@ impl TestCluster {
             site: member.site,
             incarnation: member.incarnation,
             config,
-            keys: pacsvault_keys::Keys::none(),
         });
         self.healers
             .lock()
