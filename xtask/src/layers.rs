@@ -146,7 +146,6 @@ const CRATES: &[Crate] = &[
             "catalog",
             "planner",
             "ports",
-            "keys",
             "volume",
             "consensus",
             "coordinator",

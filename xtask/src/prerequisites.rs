@@ -142,7 +142,7 @@ pub const PYTHON: Prerequisite = Prerequisite {
     tests: "package(pacsvault-tests) & \
             test(/^(dicom[a-z0-9_]*|governance|media|s3|share)::|\
             ^security_(audit|dimse|http|limits|sandbox)::|^backup::.*\
-            _on_s3_|^cold_tier::real_ct_|^interoperability::python_client_/)",
+            _on_s3_|^interoperability::python_client_/)",
 };
 
 pub const PROMTOOL: Prerequisite = Prerequisite {

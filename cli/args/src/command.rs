@@ -249,7 +249,10 @@ pub enum Protection {
 
 #[derive(Debug, Subcommand)]
 pub enum Operations {
-    /// Show the usable space and the estimated days until it is full
+    /// Show the stored size, the usable space and the days until it is full
+    ///
+    /// The logical size is the size of the data as clients stored it. The stored size is its size
+    /// after compression, including parity.
     ///
     /// For each profile, the command shows how much more data can be stored at the durability
     /// target, and which site runs out of space first. The profiles share the same disks, so their

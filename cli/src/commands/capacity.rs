@@ -1,7 +1,9 @@
-//! The `capacity` command, which shows the usable space of each profile and site.
+//! The `capacity` command, which shows the size of the stored data, and the usable space of each
+//! profile and site.
 
 use pacsvault_model::wire::v1;
-use serde_json::{Value, json};
+use pacsvault_view::capacity;
+use serde_json::Value;
 
 use crate::{
     context::Context,
@@ -18,6 +20,33 @@ pub async fn run(context: &Context) -> Result<(), Failure> {
 struct Capacity(v1::CapacityReport);
 
 impl Capacity {
+    fn usage_text(&self) -> String {
+        let usage = self.0.usage.unwrap_or_default();
+        let mut logical = size_text(usage.logical_bytes);
+        if usage.packs > 0 {
+            logical += &format!(
+                ", of which {} is packed ({} in {})",
+                size_text(usage.packed_logical_bytes),
+                count_text(usage.packed_instances, "instance"),
+                count_text(usage.packs, "pack")
+            );
+        }
+        let mut stored = size_text(usage.stored_bytes);
+        if let Some(share) = capacity::stored_per_logical_byte(&usage) {
+            stored += &format!(" including parity ({share:.2} bytes per logical byte)");
+        }
+        let ratio = capacity::compression_ratio(&usage)
+            .map_or_else(|| "-".to_owned(), |ratio| format!("{ratio:.2}:1"));
+        let reclaimable = size_text(usage.reclaimable_bytes);
+        [
+            format!("Logical size:           {logical}"),
+            format!("Stored size:            {stored}"),
+            format!("Compression ratio:      {ratio}"),
+            format!("Waiting for compaction: {reclaimable}"),
+        ]
+        .join("\n")
+    }
+
     fn profile_cells(&self, profile: &v1::ProfileCapacity) -> Vec<String> {
         let days = match (profile.days_until_full, self.0.growth_bytes_per_day) {
             _ if !profile.achievable => "-".to_owned(),
@@ -51,6 +80,9 @@ impl Capacity {
             ),
             None => "The growth is unknown until the cluster has three days of history.".to_owned(),
         }];
+        if report.usage.is_some_and(|usage| usage.packs > 0) {
+            notes.push("USABLE, TOTAL and the growth are sizes after compression.".to_owned());
+        }
         if report.estimated_volumes > 0 {
             notes.push(format!(
                 "The space of {} is estimated, because the leader has no current report.",
@@ -71,33 +103,7 @@ impl Capacity {
 
 impl Report for Capacity {
     fn json(&self) -> Value {
-        let report = &self.0;
-        let profiles = report.profiles.iter().map(|profile| {
-            json!({
-                "profile": profile.profile,
-                "code": profile.code,
-                "in_use": profile.in_use,
-                "achievable": profile.achievable,
-                "usable_bytes": profile.usable_bytes,
-                "total_bytes": profile.total_bytes,
-                "limiting_site": profile.achievable.then_some(&profile.limiting_site),
-                "days_until_full": profile.days_until_full,
-                "tolerates_node_outage": profile.tolerates_node_outage,
-            })
-        });
-        let sites = report.sites.iter().map(|site| {
-            json!({
-                "site": site.site,
-                "used_bytes": site.used_bytes,
-                "available_bytes": site.available_bytes,
-            })
-        });
-        json!({
-            "profiles": Vec::from_iter(profiles),
-            "sites": Vec::from_iter(sites),
-            "growth_bytes_per_day": report.growth_bytes_per_day,
-            "estimated_volumes": report.estimated_volumes,
-        })
+        capacity::json(&self.0)
     }
 
     fn text(&self) -> String {
@@ -126,6 +132,35 @@ impl Report for Capacity {
             ]
         });
         let sites = format_table(&["SITE", "USED", "AVAILABLE"], &Vec::from_iter(sites));
-        [profiles, sites, self.notes().join("\n")].join("\n\n")
+        [self.usage_text(), profiles, sites, self.notes().join("\n")].join("\n\n")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn compression_ratio_excludes_parity() {
+        let report = Capacity(v1::CapacityReport {
+            usage: Some(v1::SpaceUsage {
+                logical_bytes: 1_000,
+                compressed_bytes: 400,
+                stored_bytes: 600,
+                ..Default::default()
+            }),
+            ..Default::default()
+        });
+        assert_eq!(report.json()["compression_ratio"], 2.5);
+        let text = report.text();
+        assert!(text.contains("2.50:1"), "{text}");
+        assert!(text.contains("0.60 bytes per logical byte"), "{text}");
+    }
+
+    #[test]
+    fn empty_cluster_has_no_compression_ratio() {
+        let report = Capacity(v1::CapacityReport::default());
+        assert!(report.json()["compression_ratio"].is_null());
+        assert!(!report.text().contains("NaN"));
     }
 }

@@ -8,6 +8,7 @@
 //!   caller that is authorized to show those adds them itself.
 
 pub mod buckets;
+pub mod capacity;
 pub mod cluster;
 pub mod health;
 pub mod json;

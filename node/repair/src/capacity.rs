@@ -11,7 +11,7 @@ use std::{
 };
 
 use metrics::gauge;
-use pacsvault_catalog::{repair, usage_history};
+use pacsvault_catalog::{packs, repair, usage_history};
 use pacsvault_consensus::Replica;
 use pacsvault_model::{
     catalog::{Command, Error, View},
@@ -119,11 +119,15 @@ impl CapacityMonitor {
             tick(self.env.as_ref(), REFRESH_INTERVAL).await;
             let Ok(report) = self.report_local().await else {
                 // A value of 0 would be mistaken for a full cluster.
+                if !exported.is_empty() {
+                    export_usage(v1::SpaceUsage::default(), |_| f64::NAN);
+                }
                 for profile in std::mem::take(&mut exported) {
                     export(&profile, |_| f64::NAN);
                 }
                 continue;
             };
+            export_usage(report.usage.unwrap_or_default(), |value| value as f64);
             exported = report.profiles;
             for profile in &exported {
                 export(profile, |value| value as f64);
@@ -207,7 +211,40 @@ fn build_report(
         sites: sites.collect(),
         growth_bytes_per_day,
         estimated_volumes: space.estimated_volumes(),
+        usage: Some(space_usage(view, groups, volumes)?),
     })
+}
+
+fn space_usage(
+    view: &dyn View,
+    groups: &[StripeGroup],
+    volumes: &BTreeMap<VolumeId, ServedVolume>,
+) -> Result<v1::SpaceUsage, Error> {
+    let packed = packs::totals(view)?;
+    let compressed_bytes = groups
+        .iter()
+        .map(|group| group.totals.content_bytes)
+        .fold(0, u64::saturating_add);
+    let unpacked_bytes = compressed_bytes.saturating_sub(packed.stripe_bytes);
+    Ok(v1::SpaceUsage {
+        logical_bytes: unpacked_bytes.saturating_add(packed.content_bytes),
+        compressed_bytes,
+        stored_bytes: growth::stored_bytes(groups),
+        reclaimable_bytes: volumes
+            .values()
+            .map(|volume| volume.limits.reclaimable_bytes)
+            .fold(0, u64::saturating_add),
+        packs: packed.packs,
+        packed_instances: packed.members,
+        packed_logical_bytes: packed.content_bytes,
+    })
+}
+
+/// Sets the gauges of the stored data to its sizes, as converted by `to_gauge`.
+fn export_usage(usage: v1::SpaceUsage, to_gauge: fn(u64) -> f64) {
+    gauge!("pacsvault_capacity_logical_bytes").set(to_gauge(usage.logical_bytes));
+    gauge!("pacsvault_capacity_compressed_bytes").set(to_gauge(usage.compressed_bytes));
+    gauge!("pacsvault_capacity_stored_bytes").set(to_gauge(usage.stored_bytes));
 }
 
 /// Sets the gauges of one profile to its values, as converted by `to_gauge`.

@@ -9,6 +9,14 @@
 //! The shards of a version that was deleted, or replaced by another encoding, are deleted on the
 //! authority of its tombstone in the log.
 //!
+//! # Released writes
+//!
+//! The switch-over to a pack *releases* the writes that it replaces, which gives them tombstones.
+//! This happens to almost every write, and a pass over all shards is too slow to run each time.
+//! Between passes, the collector therefore follows the catalog's list of released writes. The list
+//! only selects the shards to check; the rules for deleting them are those of a pass. The list and
+//! its tombstones expire, so a node that was down for longer finds these shards as orphans.
+//!
 //! # Orphans
 //!
 //! An *orphan* is a shard whose write has no commit record. The state machine rejects a commit
@@ -52,12 +60,12 @@ use std::{
 };
 
 use metrics::counter;
-use pacsvault_catalog::{access, objects, retention, state};
+use pacsvault_catalog::{access, objects, packs, retention, state};
 use pacsvault_model::{
     catalog::{CommittedVersion, Error, View},
     health::persisted_shards,
     ids::{Digest, LogIndex, ObjectScope, VolumeId, WallMillis, WriteId},
-    layout::{Layout, NodeState, survival::survives},
+    layout::{Layout, NodeState, VolumeState, survival::survives},
     limits::{RELOCATE_WINDOW_MILLIS, WRITE_WINDOW_MILLIS},
     shard::ShardId,
 };
@@ -78,8 +86,12 @@ use crate::{
 /// The number of shards that are checked at a time. Paging keeps a pass from blocking a volume for
 /// long.
 const PAGE_SHARDS: usize = 1_000;
-/// How often an idle collector checks whether a purge has been requested.
-const PURGE_POLL_INTERVAL: Duration = Duration::from_secs(3);
+/// How often an idle collector checks for purges and released writes.
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// The number of entries in the list of released writes that are read at a time.
+const PAGE_RELEASES: usize = 32;
+/// The maximum number of those pages that one poll processes for each volume.
+const RELEASE_PAGES_MAX: usize = 64;
 /// How long to wait for another node to verify one shard.
 const VERIFY_TIMEOUT: Duration = Duration::from_secs(5);
 /// The delay after which a pass can delete the copies that the previous pass found stale. It
@@ -211,8 +223,11 @@ impl GarbageCollector {
     pub(crate) async fn run(&self, interval: Duration) {
         let mut pause = interval;
         let mut purge_count = 0;
+        let mut release_cursors = BTreeMap::new();
         loop {
-            purge_count = self.wait_for_next_pass(pause, purge_count).await;
+            purge_count = self
+                .wait_for_next_pass(pause, purge_count, &mut release_cursors)
+                .await;
             let mut freed = 0;
             for (_, local_volume) in self.volumes.iter() {
                 match self.collect_volume(local_volume).await {
@@ -239,11 +254,16 @@ impl GarbageCollector {
 
     /// Sleeps for `pause`, or until the catalog's purge counter differs from `last_purge_count`,
     /// because a user who requested a purge is waiting for the shards to be deleted. Returns the
-    /// current counter.
-    async fn wait_for_next_pass(&self, mut pause: Duration, last_purge_count: u64) -> u64 {
+    /// current counter. Released writes are collected in the meantime.
+    async fn wait_for_next_pass(
+        &self,
+        mut pause: Duration,
+        last_purge_count: u64,
+        release_cursors: &mut BTreeMap<VolumeId, LogIndex>,
+    ) -> u64 {
         loop {
-            self.env.sleep(pause.min(PURGE_POLL_INTERVAL)).await;
-            pause = pause.saturating_sub(PURGE_POLL_INTERVAL);
+            self.env.sleep(pause.min(POLL_INTERVAL)).await;
+            pause = pause.saturating_sub(POLL_INTERVAL);
             let state = self
                 .replica
                 .get()
@@ -252,7 +272,72 @@ impl GarbageCollector {
             if pause.is_zero() || current_purge_count != last_purge_count {
                 return current_purge_count;
             }
+            for (_, local_volume) in self.volumes.iter() {
+                let volume = local_volume.volume.id();
+                let cursor = release_cursors.entry(volume).or_insert(LogIndex(0));
+                if let Err(error) = self.collect_released(local_volume, cursor).await {
+                    tracing::debug!(%volume, %error, "collection of released writes deferred");
+                }
+            }
         }
+    }
+
+    /// Deletes the shards of the writes that log entries after `cursor` have released, and advances
+    /// `cursor`.
+    async fn collect_released(
+        &self,
+        local_volume: &LocalVolume,
+        cursor: &mut LogIndex,
+    ) -> Result<(), RequestError> {
+        let tracker = self.tracker(local_volume)?;
+        // A deletion that fails would delay the other volumes at every poll.
+        if matches!(
+            local_volume.volume.status().state,
+            VolumeState::Down | VolumeState::Fenced
+        ) {
+            return Ok(());
+        }
+        for _ in 0..RELEASE_PAGES_MAX {
+            let view = self.replica.require()?.view();
+            let store = local_volume.volume.store().clone();
+            let after = *cursor;
+            let find_shards = move || -> Result<_, Error> {
+                let releases = packs::released_after(view.as_ref(), after, PAGE_RELEASES)?;
+                let shards: BTreeSet<ShardId> = releases
+                    .iter()
+                    .flat_map(|(_, writes)| writes)
+                    .flat_map(|write_id| store.shards_of(*write_id))
+                    .collect();
+                Ok(releases
+                    .last()
+                    .map(|(index, _)| (*index, Vec::from_iter(shards))))
+            };
+            let found = blocking(self.env.as_ref(), find_shards)
+                .await
+                .ok_or_else(shutting_down)?
+                .map_err(catalog_error)?;
+            let Some((last_index, shards)) = found else {
+                break;
+            };
+            for page in shards.chunks(PAGE_SHARDS) {
+                self.collect_page(local_volume, tracker, page.to_vec())
+                    .await?;
+            }
+            *cursor = last_index;
+        }
+        Ok(())
+    }
+
+    fn tracker(&self, local_volume: &LocalVolume) -> Result<&StaleCopyTracker, RequestError> {
+        self.stale_trackers
+            .get(&local_volume.volume.id())
+            .ok_or_else(|| {
+                RequestError::new(
+                    Class::NotFound,
+                    ErrorCode::UnknownVolume,
+                    "the volume is not on this node",
+                )
+            })
     }
 
     /// Returns whether `volume` stores an intact copy of `shard` that matches the stripe's Merkle
@@ -288,17 +373,7 @@ impl GarbageCollector {
     /// catalog or the volume cannot be accessed. Shards that were deleted before the error stay
     /// deleted.
     pub async fn collect_volume(&self, local_volume: &LocalVolume) -> Result<u64, RequestError> {
-        let unknown_volume = || {
-            RequestError::new(
-                Class::NotFound,
-                ErrorCode::UnknownVolume,
-                "the volume is not on this node",
-            )
-        };
-        let tracker = self
-            .stale_trackers
-            .get(&local_volume.volume.id())
-            .ok_or_else(unknown_volume)?;
+        let tracker = self.tracker(local_volume)?;
         let mut after: Option<ShardId> = None;
         let mut freed = 0;
         loop {
@@ -377,16 +452,6 @@ impl GarbageCollector {
             classified.map(|classified| (page, classified))
         };
         let classified = blocking(self.env.as_ref(), classify).await;
-        let shutting_down = || {
-            RequestError::new(
-                Class::Retry,
-                ErrorCode::ShuttingDown,
-                "the node is shutting down",
-            )
-        };
-        let catalog_error = |error: Error| {
-            RequestError::new(Class::Bug, ErrorCode::CatalogReadFailed, error.to_string())
-        };
         let (page, candidates) = classified
             .ok_or_else(shutting_down)?
             .map_err(catalog_error)?;
@@ -432,6 +497,18 @@ impl GarbageCollector {
             .increment(freed);
         Ok(freed)
     }
+}
+
+fn shutting_down() -> RequestError {
+    RequestError::new(
+        Class::Retry,
+        ErrorCode::ShuttingDown,
+        "the node is shutting down",
+    )
+}
+
+fn catalog_error(error: Error) -> RequestError {
+    RequestError::new(Class::Bug, ErrorCode::CatalogReadFailed, error.to_string())
 }
 
 /// Returns the pause before the next pass. `pause` is the pause that preceded the last pass, and

@@ -101,6 +101,11 @@ const ASSETS: &[(&str, &str, &str)] = &[
         include_str!("assets/backups.js"),
     ),
     (
+        "space.js",
+        "text/javascript; charset=utf-8",
+        include_str!("assets/space.js"),
+    ),
+    (
         "what-if.js",
         "text/javascript; charset=utf-8",
         include_str!("assets/what-if.js"),
@@ -140,6 +145,7 @@ pub struct Console {
     backend: Arc<Backend>,
     events: EventLog,
     status_cache: Mutex<Option<(Instant, Value)>>,
+    capacity_cache: Mutex<Option<(Instant, Value)>>,
 }
 
 impl Console {
@@ -165,6 +171,7 @@ impl Console {
             backend,
             events,
             status_cache: Mutex::default(),
+            capacity_cache: Mutex::default(),
         })
     }
 
@@ -184,6 +191,7 @@ impl Console {
                     json_response(Ok(console.events.to_json()))
                 }),
             )
+            .route("/api/capacity", get(capacity))
             .route("/api/what-if", get(what_if))
             .route(
                 "/api/study",
@@ -308,6 +316,26 @@ async fn asset(Path(file): Path<String>) -> Response {
 
 async fn status(State(console): State<Arc<Console>>) -> Response {
     json_response(Ok(console.cluster_status().await))
+}
+
+/// Returns the capacity report, or null if the leader does not respond. The overview is then still
+/// shown.
+async fn capacity(State(console): State<Arc<Console>>) -> Response {
+    let mut cache = console.capacity_cache.lock().await;
+    if let Some((cached_at, value)) = &*cache
+        && cached_at.elapsed() < STATUS_CACHE_TTL
+    {
+        return json_response(Ok(value.clone()));
+    }
+    let backend = &console.backend;
+    let request = Box::new(v1::GetCapacityRequest {});
+    let report = backend
+        .peer
+        .invoke(&backend.local_target, request, NODE_STATUS_TIMEOUT * 2)
+        .await;
+    let value = json!({"capacity": report.ok().as_deref().map(pacsvault_view::capacity::json)});
+    *cache = Some((Instant::now(), value.clone()));
+    json_response(Ok(value))
 }
 
 async fn what_if(State(console): State<Arc<Console>>, RawQuery(query): RawQuery) -> Response {

@@ -2,7 +2,8 @@
 //!
 //! # Invariants
 //!
-//! - A study is identified by its complete UID, and an instance by its complete key.
+//! - A study is identified by its complete UID, and an instance by its complete key. The members of
+//!   a pack share its write ID and its shards.
 //! - A document is identified by its write ID. Its name may contain PHI, so the name appears in
 //!   neither requests nor responses.
 
@@ -19,6 +20,7 @@ use pacsvault_model::{
     ids::{Digest, LogIndex, ObjectKey, ObjectLocation, StudyItem, Tenant, Uid, WriteId},
     layout::Layout,
     limits::LIST_ROWS_MAX,
+    pack::is_member,
     receipt::Receipt,
 };
 use pacsvault_ports::peer::{Class, ErrorCode, Freshness, List, ListScope, RequestError};
@@ -142,6 +144,7 @@ fn object_json(version: &CommittedVersion, layout: &Layout) -> Value {
         fields.remove("key");
     }
     row["write_id"] = json!(version.commit.write_id.to_string());
+    row["packed_bytes"] = json!(version.commit.encryption.extent.map(|extent| extent.length));
     row["sites"] = json!(view_json::shards_per_site(version, layout));
     row["stripes"] = json!(version.commit.stripes.len());
     row["code"] = json!(version.commit.code.to_string());
@@ -187,7 +190,7 @@ async fn find_object(
     };
     objects
         .into_iter()
-        .find(|version| version.commit.write_id == write_id)
+        .find(|version| version.commit.write_id == write_id && !is_member(&version.commit))
         .ok_or_else(not_found)
 }
 

@@ -21,7 +21,10 @@ use std::{
     sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard},
 };
 
-use pacsvault_model::shard::ShardId;
+use pacsvault_model::{
+    ids::{ShardIndex, StripeIndex, WriteId},
+    shard::ShardId,
+};
 use pacsvault_ports::disk::DiskFile;
 
 use crate::{
@@ -521,6 +524,20 @@ impl IndexTable {
             .range((start_bound, Unbounded))
             .take(limit)
             .map(|(key, _)| (*key).into())
+            .collect()
+    }
+
+    /// Returns the shards of one write, in order.
+    pub(crate) fn shards_of(&self, write_id: WriteId) -> Vec<ShardId> {
+        let first = ShardId {
+            write_id,
+            stripe: StripeIndex(0),
+            shard: ShardIndex(0),
+        };
+        self.locations
+            .range(ShardKey::from(first)..)
+            .map(|(key, _)| ShardId::from(*key))
+            .take_while(|id| id.write_id == write_id)
             .collect()
     }
 

@@ -15,7 +15,7 @@ use std::sync::{Arc, Mutex};
 use bytes::Bytes;
 use pacsvault_model::{
     health::report::ScrubStatus,
-    ids::{LogIndex, VolumeId},
+    ids::{LogIndex, VolumeId, WriteId},
     layout::VolumeState,
     shard::{DurableShard, ShardHeader, ShardId},
 };
@@ -275,6 +275,11 @@ impl Store {
     /// Returns up to `limit` shard IDs that follow `after`, in order.
     pub fn list(&self, after: Option<ShardId>, limit: usize) -> Vec<ShardId> {
         self.index.read().list(after, limit)
+    }
+
+    /// Returns the shards of one write that the volume stores, in order.
+    pub fn shards_of(&self, write_id: WriteId) -> Vec<ShardId> {
+        self.index.read().shards_of(write_id)
     }
 
     /// Returns true if the shard is durable and has not been deleted. The shard may still be

@@ -151,6 +151,7 @@ fn shards_are_readable_before_and_after_reopening() {
         ));
         assert_eq!(store.list(None, 3), [id(1), id(2), id(3)]);
         assert_eq!(store.list(Some(id(3)), 3), [id(4)]);
+        assert_eq!(store.shards_of(id(2).write_id), [id(2)]);
     };
     check(&store);
     let disk = disk.restart();

@@ -1,16 +1,11 @@
-//! Tests the cold tier with real processes. An idle study moves to the cold tier automatically,
-//! uses less space, remains readable, and returns to the hot tier when it is read.
+//! Tests with real processes that packing frees disk space, and that an idle study gets the cold
+//! profile and keeps it when it is read.
 
-use std::{
-    fs,
-    path::{Path, PathBuf},
-    process::Command,
-    time::Duration,
-};
+use std::{fs, os::unix::fs::MetadataExt, process::Command, time::Duration};
 
 use anyhow::{Context, ensure};
 use pacsvault_harness::output;
-use pacsvault_testkit::{Operator, TestCluster, WAIT_TIMEOUT, cluster::bin_dir, python};
+use pacsvault_testkit::{Operator, TestCluster, WAIT_TIMEOUT};
 use serde_json::Value;
 
 const TMP: &str = env!("CARGO_TARGET_TMPDIR");
@@ -63,7 +58,7 @@ fn used_bytes(cluster: &TestCluster) -> u64 {
 }
 
 /// Returns the properties of each version that a tier change must preserve, and the profiles in
-/// use. A listing does not trigger a recall (a move back to the hot tier).
+/// use.
 fn list_versions(cluster: &TestCluster) -> anyhow::Result<(Vec<String>, Vec<String>)> {
     let client = cluster.client(false)?;
     let page = cluster.runtime.block_on(client.list(
@@ -92,8 +87,20 @@ fn list_versions(cluster: &TestCluster) -> anyhow::Result<(Vec<String>, Vec<Stri
     Ok((properties.collect(), profiles))
 }
 
+/// Returns the disk space that is allocated to the files of all volumes.
+fn allocated_bytes(cluster: &TestCluster) -> anyhow::Result<u64> {
+    let mut blocks = 0;
+    for node in &cluster.processes.nodes {
+        for entry in fs::read_dir(node.config_path.with_file_name("volume"))? {
+            // Compaction may have renamed or removed the file in the meantime.
+            blocks += entry?.metadata().map_or(0, |metadata| metadata.blocks());
+        }
+    }
+    Ok(blocks * 512)
+}
+
 /// Checks a full read and a range read of the first slice, both directly and through a node.
-fn verify_reads(cluster: &TestCluster, purpose: &str) -> anyhow::Result<()> {
+fn verify_reads(cluster: &TestCluster) -> anyhow::Result<()> {
     let key = format!("main/{STUDY}/{STUDY}01/{STUDY}0100001");
     let original = fs::read(cluster.processes.dir.join("study/ct-0001.dcm"))?;
     for (range, expected) in [
@@ -102,17 +109,7 @@ fn verify_reads(cluster: &TestCluster, purpose: &str) -> anyhow::Result<()> {
     ] {
         for mut command in [cluster.processes.client(), cluster.processes.admin()] {
             let result = command
-                .args([
-                    "object",
-                    "get",
-                    &key,
-                    "--range",
-                    range,
-                    "--out",
-                    "-",
-                    "--purpose",
-                    purpose,
-                ])
+                .args(["object", "get", &key, "--range", range, "--out", "-"])
                 .output()?;
             ensure!(
                 result.stdout == expected,
@@ -125,7 +122,7 @@ fn verify_reads(cluster: &TestCluster, purpose: &str) -> anyhow::Result<()> {
 }
 
 #[test]
-fn study_under_legal_hold_survives_cold_tier_round_trip() -> anyhow::Result<()> {
+fn packed_study_under_legal_hold_stays_cold_until_it_is_assigned_a_profile() -> anyhow::Result<()> {
     let mut cluster = TestCluster::prepare(TMP, 3, 1)?;
     cluster.processes.append_config("[gc]\ninterval_s = 1\n")?;
     cluster.processes.start(|_| true)?;
@@ -149,7 +146,7 @@ fn study_under_legal_hold_survives_cold_tier_round_trip() -> anyhow::Result<()> 
         )?;
         admin(cluster, &format!("hold place case {STUDY}"))?;
         let (properties, _) = list_versions(cluster)?;
-        let hot_bytes = used_bytes(cluster);
+        admin(cluster, "pack run")?;
         ensure!(
             admin(cluster, "tier enable --after 2s")?["done"] == false
                 && admin(cluster, "tier status")?["after_s"].is_null()
@@ -160,56 +157,41 @@ fn study_under_legal_hold_survives_cold_tier_round_trip() -> anyhow::Result<()> 
 
         let status = admin(cluster, "tier status")?;
         eprintln!("{status}");
-        let [content_bytes, stored_bytes, saved_bytes] =
-            ["content_bytes", "stored_bytes", "saved_bytes"]
-                .map(|name| status[name].as_u64().unwrap_or(0));
+        let content_bytes = status["content_bytes"].as_u64().unwrap_or(0);
+        let capacity = admin(cluster, "capacity")?;
+        ensure!(status["cold"] == 1, "{status}");
+        ensure!(capacity["packs"] == 1, "{capacity}");
         ensure!(
-            status["cold"] == 1
-                && stored_bytes < content_bytes * 3 / 2 * 6 / 10
-                && stored_bytes + saved_bytes > content_bytes * 3,
+            status["stored_bytes"].as_u64() < Some(content_bytes * 21 / 10),
             "{status}"
         );
         cluster.wait_until(WAIT_TIMEOUT, "volume usage to shrink", || {
-            Ok(used_bytes(cluster) < hot_bytes / 3)
+            Ok(used_bytes(cluster) < content_bytes * 5 / 2)
         })?;
         ensure!(
             list_versions(cluster)? == (properties.clone(), vec!["standard".to_owned()]),
             "{:?}",
             list_versions(cluster)?
         );
-        verify_reads(cluster, "backup")?;
+        verify_reads(cluster)?;
         admin(cluster, &format!("study verify {STUDY}"))?;
         ensure!(
-            admin(
-                cluster,
-                &format!("study delete {STUDY} --yes --purpose backup")
-            )
-            .is_err(),
+            admin(cluster, &format!("study delete {STUDY} --yes")).is_err(),
             "the legal hold was lost"
         );
-        let repeated_put = json_rows(
-            cluster,
-            cluster.processes.client(),
-            "study put study --purpose backup",
-        )?;
+        let repeated_put = json_rows(cluster, cluster.processes.client(), "study put study")?;
         ensure!(
             list_versions(cluster)?.0 == properties,
             "the same content made new versions: {repeated_put:?}"
         );
         ensure!(admin(cluster, &format!("explain {STUDY}"))?["tier"]["state"] == "cold");
 
-        verify_reads(cluster, "treatment")?;
+        admin(cluster, &format!("study set-profile {STUDY} near"))?;
         wait_for_tier_state(cluster, "hot")?;
-        ensure!(
-            list_versions(cluster)? == (properties, vec!["near".to_owned()]),
-            "{:?}",
-            list_versions(cluster)?
-        );
-        // Move the study to the cold tier and read it again. The repeated read needs no new audit
-        // record, but it must still trigger a recall.
-        admin(cluster, &format!("tier freeze {STUDY} --wait"))?;
-        verify_reads(cluster, "treatment")?;
-        wait_for_tier_state(cluster, "hot")?;
+        cluster.wait_until(TIER_CHANGE_TIMEOUT, "the assigned profile", || {
+            Ok(list_versions(cluster)? == (properties.clone(), vec!["near".to_owned()]))
+        })?;
+        verify_reads(cluster)?;
         let history = json_rows(
             cluster,
             cluster.processes.admin(),
@@ -221,152 +203,46 @@ fn study_under_legal_hold_survives_cold_tier_round_trip() -> anyhow::Result<()> 
                 .filter(|event| event["action"] == "tier")
                 .map(|event| event["detail"].as_str().unwrap_or("")),
         );
-        ensure!(
-            states == ["cooling", "cold", "recalling", "hot"].repeat(2),
-            "{history:?}"
-        );
+        ensure!(states == ["cooling", "cold"], "{history:?}");
         Ok(())
     })
 }
 
 #[test]
-fn real_ct_in_cold_tier_is_decodable_after_catalog_loss() -> anyhow::Result<()> {
-    let python = python()?;
-    let script = "import pydicom, pydicom.data; path = \
-                  pydicom.data.get_testdata_file('CT_small.dcm'); ds = pydicom.dcmread(path); \
-                  print(path, ds.StudyInstanceUID, ds.SeriesInstanceUID, ds.SOPInstanceUID, \
-                  sep='\\n')";
-    let script_output = output(Command::new(&python).args(["-c", script]))?;
-    let [path, study, series, instance] = script_output.lines().collect::<Vec<_>>()[..] else {
-        anyhow::bail!("{script_output}")
-    };
+fn packing_returns_disk_space_with_default_settings() -> anyhow::Result<()> {
     let mut cluster = TestCluster::prepare(TMP, 3, 1)?;
-    cluster.processes.append_config("[gc]\ninterval_s = 1\n")?;
     cluster.processes.start(|_| true)?;
     cluster.initialize()?;
     cluster.run(|cluster| {
-        let dir = cluster.processes.dir.clone();
-        let original = fs::read(path)?;
-        output(cluster.processes.client().args(["study", "put", path]))?;
-        // The move to the cold tier rewrites only the older of these two versions, because the
-        // newer one is too short to compress.
-        for text in ["first ".repeat(1_000), "second".to_owned()] {
-            fs::write(dir.join("note.txt"), text)?;
-            json_rows(
-                cluster,
-                cluster.processes.client(),
-                "object put note.txt --study 1.2",
-            )?;
+        for command in ["study generate study --slices 40", "study put study"] {
+            json_rows(cluster, cluster.processes.client(), command)?;
         }
-        admin(cluster, &format!("tier freeze 1.2 {study} --wait"))?;
-        let status = admin(cluster, &format!("tier status {study}"))?;
-        eprintln!("{status}");
+        let mut file_bytes = 0;
+        for entry in fs::read_dir(cluster.processes.dir.join("study"))? {
+            file_bytes += entry?.metadata()?.len();
+        }
+        admin(cluster, "pack run")?;
+        let capacity = admin(cluster, "capacity")?;
+        let logical_bytes = capacity["logical_bytes"].as_u64().unwrap_or(0);
+        let stored_bytes = capacity["stored_bytes"].as_u64().unwrap_or(0);
         ensure!(
-            status["saved_bytes"].as_u64() > status["stored_bytes"].as_u64(),
-            "compression saved less than half: {status}"
+            logical_bytes.abs_diff(file_bytes) < file_bytes / 100,
+            "{capacity}"
         );
-        let count_shards = || {
-            cluster
-                .statuses()
-                .values()
-                .flat_map(|status| &status.volumes)
-                .map(|volume| volume.shards)
-                .sum::<u64>()
-        };
-        cluster.wait_until(
-            WAIT_TIMEOUT,
-            "the hot shards to be garbage collected",
-            || {
-                let layout = cluster.layout()?;
-                Ok(count_shards()
-                    == 3 * layout.profiles[&layout.default_profile].code.total() as u64)
-            },
-        )?;
-
-        rebuild_catalog(cluster)?;
         ensure!(
-            output(cluster.processes.client().args([
-                "object",
-                "get",
-                "main/1.2/@/note.txt",
-                "--out",
-                "-"
-            ]))?
-            .trim()
-                == "second"
+            capacity["compression_ratio"].as_f64() > Some(2.0),
+            "{capacity}"
         );
-        let pki = cluster.processes.pki_dir();
-        let mut decoder = Command::new(&python);
-        decoder
-            .arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/tools/shards.py"))
-            .arg(&cluster.processes.nodes[0].address);
-        decoder.args(
-            [
-                "ca.pem",
-                "gateway-demo.pem",
-                "gateway-demo.key",
-                "keyring.toml",
-            ]
-            .map(|name| pki.join(name)),
+        let freed = cluster.wait_until(WAIT_TIMEOUT, "the space to be freed", || {
+            Ok(allocated_bytes(cluster)? < stored_bytes * 11 / 10
+                && admin(cluster, "capacity")?["reclaimable_bytes"] == 0)
+        });
+        eprintln!(
+            "{} bytes are allocated: {}",
+            allocated_bytes(cluster)?,
+            admin(cluster, "capacity")?
         );
-        output(
-            decoder
-                .args(["main", study, series, instance])
-                .arg(dir.join("decrypted")),
-        )?;
-        ensure!(
-            fs::read(dir.join("decrypted"))? == original,
-            "the independent decoder returned different content"
-        );
-
-        admin(cluster, &format!("tier recall {study} --wait"))?;
-        let client = cluster.client(false)?;
-        let query = pacsvault_coordinator::GetQuery::whole(
-            format!("main/{study}/{series}/{instance}").parse()?,
-        );
-        let recalled = cluster.runtime.block_on(client.lookup(&query.key, None))?;
-        let read = cluster
-            .runtime
-            .block_on(async { client.get(query).await?.bytes().await })?;
-        ensure!(
-            recalled.commit.encryption.compressed_stripe_bytes.is_none() && read == original,
-            "the instance was not recalled intact"
-        );
-        Ok(())
+        freed?;
+        verify_reads(cluster)
     })
-}
-
-/// Discards the catalog and rebuilds it from the volumes.
-fn rebuild_catalog(cluster: &mut TestCluster) -> anyhow::Result<()> {
-    cluster.processes.stop(WAIT_TIMEOUT, |_| true)?;
-    let binary = bin_dir()?.join("pacsvault-node");
-    let nodes = &cluster.processes.nodes;
-    let inventories: Vec<PathBuf> = nodes
-        .iter()
-        .map(|node| node.config_path.with_extension("inventory"))
-        .collect();
-    for (node, inventory) in nodes.iter().zip(&inventories) {
-        output(
-            Command::new(&binary)
-                .arg("--config")
-                .arg(&node.config_path)
-                .args(["recover-catalog", "--yes", "--inventory"])
-                .arg(inventory),
-        )?;
-    }
-    output(
-        Command::new(&binary)
-            .arg("--config")
-            .arg(&nodes[0].config_path)
-            .args(["recover-catalog", "--from"])
-            .args(&inventories),
-    )?;
-    cluster.processes.start(|_| true)?;
-    cluster.wait_until_ready(WAIT_TIMEOUT)?;
-    // The policy was lost with the catalog.
-    for subject in ["operator/admin", "gateway/demo"] {
-        let grant = ["access", "grant", subject, "reader"];
-        output(cluster.processes.admin().args(grant))?;
-    }
-    Ok(())
 }

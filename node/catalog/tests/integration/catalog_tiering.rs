@@ -1,7 +1,5 @@
-//! Tests transitions between the hot and cold tiers in the catalog state machine.
+//! Tests the choice of the cold profile in the catalog state machine.
 #![allow(clippy::unwrap_used, reason = "tests")]
-
-use std::num::NonZeroU64;
 
 use pacsvault_catalog::{access, audit, objects::lookup, tiering};
 use pacsvault_model::{
@@ -9,7 +7,6 @@ use pacsvault_model::{
         Command, CommitRecord, Outcome, Rejection, Replace, audit::AccessEvent,
         command::GovernanceCommand, tiering::TierTransition,
     },
-    encryption::Encryption,
     ids::{ObjectScope, VersionNumber, WallMillis},
     layout::{Profile, profile::Code},
     origin::Origin,
@@ -20,16 +17,13 @@ use pacsvault_model::{
     },
 };
 
-use crate::catalog_support::{
-    ALL, Replica, START, commit_record, key, origin, profile, stripe, write_id_at,
-};
+use crate::catalog_support::{Replica, START, commit_record, key, origin, profile, write_id_at};
 
 const KEY: &str = "main/1.2/1.3/1.4";
 const CONTENT: &str = "twenty bytes of this";
 const DAY_MILLIS: u64 = 86_400_000;
 const TIER_BYTES: v1::TierBytes = v1::TierBytes {
     content_bytes: 20,
-    hot_bytes: 108,
     stored_bytes: 42,
 };
 
@@ -133,24 +127,17 @@ fn tier_record(replica: &Replica) -> v1::TierRecord {
     tiering::tier_record(&replica.state, &study()).unwrap()
 }
 
-/// Returns the study's tier state, after checking that the lists of cooling and recalling studies
-/// and the tenant's totals agree with it.
+/// Returns the study's tier state, after checking that the list of cooling studies and the
+/// tenant's totals agree with it.
 fn checked_state(replica: &Replica) -> TierState {
     let state = tier_record(replica).state();
     let totals = tiering::totals(&replica.state, Some(&study().tenant)).unwrap();
-    for (moving, count) in [
-        (TierState::Cooling, totals.cooling),
-        (TierState::Recalling, totals.recalling),
-    ] {
-        let listed = tiering::moving_studies(&replica.state, moving, None, 9).unwrap();
-        assert_eq!(
-            (listed, count),
-            (
-                Vec::from_iter((state == moving).then(study)),
-                u64::from(state == moving)
-            )
-        );
-    }
+    let is_cooling = state == TierState::Cooling;
+    assert_eq!(
+        tiering::cooling_studies(&replica.state, None, 9).unwrap(),
+        Vec::from_iter(is_cooling.then(study))
+    );
+    assert_eq!(totals.cooling, u64::from(is_cooling));
     let is_cold = state == TierState::Cold;
     assert_eq!(
         (totals.cold, totals.bytes.unwrap_or_default()),
@@ -189,21 +176,21 @@ fn is_unused(replica: &Replica, since_day: u64) -> bool {
     .is_empty()
 }
 
-/// Returns a replacement that compresses the instance with the default profile. Each stripe covers
-/// up to 8 bytes of content, and `stripes` gives the compressed size of each stripe.
-fn compressed_replacement(replica: &Replica, stripes: &[u64]) -> Replace {
+fn preferred_profile(replica: &Replica) -> Option<String> {
+    let version = lookup(&replica.state, &key(KEY), None).unwrap().unwrap();
+    let layout = replica.machine.layout().unwrap();
+    let preferred = tiering::preferred_profile(&replica.state, &layout, &version).unwrap();
+    preferred.map(|profile| profile.name.to_string())
+}
+
+/// Returns a replacement that re-encodes the instance with the default profile.
+fn replacement(replica: &Replica) -> Replace {
     let old = lookup(&replica.state, &key(KEY), None)
         .unwrap()
         .unwrap()
         .commit;
-    let encryption = Encryption {
-        compressed_stripe_bytes: NonZeroU64::new(8),
-        ..old.encryption
-    };
-    let stripes = stripes.iter().map(|bytes| stripe(*bytes, ALL)).collect();
     let commit = CommitRecord {
-        encryption,
-        stripes,
+        encryption: old.encryption,
         ..commit_record(KEY, CONTENT, write_id_at(replica.machine.time().0, 2))
     };
     Replace {
@@ -214,13 +201,14 @@ fn compressed_replacement(replica: &Replica, stripes: &[u64]) -> Replace {
 }
 
 #[test]
-fn unused_study_stays_cold_until_it_is_read() {
+fn unused_study_gets_the_cold_profile() {
     let mut replica = replica_with_study(Some(10));
     replica.apply_one(
         START,
         GovernanceCommand::Hold(study(), "case".into(), copy_bytes(&[])).into(),
     );
     read(&mut replica, 5);
+    assert_eq!(preferred_profile(&replica), None);
     assert!(!is_unused(&replica, 4) && is_unused(&replica, 5));
     assert!(matches!(
         replica.expect_rejection(START + 14 * DAY_MILLIS, step(TierTransition::Cool)),
@@ -237,24 +225,39 @@ fn unused_study_stays_cold_until_it_is_read() {
         ),
         (TierState::Cooling, "standard")
     );
-    let outcome = replica.apply_one(
-        START,
-        Command::Replace(Box::new(compressed_replacement(&replica, &[3, 9, 1]))),
-    );
+    assert_eq!(preferred_profile(&replica).as_deref(), Some("standard"));
+    let outcome = replica.apply_one(START, Command::Replace(Box::new(replacement(&replica))));
     assert!(
         matches!(outcome, Outcome::Committed { created: true, .. }),
         "{outcome:?}"
     );
     complete_transition(&mut replica);
     replica.reload();
-    assert_eq!(
-        (
-            checked_state(&replica),
-            tier_record(&replica).hot_profile.as_str()
-        ),
-        (TierState::Cold, "near")
-    );
+    assert_eq!(checked_state(&replica), TierState::Cold);
+    assert_eq!(preferred_profile(&replica), None);
+    let (records, _) = audit::page(&replica.state, Some(&study()), 0..u64::MAX).unwrap();
+    let transitions: Vec<&str> = records
+        .iter()
+        .filter(|entry| entry.0.action == "tier")
+        .map(|entry| entry.0.detail.as_str())
+        .collect();
+    assert_eq!(transitions, ["cooling", "cold"]);
+}
 
+#[test]
+fn read_does_not_change_the_tier() {
+    let mut replica = replica_with_study(Some(10));
+    replica.apply_one(START, step(TierTransition::Freeze));
+    complete_transition(&mut replica);
+    let generation = tier_record(&replica).generation;
+    read(&mut replica, 1);
+    assert_eq!(checked_state(&replica), TierState::Cold);
+    assert_eq!(tier_record(&replica).generation, generation);
+}
+
+#[test]
+fn only_reads_by_users_restart_the_idle_period() {
+    let mut replica = replica_with_study(Some(10));
     let gateway = "gateway/main";
     for (principal, action, purpose) in [
         (gateway, "search", ""),
@@ -263,31 +266,21 @@ fn unused_study_stays_cold_until_it_is_read() {
         ("node/node-0", "read", ""),
     ] {
         record_access(&mut replica, 16, principal, "", action, purpose);
-        assert_eq!(
-            checked_state(&replica),
-            TierState::Cold,
-            "{principal:?} {action} {purpose}"
-        );
+        assert!(is_unused(&replica, 15), "{principal} {action} {purpose}");
     }
-    record_access(
-        &mut replica,
-        16,
-        "gateway/main",
-        "ae/PACS",
-        "export",
-        "treatment",
-    );
-    assert_eq!(checked_state(&replica), TierState::Recalling);
-    complete_transition(&mut replica);
-    assert_eq!(checked_state(&replica), TierState::Hot);
+    record_access(&mut replica, 16, gateway, "ae/PACS", "export", "treatment");
     assert!(!is_unused(&replica, 15));
-    let (records, _) = audit::page(&replica.state, Some(&study()), 0..u64::MAX).unwrap();
-    let transitions: Vec<&str> = records
-        .iter()
-        .filter(|entry| entry.0.action == "tier")
-        .map(|entry| entry.0.detail.as_str())
-        .collect();
-    assert_eq!(transitions, ["cooling", "cold", "recalling", "hot"]);
+}
+
+#[test]
+fn cold_profile_that_needs_more_space_is_not_used() {
+    let mut replica = replica_with_study(None);
+    replica.apply_one(START, Command::Replace(Box::new(replacement(&replica))));
+    set_tier_policy(&mut replica, 0, Some(10), Some("near"));
+    replica.apply_one(START, step(TierTransition::Freeze));
+    assert_eq!(preferred_profile(&replica), None);
+    pin(&mut replica, Some("near"));
+    assert_eq!(preferred_profile(&replica).as_deref(), Some("near"));
 }
 
 #[test]
@@ -323,8 +316,7 @@ fn access_before_tiering_was_enabled_is_taken_from_audit_log() {
 #[test]
 fn change_to_study_invalidates_pending_transition() {
     type Change = fn(&mut Replica);
-    let changes: [(Change, TierState); 5] = [
-        (|replica| read(replica, 0), TierState::Recalling),
+    let changes: [(Change, TierState); 3] = [
         (
             |replica| {
                 drop(
@@ -332,11 +324,7 @@ fn change_to_study_invalidates_pending_transition() {
                         .expect_commit(START, commit_record(KEY, "other", write_id_at(START, 7))),
                 )
             },
-            TierState::Recalling,
-        ),
-        (
-            |replica| drop(replica.apply_one(START, step(TierTransition::Recall))),
-            TierState::Recalling,
+            TierState::Cooling,
         ),
         (
             |replica| {
@@ -350,15 +338,13 @@ fn change_to_study_invalidates_pending_transition() {
             },
             TierState::Cooling,
         ),
-        (|replica| pin(replica, Some("near")), TierState::Recalling),
+        (|replica| pin(replica, Some("near")), TierState::Hot),
     ];
     for ((change, expected_state), is_complete) in changes
         .into_iter()
         .flat_map(|case| [(case, false), (case, true)])
     {
         let mut replica = replica_with_study(None);
-        // After this read, a further read adds no audit record. It must still trigger a recall.
-        read(&mut replica, 0);
         assert_eq!(
             replica.apply_one(START, step(TierTransition::Freeze)),
             Outcome::Done
@@ -437,19 +423,9 @@ fn study_with_pinned_profile_does_not_cool() {
 }
 
 #[test]
-fn compression_preserves_content_and_data_key() {
+fn replacement_preserves_content_and_data_key() {
     let mut replica = replica_with_study(None);
-    for stripes in [&[3, 9][..], &[3, 9, 1, 1], &[3, 0, 1]] {
-        let command = Command::Replace(Box::new(compressed_replacement(&replica, stripes)));
-        assert!(
-            matches!(
-                replica.expect_rejection(START, command),
-                Rejection::Malformed(_)
-            ),
-            "{stripes:?}"
-        );
-    }
-    let valid = compressed_replacement(&replica, &[3, 9, 1]);
+    let valid = replacement(&replica);
     let mut other_encryption = valid.clone();
     other_encryption.commit.encryption.details = copy_bytes(&[9; 80]);
     assert!(matches!(
@@ -463,10 +439,6 @@ fn compression_preserves_content_and_data_key() {
         (created, duplicate.version, &duplicate.commit),
         (false, VersionNumber(1), &valid.commit),
         "the same content is recognized"
-    );
-    assert_eq!(
-        Vec::from_iter(duplicate.commit.content_ranges()),
-        [0..8, 8..16, 16..20]
     );
 }
 

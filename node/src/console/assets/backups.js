@@ -168,20 +168,15 @@ function renderOfflineMedia(inventory) {
 }
 
 function renderColdTierAndShares({ cold_tier: tier, share_links: shareCount }) {
-  const moving = [
-    tier.cooling > 0 && `, ${tier.cooling} moving to the cold tier`,
-    tier.recalling > 0 && `, ${tier.recalling} being recalled`,
-  ];
-  const savings =
-    tier.cold > 0 &&
-    ` (${formatBytes(tier.stored_bytes)} on disk, down from ${formatBytes(tier.hot_bytes)})`;
+  const moving = tier.cooling > 0 && `, ${tier.cooling} moving to the cold tier`;
+  const size = tier.cold > 0 && ` (${formatBytes(tier.stored_bytes)} on disk)`;
   return [
     h("h3", null, "Cold tier and share links"),
     h(
       "p.quiet",
       null,
       `Cold studies: ${tier.cold}`,
-      savings,
+      size,
       moving,
       `. Active share links: ${shareCount}.`,
     ),

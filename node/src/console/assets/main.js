@@ -42,7 +42,7 @@ const PAGES = {
   "/": {
     title: "Overview",
     refreshSeconds: 3,
-    load: () => [loadStatus(), fetchJson("/api/events")],
+    load: () => [loadStatus(), fetchJson("/api/events"), fetchJson("/api/capacity")],
     render: renderOverviewPage,
   },
   "/topology": {

@@ -3,6 +3,7 @@
 import { h } from "./dom.js";
 import { formatLastBackup, renderBackupCards } from "./backups.js";
 import { renderChecks, renderHealthBanner } from "./health.js";
+import { renderSpaceCards } from "./space.js";
 import {
   formatCount,
   groupBy,
@@ -16,13 +17,14 @@ import {
   describeVolumeState,
 } from "./words.js";
 
-export function renderOverviewPage([status, eventLog]) {
+export function renderOverviewPage([status, eventLog, { capacity }]) {
   return [
     h("h1.sr", null, "Overview"),
-    renderHealthBanner(status.health_report, clusterFacts(status)),
+    renderHealthBanner(status.health_report, clusterFacts(status, capacity)),
     renderChecks(status.health_report),
     renderWarnings(status),
     h("div.columns", null, renderRedundancyCard(status), renderRepairCard(status)),
+    renderSpaceCards(capacity, status.packing),
     renderBackupCards(status),
     h(
       "section",
@@ -47,7 +49,7 @@ export function renderOverviewPage([status, eventLog]) {
 }
 
 /** Returns the facts that are listed below the overall health. */
-function clusterFacts(status) {
+function clusterFacts(status, capacity) {
   const { nodes, health } = status;
   const unreachableNodes = nodes.filter((node) => node.state === "unreachable");
   const versions = [...new Set(nodes.map((node) => node.version).filter(Boolean))];
@@ -55,7 +57,7 @@ function clusterFacts(status) {
   const facts = [
     `${nodes.length - unreachableNodes.length} of ${formatCount(nodes.length, "node")} up`,
     status.leader && `leader ${status.leader}`,
-    storedBytes > 0 && `${formatBytes(storedBytes)} stored`,
+    capacity?.logical_bytes > 0 && `${formatBytes(capacity.logical_bytes)} of data`,
     storedBytes > 0 && formatLastBackup(status),
     versions.length > 0 && `version ${versions.join(" and ")}`,
   ];
@@ -179,7 +181,13 @@ function renderRepairCard({ health }) {
           "ul.facts",
           null,
           health.quarantined.map((stripe) =>
-            h("li", null, `${stripe.reason}, since `, renderTime(stripe.since)),
+            h(
+              "li",
+              null,
+              stripe.scope && [h("code", null, stripe.scope), ": "],
+              `${stripe.reason}, since `,
+              renderTime(stripe.since),
+            ),
           ),
         ),
       ),

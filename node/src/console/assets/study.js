@@ -1,8 +1,7 @@
 // Renders the page for one study: its objects, the location of their shards, and their receipts.
 
 import { h } from "./dom.js";
-import { formatCount, groupBy, statusBadge, formatBytes } from "./words.js";
-import { renderDefinition } from "./what-if.js";
+import { formatCount, groupBy, statusBadge, formatBytes, renderDefinition } from "./words.js";
 
 /** Extracts the URL parameters that the API needs. */
 export function buildApiQuery(query, ...names) {
@@ -99,6 +98,7 @@ function renderObjectTable(
           .filter(Boolean)
           .join(" · "),
       ),
+      renderPackSummary(objects),
     ),
     !confirmedByLeader &&
       h(
@@ -122,10 +122,11 @@ function renderObjectTable(
             [
               "Object",
               "Size",
+              "Packed size",
               "Failures tolerated",
               ...sites.map((site) => `Shards in ${site}`),
             ].map((name, column) =>
-              h(`th${column === 1 || column > 2 ? ".num" : ""}`, { scope: "col" }, name),
+              h(`th${column > 0 && column !== 3 ? ".num" : ""}`, { scope: "col" }, name),
             ),
           ),
         ),
@@ -134,12 +135,11 @@ function renderObjectTable(
           null,
           objects.map((entry) => [
             renderObjectRow(entry, object, query, sites),
-            object &&
-              object.write_id === entry.write_id &&
+            isSameObject(entry, object) &&
               h(
                 "tr.opened",
                 null,
-                h("td", { colspan: 3 + sites.length }, renderObjectDetails(object, status, query)),
+                h("td", { colspan: 4 + sites.length }, renderObjectDetails(object, status, query)),
               ),
           ]),
         ),
@@ -148,8 +148,30 @@ function renderObjectTable(
   ];
 }
 
+/** Compares instances by their UIDs, because the members of a pack share its write ID. */
+function isSameObject(entry, object) {
+  if (!entry.instance) return object?.write_id === entry.write_id;
+  return object?.series === entry.series && object?.instance === entry.instance;
+}
+
+function isPacked(entry) {
+  return entry.packed_bytes !== null;
+}
+
+function renderPackSummary(objects) {
+  const members = objects.filter(isPacked);
+  if (!members.length) return null;
+  const packCount = new Set(members.map((entry) => entry.write_id)).size;
+  const total = (field) => formatBytes(members.reduce((sum, entry) => sum + entry[field], 0));
+  return h(
+    "p.quiet",
+    null,
+    `${formatCount(members.length, "instance")} in ${formatCount(packCount, "pack")}, compressed from ${total("size_bytes")} to ${total("packed_bytes")}. The instances of a pack share its shards.`,
+  );
+}
+
 function renderObjectRow(entry, object, query, sites) {
-  const isExpanded = object?.write_id === entry.write_id;
+  const isExpanded = isSameObject(entry, object);
   const linkQuery = buildApiQuery(query);
   if (!isExpanded)
     for (const label of entry.instance ? ["series", "instance"] : ["write_id"])
@@ -169,6 +191,7 @@ function renderObjectRow(entry, object, query, sites) {
       entry.version > 1 && h("span.quiet", null, ` version ${entry.version}`),
     ),
     h("td.num", null, formatBytes(entry.size_bytes)),
+    h("td.num", null, isPacked(entry) ? formatBytes(entry.packed_bytes) : "–"),
     h(
       "td",
       null,
@@ -198,6 +221,8 @@ function renderObjectDetails(object, status, query) {
       h(
         "p.quiet",
         null,
+        isPacked(object) &&
+          "These are the stripes of the pack that contains the instance. The last one holds the manifest. ",
         `Any ${dataShardCount} of the ${object.placement[0]?.shards.length ?? 0} shards are enough to reconstruct a stripe.`,
       ),
       h(

@@ -7,6 +7,7 @@ import {
   statusBadge,
   formatBytes,
   formatDuration,
+  renderDefinition,
   renderRedundancyBar,
 } from "./words.js";
 
@@ -135,8 +136,4 @@ function renderSimulationResult(result) {
           ),
         ),
   ];
-}
-
-export function renderDefinition(name, ...value) {
-  return h("div", null, h("dt", null, name), h("dd", null, value));
 }

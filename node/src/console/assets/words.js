@@ -116,3 +116,8 @@ export function renderRedundancyBar(rows, emptyMessage) {
     ),
   ];
 }
+
+/** Renders one entry of a description list. */
+export function renderDefinition(name, ...value) {
+  return h("div", null, h("dt", null, name), h("dd", null, value));
+}
