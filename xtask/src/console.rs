@@ -64,6 +64,7 @@ pub fn run(options: &Options) -> anyhow::Result<()> {
             .args(["--slices", "60", "--frames", "64", "--seed", "7"]),
     )?;
     tools::output(cluster.client().args(["study", "put"]).arg(&study))?;
+    tools::output(cluster.admin().args(["pack", "run"]))?;
     // Use the console of a node in site a, because the test later kills site b.
     let ops_address = cluster
         .nodes
@@ -98,6 +99,8 @@ fn test_console(
     browser.wait_for_text("All data survives the loss of a site: yes")?;
     browser.wait_for_text("6 of 6 nodes up")?;
     browser.wait_for_text("No backup has been reported")?;
+    browser.wait_for_text("× the logical size")?;
+    browser.wait_for_text("61 instances in")?;
     browser.click("#all-checks summary")?;
     browser.wait_for_text("site-redundancy")?;
     browser.check_layout("overview")?;
@@ -125,6 +128,8 @@ fn test_console(
     browser.wait_for_text("objects meet their durability target")?;
     browser.click("tbody button")?;
     browser.wait_for_text("Download the signed receipt")?;
+    browser.wait_for_text("The instances of a pack share its shards")?;
+    browser.wait_for_elements("tr.opened", 1)?;
     ensure!(
         !browser.text()?.contains("PatientName"),
         "the page shows an attribute of a patient"
