@@ -421,7 +421,7 @@ impl Cluster {
             .await?;
         let same_content = current.commit.content_id == previous.commit.content_id
             && current.commit.size_bytes == previous.commit.size_bytes;
-        if current.commit.write_id != previous.commit.write_id && !same_content {
+        if !same_content {
             let message = format!(
                 "the content of {} version {} changed during the read",
                 previous.commit.key, previous.version
@@ -509,6 +509,15 @@ impl Cluster {
             u128::from(env.random()) << 64 | u128::from(env.random()),
         )
     }
+}
+
+/// Returns the error for work whose task or thread was stopped.
+pub fn shutdown_error() -> RequestError {
+    RequestError::new(
+        Class::Retry,
+        ErrorCode::ShuttingDown,
+        "this process is shutting down; retry through another node or gateway",
+    )
 }
 
 fn raise_freshness(freshness: Freshness, min_index: LogIndex) -> Freshness {

@@ -16,6 +16,7 @@ use pacsvault_ports::{env::MonoTime, peer::Target};
 
 use crate::{
     latency::MinLatencies, own_writes::OwnWrites, slow_reads::SlowReads, suspects::Suspects,
+    table_cache::TableCache,
 };
 
 /// The mutable state of a coordinator.
@@ -26,6 +27,7 @@ pub struct ClusterState {
     /// Whether a background refresh of the layout is in progress.
     pub is_refreshing_layout: bool,
     pub own_writes: OwnWrites,
+    pub block_tables: TableCache,
     pub suspects: Suspects,
     pub slow_reads: SlowReads,
     pub min_latencies: MinLatencies,

@@ -213,7 +213,7 @@ impl Committer {
 
     /// Builds the result of a write whose shards are durable and whose commit record the catalog
     /// has accepted.
-    fn acknowledge(
+    pub(crate) fn acknowledge(
         &self,
         committed: CommittedVersion,
         created: bool,

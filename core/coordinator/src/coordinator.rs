@@ -28,7 +28,6 @@ use pacsvault_ports::{
 use crate::{
     cluster::Cluster,
     commit::{Committer, CompletedWrite, ReceiptSigner},
-    encrypt::Packing,
     get::Download,
     leader_watch::LeaderWatch,
     operations::{Operation, OperationTracker},
@@ -46,7 +45,7 @@ use crate::{
 #[derive(Clone)]
 pub struct Coordinator {
     cluster: Arc<Cluster>,
-    committer: Committer,
+    pub(crate) committer: Committer,
     reencoder: Reencoder,
 }
 
@@ -313,7 +312,8 @@ impl Coordinator {
         )
     }
 
-    /// Reads and verifies every shard of one stored version.
+    /// Reads and verifies every shard of one stored version. For a member, these are all shards of
+    /// its pack.
     ///
     /// # Errors
     ///
@@ -484,7 +484,8 @@ impl Coordinator {
         .await;
     }
 
-    /// Re-encodes the given version with the newest version of `profile`.
+    /// Re-encodes the given version with the newest version of `profile`. A pack is re-encoded as a
+    /// whole, through its own record and not that of a member.
     ///
     /// # Errors
     ///
@@ -515,27 +516,6 @@ impl Coordinator {
     ) -> impl Future<Output = Result<ReencodeOutcome, RequestError>> {
         self.reencoder
             .reencode_throttled(committed, profile, throttle)
-    }
-
-    /// Moves the given version to `profile` and `packing`. Content is compressed only if that saves
-    /// more than 10%.
-    ///
-    /// Returns [`ReencodeOutcome::Unchanged`] if there is nothing to do, or if the only change
-    /// would require keys that are unavailable.
-    ///
-    /// # Errors
-    ///
-    /// Returns the errors of [`Coordinator::reencode_throttled`]. Returns `PV-REENCODE-FAILED`, and
-    /// leaves the version unchanged, if the new encoding fails verification.
-    pub fn change_tier(
-        &self,
-        committed: &CommittedVersion,
-        profile: &ProfileName,
-        packing: Packing,
-        throttle: Throttle<'_>,
-    ) -> impl Future<Output = Result<ReencodeOutcome, RequestError>> {
-        self.reencoder
-            .change_tier(committed, profile, packing, throttle)
     }
 
     /// Checks whether a strict write with `profile` could meet its durability target, given this

@@ -16,10 +16,8 @@ use pacsvault_model::{
     ids::StripeIndex,
 };
 
-use crate::compress::Decompressor;
-
 /// The plaintext size of a full frame.
-const FRAME_CONTENT_BYTES: u64 = FRAME_BYTES - TAG_BYTES;
+pub const FRAME_CONTENT_BYTES: u64 = FRAME_BYTES - TAG_BYTES;
 
 /// A streaming decryptor for the content of one version.
 pub struct Decryptor {
@@ -33,8 +31,6 @@ pub struct Decryptor {
     partial_frame: Vec<u8>,
     /// The number of plaintext bytes that remain to be discarded before the requested range.
     skip_bytes: usize,
-    /// Receives the decrypted bytes if the content is compressed.
-    decompressor: Option<Decompressor>,
 }
 
 /// Maps a plaintext range of a stripe to the stored range of the frames that contain it.
@@ -53,25 +49,14 @@ impl Decryptor {
             offset: 0,
             partial_frame: Vec::new(),
             skip_bytes: 0,
-            decompressor: None,
         }
     }
 
     /// Positions the decryptor at plaintext byte `offset` of `stripe`. Output before that byte is
     /// discarded.
     ///
-    /// The next input must start at the frame that contains the byte, or at the first frame of the
-    /// stripe if the content is compressed.
-    pub fn seek(&mut self, commit: &CommitRecord, stripe: StripeIndex, offset: u64) {
-        self.decompressor = commit
-            .encryption
-            .compressed_stripe_bytes
-            .map(|_| Decompressor::skipping(usize::try_from(offset).unwrap_or(usize::MAX)));
-        let offset = if self.decompressor.is_some() {
-            0
-        } else {
-            offset
-        };
+    /// The next input must start at the frame that contains the byte.
+    pub fn seek(&mut self, stripe: StripeIndex, offset: u64) {
         self.stripe = stripe;
         self.stripe_key = None;
         self.offset = offset / FRAME_CONTENT_BYTES * FRAME_BYTES;
@@ -79,20 +64,8 @@ impl Decryptor {
         self.partial_frame.clear();
     }
 
-    /// Returns the next decompressed block, or `None` if more input is needed or the content is not
-    /// compressed.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`Error::DecryptionFailed`] if the decrypted data is not a valid block.
-    pub fn next_decompressed(&mut self) -> Result<Option<Vec<u8>>, Error> {
-        self.decompressor
-            .as_mut()
-            .map_or(Ok(None), Decompressor::pop)
-    }
-
     /// Consumes `bytes` and returns the plaintext of all frames that they complete, which may be
-    /// none. Compressed content is returned by [`Decryptor::next_decompressed`] instead.
+    /// none.
     ///
     /// # Errors
     ///
@@ -100,9 +73,9 @@ impl Decryptor {
     /// past the last stripe.
     pub fn decrypt(&mut self, commit: &CommitRecord, mut bytes: Bytes) -> Result<Vec<u8>, Error> {
         let mut content = Vec::with_capacity(bytes.len() + self.partial_frame.len());
+        let stripes = commit.content_stripes();
         while !bytes.is_empty() {
-            let stripe = commit
-                .stripes
+            let stripe = stripes
                 .get(self.stripe.0 as usize)
                 .ok_or(Error::DecryptionFailed)?;
             let frame_index = self.offset / FRAME_BYTES;
@@ -115,20 +88,11 @@ impl Decryptor {
                 self.partial_frame.extend_from_slice(&part);
                 break;
             }
-            let stripe_key = self.stripe_key.get_or_insert_with(|| {
-                match commit.encryption.compressed_stripe_bytes {
-                    None => key.stripe_key(self.stripe, &stripe.salt),
-                    Some(_) => {
-                        let content = commit
-                            .content_ranges()
-                            .nth(self.stripe.0 as usize)
-                            .unwrap_or_default();
-                        key.compressed_stripe_key(self.stripe, &stripe.salt, content)
-                    }
-                }
-            });
+            let stripe_key = self
+                .stripe_key
+                .get_or_insert_with(|| key.stripe_key(self.stripe, &stripe.salt));
             let ends_stripe = frame_end == stripe.stripe_bytes;
-            let is_last = ends_stripe && self.stripe.0 as usize + 1 == commit.stripes.len();
+            let is_last = ends_stripe && self.stripe.0 as usize + 1 == stripes.len();
             let frame_index = u32::try_from(frame_index).map_err(|_| Error::DecryptionFailed)?;
             if self.partial_frame.is_empty() {
                 stripe_key.decrypt(frame_index, is_last, &part, &mut content)?;
@@ -142,10 +106,6 @@ impl Decryptor {
                 self.stripe_key = None;
                 self.offset = 0;
             }
-        }
-        if let Some(decompressor) = &mut self.decompressor {
-            decompressor.push(&content);
-            return Ok(Vec::new());
         }
         let skipped = self.skip_bytes.min(content.len());
         self.skip_bytes -= skipped;

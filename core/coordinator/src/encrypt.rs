@@ -3,63 +3,25 @@
 //! # Invariants
 //!
 //! - The output is always encrypted.
-//! - The salt of a stripe is derived from the data that it encrypts, whether or not that data is
-//!   compressed.
+//! - The salt of a stripe is derived from the data that it encrypts.
 //! - Input that is already encrypted is passed through only if it matches the Merkle root in its
 //!   commit record.
 
-use std::{num::NonZeroU64, sync::Arc};
+use std::sync::Arc;
 
 use bytes::Bytes;
-use pacsvault_keys::{ContentKey, WriteEncryptor};
+use pacsvault_keys::WriteEncryptor;
 use pacsvault_model::{
-    catalog::{CommitRecord, CommittedVersion},
+    catalog::CommittedVersion,
     codec::Coder,
     encryption::{Encryption, Salt, content_bytes},
     ids::{Digest, ObjectKey, StripeIndex},
+    layout::profile::Code,
     merkle,
 };
 use pacsvault_ports::peer::{Class, ErrorCode, RequestError};
 
-use crate::{
-    cluster::Cluster,
-    compress::{compress, max_content_bytes},
-};
-
-/// Whether content is compressed before it is encrypted.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Packing {
-    /// The content is not compressed.
-    Plain,
-    /// The content is compressed in the format of [`crate::compress`].
-    Compressed,
-}
-
-impl Packing {
-    /// Returns the packing of a stored version.
-    pub fn from_commit(commit: &CommitRecord) -> Self {
-        if commit.encryption.compressed_stripe_bytes.is_some() {
-            Self::Compressed
-        } else {
-            Self::Plain
-        }
-    }
-}
-
-/// The input of a re-encoding.
-#[derive(Clone)]
-pub enum ReencodeSource {
-    /// All stored bytes of the version, in order and still encrypted.
-    Ciphertext(Arc<CommittedVersion>),
-    /// The decrypted content, which must match `digest`. It is packed as `packing` and encrypted
-    /// again with its existing key.
-    Plaintext {
-        old: Arc<CommittedVersion>,
-        key: ContentKey,
-        digest: Digest,
-        packing: Packing,
-    },
-}
+use crate::stripe_layout::in_shard_order;
 
 /// The kind of input that an upload receives, with the state needed to encrypt it.
 #[derive(Clone)]
@@ -68,13 +30,6 @@ pub enum UploadInput {
     NewContent(Arc<WriteEncryptor>),
     /// The encrypted bytes of an existing version, and the coder that was used to encode them.
     Ciphertext(Arc<CommittedVersion>, Coder),
-    /// The decrypted content of an existing version, and its key.
-    Plaintext {
-        old: Arc<CommittedVersion>,
-        key: ContentKey,
-        /// The content bytes per stripe if the content is to be compressed, and otherwise `None`.
-        compressed_stripe_bytes: Option<NonZeroU64>,
-    },
 }
 
 /// An encrypted stripe before erasure coding.
@@ -85,36 +40,12 @@ pub struct EncryptedStripe {
     pub content_info: (Digest, Encryption),
 }
 
-impl ReencodeSource {
-    /// Returns the upload input for this source.
-    pub fn to_input(&self, cluster: &Cluster) -> UploadInput {
-        match self {
-            Self::Ciphertext(old) => {
-                UploadInput::Ciphertext(old.clone(), cluster.coder(old.commit.code))
-            }
-            Self::Plaintext {
-                old, key, packing, ..
-            } => {
-                let stripe_content_bytes = NonZeroU64::new(max_content_bytes(content_bytes(
-                    cluster.options.stripe_bytes,
-                )));
-                UploadInput::Plaintext {
-                    old: old.clone(),
-                    key: key.clone(),
-                    compressed_stripe_bytes: stripe_content_bytes
-                        .filter(|_| *packing == Packing::Compressed),
-                }
-            }
-        }
-    }
-}
-
 impl UploadInput {
     /// Returns the catalog key of the object.
     pub fn key(&self) -> &ObjectKey {
         match self {
             Self::NewContent(encryptor) => encryptor.catalog_key(),
-            Self::Ciphertext(old, _) | Self::Plaintext { old, .. } => &old.commit.key,
+            Self::Ciphertext(old, _) => &old.commit.key,
         }
     }
 
@@ -138,74 +69,31 @@ impl UploadInput {
                 .stripes
                 .get(stripe as usize)
                 .map_or(stripe_bytes_max, |record| record.stripe_bytes),
-            Self::Plaintext {
-                compressed_stripe_bytes: Some(stripe_content_bytes),
-                ..
-            } => stripe_content_bytes.get(),
-            Self::NewContent(_)
-            | Self::Plaintext {
-                compressed_stripe_bytes: None,
-                ..
-            } => content_bytes(stripe_bytes_max),
+            Self::NewContent(_) => content_bytes(stripe_bytes_max),
         };
         usize::try_from(bytes).unwrap_or(usize::MAX)
     }
 
     /// Encrypts the next stripe, or verifies it if it is already encrypted. `hasher` must have
-    /// consumed all preceding content.
+    /// consumed all preceding content. The result is ready to be encoded with `code`.
     pub fn encrypt_stripe(
         &self,
+        code: Code,
         stripe: StripeIndex,
         hasher: &mut blake3::Hasher,
         content: Bytes,
         is_last: bool,
     ) -> Result<EncryptedStripe, RequestError> {
-        let mut prefix_digest = || Digest(*hasher.update(&content).finalize().as_bytes());
-        let encrypt_uncompressed = |key: &ContentKey, prefix_digest: &Digest| {
-            let salt = key.salt(prefix_digest, content.len());
-            (
-                key.stripe_key(stripe, &salt).encrypt(&content, is_last),
-                salt,
-            )
-        };
         match self {
             Self::NewContent(encryptor) => {
-                let prefix_digest = prefix_digest();
-                let (bytes, salt) = encrypt_uncompressed(&encryptor.content_key, &prefix_digest);
+                let prefix_digest = Digest(*hasher.update(&content).finalize().as_bytes());
+                let key = &encryptor.content_key;
+                let salt = key.salt(&prefix_digest, content.len());
+                let bytes = key.stripe_key(stripe, &salt).encrypt(&content, is_last);
                 Ok(EncryptedStripe {
                     bytes: bytes.into(),
                     salt,
                     content_info: encryptor.commit_metadata(prefix_digest),
-                })
-            }
-            Self::Plaintext {
-                old,
-                key,
-                compressed_stripe_bytes: compressed,
-            } => {
-                let prefix_digest = prefix_digest();
-                let (bytes, salt) = match compressed {
-                    None => encrypt_uncompressed(key, &prefix_digest),
-                    Some(stripe_content_bytes) => {
-                        let blocks = compress(&content);
-                        let start = u64::from(stripe.0) * stripe_content_bytes.get();
-                        let salt = key.salt(&Digest::of(&blocks), blocks.len());
-                        let key = key.compressed_stripe_key(
-                            stripe,
-                            &salt,
-                            start..start + content.len() as u64,
-                        );
-                        (key.encrypt(&blocks, is_last), salt)
-                    }
-                };
-                let encryption = Encryption {
-                    compressed_stripe_bytes: *compressed,
-                    ..old.commit.encryption.clone()
-                };
-                Ok(EncryptedStripe {
-                    bytes: bytes.into(),
-                    salt,
-                    content_info: (old.commit.content_id, encryption),
                 })
             }
             Self::Ciphertext(old, coder) => {
@@ -214,7 +102,7 @@ impl UploadInput {
                 let internal_error =
                     |message| RequestError::new(Class::Bug, ErrorCode::Internal, message);
                 let shards = coder
-                    .encode(content.clone())
+                    .encode(in_shard_order(commit, stripe, commit.code, content.clone()))
                     .map_err(|error| internal_error(error.to_string()))?;
                 let digests: Vec<Digest> = shards.iter().map(|shard| Digest::of(shard)).collect();
                 let matching = record.filter(|record| record.shard_root == merkle::root(&digests));
@@ -227,7 +115,7 @@ impl UploadInput {
                     })?
                     .salt;
                 Ok(EncryptedStripe {
-                    bytes: content,
+                    bytes: in_shard_order(commit, stripe, code, content),
                     salt,
                     content_info: (commit.content_id, commit.encryption.clone()),
                 })

@@ -21,7 +21,7 @@ use std::{
 use bytes::Bytes;
 use futures::{StreamExt, channel::oneshot, future::Either, stream::FuturesUnordered};
 use pacsvault_model::{
-    catalog::{CommittedVersion, StripeRecord},
+    catalog::{CommitRecord, CommittedVersion, StripeRecord},
     checksum,
     codec::Coder,
     ids::{Digest, ShardIndex, StripeIndex, VolumeId},
@@ -37,8 +37,12 @@ use pacsvault_ports::{
 };
 
 use crate::{
-    causes::Causes, cluster::Cluster, cluster_state::rpc_target, memory::ReadReservation,
+    causes::Causes,
+    cluster::Cluster,
+    cluster_state::rpc_target,
+    memory::{PIECE_BYTES_MAX, ReadReservation},
     slow_reads::ReadSample,
+    stripe_layout::{interleaving, to_usize},
 };
 
 /// A fetch hedges to a slow node only after it has waited this many times as long as that node is
@@ -95,8 +99,7 @@ impl FetchPlan<'_> {
     }
 }
 
-/// The fetched byte range of one shard. It is aligned to chunk boundaries, except at the end of the
-/// shard.
+/// The fetched byte range of one shard.
 pub struct ShardPart {
     pub shard: ShardIndex,
     pub header: ShardHeader,
@@ -107,14 +110,44 @@ pub struct ShardPart {
 pub struct ShardSpan {
     /// The data shards that contain the range.
     pub shards: Range<u64>,
-    /// The bytes to read from each shard. This is the range rounded to chunk boundaries, or the
-    /// entire shard if the range covers several shards or digests must be checked.
+    /// The bytes to read from each shard. This is the entire shard if the range covers several
+    /// contiguous shards or digests must be checked.
     pub columns: Range<u64>,
+    /// The size of the allocation behind each buffer that [`fetch_stripe_range`] returns.
+    pub buffer_bytes: u64,
 }
 
 impl ShardSpan {
-    /// Computes the span of the non-empty `range` in a stripe whose shards are `shard_bytes` long.
-    pub fn new(range: &Range<u64>, shard_bytes: u64, verification: Verification) -> Self {
+    /// Computes the span of the non-empty `range` of a stripe.
+    pub fn of(
+        commit: &CommitRecord,
+        stripe: StripeIndex,
+        range: &Range<u64>,
+        verification: Verification,
+    ) -> Self {
+        let shard_bytes = commit
+            .code
+            .shard_bytes(commit.stripes[stripe.0 as usize].stripe_bytes);
+        let Some(interleaving) = interleaving(commit, stripe) else {
+            return Self::contiguous(range, shard_bytes, verification);
+        };
+        let columns = match verification {
+            Verification::Digest => 0..shard_bytes,
+            Verification::Deferred => {
+                let columns = interleaving.columns(&(to_usize(range.start)..to_usize(range.end)));
+                columns.start as u64..columns.end as u64
+            }
+        };
+        Self {
+            shards: 0..commit.code.data() as u64,
+            columns,
+            buffer_bytes: PIECE_BYTES_MAX as u64,
+        }
+    }
+
+    /// Computes the span of the non-empty `range` in a stripe that is not interleaved, and whose
+    /// shards are `shard_bytes` long.
+    pub fn contiguous(range: &Range<u64>, shard_bytes: u64, verification: Verification) -> Self {
         let first = range.start / shard_bytes;
         let last = (range.end - 1) / shard_bytes;
         let columns = if first == last && verification == Verification::Deferred {
@@ -127,6 +160,7 @@ impl ShardSpan {
         };
         Self {
             shards: first..last + 1,
+            buffer_bytes: columns.end - columns.start,
             columns,
         }
     }
@@ -177,8 +211,14 @@ pub async fn fetch_stripe_range(
         return Ok(Vec::new());
     }
     let shard_bytes = code.shard_bytes(stripe.stripe_bytes);
-    let ShardSpan { shards, columns } =
-        ShardSpan::new(&request.range, shard_bytes, request.verification);
+    let ShardSpan {
+        shards, columns, ..
+    } = ShardSpan::of(
+        &request.committed.commit,
+        request.stripe,
+        &request.range,
+        request.verification,
+    );
     let layout = cluster.layout().await?;
     let plan = FetchPlan {
         committed: request.committed,
@@ -193,6 +233,17 @@ pub async fn fetch_stripe_range(
     };
     let parts = fetch_shards(cluster, &layout, &plan).await?;
     let data = reconstruct_data_shards(&cluster.coder(code), parts, &plan.data_shards)?;
+    if let Some(interleaving) = interleaving(&request.committed.commit, request.stripe) {
+        let shards: Vec<Bytes> = data.into_iter().map(|(_, bytes)| bytes).collect();
+        let end = to_usize(request.range.end);
+        let gather = |start: usize| {
+            let range = start..end.min(start + PIECE_BYTES_MAX);
+            let piece = interleaving.gather(&shards, to_usize(columns.start), range);
+            Bytes::from(piece.expect("the fetched columns cover the range"))
+        };
+        let starts = (to_usize(request.range.start)..end).step_by(PIECE_BYTES_MAX);
+        return Ok(starts.map(gather).collect());
+    }
     let mut pieces = Vec::with_capacity(data.len());
     for (index, bytes) in data {
         let part_offset = u64::from(index) * shard_bytes + columns.start;
@@ -207,10 +258,6 @@ pub async fn fetch_stripe_range(
         }
     }
     Ok(pieces)
-}
-
-fn to_usize(value: u64) -> usize {
-    usize::try_from(value).expect("an offset into an in-memory shard fits in usize")
 }
 
 fn align_to_chunks(range: Range<u64>, shard_bytes: u64) -> Range<u64> {
@@ -623,7 +670,7 @@ impl ShardRead {
             header,
             offset_bytes,
             data,
-        } = shard;
+        } = shard.trimmed(self.columns.start, self.columns.end - self.columns.start);
         let corrupt_error = |problem: &str| {
             let message = format!(
                 "volume {} returned {problem} for shard {}",
@@ -651,6 +698,9 @@ impl ShardRead {
         let is_full_shard = offset_bytes == 0 && data.len() as u64 == shard_bytes;
         let is_valid = if is_full_shard {
             self.verification == Verification::Deferred || Digest::of(&data) == header.digest
+        } else if self.columns != align_to_chunks(self.columns.clone(), shard_bytes) {
+            // Only the volume can check the checksums of partial chunks.
+            self.verification == Verification::Deferred
         } else {
             let first_chunk = to_usize(offset_bytes) / CHUNK_BYTES;
             checksum::verify_chunks(&data, first_chunk, &header.chunk_crcs).is_ok()

@@ -7,7 +7,7 @@
 //!
 //! A read looks up the commit record, fetches `k` shards of each stripe, and checks their headers
 //! against the Merkle root in the record. It reconstructs any missing data shards and decrypts the
-//! content.
+//! content. If the version is a member of a [`pack`], the read also decompresses it.
 //!
 //! # Invariants
 //!
@@ -22,8 +22,7 @@
 //!   sees all of its writes. Writes by other coordinators may appear as late as on any replica,
 //!   unless the caller requests `Linearizable`.
 //! - A [`Download`] returns only bytes that were authenticated with the data key of the requested
-//!   content. In addition, every shard header is checked against the Merkle root, and partial
-//!   shards are checked with CRC32C.
+//!   content. In addition, every shard header is checked against the Merkle root.
 //! - Content and its descriptive metadata are encrypted before they leave this process. Without
 //!   keys, content can be neither written nor read.
 //!
@@ -36,7 +35,6 @@ mod causes;
 mod cluster;
 mod cluster_state;
 mod commit;
-pub mod compress;
 mod coordinator;
 mod decrypt;
 mod encrypt;
@@ -44,12 +42,15 @@ mod fetch;
 mod get;
 mod latency;
 mod leader_watch;
+mod member_reader;
 mod memory;
 mod operations;
 mod options;
 mod own_writes;
+pub mod pack;
 mod put;
 mod reachability;
+mod read_back;
 mod read_share;
 mod reencode;
 mod request;
@@ -59,13 +60,15 @@ mod router;
 mod shards;
 mod slow_reads;
 mod stripe;
+mod stripe_layout;
+mod stripe_reader;
 mod suspects;
+mod table_cache;
 mod throttle;
 mod verify;
 
 pub use commit::{CompletedWrite, ReceiptSigner};
 pub use coordinator::{Coordinator, rewrap_after_key_rotations};
-pub use encrypt::Packing;
 pub use get::Download;
 pub use leader_watch::LeaderWatch;
 pub use operations::{OPERATION_WINDOW, Operation, OperationCounts, OperationTracker};

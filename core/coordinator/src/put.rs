@@ -18,7 +18,7 @@ use bytes::Bytes;
 use futures::channel::oneshot;
 use pacsvault_keys::WriteEncryptor;
 use pacsvault_model::{
-    catalog::{CommitRecord, StripeRecord},
+    catalog::{CommitRecord, CommittedVersion, StripeRecord},
     codec::Coder,
     encryption::Encryption,
     ids::{Digest, ProfileName, StripeIndex, WriteId},
@@ -27,15 +27,15 @@ use pacsvault_model::{
     shard::{Label, ObjectLabel},
 };
 use pacsvault_ports::{
-    env::{MonoTime, blocking},
+    env::{Env, MonoTime, blocking},
     peer::{Class, ErrorCode, RequestError},
     trace_context::TraceContext,
 };
 
 use crate::{
-    cluster::Cluster,
+    cluster::{Cluster, shutdown_error},
     commit::{Committer, CompletedWrite},
-    encrypt::{ReencodeSource, UploadInput},
+    encrypt::UploadInput,
     memory::{GrowRequest, ParkedHandle, PartialStripe, buffer_capacity},
     operations::Operation,
     request::PutHeader,
@@ -56,7 +56,7 @@ const WRITER_IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 /// about 2 Mbit/s.
 const STRIPE_FILL_TIMEOUT: Duration = Duration::from_secs(60);
 
-type PersistResult = Result<WrittenStripe, RequestError>;
+pub(crate) type PersistResult = Result<WrittenStripe, RequestError>;
 
 /// The parameters of an upload, which are determined before its first stripe.
 #[derive(Clone)]
@@ -72,7 +72,7 @@ pub struct Upload {
     header: PutHeader,
     write_id: WriteId,
     /// The existing version, if this upload is a re-encoding.
-    reencode_source: Option<ReencodeSource>,
+    reencode_source: Option<Arc<CommittedVersion>>,
     plan: Option<UploadPlan>,
     /// The content ID and encryption metadata for the commit record. They are known once the last
     /// stripe is encrypted.
@@ -112,31 +112,22 @@ impl Upload {
     /// Creates a strict upload that re-encodes an existing version with `profile`.
     pub(crate) fn for_reencode(
         committer: Committer,
-        source: ReencodeSource,
+        old: Arc<CommittedVersion>,
         profile: ProfileName,
         write_id: WriteId,
     ) -> Self {
-        let (old, size_bytes, digest) = match &source {
-            ReencodeSource::Ciphertext(old) => (
-                old,
-                old.commit
-                    .stripes
-                    .iter()
-                    .map(|stripe| stripe.stripe_bytes)
-                    .sum(),
-                None,
-            ),
-            ReencodeSource::Plaintext { old, digest, .. } => {
-                (old, old.commit.size_bytes, Some(*digest))
-            }
-        };
+        let size_bytes = old
+            .commit
+            .stripes
+            .iter()
+            .map(|stripe| stripe.stripe_bytes)
+            .sum();
         let mut header = PutHeader::new(old.commit.key.clone(), old.commit.media_type.clone());
         header.profile = Some(profile);
         header.strict = true;
         header.declared_size_bytes = Some(size_bytes);
-        header.declared_digest = digest;
         Self {
-            reencode_source: Some(source),
+            reencode_source: Some(old),
             ..Self::new(committer, header, write_id)
         }
     }
@@ -469,36 +460,11 @@ impl Upload {
                 message,
             ));
         }
-        let mut layout = self.committer.cluster.layout().await?;
-        if self
-            .header
-            .profile
-            .as_ref()
-            .is_some_and(|name| !layout.profiles.contains_key(name))
-        {
-            // The profile may have been created after the layout was cached.
-            layout = self.committer.cluster.linearizable_layout().await?;
-        }
-        let name = self
-            .header
-            .profile
-            .as_ref()
-            .unwrap_or(&layout.default_profile);
-        let profile = layout.profiles.get(name).cloned().ok_or_else(|| {
-            let available: Vec<_> = layout.profiles.keys().map(ToString::to_string).collect();
-            RequestError::new(
-                Class::Reject,
-                ErrorCode::ProfileNotFound,
-                format!(
-                    "profile {name} does not exist; available profiles: {}",
-                    available.join(", ")
-                ),
-            )
-        })?;
         let cluster = &self.committer.cluster;
+        let profile = resolve_profile(cluster, self.header.profile.as_ref()).await?;
         let input = match &self.reencode_source {
             None => UploadInput::NewContent(Arc::new(self.begin_encryption()?)),
-            Some(source) => source.to_input(cluster),
+            Some(old) => UploadInput::Ciphertext(old.clone(), cluster.coder(old.commit.code)),
         };
         let plan = UploadPlan {
             coder: cluster.coder(profile.code),
@@ -513,10 +479,7 @@ impl Upload {
     fn begin_encryption(&self) -> Result<WriteEncryptor, RequestError> {
         let env = &self.committer.cluster.env;
         let keys = &self.committer.cluster.options.keys;
-        let mut random = [0; 32];
-        random
-            .chunks_mut(8)
-            .for_each(|part| part.copy_from_slice(&env.random().to_be_bytes()));
+        let random = random_data_key(env.as_ref());
         Ok(keys.for_write()?.begin_write(
             env.wall(),
             &self.header.key,
@@ -605,7 +568,13 @@ impl Upload {
         let mut hasher = std::mem::take(&mut self.hasher);
         let encode = move || {
             let encoded = input
-                .encrypt_stripe(stripe, &mut hasher, content, object_info.is_some())
+                .encrypt_stripe(
+                    coder.code(),
+                    stripe,
+                    &mut hasher,
+                    content,
+                    object_info.is_some(),
+                )
                 .and_then(|encrypted| {
                     let (content_id, encryption) = encrypted.content_info;
                     let object = object_info.map(|info| info.into_label(content_id, encryption));
@@ -628,13 +597,6 @@ impl Upload {
         let (hasher, encoded) = if is_inline {
             encode()
         } else {
-            let shutdown_error = || {
-                RequestError::new(
-                    Class::Retry,
-                    ErrorCode::ShuttingDown,
-                    "this process is shutting down; retry through another node or gateway",
-                )
-            };
             blocking(self.committer.cluster.env.as_ref(), encode)
                 .await
                 .ok_or_else(shutdown_error)?
@@ -655,14 +617,40 @@ impl Upload {
     }
 }
 
-async fn await_stripe(stripe: oneshot::Receiver<PersistResult>) -> PersistResult {
-    stripe.await.map_err(|_| {
+/// Returns the profile called `name`, or the default profile.
+pub(crate) async fn resolve_profile(
+    cluster: &Arc<Cluster>,
+    name: Option<&ProfileName>,
+) -> Result<Profile, RequestError> {
+    let mut layout = cluster.layout().await?;
+    if name.is_some_and(|name| !layout.profiles.contains_key(name)) {
+        // The profile may have been created after the layout was cached.
+        layout = cluster.linearizable_layout().await?;
+    }
+    let name = name.unwrap_or(&layout.default_profile);
+    layout.profiles.get(name).cloned().ok_or_else(|| {
+        let available: Vec<_> = layout.profiles.keys().map(ToString::to_string).collect();
         RequestError::new(
-            Class::Retry,
-            ErrorCode::ShuttingDown,
-            "this process is shutting down; retry through another node or gateway",
+            Class::Reject,
+            ErrorCode::ProfileNotFound,
+            format!(
+                "profile {name} does not exist; available profiles: {}",
+                available.join(", ")
+            ),
         )
-    })?
+    })
+}
+
+pub(crate) fn random_data_key(env: &dyn Env) -> [u8; 32] {
+    let mut key = [0; 32];
+    for part in key.chunks_mut(8) {
+        part.copy_from_slice(&env.random().to_be_bytes());
+    }
+    key
+}
+
+pub(crate) async fn await_stripe(stripe: oneshot::Receiver<PersistResult>) -> PersistResult {
+    stripe.await.map_err(|_| shutdown_error())?
 }
 
 /// The object metadata that is stored in the label of the last stripe.

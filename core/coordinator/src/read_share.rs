@@ -32,6 +32,7 @@ pub struct ReadShares {
 }
 
 /// The share of one client, in which each permit represents 1 KiB.
+#[derive(Clone)]
 pub struct ReadShare {
     permits: Arc<Semaphore>,
     capacity_kib: u32,

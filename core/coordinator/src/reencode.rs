@@ -7,17 +7,14 @@
 //!
 //! # Invariants
 //!
-//! - A plain re-encoding decrypts nothing and needs no key. It is proposed only if encoding each
+//! - A re-encoding decrypts nothing and needs no key. It is proposed only if encoding each
 //!   stripe with the old erasure code reproduces the Merkle root in the record, and if the new
 //!   shards meet the profile's durability target. The catalog checks the target again, and rejects
 //!   the replacement if the record has changed.
-//! - A move between tiers may also compress or decompress the content. It is proposed only after
-//!   every durable shard of the new encoding has been verified, and the content read from those
-//!   shards alone matches the original.
-//! - The content keeps its key, so its metadata, key rotation and erasure are unaffected. The key
-//!   of each stripe also depends on the data that it encrypts, so repacked data gets a different
-//!   stripe key. If this process has no keyring, a move between tiers changes only the erasure
-//!   code, and is verified by comparing the encrypted bytes.
+//! - For a pack, and for a move to another profile, every durable shard of the new encoding is read
+//!   back first, and the bytes in those shards must equal the bytes that were copied. The content
+//!   stripes of a pack are interleaved again for the new number of data shards.
+//! - The content keeps its key, so its metadata, key rotation and erasure are unaffected.
 //! - After a crash at any point, the version is either unchanged or replaced. Garbage collection
 //!   frees the shards of an uncommitted encoding, and the tombstone that the replacement wrote
 //!   removes the old shards.
@@ -29,12 +26,11 @@
 
 use std::sync::Arc;
 
-use bytes::Bytes;
-use pacsvault_keys::ContentKey;
 use pacsvault_model::{
     catalog::{Command, CommitRecord, CommittedVersion, Outcome, Rejection, Replace},
-    ids::{Digest, ProfileName},
+    ids::{Digest, ProfileName, StripeIndex},
     layout::profile::Code,
+    pack::{is_member, is_pack},
 };
 use pacsvault_ports::{
     env::blocking,
@@ -42,18 +38,13 @@ use pacsvault_ports::{
 };
 
 use crate::{
+    cluster::shutdown_error,
     commit::Committer,
-    compress::compress,
-    encrypt::{Packing, ReencodeSource},
     get::Download,
     put::Upload,
+    read_back::{VerifyError, read_back_stripe},
     throttle::Throttle,
-    verify::{ShardFinding, verify_uncommitted},
 };
-
-/// The length of the content prefix that is used to decide whether to compress. It covers most
-/// images entirely.
-const SAMPLE_BYTES: usize = 4 << 20;
 
 /// The outcome of a re-encoding.
 #[derive(Debug, Clone)]
@@ -66,20 +57,12 @@ pub enum ReencodeOutcome {
     /// The replacement was rejected and the version is unchanged. A retry may succeed after the
     /// cluster changes.
     Rejected(Rejection),
-    /// There was nothing to do.
-    Unchanged,
 }
 
 impl ReencodeOutcome {
     fn unknown_profile(profile: &ProfileName) -> Self {
         Self::Rejected(Rejection::Unknown(format!("profile {profile}")))
     }
-}
-
-/// The data key and plaintext digest of a version.
-struct ContentSecrets {
-    key: ContentKey,
-    digest: Digest,
 }
 
 /// Replaces the encoding of stored versions.
@@ -100,82 +83,32 @@ impl Reencoder {
         profile: &ProfileName,
         throttle: Throttle<'_>,
     ) -> Result<ReencodeOutcome, RequestError> {
+        if is_member(&committed.commit) {
+            return Err(RequestError::new(
+                Class::Reject,
+                ErrorCode::InvalidArgument,
+                "cannot re-encode a single member of a pack; change the profile of its study",
+            ));
+        }
         let Some(code) = self.current_code(profile).await? else {
             return Ok(ReencodeOutcome::unknown_profile(profile));
         };
         let copied = self
             .copy_ciphertext(&Arc::new(committed.clone()), profile, code, throttle)
             .await;
-        let Some((commit, _)) = none_if_not_found(copied)? else {
+        let Some((commit, digest)) = none_if_not_found(copied)? else {
             return Ok(ReencodeOutcome::Outdated);
         };
+        if is_pack(&commit) || commit.profile != committed.commit.profile {
+            let new = Arc::new(CommittedVersion {
+                commit: commit.clone(),
+                relocations: Default::default(),
+                ..committed.clone()
+            });
+            self.verify_new_encoding(&new, digest, throttle).await?;
+        }
         self.replace(Replace {
             commit,
-            version: committed.version,
-            replaces: committed.commit.write_id,
-        })
-        .await
-    }
-
-    /// Moves a version to another profile and packing, and verifies the new encoding before it
-    /// replaces the old one.
-    pub(crate) async fn change_tier(
-        &self,
-        committed: &CommittedVersion,
-        profile: &ProfileName,
-        packing: Packing,
-        throttle: Throttle<'_>,
-    ) -> Result<ReencodeOutcome, RequestError> {
-        let Some(code) = self.current_code(profile).await? else {
-            return Ok(ReencodeOutcome::unknown_profile(profile));
-        };
-        let old = Arc::new(committed.clone());
-        let secrets = match self.committer.keyring() {
-            Ok(keyring) => {
-                let key = keyring.unwrap_content_key(&old.commit.key, &old.commit.encryption)?;
-                Some(ContentSecrets {
-                    key,
-                    digest: keyring.decrypt_details(&old.commit)?.digest,
-                })
-            }
-            Err(_) => None,
-        };
-        let written = async {
-            if let Some(secrets) = secrets
-                .as_ref()
-                .filter(|_| packing != Packing::from_commit(&old.commit))
-                && let Some(commit) = self
-                    .repack(&old, secrets, profile, code, packing, throttle)
-                    .await?
-            {
-                return Ok(Some((commit, secrets.digest)));
-            }
-            if old.commit.profile == *profile {
-                return Ok(None);
-            }
-            let (commit, ciphertext_digest) =
-                self.copy_ciphertext(&old, profile, code, throttle).await?;
-            Ok(Some((
-                commit,
-                secrets
-                    .as_ref()
-                    .map_or(ciphertext_digest, |secrets| secrets.digest),
-            )))
-        };
-        let (commit, digest) = match none_if_not_found(written.await)? {
-            Some(Some(written)) => written,
-            Some(None) => return Ok(ReencodeOutcome::Unchanged),
-            None => return Ok(ReencodeOutcome::Outdated),
-        };
-        let new = CommittedVersion {
-            commit,
-            relocations: Default::default(),
-            ..committed.clone()
-        };
-        self.verify_new_encoding(&new, secrets.map(|secrets| secrets.key), digest, throttle)
-            .await?;
-        self.replace(Replace {
-            commit: new.commit,
             version: committed.version,
             replaces: committed.commit.write_id,
         })
@@ -205,7 +138,7 @@ impl Reencoder {
     ) -> Result<(CommitRecord, Digest), RequestError> {
         let upload = Upload::for_reencode(
             self.committer.clone(),
-            ReencodeSource::Ciphertext(old.clone()),
+            old.clone(),
             profile.clone(),
             self.committer.cluster.new_write_id(),
         );
@@ -250,73 +183,10 @@ impl Reencoder {
         }
     }
 
-    /// Rewrites the content with a different packing. Returns `None`, without writing anything, if
-    /// compression would not save more than 10%.
-    async fn repack(
-        &self,
-        old: &Arc<CommittedVersion>,
-        secrets: &ContentSecrets,
-        profile: &ProfileName,
-        code: Code,
-        packing: Packing,
-        throttle: Throttle<'_>,
-    ) -> Result<Option<CommitRecord>, RequestError> {
-        let mut download = Download::new(
-            self.committer.cluster.clone(),
-            (**old).clone(),
-            secrets.key.clone(),
-            0,
-            None,
-        )?;
-        let source = ReencodeSource::Plaintext {
-            old: old.clone(),
-            key: secrets.key.clone(),
-            digest: secrets.digest,
-            packing,
-        };
-        let mut upload = Upload::for_reencode(
-            self.committer.clone(),
-            source,
-            profile.clone(),
-            self.committer.cluster.new_write_id(),
-        );
-        if packing == Packing::Compressed {
-            let mut sample = Vec::new();
-            while sample.len() < SAMPLE_BYTES
-                && let Some(piece) = download.next().await
-            {
-                let piece = piece?;
-                throttle(piece.len() as u64).await?;
-                sample.extend_from_slice(&piece);
-            }
-            let sample = Bytes::from(sample);
-            let task_sample = sample.clone();
-            let is_worthwhile = move || compress(&task_sample).len() * 10 < task_sample.len() * 9;
-            let shutdown_error = || {
-                RequestError::new(
-                    Class::Retry,
-                    ErrorCode::ShuttingDown,
-                    "this process is shutting down",
-                )
-            };
-            if !blocking(self.committer.cluster.env.as_ref(), is_worthwhile)
-                .await
-                .ok_or_else(shutdown_error)?
-            {
-                return Ok(None);
-            }
-            throttle((sample.len() * code.total() / code.data()) as u64).await?;
-            upload.write(sample).await?;
-        }
-        Ok(Some(pipe(download, upload, code, throttle).await?.0))
-    }
-
-    /// Verifies an encoding that is not in the catalog yet. `digest` covers the plaintext or, if
-    /// `key` is `None`, the stored bytes.
+    /// Verifies an encoding that is not in the catalog yet. `digest` covers the stored bytes.
     async fn verify_new_encoding(
         &self,
-        new: &CommittedVersion,
-        key: Option<ContentKey>,
+        new: &Arc<CommittedVersion>,
         digest: Digest,
         throttle: Throttle<'_>,
     ) -> Result<(), RequestError> {
@@ -328,31 +198,21 @@ impl Reencoder {
             );
             RequestError::new(Class::Retry, ErrorCode::ReencodeFailed, message)
         };
-        let shared = Arc::new(new.clone());
-        for check in verify_uncommitted(&self.committer.cluster, &shared, throttle).await? {
-            // Ignore shards that were never acknowledged as durable. The catalog checks the
-            // durability target without them.
-            if let ShardFinding::Unreachable(reason) | ShardFinding::Corrupt(reason) = check.finding
-            {
-                return Err(verification_error(format!(
-                    "shard {}/{} on volume {}: {reason}",
-                    check.stripe, check.shard, check.volume
-                )));
-            }
-        }
-        let download = match key {
-            Some(key) => Download::new(self.committer.cluster.clone(), new.clone(), key, 0, None)?,
-            None => Download::ciphertext(self.committer.cluster.clone(), shared),
-        };
-        let mut download = download.without_record_refresh();
-        let mut hasher = blake3::Hasher::new();
-        while let Some(piece) = download.next().await {
-            // Omit the error message, because it contains the object key.
-            let piece = piece.map_err(|error| {
-                verification_error(format!("reading the copy failed with {}", error.code))
-            })?;
-            throttle(piece.len() as u64).await?;
-            hasher.update(&piece);
+        let cluster = &self.committer.cluster;
+        let mut hasher = Box::new(blake3::Hasher::new());
+        for (index, _) in (0_u32..).zip(&new.commit.stripes) {
+            let stored = match read_back_stripe(cluster, new, StripeIndex(index), throttle).await {
+                Ok(stored) => stored,
+                Err(VerifyError::Invalid(reason)) => return Err(verification_error(reason)),
+                Err(VerifyError::Unavailable(error)) => return Err(error),
+            };
+            let hash = move || {
+                hasher.update(&stored);
+                hasher
+            };
+            hasher = blocking(cluster.env.as_ref(), hash)
+                .await
+                .ok_or_else(shutdown_error)?;
         }
         if *hasher.finalize().as_bytes() == digest.0 {
             Ok(())

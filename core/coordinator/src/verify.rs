@@ -7,13 +7,13 @@ use pacsvault_model::{
     catalog::CommittedVersion,
     ids::{NodeId, ShardIndex, SiteName, StripeIndex, VolumeId},
     layout::Layout,
+    pack::is_pack,
 };
 use pacsvault_ports::peer::{Class, ErrorCode, RequestError};
 
 use crate::{
     cluster::{Cluster, RECORD_REFRESHES_MAX},
     fetch::ShardRead,
-    throttle::Throttle,
 };
 
 /// The maximum number of concurrent shard reads per verification, so that verification does not
@@ -56,7 +56,8 @@ pub async fn verify(
     let mut record = Arc::new(committed.clone());
     let mut results = check_all(cluster, shard_locations(&record), &record).await?;
     for _ in 0..RECORD_REFRESHES_MAX {
-        if !results.iter().any(|(_, may_be_stale)| *may_be_stale) {
+        // A lookup never returns the record of a pack itself.
+        if is_pack(&record.commit) || !results.iter().any(|(_, may_be_stale)| *may_be_stale) {
             break;
         }
         let Some(refreshed) = cluster
@@ -97,33 +98,6 @@ pub async fn verify(
         record = refreshed;
     }
     Ok(results.into_iter().map(|(check, _)| check).collect())
-}
-
-/// Like [`verify`], but for an encoding that is not in the catalog yet, and rate limited per
-/// stripe. The record is never refreshed, because a lookup would return a different encoding.
-pub async fn verify_uncommitted(
-    cluster: &Arc<Cluster>,
-    committed: &Arc<CommittedVersion>,
-    throttle: Throttle<'_>,
-) -> Result<Vec<ShardCheck>, RequestError> {
-    let code = committed.commit.code;
-    let all_locations = shard_locations(committed);
-    let mut results = Vec::new();
-    for (stripe, stripe_locations) in committed
-        .commit
-        .stripes
-        .iter()
-        .zip(all_locations.chunks(code.total()))
-    {
-        throttle(code.shard_bytes(stripe.stripe_bytes) * code.total() as u64).await?;
-        results.extend(
-            check_all(cluster, stripe_locations.to_vec(), committed)
-                .await?
-                .into_iter()
-                .map(|(check, _)| check),
-        );
-    }
-    Ok(results)
 }
 
 /// The recorded location of one shard.

@@ -8,4 +8,3 @@ mod shard_moves;
 mod slow_clients;
 mod slow_links;
 mod support;
-mod tiering;

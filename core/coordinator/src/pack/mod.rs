@@ -1,0 +1,22 @@
+//! Writes, verifies and inspects packs, which store many instances of a study in one write.
+//!
+//! [`PackWriter`] stores a pack and returns its records, and [`verify_pack`] checks a pack that
+//! another process has written. Neither proposes anything to the catalog. The content of a member
+//! is read with an ordinary [`crate::Download`].
+
+mod compressor;
+mod content_check;
+mod excerpts;
+mod manifest;
+mod read_ahead;
+mod receipt;
+mod stripes;
+mod verifier;
+mod writer;
+
+pub use crate::read_back::VerifyError;
+pub use excerpts::read_excerpts;
+pub use manifest::read_manifest;
+pub use receipt::member_receipt;
+pub use verifier::verify_pack;
+pub use writer::{NewMember, PackOptions, PackWriteError, PackWriter, WrittenPack};

@@ -1,0 +1,153 @@
+//! Reads back the stripes of a write before that write replaces another copy of the same content.
+//!
+//! A Merkle proof shows only that a shard is the one that the writer intended. A faulty writer can
+//! commit to parity that does not belong to the data, which would go unnoticed until a shard is
+//! lost. Each stripe is therefore encoded again and compared with what the volumes have stored.
+//!
+//! # Invariants
+//!
+//! If a stripe is returned, then every shard that is recorded as durable is on its recorded volume
+//! with the expected header and label, and any `k` shards with the recorded Merkle root decode to
+//! the returned bytes.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures::future::join_all;
+use pacsvault_model::{
+    catalog::CommittedVersion,
+    codec::Coder,
+    ids::{ShardIndex, StripeIndex},
+    shard::ShardHeader,
+};
+use pacsvault_ports::{
+    env::blocking,
+    peer::{Class, ErrorCode, RequestError},
+};
+
+use crate::{
+    cluster::{Cluster, shutdown_error},
+    fetch::{ShardRead, Verification},
+    stripe,
+    stripe_layout::{interleaving, to_usize},
+    throttle::Throttle,
+};
+
+/// The reason why a new copy of stored content was not accepted.
+#[derive(Debug, Clone, thiserror::Error)]
+pub enum VerifyError {
+    /// The copy is wrong or incomplete, and must be discarded. The reason contains no object keys.
+    #[error("{0}")]
+    Invalid(String),
+    /// The verification could not be completed, and can be repeated later.
+    #[error("{0}")]
+    Unavailable(RequestError),
+}
+
+impl From<RequestError> for VerifyError {
+    fn from(error: RequestError) -> Self {
+        Self::Unavailable(error)
+    }
+}
+
+/// Verifies all durable shards of a stripe, and returns the stored bytes of the stripe. The caller
+/// must not have a read reservation.
+pub async fn read_back_stripe(
+    cluster: &Arc<Cluster>,
+    committed: &Arc<CommittedVersion>,
+    stripe: StripeIndex,
+    throttle: Throttle<'_>,
+) -> Result<Bytes, VerifyError> {
+    let code = committed.commit.code;
+    let record = &committed.commit.stripes[stripe.0 as usize];
+    let read_bytes = code.shard_bytes(record.stripe_bytes) * code.total() as u64;
+    throttle(read_bytes).await?;
+    // The stripe is in memory as it was read and as it is encoded again.
+    let _reservation = cluster.reserve_read_memory(2 * read_bytes).await?;
+    let layout = cluster.recent_layout().await?;
+    let mut reads = Vec::new();
+    for (volume, shard) in record.placement.iter().take(code.total()).zip(0_u8..) {
+        // The catalog checks the durability target without the other shards.
+        if record.persisted & (1 << shard) != 0 {
+            reads.push(ShardRead {
+                verification: Verification::Deferred,
+                ..ShardRead::full(committed, stripe, ShardIndex(shard), *volume)
+            });
+        }
+    }
+    let calls: Vec<_> = reads
+        .iter()
+        .map(|read| read.execute(cluster, &layout))
+        .collect();
+    let responses = join_all(calls).await;
+    let mut shards = Vec::new();
+    for (read, response) in reads.iter().zip(responses) {
+        shards.push(response.map_err(|error| shard_error(read, error))?);
+    }
+    let coder = cluster.coder(code);
+    let committed = committed.clone();
+    let check = move || check_stripe(&coder, &committed, stripe, &shards);
+    blocking(cluster.env.as_ref(), check)
+        .await
+        .ok_or_else(shutdown_error)?
+        .map_err(|reason| VerifyError::Invalid(format!("stripe {stripe}: {reason}")))
+}
+
+fn shard_error(read: &ShardRead, error: RequestError) -> VerifyError {
+    let message = format!(
+        "cannot read back shard {} from volume {}: {error}",
+        read.id, read.volume
+    );
+    if matches!(
+        error.code,
+        ErrorCode::ShardNotFound | ErrorCode::ShardCorrupt
+    ) {
+        VerifyError::Invalid(message)
+    } else {
+        VerifyError::Unavailable(RequestError::new(Class::Retry, error.code, message))
+    }
+}
+
+fn check_stripe(
+    coder: &Coder,
+    committed: &CommittedVersion,
+    stripe: StripeIndex,
+    shards: &[(ShardHeader, Bytes)],
+) -> Result<Bytes, String> {
+    let commit = &committed.commit;
+    let record = &commit.stripes[stripe.0 as usize];
+    let mut slots = vec![None; commit.code.total()];
+    for (header, data) in shards {
+        slots[usize::from(header.id.shard.0)] = Some(data.clone());
+    }
+    let data_shards = coder
+        .data_shards(&slots)
+        .map_err(|error| error.to_string())?;
+    let stripe_bytes = to_usize(record.stripe_bytes);
+    let joined = Bytes::from(data_shards.concat()).slice(..stripe_bytes);
+    let label = committed.shard_label(stripe);
+    let expected = stripe::encode(coder, commit.write_id, stripe, &label, joined.clone())
+        .map_err(|error| error.message)?;
+    if expected.root != record.shard_root {
+        return Err("encoding the data does not reproduce the Merkle root".to_owned());
+    }
+    for (header, data) in shards {
+        let shard = header.id.shard;
+        let (expected_header, expected_data) = &expected.shards[usize::from(shard.0)];
+        if data != expected_data {
+            return Err(format!("shard {shard} is corrupt"));
+        }
+        if header != expected_header {
+            return Err(format!(
+                "shard {shard} has a wrong label or wrong checksums"
+            ));
+        }
+    }
+    let Some(interleaving) = interleaving(commit, stripe) else {
+        return Ok(joined);
+    };
+    drop(expected);
+    drop(joined);
+    let stored = interleaving.gather(&data_shards, 0, 0..stripe_bytes);
+    Ok(stored.expect("entire shards cover the stripe").into())
+}

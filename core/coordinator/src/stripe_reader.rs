@@ -1,0 +1,447 @@
+//! Streams a byte range of one write from its recorded shards, prefetching stripes.
+//!
+//! Decryption authenticates the data, so shards are not hashed at first. If a frame fails
+//! authentication, the remaining range is fetched again with digest verification. That identifies
+//! the corrupt shard, which is then reconstructed from the others.
+//!
+//! Data is fetched in *parts*, each of which is a range of one stripe, and is returned to the
+//! reader in smaller *pieces*. Fetched data is parked (see the `memory` module) until the reader
+//! consumes it. If the reader leaves it for longer than [`READ_EVICTION_DELAY`], other transfers
+//! may reclaim the memory, and the reader keeps only its current piece. When the reader resumes,
+//! the data is fetched again in smaller parts, sized to the amount that the reader consumed before
+//! its memory was reclaimed. A slow connection therefore uses little memory and soon stops causing
+//! repeated fetches.
+//!
+//! # Invariants
+//!
+//! - At most one window of parts (see [`crate::latency`]) is fetched ahead of the part being read.
+//! - Memory is reserved from before data is requested until the reader has consumed it. A download
+//!   waits for memory only while it has none reserved.
+//! - Every decrypted byte was authenticated with the content's key for its position. Modified,
+//!   reordered or truncated data causes an error.
+
+use std::{collections::VecDeque, ops::Range, sync::Arc};
+
+use bytes::Bytes;
+use futures::channel::oneshot;
+use pacsvault_keys::{ContentKey, Error};
+use pacsvault_model::{catalog::CommittedVersion, encryption::content_bytes, ids::StripeIndex};
+use pacsvault_ports::{
+    peer::RequestError,
+    trace_context::{TraceContext, current_actor},
+};
+
+use crate::{
+    cluster::{Cluster, shutdown_error},
+    decrypt::{Decryptor, frame_range},
+    fetch::{FetchError, ShardSpan, StripeRead, Verification, fetch_stripe_range},
+    memory::{PIECE_BYTES_MAX, ParkedHandle, READ_EVICTION_DELAY, ReadBuffer, ReadReservation},
+    read_share::ReadShare,
+    stripe_layout::interleaving,
+};
+
+/// The smallest part that is fetched for a slow reader: one piece.
+const PART_BYTES_MIN: u64 = PIECE_BYTES_MAX as u64;
+
+type FetchResult = Result<ParkedHandle<ReadBuffer>, FetchError>;
+
+/// The stripes of one write, and the means to read them.
+#[derive(Clone)]
+pub struct StripeSource {
+    pub cluster: Arc<Cluster>,
+    pub committed: Arc<CommittedVersion>,
+    /// The data key. Without it, readers return the stored bytes.
+    pub key: Option<ContentKey>,
+    share: Option<ReadShare>,
+}
+
+impl StripeSource {
+    /// Creates a source whose reads count against the memory share of the current client.
+    pub fn new(
+        cluster: Arc<Cluster>,
+        committed: Arc<CommittedVersion>,
+        key: Option<ContentKey>,
+    ) -> Self {
+        Self {
+            share: current_actor().and_then(|actor| cluster.memory.read_shares.of(&actor)),
+            cluster,
+            committed,
+            key,
+        }
+    }
+
+    /// Starts to read `range` of the write's plaintext or, without a key, of its stored bytes. For
+    /// a member, the write is its pack.
+    pub fn read(&self, range: Range<u64>) -> StripeReader {
+        let mut reader = StripeReader {
+            cluster: self.cluster.clone(),
+            committed: self.committed.clone(),
+            decryptor: self.key.clone().map(Decryptor::new),
+            verification: if self.key.is_some() {
+                Verification::Deferred
+            } else {
+                Verification::Digest
+            },
+            position: range.start,
+            range,
+            pending: VecDeque::new(),
+            prefetched: VecDeque::new(),
+            current: None,
+            part_bytes_max: u64::MAX,
+            share: self.share.clone(),
+        };
+        reader.restart();
+        reader
+    }
+}
+
+/// A read of one range in progress.
+pub struct StripeReader {
+    cluster: Arc<Cluster>,
+    committed: Arc<CommittedVersion>,
+    /// Decrypts the fetched data. If this is `None`, the stored bytes are returned unchanged and
+    /// `range` refers to them.
+    decryptor: Option<Decryptor>,
+    verification: Verification,
+    range: Range<u64>,
+    /// The offset of the next byte to return.
+    position: u64,
+    /// The stripe ranges that have not been requested yet.
+    pending: VecDeque<(StripeIndex, Range<u64>)>,
+    /// The parts that have been requested, in content order.
+    prefetched: VecDeque<oneshot::Receiver<FetchResult>>,
+    /// The part being read, and the value of `position` when reading it started.
+    current: Option<(ParkedHandle<ReadBuffer>, u64)>,
+    /// The maximum size of a part. It shrinks for a slow reader.
+    part_bytes_max: u64,
+    share: Option<ReadShare>,
+}
+
+impl StripeReader {
+    /// Returns the next piece, or `None` at the end. The reader must be dropped after an error.
+    /// This method is cancellation safe.
+    pub async fn next(&mut self) -> Result<Option<Bytes>, FetchError> {
+        loop {
+            match self.take_content() {
+                Ok(Some(piece)) => {
+                    self.position += piece.len() as u64;
+                    return Ok(Some(piece));
+                }
+                Ok(None) => {}
+                Err(_) if self.verification == Verification::Deferred => {
+                    self.verification = Verification::Digest;
+                    self.current = None;
+                    self.restart();
+                }
+                Err(decrypt_error) => {
+                    let error = RequestError::from(decrypt_error);
+                    let message = format!("cannot read {}: {error}", self.committed.commit.key);
+                    return Err(RequestError { message, ..error }.into());
+                }
+            }
+            if self.prefetched.is_empty()
+                && let Some(part) = self.next_part()
+            {
+                let reservation = self.cluster.memory.reserve_shared_read(
+                    self.cluster.env.as_ref(),
+                    self.share.as_ref(),
+                    self.memory_bytes(&part),
+                );
+                let reservation = reservation.await?;
+                self.start_fetch(part, reservation);
+            }
+            self.prefetch();
+            let Some(prefetch) = self.prefetched.front_mut() else {
+                return Ok(None);
+            };
+            let content = prefetch.await.map_err(|_| shutdown_error())??;
+            self.prefetched.pop_front();
+            self.current = Some((content, self.position));
+        }
+    }
+
+    /// Reads the rest of the range into one buffer. The caller must bound its length.
+    pub async fn bytes(mut self) -> Result<Bytes, FetchError> {
+        let mut bytes = Vec::new();
+        while let Some(piece) = self.next().await? {
+            bytes.extend_from_slice(&piece);
+        }
+        Ok(bytes.into())
+    }
+
+    /// Returns the next piece of the current part, or `None` if the part is exhausted or its memory
+    /// was reclaimed.
+    fn take_piece(&mut self) -> Option<Bytes> {
+        let (content, start_position) = self.current.take()?;
+        let consumed_bytes = self.position - start_position;
+        let Some(mut content) = content.unpark() else {
+            self.part_bytes_max = consumed_bytes.max(PART_BYTES_MIN);
+            self.restart();
+            return None;
+        };
+        let parked_for = self
+            .cluster
+            .env
+            .now()
+            .0
+            .saturating_sub(content.fetched_at.0);
+        let Some(piece) = content.take_piece() else {
+            if parked_for < READ_EVICTION_DELAY / 2 {
+                self.part_bytes_max = self.part_bytes_max.saturating_mul(2);
+            }
+            return None;
+        };
+        self.current = Some((content.park(&self.cluster.memory), start_position));
+        Some(piece)
+    }
+
+    /// Returns the next bytes of the requested range from the fetched data. Returns `None` if more
+    /// must be fetched or the range is complete.
+    fn take_content(&mut self) -> Result<Option<Bytes>, Error> {
+        while self.position < self.range.end {
+            let Some(piece) = self.take_piece() else {
+                // If nothing remains to be fetched, the range extends past the last stripe.
+                let is_truncated = self.pending.is_empty() && self.prefetched.is_empty();
+                return if is_truncated {
+                    Err(Error::DecryptionFailed)
+                } else {
+                    Ok(None)
+                };
+            };
+            self.prefetch();
+            let Some(decryptor) = &mut self.decryptor else {
+                return Ok(Some(piece));
+            };
+            let mut content = decryptor.decrypt(&self.committed.commit, piece)?;
+            content.truncate(usize::try_from(self.range.end - self.position).unwrap_or(usize::MAX));
+            // The content is empty if the piece ended inside a frame. The next piece continues it.
+            if !content.is_empty() {
+                return Ok(Some(content.into()));
+            }
+        }
+        self.stop();
+        Ok(None)
+    }
+
+    /// Discards all prefetched parts and recomputes the stripe ranges to fetch, starting at
+    /// `position`.
+    fn restart(&mut self) {
+        self.prefetched.clear();
+        self.pending.clear();
+        let commit = &self.committed.commit;
+        let stripes = if self.decryptor.is_some() {
+            commit.content_stripes()
+        } else {
+            &commit.stripes[..]
+        };
+        let mut stripe_range = 0..0;
+        let remaining = self.position..self.range.end;
+        for (stripe, index) in stripes.iter().zip((0_u32..).map(StripeIndex)) {
+            let length = if self.decryptor.is_some() {
+                content_bytes(stripe.stripe_bytes)
+            } else {
+                stripe.stripe_bytes
+            };
+            stripe_range = stripe_range.end..stripe_range.end + length;
+            let from = remaining.start.max(stripe_range.start);
+            let to = remaining.end.min(stripe_range.end);
+            if from >= to {
+                continue;
+            }
+            let mut fetch_range = from - stripe_range.start..to - stripe_range.start;
+            if let Some(decryptor) = &mut self.decryptor {
+                if self.pending.is_empty() {
+                    decryptor.seek(index, fetch_range.start);
+                }
+                fetch_range = frame_range(fetch_range, stripe.stripe_bytes);
+            }
+            self.pending.push_back((index, fetch_range));
+        }
+    }
+
+    /// Ends the read and releases its buffers.
+    fn stop(&mut self) {
+        self.position = self.range.end;
+        self.pending.clear();
+        self.prefetched.clear();
+        self.current = None;
+    }
+
+    /// Returns the next part to fetch. This is the remaining range of a stripe or, for a slow
+    /// reader, at most `part_bytes_max` of it.
+    fn next_part(&mut self) -> Option<StripePart> {
+        let (stripe, range) = self.pending.front_mut()?;
+        let stripe = *stripe;
+        let mut part = range.clone();
+        let commit = &self.committed.commit;
+        let shard_bytes = commit
+            .code
+            .shard_bytes(commit.stripes[stripe.0 as usize].stripe_bytes);
+        if part.end - part.start > self.part_bytes_max {
+            part.end = part.start + self.part_bytes_max;
+            // A range that spans contiguous shards would fetch them entirely.
+            if interleaving(commit, stripe).is_none() {
+                let end_of_shard = (part.start / shard_bytes + 1) * shard_bytes;
+                part.end = part.end.min(end_of_shard);
+            }
+        }
+        let span = ShardSpan::of(commit, stripe, &part, self.verification);
+        Some(StripePart {
+            stripe,
+            range: part,
+            span,
+        })
+    }
+
+    /// Returns the memory needed to fetch `part` and to reconstruct its missing shards.
+    fn memory_bytes(&self, part: &StripePart) -> u64 {
+        let code = self.committed.commit.code;
+        let data_shards = code.data() as u64;
+        let parity_shards = (code.total() - code.data()) as u64;
+        let part_bytes = part.bytes();
+        if interleaving(&self.committed.commit, part.stripe).is_some() {
+            // Restoring the order of the cells copies the part.
+            return 2 * part_bytes + 1024;
+        }
+        part_bytes + part_bytes * parity_shards.min(data_shards) / data_shards + 1024
+    }
+
+    fn prefetch(&mut self) {
+        let window = self.cluster.transfer_window();
+        while self.prefetched.len() < window {
+            let Some(part) = self.next_part() else { return };
+            let Some(reservation) = self
+                .cluster
+                .memory
+                .try_reserve_shared_read(self.share.as_ref(), self.memory_bytes(&part))
+            else {
+                return;
+            };
+            self.start_fetch(part, reservation);
+        }
+    }
+
+    /// Starts to fetch `part`, which must come from [`Self::next_part`].
+    fn start_fetch(&mut self, part: StripePart, reservation: ReadReservation) {
+        if let Some((_, pending_range)) = self.pending.front_mut() {
+            pending_range.start = part.range.end;
+            if pending_range.is_empty() {
+                self.pending.pop_front();
+            }
+        }
+        let (sender, receiver) = oneshot::channel();
+        let cluster = self.cluster.clone();
+        let committed = self.committed.clone();
+        let verification = self.verification;
+        self.cluster
+            .env
+            .spawn(Box::pin(TraceContext::current().attach(async move {
+                let (reservation, working_memory) = reservation.split_at(part.bytes());
+                let shard_bytes = part.span.buffer_bytes;
+                let request = StripeRead {
+                    committed: &committed,
+                    stripe: part.stripe,
+                    range: part.range,
+                    verification,
+                    working_memory: Arc::new(working_memory),
+                };
+                let result = fetch_stripe_range(&cluster, &request).await.map(|shards| {
+                    let fetched_at = cluster.env.now();
+                    ReadBuffer {
+                        shards: shards.into(),
+                        shard_bytes,
+                        is_first_shard_started: false,
+                        reservation,
+                        fetched_at,
+                    }
+                    .park(&cluster.memory)
+                });
+                // The receiver is gone if the download was dropped or restarted.
+                let _ = sender.send(result);
+            })));
+        self.prefetched.push_back(receiver);
+    }
+}
+
+/// A range of a stripe that is fetched as a unit.
+struct StripePart {
+    stripe: StripeIndex,
+    /// The byte range within the stored stripe.
+    range: Range<u64>,
+    span: ShardSpan,
+}
+
+impl StripePart {
+    /// Returns the number of bytes fetched from each shard.
+    fn shard_bytes(&self) -> u64 {
+        self.span.columns.end - self.span.columns.start
+    }
+
+    /// Returns the number of bytes fetched from all shards together.
+    fn bytes(&self) -> u64 {
+        (self.span.shards.end - self.span.shards.start) * self.shard_bytes()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use futures::FutureExt;
+    use pacsvault_ports::env::MonoTime;
+
+    use super::*;
+    use crate::{memory::MemoryBudget, retry::tests::VirtualTimeEnv};
+
+    const MIB: usize = 1 << 20;
+
+    #[test]
+    fn shard_memory_is_reserved_until_last_piece_is_consumed() {
+        let memory = MemoryBudget::new(32 << 20, Duration::ZERO);
+        let reservation = memory
+            .reserve_read(&VirtualTimeEnv::default(), 2 << 20)
+            .now_or_never()
+            .expect("does not block")
+            .expect("memory is available");
+        let shards = VecDeque::from([Bytes::from(vec![1; MIB]), Bytes::from(vec![2; MIB / 2])]);
+        let fetched_at = MonoTime::default();
+        let mut content = ReadBuffer {
+            shards,
+            shard_bytes: 1 << 20,
+            is_first_shard_started: false,
+            reservation,
+            fetched_at,
+        };
+        let mut taken = Vec::new();
+        while let Some(piece) = content.take_piece() {
+            taken.push((piece[0], content.reservation.kib()));
+        }
+        assert_eq!(
+            taken,
+            [
+                (1, 2_048),
+                (1, 2_048),
+                (1, 2_048),
+                (1, 2_048),
+                (2, 1_024),
+                (2, 1_024)
+            ]
+        );
+    }
+
+    #[test]
+    fn range_spanning_shards_fetches_them_entirely() {
+        let bytes = |range: Range<u64>| {
+            let span = ShardSpan::contiguous(&range, 4 << 20, Verification::Deferred);
+            StripePart {
+                stripe: StripeIndex(0),
+                range,
+                span,
+            }
+            .bytes()
+        };
+        assert_eq!(bytes(0..16 << 20), 16 << 20);
+        assert_eq!(bytes(10..20), 64 << 10);
+        assert_eq!(bytes((4 << 20) - 1..(4 << 20) + 1), 8 << 20);
+    }
+}
