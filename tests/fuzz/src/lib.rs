@@ -15,6 +15,7 @@ mod grpc;
 mod hl7;
 mod http_requests;
 pub mod mutation;
+mod pack;
 mod raft;
 
 /// A parser together with examples of its input.
@@ -87,6 +88,10 @@ targets! {
     governance::audit_checkpoint from checkpoint_seeds,
     governance::audit_export from export_seeds,
     governance::policy_file from policy_seeds,
+    pack::pack_member from member_seeds,
+    pack::pack_offset_table from table_seeds,
+    pack::pack_excerpts from excerpt_seeds,
+    pack::pack_manifest from manifest_seeds,
     files::shard_record from record_seeds,
     files::shard_label from label_seeds,
     files::receipt from receipt_seeds,

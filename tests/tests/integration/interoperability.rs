@@ -11,7 +11,7 @@ use anyhow::Context;
 use pacsvault_client::Source;
 use pacsvault_coordinator::PutHeader;
 use pacsvault_harness::output;
-use pacsvault_model::ids::ObjectKey;
+use pacsvault_model::ids::{Digest, ObjectKey};
 use pacsvault_security::SignedReceipt;
 use pacsvault_testkit::{TestCluster, assertions::ensure_contains, history::Content, python};
 
@@ -108,6 +108,66 @@ fn python_client_finds_and_reads_study() -> anyhow::Result<()> {
                 .arg(vectors),
         )
         .map(drop)
+    })
+}
+
+/// Extracts the packs below `source` with the reader that follows docs/reference/pack-format.md.
+/// Returns the file name and the content of each member.
+fn read_packs(keyring: &Path, source: &Path) -> anyhow::Result<Vec<(String, Vec<u8>)>> {
+    let directory = tempfile::tempdir()?;
+    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/tools/read_pack.py");
+    let mut command = Command::new(python()?);
+    let listing = output(
+        command
+            .arg(script)
+            .args([keyring, directory.path(), source]),
+    )?;
+    let mut members = Vec::new();
+    for line in listing.lines() {
+        let (digest, name) = line.split_once("  ").context("a line has no digest")?;
+        let content = fs::read(directory.path().join(name))?;
+        let actual: String = Digest::of(&content)
+            .0
+            .iter()
+            .map(|byte| format!("{byte:02x}"))
+            .collect();
+        anyhow::ensure!(actual == digest, "{name} does not match its digest");
+        members.push((name.to_owned(), content));
+    }
+    Ok(members)
+}
+
+#[test]
+fn python_client_extracts_golden_pack() -> anyhow::Result<()> {
+    let golden = Path::new(env!("CARGO_MANIFEST_DIR")).join("../core/pack/tests/golden");
+    let members = read_packs(&golden.join("test-keyring.toml"), &golden)?;
+    assert_eq!(members.len(), 3);
+    for (name, content) in members {
+        assert!(content == fs::read(golden.join(&name))?, "{name} differs");
+    }
+    Ok(())
+}
+
+/// Unlike the golden pack, this pack comes from the current writer and has several content stripes.
+#[test]
+fn python_client_extracts_pack_from_volumes() -> anyhow::Result<()> {
+    TestCluster::start(TMP, 3, 1)?.run(|cluster| {
+        let (_, content, _) = store_object(cluster, 17 << 20)?;
+        output(
+            cluster
+                .processes
+                .admin()
+                .args(["pack", "run", "--timeout", "120s"]),
+        )?;
+        let keyring = cluster.processes.pki_dir().join("keyring.toml");
+        // Compaction must not move records while the script reads the segment files.
+        cluster.processes.kill(|_| true)?;
+        let members = read_packs(&keyring, &cluster.processes.dir)?;
+        anyhow::ensure!(!members.is_empty(), "the volumes contain no pack");
+        for (name, extracted) in members {
+            anyhow::ensure!(extracted == content.bytes(), "{name} differs");
+        }
+        Ok(())
     })
 }
 

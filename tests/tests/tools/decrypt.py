@@ -1,6 +1,6 @@
 """Decrypts pacsvault data, using only the specification in docs/reference/encryption-format.md.
 
-Requires the package `cryptography`, and `zstandard` for compressed content.
+Requires the package `cryptography`.
 
 usage: decrypt.py VECTORS
 
@@ -11,6 +11,7 @@ import hmac
 import json
 import sys
 
+from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDFExpand
@@ -31,6 +32,13 @@ def decrypt_text(secret, context, data):
     text = AESGCM(derive(secret, b"text", data[:16])).decrypt(bytes(12), data[16:], context)
     assert digest(secret, b"text", context, text)[:16] == data[:16]
     return text
+
+
+def parse_keys(value):
+    """Parses a secret in a keyring file."""
+    if isinstance(value, dict):
+        return {tenant: bytes.fromhex(key) for tenant, key in value.items()}
+    return bytes.fromhex(value)
 
 
 def key_of_tenant(keys, tenant):
@@ -56,38 +64,16 @@ def decrypt_details(key, encrypted):
     return decrypt_text(derive(key, b"details"), b"", encrypted)
 
 
-def decrypt_stripe(key, index, salt, stored, is_last, label=b"stripe", byte_range=b""):
-    cipher = AESGCM(derive(key, label, index.to_bytes(4, "big") + salt + byte_range))
+def decrypt_stripe(key, index, salt, stored, is_last):
+    cipher = AESGCM(derive(key, b"stripe", index.to_bytes(4, "big") + salt))
     frames = [stored[position : position + FRAME_BYTES] for position in range(0, len(stored), FRAME_BYTES)]
     nonce = lambda position: bytes([is_last and position + 1 == len(frames)]) + bytes(7) + position.to_bytes(4, "big")
     return b"".join(cipher.decrypt(nonce(position), frame, None) for position, frame in enumerate(frames))
 
 
-def from_planes(planes):
-    count = len(planes) // 2
-    word = 0
-    content = bytearray()
-    for low, high in zip(planes[:count], planes[count : 2 * count]):
-        folded = low + 256 * high
-        word = (word + (-(folded + 1) // 2 if folded % 2 else folded // 2)) % 65536
-        content += word.to_bytes(2, "little")
-    return bytes(content) + planes[2 * count :]
-
-
-def decrypt_compressed_stripe(key, index, salt, stored, stripe_bytes, size):
-    from zstandard import decompress
-
-    start = index * stripe_bytes
-    end = min((index + 1) * stripe_bytes, size)
-    byte_range = start.to_bytes(8, "big") + end.to_bytes(8, "big")
-    blocks = decrypt_stripe(key, index, salt, stored, end == size, b"compressed stripe", byte_range)
-    content = b""
-    while blocks:
-        length = int.from_bytes(blocks[5:9], "big")
-        expand = [bytes, decompress, lambda payload: from_planes(decompress(payload))][blocks[0]]
-        content = content + expand(blocks[9 : 9 + length])
-        blocks = blocks[9 + length :]
-    return content
+def content_digest(tenant_naming_key, key, content_id):
+    cipher_key = digest(tenant_naming_key, b"content", key.encode())
+    return Cipher(algorithms.AES(cipher_key), modes.ECB()).decryptor().update(content_id)
 
 
 def main():
@@ -111,7 +97,7 @@ def main():
         assert content == field("content")
         # Field 1 of the details is the BLAKE3 digest of the content.
         tenant_naming_key = key_of_tenant(naming_key, vector["key"].split("/")[0])
-        assert field("content_id") == digest(tenant_naming_key, b"content", vector["key"].encode(), text[2:34])
+        assert content_digest(tenant_naming_key, vector["key"], field("content_id")) == text[2:34]
         print("opened", vector["key"], len(content))
     access_key = vectors["access_key"]
     encrypted = bytes.fromhex(access_key["encrypted_secret"])

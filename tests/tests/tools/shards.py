@@ -1,4 +1,4 @@
-"""Reads an instance directly from the catalog and the volumes, and decrypts it with the keyring.
+"""Reads an unpacked instance directly from the catalog and the volumes, and decrypts it with the keyring.
 
 The script uses the gRPC schema but none of the Rust client code.
 
@@ -10,13 +10,7 @@ import tomllib
 
 from client import open_channel, load_schema
 from google.protobuf import message_factory
-from decrypt import content_key, decrypt_compressed_stripe, decrypt_details, decrypt_stripe
-
-
-def parse_keys(value):
-    if isinstance(value, dict):
-        return {tenant: bytes.fromhex(key) for tenant, key in value.items()}
-    return bytes.fromhex(value)
+from decrypt import content_key, decrypt_details, decrypt_stripe, parse_keys
 
 
 def main():
@@ -70,15 +64,7 @@ def main():
                 stored += call(channel, "Shards/GetShard", request, "GetShardReply").data
             is_last = index + 1 == len(commit.stripes)
             stored = stored[: stripe.stripe_bytes]
-            compressed_stripe_bytes = commit.encryption.compressed_stripe_bytes
-            if compressed_stripe_bytes:
-                file.write(
-                    decrypt_compressed_stripe(
-                        data_key, index, stripe.salt, stored, compressed_stripe_bytes, commit.size_bytes
-                    )
-                )
-            else:
-                file.write(decrypt_stripe(data_key, index, stripe.salt, stored, is_last))
+            file.write(decrypt_stripe(data_key, index, stripe.salt, stored, is_last))
 
 
 main()

@@ -1,5 +1,6 @@
 //! Integration tests of `pacsvault-keys`.
 
+mod packs;
 mod providers;
 mod tenants;
 mod vectors;

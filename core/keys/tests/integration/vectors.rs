@@ -5,10 +5,14 @@
 
 use std::fs;
 
-use pacsvault_keys::{Keyring, RootKey};
+use pacsvault_keys::{
+    Keyring, RootKey,
+    pack::{NewMember, begin_pack, new_member},
+};
 use pacsvault_model::{
     catalog::command::Attribute,
     ids::{ClusterId, Digest, ObjectKey, StripeIndex, WallMillis, WriteId},
+    pack::PackExtent,
 };
 use serde_json::{Value, json};
 
@@ -57,6 +61,45 @@ fn object_vector(keyring: &Keyring, key_text: &str, length: u8) -> Value {
     })
 }
 
+/// Returns the test vector of a pack member with one numeric and one textual attribute.
+fn member_vector(keyring: &Keyring) -> Value {
+    let key: ObjectKey = "main/1.2/1.3/1.6".parse().expect("a key");
+    let study = key.study().expect("the key has a study");
+    let pack_id = WriteId([5; 16]);
+    let pack = begin_pack(keyring, WallMillis(0), &key.tenant, study, pack_id, [5; 32])
+        .expect("the keyring is complete");
+    let attributes = [(0x0020_0013, "440"), (0x0028_0008, "02")];
+    let attributes = attributes.map(|(tag, value)| Attribute {
+        tag,
+        value: value.to_owned(),
+    });
+    let member = NewMember {
+        key: &key,
+        size_bytes: 7,
+        digest: Digest::of(b"content"),
+        attributes: &attributes,
+        extent: PackExtent {
+            offset: 300,
+            length: 11,
+        },
+    };
+    let metadata =
+        new_member(keyring, WallMillis(0), &pack.content_key, &member).expect("short attributes");
+    let (_, encryption) = pack.commit_metadata(Digest::of(b"pack"));
+    json!({
+        "pack_key": pack.catalog_key().to_string(),
+        "pack_id": hex(&pack_id.0),
+        "encrypted_key": hex(&encryption.key),
+        "key": key.to_string(),
+        "size_bytes": member.size_bytes,
+        "offset": member.extent.offset,
+        "length": member.extent.length,
+        "digest": hex(&member.digest.0),
+        "content_id": hex(&metadata.content_id.0),
+        "details": hex(&metadata.details),
+    })
+}
+
 #[test]
 fn encryption_matches_released_vectors() {
     let root = RootKey::new([42; 32]);
@@ -80,7 +123,12 @@ fn encryption_matches_released_vectors() {
     let access_key = json!({
         "tenant": "main", "id": "AKID", "secret": "example-secret", "encrypted_secret": encrypted_secret,
     });
-    let actual = json!({"root_key": hex(&[42; 32]), "objects": objects, "access_key": access_key});
+    let actual = json!({
+        "root_key": hex(&[42; 32]),
+        "objects": objects,
+        "member": member_vector(&keyring),
+        "access_key": access_key,
+    });
     if std::env::var_os("KEYS_VECTORS_WRITE").is_some() {
         let text = serde_json::to_string_pretty(&actual).expect("JSON");
         return fs::write(PATH, format!("{text}\n")).expect("write the vectors");
