@@ -73,6 +73,7 @@ mod connection;
 mod content;
 pub mod correction;
 mod credentials;
+pub mod excerpts;
 pub mod gateway;
 pub mod governance;
 pub mod listing;

@@ -7,17 +7,15 @@
 //!
 //! - Finding a frame takes at most logarithmic time. A slide can have 100,000 frames, each of which
 //!   is requested separately.
-//! - A layout can come from an index that another gateway stored, so no content causes a panic.
+//! - A layout is derived from untrusted input, so no content causes a panic.
 
 use pacsvault_dicom::{
     json::stream::HeaderEncoder,
     parser::{events::ElementLocation, fragments::FragmentScanner},
     tags, transfer_syntax,
 };
-use serde::{Deserialize, Serialize};
 
-/// The serialized names are part of the format of the series index.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub enum FrameLayout {
     NoPixelData,
     /// The frames are compressed, and locating them requires a scan of the entire file.
@@ -33,7 +31,7 @@ pub enum FrameLayout {
 pub type Fragment = (u64, u64, u64);
 
 /// Uncompressed pixel data.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct NativeFrames {
     pub offset: u64,
     /// The length of the value, including its padding.

@@ -1,4 +1,4 @@
-//! The process state that all endpoints share: the cluster client, the configuration, the series
+//! The process state that all endpoints share: the cluster client, the configuration, the instance
 //! index and the shutdown signal.
 
 use std::{
@@ -20,16 +20,17 @@ use tokio::sync::watch;
 use crate::{
     config::{Config, Peer},
     overload::OverloadDetector,
-    series_index::{FLUSH_DELAY, SeriesIndex},
+    instance_index::InstanceIndex,
 };
 
 /// How long an upload waits for its preliminary access check.
 const ACCESS_CHECK_TIMEOUT: Duration = Duration::from_secs(3);
+const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The shared state of one gateway process.
 pub struct Gateway {
     pub client: Client,
-    pub index: SeriesIndex,
+    pub index: InstanceIndex,
     pub monitor: Arc<GatewayMonitor>,
     /// The latest result of [`crate::file_checks`].
     pub file_warnings: watch::Sender<Vec<Warning>>,
@@ -40,7 +41,7 @@ pub struct Gateway {
 
 impl Gateway {
     pub fn new(client: Client, config: Config) -> Arc<Self> {
-        let index = SeriesIndex::new(client.clone());
+        let index = InstanceIndex::new(client.clone());
         let (file_warnings, latest_warnings) = watch::channel(Vec::new());
         let overload = Mutex::new(OverloadDetector::default());
         let monitor = gateway::monitor(&client, config.instance(), move || {
@@ -127,12 +128,11 @@ impl Gateway {
         }
     }
 
-    /// Periodically writes the pending series index entries. Never returns.
+    /// Periodically removes unused entries from the instance index. Never returns.
     pub async fn run_maintenance(&self) {
         loop {
-            tokio::time::sleep(FLUSH_DELAY / 3).await;
-            self.index.expire_cache();
-            self.index.flush(FLUSH_DELAY).await;
+            tokio::time::sleep(MAINTENANCE_INTERVAL).await;
+            self.index.expire();
         }
     }
 

@@ -39,7 +39,7 @@ use crate::{
     gateway::{Gateway, attribute_value},
     rejection_notes,
     resend::{self, DataSetSummary},
-    series_index::EntryBuilder,
+    instance_index::EntryBuilder,
     truncation::reject_incomplete,
     validation::{self, AffectedSop, DeclaredDataSet, Defect},
 };
@@ -194,7 +194,7 @@ pub struct IngestOptions<'a> {
     pub may_reject: bool,
 }
 
-/// Stores the DICOM file that `file` yields, and queues its entry for the series index.
+/// Stores the DICOM file that `file` yields, and adds its entry to the instance index.
 ///
 /// # Errors
 ///
@@ -288,21 +288,15 @@ pub async fn ingest(
         }
     }
     let output = output.map_err(cluster_error)?;
-    let series_key = (
-        options.peer.tenant.clone(),
-        header.study.clone(),
-        header.series.clone(),
-    );
-    let write_id = output.receipt.write_id.to_string();
     let size_bytes = output.receipt.size_bytes;
     let builder = builder.lock().await.take();
     // If no entry can be built now, the first request for the metadata tries again.
     if let Some(builder) = builder
         && let Ok(entry) = builder
-            .finish_async(&header.instance, write_id, size_bytes)
+            .finish_async(size_bytes)
             .await
     {
-        gateway.index.add(series_key, &entry);
+        gateway.index.add(&output.receipt, &entry);
     }
     gateway.record_stored(options.peer, &header, &output);
     Ok(StoredInstance { header, output })

@@ -278,7 +278,6 @@ async fn serve(config: Config, path: PathBuf) -> anyhow::Result<()> {
     if drained.is_err() {
         tracing::warn!("graceful shutdown timed out; closing the remaining connections");
     }
-    gateway.index.flush(Duration::ZERO).await;
     gateway.client.coordinator().flush().await;
     auth_failures::flush(&gateway.client).await;
     Ok(())

@@ -30,7 +30,6 @@ use pacsvault_dicom::{edit::Edit, view::StudyView};
 use pacsvault_files::{IfExists, PendingFile};
 use pacsvault_model::{
     catalog::CommittedVersion,
-    documents::SERIES_INDEX,
     ids::{Collection, Digest, ObjectKey, ObjectLocation, StudyItem, Uid, VersionNumber},
 };
 use pacsvault_ports::peer::{Class, ErrorCode, Freshness, ListScope, RequestError};
@@ -307,8 +306,8 @@ async fn plan_passes(
     Ok([current_pass, older_pass])
 }
 
-/// Returns the objects of a study or a series, except for series indexes, which are derived from
-/// the instances. If only the series is given, all studies are searched for it.
+/// Returns the objects of a study or a series. If only the series is given, all studies are
+/// searched for it.
 ///
 /// # Errors
 /// Returns `PV-NOT-FOUND` if there are no such objects.
@@ -339,8 +338,7 @@ pub async fn find_objects(
             Some(series) => ListScope::Series(study, series.clone()),
             None => ListScope::Study(study),
         };
-        let mut objects = list_all(client, &scope).await?.versions;
-        objects.retain(|version| version.commit.media_type != SERIES_INDEX);
+        let objects = list_all(client, &scope).await?.versions;
         if !objects.is_empty() {
             return Ok(objects);
         }

@@ -6,9 +6,6 @@ use crate::{
     ids::{ObjectKey, StudyItem, Tenant, Uid},
 };
 
-/// The media type of the index that a gateway stores for viewers of a series. It can be rebuilt
-/// from the instances.
-pub const SERIES_INDEX: &str = "application/vnd.pacsvault.series-index";
 /// The media type of temporary data, such as the objects that a benchmark writes.
 pub const SCRATCH: &str = "application/vnd.pacsvault.scratch";
 /// The media type of a pack. Clients cannot store objects of this type.
@@ -52,8 +49,8 @@ pub fn is_packable(key: &ObjectKey, media_type: &str) -> bool {
     key.is_instance() && !is_disposable(media_type) && ![DELETE_MARKER, PACK].contains(&media_type)
 }
 
-/// Returns whether content of this media type is derived or temporary data. Writers may delete such
+/// Returns whether content of this media type is temporary data. Writers may delete such
 /// content, and retention rules do not apply to it.
 pub fn is_disposable(media_type: &str) -> bool {
-    [SERIES_INDEX, SCRATCH].contains(&media_type)
+    media_type == SCRATCH
 }

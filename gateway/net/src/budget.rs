@@ -73,7 +73,7 @@ pub struct Allotments {
     pub working_bytes: u64,
     /// The fixed buffers of the requests in progress: 1/8.
     pub request_bytes: u64,
-    /// The cached and the unwritten series index entries: 1/16.
+    /// The cached metadata and frame offsets of instances: 1/16.
     pub index_bytes: u64,
 }
 

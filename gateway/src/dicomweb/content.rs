@@ -24,7 +24,7 @@ use pacsvault_client::Client;
 use pacsvault_coordinator::GetQuery;
 use pacsvault_dicom::transfer_syntax;
 use pacsvault_gateway_net::budget::{self, Reservation};
-use pacsvault_model::{catalog::CommittedVersion, ids::LogIndex};
+use pacsvault_model::{catalog::CommittedVersion, ids::{Digest, LogIndex}};
 use pacsvault_ports::peer::{Class, ErrorCode, Freshness, RequestError};
 
 use super::{
@@ -35,7 +35,7 @@ use super::{
 };
 use crate::{
     inflate::Inflater,
-    series_index::{Entry, content_write_id},
+    instance_index::Entry,
 };
 
 /// The most bytes that are inflated or reversed at a time.
@@ -46,7 +46,7 @@ pub type Chunks = BoxStream<'static, Result<Bytes, RequestError>>;
 /// The concatenation of byte ranges of an instance.
 pub struct Content {
     file: File,
-    /// The offset and length of each range, as defined in [`crate::index_entry`].
+    /// The offset and length of each range, counted like the offsets of an [`Entry`].
     ranges: Vec<(u64, u64)>,
     /// The size of the words whose bytes are reversed.
     word_bytes: u8,
@@ -58,7 +58,7 @@ struct File {
     /// The query for the entire file.
     query: GetQuery,
     size_bytes: u64,
-    write_id: String,
+    content_id: Digest,
     /// The offset of the data set, if it is deflated.
     deflated_offset: Option<u64>,
 }
@@ -83,7 +83,7 @@ impl Content {
                 client: state.gateway.client.clone(),
                 query: version_query(version),
                 size_bytes,
-                write_id: content_write_id(version),
+                content_id: version.commit.content_id,
                 deflated_offset: None,
             },
             ranges: vec![(0, size_bytes)],
@@ -164,7 +164,7 @@ impl Content {
         headers: &HeaderMap,
         content_type: &str,
     ) -> Result<Response, HttpError> {
-        let etag = format!("\"{}\"", self.file.write_id);
+        let etag = format!("\"{}\"", self.file.content_id);
         if let Some(response) = not_modified(headers, &etag) {
             return Ok(response);
         }

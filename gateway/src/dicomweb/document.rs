@@ -17,7 +17,7 @@ use super::{
     response::{HttpError, base_url, not_acceptable},
     url::instance_url,
 };
-use crate::index_entry::Document;
+use crate::instance_index::Document;
 
 const PDF: &str = "application/pdf";
 /// The media types of the Encapsulated Document IODs, with their file name extensions.

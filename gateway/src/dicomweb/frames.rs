@@ -1,6 +1,6 @@
 //! WADO-RS: retrieves frames (`SPEC: PS3.18 §10.4.1.1.6`).
 //!
-//! Only the requested frames are read from the cluster, at the positions that the series index has.
+//! Only the requested frames are read from the cluster, at the positions in the instance index.
 //! An uncompressed frame is always little endian, and starts at the lowest bit of its first byte.
 
 use std::{io, sync::Arc};
@@ -31,7 +31,7 @@ use super::{
     url::{instance_url, parse_query},
     video,
 };
-use crate::{convert, frame_layout::FrameLayout, series_index::Entry};
+use crate::{convert, frame_layout::FrameLayout, instance_index::Entry};
 
 /// The maximum number of frames in one request.
 pub const FRAMES_MAX: usize = 10_000;

@@ -1,4 +1,4 @@
-//! Turns series index entries into DICOM JSON for a client, within the client's memory budget.
+//! Turns instance index entries into DICOM JSON for a client, within the client's memory budget.
 //!
 //! # Invariants
 //!
@@ -42,7 +42,7 @@ use super::{
 };
 use crate::{
     edited_metadata::{MEMORY_PER_METADATA_BYTE, edit_metadata},
-    series_index::Entry,
+    instance_index::Entry,
     unreadable::{Omissions, instance_name},
 };
 

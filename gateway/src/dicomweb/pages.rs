@@ -1,7 +1,7 @@
 //! Serves the study browser: its embedded static files, and the routes outside DICOMweb that it
 //! uses.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use axum::{
     extract::{Path, RawQuery, State},
@@ -167,6 +167,7 @@ pub async fn placement(
     let mut instance_count = 0_u64;
     let mut total_bytes = 0_u64;
     let mut degraded_count = 0_u64;
+    let mut counted_packs = BTreeSet::new();
     let mut last_version = None;
     let mut page_token = Vec::new();
     let _page_memory = crate::listing::reserve_page().await?;
@@ -192,12 +193,12 @@ pub async fn placement(
             *instances_by_tolerance
                 .entry(descriptions.join("; "))
                 .or_default() += 1;
-            for volume in version
-                .commit
-                .stripes
-                .iter()
-                .flat_map(|stripe| &stripe.placement)
-            {
+            // The members of a pack share its shards.
+            let commit = &version.commit;
+            let has_new_shards =
+                commit.encryption.extent.is_none() || counted_packs.insert(commit.write_id);
+            let new_stripes = commit.stripes.iter().filter(|_| has_new_shards);
+            for volume in new_stripes.flat_map(|stripe| &stripe.placement) {
                 let node = layout
                     .volumes
                     .get(volume)

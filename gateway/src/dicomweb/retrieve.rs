@@ -36,9 +36,8 @@ use super::{
 use crate::{
     convert::{self, ConvertError},
     gateway::attribute_value,
-    index_entry::ENTRY_FORMAT_VERSION,
+    instance_index::METADATA_VERSION,
     listing,
-    series_index::content_write_id,
     unreadable::{self, Omissions},
 };
 
@@ -501,10 +500,10 @@ pub async fn metadata_handler(
     }
     let (mut instances, view) = resolve_instances(&state, &path).await?;
     let mut hasher = blake3::Hasher::new();
-    hasher.update(&ENTRY_FORMAT_VERSION.to_be_bytes());
+    hasher.update(&METADATA_VERSION.to_be_bytes());
     hasher.update(&encode_framed(&v1::StudyView::from(&view)));
     for version in &instances {
-        hasher.update(content_write_id(version).as_bytes());
+        hasher.update(&version.commit.content_id.0);
     }
     // The tag is weak, because it does not depend on the content coding.
     let etag = format!("W/\"{}\"", &hasher.finalize().to_hex()[..32]);

@@ -109,7 +109,7 @@ fn prefers_xml(headers: &HeaderMap, query: &[(String, String)]) -> Result<bool, 
     ))
 }
 
-/// Reads the attributes `tags` of a result from the series index. For a study or a series, the
+/// Reads the attributes `tags` of a result from the instance index. For a study or a series, the
 /// values come from its first instance. Also returns the reservation for the values.
 async fn read_extra_attributes(
     state: &WebState,

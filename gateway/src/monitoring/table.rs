@@ -46,6 +46,12 @@ pub const METRICS: &[(&str, &[&str], &str)] = &[
         "Attempts to send a DICOM instance, by the peer that requested the retrieval.",
     ),
     (
+        "pacsvault_gateway_header_reads_total",
+        &[],
+        "Reads of DICOM instances to obtain metadata or frame offsets that were neither cached nor \
+         in the excerpts of a pack.",
+    ),
+    (
         "pacsvault_gateway_store_duration_seconds",
         &[],
         "Time from the first byte of a DICOM instance until its receipt was issued.",

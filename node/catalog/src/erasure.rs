@@ -56,8 +56,7 @@ pub(crate) fn erase(
         ))
         .into());
     };
-    // A gateway writes the index of a series several seconds after the instances, so the index can
-    // arrive after the caller has listed the objects to delete.
+    // Temporary data can arrive after the caller has listed the objects to delete.
     for key in remaining {
         deletion::delete(txn, versions, &key, None)?;
     }

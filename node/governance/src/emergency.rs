@@ -5,8 +5,9 @@
 //! - A reply contains only the studies of that patient.
 //! - Any writer can add an instance of another patient to a study. Such a *mixed* study stays
 //!   accessible, but a reply contains only the patient's own instances and a correction that
-//!   applies to them. Other documents, including series indexes, may describe the other patient and
-//!   are omitted.
+//!   applies to them. Other documents may describe the other patient and are omitted.
+//! - The instances of both patients can be in one pack. The record of a member describes only that
+//!   member, and the gateway or node that decrypts the pack returns only that member's content.
 
 use std::collections::BTreeSet;
 

@@ -18,7 +18,7 @@ use pacsvault_model::{
     catalog::{
         self, Command, CommitRecord, Outcome, Rejection, command::GovernanceCommand, recovery,
     },
-    documents::{CORRECTION, SERIES_INDEX, correction_key, is_disposable},
+    documents::{CORRECTION, correction_key, is_disposable},
     ids::{ObjectKey, ObjectScope, VersionNumber},
     origin::{Principal, USER_PREFIX},
     wire::{InvalidField, Proposal},
@@ -68,13 +68,6 @@ pub async fn propose(context: &RequestContext<'_>, mut proposal: Proposal) -> Re
             Outcome::Rejected(Rejection::Changed("the keyring".to_owned()))
         };
         return Ok(Reply::Propose(vec![outcome; proposal.commands.len()]));
-    }
-    for command in proposal.iter() {
-        match command {
-            Command::Commit(commit) => check_series_index(context, commit)?,
-            Command::Stage(stage) => check_series_index(context, &stage.commit)?,
-            _ => {}
-        }
     }
     let contains_rewrap = key_rotation::contains_rewrap(&proposal);
     if is_forwarded && contains_rewrap {
@@ -262,7 +255,7 @@ fn commit_permission(context: &RequestContext<'_>, commit: &CommitRecord) -> Per
 }
 
 /// Returns the permission for a deletion. `Permission::STORE` is sufficient to delete a single
-/// version of derived or temporary data, such as a series index (see `is_disposable`).
+/// version of temporary data (see `is_disposable`).
 fn delete_permission(
     context: &RequestContext<'_>,
     key: &ObjectKey,
@@ -289,27 +282,6 @@ fn delete_permission(
             Permission::DELETE
         },
     )
-}
-
-/// Rejects a series index for a study that has no objects.
-///
-/// A gateway writes the index of a series several seconds after it has received the instances. The
-/// study may have been erased in the meantime, and the index would then reintroduce the patient's
-/// data.
-fn check_series_index(context: &RequestContext<'_>, commit: &CommitRecord) -> Result<(), Error> {
-    let is_index = commit.media_type == SERIES_INDEX && commit.key.document().is_some();
-    if is_index
-        && objects::object_count(
-            context.node.view()?.as_ref(),
-            &ObjectScope::containing(&commit.key),
-        )? == 0
-    {
-        return Err(rejection_to_error(&Rejection::NotAllowed(
-            "cannot store a series index for a study that has no objects".to_owned(),
-        ))
-        .into());
-    }
-    Ok(())
 }
 
 /// Returns the study whose retention dates `command` sets, if any.

@@ -7,9 +7,8 @@
 //!   requests listed in `ShareAccess::serve` are served.
 //! - A link exposes an instance only if the link [covers](ShareLink::covers) it, and only in a
 //!   version that was current when the link was created and is still current and not rejected.
-//!   It also exposes the study's view, correction and series indexes, which a gateway needs to
-//!   display the instances. Searches are denied, so that no count or patient row can disclose other
-//!   data.
+//!   It also exposes the study's view and correction, which a gateway needs to display the
+//!   instances. Searches are denied, so that no count or patient row can disclose other data.
 //! - A lookup or listing succeeds only if the study still belongs to exactly the patient to whom it
 //!   belonged when it was shared. This is checked after the reply has been built, so that a
 //!   concurrent change cannot bypass the check. Shard reads do not repeat the check.
@@ -31,7 +30,7 @@ use pacsvault_model::{
         retention::Pseudonym,
         shares::{SECRET_PREFIX, Share},
     },
-    documents::{CORRECTION, SERIES_INDEX},
+    documents::CORRECTION,
     ids::{Date, Digest, ObjectScope, WallMillis, WriteId},
     wire::{InvalidField, Proposal, copy_bytes, parse_text, v1},
 };
@@ -419,8 +418,10 @@ impl ShareAccess<'_> {
         }
     }
 
-    /// Returns whether the write belongs to the shared study. No finer check is needed, because the
-    /// client learns write IDs only from lookups, which are filtered.
+    /// Returns whether the write belongs to the shared study. A finer check is not possible,
+    /// because the shards of a pack can also contain instances that the link does not cover. The
+    /// recipient never receives shards: the gateway returns only the content of the versions that
+    /// the filtered lookups name.
     async fn is_write_in_study(&self, write_id: WriteId) -> Result<bool, Error> {
         let find_version = || {
             Ok::<_, Error>(objects::by_write_id(
@@ -506,9 +507,9 @@ fn filter_reply(view: &dyn View, link: &ShareLink, reply: Reply) -> Result<Reply
             if let Some(version) = lookup_result.committed.take() {
                 let key = &version.commit.key;
                 let media_type = version.commit.media_type.as_str();
-                let is_correction_or_index =
-                    !key.is_instance() && [CORRECTION, SERIES_INDEX].contains(&media_type);
-                lookup_result.committed = ((is_correction_or_index || is_shared(&version)?)
+                let is_correction =
+                    !key.is_instance() && media_type == CORRECTION;
+                lookup_result.committed = ((is_correction || is_shared(&version)?)
                     && is_current(&version, None)?)
                 .then_some(version);
             }

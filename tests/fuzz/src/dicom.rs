@@ -5,7 +5,7 @@ use std::{fs, io::Write, path::Path};
 use bytes::Bytes;
 use flate2::{
     Compression,
-    write::{DeflateEncoder, GzEncoder},
+    write::DeflateEncoder,
 };
 use futures::{StreamExt, TryStreamExt, stream};
 use pacsvault_client::outgoing::{Unlimited, edit_file};
@@ -16,6 +16,7 @@ use pacsvault_dicom::{
     dataset::DataSet,
     dicomdir::{Directory, DirectoryEntry, RECORDS_BYTES_MAX, RecordType},
     edit::{Edit, Reason},
+    excerpt::ExcerptSelector,
     json,
     parser::{completeness::CompletenessCheck, strict},
     part10::{FileMeta, locate_data_set},
@@ -33,7 +34,7 @@ use pacsvault_gateway::{
         identifier::RequestKeys,
     },
     edited_metadata::edit_metadata,
-    series_index::{self, EntryBuilder},
+    instance_index::EntryBuilder,
 };
 use pacsvault_model::{catalog::command::Attribute, ids::WallMillis};
 use pacsvault_ports::peer::FindLevel;
@@ -133,7 +134,7 @@ pub fn file_header(input: &[u8]) -> bool {
 }
 
 /// The frames in an index entry are bounded by the size of the file.
-pub fn series_index_entry(input: &[u8]) -> bool {
+pub fn instance_index_entry(input: &[u8]) -> bool {
     let Some((syntax, data_offset)) = locate_data_set(input) else {
         return false;
     };
@@ -152,8 +153,7 @@ pub fn series_index_entry(input: &[u8]) -> bool {
         in_pieces.feed(&piece);
     }
     assert_eq!(at_once.finish().is_ok(), in_pieces.finish().is_ok());
-    let instance = "1.4".parse().expect("a UID");
-    let Ok(entry) = builder.finish(&instance, String::new(), input.len() as u64) else {
+    let Ok(entry) = builder.finish(input.len() as u64) else {
         return false;
     };
     if syntax != transfer_syntax::DEFLATED {
@@ -162,16 +162,21 @@ pub fn series_index_entry(input: &[u8]) -> bool {
     true
 }
 
-pub fn index_seeds() -> Vec<Vec<u8>> {
-    to_seeds(&[series_index::fuzzing::example_text()])
-}
-
-/// The input is compressed first, because an attacker would compute the gzip checksum too.
-pub fn stored_series_index(input: &[u8]) -> bool {
-    let mut encoder = GzEncoder::new(Vec::new(), Compression::none());
-    encoder.write_all(input).expect("enough memory");
-    let file = encoder.finish().expect("enough memory");
-    series_index::fuzzing::stored_index(&file, input.len() as u64)
+/// Excerpts are copies of the file, and do not depend on how it is divided.
+pub fn excerpt_selection(input: &[u8]) -> bool {
+    let mut at_once = ExcerptSelector::new();
+    at_once.push(input);
+    let excerpts = at_once.finish();
+    let mut in_pieces = ExcerptSelector::new();
+    for piece in pieces(input) {
+        in_pieces.push(&piece);
+    }
+    assert_eq!(excerpts, in_pieces.finish());
+    for excerpt in &excerpts {
+        let offset = usize::try_from(excerpt.offset).expect("an offset in the input");
+        assert!(input[offset..].starts_with(&excerpt.bytes));
+    }
+    !excerpts.is_empty()
 }
 
 pub fn conversion_seeds() -> Vec<Vec<u8>> {
@@ -256,7 +261,7 @@ pub fn deflated_seeds() -> Vec<Vec<u8>> {
 
 pub fn deflated_file(input: &[u8]) -> bool {
     let file = file(transfer_syntax::DEFLATED, input);
-    series_index_entry(&file);
+    instance_index_entry(&file);
     corrected_file(&file);
     file_header(&file)
 }
@@ -361,7 +366,7 @@ pub fn metadata_seeds() -> Vec<Vec<u8>> {
     )])
 }
 
-/// Parses the DICOM JSON of a series index, which any writer of the tenant can store.
+/// Parses the DICOM JSON of an instance, whose attributes any writer of the tenant controls.
 pub fn metadata_json(input: &[u8]) -> bool {
     edit_metadata(&String::from_utf8_lossy(input), &reassignment()).is_some()
 }

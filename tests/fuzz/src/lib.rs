@@ -49,8 +49,8 @@ macro_rules! targets {
 
 targets! {
     dicom::file_header from file_seeds,
-    dicom::series_index_entry from file_seeds,
-    dicom::stored_series_index from index_seeds,
+    dicom::instance_index_entry from file_seeds,
+    dicom::excerpt_selection from file_seeds,
     dicom::conversion_limits from conversion_seeds,
     dicom::corrected_file from file_seeds,
     dicom::dicomdir_record from file_seeds,

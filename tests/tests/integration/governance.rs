@@ -44,16 +44,6 @@ fn sender_cannot_replace_the_pixels_of_a_held_study() -> anyhow::Result<()> {
 }
 
 #[test]
-fn writer_cannot_forge_the_series_index_of_a_held_study() -> anyhow::Result<()> {
-    run_gateway_script(
-        env!("CARGO_TARGET_TMPDIR"),
-        "governance",
-        "forged_series_index",
-        1,
-    )
-}
-
-#[test]
 fn checksum_collision_cannot_reassign_an_instance() -> anyhow::Result<()> {
     run_gateway_script(
         env!("CARGO_TARGET_TMPDIR"),

@@ -253,7 +253,6 @@ def shared_id_is_ambiguous():
 def erasure_follows_merges():
     survivor = store(image("E1", JANE))
     cli("patient merge TEMP2 E1 --yes")
-    # The gateway is still writing the indexes of these series when the erasure starts.
     merged = generate_uid(None)
     store(*(image("TEMP2", UNKNOWN, merged) for _ in range(3)))
     rows = cli("patient erase --patient E1 --yes")

@@ -9,7 +9,6 @@ running cluster, and the PIDs are the process IDs of its nodes.
 import base64
 import contextlib
 import datetime
-import gzip
 import io
 import itertools
 import json
@@ -915,28 +914,6 @@ def held_study_replacement():
     approve_with_second_certificate("hold release case-1 --yes")
     statuses = [dimse(sender, lambda association, _: association.send_c_store(forged)) for sender in ["CT", "PACS"]]
     assert statuses == [0x0111, 0], statuses
-
-
-def forged_series_index():
-    """A writer stores a series index that gives a held instance another patient's name."""
-    put("4.1")
-    run_cli("hold place case-4 4.1")
-    url = f"{WEB}/dicom-web/studies/4.1/series/4.1.1/instances/4.1.1.1"
-    entry = {
-        "form": 4,
-        "instance": "4.1.1.1",
-        "attempt": HTTP.get(url, headers={"accept": "application/dicom"}).headers["etag"].strip('"'),
-        "syntax": uid.ExplicitVRLittleEndian,
-        "data_at": 0,
-        "pixels_at": 0,
-        "metadata": {"00100010": {"vr": "PN", "Value": [{"Alphabetic": "Forged"}]}},
-        "frames": "NoPixelData",
-    }
-    Path("index.gz").write_bytes(gzip.compress(json.dumps(entry).encode()))
-    media_type = "application/vnd.pacsvault.series-index"
-    run_cli(f"object put index.gz --study 4.1 --name series-4.1.1.index --media-type {media_type}")
-    [metadata] = HTTP.get(f"{url}/metadata").json()
-    assert metadata["00100010"]["Value"] == [{"Alphabetic": "Name^P1"}], metadata
 
 
 def crc64_nvme_register(data):

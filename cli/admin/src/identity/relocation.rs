@@ -226,7 +226,8 @@ impl Target {
             let has_id = contents
                 .patient_of(instance)
                 .is_some_and(|patient| patient.has_id());
-            (!has_id, instance.version.index)
+            // Packing changes the log index of a version, but not its time.
+            (!has_id, instance.version.time)
         });
         let first = first.ok_or_else(|| {
             not_found(format!(

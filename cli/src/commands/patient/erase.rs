@@ -1,8 +1,8 @@
 //! The `patient erase` command.
 //!
 //! An erasure consists of many catalog commands, and the studies can change while they run. For
-//! example, a gateway stores the index of a series several seconds after the images. The command
-//! therefore plans and executes the erasure again until nothing remains.
+//! example, a modality can still be sending instances. The command therefore plans and executes the
+//! erasure again until nothing remains.
 //!
 //! # Invariants
 //!

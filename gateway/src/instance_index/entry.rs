@@ -1,5 +1,4 @@
-//! The entries of the [series index](crate::series_index), and how they are built from the bytes of
-//! an instance.
+//! The entries of the instance index, and how they are built from the bytes of an instance.
 //!
 //! # Invariants
 //!
@@ -19,8 +18,6 @@ use pacsvault_dicom::{
     tags, transfer_syntax,
 };
 use pacsvault_gateway_net::budget::{self, Reservation};
-use pacsvault_model::ids::Uid;
-use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 
 use crate::{
@@ -28,39 +25,28 @@ use crate::{
     inflate::Inflater,
 };
 
-/// The version of the entry format. Increment it whenever the same instance would produce a
-/// different entry. Entries of other versions are ignored and rebuilt.
-pub(crate) const ENTRY_FORMAT_VERSION: u32 = 4;
+/// Part of the ETag of metadata responses. Increment it whenever the same instance would produce
+/// different metadata.
+pub(crate) const METADATA_VERSION: u32 = 4;
 /// The amount of a header after which the memory of the encoder is reserved again.
 const HEADER_STEP_BYTES: usize = 4 << 10;
 /// The amount of input after which the memory of the fragment scanner is reserved again.
 const SCAN_STEP_BYTES: usize = 128 << 10;
 const INFLATE_STEP_BYTES: usize = 16 << 10;
 
-/// The indexed data of one instance. The serialized field names are part of the stored format.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+/// The indexed data of one instance.
+#[derive(Debug, Clone)]
 pub struct EntryData {
-    /// The [`ENTRY_FORMAT_VERSION`] of the gateway that built the entry.
-    #[serde(rename = "form")]
-    pub(crate) format_version: u32,
-    /// The SOP Instance UID.
-    pub instance: String,
-    /// The write ID of the content that the entry describes.
-    #[serde(rename = "attempt")]
-    pub write_id: String,
     /// The Transfer Syntax UID.
     pub syntax: String,
     /// The offset of the data set.
-    #[serde(rename = "data_at")]
     pub data_offset: u64,
     /// The offset of the pixel data element, or 0 if the instance has none.
-    #[serde(rename = "pixels_at")]
     pub pixel_element_offset: u64,
     /// The offset from which the header has only per-frame data that does not affect decoding: the
     /// Per-Frame Functional Groups Sequence or the Extended Offset Table.
     pub frame_tables_offset: Option<u64>,
     /// The Specific Character Set.
-    #[serde(default)]
     pub character_set: String,
     /// The attributes as a DICOM JSON template (see [`pacsvault_dicom::json::stream`]).
     pub metadata: Box<RawValue>,
@@ -69,7 +55,7 @@ pub struct EntryData {
 }
 
 /// An Encapsulated Document, without its padding.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Document {
     pub offset: u64,
     pub length: u64,
@@ -102,6 +88,8 @@ pub struct EntryBuilder {
     data_offset: u64,
     /// The bytes before the data set that have not been fed yet.
     missing_prefix_bytes: usize,
+    /// The offset in the file of the next byte to feed.
+    next_offset: u64,
     inflater: Option<Inflater>,
     header: Result<HeaderEncoder, BuildError>,
     fragment_scanner: Option<FragmentScanner>,
@@ -109,12 +97,10 @@ pub struct EntryBuilder {
 }
 
 impl EntryData {
-    /// Estimates the memory that the entry uses, including its place in an index.
+    /// Estimates the memory that the entry uses, including its place in the cache.
     pub(crate) fn memory_bytes(&self) -> u64 {
         let document = self.document.as_ref();
-        let text_bytes = 2 * self.instance.len()
-            + self.write_id.len()
-            + self.syntax.len()
+        let text_bytes = self.syntax.len()
             + self.character_set.len()
             + document.map_or(0, |document| document.media_type.len());
         (512 + text_bytes + self.metadata.get().len()) as u64 + self.frames.memory_bytes()
@@ -164,6 +150,7 @@ impl EntryBuilder {
             syntax: syntax.to_owned(),
             data_offset: data_offset as u64,
             missing_prefix_bytes: data_offset,
+            next_offset: 0,
             inflater: (syntax == transfer_syntax::DEFLATED).then(Inflater::new),
             header: Ok(HeaderEncoder::new(transfer_syntax::encoding(syntax))),
             fragment_scanner: None,
@@ -182,16 +169,21 @@ impl EntryBuilder {
         self.is_within_header() || scanner.is_some_and(|scanner| !scanner.has_ended())
     }
 
-    /// Skips the rest of a long value. Returns the number of bytes that must not be fed.
-    pub(crate) fn skip_ahead(&mut self) -> u64 {
-        match &mut self.header {
-            Ok(header) if self.inflater.is_none() => header.skip_ahead(),
-            _ => 0,
-        }
+    /// Skips the rest of a long value or of a fragment. Returns the offset in the file at which the
+    /// input must continue.
+    pub fn skip_to_needed_offset(&mut self) -> u64 {
+        self.next_offset += match (&mut self.header, &mut self.fragment_scanner) {
+            _ if self.inflater.is_some() => 0,
+            (_, Some(scanner)) => scanner.skip_ahead(),
+            (Ok(header), None) => header.skip_ahead(),
+            (Err(_), None) => 0,
+        };
+        self.next_offset
     }
 
     /// Consumes the next bytes of the file.
     pub fn feed(&mut self, bytes: &[u8]) {
+        self.next_offset += bytes.len() as u64;
         let (prefix, data) = bytes.split_at(self.missing_prefix_bytes.min(bytes.len()));
         self.missing_prefix_bytes -= prefix.len();
         let result = match self.inflater.take() {
@@ -273,8 +265,6 @@ impl EntryBuilder {
     /// Fails if the header is too long or malformed, or if memory was not available.
     pub fn finish(
         mut self,
-        instance: &Uid,
-        write_id: String,
         size_bytes: u64,
     ) -> Result<Entry, BuildError> {
         let header = self.header?;
@@ -291,9 +281,6 @@ impl EntryBuilder {
         };
         let pixel_data = landmarks.pixel_data;
         let data = EntryData {
-            format_version: ENTRY_FORMAT_VERSION,
-            instance: instance.to_string(),
-            write_id,
             data_offset: self.data_offset,
             pixel_element_offset: pixel_data.map_or(0, |pixels| in_file(pixels.header_offset)),
             frame_tables_offset: landmarks.frame_tables_offset.map(in_file),
@@ -315,16 +302,13 @@ impl EntryBuilder {
     /// See [`EntryBuilder::finish`].
     pub async fn finish_async(
         self,
-        instance: &Uid,
-        write_id: String,
         size_bytes: u64,
     ) -> Result<Entry, BuildError> {
         const SMALL_BUILDER_BYTES: u64 = 1 << 20;
         if self.memory.bytes() <= SMALL_BUILDER_BYTES {
-            return self.finish(instance, write_id, size_bytes);
+            return self.finish(size_bytes);
         }
-        let instance = instance.clone();
-        budget::run_parser(move || self.finish(&instance, write_id, size_bytes)).await
+        budget::run_parser(move || self.finish(size_bytes)).await
     }
 }
 
@@ -375,8 +359,7 @@ mod tests {
         let file = file.finish().expect("written");
         let mut builder = EntryBuilder::new(transfer_syntax::DEFLATED, 0);
         builder.feed(&file);
-        let uid = "1.2".parse().expect("a UID");
-        let result = builder.finish(&uid, String::new(), file.len() as u64);
+        let result = builder.finish(file.len() as u64);
         assert_eq!(result.err(), Some(TemplateTooLong.into()));
     }
 
@@ -396,8 +379,7 @@ mod tests {
             builder.feed(&file);
             let entry = builder
                 .finish(
-                    &"1.2".parse().expect("a UID"),
-                    String::new(),
+                    
                     file.len() as u64,
                 )
                 .expect("the header is within the limit");
@@ -418,8 +400,7 @@ mod tests {
         let mut builder = EntryBuilder::new(transfer_syntax::EXPLICIT_LITTLE, 0);
         builder.feed(&file);
         assert!(builder.memory.bytes() < 1 << 20);
-        let uid = "1.2".parse().expect("a UID");
-        let entry = builder.finish(&uid, String::new(), file.len() as u64);
+        let entry = builder.finish(file.len() as u64);
         let expected = Document {
             offset: 12,
             length: 20 << 20,

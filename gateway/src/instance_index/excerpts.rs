@@ -1,0 +1,93 @@
+//! Reads the excerpts of a pack within the memory budget of the current peer.
+//!
+//! Nothing in this module fails. After any problem the result has no excerpts, and the caller reads
+//! the instances, which reports the problem if it affects them too.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use pacsvault_client::{
+    Client,
+    excerpts::{self, ExcerptGroup, ExcerptReader, Piece},
+};
+use pacsvault_gateway_net::budget::{self, Reservation};
+use pacsvault_model::catalog::CommittedVersion;
+
+/// The most memory that decoding a group needs for each of its uncompressed bytes. In the worst
+/// case, the group consists of excerpts that each have one empty piece.
+const MEMORY_PER_GROUP_BYTE: u64 = 16;
+/// The memory of the excerpt of one member, without its pieces.
+const MEMBER_MEMORY_BYTES: usize = 64;
+
+/// The excerpt section of one pack, if it is available.
+pub struct PackExcerpts(Option<ExcerptReader>);
+
+/// The excerpts of some members of one pack.
+#[derive(Default)]
+pub struct Excerpts {
+    by_extent_offset: BTreeMap<u64, Arc<[Piece]>>,
+    _memory: Option<Reservation>,
+}
+
+impl PackExcerpts {
+    /// Opens the pack that contains `version`.
+    pub async fn open(client: &Client, version: &CommittedVersion) -> Self {
+        match Box::pin(excerpts::open(client, version)).await {
+            Ok(reader) => Self(reader),
+            Err(error) => {
+                log_fallback(&error);
+                Self(None)
+            }
+        }
+    }
+
+    pub fn group_of(&self, member: &CommittedVersion) -> Option<&ExcerptGroup> {
+        self.0.as_ref()?.group_of(member)
+    }
+
+    /// Returns the excerpts of `member` and of the other members in its group.
+    pub async fn read_group_of(&self, member: &CommittedVersion) -> Excerpts {
+        let Some((reader, group)) = self.0.as_ref().zip(self.group_of(member)) else {
+            return Excerpts::default();
+        };
+        let result = Box::pin(read_group(reader, group.clone())).await;
+        result.inspect_err(log_fallback).unwrap_or_default()
+    }
+}
+
+impl Excerpts {
+    /// Returns the pieces of a member of the pack, in order.
+    pub fn of(&self, member: &CommittedVersion) -> Arc<[Piece]> {
+        let extent = member.commit.encryption.extent;
+        extent
+            .and_then(|extent| self.by_extent_offset.get(&extent.offset))
+            .cloned()
+            .unwrap_or_default()
+    }
+}
+
+async fn read_group(reader: &ExcerptReader, group: ExcerptGroup) -> anyhow::Result<Excerpts> {
+    let stored_bytes = group.stored.end - group.stored.start;
+    let content_bytes = group.content_bytes() as u64;
+    let mut memory = Reservation::empty();
+    memory.try_grow_to(2 * stored_bytes + MEMORY_PER_GROUP_BYTE * content_bytes)?;
+    let stored = reader.read(&group).await?;
+    let decode = move || -> anyhow::Result<Excerpts> {
+        let mut by_extent_offset: BTreeMap<u64, Arc<[Piece]>> = BTreeMap::new();
+        let mut used_bytes = content_bytes;
+        for excerpt in group.decode(&stored)? {
+            used_bytes += (MEMBER_MEMORY_BYTES + size_of_val(&excerpt.pieces[..])) as u64;
+            by_extent_offset.insert(excerpt.extent_offset, excerpt.pieces.into());
+        }
+        drop(stored);
+        memory.shrink_to(used_bytes);
+        Ok(Excerpts {
+            by_extent_offset,
+            _memory: Some(memory),
+        })
+    };
+    budget::run_parser(decode).await
+}
+
+fn log_fallback(error: &impl std::fmt::Display) {
+    tracing::info!(%error, "cannot read the excerpts of a pack; reading its instances instead");
+}
