@@ -4,14 +4,18 @@
 //! Merkle root in the catalog. A shard that moves during the call is checked in its new location.
 //! If a shard fails verification and its object has been deleted in the meantime, the object is
 //! omitted from the result.
+//!
+//! The result for a member of a pack covers the stripes that contain it and the manifest stripe.
+//! Members share those shards, so their findings are reused within one verification.
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use futures::{StreamExt, stream};
+use futures::{FutureExt, StreamExt, stream};
+pub use pacsvault_coordinator::PackFindings;
 use pacsvault_coordinator::{ShardCheck, ShardFinding};
 use pacsvault_model::{
     catalog::CommittedVersion,
-    ids::{Digest, ShardIndex, StripeIndex, VolumeId},
+    ids::{Digest, ShardIndex, VolumeId},
     layout::Layout,
     receipt::Receipt,
     shard::ShardId,
@@ -43,10 +47,6 @@ const REFRESHES_MAX: usize = 4;
 
 /// A shard to be verified.
 struct PendingShard {
-    /// The index of the object in the result.
-    object_index: usize,
-    /// The index of the shard within the checks of that object.
-    check_index: usize,
     id: ShardId,
     /// The Merkle root of the stripe, as recorded in the catalog.
     root: Digest,
@@ -80,15 +80,18 @@ impl Verification {
     /// certificates, or if a node does not support that, this method falls back to
     /// [`Verification::verify_by_transfer`], which transfers the shards.
     ///
+    /// If one verification consists of several calls, pass the same `pack_findings` to each.
+    ///
     /// # Errors
     /// Fails if the catalog is unavailable or the request is denied. Missing, corrupt and
     /// unreachable shards are reported in the result.
     pub async fn verify_objects(
         &self,
         versions: &[CommittedVersion],
+        pack_findings: &mut PackFindings,
     ) -> Result<Vec<VerifiedObject>, RequestError> {
         if self.connection.credential_store.current().identity().role == Role::Operator {
-            match self.verify_on_nodes(versions).await {
+            match self.verify_on_nodes(versions, pack_findings).await {
                 Err(error) if error.code == ErrorCode::Unsupported => {
                     tracing::info!(reason = %error, "node does not support shard verification; verifying through another node");
                 }
@@ -97,7 +100,7 @@ impl Verification {
         }
         let mut results = Vec::with_capacity(versions.len());
         for version in versions {
-            results.push((version.clone(), self.reader.verify(version).await?));
+            results.extend(self.verify_through_coordinator(version, pack_findings).await?);
         }
         Ok(results)
     }
@@ -111,12 +114,13 @@ impl Verification {
     pub async fn verify_on_nodes(
         &self,
         versions: &[CommittedVersion],
+        pack_findings: &mut PackFindings,
     ) -> Result<Vec<VerifiedObject>, RequestError> {
         let mut results = Vec::new();
         let mut remaining: Vec<CommittedVersion> = versions.to_vec();
         for round in 0..=REFRESHES_MAX {
             let mut moved = Vec::new();
-            for (version, checks) in self.verify_round(remaining).await? {
+            for (version, checks) in self.verify_round(remaining, pack_findings).await? {
                 let has_problem = checks
                     .iter()
                     .any(|check| !matches!(check.finding, ShardFinding::Verified));
@@ -164,6 +168,42 @@ impl Verification {
         self.writer.issue_receipt(version).await
     }
 
+    /// Verifies one version by transferring its shards. Returns `None` if it has been deleted.
+    async fn verify_through_coordinator(
+        &self,
+        version: &CommittedVersion,
+        pack_findings: &mut PackFindings,
+    ) -> Result<Option<VerifiedObject>, RequestError> {
+        if self.connection.credential_store.current().identity().role.may_sign_receipts()
+            && !self.connection.config.via_node
+        {
+            let coordinator = &self.connection.coordinator;
+            return coordinator.verify_latest(version, pack_findings).await.map(Some);
+        }
+        let mut version = version.clone();
+        for _ in 0..=REFRESHES_MAX {
+            if let Some(checks) = pack_findings.checks_of(&version) {
+                return Ok(Some((version, checks)));
+            }
+            let checks = self.reader.verify(&version).await?;
+            // A node verifies its own record. If the version has been packed in the meantime, its
+            // findings refer to other shards.
+            match self.refresh_version(&version).await? {
+                None => return Ok(None),
+                Some(latest) if latest.commit.write_id == version.commit.write_id => {
+                    pack_findings.record(&version, &checks);
+                    return Ok(Some((version, checks)));
+                }
+                Some(latest) => version = latest,
+            }
+        }
+        let message = format!(
+            "{} was rewritten repeatedly during verification; run the verification again",
+            version.commit.key
+        );
+        Err(RequestError::new(Class::Retry, ErrorCode::Conflict, message))
+    }
+
     /// Returns the current catalog record of a version, or `None` if it has been deleted.
     async fn refresh_version(
         &self,
@@ -187,6 +227,7 @@ impl Verification {
     async fn verify_round(
         &self,
         objects: Vec<CommittedVersion>,
+        pack_findings: &mut PackFindings,
     ) -> Result<Vec<VerifiedObject>, RequestError> {
         let layout = self.connection.coordinator.layout().await?;
         let mut results: Vec<VerifiedObject> = objects
@@ -196,25 +237,36 @@ impl Verification {
                 (version, checks)
             })
             .collect();
-        let mut volumes: BTreeMap<VolumeId, Vec<PendingShard>> = BTreeMap::new();
-        for (object_index, (version, checks)) in results.iter().enumerate() {
-            for pending in durable_shards(object_index, version, checks) {
-                volumes
-                    .entry(checks[pending.check_index].volume)
-                    .or_default()
-                    .push(pending);
+        let mut findings: BTreeMap<(VolumeId, ShardId), ShardFinding> = BTreeMap::new();
+        let mut volumes: BTreeMap<VolumeId, BTreeMap<ShardId, PendingShard>> = BTreeMap::new();
+        for (version, checks) in &results {
+            for (volume, pending) in durable_shards(version, checks) {
+                if let Some(known) = pack_findings.get(pending.id, volume) {
+                    findings.insert((volume, pending.id), known.finding.clone());
+                } else {
+                    volumes.entry(volume).or_default().insert(pending.id, pending);
+                }
             }
         }
-        let requests = volumes
-            .into_iter()
-            .map(|(volume, shards)| self.verify_volume(&layout, volume, shards));
+        let requests = volumes.into_iter().map(|(volume, shards)| {
+            self.verify_volume(&layout, volume, shards.into_values().collect())
+                .map(move |result| (volume, result))
+        });
         let mut responses = stream::iter(requests).buffer_unordered(CONCURRENT_VOLUMES);
-        while let Some(findings) = responses.next().await {
-            for (pending, finding) in findings? {
-                results[pending.object_index].1[pending.check_index].finding = finding;
+        while let Some((volume, result)) = responses.next().await {
+            for (pending, finding) in result? {
+                findings.insert((volume, pending.id), finding);
             }
         }
         drop(responses);
+        for (version, checks) in &mut results {
+            for check in checks.iter_mut() {
+                if let Some(finding) = findings.get(&(check.volume, check.shard_id(version))) {
+                    check.finding = finding.clone();
+                }
+            }
+            pack_findings.record(version, checks);
+        }
         Ok(results)
     }
 
@@ -260,7 +312,7 @@ impl Verification {
 /// Returns the initial result for each shard, based only on the catalog record.
 fn initial_checks(version: &CommittedVersion, layout: &Layout) -> Vec<ShardCheck> {
     let mut checks = Vec::new();
-    for (stripe, number) in version.commit.stripes.iter().zip(0_u32..) {
+    for (index, stripe) in version.commit.required_stripes() {
         for (volume, shard) in stripe.placement.iter().zip(0_u8..) {
             let node = layout.node_of(*volume);
             let persisted = stripe.persisted >> shard & 1 == 1;
@@ -270,7 +322,7 @@ fn initial_checks(version: &CommittedVersion, layout: &Layout) -> Vec<ShardCheck
                 ShardFinding::Missing
             };
             checks.push(ShardCheck {
-                stripe: StripeIndex(number),
+                stripe: index,
                 shard: ShardIndex(shard),
                 volume: *volume,
                 node: node.map(|node| node.id),
@@ -282,33 +334,21 @@ fn initial_checks(version: &CommittedVersion, layout: &Layout) -> Vec<ShardCheck
     checks
 }
 
-/// Returns the shards of an object that the catalog records as durable.
+/// Returns the shards of an object that the catalog records as durable, with their volumes.
 fn durable_shards<'a>(
-    object_index: usize,
     version: &'a CommittedVersion,
     checks: &'a [ShardCheck],
-) -> impl Iterator<Item = PendingShard> + 'a {
+) -> impl Iterator<Item = (VolumeId, PendingShard)> + 'a {
     let data_shards = version.commit.code.data() as u64;
-    let durable = checks
-        .iter()
-        .enumerate()
-        .filter(|(_, check)| check.finding != ShardFinding::Missing);
-    durable.filter_map(move |(index, check)| {
-        let stripe = version
-            .commit
-            .stripes
-            .get(usize::try_from(check.stripe.0).ok()?)?;
-        Some(PendingShard {
-            object_index,
-            check_index: index,
-            id: ShardId {
-                write_id: version.commit.write_id,
-                stripe: check.stripe,
-                shard: check.shard,
-            },
+    let durable = checks.iter().filter(|check| check.finding != ShardFinding::Missing);
+    durable.filter_map(move |check| {
+        let stripe = version.commit.stripes.get(usize::try_from(check.stripe.0).ok()?)?;
+        let pending = PendingShard {
+            id: check.shard_id(version),
             root: stripe.shard_root,
             size_bytes: stripe.stripe_bytes.div_ceil(data_shards),
-        })
+        };
+        Some((check.volume, pending))
     })
 }
 
@@ -388,7 +428,7 @@ fn to_findings(
 
 #[cfg(test)]
 mod tests {
-    use pacsvault_model::ids::WriteId;
+    use pacsvault_model::ids::{StripeIndex, WriteId};
 
     use super::*;
 
@@ -399,8 +439,6 @@ mod tests {
             shard: ShardIndex(0),
         };
         PendingShard {
-            object_index: 0,
-            check_index: 0,
             id,
             root: Digest([1; 32]),
             size_bytes,

@@ -686,7 +686,8 @@ async fn verify_on_node(
     };
     // Verification reads every shard. The hedge delay equals the timeout, so that two nodes do not
     // do this work concurrently.
-    let transfer_s = committed.commit.size_bytes / VERIFY_BYTES_PER_SECOND_MIN;
+    let stored_bytes: u64 = committed.commit.required_stripes().map(|(_, stripe)| stripe.stripe_bytes).sum();
+    let transfer_s = stored_bytes / VERIFY_BYTES_PER_SECOND_MIN;
     let time_limit = VERIFY_TIMEOUT + Duration::from_secs(transfer_s);
     let reply = connection
         .call_any_node(time_limit, time_limit, send)
@@ -739,9 +740,9 @@ fn shard_checks(
             finding: finding(stripe, shard),
         }
     };
-    let stripes = committed.commit.stripes.iter().zip(0_u32..);
+    let stripes = committed.commit.required_stripes();
     stripes
-        .flat_map(|(record, stripe)| {
+        .flat_map(|(StripeIndex(stripe), record)| {
             record
                 .placement
                 .iter()

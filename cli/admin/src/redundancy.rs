@@ -91,22 +91,18 @@ pub fn tolerated_failures(
     layout: &Layout,
 ) -> Vec<Failures> {
     let data_shards = version.commit.code.data();
-    let verified_shards = |stripe: u32| {
-        let stripe_checks = checks.iter().filter(move |check| check.stripe.0 == stripe);
-        let verified = stripe_checks.filter(|check| check.finding == ShardFinding::Verified);
-        verified
-            .map(|check| PlacedShard {
-                shard: check.shard,
-                volume: check.volume,
-            })
-            .collect::<Vec<PlacedShard>>()
-    };
-    let stripes: Vec<Vec<PlacedShard>> = version
-        .commit
-        .stripes
-        .iter()
-        .zip(0..)
-        .map(|(_, stripe)| verified_shards(stripe))
+    let stripes: Vec<Vec<PlacedShard>> = checks
+        .chunk_by(|left, right| left.stripe == right.stripe)
+        .map(|stripe_checks| {
+            stripe_checks
+                .iter()
+                .filter(|check| check.finding == ShardFinding::Verified)
+                .map(|check| PlacedShard {
+                    shard: check.shard,
+                    volume: check.volume,
+                })
+                .collect()
+        })
         .collect();
     let mut candidates: Vec<Failures> = stripes
         .iter()

@@ -99,7 +99,7 @@ pub enum Requirement<'a> {
     /// [`Permission::CURATE`] if the record is a correction, and [`Permission::STORE`] otherwise.
     Commit(&'a CommitRecord),
     /// [`Permission::DELETE`]. [`Permission::STORE`] is sufficient for a specific version of a
-    /// disposable document, which is derived or temporary data that is never retained.
+    /// disposable document, which is temporary data that is never retained.
     Delete(&'a ObjectKey, Option<VersionNumber>),
     /// The permissions of all the commands for which two-person approval is requested.
     Commands(&'a [Command]),

@@ -61,6 +61,11 @@ pub struct ExcerptGroup {
 }
 
 impl ExcerptGroup {
+    /// Returns the uncompressed size of the group.
+    pub fn content_bytes(&self) -> usize {
+        self.content_bytes
+    }
+
     /// Decodes the bytes of the range [`Self::stored`]. The returned pieces share one buffer.
     ///
     /// # Errors

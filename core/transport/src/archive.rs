@@ -19,7 +19,7 @@ use std::{collections::VecDeque, pin::Pin, sync::Arc};
 use bytes::Bytes;
 use futures::{Stream, StreamExt, stream};
 use pacsvault_coordinator::{
-    CompletedWrite, Coordinator, Download, GetQuery, PutHeader, ShardCheck, ShardFinding,
+    CompletedWrite, Coordinator, Download, GetQuery, PackFindings, PutHeader, ShardCheck, ShardFinding,
 };
 use pacsvault_model::{
     catalog::{CommittedVersion, command::Attribute},
@@ -394,6 +394,7 @@ struct Verification {
     next_page: Option<List>,
     /// The versions that have been listed but not yet verified.
     pending: VecDeque<CommittedVersion>,
+    pack_findings: PackFindings,
 }
 
 fn start_verification(
@@ -416,6 +417,7 @@ fn start_verification(
             single_key: Some(key),
             next_page: None,
             pending: VecDeque::new(),
+pack_findings: PackFindings::default(),
         });
     }
     let tenant: Tenant = parse_text("tenant", &message.tenant)?;
@@ -432,6 +434,7 @@ fn start_verification(
         single_key: None,
         next_page: Some(list),
         pending: VecDeque::new(),
+pack_findings: PackFindings::default(),
     })
 }
 
@@ -476,7 +479,7 @@ impl Verification {
             return Ok(None);
         };
         let layout = self.coordinator.layout().await?;
-        let checks = self.coordinator.verify(&committed).await?;
+        let (committed, checks) = self.coordinator.verify_latest(&committed, &mut self.pack_findings).await?;
         Ok(Some(verify_response(&committed, &checks, &layout)))
     }
 }
@@ -507,13 +510,12 @@ fn tolerated_failures(
     layout: &Layout,
 ) -> Vec<Failures> {
     let k = committed.commit.code.data();
-    let stripes: Vec<Vec<PlacedShard>> = (0_u32..)
-        .zip(&committed.commit.stripes)
-        .map(|(stripe, _)| {
-            let verified = checks.iter().filter(|check| {
-                check.stripe.0 == stripe && check.finding == ShardFinding::Verified
-            });
-            verified
+    let stripes: Vec<Vec<PlacedShard>> = checks
+        .chunk_by(|left, right| left.stripe == right.stripe)
+        .map(|stripe_checks| {
+            stripe_checks
+                .iter()
+                .filter(|check| check.finding == ShardFinding::Verified)
                 .map(|check| PlacedShard {
                     shard: check.shard,
                     volume: check.volume,

@@ -50,4 +50,4 @@ pub use load::{Load, LoadConfig};
 pub use operator::Operator;
 pub use prerequisites::{libfaketime, python};
 pub use scenario::Scenario;
-pub use settings::{WAIT_TIMEOUT, is_full_run, test_seed};
+pub use settings::{MANUAL_PACKING_CONFIG, WAIT_TIMEOUT, is_full_run, test_seed};

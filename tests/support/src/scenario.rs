@@ -24,7 +24,7 @@ use crate::{
     inventory::Inventory,
     load::{Load, LoadConfig},
     operator::{Operator, outstanding_repairs},
-    settings::{WAIT_TIMEOUT, is_full_run, test_seed},
+    settings::{MANUAL_PACKING_CONFIG, WAIT_TIMEOUT, is_full_run, test_seed},
 };
 
 /// Number of concurrent sessions. Half of them are their own coordinator, and half read and write
@@ -69,6 +69,9 @@ impl Scenario {
     ) -> anyhow::Result<Self> {
         let mut cluster = TestCluster::prepare(tmp_dir, site_count, nodes_per_site)?;
         cluster.processes.append_config(node_config)?;
+        if !node_config.contains("[packing]") {
+            cluster.processes.append_config(MANUAL_PACKING_CONFIG)?;
+        }
         if !node_config.is_empty() {
             // With the default capacity, the test data would be too small to affect the utilization
             // of a volume.

@@ -7,6 +7,10 @@ use std::time::Duration;
 /// benchmarks on dedicated machines.
 pub const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 
+/// Node settings with which instances are packed only by `pacsvault pack run`. The inventory needs
+/// them, because it finds the shards of a version by the write ID in its receipt.
+pub const MANUAL_PACKING_CONFIG: &str = "[packing]\nidle_after = \"24h\"\nmax_wait = \"24h\"\n";
+
 /// Returns whether the long variants of the tests were requested with `PACSVAULT_FULL=1`.
 pub fn is_full_run() -> bool {
     std::env::var("PACSVAULT_FULL").is_ok_and(|value| !value.is_empty() && value != "0")

@@ -33,6 +33,7 @@ mod kill_loop;
 mod media;
 mod metrics;
 mod node_lifecycle;
+mod packing;
 mod point_in_time_recovery;
 mod recover_catalog;
 mod reencode;

@@ -21,7 +21,7 @@ use pacsvault_client::{Client, Config, Mode};
 use pacsvault_harness::{Node, NodeSpec, output};
 use pacsvault_model::layout::plan;
 use pacsvault_runtime::inject::read_applied;
-use pacsvault_testkit::{
+use pacsvault_testkit::{MANUAL_PACKING_CONFIG, 
     TestCluster,
     checks::ExpectedContents,
     disk::{self, SmallDisk},
@@ -164,6 +164,7 @@ impl LocalDriver {
             &names.map(node_spec).collect::<Vec<_>>(),
         )?;
         cluster.processes.set_volume_capacity(VOLUME_CAPACITY)?;
+        cluster.processes.append_config(MANUAL_PACKING_CONFIG)?;
         let mut driver = Self {
             cluster,
             network,

@@ -115,6 +115,9 @@ impl Report for ObjectMetadata<'_> {
             .iter()
             .map(|stripe| json::stripe(stripe, layout))
             .collect();
+        let pack = commit.encryption.extent.map(|extent| {
+            json!({"id": commit.encryption.write_id.to_string(), "offset": extent.offset, "compressed_bytes": extent.length})
+        });
         let mut value = json::object_version(version);
         if let Value::Object(fields) = &mut value {
             let extra_fields = json!({
@@ -123,7 +126,7 @@ impl Report for ObjectMetadata<'_> {
                 "code": commit.code.to_string(), "durability_target": version.durability_target.to_string(),
                 "layout_version": commit.layout.0,
                 "term": version.term.0, "index": version.index.0, "coordinator": commit.coordinator,
-                "strict": commit.strict,
+                "strict": commit.strict, "pack": pack,
                 "origin": version.origin.to_string(), "attributes": attributes, "stripes": placement,
                 "sites": json::shards_per_site(version, layout),
             });
@@ -141,6 +144,12 @@ impl Report for ObjectMetadata<'_> {
             .into_iter()
             .map(|(site, shards)| format!("{site} {shards}"));
         let sites: Vec<String> = sites.collect();
+        let time = time_text(version.time.0);
+        let writer = format!("by {} (Raft term {}, index {})", commit.coordinator, version.term, version.index);
+        let stored = match commit.encryption.extent {
+            Some(_) => format!("{time}; packed {writer}"),
+            None => format!("{time} {writer}"),
+        };
         let fields = [
             ("Key", version.key().to_string()),
             ("Version", version.version.to_string()),
@@ -156,13 +165,7 @@ impl Report for ObjectMetadata<'_> {
             ("Media type", commit.media_type.clone()),
             (
                 "Stored",
-                format!(
-                    "{} by {} (Raft term {}, index {})",
-                    time_text(version.time.0),
-                    commit.coordinator,
-                    version.term,
-                    version.index
-                ),
+stored
             ),
             ("Requested by", version.origin.to_string()),
             (
@@ -187,6 +190,14 @@ impl Report for ObjectMetadata<'_> {
             .iter()
             .map(|(name, value)| format!("{name:<19} {value}"))
             .collect();
+        if let Some(extent) = commit.encryption.extent {
+            lines.push(format!(
+                "{:<19} {} ({} after compression; the shards belong to the whole pack)",
+                "Pack",
+                commit.encryption.write_id,
+                size_text(extent.length)
+            ));
+        }
         if commit.key.object_name().is_some() && !is_delete_marker(version) {
             let lock_text = version_lock_text(&version.settings);
             lines.push(format!(

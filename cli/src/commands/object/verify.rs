@@ -7,14 +7,15 @@
 //! this run, and the shards together meet its durability target. The exit code is 0 only if this is
 //! true for all objects.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use pacsvault_admin::redundancy::{ShardCounts, Summary, tolerated_failures};
 use pacsvault_cli_args::Verify;
-use pacsvault_coordinator::{ShardCheck, ShardFinding};
+use pacsvault_coordinator::{PackFindings, ShardCheck, ShardFinding};
 use pacsvault_model::{
     catalog::CommittedVersion,
     layout::{Failures, Layout, survival::covers},
+    pack::is_member,
 };
 use pacsvault_ports::peer::ErrorCode;
 use serde_json::{Value, json};
@@ -40,6 +41,8 @@ pub async fn run(context: &Context, args: Verify) -> Result<(), Failure> {
     let layout = client.layout().await?;
     let mut shard_counts: BTreeMap<(String, String), ShardCounts> = BTreeMap::new();
     let mut summary = Summary::default();
+    let mut pack_findings = PackFindings::default();
+    let mut counted_pack_shards = BTreeSet::new();
     let bar = context.out.bytes_bar(
         versions
             .iter()
@@ -47,10 +50,13 @@ pub async fn run(context: &Context, args: Verify) -> Result<(), Failure> {
             .sum(),
     );
     for batch in versions.chunks(VERIFY_BATCH_SIZE) {
-        for (version, checks) in client.verification().verify_objects(batch).await? {
+        for (version, checks) in client.verification().verify_objects(batch, &mut pack_findings).await? {
             let tolerated = tolerated_failures(&version, &checks, &layout);
             summary.add(&checks, &tolerated, &version.durability_target);
             for check in &checks {
+                if is_member(&version.commit) && !counted_pack_shards.insert(check.shard_id(&version)) {
+                    continue;
+                }
                 shard_counts
                     .entry(shard_location(check, &layout))
                     .or_default()

@@ -96,6 +96,19 @@ impl CommitRecord {
         })
     }
 
+    /// Returns the stripes that this record depends on. For a member, these are the stripes that
+    /// contain its extent and the manifest stripe. For any other record, they are all stripes.
+    pub fn required_stripes(&self) -> impl Iterator<Item = (StripeIndex, &StripeRecord)> {
+        let mut ranges = self.content_ranges();
+        let stripes = (0..).map(StripeIndex).zip(&self.stripes);
+        stripes.filter(move |_| match (self.encryption.extent, ranges.next()) {
+            (Some(extent), Some(range)) => {
+                range.start < extent.range().end && extent.offset < range.end
+            }
+            (None, _) | (_, None) => true,
+        })
+    }
+
     /// Returns whether the content stripes add up to `size_bytes` or, for a member, contain its
     /// extent.
     pub fn has_consistent_size(&self) -> bool {
