@@ -38,7 +38,7 @@ use crate::{
     rewrap, shards,
     stripe::insufficient_redundancy,
     throttle::{Throttle, unthrottled},
-    verify::{self, ShardCheck},
+    verify::{self, PackFindings, ShardCheck},
 };
 
 /// Reads and writes objects in one cluster. Clones are cheap and share their state.
@@ -312,7 +312,8 @@ impl Coordinator {
         )
     }
 
-    /// Reads and verifies every shard of one stored version. For a member, these are all shards of
+    /// Reads and verifies every shard of one stored version. For a member of a pack, these are the
+    /// shards of the stripes that contain it and of the manifest stripe. For a member, these are all shards of
     /// its pack.
     ///
     /// # Errors
@@ -323,7 +324,24 @@ impl Coordinator {
         &self,
         committed: &CommittedVersion,
     ) -> Result<Vec<ShardCheck>, RequestError> {
-        verify::verify(&self.cluster, committed).await
+        let (_, checks) = self
+            .verify_latest(committed, &mut PackFindings::default())
+            .await?;
+        Ok(checks)
+    }
+
+    /// Like [`Coordinator::verify`], but does not read the shards in `pack_findings` again. Also
+    /// returns the record that the results refer to, which is newer if the shards have moved.
+    ///
+    /// # Errors
+    ///
+    /// See [`Coordinator::verify`].
+    pub async fn verify_latest(
+        &self,
+        committed: &CommittedVersion,
+        pack_findings: &mut PackFindings,
+    ) -> Result<(CommittedVersion, Vec<ShardCheck>), RequestError> {
+        verify::verify(&self.cluster, committed, pack_findings).await
     }
 
     /// Signs a new receipt that states which failures the version survives under the current

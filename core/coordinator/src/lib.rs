@@ -78,4 +78,4 @@ pub use reencode::ReencodeOutcome;
 pub use request::{GetQuery, PutHeader};
 pub use router::Router;
 pub use throttle::{Throttle, unthrottled};
-pub use verify::{ShardCheck, ShardFinding};
+pub use verify::{PackFindings, ShardCheck, ShardFinding};

@@ -1,13 +1,17 @@
 //! Reads every shard of a version in full, and verifies it against the Merkle root in the catalog.
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use futures::{StreamExt, stream};
 use pacsvault_model::{
     catalog::CommittedVersion,
     ids::{NodeId, ShardIndex, SiteName, StripeIndex, VolumeId},
     layout::Layout,
-    pack::is_pack,
+    pack::{is_member, is_pack},
+    shard::ShardId,
 };
 use pacsvault_ports::peer::{Class, ErrorCode, RequestError};
 
@@ -19,6 +23,8 @@ use crate::{
 /// The maximum number of concurrent shard reads per verification, so that verification does not
 /// crowd out client reads.
 const CONCURRENT_READS_MAX: usize = 4;
+/// [`PackFindings`] is emptied when it has reached this number of shards.
+const PACK_FINDINGS_MAX: usize = 1 << 14;
 
 /// The result of verifying one shard.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -47,14 +53,71 @@ pub struct ShardCheck {
     pub finding: ShardFinding,
 }
 
-/// Verifies all shards of all stripes, in order. Shards that were moved concurrently are verified
-/// at their new locations. The results refer to the most recently looked up record.
+/// The results for the shards of packs that one verification has already read. The members of a
+/// pack share its shards, which would otherwise be read once for each member.
+#[derive(Debug, Default)]
+pub struct PackFindings {
+    checks: BTreeMap<(ShardId, VolumeId), ShardCheck>,
+}
+
+impl ShardCheck {
+    /// Returns the ID of the shard. `version` is the record that was verified.
+    pub fn shard_id(&self, version: &CommittedVersion) -> ShardId {
+        ShardId {
+            write_id: version.commit.write_id,
+            stripe: self.stripe,
+            shard: self.shard,
+        }
+    }
+}
+
+impl PackFindings {
+    /// Returns the result for the copy of a shard on `volume`.
+    pub fn get(&self, id: ShardId, volume: VolumeId) -> Option<&ShardCheck> {
+        self.checks.get(&(id, volume))
+    }
+
+    /// Returns the results for the shards of `version`, if all of them are known.
+    pub fn checks_of(&self, version: &CommittedVersion) -> Option<Vec<ShardCheck>> {
+        shard_locations(version)
+            .iter()
+            .map(|location| self.at(version, location))
+            .collect()
+    }
+
+    /// Keeps the results for `version` if it is a member of a pack.
+    pub fn record(&mut self, version: &CommittedVersion, checks: &[ShardCheck]) {
+        if !is_member(&version.commit) {
+            return;
+        }
+        if self.checks.len() >= PACK_FINDINGS_MAX {
+            self.checks.clear();
+        }
+        for check in checks {
+            self.checks
+                .insert((check.shard_id(version), check.volume), check.clone());
+        }
+    }
+
+    fn at(&self, version: &CommittedVersion, location: &ShardLocation) -> Option<ShardCheck> {
+        let id = ShardId {
+            write_id: version.commit.write_id,
+            stripe: location.stripe,
+            shard: location.shard,
+        };
+        self.get(id, location.volume).cloned()
+    }
+}
+
+/// Verifies the shards that a version requires, in order. Shards that were moved concurrently are
+/// verified at their new locations. The results refer to the returned record.
 pub async fn verify(
     cluster: &Arc<Cluster>,
     committed: &CommittedVersion,
-) -> Result<Vec<ShardCheck>, RequestError> {
+    known: &mut PackFindings,
+) -> Result<(CommittedVersion, Vec<ShardCheck>), RequestError> {
     let mut record = Arc::new(committed.clone());
-    let mut results = check_all(cluster, shard_locations(&record), &record).await?;
+    let mut results = check_unknown(cluster, &record, known).await?;
     for _ in 0..RECORD_REFRESHES_MAX {
         // A lookup never returns the record of a pack itself.
         if is_pack(&record.commit) || !results.iter().any(|(_, may_be_stale)| *may_be_stale) {
@@ -93,11 +156,32 @@ pub async fn verify(
                 results[index.expect("the shard was taken from this list")] = (check, may_be_stale);
             }
         } else {
-            results = check_all(cluster, shard_locations(&refreshed), &refreshed).await?;
+            results = check_unknown(cluster, &refreshed, known).await?;
         }
         record = refreshed;
     }
-    Ok(results.into_iter().map(|(check, _)| check).collect())
+    let checks: Vec<ShardCheck> = results.into_iter().map(|(check, _)| check).collect();
+    known.record(&record, &checks);
+    Ok((Arc::unwrap_or_clone(record), checks))
+}
+
+/// Like [`check_all`] for all shards of `record`, but reads only those that are not in `known`.
+async fn check_unknown(
+    cluster: &Arc<Cluster>,
+    record: &Arc<CommittedVersion>,
+    known: &PackFindings,
+) -> Result<Vec<(ShardCheck, bool)>, RequestError> {
+    let mut results = Vec::new();
+    let mut unknown = Vec::new();
+    for location in shard_locations(record) {
+        match known.at(record, &location) {
+            Some(check) => results.push((check, false)),
+            None => unknown.push(location),
+        }
+    }
+    results.extend(check_all(cluster, unknown, record).await?);
+    results.sort_by_key(|(check, _)| (check.stripe, check.shard));
+    Ok(results)
 }
 
 /// The recorded location of one shard.
@@ -111,11 +195,11 @@ struct ShardLocation {
 
 fn shard_locations(committed: &CommittedVersion) -> Vec<ShardLocation> {
     let mut locations = Vec::new();
-    for (stripe, index) in committed.commit.stripes.iter().zip(0_u32..) {
+    for (index, stripe) in committed.commit.required_stripes() {
         for (volume, shard) in stripe.placement.iter().zip(0_u8..) {
             let persisted = stripe.persisted & (1 << shard) != 0;
             locations.push(ShardLocation {
-                stripe: StripeIndex(index),
+                stripe: index,
                 shard: ShardIndex(shard),
                 volume: *volume,
                 persisted,

@@ -1,44 +1,36 @@
 //! Reads the excerpts of members, which describe instances without their pixel data.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::sync::Arc;
 
-use pacsvault_model::{catalog::CommittedVersion, ids::WriteId};
-use pacsvault_pack::{Piece, Trailer};
-use pacsvault_ports::{env::blocking, peer::RequestError};
+use bytes::Bytes;
+use pacsvault_model::catalog::CommittedVersion;
+use pacsvault_pack::{ExcerptGroup, Trailer};
+use pacsvault_ports::peer::RequestError;
 
 use crate::{
-    cluster::shutdown_error, coordinator::Coordinator, fetch::FetchError,
-    member_reader::corrupt_pack_error, stripe_layout::plaintext_bytes, stripe_reader::StripeSource,
+    coordinator::Coordinator, fetch::FetchError, member_reader::corrupt_pack_error,
+    stripe_layout::plaintext_bytes, stripe_reader::StripeSource,
 };
 
-/// One call stops decoding further groups once it has decoded this many bytes.
-const DECODED_BYTES_MAX: usize = 64 << 20;
+/// Reads the excerpts of one pack a group at a time, so that the caller can limit its memory.
+///
+/// The record is never refreshed. If the pack has been rewritten, reads fail, and the caller reads
+/// the content of the members instead.
+pub struct ExcerptReader {
+    source: StripeSource,
+    trailer: Trailer,
+}
 
-/// Returns the excerpt of each version, in the same order.
-///
-/// An entry is `None` if the version is not a member or has no excerpt, if its record is stale, or
-/// if the result has reached its size limit. The caller then reads the content instead.
-///
-/// # Errors
-///
-/// Fails if a pack cannot be read or decrypted.
-pub async fn read_excerpts(
-    coordinator: &Coordinator,
-    versions: &[CommittedVersion],
-) -> Result<Vec<Option<Vec<Piece>>>, RequestError> {
-    let mut packs: BTreeMap<WriteId, (&CommittedVersion, Vec<u64>)> = BTreeMap::new();
-    for version in versions {
-        if let Some(extent) = version.commit.encryption.extent {
-            // The details authenticate the extent.
-            coordinator.committer.details(version)?;
-            let (_, offsets) = packs
-                .entry(version.commit.write_id)
-                .or_insert((version, Vec::new()));
-            offsets.push(extent.offset);
-        }
-    }
-    let mut decoded = DecodedExcerpts::default();
-    for (member, offsets) in packs.into_values() {
+impl ExcerptReader {
+    /// Reads the trailer of the pack that contains `member`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the pack cannot be read or decrypted.
+    pub async fn open(
+        coordinator: &Coordinator,
+        member: &CommittedVersion,
+    ) -> Result<Self, RequestError> {
         let commit = &member.commit;
         let key = coordinator
             .keyring()?
@@ -48,63 +40,32 @@ pub async fn read_excerpts(
             Arc::new(member.clone()),
             Some(key),
         );
-        if let Err(failure) = decoded.read_pack(&source, &offsets).await
-            && !failure.record_may_be_stale
-        {
-            return Err(failure.for_current_record());
-        }
-    }
-    let excerpt_of = |version: &CommittedVersion| {
-        let extent = version.commit.encryption.extent?;
-        decoded
-            .by_member
-            .get(&(version.commit.write_id, extent.offset))
-            .cloned()
-    };
-    Ok(versions.iter().map(excerpt_of).collect())
-}
-
-#[derive(Default)]
-struct DecodedExcerpts {
-    by_member: BTreeMap<(WriteId, u64), Vec<Piece>>,
-    size_bytes: usize,
-}
-
-impl DecodedExcerpts {
-    /// Decodes the groups that contain the members at `extent_offsets`.
-    async fn read_pack(
-        &mut self,
-        source: &StripeSource,
-        extent_offsets: &[u64],
-    ) -> Result<(), FetchError> {
-        let write_id = source.committed.commit.write_id;
-        let pack_bytes = plaintext_bytes(&source.committed.commit);
-        let tail = source.read(Trailer::tail_range(pack_bytes)).bytes().await?;
+        let pack_bytes = plaintext_bytes(commit);
+        let tail = source.read(Trailer::tail_range(pack_bytes)).bytes().await;
+        let tail = tail.map_err(FetchError::for_current_record)?;
         let trailer = Trailer::parse(&tail, pack_bytes)
-            .map_err(|error| corrupt_pack_error(write_id, error))?;
-        let groups: BTreeMap<_, _> = extent_offsets
-            .iter()
-            .filter_map(|offset| trailer.group_of(*offset))
-            .map(|group| (group.stored.start, group.clone()))
-            .collect();
-        for group in groups.into_values() {
-            if self.size_bytes >= DECODED_BYTES_MAX {
-                break;
-            }
-            let stored = source.read(group.stored.clone()).bytes().await?;
-            let excerpts = blocking(source.cluster.env.as_ref(), move || group.decode(&stored))
-                .await
-                .ok_or_else(shutdown_error)?
-                .map_err(|error| corrupt_pack_error(write_id, error))?;
-            for excerpt in excerpts {
-                self.size_bytes += size_of_val(&excerpt);
-                for piece in &excerpt.pieces {
-                    self.size_bytes += size_of_val(piece) + piece.bytes.len();
-                }
-                self.by_member
-                    .insert((write_id, excerpt.extent_offset), excerpt.pieces);
-            }
+            .map_err(|error| corrupt_pack_error(commit.write_id, error))?;
+        Ok(Self { source, trailer })
+    }
+
+    /// Returns the group that can contain the excerpt of `member`. Returns `None` for a version that
+    /// is not in this pack, or whose details have not been decrypted: they authenticate the extent.
+    pub fn group_of(&self, member: &CommittedVersion) -> Option<&ExcerptGroup> {
+        let encryption = &member.commit.encryption;
+        let pack_id = self.source.committed.commit.encryption.write_id;
+        if member.details.is_none() || encryption.write_id != pack_id {
+            return None;
         }
-        Ok(())
+        self.trailer.group_of(encryption.extent?.offset)
+    }
+
+    /// Returns the input for [`ExcerptGroup::decode`].
+    ///
+    /// # Errors
+    ///
+    /// Fails if the pack cannot be read or decrypted.
+    pub async fn read(&self, group: &ExcerptGroup) -> Result<Bytes, RequestError> {
+        let stored = self.source.read(group.stored.clone()).bytes().await;
+        stored.map_err(FetchError::for_current_record)
     }
 }

@@ -15,8 +15,9 @@ mod verifier;
 mod writer;
 
 pub use crate::read_back::VerifyError;
-pub use excerpts::read_excerpts;
+pub use excerpts::ExcerptReader;
 pub use manifest::read_manifest;
+pub use pacsvault_pack::{ExcerptGroup, Piece};
 pub use receipt::member_receipt;
 pub use verifier::verify_pack;
 pub use writer::{NewMember, PackOptions, PackWriteError, PackWriter, WrittenPack};
