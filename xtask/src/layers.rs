@@ -81,9 +81,14 @@ const CRATES: &[Crate] = &[
         allowed_dependencies: &["model", "authz", "ports", "files", "http"],
     },
     Crate {
+        dir: "dicom",
+        name: "dicom",
+        allowed_dependencies: &["model"],
+    },
+    Crate {
         dir: "core/coordinator",
         name: "coordinator",
-        allowed_dependencies: &["model", "ports", "keys", "pack"],
+        allowed_dependencies: &["model", "ports", "keys", "pack", "dicom"],
     },
     Crate {
         dir: "core/health",
@@ -106,11 +111,6 @@ const CRATES: &[Crate] = &[
             "proto",
             "security",
         ],
-    },
-    Crate {
-        dir: "dicom",
-        name: "dicom",
-        allowed_dependencies: &["model"],
     },
     // The node.
     Crate {

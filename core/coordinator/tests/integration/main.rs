@@ -2,6 +2,8 @@
 
 mod encryption;
 mod failover;
+mod pack_verification;
+mod packs;
 mod read_write;
 mod reencode;
 mod shard_moves;

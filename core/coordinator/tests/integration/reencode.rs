@@ -6,7 +6,9 @@ use std::sync::{
 };
 
 use bytes::Bytes;
-use pacsvault_coordinator::{Coordinator, GetQuery, PutHeader, ReencodeOutcome, ShardFinding};
+use pacsvault_coordinator::{
+    Coordinator, GetQuery, PutHeader, ReencodeOutcome, ShardFinding, unthrottled,
+};
 use pacsvault_model::{
     catalog::{CommittedVersion, Outcome, Rejection, command::Attribute},
     ids::{ProfileName, ShardIndex},
@@ -14,7 +16,7 @@ use pacsvault_model::{
 };
 use pacsvault_ports::peer::{Class, ErrorCode, RequestError};
 
-use crate::support::{ScriptedResponse, TestCluster, content, key};
+use crate::support::{ScriptedResponse, TestCluster, content, key, packs::wait_for_every_shard};
 
 /// The content size in bytes, which fills three stripes of at most 1 MiB.
 const CONTENT_BYTES: usize = 2_500_000;
@@ -246,8 +248,8 @@ async fn throttle_is_charged_for_every_byte() {
         .sum();
     assert_eq!(
         charged_bytes.load(Ordering::SeqCst),
-        4 * stored,
-        "read once, written threefold"
+        7 * stored,
+        "read once, written threefold, and read back"
     );
 }
 
@@ -298,4 +300,30 @@ async fn reencode_tolerates_lost_shards() {
         matches!(outcome, ReencodeOutcome::Replaced(_)),
         "{outcome:?}"
     );
+}
+
+#[tokio::test]
+async fn old_encoding_is_kept_if_verification_fails() {
+    // A volume acknowledges a parity shard, and then loses or corrupts it.
+    for is_lost in [false, true] {
+        let cluster = TestCluster::new(4, 2);
+        let coordinator = cluster.coordinator(wait_for_every_shard);
+        let old = store(&cluster, &coordinator, &content(100_000)).await;
+        let throttle = |bytes| {
+            cluster.state().shards.retain(|(_, id), (_, data)| {
+                if id.write_id == old.commit.write_id || id.shard != ShardIndex(5) {
+                    return true;
+                }
+                *data = vec![0; data.len()].into();
+                !is_lost
+            });
+            unthrottled(bytes)
+        };
+        let error = coordinator
+            .reencode_throttled(&old, &hot_profile(), &throttle)
+            .await
+            .expect_err("the new encoding is damaged");
+        assert_eq!(error.code, ErrorCode::ReencodeFailed, "{error}");
+        assert_eq!(current_record(&cluster), old);
+    }
 }

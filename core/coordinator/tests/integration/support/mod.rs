@@ -1,6 +1,7 @@
 //! An in-memory cluster behind the `Peer` trait. It has three sites of two nodes, and each node has
 //! one volume. Its minimal catalog accepts every commit, and tests can inject faults per node.
 
+pub mod packs;
 pub mod virtual_time;
 
 use std::{
@@ -27,7 +28,6 @@ use pacsvault_model::{
         DurabilityTarget, Failures, Layout, Node, NodeState, Profile, Roles, Volume, VolumeState,
         profile::{Code, ReadPreference},
     },
-    limits::CHUNK_BYTES,
     origin::{Origin, Principal, RequestId},
     shard::{DurableShard, ShardHeader, ShardId},
 };
@@ -87,8 +87,10 @@ pub struct TestState {
     pub proposed_to: Vec<u8>,
     /// The proposed commands, in order.
     pub proposed: Vec<Command>,
-    /// After this many more shard reads, the shards of uncommitted writes are lost.
-    pub lose_after_reads: Option<usize>,
+    /// Nodes that refuse connections for shard reads.
+    pub stopped_nodes: BTreeSet<u8>,
+    /// The total size of the shard data that the nodes have sent.
+    pub sent_shard_bytes: usize,
     /// The epoch of all volumes.
     pub epoch: u64,
 }
@@ -398,16 +400,13 @@ impl TestCluster {
             }
             Request::GetShard(get) => {
                 let mut state = self.state();
-                if state.lose_after_reads == Some(0)
-                    && state
-                        .versions
-                        .iter()
-                        .all(|committed| committed.commit.write_id != get.id.write_id)
-                {
-                    state.shards.remove(&(get.volume, get.id));
+                if state.stopped_nodes.contains(&node) {
+                    return Err(RequestError::new(
+                        Class::Retry,
+                        ErrorCode::NodeUnreachable,
+                        "connection refused",
+                    ));
                 }
-                state.lose_after_reads =
-                    state.lose_after_reads.map(|reads| reads.saturating_sub(1));
                 let Some((header, data)) = state.shards.get(&(get.volume, get.id)) else {
                     return Err(RequestError::new(
                         Class::NotFound,
@@ -415,17 +414,14 @@ impl TestCluster {
                         "no such shard",
                     ));
                 };
-                let start =
-                    usize::try_from(get.offset_bytes).expect("small") / CHUNK_BYTES * CHUNK_BYTES;
-                let end = usize::try_from(get.offset_bytes + get.len_bytes).expect("small");
-                let end = end.next_multiple_of(CHUNK_BYTES).min(data.len());
-                let header = header.clone();
-                let data = data.slice(start..end);
-                Reply::GetShard(Box::new(ShardData {
-                    header,
-                    offset_bytes: start as u64,
-                    data,
-                }))
+                let shard = ShardData {
+                    header: header.clone(),
+                    offset_bytes: 0,
+                    data: data.clone(),
+                };
+                let range = shard.trimmed(get.offset_bytes, get.len_bytes);
+                state.sent_shard_bytes += range.data.len();
+                Reply::GetShard(Box::new(range))
             }
             Request::Propose(proposal) => {
                 self.state().proposed.extend(proposal.iter().cloned());

@@ -1,0 +1,266 @@
+//! Tests of writing packs and of reading their members.
+#![allow(clippy::unwrap_used, reason = "tests")]
+
+use std::ops::Range;
+
+use bytes::Bytes;
+use futures::stream;
+use pacsvault_coordinator::{
+    ReencodeOutcome,
+    pack::{NewMember, read_manifest},
+};
+use pacsvault_keys::Keys;
+use pacsvault_model::{catalog::CommittedVersion, checksum::chunk_crcs, ids::Digest};
+use pacsvault_ports::peer::{ErrorCode, RequestError};
+
+use crate::support::{
+    TestCluster, content, key,
+    packs::{PackedStudy, attributes, begin_pack, image, wait_for_every_shard},
+};
+
+async fn read(
+    study: &PackedStudy,
+    member: &CommittedVersion,
+    range: Range<usize>,
+) -> Result<Bytes, RequestError> {
+    let download =
+        study
+            .coordinator
+            .read(member.clone(), range.start as u64, Some(range.len() as u64))?;
+    download.bytes().await
+}
+
+/// Returns the number of shard requests and of shard bytes since the previous call.
+fn take_traffic(study: &PackedStudy) -> (usize, usize) {
+    let mut state = study.cluster.state();
+    let requests = std::mem::take(&mut state.shard_requests).len();
+    (requests, std::mem::take(&mut state.sent_shard_bytes))
+}
+
+/// Re-encodes the pack from 4+2 to 2+4 without keys.
+async fn reencode(study: &mut PackedStudy) {
+    let keyless = study.cluster.coordinator(|options| {
+        wait_for_every_shard(options);
+        options.keys = Keys::none();
+    });
+    match keyless.reencode(&study.pack, &"hot".parse().unwrap()).await {
+        Ok(ReencodeOutcome::Replaced(pack)) => study.pack = *pack,
+        outcome => panic!("the pack was not re-encoded: {outcome:?}"),
+    }
+    assert_eq!(
+        read_manifest(&keyless, &study.pack).await.unwrap(),
+        study.manifest
+    );
+}
+
+#[tokio::test]
+async fn every_range_of_a_member_equals_the_original() {
+    let contents = [
+        image(700_000),
+        Bytes::new(),
+        content(1),
+        content(1 << 20),
+        vec![0; 300_001].into(),
+    ];
+    for stripe_bytes in [100_003, 1 << 20] {
+        let study =
+            PackedStudy::new(&contents, |options| options.stripe_bytes = stripe_bytes).await;
+        study.verify().await.unwrap();
+        for (member, content) in study.activate().iter().zip(&contents) {
+            let size = content.len();
+            let edges = [0, 65_535, 65_536, 400_000, size.saturating_sub(1), size];
+            for start in edges {
+                for end in edges.into_iter().filter(|end| (start..=size).contains(end)) {
+                    let bytes = read(&study, member, start..end).await.unwrap();
+                    assert!(bytes == content[start..end], "{start}..{end} of {size}");
+                }
+            }
+        }
+    }
+}
+
+#[tokio::test]
+async fn slice_costs_about_its_compressed_size_with_any_site_down() {
+    let slice = image(512 << 10);
+    let study = PackedStudy::new(&vec![slice.clone(); 8], |options| {
+        options.stripe_bytes = 16 << 20
+    })
+    .await;
+    for stopped_nodes in [vec![], vec![1, 4], vec![2, 5], vec![3, 6]] {
+        study.cluster.state().stopped_nodes = stopped_nodes.iter().copied().collect();
+        for member in study.activate() {
+            take_traffic(&study);
+            assert!(read(&study, &member, 0..slice.len()).await.unwrap() == slice);
+            let (requests, bytes) = take_traffic(&study);
+            let extent = member.commit.encryption.extent.unwrap();
+            assert!(requests <= 4 + stopped_nodes.len(), "{requests} requests");
+            // The extent is rounded to frames at both ends.
+            assert!(
+                bytes as u64 <= extent.length + (129 << 10) && bytes < slice.len(),
+                "{bytes} bytes for {extent:?} without nodes {stopped_nodes:?}"
+            );
+        }
+    }
+}
+
+#[tokio::test]
+async fn block_table_is_fetched_once_for_all_frames() {
+    const FRAME_BYTES: usize = 512 << 10;
+    let frames = image(4 << 20);
+    let study = PackedStudy::new(std::slice::from_ref(&frames), |options| {
+        options.stripe_bytes = 16 << 20
+    })
+    .await;
+    let member = &study.activate()[0];
+    for (frame, expected_requests) in [(5, 8), (1, 4), (6, 4)] {
+        let range = frame * FRAME_BYTES + 200..(frame + 1) * FRAME_BYTES + 200;
+        take_traffic(&study);
+        assert!(read(&study, member, range.clone()).await.unwrap() == frames[range]);
+        let (requests, bytes) = take_traffic(&study);
+        assert_eq!(requests, expected_requests, "frame {frame}");
+        assert!(
+            bytes <= FRAME_BYTES * 5 / 4,
+            "{bytes} bytes for frame {frame}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn corrupt_shards_are_bypassed_until_too_few_remain() {
+    let contents = [image(300_000), image(500_000), image(300_000)];
+    let study = PackedStudy::new(&contents, |_| {}).await;
+    let member = &study.activate()[1];
+    for shard in 0..3 {
+        for (header, data) in study.cluster.state().shards.values_mut() {
+            if header.id.shard.0 == shard {
+                *data = data.iter().map(|byte| byte ^ 1).collect();
+                header.chunk_crcs = chunk_crcs(data);
+            }
+        }
+        for range in [0..contents[1].len(), 250_000..250_010] {
+            let result = read(&study, member, range.clone()).await;
+            if shard < 2 {
+                assert!(result.unwrap() == contents[1][range]);
+            } else {
+                assert_eq!(result.unwrap_err().code, ErrorCode::ShardsMissing);
+            }
+        }
+    }
+}
+
+#[tokio::test]
+async fn member_with_forged_extent_is_not_read() {
+    let study = PackedStudy::new(&[vec![1; 500].into(), vec![2; 500].into()], |_| {}).await;
+    let mut members = study.activate();
+    members[0].commit.encryption.extent = members[1].commit.encryption.extent;
+    let error = read(&study, &members[0], 0..10).await.unwrap_err();
+    assert_eq!(error.code, ErrorCode::DecryptionFailed);
+}
+
+#[tokio::test]
+async fn download_resumes_wherever_its_content_moves() {
+    let contents = [content(1_000), image(2_000_000)];
+    // The stripes are small, so that the download cannot prefetch all of them.
+    let mut study = PackedStudy::new(&contents, |options| options.stripe_bytes = 40_000).await;
+    let mut download = study
+        .coordinator
+        .read(study.originals[1].clone(), 0, None)
+        .unwrap();
+    let mut received = download.next().await.unwrap().unwrap().to_vec();
+    for step in ["pack", "rewrite", "re-encode"] {
+        if step == "rewrite" {
+            let kept = study.activate().split_off(1);
+            study = PackedStudy::from_versions(study.cluster, study.coordinator, kept).await;
+        } else if step == "re-encode" {
+            reencode(&mut study).await;
+        }
+        study.verify().await.expect(step);
+        study.activate();
+        while download.committed().commit.write_id != study.pack.commit.write_id {
+            received.extend_from_slice(&download.next().await.expect(step).expect(step));
+        }
+    }
+    assert_eq!(
+        download.committed().digest(),
+        Some(Digest::of(&contents[1]))
+    );
+    received.extend_from_slice(&download.bytes().await.unwrap());
+    assert!(received == contents[1]);
+}
+
+#[tokio::test]
+async fn member_cannot_be_reencoded_alone() {
+    let study = PackedStudy::new(&[content(10)], |_| {}).await;
+    let member = &study.activate()[0];
+    let outcome = study
+        .coordinator
+        .reencode(member, &"hot".parse().unwrap())
+        .await;
+    assert_eq!(outcome.unwrap_err().code, ErrorCode::InvalidArgument);
+}
+
+#[tokio::test]
+async fn packing_completes_with_less_memory_than_one_stripe() {
+    let mut contents = vec![content(90_000); 20];
+    // This source is too large to be read ahead.
+    contents[3] = vec![3; 9 << 20].into();
+    let study =
+        PackedStudy::new(&contents, |options| options.stripe_memory_bytes = 256 << 10).await;
+    study.verify().await.unwrap();
+}
+
+#[tokio::test]
+async fn unreadable_source_is_identified() {
+    let study = PackedStudy::new(&[content(10), content(20), content(30)], |_| {}).await;
+    let lost = study.originals[1].commit.write_id;
+    study
+        .cluster
+        .state()
+        .shards
+        .retain(|(_, id), _| id.write_id != lost);
+    let mut writer = begin_pack(&study.coordinator).await;
+    let failure = writer.add_versions(&study.originals).await.unwrap_err();
+    assert_eq!(failure.source_index, Some(1));
+    assert_eq!(failure.error.code, ErrorCode::ShardsMissing);
+    assert!(!failure.error.message.contains("1.2.3"), "{failure}");
+    assert!(writer.finish().await.is_err());
+}
+
+fn new_member(number: u32, content: &[u8]) -> NewMember {
+    NewMember {
+        key: key(number),
+        media_type: "application/dicom".to_owned(),
+        attributes: attributes(number),
+        declared_digest: Some(Digest::of(content)),
+    }
+}
+
+#[tokio::test]
+async fn new_content_is_written_directly_into_a_pack() {
+    let contents = [image(1_300_000), Bytes::new(), content(1 << 20)];
+    let cluster = TestCluster::new(4, 2);
+    let coordinator = cluster.coordinator(wait_for_every_shard);
+    let mut writer = begin_pack(&coordinator).await;
+    for (number, content) in (1..).zip(&contents) {
+        let pieces = content.chunks(70_001).map(Bytes::copy_from_slice).map(Ok);
+        writer
+            .add_new(new_member(number, content), stream::iter(pieces))
+            .await
+            .unwrap();
+    }
+    let study = PackedStudy::from_written(cluster, coordinator, writer.finish().await.unwrap());
+    study.verify().await.unwrap();
+    for (member, content) in study.activate().iter().zip(contents) {
+        assert!(read(&study, member, 0..content.len()).await.unwrap() == content);
+    }
+}
+
+#[tokio::test]
+async fn new_content_must_match_its_declared_digest() {
+    let coordinator = TestCluster::new(4, 2).coordinator(wait_for_every_shard);
+    let mut writer = begin_pack(&coordinator).await;
+    let added = writer
+        .add_new(new_member(1, b"other"), stream::iter([Ok(content(5))]))
+        .await;
+    assert_eq!(added.unwrap_err().code, ErrorCode::DigestMismatch);
+}
