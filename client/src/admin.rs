@@ -99,6 +99,37 @@ impl ClusterAdmin {
         self.query_any_node(loss).await.map(|what_if| *what_if)
     }
 
+    /// Returns the backlog and the state of automatic packing.
+    ///
+    /// # Errors
+    /// Fails if no leader can be reached.
+    pub async fn packing_status(&self) -> Result<v1::PackingStatus, RequestError> {
+        let request = Box::new(v1::GetPackingStatusRequest {});
+        self.query_any_node(request).await.map(|status| *status)
+    }
+
+    /// Starts to pack studies without waiting until they are idle, and returns the progress. Repeat
+    /// the request with the cutoff of the first response until the work is complete.
+    ///
+    /// # Errors
+    /// Fails if the caller is not an operator or no leader can be reached.
+    pub async fn request_packing(
+        &self,
+        request: v1::RequestPackingRequest,
+    ) -> Result<v1::RequestPackingResponse, RequestError> {
+        self.query_any_node(Box::new(request))
+            .await
+            .map(|response| *response)
+    }
+
+    /// Pauses or resumes automatic packing.
+    ///
+    /// # Errors
+    /// Fails if the caller is not an operator or the cluster is unavailable.
+    pub async fn set_packing_paused(&self, paused: bool) -> Result<(), RequestError> {
+        self.propose_change(Command::SetPackingPaused(paused)).await
+    }
+
     /// Returns the usable capacity of each profile and the disk space of each site.
     ///
     /// # Errors

@@ -25,6 +25,7 @@ use pacsvault_planner::config as healing;
 use pacsvault_ports::peer::Target;
 use pacsvault_runtime::environment;
 use pacsvault_security::{http_auth::AccessSettings, networks::Networks};
+use pacsvault_service::PackingConfig;
 use serde::{Deserialize, Deserializer, de::Visitor};
 
 /// An error in loading a configuration file.
@@ -83,6 +84,8 @@ struct RawConfig {
     erasure: RawErasure,
     #[serde(default)]
     healing: RawHealing,
+    #[serde(default)]
+    packing: RawPacking,
     #[serde(default)]
     console: RawConsole,
     #[serde(default)]
@@ -215,6 +218,19 @@ struct RawHealing {
     rebalance_threshold_percent: Option<u8>,
     voter_grace_period: Option<RawDuration>,
     preferred_leader_site: Option<String>,
+}
+
+/// The `[packing]` table. Omitted keys use the defaults of [`PackingConfig`].
+#[derive(Debug, Default, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct RawPacking {
+    enabled: Option<bool>,
+    idle_after: Option<RawDuration>,
+    max_wait: Option<RawDuration>,
+    max_instances: Option<usize>,
+    max_size: Option<RawByteSize>,
+    concurrency: Option<usize>,
+    busy_duty_percent: Option<u32>,
 }
 
 /// A list of addresses, or one comma-separated string, which can come from an environment variable.
@@ -379,6 +395,7 @@ pub struct Config {
     pub erasure_delay_s: u64,
     /// The timeouts and limits of failure detection and repair.
     pub healing: healing::HealingConfig,
+    pub packing: PackingConfig,
     /// The settings that control access to the console.
     pub console_access: AccessSettings,
     /// The directory of the search database, or `None` if search is disabled.
@@ -480,6 +497,7 @@ impl Config {
         let raft_timing =
             parse_raft_timing(&raw.consensus).map_err(|reason| invalid("consensus", reason))?;
         let healing = parse_healing(&raw.healing).map_err(|reason| invalid("healing", reason))?;
+        let packing = parse_packing(&raw.packing).map_err(|reason| invalid("packing", reason))?;
         let mut volumes = Vec::with_capacity(raw.volumes.len());
         for volume in raw.volumes {
             let capacity = volume.capacity.as_deref().map(parse_bytes).transpose();
@@ -574,6 +592,7 @@ impl Config {
             gc_interval_s: raw.gc.interval_s,
             erasure_delay_s: raw.erasure.delay_s,
             healing,
+            packing,
             console_access,
             search_dir: raw.search.enabled.unwrap_or(true).then_some(search_dir),
         })
@@ -644,6 +663,28 @@ fn parse_healing(raw: &RawHealing) -> Result<healing::HealingConfig, String> {
             .unwrap_or(default.rebalance_threshold_percent),
         voter_grace_period: duration_or(raw.voter_grace_period, default.voter_grace_period),
         preferred_leader_site: site.map_err(|error| format!("preferred_leader_site: {error}"))?,
+    };
+    settings.validate()?;
+    Ok(settings)
+}
+
+fn parse_packing(raw: &RawPacking) -> Result<PackingConfig, String> {
+    let default = PackingConfig::default();
+    let settings = PackingConfig {
+        enabled: raw.enabled.unwrap_or(default.enabled),
+        idle_after: raw
+            .idle_after
+            .map_or(default.idle_after, |RawDuration(value)| value),
+        max_wait: raw
+            .max_wait
+            .map_or(default.max_wait, |RawDuration(value)| value),
+        max_instances: raw.max_instances.unwrap_or(default.max_instances),
+        max_bytes: raw
+            .max_size
+            .map_or(default.max_bytes, |RawByteSize(value)| value),
+        concurrency: raw.concurrency.unwrap_or(default.concurrency),
+        busy_duty_percent: raw.busy_duty_percent.unwrap_or(default.busy_duty_percent),
+        ..default
     };
     settings.validate()?;
     Ok(settings)
@@ -771,6 +812,21 @@ capacity = "2GiB"
     }
 
     #[test]
+    fn packing_settings_are_validated() {
+        for key in [
+            "idle_after",
+            "max_instances",
+            "max_size",
+            "concurrency",
+            "busy_duty_percent",
+        ] {
+            let text = format!("{MINIMAL_CONFIG}[packing]\n{key} = 0\n");
+            let error = parse(&text).expect_err(key).to_string();
+            assert!(error.contains(&format!("packing: {key} must")), "{error}");
+        }
+    }
+
+    #[test]
     fn join_accepts_list_or_comma_separated_string() {
         let join = |value: &str| {
             let parsed =
@@ -840,6 +896,8 @@ capacity = "2GiB"
             .preferred_leader_site
             .clone_from(&full.healing.preferred_leader_site);
         assert_eq!(full.healing, defaults);
+        assert_eq!(full.packing, shipped.packing);
+        assert!(shipped.packing.enabled);
         assert_eq!(
             (full.gc_interval_s, full.raft_timing.heartbeat_ms),
             (shipped.gc_interval_s, shipped.raft_timing.heartbeat_ms)

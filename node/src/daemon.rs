@@ -398,7 +398,7 @@ pub async fn run(config: Config) -> anyhow::Result<ExitReason> {
         opened.volumes,
         healing_config,
     );
-    node.set_compression_keys(keys.clone());
+    node.set_packing(config.packing.clone(), keys.clone());
     node.add_warning_source(Arc::new(move || {
         descriptor_budget
             .warning(CONNECTIONS_MAX)

@@ -152,6 +152,11 @@ const CRATES: &[Crate] = &[
         ],
     },
     Crate {
+        dir: "node/packer",
+        name: "packer",
+        allowed_dependencies: &["model", "catalog", "ports", "keys", "coordinator"],
+    },
+    Crate {
         dir: "node/service",
         name: "service",
         allowed_dependencies: &[
@@ -165,6 +170,7 @@ const CRATES: &[Crate] = &[
             "volume",
             "consensus",
             "repair",
+            "packer",
         ],
     },
     Crate {
@@ -529,6 +535,7 @@ const DETERMINISTIC_CRATES: &[&str] = &[
     "coordinator",
     "health",
     "repair",
+    "packer",
     "service",
     "governance",
     "patients",

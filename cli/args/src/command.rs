@@ -18,6 +18,7 @@ use crate::{
     media,
     node::{Node, Volume},
     object::{Bucket, Object, Receipt},
+    pack::Pack,
     patient::Patient,
     pki::Pki,
     repair::{Profile, Repair, ScrubCommand},
@@ -277,6 +278,12 @@ pub enum Operations {
     /// such as the loss of one site.
     #[command(subcommand)]
     Profile(Profile),
+    /// Monitor and control the packing of studies
+    ///
+    /// The cluster automatically compresses the instances of each idle study into packs, which use
+    /// less space and are faster to repair. Clients receive the same bytes as before.
+    #[command(subcommand)]
+    Pack(Pack),
     /// Move rarely used studies to the cold tier
     ///
     /// Cold studies use a profile with less storage overhead. They remain readable, and reading

@@ -28,6 +28,7 @@ pub mod man;
 pub mod media;
 mod node;
 mod object;
+pub mod pack;
 mod patient;
 mod pki;
 #[cfg(test)]

@@ -29,6 +29,7 @@ mod man;
 mod media;
 mod node;
 mod object;
+mod pack;
 mod patient;
 mod pki;
 mod policy;
@@ -106,6 +107,7 @@ async fn run_operations(context: &Context, command: Operations) -> Result<(), Fa
         Operations::Volume(command) => volume::run(context, command).await,
         Operations::Gateway(command) => gateway::run(context, command).await,
         Operations::Profile(command) => profile::run(context, command).await,
+        Operations::Pack(command) => pack::run(context, command).await,
         Operations::Tier(command) => tier::run(context, command).await,
         Operations::Repair(command) => repair::run(context, command).await,
         Operations::Scrub(command) => scrub::run(context, command).await,

@@ -15,7 +15,7 @@ use pacsvault_ports::peer::{Class, ErrorCode, FAULTS_SUFFIX, RequestError, Warni
 use pacsvault_runtime::wall_now;
 use pacsvault_view::{
     health::Problems,
-    json, protection,
+    json, packing, protection,
     text::{labeled, node_state, volume_state},
 };
 use serde_json::Value;
@@ -79,10 +79,13 @@ async fn fetch_snapshot(client: &Client) -> Result<StatusSnapshot, RequestError>
         NODE_STATUS_TIMEOUT * 2,
         client.reports().protection_status(),
     );
-    let (view, health_report, health, protection_status) = tokio::join!(
+    let packing_status =
+        tokio::time::timeout(NODE_STATUS_TIMEOUT * 2, client.admin().packing_status());
+    let (view, health_report, health, packing_status, protection_status) = tokio::join!(
         client.admin().status(),
         health_report::fetch(client),
         health,
+        packing_status,
         protection_status
     );
     Ok(StatusSnapshot {
@@ -90,6 +93,7 @@ async fn fetch_snapshot(client: &Client) -> Result<StatusSnapshot, RequestError>
         health_report: health_report?,
         health,
         protection: protection_status.ok().and_then(Result::ok),
+        packing: packing_status.ok().and_then(Result::ok),
     })
 }
 
@@ -232,6 +236,7 @@ impl Report for ClusterStatus<'_> {
             }
             Err(error) => lines.extend(labeled("durability", [format!("unknown: {error}")])),
         }
+        lines.extend(snapshot.packing.iter().flat_map(packing::summary_lines));
         if let Some(backups) = &snapshot.protection {
             lines.push("\nbackups:".to_owned());
             lines.extend(protection::text_lines(backups));
@@ -443,6 +448,7 @@ mod tests {
             },
             health,
             protection: None,
+            packing: None,
         }
     }
 

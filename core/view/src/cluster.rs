@@ -90,6 +90,8 @@ pub struct StatusSnapshot {
     pub health: Result<Health, RequestError>,
     /// The status of backups, restore tests, offline media and the trash, if it is available.
     pub protection: Option<v1::GetProtectionStatusResponse>,
+    /// The status of automatic packing, if it is available.
+    pub packing: Option<v1::PackingStatus>,
 }
 
 impl ClusterView {

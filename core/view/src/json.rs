@@ -41,6 +41,7 @@ pub fn status(snapshot: &StatusSnapshot) -> Value {
         "health": snapshot.health.as_ref().ok().map(|report| health(report, layout)),
         "health_report": crate::health::json(&snapshot.health_report),
         "data_protection": snapshot.protection.as_ref().map(crate::protection::json),
+        "packing": snapshot.packing.as_ref().map(crate::packing::json),
         "health_error": snapshot.health.as_ref().err().map(|error| json!({"code": error.code, "message": error.message})),
     })
 }

@@ -12,6 +12,7 @@ pub mod capacity;
 pub mod cluster;
 pub mod health;
 pub mod json;
+pub mod packing;
 pub mod protection;
 pub mod text;
 

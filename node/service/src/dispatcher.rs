@@ -44,7 +44,7 @@ impl Dispatcher {
         // which prevents loops.
         let is_forwarded = matches!(&caller, Principal::Node(name) if *name != node.identity.name);
         match request {
-            Request::PutShard(put) => node.shards.put_shard(*put).await,
+            Request::PutShard(put) => node.shards.put_shard(&caller, *put).await,
             Request::GetShard(get) => node.shards.get_shard(get).await,
             Request::GetLayout(freshness) => node.catalog.layout(freshness).await,
             Request::Lookup(lookup) => node.catalog.lookup(lookup).await,
@@ -199,6 +199,21 @@ impl Dispatcher {
                     healer.capacity().report().await?
                 };
                 Ok(Reply::GetCapacity(Box::new(report)))
+            }
+            Request::GetPackingStatus(_) => {
+                let packer = node.repair.require_packer()?;
+                let status = Box::pin(packer.status(is_forwarded)).await?;
+                Ok(Reply::GetPackingStatus(Box::new(status)))
+            }
+            Request::RequestPacking(request) => {
+                let packer = node.repair.require_packer()?;
+                let response = Box::pin(packer.request(*request, is_forwarded)).await?;
+                Ok(Reply::RequestPacking(Box::new(response)))
+            }
+            Request::RunPackTask(request) => {
+                let packer = node.repair.require_packer()?;
+                let response = Box::pin(packer.run_task(&caller, *request)).await?;
+                Ok(Reply::RunPackTask(Box::new(response)))
             }
             Request::OkToStop(stop) => {
                 let healer = node.repair.require_healer()?;

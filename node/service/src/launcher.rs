@@ -6,6 +6,7 @@ use std::sync::{Arc, OnceLock, Weak};
 use pacsvault_consensus::Replica;
 use pacsvault_keys::Keys;
 use pacsvault_model::ids::{NodeId, VolumeId};
+use pacsvault_packer::{Packer, PackerParts, PackingConfig};
 use pacsvault_planner::config::HealingConfig;
 use pacsvault_ports::{
     BoxFuture,
@@ -19,6 +20,7 @@ use pacsvault_repair::{
 
 use crate::{
     identity::MemberIdentity,
+    packing::PackingHost,
     slots::{RepairSlot, ReplicaSlot},
     volumes::LocalVolumes,
 };
@@ -40,21 +42,21 @@ pub(crate) struct Launcher {
     pub(crate) volumes: Arc<LocalVolumes>,
     pub(crate) replica: Arc<ReplicaSlot>,
     pub(crate) repair: Arc<RepairSlot>,
-    /// The keys that tiering needs to compress content, if the node has any.
-    pub(crate) keys: OnceLock<Arc<Keys>>,
+    /// The settings and the keys for packing. Without them, the node only schedules the work.
+    pub(crate) packing: OnceLock<(PackingConfig, Arc<Keys>)>,
 }
 
 impl Launcher {
     /// Starts the replica as member `node`. The caller ensures that no replica is running.
     pub(crate) async fn start(&self, node: NodeId) -> Result<Arc<dyn Replica>, RequestError> {
         let replica = self.starter.start(node).await?;
-        self.start_repair(&replica);
+        self.start_repair(node, &replica);
         tracing::info!(%node, name = %self.identity.name, "replica started");
         Ok(replica)
     }
 
-    /// Publishes `replica`, and starts repair and maintenance on it.
-    fn start_repair(&self, replica: &Arc<dyn Replica>) {
+    /// Publishes `replica`, and starts repair, maintenance and packing on it.
+    fn start_repair(&self, node: NodeId, replica: &Arc<dyn Replica>) {
         let identity = &self.identity;
         let healer = Healer::new(HealerParts {
             env: self.env.clone(),
@@ -79,7 +81,24 @@ impl Launcher {
             trust: Arc::new(WeakVolumes(Arc::downgrade(&self.volumes))),
             config: self.healing_config.clone(),
         });
-        self.repair.set(healer.clone(), maintenance.clone());
+        let (config, keys) = self
+            .packing
+            .get_or_init(|| (PackingConfig::default(), Keys::none()));
+        let packer = Packer::start(PackerParts {
+            env: self.env.clone(),
+            peer: self.peer.clone(),
+            host: Arc::new(PackingHost {
+                replica: replica.clone(),
+                healer: healer.clone(),
+            }),
+            node,
+            name: identity.name.clone(),
+            address: identity.address.clone(),
+            site: identity.site.clone(),
+            config: config.clone(),
+            keys: keys.clone(),
+        });
+        self.repair.set(healer.clone(), maintenance.clone(), packer);
         self.replica.set(replica.clone());
         self.env.spawn(Box::pin(healer.run()));
         maintenance.start();

@@ -10,6 +10,7 @@ use std::{
 use pacsvault_consensus::Replica;
 use pacsvault_keys::Keys;
 use pacsvault_model::ids::{Digest, VolumeId};
+use pacsvault_packer::PackingConfig;
 use pacsvault_planner::config::HealingConfig;
 use pacsvault_ports::{
     env::SharedEnv,
@@ -85,7 +86,7 @@ impl Node {
             volumes: volumes.clone(),
             replica: replica.clone(),
             repair: repair.clone(),
-            keys: OnceLock::new(),
+            packing: OnceLock::new(),
         });
         let registrar = Arc::new(Registrar::new(
             identity.clone(),
@@ -175,10 +176,10 @@ impl Node {
         self.registrar.set_key(key);
     }
 
-    /// Sets the keys with which the leader compresses content for the cold tier. Only the first
+    /// Sets the settings and the keys with which this node writes and verifies packs. Only the first
     /// call has an effect, and only before the replica starts.
-    pub fn set_compression_keys(&self, keys: Arc<Keys>) {
-        let _ = self.launcher.keys.set(keys);
+    pub fn set_packing(&self, config: PackingConfig, keys: Arc<Keys>) {
+        let _ = self.launcher.packing.set((config, keys));
     }
 
     /// Adds a source to [`Node::warnings`].

@@ -313,7 +313,7 @@ async fn wait_for_freshness(
 /// Waits like [`wait_for_freshness`], and then until the staged commits for relevant keys are
 /// resolved, because they may already have been acknowledged to their clients. Only commits up to
 /// the log index that `freshness` requires are considered.
-async fn wait_for_staged_commits(
+pub(crate) async fn wait_for_staged_commits(
     replica: &dyn Replica,
     freshness: Freshness,
     is_relevant: impl Fn(&ObjectKey) -> bool,

@@ -6,14 +6,16 @@
 //!   [`crate::stale`] explains why.
 //! - A volume is fenced if a write fails with `Error::Write` or `Error::Poisoned`.
 //! - A shard that cannot be read is marked as suspect.
-//! - Client requests make background work yield, and repair requests do not.
+//! - Client requests make background work yield, and repair and packing requests do not.
 
 use std::{sync::Arc, time::Duration};
 
 use pacsvault_model::{
     ids::{NodeName, VolumeId},
     limits::LIST_ROWS_MAX,
-    shard::ShardId,
+    origin::Principal,
+    pack::is_pack_key,
+    shard::{Label, ShardId},
 };
 use pacsvault_ports::{
     env::SharedEnv,
@@ -50,7 +52,11 @@ impl ShardService {
         }
     }
 
-    pub(crate) async fn put_shard(&self, put: PutShard) -> Result<Reply, RequestError> {
+    pub(crate) async fn put_shard(
+        &self,
+        caller: &Principal,
+        put: PutShard,
+    ) -> Result<Reply, RequestError> {
         let volume_id = put.volume;
         let purpose = if put.repair {
             Purpose::Repair
@@ -80,8 +86,8 @@ impl ShardService {
             );
             return Err(RequestError::new(Class::Retry, ErrorCode::VolumeBusy, text));
         }
-        let is_repair = put.repair;
-        if !is_repair {
+        let is_background = put.repair || is_packing(caller, &put);
+        if !is_background {
             self.record_client_request();
         }
         match self
@@ -90,7 +96,7 @@ impl ShardService {
             .await
         {
             Ok(durable) => {
-                if !is_repair {
+                if !is_background {
                     self.record_client_latency(started_at);
                 }
                 Ok(Reply::PutShard(durable))
@@ -183,11 +189,14 @@ impl ShardService {
             })
     }
 
-    /// Records the start of a client request, which makes scrubbing and compaction yield for a
-    /// while.
+    /// Records the start of a client request, which makes scrubbing, compaction and packing yield
+    /// for a while.
     fn record_client_request(&self) {
         if let Some(maintenance) = self.repair.maintenance() {
             maintenance.record_client_request();
+        }
+        if let Some(packer) = self.repair.packer() {
+            packer.record_client_request();
         }
     }
 
@@ -200,4 +209,11 @@ impl ShardService {
                 .record_client_latency(self.env.now().0.saturating_sub(started_at));
         }
     }
+}
+
+/// Returns whether a node writes this shard for a pack. Such a write must not count as client load,
+/// or packing would yield to itself. Unlike a repair, it must not use the reserve of the volume.
+fn is_packing(caller: &Principal, put: &PutShard) -> bool {
+    matches!(caller, Principal::Node(_))
+        && Label::decode(&put.header.label).is_ok_and(|label| is_pack_key(&label.key))
 }

@@ -11,6 +11,7 @@ use std::sync::{Arc, PoisonError, RwLock};
 
 use pacsvault_consensus::Replica;
 use pacsvault_model::ids::NodeName;
+use pacsvault_packer::Packer;
 use pacsvault_ports::peer::{Class, ErrorCode, RequestError};
 use pacsvault_repair::{Healer, maintenance::Maintenance};
 
@@ -52,11 +53,12 @@ impl ReplicaSlot {
     }
 }
 
-/// The repair and maintenance subsystems, once this node is a member of a cluster.
+/// The repair, maintenance and packing subsystems, once this node is a member of a cluster.
 pub(crate) struct RepairSlot {
     replica: Arc<ReplicaSlot>,
     healer: RwLock<Option<Arc<Healer>>>,
     maintenance: RwLock<Option<Arc<Maintenance>>>,
+    packer: RwLock<Option<Arc<Packer>>>,
 }
 
 impl RepairSlot {
@@ -64,11 +66,18 @@ impl RepairSlot {
         Self {
             healer: RwLock::new(None),
             maintenance: RwLock::new(None),
+            packer: RwLock::new(None),
             replica,
         }
     }
 
-    pub(crate) fn set(&self, healer: Arc<Healer>, maintenance: Arc<Maintenance>) {
+    pub(crate) fn set(
+        &self,
+        healer: Arc<Healer>,
+        maintenance: Arc<Maintenance>,
+        packer: Arc<Packer>,
+    ) {
+        *self.packer.write().unwrap_or_else(PoisonError::into_inner) = Some(packer);
         *self
             .maintenance
             .write()
@@ -88,6 +97,18 @@ impl RepairSlot {
             .read()
             .unwrap_or_else(PoisonError::into_inner)
             .clone()
+    }
+
+    pub(crate) fn packer(&self) -> Option<Arc<Packer>> {
+        self.packer
+            .read()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clone()
+    }
+
+    pub(crate) fn require_packer(&self) -> Result<Arc<Packer>, RequestError> {
+        self.replica.require()?;
+        self.packer().ok_or_else(still_starting)
     }
 
     pub(crate) fn require_healer(&self) -> Result<Arc<Healer>, RequestError> {

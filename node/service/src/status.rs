@@ -77,9 +77,15 @@ impl StatusReporter {
             .healer()
             .map(|healer| healer.health().warnings())
             .unwrap_or_default();
+        let packing_warnings = self
+            .repair
+            .packer()
+            .map(|packer| packer.warnings())
+            .unwrap_or_default();
         replica_warnings
             .chain(self.volumes.warnings())
             .chain(repair_warnings)
+            .chain(packing_warnings)
             .chain(sources.iter().flat_map(|source| source()))
             .collect()
     }

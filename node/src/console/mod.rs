@@ -278,10 +278,16 @@ impl Console {
             Box::new(v1::GetProtectionStatusRequest {}),
             NODE_STATUS_TIMEOUT * 2,
         );
-        let (view, health_report, health, protection) = tokio::join!(
+        let packing = self.backend.peer.invoke(
+            &self.backend.local_target,
+            Box::new(v1::GetPackingStatusRequest {}),
+            NODE_STATUS_TIMEOUT * 2,
+        );
+        let (view, health_report, health, packing, protection) = tokio::join!(
             cluster_view,
             self.backend.health_report(),
             self.backend.health(),
+            packing,
             protection
         );
         let mut value = view_json::status(&StatusSnapshot {
@@ -289,6 +295,7 @@ impl Console {
             health_report,
             health,
             protection: protection.ok().map(|response| *response),
+            packing: packing.ok().map(|response| *response),
         });
         let node_name = self
             .backend

@@ -657,4 +657,45 @@ pub const SECTIONS: &[Section] = &[
             ),
         ],
     },
+    Section {
+        title: "Packing",
+        note: "Only the leader has values for the gauges. The other nodes report 0.",
+        metrics: &[
+            gauge(
+                "pacsvault_pack_backlog_instances",
+                &[],
+                "Instances whose current version is not in a pack yet.",
+            ),
+            gauge(
+                "pacsvault_pack_backlog_bytes",
+                &[],
+                "Size of the instances that are not in a pack yet.",
+            ),
+            gauge(
+                "pacsvault_pack_pending_rewrites",
+                &[],
+                "Packs that contain purged versions and wait to be rewritten.",
+            ),
+            gauge(
+                "pacsvault_pack_overdue_seconds",
+                &[],
+                "Time for which the oldest packing work has been due.",
+            ),
+            gauge(
+                "pacsvault_pack_running_tasks",
+                &[],
+                "Packs that are being written or verified.",
+            ),
+            counter(
+                "pacsvault_pack_tasks_total",
+                &["result"],
+                "Tasks that this node scheduled, by result: written, activated, unneeded or failed.",
+            ),
+            counter(
+                "pacsvault_pack_verification_failures_total",
+                &[],
+                "New packs that this node rejected because they did not match their originals.",
+            ),
+        ],
+    },
 ];

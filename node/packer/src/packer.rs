@@ -1,0 +1,135 @@
+//! Assembles the packing service of one node, and serves its RPCs.
+
+use std::{sync::Arc, time::Duration};
+
+use pacsvault_model::{
+    ids::{ObjectScope, WallMillis},
+    origin::Principal,
+    wire::v1,
+};
+use pacsvault_ports::peer::{Class, ErrorCode, PeerExt, RequestError, Target, Warning};
+
+use crate::{context::PackerParts, scheduler::Scheduler, worker::Worker};
+
+/// The time limit for a request that is forwarded to the leader.
+const FORWARD_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The packing service of one node.
+pub struct Packer {
+    parts: Arc<PackerParts>,
+    scheduler: Arc<Scheduler>,
+    worker: Arc<Worker>,
+}
+
+impl Packer {
+    /// Starts the service, which runs until the node stops.
+    pub fn start(parts: PackerParts) -> Arc<Self> {
+        let parts = Arc::new(parts);
+        let scheduler = Arc::new(Scheduler::new(parts.clone()));
+        parts.env.spawn(Box::pin(scheduler.clone().run()));
+        Arc::new(Self {
+            worker: Arc::new(Worker::new(parts.clone())),
+            scheduler,
+            parts,
+        })
+    }
+
+    /// Records that a client is requesting a shard, which slows packing down.
+    pub fn record_client_request(&self) {
+        self.worker.record_client_request();
+    }
+
+    /// Returns the conditions that currently require an operator's attention.
+    pub fn warnings(&self) -> Vec<Warning> {
+        self.worker
+            .warning()
+            .into_iter()
+            .chain(self.scheduler.warning())
+            .collect()
+    }
+
+    /// Serves `Admin.GetPackingStatus`. `is_forwarded` is true if another node sent the request.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the leader cannot be reached or cannot read its catalog.
+    pub async fn status(&self, is_forwarded: bool) -> Result<v1::PackingStatus, RequestError> {
+        let Some(leader) = self.remote_leader(is_forwarded)? else {
+            return self.scheduler.status().await;
+        };
+        let request = Box::new(v1::GetPackingStatusRequest {});
+        Ok(*self
+            .parts
+            .peer
+            .invoke(&leader, request, FORWARD_TIMEOUT)
+            .await?)
+    }
+
+    /// Serves `Admin.RequestPacking`.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`Packer::status`], if the scope is not a study, or if too many requests are
+    /// active.
+    pub async fn request(
+        &self,
+        request: v1::RequestPackingRequest,
+        is_forwarded: bool,
+    ) -> Result<v1::RequestPackingResponse, RequestError> {
+        if let Some(leader) = self.remote_leader(is_forwarded)? {
+            return Ok(*self
+                .parts
+                .peer
+                .invoke(&leader, Box::new(request), FORWARD_TIMEOUT)
+                .await?);
+        }
+        let scope = request.scope.parse::<ObjectScope>().ok();
+        let study = scope.filter(|scope| scope.study().is_some());
+        if study.is_none() && !request.scope.is_empty() {
+            let text = "cannot pack: the scope must be empty or have the form TENANT/UID";
+            return Err(RequestError::new(
+                Class::Reject,
+                ErrorCode::InvalidArgument,
+                text,
+            ));
+        }
+        let cutoff = (request.cutoff_millis > 0).then_some(WallMillis(request.cutoff_millis));
+        self.scheduler.request(study, cutoff).await
+    }
+
+    /// Serves `Healing.RunPackTask`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if `caller` is not the leader. A failed task is not an error.
+    pub async fn run_task(
+        &self,
+        caller: &Principal,
+        request: v1::RunPackTaskRequest,
+    ) -> Result<v1::RunPackTaskResponse, RequestError> {
+        if self.leader()?.name.map(Principal::Node).as_ref() != Some(caller) {
+            let text = format!("cannot accept a packing task from {caller}: it is not the leader");
+            return Err(RequestError::new(Class::Retry, ErrorCode::NotLeader, text));
+        }
+        Ok(self.worker.serve(request).await)
+    }
+
+    /// Returns the leader to which a request must be forwarded, or `None` if this node leads.
+    fn remote_leader(&self, is_forwarded: bool) -> Result<Option<Target>, RequestError> {
+        if self.parts.leading_term().is_some() {
+            return Ok(None);
+        }
+        if is_forwarded {
+            let text = "this node is not the leader; send the request to the leader";
+            return Err(RequestError::new(Class::Retry, ErrorCode::NotLeader, text));
+        }
+        self.leader().map(Some)
+    }
+
+    fn leader(&self) -> Result<Target, RequestError> {
+        let no_leader =
+            || RequestError::new(Class::Retry, ErrorCode::NoLeader, "no leader is known");
+        let (leader, _) = self.parts.host.leader().ok_or_else(no_leader)?;
+        self.parts.target_of(leader)
+    }
+}

@@ -1,0 +1,263 @@
+//! Writes the next pack of a study, and records it in the catalog as pending.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use pacsvault_catalog::packs::{self, queue};
+use pacsvault_coordinator::{
+    Coordinator, Throttle,
+    pack::{PackOptions, PackWriter, WrittenPack, check_readable},
+};
+use pacsvault_model::{
+    catalog::{CommittedVersion, Error, Outcome, View},
+    ids::{ObjectScope, ProfileName, WallMillis, WriteId},
+    layout::survival::covers,
+    pack::{MANIFEST_BYTES_MAX, MEMBERS_MAX, PackCommand},
+    wire::v1::{self, PackTaskResult},
+};
+use pacsvault_ports::peer::{RequestError, rejection_to_error};
+
+use crate::{
+    context::{PackerParts, TaskError},
+    plan::{self, ExistingPack, Size},
+};
+
+/// The most loose versions that one task considers. It also limits the members of existing packs.
+const CANDIDATES_MAX: usize = 4 * MEMBERS_MAX;
+/// An upper bound on the size of the UIDs and the fixed fields of one member in a manifest.
+const MEMBER_OVERHEAD_BYTES: usize = 320;
+/// An upper bound on the size of the fields of a manifest that belong to no member.
+const MANIFEST_OVERHEAD_BYTES: usize = 1_024;
+
+/// An active pack that can be rewritten or merged.
+struct SourcePack {
+    members: Vec<CommittedVersion>,
+    needs_rewrite: bool,
+}
+
+/// The versions of one profile from which a pack can be built.
+#[derive(Default)]
+struct Candidates {
+    /// The loose versions, in key order.
+    loose: Vec<CommittedVersion>,
+    packs: Vec<SourcePack>,
+}
+
+impl Candidates {
+    /// Returns the sources of the next pack, ordered by key and version.
+    fn next_pack(&self, limit: Size) -> Option<Vec<CommittedVersion>> {
+        let series: Vec<&[CommittedVersion]> = self
+            .loose
+            .chunk_by(|left, right| left.commit.key.series() == right.commit.key.series())
+            .collect();
+        let series_sizes: Vec<Vec<Size>> = series
+            .iter()
+            .map(|versions| versions.iter().map(member_size).collect())
+            .collect();
+        let describe = |pack: &SourcePack| ExistingPack {
+            size: total_size(&pack.members),
+            needs_rewrite: pack.needs_rewrite,
+        };
+        let existing: Vec<ExistingPack> = self.packs.iter().map(describe).collect();
+        let plan = plan::next_pack(&series_sizes, &existing, limit)?;
+        let mut sources = Vec::with_capacity(plan.size.members);
+        for (position, count) in plan.series {
+            sources.extend_from_slice(&series[position][..count]);
+        }
+        for position in plan.packs {
+            sources.extend_from_slice(&self.packs[position].members);
+        }
+        sources.sort_by_cached_key(|source| (source.commit.key.clone(), source.version));
+        // The replica can change between reads, so a version may have been found in two places.
+        sources.dedup_by_key(|source| (source.commit.key.clone(), source.version));
+        Some(sources)
+    }
+
+    fn remove(&mut self, writes: &BTreeSet<WriteId>) {
+        let is_kept = |version: &CommittedVersion| !writes.contains(&version.commit.write_id);
+        self.loose.retain(is_kept);
+        self.packs.retain(|pack| pack.members.iter().all(is_kept));
+    }
+}
+
+/// Writes at most one pack. Sources that cannot be packed are left out, and cause a failure only if
+/// the study has no other work.
+pub(crate) async fn run(
+    parts: &PackerParts,
+    coordinator: &Coordinator,
+    task: v1::WritePackTask,
+    throttle: Throttle<'_>,
+) -> Result<PackTaskResult, TaskError> {
+    let invalid_study = || TaskError("the task does not name a study".to_owned());
+    let scope: ObjectScope = task.study.parse().map_err(|_| invalid_study())?;
+    let study = scope.study().cloned().ok_or_else(invalid_study)?;
+    let tenant = scope.tenant.clone();
+    let cutoff = WallMillis(task.cutoff_millis);
+    parts.host.catch_up().await?;
+    let by_profile = parts
+        .read(move |view| read_candidates(view, &scope, cutoff))
+        .await?;
+    let mut result = Ok(PackTaskResult::Unneeded);
+    for (profile, candidates) in by_profile {
+        match select_sources(parts, coordinator, &task, &profile, candidates, throttle).await {
+            Ok(None) => {}
+            Ok(Some(sources)) => {
+                let options = PackOptions {
+                    tenant,
+                    study,
+                    profile: Some(profile),
+                    strict: true,
+                };
+                // The profile or the writable volumes may have changed since the previous task.
+                coordinator.refresh_layout().await?;
+                let mut writer = PackWriter::begin(coordinator, options, throttle).await?;
+                writer
+                    .add_versions(&sources)
+                    .await
+                    .map_err(RequestError::from)?;
+                let written = writer.finish().await?;
+                return prepare(parts, written).await;
+            }
+            Err(error) => result = Err(error),
+        }
+    }
+    result
+}
+
+fn read_candidates(
+    view: &dyn View,
+    study: &ObjectScope,
+    cutoff: WallMillis,
+) -> Result<BTreeMap<ProfileName, Candidates>, Error> {
+    let mut by_profile: BTreeMap<ProfileName, Candidates> = BTreeMap::new();
+    if packs::pending(view)?
+        .iter()
+        .any(|pending| pending.study == *study)
+    {
+        return Ok(by_profile);
+    }
+    for version in queue::loose_versions(view, study, cutoff, CANDIDATES_MAX)? {
+        let candidates = by_profile
+            .entry(version.commit.profile.clone())
+            .or_default();
+        candidates.loose.push(version);
+    }
+    let mut active = packs::of_study(view, study)?;
+    let rewrites = queue::rewrites(view, Some(study), active.len())?;
+    let needs_rewrite = |pack: &CommittedVersion| {
+        rewrites
+            .iter()
+            .any(|rewrite| rewrite.pack_id == pack.commit.encryption.write_id)
+    };
+    active.sort_by_key(|pack| (!needs_rewrite(pack), pack.commit.size_bytes));
+    let mut member_count = 0;
+    for pack in active {
+        if member_count >= CANDIDATES_MAX {
+            break;
+        }
+        let source = SourcePack {
+            members: packs::members(view, &pack)?,
+            needs_rewrite: needs_rewrite(&pack),
+        };
+        member_count += source.members.len();
+        by_profile
+            .entry(pack.commit.profile)
+            .or_default()
+            .packs
+            .push(source);
+    }
+    Ok(by_profile)
+}
+
+/// Returns the sources of the next pack with `profile`, or `None` if the profile has no work. It
+/// checks the conditions that would make the pack fail, so that no shards are written in vain.
+async fn select_sources(
+    parts: &PackerParts,
+    coordinator: &Coordinator,
+    task: &v1::WritePackTask,
+    profile: &ProfileName,
+    mut candidates: Candidates,
+    throttle: Throttle<'_>,
+) -> Result<Option<Vec<CommittedVersion>>, TaskError> {
+    let limit = Size {
+        members: parts.config.max_instances,
+        content_bytes: parts.config.max_bytes,
+        manifest_bytes: MANIFEST_BYTES_MAX - MANIFEST_OVERHEAD_BYTES,
+    };
+    let layout = parts.layout()?;
+    let writable = task
+        .profiles
+        .iter()
+        .find(|writable| writable.name == profile.as_str());
+    let mut result = Ok(None);
+    // Each iteration that does not return removes at least one candidate.
+    while let Some(sources) = candidates.next_pack(limit) {
+        let Some((writable, current)) = writable.zip(layout.profiles.get(profile)) else {
+            return Err(TaskError(format!(
+                "new writes cannot meet the durability target of profile {profile}"
+            )));
+        };
+        if total_size(&sources).content_bytes > writable.available_bytes {
+            return Err(TaskError(format!(
+                "profile {profile} has too little free space"
+            )));
+        }
+        let mut excluded = BTreeSet::new();
+        for source in &sources {
+            let write_id = source.commit.write_id;
+            if excluded.contains(&write_id) {
+                continue;
+            }
+            if !covers(
+                current.durability_target.failures(),
+                &source.durability_target,
+            ) {
+                excluded.insert(write_id);
+                result = Err(TaskError(format!(
+                    "profile {profile} now has a weaker durability target than write {write_id}"
+                )));
+            } else if task.check_sources
+                && let Err(error) = check_readable(coordinator, source, throttle).await
+            {
+                excluded.insert(write_id);
+                result = Err(TaskError(format!(
+                    "reading write {write_id} failed with {}",
+                    error.code
+                )));
+            }
+        }
+        if excluded.is_empty() {
+            return Ok(Some(sources));
+        }
+        candidates.remove(&excluded);
+    }
+    result
+}
+
+async fn prepare(parts: &PackerParts, written: WrittenPack) -> Result<PackTaskResult, TaskError> {
+    let WrittenPack { commit, manifest } = written;
+    match parts
+        .propose(PackCommand::Prepare { commit, manifest })
+        .await?
+    {
+        Outcome::Rejected(rejection) => Err(rejection_to_error(&rejection).into()),
+        _ => Ok(PackTaskResult::Prepared),
+    }
+}
+
+fn member_size(version: &CommittedVersion) -> Size {
+    let commit = &version.commit;
+    let encryption = &commit.encryption;
+    let attribute_bytes =
+        encryption.details.len() + encryption.study.len() + encryption.series.len();
+    Size {
+        members: 1,
+        content_bytes: commit.size_bytes,
+        manifest_bytes: MEMBER_OVERHEAD_BYTES + commit.media_type.len() + attribute_bytes,
+    }
+}
+
+fn total_size(versions: &[CommittedVersion]) -> Size {
+    versions.iter().fold(Size::default(), |total, version| {
+        total + member_size(version)
+    })
+}
