@@ -1,6 +1,6 @@
-//! The demo: stores studies in a `pacsvault dev` cluster, kills a site, destroys a node, and
-//! verifies that the stored files can be read back unchanged, during the site outage and after the
-//! repair. It uses only commands that a user can run.
+//! The demo: stores and packs studies in a `pacsvault dev` cluster, kills a site, destroys a node,
+//! and verifies that the stored files can be read back unchanged, during the site outage and after
+//! the repair. It uses only commands that a user can run.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -20,6 +20,8 @@ use crate::{build::Build, cluster_health, prerequisites, setup, tools};
 
 /// The time limit for each wait. Failover and repair normally take seconds.
 const TIMEOUT: Duration = Duration::from_secs(180);
+/// The packing rate from which the additional time limit for a large study is derived.
+const PACKING_BYTES_PER_S_MIN: u64 = 5_000_000;
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How long the availability probe runs before and after a site failure.
 const PROBE_MARGIN: Duration = Duration::from_secs(2);
@@ -63,6 +65,10 @@ pub fn run(options: &Options) -> anyhow::Result<()> {
     );
     demo.report(&format!("Stored {}", first.describe()));
     demo.show_receipt(&first)?;
+    demo.pack(&first)?;
+    if options.study.is_none() {
+        demo.report("These images are synthetic. Use --study DIR to see the saving for your own.");
+    }
 
     let second = demo.survive_site_outage(&first, options.slices.min(40))?;
     let third = demo.store(&demo.create_study(3, options.slices.min(20), 0)?)?;
@@ -165,6 +171,30 @@ impl Demo {
             "Started three sites with two nodes each, and a gateway, with `pacsvault dev`.",
         );
         Ok(demo)
+    }
+
+    /// Packs `stored`, which must be the only data in the cluster, and reports the space that its
+    /// shards take before and after.
+    fn pack(&self, stored: &StoredFiles) -> anyhow::Result<()> {
+        let before = self.describe_stored_size()?;
+        self.report(&format!("With parity, the separate files take {before}."));
+        let timeout_s = TIMEOUT.as_secs() + stored.size_bytes / PACKING_BYTES_PER_S_MIN;
+        self.cluster
+            .run(&["pack", "run", "--timeout", &format!("{timeout_s}s")])?;
+        self.report("Packed the files, which otherwise happens when a study has become idle.");
+        let after = self.describe_stored_size()?;
+        self.report(&format!("With the same redundancy, they now take {after}."));
+        Ok(())
+    }
+
+    fn describe_stored_size(&self) -> anyhow::Result<String> {
+        let capacity: Value = serde_json::from_str(&self.cluster.run(&["capacity", "--json"])?)?;
+        let (stored_bytes, ratio) = capacity["stored_bytes"]
+            .as_u64()
+            .zip(capacity["stored_per_logical_byte"].as_f64())
+            .with_context(|| format!("the capacity report has no stored size: {capacity}"))?;
+        let size = cluster_health::format_size(stored_bytes);
+        Ok(format!("{size}, or {ratio:.2} times their original size"))
     }
 
     /// Kills the leader's site, reads and writes during the outage, and restarts the site. Returns

@@ -2,6 +2,7 @@
 //! description of the machine and the Git commit.
 
 mod ceph;
+mod packs;
 mod repair;
 mod s3;
 mod workload;
@@ -56,6 +57,8 @@ enum OtherSystem {
 enum Benchmark {
     /// Destroy a node under load, and measure rebuild time, rebuild throughput and client latency
     Heal(repair::Options),
+    /// Compare disk usage, read latency, rebuild rate and C-STORE rate with and without packing
+    Packs(packs::Options),
     /// Measure repair planning for ten million stripes, and opening, verifying and compacting a
     /// volume
     Plan,
@@ -79,6 +82,7 @@ pub fn run(options: &Options) -> anyhow::Result<()> {
     setup::run()?;
     match &options.benchmark {
         Some(Benchmark::Heal(options)) => return repair::run(options),
+        Some(Benchmark::Packs(options)) => return packs::run(options),
         Some(Benchmark::Plan) => return bench_planning(),
         Some(Benchmark::Search) => return run_example_in_target_dir("search_bench", &[]),
         Some(Benchmark::Growth { instances }) => {
