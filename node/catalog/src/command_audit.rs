@@ -221,6 +221,7 @@ fn success_events(view: &dyn View, command: &Command) -> Result<Vec<AuditEvent<'
         | Command::Stage(_)
         | Command::Settle(_)
         | Command::Replace(_)
+        | Command::Pack(_)
         | Command::Delete { .. }
         | Command::Put(_)
         | Command::Bucket(_)

@@ -27,10 +27,10 @@ use pacsvault_model::{
     },
     documents::{DELETE_MARKER, is_disposable},
     health::persisted_shards,
-    ids::{StripeIndex, WriteId},
+    ids::{StripeIndex, VersionNumber, WriteId},
     limits::WRITE_WINDOW_MILLIS,
     origin::Principal,
-    wire::v1,
+    wire::{decode_framed, encode_framed, v1},
 };
 
 use crate::{
@@ -39,9 +39,9 @@ use crate::{
     context::{CommandContext, CommandError},
     durability::{DurabilityChecker, lower_recorded},
     erasure, instance_uids, key_rotation, keys,
-    objects::{by_write_id, read_object, resolve},
+    objects::{by_write_id, read_object, read_version, resolve},
     overlay::Overlay,
-    rejections,
+    pending_packs, rejections,
     replacement::{self, Decision},
     txn::Txn,
     validation::{already_committed, check_structure, current_encoding, next_version},
@@ -105,12 +105,7 @@ pub(crate) fn commit(
     &assessment.tolerated,
 ) {
         pacsvault_model::sometimes!("recovery: put deduplicated by its content");
-        record_deduplication(
-            txn.overlay,
-            txn.context,
-            commit.write_id,
-            duplicate.commit.write_id,
-        )?;
+        record_deduplication(txn.overlay, txn.context, commit.write_id, &duplicate)?;
         return Ok(Outcome::Committed {
             version: Box::new(duplicate),
             created: false,
@@ -120,12 +115,7 @@ pub(crate) fn commit(
     match replacement::check(txn, durability, commit, latest_profile, current)? {
         Decision::Store => {}
         Decision::KeepOriginal(original) => {
-            record_deduplication(
-                txn.overlay,
-                txn.context,
-                commit.write_id,
-                original.commit.write_id,
-            )?;
+            record_deduplication(txn.overlay, txn.context, commit.write_id, &original)?;
             return Ok(Outcome::Committed {
                 version: original,
                 created: false,
@@ -196,6 +186,7 @@ pub(crate) fn stage(
     let is_new = object.current.is_none()
         && !versions.staging.contains(&commit.key)
         && by_write_id(txn.overlay, commit.write_id)?.is_none()
+        && !pending_packs::contains(txn.overlay, commit.write_id)?
         && deduplicated_to(txn.overlay, commit.write_id)?.is_none();
     if !(is_fully_placed && is_new) || versions.staging.is_full() {
         return Err(Rejection::NotAllowed(
@@ -305,15 +296,14 @@ pub fn deduplicated_to(
     let Some(value) = view.get(&keys::deduplicated(write_id))? else {
         return Ok(None);
     };
-    let target = keys::parse_deduplicated(&value)?;
+    let target: v1::WriteRecord = decode_framed("deduplication record", &value)?;
     let missing_record = || {
         Error::Inconsistent(format!(
-            "write {write_id} was deduplicated to write {target}, whose record is missing"
+            "write {write_id} was deduplicated to a version whose record is missing"
         ))
     };
-    by_write_id(view, target)?
-        .ok_or_else(missing_record)
-        .map(Some)
+    let record = read_version(view, &target.object, VersionNumber(target.version))?;
+    resolve(view, record.ok_or_else(missing_record)?).map(Some)
 }
 
 /// Records that `write_id` was deduplicated to `target`, until the write window of `write_id`
@@ -322,7 +312,7 @@ fn record_deduplication(
     overlay: &mut Overlay<'_>,
     context: CommandContext<'_>,
     write_id: WriteId,
-    target: WriteId,
+    target: &CommittedVersion,
 ) -> Result<(), Error> {
     let horizon = context.time.0.saturating_sub(WRITE_WINDOW_MILLIS);
     let (from, to) = keys::all_deduplicated();
@@ -333,7 +323,11 @@ fn record_deduplication(
         overlay.delete(key);
     }
     if write_id.time().0 >= horizon {
-        overlay.put(keys::deduplicated(write_id), target.0.to_vec());
+        let record = v1::WriteRecord {
+            version: target.version.0,
+            object: keys::object_name(&target.commit.key).into(),
+        };
+        overlay.put(keys::deduplicated(write_id), encode_framed(&record));
     }
     Ok(())
 }

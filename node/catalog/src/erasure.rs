@@ -25,8 +25,8 @@ use crate::{
     audit_batches,
     context::CommandError,
     deletion, keys,
-    objects::{self, all_records},
-    rejections, retention, search_terms, shares,
+    objects::{self, all_records, chunks},
+    pending_packs, rejections, retention, search_terms, shares,
     state::{state, update_state},
     tables::{Table, read_message, scan_prefix, scope_prefix},
     tiering,
@@ -63,6 +63,9 @@ pub(crate) fn erase(
     for entry in TrashEntry::scan(txn.overlay, Table::Trash.scope_key(study), usize::MAX)? {
         deletion::purge_entry(txn, versions, &entry)?;
     }
+    // Purging the last member has released each active pack.
+    pending_packs::discard_study(txn, study)?;
+    chunks::erase_study(txn.overlay, &scope_prefix(study))?;
     for (row, mut record) in all_records(txn.overlay, study)? {
         let commit = required("commit", record.commit.as_mut())?;
         let Encryption { key, details, .. } = Encryption::placeholder(WriteId([0; 16]));

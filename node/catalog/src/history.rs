@@ -28,10 +28,9 @@ use pacsvault_model::{
 use crate::{
     context::CommandContext,
     keys,
-    objects::{self, read_object, read_version, resolve},
+    objects::{self, Resolver, read_object, read_version, resolve, visit_objects},
     overlay::Overlay,
     state::{state, update_state},
-    tables::visit_objects,
     tables::{Table, parse_scope, read_message, scan_prefix, scope_prefix},
     trash::{self, TrashEntry},
     txn::Txn,
@@ -193,6 +192,7 @@ fn totals_if_unchanged(
 
 /// Returns the study or bucket of the first object in `from..to`, and the key range of all its
 /// objects. Object rows remain after deletion, so this also finds collections that are now empty.
+/// Packed instances have no object rows, but the row of their pack sorts after them.
 fn next_collection(
     view: &dyn View,
     from: &[u8],
@@ -301,6 +301,7 @@ pub fn series_groups(
     hidden: &BTreeSet<Uid>,
 ) -> Result<Vec<SeriesGroup>, Error> {
     let mut groups: Vec<SeriesGroup> = Vec::new();
+    let mut resolver = Resolver::new(view);
     visit_objects(
         view,
         keys::prefix_range(keys::object(&scope_prefix(scope))),
@@ -312,7 +313,7 @@ pub fn series_groups(
             let Some(record) = record else {
                 return Ok(true);
             };
-            let commit = resolve(view, record)?.commit;
+            let commit = resolver.resolve(record)?.commit;
             let instance = commit.key.instance();
             let is_visible = instance.is_some_and(|instance| !hidden.contains(instance));
             let Some(series) = commit.key.series().filter(|_| is_visible).cloned() else {
@@ -355,13 +356,14 @@ pub fn first_stored(
     as_of: Option<WallMillis>,
 ) -> Result<BTreeMap<Bytes, WallMillis>, Error> {
     let mut times = BTreeMap::new();
+    let mut resolver = Resolver::new(view);
     let range = keys::prefix_range(keys::object(&scope_prefix(scope)));
     visit_objects(view, range, |name, object| {
         let record = match as_of {
             Some(time) => readable_at(view, name, &object, time)?,
             None => object.current,
         };
-        let version = record.map(|record| resolve(view, record)).transpose()?;
+        let version = record.map(|record| resolver.resolve(record)).transpose()?;
         if let Some(version) = version.filter(|version| version.commit.key.is_instance()) {
             let attributes = version.commit.encryption.study;
             let earliest = times.entry(attributes).or_insert(version.time);

@@ -8,21 +8,26 @@
 //! # Invariants
 //!
 //! A row names the first series that used the UID, for as long as that instance exists. Rows are
-//! not removed with their instances, so [`claim`] checks that the instance still exists.
+//! not removed with their instances, so [`claim`] checks that the instance still exists. Packing
+//! removes the row, because the index of packed instances then finds the instance.
 
 use pacsvault_model::{
     catalog::{Error, View},
-    ids::{ObjectKey, ObjectScope, StudyItem},
+    ids::{ObjectKey, ObjectScope, StudyItem, Uid},
     wire::parse_text,
 };
 
 use crate::{
     keys,
-    objects::read_object,
+    objects::{chunks::is_packed_study, packed_uids, read_object, visit_objects},
+    overlay::Overlay,
     tables::{Table, scope_prefix},
     txn::Txn,
     versions::staging::Staging,
 };
+
+/// If a UID has this many rows in the index of packed instances, the study is scanned instead.
+const PACKED_CANDIDATES_MAX: usize = 64;
 
 /// The result of looking up the SOP Instance UID of a write.
 pub(crate) enum Claim {
@@ -49,28 +54,78 @@ pub(crate) fn claim(txn: &Txn<'_, '_>, staging: &Staging, key: &ObjectKey) -> Re
     else {
         return Ok(Claim::Unchanged);
     };
-    let row = Table::InstanceUid.key(&[
-        &scope_prefix(&ObjectScope::containing(key)),
-        instance.as_str().as_bytes(),
-    ]);
+    let prefix = scope_prefix(&ObjectScope::containing(key));
+    let row = Table::InstanceUid.key(&[&prefix, instance.as_str().as_bytes()]);
     let series = series.as_str().as_bytes().to_vec();
-    let Some(first_series) = txn.overlay.get(&row)? else {
-        return Ok(Claim::New { row, series });
-    };
-    if first_series[..] == series[..] {
+    let first_series = txn.overlay.get(&row)?;
+    if first_series.as_ref() == Some(&series) {
         return Ok(Claim::Unchanged);
     }
-    let item = StudyItem::Instance {
-        series: parse_text("series", &String::from_utf8_lossy(&first_series))?,
-        instance: instance.clone(),
+    let packed = packed_series(txn.overlay, &prefix, key, instance)?;
+    for other_series in first_series
+        .into_iter()
+        .chain(packed)
+        .filter(|other| *other != series)
+    {
+        let item = StudyItem::Instance {
+            series: parse_text("series", &String::from_utf8_lossy(&other_series))?,
+            instance: instance.clone(),
+        };
+        let other = ObjectKey::in_study(key.tenant.clone(), study.clone(), item);
+        let exists = staging.contains(&other)
+            || read_object(txn.overlay, &keys::object_name(&other))?
+                .is_some_and(|object| object.current.is_some());
+        if exists {
+            return Ok(Claim::Conflict(other));
+        }
+    }
+    Ok(Claim::New { row, series })
+}
+
+/// Returns the series of `study` that may have a packed instance with the UID `instance`.
+fn packed_series(
+    view: &dyn View,
+    study: &[u8],
+    key: &ObjectKey,
+    instance: &Uid,
+) -> Result<Vec<Vec<u8>>, Error> {
+    if !is_packed_study(view, study)? {
+        return Ok(Vec::new());
+    }
+    let mut names = packed_uids::candidates(view, &key.tenant, instance, PACKED_CANDIDATES_MAX)?;
+    if names.len() == PACKED_CANDIDATES_MAX {
+        names.clear();
+        visit_objects(view, keys::prefix_range(keys::object(study)), |name, _| {
+            let [.., uid] = keys::name_parts(name);
+            if uid == instance.as_str().as_bytes() {
+                names.push(name.to_vec());
+            }
+            Ok(true)
+        })?;
+    }
+    let series_of = |name: &Vec<u8>| {
+        let [_, _, series, _] = keys::name_parts(name);
+        series.to_vec()
     };
-    let first = ObjectKey::in_study(key.tenant.clone(), study.clone(), item);
-    let exists = staging.contains(&first)
-        || read_object(txn.overlay, &keys::object_name(&first))?
-            .is_some_and(|object| object.current.is_some());
-    Ok(if exists {
-        Claim::Conflict(first)
-    } else {
-        Claim::New { row, series }
-    })
+    Ok(names
+        .iter()
+        .filter(|name| name.starts_with(study))
+        .map(series_of)
+        .collect())
+}
+
+/// Removes the row of an instance that has been packed.
+pub(crate) fn on_packed(
+    overlay: &mut Overlay<'_>,
+    study: &[u8],
+    key: &ObjectKey,
+) -> Result<(), Error> {
+    let (Some(series), Some(instance)) = (key.series(), key.instance()) else {
+        return Ok(());
+    };
+    let row = Table::InstanceUid.key(&[study, instance.as_str().as_bytes()]);
+    if overlay.get(&row)?.as_deref() == Some(series.as_str().as_bytes()) {
+        overlay.delete(row);
+    }
+    Ok(())
 }

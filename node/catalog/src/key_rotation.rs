@@ -27,7 +27,7 @@ use crate::{
     access,
     context::CommandError,
     keys,
-    objects::live::LiveRecord,
+    objects::{live::LiveRecord, members::pack_id},
     tables::{Table, read_message},
     txn::Txn,
     versions::Versions,
@@ -209,6 +209,8 @@ fn parse_data_key(row: &[u8], value: &[u8]) -> Result<Option<OutdatedItem>, Erro
         Some(decode_framed::<v1::StoredVersion>("version record", value)?)
             .filter(|record| record.deleted.is_none())
     };
+    // A member uses the data key of its pack.
+    let record = record.filter(|record| pack_id(record).is_none());
     let Some(commit) = record.and_then(|record| record.commit) else {
         return Ok(None);
     };
@@ -227,7 +229,7 @@ fn parse_data_key(row: &[u8], value: &[u8]) -> Result<Option<OutdatedItem>, Erro
     }))
 }
 
-/// Returns the number of live versions that use each tenant key generation.
+/// Returns the number of live versions that use each tenant key generation. A pack counts as one.
 ///
 /// # Errors
 ///

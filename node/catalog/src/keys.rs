@@ -13,13 +13,15 @@
 //! | 05 | profile name, version u32 | profile | init, set profile | never: committed records refer to versions |
 //! | 07 | – | disruption lease | grant lease | end lease |
 //! | 0f | tenant 00 study 00, ID (8 bytes) | encrypted shared attributes | commit, rewrap | erasure |
-//! | 10 | object name | highest version number, current version | any change of the current version or its record | never: version numbers are not reused |
+//! | 10 | object name | highest version number, current version | any change of the current version or its record | packing (see 17), release of a pack |
 //! | 11 | object name, version u32 | superseded or deleted version | commit of the next version, delete, any later change of the record | the version becoming current again; otherwise not yet |
 //! | 12 | tenant, study or @ bucket | object count and bytes | commit, delete | deletion of the last object |
-//! | 13 | write ID | version, object name | commit, replace | never: it shows that the write was committed |
-//! | 14 | write ID | record that was replaced by another encoding, marked as deleted | replace | not yet |
-//! | 15 | write ID | write ID to which the write was deduplicated | deduplicated commit | a later commit, after the write window |
+//! | 13 | write ID | version, object name; empty if the write was released | commit, replace, release | expiry of a released write |
+//! | 14 | write ID | record that was replaced by another encoding or released, marked as deleted | replace, release | expiry of a released write; otherwise not yet |
+//! | 15 | write ID | version and object name to which the write was deduplicated | deduplicated commit | a later commit, after the write window |
 //! | 16 | write ID | staged commit | stage | confirm, abort, commit |
+//! | 17 | last object name of the chunk | current versions of packed instances, unless they have a row 10 | activation or import of a pack | erasure |
+//! | 18 | digest (5 bytes) of tenant and SOP Instance UID, series number | – | activation or import of a pack | never |
 //! | 20 | placement u64 | volumes | first commit or relocate that uses it | never |
 //! | 21 | volume ID × n | placement | with 20 | never |
 //! | 22 | volume ID, placement u64 | – | with 20 | never |
@@ -30,7 +32,7 @@
 //! | 27 | generation u32 | number of live records that use this tenant key generation | any change of the count | reaching 0 |
 //! | 28 | name of a derived table | index up to which the table is valid | every entry | start of a rebuild |
 //! | 29 | tenant 00 study 00 series 00, two shared attribute IDs (0f) | count and bytes of the current versions with these attributes | any change of the totals | reaching 0 |
-//! | 2a | digest (8 bytes) of tenant and SOP Instance UID, write ID | – | a version becoming current | the version ceasing to be current |
+//! | 2a | digest (8 bytes) of tenant and SOP Instance UID, write ID | – | a loose version becoming current | the version ceasing to be current |
 //! | 2b | tenant 00 study 00 | index of the last entry that changed the study | any change of the study | not yet |
 //! | 2c | log index u64, tenant 00 study 00 | – | with 2b | the next change of the study |
 //! | 2f | tenant 00 study 00, second u64; no fields for the totals | count and bytes of the current instance versions that are not packed | any change of the totals | reaching 0 |
@@ -58,6 +60,7 @@ use pacsvault_model::{
         Collection, LogIndex, NodeId, ObjectKey, ObjectLocation, PlacementId, ProfileName,
         StripeIndex, StudyItem, Tenant, Uid, VersionNumber, VolumeId, WriteId,
     },
+    pack,
     wire::v1,
 };
 
@@ -76,6 +79,8 @@ const WRITE: u8 = 0x13;
 const REPLACED: u8 = 0x14;
 const DEDUPLICATED: u8 = 0x15;
 const STAGED: u8 = 0x16;
+const MEMBER_CHUNK: u8 = 0x17;
+const PACKED_UID: u8 = 0x18;
 const PLACEMENT: u8 = 0x20;
 const PLACEMENT_BY_VOLUMES: u8 = 0x21;
 const VOLUME_PLACEMENT: u8 = 0x22;
@@ -223,6 +228,47 @@ pub(crate) fn object_name(key: &ObjectKey) -> Vec<u8> {
         ],
     };
     parts.concat()
+}
+
+/// Splits an object name at its zero bytes. For an instance, the parts are its tenant, study, series
+/// and SOP Instance UID. Parts that the name does not have are empty.
+pub(crate) fn name_parts(name: &[u8]) -> [&[u8]; 4] {
+    let mut parts = name.split(|byte| *byte == 0);
+    std::array::from_fn(|_| parts.next().unwrap_or_default())
+}
+
+/// Returns the start of an object name that identifies its study or bucket.
+pub(crate) fn collection_prefix(name: &[u8]) -> &[u8] {
+    let [tenant, collection, ..] = name_parts(name);
+    name.get(..tenant.len() + collection.len() + 2)
+        .unwrap_or(name)
+}
+
+/// Returns whether an object name is reserved for a pack.
+pub(crate) fn is_pack_name(name: &[u8]) -> bool {
+    let [_, collection, item, _] = name_parts(name);
+    let document = item.strip_prefix(b"@").unwrap_or_default();
+    !collection.starts_with(b"@") && document.starts_with(pack::NAME_PREFIX.as_bytes())
+}
+
+/// Returns the prefix of the object rows of a study's packs.
+pub(crate) fn packs_prefix(study: &[u8]) -> Vec<u8> {
+    build(OBJECT, &[study, b"@", pack::NAME_PREFIX.as_bytes()])
+}
+
+pub(crate) fn member_chunk(last_name: &[u8]) -> Vec<u8> {
+    build(MEMBER_CHUNK, &[last_name])
+}
+
+pub(crate) fn all_member_chunks() -> Range {
+    prefix_range(vec![MEMBER_CHUNK])
+}
+
+/// Returns a key of the index of packed instances. With a digest of 5 bytes, one lookup in 500 finds
+/// a false candidate among 2 billion instances.
+pub(crate) fn packed_uid(tenant: &Tenant, uid: &Uid, series_number: &[u8]) -> Vec<u8> {
+    let digest = uid_digest(tenant.as_str(), uid.as_str());
+    build(PACKED_UID, &[&digest[..5], series_number])
 }
 
 fn parse_field<T: FromStr<Err = pacsvault_model::ids::Error>>(
@@ -654,10 +700,8 @@ pub(crate) fn all_deduplicated() -> Range {
     prefix_range(vec![DEDUPLICATED])
 }
 
-/// Parses the key or the value of a deduplication row. Both end with a write ID.
-pub(crate) fn parse_deduplicated(bytes: &[u8]) -> Result<WriteId, Error> {
-    let skip = bytes.len().saturating_sub(16);
-    fixed_suffix(bytes, skip, "deduplicated write ID").map(WriteId)
+pub(crate) fn parse_deduplicated(key: &[u8]) -> Result<WriteId, Error> {
+    fixed_suffix(key, 1, "deduplicated write ID").map(WriteId)
 }
 
 pub(crate) fn tombstone(index: LogIndex, write_id: WriteId) -> Vec<u8> {

@@ -27,9 +27,9 @@
 //! |---|---|
 //! | Storage | `overlay`, `keys`, `tables`, `context`, [`state`], [`digest`] |
 //! | Records | [`trash`], [`objects`], `derived`, [`studies`], [`patients`], `patient_holds`, [`audit`], `txn` |
-//! | Rules | [`approval`], [`audit_batches`], [`conflicts`], [`retention`], [`rejections`], [`object_lock`], [`object_changes`], [`history`], [`tiering`], [`shares`], `durability`, [`durability_floor`], `validation`, `write_quota` |
+//! | Rules | [`approval`], [`audit_batches`], [`conflicts`], [`retention`], [`rejections`], [`object_lock`], [`object_changes`], [`history`], [`tiering`], [`shares`], `durability`, [`durability_floor`], `validation`, `write_quota`, `pack_usage`, `released`, `pending_packs` |
 //! | Versions and layout | `versions`, `cluster`, [`lease`] |
-//! | Operations | [`deletion`], [`erasure`], [`identity`], `restore`, [`buckets`], [`access`], [`backup`], `instance_uids`, `replacement`, `commit`, `reencode`, [`repair`], [`key_rotation`] |
+//! | Operations | [`deletion`], [`erasure`], [`identity`], `restore`, [`buckets`], [`access`], [`backup`], `instance_uids`, `replacement`, `commit`, `reencode`, [`repair`], [`key_rotation`], [`packs`] |
 //! | Dispatch | `command_audit`, `machine` |
 
 pub mod access;
@@ -62,10 +62,14 @@ pub mod object_changes;
 pub mod object_lock;
 pub mod objects;
 mod overlay;
+mod pack_usage;
+pub mod packs;
 mod patient_holds;
 pub mod patients;
+mod pending_packs;
 mod reencode;
 pub mod rejections;
+mod released;
 pub mod repair;
 mod replacement;
 mod restore;

@@ -40,7 +40,7 @@ use crate::{
     digest::{self, compare_digest},
     erasure, gateways, identity, key_rotation, keys, lease, object_lock,
     overlay::Overlay,
-    reencode, repair, restore, retention, search_terms, shares, state, tiering,
+    packs, reencode, released, repair, restore, retention, search_terms, shares, state, tiering,
     txn::Txn,
     usage_history,
     versions::Versions,
@@ -350,6 +350,9 @@ impl Machine {
             Command::Delete { key, version } => {
                 deletion::delete(&mut txn?, versions, key, *version)
             }
+            Command::Pack(command) => {
+                packs::apply(&mut txn?, versions, cluster.durability(), command)
+            }
             Command::Replace(replace) => {
                 reencode::replace(&mut txn?, versions, cluster.durability(), replace)
             }
@@ -357,7 +360,7 @@ impl Machine {
                 Ok(key_rotation::set_oldest_generation(&mut txn?, *number))
             }
             Command::SetPackingPaused(paused) => {
-                Ok(crate::packs::queue::set_paused(txn?.overlay, *paused))
+                Ok(packs::queue::set_paused(txn?.overlay, *paused))
             }
             Command::RegisterGateway { name, site } => {
                 gateways::register(&mut txn?, name, site.as_ref())
@@ -436,6 +439,7 @@ impl Machine {
             GovernanceCommand::Tick(clock, elapsed_ms) => {
                 retention::tick(txn.overlay, context, *clock, *elapsed_ms)?;
                 audit_batches::close_expired(txn)?;
+                released::remove_expired(txn.overlay, context.time)?;
                 object_lock::remove_expired(txn.overlay)?;
                 search_terms::remove_expired(txn.overlay, context.time)?;
                 Ok(deletion::purge_expired(txn, versions)?)

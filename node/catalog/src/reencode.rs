@@ -2,8 +2,8 @@
 //!
 //! # Invariants
 //!
-//! - The version keeps its number, content and data key. Only its compression, erasure code and
-//!   placement change.
+//! - The version keeps its number, content and data key. Only its erasure code and placement
+//!   change. A pack is re-encoded as a whole, and its members cannot be re-encoded separately.
 //! - The new encoding must meet the durability target of its profile. Protected data must also stay
 //!   above the [durability floor](crate::durability_floor).
 //! - The old write stays recorded as deleted by this entry, which authorizes garbage collection of
@@ -11,17 +11,17 @@
 
 use pacsvault_model::{
     catalog::{CommitRecord, CommittedVersion, Outcome, Rejection, Replace},
-    encryption::Encryption,
     layout::survival::covers,
+    pack::is_member,
 };
 
 use crate::{
     context::CommandError,
     durability::DurabilityChecker,
     durability_floor, erasure, keys,
-    objects::{by_write_id, read_version, resolve},
+    objects::{by_write_id, read_version_or_pack, resolve},
     txn::Txn,
-    validation::{already_committed, check_fences, check_structure, check_write_window},
+    validation::{already_committed, check_encoding, check_fences, check_write_window},
     versions::Versions,
 };
 
@@ -34,9 +34,9 @@ pub(crate) fn replace(
     let layout = txn.layout;
     let commit = &replace.commit;
     let (encoding_profile, latest_profile) = durability.profiles_for(layout, commit)?;
-    check_structure(commit, encoding_profile, layout).map_err(Rejection::Malformed)?;
+    check_encoding(commit, encoding_profile, layout).map_err(Rejection::Malformed)?;
     let description = || format!("version {} of {}", replace.version, commit.key);
-    let stored = read_version(
+    let stored = read_version_or_pack(
         txn.overlay,
         &keys::object_name(&commit.key),
         replace.version,
@@ -49,7 +49,7 @@ pub(crate) fn replace(
     if stored.commit.write_id == commit.write_id {
         return Ok(already_committed(layout, commit, stored)?);
     }
-    if stored.commit.write_id != replace.replaces {
+    if stored.commit.write_id != replace.replaces || is_member(&stored.commit) {
         return Err(Rejection::Changed(description()).into());
     }
     if by_write_id(txn.overlay, commit.write_id)?.is_some() {
@@ -60,12 +60,7 @@ pub(crate) fn replace(
         .into());
     }
     check_same_content(&stored.commit, commit).map_err(Rejection::Malformed)?;
-    if stored.commit.encryption
-        != (Encryption {
-            compressed_stripe_bytes: stored.commit.encryption.compressed_stripe_bytes,
-            ..commit.encryption.clone()
-        })
-    {
+    if stored.commit.encryption != commit.encryption {
         // The keys were rewrapped after the proposer read the record.
         return Err(Rejection::Changed(description()).into());
     }
@@ -114,11 +109,7 @@ fn check_same_content(old: &CommitRecord, new: &CommitRecord) -> Result<(), Stri
         ("size", old.size_bytes != new.size_bytes),
         ("content", old.content_id != new.content_id),
         ("media type", old.media_type != new.media_type),
-        (
-            "stripe layout",
-            old.encryption.compressed_stripe_bytes == new.encryption.compressed_stripe_bytes
-                && stripe_layout(old) != stripe_layout(new),
-        ),
+        ("stripe layout", stripe_layout(old) != stripe_layout(new)),
     ];
     match comparisons.iter().find(|(_, differs)| *differs) {
         Some((field, _)) => Err(format!(

@@ -16,11 +16,14 @@ use pacsvault_model::{
 
 use crate::{
     context::CommandContext,
-    derived::studies::{SeriesTotals, parse_series_totals, record_change},
+    derived::{
+        studies::{parse_series_totals, record_change},
+        table::SeriesTotals,
+    },
     keys,
-    objects::{read_by_write_id, resolve},
+    objects::{packed_uids, read_by_write_id, read_object, resolve, visit_objects},
     overlay::Overlay,
-    tables::{Table, scope_prefix, visit_objects},
+    tables::{Table, scope_prefix},
 };
 
 /// The number of rows read per scan.
@@ -28,6 +31,9 @@ const SCAN_ROWS: usize = 256;
 /// The most instances examined for one SOP Instance UID. There is more than one only if a sender
 /// reused the UID.
 const SAME_UID_MAX: usize = 64;
+/// The most rows of the index of packed instances that are examined for one UID. They include the
+/// rows of deleted instances.
+const PACKED_CANDIDATES_MAX: usize = 1_024;
 /// The average number of instances per UID that one request may find, beyond [`SAME_UID_MAX`].
 const INSTANCES_PER_UID_MAX: usize = 4;
 /// The maximum number of attempts of a lookup by UID while its records change concurrently.
@@ -158,7 +164,8 @@ pub fn duplicates(
         let uid = String::from_utf8_lossy(last_part.unwrap_or_default()).parse::<Uid>();
         if let (Ok(uid), Some(current)) = (uid, object.current) {
             let (from, to) = keys::instances_with_uid(&study.tenant, &uid);
-            if view.scan(&from, &to, 2)?.len() > 1 {
+            let loose_count = view.scan(&from, &to, 2)?.len();
+            if loose_count + packed_uids::candidates(view, &study.tenant, &uid, 2)?.len() > 1 {
                 let own = resolve(view, current)?;
                 let others = by_uid(view, &study.tenant, &uid)?
                     .into_iter()
@@ -259,6 +266,32 @@ pub fn check_uid_reuse(uid_count: usize, instance_count: usize) -> Result<(), St
 ///
 /// Fails if the stored state is unreadable.
 pub fn by_uid(view: &dyn View, tenant: &Tenant, uid: &Uid) -> Result<Vec<CommittedVersion>, Error> {
+    // An instance can be packed between the two reads, so the loose versions must be read first.
+    let mut versions = loose_by_uid(view, tenant, uid)?;
+    for name in packed_uids::candidates(view, tenant, uid, PACKED_CANDIDATES_MAX)? {
+        if versions.len() >= SAME_UID_MAX {
+            break;
+        }
+        let Some(record) = read_object(view, &name)?.and_then(|object| object.current) else {
+            continue;
+        };
+        let committed = resolve(view, record)?;
+        let key = &committed.commit.key;
+        if key.tenant == *tenant && versions.iter().all(|known| known.commit.key != *key) {
+            versions.push(committed);
+        }
+    }
+    // The order must not depend on which of the instances are packed.
+    versions
+        .sort_by(|left, right| (left.time, &left.commit.key).cmp(&(right.time, &right.commit.key)));
+    Ok(versions)
+}
+
+fn loose_by_uid(
+    view: &dyn View,
+    tenant: &Tenant,
+    uid: &Uid,
+) -> Result<Vec<CommittedVersion>, Error> {
     let (from, to) = keys::instances_with_uid(tenant, uid);
     let mut versions = Vec::new();
     // The view may change between reads. If a record was replaced after its index row was read, the

@@ -6,7 +6,7 @@
 use pacsvault_model::{
     catalog::{Error, View, view::Rows},
     ids::{ObjectScope, Tenant},
-    wire::{decode_framed, parse_text, v1},
+    wire::{decode_framed, parse_text},
 };
 use prost::Message;
 
@@ -93,6 +93,21 @@ pub(crate) enum Table {
     PackRewrite = 110,
     /// Single row → empty. It exists while automatic packing is paused.
     PackingPaused = 111,
+    /// Study that has ever had a pack → empty.
+    PackedStudy = 100,
+    /// Series number without leading zero bytes → tenant 00 study 00 series 00. The row whose key
+    /// has no fields contains the last assigned number (u64).
+    PackedSeries = 101,
+    /// Study, pack ID → `PackUsage`.
+    PackUsage = 102,
+    /// Tenant → `PackTotals`.
+    PackTotals = 103,
+    /// Write ID → `PendingPackRecord`.
+    PendingPack = 104,
+    /// Write ID → `PendingPackContent`.
+    PendingPackContent = 105,
+    /// Log index u64, first write ID → `ReleasedWritesRecord`.
+    Released = 106,
     /// Bucket → `BucketRecord`.
     Bucket = 40,
     /// Object name, upload ID → `UploadRecord`.
@@ -231,32 +246,6 @@ pub(crate) fn load_rows(
         match rows.into_iter().nth(LOAD_ROWS - 1) {
             Some((last, _)) => from = keys::after(last),
             None => return Ok(()),
-        }
-    }
-}
-
-/// The number of object rows read per scan.
-const VISIT_ROWS: usize = 128;
-
-/// Calls `visit` with the name and record of each object in the range until it returns `false`.
-/// Returns the key at which that happened, or `None` if the range was exhausted.
-pub(crate) fn visit_objects(
-    view: &dyn View,
-    range: keys::Range,
-    mut visit: impl FnMut(&[u8], v1::ObjectRecord) -> Result<bool, Error>,
-) -> Result<Option<Vec<u8>>, Error> {
-    let (mut from, to) = range;
-    loop {
-        let rows = view.scan(&from, &to, VISIT_ROWS)?;
-        let is_end = rows.len() < VISIT_ROWS;
-        for (key, value) in rows {
-            if !visit(&key[1..], decode_framed("object record", &value)?)? {
-                return Ok(Some(key));
-            }
-            from = keys::after(key);
-        }
-        if is_end {
-            return Ok(None);
         }
     }
 }

@@ -11,14 +11,15 @@
 use std::collections::BTreeMap;
 
 use pacsvault_model::{
-    catalog::{CommitRecord, CommittedVersion, Error, Outcome, Rejection, StripeRecord, View},
+    catalog::{CommitRecord, CommittedVersion, Error, Outcome, Rejection, View},
     encryption::{content_bytes, generation},
-    ids::{VersionNumber, WallMillis},
-    layout::{Layout, NodeState, Profile, VolumeState, survival::covers},
+    ids::{ObjectKey, VersionNumber, WallMillis},
+    layout::{Failures, Layout, NodeState, Profile, VolumeState, survival::covers},
     limits::{
         ATTRIBUTES_BYTES_MAX, MEDIA_TYPE_BYTES_MAX, STRIPE_BYTES_MAX, STRIPES_MAX,
         WRITE_WINDOW_MILLIS, details_bytes_max,
     },
+    pack::{MANIFEST_BYTES_MAX, is_member, is_pack, is_pack_key},
     wire::v1,
 };
 
@@ -26,7 +27,7 @@ use crate::{
     context::CommandContext,
     durability::{DurabilityAssessment, check_assessment, lower_recorded, persisted_shards},
     keys,
-    objects::{read_version, resolve},
+    objects::{read_version_or_pack, resolve},
 };
 
 /// The longest coordinator name. The distinguished name of a certificate takes only tens of bytes.
@@ -54,11 +55,28 @@ pub(crate) fn next_version(
             commit.key
         ))
     })?;
-    Ok(CommittedVersion {
+    Ok(new_version(
+        context,
+        commit,
+        VersionNumber(version),
+        latest_profile,
+        tolerated,
+    ))
+}
+
+/// Returns the record of a write that the current command commits.
+pub(crate) fn new_version(
+    context: CommandContext<'_>,
+    commit: &CommitRecord,
+    version: VersionNumber,
+    latest_profile: &Profile,
+    tolerated: Vec<Failures>,
+) -> CommittedVersion {
+    CommittedVersion {
         degraded: !covers(&tolerated, &latest_profile.durability_target),
         durability_target: latest_profile.durability_target.clone(),
         commit: commit.clone(),
-        version: VersionNumber(version),
+        version,
         highest_version: None,
         settings: v1::VersionSettings::default(),
         durability: tolerated,
@@ -69,15 +87,31 @@ pub(crate) fn next_version(
         deleted: None,
         relocations: BTreeMap::new(),
         details: None,
-    })
+    }
 }
 
-/// Checks that a commit record is consistent with itself, its profile and the layout.
+/// Checks the commit record of an object, which must not pose as a pack.
 pub(crate) fn check_structure(
     commit: &CommitRecord,
     profile: &Profile,
     layout: &Layout,
 ) -> Result<(), String> {
+    if is_pack(commit) || is_pack_key(&commit.key) {
+        return Err("the key or the media type is reserved for packs".to_owned());
+    }
+    check_encoding(commit, profile, layout)
+}
+
+/// Checks that the commit record of an object or a pack is consistent with itself, its profile and
+/// the layout.
+pub(crate) fn check_encoding(
+    commit: &CommitRecord,
+    profile: &Profile,
+    layout: &Layout,
+) -> Result<(), String> {
+    if is_member(commit) {
+        return Err("a member of a pack cannot be written on its own".to_owned());
+    }
     if commit.code != profile.code {
         return Err(format!(
             "erasure code {} does not match erasure code {} of profile {}",
@@ -108,15 +142,6 @@ pub(crate) fn check_structure(
             ));
         }
     }
-    let check_length = |field: &str, bytes: usize, max: usize| {
-        if bytes <= max {
-            Ok(())
-        } else {
-            Err(format!(
-                "the {field} is {bytes} bytes long, which exceeds the limit of {max} bytes"
-            ))
-        }
-    };
     let encryption = &commit.encryption;
     check_length("media type", commit.media_type.len(), MEDIA_TYPE_BYTES_MAX)?;
     check_length(
@@ -129,12 +154,6 @@ pub(crate) fn check_structure(
         encryption.details.len(),
         details_bytes_max(&commit.key),
     )?;
-    // The extra eighth allows for the overhead of encryption and names.
-    check_length(
-        "attribute list",
-        encryption.study.len() + encryption.series.len(),
-        ATTRIBUTES_BYTES_MAX / 8 * 9,
-    )?;
     // Plaintext is never stored.
     if encryption.key.len() != WRAPPED_KEY_BYTES
         || generation(&encryption.key) == 0
@@ -142,10 +161,28 @@ pub(crate) fn check_structure(
     {
         return Err("the object is not encrypted".to_owned());
     }
-    let shared = [&encryption.study, &encryption.series];
+    check_shared_attributes(&commit.key, [&encryption.study[..], &encryption.series[..]])
+}
+
+fn check_length(field: &str, bytes: usize, max: usize) -> Result<(), String> {
+    if bytes <= max {
+        return Ok(());
+    }
+    Err(format!(
+        "the {field} is {bytes} bytes long, which exceeds the limit of {max} bytes"
+    ))
+}
+
+/// Checks the encrypted study and series attributes of the object with this key.
+pub(crate) fn check_shared_attributes(key: &ObjectKey, shared: [&[u8]; 2]) -> Result<(), String> {
+    // The extra eighth allows for the overhead of encryption and names.
+    check_length(
+        "attribute list",
+        shared[0].len() + shared[1].len(),
+        ATTRIBUTES_BYTES_MAX / 8 * 9,
+    )?;
     if shared.iter().any(|shared| {
-        !shared.is_empty()
-            && (shared.len() <= WRAPPED_KEY_BYTES - 32 || commit.key.study().is_none())
+        !shared.is_empty() && (shared.len() <= WRAPPED_KEY_BYTES - 32 || key.study().is_none())
     }) {
         return Err(
             "the shared attributes are not encrypted, or the object does not belong to a study"
@@ -156,10 +193,10 @@ pub(crate) fn check_structure(
 }
 
 /// Checks that all stripes but the last have the same size and that the last is not longer, so that
-/// a reader can find the stripe of an offset by division. For compressed stripes, this applies to
-/// their uncompressed content.
+/// a reader can find the stripe of an offset by division. The manifest stripe of a pack is exempt.
 fn check_sizes(commit: &CommitRecord) -> Result<(), String> {
-    let (Some(first), Some(last)) = (commit.stripes.first(), commit.stripes.last()) else {
+    let stripes = commit.content_stripes();
+    let (Some(first), Some(last)) = (stripes.first(), stripes.last()) else {
         return Err("the object has no stripes".to_owned());
     };
     if commit.stripes.len() > STRIPES_MAX as usize {
@@ -168,19 +205,14 @@ fn check_sizes(commit: &CommitRecord) -> Result<(), String> {
             commit.stripes.len()
         ));
     }
-    if let Some(content_stripe_bytes) = commit.encryption.compressed_stripe_bytes {
-        let fits = |stripe: &StripeRecord| {
-            stripe.stripe_bytes <= STRIPE_BYTES_MAX && content_bytes(stripe.stripe_bytes) > 0
-        };
-        let matches_size = content_stripe_bytes.get() <= STRIPE_BYTES_MAX
-            && commit.size_bytes.div_ceil(content_stripe_bytes.get())
-                == commit.stripes.len() as u64;
-        let is_valid = matches_size && commit.stripes.iter().all(fits);
-        return is_valid
-            .then_some(())
-            .ok_or_else(|| "the compressed stripes do not match the object size".to_owned());
+    if let Some(manifest) = commit.stripes.get(stripes.len())
+        && !(1..=MANIFEST_BYTES_MAX as u64).contains(&manifest.stripe_bytes)
+    {
+        return Err(format!(
+            "the manifest must be 1 to {MANIFEST_BYTES_MAX} bytes long"
+        ));
     }
-    let full_stripes = &commit.stripes[..commit.stripes.len() - 1];
+    let full_stripes = &stripes[..stripes.len() - 1];
     if full_stripes
         .iter()
         .any(|stripe| stripe.stripe_bytes != first.stripe_bytes)
@@ -202,8 +234,7 @@ fn check_sizes(commit: &CommitRecord) -> Result<(), String> {
         return Err("the last stripe is empty".to_owned());
     }
     // No overflow: STRIPES_MAX × STRIPE_BYTES_MAX is 1 TiB.
-    let sum: u64 = commit
-        .stripes
+    let sum: u64 = stripes
         .iter()
         .map(|stripe| content_bytes(stripe.stripe_bytes))
         .sum();
@@ -217,8 +248,8 @@ fn check_sizes(commit: &CommitRecord) -> Result<(), String> {
     }
 }
 
-/// If `earlier` was replaced by re-encoding and its version has not been purged, returns the
-/// current record of that version. Otherwise, returns `earlier`.
+/// If `earlier` was replaced by re-encoding or packing and its version has not been purged, returns
+/// the current record of that version. Otherwise, returns `earlier`.
 pub(crate) fn current_encoding(
     view: &dyn View,
     earlier: CommittedVersion,
@@ -226,7 +257,7 @@ pub(crate) fn current_encoding(
     if earlier.deleted.is_none() {
         return Ok(earlier);
     }
-    let current = read_version(
+    let current = read_version_or_pack(
         view,
         &keys::object_name(&earlier.commit.key),
         earlier.version,

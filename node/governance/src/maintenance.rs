@@ -11,7 +11,7 @@
 
 use std::time::Duration;
 
-use pacsvault_catalog::{audit_batches, object_lock, retention, state, trash};
+use pacsvault_catalog::{audit_batches, object_lock, packs, retention, state, trash};
 use pacsvault_model::{
     catalog::command::GovernanceCommand,
     ids::{LogIndex, ObjectScope, WallMillis},
@@ -132,6 +132,7 @@ async fn advance_clock(
         .scan(|view| {
             Ok([
                 trash::next_purge(view)?,
+                packs::next_expiry(view)?,
                 object_lock::next_expiry(view)?,
                 audit_batches::next_expiry(view)?,
             ])

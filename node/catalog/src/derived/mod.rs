@@ -32,9 +32,13 @@ use pacsvault_model::{
 };
 use stripe_totals::StripeTotalsTable;
 use studies::StudiesTable;
-use table::DerivedTable;
+use table::{DerivedTable, SeriesTotals};
 
-use crate::{keys, overlay::Overlay};
+use crate::{
+    keys,
+    objects::{chunks, members::pack_id},
+    overlay::Overlay,
+};
 
 /// The number of rows that one step of a rebuild deletes or counts.
 const REBUILD_STEP_ROWS: usize = 1_024;
@@ -45,6 +49,7 @@ enum RebuildPass {
     Delete,
     CountObjects,
     CountVersions,
+    CountChunks,
 }
 
 /// All derived tables of the catalog.
@@ -110,9 +115,22 @@ impl DerivedTables {
         before: Option<&v1::StoredVersion>,
         after: Option<&v1::StoredVersion>,
     ) -> Result<(), Error> {
+        let before = before.filter(|record| pack_id(record).is_none());
+        let after = after.filter(|record| pack_id(record).is_none());
         self.tables
             .iter_mut()
             .try_for_each(|table| table.on_record_changed(before, after))
+    }
+
+    /// Forwards the change to every table. See [`DerivedTable::on_members_added`].
+    pub(crate) fn on_members_added(
+        &mut self,
+        example: &v1::StoredVersion,
+        added: SeriesTotals,
+    ) -> Result<(), Error> {
+        self.tables
+            .iter_mut()
+            .try_for_each(|table| table.on_members_added(example, added))
     }
 
     /// Forwards the change to every table. See [`DerivedTable::on_current_changed`].
@@ -176,6 +194,7 @@ impl DerivedTables {
             self.passes.extend([
                 (RebuildPass::CountObjects, keys::all_objects()),
                 (RebuildPass::CountVersions, keys::all_versions()),
+                (RebuildPass::CountChunks, keys::all_member_chunks()),
             ]);
         }
         let (pass, (from, to)) = self
@@ -196,6 +215,14 @@ impl DerivedTables {
                     {
                         self.on_record_changed(None, Some(&record))?;
                         self.on_current_changed(None, Some(&record))?;
+                    }
+                }
+                RebuildPass::CountChunks => {
+                    let study = keys::collection_prefix(&key[1..]);
+                    for entry in chunks::decode(&value)? {
+                        if overlay.get(&keys::object(&entry.name(study)))?.is_none() {
+                            self.on_current_changed(None, Some(&entry.to_record(study)))?;
+                        }
                     }
                 }
                 RebuildPass::CountVersions => {

@@ -1,5 +1,5 @@
 //! Indexes for search: the instances of a series that share attributes, the last entry that changed
-//! each study, and instances by UID.
+//! each study, and loose instances by UID.
 //!
 //! # Invariants
 //!
@@ -18,14 +18,11 @@ use pacsvault_model::{
     wire::{decode_framed, encode_framed, parse_fixed, required, v1},
 };
 
-use crate::{derived::table::DerivedTable, keys, overlay::Overlay};
-
-/// The number of instances in a series group and their total size.
-#[derive(Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct SeriesTotals {
-    pub instances: u64,
-    pub size_bytes: u64,
-}
+use crate::{
+    derived::table::{DerivedTable, SeriesTotals},
+    keys,
+    overlay::Overlay,
+};
 
 /// The buffered changes to the study indexes.
 #[derive(Default)]
@@ -40,6 +37,20 @@ pub(crate) struct StudiesTable {
 
 impl StudiesTable {
     fn count(&mut self, record: &v1::StoredVersion, is_added: bool) -> Result<(), Error> {
+        let totals = SeriesTotals {
+            instances: 1,
+            size_bytes: required("commit", record.commit.as_ref())?.size_bytes,
+        };
+        self.count_group(record, totals, is_added)
+    }
+
+    /// Adds `totals` to the group of `record`, or removes them from it.
+    fn count_group(
+        &mut self,
+        record: &v1::StoredVersion,
+        totals: SeriesTotals,
+        is_added: bool,
+    ) -> Result<(), Error> {
         let commit = required("commit", record.commit.as_ref())?;
         let key = required("key", commit.key.as_ref())?;
         let name = match &key.name {
@@ -56,10 +67,14 @@ impl StudiesTable {
         let group = keys::series_group(&key.tenant, name, [&encryption.study, &encryption.series]);
         let (additions, removals) = self.groups.entry(group).or_default();
         let counter = if is_added { additions } else { removals };
-        counter.instances += 1;
-        counter.size_bytes += commit.size_bytes;
+        counter.instances += totals.instances;
+        counter.size_bytes += totals.size_bytes;
         self.studies
             .insert(keys::tenant_study(&key.tenant, &name.study));
+        // Members are indexed by `objects::packed_uids`.
+        if encryption.extent.is_some() {
+            return Ok(());
+        }
         let write_id = parse_fixed("write_id", &commit.write_id).map(WriteId)?;
         self.uids.insert(
             keys::instance_uid(&key.tenant, &name.instance, write_id),
@@ -89,6 +104,14 @@ impl DerivedTable for StudiesTable {
     ) -> Result<(), Error> {
         before.map_or(Ok(()), |record| self.count(record, false))?;
         after.map_or(Ok(()), |record| self.count(record, true))
+    }
+
+    fn on_members_added(
+        &mut self,
+        example: &v1::StoredVersion,
+        added: SeriesTotals,
+    ) -> Result<(), Error> {
+        self.count_group(example, added, true)
     }
 
     fn flush(&mut self, overlay: &mut Overlay<'_>, index: LogIndex) -> Result<bool, Error> {

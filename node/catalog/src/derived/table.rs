@@ -4,6 +4,13 @@ use pacsvault_model::{catalog::Error, ids::LogIndex, wire::v1};
 
 use crate::{keys, overlay::Overlay};
 
+/// The number of instances in a series group and their total size.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct SeriesTotals {
+    pub instances: u64,
+    pub size_bytes: u64,
+}
+
 /// A table that can be computed from the live version records. It buffers changes until it is
 /// flushed.
 pub(crate) trait DerivedTable: Send {
@@ -16,7 +23,8 @@ pub(crate) trait DerivedTable: Send {
     fn key_range(&self) -> keys::Range;
     /// Called when the live record `after` replaces `before`, both in their stored form. `None`
     /// stands for no record. It is not always called when only the persisted bits (which mark the
-    /// shards that are durable) change, so a table must not depend on them.
+    /// shards that are durable) change, so a table must not depend on them. It is called for
+    /// packs, but not for their members.
     fn on_record_changed(
         &mut self,
         _before: Option<&v1::StoredVersion>,
@@ -30,6 +38,15 @@ pub(crate) trait DerivedTable: Send {
         &mut self,
         _before: Option<&v1::StoredVersion>,
         _after: Option<&v1::StoredVersion>,
+    ) -> Result<(), Error> {
+        Ok(())
+    }
+    /// Called instead of `on_current_changed` when members of a pack become the first versions of
+    /// their objects. They all have the series and the shared attributes of `example`.
+    fn on_members_added(
+        &mut self,
+        _example: &v1::StoredVersion,
+        _added: SeriesTotals,
     ) -> Result<(), Error> {
         Ok(())
     }

@@ -8,7 +8,7 @@ use pacsvault_model::{
 
 use crate::{
     keys,
-    objects::{read_object, resolve},
+    objects::{read_object_row, resolve},
     overlay::Overlay,
 };
 
@@ -38,7 +38,11 @@ impl LiveRecord {
                 "write {write_id} is indexed, but its record is missing"
             ))
         };
-        let object = read_object(view, &name)?.ok_or_else(missing)?;
+        let Some(object) = read_object_row(view, &name)? else {
+            // Only packing removes object rows, and it releases their writes.
+            view.get(&keys::replaced(write_id))?.ok_or_else(missing)?;
+            return Ok(None);
+        };
         let current_record = object
             .current
             .filter(|current| current.version == index_record.version);

@@ -1,19 +1,26 @@
 //! Lookups and listings of objects and their versions.
 //!
 //! The current version of an object is stored in the object's row, and every other version in a row
-//! of its own. A version is *live* until it is purged or replaced by another encoding.
+//! of its own. A version is *live* until it is purged or replaced by another encoding. The
+//! object rows of packed instances are replaced by compact chunks, which this module expands.
 //!
 //! # Invariants
 //!
 //! - Queries are pure functions of a view, and their results are as current as that view.
 //! - [`lookup`] and [`list`] never return deleted versions. [`by_write_id`] does return them,
 //!   because garbage collection uses it to decide whether shards may be removed.
+//! - A pack is not an object. It is found by its write ID, but not by its key.
 //! - Every page is bounded.
 
+pub(crate) mod chunks;
+mod columns;
 pub(crate) mod live;
+pub(crate) mod members;
+pub(crate) mod packed_uids;
+mod scan;
 pub(crate) mod shared;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, btree_map::Entry};
 
 use bytes::Bytes;
 use pacsvault_model::{
@@ -32,6 +39,8 @@ use pacsvault_model::{
         required, v1,
     },
 };
+use scan::ScanMode;
+pub(crate) use scan::{SCAN_ROWS, visit_objects};
 use shared::SharedAttributeReader;
 
 use crate::{
@@ -46,8 +55,6 @@ const VERSION_ROWS: usize = 64;
 /// A page ends once its records exceed this size. The largest record is below 16 MiB, so a page
 /// always fits into one message.
 pub(crate) const PAGE_BYTES: usize = 1 << 20;
-/// The number of rows that a listing reads per scan.
-pub(crate) const SCAN_ROWS: usize = 128;
 /// The most rows that one page examines. Deleted objects are examined but not listed, so a page may
 /// be short even if more pages follow.
 pub(crate) const ROWS_EXAMINED_MAX: usize = 8 * LIST_ROWS_MAX;
@@ -80,7 +87,8 @@ pub fn lookup(
 ///
 /// If the `deleted` field of the result is set, it names the entry that authorizes garbage
 /// collection of the write's shards. The field is set when the version is purged, and also when the
-/// write is replaced by another encoding of the same version.
+/// write is replaced by another encoding of the same version or released by packing. A released
+/// write is forgotten after its write window.
 ///
 /// # Errors
 ///
@@ -100,29 +108,39 @@ pub(crate) fn read_by_write_id(
         return Ok(None);
     };
     let index_record: v1::WriteRecord = decode_framed("write record", &bytes)?;
-    let missing = || {
-        Error::Inconsistent(format!(
-            "write {write_id} is indexed, but its record is missing"
-        ))
-    };
-    let record = read_version(
-        view,
-        &index_record.object,
-        VersionNumber(index_record.version),
-    )?
-    .ok_or_else(missing)?;
-    if record
-        .commit
-        .as_ref()
-        .is_some_and(|commit| commit.write_id == write_id.0[..])
+    let is_released = index_record.object.is_empty();
+    let version = VersionNumber(index_record.version);
+    if !is_released
+        && let Some(record) = read_version_or_pack(view, &index_record.object, version)?
+        && record
+            .commit
+            .as_ref()
+            .is_some_and(|commit| commit.write_id == write_id.0[..])
     {
         return Ok(Some(record));
     }
     // Another encoding has replaced the write. The view may change between reads, so the row of the
     // replaced record must be read last. That row is written in the same batch as the replacement
-    // that was just read, so it now exists.
-    let bytes = view.get(&keys::replaced(write_id))?.ok_or_else(missing)?;
-    decode_framed("replaced record", &bytes).map(Some)
+    // that was just read, so it now exists, unless it has expired together with the index row.
+    match view.get(&keys::replaced(write_id))? {
+        Some(bytes) => decode_framed("replaced record", &bytes).map(Some),
+        None if view.get(&keys::write(write_id))?.is_none() => Ok(None),
+        None => Err(Error::Inconsistent(format!(
+            "write {write_id} is indexed, but its record is missing"
+        ))),
+    }
+}
+
+/// Like [`read_version`], but also finds the record of a pack.
+pub(crate) fn read_version_or_pack(
+    view: &dyn View,
+    name: &[u8],
+    version: VersionNumber,
+) -> Result<Option<v1::StoredVersion>, Error> {
+    if keys::is_pack_name(name) {
+        return Ok(members::read_pack(view, name)?.filter(|pack| pack.version == version.0));
+    }
+    read_version(view, name, version)
 }
 
 /// Returns all tenants that have ever stored an object, in order. It costs one seek per tenant.
@@ -176,48 +194,116 @@ pub(crate) fn list_with(
     select_version: impl Fn(&[u8], v1::ObjectRecord) -> Result<Option<v1::StoredVersion>, Error>,
 ) -> Result<Page, Error> {
     let range = keys::listing_range(tenant, scope);
-    let lists_collections = matches!(scope, ListScope::Studies | ListScope::Buckets);
+    let range = (page_start(&range, page_token)?, range.1);
+    list_range(view, range, ScanMode::Objects, rows_max, select_version)
+}
+
+/// Like [`list`], but returns the records that own shards: active packs, and the current versions
+/// that are not packed.
+pub fn list_writes(
+    view: &dyn View,
+    tenant: &Tenant,
+    scope: &ListScope,
+    page_token: &[u8],
+    rows_max: usize,
+) -> Result<Page, Error> {
+    let range = keys::listing_range(tenant, scope);
+    let range = (page_start(&range, page_token)?, range.1);
+    list_range(view, range, ScanMode::Rows, rows_max, |_, object| {
+        Ok(object
+            .current
+            .filter(|record| members::pack_id(record).is_none()))
+    })
+}
+
+/// Returns the first page of a range of object rows or collection rows.
+fn list_range(
+    view: &dyn View,
+    range: keys::Range,
+    mode: ScanMode,
+    rows_max: usize,
+    select_version: impl Fn(&[u8], v1::ObjectRecord) -> Result<Option<v1::StoredVersion>, Error>,
+) -> Result<Page, Error> {
     let rows_max = rows_max.clamp(1, LIST_ROWS_MAX);
-    let mut from = page_start(&range, page_token)?;
     let mut page = Page::default();
+    if !keys::is_object(&range.0) {
+        for (key, value) in view.scan(&range.0, &range.1, rows_max)? {
+            page.collections.push(collection_row(&key, &value)?);
+            if page.collections.len() == rows_max {
+                page.next_page_token = token(&key);
+            }
+        }
+        return Ok(page);
+    }
     let mut bytes_listed = 0;
     let mut examined = 0;
-    let mut placements = PlacementReader::new(view);
-    let mut shared = SharedAttributeReader::new(view);
-    loop {
-        let scan_limit = SCAN_ROWS.min(rows_max - page.collections.len() - page.versions.len());
-        let rows = view.scan(&from, &range.1, scan_limit)?;
-        if rows.len() < scan_limit && rows.is_empty() {
-            return Ok(page);
-        }
-        let is_end = rows.len() < scan_limit;
-        let count = rows.len();
-        for (index, (key, value)) in rows.into_iter().enumerate() {
-            if lists_collections {
-                page.collections.push(collection_row(&key, &value)?);
-            } else if let Some(record) =
-                select_version(&key[1..], decode_framed("object record", &value)?)?
-            {
+    let mut resolver = Resolver::new(view);
+    let last_key = scan::scan(
+        view,
+        range,
+        mode,
+        SCAN_ROWS.min(rows_max),
+        |name, object| {
+            if let Some(record) = select_version(name, object)? {
+                let record = resolver.join_pack(record)?;
                 bytes_listed += prost::Message::encoded_len(&record) + placement_bytes(&record);
-                let committed =
-                    shared.expand(parse_stored_version(record, &mut |id| placements.get(id))?)?;
-                bytes_listed += committed.commit.encryption.study.len()
-                    + committed.commit.encryption.series.len();
+                let committed = resolver.expand(record)?;
+                let encryption = &committed.commit.encryption;
+                bytes_listed += encryption.study.len() + encryption.series.len();
                 page.versions.push(committed);
             }
             examined += 1;
-            let is_full = page.collections.len() + page.versions.len() >= rows_max;
-            let is_last = is_end && index + 1 == count;
-            if !is_last && (is_full || bytes_listed >= PAGE_BYTES || examined >= ROWS_EXAMINED_MAX)
-            {
-                page.next_page_token = token(&key);
-                return Ok(page);
+            Ok(page.versions.len() < rows_max
+                && bytes_listed < PAGE_BYTES
+                && examined < ROWS_EXAMINED_MAX)
+        },
+    )?;
+    page.next_page_token = last_key.map(|key| token(&key)).unwrap_or_default();
+    Ok(page)
+}
+
+/// Converts stored records to [`CommittedVersion`]s, and caches the rows that they share.
+pub(crate) struct Resolver<'v> {
+    view: &'v dyn View,
+    placements: PlacementReader<'v>,
+    shared: SharedAttributeReader<'v>,
+    packs: BTreeMap<ObjectKey, v1::StoredVersion>,
+}
+
+impl<'v> Resolver<'v> {
+    pub(crate) fn new(view: &'v dyn View) -> Self {
+        Self {
+            view,
+            placements: PlacementReader::new(view),
+            shared: SharedAttributeReader::new(view),
+            packs: BTreeMap::new(),
+        }
+    }
+
+    pub(crate) fn resolve(&mut self, record: v1::StoredVersion) -> Result<CommittedVersion, Error> {
+        let record = self.join_pack(record)?;
+        self.expand(record)
+    }
+
+    /// Adds the fields of its pack to the record of a live member.
+    fn join_pack(&mut self, record: v1::StoredVersion) -> Result<v1::StoredVersion, Error> {
+        if record.deleted.is_some() || members::pack_id(&record).is_none() {
+            return Ok(record);
+        }
+        let pack = match self.packs.entry(members::key_of_pack(&record)?) {
+            Entry::Occupied(cached) => cached.into_mut(),
+            Entry::Vacant(vacant) => {
+                let pack = members::require_pack(self.view, vacant.key())?;
+                vacant.insert(pack)
             }
-            from = keys::after(key);
-        }
-        if is_end {
-            return Ok(page);
-        }
+        };
+        members::join(record, pack.clone())
+    }
+
+    /// Loads the placements and the shared attributes of a record.
+    fn expand(&mut self, record: v1::StoredVersion) -> Result<CommittedVersion, Error> {
+        let committed = parse_stored_version(record, &mut |id| self.placements.get(id))?;
+        self.shared.expand(committed)
     }
 }
 
@@ -249,7 +335,18 @@ impl<'v> PlacementReader<'v> {
     }
 }
 
+/// Returns the state of an object from its row or, if it is packed, from its chunk.
 pub(crate) fn read_object(view: &dyn View, name: &[u8]) -> Result<Option<v1::ObjectRecord>, Error> {
+    if keys::is_pack_name(name) {
+        return Ok(None);
+    }
+    match read_object_row(view, name)? {
+        Some(object) => Ok(Some(object)),
+        None => chunks::find(view, name),
+    }
+}
+
+fn read_object_row(view: &dyn View, name: &[u8]) -> Result<Option<v1::ObjectRecord>, Error> {
     view.get(&keys::object(name))?
         .map(|bytes| decode_framed("object record", &bytes))
         .transpose()
@@ -287,15 +384,13 @@ pub(crate) fn read_version(
     Ok(None)
 }
 
-/// Converts a stored record to a [`CommittedVersion`] by loading its placements and shared
+/// Converts a stored record to a [`CommittedVersion`] by loading its pack, placements and shared
 /// attributes.
 pub(crate) fn resolve(
     view: &dyn View,
     record: v1::StoredVersion,
 ) -> Result<CommittedVersion, Error> {
-    let mut placements = PlacementReader::new(view);
-    SharedAttributeReader::new(view)
-        .expand(parse_stored_version(record, &mut |id| placements.get(id))?)
+    Resolver::new(view).resolve(record)
 }
 
 fn collection_row(key: &[u8], value: &[u8]) -> Result<CollectionRow, Error> {
@@ -377,23 +472,45 @@ pub(crate) fn precedence(record: &v1::StoredVersion) -> (u32, bool, u32) {
     )
 }
 
-/// Returns every version record of a study or bucket with its row key, including deleted and
-/// replaced records.
-pub(crate) fn all_records(
-    view: &dyn View,
-    scope: &ObjectScope,
-) -> Result<Vec<(Vec<u8>, v1::StoredVersion)>, Error> {
+/// Version records, each with its row key.
+type KeyedRecords = Vec<(Vec<u8>, v1::StoredVersion)>;
+
+/// Returns the records of the active packs of a study.
+pub(crate) fn pack_records(view: &dyn View, scope: &ObjectScope) -> Result<KeyedRecords, Error> {
     let mut records = Vec::new();
-    for (row, value) in scan_prefix(view, keys::object(&scope_prefix(scope)), usize::MAX)? {
-        records.extend(
-            decode_framed::<v1::ObjectRecord>("object record", &value)?
-                .current
-                .map(|record| (row, record)),
-        );
+    if scope.study().is_none() {
+        return Ok(records);
     }
-    for (row, value) in scan_prefix(view, keys::versions(&scope_prefix(scope)).0, usize::MAX)? {
+    for (row, value) in scan_prefix(view, keys::packs_prefix(&scope_prefix(scope)), usize::MAX)? {
+        let object: v1::ObjectRecord = decode_framed("object record", &value)?;
+        records.extend(object.current.map(|record| (row, record)));
+    }
+    Ok(records)
+}
+
+/// Returns the current, noncurrent and deleted version records of a study or bucket.
+pub(crate) fn version_records(view: &dyn View, scope: &ObjectScope) -> Result<KeyedRecords, Error> {
+    let prefix = scope_prefix(scope);
+    let mut records = Vec::new();
+    visit_objects(
+        view,
+        keys::prefix_range(keys::object(&prefix)),
+        |name, object| {
+            records.extend(object.current.map(|record| (keys::object(name), record)));
+            Ok(true)
+        },
+    )?;
+    for (row, value) in scan_prefix(view, keys::versions(&prefix).0, usize::MAX)? {
         records.push((row, decode_framed("version record", &value)?));
     }
+    Ok(records)
+}
+
+/// Returns every record of a study or bucket, including packs and deleted, replaced and released
+/// records.
+pub(crate) fn all_records(view: &dyn View, scope: &ObjectScope) -> Result<KeyedRecords, Error> {
+    let mut records = pack_records(view, scope)?;
+    records.extend(version_records(view, scope)?);
     let prefix = Table::Replaced.scope_key(scope);
     for (row, _) in scan_prefix(view, prefix.clone(), usize::MAX)? {
         let row = keys::replaced(WriteId(parse_fixed("write_id", &row[prefix.len()..])?));
@@ -402,11 +519,12 @@ pub(crate) fn all_records(
     Ok(records)
 }
 
-/// Returns every version record of a study, including deleted and replaced records.
+/// Returns every version record of a study, including packs and deleted and replaced records.
 pub fn all_versions(view: &dyn View, study: &ObjectScope) -> Result<Vec<CommittedVersion>, Error> {
+    let mut resolver = Resolver::new(view);
     all_records(view, study)?
         .into_iter()
-        .map(|(_, record)| resolve(view, record))
+        .map(|(_, record)| resolver.resolve(record))
         .collect()
 }
 
@@ -420,7 +538,7 @@ pub fn all_shared_attributes(view: &dyn View, study: &ObjectScope) -> Result<Vec
 /// Returns the versions of a study that are neither purged nor in the trash.
 pub fn visible_versions(view: &dyn View, study: &ObjectScope) -> Result<Vec<v1::Delete>, Error> {
     let mut versions = Vec::new();
-    for (_, record) in all_records(view, study)? {
+    for (_, record) in version_records(view, study)? {
         let key = required("commit", record.commit)?.key;
         if record.deleted.is_none()
             && !is_trashed(
@@ -441,7 +559,7 @@ pub fn visible_versions(view: &dyn View, study: &ObjectScope) -> Result<Vec<v1::
 /// Returns the catalog time at which the newest instance of `study` was stored, or 0 if it has none.
 pub fn last_instance_time(view: &dyn View, study: &ObjectScope) -> Result<WallMillis, Error> {
     let mut latest_millis = 0;
-    for (_, record) in all_records(view, study)? {
+    for (_, record) in version_records(view, study)? {
         let key: ObjectKey = parse("key", required("commit", record.commit)?.key)?;
         if key.is_instance() {
             latest_millis = latest_millis.max(record.time_millis);

@@ -50,24 +50,28 @@ pub(crate) fn intern_attributes(
         return Ok(());
     };
     for shared in [&mut encryption.study, &mut encryption.series] {
-        let Some(name) = shared
-            .get(GENERATION_BYTES..)
-            .and_then(|rest| shared_name(key, rest))
-        else {
-            continue;
-        };
-        let row = keys::shared(&name);
-        if overlay.get(&row)?.is_none() {
-            overlay.put(
-                row,
-                encode_framed(&v1::SharedRecord {
-                    encrypted: shared.clone(),
-                }),
-            );
-        }
-        *shared = copy_bytes(&name.id);
+        *shared = intern(overlay, key, shared)?;
     }
     Ok(())
+}
+
+/// Returns the ID of one set of shared attributes, and stores the attributes if they are new. The
+/// ID of an empty set is empty.
+pub(crate) fn intern(
+    overlay: &mut Overlay<'_>,
+    key: &ObjectKey,
+    encrypted: &Bytes,
+) -> Result<Bytes, Error> {
+    let digest = encrypted.get(GENERATION_BYTES..);
+    let Some(name) = digest.and_then(|digest| shared_name(key, digest)) else {
+        return Ok(Bytes::new());
+    };
+    let row = keys::shared(&name);
+    if overlay.get(&row)?.is_none() {
+        let encrypted = encrypted.clone();
+        overlay.put(row, encode_framed(&v1::SharedRecord { encrypted }));
+    }
+    Ok(copy_bytes(&name.id))
 }
 
 /// Resolves the IDs of shared attributes, and reads each row only once.

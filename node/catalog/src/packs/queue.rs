@@ -161,29 +161,6 @@ pub(crate) fn set_paused(overlay: &mut Overlay<'_>, paused: bool) -> Outcome {
     Outcome::Done
 }
 
-/// Queues a pack for rewriting. A later request does not postpone an earlier one.
-pub(crate) fn request_rewrite(
-    overlay: &mut Overlay<'_>,
-    study: &ObjectScope,
-    pack_id: WriteId,
-    time: WallMillis,
-) -> Result<(), Error> {
-    let row = rewrite_key(study, pack_id);
-    if overlay.get(&row)?.is_none() {
-        overlay.put(row, time.0.to_be_bytes().to_vec());
-    }
-    Ok(())
-}
-
-/// Removes a pack that no longer exists from the queue.
-pub(crate) fn forget_pack(overlay: &mut Overlay<'_>, study: &ObjectScope, pack_id: WriteId) {
-    overlay.delete(rewrite_key(study, pack_id));
-}
-
-fn rewrite_key(study: &ObjectScope, pack_id: WriteId) -> Vec<u8> {
-    Table::PackRewrite.key(&[&scope_prefix(study), &pack_id.0])
-}
-
 /// Returns the backlog rows of `study` or of all studies, without the row of the totals.
 fn backlog_range(study: Option<&ObjectScope>) -> keys::Range {
     let prefix = keys::pack_backlog(&study.map(scope_prefix).unwrap_or_default());

@@ -10,13 +10,15 @@
 //!   re-encoded.
 //! - A purged version stays recorded with the index of the entry that purged it, and its number is
 //!   never reused.
+//! - A pack is active exactly as long as it has a live member.
 
 pub(crate) mod placements;
 pub(crate) mod staging;
 
 use pacsvault_model::{
     catalog::{CommitRecord, CommittedVersion, Error, Replace, View},
-    ids::{LogIndex, ObjectKey, PlacementId, StripeIndex, VersionNumber, WriteId},
+    encryption::Encryption,
+    ids::{LogIndex, ObjectKey, PlacementId, StripeIndex, VersionNumber, WallMillis, WriteId},
     wire::{
         InvalidField, PlacementEncoding, copy_bytes, decode_framed, encode_framed,
         failure_set_messages, parse_fixed, relocation_message, required, stored_version_message,
@@ -30,9 +32,9 @@ use crate::{
     context::CommandContext,
     derived::DerivedTables,
     history, keys, object_changes, object_lock,
-    objects::{live::LiveRecord, shared::intern_attributes},
+    objects::{live::LiveRecord, members, resolve, shared::intern_attributes},
     overlay::Overlay,
-    tiering,
+    pack_usage, released, tiering,
     txn::Txn,
 };
 
@@ -70,24 +72,127 @@ impl Versions {
         let commit = &committed.commit;
         let placements = self.index_stripes(txn.overlay, commit, committed.version, name)?;
         object_lock::schedule_expiry(txn.overlay, &committed.settings);
+        let mut record = stored_version_message(committed, &PlacementEncoding::ById(&placements));
+        intern_attributes(txn.overlay, &commit.key, &mut record)?;
+        self.derived.on_record_changed(None, Some(&record))?;
+        self.supersede(txn, &commit.key, name, &object, record)
+    }
+
+    /// Makes `record`, which is a new version in its stored form, the current version of `object`.
+    pub(crate) fn supersede(
+        &mut self,
+        txn: &mut Txn<'_, '_>,
+        key: &ObjectKey,
+        name: &[u8],
+        object: &v1::ObjectRecord,
+        record: v1::StoredVersion,
+    ) -> Result<(), Error> {
         if let Some(previous) = &object.current {
             txn.overlay.put(
                 keys::version(name, VersionNumber(previous.version)),
                 encode_framed(previous),
             );
         }
-        let mut record = stored_version_message(committed, &PlacementEncoding::ById(&placements));
-        intern_attributes(txn.overlay, &commit.key, &mut record)?;
-        self.derived.on_record_changed(None, Some(&record))?;
         // A staged commit enters the object's history with the time of staging, because it may have
         // been acknowledged then. The object cannot have changed since, because staging reserves
         // its key.
-        history::record_change(txn, name, committed.time, &object, Some(&record))?;
+        history::record_change(
+            txn,
+            name,
+            WallMillis(record.time_millis),
+            object,
+            Some(&record),
+        )?;
         let row = v1::ObjectRecord {
-            highest_version: committed.version.0,
+            highest_version: record.version,
             current: Some(record),
         };
-        self.store_object(txn, &commit.key, &object, &row)
+        self.store_object(txn, key, object, &row)
+    }
+
+    /// Stores the record of a new pack. It does not count as an object of its study.
+    pub(crate) fn store_pack(
+        &mut self,
+        txn: &mut Txn<'_, '_>,
+        pack: &CommittedVersion,
+        usage: v1::PackUsage,
+    ) -> Result<(), Error> {
+        let name = keys::object_name(&pack.commit.key);
+        let placements = self.index_stripes(txn.overlay, &pack.commit, pack.version, &name)?;
+        let record = stored_version_message(pack, &PlacementEncoding::ById(&placements));
+        self.derived.on_record_changed(None, Some(&record))?;
+        let row = v1::ObjectRecord {
+            highest_version: pack.version.0,
+            current: Some(record),
+        };
+        txn.overlay.put(keys::object(&name), encode_framed(&row));
+        pack_usage::set(txn, pack, usage)
+    }
+
+    /// Records that members with the given sizes have left a pack, and releases the pack if they
+    /// were its last ones.
+    pub(crate) fn remove_members(
+        &mut self,
+        txn: &mut Txn<'_, '_>,
+        pack_key: &ObjectKey,
+        sizes: &[u64],
+    ) -> Result<(), Error> {
+        let mut record = members::require_pack(txn.overlay, pack_key)?;
+        let pack = resolve(txn.overlay, record.clone())?;
+        let mut usage = pack_usage::usage(txn.overlay, &pack)?;
+        let subtract = |total: u64, removed: u64| {
+            total.checked_sub(removed).ok_or_else(|| {
+                Error::Inconsistent(format!("the member counts of {pack_key} are too low"))
+            })
+        };
+        usage.live_members = subtract(usage.live_members, sizes.len() as u64)?;
+        usage.live_bytes = subtract(usage.live_bytes, sizes.iter().sum())?;
+        pack_usage::set(txn, &pack, usage)?;
+        if usage.live_members > 0 {
+            return Ok(());
+        }
+        let name = keys::object_name(pack_key);
+        record.deleted = Some(txn.context.deletion());
+        txn.overlay.delete(keys::object(&name));
+        txn.overlay
+            .put(keys::version(&name, pack.version), encode_framed(&record));
+        self.release(txn, vec![record])
+    }
+
+    /// Releases writes to which no version refers any longer. See [`released::record`].
+    pub(crate) fn release(
+        &mut self,
+        txn: &mut Txn<'_, '_>,
+        records: Vec<v1::StoredVersion>,
+    ) -> Result<(), Error> {
+        for record in &records {
+            self.unindex_stripes(txn.overlay, record)?;
+        }
+        released::record(txn, records)
+    }
+
+    /// Marks a member as purged. Its record outlives the pack, so it keeps a copy of the pack's
+    /// fields, except for the stripes and the data key.
+    fn purge_member(
+        &mut self,
+        txn: &mut Txn<'_, '_>,
+        name: &[u8],
+        member: v1::StoredVersion,
+    ) -> Result<(), Error> {
+        let pack_key = members::key_of_pack(&member)?;
+        let mut record = members::join(member, members::require_pack(txn.overlay, &pack_key)?)?;
+        let commit = required("commit", record.commit.as_mut())?;
+        let size_bytes = commit.size_bytes;
+        commit.stripes.clear();
+        required("encryption", commit.encryption.as_mut())?.key =
+            Encryption::placeholder(WriteId([0; 16])).key;
+        record.moved.clear();
+        record.deleted = Some(txn.context.deletion());
+        txn.overlay.put(
+            keys::version(name, VersionNumber(record.version)),
+            encode_framed(&record),
+        );
+        self.remove_members(txn, &pack_key, &[size_bytes])
     }
 
     /// Sets the current version of `key` after versions were deleted, restored or updated.
@@ -140,7 +245,13 @@ impl Versions {
         let size = |record: Option<&v1::StoredVersion>| {
             record?.commit.as_ref().map(|commit| commit.size_bytes)
         };
-        update_collection_totals(txn.overlay, txn.context, key, size(before), size(after))
+        update_collection_totals(
+            txn.overlay,
+            txn.context,
+            key,
+            size(before).as_slice(),
+            size(after).as_slice(),
+        )
     }
 
     /// Writes the stripe and write ID indexes for a new record, and returns the placement ID of
@@ -186,6 +297,9 @@ impl Versions {
         name: &[u8],
         mut record: v1::StoredVersion,
     ) -> Result<(), Error> {
+        if members::pack_id(&record).is_some() {
+            return self.purge_member(txn, name, record);
+        }
         let commit: &v1::Commit = required("commit of a version record", record.commit.as_ref())?;
         let write_id = parse_fixed("write_id", &commit.write_id).map(WriteId)?;
         self.unindex_stripes(txn.overlay, &record)?;
@@ -324,14 +438,14 @@ impl Versions {
     }
 }
 
-/// Updates the totals of a study or bucket when the size of an object changes from `before` to
-/// `after` bytes. `None` means that the object has no current version.
-fn update_collection_totals(
+/// Updates the totals of the study or bucket of `key` when current versions with the sizes `before`
+/// are replaced by versions with the sizes `after`.
+pub(crate) fn update_collection_totals(
     overlay: &mut Overlay<'_>,
     context: CommandContext<'_>,
     key: &ObjectKey,
-    before: Option<u64>,
-    after: Option<u64>,
+    before: &[u64],
+    after: &[u64],
 ) -> Result<(), Error> {
     let collection = key.collection();
     let row = keys::collection(&key.tenant, &collection);
@@ -348,12 +462,8 @@ fn update_collection_totals(
                 ))
             })
     };
-    let objects = adjust(
-        totals.objects,
-        before.is_some().into(),
-        after.is_some().into(),
-    )?;
-    let size_bytes = adjust(totals.size_bytes, before.unwrap_or(0), after.unwrap_or(0))?;
+    let objects = adjust(totals.objects, before.len() as u64, after.len() as u64)?;
+    let size_bytes = adjust(totals.size_bytes, before.iter().sum(), after.iter().sum())?;
     if objects == 0 {
         overlay.delete(row);
     } else {

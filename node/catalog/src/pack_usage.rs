@@ -1,0 +1,97 @@
+//! Counts the live members of each pack, and keeps the totals of each tenant.
+//!
+//! # Invariants
+//!
+//! A pack is queued for rewriting exactly while some, but not all, of its members are live.
+
+use pacsvault_model::{
+    catalog::{CommittedVersion, Error, View},
+    ids::{ObjectScope, Tenant},
+    wire::{encode_framed, v1},
+};
+
+use crate::{
+    tables::{Table, read_message, scan_messages, scope_prefix},
+    txn::Txn,
+};
+
+fn pack_row(table: Table, pack: &CommittedVersion) -> Vec<u8> {
+    let study = scope_prefix(&ObjectScope::containing(&pack.commit.key));
+    table.key(&[&study, &pack.commit.encryption.write_id.0])
+}
+
+/// Returns the member counts of a pack. They are 0 unless the pack is active.
+pub fn usage(view: &dyn View, pack: &CommittedVersion) -> Result<v1::PackUsage, Error> {
+    Ok(read_message(view, &pack_row(Table::PackUsage, pack))?.unwrap_or_default())
+}
+
+/// Returns the totals of the active packs of `tenant`.
+pub fn tenant_totals(view: &dyn View, tenant: &Tenant) -> Result<v1::PackTotals, Error> {
+    Ok(read_message(view, &Table::PackTotals.tenant_key(tenant, &[]))?.unwrap_or_default())
+}
+
+/// Returns the totals of all active packs. It reads one row for each tenant.
+pub fn totals(view: &dyn View) -> Result<v1::PackTotals, Error> {
+    let tenants: Vec<v1::PackTotals> = scan_messages(view, Table::PackTotals.key(&[]), usize::MAX)?;
+    let add = |sum, tenant| combine(sum, tenant, u64::saturating_add);
+    Ok(tenants.into_iter().fold(v1::PackTotals::default(), add))
+}
+
+/// Sets the member counts of a pack, and updates the totals and the queue of rewrites.
+pub(crate) fn set(
+    txn: &mut Txn<'_, '_>,
+    pack: &CommittedVersion,
+    after: v1::PackUsage,
+) -> Result<(), Error> {
+    let tenant = &pack.commit.key.tenant;
+    let before = usage(txn.overlay, pack)?;
+    let totals = tenant_totals(txn.overlay, tenant)?;
+    let totals = combine(totals, contribution(pack, before), u64::saturating_sub);
+    let totals = combine(totals, contribution(pack, after), u64::saturating_add);
+    txn.overlay.put(
+        Table::PackTotals.tenant_key(tenant, &[]),
+        encode_framed(&totals),
+    );
+
+    let usage_row = pack_row(Table::PackUsage, pack);
+    let rewrite_row = pack_row(Table::PackRewrite, pack);
+    if after.live_members == 0 {
+        txn.overlay.delete(usage_row);
+        txn.overlay.delete(rewrite_row);
+        return Ok(());
+    }
+    txn.overlay.put(usage_row, encode_framed(&after));
+    // A later purge does not postpone the rewrite.
+    if after.live_members < after.members && before.live_members == before.members {
+        txn.overlay
+            .put(rewrite_row, txn.context.time.0.to_be_bytes().to_vec());
+    }
+    Ok(())
+}
+
+/// Returns what a pack adds to the totals. Re-encoding does not change the sizes of its stripes.
+fn contribution(pack: &CommittedVersion, usage: v1::PackUsage) -> v1::PackTotals {
+    if usage.live_members == 0 {
+        return v1::PackTotals::default();
+    }
+    let stripes = pack.commit.stripes.iter();
+    v1::PackTotals {
+        packs: 1,
+        members: usage.live_members,
+        content_bytes: usage.live_bytes,
+        stripe_bytes: stripes.map(|stripe| stripe.stripe_bytes).sum(),
+    }
+}
+
+fn combine(
+    left: v1::PackTotals,
+    right: v1::PackTotals,
+    operation: fn(u64, u64) -> u64,
+) -> v1::PackTotals {
+    v1::PackTotals {
+        packs: operation(left.packs, right.packs),
+        members: operation(left.members, right.members),
+        content_bytes: operation(left.content_bytes, right.content_bytes),
+        stripe_bytes: operation(left.stripe_bytes, right.stripe_bytes),
+    }
+}
