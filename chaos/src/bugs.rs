@@ -50,6 +50,13 @@ const fn in_health_trial(trial: HealthTrial, expected_text: &'static str) -> Det
     }
 }
 
+const fn while_packing(expected_text: &'static str) -> DetectionBound {
+    DetectionBound {
+        applies_to: packs_in_small_cluster,
+        ..within_seeds(20, expected_text)
+    }
+}
+
 /// The bound for bugs that are not listed in [`BOUNDS`].
 const DEFAULT_BOUND: DetectionBound = within_seeds(40, "");
 
@@ -147,7 +154,52 @@ const BOUNDS: &[(&str, DetectionBound)] = &[
         "warnings-omitted",
         in_health_trial(HealthTrial::StalledVolume, "does not name"),
     ),
+    (
+        "activation-below-target",
+        while_packing("activated below its durability target"),
+    ),
+    (
+        "activation-unverified",
+        while_packing("activated without verification"),
+    ),
+    (
+        "deleted-member-returns",
+        DetectionBound {
+            applies_to: |scenario| {
+                packs_in_small_cluster(scenario) && scenario.packing.purge_per_mille == 0
+            },
+            ..while_packing("no order of")
+        },
+    ),
+    (
+        "invalid-pack-activated",
+        DetectionBound {
+            applies_to: |scenario| {
+                packs_in_small_cluster(scenario) && scenario.has_fault(Fault::FaultyPacker)
+            },
+            ..while_packing("activated despite a defect")
+        },
+    ),
+    (
+        "live-pack-freed",
+        DetectionBound {
+            applies_to: |scenario| {
+                packs_in_small_cluster(scenario) && scenario.packing.purge_per_mille > 0
+            },
+            ..while_packing("deletes without a log entry")
+        },
+    ),
+    (
+        "release-at-prepare",
+        while_packing("deletes without a log entry"),
+    ),
 ];
+
+/// Whether the scenario packs promptly and has few nodes. Such runs are fast enough for the standard
+/// test suite to search them.
+fn packs_in_small_cluster(scenario: &Scenario) -> bool {
+    scenario.packing.has_short_idle_time() && scenario.sites == 3 && scenario.nodes_per_site == 1
+}
 
 /// Whether a link remains cut after the fault phase.
 fn cuts_a_link(scenario: &Scenario) -> bool {

@@ -11,7 +11,7 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use crate::{
-    run::{Report, run},
+    run::{Report, run, violation_kind},
     scenario::{Fault, overrides::Overrides},
 };
 
@@ -34,20 +34,6 @@ pub struct MinimizedRun {
     pub runs: u32,
     /// The number of faults injected in the original run and in the minimized run.
     pub fault_counts: (usize, usize),
-}
-
-/// Classifies a violation by its leading words, ignoring numbers, IDs and names.
-pub fn violation_kind(violation: &str) -> String {
-    let is_plain_word = |word: &&str| {
-        word.bytes()
-            .all(|byte| byte.is_ascii_lowercase() || b",.;'".contains(&byte))
-    };
-    let text = violation.split(": ").next().unwrap_or(violation);
-    text.split_whitespace()
-        .filter(is_plain_word)
-        .take(8)
-        .collect::<Vec<_>>()
-        .join(" ")
 }
 
 /// Returns the numbers of the injected faults in the seed's fault schedule. `--skip-fault` takes
@@ -187,7 +173,7 @@ impl Minimizer<'_> {
     }
 
     fn disable_features(&mut self) {
-        let simplifications: [(&str, Simplification); 5] = [
+        let simplifications: [(&str, Simplification); 8] = [
             ("no excess failures", |candidate| {
                 candidate.no_excess_failures = true
             }),
@@ -197,6 +183,9 @@ impl Minimizer<'_> {
             }),
             ("no clock skew", |candidate| candidate.no_clock_skew = true),
             ("low latency", |candidate| candidate.low_latency = true),
+            ("no packing", |candidate| candidate.no_packing = true),
+            ("no modality", |candidate| candidate.no_modality = true),
+            ("no purges", |candidate| candidate.no_purges = true),
         ];
         for (description, change) in simplifications {
             let mut candidate = self.best.clone();

@@ -18,6 +18,7 @@ use std::{
 use crate::{
     checks::{
         durability::monitor_durability,
+        packs::check_activations,
         replicas::monitor_digests,
         workload::{RunStats, Workload},
     },
@@ -33,7 +34,8 @@ use crate::{
 
 /// The maximum number of violations reported per seed. Later violations are dropped, because the
 /// earliest ones are the most useful.
-const VIOLATIONS_MAX: usize = 8;
+const VIOLATIONS_MAX: usize = 32;
+const VIOLATIONS_PER_KIND_MAX: usize = 3;
 
 /// The result of one run.
 #[derive(Debug, Clone)]
@@ -61,6 +63,31 @@ impl Report {
     }
 }
 
+/// Classifies a violation by its leading words, ignoring numbers, IDs and names.
+pub fn violation_kind(violation: &str) -> String {
+    let is_plain_word = |word: &&str| {
+        word.bytes()
+            .all(|byte| byte.is_ascii_lowercase() || b",.;'".contains(&byte))
+    };
+    let text = violation.split(": ").next().unwrap_or(violation);
+    text.split_whitespace()
+        .filter(is_plain_word)
+        .take(8)
+        .collect::<Vec<_>>()
+        .join(" ")
+}
+
+/// Keeps the first violations of each kind, so that a repeated one does not hide the others.
+fn limit_violations(violations: &mut Vec<String>) {
+    let mut counts: BTreeMap<String, usize> = BTreeMap::new();
+    violations.retain(|violation| {
+        let count = counts.entry(violation_kind(violation)).or_default();
+        *count += 1;
+        *count <= VIOLATIONS_PER_KIND_MAX
+    });
+    violations.truncate(VIOLATIONS_MAX);
+}
+
 /// Runs one scenario. If `trace` is set, the report includes the events of the run.
 pub fn run(scenario: &Scenario, trace: bool) -> Report {
     let sim = Sim::new(scenario.seed);
@@ -79,6 +106,7 @@ pub fn run(scenario: &Scenario, trace: bool) -> Report {
     let outcome = catch_unwind(AssertUnwindSafe(|| {
         sim.block_on(run_phases(Arc::clone(&workload)))
     }));
+    check_activations(&workload);
     workload.check_history();
     let mut violations = workload.with_model(|model| model.violations.clone());
     if let Err(payload) = outcome {
@@ -92,7 +120,7 @@ pub fn run(scenario: &Scenario, trace: bool) -> Report {
             .into_iter()
             .map(|(process, text)| format!("a task of {process:?} panicked: {text}")),
     );
-    violations.truncate(VIOLATIONS_MAX);
+    limit_violations(&mut violations);
     let report = Report {
         seed: scenario.seed,
         hash: sim.trace_hash(),

@@ -18,6 +18,7 @@ use std::{
 
 use pacsvault_model::{
     catalog::{Command, Outcome},
+    pack::PackCommand,
     wire::v1,
 };
 use pacsvault_ports::peer::{
@@ -502,6 +503,7 @@ pub fn describe_request(kind: &str, request: &Request) -> String {
             let shards: Vec<String> = shards.iter().map(ToString::to_string).collect();
             format!("on volume {volume}: {}", shards.join(" "))
         }
+        Request::RunPackTask(request) => format!("{:?}", request.task),
         _ => String::new(),
     };
     format!("{kind} {details}")
@@ -533,13 +535,36 @@ fn describe_command(command: &Command) -> String {
             let shards: Vec<String> = shards.iter().map(ToString::to_string).collect();
             format!("report-damage on {volume}: {}", shards.join(" "))
         }
+        Command::Pack(command) => describe_pack_command(command),
         other => format!("{other:?}"),
     }
+}
+
+fn describe_pack_command(command: &PackCommand) -> String {
+    let (action, commit, manifest) = match command {
+        PackCommand::Prepare { commit, manifest } => ("prepare", commit, manifest),
+        PackCommand::Import { commit, manifest } => ("import", commit, manifest),
+        PackCommand::Recover { commit, manifest } => ("recover", commit, manifest),
+        PackCommand::Activate { write_id } => return format!("activate pack {write_id}"),
+        PackCommand::Discard { write_id } => return format!("discard pack {write_id}"),
+    };
+    let members: Vec<String> = manifest
+        .members
+        .iter()
+        .map(|member| {
+            format!(
+                "{} version {} from {:?}",
+                member.key, member.version, member.source
+            )
+        })
+        .collect();
+    format!("{action} pack {}: {}", commit.write_id, members.join(", "))
 }
 
 /// Describes the result of a request.
 pub fn describe_response(result: &Result<Reply, RequestError>) -> String {
     match result {
+        Ok(Reply::RunPackTask(response)) => format!("{:?} {}", response.result(), response.cause),
         Ok(Reply::Lookup(LookupResult {
             committed: Some(committed),
             applied,

@@ -417,6 +417,7 @@ const CRATES: &[Crate] = &[
         dir: "chaos",
         name: "chaos",
         allowed_dependencies: &[
+            "pack",
             "health",
             "model",
             "catalog",

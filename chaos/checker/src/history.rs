@@ -85,7 +85,8 @@ pub enum CallResult {
         version: u32,
         /// The write ID of the returned version. It belongs to another put if that put had already
         /// stored the same content. It may belong to no known put, for example because re-encoding
-        /// gives a version a new write ID.
+        /// gives a version a new write ID. The members of a pack share a write ID, so a recorder
+        /// that can observe several versions of one object in a pack must make their IDs distinct.
         write_id: String,
         /// Whether the result states that this put created the version.
         created: bool,

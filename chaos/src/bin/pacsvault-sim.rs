@@ -46,6 +46,9 @@ struct Args {
     /// Print a trace of the run; `--help` explains the format
     #[arg(long, requires = "seed")]
     trace: bool,
+    /// Most detailed level of the nodes' log messages in the trace; see --all and --kind log
+    #[arg(long, default_value = "info")]
+    log_level: tracing_subscriber::filter::LevelFilter,
     /// Enable each named planted bug in turn (all bugs if none is named), and print how many seeds
     /// it takes to detect it
     #[arg(long, value_name = "NAME", num_args = 0.., conflicts_with_all = ["seed", "bug"])]
@@ -122,7 +125,7 @@ fn main() -> std::process::ExitCode {
 fn run_seed(args: &Args, seed: u64) -> bool {
     if args.trace {
         // Interleave the nodes' log messages with the trace events.
-        let level = tracing_subscriber::filter::LevelFilter::INFO;
+        let level = args.log_level;
         tracing_subscriber::fmt()
             .with_writer(|| TraceLogWriter)
             .without_time()

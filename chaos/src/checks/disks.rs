@@ -3,6 +3,9 @@
 //! The checks do not rely on the cluster's own reports. They open each volume through its normal
 //! crash recovery, recompute the expected shards from the content that clients wrote, compare them
 //! byte for byte, and evaluate failure tolerance by brute force.
+//!
+//! The shards of a pack depend on more than one version, so they are compared with the Merkle roots
+//! in its record. [`super::packs`] compares their content with what the clients wrote.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -11,9 +14,11 @@ use pacsvault_model::{
     catalog::{CommittedVersion, StripeRecord},
     codec::Coder,
     encryption::content_bytes,
-    ids::{StripeIndex, VolumeId},
+    ids::{Digest, StripeIndex, VolumeId},
     layout::Failures,
-    shard::ShardId,
+    merkle,
+    pack::is_member,
+    shard::{ShardHeader, ShardId},
 };
 use pacsvault_volume::{Options as VolumeOptions, Owner, Store};
 
@@ -68,7 +73,7 @@ pub(crate) fn open_crash_images(cluster: &Cluster) -> Stores {
 
 /// Encrypts and encodes `content` as recorded in `version`, and returns the expected shards of each
 /// stripe.
-pub(crate) fn expected_shards(content: &Bytes, version: &CommittedVersion) -> Vec<Vec<Bytes>> {
+fn encode_shards(content: &Bytes, version: &CommittedVersion) -> Vec<Vec<Bytes>> {
     let commit = &version.commit;
     let coder = Coder::new(commit.code);
     let key = keyring().unwrap_content_key(&commit.key, &commit.encryption);
@@ -96,27 +101,80 @@ pub(crate) fn expected_shards(content: &Bytes, version: &CommittedVersion) -> Ve
         .collect()
 }
 
-/// Checks that `volume` stores shard `id` with exactly these bytes.
+/// The shards that the write of a version must have.
+pub(crate) enum ExpectedShards {
+    /// The bytes of each shard of each stripe.
+    Bytes(Vec<Vec<Bytes>>),
+    /// The Merkle root of each stripe of a pack.
+    Roots(Vec<Digest>),
+}
+
+impl ExpectedShards {
+    pub(crate) fn new(content: &Bytes, version: &CommittedVersion) -> Self {
+        if is_member(&version.commit) {
+            Self::Roots(
+                version
+                    .commit
+                    .stripes
+                    .iter()
+                    .map(|stripe| stripe.shard_root)
+                    .collect(),
+            )
+        } else {
+            Self::Bytes(encode_shards(content, version))
+        }
+    }
+
+    /// Checks that `volume` stores shard `id` with exactly the expected bytes.
+    ///
+    /// # Errors
+    ///
+    /// Describes why the shard is missing or differs.
+    pub(crate) fn verify(
+        &self,
+        stores: &Stores,
+        volume: VolumeId,
+        id: ShardId,
+    ) -> Result<(), String> {
+        let (header, data) = read_shard(stores, volume, id)?;
+        let stripe = id.stripe.0 as usize;
+        let is_expected = match self {
+            Self::Bytes(stripes) => data == stripes[stripe][usize::from(id.shard.0)],
+            Self::Roots(roots) => merkle::verify(
+                roots[stripe],
+                Digest::of(&data),
+                id.shard,
+                header.code.total(),
+                &header.merkle_path,
+            ),
+        };
+        if is_expected {
+            Ok(())
+        } else {
+            Err("its content differs from what was written".to_owned())
+        }
+    }
+}
+
+/// Reads an entire shard.
 ///
 /// # Errors
 ///
-/// Describes why the shard is missing or differs.
-pub(crate) fn verify_shard(
+/// Describes why the shard is missing.
+pub(crate) fn read_shard(
     stores: &Stores,
     volume: VolumeId,
     id: ShardId,
-    bytes: &Bytes,
-) -> Result<(), String> {
+) -> Result<(ShardHeader, Bytes), String> {
     let store = match stores.get(&volume) {
         None => return Err("the volume no longer exists".to_owned()),
         Some(None) => return Err("the volume fails to open".to_owned()),
         Some(Some(store)) => store,
     };
-    match store.read(id, 0, u64::MAX) {
-        Ok(read) if read.data == *bytes => Ok(()),
-        Ok(_) => Err("its content differs from what was written".to_owned()),
-        Err(error) => Err(error.to_string()),
-    }
+    let read = store
+        .read(id, 0, u64::MAX)
+        .map_err(|error| error.to_string())?;
+    Ok((read.header, read.data))
 }
 
 /// The physical location of a shard, as `(shard index, machine, site)`.

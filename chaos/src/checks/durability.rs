@@ -5,27 +5,28 @@
 //! the catalog, but do not rely on the cluster's health reports.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    cell::RefCell,
+    collections::{BTreeMap, BTreeSet, btree_map::Entry},
     sync::Arc,
     time::Duration,
 };
 
-use pacsvault_catalog::{objects, repair};
+use pacsvault_catalog::{objects, packs, repair};
 use pacsvault_consensus::Replica;
 use pacsvault_model::{
     catalog::{self, CommittedVersion},
     ids::{LogIndex, ProfileName, ShardIndex, StripeIndex, VersionNumber, VolumeId, WriteId},
     layout::{DurabilityTarget, Layout, NodeState, Profile, VolumeState, survival::covers},
+    pack::is_pack,
     shard::ShardId,
 };
 use pacsvault_ports::peer::Freshness;
 
 use super::{
-    disks::{
-        ShardLocation, expected_shards, open_crash_images, persisted_shards, survives, verify_shard,
-    },
+    disks::{ExpectedShards, ShardLocation, Stores, open_crash_images, persisted_shards, survives},
     model::{RequiredVersion, WriteAttempt},
-    orphans::{Orphan, find_orphans},
+    orphans::{Orphan, find_orphans_in},
+    packs::{check_activations, contains_member, read_plaintext},
     workload::Workload,
 };
 use crate::{
@@ -150,6 +151,7 @@ pub async fn monitor_durability(workload: Arc<Workload>) {
     let cluster = &workload.cluster;
     loop {
         cluster.sim.wait(CHECK_INTERVAL).await;
+        check_activations(&workload);
         let Some(replica) = cluster.newest_replica() else {
             continue;
         };
@@ -168,6 +170,8 @@ pub async fn monitor_durability(workload: Arc<Workload>) {
         let Some(layout) = replica.layout() else {
             continue;
         };
+        // The members of a pack share its shards.
+        let mut verified = BTreeSet::new();
         for (version_id, (required_version, record, listed)) in &before {
             let Some((_, _, still_listed)) = after.get(version_id) else {
                 continue;
@@ -181,13 +185,14 @@ pub async fn monitor_durability(workload: Arc<Workload>) {
                      before that entry"
                 ));
             }
-            let shards = expected_shards(&required_version.content, record);
+            let shards = ExpectedShards::new(&required_version.content, record);
             for (id, volume, _) in listed
                 .intersection(still_listed)
                 .filter(|(id, volume, _)| !maybe_damaged.contains(&(*id, *volume)))
             {
-                let bytes = &shards[id.stripe.0 as usize][usize::from(id.shard.0)];
-                if let Err(reason) = verify_shard(&stores, *volume, *id, bytes) {
+                if verified.insert((*id, *volume))
+                    && let Err(reason) = shards.verify(&stores, *volume, *id)
+                {
                     workload.report_violation(format!(
                         "the catalog lists shard {id} on volume {volume}, but it is missing or \
                          corrupt: {reason}"
@@ -262,11 +267,13 @@ pub fn check_full_redundancy(workload: &Workload) -> Result<Vec<Orphan>, String>
             }
         }
     }
-    verify_on_disks(workload, &records)?;
+    let stores = open_crash_images(cluster);
+    verify_on_disks(workload, &stores, &records)?;
+    verify_members(cluster, &stores, &records)?;
     if has_unrequired {
         cluster.sim.hit("optional version verified on disk");
     }
-    find_orphans(cluster, replica.as_ref(), &layout)
+    find_orphans_in(&stores, replica.as_ref(), &layout)
 }
 
 /// Returns the undeleted, client-written versions in the catalog other than `required`:
@@ -278,23 +285,29 @@ fn unrequired_versions(
     required: &[(RequiredVersion, CommittedVersion)],
 ) -> Result<Vec<(RequiredVersion, CommittedVersion)>, catalog::Error> {
     let view = replica.view();
-    let mut seen: BTreeSet<WriteId> = required
-        .iter()
-        .map(|(_, record)| record.commit.write_id)
-        .collect();
+    let mut seen: BTreeSet<WriteId> = BTreeSet::new();
     let mut records = Vec::new();
     for group in repair::groups(view.as_ref())? {
         for (write_id, _) in
             repair::group_stripes(view.as_ref(), group.placement, None, usize::MAX)?
         {
-            if seen.insert(write_id) {
-                records.extend(
-                    objects::by_write_id(view.as_ref(), write_id)?
-                        .filter(|record| record.deleted.is_none()),
-                );
+            if seen.insert(write_id)
+                && let Some(record) = objects::by_write_id(view.as_ref(), write_id)?
+                && record.deleted.is_none()
+            {
+                if is_pack(&record.commit) {
+                    records.extend(packs::members(view.as_ref(), &record)?);
+                } else {
+                    records.push(record);
+                }
             }
         }
     }
+    records.retain(|record| {
+        !required.iter().any(|(_, other)| {
+            other.version == record.version && other.commit.key == record.commit.key
+        })
+    });
     let with_content = |record: CommittedVersion| {
         let digest = keyring()
             .decrypt_details(&record.commit)
@@ -321,11 +334,12 @@ fn unrequired_versions(
 /// required durability targets.
 fn verify_on_disks(
     workload: &Workload,
+    stores: &Stores,
     records: &[(RequiredVersion, CommittedVersion)],
 ) -> Result<(), String> {
     let cluster = &workload.cluster;
     let volume_locations = cluster.volume_locations();
-    let stores = open_crash_images(cluster);
+    let mut verified = Vec::new();
     cluster.sim.hit("all versions verified on disk");
     for (required_version, record) in records {
         let write_id = record.commit.write_id;
@@ -336,13 +350,14 @@ fn verify_on_disks(
             &requested_profiles,
             cluster.scenario.profiles(),
         )?;
-        for ((stripe, index), shards) in record
-            .commit
-            .stripes
-            .iter()
-            .zip(0_u32..)
-            .zip(expected_shards(&required_version.content, record))
-        {
+        // The members of a pack share its shards, but their receipts can have different targets.
+        let requirement = (write_id, required_targets.clone());
+        if verified.contains(&requirement) {
+            continue;
+        }
+        verified.push(requirement);
+        let shards = ExpectedShards::new(&required_version.content, record);
+        for (stripe, index) in record.commit.stripes.iter().zip(0_u32..) {
             let mut locations: Vec<ShardLocation> = Vec::new();
             for (shard, volume) in persisted_shards(stripe) {
                 let id = ShardId {
@@ -350,7 +365,8 @@ fn verify_on_disks(
                     stripe: StripeIndex(index),
                     shard: ShardIndex(shard),
                 };
-                verify_shard(&stores, volume, id, &shards[usize::from(shard)])
+                shards
+                    .verify(stores, volume, id)
                     .map_err(|reason| format!("shard {id} on volume {volume}: {reason}"))?;
                 let (machine, site) = volume_locations[&volume];
                 locations.push((shard, machine, site));
@@ -375,8 +391,40 @@ fn verify_on_disks(
                 }
             }
         }
-        if write_id != required_version.acked_record.commit.write_id {
+        if write_id != record.commit.encryption.write_id {
             cluster.sim.hit("re-encoded version verified on disk");
+        }
+    }
+    Ok(())
+}
+
+/// Checks that the pack of each member among `records` contains the bytes that the client wrote.
+fn verify_members(
+    cluster: &Cluster,
+    stores: &Stores,
+    records: &[(RequiredVersion, CommittedVersion)],
+) -> Result<(), String> {
+    let mut plaintexts: BTreeMap<WriteId, Vec<u8>> = BTreeMap::new();
+    for (required_version, record) in records {
+        let commit = &record.commit;
+        let Some(extent) = commit.encryption.extent else {
+            continue;
+        };
+        let plaintext = match plaintexts.entry(commit.write_id) {
+            Entry::Occupied(entry) => entry.into_mut(),
+            Entry::Vacant(entry) => entry.insert(read_plaintext(stores, commit)?),
+        };
+        if !contains_member(plaintext, extent, &required_version.content) {
+            return Err(format!(
+                "{extent:?} of pack {} is not the content of version {} of {}",
+                commit.write_id, record.version, commit.key
+            ));
+        }
+        cluster.sim.hit("packing: member verified on disk");
+        if commit.write_id != commit.encryption.write_id {
+            cluster
+                .sim
+                .hit("packing: re-encoded member verified on disk");
         }
     }
     Ok(())
@@ -476,21 +524,25 @@ pub(crate) fn version_health_on(
             .get(volume)
             .is_some_and(|(machine, _)| include(*machine))
     });
+    // The members of a pack share its shards, so each shard is read only once.
+    let results = RefCell::new(BTreeMap::new());
     let inspect = |required_version: RequiredVersion| {
         let committed = current_record(replica.as_ref(), &required_version)?;
-        let shards = expected_shards(&required_version.content, &committed);
+        let shards = ExpectedShards::new(&required_version.content, &committed);
         let mut readable = true;
         let mut recoverable = true;
         let mut lost_stripes = Vec::new();
         for (stripe, index) in committed.commit.stripes.iter().zip(0_u32..) {
-            let bytes = &shards[index as usize];
             let is_intact = |shard: u8, volume: VolumeId| {
                 let id = ShardId {
                     write_id: committed.commit.write_id,
                     stripe: StripeIndex(index),
                     shard: ShardIndex(shard),
                 };
-                verify_shard(&stores, volume, id, &bytes[usize::from(shard)]).is_ok()
+                *results
+                    .borrow_mut()
+                    .entry((id, volume))
+                    .or_insert_with(|| shards.verify(&stores, volume, id).is_ok())
             };
             let needed = committed.commit.code.data();
             let listed: BTreeSet<u8> = persisted_shards(stripe)

@@ -9,6 +9,7 @@ pub mod durability;
 pub(crate) mod health;
 pub mod model;
 pub mod orphans;
+pub mod packs;
 pub mod receipts;
 pub mod replicas;
 pub mod workload;

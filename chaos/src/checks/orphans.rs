@@ -3,6 +3,8 @@
 //! A shard is referenced on the volume where its record places it, whether or not the record marks
 //! it as persisted.
 
+use std::collections::{BTreeMap, btree_map::Entry};
+
 use pacsvault_catalog::objects;
 use pacsvault_consensus::Replica;
 use pacsvault_model::{
@@ -12,7 +14,7 @@ use pacsvault_model::{
     shard::ShardId,
 };
 
-use super::disks::open_crash_images;
+use super::disks::{Stores, open_crash_images};
 use crate::cluster::Cluster;
 
 /// The reason why a shard is not referenced.
@@ -34,6 +36,15 @@ pub struct Orphan {
     pub reason: OrphanReason,
 }
 
+impl Orphan {
+    /// Returns whether the volume has deleted the shard, but a fault has corrupted the tombstone.
+    /// The shard reappears after the next restart, and is collected then.
+    pub(crate) fn has_corrupt_tombstone(&self, cluster: &Cluster) -> bool {
+        let is_damaged = cluster.corruption().is_corrupted(self.volume);
+        is_damaged && cluster.has_shard(self.volume, self.shard) == Some(false)
+    }
+}
+
 /// Returns the orphans on all available volumes.
 ///
 /// # Errors
@@ -44,16 +55,31 @@ pub fn find_orphans(
     replica: &dyn Replica,
     layout: &Layout,
 ) -> Result<Vec<Orphan>, String> {
+    find_orphans_in(&open_crash_images(cluster), replica, layout)
+}
+
+/// Like [`find_orphans`], for volumes that the caller has already opened.
+pub(crate) fn find_orphans_in(
+    stores: &Stores,
+    replica: &dyn Replica,
+    layout: &Layout,
+) -> Result<Vec<Orphan>, String> {
     let mut orphans = Vec::new();
+    let mut records = BTreeMap::new();
     let view = replica.view();
-    for (volume, store) in open_crash_images(cluster)
-        .into_iter()
-        .filter(|(volume, _)| layout.is_available(*volume))
+    for (&volume, store) in stores
+        .iter()
+        .filter(|(volume, _)| layout.is_available(**volume))
     {
         let Some(store) = store else { continue };
         for shard in store.list(None, usize::MAX) {
-            let committed = objects::by_write_id(view.as_ref(), shard.write_id)
-                .map_err(|error| error.to_string())?;
+            let committed: &Option<CommittedVersion> = match records.entry(shard.write_id) {
+                Entry::Occupied(entry) => entry.into_mut(),
+                Entry::Vacant(entry) => {
+                    let record = objects::by_write_id(view.as_ref(), shard.write_id);
+                    entry.insert(record.map_err(|error| error.to_string())?)
+                }
+            };
             orphans.extend(
                 orphan_reason(shard, volume, committed.as_ref()).map(|reason| Orphan {
                     shard,
@@ -89,8 +115,6 @@ fn orphan_reason(
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
-
     use pacsvault_model::{
         catalog::command::Relocation,
         ids::{ShardIndex, StripeIndex},

@@ -100,6 +100,13 @@ pub fn check_receipt(workload: &Workload, key: usize, write: &CompletedWrite) {
         cluster.sim.hit("receipt check skipped: version re-encoded");
         return;
     }
+    if cluster
+        .logs
+        .is_released_by_pack(write.committed.commit.write_id)
+    {
+        cluster.sim.hit("receipt check skipped: version packed");
+        return;
+    }
     cluster.sim.hit("receipt verified on disk");
     let volume_locations = cluster.volume_locations();
     let mut stores: BTreeMap<VolumeId, Option<Store>> = BTreeMap::new();

@@ -15,8 +15,9 @@ use futures::{
 };
 use pacsvault_coordinator::{Coordinator, GetQuery, Options, ReceiptSigner};
 use pacsvault_model::{
-    catalog::{Command, CommittedVersion},
-    ids::{LogIndex, VersionNumber},
+    catalog::{Command, CommittedVersion, command::GovernanceCommand},
+    ids::{LogIndex, ObjectScope, VersionNumber},
+    pack::is_member,
 };
 use pacsvault_ports::{
     BoxFuture,
@@ -27,6 +28,7 @@ use pacsvault_ports::{
     },
 };
 
+use self::modality::Modality;
 use crate::{
     checks::{
         model::{Model, ReadRequest, SessionId},
@@ -45,6 +47,7 @@ use crate::{
 };
 
 mod clocks;
+mod modality;
 mod put;
 
 /// The operation deadline of most clients.
@@ -426,6 +429,12 @@ impl Client {
                 match download.bytes().await {
                     Ok(bytes) => {
                         workload.update_stats(|stats| stats.reads += 1);
+                        if is_member(&record.commit) {
+                            workload.cluster.sim.hit(match range {
+                                Some(_) => "packing: range of a member read",
+                                None => "packing: entire member read",
+                            });
+                        }
                         let byte_range =
                             range.map_or(0..u64::MAX, |(offset, len)| offset..offset + len);
                         workload.with_model(|model| {
@@ -492,10 +501,29 @@ impl Client {
         }
     }
 
+    /// Deletes the newest version or all versions of `key`. An operator may then purge them.
     async fn delete(&mut self, key: usize) {
         let workload = Arc::clone(&self.workload);
         let newest = workload.with_model(|model| model.highest_observed_version(key));
         let version = (self.rng.chance(500) && newest > 0).then_some(newest);
+        self.delete_version(key, version).await;
+        let cluster = Arc::clone(&workload.cluster);
+        if self.rng.chance(cluster.scenario.packing.purge_per_mille) {
+            let purge = GovernanceCommand::Purge(ObjectScope::containing(&key_name(key)));
+            let task = async move {
+                if cluster.propose_to_leader(purge.into()).await {
+                    cluster.sim.hit("operator: emptied the trash of a study");
+                }
+            };
+            workload
+                .cluster
+                .sim
+                .spawn(ProcessId::HARNESS, Box::pin(task));
+        }
+    }
+
+    async fn delete_version(&mut self, key: usize, version: Option<u32>) {
+        let workload = Arc::clone(&self.workload);
         let name = key_name(key);
         let delete =
             workload.with_model(|model| model.begin_delete(self.session, key, &name, version));
@@ -542,5 +570,17 @@ pub fn start_clients(workload: &Arc<Workload>, until: Duration) -> Vec<oneshot::
         );
         receiver
     });
-    clients.collect()
+    let mut clients: Vec<_> = clients.collect();
+    if workload.cluster.scenario.packing.has_modality {
+        let client = Client::new(workload, 0);
+        let process = client.process;
+        let (sender, receiver) = oneshot::channel();
+        let task = async move {
+            Modality { client, until }.run().await;
+            drop(sender);
+        };
+        sim.spawn(process, Box::pin(task));
+        clients.push(receiver);
+    }
+    clients
 }

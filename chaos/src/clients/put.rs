@@ -10,7 +10,7 @@ use pacsvault_coordinator::{
     CompletedWrite, PutHeader,
     retry::{ATTEMPTS_MAX, RETRY_WINDOW, is_outage, is_retryable, is_shortage, retry_write},
 };
-use pacsvault_model::catalog::StripeRecord;
+use pacsvault_model::{catalog::StripeRecord, pack::is_member};
 use pacsvault_ports::peer::{Class, ErrorCode, RequestError};
 
 use super::Client;
@@ -28,6 +28,20 @@ use crate::{
 const BACKDATED_PER_MILLE: u64 = 25;
 /// Fraction of writes that use the retry loop of the real client. The others make a single attempt.
 const RETRIED_PER_MILLE: u64 = 400;
+
+/// The number of leading bytes that are fully random, so that content does not repeat by chance.
+const UNIQUE_PREFIX_BYTES: usize = 8;
+
+/// Returns `len` random bytes. Half of the results are compressible, like noisy 16-bit pixels.
+pub(super) fn random_content(rng: &mut SimRng, len: u64) -> Bytes {
+    let mut content = rng.bytes(usize::try_from(len).expect("the length fits in usize"));
+    if content.first().is_some_and(|byte| byte % 2 == 0) {
+        for (position, byte) in content.iter_mut().enumerate().skip(UNIQUE_PREFIX_BYTES) {
+            *byte = if position % 2 == 0 { *byte % 16 } else { 4 };
+        }
+    }
+    content.into()
+}
 
 impl Client {
     /// Writes random content to `key`.
@@ -63,8 +77,7 @@ impl Client {
             1 => self.rng.range(8, 400),
             _ => self.rng.range(400, 6_000),
         };
-        let len = usize::try_from(len).expect("the length fits in usize");
-        Bytes::from(self.rng.bytes(len))
+        random_content(&mut self.rng, len)
     }
 
     /// Writes `content` in a single attempt. Returns the result if the write was acknowledged.
@@ -238,6 +251,12 @@ impl Client {
                         .cluster
                         .sim
                         .hit("write returned an earlier receipt");
+                }
+                if is_member(&write.committed.commit) {
+                    workload
+                        .cluster
+                        .sim
+                        .hit("packing: write returned the receipt of a member");
                 }
                 if write.committed.degraded {
                     workload

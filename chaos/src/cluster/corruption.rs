@@ -80,9 +80,9 @@ impl CorruptionTracker {
         self.fault_count
     }
 
-    /// Records the start of a write.
+    /// Records the start of a write, unless it is already known.
     pub fn record_write_start(&mut self, now: Duration, write_id: WriteId) {
-        self.write_start_times.insert(write_id, now);
+        self.write_start_times.entry(write_id).or_insert(now);
     }
 
     /// Returns whether a fault may have corrupted `volume`.

@@ -21,11 +21,16 @@ use std::{
 
 use pacsvault_consensus::Replica;
 use pacsvault_model::{
+    catalog::Command,
     ids::{ClusterId, ProfileName, Uid, VolumeId},
     layout::Layout,
+    origin::{Origin, RequestId},
     shard::ShardId,
+    wire::Proposal,
 };
-use pacsvault_ports::peer::{InitCluster, Peer, Principal, Reply, Request, Target};
+use pacsvault_ports::peer::{
+    InitCluster, Peer, PeerExt, Principal, Reply, Request, Target, check_outcomes,
+};
 use pacsvault_service::Node;
 use pacsvault_simdisk::{OS_ERROR, SIMULATED};
 use pacsvault_simkv::INJECTED;
@@ -35,6 +40,7 @@ use self::{
     damage::Component,
     log_history::LogHistory,
     machine::{Machine, NodeProcess, SimVolume, random_id},
+    packing::PackingFaults,
 };
 use crate::{
     exec::{ClockSkew, PowerLost, ProcessId, Sim},
@@ -48,9 +54,14 @@ pub(crate) mod health_bugs;
 pub mod log_history;
 pub mod machine;
 mod node;
+pub mod packing;
+mod packing_bugs;
 mod starter;
 pub mod supervisor;
 mod wrappers;
+
+/// How long an operator waits for the outcome of a single proposal.
+const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How a machine goes down.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -78,6 +89,7 @@ pub struct Cluster {
     pub scenario: Scenario,
     /// The entries that any replica has appended to its Raft log.
     pub logs: Arc<LogHistory>,
+    pub packing_faults: PackingFaults,
     id: ClusterId,
     machines: Mutex<Vec<Machine>>,
     corruption: Mutex<CorruptionTracker>,
@@ -123,6 +135,7 @@ impl Cluster {
             net,
             scenario,
             logs: Arc::default(),
+            packing_faults: PackingFaults::default(),
             id,
             machines: Mutex::new(machines),
             corruption: Mutex::default(),
@@ -639,6 +652,29 @@ impl Cluster {
             self.sim.wait(Duration::from_millis(500)).await;
         }
         Err(format!("the cluster did not form: {last_error}"))
+    }
+
+    /// Makes one attempt to propose `command` to the leader as an operator, and returns whether the
+    /// command is known to have succeeded.
+    pub async fn propose_to_leader(&self, command: Command) -> bool {
+        let leader = (0..self.machine_count())
+            .filter_map(|index| Some((index, self.replica(index)?.status())))
+            .filter(|(_, status)| status.leader == Some(status.node))
+            .max_by_key(|(_, status)| status.term)
+            .map(|(index, _)| self.target(index));
+        let Some(leader) = leader else {
+            return false;
+        };
+        let origin = Origin::new(
+            Principal::Operator("operator".to_owned()),
+            RequestId::new(0),
+        );
+        let proposal = Proposal::new(origin, [command]);
+        let response = self
+            .operator()
+            .invoke(&leader, proposal, PROPOSAL_TIMEOUT)
+            .await;
+        response.is_ok_and(|outcomes| check_outcomes(&outcomes).is_ok())
     }
 
     /// Returns a peer in the first site that calls with an operator's identity.

@@ -14,6 +14,7 @@ use std::{
 use pacsvault_catalog::objects;
 use pacsvault_governance::{Governance, GovernanceParts, Guard};
 use pacsvault_health::ProbeOptions;
+use pacsvault_keys::Keys;
 use pacsvault_model::{ids::VolumeId, layout::Roles, policy::Policy, shard::ShardId};
 use pacsvault_ports::{
     disk::Disk,
@@ -31,6 +32,8 @@ use super::{
     Cluster,
     health_bugs::with_health_bug,
     machine::Machine,
+    packing::PackingPeer,
+    packing_bugs::{run_packing_bug, with_packing_bug},
     starter::SimReplicaStarter,
     wrappers::{
         CheckedDisk, FaultyPeer, SkippedSync, SyncSkippingDisk, WriteObserver, run_premature_gc,
@@ -141,6 +144,12 @@ impl Cluster {
             sim: self.sim.clone(),
         });
         let name = member.name.clone();
+        let outgoing = Arc::new(PackingPeer {
+            inner: with_packing_bug(&self, outgoing),
+            cluster: Arc::downgrade(&self),
+            machine: index,
+            name: name.clone(),
+        });
         let node = Node::new(
             member,
             env.clone(),
@@ -150,7 +159,13 @@ impl Cluster {
             volumes,
             self.scenario.healing.clone(),
         );
-        node.set_compression_keys(keys());
+        let packing = &self.scenario.packing;
+        let packing_keys = if packing.keyless_machines.contains(&index) {
+            Keys::none()
+        } else {
+            keys()
+        };
+        node.set_packing(packing.config.clone(), packing_keys);
         node.skip_initial_policy();
         for volume in poisoned_volumes {
             self.sim
@@ -191,6 +206,10 @@ impl Cluster {
         self.sim.spawn(process, Box::pin(garbage_collector));
         let sweeper = Arc::clone(&node).run_erasure_sweeper(self.scenario.gc_interval);
         self.sim.spawn(process, Box::pin(sweeper));
+        if let Some(PlantedBug::Packing(bug)) = self.scenario.bug {
+            let task = run_packing_bug(Arc::clone(&self), index, stores.clone(), bug);
+            self.sim.spawn(process, Box::pin(task));
+        }
         if self.scenario.bug == Some(PlantedBug::PrematureGarbageCollection) {
             self.sim.spawn(
                 process,

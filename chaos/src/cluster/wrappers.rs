@@ -190,6 +190,15 @@ impl DiskFile for CheckedFile {
         )
     }
 
+    fn punch_hole(&self, offset: u64, len_bytes: u64) -> io::Result<()> {
+        self.poison.check_operation(OpKind::Write, &self.name);
+        self.poison.record_result(
+            OpKind::Write,
+            &self.name,
+            exit_on_power_loss(&self.disk, self.file.punch_hole(offset, len_bytes)),
+        )
+    }
+
     fn len(&self) -> io::Result<u64> {
         exit_on_power_loss(&self.disk, self.file.len())
     }

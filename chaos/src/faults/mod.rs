@@ -22,7 +22,7 @@ use crate::{
     exec::ProcessId,
     net::{Bottleneck, HostId, NetworkConditions, Trigger},
     rng::SimRng,
-    scenario::Fault,
+    scenario::{Fault, PACKING_FAULTS},
 };
 
 pub mod corrupt;
@@ -30,6 +30,7 @@ mod disks;
 pub(crate) mod gray;
 mod links;
 pub mod operator;
+mod packing;
 
 const DAY_MILLIS: i64 = 86_400_000;
 /// An outage of this length is too short for any scenario to declare a node down, so it triggers no
@@ -66,7 +67,17 @@ impl Nemesis {
     /// Injects faults until the true time `until`.
     pub async fn run(self: Arc<Self>, until: Duration) {
         let mut rng = self.cluster.sim.random(SimRng::fork);
-        let kinds: Vec<Fault> = self.cluster.scenario.faults.iter().copied().collect();
+        let kinds: Vec<Fault> = self
+            .cluster
+            .scenario
+            .faults
+            .iter()
+            .copied()
+            .filter(|kind| !PACKING_FAULTS.contains(kind))
+            .collect();
+        if self.cluster.scenario.has_fault(Fault::CrashInPacking) {
+            packing::crash_between_steps(&self);
+        }
         if kinds.is_empty() {
             return;
         }
@@ -224,6 +235,8 @@ impl Nemesis {
             Fault::TransferLeader => self.transfer_leader(target),
             // The clients inject this fault themselves.
             Fault::ClientCrash => {}
+            // The steps of packing trigger these faults.
+            Fault::CrashInPacking | Fault::FaultyPacker => {}
             Fault::PausedClient | Fault::ClientClock => self.inject_client_fault(kind, rng),
             Fault::LongAbsence
             | Fault::LeaderCrash

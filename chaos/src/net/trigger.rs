@@ -31,6 +31,7 @@ pub(super) fn request_kind(request: &Request) -> &'static str {
         Request::OkToStop(_) => "may-stop",
         Request::StartScrub(_) => "scrub-now",
         Request::VerifyShards(_) => "verify-shards",
+        Request::RunPackTask(_) => "pack-task",
         Request::Health => "health",
         Request::CheckHealth(_)
         | Request::GetEvidence(_)

@@ -126,10 +126,14 @@ pub enum Fault {
     LargePacketLoss,
     /// All volumes of one site are temporarily full.
     FullSite,
+    /// A packer, a verifier or the leader crashes between two steps of a switch-over.
+    CrashInPacking,
+    /// A node proposes packs that do not match what it has written.
+    FaultyPacker,
 }
 
 /// All fault types. The order affects the scenario that each seed produces.
-pub const FAULTS: [Fault; 56] = [
+pub const FAULTS: [Fault; 58] = [
     Fault::Crash,
     Fault::PowerLoss,
     Fault::PowerLossInOperation,
@@ -186,7 +190,12 @@ pub const FAULTS: [Fault; 56] = [
     Fault::BandwidthLimit,
     Fault::LargePacketLoss,
     Fault::FullSite,
+    Fault::CrashInPacking,
+    Fault::FaultyPacker,
 ];
+
+/// The fault types that the steps of packing trigger. They are not part of the fault schedule.
+pub const PACKING_FAULTS: [Fault; 2] = [Fault::CrashInPacking, Fault::FaultyPacker];
 
 /// The fault types that `faults::gray` implements.
 pub(super) const GRAY_FAULTS: [Fault; 6] = [
@@ -258,6 +267,8 @@ impl Fault {
             Self::BandwidthLimit => "fault: bandwidth limited",
             Self::LargePacketLoss => "fault: large packets lost",
             Self::FullSite => "fault: site full",
+            Self::CrashInPacking => "fault: crash during a switch-over",
+            Self::FaultyPacker => "fault: faulty packer",
         }
     }
 }

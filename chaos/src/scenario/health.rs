@@ -4,6 +4,7 @@ use std::fmt;
 
 use clap::ValueEnum;
 use pacsvault_planner::config::HealingConfig;
+use pacsvault_service::PackingConfig;
 
 use super::Scenario;
 
@@ -50,6 +51,8 @@ impl HealthTrial {
             preferred_leader_site: scenario.healing.preferred_leader_site.take(),
             ..HealingConfig::default()
         };
+        scenario.packing.config = PackingConfig::default();
+        scenario.packing.keyless_machines.clear();
         scenario.gc_interval *= 20;
         scenario.tuning.segment_bytes = 1 << 20;
         scenario.tuning.capacity_bytes = 1 << 40;

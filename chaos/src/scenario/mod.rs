@@ -4,7 +4,7 @@
 //! types, so that some runs are quiet enough to reach rare states and others are under heavy
 //! stress.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{collections::BTreeSet, ops::Range, time::Duration};
 
 use pacsvault_model::{
     ids::{ObjectKey, Uid},
@@ -17,17 +17,23 @@ use crate::rng::{SimRng, splitmix};
 mod fault;
 mod health;
 pub mod overrides;
+mod packing;
 mod planted;
 mod profiles;
 mod sites;
 mod tuning;
 
 use fault::GRAY_FAULTS;
-pub use fault::{FAULTS, Fault};
+pub use fault::{FAULTS, Fault, PACKING_FAULTS};
 pub use health::HealthTrial;
-pub use planted::{PlantedBug, planted_bugs};
+pub use packing::PackingScenario;
+pub use planted::{PackingBug, PlantedBug, planted_bugs};
 pub use sites::{SITES_MAX, site_letter, site_name};
 pub use tuning::{Tuning, WorkloadMix};
+
+/// The number of the first key of the simulated modality. The shared keys have lower numbers.
+const FIRST_MODALITY_KEY: usize = 1_000;
+const KEYS_PER_MODALITY_STUDY: usize = 10;
 
 /// An additional test that runs once the cluster is verified to be fully redundant. The cluster
 /// must be fully redundant again afterward. A run that has an excess failure skips this test.
@@ -161,6 +167,7 @@ pub struct Scenario {
     pub health_trial: Option<HealthTrial>,
     pub tuning: Tuning,
     pub workload: WorkloadMix,
+    pub packing: PackingScenario,
     pub bug: Option<PlantedBug>,
     /// Fault types that were drawn but are disabled.
     pub disabled_faults: BTreeSet<Fault>,
@@ -247,8 +254,11 @@ impl Scenario {
             Fault::MisdirectedRead,
             Fault::LargeClockError,
         ];
-        let is_drawn_now =
-            |fault: &Fault| !deferred_faults.contains(fault) && !GRAY_FAULTS.contains(fault);
+        let is_drawn_now = |fault: &Fault| {
+            !deferred_faults.contains(fault)
+                && !GRAY_FAULTS.contains(fault)
+                && !PACKING_FAULTS.contains(fault)
+        };
         let independent = FAULTS.into_iter().filter(is_drawn_now);
         let mut faults: BTreeSet<Fault> = independent
             .filter(|_| rng.chance(fault_per_mille))
@@ -271,6 +281,7 @@ impl Scenario {
             faults.remove(&Fault::FailingVolumeSync);
             faults.remove(&Fault::FullVolume);
         }
+        let packing_rng = &mut SimRng::new(splitmix(seed ^ 0x9ac4_ed00));
         let mut scenario = Self {
             seed,
             sites,
@@ -318,6 +329,7 @@ impl Scenario {
             }),
             tuning: Tuning::draw(rng),
             workload: WorkloadMix::draw(rng),
+            packing: PackingScenario::draw(packing_rng),
             health_trial: None,
             bug: None,
             disabled_faults: BTreeSet::new(),
@@ -384,14 +396,29 @@ impl Scenario {
                 .into_iter()
                 .filter(|_| rng.chance(fault_per_mille));
             scenario.faults.extend(drawn);
+            let drawn = PACKING_FAULTS
+                .into_iter()
+                .filter(|_| packing_rng.chance(400));
+            scenario.faults.extend(drawn);
         }
         scenario
     }
 }
 
-/// Returns the object key with number `key`. The keys belong to two studies with two series each,
-/// and every fifth key is a document.
+/// Returns the numbers of the keys in one study of the simulated modality.
+pub fn modality_keys(study: usize) -> Range<usize> {
+    let first = FIRST_MODALITY_KEY + study * KEYS_PER_MODALITY_STUDY;
+    first..first + KEYS_PER_MODALITY_STUDY
+}
+
+/// Returns the object key with number `key`. The shared keys belong to two studies with two series
+/// each, and every fifth one is a document. Each range of [`modality_keys`] is one series.
 pub fn key_name(key: usize) -> ObjectKey {
+    if key >= FIRST_MODALITY_KEY {
+        let study = key / KEYS_PER_MODALITY_STUDY;
+        let text = format!("main/1.3.{study}/1.3.{study}.1/1.3.{study}.1.{key}");
+        return text.parse().expect("a valid key");
+    }
     let study = key % 2 + 1;
     let series = key / 2 % 2 + 1;
     let text = match key % 5 {

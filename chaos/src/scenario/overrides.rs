@@ -55,6 +55,15 @@ pub struct Overrides {
     /// Set the latency between all sites to 0.5 ms
     #[arg(long = "low-latency")]
     pub low_latency: bool,
+    /// Create no packs, neither automatically nor by imports
+    #[arg(long)]
+    pub no_packing: bool,
+    /// Omit the client that stores, imports and erases entire studies
+    #[arg(long)]
+    pub no_modality: bool,
+    /// Leave deleted versions in the trash
+    #[arg(long)]
+    pub no_purges: bool,
 }
 
 /// Parses a duration such as `6s`, `6500ms` or `0.5s`. A number without a unit is in seconds.
@@ -136,6 +145,16 @@ impl Overrides {
             scenario.clock_ppm = 0;
             scenario.clock_offset_millis = 0;
         }
+        if self.no_packing {
+            scenario.packing.disable();
+        }
+        if self.no_modality {
+            scenario.packing.has_modality = false;
+        }
+        if self.no_purges {
+            scenario.packing.purge_per_mille = 0;
+            scenario.packing.erase_per_mille = 0;
+        }
         if self.low_latency {
             scenario.latency_micros = latencies(scenario.sites, |_, _| 500);
         }
@@ -183,6 +202,9 @@ impl fmt::Display for Overrides {
             (self.no_excess_failures, "no-excess-failures"),
             (self.no_clock_skew, "no-clock-skew"),
             (self.low_latency, "low-latency"),
+            (self.no_packing, "no-packing"),
+            (self.no_modality, "no-modality"),
+            (self.no_purges, "no-purges"),
         ] {
             if enabled {
                 write!(f, " --{name}")?;
@@ -209,7 +231,8 @@ mod tests {
         let line = "x --bug volume-acks-before-sync --health-trial full-site \
                     --only crash,bit-rot --skip-fault 3,7 \
                     --fault-time 6500ms --clients 1 --keys 2 --nodes 1 --no-follow-up \
-                    --no-liveness-check --no-excess-failures --no-clock-skew --low-latency";
+                    --no-liveness-check --no-excess-failures --no-clock-skew --low-latency \
+                    --no-packing --no-modality --no-purges";
         let parsed = CommandLine::try_parse_from(line.split_whitespace())
             .expect("the options are valid")
             .overrides;

@@ -33,12 +33,53 @@ pub enum PlantedBug {
     StallNeverCleared,
     /// The evidence of a node omits its warnings.
     WarningsOmitted,
+    /// A bug in the switch-over from the originals to a pack.
+    Packing(PackingBug),
     /// A bug in production code, defined by `chaos/bugs/NAME.patch`. `cargo xtask sim` applies the
     /// patch to a copy of the source tree.
     Patch(&'static str),
 }
 
-/// The bugs that the harness implements without changing production code.
+/// A deliberate bug in the switch-over. The harness implements all of them.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum PackingBug {
+    /// A node activates a pending pack without reading it.
+    ActivationUnverified,
+    /// A verifier activates a pack that has failed its verification.
+    InvalidPackActivated,
+    /// A pack is activated although its parity shards were not written.
+    ActivationBelowTarget,
+    /// The originals are deleted as soon as their pack is pending.
+    ReleaseAtPrepare,
+    /// A pack is deleted when one member is purged, although other members are live.
+    LivePackFreed,
+    /// A switch-over makes the deleted versions of its study visible again.
+    DeletedMemberReturns,
+}
+
+impl PackingBug {
+    pub const ALL: [Self; 6] = [
+        Self::ActivationUnverified,
+        Self::InvalidPackActivated,
+        Self::ActivationBelowTarget,
+        Self::ReleaseAtPrepare,
+        Self::LivePackFreed,
+        Self::DeletedMemberReturns,
+    ];
+
+    fn name(self) -> &'static str {
+        match self {
+            Self::ActivationUnverified => "activation-unverified",
+            Self::InvalidPackActivated => "invalid-pack-activated",
+            Self::ActivationBelowTarget => "activation-below-target",
+            Self::ReleaseAtPrepare => "release-at-prepare",
+            Self::LivePackFreed => "live-pack-freed",
+            Self::DeletedMemberReturns => "deleted-member-returns",
+        }
+    }
+}
+
+/// The other bugs that the harness implements without changing production code.
 const HARNESS_BUGS: [PlantedBug; 13] = [
     PlantedBug::VolumeAcksBeforeSync,
     PlantedBug::LogAcksBeforeSync,
@@ -62,7 +103,11 @@ pub fn planted_bugs() -> Vec<PlantedBug> {
         .unwrap_or_default()
         .split_terminator(',')
         .map(PlantedBug::Patch);
-    HARNESS_BUGS.into_iter().chain(patches).collect()
+    HARNESS_BUGS
+        .into_iter()
+        .chain(PackingBug::ALL.map(PlantedBug::Packing))
+        .chain(patches)
+        .collect()
 }
 
 impl fmt::Display for PlantedBug {
@@ -81,6 +126,7 @@ impl fmt::Display for PlantedBug {
             Self::ProbesSlowDown => "probes-slow-down",
             Self::StallNeverCleared => "stall-never-cleared",
             Self::WarningsOmitted => "warnings-omitted",
+            Self::Packing(bug) => bug.name(),
             Self::Patch(name) => name,
         })
     }

@@ -122,15 +122,9 @@ pub(super) async fn run_trial(workload: &Arc<Workload>, rng: &mut SimRng) {
                 ));
             }
         };
-        // A freed shard whose tombstone is corrupt reappears after the next restart, and is
-        // collected then. This cannot happen on an intact disk.
-        let is_damaged = |volume| cluster.corruption().is_corrupted(volume);
-        let has_corrupt_tombstone = |orphan: &Orphan| {
-            is_damaged(orphan.volume)
-                && cluster.has_shard(orphan.volume, orphan.shard) == Some(false)
-        };
-        let (resurrected, orphans): (Vec<Orphan>, Vec<Orphan>) =
-            orphans.into_iter().partition(has_corrupt_tombstone);
+        let (resurrected, orphans): (Vec<Orphan>, Vec<Orphan>) = orphans
+            .into_iter()
+            .partition(|orphan| orphan.has_corrupt_tombstone(cluster));
         if !resurrected.is_empty() {
             cluster
                 .sim

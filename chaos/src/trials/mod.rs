@@ -29,6 +29,7 @@ mod healing;
 pub mod health;
 pub mod liveness;
 mod outage;
+mod packing;
 mod quorum_loss;
 mod reencoding;
 pub mod requests;
@@ -67,6 +68,11 @@ pub async fn run_final_trials(workload: &Arc<Workload>, nemesis: &Arc<Nemesis>) 
     let reader = Client::new(workload, rng.index(workload.cluster.scenario.sites)).coordinator();
     read_all(workload, &reader, "after healing").await;
     read_every_version(workload, &reader).await;
+    packing::wait_for_packing(workload).await;
+    let packed_at = workload
+        .cluster
+        .newest_replica()
+        .map(|replica| replica.status().applied);
     // The recent writes meet their durability target, but may still lack a shard whose node was
     // slow.
     if !wait_for_healing(workload, nemesis).await {
@@ -80,11 +86,15 @@ pub async fn run_final_trials(workload: &Arc<Workload>, nemesis: &Arc<Nemesis>) 
     sim.phase("follow-up");
     nemesis.heal();
     if (!wrote || wait_for_healing(workload, nemesis).await) && wait_converged(workload).await {
+        if let Some(index) = packed_at {
+            packing::wait_for_release(workload, index).await;
+        }
         match workload.cluster.scenario.excess_failure {
             Some(kind) => excess_loss::run_trial(workload, nemesis, kind).await,
             None => follow_up::run_trial(workload, nemesis, &mut rng).await,
         }
     }
+    packing::check_erasures(workload);
     nemesis.operator.stop_retrying();
 }
 

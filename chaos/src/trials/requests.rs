@@ -94,7 +94,8 @@ pub(crate) async fn read_all(workload: &Arc<Workload>, reader: &Coordinator, pha
 /// Verifies every shard of every required version on its node, and reports each failure as a
 /// violation.
 pub(crate) async fn verify_all(workload: &Arc<Workload>, reader: &Coordinator) {
-    for required_version in workload.with_model(|model| model.required_versions()) {
+    let mut remaining = workload.with_model(|model| model.required_versions());
+    while let Some(required_version) = remaining.pop() {
         let key = required_version.key;
         let version = required_version.acked_record.version;
         // Looks up the version's current encoding and placement.
@@ -122,7 +123,15 @@ pub(crate) async fn verify_all(workload: &Arc<Workload>, reader: &Coordinator) {
         let Some(record) = lookup_current() else {
             return workload.report_violation(format!("key {key} has lost its record"));
         };
-        for problem in verification_failures(reader, &record).await {
+        let problems = verification_failures(reader, &record).await;
+        let has_moved = lookup_current()
+            .is_some_and(|current| current.commit.write_id != record.commit.write_id);
+        if has_moved {
+            // Packing or re-encoding has released the shards during their verification.
+            remaining.push(required_version);
+            continue;
+        }
+        for problem in problems {
             workload.report_violation(format!("version {version} of key {key}: {problem}"));
         }
     }
@@ -148,7 +157,7 @@ async fn verification_failures(reader: &Coordinator, record: &CommittedVersion) 
 /// Reads every version that may exist, acknowledged or not, to check that none is partially
 /// visible.
 pub(crate) async fn read_every_version(workload: &Arc<Workload>, reader: &Coordinator) {
-    for key in 0..workload.cluster.scenario.keys {
+    for key in workload.with_model(|model| model.written_keys()) {
         // Writes with an unknown outcome may have created versions that no client observed.
         let attempt_count = workload.with_model(|model| {
             model

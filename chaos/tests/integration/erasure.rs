@@ -43,6 +43,7 @@ const SWEEP_TIMEOUT: Duration = Duration::from_secs(180);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// The UID of each erased study starts with this text, which shard labels contain in plaintext.
 const ERASED_UID_PREFIX: &str = "1.987654321.";
+const KEPT_STUDY: &str = "1.123456789";
 
 fn key(study: &str, number: u64) -> ObjectKey {
     let text = format!("main/{study}/1.3/1.4.{number}");
@@ -130,7 +131,7 @@ async fn run_scenario(sim: Sim, cluster: Arc<Cluster>) -> usize {
             // The second write is a duplicate, whose shards are never committed.
             let erased = key(&format!("{ERASED_UID_PREFIX}{number}"), 1);
             put(&client, &erased).await;
-            let kept = key("1.2", number);
+            let kept = key(KEPT_STUDY, number);
             acknowledged.extend(put(&client, &kept).await.then_some(kept));
             put(&client, &erased).await;
             sim.wait(Duration::from_secs(1)).await;
@@ -172,7 +173,7 @@ async fn run_scenario(sim: Sim, cluster: Arc<Cluster>) -> usize {
     }
     assert!(!disks_contain(&cluster, ERASED_UID_PREFIX));
     assert!(
-        disks_contain(&cluster, "application/dicom"),
+        disks_contain(&cluster, KEPT_STUDY),
         "the search finds labels"
     );
     let latest = erasure::latest(view().as_ref()).expect("the catalog is readable");

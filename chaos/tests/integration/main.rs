@@ -4,6 +4,7 @@ mod erasure;
 mod executor;
 mod governance;
 mod health;
+mod packing;
 mod raft_groups;
 mod restore;
 mod seeds;

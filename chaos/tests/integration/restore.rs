@@ -21,6 +21,7 @@ use pacsvault_coordinator::{Coordinator, GetQuery, PutHeader};
 use pacsvault_model::{
     catalog::{Command, buckets::BucketChange, command::GovernanceCommand, history::RestorePoint},
     ids::{ObjectKey, ObjectScope, VersionNumber, WallMillis},
+    pack::is_member,
     policy::Policy,
     receipt::Receipt,
     wire::v1::{self, bucket_change::Kind},
@@ -242,13 +243,21 @@ async fn run_scenario(sim: Sim, cluster: Arc<Cluster>) -> [usize; 3] {
             "{}",
             receipt.key
         );
-        let record = objects::by_write_id(view.as_ref(), receipt.write_id)
+        let current =
+            objects::lookup(view.as_ref(), &receipt.key, None).expect("the catalog is readable");
+        assert_eq!(
+            current.as_ref().map(|current| current.version),
+            is_restored.then_some(receipt.version),
+            "{} was restored as a copy",
+            receipt.key
+        );
+        let original = objects::by_write_id(view.as_ref(), receipt.write_id)
             .expect("the catalog is readable")
             .expect("the write has a catalog record");
         assert_eq!(
-            record.deleted.is_none(),
-            *is_restored,
-            "{} was restored as a copy",
+            original.deleted.is_none(),
+            current.is_some_and(|current| !is_member(&current.commit)),
+            "the write of {} must be live exactly if it is restored and not packed",
             receipt.key
         );
     }

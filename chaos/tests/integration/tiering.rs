@@ -1,23 +1,24 @@
 //! Tests moving studies between the hot and cold tiers in simulated clusters with node crashes,
-//! partitions and leader changes.
+//! partitions and leader changes, while the studies are being packed.
 
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use pacsvault_catalog::{audit, objects, tiering};
+use pacsvault_catalog::{objects, tiering};
 use pacsvault_chaos::{
     checks::workload::Workload,
     clients::Client,
     cluster::Cluster,
     exec::Sim,
     faults::Nemesis,
-    scenario::{Fault, Scenario},
+    scenario::{Fault, Scenario, study_of},
 };
-use pacsvault_coordinator::{Coordinator, GetQuery, Packing, PutHeader, ShardFinding};
+use pacsvault_coordinator::{Coordinator, GetQuery, PutHeader, ShardFinding};
 use pacsvault_model::{
     catalog::{Command, CommittedVersion, command::GovernanceCommand},
-    ids::{ObjectKey, ObjectScope},
+    ids::{ObjectKey, ObjectScope, ProfileName},
     origin::{Origin, Principal, RequestId},
+    pack::is_member,
     policy::Policy,
     wire::{
         Proposal,
@@ -26,7 +27,7 @@ use pacsvault_model::{
 };
 use pacsvault_ports::peer::{PeerExt, check_outcomes};
 
-const SEEDS: u64 = 3;
+const SEEDS: usize = 3;
 const STUDIES: u64 = 4;
 const FAULT_DURATION: Duration = Duration::from_secs(60);
 /// Time within which all studies must reach a tier. A study that failed repeatedly backs off for
@@ -55,22 +56,15 @@ async fn propose_as_operator(cluster: &Cluster, command: Command) {
     panic!("no node accepted the command");
 }
 
-/// Sets the time after which studies move to the cold tier. With `None`, they return to the hot
-/// tier. `version` is the version of the policy that is replaced.
-async fn set_tiering_policy(cluster: &Cluster, version: u64, cold_after_s: Option<u32>) {
-    let cold_profile = cluster
-        .scenario
-        .alternate_profile
-        .as_ref()
-        .map(|profile| profile.name.to_string());
+/// Makes studies move to `cold_profile` after three seconds without use.
+async fn set_tiering_policy(cluster: &Cluster, cold_profile: &ProfileName) {
     let tenants = vec![v1::TenantPolicy {
         name: "main".into(),
-        cold_after_s,
-        cold_profile,
+        cold_after_s: Some(3),
+        cold_profile: Some(cold_profile.to_string()),
         ..Default::default()
     }];
     let policy = v1::Policy {
-        version,
         tenants,
         ..Policy::development().message().clone()
     };
@@ -117,51 +111,78 @@ async fn can_read(client: &Coordinator, number: u64, offset: usize) -> bool {
         .is_ok()
 }
 
-/// Waits until the studies of the `stored` objects are in `state`, and returns the records of those
-/// objects.
+/// Returns the records of those `stored` objects that are packed with `profile`, and whose studies
+/// are in `state`.
+fn arrived(
+    cluster: &Cluster,
+    state: TierState,
+    profile: &ProfileName,
+    stored: &[u64],
+) -> Vec<CommittedVersion> {
+    let view = cluster
+        .newest_replica()
+        .expect("a replica is running")
+        .view();
+    let mut records = Vec::new();
+    for number in stored {
+        let (key, _) = object(*number);
+        let tier = tiering::tier_record(view.as_ref(), &ObjectScope::containing(&key))
+            .expect("the tier record is readable");
+        let record = objects::lookup(view.as_ref(), &key, None).expect("the catalog is readable");
+        records.extend(record.filter(|record| {
+            tier.state() == state && record.commit.profile == *profile && is_member(&record.commit)
+        }));
+    }
+    records
+}
+
+/// Waits until all `stored` objects have [`arrived`], and returns their records.
 async fn wait_for_tier(
     cluster: &Cluster,
     state: TierState,
+    profile: &ProfileName,
     stored: &[u64],
 ) -> Vec<CommittedVersion> {
     let deadline = cluster.sim.now() + TRANSITION_TIMEOUT;
     loop {
         cluster.sim.wait(Duration::from_secs(1)).await;
-        let view = cluster
-            .newest_replica()
-            .expect("a replica is running")
-            .view();
-        let keys = stored.iter().map(|number| object(*number).0);
-        if keys.clone().all(|key| {
-            tiering::tier_record(view.as_ref(), &ObjectScope::containing(&key))
-                .expect("the tier record is readable")
-                .state()
-                == state
-        }) {
-            return keys
-                .map(|key| {
-                    objects::lookup(view.as_ref(), &key, None)
-                        .ok()
-                        .flatten()
-                        .expect("the object is stored")
-                })
-                .collect();
+        let records = arrived(cluster, state, profile, stored);
+        if records.len() == stored.len() {
+            return records;
         }
         assert!(
             cluster.sim.now() < deadline,
-            "not all studies are {state:?}: {:?}",
-            tiering::totals(view.as_ref(), None)
+            "only {} of {} objects are packed, {state:?} and stored with {profile}",
+            records.len(),
+            stored.len()
         );
     }
 }
 
-/// Returns the number of versions that were re-encoded while faults were active or in the five
-/// seconds after the faults ended.
+async fn assert_readable(client: &Coordinator, stored: &[u64], phase: &str) {
+    for number in stored {
+        // Some simulated clients deliberately drop some of their own requests, so retry once.
+        assert!(
+            can_read(client, *number, 0).await || can_read(client, *number, 0).await,
+            "object {number} is unreadable {phase}"
+        );
+    }
+}
+
+/// Returns the number of versions that became cold while faults were active or in the five seconds
+/// after the faults ended.
 async fn run_scenario(sim: Sim, cluster: Arc<Cluster>) -> usize {
     let nemesis = Nemesis::new(&cluster);
     let workload = Workload::new(cluster.clone());
     cluster.initialize().await.expect("the cluster initializes");
-    set_tiering_policy(&cluster, 0, Some(3)).await;
+    let hot_profile = &cluster.scenario.profile.name;
+    let cold_profile = &cluster
+        .scenario
+        .alternate_profile
+        .as_ref()
+        .expect("the scenario has a cold profile")
+        .name;
+    set_tiering_policy(&cluster, cold_profile).await;
     let client = Client::new(&workload, 0);
     let client = client.coordinator();
     let until = sim.now() + FAULT_DURATION;
@@ -190,24 +211,21 @@ async fn run_scenario(sim: Sim, cluster: Arc<Cluster>) -> usize {
     };
     futures::join!(client_activity, inject_and_heal);
     sim.wait(Duration::from_secs(5)).await;
-    let (records, _) = audit::page(
-        cluster
-            .newest_replica()
-            .expect("a replica is running")
-            .view()
-            .as_ref(),
-        None,
-        0..audit_log_size(&cluster),
-    )
-    .expect("the audit log is readable");
+    let moved_count = arrived(&cluster, TierState::Cold, cold_profile, &stored).len();
 
-    let cold = wait_for_tier(&cluster, TierState::Cold, &stored).await;
-    assert!(
-        cold.iter()
-            .all(|version| Packing::from_commit(&version.commit) == Packing::Compressed)
-    );
+    let cold = wait_for_tier(&cluster, TierState::Cold, cold_profile, &stored).await;
+    assert_readable(&client, &stored, "in the cold tier").await;
     // Allow time for the previous encodings to be garbage collected.
     sim.wait(Duration::from_secs(30)).await;
+    let write_ids = |records: &[CommittedVersion]| {
+        Vec::from_iter(records.iter().map(|record| record.commit.write_id))
+    };
+    let after_reads = arrived(&cluster, TierState::Cold, cold_profile, &stored);
+    assert_eq!(
+        write_ids(&after_reads),
+        write_ids(&cold),
+        "reading must not cause a rewrite"
+    );
     for version in &cold {
         let checks = client.verify(version).await.expect("verification succeeds");
         assert!(
@@ -217,49 +235,41 @@ async fn run_scenario(sim: Sim, cluster: Arc<Cluster>) -> usize {
             "{checks:?}"
         );
     }
-    set_tiering_policy(&cluster, 1, None).await;
-    // Read every object twice: first while the studies are cold or moving back, and again after
-    // all of them have reached the hot tier.
-    for state in [TierState::Cold, TierState::Hot] {
-        for number in &stored {
-            // Some simulated clients deliberately drop some of their own requests, so retry once.
-            assert!(
-                can_read(&client, *number, 0).await || can_read(&client, *number, 0).await,
-                "{state:?} {number} is unreadable"
-            );
-        }
-        let hot = wait_for_tier(&cluster, TierState::Hot, &stored).await;
-        assert!(hot.iter().all(
-            |version| Packing::from_commit(&version.commit) == Packing::Plain
-                && version.commit.profile.as_str() == "standard"
-        ));
+    for version in &cold {
+        let key = &version.commit.key;
+        let pin = Command::SetStudyProfile {
+            tenant: key.tenant.clone(),
+            study: study_of(key).clone(),
+            profile: Some(hot_profile.clone()),
+        };
+        propose_as_operator(&cluster, pin).await;
     }
-    records
-        .iter()
-        .filter(|(record, _)| record.action == "re-encode")
-        .count()
+    assert_readable(&client, &stored, "while it moves back").await;
+    wait_for_tier(&cluster, TierState::Hot, hot_profile, &stored).await;
+    assert_readable(&client, &stored, "in the hot tier").await;
+    moved_count
 }
 
-fn audit_log_size(cluster: &Cluster) -> u64 {
-    audit::size(
-        cluster
-            .newest_replica()
-            .expect("a replica is running")
-            .view()
-            .as_ref(),
-    )
-    .expect("the audit log is readable")
+/// Whether the scenario packs promptly, and has a second profile that needs less space.
+fn has_cold_profile(scenario: &Scenario) -> bool {
+    scenario.packing.has_short_idle_time()
+        && scenario
+            .alternate_profile
+            .as_ref()
+            .is_some_and(|alternate| alternate.code.is_cheaper_than(scenario.profile.code))
 }
 
 #[test]
 fn tier_transitions_preserve_content_under_faults() {
-    let mut reencoded = 0;
+    let mut moved_count = 0;
     let seed_multiplier = if std::env::var_os("PACSVAULT_FULL").is_some() {
         16
     } else {
         1
     };
-    for seed in 0..SEEDS * seed_multiplier {
+    let scenarios = (0..u64::MAX).map(Scenario::draw).filter(has_cold_profile);
+    for scenario in scenarios.take(SEEDS * seed_multiplier) {
+        let seed = scenario.seed;
         let faults = [
             Fault::Crash,
             Fault::PowerLoss,
@@ -276,18 +286,18 @@ fn tier_transitions_preserve_content_under_faults() {
             Scenario {
                 faults: faults.into(),
                 clock_offset_millis: 0,
-                ..Scenario::draw(seed)
+                ..scenario
             },
         );
         let count = sim.block_on(run_scenario(sim.clone(), cluster.clone()));
-        println!("seed {seed}: {count} versions were re-encoded under faults");
-        reencoded += count;
+        println!("seed {seed}: {count} versions became cold under faults");
+        moved_count += count;
         assert!(sim.panics().is_empty(), "{:?}", sim.panics());
         cluster.shutdown();
         sim.shutdown();
     }
     assert!(
-        reencoded >= 20,
-        "only {reencoded} versions moved while faults lasted"
+        moved_count >= 10,
+        "only {moved_count} versions moved while faults lasted"
     );
 }

@@ -13,6 +13,8 @@
 //! - If an operator requests another profile, a version may be re-encoded under a write ID that
 //!   belongs to no attempt. Such an ID always refers to the same version. A version that is first
 //!   observed in re-encoded form must have the content of some attempt.
+//! - The same applies to a member of a pack, which is identified by the write ID of the pack
+//!   together with the offset of its extent.
 //! - A rejected write is never visible, and a rejected delete never hides anything. An operation
 //!   with an unknown outcome may take effect at any time, or never.
 //! - A retried write is reported as rejected only if none of its attempts is unresolved, and as
@@ -20,7 +22,7 @@
 //! - An acknowledged write stays readable unless a delete may have removed it.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     ops::{Range, RangeInclusive},
 };
 
@@ -28,7 +30,8 @@ use bytes::Bytes;
 use pacsvault_checker::{Call, CallResult, History, Operation};
 use pacsvault_model::{
     catalog::CommittedVersion,
-    ids::{Digest, ObjectKey, WriteId},
+    ids::{Digest, ObjectKey, ObjectScope, WriteId},
+    pack::is_member,
 };
 
 /// A logical timestamp. A simulation runs on one thread, so a counter orders its events exactly.
@@ -159,10 +162,12 @@ pub struct Model {
     deletions: Vec<Deletion>,
     /// The observed versions, by key index and version number.
     versions: BTreeMap<(usize, u32), ObservedVersion>,
-    /// The key index and version number of each write ID that was created by re-encoding.
-    encodings: BTreeMap<WriteId, (usize, u32)>,
+    /// The key index and version number of each encoding that re-encoding or packing created.
+    encodings: BTreeMap<String, (usize, u32)>,
     allows_reencoding: bool,
     history: History,
+    /// The studies whose erasure was acknowledged, and that no write can store again.
+    pub erased_studies: Vec<ObjectScope>,
     /// The violations found so far, in order.
     pub violations: Vec<String>,
 }
@@ -186,6 +191,11 @@ impl Model {
     /// Returns all write attempts, in the order in which they started.
     pub fn attempts(&self) -> &[WriteAttempt] {
         &self.attempts
+    }
+
+    /// Returns the index of every key that some attempt has written.
+    pub fn written_keys(&self) -> BTreeSet<usize> {
+        self.attempts.iter().map(|attempt| attempt.key).collect()
     }
 
     fn start_operation(
@@ -308,7 +318,15 @@ impl Model {
     pub fn put_acked(&mut self, attempt_index: usize, record: &CommittedVersion, created: bool) {
         let attempt = self.attempts[attempt_index].clone();
         let version = record.version.0;
-        let record_write_id = record.commit.write_id.to_string();
+        // A member does not name the write that created it. The checker is more precise if it is
+        // given that write.
+        let creator = self
+            .versions
+            .get(&(attempt.key, version))
+            .and_then(|observed| observed.write_id)
+            .filter(|_| is_member(&record.commit));
+        let record_write_id =
+            creator.map_or_else(|| encoding_id(record), |write_id| write_id.to_string());
         let at = self.finish_operation(
             attempt.operation,
             CallResult::Stored {
@@ -545,13 +563,18 @@ impl Model {
         let write_id = record.commit.write_id;
         let version = record.version.0;
         let digest = content_digest(record);
-        if !self.allows_reencoding {
+        if !self.allows_reencoding && !is_member(&record.commit) {
             self.report_violation(format!(
                 "version {version} of key {key} has write ID {write_id}, which no client used"
             ));
             return None;
         }
-        if *self.encodings.entry(write_id).or_insert((key, version)) != (key, version) {
+        if *self
+            .encodings
+            .entry(encoding_id(record))
+            .or_insert((key, version))
+            != (key, version)
+        {
             self.report_violation(format!(
                 "encoding {write_id} belongs to two versions, including version {version} of key \
                  {key}"
@@ -729,6 +752,15 @@ impl Model {
             .map(|(_, version)| *version)
             .max()
             .unwrap_or(0)
+    }
+}
+
+/// Returns a name for the stored bytes of `record` that no other version has.
+fn encoding_id(record: &CommittedVersion) -> String {
+    let write_id = record.commit.write_id;
+    match record.commit.encryption.extent {
+        Some(extent) => format!("{write_id}+{}", extent.offset),
+        None => write_id.to_string(),
     }
 }
 

@@ -1,6 +1,8 @@
 //! Tests that each rule of the model detects a history that violates it, and accepts valid
 //! histories.
 
+use pacsvault_model::pack::PackExtent;
+
 use super::*;
 use crate::testing::{object_key, record, write_id};
 
@@ -289,4 +291,21 @@ fn earlier_delete_does_not_excuse_lost_reencoded_write() {
     model.put_acked(put, &record(90, 1, b"x"), false);
     assert!(!model.may_be_deleted_now(0, &record(90, 1, b"x")));
     assert_eq!(model.required_versions().len(), 1);
+}
+
+#[test]
+fn extent_of_a_pack_belongs_to_one_version() {
+    let member = |version: u8, offset: u64| {
+        let mut member = record(90, version.into(), &[version; 4]);
+        member.commit.encryption.extent = Some(PackExtent { offset, length: 9 });
+        member
+    };
+    let mut model = Model::default();
+    acked_put(&mut model, 1, 1);
+    acked_put(&mut model, 2, 2);
+    model.observe(0, &member(1, 0));
+    model.observe(0, &member(2, 9));
+    assert_eq!(model.violations, Vec::<String>::new());
+    model.observe(0, &member(2, 0));
+    assert_eq!(model.violations.len(), 1);
 }

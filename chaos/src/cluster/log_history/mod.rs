@@ -19,14 +19,22 @@ use std::{
 use pacsvault_consensus::log_store::decode_log_row;
 use pacsvault_model::{
     catalog::{Command, CommittedVersion, command::GovernanceCommand, staged::CommitDecision},
-    ids::{LogIndex, ObjectKey, StripeIndex, Term, VersionNumber, VolumeId, WallMillis, WriteId},
+    ids::{
+        LogIndex, NodeName, ObjectKey, StripeIndex, Term, VersionNumber, VolumeId, WallMillis,
+        WriteId,
+    },
     layout::VolumeState,
     limits::WRITE_WINDOW_MILLIS,
+    pack::{PackCommand, PackMember},
     shard::ShardId,
     wire::{Entry, Proposal},
 };
 use pacsvault_ports::kv::{Batch, Change};
 use pacsvault_volume::format::{RECORD_MAGIC, Record, RecordBody, Tombstone};
+
+use self::packs::{Activation, PackHistory};
+
+pub mod packs;
 
 /// The deletions that a command may authorize.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -47,6 +55,11 @@ enum DeletionGrant {
     Commit(WriteId),
     /// Copies of a stripe's shards that are not where the relocation places them.
     Relocate(WriteId, StripeIndex),
+    /// The writes from which this pack was copied, and surplus copies of its own shards. Also the
+    /// pack itself, if none of its members still needs it.
+    Activate(WriteId),
+    /// A pending pack.
+    Discard(WriteId),
 }
 
 #[derive(Default)]
@@ -69,9 +82,87 @@ struct HistoryState {
     staged: BTreeMap<WriteId, Vec<VolumeId>>,
     /// Volumes that lacked their shard when a staged write was confirmed.
     incomplete: BTreeSet<VolumeId>,
+    packs: PackHistory,
 }
 
 impl HistoryState {
+    fn grants_until(&self, index: LogIndex) -> impl Iterator<Item = &DeletionGrant> {
+        self.entries
+            .range(..=(index, Term(u64::MAX)))
+            .flat_map(|(_, entry)| entry)
+    }
+
+    fn track_packs(&mut self, index: LogIndex, entry: &Entry) {
+        let records = &self.records;
+        let is_written = |volume: VolumeId, shard: ShardId| {
+            records
+                .get(&(volume, shard))
+                .is_some_and(|records| records.written > 0)
+        };
+        for proposal in &entry.proposals {
+            for command in proposal.iter() {
+                self.packs
+                    .record_command(index, &proposal.origin.principal, command, &is_written);
+            }
+        }
+    }
+
+    /// Returns whether `write_id` is a pack on which no version can depend at `index`. Each member
+    /// must have been deleted, or have another copy that a log entry can have put in its place.
+    fn is_unused_pack(&self, write_id: WriteId, index: LogIndex) -> bool {
+        let Some(pack) = self.packs.by_write_id(write_id) else {
+            return false;
+        };
+        let is_gone = |member: &PackMember| {
+            let is_deleted = self.grants_until(index).any(|grant| {
+                matches!(grant, DeletionGrant::Delete(key, version)
+                    if *key == member.key && version.is_none_or(|target| target == member.version))
+            });
+            is_deleted
+                || member
+                    .source
+                    .is_some_and(|source| self.replaced.contains(&source))
+                || self.packs.has_other_copy(pack, member)
+        };
+        !pack.may_be_active || pack.members.iter().all(is_gone)
+    }
+
+    /// Returns whether `grant`, of the entry at `index`, can release `write_id` as a pack or as an
+    /// original of a pack.
+    fn releases_for_packing(
+        &self,
+        grant: &DeletionGrant,
+        write_id: WriteId,
+        index: LogIndex,
+    ) -> bool {
+        match grant {
+            DeletionGrant::Activate(pack_id) => {
+                let pack = self.packs.by_write_id(*pack_id);
+                let is_source =
+                    pack.is_some_and(|pack| pack.sources().any(|source| source == write_id));
+                let is_loose = self.packs.by_write_id(write_id).is_none();
+                (is_source || *pack_id == write_id)
+                    && (is_loose || self.is_unused_pack(write_id, index))
+            }
+            DeletionGrant::Discard(pack_id) => *pack_id == write_id,
+            DeletionGrant::Delete(..) | DeletionGrant::Purge | DeletionGrant::Erase => {
+                self.is_unused_pack(write_id, index)
+            }
+            DeletionGrant::Put(..)
+            | DeletionGrant::Replace(..)
+            | DeletionGrant::Commit(_)
+            | DeletionGrant::Relocate(..) => false,
+        }
+    }
+
+    /// Returns whether the catalog may have dropped its record of a pack or an original, because
+    /// the write was released and has expired since.
+    fn may_have_expired(&self, write_id: WriteId) -> bool {
+        let now = self.times.values().map(|time| time.0).max().unwrap_or(0);
+        (self.packs.released.contains(&write_id) || self.packs.by_write_id(write_id).is_some())
+            && write_id.time().0 < now.saturating_sub(WRITE_WINDOW_MILLIS)
+    }
+
     /// Records which volumes lack a shard of a staged write that `command` confirms.
     fn track_staged_write(&mut self, command: &Command) {
         if let Command::Stage(stage) = command
@@ -138,6 +229,13 @@ fn grant_of(command: &Command) -> Option<DeletionGrant> {
         Command::Relocate(relocate) => {
             Some(DeletionGrant::Relocate(relocate.write_id, relocate.stripe))
         }
+        Command::Pack(command) => Some(match &**command {
+            PackCommand::Prepare { commit, .. }
+            | PackCommand::Import { commit, .. }
+            | PackCommand::Recover { commit, .. } => DeletionGrant::Commit(commit.write_id),
+            PackCommand::Activate { write_id } => DeletionGrant::Activate(*write_id),
+            PackCommand::Discard { write_id } => DeletionGrant::Discard(*write_id),
+        }),
         _ => None,
     }
 }
@@ -155,6 +253,8 @@ fn targets_version(grant: &DeletionGrant, committed: &CommittedVersion) -> bool 
         }
         DeletionGrant::Purge
         | DeletionGrant::Erase
+        | DeletionGrant::Activate(_)
+        | DeletionGrant::Discard(_)
         | DeletionGrant::Replace(..)
         | DeletionGrant::Commit(_)
         | DeletionGrant::Relocate(..) => false,
@@ -192,6 +292,7 @@ impl LogHistory {
         if let Some(entry) = &entry {
             let time = state.times.entry(index).or_insert(entry.time);
             *time = entry.time.max(*time);
+            state.track_packs(index, entry);
         }
         for command in entry
             .iter()
@@ -247,6 +348,34 @@ impl LogHistory {
     /// Returns whether any entry, committed or not, replaces `write_id` with another encoding.
     pub fn is_replaced(&self, write_id: WriteId) -> bool {
         self.state().replaced.contains(&write_id)
+    }
+
+    /// Returns whether any entry, committed or not, activates a pack that replaces `write_id`.
+    pub fn is_released_by_pack(&self, write_id: WriteId) -> bool {
+        self.state().packs.released.contains(&write_id)
+    }
+
+    /// Returns whether `write_id` is an encoding of a pack.
+    pub fn is_pack(&self, write_id: WriteId) -> bool {
+        self.member_count(write_id) > 0
+    }
+
+    /// Returns the number of members with which a pack was written, or 0 for any other write.
+    pub fn member_count(&self, write_id: WriteId) -> usize {
+        self.state()
+            .packs
+            .by_write_id(write_id)
+            .map_or(0, |pack| pack.members.len())
+    }
+
+    /// Records that `node` has received `shard` from `volume`.
+    pub fn record_shard_read(&self, node: NodeName, volume: VolumeId, shard: ShardId) {
+        self.state().packs.record_read(node, volume, shard);
+    }
+
+    /// Returns the activations that have entered a log since the previous call.
+    pub fn take_activations(&self) -> Vec<Activation> {
+        std::mem::take(&mut self.state().packs.unchecked)
     }
 
     /// Checks the deletions in a disk write that `volume` is about to make, and returns how many
@@ -337,14 +466,17 @@ impl LogHistory {
             .entries
             .range((authority, Term(0))..=(authority, Term(u64::MAX)));
         let authorizes = |grant: &DeletionGrant| match (grant, committed) {
+            (_, Some(committed))
+                if deleted_at(committed) == Some(authority)
+                    && state.releases_for_packing(grant, shard.write_id, authority) =>
+            {
+                true
+            }
             (DeletionGrant::Delete(..), Some(committed)) => {
                 targets_version(grant, committed) && deleted_at(committed) == Some(authority)
             }
             (DeletionGrant::Purge | DeletionGrant::Erase, Some(committed)) => {
-                let mut earlier = state
-                    .entries
-                    .range(..(authority, Term(0)))
-                    .flat_map(|(_, entry)| entry);
+                let mut earlier = state.grants_until(authority);
                 deleted_at(committed) == Some(authority)
                     && earlier.any(|grant| targets_version(grant, committed))
             }
@@ -357,17 +489,18 @@ impl LogHistory {
             (
                 DeletionGrant::Commit(write_id)
                 | DeletionGrant::Replace(_, write_id)
+                | DeletionGrant::Activate(write_id)
                 | DeletionGrant::Put(_, write_id),
                 Some(committed),
             ) => *write_id == shard.write_id && committed.index == authority,
             (DeletionGrant::Relocate(write_id, stripe), Some(_)) => {
                 (*write_id, *stripe) == (shard.write_id, shard.stripe)
             }
-            (_, None) => false,
+            (DeletionGrant::Discard(_), Some(_)) | (_, None) => false,
         };
         let mut entry_exists = false;
         let mut is_erasure = false;
-        for (_, entry) in candidates {
+        for (_, entry) in candidates.clone() {
             entry_exists = true;
             is_erasure |= entry.contains(&DeletionGrant::Erase);
             if entry.iter().any(authorizes) {
@@ -382,8 +515,18 @@ impl LogHistory {
         if !entry_exists {
             return violation("no log has that entry".to_owned());
         }
-        if committed.is_some() {
-            return violation("the entry does not apply to this committed shard".to_owned());
+        if let Some(committed) = committed {
+            let grants = Vec::from_iter(candidates.flat_map(|(_, entry)| entry));
+            return violation(format!(
+                "the entry does not apply to this committed shard of {}, which was deleted at \
+                 {:?}; the entry has {grants:?}",
+                committed.commit.key,
+                deleted_at(committed)
+            ));
+        }
+        // The record may have expired after the node decided to delete the shard.
+        if state.may_have_expired(shard.write_id) {
+            return Ok(());
         }
         // The catalog has no record of this write, so its shards may be deleted only after the
         // write has expired. Cluster time is the maximum timestamp of all entries up to this index.

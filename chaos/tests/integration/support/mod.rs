@@ -15,6 +15,9 @@ use pacsvault_model::{
 };
 use pacsvault_ports::peer::{PeerExt, check_outcomes};
 
+/// Only one of this many seeds packs, because these tests create hundreds of studies.
+const PACKING_SEED_INTERVAL: u64 = 3;
+
 /// Proposes `policy` to each node in turn until one accepts it.
 pub async fn set_policy(cluster: &Cluster, policy: v1::Policy) {
     let origin = Origin::new(
@@ -72,13 +75,14 @@ pub fn for_each_seed<T: Send + 'static, F: Future<Output = T> + Send + 'static>(
     let run_seed = |seed| {
         println!("seed {seed}");
         let sim = Sim::new(seed);
-        let cluster = Cluster::new(
-            &sim,
-            Scenario {
-                faults: faults.iter().copied().collect(),
-                ..Scenario::draw(seed)
-            },
-        );
+        let mut scenario = Scenario {
+            faults: faults.iter().copied().collect(),
+            ..Scenario::draw(seed)
+        };
+        if seed % PACKING_SEED_INTERVAL != 0 {
+            scenario.packing.disable();
+        }
+        let cluster = Cluster::new(&sim, scenario);
         let result = sim.block_on(run_scenario(sim.clone(), cluster.clone()));
         assert!(sim.panics().is_empty(), "{:?}", sim.panics());
         cluster.shutdown();

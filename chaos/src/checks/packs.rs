@@ -1,0 +1,236 @@
+//! Checks the switch-over from the originals to a pack, and the content of packs.
+//!
+//! # Checked properties
+//!
+//! Only an activation authorizes the deletion of originals (see [`crate::cluster::log_history`]).
+//! Before any activation enters a Raft log:
+//!
+//! - A node other than the packer has received every durable shard of the pack. That node sends the
+//!   activation.
+//! - The shards that volumes have written meet the durability target of the pack. They also meet
+//!   the target of every original, unless an operator has requested the profile of the pack.
+//! - The pack has none of the defects that a faulty packer introduces.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use pacsvault_model::{
+    catalog::CommitRecord,
+    codec::Coder,
+    encryption::{FRAME_BYTES, PackExtent},
+    ids::{ShardIndex, StripeIndex},
+    interleave::Interleaving,
+    shard::ShardId,
+};
+use pacsvault_pack::MemberRead;
+
+use super::{
+    disks::{ShardLocation, Stores, read_shard, survives},
+    workload::Workload,
+};
+use crate::{
+    cluster::{Cluster, log_history::packs::Activation},
+    keys::keyring,
+    scenario::study_of,
+};
+
+/// Checks the activations that have entered a log since the previous call.
+pub fn check_activations(workload: &Workload) {
+    let cluster = &workload.cluster;
+    for activation in cluster.logs.take_activations() {
+        let pack = &activation.pack;
+        let write_id = pack.commit.write_id;
+        let report = |problem: &str, details: String| {
+            workload.report_violation(format!(
+                "a pack was activated {problem}: {details} (pack {write_id}, written by {}, \
+                 activated by {} in entry {})",
+                pack.writer, activation.verifier, activation.index
+            ));
+        };
+        if activation.verifier == pack.writer {
+            report(
+                "by its own packer",
+                "no second node was involved".to_owned(),
+            );
+        }
+        if let Some(defect) = cluster.packing_faults.defect_of(write_id) {
+            report("despite a defect", format!("{defect:?}"));
+        }
+        if let Err(details) = check_targets(cluster, &activation) {
+            report("below its durability target", details);
+        }
+        if let Some(shard) = activation.shards.iter().find(|shard| !shard.is_read_back) {
+            let details = format!("shard {} on volume {} was not read", shard.id, shard.volume);
+            report("without verification", details);
+        }
+        record_coverage(cluster, &activation);
+    }
+}
+
+fn check_targets(cluster: &Cluster, activation: &Activation) -> Result<(), String> {
+    let commit = &activation.pack.commit;
+    let mut profiles = BTreeSet::from([&commit.profile]);
+    if !cluster
+        .requested_profiles(study_of(&commit.key))
+        .contains(&commit.profile)
+    {
+        profiles.extend(&activation.source_profiles);
+    }
+    let required = cluster
+        .scenario
+        .profiles()
+        .filter(|profile| profiles.contains(&profile.name))
+        .flat_map(|profile| profile.durability_target.failures());
+    let volume_locations = cluster.volume_locations();
+    let (site_count, node_count) = cluster.dimensions();
+    for failures in required {
+        for stripe in (0_u32..).take(commit.stripes.len()) {
+            let locations: Vec<ShardLocation> = activation
+                .shards
+                .iter()
+                .filter(|shard| shard.is_written && shard.id.stripe.0 == stripe)
+                .map(|shard| {
+                    let (machine, site) = volume_locations[&shard.volume];
+                    (shard.id.shard.0, machine, site)
+                })
+                .collect();
+            if !survives(
+                &locations,
+                commit.code.data(),
+                *failures,
+                site_count,
+                node_count,
+            ) {
+                return Err(format!(
+                    "stripe {stripe} does not survive {failures} with (shard, machine, site) \
+                     {locations:?}"
+                ));
+            }
+        }
+    }
+    Ok(())
+}
+
+fn record_coverage(cluster: &Cluster, activation: &Activation) {
+    let pack = &activation.pack;
+    let carried_count = pack
+        .sources()
+        .filter(|source| cluster.logs.is_pack(*source))
+        .count();
+    let earlier_count: usize = activation
+        .source_packs
+        .iter()
+        .map(|source| source.members.len())
+        .sum();
+    let cases = [
+        (true, "packing: activation checked"),
+        (
+            pack.commit.content_stripes().len() > 1,
+            "packing: pack of several content stripes",
+        ),
+        (
+            pack.members
+                .windows(2)
+                .any(|pair| pair[0].key == pair[1].key),
+            "packing: pack with two versions of an instance",
+        ),
+        (
+            (1..pack.members.len()).contains(&carried_count),
+            "packing: late arrival merged into a pack",
+        ),
+        (
+            carried_count < earlier_count,
+            "packing: pack rewritten without its dead members",
+        ),
+        (
+            pack.members
+                .iter()
+                .any(|member| member.extent.length < member.size_bytes),
+            "packing: member compressed",
+        ),
+    ];
+    for (_, tag) in cases.into_iter().filter(|(applies, _)| *applies) {
+        cluster.sim.hit(tag);
+    }
+}
+
+/// Decrypts the pack of `commit` directly from the disks, and checks that the parity of every stripe
+/// belongs to its data. All shards must be present.
+///
+/// # Errors
+///
+/// Describes the first stripe that is incomplete or wrong.
+pub(crate) fn read_plaintext(stores: &Stores, commit: &CommitRecord) -> Result<Vec<u8>, String> {
+    let coder = Coder::new(commit.code);
+    let key = keyring()
+        .unwrap_content_key(&commit.key, &commit.encryption)
+        .map_err(|error| format!("the key of pack {} is unusable: {error}", commit.write_id))?;
+    let content_stripe_count = commit.content_stripes().len();
+    let mut plaintext = Vec::new();
+    for (stripe, index) in commit.stripes.iter().zip(0_u32..) {
+        let describe =
+            |problem: &str| format!("stripe {index} of pack {}: {problem}", commit.write_id);
+        let mut shards: Vec<Bytes> = Vec::new();
+        for (volume, shard) in stripe.placement.iter().zip(0_u8..) {
+            let id = ShardId {
+                write_id: commit.write_id,
+                stripe: StripeIndex(index),
+                shard: ShardIndex(shard),
+            };
+            let (_, data) = read_shard(stores, *volume, id).map_err(|reason| describe(&reason))?;
+            shards.push(data);
+        }
+        let data_shards = &shards[..commit.code.data()];
+        let stripe_bytes = to_usize(stripe.stripe_bytes);
+        let mut joined = data_shards.concat();
+        joined.truncate(stripe_bytes);
+        if !coder
+            .encode(joined.into())
+            .is_ok_and(|encoded| encoded == shards)
+        {
+            return Err(describe("its parity does not belong to its data"));
+        }
+        if index as usize == content_stripe_count {
+            break;
+        }
+        let ciphertext = Interleaving::new(commit.code, stripe_bytes)
+            .gather(data_shards, 0, 0..stripe_bytes)
+            .ok_or_else(|| describe("its shards are too short"))?;
+        let stripe_key = key.stripe_key(StripeIndex(index), &stripe.salt);
+        let frames = ciphertext.chunks(to_usize(FRAME_BYTES));
+        let frame_count = frames.len();
+        for (frame, number) in frames.zip(0_u32..) {
+            let is_last =
+                index as usize + 1 == content_stripe_count && number as usize + 1 == frame_count;
+            stripe_key
+                .decrypt(number, is_last, frame, &mut plaintext)
+                .map_err(|error| describe(&error.to_string()))?;
+        }
+    }
+    Ok(plaintext)
+}
+
+/// Returns whether `extent` of a pack's plaintext decompresses to exactly `content`.
+pub(crate) fn contains_member(plaintext: &[u8], extent: PackExtent, content: &[u8]) -> bool {
+    let range = extent.range();
+    plaintext
+        .get(to_usize(range.start)..to_usize(range.end))
+        .and_then(|stored| decode_member(stored, content.len() as u64).ok())
+        .is_some_and(|decoded| decoded == content)
+}
+
+fn decode_member(stored: &[u8], size_bytes: u64) -> Result<Vec<u8>, pacsvault_pack::Error> {
+    let read = MemberRead::new(size_bytes, stored.len() as u64, 0..size_bytes)?;
+    let (_, mut decoder) = read.start(&[])?;
+    decoder.push(stored);
+    let mut content = Vec::new();
+    while let Some(piece) = decoder.pop()? {
+        content.extend(piece);
+    }
+    decoder.finish()?;
+    Ok(content)
+}
+
+fn to_usize(bytes: u64) -> usize {
+    usize::try_from(bytes).expect("simulated objects fit in memory")
+}

@@ -1,0 +1,240 @@
+//! Observes the packing requests of a node, and lets faults act on them.
+//!
+//! A switch-over lasts a fraction of a second, so faults at random times would rarely fall between
+//! two of its steps. These faults are instead decided for each step.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak},
+    time::Duration,
+};
+
+use pacsvault_model::{
+    catalog::{Command, CommitRecord},
+    ids::{NodeName, WriteId},
+    pack::{PackCommand, PackManifest},
+    wire::Proposal,
+};
+use pacsvault_ports::{
+    BoxFuture,
+    peer::{Peer, Reply, Request, RequestError, Target},
+};
+
+use super::Cluster;
+use crate::{
+    rng::{SimRng, splitmix},
+    scenario::Fault,
+};
+
+/// The share of packs, per 1,000, that a faulty packer gets wrong.
+const DEFECT_PER_MILLE: u64 = 300;
+
+/// A point in the switch-over from the originals to a pack.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum PackingStep {
+    /// The packer has written the shards and proposes the pack.
+    Prepare,
+    /// The verifier has read the pack back and proposes its activation.
+    Activate,
+}
+
+/// A callback that receives each step and the machine that performs it.
+pub type StepListener = Box<dyn Fn(PackingStep, usize) + Send + Sync>;
+
+/// A mistake of a faulty packer. Each one would make some member unreadable or less durable.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum PackDefect {
+    TruncatedExtent,
+    CorruptDetails,
+    WrongSalt,
+    WrongMerkleRoot,
+    /// Two shards are each recorded on the volume of the other.
+    SwappedShards,
+}
+
+impl PackDefect {
+    const ALL: [Self; 5] = [
+        Self::TruncatedExtent,
+        Self::CorruptDetails,
+        Self::WrongSalt,
+        Self::WrongMerkleRoot,
+        Self::SwappedShards,
+    ];
+
+    fn apply(self, commit: &mut CommitRecord, manifest: &mut PackManifest) {
+        let stripe = &mut commit.stripes[0];
+        let member = manifest.members.last_mut().expect("a pack has members");
+        match self {
+            Self::TruncatedExtent => member.extent.length -= 1,
+            Self::CorruptDetails => {
+                member.details = member.details.iter().map(|byte| byte ^ 1).collect();
+            }
+            Self::WrongSalt => stripe.salt[0] ^= 1,
+            Self::WrongMerkleRoot => stripe.shard_root.0[0] ^= 1,
+            Self::SwappedShards => {
+                let first = stripe.persisted.trailing_zeros() as usize;
+                let other = stripe
+                    .placement
+                    .iter()
+                    .rposition(|volume| *volume != stripe.placement[first])
+                    .expect("a stripe is on several volumes");
+                stripe.placement.swap(first, other);
+            }
+        }
+    }
+}
+
+/// The state of the packing faults of one run.
+#[derive(Default)]
+pub struct PackingFaults {
+    /// The decision for each proposed pack, which also applies when the proposal is repeated.
+    defects: Mutex<BTreeMap<WriteId, Option<PackDefect>>>,
+    listener: OnceLock<StepListener>,
+}
+
+impl PackingFaults {
+    fn defects(&self) -> MutexGuard<'_, BTreeMap<WriteId, Option<PackDefect>>> {
+        self.defects.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns the defect of a pack, if a faulty packer has proposed it.
+    pub fn defect_of(&self, write_id: WriteId) -> Option<PackDefect> {
+        self.defects().get(&write_id).copied().flatten()
+    }
+
+    /// Sets the callback for all later steps. Only the first call has an effect.
+    pub fn set_listener(&self, listener: StepListener) {
+        self.listener.get_or_init(|| listener);
+    }
+
+    fn notify(&self, step: PackingStep, machine: usize) {
+        if let Some(listener) = self.listener.get() {
+            listener(step, machine);
+        }
+    }
+}
+
+/// Returns the pack command that `proposal` consists of.
+pub(super) fn pack_command(proposal: &Proposal) -> Option<PackCommand> {
+    match proposal.iter().next() {
+        Some(Command::Pack(command)) if proposal.commands.len() == 1 => Some((**command).clone()),
+        _ => None,
+    }
+}
+
+pub(super) fn replace_command(proposal: &mut Proposal, command: PackCommand) {
+    proposal.commands = vec![Command::Pack(Box::new(command)).into()];
+}
+
+/// The outgoing peer of one node.
+pub(super) struct PackingPeer {
+    pub inner: Arc<dyn Peer>,
+    pub cluster: Weak<Cluster>,
+    pub machine: usize,
+    pub name: NodeName,
+}
+
+impl PackingPeer {
+    fn on_proposal(&self, cluster: &Cluster, proposal: &mut Proposal) {
+        let faults = &cluster.packing_faults;
+        let trace = |action: &str, write_id: WriteId| {
+            cluster.sim.event("pack", &[self.machine as u64], || {
+                format!("{} {action} pack {write_id}", self.name)
+            });
+        };
+        match pack_command(proposal) {
+            Some(PackCommand::Prepare {
+                mut commit,
+                mut manifest,
+            }) => {
+                trace("prepares", commit.write_id);
+                let defect = *faults
+                    .defects()
+                    .entry(commit.write_id)
+                    .or_insert_with(|| draw_defect(cluster));
+                if let Some(defect) = defect {
+                    trace(&format!("adds {defect:?} to"), commit.write_id);
+                    cluster.sim.hit(Fault::FaultyPacker.coverage_tag());
+                    defect.apply(&mut commit, &mut manifest);
+                    replace_command(proposal, PackCommand::Prepare { commit, manifest });
+                }
+                faults.notify(PackingStep::Prepare, self.machine);
+            }
+            Some(PackCommand::Activate { write_id }) => {
+                trace("activates", write_id);
+                if cluster.faults_enabled() && !cluster.scenario.is_fault_free() {
+                    cluster.sim.hit("packing: activation during faults");
+                }
+                faults.notify(PackingStep::Activate, self.machine);
+            }
+            Some(PackCommand::Discard { write_id }) => {
+                trace("discards", write_id);
+                cluster.sim.hit(match faults.defect_of(write_id) {
+                    Some(_) => "packing: defective pack discarded",
+                    None => "packing: pack discarded for another reason",
+                });
+            }
+            Some(PackCommand::Import { .. } | PackCommand::Recover { .. }) | None => {}
+        }
+    }
+}
+
+fn draw_defect(cluster: &Cluster) -> Option<PackDefect> {
+    let is_enabled = cluster.faults_enabled() && cluster.scenario.has_fault(Fault::FaultyPacker);
+    let mut rng = step_rng(cluster, Fault::FaultyPacker);
+    (is_enabled && rng.chance(DEFECT_PER_MILLE)).then(|| *rng.pick(&PackDefect::ALL))
+}
+
+/// Returns a generator for the decision about `fault` at the current step. Using it does not shift
+/// the other draws of the run.
+pub fn step_rng(cluster: &Cluster, fault: Fault) -> SimRng {
+    let state = cluster.sim.random(|rng| rng.fingerprint());
+    SimRng::new(state ^ splitmix(fault as u64))
+}
+
+impl Peer for PackingPeer {
+    fn call(
+        &self,
+        target: &Target,
+        mut request: Request,
+        deadline: Duration,
+    ) -> BoxFuture<'static, Result<Reply, RequestError>> {
+        let Some(cluster) = self.cluster.upgrade() else {
+            return self.inner.call(target, request, deadline);
+        };
+        match &mut request {
+            Request::Propose(proposal) => self.on_proposal(&cluster, proposal),
+            Request::PutShard(put) if !put.repair => {
+                cluster
+                    .corruption()
+                    .record_write_start(cluster.sim.now(), put.header.id.write_id);
+            }
+            Request::PutShard(put) => {
+                let is_keyless = cluster
+                    .scenario
+                    .packing
+                    .keyless_machines
+                    .contains(&self.machine);
+                if is_keyless && cluster.logs.is_pack(put.header.id.write_id) {
+                    cluster
+                        .sim
+                        .hit("packing: pack repaired by a node without keys");
+                }
+            }
+            Request::GetShard(get) => {
+                let volume = get.volume;
+                let shard = get.id;
+                let name = self.name.clone();
+                let logs = Arc::clone(&cluster.logs);
+                let call = self.inner.call(target, request, deadline);
+                return Box::pin(async move {
+                    let reply = call.await?;
+                    logs.record_shard_read(name, volume, shard);
+                    Ok(reply)
+                });
+            }
+            _ => {}
+        }
+        self.inner.call(target, request, deadline)
+    }
+}
