@@ -16,6 +16,8 @@
 //! | [`Client::reports`] | Job reports |
 //! | [`Client::verification`] | Verifying stored versions and issuing receipts |
 //!
+//! The [`import`] module stores many instances of a study in one write.
+//!
 //! # Example
 //!
 //! This program stores a DICOM file and verifies the receipt. The `examples` directory also has
@@ -76,6 +78,7 @@ mod credentials;
 pub mod excerpts;
 pub mod gateway;
 pub mod governance;
+pub mod import;
 pub mod listing;
 mod objects;
 pub mod outgoing;

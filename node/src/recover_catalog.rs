@@ -10,7 +10,8 @@
 //!
 //! The other nodes then join that node and receive a snapshot from it. Recovery needs no encryption
 //! keys, because the encryption metadata is in the shard labels. A label is the part of a shard's
-//! header that describes its object.
+//! header that describes its object. The members of a pack are described by its manifest, whose
+//! shards the inventories include.
 //!
 //! # Invariants
 //!
@@ -29,6 +30,9 @@
 //! Recovery places a legal hold on every tenant that has recovered objects, because the former
 //! holds are unknown.
 
+mod manifest;
+mod plan;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs::{self, File},
@@ -42,6 +46,7 @@ use std::{
 };
 
 use anyhow::{Context, bail, ensure};
+use bytes::Bytes;
 use futures::future::{join_all, ready};
 use pacsvault_consensus::{Options, Replica, TokioRuntime};
 use pacsvault_model::{
@@ -65,6 +70,7 @@ use pacsvault_model::{
     limits::WRITE_WINDOW_MILLIS,
     merkle::root_from_path,
     origin::{Origin, Principal, RequestId},
+    pack::{PackCommand, PackManifest, PackMember, is_pack},
     policy::Policy,
     shard::{Label, ObjectLabel, ShardId},
     wire::{Proposal, copy_bytes, parse, parse_fixed, v1},
@@ -80,6 +86,7 @@ use pacsvault_transport::TonicPeer;
 use pacsvault_volume::{Identity, OpenDirectory, Store, format::IDENTITY_NAME};
 use prost::Message;
 
+use self::plan::{Content, PackSources, Plan, Rank, ReadableWrite, ReadableWrites, Step};
 use crate::{
     config::Config,
     credentials,
@@ -227,7 +234,7 @@ fn move_catalog_aside(dir: &Path) -> anyhow::Result<PathBuf> {
     Ok(backup_dir)
 }
 
-/// Builds the inventory entry of a shard from its header.
+/// Builds the inventory entry of a shard from its header and, for a manifest, from its content.
 fn inventory_entry(store: &Store, id: ShardId) -> anyhow::Result<v1::InventoryShard> {
     let header = store.header(id)?;
     let root = root_from_path(
@@ -236,7 +243,16 @@ fn inventory_entry(store: &Store, id: ShardId) -> anyhow::Result<v1::InventorySh
         header.code.total(),
         &header.merkle_path,
     );
-    Label::decode(&header.label)?;
+    let mut data = Bytes::new();
+    if manifest::is_manifest_shard(&Label::decode(&header.label)?) {
+        data = store
+            .read(id, 0, header.code.shard_bytes(header.stripe_bytes))?
+            .data;
+        ensure!(
+            Digest::of(&data) == header.digest,
+            "the shard does not match its digest"
+        );
+    }
     Ok(v1::InventoryShard {
         id: Some((&id).into()),
         volume: copy_bytes(&store.volume().0),
@@ -248,6 +264,7 @@ fn inventory_entry(store: &Store, id: ShardId) -> anyhow::Result<v1::InventorySh
                 .0,
         ),
         label: header.label,
+        data,
     })
 }
 
@@ -262,6 +279,8 @@ struct RecoveredWrite {
     label: Option<Label>,
     /// The index of the last stripe, and the description of the object from that stripe's label.
     last_stripe: Option<(StripeIndex, ObjectLabel)>,
+    /// If the write is a pack, the content of the shards of its manifest.
+    manifest_shards: BTreeMap<ShardIndex, Bytes>,
 }
 
 struct RecoveredStripe {
@@ -315,19 +334,46 @@ impl Inventory {
         }
     }
 
-    /// Returns the number of stripes that are missing shards, and the total number of stripes.
-    fn count_stripes(&self) -> (usize, usize) {
-        let stripes = || {
-            self.writes
-                .values()
-                .flat_map(|write| write.stripes.values())
-        };
-        (
-            stripes()
-                .filter(|stripe| stripe.locations.len() < stripe.code.total())
-                .count(),
-            stripes().count(),
-        )
+    /// Removes all writes from the inventory, and returns those that can be recovered. Counts the
+    /// others, and the stripes that are missing shards, in `summary`.
+    fn take_readable_writes(&mut self, summary: &mut RecoverySummary) -> ReadableWrites {
+        let volumes = self
+            .nodes
+            .iter()
+            .flat_map(|node| &node.volumes)
+            .map(|(id, _)| *id)
+            .collect();
+        let now = wall_now();
+        let mut readable = ReadableWrites::new();
+        let mut incomplete = Vec::new();
+        for (write_id, write) in std::mem::take(&mut self.writes) {
+            let failure = match write.to_readable(write_id, &volumes, now) {
+                Ok(found) => {
+                    readable.insert(write_id, found);
+                    None
+                }
+                Err(reason) => Some(reason),
+            };
+            if failure.is_some() || write.incomplete_stripes() > 0 {
+                incomplete.push((write_id, write, failure));
+            } else {
+                summary.stripes += write.stripes.len();
+            }
+        }
+        let sources = PackSources::new(&readable);
+        for (write_id, write, failure) in incomplete {
+            let label = write.label.as_ref();
+            if label.is_some_and(|label| sources.contains(write_id, &label.key)) {
+                summary.remnants += u64::from(failure.is_some());
+                continue;
+            }
+            summary.stripes += write.stripes.len();
+            summary.incomplete_stripes += write.incomplete_stripes();
+            if let Some(reason) = failure {
+                summary.record_skipped(reason);
+            }
+        }
+        readable
     }
 
     fn add_shard(&mut self, entry: v1::InventoryShard) -> anyhow::Result<()> {
@@ -355,6 +401,9 @@ impl Inventory {
         // A shard with a different Merkle root does not belong to this stripe.
         if stripe.shard_root == root {
             stripe.locations.insert(id.shard, volume);
+            if !entry.data.is_empty() {
+                write.manifest_shards.insert(id.shard, entry.data);
+            }
         }
         Ok(())
     }
@@ -382,6 +431,31 @@ fn read_part(file: &mut impl Read) -> anyhow::Result<v1::inventory_part::Kind> {
 }
 
 impl RecoveredWrite {
+    /// Returns the number of stripes that are missing shards.
+    fn incomplete_stripes(&self) -> usize {
+        self.stripes
+            .values()
+            .filter(|stripe| stripe.locations.len() < stripe.code.total())
+            .count()
+    }
+
+    /// Builds the records of this write, or returns the reason why it cannot be recovered.
+    fn to_readable(
+        &self,
+        write_id: WriteId,
+        volumes: &BTreeSet<VolumeId>,
+        now: WallMillis,
+    ) -> Result<ReadableWrite, &'static str> {
+        if write_id.time().0 > now.0 + WRITE_WINDOW_MILLIS {
+            return Err("the writer's clock was more than a day ahead, so the write was rejected");
+        }
+        let commit = self.to_commit_record(write_id, volumes)?;
+        let manifest = is_pack(&commit)
+            .then(|| manifest::decode(&commit, &self.manifest_shards))
+            .transpose()?;
+        Ok(ReadableWrite { commit, manifest })
+    }
+
     /// Builds the commit record of this write, or returns the reason why the write cannot be
     /// recovered.
     fn to_commit_record(
@@ -517,7 +591,14 @@ pub async fn rebuild(
         running.join(", ")
     );
 
-    let (incomplete_stripes, stripes) = inventory.count_stripes();
+    let target_profiles = default_profiles_for(&inventory);
+    let mut summary = RecoverySummary::default();
+    let writes = inventory.take_readable_writes(&mut summary);
+    let RecoverySummary {
+        incomplete_stripes,
+        stripes,
+        ..
+    } = summary;
     ensure!(
         confirmed || incomplete_stripes * INCOMPLETE_STRIPES_DIVISOR <= stripes,
         "{incomplete_stripes} of {stripes} stripes are missing shards. Check for a missing \
@@ -525,7 +606,7 @@ pub async fn rebuild(
          again with --yes. Nothing was changed"
     );
 
-    let first_write_id = inventory.writes.keys().next();
+    let first_write_id = writes.keys().next();
     let start_time = first_write_id.map_or(wall_now(), |write_id| write_id.time());
     let clock = Arc::new(AtomicU64::new(start_time.0));
     let env: SharedEnv = Arc::new(ReplayEnv {
@@ -557,7 +638,13 @@ pub async fn rebuild(
         replica: replica.clone(),
         clock,
     }
-    .run(cluster, inventory)
+    .run(
+        cluster,
+        &inventory.nodes,
+        target_profiles,
+        Plan::new(writes),
+        summary,
+    )
     .await;
     replica.stop().await;
     drop(replica);
@@ -602,7 +689,18 @@ const FIRST_NODE_ID: NodeId = NodeId(1);
 /// Summarizes what recovery did with the writes in the inventory.
 #[derive(Default)]
 struct RecoverySummary {
+    /// The number of stripes, and how many of them are missing shards. Neither includes the partly
+    /// collected sources of packs.
+    stripes: usize,
+    incomplete_stripes: usize,
     committed: u64,
+    packs: u64,
+    /// See [`Plan::redundant_packs`].
+    redundant_packs: u64,
+    /// See [`Plan::extra_copies`].
+    extra_copies: u64,
+    /// The number of unreadable writes from which a readable pack was made.
+    remnants: u64,
     /// The number of writes whose content equals that of the previous version.
     duplicates: u64,
     /// The number of skipped writes, by reason.
@@ -612,11 +710,12 @@ struct RecoverySummary {
 
 /// Tracks the versions of one key, so that recovery can make the newest content current.
 ///
-/// Writes are committed in the order of their IDs. Re-encoding gives old content a new write ID, so
-/// the version that was committed last may not have the newest content.
+/// Writes are committed in the order of their IDs. Re-encoding gives old content a new write ID, and
+/// all members of a pack are committed together, so the version that was committed last may not
+/// have the newest content.
 struct RecoveredVersions {
-    /// The ID of the write that encrypted the newest content.
-    newest_content_write_id: WriteId,
+    /// The rank of the newest content, and the ID of the write that encrypted it.
+    recency: (Rank, WriteId),
     /// The version that has the newest content.
     newest_content: VersionNumber,
     /// The version that was committed last.
@@ -624,6 +723,25 @@ struct RecoveredVersions {
 }
 
 impl RecoverySummary {
+    fn record_version(
+        &mut self,
+        key: &ObjectKey,
+        version: VersionNumber,
+        recency: (Rank, WriteId),
+    ) {
+        let first = RecoveredVersions {
+            recency,
+            newest_content: version,
+            last_committed: version,
+        };
+        let versions = self.versions_by_key.entry(key.clone()).or_insert(first);
+        if recency >= versions.recency {
+            versions.recency = recency;
+            versions.newest_content = version;
+        }
+        versions.last_committed = version;
+    }
+
     fn record_skipped(&mut self, reason: &str) {
         *self.skipped.entry(reason.to_owned()).or_default() += 1;
     }
@@ -639,6 +757,29 @@ impl RecoverySummary {
 
     fn print(&self) {
         println!("Recovered {} object versions", self.committed);
+        if self.packs > 0 {
+            println!("Recovered {} packs", self.packs);
+        }
+        if self.redundant_packs > 0 {
+            println!(
+                "{} packs contain only instances that were recovered from other writes; garbage \
+                 collection will delete their shards",
+                self.redundant_packs
+            );
+        }
+        if self.remnants > 0 {
+            println!(
+                "{} incomplete writes had been copied into packs, and are not needed",
+                self.remnants
+            );
+        }
+        if self.extra_copies > 0 {
+            println!(
+                "{} versions are additional copies from other packs. They were kept because it is \
+                 unknown which pack had been verified",
+                self.extra_copies
+            );
+        }
         if self.duplicates > 0 {
             println!(
                 "{} writes duplicate the previous version; garbage collection will delete their \
@@ -652,8 +793,8 @@ impl RecoverySummary {
         let mut reverted = self.keys_to_revert().peekable();
         if reverted.peek().is_some() {
             println!(
-                "Re-encoding changed the order of some versions. The most recently written \
-                 content is current, but has a new version number:"
+                "Packing or re-encoding changed the order of some versions. The most recently \
+                 written content is current, but has a new version number:"
             );
             reverted
                 .take(REPORT_LINES_MAX)
@@ -673,9 +814,13 @@ impl CatalogRebuilder {
     async fn run(
         &self,
         cluster: ClusterId,
-        inventory: Inventory,
+        nodes: &[JoinNode],
+        target_profiles: Vec<Profile>,
+        plan: Plan,
+        mut summary: RecoverySummary,
     ) -> anyhow::Result<RecoverySummary> {
-        let target_profiles = default_profiles_for(&inventory);
+        summary.redundant_packs = plan.redundant_packs;
+        summary.extra_copies = plan.extra_copies;
         let mut profile_versions = ProfileVersions::default();
         let default_name = target_profiles
             .first()
@@ -692,7 +837,7 @@ impl CatalogRebuilder {
             default_profile: default_name.clone(),
         })
         .await?;
-        for node in &inventory.nodes {
+        for node in nodes {
             let outcomes = self
                 .propose(recovery_origin(), vec![Command::JoinNode(node.clone())])
                 .await?;
@@ -708,32 +853,16 @@ impl CatalogRebuilder {
         target_profiles
             .iter()
             .for_each(|profile| profile_versions.insert(profile, 1));
-        let volumes = inventory
-            .nodes
-            .iter()
-            .flat_map(|node| &node.volumes)
-            .map(|(id, _)| *id)
-            .collect();
-        let mut summary = RecoverySummary::default();
         let mut tenants = BTreeSet::new();
-        let mut batch: Vec<(Origin, Command)> = Vec::new();
+        let mut batch: Vec<(CommitRecord, Rank)> = Vec::new();
         let mut batch_start = WallMillis(0);
-        let now = wall_now().0;
-        let write_count = inventory.writes.len();
-        for (position, (write_id, write)) in inventory.writes.iter().enumerate() {
-            if write_id.time().0 > now + WRITE_WINDOW_MILLIS {
-                summary.record_skipped(
-                    "the writer's clock was more than a day ahead, so the write was rejected",
-                );
-                continue;
-            }
-            let mut commit = match write.to_commit_record(*write_id, &volumes) {
-                Ok(commit) => commit,
-                Err(reason) => {
-                    summary.record_skipped(reason);
-                    continue;
-                }
-            };
+        let write_count = plan.steps.len();
+        for (position, step) in plan.steps.into_iter().enumerate() {
+            let Step {
+                time,
+                mut commit,
+                content,
+            } = step;
             // Skip the parts of multipart uploads. The uploads are not recovered, so nothing would
             // ever delete their parts.
             if is_disposable(&commit.media_type)
@@ -743,12 +872,6 @@ impl CatalogRebuilder {
                     .is_some_and(|name| name.as_str().starts_with(RESERVED_PREFIX))
             {
                 continue;
-            }
-            if batch.len() >= COMMIT_BATCH_SIZE
-                || write_id.time().0.saturating_sub(batch_start.0) > BATCH_SPAN_MAX_MILLIS
-            {
-                self.commit_batch(&mut batch, &mut summary).await?;
-                batch_start = write_id.time();
             }
             if profile_versions
                 .version_of(&commit.profile, commit.code)
@@ -791,16 +914,24 @@ impl CatalogRebuilder {
             commit.profile_version = profile_versions
                 .version_of(&commit.profile, commit.code)
                 .unwrap_or(1);
-            // Never advance the clock beyond the present, because catalog time cannot move
-            // backward.
-            self.clock
-                .fetch_max(write_id.time().0.min(now), Ordering::SeqCst);
             tenants.insert(commit.key.tenant.clone());
-            let origin = Origin {
-                on_behalf_of: commit.coordinator.clone(),
-                ..recovery_origin()
-            };
-            batch.push((origin, Command::Commit(Box::new(commit))));
+            match content {
+                Content::Loose(rank) => {
+                    if batch.len() >= COMMIT_BATCH_SIZE
+                        || time.0.saturating_sub(batch_start.0) > BATCH_SPAN_MAX_MILLIS
+                    {
+                        self.commit_batch(&mut batch, &mut summary).await?;
+                        batch_start = time;
+                    }
+                    self.advance_clock(time);
+                    batch.push((commit, rank));
+                }
+                Content::Members(members) => {
+                    self.commit_batch(&mut batch, &mut summary).await?;
+                    self.advance_clock(time);
+                    self.commit_pack(commit, members, &mut summary).await?;
+                }
+            }
             if position % 100_000 == 99_999 {
                 println!("Processed {} of {write_count} writes", position + 1);
             }
@@ -831,7 +962,7 @@ impl CatalogRebuilder {
                 GovernanceCommand::Hold(
                     ObjectScope::for_tenant(&tenant),
                     "recovered".to_owned(),
-                    bytes::Bytes::new(),
+                    Bytes::new(),
                 )
                 .into(),
             )
@@ -844,53 +975,74 @@ impl CatalogRebuilder {
     /// with the same origin share one proposal.
     async fn commit_batch(
         &self,
-        batch: &mut Vec<(Origin, Command)>,
+        batch: &mut Vec<(CommitRecord, Rank)>,
         summary: &mut RecoverySummary,
     ) -> anyhow::Result<()> {
-        while let Some((origin, _)) = batch.first() {
-            let origin = origin.clone();
-            let end = batch
+        for group in batch.chunk_by(|(left, _), (right, _)| left.coordinator == right.coordinator) {
+            let commands = group
                 .iter()
-                .position(|(other, _)| *other != origin)
-                .unwrap_or(batch.len());
-            let commands: Vec<Command> = batch.drain(..end).map(|(_, command)| command).collect();
-            for (outcome, command) in self
-                .propose(origin, commands.clone())
-                .await?
-                .into_iter()
-                .zip(&commands)
-            {
-                if let (
-                    Outcome::Committed {
-                        version: committed, ..
-                    },
-                    Command::Commit(commit),
-                ) = (&outcome, command)
-                {
-                    let content_write_id = commit.encryption.write_id;
-                    let version = committed.version;
-                    let versions = summary.versions_by_key.entry(commit.key.clone()).or_insert(
-                        RecoveredVersions {
-                            newest_content_write_id: content_write_id,
-                            newest_content: version,
-                            last_committed: version,
-                        },
-                    );
-                    if content_write_id >= versions.newest_content_write_id {
-                        versions.newest_content_write_id = content_write_id;
-                        versions.newest_content = version;
-                    }
-                    versions.last_committed = version;
-                }
+                .map(|(commit, _)| Command::Commit(Box::new(commit.clone())))
+                .collect();
+            let outcomes = self.propose(writer_origin(&group[0].0), commands).await?;
+            for (outcome, (commit, rank)) in outcomes.into_iter().zip(group) {
                 match outcome {
-                    Outcome::Committed { created: true, .. } => summary.committed += 1,
-                    Outcome::Committed { created: false, .. } => summary.duplicates += 1,
+                    Outcome::Committed {
+                        version: committed,
+                        created,
+                    } => {
+                        let recency = (*rank, commit.encryption.write_id);
+                        summary.record_version(&commit.key, committed.version, recency);
+                        summary.committed += u64::from(created);
+                        summary.duplicates += u64::from(!created);
+                    }
                     Outcome::Rejected(reason) => summary.record_skipped(&reason.to_string()),
                     other => bail!("unexpected outcome of a commit: {other:?}"),
                 }
             }
         }
+        batch.clear();
         Ok(())
+    }
+
+    /// Commits `members` as the next versions of their keys, and records the outcome in `summary`.
+    async fn commit_pack(
+        &self,
+        commit: CommitRecord,
+        mut members: Vec<(PackMember, Rank)>,
+        summary: &mut RecoverySummary,
+    ) -> anyhow::Result<()> {
+        for versions in members.chunk_by_mut(|(left, _), (right, _)| left.key == right.key) {
+            let earlier = summary.versions_by_key.get(&versions[0].0.key);
+            let highest = earlier.map_or(0, |earlier| earlier.last_committed.0);
+            for ((member, _), number) in versions.iter_mut().zip(highest + 1..) {
+                member.version = VersionNumber(number);
+            }
+        }
+        let origin = writer_origin(&commit);
+        let pack_id = commit.encryption.write_id;
+        let manifest = PackManifest {
+            members: members.iter().map(|(member, _)| member.clone()).collect(),
+        };
+        let command = Command::Pack(Box::new(PackCommand::Recover { commit, manifest }));
+        match self.propose(origin, vec![command]).await?.pop() {
+            Some(Outcome::Committed { .. }) => {
+                summary.packs += 1;
+                for (member, rank) in members {
+                    summary.record_version(&member.key, member.version, (rank, pack_id));
+                    summary.committed += 1;
+                }
+            }
+            Some(Outcome::Rejected(reason)) => summary.record_skipped(&reason.to_string()),
+            other => bail!("unexpected outcome of the commit of a pack: {other:?}"),
+        }
+        Ok(())
+    }
+
+    /// Advances the clock to `time`, but never beyond the present, because catalog time cannot move
+    /// backward.
+    fn advance_clock(&self, time: WallMillis) {
+        self.clock
+            .fetch_max(time.0.min(wall_now().0), Ordering::SeqCst);
     }
 
     /// Proposes `command`, and fails unless its outcome is `Done`.
@@ -910,6 +1062,13 @@ impl CatalogRebuilder {
             .replica
             .propose(Proposal::new(origin, commands))
             .await?)
+    }
+}
+
+fn writer_origin(commit: &CommitRecord) -> Origin {
+    Origin {
+        on_behalf_of: commit.coordinator.clone(),
+        ..recovery_origin()
     }
 }
 

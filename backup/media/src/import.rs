@@ -11,6 +11,8 @@
 //!   it.
 //! - Corrections are stored before instances, so an instance is never shown with uncorrected
 //!   patient attributes.
+//! - Many new instances of one study are stored as a pack. If that fails, they are stored one at a
+//!   time.
 
 use std::{
     collections::BTreeMap,
@@ -21,9 +23,9 @@ use std::{
 
 use bytes::Bytes;
 use futures::{Stream, StreamExt, TryStreamExt, stream};
-use pacsvault_client::{Client, Source};
+use pacsvault_client::{Client, Source, import};
 use pacsvault_coordinator::PutHeader;
-use pacsvault_model::ids::{Collection, Tenant, Uid};
+use pacsvault_model::ids::{Collection, ObjectKey, Tenant, Uid};
 use pacsvault_ports::peer::{Class, ErrorCode, Freshness, RequestError};
 use tokio::task::spawn_blocking;
 
@@ -199,6 +201,7 @@ impl<'a> Import<'a> {
             import: self,
             comparisons: BTreeMap::new(),
             pending: Vec::new(),
+            new_instances: BTreeMap::new(),
         };
         for (entry, key_state) in entries.into_iter().zip(key_states) {
             let comparison = plan.comparisons.entry(entry.key.collection()).or_default();
@@ -210,6 +213,10 @@ impl<'a> Import<'a> {
             if key_state.should_store(self.options) {
                 plan.pending.push(entry);
             }
+            if key_state == KeyState::Absent && entry.key.is_instance() {
+                let study = entry.key.collection();
+                plan.new_instances.entry(study).or_default().push(entry);
+            }
         }
         Ok(plan)
     }
@@ -220,6 +227,8 @@ pub struct Plan<'a> {
     import: &'a Import<'a>,
     comparisons: BTreeMap<Collection, Comparison>,
     pending: Vec<&'a Entry>,
+    /// The pending instances that the cluster does not have, by study.
+    new_instances: BTreeMap<Collection, Vec<&'a Entry>>,
 }
 
 impl Plan<'_> {
@@ -243,40 +252,101 @@ impl Plan<'_> {
     /// # Errors
     /// Stops at the first file that cannot be stored. Files that were already stored are kept.
     pub async fn run(self, mut on_stored: impl FnMut(u64)) -> Result<Summary, Error> {
+        let Import { client, medium, .. } = self.import;
+        let mut summary = Summary::default();
+        let mut record = |size_bytes: u64| {
+            summary.files += 1;
+            summary.bytes += size_bytes;
+            on_stored(size_bytes);
+        };
+        let (corrections, mut others): (Vec<&Entry>, Vec<&Entry>) = self
+            .pending
+            .iter()
+            .copied()
+            .partition(|entry| entry.is_correction());
+        let mut pack_results = PackResults::new();
+        self.store_files(corrections, &pack_results, &mut record)
+            .await?;
+
+        let mut packs = stream::iter(self.packs())
+            .map(|entries| async move {
+                let result = Box::pin(store_pack(client, medium, &entries)).await;
+                (entries, result)
+            })
+            .buffer_unordered(WRITE_CONCURRENCY);
+        while let Some((entries, result)) = packs.next().await {
+            for entry in entries {
+                if result.is_ok() {
+                    record(entry.size_bytes);
+                }
+                pack_results.insert(&entry.key, result.clone());
+            }
+        }
+
+        others.retain(|entry| !matches!(pack_results.get(&entry.key), Some(Ok(()))));
+        let rejected = self.store_files(others, &pack_results, &mut record).await?;
+        client.coordinator().flush().await;
+        Ok(Summary {
+            rejected,
+            ..summary
+        })
+    }
+
+    /// Returns the groups of files that can each be stored as one pack.
+    fn packs(&self) -> Vec<Vec<&Entry>> {
+        let mut packs = Vec::new();
+        for entries in self.new_instances.values() {
+            let sizes = Vec::from_iter(entries.iter().map(|entry| (&entry.key, entry.size_bytes)));
+            for positions in import::plan(self.import.client.mode(), &sizes) {
+                packs.push(
+                    positions
+                        .iter()
+                        .map(|position| entries[*position])
+                        .collect(),
+                );
+            }
+        }
+        packs
+    }
+
+    /// Stores each file with its own write. Returns the number of rejected instances.
+    async fn store_files(
+        &self,
+        entries: Vec<&Entry>,
+        pack_results: &PackResults<'_>,
+        on_stored: &mut impl FnMut(u64),
+    ) -> Result<u64, Error> {
         let Import {
             client,
             options,
             medium,
             ..
         } = self.import;
-        let (corrections, others): (Vec<_>, Vec<_>) = self
-            .pending
-            .into_iter()
-            .partition(|entry| entry.is_correction());
-        let mut summary = Summary::default();
-        for pass in [corrections, others] {
-            let mut writes = stream::iter(pass)
-                .map(|entry| store_file(client, medium, entry, options))
-                .buffer_unordered(WRITE_CONCURRENCY);
-            while let Some(stored) = writes.next().await {
-                let size_bytes = match stored {
-                    Ok(Some(size_bytes)) => size_bytes,
-                    Ok(None) => continue,
-                    Err(Error::Request(error)) if error.code == ErrorCode::InstanceRejected => {
-                        summary.rejected += 1;
-                        continue;
-                    }
-                    Err(error) => return Err(error),
-                };
-                summary.files += 1;
-                summary.bytes += size_bytes;
-                on_stored(size_bytes);
+        let mut writes = stream::iter(entries)
+            .map(|entry| async move { (entry, store_file(client, medium, entry, options).await) })
+            .buffer_unordered(WRITE_CONCURRENCY);
+        let mut rejected = 0;
+        while let Some((entry, stored)) = writes.next().await {
+            match stored {
+                Ok(Some(size_bytes)) => on_stored(size_bytes),
+                Ok(None) => {}
+                Err(Error::Request(error)) if error.code == ErrorCode::InstanceRejected => {
+                    rejected += 1;
+                }
+                Err(Error::Request(error)) => {
+                    let pack_result = pack_results.get(&entry.key);
+                    let pack_error = pack_result.and_then(|result| result.as_ref().err());
+                    return Err(import::fallback_error(pack_error, error).into());
+                }
+                Err(error) => return Err(error),
             }
         }
-        client.coordinator().flush().await;
-        Ok(summary)
+        Ok(rejected)
     }
 }
+
+/// The result of the pack of each file that was part of one.
+type PackResults<'a> = BTreeMap<&'a ObjectKey, Result<(), RequestError>>;
 
 /// Rejects a medium that belongs to another tenant or does not match the inventory. Returns whether
 /// the inventory contains it.
@@ -305,6 +375,29 @@ async fn store_file(
     entry: &Entry,
     options: &Options,
 ) -> Result<Option<u64>, Error> {
+    let (header, source) = open_file(medium, entry).await?;
+    let key_state = KeyState::look_up(client, entry).await?;
+    if !key_state.should_store(options) {
+        return Ok(None);
+    }
+    client.put(header, &source, &|_| {}).await?;
+    Ok(Some(entry.size_bytes))
+}
+
+async fn store_pack(
+    client: &Client,
+    medium: &Arc<Medium>,
+    entries: &[&Entry],
+) -> Result<(), RequestError> {
+    let instances = stream::iter(entries)
+        .then(|entry| open_file(medium, entry))
+        .map_err(|error| RequestError::new(Class::Reject, ErrorCode::FileError, error.to_string()));
+    import::store_pack(client, instances, &|_| {}).await?;
+    Ok(())
+}
+
+/// Returns the header and the content with which a file is written.
+async fn open_file(medium: &Arc<Medium>, entry: &Entry) -> Result<(PutHeader, Source), Error> {
     let medium = medium.clone();
     let owned_entry = entry.clone();
     let opened = spawn_blocking(move || {
@@ -316,20 +409,11 @@ async fn store_file(
     .await;
     let opened: Result<_, crate::Error> = opened.map_err(|_| Error::ReaderPanicked)?;
     let ((media_type, attributes), content) = opened?;
-    if !KeyState::look_up(client, entry)
-        .await?
-        .should_store(options)
-    {
-        return Ok(None);
-    }
     let mut header = PutHeader::new(entry.key.clone(), media_type);
     header.attributes = attributes;
     header.declared_size_bytes = Some(entry.size_bytes);
     header.declared_digest = Some(entry.digest);
-    client
-        .put(header, &Source::stream(chunk_stream(content)), &|_| {})
-        .await?;
-    Ok(Some(entry.size_bytes))
+    Ok((header, Source::stream(chunk_stream(content))))
 }
 
 fn chunk_stream(content: ContentReader) -> impl Stream<Item = io::Result<Bytes>> + Send {

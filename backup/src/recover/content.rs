@@ -1,5 +1,9 @@
 //! Copies object versions from a snapshot into a cluster with ordinary writes.
 //!
+//! Many new instances of one study are imported as a pack if the client can write packs. A disaster
+//! recovery imports none, because it gives each version its original number, time and origin. The
+//! cluster packs these versions afterward.
+//!
 //! # Invariants
 //!
 //! - Each write declares its size and digest, so the cluster rejects a corrupt file.
@@ -14,7 +18,7 @@ use std::{
 
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
-use pacsvault_client::{Client, Source};
+use pacsvault_client::{Client, Source, import};
 use pacsvault_coordinator::PutHeader;
 use pacsvault_model::{
     catalog::{
@@ -115,6 +119,8 @@ pub struct Copier<'a> {
 struct ObjectVersions {
     in_snapshot: Vec<Version>,
     in_cluster: Vec<Version>,
+    /// The result of the attempt to import the only version in a pack, if there was one.
+    pack_result: Option<Result<VersionNumber, RequestError>>,
 }
 
 /// The result of copying the versions of one key.
@@ -275,9 +281,11 @@ impl Copier<'_> {
         layout: &Layout,
         write_slots: &Semaphore,
     ) -> Result<CopyTotals, Error> {
-        let (objects, mut totals) = self.load_objects(scope).await?;
+        let (mut objects, mut totals) = self.load_objects(scope).await?;
         if !self.is_recovery {
             bucket::create_if_missing(self.client, &self.snapshot, scope).await?;
+            let _permit = write_slots.acquire().await;
+            Box::pin(self.import_packs(&mut objects, layout)).await;
         }
         let copy_one = |object| async move {
             let _permit = write_slots.acquire().await;
@@ -306,6 +314,48 @@ impl Copier<'_> {
         Ok(totals)
     }
 
+    /// Imports the instances that have one version in the snapshot and none in the cluster, and
+    /// records the results in `objects`. Stops at the first pack that fails, because the usual
+    /// cause, such as an earlier deletion of the study, also applies to the other packs.
+    async fn import_packs(&self, objects: &mut [ObjectVersions], layout: &Layout) {
+        let mut versions = Vec::new();
+        let mut results = Vec::new();
+        for object in objects {
+            if let [version] = &object.in_snapshot[..]
+                && version.key.is_instance()
+                && object.in_cluster.is_empty()
+            {
+                versions.push(version);
+                results.push(&mut object.pack_result);
+            }
+        }
+        let sizes = Vec::from_iter(
+            versions
+                .iter()
+                .map(|version| (&version.key, version.size_bytes)),
+        );
+        for positions in import::plan(self.client.mode(), &sizes) {
+            let instances = stream::iter(positions.clone()).map(|position| {
+                let version = versions[position];
+                let content = file_source(self.snapshot.clone(), snapshot_path(version));
+                Ok((put_header(version, layout), content))
+            });
+            match import::store_pack(self.client, instances, &|_| {}).await {
+                Ok(outputs) => {
+                    for (position, output) in positions.into_iter().zip(outputs) {
+                        *results[position] = Some(Ok(output.receipt.version));
+                    }
+                }
+                Err(error) => {
+                    for position in positions {
+                        *results[position] = Some(Err(error.clone()));
+                    }
+                    return;
+                }
+            }
+        }
+    }
+
     /// Writes the missing versions of one key in version order. The caller proposes the commands in
     /// the outcome.
     async fn copy_object(
@@ -321,10 +371,7 @@ impl Copier<'_> {
                 outcome.totals.present += 1;
                 number
             } else {
-                let number = match self
-                    .write_version(&backed_up, &key, object.in_cluster.last(), layout)
-                    .await
-                {
+                let number = match self.write_version(&backed_up, &key, &object, layout).await {
                     Err(error) if CORRUPTION_CODES.contains(&error.code) => {
                         outcome.totals.corrupt_files.push(CorruptFile {
                             path: snapshot_path(&backed_up),
@@ -392,15 +439,20 @@ impl Copier<'_> {
     }
 
     /// Writes `version` and returns the number that the cluster assigned. `key` is the key as the
-    /// catalog stores it (see `Coordinator::catalog_key`), and `last` is the latest version of that
-    /// key in the cluster.
+    /// catalog stores it (see `Coordinator::catalog_key`).
     async fn write_version(
         &self,
         version: &Version,
         key: &ObjectKey,
-        last: Option<&Version>,
+        object: &ObjectVersions,
         layout: &Layout,
     ) -> Result<u32, RequestError> {
+        let pack_error = match &object.pack_result {
+            Some(Ok(number)) => return Ok(number.0),
+            Some(Err(error)) => Some(error),
+            None => None,
+        };
+        let last = object.in_cluster.last();
         let is_next = last.map_or(version.version == 1, |last| {
             last.version + 1 == version.version && last.blake3 != version.blake3
         });
@@ -414,34 +466,36 @@ impl Copier<'_> {
             )
             .await?;
         }
-        let attribute = |(tag, value): (&String, &String)| {
-            Some(Attribute {
-                tag: u32::from_str_radix(tag, 16).ok()?,
-                value: value.clone(),
-            })
-        };
-        let mut header = PutHeader::new(version.key.clone(), version.media_type.clone());
-        header.attributes = version.attributes.iter().filter_map(attribute).collect();
-        header.profile = version
-            .profile
-            .parse()
-            .ok()
-            .filter(|name| layout.profiles.contains_key(name));
-        header.declared_size_bytes = Some(version.size_bytes);
-        header.declared_digest = Some(version.blake3);
+        let header = put_header(version, layout);
         let content = if version.is_delete_marker() {
             Source::stream(stream::empty())
         } else {
             file_source(self.snapshot.clone(), snapshot_path(version))
         };
-        Ok(self
-            .client
-            .put(header, &content, &|_| {})
-            .await?
-            .receipt
-            .version
-            .0)
+        match self.client.put(header, &content, &|_| {}).await {
+            Ok(output) => Ok(output.receipt.version.0),
+            Err(error) => Err(import::fallback_error(pack_error, error)),
+        }
     }
+}
+
+fn put_header(version: &Version, layout: &Layout) -> PutHeader {
+    let attribute = |(tag, value): (&String, &String)| {
+        Some(Attribute {
+            tag: u32::from_str_radix(tag, 16).ok()?,
+            value: value.clone(),
+        })
+    };
+    let mut header = PutHeader::new(version.key.clone(), version.media_type.clone());
+    header.attributes = version.attributes.iter().filter_map(attribute).collect();
+    header.profile = version
+        .profile
+        .parse()
+        .ok()
+        .filter(|name| layout.profiles.contains_key(name));
+    header.declared_size_bytes = Some(version.size_bytes);
+    header.declared_digest = Some(version.blake3);
+    header
 }
 
 fn snapshot_path(version: &Version) -> String {

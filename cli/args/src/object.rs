@@ -158,6 +158,7 @@ impl From<ObjectPut> for upload::Options {
             strict,
             receipts,
             jobs: concurrency.jobs,
+            pack: false,
         }
     }
 }

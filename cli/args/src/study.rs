@@ -23,6 +23,10 @@ pub enum Study {
     /// known UIDs but different content becomes a new version, with a warning. This requires the
     /// curator role, and is not possible while a legal hold or retention date protects the study.
     ///
+    /// With a gateway certificate and the keyring, 32 or more new instances of a study are
+    /// compressed and stored directly as a pack. Each file still gets its own receipt. If a pack
+    /// cannot be stored, its files are stored one at a time.
+    ///
     /// An IHE IOCM rejection note hides the instances that it lists. Storing one requires the
     /// reconciler or curator role.
     ///
@@ -242,10 +246,19 @@ pub struct StudyPut {
     paths: Vec<PathBuf>,
     #[command(flatten)]
     write: WriteOptions,
+    /// Store each file with its own write, and leave packing to the cluster
+    #[arg(long)]
+    no_pack: bool,
 }
 
 impl From<StudyPut> for upload::Options {
-    fn from(StudyPut { paths, write }: StudyPut) -> Self {
+    fn from(
+        StudyPut {
+            paths,
+            write,
+            no_pack,
+        }: StudyPut,
+    ) -> Self {
         Self {
             paths,
             study: None,
@@ -256,6 +269,7 @@ impl From<StudyPut> for upload::Options {
             strict: write.strict,
             receipts: write.receipts,
             jobs: write.concurrency.jobs,
+            pack: !no_pack,
         }
     }
 }

@@ -4,9 +4,11 @@
 //! interrupted import can be resumed by running it again. [`download`] writes verified objects to
 //! files.
 
+mod batch;
 pub mod download;
 mod error;
 mod file_names;
+mod item;
 mod progress;
 mod scan;
 mod study_cache;

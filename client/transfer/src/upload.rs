@@ -1,5 +1,6 @@
 //! Stores files and directories. Content that is already stored is not sent again, so an upload can
-//! be resumed.
+//! be resumed. Many new instances of one study are stored directly as a pack (see
+//! [`Options::pack`]).
 //!
 //! # Invariants
 //!
@@ -23,16 +24,14 @@ use std::{
     panic::AssertUnwindSafe,
     path::{Path, PathBuf},
     str::FromStr,
-    sync::{
-        Arc,
-        atomic::{AtomicU64, Ordering},
-    },
+    sync::Arc,
     time::{Duration, Instant},
 };
 
 use futures::{FutureExt, StreamExt, stream};
 use pacsvault_client::{
-    Client, PutOutput, Source, listing::distinct_older_versions, receipt, source::FileState,
+    Client, Mode, PutOutput, Source, import::fallback_error, listing::distinct_older_versions,
+    receipt, source::FileState,
 };
 use pacsvault_coordinator::PutHeader;
 use pacsvault_dicom::{
@@ -41,10 +40,7 @@ use pacsvault_dicom::{
 };
 use pacsvault_files::PendingFile;
 use pacsvault_model::{
-    catalog::{
-        command::Attribute,
-        identity::{InstanceRejection, reason_name},
-    },
+    catalog::identity::reason_name,
     ids::{
         self, BucketName, Digest, ObjectKey, ObjectLocation, ProfileName, StudyItem, Uid,
         VersionNumber,
@@ -53,10 +49,13 @@ use pacsvault_model::{
     receipt::Receipt,
 };
 use pacsvault_ports::peer::{Freshness, RequestError};
+use tokio::sync::Semaphore;
 
 use crate::{
-    Error, Progress,
+    Error, Progress, batch,
     file_names::{FILE_MODE, FileNames},
+    item::{InspectedFile, Inspection, UploadItem},
+    progress::AttemptProgress,
     scan::{Scan, ScannedFile},
     study_cache::{CachedStudy, CurrentVersion, StudyCache},
 };
@@ -84,8 +83,11 @@ pub struct Options {
     pub strict: bool,
     /// The directory in which receipts are saved.
     pub receipts: Option<PathBuf>,
-    /// The number of files that are processed concurrently.
+    /// The number of files or packs that are processed concurrently.
     pub jobs: u16,
+    /// Whether many new instances of one study are stored directly as a pack, if the client can do
+    /// so (see [`pacsvault_client::import`]).
+    pub pack: bool,
 }
 
 /// The result of one path.
@@ -102,6 +104,8 @@ pub enum Outcome {
 pub struct Stored {
     /// The cluster's acknowledgment of the write.
     pub output: PutOutput,
+    /// Whether this upload stored the file in a pack.
+    pub packed: bool,
     /// The file in which the receipt was saved, if [`Options::receipts`] is set.
     pub receipt_file: Result<Option<PathBuf>, Error>,
     /// The preceding version, if this write created a version with different content.
@@ -121,6 +125,8 @@ pub struct Summary {
     pub bytes: u64,
     /// Files that were already stored.
     pub already_stored: u64,
+    /// Files that this upload stored in packs.
+    pub packed: u64,
     /// Files that became a new version of an object with different content.
     pub superseding: u64,
     /// Files that are stored below their durability target.
@@ -147,6 +153,7 @@ impl Summary {
                 self.files += 1;
                 self.bytes += stored.output.receipt.size_bytes;
                 self.already_stored += u64::from(!stored.output.created);
+                self.packed += u64::from(stored.packed);
                 self.superseding += u64::from(stored.supersedes.is_some());
                 self.degraded += u64::from(stored.output.receipt.degraded);
                 self.receipts_missing += u64::from(stored.receipt_file.is_err());
@@ -251,6 +258,7 @@ impl<'a> Upload<'a> {
             progress,
             names: FileNames::default(),
             studies: StudyCache::default(),
+            write_slots: Semaphore::new(jobs),
         };
 
         // The first pass processes the first file of each key and defers the others.
@@ -262,18 +270,37 @@ impl<'a> Upload<'a> {
         let first_files = inspections.filter_map(|(path, inspection)| {
             let inspection = match inspection {
                 Ok(Inspection::Store(item))
-                    if !seen_keys.insert(Digest::of(item.key.to_string().as_bytes())) =>
+                    if !seen_keys.insert(Digest::of(item.header.key.to_string().as_bytes())) =>
                 {
-                    deferred.entry(item.key.clone()).or_default().push(*item);
+                    deferred
+                        .entry(item.header.key.clone())
+                        .or_default()
+                        .push(*item);
                     return ready(None);
                 }
                 other => other,
             };
             ready(Some((path, inspection)))
         });
-        let mut results = first_files
-            .map(|(path, inspection)| context.process(path, inspection, KeyPosition::First))
-            .buffer_unordered(jobs);
+        let window_files = if options.pack && client.mode() == Mode::Direct {
+            batch::WINDOW_FILES
+        } else {
+            1
+        };
+        let batches = first_files
+            .chunks(window_files)
+            .then(|files| Box::pin(batch::plan(client, &context.studies, files)))
+            .flat_map(stream::iter);
+        let process_batch = move |batch: batch::Batch| {
+            let results = stream::once(batch.store_if_pack(client, progress))
+                .flat_map(stream::iter)
+                .map(move |(path, inspection)| {
+                    context.process(path, inspection, KeyPosition::First)
+                })
+                .buffer_unordered(jobs);
+            Box::pin(results)
+        };
+        let mut results = Box::pin(batches.map(process_batch).flatten_unordered(jobs));
         let mut older_matches = Vec::new();
         while let Some((path, result)) = results.next().await {
             match result {
@@ -292,7 +319,7 @@ impl<'a> Upload<'a> {
         drop(results);
         for item in older_matches {
             deferred
-                .entry(item.key.clone())
+                .entry(item.header.key.clone())
                 .or_default()
                 .insert(0, item);
         }
@@ -324,32 +351,6 @@ impl<'a> Upload<'a> {
             ..summary
         })
     }
-}
-
-/// A file together with the key and metadata under which it will be stored.
-struct UploadItem {
-    path: PathBuf,
-    source: Source,
-    key: ObjectKey,
-    media_type: String,
-    attributes: Vec<Attribute>,
-    notes: Vec<String>,
-    /// The rejections that the file requests, if it is a rejection note.
-    rejections: Vec<InstanceRejection>,
-}
-
-impl UploadItem {
-    fn size_bytes(&self) -> u64 {
-        // A file source always has a known size.
-        self.source.size_bytes().unwrap_or(0)
-    }
-}
-
-/// The result of inspecting a file.
-enum Inspection {
-    Store(Box<UploadItem>),
-    /// The file is not stored, for the given reason.
-    Skip(String),
 }
 
 /// The position of a file among the files of one upload that have the same key.
@@ -391,10 +392,12 @@ struct UploadContext<'a> {
     progress: &'a dyn Progress,
     names: FileNames,
     studies: StudyCache,
+    /// Limits the single writes, including those of the files of failed packs.
+    write_slots: Semaphore,
 }
 
 impl UploadContext<'_> {
-    async fn inspect(&self, file: ScannedFile) -> (PathBuf, Result<Inspection, Error>) {
+    async fn inspect(&self, file: ScannedFile) -> InspectedFile {
         let path = file.path.clone();
         (path, self.classify(file).await)
     }
@@ -435,17 +438,13 @@ impl UploadContext<'_> {
                 tenant: self.client.config().tenant.clone(),
                 location: location?,
             };
-            let media_type = self.options.media_type.clone();
-            let attributes = Vec::new();
-            let notes = Vec::new();
             Ok(Inspection::Store(Box::new(UploadItem {
                 path: path.clone(),
                 source: source.clone(),
-                key,
-                media_type,
-                attributes,
-                notes,
+                header: self.header(key, &self.options.media_type),
+                notes: Vec::new(),
                 rejections: Vec::new(),
+                pack_result: None,
             })))
         };
         let error = match (parsed, &self.options.bucket) {
@@ -457,15 +456,15 @@ impl UploadContext<'_> {
                     ..
                 } = header;
                 notes.extend(note.as_ref().map(describe_rejection_note));
-                let media_type = DICOM_MEDIA_TYPE.to_owned();
+                let mut header = self.header(key, DICOM_MEDIA_TYPE);
+                header.attributes = attributes;
                 return Ok(Inspection::Store(Box::new(UploadItem {
                     path,
                     source,
-                    key,
-                    media_type,
-                    attributes,
+                    header,
                     notes,
                     rejections: note.map(|note| note.rejections).unwrap_or_default(),
+                    pack_result: None,
                 })));
             }
             (_, Some(bucket)) => {
@@ -504,6 +503,13 @@ impl UploadContext<'_> {
         }
     }
 
+    fn header(&self, key: ObjectKey, media_type: &str) -> PutHeader {
+        let mut header = PutHeader::new(key, media_type);
+        header.profile = self.options.profile.clone();
+        header.strict = self.options.strict;
+        header
+    }
+
     /// Stores a file unless its inspection failed or skipped it. A panic fails only this file.
     async fn process(
         &self,
@@ -530,16 +536,25 @@ impl UploadContext<'_> {
         item: Box<UploadItem>,
         position: KeyPosition,
     ) -> Result<FileResult, Error> {
+        let _permit = self.write_slots.acquire().await;
         for rejection in &item.rejections {
             let patients = self.client.patients();
-            patients.reject(&item.key.tenant, rejection.clone()).await?;
+            patients
+                .reject(&item.header.key.tenant, rejection.clone())
+                .await?;
         }
-        let study = match item.key.study() {
+        let study = match item.header.key.study() {
             Some(study) => self.studies.get_or_load(self.client, study).await,
             // A bucket can contain millions of objects, so it is not listed.
             None => Arc::default(),
         };
-        let output = match self.find_existing(&item, &study, position).await {
+        let packed = matches!(item.pack_result, Some(Ok(_)));
+        let existing = if packed {
+            None
+        } else {
+            self.find_existing(&item, &study, position).await
+        };
+        let output = match existing {
             Some(ExistingContent::OlderVersion) => return Ok(FileResult::Deferred(item)),
             Some(ExistingContent::Stored(output)) => {
                 self.progress.advance(item.size_bytes());
@@ -556,7 +571,7 @@ impl UploadContext<'_> {
                     ..
                 } = output.receipt;
                 study.set_current_version(
-                    &item.key,
+                    &item.header.key,
                     CurrentVersion {
                         version,
                         size_bytes,
@@ -570,10 +585,11 @@ impl UploadContext<'_> {
         } else {
             None
         };
-        let patient_mismatch = study.detect_patient_mismatch(&item.attributes);
+        let patient_mismatch = study.detect_patient_mismatch(&item.header.attributes);
         let receipt_file = self.save_receipt(&output);
         Ok(FileResult::Stored(Box::new(Stored {
             output,
+            packed,
             receipt_file,
             supersedes,
             patient_mismatch,
@@ -594,14 +610,14 @@ impl UploadContext<'_> {
         study: &CachedStudy,
         position: KeyPosition,
     ) -> Option<ExistingContent> {
-        let current = study.current_version(&item.key)?;
+        let current = study.current_version(&item.header.key)?;
         if current.size_bytes != item.size_bytes() && current.version == VersionNumber(1) {
             return None;
         }
         let digest = item.source.digest().await.ok()?;
         let mut committed = self
             .client
-            .lookup_with_freshness(&item.key, None, Freshness::Linearizable)
+            .lookup_with_freshness(&item.header.key, None, Freshness::Linearizable)
             .await
             .ok()?;
         if committed.digest() != Some(digest) {
@@ -645,21 +661,19 @@ impl UploadContext<'_> {
         Some(existing)
     }
 
+    /// Writes the file, unless it has been stored in a pack.
     async fn send(&self, item: &UploadItem) -> Result<PutOutput, RequestError> {
-        let mut header = PutHeader::new(item.key.clone(), item.media_type.clone());
-        header.attributes = item.attributes.clone();
-        header.profile = self.options.profile.clone();
-        header.strict = self.options.strict;
-        let reported_bytes = AtomicU64::new(0);
-        let on_progress = |sent_bytes: u64| {
-            let previous = reported_bytes.swap(sent_bytes, Ordering::Relaxed);
-            if sent_bytes >= previous {
-                self.progress.advance(sent_bytes - previous)
-            } else {
-                self.progress.rewind(previous - sent_bytes)
-            }
+        let pack_error = match &item.pack_result {
+            Some(Ok(output)) => return Ok(output.clone()),
+            Some(Err(error)) => Some(error),
+            None => None,
         };
-        self.client.put(header, &item.source, &on_progress).await
+        let attempt = AttemptProgress::new(self.progress);
+        let on_progress = |sent_bytes| attempt.set(sent_bytes);
+        self.client
+            .put(item.header.clone(), &item.source, &on_progress)
+            .await
+            .map_err(|error| fallback_error(pack_error, error))
     }
 
     /// Returns the number of the preceding version if that version has different content.
@@ -737,7 +751,7 @@ fn receipt_name(key: &ObjectKey, version: VersionNumber) -> String {
     format!("{escaped_key}.v{version}.receipt")
 }
 
-/// Returns whether the file at `path` contains a receipt for the same write that attests to
+/// Returns whether the file at `path` contains a receipt for the same version that attests to
 /// surviving a failure that `receipt` does not cover. This happens if shards became unavailable
 /// after the saved receipt was issued.
 fn has_stronger_receipt(path: &Path, receipt: &Receipt) -> bool {
@@ -747,8 +761,12 @@ fn has_stronger_receipt(path: &Path, receipt: &Receipt) -> bool {
     else {
         return false;
     };
-    let is_same_write = (saved.cluster, saved.write_id) == (receipt.cluster, receipt.write_id);
-    is_same_write
+    // Packing and re-encoding change the write ID of a version, so it is not compared.
+    let is_same_version = saved.cluster == receipt.cluster
+        && saved.key == receipt.key
+        && saved.version == receipt.version
+        && saved.digest == receipt.digest;
+    is_same_version
         && DurabilityTarget::new(saved.durability)
             .is_some_and(|durability| !covers(&receipt.durability, &durability))
 }
@@ -835,9 +853,14 @@ mod tests {
                 && !has_stronger_receipt(&path, &test_receipt(1, "2 sites"))
         );
         assert!(
-            !has_stronger_receipt(&path, &test_receipt(2, "1 node")),
-            "the saved receipt belongs to another write"
+            has_stronger_receipt(&path, &test_receipt(2, "1 node")),
+            "the version has only been packed"
         );
+        let other_content = Receipt {
+            digest: Digest::of(b"y"),
+            ..test_receipt(1, "1 node")
+        };
+        assert!(!has_stronger_receipt(&path, &other_content));
         fs::write(&path, "not a receipt").expect("the file is written");
         assert!(!has_stronger_receipt(&path, &test_receipt(1, "1 node")));
     }

@@ -151,6 +151,16 @@ impl Committer {
             Some(options) => Command::Put(Box::new(Put { commit, options })),
             None => Command::Commit(Box::new(commit)),
         };
+        self.submit(command, strict, layout).await
+    }
+
+    /// Proposes a command that commits one write, and acknowledges that write.
+    pub(crate) async fn submit(
+        &self,
+        command: Command,
+        strict: bool,
+        layout: &Layout,
+    ) -> Result<CompletedWrite, RequestError> {
         match self.propose_commit(command).await? {
             Some(Outcome::Committed {
                 version: committed, ..

@@ -40,6 +40,7 @@ mod decrypt;
 mod encrypt;
 mod fetch;
 mod get;
+pub mod import;
 mod latency;
 mod leader_watch;
 mod member_reader;

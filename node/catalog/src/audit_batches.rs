@@ -18,6 +18,7 @@ use pacsvault_model::{
     catalog::{CommittedVersion, Error, View},
     ids::{Date, Digest, ObjectScope, Uid, VersionNumber, WallMillis},
     origin::Origin,
+    pack::PackMember,
     wire::{encode_framed, parse, parse_text, required, v1},
 };
 
@@ -67,6 +68,23 @@ pub(crate) fn record_store(
     }
     txn.record(AuditEvent::for_version("store", key, committed.version));
     Ok(())
+}
+
+/// Records that the origin of `txn` has stored `members`, which are in key order, in one write. Each
+/// series has one record, like that of a closed batch.
+pub(crate) fn record_pack(txn: &mut Txn<'_, '_>, study: &ObjectScope, members: &[PackMember]) {
+    for members in members.chunk_by(|left, right| left.key.series() == right.key.series()) {
+        let mut uids = blake3::Hasher::new();
+        for instance in members.iter().filter_map(|member| member.key.instance()) {
+            uids.update(instance.as_str().as_bytes()).update(b"\n");
+        }
+        let series = members[0].key.series().map_or("", Uid::as_str);
+        let detail = batch_detail(series, txn.context.time, &uids);
+        txn.record(AuditEvent {
+            count: Some(members.len() as u64),
+            ..AuditEvent::new("store", Some(study.clone()), detail)
+        });
+    }
 }
 
 /// Closes a bounded number of the batches that no longer accept instances.
@@ -130,12 +148,7 @@ fn close(txn: &mut Txn<'_, '_>, row: Vec<u8>) -> Result<(), Error> {
         uids.update(&instance_row[prefix.len()..]).update(b"\n");
         txn.overlay.delete(instance_row);
     }
-    let detail = format!(
-        "{} until {} uids {}",
-        batch.series,
-        Date(WallMillis(batch.last_millis)),
-        uids.finalize()
-    );
+    let detail = batch_detail(&batch.series, WallMillis(batch.last_millis), &uids);
     let event = AuditEvent {
         count: Some(batch.count),
         ..AuditEvent::new("store", Some(parse_text("study", &batch.study)?), detail)
@@ -148,6 +161,14 @@ fn close(txn: &mut Txn<'_, '_>, row: Vec<u8>) -> Result<(), Error> {
     };
     txn.with_context(sender_context).record(event);
     Ok(())
+}
+
+fn batch_detail(series: &str, last_stored: WallMillis, uids: &blake3::Hasher) -> String {
+    format!(
+        "{series} until {} uids {}",
+        Date(last_stored),
+        uids.finalize()
+    )
 }
 
 /// Returns the key of the batch to which `origin` adds the instances of `series`. The key ends with

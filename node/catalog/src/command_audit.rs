@@ -15,6 +15,7 @@ use pacsvault_model::{
     ids::ObjectScope,
     layout::{NodeState, VolumeState},
     origin::Origin,
+    pack::PackCommand,
 };
 
 use crate::{
@@ -261,6 +262,12 @@ fn record_denied_write(
     let key = match command {
         Command::Commit(commit) => &commit.key,
         Command::Put(put) => &put.commit.key,
+        Command::Pack(pack) => {
+            let PackCommand::Import { commit, .. } = pack.as_ref() else {
+                return Ok(());
+            };
+            &commit.key
+        }
         // The coordinator repeats a rejected `Stage` as a `Commit`.
         _ => return Ok(()),
     };

@@ -18,9 +18,10 @@
 
 use pacsvault_model::{
     catalog::{CommitRecord, Rejection},
-    ids::ObjectScope,
+    ids::{ObjectScope, Tenant},
     layout::VolumeState,
     origin::Principal,
+    pack::PackMember,
     wire::{encode_framed, v1},
 };
 
@@ -56,8 +57,39 @@ impl Admission {
 
 /// Rejects `commit` if its sender or its gateway has used up its quota in the last 24 hours.
 pub(crate) fn admit(txn: &Txn<'_, '_>, commit: &CommitRecord) -> Result<Admission, CommandError> {
+    admit_bytes(
+        txn,
+        &commit.key.tenant,
+        0,
+        commit.size_bytes.max(VERSION_BYTES_MIN),
+    )
+}
+
+/// Rejects an imported pack unless the quota would admit its members one after another.
+pub(crate) fn admit_pack(
+    txn: &Txn<'_, '_>,
+    pack: &CommitRecord,
+    members: &[PackMember],
+) -> Result<Admission, CommandError> {
+    let mut sizes = members
+        .iter()
+        .map(|member| member.size_bytes.max(VERSION_BYTES_MIN));
+    let last_bytes = sizes.next_back().unwrap_or_default();
+    let preceding_bytes = sizes.fold(0, u64::saturating_add);
+    // The catalog cannot verify the sizes of the members, so a pack counts at least its stripes.
+    let stripe_bytes: u64 = pack.stripes.iter().map(|stripe| stripe.stripe_bytes).sum();
+    let bytes = last_bytes.max(stripe_bytes.saturating_sub(preceding_bytes));
+    admit_bytes(txn, &pack.key.tenant, preceding_bytes, bytes)
+}
+
+/// Admits a version of `bytes` that follows other versions of `preceding_bytes` in the same write.
+fn admit_bytes(
+    txn: &Txn<'_, '_>,
+    tenant: &Tenant,
+    preceding_bytes: u64,
+    bytes: u64,
+) -> Result<Admission, CommandError> {
     let origin = txn.context.origin;
-    let tenant = &commit.key.tenant;
     let limit_bytes = txn
         .settings(tenant.as_str())
         .max_sender_bytes_per_day
@@ -78,32 +110,39 @@ pub(crate) fn admit(txn: &Txn<'_, '_>, commit: &CommitRecord) -> Result<Admissio
              {tenant} in the access policy"
         ))
     };
-    let bytes = commit.size_bytes.max(VERSION_BYTES_MIN);
-    let sender_usage = add_usage(txn, &sender_row, bytes, limit_bytes)?
+    let sender_usage = add_usage(txn, &sender_row, preceding_bytes, bytes, limit_bytes)?
         .ok_or_else(|| exceeded(&sender, limit_bytes))?;
     // Without the cap, one sender could use up the certificate's quota with one large object.
     let capped_bytes = bytes.min(limit_bytes);
     let total_limit_bytes = limit_bytes.saturating_mul(CERTIFICATE_QUOTA_FACTOR);
-    let certificate_usage = add_usage(txn, &certificate_row, capped_bytes, total_limit_bytes)?
-        .ok_or_else(|| {
-            exceeded(
-                &format!("{certificate}, with all its clients,"),
-                total_limit_bytes,
-            )
-        })?;
+    let certificate_usage = add_usage(
+        txn,
+        &certificate_row,
+        preceding_bytes,
+        capped_bytes,
+        total_limit_bytes,
+    )?
+    .ok_or_else(|| {
+        exceeded(
+            &format!("{certificate}, with all its clients,"),
+            total_limit_bytes,
+        )
+    })?;
     Ok(Admission(vec![
         (sender_row, sender_usage),
         (certificate_row, certificate_usage),
     ]))
 }
 
-/// Returns the usage in `row` with `bytes` added, or `None` if it has already reached the limit.
+/// Returns the usage in `row` with `preceding_bytes` and `bytes` added, or `None` if it reaches the
+/// limit before `bytes` is added.
 ///
 /// The usage approximates a sliding window: the previous day is weighted by the fraction of it that
 /// falls within the last 24 hours.
 fn add_usage(
     txn: &Txn<'_, '_>,
     row: &[u8],
+    preceding_bytes: u64,
     bytes: u64,
     limit_bytes: u64,
 ) -> Result<Option<v1::WriteQuotaRecord>, CommandError> {
@@ -116,6 +155,7 @@ fn add_usage(
             previous_bytes: if usage.day + 1 == day { usage.bytes } else { 0 },
         };
     }
+    usage.bytes = usage.bytes.saturating_add(preceding_bytes);
     let overlap_ms = DAY_MILLIS - txn.context.time.0 % DAY_MILLIS;
     let carried_over_bytes =
         u128::from(usage.previous_bytes) * u128::from(overlap_ms) / u128::from(DAY_MILLIS);

@@ -23,9 +23,10 @@ use pacsvault_model::{
         command::{Rewrap, WrappedItem},
         query::OutdatedItem,
     },
-    encryption::Encryption,
+    encryption::{Encryption, generation},
     ids::{NodeName, ObjectScope, WallMillis},
     origin::Principal,
+    pack::{PackCommand, PackManifest},
     wire::Proposal,
 };
 use pacsvault_ports::peer::{Class, ErrorCode, Reply, Request, RequestError, Warning};
@@ -169,7 +170,35 @@ pub fn check_commits(node: &LocalNode, proposal: &Proposal) -> Result<(), Error>
         return Ok(());
     };
     let mut commits = proposal.iter().filter_map(commit_record);
-    commits.try_for_each(|commit| check_commit(&node.parts.name, &keyring, commit))
+    commits.try_for_each(|commit| check_commit(&node.parts.name, &keyring, commit))?;
+    for command in proposal.iter() {
+        if let Command::Pack(pack) = command
+            && let PackCommand::Import { commit, manifest } = pack.as_ref()
+        {
+            check_members(&node.parts.name, &keyring, commit, manifest)?;
+        }
+    }
+    Ok(())
+}
+
+/// Checks one member of an imported pack for each key generation in the shared attributes. All
+/// members have the data key of the pack.
+fn check_members(
+    node: &NodeName,
+    keyring: &Keyring,
+    pack: &CommitRecord,
+    manifest: &PackManifest,
+) -> Result<(), Error> {
+    let mut checked = Vec::new();
+    for member in &manifest.members {
+        for shared in [&member.study, &member.series] {
+            if !shared.is_empty() && !checked.contains(&generation(shared)) {
+                check_commit(node, keyring, &member.to_commit(pack))?;
+                checked.push(generation(shared));
+            }
+        }
+    }
+    Ok(())
 }
 
 fn check_commit(node: &NodeName, keyring: &Keyring, commit: &CommitRecord) -> Result<(), Error> {

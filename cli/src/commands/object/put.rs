@@ -52,6 +52,7 @@ fn print_stored(out: Output, path: &Path, stored: Stored) {
         supersedes,
         patient_mismatch,
         notes,
+        ..
     } = stored;
     let receipt = &output.receipt;
     let path = path_text(path);
@@ -167,6 +168,7 @@ impl Report for FileStored<'_> {
             supersedes,
             patient_mismatch,
             notes,
+            packed,
         } = self.stored;
         let receipt = &output.receipt;
         let receipt_file = receipt_file
@@ -178,7 +180,7 @@ impl Report for FileStored<'_> {
             "path": path_text(self.path), "key": receipt.key.to_string(), "version": receipt.version.0,
             "size_bytes": receipt.size_bytes, "digest": receipt.digest.to_string(), "degraded": receipt.degraded,
             "survives": self.tolerated_failures, "durability_target": receipt.durability_target.to_string(),
-            "receipt": receipt_file, "created": output.created, "attempts": output.attempts,
+            "receipt": receipt_file, "created": output.created, "attempts": output.attempts, "packed": packed,
             "supersedes": supersedes.map(|version| version.0), "patient_mismatch": patient_mismatch, "notes": notes,
         })
     }
@@ -253,6 +255,7 @@ impl Report for Summary {
             files,
             bytes,
             already_stored,
+            packed,
             superseding,
             degraded,
             skipped,
@@ -267,6 +270,7 @@ impl Report for Summary {
             "bytes": bytes,
             "seconds": seconds,
             "already_stored": already_stored,
+            "packed": packed,
             "new_versions": superseding,
             "degraded": degraded,
             "skipped": skipped,
@@ -283,6 +287,7 @@ impl Report for Summary {
             files,
             bytes,
             already_stored,
+            packed,
             superseding,
             degraded,
             skipped,
@@ -299,6 +304,7 @@ impl Report for Summary {
         );
         for (count, label) in [
             (already_stored, "already stored"),
+            (packed, "stored in packs"),
             (
                 superseding,
                 "stored as new versions of existing objects (retrieve older versions with \
