@@ -112,6 +112,13 @@ impl Download {
         }
     }
 
+    /// Disables record refreshes, so that the download reads exactly the shards in its record or
+    /// fails.
+    pub(crate) fn without_record_refresh(mut self) -> Self {
+        self.record_refreshes = RECORD_REFRESHES_MAX;
+        self
+    }
+
     /// Returns the version being read.
     pub fn committed(&self) -> &CommittedVersion {
         &self.source.committed

@@ -107,8 +107,6 @@ pub(crate) async fn run(
                     profile: Some(profile),
                     strict: true,
                 };
-                // The profile or the writable volumes may have changed since the previous task.
-                coordinator.refresh_layout().await?;
                 let mut writer = PackWriter::begin(coordinator, options, throttle).await?;
                 writer
                     .add_versions(&sources)

@@ -18,6 +18,7 @@ pub use crate::read_back::VerifyError;
 pub use excerpts::ExcerptReader;
 pub use manifest::read_manifest;
 pub use pacsvault_pack::{ExcerptGroup, Piece};
+pub use read_ahead::check_readable;
 pub use receipt::member_receipt;
 pub use verifier::verify_pack;
 pub use writer::{NewMember, PackOptions, PackWriteError, PackWriter, WrittenPack};

@@ -16,9 +16,12 @@ use futures::{
     stream::{self, BoxStream},
 };
 use pacsvault_model::catalog::CommittedVersion;
-use pacsvault_ports::{peer::RequestError, trace_context::TraceContext};
+use pacsvault_ports::{
+    peer::{Class, ErrorCode, RequestError},
+    trace_context::TraceContext,
+};
 
-use crate::{cluster::shutdown_error, coordinator::Coordinator};
+use crate::{cluster::shutdown_error, coordinator::Coordinator, get::Download, throttle::Throttle};
 
 /// The maximum number of sources that are read ahead.
 const SOURCES_MAX: usize = 16;
@@ -53,7 +56,7 @@ impl ReadAhead {
             let content = async move { read.await.unwrap_or_else(|_| Err(shutdown_error())) };
             return Ok(stream::once(content).boxed());
         }
-        let download = coordinator.read(remaining[0].clone(), 0, None)?;
+        let download = open(coordinator, &remaining[0])?;
         let pieces = stream::unfold(download, |mut download| async move {
             let piece = download.next().await?;
             Some((piece, download))
@@ -62,7 +65,7 @@ impl ReadAhead {
     }
 
     fn start_read(&mut self, coordinator: &Coordinator, source: &CommittedVersion) {
-        let download = coordinator.read(source.clone(), 0, None);
+        let download = open(coordinator, source);
         let (sender, receiver) = oneshot::channel();
         let read = async move {
             let content = match download {
@@ -76,4 +79,40 @@ impl ReadAhead {
         env.spawn(Box::pin(TraceContext::current().attach(read)));
         self.reads.push_back(receiver);
     }
+}
+
+/// Reads `source` as a pack writer would, without writing anything.
+///
+/// # Errors
+///
+/// Fails if the version is unreadable or does not match its digest, or if `throttle` fails.
+pub async fn check_readable(
+    coordinator: &Coordinator,
+    source: &CommittedVersion,
+    throttle: Throttle<'_>,
+) -> Result<(), RequestError> {
+    let mut download = open(coordinator, source)?;
+    let mut hasher = blake3::Hasher::new();
+    while let Some(piece) = download.next().await {
+        let piece = piece?;
+        hasher.update(&piece);
+        throttle(piece.len() as u64).await?;
+    }
+    if *hasher.finalize().as_bytes() != coordinator.committer.details(source)?.digest.0 {
+        let message = "the content of an instance does not match its digest";
+        return Err(RequestError::new(
+            Class::Corrupt,
+            ErrorCode::DigestMismatch,
+            message,
+        ));
+    }
+    Ok(())
+}
+
+/// Starts to read a source. Its record is never looked up again, because a lookup is audited as a
+/// read and counts as use of the study.
+fn open(coordinator: &Coordinator, source: &CommittedVersion) -> Result<Download, RequestError> {
+    coordinator
+        .read(source.clone(), 0, None)
+        .map(Download::without_record_refresh)
 }

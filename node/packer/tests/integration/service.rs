@@ -1,0 +1,393 @@
+//! Tests of scheduling, failure handling and throttling.
+
+use std::time::Duration;
+
+use pacsvault_catalog::packs::queue;
+use pacsvault_model::{
+    catalog::Command,
+    ids::NodeId,
+    layout::NodeState,
+    origin::Principal,
+    pack::is_member,
+    wire::v1::{self, PackingState},
+};
+use pacsvault_packer::{Host, PackingConfig};
+use pacsvault_ports::peer::ErrorCode;
+
+use crate::{catalog, cluster::TestCluster};
+
+/// The instances of a study with two series.
+const STUDY: [&str; 3] = ["main/1.1/2.1/3.1", "main/1.1/2.1/3.2", "main/1.1/2.2/3.3"];
+/// The first leader, node 0, has no keyring.
+const KEY_HOLDERS: [u8; 2] = [1, 2];
+const MINUTE: Duration = Duration::from_secs(60);
+
+fn config() -> PackingConfig {
+    PackingConfig {
+        idle_after: MINUTE,
+        max_wait: 3 * MINUTE,
+        ..PackingConfig::default()
+    }
+}
+
+async fn cluster_with_study() -> TestCluster {
+    let cluster = TestCluster::new();
+    cluster.start(&config(), &KEY_HOLDERS);
+    for key in STUDY {
+        cluster.store(key).await;
+    }
+    cluster
+}
+
+async fn assert_packed(cluster: &TestCluster, keys: &[&str]) {
+    for key in keys {
+        assert!(is_member(&cluster.record(key).commit), "{key} is loose");
+        cluster.assert_readable(key).await;
+    }
+}
+
+fn command_names(cluster: &TestCluster) -> Vec<&'static str> {
+    cluster
+        .state()
+        .history
+        .iter()
+        .map(|(_, name, _)| *name)
+        .collect()
+}
+
+/// The test catalog has no trash, so a deletion purges the instance.
+fn purge(cluster: &TestCluster, key: &str) {
+    cluster.apply(Command::Delete {
+        key: catalog::key(key),
+        version: None,
+    });
+}
+
+fn set_last_site(cluster: &TestCluster, state: NodeState) {
+    for node in [NodeId(3), NodeId(6)] {
+        cluster.apply(Command::SetNodeState { node, state });
+    }
+}
+
+#[tokio::test]
+async fn idle_study_becomes_one_pack() {
+    let cluster = cluster_with_study().await;
+    cluster.env.sleep(MINUTE - Duration::from_secs(1)).await;
+    let waiting = cluster.status().await;
+    assert_eq!(waiting.state(), PackingState::Waiting);
+    assert_eq!(waiting.backlog_instances, 3);
+    assert_eq!(waiting.backlog_bytes, 4_800);
+
+    let packed = cluster.wait_until_packed().await;
+    assert_eq!((packed.packs, packed.packed_instances), (1, 3));
+    assert_eq!(command_names(&cluster), ["prepare", "activate"]);
+    assert_packed(&cluster, &STUDY).await;
+    let queued = queue::studies(cluster.view().as_ref(), None, 1);
+    assert_eq!(queued.expect("the catalog is readable"), []);
+}
+
+#[tokio::test]
+async fn empty_queue_causes_no_requests() {
+    let cluster = cluster_with_study().await;
+    cluster.wait_until_packed().await;
+    cluster.env.sleep(MINUTE).await;
+    cluster.state().node_requests = 0;
+    cluster.env.sleep(10 * MINUTE).await;
+    assert_eq!(cluster.state().node_requests, 0);
+}
+
+#[tokio::test]
+async fn large_study_is_split_between_its_series() {
+    let cluster = cluster_with_study().await;
+    let limited = PackingConfig {
+        max_instances: 2,
+        ..config()
+    };
+    cluster.start(&limited, &KEY_HOLDERS);
+    assert_eq!(cluster.wait_until_packed().await.packs, 2);
+    let packs = STUDY.map(|key| cluster.record(key).commit.write_id);
+    assert_eq!(packs[0], packs[1]);
+}
+
+#[tokio::test]
+async fn busy_series_delays_its_study_only_until_max_wait() {
+    let cluster = cluster_with_study().await;
+    for number in 1..=10 {
+        cluster.env.sleep(MINUTE / 2).await;
+        cluster.store(&format!("main/1.1/2.9/4.{number}")).await;
+        assert!(number >= 8 || command_names(&cluster).is_empty());
+    }
+    assert_packed(&cluster, &STUDY).await;
+    assert_packed(&cluster, &["main/1.1/2.9/4.1"]).await;
+}
+
+#[tokio::test]
+async fn late_arrival_is_merged_with_a_small_pack() {
+    let cluster = cluster_with_study().await;
+    cluster.wait_until_packed().await;
+    cluster.store("main/1.1/2.1/3.4").await;
+    let status = cluster.wait_until_packed().await;
+    assert_eq!((status.packs, status.packed_instances), (1, 4));
+    assert_packed(&cluster, &STUDY).await;
+}
+
+#[tokio::test]
+async fn purge_causes_a_rewrite() {
+    let cluster = cluster_with_study().await;
+    cluster.wait_until_packed().await;
+    let old_pack = cluster.record(STUDY[1]).commit.write_id;
+    purge(&cluster, STUDY[0]);
+    assert_eq!(cluster.status().await.packs_to_rewrite, 1);
+    let status = cluster.wait_until_packed().await;
+    assert_eq!((status.packs, status.packed_instances), (1, 2));
+    assert_ne!(cluster.record(STUDY[1]).commit.write_id, old_pack);
+    assert_packed(&cluster, &STUDY[1..]).await;
+}
+
+#[test]
+fn packing_resumes_after_a_crash_at_every_write() {
+    // A pack of two stripes needs 12 shard writes and two proposals.
+    for completed_writes in 0..14 {
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build();
+        runtime.expect("the runtime starts").block_on(async {
+            let cluster = cluster_with_study().await;
+            cluster.state().writes_until_crash = Some(completed_writes);
+            cluster
+                .wait_for(|_| cluster.state().writes_until_crash.is_none())
+                .await;
+            for key in STUDY {
+                cluster.assert_readable(key).await;
+            }
+            cluster.start(&config(), &KEY_HOLDERS);
+            cluster.wait_until_packed().await;
+            assert_eq!(
+                command_names(&cluster),
+                ["prepare", "activate"],
+                "{completed_writes}"
+            );
+            assert_packed(&cluster, &STUDY).await;
+        });
+    }
+}
+
+#[tokio::test]
+async fn invalid_pack_is_written_again_by_another_node() {
+    let cluster = cluster_with_study().await;
+    cluster.state().corrupts_next_pack = true;
+    cluster.wait_until_packed().await;
+    assert_eq!(
+        command_names(&cluster),
+        ["prepare", "discard", "prepare", "activate"]
+    );
+    let history = cluster.state().history.clone();
+    assert_ne!(history[0].0, history[2].0);
+    assert_eq!(cluster.warning_codes(), [ErrorCode::PackVerificationFailed]);
+    assert_packed(&cluster, &STUDY).await;
+}
+
+#[tokio::test]
+async fn pending_pack_without_a_verifier_is_discarded() {
+    let cluster = cluster_with_study().await;
+    cluster.state().writes_until_crash = Some(12);
+    cluster.wait_for(|status| status.packs_to_verify == 1).await;
+    cluster.start(&config(), &[]);
+    cluster.env.sleep(config().retry_after_max + MINUTE).await;
+    assert_eq!(command_names(&cluster), ["prepare", "discard"]);
+    cluster.assert_readable(STUDY[0]).await;
+}
+
+#[tokio::test]
+async fn unreadable_instance_does_not_block_its_study() {
+    let cluster = cluster_with_study().await;
+    let lost = cluster.record(STUDY[2]).commit.write_id;
+    cluster
+        .state()
+        .shards
+        .retain(|(_, id), _| id.write_id != lost);
+    cluster
+        .wait_for(|status| status.backlog_instances == 1)
+        .await;
+    assert_packed(&cluster, &STUDY[..2]).await;
+
+    let shard_count = cluster.state().shards.len();
+    cluster.env.sleep(2 * MINUTE).await;
+    let status = cluster.status().await;
+    assert!(
+        status.blocked_reasons.concat().contains(&lost.to_string()),
+        "{status:?}"
+    );
+    assert_eq!(
+        cluster.state().shards.len(),
+        shard_count,
+        "retries leave no orphans"
+    );
+}
+
+/// Checks that packing reports `reason` and writes nothing until the obstacle is removed.
+async fn assert_blocked_by(reason: &str, add_obstacle: impl Fn(&TestCluster)) {
+    let cluster = cluster_with_study().await;
+    let normal_conditions = cluster.state().conditions.clone();
+    let shard_count = cluster.state().shards.len();
+    add_obstacle(&cluster);
+    cluster.env.sleep(2 * MINUTE).await;
+    let status = cluster
+        .wait_for(|status| status.state() == PackingState::Blocked)
+        .await;
+    assert!(
+        status.blocked_reasons.concat().contains(reason),
+        "{status:?}"
+    );
+    assert_eq!(cluster.state().shards.len(), shard_count);
+
+    cluster.state().conditions = normal_conditions;
+    set_last_site(&cluster, NodeState::Up);
+    cluster.wait_until_packed().await;
+}
+
+#[tokio::test]
+async fn packing_waits_until_the_durability_target_can_be_met() {
+    assert_blocked_by("durability target", |cluster| {
+        set_last_site(cluster, NodeState::Down);
+        cluster.start(&config(), &[0, 1]);
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn packing_waits_for_free_space() {
+    assert_blocked_by("free space", |cluster| {
+        cluster.state().conditions.usable_bytes.clear()
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn packing_waits_for_a_disaster_recovery() {
+    assert_blocked_by("disaster recovery", |cluster| {
+        cluster.state().conditions.is_recovering = true
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn packing_yields_to_repair() {
+    assert_blocked_by("repair", |cluster| {
+        cluster.state().conditions.is_repairing = true
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn stall_is_reported_after_an_hour() {
+    let cluster = cluster_with_study().await;
+    cluster.state().conditions.is_repairing = true;
+    cluster.env.sleep(60 * MINUTE).await;
+    assert_eq!(cluster.warning_codes(), []);
+    cluster.env.sleep(2 * MINUTE).await;
+    assert_eq!(cluster.warning_codes(), [ErrorCode::PackingStalled]);
+    cluster.state().conditions.is_repairing = false;
+    cluster
+        .wait_for(|_| cluster.warning_codes().is_empty())
+        .await;
+}
+
+#[tokio::test]
+async fn single_key_holder_disables_packing_without_a_warning() {
+    let cluster = cluster_with_study().await;
+    cluster.start(&config(), &[1]);
+    cluster.env.sleep(90 * MINUTE).await;
+    assert_eq!(cluster.status().await.state(), PackingState::Disabled);
+    assert!(command_names(&cluster).is_empty());
+    assert_eq!(cluster.warning_codes(), []);
+}
+
+#[tokio::test]
+async fn pause_survives_a_restart() {
+    let cluster = cluster_with_study().await;
+    cluster.apply(Command::SetPackingPaused(true));
+    cluster.start(&config(), &KEY_HOLDERS);
+    cluster.env.sleep(90 * MINUTE).await;
+    assert_eq!(cluster.status().await.state(), PackingState::Paused);
+    assert!(command_names(&cluster).is_empty());
+    assert_eq!(cluster.warning_codes(), []);
+    cluster.apply(Command::SetPackingPaused(false));
+    cluster.wait_until_packed().await;
+}
+
+#[tokio::test]
+async fn purged_data_is_reported_while_packing_is_paused() {
+    let cluster = cluster_with_study().await;
+    cluster.wait_until_packed().await;
+    cluster.apply(Command::SetPackingPaused(true));
+    purge(&cluster, STUDY[0]);
+    cluster.env.sleep(62 * MINUTE).await;
+    assert_eq!(cluster.warning_codes(), [ErrorCode::PackingStalled]);
+}
+
+#[tokio::test]
+async fn request_packs_its_scope_immediately() {
+    let cluster = cluster_with_study().await;
+    cluster.store("main/1.2/2.3/3.4").await;
+    cluster.apply(Command::SetPackingPaused(true));
+    for (scope, expected_backlog) in [("main/1.1", 1), ("", 0)] {
+        let mut request = v1::RequestPackingRequest {
+            scope: scope.to_owned(),
+            cutoff_millis: 0,
+        };
+        loop {
+            let response = cluster
+                .leading_packer()
+                .request(request.clone(), false)
+                .await;
+            let response = response.expect("the request is valid");
+            if response.complete {
+                break;
+            }
+            assert!(cluster.env.now().0 < MINUTE, "{response:?}");
+            request.cutoff_millis = response.cutoff_millis;
+            cluster.env.sleep(Duration::from_millis(250)).await;
+        }
+        assert_eq!(cluster.status().await.backlog_instances, expected_backlog);
+    }
+}
+
+#[tokio::test]
+async fn client_load_on_any_node_slows_packing_down() {
+    let cluster = TestCluster::new();
+    cluster.start(&config(), &KEY_HOLDERS);
+    let mut running_samples = Vec::new();
+    for (key, is_busy) in [("main/1.1/2.1/3.1", false), ("main/1.2/2.2/3.2", true)] {
+        cluster.store(key).await;
+        cluster.env.sleep(MINUTE - Duration::from_secs(2)).await;
+        let mut samples = 0;
+        for _ in 0..2_000 {
+            if is_busy {
+                cluster.packer(5).record_client_request();
+            }
+            samples += cluster.status().await.running_tasks;
+            cluster.env.sleep(Duration::from_millis(20)).await;
+        }
+        assert_packed(&cluster, &[key]).await;
+        running_samples.push(samples);
+    }
+    assert!(
+        running_samples[1] > 10 * running_samples[0],
+        "{running_samples:?}"
+    );
+}
+
+#[tokio::test]
+async fn only_the_leader_assigns_tasks() {
+    let cluster = cluster_with_study().await;
+    let follower = Principal::Node(catalog::join(3).name);
+    let response = cluster
+        .packer(1)
+        .run_task(&follower, v1::RunPackTaskRequest::default())
+        .await;
+    assert_eq!(
+        response.expect_err("the caller is a follower").code,
+        ErrorCode::NotLeader
+    );
+}
