@@ -13,7 +13,7 @@ use pacsvault_pack::{ExcerptGroup, MemberDecoder, MemberExcerpt, MemberRead, Pie
 
 use crate::stripe_layout::to_usize;
 
-/// What the extent of a member must decode to.
+/// The extent of a member, and the size and digest of its content.
 pub struct ExpectedMember {
     pub extent: PackExtent,
     pub size_bytes: u64,

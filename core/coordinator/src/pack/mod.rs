@@ -7,7 +7,6 @@
 mod compressor;
 mod content_check;
 mod excerpts;
-mod manifest;
 mod read_ahead;
 mod receipt;
 mod stripes;
@@ -16,7 +15,6 @@ mod writer;
 
 pub use crate::read_back::VerifyError;
 pub use excerpts::ExcerptReader;
-pub use manifest::read_manifest;
 pub use pacsvault_pack::{ExcerptGroup, Piece};
 pub use read_ahead::check_readable;
 pub use receipt::member_receipt;

@@ -5,10 +5,7 @@ use std::ops::Range;
 
 use bytes::Bytes;
 use futures::stream;
-use pacsvault_coordinator::{
-    ReencodeOutcome,
-    pack::{NewMember, read_manifest},
-};
+use pacsvault_coordinator::{ReencodeOutcome, pack::NewMember};
 use pacsvault_keys::Keys;
 use pacsvault_model::{catalog::CommittedVersion, checksum::chunk_crcs, ids::Digest};
 use pacsvault_ports::peer::{ErrorCode, RequestError};
@@ -47,10 +44,6 @@ async fn reencode(study: &mut PackedStudy) {
         Ok(ReencodeOutcome::Replaced(pack)) => study.pack = *pack,
         outcome => panic!("the pack was not re-encoded: {outcome:?}"),
     }
-    assert_eq!(
-        read_manifest(&keyless, &study.pack).await.unwrap(),
-        study.manifest
-    );
 }
 
 #[tokio::test]
