@@ -237,6 +237,8 @@ fn incremental_backups_are_restorable_with_restic_alone() -> Result<()> {
         let first = fixture.last_row("backup run --expect-every 24h")?;
         assert_eq!(work_counters(&first), [collections, objects, 0]);
         let files_after_first_run = read_files(&fixture.dir.join("repository"))?;
+        // Packing changes no version, so this backup and the following ones read none of them again.
+        fixture.admin("pack run")?;
         let second = fixture.last_row("backup run")?;
         assert_eq!(work_counters(&second), [0, 0, objects]);
         ensure!(second["added_bytes"].as_u64() < Some(200_000), "{second}");
@@ -356,7 +358,12 @@ fn corrupt_repository_or_medium_fails_restore_test() -> Result<()> {
         let largest = fixture.store_study(2, 3)?;
         let random = fixture.store_study(3, 2)?;
         fixture.json_rows("backup init")?;
+        // One study is packed before the backup, and the others while it runs.
+        fixture.admin(&format!("pack run {largest}"))?;
+        let mut packing = fixture.prepare_command(fixture.cluster.processes.admin(), "pack run");
+        let packing = std::thread::spawn(move || output(&mut packing));
         fixture.json_rows("backup run")?;
+        packing.join().expect("the thread does not panic")?;
         fixture.json_rows("media export --out medium --all")?;
         fs::create_dir(fixture.dir.join("scratch"))?;
         let restore_test = "backup test --medium medium --scratch scratch --expect-every 7d";

@@ -2,6 +2,7 @@
 
 mod backup;
 mod bad_input;
+mod bulk_import;
 mod canary;
 mod catalog_corruption;
 mod client_examples;

@@ -7,7 +7,7 @@ use anyhow::{Context, ensure};
 use pacsvault_coordinator::PutHeader;
 use pacsvault_harness::output;
 use pacsvault_model::{catalog::command::Attribute, documents::DELETE_MARKER};
-use pacsvault_testkit::{TestCluster, WAIT_TIMEOUT, cluster::bin_dir};
+use pacsvault_testkit::{MANUAL_PACKING_CONFIG, TestCluster, WAIT_TIMEOUT, cluster::bin_dir};
 use serde_json::Value;
 
 const TMP: &str = env!("CARGO_TARGET_TMPDIR");
@@ -21,7 +21,7 @@ fn json_rows(command: &mut Command) -> anyhow::Result<Vec<Value>> {
 }
 
 /// Returns the user-visible metadata of every version, including its digest, writer and attributes.
-fn visible_metadata(cluster: &TestCluster) -> anyhow::Result<Vec<String>> {
+fn visible_metadata(cluster: &TestCluster, packed_study: &str) -> anyhow::Result<Vec<String>> {
     let client = || cluster.processes.client();
     let mut descriptions = Vec::new();
     for collection in json_rows(client().arg("ls"))? {
@@ -40,37 +40,65 @@ fn visible_metadata(cluster: &TestCluster) -> anyhow::Result<Vec<String>> {
                 "digest",
                 "size_bytes",
                 "media_type",
-                "coordinator",
                 "attributes",
-                "write_id",
             ];
-            descriptions.push(fields.map(|field| stat[field].to_string()).join(" "));
+            let mut description = fields.map(|field| stat[field].to_string()).join(" ");
+            // A packed instance returns to its original write if that has not been collected yet.
+            if name != packed_study {
+                description += &format!(" {} {}", stat["coordinator"], stat["write_id"]);
+            }
+            descriptions.push(description);
         }
     }
     Ok(descriptions)
 }
 
+/// Runs a command with the gateway certificate in the directory of the cluster.
+fn run_client(cluster: &TestCluster, line: &str) -> anyhow::Result<Vec<Value>> {
+    let processes = &cluster.processes;
+    json_rows(
+        processes
+            .client()
+            .current_dir(&processes.dir)
+            .args(line.split(' ')),
+    )
+}
+
+/// Generates a study in `dir`, stores it, and returns its UID.
+fn store_study(cluster: &TestCluster, dir: &str, options: &str) -> anyhow::Result<String> {
+    let generated = run_client(cluster, &format!("study generate {dir} {options}"))?;
+    run_client(cluster, &format!("study put {dir}"))?;
+    Ok(generated[0]["study"].as_str().context("a UID")?.to_owned())
+}
+
+/// Changes a pixel of the first slice in `dir`, and stores the slice as a new version.
+fn store_new_version(cluster: &TestCluster, dir: &str) -> anyhow::Result<()> {
+    let name = format!("{dir}/ct-0001.dcm");
+    let path = cluster.processes.dir.join(&name);
+    let mut bytes = std::fs::read(&path)?;
+    let pixel = bytes.last_mut().context("a pixel")?;
+    *pixel = pixel.wrapping_add(1);
+    std::fs::write(path, bytes)?;
+    run_client(cluster, &format!("study put {name}")).map(drop)
+}
+
 #[test]
 fn lost_catalog_is_rebuilt_from_volumes() -> anyhow::Result<()> {
-    TestCluster::start(TMP, 3, 1)?.run(|cluster| {
+    let mut cluster = TestCluster::prepare(TMP, 3, 1)?;
+    cluster.processes.append_config(MANUAL_PACKING_CONFIG)?;
+    cluster.processes.start(|_| true)?;
+    cluster.initialize()?;
+    cluster.run(|cluster| {
         let dir = cluster.processes.dir.clone();
-        let study = dir.join("study");
         let note = dir.join("note.txt");
-        output(
-            cluster
-                .processes
-                .client()
-                .args(["study", "generate"])
-                .arg(&study)
-                .args(["--slices", "6", "--frames", "20"]),
-        )?;
-        output(
-            cluster
-                .processes
-                .client()
-                .args(["study", "put"])
-                .arg(&study),
-        )?;
+        // The first slice gets a packed version between two loose ones.
+        let packed_study = store_study(cluster, "packed", "--seed 1 --slices 6 --frames 20")?;
+        store_new_version(cluster, "packed")?;
+        output(cluster.processes.admin().args(["pack", "run"]))?;
+        store_new_version(cluster, "packed")?;
+        // This study is imported as a pack, so only its manifest describes the first versions.
+        let imported_study = store_study(cluster, "imported", "--seed 2 --slices 32 --frames 0")?;
+        store_new_version(cluster, "imported")?;
         for text in ["first", "second"] {
             std::fs::write(&note, text)?;
             output(
@@ -103,9 +131,9 @@ fn lost_catalog_is_rebuilt_from_volumes() -> anyhow::Result<()> {
                 .runtime
                 .block_on(client.coordinator().put(header, bytes::Bytes::new()))?;
         }
-        let before = visible_metadata(cluster)?;
+        let before = visible_metadata(cluster, &packed_study)?;
         ensure!(
-            before.len() == 6 + 1 + 2 + 2 + 2
+            before.len() == (6 + 1 + 2) + (32 + 1) + 2 + 2 + 2
                 && before
                     .iter()
                     .any(|description| description.contains("PatientName")),
@@ -187,16 +215,26 @@ fn lost_catalog_is_rebuilt_from_volumes() -> anyhow::Result<()> {
                 == 3)
         })?;
         // The policy is lost, and the recovered cluster denies all access to data.
-        ensure!(visible_metadata(cluster).is_err(), "access must be denied");
+        ensure!(
+            visible_metadata(cluster, &packed_study).is_err(),
+            "access must be denied"
+        );
         for subject in ["operator/admin", "gateway/demo"] {
             let grant = ["access", "grant", subject, "reader", "curator"];
             output(cluster.processes.admin().args(grant))?;
         }
-        let after = visible_metadata(cluster)?;
+        let after = visible_metadata(cluster, &packed_study)?;
         ensure!(before == after, "before: {before:#?}\nafter: {after:#?}");
         cluster.wait_until_ready(WAIT_TIMEOUT)?;
         for (group, name) in [("study", "1.2.3"), ("object", "@backups")] {
             output(cluster.processes.admin().args([group, "verify", name]))?;
+        }
+        for study in [&packed_study, &imported_study] {
+            // The download checks each version against its digest.
+            run_client(
+                cluster,
+                &format!("study get {study} --original --all-versions --out {study}"),
+            )?;
         }
         let download = dir.join("back");
         output(

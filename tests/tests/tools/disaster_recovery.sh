@@ -19,6 +19,7 @@ populate() {
   mkdir -p outside/receipts && cp pki/gateway-demo.* outside/
   for seed in 1 2 3; do pacsvault study generate "study-$seed" --seed $seed --slices "$([ "$FULL" ] && echo 700 || echo 3)"; done
   gateway study put study-1 study-2 study-3 --receipts outside/receipts
+  pacsvault pack run
   pacsvault ls --json | jq -r .study > outside/studies
   local kept=$(study 1)
   local changed=$(study 2)
@@ -104,6 +105,8 @@ destroy_local_state() {
 }
 
 compare() {
+  # Packing must preserve the original times and origins that the recovery has restored.
+  pacsvault pack run "$(study 1)"
   capture_state after
   diff -r outside/before after
   cp outside/checkpoint checkpoint && pacsvault audit verify --checkpoint checkpoint

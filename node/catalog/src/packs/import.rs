@@ -20,7 +20,6 @@ use pacsvault_model::{
 
 use super::{
     install::{add_pack, existing_keys},
-    queue,
     validation::check_pack,
 };
 use crate::{
@@ -30,6 +29,7 @@ use crate::{
     instance_uids::{self, Claim},
     keys,
     objects::{by_write_id, object_count, read_object},
+    pack_usage,
     pending_packs::pending_pack,
     rejections,
     txn::Txn,
@@ -105,12 +105,10 @@ pub(crate) fn recover(
     add_pack(txn, versions, &pack, members, None)?;
     // The content of an omitted member must not outlive the version that was restored in its place.
     if !has_stored_size(commit, manifest) {
-        queue::request_rewrite(
-            txn.overlay,
-            &study,
-            commit.encryption.write_id,
-            txn.context.time,
-        )?;
+        // Counting a dead member queues the pack for rewriting.
+        let mut usage = pack_usage::usage(txn.overlay, &pack)?;
+        usage.members += 1;
+        pack_usage::set(txn, &pack, usage)?;
     }
     audit_batches::record_pack(txn, &study, members);
     Ok(Outcome::Committed {

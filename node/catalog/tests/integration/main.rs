@@ -9,6 +9,7 @@ mod catalog_golden;
 mod catalog_governance;
 mod catalog_history;
 mod catalog_identity;
+mod catalog_import;
 mod catalog_keys;
 mod catalog_model;
 mod catalog_object_changes;
