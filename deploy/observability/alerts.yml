@@ -210,6 +210,17 @@ groups:
             {{ $labels.volume }} of node {{ $labels.node }} in cluster {{ $labels.job }}. Replace the disk.
           runbook_url: docs/runbooks/disk-corruption.md
 
+      - alert: PacsvaultPackVerificationFailed
+        expr: increase(pacsvault_pack_verification_failures_total[1d]) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: A new pack did not match its originals.
+          description: >-
+            Node {{ $labels.node }} of cluster {{ $labels.job }} rejected a pack in the last 24 hours. No data was lost,
+            but a node or a disk may be faulty. Search the node's log for PV-PACK-VERIFICATION-FAILED.
+          runbook_url: docs/runbooks/packing.md
+
       - alert: PacsvaultNeverBackedUp
         expr: max by (job) (max_over_time(pacsvault_never_backed_up[10m])) == 1 and sum by (job) (max_over_time(pacsvault_content_bytes[10m])) > 0
         for: 1d

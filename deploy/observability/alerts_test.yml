@@ -139,6 +139,18 @@ tests:
           - {labels: 'ALERTS{alertname="PacsvaultFrequentLeaderChanges",alertstate="firing",severity="warning",job="v"}', value: 1}
           - {labels: 'ALERTS{alertname="PacsvaultSlowRaftLog",alertstate="firing",severity="warning",job="v",site="a",node="a1"}', value: 1}
 
+  - name: one invalid pack raises a warning
+    interval: 1m
+    input_series:
+      - {series: 'pacsvault_node_info{job="v",node="a1"}', values: 1x5}
+      - {series: 'pacsvault_health_status{job="v",node="a1"}', values: 0x5}
+      - {series: 'pacsvault_pack_verification_failures_total{job="v",node="a1"}', values: 0 1x4}
+    promql_expr_test:
+      - expr: ALERTS{alertstate="firing"}
+        eval_time: 2m
+        exp_samples:
+          - {labels: 'ALERTS{alertname="PacsvaultPackVerificationFailed",alertstate="firing",severity="warning",job="v",node="a1"}', value: 1}
+
   - name: emergency access raises an alert immediately
     interval: 1m
     input_series:

@@ -66,6 +66,7 @@ impl Scheduler {
     /// Runs until the node stops.
     pub(crate) async fn run(self: Arc<Self>) {
         report::export(&v1::PackingStatus::default());
+        metrics::counter!("pacsvault_pack_tasks_total", "result" => "failed").increment(0);
         let mut layout_version = None;
         loop {
             let term = self.parts.leading_term();

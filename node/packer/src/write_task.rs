@@ -10,7 +10,7 @@ use pacsvault_coordinator::{
 use pacsvault_model::{
     catalog::{CommittedVersion, Error, Outcome, View},
     ids::{ObjectScope, ProfileName, WallMillis, WriteId},
-    layout::survival::covers,
+    layout::{placement::Placer, survival::covers},
     pack::{MANIFEST_BYTES_MAX, MEMBERS_MAX, PackCommand},
     wire::v1::{self, PackTaskResult},
 };
@@ -186,10 +186,15 @@ async fn select_sources(
         .profiles
         .iter()
         .find(|writable| writable.name == profile.as_str());
+    let placer = layout
+        .profiles
+        .get(profile)
+        .and_then(|current| Placer::new(&layout, current, &BTreeSet::new()).ok())
+        .filter(|placer| !placer.is_degraded());
     let mut result = Ok(None);
     // Each iteration that does not return removes at least one candidate.
     while let Some(sources) = candidates.next_pack(limit) {
-        let Some((writable, current)) = writable.zip(layout.profiles.get(profile)) else {
+        let Some((writable, placer)) = writable.zip(placer.as_ref()) else {
             return Err(TaskError(format!(
                 "new writes cannot meet the durability target of profile {profile}"
             )));
@@ -205,13 +210,10 @@ async fn select_sources(
             if excluded.contains(&write_id) {
                 continue;
             }
-            if !covers(
-                current.durability_target.failures(),
-                &source.durability_target,
-            ) {
+            if !covers(placer.durability(), &source.durability_target) {
                 excluded.insert(write_id);
                 result = Err(TaskError(format!(
-                    "profile {profile} now has a weaker durability target than write {write_id}"
+                    "profile {profile} no longer meets the durability target of write {write_id}"
                 )));
             } else if task.check_sources
                 && let Err(error) = check_readable(coordinator, source, throttle).await

@@ -3,7 +3,7 @@
 
 use pacsvault_authz::{
     Error, Permission, Requester,
-    command::{Requirement, Route, check_roles, check_route, rule},
+    command::{Requirement, Route, check_forwarded, check_roles, check_route, rule},
 };
 use pacsvault_model::{
     catalog::{
@@ -21,7 +21,7 @@ use pacsvault_model::{
         ClusterId, Digest, LayoutVersion, LogIndex, NodeId, ObjectKey, ObjectScope, ShardIndex,
         StripeIndex, Tenant, VersionNumber, VolumeId, WallMillis, WriteId,
     },
-    layout::{NodeState, VolumeState, profile::Code},
+    layout::{NodeState, VolumeState, profile::Code, testing},
     origin::{Origin, Principal, RequestId},
     pack::{PackCommand, PackManifest},
     policy::Policy,
@@ -562,4 +562,15 @@ fn routes_restrict_the_caller() {
     assert_eq!(check("node/n", None, &hold), Some(false));
     assert_eq!(check("operator/o", None, &hold), None);
     assert_eq!(check("node/n", None, &tick), None);
+}
+
+#[test]
+fn node_cannot_activate_a_pack_in_the_name_of_another() {
+    let layout = testing::cluster(&[2, 2, 2], 1);
+    let sender = "n".parse().expect("the name is valid");
+    let activate = Command::Pack(Box::new(PackCommand::Activate { write_id: WRITE_ID }));
+    for origin in CALLERS.into_iter().chain(["node/other"]) {
+        let result = check_forwarded(&sender, &principal(origin), &activate, &layout);
+        assert_eq!(result.is_ok(), origin == "node/n", "{origin}");
+    }
 }

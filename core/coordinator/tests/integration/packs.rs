@@ -214,7 +214,7 @@ async fn unreadable_source_is_identified() {
     let mut writer = begin_pack(&study.coordinator).await;
     let failure = writer.add_versions(&study.originals).await.unwrap_err();
     assert_eq!(failure.source_index, Some(1));
-    assert_eq!(failure.error.code, ErrorCode::ShardsMissing);
+    assert_eq!(failure.error.code, ErrorCode::DataUnavailable);
     assert!(!failure.error.message.contains("1.2.3"), "{failure}");
     assert!(writer.finish().await.is_err());
 }
