@@ -460,7 +460,7 @@ impl Machine {
             GovernanceCommand::RevokeShare(study, id) => shares::revoke(txn, study, id),
             GovernanceCommand::Report(report) => backup::reports::apply(txn, report),
             GovernanceCommand::Recover(step) => {
-                backup::recovery::apply(txn, &versions.staging, access, step)
+                backup::recovery::apply(txn, versions, access, step)
             }
             GovernanceCommand::Request(commands) => approval::submit(txn, commands),
             GovernanceCommand::Decline(digest) => approval::decline(txn, *digest),

@@ -81,7 +81,8 @@ pub fn pick<'a>(choices: &[&'a str], number: u64) -> &'a str {
     choices[usize::try_from(number % choices.len() as u64).expect("the index fits in usize")]
 }
 
-fn attributes(number: u64) -> Vec<Attribute> {
+/// Returns the attributes of the study with this number.
+pub fn attributes(number: u64) -> Vec<Attribute> {
     let random = mix(number);
     let patient = mix(number) % 400_000;
     let patient_hash = mix(patient);
@@ -142,7 +143,8 @@ fn volume(node: u8) -> VolumeId {
     VolumeId([node + 1; 16])
 }
 
-fn cluster_setup_commands() -> Vec<Command> {
+/// Returns the commands that form a cluster of six nodes in three sites.
+pub fn cluster_setup_commands() -> Vec<Command> {
     let profile = Profile {
         name: "standard".parse().expect("the profile name is valid"),
         version: 1,

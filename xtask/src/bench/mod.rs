@@ -68,6 +68,12 @@ enum Benchmark {
     S3(s3::Options),
     /// Measure searches in one million studies, and rebuilding the search index
     Search,
+    /// Measure the catalog size per instance with and without packs
+    PackCatalog {
+        /// Number of imported instances; the other modes use 440,000
+        #[arg(long, default_value_t = 10_000_000)]
+        instances: u64,
+    },
     /// Measure the catalog at one million instances and at each tenfold increase
     Growth {
         /// Largest catalog size; 10 million instances take minutes and 6 GB of disk, 100 million
@@ -88,6 +94,7 @@ pub fn run(options: &Options) -> anyhow::Result<()> {
         Some(Benchmark::Growth { instances }) => {
             return run_example_in_target_dir("growth_bench", &[&instances.to_string()]);
         }
+        Some(Benchmark::PackCatalog { instances }) => return bench_pack_catalog(*instances),
         Some(Benchmark::Cost) => return bench_cpu_cost(),
         Some(Benchmark::S3(options)) => {
             Build::Benchmark.build_product()?;
@@ -124,6 +131,21 @@ pub fn run(options: &Options) -> anyhow::Result<()> {
     run_example("append_bench", &[&dir.display().to_string()])?;
     if dir.exists() {
         fs::remove_dir_all(dir)?;
+    }
+    Ok(())
+}
+
+fn bench_pack_catalog(imported_instances: u64) -> anyhow::Result<()> {
+    let imported = imported_instances.to_string();
+    for (mode, instances) in [
+        ("unpacked", "440000"),
+        ("packed", "440000"),
+        ("import", imported.as_str()),
+    ] {
+        run_example_in_target_dir(
+            "pack_catalog_bench",
+            &["--mode", mode, "--instances", instances],
+        )?;
     }
     Ok(())
 }

@@ -32,14 +32,15 @@ use crate::{
     backup::reports,
     buckets,
     context::CommandError,
+    derived::DerivedTables,
     identity, keys, object_lock,
-    objects::{live::LiveRecord, read_object, read_version},
+    objects::{live::LiveRecord, members::pack_id, read_object, read_version},
     overlay::Overlay,
     retention,
     state::{recovery, update_state},
     tables::{Table, scan_prefix},
     txn::Txn,
-    versions::staging::Staging,
+    versions::{Versions, staging::Staging},
 };
 
 /// The most audit records that the cluster may have before a recovery starts. Each imported batch
@@ -72,10 +73,13 @@ fn store(overlay: &mut Overlay<'_>, state: &v1::RecoveryRecord) {
 
 pub(crate) fn apply(
     txn: &mut Txn<'_, '_>,
-    staging: &Staging,
+    versions: &mut Versions,
     access: &mut Access,
     step: &RecoveryStep,
 ) -> Result<(), CommandError> {
+    let Versions {
+        staging, derived, ..
+    } = versions;
     let event = match (step, recovery(txn.overlay)?) {
         (
             RecoveryStep::Begin {
@@ -166,7 +170,7 @@ pub(crate) fn apply(
             );
             None
         }
-        (RecoveryStep::Backdate(versions), Some(_)) => backdate(txn, staging, versions)?,
+        (RecoveryStep::Backdate(versions), Some(_)) => backdate(txn, staging, derived, versions)?,
         (RecoveryStep::Report(report, record), Some(_)) => {
             let kind = report.kind().as_str();
             let name = &report.message().name;
@@ -337,6 +341,9 @@ fn skip_versions(
     highest_version: u32,
 ) -> Result<(), CommandError> {
     let name = keys::object_name(key);
+    if keys::is_pack_name(&name) {
+        return Err(rejected("the key is reserved for packs"));
+    }
     let object = read_object(txn.overlay, &name)?.unwrap_or_default();
     if staging.contains(key) {
         return Err(Rejection::CommitPending.into());
@@ -357,6 +364,7 @@ fn skip_versions(
 fn backdate(
     txn: &mut Txn<'_, '_>,
     staging: &Staging,
+    derived: &mut DerivedTables,
     versions: &[RecoveredVersion],
 ) -> Result<Option<AuditEvent<'static>>, CommandError> {
     let scope = versions
@@ -391,6 +399,11 @@ fn backdate(
         let record = read_version(txn.overlay, &keys::object_name(key), *version)?;
         let record =
             record.ok_or_else(|| Rejection::NotFound(format!("version {version} of {key}")))?;
+        if pack_id(&record).is_some() {
+            return Err(rejected(
+                "cannot restore version history: a version is already packed",
+            ));
+        }
         write_ids.push(WriteId(parse_fixed(
             "write_id",
             &required("commit", record.commit)?.write_id,
@@ -413,9 +426,13 @@ fn backdate(
             if let Some(settings) = &settings {
                 object_lock::schedule_expiry(txn.overlay, settings);
             }
+            let before = live.message.clone();
             live.message.time_millis = recovered.time.0;
             live.message.origin = origin;
             live.message.settings = settings;
+            if live.is_current() {
+                derived.on_current_changed(Some(&before), Some(&live.message))?;
+            }
             live.store(txn.overlay);
             count += 1;
         }

@@ -39,7 +39,6 @@ use pacsvault_model::{
         required, v1,
     },
 };
-use scan::ScanMode;
 pub(crate) use scan::{SCAN_ROWS, visit_objects};
 use shared::SharedAttributeReader;
 
@@ -195,35 +194,6 @@ pub(crate) fn list_with(
 ) -> Result<Page, Error> {
     let range = keys::listing_range(tenant, scope);
     let range = (page_start(&range, page_token)?, range.1);
-    list_range(view, range, ScanMode::Objects, rows_max, select_version)
-}
-
-/// Like [`list`], but returns the records that own shards: active packs, and the current versions
-/// that are not packed.
-pub fn list_writes(
-    view: &dyn View,
-    tenant: &Tenant,
-    scope: &ListScope,
-    page_token: &[u8],
-    rows_max: usize,
-) -> Result<Page, Error> {
-    let range = keys::listing_range(tenant, scope);
-    let range = (page_start(&range, page_token)?, range.1);
-    list_range(view, range, ScanMode::Rows, rows_max, |_, object| {
-        Ok(object
-            .current
-            .filter(|record| members::pack_id(record).is_none()))
-    })
-}
-
-/// Returns the first page of a range of object rows or collection rows.
-fn list_range(
-    view: &dyn View,
-    range: keys::Range,
-    mode: ScanMode,
-    rows_max: usize,
-    select_version: impl Fn(&[u8], v1::ObjectRecord) -> Result<Option<v1::StoredVersion>, Error>,
-) -> Result<Page, Error> {
     let rows_max = rows_max.clamp(1, LIST_ROWS_MAX);
     let mut page = Page::default();
     if !keys::is_object(&range.0) {
@@ -238,26 +208,20 @@ fn list_range(
     let mut bytes_listed = 0;
     let mut examined = 0;
     let mut resolver = Resolver::new(view);
-    let last_key = scan::scan(
-        view,
-        range,
-        mode,
-        SCAN_ROWS.min(rows_max),
-        |name, object| {
-            if let Some(record) = select_version(name, object)? {
-                let record = resolver.join_pack(record)?;
-                bytes_listed += prost::Message::encoded_len(&record) + placement_bytes(&record);
-                let committed = resolver.expand(record)?;
-                let encryption = &committed.commit.encryption;
-                bytes_listed += encryption.study.len() + encryption.series.len();
-                page.versions.push(committed);
-            }
-            examined += 1;
-            Ok(page.versions.len() < rows_max
-                && bytes_listed < PAGE_BYTES
-                && examined < ROWS_EXAMINED_MAX)
-        },
-    )?;
+    let last_key = scan::scan(view, range, SCAN_ROWS.min(rows_max), |name, object| {
+        if let Some(record) = select_version(name, object)? {
+            let record = resolver.join_pack(record)?;
+            bytes_listed += prost::Message::encoded_len(&record) + placement_bytes(&record);
+            let committed = resolver.expand(record)?;
+            let encryption = &committed.commit.encryption;
+            bytes_listed += encryption.study.len() + encryption.series.len();
+            page.versions.push(committed);
+        }
+        examined += 1;
+        Ok(page.versions.len() < rows_max
+            && bytes_listed < PAGE_BYTES
+            && examined < ROWS_EXAMINED_MAX)
+    })?;
     page.next_page_token = last_key.map(|key| token(&key)).unwrap_or_default();
     Ok(page)
 }

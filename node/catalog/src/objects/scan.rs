@@ -13,15 +13,6 @@ use crate::keys;
 /// The number of object rows that are read per scan.
 pub(crate) const SCAN_ROWS: usize = 128;
 
-/// Selects what a scan visits.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) enum ScanMode {
-    /// The objects that clients see: members of packs, but not the packs themselves.
-    Objects,
-    /// The object rows, which include packs and omit the members that are stored in chunks.
-    Rows,
-}
-
 enum StoredObject {
     Row(Vec<u8>),
     Entry(ChunkEntry),
@@ -34,14 +25,13 @@ pub(crate) fn visit_objects(
     range: keys::Range,
     visit: impl FnMut(&[u8], v1::ObjectRecord) -> Result<bool, Error>,
 ) -> Result<Option<Vec<u8>>, Error> {
-    scan(view, range, ScanMode::Objects, SCAN_ROWS, visit)
+    scan(view, range, SCAN_ROWS, visit)
 }
 
-/// Like [`visit_objects`], with a choice of what is visited and of how many rows are read at a time.
+/// Like [`visit_objects`], but reads `scan_rows` object rows at a time.
 pub(crate) fn scan(
     view: &dyn View,
     range: keys::Range,
-    mode: ScanMode,
     scan_rows: usize,
     mut visit: impl FnMut(&[u8], v1::ObjectRecord) -> Result<bool, Error>,
 ) -> Result<Option<Vec<u8>>, Error> {
@@ -53,12 +43,9 @@ pub(crate) fn scan(
             Some((last, _)) => keys::after(last.clone()),
             None => to.clone(),
         };
-        let mut objects = match mode {
-            ScanMode::Objects => read_next_chunk(view, &from, &mut end)?,
-            ScanMode::Rows => BTreeMap::new(),
-        };
+        let mut objects = read_next_chunk(view, &from, &mut end)?;
         for (key, value) in rows {
-            if key < end && (mode == ScanMode::Rows || !keys::is_pack_name(&key[1..])) {
+            if key < end && !keys::is_pack_name(&key[1..]) {
                 objects.insert(key, StoredObject::Row(value));
             }
         }

@@ -26,7 +26,6 @@ use crate::{
     versions::Versions,
 };
 pub use crate::{
-    objects::list_writes,
     pack_usage::{tenant_totals, totals, usage},
     pending_packs::{PendingPack, pending, pending_pack},
     released::{next_expiry, released_after},

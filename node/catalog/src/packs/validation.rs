@@ -4,6 +4,7 @@ use pacsvault_model::{
     catalog::{CommitRecord, CommittedVersion, Rejection, View},
     documents::is_packable,
     encryption::generation,
+    limits::{STRIPE_BYTES_MAX, STRIPES_MAX},
     pack::PackManifest,
 };
 
@@ -48,6 +49,17 @@ pub(super) fn check_pack(
 }
 
 fn check_members(view: &dyn View, manifest: &PackManifest) -> Result<(), CommandError> {
+    // A pack must not add more to the totals of its study than the largest object can.
+    let content_bytes: u64 = manifest
+        .members
+        .iter()
+        .map(|member| member.size_bytes)
+        .sum();
+    if content_bytes > STRIPE_BYTES_MAX * u64::from(STRIPES_MAX) {
+        return Err(
+            Rejection::Malformed("the members of the pack are too large".to_owned()).into(),
+        );
+    }
     let oldest_generation = key_rotation::oldest_generation(view)?;
     for member in &manifest.members {
         if !is_packable(&member.key, &member.media_type) {

@@ -514,7 +514,14 @@ impl Model {
         let deduplicated = self
             .deduplicated
             .get(&commit.write_id)
-            .and_then(|original_write_id| self.resolve_write(*original_write_id, &commit.key));
+            .and_then(|original_write_id| self.resolve_write(*original_write_id, &commit.key))
+            // A deduplication refers to the version, and therefore to its last encoding.
+            .map(|(number, original)| {
+                (
+                    number,
+                    &self.objects[&original.commit.key][number.0 as usize - 1],
+                )
+            });
         if let Some((number, existing)) = self
             .resolve_write(commit.write_id, &commit.key)
             .or(deduplicated)

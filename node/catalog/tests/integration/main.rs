@@ -13,6 +13,7 @@ mod catalog_import;
 mod catalog_keys;
 mod catalog_model;
 mod catalog_object_changes;
+mod catalog_packs;
 mod catalog_recovery;
 mod catalog_repair;
 mod catalog_reports;
