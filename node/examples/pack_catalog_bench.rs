@@ -278,7 +278,7 @@ impl Bench {
         let retain = GovernanceCommand::Retain {
             scope,
             evaluated_at: LogIndex(self.machine.applied().0 + self.entries.len() as u64),
-            policy_version: state::state(&self.view)?.policy_version,
+            policy_version: self.machine.policy().message().version,
             retention: v1::Retention {
                 patients: vec![random_bytes("patient", study, 16)],
                 dated_millis: self.time.0,
@@ -436,7 +436,7 @@ fn main() -> Fallible<()> {
     let dir = tempfile::tempdir_in(&arguments.dir)?;
     let mut options = Options::state();
     if let Some(mebibytes) = arguments.memtable_mib {
-        options.memtable_bytes = mebibytes << 20;
+        options.write_buffer_bytes = mebibytes << 20;
     }
     let store = RocksKv::open(&dir.path().join("state"), options)?;
     let view = KvView(Arc::new(store.clone()));
