@@ -14,7 +14,7 @@ use pacsvault_model::{
     pack::{MANIFEST_BYTES_MAX, MEMBERS_MAX, PackCommand},
     wire::v1::{self, PackTaskResult},
 };
-use pacsvault_ports::peer::{RequestError, rejection_to_error};
+use pacsvault_ports::peer::rejection_to_error;
 
 use crate::{
     context::{PackerParts, TaskError},
@@ -108,10 +108,7 @@ pub(crate) async fn run(
                     strict: true,
                 };
                 let mut writer = PackWriter::begin(coordinator, options, throttle).await?;
-                writer
-                    .add_versions(&sources)
-                    .await
-                    .map_err(RequestError::from)?;
+                writer.add_versions(&sources).await?;
                 let written = writer.finish().await?;
                 return prepare(parts, written).await;
             }

@@ -19,4 +19,4 @@ pub use pacsvault_pack::{ExcerptGroup, Piece};
 pub use read_ahead::check_readable;
 pub use receipt::member_receipt;
 pub use verifier::verify_pack;
-pub use writer::{NewMember, PackOptions, PackWriteError, PackWriter, WrittenPack};
+pub use writer::{NewMember, PackOptions, PackWriter, WrittenPack};

@@ -64,21 +64,6 @@ pub struct WrittenPack {
     pub manifest: PackManifest,
 }
 
-/// A failure to copy versions into a pack.
-#[derive(Debug, Clone, thiserror::Error)]
-#[error("{error}")]
-pub struct PackWriteError {
-    /// The position of the version that could not be read, if that was the cause.
-    pub source_index: Option<usize>,
-    pub error: RequestError,
-}
-
-impl From<PackWriteError> for RequestError {
-    fn from(failure: PackWriteError) -> Self {
-        failure.error
-    }
-}
-
 /// The side on which adding a member failed.
 enum MemberError {
     Source(RequestError),
@@ -164,29 +149,18 @@ impl<'a> PackWriter<'a> {
     ///
     /// Fails if a version is unreadable or does not match its digest, or if the pack cannot be
     /// stored. The message contains no object keys.
-    pub async fn add_versions(
-        &mut self,
-        sources: &[CommittedVersion],
-    ) -> Result<(), PackWriteError> {
+    pub async fn add_versions(&mut self, sources: &[CommittedVersion]) -> Result<(), RequestError> {
         let mut read_ahead = ReadAhead::default();
         for (index, source) in sources.iter().enumerate() {
             match self.copy_first(&mut read_ahead, &sources[index..]).await {
                 Ok(()) => {}
-                Err(MemberError::Pack(error)) => {
-                    return Err(PackWriteError {
-                        source_index: None,
-                        error,
-                    });
-                }
+                Err(MemberError::Pack(error)) => return Err(error),
                 Err(MemberError::Source(error)) => {
                     let message = format!(
                         "cannot read an instance from write {} for packing: {}",
                         source.commit.write_id, error.code
                     );
-                    return Err(PackWriteError {
-                        source_index: Some(index),
-                        error: RequestError { message, ..error },
-                    });
+                    return Err(RequestError { message, ..error });
                 }
             }
         }

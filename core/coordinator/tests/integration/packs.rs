@@ -213,9 +213,9 @@ async fn unreadable_source_is_identified() {
         .retain(|(_, id), _| id.write_id != lost);
     let mut writer = begin_pack(&study.coordinator).await;
     let failure = writer.add_versions(&study.originals).await.unwrap_err();
-    assert_eq!(failure.source_index, Some(1));
-    assert_eq!(failure.error.code, ErrorCode::DataUnavailable);
-    assert!(!failure.error.message.contains("1.2.3"), "{failure}");
+    assert!(failure.message.contains(&lost.to_string()), "{failure}");
+    assert_eq!(failure.code, ErrorCode::DataUnavailable);
+    assert!(!failure.message.contains("1.2.3"), "{failure}");
     assert!(writer.finish().await.is_err());
 }
 
