@@ -100,19 +100,6 @@ pub fn preferred_profile<'a>(
     Ok(is_permitted.then_some(profile))
 }
 
-/// Returns the profile for a new encoding of `version`: its [preferred profile](preferred_profile),
-/// or else its own.
-pub fn target_profile(
-    view: &dyn View,
-    layout: &Layout,
-    version: &CommittedVersion,
-) -> Result<ProfileName, Error> {
-    let preferred = preferred_profile(view, layout, version)?;
-    Ok(preferred
-        .map_or(&version.commit.profile, |profile| &profile.name)
-        .clone())
-}
-
 /// Returns up to `limit` cooling studies after `after`.
 pub fn cooling_studies(
     view: &dyn View,

@@ -338,7 +338,15 @@ impl Worker {
             shard_bytes,
             admitted: OnceCell::new(),
         };
-        execution.run(reservation).await
+        let outcome = execution.run(reservation).await?;
+        // The write may have been packed or purged during the task, in which case its shards are
+        // missing because they have been garbage collected.
+        if matches!(outcome, RepairOutcome::Irreparable(_))
+            && self.matching_version_local(&task).await?.is_none()
+        {
+            return Ok(RepairOutcome::Outdated);
+        }
+        Ok(outcome)
     }
 
     /// Returns the version that contains the task's stripe, or `None` if the task is outdated. If

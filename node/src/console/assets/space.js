@@ -6,6 +6,11 @@ import { formatBytes, formatCount, renderDefinition, statusBadge } from "./words
 /** The severity and label of each state of packing. */
 const PACKING_STATES = {
   idle: ["good", "Idle"],
+  waiting: ["good", "Waiting for studies to become idle"],
+  running: ["busy", "Running"],
+  paused: ["watch", "Paused"],
+  blocked: ["watch", "Blocked"],
+  disabled: ["watch", "Disabled"],
 };
 
 export function renderSpaceCards(capacity, packing) {
@@ -61,8 +66,6 @@ function renderPacking(packing) {
         `${formatCount(packing.packed_instances, "instance")} in ${formatCount(packing.packs, "pack")}`,
       ),
     ),
-    packing.blocked_reasons.map((reason) =>
-      h("p", null, statusBadge("watch", "Waiting"), ` ${reason}`),
-    ),
+    packing.blocked_reasons.map((reason) => h("p", null, reason)),
   ];
 }
