@@ -11,6 +11,9 @@ fn packing_is_invisible_to_clients() -> anyhow::Result<()> {
     let python = python()?;
     let mut cluster = TestCluster::prepare(env!("CARGO_TARGET_TMPDIR"), 3, 2)?;
     cluster.processes.append_config(MANUAL_PACKING_CONFIG)?;
+    cluster
+        .processes
+        .append_config("[erasure]\ndelay_s = 1\n")?;
     // Small volumes have small segments, which the script searches for shards.
     cluster.processes.set_volume_capacity("1GiB")?;
     cluster.processes.start(|_| true)?;

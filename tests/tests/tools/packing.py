@@ -95,7 +95,9 @@ def restart_server(name):
 
     def is_ready():
         try:
-            return HTTP.get(f"http://{read_toml(config)['ops_listen']}/readyz").is_success
+            response = HTTP.get(f"http://{read_toml(config)['ops_listen']}/readyz")
+            # A gateway is also ready while it can only read or only store.
+            return response.is_success and "cannot" not in response.text
         except httpx.TransportError:
             return False
 
