@@ -391,10 +391,11 @@ impl Demo {
         Ok(directory)
     }
 
+    /// Stores the files one by one, as a modality does.
     fn store(&self, study: &Path) -> anyhow::Result<StoredFiles> {
         let mut command = gateway_client(&self.cluster);
         let output = command
-            .args(["study", "put"])
+            .args(["study", "put", "--no-pack"])
             .arg(study)
             .args(["--json", "--receipts", "receipts"])
             .output()?;

@@ -113,7 +113,7 @@ class Cluster:
 
     def store(self, study):
         """Stores the instances of a study one by one."""
-        self.run("--config", self.info["gateway_client_config"], "study", "put", str(study.directory))
+        self.run("--config", self.info["gateway_client_config"], "study", "put", "--no-pack", str(study.directory))
 
     def pack(self, *studies):
         self.run("pack", "run", *studies, "--timeout", f"{TIMEOUT_S}s")
