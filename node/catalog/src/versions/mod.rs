@@ -290,7 +290,7 @@ impl Versions {
     }
 
     /// Marks a version as purged, removes it from the repair indexes and writes its tombstone. Only
-    /// a tombstone authorizes garbage collection of the shards of a committed write.
+    /// a tombstone or a release authorizes garbage collection of the shards of a committed write.
     pub(crate) fn tombstone(
         &mut self,
         txn: &mut Txn<'_, '_>,

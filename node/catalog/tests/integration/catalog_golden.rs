@@ -302,7 +302,7 @@ fn golden_state_is_readable() {
         .filter_map(|(name, bytes)| Some((unhex(name.strip_prefix("state/")?), bytes)))
         .collect();
     let kinds: std::collections::BTreeSet<u8> = state.keys().map(|key| key[0]).collect();
-    assert_eq!(kinds.len(), 29, "a row of each kind: {kinds:x?}");
+    assert_eq!(kinds.len(), 30, "a row of each kind: {kinds:x?}");
     let machine = Machine::load(&state).unwrap();
     assert!(!machine.needs_derived_rebuild());
     let layout = machine.layout().unwrap();

@@ -4,7 +4,9 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
-use pacsvault_catalog::{Overlay, history, key_rotation, objects, packs, repair, state, studies};
+use pacsvault_catalog::{
+    Overlay, audit, history, key_rotation, objects, packs, repair, state, studies,
+};
 use pacsvault_model::{
     catalog::{
         Command, CommitRecord, CommittedVersion, Outcome, Rejection, Replace, StripeRecord, View,
@@ -765,4 +767,59 @@ fn erasure_destroys_the_keys_of_released_active_and_pending_packs() {
     }
     assert_rejected(pending.activate(&mut replica, VERIFIER), "not found");
     check_accounting(&replica.state);
+}
+
+#[test]
+fn pack_must_meet_the_original_target_of_each_version() {
+    let mut replica = replica_with(2);
+    let profile = Profile {
+        durability_target: profile().minimum_durability,
+        ..profile()
+    };
+    accept(
+        &mut replica,
+        Command::SetProfile {
+            profile,
+            make_default: true,
+        },
+    );
+    let mut written = WrittenPack::of(&replica, |_| true);
+    written.commit.stripes[0].persisted >>= 1;
+    assert_rejected(
+        written.prepare(&mut replica),
+        "with which the instance was stored",
+    );
+}
+
+#[test]
+fn activation_is_audited_with_the_digest_of_the_manifest() {
+    let mut replica = replica_with(KEYS);
+    let written = pack(&mut replica, |_| true);
+    let size = audit::size(&replica.state).unwrap();
+    let (_, line) = audit::page(&replica.state, None, size - 1..size)
+        .unwrap()
+        .0
+        .remove(0);
+    let record: serde_json::Value = serde_json::from_str(&line).unwrap();
+    assert_eq!(record["action"], "pack");
+    assert_eq!(record["count"], KEYS);
+    let digest = Digest::of(&written.manifest.encode()).to_string();
+    for expected in [PACKER, VERIFIER, digest.as_str()] {
+        assert!(line.contains(expected), "{line}");
+    }
+}
+
+/// Replicas of different builds must write the same rows for these commands.
+#[test]
+fn state_digest_after_packing_is_stable() {
+    let mut replica = replica_with(KEYS);
+    pack(&mut replica, |_| true);
+    accept(&mut replica, delete(0));
+    accept(&mut replica, GovernanceCommand::Purge(study()));
+    pack(&mut replica, |_| true);
+    pass_write_window(&mut replica);
+    assert_eq!(
+        replica.machine.digest().to_string(),
+        "0000000000000000000000000000000000000000000000000000000000000000"
+    );
 }
