@@ -1,11 +1,14 @@
 //! Tests of writing packs and of reading their members.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
-use std::ops::Range;
+use std::{collections::BTreeSet, ops::Range};
 
 use bytes::Bytes;
 use futures::stream;
-use pacsvault_coordinator::{ReencodeOutcome, pack::NewMember};
+use pacsvault_coordinator::{
+    PackFindings, ReencodeOutcome, ShardFinding,
+    pack::{ExcerptReader, NewMember},
+};
 use pacsvault_keys::Keys;
 use pacsvault_model::{catalog::CommittedVersion, checksum::chunk_crcs, ids::Digest};
 use pacsvault_ports::peer::{ErrorCode, RequestError};
@@ -256,4 +259,49 @@ async fn new_content_must_match_its_declared_digest() {
         .add_new(new_member(1, b"other"), stream::iter([Ok(content(5))]))
         .await;
     assert_eq!(added.unwrap_err().code, ErrorCode::DigestMismatch);
+}
+
+#[tokio::test]
+async fn verifying_all_members_reads_each_shard_once() {
+    let contents = vec![image(100_000); 8];
+    let study = PackedStudy::new(&contents, |options| options.stripe_bytes = 65_536).await;
+    let members = study.activate();
+    take_traffic(&study);
+    let mut findings = PackFindings::default();
+    let mut shards = BTreeSet::new();
+    for member in &members {
+        let (_, checks) = study
+            .coordinator
+            .verify_latest(member, &mut findings)
+            .await
+            .unwrap();
+        assert!(checks.len() < 6 * member.commit.stripes.len());
+        for check in checks {
+            assert_eq!(check.finding, ShardFinding::Verified);
+            shards.insert(check.shard_id(member));
+        }
+    }
+    assert_eq!(take_traffic(&study).0, shards.len());
+}
+
+#[tokio::test]
+async fn excerpt_of_an_image_is_its_header() {
+    let file = image(100_000);
+    let study = PackedStudy::new(&[content(999), file.clone()], |_| {}).await;
+    let download = study
+        .coordinator
+        .read(study.activate().remove(1), 0, None)
+        .unwrap();
+    let member = download.committed();
+    let reader = ExcerptReader::open(&study.coordinator, member)
+        .await
+        .unwrap();
+    let group = reader.group_of(member).unwrap();
+    let excerpts = group.decode(&reader.read(group).await.unwrap()).unwrap();
+    let excerpt = excerpts.last().unwrap();
+    assert_eq!(
+        excerpt.extent_offset,
+        member.commit.encryption.extent.unwrap().offset
+    );
+    assert_eq!(excerpt.pieces[0].bytes, file[..file.len() - 100_000]);
 }
