@@ -5,7 +5,7 @@ use std::{fs, os::unix::fs::MetadataExt, process::Command, time::Duration};
 
 use anyhow::{Context, ensure};
 use pacsvault_harness::output;
-use pacsvault_testkit::{Operator, TestCluster, WAIT_TIMEOUT};
+use pacsvault_testkit::{TestCluster, WAIT_TIMEOUT};
 use serde_json::Value;
 
 const TMP: &str = env!("CARGO_TARGET_TMPDIR");
