@@ -99,7 +99,7 @@ impl CopyTotals {
 
 /// Copies studies and buckets from a snapshot into a cluster.
 pub struct Copier<'a> {
-    /// A client that has an operator certificate and the keyring.
+    /// A client that has the keyring. A disaster recovery requires an operator certificate.
     pub client: &'a Client,
     pub snapshot: Arc<dyn SnapshotFiles>,
     /// Whether a disaster recovery is in progress. If so, versions keep their original numbers,
