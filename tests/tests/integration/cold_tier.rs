@@ -214,7 +214,10 @@ fn packing_returns_disk_space_with_default_settings() -> anyhow::Result<()> {
     cluster.processes.start(|_| true)?;
     cluster.initialize()?;
     cluster.run(|cluster| {
-        for command in ["study generate study --slices 40", "study put study"] {
+        for command in [
+            "study generate study --slices 40",
+            "study put study --no-pack",
+        ] {
             json_rows(cluster, cluster.processes.client(), command)?;
         }
         let mut file_bytes = 0;
