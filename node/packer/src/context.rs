@@ -119,10 +119,7 @@ impl PackerParts {
                 text,
             ));
         };
-        result.map_err(|error| {
-            let text = format!("cannot read the catalog on this node: {error}");
-            RequestError::new(Class::Bug, ErrorCode::CatalogReadFailed, text)
-        })
+        result.map_err(catalog_read_failed)
     }
 
     /// Proposes `command` in the name of this node.
@@ -148,6 +145,11 @@ impl From<RequestError> for TaskError {
         // The message is omitted, because it can contain an object key.
         Self(format!("a request failed with {}", error.code))
     }
+}
+
+pub(crate) fn catalog_read_failed(error: catalog::Error) -> RequestError {
+    let text = format!("cannot read the catalog on this node: {error}");
+    RequestError::new(Class::Bug, ErrorCode::CatalogReadFailed, text)
 }
 
 pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {

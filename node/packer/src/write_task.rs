@@ -1,14 +1,20 @@
 //! Writes the next pack of a study, and records it in the catalog as pending.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
-use pacsvault_catalog::packs::{self, queue};
+use pacsvault_catalog::{
+    erasure,
+    packs::{self, queue},
+};
 use pacsvault_coordinator::{
     Coordinator, Throttle,
     pack::{PackOptions, PackWriter, WrittenPack, check_readable},
 };
 use pacsvault_model::{
-    catalog::{CommittedVersion, Error, Outcome, View},
+    catalog::{CommittedVersion, Error, Outcome, View, erasure::ErasurePoint},
     ids::{ObjectScope, ProfileName, WallMillis, WriteId},
     layout::{placement::Placer, survival::covers},
     pack::{MANIFEST_BYTES_MAX, MEMBERS_MAX, PackCommand},
@@ -17,7 +23,7 @@ use pacsvault_model::{
 use pacsvault_ports::peer::rejection_to_error;
 
 use crate::{
-    context::{PackerParts, TaskError},
+    context::{Host, PackerParts, TaskError, catalog_read_failed},
     plan::{self, ExistingPack, Size},
 };
 
@@ -79,6 +85,40 @@ impl Candidates {
     }
 }
 
+/// Stops a task whose study is erased. The catalog would reject the pack, but a throttled task could
+/// otherwise write shards of the study after the nodes have swept their volumes.
+struct ErasureWatch {
+    host: Arc<dyn Host>,
+    study: ObjectScope,
+    initial: Option<ErasurePoint>,
+}
+
+impl ErasureWatch {
+    fn start(host: Arc<dyn Host>, study: ObjectScope) -> Result<Self, RequestError> {
+        let initial =
+            erasure::of_study(host.view().as_ref(), &study).map_err(catalog_read_failed)?;
+        Ok(Self {
+            host,
+            study,
+            initial,
+        })
+    }
+
+    fn check(&self) -> Result<(), RequestError> {
+        let current = erasure::of_study(self.host.view().as_ref(), &self.study)
+            .map_err(catalog_read_failed)?;
+        if current == self.initial {
+            return Ok(());
+        }
+        let text = "the study was erased while it was being packed";
+        Err(RequestError::new(
+            Class::NotFound,
+            ErrorCode::NotFound,
+            text,
+        ))
+    }
+}
+
 /// Writes at most one pack. Sources that cannot be packed are left out, and cause a failure only if
 /// the study has no other work.
 pub(crate) async fn run(
@@ -93,6 +133,15 @@ pub(crate) async fn run(
     let tenant = scope.tenant.clone();
     let cutoff = WallMillis(task.cutoff_millis);
     parts.host.catch_up().await?;
+    let watch = Arc::new(ErasureWatch::start(parts.host.clone(), scope.clone())?);
+    let throttle: Throttle<'_> = &|bytes: u64| -> BoxFuture<'static, Result<(), RequestError>> {
+        let rest = throttle(bytes);
+        let watch = watch.clone();
+        Box::pin(async move {
+            rest.await?;
+            watch.check()
+        })
+    };
     let by_profile = parts
         .read(move |view| read_candidates(view, &scope, cutoff))
         .await?;

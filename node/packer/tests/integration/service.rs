@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use pacsvault_catalog::packs::queue;
 use pacsvault_model::{
-    catalog::Command,
+    catalog::{Command, command::GovernanceCommand},
     ids::NodeId,
     layout::NodeState,
     origin::Principal,
@@ -142,6 +142,27 @@ async fn purge_causes_a_rewrite() {
     assert_eq!((status.packs, status.packed_instances), (1, 2));
     assert_ne!(cluster.record(STUDY[1]).commit.write_id, old_pack);
     assert_packed(&cluster, &STUDY[1..]).await;
+}
+
+#[tokio::test]
+async fn erasure_stops_a_running_task_before_it_writes() {
+    let cluster = cluster_with_study().await;
+    let shard_count = cluster.state().shards.len();
+    cluster.env.sleep(MINUTE).await;
+    // The step is shorter than the time that the task needs to read its sources.
+    let step = Duration::from_millis(5);
+    while cluster.status().await.running_tasks == 0 {
+        assert!(cluster.env.now().0 < 2 * MINUTE, "no task has started");
+        cluster.env.sleep(step).await;
+    }
+    cluster.env.sleep(step).await;
+    for key in STUDY {
+        purge(&cluster, key);
+    }
+    let study = "main/1.1".parse().expect("the scope is valid");
+    cluster.apply(GovernanceCommand::Erase(study).into());
+    cluster.wait_for(|status| status.running_tasks == 0).await;
+    assert_eq!(cluster.state().shards.len(), shard_count);
 }
 
 #[test]
