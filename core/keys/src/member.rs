@@ -11,7 +11,7 @@
 //! # Invariants
 //!
 //! The details decrypt only with the data key of their pack and with the member's own key, digest,
-//! size and extent. A modified catalog therefore cannot point an instance at other bytes.
+//! size and extent.
 
 use aws_lc_rs::{
     cipher::{AES_256, EncryptingKey, EncryptionContext, UnboundCipherKey},
