@@ -2,7 +2,7 @@
 //!
 //! Many new instances of one study are imported as a pack if the client can write packs. A disaster
 //! recovery imports none, because it gives each version its original number, time and origin. The
-//! cluster packs these versions afterward.
+//! cluster packs these versions in the background.
 //!
 //! # Invariants
 //!

@@ -45,8 +45,6 @@ pub trait Host: Send + Sync + 'static {
 /// The conditions in the cluster that can prevent packing.
 #[derive(Debug, Clone, Default)]
 pub struct ClusterConditions {
-    /// Whether a disaster recovery is in progress.
-    pub is_recovering: bool,
     /// Whether repair is restoring data to its durability target.
     pub is_repairing: bool,
     /// The amount of content that can still be stored, by profile name.

@@ -183,9 +183,6 @@ impl Schedule {
             return Err("fewer than two nodes that have a keyring are reachable");
         }
         let conditions = conditions.ok_or("the leader has not checked the stored data yet")?;
-        if conditions.is_recovering {
-            return Err("a disaster recovery is in progress");
-        }
         if conditions.is_repairing {
             return Err("repair has priority while data is below its durability target");
         }

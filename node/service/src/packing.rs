@@ -68,7 +68,6 @@ impl Host for PackingHost {
                     > 0;
             let profiles = evidence.capacity?.profiles.into_iter();
             Some(ClusterConditions {
-                is_recovering: evidence.recovery_in_progress,
                 is_repairing,
                 usable_bytes: profiles
                     .map(|capacity| (capacity.profile, capacity.usable_bytes))

@@ -170,6 +170,8 @@ recover_from_damaged_directory() {
   expect_failure "disaster recovery has not finished" pacsvault status
   [ "$(check_status unfinished-operations)" = critical ]
   expect_failure PV-RECOVERY-INCOMPLETE pacsvault backup recover --from-dir files --yes
+  # Packing can free space before the recovery is resumed.
+  pacsvault pack run "$(study 1)"
   grep 'report~v1' failure.txt && grep lab/buckets/results failure.txt || false
   expect_failure PV-PERMISSION-DENIED gateway ls
   expect_failure "disaster recovery is in progress" pacsvault study delete "$(study 3)" --yes

@@ -21,7 +21,7 @@ use pacsvault_model::{
         Error, Rejection, View,
         recovery::{RecoveredVersion, RecoveryStep},
     },
-    ids::{ObjectKey, ObjectScope, WriteId},
+    ids::{ObjectKey, ObjectScope},
     policy::{ACCESS_ADMIN, Policy, WILDCARD},
     wire::{copy_bytes, encode_framed, parse_fixed, required, v1},
 };
@@ -34,7 +34,7 @@ use crate::{
     context::CommandError,
     derived::DerivedTables,
     identity, keys, object_lock,
-    objects::{live::LiveRecord, members::pack_id, read_object, read_version},
+    objects::{members::pack_id, read_object, read_version},
     overlay::Overlay,
     retention,
     state::{recovery, update_state},
@@ -370,7 +370,6 @@ fn backdate(
     let scope = versions
         .first()
         .map(|first| ObjectScope::containing(&first.key));
-    let mut write_ids = Vec::new();
     for RecoveredVersion {
         key,
         version,
@@ -396,46 +395,13 @@ fn backdate(
                  settings or tags, or its tags are too large",
             ));
         }
-        let record = read_version(txn.overlay, &keys::object_name(key), *version)?;
-        let record =
-            record.ok_or_else(|| Rejection::NotFound(format!("version {version} of {key}")))?;
-        if pack_id(&record).is_some() {
-            return Err(rejected(
-                "cannot restore version history: a version is already packed",
-            ));
+        if read_version(txn.overlay, &keys::object_name(key), *version)?.is_none() {
+            return Err(Rejection::NotFound(format!("version {version} of {key}")).into());
         }
-        write_ids.push(WriteId(parse_fixed(
-            "write_id",
-            &required("commit", record.commit)?.write_id,
-        )?));
     }
     let mut count = 0;
-    for (recovered, write_id) in versions.iter().zip(write_ids) {
-        let Some(mut live) = LiveRecord::load(txn.overlay, write_id)? else {
-            continue;
-        };
-        let origin = Some((&recovered.origin).into());
-        let settings = recovered
-            .settings
-            .clone()
-            .or_else(|| live.message.settings.clone());
-        let is_changed = live.message.time_millis != recovered.time.0
-            || live.message.origin != origin
-            || live.message.settings != settings;
-        if is_changed {
-            if let Some(settings) = &settings {
-                object_lock::schedule_expiry(txn.overlay, settings);
-            }
-            let before = live.message.clone();
-            live.message.time_millis = recovered.time.0;
-            live.message.origin = origin;
-            live.message.settings = settings;
-            if live.is_current() {
-                derived.on_current_changed(Some(&before), Some(&live.message))?;
-            }
-            live.store(txn.overlay);
-            count += 1;
-        }
+    for recovered in versions {
+        count += u64::from(backdate_version(txn.overlay, derived, recovered)?);
     }
     Ok((count > 0).then(|| {
         AuditEvent::new(
@@ -444,4 +410,52 @@ fn backdate(
             format!("timestamps and writers restored for {count} versions"),
         )
     }))
+}
+
+/// Restores the time, origin and settings of one version, and returns whether they have changed. If
+/// a packed version changes, it gets a row of its own, which takes precedence over its chunk entry.
+fn backdate_version(
+    overlay: &mut Overlay<'_>,
+    derived: &mut DerivedTables,
+    recovered: &RecoveredVersion,
+) -> Result<bool, Error> {
+    let name = keys::object_name(&recovered.key);
+    let before = required("version", read_version(overlay, &name, recovered.version)?)?;
+    let mut after = v1::StoredVersion {
+        time_millis: recovered.time.0,
+        origin: Some((&recovered.origin).into()),
+        settings: recovered
+            .settings
+            .clone()
+            .or_else(|| before.settings.clone()),
+        ..before.clone()
+    };
+    // Packing drops the request ID, so a repeated step must not restore it.
+    if pack_id(&before).is_some()
+        && let (Some(origin), Some(packed)) = (&mut after.origin, &before.origin)
+    {
+        origin.request_id.clone_from(&packed.request_id);
+    }
+    if before.deleted.is_some() || after == before {
+        return Ok(false);
+    }
+    if let Some(settings) = &after.settings {
+        object_lock::schedule_expiry(overlay, settings);
+    }
+    let mut object = required("object", read_object(overlay, &name)?)?;
+    if object
+        .current
+        .as_ref()
+        .is_some_and(|current| current.version == after.version)
+    {
+        derived.on_current_changed(Some(&before), Some(&after))?;
+        object.current = Some(after);
+        overlay.put(keys::object(&name), encode_framed(&object));
+    } else {
+        overlay.put(
+            keys::version(&name, recovered.version),
+            encode_framed(&after),
+        );
+    }
+    Ok(true)
 }

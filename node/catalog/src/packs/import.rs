@@ -31,7 +31,7 @@ use crate::{
     objects::{by_write_id, object_count, read_object},
     pack_usage,
     pending_packs::pending_pack,
-    rejections, state,
+    rejections,
     txn::Txn,
     validation::{already_committed, check_write_window, current_encoding},
     versions::{Versions, staging::Staging},
@@ -52,11 +52,6 @@ pub(crate) fn import(
         return Ok(already_committed(txn.layout, commit, earlier)?);
     }
     check_write_window(commit.write_id.time(), txn.context.time)?;
-    // A disaster recovery can restore the original times and origins only of loose versions.
-    if state::recovery_blocker(txn.overlay)?.is_some() {
-        let reason = "cannot import a pack: a disaster recovery is in progress";
-        return Err(Rejection::NotAllowed(reason.to_owned()).into());
-    }
     if pending_pack(txn.overlay, commit.write_id)?.is_some() {
         return Err(malformed("a pending pack has the same ID").into());
     }

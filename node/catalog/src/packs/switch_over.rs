@@ -39,7 +39,7 @@ use crate::{
         packed_uids, read_object, read_version, resolve,
     },
     pending_packs::{self, PENDING_PACKS_MAX, pending_pack},
-    released, state,
+    released,
     tables::scope_prefix,
     tiering,
     txn::Txn,
@@ -170,12 +170,8 @@ pub(super) fn activate(
     Ok(Outcome::Done)
 }
 
-/// Checks that the sender may take part in packing now, and returns its name.
+/// Checks that the sender may take part in packing, and returns its name.
 fn check_sender(txn: &Txn<'_, '_>) -> Result<NodeName, CommandError> {
-    // A disaster recovery changes the times and writers of the versions that it has stored.
-    if let Some(reason) = state::recovery_blocker(txn.overlay)? {
-        return Err(not_allowed(reason).into());
-    }
     let sender = &txn.context.origin.principal;
     let mut nodes = txn.layout.nodes.values();
     if let Principal::Node(name) = sender

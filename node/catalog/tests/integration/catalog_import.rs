@@ -10,6 +10,7 @@ use pacsvault_model::{
         Command, CommitRecord, Outcome, Rejection, StripeRecord,
         command::GovernanceCommand,
         identity::{IdentityChange, IdentityCommand, InstanceRejection},
+        recovery::{RecoveredVersion, RecoveryStep},
     },
     documents::PACK,
     encryption::Encryption,
@@ -20,7 +21,9 @@ use pacsvault_model::{
     wire::v1::{self, RejectionReason},
 };
 
-use crate::catalog_support::{ALL, Replica, START, commit_record, key, stage, stripe, write_id_at};
+use crate::catalog_support::{
+    ALL, Replica, START, commit_record, key, origin, stage, stripe, write_id_at,
+};
 
 const KEYS: [&str; 3] = ["main/1/1/1", "main/1/1/2", "main/1/2/3"];
 const MANIFEST_TIME: WallMillis = WallMillis(START - 5);
@@ -354,4 +357,37 @@ fn recovered_pack_is_rewritten_only_if_members_were_omitted() {
         let rewrites = packs::queue::rewrites(&replica.state, None, 10).unwrap();
         assert_eq!(rewrites.len(), expected);
     }
+}
+
+#[test]
+fn disaster_recovery_backdates_only_the_named_member() {
+    let begin = RecoveryStep::Begin {
+        records: 0,
+        root: audit::tree(&Replica::new().state, 0).unwrap().root(),
+        blocked: Vec::new(),
+    };
+    let backdate = Command::from(GovernanceCommand::Recover(RecoveryStep::Backdate(vec![
+        RecoveredVersion {
+            key: key(KEYS[0]),
+            version: VersionNumber(1),
+            time: WallMillis(7),
+            origin: origin(),
+            settings: None,
+        },
+    ])));
+    let begin = GovernanceCommand::Recover(begin).into();
+    let replica = replica_after(&[begin, import(&KEYS), backdate.clone(), backdate]);
+    let times = KEYS.map(|name| {
+        objects::lookup(&replica.state, &key(name), None)
+            .unwrap()
+            .unwrap()
+            .time
+            .0
+    });
+    assert_eq!(times, [7, START, START]);
+    assert_eq!(
+        audit_records(&replica, "recover").len(),
+        2,
+        "the repeated step changes nothing"
+    );
 }

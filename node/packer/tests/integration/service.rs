@@ -285,14 +285,6 @@ async fn packing_waits_for_free_space() {
 }
 
 #[tokio::test]
-async fn packing_waits_for_a_disaster_recovery() {
-    assert_blocked_by("disaster recovery", |cluster| {
-        cluster.state().conditions.is_recovering = true
-    })
-    .await;
-}
-
-#[tokio::test]
 async fn packing_yields_to_repair() {
     assert_blocked_by("repair", |cluster| {
         cluster.state().conditions.is_repairing = true
