@@ -196,7 +196,8 @@ pub(crate) fn read_plaintext(stores: &Stores, commit: &CommitRecord) -> Result<V
         let ciphertext = Interleaving::new(commit.code, stripe_bytes)
             .gather(data_shards, 0, 0..stripe_bytes)
             .ok_or_else(|| describe("its shards are too short"))?;
-        let stripe_key = key.stripe_key(StripeIndex(index), &stripe.salt);
+        let stripe_key =
+            key.pack_stripe_key(StripeIndex(index), &stripe.salt, plaintext.len() as u64);
         let frames = ciphertext.chunks(to_usize(FRAME_BYTES));
         let frame_count = frames.len();
         for (frame, number) in frames.zip(0_u32..) {

@@ -14,6 +14,7 @@ use pacsvault_model::{
     catalog::CommitRecord,
     encryption::{FRAME_BYTES, TAG_BYTES},
     ids::StripeIndex,
+    pack::{is_member, is_pack},
 };
 
 /// The plaintext size of a full frame.
@@ -88,9 +89,14 @@ impl Decryptor {
                 self.partial_frame.extend_from_slice(&part);
                 break;
             }
-            let stripe_key = self
-                .stripe_key
-                .get_or_insert_with(|| key.stripe_key(self.stripe, &stripe.salt));
+            let stripe_key = self.stripe_key.get_or_insert_with(|| {
+                if is_member(commit) || is_pack(commit) {
+                    let range = commit.content_ranges().nth(self.stripe.0 as usize);
+                    key.pack_stripe_key(self.stripe, &stripe.salt, range.unwrap_or_default().start)
+                } else {
+                    key.stripe_key(self.stripe, &stripe.salt)
+                }
+            });
             let ends_stripe = frame_end == stripe.stripe_bytes;
             let is_last = ends_stripe && self.stripe.0 as usize + 1 == stripes.len();
             let frame_index = u32::try_from(frame_index).map_err(|_| Error::DecryptionFailed)?;

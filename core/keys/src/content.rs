@@ -60,6 +60,25 @@ impl ContentKey {
         let data = [&stripe.0.to_be_bytes()[..], salt].concat();
         StripeKey(cipher(&self.0.derive("stripe", &data)))
     }
+
+    /// Derives the key of a content stripe that starts at `plaintext_offset` of a pack.
+    ///
+    /// A reader computes that offset from the lengths of stripes that it does not read. If the key
+    /// did not depend on it, a record with forged lengths could shift a read into another member.
+    pub fn pack_stripe_key(
+        &self,
+        stripe: StripeIndex,
+        salt: &Salt,
+        plaintext_offset: u64,
+    ) -> StripeKey {
+        let data = [
+            &stripe.0.to_be_bytes()[..],
+            salt,
+            &plaintext_offset.to_be_bytes(),
+        ]
+        .concat();
+        StripeKey(cipher(&self.0.derive("pack stripe", &data)))
+    }
 }
 
 /// The AES-256-GCM key of one stripe.

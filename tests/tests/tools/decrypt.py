@@ -65,7 +65,11 @@ def decrypt_details(key, encrypted):
 
 
 def decrypt_stripe(key, index, salt, stored, is_last):
-    cipher = AESGCM(derive(key, b"stripe", index.to_bytes(4, "big") + salt))
+    return decrypt_frames(derive(key, b"stripe", index.to_bytes(4, "big") + salt), stored, is_last)
+
+
+def decrypt_frames(stripe_key, stored, is_last):
+    cipher = AESGCM(stripe_key)
     frames = [stored[position : position + FRAME_BYTES] for position in range(0, len(stored), FRAME_BYTES)]
     nonce = lambda position: bytes([is_last and position + 1 == len(frames)]) + bytes(7) + position.to_bytes(4, "big")
     return b"".join(cipher.decrypt(nonce(position), frame, None) for position, frame in enumerate(frames))

@@ -22,7 +22,7 @@ from pathlib import Path
 import zstandard
 from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
 
-from decrypt import content_digest, content_key, decrypt_stripe, derive, digest, key_of_tenant, parse_keys
+from decrypt import content_digest, content_key, decrypt_frames, derive, digest, key_of_tenant, parse_keys
 
 RECORD_MAGIC = b"PVSRECRD"
 PACK_MEDIA_TYPE = b"application/vnd.pacsvault.pack"
@@ -267,7 +267,8 @@ class Pack:
         for index, shards in enumerate(content_stripes):
             stored = deinterleave(data_shards_of(shards))
             is_last = index + 1 == len(content_stripes)
-            self.plaintext += decrypt_stripe(self.data_key, index, shards[0].label.data(3), stored, is_last)
+            context = struct.pack(">I16sQ", index, shards[0].label.data(3), len(self.plaintext))
+            self.plaintext += decrypt_frames(derive(self.data_key, b"pack stripe", context), stored, is_last)
         require(len(self.plaintext) == label.message(2).integer(1), "the pack has the wrong size")
 
     def members(self):

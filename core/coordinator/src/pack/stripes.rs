@@ -140,9 +140,12 @@ impl<'a> StripeWriter<'a> {
         let mut hasher = take(&mut self.hasher);
         let encrypt = move || {
             let key = &plan.encryptor.content_key;
+            let offset = hasher.count();
             let prefix_digest = Digest(*hasher.update(&plaintext).finalize().as_bytes());
             let salt = key.salt(&prefix_digest, plaintext.len());
-            let stored = key.stripe_key(stripe, &salt).encrypt(&plaintext, is_last);
+            let stored = key
+                .pack_stripe_key(stripe, &salt, offset)
+                .encrypt(&plaintext, is_last);
             drop(plaintext);
             (hasher, salt, interleave(plan.profile.code, &stored))
         };

@@ -92,9 +92,9 @@ impl Forgery {
         study.pack.commit.size_bytes = plaintext.len() as u64;
         let code = study.pack.commit.code;
         let write_id = study.pack.commit.write_id;
-        let stripe_key = self
-            .key
-            .stripe_key(StripeIndex(0), &study.pack.commit.stripes[0].salt);
+        let stripe_key =
+            self.key
+                .pack_stripe_key(StripeIndex(0), &study.pack.commit.stripes[0].salt, 0);
         let mut encrypted = stripe_key.encrypt(&plaintext, true);
         if self.is_interleaved {
             encrypted = interleave(code, &encrypted);

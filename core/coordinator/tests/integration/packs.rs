@@ -154,6 +154,16 @@ async fn member_with_forged_extent_is_not_read() {
 }
 
 #[tokio::test]
+async fn forged_stripe_length_cannot_shift_a_read_into_another_member() {
+    let contents = [content(5_000), vec![1; 50].into(), vec![2; 50].into()];
+    let study = PackedStudy::new(&contents, |options| options.stripe_bytes = 4_000).await;
+    let mut member = study.activate().remove(1);
+    member.commit.stripes[0].stripe_bytes -= study.manifest.members[1].extent.length;
+    let error = read(&study, &member, 0..10).await.unwrap_err();
+    assert_eq!(error.code, ErrorCode::DecryptionFailed);
+}
+
+#[tokio::test]
 async fn download_resumes_wherever_its_content_moves() {
     let contents = [content(1_000), image(2_000_000)];
     // The stripes are small, so that the download cannot prefetch all of them.
