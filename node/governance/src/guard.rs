@@ -35,7 +35,8 @@ use crate::{
     governance::Governance,
     identity, key_rotation,
     local::LocalNode,
-    members, patients, proposals, protection, retention, shard_access, share, weak_settings,
+    members, patients, proposals, protection, quarantine, retention, shard_access, share,
+    weak_settings,
 };
 
 /// The service that a node exposes to its peers and clients.
@@ -427,6 +428,8 @@ async fn dispatch(
                 shard_access::serve(context, request).await?
             } else if matches!(request, Request::Outdated(_)) {
                 Box::pin(key_rotation::list_outdated(context, request)).await?
+            } else if matches!(request, Request::Health) {
+                quarantine::hide_scopes(context, context.call_service(request).await?)
             } else {
                 context.call_service(request).await?
             };

@@ -41,6 +41,7 @@ mod members;
 mod patients;
 mod proposals;
 mod protection;
+mod quarantine;
 mod retention;
 pub mod rules;
 mod search_terms;

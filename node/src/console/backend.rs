@@ -43,10 +43,15 @@ impl Backend {
     pub(super) async fn health(&self) -> Result<Health, RequestError> {
         // Wait only twice as long as for a node status request, so that an unreachable leader does
         // not delay the page for long.
-        self.peer
+        let mut health = self
+            .peer
             .invoke(&self.local_target, GetHealth, NODE_STATUS_TIMEOUT * 2)
-            .await
-            .map(|health| *health)
+            .await?;
+        // The users of all tenants see the same status.
+        for stripe in &mut health.quarantined {
+            stripe.scope = None;
+        }
+        Ok(*health)
     }
 
     pub(super) fn layout(&self) -> Result<Arc<Layout>, RequestError> {

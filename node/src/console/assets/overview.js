@@ -181,13 +181,7 @@ function renderRepairCard({ health }) {
           "ul.facts",
           null,
           health.quarantined.map((stripe) =>
-            h(
-              "li",
-              null,
-              stripe.scope && [h("code", null, stripe.scope), ": "],
-              `${stripe.reason}, since `,
-              renderTime(stripe.since),
-            ),
+            h("li", null, `${stripe.reason}, since `, renderTime(stripe.since)),
           ),
         ),
       ),

@@ -1,11 +1,11 @@
-//! Tests with real processes that packing frees disk space, and that an idle study gets the cold
-//! profile and keeps it when it is read.
+//! Tests with real processes that packing frees disk space, that an idle study gets the cold profile
+//! and keeps it when it is read, and that an operator can identify the instances of a lost pack.
 
 use std::{fs, os::unix::fs::MetadataExt, process::Command, time::Duration};
 
 use anyhow::{Context, ensure};
 use pacsvault_harness::output;
-use pacsvault_testkit::{TestCluster, WAIT_TIMEOUT};
+use pacsvault_testkit::{TestCluster, WAIT_TIMEOUT, disk};
 use serde_json::Value;
 
 const TMP: &str = env!("CARGO_TARGET_TMPDIR");
@@ -247,5 +247,38 @@ fn packing_returns_disk_space_with_default_settings() -> anyhow::Result<()> {
         );
         freed?;
         verify_reads(cluster)
+    })
+}
+
+#[test]
+fn only_operators_learn_the_study_of_a_lost_pack() -> anyhow::Result<()> {
+    TestCluster::start(TMP, 3, 1)?.run(|cluster| {
+        for command in ["study generate study --slices 32", "study put study"] {
+            json_rows(cluster, cluster.processes.client(), command)?;
+        }
+        admin(cluster, "pack run")?;
+        for node in &cluster.processes.nodes {
+            disk::corrupt_volume(&node.config_path.with_file_name("volume"), 1, 100)?;
+        }
+        let verification = cluster
+            .processes
+            .client()
+            .args(["study", "verify", STUDY])
+            .output()?;
+        let findings = String::from_utf8_lossy(&verification.stdout);
+        ensure!(
+            findings.contains(&format!("{STUDY}0100001")),
+            "{verification:?}"
+        );
+        let quarantined_stripe = |command| -> anyhow::Result<Value> {
+            Ok(json_rows(cluster, command, "repair status")?[0]["quarantined"][0].clone())
+        };
+        cluster.wait_until(WAIT_TIMEOUT, "a stripe to be quarantined", || {
+            Ok(quarantined_stripe(cluster.processes.admin())?["scope"] == format!("main/{STUDY}"))
+        })?;
+        cluster.wait_until(WAIT_TIMEOUT, "a gateway to see only the stripe", || {
+            let stripe = quarantined_stripe(cluster.processes.client())?;
+            Ok(stripe.is_object() && stripe["scope"].is_null())
+        })
     })
 }
