@@ -19,7 +19,7 @@ use pacsvault_ports::peer::rejection_to_error;
 use crate::context::{PackerParts, TaskError};
 
 pub(crate) enum Verdict {
-    /// The pack has already been activated or discarded.
+    /// The pack has already been activated or discarded, or was outdated.
     NotPending,
     Activated,
     /// The pack does not match its originals. The string describes the defect.
@@ -54,6 +54,10 @@ pub(crate) async fn run(
         manifest,
         originals,
     } = records;
+    if has_backdated_original(&manifest, &originals) {
+        discard(parts, write_id).await;
+        return Ok(Verdict::NotPending);
+    }
     match verify_pack(coordinator, &pack, &manifest, &originals, throttle).await {
         Ok(()) => {}
         Err(VerifyError::Unavailable(error)) => return Err(error.into()),
@@ -87,6 +91,17 @@ pub(crate) async fn discard(parts: &PackerParts, write_id: WriteId) {
     if let Err(error) = parts.propose(PackCommand::Discard { write_id }).await {
         tracing::info!(%write_id, code = %error.code, %error, "cannot discard a pending pack");
     }
+}
+
+/// Returns whether a disaster recovery has changed the time of an original. The catalog compared the
+/// times when the pack was prepared, so a difference is not the packer's fault.
+fn has_backdated_original(manifest: &PackManifest, originals: &[Option<CommittedVersion>]) -> bool {
+    let mut pairs = manifest.members.iter().zip(originals);
+    pairs.any(|(member, original)| {
+        original
+            .as_ref()
+            .is_some_and(|original| original.time != member.time)
+    })
 }
 
 fn read_records(view: &dyn View, write_id: WriteId) -> Result<Option<PendingRecords>, Error> {

@@ -20,7 +20,10 @@ use pacsvault_model::{
     pack::{MANIFEST_BYTES_MAX, MEMBERS_MAX, PackCommand},
     wire::v1::{self, PackTaskResult},
 };
-use pacsvault_ports::peer::rejection_to_error;
+use pacsvault_ports::{
+    BoxFuture,
+    peer::{Class, ErrorCode, RequestError, rejection_to_error},
+};
 
 use crate::{
     context::{Host, PackerParts, TaskError, catalog_read_failed},
@@ -245,7 +248,7 @@ async fn select_sources(
                 "new writes cannot meet the durability target of profile {profile}"
             )));
         };
-        if total_size(&sources).content_bytes > writable.available_bytes {
+        if sources.iter().map(packed_bytes_estimate).sum::<u64>() > writable.available_bytes {
             return Err(TaskError(format!(
                 "profile {profile} has too little free space"
             )));
@@ -288,6 +291,15 @@ async fn prepare(parts: &PackerParts, written: WrittenPack) -> Result<PackTaskRe
         Outcome::Rejected(rejection) => Err(rejection_to_error(&rejection).into()),
         _ => Ok(PackTaskResult::Prepared),
     }
+}
+
+/// Returns the space that `version` needs in a pack. A loose version may not compress at all.
+fn packed_bytes_estimate(version: &CommittedVersion) -> u64 {
+    let commit = &version.commit;
+    commit
+        .encryption
+        .extent
+        .map_or(commit.size_bytes, |extent| extent.length)
 }
 
 fn member_size(version: &CommittedVersion) -> Size {
