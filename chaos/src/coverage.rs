@@ -71,7 +71,7 @@ const HARNESS_TAGS: &[&str] = &[
 /// Limits on how often a check may be skipped, as (tag for a skip, reference tag, maximum skips per
 /// 1,000 occurrences of the reference tag).
 ///
-/// Each limit is about twice the rate measured over 230 seeds. If a check is skipped more often
+/// Most limits are about twice the rate measured over 230 seeds. If a check is skipped more often
 /// than its limit allows, it no longer runs often enough to be trusted.
 const SKIP_LIMITS: &[(&str, &str, u64)] = &[
     (

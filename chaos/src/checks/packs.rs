@@ -8,7 +8,7 @@
 //! - A node other than the packer has received every durable shard of the pack. That node sends the
 //!   activation.
 //! - The shards that volumes have written meet the durability target of the pack. They also meet
-//!   the target of every original, unless an operator has requested the profile of the pack.
+//!   the target of every original.
 //! - The pack has none of the defects that a faulty packer introduces.
 
 use std::collections::BTreeSet;
@@ -31,7 +31,6 @@ use super::{
 use crate::{
     cluster::{Cluster, log_history::packs::Activation},
     keys::keyring,
-    scenario::study_of,
 };
 
 /// Checks the activations that have entered a log since the previous call.
@@ -70,12 +69,7 @@ pub fn check_activations(workload: &Workload) {
 fn check_targets(cluster: &Cluster, activation: &Activation) -> Result<(), String> {
     let commit = &activation.pack.commit;
     let mut profiles = BTreeSet::from([&commit.profile]);
-    if !cluster
-        .requested_profiles(study_of(&commit.key))
-        .contains(&commit.profile)
-    {
-        profiles.extend(&activation.source_profiles);
-    }
+    profiles.extend(&activation.source_profiles);
     let required = cluster
         .scenario
         .profiles()

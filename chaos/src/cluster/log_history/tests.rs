@@ -8,12 +8,16 @@ use pacsvault_model::{
     checksum::chunk_crcs,
     ids::{ShardIndex, VolumeId},
     layout::profile::Code,
+    pack::{PackExtent, PackManifest, pack_key},
     shard::build_headers,
 };
 use pacsvault_volume::format::Record;
 
 use super::*;
-use crate::testing::{deletion, object_key, origin, record, write_id};
+use crate::{
+    scenario::study_of,
+    testing::{deletion, object_key, origin, record, write_id},
+};
 
 const VOLUME: VolumeId = VolumeId([1; 16]);
 const BEFORE_EXPIRY: WallMillis = WallMillis(2_000);
@@ -257,6 +261,76 @@ fn uncommitted_write_may_be_deleted_after_it_expires() {
             .is_err(),
         "a committed write does not expire"
     );
+}
+
+#[test]
+fn pack_entries_release_only_unused_writes() {
+    let key = object_key();
+    let mut pack = record(9, 1, b"two members");
+    pack.commit.key = pack_key(&key.tenant, study_of(&key), write_id(9));
+    let member = |number: u8| PackMember {
+        key: object_key(),
+        version: VersionNumber(number.into()),
+        time: BEFORE_EXPIRY,
+        source: Some(write_id(number)),
+        size_bytes: 1,
+        content_id: pack.commit.content_id,
+        media_type: String::new(),
+        extent: PackExtent {
+            offset: number.into(),
+            length: 1,
+        },
+        details: vec![0; 8].into(),
+        study: Default::default(),
+        series: Default::default(),
+    };
+    let prepare = PackCommand::Prepare {
+        commit: pack.commit.clone(),
+        manifest: PackManifest {
+            members: vec![member(1), member(2)],
+        },
+    };
+    let activate = PackCommand::Activate {
+        write_id: write_id(9),
+    };
+    let delete = |version| Command::Delete {
+        key: object_key(),
+        version: Some(VersionNumber(version)),
+    };
+    let commands = [
+        Command::Pack(Box::new(prepare)),
+        Command::Pack(Box::new(activate)),
+        delete(1),
+        delete(2),
+    ];
+    let history = LogHistory::default();
+    for (command, index) in commands.into_iter().zip(20..) {
+        append_entry(&history, index, BEFORE_EXPIRY, vec![command]);
+    }
+    // In each case, the catalog claims that the entry has released the write.
+    let may_release = |write: &CommittedVersion, index: u64| {
+        let released = CommittedVersion {
+            deleted: deletion(index),
+            ..write.clone()
+        };
+        let shard = ShardId {
+            write_id: write.commit.write_id,
+            ..shard(0)
+        };
+        history
+            .check_deletion(shard, LogIndex(index), Some(&released))
+            .is_ok()
+    };
+
+    let original = record(1, 1, b"content");
+    assert!(!may_release(&original, 20), "the pack is only pending");
+    assert!(may_release(&original, 21));
+    assert!(
+        !may_release(&record(3, 3, b"other"), 21),
+        "the write is not in the pack"
+    );
+    assert!(!may_release(&pack, 22), "one member is live");
+    assert!(may_release(&pack, 23));
 }
 
 /// Returns the buffers with which a volume would write these deletions.
