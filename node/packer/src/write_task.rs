@@ -17,6 +17,7 @@ use pacsvault_model::{
     catalog::{CommittedVersion, Error, Outcome, View, erasure::ErasurePoint},
     ids::{ObjectScope, ProfileName, WallMillis, WriteId},
     layout::{placement::Placer, survival::covers},
+    limits::WRITE_WINDOW_MILLIS,
     pack::{MANIFEST_BYTES_MAX, MEMBERS_MAX, PackCommand},
     wire::v1::{self, PackTaskResult},
 };
@@ -36,6 +37,9 @@ const CANDIDATES_MAX: usize = 4 * MEMBERS_MAX;
 const MEMBER_OVERHEAD_BYTES: usize = 320;
 /// An upper bound on the size of the fields of a manifest that belong to no member.
 const MANIFEST_OVERHEAD_BYTES: usize = 1_024;
+/// A node whose clock is further ahead of the catalog writes no packs. The catalog would reject them,
+/// and their shards would not be collected until that time. An idle catalog can lag by a day.
+const CLOCK_AHEAD_MILLIS_MAX: u64 = 2 * WRITE_WINDOW_MILLIS;
 
 /// An active pack that can be rewritten or merged.
 struct SourcePack {
@@ -136,6 +140,12 @@ pub(crate) async fn run(
     let tenant = scope.tenant.clone();
     let cutoff = WallMillis(task.cutoff_millis);
     parts.host.catch_up().await?;
+    let catalog_time = parts.host.catalog_time().max(cutoff);
+    if parts.env.wall().0.saturating_sub(catalog_time.0) > CLOCK_AHEAD_MILLIS_MAX {
+        return Err(TaskError(
+            "its clock is far ahead of cluster time".to_owned(),
+        ));
+    }
     let watch = Arc::new(ErasureWatch::start(parts.host.clone(), scope.clone())?);
     let throttle: Throttle<'_> = &|bytes: u64| -> BoxFuture<'static, Result<(), RequestError>> {
         let rest = throttle(bytes);
@@ -160,6 +170,9 @@ pub(crate) async fn run(
                     strict: true,
                 };
                 let mut writer = PackWriter::begin(coordinator, options, throttle).await?;
+                // An erasure cancels only the writes that started before it, so the watch must see
+                // every erasure that precedes the new write ID.
+                parts.host.catch_up().await?;
                 writer.add_versions(&sources).await?;
                 let written = writer.finish().await?;
                 return prepare(parts, written).await;
