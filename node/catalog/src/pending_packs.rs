@@ -8,6 +8,7 @@
 
 use pacsvault_model::{
     catalog::{CommittedVersion, Error, View},
+    encryption::Encryption,
     ids::{NodeName, ObjectScope, WallMillis, WriteId},
     pack::PackManifest,
     wire::{decode_framed, encode_framed, parse, parse_fixed, parse_text, required, v1},
@@ -115,7 +116,16 @@ pub(crate) fn discard(txn: &mut Txn<'_, '_>, write_id: WriteId) -> Result<(), Er
     if txn.overlay.get(&keys::write(write_id))?.is_some() {
         return Ok(());
     }
-    released::record(txn, vec![required("record", content.record)?])
+    release(txn, required("record", content.record)?)
+}
+
+/// Releases a pack that was never active. Its data key is dropped, because nothing reads the pack
+/// and its study may already have been erased.
+pub(crate) fn release(txn: &mut Txn<'_, '_>, mut record: v1::StoredVersion) -> Result<(), Error> {
+    let commit = required("commit", record.commit.as_mut())?;
+    required("encryption", commit.encryption.as_mut())?.key =
+        Encryption::placeholder(WriteId([0; 16])).key;
+    released::record(txn, vec![record])
 }
 
 /// Discards the pending packs of `study`.

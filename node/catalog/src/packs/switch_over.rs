@@ -104,7 +104,11 @@ pub(super) fn prepare(
         let reason = format!("pack {write_id} has the wrong pack ID or manifest size");
         return Err(Rejection::Malformed(reason).into());
     }
-    check_copies(txn.overlay, &pack, manifest)?;
+    if check_copies(txn.overlay, &pack, manifest)? == 0 {
+        // A rejection would leave the purged content on the volumes for the whole write window.
+        pending_packs::release(txn, (&pack).into())?;
+        return Ok(Outcome::Done);
+    }
     if pending_packs::pending(txn.overlay)?.len() >= PENDING_PACKS_MAX {
         return Err(not_allowed(format!(
             "cannot prepare pack {write_id}: {PENDING_PACKS_MAX} packs already wait for verification"
@@ -186,12 +190,14 @@ fn check_sender(txn: &Txn<'_, '_>) -> Result<NodeName, CommandError> {
 }
 
 /// Checks that each member describes the version that it claims to copy, unless that was purged.
+/// Returns the number of members that were not purged.
 fn check_copies(
     view: &dyn View,
     pack: &CommittedVersion,
     manifest: &PackManifest,
-) -> Result<(), CommandError> {
+) -> Result<usize, CommandError> {
     let mut resolver = Resolver::new(view);
+    let mut live_count = 0;
     for member in &manifest.members {
         let record = read_version(view, &keys::object_name(&member.key), member.version)?;
         let record = record.ok_or_else(|| Rejection::NotFound(describe(member)))?;
@@ -211,8 +217,9 @@ fn check_copies(
             return Err(Rejection::Changed(describe(member)).into());
         }
         check_durability(view, pack, &source)?;
+        live_count += 1;
     }
-    Ok(())
+    Ok(live_count)
 }
 
 /// Rejects a pack that would protect `source` less than is required of its current write.

@@ -823,3 +823,14 @@ fn state_digest_after_packing_is_stable() {
         "0000000000000000000000000000000000000000000000000000000000000000"
     );
 }
+
+#[test]
+fn pack_of_purged_versions_is_released_at_once() {
+    let mut replica = replica_with(1);
+    let written = WrittenPack::of(&replica, |_| true);
+    accept(&mut replica, delete(0));
+    accept(&mut replica, GovernanceCommand::Purge(study()));
+    assert_eq!(written.prepare(&mut replica), Outcome::Done);
+    assert!(is_released(&replica, written.commit.write_id));
+    assert!(!contains_bytes(&replica.state, &WRAPPED_PACK_KEY));
+}
