@@ -38,11 +38,9 @@ impl LiveRecord {
                 "write {write_id} is indexed, but its record is missing"
             ))
         };
-        let Some(object) = read_object_row(view, &name)? else {
-            // Only packing removes object rows, and it releases their writes.
-            view.get(&keys::replaced(write_id))?.ok_or_else(missing)?;
-            return Ok(None);
-        };
+        // An object has no row if its current version is in a chunk. Its older versions can still
+        // be loose.
+        let object = read_object_row(view, &name)?.unwrap_or_default();
         let current_record = object
             .current
             .filter(|current| current.version == index_record.version);
@@ -50,9 +48,12 @@ impl LiveRecord {
         let message: v1::StoredVersion = match current_record {
             Some(message) => message,
             None => {
-                let bytes = view
-                    .get(&keys::version(&name, VersionNumber(index_record.version)))?
-                    .ok_or_else(missing)?;
+                let row = keys::version(&name, VersionNumber(index_record.version));
+                let Some(bytes) = view.get(&row)? else {
+                    // Only packing removes the row of a version, and it releases the write.
+                    view.get(&keys::replaced(write_id))?.ok_or_else(missing)?;
+                    return Ok(None);
+                };
                 decode_framed("version record", &bytes)?
             }
         };
