@@ -11,7 +11,7 @@ use pacsvault_model::{
     catalog::{
         Command, CommitRecord, CommittedVersion, Outcome, Rejection, Replace, StripeRecord, View,
         ViewError,
-        command::{GovernanceCommand, Rewrap},
+        command::{GovernanceCommand, Rewrap, WrappedItem},
         history::RestorePoint,
         query::ListScope,
         view::{Row, Rows},
@@ -312,6 +312,31 @@ fn check_accounting(view: &dyn View) {
     }
 }
 
+/// Checks that commands find exactly the live writes by their IDs, as repair also requires.
+fn check_writes_by_id(replica: &mut Replica) {
+    for version in objects::all_versions(&replica.state, &study()).unwrap() {
+        let CommitRecord {
+            write_id,
+            encryption,
+            ..
+        } = version.commit;
+        if encryption.extent.is_some() {
+            continue;
+        }
+        let rewrap = Rewrap {
+            item: WrappedItem::Key(write_id),
+            before: encryption.key.clone(),
+            after: encryption.key,
+        };
+        let outcome = replica.apply_one(START, Command::Rewrap(rewrap));
+        assert_eq!(
+            outcome == Outcome::Done,
+            version.deleted.is_none(),
+            "{write_id}: {outcome:?}"
+        );
+    }
+}
+
 fn check_derived_tables(replica: &mut Replica) {
     let read = |view: &dyn View| {
         (
@@ -430,6 +455,7 @@ proptest! {
             }
             check_accounting(&packed.state);
         }
+        check_writes_by_id(&mut packed);
         check_derived_tables(&mut packed);
     }
 }
@@ -833,4 +859,13 @@ fn pack_of_purged_versions_is_released_at_once() {
     assert_eq!(written.prepare(&mut replica), Outcome::Done);
     assert!(is_released(&replica, written.commit.write_id));
     assert!(!contains_bytes(&replica.state, &WRAPPED_PACK_KEY));
+}
+
+#[test]
+fn loose_version_stays_reachable_behind_a_packed_one() {
+    let mut replica = replica_with(1);
+    let second = commit_record(&instance(0).to_string(), "second", write_id_at(START, 9));
+    replica.expect_commit(START, second);
+    pack(&mut replica, |position| position == 1);
+    check_writes_by_id(&mut replica);
 }
