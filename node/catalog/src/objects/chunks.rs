@@ -122,11 +122,10 @@ pub(super) fn find(view: &dyn View, name: &[u8]) -> Result<Option<v1::ObjectReco
     let Some((_, value)) = view.scan(&keys::member_chunk(name), &end, 1)?.pop() else {
         return Ok(None);
     };
-    let entries = decode(&value)?;
-    let position = entries.binary_search_by(|entry| entry.uids().cmp(&[series, instance]));
-    Ok(position
-        .ok()
-        .map(|position| entries[position].to_object(study)))
+    let entries = decode_selected(&value, |[entry_series, entry_instance]| {
+        entry_instance == instance && entry_series == series
+    })?;
+    Ok(entries.first().map(|entry| entry.to_object(study)))
 }
 
 /// Adds or replaces entries of `study`. They must be in key order, and the caller must remove their
@@ -240,14 +239,27 @@ fn encode(entries: &[ChunkEntry]) -> Vec<u8> {
 
 /// Returns the entries in the value of a chunk row.
 pub(crate) fn decode(value: &[u8]) -> Result<Vec<ChunkEntry>, Error> {
+    decode_selected(value, |_| true)
+}
+
+/// Returns the entries for whose series and instance `is_selected` is true.
+fn decode_selected(
+    value: &[u8],
+    is_selected: impl Fn([&[u8]; 2]) -> bool,
+) -> Result<Vec<ChunkEntry>, Error> {
     let record_kind = "member chunk";
-    decode_columns(decode_framed(record_kind, value)?).ok_or_else(|| Error::Unreadable {
-        record_kind,
-        reason: "its columns do not match".to_owned(),
+    decode_columns(decode_framed(record_kind, value)?, is_selected).ok_or_else(|| {
+        Error::Unreadable {
+            record_kind,
+            reason: "its columns do not match".to_owned(),
+        }
     })
 }
 
-fn decode_columns(chunk: v1::MemberChunkRecord) -> Option<Vec<ChunkEntry>> {
+fn decode_columns(
+    chunk: v1::MemberChunkRecord,
+    is_selected: impl Fn([&[u8]; 2]) -> bool,
+) -> Option<Vec<ChunkEntry>> {
     let (content_ids, _) = chunk.content_ids.as_chunks::<32>();
     let column = |column: Option<v1::NumberColumn>| decode_numbers(&column?, content_ids.len());
     let to_usize = |value: u64| usize::try_from(value).ok();
@@ -259,7 +271,7 @@ fn decode_columns(chunk: v1::MemberChunkRecord) -> Option<Vec<ChunkEntry>> {
     let extent_gaps = column(chunk.extent_gaps)?;
     let extent_lengths = column(chunk.extent_lengths)?;
     let details_lengths = column(chunk.details_lengths)?;
-    let groups: Vec<_> = chunk.groups.into_iter().map(Arc::new).collect();
+    let groups: Vec<Arc<v1::MemberChunkGroup>> = chunk.groups.into_iter().map(Arc::new).collect();
     let suffix_text = if chunk.has_numeric_uids {
         decode_numeric_text(&chunk.uid_suffixes)
     } else {
@@ -267,15 +279,16 @@ fn decode_columns(chunk: v1::MemberChunkRecord) -> Option<Vec<ChunkEntry>> {
     };
     let mut suffixes = std::str::from_utf8(&suffix_text).ok()?;
     let mut next_offsets = chunk.first_offsets;
-    let mut details = chunk.details;
-    let mut entries: Vec<ChunkEntry> = Vec::with_capacity(content_ids.len());
+    let mut remaining_details = &chunk.details[..];
+    let mut instance = String::new();
+    let mut entries = Vec::new();
     for (index, content_id) in content_ids.iter().enumerate() {
-        let previous_uid = entries.last().map_or("", |entry| entry.instance.as_str());
-        let prefix = previous_uid.get(..to_usize(prefix_lengths[index])?)?;
-        let suffix_length = to_usize(uid_lengths[index])?.checked_sub(prefix.len())?;
+        let prefix_length = instance.get(..to_usize(prefix_lengths[index])?)?.len();
+        let suffix_length = to_usize(uid_lengths[index])?.checked_sub(prefix_length)?;
         let (suffix, remaining) = suffixes.split_at_checked(suffix_length)?;
         suffixes = remaining;
-        let instance = [prefix, suffix].concat();
+        instance.truncate(prefix_length);
+        instance.push_str(suffix);
 
         let position = to_usize(group_positions[index])?;
         let next_offset = next_offsets.get_mut(position)?;
@@ -285,16 +298,22 @@ fn decode_columns(chunk: v1::MemberChunkRecord) -> Option<Vec<ChunkEntry>> {
         };
         *next_offset = extent.range().end;
 
-        let details_length =
-            to_usize(details_lengths[index]).filter(|length| *length <= details.len())?;
+        let (details, remaining) =
+            remaining_details.split_at_checked(to_usize(details_lengths[index])?)?;
+        remaining_details = remaining;
+
+        let group = groups.get(position)?;
+        if !is_selected([group.series.as_bytes(), instance.as_bytes()]) {
+            continue;
+        }
         entries.push(ChunkEntry {
-            group: Arc::clone(groups.get(position)?),
-            instance,
+            group: Arc::clone(group),
+            instance: instance.clone(),
             time_millis: times[index],
             size_bytes: sizes[index],
             content_id: Digest(*content_id),
             extent,
-            details: details.split_to(details_length),
+            details: chunk.details.slice_ref(details),
         });
     }
     Some(entries)
