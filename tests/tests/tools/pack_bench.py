@@ -242,15 +242,17 @@ def compare_reads(cluster, reader, studies, condition):
         pairs = [[read(operation, study, index) for study in studies] for index in indexes]
         return map(statistics.median, zip(*pairs))
 
-    def fetched_kilobytes(study):
-        before = cluster.metric("volume_read_bytes_total")
-        for index in indexes:
-            read("read", study, index)
-        return (cluster.metric("volume_read_bytes_total") - before) / len(indexes) / 1000
+    def kilobytes_per_read(*counter):
+        for study in studies:
+            before = cluster.metric(*counter)
+            for index in indexes:
+                read("read", study, index)
+            yield (cluster.metric(*counter) - before) / len(indexes) / 1000
 
     indexes = random.Random(0).sample(range(studies[0].count), studies[0].count)
-    # This also opens the connections and fills the page cache.
-    print_row(f"{condition}: kB fetched per slice", *map(fetched_kilobytes, studies), 0)
+    # These reads also open the connections and fill the page cache.
+    print_row(f"{condition}: kB read from volumes", *kilobytes_per_read("volume_read_bytes_total"), 0)
+    print_row(f"{condition}: kB sent to the client", *kilobytes_per_read("request_sent_bytes_total", 'role="gateway"'), 0)
     print_row(f"{condition}: median ms, lookup and read", *median_latencies("get"))
     print_row(f"{condition}: median ms, read only", *median_latencies("read"))
     cluster.evict_volumes_from_page_cache()
