@@ -72,6 +72,7 @@ impl Compactor {
             CompactionSchedule::new(volume.store().segment_bytes(), self.env.now().0);
         let mut needs_trim = false;
         let mut is_waiting = false;
+        let mut previous_live_bytes = 0_u64;
         loop {
             let interval = if is_waiting {
                 POLL_INTERVAL_WAITING
@@ -90,6 +91,10 @@ impl Compactor {
                 free_bytes: volume.client_free_bytes(),
                 candidates: volume.store().compaction_candidates(),
             };
+            // A deletion can free entire segments, which then become spares without any compaction.
+            let deleted_bytes = previous_live_bytes.saturating_sub(sample.live_bytes);
+            needs_trim |= schedule.is_significant(deleted_bytes);
+            previous_live_bytes = sample.live_bytes;
             let batch = schedule.select(now, &sample);
             let result = if status.state == VolumeState::ReadOnly {
                 // A full volume selects the segments whose copies are most likely to fit.
