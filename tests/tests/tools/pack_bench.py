@@ -313,9 +313,12 @@ def measure_rebuild(benchmark):
 
 @contextlib.contextmanager
 def modalities(cluster, study, count):
-    """Sends slices continuously on `count` associations, each of which starts a new study every 100 slices."""
+    """Sends slices continuously on `count` associations, each of which starts a new study every 20 slices.
+
+    The studies are small so that the trials include every step of packing, although packing is throttled.
+    """
     dicom = cluster.info["dicom"]
-    command = ["storescu", "-q", "--repeat", "1000", "+IR", "100", "+IS", "1", "+IP", "1", "-aec", dicom["ae_title"]]
+    command = ["storescu", "-q", "--repeat", "1000", "+IR", "20", "+IS", "1", "+IP", "1", "-aec", dicom["ae_title"]]
     command += [dicom["host"], str(dicom["port"]), "+sd", study.directory]
     senders = [subprocess.Popen(command, env=DCMTK_ENVIRONMENT) for _ in range(count)]
     try:
@@ -351,15 +354,17 @@ def measure_ingest(benchmark):
         with benchmark.cluster() as cluster:
             cluster.reconfigure(lambda config: config.replace('"4GiB"', '"16GiB"') + '[packing]\nidle_after = "1s"\n')
             with modalities(cluster, study, associations):
-                wait_until("a backlog", lambda: cluster.report("pack", "status")["backlog_instances"] >= 500, 1)
+                wait_until("a backlog", lambda: cluster.report("pack", "status")["backlog_instances"] >= 200, 1)
                 # This order cancels out a steady drift in the speed of the machine.
                 for is_packing in [False, True, True, False] * benchmark.scale(2, 1):
                     trials[is_packing].append(time_ingest(cluster, is_packing, benchmark.scale(4, 2)))
+                packed_count = cluster.report("pack", "status")["packed_instances"]
         rates = {state: [round(stored / slice_bytes) for stored, _ in trials[state]] for state in trials}
         reads = {state: statistics.mean(read for _, read in trials[state]) / 1e6 for state in trials}
         print_row(f"Instances per second, associations: {associations}", *map(statistics.mean, rates.values()), 0)
         print(f"  Trials: {rates[False]} paused, {rates[True]} running")
         print(f"  Shard reads by packing: {reads[False]:.1f} MB/s paused, {reads[True]:.1f} MB/s running")
+        print(f"  Instances packed: {packed_count}")
 
 
 PARTS = {"space": measure_space, "read": measure_reads, "rebuild": measure_rebuild, "ingest": measure_ingest}
