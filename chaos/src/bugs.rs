@@ -166,7 +166,9 @@ const BOUNDS: &[(&str, DetectionBound)] = &[
         "deleted-member-returns",
         DetectionBound {
             applies_to: |scenario| {
-                packs_in_small_cluster(scenario) && scenario.packing.purge_per_mille == 0
+                packs_in_small_cluster(scenario)
+                    && scenario.packing.has_trash
+                    && scenario.packing.purge_per_mille == 0
             },
             ..while_packing("no order of")
         },
@@ -183,9 +185,7 @@ const BOUNDS: &[(&str, DetectionBound)] = &[
     (
         "live-pack-freed",
         DetectionBound {
-            applies_to: |scenario| {
-                packs_in_small_cluster(scenario) && scenario.packing.purge_per_mille > 0
-            },
+            applies_to: |scenario| packs_in_small_cluster(scenario) && !scenario.packing.has_trash,
             ..while_packing("deletes without a log entry")
         },
     ),

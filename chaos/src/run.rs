@@ -15,6 +15,8 @@ use std::{
     time::Duration,
 };
 
+use pacsvault_model::{catalog::command::GovernanceCommand, policy::Policy};
+
 use crate::{
     checks::{
         durability::monitor_durability,
@@ -36,6 +38,8 @@ use crate::{
 /// earliest ones are the most useful.
 const VIOLATIONS_MAX: usize = 32;
 const VIOLATIONS_PER_KIND_MAX: usize = 3;
+/// How often the policy is proposed. The leader of a new cluster can still change.
+const POLICY_ATTEMPTS_MAX: usize = 40;
 
 /// The result of one run.
 #[derive(Debug, Clone)]
@@ -170,9 +174,14 @@ async fn run_phases(workload: Arc<Workload>) {
             Box::pin(Arc::clone(&workload).record_settling_time()),
         );
     }
-    let until = sim.now() + cluster.scenario.fault_time;
+    let packing = &cluster.scenario.packing;
+    if packing.has_trash && !enable_trash(&cluster).await {
+        return workload.report_violation("the new cluster does not accept a policy");
+    }
+    let until = sim.now() + packing.warm_up + cluster.scenario.fault_time;
     sim.phase("faults");
     let clients = start_clients(&workload, until);
+    sim.wait(packing.warm_up).await;
     Arc::clone(&nemesis).run(until).await;
     let remaining = until.saturating_sub(sim.now());
     sim.wait(remaining).await;
@@ -181,6 +190,24 @@ async fn run_phases(workload: Arc<Workload>) {
         let _ = client.await;
     }
     run_final_trials(&workload, &nemesis).await;
+}
+
+/// Stores the development policy, because a cluster without a stored policy has no trash. Returns
+/// whether that succeeded.
+async fn enable_trash(cluster: &Cluster) -> bool {
+    for _ in 0..POLICY_ATTEMPTS_MAX {
+        cluster
+            .propose_to_leader(GovernanceCommand::SetPolicy(Policy::development()).into())
+            .await;
+        if cluster
+            .newest_replica()
+            .is_some_and(|replica| replica.policy().message().version > 0)
+        {
+            return true;
+        }
+        cluster.sim.wait(Duration::from_millis(250)).await;
+    }
+    false
 }
 
 /// Runs scenarios on `threads` threads, with one simulation per thread at a time. Stops early after

@@ -508,7 +508,8 @@ impl Client {
         let version = (self.rng.chance(500) && newest > 0).then_some(newest);
         self.delete_version(key, version).await;
         let cluster = Arc::clone(&workload.cluster);
-        if self.rng.chance(cluster.scenario.packing.purge_per_mille) {
+        let packing = &cluster.scenario.packing;
+        if packing.has_trash && self.rng.chance(packing.purge_per_mille) {
             let purge = GovernanceCommand::Purge(ObjectScope::containing(&key_name(key)));
             let task = async move {
                 if cluster.propose_to_leader(purge.into()).await {

@@ -12,7 +12,7 @@ use crate::{
 };
 
 /// The share of steps, per 1,000, that a crash follows.
-const CRASH_PER_MILLE: u64 = 200;
+const CRASH_PER_MILLE: u64 = 300;
 const DOWNTIME_MAX: Duration = Duration::from_millis(1_500);
 
 /// Makes a crash follow some of the steps that occur until the faults end.

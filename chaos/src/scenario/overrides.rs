@@ -152,6 +152,7 @@ impl Overrides {
             scenario.packing.has_modality = false;
         }
         if self.no_purges {
+            scenario.packing.has_trash = true;
             scenario.packing.purge_per_mille = 0;
             scenario.packing.erase_per_mille = 0;
         }

@@ -22,6 +22,10 @@ pub struct PackingScenario {
     pub config: PackingConfig,
     /// The machines whose packer has no keys. They still store, scrub and repair packs.
     pub keyless_machines: BTreeSet<usize>,
+    /// How long the clients run before the scheduled faults start, so that those faults find packs.
+    pub warm_up: Duration,
+    /// Whether deleted versions enter the trash. Otherwise, a delete purges them at once.
+    pub has_trash: bool,
     /// The share of deletes, per 1,000, after which an operator empties the study's trash.
     pub purge_per_mille: u64,
     /// Whether an additional client stores series in new studies.
@@ -38,7 +42,7 @@ impl PackingScenario {
         let mut config = PackingConfig {
             enabled: true,
             idle_after: Duration::from_millis(*rng.pick(&[50, 200, 200, 1_000])),
-            max_wait: Duration::from_millis(rng.range(500, 4_000)),
+            max_wait: Duration::from_millis(*rng.pick(&[100, 100, 500, 3_000])),
             max_instances: *rng.pick(&[3, 8, 8, 64]),
             max_bytes: *rng.pick(&[8 << 10, 32 << 10]),
             concurrency: *rng.pick(&[1, 4, 4]),
@@ -63,6 +67,8 @@ impl PackingScenario {
             has_modality: rng.chance(650),
             import_per_mille: *rng.pick(&[0, 500, 1_000]),
             erase_per_mille: *rng.pick(&[0, 500, 1_000]),
+            has_trash: rng.chance(400),
+            warm_up: Duration::from_millis(*rng.pick(&[0, 2_000])),
         }
     }
 
