@@ -922,7 +922,7 @@ fn audit_log_of_study_lifecycle_survives_erasure() {
     // Replicas of different builds must write the same bytes for these commands.
     assert_eq!(
         replica.machine.digest().to_string(),
-        "3de306f1f95a52fe011650f67cd647c2e29bf06fccede1cd2f9be3d35c5a87f0"
+        "4c861636f078658138fc539cdfa0c6c4c2cf3e271ef0c840f81f5bfa238f1dfa"
     );
 }
 

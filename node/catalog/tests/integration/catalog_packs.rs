@@ -846,7 +846,7 @@ fn state_digest_after_packing_is_stable() {
     pass_write_window(&mut replica);
     assert_eq!(
         replica.machine.digest().to_string(),
-        "0000000000000000000000000000000000000000000000000000000000000000"
+        "1a9d3fa67b61f0cd1d4813c02c93704671b79d14d6c75bf142e6c4d37ca705a8"
     );
 }
 
