@@ -145,8 +145,8 @@ fn packed_study_under_legal_hold_stays_cold_until_it_is_assigned_a_profile() -> 
             "study put study --profile near",
         )?;
         admin(cluster, &format!("hold place case {STUDY}"))?;
-        let (properties, _) = list_versions(cluster)?;
         admin(cluster, "pack run")?;
+        let (properties, _) = list_versions(cluster)?;
         ensure!(
             admin(cluster, "tier enable --after 2s")?["done"] == false
                 && admin(cluster, "tier status")?["after_s"].is_null()
