@@ -15,7 +15,7 @@ use std::{
     time::Duration,
 };
 
-use pacsvault_model::{catalog::command::GovernanceCommand, policy::Policy};
+use pacsvault_model::{catalog::command::GovernanceCommand, policy::Policy, wire::v1};
 
 use crate::{
     checks::{
@@ -195,9 +195,21 @@ async fn run_phases(workload: Arc<Workload>) {
 /// Stores the development policy, because a cluster without a stored policy has no trash. Returns
 /// whether that succeeded.
 async fn enable_trash(cluster: &Cluster) -> bool {
+    // The default limits depend on the capacity, which faults can reduce to almost nothing.
+    let tenant = v1::TenantPolicy {
+        name: "main".into(),
+        max_trash_bytes: Some(0),
+        max_sender_bytes_per_day: Some(0),
+        ..Default::default()
+    };
+    let message = v1::Policy {
+        tenants: vec![tenant],
+        ..Policy::development().message().clone()
+    };
+    let policy: Policy = message.try_into().expect("the policy is valid");
     for _ in 0..POLICY_ATTEMPTS_MAX {
         cluster
-            .propose_to_leader(GovernanceCommand::SetPolicy(Policy::development()).into())
+            .propose_to_leader(GovernanceCommand::SetPolicy(policy.clone()).into())
             .await;
         if cluster
             .newest_replica()
