@@ -21,7 +21,7 @@ const PACKAGE: &str = "pacsvault.v1";
 const PACKAGE_DIR: &str = "pacsvault/v1";
 
 /// The public files in the order of the page, each with the title of its section.
-const PUBLIC_FILES: [(&str, &str); 18] = [
+const PUBLIC_FILES: [(&str, &str); 20] = [
     ("archive.proto", "Archive types"),
     (COMMON_FILE, "Common types"),
     ("admin.proto", "Administration types"),
@@ -34,6 +34,8 @@ const PUBLIC_FILES: [(&str, &str); 18] = [
     ("share.proto", "Share link types"),
     ("capacity.proto", "Capacity types"),
     ("report.proto", "Job report types"),
+    ("packs.proto", "Pack types"),
+    ("packing.proto", "Packing types"),
     ("tier.proto", "Cold tier types"),
     ("buckets.proto", "Bucket types"),
     ("catalog.proto", "Catalog types"),
