@@ -324,7 +324,9 @@ fn denied_import_is_audited() {
 }
 
 fn recover_with(change: impl FnOnce(&mut Vec<PackMember>)) -> Command {
-    let (commit, mut manifest) = pack(&KEYS);
+    let (mut commit, mut manifest) = pack(&KEYS);
+    // Unlike an imported pack, a recovered one may have been re-encoded.
+    commit.write_id = write_id_at(START, 101);
     change(&mut manifest.members);
     Command::Pack(Box::new(PackCommand::Recover { commit, manifest }))
 }
