@@ -125,23 +125,24 @@ async fn advance_clock(
     let elapsed_ms = u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX);
     // Estimate the value of the clock after a tick. As in the catalog, a tick adds the elapsed time
     // plus one eighth, but does not advance the clock beyond the current time.
+    let wall_millis = node.parts.env.wall().0;
     let reachable_millis = clock_millis
         .saturating_add(elapsed_ms + elapsed_ms / 8)
-        .min(node.parts.env.wall().0);
+        .min(wall_millis);
+    // Released writes and audit batches expire in catalog time, which does not lag after an outage.
     let deadlines = node
-        .scan(|view| {
+        .scan(move |view| {
             Ok([
-                trash::next_purge(view)?,
-                packs::next_expiry(view)?,
-                object_lock::next_expiry(view)?,
-                audit_batches::next_expiry(view)?,
+                (trash::next_purge(view)?, reachable_millis),
+                (object_lock::next_expiry(view)?, reachable_millis),
+                (packs::next_expiry(view)?, wall_millis),
+                (audit_batches::next_expiry(view)?, wall_millis),
             ])
         })
         .await?;
     let is_deadline_reached = deadlines
-        .iter()
-        .flatten()
-        .any(|deadline| deadline.0 <= reachable_millis);
+        .into_iter()
+        .any(|(deadline, now_millis)| deadline.is_some_and(|deadline| deadline.0 <= now_millis));
     if is_requeuing || is_deadline_reached || elapsed >= IDLE_TICK_INTERVAL {
         let replica = node.replica()?;
         check_outcomes(
