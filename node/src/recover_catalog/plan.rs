@@ -3,7 +3,8 @@
 //!
 //! The volumes can hold several copies of one version: its original write, packs that were made from
 //! it, and packs that were made from those. Only the lost catalog recorded which packs had been
-//! verified, and a pack cannot be verified without keys.
+//! verified, and a pack cannot be verified without keys. Labels are not authenticated either, so
+//! these rules protect against a faulty pack, but not against a write that poses as an original.
 //!
 //! # Invariants
 //!
