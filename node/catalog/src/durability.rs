@@ -340,10 +340,20 @@ pub(crate) fn lower_recorded(layout: &Layout, committed: &mut CommittedVersion) 
 }
 
 /// Returns whether some stripe of `commit` stays unreadable even after all temporary outages have
-/// ended, because too many of its shards are corrupt, on fenced volumes or on removed nodes.
+/// ended, because too many of its shards are corrupt, on fenced volumes or on removed nodes. For a
+/// member of a pack, only the stripes that hold its content count.
 pub(crate) fn is_permanently_lost(layout: &Layout, commit: &CommitRecord) -> bool {
     let layout = without_outages(layout);
-    commit.stripes.iter().any(|stripe| {
+    let extent = commit.encryption.extent.map(|extent| extent.range());
+    let mut needed = commit
+        .content_ranges()
+        .zip(&commit.stripes)
+        .filter(|(range, _)| {
+            extent
+                .as_ref()
+                .is_none_or(|extent| range.start < extent.end && extent.start < range.end)
+        });
+    needed.any(|(_, stripe)| {
         let remaining = persisted_shards(stripe).filter(|shard| layout.is_available(shard.volume));
         remaining.count() < commit.code.data()
     })

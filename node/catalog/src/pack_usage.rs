@@ -69,7 +69,7 @@ pub(crate) fn set(
     Ok(())
 }
 
-/// Returns what a pack adds to the totals. Re-encoding does not change the sizes of its stripes.
+/// Returns the totals of one pack. Re-encoding does not change the sizes of its stripes.
 fn contribution(pack: &CommittedVersion, usage: v1::PackUsage) -> v1::PackTotals {
     if usage.live_members == 0 {
         return v1::PackTotals::default();

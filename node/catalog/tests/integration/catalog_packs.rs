@@ -18,18 +18,23 @@ use pacsvault_model::{
     },
     documents::PACK,
     encryption::Encryption,
-    ids::{Digest, LogIndex, NodeId, ObjectKey, ObjectScope, VersionNumber, WallMillis, WriteId},
+    ids::{
+        Digest, LogIndex, NodeId, ObjectKey, ObjectScope, ShardIndex, StripeIndex, VersionNumber,
+        WallMillis, WriteId,
+    },
     layout::{NodeState, Profile},
     limits::WRITE_WINDOW_MILLIS,
     origin::{Origin, RequestId},
     pack::{PackCommand, PackExtent, PackManifest, PackMember, is_member, pack_key},
     policy::Policy,
+    shard::ShardId,
     wire::{Proposal, v1},
 };
 use proptest::prelude::*;
 
 use crate::catalog_support::{
-    ALL, Replica, START, State, commit_record, key, origin, profile, stage, stripe, write_id_at,
+    ALL, Replica, START, State, commit_record, key, origin, profile, stage, stripe, volume,
+    write_id_at,
 };
 
 const PACKER: &str = "node/node-0";
@@ -868,4 +873,43 @@ fn loose_version_stays_reachable_behind_a_packed_one() {
     replica.expect_commit(START, second);
     pack(&mut replica, |position| position == 1);
     check_writes_by_id(&mut replica);
+}
+
+#[test]
+fn protected_member_is_replaced_only_if_its_own_stripe_is_lost() {
+    let mut replica = replica_with(2);
+    let mut written = WrittenPack::of(&replica, |_| true);
+    written.commit.stripes[0] = stripe(EXTENT_BYTES, ALL);
+    written.commit.stripes.insert(0, stripe(EXTENT_BYTES, ALL));
+    assert_eq!(written.prepare(&mut replica), Outcome::Done);
+    assert_eq!(written.activate(&mut replica, VERIFIER), Outcome::Done);
+    accept(
+        &mut replica,
+        GovernanceCommand::Hold(study(), "case".into(), Bytes::new()),
+    );
+    // The stripe of the second member and the manifest stripe are lost.
+    for node in 0..3 {
+        let shards = [1, 2].map(|index| ShardId {
+            write_id: written.commit.write_id,
+            stripe: StripeIndex(index),
+            shard: ShardIndex(node),
+        });
+        accept(
+            &mut replica,
+            Command::ReportCorruption {
+                volume: volume(node),
+                shards: shards.to_vec(),
+            },
+        );
+    }
+    let resend = |number: u64| CommitRecord {
+        write_id: write_id_at(START, 10 + number),
+        ..loose_write(number)
+    };
+    assert_rejected(
+        replica.apply_one(START, Command::Commit(Box::new(resend(0)))),
+        "prevents its replacement",
+    );
+    let (_, created) = replica.expect_commit(START, resend(1));
+    assert!(created);
 }
