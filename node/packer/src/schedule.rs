@@ -96,10 +96,16 @@ pub(crate) struct Schedule {
 
 impl Schedule {
     pub(crate) fn budget(&self, config: &PackingConfig) -> Budget {
+        // A larger budget does not help a study that fails or is paused.
+        let overdue = self
+            .runnable()
+            .filter(|(study, _)| self.backoff.failures(study).is_none())
+            .map(|(_, work)| work.overdue)
+            .max();
         Budget::new(
             config,
             self.roster.highest_load_percent(),
-            self.survey.overdue(),
+            overdue.unwrap_or_default(),
         )
     }
 

@@ -231,7 +231,7 @@ impl Scheduler {
             let cursor = schedule.survey.cursor.clone();
             let time = schedule.clock.estimate(catalog_time, now);
             self.parts
-                .read(move |view| Survey::read(view, &config, &requests, cursor.as_ref(), time))
+                .read(move |view| Survey::read(view, &config, &requests, &cursor, time))
         };
         let survey = read.await?;
         self.schedule().survey = survey;

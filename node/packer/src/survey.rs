@@ -31,11 +31,17 @@ pub(crate) struct DueWork {
     pub has_rewrite: bool,
 }
 
+/// The studies after which the next survey continues. `None` stands for the start of a queue.
+#[derive(Clone, Default)]
+pub(crate) struct Cursor {
+    backlog: Option<ObjectScope>,
+    rewrites: Option<ObjectScope>,
+}
+
 #[derive(Default)]
 pub(crate) struct Survey {
     pub due: BTreeMap<ObjectScope, DueWork>,
-    /// The study after which the next survey continues.
-    pub cursor: Option<ObjectScope>,
+    pub cursor: Cursor,
 }
 
 impl Survey {
@@ -43,7 +49,7 @@ impl Survey {
         view: &dyn View,
         config: &PackingConfig,
         requests: &Requests,
-        cursor: Option<&ObjectScope>,
+        cursor: &Cursor,
         now: WallMillis,
     ) -> Result<Self, Error> {
         let idle_cutoff = WallMillis(now.0.saturating_sub(millis(config.idle_after)));
@@ -67,8 +73,8 @@ impl Survey {
                 work.is_requested |= requested.is_some();
                 work.has_rewrite |= is_rewrite;
             };
-        let mut studies = queue::studies(view, cursor, PAGE_ROWS)?;
-        if studies.is_empty() && cursor.is_some() {
+        let mut studies = queue::studies(view, cursor.backlog.as_ref(), PAGE_ROWS)?;
+        if studies.is_empty() && cursor.backlog.is_some() {
             studies = queue::studies(view, None, PAGE_ROWS)?;
         }
         for queued in &studies {
@@ -79,7 +85,11 @@ impl Survey {
                 false,
             );
         }
-        for rewrite in queue::rewrites(view, None, PAGE_ROWS)? {
+        let mut rewrites = queue::rewrites_after(view, cursor.rewrites.as_ref(), PAGE_ROWS)?;
+        if rewrites.is_empty() && cursor.rewrites.is_some() {
+            rewrites = queue::rewrites_after(view, None, PAGE_ROWS)?;
+        }
+        for rewrite in &rewrites {
             consider(
                 &rewrite.study,
                 rewrite.requested_at,
@@ -96,9 +106,14 @@ impl Survey {
                 work.is_requested = true;
             }
         }
-        let cursor = studies
-            .get(PAGE_ROWS - 1)
-            .map(|queued| queued.study.clone());
+        let cursor = Cursor {
+            backlog: studies
+                .get(PAGE_ROWS - 1)
+                .map(|queued| queued.study.clone()),
+            rewrites: rewrites
+                .get(PAGE_ROWS - 1)
+                .map(|queued| queued.study.clone()),
+        };
         Ok(Self { due, cursor })
     }
 

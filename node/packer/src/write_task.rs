@@ -33,6 +33,8 @@ use crate::{
 
 /// The most loose versions that one task considers. It also limits the members of existing packs.
 const CANDIDATES_MAX: usize = 4 * MEMBERS_MAX;
+/// The most existing packs that one task considers. Listing the members of each reads its whole study.
+const SOURCE_PACKS_MAX: usize = 16;
 /// An upper bound on the size of the UIDs and the fixed fields of one member in a manifest.
 const MEMBER_OVERHEAD_BYTES: usize = 320;
 /// An upper bound on the size of the fields of a manifest that belong to no member.
@@ -209,6 +211,7 @@ fn read_candidates(
             .any(|rewrite| rewrite.pack_id == pack.commit.encryption.write_id)
     };
     active.sort_by_key(|pack| (!needs_rewrite(pack), pack.commit.size_bytes));
+    active.truncate(SOURCE_PACKS_MAX);
     let mut member_count = 0;
     for pack in active {
         if member_count >= CANDIDATES_MAX {
@@ -238,16 +241,18 @@ async fn select_sources(
     mut candidates: Candidates,
     throttle: Throttle<'_>,
 ) -> Result<Option<Vec<CommittedVersion>>, TaskError> {
-    let limit = Size {
-        members: parts.config.max_instances,
-        content_bytes: parts.config.max_bytes,
-        manifest_bytes: MANIFEST_BYTES_MAX - MANIFEST_OVERHEAD_BYTES,
-    };
     let layout = parts.layout()?;
     let writable = task
         .profiles
         .iter()
         .find(|writable| writable.name == profile.as_str());
+    // If space is short, a smaller pack still frees some.
+    let available_bytes = writable.map_or(0, |writable| writable.available_bytes);
+    let limit = Size {
+        members: parts.config.max_instances,
+        content_bytes: parts.config.max_bytes.min(available_bytes),
+        manifest_bytes: MANIFEST_BYTES_MAX - MANIFEST_OVERHEAD_BYTES,
+    };
     let placer = layout
         .profiles
         .get(profile)

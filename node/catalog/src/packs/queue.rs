@@ -5,7 +5,7 @@
 //! backlog of instances is a derived table. Arrival times are rounded up to whole seconds.
 
 use pacsvault_model::{
-    catalog::{CommittedVersion, Error, Outcome, View},
+    catalog::{CommittedVersion, Error, Outcome, View, view::Rows},
     ids::{ObjectScope, WallMillis, WriteId},
     wire::{decode_framed, parse_fixed, v1},
 };
@@ -133,10 +133,27 @@ pub fn rewrites(
     limit: usize,
 ) -> Result<Vec<QueuedRewrite>, Error> {
     let table = Table::PackRewrite.key(&[]);
-    let table_bytes = table.len();
     let prefix = study.map_or(table, |study| Table::PackRewrite.scope_key(study));
+    parse_rewrites(scan_prefix(view, prefix, limit)?)
+}
+
+/// Returns up to `limit` of the packs that must be rewritten in the studies that follow `after`.
+pub fn rewrites_after(
+    view: &dyn View,
+    after: Option<&ObjectScope>,
+    limit: usize,
+) -> Result<Vec<QueuedRewrite>, Error> {
+    let (start, end) = keys::prefix_range(Table::PackRewrite.key(&[]));
+    let from = after.map_or(start, |study| {
+        keys::prefix_range(Table::PackRewrite.scope_key(study)).1
+    });
+    parse_rewrites(view.scan(&from, &end, limit)?)
+}
+
+fn parse_rewrites(rows: Rows) -> Result<Vec<QueuedRewrite>, Error> {
+    let table_bytes = Table::PackRewrite.key(&[]).len();
     let mut rewrites = Vec::new();
-    for (key, value) in scan_prefix(view, prefix, limit)? {
+    for (key, value) in rows {
         rewrites.push(QueuedRewrite {
             study: parse_scope(&key[table_bytes..])?,
             pack_id: WriteId(parse_suffix(&key)?),

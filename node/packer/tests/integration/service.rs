@@ -246,6 +246,33 @@ async fn unreadable_instance_does_not_block_its_study() {
     );
 }
 
+#[tokio::test]
+async fn study_that_keeps_failing_does_not_raise_the_duty_cycle() {
+    let cluster = cluster_with_study().await;
+    cluster.state().shards.clear();
+    cluster.env.sleep(30 * MINUTE).await;
+    cluster.store("main/1.2/2.3/3.4").await;
+    cluster.env.sleep(MINUTE - Duration::from_secs(5)).await;
+    let mut duty_percent = 0;
+    for _ in 0..400 {
+        cluster.packer(5).record_client_request();
+        let status = cluster.status().await;
+        if status.packs_to_verify > 0 {
+            duty_percent = duty_percent.max(status.duty_percent);
+        }
+        cluster.env.sleep(Duration::from_millis(100)).await;
+    }
+    assert_eq!(duty_percent, config().busy_duty_percent);
+}
+
+#[tokio::test]
+async fn lack_of_space_makes_packs_smaller() {
+    let cluster = cluster_with_study().await;
+    // The share of one task fits two of the three instances.
+    cluster.state().conditions.usable_bytes = [("standard".to_owned(), 20_000)].into();
+    assert_eq!(cluster.wait_until_packed().await.packs, 2);
+}
+
 /// Checks that packing reports `reason` and writes nothing until the obstacle is removed.
 async fn assert_blocked_by(reason: &str, add_obstacle: impl Fn(&TestCluster)) {
     let cluster = cluster_with_study().await;
