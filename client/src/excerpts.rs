@@ -25,5 +25,7 @@ pub async fn open(
     }
     // The record may come from a listing. The lookup adds the read to the audit log.
     client.lookup(&version.key(), Some(version.version)).await?;
-    ExcerptReader::open(client.coordinator(), version).await.map(Some)
+    ExcerptReader::open(client.coordinator(), version)
+        .await
+        .map(Some)
 }

@@ -100,7 +100,10 @@ impl Verification {
         }
         let mut results = Vec::with_capacity(versions.len());
         for version in versions {
-            results.extend(self.verify_through_coordinator(version, pack_findings).await?);
+            results.extend(
+                self.verify_through_coordinator(version, pack_findings)
+                    .await?,
+            );
         }
         Ok(results)
     }
@@ -174,11 +177,20 @@ impl Verification {
         version: &CommittedVersion,
         pack_findings: &mut PackFindings,
     ) -> Result<Option<VerifiedObject>, RequestError> {
-        if self.connection.credential_store.current().identity().role.may_sign_receipts()
+        if self
+            .connection
+            .credential_store
+            .current()
+            .identity()
+            .role
+            .may_sign_receipts()
             && !self.connection.config.via_node
         {
             let coordinator = &self.connection.coordinator;
-            return coordinator.verify_latest(version, pack_findings).await.map(Some);
+            return coordinator
+                .verify_latest(version, pack_findings)
+                .await
+                .map(Some);
         }
         let mut version = version.clone();
         for _ in 0..=REFRESHES_MAX {
@@ -201,7 +213,11 @@ impl Verification {
             "{} was rewritten repeatedly during verification; run the verification again",
             version.commit.key
         );
-        Err(RequestError::new(Class::Retry, ErrorCode::Conflict, message))
+        Err(RequestError::new(
+            Class::Retry,
+            ErrorCode::Conflict,
+            message,
+        ))
     }
 
     /// Returns the current catalog record of a version, or `None` if it has been deleted.
@@ -244,7 +260,10 @@ impl Verification {
                 if let Some(known) = pack_findings.get(pending.id, volume) {
                     findings.insert((volume, pending.id), known.finding.clone());
                 } else {
-                    volumes.entry(volume).or_default().insert(pending.id, pending);
+                    volumes
+                        .entry(volume)
+                        .or_default()
+                        .insert(pending.id, pending);
                 }
             }
         }
@@ -340,9 +359,14 @@ fn durable_shards<'a>(
     checks: &'a [ShardCheck],
 ) -> impl Iterator<Item = (VolumeId, PendingShard)> + 'a {
     let data_shards = version.commit.code.data() as u64;
-    let durable = checks.iter().filter(|check| check.finding != ShardFinding::Missing);
+    let durable = checks
+        .iter()
+        .filter(|check| check.finding != ShardFinding::Missing);
     durable.filter_map(move |check| {
-        let stripe = version.commit.stripes.get(usize::try_from(check.stripe.0).ok()?)?;
+        let stripe = version
+            .commit
+            .stripes
+            .get(usize::try_from(check.stripe.0).ok()?)?;
         let pending = PendingShard {
             id: check.shard_id(version),
             root: stripe.shard_root,

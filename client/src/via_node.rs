@@ -686,7 +686,11 @@ async fn verify_on_node(
     };
     // Verification reads every shard. The hedge delay equals the timeout, so that two nodes do not
     // do this work concurrently.
-    let stored_bytes: u64 = committed.commit.required_stripes().map(|(_, stripe)| stripe.stripe_bytes).sum();
+    let stored_bytes: u64 = committed
+        .commit
+        .required_stripes()
+        .map(|(_, stripe)| stripe.stripe_bytes)
+        .sum();
     let transfer_s = stored_bytes / VERIFY_BYTES_PER_SECOND_MIN;
     let time_limit = VERIFY_TIMEOUT + Duration::from_secs(transfer_s);
     let reply = connection

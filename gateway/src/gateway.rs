@@ -19,8 +19,8 @@ use tokio::sync::watch;
 
 use crate::{
     config::{Config, Peer},
-    overload::OverloadDetector,
     instance_index::InstanceIndex,
+    overload::OverloadDetector,
 };
 
 /// How long an upload waits for its preliminary access check.

@@ -37,9 +37,9 @@ use tokio::{sync::Mutex, time::timeout};
 use crate::{
     config::Peer,
     gateway::{Gateway, attribute_value},
+    instance_index::EntryBuilder,
     rejection_notes,
     resend::{self, DataSetSummary},
-    instance_index::EntryBuilder,
     truncation::reject_incomplete,
     validation::{self, AffectedSop, DeclaredDataSet, Defect},
 };
@@ -292,9 +292,7 @@ pub async fn ingest(
     let builder = builder.lock().await.take();
     // If no entry can be built now, the first request for the metadata tries again.
     if let Some(builder) = builder
-        && let Ok(entry) = builder
-            .finish_async(size_bytes)
-            .await
+        && let Ok(entry) = builder.finish_async(size_bytes).await
     {
         gateway.index.add(&output.receipt, &entry);
     }

@@ -19,7 +19,8 @@ use std::{collections::VecDeque, pin::Pin, sync::Arc};
 use bytes::Bytes;
 use futures::{Stream, StreamExt, stream};
 use pacsvault_coordinator::{
-    CompletedWrite, Coordinator, Download, GetQuery, PackFindings, PutHeader, ShardCheck, ShardFinding,
+    CompletedWrite, Coordinator, Download, GetQuery, PackFindings, PutHeader, ShardCheck,
+    ShardFinding,
 };
 use pacsvault_model::{
     catalog::{CommittedVersion, command::Attribute},
@@ -417,7 +418,7 @@ fn start_verification(
             single_key: Some(key),
             next_page: None,
             pending: VecDeque::new(),
-pack_findings: PackFindings::default(),
+            pack_findings: PackFindings::default(),
         });
     }
     let tenant: Tenant = parse_text("tenant", &message.tenant)?;
@@ -434,7 +435,7 @@ pack_findings: PackFindings::default(),
         single_key: None,
         next_page: Some(list),
         pending: VecDeque::new(),
-pack_findings: PackFindings::default(),
+        pack_findings: PackFindings::default(),
     })
 }
 
@@ -479,7 +480,10 @@ impl Verification {
             return Ok(None);
         };
         let layout = self.coordinator.layout().await?;
-        let (committed, checks) = self.coordinator.verify_latest(&committed, &mut self.pack_findings).await?;
+        let (committed, checks) = self
+            .coordinator
+            .verify_latest(&committed, &mut self.pack_findings)
+            .await?;
         Ok(Some(verify_response(&committed, &checks, &layout)))
     }
 }

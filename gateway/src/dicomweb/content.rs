@@ -24,7 +24,10 @@ use pacsvault_client::Client;
 use pacsvault_coordinator::GetQuery;
 use pacsvault_dicom::transfer_syntax;
 use pacsvault_gateway_net::budget::{self, Reservation};
-use pacsvault_model::{catalog::CommittedVersion, ids::{Digest, LogIndex}};
+use pacsvault_model::{
+    catalog::CommittedVersion,
+    ids::{Digest, LogIndex},
+};
 use pacsvault_ports::peer::{Class, ErrorCode, Freshness, RequestError};
 
 use super::{
@@ -33,10 +36,7 @@ use super::{
     response::{HttpError, not_modified},
     state::WebState,
 };
-use crate::{
-    inflate::Inflater,
-    instance_index::Entry,
-};
+use crate::{inflate::Inflater, instance_index::Entry};
 
 /// The most bytes that are inflated or reversed at a time.
 const STEP_BYTES: usize = 128 << 10;

@@ -52,7 +52,11 @@ impl CacheKey {
 
     /// Returns `None` if the record could not be decrypted.
     pub fn of(version: &CommittedVersion) -> Option<Self> {
-        Some(Self::new(&version.commit.key, version.version, version.digest()?))
+        Some(Self::new(
+            &version.commit.key,
+            version.version,
+            version.digest()?,
+        ))
     }
 }
 
@@ -141,7 +145,10 @@ mod tests {
         cache.insert(KEYS[1], data(), now);
         cache.get(KEYS[0], now);
         cache.insert(KEYS[2], data(), now);
-        assert_eq!(KEYS.map(|key| cache.get(key, now).is_some()), [true, false, true]);
+        assert_eq!(
+            KEYS.map(|key| cache.get(key, now).is_some()),
+            [true, false, true]
+        );
     }
 
     #[test]
@@ -154,7 +161,10 @@ mod tests {
         }
         cache.get(KEYS[1], start + Duration::from_secs(1));
         cache.expire(end);
-        assert_eq!(KEYS.map(|key| cache.get(key, end).is_some()), [false, true, false]);
+        assert_eq!(
+            KEYS.map(|key| cache.get(key, end).is_some()),
+            [false, true, false]
+        );
         assert_eq!(cache.used_bytes, data().memory_bytes());
     }
 }

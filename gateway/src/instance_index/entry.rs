@@ -263,10 +263,7 @@ impl EntryBuilder {
     /// # Errors
     ///
     /// Fails if the header is too long or malformed, or if memory was not available.
-    pub fn finish(
-        mut self,
-        size_bytes: u64,
-    ) -> Result<Entry, BuildError> {
+    pub fn finish(mut self, size_bytes: u64) -> Result<Entry, BuildError> {
         let header = self.header?;
         let landmarks = header.landmarks();
         let in_file = |offset: u64| self.data_offset + offset;
@@ -300,10 +297,7 @@ impl EntryBuilder {
     /// # Errors
     ///
     /// See [`EntryBuilder::finish`].
-    pub async fn finish_async(
-        self,
-        size_bytes: u64,
-    ) -> Result<Entry, BuildError> {
+    pub async fn finish_async(self, size_bytes: u64) -> Result<Entry, BuildError> {
         const SMALL_BUILDER_BYTES: u64 = 1 << 20;
         if self.memory.bytes() <= SMALL_BUILDER_BYTES {
             return self.finish(size_bytes);
@@ -378,10 +372,7 @@ mod tests {
             let file = [&image.write(Encoding::EXPLICIT_LITTLE)[..], &pixels].concat();
             builder.feed(&file);
             let entry = builder
-                .finish(
-                    
-                    file.len() as u64,
-                )
+                .finish(file.len() as u64)
                 .expect("the header is within the limit");
             assert_eq!(entry.frames, FrameLayout::Irregular);
         }

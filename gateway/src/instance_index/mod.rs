@@ -105,7 +105,9 @@ impl InstanceIndex {
                 .collect();
             for group in groups {
                 let excerpts = pack.read_group_of(&instances[group[0]]).await;
-                let entries = self.build_all(&instances, group.to_vec(), &excerpts).await?;
+                let entries = self
+                    .build_all(&instances, group.to_vec(), &excerpts)
+                    .await?;
                 results.extend(group.iter().copied().zip(entries));
             }
         }
@@ -203,13 +205,19 @@ impl InstanceIndex {
         excerpts: &Excerpts,
     ) -> Result<Vec<EntryResult>, RequestError> {
         let build = |position: usize| async move {
-            match self.build(&instances[position], ScanScope::Header, excerpts).await {
+            match self
+                .build(&instances[position], ScanScope::Header, excerpts)
+                .await
+            {
                 Err(error) if !is_permanent(&error) => Err(error),
                 result => Ok(result),
             }
         };
         let builds: Vec<_> = positions.into_iter().map(build).collect();
-        stream::iter(builds).buffered(BUILD_CONCURRENCY).try_collect().await
+        stream::iter(builds)
+            .buffered(BUILD_CONCURRENCY)
+            .try_collect()
+            .await
     }
 
     async fn build(

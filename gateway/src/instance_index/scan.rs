@@ -131,7 +131,8 @@ impl Scan {
         for read_bytes in [FIRST_READ_BYTES, FILE_META_BYTES_MAX] {
             let read_bytes = read_bytes.min(self.size_bytes);
             // The fixed buffers of a request cover the first read.
-            let _start_memory = budget::reserve(read_bytes.saturating_sub(FIRST_READ_BYTES)).await?;
+            let _start_memory =
+                budget::reserve(read_bytes.saturating_sub(FIRST_READ_BYTES)).await?;
             let mut start = Vec::with_capacity(usize::try_from(read_bytes).unwrap_or(0));
             let mut chunks = (self.read_range)(0, read_bytes).await?;
             while let Some(chunk) = chunks.try_next().await? {
@@ -211,7 +212,11 @@ fn bytes_at(pieces: &[Piece], offset: u64) -> &[u8] {
     let started = &pieces[..pieces.partition_point(|piece| piece.offset <= offset)];
     started
         .last()
-        .and_then(|piece| piece.bytes.get(usize::try_from(offset - piece.offset).ok()?..))
+        .and_then(|piece| {
+            piece
+                .bytes
+                .get(usize::try_from(offset - piece.offset).ok()?..)
+        })
         .unwrap_or_default()
 }
 

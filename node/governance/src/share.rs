@@ -507,8 +507,7 @@ fn filter_reply(view: &dyn View, link: &ShareLink, reply: Reply) -> Result<Reply
             if let Some(version) = lookup_result.committed.take() {
                 let key = &version.commit.key;
                 let media_type = version.commit.media_type.as_str();
-                let is_correction =
-                    !key.is_instance() && media_type == CORRECTION;
+                let is_correction = !key.is_instance() && media_type == CORRECTION;
                 lookup_result.committed = ((is_correction || is_shared(&version)?)
                     && is_current(&version, None)?)
                 .then_some(version);

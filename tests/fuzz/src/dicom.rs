@@ -3,10 +3,7 @@
 use std::{fs, io::Write, path::Path};
 
 use bytes::Bytes;
-use flate2::{
-    Compression,
-    write::DeflateEncoder,
-};
+use flate2::{Compression, write::DeflateEncoder};
 use futures::{StreamExt, TryStreamExt, stream};
 use pacsvault_client::outgoing::{Unlimited, edit_file};
 use pacsvault_dicom::{

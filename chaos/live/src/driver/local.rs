@@ -21,8 +21,8 @@ use pacsvault_client::{Client, Config, Mode};
 use pacsvault_harness::{Node, NodeSpec, output};
 use pacsvault_model::layout::plan;
 use pacsvault_runtime::inject::read_applied;
-use pacsvault_testkit::{MANUAL_PACKING_CONFIG, 
-    TestCluster,
+use pacsvault_testkit::{
+    MANUAL_PACKING_CONFIG, TestCluster,
     checks::ExpectedContents,
     disk::{self, SmallDisk},
     inventory::Inventory,

@@ -145,7 +145,10 @@ impl Report for ObjectMetadata<'_> {
             .map(|(site, shards)| format!("{site} {shards}"));
         let sites: Vec<String> = sites.collect();
         let time = time_text(version.time.0);
-        let writer = format!("by {} (Raft term {}, index {})", commit.coordinator, version.term, version.index);
+        let writer = format!(
+            "by {} (Raft term {}, index {})",
+            commit.coordinator, version.term, version.index
+        );
         let stored = match commit.encryption.extent {
             Some(_) => format!("{time}; packed {writer}"),
             None => format!("{time} {writer}"),
@@ -163,10 +166,7 @@ impl Report for ObjectMetadata<'_> {
             ),
             ("BLAKE3", digest_text(version)),
             ("Media type", commit.media_type.clone()),
-            (
-                "Stored",
-stored
-            ),
+            ("Stored", stored),
             ("Requested by", version.origin.to_string()),
             (
                 "Profile",

@@ -50,11 +50,17 @@ pub async fn run(context: &Context, args: Verify) -> Result<(), Failure> {
             .sum(),
     );
     for batch in versions.chunks(VERIFY_BATCH_SIZE) {
-        for (version, checks) in client.verification().verify_objects(batch, &mut pack_findings).await? {
+        for (version, checks) in client
+            .verification()
+            .verify_objects(batch, &mut pack_findings)
+            .await?
+        {
             let tolerated = tolerated_failures(&version, &checks, &layout);
             summary.add(&checks, &tolerated, &version.durability_target);
             for check in &checks {
-                if is_member(&version.commit) && !counted_pack_shards.insert(check.shard_id(&version)) {
+                if is_member(&version.commit)
+                    && !counted_pack_shards.insert(check.shard_id(&version))
+                {
                     continue;
                 }
                 shard_counts
