@@ -11,6 +11,7 @@ from pathlib import Path
 
 import httpx
 from client import open_channel, load_schema
+from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from decrypt import content_key, decrypt_details, derive, digest, key_of_tenant
 from governance import (
@@ -500,7 +501,8 @@ def forge_instance(study, number, is_decryptable):
     if is_decryptable:
         content_digest = decrypt_details(data_key, encryption.details)[2:34]
         naming_key = key_of_tenant(bytes.fromhex(secrets["names"]), "main")
-        commit.content_id = digest(naming_key, b"content", key, content_digest)
+        cipher = Cipher(algorithms.AES(digest(naming_key, b"content", key)), modes.ECB())
+        commit.content_id = cipher.encryptor().update(content_digest)
     response = call("Catalog/Propose", {"commands": [{"commit": commit}]}, cert="gateway-demo")
     assert not isinstance(response, str) and response.outcomes[0].HasField("committed"), response
 
