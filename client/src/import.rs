@@ -80,6 +80,24 @@ pub async fn store_pack(
     instances: impl Stream<Item = Result<(PutHeader, Source), RequestError>>,
     progress: ProgressCallback<'_>,
 ) -> Result<Vec<PutOutput>, RequestError> {
+    let result = write_pack(client, instances, progress).await;
+    // The caller falls back to single writes, which can succeed and hide the cause.
+    match &result {
+        Err(error) if error.class == Class::Bug => {
+            tracing::error!(code = %error.code, reason = %error, "cannot import a pack");
+        }
+        // The message may contain a file name, which can identify a patient.
+        Err(error) => tracing::info!(code = %error.code, "cannot import a pack"),
+        Ok(_) => {}
+    }
+    result
+}
+
+async fn write_pack(
+    client: &Client,
+    instances: impl Stream<Item = Result<(PutHeader, Source), RequestError>>,
+    progress: ProgressCallback<'_>,
+) -> Result<Vec<PutOutput>, RequestError> {
     if client.mode() != Mode::Direct {
         return Err(invalid(
             "this requires a gateway certificate and the keyring",

@@ -13,6 +13,7 @@ use std::{
 
 use futures::{FutureExt, stream};
 use pacsvault_client::{Class, Client, ErrorCode, RequestError, Uid, import};
+use tokio::sync::Semaphore;
 
 use crate::{
     Progress,
@@ -23,6 +24,9 @@ use crate::{
 
 /// The number of consecutive files that are grouped by study. Their attributes are held in memory.
 pub const WINDOW_FILES: usize = 8_192;
+/// The most packs that are written concurrently. Each buffers a stripe and its excerpts outside the
+/// memory budget of the client.
+pub const CONCURRENT_PACKS_MAX: usize = 8;
 
 /// Files that are stored together.
 pub enum Batch {
@@ -75,10 +79,12 @@ impl Batch {
         self,
         client: &Client,
         progress: &dyn Progress,
+        pack_slots: &Semaphore,
     ) -> Vec<InspectedFile> {
         match self {
             Self::Single(file) => vec![*file],
             Self::Pack(mut items) => {
+                let _permit = pack_slots.acquire().await;
                 Box::pin(store_pack(client, progress, &mut items)).await;
                 items
                     .into_iter()

@@ -291,8 +291,9 @@ impl<'a> Upload<'a> {
             .chunks(window_files)
             .then(|files| Box::pin(batch::plan(client, &context.studies, files)))
             .flat_map(stream::iter);
+        let pack_slots = &Semaphore::new(batch::CONCURRENT_PACKS_MAX);
         let process_batch = move |batch: batch::Batch| {
-            let results = stream::once(batch.store_if_pack(client, progress))
+            let results = stream::once(batch.store_if_pack(client, progress, pack_slots))
                 .flat_map(stream::iter)
                 .map(move |(path, inspection)| {
                     context.process(path, inspection, KeyPosition::First)
