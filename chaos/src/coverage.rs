@@ -56,6 +56,7 @@ const HARNESS_TAGS: &[&str] = &[
     "packing: pack with two versions of an instance",
     "packing: packed study erased",
     "packing: packer crashed at Prepare",
+    "packing: range of a member of several blocks read",
     "packing: range of a member read",
     "packing: re-encoded member verified on disk",
     "packing: series imported",

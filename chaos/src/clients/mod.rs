@@ -13,12 +13,13 @@ use futures::{
     channel::oneshot,
     future::{Either, select},
 };
-use pacsvault_coordinator::{Coordinator, GetQuery, Options, ReceiptSigner};
+use pacsvault_coordinator::{Coordinator, Download, GetQuery, Options, ReceiptSigner};
 use pacsvault_model::{
     catalog::{Command, CommittedVersion, command::GovernanceCommand},
     ids::{LogIndex, ObjectScope, VersionNumber},
     pack::is_member,
 };
+use pacsvault_pack::BLOCK_BYTES;
 use pacsvault_ports::{
     BoxFuture,
     env::SharedEnv,
@@ -54,6 +55,9 @@ mod put;
 const DEFAULT_DEADLINE: Duration = Duration::from_secs(6);
 /// Fraction of clients that use a short operation deadline.
 const SHORT_DEADLINE_PER_MILLE: u64 = 350;
+
+/// The pause before each piece of a large download.
+const SLOW_READ_PAUSE: Duration = Duration::from_millis(400);
 
 /// Fraction of clients that stage their commits regardless of the latency between sites.
 const STAGING_PER_MILLE: u64 = 750;
@@ -426,11 +430,14 @@ impl Client {
                     format!("get: version {} {}", record.version, record.commit.write_id)
                 });
                 workload.with_model(|model| model.record_read(request, Some(&record)));
-                match download.bytes().await {
+                match self.receive(download).await {
                     Ok(bytes) => {
                         workload.update_stats(|stats| stats.reads += 1);
                         if is_member(&record.commit) {
                             workload.cluster.sim.hit(match range {
+                                Some(_) if record.commit.size_bytes > BLOCK_BYTES as u64 => {
+                                    "packing: range of a member of several blocks read"
+                                }
                                 Some(_) => "packing: range of a member read",
                                 None => "packing: entire member read",
                             });
@@ -457,6 +464,23 @@ impl Client {
                 workload.with_model(|model| model.observe_invalid_range(key, offset));
             }
             Err(error) => self.check_error("get", &error),
+        }
+    }
+
+    /// Returns the content of `download`. A large download is slow, so that it can overlap with a
+    /// switch-over.
+    async fn receive(&self, mut download: Download) -> Result<Bytes, RequestError> {
+        let range = download.range();
+        if range.end - range.start <= BLOCK_BYTES as u64 {
+            return download.bytes().await;
+        }
+        let mut content = Vec::new();
+        loop {
+            self.workload.cluster.sim.wait(SLOW_READ_PAUSE).await;
+            match download.next().await {
+                Some(piece) => content.extend_from_slice(&piece?),
+                None => return Ok(content.into()),
+            }
         }
     }
 

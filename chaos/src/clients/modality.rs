@@ -29,6 +29,9 @@ use crate::{
 
 /// The most studies in one run, which bounds its cost.
 const STUDIES_MAX: usize = 3;
+const SMALL_INSTANCE_BYTES_MAX: u64 = 6_144;
+/// Reading a range of an instance of this size needs its block table.
+const LARGE_INSTANCE_BYTES: u64 = 400_000;
 const PAUSE_MAX_MICROS: u64 = 1_800_000;
 const RETRY_INTERVAL: Duration = Duration::from_millis(300);
 
@@ -60,7 +63,10 @@ impl Modality {
 
     fn draw_content(&mut self) -> Bytes {
         let stripe_bytes = self.client.workload.cluster.scenario.stripe_bytes;
-        let len = self.client.rng.range(8, stripe_bytes * 3 / 2);
+        let len = self
+            .client
+            .rng
+            .range(8, SMALL_INSTANCE_BYTES_MAX.min(stripe_bytes * 3 / 2));
         random_content(&mut self.client.rng, len)
     }
 
@@ -69,9 +75,13 @@ impl Modality {
         let workload = Arc::clone(&self.client.workload);
         let packing = &workload.cluster.scenario.packing;
         let late_key = first_key + 2 + self.client.rng.index(3);
-        let series: Vec<(usize, Bytes)> = (first_key..late_key)
+        let mut series: Vec<(usize, Bytes)> = (first_key..late_key)
             .map(|key| (key, self.draw_content()))
             .collect();
+        let has_large_instance = packing.has_large_instance && first_key == modality_keys(0).start;
+        if has_large_instance {
+            series[1].1 = random_content(&mut self.client.rng, LARGE_INSTANCE_BYTES);
+        }
         let is_imported =
             self.client.rng.chance(packing.import_per_mille) && self.import(&series).await;
         if !is_imported {
@@ -83,6 +93,9 @@ impl Modality {
         self.pause().await?;
         let content = self.draw_content();
         self.client.put(late_key, content, false).await;
+        if has_large_instance {
+            self.read_large_instance(first_key + 1).await?;
+        }
         self.pause().await?;
         if self.client.rng.chance(packing.erase_per_mille) {
             return self.erase(first_key..late_key + 1).await;
@@ -90,6 +103,18 @@ impl Modality {
         self.client.delete(first_key).await;
         self.pause().await?;
         self.client.get_range(first_key + 1).await;
+        Some(())
+    }
+
+    /// Reads ranges of an instance before and after a slow download, during which it can be packed
+    /// again.
+    async fn read_large_instance(&mut self, key: usize) -> Option<()> {
+        for is_range in [true, false, true, true] {
+            self.proceed()?;
+            let rng = &mut self.client.rng;
+            let range = is_range.then(|| (rng.below(LARGE_INSTANCE_BYTES), rng.range(1, 70_000)));
+            self.client.read(key, range).await;
+        }
         Some(())
     }
 

@@ -34,6 +34,8 @@ pub use tuning::{Tuning, WorkloadMix};
 /// The number of the first key of the simulated modality. The shared keys have lower numbers.
 const FIRST_MODALITY_KEY: usize = 1_000;
 const KEYS_PER_MODALITY_STUDY: usize = 10;
+/// The stripe size of runs with a large instance. Such a stripe has two encryption frames.
+const LARGE_STRIPE_BYTES: u64 = 80 << 10;
 
 /// An additional test that runs once the cluster is verified to be fully redundant. The cluster
 /// must be fully redundant again afterward. A run that has an excess failure skips this test.
@@ -400,6 +402,14 @@ impl Scenario {
                 .into_iter()
                 .filter(|_| packing_rng.chance(400));
             scenario.faults.extend(drawn);
+        }
+        let has_room = scenario.tuning.segment_bytes >= 256 << 10
+            && scenario.tuning.capacity_bytes >= 64 << 20;
+        if has_room && scenario.packing.has_modality && packing_rng.chance(200) {
+            scenario.packing.has_large_instance = true;
+            scenario.stripe_bytes = LARGE_STRIPE_BYTES;
+            scenario.packing.config.stripe_bytes = LARGE_STRIPE_BYTES;
+            scenario.packing.config.max_bytes = 1 << 20;
         }
         scenario
     }

@@ -30,6 +30,8 @@ pub struct PackingScenario {
     pub purge_per_mille: u64,
     /// Whether an additional client stores series in new studies.
     pub has_modality: bool,
+    /// Whether the first of those series has an instance of several compression blocks.
+    pub has_large_instance: bool,
     /// The share of those series, per 1,000, that are imported directly as a pack.
     pub import_per_mille: u64,
     /// The share of those studies, per 1,000, that are erased.
@@ -67,6 +69,7 @@ impl PackingScenario {
             has_modality: rng.chance(650),
             import_per_mille: *rng.pick(&[0, 500, 1_000]),
             erase_per_mille: *rng.pick(&[0, 500, 1_000]),
+            has_large_instance: false,
             has_trash: rng.chance(400),
             warm_up: Duration::from_millis(*rng.pick(&[0, 2_000])),
         }
