@@ -87,6 +87,8 @@ pub struct CompactionCandidate {
     pub sequence: u64,
     /// The amount by which compacting the segment would increase the free space.
     pub reclaimable_bytes: u64,
+    /// The size of the shards that compaction would copy.
+    pub live_bytes: u64,
     /// Whether records are still being appended to the segment.
     pub is_active: bool,
 }
@@ -553,6 +555,7 @@ impl IndexTable {
             Some(CompactionCandidate {
                 sequence: *sequence,
                 reclaimable_bytes: segment.compaction_gain_bytes(is_active)?,
+                live_bytes: segment.live_bytes,
                 is_active,
             })
         })

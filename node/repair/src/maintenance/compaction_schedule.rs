@@ -8,7 +8,9 @@
 //!
 //! A volume is *quiet* if the size of its live shards has hardly changed for [`QUIET_AFTER`]. A
 //! segment is *settled* if the volume is quiet, or if the segment is finished and none of its
-//! shards has been deleted for [`SETTLED_AFTER`].
+//! shards has been deleted for [`SETTLED_AFTER`]. A segment that is mostly live may be full of
+//! instances that wait to be packed, so it must also be unchanged for [`MOSTLY_LIVE_SETTLED_AFTER`],
+//! unless the volume is short of space, or is quiet and has little data to copy.
 //!
 //! # Invariants
 //!
@@ -30,6 +32,8 @@ const BATCH_PERCENT: u64 = 10;
 const WAIT_MAX: Duration = Duration::from_secs(6 * 3_600);
 const QUIET_AFTER: Duration = Duration::from_secs(3);
 const SETTLED_AFTER: Duration = Duration::from_secs(30);
+/// This exceeds the longest time for which the default settings postpone packing an instance.
+const MOSTLY_LIVE_SETTLED_AFTER: Duration = Duration::from_secs(40 * 60);
 /// Smaller amounts, such as the writes of health probes, neither start a batch nor keep a volume
 /// from being quiet. The limit is a quarter of a segment if that is less.
 const NEGLIGIBLE_BYTES: u64 = 512 << 10;
@@ -77,6 +81,10 @@ impl CompactionSchedule {
                 since: now,
             };
         }
+        let full_batch_bytes = BATCH_SEGMENTS * self.segment_bytes;
+        let is_quiet = self.is_quiet(now);
+        let is_eager = sample.free_bytes < full_batch_bytes
+            || (is_quiet && sample.live_bytes < full_batch_bytes);
         let previous = std::mem::take(&mut self.reclaimable);
         let mut batch = Vec::new();
         let mut batch_bytes = 0;
@@ -90,14 +98,18 @@ impl CompactionSchedule {
             self.reclaimable
                 .insert(candidate.sequence, Observation { bytes, since });
             let unchanged_for = now.saturating_sub(since);
-            if self.is_quiet(now) || (!candidate.is_active && unchanged_for >= SETTLED_AFTER) {
+            let is_mostly_live = candidate.live_bytes > bytes;
+            if is_mostly_live && !is_eager && unchanged_for < MOSTLY_LIVE_SETTLED_AFTER {
+                continue;
+            }
+            if is_quiet || (!candidate.is_active && unchanged_for >= SETTLED_AFTER) {
                 batch.push(candidate.sequence);
                 batch_bytes += bytes;
                 is_overdue |= unchanged_for >= WAIT_MAX;
             }
         }
         let share_bytes = sample.live_bytes.min(sample.free_bytes) / 100 * BATCH_PERCENT;
-        let is_large = batch_bytes >= share_bytes.min(BATCH_SEGMENTS * self.segment_bytes);
+        let is_large = batch_bytes >= share_bytes.min(full_batch_bytes);
         if self.is_significant(batch_bytes) && (is_large || is_overdue) {
             batch
         } else {
@@ -132,6 +144,7 @@ mod tests {
         let candidates = (1..=count).map(|sequence| CompactionCandidate {
             sequence,
             reclaimable_bytes,
+            live_bytes: live_bytes.min(GIB - reclaimable_bytes),
             is_active: sequence == count,
         });
         VolumeSample {
@@ -161,6 +174,12 @@ mod tests {
     fn large_volume_is_compacted_during_continuous_ingest() {
         let batch = first_batch(|second| sample(18 * TIB + second * MIB, 17, GIB / 2));
         assert_eq!(batch, Some((SETTLED_AFTER, 16)));
+    }
+
+    #[test]
+    fn mostly_live_segments_wait_for_their_instances_to_be_packed() {
+        let batch = first_batch(|_| sample(18 * TIB, 64, GIB / 8));
+        assert_eq!(batch, Some((MOSTLY_LIVE_SETTLED_AFTER, 64)));
     }
 
     #[test]
