@@ -24,7 +24,7 @@ use crate::{
         replicas::monitor_digests,
         workload::{RunStats, Workload},
     },
-    clients::start_clients,
+    clients::{start_clients, start_modality},
     cluster::Cluster,
     exec::{ProcessId, Sim, panic_message},
     faults::Nemesis,
@@ -178,10 +178,15 @@ async fn run_phases(workload: Arc<Workload>) {
     if packing.has_trash && !enable_trash(&cluster).await {
         return workload.report_violation("the new cluster does not accept a policy");
     }
-    let until = sim.now() + packing.warm_up + cluster.scenario.fault_time;
+    let mut until = sim.now() + cluster.scenario.fault_time;
+    let mut clients = Vec::new();
+    if packing.has_modality {
+        until += packing.warm_up;
+        clients.push(start_modality(&workload, until));
+        sim.wait(packing.warm_up).await;
+    }
     sim.phase("faults");
-    let clients = start_clients(&workload, until);
-    sim.wait(packing.warm_up).await;
+    clients.extend(start_clients(&workload, until));
     Arc::clone(&nemesis).run(until).await;
     let remaining = until.saturating_sub(sim.now());
     sim.wait(remaining).await;

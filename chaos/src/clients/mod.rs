@@ -595,17 +595,18 @@ pub fn start_clients(workload: &Arc<Workload>, until: Duration) -> Vec<oneshot::
         );
         receiver
     });
-    let mut clients: Vec<_> = clients.collect();
-    if workload.cluster.scenario.packing.has_modality {
-        let client = Client::new(workload, 0);
-        let process = client.process;
-        let (sender, receiver) = oneshot::channel();
-        let task = async move {
-            Modality { client, until }.run().await;
-            drop(sender);
-        };
-        sim.spawn(process, Box::pin(task));
-        clients.push(receiver);
-    }
-    clients
+    clients.collect()
+}
+
+/// Like [`start_clients`], for the client that stores, imports and erases entire studies.
+pub fn start_modality(workload: &Arc<Workload>, until: Duration) -> oneshot::Receiver<()> {
+    let client = Client::new(workload, 0);
+    let process = client.process;
+    let (sender, receiver) = oneshot::channel();
+    let task = async move {
+        Modality { client, until }.run().await;
+        drop(sender);
+    };
+    workload.cluster.sim.spawn(process, Box::pin(task));
+    receiver
 }

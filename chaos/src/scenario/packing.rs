@@ -22,7 +22,7 @@ pub struct PackingScenario {
     pub config: PackingConfig,
     /// The machines whose packer has no keys. They still store, scrub and repair packs.
     pub keyless_machines: BTreeSet<usize>,
-    /// How long the clients run before the scheduled faults start, so that those faults find packs.
+    /// How long the modality runs alone, so that the scheduled faults find packs.
     pub warm_up: Duration,
     /// Whether deleted versions enter the trash. Otherwise, a delete purges them at once.
     pub has_trash: bool,
