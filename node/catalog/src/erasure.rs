@@ -25,7 +25,7 @@ use crate::{
     audit_batches,
     context::CommandError,
     deletion, keys,
-    objects::{self, all_records, chunks},
+    objects::{self, all_records, chunks, shared},
     pending_packs, rejections, retention, search_terms, shares,
     state::{state, update_state},
     tables::{Table, read_message, scan_prefix, scope_prefix},
@@ -82,6 +82,7 @@ pub(crate) fn erase(
         keys::shared_prefix(&scope_prefix(study)),
         usize::MAX,
     )? {
+        shared::unmark_outdated(txn.overlay, &row)?;
         txn.overlay.delete(row);
     }
     audit::erase_reasons(txn.overlay, study)?;

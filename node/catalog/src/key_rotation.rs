@@ -27,7 +27,7 @@ use crate::{
     access,
     context::CommandError,
     keys,
-    objects::{live::LiveRecord, members::pack_id},
+    objects::{live::LiveRecord, members::pack_id, shared},
     tables::{Table, read_message},
     txn::Txn,
     versions::Versions,
@@ -125,6 +125,7 @@ pub(crate) fn rewrap(
             {
                 return Err(Rejection::Changed(description()).into());
             }
+            shared::unmark_outdated(txn.overlay, &row)?;
             txn.overlay.put(
                 row,
                 encode_framed(&v1::SharedRecord {
@@ -230,6 +231,7 @@ fn parse_data_key(row: &[u8], value: &[u8]) -> Result<Option<OutdatedItem>, Erro
 }
 
 /// Returns the number of live versions that use each tenant key generation. A pack counts as one.
+/// A generation that only the shared attributes of packed instances use has a count of 1.
 ///
 /// # Errors
 ///
@@ -244,5 +246,12 @@ pub fn key_usage(view: &dyn View) -> Result<BTreeMap<u32, u64>, Error> {
             decode_framed::<v1::KeyUseRecord>("key usage record", value)?.versions,
         ))
     };
-    rows.iter().map(parse_row).collect()
+    let mut usage = rows
+        .iter()
+        .map(parse_row)
+        .collect::<Result<BTreeMap<u32, u64>, Error>>()?;
+    for number in shared::outdated_generations(view)? {
+        usage.entry(number).or_insert(1);
+    }
+    Ok(usage)
 }

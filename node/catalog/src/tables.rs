@@ -108,6 +108,8 @@ pub(crate) enum Table {
     PendingPackContent = 105,
     /// Log index u64, first write ID → `ReleasedWritesRecord`.
     Released = 106,
+    /// Key generation u32, row key of shared attributes that were packed under a newer one → empty.
+    OutdatedShared = 107,
     /// Bucket → `BucketRecord`.
     Bucket = 40,
     /// Object name, upload ID → `UploadRecord`.

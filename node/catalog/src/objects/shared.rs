@@ -14,12 +14,16 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use pacsvault_model::{
     catalog::{CommittedVersion, Error, View, command::SharedName},
-    encryption::GENERATION_BYTES,
+    encryption::{GENERATION_BYTES, generation},
     ids::ObjectKey,
     wire::{copy_bytes, decode_framed, encode_framed, v1},
 };
 
-use crate::{keys, overlay::Overlay};
+use crate::{
+    keys,
+    overlay::Overlay,
+    tables::{Table, read_message},
+};
 
 /// The length of the ID of shared attributes. In the encrypted attributes, the key generation is
 /// followed by a digest, whose first bytes form the ID. A collision becomes likely only at about
@@ -72,6 +76,60 @@ pub(crate) fn intern(
         overlay.put(row, encode_framed(&v1::SharedRecord { encrypted }));
     }
     Ok(copy_bytes(&name.id))
+}
+
+fn outdated_marker(generation: u32, row: &[u8]) -> Vec<u8> {
+    Table::OutdatedShared.key(&[&generation.to_be_bytes(), row])
+}
+
+fn stored_generation(view: &dyn View, row: &[u8]) -> Result<Option<u32>, Error> {
+    let record: Option<v1::SharedRecord> = read_message(view, row)?;
+    Ok(record.map(|record| generation(&record.encrypted)))
+}
+
+/// Marks the attributes with this ID if their key generation is older than that of a pack that now
+/// uses them. Packing replaces the data keys, so no data key may show that it is still in use.
+pub(crate) fn mark_if_outdated(
+    overlay: &mut Overlay<'_>,
+    key: &ObjectKey,
+    id: &[u8],
+    pack_generation: u32,
+) -> Result<(), Error> {
+    let Some(name) = shared_name(key, id) else {
+        return Ok(());
+    };
+    let row = keys::shared(&name);
+    if let Some(stored) = stored_generation(overlay, &row)?
+        && stored < pack_generation
+    {
+        overlay.put(outdated_marker(stored, &row), Vec::new());
+    }
+    Ok(())
+}
+
+/// Removes the marker of the attributes in `row`, before they are rewrapped or erased.
+pub(crate) fn unmark_outdated(overlay: &mut Overlay<'_>, row: &[u8]) -> Result<(), Error> {
+    let Some(stored) = stored_generation(overlay, row)? else {
+        return Ok(());
+    };
+    let marker = outdated_marker(stored, row);
+    if overlay.get(&marker)?.is_some() {
+        overlay.delete(marker);
+    }
+    Ok(())
+}
+
+/// Returns the key generations of the marked attributes. It costs one seek per generation.
+pub(crate) fn outdated_generations(view: &dyn View) -> Result<Vec<u32>, Error> {
+    let (mut from, end) = keys::prefix_range(Table::OutdatedShared.key(&[]));
+    let table_bytes = from.len();
+    let mut generations = Vec::new();
+    while let Some((marker, _)) = view.scan(&from, &end, 1)?.pop() {
+        let number = generation(&marker[table_bytes..]);
+        generations.push(number);
+        from = keys::prefix_range(outdated_marker(number, &[])).1;
+    }
+    Ok(generations)
 }
 
 /// Resolves the IDs of shared attributes, and reads each row only once.

@@ -15,6 +15,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use pacsvault_model::{
     catalog::{CommitRecord, CommittedVersion, Error, Outcome, Rejection, View},
+    encryption::generation,
     ids::{Digest, NodeName, ObjectKey, ObjectScope, WallMillis, WriteId},
     layout::{NodeState, survival::covers},
     origin::Principal,
@@ -36,7 +37,7 @@ use crate::{
         Resolver, by_write_id,
         chunks::{self, ChunkEntry},
         members::{key_of_pack, pack_id},
-        packed_uids, read_object, read_version, resolve,
+        packed_uids, read_object, read_version, resolve, shared,
     },
     pending_packs::{self, PENDING_PACKS_MAX, pending_pack},
     released,
@@ -310,6 +311,10 @@ fn replace_record(
     let Move { member, source } = planned;
     let commit = required("commit", source.commit.as_ref())?;
     let encryption = required("encryption", commit.encryption.as_ref())?;
+    let pack_generation = generation(&pack.commit.encryption.key);
+    for id in [&encryption.study, &encryption.series] {
+        shared::mark_if_outdated(txn.overlay, &member.key, id, pack_generation)?;
+    }
     let origin = required("origin", source.origin.as_ref())?;
     let group = v1::MemberChunkGroup {
         study_attributes: encryption.study.clone(),

@@ -913,3 +913,34 @@ fn protected_member_is_replaced_only_if_its_own_stripe_is_lost() {
     let (_, created) = replica.expect_commit(START, resend(1));
     assert!(created);
 }
+
+#[test]
+fn generation_of_shared_attributes_stays_in_use_after_packing() {
+    let uses_first_generation = |replica: &Replica| {
+        key_rotation::key_usage(&replica.state)
+            .unwrap()
+            .contains_key(&1)
+    };
+    for is_erased in [false, true] {
+        let mut replica = replica_with(1);
+        pack(&mut replica, |_| true);
+        assert!(uses_first_generation(&replica));
+        if is_erased {
+            accept(&mut replica, delete(0));
+            accept(&mut replica, GovernanceCommand::Erase(study()));
+        }
+        for outdated in key_rotation::list_outdated(&replica.state, 2, &[])
+            .unwrap()
+            .items
+        {
+            let after = Bytes::from(vec![1_u8; outdated.encrypted.len()]);
+            let rewrap = Rewrap {
+                item: outdated.item,
+                before: outdated.encrypted,
+                after,
+            };
+            accept(&mut replica, Command::Rewrap(rewrap));
+        }
+        assert!(!uses_first_generation(&replica));
+    }
+}
