@@ -294,7 +294,7 @@ def time_rebuild(cluster):
 
 
 def measure_rebuild(benchmark):
-    studies = [benchmark.study("CT", number) for number in range(benchmark.scale(6, 1))]
+    studies = [benchmark.study("CT", number) for number in range(benchmark.scale(4, 1))]
     count = sum(study.count for study in studies)
     print_heading(f"Rebuilding a node: {count} CT images")
     durations = []
@@ -331,40 +331,43 @@ def modalities(cluster, study, count):
 
 
 def time_ingest(cluster, is_packing, duration_s):
-    """Returns the bytes per second that the gateway stores, and those that packing reads meanwhile."""
+    """Returns the bytes per second that the gateway stores, and the instances per second that are packed meanwhile."""
     cluster.run("pack", "resume" if is_packing else "pause")
     wait_until("packing to start or stop", lambda: bool(cluster.report("pack", "status")["running_tasks"]) == is_packing)
-    read_before = cluster.metric("volume_read_bytes_total")
+    packed_before = cluster.report("pack", "status")["packed_instances"]
     stored_before = cluster.metric("gateway_stored_bytes_total", only="gateway")
     started_at = time.monotonic()
     time.sleep(duration_s)
     stored_bytes = cluster.metric("gateway_stored_bytes_total", only="gateway") - stored_before
     elapsed_s = time.monotonic() - started_at
-    read_bytes = cluster.metric("volume_read_bytes_total") - read_before
-    assert read_bytes > 0 or not is_packing, "packing made no progress during the trial"
-    return stored_bytes / elapsed_s, read_bytes / elapsed_s
+    packed_count = cluster.report("pack", "status")["packed_instances"] - packed_before
+    return stored_bytes / elapsed_s, packed_count / elapsed_s
 
 
 def measure_ingest(benchmark):
     study = benchmark.study("CT", 0)
     slice_bytes = study.size_bytes / study.count
-    print_heading("C-STORE with packing paused and running", "Paused", "Running")
-    for associations in (1, 4):
-        trials = {False: [], True: []}
+    duration_s = benchmark.scale(8, 2)
+    print_heading("C-STORE, instances per second", "Paused", "Packing")
+    cases = [
+        ("One association", 1, ""),
+        ("Four associations", 4, ""),
+        # If the load never lets up, packing raises its duty cycle to this value over some hours.
+        ("Four associations, catching up", 4, "busy_duty_percent = 100"),
+    ]
+    for name, associations, setting in cases:
+        section = f'[packing]\nidle_after = "1s"\n{setting}\n'
         with benchmark.cluster() as cluster:
-            cluster.reconfigure(lambda config: config.replace('"4GiB"', '"16GiB"') + '[packing]\nidle_after = "1s"\n')
+            cluster.reconfigure(lambda config: config.replace('"4GiB"', '"16GiB"') + section)
             with modalities(cluster, study, associations):
                 wait_until("a backlog", lambda: cluster.report("pack", "status")["backlog_instances"] >= 200, 1)
-                # This order cancels out a steady drift in the speed of the machine.
-                for is_packing in [False, True, True, False] * benchmark.scale(2, 1):
-                    trials[is_packing].append(time_ingest(cluster, is_packing, benchmark.scale(4, 2)))
-                packed_count = cluster.report("pack", "status")["packed_instances"]
-        rates = {state: [round(stored / slice_bytes) for stored, _ in trials[state]] for state in trials}
-        reads = {state: statistics.mean(read for _, read in trials[state]) / 1e6 for state in trials}
-        print_row(f"Instances per second, associations: {associations}", *map(statistics.mean, rates.values()), 0)
-        print(f"  Trials: {rates[False]} paused, {rates[True]} running")
-        print(f"  Shard reads by packing: {reads[False]:.1f} MB/s paused, {reads[True]:.1f} MB/s running")
-        print(f"  Instances packed: {packed_count}")
+                # Averaging two baselines cancels out a steady drift in the speed of the machine.
+                before, _ = time_ingest(cluster, False, duration_s)
+                during, packing_rate = time_ingest(cluster, True, 3 * duration_s)
+                after, _ = time_ingest(cluster, False, duration_s)
+        print_row(name, (before + after) / 2 / slice_bytes, during / slice_bytes, 1)
+        print(f"  Paused: {before / slice_bytes:.1f} before, {after / slice_bytes:.1f} after")
+        print(f"  Packed per second: {packing_rate:.1f}" if packing_rate else "  INVALID: no pack was completed")
 
 
 PARTS = {"space": measure_space, "read": measure_reads, "rebuild": measure_rebuild, "ingest": measure_ingest}
