@@ -10,8 +10,11 @@ use crate::config::PackingConfig;
 
 /// Work that has been due for this long starts to raise the budget of a busy cluster.
 const CATCH_UP_AFTER: Duration = Duration::from_secs(15 * 60);
-/// The further time after which one task works without resting, regardless of the client load.
-const CATCH_UP_RAMP: Duration = Duration::from_secs(2 * 60 * 60);
+/// The further time after which the budget reaches [`CATCH_UP_PERCENT_MAX`].
+const CATCH_UP_RAMP: Duration = Duration::from_secs(15 * 60);
+/// The largest budget for catching up. It is chosen to leave clients 80% of their throughput, with a
+/// margin for the compaction that packing causes.
+const CATCH_UP_PERCENT_MAX: u64 = 12;
 /// The most work that one step is charged. A longer step has mostly waited for a slow node.
 const STEP_WORK_MAX: Duration = Duration::from_secs(2);
 /// Shorter rests are postponed, because timers are imprecise.
@@ -28,7 +31,7 @@ impl Budget {
     /// oldest work has been due.
     pub(crate) fn new(config: &PackingConfig, load_percent: u32, overdue: Duration) -> Self {
         let ramp = overdue.saturating_sub(CATCH_UP_AFTER).min(CATCH_UP_RAMP);
-        let catch_up_percent = 100 * ramp.as_secs() / CATCH_UP_RAMP.as_secs();
+        let catch_up_percent = CATCH_UP_PERCENT_MAX * ramp.as_secs() / CATCH_UP_RAMP.as_secs();
         let busy_percent = u64::from(config.busy_duty_percent).max(catch_up_percent);
         // The third power keeps the budget small if a busy client merely pauses for a moment.
         let idle_percent = u64::from(100 - load_percent.min(100));
@@ -114,8 +117,8 @@ mod tests {
     fn overdue_work_raises_the_budget_of_a_busy_cluster() {
         let budget = |overdue| Budget::new(&PackingConfig::default(), 100, overdue);
         assert_eq!(budget(CATCH_UP_AFTER), Budget(5));
-        assert_eq!(budget(CATCH_UP_AFTER + CATCH_UP_RAMP / 2), Budget(50));
-        assert_eq!(budget(Duration::MAX), Budget(100));
+        assert_eq!(budget(CATCH_UP_AFTER + CATCH_UP_RAMP / 2), Budget(6));
+        assert_eq!(budget(Duration::MAX), Budget(12));
     }
 
     proptest! {
