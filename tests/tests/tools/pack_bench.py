@@ -353,7 +353,7 @@ def measure_ingest(benchmark):
         ("One association", 1, ""),
         ("Four associations", 4, ""),
         # If the load never lets up, packing raises its duty cycle to this value over some hours.
-        ("Four associations, catching up", 4, "busy_duty_percent = 100"),
+        ("Four associations, catching up", 4, "busy_duty_percent = 12"),
     ]
     for name, associations, setting in cases:
         section = f'[packing]\nidle_after = "1s"\n{setting}\n'
