@@ -403,9 +403,9 @@ impl Scenario {
                 .filter(|_| packing_rng.chance(400));
             scenario.faults.extend(drawn);
         }
-        let has_room = scenario.tuning.segment_bytes >= 256 << 10
+        let has_large_volumes = scenario.tuning.segment_bytes >= 256 << 10
             && scenario.tuning.capacity_bytes >= 64 << 20;
-        if has_room && scenario.packing.has_modality && packing_rng.chance(200) {
+        if has_large_volumes && scenario.packing.has_modality && packing_rng.chance(200) {
             scenario.packing.has_large_instance = true;
             scenario.stripe_bytes = LARGE_STRIPE_BYTES;
             scenario.packing.config.stripe_bytes = LARGE_STRIPE_BYTES;
