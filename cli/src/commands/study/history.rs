@@ -8,7 +8,7 @@ use crate::{
     commands::audit::{add_table_details, read_history},
     context::Context,
     failure::Failure,
-    output::print_records,
+    output::{eprint_line, print_records},
 };
 
 /// Actions that write one record for each object version, so that one operation on a study can
@@ -82,6 +82,12 @@ pub async fn run(context: &Context, study: Uid) -> Result<(), Failure> {
         ],
         rows,
     );
+    if !context.out.json && records.iter().any(|record| record["action"] == "store") {
+        eprint_line(
+            "note: the first instance of a series is recorded immediately, and the others in one \
+             record up to five minutes later",
+        );
+    }
     Ok(())
 }
 
