@@ -72,6 +72,18 @@ fn digest_text(version: &CommittedVersion) -> String {
     )
 }
 
+/// Describes the requester of a version. The catalog does not keep the request ID of a packed one.
+fn origin_text(version: &CommittedVersion) -> String {
+    let origin = &version.origin;
+    if version.commit.encryption.extent.is_none() {
+        origin.to_string()
+    } else if origin.on_behalf_of.is_empty() {
+        origin.principal.to_string()
+    } else {
+        format!("{} on behalf of {}", origin.principal, origin.on_behalf_of)
+    }
+}
+
 struct VersionRow(CommittedVersion);
 
 impl Row for VersionRow {
@@ -127,7 +139,7 @@ impl Report for ObjectMetadata<'_> {
                 "layout_version": commit.layout.0,
                 "term": version.term.0, "index": version.index.0, "coordinator": commit.coordinator,
                 "strict": commit.strict, "pack": pack,
-                "origin": version.origin.to_string(), "attributes": attributes, "stripes": placement,
+                "origin": origin_text(version), "attributes": attributes, "stripes": placement,
                 "sites": json::shards_per_site(version, layout),
             });
             if let Value::Object(extra_fields) = extra_fields {
@@ -167,7 +179,7 @@ impl Report for ObjectMetadata<'_> {
             ("BLAKE3", digest_text(version)),
             ("Media type", commit.media_type.clone()),
             ("Stored", stored),
-            ("Requested by", version.origin.to_string()),
+            ("Requested by", origin_text(version)),
             (
                 "Profile",
                 format!(
@@ -192,7 +204,7 @@ impl Report for ObjectMetadata<'_> {
             .collect();
         if let Some(extent) = commit.encryption.extent {
             lines.push(format!(
-                "{:<19} {} ({} after compression; the shards belong to the whole pack)",
+                "{:<19} {} (this instance uses {} of it, and shares its shards)",
                 "Pack",
                 commit.encryption.write_id,
                 size_text(extent.length)
