@@ -143,9 +143,13 @@ impl Report for RunCompleted {
     }
 
     fn text(&self) -> String {
+        let result = if self.instances == 0 {
+            "Packing is complete".to_owned()
+        } else {
+            format!("Packed {}", count_text(self.instances, "new instance"))
+        };
         format!(
-            "Packed {}. The cluster stores {} in {}.",
-            count_text(self.instances, "new instance"),
+            "{result}. The cluster stores {} in {}.",
             count_text(self.status.packed_instances, "instance"),
             count_text(self.status.packs, "pack")
         )

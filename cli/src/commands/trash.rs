@@ -20,8 +20,8 @@ use crate::{
     context::Context,
     failure::Failure,
     output::{
-        Report, count_text, print_records, report_done, report_dry_run, seconds_text, size_text,
-        time_text,
+        Report, count_text, eprint_line, print_records, report_done, report_dry_run, seconds_text,
+        size_text, time_text,
     },
     resolve::object::parse_scope,
 };
@@ -149,6 +149,14 @@ pub async fn run(context: &Context, command: Trash) -> Result<(), Failure> {
                 &batch_commands(&client, &statuses, GovernanceCommand::Purge)?,
             )
             .await?;
+            let is_partly_purged_study =
+                |status: &v1::RetentionStatus| status.objects > 0 && !status.scope.contains('@');
+            if !out.json && statuses.iter().any(is_partly_purged_study) {
+                eprint_line(
+                    "note: the bytes of a packed instance remain until its pack is rewritten; to \
+                     rewrite it now, run `pacsvault pack run`",
+                );
+            }
             report_done(
                 out,
                 format!("\nPermanently deleted {}.", version_count_text(&statuses)),
