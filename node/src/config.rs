@@ -938,6 +938,7 @@ capacity = "2GiB"
             ("gc", accepted_keys::<RawGc>()),
             ("erasure", accepted_keys::<RawErasure>()),
             ("healing", accepted_keys::<RawHealing>()),
+            ("packing", accepted_keys::<RawPacking>()),
             ("console", accepted_keys::<RawConsole>()),
             ("search", accepted_keys::<RawSearch>()),
         ];
