@@ -10,7 +10,7 @@ use pacsvault_model::{
     ids::ObjectScope,
     wire::v1::{self, PackingState},
 };
-use pacsvault_ports::peer::ErrorCode;
+use pacsvault_ports::peer::{Class, ErrorCode};
 use pacsvault_view::packing;
 use serde_json::{Value, json};
 
@@ -23,7 +23,8 @@ use crate::{
 };
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// How long `pack run` waits without progress while the cluster reports an obstacle.
+/// How long `pack run` waits without progress while the cluster reports an obstacle. Without
+/// `--timeout`, it also limits the wait for a cluster that does not respond.
 const BLOCKED_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub async fn run(context: &Context, command: Pack) -> Result<(), Failure> {
@@ -83,7 +84,25 @@ async fn pack_now(
     let mut instances: u64 = 0;
     loop {
         let send = async || client.admin().request_packing(request.clone()).await;
-        let response = retry::during_election(send).await?;
+        let response = match retry::during_election(send).await {
+            Ok(response) => response,
+            Err(error) => {
+                let is_transient = matches!(
+                    error.class,
+                    Class::Retry | Class::Unknown | Class::Exhausted
+                );
+                let has_time_left = match timeout {
+                    Some(timeout) => started_at.elapsed() < timeout,
+                    None => unblocked_at.elapsed() < BLOCKED_TIMEOUT,
+                };
+                if !is_transient || !has_time_left {
+                    return Err(error.into());
+                }
+                bar.set_message(format!("retrying: {error}"));
+                tokio::time::sleep(POLL_INTERVAL).await;
+                continue;
+            }
+        };
         request.cutoff_millis = response.cutoff_millis;
         let status = response.status.unwrap_or_default();
         if response.complete {
