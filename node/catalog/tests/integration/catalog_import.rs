@@ -18,7 +18,10 @@ use pacsvault_model::{
     limits::WRITE_WINDOW_MILLIS,
     pack::{PackCommand, PackExtent, PackManifest, PackMember},
     policy::Policy,
-    wire::v1::{self, RejectionReason},
+    wire::{
+        Proposal,
+        v1::{self, RejectionReason},
+    },
 };
 
 use crate::catalog_support::{
@@ -378,7 +381,15 @@ fn disaster_recovery_backdates_only_the_named_member() {
         },
     ])));
     let begin = GovernanceCommand::Recover(begin).into();
-    let replica = replica_after(&[begin, import(&KEYS), backdate.clone(), backdate]);
+    let mut operator = origin();
+    operator.principal = "operator/admin".parse().unwrap();
+    let mut replica = Replica::with_cluster();
+    for command in [begin, import(&KEYS), backdate.clone(), backdate] {
+        let outcome = replica
+            .propose(START, Proposal::new(operator.clone(), [command]))
+            .remove(0);
+        assert!(!matches!(outcome, Outcome::Rejected(_)), "{outcome:?}");
+    }
     let times = KEYS.map(|name| {
         objects::lookup(&replica.state, &key(name), None)
             .unwrap()
