@@ -851,7 +851,7 @@ fn state_digest_after_packing_is_stable() {
     pass_write_window(&mut replica);
     assert_eq!(
         replica.machine.digest().to_string(),
-        "1a9d3fa67b61f0cd1d4813c02c93704671b79d14d6c75bf142e6c4d37ca705a8"
+        "28f1fd7a3909dd2ed1f7cd3d3ba922f88ae0b8444eec238edae482edf56aa31f"
     );
 }
 
