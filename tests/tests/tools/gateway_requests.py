@@ -86,11 +86,14 @@ def check(name):
     started_at = time.monotonic()
     error = globals()[name]()
     seconds = time.monotonic() - started_at
-    print(f"{name} took {seconds:.1f} s: {error}", flush=True)
+    result = f"{name} took {seconds:.1f} s: {error}"
+    print(result, flush=True)
     if CAUSE == "none":
-        return error is None
-    return error is not None and re.search(CAUSE, error, re.IGNORECASE) and seconds < FAILURE_SECONDS_MAX
+        assert error is None, result
+    else:
+        assert error is not None and re.search(CAUSE, error, re.IGNORECASE), f"{result}; expected the cause {CAUSE}"
+        assert seconds < FAILURE_SECONDS_MAX, result
 
 
 with ThreadPoolExecutor(len(REQUESTS)) as executor:
-    assert all(list(executor.map(check, REQUESTS))), f"expected the cause {CAUSE}"
+    list(executor.map(check, REQUESTS))
