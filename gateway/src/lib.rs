@@ -37,6 +37,7 @@ pub mod instance_index;
 pub mod listing;
 pub mod memory_limit;
 pub mod monitoring;
+pub mod outage;
 mod overload;
 pub mod peer_binding;
 mod query_keys;

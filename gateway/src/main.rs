@@ -7,7 +7,7 @@ use clap::Parser;
 use pacsvault_client::{Client, Mode};
 use pacsvault_gateway::{
     auth_failures, config::Config, conformance, convert, dicomweb, dimse, file_checks,
-    gateway::Gateway, hl7, memory_limit, monitoring, weak_settings,
+    gateway::Gateway, hl7, memory_limit, monitoring, outage, weak_settings,
 };
 use pacsvault_gateway_net::{budget, tls};
 use pacsvault_gateway_s3 as s3;
@@ -241,6 +241,7 @@ async fn serve(config: Config, path: PathBuf) -> anyhow::Result<()> {
         gateway.config(),
     ));
     tokio::spawn(gateway.monitor.clone().run());
+    tokio::spawn(outage::watch(gateway.clone()));
     tokio::spawn(convert::check_sandbox());
     tokio::spawn(auth_failures::run(gateway.client.clone()));
     let maintenance_gateway = gateway.clone();

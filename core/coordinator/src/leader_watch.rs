@@ -126,7 +126,7 @@ impl LeaderWatch {
     }
 
     /// Surveys the cluster until a leader is found or an outage is confirmed.
-    pub(crate) async fn investigate(&self) -> Option<RequestError> {
+    pub async fn investigate(&self) -> Option<RequestError> {
         loop {
             let survey = self.current_survey().await;
             survey.outage.as_ref()?;
