@@ -18,8 +18,10 @@ pub async fn watch(gateway: Arc<Gateway>) {
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
         let reads = gateway.monitor.readiness().read;
-        if reads.is_err_and(|error| error.code == ErrorCode::NoLeader) {
-            let leader_watch = gateway.client.coordinator().leader_watch();
+        let lacks_leader = reads.is_err_and(|error| error.code == ErrorCode::NoLeader);
+        let leader_watch = gateway.client.coordinator().leader_watch();
+        // A confirmed outage is checked again until a survey finds that it has ended.
+        if lacks_leader || leader_watch.recent_outage().is_some() {
             leader_watch.investigate().await;
         }
     }
