@@ -263,6 +263,7 @@ fn acknowledged_writes_survive_crash_at_every_operation() {
         }
     }
     crash_in_prepared_scenarios(&mut crash_points);
+    crash_points.extend(super::requested_compaction::crash_at_every_operation());
     let sources = [
         include_str!("../atomic_file.rs"),
         include_str!("../health.rs"),

@@ -74,8 +74,8 @@ fn segment_with_few_obsolete_shards_is_not_a_candidate() {
     assert_eq!(store.compaction_candidates(), []);
 }
 
-#[test]
-fn requested_compaction_survives_crash_at_every_operation() {
+/// Checks the recovery from a crash at each operation, and returns the crash points that were reached.
+pub(super) fn crash_at_every_operation() -> BTreeSet<&'static str> {
     let mut crash_points = BTreeSet::new();
     for operation in 1.. {
         let disk = formatted_disk();
@@ -96,12 +96,10 @@ fn requested_compaction_survives_crash_at_every_operation() {
             check_contents(&open_simulated(&image.crash(salt), 3));
         }
     }
-    for tag in &crash_points {
-        println!("CRASH-CROSSED {tag}");
-    }
     for tag in ["volume.segment.5", "volume.reuse.1", "volume.trim.1"] {
         assert!(crash_points.contains(tag), "{tag} of {crash_points:?}");
     }
+    crash_points
 }
 
 #[test]
