@@ -140,7 +140,7 @@ pub const PYTHON: Prerequisite = Prerequisite {
     probe: r#""$PACSVAULT_TEST_PYTHON" -c 'import pydicom'"#,
     source: Source::Python,
     tests: "package(pacsvault-tests) & \
-            test(/^(dicom[a-z0-9_]*|governance|media|s3|share)::|\
+            test(/^(dicom[a-z0-9_]*|gateway_health|governance|media|packing|s3|share)::|\
             ^security_(audit|dimse|http|limits|sandbox)::|^backup::.*\
             _on_s3_|^interoperability::python_client_/)",
 };
