@@ -79,6 +79,11 @@ impl FromStr for Principal {
 pub struct RequestId(Arc<str>);
 
 impl RequestId {
+    /// The placeholder that replaces the ID of a version when it is packed. The original ID would
+    /// add 8 bytes to each catalog entry. A version that is restored from a backup keeps the
+    /// placeholder, although it is no longer in a pack.
+    pub const PACKED: &'static str = "packed";
+
     /// Creates an ID from 64 random bits.
     pub fn new(random: u64) -> Self {
         Self(format!("{random:016x}").into())
@@ -170,7 +175,10 @@ impl fmt::Display for Origin {
         if !self.on_behalf_of.is_empty() {
             write!(f, " on behalf of {}", self.on_behalf_of)?;
         }
-        write!(f, " (request {})", self.request)
+        if self.request.as_str() != RequestId::PACKED {
+            write!(f, " (request {})", self.request)?;
+        }
+        Ok(())
     }
 }
 

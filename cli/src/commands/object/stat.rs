@@ -72,18 +72,6 @@ fn digest_text(version: &CommittedVersion) -> String {
     )
 }
 
-/// Describes the requester of a version. The catalog does not keep the request ID of a packed one.
-fn origin_text(version: &CommittedVersion) -> String {
-    let origin = &version.origin;
-    if version.commit.encryption.extent.is_none() {
-        origin.to_string()
-    } else if origin.on_behalf_of.is_empty() {
-        origin.principal.to_string()
-    } else {
-        format!("{} on behalf of {}", origin.principal, origin.on_behalf_of)
-    }
-}
-
 struct VersionRow(CommittedVersion);
 
 impl Row for VersionRow {
@@ -139,7 +127,7 @@ impl Report for ObjectMetadata<'_> {
                 "layout_version": commit.layout.0,
                 "term": version.term.0, "index": version.index.0, "coordinator": commit.coordinator,
                 "strict": commit.strict, "pack": pack,
-                "origin": origin_text(version), "attributes": attributes, "stripes": placement,
+                "origin": version.origin.to_string(), "attributes": attributes, "stripes": placement,
                 "sites": json::shards_per_site(version, layout),
             });
             if let Value::Object(extra_fields) = extra_fields {
@@ -179,7 +167,7 @@ impl Report for ObjectMetadata<'_> {
             ("BLAKE3", digest_text(version)),
             ("Media type", commit.media_type.clone()),
             ("Stored", stored),
-            ("Requested by", origin_text(version)),
+            ("Requested by", version.origin.to_string()),
             (
                 "Profile",
                 format!(

@@ -16,6 +16,7 @@ use bytes::Bytes;
 use pacsvault_model::{
     catalog::{Error, View},
     ids::Digest,
+    origin::RequestId,
     pack::PackExtent,
     wire::{copy_bytes, decode_framed, encode_framed, v1},
 };
@@ -29,8 +30,6 @@ use crate::{
 
 /// The most entries in a chunk. A lookup decodes a whole chunk, which has up to about 10 KiB.
 const ENTRIES_MAX: usize = 160;
-/// The request ID in the origin of a member. The original ID would add 8 bytes to each entry.
-const PACKED_REQUEST_ID: &str = "packed";
 
 /// One member of a pack, without the fields that the record of the pack provides.
 #[derive(Debug, Clone, PartialEq)]
@@ -90,7 +89,7 @@ impl ChunkEntry {
             origin: Some(v1::Origin {
                 principal: group.principal.clone(),
                 on_behalf_of: group.on_behalf_of.clone(),
-                request_id: PACKED_REQUEST_ID.to_owned(),
+                request_id: RequestId::PACKED.to_owned(),
                 source: None,
             }),
             ..v1::StoredVersion::default()
