@@ -122,6 +122,9 @@ async fn start_on<R: AsyncRuntime>(
         state,
         match_indexes,
     } = opened.ok_or(Error::Stopping)??;
+    if let Some(applied) = state.last_applied_id() {
+        log.truncate_superseded_tail(applied);
+    }
     let replica_id = identity.replica_id();
     let participation = identity.participation();
     let net = Arc::new(Network::new(network::NetworkParts {

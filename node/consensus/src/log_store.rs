@@ -280,6 +280,55 @@ impl LogStore {
         inner.last.is_some_and(|last| id.index <= last.index) && inner.terms.matches(id)
     }
 
+    /// Removes the entries from `applied.index` onward if the log ends in an earlier term than
+    /// `applied`, which is the last entry in the state. Call this before openraft starts.
+    ///
+    /// A follower can apply a committed entry before that entry, and the truncation that preceded
+    /// it, are durable in its own log. A crash then restores the old tail, and openraft would reject
+    /// the stores as corrupt. The old entry at `applied.index` conflicts with a committed entry, so
+    /// neither it nor any later entry was committed. Afterward, the state is simply ahead of the log,
+    /// and openraft purges the remaining entries.
+    pub fn truncate_superseded_tail(&self, applied: LogId) {
+        if let Some(mut last) = self.last()
+            && last < applied
+            && last.index >= applied.index
+        {
+            last.index = applied.index.saturating_sub(1);
+            self.enqueue_truncation(Some(last));
+        }
+    }
+
+    fn enqueue_truncation(&self, last_log_id: Option<LogId>) {
+        let from = last_log_id.map_or(0, |id| id.index + 1);
+        self.enqueue(|inner, seq| {
+            inner.removal_count += 1;
+            inner.remove_cached(from..);
+            if inner.last.is_some_and(|last| last.index >= from) {
+                pacsvault_model::sometimes!("recovery: log tail truncated");
+                inner.last = last_log_id.max(inner.purged);
+            }
+            // CRASH(consensus.2): if this write is lost, the conflicting tail remains. It was never
+            // committed, and the leader of a later term truncates it again. The truncation is
+            // ordered before the entries that replace the tail. If the state has already applied
+            // those entries, see `truncate_superseded_tail`.
+            crash::point("consensus.2");
+            let mut changes = vec![Change::DeleteRange(entry_key(from), ENTRY_END.to_vec())];
+            if inner.terms.truncate(from) {
+                changes.push(inner.put_terms());
+            }
+            let end = Some(DurableEnd::TruncatedTo(from.saturating_sub(1)));
+            QueuedWrite {
+                changes,
+                size_bytes: 32,
+                durability: Durability::Buffered,
+                required_state_index: None,
+                seq,
+                durable_end: end,
+                on_complete: None,
+            }
+        });
+    }
+
     /// Reads the persisted match indexes.
     pub(crate) fn load_match_indexes(&self) -> Result<MatchIndexesRow, Error> {
         read_match_indexes(self.shared.kv.as_ref())
@@ -998,33 +1047,7 @@ impl<R: AsyncRuntime> RaftLogStorage<Types<R>> for LogStore {
     }
 
     async fn truncate_after(&mut self, last_log_id: Option<LogId>) -> Result<(), io::Error> {
-        let from = last_log_id.map_or(0, |id| id.index + 1);
-        self.enqueue(|inner, seq| {
-            inner.removal_count += 1;
-            inner.remove_cached(from..);
-            if inner.last.is_some_and(|last| last.index >= from) {
-                pacsvault_model::sometimes!("recovery: log tail truncated");
-                inner.last = last_log_id.max(inner.purged);
-            }
-            // CRASH(consensus.2): if this write is lost, the conflicting tail remains. It was never
-            // committed, and the leader of a later term truncates it again. The truncation is
-            // ordered before the entries that replace the tail.
-            crash::point("consensus.2");
-            let mut changes = vec![Change::DeleteRange(entry_key(from), ENTRY_END.to_vec())];
-            if inner.terms.truncate(from) {
-                changes.push(inner.put_terms());
-            }
-            let end = Some(DurableEnd::TruncatedTo(from.saturating_sub(1)));
-            QueuedWrite {
-                changes,
-                size_bytes: 32,
-                durability: Durability::Buffered,
-                required_state_index: None,
-                seq,
-                durable_end: end,
-                on_complete: None,
-            }
-        });
+        self.enqueue_truncation(last_log_id);
         Ok(())
     }
 

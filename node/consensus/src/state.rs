@@ -379,6 +379,11 @@ impl State {
             .map_or(Ok(()), |reason| Err(stopped(reason)))
     }
 
+    /// Returns the term and index of the last applied entry.
+    pub(crate) fn last_applied_id(&self) -> Option<LogId> {
+        lock(&self.applied_meta).last_log_id
+    }
+
     /// Returns a receiver that resolves when `index` is applied, or `None` if it already is.
     /// Dropping the receiver cancels the wait.
     pub(crate) fn when_applied(&self, index: LogIndex) -> Option<oneshot::Receiver<()>> {

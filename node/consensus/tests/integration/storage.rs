@@ -257,6 +257,31 @@ async fn entries_are_purged_only_after_state_is_durable() {
     assert_eq!(read_indexes(&mut open(&media), 0, 12).await, vec![10, 11]);
 }
 
+#[tokio::test]
+async fn tail_is_truncated_only_if_the_state_supersedes_it() {
+    let cases = [
+        (log_id(1, 5), 10),
+        (log_id(2, 5), 5),
+        (log_id(2, 9), 9),
+        (log_id(2, 10), 10),
+    ];
+    for (applied, remaining_count) in cases {
+        let media = SimKvMedia::new();
+        let mut log = open(&media);
+        append(&mut log, (0..10).map(|index| entry(1, index)).collect())
+            .await
+            .await
+            .expect("reported")
+            .expect("flushed");
+        log.truncate_superseded_tail(applied);
+        assert_eq!(
+            read_indexes(&mut log, 0, 20).await,
+            Vec::from_iter(0..remaining_count),
+            "{applied}"
+        );
+    }
+}
+
 /// One operation on the log.
 #[derive(Debug, Clone)]
 enum Step {
