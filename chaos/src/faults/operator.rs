@@ -351,6 +351,10 @@ impl Operator {
         while self.should_retry() && self.may_be_voter(node) {
             self.sleep(RETRY_INTERVAL).await;
         }
+        if self.cluster.machines()[index].incarnation != incarnation {
+            // The machine now runs a replacement node, which has not been drained.
+            return;
+        }
         if self.should_retry() && self.supervisor.begin_maintenance(index) {
             self.cluster.sim.hit("operator: removed a drained node");
             self.cluster.wipe(index);
