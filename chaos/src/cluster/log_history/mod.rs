@@ -163,6 +163,18 @@ impl HistoryState {
             && write_id.time().0 < now.saturating_sub(WRITE_WINDOW_MILLIS)
     }
 
+    /// Returns whether `record` belongs to a pending pack that was discarded after `index`. Such a
+    /// pack had no record at `index`, so the rule for orphans applied to its shards.
+    fn is_discarded_after(&self, record: &CommittedVersion, index: LogIndex) -> bool {
+        let Some(discarded_at) = deleted_at(record).filter(|deleted| *deleted > index) else {
+            return false;
+        };
+        let discard = DeletionGrant::Discard(record.commit.write_id);
+        self.entries
+            .range((discarded_at, Term(0))..=(discarded_at, Term(u64::MAX)))
+            .any(|(_, grants)| grants.contains(&discard))
+    }
+
     /// Records which volumes lack a shard of a staged write that `command` confirms.
     fn track_staged_write(&mut self, command: &Command) {
         if let Command::Stage(stage) = command
@@ -515,7 +527,9 @@ impl LogHistory {
         if !entry_exists {
             return violation("no log has that entry".to_owned());
         }
-        if let Some(committed) = committed {
+        if let Some(committed) = committed
+            && !state.is_discarded_after(committed, authority)
+        {
             let grants = Vec::from_iter(candidates.flat_map(|(_, entry)| entry));
             return violation(format!(
                 "the entry does not apply to this committed shard of {}, which was deleted at \
@@ -525,10 +539,10 @@ impl LogHistory {
             ));
         }
         // The record may have expired after the node decided to delete the shard.
-        if state.may_have_expired(shard.write_id) {
+        if committed.is_none() && state.may_have_expired(shard.write_id) {
             return Ok(());
         }
-        // The catalog has no record of this write, so its shards may be deleted only after the
+        // The catalog had no record of this write, so its shards may be deleted only after the
         // write has expired. Cluster time is the maximum timestamp of all entries up to this index.
         let time = state
             .times
