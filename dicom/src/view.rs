@@ -188,6 +188,7 @@ impl From<&StudyView> for v1::StudyView {
             patient_rules: view.rules.iter().map(encode_rule).collect(),
             hidden_instances: view.hidden.iter().map(Uid::to_string).collect(),
             withholds_original_values: view.withholds_original_values,
+            covered_index: 0,
         }
     }
 }

@@ -50,6 +50,10 @@ pub const DETAILS_BYTES_MAX: usize = 1 << 10;
 pub const COMMANDS_PER_ENTRY_MAX: usize = 512;
 /// The maximum number of rows in one page of a listing.
 pub const LIST_ROWS_MAX: usize = 1_000;
+
+/// How long after requesting the view of a study a gateway may use it to serve frames. A node waits
+/// longer than this before it acknowledges a rejection.
+pub const VIEW_LEASE_MILLIS: u64 = 400;
 /// The maximum size in bytes of the label in a shard header. A label contains a key of up to 1.1
 /// KiB, the details (see `details_bytes_max`), a few short names and, if they fit, the shared study
 /// and series attributes.
