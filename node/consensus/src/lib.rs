@@ -41,6 +41,7 @@ mod identity;
 mod isolation;
 mod leadership;
 mod local_replica;
+mod log_retention;
 pub mod log_store;
 mod machine;
 mod match_index;

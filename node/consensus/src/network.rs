@@ -801,6 +801,7 @@ impl Client {
                 Ok(OfferReply { received_bytes, .. }) => {
                     failures = 0;
                     self.net.checkpoints.keep_alive(&offer.id);
+                    lock(&self.net.state.log_retention).renew(self.net.env.now());
                     if started_at.is_none() {
                         *started_at = Some(self.net.env.now());
                         self.net.storage.observations.scrub_requested.notify_one();

@@ -60,6 +60,7 @@ use pacsvault_ports::{
 };
 
 use crate::{
+    log_retention::LogRetention,
     log_store::DurableState,
     machine::Catalog,
     options::Error,
@@ -181,6 +182,7 @@ pub struct State {
     durable_index: AtomicU64,
     /// The metadata of the latest snapshot, whose state is durable.
     snapshot: Mutex<Option<SnapshotMeta>>,
+    pub(crate) log_retention: Mutex<LogRetention>,
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -305,6 +307,7 @@ impl State {
             waiters: Mutex::default(),
             durable_index,
             snapshot: Mutex::new(None),
+            log_retention: Mutex::default(),
         }))
     }
 
@@ -691,6 +694,17 @@ impl<R: AsyncRuntime> RaftStateMachine<Types<R>> for StateMachine {
         } else {
             self.apply_chunk::<R>(chunk).await
         }
+    }
+
+    async fn try_create_snapshot_builder(&mut self, force: bool) -> Option<SnapshotBuilder> {
+        let state = &self.0;
+        let index_of = |meta: &SnapshotMeta| meta.last_log_id.map_or(0, |id| id.index);
+        let snapshot_index = lock(&state.snapshot).as_ref().map_or(0, index_of);
+        let entry_count = index_of(&lock(&state.applied_meta)).saturating_sub(snapshot_index);
+        if !force && lock(&state.log_retention).postpones_snapshot(state.env.now(), entry_count) {
+            return None;
+        }
+        Some(RaftStateMachine::<Types<R>>::get_snapshot_builder(self).await)
     }
 
     async fn get_snapshot_builder(&mut self) -> SnapshotBuilder {

@@ -214,6 +214,32 @@ async fn node_that_is_far_behind_fetches_a_snapshot() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn follower_catches_up_although_writes_outpace_its_snapshot() {
+    let mut cluster = TestCluster::init(|options| {
+        options.snapshot_every = 10;
+        options.log_keep = 2;
+        options.linger = Duration::ZERO;
+    })
+    .await;
+    cluster.delay_snapshots(Duration::from_secs(2));
+    let leader = cluster.replica(1).clone();
+    for number in 0..50 {
+        leader.propose_own(add_volume(number)).await.expect("acked");
+    }
+    let follower = cluster.start(2).await;
+    leader.propose_own(vec![join(2, 2)]).await.expect("applied");
+    let write_until_caught_up = async {
+        while follower.status().applied.0 + 5 < leader.status().applied.0 {
+            leader.propose_own(add_volume(0)).await.expect("acked");
+            tokio::time::sleep(Duration::from_millis(20)).await;
+        }
+    };
+    tokio::time::timeout(WAIT_TIMEOUT, write_until_caught_up)
+        .await
+        .expect("the follower catches up");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn restarted_leader_does_not_resume_its_term() {
     let mut cluster = TestCluster::init(default_options).await;
     cluster

@@ -46,6 +46,8 @@ pub struct Links {
     /// Sorted pairs of node names between which messages are silently dropped.
     partitioned: Mutex<BTreeSet<(String, String)>>,
     blackholed: Mutex<BTreeSet<String>>,
+    /// The delay at the start of each snapshot transfer.
+    snapshot_delay: Mutex<Duration>,
 }
 
 /// The `Peer` through which one node calls the others.
@@ -167,6 +169,10 @@ impl Peer for Loopback {
                 };
                 if is_dropped() {
                     return std::future::pending().await;
+                }
+                if matches!(request, Request::SnapshotFiles(_)) {
+                    let delay = *links.snapshot_delay.lock().expect("no panic");
+                    tokio::time::sleep(delay).await;
                 }
                 let reply = serve(replica, from, request).await;
                 if is_dropped() {
@@ -521,6 +527,10 @@ impl TestCluster {
 
     pub fn drop_large_messages_from(&self, id: Option<u64>) {
         *self.links.drops_large_from.lock().expect("no panic") = id.map(name);
+    }
+
+    pub fn delay_snapshots(&self, delay: Duration) {
+        *self.links.snapshot_delay.lock().expect("no panic") = delay;
     }
 
     pub fn statuses(&self) -> Vec<Status> {
