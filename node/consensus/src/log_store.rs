@@ -280,21 +280,27 @@ impl LogStore {
         inner.last.is_some_and(|last| id.index <= last.index) && inner.terms.matches(id)
     }
 
-    /// Removes the entries from `applied.index` onward if the log ends in an earlier term than
-    /// `applied`, which is the last entry in the state. Call this before openraft starts.
+    /// Removes a tail that conflicts with `applied`, which is the last entry in the state. Call this
+    /// before openraft starts.
     ///
     /// A follower can apply a committed entry before that entry, and the truncation that preceded
-    /// it, are durable in its own log. A crash then restores the old tail, and openraft would reject
-    /// the stores as corrupt. The old entry at `applied.index` conflicts with a committed entry, so
-    /// neither it nor any later entry was committed. Afterward, the state is simply ahead of the log,
-    /// and openraft purges the remaining entries.
+    /// it, are durable in its own log. A crash then restores the old tail, whose term can be earlier
+    /// or later than that of `applied` (see Figure 8 of the Raft paper). An entry conflicts with the
+    /// committed log if it is at `applied.index` with another term, or before it with a later term.
+    /// Neither such an entry nor any later one was committed. Afterward, the state is simply ahead
+    /// of the log, and openraft purges the remaining entries.
     pub fn truncate_superseded_tail(&self, applied: LogId) {
-        if let Some(mut last) = self.last()
-            && last < applied
-            && last.index >= applied.index
+        if self.last() >= Some(applied) && self.contains(applied) {
+            return;
+        }
+        let later_term_start = self.shared.lock().terms.first_index_after_term_of(applied);
+        let conflict_index = applied.index.min(later_term_start.unwrap_or(u64::MAX));
+        if let Some(last) = self.last()
+            && last.index >= conflict_index
         {
-            last.index = applied.index.saturating_sub(1);
-            self.enqueue_truncation(Some(last));
+            let mut new_last = last.min(applied);
+            new_last.index = conflict_index.saturating_sub(1);
+            self.enqueue_truncation(Some(new_last));
         }
     }
 

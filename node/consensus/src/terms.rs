@@ -43,6 +43,14 @@ impl TermIndex {
         start.is_none_or(|start| start.leader_id == id.leader_id)
     }
 
+    /// Returns the index of the first entry whose term is later than the term of `id`.
+    pub(crate) fn first_index_after_term_of(&self, id: LogId) -> Option<u64> {
+        self.starts
+            .iter()
+            .find(|start| start.leader_id > id.leader_id)
+            .map(|start| start.index)
+    }
+
     /// Records that `id` was appended. Returns `true` if it is the first entry of its term.
     pub(crate) fn append(&mut self, id: LogId) -> bool {
         if self

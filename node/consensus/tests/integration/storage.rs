@@ -262,13 +262,18 @@ async fn tail_is_truncated_only_if_the_state_supersedes_it() {
     let cases = [
         (log_id(1, 5), 10),
         (log_id(2, 5), 5),
-        (log_id(2, 9), 9),
-        (log_id(2, 10), 10),
+        (log_id(2, 9), 7),
+        (log_id(2, 12), 7),
+        (log_id(3, 8), 10),
+        (log_id(4, 5), 5),
+        (log_id(4, 9), 9),
+        (log_id(4, 10), 10),
     ];
     for (applied, remaining_count) in cases {
         let media = SimKvMedia::new();
         let mut log = open(&media);
-        append(&mut log, (0..10).map(|index| entry(1, index)).collect())
+        let entries = (0..10).map(|index| entry(if index < 7 { 1 } else { 3 }, index));
+        append(&mut log, entries.collect())
             .await
             .await
             .expect("reported")
