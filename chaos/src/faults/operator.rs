@@ -641,19 +641,26 @@ impl Operator {
     /// Returns whether the cluster can lose a node permanently. This requires a leader, at least
     /// three voters, and no membership change in progress.
     pub fn can_tolerate_node_removal(&self) -> bool {
-        let is_leader = |status: &Status| status.leader == Some(status.node);
-        let replicas =
-            (0..self.cluster.machine_count()).filter_map(|index| self.cluster.replica(index));
-        let leader = replicas.map(|replica| replica.status()).find(is_leader);
-        leader.is_some_and(|status| status.voters.len() >= 3 && !status.joint)
+        self.leader_status()
+            .is_some_and(|status| status.voters.len() >= 3 && !status.joint)
+    }
+
+    /// Returns the status of the current leader. A deposed leader can still consider itself the
+    /// leader, so only the latest term of any log counts.
+    fn leader_status(&self) -> Option<Status> {
+        let statuses: Vec<Status> = (0..self.cluster.machine_count())
+            .filter_map(|index| self.cluster.replica(index))
+            .map(|replica| replica.status())
+            .collect();
+        let latest_term = statuses.iter().map(|status| status.last_term).max()?;
+        statuses
+            .into_iter()
+            .find(|status| status.leader == Some(status.node) && status.term >= latest_term)
     }
 
     /// Returns whether `node` may still be a voter.
     fn may_be_voter(&self, node: NodeId) -> bool {
-        let newest = self
-            .cluster
-            .newest_replica()
-            .map(|replica| replica.status());
-        newest.is_none_or(|status| status.joint || status.voters.contains(&node))
+        self.leader_status()
+            .is_none_or(|status| status.joint || status.voters.contains(&node))
     }
 }

@@ -557,7 +557,9 @@ impl<R: AsyncRuntime> LocalReplica<R> {
             .clone();
         let published = self.state.published();
         let membership = &metrics.membership_config;
-        let joint = membership.get_joint_config().len() > 1;
+        let joint = [membership, &metrics.committed_membership_config]
+            .iter()
+            .any(|config| config.get_joint_config().len() > 1);
         let stop_reason = || {
             published.fatal.clone().or_else(|| {
                 metrics

@@ -59,7 +59,8 @@ pub struct Status {
     pub voters: Vec<NodeId>,
     /// Learners of the effective membership, sorted.
     pub learners: Vec<NodeId>,
-    /// Whether a joint consensus change is in progress.
+    /// Whether a joint consensus change is in progress. The change ends when its final entry is
+    /// committed, because an election can need the old voters until then.
     pub joint: bool,
     /// The fatal error that stopped the replica. If it is set, the process must stop too.
     pub fatal: Option<String>,
