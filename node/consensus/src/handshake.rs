@@ -19,7 +19,7 @@
 //! - A replica that finds neither a leader nor enough voters to elect one keeps retrying. Raising
 //!   its term would only depose the unreachable leader once contact resumes. The voters may have
 //!   changed since its last log entry, so it does not wait for them if another node reports a
-//!   leader.
+//!   leader, or a later set of voters of which a majority has responded.
 //! - If no peer can confirm that this replica's log is current, it may have been rolled back
 //!   without detection. It must then not lead in a term that it may already have used: it would
 //!   assign the same (term, index) to different entries and break Raft's Log Matching property. So
@@ -40,7 +40,7 @@ use pacsvault_ports::peer::{GetStatus, Target};
 
 use crate::{
     local_replica::LocalReplica,
-    types::{StoredMembership, Vote, node_of},
+    types::{StoredMembership, Vote, log_id, node_of},
 };
 
 /// How long the other members have to respond, in maximum election timeouts.
@@ -92,9 +92,13 @@ pub(crate) async fn run<R: AsyncRuntime>(replica: Arc<LocalReplica<R>>) {
             !is_sole_voter
                 && (all_members_responded || any_node_reports_leader(&replica, &membership).await)
         };
-        let has_quorum = is_sole_voter || forms_quorum(&replica, &membership, &responders);
+        let has_quorum = async || {
+            is_sole_voter
+                || forms_quorum(&replica, &membership, &responders)
+                || forms_later_quorum(&replica, &membership, &responders).await
+        };
         if wait_is_over
-            && (log_is_confirmed().await || has_quorum && begin_new_term(&replica).await)
+            && (log_is_confirmed().await || has_quorum().await && begin_new_term(&replica).await)
         {
             if is_sole_voter && !all_nodes_responded {
                 tracing::warn!(
@@ -169,6 +173,46 @@ fn forms_quorum<R: AsyncRuntime>(
                 .count();
             reachable * 2 > voters.len()
         })
+}
+
+/// Returns whether this replica and the `responders` are a majority of the voters in the latest log
+/// of any responder. This replica may have missed a membership change, and the remaining voters may
+/// be unable to elect a leader without it.
+///
+/// That log must not list an unknown member. This replica has not attempted a handshake with such a
+/// member, which could have the only evidence of a rollback.
+async fn forms_later_quorum<R: AsyncRuntime>(
+    replica: &LocalReplica<R>,
+    membership: &StoredMembership,
+    responders: &BTreeSet<u64>,
+) -> bool {
+    let targets: Vec<Target> = membership
+        .nodes()
+        .filter(|(id, _)| responders.contains(id))
+        .map(|(id, member)| replica.net.target(*id, member))
+        .collect();
+    let requests = targets.iter().map(|target| {
+        replica
+            .net
+            .call(target, GetStatus, replica.options.election_max)
+    });
+    let statuses = join_all(requests).await.into_iter().flatten();
+    let Some(latest) = statuses.max_by_key(|status| (status.last_term, status.last_log)) else {
+        return false;
+    };
+    let is_later = Some(log_id(latest.last_term.0, latest.last_log.0)) > replica.net.log.last();
+    let knows_all_members = latest
+        .voters
+        .iter()
+        .chain(&latest.learners)
+        .all(|node| membership.nodes().any(|(id, _)| node_of(*id) == *node));
+    let reachable_count = responders
+        .iter()
+        .map(|id| node_of(*id))
+        .chain([replica.options.node])
+        .filter(|node| latest.voters.contains(node))
+        .count();
+    is_later && knows_all_members && reachable_count * 2 > latest.voters.len()
 }
 
 /// Returns whether any other node reports a leader. This includes nodes outside the membership,
