@@ -11,7 +11,7 @@ use pacsvault_coordinator::PutHeader;
 use pacsvault_dicom::{tags, view};
 use pacsvault_model::{catalog::command::Attribute, documents::ISSUER_IS_ASSIGNED};
 use pacsvault_testkit::{
-    Operator, TestCluster, WAIT_TIMEOUT, is_full_run,
+    MANUAL_PACKING_CONFIG, Operator, TestCluster, WAIT_TIMEOUT, is_full_run,
     runbook::{run_script, runbook_blocks, start_with_simulated_hosts},
 };
 
@@ -69,6 +69,8 @@ fn destroy(cluster: &mut TestCluster) -> anyhow::Result<()> {
 fn runbook_restores_destroyed_cluster_from_backup() -> anyhow::Result<()> {
     let mut cluster = TestCluster::prepare(TMP, 3, 1)?;
     cluster.processes.add_node("a", None)?;
+    // On a slow machine, automatic packing would change the studies between two comparisons.
+    cluster.processes.append_config(MANUAL_PACKING_CONFIG)?;
     start_with_simulated_hosts(cluster)?.run(|cluster| {
         let runbook = runbook_blocks("disaster-recovery")?;
         let [
