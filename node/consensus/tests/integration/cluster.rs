@@ -410,6 +410,28 @@ async fn writes_resume_soon_after_leader_stops_responding() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn voter_that_missed_a_membership_change_helps_to_elect_a_leader() {
+    let mut cluster = TestCluster::init(default_options).await;
+    cluster.grow(5, 5).await;
+    cluster.stop(3).await;
+    let removals = [4, 5].map(|id| Command::ForceRemoveNode { node: NodeId(id) });
+    cluster.replica(1).propose_own(removals.to_vec()).await.expect("acked");
+    cluster
+        .wait_until("three voters remain", |cluster| {
+            let status = cluster.replica(1).status();
+            status.voters == [1, 2, 3].map(NodeId) && !status.joint
+        })
+        .await;
+    for id in [2, 4, 5] {
+        cluster.stop(id).await;
+    }
+    let has_leader = |cluster: &TestCluster| cluster.replica(1).status().current_leader().is_some();
+    cluster.wait_until("the quorum is lost", |cluster| !has_leader(cluster)).await;
+    cluster.start(3).await;
+    cluster.wait_until("a leader is elected", has_leader).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn removed_node_leaves_the_raft_group() {
     let mut cluster = TestCluster::init(default_options).await;
     cluster.grow(4, 3).await;
