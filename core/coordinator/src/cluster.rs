@@ -474,6 +474,8 @@ impl Cluster {
             _ if error.is_denial() => {}
             // The limit applies to one sender, and the volume still accepts the shards of others.
             _ if error.code == ErrorCode::QuotaExceeded => {}
+            // A node whose replica is behind cannot authorize reads, but it still accepts writes.
+            _ if error.code == ErrorCode::PolicyStale => {}
             Class::Retry | Class::Unknown if !is_volume_error => self.suspect(node, error),
             Class::Retry
             | Class::Unknown

@@ -9,7 +9,7 @@
 //! - A request with the secret of a share link is served only by [`crate::share`], unless it is a
 //!   request for the layout.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use pacsvault_authz::{GrantScope, Permission, Requester, policy::decide};
 use pacsvault_model::{
@@ -18,7 +18,9 @@ use pacsvault_model::{
     wire::v1,
 };
 use pacsvault_ports::{
-    BoxFuture, node_request,
+    BoxFuture,
+    env::timeout,
+    node_request,
     peer::{
         ActorUse, Authorization, Check, Class, ErrorCode, Method, PolicyFreshness, Reply, Request,
         RequestError, Service,
@@ -38,6 +40,10 @@ use crate::{
     members, patients, proposals, protection, quarantine, retention, shard_access, share,
     weak_settings,
 };
+
+/// How long a shard read waits for a leader to confirm the policy. The reader can use other shards,
+/// and would exclude this node from new writes if the request timed out.
+const SHARD_READ_CONFIRMATION_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The service that a node exposes to its peers and clients.
 pub struct Guard(pub Arc<Governance>);
@@ -279,7 +285,26 @@ async fn ensure_recent_policy(
     if is_forwarded || node.has_recent_policy() {
         return Ok(());
     }
-    node.confirm_with_leader().await.map_err(|error| {
+    let confirmation = node.confirm_with_leader();
+    let result = if matches!(request, Request::GetShard(_)) {
+        let timed_out = || {
+            RequestError::new(
+                Class::Retry,
+                ErrorCode::ReplicaLagging,
+                "its replica has not caught up",
+            )
+        };
+        timeout(
+            node.parts.env.as_ref(),
+            SHARD_READ_CONFIRMATION_TIMEOUT,
+            confirmation,
+        )
+        .await
+        .unwrap_or_else(|| Err(timed_out()))
+    } else {
+        confirmation.await
+    };
+    result.map_err(|error| {
         let text = format!(
             "cannot authorize the request: this node has had no contact with a leader for \
              {max_staleness_s} s, so its access policy may be out of date: {error}"
