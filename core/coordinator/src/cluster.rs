@@ -47,9 +47,6 @@ const VOLUME_EXCLUSION_PERIOD: Duration = Duration::from_secs(10);
 /// One lookup may not be enough, because shards can move again during the read.
 pub const RECORD_REFRESHES_MAX: u32 = 4;
 
-/// The number of latency samples kept per node to compute the hedge delay.
-const LATENCY_SAMPLES_MAX: usize = 64;
-
 /// The cluster as one coordinator sees it.
 pub struct Cluster {
     pub options: Options,
@@ -287,36 +284,24 @@ impl Cluster {
 
     /// Records the latency of a shard read from `node`.
     pub fn record_latency(&self, node: NodeId, latency: Duration) {
+        let now = self.env.now();
         let mut state = self.state();
-        state.min_latencies.record(node, latency);
-        let latencies = state.latencies.entry(node).or_default();
-        if latencies.len() == LATENCY_SAMPLES_MAX {
-            latencies.remove(0);
-        }
-        latencies.push(latency);
+        state.min_latencies.record(node, latency, now);
+        state.hedging.record(node, latency, now);
     }
 
-    /// Returns how long to wait for a shard from `node` before hedging: twice its p95 latency,
-    /// clamped between 10 ms and [`Options::shard_hedge_delay`].
+    /// Returns how long a fetch from `nodes` waits before it hedges, which is at most
+    /// [`Options::shard_hedge_delay`].
     ///
-    /// The maximum is used until there are 16 samples, and always for background work. The load of
+    /// The maximum is used while a latency is unknown, and always for background work. The load of
     /// background work makes its latencies vary, and each hedged read adds to that load.
-    pub fn hedge_delay(&self, node: NodeId) -> Duration {
-        let state = self.state();
-        let Some(latencies) = state
-            .latencies
-            .get(&node)
-            .filter(|samples| samples.len() >= 16 && !self.options.background)
-        else {
-            return self.options.shard_hedge_delay;
-        };
-        let mut sorted = latencies.clone();
-        sorted.sort_unstable();
-        let p95 = sorted[(sorted.len() - 1) * 95 / 100];
-        (p95 * 2).clamp(
-            Duration::from_millis(10).min(self.options.shard_hedge_delay),
-            self.options.shard_hedge_delay,
-        )
+    pub fn hedge_delay(&self, nodes: &[NodeId]) -> Duration {
+        let delay_max = self.options.shard_hedge_delay;
+        if self.options.background {
+            return delay_max;
+        }
+        let late_after = self.state().hedging.late_after(nodes, self.env.now());
+        late_after.map_or(delay_max, |delay| delay.min(delay_max))
     }
 
     /// Locks the cached cluster state.

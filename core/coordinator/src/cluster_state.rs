@@ -4,7 +4,6 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
-    time::Duration,
 };
 
 use pacsvault_model::{
@@ -15,8 +14,8 @@ use pacsvault_model::{
 use pacsvault_ports::{env::MonoTime, peer::Target};
 
 use crate::{
-    latency::MinLatencies, own_writes::OwnWrites, slow_reads::SlowReads, suspects::Suspects,
-    table_cache::TableCache,
+    hedging::Hedging, latency::MinLatencies, own_writes::OwnWrites, slow_reads::SlowReads,
+    suspects::Suspects, table_cache::TableCache,
 };
 
 /// The mutable state of a coordinator.
@@ -33,8 +32,7 @@ pub struct ClusterState {
     pub min_latencies: MinLatencies,
     /// The epoch that each volume reported with its most recently acknowledged shard.
     pub epochs: BTreeMap<VolumeId, u64>,
-    /// Recent shard read latencies of each node, oldest first.
-    pub latencies: BTreeMap<NodeId, Vec<Duration>>,
+    pub hedging: Hedging,
     /// The endpoint that responded most recently. Later failures do not clear it.
     pub last_responder: Option<Target>,
     /// The endpoint that most recently served a read. It is tried first until it fails a request.

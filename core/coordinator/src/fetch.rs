@@ -24,7 +24,7 @@ use pacsvault_model::{
     catalog::{CommitRecord, CommittedVersion, StripeRecord},
     checksum,
     codec::Coder,
-    ids::{Digest, ShardIndex, StripeIndex, VolumeId},
+    ids::{Digest, NodeId, ShardIndex, StripeIndex, VolumeId},
     layout::{Layout, profile::Code},
     limits::CHUNK_BYTES,
     merkle,
@@ -48,6 +48,8 @@ use crate::{
 /// A fetch hedges to a slow node only after it has waited this many times as long as that node is
 /// expected to take.
 const SLOW_HEDGE_FACTOR: u32 = 3;
+/// The shortest time by which a hedged read is postponed, which is the resolution of timers.
+const HEDGE_POSTPONEMENT_MIN: Duration = Duration::from_millis(1);
 
 /// How the data of a fetched shard is verified.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -118,6 +120,11 @@ pub struct ShardSpan {
 }
 
 impl ShardSpan {
+    /// Returns the number of bytes fetched from all shards together.
+    pub fn bytes(&self) -> u64 {
+        (self.shards.end - self.shards.start) * (self.columns.end - self.columns.start)
+    }
+
     /// Computes the span of the non-empty `range` of a stripe.
     pub fn of(
         commit: &CommitRecord,
@@ -167,6 +174,7 @@ impl ShardSpan {
 }
 
 /// A stripe could not be read.
+#[derive(Clone)]
 pub struct FetchError {
     pub error: RequestError,
     /// Whether a volume lacks a shard that the record places on it, which suggests that the record
@@ -371,7 +379,7 @@ pub async fn fetch_shards(
     let mut parts: Vec<ShardPart> = Vec::with_capacity(k);
     let mut errors = ShardErrors::default();
     let started_at = cluster.env.now().0;
-    let mut hedge_delay = cluster.options.shard_hedge_delay;
+    let mut first_nodes = Vec::with_capacity(k);
     let mut tried_former_locations = false;
     let request_shard = |candidate: Candidate| spawn_shard_read(cluster, layout, plan, candidate);
     // If a required data shard is not among the best candidates, for example because its volume is
@@ -385,12 +393,13 @@ pub async fn fetch_shards(
         if is_direct { plan.data_shards.len() } else { k },
     ) {
         if let Some(node) = layout.node_of(candidate.1) {
-            hedge_delay = hedge_delay.min(cluster.hedge_delay(node.id));
+            first_nodes.push(node.id);
         }
         calls.push(request_shard(candidate));
     }
     // If a required data shard fails or is slow, `k` shards are needed to reconstruct it.
-    let mut hedge_timer = Some(cluster.env.sleep(hedge_delay));
+    let mut hedge_timer = Some(cluster.env.sleep(cluster.hedge_delay(&first_nodes)));
+    cluster.state().hedging.record_fetch();
     loop {
         let has_enough = parts.len() >= k
             || plan
@@ -412,15 +421,17 @@ pub async fn fetch_shards(
                     next
                 }
                 Either::Right(((), _)) => {
+                    let waited = cluster.env.now().0.saturating_sub(started_at);
+                    if let Some(delay) = postpone_hedge(cluster, &first_nodes, waited) {
+                        hedge_timer = Some(cluster.env.sleep(delay));
+                        continue;
+                    }
                     // Request one shard more than necessary, so that the fetch does not depend on
                     // the slowest request.
                     let needed_count = (k + 1).saturating_sub(parts.len() + calls.len()).max(1);
-                    let waited = cluster.env.now().0.saturating_sub(started_at);
                     for _ in 0..needed_count {
                         let position = queue.iter().position(|(_, volume)| {
-                            waited
-                                >= expected_duration(cluster, layout, plan, *volume)
-                                    * SLOW_HEDGE_FACTOR
+                            waited >= hedge_wait_min(cluster, layout, plan, *volume)
                         });
                         if let Some(candidate) =
                             position.and_then(|position| queue.remove(position))
@@ -473,8 +484,23 @@ pub async fn fetch_shards(
     }
 }
 
-/// Returns how long a read from `volume` is expected to take, or zero if it has not been slow.
-fn expected_duration(
+/// Returns how much longer a fetch from `nodes` must wait, or `None` if it may hedge now. The delay
+/// is computed again, because concurrent reads may have shown that the latency has risen.
+fn postpone_hedge(cluster: &Cluster, nodes: &[NodeId], waited: Duration) -> Option<Duration> {
+    let delay = cluster.hedge_delay(nodes);
+    let delay_max = cluster.options.shard_hedge_delay;
+    let due = if waited < delay {
+        delay
+    } else if waited < delay_max && !cluster.state().hedging.try_hedge_early() {
+        delay_max
+    } else {
+        return None;
+    };
+    Some(due.saturating_sub(waited).max(HEDGE_POSTPONEMENT_MIN))
+}
+
+/// Returns how long a fetch must have waited before a hedged read from `volume` is likely to help.
+fn hedge_wait_min(
     cluster: &Cluster,
     layout: &Layout,
     plan: &FetchPlan<'_>,
@@ -482,10 +508,16 @@ fn expected_duration(
 ) -> Duration {
     let now = cluster.env.now();
     layout.node_of(volume).map_or(Duration::ZERO, |node| {
-        cluster
-            .state()
+        let state = cluster.state();
+        let slow_duration = state
             .slow_reads
-            .expected_duration(node.id, plan.len_bytes(), now)
+            .expected_duration(node.id, plan.len_bytes(), now);
+        // The median ignores the size of the reads, so it may delay a hedged read only briefly.
+        let median = state
+            .hedging
+            .median(node.id, now)
+            .min(cluster.options.shard_hedge_delay);
+        (slow_duration * SLOW_HEDGE_FACTOR).max(median * 3 / 2)
     })
 }
 

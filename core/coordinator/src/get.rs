@@ -29,6 +29,7 @@ use crate::{
     fetch::FetchError,
     member_reader::{MemberReader, corrupt_pack_error},
     operations::Operation,
+    stripe_part::PartFetch,
     stripe_reader::{StripeReader, StripeSource},
 };
 
@@ -45,6 +46,8 @@ pub struct Download {
     position: u64,
     /// The reader of the remaining range. It is created on demand from the current record.
     reader: Option<Reader>,
+    /// The parts that were requested in advance. The first reader takes them.
+    fetches: Vec<PartFetch>,
     /// Hashes the returned content, if its digest is to be checked.
     hasher: Option<Box<blake3::Hasher>>,
 }
@@ -108,8 +111,14 @@ impl Download {
             position: range.start,
             range,
             reader: None,
+            fetches: Vec::new(),
             hasher: None,
         }
+    }
+
+    /// Supplies the first parts of the content, which have already been requested.
+    pub(crate) fn with_fetches(self, fetches: Vec<PartFetch>) -> Self {
+        Self { fetches, ..self }
     }
 
     /// Disables record refreshes, so that the download reads exactly the shards in its record or
@@ -161,11 +170,16 @@ impl Download {
     async fn read_piece(&mut self) -> Result<Bytes, FetchError> {
         let source = &self.source;
         let remaining = self.position..self.range.end;
+        let fetches = std::mem::take(&mut self.fetches);
         let reader = match (&mut self.reader, source.committed.commit.encryption.extent) {
             (Some(reader), _) => reader,
-            (slot, None) => slot.insert(Reader::Stripes(Box::new(source.read(remaining)))),
+            (slot, None) => {
+                let stripes = source.read(remaining).with_fetches(fetches);
+                slot.insert(Reader::Stripes(Box::new(stripes)))
+            }
             (slot, Some(extent)) => {
-                let member = Box::pin(MemberReader::open(source, extent, remaining)).await?;
+                let member =
+                    Box::pin(MemberReader::open(source, extent, remaining, fetches)).await?;
                 slot.insert(Reader::Member(Box::new(member)))
             }
         };

@@ -1,17 +1,31 @@
-//! Estimates the network latency to each node from its fastest shard response, and derives the
-//! transfer window from the estimates. The window is the number of stripes that one transfer may
-//! have in flight.
+//! Estimates the network latency to each node from its fastest recent shard response, and derives
+//! the transfer window from the estimates. The window is the number of stripes that one transfer
+//! may have in flight.
+//!
+//! An estimate falls with the first faster response. It rises once the faster responses are older
+//! than [`SAMPLE_AGE_MAX`] and are not among the last [`RETAINED_SAMPLES`].
 //!
 //! The estimates affect only performance, never correctness. Only differences between nodes are
 //! used, because load and slow disks delay all nodes alike.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, VecDeque},
+    time::Duration,
+};
 
 use pacsvault_model::ids::NodeId;
+use pacsvault_ports::env::MonoTime;
 
 /// The minimum number of samples per node. With fewer, a node's latency reflects connection setup
 /// and load more than the network path.
 const SAMPLES_MIN: u64 = 8;
+/// How long a sample contributes to the estimate.
+const SAMPLE_AGE_MAX: Duration = Duration::from_secs(15);
+/// This many of the latest samples never expire, so that one slow response after an idle period
+/// does not become the estimate.
+const RETAINED_SAMPLES: u64 = 4;
+/// The maximum number of samples that are stored per node.
+const CANDIDATES_MAX: usize = 32;
 /// Stripes in flight per transfer between nearby nodes. One is encoded or consumed while the other
 /// is on the network.
 pub const WINDOW_MIN: usize = 2;
@@ -22,16 +36,40 @@ const WINDOW_MAX: usize = 5;
 /// between the slowest and the fastest node.
 const WINDOW_STEP: Duration = Duration::from_millis(15);
 
-/// The lowest observed latency of each node, and the number of samples.
+/// The lowest recent latency of each node.
 #[derive(Default)]
-pub struct MinLatencies(BTreeMap<NodeId, (Duration, u64)>);
+pub struct MinLatencies(BTreeMap<NodeId, SlidingMinimum>);
+
+#[derive(Default)]
+struct SlidingMinimum {
+    /// The samples that are faster than every later one, oldest and therefore fastest first.
+    candidates: VecDeque<Sample>,
+    sample_count: u64,
+}
+
+struct Sample {
+    number: u64,
+    latency: Duration,
+    recorded_at: MonoTime,
+}
 
 impl MinLatencies {
     /// Records the latency of a shard read or write on `node`.
-    pub fn record(&mut self, node: NodeId, latency: Duration) {
-        let (fastest, samples) = self.0.entry(node).or_insert((latency, 0));
-        *fastest = latency.min(*fastest);
-        *samples += 1;
+    pub fn record(&mut self, node: NodeId, latency: Duration, now: MonoTime) {
+        let minimum = self.0.entry(node).or_default();
+        minimum.sample_count += 1;
+        let number = minimum.sample_count;
+        minimum.candidates.retain(|sample| {
+            let is_recent = now.0 < sample.recorded_at.0 + SAMPLE_AGE_MAX
+                || number < sample.number + RETAINED_SAMPLES;
+            is_recent && sample.latency < latency
+        });
+        minimum.candidates.truncate(CANDIDATES_MAX - 1);
+        minimum.candidates.push_back(Sample {
+            number,
+            latency,
+            recorded_at: now,
+        });
     }
 
     /// Returns the latency difference between the slowest and the fastest of `nodes`. Ignores nodes
@@ -39,8 +77,8 @@ impl MinLatencies {
     pub fn spread(&self, nodes: impl Iterator<Item = NodeId> + Clone) -> Duration {
         let measured = nodes
             .filter_map(|node| self.0.get(&node))
-            .filter(|(_, samples)| *samples >= SAMPLES_MIN);
-        let times = measured.map(|(fastest, _)| *fastest);
+            .filter(|minimum| minimum.sample_count >= SAMPLES_MIN);
+        let times = measured.filter_map(|minimum| Some(minimum.candidates.front()?.latency));
         times
             .clone()
             .max()
@@ -62,9 +100,26 @@ mod tests {
     fn window(millis: [u64; 2], samples: u64) -> usize {
         let mut latencies = MinLatencies::default();
         for (node, millis) in (0..samples).flat_map(|_| (1..).map(NodeId).zip(millis)) {
-            latencies.record(node, Duration::from_millis(millis));
+            latencies.record(node, Duration::from_millis(millis), MonoTime::default());
         }
         latencies.window()
+    }
+
+    #[test]
+    fn spread_follows_latency_changes_within_30_seconds() {
+        let nodes = [NodeId(1), NodeId(2)];
+        for interval_ms in [20, 5_000] {
+            let mut latencies = MinLatencies::default();
+            let mut now = MonoTime::default();
+            for latency in [0, 20, 50, 5, 0].map(Duration::from_millis) {
+                for _ in 0..30_000 / interval_ms {
+                    now.0 += Duration::from_millis(interval_ms);
+                    latencies.record(nodes[0], Duration::ZERO, now);
+                    latencies.record(nodes[1], latency, now);
+                }
+                assert_eq!(latencies.spread(nodes.into_iter()), latency);
+            }
+        }
     }
 
     #[test]

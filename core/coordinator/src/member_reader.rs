@@ -16,6 +16,7 @@ use crate::{
     fetch::FetchError,
     memory::PIECE_BYTES_MAX,
     stripe_layout::to_usize,
+    stripe_part::PartFetch,
     stripe_reader::{StripeReader, StripeSource},
     table_cache::TableKey,
 };
@@ -29,10 +30,12 @@ pub struct MemberReader {
 
 impl MemberReader {
     /// Starts to read the non-empty range `content` of the member that `source` describes.
+    /// `fetches` contains any of its blocks that have already been requested.
     pub async fn open(
         source: &StripeSource,
         extent: PackExtent,
         content: Range<u64>,
+        fetches: Vec<PartFetch>,
     ) -> Result<Self, FetchError> {
         let commit = &source.committed.commit;
         let write_id = commit.write_id;
@@ -51,7 +54,7 @@ impl MemberReader {
             .map_err(|error| corrupt_pack_error(write_id, error))?;
         Ok(Self {
             write_id,
-            blocks: source.read(in_pack(blocks)),
+            blocks: source.read(in_pack(blocks)).with_fetches(fetches),
             decoder,
         })
     }

@@ -525,6 +525,27 @@ impl MemoryBudget {
         })
     }
 
+    /// Reserves `bytes` for a read-ahead window that already holds `held_bytes`, without waiting.
+    /// Succeeds only if another window could still reserve `held_bytes`. Overdue buffers are evicted
+    /// if necessary, so that stalled clients do not keep others from reading ahead.
+    pub fn try_reserve_read_ahead(
+        &self,
+        share: Option<&ReadShare>,
+        bytes: u64,
+        held_bytes: u64,
+        now: MonoTime,
+    ) -> Option<ReadReservation> {
+        let required_bytes = bytes + held_bytes;
+        let try_reserve = || self.try_reserve_shared_read(share, required_bytes);
+        let mut reservation = try_reserve().or_else(|| {
+            self.parked_reads
+                .evict(now, self.reads.permits_for(required_bytes));
+            try_reserve()
+        })?;
+        reservation.shrink_to(bytes);
+        Some(reservation)
+    }
+
     /// Waits for `permits`, periodically evicting about `kib` KiB of overdue buffers from `parked`.
     async fn wait<P, T>(
         &self,

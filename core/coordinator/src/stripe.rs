@@ -564,9 +564,10 @@ async fn put_shard(
     if (durable.id, durable.volume, durable.digest) == expected {
         let mut state = cluster.state();
         state.epochs.insert(volume, durable.epoch);
+        let now = cluster.env.now();
         state
             .min_latencies
-            .record(node.id, cluster.env.now().0.saturating_sub(started_at));
+            .record(node.id, now.0.saturating_sub(started_at), now);
         return Ok(durable);
     }
     Err(RequestError::new(

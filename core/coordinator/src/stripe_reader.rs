@@ -23,27 +23,22 @@
 use std::{collections::VecDeque, ops::Range, sync::Arc};
 
 use bytes::Bytes;
-use futures::channel::oneshot;
 use pacsvault_keys::{ContentKey, Error};
 use pacsvault_model::{catalog::CommittedVersion, encryption::content_bytes, ids::StripeIndex};
-use pacsvault_ports::{
-    peer::RequestError,
-    trace_context::{TraceContext, current_actor},
-};
+use pacsvault_ports::{peer::RequestError, trace_context::current_actor};
 
 use crate::{
-    cluster::{Cluster, shutdown_error},
+    cluster::Cluster,
     decrypt::{Decryptor, frame_range},
-    fetch::{FetchError, ShardSpan, StripeRead, Verification, fetch_stripe_range},
+    fetch::{FetchError, Verification},
     memory::{PIECE_BYTES_MAX, ParkedHandle, READ_EVICTION_DELAY, ReadBuffer, ReadReservation},
     read_share::ReadShare,
     stripe_layout::interleaving,
+    stripe_part::{PartFetch, StripePart},
 };
 
 /// The smallest part that is fetched for a slow reader: one piece.
 const PART_BYTES_MIN: u64 = PIECE_BYTES_MAX as u64;
-
-type FetchResult = Result<ParkedHandle<ReadBuffer>, FetchError>;
 
 /// The stripes of one write, and the means to read them.
 #[derive(Clone)]
@@ -109,7 +104,7 @@ pub struct StripeReader {
     /// The stripe ranges that have not been requested yet.
     pending: VecDeque<(StripeIndex, Range<u64>)>,
     /// The parts that have been requested, in content order.
-    prefetched: VecDeque<oneshot::Receiver<FetchResult>>,
+    prefetched: VecDeque<PartFetch>,
     /// The part being read, and the value of `position` when reading it started.
     current: Option<(ParkedHandle<ReadBuffer>, u64)>,
     /// The maximum size of a part. It shrinks for a slow reader.
@@ -118,6 +113,20 @@ pub struct StripeReader {
 }
 
 impl StripeReader {
+    /// Makes a new reader use `fetches` for its first parts. A fetch that has already failed is
+    /// repeated, because the cause may have passed since then.
+    pub fn with_fetches(mut self, fetches: Vec<PartFetch>) -> Self {
+        for mut fetch in fetches {
+            let is_next = self.pending.front() == Some(&(fetch.stripe, fetch.range.clone()));
+            if !is_next || fetch.has_failed() {
+                break;
+            }
+            self.pending.pop_front();
+            self.prefetched.push_back(fetch);
+        }
+        self
+    }
+
     /// Returns the next piece, or `None` at the end. The reader must be dropped after an error.
     /// This method is cancellation safe.
     pub async fn next(&mut self) -> Result<Option<Bytes>, FetchError> {
@@ -145,7 +154,7 @@ impl StripeReader {
                 let reservation = self.cluster.memory.reserve_shared_read(
                     self.cluster.env.as_ref(),
                     self.share.as_ref(),
-                    self.memory_bytes(&part),
+                    part.memory_bytes(),
                 );
                 let reservation = reservation.await?;
                 self.start_fetch(part, reservation);
@@ -154,7 +163,7 @@ impl StripeReader {
             let Some(prefetch) = self.prefetched.front_mut() else {
                 return Ok(None);
             };
-            let content = prefetch.await.map_err(|_| shutdown_error())??;
+            let content = prefetch.wait().await?;
             self.prefetched.pop_front();
             self.current = Some((content, self.position));
         }
@@ -285,25 +294,12 @@ impl StripeReader {
                 part.end = part.end.min(end_of_shard);
             }
         }
-        let span = ShardSpan::of(commit, stripe, &part, self.verification);
-        Some(StripePart {
+        Some(StripePart::new(
+            self.committed.clone(),
             stripe,
-            range: part,
-            span,
-        })
-    }
-
-    /// Returns the memory needed to fetch `part` and to reconstruct its missing shards.
-    fn memory_bytes(&self, part: &StripePart) -> u64 {
-        let code = self.committed.commit.code;
-        let data_shards = code.data() as u64;
-        let parity_shards = (code.total() - code.data()) as u64;
-        let part_bytes = part.bytes();
-        if interleaving(&self.committed.commit, part.stripe).is_some() {
-            // Restoring the order of the cells copies the part.
-            return 2 * part_bytes + 1024;
-        }
-        part_bytes + part_bytes * parity_shards.min(data_shards) / data_shards + 1024
+            part,
+            self.verification,
+        ))
     }
 
     fn prefetch(&mut self) {
@@ -313,7 +309,7 @@ impl StripeReader {
             let Some(reservation) = self
                 .cluster
                 .memory
-                .try_reserve_shared_read(self.share.as_ref(), self.memory_bytes(&part))
+                .try_reserve_shared_read(self.share.as_ref(), part.memory_bytes())
             else {
                 return;
             };
@@ -329,57 +325,9 @@ impl StripeReader {
                 self.pending.pop_front();
             }
         }
-        let (sender, receiver) = oneshot::channel();
-        let cluster = self.cluster.clone();
-        let committed = self.committed.clone();
-        let verification = self.verification;
-        self.cluster
-            .env
-            .spawn(Box::pin(TraceContext::current().attach(async move {
-                let (reservation, working_memory) = reservation.split_at(part.bytes());
-                let shard_bytes = part.span.buffer_bytes;
-                let request = StripeRead {
-                    committed: &committed,
-                    stripe: part.stripe,
-                    range: part.range,
-                    verification,
-                    working_memory: Arc::new(working_memory),
-                };
-                let result = fetch_stripe_range(&cluster, &request).await.map(|shards| {
-                    let fetched_at = cluster.env.now();
-                    ReadBuffer {
-                        shards: shards.into(),
-                        shard_bytes,
-                        is_first_shard_started: false,
-                        reservation,
-                        fetched_at,
-                    }
-                    .park(&cluster.memory)
-                });
-                // The receiver is gone if the download was dropped or restarted.
-                let _ = sender.send(result);
-            })));
-        self.prefetched.push_back(receiver);
-    }
-}
-
-/// A range of a stripe that is fetched as a unit.
-struct StripePart {
-    stripe: StripeIndex,
-    /// The byte range within the stored stripe.
-    range: Range<u64>,
-    span: ShardSpan,
-}
-
-impl StripePart {
-    /// Returns the number of bytes fetched from each shard.
-    fn shard_bytes(&self) -> u64 {
-        self.span.columns.end - self.span.columns.start
-    }
-
-    /// Returns the number of bytes fetched from all shards together.
-    fn bytes(&self) -> u64 {
-        (self.span.shards.end - self.span.shards.start) * self.shard_bytes()
+        let range = std::iter::once(part.range.clone());
+        self.prefetched
+            .extend(part.start(&self.cluster, reservation, range));
     }
 }
 
@@ -391,7 +339,7 @@ mod tests {
     use pacsvault_ports::env::MonoTime;
 
     use super::*;
-    use crate::{memory::MemoryBudget, retry::tests::VirtualTimeEnv};
+    use crate::{fetch::ShardSpan, memory::MemoryBudget, retry::tests::VirtualTimeEnv};
 
     const MIB: usize = 1 << 20;
 
@@ -432,13 +380,7 @@ mod tests {
     #[test]
     fn range_spanning_shards_fetches_them_entirely() {
         let bytes = |range: Range<u64>| {
-            let span = ShardSpan::contiguous(&range, 4 << 20, Verification::Deferred);
-            StripePart {
-                stripe: StripeIndex(0),
-                range,
-                span,
-            }
-            .bytes()
+            ShardSpan::contiguous(&range, 4 << 20, Verification::Deferred).bytes()
         };
         assert_eq!(bytes(0..16 << 20), 16 << 20);
         assert_eq!(bytes(10..20), 64 << 10);

@@ -4,6 +4,7 @@ mod encryption;
 mod failover;
 mod pack_verification;
 mod packs;
+mod read_sequence;
 mod read_write;
 mod reencode;
 mod shard_moves;

@@ -23,6 +23,7 @@ async fn start(env: &SharedEnv) -> (Arc<TestCluster>, Coordinator) {
         options.site = "site-1".parse().ok();
         options.operation_deadline = Duration::from_secs(30);
         options.shard_deadline = Duration::from_secs(5);
+        options.shard_hedge_delay = Duration::from_millis(150);
     });
     put(env, &coordinator).await.expect("is stored");
     (cluster, coordinator)
@@ -58,6 +59,37 @@ async fn reads_are_not_hedged_over_a_shared_slow_link() {
     delay_shards(&cluster, &[2, 3, 5, 6], Duration::from_secs(3));
     nodes_read(env, &cluster, &coordinator).await;
     assert_eq!(nodes_read(env, &cluster, &coordinator).await.len(), 4);
+}
+
+/// Reads the object often enough to measure the latencies, with 20 ms to the other sites.
+async fn read_from_distant_sites(cluster: &TestCluster, coordinator: &Coordinator) {
+    delay_shards(cluster, &[2, 3, 5, 6], Duration::from_millis(20));
+    for _ in 0..20 {
+        let download = coordinator.get(GetQuery::whole(key(1))).await;
+        download.expect("is found").bytes().await.expect("is read");
+    }
+}
+
+#[tokio::test]
+async fn distance_alone_does_not_cause_hedged_reads() {
+    let env = &virtual_time_env();
+    let (cluster, coordinator) = start(env).await;
+    read_from_distant_sites(&cluster, &coordinator).await;
+    let nodes = nodes_read(env, &cluster, &coordinator).await;
+    assert_eq!(nodes.len(), 4);
+    assert!(nodes.contains(&1) && nodes.contains(&4), "{nodes:?}");
+}
+
+#[tokio::test]
+async fn late_read_is_hedged_before_the_maximum_delay() {
+    let env = &virtual_time_env();
+    let (cluster, coordinator) = start(env).await;
+    read_from_distant_sites(&cluster, &coordinator).await;
+    cluster
+        .state()
+        .shard_delays
+        .insert(4, Duration::from_millis(60));
+    assert_eq!(nodes_read(env, &cluster, &coordinator).await.len(), 5);
 }
 
 #[tokio::test]
