@@ -45,6 +45,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     // field type without copying.
     let builder = tonic_prost_build::configure()
         .bytes(".")
+        .boxed(".pacsvault.v1.GovernanceCommand.kind.merge_journal")
         .emit_rerun_if_changed(false);
     let derive_serde =
         "#[derive(serde::Serialize, serde::Deserialize)] #[serde(default, deny_unknown_fields)]";

@@ -288,6 +288,14 @@ fn governance_rule(command: &GovernanceCommand) -> CommandRule<'_> {
                 requirement: One(Permission::REPORT, Cluster),
             };
         }
+        // `CreatedByNode` would let one node submit a journal in the name of another.
+        GovernanceCommand::MergeJournal(_) => {
+            return CommandRule {
+                roles: NODES,
+                route: AnyNode,
+                requirement: One(Permission::OPERATE, Cluster),
+            };
+        }
         GovernanceCommand::Record(_)
         | GovernanceCommand::Retain { .. }
         | GovernanceCommand::Hold(..)

@@ -510,7 +510,7 @@ pub fn shutdown_error() -> RequestError {
 fn raise_freshness(freshness: Freshness, min_index: LogIndex) -> Freshness {
     match freshness {
         Freshness::AtLeast(index) => Freshness::AtLeast(index.max(min_index)),
-        Freshness::Linearizable | Freshness::AsOf(_) => freshness,
+        Freshness::Linearizable | Freshness::AsOf(_) | Freshness::Local => freshness,
     }
 }
 

@@ -24,6 +24,13 @@ pub struct Record {
     pub number: u64,
     /// The catalog time in RFC 3339 format.
     pub time: String,
+    /// The time of an access during isolation, on the clock of the node in `journaled_by`. `time`
+    /// is then the time at which the record was merged.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub accessed_at: String,
+    /// The isolated node that recorded the access in its journal. The leader authenticated it.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub journaled_by: String,
     /// The operation, such as `store` or `read`.
     pub action: String,
     /// Whether the request was denied.
@@ -82,6 +89,15 @@ pub struct Record {
 }
 
 impl Record {
+    /// Returns the time at which the recorded event happened, in RFC 3339 format.
+    pub fn event_time(&self) -> &str {
+        if self.accessed_at.is_empty() {
+            &self.time
+        } else {
+            &self.accessed_at
+        }
+    }
+
     /// Returns the address closest to the person or system that made the request, or an empty
     /// string if a node acted automatically.
     pub fn source_address(&self) -> &str {

@@ -164,6 +164,10 @@ error_codes! {
     MetadataOpenFailed = "PV-METADATA-OPEN-FAILED",
     CatalogReadFailed = "PV-CATALOG-READ-FAILED",
     CatalogCorrupt = "PV-CATALOG-CORRUPT",
+    SiteIsolated = "PV-SITE-ISOLATED",
+    IsolationExpired = "PV-ISOLATION-EXPIRED",
+    NotAvailableLocally = "PV-NOT-AVAILABLE-LOCALLY",
+    AuditBacklog = "PV-AUDIT-BACKLOG",
 
     // Volumes and shards
     VolumeMissing = "PV-VOLUME-MISSING",

@@ -51,6 +51,8 @@ pub struct Actor {
     pub purpose: String,
     /// The destination of the data, if it is not the requester.
     pub recipient: String,
+    /// Whether an isolated node may respond from its own replica. Only gateways can use this.
+    pub allow_stale: bool,
 }
 
 impl Actor {

@@ -19,6 +19,7 @@ const CLIENT: &str = "pacsvault-for";
 const CLIENT_ENDPOINT: &str = "pacsvault-client-endpoint";
 const PURPOSE: &str = "pacsvault-purpose";
 const RECIPIENT: &str = "pacsvault-recipient";
+const ALLOW_STALE: &str = "pacsvault-allow-stale";
 
 /// Adds the nonempty fields of `actor` to the headers of a request.
 pub fn write_headers(actor: &Actor, headers: &mut HeaderMap) {
@@ -27,6 +28,9 @@ pub fn write_headers(actor: &Actor, headers: &mut HeaderMap) {
         .as_ref()
         .map(ToString::to_string)
         .unwrap_or_default();
+    if actor.allow_stale {
+        headers.insert(ALLOW_STALE, HeaderValue::from_static("true"));
+    }
     let client_endpoint = actor.client_endpoint.to_string();
     let fields = [
         (PRINCIPAL, "", &principal),
@@ -78,6 +82,7 @@ pub fn read_headers(headers: &HeaderMap) -> Result<Actor, RequestError> {
         client_endpoint: endpoint(CLIENT_ENDPOINT)?,
         purpose: header_text(PURPOSE)?,
         recipient: header_text(RECIPIENT)?,
+        allow_stale: header_text(ALLOW_STALE)? == "true",
         token: decode("authorization", bearer_token(headers))?
             .trim()
             .to_owned(),
@@ -119,6 +124,7 @@ mod tests {
         let actor = Actor {
             client: "ae/CT 1&a=b+%".to_owned(),
             token: "ey.a.b".to_owned(),
+            allow_stale: true,
             ..Actor::default()
         };
         let mut headers = HeaderMap::new();

@@ -33,6 +33,8 @@ use crate::status::{class_name, error_from_status};
 pub const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 /// The header that names the node to which a request must be forwarded. See `Request::Forward`.
 pub const FORWARD_TO: &str = "pacsvault-node";
+/// The response header that represents `Reply::Stale`.
+pub(crate) const STALE_SINCE: &str = "pacsvault-stale-since";
 /// The standard header that limits the total duration of a call.
 pub(crate) const GRPC_TIMEOUT: &str = "grpc-timeout";
 /// The header that limits the duration of a call after its request has arrived completely. It has

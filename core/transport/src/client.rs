@@ -22,7 +22,10 @@ use std::{
 
 use http::{HeaderValue, Method as HttpMethod, Request as HttpRequest, StatusCode, Uri, header};
 use metrics::{counter, histogram};
-use pacsvault_model::{ids::NodeName, limits::MESSAGE_BYTES_MAX};
+use pacsvault_model::{
+    ids::{NodeName, WallMillis},
+    limits::MESSAGE_BYTES_MAX,
+};
 use pacsvault_ports::{
     BoxFuture,
     peer::{
@@ -34,7 +37,7 @@ use pacsvault_security::{Credentials, tls};
 use tokio::time::{Instant, timeout_at};
 
 use crate::{
-    call::{FORWARD_TO, HANDLER_TIMEOUT},
+    call::{FORWARD_TO, HANDLER_TIMEOUT, STALE_SINCE},
     frames::{Frames, Payload, ReadError, read_message},
     limits,
     link::{Link, RequestBody},
@@ -333,6 +336,11 @@ async fn exchange(
             text,
         ));
     }
+    // A malformed time must not make a stale reply appear current.
+    let stale_since = head.headers.get(STALE_SINCE).map(|value| {
+        let millis = value.to_str().ok().and_then(|text| text.parse().ok());
+        WallMillis(millis.unwrap_or(0))
+    });
     if let Some(status) = read_status(head.headers) {
         return Err(error_from_status(&status, true));
     }
@@ -348,7 +356,9 @@ async fn exchange(
         }
     };
     match trailers.and_then(read_status) {
-        Some(status) if status.code() == tonic::Code::Ok => decode_reply(method, frames),
+        Some(status) if status.code() == tonic::Code::Ok => {
+            Ok(decode_reply(method, frames)?.with_stale_since(stale_since))
+        }
         Some(status) => Err(error_from_status(&status, true)),
         None => Err(RequestError::new(
             Class::Unknown,

@@ -51,7 +51,7 @@ use tower::ServiceExt;
 use crate::{
     call::{
         Call, FORWARD_TO, GRPC_TIMEOUT, HANDLER_TIMEOUT, MeteredRequestBody, MeteredResponseBody,
-        PATH_PREFIX,
+        PATH_PREFIX, STALE_SINCE,
     },
     caller::Caller,
     frames::{Payload, ReadError, SuccessBody, read_message},
@@ -383,9 +383,9 @@ async fn handle_unary(
         let reply = with_timeout(handler_timeout, handler).await??;
         drop(request_reservation);
         let payload: Payload = reply.encode();
-        Ok::<(Payload, Option<LanePermit>), CallError>((payload, response_reservation))
+        Ok::<_, CallError>((payload, reply.stale_since(), response_reservation))
     };
-    let (payload, response_reservation) = match total_timeout {
+    let (payload, stale_since, response_reservation) = match total_timeout {
         Some(limit) => with_timeout(limit, work).await??,
         None => work.await?,
     };
@@ -399,6 +399,11 @@ async fn handle_unary(
         header::CONTENT_TYPE,
         HeaderValue::from_static("application/grpc"),
     );
+    if let Some(since) = stale_since {
+        response
+            .headers_mut()
+            .insert(STALE_SINCE, HeaderValue::from(since.0));
+    }
     Ok(response)
 }
 

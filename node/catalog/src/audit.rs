@@ -35,7 +35,7 @@ use crate::{
 
 /// The length of an access session. An access starts a session, and identical accesses to the same
 /// scope during that session share its audit record.
-const SESSION_MILLIS: u64 = 15 * 60_000;
+pub const SESSION_MILLIS: u64 = 15 * 60_000;
 /// The size, in records, of the smallest subtree whose root hash is stored. The root hashes of
 /// smaller subtrees are computed from their records.
 const STORED_SUBTREE_RECORDS_MIN: u64 = 32;
@@ -59,6 +59,8 @@ pub(crate) struct AuditEvent<'a> {
     pub studies: Vec<String>,
     /// The number of failed attempts or of instances that the record summarizes.
     pub count: Option<u64>,
+    /// The isolated node that recorded the access, and the time of the access.
+    pub journaled: Option<(&'a Principal, WallMillis)>,
 }
 
 impl<'a> AuditEvent<'a> {
@@ -73,10 +75,11 @@ impl<'a> AuditEvent<'a> {
             search_terms: None,
             studies: Vec::new(),
             count: None,
+            journaled: None,
         }
     }
 
-    fn for_access(access: &'a AccessEvent, scope: Option<ObjectScope>) -> Self {
+    pub fn for_access(access: &'a AccessEvent, scope: Option<ObjectScope>) -> Self {
         let detail = match (access.detail.as_str(), access.recipient.as_str()) {
             (only, "") | ("", only) => only.to_owned(),
             (target, recipient) => format!("{target} to {recipient}"),
@@ -223,6 +226,8 @@ impl AuditLog {
         let record = Record {
             number,
             time: Date(context.time).to_string(),
+            accessed_at: text_or_empty(event.journaled.map(|(_, time)| Date(time))),
+            journaled_by: text_or_empty(event.journaled.map(|(node, _)| node)),
             action: event.action.to_owned(),
             denied: event.denied,
             principal: context.origin.principal.to_string(),
@@ -363,6 +368,13 @@ fn session_slot(
         Table::AuditSession.key(&[&[digest.0[0] >> 4], &digest.0[1..3]]),
         digest,
     )
+}
+
+/// Returns a digest that is equal for two accesses if they belong to the same sessions.
+pub fn session_digest(origin: &Origin, access: &AccessEvent) -> Digest {
+    let scopes = access.scopes.iter().map(Some).chain([None]);
+    let digests = scopes.flat_map(|scope| session_slot(origin, access, scope).1.0);
+    Digest::of(&digests.collect::<Vec<u8>>())
 }
 
 /// Returns the scopes of `access` that need a new audit record, because no session covers them at

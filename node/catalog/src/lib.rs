@@ -36,6 +36,7 @@ pub mod access;
 pub mod approval;
 pub mod audit;
 pub mod audit_batches;
+pub mod audit_journal;
 pub mod backup;
 pub mod buckets;
 mod cluster;

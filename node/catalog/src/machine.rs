@@ -32,7 +32,7 @@ use crate::{
     access::{self, Access},
     approval,
     audit::AuditLog,
-    audit_batches, backup, buckets,
+    audit_batches, audit_journal, backup, buckets,
     cluster::{Cluster, removal::RemovalRisks},
     command_audit, commit,
     context::{CommandContext, CommandError},
@@ -426,6 +426,7 @@ impl Machine {
                 txn.audit.record_access(txn.overlay, context, event)?;
                 Ok(tiering::on_access(txn, event)?)
             }
+            GovernanceCommand::MergeJournal(entry) => audit_journal::merge(txn, entry),
             GovernanceCommand::Retain {
                 scope,
                 evaluated_at: evaluated_index,

@@ -70,6 +70,8 @@ pub(crate) enum Table {
     AuditBatchInstance = 56,
     /// Expiration time u64, batch ID → the key of the `AuditBatch` row.
     AuditBatchExpiry = 57,
+    /// Node name, 00, journal segment ID u64 → `AuditJournalRecord`.
+    AuditJournal = 58,
     /// Digest of the encrypted terms of a search → `SearchTermsRecord`.
     SearchTerms = 50,
     /// Study that a search returned, digest of its terms → empty.

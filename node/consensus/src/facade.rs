@@ -45,7 +45,7 @@ use crate::{
     replica::{Replica, Status},
     scrub::Scrubber,
     server::Server,
-    state::{State, StateMachine},
+    state::{State, StateMachine, stopped},
     storage::Storage,
     sweep, ticks,
     types::Types,
@@ -404,6 +404,19 @@ impl<R: AsyncRuntime> Replica for Consensus<R> {
     fn swept(&self) -> BoxFuture<'static, ErasurePoint> {
         let replica = self.inner.clone();
         Box::pin(async move { sweep::swept(&replica).await })
+    }
+
+    fn flush(&self) -> BoxFuture<'static, Result<LogIndex, RequestError>> {
+        let replica = self.inner.clone();
+        Box::pin(async move {
+            let applied = replica.wait(Freshness::Local).await?;
+            let state = replica.state.clone();
+            let flushed = blocking(replica.env.as_ref(), move || state.flush()).await;
+            flushed
+                .ok_or_else(|| stopped("the node is shutting down"))?
+                .map_err(stopped)?;
+            Ok(applied)
+        })
     }
 
     fn stop(&self) -> BoxFuture<'static, ()> {

@@ -376,6 +376,7 @@ impl<R: AsyncRuntime> LocalReplica<R> {
         let deadline = self.deadline();
         let index = match freshness {
             Freshness::AtLeast(index) => index,
+            Freshness::Local => LogIndex(0),
             // Retrying is safe even after an unknown outcome, because a later read index is only
             // more recent.
             Freshness::Linearizable | Freshness::AsOf(_) => {

@@ -246,6 +246,10 @@ pub trait Replica: Send + Sync + 'static {
     /// Returns the latest erasure for which [`Replica::sweep`] has completed.
     fn swept(&self) -> BoxFuture<'static, ErasurePoint>;
 
+    /// Makes the applied catalog durable, so that a power failure cannot undo any of it. Returns
+    /// the applied index.
+    fn flush(&self) -> BoxFuture<'static, Result<LogIndex, RequestError>>;
+
     /// Stops the replica's tasks and flushes the state store.
     fn stop(&self) -> BoxFuture<'static, ()>;
 }

@@ -218,7 +218,7 @@ async fn serve_request(
     let authorization = request.authorization();
     match authorization.policy {
         PolicyFreshness::Local => {}
-        PolicyFreshness::Recent => {
+        PolicyFreshness::Recent | PolicyFreshness::RecentOrIsolated => {
             ensure_recent_policy(node, &caller, actor.is_some(), &request).await?
         }
         PolicyFreshness::Latest => node.confirm_with_leader().await?,

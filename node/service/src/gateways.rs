@@ -72,6 +72,7 @@ impl GatewayHeartbeats {
         let site_text = site.as_ref().map_or("", SiteName::as_str);
         let in_use = key_rotation::key_usage(view.as_ref()).map_err(unreadable)?;
         let response = v1::SendGatewayHeartbeatResponse {
+            isolation: None,
             is_registered: registration
                 .as_ref()
                 .is_some_and(|registration| registration.site == site_text),

@@ -6,6 +6,7 @@
 //!   its result are resolved, because a staged commit may already have been acknowledged. The
 //!   exception is a search that accepts stale results while there is no leader.
 //! - A lookup reports an object as absent only after a linearizable read.
+//! - Neither rule applies to [`Freshness::Local`], with which an isolated node serves stale reads.
 
 use std::{
     collections::BTreeSet,
@@ -158,7 +159,7 @@ impl CatalogService {
             studies::check_uid_reuse(result.processed_count, result.versions.len())
                 .map_err(|text| RequestError::new(Class::Reject, ErrorCode::Rejected, text))?;
             // As in a lookup, a miss is reported only after a linearizable read.
-            if all_found || freshness == Freshness::Linearizable {
+            if all_found || matches!(freshness, Freshness::Linearizable | Freshness::Local) {
                 return Ok(Reply::Locate(Box::new(result)));
             }
             freshness = Freshness::Linearizable;
@@ -298,7 +299,7 @@ async fn wait_for_freshness(
     replica: &dyn Replica,
     freshness: Freshness,
 ) -> Result<LogIndex, RequestError> {
-    if !matches!(freshness, Freshness::AtLeast(_)) {
+    if !matches!(freshness, Freshness::AtLeast(_) | Freshness::Local) {
         require_recent_leader(replica)?;
     }
     let applied = replica.wait(freshness).await?;
@@ -321,6 +322,7 @@ pub(crate) async fn wait_for_staged_commits(
     let mut applied = wait_for_freshness(replica, freshness).await?;
     let staged_limit = match freshness {
         Freshness::AtLeast(index) => index,
+        Freshness::Local => LogIndex(0),
         Freshness::Linearizable | Freshness::AsOf(_) => applied,
     };
     while replica

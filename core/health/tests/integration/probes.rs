@@ -101,6 +101,7 @@ impl Peer for Network {
             )
         } else {
             let response = v1::PingResponse {
+                isolation: None,
                 min_throughput_bytes_per_s: u64::MAX,
             };
             (self.exchange(0, 0), Ok(Reply::Ping(response)))

@@ -2,7 +2,10 @@
 
 use bytes::Bytes;
 
-use crate::ids::{Digest, ObjectScope};
+use crate::{
+    ids::{Digest, LogIndex, ObjectScope, WallMillis},
+    origin::Origin,
+};
 
 /// The maximum length of [`AccessEvent::detail`] in bytes, which is that of an object name.
 pub const DETAIL_BYTES_MAX: usize = 1_024;
@@ -44,4 +47,23 @@ pub struct SearchTerms {
     pub encrypted: Bytes,
     /// Identifies repetitions of the search, so that they can share one record.
     pub fingerprint: Digest,
+}
+
+/// An access that a node recorded in its audit journal while it was isolated.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct JournalEntry {
+    /// The ID of the journal segment. Each segment is one hash chain.
+    pub segment: u64,
+    /// The position in the segment, starting at 0.
+    pub sequence: u64,
+    /// The digest of the preceding entry, or zeros for the first entry.
+    pub previous: Digest,
+    /// The time of the access on the node's clock.
+    pub time: WallMillis,
+    /// The last log entry that the node had applied.
+    pub applied: LogIndex,
+    pub origin: Origin,
+    pub event: AccessEvent,
+    /// The digest of the encrypted search terms. It remains when the terms are erased.
+    pub terms_digest: Option<Digest>,
 }

@@ -4,7 +4,7 @@ use bytes::Bytes;
 
 use crate::{
     catalog::{
-        audit::AccessEvent,
+        audit::{AccessEvent, JournalEntry},
         buckets::{BucketChange, Put},
         expunge::Expunge,
         gateways::GatewayName,
@@ -495,6 +495,8 @@ pub enum GovernanceCommand {
     SetPolicy(Policy),
     /// Records a granted or denied access in the audit log.
     Record(AccessEvent),
+    /// Adds an entry of the proposing node's audit journal to the audit log.
+    MergeJournal(Box<JournalEntry>),
     /// Stores the result of evaluating the retention rules for a study.
     Retain {
         /// The study that was evaluated.
@@ -559,6 +561,7 @@ impl GovernanceCommand {
             Self::Request(commands) => commands.iter().map(Command::version).fold(1, u32::max),
             Self::SetPolicy(_)
             | Self::Record(_)
+            | Self::MergeJournal(_)
             | Self::Retain { .. }
             | Self::Hold(..)
             | Self::Release(..)

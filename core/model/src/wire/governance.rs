@@ -8,7 +8,9 @@ use super::{
 };
 use crate::{
     catalog::{
-        audit::{AccessEvent, DETAIL_BYTES_MAX, ENCRYPTED_TERMS_BYTES_MAX, SearchTerms},
+        audit::{
+            AccessEvent, DETAIL_BYTES_MAX, ENCRYPTED_TERMS_BYTES_MAX, JournalEntry, SearchTerms,
+        },
         command::GovernanceCommand,
         expunge::Expunge,
         history::RestorePoint,
@@ -23,6 +25,7 @@ impl From<&GovernanceCommand> for v1::GovernanceCommand {
         let kind = match command.clone() {
             GovernanceCommand::SetPolicy(policy) => Kind::SetPolicy(policy.message().clone()),
             GovernanceCommand::Record(event) => Kind::Record(event.into()),
+            GovernanceCommand::MergeJournal(entry) => Kind::MergeJournal(Box::new((*entry).into())),
             GovernanceCommand::Retain {
                 scope,
                 evaluated_at,
@@ -114,6 +117,9 @@ impl TryFrom<v1::GovernanceCommand> for GovernanceCommand {
         Ok(match required("kind", message.kind)? {
             Kind::SetPolicy(policy) => Self::SetPolicy(parse("set_policy", Some(policy))?),
             Kind::Record(event) => Self::Record(parse("record", Some(event))?),
+            Kind::MergeJournal(entry) => {
+                Self::MergeJournal(Box::new(parse("merge_journal", Some(*entry))?))
+            }
             Kind::Retain(body) => {
                 let retention = required("found", body.found)?;
                 retention
@@ -224,6 +230,44 @@ impl TryFrom<v1::AccessEvent> for AccessEvent {
             detail: message.detail,
             failure_count: message.failure_count,
             search_terms: message.search_terms.map(parse_terms).transpose()?,
+        })
+    }
+}
+
+impl From<JournalEntry> for v1::AuditJournalEntry {
+    fn from(entry: JournalEntry) -> Self {
+        Self {
+            segment: entry.segment,
+            sequence: entry.sequence,
+            previous: copy_bytes(&entry.previous.0),
+            time_millis: entry.time.0,
+            applied_index: entry.applied.0,
+            origin: Some((&entry.origin).into()),
+            event: Some(entry.event.into()),
+            terms_digest: entry
+                .terms_digest
+                .map(|digest| copy_bytes(&digest.0))
+                .unwrap_or_default(),
+        }
+    }
+}
+
+impl TryFrom<v1::AuditJournalEntry> for JournalEntry {
+    type Error = InvalidField;
+    fn try_from(message: v1::AuditJournalEntry) -> Parsed<Self> {
+        let terms_digest = match message.terms_digest.len() {
+            0 => None,
+            _ => Some(Digest(parse_fixed("terms_digest", &message.terms_digest)?)),
+        };
+        Ok(Self {
+            segment: message.segment,
+            sequence: message.sequence,
+            previous: Digest(parse_fixed("previous", &message.previous)?),
+            time: WallMillis(message.time_millis),
+            applied: LogIndex(message.applied_index),
+            origin: parse("origin", message.origin)?,
+            event: parse("event", message.event)?,
+            terms_digest,
         })
     }
 }

@@ -174,6 +174,13 @@ macro_rules! declare_rpcs {
         #[derive(Debug, Clone)]
         pub enum Reply {
             $($name($reply),)*
+            /// The reply of an isolated node, which may be out of date. Only a caller that allows
+            /// stale responses receives it.
+            Stale {
+                /// The time of the node's last contact with a leader.
+                since: WallMillis,
+                reply: Box<Reply>,
+            },
         }
 
         impl Reply {
@@ -181,6 +188,7 @@ macro_rules! declare_rpcs {
             pub fn encode<E: Encoded>(&self) -> E {
                 match self {
                     $(Self::$name(reply) => <$codec as Codec<$reply>>::encode(reply),)*
+                    Self::Stale { reply, .. } => reply.encode(),
                 }
             }
 
@@ -204,7 +212,11 @@ macro_rules! declare_rpcs {
                 }
 
                 fn reply(reply: Reply) -> Option<$reply> {
-                    if let Reply::$name(reply) = reply { Some(reply) } else { None }
+                    match reply {
+                        Reply::$name(reply) => Some(reply),
+                        Reply::Stale { reply, .. } => <Self as Call>::reply(*reply),
+                        _ => None,
+                    }
                 }
             }
         )*

@@ -94,28 +94,28 @@ declare_rpcs! {
             request: Lookup as Converted<v1::LookupRequest>,
             reply: LookupResult as Converted<v1::LookupResponse>,
             roles: RoleRule::READ_CATALOG, permission: Permission::READ, check: Content,
-            effect: ReadOnly, policy: Recent, actor: Always, lane: Control,
+            effect: ReadOnly, policy: RecentOrIsolated, actor: Always, lane: Control,
         }
         /// Lists a tenant's objects, studies or buckets.
         List = "/pacsvault.v1.Catalog/List" {
             request: List as Converted<v1::ListRequest>,
             reply: Box<ListPage> as Boxed<v1::ListResponse>,
             roles: RoleRule::READ_CATALOG, permission: Permission::READ, check: Content,
-            effect: ReadOnly, policy: Recent, actor: Always, lane: Control,
+            effect: ReadOnly, policy: RecentOrIsolated, actor: Always, lane: Control,
         }
         /// Finds instances by SOP Instance UID.
         Locate = "/pacsvault.v1.Catalog/Locate" {
             request: Locate as Converted<v1::LocateRequest>,
             reply: Box<LocateResult> as Boxed<v1::LocateResponse>,
             roles: RoleRule::READ_CATALOG, permission: Permission::READ, check: Content,
-            effect: ReadOnly, policy: Recent, actor: Always, lane: Control,
+            effect: ReadOnly, policy: RecentOrIsolated, actor: Always, lane: Control,
         }
         /// Searches by DICOM attributes. Only nodes with a search database support this.
         Find = "/pacsvault.v1.Catalog/Find" {
             request: Box<Find> as Boxed<v1::FindRequest>,
             reply: Box<FindPage> as Boxed<v1::FindResponse>,
             roles: RoleRule::READ_CATALOG, permission: Permission::READ, check: Content,
-            effect: ReadOnly, policy: Recent, actor: Always, lane: Control,
+            effect: ReadOnly, policy: RecentOrIsolated, actor: Always, lane: Control,
         }
         /// Lists the records that are encrypted with an older key generation. A request for
         /// generation 0 matches no record and needs a weaker permission (see
@@ -374,7 +374,7 @@ declare_rpcs! {
             request: Box<v1::GetStudyViewRequest> as Generated,
             reply: Box<v1::StudyView> as Generated,
             roles: RoleRule::READ_CATALOG, permission: Permission::READ, check: Handler,
-            effect: ReadOnly, policy: Recent, actor: Always, lane: Control,
+            effect: ReadOnly, policy: RecentOrIsolated, actor: Always, lane: Control,
         }
         /// Describes a patient.
         GetPatient = "/pacsvault.v1.Governance/GetPatient" {
@@ -532,6 +532,29 @@ impl Method {
     /// Returns the permission that the method declares.
     pub fn permission(self) -> Permission {
         self.spec().authorization.permission
+    }
+}
+
+impl Reply {
+    /// Returns the time of the sender's last contact with a leader, if the reply is stale.
+    pub fn stale_since(&self) -> Option<WallMillis> {
+        if let Self::Stale { since, .. } = self {
+            Some(*since)
+        } else {
+            None
+        }
+    }
+
+    /// Wraps the reply in [`Reply::Stale`] if `since` is set.
+    #[must_use]
+    pub fn with_stale_since(self, since: Option<WallMillis>) -> Self {
+        match since {
+            Some(since) => Self::Stale {
+                since,
+                reply: Box::new(self),
+            },
+            None => self,
+        }
     }
 }
 

@@ -59,6 +59,9 @@ pub enum PolicyFreshness {
     Local,
     /// A leader must have confirmed the copy within the policy's `max_staleness_s`.
     Recent,
+    /// Like `Recent`, but an isolated node uses its last known policy if the caller allows stale
+    /// responses.
+    RecentOrIsolated,
     /// A leader must confirm the copy for this request.
     Latest,
 }

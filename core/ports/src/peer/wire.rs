@@ -24,6 +24,7 @@ impl From<Freshness> for v1::Freshness {
     fn from(freshness: Freshness) -> Self {
         let kind = match freshness {
             Freshness::AtLeast(index) => v1::freshness::Kind::MinLogIndex(index.0),
+            Freshness::Local => v1::freshness::Kind::MinLogIndex(0),
             Freshness::AsOf(time) => v1::freshness::Kind::AsOfMillis(time.0),
             Freshness::Linearizable => v1::freshness::Kind::Linearizable(true),
         };

@@ -136,6 +136,7 @@ impl HealthMonitor {
     pub(crate) fn respond_to_ping(&self) -> v1::PingResponse {
         let options = self.prober.get().map(|prober| prober.options());
         v1::PingResponse {
+            isolation: None,
             min_throughput_bytes_per_s: options.unwrap_or_default().min_throughput_bytes_per_s,
         }
     }

@@ -296,7 +296,7 @@ impl TestCluster {
             let state = self.state();
             let is_behind = match (freshness, state.applied) {
                 (Freshness::Linearizable, _) if state.partitioned_nodes.contains_key(&node) => true,
-                (_, None) => false,
+                (_, None) | (Freshness::Local, _) => false,
                 (Freshness::AtLeast(index), Some(applied)) => applied < index,
                 (Freshness::Linearizable | Freshness::AsOf(_), Some(_)) => true,
             };

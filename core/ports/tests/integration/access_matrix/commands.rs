@@ -4,7 +4,7 @@ use bytes::Bytes;
 use pacsvault_model::{
     catalog::{
         Command, CommitRecord,
-        audit::AccessEvent,
+        audit::{AccessEvent, JournalEntry},
         buckets,
         command::{
             DrainTarget, GovernanceCommand, JoinNode, Lease, Relocate, Replace, Rewrap, WrappedItem,
@@ -30,6 +30,7 @@ use pacsvault_model::{
         profile::Code,
         testing::{self, volume},
     },
+    origin::{Origin, Principal, RequestId},
     pack::{PackCommand, PackManifest},
     policy::Policy,
     wire::v1,
@@ -365,9 +366,23 @@ fn internal_governance_commands() -> Vec<Sample> {
         policy_version: 1,
         retention: v1::Retention::default(),
     };
+    let entry = JournalEntry {
+        segment: 1,
+        sequence: 0,
+        previous: Digest([0; 32]),
+        time: WallMillis(1),
+        applied: LogIndex(1),
+        origin: Origin::new(Principal::Gateway("main".into()), RequestId::new(1)),
+        event: AccessEvent::default(),
+        terms_digest: None,
+    };
     let emergency = Emergency(instance().tenant, [0; 16], Bytes::new());
     let commands = [
         ("`record`", Record(AccessEvent::default())),
+        (
+            "`merge_journal`",
+            GovernanceCommand::MergeJournal(Box::new(entry)),
+        ),
         ("`retain`", retain),
         ("`hold`", Hold(study(), "case".into(), Bytes::new())),
         ("`emergency`", emergency),

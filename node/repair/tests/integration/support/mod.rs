@@ -583,6 +583,10 @@ impl Replica for FakeReplica {
         Box::pin(async { Err("this replica has no files".to_owned()) })
     }
 
+    fn flush(&self) -> BoxFuture<'static, Result<LogIndex, RequestError>> {
+        self.wait(Freshness::Local)
+    }
+
     fn swept(&self) -> BoxFuture<'static, ErasurePoint> {
         Box::pin(async { ErasurePoint::default() })
     }
