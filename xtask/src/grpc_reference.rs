@@ -21,12 +21,13 @@ const PACKAGE: &str = "pacsvault.v1";
 const PACKAGE_DIR: &str = "pacsvault/v1";
 
 /// The public files in the order of the page, each with the title of its section.
-const PUBLIC_FILES: [(&str, &str); 20] = [
+const PUBLIC_FILES: [(&str, &str); 21] = [
     ("archive.proto", "Archive types"),
     (COMMON_FILE, "Common types"),
     ("admin.proto", "Administration types"),
     ("health.proto", "Health types"),
     ("monitoring.proto", "Health check types"),
+    ("site_cache.proto", "Site cache"),
     ("evidence.proto", "Health evidence types"),
     ("governance.proto", "Governance types"),
     ("identity.proto", "Patient identity types"),

@@ -92,6 +92,8 @@ impl RoleRule {
     pub const WRITE_SHARDS: Self = Self::new("write shards", &[Role::Node, Role::Gateway]);
     pub const READ_SHARDS: Self =
         Self::new("read shards", &[Role::Node, Role::Gateway, Role::Backup]);
+    pub const FIND_CACHE: Self = Self::new("find the site cache", &[Role::Node, Role::Gateway]);
+    pub const USE_CACHE: Self = Self::new("use the site cache", &[Role::Gateway]);
     pub const READ_CATALOG: Self = Self::new(
         "read the catalog",
         &[Role::Gateway, Role::Operator, Role::Backup],

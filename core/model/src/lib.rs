@@ -39,6 +39,7 @@ pub mod policy;
 pub mod probe;
 pub mod receipt;
 pub mod shard;
+pub mod site_cache;
 pub mod text;
 pub mod wire;
 

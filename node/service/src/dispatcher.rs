@@ -244,7 +244,13 @@ impl Dispatcher {
                 node: name,
                 request,
             } => self.forward(&name, *request).await,
-            pacsvault_ports::governance_request!() => Err(RequestError::new(
+            Request::ProbeCache(_)
+            | Request::ListCachedShards(_)
+            | Request::OfferShards(_)
+            | Request::ReportStudyUse(_)
+            | Request::WarmCache(_)
+            | Request::GetCacheStatus(_)
+            | pacsvault_ports::governance_request!() => Err(RequestError::new(
                 Class::Reject,
                 ErrorCode::Unsupported,
                 "this node does not support the request; upgrade the node",

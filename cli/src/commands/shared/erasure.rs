@@ -176,6 +176,7 @@ fn kind_name(kind: ErasureLocationKind) -> &'static str {
         ErasureLocationKind::Node => "node",
         ErasureLocationKind::Catalog => "catalog",
         ErasureLocationKind::Search => "search",
+        ErasureLocationKind::Cache => "cache",
         ErasureLocationKind::Volume => "volume",
         ErasureLocationKind::Backup => "backup",
         ErasureLocationKind::Media => "media",

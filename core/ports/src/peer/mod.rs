@@ -21,6 +21,7 @@ mod messages;
 mod probe;
 mod rpc;
 mod service;
+mod site_cache;
 mod spec;
 mod wire;
 
@@ -34,4 +35,5 @@ pub use pacsvault_model::{
 pub use probe::probe_link;
 pub use rpc::*;
 pub use service::{CALL_DURATION_MAX, Peer, PeerExt, Search, Service, extract_reply};
+pub use site_cache::{ListCachedShards, OfferShards, ProbeCache, ReportStudyUse, parse_study};
 pub use spec::{ActorUse, Authorization, Check, Effect, Lane, PolicyFreshness, Spec};

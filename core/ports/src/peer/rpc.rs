@@ -28,6 +28,7 @@ use pacsvault_model::{
     layout::Layout,
     origin::Principal,
     shard::DurableShard,
+    site_cache::Inventory,
     wire::{Parsed, Proposal, ProposalMessage, v1},
 };
 
@@ -39,6 +40,7 @@ use super::{
         JoinVia, List, ListPage, Locate, LocateResult, Lookup, LookupResult, NodeStatus,
         OutdatedPage, PutShard, ShardData, ShardVerification, TransferLeader, VerifyShards,
     },
+    site_cache::{ListCachedShards, OfferShards, ProbeCache, ReportStudyUse},
     spec::{ActorUse, Authorization, Check, Effect, Lane, PolicyFreshness, Spec},
 };
 use crate::kv::CheckpointFile;
@@ -238,6 +240,48 @@ declare_rpcs! {
             request: Box<v1::GetSweepStatusRequest> as Generated,
             reply: Box<v1::GetSweepStatusResponse> as Generated,
             roles: RoleRule::REPAIR, permission: Permission::OPERATE, check: Cluster,
+            effect: ReadOnly, policy: Local, actor: UnlessFromNode, lane: Control,
+        }
+        /// Returns whether the node has a site cache.
+        ProbeCache = "/pacsvault.v1.SiteCache/ProbeCache" {
+            request: ProbeCache as Converted<v1::ProbeCacheRequest>,
+            reply: v1::ProbeCacheResponse as Generated,
+            roles: RoleRule::FIND_CACHE, permission: Permission::STATUS, check: NotBlocked,
+            effect: ReadOnly, policy: Local, actor: Never, lane: Control,
+        }
+        /// Lists the cached shards of a study. The guard also checks the study's scope.
+        ListCachedShards = "/pacsvault.v1.SiteCache/ListCachedShards" {
+            request: ListCachedShards as Converted<v1::ListCachedShardsRequest>,
+            reply: Inventory as v1::ListCachedShardsResponse,
+            roles: RoleRule::USE_CACHE, permission: Permission::READ, check: AnyTenant,
+            effect: ReadOnly, policy: Local, actor: Always, lane: Control,
+        }
+        /// Passes fetched shards to the site cache. The guard also checks the study's scope.
+        OfferShards = "/pacsvault.v1.SiteCache/OfferShards" {
+            request: OfferShards as Converted<v1::OfferShardsRequest>,
+            reply: v1::OfferShardsResponse as Generated,
+            roles: RoleRule::USE_CACHE, permission: Permission::READ, check: AnyTenant,
+            effect: Mutating, policy: Local, actor: Always, lane: Bulk,
+        }
+        /// Reports a read or a write of a study. The guard also checks the permission for it.
+        ReportStudyUse = "/pacsvault.v1.SiteCache/ReportStudyUse" {
+            request: ReportStudyUse as Converted<v1::ReportStudyUseRequest>,
+            reply: v1::ReportStudyUseResponse as Generated,
+            roles: RoleRule::USE_CACHE, permission: Permission::STATUS, check: AnyTenant,
+            effect: Mutating, policy: Local, actor: Always, lane: Control,
+        }
+        /// Starts to cache a study in a site, and returns the progress.
+        WarmCache = "/pacsvault.v1.SiteCache/WarmCache" {
+            request: Box<v1::WarmCacheRequest> as Generated,
+            reply: Box<v1::WarmCacheResponse> as Generated,
+            roles: RoleRule::ADMINISTER, permission: Permission::OPERATE, check: Cluster,
+            effect: Mutating, policy: Local, actor: UnlessFromNode, lane: Control,
+        }
+        /// Returns the size and the hit counts of the site caches.
+        GetCacheStatus = "/pacsvault.v1.SiteCache/GetCacheStatus" {
+            request: Box<v1::GetCacheStatusRequest> as Generated,
+            reply: Box<v1::GetCacheStatusResponse> as Generated,
+            roles: RoleRule::VIEW_STATUS, permission: Permission::STATUS, check: AnyTenant,
             effect: ReadOnly, policy: Local, actor: UnlessFromNode, lane: Control,
         }
         /// Predicts the effect of losing sites, nodes or volumes.
