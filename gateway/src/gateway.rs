@@ -21,6 +21,7 @@ use crate::{
     config::{Config, Peer},
     instance_index::InstanceIndex,
     overload::OverloadDetector,
+    viewers::Viewers,
 };
 
 /// How long an upload waits for its preliminary access check.
@@ -31,6 +32,7 @@ const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
 pub struct Gateway {
     pub client: Client,
     pub index: InstanceIndex,
+    pub(crate) viewers: Viewers,
     pub monitor: Arc<GatewayMonitor>,
     /// The latest result of [`crate::file_checks`].
     pub file_warnings: watch::Sender<Vec<Warning>>,
@@ -54,6 +56,7 @@ impl Gateway {
         Arc::new(Self {
             client,
             index,
+            viewers: Viewers::default(),
             monitor,
             file_warnings,
             config,
@@ -128,11 +131,12 @@ impl Gateway {
         }
     }
 
-    /// Periodically removes unused entries from the instance index. Never returns.
+    /// Periodically removes unused entries from the instance index, and idle viewers. Never returns.
     pub async fn run_maintenance(&self) {
         loop {
             tokio::time::sleep(MAINTENANCE_INTERVAL).await;
             self.index.expire();
+            self.viewers.expire();
         }
     }
 

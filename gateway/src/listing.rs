@@ -3,15 +3,16 @@
 //! The size of a page is known only after it has arrived. An estimate is therefore reserved for the
 //! duration of the request to the cluster, and then replaced with the actual size.
 
-use pacsvault_client::Client;
+use futures::{FutureExt, future::try_join};
+use pacsvault_client::{Client, Mode, v1};
 use pacsvault_dicom::view::StudyView;
 use pacsvault_gateway_net::budget::{self, Reservation};
 use pacsvault_model::{
     catalog::{CommittedVersion, command::Attribute},
-    ids::{Tenant, Uid},
+    ids::{LogIndex, ObjectKey, ObjectScope, Tenant, Uid},
     limits::LIST_ROWS_MAX,
 };
-use pacsvault_ports::peer::{Find, FindPage, ListScope, RequestError};
+use pacsvault_ports::peer::{Find, FindPage, Freshness, List, ListScope, RequestError};
 
 /// The estimate for one row while it is received and decoded. A typical row needs about half.
 const ROW_ESTIMATE_BYTES: u64 = 7 << 10;
@@ -21,6 +22,23 @@ const VERSION_MEMORY_BYTES: u64 = 2 << 10;
 const STRIPE_MEMORY_BYTES: u64 = 256;
 /// The memory of one hidden SOP Instance UID in the view of a study.
 const HIDDEN_UID_MEMORY_BYTES: u64 = 128;
+
+/// A study, or one of its series.
+#[derive(Clone, Copy)]
+pub struct Selection<'a> {
+    pub tenant: &'a Tenant,
+    pub study: &'a Uid,
+    pub series: Option<&'a Uid>,
+}
+
+/// What the caller does with the listed instances.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Intent {
+    /// It may not read them.
+    Inspect,
+    /// It reads them, so the read can be audited together with the listing.
+    Read,
+}
 
 /// Returns one page of search results, and the reservation for its rows.
 ///
@@ -36,24 +54,105 @@ pub async fn search(client: &Client, query: Find) -> Result<(FindPage, Reservati
     Ok((page, memory))
 }
 
-/// Returns the current versions of the instances in `scope`, in key order. Their memory stays
-/// reserved until the current request ends.
+/// Returns the current versions of the visible instances in key order, and the view of their study.
+/// Both are linearizable. Their memory stays reserved until the current request ends.
+///
+/// Only the view waits for the leader. Any replica that has reached its log index can then serve
+/// the pages of the listing.
 ///
 /// # Errors
 ///
 /// Fails if a request to the cluster fails or memory is exhausted.
-pub async fn instances(
+pub async fn visible_instances(
+    client: &Client,
+    selection: Selection<'_>,
+    intent: Intent,
+) -> Result<(Vec<CommittedVersion>, StudyView), RequestError> {
+    let Selection {
+        tenant,
+        study,
+        series,
+    } = selection;
+    let scope = match series {
+        Some(series) => ListScope::Series(study.clone(), series.clone()),
+        None => ListScope::Study(study.clone()),
+    };
+    let (mut view, covered_index) = request_view(client, tenant, study, intent).await?;
+    let freshness = match covered_index {
+        // A node of an earlier release does not report the index.
+        LogIndex(0) => Freshness::Linearizable,
+        index => Freshness::AtLeast(index),
+    };
+    let mut versions = instances(client, tenant, scope, freshness).await?;
+    if versions.iter().any(|version| version.index > covered_index) {
+        view = study_view(client, tenant, study).await?;
+    }
+    versions.retain(|version| !view.hides(version));
+    Ok((versions, view))
+}
+
+/// Returns the current version of an instance of `study`, and a view that covers it. The view may
+/// hide the instance.
+///
+/// # Errors
+///
+/// Fails if the instance does not exist, a request to the cluster fails or memory is exhausted.
+pub async fn instance_with_view(
+    client: &Client,
+    key: &ObjectKey,
+    study: &Uid,
+) -> Result<(CommittedVersion, StudyView), RequestError> {
+    let view = request_view(client, &key.tenant, study, Intent::Inspect);
+    // The error of the lookup takes precedence.
+    let (version, view) = try_join(client.lookup(key, None), view.map(Ok)).await?;
+    let (mut view, covered_index) = view?;
+    if version.index > covered_index {
+        view = study_view(client, &key.tenant, study).await?;
+    }
+    Ok((version, view))
+}
+
+/// Lists the instances in `scope` from any replica, including the hidden ones. Use the result only
+/// as a hint.
+///
+/// # Errors
+///
+/// Fails if a request to the cluster fails or memory is exhausted.
+pub async fn recent_instances(
     client: &Client,
     tenant: &Tenant,
     scope: ListScope,
+) -> Result<Vec<CommittedVersion>, RequestError> {
+    instances(client, tenant, scope, Freshness::AtLeast(LogIndex(0))).await
+}
+
+async fn instances(
+    client: &Client,
+    tenant: &Tenant,
+    scope: ListScope,
+    freshness: Freshness,
 ) -> Result<Vec<CommittedVersion>, RequestError> {
     let mut instances = Vec::new();
     let mut page_token = Vec::new();
     loop {
         let memory = reserve_page().await?;
-        let mut page = client
-            .list_in_tenant(tenant, scope.clone(), page_token)
-            .await?;
+        let mut page = match client.mode() {
+            Mode::Direct => {
+                let list = List {
+                    tenant: tenant.clone(),
+                    scope: scope.clone(),
+                    page_token,
+                    rows_max: LIST_ROWS_MAX,
+                    freshness,
+                };
+                client.coordinator().list(list).await?
+            }
+            Mode::ViaNode => {
+                client
+                    .list_in_tenant(tenant, scope.clone(), page_token)
+                    .await?
+            }
+        };
         page.versions
             .retain(|version| version.commit.key.is_instance());
         keep_versions(memory, &page.versions).await?;
@@ -65,7 +164,8 @@ pub async fn instances(
     }
 }
 
-/// Like [`instances`], but finds the instances by their SOP Instance UIDs.
+/// Finds instances by their SOP Instance UIDs. Their memory stays reserved until the current
+/// request ends.
 ///
 /// # Errors
 ///
@@ -115,16 +215,39 @@ pub async fn study_view(
     tenant: &Tenant,
     study: &Uid,
 ) -> Result<StudyView, RequestError> {
-    let view = client.patients().study_view(tenant, study).await?;
+    let (view, _) = request_view(client, tenant, study, Intent::Inspect).await?;
+    Ok(view)
+}
+
+/// Returns the view, and the log index up to which it covers the versions of the study.
+async fn request_view(
+    client: &Client,
+    tenant: &Tenant,
+    study: &Uid,
+    intent: Intent,
+) -> Result<(StudyView, LogIndex), RequestError> {
+    let request = v1::GetStudyViewRequest {
+        scope: ObjectScope::for_study(tenant, study.clone()).to_string(),
+        as_of_millis: None,
+        precedes_read: intent == Intent::Read,
+    };
+    let response: v1::StudyView = client.call(request).await?;
+    let covered_index = LogIndex(response.covered_index);
+    let view = StudyView::from(response);
+    let bytes = view_memory_bytes(&view);
+    if bytes > 0 {
+        budget::reserve(bytes).await?.keep_for_request();
+    }
+    Ok((view, covered_index))
+}
+
+/// Estimates the memory of `view`.
+pub fn view_memory_bytes(view: &StudyView) -> u64 {
     let rule_bytes = view
         .rules
         .values()
         .map(|rule| attributes_bytes(&rule.attributes));
-    let bytes = view.hidden.len() as u64 * HIDDEN_UID_MEMORY_BYTES + rule_bytes.sum::<u64>();
-    if bytes > 0 {
-        budget::reserve(bytes).await?.keep_for_request();
-    }
-    Ok(view)
+    view.hidden.len() as u64 * HIDDEN_UID_MEMORY_BYTES + rule_bytes.sum::<u64>()
 }
 
 /// Reserves the estimate for one page of a listing.
@@ -140,17 +263,22 @@ async fn keep_versions(
     mut memory: Reservation,
     versions: &[CommittedVersion],
 ) -> Result<(), RequestError> {
+    let bytes = memory_bytes(versions);
+    memory.grow_to(bytes).await?;
+    memory.shrink_to(bytes);
+    memory.keep_for_request();
+    Ok(())
+}
+
+/// Estimates the memory of `versions`.
+pub fn memory_bytes(versions: &[CommittedVersion]) -> u64 {
     // A version contains its attributes in both encrypted and decrypted form.
     let version_bytes = |version: &CommittedVersion| {
         VERSION_MEMORY_BYTES
             + 2 * attributes_bytes(version.attributes())
             + version.commit.stripes.len() as u64 * STRIPE_MEMORY_BYTES
     };
-    let bytes = versions.iter().map(version_bytes).sum();
-    memory.grow_to(bytes).await?;
-    memory.shrink_to(bytes);
-    memory.keep_for_request();
-    Ok(())
+    versions.iter().map(version_bytes).sum()
 }
 
 fn attributes_bytes(attributes: &[Attribute]) -> u64 {

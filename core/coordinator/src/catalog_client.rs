@@ -565,6 +565,7 @@ fn hedge_delay_for(options: &Options, request: &Request) -> Option<Duration> {
         Request::List(_)
         | Request::Find(_)
         | Request::Locate(_)
+        | Request::GetStudyView(_)
         | Request::ListBuckets(_)
         | Request::ListObjects(_)
         | Request::ListChangedObjects(_)

@@ -29,7 +29,7 @@ use super::{
     url::{instance_url, parse_query},
     video,
 };
-use crate::gateway::attribute_value;
+use crate::{gateway::attribute_value, listing::Intent};
 
 /// Retrieves the pixel data or another long value of an instance.
 pub async fn bulk_data_handler(
@@ -40,7 +40,7 @@ pub async fn bulk_data_handler(
 ) -> Result<Response, HttpError> {
     let name = path.get("range").map_or("", String::as_str);
     let media_ranges = accepted_media(&headers, &parse_query(query.as_deref()));
-    let (mut instances, view) = resolve_instances(&state, &path).await?;
+    let (mut instances, view) = resolve_instances(&state, &path, Intent::Inspect).await?;
     let version = instances.swap_remove(0);
     let image = Image::open(state, version).await?;
     let content = if name == PIXEL_DATA_NAME {

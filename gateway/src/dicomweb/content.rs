@@ -8,7 +8,7 @@
 //! - Except in [`Content::read`], memory use does not depend on the length of the content.
 //! - A stream fails unless it has delivered every requested byte.
 
-use std::io;
+use std::{io, sync::Arc};
 
 use axum::{
     body::Body,
@@ -21,14 +21,10 @@ use futures::{
     stream::{self, BoxStream},
 };
 use pacsvault_client::Client;
-use pacsvault_coordinator::GetQuery;
 use pacsvault_dicom::transfer_syntax;
 use pacsvault_gateway_net::budget::{self, Reservation};
-use pacsvault_model::{
-    catalog::CommittedVersion,
-    ids::{Digest, LogIndex},
-};
-use pacsvault_ports::peer::{Class, ErrorCode, Freshness, RequestError};
+use pacsvault_model::catalog::CommittedVersion;
+use pacsvault_ports::peer::{Class, ErrorCode, RequestError};
 
 use super::{
     media::MediaRange,
@@ -36,7 +32,7 @@ use super::{
     response::{HttpError, not_modified},
     state::WebState,
 };
-use crate::{inflate::Inflater, instance_index::Entry};
+use crate::{inflate::Inflater, instance_index::Entry, retrieval};
 
 /// The most bytes that are inflated or reversed at a time.
 const STEP_BYTES: usize = 128 << 10;
@@ -55,23 +51,11 @@ pub struct Content {
 #[derive(Clone)]
 struct File {
     client: Client,
-    /// The query for the entire file.
-    query: GetQuery,
-    size_bytes: u64,
-    content_id: Digest,
+    version: Arc<CommittedVersion>,
+    /// The entire file, if it is in memory.
+    buffer: Option<Bytes>,
     /// The offset of the data set, if it is deflated.
     deflated_offset: Option<u64>,
-}
-
-/// Builds the query for an entire version.
-pub fn version_query(version: &CommittedVersion) -> GetQuery {
-    GetQuery {
-        key: version.key(),
-        version: Some(version.version),
-        offset_bytes: 0,
-        len_bytes: None,
-        freshness: Freshness::AtLeast(LogIndex(0)),
-    }
 }
 
 impl Content {
@@ -81,9 +65,8 @@ impl Content {
         Self {
             file: File {
                 client: state.gateway.client.clone(),
-                query: version_query(version),
-                size_bytes,
-                content_id: version.commit.content_id,
+                version: Arc::new(version.clone()),
+                buffer: None,
                 deflated_offset: None,
             },
             ranges: vec![(0, size_bytes)],
@@ -104,6 +87,12 @@ impl Content {
             content.file.deflated_offset = Some(entry.data_offset);
         }
         content
+    }
+
+    /// Takes the bytes from `file` instead of the cluster, if it is present.
+    pub fn with_buffered_file(mut self, file: Option<Bytes>) -> Self {
+        self.file.buffer = file;
+        self
     }
 
     /// Declares that the content consists of big-endian words of `word_bytes`.
@@ -164,7 +153,7 @@ impl Content {
         headers: &HeaderMap,
         content_type: &str,
     ) -> Result<Response, HttpError> {
-        let etag = format!("\"{}\"", self.file.content_id);
+        let etag = format!("\"{}\"", self.file.version.commit.content_id);
         if let Some(response) = not_modified(headers, &etag) {
             return Ok(response);
         }
@@ -218,22 +207,27 @@ impl Content {
 
 impl File {
     async fn open(self, (offset, length): (u64, u64)) -> Result<Chunks, RequestError> {
-        let mut query = self.query;
         if let Some(data_offset) = self.deflated_offset {
-            query.offset_bytes = data_offset;
-            let inflated = inflate(self.client.get(query).await?.boxed());
+            let deflated = retrieval::open(&self.client, &self.version, data_offset, None).await?;
+            let inflated = inflate(deflated.boxed());
             return Ok(take_exactly(
                 inflated,
                 offset.saturating_sub(data_offset),
                 length,
             ));
         }
-        if offset.saturating_add(length) > self.size_bytes {
+        if offset.saturating_add(length) > self.version.commit.size_bytes {
             return Err(truncated());
         }
-        query.offset_bytes = offset;
-        query.len_bytes = Some(length);
-        Ok(self.client.get(query).await?.boxed())
+        if let Some(file) = self.buffer {
+            return Ok(take_exactly(
+                stream::iter([Ok(file)]).boxed(),
+                offset,
+                length,
+            ));
+        }
+        let content = retrieval::open(&self.client, &self.version, offset, Some(length)).await?;
+        Ok(content.boxed())
     }
 }
 

@@ -17,14 +17,17 @@ use pacsvault_dicom::view::StudyView;
 use pacsvault_model::{catalog::CommittedVersion, ids::WallMillis};
 
 use super::{response::HttpError, retrieve, state::WebState, zip};
-use crate::unreadable::{self, Omissions};
+use crate::{
+    listing::Intent,
+    unreadable::{self, Omissions},
+};
 
 /// Serves the download links of the study browser.
 pub async fn handler(
     State(state): State<WebState>,
     Path(path): Path<HashMap<String, String>>,
 ) -> Result<Response, HttpError> {
-    let (instances, view) = retrieve::resolve_instances(&state, &path).await?;
+    let (instances, view) = retrieve::resolve_instances(&state, &path, Intent::Read).await?;
     // The UIDs are safe in a header, because `resolve_instances` has validated them.
     let name = ["series", "study"]
         .into_iter()
@@ -35,8 +38,8 @@ pub async fn handler(
 }
 
 /// Returns `instances` in their stored transfer syntax, as WADO-RS would return them, with the
-/// paths `SERIES/INSTANCE.dcm`. Each instance is looked up shortly before it is sent. If instances
-/// are permanently unreadable, the last file lists them.
+/// paths `SERIES/INSTANCE.dcm`. If instances are permanently unreadable,
+/// the last file lists them.
 pub fn files(
     state: WebState,
     instances: Vec<CommittedVersion>,

@@ -1,6 +1,7 @@
 //! WADO-RS: retrieves frames (`SPEC: PS3.18 §10.4.1.1.6`).
 //!
 //! Only the requested frames are read from the cluster, at the positions in the instance index.
+//! The exception is a series of small instances, which [`crate::viewers`] reads ahead.
 //! An uncompressed frame is always little endian, and starts at the lowest bit of its first byte.
 
 use std::{io, sync::Arc};
@@ -26,12 +27,12 @@ use super::{
     media::{MediaRange, accepted_media, with_transfer_syntax},
     multipart::{self, Part},
     response::{HttpError, bad_request, base_url, not_acceptable},
-    retrieve::{PathParameters, conversion_failed, representative_instance},
+    retrieve::{PathParameters, conversion_failed, instance_key, no_instances},
     state::WebState,
     url::{instance_url, parse_query},
     video,
 };
-use crate::{convert, frame_layout::FrameLayout, instance_index::Entry};
+use crate::{convert, frame_layout::FrameLayout, instance_index::Entry, viewers::VisibleInstance};
 
 /// The maximum number of frames in one request.
 pub const FRAMES_MAX: usize = 10_000;
@@ -46,6 +47,8 @@ pub struct Image {
     pub state: WebState,
     pub version: CommittedVersion,
     pub entry: Entry,
+    /// The stored file, if it has been read ahead.
+    file: Option<Bytes>,
 }
 
 /// The form in which frames are sent.
@@ -65,17 +68,28 @@ enum Coding {
 
 impl Image {
     pub async fn open(state: WebState, version: CommittedVersion) -> Result<Self, RequestError> {
-        let entry = state.gateway.index.entry_with_frames(&version).await?;
+        Self::with_file(state, version, None).await
+    }
+
+    async fn with_file(
+        state: WebState,
+        version: CommittedVersion,
+        file: Option<Bytes>,
+    ) -> Result<Self, RequestError> {
+        let index = &state.gateway.index;
+        let entry = index.entry_with_frames(&version, file.clone()).await?;
         Ok(Self {
             state,
             version,
             entry,
+            file,
         })
     }
 
     /// Returns `ranges` of the instance.
     pub fn content(&self, ranges: Vec<(u64, u64)>) -> Content {
         Content::new(&self.state, &self.version, &self.entry, ranges)
+            .with_buffered_file(self.file.clone())
     }
 
     /// Returns the value of the pixel data, if it is uncompressed.
@@ -199,8 +213,11 @@ pub async fn frames_handler(
     headers: HeaderMap,
 ) -> Result<Response, HttpError> {
     let numbers = parse_frame_numbers(path.get("frames").map_or("", String::as_str))?;
-    let version = representative_instance(&state, &path).await?;
-    let image = Image::open(state, version).await?;
+    let key = instance_key(&state, &path)?.ok_or_else(no_instances)?;
+    let gateway = &state.gateway;
+    let instance = gateway.viewers.resolve(&gateway.client, &key).await?;
+    let VisibleInstance { version, file } = instance.ok_or_else(no_instances)?;
+    let image = Image::with_file(state, version, file).await?;
     let media_ranges = accepted_media(&headers, &parse_query(query.as_deref()));
     if video::is_video(&image) {
         video::check_frame_numbers(&numbers)?;

@@ -10,7 +10,7 @@ use axum::{
 };
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, future, stream};
-use pacsvault_client::outgoing::edit_file;
+use pacsvault_client::{outgoing::edit_file, read::ContentStream};
 use pacsvault_dicom::{
     Patient, edit::Edit, part10::FileMeta, tags, transfer_syntax, view::StudyView,
 };
@@ -20,10 +20,10 @@ use pacsvault_model::{
     ids::{ObjectKey, StudyItem, Uid},
     wire::{encode_framed, v1},
 };
-use pacsvault_ports::peer::{Class, ErrorCode, ListScope, RequestError};
+use pacsvault_ports::peer::{Class, ErrorCode, RequestError};
 
 use super::{
-    content::{Content, version_query},
+    content::Content,
     frames::Image,
     media::{DICOM_JSON, MediaRange, accepted_media, with_transfer_syntax},
     metadata,
@@ -37,13 +37,14 @@ use crate::{
     convert::{self, ConvertError},
     gateway::attribute_value,
     instance_index::METADATA_VERSION,
-    listing,
+    listing::{self, Intent, Selection},
+    retrieval::{self, Retrieval},
     unreadable::{self, Omissions},
 };
 
 pub const DICOM_MEDIA_TYPE: &str = "application/dicom";
-/// The number of instances that are opened concurrently while a response is streamed.
-const PREFETCH_INSTANCES: usize = 3;
+/// The number of instances that are edited or transcoded concurrently while a response is streamed.
+const CONVERSION_CONCURRENCY: usize = 3;
 const NO_ACCEPTABLE_SYNTAX: &str =
     "cannot provide the instances in any requested transfer syntax; request transfer-syntax=*";
 
@@ -140,40 +141,63 @@ pub fn conversion_failed(reason: ConvertError) -> HttpError {
 pub async fn resolve_instances(
     state: &WebState,
     path: &HashMap<String, String>,
+    intent: Intent,
 ) -> Result<(Vec<CommittedVersion>, StudyView), HttpError> {
-    let uid = |name: &str| {
-        let uid = path.get(name).map(|text| text.parse::<Uid>()).transpose();
-        uid.map_err(|error| {
-            HttpError::new(
-                StatusCode::BAD_REQUEST,
-                format!("invalid {name} UID: {error}"),
-            )
-        })
-    };
-    let tenant = state.gateway.config().default_peer.tenant.clone();
     let client = &state.gateway.client;
-    let study = uid("study")?.ok_or_else(|| {
+    let study = path_uid(path, "study")?.ok_or_else(|| {
         HttpError::new(StatusCode::BAD_REQUEST, "the URL has no Study Instance UID")
     })?;
-    let mut instances = match (uid("series")?, uid("instance")?) {
-        (Some(series), Some(instance)) => {
-            let item = StudyItem::Instance { series, instance };
-            let key = ObjectKey::in_study(tenant.clone(), study.clone(), item);
-            vec![client.lookup(&key, None).await?]
+    if let Some(key) = instance_key(state, path)? {
+        let (version, view) = listing::instance_with_view(client, &key, &study).await?;
+        if view.hides(&version) {
+            return Err(no_instances());
         }
-        (Some(series), None) => {
-            listing::instances(client, &tenant, ListScope::Series(study.clone(), series)).await?
-        }
-        _ => listing::instances(client, &tenant, ListScope::Study(study.clone())).await?,
+        return Ok((vec![version], view));
+    }
+    let config = state.gateway.config();
+    let series = path_uid(path, "series")?;
+    let selection = Selection {
+        tenant: &config.default_peer.tenant,
+        study: &study,
+        series: series.as_ref(),
     };
-    let view = listing::apply_view(client, &tenant, &study, &mut instances).await?;
+    let (instances, view) = listing::visible_instances(client, selection, intent).await?;
     if instances.is_empty() {
-        return Err(HttpError::new(
-            StatusCode::NOT_FOUND,
-            "no instances found at this URL; they do not exist, or have been rejected",
-        ));
+        return Err(no_instances());
     }
     Ok((instances, view))
+}
+
+/// Returns the key of the instance that a URL identifies, or `None` for a study or a series.
+pub fn instance_key(
+    state: &WebState,
+    path: &HashMap<String, String>,
+) -> Result<Option<ObjectKey>, HttpError> {
+    let [study, series, instance] =
+        ["study", "series", "instance"].map(|name| path_uid(path, name));
+    let (Some(study), Some(series), Some(instance)) = (study?, series?, instance?) else {
+        return Ok(None);
+    };
+    let tenant = state.gateway.config().default_peer.tenant.clone();
+    let item = StudyItem::Instance { series, instance };
+    Ok(Some(ObjectKey::in_study(tenant, study, item)))
+}
+
+fn path_uid(path: &HashMap<String, String>, name: &str) -> Result<Option<Uid>, HttpError> {
+    let uid = path.get(name).map(|text| text.parse::<Uid>()).transpose();
+    uid.map_err(|error| {
+        HttpError::new(
+            StatusCode::BAD_REQUEST,
+            format!("invalid {name} UID: {error}"),
+        )
+    })
+}
+
+pub fn no_instances() -> HttpError {
+    HttpError::new(
+        StatusCode::NOT_FOUND,
+        "no instances found at this URL; they do not exist, or have been rejected",
+    )
 }
 
 /// Adds a warning if the response contains instances of more than one patient. This happens when
@@ -235,15 +259,14 @@ fn select_media<'a>(
 /// Opens an instance as a response part, with `edit` applied. It is transcoded if
 /// `target_syntax` differs from the stored transfer syntax.
 async fn instance_part(
-    state: WebState,
-    version: CommittedVersion,
+    version: &CommittedVersion,
+    reader: ContentStream,
     base: String,
     target_syntax: Option<String>,
     edit: Option<Edit>,
 ) -> Result<Part, HttpError> {
     let stored_syntax = attribute_value(version.attributes(), tags::TRANSFER_SYNTAX_UID).to_owned();
-    let location = instance_url(&base, &version);
-    let reader = state.gateway.client.get(version_query(&version)).await?;
+    let location = instance_url(&base, version);
     let file = edit_file(
         reader.map_err(io::Error::other).boxed(),
         edit,
@@ -266,7 +289,7 @@ async fn instance_part(
             content: file,
         });
     };
-    if !can_provide(&version, &target_syntax) {
+    if !can_provide(version, &target_syntax) {
         return Err(not_acceptable(NO_ACCEPTABLE_SYNTAX));
     }
     let file = convert::InputFile {
@@ -313,23 +336,25 @@ pub fn readable_parts(
         .iter()
         .all(|version| !is_transcoded(version) || convert::can_read_instance_ahead(version));
     let concurrency = if can_read_ahead {
-        PREFETCH_INSTANCES
+        CONVERSION_CONCURRENCY
     } else {
         1
     };
     let has_several = instances.len() > 1;
-    let open = move |version: CommittedVersion| {
-        let part = instance_part(
-            state.clone(),
-            version.clone(),
-            base.clone(),
-            syntax.target(&version),
-            view.edit(&version),
-        );
-        async move { (version, part.await) }
+    let open = move |(version, reader): retrieval::Opened| {
+        let base = base.clone();
+        let target_syntax = syntax.target(&version);
+        let edit = view.edit(&version);
+        async move {
+            let part = match reader {
+                Ok(reader) => instance_part(&version, reader, base, target_syntax, edit).await,
+                Err(error) => Err(error.into()),
+            };
+            (version, part)
+        }
     };
-    // The first chunk is awaited only when an instance is next in the response. A read that started
-    // earlier would occupy memory for as long as a slow client needs for the preceding instances.
+    // The first chunk is awaited only when an instance is next in the response. Until then, its
+    // buffers can be evicted if the client is slow.
     let omit_unreadable = move |(version, part): (CommittedVersion, Result<Part, HttpError>)| {
         let omissions = omissions.clone();
         async move {
@@ -353,7 +378,8 @@ pub fn readable_parts(
             }
         }
     };
-    stream::iter(instances)
+    Retrieval::new(&state.gateway.client, instances)
+        .into_stream()
         .map(open)
         .buffered(concurrency)
         .filter_map(omit_unreadable)
@@ -417,7 +443,7 @@ pub async fn instances_handler(
              /metadata for JSON",
         ));
     }
-    let (mut instances, view) = resolve_instances(&state, &path).await?;
+    let (mut instances, view) = resolve_instances(&state, &path, Intent::Read).await?;
     if instances.len() > 1 {
         media_ranges.retain(|media| media.is_multipart() && media.accepts(DICOM_MEDIA_TYPE));
         if media_ranges.is_empty() {
@@ -438,7 +464,8 @@ pub async fn instances_handler(
             let file = Content::stored_file(&state, version);
             return file.single_part_response(&headers, DICOM_MEDIA_TYPE).await;
         }
-        let part = instance_part(state, version.clone(), base, target_syntax, edit).await?;
+        let reader = retrieval::open(&state.gateway.client, version, 0, None).await?;
+        let part = instance_part(version, reader, base, target_syntax, edit).await?;
         return Ok((
             [(header::CONTENT_TYPE, part.content_type)],
             Body::from_stream(part.content),
@@ -498,7 +525,7 @@ pub async fn metadata_handler(
             "metadata is available only as application/dicom+json",
         ));
     }
-    let (mut instances, view) = resolve_instances(&state, &path).await?;
+    let (mut instances, view) = resolve_instances(&state, &path, Intent::Inspect).await?;
     let mut hasher = blake3::Hasher::new();
     hasher.update(&METADATA_VERSION.to_be_bytes());
     hasher.update(&encode_framed(&v1::StudyView::from(&view)));
@@ -541,7 +568,7 @@ pub async fn representative_instance(
     state: &WebState,
     path: &HashMap<String, String>,
 ) -> Result<CommittedVersion, HttpError> {
-    let (mut instances, _) = resolve_instances(state, path).await?;
+    let (mut instances, _) = resolve_instances(state, path, Intent::Inspect).await?;
     // The middle of a series usually shows the most anatomy.
     Ok(instances.swap_remove(instances.len() / 2))
 }

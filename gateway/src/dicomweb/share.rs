@@ -35,7 +35,6 @@ use pacsvault_model::{
 };
 use pacsvault_ports::{
     auth_failures::{self, Interface, Reason},
-    peer::ListScope,
     trace_context::{Actor, TraceContext},
 };
 use pacsvault_runtime::wall_now;
@@ -48,6 +47,7 @@ use super::{
     auth::respond_in_context, download, frames, pages, rendered, response::HttpError, retrieve,
     state::WebState, zip,
 };
+use crate::listing::{self, Intent, Selection};
 
 /// The prefix of all share URLs. No other route uses it, so a reverse proxy can expose only these
 /// routes.
@@ -221,9 +221,13 @@ async fn shared_instances(
 ) -> Result<(Vec<CommittedVersion>, StudyView), HttpError> {
     let gateway = &state.gateway;
     let tenant = state.gateway.config().default_peer.tenant.clone();
-    let scope = ListScope::Study(study.clone());
-    let mut instances = crate::listing::instances(&gateway.client, &tenant, scope).await?;
-    let view = crate::listing::apply_view(&gateway.client, &tenant, study, &mut instances).await?;
+    let selection = Selection {
+        tenant: &tenant,
+        study,
+        series: None,
+    };
+    let (instances, view) =
+        listing::visible_instances(&gateway.client, selection, Intent::Inspect).await?;
     if instances.is_empty() {
         return Err(invalid_link());
     }

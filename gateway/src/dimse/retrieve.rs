@@ -13,14 +13,17 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     io,
+    pin::Pin,
     sync::Arc,
     time::{Duration, Instant},
 };
 
 use bytes::Bytes;
-use futures::{StreamExt, TryStreamExt, stream, stream::BoxStream};
-use pacsvault_client::outgoing::edit_file;
-use pacsvault_coordinator::GetQuery;
+use futures::{FutureExt, StreamExt, TryStreamExt, future::join, stream, stream::BoxStream};
+use pacsvault_client::{
+    outgoing::{FileStream, edit_file},
+    read::ContentStream,
+};
 use pacsvault_dicom::{
     Patient,
     dataset::DataSet,
@@ -37,7 +40,7 @@ use pacsvault_model::{
     catalog::{CommittedVersion, command::Attribute},
     ids::Uid,
 };
-use pacsvault_ports::peer::{Class, ErrorCode, FindLevel, ListScope, RequestError};
+use pacsvault_ports::peer::{Class, ErrorCode, FindLevel, RequestError};
 use tokio::time::timeout;
 
 use super::{
@@ -52,7 +55,8 @@ use crate::{
     config::Peer,
     convert,
     gateway::{Gateway, attribute_value, search_request},
-    listing,
+    listing::{self, Intent, Selection},
+    retrieval::{Opened, Retrieval},
     validation::UID_BYTES_MAX,
 };
 
@@ -65,8 +69,8 @@ const UNIQUE_KEYS: [(FindLevel, u32); 4] = [
 ];
 /// How long a peer may take to respond to a C-STORE sub-operation.
 pub(crate) const STORE_TIMEOUT: Duration = Duration::from_secs(120);
-/// The number of instances that are read concurrently ahead of sending.
-const PREFETCH_INSTANCES: usize = 3;
+/// The number of instances that are decoded and buffered ahead of sending.
+const PREPARED_INSTANCES: usize = 3;
 /// The number of studies whose views are looked up concurrently.
 const LOOKUP_CONCURRENCY: usize = 16;
 /// The minimum interval between the pending responses that report progress after a sub-operation.
@@ -83,6 +87,8 @@ const BUFFERED_INSTANCE_BYTES_MAX: u64 = 16 << 20;
 const FILE_META_BYTES_MAX: usize = 256 << 10;
 /// A C-MOVE skips the rest of a batch after this many consecutive connection attempts that make no progress.
 const FAILED_CONNECTIONS_MAX: usize = 3;
+
+type Views = BTreeMap<Uid, Result<StudyView, RequestError>>;
 
 /// The progress of the sub-operations of one request.
 #[derive(Debug, Default)]
@@ -240,13 +246,16 @@ impl RetrieveService {
         let mut versions = Vec::new();
         let matches = self.search(level, filters.clone()).await?;
         for ((study, series), patients) in matches {
-            let scope = match series {
-                Some(series) => ListScope::Series(study.clone(), series),
-                None => ListScope::Study(study.clone()),
+            let selection = Selection {
+                tenant,
+                study: &study,
+                series: series.as_ref(),
             };
-            let mut instances = listing::instances(&self.gateway.client, tenant, scope).await?;
-            self.retain_patients(&mut instances, &study, &patients)
-                .await?;
+            // An export must not be audited before its destination has been checked.
+            let (mut instances, view) =
+                listing::visible_instances(&self.gateway.client, selection, Intent::Inspect)
+                    .await?;
+            instances.retain(|version| belongs_to(&patients, version, &view));
             versions.extend(instances);
         }
         if level == FindLevel::Series {
@@ -341,18 +350,9 @@ impl RetrieveService {
         study: &Uid,
         patients: &[Patient],
     ) -> Result<(), RequestError> {
-        let matches_patient = |attributes: &[Attribute]| {
-            let patient = Patient::from_attributes(attributes);
-            patients.is_empty()
-                || patient.is_none_or(|patient| {
-                    patients
-                        .iter()
-                        .any(|requested| !requested.differs_from(&patient))
-                })
-        };
         let client = &self.gateway.client;
         let view = listing::apply_view(client, &self.peer.tenant, study, instances).await?;
-        instances.retain(|version| matches_patient(&view.attributes(version.attributes())));
+        instances.retain(|version| belongs_to(patients, version, &view));
         Ok(())
     }
 
@@ -528,61 +528,42 @@ impl RetrieveService {
         versions: Vec<CommittedVersion>,
         counts: &mut SuboperationCounts,
     ) -> io::Result<Vec<CommittedVersion>> {
-        let client = &self.gateway.client;
-        let views = &with_keepalive(request, counts, self.views(&versions)).await?;
         let transcodes = versions
             .iter()
             .any(|version| sender.must_transcode(version));
-        let prefetched = stream::iter(versions).map(|version| async move {
-            let view = version
-                .commit
-                .key
-                .study()
-                .and_then(|study| views.get(study));
-            let file = async {
-                if request.is_cancelled() || !sender.association.is_open() {
-                    return Err(io::Error::other("the sub-operation was not attempted"));
-                }
-                let view =
-                    view.ok_or_else(|| io::Error::other("the object is not a DICOM instance"))?;
-                let view = view
-                    .as_ref()
-                    .map_err(|error| io::Error::other(error.clone()))?;
-                if view.hides(&version) {
-                    return Err(io::Error::other("the instance has been rejected"));
-                }
-                let query = GetQuery {
-                    version: Some(version.version),
-                    ..GetQuery::whole(version.key())
-                };
-                let reader = client.get(query).await.map_err(io::Error::other)?;
-                let stored = reader.map_err(io::Error::other).boxed();
-                let file = edit_file(stored, view.edit(&version), Reservation::empty()).await?;
-                let size_bytes = version.commit.size_bytes;
-                let mut memory = Reservation::empty();
-                let can_buffer = size_bytes <= BUFFERED_INSTANCE_BYTES_MAX
-                    && (!transcodes || convert::can_read_instance_ahead(&version));
-                if !can_buffer || !memory.try_grow_spare_to(size_bytes) {
-                    return Ok(file);
-                }
-                // Buffer a small instance, so that a read error fails only this sub-operation. An
-                // error during sending would abort the association.
-                let chunks: Vec<Bytes> = file.try_collect().await?;
-                let chunks = stream::iter(chunks).map(move |chunk| {
-                    memory.shrink_to(memory.bytes().saturating_sub(chunk.len() as u64));
-                    Ok(chunk)
-                });
-                Ok(chunks.boxed())
-            };
-            let file = file.await.map_err(|error: io::Error| error.to_string());
-            (version, file)
+        let studies = versions
+            .iter()
+            .filter_map(|version| version.commit.key.study().cloned())
+            .collect();
+        let mut retrieval = Retrieval::new(&self.gateway.client, versions);
+        let (views, first) = with_keepalive(
+            request,
+            counts,
+            join(self.views(studies), retrieval.open_next()),
+        )
+        .await?;
+        let views = &views;
+        let is_stopped = || request.is_cancelled() || !sender.association.is_open();
+        let following = stream::unfold(&mut retrieval, |retrieval| async move {
+            if is_stopped() {
+                return None;
+            }
+            Some((retrieval.open_next().await?, retrieval))
         });
-        let mut prefetched = std::pin::pin!(prefetched.buffered(PREFETCH_INSTANCES));
+        let opened = stream::iter(first).chain(following).boxed();
+        let prepare = |(version, content): Opened| async move {
+            let file = prepare_file(&version, content, views, transcodes).await;
+            (version, file.map_err(|error| error.to_string()))
+        };
+        let mut prepared = opened
+            .map(prepare)
+            .buffered(PREPARED_INSTANCES)
+            .boxed()
+            .peekable();
         let mut remaining = Vec::new();
         let mut last_progress_at: Option<Instant> = None;
-        while let Some((version, file)) = with_keepalive(request, counts, prefetched.next()).await?
-        {
-            if request.is_cancelled() || !sender.association.is_open() {
+        while let Some((version, file)) = with_keepalive(request, counts, prepared.next()).await? {
+            if is_stopped() {
                 remaining.push(version);
                 continue;
             }
@@ -594,7 +575,10 @@ impl RetrieveService {
                 .unwrap_or_default();
             let result = match file {
                 Ok(file) => {
-                    with_keepalive(request, counts, sender.send_instance(&version, file)).await?
+                    // The next instance is decoded while the peer stores this one.
+                    let next = Pin::new(&mut prepared).peek();
+                    let sending = while_polling(sender.send_instance(&version, file), next);
+                    with_keepalive(request, counts, sending).await?
                 }
                 Err(reason) => Err(reason),
             };
@@ -611,18 +595,13 @@ impl RetrieveService {
                 request.respond(&counts.pending(request)).await?;
             }
         }
+        drop(prepared);
+        remaining.extend(retrieval.into_unopened());
         Ok(remaining)
     }
 
-    /// Looks up the view of each study that `instances` belong to.
-    async fn views(
-        &self,
-        instances: &[CommittedVersion],
-    ) -> BTreeMap<Uid, Result<StudyView, RequestError>> {
-        let studies: BTreeSet<Uid> = instances
-            .iter()
-            .filter_map(|version| version.commit.key.study().cloned())
-            .collect();
+    /// Looks up the view of each study.
+    async fn views(&self, studies: BTreeSet<Uid>) -> Views {
         let lookup = |study: Uid| async move {
             (
                 study.clone(),
@@ -679,6 +658,67 @@ impl RetrieveService {
             "",
         );
         request.respond_with_data(&response, &failed).await
+    }
+}
+
+/// Returns whether an instance can belong to one of `patients`. An empty list matches every instance.
+fn belongs_to(patients: &[Patient], version: &CommittedVersion, view: &StudyView) -> bool {
+    patients.is_empty()
+        || Patient::from_attributes(&view.attributes(version.attributes())).is_none_or(|patient| {
+            patients
+                .iter()
+                .any(|requested| !requested.differs_from(&patient))
+        })
+}
+
+/// Applies the view of its study to an instance. `transcodes` is true if any instance of the
+/// request must be transcoded.
+async fn prepare_file(
+    version: &CommittedVersion,
+    content: Result<ContentStream, RequestError>,
+    views: &Views,
+    transcodes: bool,
+) -> io::Result<FileStream> {
+    let view = match version
+        .commit
+        .key
+        .study()
+        .and_then(|study| views.get(study))
+    {
+        Some(Ok(view)) => view,
+        Some(Err(error)) => return Err(io::Error::other(error.clone())),
+        None => return Err(io::Error::other("the object is not a DICOM instance")),
+    };
+    if view.hides(version) {
+        return Err(io::Error::other("the instance has been rejected"));
+    }
+    let content = content.map_err(io::Error::other)?;
+    let stored = content.map_err(io::Error::other).boxed();
+    let file = edit_file(stored, view.edit(version), Reservation::empty()).await?;
+    let size_bytes = version.commit.size_bytes;
+    let mut memory = Reservation::empty();
+    let can_buffer = size_bytes <= BUFFERED_INSTANCE_BYTES_MAX
+        && (!transcodes || convert::can_read_instance_ahead(version));
+    if !can_buffer || !memory.try_grow_spare_to(size_bytes) {
+        return Ok(file);
+    }
+    // Buffer a small instance, so that a read error fails only this sub-operation. An error during
+    // sending would abort the association.
+    let chunks: Vec<Bytes> = file.try_collect().await?;
+    let chunks = stream::iter(chunks).map(move |chunk| {
+        memory.shrink_to(memory.bytes().saturating_sub(chunk.len() as u64));
+        Ok(chunk)
+    });
+    Ok(chunks.boxed())
+}
+
+/// Waits for `work`, and polls `background` whenever `work` cannot proceed.
+async fn while_polling<T>(work: impl Future<Output = T>, background: impl Future) -> T {
+    let mut work = std::pin::pin!(work);
+    tokio::select! {
+        biased;
+        output = &mut work => output,
+        () = background.map(drop) => work.await,
     }
 }
 
@@ -744,7 +784,7 @@ impl InstanceSender<'_> {
         if instance.len() > UID_BYTES_MAX {
             return Err("the SOP Instance UID exceeds the DICOM limit of 64 characters".to_owned());
         }
-        let mut head = Vec::new();
+        let mut head = Bytes::new();
         let (syntax, data_offset) = loop {
             if let Some(location) =
                 locate_data_set(&head).filter(|(_, offset)| *offset < head.len())
@@ -756,7 +796,9 @@ impl InstanceSender<'_> {
                 .await
                 .filter(|_| head.len() < FILE_META_BYTES_MAX)
             {
-                Some(chunk) => head.extend_from_slice(&chunk.map_err(|error| error.to_string())?),
+                Some(Ok(chunk)) if head.is_empty() => head = chunk,
+                Some(Ok(chunk)) => head = [head, chunk].concat().into(),
+                Some(Err(error)) => return Err(error.to_string()),
                 None => return Err("the File Meta Information is missing or invalid".to_owned()),
             }
         };
@@ -773,9 +815,10 @@ impl InstanceSender<'_> {
             .first()
             .copied()
             .ok_or_else(|| format!("the receiver rejected SOP Class {class}"))?;
-        let rest = Bytes::from(head.split_off(data_offset));
         let data = if context.transfer_syntax == syntax {
-            stream::once(async { Ok(rest) }).chain(file).boxed()
+            stream::iter([Ok(head.slice(data_offset..))])
+                .chain(file)
+                .boxed()
         } else {
             if !has_native_pixel_data(&context.transfer_syntax) {
                 return Err(format!(
@@ -784,8 +827,7 @@ impl InstanceSender<'_> {
                     context.transfer_syntax
                 ));
             }
-            head.extend_from_slice(&rest);
-            let chunks = stream::once(async { Ok(head.into()) }).chain(file).boxed();
+            let chunks = stream::iter([Ok(head)]).chain(file).boxed();
             convert::transcode(
                 convert::InputFile {
                     chunks,

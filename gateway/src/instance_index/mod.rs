@@ -25,8 +25,9 @@ use std::{
     time::Instant,
 };
 
+use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
-use pacsvault_client::{Client, Receipt};
+use pacsvault_client::{Client, Receipt, excerpts::Piece};
 use pacsvault_gateway_net::budget::{self, Exhausted, Reservation};
 use pacsvault_model::{catalog::CommittedVersion, ids::WriteId};
 use pacsvault_ports::peer::{ErrorCode, RequestError};
@@ -120,11 +121,11 @@ impl InstanceIndex {
     ///
     /// Fails if the instance cannot be read or is not valid DICOM, or if memory is exhausted.
     pub async fn entry(&self, version: &CommittedVersion) -> Result<Entry, RequestError> {
-        self.cached_or_built(version, ScanScope::Header).await
+        self.cached_or_built(version, ScanScope::Header, None).await
     }
 
     /// Like [`InstanceIndex::entry`], but the frames are never [`FrameLayout::Unscanned`]. If
-    /// necessary, this method reads the entire instance.
+    /// necessary, this method reads the entire instance, unless the caller supplies it as `file`.
     ///
     /// # Errors
     ///
@@ -132,12 +133,13 @@ impl InstanceIndex {
     pub async fn entry_with_frames(
         &self,
         version: &CommittedVersion,
+        file: Option<Bytes>,
     ) -> Result<Entry, RequestError> {
         // A viewer requests many tiles of a slide concurrently, and one scan can serve them all.
         // The lock only saves work, so the request proceeds without it after the timeout.
         let scan_lock = self.frame_scan_lock(version);
         let _guard = tokio::time::timeout(budget::WAIT_TIMEOUT, scan_lock.lock()).await;
-        self.cached_or_built(version, ScanScope::Frames).await
+        self.cached_or_built(version, ScanScope::Frames, file).await
     }
 
     /// Each peer has its own lock, so a peer that waits for memory does not delay the others.
@@ -154,16 +156,25 @@ impl InstanceIndex {
         scan_lock
     }
 
-    async fn cached_or_built(&self, version: &CommittedVersion, scope: ScanScope) -> EntryResult {
+    async fn cached_or_built(
+        &self,
+        version: &CommittedVersion,
+        scope: ScanScope,
+        file: Option<Bytes>,
+    ) -> EntryResult {
         let mut cached = self.cached(std::slice::from_ref(version)).await?;
         if let Some(entry) = cached.pop().flatten()
             && (scope == ScanScope::Header || entry.frames != FrameLayout::Unscanned)
         {
             return Ok(entry);
         }
+        if let Some(bytes) = file {
+            let pieces = Arc::from([Piece { offset: 0, bytes }]);
+            return self.build(version, scope, pieces).await;
+        }
         let pack = PackExcerpts::open(&self.client, version).await;
         let excerpts = pack.read_group_of(version).await;
-        self.build(version, scope, &excerpts).await
+        self.build(version, scope, excerpts.of(version)).await
     }
 
     /// Returns the cached entries of `instances`. A request can keep an entry after the cache has
@@ -205,8 +216,9 @@ impl InstanceIndex {
         excerpts: &Excerpts,
     ) -> Result<Vec<EntryResult>, RequestError> {
         let build = |position: usize| async move {
+            let version = &instances[position];
             match self
-                .build(&instances[position], ScanScope::Header, excerpts)
+                .build(version, ScanScope::Header, excerpts.of(version))
                 .await
             {
                 Err(error) if !is_permanent(&error) => Err(error),
@@ -224,9 +236,8 @@ impl InstanceIndex {
         &self,
         version: &CommittedVersion,
         scope: ScanScope,
-        excerpts: &Excerpts,
+        pieces: Arc<[Piece]>,
     ) -> EntryResult {
-        let pieces = excerpts.of(version);
         let entry = Box::pin(scan::build_entry(&self.client, version, scope, pieces)).await?;
         if let Some(key) = CacheKey::of(version) {
             lock(&self.cache).insert(key, entry.data(), Instant::now());

@@ -8,16 +8,13 @@ use futures::{
     FutureExt, StreamExt, TryFutureExt, TryStreamExt, future::BoxFuture, stream::BoxStream,
 };
 use pacsvault_client::{Client, excerpts::Piece};
-use pacsvault_coordinator::GetQuery;
 use pacsvault_dicom::part10::locate_data_set;
 use pacsvault_gateway_net::budget::{self, Exhausted, Reservation};
-use pacsvault_model::{
-    catalog::CommittedVersion,
-    ids::{LogIndex, ObjectKey},
-};
-use pacsvault_ports::peer::{Class, ErrorCode, Freshness, RequestError};
+use pacsvault_model::{catalog::CommittedVersion, ids::ObjectKey};
+use pacsvault_ports::peer::{Class, ErrorCode, RequestError};
 
 use super::entry::{BuildError, Entry, EntryBuilder};
+use crate::retrieval;
 
 /// The length of the first read of an instance, which usually contains its complete header.
 const FIRST_READ_BYTES: u64 = 64 << 10;
@@ -62,19 +59,13 @@ pub async fn build_entry(
     pieces: Arc<[Piece]>,
 ) -> Result<Entry, RequestError> {
     let client = client.clone();
-    let key = version.key();
-    let version_number = version.version;
+    let record = Arc::new(version.clone());
     let read_range: ReadRange = Box::new(move |offset_bytes, len_bytes| {
         metrics::counter!("pacsvault_gateway_header_reads_total").increment(1);
         let client = client.clone();
-        let query = GetQuery {
-            key: key.clone(),
-            version: Some(version_number),
-            offset_bytes,
-            len_bytes: Some(len_bytes),
-            freshness: Freshness::AtLeast(LogIndex(0)),
-        };
-        let content = async move { client.get(query).await };
+        let record = record.clone();
+        let content =
+            async move { retrieval::open(&client, &record, offset_bytes, Some(len_bytes)).await };
         content.map_ok(StreamExt::boxed).boxed()
     });
     let scan = Scan {

@@ -377,6 +377,15 @@ pub fn session_digest(origin: &Origin, access: &AccessEvent) -> Digest {
     Digest::of(&digests.collect::<Vec<u8>>())
 }
 
+/// Returns the digest that identifies the session of `access` in `scope`.
+pub fn session_digest(
+    origin: &Origin,
+    access: &AccessEvent,
+    scope: Option<&ObjectScope>,
+) -> Digest {
+    session_slot(origin, access, scope).1
+}
+
 /// Returns the scopes of `access` that need a new audit record, because no session covers them at
 /// `now`. `None` stands for the whole cluster.
 pub fn unrecorded_scopes<'a>(

@@ -11,8 +11,9 @@
 
 use std::collections::BTreeSet;
 
+use futures::{FutureExt, future::try_join};
 use pacsvault_authz::{GrantScope, Permission};
-use pacsvault_catalog::audit;
+use pacsvault_catalog::{audit, objects};
 use pacsvault_dicom::view::StudyView;
 use pacsvault_model::{
     ids::{Collection, ObjectScope},
@@ -34,15 +35,8 @@ pub async fn read(
     permission: Permission,
     mut request: Request,
 ) -> Result<Reply, Error> {
-    let is_export = context
-        .actor
-        .as_ref()
-        .is_some_and(|actor| !actor.recipient.is_empty());
     let (action, scope) = match &request {
-        Request::Lookup(lookup) => (
-            if is_export { "export" } else { "read" },
-            ObjectScope::containing(&lookup.key),
-        ),
+        Request::Lookup(lookup) => (read_action(context), ObjectScope::containing(&lookup.key)),
         Request::List(list) => (
             "list",
             ObjectScope {
@@ -139,7 +133,21 @@ pub async fn get_study_view(
         }
     }
     let permit = context.require(permission, Some(&scope)).await?;
-    let mut view = study_view::compute(context.node, &request).await?;
+    // With emergency access, only the listing shows whether any instance is disclosed.
+    let records_read = request.precedes_read
+        && emergency_scope.is_none()
+        && objects::object_count(context.node.view()?.as_ref(), &scope)? > 0;
+    let recording = async {
+        if records_read {
+            let read = context.describe_access(read_action(context), [scope.clone()]);
+            try_join(context.record(event.clone()), context.record(read)).await?;
+        }
+        Ok::<_, Error>(())
+    };
+    // If both fail, the error of the view names the cause.
+    let computing = study_view::compute(context.node, &request);
+    let ((mut view, covered_index), recorded) = try_join(computing, recording.map(Ok)).await?;
+    recorded?;
     if let Some(emergency) = emergency_scope {
         emergency.restrict_view(context.node, &mut view)?;
     }
@@ -147,7 +155,18 @@ pub async fn get_study_view(
     if view != StudyView::default() {
         context.record(event).await?;
     }
-    Ok(Authorized::new(permit, (&view).into()))
+    Ok(Authorized::new(
+        permit,
+        study_view::response(&view, covered_index),
+    ))
+}
+
+/// Returns the audit action of a lookup.
+fn read_action(context: &RequestContext<'_>) -> &'static str {
+    match &context.actor {
+        Some(actor) if !actor.recipient.is_empty() => "export",
+        Some(_) | None => "read",
+    }
 }
 
 /// Returns the scopes that `reply` discloses. `scope` is the scope that was requested.

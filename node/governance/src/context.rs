@@ -286,7 +286,15 @@ impl RequestContext<'_> {
     pub async fn record(&self, event: AccessEvent) -> Result<(), Error> {
         let node = self.node;
         let origin = self.origin()?;
-        if audit::unrecorded_scopes(node.view()?.as_ref(), &origin, &event, node.now()?)?.is_empty()
+        let now = node.now()?;
+        let sessions: Vec<_> =
+            audit::unrecorded_scopes(node.view()?.as_ref(), &origin, &event, now)?
+                .into_iter()
+                .map(|scope| audit::session_digest(&origin, &event, scope))
+                .collect();
+        if sessions
+            .iter()
+            .all(|session| node.recent_records.contains(*session, now))
         {
             return Ok(());
         }
@@ -301,8 +309,11 @@ impl RequestContext<'_> {
                     error,
                     RequestError::new(Class::Retry, ErrorCode::AuditUnavailable, text),
                 )
-                .into()
-            })
+            })?;
+        for session in sessions {
+            node.recent_records.insert(session, now);
+        }
+        Ok(())
     }
 
     /// Validates and encrypts free text, such as a reason. `field` names the request field in a

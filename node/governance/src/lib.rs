@@ -42,6 +42,7 @@ mod patients;
 mod proposals;
 mod protection;
 mod quarantine;
+mod recent_records;
 mod retention;
 pub mod rules;
 mod search_terms;

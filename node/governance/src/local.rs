@@ -27,8 +27,8 @@ use pacsvault_ports::{
 };
 
 use crate::{
-    error::Error, failures::Failures, search_terms::FingerprintSecret, uncommitted::Ledgers,
-    weak_settings::GatewayReports,
+    error::Error, failures::Failures, recent_records::RecentRecords,
+    search_terms::FingerprintSecret, uncommitted::Ledgers, weak_settings::GatewayReports,
 };
 
 /// How long [`LocalNode::catch_up`] waits for a leader.
@@ -74,6 +74,7 @@ pub struct LocalNode {
     pub parts: GovernanceParts,
     pub gateway_reports: GatewayReports,
     pub failures: Failures,
+    pub recent_records: RecentRecords,
     pub search_secret: FingerprintSecret,
     pub uncommitted: Ledgers,
     state: Mutex<SharedState>,
@@ -91,6 +92,7 @@ impl LocalNode {
             parts,
             gateway_reports: GatewayReports::default(),
             failures: Failures::default(),
+            recent_records: RecentRecords::default(),
             search_secret: FingerprintSecret::default(),
             uncommitted: Ledgers::default(),
             state: Mutex::default(),

@@ -8,6 +8,8 @@
 //! - Requesting an approval, and giving it, require every permission that the commands themselves
 //!   require.
 
+use std::time::Duration;
+
 use pacsvault_authz::{
     GrantScope, Permission,
     command::{self, Requirement},
@@ -16,10 +18,12 @@ use pacsvault_authz::{
 use pacsvault_catalog::{approval, audit, objects};
 use pacsvault_model::{
     catalog::{
-        self, Command, CommitRecord, Outcome, Rejection, command::GovernanceCommand, recovery,
+        self, Command, CommitRecord, Outcome, Rejection, command::GovernanceCommand,
+        identity::IdentityChange, recovery,
     },
     documents::{CORRECTION, correction_key, is_disposable},
     ids::{ObjectKey, ObjectScope, VersionNumber},
+    limits::VIEW_LEASE_MILLIS,
     origin::{Principal, USER_PREFIX},
     wire::{InvalidField, Proposal},
 };
@@ -32,11 +36,41 @@ use crate::{
     key_rotation, rules, source,
 };
 
+/// How long the response to a rejection of instances is delayed, so that every lease on an earlier
+/// view has ended. The margin allows for clocks that run at different rates.
+const REJECTION_DELAY: Duration = Duration::from_millis(VIEW_LEASE_MILLIS * 5 / 4);
+
 /// Authorizes a proposal, sets its origin, and submits it.
 ///
 /// If the proposal sets retention dates and this node has the keyring, the node discards the
 /// proposed dates and evaluates the retention rules for those studies itself.
-pub async fn propose(context: &RequestContext<'_>, mut proposal: Proposal) -> Result<Reply, Error> {
+pub async fn propose(context: &RequestContext<'_>, proposal: Proposal) -> Result<Reply, Error> {
+    let must_outlast_leases = !is_forwarded(context) && proposal.iter().any(rejects_instances);
+    let reply = authorize_and_submit(context, proposal).await?;
+    if must_outlast_leases {
+        context.node.parts.env.sleep(REJECTION_DELAY).await;
+    }
+    Ok(reply)
+}
+
+fn is_forwarded(context: &RequestContext<'_>) -> bool {
+    matches!(context.caller, Principal::Node(_)) && context.actor.is_none()
+}
+
+fn rejects_instances(command: &Command) -> bool {
+    let Command::Governance(command) = command else {
+        return false;
+    };
+    matches!(
+        command.as_ref(),
+        GovernanceCommand::Identity(identity) if matches!(identity.kind, IdentityChange::Reject(_))
+    )
+}
+
+async fn authorize_and_submit(
+    context: &RequestContext<'_>,
+    mut proposal: Proposal,
+) -> Result<Reply, Error> {
     if !context.is_allowed(Method::Propose.permission(), GrantScope::Anywhere) {
         // The requester has no role. The denial of a command names the one that it needs.
         let commands: Vec<&Command> = proposal.iter().collect();
@@ -46,7 +80,7 @@ pub async fn propose(context: &RequestContext<'_>, mut proposal: Proposal) -> Re
         .require_within(Method::Propose.permission(), GrantScope::Anywhere, None)
         .await?;
     source::stamp(context, &mut proposal.origin);
-    let is_forwarded = matches!(context.caller, Principal::Node(_)) && context.actor.is_none();
+    let is_forwarded = is_forwarded(context);
     let requires_leader =
         command::check_route(&context.caller, &context.requester, is_forwarded, &proposal)?;
     let assessed_studies: Vec<ObjectScope> = proposal

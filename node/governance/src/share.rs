@@ -377,12 +377,14 @@ impl ShareAccess<'_> {
             // again, because a node that stores shards may not have the keys.
             Request::GetShard(_) => self.context.call_service(request).await,
             Request::GetStudyView(request) => {
-                let mut view = study_view::compute(self.context.node, &request).await?;
+                let (mut view, covered_index) =
+                    study_view::compute(self.context.node, &request).await?;
                 // The replaced values can describe another patient.
                 view.withholds_original_values = true;
                 self.check_study(action).await?;
                 self.context.record(self.describe_access(action)).await?;
-                Ok(Reply::GetStudyView(Box::new((&view).into())))
+                let response = study_view::response(&view, covered_index);
+                Ok(Reply::GetStudyView(Box::new(response)))
             }
             Request::OpenShare(open) => {
                 self.check_study(action).await?;

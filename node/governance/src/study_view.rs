@@ -10,7 +10,7 @@
 use pacsvault_catalog::{history, patients, rejections};
 use pacsvault_dicom::view::StudyView;
 use pacsvault_model::{
-    ids::{ObjectScope, WallMillis},
+    ids::{LogIndex, ObjectScope, WallMillis},
     wire::{InvalidField, parse_text, v1},
 };
 use pacsvault_patients::{registry::Registry, study::Study};
@@ -23,11 +23,12 @@ pub fn requested_study(request: &v1::GetStudyViewRequest) -> Result<ObjectScope,
     Ok(parse_text("scope", &request.scope)?)
 }
 
-/// Returns the view that `request` names. The caller must authorize and audit the request.
+/// Returns the view that `request` names, and the log index up to which it covers the versions of
+/// the study. The caller must authorize and audit the request.
 pub async fn compute(
     node: &LocalNode,
     request: &v1::GetStudyViewRequest,
-) -> Result<StudyView, Error> {
+) -> Result<(StudyView, LogIndex), Error> {
     let scope = requested_study(request)?;
     let uid = scope
         .study()
@@ -44,8 +45,9 @@ pub async fn compute(
         freshness: as_of.map_or(Freshness::Linearizable, Freshness::AsOf),
     })
     .await?;
+    let covered_index = resolved_index(node, &scope).await?;
     let keyring = node.parts.keys.for_read();
-    node.scan(move |view| {
+    let view = node.scan(move |view| {
         let tenant = &scope.tenant;
         let keyring = match keyring {
             Ok(keyring) => keyring,
@@ -67,6 +69,26 @@ pub async fn compute(
             tenant,
         };
         Ok(Study::load(registry, &uid, as_of)?.view)
-    })
-    .await
+    });
+    Ok((view.await?, covered_index))
+}
+
+/// Builds the response from the results of [`compute`].
+pub fn response(view: &StudyView, covered_index: LogIndex) -> v1::StudyView {
+    v1::StudyView {
+        covered_index: covered_index.0,
+        ..view.into()
+    }
+}
+
+/// Returns the log index up to which every write to `study` is visible in the replica or aborted.
+async fn resolved_index(node: &LocalNode, study: &ObjectScope) -> Result<LogIndex, Error> {
+    let replica = node.replica()?;
+    let applied = replica.wait(Freshness::AtLeast(LogIndex(0))).await?;
+    Ok(replica
+        .staged()
+        .iter()
+        .filter(|(key, _)| ObjectScope::containing(key) == *study)
+        .map(|(_, staged)| LogIndex(staged.record.index.0.saturating_sub(1)))
+        .fold(applied, LogIndex::min))
 }

@@ -17,6 +17,7 @@ fn run_cases(cases: &[&str]) -> anyhow::Result<()> {
         script
             .current_dir(&processes.dir)
             .env("PACSVAULT_CONFIG", processes.dir.join("admin.toml"))
+            .env("WEB_URL", &gateway.web_url)
             .arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/tools/dicom_patients.py"))
             .arg(processes.bin_dir.join("pacsvault"))
             .arg(gateway.dicom_port.to_string())
@@ -36,6 +37,11 @@ fn operations_on_patients_affect_exactly_one_person() -> anyhow::Result<()> {
         "erased_study_is_flagged_when_it_returns",
         "hold_follows_the_patient",
     ])
+}
+
+#[test]
+fn reading_ahead_does_not_hide_changes_from_a_viewer() -> anyhow::Result<()> {
+    run_cases(&["viewer_sees_changes_to_buffered_images"])
 }
 
 #[test]

@@ -3,18 +3,21 @@
 usage: dicom_patients.py PACSVAULT_BINARY DIMSE_PORT CASE...
 
 The environment must configure the command for an operator. Each case uses its own patient IDs, so the cases can share
-a cluster. Files are written to the current directory.
+a cluster. Files are written to the current directory. WEB_URL is the address of the gateway.
 """
 
 import contextlib
 import io
 import json
+import os
 import shlex
 import subprocess
 import sys
 import time
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+import httpx
 from pydicom import dcmread
 from pydicom.dataset import Dataset, FileMetaDataset
 from pydicom.uid import (
@@ -442,6 +445,29 @@ def rejection_can_be_withdrawn():
     assert not retrieve(study) and c_store(blurred) != 0
     assert_prints(f"study reinstate {study} --yes", "Reinstated 2 instances")
     assert retrieve(study) == [sharp, blurred]
+
+
+def viewer_sees_changes_to_buffered_images():
+    study, series = generate_uid(None), generate_uid(None)
+    images = [image("V1", JANE, study, series, InstanceNumber=number) for number in range(8)]
+    store(*images)
+    *viewed, rejected, erased = images
+    url = f"{os.environ['WEB_URL']}/dicom-web/studies/{study}/series/{series}/instances"
+    http = httpx.Client(trust_env=False, timeout=TIMEOUT_S, headers={"Accept": "application/octet-stream"})
+
+    def frame(dataset):
+        return http.get(f"{url}/{dataset.SOPInstanceUID}/frames/1")
+
+    # Scrolling keeps the lease on the view alive, and causes the last two images to be read ahead.
+    with ThreadPoolExecutor() as pool:
+        rejection = pool.submit(cli, f"study reject {study} --instance {rejected.SOPInstanceUID} --reason-code quality --yes")
+        while not rejection.done():
+            for dataset in viewed:
+                assert frame(dataset).content == dataset.PixelData
+        rejection.result()
+    assert frame(rejected).status_code == 404
+    cli("patient erase V1 --yes")
+    assert frame(erased).status_code == 404
 
 
 def study_put_applies_rejection_notes():

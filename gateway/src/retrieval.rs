@@ -1,0 +1,124 @@
+//! Reads the content of instances. WADO-RS, ZIP downloads, C-MOVE and C-GET share [`Retrieval`],
+//! which fetches the following instances in the background while the current one is sent.
+//!
+//! # Invariants
+//!
+//! - An instance is opened only if a lookup in its study has succeeded within [`CHECK_INTERVAL`].
+//!   The lookup authorizes and audits the read, so a long retrieval stops when access is revoked or
+//!   the study is erased.
+//! - Reading ahead never waits for memory, and other transfers can evict its buffers (see
+//!   [`ReadSequence`]). A slow client therefore does not delay others.
+
+use std::time::{Duration, Instant};
+
+use futures::{
+    StreamExt,
+    stream::{self, BoxStream},
+};
+use pacsvault_client::{Client, GetQuery, Mode, read::ContentStream};
+use pacsvault_coordinator::ReadSequence;
+use pacsvault_gateway_net::budget::Reservation;
+use pacsvault_model::{
+    catalog::CommittedVersion,
+    ids::{LogIndex, ObjectScope},
+};
+use pacsvault_ports::peer::{Freshness, RequestError};
+
+use crate::listing;
+
+/// How long one lookup covers the other instances of its study.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// An instance with its content, or with the reason why it cannot be read.
+pub type Opened = (CommittedVersion, Result<ContentStream, RequestError>);
+
+/// Opens instances in order. The failure of one instance does not affect the others.
+pub struct Retrieval {
+    client: Client,
+    versions: std::vec::IntoIter<CommittedVersion>,
+    /// The downloads of `versions`. `None` if each instance is read on demand.
+    downloads: Option<ReadSequence>,
+    /// Covers the copies of the records in `downloads`.
+    _memory: Reservation,
+    /// The study and the start time of the last successful lookup.
+    last_check: Option<(ObjectScope, Instant)>,
+}
+
+/// Authorizes and audits a read of `version`, and starts it. Reads to the end if `len_bytes` is
+/// `None`.
+///
+/// # Errors
+///
+/// Fails like [`Client::get`].
+pub async fn open(
+    client: &Client,
+    version: &CommittedVersion,
+    offset_bytes: u64,
+    len_bytes: Option<u64>,
+) -> Result<ContentStream, RequestError> {
+    let query = GetQuery {
+        key: version.key(),
+        version: Some(version.version),
+        offset_bytes,
+        len_bytes,
+        freshness: Freshness::AtLeast(LogIndex(0)),
+    };
+    client.get(query).await
+}
+
+impl Retrieval {
+    pub fn new(client: &Client, versions: Vec<CommittedVersion>) -> Self {
+        let mut memory = Reservation::empty();
+        let can_read_ahead = client.mode() == Mode::Direct
+            && versions.len() > 1
+            && memory.try_grow_spare_to(listing::memory_bytes(&versions));
+        Self {
+            client: client.clone(),
+            downloads: can_read_ahead
+                .then(|| ReadSequence::new(client.coordinator(), versions.clone())),
+            versions: versions.into_iter(),
+            _memory: memory,
+            last_check: None,
+        }
+    }
+
+    pub fn into_stream(self) -> BoxStream<'static, Opened> {
+        let next =
+            |mut retrieval: Self| async move { Some((retrieval.open_next().await?, retrieval)) };
+        stream::unfold(self, next).boxed()
+    }
+
+    /// Stops reading ahead, and returns the instances that have not been opened.
+    pub fn into_unopened(self) -> Vec<CommittedVersion> {
+        self.versions.collect()
+    }
+
+    /// Opens the next instance. If the future is dropped, that instance is skipped.
+    pub async fn open_next(&mut self) -> Option<Opened> {
+        let version = self.versions.next()?;
+        // Taking a download starts the fetches, so they overlap with the check.
+        let content = match self.downloads.as_mut().and_then(Iterator::next) {
+            Some(download) => {
+                let checked = self.check_access(&version).await;
+                checked.and(download).map(ContentStream::from)
+            }
+            None => open(&self.client, &version, 0, None).await,
+        };
+        Some((version, content))
+    }
+
+    async fn check_access(&mut self, version: &CommittedVersion) -> Result<(), RequestError> {
+        let study = ObjectScope::containing(&version.commit.key);
+        if let Some((checked_study, checked_at)) = &self.last_check
+            && *checked_study == study
+            && checked_at.elapsed() < CHECK_INTERVAL
+        {
+            return Ok(());
+        }
+        let started_at = Instant::now();
+        let key = version.key();
+        self.client.lookup(&key, Some(version.version)).await?;
+        self.last_check = Some((study, started_at));
+        Ok(())
+    }
+}
