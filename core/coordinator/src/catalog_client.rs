@@ -36,12 +36,15 @@ use pacsvault_ports::{
     BoxFuture,
     env::{MonoTime, SharedEnv, timeout},
     peer::{Call, Class, ErrorCode, Peer, Reply, Request, RequestError, Target, extract_reply},
-    trace_context::TraceContext,
 };
 
 use crate::{
     causes::describe_unreachable,
     cluster_state::{ClusterState, rpc_target},
+    isolation::{
+        gate::Gate,
+        state::{IsolationState, needs_quorum, quorum_required},
+    },
     leader_watch::LeaderWatch,
     options::Options,
     retry::is_retryable,
@@ -83,6 +86,7 @@ pub struct CatalogClient {
     pub env: SharedEnv,
     pub peer: Arc<dyn Peer>,
     pub leader_watch: Arc<LeaderWatch>,
+    pub isolation: Arc<IsolationState>,
     state: Arc<Mutex<ClusterState>>,
 }
 
@@ -94,8 +98,14 @@ impl CatalogClient {
         state: Arc<Mutex<ClusterState>>,
     ) -> Self {
         let leader_watch = LeaderWatch::new(&options, env.clone(), peer.clone(), state.clone());
+        let isolation = Arc::new(IsolationState::default());
+        let peer = Arc::new(Gate {
+            peer,
+            state: isolation.clone(),
+        });
         Self {
             leader_watch: Arc::new(leader_watch),
+            isolation,
             options,
             env,
             peer,
@@ -169,13 +179,18 @@ impl CatalogClient {
             awaited_targets: Vec::new(),
             unreachable: BTreeMap::new(),
         };
-        let cause = {
+        let outage = {
+            let isolation = pin!(self.isolation.wait_for(|_| true));
             let rounds = pin!(self.run_rounds(&mut pending, started_at));
             let outage = pin!(self.leader_watch.outage());
-            match select(rounds, outage).await {
-                Either::Left((result, _)) => return result,
-                Either::Right((cause, _)) => cause,
+            match select(isolation, select(rounds, outage)).await {
+                Either::Left(_) => None,
+                Either::Right((Either::Left((result, _)), _)) => return result,
+                Either::Right((Either::Right((cause, _)), _)) => Some(cause),
             }
+        };
+        let Some(cause) = outage else {
+            return Box::pin(self.continue_isolated(pending)).await;
         };
         let settled = timeout(
             self.env.as_ref(),
@@ -185,6 +200,20 @@ impl CatalogClient {
         .await;
         let response = settled.transpose()?.flatten();
         response.ok_or_else(|| pending.final_error(cause))
+    }
+
+    /// Completes a request in an isolated site. Attempts that began earlier are abandoned, because
+    /// they did not allow a stale reply.
+    async fn continue_isolated(
+        &self,
+        mut pending: PendingRequest<'_>,
+    ) -> Result<CatalogResponse<Reply>, RequestError> {
+        if needs_quorum(pending.primary) || pending.is_in_doubt() {
+            return Err(pending.final_error(quorum_required()));
+        }
+        pending.calls.clear();
+        pending.awaited_targets.clear();
+        self.run_rounds(&mut pending, self.env.now().0).await
     }
 
     async fn run_rounds(
@@ -202,7 +231,12 @@ impl CatalogClient {
             let must_redirect = self.options.is_in_node
                 && pending.round_error_codes.contains(&ErrorCode::NotLeader);
             let elapsed = now.saturating_sub(started_at);
-            if must_redirect || should_stop_retrying(&pending.round_error_codes, elapsed) {
+            let has_failed_in_isolation = self.isolation.current().is_some()
+                && (elapsed >= NO_LEADER_TIMEOUT || ends_stale_reads(pending.last_error.code));
+            if must_redirect
+                || has_failed_in_isolation
+                || should_stop_retrying(&pending.round_error_codes, elapsed)
+            {
                 let mut last_error = pending.detailed_last_error();
                 if last_error.code == ErrorCode::UntrustedCertificate {
                     last_error.class = Class::Reject;
@@ -298,6 +332,9 @@ impl CatalogClient {
         targets.extend(self.options.seeds.iter().cloned());
         let mut seen = BTreeSet::new();
         targets.retain(|target| seen.insert(target.address.clone()));
+        if let Some(isolation) = self.isolation.current() {
+            targets.retain(|target| !isolation.unreachable.contains(&target.address));
+        }
         let now = self.env.now();
         targets.sort_by_key(|target| state.suspects.deprioritized_until(&target.address, now));
         targets
@@ -449,21 +486,20 @@ impl PendingRequest<'_> {
             self.primary
         };
         let deadline = self.client.options.catalog_deadline.min(remaining);
-        let call = self.client.peer.call(&target, request.clone(), deadline);
+        let context = self.client.isolation.attempt_context();
+        let call = context.enter(|| self.client.peer.call(&target, request.clone(), deadline));
         let (sender, receiver) = oneshot::channel();
         let client = self.client.clone();
         let task_target = target.clone();
-        self.client
-            .env
-            .spawn(Box::pin(TraceContext::current().attach(async move {
-                let result = call.await;
-                match &result {
-                    Ok(_) => client.state().suspects.record_success(&task_target.address),
-                    Err(error) => client.record_request_failure(&task_target, error),
-                }
-                // The receiver is gone if another attempt responded first.
-                let _ = sender.send(result);
-            })));
+        self.client.env.spawn(Box::pin(context.attach(async move {
+            let result = call.await;
+            match &result {
+                Ok(_) => client.state().suspects.record_success(&task_target.address),
+                Err(error) => client.record_request_failure(&task_target, error),
+            }
+            // The receiver is gone if another attempt responded first.
+            let _ = sender.send(result);
+        })));
         self.awaited_targets.push(target.clone());
         // If the task is dropped, the request may already have been sent, so its outcome is
         // unknown.
@@ -498,8 +534,10 @@ impl PendingRequest<'_> {
         }
         self.use_fallback |= error.code == ErrorCode::ReplicaLagging;
         self.round_error_codes.insert(error.code);
-        // Keep a `NoLeader` error, because it is more informative than one unreachable node.
-        if (self.last_error.code, error.code) != (ErrorCode::NoLeader, ErrorCode::NodeUnreachable) {
+        // These errors are more informative than one unreachable node.
+        let last_code = self.last_error.code;
+        let is_informative = last_code == ErrorCode::NoLeader || ends_stale_reads(last_code);
+        if !is_informative || error.code != ErrorCode::NodeUnreachable {
             self.last_error = error;
         }
         Ok(())
@@ -593,6 +631,11 @@ fn hedge_delay_for(options: &Options, request: &Request) -> Option<Duration> {
         }
         _ => None,
     }
+}
+
+/// Returns whether `code` means that an isolated node will not serve the request.
+fn ends_stale_reads(code: ErrorCode) -> bool {
+    matches!(code, ErrorCode::SiteIsolated | ErrorCode::IsolationExpired)
 }
 
 /// Returns whether the error codes of a complete round show that further retries will not help.

@@ -52,6 +52,8 @@ pub struct Cluster {
     pub options: Options,
     pub env: SharedEnv,
     pub peer: Arc<dyn Peer>,
+    /// Unlike `peer`, this also sends requests to the unreachable sites during an isolation.
+    pub ungated_peer: Arc<dyn Peer>,
     pub memory: MemoryBudget,
     pub operations: Arc<OperationTracker>,
     /// A channel that has one receiver for each staged commit whose confirmation is in flight.
@@ -75,7 +77,8 @@ impl Cluster {
             operations: OperationTracker::new(env.clone()),
             options,
             env,
-            peer,
+            peer: catalog.peer.clone(),
+            ungated_peer: peer,
             memory,
             pending_confirmations: tokio::sync::watch::Sender::new(()),
             catalog,

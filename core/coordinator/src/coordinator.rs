@@ -29,6 +29,7 @@ use crate::{
     cluster::Cluster,
     commit::{Committer, CompletedWrite, ReceiptSigner},
     get::Download,
+    isolation::state::IsolationState,
     leader_watch::LeaderWatch,
     operations::{Operation, OperationTracker},
     options::Options,
@@ -450,6 +451,11 @@ impl Coordinator {
     /// Returns the component that detects whether this process can reach a leader.
     pub fn leader_watch(&self) -> Arc<LeaderWatch> {
         self.cluster.catalog.leader_watch.clone()
+    }
+
+    /// Returns the record of whether this coordinator's site is isolated.
+    pub fn isolation(&self) -> &Arc<IsolationState> {
+        &self.cluster.catalog.isolation
     }
 
     /// Returns the nodes that can coordinate on behalf of this caller, best first.

@@ -159,7 +159,8 @@ impl Download {
             self.reader = None;
             if let Err(error) = self.refresh_record(fetch_error).await {
                 self.position = self.range.end;
-                return Some(Err(error));
+                let isolation = &self.source.cluster.catalog.isolation;
+                return Some(Err(isolation.explain_read_error(error)));
             }
         }
         self.reader = None;

@@ -42,6 +42,7 @@ mod fetch;
 mod get;
 mod hedging;
 pub mod import;
+pub mod isolation;
 mod latency;
 mod leader_watch;
 mod member_reader;

@@ -186,6 +186,7 @@ impl Upload {
     }
 
     async fn fill(&mut self, mut bytes: Bytes) -> Result<(), RequestError> {
+        self.committer.cluster.catalog.isolation.check_connected()?;
         self.size_bytes += bytes.len() as u64;
         if let Some(declared) = self.header.declared_size_bytes
             && self.size_bytes > declared

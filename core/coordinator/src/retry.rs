@@ -99,7 +99,10 @@ pub fn is_retryable(class: Class) -> bool {
 /// Returns whether `code` reports an outage for whose end the coordinator has already waited about as
 /// long as all retries would. Such a write is not retried.
 pub fn is_outage(code: ErrorCode) -> bool {
-    matches!(code, ErrorCode::NoLeader | ErrorCode::NodesUnresponsive)
+    matches!(
+        code,
+        ErrorCode::NoLeader | ErrorCode::NodesUnresponsive | ErrorCode::SiteIsolated
+    )
 }
 
 /// Returns whether `code` reports that the layout has too few writable nodes. Such a write is retried

@@ -7,7 +7,7 @@
 //! - Suspicion is local and advisory. It affects placement and request order, never correctness.
 //! - Shard failures and catalog request failures are tracked separately. During an election, nodes
 //!   may fail catalog requests while they all still accept shards.
-//! - Each suspect node has exactly one probe task. The task ends when the node responds or is
+//! - Each suspect node has a probe task. The task ends when the node responds or is
 //!   removed, or when the coordinator is dropped.
 
 use std::collections::BTreeMap;

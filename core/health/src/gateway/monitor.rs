@@ -20,12 +20,14 @@ use pacsvault_model::{
     wire::v1::{self, RegistrationChange},
 };
 use pacsvault_ports::{
-    env::{SharedEnv, timeout},
+    env::{MonoTime, SharedEnv, timeout},
     peer::{Class, ErrorCode, Peer, PeerExt, RequestError, Target, Warning},
 };
 use tokio::sync::{Notify, watch};
 
-use super::readiness::{Readiness, Responses, TRANSFERS_LOST, check_transfers, temporary};
+use super::readiness::{
+    Readiness, Responses, TRANSFERS_LOST, check_isolation, check_transfers, temporary,
+};
 use crate::Prober;
 
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2);
@@ -34,6 +36,8 @@ const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(5);
 const PAUSE_MIN: Duration = Duration::from_millis(250);
 /// How long a write waits for a gateway that is not ready, in case the cause has just ended.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long an isolation that has ended keeps the gateway ready, until heartbeats report the leader.
+const RECONNECTION_GRACE: Duration = Duration::from_secs(6);
 
 /// The identity and the dependencies of a [`GatewayMonitor`].
 pub struct GatewayOptions {
@@ -104,7 +108,7 @@ impl GatewayMonitor {
         self.readiness.borrow().clone()
     }
 
-    /// Lets a write fail early if the gateway is not ready.
+    /// Lets a write fail early if the gateway is not ready or its site is isolated.
     ///
     /// A gateway that can only read admits the write, because it may use another profile than the
     /// default one, and the coordinator reports those failures promptly.
@@ -114,6 +118,13 @@ impl GatewayMonitor {
     /// Returns the reason why the gateway cannot store, unless an immediate heartbeat shows that it
     /// has recovered.
     pub async fn admit_write(&self) -> Result<(), RequestError> {
+        let coordinator = &self.options.coordinator;
+        if let Err(error) = coordinator.isolation().check_connected() {
+            coordinator
+                .operations()
+                .record_error(Operation::Store, &error);
+            return Err(error);
+        }
         let readiness = self.readiness();
         // A write can succeed over a link that is too slow for the probes.
         if readiness.is_ready()
@@ -361,6 +372,17 @@ impl GatewayMonitor {
             .transfers
             .clone()
             .unwrap_or(Readiness::from_condition(Ok(())));
-        catalog.and(keyring).and(shards).and(transfers)
+        let connected = catalog.and(keyring.clone()).and(shards).and(transfers);
+        let isolation = self.options.coordinator.isolation();
+        let isolation = if connected.is_ready() {
+            isolation.current()
+        } else {
+            let grace_start = self.options.env.now().0.saturating_sub(RECONNECTION_GRACE);
+            isolation.latest_after(MonoTime(grace_start))
+        };
+        match isolation {
+            Some(isolation) => check_isolation(isolation.is_serving).and(keyring),
+            None => connected,
+        }
     }
 }

@@ -213,6 +213,20 @@ impl Responses {
     }
 }
 
+/// Returns the capabilities in an isolated site. Store-and-forward does not count as storing.
+pub(super) fn check_isolation(serves_stale_reads: bool) -> Readiness {
+    if !serves_stale_reads {
+        let text = "this site is isolated, and its nodes no longer serve reads; their warnings \
+                    state the reason";
+        return Readiness::from_condition(Err(temporary(ErrorCode::SiteIsolated, text)));
+    }
+    let text = "this site is isolated, and the data that it serves may be out of date";
+    Readiness {
+        store: Err(temporary(ErrorCode::SiteIsolated, text)),
+        read: Ok(()),
+    }
+}
+
 /// Checks the probes with large messages, because a path can lose those and still carry heartbeats.
 ///
 /// A probe also fails on a very slow link, so client operations that all succeed take precedence.
