@@ -220,7 +220,11 @@ pub async fn study_view(
 }
 
 /// Returns the view, and the log index up to which it covers the versions of the study.
-async fn request_view(
+///
+/// # Errors
+///
+/// See [`study_view`].
+pub async fn request_view(
     client: &Client,
     tenant: &Tenant,
     study: &Uid,

@@ -9,8 +9,8 @@
 //! - Every request looks up its instance, which authorizes and audits it. A buffered file is used
 //!   only for the version that this lookup returns.
 //! - A lease ends [`VIEW_LEASE_MILLIS`] after its view was requested, and a node waits longer than
-//!   that before it acknowledges a rejection. A request therefore sees every acknowledged
-//!   rejection. The other parts of the view do not affect pixel data.
+//!   that before it acknowledges a rejection or an erasure. A request therefore sees every
+//!   acknowledged one. The other parts of the view do not affect pixel data.
 //! - Buffers use only the spare memory of their peer, and are dropped after [`IDLE_TIME_MAX`].
 
 mod prediction;
@@ -28,17 +28,20 @@ use pacsvault_dicom::{attribute_value, tags};
 use pacsvault_gateway_net::budget::{self, Account, Reservation};
 use pacsvault_model::{
     catalog::CommittedVersion,
-    ids::{ObjectKey, Tenant, Uid},
+    ids::{LogIndex, ObjectKey, Tenant, Uid},
     limits::VIEW_LEASE_MILLIS,
 };
 use pacsvault_ports::{
-    peer::{ListScope, RequestError},
+    peer::{Freshness, ListScope, RequestError},
     trace_context::{Actor, TraceContext, current_actor},
 };
 use tokio::task::JoinHandle;
 
 use self::prediction::{Predictor, RADIUS};
-use crate::{listing, retrieval};
+use crate::{
+    listing::{self, Intent},
+    retrieval,
+};
 
 const SESSIONS_MAX: usize = 256;
 /// How long an unused session or file is kept.
@@ -93,6 +96,8 @@ struct State {
 
 struct Lease {
     requested_at: Instant,
+    /// The log index that a replica must have applied to serve a lookup under this lease.
+    index: LogIndex,
     hidden: BTreeSet<Uid>,
     _memory: Reservation,
 }
@@ -126,11 +131,14 @@ impl Viewers {
         let Some(id) = SessionId::of(key) else {
             return Ok(None);
         };
-        let is_leased = lock(&self.sessions)
+        let leased_index = lock(&self.sessions)
             .iter()
-            .any(|session| session.id == id && session.lease_shows(key));
-        let mut version = if is_leased {
-            client.lookup(key, None).await?
+            .find(|session| session.id == id)
+            .and_then(|session| session.leased_index(key));
+        let mut version = if let Some(index) = leased_index {
+            client
+                .lookup_with_freshness(key, None, Freshness::AtLeast(index))
+                .await?
         } else {
             let (version, view) = listing::instance_with_view(client, key, &id.study).await?;
             if view.hides(&version) {
@@ -141,7 +149,7 @@ impl Viewers {
         let session = self.find_or_start(client, id);
         let mut file = None;
         if let Some(mut pending) = session.and_then(|session| session.advance(&version)) {
-            if !is_leased {
+            if leased_index.is_none() {
                 // The first lookup may have run before the replica caught up with the leader.
                 version = client.lookup(key, Some(version.version)).await?;
             }
@@ -195,13 +203,12 @@ impl SessionId {
 }
 
 impl Session {
-    fn lease_shows(&self, key: &ObjectKey) -> bool {
-        lock(&self.state).lease.as_ref().is_some_and(|lease| {
-            lease.requested_at.elapsed() < LEASE_DURATION
-                && key
-                    .instance()
-                    .is_some_and(|uid| !lease.hidden.contains(uid))
-        })
+    /// Returns the log index of the lease, if it is valid and does not hide `key`.
+    fn leased_index(&self, key: &ObjectKey) -> Option<LogIndex> {
+        let state = lock(&self.state);
+        let lease = state.lease.as_ref()?;
+        let is_valid = lease.requested_at.elapsed() < LEASE_DURATION;
+        (is_valid && !lease.hidden.contains(key.instance()?)).then_some(lease.index)
     }
 
     /// Records an authorized request, starts the work that prepares the next ones, and returns the
@@ -233,13 +240,20 @@ impl Session {
 
     async fn renew_lease(self: Arc<Self>) {
         let requested_at = Instant::now();
-        let view = listing::study_view(&self.client, &self.id.tenant, &self.id.study).await;
+        let view = listing::request_view(
+            &self.client,
+            &self.id.tenant,
+            &self.id.study,
+            Intent::Inspect,
+        )
+        .await;
         let mut state = lock(&self.state);
         state.is_renewing = false;
-        state.lease = view.ok().and_then(|view| {
+        state.lease = view.ok().and_then(|(view, index)| {
             Some(Lease {
                 _memory: spare_memory(listing::view_memory_bytes(&view))?,
                 requested_at,
+                index,
                 hidden: view.hidden,
             })
         });

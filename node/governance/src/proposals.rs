@@ -36,19 +36,19 @@ use crate::{
     key_rotation, rules, source,
 };
 
-/// How long the response to a rejection of instances is delayed, so that every lease on an earlier
+/// How long the response to a rejection or an erasure is delayed, so that every lease on an earlier
 /// view has ended. The margin allows for clocks that run at different rates.
-const REJECTION_DELAY: Duration = Duration::from_millis(VIEW_LEASE_MILLIS * 5 / 4);
+const LEASE_WAIT: Duration = Duration::from_millis(VIEW_LEASE_MILLIS * 5 / 4);
 
 /// Authorizes a proposal, sets its origin, and submits it.
 ///
 /// If the proposal sets retention dates and this node has the keyring, the node discards the
 /// proposed dates and evaluates the retention rules for those studies itself.
 pub async fn propose(context: &RequestContext<'_>, proposal: Proposal) -> Result<Reply, Error> {
-    let must_outlast_leases = !is_forwarded(context) && proposal.iter().any(rejects_instances);
+    let must_outlast_leases = !is_forwarded(context) && proposal.iter().any(may_withdraw_instances);
     let reply = authorize_and_submit(context, proposal).await?;
     if must_outlast_leases {
-        context.node.parts.env.sleep(REJECTION_DELAY).await;
+        context.node.parts.env.sleep(LEASE_WAIT).await;
     }
     Ok(reply)
 }
@@ -57,13 +57,17 @@ fn is_forwarded(context: &RequestContext<'_>) -> bool {
     matches!(context.caller, Principal::Node(_)) && context.actor.is_none()
 }
 
-fn rejects_instances(command: &Command) -> bool {
+/// An approval counts because it can execute an erasure.
+fn may_withdraw_instances(command: &Command) -> bool {
     let Command::Governance(command) = command else {
         return false;
     };
+    if let GovernanceCommand::Identity(identity) = command.as_ref() {
+        return matches!(identity.kind, IdentityChange::Reject(_));
+    }
     matches!(
-        command.as_ref(),
-        GovernanceCommand::Identity(identity) if matches!(identity.kind, IdentityChange::Reject(_))
+        **command,
+        GovernanceCommand::Erase(_) | GovernanceCommand::Approve(_)
     )
 }
 

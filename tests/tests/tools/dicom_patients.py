@@ -466,7 +466,7 @@ def viewer_sees_changes_to_buffered_images():
                 assert frame(dataset).content == dataset.PixelData
         rejection.result()
     assert frame(rejected).status_code == 404
-    cli("patient erase V1 --yes")
+    cli("patient erase --patient V1 --yes")
     assert frame(erased).status_code == 404
 
 
