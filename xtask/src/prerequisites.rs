@@ -142,7 +142,8 @@ pub const PYTHON: Prerequisite = Prerequisite {
     tests: "package(pacsvault-tests) & \
             test(/^(dicom[a-z0-9_]*|gateway_health|governance|media|packing|s3|share)::|\
             ^security_(audit|dimse|http|limits|sandbox)::|^backup::.*\
-            _on_s3_|^interoperability::python_client_/)",
+            _on_s3_|^interoperability::python_client_/) | \
+            package(pacsvault-chaos-live) & test(/^isolated_site::/)",
 };
 
 pub const PROMTOOL: Prerequisite = Prerequisite {
@@ -154,6 +155,28 @@ pub const PROMTOOL: Prerequisite = Prerequisite {
         relocation: "",
     },
     tests: "package(pacsvault-tests) & test(/^metrics::/)",
+};
+
+pub const ORTHANC: Prerequisite = Prerequisite {
+    name: "orthanc",
+    probe: "Orthanc --version",
+    source: Source::Debian {
+        packages: &["orthanc"],
+        programs: &["usr/sbin/Orthanc"],
+        relocation: DICOM_DICTIONARY,
+    },
+    tests: "package(pacsvault-tests) & test(/^dicom::orthanc_/)",
+};
+
+pub const ORTHANC_DICOMWEB: Prerequisite = Prerequisite {
+    name: "orthanc-dicomweb",
+    probe: r#"test -f "$PACSVAULT_TEST_ORTHANC_DICOMWEB""#,
+    source: Source::Debian {
+        packages: &["orthanc-dicomweb"],
+        programs: &[],
+        relocation: "",
+    },
+    tests: NO_TESTS,
 };
 
 /// Everything that the tests need.
@@ -172,16 +195,7 @@ pub const FOR_TESTS: &[Prerequisite] = &[
         },
         tests: "package(pacsvault-tests) & test(/^dicom_patients::/)",
     },
-    Prerequisite {
-        name: "orthanc",
-        probe: "Orthanc --version",
-        source: Source::Debian {
-            packages: &["orthanc"],
-            programs: &["usr/sbin/Orthanc"],
-            relocation: DICOM_DICTIONARY,
-        },
-        tests: "package(pacsvault-tests) & test(/^dicom::orthanc_/)",
-    },
+    ORTHANC,
     Prerequisite {
         name: "rsyslog",
         probe: r#"rsyslogd -v && test -f "$PACSVAULT_TEST_RSYSLOG_TLS""#,
@@ -448,18 +462,26 @@ pub fn python_program(name: &str) -> PathBuf {
 
 /// Returns the variables through which tests and probes find the prerequisites that are not
 /// programs on `PATH`.
-pub fn environment() -> [(&'static str, PathBuf); 4] {
-    let library = |entry: &str, file: &str| {
-        let relative = format!("{}/{file}", library_directory());
-        let system = Path::new("/").join(&relative);
+pub fn environment() -> [(&'static str, PathBuf); 5] {
+    let packaged = |entry: &str, relative: &str| {
+        let system = Path::new("/").join(relative);
         if system.is_file() {
             system
         } else {
             cache::root().join(entry).join(relative)
         }
     };
+    let library =
+        |entry: &str, file: &str| packaged(entry, &format!("{}/{file}", library_directory()));
     [
         ("PACSVAULT_TEST_PYTHON", python_program("python")),
+        (
+            "PACSVAULT_TEST_ORTHANC_DICOMWEB",
+            packaged(
+                "orthanc-dicomweb",
+                "usr/share/orthanc/plugins/libOrthancDicomWeb.so",
+            ),
+        ),
         (
             "PACSVAULT_TEST_FAKETIME",
             library("faketime", "faketime/libfaketimeMT.so.1"),

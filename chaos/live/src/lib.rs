@@ -22,7 +22,7 @@
 //! | [`runner`] | Executing the steps of a scenario |
 //! | [`measure`], [`verdict`], [`report`] | Measurements, final checks and output files |
 //! | [`experiment`], [`attach`] | A complete run, on a temporary or an existing cluster |
-//! | [`inject`], [`latency_bench`] | The `inject` and `bench-latency` commands |
+//! | [`inject`], [`latency_bench`], [`testbed`] | The `inject`, `bench-latency` and `testbed` commands |
 //!
 //! The test cluster, the sessions and the history come from `pacsvault-testkit`.
 
@@ -40,5 +40,6 @@ pub mod record;
 pub mod report;
 pub mod runner;
 pub mod scenario;
+pub mod testbed;
 pub mod topology;
 pub mod verdict;

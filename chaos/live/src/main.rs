@@ -30,6 +30,7 @@ use pacsvault_chaos_live::{
     record::{Link, Run},
     report,
     scenario::{self, COMMON_CHECKS, Scenario},
+    testbed,
     topology::Topology,
 };
 use pacsvault_client::{Config, Mode, Settings};
@@ -99,6 +100,7 @@ fn execute(command: Command) -> anyhow::Result<bool> {
         Command::GameDay(args) => run_game_day(&args),
         Command::Inject(args) => args.run(),
         Command::Report { dirs } => report::regenerate(&dirs),
+        Command::Testbed { bin_dir, dir } => testbed::serve(&bin_dir, &dir).map(|()| true),
         Command::BenchNetwork => bench::measure().map(|()| true),
         Command::BenchLatency => latency_bench::measure(&std::env::temp_dir()).map(|()| true),
     }

@@ -78,6 +78,14 @@ pub enum Command {
     BenchNetwork,
     /// Measure writes, reads and repair at round-trip times of 0, 20, 50 and 100 ms between sites
     BenchLatency,
+    /// Run a cluster on the emulated network, controlled by a script through standard input
+    #[command(hide = true)]
+    Testbed {
+        /// Directory that contains the binaries to run
+        bin_dir: PathBuf,
+        /// Directory to create for the cluster
+        dir: PathBuf,
+    },
     /// List the scenarios.
     List {
         /// Print the result as JSON

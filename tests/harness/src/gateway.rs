@@ -59,28 +59,8 @@ impl Gateway {
         dicom_config: &str,
         extra_config: &str,
     ) -> anyhow::Result<Self> {
-        let ports = free_ports(3)?;
-        let gateway_dir = cluster.dir.join(name);
-        fs::create_dir_all(&gateway_dir)?;
-        let endpoints: Vec<&String> = cluster.nodes.iter().map(|node| &node.advertise).collect();
-        let text = format!(
-            "ops_listen = \"127.0.0.1:{}\"\n[cluster]\nendpoints = {endpoints:?}\nca = \
-             \"../pki/ca.pem\"\ncert = \"../pki/gateway-demo.pem\"\nkey = \
-             \"../pki/gateway-demo.key\"\n[web]\nallow_anonymous = true\nlisten = \"127.0.0.1:{}\"\n[dicom]\nlisten = \
-             \"127.0.0.1:{}\"\n{dicom_config}\n{extra_config}",
-            ports[2], ports[1], ports[0],
-        );
-        let config_path = gateway_dir.join("gateway.toml");
-        fs::write(&config_path, text)?;
-        let mut gateway = Self {
-            dicom_port: ports[0],
-            web_url: format!("http://127.0.0.1:{}", ports[1]),
-            ops: format!("127.0.0.1:{}", ports[2]),
-            log_path: gateway_dir.join("gateway.log"),
-            config_path,
-            binary: cluster.bin_dir.join("pacsvault-gateway"),
-            child: None,
-        };
+        let trailing_config = format!("{dicom_config}\n{extra_config}");
+        let mut gateway = Self::prepare(cluster, name, "", &trailing_config)?;
         gateway.spawn()?;
         cluster.wait_until(Duration::from_secs(30), "the gateway to be ready", || {
             Ok(gateway
@@ -88,6 +68,40 @@ impl Gateway {
                 .is_ok_and(|(status, _)| status == 200))
         })?;
         Ok(gateway)
+    }
+
+    /// Writes the configuration file of a gateway without starting it.
+    ///
+    /// `cluster_config` contains additional lines for the `[cluster]` table. `trailing_config`
+    /// follows the keys of the `[dicom]` table, which is the last one.
+    pub fn prepare(
+        cluster: &Cluster,
+        name: &str,
+        cluster_config: &str,
+        trailing_config: &str,
+    ) -> anyhow::Result<Self> {
+        let ports = free_ports(3)?;
+        let gateway_dir = cluster.dir.join(name);
+        fs::create_dir_all(&gateway_dir)?;
+        let endpoints: Vec<&String> = cluster.nodes.iter().map(|node| &node.advertise).collect();
+        let text = format!(
+            "ops_listen = \"127.0.0.1:{}\"\n[cluster]\n{cluster_config}endpoints = {endpoints:?}\nca = \
+             \"../pki/ca.pem\"\ncert = \"../pki/gateway-demo.pem\"\nkey = \
+             \"../pki/gateway-demo.key\"\n[web]\nallow_anonymous = true\nlisten = \"127.0.0.1:{}\"\n[dicom]\nlisten = \
+             \"127.0.0.1:{}\"\n{trailing_config}",
+            ports[2], ports[1], ports[0],
+        );
+        let config_path = gateway_dir.join("gateway.toml");
+        fs::write(&config_path, text)?;
+        Ok(Self {
+            dicom_port: ports[0],
+            web_url: format!("http://127.0.0.1:{}", ports[1]),
+            ops: format!("127.0.0.1:{}", ports[2]),
+            log_path: gateway_dir.join("gateway.log"),
+            config_path,
+            binary: cluster.bin_dir.join("pacsvault-gateway"),
+            child: None,
+        })
     }
 
     /// Starts the process unless it is already running. Does not wait for it to become ready.

@@ -5,6 +5,7 @@ mod ceph;
 mod packs;
 mod repair;
 mod s3;
+mod studies;
 mod workload;
 
 use std::{
@@ -59,6 +60,8 @@ enum Benchmark {
     Heal(repair::Options),
     /// Compare disk usage, read latency, rebuild rate and C-STORE rate with and without packing
     Packs(packs::Options),
+    /// Store and retrieve CT studies at several latencies between sites, and compare with Orthanc
+    Studies(studies::Options),
     /// Measure repair planning for ten million stripes, and opening, verifying and compacting a
     /// volume
     Plan,
@@ -89,6 +92,7 @@ pub fn run(options: &Options) -> anyhow::Result<()> {
     match &options.benchmark {
         Some(Benchmark::Heal(options)) => return repair::run(options),
         Some(Benchmark::Packs(options)) => return packs::run(options),
+        Some(Benchmark::Studies(options)) => return studies::run(options),
         Some(Benchmark::Plan) => return bench_planning(),
         Some(Benchmark::Search) => return run_example_in_target_dir("search_bench", &[]),
         Some(Benchmark::Growth { instances }) => {

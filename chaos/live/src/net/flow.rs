@@ -32,9 +32,6 @@ use super::{
 
 /// The queue limit for one direction of one connection. It corresponds to 128 ms at 1 Gbit/s.
 const QUEUED_BYTES_MAX: usize = 16 << 20;
-/// The maximum size of a chunk, which is the data of one read. Delay and loss apply to a chunk as a
-/// unit.
-const CHUNK_BYTES_MAX: usize = 64 << 10;
 /// The TCP segment size that is assumed when calculating packet loss.
 const SEGMENT_BYTES: usize = 1_460;
 /// A flow stops reading when the backlog of a rate-limited link exceeds this duration.
@@ -127,12 +124,16 @@ struct Chunk {
 }
 
 /// Forwards data from `reader` to `writer` until either side ends.
+///
+/// A chunk is the data of one read, and has at most `chunk_bytes_max` bytes. Delay and loss apply
+/// to a chunk as a unit.
 pub async fn forward(
     mut reader: ReadHalf<'_>,
     mut writer: WriteHalf<'_>,
     route: Route,
     mut table: watch::Receiver<Arc<LinkTable>>,
     meters: &LinkMeters,
+    chunk_bytes_max: usize,
 ) -> FlowEnd {
     let mut queue = DelayQueue {
         chunks: VecDeque::new(),
@@ -183,8 +184,9 @@ pub async fn forward(
             .into_iter()
             .flatten()
             .min();
-        let max_bytes = chunk_bytes(&link);
-        if can_read && resume_at.is_none() {
+        let max_bytes = chunk_bytes(&link, chunk_bytes_max);
+        // Small chunks share one allocation.
+        if can_read && resume_at.is_none() && buffer.capacity() < max_bytes / 2 {
             buffer.reserve(max_bytes);
         }
         tokio::select! {
@@ -287,13 +289,13 @@ async fn read_some(
 
 /// Returns the size of the next read. On a rate-limited link, the size is chosen so that a chunk
 /// takes about 20 ms to transmit, within the size limits. This keeps the data flowing evenly.
-fn chunk_bytes(link: &Link) -> usize {
+fn chunk_bytes(link: &Link, chunk_bytes_max: usize) -> usize {
     let Some(rate) = link.state.bytes_per_second else {
-        return CHUNK_BYTES_MAX;
+        return chunk_bytes_max;
     };
     usize::try_from(rate / 50)
-        .unwrap_or(CHUNK_BYTES_MAX)
-        .clamp(SEGMENT_BYTES, CHUNK_BYTES_MAX)
+        .unwrap_or(chunk_bytes_max)
+        .clamp(SEGMENT_BYTES, chunk_bytes_max)
 }
 
 /// Returns a uniformly random duration between zero and `max`.

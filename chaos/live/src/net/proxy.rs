@@ -45,9 +45,9 @@ use super::{
 const FIRST_PORT: u16 = 17_400;
 /// The exclusive end of the port range.
 const END_PORT: u16 = 29_400;
-/// The socket buffer size on each side of a relay. The kernel doubles it. It limits how much a
-/// sender can write to a blocked link.
-const KERNEL_BUFFER_BYTES: u32 = 64 << 10;
+/// The default size of a relay's reads, and of the socket buffers on each of its sides. The kernel
+/// doubles the latter. They limit how much a sender can write to a blocked link.
+const DEFAULT_BUFFER_BYTES: u32 = 64 << 10;
 /// The interval for checking whether a caller on a blocked link has disconnected.
 const DISCONNECT_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The timeout for connecting to a node, whose accept queue may be full.
@@ -70,6 +70,7 @@ struct Shared {
     callers: BTreeMap<IpAddr, usize>,
     table: watch::Receiver<Arc<LinkTable>>,
     meters: LinkMeters,
+    buffer_bytes: u32,
 }
 
 /// The reserved listener that forwards connections to one node.
@@ -87,9 +88,18 @@ impl ProxyNetwork {
     /// # Errors
     /// Fails if two hosts have the same name, there are too many hosts, or no port is free.
     pub fn start(hosts: &[Host], latency: &SiteLatency) -> anyhow::Result<Self> {
+        Self::start_with_buffers(hosts, latency, DEFAULT_BUFFER_BYTES)
+    }
+
+    /// Like [`Self::start`], but sets the size of the relays' reads and socket buffers.
+    pub(crate) fn start_with_buffers(
+        hosts: &[Host],
+        latency: &SiteLatency,
+        buffer_bytes: u32,
+    ) -> anyhow::Result<Self> {
         let registry = HostRegistry::new(hosts, latency)?;
         raise_open_file_limit()?;
-        let (port, relays) = reserve_ports(&registry)?;
+        let (port, relays) = reserve_ports(&registry, buffer_bytes)?;
         let mut addresses = BTreeMap::new();
         let mut callers = BTreeMap::new();
         for (index, (host, site, host_octet)) in registry.address_octets()?.into_iter().enumerate()
@@ -112,6 +122,7 @@ impl ProxyNetwork {
             callers,
             table: table.subscribe(),
             meters,
+            buffer_bytes,
         });
         // Use a dedicated thread, so that a busy workload in the same process does not delay the
         // network.
@@ -202,7 +213,7 @@ fn raise_open_file_limit() -> anyhow::Result<()> {
 
 /// Finds the first port that is free on all relay and node addresses. The returned listeners
 /// reserve it for the run.
-fn reserve_ports(registry: &HostRegistry) -> anyhow::Result<(u16, Vec<Relay>)> {
+fn reserve_ports(registry: &HostRegistry, buffer_bytes: u32) -> anyhow::Result<(u16, Vec<Relay>)> {
     let nodes: Vec<_> = registry
         .address_octets()?
         .into_iter()
@@ -215,11 +226,17 @@ fn reserve_ports(registry: &HostRegistry) -> anyhow::Result<(u16, Vec<Relay>)> {
             .iter()
             .map(|(index, (_, site, host_octet))| {
                 let node_ip = Ipv4Addr::new(127, 20, *site, *host_octet);
-                let listener = listen(SocketAddr::from(([127, 30, *site, *host_octet], port)))?;
+                let listener = listen(
+                    SocketAddr::from(([127, 30, *site, *host_octet], port)),
+                    buffer_bytes,
+                )?;
                 // Release the node's ports immediately. The relay's listener is enough to keep
                 // another run from choosing this port.
                 for node_port in [port, port + 1] {
-                    drop(listen(SocketAddr::from((node_ip, node_port)))?);
+                    drop(listen(
+                        SocketAddr::from((node_ip, node_port)),
+                        buffer_bytes,
+                    )?);
                 }
                 Ok(Relay {
                     listener,
@@ -242,9 +259,9 @@ fn reserve_ports(registry: &HostRegistry) -> anyhow::Result<(u16, Vec<Relay>)> {
     )
 }
 
-/// Creates a listener whose connections have small socket buffers. It does not need a Tokio
-/// runtime.
-fn listen(address: SocketAddr) -> std::io::Result<StdListener> {
+/// Creates a listener whose connections have socket buffers of a fixed size. It does not need a
+/// Tokio runtime.
+fn listen(address: SocketAddr, buffer_bytes: u32) -> std::io::Result<StdListener> {
     use rustix::net::{AddressFamily, SocketFlags, SocketType, bind, listen, socket_with, sockopt};
     let socket = socket_with(
         AddressFamily::INET,
@@ -253,7 +270,7 @@ fn listen(address: SocketAddr) -> std::io::Result<StdListener> {
         None,
     )?;
     sockopt::set_socket_reuseaddr(&socket, true)?;
-    let bytes = usize::try_from(KERNEL_BUFFER_BYTES).unwrap_or(usize::MAX);
+    let bytes = usize::try_from(buffer_bytes).unwrap_or(usize::MAX);
     sockopt::set_socket_recv_buffer_size(&socket, bytes)?;
     sockopt::set_socket_send_buffer_size(&socket, bytes)?;
     bind(&socket, &address)?;
@@ -295,7 +312,7 @@ async fn relay(
     if !emulate_handshake(&caller, outbound, &mut table).await {
         return;
     }
-    let end = match timeout(CONNECT_TIMEOUT, dial(address, node)).await {
+    let end = match timeout(CONNECT_TIMEOUT, dial(address, node, shared.buffer_bytes)).await {
         Ok(Ok(mut node)) => {
             let _ = caller.set_nodelay(true);
             let (caller_reader, caller_writer) = caller.split();
@@ -306,8 +323,16 @@ async fn relay(
                 outbound,
                 table.clone(),
                 &shared.meters,
+                shared.buffer_bytes as usize,
             );
-            let inbound = forward(node_reader, caller_writer, inbound, table, &shared.meters);
+            let inbound = forward(
+                node_reader,
+                caller_writer,
+                inbound,
+                table,
+                &shared.meters,
+                shared.buffer_bytes as usize,
+            );
             let end = join_flows(outbound, inbound).await;
             if end == FlowEnd::Broken {
                 let _ = node.set_zero_linger();
@@ -391,10 +416,10 @@ async fn emulate_handshake(
 }
 
 /// Connects to the node from the caller's IP address, so that the node's logs identify the caller.
-async fn dial(source: IpAddr, node: SocketAddr) -> std::io::Result<TcpStream> {
+async fn dial(source: IpAddr, node: SocketAddr, buffer_bytes: u32) -> std::io::Result<TcpStream> {
     let socket = TcpSocket::new_v4()?;
-    socket.set_send_buffer_size(KERNEL_BUFFER_BYTES)?;
-    socket.set_recv_buffer_size(KERNEL_BUFFER_BYTES)?;
+    socket.set_send_buffer_size(buffer_bytes)?;
+    socket.set_recv_buffer_size(buffer_bytes)?;
     socket.bind(SocketAddr::new(source, 0))?;
     let stream = socket.connect(node).await?;
     stream.set_nodelay(true)?;

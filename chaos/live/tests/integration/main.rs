@@ -1,6 +1,7 @@
 //! Integration tests of `pacsvault-chaos-live`.
 
 mod interrupted;
+mod isolated_site;
 mod net;
 mod net_cluster;
 mod smoke;

@@ -1,0 +1,20 @@
+//! Isolates a site during C-STORE and retrieval, kills and restarts its processes, and reconnects
+//! it. The steps and their checks are in `tests/tests/tools/isolated_site.py`.
+
+use std::{path::Path, process::Command};
+
+use anyhow::ensure;
+use pacsvault_testkit::{cluster::bin_dir, python};
+
+#[test]
+fn isolated_site_keeps_working_without_losing_data() -> anyhow::Result<()> {
+    let tools = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/tests/tools");
+    let status = Command::new(python()?)
+        .arg(tools.join("isolated_site.py"))
+        .arg(env!("CARGO_BIN_EXE_pacsvault-chaos"))
+        .arg(bin_dir()?)
+        .arg(env!("CARGO_TARGET_TMPDIR"))
+        .status()?;
+    ensure!(status.success(), "the scenario failed: {status}");
+    Ok(())
+}

@@ -1,0 +1,554 @@
+"""Isolates the leader's site during C-STORE and retrieval, kills and restarts its processes, and reconnects it.
+
+usage: isolated_site.py CHAOS_BINARY BIN_DIR TMP_DIR
+
+A failed check does not stop the others. docs/operations/chaos-testing.md describes the scenario.
+"""
+
+import contextlib
+import http.client
+import ipaddress
+import itertools
+import json
+import os
+import random
+import shutil
+import subprocess
+import sys
+import tempfile
+import threading
+import time
+import traceback
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from pathlib import Path
+
+from pydicom import Dataset, FileMetaDataset
+from pydicom.uid import CTImageStorage, ExplicitVRLittleEndian, generate_uid
+from pynetdicom import AE, build_role, dsutils, evt
+from pynetdicom.sop_class import StorageCommitmentPushModel as Commitment
+from pynetdicom.sop_class import StorageCommitmentPushModelInstance as CommitmentInstance
+from pynetdicom.sop_class import StudyRootQueryRetrieveInformationModelFind as Find
+from pynetdicom.sop_class import StudyRootQueryRetrieveInformationModelGet as Get
+from pynetdicom.sop_class import StudyRootQueryRetrieveInformationModelMove as Move
+from testbed import (
+    MANUAL_PACKING,
+    SITE_CACHE,
+    SITES,
+    Testbed,
+    data_set_of,
+    gateway_of,
+    nodes_of,
+    peer_config,
+    split_multipart,
+    wait_until,
+)
+
+ROUND_TRIP_MS = 10
+RESUME_LIMIT_S = 10
+FAILURE_LIMIT_S = 2
+REQUEST_TIMEOUT_S = 30
+RECOVERY_TIMEOUT_S = 90
+LOAD_INTERVAL_S = 0.25
+QUEUE_BYTES = 32 << 20
+SUCCESS = 0
+OUT_OF_RESOURCES = 0xA700
+CANNOT_PERFORM_SUBOPERATIONS = 0xA702
+STALE_CODE = "PV-SITE-ISOLATED"
+AUDIT_VERIFIER = Path(__file__).resolve().parents[3] / "docs/verify_audit.py"
+
+# The AE titles. Only the first has store-and-forward.
+MODALITY = "MODALITY"
+STRICT = "STRICT"
+
+# These studies are stored in another site before the isolation.
+VIEWED = "2.25.1"
+PRIOR = "2.25.2"
+UNCACHED = "2.25.3"
+# The modality sends this study of the prior's patient throughout the scenario.
+CURRENT = "2.25.4"
+# These studies start during the isolation. The last one gets different content on each side.
+QUEUED = "2.25.5"
+REFUSED = "2.25.6"
+CONFLICTING = "2.25.7"
+
+
+def data_set(**values):
+    dataset = Dataset()
+    dataset.update(values)
+    return dataset
+
+
+def patient_of(study):
+    return f"PATIENT-{PRIOR if study == CURRENT else study}"
+
+
+def image(study, number, side=128):
+    """Returns an instance with new random pixels."""
+    dataset = data_set(
+        SOPClassUID=CTImageStorage,
+        StudyInstanceUID=study,
+        SeriesInstanceUID=f"{study}.1",
+        SOPInstanceUID=f"{study}.1.{number}",
+        PatientID=patient_of(study),
+        PatientName="Isolated^Site",
+        StudyDate="20200101" if study == PRIOR else time.strftime("%Y%m%d"),
+        Modality="CT",
+        Rows=side,
+        Columns=side,
+        SamplesPerPixel=1,
+        PhotometricInterpretation="MONOCHROME2",
+        BitsAllocated=16,
+        BitsStored=16,
+        HighBit=15,
+        PixelRepresentation=0,
+    )
+    dataset.add_new("PixelData", "OW", random.randbytes(2 * side * side))
+    dataset.file_meta = FileMetaDataset()
+    dataset.file_meta.TransferSyntaxUID = ExplicitVRLittleEndian
+    return dataset
+
+
+def encode(dataset):
+    return dsutils.encode(dataset, is_implicit_vr=False, is_little_endian=True)
+
+
+def assert_contains(data_sets, images):
+    missing = [entry.SOPInstanceUID for entry in images if encode(entry) not in data_sets]
+    assert images and not missing, f"{len(missing)} of {len(images)} instances are missing or changed: {missing}"
+    assert len(data_sets) == len(set(data_sets)), "an instance was returned twice"
+
+
+@dataclass
+class Response:
+    status: int
+    is_stale: bool
+    body: bytes
+
+    def content(self):
+        assert self.status == 200, self
+        return self.body
+
+    def parts(self):
+        return list(split_multipart(self.content(), len(self.body)))
+
+    def data_sets(self):
+        return [data_set_of(file) for file in self.parts()]
+
+
+class Gateway:
+    """The clients of one gateway. They record every acknowledged instance and every successful HTTP request."""
+
+    # Each HTTP request has its own source address, and therefore needs its own audit record.
+    source_numbers = itertools.count(int(ipaddress.ip_address("127.40.0.1")))
+
+    def __init__(self, testbed, site):
+        self.name = gateway_of(site)
+        self.config = testbed.config(self.name)
+        self.acknowledged = []
+        self.accesses = []
+
+    def web(self, study, path, accept="application/dicom+json"):
+        source = str(ipaddress.ip_address(next(self.source_numbers)))
+        address = self.config["web"]["listen"]
+        connection = http.client.HTTPConnection(address, timeout=REQUEST_TIMEOUT_S, source_address=(source, 0))
+        with contextlib.closing(connection):
+            connection.request("GET", f"/dicom-web/studies{path}", headers={"Accept": accept})
+            response = connection.getresponse()
+            if response.status == 200:
+                self.accesses.append((source, study))
+            return Response(response.status, STALE_CODE in response.getheader("Warning", ""), response.read())
+
+    def wado(self, study):
+        return self.web(study, f"/{study}", 'multipart/related; type="application/dicom"')
+
+    def qido(self, study):
+        return self.web(study, f"?PatientID={patient_of(study)}")
+
+    @contextlib.contextmanager
+    def associate(self, ae_title, **options):
+        ae = AE(ae_title)
+        ae.dimse_timeout = REQUEST_TIMEOUT_S
+        for sop_class in (CTImageStorage, Find, Get, Move, Commitment):
+            ae.add_requested_context(sop_class, ExplicitVRLittleEndian)
+        host, port = self.config["dicom"]["listen"].split(":")
+        association = ae.associate(host, int(port), ae_title="PACSVAULT", **options)
+        try:
+            if not association.is_established:
+                raise ConnectionError(f"{self.name} did not accept an association")
+            yield association
+        finally:
+            association.release()
+
+    def try_store(self, ae_title, dataset):
+        with self.associate(ae_title) as association:
+            response = association.send_c_store(dataset)
+        if response.get("Status") == SUCCESS:
+            self.acknowledged.append(dataset)
+        return response
+
+    def store(self, ae_title, dataset, expected=SUCCESS):
+        response = self.try_store(ae_title, dataset)
+        assert response.get("Status") == expected, response
+
+    def c_get(self, study):
+        received = []
+        roles = [build_role(CTImageStorage, scp_role=True)]
+        with self.associate(STRICT, ext_neg=roles, evt_handlers=[(evt.EVT_C_STORE, receive, [received])]) as association:
+            *_, (status, _) = association.send_c_get(study_query(study), Get)
+        return status, received
+
+
+def study_query(study):
+    return data_set(QueryRetrieveLevel="STUDY", StudyInstanceUID=study)
+
+
+def receive(event, received):
+    received.append(event.request.DataSet.getvalue())
+    return SUCCESS
+
+
+class Scenario:
+    def __init__(self, testbed, cleanup):
+        self.testbed = testbed
+        self.failures = []
+        self.started_at = time.monotonic()
+        self.moved = []
+        self.committed_by_transaction = {}
+        self.unready_responses = []
+        self.pool = cleanup.enter_context(ThreadPoolExecutor(max_workers=8))
+        self.load_stopped = threading.Event()
+        cleanup.callback(self.load_stopped.set)
+
+        port = testbed.request("free_port")
+        # With allow-degraded, missing redundancy cannot hide a premature commitment.
+        settings = f'address = "127.0.0.1:{port}"\nstore_and_forward = true\nstorage_commitment = "allow-degraded"'
+        testbed.append_config(map(gateway_of, SITES), peer_config(MODALITY, settings) + peer_config(STRICT))
+        queue = f"[forward_queue]\nsize_bytes = {QUEUE_BYTES}\n"
+        testbed.append_config(nodes_of(*SITES), MANUAL_PACKING + SITE_CACHE + queue)
+        testbed.set_network(ROUND_TRIP_MS)
+        testbed.start_cluster()
+        self.site = testbed.leader()[0]
+        remote_site = next(site for site in SITES if site != self.site)
+        self.local = Gateway(testbed, self.site)
+        self.remote = Gateway(testbed, remote_site)
+
+        listener = AE(MODALITY)
+        listener.add_supported_context(CTImageStorage, ExplicitVRLittleEndian)
+        listener.add_supported_context(Commitment, scu_role=True, scp_role=True)
+        self.handlers = [(evt.EVT_C_STORE, receive, [self.moved]), (evt.EVT_N_EVENT_REPORT, self.receive_report)]
+        listener.start_server(("127.0.0.1", port), block=False, evt_handlers=self.handlers)
+        cleanup.callback(listener.shutdown)
+
+    def run(self):
+        self.store_earlier_studies()
+        actions = (self.send_next_image, self.view_study, self.probe_readiness)
+        load = [self.pool.submit(self.repeat, action) for action in actions]
+        for study in (VIEWED, PRIOR):
+            self.check(self.testbed.wait_until_cached, study, self.site)
+
+        self.log(f"Isolating site {self.site}")
+        self.testbed.set_network(ROUND_TRIP_MS, isolated_site=self.site)
+        self.check(self.reads_resume_in_time)
+        self.check(self.instances_are_queued)
+        self.check(self.other_sites_keep_working)
+        self.check_isolated_operation()
+
+        self.log("Killing and restarting the site's processes")
+        processes = [*nodes_of(self.site), self.local.name]
+        self.testbed.kill(processes)
+        self.testbed.start(processes)
+        self.check(self.site_serves_after_restart)
+        self.check_isolated_operation()
+        self.check(self.full_queue_refuses_instance)
+
+        self.log("Reconnecting the site")
+        self.testbed.set_network(ROUND_TRIP_MS)
+        self.check(self.normal_operation_resumes)
+        self.load_stopped.set()
+        self.check(self.load_saw_no_wrong_result, load)
+        self.check(self.gateway_stayed_ready)
+        self.check(self.only_conflicting_instance_is_quarantined)
+        for study in (VIEWED, PRIOR, UNCACHED, CURRENT, QUEUED):
+            self.check(self.acknowledged_instances_are_present, study)
+        self.check(self.refused_instances_are_absent)
+        self.check(self.forwarded_instances_are_committed)
+        self.check(self.health_reports_queue)
+        self.check(self.audit_log_is_complete)
+        self.check(self.audit_log_is_verifiable)
+        self.check(self.no_process_panicked)
+
+    def check_isolated_operation(self):
+        for study in (VIEWED, PRIOR, QUEUED):
+            self.check(self.dicomweb_finds, study)
+            self.check(self.dicomweb_retrieves, study)
+            self.check(self.dimse_finds, study)
+            self.check(self.dimse_retrieves, study)
+        self.check(self.uncached_study_fails_immediately)
+        self.check(self.peer_without_store_and_forward_is_refused)
+        self.check(self.queued_instances_are_not_committed)
+        self.check(self.health_reports_queue)
+        self.check(self.gateway_stayed_ready)
+
+    def log(self, text):
+        print(f"{time.monotonic() - self.started_at:6.1f} s  {text}", flush=True)
+
+    def check(self, function, *arguments):
+        name = " ".join([function.__name__, *(value for value in arguments if isinstance(value, str))])
+        try:
+            function(*arguments)
+            self.log(f"ok      {name}")
+        except Exception:
+            self.failures.append(name)
+            self.log(f"FAILED  {name}\n{traceback.format_exc()[:4000]}")
+
+    def images_of(self, study):
+        return [entry for entry in self.local.acknowledged + self.remote.acknowledged if entry.StudyInstanceUID == study]
+
+    def store_earlier_studies(self):
+        for study in (VIEWED, PRIOR, UNCACHED):
+            for number in range(4):
+                self.remote.store(STRICT, image(study, number, side=512))
+        self.testbed.cli("pack", "run", PRIOR)
+
+    # The load, which runs during every fault
+
+    def repeat(self, action):
+        for number in itertools.count():
+            # pynetdicom raises RuntimeError if the association has just been lost.
+            with contextlib.suppress(OSError, RuntimeError, http.client.HTTPException):
+                action(number)
+            if self.load_stopped.wait(LOAD_INTERVAL_S):
+                return
+
+    def send_next_image(self, number):
+        self.local.try_store(MODALITY, image(CURRENT, number))
+
+    def view_study(self, _number):
+        response = self.local.wado(VIEWED)
+        if response.status == 200:
+            assert_contains(response.data_sets(), self.images_of(VIEWED))
+
+    def probe_readiness(self, _number):
+        status, text = self.testbed.readiness(self.local.name)
+        if status != 200:
+            self.unready_responses.append(f"{time.monotonic() - self.started_at:.1f} s: {text}")
+
+    def gateway_stayed_ready(self):
+        assert not self.unready_responses, self.unready_responses
+
+    def load_saw_no_wrong_result(self, load):
+        for task in load:
+            task.result()
+
+    def wait_for_next_acknowledgment(self):
+        count = len(self.images_of(CURRENT))
+        wait_until("a successful C-STORE", lambda: len(self.images_of(CURRENT)) > count, RECOVERY_TIMEOUT_S)
+
+    # Storage commitment
+
+    def request_commitment(self, gateway, images):
+        """Returns the Transaction UID, or None if the gateway refuses the request."""
+        references = [
+            data_set(ReferencedSOPClassUID=CTImageStorage, ReferencedSOPInstanceUID=entry.SOPInstanceUID)
+            for entry in images
+        ]
+        request = data_set(TransactionUID=generate_uid(), ReferencedSOPSequence=references)
+        with gateway.associate(MODALITY, evt_handlers=self.handlers) as association:
+            status, _ = association.send_n_action(request, 1, Commitment, CommitmentInstance)
+        return request.TransactionUID if status.Status == SUCCESS else None
+
+    def receive_report(self, event):
+        report = event.event_information
+        uids = {item.ReferencedSOPInstanceUID for item in report.get("ReferencedSOPSequence", [])}
+        self.check(self.committed_instances_are_readable_elsewhere, uids)
+        self.committed_by_transaction[report.TransactionUID] = uids
+        return SUCCESS, None
+
+    def committed_instances_are_readable_elsewhere(self, uids):
+        images = [entry for entry in self.local.acknowledged if entry.SOPInstanceUID in uids]
+        for study in {entry.StudyInstanceUID for entry in images}:
+            expected = [entry for entry in images if entry.StudyInstanceUID == study]
+            assert_contains(self.remote.wado(study).data_sets(), expected)
+
+    def committed_uids(self, gateway, images):
+        transaction = self.request_commitment(gateway, images)
+        assert transaction, f"{gateway.name} refused a storage commitment request"
+        wait_until("the commitment report", lambda: transaction in self.committed_by_transaction, RECOVERY_TIMEOUT_S)
+        return self.committed_by_transaction[transaction]
+
+    # Checks during the isolation
+
+    def seconds_until_stale_response(self, request, since):
+        def is_served():
+            response = request(VIEWED)
+            return response.status == 200 and response.is_stale
+
+        wait_until("a response that is marked as stale", is_served, REQUEST_TIMEOUT_S)
+        return time.monotonic() - since
+
+    def reads_resume_in_time(self):
+        isolated_at = time.monotonic()
+        requests = (self.local.qido, self.local.wado)
+        tasks = [self.pool.submit(self.seconds_until_stale_response, request, isolated_at) for request in requests]
+        search_s, retrieval_s = (task.result() for task in tasks)
+        self.log(f"Search resumed after {search_s:.1f} s, and retrieval after {retrieval_s:.1f} s")
+        assert max(search_s, retrieval_s) <= RESUME_LIMIT_S
+
+    def instances_are_queued(self):
+        self.wait_for_next_acknowledgment()
+        for number, side in enumerate([128, 512, 1536]):
+            self.local.store(MODALITY, image(QUEUED, number, side))
+        self.local.store(MODALITY, image(CONFLICTING, 1))
+
+    def other_sites_keep_working(self):
+        self.remote.store(STRICT, image(CONFLICTING, 1))
+        response = self.remote.wado(UNCACHED)
+        assert_contains(response.data_sets(), self.images_of(UNCACHED))
+        assert not response.is_stale
+
+    def dicomweb_finds(self, study):
+        response = self.local.qido(study)
+        assert [entry["0020000D"]["Value"][0] for entry in json.loads(response.content())].count(study) == 1, response
+        assert response.is_stale
+        for resource in ("instances", "metadata"):
+            entries = json.loads(self.local.web(study, f"/{study}/{resource}").content())
+            assert len(entries) == len(self.images_of(study)), (resource, entries)
+
+    def dicomweb_retrieves(self, study):
+        images = self.images_of(study)
+        response = self.local.wado(study)
+        assert_contains(response.data_sets(), images)
+        path = f"/{study}/series/{study}.1/instances/{images[-1].SOPInstanceUID}/frames/1"
+        frames = self.local.web(study, path, 'multipart/related; type="application/octet-stream"')
+        assert frames.parts() == [images[-1].PixelData]
+        assert response.is_stale and frames.is_stale
+
+    def dimse_finds(self, study):
+        with self.local.associate(STRICT) as association:
+            *matches, (status, _) = association.send_c_find(study_query(study), Find)
+        assert status.Status == SUCCESS and "out of date" in status.ErrorComment, status
+        assert [match.StudyInstanceUID for _, match in matches] == [study], matches
+
+    def dimse_retrieves(self, study):
+        status, received = self.local.c_get(study)
+        assert status.Status == SUCCESS, status
+        assert_contains(received, self.images_of(study))
+        self.moved.clear()
+        with self.local.associate(STRICT) as association:
+            *_, (status, _) = association.send_c_move(study_query(study), MODALITY, Move)
+        assert status.Status == SUCCESS, status
+        assert_contains(self.moved, self.images_of(study))
+
+    def uncached_study_fails_immediately(self):
+        started_at = time.monotonic()
+        response = self.local.wado(UNCACHED)
+        assert response.status == 503 and b"PV-NOT-AVAILABLE-LOCALLY" in response.body, response
+        status, _ = self.local.c_get(UNCACHED)
+        assert status.Status == CANNOT_PERFORM_SUBOPERATIONS and status.ErrorComment, status
+        elapsed_s = time.monotonic() - started_at
+        assert elapsed_s <= FAILURE_LIMIT_S, f"the requests failed only after {elapsed_s:.1f} s"
+
+    def peer_without_store_and_forward_is_refused(self):
+        self.local.store(STRICT, image(REFUSED, 1), OUT_OF_RESOURCES)
+
+    def full_queue_refuses_instance(self):
+        self.local.store(MODALITY, image(REFUSED, 2, side=int((QUEUE_BYTES / 2) ** 0.5) + 1), OUT_OF_RESOURCES)
+
+    def queued_instances_are_not_committed(self):
+        assert not self.request_commitment(self.local, self.images_of(QUEUED))
+        assert not self.committed_uids(self.remote, self.images_of(QUEUED))
+
+    def health_reports_queue(self):
+        (report,) = self.testbed.cli("health", site=self.site, check=False)
+        (check,) = [check for check in report["checks"] if check["name"] == "forward-queue"]
+        assert report["status"] != "ok" and check["status"] in ("warning", "critical"), check
+
+    def site_serves_after_restart(self):
+        wait_until("readiness", lambda: self.testbed.readiness(self.local.name)[0] == 200, RECOVERY_TIMEOUT_S)
+        self.seconds_until_stale_response(self.local.qido, time.monotonic())
+        self.wait_for_next_acknowledgment()
+        self.unready_responses.clear()
+
+    # Checks after the reconnection
+
+    def normal_operation_resumes(self):
+        # This request races with forwarding. `receive_report` checks the result.
+        images = list(self.local.acknowledged)
+        wait_until("storage commitment", lambda: self.request_commitment(self.local, images), RECOVERY_TIMEOUT_S)
+        assert_contains(self.local.wado(QUEUED).data_sets(), self.images_of(QUEUED))
+        wait_until("readiness", lambda: self.testbed.is_fully_ready(self.local.name), RECOVERY_TIMEOUT_S)
+        self.wait_for_next_acknowledgment()
+        assert not self.local.wado(VIEWED).is_stale
+
+    def only_conflicting_instance_is_quarantined(self):
+        queued = 'pacsvault_queue_instances{state="queued"}'
+        wait_until("forwarding", lambda: self.testbed.metric(nodes_of(self.site), queued) == 0, RECOVERY_TIMEOUT_S, 1)
+        entries = self.testbed.cli("queue", "list")
+        assert [entry["state"] for entry in entries] == ["quarantined"], entries
+        assert f"/{CONFLICTING}/" in entries[0]["key"], entries
+        quarantined, stored = self.images_of(CONFLICTING)
+        assert self.local.wado(CONFLICTING).data_sets() == [encode(stored)]
+        path = self.testbed.directory / "quarantined.dcm"
+        self.testbed.cli("queue", "export", entries[0]["id"], "--out", path)
+        assert data_set_of(path.read_bytes()) == encode(quarantined)
+
+    def acknowledged_instances_are_present(self, study):
+        for gateway in (self.remote, self.local):
+            assert_contains(gateway.wado(study).data_sets(), self.images_of(study))
+
+    def refused_instances_are_absent(self):
+        assert self.local.wado(REFUSED).status == 404
+
+    def forwarded_instances_are_committed(self):
+        expected = {entry.SOPInstanceUID for entry in self.images_of(CURRENT) + self.images_of(QUEUED)}
+        committed = self.committed_uids(self.local, self.local.acknowledged)
+        assert committed == expected, committed ^ expected
+
+    def audit_log_is_complete(self):
+        backlog = "pacsvault_audit_journal_bytes"
+        wait_until("the merge", lambda: self.testbed.metric(nodes_of(self.site), backlog) == 0, RECOVERY_TIMEOUT_S, 1)
+        records = self.testbed.cli("audit", "show")
+        accesses = set()
+        actions = set()
+        for record in records:
+            for study in [record.get("resource", "").removeprefix("main/"), *record.get("studies", [])]:
+                accesses.add((record.get("client_address"), study))
+                actions.add((record.get("on_behalf_of"), record["action"], study))
+        expected = {(f"ae/{MODALITY}", action, study) for action in ("queue", "store") for study in (CURRENT, QUEUED)}
+        expected |= {(f"ae/{STRICT}", action, study) for action in ("read", "export") for study in (PRIOR, QUEUED)}
+        missing = (set(self.local.accesses) - accesses) | (expected - actions)
+        assert not missing, f"these accesses have no audit record: {sorted(missing)}"
+        merged = [json.dumps(record | {"number": 0, "time": ""}) for record in records if "journaled_by" in record]
+        assert merged and len(merged) == len(set(merged)), "the journals were not merged exactly once"
+        self.log(f"Checked {len(self.local.accesses)} HTTP requests and {len(merged)} merged records")
+
+    def audit_log_is_verifiable(self):
+        self.testbed.cli("audit", "verify")
+        path = self.testbed.directory / "audit.jsonl"
+        self.testbed.cli("audit", "export", "--out", path)
+        subprocess.check_call([sys.executable, AUDIT_VERIFIER, path, self.testbed.directory / "pki/ca.pem"])
+
+    def no_process_panicked(self):
+        for name in self.testbed.config_paths:
+            assert "panicked" not in self.testbed.log(name), name
+
+
+def main():
+    chaos_binary, binaries, tmp_dir = (Path(argument).absolute() for argument in sys.argv[1:])
+    tmp_dir.mkdir(parents=True, exist_ok=True)
+    directory = tempfile.mkdtemp(prefix="isolated-site-", dir=tmp_dir)
+    with contextlib.ExitStack() as cleanup:
+        if "PACSVAULT_KEEP" in os.environ:
+            print(f"Keeping {directory}")
+        else:
+            cleanup.callback(shutil.rmtree, directory)
+        testbed = cleanup.enter_context(Testbed(chaos_binary, binaries, Path(directory, "cluster")))
+        scenario = Scenario(testbed, cleanup)
+        scenario.run()
+        if scenario.failures:
+            sys.exit(f"Failed checks: {', '.join(scenario.failures)}")
+
+
+if __name__ == "__main__":
+    main()

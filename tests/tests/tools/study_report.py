@@ -1,0 +1,229 @@
+"""Summarizes the samples of study_bench.py, compares them with the targets, and formats the tables and the plot."""
+
+import math
+import statistics
+from typing import NamedTuple
+
+TARGET_ROUND_TRIP_MS = 20
+# C-STORE rates that differ by less than 3% are regarded as equal.
+EQUAL_RATIO = 0.97
+OPERATIONS = {
+    "wado": "WADO-RS study",
+    "viewer": "Viewer, six connections",
+    "move": "C-MOVE",
+    "get": "C-GET",
+    "store": "C-STORE, one association",
+    "adapt": "C-STORE after a latency change",
+}
+SITES = {
+    "orthanc": "Orthanc",
+    "leader": "Leader's site",
+    "other": "Another site",
+    "cached": "Site cache",
+    "filling": "Empty site cache",
+}
+# The required value and the goal for an uncached study, relative to Orthanc.
+RETRIEVAL_TARGETS = {"wado": (0.2, 0.5), "move": (0.4, 1.0), "get": (0.4, 1.0), "viewer": (0.8, 2.0)}
+COLUMNS = {
+    "images_per_s": "Images/s",
+    "orthanc_ratio": "Relative to Orthanc",
+    "first_image_ms": "First image, ms",
+    "inter_site_ratio": "Inter-site bytes per byte",
+}
+COLORS = {"orthanc": "#666666", "leader": "#d55e00", "other": "#0072b2", "cached": "#009e73"}
+PANEL_WIDTH = 320
+PANEL_HEIGHT = 270
+AXIS_WIDTH = 240
+AXIS_HEIGHT = 180
+
+
+class Case(NamedTuple):
+    round_trip_ms: int
+    operation: str
+    site: str
+    # "unpacked" or "packed" for a retrieval, and "baseline" for C-STORE with the other binaries.
+    variant: str = ""
+
+
+def describe(site, variant):
+    return f"{SITES[site]}, {variant}" if variant else SITES[site]
+
+
+class Results:
+    def __init__(self):
+        self.samples = {}
+
+    def add(self, case, sample):
+        self.samples.setdefault(case, []).append(sample)
+
+    def median(self, case, name="images_per_s"):
+        return statistics.median(sample[name] for sample in self.samples[case])
+
+    def ratio(self, case, **changes):
+        """Divides the rate of `case` by that of a related case. Returns None if the latter was not measured."""
+        other = case._replace(**changes)
+        return self.median(case) / self.median(other) if other in self.samples else None
+
+    def cases(self):
+        return sorted(self.samples, key=lambda case: (list(OPERATIONS).index(case.operation), case))
+
+    def rows(self):
+        rows = []
+        for case in self.cases():
+            samples = self.samples[case]
+            medians = {name: self.median(case, name) for name in samples[0]}
+            ratio = self.ratio(case, site="orthanc", variant="")
+            rows.append({**case._asdict(), **medians, "orthanc_ratio": ratio, "samples": samples})
+        return rows
+
+    def targets(self):
+        targets = []
+        for case in self.cases():
+            if case.round_trip_ms == TARGET_ROUND_TRIP_MS and case.site != "orthanc" and case.variant != "baseline":
+                targets += [{"case": describe(case.site, case.variant), **row} for row in self.targets_of(case)]
+        return sorted(targets, key=lambda row: row["measure"])
+
+    def targets_of(self, case):
+        if case.operation == "adapt":
+            yield target("Seconds until C-STORE has adapted", self.median(case, "adaptation_s"), "≤", 30, None)
+        elif case.operation == "store":
+            ratio = self.ratio(case, variant="baseline")
+            yield target("C-STORE, relative to the baseline", ratio, "≥", EQUAL_RATIO, None)
+            if case.site == "leader":
+                yield target("C-STORE, images per second", self.median(case), "≥", None, 42)
+            else:
+                ratio = self.ratio(case, site="leader")
+                yield target("C-STORE, relative to the leader's site", ratio, "≥", None, EQUAL_RATIO)
+        else:
+            is_wado = case.operation == "wado"
+            limits = (0.5, 1.2) if is_wado and case.site == "cached" else RETRIEVAL_TARGETS[case.operation]
+            ratio = self.ratio(case, site="orthanc", variant="")
+            yield target(f"{OPERATIONS[case.operation]}, relative to Orthanc", ratio, "≥", *limits)
+            if is_wado and case.site != "cached":
+                limits = (4 * case.round_trip_ms + 50, 2 * case.round_trip_ms + 20)
+                yield target("Milliseconds to the first image", self.median(case, "first_image_ms"), "≤", *limits)
+                if case.variant == "unpacked":
+                    yield target("Inter-site bytes per byte", self.median(case, "inter_site_ratio"), "≤", 0.55, 0.5)
+
+
+def target(measure, value, comparison, required, goal):
+    def check(limit):
+        if limit is None:
+            return None
+        if value is None:
+            verdict = "not measured"
+        else:
+            is_met = value >= limit if comparison == "≥" else value <= limit
+            verdict = "met" if is_met else "missed"
+        return {"comparison": comparison, "limit": limit, "verdict": verdict}
+
+    return {"measure": measure, "value": value, "required": check(required), "goal": check(goal)}
+
+
+def format_number(value):
+    if value is None:
+        return "–"
+    if value >= 100:
+        return f"{value:,.0f}"
+    return f"{value:.1f}" if value >= 10 else f"{value:.3f}"
+
+
+def format_limit(limit):
+    return "{comparison} {limit}: {verdict}".format(**limit) if limit else "–"
+
+
+def format_table(rows):
+    widths = [max(map(len, column)) for column in zip(*rows)]
+    rows = [rows[0], ["-" * width for width in widths], *rows[1:]]
+    return "".join(f"| {' | '.join(map(str.ljust, row, widths))} |\n" for row in rows)
+
+
+def format_tables(report):
+    results = [["Operation", "Round trip", "Case", *COLUMNS.values()]]
+    for row in report["results"]:
+        labels = [OPERATIONS[row["operation"]], f"{row['round_trip_ms']} ms", describe(row["site"], row["variant"])]
+        results.append(labels + [format_number(row.get(name)) for name in COLUMNS])
+    targets = [[f"Measure at {TARGET_ROUND_TRIP_MS} ms", "Case", "Result", "Required", "Goal"]]
+    for row in report["targets"]:
+        limits = [format_limit(row["required"]), format_limit(row["goal"])]
+        targets.append([row["measure"], row["case"], format_number(row["value"]), *limits])
+    header = "Machine:  {machine}\nCommit:   {commit}\nBinaries: {binaries}\nSlices:   {slices}\n"
+    return "\n".join([header.format(**report["options"]), format_table(results), format_table(targets)])
+
+
+def svg_text(x, y, text, attributes='text-anchor="middle"'):
+    return f'<text x="{x:.0f}" y="{y:.0f}" {attributes}>{text}</text>'
+
+
+def svg_series(points, site, variant):
+    color = COLORS[site]
+    dashes = "5 4" if variant == "packed" else "none"
+    fill = "white" if variant == "packed" else color
+    path = " ".join(f"{x:.1f},{y:.1f}" for x, y in points)
+    yield f'<polyline points="{path}" fill="none" stroke="{color}" stroke-width="2" stroke-dasharray="{dashes}"/>'
+    for x, y in points:
+        yield f'<circle cx="{x:.1f}" cy="{y:.1f}" r="3" fill="{fill}" stroke="{color}"/>'
+
+
+def series_of(rows):
+    return sorted({(row["site"], row["variant"]) for row in rows})
+
+
+def plot_panel(title, rows):
+    latencies = sorted({row["round_trip_ms"] for row in rows})
+    rate_max = max(row["images_per_s"] for row in rows)
+    magnitude = 10 ** math.floor(math.log10(rate_max / 5))
+    step = next(factor * magnitude for factor in (1, 2, 5, 10) if factor * magnitude >= rate_max / 5)
+    step_count = math.ceil(rate_max / step)
+
+    def x(latency):
+        return AXIS_WIDTH * latency / max(latencies[-1], 1)
+
+    def y(rate):
+        return AXIS_HEIGHT * (1 - rate / (step * step_count))
+
+    yield svg_text(AXIS_WIDTH / 2, -14, title, 'text-anchor="middle" font-weight="bold"')
+    yield svg_text(AXIS_WIDTH / 2, AXIS_HEIGHT + 36, "Round trip between sites, ms")
+    yield svg_text(-AXIS_HEIGHT / 2, -48, "Images per second", 'text-anchor="middle" transform="rotate(-90)"')
+    for index in range(step_count + 1):
+        rate = index * step
+        yield f'<path d="M0 {y(rate):.1f}h{AXIS_WIDTH}" stroke="#dddddd"/>'
+        yield svg_text(-8, y(rate) + 4, f"{rate:,g}", 'text-anchor="end"')
+    for latency in latencies:
+        yield svg_text(x(latency), AXIS_HEIGHT + 18, latency)
+    for series in series_of(rows):
+        members = [row for row in rows if (row["site"], row["variant"]) == series]
+        yield from svg_series([(x(row["round_trip_ms"]), y(row["images_per_s"])) for row in members], *series)
+
+
+def plot_legend(rows):
+    for index, series in enumerate(series_of(rows)):
+        y = 10 + 24 * index
+        yield from svg_series([(0, y), (36, y)], *series)
+        yield svg_text(46, y + 4, describe(*series), 'text-anchor="start"')
+
+
+def plot(rows):
+    """Returns an SVG image with one panel for each operation. It shows the cases that are measured at every latency."""
+
+    def is_plotted(row):
+        if row["operation"] == "store":
+            return row["variant"] != "baseline"
+        return row["site"] in ("orthanc", "other", "cached")
+
+    rows = [row | {"variant": "packed" if row["variant"] == "packed" else ""} for row in rows if is_plotted(row)]
+    panels = []
+    for operation, title in OPERATIONS.items():
+        if members := [row for row in rows if row["operation"] == operation]:
+            panels.append(plot_panel(title, members))
+    panels.append(plot_legend(rows))
+    size = f"{3 * PANEL_WIDTH} {math.ceil(len(panels) / 3) * PANEL_HEIGHT}"
+    lines = [
+        f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {size}" font-family="sans-serif" font-size="12">',
+        "<title>Images per second against the latency between sites</title>",
+        '<rect width="100%" height="100%" fill="white"/>',
+    ]
+    for index, panel in enumerate(panels):
+        row, column = divmod(index, 3)
+        lines += [f'<g transform="translate({column * PANEL_WIDTH + 66} {row * PANEL_HEIGHT + 38})">', *panel, "</g>"]
+    return "\n".join([*lines, "</svg>\n"])
