@@ -527,7 +527,7 @@ class Scenario:
         self.testbed.cli("audit", "verify")
         path = self.testbed.directory / "audit.jsonl"
         self.testbed.cli("audit", "export", "--out", path)
-        subprocess.check_call([sys.executable, AUDIT_VERIFIER, path, self.testbed.directory / "pki/ca.pem"])
+        subprocess.check_call([sys.executable, AUDIT_VERIFIER, self.testbed.directory / "pki/ca.pem", path])
 
     def no_process_panicked(self):
         for name in self.testbed.config_paths:
