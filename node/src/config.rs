@@ -17,6 +17,7 @@ use std::{
 };
 
 use pacsvault_health::ProbeOptions;
+use pacsvault_isolation::{IsolationConfig, SEGMENT_BYTES};
 use pacsvault_model::{
     ids::{NodeName, SiteName},
     layout::Roles,
@@ -84,6 +85,8 @@ struct RawConfig {
     erasure: RawErasure,
     #[serde(default)]
     healing: RawHealing,
+    #[serde(default)]
+    isolation: RawIsolation,
     #[serde(default)]
     packing: RawPacking,
     #[serde(default)]
@@ -218,6 +221,14 @@ struct RawHealing {
     rebalance_threshold_percent: Option<u8>,
     voter_grace_period: Option<RawDuration>,
     preferred_leader_site: Option<String>,
+}
+
+/// The `[isolation]` table. Omitted keys use the defaults of [`IsolationConfig`].
+#[derive(Debug, Default, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct RawIsolation {
+    max_duration: Option<RawDuration>,
+    max_journal_size: Option<RawByteSize>,
 }
 
 /// The `[packing]` table. Omitted keys use the defaults of [`PackingConfig`].
@@ -395,6 +406,7 @@ pub struct Config {
     pub erasure_delay_s: u64,
     /// The timeouts and limits of failure detection and repair.
     pub healing: healing::HealingConfig,
+    pub isolation: IsolationConfig,
     pub packing: PackingConfig,
     /// The settings that control access to the console.
     pub console_access: AccessSettings,
@@ -497,6 +509,8 @@ impl Config {
         let raft_timing =
             parse_raft_timing(&raw.consensus).map_err(|reason| invalid("consensus", reason))?;
         let healing = parse_healing(&raw.healing).map_err(|reason| invalid("healing", reason))?;
+        let isolation =
+            parse_isolation(&raw.isolation).map_err(|reason| invalid("isolation", reason))?;
         let packing = parse_packing(&raw.packing).map_err(|reason| invalid("packing", reason))?;
         let mut volumes = Vec::with_capacity(raw.volumes.len());
         for volume in raw.volumes {
@@ -592,6 +606,7 @@ impl Config {
             gc_interval_s: raw.gc.interval_s,
             erasure_delay_s: raw.erasure.delay_s,
             healing,
+            isolation,
             packing,
             console_access,
             search_dir: raw.search.enabled.unwrap_or(true).then_some(search_dir),
@@ -665,6 +680,24 @@ fn parse_healing(raw: &RawHealing) -> Result<healing::HealingConfig, String> {
         preferred_leader_site: site.map_err(|error| format!("preferred_leader_site: {error}"))?,
     };
     settings.validate()?;
+    Ok(settings)
+}
+
+fn parse_isolation(raw: &RawIsolation) -> Result<IsolationConfig, String> {
+    let default = IsolationConfig::default();
+    let settings = IsolationConfig {
+        max_duration: raw
+            .max_duration
+            .map_or(default.max_duration, |RawDuration(value)| value),
+        journal_bytes_max: raw
+            .max_journal_size
+            .map_or(default.journal_bytes_max, |RawByteSize(value)| value),
+    };
+    if settings.journal_bytes_max < SEGMENT_BYTES {
+        return Err(format!(
+            "max_journal_size must be at least {SEGMENT_BYTES} bytes"
+        ));
+    }
     Ok(settings)
 }
 
@@ -938,6 +971,7 @@ capacity = "2GiB"
             ("gc", accepted_keys::<RawGc>()),
             ("erasure", accepted_keys::<RawErasure>()),
             ("healing", accepted_keys::<RawHealing>()),
+            ("isolation", accepted_keys::<RawIsolation>()),
             ("packing", accepted_keys::<RawPacking>()),
             ("console", accepted_keys::<RawConsole>()),
             ("search", accepted_keys::<RawSearch>()),

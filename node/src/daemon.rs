@@ -413,13 +413,13 @@ pub async fn run(config: Config) -> anyhow::Result<ExitReason> {
     let signer = Arc::new(CertificateSigner::new(&credentials)?);
     let service = guard::start(
         &node,
-        &config.name,
+        &config,
         env.clone(),
         peer.clone(),
         keys.clone(),
         signer.clone(),
         crate::weak_settings::find(&config, faults.is_some()),
-    );
+    )?;
     peer.attach(&service);
 
     let local_target = Target {

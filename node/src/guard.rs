@@ -5,7 +5,7 @@ use std::sync::Arc;
 use pacsvault_governance::{Governance, GovernanceParts, Guard, TrustProvider};
 use pacsvault_keys::Keys;
 use pacsvault_model::{
-    ids::{Digest, NodeName},
+    ids::Digest,
     policy::{Person, Policy},
     wire::v1::{Oidc, WeakSetting},
 };
@@ -18,6 +18,8 @@ use pacsvault_runtime::wall_now;
 use pacsvault_security::{checkpoint::Checkpoint, oidc::Verifier};
 use pacsvault_service::{Dispatcher, Node};
 use pacsvault_transport::CertificateSigner;
+
+use crate::{config::Config, isolation};
 
 /// Verifies OIDC tokens and signs audit log checkpoints for the governance layer.
 struct NodeTrustProvider {
@@ -52,17 +54,19 @@ impl TrustProvider for NodeTrustProvider {
 /// Starts the governance task and returns the service that handles all requests to `node`.
 pub fn start(
     node: &Arc<Node>,
-    name: &NodeName,
+    config: &Config,
     env: SharedEnv,
     peer: Arc<dyn Peer>,
     keys: Arc<Keys>,
     signer: Arc<CertificateSigner>,
     weak_settings: Vec<WeakSetting>,
-) -> Arc<dyn Service> {
+) -> anyhow::Result<Arc<dyn Service>> {
+    let isolation = isolation::start(config, node.clone(), &env, peer.clone())?;
     let replica_node = node.clone();
     let volumes = node.volumes().clone();
     let governance = Governance::new(GovernanceParts {
-        name: name.clone(),
+        name: config.name.clone(),
+        isolation: Some(isolation),
         env: env.clone(),
         service: Arc::new(Dispatcher(node.clone())),
         replica: Box::new(move || replica_node.replica()),
@@ -89,5 +93,5 @@ pub fn start(
     env.spawn(Box::pin(
         governance.clone().record_failures(listener_failures),
     ));
-    Arc::new(Guard(governance))
+    Ok(Arc::new(Guard(governance)))
 }

@@ -18,6 +18,7 @@ pub mod descriptors;
 pub mod disk_space;
 mod guard;
 pub mod identity;
+mod isolation;
 pub mod ok_to_stop;
 pub mod ops;
 mod ops_connections;

@@ -139,6 +139,11 @@ const CRATES: &[Crate] = &[
         allowed_dependencies: &["model", "catalog", "ports"],
     },
     Crate {
+        dir: "node/isolation",
+        name: "isolation",
+        allowed_dependencies: &["model", "catalog", "ports", "consensus"],
+    },
+    Crate {
         dir: "node/repair",
         name: "repair",
         allowed_dependencies: &[
@@ -203,6 +208,7 @@ const CRATES: &[Crate] = &[
             "dicom",
             "patients",
             "consensus",
+            "isolation",
         ],
     },
     Crate {
@@ -225,6 +231,7 @@ const CRATES: &[Crate] = &[
             "volume",
             "kv",
             "consensus",
+            "isolation",
             "search",
             "service",
             "governance",
@@ -542,6 +549,7 @@ const DETERMINISTIC_CRATES: &[&str] = &[
     "patients",
     "volume",
     "consensus",
+    "isolation",
 ];
 const NONDETERMINISTIC_PATTERNS: &[&str] = &[
     "Instant::now",

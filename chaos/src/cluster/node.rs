@@ -188,6 +188,7 @@ impl Cluster {
             peer: peer.clone(),
             keys: keys(),
             trust,
+            isolation: None,
             fallback_policy: Policy::development().into(),
             weak_settings: Vec::new(),
         });

@@ -104,7 +104,7 @@ pub fn format_audit_message(record: &Record, line: &AuditLine, source: &str) -> 
         record.number, record.action, record.purpose
     );
     let description = escape_xml(description.trim_end());
-    let time = &record.time;
+    let time = record.event_time();
     // The outcome indicator is 0 for success and 4 for a minor failure.
     let outcome = if record.denied { 4 } else { 0 };
     format!(

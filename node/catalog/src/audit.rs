@@ -371,7 +371,7 @@ fn session_slot(
 }
 
 /// Returns a digest that is equal for two accesses if they belong to the same sessions.
-pub fn session_digest(origin: &Origin, access: &AccessEvent) -> Digest {
+pub fn access_digest(origin: &Origin, access: &AccessEvent) -> Digest {
     let scopes = access.scopes.iter().map(Some).chain([None]);
     let digests = scopes.flat_map(|scope| session_slot(origin, access, scope).1.0);
     Digest::of(&digests.collect::<Vec<u8>>())

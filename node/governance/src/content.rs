@@ -145,7 +145,7 @@ pub async fn get_study_view(
         Ok::<_, Error>(())
     };
     // If both fail, the error of the view names the cause.
-    let computing = study_view::compute(context.node, &request);
+    let computing = study_view::compute(context, &request);
     let ((mut view, covered_index), recorded) = try_join(computing, recording.map(Ok)).await?;
     recorded?;
     if let Some(emergency) = emergency_scope {

@@ -5,7 +5,8 @@
 //! - The `require` methods return a denial only after the node has tried to obtain the latest
 //!   policy.
 //! - [`RequestContext::record`] succeeds only if a committed audit record covers the access, or if
-//!   the cluster version has no audit log yet.
+//!   the cluster version has no audit log yet. An isolated node uses its audit journal instead for
+//!   stale requests and for denials.
 //! - Only this module can create a [`Permit`], and it does so only after a check has passed.
 
 use std::{
@@ -86,6 +87,8 @@ pub struct RequestContext<'a> {
     pub actor: Option<Arc<Actor>>,
     /// Whether [`Self::record_denial`] has been called. The guard counts any other denial.
     pub has_recorded_denial: AtomicBool,
+    /// Whether an isolated node serves the request from its own replica.
+    pub is_stale: bool,
 }
 
 impl RequestContext<'_> {
@@ -233,6 +236,9 @@ impl RequestContext<'_> {
             ..event
         };
         let is_new = || {
+            if let Some(isolation) = node.active_isolation() {
+                return Ok(!isolation.has_recorded(&self.origin()?, &denial));
+            }
             let unrecorded = audit::unrecorded_scopes(
                 node.view()?.as_ref(),
                 &self.origin()?,
@@ -286,6 +292,11 @@ impl RequestContext<'_> {
     pub async fn record(&self, event: AccessEvent) -> Result<(), Error> {
         let node = self.node;
         let origin = self.origin()?;
+        if let Some(isolation) = &node.parts.isolation
+            && (self.is_stale || event.denied && isolation.is_isolated())
+        {
+            return Ok(Box::pin(isolation.record(origin, event)).await?);
+        }
         let now = node.now()?;
         let sessions: Vec<_> =
             audit::unrecorded_scopes(node.view()?.as_ref(), &origin, &event, now)?

@@ -146,8 +146,11 @@ pub async fn report_authentication_failures(
         .map(FailureCount::try_from)
         .collect::<Result<Vec<_>, _>>()?;
     let node = context.node;
-    // Without a leader, nothing can be recorded, and the gateway's retries would use up its quota.
-    node.confirm_with_leader().await?;
+    // While nothing can be recorded, the gateway's retries would use up its quota.
+    match node.active_isolation() {
+        Some(isolation) if isolation.is_serving() => {}
+        Some(_) | None => node.confirm_with_leader().await?,
+    }
     let gateway = context.caller.to_string();
     let now = node.parts.env.now().0;
     let reports = &node.failures.reports;
@@ -219,6 +222,9 @@ async fn record(
         failure_count: *count,
         ..AccessEvent::default()
     };
+    if let Some(isolation) = node.active_isolation() {
+        return isolation.record(origin, event).await;
+    }
     node.propose(origin, vec![GovernanceCommand::Record(event).into()])
         .await
 }

@@ -113,6 +113,7 @@ async fn check_grants(
         requester: Requester::new(origin.principal.clone()),
         actor: None,
         has_recorded_denial: false.into(),
+        is_stale: false,
     };
     let client_commands: Vec<&Command> = proposal
         .iter()

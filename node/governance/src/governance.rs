@@ -88,6 +88,9 @@ impl Governance {
             )
         };
         let mut warnings = collect_warnings().unwrap_or_default();
+        if let Some(isolation) = &self.node.parts.isolation {
+            warnings.extend(isolation.warnings());
+        }
         warnings.extend(key_rotation::warning(&self.node).unwrap_or_default());
         warnings
     }

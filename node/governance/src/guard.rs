@@ -11,6 +11,7 @@
 
 use std::{sync::Arc, time::Duration};
 
+use futures::future::{Either, select};
 use pacsvault_authz::{GrantScope, Permission, Requester, policy::decide};
 use pacsvault_model::{
     ids::{Digest, Tenant},
@@ -35,7 +36,7 @@ use crate::{
     error::{Error, denied, replace_unless_permanent},
     failures,
     governance::Governance,
-    identity, key_rotation,
+    identity, isolated, key_rotation,
     local::LocalNode,
     members, patients, proposals, protection, quarantine, retention, shard_access, share,
     weak_settings,
@@ -59,9 +60,18 @@ impl Guard {
         let governance = self.0.clone();
         // The node sends any follow-up requests in its own name.
         Box::pin(TraceContext::current().with_actor(None).attach(async move {
-            serve_request(&governance.node, caller, actor, request)
-                .await
-                .map_err(|Error(error)| error)
+            let node = &governance.node;
+            let allows_stale = actor
+                .as_deref()
+                .is_some_and(|actor| isolated::allows_stale(&caller, actor, &request));
+            let result = if allows_stale {
+                Box::pin(serve_allowing_stale(node, caller, actor, request)).await
+            } else {
+                serve_request(node, caller, actor, request, false).await
+            };
+            let mut reply = result.map_err(|Error(error)| error)?;
+            isolated::add_status(node, &mut reply);
+            Ok(reply)
         }))
     }
 
@@ -102,7 +112,7 @@ impl Service for Guard {
             }
             (Request::PutShard(_), _) => Some(Method::PutShard.permission()),
             (Request::GetShard(_), caller)
-                if self.0.node.has_recent_policy() || matches!(caller, Principal::Node(_)) =>
+                if self.0.node.may_serve_shards(caller) || matches!(caller, Principal::Node(_)) =>
             {
                 Some(Method::GetShard.permission())
             }
@@ -203,11 +213,38 @@ impl Service for Guard {
     }
 }
 
+/// Serves a request that accepts a stale response if the node is isolated.
+async fn serve_allowing_stale(
+    node: &LocalNode,
+    caller: Principal,
+    actor: Option<Arc<Actor>>,
+    mut request: Request,
+) -> Result<Reply, Error> {
+    if request.is_read_only() && !node.is_isolated() {
+        // If the link has just failed, the read waits for a leader in vain and must start again.
+        let read = serve_request(node, caller.clone(), actor.clone(), request.clone(), false);
+        let isolation = isolated::wait_until_isolated(node);
+        if let Either::Left((result, _)) = select(Box::pin(read), Box::pin(isolation)).await {
+            return result;
+        }
+    }
+    let since = match node.active_isolation() {
+        Some(isolation) => isolation.admit()?,
+        None => None,
+    };
+    if since.is_some() {
+        isolated::read_locally(&mut request);
+    }
+    let reply = serve_request(node, caller, actor, request, since.is_some()).await?;
+    Ok(reply.with_stale_since(since))
+}
+
 async fn serve_request(
     node: &LocalNode,
     caller: Principal,
     actor: Option<Arc<Actor>>,
     request: Request,
+    is_stale: bool,
 ) -> Result<Reply, Error> {
     let share_actor = actor.as_deref().filter(|actor| {
         share::has_share_secret(actor) && !matches!(request, Request::GetLayout(_))
@@ -218,6 +255,9 @@ async fn serve_request(
     let authorization = request.authorization();
     match authorization.policy {
         PolicyFreshness::Local => {}
+        PolicyFreshness::RecentOrIsolated if is_stale => {}
+        PolicyFreshness::Recent
+            if matches!(request, Request::GetShard(_)) && node.may_serve_shards(&caller) => {}
         PolicyFreshness::Recent | PolicyFreshness::RecentOrIsolated => {
             ensure_recent_policy(node, &caller, actor.is_some(), &request).await?
         }
@@ -235,6 +275,7 @@ async fn serve_request(
         requester,
         actor,
         has_recorded_denial: false.into(),
+        is_stale,
     };
     dispatch(&context, authorization, request)
         .await
@@ -248,6 +289,7 @@ async fn serve_share_link(
     actor: &Actor,
     request: Request,
 ) -> Result<Reply, Error> {
+    isolated::check_share_links(node)?;
     ensure_recent_policy(node, &caller, true, &request).await?;
     let requester = identity::identify(
         node,
@@ -267,6 +309,7 @@ async fn serve_share_link(
             ..Actor::default()
         })),
         has_recorded_denial: false.into(),
+        is_stale: false,
     };
     share::serve_share_request(context, Digest::of(actor.token.as_bytes()), request).await
 }

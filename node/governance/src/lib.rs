@@ -13,6 +13,8 @@
 //!   audit log has a record of the access.
 //! - A client's request to read a tenant's data is authorized by a policy that a leader has
 //!   confirmed within the last `max_staleness_s` seconds.
+//! - An isolated node relaxes these two rules for gateways that allow stale responses. It uses its
+//!   local audit journal and its last known policy instead.
 //! - A command that deletes data, weakens its protection or administers the cluster enters the log
 //!   only at a leader that has authenticated the requester itself.
 //! - A node certificate is accepted from the network only while its node is a member, and only for
@@ -34,6 +36,7 @@ mod forwarded;
 mod governance;
 mod guard;
 mod identity;
+mod isolated;
 mod key_rotation;
 mod local;
 mod maintenance;

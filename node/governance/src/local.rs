@@ -9,6 +9,7 @@ use std::{
 };
 
 use pacsvault_consensus::Replica;
+use pacsvault_isolation::Isolation;
 use pacsvault_keys::Keys;
 use pacsvault_model::{
     catalog::{Command, View},
@@ -63,6 +64,8 @@ pub struct GovernanceParts {
     /// identify a patient.
     pub keys: Arc<Keys>,
     pub trust: Box<dyn TrustProvider>,
+    /// Without this component, the node never serves stale reads.
+    pub isolation: Option<Arc<Isolation>>,
     /// The policy that applies until the node's catalog contains one.
     pub fallback_policy: Arc<Policy>,
     /// The settings of this node that weaken security, for `pacsvault security check`.
@@ -167,6 +170,9 @@ impl LocalNode {
 
     /// Waits briefly for the replica to catch up, because it may not have a recent change yet.
     pub async fn catch_up(&self) {
+        if self.is_isolated() {
+            return;
+        }
         let confirmation = self.confirm_with_leader();
         let _ = timeout(self.parts.env.as_ref(), CATCH_UP_TIMEOUT, confirmation).await;
     }
@@ -181,6 +187,25 @@ impl LocalNode {
     /// replica is up to date.
     pub fn has_recent_policy(&self) -> bool {
         self.is_confirmed_within(Duration::from_secs(self.policy().max_staleness_s()))
+    }
+
+    /// Returns the isolation component while the node is isolated.
+    pub fn active_isolation(&self) -> Option<&Isolation> {
+        self.parts
+            .isolation
+            .as_deref()
+            .filter(|isolation| isolation.is_isolated())
+    }
+
+    pub fn is_isolated(&self) -> bool {
+        self.active_isolation().is_some()
+    }
+
+    /// Returns whether the local policy is sufficient to authorize a shard read by `caller`.
+    pub fn may_serve_shards(&self, caller: &Principal) -> bool {
+        self.has_recent_policy()
+            || matches!(caller, Principal::Gateway(_))
+                && self.active_isolation().is_some_and(Isolation::is_serving)
     }
 
     /// Waits until every acknowledged write is visible in the replica.

@@ -323,6 +323,7 @@ pub async fn serve_share_request(
             requester,
             actor,
             has_recorded_denial: false.into(),
+            is_stale: false,
         },
         link,
     }
@@ -378,7 +379,7 @@ impl ShareAccess<'_> {
             Request::GetShard(_) => self.context.call_service(request).await,
             Request::GetStudyView(request) => {
                 let (mut view, covered_index) =
-                    study_view::compute(self.context.node, &request).await?;
+                    study_view::compute(&self.context, &request).await?;
                 // The replaced values can describe another patient.
                 view.withholds_original_values = true;
                 self.check_study(action).await?;

@@ -3,7 +3,7 @@
 //! # Invariants
 //!
 //! - The view reflects every correction, merge and rejection that was acknowledged before the
-//!   request.
+//!   request. A stale view reflects only those that the isolated node has applied.
 //! - If the view cannot be computed, the request fails. A node without keys can respond only for a
 //!   study that nothing can have changed.
 
@@ -16,7 +16,7 @@ use pacsvault_model::{
 use pacsvault_patients::{registry::Registry, study::Study};
 use pacsvault_ports::peer::{Freshness, List, ListScope};
 
-use crate::{error::Error, local::LocalNode};
+use crate::{context::RequestContext, error::Error, local::LocalNode};
 
 /// Returns the study that `request` names.
 pub fn requested_study(request: &v1::GetStudyViewRequest) -> Result<ObjectScope, Error> {
@@ -26,9 +26,15 @@ pub fn requested_study(request: &v1::GetStudyViewRequest) -> Result<ObjectScope,
 /// Returns the view that `request` names, and the log index up to which it covers the versions of
 /// the study. The caller must authorize and audit the request.
 pub async fn compute(
-    node: &LocalNode,
+    context: &RequestContext<'_>,
     request: &v1::GetStudyViewRequest,
 ) -> Result<(StudyView, LogIndex), Error> {
+    let node = context.node;
+    let freshness = if context.is_stale {
+        Freshness::Local
+    } else {
+        Freshness::Linearizable
+    };
     let scope = requested_study(request)?;
     let uid = scope
         .study()
@@ -42,7 +48,7 @@ pub async fn compute(
         scope: ListScope::Study(uid.clone()),
         page_token: Vec::new(),
         rows_max: 1,
-        freshness: as_of.map_or(Freshness::Linearizable, Freshness::AsOf),
+        freshness: as_of.map_or(freshness, Freshness::AsOf),
     })
     .await?;
     let covered_index = resolved_index(node, &scope).await?;

@@ -264,6 +264,16 @@ pub const SECTIONS: &[Section] = &[
         note: "These metrics appear after the node has joined a cluster.",
         metrics: &[
             gauge(
+                "pacsvault_isolated",
+                &[],
+                "1 while the node is in isolated mode because it cannot reach a quorum.",
+            ),
+            gauge(
+                "pacsvault_audit_journal_bytes",
+                &[],
+                "Size of the audit journal segments that have not been merged into the audit log.",
+            ),
+            gauge(
                 "pacsvault_raft_has_leader",
                 &[],
                 "1 if the node is in contact with a Raft leader. The readiness probe uses the \

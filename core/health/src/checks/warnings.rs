@@ -20,6 +20,8 @@ const ASSIGNMENTS: &[(ErrorCode, Check, HealthStatus)] = &[
     (ErrorCode::NoWritableVolumes, Check::Capacity, Critical),
     (ErrorCode::DataDirFull, Check::Capacity, Warning),
     (ErrorCode::NoLeader, Check::Quorum, Warning),
+    (ErrorCode::SiteIsolated, Check::Quorum, Warning),
+    (ErrorCode::IsolationExpired, Check::Quorum, Critical),
     (
         ErrorCode::ReplicationStalled,
         Check::CatalogReplicas,

@@ -3,6 +3,7 @@
 
 use pacsvault_catalog::{
     audit, audit_batches,
+    audit_journal::{CHAIN_START, entry_digest},
     objects::lookup,
     search_terms::{self, INDEXED_STUDIES_MAX, RETENTION_MILLIS},
     state,
@@ -11,11 +12,11 @@ use pacsvault_model::{
     audit::Record,
     catalog::{
         Command, Outcome, View,
-        audit::{AccessEvent, SearchTerms},
+        audit::{AccessEvent, JournalEntry, SearchTerms},
         command::GovernanceCommand,
         staged::{CommitDecision, Settle},
     },
-    ids::{Digest, ObjectScope, WallMillis},
+    ids::{Digest, LogIndex, ObjectScope, WallMillis},
     origin::{Endpoint, Origin, RequestId, Source},
     wire::{Proposal, copy_bytes},
 };
@@ -260,4 +261,97 @@ fn only_new_instances_of_one_sender_and_series_share_a_record() {
             .ends_with(&Digest::of(b"1.10\n1.9\n").to_string())
     );
     assert_eq!(audit_batches::next_expiry(&replica.state).unwrap(), None);
+}
+
+/// Returns a journal segment with one search for each of `studies`.
+fn journaled_searches(studies: &[&str]) -> Vec<JournalEntry> {
+    let mut entries: Vec<JournalEntry> = Vec::new();
+    for study in studies {
+        let terms = format!("patient of {study}");
+        let digest = Digest::of(terms.as_bytes());
+        entries.push(JournalEntry {
+            segment: 7,
+            sequence: entries.len() as u64,
+            previous: entries.last().map_or(CHAIN_START, entry_digest),
+            time: WallMillis(1_000),
+            applied: LogIndex(1),
+            origin: origin_from("10.1.0.1"),
+            event: AccessEvent {
+                action: "search".into(),
+                scopes: vec!["main".parse().unwrap(), study.parse().unwrap()],
+                search_terms: Some(SearchTerms {
+                    encrypted: copy_bytes(terms.as_bytes()),
+                    fingerprint: digest,
+                }),
+                ..AccessEvent::default()
+            },
+            terms_digest: Some(digest),
+        });
+    }
+    entries
+}
+
+fn merge(replica: &mut Replica, node: &str, entries: &[JournalEntry]) {
+    for entry in entries {
+        let origin = Origin::new(node.parse().unwrap(), RequestId::new(1));
+        let command = GovernanceCommand::MergeJournal(Box::new(entry.clone()));
+        let proposal = Proposal::new(origin, [command.into()]);
+        assert_eq!(replica.propose(START, proposal), [Outcome::Done]);
+    }
+}
+
+#[test]
+fn journal_is_merged_exactly_once() {
+    let mut replica = Replica::with_cluster();
+    let entries = journaled_searches(&["main/1.2", "main/1.2"]);
+    merge(&mut replica, "node/c1", &entries[..1]);
+    replica.reload();
+    merge(&mut replica, "node/c1", &entries);
+    merge(&mut replica, "node/c1", &entries);
+    let merged = records(&replica, "search");
+    assert_eq!(merged.len(), 2);
+    assert_eq!(merged[0].accessed_at, "1970-01-01T00:00:01Z");
+    assert_eq!(merged[0].client_address, "10.1.0.1");
+    assert!(records(&replica, "audit-gap").is_empty());
+}
+
+#[test]
+fn node_cannot_preempt_the_journal_of_another_node() {
+    let mut replica = Replica::with_cluster();
+    let entries = journaled_searches(&["main/1.2"]);
+    merge(&mut replica, "node/b1", &entries);
+    merge(&mut replica, "node/c1", &entries);
+    let merged = records(&replica, "search");
+    let nodes: Vec<_> = merged
+        .into_iter()
+        .map(|record| record.journaled_by)
+        .collect();
+    assert_eq!(nodes, ["node/b1", "node/c1"]);
+}
+
+#[test]
+fn broken_journal_chain_is_recorded() {
+    let mut replica = Replica::with_cluster();
+    let mut entries = journaled_searches(&["main/1.2"; 4]);
+    entries[0].origin = origin_from("10.6.6.6");
+    entries.remove(2);
+    merge(&mut replica, "node/c1", &entries);
+    let gaps = records(&replica, "audit-gap");
+    let missing: Vec<_> = gaps.iter().map(|record| record.count).collect();
+    assert_eq!(missing, [Some(0), Some(1)]);
+    assert_eq!(records(&replica, "search").len(), 3);
+}
+
+#[test]
+fn journal_does_not_restore_erased_search_terms() {
+    let mut replica = Replica::with_cluster();
+    let erase = GovernanceCommand::Erase("main/1.2".parse().unwrap());
+    assert_eq!(replica.apply_one(START, erase.into()), Outcome::Done);
+    merge(
+        &mut replica,
+        "node/c1",
+        &journaled_searches(&["main/1.2", "main/1.3"]),
+    );
+    assert_eq!(records(&replica, "search").len(), 2);
+    assert_eq!(stored_terms(&replica), ["patient of main/1.3"]);
 }

@@ -1,0 +1,35 @@
+//! Isolated mode, in which a node that cannot reach a quorum serves reads from its own replica.
+//!
+//! This crate determines whether the node is isolated and may serve, and keeps the audit records of
+//! that time until they can be merged into the audit log. `pacsvault-governance` decides which
+//! requests are served. ADR 24 explains the design.
+
+mod contact;
+mod detector;
+mod frame;
+mod isolation;
+mod journal;
+mod merge;
+mod segments;
+
+pub use isolation::{Isolation, IsolationConfig, IsolationParts};
+pub use segments::SEGMENT_BYTES;
+
+use std::{
+    io,
+    sync::{Mutex, MutexGuard, PoisonError},
+};
+
+use pacsvault_ports::env::{Env, blocking};
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+async fn run_io<T: Send + 'static>(
+    env: &dyn Env,
+    work: impl FnOnce() -> io::Result<T> + Send + 'static,
+) -> io::Result<T> {
+    let result = blocking(env, work).await;
+    result.ok_or_else(|| io::Error::other("the node is shutting down"))?
+}
