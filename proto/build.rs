@@ -6,12 +6,13 @@ use std::{env, error::Error, fs, path::PathBuf};
 use prost::Message;
 
 /// The root files of `pacsvault.v1`. Their imports are compiled automatically.
-const FILES: [&str; 6] = [
+const FILES: [&str; 7] = [
     "pacsvault/v1/governance.proto",
     "pacsvault/v1/archive.proto",
     "pacsvault/v1/admin.proto",
     "pacsvault/v1/internal.proto",
     "pacsvault/v1/site_cache.proto",
+    "pacsvault/v1/queue.proto",
     "pacsvault/v1/records.proto",
 ];
 /// Messages that are serialized with serde, because users edit them as TOML or read them in a

@@ -29,6 +29,9 @@ use pacsvault_security::{http_auth::AccessSettings, networks::Networks};
 use pacsvault_service::PackingConfig;
 use serde::{Deserialize, Deserializer, de::Visitor};
 
+/// The default of `forward_queue.max_size`.
+const DEFAULT_QUEUE_BYTES_MAX: u64 = 10 << 30;
+
 /// An error in loading a configuration file.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
@@ -89,6 +92,8 @@ struct RawConfig {
     isolation: RawIsolation,
     #[serde(default)]
     packing: RawPacking,
+    #[serde(default)]
+    forward_queue: RawForwardQueue,
     #[serde(default)]
     console: RawConsole,
     #[serde(default)]
@@ -221,6 +226,12 @@ struct RawHealing {
     rebalance_threshold_percent: Option<u8>,
     voter_grace_period: Option<RawDuration>,
     preferred_leader_site: Option<String>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct RawForwardQueue {
+    max_size: Option<RawByteSize>,
 }
 
 /// The `[isolation]` table. Omitted keys use the defaults of [`IsolationConfig`].
@@ -407,6 +418,8 @@ pub struct Config {
     /// The timeouts and limits of failure detection and repair.
     pub healing: healing::HealingConfig,
     pub isolation: IsolationConfig,
+    /// The capacity of the store-and-forward queue.
+    pub queue_bytes_max: u64,
     pub packing: PackingConfig,
     /// The settings that control access to the console.
     pub console_access: AccessSettings,
@@ -607,6 +620,10 @@ impl Config {
             erasure_delay_s: raw.erasure.delay_s,
             healing,
             isolation,
+            queue_bytes_max: raw
+                .forward_queue
+                .max_size
+                .map_or(DEFAULT_QUEUE_BYTES_MAX, |RawByteSize(value)| value),
             packing,
             console_access,
             search_dir: raw.search.enabled.unwrap_or(true).then_some(search_dir),
@@ -972,6 +989,7 @@ capacity = "2GiB"
             ("erasure", accepted_keys::<RawErasure>()),
             ("healing", accepted_keys::<RawHealing>()),
             ("isolation", accepted_keys::<RawIsolation>()),
+            ("forward_queue", accepted_keys::<RawForwardQueue>()),
             ("packing", accepted_keys::<RawPacking>()),
             ("console", accepted_keys::<RawConsole>()),
             ("search", accepted_keys::<RawSearch>()),

@@ -19,7 +19,7 @@ use pacsvault_security::{checkpoint::Checkpoint, oidc::Verifier};
 use pacsvault_service::{Dispatcher, Node};
 use pacsvault_transport::CertificateSigner;
 
-use crate::{config::Config, isolation};
+use crate::{config::Config, isolation, queue};
 
 /// Verifies OIDC tokens and signs audit log checkpoints for the governance layer.
 struct NodeTrustProvider {
@@ -67,6 +67,7 @@ pub fn start(
     let governance = Governance::new(GovernanceParts {
         name: config.name.clone(),
         isolation: Some(isolation),
+        queue: Some(queue::open(config, &env)?),
         env: env.clone(),
         service: Arc::new(Dispatcher(node.clone())),
         replica: Box::new(move || replica_node.replica()),

@@ -23,6 +23,7 @@ pub mod ok_to_stop;
 pub mod ops;
 mod ops_connections;
 pub mod quarantine;
+mod queue;
 pub mod recover_catalog;
 pub mod recover_quorum;
 mod stop_signals;

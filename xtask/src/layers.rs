@@ -129,6 +129,11 @@ const CRATES: &[Crate] = &[
         allowed_dependencies: &["model", "ports", "files"],
     },
     Crate {
+        dir: "node/queue",
+        name: "queue",
+        allowed_dependencies: &["model", "ports"],
+    },
+    Crate {
         dir: "node/kv",
         name: "kv",
         allowed_dependencies: &["model", "ports", "files"],
@@ -208,6 +213,7 @@ const CRATES: &[Crate] = &[
             "dicom",
             "patients",
             "consensus",
+            "queue",
             "isolation",
         ],
     },
@@ -231,6 +237,7 @@ const CRATES: &[Crate] = &[
             "volume",
             "kv",
             "consensus",
+            "queue",
             "isolation",
             "search",
             "service",
@@ -544,6 +551,7 @@ const DETERMINISTIC_CRATES: &[&str] = &[
     "health",
     "repair",
     "packer",
+    "queue",
     "service",
     "governance",
     "patients",
@@ -598,6 +606,25 @@ const ALLOWED_GENERATED_TYPES: &[(&str, &str)] = &[
     // The coordinator only passes the options of an S3 write on to the catalog, which validates
     // them.
     ("core/coordinator/src", "v1::PutOptions"),
+    // The client of the queue converts these messages to and from its own types.
+    ("core/coordinator/src/queue", "v1::DiscardQueueEntryRequest"),
+    ("core/coordinator/src/queue", "v1::ForwardQueueEntryRequest"),
+    ("core/coordinator/src/queue", "v1::InspectQueueRequest"),
+    ("core/coordinator/src/queue", "v1::ListQueueRequest"),
+    ("core/coordinator/src/queue", "v1::QueueClaim"),
+    ("core/coordinator/src/queue", "v1::QueueCommit"),
+    ("core/coordinator/src/queue", "v1::QueueDetails"),
+    ("core/coordinator/src/queue", "v1::QueueEntry"),
+    ("core/coordinator/src/queue", "v1::QueueManifest"),
+    ("core/coordinator/src/queue", "v1::QueuePage"),
+    ("core/coordinator/src/queue", "v1::QueueSender"),
+    ("core/coordinator/src/queue", "v1::ReadQueueEntryRequest"),
+    ("core/coordinator/src/queue", "v1::RetryQueueEntryRequest"),
+    ("core/coordinator/src/queue", "v1::WriteQueueEntryRequest"),
+    (
+        "core/coordinator/src/queue",
+        "v1::forward_queue_entry_request",
+    ),
     // These requests have no domain type, because it would validate nothing.
     ("node/consensus/src/snapshot.rs", "v1::SnapshotFilesRequest"),
     ("node/consensus/src/snapshot.rs", "v1::SnapshotReadRequest"),

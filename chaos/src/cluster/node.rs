@@ -189,6 +189,7 @@ impl Cluster {
             keys: keys(),
             trust,
             isolation: None,
+            queue: None,
             fallback_policy: Policy::development().into(),
             weak_settings: Vec::new(),
         });

@@ -9,7 +9,7 @@ use pacsvault_model::{
     catalog::{Command, CommittedVersion, Outcome},
     ids::{
         LogIndex, NodeId, ObjectKey, ProfileName, ShardIndex, StripeIndex, Tenant, Uid,
-        VersionNumber, VolumeId,
+        VersionNumber, VolumeId, WriteId,
     },
     layout::{Layout, Profile},
     limits::{COMMANDS_PER_ENTRY_MAX, LIST_ROWS_MAX},
@@ -96,7 +96,10 @@ impl Coordinator {
     /// Starts a write. Nothing is visible until [`Upload::finish`] commits it. Dropping the upload
     /// abandons the write.
     pub fn begin_put(&self, header: PutHeader) -> Upload {
-        let write_id = self.cluster.new_write_id();
+        let mut write_id = self.cluster.new_write_id();
+        if let Some(started_at) = header.started_at {
+            write_id = WriteId::new(started_at, u128::from_be_bytes(write_id.0));
+        }
         let committer = match header.on_behalf_of.as_str() {
             "" => self.committer.clone(),
             on_behalf_of => self

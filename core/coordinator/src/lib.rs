@@ -52,6 +52,7 @@ mod options;
 mod own_writes;
 pub mod pack;
 mod put;
+pub mod queue;
 mod reachability;
 mod read_back;
 mod read_sequence;

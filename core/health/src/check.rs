@@ -240,6 +240,17 @@ checks! {
             named process.",
         runbook: "docs/runbooks/rejected-requests.md",
     }
+    ForwardQueue {
+        name: "forward-queue",
+        description: "Fails while the store-and-forward queue of a node has queued or quarantined \
+            instances, or cannot be written.",
+        ok_summary: "No running node has queued or quarantined instances.",
+        impact: "Acknowledged instances are stored in only one site, have no receipt, and are \
+            not backed up.",
+        next_step: "Reconnect the site, and review the entries that remain with `pacsvault queue \
+            list`.",
+        runbook: "docs/runbooks/queued-instances.md",
+    }
     Backups {
         name: "backups",
         description: "Fails if a backup, a verification, a restore test or a check of offline \

@@ -21,6 +21,7 @@
 //! - `member`: encryption of the details of a pack member.
 //! - [`keyring`]: the key hierarchy.
 //! - [`pack`]: encryption of packs.
+//! - [`queue`]: encryption of the store-and-forward queue.
 //! - `tenant_keys`: the keys of all tenants, or of only some.
 //! - [`mod@file`]: the keyring and root key files.
 //! - [`provider`]: external key providers that encrypt the keyring file.
@@ -40,6 +41,7 @@ mod member;
 mod message;
 pub mod pack;
 pub mod provider;
+pub mod queue;
 mod secret;
 pub mod shares;
 mod tenant_keys;

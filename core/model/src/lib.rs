@@ -37,6 +37,7 @@ pub mod merkle;
 pub mod origin;
 pub mod policy;
 pub mod probe;
+pub mod queue;
 pub mod receipt;
 pub mod shard;
 pub mod site_cache;

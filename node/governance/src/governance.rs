@@ -13,7 +13,7 @@ use crate::{
     error::Error,
     failures, key_rotation,
     local::{GovernanceParts, LocalNode},
-    maintenance, protection,
+    maintenance, protection, queue,
 };
 
 /// Access control, auditing and retention on one node. Serve requests through
@@ -32,7 +32,8 @@ impl Governance {
 
     /// Performs background maintenance for as long as the node runs.
     pub async fn run(self: Arc<Self>) {
-        maintenance::run(&self.node).await;
+        let reclamation = queue::reclaim_periodically(&self.node);
+        futures::future::join(maintenance::run(&self.node), reclamation).await;
     }
 
     /// Writes the failed authentications that `counter` counts to the audit log. Never returns.
@@ -91,6 +92,13 @@ impl Governance {
         if let Some(isolation) = &self.node.parts.isolation {
             warnings.extend(isolation.warnings());
         }
+        warnings.extend(
+            self.node
+                .parts
+                .queue
+                .iter()
+                .flat_map(|store| store.warnings()),
+        );
         warnings.extend(key_rotation::warning(&self.node).unwrap_or_default());
         warnings
     }

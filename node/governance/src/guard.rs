@@ -38,7 +38,7 @@ use crate::{
     governance::Governance,
     identity, isolated, key_rotation,
     local::LocalNode,
-    members, patients, proposals, protection, quarantine, retention, shard_access, share,
+    members, patients, proposals, protection, quarantine, queue, retention, shard_access, share,
     weak_settings,
 };
 
@@ -485,6 +485,27 @@ async fn dispatch(
             .await?
             .into_reply(Reply::ReportAuthenticationFailures)
         }
+        Request::WriteQueueEntry(request) => Box::pin(queue::write(context, *request))
+            .await?
+            .into_reply(Reply::WriteQueueEntry),
+        Request::ListQueue(request) => Box::pin(queue::list(context, *request))
+            .await?
+            .into_reply(Reply::ListQueue),
+        Request::InspectQueue(request) => Box::pin(queue::inspect(context, *request))
+            .await?
+            .into_reply(Reply::InspectQueue),
+        Request::ReadQueueEntry(request) => Box::pin(queue::read(context, *request))
+            .await?
+            .into_reply(Reply::ReadQueueEntry),
+        Request::ForwardQueueEntry(request) => Box::pin(queue::forward(context, *request))
+            .await?
+            .into_reply(Reply::ForwardQueueEntry),
+        Request::RetryQueueEntry(request) => Box::pin(queue::retry(context, *request))
+            .await?
+            .into_reply(Reply::RetryQueueEntry),
+        Request::DiscardQueueEntry(request) => Box::pin(queue::discard(context, *request))
+            .await?
+            .into_reply(Reply::DiscardQueueEntry),
         Request::OpenShare(_) => {
             return Err(denied("this operation requires the secret of a share link"));
         }
@@ -496,6 +517,14 @@ async fn dispatch(
                 shard_access::serve(context, request).await?
             } else if matches!(request, Request::Outdated(_)) {
                 Box::pin(key_rotation::list_outdated(context, request)).await?
+            } else if let Request::GetSweepStatus(status) = &request {
+                let erased = status.erasure.unwrap_or_default().into();
+                let queued = Box::pin(queue::erasure_location(context.node, erased)).await?;
+                let mut reply = context.call_service(request).await?;
+                if let Reply::GetSweepStatus(status) = &mut reply {
+                    status.locations.extend(queued);
+                }
+                reply
             } else if matches!(request, Request::Health) {
                 quarantine::hide_scopes(context, context.call_service(request).await?)
             } else {

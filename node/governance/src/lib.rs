@@ -45,6 +45,7 @@ mod patients;
 mod proposals;
 mod protection;
 mod quarantine;
+mod queue;
 mod recent_records;
 mod retention;
 pub mod rules;

@@ -26,6 +26,7 @@ use pacsvault_ports::{
         extract_reply,
     },
 };
+use pacsvault_queue::QueueStore;
 
 use crate::{
     error::Error, failures::Failures, recent_records::RecentRecords,
@@ -63,6 +64,8 @@ pub struct GovernanceParts {
     /// The encryption keys. A node without a keyring can still perform the operations that do not
     /// identify a patient.
     pub keys: Arc<Keys>,
+    /// The store-and-forward queue, if the node has one.
+    pub queue: Option<Arc<QueueStore>>,
     pub trust: Box<dyn TrustProvider>,
     /// Without this component, the node never serves stale reads.
     pub isolation: Option<Arc<Isolation>>,

@@ -19,7 +19,7 @@
 //!    feature that applies the command performs it.
 //! 4. **The storage algorithms use only domain types.** This rule covers the erasure code, layout
 //!    and placement, volumes, the coordinator, consensus and the repair planner, among others.
-//!    `xtask/src/layers.rs` has the list and its three exceptions.
+//!    `xtask/src/layers.rs` has the list and its exceptions.
 //! 5. **Generated types have one import path**, `pacsvault_model::wire::v1`, and are never
 //!    re-exported individually, so a reader can recognize them. Only the gRPC clients and servers
 //!    come from `pacsvault_proto`. Inside this crate, the modules that `wire` depends on use

@@ -1,0 +1,376 @@
+//! Presents the queues of several nodes as one.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use futures::{StreamExt, future::join_all, stream};
+use pacsvault_keys::{Keyring, queue::EntryKey};
+use pacsvault_model::{
+    catalog::command::Attribute,
+    ids::{Digest, NodeName, ObjectKey, ObjectScope, Tenant, Uid, WriteId},
+    queue::EntryName,
+    wire::{parse_fixed, required, v1},
+};
+use pacsvault_ports::{
+    env::blocking,
+    peer::{Call, Class, RequestError, Target},
+};
+
+use super::{
+    nodes::{Caller, REQUEST_TIMEOUT, Reach, invalid_entry, members},
+    reader::{self, Content, Source},
+    upload::QueueUpload,
+};
+use crate::{
+    cluster::{Cluster, shutdown_error},
+    cluster_state::rpc_target,
+    coordinator::Coordinator,
+    request::PutHeader,
+};
+
+/// The timeout for a page of a listing. A node that is down delays a search by this long.
+const PAGE_TIMEOUT: Duration = Duration::from_secs(2);
+/// A bound on the pages of one node, which exceeds the number that a full queue has.
+const PAGES_MAX: usize = 2_048;
+
+/// Uses the queues on behalf of the current actor. It has no state of its own.
+#[derive(Clone)]
+pub struct QueueClient {
+    coordinator: Coordinator,
+}
+
+/// An instance that is waiting to be forwarded, with its decrypted description.
+#[derive(Debug, Clone)]
+pub struct QueuedInstance {
+    pub id: WriteId,
+    pub key: ObjectKey,
+    pub size_bytes: u64,
+    /// The BLAKE3 digest of the content.
+    pub digest: Digest,
+    pub media_type: String,
+    pub attributes: Vec<Attribute>,
+    source: Source,
+}
+
+/// The entries of the nodes that responded, oldest first.
+#[derive(Debug, Default)]
+pub struct Inventory {
+    pub entries: Vec<Entry>,
+    /// The nodes whose entries are unknown.
+    pub failures: Vec<(NodeName, RequestError)>,
+    responding_nodes: usize,
+}
+
+/// A queued or quarantined instance, with all of its known copies.
+#[derive(Debug, Clone)]
+pub struct Entry {
+    pub id: WriteId,
+    /// The key of the instance, or `None` if the record of every copy is corrupt.
+    pub key: Option<ObjectKey>,
+    pub size_bytes: u64,
+    pub copies: Vec<EntryCopy>,
+    tenant: Tenant,
+    manifest: v1::QueueManifest,
+}
+
+/// One node's copy of an entry.
+#[derive(Debug, Clone)]
+pub struct EntryCopy {
+    pub node: NodeName,
+    pub quarantine_code: Option<String>,
+    pub(super) target: Target,
+}
+
+impl QueueClient {
+    pub fn new(coordinator: &Coordinator) -> Self {
+        Self {
+            coordinator: coordinator.clone(),
+        }
+    }
+
+    /// Starts to queue an instance with the key, media type, attributes and profile of `header`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if this process has no site or lacks the keys of the tenant.
+    pub async fn begin(
+        &self,
+        header: PutHeader,
+        sender: v1::QueueSender,
+    ) -> Result<QueueUpload, RequestError> {
+        QueueUpload::begin(Caller::current(self.cluster()), header, sender).await
+    }
+
+    /// Returns the newest queued instance of each key in this site, sorted by key. Quarantined
+    /// entries are omitted. A node that fails is skipped, because its entries have a second copy.
+    ///
+    /// # Errors
+    ///
+    /// Fails if access is denied, if no node of the site responds, or if keys are missing.
+    pub async fn list(
+        &self,
+        tenant: &Tenant,
+        study: Option<&Uid>,
+    ) -> Result<Vec<QueuedInstance>, RequestError> {
+        let scope = match study {
+            Some(study) => ObjectScope::for_study(tenant, study.clone()),
+            None => ObjectScope::for_tenant(tenant),
+        };
+        let request = move |page_token: Bytes| {
+            Box::new(v1::ListQueueRequest {
+                scope: scope.to_string(),
+                page_token,
+            })
+        };
+        let inventory = self.collect(tenant, Reach::Site, request).await?;
+        for (_, error) in inventory.failures {
+            if error.is_denial() || inventory.responding_nodes == 0 {
+                return Err(error);
+            }
+        }
+        let entries = inventory.entries;
+        if entries.is_empty() {
+            return Ok(Vec::new());
+        }
+        let keyring = self.coordinator.keyring()?;
+        keyring.check_tenant(tenant)?;
+        let decrypt = move || {
+            let mut newest = BTreeMap::new();
+            for entry in entries {
+                match entry.decrypt(&keyring) {
+                    Ok(instance) => {
+                        newest.insert(instance.key.clone(), instance);
+                    }
+                    Err(error) => {
+                        tracing::warn!(entry = %entry.id, %error, "skipped a queue entry")
+                    }
+                }
+            }
+            newest.into_values().collect()
+        };
+        blocking(self.cluster().env.as_ref(), decrypt)
+            .await
+            .ok_or_else(shutdown_error)
+    }
+
+    /// Reads a range of an instance, or up to its end if `len_bytes` is `None`. If the entry is
+    /// forwarded in the meantime, the read continues from the stored version.
+    pub fn read(
+        &self,
+        instance: &QueuedInstance,
+        offset_bytes: u64,
+        len_bytes: Option<u64>,
+    ) -> Content {
+        reader::read(
+            &self.coordinator,
+            instance.source.clone(),
+            offset_bytes,
+            len_bytes,
+        )
+    }
+
+    /// Returns all entries of `tenant`, including those in quarantine.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the layout is unavailable. The failure of a node is part of the result.
+    pub async fn entries(&self, tenant: &Tenant, reach: Reach) -> Result<Inventory, RequestError> {
+        let tenant_name = tenant.to_string();
+        let request = move |page_token: Bytes| {
+            Box::new(v1::InspectQueueRequest {
+                tenant: tenant_name.clone(),
+                page_token,
+            })
+        };
+        self.collect(tenant, reach, request).await
+    }
+
+    pub(super) fn cluster(&self) -> &Arc<Cluster> {
+        &self.coordinator.committer.cluster
+    }
+
+    async fn collect<C: Call<Reply = Box<v1::QueuePage>>>(
+        &self,
+        tenant: &Tenant,
+        reach: Reach,
+        request: impl Fn(Bytes) -> C + Clone,
+    ) -> Result<Inventory, RequestError> {
+        let caller = Caller::current(self.cluster());
+        let nodes = members(self.cluster(), reach).await?;
+        let mut listings = Vec::new();
+        for node in &nodes {
+            listings.push(read_pages(
+                caller.clone(),
+                rpc_target(node),
+                request.clone(),
+            ));
+        }
+        let listings = join_all(listings).await;
+        let mut inventory = Inventory::default();
+        let mut entries = BTreeMap::new();
+        for (node, listing) in nodes.iter().zip(listings) {
+            match &listing {
+                Ok(_) => inventory.responding_nodes += 1,
+                Err(error) => inventory.failures.push((node.name.clone(), error.clone())),
+            }
+            for row in listing.unwrap_or_default() {
+                let id = WriteId(parse_fixed("id", &row.id).map_err(invalid_entry)?);
+                let entry = entries.entry(id).or_insert_with(|| Entry::new(tenant, id));
+                entry.copies.push(EntryCopy {
+                    node: node.name.clone(),
+                    quarantine_code: Some(row.quarantine_code).filter(|code| !code.is_empty()),
+                    target: rpc_target(node),
+                });
+                if let Some(manifest) = row.manifest {
+                    entry.key = manifest.key.parse().ok();
+                    entry.size_bytes = manifest.size_bytes;
+                    entry.manifest = manifest;
+                }
+            }
+        }
+        inventory.entries = entries.into_values().collect();
+        Ok(inventory)
+    }
+}
+
+impl Entry {
+    fn new(tenant: &Tenant, id: WriteId) -> Self {
+        Self {
+            id,
+            key: None,
+            size_bytes: 0,
+            copies: Vec::new(),
+            tenant: tenant.clone(),
+            manifest: v1::QueueManifest::default(),
+        }
+    }
+
+    /// Returns the error code for which the entry is quarantined, or `None` while any of its copies
+    /// is waiting to be forwarded.
+    pub fn quarantine_code(&self) -> Option<&str> {
+        // `None` is less than any code.
+        self.copies
+            .iter()
+            .map(|copy| copy.quarantine_code.as_deref())
+            .min()?
+    }
+
+    /// Reads the content. If this process has no keys, the nodes decrypt it.
+    pub fn read(&self, client: &QueueClient) -> Content {
+        match self.source() {
+            Ok(source) => reader::read(&client.coordinator, source, 0, None),
+            Err(error) => stream::iter([Err(error)]).boxed(),
+        }
+    }
+
+    /// Releases the entry from quarantine. Unless `override_erasure` is set, an entry of an erased
+    /// study or patient is quarantined again.
+    ///
+    /// # Errors
+    ///
+    /// Fails if any copy cannot be released. The call can be repeated.
+    pub async fn retry(
+        &self,
+        client: &QueueClient,
+        override_erasure: bool,
+    ) -> Result<(), RequestError> {
+        let request = Box::new(v1::RetryQueueEntryRequest {
+            name: Some((&self.name()).into()),
+            override_erasure,
+        });
+        self.send_to_copies(client, request).await
+    }
+
+    /// Permanently deletes a quarantined entry.
+    ///
+    /// # Errors
+    ///
+    /// Fails if any copy cannot be deleted. The call can be repeated.
+    pub async fn discard(&self, client: &QueueClient) -> Result<(), RequestError> {
+        let request = Box::new(v1::DiscardQueueEntryRequest {
+            name: Some((&self.name()).into()),
+        });
+        self.send_to_copies(client, request).await
+    }
+
+    pub(super) fn name(&self) -> EntryName {
+        EntryName {
+            tenant: self.tenant.clone(),
+            id: self.id,
+        }
+    }
+
+    /// Sends `request` to every copy, and ignores those that no longer exist.
+    pub(super) async fn send_to_copies<C: Call>(
+        &self,
+        client: &QueueClient,
+        request: C,
+    ) -> Result<(), RequestError> {
+        let caller = Caller::current(client.cluster());
+        let mut calls = Vec::new();
+        for copy in &self.copies {
+            calls.push(caller.call(&copy.target, request.clone(), REQUEST_TIMEOUT));
+        }
+        let mut errors = join_all(calls).await.into_iter().filter_map(Result::err);
+        errors
+            .find(|error| error.class != Class::NotFound)
+            .map_or(Ok(()), Err)
+    }
+
+    fn source(&self) -> Result<Source, RequestError> {
+        // Reading a quarantined copy needs a permission that a gateway may not have.
+        let is_quarantined = self.quarantine_code().is_some();
+        let holders = self
+            .copies
+            .iter()
+            .filter(|copy| is_quarantined || copy.quarantine_code.is_none())
+            .map(|copy| copy.target.clone());
+        Ok(Source {
+            name: self.name(),
+            key: required("key", self.key.clone()).map_err(invalid_entry)?,
+            size_bytes: self.size_bytes,
+            holders: holders.collect(),
+            digest: None,
+        })
+    }
+
+    fn decrypt(&self, keyring: &Keyring) -> Result<QueuedInstance, RequestError> {
+        let mut source = self.source()?;
+        let details =
+            EntryKey::new(keyring, &source.key, self.id)?.decrypt_details(&self.manifest)?;
+        let digest = Digest(parse_fixed("digest", &details.digest).map_err(invalid_entry)?);
+        source.digest = Some(digest);
+        Ok(QueuedInstance {
+            id: self.id,
+            key: source.key.clone(),
+            size_bytes: self.size_bytes,
+            digest,
+            media_type: details.media_type,
+            attributes: details
+                .attributes
+                .into_iter()
+                .map(Attribute::from)
+                .collect(),
+            source,
+        })
+    }
+}
+
+async fn read_pages<C: Call<Reply = Box<v1::QueuePage>>>(
+    caller: Caller,
+    target: Target,
+    request: impl Fn(Bytes) -> C,
+) -> Result<Vec<v1::QueueEntry>, RequestError> {
+    let mut rows = Vec::new();
+    let mut page_token = Bytes::new();
+    for _ in 0..PAGES_MAX {
+        let response = caller.call(&target, request(page_token), PAGE_TIMEOUT);
+        let page = *response.await?;
+        rows.extend(page.entries);
+        page_token = page.next_page_token;
+        if page_token.is_empty() {
+            break;
+        }
+    }
+    Ok(rows)
+}

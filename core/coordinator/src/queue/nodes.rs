@@ -1,0 +1,80 @@
+//! Selects the nodes that have a queue, and sends requests to them.
+
+use std::{sync::Arc, time::Duration};
+
+use pacsvault_model::{
+    layout::{Node, NodeState},
+    origin::Principal,
+    wire::InvalidField,
+};
+use pacsvault_ports::{
+    BoxFuture,
+    peer::{Call, Class, ErrorCode, PeerExt, RequestError, Target},
+    trace_context::{TraceContext, current_actor},
+};
+
+use crate::cluster::Cluster;
+
+/// The timeout of a request. It allows for a wait behind the syncs of other requests.
+pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The storage nodes whose queues an operation includes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Reach {
+    /// The nodes in the site of this process. There are none if it has no site.
+    Site,
+    Cluster,
+}
+
+pub(super) async fn members(
+    cluster: &Arc<Cluster>,
+    reach: Reach,
+) -> Result<Vec<Node>, RequestError> {
+    let layout = cluster.layout().await?;
+    let site = cluster.options.site.as_ref();
+    Ok(layout
+        .nodes
+        .values()
+        .filter(|node| node.roles.storage && node.state != NodeState::Removed)
+        .filter(|node| reach == Reach::Cluster || site == Some(&node.site))
+        .cloned()
+        .collect())
+}
+
+/// Sends requests for the actor that was current at its creation. The requests of a gateway permit
+/// an isolated node to use its last known access policy.
+#[derive(Clone)]
+pub(super) struct Caller {
+    pub(super) cluster: Arc<Cluster>,
+    pub(super) context: TraceContext,
+}
+
+impl Caller {
+    pub(super) fn current(cluster: &Arc<Cluster>) -> Self {
+        let mut actor = current_actor()
+            .map(Arc::unwrap_or_clone)
+            .unwrap_or_default();
+        actor.allow_stale = matches!(cluster.options.principal, Principal::Gateway(_));
+        Self {
+            cluster: cluster.clone(),
+            context: TraceContext::current().with_actor(Some(actor)),
+        }
+    }
+
+    pub(super) fn call<C: Call>(
+        &self,
+        target: &Target,
+        call: C,
+        timeout: Duration,
+    ) -> BoxFuture<'static, Result<C::Reply, RequestError>> {
+        let peer = self.cluster.peer.clone();
+        let target = target.clone();
+        let response = async move { peer.invoke(&target, call, timeout).await };
+        Box::pin(self.context.clone().attach(response))
+    }
+}
+
+pub(super) fn invalid_entry(invalid: InvalidField) -> RequestError {
+    let text = format!("cannot use a queue entry: {invalid}; run `pacsvault queue list`");
+    RequestError::new(Class::Corrupt, ErrorCode::QueueCorrupt, text)
+}

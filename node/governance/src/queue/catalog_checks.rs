@@ -1,0 +1,166 @@
+//! Compares queue entries with the catalog.
+//!
+//! The catalog treats a forwarded instance as a new write, so it would let that instance recreate an
+//! erased study or replace newer content. An entry therefore records what the local replica
+//! contained when the instance arrived, and is quarantined if that has changed. No clocks of
+//! different sites are compared.
+//!
+//! The catalog keeps nothing about an erased patient. Such an erasure is recognized by the erasure
+//! of one of the studies that the patient had when the instance arrived.
+
+use std::sync::Arc;
+
+use pacsvault_catalog::{erasure, objects, patients};
+use pacsvault_dicom::PatientId;
+use pacsvault_keys::{Keyring, queue::EntryKey};
+use pacsvault_model::{
+    catalog::{CommittedVersion, View, command::Attribute, erasure::ErasurePoint},
+    ids::{ObjectKey, ObjectScope, VersionNumber, WriteId},
+    wire::{copy_bytes, parse_text, required, v1},
+};
+use pacsvault_ports::peer::{Class, ErrorCode, RequestError};
+use pacsvault_queue::Entry;
+
+use crate::error::Error;
+
+/// The number of a patient's studies that an entry records. A complete erasure includes all of them.
+const PRIOR_STUDIES_MAX: usize = 8;
+
+/// Returns the record for an instance that is arriving now, without its `gateway`.
+pub fn describe_arrival(
+    view: &dyn View,
+    keyring: Option<&Keyring>,
+    key: &ObjectKey,
+    id: WriteId,
+    manifest: &v1::QueueManifest,
+) -> Result<v1::QueueRecord, Error> {
+    let mut record = v1::QueueRecord {
+        // The record stays in memory, so it must not share the buffer of the request.
+        manifest: Some(v1::QueueManifest {
+            content_id: copy_bytes(&manifest.content_id),
+            details: copy_bytes(&manifest.details),
+            ..manifest.clone()
+        }),
+        known_erasure: Some(erasure::latest(view)?.into()),
+        is_patient_unknown: keyring.is_none(),
+        ..v1::QueueRecord::default()
+    };
+    if let Some(current) = objects::lookup(view, key, None)? {
+        record.known_content_id = copy_bytes(&current.commit.content_id.0);
+    }
+    let Some(keyring) = keyring else {
+        return Ok(record);
+    };
+    let details = EntryKey::new(keyring, key, id)?.decrypt_details(manifest);
+    let details = details.map_err(|_| {
+        let text = "cannot queue the instance: the node cannot decrypt it; check that the \
+                    keyrings of the gateway and of the node come from the same root key";
+        RequestError::new(Class::Retry, ErrorCode::KeysUnavailable, text)
+    })?;
+    let attributes: Vec<Attribute> = details
+        .attributes
+        .into_iter()
+        .map(Attribute::from)
+        .collect();
+    if let Some(patient) = PatientId::from_attributes(&attributes) {
+        let pseudonym = keyring.pseudonym(&key.tenant, &patient.exact_label())?;
+        for member in patients::group(view, &key.tenant, &pseudonym)? {
+            let studies = patients::own_studies(view, &key.tenant, &member, PRIOR_STUDIES_MAX)?;
+            let uids = studies.iter().filter_map(ObjectScope::study);
+            record.prior_studies.extend(uids.map(ToString::to_string));
+        }
+        record.prior_studies.truncate(PRIOR_STUDIES_MAX);
+    }
+    Ok(record)
+}
+
+/// Returns the reason why `entry` must be quarantined instead of forwarded, if there is one.
+pub fn obstacle(view: &dyn View, entry: &Entry) -> Result<Option<ErrorCode>, Error> {
+    let current = objects::lookup(view, required("key", entry.key.as_ref())?, None)?;
+    if current
+        .as_ref()
+        .is_some_and(|current| has_content_of(current, entry))
+    {
+        return Ok(None);
+    }
+    let may_be_erased = entry.record.is_patient_unknown && is_new(entry, erasure::latest(view)?);
+    if may_be_erased || !new_erasures(view, entry)?.is_empty() {
+        return Ok(Some(ErrorCode::ErasedWhileQueued));
+    }
+    let has_changed = current
+        .is_some_and(|current| entry.record.known_content_id != current.commit.content_id.0[..]);
+    Ok((has_changed && !entry.state.is_reviewed).then_some(ErrorCode::ChangedWhileQueued))
+}
+
+/// Checks that the catalog contains the instance of `entry`, so that the entry can be deleted. A
+/// copy whose record is corrupt has nothing to compare, so only the version must exist.
+pub fn verify_commit(
+    view: &dyn View,
+    entry: &Entry,
+    commit: &v1::QueueCommit,
+) -> Result<(), Error> {
+    let key: ObjectKey = parse_text("commit.key", &commit.key)?;
+    let version = objects::lookup(view, &key, Some(VersionNumber(commit.version)))?;
+    let is_stored = version.is_some_and(|version| match &entry.key {
+        Some(own_key) => {
+            *own_key == key && (commit.has_other_file_meta || has_content_of(&version, entry))
+        }
+        None => key.tenant == entry.name.tenant,
+    });
+    if is_stored {
+        return Ok(());
+    }
+    let text = format!(
+        "cannot delete queue entry {}: the catalog does not have its content as version {}; \
+         forward the entry again",
+        entry.name.id, commit.version
+    );
+    Err(RequestError::new(Class::Retry, ErrorCode::Conflict, text).into())
+}
+
+/// Returns the number of `entries` that may contain data which `erased` was meant to remove.
+pub fn count_affected(
+    view: &dyn View,
+    entries: &[Arc<Entry>],
+    erased: ErasurePoint,
+) -> Result<usize, Error> {
+    let is_applied = erasure::latest(view)?.covers(erased);
+    let mut count = 0;
+    for entry in entries.iter().filter(|entry| is_new(entry, erased)) {
+        let is_unknown = !is_applied || entry.key.is_none() || entry.record.is_patient_unknown;
+        if is_unknown || new_erasures(view, entry)?.contains(&erased) {
+            count += 1;
+        }
+    }
+    Ok(count)
+}
+
+fn has_content_of(version: &CommittedVersion, entry: &Entry) -> bool {
+    entry.record.manifest.as_ref().is_some_and(|manifest| {
+        manifest.content_id == version.commit.content_id.0[..]
+            && manifest.size_bytes == version.commit.size_bytes
+    })
+}
+
+/// Returns whether `erased` was unknown when the instance arrived, and has not been overridden.
+fn is_new(entry: &Entry, erased: ErasurePoint) -> bool {
+    let known = entry
+        .state
+        .overridden_erasure
+        .or(entry.record.known_erasure);
+    !ErasurePoint::from(known.unwrap_or_default()).covers(erased)
+}
+
+/// Returns the new erasures of the entry's study and of its patient's prior studies.
+fn new_erasures(view: &dyn View, entry: &Entry) -> Result<Vec<ErasurePoint>, Error> {
+    let mut studies: Vec<ObjectScope> = entry.key.iter().map(ObjectScope::containing).collect();
+    for uid in &entry.record.prior_studies {
+        let uid = parse_text("prior_studies", uid)?;
+        studies.push(ObjectScope::for_study(&entry.name.tenant, uid));
+    }
+    let mut erasures = Vec::new();
+    for study in &studies {
+        erasures.extend(erasure::of_study(view, study)?.filter(|erased| is_new(entry, *erased)));
+    }
+    Ok(erasures)
+}
