@@ -114,6 +114,10 @@ pub async fn run(context: &Context, command: Audit) -> Result<(), Failure> {
 /// if any. If the record has no reason, its purpose is used instead.
 fn record_json(record: &Record, line: &v1::AuditLine) -> Value {
     let mut value = json!(record);
+    if !record.accessed_at.is_empty() {
+        value["time"] = record.event_time().into();
+        value["merged_at"] = record.time.as_str().into();
+    }
     value["source"] = record.source_address().into();
     if !line.search_terms.is_empty() {
         value["search_terms"] = line.search_terms.as_str().into();
@@ -148,6 +152,8 @@ pub(crate) fn add_table_details(row: &mut Value) {
         let detail = row["detail"].as_str().unwrap_or_default();
         let unit = if row["denied"] == true {
             "attempts"
+        } else if row["action"] == "audit-gap" {
+            "missing entries"
         } else {
             "instances"
         };
