@@ -8,7 +8,7 @@ use std::{
 
 use pacsvault_model::{
     codec::Coder,
-    ids::{LayoutVersion, NodeId, ProfileName, VolumeId},
+    ids::{LayoutVersion, ProfileName, VolumeId},
     layout::{Layout, placement::Placer, profile::Code},
 };
 use pacsvault_ports::{env::MonoTime, peer::Target};
