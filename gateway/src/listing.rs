@@ -234,6 +234,7 @@ pub async fn request_view(
         scope: ObjectScope::for_study(tenant, study.clone()).to_string(),
         as_of_millis: None,
         precedes_read: intent == Intent::Read,
+        queued_patients: Vec::new(),
     };
     let response: v1::StudyView = client.call(request).await?;
     let covered_index = LogIndex(response.covered_index);
