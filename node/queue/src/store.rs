@@ -13,7 +13,7 @@ use std::{
 
 use bytes::Bytes;
 use pacsvault_model::{
-    ids::{ObjectScope, WriteId},
+    ids::{ObjectKey, ObjectScope, WriteId},
     queue::{CHUNK_BYTES_MAX, EntryName, last_chunk_index},
     wire::{decode_framed, encode_framed, v1},
 };
@@ -266,9 +266,11 @@ impl QueueStore {
     }
 
     /// Returns the first `count_max` entries of a tenant or study whose IDs follow `after`.
+    /// If `key` is set, entries with other keys are omitted.
     pub fn page(
         &self,
         scope: &ObjectScope,
+        key: Option<&ObjectKey>,
         after: Option<WriteId>,
         count_max: usize,
     ) -> Vec<Arc<Entry>> {
@@ -289,7 +291,7 @@ impl QueueStore {
             .range((start, Bound::Unbounded))
             .map(|(_, entry)| entry)
             .take_while(|entry| entry.name.tenant == scope.tenant)
-            .filter(|entry| is_in_scope(entry))
+            .filter(|entry| is_in_scope(entry) && (key.is_none() || entry.key.as_ref() == key))
             .take(count_max)
             .cloned()
             .collect()

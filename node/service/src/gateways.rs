@@ -73,6 +73,7 @@ impl GatewayHeartbeats {
         let in_use = key_rotation::key_usage(view.as_ref()).map_err(unreadable)?;
         let response = v1::SendGatewayHeartbeatResponse {
             isolation: None,
+            queued_instances: 0,
             is_registered: registration
                 .as_ref()
                 .is_some_and(|registration| registration.site == site_text),

@@ -7,7 +7,7 @@ use futures::{StreamExt, future::join_all, stream};
 use pacsvault_keys::{Keyring, queue::EntryKey};
 use pacsvault_model::{
     catalog::command::Attribute,
-    ids::{Digest, NodeName, ObjectKey, ObjectScope, Tenant, Uid, WriteId},
+    ids::{Digest, NodeId, NodeName, ObjectKey, ObjectScope, Tenant, Uid, WriteId},
     queue::EntryName,
     wire::{parse_fixed, required, v1},
 };
@@ -49,7 +49,8 @@ pub struct QueuedInstance {
     pub digest: Digest,
     pub media_type: String,
     pub attributes: Vec<Attribute>,
-    source: Source,
+    /// The content ID that the stored version will have.
+    pub content_id: Digest,
 }
 
 /// The entries of the nodes that responded, oldest first.
@@ -57,7 +58,7 @@ pub struct QueuedInstance {
 pub struct Inventory {
     pub entries: Vec<Entry>,
     /// The nodes whose entries are unknown.
-    pub failures: Vec<(NodeName, RequestError)>,
+    pub failures: Vec<(NodeId, RequestError)>,
     responding_nodes: usize,
 }
 
@@ -116,9 +117,30 @@ impl QueueClient {
             Some(study) => ObjectScope::for_study(tenant, study.clone()),
             None => ObjectScope::for_tenant(tenant),
         };
+        self.list_matching(scope, String::new()).await
+    }
+
+    /// Returns the newest queued instance with `key` in this site.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`Self::list`].
+    pub async fn find(&self, key: &ObjectKey) -> Result<Option<QueuedInstance>, RequestError> {
+        let scope = ObjectScope::containing(key);
+        Ok(self.list_matching(scope, key.to_string()).await?.pop())
+    }
+
+    async fn list_matching(
+        &self,
+        scope: ObjectScope,
+        key: String,
+    ) -> Result<Vec<QueuedInstance>, RequestError> {
+        let tenant = &scope.tenant;
+        let scope_name = scope.to_string();
         let request = move |page_token: Bytes| {
             Box::new(v1::ListQueueRequest {
-                scope: scope.to_string(),
+                scope: scope_name.clone(),
+                key: key.clone(),
                 page_token,
             })
         };
@@ -161,12 +183,17 @@ impl QueueClient {
         offset_bytes: u64,
         len_bytes: Option<u64>,
     ) -> Content {
-        reader::read(
-            &self.coordinator,
-            instance.source.clone(),
-            offset_bytes,
-            len_bytes,
-        )
+        let source = Source {
+            name: EntryName {
+                tenant: instance.key.tenant.clone(),
+                id: instance.id,
+            },
+            key: instance.key.clone(),
+            size_bytes: instance.size_bytes,
+            holders: Vec::new(),
+            digest: Some(instance.digest),
+        };
+        reader::read(&self.coordinator, source, offset_bytes, len_bytes)
     }
 
     /// Returns all entries of `tenant`, including those in quarantine.
@@ -211,7 +238,7 @@ impl QueueClient {
         for (node, listing) in nodes.iter().zip(listings) {
             match &listing {
                 Ok(_) => inventory.responding_nodes += 1,
-                Err(error) => inventory.failures.push((node.name.clone(), error.clone())),
+                Err(error) => inventory.failures.push((node.id, error.clone())),
             }
             for row in listing.unwrap_or_default() {
                 let id = WriteId(parse_fixed("id", &row.id).map_err(invalid_entry)?);
@@ -335,14 +362,13 @@ impl Entry {
     }
 
     fn decrypt(&self, keyring: &Keyring) -> Result<QueuedInstance, RequestError> {
-        let mut source = self.source()?;
-        let details =
-            EntryKey::new(keyring, &source.key, self.id)?.decrypt_details(&self.manifest)?;
+        let key = self.source()?.key;
+        let details = EntryKey::new(keyring, &key, self.id)?.decrypt_details(&self.manifest)?;
         let digest = Digest(parse_fixed("digest", &details.digest).map_err(invalid_entry)?);
-        source.digest = Some(digest);
+        let content_id = parse_fixed("content_id", &self.manifest.content_id);
         Ok(QueuedInstance {
             id: self.id,
-            key: source.key.clone(),
+            key,
             size_bytes: self.size_bytes,
             digest,
             media_type: details.media_type,
@@ -351,7 +377,7 @@ impl Entry {
                 .into_iter()
                 .map(Attribute::from)
                 .collect(),
-            source,
+            content_id: Digest(content_id.map_err(invalid_entry)?),
         })
     }
 }

@@ -3,6 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use pacsvault_model::{
+    ids::WriteId,
     layout::{Node, NodeState},
     origin::Principal,
     wire::InvalidField,
@@ -13,7 +14,7 @@ use pacsvault_ports::{
     trace_context::{TraceContext, current_actor},
 };
 
-use crate::cluster::Cluster;
+use crate::{cluster::Cluster, cluster_state::rpc_target};
 
 /// The timeout of a request. It allows for a wait behind the syncs of other requests.
 pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
@@ -39,6 +40,29 @@ pub(super) async fn members(
         .filter(|node| reach == Reach::Cluster || site == Some(&node.site))
         .cloned()
         .collect())
+}
+
+/// Returns the nodes of this site in the order in which they are tried for the entry `id`.
+pub(super) async fn preferred_holders(
+    cluster: &Arc<Cluster>,
+    id: WriteId,
+) -> Result<Vec<Target>, RequestError> {
+    let mut nodes = members(cluster, Reach::Site).await?;
+    if nodes.is_empty() {
+        let text = "cannot use the store-and-forward queue: the site of this gateway has no \
+                    storage nodes; check `cluster.site` in its configuration";
+        return Err(RequestError::new(
+            Class::Retry,
+            ErrorCode::QueueUnavailable,
+            text,
+        ));
+    }
+    // The last byte of an ID is random, which spreads the entries over the nodes.
+    let first = usize::from(id.0[15]) % nodes.len();
+    nodes.rotate_left(first);
+    let suspects = cluster.suspects();
+    nodes.sort_by_key(|node| node.state != NodeState::Up || suspects.contains(&node.id));
+    Ok(nodes.iter().map(rpc_target).collect())
 }
 
 /// Sends requests for the actor that was current at its creation. The requests of a gateway permit

@@ -1,5 +1,7 @@
 //! Reads an entry chunk by chunk, each from the first copy in which it is intact.
 
+use std::ops::Range;
+
 use bytes::Bytes;
 use futures::{
     StreamExt,
@@ -16,7 +18,7 @@ use pacsvault_ports::{
     peer::{Class, ErrorCode, Freshness, RequestError, Target},
 };
 
-use super::nodes::{Caller, REQUEST_TIMEOUT};
+use super::nodes::{Caller, REQUEST_TIMEOUT, preferred_holders};
 use crate::{cluster::shutdown_error, coordinator::Coordinator, get::Download};
 
 /// The authenticated content of an entry.
@@ -28,6 +30,7 @@ pub(super) struct Source {
     pub(super) name: EntryName,
     pub(super) key: ObjectKey,
     pub(super) size_bytes: u64,
+    /// The nodes that have a copy. If this is empty, all nodes of the site are tried.
     pub(super) holders: Vec<Target>,
     /// If set, a read continues from the catalog once that has content with this digest.
     pub(super) digest: Option<Digest>,
@@ -68,6 +71,10 @@ pub(super) fn read(
 
 impl Reader {
     async fn next_bytes(&mut self) -> Result<Option<Bytes>, RequestError> {
+        if self.source.holders.is_empty() {
+            self.source.holders =
+                preferred_holders(&self.caller.cluster, self.source.name.id).await?;
+        }
         while self.position < self.end {
             if let Some(download) = &mut self.download {
                 return download.next().await.transpose();
@@ -85,30 +92,32 @@ impl Reader {
                     self.position = start + CHUNK_CONTENT_BYTES as u64;
                     return Ok(Some(bytes));
                 }
-                Err(error) if error.class == Class::NotFound => {
-                    self.continue_from_catalog(error).await?;
+                Err(error) if error.is_denial() => return Err(error),
+                Err(error) => {
+                    let range = self.position..self.end;
+                    let stored = open_stored(&self.coordinator, &self.source, range).await;
+                    self.download = Some(stored.ok_or(error)?);
                 }
-                Err(error) => return Err(error),
             }
         }
         Ok(None)
     }
+}
 
-    async fn continue_from_catalog(&mut self, not_found: RequestError) -> Result<(), RequestError> {
-        let Some(digest) = self.source.digest else {
-            return Err(not_found);
-        };
-        let lookup = self
-            .coordinator
-            .lookup(&self.source.key, None, Freshness::Linearizable);
-        let committed = lookup.await?;
-        if committed.details.as_ref().map(|details| details.digest) != Some(digest) {
-            return Err(not_found);
-        }
-        let len_bytes = Some(self.end - self.position);
-        self.download = Some(self.coordinator.read(committed, self.position, len_bytes)?);
-        Ok(())
+/// Starts to read the current version of the key, if it has the content of the entry.
+async fn open_stored(
+    coordinator: &Coordinator,
+    source: &Source,
+    range: Range<u64>,
+) -> Option<Download> {
+    let digest = source.digest?;
+    let lookup = coordinator.lookup(&source.key, None, Freshness::Linearizable);
+    let committed = lookup.await.ok()?;
+    if committed.details.as_ref()?.digest != digest {
+        return None;
     }
+    let len_bytes = Some(range.end - range.start);
+    coordinator.read(committed, range.start, len_bytes).ok()
 }
 
 /// Tries each copy once. The error has the class `Corrupt` only if every copy is corrupt.
@@ -126,7 +135,8 @@ async fn read_chunk(
     for _ in 0..source.holders.len() {
         match read_first_copy(caller, source, index).await {
             Ok(chunk) => return Ok(chunk),
-            Err(error) if error.class == Class::Corrupt || failure.class == Class::NotFound => {}
+            Err(error) if error.class == Class::Corrupt => {}
+            Err(error) if error.class == Class::NotFound && failure.class != Class::Corrupt => {}
             Err(error) => failure = error,
         }
         source.holders.rotate_left(1);

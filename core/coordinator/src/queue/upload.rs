@@ -8,7 +8,6 @@ use pacsvault_keys::queue::EntryKey;
 use pacsvault_model::{
     checksum::crc32c,
     ids::{Digest, WriteId},
-    layout::NodeState,
     queue::{CHUNK_CONTENT_BYTES, EntryName},
     wire::v1,
 };
@@ -18,8 +17,8 @@ use pacsvault_ports::{
     trace_context::current_actor,
 };
 
-use super::nodes::{Caller, REQUEST_TIMEOUT, Reach, members};
-use crate::{cluster::shutdown_error, cluster_state::rpc_target, request::PutHeader};
+use super::nodes::{Caller, REQUEST_TIMEOUT, preferred_holders};
+use crate::{cluster::shutdown_error, request::PutHeader};
 
 /// The number of nodes that store an entry, if the site has that many.
 const COPIES: usize = 2;
@@ -46,22 +45,8 @@ impl QueueUpload {
         sender: v1::QueueSender,
     ) -> Result<Self, RequestError> {
         let cluster = &caller.cluster;
-        let mut nodes = members(cluster, Reach::Site).await?;
-        if nodes.is_empty() {
-            let text = "cannot queue the instance: the site of this gateway has no nodes; set \
-                        `site` in its client configuration";
-            return Err(RequestError::new(
-                Class::Retry,
-                ErrorCode::QueueUnavailable,
-                text,
-            ));
-        }
         let id = cluster.new_write_id();
-        // The last byte of an ID is random, which spreads the entries over the nodes.
-        let first = usize::from(id.0[15]) % nodes.len();
-        nodes.rotate_left(first);
-        let suspects = cluster.suspects();
-        nodes.sort_by_key(|node| node.state != NodeState::Up || suspects.contains(&node.id));
+        let targets = preferred_holders(cluster, id).await?;
         // An external key provider may be unreachable from an isolated site. The key of an entry is
         // never rotated, so a keyring that could not be reloaded is sufficient.
         let keyring = cluster.options.keys.for_read()?;
@@ -84,8 +69,8 @@ impl QueueUpload {
                 client_endpoint: actor.client_endpoint.to_string(),
                 sender: Some(sender),
             },
-            copies: nodes.len().min(COPIES),
-            targets: nodes.iter().map(rpc_target).collect(),
+            copies: targets.len().min(COPIES),
+            targets,
             buffer: Vec::new(),
             chunk_index: 0,
             hasher: Box::default(),

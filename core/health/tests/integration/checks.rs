@@ -89,6 +89,7 @@ impl Fixture {
             Check::Keyrings => self.warn(ErrorCode::KeysUnavailable),
             Check::Clocks => self.warn(ErrorCode::ClockSkew),
             Check::Capacity => self.warn(ErrorCode::DataDirFull),
+            Check::ForwardQueue => self.warn(ErrorCode::QueuePending),
             Check::Backups => self.warn(ErrorCode::BackupJobOverdue),
             Check::NodeWarnings => self.warn(ErrorCode::Unrecognized),
             Check::Nodes => self.member(FOLLOWER).state = NodeState::Suspect,

@@ -21,7 +21,7 @@ use pacsvault_model::{
     limits::ATTRIBUTES_BYTES_MAX,
     queue::{CHUNK_BYTES_MAX, CHUNK_CONTENT_BYTES, EntryName, last_chunk_index},
     wire::{
-        InvalidField, copy_bytes, parse, parse_fixed, parse_text, required,
+        InvalidField, copy_bytes, parse, parse_fixed, parse_optional_text, parse_text, required,
         v1::{self, forward_queue_entry_request::Step},
     },
 };
@@ -83,7 +83,8 @@ pub async fn list(
 ) -> Result<Authorized<v1::QueuePage>, Error> {
     let scope: ObjectScope = parse_text("scope", &request.scope)?;
     let permission = Method::ListQueue.permission();
-    let mut page = read_page(context.node, &scope, &request.page_token)?;
+    let key: Option<ObjectKey> = parse_optional_text("key", &request.key)?;
+    let mut page = read_page(context.node, &scope, key.as_ref(), &request.page_token)?;
     page.entries
         .retain(|entry| entry.quarantine_code.is_empty());
     if page == v1::QueuePage::default() {
@@ -117,7 +118,7 @@ pub async fn inspect(
 ) -> Result<Authorized<v1::QueuePage>, Error> {
     let scope = ObjectScope::for_tenant(&parse_text("tenant", &request.tenant)?);
     let permission = Method::InspectQueue.permission();
-    let mut page = read_page(context.node, &scope, &request.page_token)?;
+    let mut page = read_page(context.node, &scope, None, &request.page_token)?;
     // Every gateway polls the queue. One that cannot store must not cause a denial each time.
     let permit = if page.entries.is_empty() {
         context.require_not_blocked(permission).await?
@@ -298,7 +299,12 @@ fn check_chunk(request: &v1::WriteQueueEntryRequest) -> Result<(), InvalidField>
     Ok(())
 }
 
-fn read_page(node: &LocalNode, scope: &ObjectScope, token: &[u8]) -> Result<v1::QueuePage, Error> {
+fn read_page(
+    node: &LocalNode,
+    scope: &ObjectScope,
+    key: Option<&ObjectKey>,
+    token: &[u8],
+) -> Result<v1::QueuePage, Error> {
     let mut page = v1::QueuePage::default();
     let Some(store) = &node.parts.queue else {
         return Ok(page);
@@ -307,7 +313,7 @@ fn read_page(node: &LocalNode, scope: &ObjectScope, token: &[u8]) -> Result<v1::
         [] => None,
         token => Some(WriteId(parse_fixed("page_token", token)?)),
     };
-    for entry in store.page(scope, after, PAGE_ENTRIES) {
+    for entry in store.page(scope, key, after, PAGE_ENTRIES) {
         page.entries.push(v1::QueueEntry {
             id: copy_bytes(&entry.name.id.0),
             manifest: entry.record.manifest.clone(),
