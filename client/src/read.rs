@@ -25,7 +25,8 @@ pub struct ContentStream {
 }
 
 impl ContentStream {
-    pub(crate) fn new(
+    /// Combines a record with its content. The caller must have verified the chunks.
+    pub fn new(
         version: CommittedVersion,
         chunks: impl Stream<Item = Result<Bytes, RequestError>> + Send + 'static,
     ) -> Self {

@@ -110,6 +110,8 @@ pub struct Peer {
     pub commitment_senders: Vec<String>,
     /// Whether private SOP classes and transfer syntaxes are accepted.
     pub accept_private: bool,
+    /// Whether C-STORE queues instances in the local site while that site is isolated.
+    pub store_and_forward: bool,
     /// The issuer of the patient IDs that the peer sends without one, or an empty string.
     pub default_issuer: String,
     /// Set if the peer sends HL7 messages.
@@ -288,6 +290,8 @@ struct RawPeer {
     #[serde(default)]
     commitment_senders: Vec<String>,
     accept_private: Option<bool>,
+    #[serde(default)]
+    store_and_forward: bool,
     default_issuer: Option<String>,
     hl7_application: Option<String>,
     hl7_facility: Option<String>,
@@ -612,6 +616,7 @@ impl Config {
             commitment_policy: dicom.storage_commitment,
             commitment_senders: Vec::new(),
             accept_private: dicom.accept_private,
+store_and_forward: false,
             default_issuer: dicom.default_issuer,
             hl7_sender: None,
         };
@@ -656,6 +661,11 @@ impl Config {
                     ),
                 ));
             }
+            if peer.store_and_forward && (cluster.site.is_none() || cluster.via_node) {
+                let reason = "store-and-forward needs the nodes of the gateway's own site; set \
+                              cluster.site, and do not set cluster.via_node";
+                return Err(invalid("peers.store_and_forward", reason.to_owned()));
+            }
             let tenant = peer.tenant.map(|tenant| tenant.parse()).transpose();
             let profile = peer.profile.map(|profile| profile.parse()).transpose();
             let validated = Peer {
@@ -674,6 +684,7 @@ impl Config {
                     .unwrap_or(default_peer.commitment_policy),
                 commitment_senders: peer.commitment_senders,
                 accept_private: peer.accept_private.unwrap_or(default_peer.accept_private),
+store_and_forward: peer.store_and_forward,
                 default_issuer,
                 hl7_sender,
             };
@@ -804,6 +815,7 @@ pub(crate) mod tests {
         let bound_peer = format!("{peer}\nsource_addresses = [\"10.1.7.11\"]");
         let hl7_peer = format!("{bound_peer}\nallow = [\"update\"]\nhl7_application = \"HIS\"");
         for (settings, key) in [
+            (format!("{bound_peer}\nallow = [\"store\"]\nstore_and_forward = true"), "peers.store_and_forward"),
             (
                 format!("{peer}\nsource_addresses = [\"10.1.7.11\"]"),
                 "peers.allow",

@@ -37,7 +37,7 @@ const STORE_STATUSES: &[StatusRow] = &[
     (
         status::SUCCESS,
         "Success",
-        "The instance is durably stored.",
+        "The instance is durably stored, or is queued in an isolated site (see section 3.4).",
     ),
     (
         status::DATA_SET_MISMATCH,
@@ -127,9 +127,15 @@ const RETRIEVE_STATUSES: &[StatusRow] = &[
         "The cluster is overloaded or unavailable. Try again.",
     ),
     (
+        status::MATCHING_FAILED,
+        "Refused: Out of resources, unable to calculate number of matches",
+        "The site is isolated, and its nodes no longer serve reads.",
+    ),
+    (
         status::SUBOPERATIONS_FAILED,
         "Refused: Out of resources, unable to perform sub-operations",
-        "All sub-operations failed, for example because the Move Destination is unreachable.",
+        "All sub-operations failed, for example because the Move Destination is unreachable, or \
+         because an isolated site lacks some of the instances.",
     ),
     (
         status::MOVE_DESTINATION_UNKNOWN,

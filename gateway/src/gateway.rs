@@ -14,7 +14,7 @@ use pacsvault_dicom::Header;
 pub use pacsvault_dicom::attribute_value;
 use pacsvault_gateway_net::budget;
 use pacsvault_model::{catalog::command::Attribute, ids::Tenant, limits::LIST_ROWS_MAX, wire::v1};
-use pacsvault_ports::peer::{Find, FindLevel, FindPage, Freshness, RequestError, Warning};
+use pacsvault_ports::peer::{Find, FindLevel, Freshness, RequestError, Warning};
 use tokio::sync::watch;
 
 use crate::{
@@ -138,24 +138,6 @@ impl Gateway {
             self.index.expire();
             self.viewers.expire();
         }
-    }
-
-    /// Returns the first page of at most `rows_max` rows that match `filters`.
-    ///
-    /// # Errors
-    ///
-    /// Fails with `PV-SEARCH-UNAVAILABLE` if the search index is unavailable, or if the request to
-    /// the cluster fails.
-    pub async fn find(
-        &self,
-        tenant: &Tenant,
-        level: FindLevel,
-        filters: Vec<Attribute>,
-        rows_max: usize,
-    ) -> Result<FindPage, RequestError> {
-        self.client
-            .search(search_request(tenant, level, filters, rows_max))
-            .await
     }
 }
 

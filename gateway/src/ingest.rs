@@ -2,7 +2,8 @@
 //!
 //! # Invariants
 //!
-//! - Success is reported only after the cluster has returned a receipt.
+//! - Success is reported only after the cluster has returned a receipt. While the site is isolated,
+//!   an instance from a peer with `store_and_forward` is validated and queued instead.
 //! - The stored object is exactly the received bytes. If they lack part of the prefix that a DICOM
 //!   file has before its data set, the missing part is prepended. If the same data set is already
 //!   stored with another prefix and cannot be replaced, the stored file is acknowledged instead.
@@ -19,7 +20,7 @@ use std::{
 
 use bytes::Bytes;
 use futures::{Stream, StreamExt, stream};
-use pacsvault_client::{PutOutput, gateway::for_client};
+use pacsvault_client::{PutOutput, gateway::for_client, v1};
 use pacsvault_coordinator::PutHeader;
 use pacsvault_dicom::{
     Header, PatientId,
@@ -38,7 +39,7 @@ use crate::{
     config::Peer,
     gateway::{Gateway, attribute_value},
     instance_index::EntryBuilder,
-    rejection_notes,
+    queued, rejection_notes,
     resend::{self, DataSetSummary},
     truncation::reject_incomplete,
     validation::{self, AffectedSop, DeclaredDataSet, Defect},
@@ -61,8 +62,8 @@ const LONG_HEADER_TIMEOUT: Duration = Duration::from_secs(120);
 #[derive(Debug)]
 pub struct StoredInstance {
     pub header: Header,
-    /// The result of the write, including its receipt.
-    pub output: PutOutput,
+    /// The result of the write, including its receipt. `None` if the instance was only queued.
+    pub output: Option<PutOutput>,
 }
 
 /// The reason why an instance could not be stored.
@@ -239,7 +240,17 @@ pub async fn ingest(
     validation::check_encoding(&header, &declared, prefix.len(), accept_private)
         .map_err(invalid)?;
     let cluster_error = |error| IngestError::Cluster(Box::new(header.clone()), for_client(error));
-    gateway.monitor.admit_write().await.map_err(cluster_error)?;
+    let isolation = gateway.client.coordinator().isolation();
+    let should_queue = || options.peer.store_and_forward && isolation.current().is_some();
+    let mut is_queued = should_queue();
+    if !is_queued {
+        let admission = gateway.monitor.admit_write().await;
+        // A gateway that has just started detects the isolation while the write waits.
+        is_queued = should_queue();
+        if !is_queued {
+            admission.map_err(cluster_error)?;
+        }
+    }
     let mut put_header = PutHeader::new(header.key(&options.peer.tenant), "application/dicom");
     put_header.attributes.clone_from(&header.attributes);
     assign_issuer(&mut put_header.attributes, options.default_issuer);
@@ -256,6 +267,14 @@ pub async fn ingest(
         file = rejection_notes::apply_if_note(gateway, &header, &options, file)
             .await
             .map_err(|error| defect.get().cloned().map_or(error, invalid))?;
+    }
+    if is_queued {
+        let result = Box::pin(enqueue(gateway, put_header, &options, file)).await;
+        if let Some(defect) = defect.get() {
+            return Err(invalid(defect.clone()));
+        }
+        result.map_err(cluster_error)?;
+        return Ok(StoredInstance { header, output: None });
     }
     let content = file.then(move |chunk| {
         let shared_builder = shared_builder.clone();
@@ -282,7 +301,7 @@ pub async fn ingest(
         && let Some(received) = summary.lock().await.take()
     {
         match resend::acknowledge_if_stored(&gateway.client, put_header, &received).await {
-            Ok(Some(output)) => return Ok(StoredInstance { header, output }),
+            Ok(Some(output)) => return Ok(StoredInstance { header, output: Some(output) }),
             Ok(None) => {}
             Err(error) => output = Err(error),
         }
@@ -297,7 +316,26 @@ pub async fn ingest(
         gateway.index.add(&output.receipt, &entry);
     }
     gateway.record_stored(options.peer, &header, &output);
-    Ok(StoredInstance { header, output })
+    Ok(StoredInstance { header, output: Some(output) })
+}
+
+async fn enqueue(
+    gateway: &Gateway,
+    header: PutHeader,
+    options: &IngestOptions<'_>,
+    file: stream::BoxStream<'static, io::Result<Bytes>>,
+) -> Result<(), RequestError> {
+    let peer = options.peer;
+    let sender = v1::QueueSender {
+        peer: peer.ae_title.clone(),
+        default_issuer: options.default_issuer.to_owned(),
+        accept_private: peer.accept_private,
+        may_reject: options.may_reject,
+    };
+    queued::enqueue(&gateway.client, header, sender, file).await?;
+    metrics::counter!("pacsvault_gateway_queued_instances_total", "peer" => peer.ae_title.clone())
+        .increment(1);
+    Ok(())
 }
 
 /// Adds `issuer` to the catalog attributes of an instance that has a Patient ID without an issuer.

@@ -16,7 +16,8 @@
 //!
 //! - The gateway has no persistent state, so several gateways can serve one AE title and any of
 //!   them can stop.
-//! - It reports an instance as stored or committed only after the cluster has confirmed it.
+//! - It reports an instance as stored or committed only after the cluster has confirmed it. The
+//!   exception is C-STORE with store-and-forward, which only the nodes of an isolated site confirm.
 //! - Data is stored exactly as it was received.
 //! - A slow peer does not block other peers.
 
@@ -34,6 +35,7 @@ pub mod hl7;
 mod inflate;
 pub mod ingest;
 pub mod instance_index;
+mod isolation;
 pub mod listing;
 pub mod memory_limit;
 pub mod monitoring;
@@ -41,9 +43,11 @@ pub mod outage;
 mod overload;
 pub mod peer_binding;
 mod query_keys;
+mod queued;
 mod rejection_notes;
 mod resend;
 mod retrieval;
+mod search;
 mod slots;
 mod truncation;
 pub mod unreadable;

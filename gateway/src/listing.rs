@@ -2,9 +2,14 @@
 //!
 //! The size of a page is known only after it has arrived. An estimate is therefore reserved for the
 //! duration of the request to the cluster, and then replaced with the actual size.
+//!
+//! Listings and lookups include the instances in the store-and-forward queue of this site.
+
+use std::collections::BTreeSet;
 
 use futures::{FutureExt, future::try_join};
 use pacsvault_client::{Client, Mode, v1};
+use pacsvault_coordinator::queue::QueuedInstance;
 use pacsvault_dicom::view::StudyView;
 use pacsvault_gateway_net::budget::{self, Reservation};
 use pacsvault_model::{
@@ -12,7 +17,9 @@ use pacsvault_model::{
     ids::{LogIndex, ObjectKey, ObjectScope, Tenant, Uid},
     limits::LIST_ROWS_MAX,
 };
-use pacsvault_ports::peer::{Find, FindPage, Freshness, List, ListScope, RequestError};
+use pacsvault_ports::peer::{Class, Find, FindPage, Freshness, List, ListScope, RequestError};
+
+use crate::queued;
 
 /// The estimate for one row while it is received and decoded. A typical row needs about half.
 const ROW_ESTIMATE_BYTES: u64 = 7 << 10;
@@ -48,7 +55,7 @@ pub enum Intent {
 pub async fn search(client: &Client, query: Find) -> Result<(FindPage, Reservation), RequestError> {
     let mut memory = budget::reserve(query.page_size as u64 * ROW_ESTIMATE_BYTES).await?;
     let page = client.search(query).await?;
-    let bytes = page.rows.iter().map(|row| attributes_bytes(row)).sum();
+    let bytes = rows_bytes(&page.rows);
     memory.grow_to(bytes).await?;
     memory.shrink_to(bytes);
     Ok((page, memory))
@@ -77,7 +84,10 @@ pub async fn visible_instances(
         Some(series) => ListScope::Series(study.clone(), series.clone()),
         None => ListScope::Study(study.clone()),
     };
-    let (mut view, covered_index) = request_view(client, tenant, study, intent).await?;
+    let is_selected = |key: &ObjectKey| series.is_none() || key.series() == series;
+    let records = queued_records(client, tenant, Some(study), &is_selected).await?;
+    let patients = queued::patients(&records, study);
+    let (mut view, covered_index) = request_view(client, tenant, study, intent, patients.clone()).await?;
     let freshness = match covered_index {
         // A node of an earlier release does not report the index.
         LogIndex(0) => Freshness::Linearizable,
@@ -85,8 +95,9 @@ pub async fn visible_instances(
     };
     let mut versions = instances(client, tenant, scope, freshness).await?;
     if versions.iter().any(|version| version.index > covered_index) {
-        view = study_view(client, tenant, study).await?;
+        view = study_view(client, tenant, study, patients).await?;
     }
+    queued::merge(&mut versions, records);
     versions.retain(|version| !view.hides(version));
     Ok((versions, view))
 }
@@ -102,18 +113,71 @@ pub async fn instance_with_view(
     key: &ObjectKey,
     study: &Uid,
 ) -> Result<(CommittedVersion, StudyView), RequestError> {
-    let view = request_view(client, &key.tenant, study, Intent::Inspect);
+    if let Some(record) = queued::find(client, key).await? {
+        return Box::pin(queued_instance_with_view(client, record, study)).await;
+    }
+    let view = request_view(client, &key.tenant, study, Intent::Inspect, Vec::new());
     // The error of the lookup takes precedence.
     let (version, view) = try_join(client.lookup(key, None), view.map(Ok)).await?;
     let (mut view, covered_index) = view?;
     if version.index > covered_index {
-        view = study_view(client, &key.tenant, study).await?;
+        view = study_view(client, &key.tenant, study, Vec::new()).await?;
     }
     Ok((version, view))
 }
 
-/// Lists the instances in `scope` from any replica, including the hidden ones. Use the result only
-/// as a hint.
+async fn queued_instance_with_view(
+    client: &Client,
+    record: CommittedVersion,
+    study: &Uid,
+) -> Result<(CommittedVersion, StudyView), RequestError> {
+    let key = record.key();
+    let mut versions = match client.lookup(&key, None).await {
+        Ok(stored) => vec![stored],
+        Err(error) if error.class == Class::NotFound => Vec::new(),
+        Err(error) => return Err(error),
+    };
+    queued::merge(&mut versions, vec![record]);
+    let view = study_view(client, &key.tenant, study, queued::patients(&versions, study)).await?;
+    Ok((versions.swap_remove(0), view))
+}
+
+/// Returns the queued instances of a tenant or of one study, and their reservation.
+pub(crate) async fn queued_instances(
+    client: &Client,
+    tenant: &Tenant,
+    study: Option<&Uid>,
+) -> Result<(Vec<QueuedInstance>, Reservation), RequestError> {
+    let mut memory = reserve_page().await?;
+    let instances = queued::list(client, tenant, study).await?;
+    let mut bytes = size_of_val(instances.as_slice()) as u64;
+    for instance in &instances {
+        bytes += attributes_bytes(&instance.attributes);
+    }
+    memory.grow_to(bytes).await?;
+    memory.shrink_to(bytes);
+    Ok((instances, memory))
+}
+
+/// Returns the provisional records of the selected queued instances.
+async fn queued_records(
+    client: &Client,
+    tenant: &Tenant,
+    study: Option<&Uid>,
+    is_selected: &(dyn Fn(&ObjectKey) -> bool + Sync),
+) -> Result<Vec<CommittedVersion>, RequestError> {
+    if !queued::is_relevant(client) {
+        return Ok(Vec::new());
+    }
+    let (mut instances, memory) = queued_instances(client, tenant, study).await?;
+    instances.retain(|instance| is_selected(&instance.key));
+    let records = Vec::from_iter(instances.into_iter().map(queued::provisional_record));
+    keep_versions(memory, &records).await?;
+    Ok(records)
+}
+
+/// Lists the stored instances in `scope`, including the hidden ones. Any replica can respond, so
+/// the most recent writes can be missing.
 ///
 /// # Errors
 ///
@@ -176,12 +240,16 @@ pub async fn locate(
     uids: &[Uid],
 ) -> Result<Vec<CommittedVersion>, RequestError> {
     let mut instances = Vec::new();
+    let requested = BTreeSet::from_iter(uids);
+    let is_requested = |key: &ObjectKey| key.instance().is_some_and(|uid| requested.contains(uid));
+    let records = queued_records(client, tenant, None, &is_requested).await?;
     for batch in uids.chunks(LIST_ROWS_MAX) {
         let memory = budget::reserve(batch.len() as u64 * ROW_ESTIMATE_BYTES).await?;
         let mut versions = client.locate(tenant, batch).await?;
         keep_versions(memory, &versions).await?;
         instances.append(&mut versions);
     }
+    queued::merge(&mut instances, records);
     Ok(instances)
 }
 
@@ -200,12 +268,13 @@ pub async fn apply_view(
     if instances.is_empty() {
         return Ok(StudyView::default());
     }
-    let view = study_view(client, tenant, study).await?;
+    let view = study_view(client, tenant, study, queued::patients(instances, study)).await?;
     instances.retain(|version| !view.hides(version));
     Ok(view)
 }
 
 /// Returns the outgoing view of a study. Its memory stays reserved until the current request ends.
+/// The view covers the stored instances, and the queued instances of `queued_patients`.
 ///
 /// # Errors
 ///
@@ -214,8 +283,9 @@ pub async fn study_view(
     client: &Client,
     tenant: &Tenant,
     study: &Uid,
+queued_patients: Vec<v1::QueuedPatient>,
 ) -> Result<StudyView, RequestError> {
-    let (view, _) = request_view(client, tenant, study, Intent::Inspect).await?;
+    let (view, _) = request_view(client, tenant, study, Intent::Inspect, queued_patients).await?;
     Ok(view)
 }
 
@@ -229,12 +299,13 @@ pub async fn request_view(
     tenant: &Tenant,
     study: &Uid,
     intent: Intent,
+queued_patients: Vec<v1::QueuedPatient>,
 ) -> Result<(StudyView, LogIndex), RequestError> {
     let request = v1::GetStudyViewRequest {
         scope: ObjectScope::for_study(tenant, study.clone()).to_string(),
         as_of_millis: None,
         precedes_read: intent == Intent::Read,
-        queued_patients: Vec::new(),
+        queued_patients,
     };
     let response: v1::StudyView = client.call(request).await?;
     let covered_index = LogIndex(response.covered_index);
@@ -284,6 +355,11 @@ pub fn memory_bytes(versions: &[CommittedVersion]) -> u64 {
             + version.commit.stripes.len() as u64 * STRIPE_MEMORY_BYTES
     };
     versions.iter().map(version_bytes).sum()
+}
+
+/// Estimates the memory of search results.
+pub fn rows_bytes(rows: &[Vec<Attribute>]) -> u64 {
+    rows.iter().map(|row| attributes_bytes(row)).sum()
 }
 
 fn attributes_bytes(attributes: &[Attribute]) -> u64 {

@@ -5,6 +5,7 @@ use std::{path::PathBuf, process::ExitCode, sync::Arc, time::Duration};
 use anyhow::Context;
 use clap::Parser;
 use pacsvault_client::{Client, Mode};
+use pacsvault_coordinator::isolation;
 use pacsvault_gateway::{
     auth_failures, config::Config, conformance, convert, dicomweb, dimse, file_checks,
     gateway::Gateway, hl7, memory_limit, monitoring, outage, weak_settings,
@@ -242,6 +243,9 @@ async fn serve(config: Config, path: PathBuf) -> anyhow::Result<()> {
     ));
     tokio::spawn(gateway.monitor.clone().run());
     tokio::spawn(outage::watch(gateway.clone()));
+    if gateway.client.mode() == Mode::Direct {
+        tokio::spawn(isolation::watch(gateway.client.coordinator().clone()));
+    }
     tokio::spawn(convert::check_sandbox());
     tokio::spawn(auth_failures::run(gateway.client.clone()));
     let maintenance_gateway = gateway.clone();

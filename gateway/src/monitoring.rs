@@ -90,6 +90,8 @@ fn render(state: &MonitoringState) -> String {
     metrics::gauge!("pacsvault_gateway_ready").set(f64::from(readiness.is_ready()));
     metrics::gauge!("pacsvault_gateway_can_store").set(f64::from(readiness.store.is_ok()));
     metrics::gauge!("pacsvault_gateway_can_read").set(f64::from(readiness.read.is_ok()));
+    let isolation = state.gateway.client.coordinator().isolation().current();
+    metrics::gauge!("pacsvault_gateway_isolated").set(f64::from(isolation.is_some()));
     let allotments = budget::allotments();
     metrics::gauge!("pacsvault_gateway_working_memory_limit_bytes")
         .set(allotments.working_bytes as f64);

@@ -24,7 +24,7 @@ use pacsvault_model::{
 };
 use pacsvault_ports::peer::{Freshness, RequestError};
 
-use crate::listing;
+use crate::{listing, queued};
 
 /// How long one lookup covers the other instances of its study.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -56,6 +56,9 @@ pub async fn open(
     offset_bytes: u64,
     len_bytes: Option<u64>,
 ) -> Result<ContentStream, RequestError> {
+    if let Some(content) = queued::open(client, version, offset_bytes, len_bytes) {
+        return Ok(content);
+    }
     let query = GetQuery {
         key: version.key(),
         version: Some(version.version),
@@ -71,6 +74,7 @@ impl Retrieval {
         let mut memory = Reservation::empty();
         let can_read_ahead = client.mode() == Mode::Direct
             && versions.len() > 1
+            && !versions.iter().any(queued::is_queued)
             && memory.try_grow_spare_to(listing::memory_bytes(&versions));
         Self {
             client: client.clone(),

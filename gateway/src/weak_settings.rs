@@ -150,6 +150,15 @@ fn check_peers(found: &mut WeakSettings, config: &Config) {
             "list each system in [[peers]], remove dicom.default_allow, and reload the gateway",
         );
     }
+    if let Some(peers) = peers_where(config, |peer| peer.store_and_forward) {
+        found.add(
+            Severity::Low,
+            "dicom-store-and-forward",
+            &format!("during an isolation, C-STORE succeeds with copies in one site for: {peers}"),
+            "make each peer keep its instances until storage commitment, or remove its \
+             store_and_forward setting and reload the gateway",
+        );
+    }
     let lacks_certificate =
         |peer: &Peer| !peer.rights.is_empty() && !peer.binding.requires_certificate();
     let has_any_address = |peer: &Peer| peer.binding.source_addresses.is_unrestricted();
@@ -296,6 +305,15 @@ mod tests {
                 "s3-signature-v2",
             ]
         );
+    }
+
+    #[test]
+    fn store_and_forward_is_reported() {
+        let mut config = load_with_cluster(STRONG).expect("the configuration is valid");
+        for peer in config.peers.values_mut() {
+            peer.store_and_forward = true;
+        }
+        assert_eq!(find(&config, &config).into_vec()[0].check, "dicom-store-and-forward");
     }
 
     #[test]

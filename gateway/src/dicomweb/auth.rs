@@ -22,7 +22,7 @@ use pacsvault_authz::{GrantScope, Permission, policy::grants_allow};
 use pacsvault_gateway_net::limiter::AdmissionHandle;
 use pacsvault_model::wire::v1;
 use pacsvault_ports::{
-    peer::RequestError,
+    peer::{ErrorCode, RequestError},
     trace_context::{Actor, TraceContext},
 };
 use pacsvault_runtime::wall_now;
@@ -30,7 +30,8 @@ use pacsvault_security::http_auth::{HttpAuthError, SignInRedirect, WebRequest};
 use serde::Deserialize;
 use serde_json::json;
 
-use super::{pages, response::HttpError, state::WebState};
+use super::{pages, response::{HttpError, add_warning}, state::WebState};
+use crate::isolation::{STALE_NOTICE, Staleness};
 
 /// A response body that is polled within a trace context. A streamed body sends requests to the
 /// cluster after its handler has returned, and those requests must carry the same actor.
@@ -71,12 +72,14 @@ pub async fn respond_in_context(
 pub async fn serve_as(
     state: &WebState,
     web_request: &WebRequest,
-    actor: Actor,
+    mut actor: Actor,
     request: Request,
     next: Next,
 ) -> Response {
     let token = actor.token.clone();
     let is_page = request.uri().path() == "/";
+    actor.allow_stale = request.method().is_safe();
+    let staleness = Staleness::begin(&state.gateway.client);
     let trace = TraceContext::current().with_actor(Some(actor));
     let handler = async {
         if !token.is_empty()
@@ -100,7 +103,11 @@ pub async fn serve_as(
             .get()
             .into_iter()
             .for_each(AdmissionHandle::admit);
-        next.run(request).await
+        let mut response = next.run(request).await;
+        if staleness.is_stale() {
+            add_warning(&mut response, &format!("{STALE_NOTICE} [{}]", ErrorCode::SiteIsolated));
+        }
+        response
     };
     respond_in_context(trace, handler).await
 }

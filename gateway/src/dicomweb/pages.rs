@@ -161,6 +161,8 @@ pub async fn placement(
         .map_err(|error| HttpError::new(StatusCode::BAD_REQUEST, format!("{error}")))?;
     let client = &state.gateway.client;
     let tenant = state.gateway.config().default_peer.tenant.clone();
+    // An isolated site cannot know the state of the shards, and must not sign a receipt for them.
+    client.coordinator().isolation().check_connected()?;
     let layout = client.layout().await?;
     let mut shards_by_site: BTreeMap<String, u64> = BTreeMap::new();
     let mut instances_by_tolerance: BTreeMap<String, u64> = BTreeMap::new();

@@ -122,7 +122,7 @@ pub fn base_url(headers: &HeaderMap) -> String {
     String::from_utf8_lossy(url.unwrap_or_default()).into_owned()
 }
 
-/// Adds a `Warning` header to a successful response (`SPEC: PS3.18 §8.4.2`).
+/// Adds a `Warning` header to a response (`SPEC: PS3.18 §8.4.2`).
 pub fn add_warning(response: &mut Response, message: &str) {
     if let Ok(warning) = format!("299 pacsvault \"{message}\"").parse() {
         response.headers_mut().append(header::WARNING, warning);

@@ -11,6 +11,7 @@ use axum::{
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, future, stream};
 use pacsvault_client::{outgoing::edit_file, read::ContentStream};
+use pacsvault_coordinator::isolation::check_available;
 use pacsvault_dicom::{
     Patient, edit::Edit, part10::FileMeta, tags, transfer_syntax, view::StudyView,
 };
@@ -137,7 +138,7 @@ pub fn conversion_failed(reason: ConvertError) -> HttpError {
 }
 
 /// Returns the current versions of the visible instances that a URL identifies, and the view of their
-/// study. The list is never empty.
+/// study. The list is never empty. In an isolated site, all of them must be available locally.
 pub async fn resolve_instances(
     state: &WebState,
     path: &HashMap<String, String>,
@@ -152,6 +153,7 @@ pub async fn resolve_instances(
         if view.hides(&version) {
             return Err(no_instances());
         }
+        check_available(client.coordinator(), std::slice::from_ref(&version)).await?;
         return Ok((vec![version], view));
     }
     let config = state.gateway.config();
@@ -165,6 +167,7 @@ pub async fn resolve_instances(
     if instances.is_empty() {
         return Err(no_instances());
     }
+    check_available(client.coordinator(), &instances).await?;
     Ok((instances, view))
 }
 

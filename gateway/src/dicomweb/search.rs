@@ -15,7 +15,7 @@ use pacsvault_dicom::{
     tags,
 };
 use pacsvault_gateway_net::budget::Reservation;
-use pacsvault_model::catalog::command::Attribute;
+use pacsvault_model::{catalog::command::Attribute, ids::ObjectKey};
 use pacsvault_ports::peer::{Class, ErrorCode, FindLevel, RequestError};
 use serde_json::{Map, Value, json};
 
@@ -31,6 +31,7 @@ use super::{
 use crate::{
     gateway::{attribute_value, search_request},
     listing,
+search::Search,
 };
 
 /// The number of results whose `includefield` attributes are read concurrently.
@@ -138,12 +139,10 @@ async fn read_extra_attributes(
                 })
                 .cloned()
                 .collect();
-            gateway
-                .find(&tenant, FindLevel::Instance, filters, 1)
-                .await?
-                .rows
-                .pop()
-                .unwrap_or_default()
+            let query = search_request(&tenant, FindLevel::Instance, filters, 1);
+            let mut search = Search::start(&gateway.client, query).await?;
+            let (rows, _memory) = search.next_page().await?;
+            rows.into_iter().next().unwrap_or_default()
         }
         _ => row.to_vec(),
     };
@@ -153,18 +152,17 @@ async fn read_extra_attributes(
         tags::SOP_INSTANCE_UID,
     ]
     .map(|tag| attribute_value(&instance_row, tag));
-    let Ok(key) = format!("{tenant}/{study}/{series}/{instance}").parse() else {
+    let Ok(key) = format!("{tenant}/{study}/{series}/{instance}").parse::<ObjectKey>() else {
         return Ok((attributes, Reservation::empty()));
     };
     let names: BTreeSet<String> = attributes.keys().cloned().collect();
     let select = async {
-        let version = gateway.client.lookup(&key, None).await?;
-        let bulk_data_url = format!("{}/bulkdata", instance_url(base, &version));
-        let entry = gateway.index.entry(&version).await?;
         let Some(study) = key.study() else {
             return Ok((Map::new(), Reservation::empty()));
         };
-        let view = listing::study_view(&gateway.client, &key.tenant, study).await?;
+        let (version, view) = listing::instance_with_view(&gateway.client, &key, study).await?;
+        let bulk_data_url = format!("{}/bulkdata", instance_url(base, &version));
+        let entry = gateway.index.entry(&version).await?;
         metadata::select(&entry, view.edit(&version).as_ref(), &names, &bulk_data_url).await
     };
     match select.await {
@@ -172,6 +170,8 @@ async fn read_extra_attributes(
             attributes.extend(selected);
             Ok((attributes, memory))
         }
+        // An isolated site can find studies that it cannot read.
+        Err(error) if error.code == ErrorCode::NotAvailableLocally => Ok((attributes, Reservation::empty())),
         // The instance was deleted after the search, or is not valid DICOM.
         Err(error)
             if matches!(error.class, Class::NotFound | Class::Reject)
@@ -202,9 +202,13 @@ async fn run_search(
     let mut rows: Vec<String> = Vec::new();
     let mut memory = Reservation::empty();
     let base = base_url(headers);
-    while rows.len() < limit {
-        let (page, _page_memory) = listing::search(&state.gateway.client, request.clone()).await?;
-        for batch in page.rows.chunks(INCLUDE_FIELD_CONCURRENCY) {
+    let mut search = Search::start(&state.gateway.client, request).await?;
+    let mut has_more = false;
+    while rows.len() < limit && search.has_more() {
+        let (mut page, _page_memory) = search.next_page().await?;
+        has_more = rows.len() + page.len() > limit;
+        page.truncate(limit - rows.len());
+        for batch in page.chunks(INCLUDE_FIELD_CONCURRENCY) {
             let extras = try_join_all(
                 batch
                     .iter()
@@ -236,15 +240,8 @@ async fn run_search(
                 rows.push(text);
             }
         }
-        request.page_token = page.next_page_token;
-        // On later pages, the page token accounts for any rows that remain to be skipped.
-        request.skip_rows = 0;
-        if request.page_token.is_empty() {
-            break;
-        }
     }
-    let has_more = !request.page_token.is_empty() || rows.len() > limit;
-    rows.truncate(limit);
+    has_more |= limit > 0 && search.has_more();
     let mut response = if wants_xml {
         let parts = rows.into_iter().map(move |xml| {
             Ok(Part {

@@ -43,6 +43,8 @@ pub mod status {
     pub const SUBOPERATIONS_WARNING: u16 = 0xb000;
     /// The cluster is full, overloaded or unavailable. The peer should retry.
     pub const OUT_OF_RESOURCES: u16 = 0xa700;
+    /// The instances that a C-MOVE or C-GET selects cannot be determined.
+    pub const MATCHING_FAILED: u16 = 0xa701;
     /// All sub-operations failed.
     pub const SUBOPERATIONS_FAILED: u16 = 0xa702;
     /// The Move Destination has no usable configuration.

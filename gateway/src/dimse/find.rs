@@ -15,7 +15,7 @@ use super::{
     command::status,
     identifier::RequestKeys,
 };
-use crate::{gateway::search_request, listing};
+use crate::{gateway::search_request, isolation::{STALE_NOTICE, Staleness}, search::Search};
 
 /// The number of rows in one search request to the cluster.
 const PAGE_ROWS: usize = 200;
@@ -126,22 +126,17 @@ impl FindService {
         if options.combines_date_and_time {
             combine_dates_and_times(&mut search.filters);
         }
-        loop {
-            let (page, _memory) = match listing::search(&self.client, search.clone()).await {
+        let staleness = Staleness::begin(&self.client);
+        let mut search = match Search::start(&self.client, search).await {
+            Ok(search) => search,
+            Err(error) => return respond_with_error(&request, &error).await,
+        };
+        while search.has_more() {
+            let (rows, _memory) = match search.next_page().await {
                 Ok(page) => page,
-                Err(error) => {
-                    tracing::warn!(peer = request.association.peer_ae_title, error = %error, "C-FIND failed");
-                    return request
-                        .respond(
-                            &request
-                                .command
-                                .response(error_status(&error))
-                                .with_error(&error),
-                        )
-                        .await;
-                }
+                Err(error) => return respond_with_error(&request, &error).await,
             };
-            for row in &page.rows {
+            for row in &rows {
                 if request.is_cancelled() {
                     return request
                         .respond(&request.command.response(status::CANCELLED))
@@ -155,14 +150,19 @@ impl FindService {
                     )
                     .await?;
             }
-            search.page_token = page.next_page_token;
-            if search.page_token.is_empty() {
-                return request
-                    .respond(&request.command.response(status::SUCCESS))
-                    .await;
-            }
         }
+        let mut response = request.command.response(status::SUCCESS);
+        if staleness.is_stale() {
+            response = response.with_comment(STALE_NOTICE);
+        }
+        request.respond(&response).await
     }
+}
+
+async fn respond_with_error(request: &DimseRequest, error: &RequestError) -> io::Result<()> {
+    tracing::warn!(peer = request.association.peer_ae_title, %error, "C-FIND failed");
+    let response = request.command.response(error_status(error));
+    request.respond(&response.with_error(error)).await
 }
 
 /// Maps an error to the status of a C-FIND, C-MOVE or C-GET response.

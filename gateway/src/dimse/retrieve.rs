@@ -24,6 +24,7 @@ use pacsvault_client::{
     outgoing::{FileStream, edit_file},
     read::ContentStream,
 };
+use pacsvault_coordinator::isolation::check_available;
 use pacsvault_dicom::{
     Patient,
     dataset::DataSet,
@@ -39,6 +40,7 @@ use pacsvault_gateway_net::{
 use pacsvault_model::{
     catalog::{CommittedVersion, command::Attribute},
     ids::Uid,
+wire::v1,
 };
 use pacsvault_ports::peer::{Class, ErrorCode, FindLevel, RequestError};
 use tokio::time::timeout;
@@ -57,6 +59,7 @@ use crate::{
     gateway::{Gateway, attribute_value, search_request},
     listing::{self, Intent, Selection},
     retrieval::{Opened, Retrieval},
+isolation::{STALE_NOTICE, Staleness}, queued, search::Search,
     validation::UID_BYTES_MAX,
 };
 
@@ -278,12 +281,13 @@ impl RetrieveService {
         } else {
             FindLevel::Study
         };
-        let mut search = search_request(&self.peer.tenant, search_level, filters, 1_000);
-        loop {
-            let (page, memory) = listing::search(&self.gateway.client, search.clone()).await?;
+        let query = search_request(&self.peer.tenant, search_level, filters, 1_000);
+        let mut search = Search::start(&self.gateway.client, query).await?;
+        while search.has_more() {
+            let (rows, memory) = search.next_page().await?;
             // The patients and UIDs of the rows are retained.
             memory.keep_for_request();
-            for row in &page.rows {
+            for row in &rows {
                 let series = by_series
                     .then(|| {
                         attribute_value(row, tags::SERIES_INSTANCE_UID)
@@ -298,11 +302,8 @@ impl RetrieveService {
                         .extend(Patient::from_attributes(row));
                 }
             }
-            search.page_token = page.next_page_token;
-            if search.page_token.is_empty() {
-                return Ok(patients_by_scope);
-            }
         }
+        Ok(patients_by_scope)
     }
 
     /// Returns the visible instances that a request for their study would select with the patient keys in
@@ -378,20 +379,38 @@ impl RetrieveService {
             Err(error) => Err(error),
         };
         match versions {
-            Ok(versions) => Ok(Some(versions)),
+            Ok(versions) => self.require_available(request, versions).await,
             Err(error) => {
                 tracing::warn!(peer = request.association.peer_ae_title, error = %error, "C-MOVE or C-GET failed");
-                let response = request
-                    .command
-                    .response(error_status(&error))
-                    .with_error(&error);
+                let is_isolated = matches!(error.code, ErrorCode::SiteIsolated | ErrorCode::IsolationExpired);
+                let status = if is_isolated { status::MATCHING_FAILED } else { error_status(&error) };
+                let response = request.command.response(status).with_error(&error);
                 request.respond(&response).await.map(|()| None)
             }
         }
     }
 
+    /// Returns `versions`, unless the site is isolated and lacks some of them. In that case, fails
+    /// all sub-operations, so that the peer cannot mistake a part of a study for all of it.
+    async fn require_available(
+        &self,
+        request: &DimseRequest,
+        versions: Vec<CommittedVersion>,
+    ) -> io::Result<Option<Vec<CommittedVersion>>> {
+        let client = &self.gateway.client;
+        let Err(error) = check_available(client.coordinator(), &versions).await else {
+            return Ok(Some(versions));
+        };
+        tracing::warn!(peer = request.association.peer_ae_title, %error, "C-MOVE or C-GET failed");
+        let mut counts = SuboperationCounts::new(versions.len());
+        counts.first_error = Some(format!("{}: {error}", error.code));
+        self.send_final_response(request, counts, versions, Staleness::begin(client)).await?;
+        Ok(None)
+    }
+
     /// Handles a C-GET request, which returns the instances on the same association.
     pub(super) async fn handle_get(&self, mut request: DimseRequest) -> io::Result<()> {
+let staleness = Staleness::begin(&self.gateway.client);
         let Some(versions) = self.resolve_request(&mut request).await? else {
             return Ok(());
         };
@@ -404,12 +423,13 @@ impl RetrieveService {
         let remaining = self
             .send_all(&request, &sender, versions, &mut counts)
             .await?;
-        self.send_final_response(&request, counts, remaining).await
+        self.send_final_response(&request, counts, remaining, staleness).await
     }
 
     /// Handles a C-MOVE request, which sends the instances to the Move Destination on a new
     /// association.
     pub(super) async fn handle_move(&self, mut request: DimseRequest) -> io::Result<()> {
+let staleness = Staleness::begin(&self.gateway.client);
         let destination = request.command.0.ascii(tags::MOVE_DESTINATION);
         let Some(versions) = self.resolve_request(&mut request).await? else {
             return Ok(());
@@ -460,7 +480,7 @@ impl RetrieveService {
                     .await?,
             );
         }
-        self.send_final_response(&request, counts, remaining).await
+        self.send_final_response(&request, counts, remaining, staleness).await
     }
 
     /// Sends a batch to `target`, and reconnects if the association ends early. Returns the
@@ -531,10 +551,7 @@ impl RetrieveService {
         let transcodes = versions
             .iter()
             .any(|version| sender.must_transcode(version));
-        let studies = versions
-            .iter()
-            .filter_map(|version| version.commit.key.study().cloned())
-            .collect();
+        let studies = queued_patients_by_study(&versions);
         let mut retrieval = Retrieval::new(&self.gateway.client, versions);
         let (views, first) = with_keepalive(
             request,
@@ -601,12 +618,11 @@ impl RetrieveService {
     }
 
     /// Looks up the view of each study.
-    async fn views(&self, studies: BTreeSet<Uid>) -> Views {
-        let lookup = |study: Uid| async move {
-            (
-                study.clone(),
-                listing::study_view(&self.gateway.client, &self.peer.tenant, &study).await,
-            )
+    async fn views(&self, studies: BTreeMap<Uid, Vec<v1::QueuedPatient>>) -> Views {
+        let client = &self.gateway.client;
+        let lookup = |(study, patients): (Uid, Vec<v1::QueuedPatient>)| async move {
+            let view = listing::study_view(client, &self.peer.tenant, &study, patients).await;
+            (study, view)
         };
         stream::iter(studies)
             .map(lookup)
@@ -622,6 +638,7 @@ impl RetrieveService {
         request: &DimseRequest,
         mut counts: SuboperationCounts,
         remaining: Vec<CommittedVersion>,
+staleness: Staleness,
     ) -> io::Result<()> {
         let is_cancelled = request.is_cancelled() && !remaining.is_empty();
         for instance in remaining
@@ -647,7 +664,9 @@ impl RetrieveService {
         let mut response = counts.add_to(request.command.response(status), true);
         if let Some(reason) = &counts.first_error {
             response = response.with_comment(reason);
-        }
+        } else if staleness.is_stale() {
+response = response.with_comment(STALE_NOTICE);
+}
         if counts.failed_instances.is_empty() {
             return request.respond(&response).await;
         }
@@ -659,6 +678,12 @@ impl RetrieveService {
         );
         request.respond_with_data(&response, &failed).await
     }
+}
+
+/// Returns the studies of `versions`, each with the patients of its queued instances.
+fn queued_patients_by_study(versions: &[CommittedVersion]) -> BTreeMap<Uid, Vec<v1::QueuedPatient>> {
+    let studies: BTreeSet<&Uid> = versions.iter().filter_map(|version| version.commit.key.study()).collect();
+    studies.into_iter().map(|study| (study.clone(), queued::patients(versions, study))).collect()
 }
 
 /// Returns whether an instance can belong to one of `patients`. An empty list matches every instance.

@@ -527,6 +527,7 @@ impl Service for Services {
             client: format!("ae/{}", request.association.peer_ae_title),
             client_endpoint: self.endpoint,
             recipient: recipient.unwrap_or_default(),
+allow_stale: matches!(request.command.field(), field::C_FIND | field::C_MOVE | field::C_GET),
             ..Actor::default()
         };
         Box::pin(
@@ -602,6 +603,7 @@ mod tests {
             commitment_policy: CommitmentPolicy::default(),
             commitment_senders: Vec::new(),
             accept_private,
+            store_and_forward: false,
             default_issuer: String::new(),
             hl7_sender: None,
         }

@@ -3,6 +3,7 @@
 //! # Invariants
 //!
 //! - Success is returned only after the cluster has issued a receipt, so the instance is durable.
+//!   With store-and-forward, it is returned once an isolated site has synced the instance.
 //! - A failure that a retry can resolve has the status "Out of resources". Permanent failures have
 //!   other statuses.
 

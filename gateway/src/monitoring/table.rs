@@ -15,6 +15,11 @@ pub const METRICS: &[(&str, &[&str], &str)] = &[
         "1 if recent heartbeats show that the gateway can read data, and 0 otherwise.",
     ),
     (
+        "pacsvault_gateway_isolated",
+        &[],
+        "1 while the gateway reaches only isolated nodes, and 0 otherwise.",
+    ),
+    (
         "pacsvault_gateway_ready",
         &[],
         "1 if the gateway can store or read, and 0 otherwise.",
@@ -23,6 +28,11 @@ pub const METRICS: &[(&str, &[&str], &str)] = &[
         "pacsvault_gateway_stored_instances_total",
         &["peer"],
         "DICOM instances stored.",
+    ),
+    (
+        "pacsvault_gateway_queued_instances_total",
+        &["peer"],
+        "DICOM instances added to the store-and-forward queue.",
     ),
     (
         "pacsvault_gateway_stored_bytes_total",

@@ -24,6 +24,7 @@ use std::{
 use bytes::Bytes;
 use futures::TryStreamExt;
 use pacsvault_client::Client;
+use pacsvault_coordinator::isolation::check_available;
 use pacsvault_dicom::{attribute_value, tags};
 use pacsvault_gateway_net::budget::{self, Account, Reservation};
 use pacsvault_model::{
@@ -40,7 +41,7 @@ use tokio::task::JoinHandle;
 use self::prediction::{Predictor, RADIUS};
 use crate::{
     listing::{self, Intent},
-    retrieval,
+    queued, retrieval,
 };
 
 const SESSIONS_MAX: usize = 256;
@@ -134,7 +135,8 @@ impl Viewers {
         let leased_index = lock(&self.sessions)
             .iter()
             .find(|session| session.id == id)
-            .and_then(|session| session.leased_index(key));
+            .and_then(|session| session.leased_index(key))
+.filter(|_| !queued::is_relevant(client));
         let mut version = if let Some(index) = leased_index {
             client
                 .lookup_with_freshness(key, None, Freshness::AtLeast(index))
@@ -146,6 +148,10 @@ impl Viewers {
             }
             version
         };
+        if queued::is_queued(&version) {
+            return Ok(Some(VisibleInstance { version, file: None }));
+        }
+        check_available(client.coordinator(), std::slice::from_ref(&version)).await?;
         let session = self.find_or_start(client, id);
         let mut file = None;
         if let Some(mut pending) = session.and_then(|session| session.advance(&version)) {
@@ -245,6 +251,7 @@ impl Session {
             &self.id.tenant,
             &self.id.study,
             Intent::Inspect,
+Vec::new(),
         )
         .await;
         let mut state = lock(&self.state);

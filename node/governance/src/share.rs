@@ -377,7 +377,9 @@ impl ShareAccess<'_> {
             // The audit record was written for the preceding lookup. The study is not checked
             // again, because a node that stores shards may not have the keys.
             Request::GetShard(_) => self.context.call_service(request).await,
-            Request::GetStudyView(request) => {
+            Request::GetStudyView(mut request) => {
+                // These would reveal the rules of patients who are not in the shared study.
+                request.queued_patients.clear();
                 let (mut view, covered_index) =
                     study_view::compute(&self.context, &request).await?;
                 // The replaced values can describe another patient.

@@ -13,10 +13,12 @@ use pacsvault_model::{
     ids::{LogIndex, ObjectScope, WallMillis},
     wire::{InvalidField, parse_text, v1},
 };
-use pacsvault_patients::{registry::Registry, study::Study};
+use pacsvault_patients::{registry::Registry, study::{GroupAttributes, Study}};
 use pacsvault_ports::peer::{Freshness, List, ListScope};
 
 use crate::{context::RequestContext, error::Error, local::LocalNode};
+
+const QUEUED_PATIENTS_MAX: usize = 64;
 
 /// Returns the study that `request` names.
 pub fn requested_study(request: &v1::GetStudyViewRequest) -> Result<ObjectScope, Error> {
@@ -40,6 +42,7 @@ pub async fn compute(
         .study()
         .cloned()
         .ok_or_else(|| InvalidField::new("scope", "must identify a study"))?;
+    let queued = queued_patients(request)?;
     let as_of = request.as_of_millis.map(WallMillis);
     // The result of this listing is not needed. The call waits until the replica is current and the
     // study's staged writes have been resolved, and it validates the point in time.
@@ -74,9 +77,19 @@ pub async fn compute(
             keyring: &keyring,
             tenant,
         };
-        Ok(Study::load(registry, &uid, as_of)?.view)
+        let mut study = Study::load(registry, &uid, as_of)?;
+        study.cover_queued(&queued)?;
+        Ok(study.view)
     });
     Ok((view.await?, covered_index))
+}
+
+fn queued_patients(request: &v1::GetStudyViewRequest) -> Result<Vec<GroupAttributes>, Error> {
+    if request.queued_patients.len() > QUEUED_PATIENTS_MAX {
+        return Err(InvalidField::new("queued_patients", "has too many patients").into());
+    }
+    let patients = request.queued_patients.iter().cloned();
+    Ok(patients.map(|patient| patient.attributes.into_iter().map(Into::into).collect()).collect())
 }
 
 /// Builds the response from the results of [`compute`].

@@ -53,18 +53,34 @@ impl<'a> Study<'a> {
             study.view.corrected_at = correction.time;
         }
         if patients::has_records(registry.view, registry.tenant)? {
-            study.load_rules()?;
+            study.load_rules(&[])?;
         }
         Ok(study)
     }
 
-    /// Adds the rules of the study's patients to the view.
+    /// Extends the view to instances that are not in the catalog yet, given their patient attributes.
+    ///
+    /// # Errors
+    ///
+    /// See [`Study::load`].
+    pub fn cover_queued(&mut self, queued: &[GroupAttributes]) -> Result<(), Error> {
+        if queued.is_empty() {
+            return Ok(());
+        }
+        let corrected = queued.iter().map(|group| self.view.corrected_attributes(group));
+        let corrected = Vec::from_iter(corrected);
+        self.load_rules(&corrected)
+    }
+
+    /// Adds the rules of the study's patients, and of those in `queued`, to the view.
     ///
     /// If the study appears to be of another person than the one whom a rule describes, it keeps its
     /// own demographics. They are the only sign of a wrong Patient ID that a reader can see.
-    fn load_rules(&mut self) -> Result<(), Error> {
+    fn load_rules(&mut self, queued: &[GroupAttributes]) -> Result<(), Error> {
         let registry = self.registry;
-        let all_patients = distinct_patients(&self.all_attributes()?);
+        let queued_patients = distinct_patients(queued);
+        let mut all_patients = distinct_patients(&self.all_attributes()?);
+        all_patients.extend(queued_patients.iter().cloned());
         let identities = all_patients
             .iter()
             .filter_map(|patient| patient.id.as_ref());
@@ -81,7 +97,7 @@ impl<'a> Study<'a> {
             };
             // The first condition avoids reading the instances in the usual case.
             if has_other_person(&all_patients)
-                && has_other_person(&distinct_patients(&self.identifying_attributes()?))
+                && (has_other_person(&queued_patients) || has_other_person(&distinct_patients(&self.identifying_attributes()?)))
             {
                 rule.attributes
                     .retain(|attribute| !DEMOGRAPHIC_TAGS.contains(&attribute.tag));

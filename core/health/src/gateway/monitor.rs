@@ -311,6 +311,10 @@ impl GatewayMonitor {
         let must_register = result
             .as_ref()
             .is_ok_and(|response| response.has_leader && !response.is_registered);
+        if result.as_ref().is_ok_and(|response| response.queued_instances > 0) && self.can_read_queue_of(&target) {
+            let isolation = self.options.coordinator.isolation();
+            isolation.record_queued_instances(self.options.env.now());
+        }
         self.state().responses.record(&target.address, result);
         self.publish_readiness();
         if !must_register {
@@ -326,6 +330,14 @@ impl GatewayMonitor {
             .send(&target, &self.heartbeat(), RegistrationChange::Register)
             .await;
         self.state().registration_error = result.err().filter(|error| error.class == Class::Reject);
+    }
+
+    /// A gateway reads the queues of its own site, and needs keys to do so.
+    fn can_read_queue_of(&self, target: &Target) -> bool {
+        let state = self.state();
+        let site = self.options.site.as_ref();
+        let mut nodes = state.layout.iter().flat_map(|layout| layout.nodes.values());
+        self.options.keys.is_some() && nodes.any(|node| node.address == target.address && Some(&node.site) == site)
     }
 
     fn publish_readiness(&self) {

@@ -2,7 +2,7 @@
 
 import { numberValue, stringValue } from "./dicom.js";
 import { byId, formatCount } from "./dom.js";
-import { authentication, fetchDatasets, fetchJson } from "./http.js";
+import { authentication, fetchDatasets, fetchJson, freshness } from "./http.js";
 import { patientOf, patientsDiffer, showBanner } from "./patient.js";
 import { clearResults, markSelected, search } from "./search.js";
 import { addWarning, beginStudy, closeStudy, showStudy } from "./study.js";
@@ -110,6 +110,10 @@ async function showAccount() {
   byId("sign-out").hidden = subject === "web/anonymous";
 }
 
+// The banner remains until the next search, because the page can still show data from the isolation.
+freshness.onResponse = (isStale) => {
+  if (isStale) byId("isolation").hidden = false;
+};
 authentication.onUnauthorized = () => {
   closeStudy();
   clearResults();
@@ -117,6 +121,7 @@ authentication.onUnauthorized = () => {
 };
 byId("search").addEventListener("submit", (event) => {
   event.preventDefault();
+  byId("isolation").hidden = true;
   deselectStudy();
   search(selectStudy);
 });

@@ -4,6 +4,11 @@
 // after the `await` can therefore change the page without showing data of a previous patient.
 
 const PARTIAL_CONTENT = 206;
+/** Identifies the warning on every response of a gateway whose site is isolated. */
+const ISOLATION_CODE = "[PV-SITE-ISOLATED]";
+
+/** Contains the handler that receives, for each response, whether it may be out of date. */
+export const freshness = { onResponse: () => {} };
 
 /** Contains the headers to send with every request, and the handler for a 401 response. */
 export const authentication = { headers: {}, onUnauthorized: () => {} };
@@ -23,6 +28,7 @@ export async function send(path, mediaType, signal) {
   const response = await fetch(path, { headers, signal }).catch(() => {
     throw new Error("The gateway cannot be reached. Check the network connection.");
   });
+  freshness.onResponse(response.headers.get("Warning")?.includes(ISOLATION_CODE) ?? false);
   if (response.status === 401) authentication.onUnauthorized();
   if (!response.ok) {
     const body = await response.json().catch(() => null);
@@ -89,10 +95,10 @@ function parseArray(text) {
   }
 }
 
-/** Returns the texts of the Warning headers (PS3.18 8.4.2). */
+/** Returns the texts of the Warning headers (PS3.18 8.4.2), except for the one about isolation. */
 function responseWarnings(response) {
   const header = response.headers.get("Warning");
   if (!header) return response.status === PARTIAL_CONTENT ? ["the response is incomplete"] : [];
   const texts = Array.from(header.matchAll(/"([^"]*)"/g), (match) => match[1]);
-  return texts.length ? texts : [header];
+  return texts.length ? texts.filter((text) => !text.includes(ISOLATION_CODE)) : [header];
 }

@@ -17,7 +17,9 @@
 //!   failed.
 //! - An instance is reported as committed only if, when the report is built, the catalog shows that
 //!   it meets the peer's [`CommitmentPolicy`](crate::config::CommitmentPolicy).
+//! - An instance in a store-and-forward queue is never reported as committed.
 
+mod backlog;
 #[doc(hidden)]
 pub mod fuzzing;
 mod queue;
