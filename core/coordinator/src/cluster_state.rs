@@ -14,8 +14,8 @@ use pacsvault_model::{
 use pacsvault_ports::{env::MonoTime, peer::Target};
 
 use crate::{
-    hedging::Hedging, latency::MinLatencies, own_writes::OwnWrites, slow_reads::SlowReads,
-    suspects::Suspects, table_cache::TableCache,
+    hedging::Hedging, isolation::probed::ProbedStripes, latency::MinLatencies,
+    own_writes::OwnWrites, slow_reads::SlowReads, suspects::Suspects, table_cache::TableCache,
 };
 
 /// The mutable state of a coordinator.
@@ -28,6 +28,7 @@ pub struct ClusterState {
     pub own_writes: OwnWrites,
     pub block_tables: TableCache,
     pub suspects: Suspects,
+    pub probed_stripes: ProbedStripes,
     pub slow_reads: SlowReads,
     pub min_latencies: MinLatencies,
     /// The epoch that each volume reported with its most recently acknowledged shard.

@@ -211,7 +211,7 @@ fn gateway_that_cannot_work_is_reported() -> anyhow::Result<()> {
 
         // Stopped processes neither respond nor close their connections, as behind a failed link.
         cluster.processes.signal("STOP", |node| node.site != "a")?;
-        gateway.wait_for_readiness(cluster, 503, "PV-NO-LEADER")?;
+        gateway.wait_for_readiness(cluster, 200, "PV-SITE-ISOLATED")?;
         gateway.check_requests(ALL_REQUESTS, "leader")?;
         ensure_contains(
             &gateway.process.probe("/metrics")?.1,

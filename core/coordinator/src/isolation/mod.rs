@@ -11,9 +11,12 @@
 //! - [`IsolationState::stale_since`] reports every operation that can have received a stale reply.
 //! - While the state is isolated, no call waits for a site that is unreachable.
 
+mod availability;
 pub(crate) mod gate;
+pub(crate) mod probed;
 pub(crate) mod state;
 mod survey;
 
+pub use availability::check_available;
 pub use state::{Isolation, IsolationState};
 pub use survey::watch;

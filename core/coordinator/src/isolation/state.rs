@@ -6,7 +6,7 @@ use std::{
         Arc, Mutex, MutexGuard, PoisonError,
         atomic::{AtomicBool, Ordering},
     },
-time::Duration,
+    time::Duration,
 };
 
 use pacsvault_model::ids::WallMillis;
@@ -29,8 +29,6 @@ pub struct Isolation {
     pub is_serving: bool,
     /// The addresses in the sites from which no node responds.
     pub(crate) unreachable: BTreeSet<String>,
-    /// Whether a node in one of the reachable sites does not respond.
-    pub(crate) has_silent_neighbor: bool,
 }
 
 /// The latest result of [`watch`](super::watch).

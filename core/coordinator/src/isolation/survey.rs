@@ -149,15 +149,13 @@ fn assess(layout: &Layout, targets: &[Target], responses: &Responses) -> Option<
         .map(|target| target.address.clone())
         .filter(|address| !responses.contains_key(address))
         .collect();
-    let mut has_silent_neighbor = false;
     for node in members(layout).filter(|node| reachable_sites.contains(&node.site)) {
-        has_silent_neighbor |= unreachable.remove(&node.address);
+        unreachable.remove(&node.address);
     }
     Some(Isolation {
         since: WallMillis(since_millis),
         is_serving,
         unreachable,
-        has_silent_neighbor,
     })
 }
 

@@ -2,6 +2,7 @@
 
 mod encryption;
 mod failover;
+mod isolation;
 mod pack_verification;
 mod packs;
 mod read_sequence;

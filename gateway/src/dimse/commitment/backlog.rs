@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, HashSet};
 use pacsvault_client::Client;
 use pacsvault_coordinator::queue::{QueueClient, Reach};
 use pacsvault_model::{
-    ids::{NodeName, Tenant},
+    ids::{NodeId, Tenant},
     layout::{Layout, NodeState},
 };
 use pacsvault_ports::peer::RequestError;
@@ -42,8 +42,10 @@ impl Backlog {
             is_incomplete: can_hide_entry(&layout, &failed),
             ..Self::default()
         };
-        let referenced: HashSet<&str> =
-            references.iter().map(|reference| reference.instance.as_str()).collect();
+        let referenced: HashSet<&str> = references
+            .iter()
+            .map(|reference| reference.instance.as_str())
+            .collect();
         for entry in &inventory.entries {
             let instance = entry.key.as_ref().and_then(|key| key.instance());
             if let Some(uid) = instance.filter(|uid| referenced.contains(uid.as_str())) {
@@ -58,13 +60,17 @@ impl Backlog {
 }
 
 /// Returns whether all copies of an entry can be on the `failed` nodes.
-fn can_hide_entry(layout: &Layout, failed: &[NodeName]) -> bool {
-    let mut sites: BTreeMap<_, Vec<&NodeName>> = BTreeMap::new();
-    for node in layout.nodes.values().filter(|node| node.state != NodeState::Removed) {
-        sites.entry(&node.site).or_default().push(&node.name);
+fn can_hide_entry(layout: &Layout, failed: &[NodeId]) -> bool {
+    let mut sites: BTreeMap<_, Vec<NodeId>> = BTreeMap::new();
+    for node in layout
+        .nodes
+        .values()
+        .filter(|node| node.roles.storage && node.state != NodeState::Removed)
+    {
+        sites.entry(&node.site).or_default().push(node.id);
     }
     sites.values().any(|nodes| {
-        let failed_count = nodes.iter().filter(|name| failed.contains(name)).count();
+        let failed_count = nodes.iter().filter(|id| failed.contains(id)).count();
         failed_count >= nodes.len().min(COPIES)
     })
 }
@@ -78,9 +84,9 @@ mod tests {
     #[test]
     fn entry_is_hidden_only_if_all_of_its_copies_can_be_unreachable() {
         let layout = testing::cluster(&[3, 1], 1);
-        let names = Vec::from_iter(layout.nodes.values().map(|node| node.name.clone()));
-        assert!(!can_hide_entry(&layout, &names[..1]));
-        assert!(can_hide_entry(&layout, &names[..2]));
-        assert!(can_hide_entry(&layout, &names[3..]));
+        let nodes = Vec::from_iter(layout.nodes.values().map(|node| node.id));
+        assert!(!can_hide_entry(&layout, &nodes[..1]));
+        assert!(can_hide_entry(&layout, &nodes[..2]));
+        assert!(can_hide_entry(&layout, &nodes[3..]));
     }
 }

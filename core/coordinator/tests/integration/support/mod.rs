@@ -30,6 +30,7 @@ use pacsvault_model::{
     },
     origin::{Origin, Principal, RequestId},
     shard::{DurableShard, ShardHeader, ShardId},
+    wire::v1,
 };
 use pacsvault_ports::{
     BoxFuture,
@@ -38,6 +39,7 @@ use pacsvault_ports::{
         Class, ErrorCode, Freshness, LookupResult, NodeStatus, Peer, Reply, Request, RequestError,
         ShardData, Target,
     },
+    trace_context::current_actor,
 };
 use pacsvault_runtime::TokioEnv;
 
@@ -91,6 +93,12 @@ pub struct TestState {
     pub stopped_nodes: BTreeSet<u8>,
     /// The total size of the shard data that the nodes have sent.
     pub sent_shard_bytes: usize,
+    /// Nodes that report an isolation, and serve only lookups that allow a stale reply.
+    pub isolated_nodes: BTreeSet<u8>,
+    /// The number of lookups that isolated nodes have served.
+    pub stale_lookups: usize,
+    /// Nodes to which every request times out.
+    pub black_holed_nodes: BTreeSet<u8>,
     /// The epoch of all volumes.
     pub epoch: u64,
 }
@@ -207,7 +215,7 @@ impl TestCluster {
             origin: Origin::new(Principal::Gateway("main".to_owned()), RequestId::new(1)),
             deleted: None,
             highest_version: None,
-            settings: pacsvault_model::wire::v1::VersionSettings::default(),
+            settings: v1::VersionSettings::default(),
             relocations: std::collections::BTreeMap::new(),
             details: None,
             durability_target: DurabilityTarget::single(Failures { sites: 1, nodes: 0 }),
@@ -281,6 +289,10 @@ impl TestCluster {
         request: &Request,
         deadline: Duration,
     ) -> Option<()> {
+        if self.state().black_holed_nodes.contains(&node) {
+            env.sleep(deadline).await;
+            return None;
+        }
         let freshness = match request {
             Request::Lookup(lookup) => {
                 self.state().lookups.push((node, lookup.freshness));
@@ -342,6 +354,16 @@ impl TestCluster {
         if is_proposal || matches!(request, Request::Lookup(_)) {
             let mut state = self.state();
             state.catalog_calls += 1;
+            if state.isolated_nodes.contains(&node) {
+                if is_proposal || current_actor().is_none_or(|actor| !actor.allow_stale) {
+                    return Err(RequestError::new(
+                        Class::Retry,
+                        ErrorCode::NoLeader,
+                        "isolated",
+                    ));
+                }
+                state.stale_lookups += 1;
+            }
             match state.script.pop_front() {
                 Some(ScriptedResponse::Error(error)) => return Err(error),
                 Some(ScriptedResponse::Outcome(outcome)) => {
@@ -355,6 +377,20 @@ impl TestCluster {
         }
         Ok(match request {
             Request::ProbeLink(_) => Reply::ProbeLink(Default::default()),
+            Request::Ping(_) => {
+                let status = v1::IsolationStatus {
+                    since_millis: 1,
+                    serving: true,
+                };
+                Reply::Ping(v1::PingResponse {
+                    isolation: self
+                        .state()
+                        .isolated_nodes
+                        .contains(&node)
+                        .then_some(status),
+                    ..Default::default()
+                })
+            }
             Request::Status => {
                 let leader = self.state().leader.map(|leader| NodeId(leader.into()));
                 let unreachable =
