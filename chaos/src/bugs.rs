@@ -32,6 +32,8 @@ struct DetectionBound {
     applies_to: fn(&Scenario) -> bool,
     /// The health trial that each seed runs instead of its usual phases.
     health_trial: Option<HealthTrial>,
+    /// Whether each seed runs the isolation trial instead of its usual phases.
+    isolation_trial: bool,
 }
 
 const fn within_seeds(seeds: u64, expected_text: &'static str) -> DetectionBound {
@@ -40,12 +42,22 @@ const fn within_seeds(seeds: u64, expected_text: &'static str) -> DetectionBound
         expected_text,
         applies_to: |_| true,
         health_trial: None,
+        isolation_trial: false,
     }
 }
 
 const fn in_health_trial(trial: HealthTrial, expected_text: &'static str) -> DetectionBound {
     DetectionBound {
         health_trial: Some(trial),
+        ..within_seeds(12, expected_text)
+    }
+}
+
+const fn in_isolation_trial(expected_text: &'static str) -> DetectionBound {
+    DetectionBound {
+        isolation_trial: true,
+        // Small clusters are faster, and one shard must not be enough to read without the cache.
+        applies_to: |scenario| scenario.nodes_per_site == 1 && scenario.profile.code.data() > 1,
         ..within_seeds(12, expected_text)
     }
 }
@@ -153,6 +165,18 @@ const BOUNDS: &[(&str, DetectionBound)] = &[
     (
         "warnings-omitted",
         in_health_trial(HealthTrial::StalledVolume, "does not name"),
+    ),
+    (
+        "cache-keeps-erased",
+        in_isolation_trial("complete too early: the cache"),
+    ),
+    (
+        "journal-acks-before-sync",
+        in_isolation_trial("is not recorded"),
+    ),
+    (
+        "queue-acks-before-sync",
+        in_isolation_trial("a queued instance is lost"),
     ),
     (
         "activation-below-target",
@@ -326,9 +350,11 @@ fn search_one(bug: PlantedBug, seeds: Option<u64>) -> BugSearchResult {
         expected_text,
         applies_to,
         health_trial,
+        isolation_trial,
     } = bound_for(bug);
     let overrides = Overrides {
         health_trial,
+        isolation_trial,
         ..Overrides::default()
     };
     let scenarios = (0..u64::MAX)

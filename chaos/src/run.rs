@@ -31,7 +31,7 @@ use crate::{
     probes,
     scenario::{Scenario, overrides::Overrides},
     trace::{self, Event},
-    trials::{health, requests::read_after_corruption, run_final_trials},
+    trials::{health, isolation, requests::read_after_corruption, run_final_trials},
 };
 
 /// The maximum number of violations reported per seed. Later violations are dropped, because the
@@ -151,6 +151,9 @@ async fn run_phases(workload: Arc<Workload>) {
     }
     if let Some(kind) = cluster.scenario.health_trial {
         return health::run_trial(&workload, &nemesis, kind).await;
+    }
+    if let Some(variant) = cluster.scenario.isolation_trial {
+        return Box::pin(isolation::run_trial(&workload, &nemesis, variant)).await;
     }
     sim.spawn(
         ProcessId::HARNESS,
@@ -280,6 +283,7 @@ pub fn scenario_replay_command(scenario: &Scenario) -> String {
         &Overrides {
             bug: scenario.bug,
             health_trial: scenario.health_trial,
+            isolation_trial: scenario.isolation_trial.is_some(),
             ..Overrides::default()
         },
     )

@@ -443,6 +443,8 @@ const CRATES: &[Crate] = &[
             "consensus",
             "service",
             "governance",
+            "isolation",
+            "queue",
             "simdisk",
             "simkv",
             "checker",

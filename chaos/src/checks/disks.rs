@@ -20,6 +20,7 @@ use pacsvault_model::{
     pack::is_member,
     shard::{ShardHeader, ShardId},
 };
+use pacsvault_ports::disk::Disk;
 use pacsvault_volume::{Options as VolumeOptions, Owner, Store};
 
 use crate::{cluster::Cluster, keys::keyring, probes, rng::SimRng};
@@ -69,6 +70,18 @@ pub(crate) fn open_crash_images(cluster: &Cluster) -> Stores {
     ids.into_iter()
         .map(|id| (id, open_crash_image(cluster, id)))
         .collect()
+}
+
+/// Returns whether any file on `disk` contains `text`.
+pub fn contains_text(disk: &dyn Disk, text: &str) -> bool {
+    let names = disk.list_files().expect("the disk is readable");
+    names.iter().any(|name| {
+        let file = disk.open(name).expect("the file exists");
+        let len = file.len().expect("the file has a length");
+        let mut bytes = vec![0; usize::try_from(len).expect("the file fits in memory")];
+        file.read_at(0, &mut bytes).expect("the file is readable");
+        String::from_utf8_lossy(&bytes).contains(text)
+    })
 }
 
 /// Encrypts and encodes `content` as recorded in `version`, and returns the expected shards of each

@@ -24,6 +24,7 @@ use pacsvault_simdisk::{DiskFaultEvent, OpKind, SilentWriteFault, SimDisk};
 use pacsvault_simkv::{self as simkv, SimKvMedia};
 use pacsvault_volume::Volume;
 
+use super::site_stores::{self, SiteDisks};
 use crate::{
     env::{BlockingLatency, DiskStall},
     exec::{ClockSkew, PowerLost, ProcessId, Sim},
@@ -246,6 +247,7 @@ pub struct Machine {
     pub wiped: bool,
     /// The format version that the machine's binary supports.
     pub format_version: u32,
+    pub(crate) site_disks: SiteDisks,
     pub(crate) registry: Arc<MemoryRegistry>,
     /// The current clock skew, which persists across restarts.
     pub(crate) skew: ClockSkew,
@@ -301,6 +303,7 @@ impl Machine {
             is_initial_node: false,
             wiped: false,
             format_version: FORMAT_VERSION,
+            site_disks: site_stores::new_disks(sim, scenario),
             registry: Arc::default(),
             skew,
             baseline_skew: skew,

@@ -56,6 +56,7 @@ pub mod machine;
 mod node;
 pub mod packing;
 mod packing_bugs;
+pub(crate) mod site_stores;
 mod starter;
 pub mod supervisor;
 mod wrappers;
@@ -538,9 +539,15 @@ impl Cluster {
                     .disk
                     .crash(seeds[0].wrapping_add(number).rotate_left(17));
             }
+            for (disk, number) in machine.site_disks.values_mut().zip(0_u64..) {
+                *disk = disk.crash(seeds[1].wrapping_add(number).rotate_left(17));
+            }
         } else {
             for volume in &mut machine.volumes {
                 volume.disk = volume.disk.restart();
+            }
+            for disk in machine.site_disks.values_mut() {
+                *disk = disk.restart();
             }
         }
     }

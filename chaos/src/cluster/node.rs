@@ -34,6 +34,7 @@ use super::{
     machine::Machine,
     packing::PackingPeer,
     packing_bugs::{run_packing_bug, with_packing_bug},
+    site_stores,
     starter::SimReplicaStarter,
     wrappers::{
         CheckedDisk, FaultyPeer, SkippedSync, SyncSkippingDisk, WriteObserver, run_premature_gc,
@@ -173,6 +174,8 @@ impl Cluster {
             node.volumes()
                 .mark_previously_failed(volume, "a write or sync failed in an earlier incarnation");
         }
+        let site_disks = self.machines()[index].site_disks.clone();
+        let site = site_stores::start(&self.scenario, &site_disks, &node, &env, peer.clone())?;
         let service = Arc::new(Dispatcher(Arc::clone(&node)));
         let replica_owner = Arc::clone(&node);
         let replica = Box::new(move || replica_owner.replica());
@@ -188,8 +191,8 @@ impl Cluster {
             peer: peer.clone(),
             keys: keys(),
             trust,
-            isolation: None,
-            queue: None,
+            isolation: site.isolation,
+            queue: site.queue,
             fallback_policy: Policy::development().into(),
             weak_settings: Vec::new(),
         });

@@ -240,6 +240,8 @@ impl Disk for CheckedDisk {
 pub enum SkippedSync {
     /// Syncs of file data.
     Data,
+    /// Syncs of the data of the files whose names have this suffix.
+    DataOf(&'static str),
     Directory,
 }
 
@@ -271,10 +273,13 @@ impl DiskFile for SyncSkippingFile {
 }
 
 impl<D> SyncSkippingDisk<D> {
-    fn wrap_file(&self, file: Arc<dyn DiskFile>) -> Arc<dyn DiskFile> {
+    fn wrap_file(&self, name: &str, file: Arc<dyn DiskFile>) -> Arc<dyn DiskFile> {
         match self.skipped {
             SkippedSync::Data => Arc::new(SyncSkippingFile(file)),
-            SkippedSync::Directory => file,
+            SkippedSync::DataOf(suffix) if name.ends_with(suffix) => {
+                Arc::new(SyncSkippingFile(file))
+            }
+            SkippedSync::DataOf(_) | SkippedSync::Directory => file,
         }
     }
 }
@@ -284,11 +289,11 @@ impl<D: Disk> Disk for SyncSkippingDisk<D> {
         let file = self.inner.create(name, len_bytes)?;
         // The bug affects only later writes to the file, so its creation is synced correctly.
         file.sync_data()?;
-        Ok(self.wrap_file(file))
+        Ok(self.wrap_file(name, file))
     }
 
     fn open(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
-        self.inner.open(name).map(|file| self.wrap_file(file))
+        self.inner.open(name).map(|file| self.wrap_file(name, file))
     }
 
     fn list_files(&self) -> io::Result<Vec<String>> {
@@ -311,7 +316,7 @@ impl<D: Disk> Disk for SyncSkippingDisk<D> {
 
     fn sync_dir(&self) -> io::Result<()> {
         match self.skipped {
-            SkippedSync::Data => self.inner.sync_dir(),
+            SkippedSync::Data | SkippedSync::DataOf(_) => self.inner.sync_dir(),
             // PLANTED BUG: nothing is made durable.
             SkippedSync::Directory => Ok(()),
         }

@@ -410,7 +410,8 @@ impl Nemesis {
                 let machine = match (trigger, role) {
                     (Trigger::Repair, 0) => nemesis.leader_machine(),
                     (Trigger::Repair, 1) => nemesis.machine_of(to),
-                    (Trigger::Repair, _) | (Trigger::Snapshot | Trigger::Write, _) => {
+                    (Trigger::Repair, _)
+                    | (Trigger::Snapshot | Trigger::Write | Trigger::JournalMerge, _) => {
                         nemesis.machine_of(from)
                     }
                 };

@@ -31,6 +31,7 @@ use pacsvault_ports::{
         CALL_DURATION_MAX, Class, ErrorCode, Peer, Principal, Reply, Request, RequestError,
         Service, Target,
     },
+    trace_context::{Actor, TraceContext, current_actor},
 };
 
 use crate::{
@@ -529,6 +530,7 @@ impl Peer for SimPeer {
             net: Arc::clone(&self.net),
             from: self.host,
             caller: self.caller.clone(),
+            actor: current_actor().filter(|_| matches!(self.caller, Principal::Gateway(_))),
             to: self.net.resolve(target),
             address: address.clone(),
             progress: Arc::downgrade(&progress),
@@ -551,6 +553,8 @@ struct Exchange {
     net: Arc<Net>,
     from: HostId,
     caller: Principal,
+    /// The client for which a gateway calls.
+    actor: Option<Arc<Actor>>,
     to: Result<HostId, RequestError>,
     address: String,
     /// Expires when the caller stops waiting.
@@ -752,7 +756,13 @@ impl Exchange {
                 }
             }
         };
-        sim.spawn(process, Box::pin(task));
+        match self.actor.as_deref() {
+            Some(actor) => {
+                let context = TraceContext::default().with_actor(Some(actor.clone()));
+                sim.spawn(process, Box::pin(context.attach(task)));
+            }
+            None => sim.spawn(process, Box::pin(task)),
+        }
     }
 }
 

@@ -3,7 +3,10 @@
 //!
 //! Nothing in this module modifies a message.
 
-use pacsvault_model::{catalog::Command, wire::v1};
+use pacsvault_model::{
+    catalog::{Command, command::GovernanceCommand},
+    wire::v1,
+};
 use pacsvault_ports::peer::{Reply, Request, RequestError, VerifyShards};
 
 use crate::rng::splitmix;
@@ -32,6 +35,9 @@ pub(super) fn request_kind(request: &Request) -> &'static str {
         Request::StartScrub(_) => "scrub-now",
         Request::VerifyShards(_) => "verify-shards",
         Request::RunPackTask(_) => "pack-task",
+        Request::WriteQueueEntry(_)
+        | Request::ReadQueueEntry(_)
+        | Request::ForwardQueueEntry(_) => "queue",
         Request::Health => "health",
         Request::CheckHealth(_)
         | Request::GetEvidence(_)
@@ -98,6 +104,8 @@ pub enum Trigger {
     Write,
     /// A replica downloads part of a snapshot.
     Snapshot,
+    /// A node proposes entries of its audit journal.
+    JournalMerge,
 }
 
 impl Trigger {
@@ -110,6 +118,7 @@ impl Trigger {
                 .any(|command| matches!(command, Command::Relocate(_))),
             (Self::Write, Request::PutShard(put)) => !put.repair,
             (Self::Snapshot, Request::SnapshotRead(_)) => true,
+(Self::JournalMerge, Request::Propose(commands)) => commands.iter().any(|command| matches!(command, Command::Governance(command) if matches!(**command, GovernanceCommand::MergeJournal(_)))),
             _ => false,
         }
     }

@@ -3,8 +3,6 @@
 use std::fmt;
 
 use clap::ValueEnum;
-use pacsvault_planner::config::HealingConfig;
-use pacsvault_service::PackingConfig;
 
 use super::Scenario;
 
@@ -40,23 +38,8 @@ impl fmt::Display for HealthTrial {
 
 impl HealthTrial {
     /// Turns `scenario` into this trial, keeping its topology, profiles and latencies.
-    ///
-    /// The trial checks time limits that are promised to operators, so failure detection and repair
-    /// use the production settings.
     pub(super) fn apply(self, scenario: &mut Scenario) {
         scenario.health_trial = Some(self);
-        scenario.faults.clear();
-        scenario.clock_offset_millis = 0;
-        scenario.healing = HealingConfig {
-            preferred_leader_site: scenario.healing.preferred_leader_site.take(),
-            ..HealingConfig::default()
-        };
-        scenario.packing.config = PackingConfig::default();
-        scenario.packing.keyless_machines.clear();
-        scenario.gc_interval *= 20;
-        scenario.tuning.segment_bytes = 1 << 20;
-        scenario.tuning.capacity_bytes = 1 << 40;
-        scenario.tuning.snapshot_chunk_bytes = 1 << 20;
-        scenario.tuning.payload_entries_max = 64;
+        scenario.use_production_settings();
     }
 }

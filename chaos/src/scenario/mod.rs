@@ -11,11 +11,13 @@ use pacsvault_model::{
     layout::{Profile, plan::Topology},
 };
 use pacsvault_planner::config::HealingConfig;
+use pacsvault_service::PackingConfig;
 
 use crate::rng::{SimRng, splitmix};
 
 mod fault;
 mod health;
+mod isolation;
 pub mod overrides;
 mod packing;
 mod planted;
@@ -26,6 +28,7 @@ mod tuning;
 use fault::GRAY_FAULTS;
 pub use fault::{FAULTS, Fault, PACKING_FAULTS};
 pub use health::HealthTrial;
+pub use isolation::IsolationTrial;
 pub use packing::PackingScenario;
 pub use planted::{PackingBug, PlantedBug, planted_bugs};
 pub use sites::{SITES_MAX, site_letter, site_name};
@@ -167,6 +170,8 @@ pub struct Scenario {
     pub excess_failure: Option<ExcessFailure>,
     /// The health trial that replaces all phases of the run, if any. It is never drawn.
     pub health_trial: Option<HealthTrial>,
+    /// The isolation trial that replaces all phases of the run, if any. It is never drawn.
+    pub isolation_trial: Option<IsolationTrial>,
     pub tuning: Tuning,
     pub workload: WorkloadMix,
     pub packing: PackingScenario,
@@ -225,6 +230,24 @@ impl Scenario {
     /// Returns whether `site` contains only the witness.
     pub fn is_witness(&self, site: usize) -> bool {
         self.witness && site == self.sites - 1
+    }
+
+    /// Removes the drawn faults, and gives failure detection and repair their production settings.
+    /// A trial needs them to check the time limits that are promised to operators.
+    fn use_production_settings(&mut self) {
+        self.faults.clear();
+        self.clock_offset_millis = 0;
+        self.healing = HealingConfig {
+            preferred_leader_site: self.healing.preferred_leader_site.take(),
+            ..HealingConfig::default()
+        };
+        self.packing.config = PackingConfig::default();
+        self.packing.keyless_machines.clear();
+        self.gc_interval *= 20;
+        self.tuning.segment_bytes = 1 << 20;
+        self.tuning.capacity_bytes = 1 << 40;
+        self.tuning.snapshot_chunk_bytes = 1 << 20;
+        self.tuning.payload_entries_max = 64;
     }
 
     /// Returns the topology of the storage nodes.
@@ -333,6 +356,7 @@ impl Scenario {
             workload: WorkloadMix::draw(rng),
             packing: PackingScenario::draw(packing_rng),
             health_trial: None,
+            isolation_trial: None,
             bug: None,
             disabled_faults: BTreeSet::new(),
             skipped_faults: BTreeSet::new(),

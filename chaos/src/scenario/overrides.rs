@@ -11,7 +11,7 @@ use std::{collections::BTreeSet, fmt, time::Duration};
 
 use clap::Args;
 
-use super::{Fault, FollowUp, HealthTrial, PlantedBug, Scenario, sites::latencies};
+use super::{Fault, FollowUp, HealthTrial, IsolationTrial, PlantedBug, Scenario, sites::latencies};
 
 /// Changes to drawn scenarios.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Args)]
@@ -22,6 +22,9 @@ pub struct Overrides {
     /// Inject one lasting gray failure instead of the usual faults, and check the health reports
     #[arg(long, value_name = "FAILURE")]
     pub health_trial: Option<HealthTrial>,
+    /// Isolate a site that has a cache and a store-and-forward queue, instead of the usual faults
+    #[arg(long, conflicts_with = "health_trial")]
+    pub isolation_trial: bool,
     /// Inject only these of the seed's fault types, for example crash,bit-rot, or `none`
     #[arg(long, value_delimiter = ',', value_parser = parse_fault_or_none)]
     pub only: Option<Vec<Option<Fault>>>,
@@ -116,6 +119,9 @@ impl Overrides {
         if let Some(trial) = self.health_trial {
             trial.apply(&mut scenario);
         }
+        if self.isolation_trial {
+            IsolationTrial::apply(&mut scenario);
+        }
         if let Some(nodes) = self.nodes {
             scenario.resize(usize::from(nodes));
         }
@@ -198,6 +204,7 @@ impl fmt::Display for Overrides {
             write!(f, " --nodes {nodes}")?;
         }
         for (enabled, name) in [
+            (self.isolation_trial, "isolation-trial"),
             (self.no_follow_up, "no-follow-up"),
             (self.no_liveness_check, "no-liveness-check"),
             (self.no_excess_failures, "no-excess-failures"),

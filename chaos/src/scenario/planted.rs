@@ -33,6 +33,12 @@ pub enum PlantedBug {
     StallNeverCleared,
     /// The evidence of a node omits its warnings.
     WarningsOmitted,
+    /// The store-and-forward queue acknowledges an instance without syncing its content.
+    QueueAcksBeforeSync,
+    /// An isolated node serves a read without syncing its audit record.
+    JournalAcksBeforeSync,
+    /// The site cache leaves the files of an erased study on its disk.
+    CacheKeepsErased,
     /// A bug in the switch-over from the originals to a pack.
     Packing(PackingBug),
     /// A bug in production code, defined by `chaos/bugs/NAME.patch`. `cargo xtask sim` applies the
@@ -80,7 +86,7 @@ impl PackingBug {
 }
 
 /// The other bugs that the harness implements without changing production code.
-const HARNESS_BUGS: [PlantedBug; 13] = [
+const HARNESS_BUGS: [PlantedBug; 16] = [
     PlantedBug::VolumeAcksBeforeSync,
     PlantedBug::LogAcksBeforeSync,
     PlantedBug::VolumeSkipsDirectorySync,
@@ -94,6 +100,9 @@ const HARNESS_BUGS: [PlantedBug; 13] = [
     PlantedBug::ProbesSlowDown,
     PlantedBug::StallNeverCleared,
     PlantedBug::WarningsOmitted,
+    PlantedBug::QueueAcksBeforeSync,
+    PlantedBug::JournalAcksBeforeSync,
+    PlantedBug::CacheKeepsErased,
 ];
 
 /// Returns all bugs that this build can enable. Bugs in production code exist only in the patched
@@ -126,6 +135,9 @@ impl fmt::Display for PlantedBug {
             Self::ProbesSlowDown => "probes-slow-down",
             Self::StallNeverCleared => "stall-never-cleared",
             Self::WarningsOmitted => "warnings-omitted",
+            Self::QueueAcksBeforeSync => "queue-acks-before-sync",
+            Self::JournalAcksBeforeSync => "journal-acks-before-sync",
+            Self::CacheKeepsErased => "cache-keeps-erased",
             Self::Packing(bug) => bug.name(),
             Self::Patch(name) => name,
         })

@@ -27,6 +27,7 @@ mod follow_up;
 mod garbage_collection;
 mod healing;
 pub mod health;
+pub mod isolation;
 pub mod liveness;
 mod outage;
 mod packing;

@@ -6,7 +6,7 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use pacsvault_catalog::{erasure, objects};
 use pacsvault_chaos::{
-    checks::workload::Workload,
+    checks::{disks::contains_text, workload::Workload},
     clients::Client,
     cluster::Cluster,
     exec::Sim,
@@ -21,10 +21,7 @@ use pacsvault_model::{
     policy::Policy,
     wire::{Proposal, v1},
 };
-use pacsvault_ports::{
-    disk::Disk,
-    peer::{PeerExt, check_outcomes},
-};
+use pacsvault_ports::peer::{PeerExt, check_outcomes};
 
 use crate::support::init_cluster;
 
@@ -104,16 +101,7 @@ async fn check_complete(cluster: &Cluster, study: &ObjectScope) -> Result<(), St
 fn disks_contain(cluster: &Cluster, text: &str) -> bool {
     let machines = cluster.machines();
     let mut volumes = machines.iter().flat_map(|machine| &machine.volumes);
-    volumes.any(|volume| {
-        let names = volume.disk.list_files().expect("the disk is readable");
-        names.iter().any(|name| {
-            let file = volume.disk.open(name).expect("the file exists");
-            let len = file.len().expect("the file has a length");
-            let mut bytes = vec![0; usize::try_from(len).expect("the file fits in memory")];
-            file.read_at(0, &mut bytes).expect("the file is readable");
-            String::from_utf8_lossy(&bytes).contains(text)
-        })
-    })
+    volumes.any(|volume| contains_text(&volume.disk, text))
 }
 
 /// Returns the number of erasures that were acknowledged while faults were active.

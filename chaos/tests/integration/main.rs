@@ -4,6 +4,7 @@ mod erasure;
 mod executor;
 mod governance;
 mod health;
+mod isolation;
 mod packing;
 mod raft_groups;
 mod restore;

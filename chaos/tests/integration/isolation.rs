@@ -1,0 +1,70 @@
+//! Runs the isolation trial, and verifies with planted bugs that its checks can fail.
+
+use pacsvault_chaos::{
+    bugs,
+    run::{Report, coverage, replay_command, run},
+    scenario::{PlantedBug, overrides::Overrides},
+};
+
+const SEEDS: u64 = 4;
+/// The number of seeds if `PACSVAULT_FULL` is set.
+const FULL_RUN_SEEDS: u64 = 64;
+
+fn run_seed(seed: u64) -> Report {
+    let overrides = Overrides {
+        isolation_trial: true,
+        ..Overrides::default()
+    };
+    let report = run(&overrides.draw(seed), false);
+    assert!(
+        report.passed(),
+        "{}\n  {}",
+        replay_command(seed, &overrides),
+        report.violations.join("\n  ")
+    );
+    report
+}
+
+#[test]
+fn isolated_site_keeps_its_guarantees() {
+    let mut seeds = SEEDS;
+    let mut required_tags = vec![
+        "isolation: stale read served",
+        "isolation: stale reads expired",
+        "isolation: uncached study rejected",
+    ];
+    if std::env::var_os("PACSVAULT_FULL").is_some() {
+        seeds = FULL_RUN_SEEDS;
+        required_tags.extend([
+            "isolation: leader isolated",
+            "isolation: power lost before detection",
+            "isolation: power lost while queueing",
+            "isolation: power lost while journaling",
+            "isolation: power lost while merging",
+            "isolation: power lost while updating the cache",
+            "isolation: power lost while forwarding",
+        ]);
+    }
+    let reports: Vec<Report> = (0..seeds).map(run_seed).collect();
+    let reached = coverage(&reports);
+    for tag in required_tags {
+        assert!(reached.contains_key(tag), "no seed reached {tag:?}");
+    }
+}
+
+#[test]
+fn isolation_trial_is_deterministic() {
+    assert_eq!(run_seed(2).hash, run_seed(2).hash);
+}
+
+#[test]
+fn isolation_checks_detect_planted_bugs() {
+    let planted = [
+        PlantedBug::QueueAcksBeforeSync,
+        PlantedBug::JournalAcksBeforeSync,
+        PlantedBug::CacheKeepsErased,
+    ];
+    assert!(bugs::search(&planted, None, 1, &|result| println!(
+        "{result}"
+    )));
+}
