@@ -616,7 +616,7 @@ impl Config {
             commitment_policy: dicom.storage_commitment,
             commitment_senders: Vec::new(),
             accept_private: dicom.accept_private,
-store_and_forward: false,
+            store_and_forward: false,
             default_issuer: dicom.default_issuer,
             hl7_sender: None,
         };
@@ -684,7 +684,7 @@ store_and_forward: false,
                     .unwrap_or(default_peer.commitment_policy),
                 commitment_senders: peer.commitment_senders,
                 accept_private: peer.accept_private.unwrap_or(default_peer.accept_private),
-store_and_forward: peer.store_and_forward,
+                store_and_forward: peer.store_and_forward,
                 default_issuer,
                 hl7_sender,
             };
@@ -815,7 +815,10 @@ pub(crate) mod tests {
         let bound_peer = format!("{peer}\nsource_addresses = [\"10.1.7.11\"]");
         let hl7_peer = format!("{bound_peer}\nallow = [\"update\"]\nhl7_application = \"HIS\"");
         for (settings, key) in [
-            (format!("{bound_peer}\nallow = [\"store\"]\nstore_and_forward = true"), "peers.store_and_forward"),
+            (
+                format!("{bound_peer}\nallow = [\"store\"]\nstore_and_forward = true"),
+                "peers.store_and_forward",
+            ),
             (
                 format!("{peer}\nsource_addresses = [\"10.1.7.11\"]"),
                 "peers.allow",

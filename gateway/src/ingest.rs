@@ -31,7 +31,11 @@ use pacsvault_gateway_net::{
     budget::{self, Exhausted, Reservation},
     upload,
 };
-use pacsvault_model::{catalog::command::Attribute, documents::ISSUER_IS_ASSIGNED, ids::Uid};
+use pacsvault_model::{
+    catalog::command::Attribute,
+    documents::ISSUER_IS_ASSIGNED,
+    ids::{Uid, WallMillis},
+};
 use pacsvault_ports::peer::{ErrorCode, RequestError};
 use tokio::{sync::Mutex, time::timeout};
 
@@ -193,6 +197,8 @@ pub struct IngestOptions<'a> {
     pub default_issuer: &'a str,
     /// Whether the gateway accepts rejection notes. The cluster also applies the access policy.
     pub may_reject: bool,
+    /// For a forwarded instance, the value of [`PutHeader::started_at`].
+    pub started_at: Option<WallMillis>,
 }
 
 /// Stores the DICOM file that `file` yields, and adds its entry to the instance index.
@@ -255,6 +261,7 @@ pub async fn ingest(
     put_header.attributes.clone_from(&header.attributes);
     assign_issuer(&mut put_header.attributes, options.default_issuer);
     put_header.profile.clone_from(&options.peer.profile);
+    put_header.started_at = options.started_at;
     let builder = EntryBuilder::new(&declared.syntax, declared.offset_bytes);
     let builder = Arc::new(Mutex::new(Some(builder)));
     let shared_builder = builder.clone();
@@ -274,7 +281,10 @@ pub async fn ingest(
             return Err(invalid(defect.clone()));
         }
         result.map_err(cluster_error)?;
-        return Ok(StoredInstance { header, output: None });
+        return Ok(StoredInstance {
+            header,
+            output: None,
+        });
     }
     let content = file.then(move |chunk| {
         let shared_builder = shared_builder.clone();
@@ -301,7 +311,12 @@ pub async fn ingest(
         && let Some(received) = summary.lock().await.take()
     {
         match resend::acknowledge_if_stored(&gateway.client, put_header, &received).await {
-            Ok(Some(output)) => return Ok(StoredInstance { header, output: Some(output) }),
+            Ok(Some(output)) => {
+                return Ok(StoredInstance {
+                    header,
+                    output: Some(output),
+                });
+            }
             Ok(None) => {}
             Err(error) => output = Err(error),
         }
@@ -316,7 +331,10 @@ pub async fn ingest(
         gateway.index.add(&output.receipt, &entry);
     }
     gateway.record_stored(options.peer, &header, &output);
-    Ok(StoredInstance { header, output: Some(output) })
+    Ok(StoredInstance {
+        header,
+        output: Some(output),
+    })
 }
 
 async fn enqueue(

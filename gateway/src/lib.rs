@@ -29,6 +29,7 @@ pub mod dicomweb;
 pub mod dimse;
 pub mod edited_metadata;
 pub mod file_checks;
+pub mod forwarding;
 pub mod frame_layout;
 pub mod gateway;
 pub mod hl7;

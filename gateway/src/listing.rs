@@ -87,7 +87,8 @@ pub async fn visible_instances(
     let is_selected = |key: &ObjectKey| series.is_none() || key.series() == series;
     let records = queued_records(client, tenant, Some(study), &is_selected).await?;
     let patients = queued::patients(&records, study);
-    let (mut view, covered_index) = request_view(client, tenant, study, intent, patients.clone()).await?;
+    let (mut view, covered_index) =
+        request_view(client, tenant, study, intent, patients.clone()).await?;
     let freshness = match covered_index {
         // A node of an earlier release does not report the index.
         LogIndex(0) => Freshness::Linearizable,
@@ -138,7 +139,13 @@ async fn queued_instance_with_view(
         Err(error) => return Err(error),
     };
     queued::merge(&mut versions, vec![record]);
-    let view = study_view(client, &key.tenant, study, queued::patients(&versions, study)).await?;
+    let view = study_view(
+        client,
+        &key.tenant,
+        study,
+        queued::patients(&versions, study),
+    )
+    .await?;
     Ok((versions.swap_remove(0), view))
 }
 
@@ -283,7 +290,7 @@ pub async fn study_view(
     client: &Client,
     tenant: &Tenant,
     study: &Uid,
-queued_patients: Vec<v1::QueuedPatient>,
+    queued_patients: Vec<v1::QueuedPatient>,
 ) -> Result<StudyView, RequestError> {
     let (view, _) = request_view(client, tenant, study, Intent::Inspect, queued_patients).await?;
     Ok(view)
@@ -299,7 +306,7 @@ pub async fn request_view(
     tenant: &Tenant,
     study: &Uid,
     intent: Intent,
-queued_patients: Vec<v1::QueuedPatient>,
+    queued_patients: Vec<v1::QueuedPatient>,
 ) -> Result<(StudyView, LogIndex), RequestError> {
     let request = v1::GetStudyViewRequest {
         scope: ObjectScope::for_study(tenant, study.clone()).to_string(),

@@ -7,7 +7,7 @@ use clap::Parser;
 use pacsvault_client::{Client, Mode};
 use pacsvault_coordinator::isolation;
 use pacsvault_gateway::{
-    auth_failures, config::Config, conformance, convert, dicomweb, dimse, file_checks,
+    auth_failures, config::Config, conformance, convert, dicomweb, dimse, file_checks, forwarding,
     gateway::Gateway, hl7, memory_limit, monitoring, outage, weak_settings,
 };
 use pacsvault_gateway_net::{budget, tls};
@@ -251,6 +251,7 @@ async fn serve(config: Config, path: PathBuf) -> anyhow::Result<()> {
     let maintenance_gateway = gateway.clone();
     tokio::spawn(async move { maintenance_gateway.run_maintenance().await });
     tokio::spawn(reporter.run());
+    tokio::spawn(forwarding::run(gateway.clone()));
     let reloads = Arc::new(Notify::new());
     tokio::spawn(weak_settings::report_periodically(
         gateway.clone(),

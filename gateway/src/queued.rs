@@ -77,7 +77,10 @@ pub async fn list(
 }
 
 /// Returns the provisional record of the instance that is queued under `key`.
-pub async fn find(client: &Client, key: &ObjectKey) -> Result<Option<CommittedVersion>, RequestError> {
+pub async fn find(
+    client: &Client,
+    key: &ObjectKey,
+) -> Result<Option<CommittedVersion>, RequestError> {
     if !is_relevant(client) {
         return Ok(None);
     }
@@ -160,7 +163,9 @@ pub fn patients(versions: &[CommittedVersion], study: &Uid) -> Vec<v1::QueuedPat
         }
         let attributes = version.attributes().iter();
         let attributes = attributes.filter(|attribute| identifies_patient(attribute.tag));
-        let values = attributes.clone().map(|attribute| (attribute.tag, &attribute.value));
+        let values = attributes
+            .clone()
+            .map(|attribute| (attribute.tag, &attribute.value));
         if seen.insert(Vec::from_iter(values)) {
             patients.push(v1::QueuedPatient {
                 attributes: attributes.map(Into::into).collect(),
@@ -237,7 +242,10 @@ mod tests {
         let in_other_series = queued("1.9/1.4", 9);
         let identical = queued("1.3/1.5", 2);
         let new = queued("1.3/1.6", 3);
-        merge(&mut versions, vec![replacement, in_other_series, identical.clone(), new.clone()]);
+        merge(
+            &mut versions,
+            vec![replacement, in_other_series, identical.clone(), new.clone()],
+        );
         assert_eq!(versions, [stored("1.3/1.4", 1), identical, new]);
     }
 }

@@ -313,7 +313,10 @@ mod tests {
         for peer in config.peers.values_mut() {
             peer.store_and_forward = true;
         }
-        assert_eq!(find(&config, &config).into_vec()[0].check, "dicom-store-and-forward");
+        assert_eq!(
+            find(&config, &config).into_vec()[0].check,
+            "dicom-store-and-forward"
+        );
     }
 
     #[test]

@@ -23,7 +23,7 @@ use pacsvault_model::{
     layout::{Layout, Node, NodeState, VolumeState},
     text::size_text,
 };
-use pacsvault_ports::peer::{Class, RequestError};
+use pacsvault_ports::peer::{Class, ErrorCode, RequestError};
 use pacsvault_view::text::count_text;
 use tokio::time::Instant;
 
@@ -96,9 +96,10 @@ impl Removal {
     /// # Errors
     ///
     /// Returns [`Error::NodeNotEmpty`] or [`Error::StillRequired`] if a check fails, and
-    /// [`Error::Request`] if the drain plan is unavailable.
+    /// [`Error::Request`] if the drain plan is unavailable or the node has queued instances.
     pub async fn plan(client: &Client, node: &Node, force: bool) -> Result<Self, Error> {
         let plan = plan(client, DrainTarget::Node(node.id)).await?;
+        check_queue_empty(client, node).await?;
         check_empty(&plan, node)?;
         if !force {
             check_risks(format!("remove node {}", node.name), &plan.removal_risks)?;
@@ -294,6 +295,36 @@ pub fn check_safe(plan: &DrainPlan, name: &str) -> Result<(), Error> {
         target: name.to_owned(),
         reasons: plan.reasons.clone(),
     })
+}
+
+/// Fails if `node` reports entries in its store-and-forward queue, which a drain does not move.
+async fn check_queue_empty(client: &Client, node: &Node) -> Result<(), RequestError> {
+    let cluster = client.admin().status().await;
+    let has_entries = cluster
+        .nodes
+        .iter()
+        .filter(|view| view.id == Some(node.id))
+        .filter_map(|view| view.status.as_ref().ok())
+        .flat_map(|status| &status.warnings)
+        .any(|warning| {
+            matches!(
+                warning.code,
+                ErrorCode::QueuePending | ErrorCode::QueueQuarantined
+            )
+        });
+    if has_entries {
+        let text = format!(
+            "cannot remove node {}: it has queued or quarantined instances; review them with \
+             `pacsvault queue list`",
+            node.name
+        );
+        return Err(RequestError::new(
+            Class::Reject,
+            ErrorCode::NodeNotEmpty,
+            text,
+        ));
+    }
+    Ok(())
 }
 
 /// Rejects the removal of a node that still stores shards.

@@ -21,6 +21,7 @@ use crate::{
     pack::Pack,
     patient::Patient,
     pki::Pki,
+    queue::Queue,
     repair::{Profile, Repair, ScrubCommand},
     retention,
     security::SecurityCommand,
@@ -212,6 +213,12 @@ pub enum Data {
     /// corrected.
     #[command(subcommand)]
     Conflict(Conflict),
+    /// Review instances that were queued while a site was isolated
+    ///
+    /// Gateways forward queued instances automatically. An instance that the cluster rejects stays
+    /// in quarantine until a curator retries or discards it.
+    #[command(subcommand)]
+    Queue(Queue),
     /// List S3 buckets
     #[command(subcommand)]
     Bucket(Bucket),

@@ -31,6 +31,7 @@ mod object;
 pub mod pack;
 mod patient;
 mod pki;
+mod queue;
 #[cfg(test)]
 mod reference;
 mod repair;
@@ -56,6 +57,7 @@ pub use self::{
     object::{Bucket, Object, ObjectDelete, ObjectStat, Receipt, Verify},
     patient::{ErasureWait, Merge, Patient, PatientChange, PatientUpdate},
     pki::Pki,
+    queue::Queue,
     repair::{Profile, Repair, Scrub, ScrubCommand},
     requests::{Drain, Get, Restore, Target, Undrain},
     study::{Correct, InstanceSelection, ReasonCode, Study, StudyGenerate},

@@ -34,6 +34,7 @@ mod patient;
 mod pki;
 mod policy;
 mod profile;
+mod queue;
 mod receipt;
 mod repair;
 mod retention;
@@ -82,6 +83,7 @@ async fn run_data(context: &Context, command: Data) -> Result<(), Failure> {
         Data::Study(command) => study::run(context, command).await,
         Data::Object(command) => object::run(context, command).await,
         Data::Patient(command) => patient::run(context, command).await,
+        Data::Queue(command) => queue::run(context, command).await,
         Data::Conflict(command) => conflict::run(context, command).await,
         Data::Bucket(command) => bucket::run(context, command).await,
         Data::Share(command) => share::run(context, command).await,

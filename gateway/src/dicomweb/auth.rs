@@ -30,7 +30,11 @@ use pacsvault_security::http_auth::{HttpAuthError, SignInRedirect, WebRequest};
 use serde::Deserialize;
 use serde_json::json;
 
-use super::{pages, response::{HttpError, add_warning}, state::WebState};
+use super::{
+    pages,
+    response::{HttpError, add_warning},
+    state::WebState,
+};
 use crate::isolation::{STALE_NOTICE, Staleness};
 
 /// A response body that is polled within a trace context. A streamed body sends requests to the
@@ -105,7 +109,10 @@ pub async fn serve_as(
             .for_each(AdmissionHandle::admit);
         let mut response = next.run(request).await;
         if staleness.is_stale() {
-            add_warning(&mut response, &format!("{STALE_NOTICE} [{}]", ErrorCode::SiteIsolated));
+            add_warning(
+                &mut response,
+                &format!("{STALE_NOTICE} [{}]", ErrorCode::SiteIsolated),
+            );
         }
         response
     };

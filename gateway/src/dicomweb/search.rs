@@ -31,7 +31,7 @@ use super::{
 use crate::{
     gateway::{attribute_value, search_request},
     listing,
-search::Search,
+    search::Search,
 };
 
 /// The number of results whose `includefield` attributes are read concurrently.
@@ -171,7 +171,9 @@ async fn read_extra_attributes(
             Ok((attributes, memory))
         }
         // An isolated site can find studies that it cannot read.
-        Err(error) if error.code == ErrorCode::NotAvailableLocally => Ok((attributes, Reservation::empty())),
+        Err(error) if error.code == ErrorCode::NotAvailableLocally => {
+            Ok((attributes, Reservation::empty()))
+        }
         // The instance was deleted after the search, or is not valid DICOM.
         Err(error)
             if matches!(error.class, Class::NotFound | Class::Reject)

@@ -240,6 +240,7 @@ pub async fn store(
         default_issuer: web_issuer.unwrap_or(&config.default_peer.default_issuer),
         // Only the access policy restricts the users of DICOMweb.
         may_reject: true,
+        started_at: None,
     };
     let bytes = body.into_data_stream().map_err(io::Error::other);
     let mut results = StoreResults::default();

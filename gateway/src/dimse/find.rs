@@ -15,7 +15,11 @@ use super::{
     command::status,
     identifier::RequestKeys,
 };
-use crate::{gateway::search_request, isolation::{STALE_NOTICE, Staleness}, search::Search};
+use crate::{
+    gateway::search_request,
+    isolation::{STALE_NOTICE, Staleness},
+    search::Search,
+};
 
 /// The number of rows in one search request to the cluster.
 const PAGE_ROWS: usize = 200;

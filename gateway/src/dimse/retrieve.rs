@@ -40,7 +40,7 @@ use pacsvault_gateway_net::{
 use pacsvault_model::{
     catalog::{CommittedVersion, command::Attribute},
     ids::Uid,
-wire::v1,
+    wire::v1,
 };
 use pacsvault_ports::peer::{Class, ErrorCode, FindLevel, RequestError};
 use tokio::time::timeout;
@@ -57,9 +57,11 @@ use crate::{
     config::Peer,
     convert,
     gateway::{Gateway, attribute_value, search_request},
+    isolation::{STALE_NOTICE, Staleness},
     listing::{self, Intent, Selection},
+    queued,
     retrieval::{Opened, Retrieval},
-isolation::{STALE_NOTICE, Staleness}, queued, search::Search,
+    search::Search,
     validation::UID_BYTES_MAX,
 };
 
@@ -382,8 +384,15 @@ impl RetrieveService {
             Ok(versions) => self.require_available(request, versions).await,
             Err(error) => {
                 tracing::warn!(peer = request.association.peer_ae_title, error = %error, "C-MOVE or C-GET failed");
-                let is_isolated = matches!(error.code, ErrorCode::SiteIsolated | ErrorCode::IsolationExpired);
-                let status = if is_isolated { status::MATCHING_FAILED } else { error_status(&error) };
+                let is_isolated = matches!(
+                    error.code,
+                    ErrorCode::SiteIsolated | ErrorCode::IsolationExpired
+                );
+                let status = if is_isolated {
+                    status::MATCHING_FAILED
+                } else {
+                    error_status(&error)
+                };
                 let response = request.command.response(status).with_error(&error);
                 request.respond(&response).await.map(|()| None)
             }
@@ -404,13 +413,14 @@ impl RetrieveService {
         tracing::warn!(peer = request.association.peer_ae_title, %error, "C-MOVE or C-GET failed");
         let mut counts = SuboperationCounts::new(versions.len());
         counts.first_error = Some(format!("{}: {error}", error.code));
-        self.send_final_response(request, counts, versions, Staleness::begin(client)).await?;
+        self.send_final_response(request, counts, versions, Staleness::begin(client))
+            .await?;
         Ok(None)
     }
 
     /// Handles a C-GET request, which returns the instances on the same association.
     pub(super) async fn handle_get(&self, mut request: DimseRequest) -> io::Result<()> {
-let staleness = Staleness::begin(&self.gateway.client);
+        let staleness = Staleness::begin(&self.gateway.client);
         let Some(versions) = self.resolve_request(&mut request).await? else {
             return Ok(());
         };
@@ -423,13 +433,14 @@ let staleness = Staleness::begin(&self.gateway.client);
         let remaining = self
             .send_all(&request, &sender, versions, &mut counts)
             .await?;
-        self.send_final_response(&request, counts, remaining, staleness).await
+        self.send_final_response(&request, counts, remaining, staleness)
+            .await
     }
 
     /// Handles a C-MOVE request, which sends the instances to the Move Destination on a new
     /// association.
     pub(super) async fn handle_move(&self, mut request: DimseRequest) -> io::Result<()> {
-let staleness = Staleness::begin(&self.gateway.client);
+        let staleness = Staleness::begin(&self.gateway.client);
         let destination = request.command.0.ascii(tags::MOVE_DESTINATION);
         let Some(versions) = self.resolve_request(&mut request).await? else {
             return Ok(());
@@ -480,7 +491,8 @@ let staleness = Staleness::begin(&self.gateway.client);
                     .await?,
             );
         }
-        self.send_final_response(&request, counts, remaining, staleness).await
+        self.send_final_response(&request, counts, remaining, staleness)
+            .await
     }
 
     /// Sends a batch to `target`, and reconnects if the association ends early. Returns the
@@ -638,7 +650,7 @@ let staleness = Staleness::begin(&self.gateway.client);
         request: &DimseRequest,
         mut counts: SuboperationCounts,
         remaining: Vec<CommittedVersion>,
-staleness: Staleness,
+        staleness: Staleness,
     ) -> io::Result<()> {
         let is_cancelled = request.is_cancelled() && !remaining.is_empty();
         for instance in remaining
@@ -665,8 +677,8 @@ staleness: Staleness,
         if let Some(reason) = &counts.first_error {
             response = response.with_comment(reason);
         } else if staleness.is_stale() {
-response = response.with_comment(STALE_NOTICE);
-}
+            response = response.with_comment(STALE_NOTICE);
+        }
         if counts.failed_instances.is_empty() {
             return request.respond(&response).await;
         }
@@ -681,9 +693,17 @@ response = response.with_comment(STALE_NOTICE);
 }
 
 /// Returns the studies of `versions`, each with the patients of its queued instances.
-fn queued_patients_by_study(versions: &[CommittedVersion]) -> BTreeMap<Uid, Vec<v1::QueuedPatient>> {
-    let studies: BTreeSet<&Uid> = versions.iter().filter_map(|version| version.commit.key.study()).collect();
-    studies.into_iter().map(|study| (study.clone(), queued::patients(versions, study))).collect()
+fn queued_patients_by_study(
+    versions: &[CommittedVersion],
+) -> BTreeMap<Uid, Vec<v1::QueuedPatient>> {
+    let studies: BTreeSet<&Uid> = versions
+        .iter()
+        .filter_map(|version| version.commit.key.study())
+        .collect();
+    studies
+        .into_iter()
+        .map(|study| (study.clone(), queued::patients(versions, study)))
+        .collect()
 }
 
 /// Returns whether an instance can belong to one of `patients`. An empty list matches every instance.

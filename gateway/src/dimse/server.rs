@@ -527,7 +527,10 @@ impl Service for Services {
             client: format!("ae/{}", request.association.peer_ae_title),
             client_endpoint: self.endpoint,
             recipient: recipient.unwrap_or_default(),
-allow_stale: matches!(request.command.field(), field::C_FIND | field::C_MOVE | field::C_GET),
+            allow_stale: matches!(
+                request.command.field(),
+                field::C_FIND | field::C_MOVE | field::C_GET
+            ),
             ..Actor::default()
         };
         Box::pin(

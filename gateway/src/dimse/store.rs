@@ -109,6 +109,7 @@ impl StoreService {
             }),
             default_issuer: &self.peer.default_issuer,
             may_reject: allows(&self.peer.rights, Operation::Reject),
+            started_at: None,
         };
         let started_at = std::time::Instant::now();
         let result = ingest(&self.gateway, file, options).await;

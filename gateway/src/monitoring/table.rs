@@ -35,6 +35,11 @@ pub const METRICS: &[(&str, &[&str], &str)] = &[
         "DICOM instances added to the store-and-forward queue.",
     ),
     (
+        "pacsvault_gateway_forwarded_instances_total",
+        &[],
+        "Queued DICOM instances that this gateway has stored in the cluster.",
+    ),
+    (
         "pacsvault_gateway_stored_bytes_total",
         &["peer"],
         "Size of the DICOM instances stored.",

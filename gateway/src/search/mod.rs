@@ -91,7 +91,11 @@ impl<'a> Search<'a> {
         Ok((self.overlay.apply(page.rows, is_last), memory))
     }
 
-    async fn match_queue(&mut self, query: &Find, conditions: &[Condition]) -> Result<(), RequestError> {
+    async fn match_queue(
+        &mut self,
+        query: &Find,
+        conditions: &[Condition],
+    ) -> Result<(), RequestError> {
         let only_study = attribute_value(&query.filters, tags::STUDY_INSTANCE_UID);
         let only_study: Option<Uid> = only_study.parse().ok();
         let (instances, _memory) =
@@ -131,14 +135,19 @@ impl Overlay {
         let mut rows = std::mem::take(&mut self.leading_rows);
         for row in page {
             self.patients.remove(&patient_key(&row));
-            if !self.studies.contains(attribute_value(&row, tags::STUDY_INSTANCE_UID)) {
+            if !self
+                .studies
+                .contains(attribute_value(&row, tags::STUDY_INSTANCE_UID))
+            {
                 rows.push(row);
             }
         }
         if is_last {
             rows.extend(std::mem::take(&mut self.patients).into_values());
         }
-        let skipped = usize::try_from(self.skip_rows).unwrap_or(usize::MAX).min(rows.len());
+        let skipped = usize::try_from(self.skip_rows)
+            .unwrap_or(usize::MAX)
+            .min(rows.len());
         self.skip_rows -= skipped as u64;
         rows.split_off(skipped)
     }
@@ -186,7 +195,11 @@ async fn study_rows(
     queued::merge(&mut versions, records);
     // The first instance determines the attributes of a row, and stored instances take precedence.
     versions.sort_by_key(queued::is_queued);
-    Ok(matching_rows(present(&versions, &view), query.level, conditions))
+    Ok(matching_rows(
+        present(&versions, &view),
+        query.level,
+        conditions,
+    ))
 }
 
 /// Returns the outgoing attributes of the visible instances.
@@ -205,7 +218,12 @@ mod tests {
     use super::*;
 
     fn rows(tag: u32, values: &[&str]) -> Vec<Row> {
-        let to_row = |value: &&str| vec![Attribute { tag, value: (*value).to_owned() }];
+        let to_row = |value: &&str| {
+            vec![Attribute {
+                tag,
+                value: (*value).to_owned(),
+            }]
+        };
         values.iter().map(to_row).collect()
     }
 
@@ -214,8 +232,15 @@ mod tests {
         let studies = |values: &[&str]| rows(tags::STUDY_INSTANCE_UID, values);
         let expected = studies(&["1.2", "1.1", "1.3"]);
         for offset in 0..=expected.len() {
-            let mut overlay = Overlay { skip_rows: offset as u64, ..Overlay::default() };
-            overlay.add(FindLevel::Study, &"1.2".parse().expect("a UID"), studies(&["1.2"]));
+            let mut overlay = Overlay {
+                skip_rows: offset as u64,
+                ..Overlay::default()
+            };
+            overlay.add(
+                FindLevel::Study,
+                &"1.2".parse().expect("a UID"),
+                studies(&["1.2"]),
+            );
             let mut found = overlay.apply(studies(&["1.1"]), false);
             found.extend(overlay.apply(studies(&["1.2", "1.3"]), true));
             assert_eq!(found, expected[offset..]);
@@ -226,7 +251,11 @@ mod tests {
     fn known_patient_is_not_repeated() {
         let patients = |values: &[&str]| rows(tags::PATIENT_ID, values);
         let mut overlay = Overlay::default();
-        overlay.add(FindLevel::Patient, &"1.2".parse().expect("a UID"), patients(&["B", "C"]));
+        overlay.add(
+            FindLevel::Patient,
+            &"1.2".parse().expect("a UID"),
+            patients(&["B", "C"]),
+        );
         assert_eq!(overlay.apply(patients(&["A"]), false), patients(&["A"]));
         assert_eq!(overlay.apply(patients(&["B"]), true), patients(&["B", "C"]));
     }

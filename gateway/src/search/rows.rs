@@ -5,8 +5,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use pacsvault_dicom::{
-    Level, Patient, attribute_value, lookup_searchable, query::Condition, tags,
-    transfer_syntax, view::replace,
+    Level, Patient, attribute_value, lookup_searchable, query::Condition, tags, transfer_syntax,
+    view::replace,
 };
 use pacsvault_model::catalog::command::Attribute;
 use pacsvault_ports::peer::FindLevel;
@@ -87,11 +87,23 @@ fn add_computed_attributes(instances: &mut [Row]) {
             (tags::MODALITIES_IN_STUDY, modalities.clone()),
             (tags::SOP_CLASSES_IN_STUDY, classes.clone()),
             (tags::AVAILABLE_TRANSFER_SYNTAX_UID, syntaxes),
-            (tags::NUMBER_OF_STUDY_RELATED_SERIES, series_sizes.len().to_string()),
-            (tags::NUMBER_OF_STUDY_RELATED_INSTANCES, instance_count.to_string()),
-            (tags::NUMBER_OF_SERIES_RELATED_INSTANCES, series_size.to_string()),
+            (
+                tags::NUMBER_OF_STUDY_RELATED_SERIES,
+                series_sizes.len().to_string(),
+            ),
+            (
+                tags::NUMBER_OF_STUDY_RELATED_INSTANCES,
+                instance_count.to_string(),
+            ),
+            (
+                tags::NUMBER_OF_SERIES_RELATED_INSTANCES,
+                series_size.to_string(),
+            ),
         ];
-        replace(instance, &computed.map(|(tag, value)| Attribute { tag, value }));
+        replace(
+            instance,
+            &computed.map(|(tag, value)| Attribute { tag, value }),
+        );
     }
 }
 
@@ -139,7 +151,9 @@ mod tests {
         });
         let conditions = parse_conditions(&row(filters), false).expect("valid keys");
         let rows = matching_rows(instances.into(), level, &conditions);
-        rows.iter().map(|row| attribute_value(row, tag).to_owned()).collect()
+        rows.iter()
+            .map(|row| attribute_value(row, tag).to_owned())
+            .collect()
     }
 
     #[test]

@@ -136,7 +136,7 @@ impl Viewers {
             .iter()
             .find(|session| session.id == id)
             .and_then(|session| session.leased_index(key))
-.filter(|_| !queued::is_relevant(client));
+            .filter(|_| !queued::is_relevant(client));
         let mut version = if let Some(index) = leased_index {
             client
                 .lookup_with_freshness(key, None, Freshness::AtLeast(index))
@@ -149,7 +149,10 @@ impl Viewers {
             version
         };
         if queued::is_queued(&version) {
-            return Ok(Some(VisibleInstance { version, file: None }));
+            return Ok(Some(VisibleInstance {
+                version,
+                file: None,
+            }));
         }
         check_available(client.coordinator(), std::slice::from_ref(&version)).await?;
         let session = self.find_or_start(client, id);
@@ -251,7 +254,7 @@ impl Session {
             &self.id.tenant,
             &self.id.study,
             Intent::Inspect,
-Vec::new(),
+            Vec::new(),
         )
         .await;
         let mut state = lock(&self.state);

@@ -164,10 +164,7 @@ pub(crate) fn active_protection(
 }
 
 /// Returns the rejection for the first legal hold that covers `scope`.
-pub(crate) fn hold_blocker(
-    view: &dyn View,
-    scope: &ObjectScope,
-) -> Result<Option<Rejection>, Error> {
+pub fn hold_blocker(view: &dyn View, scope: &ObjectScope) -> Result<Option<Rejection>, Error> {
     Ok(holds_on(view, scope)?.first().map(|hold| {
         Rejection::LegalHold(format!(
             "{scope} is under legal hold {}, placed by {}",

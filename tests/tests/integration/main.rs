@@ -22,6 +22,7 @@ mod disaster_recovery;
 mod disaster_recovery_buckets;
 mod disasters;
 mod disk_stalls;
+mod forward_queue;
 mod full_disks;
 mod gateway_health;
 mod governance;

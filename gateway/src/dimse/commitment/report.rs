@@ -77,7 +77,10 @@ pub(super) async fn send(
         ..Actor::default()
     };
     let context = TraceContext::current().with_actor(Some(actor));
-    let backlog = context.clone().attach(wait_for_forwarding(gateway, peer, request)).await
+    let backlog = context
+        .clone()
+        .attach(wait_for_forwarding(gateway, peer, request))
+        .await
         .map_err(|error| error.to_string())?;
     // A report on the association of its request cannot be deferred, so it lists failures instead.
     if matches!(route, Route::Address(_)) {
@@ -181,7 +184,7 @@ async fn build(
     client: &Client,
     peer: &Peer,
     request: &CommitmentRequest,
-backlog: &Backlog,
+    backlog: &Backlog,
 ) -> Result<(u16, DataSet), RequestError> {
     let mut committed = Vec::new();
     let mut failed = Vec::new();
@@ -192,8 +195,12 @@ backlog: &Backlog,
             item.push_text(tags::REFERENCED_SOP_CLASS_UID, class, "");
             item.push_text(tags::REFERENCED_SOP_INSTANCE_UID, instance, "");
             let stored = states.get(instance).map(Vec::as_slice).unwrap_or_default();
-            let failure = backlog_reason(backlog, instance).or(failure_reason(stored, class, peer.commitment_policy));
-match failure {
+            let failure = backlog_reason(backlog, instance).or(failure_reason(
+                stored,
+                class,
+                peer.commitment_policy,
+            ));
+            match failure {
                 None => committed.push(item),
                 Some(reason) => {
                     item.push_u16(tags::FAILURE_REASON, reason);
@@ -314,11 +321,20 @@ mod tests {
         let mut backlog = Backlog::default();
         backlog.queued.insert("1.1".to_owned());
         backlog.quarantined.insert("1.2".to_owned());
-        assert_eq!(backlog_reason(&backlog, "1.1"), Some(reason::RESOURCE_LIMITATION));
-        assert_eq!(backlog_reason(&backlog, "1.2"), Some(reason::PROCESSING_FAILURE));
+        assert_eq!(
+            backlog_reason(&backlog, "1.1"),
+            Some(reason::RESOURCE_LIMITATION)
+        );
+        assert_eq!(
+            backlog_reason(&backlog, "1.2"),
+            Some(reason::PROCESSING_FAILURE)
+        );
         assert_eq!(backlog_reason(&backlog, "1.3"), None);
         backlog.is_incomplete = true;
-        assert_eq!(backlog_reason(&backlog, "1.3"), Some(reason::RESOURCE_LIMITATION));
+        assert_eq!(
+            backlog_reason(&backlog, "1.3"),
+            Some(reason::RESOURCE_LIMITATION)
+        );
     }
 
     #[test]

@@ -76,7 +76,8 @@ pub fn describe_arrival(
 
 /// Returns the reason why `entry` must be quarantined instead of forwarded, if there is one.
 pub fn obstacle(view: &dyn View, entry: &Entry) -> Result<Option<ErrorCode>, Error> {
-    let current = objects::lookup(view, required("key", entry.key.as_ref())?, None)?;
+    let key = required("key", entry.key.as_ref())?;
+    let current = objects::lookup(view, key, None)?;
     if current
         .as_ref()
         .is_some_and(|current| has_content_of(current, entry))
@@ -87,8 +88,11 @@ pub fn obstacle(view: &dyn View, entry: &Entry) -> Result<Option<ErrorCode>, Err
     if may_be_erased || !new_erasures(view, entry)?.is_empty() {
         return Ok(Some(ErrorCode::ErasedWhileQueued));
     }
-    let has_changed = current
-        .is_some_and(|current| entry.record.known_content_id != current.commit.content_id.0[..]);
+    let has_changed = match current {
+        Some(current) => entry.record.known_content_id != current.commit.content_id.0[..],
+        // The deleted version may have been forwarded from the other copy of this entry.
+        None => objects::is_deleted(view, key)?,
+    };
     Ok((has_changed && !entry.state.is_reviewed).then_some(ErrorCode::ChangedWhileQueued))
 }
 

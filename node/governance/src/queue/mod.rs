@@ -12,7 +12,7 @@ mod catalog_checks;
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use pacsvault_authz::{GrantScope, Permission};
-use pacsvault_catalog::erasure;
+use pacsvault_catalog::{erasure, retention};
 use pacsvault_keys::queue::EntryKey;
 use pacsvault_model::{
     catalog::erasure::ErasurePoint,
@@ -27,7 +27,7 @@ use pacsvault_model::{
 };
 use pacsvault_ports::{
     env::{blocking, tick},
-    peer::{Class, ErrorCode, Method, RequestError},
+    peer::{Class, ErrorCode, Method, RequestError, rejection_to_error},
 };
 use pacsvault_queue::{Entry, QueueStore};
 
@@ -237,6 +237,10 @@ pub async fn discard(
         );
         return Err(RequestError::new(Class::Reject, ErrorCode::QueuePending, text).into());
     };
+    let hold = retention::hold_blocker(context.node.view()?.as_ref(), &scope_of(&entry))?;
+    if let Some(hold) = hold {
+        return Err(rejection_to_error(&hold).into());
+    }
     record_change(context, &entry, "queue-discard", code).await?;
     run_blocking(context.node, move |store| store.remove(&name)).await?;
     Ok(Authorized::new(permit, v1::DiscardQueueEntryResponse {}))

@@ -1,0 +1,123 @@
+//! Forwards the instances that were queued while a site was isolated.
+//!
+//! Each instance passes through [`ingest`] as its original sender, with the settings that the peer
+//! had when the instance arrived. It therefore gets the checks and side effects of a C-STORE.
+//!
+//! A gateway with `store_and_forward` peers polls the nodes of its own site frequently. Every DIMSE
+//! gateway also polls all nodes occasionally, so that entries are still forwarded after the setting
+//! has been turned off or the gateways of their site have been lost.
+
+use std::{collections::BTreeSet, io, sync::Arc, time::Duration};
+
+use futures::TryStreamExt;
+use pacsvault_client::Mode;
+use pacsvault_coordinator::queue::{Delivery, Destination, QueueClient, Reach, Stored, forward};
+use pacsvault_model::ids::Tenant;
+use pacsvault_ports::{
+    BoxFuture,
+    peer::{Class, ErrorCode, RequestError},
+};
+
+use crate::{
+    config::{Config, Peer},
+    gateway::Gateway,
+    ingest::{IngestError, IngestOptions, ingest},
+};
+
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// One in this many polls includes all nodes and tenants.
+const POLLS_PER_CLUSTER_POLL: u64 = 30;
+
+/// Forwards queued instances until the process exits. Returns if this gateway cannot forward.
+pub async fn run(gateway: Arc<Gateway>) {
+    let dicom = gateway.config().dicom.clone();
+    if gateway.client.mode() != Mode::Direct || dicom.listen.or(dicom.listen_tls).is_none() {
+        return;
+    }
+    let queue = QueueClient::new(gateway.client.coordinator());
+    let destination = Ingestion(gateway.clone());
+    for poll in 1_u64.. {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        if gateway.client.coordinator().isolation().current().is_some() {
+            continue;
+        }
+        let reach = if poll.is_multiple_of(POLLS_PER_CLUSTER_POLL) {
+            Reach::Cluster
+        } else {
+            Reach::Site
+        };
+        for tenant in tenants_to_poll(&gateway.config(), reach) {
+            match forward(&queue, &tenant, reach, &destination).await {
+                Ok(0) => {}
+                Ok(count) => tracing::info!(%tenant, count, "forwarded queued instances"),
+                Err(error) => {
+                    tracing::warn!(%tenant, %error, "cannot forward all queued instances; will retry");
+                }
+            }
+        }
+    }
+}
+
+fn tenants_to_poll(config: &Config, reach: Reach) -> BTreeSet<Tenant> {
+    let peers = config.peers.values().chain([&config.default_peer]);
+    peers
+        .filter(|peer| peer.store_and_forward || reach == Reach::Cluster)
+        .map(|peer| peer.tenant.clone())
+        .collect()
+}
+
+struct Ingestion(Arc<Gateway>);
+
+impl Destination for Ingestion {
+    fn store(&self, delivery: Delivery) -> BoxFuture<'_, Result<Stored, RequestError>> {
+        Box::pin(store(&self.0, delivery))
+    }
+}
+
+async fn store(gateway: &Gateway, delivery: Delivery) -> Result<Stored, RequestError> {
+    let Delivery {
+        header,
+        sender,
+        content,
+    } = delivery;
+    let peer = Peer {
+        ae_title: sender.peer,
+        tenant: header.key.tenant.clone(),
+        profile: header.profile.clone(),
+        accept_private: sender.accept_private,
+        store_and_forward: false,
+        ..gateway.config().default_peer.clone()
+    };
+    let options = IngestOptions {
+        peer: &peer,
+        expected_study: header.key.study().cloned(),
+        command: None,
+        default_issuer: &sender.default_issuer,
+        may_reject: sender.may_reject,
+        started_at: header.started_at,
+    };
+    let stored = ingest(gateway, content.map_err(io::Error::other), options).await;
+    let output = stored.map_err(to_request_error)?.output.ok_or_else(|| {
+        let text = "internal error: a forwarded instance has no receipt";
+        RequestError::new(Class::Bug, ErrorCode::Internal, text)
+    })?;
+    metrics::counter!("pacsvault_gateway_forwarded_instances_total").increment(1);
+    Ok(Stored {
+        version: output.receipt.version,
+        // `ingest` acknowledges other bytes only after it has compared the two data sets.
+        has_other_file_meta: header.declared_digest != Some(output.receipt.digest),
+    })
+}
+
+fn to_request_error(error: IngestError) -> RequestError {
+    let (class, code) = match &error {
+        IngestError::Cluster(_, cause) => return cause.clone(),
+        IngestError::Interrupted(_) => (Class::Retry, ErrorCode::UploadStalled),
+        IngestError::Memory(_) => (Class::Exhausted, ErrorCode::Overloaded),
+        IngestError::RejectionNotAllowed(_) => (Class::Reject, ErrorCode::PermissionDenied),
+        IngestError::Unreadable(_) | IngestError::StudyMismatch(_) | IngestError::Invalid(..) => {
+            (Class::Reject, ErrorCode::InvalidDicom)
+        }
+    };
+    RequestError::new(class, code, error.to_string())
+}

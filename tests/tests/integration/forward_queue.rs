@@ -1,0 +1,225 @@
+//! Tests forwarding and quarantine with real nodes. The instances are queued through the library
+//! while the cluster is connected, so that each test decides when they are forwarded.
+
+use std::fs;
+
+use anyhow::{Context, ensure};
+use bytes::Bytes;
+use futures::TryStreamExt;
+use pacsvault_client::{Client, Config, v1};
+use pacsvault_coordinator::{
+    PutHeader,
+    queue::{Delivery, Destination, QueueClient, Reach, Stored, forward},
+};
+use pacsvault_dicom::tags;
+use pacsvault_harness::output;
+use pacsvault_model::{
+    catalog::command::Attribute,
+    ids::{VersionNumber, WriteId},
+};
+use pacsvault_ports::{
+    BoxFuture,
+    peer::{ErrorCode, RequestError},
+    trace_context::{Actor, TraceContext},
+};
+use pacsvault_testkit::{
+    TestCluster, WAIT_TIMEOUT, assertions::ensure_contains, health::wait_for_check,
+};
+
+const TMP: &str = env!("CARGO_TARGET_TMPDIR");
+const KEY: &str = "main/1.1/1.1.1/1.1.1.1";
+
+/// A client in site `a`, which has two nodes.
+struct Site<'a> {
+    cluster: &'a TestCluster,
+    client: Client,
+    queue: QueueClient,
+}
+
+/// Reports success without storing anything.
+struct FaultyDestination;
+
+impl Destination for FaultyDestination {
+    fn store(&self, _: Delivery) -> BoxFuture<'_, Result<Stored, RequestError>> {
+        Box::pin(std::future::ready(Ok(Stored {
+            version: VersionNumber(1),
+            has_other_file_meta: false,
+        })))
+    }
+}
+
+impl Site<'_> {
+    fn enqueue(&self, key: &str, content: &[u8]) -> anyhow::Result<WriteId> {
+        let context = TraceContext::default().with_actor(Some(Actor {
+            client: "ae/CT1".to_owned(),
+            ..Actor::default()
+        }));
+        self.cluster.runtime.block_on(context.attach(async {
+            let mut upload = self
+                .queue
+                .begin(header(key)?, v1::QueueSender::default())
+                .await?;
+            upload.write(Bytes::copy_from_slice(content)).await?;
+            Ok(upload.finish().await?)
+        }))
+    }
+
+    fn store(&self, key: &str, content: &'static str) -> anyhow::Result<()> {
+        let put = self.client.coordinator().put(header(key)?, content.into());
+        self.cluster.runtime.block_on(put)?;
+        self.cluster.wait_until_converged(WAIT_TIMEOUT).map(drop)
+    }
+
+    fn forward_to(&self, destination: &dyn Destination) -> Result<usize, RequestError> {
+        let pass = forward(
+            &self.queue,
+            &self.client.config().tenant,
+            Reach::Site,
+            destination,
+        );
+        self.cluster.runtime.block_on(pass)
+    }
+
+    fn forward(&self) -> Result<usize, RequestError> {
+        self.forward_to(self.client.coordinator())
+    }
+
+    fn admin(&self, arguments: &str) -> anyhow::Result<String> {
+        let mut command = self.cluster.processes.admin();
+        command.current_dir(&self.cluster.processes.dir);
+        output(command.args(arguments.split(' ')))
+    }
+
+    fn expect_failure(&self, arguments: &str, text: &str) -> anyhow::Result<()> {
+        let error = self
+            .admin(arguments)
+            .err()
+            .context("the command succeeded")?;
+        ensure_contains(&format!("{error:#}"), &[text])
+    }
+
+    fn expect_quarantine(&self, code: ErrorCode) -> anyhow::Result<()> {
+        ensure!(self.forward()? == 0, "the instance was stored");
+        ensure_contains(&self.admin("queue list")?, &["quarantined", code.as_str()])
+    }
+}
+
+fn header(key: &str) -> anyhow::Result<PutHeader> {
+    let mut header = PutHeader::new(key.parse()?, "application/dicom");
+    header.attributes.push(Attribute {
+        tag: tags::PATIENT_ID,
+        value: "4711".to_owned(),
+    });
+    Ok(header)
+}
+
+fn with_site(test: impl FnOnce(&Site<'_>) -> anyhow::Result<()>) -> anyhow::Result<()> {
+    TestCluster::start(TMP, 3, 2)?.run(|cluster| {
+        let config = Config {
+            site: Some("a".parse()?),
+            ..cluster.gateway_client_config()?
+        };
+        let client = cluster
+            .runtime
+            .block_on(async { Client::connect(config) })?;
+        test(&Site {
+            cluster,
+            queue: QueueClient::new(client.coordinator()),
+            client,
+        })
+    })
+}
+
+#[test]
+fn entry_is_forwarded_from_the_intact_parts_of_its_copies() -> anyhow::Result<()> {
+    with_site(|site| {
+        let runtime = &site.cluster.runtime;
+        let content: Vec<u8> = (0..251).cycle().take(5 << 19).collect();
+        let id = site.enqueue(KEY, &content)?;
+        wait_for_check(site.cluster, "forward-queue", "warning")?;
+        let dir = &site.cluster.processes.dir;
+        fs::remove_file(dir.join(format!("a1/data/queue/{id}.0.main")))?;
+        fs::write(dir.join(format!("a2/data/queue/{id}.1.main")), "corrupt")?;
+        let instance = runtime.block_on(site.queue.find(&KEY.parse()?))?;
+        let instance = instance.context("the instance is not listed")?;
+        let mut reader = site.queue.read(&instance, 7, None);
+        let mut pieces = Vec::from_iter(runtime.block_on(reader.try_next())?);
+
+        ensure!(site.forward()? == 1);
+        ensure!(site.admin("queue list --json")?.trim().is_empty());
+        // The read that began in the queue continues from the stored version.
+        pieces.extend(runtime.block_on(reader.try_collect::<Vec<Bytes>>())?);
+        ensure!(pieces.concat() == content[7..], "the content has changed");
+        let stored = runtime.block_on(site.client.lookup(&instance.key, None))?;
+        ensure!(stored.origin.on_behalf_of == "ae/CT1");
+        wait_for_check(site.cluster, "forward-queue", "ok").map(drop)
+    })
+}
+
+#[test]
+fn entry_is_kept_unless_the_catalog_has_its_content() -> anyhow::Result<()> {
+    with_site(|site| {
+        site.store(KEY, "other")?;
+        let id = site.enqueue(KEY, b"queued")?;
+        let result = site.forward_to(&FaultyDestination);
+        ensure!(result.is_err_and(|error| error.code == ErrorCode::Conflict));
+        site.expect_failure(&format!("queue discard {id} --yes"), "PV-QUEUE-PENDING")
+    })
+}
+
+#[test]
+fn conflicting_entry_waits_for_a_curator() -> anyhow::Result<()> {
+    with_site(|site| {
+        let id = site.enqueue(KEY, b"queued")?;
+        site.store(KEY, "newer")?;
+        site.expect_quarantine(ErrorCode::ChangedWhileQueued)?;
+        site.admin(&format!("queue export {id} review.dcm"))?;
+        ensure!(fs::read(site.cluster.processes.dir.join("review.dcm"))? == b"queued");
+        site.expect_failure("node remove a1 --yes --force", "quarantined instances")?;
+
+        site.admin("hold place case-17 1.1 --reason review")?;
+        site.admin(&format!("queue retry {id}"))?;
+        site.expect_quarantine(ErrorCode::ReplacementDenied)?;
+        let discard = format!("queue discard {id} --yes");
+        site.expect_failure(&discard, "PV-LEGAL-HOLD")?;
+        site.admin("hold release case-17 --yes")?;
+        site.admin(&discard)?;
+        ensure!(site.admin("queue list --json")?.trim().is_empty());
+        let records = site.admin("audit show --action queue-discard --json")?;
+        ensure_contains(&records, &[id.to_string().as_str()])
+    })
+}
+
+#[test]
+fn entry_does_not_restore_a_deleted_instance() -> anyhow::Result<()> {
+    with_site(|site| {
+        site.enqueue(KEY, b"same")?;
+        site.store(KEY, "same")?;
+        site.admin(&format!("object delete {KEY} --yes"))?;
+        site.expect_quarantine(ErrorCode::ChangedWhileQueued)
+    })
+}
+
+#[test]
+fn new_study_of_an_erased_patient_is_quarantined() -> anyhow::Result<()> {
+    with_site(|site| {
+        site.store(KEY, "prior")?;
+        // This command waits until the study has been indexed under its patient.
+        site.admin("patient erase --patient 4711")?;
+        site.cluster.wait_until_converged(WAIT_TIMEOUT)?;
+        let id = site.enqueue("main/1.2/1.2.1/1.2.1.1", b"new")?;
+        site.admin("patient erase --patient 4711 --yes")?;
+        site.expect_quarantine(ErrorCode::ErasedWhileQueued)?;
+        let mut status = site.cluster.processes.admin();
+        let status = status
+            .args(["patient", "erasure-status", "1.1", "--json"])
+            .output()?;
+        ensure_contains(&String::from_utf8(status.stdout)?, &["queued instances"])?;
+
+        site.admin(&format!("queue retry {id}"))?;
+        site.expect_quarantine(ErrorCode::ErasedWhileQueued)?;
+        site.admin(&format!("queue retry {id} --override-erasure"))?;
+        ensure!(site.forward()? == 1);
+        Ok(())
+    })
+}
