@@ -15,6 +15,7 @@ use pacsvault_model::{
     catalog::CommittedVersion,
     ids::{LogIndex, ObjectKey, Tenant, Uid, VersionNumber, WallMillis},
     layout::Layout,
+    origin::Principal,
 };
 use pacsvault_ports::{
     env::{SharedEnv, timeout},
@@ -115,15 +116,22 @@ impl Client {
     /// # Panics
     /// Panics if it is called outside a Tokio runtime.
     pub fn connect(config: Config) -> Result<Self, Error> {
-        Self::connect_with_memory(config, Options::DEFAULT_STRIPE_MEMORY_BYTES)
+        Self::connect_with(config, |_| {})
     }
 
     /// Like [`Client::connect`], but limits the stripe buffers of all transfers to
-    /// `stripe_memory_bytes`.
+    /// `stripe_memory_bytes`, and uses the site cache.
     ///
     /// # Errors
     /// See [`Client::connect`].
-    pub fn connect_with_memory(config: Config, stripe_memory_bytes: u64) -> Result<Self, Error> {
+    pub fn connect_for_gateway(config: Config, stripe_memory_bytes: u64) -> Result<Self, Error> {
+        Self::connect_with(config, |options| {
+            options.stripe_memory_bytes = stripe_memory_bytes;
+            options.use_site_cache = matches!(options.principal, Principal::Gateway(_));
+        })
+    }
+
+    fn connect_with(config: Config, configure: impl FnOnce(&mut Options)) -> Result<Self, Error> {
         let credentials = credentials::load(&config)?;
         config
             .source_address
@@ -162,7 +170,7 @@ impl Client {
         ));
         let mut options = Options::new(principal, seeds(&config));
         options.site = config.site.clone();
-        options.stripe_memory_bytes = stripe_memory_bytes;
+        configure(&mut options);
         if let Some(keys) = keys {
             options.keys = keys.clone();
             let cluster = credentials.cluster();

@@ -138,7 +138,7 @@ fn start(arguments: &Arguments) -> anyhow::Result<()> {
 
 fn connect(config: &Config) -> anyhow::Result<Client> {
     let client =
-        Client::connect_with_memory(config.cluster.clone(), budget::allotments().stripe_bytes)?;
+        Client::connect_for_gateway(config.cluster.clone(), budget::allotments().stripe_bytes)?;
     anyhow::ensure!(
         config.s3.is_none() || client.mode() == Mode::Direct,
         "the S3 endpoint requires a certificate with the gateway role; issue one with `pacsvault \

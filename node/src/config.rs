@@ -26,7 +26,7 @@ use pacsvault_planner::config as healing;
 use pacsvault_ports::peer::Target;
 use pacsvault_runtime::environment;
 use pacsvault_security::{http_auth::AccessSettings, networks::Networks};
-use pacsvault_service::PackingConfig;
+use pacsvault_service::{CacheConfig, PackingConfig};
 use serde::{Deserialize, Deserializer, de::Visitor};
 
 /// The default of `forward_queue.max_size`.
@@ -88,6 +88,8 @@ struct RawConfig {
     erasure: RawErasure,
     #[serde(default)]
     healing: RawHealing,
+    #[serde(default)]
+    site_cache: RawSiteCache,
     #[serde(default)]
     isolation: RawIsolation,
     #[serde(default)]
@@ -240,6 +242,14 @@ struct RawForwardQueue {
 struct RawIsolation {
     max_duration: Option<RawDuration>,
     max_journal_size: Option<RawByteSize>,
+}
+
+/// The `[site_cache]` table.
+#[derive(Debug, Default, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct RawSiteCache {
+    size: Option<String>,
+    prior_studies: Option<u8>,
 }
 
 /// The `[packing]` table. Omitted keys use the defaults of [`PackingConfig`].
@@ -420,6 +430,8 @@ pub struct Config {
     pub isolation: IsolationConfig,
     /// The capacity of the store-and-forward queue.
     pub queue_bytes_max: u64,
+    /// The settings of the site cache, or `None` if this node has no cache.
+    pub site_cache: Option<CacheConfig>,
     pub packing: PackingConfig,
     /// The settings that control access to the console.
     pub console_access: AccessSettings,
@@ -524,6 +536,8 @@ impl Config {
         let healing = parse_healing(&raw.healing).map_err(|reason| invalid("healing", reason))?;
         let isolation =
             parse_isolation(&raw.isolation).map_err(|reason| invalid("isolation", reason))?;
+        let site_cache = parse_site_cache(&raw.site_cache)
+            .map_err(|reason| invalid("site_cache.size", reason))?;
         let packing = parse_packing(&raw.packing).map_err(|reason| invalid("packing", reason))?;
         let mut volumes = Vec::with_capacity(raw.volumes.len());
         for volume in raw.volumes {
@@ -624,6 +638,7 @@ impl Config {
                 .forward_queue
                 .max_size
                 .map_or(DEFAULT_QUEUE_BYTES_MAX, |RawByteSize(value)| value),
+            site_cache,
             packing,
             console_access,
             search_dir: raw.search.enabled.unwrap_or(true).then_some(search_dir),
@@ -716,6 +731,18 @@ fn parse_isolation(raw: &RawIsolation) -> Result<IsolationConfig, String> {
         ));
     }
     Ok(settings)
+}
+
+fn parse_site_cache(raw: &RawSiteCache) -> Result<Option<CacheConfig>, String> {
+    let size_bytes = raw.size.as_deref().map(parse_bytes).transpose()?;
+    Ok(size_bytes
+        .filter(|bytes| *bytes > 0)
+        .map(|size_bytes| CacheConfig {
+            size_bytes,
+            prior_studies: raw
+                .prior_studies
+                .map_or(CacheConfig::DEFAULT_PRIOR_STUDIES, usize::from),
+        }))
 }
 
 fn parse_packing(raw: &RawPacking) -> Result<PackingConfig, String> {
@@ -990,6 +1017,7 @@ capacity = "2GiB"
             ("healing", accepted_keys::<RawHealing>()),
             ("isolation", accepted_keys::<RawIsolation>()),
             ("forward_queue", accepted_keys::<RawForwardQueue>()),
+            ("site_cache", accepted_keys::<RawSiteCache>()),
             ("packing", accepted_keys::<RawPacking>()),
             ("console", accepted_keys::<RawConsole>()),
             ("search", accepted_keys::<RawSearch>()),

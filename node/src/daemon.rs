@@ -398,6 +398,7 @@ pub async fn run(config: Config) -> anyhow::Result<ExitReason> {
         opened.volumes,
         healing_config,
     );
+    crate::site_cache::start(&node, &config)?;
     node.set_packing(config.packing.clone(), keys.clone());
     node.add_warning_source(Arc::new(move || {
         descriptor_budget

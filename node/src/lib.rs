@@ -26,6 +26,7 @@ pub mod quarantine;
 mod queue;
 pub mod recover_catalog;
 pub mod recover_quorum;
+mod site_cache;
 mod stop_signals;
 pub mod telemetry;
 pub mod threads;

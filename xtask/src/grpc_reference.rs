@@ -21,13 +21,12 @@ const PACKAGE: &str = "pacsvault.v1";
 const PACKAGE_DIR: &str = "pacsvault/v1";
 
 /// The public files in the order of the page, each with the title of its section.
-const PUBLIC_FILES: [(&str, &str); 22] = [
+const PUBLIC_FILES: [(&str, &str); 21] = [
     ("archive.proto", "Archive types"),
     (COMMON_FILE, "Common types"),
     ("admin.proto", "Administration types"),
     ("health.proto", "Health types"),
     ("monitoring.proto", "Health check types"),
-    ("site_cache.proto", "Site cache"),
     ("evidence.proto", "Health evidence types"),
     ("governance.proto", "Governance types"),
     ("identity.proto", "Patient identity types"),
@@ -46,7 +45,7 @@ const PUBLIC_FILES: [(&str, &str); 22] = [
     ("weak_settings.proto", "Security check types"),
 ];
 const COMMON_FILE: &str = "types.proto";
-const INTERNAL_FILES: [&str; 2] = ["internal.proto", "records.proto"];
+const INTERNAL_FILES: [&str; 3] = ["internal.proto", "records.proto", "site_cache.proto"];
 
 /// The source location of the `syntax` statement, to which the file comment is attached.
 const SYNTAX_PATH: [i32; 1] = [12];

@@ -162,6 +162,11 @@ const CRATES: &[Crate] = &[
         ],
     },
     Crate {
+        dir: "node/cache",
+        name: "cache",
+        allowed_dependencies: &["model", "catalog", "ports"],
+    },
+    Crate {
         dir: "node/packer",
         name: "packer",
         allowed_dependencies: &["model", "catalog", "ports", "keys", "coordinator"],
@@ -180,6 +185,7 @@ const CRATES: &[Crate] = &[
             "volume",
             "consensus",
             "repair",
+            "cache",
             "packer",
         ],
     },
@@ -552,6 +558,7 @@ const DETERMINISTIC_CRATES: &[&str] = &[
     "coordinator",
     "health",
     "repair",
+    "cache",
     "packer",
     "queue",
     "service",

@@ -9,6 +9,7 @@ use crate::{
     access, access_key, audit, backup,
     bench::Bench,
     browse::{Find, Health, Ls, Status},
+    cache::Cache,
     cluster::Cluster,
     conflict::Conflict,
     dev,
@@ -285,6 +286,11 @@ pub enum Operations {
     /// such as the loss of one site.
     #[command(subcommand)]
     Profile(Profile),
+    /// Inspect and fill the site caches
+    ///
+    /// A site with a cache reads its recent studies without the other sites.
+    #[command(subcommand)]
+    Cache(Cache),
     /// Monitor and control the packing of studies
     ///
     /// The cluster automatically compresses the instances of each idle study into packs, which use

@@ -16,6 +16,7 @@ pub mod audit;
 pub mod backup;
 mod bench;
 mod browse;
+pub mod cache;
 mod cluster;
 mod command;
 mod conflict;

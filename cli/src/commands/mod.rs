@@ -11,6 +11,7 @@ mod auth;
 mod backup;
 mod bench;
 mod bucket;
+mod cache;
 mod capacity;
 mod cluster;
 mod completion;
@@ -109,6 +110,7 @@ async fn run_operations(context: &Context, command: Operations) -> Result<(), Fa
         Operations::Volume(command) => volume::run(context, command).await,
         Operations::Gateway(command) => gateway::run(context, command).await,
         Operations::Profile(command) => profile::run(context, command).await,
+        Operations::Cache(command) => cache::run(context, command).await,
         Operations::Pack(command) => pack::run(context, command).await,
         Operations::Tier(command) => tier::run(context, command).await,
         Operations::Repair(command) => repair::run(context, command).await,

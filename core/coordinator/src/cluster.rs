@@ -36,6 +36,7 @@ use crate::{
     memory::{MemoryBudget, ReadReservation},
     operations::OperationTracker,
     options::Options,
+    site_cache::SiteCacheClient,
 };
 
 /// The interval between two probes of a suspect node.
@@ -55,6 +56,7 @@ pub struct Cluster {
     /// Unlike `peer`, this also sends requests to the unreachable sites during an isolation.
     pub ungated_peer: Arc<dyn Peer>,
     pub memory: MemoryBudget,
+    pub site_cache: Option<Arc<SiteCacheClient>>,
     pub operations: Arc<OperationTracker>,
     /// A channel that has one receiver for each staged commit whose confirmation is in flight.
     /// Waiting for the channel to close therefore waits for all confirmations.
@@ -74,6 +76,7 @@ impl Cluster {
             state.clone(),
         ));
         Self {
+            site_cache: SiteCacheClient::new(&options, &env, &peer, &state),
             operations: OperationTracker::new(env.clone()),
             options,
             env,

@@ -231,6 +231,9 @@ impl Committer {
     ) -> Result<CompletedWrite, RequestError> {
         self.cluster
             .record_write(&committed.commit.key, committed.index);
+        if let Some(cache) = &self.cluster.site_cache {
+            cache.record_write(&committed.commit.key);
+        }
         // The write is stored even if no receipt can be produced, so a failure from here on must
         // not be reported as definite.
         let details = self

@@ -25,10 +25,11 @@ use pacsvault_model::{
     checksum,
     codec::Coder,
     ids::{Digest, NodeId, ShardIndex, StripeIndex, VolumeId},
-    layout::{Layout, profile::Code},
+    layout::{Layout, Node, profile::Code},
     limits::CHUNK_BYTES,
     merkle,
     shard::{ShardHeader, ShardId},
+    site_cache::CACHE_VOLUME,
 };
 use pacsvault_ports::{
     BoxFuture,
@@ -104,6 +105,8 @@ impl FetchPlan<'_> {
 /// The fetched byte range of one shard.
 pub struct ShardPart {
     pub shard: ShardIndex,
+    /// The volume from which the shard was read, or [`CACHE_VOLUME`].
+    pub volume: VolumeId,
     pub header: ShardHeader,
     pub data: Bytes,
 }
@@ -240,6 +243,7 @@ pub async fn fetch_stripe_range(
         working_memory: request.working_memory.clone(),
     };
     let parts = fetch_shards(cluster, &layout, &plan).await?;
+    report_to_site_cache(cluster, &layout, &plan, &parts);
     let data = reconstruct_data_shards(&cluster.coder(code), parts, &plan.data_shards)?;
     if let Some(interleaving) = interleaving(&request.committed.commit, request.stripe) {
         let shards: Vec<Bytes> = data.into_iter().map(|(_, bytes)| bytes).collect();
@@ -266,6 +270,27 @@ pub async fn fetch_stripe_range(
         }
     }
     Ok(pieces)
+}
+
+fn report_to_site_cache(
+    cluster: &Cluster,
+    layout: &Layout,
+    plan: &FetchPlan<'_>,
+    parts: &[ShardPart],
+) {
+    let Some(cache) = &cluster.site_cache else {
+        return;
+    };
+    let is_remote = |part: &&ShardPart| {
+        let node = layout.node_of(part.volume);
+        node.is_some_and(|node| Some(&node.site) != cluster.options.site.as_ref())
+    };
+    let remote = parts.iter().filter(is_remote).map(|part| ShardData {
+        header: part.header.clone(),
+        offset_bytes: plan.columns.start,
+        data: part.data.clone(),
+    });
+    cache.record_read(layout, &plan.committed.commit.key, remote);
 }
 
 fn align_to_chunks(range: Range<u64>, shard_bytes: u64) -> Range<u64> {
@@ -355,6 +380,35 @@ fn ranked_candidates(
         .collect()
 }
 
+/// If the site cache has shards of the stripe, adds them to `queue` and returns their node.
+async fn add_cached_candidates(
+    cluster: &Cluster,
+    layout: &Layout,
+    plan: &FetchPlan<'_>,
+    queue: &mut VecDeque<Candidate>,
+) -> Option<NodeId> {
+    let cache = cluster.site_cache.as_ref()?;
+    let in_site = cache
+        .locate(layout, &plan.committed.commit, plan.stripe)
+        .await?;
+    let cache_node = Some(in_site.cache_node);
+    let state = cluster.state();
+    in_site.rank_first(queue, &plan.data_shards, |volume| {
+        serving_node(layout, volume, cache_node).is_none_or(|node| state.suspects.contains(node.id))
+    });
+    let total = plan.committed.commit.code.total();
+    queue.retain(|(shard, _)| usize::from(shard.0) < total && !plan.exclude.contains(shard));
+    cache_node
+}
+
+fn serving_node(layout: &Layout, volume: VolumeId, cache_node: Option<NodeId>) -> Option<&Node> {
+    if volume == CACHE_VOLUME {
+        layout.nodes.get(&cache_node?)
+    } else {
+        layout.node_of(volume)
+    }
+}
+
 /// Returns the locations of shards before their last move. A fenced volume or a recovered node may
 /// still have them.
 fn former_locations(plan: &FetchPlan<'_>) -> impl Iterator<Item = Candidate> {
@@ -375,13 +429,15 @@ pub async fn fetch_shards(
     let stripe = plan.stripe_record();
     let k = plan.committed.commit.code.data();
     let mut queue = ranked_candidates(cluster, layout, plan);
+    let cache_node = add_cached_candidates(cluster, layout, plan, &mut queue).await;
     let mut calls = FuturesUnordered::new();
     let mut parts: Vec<ShardPart> = Vec::with_capacity(k);
     let mut errors = ShardErrors::default();
     let started_at = cluster.env.now().0;
     let mut first_nodes = Vec::with_capacity(k);
     let mut tried_former_locations = false;
-    let request_shard = |candidate: Candidate| spawn_shard_read(cluster, layout, plan, candidate);
+    let request_shard =
+        |candidate: Candidate| spawn_shard_read(cluster, layout, plan, candidate, cache_node);
     // If a required data shard is not among the best candidates, for example because its volume is
     // unavailable, `k` shards are needed.
     let is_direct = queue
@@ -392,7 +448,7 @@ pub async fn fetch_shards(
         &mut queue,
         if is_direct { plan.data_shards.len() } else { k },
     ) {
-        if let Some(node) = layout.node_of(candidate.1) {
+        if let Some(node) = serving_node(layout, candidate.1, cache_node) {
             first_nodes.push(node.id);
         }
         calls.push(request_shard(candidate));
@@ -446,15 +502,24 @@ pub async fn fetch_shards(
             },
         };
         match next {
-            Some((shard, _, Ok((header, data)))) => parts.push(ShardPart {
-                shard,
-                header,
-                data,
-            }),
+            Some((shard, volume, Ok((header, data)))) => {
+                // A cached shard has two locations, but counts only once.
+                queue.retain(|(queued, _)| *queued != shard);
+                if parts.iter().all(|part| part.shard != shard) {
+                    parts.push(ShardPart {
+                        shard,
+                        volume,
+                        header,
+                        data,
+                    });
+                }
+            }
             Some((shard, volume, Err(error))) => {
                 tracing::warn!(stripe = %plan.stripe, %shard, %volume, code = %error.code, reason = %error, "cannot read shard; reconstructing the data from other shards");
                 pacsvault_model::sometimes!("recovery: read bypassed a failed shard");
-                errors.causes.add_error(layout.node_of(volume), &error);
+                errors
+                    .causes
+                    .add_error(serving_node(layout, volume, cache_node), &error);
                 errors.record(
                     shard,
                     &error,
@@ -539,12 +604,14 @@ fn spawn_shard_read(
     layout: &Arc<Layout>,
     plan: &FetchPlan<'_>,
     candidate: Candidate,
+    cache_node: Option<NodeId>,
 ) -> BoxFuture<'static, ShardResponse> {
     let (shard, volume) = candidate;
     let full_read = ShardRead::full(plan.committed, plan.stripe, shard, volume);
     let read = ShardRead {
         columns: plan.columns.clone(),
         verification: plan.verification,
+        cache_node,
         ..full_read
     };
     let (sender, receiver) = oneshot::channel();
@@ -622,6 +689,8 @@ impl ShardErrors {
 pub struct ShardRead {
     pub id: ShardId,
     pub volume: VolumeId,
+    /// The node to read from if `volume` is [`CACHE_VOLUME`].
+    pub cache_node: Option<NodeId>,
     /// The Merkle root of the stripe according to the catalog.
     pub root: Digest,
     /// The byte range to read within the shard.
@@ -650,6 +719,7 @@ impl ShardRead {
                 shard,
             },
             volume,
+            cache_node: None,
             root: stripe_record.shard_root,
             columns: 0..code.shard_bytes(stripe_record.stripe_bytes),
             verification: Verification::Digest,
@@ -666,7 +736,7 @@ impl ShardRead {
         layout: &Layout,
     ) -> Result<(ShardHeader, Bytes), RequestError> {
         // The record may be newer than the layout, or may refer to a volume that has been removed.
-        let node = layout.node_of(self.volume).ok_or_else(|| {
+        let node = serving_node(layout, self.volume, self.cache_node).ok_or_else(|| {
             let message = format!(
                 "volume {} is not in cluster layout version {}",
                 self.volume, layout.version

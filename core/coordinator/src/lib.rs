@@ -63,6 +63,7 @@ pub mod retry;
 mod rewrap;
 mod router;
 mod shards;
+mod site_cache;
 mod slow_reads;
 mod stripe;
 mod stripe_layout;

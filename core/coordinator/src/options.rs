@@ -20,6 +20,8 @@ pub struct Options {
     pub is_in_node: bool,
     /// The local site. Its nodes are preferred for shard reads and catalog requests.
     pub site: Option<SiteName>,
+    /// Whether reads and writes of studies use and fill the cache of the local site, if it has one.
+    pub use_site_cache: bool,
     /// The budget for the stripe buffers of all transfers, half of which is for reads. One upload
     /// needs up to three stripes with parity, or up to six between distant sites.
     pub stripe_memory_bytes: u64,
@@ -70,6 +72,7 @@ impl Options {
             seeds,
             is_in_node: false,
             site: None,
+            use_site_cache: false,
             stripe_memory_bytes: Self::DEFAULT_STRIPE_MEMORY_BYTES,
             memory_timeout: Duration::from_secs(60),
             stripe_bytes: pacsvault_model::limits::STRIPE_BYTES_MAX,

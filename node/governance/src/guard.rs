@@ -513,6 +513,7 @@ async fn dispatch(
         // is passed to it.
         node_request!() => {
             let permit = guard_permit()?;
+            shard_access::authorize_cache_use(context, &request).await?;
             let reply = if matches!(request, Request::GetShard(_) | Request::PutShard(_)) {
                 shard_access::serve(context, request).await?
             } else if matches!(request, Request::Outdated(_)) {

@@ -140,6 +140,22 @@ pub async fn serve(context: &RequestContext<'_>, request: Request) -> Result<Rep
     Ok(reply)
 }
 
+/// If `request` concerns a study in the site cache, checks the permission for that study.
+pub async fn authorize_cache_use(
+    context: &RequestContext<'_>,
+    request: &Request,
+) -> Result<(), Error> {
+    let (permission, study) = match request {
+        Request::ListCachedShards(list) => (READ_SHARD, &list.study),
+        Request::OfferShards(offer) => (READ_SHARD, &offer.study),
+        Request::ReportStudyUse(report) if report.stored => (WRITE_SHARD, &report.study),
+        Request::ReportStudyUse(report) => (READ_SHARD, &report.study),
+        _ => return Ok(()),
+    };
+    context.require(permission, Some(study)).await?;
+    Ok(())
+}
+
 async fn authorize_write(
     context: &RequestContext<'_>,
     key: &ObjectKey,

@@ -355,6 +355,9 @@ impl ShareAccess<'_> {
                 "list",
                 view.scope == study.to_string() && view.as_of_millis.is_none(),
             ),
+            Request::ListCachedShards(list) => ("read", list.study == *study),
+            Request::OfferShards(offer) => ("read", offer.study == *study),
+            Request::ReportStudyUse(report) => ("read", report.study == *study && !report.stored),
             Request::GetShard(get) => ("read", self.is_write_in_study(get.id.write_id).await?),
             _ => (
                 if request.is_read_only() {
@@ -376,7 +379,10 @@ impl ShareAccess<'_> {
         match request {
             // The audit record was written for the preceding lookup. The study is not checked
             // again, because a node that stores shards may not have the keys.
-            Request::GetShard(_) => self.context.call_service(request).await,
+            Request::GetShard(_)
+            | Request::ListCachedShards(_)
+            | Request::OfferShards(_)
+            | Request::ReportStudyUse(_) => self.context.call_service(request).await,
             Request::GetStudyView(mut request) => {
                 // These would reveal the rules of patients who are not in the shared study.
                 request.queued_patients.clear();

@@ -4,7 +4,8 @@ use std::{sync::Arc, time::Duration};
 
 use pacsvault_health::respond_to_link_probe;
 use pacsvault_model::{
-    health::report::Heartbeat, ids::NodeName, layout::NodeState, policy::Policy, wire::v1,
+    health::report::Heartbeat, ids::NodeName, layout::NodeState, policy::Policy,
+    site_cache::CACHE_VOLUME, wire::v1,
 };
 use pacsvault_ports::{
     BoxFuture,
@@ -45,7 +46,23 @@ impl Dispatcher {
         let is_forwarded = matches!(&caller, Principal::Node(name) if *name != node.identity.name);
         match request {
             Request::PutShard(put) => node.shards.put_shard(&caller, *put).await,
+            Request::GetShard(get) if get.volume == CACHE_VOLUME => node.cache.get_shard(get).await,
             Request::GetShard(get) => node.shards.get_shard(get).await,
+            Request::ProbeCache(_) => Ok(node.cache.probe()),
+            Request::ListCachedShards(list) => {
+                let inventory = node.cache.require()?.inventory(&list.study);
+                Ok(Reply::ListCachedShards(inventory))
+            }
+            Request::OfferShards(offer) => {
+                Box::pin(node.cache.require()?.offer(offer)).await?;
+                Ok(Reply::OfferShards(v1::OfferShardsResponse {}))
+            }
+            Request::ReportStudyUse(report) => {
+                node.cache.require()?.record_use(report);
+                Ok(Reply::ReportStudyUse(v1::ReportStudyUseResponse {}))
+            }
+            Request::WarmCache(request) => Box::pin(node.cache.warm(*request)).await,
+            Request::GetCacheStatus(request) => Box::pin(node.cache.status(*request)).await,
             Request::GetLayout(freshness) => node.catalog.layout(freshness).await,
             Request::Lookup(lookup) => node.catalog.lookup(lookup).await,
             Request::List(list) => node.catalog.list(list).await,
@@ -244,13 +261,7 @@ impl Dispatcher {
                 node: name,
                 request,
             } => self.forward(&name, *request).await,
-            Request::ProbeCache(_)
-            | Request::ListCachedShards(_)
-            | Request::OfferShards(_)
-            | Request::ReportStudyUse(_)
-            | Request::WarmCache(_)
-            | Request::GetCacheStatus(_)
-            | pacsvault_ports::governance_request!() => Err(RequestError::new(
+            pacsvault_ports::governance_request!() => Err(RequestError::new(
                 Class::Reject,
                 ErrorCode::Unsupported,
                 "this node does not support the request; upgrade the node",

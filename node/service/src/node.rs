@@ -7,12 +7,14 @@ use std::{
     time::Duration,
 };
 
+use pacsvault_cache::{CacheConfig, Host};
 use pacsvault_consensus::Replica;
 use pacsvault_keys::Keys;
 use pacsvault_model::ids::{Digest, VolumeId};
 use pacsvault_packer::PackingConfig;
 use pacsvault_planner::config::HealingConfig;
 use pacsvault_ports::{
+    disk::Disk,
     env::SharedEnv,
     peer::{Peer, RequestError, Search, Warning},
 };
@@ -25,6 +27,7 @@ use crate::{
     membership::{MembershipManager, Registrar, Registry},
     queries::CatalogService,
     shards::ShardService,
+    site_cache::CacheService,
     slots::{RepairSlot, ReplicaSlot},
     stale::{StaleCopies, StaleCopyTracker},
     status::{StatusReporter, WarningSource},
@@ -44,6 +47,7 @@ pub struct Node {
     registrar: Arc<Registrar>,
     pub(crate) membership: Arc<MembershipManager>,
     pub(crate) shards: ShardService,
+    pub(crate) cache: CacheService,
     pub(crate) catalog: CatalogService,
     pub(crate) status: StatusReporter,
     health: Arc<HealthMonitor>,
@@ -111,6 +115,13 @@ impl Node {
             stale_trackers.clone(),
             repair.clone(),
         );
+        let cache = CacheService::new(Host {
+            name: identity.name.clone(),
+            site: identity.site.clone(),
+            env: env.clone(),
+            peer: peer.clone(),
+            catalog: replica.clone(),
+        });
         let catalog = CatalogService::new(identity.name.clone(), env.clone(), replica.clone());
         let status = StatusReporter::new(
             identity.clone(),
@@ -150,6 +161,7 @@ impl Node {
             registrar,
             membership,
             shards,
+            cache,
             catalog,
             status,
             health,
@@ -162,6 +174,12 @@ impl Node {
     pub fn set_search(&self, search: Arc<dyn Search>) {
         self.sweeper.set_search(search.clone());
         self.catalog.set_search(search);
+    }
+
+    /// Starts this node's part of the site cache on `disk`. Call it before the node serves requests.
+    /// Only the first call has an effect.
+    pub fn set_site_cache(&self, config: CacheConfig, disk: Arc<dyn Disk>) {
+        self.sweeper.set_cache(self.cache.start(config, disk));
     }
 
     /// Makes a cluster that this node initializes start without a stored policy, and therefore

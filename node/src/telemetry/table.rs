@@ -260,6 +260,44 @@ pub const SECTIONS: &[Section] = &[
         ],
     },
     Section {
+        title: "Site cache",
+        note: "Only nodes with a [site cache](../operations/site-cache.md) export these metrics.",
+        metrics: &[
+            counter(
+                "pacsvault_site_cache_reads_total",
+                &["result"],
+                "Stripe reads by the site's gateways. `result` is `hit` if the read needed no \
+                 other site, and `miss` otherwise.",
+            ),
+            gauge(
+                "pacsvault_site_cache_size_bytes",
+                &[],
+                "Configured size of the cache.",
+            ),
+            gauge(
+                "pacsvault_site_cache_used_bytes",
+                &[],
+                "Size of the cache's files.",
+            ),
+            counter(
+                "pacsvault_site_cache_added_bytes_total",
+                &["source"],
+                "Shard data added to the cache. `source` is `reader` if a gateway passed it on, \
+                 and `fill` if the node fetched it.",
+            ),
+            counter(
+                "pacsvault_site_cache_evictions_total",
+                &[],
+                "Studies evicted to free space.",
+            ),
+            counter(
+                "pacsvault_site_cache_corrupt_shards_total",
+                &[],
+                "Cached shards dropped because they were corrupt or unreadable.",
+            ),
+        ],
+    },
+    Section {
         title: "Catalog and Raft",
         note: "These metrics appear after the node has joined a cluster.",
         metrics: &[

@@ -77,7 +77,13 @@ fn wait_for_nodes_check(
 
 #[test]
 fn nodes_export_exactly_the_documented_metrics() -> anyhow::Result<()> {
-    TestCluster::start(TMP, 3, 1)?.run(|cluster| {
+    let mut cluster = TestCluster::prepare(TMP, 3, 1)?;
+    cluster
+        .processes
+        .append_config("[site_cache]\nsize = \"64MiB\"\n")?;
+    cluster.processes.start(|_| true)?;
+    cluster.initialize()?;
+    cluster.run(|cluster| {
         let key: ObjectKey = "main/1.2.826.0.8/1.2.826.0.8.1/1.2.826.0.8.1.1".parse()?;
         let (content, bytes) = Content::generate(8, 3 << 20);
         let client = cluster.client(true)?;

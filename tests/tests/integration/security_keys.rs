@@ -13,12 +13,16 @@ use pacsvault_model::{
         command::{Rewrap, WrappedItem},
         query::OutdatedItem,
     },
-    ids::{ObjectKey, ShardIndex, StripeIndex, VolumeId, WriteId},
+    ids::{ObjectKey, ObjectScope, ShardIndex, StripeIndex, VolumeId, WriteId},
     origin::{Origin, Principal, RequestId},
     shard::{Label, ShardHeader, ShardId, build_headers},
+    site_cache::CACHE_VOLUME,
     wire::Proposal,
 };
-use pacsvault_ports::peer::{Call, ErrorCode, GetShard, PeerExt, PutShard, RequestError, Target};
+use pacsvault_ports::peer::{
+    Call, ErrorCode, GetShard, ListCachedShards, OfferShards, PeerExt, PutShard, ReportStudyUse,
+    RequestError, ShardData, Target,
+};
 use pacsvault_runtime::wall_now;
 use pacsvault_testkit::{
     Operator, TestCluster, WAIT_TIMEOUT, assertions::ensure_contains, cluster::load_credentials,
@@ -230,6 +234,84 @@ fn gateway_cannot_access_shards_of_another_tenant() -> anyhow::Result<()> {
                     .any(|line| line.contains(action) && line.contains("gateway/demo"))
             }))
         })
+    })
+}
+
+/// A gateway tries to plant junk in a site cache, and to use the cache for another tenant.
+#[test]
+fn gateway_cannot_misuse_site_cache() -> anyhow::Result<()> {
+    let mut cluster = prepare()?;
+    cluster
+        .processes
+        .append_config("[site_cache]\nsize = \"64MiB\"\n")?;
+    start(&mut cluster)?;
+    cluster.run(|cluster| {
+        admin(cluster, &put_arguments("own"))?;
+        admin(cluster, &(put_arguments("foreign") + " --tenant clinic"))?;
+        let own = commit_record(cluster, "main", "own")?;
+        let foreign = commit_record(cluster, "clinic", "foreign")?;
+        let attacker = Attacker::new(cluster, "gateway-demo")?;
+        let layout = cluster.layout()?;
+        // Returns a node that needs the first shard of a version in its cache.
+        let node_for = |commit: &CommitRecord| {
+            let holder = layout.node_of(commit.stripes[0].placement[0]);
+            let other = layout.nodes.values().find(|node| Some(*node) != holder);
+            other.context("the cluster has only one node")
+        };
+        let get_cached = |commit: &CommitRecord| GetShard {
+            volume: CACHE_VOLUME,
+            ..get_first_shard(commit)
+        };
+
+        let node = node_for(&own)?.name.as_str();
+        let (header, data) = forge_shard(&own, own.write_id, &own.key);
+        let junk = ShardData {
+            header,
+            offset_bytes: 0,
+            data,
+        };
+        let get = get_first_shard(&own);
+        let genuine = *attacker.call_volume(get.volume, get)??;
+        let mut relabeled = genuine.clone();
+        relabeled.header.label = forge_shard(&own, own.write_id, &foreign.key).0.label;
+        let offer = OfferShards {
+            study: ObjectScope::containing(&own.key),
+            shards: vec![junk, relabeled],
+        };
+        // The node ignores the offer until its replica has the write.
+        cluster.wait_until(WAIT_TIMEOUT, "the genuine shard to be cached", || {
+            attacker.call(node, offer.clone())?;
+            Ok(attacker.call(node, get_cached(&own))?.data == genuine.data)
+        })?;
+
+        let node = node_for(&foreign)?;
+        admin(
+            cluster,
+            &format!(
+                "cache warm {STUDY} --tenant clinic --wait --in-site {}",
+                node.site
+            ),
+        )?;
+        let node = node.name.as_str();
+        let study = ObjectScope::containing(&foreign.key);
+        let list = ListCachedShards {
+            study: study.clone(),
+        };
+        let report = ReportStudyUse {
+            study: study.clone(),
+            stored: true,
+            hits: 0,
+            misses: 0,
+        };
+        let codes = [
+            attacker.call(node, get_cached(&foreign)).err(),
+            attacker.call(node, list).err(),
+            attacker.call(node, report).err(),
+            attacker.call(node, OfferShards { study, ..offer }).err(),
+        ]
+        .map(|error| error.map(|error| error.code));
+        ensure!(codes == [Some(ErrorCode::PermissionDenied); 4], "{codes:?}");
+        Ok(())
     })
 }
 

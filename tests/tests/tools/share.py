@@ -205,7 +205,7 @@ def all_methods():
     with open_channel(
         NODES[0]["advertise"], "pki/ca.pem", "pki/operator-admin.pem", "pki/operator-admin.key"
     ) as channel:
-        for name in ["Archive", "Catalog", "Shards", "Governance", "Admin", "Healing", "Consensus", "Monitoring"]:
+        for name in ["Archive", "Catalog", "Shards", "Governance", "Admin", "Healing", "Consensus", "Monitoring", "SiteCache"]:
             service = load_schema(channel, "pacsvault.v1." + name).FindServiceByName("pacsvault.v1." + name)
             yield from (f"{name}/{method.name}" for method in service.methods)
 

@@ -15,7 +15,7 @@ from pathlib import Path
 SITES = ["a", "b", "c"]
 TIMEOUT_S = 120
 MANUAL_PACKING = '[packing]\nidle_after = "24h"\nmax_wait = "24h"\n'
-SITE_CACHE = f"[site_cache]\nsize_bytes = {8 << 30}\n"
+SITE_CACHE = '[site_cache]\nsize = "8GiB"\n'
 
 
 def wait_until(description, condition, timeout_s=TIMEOUT_S, interval_s=0.2):

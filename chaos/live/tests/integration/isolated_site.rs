@@ -1,5 +1,6 @@
 //! Isolates a site during C-STORE and retrieval, kills and restarts its processes, and reconnects
 //! it. The steps and their checks are in `tests/tests/tools/isolated_site.py`.
+//! `site_cache.py` checks the cache on which such a site depends.
 
 use std::{path::Path, process::Command};
 
@@ -8,9 +9,18 @@ use pacsvault_testkit::{cluster::bin_dir, python};
 
 #[test]
 fn isolated_site_keeps_working_without_losing_data() -> anyhow::Result<()> {
+    run_script("isolated_site.py")
+}
+
+#[test]
+fn site_cache_follows_changes_to_studies() -> anyhow::Result<()> {
+    run_script("site_cache.py")
+}
+
+fn run_script(name: &str) -> anyhow::Result<()> {
     let tools = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/tests/tools");
     let status = Command::new(python()?)
-        .arg(tools.join("isolated_site.py"))
+        .arg(tools.join(name))
         .arg(env!("CARGO_BIN_EXE_pacsvault-chaos"))
         .arg(bin_dir()?)
         .arg(env!("CARGO_TARGET_TMPDIR"))

@@ -1,15 +1,16 @@
 //! Removes the bytes of erased studies from the disks of this node.
 //!
 //! An erasure makes a study unreadable immediately, but its shards, wrapped keys and encrypted
-//! attributes remain in files. A *sweep* removes them from three kinds of *store*: the catalog
-//! replica with its Raft log, the search database, and each volume. Sweeps are expensive, so one
-//! sweep covers all erasures that were applied before it.
+//! attributes remain in files. A *sweep* removes them from each *store*: the catalog
+//! replica with its Raft log, the search database, the site cache, and each volume. Sweeps are
+//! expensive, so one sweep covers all erasures that were applied before it.
 //!
 //! # Invariants
 //!
 //! - Each store durably records the latest erasure that has been swept from it, and does so only
 //!   after the bytes are gone. The status is read from these markers, so it is correct after a
 //!   crash, and a node that was offline finds its outstanding work when it starts.
+//!   The site cache needs no marker, because it is swept again after every start.
 //! - Nodes do not coordinate their sweeps, and a sweep proposes nothing.
 //! - A store that cannot be swept is reported with the reason and tried again. It does not prevent
 //!   the sweep of the other stores.
@@ -24,6 +25,7 @@ use std::{
 
 use futures::future::join_all;
 use metrics::gauge;
+use pacsvault_cache::SiteCache;
 use pacsvault_catalog::erasure;
 use pacsvault_consensus::Replica;
 use pacsvault_model::{
@@ -54,6 +56,7 @@ const SETTLE_MAX: Duration = Duration::from_millis(RELOCATE_WINDOW_MILLIS);
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Store {
     Catalog,
+    Cache,
     Search,
     Volume(VolumeId),
 }
@@ -72,6 +75,7 @@ pub(crate) struct ErasureSweeper {
     replica: Arc<ReplicaSlot>,
     repair: Arc<RepairSlot>,
     volumes: Arc<LocalVolumes>,
+    cache: OnceLock<Arc<SiteCache>>,
     search: OnceLock<Arc<dyn Search>>,
     /// The stores that are being swept or whose last sweep failed.
     activity: Mutex<BTreeMap<Store, Activity>>,
@@ -91,9 +95,15 @@ impl ErasureSweeper {
             replica,
             repair,
             volumes,
+            cache: OnceLock::new(),
             search: OnceLock::new(),
             activity: Mutex::default(),
         }
+    }
+
+    /// Includes the site cache in the sweeps. Only the first call has an effect.
+    pub(crate) fn set_cache(&self, cache: Arc<SiteCache>) {
+        let _ = self.cache.set(cache);
     }
 
     /// Includes the search database in the sweeps. Only the first call has an effect.
@@ -161,6 +171,7 @@ impl ErasureSweeper {
             };
             let (kind, name) = match store {
                 Store::Catalog => (ErasureLocationKind::Catalog, String::new()),
+                Store::Cache => (ErasureLocationKind::Cache, String::new()),
                 Store::Search => (ErasureLocationKind::Search, String::new()),
                 Store::Volume(id) => (ErasureLocationKind::Volume, id.to_string()),
             };
@@ -177,6 +188,7 @@ impl ErasureSweeper {
 
     fn stores(&self) -> Vec<Store> {
         let mut stores = vec![Store::Catalog];
+        stores.extend(self.cache.get().map(|_| Store::Cache));
         stores.extend(self.search.get().map(|_| Store::Search));
         stores.extend(self.volumes.iter().map(|(id, _)| Store::Volume(*id)));
         stores
@@ -185,6 +197,7 @@ impl ErasureSweeper {
     async fn is_swept(&self, replica: &dyn Replica, store: Store, erasure: ErasurePoint) -> bool {
         match store {
             Store::Catalog => replica.swept().await.covers(erasure),
+            Store::Cache => self.cache.get().is_none_or(|cache| cache.is_swept(erasure)),
             Store::Search => match self.search.get() {
                 Some(search) => search.is_swept(erasure).await,
                 None => true,
@@ -288,6 +301,10 @@ impl ErasureSweeper {
     ) -> Result<(), String> {
         match store {
             Store::Catalog => replica.sweep(erasure, applied).await,
+            Store::Cache => match self.cache.get() {
+                Some(cache) => cache.sweep().await.map_err(|error| error.message),
+                None => Ok(()),
+            },
             Store::Search => match self.search.get() {
                 Some(search) => search.sweep(erasure).await,
                 None => Ok(()),
