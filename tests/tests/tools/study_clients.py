@@ -14,6 +14,7 @@ import subprocess
 import time
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
+from pathlib import Path
 
 import pydicom
 from testbed import TIMEOUT_S, data_set_of, split_multipart, wait_until
@@ -25,6 +26,7 @@ KEEP = "KEEP"
 # Without this setting, DCMTK waits for a delayed TCP acknowledgement after every instance.
 DCMTK_ENVIRONMENT = os.environ | {"TCP_NODELAY": "1"}
 PDU_OPTIONS = ["--max-pdu", "131072"]
+LOG_CONFIG = Path(__file__).with_name("dcmtk_log.cfg")
 PIXEL_BYTES = 512 << 10
 # The buffer space for one slice with its DICOM and multipart headers.
 SLOT_BYTES = PIXEL_BYTES + 4096
@@ -71,17 +73,16 @@ class Study:
 
 
 def run_dcmtk(program, server, *arguments):
-    """Returns the duration of a DCMTK program in seconds, and its log."""
-    command = [program, "-v", "-aet", AE_TITLE, *PDU_OPTIONS, *server.dicom.split(":"), *arguments]
+    """Runs a DCMTK program, and returns the duration of its association in seconds and its log."""
+    command = [program, "-lc", LOG_CONFIG, "-aet", AE_TITLE, *PDU_OPTIONS, *server.dicom.split(":"), *arguments]
     # A pipe would wake this process for every line.
     with open(os.memfd_create("log"), "w+") as log:
-        started_at = time.perf_counter()
         status = subprocess.call(command, env=DCMTK_ENVIRONMENT, stdout=log, stderr=log)
-        seconds = time.perf_counter() - started_at
         log.seek(0)
         text = log.read()
     assert status == 0, f"{program} failed: {text[-2000:]}"
-    return seconds, text
+    started_at, finished_at = map(float, re.findall(r"([\d.]+) (?:Requesting|Releasing) Association", text))
+    return finished_at - started_at, text
 
 
 def store(server, paths, as_new_study=True):
@@ -123,7 +124,8 @@ class Clients:
         for name, options in {DISCARD: ["--ignore"], KEEP: ["+B", "-od", self.received]}.items():
             port = str(destination_ports[name])
             start_process(cleanup, ["storescp", "-v", *PDU_OPTIONS, *options, port], directory / f"{name}.log")
-            wait_until("storescp", lambda: subprocess.call(["echoscu", "-q", "127.0.0.1", port]) == 0)
+            echo = ["echoscu", "127.0.0.1", port]
+            wait_until("storescp", lambda: subprocess.call(echo, stderr=subprocess.DEVNULL) == 0)
 
     def _become_new_client(self):
         """Repeated accesses from one address share an audit record, which would save a round trip."""
