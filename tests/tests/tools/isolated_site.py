@@ -224,7 +224,7 @@ class Scenario:
         # With allow-degraded, missing redundancy cannot hide a premature commitment.
         settings = f'address = "127.0.0.1:{port}"\nstore_and_forward = true\nstorage_commitment = "allow-degraded"'
         testbed.append_config(map(gateway_of, SITES), peer_config(MODALITY, settings) + peer_config(STRICT))
-        queue = f"[forward_queue]\nsize_bytes = {QUEUE_BYTES}\n"
+        queue = f'[forward_queue]\nmax_size = "{QUEUE_BYTES >> 20}MiB"\n'
         testbed.append_config(nodes_of(*SITES), MANUAL_PACKING + SITE_CACHE + queue)
         testbed.set_network(ROUND_TRIP_MS)
         testbed.start_cluster()
@@ -482,15 +482,15 @@ class Scenario:
         assert not self.local.wado(VIEWED).is_stale
 
     def only_conflicting_instance_is_quarantined(self):
-        queued = 'pacsvault_queue_instances{state="queued"}'
-        wait_until("forwarding", lambda: self.testbed.metric(nodes_of(self.site), queued) == 0, RECOVERY_TIMEOUT_S, 1)
+        queued = ("pacsvault_queue_instances", 'state="queued"')
+        wait_until("forwarding", lambda: self.testbed.metric(nodes_of(self.site), *queued) == 0, RECOVERY_TIMEOUT_S, 1)
         entries = self.testbed.cli("queue", "list")
         assert [entry["state"] for entry in entries] == ["quarantined"], entries
         assert f"/{CONFLICTING}/" in entries[0]["key"], entries
         quarantined, stored = self.images_of(CONFLICTING)
         assert self.local.wado(CONFLICTING).data_sets() == [encode(stored)]
         path = self.testbed.directory / "quarantined.dcm"
-        self.testbed.cli("queue", "export", entries[0]["id"], "--out", path)
+        self.testbed.cli("queue", "export", entries[0]["id"], path)
         assert data_set_of(path.read_bytes()) == encode(quarantined)
 
     def acknowledged_instances_are_present(self, study):

@@ -147,14 +147,14 @@ class Testbed:
         # A gateway is also ready while it can only read or only store.
         return status == 200 and "cannot" not in text
 
-    def metric(self, names, prefix):
-        """Returns the sum of the samples that start with `prefix`, of which there must be at least one."""
+    def metric(self, names, prefix, label=""):
+        """Returns the sum of the samples that start with `prefix` and contain `label`. There must be at least one."""
         samples = []
         for name in names:
             _, text = http_get(self.config(name)["ops_listen"], "/metrics")
-            samples += [float(line.split()[-1]) for line in text.splitlines() if line.startswith(prefix)]
+            samples += [line for line in text.splitlines() if line.startswith(prefix) and label in line]
         assert samples, f"{names} do not export {prefix}"
-        return sum(samples)
+        return sum(float(sample.split()[-1]) for sample in samples)
 
     def cli(self, *arguments, config="admin.toml", site=None, check=True):
         """Runs a command and returns its lines of JSON. With `site`, it is subject to that site's network faults."""
