@@ -93,6 +93,15 @@ pub(super) fn start(
     };
     let queue = QueueStore::open(disk_of(SiteStore::Queue), env.clone(), limits)
         .map_err(|error| format!("cannot open the queue: {error}"))?;
+    let watched_isolation = Arc::downgrade(&isolation);
+    let watched_queue = Arc::clone(&queue);
+    node.add_warning_source(Arc::new(move || {
+        let mut warnings = watched_queue.warnings();
+        if let Some(isolation) = watched_isolation.upgrade() {
+            warnings.extend(isolation.warnings());
+        }
+        warnings
+    }));
     Ok(SiteComponents {
         isolation: Some(isolation),
         queue: Some(queue),
