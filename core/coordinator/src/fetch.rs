@@ -290,7 +290,7 @@ fn report_to_site_cache(
         offset_bytes: plan.columns.start,
         data: part.data.clone(),
     });
-    cache.record_read(layout, &plan.committed.commit.key, remote);
+    cache.record_read(layout, &plan.committed.commit.key, remote, &cluster.memory);
 }
 
 fn align_to_chunks(range: Range<u64>, shard_bytes: u64) -> Range<u64> {

@@ -35,7 +35,9 @@ use tokio::sync::Semaphore;
 use self::directory::Directory;
 use crate::{
     cluster_state::{ClusterState, rpc_target},
+    memory::MemoryBudget,
     options::Options,
+    stripe_layout::to_usize,
 };
 
 /// The number of studies whose inventory is remembered.
@@ -48,8 +50,8 @@ const INVENTORY_DEADLINE: Duration = Duration::from_secs(2);
 /// The uses of a study are collected for this long and then reported together.
 const REPORT_DELAY: Duration = Duration::from_millis(500);
 const REPORTS_MAX: usize = 1_024;
-/// The memory for shards that wait to be offered.
-const OFFER_BYTES_MAX: usize = 64 << 20;
+/// Shards that wait to be offered can use this fraction of the coordinator's memory budget.
+const OFFER_MEMORY_DIVISOR: u64 = 8;
 /// The memory that an offered shard needs in addition to its data.
 const OFFER_OVERHEAD_BYTES: usize = 8 << 10;
 const OFFERS_IN_FLIGHT_MAX: usize = 32;
@@ -133,7 +135,9 @@ impl SiteCacheClient {
             directory: Directory::new(env.clone(), peer.clone()),
             inventories: Mutex::default(),
             reports: Mutex::default(),
-            offer_memory: Arc::new(Semaphore::new(OFFER_BYTES_MAX)),
+            offer_memory: Arc::new(Semaphore::new(to_usize(
+                options.stripe_memory_bytes / OFFER_MEMORY_DIVISOR,
+            ))),
             offer_slots: Semaphore::new(OFFERS_IN_FLIGHT_MAX),
         }))
     }
@@ -186,6 +190,7 @@ impl SiteCacheClient {
         layout: &Layout,
         key: &ObjectKey,
         remote: impl Iterator<Item = ShardData>,
+        budget: &MemoryBudget,
     ) {
         let Some(study) = cacheable_study(key) else {
             return;
@@ -202,7 +207,7 @@ impl SiteCacheClient {
         });
         shards.retain(|shard| shard.data.len() as u64 == shard.header.shard_bytes());
         if !shards.is_empty() && !self.is_suspect(node.id) {
-            self.offer(node, OfferShards { study, shards });
+            self.offer(node, OfferShards { study, shards }, budget);
         }
     }
 
@@ -245,13 +250,16 @@ impl SiteCacheClient {
         inventory
     }
 
-    fn offer(self: &Arc<Self>, node: &Node, offer: OfferShards) {
+    fn offer(self: &Arc<Self>, node: &Node, offer: OfferShards, budget: &MemoryBudget) {
         let sizes = offer
             .shards
             .iter()
             .map(|shard| shard.data.len() + OFFER_OVERHEAD_BYTES);
         let bytes = u32::try_from(sizes.sum::<usize>()).unwrap_or(u32::MAX);
         let Ok(memory) = self.offer_memory.clone().try_acquire_many_owned(bytes) else {
+            return;
+        };
+        let Some(reservation) = budget.try_reserve_shared_read(None, bytes.into()) else {
             return;
         };
         let client = self.clone();
@@ -265,6 +273,7 @@ impl SiteCacheClient {
                     .invoke(&target, offer, BACKGROUND_DEADLINE)
                     .await;
                 drop(memory);
+                drop(reservation);
             })));
     }
 
