@@ -201,17 +201,44 @@ fn outdated_keyring_never_causes_a_silently_wrong_result() -> anyhow::Result<()>
     })
 }
 
+fn start_with_isolation_period(max_duration: &str) -> anyhow::Result<TestCluster> {
+    let mut cluster = TestCluster::prepare(TMP, 3, 1)?;
+    cluster
+        .processes
+        .append_config(&format!("[isolation]\nmax_duration = {max_duration}\n"))?;
+    cluster.processes.start(|_| true)?;
+    cluster.initialize()?;
+    Ok(cluster)
+}
+
+#[test]
+fn isolated_gateway_is_ready_until_the_period_ends() -> anyhow::Result<()> {
+    start_with_isolation_period("\"25s\"")?.run(|cluster| {
+        let gateway = TestedGateway::start(cluster, "pki/keyring.toml")?;
+        gateway.check_requests("c_store", "none")?;
+        cluster.processes.signal("STOP", |node| node.site != "a")?;
+        gateway.wait_for_readiness(cluster, 200, "PV-SITE-ISOLATED")?;
+        gateway.check_requests("qido", "none")?;
+        gateway.check_requests("c_store stow s3", "isolated")?;
+        gateway.wait_for_readiness(cluster, 503, "PV-SITE-ISOLATED")?;
+        gateway.check_requests("qido wado", "PV-ISOLATION-EXPIRED")?;
+        cluster.processes.signal("CONT", |_| true)?;
+        gateway.wait_for_readiness(cluster, 200, "ready\n")?;
+        gateway.check_requests(ALL_REQUESTS, "none")
+    })
+}
+
 /// OPS-4: the gateway's site is cut off, its certificate expires, and finally its host is lost.
 #[test]
 fn gateway_that_cannot_work_is_reported() -> anyhow::Result<()> {
-    TestCluster::start(TMP, 3, 1)?.run(|cluster| {
+    start_with_isolation_period("0")?.run(|cluster| {
         let mut gateway = TestedGateway::start(cluster, "pki/keyring.toml")?;
         gateway.check_requests("c_store", "none")?;
         wait_for_finding(cluster, "gateways", "All registered gateways are ready")?;
 
         // Stopped processes neither respond nor close their connections, as behind a failed link.
         cluster.processes.signal("STOP", |node| node.site != "a")?;
-        gateway.wait_for_readiness(cluster, 200, "PV-SITE-ISOLATED")?;
+        gateway.wait_for_readiness(cluster, 503, "PV-NO-LEADER")?;
         gateway.check_requests(ALL_REQUESTS, "leader")?;
         ensure_contains(
             &gateway.process.probe("/metrics")?.1,

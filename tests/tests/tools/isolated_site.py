@@ -71,6 +71,8 @@ CURRENT = "2.25.4"
 QUEUED = "2.25.5"
 REFUSED = "2.25.6"
 CONFLICTING = "2.25.7"
+# This study is queued under an ID that has been merged into the patient of the viewed study.
+MERGED = "2.25.8"
 
 
 def data_set(**values):
@@ -251,6 +253,7 @@ class Scenario:
         self.testbed.set_network(ROUND_TRIP_MS, isolated_site=self.site)
         self.check(self.reads_resume_in_time)
         self.check(self.instances_are_queued)
+        self.check(self.merge_applies_to_queued_instance)
         self.check(self.other_sites_keep_working)
         self.check_isolated_operation()
 
@@ -310,6 +313,10 @@ class Scenario:
             for number in range(4):
                 self.remote.store(STRICT, image(study, number, side=512))
         self.testbed.cli("pack", "run", PRIOR)
+        earlier = image(f"{MERGED}0", 1)
+        earlier.PatientID = patient_of(MERGED)
+        self.remote.store(STRICT, earlier)
+        self.testbed.cli("patient", "merge", patient_of(MERGED), patient_of(VIEWED), "--reason", "duplicate", "--yes")
 
     # The load, which runs during every fault
 
@@ -400,6 +407,16 @@ class Scenario:
         for number, side in enumerate([128, 512, 1536]):
             self.local.store(MODALITY, image(QUEUED, number, side))
         self.local.store(MODALITY, image(CONFLICTING, 1))
+
+    def merge_applies_to_queued_instance(self):
+        # The other checks expect unchanged bytes, so this instance is not recorded as acknowledged.
+        with self.local.associate(MODALITY) as association:
+            assert association.send_c_store(image(MERGED, 1)).Status == SUCCESS
+        for resource in ("series", "metadata"):
+            (entry,) = json.loads(self.local.web(MERGED, f"/{MERGED}/{resource}").content())
+            assert entry["00100020"]["Value"] == [patient_of(VIEWED)], entry
+        for (content,) in (self.local.wado(MERGED).data_sets(), self.local.c_get(MERGED)[1]):
+            assert patient_of(VIEWED).encode() in content
 
     def other_sites_keep_working(self):
         self.remote.store(STRICT, image(CONFLICTING, 1))

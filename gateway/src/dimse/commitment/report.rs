@@ -83,13 +83,8 @@ pub(super) async fn send(
         .await
         .map_err(|error| error.to_string())?;
     // A report on the association of its request cannot be deferred, so it lists failures instead.
-    if matches!(route, Route::Address(_)) {
-        if !backlog.queued.is_empty() {
-            return Err("some instances are still in the store-and-forward queue".to_owned());
-        }
-        if backlog.is_incomplete {
-            return Err("the store-and-forward queue of a site cannot be inspected".to_owned());
-        }
+    if matches!(route, Route::Address(_)) && !backlog.queued.is_empty() {
+        return Err("some instances are still in the store-and-forward queue".to_owned());
     }
     let (event_type, report) = context
         .attach(build(&gateway.client, peer, request, &backlog))
@@ -162,7 +157,7 @@ async fn wait_for_forwarding(
         tokio::time::sleep(BACKLOG_CHECK_INTERVAL).await;
         backlog = fetch().await?;
     }
-    // An unreachable site must not delay the reports of peers whose instances are never queued.
+    // An unreachable site must not affect the reports of peers whose instances are never queued.
     backlog.is_incomplete &= gateway.config().peers.values().any(|sender| {
         sender.store_and_forward && trusts_sender(peer, &format!("ae/{}", sender.ae_title))
     });
