@@ -402,6 +402,16 @@ def partial_responses_are_reported(page, _):
     check_layout(page, "share-partial")
 
 
+def stale_results_show_a_banner_until_the_next_search(page, _):
+    page.hold_requests("*/dicom-web/studies*")
+    page.open(WEB)
+    page.respond(200, "[]", {"Warning": '299 pacsvault "this site is isolated [PV-SITE-ISOLATED]"'})
+    page.wait_until(lambda: page.is_visible("#isolation"), "the banner")
+    page.release_requests()
+    page.click("#search button")
+    page.wait_until(lambda: not page.is_visible("#isolation"), "the removal of the banner")
+
+
 def gray_levels_follow_the_standard(page, datasets):
     expected_frames = []
     for number, (name, _, frames) in enumerate(GRAYSCALE_CASES, 1):
@@ -531,6 +541,7 @@ CASES = [
     banner_follows_the_instance_in_a_mixed_study,
     failures_are_explained_in_the_viewport,
     partial_responses_are_reported,
+    stale_results_show_a_banner_until_the_next_search,
     gray_levels_follow_the_standard,
     segmentation_frames_match_their_masks,
     markers_and_proportions_follow_the_image,
