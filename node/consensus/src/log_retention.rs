@@ -7,7 +7,8 @@
 //! # Invariants
 //!
 //! The log stays bounded. An unresponsive follower retains nothing after [`GRACE_PERIOD`], and a
-//! slow one postpones a snapshot by at most [`POSTPONED_ENTRIES_MAX`] entries.
+//! slow one postpones a snapshot by at most [`POSTPONED_ENTRIES_MAX`] entries. Transfers that fail
+//! repeatedly cannot keep erased data in the log, because a sweep can suspend the retention.
 
 use std::time::Duration;
 
@@ -21,6 +22,7 @@ const POSTPONED_ENTRIES_MAX: u64 = 500_000;
 #[derive(Debug, Default)]
 pub(crate) struct LogRetention {
     retain_until: MonoTime,
+    suspended_until: MonoTime,
 }
 
 impl LogRetention {
@@ -29,14 +31,29 @@ impl LogRetention {
         self.retain_until = MonoTime(now.0 + GRACE_PERIOD);
     }
 
+    /// Allows snapshots for [`GRACE_PERIOD`], even during a transfer.
+    pub(crate) fn suspend(&mut self, now: MonoTime) {
+        self.suspended_until = MonoTime(now.0 + GRACE_PERIOD);
+    }
+
     pub(crate) fn postpones_snapshot(&self, now: MonoTime, entries_since_snapshot: u64) -> bool {
-        now < self.retain_until && entries_since_snapshot < POSTPONED_ENTRIES_MAX
+        (self.suspended_until..self.retain_until).contains(&now) && entries_since_snapshot < POSTPONED_ENTRIES_MAX
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn suspension_temporarily_overrides_renewals() {
+        let mut retention = LogRetention::default();
+        retention.suspend(MonoTime::default());
+        let renewed_at = MonoTime(GRACE_PERIOD / 2);
+        retention.renew(renewed_at);
+        assert!(!retention.postpones_snapshot(renewed_at, 1));
+        assert!(retention.postpones_snapshot(MonoTime(GRACE_PERIOD), 1));
+    }
 
     #[test]
     fn retention_is_bounded() {

@@ -1063,8 +1063,11 @@ impl<R: AsyncRuntime> RaftLogStorage<Types<R>> for LogStore {
             inner.remove_cached(..=log_id.index);
             inner.purged = inner.purged.max(Some(log_id));
             inner.purge_seq = seq;
-            let replaces_log = inner.last < Some(log_id);
-            inner.last = inner.last.max(inner.purged);
+            // An uncommitted tail can end before a snapshot and still have a later term.
+            let replaces_log = inner.last.is_none_or(|last| last < log_id || last.index < log_id.index);
+            if replaces_log {
+                inner.last = inner.purged;
+            }
             // CRASH(consensus.3): the purge position and the deletion are one batch, which is
             // written after the state that covers the entries is durable. If the batch is lost, the
             // entries remain and are purged again.

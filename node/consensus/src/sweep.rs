@@ -14,7 +14,7 @@
 //!   leader that has not swept yet therefore sweeps again.
 //! - No erasure counts as swept while the files of a replaced replica are kept.
 
-use std::{sync::Arc, time::Duration};
+use std::{sync::{Arc, PoisonError}, time::Duration};
 
 use openraft::AsyncRuntime;
 use pacsvault_model::{catalog::erasure::ErasurePoint, ids::LogIndex};
@@ -33,6 +33,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a sweep waits for the log to be purged. A leader postpones the purge while it is
 /// sending the entries to a follower.
 const PURGE_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long snapshot transfers can postpone the snapshot that a sweep needs.
+const RETENTION_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a sweep waits for old files to be removed. A snapshot transfer keeps them until it
 /// ends, and giving up means that the store is rewritten again.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(3_600);
@@ -107,6 +109,7 @@ async fn purge_log<R: AsyncRuntime>(
     index: LogIndex,
 ) -> Result<(), String> {
     let deadline = replica.env.now().0 + PURGE_TIMEOUT;
+    let retention_deadline = replica.env.now().0 + RETENTION_TIMEOUT;
     while !replica.net.log.is_purged_through(index) {
         replica.ensure_running().map_err(|error| error.message)?;
         if replica.env.now().0 > deadline {
@@ -122,6 +125,11 @@ async fn purge_log<R: AsyncRuntime>(
         let requested = if snapshot.is_some_and(|id| id.index >= index.0) {
             trigger.purge_log(index.0).await
         } else {
+            let now = replica.env.now();
+            if now.0 >= retention_deadline {
+                let retention = &replica.state.log_retention;
+                retention.lock().unwrap_or_else(PoisonError::into_inner).suspend(now);
+            }
             trigger.snapshot().await
         };
         requested.map_err(|error| error.to_string())?;
