@@ -536,6 +536,10 @@ impl MemoryBudget {
         now: MonoTime,
     ) -> Option<ReadReservation> {
         let required_bytes = bytes + held_bytes;
+        // Read-ahead can use half of the pool, so evicting other buffers could not help.
+        if self.reads.permits_for(required_bytes + held_bytes) > self.reads.capacity_kib / 2 {
+            return None;
+        }
         let try_reserve = || self.try_reserve_shared_read(share, required_bytes);
         let mut reservation = try_reserve().or_else(|| {
             self.parked_reads
@@ -665,6 +669,23 @@ mod tests {
         assert!(try_download(2).is_some());
         stalled[0].shrink_to(4 * MIB);
         assert!(try_download(1).is_some());
+    }
+
+    #[test]
+    fn window_at_its_own_limit_evicts_nothing() {
+        let memory = MemoryBudget::new(32 * MIB, TIMEOUT);
+        let _window = try_read(&memory, 3 * MIB);
+        let buffer = ReadBuffer {
+            shards: VecDeque::new(),
+            shard_bytes: MIB,
+            is_first_shard_started: false,
+            reservation: try_read(&memory, 2 * MIB).expect("memory is available"),
+            fetched_at: MonoTime::default(),
+        };
+        let overdue = buffer.park(&memory);
+        let now = MonoTime(READ_EVICTION_DELAY);
+        assert!(memory.try_reserve_read_ahead(None, 2 * MIB, 3 * MIB, now).is_none());
+        assert!(overdue.unpark().is_some());
     }
 
     #[test]
