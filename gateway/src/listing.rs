@@ -90,12 +90,15 @@ pub async fn visible_instances(
     let (mut view, covered_index) =
         request_view(client, tenant, study, intent, patients.clone()).await?;
     let freshness = match covered_index {
-        // A node of an earlier release does not report the index.
+        // The study has versions in the trash, or the node runs an earlier release.
         LogIndex(0) => Freshness::Linearizable,
         index => Freshness::AtLeast(index),
     };
     let mut versions = instances(client, tenant, scope, freshness).await?;
-    if versions.iter().any(|version| version.index > covered_index) {
+    if versions
+        .iter()
+        .any(|version| !is_covered(version, covered_index))
+    {
         view = study_view(client, tenant, study, patients).await?;
     }
     queued::merge(&mut versions, records);
@@ -121,10 +124,16 @@ pub async fn instance_with_view(
     // The error of the lookup takes precedence.
     let (version, view) = try_join(client.lookup(key, None), view.map(Ok)).await?;
     let (mut view, covered_index) = view?;
-    if version.index > covered_index {
+    if !is_covered(&version, covered_index) {
         view = study_view(client, &key.tenant, study, Vec::new()).await?;
     }
     Ok((version, view))
+}
+
+/// Returns whether a view with `covered_index` covers `version`. A version that has become current
+/// again keeps its original index, so it may have done so after the view was computed.
+fn is_covered(version: &CommittedVersion, covered_index: LogIndex) -> bool {
+    version.index <= covered_index && version.highest_version.is_none()
 }
 
 async fn queued_instance_with_view(

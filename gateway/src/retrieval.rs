@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 
 use futures::{
     StreamExt,
+    future::join,
     stream::{self, BoxStream},
 };
 use pacsvault_client::{Client, GetQuery, Mode, read::ContentStream};
@@ -109,6 +110,26 @@ impl Retrieval {
             None => open(&self.client, &version, 0, None).await,
         };
         Some((version, content))
+    }
+
+    /// Opens the next instance while the `views` of the listed studies are requested.
+    ///
+    /// The view of a deleted study lacks its corrections and merges. The instance is therefore
+    /// looked up again after the views have arrived, which a nearby node can do on its own.
+    pub async fn open_with_views<T>(
+        &mut self,
+        views: impl Future<Output = T>,
+    ) -> (T, Option<Opened>) {
+        let (views, mut opened) = join(views, self.open_next()).await;
+        self.last_check = None;
+        if let Some((version, content)) = &mut opened
+            && content.is_ok()
+            && !queued::is_queued(version)
+            && let Err(error) = self.check_access(version).await
+        {
+            *content = Err(error);
+        }
+        (views, opened)
     }
 
     async fn check_access(&mut self, version: &CommittedVersion) -> Result<(), RequestError> {

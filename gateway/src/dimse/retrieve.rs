@@ -19,7 +19,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use futures::{FutureExt, StreamExt, TryStreamExt, future::join, stream, stream::BoxStream};
+use futures::{FutureExt, StreamExt, TryStreamExt, stream, stream::BoxStream};
 use pacsvault_client::{
     outgoing::{FileStream, edit_file},
     read::ContentStream,
@@ -568,7 +568,7 @@ impl RetrieveService {
         let (views, first) = with_keepalive(
             request,
             counts,
-            join(self.views(studies), retrieval.open_next()),
+            retrieval.open_with_views(self.views(studies)),
         )
         .await?;
         let views = &views;

@@ -11,7 +11,8 @@
 //! - A lease ends [`VIEW_LEASE_MILLIS`] after its view was requested, and a node waits longer than
 //!   that before it acknowledges a rejection or an erasure. A request therefore sees every
 //!   acknowledged one. The other parts of the view do not affect pixel data.
-//! - Buffers use only the spare memory of their peer, and are dropped after [`IDLE_TIME_MAX`].
+//! - Buffers use only the spare memory of their peer, and are dropped when their session has had no
+//!   authorized request for [`IDLE_TIME_MAX`].
 
 mod prediction;
 
@@ -45,7 +46,7 @@ use crate::{
 };
 
 const SESSIONS_MAX: usize = 256;
-/// How long an unused session or file is kept.
+/// How long an unused session is kept.
 const IDLE_TIME_MAX: Duration = Duration::from_secs(5);
 /// The number of instances that a viewer must request before its series is read ahead.
 const WARM_UP_INSTANCES: usize = 3;
@@ -114,7 +115,6 @@ struct Series {
 /// A read in the background, which is canceled when this value is dropped.
 struct PendingFile {
     position: usize,
-    started_at: Instant,
     task: JoinHandle<Option<Bytes>>,
 }
 
@@ -168,16 +168,10 @@ impl Viewers {
         Ok(Some(VisibleInstance { version, file }))
     }
 
-    /// Drops the unused sessions and files. Call this regularly.
+    /// Drops the unused sessions with their files. Call this regularly.
     pub fn expire(&self) {
         let is_recent = |time: Instant| time.elapsed() < IDLE_TIME_MAX;
-        lock(&self.sessions).retain(|session| {
-            let mut state = lock(&session.state);
-            if let Some(series) = &mut state.series {
-                series.files.retain(|file| is_recent(file.started_at));
-            }
-            state.used_at.is_none_or(is_recent)
-        });
+        lock(&self.sessions).retain(|session| lock(&session.state).used_at.is_none_or(is_recent));
     }
 
     fn find_or_start(&self, client: &Client, id: SessionId) -> Option<Arc<Session>> {
@@ -216,7 +210,8 @@ impl Session {
     fn leased_index(&self, key: &ObjectKey) -> Option<LogIndex> {
         let state = lock(&self.state);
         let lease = state.lease.as_ref()?;
-        let is_valid = lease.requested_at.elapsed() < LEASE_DURATION;
+        // A node that reports no index may run a release that does not wait for leases.
+        let is_valid = lease.index > LogIndex(0) && lease.requested_at.elapsed() < LEASE_DURATION;
         (is_valid && !lease.hidden.contains(key.instance()?)).then_some(lease.index)
     }
 
@@ -330,7 +325,6 @@ impl Series {
         let account = Account::for_peer(budget::current_peer().owner().clone());
         self.files.push_front(PendingFile {
             position,
-            started_at: Instant::now(),
             task: spawn(account, read_file(client.clone(), version.clone(), memory)),
         });
     }

@@ -221,6 +221,11 @@ pub fn list_trash(view: &dyn View, scope: &ObjectScope) -> Result<Vec<v1::TrashR
     scan_messages(view, Table::Trash.scope_key(scope), usize::MAX)
 }
 
+/// Returns whether a study or bucket has any version in the trash.
+pub fn has_versions(view: &dyn View, scope: &ObjectScope) -> Result<bool, Error> {
+    Ok(!TrashEntry::scan(view, Table::Trash.scope_key(scope), 1)?.is_empty())
+}
+
 /// Returns the first study or bucket of a tenant after `after` that has versions in the trash.
 pub fn next_scope(
     view: &dyn View,

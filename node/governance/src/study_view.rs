@@ -7,13 +7,16 @@
 //! - If the view cannot be computed, the request fails. A node without keys can respond only for a
 //!   study that nothing can have changed.
 
-use pacsvault_catalog::{history, patients, rejections};
+use pacsvault_catalog::{history, patients, rejections, trash};
 use pacsvault_dicom::view::StudyView;
 use pacsvault_model::{
     ids::{LogIndex, ObjectScope, WallMillis},
     wire::{InvalidField, parse_text, v1},
 };
-use pacsvault_patients::{registry::Registry, study::{GroupAttributes, Study}};
+use pacsvault_patients::{
+    registry::Registry,
+    study::{GroupAttributes, Study},
+};
 use pacsvault_ports::peer::{Freshness, List, ListScope};
 
 use crate::{context::RequestContext, error::Error, local::LocalNode};
@@ -54,7 +57,11 @@ pub async fn compute(
         freshness: as_of.map_or(freshness, Freshness::AsOf),
     })
     .await?;
-    let covered_index = resolved_index(node, &scope).await?;
+    let mut covered_index = resolved_index(node, &scope).await?;
+    // The view omits the trash, from which a version can return with its original index.
+    if trash::has_versions(node.view()?.as_ref(), &scope)? {
+        covered_index = LogIndex(0);
+    }
     let keyring = node.parts.keys.for_read();
     let view = node.scan(move |view| {
         let tenant = &scope.tenant;
@@ -89,7 +96,9 @@ fn queued_patients(request: &v1::GetStudyViewRequest) -> Result<Vec<GroupAttribu
         return Err(InvalidField::new("queued_patients", "has too many patients").into());
     }
     let patients = request.queued_patients.iter().cloned();
-    Ok(patients.map(|patient| patient.attributes.into_iter().map(Into::into).collect()).collect())
+    Ok(patients
+        .map(|patient| patient.attributes.into_iter().map(Into::into).collect())
+        .collect())
 }
 
 /// Builds the response from the results of [`compute`].
