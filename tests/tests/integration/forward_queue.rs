@@ -209,6 +209,9 @@ fn new_study_of_an_erased_patient_is_quarantined() -> anyhow::Result<()> {
         site.cluster.wait_until_converged(WAIT_TIMEOUT)?;
         let id = site.enqueue("main/1.2/1.2.1/1.2.1.1", b"new")?;
         site.admin("patient erase --patient 4711 --yes")?;
+        site.cluster.wait_until_converged(WAIT_TIMEOUT)?;
+        let listing = site.queue.list(&site.client.config().tenant, None);
+        ensure!(site.cluster.runtime.block_on(listing)?.is_empty());
         site.expect_quarantine(ErrorCode::ErasedWhileQueued)?;
         let mut status = site.cluster.processes.admin();
         let status = status

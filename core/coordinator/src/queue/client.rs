@@ -19,7 +19,7 @@ use pacsvault_ports::{
 use super::{
     nodes::{Caller, REQUEST_TIMEOUT, Reach, invalid_entry, members},
     reader::{self, Content, Source},
-    upload::QueueUpload,
+    upload::{COPIES, QueueUpload},
 };
 use crate::{
     cluster::{Cluster, shutdown_error},
@@ -102,12 +102,12 @@ impl QueueClient {
         QueueUpload::begin(Caller::current(self.cluster()), header, sender).await
     }
 
-    /// Returns the newest queued instance of each key in this site, sorted by key. Quarantined
+    /// Returns the oldest queued instance of each key in this site, sorted by key. Quarantined
     /// entries are omitted. A node that fails is skipped, because its entries have a second copy.
     ///
     /// # Errors
     ///
-    /// Fails if access is denied, if no node of the site responds, or if keys are missing.
+    /// Fails if no node of the site responds, if a study may be incomplete, or if keys are missing.
     pub async fn list(
         &self,
         tenant: &Tenant,
@@ -120,7 +120,7 @@ impl QueueClient {
         self.list_matching(scope, String::new()).await
     }
 
-    /// Returns the newest queued instance with `key` in this site.
+    /// Returns the oldest queued instance with `key` in this site.
     ///
     /// # Errors
     ///
@@ -136,6 +136,7 @@ impl QueueClient {
         key: String,
     ) -> Result<Vec<QueuedInstance>, RequestError> {
         let tenant = &scope.tenant;
+        let is_study = scope.study().is_some() && key.is_empty();
         let scope_name = scope.to_string();
         let request = move |page_token: Bytes| {
             Box::new(v1::ListQueueRequest {
@@ -145,8 +146,11 @@ impl QueueClient {
             })
         };
         let inventory = self.collect(tenant, Reach::Site, request).await?;
+        // Both copies of some instances may be missing, and a partial study must not look complete.
+        let is_partial_study =
+            is_study && !inventory.entries.is_empty() && inventory.failures.len() >= COPIES;
         for (_, error) in inventory.failures {
-            if error.is_denial() || inventory.responding_nodes == 0 {
+            if error.is_denial() || is_partial_study || inventory.responding_nodes == 0 {
                 return Err(error);
             }
         }
@@ -157,18 +161,19 @@ impl QueueClient {
         let keyring = self.coordinator.keyring()?;
         keyring.check_tenant(tenant)?;
         let decrypt = move || {
-            let mut newest = BTreeMap::new();
+            let mut oldest = BTreeMap::new();
             for entry in entries {
                 match entry.decrypt(&keyring) {
                     Ok(instance) => {
-                        newest.insert(instance.key.clone(), instance);
+                        // Only the cluster can allow later content to replace an instance.
+                        oldest.entry(instance.key.clone()).or_insert(instance);
                     }
                     Err(error) => {
                         tracing::warn!(entry = %entry.id, %error, "skipped a queue entry")
                     }
                 }
             }
-            newest.into_values().collect()
+            oldest.into_values().collect()
         };
         blocking(self.cluster().env.as_ref(), decrypt)
             .await

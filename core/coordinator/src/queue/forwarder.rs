@@ -186,24 +186,27 @@ impl Forwarder<'_> {
         Ok(stored_count)
     }
 
-    /// Claims the first copy that can be forwarded. All gateways try the copies in the same order.
+    /// Claims the copies, in the same order as every other gateway. One grant is sufficient, unless
+    /// another node reports an erasure.
     async fn claim(self, entry: &Entry) -> Result<Claim, RequestError> {
         let caller = Caller::current(self.client.cluster());
         let mut result = Ok(Claim::Resolved);
+        let mut granted = None;
         for copy in &entry.copies {
             let claim = request(entry, Step::Claim(v1::QueueClaim {}));
             match caller.call(&copy.target, claim, REQUEST_TIMEOUT).await {
-                Ok(response) if response.is_busy => return Ok(Claim::Busy),
-                Ok(response) => {
-                    if let Some(manifest) = response.manifest {
-                        return Ok(Claim::Granted(manifest));
-                    }
+                Ok(response) if response.is_busy && granted.is_none() => return Ok(Claim::Busy),
+                Ok(response) => granted = granted.or(response.manifest),
+                Err(error) if error.code == ErrorCode::ErasedWhileQueued => {
+                    let rejection = request(entry, Step::RejectionCode(error.code.to_string()));
+                    entry.send_to_copies(self.client, rejection).await?;
+                    return Ok(Claim::Resolved);
                 }
                 Err(error) if error.class == Class::NotFound => {}
                 Err(error) => result = Err(error),
             }
         }
-        result
+        granted.map_or(result, |manifest| Ok(Claim::Granted(manifest)))
     }
 
     async fn store(

@@ -21,7 +21,7 @@ use super::nodes::{Caller, REQUEST_TIMEOUT, preferred_holders};
 use crate::{cluster::shutdown_error, request::PutHeader};
 
 /// The number of nodes that store an entry, if the site has that many.
-const COPIES: usize = 2;
+pub(super) const COPIES: usize = 2;
 
 /// An instance that is being queued. If it is dropped, the nodes reclaim its chunks after a timeout.
 pub struct QueueUpload {

@@ -74,7 +74,8 @@ pub fn describe_arrival(
     Ok(record)
 }
 
-/// Returns the reason why `entry` must be quarantined instead of forwarded, if there is one.
+/// Returns the reason why `entry` must be quarantined instead of forwarded, if there is one
+/// apart from [`is_erased`].
 pub fn obstacle(view: &dyn View, entry: &Entry) -> Result<Option<ErrorCode>, Error> {
     let key = required("key", entry.key.as_ref())?;
     let current = objects::lookup(view, key, None)?;
@@ -84,16 +85,24 @@ pub fn obstacle(view: &dyn View, entry: &Entry) -> Result<Option<ErrorCode>, Err
     {
         return Ok(None);
     }
-    let may_be_erased = entry.record.is_patient_unknown && is_new(entry, erasure::latest(view)?);
-    if may_be_erased || !new_erasures(view, entry)?.is_empty() {
+    if entry.record.is_patient_unknown && is_new(entry, erasure::latest(view)?) {
         return Ok(Some(ErrorCode::ErasedWhileQueued));
     }
+    // An erasure also deletes the instance, so overriding it includes that deletion.
+    let is_waived =
+        entry.state.is_reviewed || (current.is_none() && entry.state.overridden_erasure.is_some());
     let has_changed = match current {
         Some(current) => entry.record.known_content_id != current.commit.content_id.0[..],
         // The deleted version may have been forwarded from the other copy of this entry.
         None => objects::is_deleted(view, key)?,
     };
-    Ok((has_changed && !entry.state.is_reviewed).then_some(ErrorCode::ChangedWhileQueued))
+    Ok((has_changed && !is_waived).then_some(ErrorCode::ChangedWhileQueued))
+}
+
+/// Returns whether the study or the patient of `entry` is known to have been erased since the
+/// instance arrived. Such an entry is hidden even before it has been quarantined.
+pub fn is_erased(view: &dyn View, entry: &Entry) -> Result<bool, Error> {
+    Ok(is_new(entry, erasure::latest(view)?) && !new_erasures(view, entry)?.is_empty())
 }
 
 /// Checks that the catalog contains the instance of `entry`, so that the entry can be deleted. A
@@ -105,10 +114,13 @@ pub fn verify_commit(
 ) -> Result<(), Error> {
     let key: ObjectKey = parse_text("commit.key", &commit.key)?;
     let version = objects::lookup(view, &key, Some(VersionNumber(commit.version)))?;
+    // The statement of a gateway must not be enough to delete an entry that awaits a curator.
+    let awaits_review = entry
+        .quarantine_code()
+        .is_some_and(|code| code != ErrorCode::QueueCorrupt.as_str());
+    let is_equivalent = commit.has_other_file_meta && !awaits_review;
     let is_stored = version.is_some_and(|version| match &entry.key {
-        Some(own_key) => {
-            *own_key == key && (commit.has_other_file_meta || has_content_of(&version, entry))
-        }
+        Some(own_key) => *own_key == key && (is_equivalent || has_content_of(&version, entry)),
         None => key.tenant == entry.name.tenant,
     });
     if is_stored {
@@ -131,7 +143,9 @@ pub fn count_affected(
     let is_applied = erasure::latest(view)?.covers(erased);
     let mut count = 0;
     for entry in entries.iter().filter(|entry| is_new(entry, erased)) {
-        let is_unknown = !is_applied || entry.key.is_none() || entry.record.is_patient_unknown;
+        // Without prior studies, the entry may belong to any patient. The erased study may have been
+        // forwarded after this entry arrived.
+        let is_unknown = !is_applied || entry.record.prior_studies.is_empty();
         if is_unknown || new_erasures(view, entry)?.contains(&erased) {
             count += 1;
         }

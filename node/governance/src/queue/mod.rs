@@ -84,9 +84,22 @@ pub async fn list(
     let scope: ObjectScope = parse_text("scope", &request.scope)?;
     let permission = Method::ListQueue.permission();
     let key: Option<ObjectKey> = parse_optional_text("key", &request.key)?;
-    let mut page = read_page(context.node, &scope, key.as_ref(), &request.page_token)?;
-    page.entries
-        .retain(|entry| entry.quarantine_code.is_empty());
+    let mut page = v1::QueuePage::default();
+    // A caller without access receives an empty page, whether or not the scope has entries.
+    if context.is_allowed(permission, GrantScope::from_object_scope(&scope)) {
+        let view = context.node.view()?;
+        let is_visible = |entry: &Entry| {
+            Ok(entry.quarantine_code().is_none()
+                && !catalog_checks::is_erased(view.as_ref(), entry)?)
+        };
+        page = read_page(
+            context.node,
+            &scope,
+            key.as_ref(),
+            &request.page_token,
+            is_visible,
+        )?;
+    }
     if page == v1::QueuePage::default() {
         return Ok(Authorized::new(
             context.require_not_blocked(permission).await?,
@@ -118,7 +131,9 @@ pub async fn inspect(
 ) -> Result<Authorized<v1::QueuePage>, Error> {
     let scope = ObjectScope::for_tenant(&parse_text("tenant", &request.tenant)?);
     let permission = Method::InspectQueue.permission();
-    let mut page = read_page(context.node, &scope, None, &request.page_token)?;
+    let mut page = read_page(context.node, &scope, None, &request.page_token, |_| {
+        Ok(true)
+    })?;
     // Every gateway polls the queue. One that cannot store must not cause a denial each time.
     let permit = if page.entries.is_empty() {
         context.require_not_blocked(permission).await?
@@ -164,8 +179,20 @@ pub async fn forward(
     let node = context.node;
     node.wait_for_acknowledged_writes().await?;
     let entry = store(node)?.entry(&name)?;
+    let is_erased = catalog_checks::is_erased(node.view()?.as_ref(), &entry)?;
     let mut response = v1::ForwardQueueEntryResponse::default();
     match required("step", request.step)? {
+        // The other copy may not know the patient's prior studies, so the gateway must quarantine both.
+        Step::Claim(_) if is_erased => {
+            let text = format!(
+                "cannot forward queue entry {}: its study or patient has been erased; review it \
+                 with `pacsvault queue list`",
+                name.id
+            );
+            return Err(
+                RequestError::new(Class::Reject, ErrorCode::ErasedWhileQueued, text).into(),
+            );
+        }
         Step::Claim(_) | Step::RejectionCode(_) if entry.quarantine_code().is_some() => {}
         Step::Claim(_) => {
             let obstacle = catalog_checks::obstacle(node.view()?.as_ref(), &entry)?;
@@ -185,7 +212,7 @@ pub async fn forward(
         }
         Step::Commit(commit) => {
             catalog_checks::verify_commit(node.view()?.as_ref(), &entry, &commit)?;
-            if commit.has_other_file_meta {
+            if commit.has_other_file_meta || entry.key.is_none() {
                 // This node cannot verify the gateway's comparison, so it records who made it.
                 record_change(context, &entry, "queue-duplicate", "").await?;
             }
@@ -212,7 +239,8 @@ pub async fn retry(
     record_change(context, &entry, "queue-retry", note).await?;
     let released = v1::QueueState {
         quarantine_code: String::new(),
-        is_reviewed: entry.state.is_reviewed || entry.quarantine_code().is_some(),
+        is_reviewed: entry.state.is_reviewed
+            || entry.quarantine_code() == Some(ErrorCode::ChangedWhileQueued.as_str()),
         overridden_erasure,
     };
     run_blocking(node, move |store| {
@@ -265,7 +293,7 @@ pub async fn erasure_location(
         state: v1::ErasureLocationState::Pending.into(),
         detail: format!(
             "queued instances that may belong to the study or its patient: {count}; review them \
-             with `pacsvault queue list`"
+             with `pacsvault queue list`, and repeat a patient erasure when they are resolved"
         ),
     }))
 }
@@ -308,6 +336,7 @@ fn read_page(
     scope: &ObjectScope,
     key: Option<&ObjectKey>,
     token: &[u8],
+    is_visible: impl Fn(&Entry) -> Result<bool, Error>,
 ) -> Result<v1::QueuePage, Error> {
     let mut page = v1::QueuePage::default();
     let Some(store) = &node.parts.queue else {
@@ -317,15 +346,19 @@ fn read_page(
         [] => None,
         token => Some(WriteId(parse_fixed("page_token", token)?)),
     };
-    for entry in store.page(scope, key, after, PAGE_ENTRIES) {
+    let entries = store.page(scope, key, after, PAGE_ENTRIES);
+    for entry in &entries {
+        if !is_visible(entry)? {
+            continue;
+        }
         page.entries.push(v1::QueueEntry {
             id: copy_bytes(&entry.name.id.0),
             manifest: entry.record.manifest.clone(),
             quarantine_code: entry.quarantine_code().unwrap_or_default().to_owned(),
         });
     }
-    if let Some(last) = page.entries.get(PAGE_ENTRIES - 1) {
-        page.next_page_token = last.id.clone();
+    if let Some(last) = entries.get(PAGE_ENTRIES - 1) {
+        page.next_page_token = copy_bytes(&last.name.id.0);
     }
     Ok(page)
 }
@@ -336,7 +369,8 @@ async fn authorize_read(context: &RequestContext<'_>, entry: &Entry) -> Result<P
     let is_own = context.requester.on_behalf_of().is_none()
         && context.caller.to_string() == entry.record.gateway
         && context.is_allowed(Permission::STORE, GrantScope::Tenant(&entry.name.tenant));
-    let permission = if entry.quarantine_code().is_some() {
+    let is_erased = catalog_checks::is_erased(context.node.view()?.as_ref(), entry)?;
+    let permission = if is_erased || entry.quarantine_code().is_some() {
         Permission::READ_HISTORY
     } else if is_own {
         Permission::STORE
