@@ -99,7 +99,7 @@ impl Removal {
     /// [`Error::Request`] if the drain plan is unavailable or the node has queued instances.
     pub async fn plan(client: &Client, node: &Node, force: bool) -> Result<Self, Error> {
         let plan = plan(client, DrainTarget::Node(node.id)).await?;
-        check_queue_empty(client, node).await?;
+        check_no_local_backlog(client, node).await?;
         check_empty(&plan, node)?;
         if !force {
             check_risks(format!("remove node {}", node.name), &plan.removal_risks)?;
@@ -297,27 +297,27 @@ pub fn check_safe(plan: &DrainPlan, name: &str) -> Result<(), Error> {
     })
 }
 
-/// Fails if `node` reports entries in its store-and-forward queue, which a drain does not move.
-async fn check_queue_empty(client: &Client, node: &Node) -> Result<(), RequestError> {
+/// Fails if `node` reports entries in its store-and-forward queue or its audit journal, which a
+/// drain does not move.
+async fn check_no_local_backlog(client: &Client, node: &Node) -> Result<(), RequestError> {
     let cluster = client.admin().status().await;
-    let has_entries = cluster
+    let backlog = cluster
         .nodes
         .iter()
         .filter(|view| view.id == Some(node.id))
         .filter_map(|view| view.status.as_ref().ok())
         .flat_map(|status| &status.warnings)
-        .any(|warning| {
-            matches!(
-                warning.code,
-                ErrorCode::QueuePending | ErrorCode::QueueQuarantined
-            )
+        .find_map(|warning| match warning.code {
+            ErrorCode::QueuePending | ErrorCode::QueueQuarantined => {
+                Some("queued or quarantined instances; review them with `pacsvault queue list`")
+            }
+            ErrorCode::AuditBacklog => {
+                Some("audit records that are not in the audit log; wait until it has merged them")
+            }
+            _ => None,
         });
-    if has_entries {
-        let text = format!(
-            "cannot remove node {}: it has queued or quarantined instances; review them with \
-             `pacsvault queue list`",
-            node.name
-        );
+    if let Some(backlog) = backlog {
+        let text = format!("cannot remove node {}: it has {backlog}", node.name);
         return Err(RequestError::new(
             Class::Reject,
             ErrorCode::NodeNotEmpty,

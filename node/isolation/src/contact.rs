@@ -67,7 +67,10 @@ impl Contact {
     }
 
     pub fn load(disk: &dyn Disk, now: Clocks) -> io::Result<Self> {
-        let payload = frame::read_all(disk, FILE_NAME)?.pop().unwrap_or_default();
+        let payload = frame::read_all(disk, FILE_NAME)?
+            .items
+            .pop()
+            .unwrap_or_default();
         let record: v1::LeaderContactRecord =
             decode_framed("leader contact", &payload).map_err(io::Error::other)?;
         let downtime_ms = if record.written_millis.saturating_sub(now.wall.0) > CLOCK_TOLERANCE_MS {

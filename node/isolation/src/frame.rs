@@ -2,15 +2,23 @@
 //!
 //! A frame consists of the payload length (8 bytes, big-endian), a digest of the file name and the
 //! payload (32 bytes), the payload, and zeros up to a multiple of [`ALIGNMENT_BYTES`]. The alignment
-//! lets a reader find the frames that follow a damaged one.
+//! lets a reader find the frames that follow a damaged one, and keeps a torn write from damaging
+//! the sector of an earlier frame.
 
 use std::io;
 
 use pacsvault_model::ids::Digest;
 use pacsvault_ports::disk::Disk;
 
-pub const ALIGNMENT_BYTES: usize = 512;
+pub const ALIGNMENT_BYTES: usize = 4_096;
 const HEADER_BYTES: usize = 8 + 32;
+
+/// The intact contents of a file.
+pub struct Recovered<T> {
+    pub items: Vec<T>,
+    /// Whether the file also contains an interrupted write or corrupt data.
+    pub is_damaged: bool,
+}
 
 pub fn encode(file_name: &str, payload: &[u8]) -> Vec<u8> {
     let mut frame = (payload.len() as u64).to_be_bytes().to_vec();
@@ -21,7 +29,7 @@ pub fn encode(file_name: &str, payload: &[u8]) -> Vec<u8> {
 }
 
 /// Returns the payloads of the intact frames in a file.
-pub fn read_all(disk: &dyn Disk, file_name: &str) -> io::Result<Vec<Vec<u8>>> {
+pub fn read_all(disk: &dyn Disk, file_name: &str) -> io::Result<Recovered<Vec<u8>>> {
     let file = disk.open(file_name)?;
     let mut bytes = vec![0; usize::try_from(file.len()?).map_err(io::Error::other)?];
     file.read_at(0, &mut bytes)?;
@@ -37,13 +45,10 @@ pub fn read_all(disk: &dyn Disk, file_name: &str) -> io::Result<Vec<Vec<u8>>> {
             offset += ALIGNMENT_BYTES;
         }
     }
-    if is_damaged {
-        tracing::warn!(
-            file_name,
-            "skipped an interrupted write or corrupt data in the isolation directory"
-        );
-    }
-    Ok(payloads)
+    Ok(Recovered {
+        items: payloads,
+        is_damaged,
+    })
 }
 
 fn decode<'a>(file_name: &str, bytes: &'a [u8]) -> Option<&'a [u8]> {

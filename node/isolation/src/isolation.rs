@@ -32,7 +32,7 @@ use pacsvault_ports::{
 use crate::{
     contact::{Clocks, Contact},
     detector,
-    journal::{Journal, unavailable},
+    journal::{Journal, NEARLY_FULL, unavailable},
     lock, merge, run_io,
     segments::{Access, Segments},
 };
@@ -84,6 +84,8 @@ struct State {
     contact: Option<Contact>,
     /// The monotonic time at which `contact` was saved, or `None` if the last attempt failed.
     saved_at: Option<Duration>,
+    has_save_failed: bool,
+    has_open_failed: bool,
 }
 
 /// Isolated mode on one node. Spawn [`Isolation::run`].
@@ -225,7 +227,25 @@ impl Isolation {
             let text = "this node has audit records that are not in the audit log yet".to_owned();
             warnings.push(warning(ErrorCode::AuditBacklog, text));
         }
+        if let Some(cause) = self.storage_problem() {
+            let error = unavailable(cause);
+            if warnings.iter().all(|warning| warning.code != error.code) {
+                warnings.push(warning(error.code, error.message));
+            }
+        }
         warnings
+    }
+
+    /// Returns a problem that limits service in the current or the next isolation.
+    fn storage_problem(&self) -> Option<&'static str> {
+        let state = self.state();
+        if state.has_open_failed || state.has_save_failed {
+            return Some("I/O in data_dir/isolation has failed; see the node's log");
+        }
+        let usage = self.journal.get()?.usage();
+        usage
+            .obstacle
+            .or(usage.is_nearly_full.then_some(NEARLY_FULL))
     }
 
     fn state(&self) -> State {
@@ -342,6 +362,7 @@ impl Isolation {
         }
         let mut state = lock(&self.state);
         state.contact = Some(contact);
+        state.has_save_failed = result.is_err();
         state.saved_at = result.is_ok().then(|| env.now().0);
     }
 
@@ -363,6 +384,7 @@ impl Isolation {
             let disk = self.parts.disk.clone();
             let bytes_max = self.parts.config.journal_bytes_max;
             let opened = run_io(env.as_ref(), move || Segments::open(disk, bytes_max)).await;
+            lock(&self.state).has_open_failed = opened.is_err();
             let segments = opened.map_err(unavailable)?;
             self.journal
                 .get_or_init(|| Journal::new(env.clone(), segments));

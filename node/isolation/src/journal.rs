@@ -33,6 +33,9 @@ const BATCH_ENTRIES_MAX: usize = 64;
 /// The maximum number of remembered sessions. Forgetting one only causes an additional entry.
 const SESSIONS_MAX: usize = 65_536;
 
+pub const NEARLY_FULL: &str =
+    "it is too full for searches; reconnect the site or increase isolation.max_journal_size";
+
 struct Pending {
     access: Access,
     session: Digest,
@@ -89,6 +92,9 @@ impl Journal {
         let session = access_digest(&access.origin, &access.event);
         if self.has_session(session) {
             return Ok(());
+        }
+        if access.event.search_terms.is_some() && self.usage().is_nearly_full {
+            return Err(unavailable(NEARLY_FULL));
         }
         let (reply, response) = oneshot::channel();
         let was_writing = {

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use pacsvault_catalog::audit_journal::are_terms_erased;
 use pacsvault_consensus::Replica;
-use pacsvault_model::catalog::command::GovernanceCommand;
+use pacsvault_model::catalog::{audit::AccessEvent, command::GovernanceCommand};
 use pacsvault_ports::peer::{Freshness, RequestError, check_outcomes};
 
 use crate::journal::{Journal, unavailable};
@@ -41,7 +41,7 @@ async fn merge_segment(
     let entries = journal
         .with_segments(move |segments| segments.read(&file_name))
         .await?;
-    for batch in entries.chunks(PROPOSAL_ENTRIES_MAX) {
+    for batch in entries.items.chunks(PROPOSAL_ENTRIES_MAX) {
         let mut commands = Vec::new();
         for entry in batch {
             let mut entry = Box::new(entry.clone());
@@ -54,6 +54,16 @@ async fn merge_segment(
             }
             commands.push(GovernanceCommand::MergeJournal(entry).into());
         }
+        check_outcomes(&replica.propose_own(commands).await?)?;
+    }
+    // The chain cannot reveal damage to the last frame, so the evidence would go with the file.
+    if entries.is_damaged {
+        let event = AccessEvent {
+            action: "journal-damage".to_owned(),
+            detail: name.clone(),
+            ..AccessEvent::default()
+        };
+        let commands = vec![GovernanceCommand::Record(event).into()];
         check_outcomes(&replica.propose_own(commands).await?)?;
     }
     journal

@@ -23,7 +23,7 @@ use pacsvault_ports::{
     disk::{Disk, DiskFile},
 };
 
-use crate::frame;
+use crate::frame::{self, Recovered};
 
 /// The size of a journal segment, unless its first batch is larger.
 pub const SEGMENT_BYTES: u64 = 1 << 20;
@@ -81,6 +81,9 @@ struct ActiveSegment {
 pub struct Usage {
     /// The total size of the segments.
     pub bytes: u64,
+    /// Whether three quarters of the journal are used. The rest is not available to searches, whose
+    /// entries are large, so that they cannot stop retrieval and storage.
+    pub is_nearly_full: bool,
     /// The reason why nothing can be appended.
     pub obstacle: Option<&'static str>,
 }
@@ -123,8 +126,12 @@ impl Segments {
         } else {
             None
         };
+        let bytes: u64 = self.sizes.values().sum();
+        // The newest segment may be almost empty.
+        let is_nearly_full = bytes.saturating_sub(SEGMENT_BYTES) >= self.bytes_max / 4 * 3;
         Usage {
-            bytes: self.sizes.values().sum(),
+            bytes,
+            is_nearly_full,
             obstacle,
         }
     }
@@ -168,16 +175,20 @@ impl Segments {
     }
 
     /// Returns the intact entries of a segment.
-    pub fn read(&self, name: &str) -> io::Result<Vec<JournalEntry>> {
+    pub fn read(&self, name: &str) -> io::Result<Recovered<JournalEntry>> {
         let mut entries = Vec::new();
-        for payload in frame::read_all(self.disk.as_ref(), name)? {
+        let frames = frame::read_all(self.disk.as_ref(), name)?;
+        for payload in frames.items {
             let batch: v1::AuditJournalBatch =
                 decode_framed("audit journal", &payload).map_err(io::Error::other)?;
             for message in batch.entries {
                 entries.push(JournalEntry::try_from(message).map_err(io::Error::other)?);
             }
         }
-        Ok(entries)
+        Ok(Recovered {
+            items: entries,
+            is_damaged: frames.is_damaged,
+        })
     }
 
     /// Removes a closed segment whose entries are all in the audit log.
@@ -247,7 +258,7 @@ mod tests {
         let mut segments = Segments::open(Arc::new(disk), u64::MAX)?;
         let mut times = Vec::new();
         for name in segments.close() {
-            times.extend(segments.read(&name)?.iter().map(|entry| entry.time.0));
+            times.extend(segments.read(&name)?.items.iter().map(|entry| entry.time.0));
         }
         Ok(times)
     }
@@ -282,7 +293,10 @@ mod tests {
         let mut segments = Segments::open(disk.clone(), u64::MAX)?;
         segments.append(&[access(1)], 0)?;
         segments.append(&[access(2), access(3)], 0)?;
-        assert!(disk.flip_bit(&segments.close()[0], 7, 0));
+        let name = segments.close().remove(0);
+        assert!(!segments.read(&name)?.is_damaged);
+        assert!(disk.flip_bit(&name, 7, 0));
+        assert!(segments.read(&name)?.is_damaged);
         assert_eq!(stored_times(disk.restart())?, [2, 3]);
         Ok(())
     }
@@ -297,6 +311,18 @@ mod tests {
         let oldest = segments.close().remove(0);
         segments.remove(&oldest)?;
         segments.append(&batch, 4)
+    }
+
+    #[test]
+    fn nearly_full_journal_still_has_space() -> io::Result<()> {
+        let mut segments = Segments::open(new_disk(), 4 * SEGMENT_BYTES)?;
+        for id in 0..4 {
+            assert!(!segments.usage().is_nearly_full);
+            segments.close();
+            segments.append(&[access(1)], id)?;
+        }
+        assert!(segments.usage().is_nearly_full);
+        segments.append(&[access(2)], 4)
     }
 
     #[test]
