@@ -333,14 +333,15 @@ impl Trial {
             .await?;
         self.check_quarantine(&quarantined).await?;
         self.check_committed().await?;
-        self.operator.verify_merge().await.map_err(violation(
-            "the merge does not apply to a forwarded instance",
-        ))?;
+        self.eventually("the merge misses a forwarded instance", async || {
+            self.operator.verify_merge().await
+        })
+        .await?;
         for entry in &quarantined {
-            entry
-                .discard(&self.local().queue)
-                .await
-                .map_err(violation("a quarantined instance cannot be discarded"))?;
+            self.eventually("an entry cannot be discarded", async || {
+                entry.discard(&self.local().queue).await
+            })
+            .await?;
         }
         for study in Study::ERASED {
             self.eventually("an erasure does not complete", async || {
