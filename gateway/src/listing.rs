@@ -9,7 +9,6 @@ use std::collections::BTreeSet;
 
 use futures::{FutureExt, future::try_join};
 use pacsvault_client::{Client, Mode, v1};
-use pacsvault_coordinator::queue::QueuedInstance;
 use pacsvault_dicom::view::StudyView;
 use pacsvault_gateway_net::budget::{self, Reservation};
 use pacsvault_model::{
@@ -158,23 +157,6 @@ async fn queued_instance_with_view(
     Ok((versions.swap_remove(0), view))
 }
 
-/// Returns the queued instances of a tenant or of one study, and their reservation.
-pub(crate) async fn queued_instances(
-    client: &Client,
-    tenant: &Tenant,
-    study: Option<&Uid>,
-) -> Result<(Vec<QueuedInstance>, Reservation), RequestError> {
-    let mut memory = reserve_page().await?;
-    let instances = queued::list(client, tenant, study).await?;
-    let mut bytes = size_of_val(instances.as_slice()) as u64;
-    for instance in &instances {
-        bytes += attributes_bytes(&instance.attributes);
-    }
-    memory.grow_to(bytes).await?;
-    memory.shrink_to(bytes);
-    Ok((instances, memory))
-}
-
 /// Returns the provisional records of the selected queued instances.
 async fn queued_records(
     client: &Client,
@@ -185,7 +167,7 @@ async fn queued_records(
     if !queued::is_relevant(client) {
         return Ok(Vec::new());
     }
-    let (mut instances, memory) = queued_instances(client, tenant, study).await?;
+    let (mut instances, memory) = queued::list(client, tenant, study).await?;
     instances.retain(|instance| is_selected(&instance.key));
     let records = Vec::from_iter(instances.into_iter().map(queued::provisional_record));
     keep_versions(memory, &records).await?;

@@ -11,8 +11,9 @@
 //! - A queued instance never hides different stored content. Only the cluster can allow a replacement.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeMap,
     io,
+    sync::{Arc, Mutex, PoisonError},
 };
 
 use bytes::Bytes;
@@ -20,9 +21,9 @@ use futures::{TryStreamExt, stream::BoxStream};
 use pacsvault_client::{Client, PutHeader, read::ContentStream, v1};
 use pacsvault_coordinator::queue::{QueueClient, QueuedInstance};
 use pacsvault_dicom::{DEMOGRAPHIC_TAGS, tags};
-use pacsvault_gateway_net::budget;
+use pacsvault_gateway_net::budget::{self, Reservation};
 use pacsvault_model::{
-    catalog::{CommitRecord, CommittedVersion},
+    catalog::{CommitRecord, CommittedVersion, command::Attribute},
     encryption::{Details, Encryption},
     ids::{LayoutVersion, LogIndex, ObjectKey, Tenant, Term, Uid, VersionNumber},
     layout::{DurabilityTarget, Failures, profile::Code},
@@ -37,6 +38,10 @@ use pacsvault_ports::{
 const PROVISIONAL_VERSION: VersionNumber = VersionNumber(0);
 /// The buffers of one upload to the queue.
 const UPLOAD_MEMORY_BYTES: u64 = 3 << 20;
+/// The pages of a listing that are being received.
+const PAGE_MEMORY_BYTES: u64 = 2 << 20;
+/// The limit of `GetStudyViewRequest.queued_patients`.
+const PATIENTS_PER_STUDY_MAX: usize = 64;
 
 /// Encrypts `content` and syncs it on the nodes of this site. Nothing is queued unless the stream
 /// ends without an error.
@@ -66,14 +71,59 @@ pub fn is_relevant(client: &Client) -> bool {
         && current_actor().is_some_and(|actor| actor.allow_stale)
 }
 
-/// Returns the queued instances of a tenant or of one study.
+/// Returns the queued instances of a tenant or of one study, and their reservation.
 pub async fn list(
     client: &Client,
     tenant: &Tenant,
     study: Option<&Uid>,
-) -> Result<Vec<QueuedInstance>, RequestError> {
-    let queue = QueueClient::new(client.coordinator());
-    empty_if_denied(Box::pin(queue.list(tenant, study)).await)
+) -> Result<(Vec<QueuedInstance>, Reservation), RequestError> {
+    let _page_memory = budget::reserve(PAGE_MEMORY_BYTES).await?;
+    let memory = Arc::new(Mutex::new(Reservation::empty()));
+    let charged = memory.clone();
+    let queue = QueueClient::new(client.coordinator()).with_memory_limit(move |bytes| {
+        let mut memory = charged.lock().unwrap_or_else(PoisonError::into_inner);
+        let total_bytes = memory.bytes() + bytes;
+        Ok(memory.try_grow_to(total_bytes)?)
+    });
+    let mut instances = Box::pin(queue.list(tenant, study)).await?;
+    omit_excess_patients(&mut instances);
+    let mut memory = memory.lock().unwrap_or_else(PoisonError::into_inner);
+    Ok((
+        instances,
+        std::mem::replace(&mut *memory, Reservation::empty()),
+    ))
+}
+
+/// A view covers a limited number of patients. A sender must not be able to make a study unreadable
+/// by exceeding it, so the instances of the patients that arrived last are omitted.
+fn omit_excess_patients(instances: &mut Vec<QueuedInstance>) {
+    let count = instances.len();
+    let mut patients_by_study: BTreeMap<Option<Uid>, Vec<v1::QueuedPatient>> = BTreeMap::new();
+    instances.sort_by_key(|instance| instance.id);
+    instances.retain(|instance| {
+        let patients = patients_by_study
+            .entry(instance.key.study().cloned())
+            .or_default();
+        let patient = patient_of(&instance.attributes);
+        if patients.contains(&patient) {
+            return true;
+        }
+        let is_within_limit = patients.len() < PATIENTS_PER_STUDY_MAX;
+        patients.extend(is_within_limit.then_some(patient));
+        is_within_limit
+    });
+    if instances.len() < count {
+        tracing::warn!("omitted queued instances, because their study names too many patients");
+    }
+}
+
+fn patient_of(attributes: &[Attribute]) -> v1::QueuedPatient {
+    let identifying = attributes
+        .iter()
+        .filter(|attribute| identifies_patient(attribute.tag));
+    v1::QueuedPatient {
+        attributes: identifying.map(Into::into).collect(),
+    }
 }
 
 /// Returns the provisional record of the instance that is queued under `key`.
@@ -85,15 +135,7 @@ pub async fn find(
         return Ok(None);
     }
     let queue = QueueClient::new(client.coordinator());
-    Ok(empty_if_denied(Box::pin(queue.find(key)).await)?.map(provisional_record))
-}
-
-/// Emergency access does not extend to the queue, and must still work for the catalog.
-fn empty_if_denied<T: Default>(result: Result<T, RequestError>) -> Result<T, RequestError> {
-    match result {
-        Err(error) if error.is_denial() => Ok(T::default()),
-        result => result,
-    }
+    Ok(Box::pin(queue.find(key)).await?.map(provisional_record))
 }
 
 /// Returns whether `version` is a provisional record.
@@ -155,21 +197,14 @@ pub fn identifies_patient(tag: u32) -> bool {
 /// Returns the distinct patients of the provisional records of `study` in `versions`. A node needs
 /// them to compute a view that covers those records.
 pub fn patients(versions: &[CommittedVersion], study: &Uid) -> Vec<v1::QueuedPatient> {
-    let mut seen = BTreeSet::new();
     let mut patients = Vec::new();
     for version in versions {
         if !is_queued(version) || version.commit.key.study() != Some(study) {
             continue;
         }
-        let attributes = version.attributes().iter();
-        let attributes = attributes.filter(|attribute| identifies_patient(attribute.tag));
-        let values = attributes
-            .clone()
-            .map(|attribute| (attribute.tag, &attribute.value));
-        if seen.insert(Vec::from_iter(values)) {
-            patients.push(v1::QueuedPatient {
-                attributes: attributes.map(Into::into).collect(),
-            });
+        let patient = patient_of(version.attributes());
+        if !patients.contains(&patient) {
+            patients.push(patient);
         }
     }
     patients

@@ -99,16 +99,16 @@ impl<'a> Search<'a> {
         let only_study = attribute_value(&query.filters, tags::STUDY_INSTANCE_UID);
         let only_study: Option<Uid> = only_study.parse().ok();
         let (instances, _memory) =
-            listing::queued_instances(self.client, &query.tenant, only_study.as_ref()).await?;
-        for (study, instances) in newest_studies_first(instances) {
-            let rows = match study_rows(self.client, query, conditions, &study, instances).await {
-                // A sender must not be able to make all searches fail with one abnormal study.
-                Err(error) if error.code == ErrorCode::InvalidArgument => {
-                    tracing::warn!(%study, %error, "omitted a queued study from a search");
-                    continue;
+            match queued::list(self.client, &query.tenant, only_study.as_ref()).await {
+                // A large queue must not prevent the search for stored studies.
+                Err(error) if only_study.is_none() && is_out_of_memory(&error) => {
+                    tracing::warn!(%error, "omitted the store-and-forward queue from a search");
+                    return Ok(());
                 }
                 result => result?,
             };
+        for (study, instances) in newest_studies_first(instances) {
+            let rows = study_rows(self.client, query, conditions, &study, instances).await?;
             self.memory.grow_by(listing::rows_bytes(&rows)).await?;
             self.overlay.add(query.level, &study, rows);
         }
@@ -151,6 +151,13 @@ impl Overlay {
         self.skip_rows -= skipped as u64;
         rows.split_off(skipped)
     }
+}
+
+fn is_out_of_memory(error: &RequestError) -> bool {
+    matches!(
+        error.code,
+        ErrorCode::Overloaded | ErrorCode::ObjectTooLarge
+    )
 }
 
 fn patient_key(row: &Row) -> [String; 2] {

@@ -474,7 +474,13 @@ class Scenario:
 
     def queued_instances_are_not_committed(self):
         assert not self.request_commitment(self.local, self.images_of(QUEUED))
-        assert not self.committed_uids(self.remote, self.images_of(QUEUED))
+
+        def deferrals():
+            return self.testbed.log(self.remote.name).count("queue is unreachable")
+
+        transaction = self.request_commitment(self.remote, self.images_of(QUEUED))
+        wait_until("the deferral of the report", deferrals, RECOVERY_TIMEOUT_S)
+        assert transaction and not self.committed_by_transaction
 
     def health_reports_queue(self):
         (report,) = self.testbed.cli("health", site=self.site, check=False)

@@ -61,7 +61,9 @@ pub async fn watch(coordinator: Coordinator) {
         if let Some(connected) = connected {
             end_isolation(cluster, &layout, &responses);
             wait_for_trouble(cluster, connected).await;
-        } else if let Some(isolation) = assess(&layout, &targets, &responses) {
+        } else if let Some(isolation) = assess(&layout, &targets, &responses)
+            && (state.current().is_some() || !may_elect_leader(&layout, &responses))
+        {
             confirmed_at = env.now().0;
             confirm_isolation(cluster, &layout, isolation);
             env.sleep(SURVEY_PAUSE).await;
@@ -128,6 +130,15 @@ async fn send<C: Call>(cluster: &Cluster, target: &Target, call: C) -> Option<C:
     // The transport limits only the time without progress.
     let reply = timeout(cluster.env.as_ref(), REQUEST_TIMEOUT, reply).await;
     reply?.ok()
+}
+
+/// Returns whether most of the nodes that can vote respond and are not isolated. They may be in an
+/// election, so one node that has lost contact with them must not start an isolation.
+fn may_elect_leader(layout: &Layout, responses: &Responses) -> bool {
+    let voters = || members(layout).filter(|node| node.roles.voter);
+    let undecided =
+        voters().filter(|node| matches!(responses.get(&node.address), Some(Response::Undecided)));
+    2 * undecided.count() > voters().count()
 }
 
 /// Returns the isolation that the nodes report, given that none of them has a quorum.

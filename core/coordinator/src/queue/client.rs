@@ -8,6 +8,7 @@ use pacsvault_keys::{Keyring, queue::EntryKey};
 use pacsvault_model::{
     catalog::command::Attribute,
     ids::{Digest, NodeId, NodeName, ObjectKey, ObjectScope, Tenant, Uid, WriteId},
+    layout::Node,
     queue::EntryName,
     wire::{parse_fixed, required, v1},
 };
@@ -28,15 +29,21 @@ use crate::{
     request::PutHeader,
 };
 
-/// The timeout for a page of a listing. A node that is down delays a search by this long.
+/// The timeout for a page of a listing. A node that exceeds it becomes a suspect.
 const PAGE_TIMEOUT: Duration = Duration::from_secs(2);
 /// A bound on the pages of one node, which exceeds the number that a full queue has.
 const PAGES_MAX: usize = 2_048;
+/// The memory of a listed copy, without its details.
+const ROW_OVERHEAD_BYTES: usize = 768;
+
+/// Reserves the given number of additional bytes.
+type Charge = Arc<dyn Fn(u64) -> Result<(), RequestError> + Send + Sync>;
 
 /// Uses the queues on behalf of the current actor. It has no state of its own.
 #[derive(Clone)]
 pub struct QueueClient {
     coordinator: Coordinator,
+    charge: Charge,
 }
 
 /// An instance that is waiting to be forwarded, with its decrypted description.
@@ -86,6 +93,20 @@ impl QueueClient {
     pub fn new(coordinator: &Coordinator) -> Self {
         Self {
             coordinator: coordinator.clone(),
+            charge: Arc::new(|_| Ok(())),
+        }
+    }
+
+    /// Calls `charge` with the bytes that each page of a listing needs. An error counts as a
+    /// failure of the node that returned the page.
+    #[must_use]
+    pub fn with_memory_limit(
+        self,
+        charge: impl Fn(u64) -> Result<(), RequestError> + Send + Sync + 'static,
+    ) -> Self {
+        Self {
+            charge: Arc::new(charge),
+            ..self
         }
     }
 
@@ -145,7 +166,17 @@ impl QueueClient {
                 page_token,
             })
         };
-        let inventory = self.collect(tenant, Reach::Site, request).await?;
+        let mut nodes = members(self.cluster(), Reach::Site).await?;
+        let skipped = self.skip_one_suspect(&mut nodes);
+        let mut inventory = self.collect(tenant, &nodes, request).await?;
+        for (id, error) in &inventory.failures {
+            if let Some(node) = nodes.iter().find(|node| node.id == *id)
+                && error.is_connection_failure()
+            {
+                self.cluster().suspect(node, error);
+            }
+        }
+        inventory.failures.extend(skipped);
         // Both copies of some instances may be missing, and a partial study must not look complete.
         let is_partial_study =
             is_study && !inventory.entries.is_empty() && inventory.failures.len() >= COPIES;
@@ -214,27 +245,42 @@ impl QueueClient {
                 page_token,
             })
         };
-        self.collect(tenant, reach, request).await
+        let nodes = members(self.cluster(), reach).await?;
+        self.collect(tenant, &nodes, request).await
     }
 
     pub(super) fn cluster(&self) -> &Arc<Cluster> {
         &self.coordinator.committer.cluster
     }
 
+    /// Removes one unresponsive node, so that not every request waits for it. Its entries have a
+    /// second copy.
+    fn skip_one_suspect(&self, nodes: &mut Vec<Node>) -> Option<(NodeId, RequestError)> {
+        if nodes.len() < COPIES {
+            return None;
+        }
+        let state = self.cluster().state();
+        let position = nodes
+            .iter()
+            .position(|node| state.suspects.contains(node.id))?;
+        let id = nodes.remove(position).id;
+        Some((id, state.suspects.nodes.get(&id)?.clone()))
+    }
+
     async fn collect<C: Call<Reply = Box<v1::QueuePage>>>(
         &self,
         tenant: &Tenant,
-        reach: Reach,
+        nodes: &[Node],
         request: impl Fn(Bytes) -> C + Clone,
     ) -> Result<Inventory, RequestError> {
         let caller = Caller::current(self.cluster());
-        let nodes = members(self.cluster(), reach).await?;
         let mut listings = Vec::new();
-        for node in &nodes {
+        for node in nodes {
             listings.push(read_pages(
                 caller.clone(),
                 rpc_target(node),
                 request.clone(),
+                self.charge.clone(),
             ));
         }
         let listings = join_all(listings).await;
@@ -391,12 +437,22 @@ async fn read_pages<C: Call<Reply = Box<v1::QueuePage>>>(
     caller: Caller,
     target: Target,
     request: impl Fn(Bytes) -> C,
+    charge: Charge,
 ) -> Result<Vec<v1::QueueEntry>, RequestError> {
     let mut rows = Vec::new();
     let mut page_token = Bytes::new();
     for _ in 0..PAGES_MAX {
         let response = caller.call(&target, request(page_token), PAGE_TIMEOUT);
         let page = *response.await?;
+        // The details are in memory in both encrypted and decrypted form.
+        let manifests = page
+            .entries
+            .iter()
+            .filter_map(|entry| entry.manifest.as_ref());
+        let bytes: usize = manifests
+            .map(|manifest| ROW_OVERHEAD_BYTES + 3 * manifest.details.len())
+            .sum();
+        charge(bytes as u64)?;
         rows.extend(page.entries);
         page_token = page.next_page_token;
         if page_token.is_empty() {

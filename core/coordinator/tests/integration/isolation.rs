@@ -107,6 +107,15 @@ async fn reachable_quorum_prevents_stale_reads() {
 }
 
 #[tokio::test]
+async fn election_among_reachable_nodes_does_not_start_an_isolation() {
+    let site = Site::start(2).await;
+    site.cluster.state().isolated_nodes = [1].into();
+    site.cluster.state().unresponsive_nodes = (2..=6).collect();
+    site.env.sleep(DETECTION_TIME).await;
+    assert_eq!(site.coordinator.isolation().current(), None);
+}
+
+#[tokio::test]
 async fn operations_that_need_other_sites_fail_immediately() {
     let site = Site::start(4).await;
     site.isolate();

@@ -23,7 +23,8 @@ const COPIES: usize = 2;
 pub(super) struct Backlog {
     pub queued: HashSet<String>,
     pub quarantined: HashSet<String>,
-    /// Whether the nodes that did not respond can have further entries.
+    /// Whether the nodes that did not respond can have further entries, or the record of an entry
+    /// is corrupt.
     pub is_incomplete: bool,
 }
 
@@ -36,6 +37,14 @@ impl Backlog {
     ) -> Result<Self, RequestError> {
         let queue = QueueClient::new(client.coordinator());
         let inventory = queue.entries(tenant, Reach::Cluster).await?;
+        // A node denies the request only if it has entries.
+        if let Some((_, denial)) = inventory
+            .failures
+            .iter()
+            .find(|(_, error)| error.is_denial())
+        {
+            return Err(denial.clone());
+        }
         let layout = client.layout().await?;
         let failed = Vec::from_iter(inventory.failures.into_iter().map(|(node, _)| node));
         let mut backlog = Self {
@@ -47,6 +56,7 @@ impl Backlog {
             .map(|reference| reference.instance.as_str())
             .collect();
         for entry in &inventory.entries {
+            backlog.is_incomplete |= entry.key.is_none();
             let instance = entry.key.as_ref().and_then(|key| key.instance());
             if let Some(uid) = instance.filter(|uid| referenced.contains(uid.as_str())) {
                 match entry.quarantine_code() {

@@ -83,8 +83,13 @@ pub(super) async fn send(
         .await
         .map_err(|error| error.to_string())?;
     // A report on the association of its request cannot be deferred, so it lists failures instead.
-    if matches!(route, Route::Address(_)) && !backlog.queued.is_empty() {
-        return Err("some instances are still in the store-and-forward queue".to_owned());
+    if matches!(route, Route::Address(_)) {
+        if !backlog.queued.is_empty() {
+            return Err("some instances are still in the store-and-forward queue".to_owned());
+        }
+        if backlog.is_incomplete {
+            return Err("a store-and-forward queue is unreachable or corrupt".to_owned());
+        }
     }
     let (event_type, report) = context
         .attach(build(&gateway.client, peer, request, &backlog))
