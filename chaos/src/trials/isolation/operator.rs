@@ -57,7 +57,9 @@ impl RemoteOperator {
         let deletion_count = commands.len();
         commands.push(GovernanceCommand::Erase(study.scope()).into());
         let origin = Origin::new(principal(), RequestId::new(study as u64));
-        let outcomes = self.call(Proposal::new(origin, commands)).await?;
+        let outcomes = self
+            .call_machine(self.leader()?, Proposal::new(origin, commands))
+            .await?;
         // An earlier attempt may already have deleted the instances.
         check_outcomes(&outcomes[deletion_count..]).map_err(|error| error.to_string())
     }
@@ -128,10 +130,27 @@ impl RemoteOperator {
         }
     }
 
+    /// Returns the machine of the leader that the operator's node follows.
+    fn leader(&self) -> Result<usize, String> {
+        let status_of = |machine: usize| {
+            self.cluster
+                .replica(machine)
+                .map(|replica| replica.status())
+        };
+        let leader = status_of(self.machine).and_then(|status| status.leader);
+        (0..self.cluster.machine_count())
+            .find(|machine| status_of(*machine).is_some_and(|status| Some(status.node) == leader))
+            .ok_or_else(|| "there is no leader".to_owned())
+    }
+
     async fn call<C: Call>(&self, call: C) -> Result<C::Reply, String> {
+        self.call_machine(self.machine, call).await
+    }
+
+    async fn call_machine<C: Call>(&self, machine: usize, call: C) -> Result<C::Reply, String> {
         let host = self.cluster.machines()[self.machine].host;
         let peer = self.cluster.net.peer(host, ProcessId::HARNESS, principal());
-        peer.invoke(&self.cluster.target(self.machine), call, REQUEST_TIMEOUT)
+        peer.invoke(&self.cluster.target(machine), call, REQUEST_TIMEOUT)
             .await
             .map_err(|error| format!("{} {error}", error.code))
     }
