@@ -624,6 +624,12 @@ fn spawn_shard_read(
             let result = read.execute(&task_cluster, &layout).await;
             if let Err(error) = &result {
                 task_cluster.record_shard_failure(&layout, volume, error);
+                if volume == CACHE_VOLUME
+                    && matches!(error.code, ErrorCode::Timeout | ErrorCode::NodeUnreachable)
+                    && let Some(node) = serving_node(&layout, volume, cache_node)
+                {
+                    task_cluster.suspect(node, error);
+                }
             }
             // The receiver is gone if the fetch finished without this shard.
             let _ = sender.send(result);

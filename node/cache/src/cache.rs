@@ -40,6 +40,9 @@ use crate::{
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The pause after the cache's files could not be loaded or swept.
 const ERROR_PAUSE: Duration = Duration::from_secs(5);
+/// Offers are ignored once their study uses this fraction of the cache, so that a study that cannot
+/// fit does not evict all others. The fill checks the size before it copies the rest.
+const OFFERED_SHARE_DIVISOR: u64 = 4;
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 /// The pause between two passes over all studies. A pass finds the changes that the catalog does
 /// not announce, such as a shard that repair has moved out of the site.
@@ -127,6 +130,10 @@ impl SiteCache {
     /// Fails if the catalog is unreadable or the shards cannot be written.
     pub async fn offer(&self, offer: OfferShards) -> Result<(), RequestError> {
         lock(&self.schedule).after_use(offer.study.clone(), self.now());
+        let study_bytes = self.contents.store.study_bytes(&offer.study);
+        if study_bytes >= self.contents.size_bytes / OFFERED_SHARE_DIVISOR {
+            return Ok(());
+        }
         let bytes = self.contents.admit(offer.study, offer.shards).await?;
         counter!("pacsvault_site_cache_added_bytes_total", "source" => "reader").increment(bytes);
         Ok(())

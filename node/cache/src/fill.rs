@@ -23,6 +23,8 @@ use crate::{
 
 /// The number of shards that are in flight, and therefore in memory.
 const CONCURRENCY: usize = 8;
+/// A fill continues after a damaged stripe, but ends if the link or the disk seems to have failed.
+const CONSECUTIVE_FAILURES_MAX: usize = 8;
 const SHARD_DEADLINE: Duration = Duration::from_secs(5);
 
 /// Makes the cached shards of `study` match its current versions. The replica must be up to date,
@@ -73,16 +75,23 @@ impl Fill<'_> {
         let survey = self.contents.survey(self.study).await?;
         check_fits(self.contents, &survey)?;
         let mut copies = FuturesUnordered::new();
-        for (commit, stripe) in survey.incomplete {
-            copies.push(self.copy_stripe(commit, stripe));
-            if copies.len() == CONCURRENCY {
-                copies.next().await.transpose()?;
+        let mut stripes = survey.incomplete.into_iter();
+        let mut outcome = Ok(());
+        let mut consecutive_failures = 0;
+        while consecutive_failures < CONSECUTIVE_FAILURES_MAX {
+            for (commit, stripe) in stripes.by_ref().take(CONCURRENCY - copies.len()) {
+                copies.push(self.copy_stripe(commit, stripe));
+            }
+            match copies.next().await {
+                None => break,
+                Some(Ok(())) => consecutive_failures = 0,
+                Some(Err(error)) => {
+                    consecutive_failures += 1;
+                    outcome = Err(error);
+                }
             }
         }
-        while let Some(result) = copies.next().await {
-            result?;
-        }
-        Ok(())
+        outcome
     }
 
     async fn copy_stripe(

@@ -47,6 +47,8 @@ const HIT_AGE_MAX: Duration = Duration::from_secs(5);
 /// How long an inventory is used for a stripe that it does not list.
 const MISS_AGE_MAX: Duration = Duration::from_millis(500);
 const INVENTORY_DEADLINE: Duration = Duration::from_secs(2);
+/// How long a node receives no inventory requests and no offers after a request has timed out.
+const TIMEOUT_PAUSE: Duration = Duration::from_secs(5);
 /// The uses of a study are collected for this long and then reported together.
 const REPORT_DELAY: Duration = Duration::from_millis(500);
 const REPORTS_MAX: usize = 1_024;
@@ -111,6 +113,8 @@ pub struct SiteCacheClient {
     peer: Arc<dyn Peer>,
     cluster_state: Arc<Mutex<ClusterState>>,
     directory: Directory,
+    /// The time until which each node is avoided after a timeout.
+    paused_until: Mutex<BTreeMap<NodeId, Duration>>,
     /// The inventories, oldest first.
     inventories: Mutex<VecDeque<(ObjectScope, SharedInventory)>>,
     /// The unsent reports, by study and by whether the study was stored.
@@ -133,6 +137,7 @@ impl SiteCacheClient {
             peer: peer.clone(),
             cluster_state: cluster_state.clone(),
             directory: Directory::new(env.clone(), peer.clone()),
+            paused_until: Mutex::default(),
             inventories: Mutex::default(),
             reports: Mutex::default(),
             offer_memory: Arc::new(Semaphore::new(to_usize(
@@ -172,6 +177,9 @@ impl SiteCacheClient {
             let list = ListCachedShards { study };
             match self.peer.invoke(&target, list, INVENTORY_DEADLINE).await {
                 Ok(inventory) => known.inventory = inventory,
+                Err(_) if self.env.now().0 >= now + INVENTORY_DEADLINE => {
+                    lock(&self.paused_until).insert(node.id, self.env.now().0 + TIMEOUT_PAUSE);
+                }
                 Err(error) => tracing::debug!(code = %error.code, "cannot list cached shards"),
             }
             known.refreshed_at = Some(self.env.now().0);
@@ -234,7 +242,9 @@ impl SiteCacheClient {
     }
 
     fn is_suspect(&self, node: NodeId) -> bool {
-        lock(&self.cluster_state).suspects.contains(node)
+        let paused_until = lock(&self.paused_until).get(&node).copied();
+        paused_until.is_some_and(|until| self.env.now().0 < until)
+            || lock(&self.cluster_state).suspects.contains(node)
     }
 
     fn inventory(&self, study: &ObjectScope) -> SharedInventory {

@@ -138,6 +138,14 @@ impl Store {
         self.index().studies.keys().cloned().collect()
     }
 
+    pub(crate) fn study_bytes(&self, study: &ObjectScope) -> u64 {
+        let index = self.index();
+        let segments = index.segments_of(study).into_iter();
+        segments
+            .map(|number| index.segments[&number].len_bytes)
+            .sum()
+    }
+
     pub(crate) fn study_count(&self) -> u64 {
         self.index().studies.len() as u64
     }
@@ -183,12 +191,12 @@ impl Writer {
                 continue;
             };
             next_number = number.saturating_add(1);
-            let file = store.disk.open(&name)?;
-            let Some(scan) = segment::scan(file.as_ref()) else {
+            let file = store.disk.open(&name).ok();
+            let loaded = file.and_then(|file| segment::scan(file.as_ref()).zip(file.len().ok()));
+            let Some((scan, len_bytes)) = loaded else {
                 store.disk.remove(&name)?;
                 continue;
             };
-            let len_bytes = file.len()?;
             index.add_segment(number, &scan.study);
             index.touch(&scan.study);
             index.grow(number, len_bytes);
