@@ -199,6 +199,9 @@ impl CatalogClient {
         )
         .await;
         let response = settled.transpose()?.flatten();
+        if response.is_none() && self.isolation.current().is_some() {
+            return Box::pin(self.continue_isolated(pending)).await;
+        }
         response.ok_or_else(|| pending.final_error(cause))
     }
 

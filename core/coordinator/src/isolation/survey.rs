@@ -5,6 +5,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    sync::Arc,
     time::Duration,
 };
 
@@ -49,8 +50,8 @@ pub async fn watch(coordinator: Coordinator) {
     state.set_watched();
     let mut confirmed_at = env.now().0;
     loop {
-        let Ok(layout) = cluster.layout().await else {
-            env.sleep(PING_INTERVAL).await;
+        let Some(layout) = known_layout(cluster).await else {
+            env.sleep(SURVEY_PAUSE).await;
             continue;
         };
         let targets = targets(cluster, &layout);
@@ -74,6 +75,27 @@ pub async fn watch(coordinator: Coordinator) {
             env.sleep(SURVEY_PAUSE).await;
         }
     }
+}
+
+/// Returns the cached layout, or makes one short attempt to fetch the first one.
+///
+/// An ordinary request would wait for the unreachable seeds before it retries a local node that was
+/// still starting, as happens when the power of an isolated site returns.
+async fn known_layout(cluster: &Arc<Cluster>) -> Option<Arc<Layout>> {
+    if cluster.state().layout.is_none() {
+        let seeds = &cluster.options.seeds;
+        let mut requests = Vec::new();
+        for seed in seeds {
+            requests.push(send(cluster, seed, Freshness::Local));
+        }
+        let responder = join_all(requests).await.iter().position(Option::is_some)?;
+        cluster
+            .state()
+            .preferred
+            .get_or_insert_with(|| seeds[responder].clone());
+    }
+    let layout = timeout(cluster.env.as_ref(), REQUEST_TIMEOUT, cluster.layout()).await;
+    layout?.ok()
 }
 
 /// Returns once `target` is isolated or does not respond.
