@@ -15,6 +15,8 @@ use crate::{
 
 /// How long a power loss waits for the operation that it is meant to interrupt.
 const TRIGGER_TIMEOUT: Duration = Duration::from_secs(10);
+/// Forwarding may have to wait until the leader accepts the return of the flapping nodes.
+const QUEUE_TRIGGER_TIMEOUT: Duration = Duration::from_secs(60);
 /// The longest time by which the other machines outlast the first one that loses power.
 const TRIGGER_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
@@ -71,7 +73,11 @@ impl Site {
             disk.crash_at(disk.op_count() + sim.random(|rng| rng.range(1, operations_max)));
             disks.push(disk);
         }
-        let deadline = sim.now() + TRIGGER_TIMEOUT;
+        let timeout = match store {
+            SiteStore::Queue => QUEUE_TRIGGER_TIMEOUT,
+            SiteStore::Cache | SiteStore::Journal => TRIGGER_TIMEOUT,
+        };
+        let deadline = sim.now() + timeout;
         while sim.now() < deadline {
             if disks.iter().any(|disk| disk.is_dead()) {
                 sim.hit(tag);
