@@ -56,8 +56,12 @@ const fn in_health_trial(trial: HealthTrial, expected_text: &'static str) -> Det
 const fn in_isolation_trial(expected_text: &'static str) -> DetectionBound {
     DetectionBound {
         isolation_trial: true,
-        // Small clusters are faster, and one shard must not be enough to read without the cache.
-        applies_to: |scenario| scenario.nodes_per_site == 1 && scenario.profile.code.data() > 1,
+        // Small clusters are faster, and a site must need the cache to have enough shards.
+        applies_to: |scenario| {
+            scenario.nodes_per_site == 1
+                && scenario.profile.code.total().div_ceil(scenario.sites)
+                    < scenario.profile.code.data()
+        },
         ..within_seeds(12, expected_text)
     }
 }
