@@ -106,6 +106,9 @@ class Benchmark:
         testbed = Testbed(self.options.chaos, binaries, self.directory / name, {"LD_PRELOAD": str(self.library)})
         testbed.append_config(nodes_of(*SITES), MANUAL_PACKING)
         testbed.append_config(map(gateway_of, SITES), peer_config(AE_TITLE))
+        # The throughput probes would count as traffic of the retrieval during which they happen to run.
+        for path in map(testbed.config_paths.get, nodes_of(*SITES)):
+            path.write_text(path.read_text().replace("[network]", "[network]\nmin_throughput_mbit_per_s = 0"))
         return testbed
 
     def start_orthanc(self, destination_ports):
