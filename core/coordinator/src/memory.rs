@@ -684,7 +684,11 @@ mod tests {
         };
         let overdue = buffer.park(&memory);
         let now = MonoTime(READ_EVICTION_DELAY);
-        assert!(memory.try_reserve_read_ahead(None, 2 * MIB, 3 * MIB, now).is_none());
+        assert!(
+            memory
+                .try_reserve_read_ahead(None, 2 * MIB, 3 * MIB, now)
+                .is_none()
+        );
         assert!(overdue.unpark().is_some());
     }
 

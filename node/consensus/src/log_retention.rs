@@ -37,7 +37,8 @@ impl LogRetention {
     }
 
     pub(crate) fn postpones_snapshot(&self, now: MonoTime, entries_since_snapshot: u64) -> bool {
-        (self.suspended_until..self.retain_until).contains(&now) && entries_since_snapshot < POSTPONED_ENTRIES_MAX
+        (self.suspended_until..self.retain_until).contains(&now)
+            && entries_since_snapshot < POSTPONED_ENTRIES_MAX
     }
 }
 

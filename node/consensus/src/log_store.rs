@@ -1064,7 +1064,9 @@ impl<R: AsyncRuntime> RaftLogStorage<Types<R>> for LogStore {
             inner.purged = inner.purged.max(Some(log_id));
             inner.purge_seq = seq;
             // An uncommitted tail can end before a snapshot and still have a later term.
-            let replaces_log = inner.last.is_none_or(|last| last < log_id || last.index < log_id.index);
+            let replaces_log = inner
+                .last
+                .is_none_or(|last| last < log_id || last.index < log_id.index);
             if replaces_log {
                 inner.last = inner.purged;
             }

@@ -67,7 +67,9 @@ impl<'a> Study<'a> {
         if queued.is_empty() {
             return Ok(());
         }
-        let corrected = queued.iter().map(|group| self.view.corrected_attributes(group));
+        let corrected = queued
+            .iter()
+            .map(|group| self.view.corrected_attributes(group));
         let corrected = Vec::from_iter(corrected);
         self.load_rules(&corrected)
     }
@@ -97,7 +99,8 @@ impl<'a> Study<'a> {
             };
             // The first condition avoids reading the instances in the usual case.
             if has_other_person(&all_patients)
-                && (has_other_person(&queued_patients) || has_other_person(&distinct_patients(&self.identifying_attributes()?)))
+                && (has_other_person(&queued_patients)
+                    || has_other_person(&distinct_patients(&self.identifying_attributes()?)))
             {
                 rule.attributes
                     .retain(|attribute| !DEMOGRAPHIC_TAGS.contains(&attribute.tag));

@@ -311,7 +311,11 @@ impl GatewayMonitor {
         let must_register = result
             .as_ref()
             .is_ok_and(|response| response.has_leader && !response.is_registered);
-        if result.as_ref().is_ok_and(|response| response.queued_instances > 0) && self.can_read_queue_of(&target) {
+        if result
+            .as_ref()
+            .is_ok_and(|response| response.queued_instances > 0)
+            && self.can_read_queue_of(&target)
+        {
             let isolation = self.options.coordinator.isolation();
             isolation.record_queued_instances(self.options.env.now());
         }
@@ -337,7 +341,8 @@ impl GatewayMonitor {
         let state = self.state();
         let site = self.options.site.as_ref();
         let mut nodes = state.layout.iter().flat_map(|layout| layout.nodes.values());
-        self.options.keys.is_some() && nodes.any(|node| node.address == target.address && Some(&node.site) == site)
+        self.options.keys.is_some()
+            && nodes.any(|node| node.address == target.address && Some(&node.site) == site)
     }
 
     fn publish_readiness(&self) {

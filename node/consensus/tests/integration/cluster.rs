@@ -415,7 +415,11 @@ async fn voter_that_missed_a_membership_change_helps_to_elect_a_leader() {
     cluster.grow(5, 5).await;
     cluster.stop(3).await;
     let removals = [4, 5].map(|id| Command::ForceRemoveNode { node: NodeId(id) });
-    cluster.replica(1).propose_own(removals.to_vec()).await.expect("acked");
+    cluster
+        .replica(1)
+        .propose_own(removals.to_vec())
+        .await
+        .expect("acked");
     cluster
         .wait_until("three voters remain", |cluster| {
             let status = cluster.replica(1).status();
@@ -426,7 +430,9 @@ async fn voter_that_missed_a_membership_change_helps_to_elect_a_leader() {
         cluster.stop(id).await;
     }
     let has_leader = |cluster: &TestCluster| cluster.replica(1).status().current_leader().is_some();
-    cluster.wait_until("the quorum is lost", |cluster| !has_leader(cluster)).await;
+    cluster
+        .wait_until("the quorum is lost", |cluster| !has_leader(cluster))
+        .await;
     cluster.start(3).await;
     cluster.wait_until("a leader is elected", has_leader).await;
 }

@@ -291,9 +291,19 @@ async fn tail_is_truncated_only_if_the_state_supersedes_it() {
 async fn snapshot_replaces_shorter_log_of_later_term() {
     let media = SimKvMedia::new();
     let mut log = open(&media);
-    append(&mut log, vec![entry(1, 0), entry(3, 1)]).await.await.expect("reported").expect("flushed");
-    RaftLogStorage::<TestTypes>::purge(&mut log, log_id(2, 5)).await.expect("queued");
-    append(&mut log, vec![entry(4, 6)]).await.await.expect("reported").expect("flushed");
+    append(&mut log, vec![entry(1, 0), entry(3, 1)])
+        .await
+        .await
+        .expect("reported")
+        .expect("flushed");
+    RaftLogStorage::<TestTypes>::purge(&mut log, log_id(2, 5))
+        .await
+        .expect("queued");
+    append(&mut log, vec![entry(4, 6)])
+        .await
+        .await
+        .expect("reported")
+        .expect("flushed");
     log.truncate_superseded_tail(log_id(2, 5));
     assert_eq!(read_indexes(&mut log, 0, 20).await, vec![6]);
 }
