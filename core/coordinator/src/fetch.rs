@@ -515,7 +515,10 @@ pub async fn fetch_shards(
                 }
             }
             Some((shard, volume, Err(error))) => {
-                tracing::warn!(stripe = %plan.stripe, %shard, %volume, code = %error.code, reason = %error, "cannot read shard; reconstructing the data from other shards");
+                let is_isolated = cluster.catalog.isolation.current().is_some();
+                if !is_isolated || error.code != ErrorCode::NodeUnreachable {
+                    tracing::warn!(stripe = %plan.stripe, %shard, %volume, code = %error.code, reason = %error, "cannot read shard; reconstructing the data from other shards");
+                }
                 pacsvault_model::sometimes!("recovery: read bypassed a failed shard");
                 errors
                     .causes

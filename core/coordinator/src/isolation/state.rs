@@ -150,7 +150,7 @@ impl IsolationState {
         RequestError::new(
             Class::Retry,
             ErrorCode::NotAvailableLocally,
-            "this site is isolated and has no complete copy of the requested data; retry after the \
+            "the data is not in this isolated site; retry after the \
              connection to the other sites has been restored",
         )
     }
@@ -169,11 +169,12 @@ pub(crate) fn needs_quorum(request: &Request) -> bool {
     }
 }
 
+/// The code and the first clause of the message fit in a DIMSE Error Comment.
 pub(crate) fn quorum_required() -> RequestError {
     RequestError::new(
         Class::Retry,
         ErrorCode::SiteIsolated,
-        "this site is isolated, and the operation needs a quorum; retry after the connection to \
+        "this site is isolated and cannot reach quorum; retry after the connection to \
          the other sites has been restored",
     )
 }
