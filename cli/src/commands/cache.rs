@@ -62,10 +62,14 @@ async fn warm(client: &Client, arguments: Warm) -> Result<Progress, Failure> {
                 "the study is not completely cached and synced: site {} has {} of {} stripes",
                 request.site, response.cached_stripes, response.stripes
             );
-            let hint = format!(
-                "check `pacsvault cache status` and the log of node {}",
-                response.node
-            );
+            let hint = if arguments.check {
+                "to copy the study, run the command without --check".to_owned()
+            } else {
+                format!(
+                    "check `pacsvault cache status` and the log of node {}",
+                    response.node
+                )
+            };
             return Err(Failure::new(code, message).with_hint(hint));
         }
         tokio::time::sleep(POLL_INTERVAL).await;

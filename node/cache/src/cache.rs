@@ -166,8 +166,7 @@ impl SiteCache {
         self.catch_up().await;
         let survey = self.contents.survey(&study).await?;
         if survey.stripe_count == 0 {
-            let message =
-                "cannot cache the study: it was not found; list the studies with `pacsvault ls`";
+            let message = "cannot cache the study: it was not found; check its UID and tenant";
             return Err(RequestError::new(
                 Class::NotFound,
                 ErrorCode::NotFound,
