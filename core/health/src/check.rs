@@ -247,8 +247,7 @@ checks! {
         ok_summary: "No running node has queued or quarantined instances.",
         impact: "Acknowledged instances are stored in only one site, have no receipt, and are \
             not backed up.",
-        next_step: "Reconnect the site, and review the entries that remain with `pacsvault queue \
-            list`.",
+        next_step: "Review the entries with `pacsvault queue list`. Reconnect any isolated site.",
         runbook: "docs/runbooks/queued-instances.md",
     }
     Backups {

@@ -180,10 +180,17 @@ fn conflicting_entry_waits_for_a_curator() -> anyhow::Result<()> {
         site.admin("hold place case-17 1.1 --reason review")?;
         site.admin(&format!("queue retry {id}"))?;
         site.expect_quarantine(ErrorCode::ReplacementDenied)?;
-        let discard = format!("queue discard {id} --yes");
-        site.expect_failure(&discard, "PV-LEGAL-HOLD")?;
-        site.admin("hold release case-17 --yes")?;
-        site.admin(&discard)?;
+        site.expect_failure(&format!("queue discard {id} --yes"), "PV-LEGAL-HOLD")
+    })
+}
+
+#[test]
+fn discard_is_audited() -> anyhow::Result<()> {
+    with_site(|site| {
+        let id = site.enqueue(KEY, b"queued")?;
+        site.store(KEY, "newer")?;
+        site.expect_quarantine(ErrorCode::ChangedWhileQueued)?;
+        site.admin(&format!("queue discard {id} --yes"))?;
         ensure!(site.admin("queue list --json")?.trim().is_empty());
         let records = site.admin("audit show --action queue-discard --json")?;
         ensure_contains(&records, &[id.to_string().as_str()])

@@ -384,6 +384,13 @@ fn lasting_loss_of_site_redundancy_is_critical() {
 }
 
 #[test]
+fn quarantined_instances_do_not_survive_site_loss() {
+    let mut fixture = Fixture::healthy();
+    fixture.warn(ErrorCode::QueueQuarantined);
+    assert_eq!(fixture.report().survives_site_loss, Some(false));
+}
+
+#[test]
 fn majority_of_voters_in_one_site_is_reported() {
     let mut fixture = Fixture::healthy();
     fixture.node(LEADER).status.voters = [0, 1, 2].map(NodeId).to_vec();
