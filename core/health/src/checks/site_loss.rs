@@ -34,7 +34,7 @@ pub(crate) fn site_redundancy(evidence: &ClusterEvidence, findings: &mut Finding
         survives = false;
         // The check `forward-queue` already fails for these instances.
         let text = "queued or quarantined instances would not survive the loss of their site";
-        findings.add(HealthStatus::Ok, text.to_owned());
+        findings.add(HealthStatus::Ok, text);
     }
     let Some(data) = findings.require_data(evidence) else {
         return (!survives).then_some(false);
