@@ -145,7 +145,7 @@ checks! {
         description: "Fails if there is no Raft leader, or the leader cannot confirm reads or \
             has not committed its pending log entries for 20 seconds.",
         ok_summary: "The cluster has a leader that is in contact with a majority of the voters.",
-        impact: "Without a working leader, no site can store or open studies.",
+        impact: "Without a working leader, sites can only queue images and open cached studies.",
         next_step: "Start or reconnect enough voters to form a majority.",
         runbook: "docs/runbooks/no-leader.md",
     }
