@@ -10,14 +10,10 @@ use std::{
 };
 
 use futures::future::join_all;
-use pacsvault_model::{
-    ids::WallMillis,
-    layout::{Layout, Node, NodeState},
-    wire::v1,
-};
+use pacsvault_model::layout::{Layout, Node, NodeState};
 use pacsvault_ports::{
     env::{tick, timeout},
-    peer::{Call, Class, Freshness, PeerExt, Target},
+    peer::{Call, Class, Freshness, GetIsolation, NodeIsolation, PeerExt, Target},
 };
 
 use super::{gate::unreachable_error, state::Isolation};
@@ -34,7 +30,7 @@ const UNCONFIRMED_MAX: Duration = Duration::from_secs(10);
 /// The state of a node that has responded to a survey.
 enum Response {
     HasQuorum,
-    Isolated(v1::IsolationStatus),
+    Isolated(NodeIsolation),
     /// The node is starting, is waiting for an election, or has isolated mode disabled.
     Undecided,
 }
@@ -102,8 +98,8 @@ async fn known_layout(cluster: &Arc<Cluster>) -> Option<Arc<Layout>> {
 async fn wait_for_trouble(cluster: &Cluster, target: &Target) {
     loop {
         tick(cluster.env.as_ref(), PING_INTERVAL).await;
-        let response = send(cluster, target, v1::PingRequest {}).await;
-        if response.is_none_or(|response| response.isolation.is_some()) {
+        let response = send(cluster, target, GetIsolation).await;
+        if response.is_none_or(|isolation| isolation.is_some()) {
             return;
         }
     }
@@ -136,8 +132,8 @@ async fn survey(cluster: &Cluster, targets: &[Target]) -> Responses {
 }
 
 async fn examine(cluster: &Cluster, target: &Target) -> Option<(String, Response)> {
-    let ping = send(cluster, target, v1::PingRequest {}).await?;
-    let response = match ping.isolation {
+    let isolation = send(cluster, target, GetIsolation).await?;
+    let response = match isolation {
         Some(status) => Response::Isolated(status),
         None => match send(cluster, target, Freshness::Linearizable).await {
             Some(_layout) => Response::HasQuorum,
@@ -171,8 +167,8 @@ fn assess(layout: &Layout, targets: &[Target], responses: &Responses) -> Option<
         Response::Isolated(status) => Some(status),
         Response::HasQuorum | Response::Undecided => None,
     });
-    let since_millis = statuses.clone().map(|status| status.since_millis).min()?;
-    let is_serving = statuses.clone().any(|status| status.serving);
+    let since = statuses.clone().map(|status| status.since).min()?;
+    let is_serving = statuses.clone().any(|status| status.is_serving);
     let reachable_sites: BTreeSet<_> = members(layout)
         .filter(|node| responses.contains_key(&node.address))
         .map(|node| &node.site)
@@ -186,7 +182,7 @@ fn assess(layout: &Layout, targets: &[Target], responses: &Responses) -> Option<
         unreachable.remove(&node.address);
     }
     Some(Isolation {
-        since: WallMillis(since_millis),
+        since,
         is_serving,
         unreachable,
     })

@@ -16,6 +16,7 @@
 
 mod codec;
 mod error;
+mod isolation;
 mod macros;
 mod messages;
 mod probe;
@@ -27,6 +28,7 @@ mod wire;
 
 pub use codec::Encoded;
 pub use error::{RequestError, check_outcomes, rejection_to_error};
+pub use isolation::{GetIsolation, NodeIsolation};
 pub use messages::*;
 pub use pacsvault_model::{
     codes::{Class, ErrorCode},
