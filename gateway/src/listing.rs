@@ -37,7 +37,7 @@ pub struct Selection<'a> {
     pub series: Option<&'a Uid>,
 }
 
-/// What the caller does with the listed instances.
+/// The purpose of a listing.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Intent {
     /// It may not read them.

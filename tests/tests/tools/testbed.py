@@ -175,5 +175,5 @@ class Testbed:
         return self.cli("repair", "status", check=False)[0]["leader"]
 
     def wait_until_cached(self, study_uid, site):
-        """Waits until the site has cached a study without being told to."""
+        """Waits until the site has cached a study automatically."""
         self.cli("cache", "warm", study_uid, "--in-site", site, "--check", "--wait", "--timeout", f"{TIMEOUT_S}s")

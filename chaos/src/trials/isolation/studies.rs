@@ -109,7 +109,7 @@ impl Instance {
     }
 }
 
-/// What the clients have observed. The ledger outlives the gateways.
+/// The observations of the clients. The ledger outlives the gateways.
 #[derive(Default)]
 pub(super) struct Ledger {
     /// The instances that have a receipt.
