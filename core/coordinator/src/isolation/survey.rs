@@ -79,19 +79,16 @@ pub async fn watch(coordinator: Coordinator) {
 /// still starting, as happens when the power of an isolated site returns.
 async fn known_layout(cluster: &Arc<Cluster>) -> Option<Arc<Layout>> {
     if cluster.state().layout.is_none() {
-        let seeds = &cluster.options.seeds;
         let mut requests = Vec::new();
-        for seed in seeds {
+        for seed in &cluster.options.seeds {
             requests.push(send(cluster, seed, Freshness::Local));
         }
-        let responder = join_all(requests).await.iter().position(Option::is_some)?;
-        cluster
-            .state()
-            .preferred
-            .get_or_insert_with(|| seeds[responder].clone());
+        let layouts = join_all(requests).await.into_iter().flatten();
+        let newest = layouts.max_by_key(|layout| layout.version)?;
+        let now = cluster.env.now();
+        cluster.state().layout.get_or_insert((newest, now));
     }
-    let layout = timeout(cluster.env.as_ref(), REQUEST_TIMEOUT, cluster.layout()).await;
-    layout?.ok()
+    cluster.layout().await.ok()
 }
 
 /// Returns once `target` is isolated or does not respond.
