@@ -366,12 +366,23 @@ impl CatalogClient {
         }
     }
 
-    /// Records that `target` responded before the nodes in `waiting`.
-    fn record_response(&self, request: &Request, target: Target, waiting: &[Target]) {
+    /// Records that `target` responded before the nodes in `waiting`. `follows_failure` is whether
+    /// another attempt of the same round has failed.
+    fn record_response(
+        &self,
+        request: &Request,
+        target: Target,
+        waiting: &[Target],
+        follows_failure: bool,
+    ) {
         let mut state = self.state();
         let now = self.env.now();
         state.last_responder = Some(target.clone());
+        // A request that went straight to a remote node says nothing about the local nodes. If it
+        // renewed the preference, a busy client would never return to its own site.
+        let has_tried_others = follows_failure || !waiting.is_empty();
         if request.is_read_only()
+            && has_tried_others
             && state.layout.is_some()
             && now >= state.prefer_remote_until
             && state.preferred.as_ref() == Some(&target)
@@ -453,8 +464,13 @@ impl PendingRequest<'_> {
                             "recovery: unknown outcome resolved by a retry"
                         );
                     }
-                    self.client
-                        .record_response(self.primary, target, &self.awaited_targets);
+                    let follows_failure = !self.round_error_codes.is_empty();
+                    self.client.record_response(
+                        self.primary,
+                        target,
+                        &self.awaited_targets,
+                        follows_failure,
+                    );
                     return Ok(Some(CatalogResponse {
                         reply,
                         maybe_duplicated: self.is_in_doubt(),
