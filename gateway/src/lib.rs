@@ -25,6 +25,7 @@ pub mod auth_failures;
 pub mod config;
 pub mod conformance;
 pub mod convert;
+mod decode_ahead;
 pub mod dicomweb;
 pub mod dimse;
 pub mod edited_metadata;

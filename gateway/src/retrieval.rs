@@ -25,7 +25,7 @@ use pacsvault_model::{
 };
 use pacsvault_ports::peer::{Freshness, RequestError};
 
-use crate::{listing, queued};
+use crate::{decode_ahead::DecodeAhead, listing, queued};
 
 /// How long one lookup covers the other instances of its study.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -38,7 +38,7 @@ pub struct Retrieval {
     client: Client,
     versions: std::vec::IntoIter<CommittedVersion>,
     /// The downloads of `versions`. `None` if each instance is read on demand.
-    downloads: Option<ReadSequence>,
+    downloads: Option<DecodeAhead>,
     /// Covers the copies of the records in `downloads`.
     _memory: Reservation,
     /// The study and the start time of the last successful lookup.
@@ -80,7 +80,8 @@ impl Retrieval {
         Self {
             client: client.clone(),
             downloads: can_read_ahead
-                .then(|| ReadSequence::new(client.coordinator(), versions.clone())),
+                .then(|| ReadSequence::new(client.coordinator(), versions.clone()))
+                .map(DecodeAhead::new),
             versions: versions.into_iter(),
             _memory: memory,
             last_check: None,
@@ -105,7 +106,7 @@ impl Retrieval {
         let content = match self.downloads.as_mut().and_then(Iterator::next) {
             Some(download) => {
                 let checked = self.check_access(&version).await;
-                checked.and(download).map(ContentStream::from)
+                checked.and(download)
             }
             None => open(&self.client, &version, 0, None).await,
         };
