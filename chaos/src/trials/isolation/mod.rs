@@ -393,11 +393,13 @@ impl Trial {
             let Some(entry) = entries.iter().find(|entry| entry.id == id) else {
                 return Err(format!("an instance was not quarantined: {instance:?}"));
             };
-            let chunks: Vec<Bytes> = entry
-                .read(&self.local().queue)
-                .try_collect()
-                .await
-                .map_err(violation("a quarantined instance is unreadable"))?;
+            // After a power loss, a node lists its queue before it can serve the content.
+            let chunks = self
+                .eventually("a quarantined instance is unreadable", async || {
+                    let content = entry.read(&self.local().queue);
+                    content.try_collect::<Vec<Bytes>>().await
+                })
+                .await?;
             if instance.content() != chunks.concat() {
                 return Err(format!(
                     "a quarantined instance has wrong content: {instance:?}"
