@@ -14,7 +14,7 @@ use crate::{
     },
     rows::{
         EntryRow, LogIdRow, MemberRow, MembershipRow, PayloadRow, VoteRow, VotersRow, decode_row,
-        encode_row, member_from_row, member_row, snapshot_meta,
+        encode_row, member_from_row, member_row, membership_from_row, snapshot_meta,
     },
 };
 
@@ -45,7 +45,10 @@ pub fn request(input: &[u8]) -> bool {
                 (Some(_), Some(Ok(_)), Some(Ok(_)))
             )
         }
-        RequestBody::Probe(_) | RequestBody::Handshake(_) | RequestBody::Confirm(_) => true,
+        RequestBody::Probe(_)
+        | RequestBody::Handshake(_)
+        | RequestBody::Confirm(_)
+        | RequestBody::Membership(_) => true,
     }
 }
 
@@ -59,6 +62,7 @@ pub fn response(input: &[u8]) -> bool {
         ResponseBody::Append(reply) => reply.into_response::<TokioRuntime>().is_ok(),
         ResponseBody::Vote(reply) => reply.into_response::<TokioRuntime>().is_ok(),
         ResponseBody::Transfer(reply) => reply.into_response::<TokioRuntime>().is_ok(),
+        ResponseBody::Membership(row) => membership_from_row(row).is_ok(),
         ResponseBody::Offer(_)
         | ResponseBody::Probe(_)
         | ResponseBody::NewerReplica(_)

@@ -19,7 +19,8 @@
 //! - A replica that finds neither a leader nor enough voters to elect one keeps retrying. Raising
 //!   its term would only depose the unreachable leader once contact resumes. The voters may have
 //!   changed since its last log entry, so it does not wait for them if another node reports a
-//!   leader, or a later set of voters of which a majority has responded.
+//!   leader, or if a candidate has a later set of voters of which a majority has responded. In the
+//!   second case, it first repeats the handshake with the members that the candidate lists.
 //! - If no peer can confirm that this replica's log is current, it may have been rolled back
 //!   without detection. It must then not lead in a term that it may already have used: it would
 //!   assign the same (term, index) to different entries and break Raft's Log Matching property. So
@@ -40,7 +41,10 @@ use pacsvault_ports::peer::{GetStatus, Target};
 
 use crate::{
     local_replica::LocalReplica,
-    types::{StoredMembership, Vote, log_id, node_of},
+    messages::{MembershipRequest, RequestBody, ResponseBody},
+    network::lock,
+    rows::membership_from_row,
+    types::{StoredMembership, Vote, node_of},
 };
 
 /// How long the other members have to respond, in maximum election timeouts.
@@ -83,9 +87,7 @@ pub(crate) async fn run<R: AsyncRuntime>(replica: Arc<LocalReplica<R>>) {
         if replica.ensure_running().is_err() {
             return;
         }
-        let all_members_responded = membership
-            .nodes()
-            .all(|(id, _)| node_of(*id) == replica.options.node || responders.contains(id));
+        let all_members_responded = all_responded(&replica, &membership, &responders);
         let wait_is_over =
             all_members_responded && all_nodes_responded || replica.env.now().0 >= deadline;
         let log_is_confirmed = async || {
@@ -95,7 +97,7 @@ pub(crate) async fn run<R: AsyncRuntime>(replica: Arc<LocalReplica<R>>) {
         let has_quorum = async || {
             is_sole_voter
                 || forms_quorum(&replica, &membership, &responders)
-                || forms_later_quorum(&replica, &membership, &responders).await
+                || forms_later_quorum(&replica, &membership).await
         };
         if wait_is_over
             && (log_is_confirmed().await || has_quorum().await && begin_new_term(&replica).await)
@@ -175,44 +177,57 @@ fn forms_quorum<R: AsyncRuntime>(
         })
 }
 
-/// Returns whether this replica and the `responders` are a majority of the voters in the latest log
-/// of any responder. This replica may have missed a membership change, and the remaining voters may
-/// be unable to elect a leader without it.
-///
-/// That log must not list an unknown member. This replica has not attempted a handshake with such a
-/// member, which could have the only evidence of a rollback.
-async fn forms_later_quorum<R: AsyncRuntime>(
+/// Returns whether the `responders` include every other member.
+fn all_responded<R: AsyncRuntime>(
     replica: &LocalReplica<R>,
     membership: &StoredMembership,
     responders: &BTreeSet<u64>,
 ) -> bool {
-    let targets: Vec<Target> = membership
+    membership
         .nodes()
-        .filter(|(id, _)| responders.contains(id))
-        .map(|(id, member)| replica.net.target(*id, member))
-        .collect();
-    let requests = targets.iter().map(|target| {
-        replica
-            .net
-            .call(target, GetStatus, replica.options.election_max)
-    });
-    let statuses = join_all(requests).await.into_iter().flatten();
-    let Some(latest) = statuses.max_by_key(|status| (status.last_term, status.last_log)) else {
+        .all(|(id, _)| node_of(*id) == replica.options.node || responders.contains(id))
+}
+
+/// Returns whether a candidate has a later membership than `known` in which this replica reaches a
+/// quorum. This replica may have missed a membership change, and the remaining voters may be unable
+/// to elect a leader without it.
+///
+/// A member that `known` does not list could have the only evidence of a rollback, so the later
+/// members have the usual time to respond.
+async fn forms_later_quorum<R: AsyncRuntime>(
+    replica: &LocalReplica<R>,
+    known: &StoredMembership,
+) -> bool {
+    let membership = fetch_candidate_membership(replica).await;
+    let Some(later) = membership.filter(|membership| membership.log_id() > known.log_id()) else {
         return false;
     };
-    let is_later = Some(log_id(latest.last_term.0, latest.last_log.0)) > replica.net.log.last();
-    let knows_all_members = latest
-        .voters
-        .iter()
-        .chain(&latest.learners)
-        .all(|node| membership.nodes().any(|(id, _)| node_of(*id) == *node));
-    let reachable_count = responders
-        .iter()
-        .map(|id| node_of(*id))
-        .chain([replica.options.node])
-        .filter(|node| latest.voters.contains(node))
-        .count();
-    is_later && knows_all_members && reachable_count * 2 > latest.voters.len()
+    let deadline = replica.env.now().0 + replica.options.election_max * WAIT_ELECTION_TIMEOUTS;
+    loop {
+        let responders = contact_members(replica, &later).await;
+        if replica.ensure_running().is_err() {
+            return false;
+        }
+        if all_responded(replica, &later, &responders) || replica.env.now().0 >= deadline {
+            return forms_quorum(replica, &later, &responders);
+        }
+        replica.env.sleep(RETRY_INTERVAL).await;
+    }
+}
+
+/// Fetches the membership of the last candidate that has requested this replica's vote since the
+/// previous call. Returns `None` if there is no such candidate or if it does not respond.
+async fn fetch_candidate_membership<R: AsyncRuntime>(
+    replica: &LocalReplica<R>,
+) -> Option<StoredMembership> {
+    let (id, member) = lock(&replica.net.waiting_candidate).take()?;
+    let request = RequestBody::Membership(MembershipRequest {});
+    let deadline = replica.options.election_max;
+    let response = replica.net.send(id, &member, request, deadline).await;
+    let Ok(ResponseBody::Membership(row)) = response else {
+        return None;
+    };
+    membership_from_row(row).ok()
 }
 
 /// Returns whether any other node reports a leader. This includes nodes outside the membership,

@@ -39,7 +39,7 @@ pub(crate) struct Envelope {
     /// The sender's replica ID.
     #[prost(uint64, tag = "4")]
     pub(crate) from: u64,
-    #[prost(oneof = "RequestBody", tags = "5, 6, 7, 8, 9, 10, 14, 20")]
+    #[prost(oneof = "RequestBody", tags = "5, 6, 7, 8, 9, 10, 14, 20, 21")]
     pub(crate) body: Option<RequestBody>,
     /// The sender's current `host:port`, which may be newer than the address in the layout.
     #[prost(string, tag = "11")]
@@ -50,6 +50,9 @@ pub(crate) struct Envelope {
     /// The last index of the sender's log.
     #[prost(uint64, optional, tag = "13")]
     pub(crate) last_index: Option<u64>,
+    /// The sender, if it requests a vote. The recipient's log may not list the sender yet.
+    #[prost(message, optional, tag = "15")]
+    pub(crate) candidate: Option<MemberRow>,
 }
 
 /// The body of a request.
@@ -72,7 +75,13 @@ pub(crate) enum RequestBody {
     Handshake(HandshakeRequest),
     #[prost(message, tag = "20")]
     Confirm(ConfirmRequest),
+    #[prost(message, tag = "21")]
+    Membership(MembershipRequest),
 }
+
+/// Requests the latest membership in the recipient's log.
+#[derive(Clone, Copy, PartialEq, prost::Message)]
+pub(crate) struct MembershipRequest {}
 
 /// The handshake request. The envelope carries all of its information.
 #[derive(Clone, Copy, PartialEq, prost::Message)]
@@ -97,7 +106,7 @@ pub(crate) struct ConfirmReply {
 /// A response.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(crate) struct ResponseEnvelope {
-    #[prost(oneof = "ResponseBody", tags = "1, 2, 3, 4, 5, 7, 8, 20")]
+    #[prost(oneof = "ResponseBody", tags = "1, 2, 3, 4, 5, 7, 8, 20, 21")]
     pub(crate) body: Option<ResponseBody>,
     /// The responder's wall clock, in milliseconds since the Unix epoch.
     #[prost(uint64, tag = "6")]
@@ -130,6 +139,8 @@ pub(crate) enum ResponseBody {
     Matched(LogIdRow),
     #[prost(message, tag = "20")]
     Confirm(ConfirmReply),
+    #[prost(message, tag = "21")]
+    Membership(MembershipRow),
 }
 
 /// The members to probe (in a request), or the members that responded (in a response).

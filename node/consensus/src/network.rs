@@ -97,6 +97,9 @@ pub(crate) struct Network {
     completed_handshakes: Mutex<BTreeSet<u64>>,
     /// Set once the startup handshake is complete and this replica may participate.
     pub(crate) handshake_complete: AtomicBool,
+    /// The replica ID and the address of the last candidate that requested this replica's vote
+    /// during the startup handshake.
+    pub(crate) waiting_candidate: Mutex<Option<(u64, Member)>>,
     /// Set while this replica must neither lead nor campaign ([`crate::isolation`]).
     pub(crate) is_withdrawn: AtomicBool,
     /// The members whose address differs from the layout.
@@ -125,7 +128,7 @@ pub(crate) struct NetworkParts {
     pub(crate) chunk_bytes: u32,
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -164,6 +167,7 @@ impl Network {
             verified_match: Mutex::default(),
             completed_handshakes: Mutex::default(),
             handshake_complete: AtomicBool::new(false),
+            waiting_candidate: Mutex::default(),
             is_withdrawn: AtomicBool::new(false),
             address_overrides: Mutex::default(),
             last_leader_contact: Mutex::default(),
@@ -549,6 +553,8 @@ impl Network {
         }
         let has_entries =
             matches!(&request, RequestBody::Append(append) if !append.entries.is_empty());
+        let candidate = matches!(request, RequestBody::Vote(_) | RequestBody::PreVote(_))
+            .then(|| member_row(self.identity.replica_id(), &self.member));
         let envelope = Envelope {
             cluster: Bytes::copy_from_slice(&self.cluster.0),
             to,
@@ -558,6 +564,7 @@ impl Network {
             address: self.member.address.clone(),
             matched: self.match_indexes.matched(to).as_ref().map(LogIdRow::from),
             last_index: Some(self.log.last_index()),
+            candidate,
         };
         let target = self.target(to, member);
         let message = Bytes::from(encode_row(&envelope));

@@ -28,9 +28,12 @@ use crate::{
         Append, AppendReply, Envelope, Offer, OfferReply, ReplicaIds, RequestBody, RequestVote,
         ResponseBody, ResponseEnvelope, TransferReply, VoteReply, required,
     },
-    network::Network,
+    network::{Network, lock},
     persistence,
-    rows::{LogIdRow, RowError, VoteRow, decode_row, encode_row, member_from_row, snapshot_meta},
+    rows::{
+        LogIdRow, RowError, VoteRow, decode_row, encode_row, member_from_row, membership_row,
+        snapshot_meta,
+    },
     snapshot::SnapshotDownload,
     state::{StateMachine, stopped},
     types::{SnapshotMeta, Types, Vote, node_of},
@@ -73,7 +76,10 @@ fn named_sender(envelope: &Envelope) -> Option<u64> {
         RequestBody::Vote(request) | RequestBody::PreVote(request) => request.vote.as_ref(),
         RequestBody::Transfer(transfer) => transfer.vote.as_ref(),
         RequestBody::Offer(offer) => offer.vote.as_ref(),
-        RequestBody::Probe(_) | RequestBody::Handshake(_) | RequestBody::Confirm(_) => None,
+        RequestBody::Probe(_)
+        | RequestBody::Handshake(_)
+        | RequestBody::Confirm(_)
+        | RequestBody::Membership(_) => None,
     };
     vote.map(|vote| vote.node)
 }
@@ -144,6 +150,10 @@ impl<R: AsyncRuntime> Server<R> {
                     ResponseBody::Matched(matched.as_ref().map(LogIdRow::from).unwrap_or_default())
                 }
                 _ if !self.net.handshake_complete.load(Ordering::SeqCst) => {
+                    if let Some(candidate) = envelope.candidate {
+                        let member = member_from_row(candidate).map_err(undecodable_request)?;
+                        *lock(&self.net.waiting_candidate) = Some((envelope.from, member));
+                    }
                     let message = "this replica has just started and is still checking its Raft \
                                    log with its peers";
                     return Err(RequestError::new(
@@ -171,6 +181,11 @@ impl<R: AsyncRuntime> Server<R> {
                     let running_state = self.raft.metrics().borrow_watched().running_state.clone();
                     running_state.map_err(stopped)?;
                     ResponseBody::Confirm(persistence::confirm(&self.net, request).await?)
+                }
+                RequestBody::Membership(_) => {
+                    let metrics = self.raft.metrics();
+                    let row = membership_row(&metrics.borrow_watched().membership_config);
+                    ResponseBody::Membership(row)
                 }
                 RequestBody::Probe(ReplicaIds { ids }) => {
                     let members = self

@@ -10,7 +10,7 @@ use pacsvault_model::{
 };
 use pacsvault_ports::peer::{Freshness, Target};
 
-use crate::support::TestCluster;
+use crate::support::{TestCluster, join};
 
 const YEAR_MS: i64 = 365 * 86_400_000;
 
@@ -500,4 +500,34 @@ async fn leader_is_reported_only_while_in_contact() {
     cluster.stop(remaining).await;
     cluster.start(remaining).await;
     assert_eq!(reported_leader(&cluster, remaining), None);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn restarted_voter_elects_a_candidate_that_its_log_does_not_list() {
+    let mut cluster = TestCluster::init(short_settle_time).await;
+    cluster.grow(3, 3).await;
+    cluster.stop(3).await;
+    cluster.start(4).await;
+    // Nodes 1 and 4 are in the same site.
+    let removal = Command::ForceRemoveNode { node: NodeId(1) };
+    let outcomes = cluster
+        .replica(2)
+        .propose_own(vec![join(4, 4), removal])
+        .await
+        .expect("the proposal commits");
+    assert_eq!(outcomes, vec![Outcome::Joined(NodeId(4)), Outcome::Done]);
+    cluster
+        .wait_until("node 4 has replaced node 1", |cluster| {
+            let status = cluster.replica(4).status();
+            !status.joint && status.voters.iter().map(|node| node.0).eq([2, 3, 4])
+        })
+        .await;
+    cluster.crash(1, 0).await;
+    cluster.crash(2, 0).await;
+
+    cluster.start(3).await;
+
+    cluster
+        .wait_until("node 4 is elected", |cluster| cluster.leader() == Some(4))
+        .await;
 }
