@@ -667,13 +667,14 @@ def audit():
     *lines, last = Path("all.jsonl").read_text().splitlines()
     assert "HIDDEN" not in "".join(lines)
     changed = [line.replace("ae/CT", "ae/MR") for line in lines]
+    earlier_size = json.loads(Path("earlier.json").read_text())["size"]
     for name, forged in {
         "flipped": changed + [last],
         "dropped": lines[:9] + lines[10:] + [last],
         "cut": lines[:-1] + [last],
         "reordered": [lines[1], lines[0]] + lines[2:] + [last],
         "signed by a gateway": sign_again(lines, last, "gateway-demo"),
-        "cut and signed": sign_again(lines[:20], last, "node-a1"),
+        "cut and signed": sign_again(lines[: earlier_size - 1], last, "node-a1"),
         "rebuilt": sign_again(changed, last, "node-a1"),
     }.items():
         Path("forged.jsonl").write_text("\n".join(forged) + "\n")

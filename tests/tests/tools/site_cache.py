@@ -35,11 +35,12 @@ class Scenario:
     def metric(self, name, label=""):
         return self.testbed.metric(NODES, f"pacsvault_site_cache_{name}", label)
 
-    def files_containing(self, text):
+    def files_containing(self, content):
+        pattern = content.encode() if isinstance(content, str) else content
         paths = []
-        for path in self.testbed.directory.glob("**/site-cache/*.cache"):
+        for path in self.testbed.directory.glob("*/data/site-cache/*.cache"):
             try:
-                if text.encode() in path.read_bytes():
+                if pattern in path.read_bytes():
                     paths.append(path)
             except FileNotFoundError:
                 continue
@@ -83,9 +84,14 @@ class Scenario:
         wait_until("the removal of the instance", lambda: not self.files_containing(late.SOPInstanceUID))
 
     def packed_study_stays_cached(self):
+        # The manifest of the pack also contains the UIDs, so only their ciphertext identifies the original shards.
+        (path,) = self.files_containing(VIEWED)
+        originals = path.read_bytes()
+        samples = [originals[end - 1_000 : end] for end in range(50_000, len(originals), 50_000)]
+        assert samples
         self.testbed.cli("pack", "run", VIEWED)
         self.wait_for_hit()
-        wait_until("the removal of the originals", lambda: not self.files_containing(self.images[0].SOPInstanceUID))
+        wait_until("the removal of the originals", lambda: not any(map(self.files_containing, samples)))
 
     def correction_applies_to_cached_study(self):
         self.testbed.cli("study", "correct", VIEWED, "AccessionNumber=CORRECTED", "--reason", "test")
