@@ -9,6 +9,7 @@ mod read_sequence;
 mod read_write;
 mod reencode;
 mod shard_moves;
+mod site_preference;
 mod slow_clients;
 mod slow_links;
 mod support;
