@@ -33,12 +33,21 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// An instance with its content, or with the reason why it cannot be read.
 pub type Opened = (CommittedVersion, Result<ContentStream, RequestError>);
 
+/// What the start of a retrieval is optimized for.
+#[derive(Clone, Copy)]
+pub enum Priority {
+    /// The time until the first instance is available.
+    FirstInstance,
+    /// The total duration.
+    Throughput,
+}
+
 /// Opens instances in order. The failure of one instance does not affect the others.
 pub struct Retrieval {
     client: Client,
     versions: std::vec::IntoIter<CommittedVersion>,
     /// The downloads of `versions`. `None` if each instance is read on demand.
-    downloads: Option<DecodeAhead>,
+    downloads: Option<DecodeAhead<ReadSequence>>,
     /// Covers the copies of the records in `downloads`.
     _memory: Reservation,
     /// The study and the start time of the last successful lookup.
@@ -71,7 +80,7 @@ pub async fn open(
 }
 
 impl Retrieval {
-    pub fn new(client: &Client, versions: Vec<CommittedVersion>) -> Self {
+    pub fn new(client: &Client, versions: Vec<CommittedVersion>, priority: Priority) -> Self {
         let mut memory = Reservation::empty();
         let can_read_ahead = client.mode() == Mode::Direct
             && versions.len() > 1
@@ -81,6 +90,10 @@ impl Retrieval {
             client: client.clone(),
             downloads: can_read_ahead
                 .then(|| ReadSequence::new(client.coordinator(), versions.clone()))
+                .map(|sequence| match priority {
+                    Priority::FirstInstance => sequence,
+                    Priority::Throughput => sequence.with_large_window(),
+                })
                 .map(DecodeAhead::new),
             versions: versions.into_iter(),
             _memory: memory,

@@ -7,7 +7,8 @@
 //!
 //! The *window* is the amount that is fetched ahead. It starts small, so that the first object does
 //! not compete with many others. It grows while the consumer keeps up, and shrinks when data waits
-//! for a slow consumer or a slow link.
+//! for a slow consumer or a slow link. It is refilled in bursts, because requests that are sent
+//! together share system calls and wakeups.
 //!
 //! # Invariants
 //!
@@ -30,6 +31,9 @@ use crate::{
 
 const WINDOW_BYTES_MIN: u64 = 1 << 20;
 const INITIAL_WINDOW_BYTES: u64 = 4 << 20;
+const LARGE_INITIAL_WINDOW_BYTES: u64 = 12 << 20;
+/// The window is refilled when this fraction of it is free.
+const REFILL_DIVISOR: u64 = 4;
 /// The largest window for each stripe that a transfer may have in flight, which depends on the
 /// latency between sites.
 const WINDOW_BYTES_PER_STRIPE: u64 = 8 << 20;
@@ -92,6 +96,15 @@ impl ReadSequence {
             planned,
             started_bytes: 0,
             window_bytes: INITIAL_WINDOW_BYTES,
+        }
+    }
+
+    /// Starts with a larger window. The first object may arrive later, but the last one sooner.
+    #[must_use]
+    pub fn with_large_window(self) -> Self {
+        Self {
+            window_bytes: LARGE_INITIAL_WINDOW_BYTES,
+            ..self
         }
     }
 
@@ -191,7 +204,9 @@ impl Iterator for ReadSequence {
     type Item = Result<Download, RequestError>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        self.fill_window();
+        if self.started_bytes + self.window_bytes / REFILL_DIVISOR <= self.window_bytes {
+            self.fill_window();
+        }
         let version = self.versions.pop_front()?;
         let fetches = self.take_fetches(self.position);
         self.position += 1;

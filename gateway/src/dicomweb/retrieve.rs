@@ -39,7 +39,7 @@ use crate::{
     gateway::attribute_value,
     instance_index::METADATA_VERSION,
     listing::{self, Intent, Selection},
-    retrieval::{self, Retrieval},
+    retrieval::{self, Priority, Retrieval},
     unreadable::{self, Omissions},
 };
 
@@ -381,7 +381,7 @@ pub fn readable_parts(
             }
         }
     };
-    Retrieval::new(&state.gateway.client, instances)
+    Retrieval::new(&state.gateway.client, instances, Priority::FirstInstance)
         .into_stream()
         .map(open)
         .buffered(concurrency)

@@ -28,7 +28,7 @@ use std::{
     time::Duration,
 };
 
-use bytes::{Bytes, BytesMut};
+use bytes::{Buf, Bytes, BytesMut};
 use futures::{Stream, StreamExt, stream};
 use pacsvault_dicom::{
     Encoding,
@@ -298,7 +298,11 @@ impl Association {
     }
 
     async fn write(&self, writer: &mut BoxedWriter, bytes: &[u8]) -> io::Result<()> {
-        let result = timeout(WRITE_TIMEOUT, writer.write_all(bytes)).await;
+        Self::write_vectored(writer, bytes).await
+    }
+
+    async fn write_vectored(writer: &mut BoxedWriter, mut bytes: impl Buf) -> io::Result<()> {
+        let result = timeout(WRITE_TIMEOUT, writer.write_all_buf(&mut bytes)).await;
         result.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
     }
 
@@ -375,6 +379,11 @@ impl Association {
         mut chunk: Bytes,
     ) -> io::Result<()> {
         while !chunk.is_empty() {
+            if let Some(tail) = buffer.close_with_tail(&mut chunk) {
+                Self::write_vectored(writer, Buf::chain(buffer.complete_pdus(), tail)).await?;
+                buffer.discard_complete_pdus();
+                continue;
+            }
             buffer.fill_fragment(&mut chunk);
             if buffer.complete_pdus().len() >= SENT_PDU_BYTES_MAX {
                 self.write(writer, buffer.complete_pdus()).await?;
@@ -696,7 +705,11 @@ mod tests {
     use crate::dimse::command::field;
 
     /// Sends a data set in the given chunks, and returns the fragments that the peer receives.
-    async fn sent_fragments(syntax: &str, chunks: Vec<Bytes>) -> io::Result<Vec<Bytes>> {
+    async fn sent_fragments(
+        syntax: &str,
+        chunks: Vec<Bytes>,
+        pdu_bytes_max: u16,
+    ) -> io::Result<Vec<Bytes>> {
         let (writer, reader) = tokio::io::duplex(1 << 20);
         let context = NegotiatedContext {
             sop_class: "1.2".to_owned(),
@@ -710,7 +723,7 @@ mod tests {
             String::new(),
             contexts,
             Box::new(writer),
-            1_007,
+            pdu_bytes_max.into(),
         );
         let data = stream::iter(chunks).map(Ok).boxed();
         let command = Command::request(field::C_STORE, 1);
@@ -736,7 +749,8 @@ mod tests {
 
     #[tokio::test]
     async fn fragments_have_even_lengths() -> io::Result<()> {
-        let cases: [(&str, &[usize], &[u8]); 5] = [
+        let cases: [(&str, &[usize], &[u8]); 6] = [
+            (EXPLICIT_LITTLE, &[50_001, 50_001, 50_000], b""),
             (EXPLICIT_LITTLE, &[3, 0, 1_001, 300_001, 1], b""),
             (EXPLICIT_LITTLE, &[999, 1, 0], b""),
             (DEFLATED, &[1_001], b"\0"),
@@ -751,11 +765,14 @@ mod tests {
             let chunk = |length: &usize| (0..=250_u8).cycle().take(*length).collect::<Bytes>();
             let chunks: Vec<Bytes> = lengths.iter().map(chunk).collect();
             let expected = [&chunks.concat(), padding].concat();
-            let fragments = sent_fragments(syntax, chunks).await?;
-            assert!(fragments.concat() == expected, "{lengths:?}");
-            for length in fragments.iter().map(Bytes::len) {
-                assert!(length.is_multiple_of(2), "{lengths:?}: {length}");
-                assert!((2..=1_000).contains(&length), "{lengths:?}: {length}");
+            for pdu_bytes_max in [1_007, 60_007] {
+                let fragments = sent_fragments(syntax, chunks.clone(), pdu_bytes_max).await?;
+                assert!(fragments.concat() == expected, "{lengths:?}");
+                let allowed = 2..=usize::from(pdu_bytes_max) - 6;
+                for length in fragments.iter().map(Bytes::len) {
+                    assert!(length.is_multiple_of(2), "{lengths:?}: {length}");
+                    assert!(allowed.contains(&length), "{lengths:?}: {length}");
+                }
             }
         }
         Ok(())

@@ -8,6 +8,8 @@ use pacsvault_dicom::{pdu, transfer_syntax, writer::ElementWriter};
 
 /// The size of the PDU header and the PDV header that precede a fragment.
 const HEADER_BYTES: usize = 12;
+/// Fewer bytes are cheaper to copy than to write with a system call of their own.
+const TAIL_BYTES_MIN: usize = 48 << 10;
 const DATA_SET_TRAILING_PADDING: u32 = 0xfffc_fffc;
 
 /// The PDUs of one message that have not been written yet.
@@ -45,10 +47,28 @@ impl MessageBuffer {
         }
     }
 
+    /// Ends the current fragment with the start of `chunk`, without copying it. Returns those bytes,
+    /// which must be written directly after the complete PDUs, or `None` if there are too few.
+    pub(super) fn close_with_tail(&mut self, chunk: &mut Bytes) -> Option<Bytes> {
+        let offset = self.open_pdu();
+        let buffered_bytes = self.bytes.len() - offset - HEADER_BYTES;
+        // At least one byte remains, so that the last fragment is never empty.
+        let available_bytes = buffered_bytes + chunk.len().saturating_sub(1);
+        let fragment_bytes = available_bytes.min(self.fragment_bytes_max) & !1;
+        if fragment_bytes < buffered_bytes + TAIL_BYTES_MIN {
+            return None;
+        }
+        self.close_pdu(offset, fragment_bytes, false);
+        Some(chunk.split_to(fragment_bytes - buffered_bytes))
+    }
+
     /// Closes the current fragment. `is_last` marks the end of the data set.
     pub(super) fn close_fragment(&mut self, is_last: bool) {
         let offset = self.open_pdu();
-        let fragment_bytes = self.bytes.len() - offset - HEADER_BYTES;
+        self.close_pdu(offset, self.bytes.len() - offset - HEADER_BYTES, is_last);
+    }
+
+    fn close_pdu(&mut self, offset: usize, fragment_bytes: usize, is_last: bool) {
         let header = pdu::data_header(self.context_id, false, is_last, fragment_bytes);
         self.bytes[offset..offset + HEADER_BYTES].copy_from_slice(&header);
         self.open_pdu_offset = None;

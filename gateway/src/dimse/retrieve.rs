@@ -19,7 +19,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use futures::{FutureExt, StreamExt, TryStreamExt, stream, stream::BoxStream};
+use futures::{FutureExt, StreamExt, TryStreamExt, future::try_join, stream, stream::BoxStream};
 use pacsvault_client::{
     outgoing::{FileStream, edit_file},
     read::ContentStream,
@@ -60,7 +60,7 @@ use crate::{
     isolation::{STALE_NOTICE, Staleness},
     listing::{self, Intent, Selection},
     queued,
-    retrieval::{Opened, Retrieval},
+    retrieval::{Opened, Priority, Retrieval},
     search::Search,
     validation::UID_BYTES_MAX,
 };
@@ -93,6 +93,8 @@ const FILE_META_BYTES_MAX: usize = 256 << 10;
 /// A C-MOVE skips the rest of a batch after this many consecutive connection attempts that make no progress.
 const FAILED_CONNECTIONS_MAX: usize = 3;
 
+/// A study, or one of its series.
+type Scope = (Uid, Option<Uid>);
 type Views = BTreeMap<Uid, Result<StudyView, RequestError>>;
 
 /// The progress of the sub-operations of one request.
@@ -178,6 +180,7 @@ impl RetrieveService {
         &self,
         identifier: &DataSet,
         sop_class: &str,
+        intent: Intent,
     ) -> Result<Vec<CommittedVersion>, RequestError> {
         let invalid =
             |reason: &str| RequestError::new(Class::Reject, ErrorCode::InvalidArgument, reason);
@@ -248,18 +251,28 @@ impl RetrieveService {
             });
             return self.restrict_to_patient(versions, &filters).await;
         }
-        let mut versions = Vec::new();
-        let matches = self.search(level, filters.clone()).await?;
-        for ((study, series), patients) in matches {
+        let list = |(study, series): Scope, intent: Intent| async move {
             let selection = Selection {
                 tenant,
                 study: &study,
                 series: series.as_ref(),
             };
-            // An export must not be audited before its destination has been checked.
-            let (mut instances, view) =
-                listing::visible_instances(&self.gateway.client, selection, Intent::Inspect)
-                    .await?;
+            listing::visible_instances(&self.gateway.client, selection, intent).await
+        };
+        // The search and the listing each take several round trips, so they overlap if the result
+        // of the search is predictable. The search still decides what is sent.
+        let list_early = async {
+            let scope = only_scope(level, &filters)?;
+            Some((scope.clone(), list(scope, intent).await))
+        };
+        let search = self.search(level, filters.clone());
+        let (matches, mut early) = try_join(search, list_early.boxed().map(Ok)).await?;
+        let mut versions = Vec::new();
+        for (scope, patients) in matches {
+            let (mut instances, view) = match early.take_if(|(listed, _)| *listed == scope) {
+                Some((_, listed)) => listed?,
+                None => list(scope, Intent::Inspect).await?,
+            };
             instances.retain(|version| belongs_to(&patients, version, &view));
             versions.extend(instances);
         }
@@ -275,7 +288,7 @@ impl RetrieveService {
         &self,
         level: FindLevel,
         filters: Vec<Attribute>,
-    ) -> Result<BTreeMap<(Uid, Option<Uid>), Vec<Patient>>, RequestError> {
+    ) -> Result<BTreeMap<Scope, Vec<Patient>>, RequestError> {
         let mut patients_by_scope: BTreeMap<_, Vec<Patient>> = BTreeMap::new();
         let by_series = level == FindLevel::Series;
         let search_level = if by_series {
@@ -364,6 +377,7 @@ impl RetrieveService {
     async fn resolve_request(
         &self,
         request: &mut DimseRequest,
+        intent: Intent,
     ) -> io::Result<Option<Vec<CommittedVersion>>> {
         let encoding = request.context()?.encoding();
         let Some(data) = request.data.take() else {
@@ -375,7 +389,7 @@ impl RetrieveService {
         };
         let versions = match read_identifier(data, encoding).await {
             Ok(identifier) => {
-                self.matching_instances(&identifier, &request.context()?.sop_class)
+                self.matching_instances(&identifier, &request.context()?.sop_class, intent)
                     .await
             }
             Err(error) => Err(error),
@@ -421,7 +435,7 @@ impl RetrieveService {
     /// Handles a C-GET request, which returns the instances on the same association.
     pub(super) async fn handle_get(&self, mut request: DimseRequest) -> io::Result<()> {
         let staleness = Staleness::begin(&self.gateway.client);
-        let Some(versions) = self.resolve_request(&mut request).await? else {
+        let Some(versions) = self.resolve_request(&mut request, Intent::Read).await? else {
             return Ok(());
         };
         let mut counts = SuboperationCounts::new(versions.len());
@@ -442,7 +456,8 @@ impl RetrieveService {
     pub(super) async fn handle_move(&self, mut request: DimseRequest) -> io::Result<()> {
         let staleness = Staleness::begin(&self.gateway.client);
         let destination = request.command.0.ascii(tags::MOVE_DESTINATION);
-        let Some(versions) = self.resolve_request(&mut request).await? else {
+        // An export must not be audited before its destination has been checked.
+        let Some(versions) = self.resolve_request(&mut request, Intent::Inspect).await? else {
             return Ok(());
         };
         let config = self.gateway.config();
@@ -564,7 +579,7 @@ impl RetrieveService {
             .iter()
             .any(|version| sender.must_transcode(version));
         let studies = queued_patients_by_study(&versions);
-        let mut retrieval = Retrieval::new(&self.gateway.client, versions);
+        let mut retrieval = Retrieval::new(&self.gateway.client, versions, Priority::Throughput);
         let (views, first) = with_keepalive(
             request,
             counts,
@@ -689,6 +704,18 @@ impl RetrieveService {
             "",
         );
         request.respond_with_data(&response, &failed).await
+    }
+}
+
+/// Returns the only study or series that `filters` name. Returns `None` if they also name a patient,
+/// because the study of another patient must not appear in the audit log as accessed.
+fn only_scope(level: FindLevel, filters: &[Attribute]) -> Option<Scope> {
+    let uid = |tag: u32| attribute_value(filters, tag).parse::<Uid>().ok();
+    let study = uid(tags::STUDY_INSTANCE_UID)?;
+    match (level, filters.len()) {
+        (FindLevel::Study, 1) => Some((study, None)),
+        (FindLevel::Series, 2) => Some((study, Some(uid(tags::SERIES_INSTANCE_UID)?))),
+        _ => None,
     }
 }
 

@@ -24,8 +24,8 @@ use std::{
 
 use bytes::Bytes;
 use futures::TryStreamExt;
-use pacsvault_client::Client;
-use pacsvault_coordinator::isolation::check_available;
+use pacsvault_client::{Client, Mode, read::ContentStream};
+use pacsvault_coordinator::{Download, ReadSequence, isolation::check_available};
 use pacsvault_dicom::{attribute_value, tags};
 use pacsvault_gateway_net::budget::{self, Account, Reservation};
 use pacsvault_model::{
@@ -52,8 +52,8 @@ const IDLE_TIME_MAX: Duration = Duration::from_secs(5);
 const WARM_UP_INSTANCES: usize = 3;
 /// The number of instances that are remembered while the series is being listed.
 const EARLY_REQUESTS_MAX: usize = 2 * RADIUS;
-/// The number of files that one session buffers.
-const FILES_MAX: usize = 3 * RADIUS;
+/// The number of files that one session buffers. It exceeds the predictions for one request.
+const FILES_MAX: usize = 2 * RADIUS + 8;
 /// The size of the largest instance that is read ahead.
 const FILE_BYTES_MAX: u64 = 2 << 20;
 const LEASE_DURATION: Duration = Duration::from_millis(VIEW_LEASE_MILLIS);
@@ -303,9 +303,8 @@ impl Series {
         let position = position_of(&self.versions, &requested.commit.key)?;
         let index = self.files.iter().position(|file| file.position == position);
         let file = index.and_then(|index| self.files.remove(index));
-        for predicted in self.predictor.advance(position) {
-            self.read_ahead(client, predicted);
-        }
+        let predicted = self.predictor.advance(position);
+        self.read_ahead(client, predicted);
         let listed = &self.versions[position];
         file.filter(|_| {
             listed.version == requested.version
@@ -313,20 +312,36 @@ impl Series {
         })
     }
 
-    fn read_ahead(&mut self, client: &Client, position: usize) {
-        let version = &self.versions[position];
-        if version.commit.size_bytes > FILE_BYTES_MAX {
-            return;
+    fn read_ahead(&mut self, client: &Client, mut positions: Vec<usize>) {
+        positions.retain(|position| self.versions[*position].commit.size_bytes <= FILE_BYTES_MAX);
+        self.files
+            .truncate(FILES_MAX.saturating_sub(positions.len()));
+        let mut versions = Vec::new();
+        let mut reads = Vec::new();
+        for position in positions {
+            let version = &self.versions[position];
+            if let Some(memory) = spare_memory(version.commit.size_bytes) {
+                versions.push(version.clone());
+                reads.push((position, memory));
+            }
         }
-        self.files.truncate(FILES_MAX - 1);
-        let Some(memory) = spare_memory(version.commit.size_bytes) else {
-            return;
-        };
-        let account = Account::for_peer(budget::current_peer().owner().clone());
-        self.files.push_front(PendingFile {
-            position,
-            task: spawn(account, read_file(client.clone(), version.clone(), memory)),
-        });
+        // These downloads need no lookup, because the request that receives a file makes one.
+        let mut downloads = (client.mode() == Mode::Direct && !versions.is_empty())
+            .then(|| ReadSequence::new(client.coordinator(), versions));
+        for (position, memory) in reads {
+            let download = downloads
+                .as_mut()
+                .and_then(|downloads| downloads.next()?.ok());
+            let version = self.versions[position].clone();
+            let account = Account::for_peer(budget::current_peer().owner().clone());
+            self.files.push_front(PendingFile {
+                position,
+                task: spawn(
+                    account,
+                    read_file(client.clone(), version, download, memory),
+                ),
+            });
+        }
     }
 }
 
@@ -345,9 +360,13 @@ fn position_of(versions: &[CommittedVersion], key: &ObjectKey) -> Option<usize> 
 async fn read_file(
     client: Client,
     version: CommittedVersion,
+    download: Option<Download>,
     memory: Reservation,
 ) -> Option<Bytes> {
-    let mut chunks = retrieval::open(&client, &version, 0, None).await.ok()?;
+    let mut chunks = match download {
+        Some(download) => ContentStream::from(download),
+        None => retrieval::open(&client, &version, 0, None).await.ok()?,
+    };
     // A chunk can keep a larger buffer alive, so the content is copied.
     let mut file = Vec::with_capacity(usize::try_from(version.commit.size_bytes).ok()?);
     while let Some(chunk) = chunks.try_next().await.ok()? {

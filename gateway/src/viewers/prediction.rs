@@ -7,7 +7,9 @@
 use std::collections::VecDeque;
 
 /// The number of instances on each side of a request that are read ahead.
-pub const RADIUS: usize = 16;
+pub const RADIUS: usize = 20;
+/// A scan is predicted in batches of this many instances, which are cheaper to fetch together.
+const BATCH_INSTANCES: usize = 6;
 /// The number of requested or predicted instances that are not predicted again.
 const RECENT_MAX: usize = 6 * RADIUS;
 
@@ -33,8 +35,14 @@ impl Predictor {
     /// Records a request, and returns the instances to read now, nearest first.
     pub fn advance(&mut self, requested: usize) -> Vec<usize> {
         self.remember(requested);
-        let mut predicted = self.neighbors(requested).unwrap_or_default();
-        predicted.retain(|position| self.remember(*position));
+        let near = self
+            .neighbors(requested, RADIUS + 1 - BATCH_INSTANCES)
+            .unwrap_or_default();
+        let mut predicted = Vec::new();
+        if near.iter().any(|position| !self.recent.contains(position)) {
+            predicted = self.neighbors(requested, RADIUS).unwrap_or_default();
+            predicted.retain(|position| self.remember(*position));
+        }
         self.previous = Some(requested);
         predicted
     }
@@ -49,7 +57,7 @@ impl Predictor {
         is_new
     }
 
-    fn neighbors(&self, requested: usize) -> Option<Vec<usize>> {
+    fn neighbors(&self, requested: usize, radius: usize) -> Option<Vec<usize>> {
         let previous = self.previous?;
         let candidates = self.orders.iter().filter_map(|order| {
             let rank_of = |position| order.iter().position(|other| *other == position);
@@ -57,7 +65,7 @@ impl Predictor {
             Some((rank.abs_diff(rank_of(previous)?), rank, order))
         });
         let (distance, rank, order) = candidates.min_by_key(|(distance, ..)| *distance)?;
-        let neighbors = (1..=RADIUS)
+        let neighbors = (1..=radius)
             .flat_map(|step| [rank.checked_add(step), rank.checked_sub(step)])
             .filter_map(|rank| order.get(rank?).copied());
         (1..=RADIUS)
