@@ -42,6 +42,8 @@ impl Site {
 
     /// Performs a lookup, and returns the nodes that received it.
     async fn lookup(&self) -> Vec<u8> {
+        // Start just after a step of the virtual clock, so that no hedge timer fires.
+        self.env.sleep(Duration::ZERO).await;
         self.cluster.state().lookups.clear();
         self.coordinator
             .lookup(&key(1), None, Freshness::Linearizable)
