@@ -40,6 +40,7 @@ use pacsvault_gateway_net::{
 use pacsvault_model::{
     catalog::{CommittedVersion, command::Attribute},
     ids::Uid,
+    limits::VIEW_LEASE_MILLIS,
     wire::v1,
 };
 use pacsvault_ports::peer::{Class, ErrorCode, FindLevel, RequestError};
@@ -96,6 +97,27 @@ const FAILED_CONNECTIONS_MAX: usize = 3;
 /// A study, or one of its series.
 type Scope = (Uid, Option<Uid>);
 type Views = BTreeMap<Uid, Result<StudyView, RequestError>>;
+
+/// The instances that a request selects.
+struct Matches {
+    versions: Vec<CommittedVersion>,
+    /// The view that covers all of `versions`, if they come from a single listing.
+    view: Option<ListedView>,
+}
+
+/// The view that accompanied a listing.
+struct ListedView {
+    study: Uid,
+    view: StudyView,
+    requested_at: Instant,
+}
+
+impl ListedView {
+    /// Returns whether the view still reflects every acknowledged rejection and erasure.
+    fn is_current(&self) -> bool {
+        self.requested_at.elapsed() < Duration::from_millis(VIEW_LEASE_MILLIS)
+    }
+}
 
 /// The progress of the sub-operations of one request.
 #[derive(Debug, Default)]
@@ -181,7 +203,7 @@ impl RetrieveService {
         identifier: &DataSet,
         sop_class: &str,
         intent: Intent,
-    ) -> Result<Vec<CommittedVersion>, RequestError> {
+    ) -> Result<Matches, RequestError> {
         let invalid =
             |reason: &str| RequestError::new(Class::Reject, ErrorCode::InvalidArgument, reason);
         let level =
@@ -249,8 +271,23 @@ impl RetrieveService {
                 is_allowed(&studies, version.commit.key.study())
                     && is_allowed(&series, version.commit.key.series())
             });
-            return self.restrict_to_patient(versions, &filters).await;
+            let versions = self.restrict_to_patient(versions, &filters).await?;
+            return Ok(Matches {
+                versions,
+                view: None,
+            });
         }
+        self.list_matches(level, &filters, intent).await
+    }
+
+    /// Searches for studies or series, and lists their visible instances.
+    async fn list_matches(
+        &self,
+        level: FindLevel,
+        filters: &[Attribute],
+        intent: Intent,
+    ) -> Result<Matches, RequestError> {
+        let tenant = &self.peer.tenant;
         let list = |(study, series): Scope, intent: Intent| async move {
             let selection = Selection {
                 tenant,
@@ -259,27 +296,41 @@ impl RetrieveService {
             };
             listing::visible_instances(&self.gateway.client, selection, intent).await
         };
-        // The search and the listing each take several round trips, so they overlap if the result
-        // of the search is predictable. The search still decides what is sent.
-        let list_early = async {
-            let scope = only_scope(level, &filters)?;
-            Some((scope.clone(), list(scope, intent).await))
-        };
-        let search = self.search(level, filters.clone());
-        let (matches, mut early) = try_join(search, list_early.boxed().map(Ok)).await?;
-        let mut versions = Vec::new();
-        for (scope, patients) in matches {
-            let (mut instances, view) = match early.take_if(|(listed, _)| *listed == scope) {
-                Some((_, listed)) => listed?,
-                None => list(scope, Intent::Inspect).await?,
+        let search = self.search(level, filters.to_vec());
+        if let Some(scope) = only_scope(level, filters) {
+            // The search and the listing each take several round trips, so they overlap. The search
+            // still decides what is sent.
+            let requested_at = Instant::now();
+            let (found, listed) =
+                try_join(search, list(scope.clone(), intent).boxed().map(Ok)).await?;
+            let Some(patients) = found.get(&scope) else {
+                return Ok(Matches {
+                    versions: Vec::new(),
+                    view: None,
+                });
             };
+            let (mut versions, view) = listed?;
+            versions.retain(|version| belongs_to(patients, version, &view));
+            let view = Some(ListedView {
+                study: scope.0,
+                view,
+                requested_at,
+            });
+            return Ok(Matches { versions, view });
+        }
+        let mut versions = Vec::new();
+        for (scope, patients) in search.await? {
+            let (mut instances, view) = list(scope, Intent::Inspect).await?;
             instances.retain(|version| belongs_to(&patients, version, &view));
             versions.extend(instances);
         }
         if level == FindLevel::Series {
-            return self.restrict_to_patient(versions, &filters).await;
+            versions = self.restrict_to_patient(versions, filters).await?;
         }
-        Ok(versions)
+        Ok(Matches {
+            versions,
+            view: None,
+        })
     }
 
     /// Returns the matching studies, or the matching series at the series level. Two patients can
@@ -378,7 +429,7 @@ impl RetrieveService {
         &self,
         request: &mut DimseRequest,
         intent: Intent,
-    ) -> io::Result<Option<Vec<CommittedVersion>>> {
+    ) -> io::Result<Option<Matches>> {
         let encoding = request.context()?.encoding();
         let Some(data) = request.data.take() else {
             let response = request
@@ -387,15 +438,18 @@ impl RetrieveService {
                 .with_comment("the request has no Identifier");
             return request.respond(&response).await.map(|()| None);
         };
-        let versions = match read_identifier(data, encoding).await {
+        let matches = match read_identifier(data, encoding).await {
             Ok(identifier) => {
                 self.matching_instances(&identifier, &request.context()?.sop_class, intent)
                     .await
             }
             Err(error) => Err(error),
         };
-        match versions {
-            Ok(versions) => self.require_available(request, versions).await,
+        match matches {
+            Ok(Matches { versions, view }) => {
+                let available = self.require_available(request, versions).await?;
+                Ok(available.map(|versions| Matches { versions, view }))
+            }
             Err(error) => {
                 tracing::warn!(peer = request.association.peer_ae_title, error = %error, "C-MOVE or C-GET failed");
                 let is_isolated = matches!(
@@ -435,7 +489,9 @@ impl RetrieveService {
     /// Handles a C-GET request, which returns the instances on the same association.
     pub(super) async fn handle_get(&self, mut request: DimseRequest) -> io::Result<()> {
         let staleness = Staleness::begin(&self.gateway.client);
-        let Some(versions) = self.resolve_request(&mut request, Intent::Read).await? else {
+        let Some(Matches { versions, view }) =
+            self.resolve_request(&mut request, Intent::Read).await?
+        else {
             return Ok(());
         };
         let mut counts = SuboperationCounts::new(versions.len());
@@ -445,7 +501,7 @@ impl RetrieveService {
             originator: None,
         };
         let remaining = self
-            .send_all(&request, &sender, versions, &mut counts)
+            .send_all(&request, &sender, versions, view, &mut counts)
             .await?;
         self.send_final_response(&request, counts, remaining, staleness)
             .await
@@ -457,7 +513,9 @@ impl RetrieveService {
         let staleness = Staleness::begin(&self.gateway.client);
         let destination = request.command.0.ascii(tags::MOVE_DESTINATION);
         // An export must not be audited before its destination has been checked.
-        let Some(versions) = self.resolve_request(&mut request, Intent::Inspect).await? else {
+        let Some(Matches { versions, mut view }) =
+            self.resolve_request(&mut request, Intent::Inspect).await?
+        else {
             return Ok(());
         };
         let config = self.gateway.config();
@@ -502,7 +560,7 @@ impl RetrieveService {
         let mut remaining = Vec::new();
         for batch in move_batches::divide(versions, format_of) {
             remaining.extend(
-                self.move_batch(&request, &target, batch, &mut counts)
+                self.move_batch(&request, &target, batch, view.take(), &mut counts)
                     .await?,
             );
         }
@@ -517,6 +575,7 @@ impl RetrieveService {
         request: &DimseRequest,
         target: &Destination,
         batch: Batch<CommittedVersion>,
+        mut view: Option<ListedView>,
         counts: &mut SuboperationCounts,
     ) -> io::Result<Vec<CommittedVersion>> {
         let mut remaining = batch.instances;
@@ -539,7 +598,9 @@ impl RetrieveService {
                         association: &outgoing.association,
                         originator,
                     };
-                    remaining = self.send_all(request, &sender, remaining, counts).await?;
+                    remaining = self
+                        .send_all(request, &sender, remaining, view.take(), counts)
+                        .await?;
                     "the destination ended the association".clone_into(&mut last_error);
                     // Release the association before the final response, because some peers stop
                     // their listener when they receive that response.
@@ -573,6 +634,7 @@ impl RetrieveService {
         request: &DimseRequest,
         sender: &InstanceSender<'_>,
         versions: Vec<CommittedVersion>,
+        view: Option<ListedView>,
         counts: &mut SuboperationCounts,
     ) -> io::Result<Vec<CommittedVersion>> {
         let transcodes = versions
@@ -580,12 +642,16 @@ impl RetrieveService {
             .any(|version| sender.must_transcode(version));
         let studies = queued_patients_by_study(&versions);
         let mut retrieval = Retrieval::new(&self.gateway.client, versions, Priority::Throughput);
-        let (views, first) = with_keepalive(
-            request,
-            counts,
-            retrieval.open_with_views(self.views(studies)),
-        )
-        .await?;
+        let opening = async {
+            match view.filter(ListedView::is_current) {
+                Some(listed) => {
+                    let views = Views::from([(listed.study, Ok(listed.view))]);
+                    (views, retrieval.open_next().await)
+                }
+                None => retrieval.open_with_views(self.views(studies)).await,
+            }
+        };
+        let (views, first) = with_keepalive(request, counts, opening.boxed()).await?;
         let views = &views;
         let is_stopped = || request.is_cancelled() || !sender.association.is_open();
         let following = stream::unfold(&mut retrieval, |retrieval| async move {
