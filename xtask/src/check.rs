@@ -5,7 +5,7 @@ use clap::Args;
 
 use crate::{
     bugs, build::Build, crash_points, docs, grpc_reference, layers, manifests, observability,
-    prerequisites, probes, setup, systemd, threat_model, tools,
+    prerequisites, probes, protobuf, setup, systemd, threat_model, tools,
 };
 
 #[derive(Args)]
@@ -26,6 +26,7 @@ pub fn run(options: &CheckOptions) -> anyhow::Result<()> {
     crash_points::check_unique()?;
     observability::check()?;
     grpc_reference::check()?;
+    protobuf::check()?;
     probes::run()?;
     threat_model::check()?;
     bugs::check()?;

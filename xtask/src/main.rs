@@ -27,6 +27,7 @@ mod manifests;
 mod observability;
 mod prerequisites;
 mod probes;
+mod protobuf;
 mod rocksdb;
 mod setup;
 mod suite;

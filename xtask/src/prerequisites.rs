@@ -140,7 +140,7 @@ pub const PYTHON: Prerequisite = Prerequisite {
     probe: r#""$PACSVAULT_TEST_PYTHON" -c 'import pydicom'"#,
     source: Source::Python,
     tests: "package(pacsvault-tests) & \
-            test(/^(dicom[a-z0-9_]*|gateway_health|governance|media|packing|s3|share)::|\
+            test(/^(dicom[a-z0-9_]*|gateway_health|golden_cluster|governance|media|packing|s3|share)::|\
             ^security_(audit|dimse|http|limits|sandbox)::|^backup::.*\
             _on_s3_|^interoperability::python_client_/) | \
             package(pacsvault-chaos-live) & test(/^isolated_site::/)",
@@ -179,8 +179,21 @@ pub const ORTHANC_DICOMWEB: Prerequisite = Prerequisite {
     tests: NO_TESTS,
 };
 
+pub const BUF: Prerequisite = Prerequisite {
+    name: "buf",
+    // This fails with a version that is too old for the configuration file.
+    probe: "buf config ls-modules --config '{\"version\": \"v2\"}'",
+    source: Source::Conda {
+        package: "buf",
+        version: "1.66.0",
+        program: "buf",
+    },
+    tests: "package(xtask) & test(/^protobuf::/)",
+};
+
 /// Everything that the tests need.
 pub const FOR_TESTS: &[Prerequisite] = &[
+    BUF,
     CHROMIUM,
     DCMTK,
     PYTHON,
@@ -316,7 +329,7 @@ fi"#,
             relocation: "",
         },
         tests: "package(pacsvault-tests) & \
-                test(/^bad_input::node_clock_skew_|^s3::object_lock_is_enforced_/)",
+                test(/^bad_input::node_clock_skew_|^golden_cluster::|^s3::object_lock_is_enforced_/)",
     },
     Prerequisite {
         name: "softhsm",

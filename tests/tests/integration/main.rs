@@ -25,6 +25,7 @@ mod disk_stalls;
 mod forward_queue;
 mod full_disks;
 mod gateway_health;
+mod golden_cluster;
 mod governance;
 mod healing;
 mod health_soak;

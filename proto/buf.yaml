@@ -1,0 +1,7 @@
+# `cargo xtask check` compares the schema with baseline.binpb. See docs/reference/compatibility.md.
+version: v2
+breaking:
+  use:
+    # The strictest category. Names are part of policy files, backups and audit records, and generated Python code
+    # depends on the file that defines a message.
+    - FILE
