@@ -343,6 +343,13 @@ const CRATES: &[Crate] = &[
         allowed_dependencies: &["model", "ports", "security", "client"],
     },
     Crate {
+        dir: "cli/kubernetes",
+        name: "kubernetes",
+        allowed_dependencies: &[
+            "model", "ports", "files", "runtime", "keys", "security", "client", "admin",
+        ],
+    },
+    Crate {
         dir: "cli/dev",
         name: "dev",
         allowed_dependencies: &[
@@ -376,6 +383,7 @@ const CRATES: &[Crate] = &[
             "bench",
             "dev",
             "webhook",
+            "kubernetes",
             "syslog",
             "admin",
             "cli-args",
@@ -536,7 +544,7 @@ const RESTRICTED_LIBRARIES: &[(&str, &[&str])] = &[
     ("openraft", &["consensus", "chaos"]),
     ("tonic", &["transport", "proto"]),
     ("rustic_core", &["backup"]),
-    ("reqwest", &["http", "backup"]),
+    ("reqwest", &["http", "backup", "kubernetes"]),
     ("rcgen", &["security"]),
     // Only the gateway has a sandbox for the image decoders.
     ("dicom-pixeldata", &["gateway"]),

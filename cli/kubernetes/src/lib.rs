@@ -1,0 +1,3 @@
+//! The controller that installs and upgrades a cluster on Kubernetes.
+
+pub mod api;
