@@ -52,6 +52,7 @@ impl Gateway {
             warnings.extend(detector.observe(budget::exhaustion_count(), Instant::now()));
             warnings
         });
+        prefetch_peer_addresses(&config);
         let config = RwLock::new(Arc::new(config));
         Arc::new(Self {
             client,
@@ -75,6 +76,7 @@ impl Gateway {
     /// Replaces the configuration. Established associations keep the peer settings that they
     /// started with.
     pub fn set_config(&self, config: Config) {
+        prefetch_peer_addresses(&config);
         *self.config.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(config);
     }
 
@@ -138,6 +140,17 @@ impl Gateway {
             self.index.expire();
             self.viewers.expire();
         }
+    }
+}
+
+/// Lets the first C-MOVE or storage commitment report to a peer succeed during a DNS outage.
+fn prefetch_peer_addresses(config: &Config) {
+    for address in config
+        .peers
+        .values()
+        .filter_map(|peer| peer.address.as_ref())
+    {
+        pacsvault_dns::prefetch(address);
     }
 }
 

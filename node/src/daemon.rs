@@ -30,7 +30,7 @@ use pacsvault_service::{
     FORMAT_VERSION, LoopbackPeer, MemberIdentity, Node, Registry, ReplicaStarter,
 };
 use pacsvault_transport::{
-    CertificateSigner, Server, ServerTls, TonicPeer, limits::CONNECTIONS_MAX,
+    CertificateSigner, Server, ServerTls, TonicPeer, limits::CONNECTIONS_MAX, prefetch_addresses,
 };
 use pacsvault_volume::OpenDirectory;
 use tokio::{
@@ -59,6 +59,9 @@ const FATAL_ERROR_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// How often a node that is not yet a member checks whether it has joined a cluster.
 const MEMBERSHIP_POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// How often the layout is checked for host names that have not been resolved yet.
+const ADDRESS_PREFETCH_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The reason for a graceful exit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -398,6 +401,7 @@ pub async fn run(config: Config) -> anyhow::Result<ExitReason> {
         opened.volumes,
         healing_config,
     );
+    tokio::spawn(prefetch_member_addresses(node.clone()));
     crate::site_cache::start(&node, &config)?;
     node.set_packing(config.packing.clone(), keys.clone());
     node.add_warning_source(Arc::new(move || {
@@ -526,6 +530,16 @@ async fn follow_catalog(search: Arc<SearchDatabase>, node: Arc<Node>) {
             return search.run_indexer(replica).await;
         }
         tokio::time::sleep(MEMBERSHIP_POLL_INTERVAL).await;
+    }
+}
+
+/// Resolves the host names of the other members before an election needs them. Never returns.
+async fn prefetch_member_addresses(node: Arc<Node>) {
+    loop {
+        if let Some(layout) = node.replica().and_then(|replica| replica.layout()) {
+            prefetch_addresses(&layout);
+        }
+        tokio::time::sleep(ADDRESS_PREFETCH_INTERVAL).await;
     }
 }
 

@@ -56,9 +56,14 @@ const CRATES: &[Crate] = &[
         allowed_dependencies: &["ports"],
     },
     Crate {
+        dir: "core/dns",
+        name: "dns",
+        allowed_dependencies: &[],
+    },
+    Crate {
         dir: "core/http",
         name: "http",
-        allowed_dependencies: &[],
+        allowed_dependencies: &["dns"],
     },
     Crate {
         dir: "core/runtime",
@@ -104,6 +109,7 @@ const CRATES: &[Crate] = &[
         dir: "core/transport",
         name: "transport",
         allowed_dependencies: &[
+            "dns",
             "model",
             "authz",
             "ports",
@@ -335,7 +341,9 @@ const CRATES: &[Crate] = &[
     Crate {
         dir: "cli/syslog",
         name: "syslog",
-        allowed_dependencies: &["model", "ports", "files", "runtime", "view", "client"],
+        allowed_dependencies: &[
+            "dns", "model", "ports", "files", "runtime", "view", "client",
+        ],
     },
     Crate {
         dir: "cli/webhook",
@@ -413,6 +421,7 @@ const CRATES: &[Crate] = &[
         dir: "gateway",
         name: "gateway",
         allowed_dependencies: &[
+            "dns",
             "model",
             "authz",
             "ports",

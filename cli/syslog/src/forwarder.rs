@@ -220,8 +220,11 @@ impl<'a> Forwarder<'a> {
     async fn connect(&self) -> ForwardResult<TlsStream<TcpStream>> {
         let (tls, name) = self.tls_connector()?;
         Ok(timeout(SERVER_TIMEOUT, async {
-            tls.connect(name, TcpStream::connect(&self.options.server).await?)
-                .await
+            tls.connect(
+                name,
+                pacsvault_dns::connect_tcp(&self.options.server).await?,
+            )
+            .await
         })
         .await??)
     }

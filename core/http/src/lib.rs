@@ -12,6 +12,7 @@
 //! - Errors contain no header values and no bodies.
 
 mod proxy;
+mod resolver;
 
 use std::{io, iter, net::IpAddr, panic, sync::Arc, thread, time::Duration};
 
@@ -121,9 +122,6 @@ fn send_on_new_runtime(request: Request<'_>) -> Result<Response, Error> {
         .map_err(Error::Start)?;
     let timeout = request.timeout;
     let result = runtime.block_on(async { tokio::time::timeout(timeout, exchange(request)).await });
-    // Dropping the runtime would wait for a stalled DNS lookup, which cannot be canceled, and so
-    // exceed the timeout.
-    runtime.shutdown_background();
     result.map_err(|_| Error::Timeout(timeout))?
 }
 
@@ -181,6 +179,7 @@ fn build_client(url: &Url, ca_pem: &str) -> Result<Client, Error> {
     .with_no_client_auth();
     let builder = Client::builder()
         .tls_backend_preconfigured(tls)
+        .dns_resolver(Arc::new(resolver::CachingResolver))
         .redirect(redirect::Policy::none())
         .user_agent(USER_AGENT);
     let builder = match proxy::select(url, |name| std::env::var(name).ok()) {

@@ -24,6 +24,7 @@ use http::{HeaderValue, Method as HttpMethod, Request as HttpRequest, StatusCode
 use metrics::{counter, histogram};
 use pacsvault_model::{
     ids::{NodeName, WallMillis},
+    layout::{Layout, NodeState},
     limits::MESSAGE_BYTES_MAX,
 };
 use pacsvault_ports::{
@@ -202,6 +203,16 @@ impl Peer for TonicPeer {
     }
 }
 
+/// Resolves the host names of all members in the background, so that this process can fail over to
+/// any of them during a DNS outage. [`TonicPeer`] does this for each layout that it receives.
+pub fn prefetch_addresses(layout: &Layout) {
+    for node in layout.nodes.values() {
+        if node.state != NodeState::Removed {
+            pacsvault_dns::prefetch(&node.address);
+        }
+    }
+}
+
 fn encode_request(request: Request) -> Result<(Method, Payload), RequestError> {
     let payload = request.encode().ok_or_else(|| {
         let text = format!("internal error: {request:?} cannot be sent over the network");
@@ -357,7 +368,11 @@ async fn exchange(
     };
     match trailers.and_then(read_status) {
         Some(status) if status.code() == tonic::Code::Ok => {
-            Ok(decode_reply(method, frames)?.with_stale_since(stale_since))
+            let reply = decode_reply(method, frames)?;
+            if let Reply::GetLayout(layout) = &reply {
+                prefetch_addresses(layout);
+            }
+            Ok(reply.with_stale_since(stale_since))
         }
         Some(status) => Err(error_from_status(&status, true)),
         None => Err(RequestError::new(

@@ -38,7 +38,7 @@ pub mod signer;
 pub mod status;
 pub mod thin;
 
-pub use client::TonicPeer;
+pub use client::{TonicPeer, prefetch_addresses};
 pub use link::check_source;
 pub use ok_to_stop::wait_until_safe_to_stop;
 pub use server::{Counters, Counts, Server, ServerTls};

@@ -64,9 +64,6 @@ pub const CONNECTION_ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 /// The maximum number of addresses of a host name that are tried. All attempts start within two
 /// seconds.
 pub const ADDRESSES_MAX: usize = 8;
-/// The timeout for DNS resolution. It allows for two unresponsive name servers, at 5 s each, before
-/// a third responds.
-pub const RESOLVE_TIMEOUT: Duration = Duration::from_secs(12);
 /// The interval at which a client pings an idle connection, so that a dead connection is detected
 /// before the next call uses it.
 pub const CLIENT_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);

@@ -13,6 +13,7 @@
 //! - A link never sends headers that exceed the server's limit.
 //! - A link sends no new request on a connection whose server certificate has expired.
 //! - A link with a source address never connects from another address.
+//! - A dial waits for DNS only if this process has never resolved the host name.
 //! - Each address of a host name has its own timeout. An address that drops packets delays the next
 //!   one by [`limits::CONNECTION_ATTEMPT_DELAY`] but does not prevent it from being tried (RFC
 //!   8305, "Happy Eyeballs").
@@ -53,7 +54,7 @@ use pacsvault_security::{
 use rustls::{ClientConfig, pki_types::ServerName};
 use tokio::{
     io::BufReader,
-    net::{TcpSocket, TcpStream, lookup_host},
+    net::{TcpSocket, TcpStream},
     time::{sleep, timeout},
 };
 use tokio_rustls::TlsConnector;
@@ -291,18 +292,23 @@ impl Link {
         .shared()
     }
 
-    /// Resolves the host name and returns the first connection that succeeds.
     async fn connect(&self) -> Result<OpenConnection, RequestError> {
-        let resolved = timeout(limits::RESOLVE_TIMEOUT, lookup_host(&self.address)).await;
-        let resolved =
-            resolved.map_err(|_| unreachable_error(&self.address, "DNS resolution timed out"))?;
-        let resolved = resolved.map_err(|error| self.resolve_error(&error))?;
+        pacsvault_dns::connect_with(&self.address, |resolved| self.connect_to_any(resolved))
+            .await
+            .map_err(|error| unreachable_error(&self.address, &error.to_string()))?
+    }
+
+    /// Returns the first connection that succeeds.
+    async fn connect_to_any(
+        &self,
+        resolved: Vec<SocketAddr>,
+    ) -> Result<OpenConnection, RequestError> {
         let last_address = || {
             self.last_address
                 .lock()
                 .unwrap_or_else(PoisonError::into_inner)
         };
-        let addresses = order_addresses(resolved.collect(), self.source, *last_address());
+        let addresses = order_addresses(resolved, self.source, *last_address());
         if addresses.is_empty()
             && let Some(source) = self.source
         {
@@ -392,10 +398,6 @@ impl Link {
             progress,
             expires_at,
         })
-    }
-
-    fn resolve_error(&self, error: &io::Error) -> RequestError {
-        unreachable_error(&self.address, &error.to_string())
     }
 
     fn handshake_error(&self, error: &io::Error) -> RequestError {

@@ -138,7 +138,7 @@ async fn establish(
     as_scp: bool,
 ) -> io::Result<OutgoingAssociation> {
     let memory = budget::reserve(CONNECTION_MEMORY_BYTES).await?;
-    let stream = TcpStream::connect(&destination.address)
+    let stream = pacsvault_dns::connect_tcp(&destination.address)
         .await
         .map_err(in_step("connection"))?;
     stream.set_nodelay(true)?;
