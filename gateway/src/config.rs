@@ -41,6 +41,7 @@ use crate::{hl7::is_supported_charset, peer_binding::PeerBinding};
 const AE_TITLE_BYTES_MAX: usize = 16;
 /// The default limit on concurrent associations.
 pub(crate) const DEFAULT_MAX_ASSOCIATIONS: usize = 256;
+const DEFAULT_SHUTDOWN_TIMEOUT_S: u32 = 30;
 
 /// An error in loading the configuration.
 #[derive(Debug, thiserror::Error)]
@@ -189,6 +190,23 @@ pub struct WebSettings {
     pub default_issuer: Option<String>,
 }
 
+/// The timing of a graceful shutdown.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ShutdownSettings {
+    /// How long the gateway accepts connections after its readiness check has started to fail.
+    pub delay: Duration,
+    /// How long open associations and requests then have to finish.
+    pub timeout: Duration,
+}
+
+impl ShutdownSettings {
+    /// Returns the idle time after which an association is aborted. A modality pauses between
+    /// instances, but a router may never release its association.
+    pub fn idle_timeout(self) -> Duration {
+        self.timeout / 6
+    }
+}
+
 /// The validated configuration of a gateway.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Config {
@@ -208,6 +226,7 @@ pub struct Config {
     pub memory_limit_bytes: Option<u64>,
     /// Replaces the default of [`Config::instance`].
     pub instance_name: Option<String>,
+    pub shutdown: ShutdownSettings,
 }
 
 #[derive(Debug, Deserialize)]
@@ -226,6 +245,9 @@ struct RawConfig {
     ops_listen: Option<SocketAddr>,
     memory_limit_mib: Option<u32>,
     instance_name: Option<String>,
+    #[serde(default)]
+    shutdown_delay_s: u32,
+    shutdown_timeout_s: Option<NonZeroU32>,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -753,6 +775,9 @@ impl Config {
             let reason = format!("the limit must be at least {}", LIMIT_BYTES_MIN >> 20);
             return Err(invalid("memory_limit_mib", reason));
         }
+        let shutdown_timeout_s = raw
+            .shutdown_timeout_s
+            .map_or(DEFAULT_SHUTDOWN_TIMEOUT_S, NonZeroU32::get);
         Ok(Self {
             cluster,
             dicom,
@@ -764,6 +789,10 @@ impl Config {
             ops_listen: raw.ops_listen,
             memory_limit_bytes,
             instance_name: raw.instance_name,
+            shutdown: ShutdownSettings {
+                delay: Duration::from_secs(raw.shutdown_delay_s.into()),
+                timeout: Duration::from_secs(shutdown_timeout_s.into()),
+            },
         })
     }
 

@@ -28,6 +28,16 @@ use crate::{
 const ACCESS_CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
 
+/// The progress of a gateway toward its exit.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Phase {
+    Serving,
+    /// The gateway reports that it is not ready, but still accepts connections.
+    ShutdownDelay,
+    /// The listeners are closed, and open connections finish their work.
+    Draining,
+}
+
 /// The shared state of one gateway process.
 pub struct Gateway {
     pub client: Client,
@@ -37,8 +47,7 @@ pub struct Gateway {
     /// The latest result of [`crate::file_checks`].
     pub file_warnings: watch::Sender<Vec<Warning>>,
     config: RwLock<Arc<Config>>,
-    /// Becomes true when shutdown begins.
-    pub stopping: watch::Sender<bool>,
+    pub(crate) phase: watch::Sender<Phase>,
 }
 
 impl Gateway {
@@ -61,7 +70,7 @@ impl Gateway {
             monitor,
             file_warnings,
             config,
-            stopping: watch::Sender::new(false),
+            phase: watch::Sender::new(Phase::Serving),
         })
     }
 
@@ -80,13 +89,13 @@ impl Gateway {
         *self.config.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(config);
     }
 
-    /// Resolves when shutdown begins.
+    /// Resolves when the endpoints must stop accepting connections.
     pub async fn stopped(&self) {
         // The wait cannot fail, because `self` owns the sender.
         let _ = self
-            .stopping
+            .phase
             .subscribe()
-            .wait_for(|stopping| *stopping)
+            .wait_for(|phase| *phase == Phase::Draining)
             .await;
     }
 

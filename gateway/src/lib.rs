@@ -50,6 +50,7 @@ mod rejection_notes;
 mod resend;
 mod retrieval;
 mod search;
+pub mod shutdown;
 mod slots;
 mod truncation;
 pub mod unreadable;

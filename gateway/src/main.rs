@@ -8,7 +8,7 @@ use pacsvault_client::{Client, Mode};
 use pacsvault_coordinator::isolation;
 use pacsvault_gateway::{
     auth_failures, config::Config, conformance, convert, dicomweb, dimse, file_checks, forwarding,
-    gateway::Gateway, hl7, memory_limit, monitoring, outage, weak_settings,
+    gateway::Gateway, hl7, memory_limit, monitoring, outage, shutdown, weak_settings,
 };
 use pacsvault_gateway_net::{budget, tls};
 use pacsvault_gateway_s3 as s3;
@@ -25,9 +25,6 @@ use tokio::{
 
 #[global_allocator]
 static ALLOCATOR: Allocator = Allocator;
-
-/// How long a graceful shutdown waits for active associations and requests.
-const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(30);
 
 const AFTER_HELP: &str = r#"Examples:
   pacsvault-gateway --config gateway.toml --check
@@ -76,6 +73,9 @@ struct Arguments {
     /// Validate the configuration and certificates, then exit
     #[arg(long)]
     check: bool,
+    /// Validate only the configuration file, without reading certificates or keys, then exit
+    #[arg(long, conflicts_with = "check")]
+    check_config: bool,
     /// Print the DICOM conformance statement as Markdown, then exit
     #[arg(long)]
     conformance: bool,
@@ -109,6 +109,10 @@ fn start(arguments: &Arguments) -> anyhow::Result<()> {
         .clone()
         .context("no configuration file specified; use --config FILE")?;
     let config = Config::load(&path)?;
+    if arguments.check_config {
+        println!("{}: settings are valid", path.display());
+        return Ok(());
+    }
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .thread_name("pacsvault")
@@ -272,19 +276,6 @@ async fn serve(config: Config, path: PathBuf) -> anyhow::Result<()> {
             _ = interrupt.recv() => break,
         }
     }
-    tracing::info!("shutting down; waiting for active associations and requests to finish");
-    gateway.stopping.send_replace(true);
-    let drained = async { while endpoints.join_next().await.is_some() {} };
-    let drained = tokio::time::timeout(SHUTDOWN_TIMEOUT, drained);
-    let (drained, deregistered) =
-        futures::future::join(drained, gateway.monitor.deregister()).await;
-    if let Err(error) = deregistered {
-        tracing::warn!(%error, "cannot deregister; if this gateway does not return, run `pacsvault gateway forget`");
-    }
-    if drained.is_err() {
-        tracing::warn!("graceful shutdown timed out; closing the remaining connections");
-    }
-    gateway.client.coordinator().flush().await;
-    auth_failures::flush(&gateway.client).await;
+    shutdown::run(&gateway, endpoints).await;
     Ok(())
 }

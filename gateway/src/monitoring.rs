@@ -6,10 +6,14 @@ use std::{sync::Arc, time::Duration};
 
 use axum::{Router, extract::State, http::StatusCode, routing::get};
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
+use pacsvault_client::gateway::Readiness;
 use pacsvault_gateway_net::{budget, http_server};
 use tokio::net::TcpListener;
 
-use crate::{gateway::Gateway, hl7};
+use crate::{
+    gateway::{Gateway, Phase},
+    hl7,
+};
 
 /// The upper bounds of the buckets of all duration histograms, in seconds.
 const DURATION_BUCKETS_SECONDS: [f64; 12] = [
@@ -64,7 +68,7 @@ struct MonitoringState {
     metrics: PrometheusHandle,
 }
 
-/// Serves `/metrics`, `/livez` and `/readyz` until the process exits.
+/// Serves `/metrics`, `/livez`, `/readyz` and `/readyz/store` until the process exits.
 pub async fn serve(gateway: Arc<Gateway>, listener: TcpListener, metrics: PrometheusHandle) {
     let routes = Router::new()
         .route(
@@ -73,6 +77,7 @@ pub async fn serve(gateway: Arc<Gateway>, listener: TcpListener, metrics: Promet
         )
         .route("/livez", get(async || "alive\n"))
         .route("/readyz", get(readiness))
+        .route("/readyz/store", get(store_readiness))
         .with_state(MonitoringState { gateway, metrics });
     if let Err(error) = http_server::serve(std::future::pending(), listener, None, routes).await {
         tracing::error!(%error, "health and metrics endpoint failed");
@@ -102,11 +107,24 @@ fn render(state: &MonitoringState) -> String {
 
 /// Reports the gateway as ready if it is not shutting down and can store or read.
 async fn readiness(State(state): State<MonitoringState>) -> (StatusCode, String) {
-    if *state.gateway.stopping.borrow() {
+    report_readiness(&state.gateway, Readiness::is_ready)
+}
+
+/// Reports the gateway as ready if it is not shutting down and can store. This lets a load balancer
+/// move senders away from an isolated site, whose gateways stay ready for reads.
+async fn store_readiness(State(state): State<MonitoringState>) -> (StatusCode, String) {
+    report_readiness(&state.gateway, |readiness| readiness.store.is_ok())
+}
+
+fn report_readiness(
+    gateway: &Gateway,
+    is_sufficient: fn(&Readiness) -> bool,
+) -> (StatusCode, String) {
+    if *gateway.phase.borrow() != Phase::Serving {
         return (StatusCode::SERVICE_UNAVAILABLE, "stopping\n".to_owned());
     }
-    let readiness = state.gateway.monitor.readiness();
-    let status = if readiness.is_ready() {
+    let readiness = gateway.monitor.readiness();
+    let status = if is_sufficient(&readiness) {
         StatusCode::OK
     } else {
         StatusCode::SERVICE_UNAVAILABLE

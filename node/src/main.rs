@@ -69,6 +69,9 @@ struct Arguments {
     /// Validate the configuration and certificates, then exit.
     #[arg(long)]
     check: bool,
+    /// Validate only the configuration file, without reading certificates, keys or disks, then exit.
+    #[arg(long, conflicts_with_all = ["check", "forget_volume", "reset_replica", "ok_to_stop", "unsafe_recover"])]
+    check_config: bool,
     /// Remove the record of the lost volume at PATH, then exit.
     ///
     /// Stop the node first. If PATH is still configured and is empty, the next start formats a new
@@ -200,6 +203,10 @@ fn find_error_code(error: &anyhow::Error) -> Option<ErrorCode> {
 
 fn start(arguments: &Arguments, log_rate_limiter: log::LogRateLimiter) -> anyhow::Result<()> {
     let config = Config::load(&arguments.config)?;
+    if arguments.check_config {
+        println!("{}: settings are valid", arguments.config.display());
+        return Ok(());
+    }
     if arguments.check {
         let credentials = credentials::load(&config)?;
         daemon::check_network(&config)?;

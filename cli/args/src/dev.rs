@@ -32,7 +32,8 @@ pub struct Dev {
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1024..=65520))]
     pub base_port: Option<u16>,
     /// Address on which DICOM, DICOMweb and S3 listen. On an address other than loopback, DICOMweb
-    /// requires a token, but DICOM accepts every client [default: 127.0.0.1]
+    /// requires a token, but DICOM accepts every client. 0.0.0.0 also opens the consoles, which then
+    /// require the same token [default: PACSVAULT_DEV_BIND, or 127.0.0.1]
     #[arg(long, value_name = "IP")]
     pub bind: Option<IpAddr>,
     #[command(subcommand)]

@@ -1,15 +1,19 @@
 //! The data directory of a development cluster.
 //!
 //! ```text
-//! pacsvault-dev.lock    Marks the directory as a development cluster, and is locked while the
-//! cluster runs pacsvault.toml        Client configuration with an operator certificate
-//! gateway-client.toml   Client configuration with a gateway certificate gateway.toml
-//! Configuration of the gateway web-token             The shared token of the web endpoint, if it
-//! is not on a loopback address base-port             The first port of the cluster initialized
-//! Exists once all nodes have joined the cluster for the first time s3-access-key.json    The S3
-//! credentials pki/                  Certificates and encryption keys nodes/NAME/
-//! Configuration, catalog and volume of each node logs/NAME.log         Output of each process
-//! run/control.sock      Control socket of the running cluster ```
+//! pacsvault-dev.lock    Marks the directory, and is locked while the cluster runs
+//! pacsvault.toml        Client configuration with an operator certificate
+//! gateway-client.toml   Client configuration with a gateway certificate
+//! gateway.toml          Configuration of the gateway
+//! web-token             The token of the web interfaces that are not on a loopback address
+//! base-port             The first port of the cluster
+//! initialized           Exists once all nodes have joined the cluster for the first time
+//! s3-access-key.json    The S3 credentials
+//! pki/                  Certificates and encryption keys
+//! nodes/NAME/           Configuration, catalog and volume of each node
+//! logs/NAME.log         Output of each process
+//! run/control.sock      Control socket of the running cluster
+//! ```
 //!
 //! # Invariants
 //!
@@ -168,20 +172,34 @@ impl DataDirectory {
             let token = format!("{}\n", generate_token());
             write(self.path.join(topology::WEB_TOKEN_FILE), token)?;
         }
-        self.set_aside_gateway_config_for_other_address(ports)?;
+        self.set_aside_config_for_other_address(GATEWAY, &ports.dicom_address())?;
         write(self.config_path(GATEWAY), topology::gateway_config(ports))?;
         for node in NODES {
+            self.set_aside_config_for_other_address(node, &ports.console_listen_address(node))?;
             write(self.config_path(node), topology::node_config(node, ports))?;
         }
         create_private_directory(&self.path.join("logs"))?;
         create_private_directory(&self.path.join(RUN_DIRECTORY))
     }
 
-    /// Renames the gateway's configuration if it was written for another address, so that a cluster
+    /// Returns the token that the web interfaces require, or `None` if they allow anonymous access.
+    pub fn web_token(&self, ports: Ports) -> Option<String> {
+        if ports.gateway_ip.is_loopback() {
+            return None;
+        }
+        let text = fs::read_to_string(self.path.join(topology::WEB_TOKEN_FILE)).ok()?;
+        Some(text.trim().to_owned())
+    }
+
+    /// Renames a process's configuration if it was written for another address, so that a cluster
     /// is reachable from other machines only while that is requested.
-    fn set_aside_gateway_config_for_other_address(&self, ports: Ports) -> Result<(), Error> {
-        let path = self.config_path(GATEWAY);
-        let expected_address = format!("\"{}\"", ports.dicom_address());
+    fn set_aside_config_for_other_address(
+        &self,
+        process: &str,
+        address: &str,
+    ) -> Result<(), Error> {
+        let path = self.config_path(process);
+        let expected_address = format!("\"{address}\"");
         match fs::read_to_string(&path) {
             Ok(text) if text.contains(&expected_address) => Ok(()),
             Ok(_) => fs::rename(&path, path.with_extension("toml.old"))
@@ -312,7 +330,7 @@ mod tests {
         fs::write(&path, public_config).expect("write the configuration");
         for (ip, is_kept) in [("0.0.0.0", true), ("127.0.0.1", false)] {
             directory
-                .set_aside_gateway_config_for_other_address(ports(ip))
+                .set_aside_config_for_other_address(GATEWAY, &ports(ip).dicom_address())
                 .expect("the directory is writable");
             assert_eq!(path.exists(), is_kept, "{ip}");
         }

@@ -20,6 +20,8 @@ pub struct ClusterInfo {
     pub dicomweb_url: String,
     /// The URL of the study browser.
     pub study_browser_url: String,
+    /// The token for the web interfaces that are reachable from other machines, if there are any.
+    pub web_token: Option<String>,
     /// The S3 endpoint of the gateway.
     pub s3: S3,
     /// The console of the first running node.

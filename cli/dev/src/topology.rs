@@ -48,7 +48,8 @@ pub fn resolve_target(target: &str) -> Result<Vec<&'static str>, Error> {
 #[derive(Debug, Clone, Copy)]
 pub struct Ports {
     pub base: u16,
-    /// The address on which DICOM, DICOMweb and S3 listen. All other ports are on 127.0.0.1.
+    /// The address on which DICOM, DICOMweb and S3 listen. All other ports are on 127.0.0.1, but
+    /// see [`Ports::console_listen_address`].
     pub gateway_ip: IpAddr,
 }
 
@@ -69,6 +70,18 @@ impl Ports {
     /// its console there.
     pub fn operations_address(self, process: &str) -> String {
         self.address(node_index(process).map_or(3, |index| FIRST_CONSOLE_OFFSET + index))
+    }
+
+    /// Returns the address on which a node serves its console. If the gateway listens on all
+    /// addresses, the consoles do too, so that a container can publish them.
+    pub fn console_listen_address(self, node: &str) -> String {
+        let ip = if self.gateway_ip.is_unspecified() {
+            Ipv4Addr::UNSPECIFIED
+        } else {
+            Ipv4Addr::LOCALHOST
+        };
+        let offset = FIRST_CONSOLE_OFFSET + node_index(node).unwrap_or_default();
+        format!("{ip}:{}", self.base.saturating_add(offset))
     }
 
     /// Returns the gRPC address of a node, or `None` for the gateway.
@@ -140,7 +153,12 @@ fn node_index(process: &str) -> Option<u16> {
 pub fn node_config(node: &str, ports: Ports) -> String {
     let site = site_of(node).unwrap_or_default();
     let listen = ports.grpc_address(node).unwrap_or_default();
-    let operations = ports.operations_address(node);
+    let operations = ports.console_listen_address(node);
+    let console_access = if ports.gateway_ip.is_unspecified() {
+        format!("token_file = \"../../{WEB_TOKEN_FILE}\"")
+    } else {
+        "allow_anonymous = true".to_owned()
+    };
     let endpoints = ports.endpoints();
     format!(
         r#"name = "{node}"
@@ -156,7 +174,7 @@ cert = "../../pki/node-{node}.pem"
 key = "../../pki/node-{node}.key"
 
 [console]
-allow_anonymous = true
+{console_access}
 
 [[volumes]]
 path = "volume"

@@ -65,8 +65,6 @@ const CONTROL_PDU_BYTES_MAX: u32 = 1 << 10;
 const MEMORY_PER_DATA_BYTE: u64 = 5;
 /// The time limit for one write to the connection.
 pub(crate) const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
-/// During shutdown, an association is aborted after it has been idle for this long.
-const SHUTDOWN_IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The maximum length of an outgoing P-DATA PDU, even if the peer accepts longer ones.
 pub(crate) const SENT_PDU_BYTES_MAX: usize = 128 << 10;
 
@@ -464,7 +462,7 @@ impl Association {
         service: Arc<dyn Service>,
         window: usize,
         timeouts: ReadTimeouts,
-        stop: impl Future<Output = ()> + Send,
+        stop: impl Future<Output = Duration> + Send,
     ) -> io::Result<()> {
         let result = self
             .read_loop(reader, service, window, timeouts, stop)
@@ -489,24 +487,25 @@ impl Association {
         service: Arc<dyn Service>,
         window: usize,
         timeouts: ReadTimeouts,
-        stop: impl Future<Output = ()> + Send,
+        stop: impl Future<Output = Duration> + Send,
     ) -> io::Result<Vec<u8>> {
         let permits = Arc::new(Semaphore::new(window));
         let mut tasks: JoinSet<io::Result<()>> = JoinSet::new();
         let mut stop = std::pin::pin!(stop);
-        let mut stopping = false;
+        let mut shutdown_idle_timeout: Option<Duration> = None;
         let mut message = PartialMessage::default();
         loop {
             // `PduReader::next` is not cancellation safe, so one future is polled until it
             // completes.
             let mut next = std::pin::pin!(reader.next_with_admission(check_control_pdu));
             let event = loop {
+                let stopping = shutdown_idle_timeout.is_some();
                 let is_idle = tasks.is_empty() && !message.is_in_progress();
                 let time_limit = match message.is_in_progress() {
                     true => timeouts.within_message,
                     // A peer pauses briefly between instances, so wait a little before aborting an
                     // idle association during shutdown.
-                    false if stopping && is_idle => SHUTDOWN_IDLE_TIMEOUT,
+                    false if is_idle => shutdown_idle_timeout.unwrap_or(timeouts.idle),
                     false => timeouts.idle,
                 };
                 tokio::select! {
@@ -519,7 +518,7 @@ impl Association {
                         Err(_) => return Err(io::ErrorKind::TimedOut.into()),
                     },
                     Some(result) = tasks.join_next(), if !tasks.is_empty() => result.map_err(io::Error::other)??,
-                    () = &mut stop, if !stopping => stopping = true,
+                    limit = &mut stop, if !stopping => shutdown_idle_timeout = Some(limit),
                 }
             };
             match event {

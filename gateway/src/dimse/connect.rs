@@ -14,7 +14,7 @@ use pacsvault_dicom::pdu::{
 use pacsvault_gateway_net::budget::{self, Reservation};
 use pacsvault_ports::BoxFuture;
 use rustls_pki_types::ServerName;
-use tokio::{io::AsyncWriteExt, net::TcpStream, task::JoinSet, time::timeout};
+use tokio::{io::AsyncWriteExt, task::JoinSet, time::timeout};
 use tokio_rustls::{TlsConnector, rustls::ClientConfig};
 
 use super::find_options::FindOptions;

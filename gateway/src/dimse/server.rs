@@ -293,7 +293,7 @@ async fn negotiate<S: AsyncRead + AsyncWrite + Send + Unpin + 'static>(
                 services,
                 window.into(),
                 READ_TIMEOUTS,
-                gateway.stopped(),
+async { gateway.stopped().await; gateway.config().shutdown.idle_timeout() },
             )
             .await;
         gauge.decrement(1.0);

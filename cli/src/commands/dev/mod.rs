@@ -3,7 +3,8 @@
 mod summary;
 
 use std::{
-    net::Ipv4Addr,
+    env,
+    net::{IpAddr, Ipv4Addr},
     path::{Path, PathBuf},
     time::Duration,
 };
@@ -40,12 +41,12 @@ pub async fn run(context: &Context, args: Dev) -> Result<(), Failure> {
             ));
         }
         let on_event = |event: Event| print_event(context, event);
-        let listen = args.bind.unwrap_or(Ipv4Addr::LOCALHOST.into());
+        let listen = args.bind.map_or_else(default_bind_address, Ok)?;
         if !listen.is_loopback() {
             eprint_line(format!(
                 "warning: every client that can reach {listen} can store and retrieve images with \
-                 DICOM. DICOMweb and the study browser require the token in the file web-token in \
-                 the data directory."
+                 DICOM. In a container, publish the ports only on 127.0.0.1 unless you trust the \
+                 network."
             ));
         }
         let data_dir = args.data_dir.as_deref();
@@ -106,6 +107,19 @@ pub async fn run(context: &Context, args: Dev) -> Result<(), Failure> {
         }
     }
     Ok(())
+}
+
+/// Returns the address that applies without `--bind`. The container image sets the variable. The
+/// argument parser does not read it, because subcommands must ignore it but reject the option.
+fn default_bind_address() -> Result<IpAddr, Failure> {
+    match env::var("PACSVAULT_DEV_BIND") {
+        Ok(text) if !text.is_empty() => text.parse().map_err(|_| {
+            Failure::usage(format!(
+                "PACSVAULT_DEV_BIND must be an IP address, but is {text:?}"
+            ))
+        }),
+        Ok(_) | Err(_) => Ok(Ipv4Addr::LOCALHOST.into()),
+    }
 }
 
 /// Returns the data directory of the cluster that a subcommand controls: the one given with

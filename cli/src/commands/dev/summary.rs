@@ -25,6 +25,10 @@ pub fn examples(info: &ClusterInfo, needs_export: bool) -> Vec<(&'static str, St
         access_key_id,
         secret_access_key,
     } = &info.s3.access_key;
+    let curl = match &info.web_token {
+        Some(token) => format!("curl --oauth2-bearer {token}"),
+        None => "curl".to_owned(),
+    };
     let mut examples = Vec::new();
     if needs_export {
         examples.push((
@@ -48,7 +52,7 @@ pub fn examples(info: &ClusterInfo, needs_export: bool) -> Vec<(&'static str, St
         ),
         (
             "Search with DICOMweb",
-            format!("curl {}/studies", info.dicomweb_url),
+            format!("{curl} {}/studies", info.dicomweb_url),
         ),
         (
             "List studies with S3",
@@ -94,9 +98,11 @@ pub fn summary(info: &ClusterInfo, needs_export: bool) -> String {
             "  Data directory  {} ({lifetime})",
             path_text(&info.data_dir)
         ),
-        String::new(),
-        "Try these commands in another terminal:".to_owned(),
     ];
+    if let Some(token) = &info.web_token {
+        lines.push(format!("  Web token       {token}"));
+    }
+    lines.push("\nTry these commands in another terminal:".to_owned());
     for (description, commands) in examples(info, needs_export) {
         lines.push(format!("\n  # {description}"));
         lines.extend(commands.lines().map(|command| format!("  {command}")));
