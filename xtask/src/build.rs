@@ -32,6 +32,9 @@ impl Build {
         if self != Self::Development {
             command.args(["--profile", self.directory_name()]);
         }
+        if self == Self::Distribution {
+            command.arg("--locked");
+        }
         self.select_rocksdb(&mut command);
         command
     }

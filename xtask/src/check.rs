@@ -32,6 +32,7 @@ pub fn run(options: &CheckOptions) -> anyhow::Result<()> {
     bugs::check()?;
     manifests::run()?;
     systemd::run()?;
+    check_workflows()?;
     if options.pure {
         return Ok(());
     }
@@ -52,6 +53,14 @@ pub fn run(options: &CheckOptions) -> anyhow::Result<()> {
         "warnings",
     ]))?;
     check_api_documentation()
+}
+
+fn check_workflows() -> anyhow::Result<()> {
+    if !prerequisites::ACTIONLINT.provide_or_skip("the check of the GitHub workflows")? {
+        return Ok(());
+    }
+    let workflows = tools::find_files(&tools::root().join(".github/workflows"), "yml")?;
+    tools::run(tools::command("actionlint").args(workflows))
 }
 
 /// Builds the documentation of every crate, including private items, and fails on any warning, such

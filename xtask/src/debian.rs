@@ -5,7 +5,11 @@
 //! runs no maintainer scripts, does not change the package database and does not need root. Only
 //! compilers and headers are installed with [`install`].
 
-use std::{fs, path::Path, process::Command};
+use std::{
+    fs,
+    path::{Path, PathBuf},
+    process::Command,
+};
 
 use anyhow::{Context, ensure};
 
@@ -64,6 +68,29 @@ pub fn unpack(packages: &[&str], prefix: &Path) -> anyhow::Result<()> {
         }
     }
     fs::remove_dir_all(&archives).with_context(|| format!("cannot remove {}", archives.display()))
+}
+
+/// Downloads `packages` and all their dependencies into `dir`, regardless of what this machine has
+/// installed. Returns the paths of the archives.
+pub fn download_with_all_dependencies(
+    packages: &[&str],
+    dir: &Path,
+) -> anyhow::Result<Vec<PathBuf>> {
+    update_private_lists()?;
+    fs::create_dir_all(dir.join("partial"))?;
+    tools::output(
+        private_apt_get()
+            .args(["-o", "Dir::State::Status=/dev/null", "-o"])
+            .arg(format!("Dir::Cache::Archives={}", dir.display()))
+            .args([
+                "install",
+                "--download-only",
+                "--yes",
+                "--no-install-recommends",
+            ])
+            .args(packages),
+    )?;
+    tools::find_files(dir, "deb")
 }
 
 /// Installs build dependencies system-wide, after listing every package that this adds or upgrades.

@@ -17,11 +17,10 @@ mod controls;
 mod crash_points;
 mod debian;
 mod demo;
+mod dist;
 mod docs;
 mod grpc_reference;
 mod health_reference;
-mod image;
-mod image_test;
 mod layers;
 mod manifests;
 mod observability;
@@ -93,8 +92,10 @@ enum Command {
     },
     /// Run benchmarks with the release profile
     Bench(bench::Options),
-    /// Build the container image with podman or buildah
-    Image(image::Options),
+    /// Build the release artifacts: a tarball, a Debian package, container images and the Helm chart
+    Dist(dist::Options),
+    /// Build only the container images
+    Image(dist::image::Options),
 }
 
 fn main() -> ExitCode {
@@ -153,7 +154,8 @@ fn run(command: Command) -> anyhow::Result<()> {
             Build::Benchmark.run("pacsvault-chaos", &arguments)
         }
         Command::Bench(options) => bench::run(&options),
-        Command::Image(options) => image::run(&options),
+        Command::Dist(options) => dist::run(&options),
+        Command::Image(options) => dist::image::run(&options),
     }
 }
 

@@ -109,6 +109,46 @@ pub const SYSTEMD_ANALYZE: Prerequisite = Prerequisite {
     tests: NO_TESTS,
 };
 
+pub const ACTIONLINT: Prerequisite = Prerequisite {
+    name: "actionlint",
+    probe: "actionlint -version",
+    source: Source::Conda {
+        package: "actionlint",
+        version: "1.7.12",
+        program: "actionlint",
+    },
+    tests: NO_TESTS,
+};
+
+pub const DPKG_DEV: Prerequisite = Prerequisite {
+    name: "dpkg-dev",
+    probe: "dpkg-shlibdeps --version",
+    source: Source::Machine {
+        requirement: "building the artifacts requires Debian and its dpkg-dev package",
+    },
+    tests: NO_TESTS,
+};
+
+pub const DEBOOTSTRAP: Prerequisite = Prerequisite {
+    name: "debootstrap",
+    probe: "debootstrap --version",
+    source: Source::Debian {
+        packages: &["debootstrap"],
+        programs: &["usr/sbin/debootstrap"],
+        relocation: r#"export DEBOOTSTRAP_DIR="$prefix/usr/share/debootstrap" PATH="$PATH:$prefix/usr/bin""#,
+    },
+    tests: NO_TESTS,
+};
+
+pub const NAMESPACES: Prerequisite = Prerequisite {
+    name: "namespaces",
+    probe: r#"test "$(id -u)" = 0 && unshare --mount --net --cgroup --pid --fork true"#,
+    source: Source::Machine {
+        requirement: "testing the artifacts requires root and permission to create namespaces",
+    },
+    tests: NO_TESTS,
+};
+
 pub const CHROMIUM: Prerequisite = Prerequisite {
     name: "chromium",
     probe: "chromium --version || chromium-browser --version || google-chrome --version",

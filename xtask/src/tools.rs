@@ -128,7 +128,7 @@ pub fn image_name() -> String {
     format!("localhost/pacsvault:{}", env!("CARGO_PKG_VERSION"))
 }
 
-/// Returns the name of the image that `cargo xtask image --backup` builds.
+/// Returns the name of the backup image that `cargo xtask image` builds.
 pub fn backup_image_name() -> String {
     image_name().replace(':', "-backup:")
 }

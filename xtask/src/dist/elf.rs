@@ -1,0 +1,139 @@
+//! Inspects and strips executables.
+
+use std::{
+    fs,
+    path::{Path, PathBuf},
+    process::Command,
+};
+
+use anyhow::{Context, bail, ensure};
+
+use super::VERSION;
+use crate::{build::PRODUCT_BINARIES, tools};
+
+/// The libraries that a release may need. `docs/getting-started/installation.md` lists their
+/// packages.
+const SYSTEM_LIBRARIES: [&str; 5] = [
+    "libc.so.6",
+    "libm.so.6",
+    "libgcc_s.so.1",
+    "libstdc++.so.6",
+    "libcrypto.so.3",
+];
+const SYSTEM_LOADERS: [&str; 2] = ["/lib64/ld-linux-x86-64.so.2", "/lib/ld-linux-aarch64.so.1"];
+
+/// What an executable or a shared library needs in order to be loaded.
+#[derive(Default)]
+pub struct Linkage {
+    pub loader: Option<String>,
+    /// The file names of the shared libraries, without the loader.
+    pub libraries: Vec<String>,
+    /// The directories in `RPATH` and `RUNPATH`.
+    pub search_path: Vec<PathBuf>,
+}
+
+impl Linkage {
+    pub fn read(path: &Path) -> anyhow::Result<Self> {
+        let headers = tools::output(
+            Command::new("readelf")
+                .args(["--dynamic", "--program-headers", "--wide"])
+                .arg(path)
+                .env("LC_ALL", "C"),
+        )?;
+        Ok(Self::parse(&headers))
+    }
+
+    fn parse(headers: &str) -> Self {
+        let mut linkage = Self::default();
+        for (label, value) in headers.lines().filter_map(|line| line.split_once('[')) {
+            let value = value.trim_end_matches(']');
+            if let Some(loader) = value.strip_prefix("Requesting program interpreter: ") {
+                linkage.loader = Some(loader.to_owned());
+            } else if label.contains("(NEEDED)") && !value.starts_with("ld-linux") {
+                linkage.libraries.push(value.to_owned());
+            } else if label.contains("(RPATH)") || label.contains("(RUNPATH)") {
+                linkage
+                    .search_path
+                    .extend(value.split(':').map(PathBuf::from));
+            }
+        }
+        linkage
+    }
+
+    fn check_system_only(&self) -> anyhow::Result<()> {
+        for library in &self.libraries {
+            ensure!(
+                SYSTEM_LIBRARIES.contains(&library.as_str()),
+                "it needs {library}"
+            );
+        }
+        if let Some(directory) = self.search_path.first() {
+            bail!("it loads libraries from {}", directory.display());
+        }
+        if let Some(loader) = &self.loader {
+            ensure!(
+                SYSTEM_LOADERS.contains(&loader.as_str()),
+                "it needs the loader {loader}"
+            );
+        }
+        Ok(())
+    }
+}
+
+/// Fails if a product binary depends on the build environment or belongs to another version.
+pub fn check_distributable(bin_dir: &Path) -> anyhow::Result<()> {
+    for name in PRODUCT_BINARIES {
+        let path = bin_dir.join(name);
+        Linkage::read(&path)?.check_system_only().with_context(|| {
+            format!(
+                "cannot package {}, which depends on the build environment (rebuild it without \
+                 ROCKSDB_LIB_DIR and custom linker flags)",
+                path.display()
+            )
+        })?;
+        let version = tools::output(Command::new(&path).arg("--version"))?;
+        ensure!(
+            version.split_whitespace().any(|word| word == VERSION),
+            "cannot package {} as version {VERSION}: it reports \"{}\"; rebuild it",
+            path.display(),
+            version.trim()
+        );
+    }
+    Ok(())
+}
+
+/// Copies the product binaries without their symbol tables.
+pub fn copy_stripped(bin_dir: &Path, destination: &Path) -> anyhow::Result<()> {
+    fs::create_dir_all(destination)?;
+    for name in PRODUCT_BINARIES {
+        tools::output(
+            Command::new("strip")
+                .args(["--remove-section=.comment", "-o"])
+                .arg(destination.join(name))
+                .arg(bin_dir.join(name)),
+        )?;
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn dependency_on_the_build_environment_is_rejected() {
+        let portable = "  [Requesting program interpreter: /lib64/ld-linux-x86-64.so.2]\n\
+                        0x01 (NEEDED) Shared library: [libc.so.6]\n\
+                        0x01 (NEEDED) Shared library: [ld-linux-x86-64.so.2]\n";
+        assert!(Linkage::parse(portable).check_system_only().is_ok());
+        for line in [
+            "0x01 (NEEDED) Shared library: [librocksdb.so.11]",
+            "0x1d (RUNPATH) Library runpath: [/home/alice/lib]",
+            "0x0f (RPATH) Library rpath: [$ORIGIN]",
+            "  [Requesting program interpreter: /opt/glibc/ld-linux-x86-64.so.2]",
+        ] {
+            let linkage = Linkage::parse(&format!("{portable}{line}"));
+            assert!(linkage.check_system_only().is_err(), "{line}");
+        }
+    }
+}
