@@ -21,6 +21,7 @@ mod dist;
 mod docs;
 mod grpc_reference;
 mod health_reference;
+mod kubernetes;
 mod layers;
 mod manifests;
 mod observability;
@@ -90,6 +91,8 @@ enum Command {
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         arguments: Vec<String>,
     },
+    /// Test installation, upgrades and failures on local Kubernetes clusters (requires root)
+    Kubernetes(kubernetes::Options),
     /// Run benchmarks with the release profile
     Bench(bench::Options),
     /// Build the release artifacts: a tarball, a Debian package, container images and the Helm chart
@@ -153,6 +156,7 @@ fn run(command: Command) -> anyhow::Result<()> {
             Build::Benchmark.build_product()?;
             Build::Benchmark.run("pacsvault-chaos", &arguments)
         }
+        Command::Kubernetes(options) => kubernetes::run(&options),
         Command::Bench(options) => bench::run(&options),
         Command::Dist(options) => dist::run(&options),
         Command::Image(options) => dist::image::run(&options),

@@ -1,0 +1,63 @@
+"""Chooses node ports as an external load balancer would.
+
+Connections are distributed round robin over the machines that pass their health checks. A failed connection is not
+retried on another machine, so every failure that Kubernetes causes is visible to the modality.
+"""
+
+import http.client
+import itertools
+import socket
+import threading
+from dataclasses import dataclass
+
+CHECK_INTERVAL_S = 1
+CHECK_TIMEOUT_S = 1
+UNHEALTHY_THRESHOLD = 2
+
+
+@dataclass(frozen=True)
+class Backend:
+    address: str
+    port: int
+    # Only a Service of type LoadBalancer has this port. Without it, the check connects to `port`.
+    health_check_port: int | None
+
+    def check_health(self):
+        try:
+            if self.health_check_port is None:
+                socket.create_connection((self.address, self.port), CHECK_TIMEOUT_S).close()
+                return True
+            connection = http.client.HTTPConnection(self.address, self.health_check_port, timeout=CHECK_TIMEOUT_S)
+            connection.request("GET", "/healthz", headers={"Connection": "close"})
+            with connection.getresponse() as response:
+                return response.status == 200
+        except (OSError, http.client.HTTPException):
+            return False
+
+
+class LoadBalancer:
+    def __init__(self, backends):
+        self.failed_checks = dict.fromkeys(backends, UNHEALTHY_THRESHOLD)
+        self.connection_numbers = itertools.count()
+        self.closed = threading.Event()
+        for backend in backends:
+            threading.Thread(target=self._monitor, args=[backend], daemon=True).start()
+
+    def choose(self):
+        """Returns the address and port for the next connection, or None if no machine is healthy."""
+        healthy = [backend for backend, failures in self.failed_checks.items() if failures < UNHEALTHY_THRESHOLD]
+        if not healthy:
+            return None
+        backend = healthy[next(self.connection_numbers) % len(healthy)]
+        return backend.address, backend.port
+
+    def close(self):
+        self.closed.set()
+
+    def _monitor(self, backend):
+        while not self.closed.is_set():
+            if backend.check_health():
+                self.failed_checks[backend] = 0
+            else:
+                self.failed_checks[backend] += 1
+            self.closed.wait(CHECK_INTERVAL_S)
