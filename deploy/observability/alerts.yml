@@ -86,6 +86,20 @@ groups:
             Check whether the cluster is down or only its monitoring has failed.
           runbook_url: docs/runbooks/metrics-absent.md
 
+      # A cluster that has had no gateway for two days is assumed to serve only gRPC clients. The health check
+      # `gateways` keeps reporting the last gateway until an operator forgets it.
+      - alert: PacsvaultNoGateway
+        expr: group by (job) (last_over_time(pacsvault_gateway_ready[2d])) unless max by (job) (pacsvault_gateway_ready) == 1
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          summary: No gateway is ready.
+          description: >-
+            No monitored gateway of cluster {{ $labels.job }} is running and ready, so modalities and viewers cannot
+            store or retrieve images.
+          runbook_url: docs/runbooks/gateway-unavailable.md
+
       - alert: PacsvaultRepairStalled
         expr: |
           max by (job) (pacsvault_content_bytes{failures_tolerated="0"}) > 0
@@ -270,3 +284,45 @@ groups:
             Node {{ $labels.node }} of cluster {{ $labels.job }} can simulate clock and disk failures. Unless a chaos
             test is in progress, restart the node without `PACSVAULT_INJECT`.
           runbook_url: docs/runbooks/fault-injection-enabled.md
+
+  # The controller is not on the data path, so these alerts are warnings. They never fire outside Kubernetes.
+  - name: pacsvault-kubernetes
+    rules:
+      - alert: PacsvaultRolloutFailed
+        expr: max by (job) (pacsvault_controller_rollout_failed) == 1
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: A rollout has failed.
+          description: >-
+            A node of cluster {{ $labels.job }} did not become healthy with the new revision, so the rollout has
+            stopped. Correct the image or the configuration, or roll back.
+          runbook_url: docs/runbooks/rollout-failed.md
+
+      # With a broken image or configuration, the new pod does not start while the previous one keeps running.
+      - alert: PacsvaultControllerDown
+        expr: |
+          group by (job) (up{pod=~"pacsvault-controller-.+"} == 0)
+            or group by (job) (last_over_time(pacsvault_controller_ready[2d])) unless group by (job) (pacsvault_controller_ready)
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: The controller is absent or cannot start.
+          description: >-
+            The controller of cluster {{ $labels.job }} is not running, or its new pod cannot start. Nodes are not
+            upgraded, and certificates are renewed only while a controller runs.
+          runbook_url: docs/runbooks/rollout-failed.md
+
+      - alert: PacsvaultControllerNotReady
+        expr: min by (job) (pacsvault_controller_ready) == 0 unless max by (job) (pacsvault_controller_rollout_failed) == 1
+        for: 2h
+        labels:
+          severity: warning
+        annotations:
+          summary: An installation or a rollout has not finished.
+          description: >-
+            The controller of cluster {{ $labels.job }} has not been ready for two hours. Its log states what it is
+            waiting for.
+          runbook_url: docs/runbooks/rollout-failed.md

@@ -354,3 +354,58 @@ tests:
         eval_time: 16m
         exp_samples:
           - {labels: 'ALERTS{alertname="PacsvaultHealthMetricsAbsent",alertstate="firing",severity="critical",job="v"}', value: 1}
+
+  - name: the loss of the last ready gateway raises an alert
+    interval: 1m
+    input_series:
+      - {series: 'pacsvault_gateway_ready{job="removed",instance="g1"}', values: 1x9 stale}
+      - {series: 'pacsvault_gateway_ready{job="unready",instance="g1"}', values: 1x9 0x20}
+      - {series: 'pacsvault_gateway_ready{job="redundant",instance="g1"}', values: 1x9 stale}
+      - {series: 'pacsvault_gateway_ready{job="redundant",instance="g2"}', values: 1x30}
+    promql_expr_test:
+      - {expr: 'ALERTS{alertname="PacsvaultNoGateway",alertstate="firing"}', eval_time: 11m, exp_samples: []}
+      - expr: ALERTS{alertname="PacsvaultNoGateway",alertstate="firing"}
+        eval_time: 13m
+        exp_samples:
+          - {labels: 'ALERTS{alertname="PacsvaultNoGateway",alertstate="firing",severity="critical",job="removed"}', value: 1}
+          - {labels: 'ALERTS{alertname="PacsvaultNoGateway",alertstate="firing",severity="critical",job="unready"}', value: 1}
+
+  - name: a failed rollout raises an alert
+    interval: 1m
+    input_series:
+      - {series: 'pacsvault_controller_rollout_failed{job="v"}', values: 0x9 1x20}
+    promql_expr_test:
+      - {expr: 'ALERTS{alertname="PacsvaultRolloutFailed",alertstate="firing"}', eval_time: 9m, exp_samples: []}
+      - expr: ALERTS{alertname="PacsvaultRolloutFailed",alertstate="firing"}
+        eval_time: 12m
+        exp_samples:
+          - {labels: 'ALERTS{alertname="PacsvaultRolloutFailed",alertstate="firing",severity="warning",job="v"}', value: 1}
+
+  - name: a controller that is absent or cannot start raises an alert
+    interval: 1m
+    input_series:
+      - {series: 'pacsvault_controller_ready{job="removed"}', values: 1x9 stale}
+      - {series: 'pacsvault_controller_ready{job="healthy"}', values: 1x30}
+      - {series: 'pacsvault_controller_ready{job="broken"}', values: 1x30}
+      - {series: 'up{job="broken",pod="pacsvault-controller-5d-x"}', values: _x10 0x20}
+    promql_expr_test:
+      - {expr: 'ALERTS{alertname="PacsvaultControllerDown",alertstate="firing"}', eval_time: 19m, exp_samples: []}
+      - expr: ALERTS{alertname="PacsvaultControllerDown",alertstate="firing"}
+        eval_time: 21m
+        exp_samples:
+          - {labels: 'ALERTS{alertname="PacsvaultControllerDown",alertstate="firing",severity="warning",job="removed"}', value: 1}
+          - {labels: 'ALERTS{alertname="PacsvaultControllerDown",alertstate="firing",severity="warning",job="broken"}', value: 1}
+
+  - name: an unfinished rollout raises an alert unless it has failed
+    interval: 1m
+    input_series:
+      - {series: 'pacsvault_controller_ready{job="v"}', values: 0x130}
+      - {series: 'pacsvault_controller_rollout_failed{job="v"}', values: 0x130}
+      - {series: 'pacsvault_controller_ready{job="failed"}', values: 0x130}
+      - {series: 'pacsvault_controller_rollout_failed{job="failed"}', values: 1x130}
+    promql_expr_test:
+      - {expr: 'ALERTS{alertname="PacsvaultControllerNotReady",alertstate="firing"}', eval_time: 119m, exp_samples: []}
+      - expr: ALERTS{alertname="PacsvaultControllerNotReady",alertstate="firing"}
+        eval_time: 121m
+        exp_samples:
+          - {labels: 'ALERTS{alertname="PacsvaultControllerNotReady",alertstate="firing",severity="warning",job="v"}', value: 1}

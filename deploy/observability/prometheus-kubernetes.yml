@@ -19,3 +19,5 @@ scrape_configs:
         action: keep
       - source_labels: [__meta_kubernetes_pod_name]
         target_label: instance
+      - source_labels: [__meta_kubernetes_pod_name]
+        target_label: pod

@@ -451,7 +451,7 @@ impl Association {
     /// Reads messages and dispatches requests to `service` until the association ends.
     ///
     /// At most `window` requests are handled concurrently. After `stop` resolves, the association
-    /// is aborted as soon as it has been idle for a few seconds.
+    /// is aborted as soon as it has been idle for the duration that `stop` returned.
     ///
     /// # Errors
     ///

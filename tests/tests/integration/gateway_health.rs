@@ -218,6 +218,7 @@ fn isolated_gateway_is_ready_until_the_period_ends() -> anyhow::Result<()> {
         gateway.check_requests("c_store", "none")?;
         cluster.processes.signal("STOP", |node| node.site != "a")?;
         gateway.wait_for_readiness(cluster, 200, "PV-SITE-ISOLATED")?;
+        ensure!(gateway.process.probe("/readyz/store")?.0 == 503);
         gateway.check_requests("qido", "none")?;
         gateway.check_requests("c_store stow s3", "isolated")?;
         gateway.wait_for_readiness(cluster, 503, "PV-SITE-ISOLATED")?;
@@ -277,5 +278,37 @@ fn gateway_that_cannot_work_is_reported() -> anyhow::Result<()> {
         ensure_contains(&admin(cluster, "gateway list")?, &[NAME])?;
         admin(cluster, &format!("gateway forget {NAME}"))?;
         wait_for_check(cluster, "gateways", "ok").map(drop)
+    })
+}
+
+#[test]
+fn association_opened_during_the_shutdown_delay_finishes() -> anyhow::Result<()> {
+    TestCluster::start(TMP, 3, 1)?.run(|cluster| {
+        let mut gateway = Gateway::prepare(
+            &cluster.processes,
+            "gateway",
+            "",
+            "default_allow = [\"store\"]",
+        )?;
+        let config = fs::read_to_string(&gateway.config_path)?;
+        fs::write(
+            &gateway.config_path,
+            format!("shutdown_delay_s = 8\nshutdown_timeout_s = 600\n{config}"),
+        )?;
+        gateway.spawn()?;
+        cluster.wait_until(WAIT_TIMEOUT, "the gateway to start", || {
+            Ok(gateway.probe("/livez").is_ok())
+        })?;
+        let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/tools/gateway_shutdown.py");
+        let pid = gateway.pid().context("the gateway is not running")?;
+        output(
+            Command::new(python()?)
+                .arg(script)
+                .arg(pid.to_string())
+                .arg(gateway.dicom_port.to_string())
+                .arg(&gateway.ops),
+        )?;
+        ensure!(gateway.wait_for_exit(WAIT_TIMEOUT)?.success());
+        Ok(())
     })
 }

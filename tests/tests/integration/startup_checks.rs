@@ -5,8 +5,10 @@
 use std::{
     fs,
     path::{Path, PathBuf},
+    process::Command,
 };
 
+use pacsvault_harness::{Gateway, output};
 use pacsvault_runtime::wall_now;
 use pacsvault_security::Authority;
 use pacsvault_testkit::{
@@ -341,4 +343,25 @@ fn port_or_directory_in_use_prevents_startup() -> anyhow::Result<()> {
         // The running node is unaffected.
         cluster.wait_until_ready(WAIT_TIMEOUT)
     })
+}
+
+#[test]
+fn check_config_finds_a_typo_without_certificates() -> anyhow::Result<()> {
+    let cluster = TestCluster::prepare(TMP, 3, 1)?;
+    let processes = &cluster.processes;
+    let gateway = Gateway::prepare(processes, "gateway", "", "")?;
+    fs::remove_dir_all(processes.pki_dir())?;
+    for (binary, config) in [
+        ("pacsvault-node", &processes.nodes[0].config_path),
+        ("pacsvault-gateway", &gateway.config_path),
+    ] {
+        let mut command = Command::new(processes.bin_dir.join(binary));
+        command.arg("--check-config").arg("--config").arg(config);
+        ensure_contains(&output(&mut command)?, &["settings are valid"])?;
+        let text = fs::read_to_string(config)?;
+        fs::write(config, format!("misspelled = 1\n{text}"))?;
+        let error = output(&mut command).expect_err("the setting is unknown");
+        ensure_contains(&format!("{error:#}"), &["misspelled"])?;
+    }
+    Ok(())
 }
