@@ -13,6 +13,7 @@ services:
       - 127.0.0.1:11112:11112 # DICOM
       - 127.0.0.1:11113:11113 # DICOMweb and the study browser
       - 127.0.0.1:11114:11114 # S3
+      - 127.0.0.1:11116:11116 # The console of node a1
     volumes:
       - data:/data
     tmpfs:

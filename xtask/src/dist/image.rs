@@ -188,7 +188,12 @@ fn execution_parameters(repository: &str, tag: &str) -> Value {
         "Entrypoint": ["pacsvault"],
         "User": format!("{USER_ID}:{USER_ID}"),
         // Published ports cannot reach a server that listens on the container's loopback address.
-        "Env": ["PATH=/usr/local/bin:/usr/bin", "PACSVAULT_DEV_LISTEN=0.0.0.0"],
+        // `docker exec` finds a development cluster through its record in the state directory.
+        "Env": [
+            "PATH=/usr/local/bin:/usr/bin",
+            "PACSVAULT_DEV_BIND=0.0.0.0",
+            "XDG_STATE_HOME=/tmp",
+        ],
         "Labels": {
             "org.opencontainers.image.title": repository,
             "org.opencontainers.image.description": "Distributed archive for DICOM images",
