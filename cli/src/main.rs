@@ -21,7 +21,8 @@ use std::{ffi::OsString, process::ExitCode};
 
 use clap::error::ContextKind;
 use pacsvault_cli_args::{
-    Cli, Command, Common, Data, Protection, Tools, backup::Backup, help, media::Media,
+    Cli, Command, Common, Data, Operations, Protection, Tools, backup::Backup, help,
+    kubernetes::Kubernetes, media::Media,
 };
 use pacsvault_ports::peer::ErrorCode;
 use pacsvault_runtime::allocator::{Allocator, keep_freed_memory};
@@ -41,6 +42,10 @@ fn main() -> ExitCode {
         Ok(cli) => cli,
         Err(error) => return report_usage_error(&error, &arguments),
     };
+    if let Command::Operations(Operations::Kubernetes(Kubernetes::Controller { .. })) = &command {
+        // The log is the controller's only output.
+        global.verbose = global.verbose.saturating_add(1);
+    }
     log_to_stderr(global.verbose);
     if global.purpose.is_none() && copies_archive(&command) {
         global.purpose = Some("backup".to_owned());

@@ -101,9 +101,6 @@ pub enum Error {
     /// The keyring cannot be read for inclusion in the Kubernetes Secrets.
     #[error(transparent)]
     KeyringForSecrets(Box<Self>),
-    /// The namespace manifest that is compiled into the binary is invalid.
-    #[error("cannot parse the built-in namespace manifest: {0}")]
-    NamespaceManifest(serde_json::Error),
 }
 
 impl Error {

@@ -4,34 +4,45 @@
 //!
 //! - Existing certificates and keys in the directory are used unchanged. The gateways' keyring is
 //!   derived from the complete keyring in every call, so that it follows key rotations.
-//! - The names of the Secrets and of their entries match those that `deploy/kubernetes` mounts.
+//! - The names of the Secrets and of their entries match those that the Helm chart mounts.
 
-use std::{fs, path::Path};
+use std::{collections::BTreeMap, fs, path::Path};
 
 use base64::{Engine, prelude::BASE64_STANDARD};
 use pacsvault_files::IfExists;
 use pacsvault_keys::file::KEYRING_FILE;
-use pacsvault_model::ids::{SiteName, Tenant};
+use pacsvault_model::ids::{SiteName, Tenant, WallMillis};
 use pacsvault_runtime::wall_now;
 use pacsvault_security::{
     Authority, Role,
     http_auth::generate_token,
     pki::{CertificateRequest, MEMBER_DAYS_DEFAULT, write_self_signed},
 };
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
 use crate::{error::Error, keyring};
 
-/// The manifest of the namespace, which must be applied before the Secrets.
-const NAMESPACE_MANIFEST: &str = include_str!("../../../deploy/kubernetes/namespace.json");
+/// The Secret with the certificates of all nodes and the complete keyring.
+pub const NODES_SECRET: &str = "pacsvault-nodes";
+/// The Secret with the certificate `operator/pacsvault`.
+pub const OPERATOR_SECRET: &str = "pacsvault-operator";
+/// The entry of every Secret that contains the trusted CA certificates.
+pub const CA_ENTRY: &str = "ca.pem";
+/// The entry with the certificate of a client.
+pub const CERTIFICATE_ENTRY: &str = "cert.pem";
+/// The entry with the private key of a client.
+pub const KEY_ENTRY: &str = "key.pem";
 /// The prefix of the names of nodes and Secrets in the manifests.
-const NAME_PREFIX: &str = "pacsvault";
+pub const NAME_PREFIX: &str = "pacsvault";
 /// The file in which the restricted keyring of the gateways is kept.
 const GATEWAY_KEYRING_FILE: &str = "pacsvault-gateway-keyring.toml";
 const WEBHOOK_NAME: &str = "eviction-webhook";
 /// The webhook's certificate is long-lived because it grants no access and its expiry is not
 /// monitored.
 const WEBHOOK_CERTIFICATE_DAYS: u32 = 3_650;
+
+/// The contents of a Secret, by file name.
+pub type Entries = BTreeMap<String, String>;
 
 /// The deployment that the Secrets are for.
 pub struct Options {
@@ -45,10 +56,118 @@ pub struct Options {
     pub backup: bool,
     /// Whether to omit the keyring.
     pub without_keys: bool,
-    /// The name in the certificate of the gateways.
+    /// The sites that have gateways.
+    pub gateway_sites: Vec<SiteName>,
+    /// The gateways of each site have the certificate `gateway/NAME-SITE`.
     pub gateway_name: String,
     /// The tenants whose keys the gateways receive.
     pub gateway_tenants: Vec<Tenant>,
+}
+
+impl Options {
+    /// Returns the holders of all certificates of the deployment.
+    pub fn members(&self) -> Vec<Member> {
+        let mut members = Vec::new();
+        for (site, count) in &self.nodes {
+            for ordinal in 0..*count {
+                members.push(Member::node(node_name(site, ordinal), &self.namespace));
+            }
+        }
+        members.push(Member::client(Role::Operator, NAME_PREFIX, OPERATOR_SECRET));
+        for site in &self.gateway_sites {
+            let name = format!("{}-{site}", self.gateway_name);
+            let secret = format!("{NAME_PREFIX}-gateway-{site}");
+            members.push(Member::client(Role::Gateway, &name, &secret));
+        }
+        if self.backup {
+            members.push(Member::client(
+                Role::Backup,
+                NAME_PREFIX,
+                "pacsvault-backup",
+            ));
+        }
+        members
+    }
+}
+
+/// The holder of a certificate, and the location of that certificate in the Secrets.
+pub struct Member {
+    pub role: Role,
+    pub name: String,
+    /// The name of the Secret.
+    pub secret: String,
+    pub certificate_entry: String,
+    pub key_entry: String,
+    hosts: Vec<String>,
+}
+
+impl Member {
+    fn node(name: String, namespace: &str) -> Self {
+        Self {
+            role: Role::Node,
+            secret: NODES_SECRET.to_owned(),
+            certificate_entry: format!("{name}.pem"),
+            key_entry: format!("{name}.key"),
+            hosts: vec![
+                format!("{name}.pacsvault-peers.{namespace}.svc"),
+                format!("pacsvault.{namespace}.svc"),
+                "localhost".to_owned(),
+            ],
+            name,
+        }
+    }
+
+    fn client(role: Role, name: &str, secret: &str) -> Self {
+        Self {
+            role,
+            name: name.to_owned(),
+            secret: secret.to_owned(),
+            certificate_entry: CERTIFICATE_ENTRY.to_owned(),
+            key_entry: KEY_ENTRY.to_owned(),
+            hosts: Vec::new(),
+        }
+    }
+
+    /// Returns the parameters of a new certificate that is issued at `now`.
+    pub fn certificate_request(&self, now: WallMillis) -> CertificateRequest<'_> {
+        CertificateRequest {
+            role: self.role,
+            name: &self.name,
+            hosts: &self.hosts,
+            now,
+            days: MEMBER_DAYS_DEFAULT,
+        }
+    }
+
+    /// Returns the entries of its Secret other than the certificate and the private key: the CA
+    /// certificates from `dir`, and the encryption keys that its role needs.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a file cannot be read, or if the gateways' keyring cannot be written to `dir`.
+    pub fn shared_entries(&self, dir: &Path, options: &Options) -> Result<Entries, Error> {
+        let mut entries = Entries::from([(CA_ENTRY.to_owned(), read_file(dir, CA_ENTRY)?)]);
+        if options.without_keys || self.role == Role::Operator {
+            return Ok(entries);
+        }
+        let mut text = read_file(dir, KEYRING_FILE)
+            .map_err(|error| Error::KeyringForSecrets(Box::new(error)))?;
+        if self.role == Role::Gateway {
+            keyring::restrict(
+                &dir.join(KEYRING_FILE),
+                &options.gateway_tenants,
+                &dir.join(GATEWAY_KEYRING_FILE),
+            )?;
+            text = read_file(dir, GATEWAY_KEYRING_FILE)?;
+        }
+        entries.insert(KEYRING_FILE.to_owned(), text);
+        Ok(entries)
+    }
+}
+
+/// Returns the name of a node, which is also the name of its pod.
+pub fn node_name(site: &SiteName, ordinal: u8) -> String {
+    format!("{NAME_PREFIX}-{site}-{ordinal}")
 }
 
 /// Returns a Kubernetes `List` of the namespace and its Secrets. Certificates that `dir` lacks are
@@ -61,69 +180,17 @@ pub struct Options {
 pub fn secrets(dir: &Path, authority: &Authority, options: &Options) -> Result<Value, Error> {
     let namespace = options.namespace.as_str();
     let directory = PkiDirectory { dir, authority };
-    let ca = directory.read("ca.pem")?;
-    let hosts = |name: &str| {
-        let service_names = [
-            format!("{name}.pacsvault-peers.{namespace}.svc"),
-            format!("pacsvault.{namespace}.svc"),
-        ];
-        service_names
-            .into_iter()
-            .chain(["localhost".to_owned()])
-            .collect::<Vec<_>>()
-    };
-
-    let mut complete_keyring = Map::new();
-    let mut gateway_keyring = Map::new();
-    if !options.without_keys {
-        let text = directory
-            .read(KEYRING_FILE)
-            .map_err(|error| Error::KeyringForSecrets(Box::new(error)))?;
-        complete_keyring.insert(KEYRING_FILE.to_owned(), json!(text));
-        keyring::restrict(
-            &dir.join(KEYRING_FILE),
-            &options.gateway_tenants,
-            &dir.join(GATEWAY_KEYRING_FILE),
-        )?;
-        let text = directory.read(GATEWAY_KEYRING_FILE)?;
-        gateway_keyring.insert(KEYRING_FILE.to_owned(), json!(text));
+    let mut secrets = BTreeMap::<String, Entries>::new();
+    for member in options.members() {
+        let entries = secrets.entry(member.secret.clone()).or_default();
+        entries.extend(member.shared_entries(dir, options)?);
+        let (certificate, key) = directory.load_or_issue(&member)?;
+        entries.insert(member.certificate_entry, certificate);
+        entries.insert(member.key_entry, key);
     }
-    let mut files = Map::from_iter([("ca.pem".to_owned(), json!(ca))]);
-    files.extend(complete_keyring.clone());
-    for (site, count) in &options.nodes {
-        for ordinal in 0..*count {
-            let name = format!("{NAME_PREFIX}-{site}-{ordinal}");
-            let (certificate, key) = directory.load_or_issue(Role::Node, &name, &hosts(&name))?;
-            files.extend([
-                (format!("{name}.pem"), json!(certificate)),
-                (format!("{name}.key"), json!(key)),
-            ]);
-        }
-    }
-    let mut namespace_manifest: Value =
-        serde_json::from_str(NAMESPACE_MANIFEST).map_err(Error::NamespaceManifest)?;
-    namespace_manifest["metadata"]["name"] = json!(namespace);
-    let mut items = vec![
-        namespace_manifest,
-        secret(namespace, "nodes", &Value::Object(files)),
-    ];
-    for role in [Role::Operator, Role::Gateway]
-        .into_iter()
-        .chain(options.backup.then_some(Role::Backup))
-    {
-        let name = if role == Role::Gateway {
-            &options.gateway_name
-        } else {
-            NAME_PREFIX
-        };
-        let (certificate, key) = directory.load_or_issue(role, name, &[])?;
-        let mut files = json!({"ca.pem": ca, "cert.pem": certificate, "key.pem": key});
-        match (role, &mut files) {
-            (Role::Gateway, Value::Object(files)) => files.extend(gateway_keyring.clone()),
-            (Role::Backup, Value::Object(files)) => files.extend(complete_keyring.clone()),
-            _ => {}
-        }
-        items.push(secret(namespace, role.as_str(), &files));
+    let mut items = vec![namespace_manifest(namespace)];
+    for (name, entries) in secrets {
+        items.push(secret(namespace, &name, &json!(entries)));
     }
     if options.eviction_webhook {
         items.extend(directory.webhook_resources(namespace)?);
@@ -131,10 +198,23 @@ pub fn secrets(dir: &Path, authority: &Authority, options: &Options) -> Result<V
     Ok(json!({"apiVersion": "v1", "kind": "List", "items": items}))
 }
 
-fn secret(namespace: &str, suffix: &str, files: &Value) -> Value {
+fn namespace_manifest(name: &str) -> Value {
+    let labels = json!({
+        "pod-security.kubernetes.io/enforce": "restricted",
+        "pod-security.kubernetes.io/warn": "restricted",
+    });
+    json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name, "labels": labels}})
+}
+
+fn read_file(dir: &Path, name: &str) -> Result<String, Error> {
+    let path = dir.join(name);
+    fs::read_to_string(&path).map_err(|error| Error::file("read", &path, error))
+}
+
+fn secret(namespace: &str, name: &str, files: &Value) -> Value {
     json!({
         "apiVersion": "v1", "kind": "Secret", "type": "Opaque", "stringData": files,
-        "metadata": {"name": format!("{NAME_PREFIX}-{suffix}"), "namespace": namespace, "labels": {"app.kubernetes.io/name": NAME_PREFIX}},
+        "metadata": {"name": name, "namespace": namespace, "labels": {"app.kubernetes.io/name": NAME_PREFIX}},
     })
 }
 
@@ -146,8 +226,7 @@ struct PkiDirectory<'a> {
 
 impl PkiDirectory<'_> {
     fn read(&self, name: &str) -> Result<String, Error> {
-        let path = self.dir.join(name);
-        fs::read_to_string(&path).map_err(|error| Error::file("read", &path, error))
+        read_file(self.dir, name)
     }
 
     /// Returns the Secret with the TLS certificate and the token of the eviction webhook (see
@@ -196,29 +275,16 @@ impl PkiDirectory<'_> {
                 },
             }],
         });
-        Ok([secret(namespace, WEBHOOK_NAME, &files), registration])
+        Ok([secret(namespace, &name, &files), registration])
     }
 
     /// Returns the certificate and the private key of a member, and issues them first if they do
     /// not exist.
-    fn load_or_issue(
-        &self,
-        role: Role,
-        name: &str,
-        hosts: &[String],
-    ) -> Result<(String, String), Error> {
-        let stem = format!("{role}-{name}");
+    fn load_or_issue(&self, member: &Member) -> Result<(String, String), Error> {
+        let stem = format!("{}-{}", member.role, member.name);
         if !self.dir.join(format!("{stem}.pem")).exists() {
-            self.authority.issue(
-                self.dir,
-                &CertificateRequest {
-                    role,
-                    name,
-                    hosts,
-                    now: wall_now(),
-                    days: MEMBER_DAYS_DEFAULT,
-                },
-            )?;
+            self.authority
+                .issue(self.dir, &member.certificate_request(wall_now()))?;
         }
         Ok((
             self.read(&format!("{stem}.pem"))?,

@@ -7,6 +7,7 @@ pub mod audit;
 pub mod discovery;
 pub mod drain;
 pub mod error;
+pub mod grants;
 pub mod identity;
 pub mod key_bundle;
 pub mod keyring;

@@ -16,6 +16,7 @@ use crate::{
     examples::examples,
     gateway::Gateway,
     keys::Key,
+    kubernetes::Kubernetes,
     media,
     node::{Node, Volume},
     object::{Bucket, Object, Receipt},
@@ -280,6 +281,11 @@ pub enum Operations {
     /// List gateways, and forget those that no longer exist
     #[command(subcommand)]
     Gateway(Gateway),
+    /// Run the Kubernetes controller and back up its keys
+    ///
+    /// These commands run in the pods of the Helm chart. See docs/operations/kubernetes.md.
+    #[command(subcommand)]
+    Kubernetes(Kubernetes),
     /// List and define storage profiles
     ///
     /// A profile combines an erasure code, such as 4+2, with the failures that data must survive,

@@ -25,6 +25,7 @@ mod examples;
 mod gateway;
 pub mod help;
 mod keys;
+pub mod kubernetes;
 pub mod man;
 pub mod media;
 mod node;

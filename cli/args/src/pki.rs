@@ -87,9 +87,12 @@ pub enum Pki {
     },
     /// Print the cluster's certificates as Kubernetes Secrets
     ///
+    /// Use this command to keep the CA's private key outside Kubernetes, and install the Helm chart
+    /// with secrets.generate=false.
+    ///
     /// The output contains the Namespace and the Secrets pacsvault-nodes, pacsvault-operator and
-    /// pacsvault-gateway. The CA, keys and certificates are created in the directory if they are
-    /// missing and reused otherwise, so you can run the command again. Keep the directory safe.
+    /// pacsvault-gateway-SITE. The CA, keys and certificates are created in the directory if they
+    /// are missing and reused otherwise, so you can run the command again. Keep the directory safe.
     ///
     /// To renew the certificates, run `pacsvault pki renew` into another directory, move the new
     /// files over the old ones, and run this command again. Running nodes reload them
@@ -102,10 +105,6 @@ pub enum Pki {
         (
             "Create the Secrets for a site that has its own Kubernetes cluster",
             "pacsvault pki secrets ./pki --nodes b=2 | kubectl --context b apply -f -",
-        ),
-        (
-            "Give the gateways of that site their own identity, gateway/site-b",
-            "pacsvault pki secrets ./pki --nodes b=2 --gateway-name site-b | kubectl --context b apply -f -",
         ),
     ]))]
     Secrets {
@@ -133,8 +132,8 @@ pub enum Pki {
         /// have the keyring
         #[arg(long)]
         without_keys: bool,
-        /// Name in the certificate of the gateways. Roles and blocks apply to gateway/NAME, so use
-        /// a different name for each deployment that needs its own
+        /// Prefix of the names in the gateways' certificates. Roles and blocks apply to
+        /// gateway/NAME-SITE. The Helm chart grants roles only to the default names
         #[arg(long, value_name = "NAME", default_value = "pacsvault")]
         gateway_name: String,
         /// Tenants that the gateways serve, comma-separated. Their keyring has the keys of no other

@@ -1,4 +1,19 @@
 //! The controller that installs and upgrades a cluster on Kubernetes.
+//!
+//! The controller is not on the data path. It keeps its state in Kubernetes objects and changes
+//! them with optimistic concurrency, so it can stop at any time, and two controllers can overlap
+//! without electing a leader.
 
 pub mod api;
+mod bootstrap;
+mod config;
+pub mod controller;
+mod error;
+pub mod key_backup;
 pub mod rollout;
+mod secrets;
+pub mod smoke_test;
+mod state;
+mod status;
+
+pub use self::{config::Config, error::Error};

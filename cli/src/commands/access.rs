@@ -1,5 +1,6 @@
 //! The `access` commands, which grant and revoke roles.
 
+use pacsvault_admin::grants::{grant_roles, revoke_roles};
 use pacsvault_cli_args::access::{Access, Roles};
 use pacsvault_model::{
     policy::{WILDCARD, access_keys::S3, subject_kind},
@@ -142,36 +143,6 @@ pub async fn run(context: &Context, command: Access) -> Result<(), Failure> {
             )
         }
     }
-}
-
-/// Adds the roles of `granted` that its subject does not have yet. A role that is already granted
-/// for unattended use remains so until it is revoked.
-fn grant_roles(policy: &mut v1::Policy, granted: &v1::Grant) {
-    let mut missing = granted.clone();
-    for grant in &policy.grants {
-        if (&grant.subject, &grant.tenant) == (&granted.subject, &granted.tenant)
-            && (grant.unattended || !granted.unattended)
-        {
-            missing.roles.retain(|role| !grant.roles.contains(role));
-        }
-    }
-    if !missing.roles.is_empty() {
-        revoke_roles(policy, &missing);
-        policy.grants.push(missing);
-    }
-}
-
-/// Removes the roles of `revoked` from the grants with the same subject and tenant, and drops
-/// grants that become empty.
-fn revoke_roles(policy: &mut v1::Policy, revoked: &v1::Grant) {
-    for grant in policy
-        .grants
-        .iter_mut()
-        .filter(|grant| (&grant.subject, &grant.tenant) == (&revoked.subject, &revoked.tenant))
-    {
-        grant.roles.retain(|role| !revoked.roles.contains(role));
-    }
-    policy.grants.retain(|grant| !grant.roles.is_empty());
 }
 
 /// A subject that is denied all access.

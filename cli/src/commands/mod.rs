@@ -25,6 +25,7 @@ mod gateway;
 mod health;
 mod hold;
 mod key;
+mod kubernetes;
 mod ls;
 mod man;
 mod media;
@@ -109,6 +110,7 @@ async fn run_operations(context: &Context, command: Operations) -> Result<(), Fa
         Operations::Node(command) => node::run(context, command).await,
         Operations::Volume(command) => volume::run(context, command).await,
         Operations::Gateway(command) => gateway::run(context, command).await,
+        Operations::Kubernetes(command) => kubernetes::run(context, command).await,
         Operations::Profile(command) => profile::run(context, command).await,
         Operations::Cache(command) => cache::run(context, command).await,
         Operations::Pack(command) => pack::run(context, command).await,

@@ -54,8 +54,8 @@ fn pki_init_creates_a_usable_ca_only_once() {
 fn gateway_secret_contains_the_certificate_with_the_requested_name() {
     let dir = tempfile::tempdir().expect("a directory");
     let cases: [(&[&str], &str); 2] = [
-        (&[], "pki/gateway-pacsvault.pem"),
-        (&["--gateway-name", "east-2"], "pki/gateway-east-2.pem"),
+        (&[], "pki/gateway-pacsvault-a.pem"),
+        (&["--gateway-name", "east-2"], "pki/gateway-east-2-a.pem"),
     ];
     for (flags, certificate_path) in cases {
         let arguments = [&["pki", "secrets", "pki", "--nodes", "a=1"], flags].concat();
@@ -64,7 +64,7 @@ fn gateway_secret_contains_the_certificate_with_the_requested_name() {
         let list: serde_json::Value = serde_json::from_slice(&output.stdout).expect("JSON");
         let items = list["items"].as_array().expect("a list of resources");
         for (secret_name, path) in [
-            ("pacsvault-gateway", certificate_path),
+            ("pacsvault-gateway-a", certificate_path),
             ("pacsvault-operator", "pki/operator-pacsvault.pem"),
         ] {
             let secret = items

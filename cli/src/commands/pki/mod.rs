@@ -90,6 +90,7 @@ pub fn run(context: &Context, command: Pki) -> Result<(), Failure> {
             gateway_name,
             gateway_tenants,
         } => {
+            let gateway_sites = nodes.iter().map(|entry| entry.site.clone()).collect();
             let nodes = nodes
                 .into_iter()
                 .map(|entry| (entry.site, entry.nodes))
@@ -100,6 +101,7 @@ pub fn run(context: &Context, command: Pki) -> Result<(), Failure> {
                 eviction_webhook,
                 backup,
                 without_keys,
+                gateway_sites,
                 gateway_name,
                 gateway_tenants,
             };

@@ -94,7 +94,6 @@ Error::KeyringsNotCurrent(_) => Self::new(ErrorCode::KeysUnavailable, message).w
                 "restore keyring.toml, or add --without-keys; nodes without keys serve only \
                  clients that have their own keyring",
             ),
-            Error::NamespaceManifest(_) => Self::new(ErrorCode::Internal, message),
         }
     }
 }

@@ -1,0 +1,267 @@
+//! Creates the Secrets of an installation and keeps their certificates valid.
+//!
+//! # Invariants
+//!
+//! - One request creates the CA, the keyring and the root key, and it fails if they exist. All
+//!   other Secrets are derived from the stored keys, so neither a crash nor a second controller
+//!   can produce two sets of keys.
+//! - Keys are not generated in a namespace that shows evidence of an earlier installation.
+//! - A keyring is never replaced by that of another cluster, or by an older one.
+//! - Certificates and tenants are never removed from a Secret. Controllers with different
+//!   configurations therefore do not undo each other's changes.
+
+pub mod keys;
+pub mod object;
+#[cfg(test)]
+mod tests;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use pacsvault_admin::kubernetes::{
+    CA_ENTRY, CERTIFICATE_ENTRY, KEY_ENTRY, Member, NAME_PREFIX, NODES_SECRET, OPERATOR_SECRET,
+    Options, node_name,
+};
+use pacsvault_keys::file::KEYRING_FILE;
+use pacsvault_model::ids::{Incarnation, WallMillis};
+use pacsvault_security::{Credentials, Expiry, Role, TrustStore};
+
+use self::{
+    keys::{ClusterKeys, KEYS_SECRET, read_keyring, write_file},
+    object::Secret,
+};
+use crate::{
+    Error,
+    api::{Api, Kind},
+    config::{SecretSettings, Site},
+    state::{self, State},
+};
+
+/// Renewal starts 60 days before the cluster would warn about the expiry.
+const RENEW_BEFORE_EXPIRY_MS: u64 = 90 * 86_400_000;
+/// The entry of the nodes' Secret that lists the removed nodes whose certificates were replaced.
+/// It is saved together with the new certificate, so each removal causes exactly one replacement.
+const REPLACED_ENTRY: &str = "replaced-nodes";
+
+/// The incarnations of removed nodes that have no successor yet, by node name.
+pub type RemovedNodes = BTreeMap<String, Incarnation>;
+
+/// The desired Secrets of an installation.
+pub struct Secrets<'a> {
+    pub sites: &'a [Site],
+    pub settings: &'a SecretSettings,
+}
+
+impl Secrets<'_> {
+    /// Creates or updates all Secrets. After an error, the next call continues the work.
+    pub async fn reconcile(
+        &self,
+        api: &impl Api,
+        removed: &RemovedNodes,
+        now: WallMillis,
+    ) -> Result<(), Error> {
+        let members = self.options(api).members();
+        // These Secrets are read before the keys. If another controller distributes newer keys in
+        // the meantime, saving fails with a conflict instead of restoring the old keys.
+        let mut secrets = Vec::new();
+        for name in BTreeSet::from_iter(members.iter().map(|member| &member.secret)) {
+            let secret = Secret::load(api, name).await?;
+            secrets.push(secret.unwrap_or_else(|| Secret::new(name)));
+        }
+        let state = State::load(api).await?;
+        let source = match Secret::load(api, KEYS_SECRET).await? {
+            Some(source) => source,
+            None if self.settings.generate_keys => {
+                self.check_first_installation(api, &state, &secrets).await?;
+                let source = keys::generate(now)?;
+                source.save(api).await?;
+                tracing::warn!(
+                    "generated the keys; back them up with `pacsvault kubernetes export-keys`"
+                );
+                source
+            }
+            None => return Err(Error::MissingKeys),
+        };
+        let keys = ClusterKeys::open(&source)?;
+        state.check_cluster(keys.authority.cluster())?;
+        for secret in &secrets {
+            check_replaceable(secret, &keys)?;
+        }
+        for mut secret in secrets {
+            let mut options = self.options(api);
+            keep_tenants(&secret, &mut options)?;
+            let name = secret.name().to_owned();
+            for member in members.iter().filter(|member| member.secret == name) {
+                secret
+                    .entries
+                    .extend(member.shared_entries(keys.dir.path(), &options)?);
+                discard_revoked_certificate(&mut secret, member, removed);
+                if !has_current_certificate(&secret, member, &keys, now) {
+                    tracing::info!("issuing the certificate {}/{}", member.role, member.name);
+                    let issued = keys.authority.certify(&member.certificate_request(now))?;
+                    secret.entries.extend([
+                        (member.certificate_entry.clone(), issued.certificate_pem),
+                        (member.key_entry.clone(), issued.key_pem),
+                    ]);
+                }
+            }
+            secret.save(api).await?;
+        }
+        Ok(())
+    }
+
+    fn options(&self, api: &impl Api) -> Options {
+        let gateway_sites = self.sites.iter().filter(|site| site.gateway);
+        Options {
+            nodes: self
+                .sites
+                .iter()
+                .map(|site| (site.name.clone(), site.nodes))
+                .collect(),
+            namespace: api.namespace().to_owned(),
+            eviction_webhook: false,
+            backup: self.settings.backup,
+            without_keys: false,
+            gateway_sites: gateway_sites.map(|site| site.name.clone()).collect(),
+            gateway_name: NAME_PREFIX.to_owned(),
+            gateway_tenants: self.settings.gateway_tenants.clone(),
+        }
+    }
+
+    async fn check_first_installation(
+        &self,
+        api: &impl Api,
+        state: &State,
+        secrets: &[Secret],
+    ) -> Result<(), Error> {
+        let found =
+            |kind: &str, name: &str| Err(Error::EarlierInstallation(format!("the {kind} {name}")));
+        if state.cluster.is_some() {
+            return found("ConfigMap", state::NAME);
+        }
+        if let Some(secret) = secrets.iter().find(|secret| !secret.entries.is_empty()) {
+            return found("Secret", secret.name());
+        }
+        // A new installation also has claims, but they are not older than their StatefulSet.
+        for site in self.sites {
+            for ordinal in 0..site.nodes {
+                let claim = format!("data-{}", node_name(&site.name, ordinal));
+                let Some(claim_time) =
+                    creation_time(api, Kind::PersistentVolumeClaim, &claim).await?
+                else {
+                    continue;
+                };
+                let set = format!("{NAME_PREFIX}-{}", site.name);
+                let set_time = creation_time(api, Kind::StatefulSet, &set).await?;
+                if set_time.is_none_or(|set_time| claim_time < set_time) {
+                    return found("PersistentVolumeClaim", &claim);
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Writes the operator's credentials and the keyring to the paths in `config`, for the controller
+/// and for commands that are run with `kubectl exec`. The pod cannot mount the Secret instead,
+/// because it starts before the Secret exists.
+pub async fn install_credentials(
+    api: &impl Api,
+    config: &pacsvault_client::Config,
+) -> Result<(), Error> {
+    if let Some(nodes) = Secret::load(api, NODES_SECRET).await? {
+        write_file(
+            &config.ca.with_file_name(KEYRING_FILE),
+            nodes.require(KEYRING_FILE)?,
+        )?;
+    }
+    if let Some(operator) = Secret::load(api, OPERATOR_SECRET).await? {
+        write_file(&config.ca, operator.require(CA_ENTRY)?)?;
+        write_file(&config.key, operator.require(KEY_ENTRY)?)?;
+        write_file(&config.cert, operator.require(CERTIFICATE_ENTRY)?)?;
+    }
+    Ok(())
+}
+
+/// Returns an RFC 3339 timestamp in UTC, which sorts chronologically.
+async fn creation_time(api: &impl Api, kind: Kind, name: &str) -> Result<Option<String>, Error> {
+    let object = api.get(kind, name).await?.unwrap_or_default();
+    Ok(object["metadata"]["creationTimestamp"]
+        .as_str()
+        .map(str::to_owned))
+}
+
+/// Protects a Secret from the restore of a wrong or outdated key backup.
+fn check_replaceable(secret: &Secret, keys: &ClusterKeys) -> Result<(), Error> {
+    if let Some(ca_pem) = secret.entries.get(CA_ENTRY) {
+        let object = format!("the Secret {}", secret.name());
+        let found = TrustStore::parse(ca_pem, &object)?.cluster();
+        if found != keys.authority.cluster() {
+            return Err(Error::OtherCluster {
+                object,
+                found: found.to_string(),
+                expected: keys.authority.cluster().to_string(),
+            });
+        }
+        // Pods receive changes at different times, so all of them must trust a CA before any of
+        // them presents its certificates.
+        let compact = |pem: &str| pem.split_whitespace().collect::<String>();
+        if !compact(ca_pem).contains(&compact(keys.authority.certificate_pem())) {
+            return Err(secret.unusable(
+                "it does not trust the CA whose key is in the Secret pacsvault-keys; restore the \
+                 previous ca.key, and distribute a ca.pem with both CAs first",
+            ));
+        }
+    }
+    if secret.entries.contains_key(KEYRING_FILE) {
+        let distributed = read_keyring(secret)?;
+        if distributed.generations.keys().max() > keys.keyring.generations.keys().max() {
+            return Err(secret.unusable(
+                "it has a key generation that the Secret pacsvault-keys lacks; put the latest \
+                 keyring.toml into pacsvault-keys",
+            ));
+        }
+    }
+    Ok(())
+}
+
+/// Adds the tenants whose keys the Secret already contains to `options`.
+fn keep_tenants(secret: &Secret, options: &mut Options) -> Result<(), Error> {
+    if secret.entries.contains_key(KEYRING_FILE) {
+        let keyring = read_keyring(secret)?;
+        options
+            .gateway_tenants
+            .extend(keyring.tenants().into_iter().flatten().cloned());
+    }
+    Ok(())
+}
+
+/// Removing a node revokes its key, so the pod that takes over its name needs a new certificate.
+fn discard_revoked_certificate(secret: &mut Secret, member: &Member, removed: &RemovedNodes) {
+    if member.role == Role::Node
+        && let Some(incarnation) = removed.get(&member.name)
+    {
+        let line = format!("{} {incarnation}\n", member.name);
+        let replaced = secret.entries.entry(REPLACED_ENTRY.to_owned()).or_default();
+        if !replaced.contains(&line) {
+            replaced.push_str(&line);
+            secret.entries.remove(&member.certificate_entry);
+        }
+    }
+}
+
+/// Returns whether the member has a certificate from the current CA that is not due for renewal.
+fn has_current_certificate(
+    secret: &Secret,
+    member: &Member,
+    keys: &ClusterKeys,
+    now: WallMillis,
+) -> bool {
+    let certificate = secret.entries.get(&member.certificate_entry);
+    let Some((certificate, key)) = certificate.zip(secret.entries.get(&member.key_entry)) else {
+        return false;
+    };
+    Credentials::from_pem(keys.authority.certificate_pem(), certificate, key, now)
+        .ok()
+        .and_then(|credentials| Expiry::of_chain(credentials.chain()))
+        .is_some_and(|expiry| expiry.at.0.saturating_sub(now.0) > RENEW_BEFORE_EXPIRY_MS)
+}

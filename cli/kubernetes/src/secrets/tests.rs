@@ -1,0 +1,266 @@
+use std::fs;
+
+use pacsvault_admin::kubernetes::Entries;
+use pacsvault_keys::RootKey;
+use pacsvault_runtime::wall_now;
+use serde_json::json;
+
+use super::*;
+use crate::{Config, api::fake::FakeApi};
+
+const CONFIG: &str = r#"
+    revision = "1"
+    sites = [{name = "a", nodes = 2, gateway = true}, {name = "w", nodes = 1}]
+    secrets = {generate_keys = true, gateway_tenants = ["main"]}
+"#;
+const GATEWAY_SECRET: &str = "pacsvault-gateway-a";
+
+async fn reconcile_with(
+    api: &FakeApi,
+    config: &str,
+    removed: &RemovedNodes,
+    now: WallMillis,
+) -> Result<(), Error> {
+    let config = Config::parse(config)?;
+    let secrets = Secrets {
+        sites: &config.sites,
+        settings: config.secrets.as_ref().expect("the table is present"),
+    };
+    secrets.reconcile(api, removed, now).await
+}
+
+async fn reconcile(api: &FakeApi, config: &str) -> Result<(), Error> {
+    reconcile_with(api, config, &RemovedNodes::new(), wall_now()).await
+}
+
+async fn install() -> FakeApi {
+    let api = FakeApi::default();
+    reconcile(&api, CONFIG)
+        .await
+        .expect("the namespace is empty");
+    api
+}
+
+async fn load(api: &FakeApi, name: &str) -> Secret {
+    let secret = Secret::load(api, name).await.expect("the Secret is valid");
+    secret.expect("the Secret exists")
+}
+
+async fn replace_keys(api: &FakeApi, entries: &Entries) -> Result<(), Error> {
+    let mut source = load(api, KEYS_SECRET).await;
+    source.entries.clone_from(entries);
+    source.save(api).await?;
+    reconcile(api, CONFIG).await
+}
+
+async fn assert_consistent(api: &FakeApi) -> Result<(), Error> {
+    let keys = ClusterKeys::open(&load(api, KEYS_SECRET).await)?;
+    for (name, certificate, key, identity) in [
+        (
+            NODES_SECRET,
+            "pacsvault-w-0.pem",
+            "pacsvault-w-0.key",
+            "pacsvault-w-0",
+        ),
+        (OPERATOR_SECRET, "cert.pem", "key.pem", "pacsvault"),
+        (GATEWAY_SECRET, "cert.pem", "key.pem", "pacsvault-a"),
+    ] {
+        let entries = load(api, name).await.entries;
+        let ca = keys.authority.certificate_pem();
+        let credentials =
+            Credentials::from_pem(ca, &entries[certificate], &entries[key], wall_now())?;
+        assert_eq!(credentials.identity().name, identity);
+        assert!(!entries.contains_key("ca.key") && !entries.contains_key("recovery.key"));
+    }
+    let restricted = keys
+        .keyring
+        .restrict_to(&["main".parse().expect("a valid name")])?;
+    assert_eq!(read_keyring(&load(api, NODES_SECRET).await)?, keys.keyring);
+    assert_eq!(read_keyring(&load(api, GATEWAY_SECRET).await)?, restricted);
+    Ok(())
+}
+
+#[tokio::test]
+async fn installation_resumes_after_a_crash_at_any_write() -> Result<(), Error> {
+    let total_writes = install().await.writes.get();
+    for writes in 0..total_writes {
+        let api = FakeApi::default();
+        api.writes_max.set(Some(writes));
+        assert!(reconcile(&api, CONFIG).await.is_err());
+        api.writes_max.set(Some(total_writes));
+        reconcile(&api, CONFIG).await?;
+        assert_consistent(&api).await?;
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn overlapping_controllers_create_one_set_of_keys() -> Result<(), Error> {
+    let total_writes = install().await.writes.get();
+    for head_start in 0..14 {
+        let api = FakeApi::default();
+        let late = async {
+            for _ in 0..head_start {
+                tokio::task::yield_now().await;
+            }
+            reconcile(&api, CONFIG).await
+        };
+        let _either_may_conflict = tokio::join!(reconcile(&api, CONFIG), late);
+        reconcile(&api, CONFIG).await?;
+        assert_eq!(api.writes.get(), total_writes);
+        assert_consistent(&api).await?;
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn earlier_installation_prevents_new_keys() -> Result<(), Error> {
+    for (kind, name, data) in [
+        (Kind::ConfigMap, state::NAME, json!({"cluster": "id"})),
+        (Kind::Secret, NODES_SECRET, json!({"ca.pem": ""})),
+        (Kind::PersistentVolumeClaim, "data-pacsvault-a-1", json!({})),
+    ] {
+        let api = FakeApi::default();
+        let metadata = json!({"name": name, "creationTimestamp": "2026-01-01T00:00:00Z"});
+        api.create(kind, &json!({"metadata": metadata, "data": data}))
+            .await?;
+        let result = reconcile(&api, CONFIG).await;
+        assert!(
+            matches!(result, Err(Error::EarlierInstallation(_))),
+            "{name}"
+        );
+        assert_eq!(api.writes.get(), 1);
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn claim_is_evidence_only_if_it_predates_its_stateful_set() -> Result<(), Error> {
+    for (claim_time, is_new) in [
+        ("2026-01-01T00:00:00Z", false),
+        ("2026-02-01T00:00:00Z", true),
+    ] {
+        let api = FakeApi::default();
+        for (kind, name, time) in [
+            (Kind::StatefulSet, "pacsvault-a", "2026-02-01T00:00:00Z"),
+            (
+                Kind::PersistentVolumeClaim,
+                "data-pacsvault-a-0",
+                claim_time,
+            ),
+        ] {
+            let object = json!({"metadata": {"name": name, "creationTimestamp": time}});
+            api.create(kind, &object).await?;
+        }
+        assert_eq!(reconcile(&api, CONFIG).await.is_ok(), is_new);
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn recovery_waits_for_the_key_backup() -> Result<(), Error> {
+    let backup = crate::key_backup::export(&install().await).await?;
+    let config = CONFIG.replace("generate_keys = true", "generate_keys = false");
+    let api = FakeApi::default();
+    assert!(matches!(
+        reconcile(&api, &config).await,
+        Err(Error::MissingKeys)
+    ));
+    api.create(Kind::Secret, &backup.manifest).await?;
+    reconcile(&api, &config).await?;
+    assert_consistent(&api).await
+}
+
+#[tokio::test]
+async fn previous_controller_does_not_undo_additions() -> Result<(), Error> {
+    let api = install().await;
+    let config = CONFIG
+        .replace("nodes = 2", "nodes = 3")
+        .replace("main", "clinic");
+    reconcile(&api, &config).await?;
+    api.writes_max.set(Some(api.writes.get()));
+    reconcile(&api, CONFIG).await?;
+    load(&api, NODES_SECRET)
+        .await
+        .require("pacsvault-a-2.pem")?;
+    let keyring = read_keyring(&load(&api, GATEWAY_SECRET).await)?;
+    assert_eq!(keyring.tenants().map(|tenants| tenants.len()), Some(2));
+    Ok(())
+}
+
+#[tokio::test]
+async fn each_removal_replaces_the_key_of_that_node_once() -> Result<(), Error> {
+    let api = install().await;
+    for (incarnation, is_replaced) in [(1, true), (1, false), (2, true), (1, false)] {
+        let before = load(&api, NODES_SECRET).await.entries;
+        let removed = [("pacsvault-a-0".to_owned(), Incarnation([incarnation; 16]))];
+        reconcile_with(&api, CONFIG, &removed.into(), wall_now()).await?;
+        let after = load(&api, NODES_SECRET).await.entries;
+        assert_eq!(
+            before["pacsvault-a-0.key"] != after["pacsvault-a-0.key"],
+            is_replaced
+        );
+        assert_eq!(before["pacsvault-a-1.key"], after["pacsvault-a-1.key"]);
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn certificates_are_renewed_90_days_before_expiry() -> Result<(), Error> {
+    let api = install().await;
+    for (days, is_renewed) in [(734, false), (736, true), (737, false), (3_000, true)] {
+        let before = load(&api, OPERATOR_SECRET).await.entries;
+        let now = WallMillis(wall_now().0 + days * 86_400_000);
+        reconcile_with(&api, CONFIG, &RemovedNodes::new(), now).await?;
+        let after = load(&api, OPERATOR_SECRET).await.entries;
+        assert_eq!(before != after, is_renewed, "day {days}");
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn keys_of_another_cluster_are_not_distributed() -> Result<(), Error> {
+    let api = install().await;
+    let before = load(&api, NODES_SECRET).await.entries;
+    let result = replace_keys(&api, &keys::generate(wall_now())?.entries).await;
+    assert!(matches!(result, Err(Error::OtherCluster { .. })));
+    assert_eq!(load(&api, NODES_SECRET).await.entries, before);
+    Ok(())
+}
+
+#[tokio::test]
+async fn outdated_backup_does_not_undo_a_key_rotation() -> Result<(), Error> {
+    let api = install().await;
+    let mut source = load(&api, KEYS_SECRET).await;
+    let outdated = source.entries.clone();
+    let root_key = RootKey::parse(&outdated["recovery.key"]).expect("a valid root key");
+    let rotated = read_keyring(&source)?.with_generations(&root_key, 2, wall_now())?;
+    keys::write_keyring(&mut source, rotated.clone())?;
+    replace_keys(&api, &source.entries).await?;
+    assert_consistent(&api).await?;
+    assert!(replace_keys(&api, &outdated).await.is_err());
+    assert_eq!(read_keyring(&load(&api, NODES_SECRET).await)?, rotated);
+    Ok(())
+}
+
+#[tokio::test]
+async fn new_ca_issues_certificates_only_after_it_is_trusted() -> Result<(), Error> {
+    let api = install().await;
+    let source = load(&api, KEYS_SECRET).await;
+    let keys = ClusterKeys::open(&source)?;
+    let dir = keys.dir.path().join("next");
+    let successor = keys.authority.create_successor(&dir, wall_now())?;
+    let mut trusting = source.entries;
+    trusting
+        .entry(CA_ENTRY.to_owned())
+        .or_default()
+        .push_str(successor.certificate_pem());
+    let mut issuing = trusting.clone();
+    let key = fs::read_to_string(dir.join("ca.key")).expect("the key was written");
+    issuing.insert("ca.key".to_owned(), key);
+
+    assert!(replace_keys(&api, &issuing).await.is_err());
+    replace_keys(&api, &trusting).await?;
+    replace_keys(&api, &issuing).await?;
+    assert_consistent(&api).await
+}
