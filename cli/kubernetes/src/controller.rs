@@ -23,7 +23,7 @@ use crate::{
     Config, Error,
     api::HttpApi,
     bootstrap,
-    rollout::Rollout,
+    rollout::{self, Rollout},
     secrets::{self, RemovedNodes, Secrets},
     state::State,
     status::{self, Progress, Status, Task},
@@ -144,8 +144,8 @@ impl Controller {
             let result = rollout.step(&self.api, client.as_ref()).await;
             self.status.send_modify(|status| match result {
                 Ok(outcome) => {
-                    status.has_rollout_failed = outcome.is_failed();
-                    status.is_superseded = outcome.is_superseded();
+                    status.has_rollout_failed = matches!(outcome, rollout::Status::Failed(_));
+                    status.is_superseded = matches!(outcome, rollout::Status::Superseded { .. });
                     let progress = Progress {
                         is_complete: outcome.is_ready(),
                         description: outcome.to_string(),
