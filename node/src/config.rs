@@ -935,7 +935,7 @@ capacity = "2GiB"
     }
 
     #[test]
-    fn kubernetes_configurations_show_the_defaults() {
+    fn kubernetes_configurations_are_valid() {
         let pod_env = |name: &str| {
             let value = match name {
                 "PACSVAULT_NODE" => "pacsvault-a-0",
@@ -947,18 +947,32 @@ capacity = "2GiB"
             };
             Some(value.to_owned())
         };
+        let manifest = include_str!("../../deploy/kubernetes/two-sites-witness.yaml");
+        for (file, is_storage) in [("node.toml", true), ("witness.toml", false)] {
+            let (_, annotation) = manifest
+                .split_once(&format!("pacsvault.io/{file}: |-\n"))
+                .expect("the manifest contains the file");
+            let lines: Vec<&str> = annotation
+                .lines()
+                .map_while(|line| line.strip_prefix("          "))
+                .collect();
+            let config = Config::parse_with_env(&lines.join("\n"), Path::new(file), pod_env)
+                .expect("the configuration is valid");
+            assert!(config.roles.voter);
+            assert_eq!(config.roles.storage, is_storage);
+            assert_eq!(config.name.as_str(), "pacsvault-a-0");
+            assert_eq!(config.join.len(), 3);
+        }
+    }
+
+    #[test]
+    fn example_configuration_shows_the_defaults() {
         let read = |text: &str| {
-            Config::parse_with_env(text, Path::new("/config/node.toml"), pod_env)
+            Config::parse_with_env(text, Path::new("/etc/pacsvault/node.toml"), |_: &str| None)
                 .expect("the configuration is valid")
         };
-        let witness = read(include_str!("../../deploy/kubernetes/base/witness.toml"));
-        assert!(witness.roles.voter && !witness.roles.storage);
-        let text = include_str!("../../deploy/kubernetes/base/node.toml");
+        let text = include_str!("../../deploy/systemd/node.toml");
         let shipped = read(text);
-        assert_eq!(
-            (shipped.name.as_str(), shipped.join.len()),
-            ("pacsvault-a-0", 3)
-        );
         // Uncomment every line of the form `# key = value` or `# [section]`.
         let is_setting =
             |line: &str| line.starts_with('[') || line.split_whitespace().nth(1) == Some("=");
@@ -980,7 +994,8 @@ capacity = "2GiB"
             (shipped.gc_interval_s, shipped.raft_timing.heartbeat_ms)
         );
         assert!(
-            full.source_address.is_some() && full.volumes[0].capacity_bytes.is_some(),
+            full.healing.preferred_leader_site.is_some()
+                && full.volumes[0].capacity_bytes.is_some(),
             "all settings were uncommented"
         );
     }

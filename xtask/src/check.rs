@@ -30,7 +30,7 @@ pub fn run(options: &CheckOptions) -> anyhow::Result<()> {
     probes::run()?;
     threat_model::check()?;
     bugs::check()?;
-    manifests::run()?;
+    manifests::check()?;
     systemd::run()?;
     check_workflows()?;
     if options.pure {

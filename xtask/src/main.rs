@@ -64,7 +64,8 @@ enum Command {
     Docs(docs::Options),
     /// Test the console and the study browser in headless Chromium
     Console(console::Options),
-    /// Format the code, and regenerate the reference pages for metrics, alerts and the gRPC API
+    /// Format the code, and regenerate the plain Kubernetes manifests and the reference pages for
+    /// metrics, alerts and the gRPC API
     Fix,
     /// Install the build dependencies, or print the command that does so when not run as root
     Setup,
@@ -74,6 +75,8 @@ enum Command {
     Env,
     /// Check that each crate depends only on the crates that its layer allows
     Layers,
+    /// Lint, render and validate the Helm chart, and check that the plain manifests are up to date
+    Manifests,
     /// Run the crash tests and list the crash points that they exercised
     CrashPoints,
     /// Run the deterministic simulator, for example `sim --seeds 200`, `sim --seed 7 --trace` or
@@ -131,6 +134,7 @@ fn run(command: Command) -> anyhow::Result<()> {
         Command::Fix => {
             observability::write()?;
             grpc_reference::write()?;
+            manifests::write()?;
             tools::run(tools::cargo_command().args(["fmt", "--all"]))
         }
         Command::Setup => setup::run(),
@@ -138,6 +142,7 @@ fn run(command: Command) -> anyhow::Result<()> {
             print_environment();
             Ok(())
         }
+        Command::Manifests => manifests::check(),
         Command::Layers => layers::run(),
         Command::CrashPoints => test::crash_points(),
         Command::Sim { arguments } => {

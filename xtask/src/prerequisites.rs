@@ -75,9 +75,20 @@ pub const CARGO_DENY: Prerequisite = Prerequisite {
     tests: NO_TESTS,
 };
 
+pub const HELM: Prerequisite = Prerequisite {
+    name: "helm",
+    probe: "helm version --short | grep -F v4.",
+    source: Source::Conda {
+        package: "kubernetes-helm",
+        version: "4.2.0",
+        program: "helm",
+    },
+    tests: NO_TESTS,
+};
+
 pub const KUBECTL: Prerequisite = Prerequisite {
     name: "kubectl",
-    probe: "kubectl version --client | grep -E 'Kustomize Version: v[5-9]'",
+    probe: "kubectl version --client",
     source: Source::Conda {
         package: "kubernetes-client",
         version: "1.34.3",

@@ -1,0 +1,168 @@
+{{/*
+The configuration files. Each is stored in an annotation of the pod template instead of a ConfigMap, so that it belongs
+to a revision: a pod that is recreated at the previous revision receives the previous configuration.
+*/}}
+
+{{/* Returns node.toml. Arguments: root, witness. */}}
+{{- define "pacsvault.nodeConfig" -}}
+  {{- $values := .root.Values -}}
+  {{- $volumes := list -}}
+  {{- $roles := list "witness" -}}
+  {{- $extra := omit $values.node.config "site_cache" -}}
+  {{- if not .witness -}}
+    {{- $roles = list "storage" "voter" -}}
+    {{- $extra = $values.node.config -}}
+    {{- range until (int $values.node.storage.volumes.count) -}}
+      {{- $path := printf "/volumes/%d" (add1 .) -}}
+      {{- $volumes = append $volumes (set (pick $values.node.storage.volumes "capacity") "path" $path) -}}
+    {{- end -}}
+  {{- end -}}
+  {{- $config := dict
+    "name" "${PACSVAULT_NODE}"
+    "site" "${PACSVAULT_SITE}"
+    "roles" $roles
+    "data_dir" "/data"
+    "listen" (print $values.listenAddress ":7400")
+    "ops_listen" (print $values.listenAddress ":9400")
+    "advertise" "${PACSVAULT_ADVERTISE}"
+    "join" "${PACSVAULT_ENDPOINTS}"
+    "tls" (dict "ca" "${PACSVAULT_CA}" "cert" "${PACSVAULT_CERT}" "key" "${PACSVAULT_KEY}")
+    "volumes" $volumes -}}
+  {{- include "pacsvault.addSettings" (dict "config" $config "extra" $extra "path" "node.config") -}}
+  {{- include "pacsvault.toml" $config -}}
+{{- end -}}
+
+{{/* Returns gateway.toml. */}}
+{{- define "pacsvault.gatewayConfig" -}}
+  {{- $gateway := .Values.gateway -}}
+  {{- $address := .Values.listenAddress -}}
+  {{- $config := dict
+    "ops_listen" (print $address ":9400")
+    "shutdown_delay_s" $gateway.shutdownDelaySeconds
+    "shutdown_timeout_s" $gateway.shutdownTimeoutSeconds
+    "cluster" (dict "tenant" (first $gateway.tenants))
+    "dicom" (dict "listen" (print $address ":11112") "ae_title" $gateway.aeTitle)
+    "web" (dict "listen" (print $address ":8042"))
+    "s3" (dict "listen" (print $address ":9000"))
+    "peers" (include "pacsvault.peers" . | fromJsonArray) -}}
+  {{- if $gateway.web.tokenSecret -}}
+    {{- $_ := set $config.web "token_file" "/web/token" -}}
+  {{- end -}}
+  {{- include "pacsvault.addSettings" (dict "config" $config "extra" $gateway.config "path" "gateway.config") -}}
+  {{- include "pacsvault.toml" $config -}}
+{{- end -}}
+
+{{/* Returns the modalities as a JSON array of the gateway's peer entries. */}}
+{{- define "pacsvault.peers" -}}
+  {{- $peers := list -}}
+  {{- range $title, $modality := .Values.modalities -}}
+    {{- if $modality -}}
+      {{- $peer := dict
+        "ae_title" $title
+        "source_addresses" $modality.sourceAddresses
+        "allow" (dig "allow" (list "store" "commit") $modality)
+        "tenant" ($modality.tenant | default (first $.Values.gateway.tenants)) -}}
+      {{- with $modality.address -}}
+        {{- $_ := set $peer "address" . -}}
+      {{- end -}}
+      {{- $path := printf "modalities.%s.config" $title -}}
+      {{- include "pacsvault.addSettings" (dict "config" $peer "extra" $modality.config "path" $path) -}}
+      {{- $peers = append $peers $peer -}}
+    {{- end -}}
+  {{- end -}}
+  {{- toJson $peers -}}
+{{- end -}}
+
+{{/* Returns the gateway's DIMSE and HL7 ports by name, as JSON. */}}
+{{- define "pacsvault.peerPorts" -}}
+  {{- $config := .Values.gateway.config -}}
+  {{- $ports := dict "dicom" 11112 -}}
+  {{- $listeners := dict
+    "dicom-tls" ($config.dicom).listen_tls
+    "hl7" ($config.hl7).listen
+    "hl7-tls" ($config.hl7).listen_tls -}}
+  {{- range $name, $address := $listeners -}}
+    {{- if $address -}}
+      {{- $_ := set $ports $name (splitList ":" $address | last | int) -}}
+    {{- end -}}
+  {{- end -}}
+  {{- toJson $ports -}}
+{{- end -}}
+
+{{/* Returns controller.toml. */}}
+{{- define "pacsvault.controllerConfig" -}}
+  {{- $topology := include "pacsvault.topology" . | fromJson -}}
+  {{- $access := include "pacsvault.access" . | fromJson -}}
+  {{- $sites := list -}}
+  {{- range $topology.sites -}}
+    {{- $sites = append $sites (dict "name" .name "nodes" .nodes "gateway" (not (empty .gateways))) -}}
+  {{- end -}}
+  {{- $config := dict "revision" (include "pacsvault.revision" .) "sites" $sites "grants" $access.grants -}}
+  {{- if include "pacsvault.managesSecrets" . -}}
+    {{- $_ := set $config "secrets" (dict
+      "generate_keys" (and .Values.secrets.generateKeys $topology.hasFirstSite)
+      "gateway_tenants" $access.tenants
+      "backup" .Values.backup.enabled) -}}
+  {{- end -}}
+  {{- if and .Values.cluster.initialize $topology.hasFirstSite -}}
+    {{- $_ := set $config "init" (dict
+      "sites" $topology.storageNodes
+      "witness" $topology.hasWitness
+      "allow_write_outage" .Values.cluster.allowWriteOutage) -}}
+  {{- end -}}
+  {{- include "pacsvault.toml" $config -}}
+{{- end -}}
+
+{{/* Returns the grants that the values imply and the tenants of the gateways, as JSON. */}}
+{{- define "pacsvault.access" -}}
+  {{- $operationRoles := dict
+    "store" "writer" "commit" "writer"
+    "query" "reader" "retrieve" "reader"
+    "reject" "reconciler" "update" "reconciler" "merge" "reconciler" -}}
+  {{- $grants := list -}}
+  {{- $gatewayRoles := dict -}}
+  {{- range .Values.gateway.tenants -}}
+    {{- $_ := set $gatewayRoles . list -}}
+  {{- end -}}
+  {{- range include "pacsvault.peers" . | fromJsonArray -}}
+    {{- $roles := list -}}
+    {{- range .allow -}}
+      {{- $roles = append $roles (get $operationRoles .) | uniq -}}
+    {{- end -}}
+    {{- if $roles -}}
+      {{- $grants = append $grants (dict "subject" (print "ae/" .ae_title) "tenant" .tenant "roles" $roles) -}}
+    {{- end -}}
+    {{- $_ := set $gatewayRoles .tenant (concat (dig .tenant list $gatewayRoles) $roles) -}}
+  {{- end -}}
+  {{- range $site := (include "pacsvault.topology" . | fromJson).gatewaySites -}}
+    {{- $subject := print "gateway/pacsvault-" $site.name -}}
+    {{- range $tenant, $peerRoles := $gatewayRoles -}}
+      {{- $roles := concat (list "reader" "writer") $peerRoles | uniq -}}
+      {{- $grants = append $grants (dict "subject" $subject "tenant" $tenant "roles" $roles) -}}
+    {{- end -}}
+  {{- end -}}
+  {{- if .Values.backup.enabled -}}
+    {{- $grants = append $grants (dict "subject" "backup/pacsvault" "tenant" "*" "roles" (list "backup")) -}}
+  {{- end -}}
+  {{- range .Values.cluster.grants -}}
+    {{- $grants = append $grants (merge (deepCopy .) (dict "tenant" (first $.Values.gateway.tenants))) -}}
+  {{- end -}}
+  {{- dict "grants" $grants "tenants" (keys $gatewayRoles | sortAlpha) | toJson -}}
+{{- end -}}
+
+{{/* Adds the settings in `extra` to `config`, and fails if one is already set. `path` names them in the message. */}}
+{{- define "pacsvault.addSettings" -}}
+  {{- range $key, $value := .extra -}}
+    {{- $path := print $.path "." $key -}}
+    {{- $existing := get $.config $key -}}
+    {{- if kindIs "invalid" $value -}}
+      {{- continue -}}
+    {{- else if not (hasKey $.config $key) -}}
+      {{- $_ := set $.config $key $value -}}
+    {{- else if and (kindIs "map" $existing) (kindIs "map" $value) -}}
+      {{- include "pacsvault.addSettings" (dict "config" $existing "extra" $value "path" $path) -}}
+    {{- else -}}
+      {{- fail (printf "remove %s: the chart derives this setting from its other values" $path) -}}
+    {{- end -}}
+  {{- end -}}
+{{- end -}}

@@ -1,0 +1,137 @@
+{{/* Returns a hash of the pod templates of all nodes. The controller rolls out only the revision that it belongs to. */}}
+{{- define "pacsvault.revision" -}}
+  {{- $templates := list -}}
+  {{- range (include "pacsvault.topology" . | fromJson).sites -}}
+    {{- $templates = append $templates (include "pacsvault.nodeTemplate" (dict "root" $ "site" .) | fromYaml) -}}
+  {{- end -}}
+  {{- toJson $templates | sha256sum | trunc 16 -}}
+{{- end -}}
+
+{{/*
+Returns the pod template of a site's nodes. Arguments: root, site.
+Every change restarts the nodes, so the template must not depend on the replica counts or the modalities.
+*/}}
+{{- define "pacsvault.nodeTemplate" -}}
+{{- $values := .root.Values -}}
+{{- $node := $values.node -}}
+{{- $config := include "pacsvault.nodeConfig" (dict "root" .root "witness" .site.witness) -}}
+{{- $files := dict "pacsvault.io/node.toml" $config -}}
+{{- $resources := ternary $node.resources $values.witness.resources (not .site.witness) -}}
+metadata:
+  {{- include "pacsvault.podMetadata" (dict "name" "pacsvault" "values" $node "site" .site "annotations" $files) | nindent 2 }}
+spec:
+  {{- include "pacsvault.podSpec" (dict "root" .root "values" $node "site" .site "account" "pacsvault" "priority" "node") | nindent 2 }}
+  {{- if not $values.singleHost }}
+  affinity:
+    podAntiAffinity:
+      requiredDuringSchedulingIgnoredDuringExecution:
+        - topologyKey: kubernetes.io/hostname
+          labelSelector:
+            matchLabels: {app.kubernetes.io/name: pacsvault}
+  {{- end }}
+  # Must exceed the preStop timeout plus 20 seconds for shutdown.
+  terminationGracePeriodSeconds: 90
+  containers:
+    - name: node
+      command: [/usr/local/bin/pacsvault-node]
+      {{- include "pacsvault.container" (dict "root" .root "resources" $resources) | nindent 6 }}
+      workingDir: /tmp
+      env:
+        - {name: PACSVAULT_NODE_CONFIG, value: /config/node.toml}
+        - {name: PACSVAULT_LOG, value: {{ quote $node.logFilter }}}
+        - {name: PACSVAULT_SITE, value: {{ quote .site.name }}}
+        - name: PACSVAULT_NODE
+          valueFrom: {fieldRef: {fieldPath: metadata.name}}
+        {{- include "pacsvault.endpointsEnv" (include "pacsvault.topology" .root | fromJson).endpoints | nindent 8 }}
+        {{- if $values.multiCluster.localSite }}
+        - name: PACSVAULT_HOST_IP
+          valueFrom: {fieldRef: {fieldPath: status.hostIP}}
+        - name: PACSVAULT_INDEX
+          valueFrom: {fieldRef: {fieldPath: "metadata.labels['apps.kubernetes.io/pod-index']"}}
+        # The index of the pod is the last digit of its node port.
+        - name: PACSVAULT_ADVERTISE
+          value: "$(PACSVAULT_HOST_IP):{{ div $values.multiCluster.firstNodePort 10 }}$(PACSVAULT_INDEX)"
+        {{- else }}
+        - {name: PACSVAULT_ADVERTISE, value: "$(PACSVAULT_NODE).pacsvault-peers.$(PACSVAULT_NAMESPACE).svc:7400"}
+        {{- end }}
+        - {name: PACSVAULT_CA, value: /certificates/{{ if $values.certManager.enabled }}$(PACSVAULT_NODE)-{{ end }}ca.pem}
+        - {name: PACSVAULT_CERT, value: /certificates/$(PACSVAULT_NODE).pem}
+        - {name: PACSVAULT_KEY, value: /certificates/$(PACSVAULT_NODE).key}
+        {{- include "pacsvault.items" (list $node.extraEnv 8) }}
+      ports:
+        - {name: grpc, containerPort: 7400}
+        - {name: ops, containerPort: 9400}
+      # A node with millions of shards starts slowly, so allow two hours.
+      startupProbe:
+        httpGet: {path: /startupz, port: ops}
+        periodSeconds: 2
+        timeoutSeconds: 2
+        failureThreshold: 3600
+      livenessProbe:
+        httpGet: {path: /livez, port: ops}
+        timeoutSeconds: 5
+        failureThreshold: 6
+        # Do not wait for the preStop hook of an unresponsive node.
+        terminationGracePeriodSeconds: 30
+      readinessProbe:
+        httpGet: {path: /readyz, port: ops}
+        periodSeconds: 5
+        timeoutSeconds: 3
+      lifecycle:
+        # Requests the disruption lease, which also covers the nodes in other Kubernetes clusters.
+        preStop:
+          exec:
+            command: [/usr/local/bin/pacsvault-node, --ok-to-stop, --allow-unavoidable-outage, --timeout, 60s]
+      volumeMounts:
+        - {name: config, mountPath: /config, readOnly: true}
+        - {name: certificates, mountPath: /certificates, readOnly: true}
+        - {name: tmp, mountPath: /tmp}
+        - {name: data, mountPath: /data}
+        {{- if not .site.witness }}
+        {{- range until (int $node.storage.volumes.count) }}
+        - {name: volume-{{ add1 . }}, mountPath: /volumes/{{ add1 . }}}
+        {{- end }}
+        {{- end }}
+        {{- include "pacsvault.items" (list $node.extraVolumeMounts 8) }}
+  volumes:
+    {{- include "pacsvault.configVolume" $files | nindent 4 }}
+    - name: certificates
+      projected:
+        defaultMode: 288  # 0440
+        sources:
+          {{- if $values.certManager.enabled }}
+          - secret: {name: pacsvault-keyring}
+          {{- /* The list includes the Secrets of future nodes, so that scaling does not change the template. */}}
+          {{- range until (int $values.certManager.maxNodesPerSite) }}
+          {{- $suffix := printf "%s-%d" $.site.name . }}
+          - secret:
+              name: pacsvault-node-{{ $suffix }}
+              optional: true
+              items:
+                - {key: ca.crt, path: pacsvault-{{ $suffix }}-ca.pem}
+                - {key: tls.crt, path: pacsvault-{{ $suffix }}.pem}
+                - {key: tls.key, path: pacsvault-{{ $suffix }}.key}
+          {{- end }}
+          {{- else }}
+          - secret: {name: pacsvault-nodes}
+          {{- end }}
+    # Scratch space for commands run with `kubectl exec`. The node writes only to its persistent volumes.
+    - name: tmp
+      emptyDir: {sizeLimit: 1Gi}
+    {{- include "pacsvault.items" (list $node.extraVolumes 4) }}
+{{- end -}}
+
+{{/* Returns a claim template. Arguments: name, size, storageClass. */}}
+{{- define "pacsvault.claim" -}}
+- apiVersion: v1
+  kind: PersistentVolumeClaim
+  metadata: {name: {{ .name }}}
+  spec:
+    accessModes: [ReadWriteOnce]
+    volumeMode: Filesystem
+    resources:
+      requests: {storage: {{ quote .size }}}
+    {{- with .storageClass }}
+    storageClassName: {{ quote . }}
+    {{- end }}
+{{- end -}}

@@ -1,0 +1,15 @@
+{{- /* Only the controller's account has permissions. */}}
+{{- $accounts := list "pacsvault" "pacsvault-controller" "pacsvault-gateway" }}
+{{- if .Values.backup.enabled }}
+  {{- $accounts = append $accounts "pacsvault-backup" }}
+{{- end }}
+{{- range $accounts }}
+---
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: {{ . }}
+  labels:
+    {{- include "pacsvault.labels" . | nindent 4 }}
+automountServiceAccountToken: false
+{{- end }}

@@ -1,0 +1,35 @@
+{{- /* Rejects the combinations of values that the schema cannot express. This file renders no resources. */ -}}
+{{- $localSite := .Values.multiCluster.localSite -}}
+{{- if and $localSite (not (get .Values.sites $localSite)) -}}
+  {{- fail (printf "multiCluster.localSite is %q, which is not listed in sites" $localSite) -}}
+{{- end -}}
+{{- $zones := dict -}}
+{{- range $name, $site := .Values.sites -}}
+  {{- if not $site -}}
+    {{- continue -}}
+  {{- end -}}
+  {{- if and $site.witness (or (ne (int $site.nodes) 1) $site.gateways) -}}
+    {{- fail (printf "sites.%s is a witness, so it must have one node and no gateways" $name) -}}
+  {{- end -}}
+  {{- if $localSite -}}
+    {{- if not $site.address -}}
+      {{- fail (printf "set sites.%s.address to the address of a host in that site" $name) -}}
+    {{- end -}}
+    {{- if gt (int $site.nodes) 10 -}}
+      {{- fail (printf "sites.%s.nodes must not exceed 10 if each site has its own Kubernetes cluster" $name) -}}
+    {{- end -}}
+  {{- else if $site.address -}}
+    {{- fail "the sites have addresses, so set multiCluster.localSite to the site of this Kubernetes cluster" -}}
+  {{- else if not $.Values.singleHost -}}
+    {{- if not $site.zone -}}
+      {{- fail (printf "set sites.%s.zone to a value of the host label topology.kubernetes.io/zone" $name) -}}
+    {{- end -}}
+    {{- with get $zones $site.zone -}}
+      {{- fail (printf "the sites %s and %s are in the same zone; change one zone, or set one site to null" . $name) -}}
+    {{- end -}}
+    {{- $_ := set $zones $site.zone $name -}}
+  {{- end -}}
+{{- end -}}
+{{- if not (include "pacsvault.topology" . | fromJson).storageNodes -}}
+  {{- fail "sites must contain a site that is not a witness" -}}
+{{- end -}}
