@@ -95,7 +95,7 @@ fn write_artifacts(staging: &Path, out: &Path, compression: Compression) -> anyh
     deb::build(&prefix, &staging.join("deb"), out, compression)?;
     image::build_release(&crates, VERSION, out, compression)?;
     tools::output(
-        prerequisites::helm()?
+        tools::command("helm")
             .args(["package", "--version", VERSION, "--app-version", VERSION])
             .arg("--destination")
             .arg(out)
