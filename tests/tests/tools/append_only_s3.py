@@ -1,7 +1,7 @@
 """Runs an S3 service (moto) with the bucket `backups`, in which only the access key `admin` can delete or overwrite.
 
 Other clients must send Content-MD5 with each object, as Object Lock requires. The script prints its port, and exits
-when its standard input is closed.
+when its standard input is closed. An optional argument is the address to listen on.
 """
 
 import logging
@@ -32,7 +32,8 @@ def append_only_app(environ, start_response):
 
 logging.getLogger("werkzeug").setLevel(logging.ERROR)
 assert Client(moto).put("/backups", base_url="http://127.0.0.1").status_code == 200
-server = make_server("127.0.0.1", 0, append_only_app, threaded=True)
+address = sys.argv[1] if len(sys.argv) > 1 else "127.0.0.1"
+server = make_server(address, 0, append_only_app, threaded=True)
 threading.Thread(target=server.serve_forever, daemon=True).start()
 print(server.server_port, flush=True)
 sys.stdin.read()
