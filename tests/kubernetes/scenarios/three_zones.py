@@ -255,6 +255,23 @@ def drain_every_machine(env):
     assert before.isdisjoint(ready_processes(env, NODES))
 
 
+@scenario(THREE_ZONES, **UNDISTURBED)
+def eviction_webhook(env):
+    """The webhook allows the eviction of one node, and denies that of a second one while the first is down."""
+    env.run_block("eviction-webhook-secret", {".pacsvault.svc": f".{env.namespace}.svc"})
+    env.run_block("eviction-webhook-enable")
+    first, second = (env.get("pod", name)["spec"]["nodeName"] for name in ["pacsvault-a-0", "pacsvault-b-0"])
+    drain = f"kubectl drain --delete-emptydir-data --pod-selector '{selector(NODES)}'"
+    env.shell(f"{drain} --timeout 2m {first}")
+    denied = env.shell(f"{drain} --timeout 8s {second}", check=False)
+    env.kubectl("uncordon", first, second)
+    assert denied.returncode != 0
+    assert "not yet safe to stop" in denied.stdout, denied.stdout
+    set_values(env, "evictionWebhook.enabled=false")
+    env.kubectl("delete", "secret", "pacsvault-eviction-webhook")
+    wait_for_full_health(env)
+
+
 @scenario(THREE_ZONES, max_interruption_s=30)
 def failed_disk(env):
     """A local disk fails, and its node is replaced."""
