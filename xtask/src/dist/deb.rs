@@ -102,10 +102,6 @@ fn apply_debian_policy(usr: &Path, debian: &Path) -> anyhow::Result<()> {
     for name in ["copyright", "changelog"] {
         files::copy(&debian.join(name), &documentation.join(name))?;
     }
-    files::copy(
-        &debian.join("lintian-overrides"),
-        &usr.join("share/lintian/overrides/pacsvault"),
-    )?;
     tools::output(
         Command::new("gzip")
             .args(["--best", "--no-name", "--recursive"])

@@ -36,7 +36,8 @@ Where a choice of licenses includes Apache-2.0, as it does for RocksDB, pacsvaul
 uses the software under that license. This software is based in part on the work
 of the Independent JPEG Group.
 
-The list is followed by the license and notice files that the crates contain.
+The list is followed by all license and notice files that the crates contain.
+Some of them cover alternative licenses, or tests and tools that are not compiled.
 
 ";
 
