@@ -5,7 +5,7 @@
 #   docker compose logs              Show its addresses and credentials
 #   docker compose down              Stop it; add --volumes to delete its data
 services:
-  pacsvault:
+  cluster:
     image: ${PACSVAULT_IMAGE:-localhost/pacsvault:0.1.0}
     command: [dev, --data-dir, /data/cluster]
     # The DICOM port accepts every client, so the ports are published only to this machine.
