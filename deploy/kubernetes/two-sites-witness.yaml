@@ -8,6 +8,8 @@ metadata:
   labels:
     app.kubernetes.io/name: pacsvault
     app.kubernetes.io/part-of: pacsvault
+  # Pods of earlier revisions cannot be recreated without their class.
+  annotations: {helm.sh/resource-policy: keep}
 value: 1000000000
 description: For pacsvault nodes, which cannot move to another host if their volumes are local.
 ---
@@ -19,6 +21,8 @@ metadata:
   labels:
     app.kubernetes.io/name: pacsvault
     app.kubernetes.io/part-of: pacsvault
+  # Pods of earlier revisions cannot be recreated without their class.
+  annotations: {helm.sh/resource-policy: keep}
 value: 999999000
 description: For pacsvault's gateways, controller and webhook, which must not displace its nodes.
 ---
@@ -237,6 +241,7 @@ rules:
   - apiGroups: [""]
     resources: [secrets]
     verbs: [create]
+  # List only Secrets that exist. An unused name could be created as a service account token and then read.
   - apiGroups: [""]
     resources: [secrets]
     verbs: [get, update]
@@ -244,10 +249,8 @@ rules:
       - pacsvault-keys
       - pacsvault-nodes
       - pacsvault-operator
-      - pacsvault-backup
       - pacsvault-gateway-a
       - pacsvault-gateway-b
-      - pacsvault-gateway-w
 ---
 # Source: pacsvault/templates/controller.yaml
 apiVersion: rbac.authorization.k8s.io/v1
@@ -263,7 +266,7 @@ subjects:
   - {kind: ServiceAccount, name: pacsvault-controller}
 ---
 # Source: pacsvault/templates/gateway-services.yaml
-# The address for modalities. It is exposed outside Kubernetes only if the values list a modality.
+# The address for modalities. It is closed unless the values list a modality.
 apiVersion: v1
 kind: Service
 metadata:

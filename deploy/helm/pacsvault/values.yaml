@@ -73,7 +73,8 @@ witness:
 gateway:
   replicasPerSite: 2
   aeTitle: PACSVAULT
-  tenants: [main]
+  defaultTenant: main
+  tenants: []
   # Additional settings of gateway.toml, such as {dicom: {accept_private: true}}.
   config: {}
   logFilter: info

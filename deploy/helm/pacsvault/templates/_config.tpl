@@ -40,7 +40,7 @@ to a revision: a pod that is recreated at the previous revision receives the pre
     "ops_listen" (print $address ":9400")
     "shutdown_delay_s" $gateway.shutdownDelaySeconds
     "shutdown_timeout_s" $gateway.shutdownTimeoutSeconds
-    "cluster" (dict "tenant" (first $gateway.tenants))
+    "cluster" (dict "tenant" $gateway.defaultTenant)
     "dicom" (dict "listen" (print $address ":11112") "ae_title" $gateway.aeTitle)
     "web" (dict "listen" (print $address ":8042"))
     "s3" (dict "listen" (print $address ":9000"))
@@ -61,7 +61,7 @@ to a revision: a pod that is recreated at the previous revision receives the pre
         "ae_title" $title
         "source_addresses" $modality.sourceAddresses
         "allow" (dig "allow" (list "store" "commit") $modality)
-        "tenant" ($modality.tenant | default (first $.Values.gateway.tenants)) -}}
+        "tenant" ($modality.tenant | default $.Values.gateway.defaultTenant) -}}
       {{- with $modality.address -}}
         {{- $_ := set $peer "address" . -}}
       {{- end -}}
@@ -121,7 +121,7 @@ to a revision: a pod that is recreated at the previous revision receives the pre
     "reject" "reconciler" "update" "reconciler" "merge" "reconciler" -}}
   {{- $grants := list -}}
   {{- $gatewayRoles := dict -}}
-  {{- range .Values.gateway.tenants -}}
+  {{- range append .Values.gateway.tenants .Values.gateway.defaultTenant -}}
     {{- $_ := set $gatewayRoles . list -}}
   {{- end -}}
   {{- range include "pacsvault.peers" . | fromJsonArray -}}
@@ -145,7 +145,7 @@ to a revision: a pod that is recreated at the previous revision receives the pre
     {{- $grants = append $grants (dict "subject" "backup/pacsvault" "tenant" "*" "roles" (list "backup")) -}}
   {{- end -}}
   {{- range .Values.cluster.grants -}}
-    {{- $grants = append $grants (merge (deepCopy .) (dict "tenant" (first $.Values.gateway.tenants))) -}}
+    {{- $grants = append $grants (merge (deepCopy .) (dict "tenant" $.Values.gateway.defaultTenant)) -}}
   {{- end -}}
   {{- dict "grants" $grants "tenants" (keys $gatewayRoles | sortAlpha) | toJson -}}
 {{- end -}}

@@ -138,6 +138,7 @@ rules:
   - apiGroups: [""]
     resources: [secrets]
     verbs: [create]
+  # List only Secrets that exist. An unused name could be created as a service account token and then read.
   - apiGroups: [""]
     resources: [secrets]
     verbs: [get, update]
@@ -145,8 +146,10 @@ rules:
       - pacsvault-keys
       - pacsvault-nodes
       - pacsvault-operator
+      {{- if .Values.backup.enabled }}
       - pacsvault-backup
-      {{- range $topology.sites }}
+      {{- end }}
+      {{- range $topology.gatewaySites }}
       - pacsvault-gateway-{{ .name }}
       {{- end }}
   {{- end }}

@@ -9,7 +9,15 @@
     {{- $sourceRanges = append $sourceRanges $range | uniq }}
   {{- end }}
 {{- end }}
-{{- $type := empty $sourceRanges | ternary "ClusterIP" $service.type }}
+{{- $type := $service.type }}
+{{- if $sourceRanges }}
+  {{- $sourceRanges = $service.loadBalancerSourceRanges | default $sourceRanges }}
+{{- else if eq $type "LoadBalancer" }}
+  {{- /* Deleting the load balancer would release its address. Admit only a reserved address (RFC 5737) instead. */}}
+  {{- $sourceRanges = list "192.0.2.0/32" }}
+{{- else }}
+  {{- $type = "ClusterIP" }}
+{{- end }}
 {{- /* The empty name stands for the Service that covers all sites. */}}
 {{- $siteNames := list "" }}
 {{- if $service.perSite }}
@@ -19,7 +27,7 @@
 {{- end }}
 {{- range $site := $siteNames }}
 ---
-# The address for modalities. It is exposed outside Kubernetes only if the values list a modality.
+# The address for modalities. It is closed unless the values list a modality.
 apiVersion: v1
 kind: Service
 metadata:
@@ -37,7 +45,7 @@ spec:
   externalTrafficPolicy: Local
   {{- end }}
   {{- if eq $type "LoadBalancer" }}
-  loadBalancerSourceRanges: {{ $service.loadBalancerSourceRanges | default $sourceRanges | toJson }}
+  loadBalancerSourceRanges: {{ toJson $sourceRanges }}
   {{- with $service.loadBalancerClass }}
   loadBalancerClass: {{ quote . }}
   {{- end }}

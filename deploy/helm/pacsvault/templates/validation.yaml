@@ -33,3 +33,6 @@
 {{- if not (include "pacsvault.topology" . | fromJson).storageNodes -}}
   {{- fail "sites must contain a site that is not a witness" -}}
 {{- end -}}
+{{- if and .Values.backup.enabled .Values.image.digest (not .Values.backup.image.digest) -}}
+  {{- fail "image.digest does not apply to the backup image; also set backup.image.digest" -}}
+{{- end -}}
