@@ -152,11 +152,12 @@ impl Gateway {
     }
 }
 
-/// Lets the first C-MOVE or storage commitment report to a peer succeed during a DNS outage.
+/// Lets the first C-MOVE or storage commitment report to a TLS peer succeed during a DNS outage.
 fn prefetch_peer_addresses(config: &Config) {
     for address in config
         .peers
         .values()
+        .filter(|peer| peer.tls_ca.is_some())
         .filter_map(|peer| peer.address.as_ref())
     {
         pacsvault_dns::prefetch(address);

@@ -14,7 +14,7 @@ use pacsvault_dicom::pdu::{
 use pacsvault_gateway_net::budget::{self, Reservation};
 use pacsvault_ports::BoxFuture;
 use rustls_pki_types::ServerName;
-use tokio::{io::AsyncWriteExt, task::JoinSet, time::timeout};
+use tokio::{io::AsyncWriteExt, net::TcpStream, task::JoinSet, time::timeout};
 use tokio_rustls::{TlsConnector, rustls::ClientConfig};
 
 use super::find_options::FindOptions;
@@ -138,9 +138,12 @@ async fn establish(
     as_scp: bool,
 ) -> io::Result<OutgoingAssociation> {
     let memory = budget::reserve(CONNECTION_MEMORY_BYTES).await?;
-    let stream = pacsvault_dns::connect_tcp(&destination.address)
-        .await
-        .map_err(in_step("connection"))?;
+    // A last known address may belong to another host by now, which only TLS can detect.
+    let stream = match destination.tls {
+        Some(_) => pacsvault_dns::connect_tcp(&destination.address).await,
+        None => TcpStream::connect(&destination.address).await,
+    };
+    let stream = stream.map_err(in_step("connection"))?;
     stream.set_nodelay(true)?;
     let host = destination
         .address

@@ -287,14 +287,12 @@ async fn negotiate<S: AsyncRead + AsyncWrite + Send + Unpin + 'static>(
     Ok(Some(Box::pin(account.scope(async move {
         let gauge = metrics::gauge!("pacsvault_gateway_associations");
         gauge.increment(1.0);
+        let stop = async {
+            gateway.stopped().await;
+            gateway.config().shutdown.idle_timeout()
+        };
         let result = association
-            .run(
-                pdu_reader,
-                services,
-                window.into(),
-                READ_TIMEOUTS,
-async { gateway.stopped().await; gateway.config().shutdown.idle_timeout() },
-            )
+            .run(pdu_reader, services, window.into(), READ_TIMEOUTS, stop)
             .await;
         gauge.decrement(1.0);
         drop(slot);

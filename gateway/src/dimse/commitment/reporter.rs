@@ -82,7 +82,10 @@ impl Reporter {
         let mut last_attempts = LastAttempts::new();
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;
-            last_attempts = self.poll(&last_attempts).await;
+            // Before the cluster is initialized, a poll would be reported as a failed search.
+            if self.gateway.client.coordinator().layout().await.is_ok() {
+                last_attempts = self.poll(&last_attempts).await;
+            }
         }
     }
 
