@@ -28,7 +28,7 @@ pub enum Discovery {
 /// Some endpoints did not report a usable status in time. The text describes them.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot initialize the cluster because one may already exist: {0}")]
-pub struct Inconclusive(String);
+pub struct Inconclusive(pub String);
 
 /// Polls all endpoints and the node at the address `first_node` until their status is conclusive.
 ///

@@ -107,10 +107,15 @@ impl Controller {
         let desired = Secrets {
             sites: &self.config.sites,
             settings,
+            endpoints: &self.client_config.endpoints,
         };
         let removed_nodes = self.removed_nodes.borrow().clone();
+        let oldest_generation = async {
+            let report = self.client().ok()?.admin().check_health().await.ok()?;
+            report.oldest_key_generation
+        };
         let reconciled = desired
-            .reconcile(&self.api, &removed_nodes, wall_now())
+            .reconcile(&self.api, &removed_nodes, oldest_generation, wall_now())
             .await;
         // Operators need the existing credentials even if the Secrets cannot be updated.
         let installed = secrets::install_credentials(&self.api, &self.client_config).await;

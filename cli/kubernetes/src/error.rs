@@ -22,7 +22,7 @@ pub enum Error {
     Client(#[from] pacsvault_client::client::Error),
     #[error(transparent)]
     Admin(#[from] pacsvault_admin::error::Error),
-    #[error(transparent)]
+    #[error("waiting for all sites before initializing the cluster: {}", .0.0)]
     Discovery(#[from] Inconclusive),
     #[error("cannot {operation}: {source}")]
     Io {

@@ -5,17 +5,22 @@
 //! - One request creates the CA, the keyring and the root key, and it fails if they exist. All
 //!   other Secrets are derived from the stored keys, so neither a crash nor a second controller
 //!   can produce two sets of keys.
-//! - Keys are not generated in a namespace that shows evidence of an earlier installation.
-//! - A keyring is never replaced by that of another cluster, or by an older one.
+//! - Keys are not generated if there is evidence of an earlier installation.
+//! - A keyring is never replaced by that of another cluster, or by one that lacks a generation
+//!   that the cluster has not retired.
 //! - Certificates and tenants are never removed from a Secret. Controllers with different
 //!   configurations therefore do not undo each other's changes.
 
+mod guard;
 pub mod keys;
 pub mod object;
 #[cfg(test)]
 mod tests;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use pacsvault_admin::kubernetes::{
     CA_ENTRY, CERTIFICATE_ENTRY, KEY_ENTRY, Member, NAME_PREFIX, NODES_SECRET, OPERATOR_SECRET,
@@ -23,7 +28,8 @@ use pacsvault_admin::kubernetes::{
 };
 use pacsvault_keys::file::KEYRING_FILE;
 use pacsvault_model::ids::{Incarnation, WallMillis};
-use pacsvault_security::{Credentials, Expiry, Role, TrustStore};
+use pacsvault_security::{Credentials, Expiry, Role};
+use tokio::{net::TcpStream, time::timeout};
 
 use self::{
     keys::{ClusterKeys, KEYS_SECRET, read_keyring, write_file},
@@ -41,6 +47,7 @@ const RENEW_BEFORE_EXPIRY_MS: u64 = 90 * 86_400_000;
 /// The entry of the nodes' Secret that lists the removed nodes whose certificates were replaced.
 /// It is saved together with the new certificate, so each removal causes exactly one replacement.
 const REPLACED_ENTRY: &str = "replaced-nodes";
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The incarnations of removed nodes that have no successor yet, by node name.
 pub type RemovedNodes = BTreeMap<String, Incarnation>;
@@ -49,14 +56,20 @@ pub type RemovedNodes = BTreeMap<String, Incarnation>;
 pub struct Secrets<'a> {
     pub sites: &'a [Site],
     pub settings: &'a SecretSettings,
+    /// The addresses of nodes in all sites, including those in other Kubernetes clusters.
+    pub endpoints: &'a [String],
 }
 
 impl Secrets<'_> {
     /// Creates or updates all Secrets. After an error, the next call continues the work.
+    ///
+    /// `oldest_generation` asks the cluster for the oldest key generation that it has not retired.
+    /// It is awaited only if a generation would be removed.
     pub async fn reconcile(
         &self,
         api: &impl Api,
         removed: &RemovedNodes,
+        oldest_generation: impl Future<Output = Option<u32>>,
         now: WallMillis,
     ) -> Result<(), Error> {
         let members = self.options(api).members();
@@ -84,7 +97,12 @@ impl Secrets<'_> {
         let keys = ClusterKeys::open(&source)?;
         state.check_cluster(keys.authority.cluster())?;
         for secret in &secrets {
-            check_replaceable(secret, &keys)?;
+            guard::check_cluster(secret, &keys)?;
+        }
+        // Other Secrets may have been unused, and therefore not updated, during earlier rotations.
+        if let Some(nodes) = secrets.iter().find(|secret| secret.name() == NODES_SECRET) {
+            guard::check_ca_change(nodes, &members, &source, &keys, now)?;
+            guard::check_keyring_change(nodes, &source, &keys, oldest_generation).await?;
         }
         for mut secret in secrets {
             let mut options = self.options(api);
@@ -141,6 +159,12 @@ impl Secrets<'_> {
         if let Some(secret) = secrets.iter().find(|secret| !secret.entries.is_empty()) {
             return found("Secret", secret.name());
         }
+        // A node cannot start without a certificate, so a running node shows that keys exist.
+        for endpoint in self.endpoints {
+            if let Ok(Ok(_)) = timeout(PROBE_TIMEOUT, TcpStream::connect(endpoint)).await {
+                return found("node at", endpoint);
+            }
+        }
         // A new installation also has claims, but they are not older than their StatefulSet.
         for site in self.sites {
             for ordinal in 0..site.nodes {
@@ -188,40 +212,6 @@ async fn creation_time(api: &impl Api, kind: Kind, name: &str) -> Result<Option<
     Ok(object["metadata"]["creationTimestamp"]
         .as_str()
         .map(str::to_owned))
-}
-
-/// Protects a Secret from the restore of a wrong or outdated key backup.
-fn check_replaceable(secret: &Secret, keys: &ClusterKeys) -> Result<(), Error> {
-    if let Some(ca_pem) = secret.entries.get(CA_ENTRY) {
-        let object = format!("the Secret {}", secret.name());
-        let found = TrustStore::parse(ca_pem, &object)?.cluster();
-        if found != keys.authority.cluster() {
-            return Err(Error::OtherCluster {
-                object,
-                found: found.to_string(),
-                expected: keys.authority.cluster().to_string(),
-            });
-        }
-        // Pods receive changes at different times, so all of them must trust a CA before any of
-        // them presents its certificates.
-        let compact = |pem: &str| pem.split_whitespace().collect::<String>();
-        if !compact(ca_pem).contains(&compact(keys.authority.certificate_pem())) {
-            return Err(secret.unusable(
-                "it does not trust the CA whose key is in the Secret pacsvault-keys; restore the \
-                 previous ca.key, and distribute a ca.pem with both CAs first",
-            ));
-        }
-    }
-    if secret.entries.contains_key(KEYRING_FILE) {
-        let distributed = read_keyring(secret)?;
-        if distributed.generations.keys().max() > keys.keyring.generations.keys().max() {
-            return Err(secret.unusable(
-                "it has a key generation that the Secret pacsvault-keys lacks; put the latest \
-                 keyring.toml into pacsvault-keys",
-            ));
-        }
-    }
-    Ok(())
 }
 
 /// Adds the tenants whose keys the Secret already contains to `options`.

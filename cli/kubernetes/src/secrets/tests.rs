@@ -1,7 +1,7 @@
-use std::fs;
+use std::{fs, net::TcpListener};
 
 use pacsvault_admin::kubernetes::Entries;
-use pacsvault_keys::RootKey;
+use pacsvault_keys::{Keyring, RootKey};
 use pacsvault_runtime::wall_now;
 use serde_json::json;
 
@@ -13,6 +13,8 @@ const CONFIG: &str = r#"
     sites = [{name = "a", nodes = 2, gateway = true}, {name = "w", nodes = 1}]
     secrets = {generate_keys = true, gateway_tenants = ["main"]}
 "#;
+/// The cluster has retired only the first key generation.
+const OLDEST_GENERATION: u32 = 2;
 const GATEWAY_SECRET: &str = "pacsvault-gateway-a";
 
 async fn reconcile_with(
@@ -24,9 +26,12 @@ async fn reconcile_with(
     let config = Config::parse(config)?;
     let secrets = Secrets {
         sites: &config.sites,
+        endpoints: &[],
         settings: config.secrets.as_ref().expect("the table is present"),
     };
-    secrets.reconcile(api, removed, now).await
+    secrets
+        .reconcile(api, removed, async { Some(OLDEST_GENERATION) }, now)
+        .await
 }
 
 async fn reconcile(api: &FakeApi, config: &str) -> Result<(), Error> {
@@ -135,6 +140,24 @@ async fn earlier_installation_prevents_new_keys() -> Result<(), Error> {
 }
 
 #[tokio::test]
+async fn running_node_in_another_site_prevents_new_keys() -> Result<(), Error> {
+    let node = TcpListener::bind("127.0.0.1:0").expect("a port is free");
+    let address = node.local_addr().expect("the listener is bound");
+    let config = Config::parse(CONFIG)?;
+    let secrets = Secrets {
+        sites: &config.sites,
+        endpoints: &[address.to_string()],
+        settings: config.secrets.as_ref().expect("the table is present"),
+    };
+    let api = FakeApi::default();
+    let result = secrets
+        .reconcile(&api, &RemovedNodes::new(), async { None }, wall_now())
+        .await;
+    assert!(matches!(result, Err(Error::EarlierInstallation(_))));
+    Ok(())
+}
+
+#[tokio::test]
 async fn claim_is_evidence_only_if_it_predates_its_stateful_set() -> Result<(), Error> {
     for (claim_time, is_new) in [
         ("2026-01-01T00:00:00Z", false),
@@ -229,24 +252,43 @@ async fn keys_of_another_cluster_are_not_distributed() -> Result<(), Error> {
 }
 
 #[tokio::test]
-async fn outdated_backup_does_not_undo_a_key_rotation() -> Result<(), Error> {
+async fn keyring_changes_only_by_rotation_or_retirement() -> Result<(), Error> {
     let api = install().await;
     let mut source = load(&api, KEYS_SECRET).await;
-    let outdated = source.entries.clone();
-    let root_key = RootKey::parse(&outdated["recovery.key"]).expect("a valid root key");
-    let rotated = read_keyring(&source)?.with_generations(&root_key, 2, wall_now())?;
-    keys::write_keyring(&mut source, rotated.clone())?;
-    replace_keys(&api, &source.entries).await?;
-    assert_consistent(&api).await?;
-    assert!(replace_keys(&api, &outdated).await.is_err());
-    assert_eq!(read_keyring(&load(&api, NODES_SECRET).await)?, rotated);
+    let root_key = RootKey::parse(&source.entries["recovery.key"]).expect("a valid root key");
+    let rotated = read_keyring(&source)?.with_generations(&root_key, 3, wall_now())?;
+    let select = |numbers: &[u32]| {
+        let mut keyring = rotated.clone();
+        keyring
+            .generations
+            .retain(|number, _| numbers.contains(number));
+        keyring
+    };
+    let foreign = Keyring::initial(rotated.cluster, &RootKey::generate());
+    for (change, keyring, is_accepted) in [
+        ("other root key", foreign, false),
+        ("rotation", select(&[1, 2, 3]), true),
+        ("backup from before the rotation", select(&[1]), false),
+        ("premature retirement", select(&[3]), false),
+        ("retirement", select(&[2, 3]), true),
+        (
+            "backup from before the retirement",
+            select(&[1, 2, 3]),
+            false,
+        ),
+    ] {
+        keys::write_keyring(&mut source, keyring.clone())?;
+        let result = replace_keys(&api, &source.entries).await;
+        assert_eq!(result.is_ok(), is_accepted, "{change}");
+        let distributed = read_keyring(&load(&api, NODES_SECRET).await)?;
+        assert_eq!(distributed == keyring, is_accepted, "{change}");
+    }
     Ok(())
 }
 
-#[tokio::test]
-async fn new_ca_issues_certificates_only_after_it_is_trusted() -> Result<(), Error> {
-    let api = install().await;
-    let source = load(&api, KEYS_SECRET).await;
+/// Returns the contents of the keys' Secret in the three steps of a CA rotation.
+async fn ca_rotation_steps(api: &FakeApi) -> Result<[Entries; 3], Error> {
+    let source = load(api, KEYS_SECRET).await;
     let keys = ClusterKeys::open(&source)?;
     let dir = keys.dir.path().join("next");
     let successor = keys.authority.create_successor(&dir, wall_now())?;
@@ -258,9 +300,34 @@ async fn new_ca_issues_certificates_only_after_it_is_trusted() -> Result<(), Err
     let mut issuing = trusting.clone();
     let key = fs::read_to_string(dir.join("ca.key")).expect("the key was written");
     issuing.insert("ca.key".to_owned(), key);
+    let mut finished = issuing.clone();
+    finished.insert(CA_ENTRY.to_owned(), successor.certificate_pem().to_owned());
+    Ok([trusting, issuing, finished])
+}
 
-    assert!(replace_keys(&api, &issuing).await.is_err());
-    replace_keys(&api, &trusting).await?;
-    replace_keys(&api, &issuing).await?;
+#[tokio::test]
+async fn ca_rotation_cannot_skip_a_step() -> Result<(), Error> {
+    let api = install().await;
+    let steps = ca_rotation_steps(&api).await?;
+    for (index, step) in steps.iter().enumerate() {
+        for later_step in &steps[index + 1..] {
+            assert!(replace_keys(&api, later_step).await.is_err());
+        }
+        replace_keys(&api, step).await?;
+    }
+    assert_consistent(&api).await
+}
+
+#[tokio::test]
+async fn secret_that_missed_a_ca_rotation_is_reissued() -> Result<(), Error> {
+    let api = install().await;
+    let outdated = load(&api, GATEWAY_SECRET).await.entries;
+    for step in ca_rotation_steps(&api).await? {
+        replace_keys(&api, &step).await?;
+    }
+    let mut gateway = load(&api, GATEWAY_SECRET).await;
+    gateway.entries = outdated;
+    gateway.save(&api).await?;
+    reconcile(&api, CONFIG).await?;
     assert_consistent(&api).await
 }
