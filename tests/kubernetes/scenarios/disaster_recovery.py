@@ -82,6 +82,7 @@ def recover(env):
     env.run_block("backup-secret")
     env.run_block("recovery-install")
     env.run_block("recovery-plan")
-    env.run_block("recovery-run")
+    assert "now accepting client requests" in env.run_block("recovery-run").stdout
+    env.run_block("recovery-verify")
     env.run_block("recovery-resume")
     env.note(f"the recovery procedure took {time.monotonic() - started_at:.0f} s")
