@@ -89,7 +89,7 @@ def closed_by_default(env):
     # The gateways accept the regular traffic only from the workstation's address, so the Service must preserve it.
     endpoint = env.dicom_endpoint()
     assert "rejected" in store_failure(endpoint, ae_title="UNLISTED")
-    assert "no association" in store_failure(endpoint, source_address=UNLISTED_ADDRESS)
+    assert "rejected" in store_failure(endpoint, source_address=UNLISTED_ADDRESS)
     # The restricted Pod Security Standard warns about each running pod that violates it.
     label = "pod-security.kubernetes.io/enforce=restricted"
     env.kubectl("label", "namespace", env.namespace, label, "--dry-run=server", "--warnings-as-errors")
