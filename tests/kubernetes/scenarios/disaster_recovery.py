@@ -35,6 +35,8 @@ def disaster_recovery(env):
         env.run_block("backup-enable", {"443": port})
         env.run_block("backup-init")
         env.run_block("backup-first")
+        for job in ["first-backup", "first-backup-verify", "first-restore-test"]:
+            env.kubectl("wait", "--for=condition=Complete", f"job/{job}")
         env.run_block("save-values")
         env.note(f"longest interruption during the backups: {env.traffic.longest_interruption_s():.1f} s")
 

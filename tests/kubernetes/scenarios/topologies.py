@@ -1,16 +1,20 @@
 """The topologies in docs/operations/kubernetes/topologies.md, other than the default."""
 
+import time
+
 from harness import Topology, machine_address, scenario
 from harness.installation import install_with_values, wait_for_health, write_values
 
 SITES = ["a", "b", "c"]
-STORES_DURING_OUTAGE = 10
+# Long enough for pacsvault to mark the nodes as down, and for Kubernetes to mark their hosts as unreachable.
+OUTAGE_S = 55
 
 
 def survive_outage(env, zone):
     """Checks that images can be stored and retrieved without a zone, and that the cluster recovers afterward."""
     env.rig("cut", zone)
-    env.traffic.wait_for_stores(count=STORES_DURING_OUTAGE)
+    time.sleep(OUTAGE_S)
+    env.traffic.wait_for_stores()
     env.verify_images()
     env.rig("cut")
     wait_for_health(env)
