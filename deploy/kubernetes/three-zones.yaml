@@ -577,7 +577,9 @@ spec:
   # A pod stops only after its replacement has stayed ready, so a revision that does not start replaces no pod.
   strategy:
     rollingUpdate: {maxUnavailable: 0, maxSurge: 1}
+  # Each site waits longer than the previous one, so that old pods remain if a revision fails soon after it starts.
   minReadySeconds: 10
+  progressDeadlineSeconds: 610
   selector:
     matchLabels: {app.kubernetes.io/name: pacsvault-gateway, pacsvault.io/site: "a"}
   template:
@@ -707,7 +709,9 @@ spec:
   # A pod stops only after its replacement has stayed ready, so a revision that does not start replaces no pod.
   strategy:
     rollingUpdate: {maxUnavailable: 0, maxSurge: 1}
-  minReadySeconds: 10
+  # Each site waits longer than the previous one, so that old pods remain if a revision fails soon after it starts.
+  minReadySeconds: 40
+  progressDeadlineSeconds: 640
   selector:
     matchLabels: {app.kubernetes.io/name: pacsvault-gateway, pacsvault.io/site: "b"}
   template:
@@ -837,7 +841,9 @@ spec:
   # A pod stops only after its replacement has stayed ready, so a revision that does not start replaces no pod.
   strategy:
     rollingUpdate: {maxUnavailable: 0, maxSurge: 1}
-  minReadySeconds: 10
+  # Each site waits longer than the previous one, so that old pods remain if a revision fails soon after it starts.
+  minReadySeconds: 70
+  progressDeadlineSeconds: 670
   selector:
     matchLabels: {app.kubernetes.io/name: pacsvault-gateway, pacsvault.io/site: "c"}
   template:

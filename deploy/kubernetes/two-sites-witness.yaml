@@ -617,7 +617,9 @@ spec:
   # A pod stops only after its replacement has stayed ready, so a revision that does not start replaces no pod.
   strategy:
     rollingUpdate: {maxUnavailable: 0, maxSurge: 1}
+  # Each site waits longer than the previous one, so that old pods remain if a revision fails soon after it starts.
   minReadySeconds: 10
+  progressDeadlineSeconds: 610
   selector:
     matchLabels: {app.kubernetes.io/name: pacsvault-gateway, pacsvault.io/site: "a"}
   template:
@@ -747,7 +749,9 @@ spec:
   # A pod stops only after its replacement has stayed ready, so a revision that does not start replaces no pod.
   strategy:
     rollingUpdate: {maxUnavailable: 0, maxSurge: 1}
-  minReadySeconds: 10
+  # Each site waits longer than the previous one, so that old pods remain if a revision fails soon after it starts.
+  minReadySeconds: 40
+  progressDeadlineSeconds: 640
   selector:
     matchLabels: {app.kubernetes.io/name: pacsvault-gateway, pacsvault.io/site: "b"}
   template:

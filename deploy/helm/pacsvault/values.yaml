@@ -49,6 +49,7 @@ certManager:
 
 rollout:
   paused: false
+  preventScaleDown: true
   soakSeconds: 30
   timeoutSeconds: 600
 

@@ -315,6 +315,9 @@ def scale_up(env):
     after = ready_processes(env, NODES)
     assert before <= after
     assert len(after) == len(MACHINES + ADDED_MACHINES)
+    patch = json.dumps({"spec": {"replicas": 2}})
+    scale_down = f"kubectl -n {env.namespace} patch statefulset pacsvault-a --dry-run=server --patch '{patch}'"
+    assert "cannot lower the number of nodes" in env.shell(scale_down, check=False).stdout
     env.run_block("helm-test")
     wait_for_full_health(env)
 

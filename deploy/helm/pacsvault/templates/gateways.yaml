@@ -2,7 +2,7 @@
 {{- $gateway := .Values.gateway }}
 {{- $files := dict "pacsvault.io/gateway.toml" (include "pacsvault.gatewayConfig" .) }}
 {{- $largestSite := 0 }}
-{{- range $site := $topology.gatewaySites }}
+{{- range $index, $site := $topology.gatewaySites }}
 {{- $largestSite = max $largestSite $site.gateways }}
 {{- $name := print "pacsvault-gateway-" $site.name }}
 ---
@@ -18,7 +18,13 @@ spec:
   # A pod stops only after its replacement has stayed ready, so a revision that does not start replaces no pod.
   strategy:
     rollingUpdate: {maxUnavailable: 0, maxSurge: 1}
-  minReadySeconds: 10
+  # Each site waits longer than the previous one, so that old pods remain if a revision fails soon after it starts.
+  {{- $minReadySeconds := add 10 (mul $index $.Values.rollout.soakSeconds) }}
+  minReadySeconds: {{ $minReadySeconds }}
+  progressDeadlineSeconds: {{ add $minReadySeconds 600 }}
+  {{- if $.Values.rollout.paused }}
+  paused: true
+  {{- end }}
   selector:
     matchLabels: {app.kubernetes.io/name: pacsvault-gateway, pacsvault.io/site: {{ quote $site.name }}}
   template:
