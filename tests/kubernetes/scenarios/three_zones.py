@@ -191,8 +191,9 @@ def upgrade_and_rollback(env):
     """All pods move to a different build and back, and the Secrets stay the same."""
     assert env.options.upgrade_binaries, "this scenario needs a second build; pass --upgrade-binaries"
     programs = {name: env.options.upgrade_binaries / name for name in PROGRAMS}
-    for name, file in programs.items():
-        assert not filecmp.cmp(file, env.options.binaries / name, shallow=False), f"both builds have the same {name}"
+    _, changed, _ = filecmp.cmpfiles(env.options.binaries, env.options.upgrade_binaries, PROGRAMS, shallow=False)
+    assert changed, "the two builds are identical; pass another directory as --upgrade-binaries"
+    env.note(f"the builds differ in {', '.join(changed)}")
     env.load_derived_image("next", programs)
     secrets = secret_versions(env)
     images_before = running_images(env, NODES, GATEWAYS)
