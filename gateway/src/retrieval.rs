@@ -33,7 +33,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// An instance with its content, or with the reason why it cannot be read.
 pub type Opened = (CommittedVersion, Result<ContentStream, RequestError>);
 
-/// What the start of a retrieval is optimized for.
+/// The goal for which the start of a retrieval is optimized.
 #[derive(Clone, Copy)]
 pub enum Priority {
     /// The time until the first instance is available.

@@ -30,7 +30,7 @@ use crate::{Config, Error, api::Api, secrets::RemovedNodes, state::State};
 const INIT_TIMEOUT: Duration = Duration::from_secs(60);
 const NAMED_NODES_MAX: usize = 10;
 
-/// What the nodes report about the cluster.
+/// The state of the cluster, as the nodes report it.
 pub enum Observation {
     Initialized(Arc<Layout>),
     /// Some nodes respond, and none of them is a member of a cluster.

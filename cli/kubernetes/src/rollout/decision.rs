@@ -228,7 +228,7 @@ fn blocking_failure(snapshot: &Snapshot) -> Option<&FailedRevision> {
         .find_map(|set| snapshot.record.failure(&set.update_revision))
 }
 
-/// Returns whether `pod` is down and is not expected to recover by itself.
+/// Returns whether `pod` is down and is not expected to recover automatically.
 fn is_broken(snapshot: &Snapshot, history: &History, set: &NodeSet, pod: &Pod) -> bool {
     // A pod whose revision has worked before may only be starting, or be cut off from the leader.
     let has_worked = snapshot.record.stable.get(&set.uid) == Some(&pod.revision);
