@@ -20,7 +20,8 @@
 //!   its term would only depose the unreachable leader once contact resumes. The voters may have
 //!   changed since its last log entry, so it does not wait for them if another node reports a
 //!   leader, or if a candidate has a later set of voters of which a majority has responded. In the
-//!   second case, it first repeats the handshake with the members that the candidate lists.
+//!   second case, it first repeats the handshake with the members that the candidate lists. A leader
+//!   that has lost its quorum does not campaign, so its heartbeats make it a candidate in this sense.
 //! - If no peer can confirm that this replica's log is current, it may have been rolled back
 //!   without detection. It must then not lead in a term that it may already have used: it would
 //!   assign the same (term, index) to different entries and break Raft's Log Matching property. So
@@ -215,7 +216,7 @@ async fn forms_later_quorum<R: AsyncRuntime>(
     }
 }
 
-/// Fetches the membership of the last candidate that has requested this replica's vote since the
+/// Fetches the membership of the last candidate that has contacted this replica since the
 /// previous call. Returns `None` if there is no such candidate or if it does not respond.
 async fn fetch_candidate_membership<R: AsyncRuntime>(
     replica: &LocalReplica<R>,

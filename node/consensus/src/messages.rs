@@ -50,7 +50,8 @@ pub(crate) struct Envelope {
     /// The last index of the sender's log.
     #[prost(uint64, optional, tag = "13")]
     pub(crate) last_index: Option<u64>,
-    /// The sender, if it requests a vote. The recipient's log may not list the sender yet.
+    /// The sender, if it is a candidate or a leader and the request carries no entries. The
+    /// recipient's log may not list the sender yet.
     #[prost(message, optional, tag = "15")]
     pub(crate) candidate: Option<MemberRow>,
 }

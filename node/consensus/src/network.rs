@@ -97,7 +97,7 @@ pub(crate) struct Network {
     completed_handshakes: Mutex<BTreeSet<u64>>,
     /// Set once the startup handshake is complete and this replica may participate.
     pub(crate) handshake_complete: AtomicBool,
-    /// The replica ID and the address of the last candidate that requested this replica's vote
+    /// The replica ID and the address of the last candidate or leader that contacted this replica
     /// during the startup handshake.
     pub(crate) waiting_candidate: Mutex<Option<(u64, Member)>>,
     /// Set while this replica must neither lead nor campaign ([`crate::isolation`]).
@@ -553,7 +553,7 @@ impl Network {
         }
         let has_entries =
             matches!(&request, RequestBody::Append(append) if !append.entries.is_empty());
-        let candidate = matches!(request, RequestBody::Vote(_) | RequestBody::PreVote(_))
+        let candidate = (claims_leadership && !has_entries)
             .then(|| member_row(self.identity.replica_id(), &self.member));
         let envelope = Envelope {
             cluster: Bytes::copy_from_slice(&self.cluster.0),
