@@ -192,8 +192,8 @@ def upgrade_and_rollback(env):
     assert env.options.upgrade_binaries, "this scenario needs a second build; pass --upgrade-binaries"
     programs = {name: env.options.upgrade_binaries / name for name in PROGRAMS}
     _, changed, _ = filecmp.cmpfiles(env.options.binaries, env.options.upgrade_binaries, PROGRAMS, shallow=False)
-    assert changed, "the two builds are identical; pass another directory as --upgrade-binaries"
-    env.note(f"the builds differ in {', '.join(changed)}")
+    unchanged = sorted(set(PROGRAMS) - set(changed))
+    assert not unchanged, f"the two builds do not differ in {unchanged}; pass another directory as --upgrade-binaries"
     env.load_derived_image("next", programs)
     secrets = secret_versions(env)
     images_before = running_images(env, NODES, GATEWAYS)
