@@ -9,6 +9,8 @@
 //! 2. It reaches a strict superset of the members that the leader reaches.
 //! 3. It reaches the same members, and its clock agrees with the majority.
 //! 4. It is equal in all of the above, and is in the preferred site.
+//! 5. It is equal in all of the above, and is a storage node while the leader is a witness. A witness
+//!    often has no keyring, which the leader needs for share links and key rotation.
 //!
 //! Two nodes that see the same layout and connectivity therefore never pass leadership back and
 //! forth. A transfer waits until its reason has persisted for a while, and waits longer after a
@@ -45,6 +47,8 @@ pub(crate) struct LeaderCandidate {
     pub(crate) healthy: bool,
     /// Whether the node's clock agrees with the majority.
     pub(crate) clock_in_sync: bool,
+    /// Whether the node stores shards on disks.
+    pub(crate) is_storage_node: bool,
     /// The members that the node can reach, including itself. `None` if it was not probed or did
     /// not respond.
     pub(crate) reachable: Option<BTreeSet<NodeId>>,
@@ -59,12 +63,15 @@ impl LeaderCandidate {
             removed: node.state == NodeState::Removed,
             healthy,
             clock_in_sync: true,
+            is_storage_node: node.roles.storage,
             reachable,
         }
     }
 
-    fn is_preferred(&self, preferred_site: Option<&SiteName>) -> bool {
-        preferred_site.is_some_and(|site| *site == self.site)
+    /// Ranks nodes that reach the same members, by criteria 3 to 5. A greater value is better.
+    fn suitability(&self, preferred_site: Option<&SiteName>) -> (bool, bool, bool) {
+        let is_preferred = preferred_site.is_some_and(|site| *site == self.site);
+        (self.clock_in_sync, is_preferred, self.is_storage_node)
     }
 
     /// Returns whether this node is able to take over from `leader`.
@@ -81,29 +88,20 @@ impl LeaderCandidate {
             return false;
         };
         let rank = |candidate: &Self, reach: &BTreeSet<NodeId>| {
-            (
-                reach.len(),
-                candidate.clock_in_sync,
-                candidate.is_preferred(preferred_site),
-            )
+            (reach.len(), candidate.suitability(preferred_site))
         };
         own_reach.is_superset(leader_reach) && rank(self, own_reach) > rank(leader, leader_reach)
     }
 }
 
-/// Returns whether another voter would be a better leader because of its clock or site, provided
-/// that it reaches as many members. If so, the caller probes connectivity to find out.
+/// Returns whether another voter would be a better leader because of its clock, site or role,
+/// provided that it reaches as many members. If so, the caller probes connectivity to find out.
 pub(crate) fn better_leader_exists(
     leader: &LeaderCandidate,
     others: &[LeaderCandidate],
     preferred_site: Option<&SiteName>,
 ) -> bool {
-    let rank = |candidate: &LeaderCandidate| {
-        (
-            candidate.clock_in_sync,
-            candidate.is_preferred(preferred_site),
-        )
-    };
+    let rank = |candidate: &LeaderCandidate| candidate.suitability(preferred_site);
     leader.eligible
         && others
             .iter()
@@ -125,8 +123,7 @@ pub(crate) fn best_successor(
         let reached = candidate.reachable.as_ref().map(BTreeSet::len);
         (
             reached,
-            candidate.clock_in_sync,
-            candidate.is_preferred(preferred_site),
+            candidate.suitability(preferred_site),
             candidate.site == leader.site,
             std::cmp::Reverse(candidate.node),
         )
@@ -198,6 +195,7 @@ mod tests {
             removed: false,
             healthy: true,
             clock_in_sync: true,
+            is_storage_node: true,
             reachable: None,
         }
     }
@@ -297,6 +295,19 @@ mod tests {
     }
 
     #[test]
+    fn witness_yields_to_equally_connected_storage_node() {
+        let witness = LeaderCandidate {
+            is_storage_node: false,
+            ..with_reach(voter(1, "cloud"), &[1, 2, 3])
+        };
+        let connected = [with_reach(voter(2, "a"), &[1, 2, 3])];
+        assert!(better_leader_exists(&witness, &connected, None));
+        assert_eq!(best_successor(&witness, &connected, None), Some(NodeId(2)));
+        let partitioned = [with_reach(voter(2, "a"), &[1, 2])];
+        assert_eq!(best_successor(&witness, &partitioned, None), None);
+    }
+
+    #[test]
     fn unhealthy_or_ineligible_voter_is_not_chosen() {
         let leader = LeaderCandidate {
             eligible: false,
@@ -341,28 +352,28 @@ mod tests {
             0_u8..3,
             any::<bool>(),
             0_u8..8,
-            any::<(bool, bool)>(),
+            any::<(bool, bool, bool)>(),
             proptest::option::of(0_u8..16),
         )
-            .prop_map(
-                |(site_index, is_up, removal_roll, (healthy, clock_in_sync), reachable_mask)| {
-                    let removed = removal_roll == 0;
-                    let reachable = reachable_mask.map(|mask| {
-                        (0..4)
-                            .filter(|bit| mask & (1 << bit) != 0)
-                            .map(NodeId)
-                            .collect()
-                    });
-                    LeaderCandidate {
-                        eligible: is_up && !removed,
-                        removed,
-                        healthy,
-                        clock_in_sync,
-                        reachable,
-                        ..voter(0, ["a", "b", "c"][usize::from(site_index)])
-                    }
-                },
-            );
+            .prop_map(|(site_index, is_up, removal_roll, flags, reachable_mask)| {
+                let (healthy, clock_in_sync, is_storage_node) = flags;
+                let removed = removal_roll == 0;
+                let reachable = reachable_mask.map(|mask| {
+                    (0..4)
+                        .filter(|bit| mask & (1 << bit) != 0)
+                        .map(NodeId)
+                        .collect()
+                });
+                LeaderCandidate {
+                    eligible: is_up && !removed,
+                    removed,
+                    healthy,
+                    clock_in_sync,
+                    is_storage_node,
+                    reachable,
+                    ..voter(0, ["a", "b", "c"][usize::from(site_index)])
+                }
+            });
         proptest::collection::vec(candidate, 1..7).prop_map(|mut voters| {
             for (id, candidate) in (1..).zip(&mut voters) {
                 candidate.node = NodeId(id);

@@ -216,8 +216,8 @@ impl Options {
             max_payload_entries: self.payload_entries_max,
             // Limits the size of one merged append: by default, 64 entries of at most 256 KiB each.
             max_append_entries: Some(self.payload_entries_max),
-            // A follower this far behind is sent a snapshot even if the log still contains the
-            // entries that the follower needs.
+            // OpenRaft considers a learner to have caught up when it is within this many entries
+            // of the leader. The value has no effect on when a snapshot is sent.
             replication_lag_threshold: self
                 .snapshot_every
                 .saturating_add(self.log_keep)
