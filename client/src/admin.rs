@@ -322,7 +322,11 @@ impl ClusterAdmin {
         wait: Duration,
         on_wait: impl FnMut(&str),
     ) -> Result<(), RequestError> {
-        let members = self.connection.coordinator.coordinator_nodes().await;
+        let members = self
+            .connection
+            .coordinator
+            .coordinator_nodes(|_| true)
+            .await;
         pacsvault_transport::wait_until_safe_to_stop(
             self.connection.peer.as_ref(),
             &members,

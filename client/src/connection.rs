@@ -92,10 +92,12 @@ impl Connection {
         })
     }
 
-    /// Returns the currently preferred node.
+    /// Returns the currently preferred node for writes. An upload is not yet encrypted, so the
+    /// nodes that the layout lists as object store nodes are omitted. Their hosts may belong to a
+    /// cloud provider.
     pub async fn preferred_node(&self) -> Result<Target, RequestError> {
         self.coordinator
-            .coordinator_nodes()
+            .coordinator_nodes(|node| !node.roles.object_store)
             .await
             .into_iter()
             .next()
@@ -137,7 +139,11 @@ impl Connection {
     where
         F: Future<Output = Result<T, RequestError>>,
     {
-        let mut hosts = self.coordinator.coordinator_nodes().await.into_iter();
+        let mut hosts = self
+            .coordinator
+            .coordinator_nodes(|_| true)
+            .await
+            .into_iter();
         let mut in_flight = FuturesUnordered::new();
         let mut last_error = None;
         let leader_watch = self.coordinator.leader_watch();

@@ -317,28 +317,30 @@ impl Cluster {
             .unwrap_or_else(std::sync::PoisonError::into_inner)
     }
 
-    /// Returns the nodes that can coordinate on behalf of a client, best first.
+    /// Returns the nodes that can coordinate on behalf of a client, best first. A node that
+    /// `is_allowed` rejects is omitted even if its address is a seed.
     ///
     /// A preferred endpoint that is not the address of any node comes first. It may be a load
     /// balancer, and the only route into the cluster.
-    pub async fn coordinator_nodes(self: &Arc<Self>) -> Vec<Target> {
+    pub async fn coordinator_nodes(self: &Arc<Self>, is_allowed: fn(&Node) -> bool) -> Vec<Target> {
         // Without a layout, only the seeds are known.
         let layout = self.layout().await.ok();
-        let is_node_address = |target: &Target| {
-            layout
-                .iter()
-                .flat_map(|layout| layout.nodes.values())
-                .any(|node| node.address == target.address)
-        };
+        let nodes = || layout.iter().flat_map(|layout| layout.nodes.values());
+        let is_node_address = |target: &Target| nodes().any(|node| node.address == target.address);
         let state = self.state();
         let balancer = state
             .preferred
             .clone()
             .filter(|target| !is_node_address(target));
-        self.catalog
-            .order_targets(&state, balancer.into_iter().collect(), |node| {
-                node.state == NodeState::Up
-            })
+        let mut targets =
+            self.catalog
+                .order_targets(&state, balancer.into_iter().collect(), |node| {
+                    node.state == NodeState::Up
+                });
+        for node in nodes().filter(|node| node.state != NodeState::Removed && !is_allowed(node)) {
+            targets.retain(|target| target.address != node.address);
+        }
+        targets
     }
 
     /// Looks up a committed version by its catalog key. Returns `NotFound` if it does not exist or

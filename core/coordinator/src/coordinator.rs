@@ -11,7 +11,7 @@ use pacsvault_model::{
         LogIndex, NodeId, ObjectKey, ProfileName, ShardIndex, StripeIndex, Tenant, Uid,
         VersionNumber, VolumeId, WriteId,
     },
-    layout::{Layout, Profile},
+    layout::{Layout, Node, Profile},
     limits::{COMMANDS_PER_ENTRY_MAX, LIST_ROWS_MAX},
     origin::Principal,
     receipt::Receipt,
@@ -461,9 +461,10 @@ impl Coordinator {
         &self.cluster.catalog.isolation
     }
 
-    /// Returns the nodes that can coordinate on behalf of this caller, best first.
-    pub async fn coordinator_nodes(&self) -> Vec<Target> {
-        self.cluster.coordinator_nodes().await
+    /// Returns the nodes that can coordinate on behalf of this caller, best first, without those
+    /// that `is_allowed` rejects.
+    pub async fn coordinator_nodes(&self, is_allowed: fn(&Node) -> bool) -> Vec<Target> {
+        self.cluster.coordinator_nodes(is_allowed).await
     }
 
     /// Records that a request to `target` failed, so that other nodes are tried first for a while.

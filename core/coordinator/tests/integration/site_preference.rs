@@ -83,3 +83,14 @@ async fn direct_remote_lookup_does_not_delay_the_return_to_local_nodes() {
     site.env.sleep(PENALTY / 2).await;
     assert_eq!(site.lookup().await, [1]);
 }
+
+#[tokio::test]
+async fn disallowed_node_is_not_offered_even_as_a_seed() {
+    let site = Site::start().await;
+    let targets = site
+        .coordinator
+        .coordinator_nodes(|node| node.id.0 == 4)
+        .await;
+    let addresses: Vec<String> = targets.into_iter().map(|target| target.address).collect();
+    assert_eq!(addresses, ["4"]);
+}
