@@ -327,7 +327,7 @@ impl Machine {
             }
             Command::UnfenceVolume { volume } => cluster.unfence_volume(overlay, *volume),
             Command::SetDrain { target, draining } => {
-                cluster.set_drain(overlay, *target, *draining)
+                cluster.set_drain(overlay, context, versions, *target, *draining)
             }
             Command::SetProfile {
                 profile,

@@ -12,18 +12,19 @@ use std::iter;
 use pacsvault_model::{
     catalog::{Error, View},
     ids::{ObjectKey, ObjectScope, Tenant, VersionNumber, WallMillis},
-    layout::{Layout, VolumeState},
+    layout::Layout,
     policy::Policy,
     wire::{encode_framed, parse, required, v1},
 };
 
 use crate::{
+    cluster::disk_volumes,
     keys,
     overlay::Overlay,
     tables::{Table, parse_scope, read_message, scan_messages},
 };
 
-/// By default, the trash of a tenant may use the cluster's raw capacity divided by this number.
+/// By default, the trash of a tenant may use the cluster's raw disk capacity divided by this number.
 const DEFAULT_CAPACITY_DIVISOR: u64 = 4;
 
 /// One version in the trash.
@@ -197,12 +198,8 @@ pub fn tenant_usage(
     tenant: Tenant,
 ) -> Result<TrashUsage, Error> {
     let settings = policy.settings(tenant.as_str());
-    let volumes = layout
-        .volumes
-        .values()
-        .filter(|volume| volume.state != VolumeState::Fenced);
     let default_limit = || {
-        volumes
+        disk_volumes(layout)
             .map(|volume| volume.capacity_bytes / DEFAULT_CAPACITY_DIVISOR)
             .fold(0, u64::saturating_add)
     };

@@ -19,20 +19,20 @@
 use pacsvault_model::{
     catalog::{CommitRecord, Rejection},
     ids::{ObjectScope, Tenant},
-    layout::VolumeState,
     origin::Principal,
     pack::PackMember,
     wire::{encode_framed, v1},
 };
 
 use crate::{
+    cluster::disk_volumes,
     context::CommandError,
     tables::{Table, read_message, scope_prefix},
     txn::Txn,
 };
 
 const DAY_MILLIS: u64 = 86_400_000;
-/// The default quota is the raw capacity of the cluster divided by this number.
+/// The default quota is the raw disk capacity of the cluster divided by this number.
 const DEFAULT_CAPACITY_DIVISOR: u64 = 10;
 /// The smallest default quota, which keeps small evaluation clusters usable.
 const DEFAULT_BYTES_MIN: u64 = 16 << 30;
@@ -167,10 +167,7 @@ fn add_usage(
 }
 
 fn default_limit_bytes(txn: &Txn<'_, '_>) -> u64 {
-    txn.layout
-        .volumes
-        .values()
-        .filter(|volume| volume.state != VolumeState::Fenced)
+    disk_volumes(txn.layout)
         .map(|volume| volume.capacity_bytes / DEFAULT_CAPACITY_DIVISOR)
         .fold(0, u64::saturating_add)
         .max(DEFAULT_BYTES_MIN)

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use pacsvault_model::{
     health::StripeTotals,
-    ids::ProfileName,
+    ids::{ProfileName, VolumeId},
     layout::{Layout, VolumeState, placement::Placer},
     limits::STRIPE_BYTES_MAX,
 };
@@ -21,13 +21,28 @@ pub struct SpaceShortage {
     pub at_risk: StripeTotals,
 }
 
-/// Returns a copy of `layout` in which every read-only (full) volume is writable.
-fn without_full_volumes(layout: &Layout) -> Layout {
+/// Returns the volumes that are read-only because they are full. A bucket is also read-only while it
+/// rejects uploads, which more space would not resolve.
+fn full_read_only_volumes(classifier: &ShardClassifier<'_>) -> BTreeSet<VolumeId> {
+    let layout = classifier.input.layout;
+    let rejects_uploads = |volume: VolumeId| {
+        layout.is_object_store(volume) && classifier.has_space_for(volume, STRIPE_BYTES_MAX)
+    };
+    layout
+        .volumes
+        .values()
+        .filter(|volume| volume.state == VolumeState::ReadOnly && !rejects_uploads(volume.id))
+        .map(|volume| volume.id)
+        .collect()
+}
+
+/// Returns a copy of `layout` in which `volumes` are up.
+fn with_volumes_up(layout: &Layout, volumes: &BTreeSet<VolumeId>) -> Layout {
     let mut unconstrained_layout = layout.clone();
     for volume in unconstrained_layout
         .volumes
         .values_mut()
-        .filter(|volume| volume.state == VolumeState::ReadOnly)
+        .filter(|volume| volumes.contains(&volume.id))
     {
         volume.state = VolumeState::Up;
     }
@@ -42,7 +57,7 @@ pub(super) fn profiles_degraded_by_space(
     let layout = classifier.input.layout;
     let full_volumes = classifier.full_volumes(STRIPE_BYTES_MAX);
     let no_volumes = BTreeSet::new();
-    let unconstrained_layout = without_full_volumes(layout);
+    let unconstrained_layout = with_volumes_up(layout, &full_read_only_volumes(classifier));
     let meets_target = |layout: &Layout, profile, avoid| {
         Placer::new(layout, profile, avoid).is_ok_and(|placer| !placer.is_degraded())
     };
@@ -54,15 +69,13 @@ pub(super) fn profiles_degraded_by_space(
 }
 
 /// Returns the profiles whose writes are rejected only because volumes are full.
-pub(super) fn profiles_rejected_for_space(layout: &Layout) -> Vec<ProfileName> {
-    if !layout
-        .volumes
-        .values()
-        .any(|volume| volume.state == VolumeState::ReadOnly)
-    {
+pub(super) fn profiles_rejected_for_space(classifier: &ShardClassifier<'_>) -> Vec<ProfileName> {
+    let layout = classifier.input.layout;
+    let full_volumes = full_read_only_volumes(classifier);
+    if full_volumes.is_empty() {
         return Vec::new();
     }
-    let unconstrained_layout = without_full_volumes(layout);
+    let unconstrained_layout = with_volumes_up(layout, &full_volumes);
     let accepts_writes =
         |layout: &Layout, profile| Placer::new(layout, profile, &BTreeSet::new()).is_ok();
     let rejected = layout.profiles.values().filter(|profile| {

@@ -5,7 +5,8 @@
 //! 1. Every durability target that can be met with the drained volumes can also be met without
 //!    them. This check does not count volumes that are already draining. It is repeated as if the
 //!    fenced volumes had been replaced. Otherwise, a drain that starts during an outage could remove
-//!    volumes that the target needs after the replacement.
+//!    volumes that the target needs after the replacement. Only [`Layout::required_profiles`] are
+//!    checked.
 //! 2. Every stripe on the drained volumes that meets its durability target can meet it elsewhere.
 //! 3. There is free space for the shards that move.
 //!
@@ -70,7 +71,8 @@ pub fn drain_plan(
     let remaining_layout = layout_after_drain(&to_drain, layout);
     let destinations = DrainDestinations::new(&remaining_layout, spaces);
     let mut reasons = Vec::new();
-    let targets_achievable = check_profiles(&to_drain, layout, &remaining_layout, &mut reasons);
+    let targets_achievable =
+        check_profiles(&to_drain, layout, &remaining_layout, groups, &mut reasons);
     let mut moves = StripeTotals::default();
     let mut weakened = StripeTotals::default();
     let mut demand: BTreeMap<BTreeSet<SiteName>, u64> = BTreeMap::new();
@@ -151,11 +153,12 @@ fn layout_after_drain(to_drain: &BTreeSet<VolumeId>, layout: &Layout) -> Layout 
 }
 
 /// Returns whether the drain keeps every profile's durability target achievable (condition 1 in the
-/// module comment). Appends one line per profile to `reasons`.
+/// module comment). Appends one line per required profile to `reasons`.
 fn check_profiles(
     to_drain: &BTreeSet<VolumeId>,
     layout: &Layout,
     remaining_layout: &Layout,
+    groups: &[StripeGroup],
     reasons: &mut Vec<String>,
 ) -> bool {
     let mut before_drain = remaining_layout.clone();
@@ -196,7 +199,9 @@ fn check_profiles(
             && check_achievable(profile, &repaired_after).is_err()
     };
     let mut achievable = true;
-    for profile in layout.profiles.values() {
+    let profiles = layout
+        .required_profiles(|profile| groups.iter().any(|group| group.profile == profile.name));
+    for profile in profiles {
         let target = &profile.durability_target;
         let text = match (
             check_achievable(profile, &topology_before),
@@ -206,8 +211,12 @@ fn check_profiles(
                 "profile {} still meets its durability target ({target})",
                 profile.name
             ),
-            (Ok(()), Err(cause)) => {
+            (Ok(()), Err(mut cause)) => {
                 achievable = false;
+                if profile.media.uses_object_storage() {
+                    // The general remedy is a bucket in a new site, which cannot replace a disk.
+                    cause.remedies = ["add a replacement to the same site first".to_owned()].into();
+                }
                 format!("after the drain, {cause}")
             }
             (Err(cause), Err(_)) if blocks_replacement(profile) => {

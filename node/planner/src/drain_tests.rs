@@ -3,8 +3,8 @@
 use pacsvault_model::{
     ids::PlacementId,
     layout::{
-        NodeState,
-        testing::{cluster, fence, profile, take_down, volume},
+        Media, NodeState,
+        testing::{cluster, fence, profile, take_down, use_object_store, volume},
     },
 };
 
@@ -58,6 +58,37 @@ fn spaces(layout: &Layout, free_gib: u64) -> BTreeMap<VolumeId, VolumeSpace> {
 
 fn node(number: u64) -> DrainTarget {
     DrainTarget::Node(NodeId(number))
+}
+
+/// Returns two sites with one node each, and a bucket on node 2. The only profile is hybrid.
+fn hybrid_layout() -> Layout {
+    let mut layout = layout(&[1, 1, 1], "2+1", "1 site");
+    use_object_store(&mut layout, 2);
+    for profile in layout.profiles.values_mut() {
+        profile.media = Media::Hybrid;
+    }
+    layout
+}
+
+#[test]
+fn unused_hybrid_profile_does_not_block_draining_the_last_bucket() {
+    let layout = hybrid_layout();
+    let plan = drain_plan(node(2), &layout, &[], &spaces(&layout, 90), 0);
+    assert!(plan.safe && plan.empty, "{plan:?}");
+}
+
+#[test]
+fn hybrid_profile_in_use_requires_a_replacement_in_the_same_site() {
+    let layout = hybrid_layout();
+    let groups = [group(&[0, 1, 2], "2+1", 1)];
+    for number in [0, 2] {
+        let plan = drain_plan(node(number), &layout, &groups, &spaces(&layout, 90), 0);
+        assert!(!plan.safe, "{plan:?}");
+        assert!(
+            plan.reasons[0].ends_with("add a replacement to the same site first"),
+            "{plan:?}"
+        );
+    }
 }
 
 #[test]

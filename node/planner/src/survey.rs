@@ -561,7 +561,7 @@ impl<'a> Surveyor<'a> {
             })
             .collect();
         self.survey.shortage.rejected_profiles =
-            capacity::profiles_rejected_for_space(self.classifier.input.layout);
+            capacity::profiles_rejected_for_space(&self.classifier);
         self.survey.lowest_margin = self.survey.by_margin.0.keys().next().copied();
         self.survey.blocked_reasons = self
             .deferrals

@@ -7,10 +7,10 @@ use pacsvault_model::{
     health::VolumeSpace,
     ids::{ShardIndex, SiteName, WallMillis},
     layout::{
-        DurabilityTarget, Failures, Layout, NodeState, Profile, VolumeState,
+        DurabilityTarget, Failures, Layout, Media, NodeState, Profile, VolumeState,
         placement::{Placer, place},
         survival::{covers, max_tolerated_failures},
-        testing::{cluster, fence, profile, site, take_down, volume},
+        testing::{cluster, fence, profile, site, take_down, use_object_store, volume},
     },
 };
 use proptest::prelude::*;
@@ -653,6 +653,33 @@ fn full_cluster_is_repaired_only_from_former_volumes() {
         .for_each(|volume| volume.state = VolumeState::Up);
     let shortage = survey(&[group_from_stripe(&state, 5)], &[], &fixture.input()).shortage;
     assert_eq!(shortage, SpaceShortage::default());
+}
+
+#[test]
+fn bucket_that_rejects_uploads_is_not_a_space_shortage() {
+    let single_provider = Profile {
+        media: Media::SingleProvider,
+        ..profile("2+1", "none")
+    };
+    let mut fixture = Fixture::new(&[1, 1], 1, &single_provider);
+    fixture
+        .layout
+        .profiles
+        .retain(|name, _| *name == single_provider.name);
+    use_object_store(&mut fixture.layout, 1);
+    let bucket = fixture.layout.volumes.get_mut(&volume(1));
+    bucket.expect("the volume exists").state = VolumeState::ReadOnly;
+    let capacity_bytes = 1 << 40;
+    for (free_bytes, is_full) in [(capacity_bytes, false), (0, true)] {
+        let space = VolumeSpace {
+            capacity_bytes,
+            used_bytes: capacity_bytes - free_bytes,
+            free_bytes,
+        };
+        fixture.spaces.insert(volume(1), space);
+        let shortage = survey(&[], &[], &fixture.input()).shortage;
+        assert_eq!(!shortage.rejected_profiles.is_empty(), is_full);
+    }
 }
 
 #[test]

@@ -11,6 +11,7 @@
 //! # Invariants
 //!
 //! - A node that is down is assumed to return, so an outage does not appear as a lack of capacity.
+//!   The same applies to a bucket that rejects uploads.
 //! - Reserves, fenced volumes and draining volumes are not usable.
 //! - The free space of a file system is counted once per node.
 
@@ -19,10 +20,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use pacsvault_model::{
     health::{StripeTotals, report::ServedVolume},
     ids::{SiteName, VolumeId},
-    layout::{Layout, NodeState, Profile, Volume, VolumeState, placement::Placer},
+    layout::{Layout, NodeState, Profile, Roles, Volume, VolumeState, placement::Placer},
+    limits::STRIPE_BYTES_MAX,
 };
 
 use crate::drain::RESERVE_PERCENT;
+
+/// A read-only bucket with at least this much space for clients is not full. It rejects uploads for
+/// another reason.
+const BUCKET_FREE_BYTES_MIN: u64 = 2 * STRIPE_BYTES_MAX;
 
 /// The disk space of a node or site.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -69,12 +75,11 @@ impl ClusterSpace {
     ) -> Self {
         let mut merged = layout.clone();
         merged.volumes.clear();
-        merged
-            .nodes
-            .retain(|_, node| node.state != NodeState::Removed);
         let mut spaces = BTreeMap::new();
         let mut estimated_volumes = 0;
-        for node in merged.nodes.values_mut() {
+        // Removed nodes stay in the layout, because placement orders the providers by them.
+        let members = merged.nodes.values_mut();
+        for node in members.filter(|node| node.state != NodeState::Removed) {
             node.state = NodeState::Up;
             let volumes: Vec<&Volume> = layout
                 .volumes
@@ -97,10 +102,10 @@ impl ClusterSpace {
                     reported.push(report);
                 } else {
                     estimated_volumes += 1;
-                    space.include(estimated_space(volume, catalog_totals));
+                    space.include(estimated_space(volume, node.roles, catalog_totals));
                 }
             }
-            space.include(reported_space(reported));
+            space.include(reported_space(reported, node.roles));
             spaces.insert(first.id, space);
             let combined = Volume {
                 id: first.id,
@@ -188,34 +193,42 @@ impl ClusterSpace {
     }
 }
 
-fn estimated_space(volume: &Volume, catalog_totals: &BTreeMap<VolumeId, StripeTotals>) -> Space {
+/// Returns the part of `free_bytes` that clients can use on a volume of a node with these `roles`.
+fn client_bytes(state: VolumeState, roles: Roles, free_bytes: u64) -> u64 {
+    let is_bucket_with_space = roles.object_store && free_bytes >= BUCKET_FREE_BYTES_MIN;
+    if state == VolumeState::ReadOnly && !is_bucket_with_space {
+        0
+    } else {
+        free_bytes
+    }
+}
+
+fn estimated_space(
+    volume: &Volume,
+    roles: Roles,
+    catalog_totals: &BTreeMap<VolumeId, StripeTotals>,
+) -> Space {
     let used_bytes = catalog_totals
         .get(&volume.id)
         .map_or(0, |totals| totals.shard_bytes);
-    let available_bytes = if volume.state == VolumeState::ReadOnly {
-        0
-    } else {
-        (volume.capacity_bytes / 100 * (100 - RESERVE_PERCENT)).saturating_sub(used_bytes)
-    };
+    let free_bytes =
+        (volume.capacity_bytes / 100 * (100 - RESERVE_PERCENT)).saturating_sub(used_bytes);
     Space {
         used_bytes,
-        available_bytes,
+        available_bytes: client_bytes(volume.state, roles, free_bytes),
     }
 }
 
 /// Returns the combined space of the volumes of one node.
-fn reported_space(mut reports: Vec<&ServedVolume>) -> Space {
+fn reported_space(mut reports: Vec<&ServedVolume>, roles: Roles) -> Space {
     // As a shared file system fills up, the volume with the largest reserve stops first.
     reports.sort_by_key(|report| std::cmp::Reverse(report.limits.reserve_bytes));
     let mut claimed_by_file_system: BTreeMap<u64, u64> = BTreeMap::new();
     let mut space = Space::default();
     for report in reports {
         let limits = report.limits;
-        let mut available_bytes = if report.state == VolumeState::Up {
-            report.free_bytes.saturating_sub(limits.reserve_bytes)
-        } else {
-            0
-        };
+        let free_bytes = report.free_bytes.saturating_sub(limits.reserve_bytes);
+        let mut available_bytes = client_bytes(report.state, roles, free_bytes);
         if let Some(file_system) = limits.file_system {
             let claimed_bytes = claimed_by_file_system.entry(file_system).or_default();
             // A volume can have more free space than its file system, in preallocated segments.

@@ -6,7 +6,7 @@ use pacsvault_model::{
     layout::{
         Topology,
         plan::defaults_for,
-        testing::{cluster, fence, profile, site, take_down},
+        testing::{cluster, fence, profile, site, take_down, use_object_store},
     },
 };
 use proptest::prelude::*;
@@ -38,6 +38,22 @@ fn reports(layout: &Layout, free_mib: &[u64]) -> BTreeMap<VolumeId, ServedVolume
 
 fn usable(layout: &Layout, profile: &Profile, free_mib: &[u64]) -> UsableSpace {
     ClusterSpace::new(layout, &reports(layout, free_mib), &BTreeMap::new()).usable(profile)
+}
+
+#[test]
+fn read_only_bucket_is_full_only_if_it_lacks_space() {
+    let mut layout = cluster(&[1, 1], 1);
+    use_object_store(&mut layout, 1);
+    for (free_mib, expected_mib) in [(1_000 + RESERVE_MIB, 1_000), (RESERVE_MIB + 1, 0)] {
+        let mut reports = reports(&layout, &[free_mib, free_mib]);
+        for report in reports.values_mut() {
+            report.state = VolumeState::ReadOnly;
+        }
+        let space = ClusterSpace::new(&layout, &reports, &BTreeMap::new());
+        let sites = space.sites();
+        assert_eq!(sites[&site(0)].available_bytes, 0);
+        assert_eq!(sites[&site(1)].available_bytes, expected_mib * MIB);
+    }
 }
 
 /// Places stripes with shards of 1 MiB until one would miss the target, and returns their content

@@ -821,7 +821,7 @@ impl TaskExecution<'_> {
             .map(|failure| failure.message.clone())
             .collect();
         let message = format!(
-            "only {} of the {k} required shards are intact: {}",
+            "only {} of the {k} required shards could be read: {}",
             intact.len(),
             messages.join("; ")
         );

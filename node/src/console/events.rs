@@ -279,6 +279,10 @@ fn diff_volumes(old: &Layout, new: &Layout, events: &mut Vec<Event>) {
         if previous.state != volume.state {
             let (severity, text) = match volume.state {
                 VolumeState::Up => (Severity::Ok, "is up again and accepts writes"),
+                VolumeState::ReadOnly if new.is_object_store(volume.id) => (
+                    Severity::Warning,
+                    "is read-only because its bucket is nearly full or rejects uploads",
+                ),
                 VolumeState::ReadOnly => (Severity::Info, "is read-only because it is nearly full"),
                 VolumeState::Down => (
                     Severity::Warning,

@@ -52,6 +52,16 @@ fn deleted_bucket_is_rebuilt_in_a_new_bucket() -> anyhow::Result<()> {
 }
 
 #[test]
+fn drain_moves_the_shards_to_another_bucket() -> anyhow::Result<()> {
+    run_scenario("drain_moves_the_shards_to_another_bucket")
+}
+
+#[test]
+fn cluster_can_leave_the_provider() -> anyhow::Result<()> {
+    run_scenario("cluster_can_leave_the_provider")
+}
+
+#[test]
 fn cold_study_survives_the_loss_of_a_bucket() -> anyhow::Result<()> {
     run_scenario("cold_study_survives_the_loss_of_a_bucket")
 }

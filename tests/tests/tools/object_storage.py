@@ -256,6 +256,51 @@ def deleted_bucket_is_rebuilt_in_a_new_bucket(cluster):
     assert_readable(cluster, study)
 
 
+def retire_cloud_node(cluster, study, remove_options=""):
+    """Drains and removes the first object store node, deletes its bucket, and checks that nothing depended on them."""
+    cluster.cli(f"node drain {CLOUD} --dry-run")
+    cluster.cli(f"node drain {CLOUD} --yes --wait")
+    cluster.cli(f"node remove {CLOUD} --yes {remove_options}")
+    cluster.kill(CLOUD)
+    cluster.nodes.remove(CLOUD)
+    cluster.wait_until_up()
+    cluster.wait_until("the cluster is healthy", lambda: cluster.report("health").get("status") == "ok")
+    cluster.s3.delete_bucket(Bucket=CLOUD)
+    cluster.cli(f"study verify {study.uid}")
+    cluster.cli("cluster plan")
+    cluster.cli("health")
+    cluster.kill("b1")
+    assert_readable(cluster, study)
+
+
+@scenario(CLOUD)
+def drain_moves_the_shards_to_another_bucket(cluster):
+    """Follows "Move to another bucket" in docs/operations/object-storage.md."""
+    study = hybrid_study(cluster)
+    shards = cluster.objects(CLOUD)
+    cluster.assert_fails(f"node drain {CLOUD} --yes", "PV-TARGET-UNACHIEVABLE")
+    cluster.add_node("cloud-2", CLOUD, ["object-store", "voter"])
+    # The old bucket is not empty when it is deleted, because a node keeps a moved shard for at least two minutes.
+    retire_cloud_node(cluster, study)
+    assert cluster.objects("cloud-2") == shards, cluster.objects("cloud-2")
+
+
+@scenario(CLOUD)
+def cluster_can_leave_the_provider(cluster):
+    """Follows "Leave the provider" in docs/operations/object-storage.md."""
+    study = hybrid_study(cluster)
+    cluster.cli("capacity")
+    cluster.cli("tier disable")
+    cluster.cli("profile set 'standard=1+1:1 site' --default --allow-write-outage")
+    cluster.assert_fails(f"node drain {CLOUD} --yes", "PV-TARGET-UNACHIEVABLE")
+    cluster.cli(f"study set-profile {study.uid} standard")
+    cluster.add_node("witness", "c", ["voter"])
+    cluster.wait_until("no data remains to be moved", lambda: cluster.report(f"node drain {CLOUD} --dry-run").get("empty"))
+    cluster.wait_until("the bucket has no shards", lambda: not cluster.objects(CLOUD))
+    cluster.assert_fails(f"node remove {CLOUD} --yes", "last node of site")
+    retire_cloud_node(cluster, study, "--force")
+
+
 def move_ct_studies_to_buckets(cluster, studies):
     cluster.cli("profile set 'cloud-archive=1+1:1 site' --media object-store")
     # The idle period makes the leader check the rule every few seconds.

@@ -127,15 +127,20 @@ class ProxyConnection(socketserver.StreamRequestHandler):
 class Cluster:
     """An object store node, its site and its first bucket have the same name. The first of these nodes is a voter."""
 
-    def __init__(self, options, directory, buckets):
+    def __init__(self, options, directory, buckets, node_settings, object_store_settings):
         self.binaries = options.binaries
         self.directory = directory
         self.buckets = buckets
+        self.node_settings = node_settings
+        self.object_store_settings = object_store_settings
         self.nodes = DISK_NODES + buckets
+        # The nodes that have no volume.
+        self.witnesses = []
         self.processes = {}
-        names = ["minio", "proxy", "gateway", "gateway-ops", *self.nodes, *(f"{node}-ops" for node in self.nodes)]
-        self.ports = dict(zip(names, range(options.base_port, options.base_port + PORT_COUNT)))
-        self.addresses = {name: f"127.0.0.1:{port}" for name, port in self.ports.items()}
+        self.free_ports = list(range(options.base_port, options.base_port + PORT_COUNT))
+        self.ports = {}
+        self.addresses = {}
+        self.assign_ports("minio", "proxy", "gateway", "gateway-ops", *self.nodes, *(f"{node}-ops" for node in self.nodes))
         self.proxy = Proxy(self.ports["proxy"], self.ports["minio"])
         threading.Thread(target=self.proxy.serve_forever, daemon=True).start()
         self.s3 = boto3.client(
@@ -150,11 +155,16 @@ class Cluster:
             "before-sign.s3.DeleteBucket", lambda request, **_: request.headers.add_header("x-minio-force-delete", "true")
         )
 
-    def initialize(self, node_settings, object_store_settings):
+    def assign_ports(self, *names):
+        for name in names:
+            self.ports[name] = self.free_ports.pop(0)
+            self.addresses[name] = f"127.0.0.1:{self.ports[name]}"
+
+    def initialize(self):
         credentials = {"MINIO_ROOT_USER": ACCESS_KEY_ID, "MINIO_ROOT_PASSWORD": SECRET_ACCESS_KEY}
         command = [shutil.which("minio") or "minio", "server", "minio", "--address", self.addresses["minio"]]
         self.spawn("minio", command, credentials | {"MINIO_BROWSER": "off", "MINIO_UPDATE": "off"})
-        self.write_configs(node_settings, object_store_settings)
+        self.write_configs()
         self.wait_until("MinIO is ready", lambda: http_get(self.addresses["minio"], "/minio/health/cluster")[0] == 200)
         for bucket in self.buckets:
             self.s3.create_bucket(Bucket=bucket)
@@ -167,10 +177,12 @@ class Cluster:
         for grant in ["gateway/demo reader", "gateway/demo writer", "web/* reader"]:
             self.cli(f"access grant {grant} --tenant {TENANT}")
 
-    def write_configs(self, node_settings, object_store_settings):
+    def write_configs(self):
         endpoints = [self.addresses[node] for node in DISK_NODES]
         self.cli("pki init pki")
-        for role, name in [("operator", "admin"), ("gateway", "demo"), *(("node", node) for node in self.nodes)]:
+        # Without recovery shares, `pacsvault health` never reports `OK`.
+        self.cli("key export --keyring pki/keyring.toml --out shares")
+        for role, name in [("operator", "admin"), ("gateway", "demo")]:
             self.cli(f"pki issue pki --role {role} {name} --host 127.0.0.1")
         for file, identity in [("pacsvault.toml", "operator-admin"), ("client.toml", "gateway-demo")]:
             text = CLIENT_CONFIG.format(endpoints=endpoints, identity=identity, tenant=TENANT)
@@ -181,24 +193,46 @@ class Cluster:
             f'[web]\nlisten = "{self.addresses["gateway"]}"\nallow_anonymous = true\n'
         )
         self.cli("key object-store --out object-store.key")
-        for name in self.nodes:
-            home = self.directory / name
-            home.mkdir()
-            if name in DISK_NODES:
-                values = {"site": name[0], "roles": ["storage", "voter"], "ca": "../pki/ca.pem"}
-                storage = VOLUME_CONFIG
-            else:
-                # A node looks for the keyring next to the CA certificate, so this one has none.
-                shutil.copy(self.directory / "pki/ca.pem", home)
-                roles = ["object-store", "voter"] if name == self.buckets[0] else ["object-store"]
-                values = {"site": name, "roles": roles, "ca": "ca.pem"}
-                storage = OBJECT_STORE_CONFIG.format(endpoint=self.addresses["proxy"], bucket=name, prefix=PREFIX)
-                storage += object_store_settings
-                (home / "access-key-id").write_text(ACCESS_KEY_ID)
-                (home / "secret-access-key").write_text(SECRET_ACCESS_KEY)
-            addresses = {"address": self.addresses[name], "ops_address": self.addresses[f"{name}-ops"]}
-            text = NODE_CONFIG.format(name=name, endpoints=endpoints, **addresses, **values)
-            (home / "node.toml").write_text(text + storage + MANUAL_PACKING + node_settings)
+        for name in DISK_NODES:
+            self.write_node_config(name, name[0], ["storage", "voter"])
+        for name in self.buckets:
+            self.write_node_config(name, name, ["object-store", "voter"] if name == self.buckets[0] else ["object-store"])
+
+    def write_node_config(self, name, site, roles):
+        self.cli(f"pki issue pki --role node {name} --host 127.0.0.1")
+        home = self.directory / name
+        home.mkdir()
+        if "storage" in roles:
+            ca = "../pki/ca.pem"
+            storage = VOLUME_CONFIG
+        else:
+            # A node looks for the keyring next to the CA certificate, so this one has none.
+            shutil.copy(self.directory / "pki/ca.pem", home)
+            ca = "ca.pem"
+            storage = ""
+        if "object-store" in roles:
+            storage = OBJECT_STORE_CONFIG.format(endpoint=self.addresses["proxy"], bucket=name, prefix=PREFIX)
+            storage += self.object_store_settings
+            (home / "access-key-id").write_text(ACCESS_KEY_ID)
+            (home / "secret-access-key").write_text(SECRET_ACCESS_KEY)
+        endpoints = [self.addresses[node] for node in DISK_NODES]
+        addresses = {"address": self.addresses[name], "ops_address": self.addresses[f"{name}-ops"]}
+        text = NODE_CONFIG.format(name=name, site=site, roles=roles, ca=ca, endpoints=endpoints, **addresses)
+        (home / "node.toml").write_text(text + storage + MANUAL_PACKING + self.node_settings)
+
+    def add_node(self, name, site, roles):
+        """Starts another node and waits until it is up. An object store node gets a new bucket with the node's name."""
+        self.assign_ports(name, f"{name}-ops")
+        self.write_node_config(name, site, roles)
+        if "object-store" in roles:
+            self.s3.create_bucket(Bucket=name)
+        self.nodes.append(name)
+        self.start(name)
+        self.wait_until(f"node {name} is up", lambda: name in self.nodes_up())
+        if roles == ["voter"]:
+            self.witnesses.append(name)
+        else:
+            self.wait_until(f"the volume of node {name} is up", lambda: name in self.volumes_up())
 
     def spawn(self, name, command, variables=None):
         environment = {"HOME": self.directory, "PATH": os.environ["PATH"], **(variables or {})}
@@ -255,11 +289,16 @@ class Cluster:
         volumes = self.report("repair status").get("volumes", [])
         return {volume["node"]: volume["id"] for volume in volumes if volume["state"] == "up"}
 
+    def nodes_up(self):
+        """Returns the Raft role of each node that is up, by name."""
+        nodes = self.report("status").get("nodes", [])
+        return {node["name"]: node["role"] for node in nodes if node["state"] == node["layout_state"] == "up"}
+
     def wait_until_up(self):
         def is_up():
-            nodes = [node for node in self.report("status").get("nodes", []) if node["state"] == node["layout_state"] == "up"]
-            voter_count = sum(node["role"] in ("voter", "leader") for node in nodes)
-            return len(nodes) == len(self.volumes_up()) == len(self.nodes) and voter_count == 3
+            nodes = self.nodes_up()
+            voter_count = sum(role in ("voter", "leader") for role in nodes.values())
+            return len(nodes) == len(self.volumes_up()) + len(self.witnesses) == len(self.nodes) and voter_count == 3
 
         self.wait_until("all nodes and volumes are up", is_up)
 
@@ -320,9 +359,9 @@ def running_cluster(options, buckets, node_settings="", object_store_settings=""
     """Yields an initialized cluster. Its files are kept after a failure."""
     options.directory.mkdir(parents=True, exist_ok=True)
     directory = Path(tempfile.mkdtemp(prefix="object-storage-", dir=options.directory))
-    cluster = Cluster(options, directory, buckets)
+    cluster = Cluster(options, directory, buckets, node_settings, object_store_settings)
     try:
-        cluster.initialize(node_settings, object_store_settings)
+        cluster.initialize()
         yield cluster
     except Exception:
         cluster.print_diagnostics()

@@ -4,7 +4,7 @@ use pacsvault_cli_args as args;
 use pacsvault_model::{
     ids::SiteName,
     layout::{
-        Plan, Profile, Topology, UnachievableTarget,
+        Layout, Plan, Profile, Topology, UnachievableTarget,
         plan::{WriteAvailability, defaults_for},
     },
 };
@@ -23,10 +23,7 @@ pub async fn run(context: &Context, args: args::Plan) -> Result<(), Failure> {
     let requested: Vec<Profile> = args.profiles.into_iter().map(|profile| profile.0).collect();
     let (topology, available) = if args.sites.is_empty() {
         let layout = context.connect()?.layout().await?;
-        (
-            Topology::from_layout(&layout),
-            layout.profiles.values().cloned().collect(),
-        )
+        (Topology::from_layout(&layout), cluster_profiles(&layout))
     } else {
         let topology = build_topology(&args.sites, args.witness)?;
         let defaults = defaults_for(&topology);
@@ -65,6 +62,14 @@ pub async fn run(context: &Context, args: args::Plan) -> Result<(), Failure> {
             plans.len()
         ),
     ))
+}
+
+/// Returns the profiles of a cluster, except those that became obsolete when it removed its last
+/// object store node.
+fn cluster_profiles(layout: &Layout) -> Vec<Profile> {
+    let has_object_storage = !Topology::from_layout(layout).object_store_sites.is_empty();
+    let profiles = layout.required_profiles(|_| has_object_storage);
+    profiles.into_iter().cloned().collect()
 }
 
 /// Builds a topology with the sites `site-1`, `site-2` and so on, where `node_counts` gives the
@@ -150,7 +155,25 @@ impl Report for ProfilePlan<'_> {
 
 #[cfg(test)]
 mod tests {
+    use pacsvault_model::layout::{
+        Media,
+        testing::{cluster, profile, use_object_store},
+    };
+
     use super::*;
+
+    #[test]
+    fn hybrid_profile_is_omitted_without_an_object_store_node() {
+        let mut layout = cluster(&[1, 1, 1], 1);
+        let hybrid = Profile {
+            media: Media::Hybrid,
+            ..profile("2+1", "1 site")
+        };
+        layout.profiles.insert(hybrid.name.clone(), hybrid);
+        assert!(cluster_profiles(&layout).is_empty());
+        use_object_store(&mut layout, 2);
+        assert_eq!(cluster_profiles(&layout).len(), 1);
+    }
 
     #[test]
     fn three_sites_of_two_nodes_default_to_four_plus_two() {

@@ -413,11 +413,18 @@ impl Report for NodeRemoved<'_> {
     }
 
     fn text(&self) -> String {
-        format!(
+        let mut text = format!(
             "Removed node {}. Stop its process, and sanitize its disks before you reuse or discard \
              them. Run `pacsvault health` to check the redundancy of the remaining nodes.",
             self.node.name
-        )
+        );
+        if self.node.roles.object_store {
+            text.push_str(
+                " Its bucket can still contain copies of shards. Delete them unless another node \
+                 has taken over the volume.",
+            );
+        }
+        text
     }
 }
 

@@ -156,6 +156,27 @@ impl Layout {
         self.profiles.values().filter(is_in_use).collect()
     }
 
+    /// Returns the profiles whose durability targets the topology must support.
+    ///
+    /// A profile cannot be deleted, and cannot change from object storage to disks. So that a
+    /// cluster can leave its provider, a profile that uses object storage is required only while it
+    /// is in use or is the pack profile of another profile.
+    pub fn required_profiles(&self, is_in_use: impl Fn(&Profile) -> bool) -> Vec<&Profile> {
+        let is_pack_profile = |profile: &Profile| {
+            self.profiles
+                .values()
+                .any(|source| source.pack_profile.as_ref() == Some(&profile.name))
+        };
+        self.profiles
+            .values()
+            .filter(|profile| {
+                !profile.media.uses_object_storage()
+                    || is_in_use(profile)
+                    || is_pack_profile(profile)
+            })
+            .collect()
+    }
+
     /// Returns the node that owns `volume`, if both are known.
     pub fn node_of(&self, volume: VolumeId) -> Option<&Node> {
         self.nodes.get(&self.volumes.get(&volume)?.node)

@@ -500,7 +500,7 @@ impl<'a> CandidateTree<'a> {
         let mut sites: BTreeMap<&SiteName, BTreeMap<NodeId, Vec<CandidateVolume>>> =
             BTreeMap::new();
         let mut volume_counts = VolumeCounts::default();
-        let only_provider = hybrid_provider(layout, avoid).filter(|_| media == Media::Hybrid);
+        let only_provider = only_provider(layout, media);
         for volume in layout.volumes.values() {
             let provider = layout.single_provider(&[volume.id]);
             let is_other_provider =
@@ -774,17 +774,38 @@ impl<'a> CandidateSite<'a> {
     }
 }
 
-/// Returns the one site with object storage that receives new shards of hybrid profiles. With shards
-/// in several such sites, too few could remain on disks to read a stripe without egress. The site of
-/// a witness is preferred, because the others usually belong to the cold tier.
-fn hybrid_provider<'a>(layout: &'a Layout, avoid: &BTreeSet<VolumeId>) -> Option<&'a SiteName> {
-    layout
-        .volumes
-        .keys()
-        .filter(|volume| layout.is_writable(**volume) && !avoid.contains(volume))
-        .filter_map(|volume| layout.node_of(*volume))
-        .filter(|node| node.roles.object_store)
-        .min_by_key(|node| (!node.roles.voter, &node.site))
+/// Returns the one site with object storage that receives new shards, if `media` is limited to one.
+///
+/// A hybrid stripe with shards in several buckets could leave too few on disks to be read without
+/// egress. A single-provider stripe would be lost with any one of its buckets.
+///
+/// The choice does not depend on whether a bucket is reachable, because shards that moved to another
+/// provider during a brief outage would stay there. Hybrid profiles use the site of a witness. Other
+/// buckets usually belong to the cold tier, and their nodes may run in a site that has other shards
+/// of the stripe. Among the remaining candidates, the site that joined first is chosen, unless its
+/// volumes are fenced or draining.
+fn only_provider(layout: &Layout, media: Media) -> Option<&SiteName> {
+    let prefers_witness = match media {
+        Media::Hybrid => true,
+        Media::SingleProvider => false,
+        Media::Disks | Media::ObjectStore => return None,
+    };
+    let nodes = || layout.nodes.values().filter(|node| node.roles.object_store);
+    let is_in_service = |node: NodeId| {
+        layout.volumes.values().any(|volume| {
+            volume.node == node
+                && volume.state != VolumeState::Fenced
+                && !layout.is_draining(volume.id)
+        })
+    };
+    nodes()
+        .filter(|node| node.state != NodeState::Removed)
+        .min_by_key(|node| {
+            let is_preferred = prefers_witness && node.roles.voter;
+            // Removed nodes are included, so that replacing a node does not change the order.
+            let site_order = nodes().position(|other| other.site == node.site);
+            (!is_preferred, !is_in_service(node.id), site_order)
+        })
         .map(|node| &node.site)
 }
 

@@ -397,22 +397,44 @@ fn shards_are_placed_only_on_the_media_of_their_profile() {
 }
 
 #[test]
-fn hybrid_stripe_uses_one_provider() {
+fn hybrid_profile_stays_with_the_witness_during_an_outage() {
     let mut layout = cluster(&[1, 1, 1, 1], 1);
     use_object_store(&mut layout, 2);
     use_object_store(&mut layout, 3);
+    let cold_node = layout.nodes.get_mut(&NodeId(2)).expect("a known node");
+    cold_node.roles.voter = false;
     let profile = Profile {
         media: Media::Hybrid,
         ..profile("2+1", "1 site")
     };
-    for provider in [2, 3] {
-        let placer = Placer::new(&layout, &profile, &BTreeSet::new()).expect("a placement");
-        for copyset in placer.copysets() {
-            assert_eq!(
-                BTreeSet::from_iter(copyset.clone()),
-                [0, 1, provider].map(volume).into()
-            );
-        }
-        take_down(&mut layout, provider);
-    }
+    assert_eq!(
+        used_volumes(&layout, &profile),
+        [0, 1, 3].map(volume).into()
+    );
+    take_down(&mut layout, 3);
+    assert_eq!(used_volumes(&layout, &profile), [0, 1].map(volume).into());
+    fence(&mut layout, 3);
+    assert_eq!(used_volumes(&layout, &profile), [0, 1].map(volume).into());
+}
+
+#[test]
+fn single_provider_profile_uses_one_bucket_until_it_is_fenced() {
+    let mut layout = cluster(&[1, 1, 1], 1);
+    use_object_store(&mut layout, 1);
+    use_object_store(&mut layout, 2);
+    let profile = Profile {
+        media: Media::SingleProvider,
+        ..profile("2+1", "none")
+    };
+    assert_eq!(used_volumes(&layout, &profile), [volume(1)].into());
+    take_down(&mut layout, 1);
+    assert!(Placer::new(&layout, &profile, &BTreeSet::new()).is_err());
+    fence(&mut layout, 1);
+    assert_eq!(used_volumes(&layout, &profile), [volume(2)].into());
+}
+
+/// Returns the volumes that receive the shards of new stripes.
+fn used_volumes(layout: &Layout, profile: &Profile) -> BTreeSet<VolumeId> {
+    let placer = Placer::new(layout, profile, &BTreeSet::new()).expect("a placement");
+    placer.copysets().iter().flatten().copied().collect()
 }

@@ -40,6 +40,8 @@ pub struct Topology {
     pub sites: BTreeMap<SiteName, Vec<usize>>,
     /// The entries of `sites` whose volumes are in object storage.
     pub object_store_sites: BTreeSet<SiteName>,
+    /// The entries of `object_store_sites` that have a voter.
+    pub witness_bucket_sites: BTreeSet<SiteName>,
 }
 
 impl Topology {
@@ -73,6 +75,9 @@ impl Topology {
             site.extend((volumes > 0).then_some(volumes));
             if node.roles.object_store {
                 topology.object_store_sites.insert(node.site.clone());
+                if node.roles.voter {
+                    topology.witness_bucket_sites.insert(node.site.clone());
+                }
             }
         }
         topology
@@ -85,7 +90,7 @@ impl Topology {
                 .into_iter()
                 .map(|(site, nodes)| (site, vec![1; nodes]))
                 .collect(),
-            object_store_sites: BTreeSet::new(),
+            ..Self::default()
         }
     }
 
@@ -94,11 +99,17 @@ impl Topology {
         self.nodes_with(Media::Disks)
     }
 
-    /// Returns each site that has volumes of the given kinds, with its number of nodes. A
-    /// hybrid profile uses only one of the sites with object storage.
+    /// Returns each site that has volumes of the given kinds, with its number of nodes. As in
+    /// placement, hybrid and single-provider profiles use only one of the sites with object storage,
+    /// and a hybrid profile uses that of a witness if there is one.
     fn sites_with(&self, media: Media) -> impl Iterator<Item = (&SiteName, usize)> {
-        let first_provider = self
-            .object_store_sites
+        let providers = if media == Media::Hybrid && !self.witness_bucket_sites.is_empty() {
+            &self.witness_bucket_sites
+        } else {
+            &self.object_store_sites
+        };
+        let has_one_provider = matches!(media, Media::Hybrid | Media::SingleProvider);
+        let first_provider = providers
             .iter()
             .find(|site| self.sites.get(*site).is_some_and(|nodes| !nodes.is_empty()));
         self.sites
@@ -107,7 +118,7 @@ impl Topology {
             .filter(move |(site, nodes)| {
                 let is_object_store = self.object_store_sites.contains(*site);
                 let is_surplus =
-                    is_object_store && media == Media::Hybrid && Some(*site) != first_provider;
+                    is_object_store && has_one_provider && Some(*site) != first_provider;
                 *nodes > 0 && media.allows(is_object_store) && !is_surplus
             })
     }

@@ -3,7 +3,10 @@
 use super::*;
 use crate::{
     ids::NodeId,
-    layout::testing::{cluster, profile, site},
+    layout::{
+        placement::Placer,
+        testing::{cluster, fence, profile, site, use_object_store},
+    },
 };
 
 fn topology(sites: &[usize]) -> Topology {
@@ -178,4 +181,38 @@ fn topology_excludes_fenced_volumes_but_not_down_nodes() {
         Topology::after_drain(&layout).sites,
         [(site(0), vec![1]), (site(1), vec![])].into()
     );
+}
+
+#[test]
+fn target_with_object_storage_is_achievable_only_if_placement_meets_it() {
+    let profiles = [
+        (Media::Hybrid, "2+1"),
+        (Media::ObjectStore, "1+1"),
+        (Media::SingleProvider, "1+1"),
+    ];
+    for (media, code) in profiles {
+        let profile = Profile {
+            media,
+            ..profile(code, "1 site")
+        };
+        for has_witness in [false, true] {
+            for fenced in [None, Some(2), Some(3)] {
+                let mut layout = cluster(&[1, 1, 1, 1], 1);
+                for (number, is_voter) in [(2, false), (3, has_witness)] {
+                    use_object_store(&mut layout, number);
+                    let node = layout.nodes.get_mut(&NodeId(number));
+                    node.expect("a known node").roles.voter = is_voter;
+                }
+                if let Some(number) = fenced {
+                    fence(&mut layout, number);
+                }
+                let placer = Placer::new(&layout, &profile, &BTreeSet::new());
+                assert_eq!(
+                    check_achievable(&profile, &Topology::from_layout(&layout)).is_ok(),
+                    placer.is_ok_and(|placer| !placer.is_degraded()),
+                    "{media:?}, witness: {has_witness}, fenced: {fenced:?}"
+                );
+            }
+        }
+    }
 }

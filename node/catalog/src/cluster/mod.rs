@@ -30,6 +30,7 @@ use pacsvault_model::{
 };
 use removal::{RemovalRisks, check_drain, is_draining};
 
+pub(crate) use self::object_storage::disk_volumes;
 use crate::{
     context::{CommandContext, CommandError},
     durability::DurabilityChecker,
@@ -501,6 +502,8 @@ impl Cluster {
     pub(crate) fn set_drain(
         &mut self,
         overlay: &mut Overlay<'_>,
+        context: CommandContext<'_>,
+        versions: &mut Versions,
         target: DrainTarget,
         draining: bool,
     ) -> Result<Outcome, CommandError> {
@@ -510,7 +513,7 @@ impl Cluster {
             return Ok(Outcome::Done);
         }
         if draining {
-            check_drain(&layout, target)?;
+            check_drain(overlay, context, versions, &layout, target)?;
         }
         let mut updated = Layout::clone(&layout);
         match target {

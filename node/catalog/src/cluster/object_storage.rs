@@ -13,8 +13,17 @@
 
 use pacsvault_model::{
     catalog::{Rejection, command::JoinNode},
-    layout::{Layout, Media, Node, NodeState, Profile, survival::covers},
+    layout::{Layout, Media, Node, NodeState, Profile, Volume, VolumeState, survival::covers},
 };
+
+/// Returns the unfenced volumes on disks. Default limits derive from their capacity alone, because
+/// all new data is written to disks, however large the buckets are.
+pub(crate) fn disk_volumes(layout: &Layout) -> impl Iterator<Item = &Volume> {
+    layout
+        .volumes
+        .values()
+        .filter(|volume| volume.state != VolumeState::Fenced && !layout.is_object_store(volume.id))
+}
 
 /// Rejects a node whose kind of storage contradicts its own history or its site.
 pub(super) fn check_roles(layout: &Layout, join: &JoinNode) -> Result<(), Rejection> {

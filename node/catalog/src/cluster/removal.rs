@@ -5,7 +5,8 @@
 //! - A node is removed only if no live or staged stripe refers to one of its volumes and it is not
 //!   the last voter. Unless the removal is forced, it must also have none of the risks that
 //!   [`pacsvault_model::layout::removal`] finds for the profiles in use.
-//! - A drain starts only if no profile loses its durability target or its minimum durability.
+//! - A drain starts only if none of [`Layout::required_profiles`] loses its durability target or
+//!   its minimum durability.
 
 use std::collections::BTreeSet;
 
@@ -127,9 +128,19 @@ pub(crate) fn is_draining(layout: &Layout, target: DrainTarget) -> Result<bool, 
     }
 }
 
-/// Rejects a drain that makes a profile lose its durability target or its minimum durability.
-pub(crate) fn check_drain(layout: &Layout, target: DrainTarget) -> Result<(), Rejection> {
-    let profiles: Vec<&Profile> = layout.profiles.values().collect();
+/// Rejects a drain that makes a required profile lose its durability target or its minimum
+/// durability.
+pub(crate) fn check_drain(
+    overlay: &mut Overlay<'_>,
+    context: CommandContext<'_>,
+    versions: &mut Versions,
+    layout: &Layout,
+    target: DrainTarget,
+) -> Result<(), CommandError> {
+    // Flush the derived tables so that the totals include earlier commands of this entry.
+    versions.derived.flush(overlay, context.index)?;
+    let names_in_use = profiles_in_use(overlay, layout)?;
+    let profiles = layout.required_profiles(|profile| names_in_use.contains(&profile.name));
     let risks = volume_risks(layout, &profiles, |volume| match target {
         DrainTarget::Node(node) => volume.node == node,
         DrainTarget::Volume(id) => volume.id == id,
@@ -140,7 +151,8 @@ pub(crate) fn check_drain(layout: &Layout, target: DrainTarget) -> Result<(), Re
     Err(Rejection::TargetUnachievable(format!(
         "cannot drain the node or volume: {}; add a replacement first",
         risks.join("; ")
-    )))
+    ))
+    .into())
 }
 
 /// Returns the totals over the live stripes whose placement includes `volume`, whether or not the

@@ -1,11 +1,15 @@
 //! Tests the rules for object store nodes and for the profiles that use them.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
-use pacsvault_catalog::node_keys;
+use pacsvault_catalog::{node_keys, trash};
 use pacsvault_model::{
-    catalog::{Command, Outcome, Rejection, command::JoinNode},
+    catalog::{
+        Command, Outcome, Rejection,
+        command::{DrainTarget, JoinNode},
+    },
     ids::{Digest, NodeId},
     layout::{Media, NodeState, Profile, Roles},
+    policy::Policy,
 };
 
 use crate::catalog_support::{Replica, START, commit_record, join, profile, volume, write_id_at};
@@ -103,6 +107,21 @@ fn site_has_either_disks_or_object_storage() {
 }
 
 #[test]
+fn bucket_capacity_does_not_raise_the_default_trash_limit() {
+    let limit_bytes = |replica: &Replica| {
+        let layout = replica.machine.layout().unwrap();
+        let tenant = "main".parse().unwrap();
+        let usage = trash::tenant_usage(&replica.state, &layout, &Policy::fallback(), tenant);
+        usage.unwrap().bytes_max
+    };
+    let mut replica = Replica::with_cluster();
+    let disk_limit_bytes = limit_bytes(&replica);
+    assert!(disk_limit_bytes > 0);
+    expect_join(&mut replica, cloud_node(20, "cloud-1"));
+    assert_eq!(limit_bytes(&replica), disk_limit_bytes);
+}
+
+#[test]
 fn unsafe_profiles_are_rejected() {
     let mut replica = Replica::with_cluster();
     expect_join(&mut replica, cloud_node(20, "cloud-1"));
@@ -156,4 +175,30 @@ fn unpacked_object_cannot_be_committed_to_object_storage() {
     commit.stripes[0].placement[0] = volume(BUCKET);
     let rejection = replica.expect_rejection(START, Command::Commit(Box::new(commit)));
     assert!(rejection.to_string().contains("only packs"), "{rejection}");
+}
+
+#[test]
+fn last_bucket_can_be_drained_when_no_profile_packs_into_it() {
+    let mut replica = Replica::with_cluster();
+    let cloud = expect_join(&mut replica, cloud_node(20, "cloud-1"));
+    let drain = || Command::SetDrain {
+        target: DrainTarget::Node(cloud),
+        draining: true,
+    };
+    for accepted in [
+        set_profile("cold", "none", Media::SingleProvider, None),
+        set_profile("other", "none", Media::Disks, Some("cold")),
+    ] {
+        assert_eq!(replica.apply_one(START, accepted), Outcome::Done);
+    }
+    let rejection = replica.expect_rejection(START, drain());
+    assert!(
+        matches!(rejection, Rejection::TargetUnachievable(_)),
+        "{rejection}"
+    );
+
+    let without_pack_profile = set_profile("other", "none", Media::Disks, None);
+    for accepted in [without_pack_profile, drain()] {
+        assert_eq!(replica.apply_one(START, accepted), Outcome::Done);
+    }
 }

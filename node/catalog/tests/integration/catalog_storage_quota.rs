@@ -190,6 +190,22 @@ fn tenant_above_its_limit_can_maintain_its_data() {
 }
 
 #[test]
+fn only_corrections_of_at_most_one_mebibyte_are_exempt() {
+    const EXEMPT_BYTES_MAX: usize = 1 << 20;
+    let correction = |name: &str, size: usize, number: u64| {
+        Command::Commit(Box::new(record(name, size, number, CORRECTION)))
+    };
+    let document = "main/1/@/correction";
+    let mut replica = replica_with_limit(1);
+    expect_exceeded(&mut replica, correction(document, EXEMPT_BYTES_MAX + 1, 1));
+    // The media type does not make an instance a correction.
+    expect_exceeded(&mut replica, correction(INSTANCE, 2, 2));
+    expect_success(&mut replica, correction(document, EXEMPT_BYTES_MAX, 3));
+    let stored_bytes = usage(&replica.state, None).stored_bytes;
+    assert_eq!(stored_bytes, EXEMPT_BYTES_MAX as u64);
+}
+
+#[test]
 fn limit_does_not_prevent_resending_a_degraded_instance() {
     let mut replica = replica_with_limit(10);
     let degraded = CommitRecord {
