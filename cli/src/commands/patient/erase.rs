@@ -145,6 +145,17 @@ pub async fn run(
     }
 }
 
+/// Rejects a bucket, so that a dry run does not offer an erasure that the catalog would reject.
+fn require_study(scope: &ObjectScope) -> Result<(), Failure> {
+    match scope.bucket() {
+        None => Ok(()),
+        Some(bucket) => Err(Failure::usage(format!(
+            "cannot erase bucket {bucket}: only studies can be erased"
+        ))
+        .with_hint("delete the objects with an S3 client, and then run `pacsvault trash empty`")),
+    }
+}
+
 impl Plan {
     /// Plans the erasure. A study that has just received data is protected until the retention
     /// rules have been evaluated for it, so this function waits briefly for such studies.
@@ -178,9 +189,11 @@ impl Plan {
             }
             Target::Studies(studies) => {
                 for study in studies {
+                    let scope = parse_scope(client, study)?;
+                    require_study(&scope)?;
                     let request = v1::ExplainRetentionRequest {
                         describe_patients: true,
-                        ..retention_request(&parse_scope(client, study)?)
+                        ..retention_request(&scope)
                     };
                     statuses.extend(fetch_statuses(client, request).await?);
                 }
