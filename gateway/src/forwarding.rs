@@ -36,7 +36,7 @@ const POLLS_PER_CLUSTER_POLL: u64 = 30;
 const QUOTA_PAUSE_POLLS_MAX: u64 = 450;
 
 /// The pause of a tenant that is out of storage quota. The shards of each rejected write count for a
-/// day toward a limit that all tenants of this gateway share, so the pause doubles with each attempt.
+/// day toward the limit on uncommitted shards, so the pause doubles with each attempt.
 #[derive(Default)]
 struct QuotaPause {
     length_polls: u64,
@@ -153,4 +153,20 @@ fn to_request_error(error: IngestError) -> RequestError {
         }
     };
     RequestError::new(class, code, error.to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn quota_pause_doubles_up_to_its_limit() {
+        let mut pause = QuotaPause::default();
+        let mut poll = 100;
+        for length_polls in [1, 2, 4, 8, 16, 32, 64, 128, 256, 450, 450] {
+            pause.extend(poll);
+            assert_eq!(pause.next_poll, poll + length_polls);
+            poll = pause.next_poll;
+        }
+    }
 }
