@@ -323,6 +323,7 @@ spec:
 ---
 # Source: pacsvault/templates/nodes.yaml
 # The entry point for clients. It routes to any ready node, from which the client discovers the others.
+# Object store nodes are excluded, because they have no keyring.
 apiVersion: v1
 kind: Service
 metadata:
@@ -331,7 +332,7 @@ metadata:
     app.kubernetes.io/name: pacsvault
     app.kubernetes.io/part-of: pacsvault
 spec:
-  selector: {app.kubernetes.io/name: pacsvault}
+  selector: {app.kubernetes.io/name: pacsvault, pacsvault.io/serves-clients: "true"}
   ports:
     - {name: grpc, port: 7400, targetPort: grpc}
 ---
@@ -360,7 +361,7 @@ spec:
       annotations:
         kubectl.kubernetes.io/default-container: controller
         pacsvault.io/controller.toml: |-
-          revision = "911ce9f1a34a9f71"
+          revision = "74934be025fc0465"
           [[grants]]
           roles = ["reader","writer"]
           subject = "gateway/pacsvault-a"
@@ -689,7 +690,7 @@ metadata:
     app.kubernetes.io/part-of: pacsvault
     pacsvault.io/site: "a"
   annotations:
-    pacsvault.io/revision: "911ce9f1a34a9f71"
+    pacsvault.io/revision: "74934be025fc0465"
     pacsvault.io/rollout-paused: "false"
     pacsvault.io/rollout-soak-seconds: "30"
     pacsvault.io/rollout-timeout-seconds: "600"
@@ -711,6 +712,7 @@ spec:
       labels:
         app.kubernetes.io/name: pacsvault
         app.kubernetes.io/part-of: pacsvault
+        pacsvault.io/serves-clients: "true"
         pacsvault.io/site: a
       annotations:
         pacsvault.io/node.toml: |-
@@ -852,7 +854,7 @@ metadata:
     app.kubernetes.io/part-of: pacsvault
     pacsvault.io/site: "b"
   annotations:
-    pacsvault.io/revision: "911ce9f1a34a9f71"
+    pacsvault.io/revision: "74934be025fc0465"
     pacsvault.io/rollout-paused: "false"
     pacsvault.io/rollout-soak-seconds: "30"
     pacsvault.io/rollout-timeout-seconds: "600"
@@ -874,6 +876,7 @@ spec:
       labels:
         app.kubernetes.io/name: pacsvault
         app.kubernetes.io/part-of: pacsvault
+        pacsvault.io/serves-clients: "true"
         pacsvault.io/site: b
       annotations:
         pacsvault.io/node.toml: |-
@@ -1015,7 +1018,7 @@ metadata:
     app.kubernetes.io/part-of: pacsvault
     pacsvault.io/site: "c"
   annotations:
-    pacsvault.io/revision: "911ce9f1a34a9f71"
+    pacsvault.io/revision: "74934be025fc0465"
     pacsvault.io/rollout-paused: "false"
     pacsvault.io/rollout-soak-seconds: "30"
     pacsvault.io/rollout-timeout-seconds: "600"
@@ -1037,6 +1040,7 @@ spec:
       labels:
         app.kubernetes.io/name: pacsvault
         app.kubernetes.io/part-of: pacsvault
+        pacsvault.io/serves-clients: "true"
         pacsvault.io/site: c
       annotations:
         pacsvault.io/node.toml: |-

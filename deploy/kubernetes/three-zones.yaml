@@ -329,6 +329,7 @@ spec:
 ---
 # Source: pacsvault/templates/nodes.yaml
 # The entry point for clients. It routes to any ready node, from which the client discovers the others.
+# Object store nodes are excluded, because they have no keyring.
 apiVersion: v1
 kind: Service
 metadata:
@@ -337,7 +338,7 @@ metadata:
     app.kubernetes.io/name: pacsvault
     app.kubernetes.io/part-of: pacsvault
 spec:
-  selector: {app.kubernetes.io/name: pacsvault}
+  selector: {app.kubernetes.io/name: pacsvault, pacsvault.io/serves-clients: "true"}
   ports:
     - {name: grpc, port: 7400, targetPort: grpc}
 ---
@@ -366,7 +367,7 @@ spec:
       annotations:
         kubectl.kubernetes.io/default-container: controller
         pacsvault.io/controller.toml: |-
-          revision = "9d42dd3aafbbb062"
+          revision = "319d0054247cbf84"
           [[grants]]
           roles = ["reader","writer"]
           subject = "gateway/pacsvault-a"
@@ -969,7 +970,7 @@ metadata:
     app.kubernetes.io/part-of: pacsvault
     pacsvault.io/site: "a"
   annotations:
-    pacsvault.io/revision: "9d42dd3aafbbb062"
+    pacsvault.io/revision: "319d0054247cbf84"
     pacsvault.io/rollout-paused: "false"
     pacsvault.io/rollout-soak-seconds: "30"
     pacsvault.io/rollout-timeout-seconds: "600"
@@ -991,6 +992,7 @@ spec:
       labels:
         app.kubernetes.io/name: pacsvault
         app.kubernetes.io/part-of: pacsvault
+        pacsvault.io/serves-clients: "true"
         pacsvault.io/site: a
       annotations:
         pacsvault.io/node.toml: |-
@@ -1140,7 +1142,7 @@ metadata:
     app.kubernetes.io/part-of: pacsvault
     pacsvault.io/site: "b"
   annotations:
-    pacsvault.io/revision: "9d42dd3aafbbb062"
+    pacsvault.io/revision: "319d0054247cbf84"
     pacsvault.io/rollout-paused: "false"
     pacsvault.io/rollout-soak-seconds: "30"
     pacsvault.io/rollout-timeout-seconds: "600"
@@ -1162,6 +1164,7 @@ spec:
       labels:
         app.kubernetes.io/name: pacsvault
         app.kubernetes.io/part-of: pacsvault
+        pacsvault.io/serves-clients: "true"
         pacsvault.io/site: b
       annotations:
         pacsvault.io/node.toml: |-
@@ -1311,7 +1314,7 @@ metadata:
     app.kubernetes.io/part-of: pacsvault
     pacsvault.io/site: "c"
   annotations:
-    pacsvault.io/revision: "9d42dd3aafbbb062"
+    pacsvault.io/revision: "319d0054247cbf84"
     pacsvault.io/rollout-paused: "false"
     pacsvault.io/rollout-soak-seconds: "30"
     pacsvault.io/rollout-timeout-seconds: "600"
@@ -1333,6 +1336,7 @@ spec:
       labels:
         app.kubernetes.io/name: pacsvault
         app.kubernetes.io/part-of: pacsvault
+        pacsvault.io/serves-clients: "true"
         pacsvault.io/site: c
       annotations:
         pacsvault.io/node.toml: |-

@@ -329,6 +329,7 @@ spec:
 ---
 # Source: pacsvault/templates/nodes.yaml
 # The entry point for clients. It routes to any ready node, from which the client discovers the others.
+# Object store nodes are excluded, because they have no keyring.
 apiVersion: v1
 kind: Service
 metadata:
@@ -337,7 +338,7 @@ metadata:
     app.kubernetes.io/name: pacsvault
     app.kubernetes.io/part-of: pacsvault
 spec:
-  selector: {app.kubernetes.io/name: pacsvault}
+  selector: {app.kubernetes.io/name: pacsvault, pacsvault.io/serves-clients: "true"}
   ports:
     - {name: grpc, port: 7400, targetPort: grpc}
 ---
@@ -366,7 +367,7 @@ spec:
       annotations:
         kubectl.kubernetes.io/default-container: controller
         pacsvault.io/controller.toml: |-
-          revision = "19e94fadbf3bc825"
+          revision = "d90eb943cd328df0"
           [[grants]]
           roles = ["reader","writer"]
           subject = "gateway/pacsvault-a"
@@ -877,7 +878,7 @@ metadata:
     app.kubernetes.io/part-of: pacsvault
     pacsvault.io/site: "a"
   annotations:
-    pacsvault.io/revision: "19e94fadbf3bc825"
+    pacsvault.io/revision: "d90eb943cd328df0"
     pacsvault.io/rollout-paused: "false"
     pacsvault.io/rollout-soak-seconds: "30"
     pacsvault.io/rollout-timeout-seconds: "600"
@@ -899,6 +900,7 @@ spec:
       labels:
         app.kubernetes.io/name: pacsvault
         app.kubernetes.io/part-of: pacsvault
+        pacsvault.io/serves-clients: "true"
         pacsvault.io/site: a
       annotations:
         pacsvault.io/node.toml: |-
@@ -1048,7 +1050,7 @@ metadata:
     app.kubernetes.io/part-of: pacsvault
     pacsvault.io/site: "b"
   annotations:
-    pacsvault.io/revision: "19e94fadbf3bc825"
+    pacsvault.io/revision: "d90eb943cd328df0"
     pacsvault.io/rollout-paused: "false"
     pacsvault.io/rollout-soak-seconds: "30"
     pacsvault.io/rollout-timeout-seconds: "600"
@@ -1070,6 +1072,7 @@ spec:
       labels:
         app.kubernetes.io/name: pacsvault
         app.kubernetes.io/part-of: pacsvault
+        pacsvault.io/serves-clients: "true"
         pacsvault.io/site: b
       annotations:
         pacsvault.io/node.toml: |-
@@ -1219,7 +1222,7 @@ metadata:
     app.kubernetes.io/part-of: pacsvault
     pacsvault.io/site: "w"
   annotations:
-    pacsvault.io/revision: "19e94fadbf3bc825"
+    pacsvault.io/revision: "d90eb943cd328df0"
     pacsvault.io/rollout-paused: "false"
     pacsvault.io/rollout-soak-seconds: "30"
     pacsvault.io/rollout-timeout-seconds: "600"
@@ -1241,6 +1244,7 @@ spec:
       labels:
         app.kubernetes.io/name: pacsvault
         app.kubernetes.io/part-of: pacsvault
+        pacsvault.io/serves-clients: "true"
         pacsvault.io/site: w
       annotations:
         pacsvault.io/node.toml: |-

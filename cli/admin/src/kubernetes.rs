@@ -4,13 +4,15 @@
 //!
 //! - Existing certificates and keys in the directory are used unchanged. The gateways' keyring is
 //!   derived from the complete keyring in every call, so that it follows key rotations.
+//! - An object store node has a Secret of its own, without the keyring. Mounting only some entries
+//!   of a shared Secret would not be enough, because a host can read every Secret that its pods use.
 //! - The names of the Secrets and of their entries match those that the Helm chart mounts.
 
 use std::{collections::BTreeMap, fs, path::Path};
 
 use base64::{Engine, prelude::BASE64_STANDARD};
 use pacsvault_files::IfExists;
-use pacsvault_keys::file::KEYRING_FILE;
+use pacsvault_keys::{file::KEYRING_FILE, object_store::ObjectStoreKey};
 use pacsvault_model::ids::{SiteName, Tenant, WallMillis};
 use pacsvault_runtime::wall_now;
 use pacsvault_security::{
@@ -22,7 +24,8 @@ use serde_json::{Value, json};
 
 use crate::{error::Error, keyring};
 
-/// The Secret with the certificates of all nodes and the complete keyring.
+/// The Secret with the complete keyring and the certificates of all nodes except object store
+/// nodes, whose Secrets have this name followed by `-SITE`.
 pub const NODES_SECRET: &str = "pacsvault-nodes";
 /// The Secret with the certificate `operator/pacsvault`.
 pub const OPERATOR_SECRET: &str = "pacsvault-operator";
@@ -32,6 +35,8 @@ pub const CA_ENTRY: &str = "ca.pem";
 pub const CERTIFICATE_ENTRY: &str = "cert.pem";
 /// The entry with the private key of a client.
 pub const KEY_ENTRY: &str = "key.pem";
+/// The entry with the `key_file` of an object store node.
+pub const OBJECT_STORE_KEY_ENTRY: &str = "object-store.key";
 /// The prefix of the names of nodes and Secrets in the manifests.
 pub const NAME_PREFIX: &str = "pacsvault";
 /// The file in which the restricted keyring of the gateways is kept.
@@ -48,6 +53,8 @@ pub type Entries = BTreeMap<String, String>;
 pub struct Options {
     /// The number of nodes in each site.
     pub nodes: Vec<(SiteName, u8)>,
+    /// The sites in `nodes` whose node serves a bucket.
+    pub object_store_sites: Vec<SiteName>,
     /// The Kubernetes namespace.
     pub namespace: String,
     /// Whether to include the certificate and the registration of the eviction webhook.
@@ -70,7 +77,12 @@ impl Options {
         let mut members = Vec::new();
         for (site, count) in &self.nodes {
             for ordinal in 0..*count {
-                members.push(Member::node(node_name(site, ordinal), &self.namespace));
+                let mut member = Member::node(node_name(site, ordinal), &self.namespace);
+                if self.object_store_sites.contains(site) {
+                    member.secret = format!("{NODES_SECRET}-{site}");
+                    member.is_object_store = true;
+                }
+                members.push(member);
             }
         }
         members.push(Member::client(Role::Operator, NAME_PREFIX, OPERATOR_SECRET));
@@ -99,6 +111,7 @@ pub struct Member {
     pub certificate_entry: String,
     pub key_entry: String,
     hosts: Vec<String>,
+    is_object_store: bool,
 }
 
 impl Member {
@@ -113,6 +126,7 @@ impl Member {
                 format!("pacsvault.{namespace}.svc"),
                 "localhost".to_owned(),
             ],
+            is_object_store: false,
             name,
         }
     }
@@ -125,6 +139,7 @@ impl Member {
             certificate_entry: CERTIFICATE_ENTRY.to_owned(),
             key_entry: KEY_ENTRY.to_owned(),
             hosts: Vec::new(),
+            is_object_store: false,
         }
     }
 
@@ -147,6 +162,12 @@ impl Member {
     /// Fails if a file cannot be read, or if the gateways' keyring cannot be written to `dir`.
     pub fn shared_entries(&self, dir: &Path, options: &Options) -> Result<Entries, Error> {
         let mut entries = Entries::from([(CA_ENTRY.to_owned(), read_file(dir, CA_ENTRY)?)]);
+        if self.is_object_store {
+            let source = keyring::load(&dir.join(KEYRING_FILE))?;
+            let key = ObjectStoreKey::derive(&source.keyring)?;
+            entries.insert(OBJECT_STORE_KEY_ENTRY.to_owned(), key.to_text());
+            return Ok(entries);
+        }
         if options.without_keys || self.role == Role::Operator {
             return Ok(entries);
         }

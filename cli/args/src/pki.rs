@@ -119,6 +119,10 @@ pub enum Pki {
             value_delimiter = ','
         )]
         nodes: Vec<SiteNodes>,
+        /// Sites in --nodes that serve a bucket, comma-separated. Each gets the Secret
+        /// pacsvault-nodes-SITE, which has no keyring
+        #[arg(long, value_name = "SITE", value_delimiter = ',')]
+        object_store_sites: Vec<pacsvault_model::ids::SiteName>,
         /// Kubernetes namespace
         #[arg(long, value_name = "NAMESPACE", default_value = "pacsvault")]
         namespace: String,

@@ -42,6 +42,8 @@ pub(crate) struct Site {
     pub nodes: u8,
     #[serde(default)]
     pub gateway: bool,
+    #[serde(default)]
+    pub object_store: bool,
 }
 
 #[derive(Debug, Deserialize)]

@@ -3,7 +3,8 @@
 from .rig import WORKSTATION_ADDRESS
 from .waiting import wait_until
 
-HEALTH_TIMEOUT_S = 300
+# Longer than the five minutes for which a node reports a failed request to its bucket.
+HEALTH_TIMEOUT_S = 420
 
 
 def write_values(env, topology_values):

@@ -30,11 +30,12 @@ const TWO_SITES_CLOUD: &str = "--values=examples/two-sites-cloud.yaml";
 const COLD_TIER: &str = "--values=examples/cold-tier.yaml";
 const SINGLE_PROVIDER: &str = "--values=examples/cold-tier-single-provider.yaml";
 /// The name and the Helm options of each combination of values that is checked.
-const COMBINATIONS: [(&str, &[&str]); 10] = [
+const COMBINATIONS: [(&str, &[&str]); 11] = [
     ("three-zones", &["--values=examples/three-zones.yaml"]),
     ("single-host", &["--values=examples/single-host.yaml"]),
     ("witness", &["--values=examples/two-sites-witness.yaml"]),
     ("two-sites-cloud", &[TWO_SITES_CLOUD]),
+    ("cloud-integrations", &[TWO_SITES_CLOUD, INTEGRATIONS]),
     ("cold-tier", &[COLD_TIER]),
     ("single-provider", &[SINGLE_PROVIDER]),
     ("cold-tier-integrations", &[COLD_TIER, INTEGRATIONS]),
@@ -64,7 +65,7 @@ const INVALID_SETTINGS: [(&str, &str); 6] = [
     ("node.config.data_dir=/tmp", "node.config.data_dir"),
 ];
 /// Like [`INVALID_SETTINGS`], but applied to the example whose option comes first.
-const INVALID_OBJECT_STORAGE: [(&str, &str, &str); 7] = [
+const INVALID_OBJECT_STORAGE: [(&str, &str, &str); 8] = [
     (
         COLD_TIER,
         "sites.cloud-1.objectStore.storageClass=GLACIER",
@@ -95,6 +96,12 @@ const INVALID_OBJECT_STORAGE: [(&str, &str, &str); 7] = [
         TWO_SITES_CLOUD,
         "objectStorage.packProfile=other",
         "not listed",
+    ),
+    (
+        TWO_SITES_CLOUD,
+        "multiCluster.localSite=cloud,sites.a.address=10.1.0.11,sites.b.address=10.2.0.11,\
+         sites.cloud.address=10.3.0.11",
+        "secrets.generate=false",
     ),
 ];
 /// Settings that must take effect without a restart of the nodes.

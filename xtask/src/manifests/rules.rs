@@ -27,6 +27,9 @@ const PROVIDER_FLOW: &str = "egress 443";
 /// The prefix of the service accounts of object store nodes. In the examples, the Secret with the
 /// credentials of a node has the same name as its service account.
 const OBJECT_STORE: &str = "pacsvault-object-store";
+const ZONE_LABEL: &str = "topology.kubernetes.io/zone";
+/// The setting with which an object store node runs without the keyring.
+const KEY_FILE_SETTING: &str = r#"key_file = "/certificates/object-store.key""#;
 
 /// Whether a rule is satisfied, and the message to report if it is not.
 type Rule = (bool, &'static str);
@@ -137,6 +140,10 @@ impl Manifest {
                 has_referenced_metadata(template),
                 "references an undefined label or annotation",
             ),
+            (
+                is_object_store(template) || self.avoids_object_store_zones(pod),
+                "must not run in a zone that contains only object store nodes",
+            ),
         ];
         let image = if name == BACKUP {
             tools::backup_image_name()
@@ -226,8 +233,42 @@ impl Manifest {
                     == is_object_store(template),
                 "must have its own service account if and only if it serves a bucket",
             ),
+            (
+                !is_object_store(template) || has_only_object_store_keys(template),
+                "must use key_file, and must not share a Secret with other nodes",
+            ),
+            (
+                self.is_behind_client_service(template) != is_object_store(template),
+                "the Service for clients must select exactly the nodes that serve no bucket",
+            ),
         ]);
         rules
+    }
+
+    fn is_behind_client_service(&self, template: &Value) -> bool {
+        let labels = &template["metadata"]["labels"];
+        self.of_kind("Service")
+            .filter(|service| service["metadata"]["name"] == NODE)
+            .filter_map(|service| service["spec"]["selector"].as_object())
+            .any(|selector| selector.iter().all(|(key, value)| labels[key] == *value))
+    }
+
+    /// Returns whether a pod stays out of the zones whose hosts may belong to a provider.
+    fn avoids_object_store_zones(&self, pod: &Value) -> bool {
+        let zones = |serves_bucket: bool| -> BTreeSet<&str> {
+            self.node_templates()
+                .into_iter()
+                .filter(|template| is_object_store(template) == serves_bucket)
+                .filter_map(|template| template["spec"]["nodeSelector"][ZONE_LABEL].as_str())
+                .collect()
+        };
+        let provider_zones = &zones(true) - &zones(false);
+        if let Some(zone) = pod["nodeSelector"][ZONE_LABEL].as_str() {
+            return !provider_zones.contains(zone);
+        }
+        let exclusion = json!([{"key": ZONE_LABEL, "operator": "NotIn", "values": provider_zones}]);
+        provider_zones.is_empty()
+            || find_all(&pod["affinity"]["nodeAffinity"], "matchExpressions") == [&exclusion]
     }
 
     fn deployment_rules(&self, spec: &Value) -> Vec<Rule> {
@@ -346,6 +387,19 @@ fn container_rules(container: &Value, image: &str) -> Vec<Rule> {
 
 fn is_object_store(template: &Value) -> bool {
     text(&template["metadata"]["annotations"]["pacsvault.io/node.toml"]).contains("[object_store]")
+}
+
+/// Returns whether an object store node uses only the Secrets of its site, which have no keyring.
+fn has_only_object_store_keys(template: &Value) -> bool {
+    let metadata = &template["metadata"];
+    let site = text(&metadata["labels"]["pacsvault.io/site"]);
+    let own_secrets = [
+        format!("pacsvault-nodes-{site}"),
+        format!("pacsvault-node-{site}-0"),
+        format!("{OBJECT_STORE}-{site}"),
+    ];
+    text(&metadata["annotations"]["pacsvault.io/node.toml"]).contains(KEY_FILE_SETTING)
+        && secret_names(&template["spec"]).all(|secret| own_secrets.iter().any(|own| own == secret))
 }
 
 fn secret_names(pod: &Value) -> impl Iterator<Item = &str> {

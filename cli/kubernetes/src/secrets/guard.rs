@@ -49,7 +49,10 @@ pub fn check_ca_change(
              a ca.pem that contains both CAs",
         ));
     }
-    for member in members {
+    for member in members
+        .iter()
+        .filter(|member| member.secret == nodes.name())
+    {
         if let Some(certificate) = nodes.entries.get(&member.certificate_entry)
             && let Some(key) = nodes.entries.get(&member.key_entry)
             && Credentials::from_pem(new_ca, certificate, key, now).is_err()

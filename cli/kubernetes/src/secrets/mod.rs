@@ -44,7 +44,7 @@ use crate::{
 
 /// Renewal starts 60 days before the cluster would warn about the expiry.
 const RENEW_BEFORE_EXPIRY_MS: u64 = 90 * 86_400_000;
-/// The entry of the nodes' Secret that lists the removed nodes whose certificates were replaced.
+/// The entry of a node's Secret that lists the removed nodes whose certificates were replaced.
 /// It is saved together with the new certificate, so each removal causes exactly one replacement.
 const REPLACED_ENTRY: &str = "replaced-nodes";
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -129,12 +129,14 @@ impl Secrets<'_> {
 
     fn options(&self, api: &impl Api) -> Options {
         let gateway_sites = self.sites.iter().filter(|site| site.gateway);
+        let object_store_sites = self.sites.iter().filter(|site| site.object_store);
         Options {
             nodes: self
                 .sites
                 .iter()
                 .map(|site| (site.name.clone(), site.nodes))
                 .collect(),
+            object_store_sites: object_store_sites.map(|site| site.name.clone()).collect(),
             namespace: api.namespace().to_owned(),
             eviction_webhook: false,
             backup: self.settings.backup,

@@ -1,7 +1,7 @@
 use std::{fs, net::TcpListener};
 
-use pacsvault_admin::kubernetes::Entries;
-use pacsvault_keys::{Keyring, RootKey};
+use pacsvault_admin::kubernetes::{Entries, OBJECT_STORE_KEY_ENTRY};
+use pacsvault_keys::{Keyring, RootKey, object_store::ObjectStoreKey};
 use pacsvault_runtime::wall_now;
 use serde_json::json;
 
@@ -208,6 +208,29 @@ async fn previous_controller_does_not_undo_additions() -> Result<(), Error> {
         .require("pacsvault-a-2.pem")?;
     let keyring = read_keyring(&load(&api, GATEWAY_SECRET).await)?;
     assert_eq!(keyring.tenants().map(|tenants| tenants.len()), Some(2));
+    Ok(())
+}
+
+#[tokio::test]
+async fn object_store_node_receives_only_its_own_keys() -> Result<(), Error> {
+    let api = FakeApi::default();
+    let config = CONFIG.replace("nodes = 1", "nodes = 1, object_store = true");
+    reconcile(&api, &config).await?;
+    let entries = load(&api, "pacsvault-nodes-w").await.entries;
+    let names: Vec<&str> = entries.keys().map(String::as_str).collect();
+    assert_eq!(
+        names,
+        [
+            CA_ENTRY,
+            OBJECT_STORE_KEY_ENTRY,
+            "pacsvault-w-0.key",
+            "pacsvault-w-0.pem"
+        ]
+    );
+    let nodes = load(&api, NODES_SECRET).await;
+    let key = ObjectStoreKey::derive(&read_keyring(&nodes)?)?;
+    assert_eq!(entries[OBJECT_STORE_KEY_ENTRY], key.to_text());
+    assert!(!nodes.entries.contains_key("pacsvault-w-0.key"));
     Ok(())
 }
 

@@ -83,6 +83,7 @@ pub fn run(context: &Context, command: Pki) -> Result<(), Failure> {
         Pki::Secrets {
             dir,
             nodes,
+            object_store_sites,
             namespace,
             eviction_webhook,
             backup,
@@ -90,13 +91,18 @@ pub fn run(context: &Context, command: Pki) -> Result<(), Failure> {
             gateway_name,
             gateway_tenants,
         } => {
-            let gateway_sites = nodes.iter().map(|entry| entry.site.clone()).collect();
+            let gateway_sites = nodes
+                .iter()
+                .map(|entry| entry.site.clone())
+                .filter(|site| !object_store_sites.contains(site))
+                .collect();
             let nodes = nodes
                 .into_iter()
                 .map(|entry| (entry.site, entry.nodes))
                 .collect();
             let options = kubernetes::Options {
                 nodes,
+                object_store_sites,
                 namespace,
                 eviction_webhook,
                 backup,

@@ -11,6 +11,7 @@ to a revision: a pod that is recreated at the previous revision receives the pre
   {{- $extra := omit $values.node.config "site_cache" -}}
   {{- if .site.objectStore -}}
     {{- $roles = not .site.witness | ternary (list "object-store") (list "object-store" "voter") -}}
+    {{- $extra = omit $extra "keyring" -}}
   {{- else if .site.hasDisks -}}
     {{- $roles = list "storage" "voter" -}}
     {{- $extra = $values.node.config -}}
@@ -100,7 +101,11 @@ to a revision: a pod that is recreated at the previous revision receives the pre
   {{- $access := include "pacsvault.access" . | fromJson -}}
   {{- $sites := list -}}
   {{- range $topology.sites -}}
-    {{- $sites = append $sites (dict "name" .name "nodes" .nodes "gateway" (not (empty .gateways))) -}}
+    {{- $site := dict "name" .name "nodes" .nodes "gateway" (not (empty .gateways)) -}}
+    {{- if .objectStore -}}
+      {{- $_ := set $site "object_store" true -}}
+    {{- end -}}
+    {{- $sites = append $sites $site -}}
   {{- end -}}
   {{- $config := dict "revision" (include "pacsvault.revision" .) "sites" $sites "grants" $access.grants -}}
   {{- if include "pacsvault.managesSecrets" . -}}

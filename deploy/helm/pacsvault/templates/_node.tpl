@@ -19,8 +19,9 @@ Every change restarts the nodes, so the template must not depend on the replica 
 {{- $resources := ternary $node.resources $values.witness.resources (not .site.witness) -}}
 {{- $account := include "pacsvault.nodeAccount" .site -}}
 {{- $credentialsSecret := (.site.objectStore).credentialsSecret -}}
+{{- $labels := empty .site.objectStore | ternary (dict "pacsvault.io/serves-clients" "true") dict -}}
 metadata:
-  {{- include "pacsvault.podMetadata" (dict "name" "pacsvault" "values" $node "site" .site "annotations" $files) | nindent 2 }}
+  {{- include "pacsvault.podMetadata" (dict "name" "pacsvault" "values" $node "site" .site "labels" $labels "annotations" $files) | nindent 2 }}
 spec:
   {{- include "pacsvault.podSpec" (dict "root" .root "values" $node "site" .site "account" $account "priority" "node") | nindent 2 }}
   {{- if not $values.singleHost }}
@@ -104,10 +105,17 @@ spec:
       projected:
         defaultMode: 288  # 0440
         sources:
-          {{- if $values.certManager.enabled }}
+          {{- /* A host can read the whole of every Secret that its pods use, so an object store node shares none. */}}
+          {{- if .site.objectStore }}
+          - secret: {name: pacsvault-nodes-{{ .site.name }}}
+          {{- else if $values.certManager.enabled }}
           - secret: {name: pacsvault-keyring}
+          {{- else }}
+          - secret: {name: pacsvault-nodes}
+          {{- end }}
+          {{- if $values.certManager.enabled }}
           {{- /* The list includes the Secrets of future nodes, so that scaling does not change the template. */}}
-          {{- range until (int $values.certManager.maxNodesPerSite) }}
+          {{- range until (empty .site.objectStore | ternary (int $values.certManager.maxNodesPerSite) 1) }}
           {{- $suffix := printf "%s-%d" $.site.name . }}
           - secret:
               name: pacsvault-node-{{ $suffix }}
@@ -117,8 +125,6 @@ spec:
                 - {key: tls.crt, path: pacsvault-{{ $suffix }}.pem}
                 - {key: tls.key, path: pacsvault-{{ $suffix }}.key}
           {{- end }}
-          {{- else }}
-          - secret: {name: pacsvault-nodes}
           {{- end }}
     {{- with $credentialsSecret }}
     # The node reads these files again when they change, so new credentials need no restart.

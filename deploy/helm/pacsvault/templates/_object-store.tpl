@@ -4,6 +4,7 @@
 {{- define "pacsvault.objectStoreConfig" -}}
   {{- $store := .objectStore -}}
   {{- $config := pick $store "endpoint" "bucket" "region" "prefix" -}}
+  {{- $_ := set $config "key_file" "/certificates/object-store.key" -}}
   {{- with $store.storageClass -}}
     {{- $_ := set $config "storage_class" . -}}
   {{- end -}}
@@ -43,6 +44,24 @@
   {{- else -}}
     pacsvault
   {{- end -}}
+{{- end -}}
+
+{{/* Returns the zones that contain only object store sites, as JSON. Their hosts usually belong to a provider. */}}
+{{- define "pacsvault.objectStoreZones" -}}
+  {{- $zones := list -}}
+  {{- $otherZones := list -}}
+  {{- range (include "pacsvault.topology" . | fromJson).sites -}}
+    {{- $zone := get .nodeSelector "topology.kubernetes.io/zone" -}}
+    {{- if and .objectStore $zone -}}
+      {{- $zones = append $zones $zone | uniq -}}
+    {{- else -}}
+      {{- $otherZones = append $otherZones $zone -}}
+    {{- end -}}
+  {{- end -}}
+  {{- range $otherZones -}}
+    {{- $zones = without $zones . -}}
+  {{- end -}}
+  {{- toJson $zones -}}
 {{- end -}}
 
 {{/* Returns the default egress rules of an object store node, as JSON. The argument is the value objectStore. */}}

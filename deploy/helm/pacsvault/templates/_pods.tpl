@@ -6,21 +6,21 @@ app.kubernetes.io/name: {{ . }}
 app.kubernetes.io/part-of: pacsvault
 {{- end -}}
 
-{{/* Returns the metadata of a pod. Arguments: name, values, and optionally site and annotations. */}}
+{{/* Returns the metadata of a pod. Arguments: name, values, and optionally site, labels and annotations. */}}
 {{- define "pacsvault.podMetadata" -}}
 {{- $labels := include "pacsvault.labels" .name | fromYaml -}}
 {{- with .site -}}
   {{- $_ := set $labels "pacsvault.io/site" .name -}}
 {{- end -}}
 labels:
-  {{- merge $labels (.values.podLabels | default dict) | toYaml | nindent 2 }}
+  {{- merge $labels (.labels | default dict) (.values.podLabels | default dict) | toYaml | nindent 2 }}
 {{- with merge dict (.annotations | default dict) (.values.podAnnotations | default dict) }}
 annotations:
   {{- toYaml . | nindent 2 }}
 {{- end }}
 {{- end -}}
 
-{{/* Returns the common fields of a pod. Arguments: root, values, account, and optionally site and priority. */}}
+{{/* Returns the common fields of a pod. Arguments: root, values, account, and optionally site, priority and affinity. */}}
 {{- define "pacsvault.podSpec" -}}
 serviceAccountName: {{ .account }}
 automountServiceAccountToken: {{ eq .account "pacsvault-controller" }}
@@ -51,6 +51,18 @@ imagePullSecrets:
 {{- end }}
 {{- with merge dict ((.site).nodeSelector | default dict) (.values.nodeSelector | default dict) }}
 nodeSelector:
+  {{- toYaml . | nindent 2 }}
+{{- end }}
+{{- $affinity := .affinity | default dict }}
+{{- $objectStoreZones := include "pacsvault.objectStoreZones" .root | fromJsonArray }}
+{{- if and $objectStoreZones (not .site) }}
+  {{- /* A pod without a site could run on any host, and would bring its keys to a host of the provider. */}}
+  {{- $expression := dict "key" "topology.kubernetes.io/zone" "operator" "NotIn" "values" $objectStoreZones }}
+  {{- $required := dict "nodeSelectorTerms" (list (dict "matchExpressions" (list $expression))) }}
+  {{- $_ := set $affinity "nodeAffinity" (dict "requiredDuringSchedulingIgnoredDuringExecution" $required) }}
+{{- end }}
+{{- with $affinity }}
+affinity:
   {{- toYaml . | nindent 2 }}
 {{- end }}
 {{- if or .priority .values.tolerations }}

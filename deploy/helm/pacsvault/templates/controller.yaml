@@ -148,6 +148,11 @@ rules:
     resourceNames:
       - pacsvault-keys
       - pacsvault-nodes
+      {{- range $topology.sites }}
+      {{- if .objectStore }}
+      - pacsvault-nodes-{{ .name }}
+      {{- end }}
+      {{- end }}
       - pacsvault-operator
       {{- if .Values.backup.enabled }}
       - pacsvault-backup

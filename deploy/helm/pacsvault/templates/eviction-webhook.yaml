@@ -1,5 +1,12 @@
 {{- if .Values.evictionWebhook.enabled }}
 {{- $webhook := .Values.evictionWebhook }}
+{{- $replicas := dict "matchLabels" (dict "app.kubernetes.io/name" "pacsvault-eviction-webhook") }}
+{{- $preferences := list }}
+{{- range list "topology.kubernetes.io/zone" "kubernetes.io/hostname" }}
+  {{- $term := dict "topologyKey" . "labelSelector" $replicas }}
+  {{- $preferences = append $preferences (dict "weight" 100 "podAffinityTerm" $term) }}
+{{- end }}
+{{- $affinity := dict "podAntiAffinity" (dict "preferredDuringSchedulingIgnoredDuringExecution" $preferences) }}
 # Delays the eviction of a node until the node can stop safely.
 apiVersion: apps/v1
 kind: Deployment
@@ -19,17 +26,7 @@ spec:
       {{- $annotations := dict "pacsvault.io/credentials-hash" (print $webhook.caBundle $webhook.token | sha256sum) }}
       {{- include "pacsvault.podMetadata" (dict "name" "pacsvault-eviction-webhook" "values" $webhook "annotations" $annotations) | nindent 6 }}
     spec:
-      {{- include "pacsvault.podSpec" (dict "root" . "values" $webhook "account" "pacsvault" "priority" "service") | nindent 6 }}
-      affinity:
-        podAntiAffinity:
-          preferredDuringSchedulingIgnoredDuringExecution:
-            {{- range list "topology.kubernetes.io/zone" "kubernetes.io/hostname" }}
-            - weight: 100
-              podAffinityTerm:
-                topologyKey: {{ . }}
-                labelSelector:
-                  matchLabels: {app.kubernetes.io/name: pacsvault-eviction-webhook}
-            {{- end }}
+      {{- include "pacsvault.podSpec" (dict "root" . "values" $webhook "account" "pacsvault" "priority" "service" "affinity" $affinity) | nindent 6 }}
       containers:
         - name: webhook
           command: [/usr/local/bin/pacsvault, cluster, eviction-webhook, --listen, "{{ .Values.listenAddress }}:8443"]

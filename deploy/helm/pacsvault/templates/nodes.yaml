@@ -75,6 +75,7 @@ spec:
     - {name: grpc, port: 7400, targetPort: grpc}
 ---
 # The entry point for clients. It routes to any ready node, from which the client discovers the others.
+# Object store nodes are excluded, because they have no keyring.
 apiVersion: v1
 kind: Service
 metadata:
@@ -82,7 +83,7 @@ metadata:
   labels:
     {{- include "pacsvault.labels" "pacsvault" | nindent 4 }}
 spec:
-  selector: {app.kubernetes.io/name: pacsvault}
+  selector: {app.kubernetes.io/name: pacsvault, pacsvault.io/serves-clients: "true"}
   ports:
     - {name: grpc, port: 7400, targetPort: grpc}
 ---
