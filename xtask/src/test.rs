@@ -135,7 +135,8 @@ pub fn crash_points() -> anyhow::Result<()> {
 }
 
 /// Builds the binaries of the commit that [`UPGRADE_FROM`] names, and returns the directory that
-/// contains them. The build uses a separate target directory.
+/// contains them. The build uses the development profile, like the binaries under test, and a separate
+/// target directory.
 fn build_previous_binaries() -> anyhow::Result<PathBuf> {
     let text = fs::read_to_string(tools::root().join(UPGRADE_FROM))
         .with_context(|| format!("cannot read {UPGRADE_FROM}"))?;
@@ -167,7 +168,7 @@ fn build_previous_binaries() -> anyhow::Result<PathBuf> {
             .arg("-C")
             .arg(&tree),
     )?;
-    let mut build = Build::Benchmark.cargo("build");
+    let mut build = Build::Development.cargo("build");
     build.args([
         "--bin",
         "pacsvault-node",
@@ -180,7 +181,7 @@ fn build_previous_binaries() -> anyhow::Result<PathBuf> {
             .arg(tree.join("Cargo.toml"))
             .env("CARGO_TARGET_DIR", &target_dir),
     )?;
-    Ok(target_dir.join(Build::Benchmark.directory_name()))
+    Ok(target_dir.join(Build::Development.directory_name()))
 }
 
 fn seed_from_time() -> u64 {
