@@ -304,7 +304,8 @@ impl Report for CertificateIssued<'_> {
             Role::Node => {
                 format!(
                     "Copy these two files, ca.pem and keyring.toml to node {name}, then start \
-                     pacsvault-node on it."
+                     pacsvault-node on it.\nDo not copy keyring.toml to the host of a cloud \
+                     provider. For an object store node, see `pacsvault key object-store`."
                 )
             }
             Role::Gateway => {

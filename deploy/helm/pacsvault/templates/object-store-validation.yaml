@@ -10,7 +10,7 @@
       {{- fail (print $problem "; create its Secrets with `pacsvault pki secrets --object-store-sites`, and set secrets.generate=false") -}}
     {{- end -}}
     {{- /* The schema could reject these classes too, but its message would not give the reason. */ -}}
-    {{- if has .storageClass (list "GLACIER" "DEEP_ARCHIVE" "ARCHIVE") -}}
+    {{- if has .storageClass (list "GLACIER" "DEEP_ARCHIVE" "ARCHIVE" "COLD_ARCHIVE" "DEEP_COLD_ARCHIVE") -}}
       {{- $problem := printf "sites.%s.objectStore.storageClass is %s, whose objects need a restore request before each read" $name .storageClass -}}
       {{- fail (print $problem "; use a class with immediate access, such as STANDARD_IA or GLACIER_IR") -}}
     {{- end -}}
