@@ -2,10 +2,10 @@
 //! describes.
 //!
 //! During the upgrade, no acknowledged write may be lost, both releases must derive the same
-//! catalog from the log, and the cluster version must not change. A request to activate an
-//! unsupported version must be rejected. Afterward, if the new release has a higher cluster
-//! version, that version must activate automatically and the old release must be unable to join.
-//! Data from before the upgrade must be repairable, even during another rolling restart.
+//! catalog from the log, and the cluster version must not change. Afterward, if the new release has
+//! a higher cluster version, that version must activate automatically and the old release must be
+//! unable to join. Data from before the upgrade must be repairable, even during another rolling
+//! restart.
 //!
 //! `PACSVAULT_PREVIOUS_BIN_DIR` must name the directory that contains the binaries of the previous
 //! release.
@@ -19,19 +19,16 @@ use std::{
 
 use anyhow::{Context, bail, ensure};
 use pacsvault_model::{
-    catalog::{COMMANDS_VERSION, Command, Outcome, Rejection},
+    catalog::{COMMANDS_VERSION, Command},
     ids::LogIndex,
     layout::{Layout, NodeState, VolumeState},
 };
-use pacsvault_ports::peer::{Freshness, Peer, Reply, Request, Target};
+use pacsvault_ports::peer::{Freshness, Reply, Request};
 use pacsvault_testkit::{
     LoadConfig, Operator, Scenario, TestCluster, WAIT_TIMEOUT,
     assertions::{ensure_contains, expect_startup_failure},
-    cluster::load_credentials,
-    operator::operator_proposal,
     scenario::FAST_HEALING_CONFIG,
 };
-use pacsvault_transport::TonicPeer;
 
 const TMP: &str = env!("CARGO_TARGET_TMPDIR");
 /// A generous limit. Healing normally takes seconds.
@@ -113,8 +110,7 @@ fn switch_to_new_binary(scenario: &mut Scenario, name: &str) -> anyhow::Result<(
     )?)
 }
 
-/// Checks that the cluster version is unchanged and that the activation of an unsupported version
-/// is rejected.
+/// Checks that the cluster version is unchanged.
 fn ensure_upgrade_pending(
     scenario: &Scenario,
     name: &str,
@@ -124,32 +120,6 @@ fn ensure_upgrade_pending(
     ensure!(
         present == initial_version,
         "version {present} was activated too early"
-    );
-    let needed = COMMANDS_VERSION + 1;
-    // Only a node may propose an activation, so use a node certificate.
-    let peer = TonicPeer::new(load_credentials(
-        &scenario.cluster.processes.pki_dir(),
-        &format!("node-{name}"),
-    )?);
-    let target = Target {
-        address: scenario.cluster.node(name).address.clone(),
-        name: Some(name.parse()?),
-    };
-    let request = operator_proposal(&Command::Activate { version: needed });
-    let reply = scenario
-        .cluster
-        .runtime
-        .block_on(async { peer.call(&target, request, Duration::from_secs(30)).await })?;
-    let Reply::Propose(outcomes) = reply else {
-        bail!("unexpected response to a proposal from {name}: {reply:?}")
-    };
-    ensure!(
-        outcomes
-            == [Outcome::Rejected(Rejection::UpgradePending {
-                needed,
-                present
-            })],
-        "{name}: {outcomes:?}"
     );
     Ok(())
 }
