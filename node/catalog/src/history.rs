@@ -38,7 +38,11 @@ use crate::{
 
 /// A page ends after examining this many objects and collections, which takes some tens of
 /// milliseconds.
-const ROWS_EXAMINED_MAX: usize = 8 * LIST_ROWS_MAX;
+const ROWS_EXAMINED_MAX: usize = EXAMINED_PER_ROW_MAX * LIST_ROWS_MAX;
+const EXAMINED_PER_ROW_MAX: usize = 8;
+/// The first byte of a page token that resumes within a collection. It is followed by the number
+/// and the size of the objects counted so far, as big-endian 64-bit integers, and an ordinary token.
+const PARTIAL_TOKEN_FORMAT: u8 = query::TOKEN_FORMAT + 1;
 
 fn timeline_key(name: &[u8], millis: u64) -> Vec<u8> {
     Table::Timeline.key(&[name, &millis.to_be_bytes()])
@@ -201,11 +205,40 @@ fn next_collection(
     let Some((key, _)) = view.scan(from, to, 1)?.pop() else {
         return Ok(None);
     };
-    let scope = parse_scope(&key[1..])?;
-    let object_range = keys::prefix_range(keys::object(&scope_prefix(&scope)));
-    Ok(Some((scope, object_range)))
+    collection_of(&key).map(Some)
 }
 
+/// Returns the study or bucket of an object key, and the key range of all its objects.
+fn collection_of(key: &[u8]) -> Result<(ObjectScope, keys::Range), Error> {
+    let scope = parse_scope(&key[1..])?;
+    let object_range = keys::prefix_range(keys::object(&scope_prefix(&scope)));
+    Ok((scope, object_range))
+}
+
+fn partial_token(totals: &v1::CollectionRecord, last_key: &[u8]) -> Vec<u8> {
+    let mut token = vec![PARTIAL_TOKEN_FORMAT];
+    token.extend(totals.objects.to_be_bytes());
+    token.extend(totals.size_bytes.to_be_bytes());
+    token.extend(query::token(last_key));
+    token
+}
+
+/// Returns the totals and the ordinary token in a result of [`partial_token`], or `None` for any
+/// other token.
+fn split_partial_token(token: &[u8]) -> Option<(v1::CollectionRecord, &[u8])> {
+    let rest = token.strip_prefix(&[PARTIAL_TOKEN_FORMAT])?;
+    let (objects, rest) = rest.split_first_chunk()?;
+    let (size_bytes, rest) = rest.split_first_chunk()?;
+    let totals = v1::CollectionRecord {
+        objects: u64::from_be_bytes(*objects),
+        size_bytes: u64::from_be_bytes(*size_bytes),
+        ..v1::CollectionRecord::default()
+    };
+    (!rest.is_empty()).then_some((totals, rest))
+}
+
+/// Lists the totals of studies or buckets at `time`. A collection that has changed since then is
+/// counted object by object. That can take several pages, and its row appears on the last of them.
 fn list_collections(
     view: &dyn View,
     range: keys::Range,
@@ -213,25 +246,42 @@ fn list_collections(
     rows_max: usize,
     time: WallMillis,
 ) -> Result<Page, Error> {
+    let rows_max = rows_max.clamp(1, LIST_ROWS_MAX);
+    let examined_max = EXAMINED_PER_ROW_MAX * rows_max;
+    let (mut partial_totals, page_token) = match split_partial_token(page_token) {
+        Some((totals, token)) => (Some(totals), token),
+        None => (None, page_token),
+    };
     let mut from = objects::page_start(&range, page_token)?;
+    let mut next = match partial_totals {
+        // The previous page may have ended at the last object of its collection.
+        Some(_) => Some(collection_of(&from).map_err(|_| Error::PageToken)?),
+        None => next_collection(view, &from, &range.1)?,
+    };
     let mut page = Page::default();
     let mut examined = 0;
-    while let Some((scope, object_range)) = next_collection(view, &from, &range.1)? {
-        from = object_range.1.clone();
+    while let Some((scope, object_range)) = next {
         let unchanged = totals_if_unchanged(view, &scope, time)?;
-        let mut totals = unchanged.unwrap_or_default();
+        let mut totals = unchanged.or(partial_totals.take()).unwrap_or_default();
         if unchanged.is_none() {
-            visit_objects(view, object_range, |name, object| {
+            let remaining = (from.max(object_range.0), object_range.1.clone());
+            let stopped_at = visit_objects(view, remaining, |name, object| {
                 examined += 1;
                 if let Some(commit) =
                     readable_at(view, name, &object, time)?.and_then(|record| record.commit)
                 {
-                    totals.objects += 1;
-                    totals.size_bytes += commit.size_bytes;
+                    // The initial values come from the caller's token.
+                    totals.objects = totals.objects.saturating_add(1);
+                    totals.size_bytes = totals.size_bytes.saturating_add(commit.size_bytes);
                 }
-                Ok(true)
+                Ok(examined < examined_max)
             })?;
+            if let Some(last_key) = stopped_at {
+                page.next_page_token = partial_token(&totals, &last_key);
+                break;
+            }
         }
+        from = object_range.1;
         // If the collection has changed since `time`, the index of its last earlier change is
         // unknown. Use a synthetic index that depends on `time`, so that callers do not mistake
         // rows for different times as having equal content.
@@ -254,12 +304,11 @@ fn list_collections(
         page.collections
             .extend(scope.collection.filter(|_| objects > 0).map(row));
         examined += 1;
-        if page.collections.len() >= rows_max.clamp(1, LIST_ROWS_MAX)
-            || examined >= ROWS_EXAMINED_MAX
-        {
+        if page.collections.len() >= rows_max || examined >= examined_max {
             page.next_page_token = query::token(&from);
             break;
         }
+        next = next_collection(view, &from, &range.1)?;
     }
     Ok(page)
 }

@@ -99,6 +99,36 @@ fn list_all_pages(replica: &Replica, scope: &ListScope, time: u64) -> Page {
     }
 }
 
+#[test]
+fn totals_of_a_changed_bucket_are_counted_over_several_pages() {
+    // A page of two rows examines 16 objects, so these sizes end before, at and after a boundary.
+    for object_count in [31, 32, 33] {
+        let mut replica = replica_with_policy(v1::TenantPolicy::default());
+        let names = (0..object_count)
+            .map(|number| format!("main/@files/{number}"))
+            .chain(["main/@more/a".to_owned()]);
+        for (number, name) in (1..).zip(names) {
+            let commit = commit_record(&name, "content", write_id_at(START, number));
+            replica.expect_commit(START, commit);
+        }
+        let totals = |replica: &Replica| -> Vec<(u64, u64)> {
+            let rows = list_all_pages(replica, &ListScope::Buckets, START).collections;
+            rows.iter()
+                .map(|row| (row.objects, row.size_bytes))
+                .collect()
+        };
+        let original_totals = totals(&replica);
+        assert_eq!(original_totals[0].0, object_count);
+
+        replica.apply_one(START + 1_000, delete("main/@files/7", None));
+        let tenant = key(KEYS[0]).tenant;
+        let as_of = Some(WallMillis(START));
+        let first_page = history::list(&replica.state, &tenant, &ListScope::Buckets, &[], 2, as_of);
+        assert_eq!(first_page.unwrap().collections, []);
+        assert_eq!(totals(&replica), original_totals);
+    }
+}
+
 fn differences(replica: &Replica, time: u64) -> Vec<v1::ObjectChange> {
     history::differences(
         &replica.state,
