@@ -135,8 +135,8 @@ pub fn crash_points() -> anyhow::Result<()> {
 }
 
 /// Builds the binaries of the commit that [`UPGRADE_FROM`] names, and returns the directory that
-/// contains them. The build uses the development profile, like the binaries under test, and a separate
-/// target directory.
+/// contains them. The build uses the development profile, like the binaries under test, and a
+/// separate target directory.
 fn build_previous_binaries() -> anyhow::Result<PathBuf> {
     let text = fs::read_to_string(tools::root().join(UPGRADE_FROM))
         .with_context(|| format!("cannot read {UPGRADE_FROM}"))?;

@@ -5,7 +5,8 @@
 //! - Existing certificates and keys in the directory are used unchanged. The gateways' keyring is
 //!   derived from the complete keyring in every call, so that it follows key rotations.
 //! - An object store node has a Secret of its own, without the keyring. Mounting only some entries
-//!   of a shared Secret would not be enough, because a host can read every Secret that its pods use.
+//!   of a shared Secret would not be enough, because a host can read every Secret that its pods
+//!   use.
 //! - The names of the Secrets and of their entries match those that the Helm chart mounts.
 
 use std::{collections::BTreeMap, fs, path::Path};

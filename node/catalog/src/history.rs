@@ -41,7 +41,8 @@ use crate::{
 const ROWS_EXAMINED_MAX: usize = EXAMINED_PER_ROW_MAX * LIST_ROWS_MAX;
 const EXAMINED_PER_ROW_MAX: usize = 8;
 /// The first byte of a page token that resumes within a collection. It is followed by the number
-/// and the size of the objects counted so far, as big-endian 64-bit integers, and an ordinary token.
+/// and the size of the objects counted so far, as big-endian 64-bit integers, and an ordinary
+/// token.
 const PARTIAL_TOKEN_FORMAT: u8 = query::TOKEN_FORMAT + 1;
 
 fn timeline_key(name: &[u8], millis: u64) -> Vec<u8> {

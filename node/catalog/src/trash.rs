@@ -24,7 +24,8 @@ use crate::{
     tables::{Table, parse_scope, read_message, scan_messages},
 };
 
-/// By default, the trash of a tenant may use the cluster's raw disk capacity divided by this number.
+/// By default, the trash of a tenant may use the cluster's raw disk capacity divided by this
+/// number.
 const DEFAULT_CAPACITY_DIVISOR: u64 = 4;
 
 /// One version in the trash.

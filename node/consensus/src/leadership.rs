@@ -9,8 +9,8 @@
 //! 2. It reaches a strict superset of the members that the leader reaches.
 //! 3. It reaches the same members, and its clock agrees with the majority.
 //! 4. It is equal in all of the above, and is in the preferred site.
-//! 5. It is equal in all of the above, and is a storage node while the leader is a witness. A witness
-//!    often has no keyring, which the leader needs for share links and key rotation.
+//! 5. It is equal in all of the above, and is a storage node while the leader is a witness. A
+//!    witness often has no keyring, which the leader needs for share links and key rotation.
 //!
 //! Two nodes that see the same layout and connectivity therefore never pass leadership back and
 //! forth. A transfer waits until its reason has persisted for a while, and waits longer after a

@@ -515,10 +515,13 @@ impl Network {
         match self.exchange(to, member, request, remaining).await? {
             ResponseBody::Matched(matched) => {
                 self.verify_match(matched.into()).await?;
+                // The log contains the entry, so the request was only overtaken by a later one.
+                let message = "the peer has already received newer log entries from this replica; \
+                               the request will be retried";
                 Err(RequestError::new(
                     Class::Retry,
                     ErrorCode::InvalidRaftMessage,
-                    "the peer has a record of log entries that this replica no longer had",
+                    message,
                 ))
             }
             body => Ok(body),

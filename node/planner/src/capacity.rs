@@ -21,8 +21,8 @@ pub struct SpaceShortage {
     pub at_risk: StripeTotals,
 }
 
-/// Returns the volumes that are read-only because they are full. A bucket is also read-only while it
-/// rejects uploads, which more space would not resolve.
+/// Returns the volumes that are read-only because they are full. A bucket is also read-only while
+/// it rejects uploads, which more space would not resolve.
 fn full_read_only_volumes(classifier: &ShardClassifier<'_>) -> BTreeSet<VolumeId> {
     let layout = classifier.input.layout;
     let rejects_uploads = |volume: VolumeId| {

@@ -779,11 +779,11 @@ impl<'a> CandidateSite<'a> {
 /// A hybrid stripe with shards in several buckets could leave too few on disks to be read without
 /// egress. A single-provider stripe would be lost with any one of its buckets.
 ///
-/// The choice does not depend on whether a bucket is reachable, because shards that moved to another
-/// provider during a brief outage would stay there. Hybrid profiles use the site of a witness. Other
-/// buckets usually belong to the cold tier, and their nodes may run in a site that has other shards
-/// of the stripe. Among the remaining candidates, the site that joined first is chosen, unless its
-/// volumes are fenced or draining.
+/// The choice does not depend on whether a bucket is reachable, because shards that moved to
+/// another provider during a brief outage would stay there. Hybrid profiles use the site of a
+/// witness. Other buckets usually belong to the cold tier, and their nodes may run in a site that
+/// has other shards of the stripe. Among the remaining candidates, the site that joined first is
+/// chosen, unless its volumes are fenced or draining.
 fn only_provider(layout: &Layout, media: Media) -> Option<&SiteName> {
     let prefers_witness = match media {
         Media::Hybrid => true,

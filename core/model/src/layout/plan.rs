@@ -100,8 +100,8 @@ impl Topology {
     }
 
     /// Returns each site that has volumes of the given kinds, with its number of nodes. As in
-    /// placement, hybrid and single-provider profiles use only one of the sites with object storage,
-    /// and a hybrid profile uses that of a witness if there is one.
+    /// placement, hybrid and single-provider profiles use only one of the sites with object
+    /// storage, and a hybrid profile uses that of a witness if there is one.
     fn sites_with(&self, media: Media) -> impl Iterator<Item = (&SiteName, usize)> {
         let providers = if media == Media::Hybrid && !self.witness_bucket_sites.is_empty() {
             &self.witness_bucket_sites
