@@ -16,7 +16,7 @@ use pacsvault_coordinator::PutHeader;
 use pacsvault_harness::output;
 use pacsvault_model::{catalog::CommittedVersion, ids::WriteId};
 use pacsvault_ports::peer::ListScope;
-use pacsvault_testkit::TestCluster;
+use pacsvault_testkit::{MANUAL_PACKING_CONFIG, TestCluster};
 use serde_json::Value;
 
 const STUDIES: [&str; 3] = [
@@ -24,6 +24,7 @@ const STUDIES: [&str; 3] = [
     "2.25.7000000000002",
     "2.25.7000000000003",
 ];
+const DIFFERENCES_SHOWN_MAX: usize = 30;
 
 fn json_rows(mut command: Command, line: &str) -> anyhow::Result<Vec<Value>> {
     let text = output(command.arg("--json").args(line.split(' ')))?;
@@ -124,7 +125,12 @@ fn restore_undoes_attack_with_valid_credentials() -> anyhow::Result<()> {
     } else {
         1_200
     };
-    TestCluster::start(env!("CARGO_TARGET_TMPDIR"), 3, 1)?.run(|cluster| {
+    let mut cluster = TestCluster::prepare(env!("CARGO_TARGET_TMPDIR"), 3, 1)?;
+    // In a long run, automatic packing would change the write IDs that this test compares.
+    cluster.processes.append_config(MANUAL_PACKING_CONFIG)?;
+    cluster.processes.start(|_| true)?;
+    cluster.initialize()?;
+    cluster.run(|cluster| {
         let processes = &cluster.processes;
         let client = cluster.client(false)?;
         let dir = processes.dir.display();
@@ -268,7 +274,7 @@ fn restore_undoes_attack_with_valid_credentials() -> anyhow::Result<()> {
 
         // The write IDs are unchanged, so no data was rewritten. Documents are excluded because the
         // third study now has a correction history.
-        let write_ids = |versions: &[CommittedVersion]| -> Vec<WriteId> {
+        let write_ids = |versions: &[CommittedVersion]| -> Vec<(String, WriteId)> {
             let is_original = |version: &&CommittedVersion| {
                 version.commit.key.document().is_none()
                     && !version.commit.key.to_string().contains("@clock")
@@ -276,13 +282,22 @@ fn restore_undoes_attack_with_valid_credentials() -> anyhow::Result<()> {
             versions
                 .iter()
                 .filter(is_original)
-                .map(|version| version.commit.write_id)
+                .map(|version| (version.commit.key.to_string(), version.commit.write_id))
                 .collect()
         };
+        let restored = write_ids(&cluster.runtime.block_on(list_all_versions(&client))?);
+        let originals = write_ids(&original_versions);
         ensure!(
-            write_ids(&cluster.runtime.block_on(list_all_versions(&client))?)
-                == write_ids(&original_versions),
-            "the restored objects differ from the originals"
+            restored == originals,
+            "the {} restored objects differ from the {} originals: {:?}",
+            restored.len(),
+            originals.len(),
+            restored
+                .iter()
+                .zip(&originals)
+                .filter(|(restored, original)| restored != original)
+                .take(DIFFERENCES_SHOWN_MAX)
+                .collect::<Vec<_>>()
         );
         ensure!(
             query_results("")?[1..] == before[1..],
