@@ -9,7 +9,12 @@
 //!   original lines must occur consecutively in exactly one place, which prevents a bug from being
 //!   applied to the wrong code.
 
-use std::{collections::BTreeMap, fs, path::Path, process::Command};
+use std::{
+    collections::BTreeMap,
+    fs,
+    path::{Path, PathBuf},
+    process::Command,
+};
 
 use anyhow::{Context, bail, ensure};
 
@@ -49,26 +54,22 @@ pub fn check() -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Fails if the patched source tree does not compile. A patch can still apply after a change to a
+/// type or function that it uses.
+pub fn check_compiles() -> anyhow::Result<()> {
+    tools::run(&mut cargo_for_patched_tree("check")?).with_context(|| {
+        format!(
+            "the simulator does not compile with the patches in {PATCH_DIR}; regenerate the \
+             affected patch as described under \"Add a bug\" in {PAGE}"
+        )
+    })
+}
+
 /// Builds the simulator with all patches applied, and runs it with `arguments`. A bug is inactive
 /// unless a simulation selects it by name.
 pub fn simulate(arguments: &[String]) -> anyhow::Result<()> {
-    let bugs = bug_names()?;
-    let output_dir = tools::target_dir().join("bugs");
-    let tree_copy = output_dir.join("tree");
-    write_patched_tree(&tree_copy, &apply_patches(&bugs)?)?;
-    let mut build = Build::Development.cargo("build");
-    build.args(["--bin", "pacsvault-sim", "--manifest-path"]);
-    build
-        .arg(tree_copy.join("Cargo.toml"))
-        .env("PACSVAULT_BUGS", bugs.join(","));
-    // Share the build directory to reuse compiled dependencies, but write the binaries to a
-    // separate directory. The base patch changes the version of the workspace crates, which keeps
-    // their artifacts apart from the unpatched ones.
-    build
-        .env("CARGO_BUILD_BUILD_DIR", tools::target_dir())
-        .env("CARGO_TARGET_DIR", &output_dir);
-    tools::run(&mut build)?;
-    let simulator = output_dir
+    tools::run(&mut cargo_for_patched_tree("build")?)?;
+    let simulator = output_dir()
         .join(Build::Development.directory_name())
         .join("pacsvault-sim");
     tools::run(
@@ -76,6 +77,29 @@ pub fn simulate(arguments: &[String]) -> anyhow::Result<()> {
             .args(arguments)
             .current_dir(tools::root()),
     )
+}
+
+fn output_dir() -> PathBuf {
+    tools::target_dir().join("bugs")
+}
+
+/// Updates the patched copy of the source tree, and returns a Cargo command for its simulator.
+fn cargo_for_patched_tree(subcommand: &str) -> anyhow::Result<Command> {
+    let bugs = bug_names()?;
+    let tree_copy = output_dir().join("tree");
+    write_patched_tree(&tree_copy, &apply_patches(&bugs)?)?;
+    let mut cargo = Build::Development.cargo(subcommand);
+    cargo.args(["--bin", "pacsvault-sim", "--manifest-path"]);
+    cargo
+        .arg(tree_copy.join("Cargo.toml"))
+        .env("PACSVAULT_BUGS", bugs.join(","));
+    // Share the build directory to reuse compiled dependencies, but write the binaries to a
+    // separate directory. The base patch changes the version of the workspace crates, which keeps
+    // their artifacts apart from the unpatched ones.
+    cargo
+        .env("CARGO_BUILD_BUILD_DIR", tools::target_dir())
+        .env("CARGO_TARGET_DIR", output_dir());
+    Ok(cargo)
 }
 
 /// Returns the sorted names of all bugs.

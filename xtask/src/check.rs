@@ -52,6 +52,7 @@ pub fn run(options: &CheckOptions) -> anyhow::Result<()> {
         "--deny",
         "warnings",
     ]))?;
+    bugs::check_compiles()?;
     check_api_documentation()
 }
 
