@@ -11,7 +11,7 @@ use crate::{
 #[derive(Args)]
 pub struct CheckOptions {
     /// Run only the checks that take seconds, and omit rustfmt, the documentation site, cargo-deny
-    /// and Clippy
+    /// and the checks that compile code, such as Clippy
     #[arg(long)]
     pure: bool,
 }
