@@ -10,7 +10,7 @@ use std::{
 };
 
 use anyhow::Context;
-use pacsvault_model::layout::VolumeState;
+use pacsvault_model::layout::{VolumeState, plan};
 use pacsvault_testkit::{
     LoadConfig, Scenario, TestCluster, WAIT_TIMEOUT, assertions::ensure_contains, disk::SmallDisk,
 };
@@ -160,7 +160,11 @@ fn full_log_disks_on_all_nodes_lose_no_acknowledged_write() -> anyhow::Result<()
         mount_small_disk(&mut cluster, name, "data", 192)?;
     }
     cluster.processes.start(|_| true)?;
-    cluster.initialize()?;
+    // The logs do not run out of space at the same entry, so writes must continue after the first
+    // node exits, or the other two logs would stop growing. The profiles for this topology allow
+    // that, whereas the 4+2 profile that `initialize` creates needs all three nodes.
+    let sites = [("a".parse()?, 1), ("b".parse()?, 1), ("c".parse()?, 1)];
+    cluster.initialize_with_profiles(&plan::defaults_for(&plan::Topology::with_nodes(sites)))?;
     Scenario::new(cluster)?.run(|scenario| {
         scenario.start_load(metadata_heavy_load());
         scenario
