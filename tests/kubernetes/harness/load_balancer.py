@@ -12,7 +12,7 @@ from dataclasses import dataclass
 
 CHECK_INTERVAL_S = 1
 CHECK_TIMEOUT_S = 1
-UNHEALTHY_THRESHOLD = 2
+DEFAULT_UNHEALTHY_THRESHOLD = 2
 
 
 @dataclass(frozen=True)
@@ -36,8 +36,9 @@ class Backend:
 
 
 class LoadBalancer:
-    def __init__(self, backends):
-        self.failed_checks = dict.fromkeys(backends, UNHEALTHY_THRESHOLD)
+    def __init__(self, backends, unhealthy_threshold):
+        self.unhealthy_threshold = unhealthy_threshold
+        self.failed_checks = dict.fromkeys(backends, unhealthy_threshold)
         self.connection_numbers = itertools.count()
         self.closed = threading.Event()
         for backend in backends:
@@ -45,7 +46,7 @@ class LoadBalancer:
 
     def choose(self):
         """Returns the address and port for the next connection, or None if no machine is healthy."""
-        healthy = [backend for backend, failures in self.failed_checks.items() if failures < UNHEALTHY_THRESHOLD]
+        healthy = [backend for backend, failures in self.failed_checks.items() if failures < self.unhealthy_threshold]
         if not healthy:
             return None
         backend = healthy[next(self.connection_numbers) % len(healthy)]

@@ -18,7 +18,7 @@ from pydicom.uid import ExplicitVRLittleEndian, SecondaryCaptureImageStorage, ge
 from pynetdicom import AE
 from pynetdicom.dsutils import encode, split_dataset
 
-from .load_balancer import LoadBalancer
+from .load_balancer import DEFAULT_UNHEALTHY_THRESHOLD, LoadBalancer
 from .waiting import wait_until
 
 MODALITY = "CT1"
@@ -88,9 +88,9 @@ class Traffic:
             self.thread.join()
             self.load_balancer.close()
 
-    def reconfigure_load_balancer(self):
-        """Picks up added machines and changed node ports."""
-        replacement = LoadBalancer(self.discover_backends())
+    def reconfigure_load_balancer(self, unhealthy_threshold=DEFAULT_UNHEALTHY_THRESHOLD):
+        """Picks up added machines and changed node ports. A machine is removed after this many failed checks."""
+        replacement = LoadBalancer(self.discover_backends(), unhealthy_threshold)
         wait_until("a machine accepts DICOM connections", replacement.choose)
         if self.load_balancer:
             self.load_balancer.close()

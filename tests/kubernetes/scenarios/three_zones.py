@@ -369,7 +369,8 @@ def request_load_balancer(env):
     # A provider would report an address. Helm waits for it, although the simulated load balancer does not need one.
     status = {"status": {"loadBalancer": {"ingress": [{"hostname": "dicom.example.org"}]}}}
     env.kubectl("patch", "service/pacsvault-dicom", "--subresource=status", "--patch", json.dumps(status))
-    env.traffic.reconfigure_load_balancer()
+    # Like those of cloud providers, this load balancer needs most of the gateway's shutdown delay to remove a host.
+    env.traffic.reconfigure_load_balancer(unhealthy_threshold=7)
 
 
 def pacsvault(env, *arguments, check=True):

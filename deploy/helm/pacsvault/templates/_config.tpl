@@ -38,13 +38,24 @@ to a revision: a pod that is recreated at the previous revision receives the pre
   {{- include "pacsvault.toml" $config -}}
 {{- end -}}
 
+{{/*
+Returns "true" if a preStop hook implements gateway.shutdownDelaySeconds. The gateway's own delay is only a fallback for
+Kubernetes versions without the sleep action: it makes the readiness probe fail, and kube-proxy stops forwarding to a
+terminating pod as soon as that happens, even if the load balancer has not removed the host yet.
+*/}}
+{{- define "pacsvault.gatewayHasPreStopDelay" -}}
+  {{- if and .Values.gateway.shutdownDelaySeconds (semverCompare ">=1.30.0-0" .Capabilities.KubeVersion.Version) -}}
+    true
+  {{- end -}}
+{{- end -}}
+
 {{/* Returns gateway.toml. */}}
 {{- define "pacsvault.gatewayConfig" -}}
   {{- $gateway := .Values.gateway -}}
   {{- $address := .Values.listenAddress -}}
   {{- $config := dict
     "ops_listen" (print $address ":9400")
-    "shutdown_delay_s" $gateway.shutdownDelaySeconds
+    "shutdown_delay_s" (ternary $gateway.shutdownDelaySeconds 0 (empty (include "pacsvault.gatewayHasPreStopDelay" .)))
     "shutdown_timeout_s" $gateway.shutdownTimeoutSeconds
     "cluster" (dict "tenant" $gateway.defaultTenant)
     "dicom" (dict "listen" (print $address ":11112") "ae_title" $gateway.aeTitle)

@@ -72,6 +72,12 @@ spec:
             periodSeconds: 2
             timeoutSeconds: 3
             failureThreshold: 2
+          {{- if include "pacsvault.gatewayHasPreStopDelay" $ }}
+          lifecycle:
+            # Keeps the pod serving until the load balancer has removed its host.
+            preStop:
+              sleep: {seconds: {{ int $gateway.shutdownDelaySeconds }}}
+          {{- end }}
           volumeMounts:
             - {name: config, mountPath: /config, readOnly: true}
             - {name: certificates, mountPath: /certificates, readOnly: true}
