@@ -89,7 +89,10 @@ class Traffic:
             self.load_balancer.close()
 
     def reconfigure_load_balancer(self, unhealthy_threshold=DEFAULT_UNHEALTHY_THRESHOLD):
-        """Picks up added machines and changed node ports. A machine is removed after this many failed checks."""
+        """Picks up added machines and changed node ports.
+
+        A machine is removed after `unhealthy_threshold` consecutive failed checks.
+        """
         replacement = LoadBalancer(self.discover_backends(), unhealthy_threshold)
         wait_until("a machine accepts DICOM connections", replacement.choose)
         if self.load_balancer:

@@ -369,7 +369,7 @@ def request_load_balancer(env):
     # A provider would report an address. Helm waits for it, although the simulated load balancer does not need one.
     status = {"status": {"loadBalancer": {"ingress": [{"hostname": "dicom.example.org"}]}}}
     env.kubectl("patch", "service/pacsvault-dicom", "--subresource=status", "--patch", json.dumps(status))
-    # Like those of cloud providers, this load balancer needs most of the gateway's shutdown delay to remove a host.
+    # Cloud load balancers are slow to remove a host. Seven checks take most of the 10-second shutdown delay.
     env.traffic.reconfigure_load_balancer(unhealthy_threshold=7)
 
 

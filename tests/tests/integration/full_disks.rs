@@ -160,9 +160,9 @@ fn full_log_disks_on_all_nodes_lose_no_acknowledged_write() -> anyhow::Result<()
         mount_small_disk(&mut cluster, name, "data", 192)?;
     }
     cluster.processes.start(|_| true)?;
-    // The logs do not run out of space at the same entry, so writes must continue after the first
-    // node exits, or the other two logs would stop growing. The profiles for this topology allow
-    // that, whereas the 4+2 profile that `initialize` creates needs all three nodes.
+    // One log can fill up before the others. The other two fill up only if writes continue after
+    // that node exits. The default profiles for this topology accept writes with one node down, but
+    // the 4+2 profile of `initialize` does not.
     let sites = [("a".parse()?, 1), ("b".parse()?, 1), ("c".parse()?, 1)];
     cluster.initialize_with_profiles(&plan::defaults_for(&plan::Topology::with_nodes(sites)))?;
     Scenario::new(cluster)?.run(|scenario| {

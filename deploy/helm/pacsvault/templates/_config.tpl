@@ -39,9 +39,9 @@ to a revision: a pod that is recreated at the previous revision receives the pre
 {{- end -}}
 
 {{/*
-Returns "true" if a preStop hook implements gateway.shutdownDelaySeconds. The gateway's own delay is only a fallback for
-Kubernetes versions without the sleep action: it makes the readiness probe fail, and kube-proxy stops forwarding to a
-terminating pod as soon as that happens, even if the load balancer has not removed the host yet.
+Returns "true" if the gateway pods wait in a preStop hook. A pod remains ready during the hook, so kube-proxy keeps
+forwarding connections to it. During the gateway's own shutdown_delay_s, the readiness probe fails and forwarding stops.
+The chart therefore uses that setting only before Kubernetes 1.30, where the sleep action is not enabled.
 */}}
 {{- define "pacsvault.gatewayHasPreStopDelay" -}}
   {{- if and .Values.gateway.shutdownDelaySeconds (semverCompare ">=1.30.0-0" .Capabilities.KubeVersion.Version) -}}

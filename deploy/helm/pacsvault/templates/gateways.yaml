@@ -74,7 +74,7 @@ spec:
             failureThreshold: 2
           {{- if include "pacsvault.gatewayHasPreStopDelay" $ }}
           lifecycle:
-            # Keeps the pod serving until the load balancer has removed its host.
+            # Keeps the pod ready while the load balancer removes its host.
             preStop:
               sleep: {seconds: {{ int $gateway.shutdownDelaySeconds }}}
           {{- end }}
