@@ -41,7 +41,7 @@ to a revision: a pod that is recreated at the previous revision receives the pre
 {{/*
 Returns "true" if the gateway pods wait in a preStop hook. A pod remains ready during the hook, so kube-proxy keeps
 forwarding connections to it. During the gateway's own shutdown_delay_s, the readiness probe fails and forwarding stops.
-The chart therefore uses that setting only before Kubernetes 1.30, where the sleep action is not enabled.
+The chart therefore uses that setting only for Kubernetes 1.28 and 1.29, which do not enable the sleep action by default.
 */}}
 {{- define "pacsvault.gatewayHasPreStopDelay" -}}
   {{- if and .Values.gateway.shutdownDelaySeconds (semverCompare ">=1.30.0-0" .Capabilities.KubeVersion.Version) -}}
