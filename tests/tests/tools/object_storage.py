@@ -8,7 +8,7 @@ import tempfile
 from pathlib import Path
 
 import pydicom
-from object_storage_fixture import PREFIX, SECRET_ACCESS_KEY, TENANT, add_arguments, first_key, running_cluster
+from object_storage_fixture import DISK_NODES, PREFIX, SECRET_ACCESS_KEY, TENANT, add_arguments, first_key, running_cluster
 from study_clients import Study
 from testbed import http_get
 
@@ -91,6 +91,11 @@ def health_findings(cluster, code):
 
 def wait_for_finding(cluster, code):
     cluster.wait_until(f"`pacsvault health` reports {code}", lambda: health_findings(cluster, code))
+
+
+def wait_until_bucket_is_out_of_service(cluster):
+    """Waits for the change of the layout, which can come later than a health finding or a quarantined stripe."""
+    cluster.wait_until("the volume is out of service", lambda: sorted(cluster.volumes_up()) == DISK_NODES)
 
 
 def read_object(cluster, bucket, name):
@@ -241,7 +246,7 @@ def deleted_bucket_is_rebuilt_in_a_new_bucket(cluster):
     cluster.s3.delete_bucket(Bucket=CLOUD)
     assert_readable(cluster, study)
     wait_for_finding(cluster, "PV-OBJECT-STORE-MISSING")
-    cluster.wait_until("the volume is out of service", lambda: sorted(cluster.volumes_up()) == ["a1", "b1"])
+    wait_until_bucket_is_out_of_service(cluster)
     assert_readable(cluster, study)
 
     cluster.s3.create_bucket(Bucket="replacement")
@@ -394,13 +399,15 @@ def loss_of_a_single_provider_lists_the_affected_studies(cluster):
     cluster.wait_until("the study has left the disks", lambda: cluster.shard_count_on_disks() == local_shard_count)
     cluster.s3.delete_bucket(Bucket=CLOUD)
     wait_for_finding(cluster, "PV-OBJECT-STORE-MISSING")
+    wait_until_bucket_is_out_of_service(cluster)
 
     def affected_scopes():
         return " ".join(stripe["scope"] or "" for stripe in cluster.report("repair status").get("quarantined", []))
 
     cluster.wait_until("`pacsvault repair status` lists the study", lambda: lost.uid in affected_scopes())
     assert local.uid not in affected_scopes()
-    assert cluster.cli("repair unreadable") == [{"study": lost.uid, "affected_objects": 4, "objects": 4}]
+    unreadable = cluster.cli("repair unreadable")
+    assert unreadable == [{"study": lost.uid, "affected_objects": 4, "objects": 4}], unreadable
     cluster.assert_fails(f"object get {first_key(lost)} --out lost.dcm", "PV-DATA-UNAVAILABLE", "PV-SHARDS-MISSING")
     assert not (cluster.directory / "lost.dcm").exists()
     assert_readable(cluster, local)
