@@ -1,6 +1,7 @@
 //! The `capacity` command, which shows the size of the stored data, and the usable space of each
 //! profile and site.
 
+use pacsvault_admin::retry;
 use pacsvault_model::wire::v1;
 use pacsvault_view::capacity;
 use serde_json::Value;
@@ -12,7 +13,8 @@ use crate::{
 };
 
 pub async fn run(context: &Context) -> Result<(), Failure> {
-    let report = context.connect()?.admin().capacity().await?;
+    let client = context.connect()?;
+    let report = retry::during_election(async || client.admin().capacity().await).await?;
     context.out.print(&Capacity(report));
     Ok(())
 }

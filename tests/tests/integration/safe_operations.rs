@@ -93,6 +93,18 @@ fn full_site_is_reported_before_it_costs_site_redundancy() -> anyhow::Result<()>
     })
 }
 
+#[test]
+fn capacity_report_waits_for_an_election() -> anyhow::Result<()> {
+    let mut cluster = TestCluster::prepare(TMP, 3, 1)?;
+    cluster.processes.start(|_| true)?;
+    cluster.initialize()?;
+    cluster.run(|cluster| {
+        let (_, leader) = cluster.leader()?;
+        cluster.processes.kill(|node| node.name == leader)?;
+        admin(cluster, "capacity").map(drop)
+    })
+}
+
 /// OPS-7 and OPS-8 share a cluster: a node is stopped for maintenance and never returns.
 #[test]
 fn three_single_node_sites_can_be_maintained_safely() -> anyhow::Result<()> {
