@@ -94,7 +94,8 @@ pub async fn set_study_profile(
     profile: Option<ProfileName>,
 ) -> Result<(), Failure> {
     let client = context.connect()?;
-    let layout = client.layout().await?;
+    // A lagging replica may not know a profile that the previous command has just added.
+    let layout = client.coordinator().linearizable_layout().await?;
     if let Some(unknown_name) = profile
         .as_ref()
         .filter(|name| !layout.profiles.contains_key(name))

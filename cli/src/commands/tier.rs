@@ -247,7 +247,9 @@ async fn enable(
     let mut new = old.clone();
     let tenant = policy::tenant_entry(&mut new, client.config().tenant.as_str());
     let profile = set_rule(tenant, rule, profile);
-    print_profile_comparison(context.out, &*client.layout().await?, profile.as_ref())?;
+    // A lagging replica may not know a profile that the previous command has just added.
+    let layout = client.coordinator().linearizable_layout().await?;
+    print_profile_comparison(context.out, &layout, profile.as_ref())?;
     policy::update(context, client, &old, new, yes).await
 }
 
