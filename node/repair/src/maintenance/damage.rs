@@ -244,14 +244,16 @@ impl DamageReporter {
                 pacsvault_model::sometimes!("recovery: suspect shard verified as intact");
             }
         }
-        for shards in damaged.chunks(SHARDS_PER_REPORT_MAX) {
-            self.report(volume, shards.to_vec()).await?;
-        }
         let count = damaged.len() as u64;
-        managed.scrub_status().corrupt += count;
+        // A report that fails may still have been committed, and a retry then skips its shards. The
+        // warning is therefore recorded first, although a retry may count a shard twice.
         if count > 0 {
             managed.volume.record_damage(count);
         }
+        for shards in damaged.chunks(SHARDS_PER_REPORT_MAX) {
+            self.report(volume, shards.to_vec()).await?;
+        }
+        managed.scrub_status().corrupt += count;
         counter!("pacsvault_scrub_corrupt_shards_total", "volume" => volume.to_string())
             .increment(count);
         interruption.map_or(Ok(count), Err)
