@@ -258,7 +258,9 @@ pub async fn plan(client: &Client, target: DrainTarget) -> Result<DrainPlan, Req
 /// A volume that is already unavailable can always be fenced. The catalog does not make this check,
 /// because nodes use the same command to record that a disk has failed.
 pub async fn check_fence(client: &Client, volume: VolumeId) -> Result<(), Error> {
-    if !client.layout().await?.is_available(volume) {
+    // A lagging replica may not know that the volume has returned to service.
+    let layout = client.coordinator().linearizable_layout().await?;
+    if !layout.is_available(volume) {
         return Ok(());
     }
     let plan = plan(client, DrainTarget::Volume(volume)).await?;

@@ -61,7 +61,8 @@ pub async fn run(context: &Context, command: Profile) -> Result<(), Failure> {
             if !profile.media.uses_disks() && profile.durability_target.failures() == [NO_FAILURE] {
                 profile.minimum_durability = DurabilityTarget::single(NO_FAILURE);
             }
-            let topology = Topology::after_drain(&*client.layout().await?);
+            let layout = client.coordinator().linearizable_layout().await?;
+            let topology = Topology::after_drain(&layout);
             // The catalog rejects an unachievable profile with a more specific error.
             if profile.can_store(false)
                 && !allow_write_outage
