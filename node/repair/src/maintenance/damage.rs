@@ -244,16 +244,20 @@ impl DamageReporter {
                 pacsvault_model::sometimes!("recovery: suspect shard verified as intact");
             }
         }
-        let count = damaged.len() as u64;
-        // A report that fails may still have been committed, and a retry then skips its shards. The
-        // warning is therefore recorded first, although a retry may count a shard twice.
+        let mut count = 0;
+        for shards in damaged.chunks(SHARDS_PER_REPORT_MAX) {
+            // A report that fails may still have been committed, and a retry then skips its shards.
+            // They are therefore counted in either case, although a retry may count them again.
+            count += shards.len() as u64;
+            if let Err(error) = self.report(volume, shards.to_vec()).await {
+                interruption = Some(error);
+                break;
+            }
+        }
+        managed.scrub_status().corrupt += count;
         if count > 0 {
             managed.volume.record_damage(count);
         }
-        for shards in damaged.chunks(SHARDS_PER_REPORT_MAX) {
-            self.report(volume, shards.to_vec()).await?;
-        }
-        managed.scrub_status().corrupt += count;
         counter!("pacsvault_scrub_corrupt_shards_total", "volume" => volume.to_string())
             .increment(count);
         interruption.map_or(Ok(count), Err)

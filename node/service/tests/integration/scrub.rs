@@ -472,6 +472,21 @@ async fn missing_shard_is_reported() {
 }
 
 #[tokio::test]
+async fn damage_is_counted_if_its_report_has_an_unknown_outcome() {
+    let fixture = MaintenanceFixture::new(0, START).await;
+    commit_write(&fixture.replica, 1);
+    fixture
+        .replica
+        .loses_next_outcome
+        .store(true, Ordering::SeqCst);
+    let maintenance = fixture.maintenance(Duration::from_secs(14 * 24 * 3600));
+    maintenance.start();
+    fixture.env.advance(Duration::from_secs(60)).await;
+    assert_eq!(persisted_mask(&fixture.replica, 1), ALL & !1);
+    assert_eq!(maintenance.scrub_status(volume(0)).corrupt, 1);
+}
+
+#[tokio::test]
 async fn damage_is_not_reported_for_volume_of_another_node() {
     let mut fixture = MaintenanceFixture::new(1, START).await;
     fixture.replica = FakeReplica::new(2, catalog::Replica::with_cluster());

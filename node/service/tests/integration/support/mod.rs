@@ -63,6 +63,8 @@ pub struct FakeReplica {
     /// If set, the replica reports that it has had no contact with a leader, although it still
     /// names itself as the last leader.
     pub leaderless: AtomicBool,
+    /// If set, the next proposal is applied, but fails with an unknown outcome.
+    pub loses_next_outcome: AtomicBool,
 }
 
 impl FakeReplica {
@@ -74,6 +76,7 @@ impl FakeReplica {
             clock: AtomicU64::new(START),
             initialized,
             leaderless: AtomicBool::default(),
+            loses_next_outcome: AtomicBool::default(),
         })
     }
 
@@ -140,6 +143,15 @@ impl Replica for FakeReplica {
             .lock()
             .expect("no panic")
             .propose(now, proposal);
+        if self.loses_next_outcome.swap(false, Ordering::SeqCst) {
+            return Box::pin(async {
+                Err(RequestError::new(
+                    Class::Unknown,
+                    ErrorCode::UnknownOutcome,
+                    "the leader changed",
+                ))
+            });
+        }
         Box::pin(async move { Ok(outcomes) })
     }
 
