@@ -35,8 +35,8 @@ use pacsvault_model::{
 use pacsvault_ports::{
     BoxFuture,
     peer::{
-        Accepted, Class, ErrorCode, ListPage, LookupResult, NodeStatus, Principal, Reply, Request,
-        RequestError, Service, ShardVerification, VerifyShards, VolumeStatus,
+        Accepted, Class, ErrorCode, Freshness, ListPage, LookupResult, NodeStatus, Principal,
+        Reply, Request, RequestError, Service, ShardVerification, VerifyShards, VolumeStatus,
     },
 };
 use pacsvault_security::{Authority, Credentials, Role, pki};
@@ -46,6 +46,8 @@ use tokio::net::TcpListener;
 /// A node that returns scripted responses and records the changes that it receives.
 struct MockNode {
     layout: Layout,
+    /// The layout of a lagging replica. If set, it is returned unless the read is linearizable.
+    stale_layout: Option<Layout>,
     version: Mutex<CommittedVersion>,
     /// The number of stripes left to move. Each drain plan request decrements it.
     stripes_to_move: Mutex<u64>,
@@ -160,6 +162,7 @@ impl MockNode {
     fn new(cluster: ClusterId, address: &str) -> Self {
         Self {
             layout: layout(cluster, address),
+            stale_layout: None,
             version: Mutex::new(committed_version()),
             stripes_to_move: Mutex::new(3),
             health_results: Mutex::new(vec![Ok(HealthStatus::Ok)]),
@@ -294,7 +297,13 @@ impl MockNode {
 
     fn respond(&self, request: Request) -> Result<Reply, RequestError> {
         Ok(match request {
-            Request::GetLayout(_) => Reply::GetLayout(Arc::new(self.layout.clone())),
+            Request::GetLayout(freshness) => {
+                let layout = match &self.stale_layout {
+                    Some(stale_layout) if freshness != Freshness::Linearizable => stale_layout,
+                    _ => &self.layout,
+                };
+                Reply::GetLayout(Arc::new(layout.clone()))
+            }
             Request::Status => Reply::Status(Box::new(self.status())),
             Request::CheckHealth(_) => Reply::CheckHealth(Box::new(self.health_report()?)),
             Request::Health => Reply::Health(Box::new(Health {
@@ -544,6 +553,20 @@ async fn status_reports_nodes_and_health_in_one_json_object() {
         (&0.into(), &"no free space".into())
     );
     assert_eq!(value["nodes"][0]["layout_state"], "up");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn status_ignores_the_node_state_of_a_lagging_replica() {
+    let cluster = TestCluster::start(|mock| {
+        mock.stale_layout = Some(mock.layout.clone());
+        mock.layout.version.0 += 1;
+        for node in mock.layout.nodes.values_mut() {
+            node.state = NodeState::Suspect;
+        }
+    })
+    .await;
+    let result = cluster.run("status").await;
+    assert_eq!(result.values[0]["nodes"][0]["layout_state"], "suspect");
 }
 
 #[tokio::test(flavor = "multi_thread")]
