@@ -17,7 +17,7 @@ const FILES: [&str; 7] = [
 ];
 /// Messages that are serialized with serde, because users edit them as TOML or read them in a
 /// backup.
-const SERDE_MESSAGES: [&str; 11] = [
+const SERDE_MESSAGES: [&str; 10] = [
     "Policy",
     "Oidc",
     "Grant",
@@ -26,7 +26,6 @@ const SERDE_MESSAGES: [&str; 11] = [
     "TenantPolicy",
     "RetentionRule",
     "ColdRule",
-    "ResearchProject",
     "JobReport",
     "JobReportRecord",
 ];
@@ -67,7 +66,6 @@ fn main() -> Result<(), Box<dyn Error>> {
         "Policy.access_keys",
         "TenantPolicy.retention_rules",
         "TenantPolicy.cold_rules",
-        "TenantPolicy.research_projects",
     ];
     let builder = lists.iter().fold(builder, |builder, field| {
         builder.field_attribute(field, skip_if_empty)

@@ -182,8 +182,6 @@ pub struct WebSettings {
     /// If set, the endpoint uses HTTPS.
     pub tls: Option<TlsSettings>,
     pub access: AccessSettings,
-    /// The directory that contains the key of each research project, as `PROJECT.key`.
-    pub research_keys_dir: PathBuf,
     /// The origins that may send cross-origin requests, such as that of a separately hosted viewer.
     pub allowed_origins: Vec<String>,
     /// The Issuer of Patient ID that corresponds to each FHIR identifier system.
@@ -333,7 +331,6 @@ struct RawWeb {
     allow_anonymous: bool,
     #[serde(default)]
     trusted_proxies: Networks,
-    research_keys_dir: Option<PathBuf>,
     #[serde(default)]
     allowed_origins: Vec<String>,
     #[serde(default)]
@@ -745,10 +742,6 @@ impl Config {
                 allow_anonymous: web.allow_anonymous,
                 trusted_proxies: web.trusted_proxies,
             },
-            research_keys_dir: base_dir.join(
-                web.research_keys_dir
-                    .unwrap_or_else(|| "research-keys".into()),
-            ),
             allowed_origins: web.allowed_origins,
             patient_id_systems: web.patient_id_systems,
             default_issuer: web.default_issuer,

@@ -331,9 +331,7 @@ impl<'a> Export<'a> {
         let stored = self.client.get(query).await.map_err(io::Error::other)?;
         let stored = stored.map_err(io::Error::other).boxed();
         let outgoing = edit_file(stored, view.edit(version), Unlimited).await?;
-        Ok(deidentify_file(outgoing, self.project, &file.subject)
-            .await?
-            .content)
+        deidentify_file(outgoing, self.project, &file.subject).await
     }
 
     fn write_error(&self, source: io::Error) -> ExportError {

@@ -14,34 +14,24 @@ use crate::{
     project::{Project, Subject},
 };
 
-/// The memory to reserve for one file, in addition to that of the input stream. It covers the
-/// output that is produced in advance, and the copies of the largest retained value.
-pub const MEMORY_BYTES: u64 = 8 << 20;
 /// How much output is produced before [`deidentify_file`] returns.
 const READ_AHEAD_BYTES: usize = 1 << 20;
 const CHUNK_BYTES: usize = 256 << 10;
 
-/// A de-identified file, whose size is not known in advance.
-pub struct DeidentifiedFile {
-    /// The original transfer syntax, or Explicit VR Little Endian if the original is deflated.
-    pub transfer_syntax: &'static str,
-    /// If this stream fails, the file is incomplete and must be discarded. Convert the error to an
-    /// [`Error`] to distinguish an exclusion from a failed read.
-    pub content: FileStream,
-}
-
-/// De-identifies `file`, to which the outgoing view must have been applied.
+/// De-identifies `file`, to which the outgoing view must have been applied. The result has the
+/// original transfer syntax, or Explicit VR Little Endian if the original is deflated.
 ///
 /// The start of the file is processed before this function returns, so that most exclusions occur
-/// before the caller has sent anything.
+/// before the caller has written anything.
 ///
 /// # Errors
-/// Fails if the instance is excluded or `file` fails. The returned stream can fail in the same ways.
+/// Fails if the instance is excluded or `file` fails. The returned stream can fail in the same ways,
+/// and the file is then incomplete. Convert its error to an [`Error`] to find the cause.
 pub async fn deidentify_file(
     file: FileStream,
     project: &Project,
     subject: &Subject,
-) -> Result<DeidentifiedFile, Error> {
+) -> Result<FileStream, Error> {
     let (input, stored_syntax) = Input::open(file).await?;
     let syntax = match transfer_syntax::lookup(&stored_syntax).map(|syntax| syntax.uid) {
         Some(transfer_syntax::DEFLATED) => transfer_syntax::EXPLICIT_LITTLE,
@@ -63,10 +53,7 @@ pub async fn deidentify_file(
         let chunk = filter.read(CHUNK_BYTES).await?;
         Ok::<_, io::Error>((!chunk.is_empty()).then_some((chunk, filter)))
     });
-    Ok(DeidentifiedFile {
-        transfer_syntax: syntax,
-        content: stream::iter([Ok(meta), Ok(start)]).chain(rest).boxed(),
-    })
+    Ok(stream::iter([Ok(meta), Ok(start)]).chain(rest).boxed())
 }
 
 #[cfg(test)]
@@ -116,7 +103,7 @@ mod tests {
     fn run_chunks(chunks: Vec<io::Result<Bytes>>) -> Result<Vec<Bytes>, Error> {
         let file = stream::iter(chunks).boxed();
         let output = block_on(deidentify_file(file, &project(), &subject("1.2", "1", "")))?;
-        Ok(block_on(output.content.try_collect::<Vec<Bytes>>())?)
+        Ok(block_on(output.try_collect::<Vec<Bytes>>())?)
     }
 
     fn run(file: &[u8]) -> Result<Vec<Bytes>, Error> {

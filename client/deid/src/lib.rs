@@ -29,8 +29,7 @@ mod table;
 mod values;
 
 pub use error::{Error, Exclusion};
-pub use file::{DeidentifiedFile, MEMORY_BYTES, deidentify_file};
+pub use file::deidentify_file;
 pub use key::{KeyError, ProjectKey};
 pub use project::{Project, Subject};
-pub use screening::has_several_patients;
 pub use table::{EDITION, Options};

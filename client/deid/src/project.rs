@@ -3,7 +3,7 @@
 use std::{fmt, sync::Arc};
 
 use pacsvault_client::{Attribute, Uid};
-use pacsvault_dicom::{PatientId, tags, vr};
+use pacsvault_dicom::{PatientId, vr};
 
 use crate::{
     error::{Exclusion, require},
@@ -98,38 +98,6 @@ impl Project {
         }
     }
 
-    /// De-identifies a search result with the rules for files, and sorts it by tag. Empty values are
-    /// omitted. So are the numbers of series and instances, because they count excluded instances.
-    pub fn attributes(&self, subject: &Subject, row: &[Attribute]) -> Vec<Attribute> {
-        let deidentify = |attribute: &Attribute| {
-            let rule_tag = match attribute.tag {
-                tags::PATIENT_NAME | tags::PATIENT_ID => return None,
-                tags::MODALITIES_IN_STUDY => tags::MODALITY,
-                tag => tag,
-            };
-            let mut rule = Rule::find(rule_tag, self.options)?;
-            // A search result contains numbers as text.
-            if !values::is_text(rule.vr) {
-                rule.vr = *b"DS";
-            }
-            let value = self
-                .value(subject, rule, attribute.value.as_bytes())
-                .ok()??;
-            let value = String::from_utf8(value).ok()?;
-            (!value.is_empty()).then_some(Attribute {
-                tag: attribute.tag,
-                value,
-            })
-        };
-        let mut attributes: Vec<Attribute> = row.iter().filter_map(deidentify).collect();
-        attributes.extend([tags::PATIENT_NAME, tags::PATIENT_ID].map(|tag| Attribute {
-            tag,
-            value: subject.pseudonym.clone(),
-        }));
-        attributes.sort_by_key(|attribute| attribute.tag);
-        attributes
-    }
-
     /// Checks whether instances of a SOP class can be de-identified, without reading one.
     ///
     /// # Errors
@@ -217,6 +185,8 @@ fn map_values(text: &[u8], replace: impl Fn(&str) -> String) -> Vec<u8> {
 
 #[cfg(test)]
 pub(crate) mod tests {
+    use pacsvault_dicom::tags;
+
     use super::*;
 
     pub(crate) fn project() -> Project {
@@ -252,27 +222,5 @@ pub(crate) mod tests {
         assert_eq!(subject("1.2", "1", "A"), subject("1.3", "1", "A"));
         assert_ne!(subject("1.2", "1", "A"), subject("1.2", "1", "B"));
         assert_ne!(subject("1.2", "", ""), subject("1.3", "", ""));
-    }
-
-    #[test]
-    fn search_result_follows_the_rules_for_files() {
-        let subject = subject("1.2", "4711", "");
-        let original = row(&[
-            (tags::STUDY_DATE, "20240301"),
-            (tags::MODALITIES_IN_STUDY, "CT\\PT"),
-            (tags::STUDY_DESCRIPTION, "Doe"),
-            (tags::PATIENT_ID, "4711"),
-            (tags::STUDY_INSTANCE_UID, "1.2"),
-            (tags::NUMBER_OF_STUDY_RELATED_INSTANCES, "3"),
-            (tags::ROWS, "512"),
-        ]);
-        let expected = row(&[
-            (tags::MODALITIES_IN_STUDY, "CT\\PT"),
-            (tags::PATIENT_NAME, subject.pseudonym()),
-            (tags::PATIENT_ID, subject.pseudonym()),
-            (tags::STUDY_INSTANCE_UID, &project().uid("1.2")),
-            (tags::ROWS, "512"),
-        ]);
-        assert_eq!(project().attributes(&subject, &original), expected);
     }
 }

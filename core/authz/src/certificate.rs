@@ -130,7 +130,6 @@ impl RoleRule {
         "change retention, sharing or access",
         &[Role::Gateway, Role::Operator, Role::Auditor],
     );
-    pub const SERVE_RESEARCH: Self = Self::new("serve researchers", &[Role::Gateway]);
     pub const REPORT_FAILURES: Self = Self::new("report failed authentications", &[Role::Gateway]);
     pub const GATEWAY_HEARTBEAT: Self = Self::new("send gateway heartbeats", &[Role::Gateway]);
     pub const QUEUE: Self = Self::new("queue or forward instances", &[Role::Gateway]);

@@ -4,7 +4,7 @@
 
 use pacsvault_model::{
     ids::{BucketName, ObjectScope, Tenant},
-    policy::{ACCESS_ADMIN, BACKUP, RESEARCHER},
+    policy::{ACCESS_ADMIN, BACKUP, ROLES},
 };
 
 /// The requirements that a requester must meet under the access policy to perform one operation.
@@ -20,21 +20,8 @@ pub struct Permission {
 }
 
 impl Permission {
-    /// View the cluster status. Any role except `researcher` is sufficient.
-    pub const STATUS: Self = Self::new(
-        "status",
-        &[
-            "reader",
-            "writer",
-            "reconciler",
-            "curator",
-            "auditor",
-            "operator",
-            ACCESS_ADMIN,
-            "emergency",
-            BACKUP,
-        ],
-    );
+    /// View the cluster status. Any role is sufficient.
+    pub const STATUS: Self = Self::new("status", &ROLES);
     /// Submit a proposal, which is a list of catalog commands. Each command also requires its own
     /// permission.
     pub const PROPOSE: Self = Self::STATUS.for_action("modify");
@@ -119,8 +106,6 @@ impl Permission {
     pub const BYPASS_GOVERNANCE: Self = Self::CONTROL.for_action("bypass-governance");
     /// Request emergency access.
     pub const EMERGENCY: Self = Self::new("emergency", &["emergency"]);
-    /// Obtain de-identified studies from a gateway. No other permission may list this role.
-    pub const RESEARCH: Self = Self::new("research", &[RESEARCHER]);
 
     const fn new(action: &'static str, roles: &'static [&'static str]) -> Self {
         Self {

@@ -5,8 +5,8 @@
 //! - [`decide`] makes the authoritative decision on whether a requester has a permission. An
 //!   operation that no grant allows is denied, and blocking a subject overrides all of its grants.
 //! - If a request passes through a gateway, the gateway must have the permission too. There are two
-//!   exceptions. For emergency access and for research, the gateway needs only the permission to
-//!   read. For an access key that bypasses Object Lock, it needs only the permission to delete.
+//!   exceptions. For emergency access, the gateway needs only the permission to read. For an
+//!   access key that bypasses Object Lock, it needs only the permission to delete.
 //! - An S3 access key has only its own roles, and none outside its tenant. It can read studies only
 //!   through a grant that names the bucket `studies` without a wildcard.
 
@@ -164,12 +164,6 @@ pub fn decide(
         {
             require_grant(&gateway.to_string(), &[], Permission::DELETE)?
         }
-        // The gateway reads the identified data with its own certificate.
-        (gateway @ Principal::Gateway(_), _)
-            if permission == Permission::RESEARCH && requester.on_behalf_of().is_some() =>
-        {
-            require_grant(&gateway.to_string(), &[], Permission::READ)?
-        }
         (Principal::Node(_), _) | (Principal::Operator(_) | Principal::Auditor(_), Some(_)) => true,
         (principal, Some(_)) => require_grant(&principal.to_string(), &[], certificate_permission)?,
         (principal, None) => require_grant(&principal.to_string(), &[], permission)?,
@@ -213,18 +207,6 @@ pub fn check_not_blocked(policy: &Policy, requester: &Requester) -> Result<(), D
     subjects
         .find(|subject| policy.is_blocked(subject))
         .map_or(Ok(()), |subject| Err(Denial::Blocked(subject.clone())))
-}
-
-/// Returns whether `project` lists the subject that originated the request, or one of its groups.
-pub fn is_project_member(project: &v1::ResearchProject, requester: &Requester) -> bool {
-    let subject = requester.subject();
-    let mut names = [&subject].into_iter().chain(requester.groups());
-    names.any(|name| {
-        project
-            .members
-            .iter()
-            .any(|member| matches_subject(member, name))
-    })
 }
 
 /// Returns the grants of the subject that originated the request.

@@ -9,7 +9,6 @@
 
 pub mod access_keys;
 pub mod cold_rules;
-pub mod research;
 
 use std::collections::BTreeSet;
 
@@ -23,7 +22,7 @@ use crate::{
 };
 
 /// The names of all roles.
-pub const ROLES: [&str; 10] = [
+pub const ROLES: [&str; 9] = [
     "reader",
     "writer",
     "reconciler",
@@ -33,10 +32,7 @@ pub const ROLES: [&str; 10] = [
     ACCESS_ADMIN,
     "emergency",
     BACKUP,
-    RESEARCHER,
 ];
-/// The role that can obtain de-identified studies from a gateway, and nothing else.
-pub const RESEARCHER: &str = "researcher";
 /// The role that can change the policy. Its holder can grant any role, so it is separate from the
 /// operator role, which must not lead to PHI.
 pub const ACCESS_ADMIN: &str = "access-admin";
@@ -257,14 +253,6 @@ impl Policy {
         self.overrides(tenant)?.cold_profile.as_ref()?.parse().ok()
     }
 
-    /// Returns the research project of `tenant` that is called `name`.
-    pub fn research_project(&self, tenant: &str, name: &str) -> Option<&v1::ResearchProject> {
-        let mut tenants = self.0.tenants.iter();
-        let overrides = tenants.find(|overrides| overrides.name == tenant)?;
-        let mut projects = overrides.research_projects.iter();
-        projects.find(|project| project.name == name)
-    }
-
     /// Returns how long a study of `tenant` must go without new instances before it is stable.
     pub fn study_stable_after_ms(&self, tenant: &str) -> u64 {
         let seconds = self
@@ -438,7 +426,6 @@ fn check_tenant(tenant: &v1::TenantPolicy) -> Parsed<()> {
             format!("must not exceed the hard limit of {hard_bytes} bytes")
         })?;
     }
-    research::check(&tenant.research_projects)?;
     let mut rule_names = BTreeSet::new();
     tenant.retention_rules.iter().try_for_each(|rule| {
         check_label("retention_rules.name", &rule.name)?;

@@ -10,7 +10,6 @@
 //! `wado_uri` implements WADO-URI, and `compression` compresses JSON responses. `conflicts` serves
 //! the review queue of patient identity conflicts, and `feed` serves the change feed.
 //! `health_record` serves Invoke Image Display links and FHIR.
-//! `research` serves de-identified studies to researchers.
 //!
 //! # Invariants
 //!
@@ -36,7 +35,6 @@ mod metadata;
 mod multipart;
 mod pages;
 mod rendered;
-mod research;
 mod response;
 mod retrieve;
 mod search;

@@ -25,7 +25,7 @@ use tokio::net::TcpListener;
 
 use super::{
     auth, bulk_data, compression, conflicts, download, feed, frames, health_record, pages,
-    rendered, research,
+    rendered,
     response::{HttpError, set_base_url},
     retrieve, search, share,
     state::WebState,
@@ -237,10 +237,6 @@ pub async fn serve(
     let routes = routes()
         .merge(share::routes(&state))
         .merge(health_record::routes())
-        .merge(research::routes(
-            gateway.clone(),
-            web.research_keys_dir.clone(),
-        ))
         .layer(DefaultBodyLimit::max(FORM_BYTES_MAX))
         .layer(middleware::from_fn(compression::apply))
         .layer(auth_layer)

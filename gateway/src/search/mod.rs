@@ -4,7 +4,7 @@
 //! matches, the rows of its study are computed here from both the queued and the stored instances.
 //! Those rows come first, and replace the rows that the database returns for that study.
 
-pub mod rows;
+mod rows;
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,4 @@
-//! The labels of studies, which group them for searches, exports, forwarding and research projects.
+//! The labels of studies, which group them for searches, exports and forwarding.
 //!
 //! # Invariants
 //!

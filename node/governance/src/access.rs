@@ -10,7 +10,6 @@ use pacsvault_catalog::{
 use pacsvault_model::{
     catalog::{audit::AccessEvent, command::GovernanceCommand, reports::JobKind},
     ids::{ObjectScope, Tenant},
-    origin::Principal,
     policy::access_keys::REDACTED_SECRET,
     wire::{parse_optional_text, parse_text, v1},
 };
@@ -34,9 +33,8 @@ pub async fn check_access(
             .require(permission, Some(&ObjectScope::for_tenant(&tenant)))
             .await?
     } else if request.require_role {
-        let permission = sign_in_permission(context).await;
         context
-            .require_within(permission, GrantScope::Anywhere, None)
+            .require_within(Method::CheckAccess.permission(), GrantScope::Anywhere, None)
             .await?
     } else {
         context.catch_up().await;
@@ -190,24 +188,6 @@ pub async fn grant_emergency_access(
         permit,
         v1::EmergencyAccessResponse { studies },
     ))
-}
-
-/// Returns the permission with which the requester can sign in. A researcher can sign in to a
-/// gateway, but not to the console, which shows the cluster status to all of its users.
-async fn sign_in_permission(context: &RequestContext<'_>) -> Permission {
-    let general = Method::CheckAccess.permission();
-    let has = |permission| context.is_allowed(permission, GrantScope::Anywhere);
-    if has(general) || !matches!(context.caller, Principal::Gateway(_)) {
-        return general;
-    }
-    if !has(Permission::RESEARCH) {
-        context.catch_up().await;
-    }
-    if has(Permission::RESEARCH) {
-        Permission::RESEARCH
-    } else {
-        general
-    }
 }
 
 /// Returns whether the approval request would install a policy that contains access keys.

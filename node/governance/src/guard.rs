@@ -38,8 +38,8 @@ use crate::{
     governance::Governance,
     identity, isolated, key_rotation,
     local::LocalNode,
-    members, patients, proposals, protection, quarantine, queue, research, retention, shard_access,
-    share, usage, weak_settings,
+    members, patients, proposals, protection, quarantine, queue, retention, shard_access, share,
+    usage, weak_settings,
 };
 
 /// How long a shard read waits for a leader to confirm the policy. The reader can use other shards,
@@ -409,9 +409,6 @@ async fn dispatch(
                 .await?
                 .into_reply(Reply::RequestEmergencyAccess)
         }
-        Request::AuthorizeResearch(request) => Box::pin(research::authorize(context, *request))
-            .await?
-            .into_reply(Reply::AuthorizeResearch),
         Request::ExplainRetention(request) => {
             Box::pin(retention::explain_retention(context, *request))
                 .await?

@@ -48,7 +48,6 @@ mod protection;
 mod quarantine;
 mod queue;
 mod recent_records;
-mod research;
 mod retention;
 pub mod rules;
 mod search_terms;

@@ -74,6 +74,6 @@ fn deidentify(input: &[u8], chunk_bytes: usize) -> Option<Vec<u8>> {
         .collect();
     let file = stream::iter(chunks).map(Ok).boxed();
     let output = block_on(deidentify_file(file, &project, &subject)).ok()?;
-    let chunks = block_on(output.content.try_collect::<Vec<Bytes>>()).ok()?;
+    let chunks = block_on(output.try_collect::<Vec<Bytes>>()).ok()?;
     Some(chunks.concat())
 }

@@ -1,6 +1,6 @@
 //! Tests access control, auditing and retention on every interface with third-party software: an
 //! OpenID provider, pynetdicom, gRPC for Python and rsyslog. The test cases are in
-//! `tools/governance.py` and `tools/research_access.py`.
+//! `tools/governance.py` and `tools/labels.py`.
 
 use pacsvault_testkit::run_gateway_script;
 
@@ -69,6 +69,6 @@ fn backup_role_is_read_only_and_monitored() -> anyhow::Result<()> {
 }
 
 #[test]
-fn researcher_receives_only_the_deidentified_cohort() -> anyhow::Result<()> {
-    run_gateway_script(env!("CARGO_TARGET_TMPDIR"), "research_access", "all", 1)
+fn labels_select_studies() -> anyhow::Result<()> {
+    run_gateway_script(env!("CARGO_TARGET_TMPDIR"), "labels", "all", 1)
 }

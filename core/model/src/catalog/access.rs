@@ -44,10 +44,6 @@ fn policy_lines(policy: &v1::Policy) -> Vec<String> {
         for rule in std::mem::take(&mut settings.cold_rules) {
             lines.push(line(&kind, &rule));
         }
-        let kind = format!("research_project tenant={}", quote(&tenant.name));
-        for project in std::mem::take(&mut settings.research_projects) {
-            lines.push(line(&kind, &project));
-        }
         lines.push(line("tenant", &settings));
     }
     lines.extend(

@@ -490,13 +490,6 @@ declare_rpcs! {
             roles: RoleRule::MODIFY_GOVERNANCE, permission: Permission::EMERGENCY, check: Handler,
             effect: Mutating, policy: Latest, actor: Always, lane: Control,
         }
-        /// Authorizes and audits a researcher's request to a gateway.
-        AuthorizeResearch = "/pacsvault.v1.Governance/AuthorizeResearch" {
-            request: Box<v1::AuthorizeResearchRequest> as Generated,
-            reply: Box<v1::ResearchProject> as Generated,
-            roles: RoleRule::SERVE_RESEARCH, permission: Permission::RESEARCH, check: Handler,
-            effect: ReadOnly, policy: Latest, actor: Always, lane: Control,
-        }
         /// Reports where data of an erased study may remain.
         VerifyErasure = "/pacsvault.v1.Governance/VerifyErasure" {
             request: Box<v1::VerifyErasureRequest> as Generated,

@@ -19,7 +19,7 @@ use pacsvault_model::{
     ids::{ObjectScope, STUDIES_BUCKET},
     layout::testing,
     origin::{Origin, Principal, RequestId},
-    policy::{Person, Policy, RESEARCHER, ROLES, WILDCARD, access_keys::ACCESS_KEY_ROLES},
+    policy::{Person, Policy, ROLES, WILDCARD, access_keys::ACCESS_KEY_ROLES},
     wire::{Proposal, v1},
 };
 use pacsvault_ports::peer::{ARCHIVE_METHODS, ActorUse, Check, Method};
@@ -145,7 +145,7 @@ impl Credential {
             .filter(|role| suffices(&[role]))
             .map(|role| abbreviate(role).to_owned())
             .collect();
-        if sets.len() == ROLES.len() - 1 && !suffices(&[RESEARCHER]) {
+        if sets.len() == ROLES.len() {
             return "any".to_owned();
         }
         let insufficient: Vec<&str> = ROLES
@@ -182,7 +182,6 @@ fn abbreviate(role: &str) -> &'static str {
         "access-admin" => "X",
         "emergency" => "E",
         "backup" => "B",
-        "researcher" => "D",
         _ => panic!("add an abbreviation for the role {role}"),
     }
 }
