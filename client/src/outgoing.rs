@@ -20,14 +20,6 @@ const READ_AHEAD_BYTES: usize = 256 << 10;
 /// The bytes of a file, in order.
 pub type FileStream = BoxStream<'static, io::Result<Bytes>>;
 
-/// The dimensions of an edited file.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct EditedSize {
-    pub size_bytes: u64,
-    /// The length of the end that the edited file has in common with the stored file.
-    pub unchanged_bytes: u64,
-}
-
 /// Limits the memory that editing a file can use.
 pub trait MemoryLimit: Send + 'static {
     /// Adjusts the reserved memory to `total_bytes`.
@@ -77,23 +69,15 @@ pub async fn edit_file(
 ///
 /// # Errors
 /// See [`edit_file`].
-pub async fn edited_size(
-    file: FileStream,
-    stored_bytes: u64,
-    edit: Edit,
-    memory: impl MemoryLimit,
-) -> io::Result<EditedSize> {
-    let mut edited = EditedFile::new(file, edit, memory);
+pub async fn edited_size(file: FileStream, stored_bytes: u64, edit: Edit) -> io::Result<u64> {
+    let mut edited = EditedFile::new(file, edit, Unlimited);
     let mut size_bytes = 0;
     while !edited.is_done() {
         size_bytes += edited.next().await?.map_or(0, |chunk| chunk.len() as u64);
     }
     let consumed_bytes = edited.received_bytes - edited.input.len() as u64;
     let unchanged_bytes = stored_bytes.saturating_sub(consumed_bytes);
-    Ok(EditedSize {
-        size_bytes: size_bytes + unchanged_bytes,
-        unchanged_bytes,
-    })
+    Ok(size_bytes + unchanged_bytes)
 }
 
 /// Converts an error of [`edit_file`] or [`edited_size`]. The error of a failed read is returned

@@ -177,7 +177,6 @@ fn test_buckets_page(browser: &mut Browser, cluster: &Cluster) -> anyhow::Result
         "pacs",
         "--bucket",
         "images",
-        "--read-studies",
         "--json",
     ];
     let created: Value = serde_json::from_str(&tools::output(cluster.admin().args(create))?)?;

@@ -28,7 +28,7 @@ use pacsvault_authz::{GrantScope, Permission, policy::grants_allow};
 use pacsvault_client::{
     Client,
     listing::list_all,
-    outgoing::{Unlimited, edited_size, to_request_error},
+    outgoing::{edited_size, to_request_error},
 };
 use pacsvault_coordinator::{
     GetQuery,
@@ -484,8 +484,8 @@ impl<O: Observer> Exporter<'_, O> {
                 };
                 let file = self.client.get(query).await?;
                 let file = file.map_err(io::Error::other).boxed();
-                let size = edited_size(file, claims.size_bytes, edit.clone(), Unlimited).await;
-                let size_bytes = size.map_err(to_request_error)?.size_bytes;
+                let size = edited_size(file, claims.size_bytes, edit.clone()).await;
+                let size_bytes = size.map_err(to_request_error)?;
                 Form::Edited { edit, size_bytes }
             }
         };

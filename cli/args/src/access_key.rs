@@ -19,7 +19,6 @@ pub enum AccessKey {
     #[command(after_help = examples(&[
         ("Create a key for all buckets of the tenant", "pacsvault access-key create admin"),
         ("Create a key for selected buckets", "pacsvault access-key create pacs --bucket images --bucket 'pacs-*'"),
-        ("Create a key that can only read DICOM studies", "pacsvault access-key create research --bucket studies"),
         (
             "Import existing credentials from another S3 service",
             "pacsvault access-key create restic --bucket backups \\\n  --access-key-id OLDKEY --secret-file old.secret",
@@ -76,7 +75,7 @@ pub enum AccessKey {
 pub struct Create {
     /// Name of the person or application. It appears in the audit log as s3/NAME
     pub name: String,
-    /// Bucket name, `PREFIX*` or `*`. Wildcards never match the bucket `studies`. Can be repeated
+    /// Bucket name, `PREFIX*` or `*`. Can be repeated
     #[arg(long, value_name = "BUCKET", default_value = "*")]
     pub bucket: Vec<String>,
     /// Roles in those buckets, comma-separated
@@ -88,9 +87,6 @@ pub struct Create {
         default_value = "reader,writer,curator"
     )]
     pub role: Vec<String>,
-    /// Also allow the key to read all DICOM studies of the tenant, through the bucket `studies`
-    #[arg(long)]
-    pub read_studies: bool,
     /// Use this access key ID instead of generating one
     #[arg(long, value_name = "ID", requires = "secret_file")]
     pub access_key_id: Option<String>,

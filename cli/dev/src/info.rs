@@ -46,7 +46,7 @@ pub struct Dicom {
 pub struct S3 {
     /// The URL of the endpoint.
     pub endpoint_url: String,
-    /// An access key that can read studies.
+    /// An access key that can use all buckets.
     #[serde(flatten)]
     pub access_key: AccessKey,
 }

@@ -215,12 +215,7 @@ impl Supervisor<'_> {
         let data_dir = self.directory.path();
         let path = data_dir.join(ACCESS_KEY_FILE);
         if !path.exists() {
-            let json = match run_cli(
-                data_dir,
-                ["access-key", "create", "dev", "--read-studies", "--json"],
-            )
-            .await
-            {
+            let json = match run_cli(data_dir, ["access-key", "create", "dev", "--json"]).await {
                 Ok(json) => json,
                 // An earlier start may have created the key and been interrupted before it saved
                 // the secret.

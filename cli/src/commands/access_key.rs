@@ -11,7 +11,6 @@ use pacsvault_cli_args::access_key::{AccessKey, BucketRoles, Create};
 use pacsvault_client::Client;
 use pacsvault_model::{
     catalog::command::GovernanceCommand,
-    ids::STUDIES_BUCKET,
     policy::{Policy, WILDCARD, access_keys::ACCESS_KEY_ROLES, check_label, subject_kind},
     wire::v1,
 };
@@ -60,9 +59,9 @@ pub async fn run(context: &Context, command: AccessKey) -> Result<(), Failure> {
             let grants = &mut policy.access_keys[index].grants;
             for bucket in &buckets {
                 if is_revocation {
-                    revoke_roles(grants, bucket, &roles)?
+                    revoke_roles(grants, bucket, &roles)?;
                 } else {
-                    grant_roles(grants, bucket, &roles)?
+                    grant_roles(grants, bucket, &roles);
                 }
             }
             if policy != old {
@@ -127,7 +126,6 @@ async fn create(
         name,
         bucket: buckets,
         role: roles,
-        read_studies,
         access_key_id,
         secret_file,
     } = args;
@@ -148,21 +146,8 @@ async fn create(
         )));
     }
     let mut grants = Vec::new();
-    for bucket in buckets
-        .iter()
-        .map(String::as_str)
-        .chain(read_studies.then_some(STUDIES_BUCKET))
-    {
-        let reader = ["reader".to_owned()];
-        grant_roles(
-            &mut grants,
-            bucket,
-            if bucket == STUDIES_BUCKET {
-                &reader
-            } else {
-                &roles
-            },
-        )?;
+    for bucket in &buckets {
+        grant_roles(&mut grants, bucket, &roles);
     }
     let encrypted_secret = String::new();
     let tenant = client.config().tenant.to_string();
@@ -301,19 +286,8 @@ fn access_key_index(policy: &v1::Policy, name: &str) -> Result<usize, Failure> {
         })
 }
 
-/// Adds `roles` to the grant on `bucket`, and creates that grant if necessary. Fails if a role
-/// other than `reader` is requested on the read-only studies bucket.
-fn grant_roles(
-    grants: &mut Vec<v1::BucketGrant>,
-    bucket: &str,
-    roles: &[String],
-) -> Result<(), Failure> {
-    if bucket == STUDIES_BUCKET && roles.iter().any(|role| role != "reader") {
-        return Err(Failure::usage(format!(
-            "cannot grant these roles: the bucket {STUDIES_BUCKET} is read-only"
-        ))
-        .with_hint("use --role reader"));
-    }
+/// Adds `roles` to the grant on `bucket`, and creates that grant if necessary.
+fn grant_roles(grants: &mut Vec<v1::BucketGrant>, bucket: &str, roles: &[String]) {
     if !grants.iter().any(|existing| existing.bucket == bucket) {
         grants.push(v1::BucketGrant {
             bucket: bucket.to_owned(),
@@ -331,7 +305,6 @@ fn grant_roles(
             .filter(is_granted)
             .collect();
     }
-    Ok(())
 }
 
 /// Revokes `roles` on `bucket`. Fails if a wildcard grant would still provide one of them.

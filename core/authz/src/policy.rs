@@ -7,11 +7,11 @@
 //! - If a request passes through a gateway, the gateway must have the permission too. There are two
 //!   exceptions. For emergency access, the gateway needs only the permission to read. For an
 //!   access key that bypasses Object Lock, it needs only the permission to delete.
-//! - An S3 access key has only its own roles, and none outside its tenant. It can read studies only
-//!   through a grant that names the bucket `studies` without a wildcard.
+//! - An S3 access key has only its own roles, and none outside its tenant. It cannot access
+//!   studies.
 
 use pacsvault_model::{
-    ids::{COMMITMENTS_BUCKET, STUDIES_BUCKET},
+    ids::COMMITMENTS_BUCKET,
     origin::Principal,
     policy::{
         BACKUP, CERTIFICATE_KINDS, Person, Policy, WILDCARD, access_keys::S3, matches_subject,
@@ -21,9 +21,6 @@ use pacsvault_model::{
 };
 
 use crate::{Error, GrantScope, Permission};
-
-/// The buckets that contain DICOM data instead of the objects of S3 clients.
-const RESERVED_BUCKETS: [&str; 2] = [STUDIES_BUCKET, COMMITMENTS_BUCKET];
 
 /// The identities behind a request.
 #[derive(Debug, Clone)]
@@ -284,21 +281,17 @@ fn access_key_allows(
             .grants
             .iter()
             .any(|grant| permission.is_granted_by(&grant.roles)),
-        GrantScope::Tenant(tenant) => {
-            key.tenant == tenant.as_str()
-                && bucket_grants_allow(&key.grants, permission, STUDIES_BUCKET)
-        }
         GrantScope::Bucket(tenant, bucket) => {
             key.tenant == tenant.as_str()
                 && bucket_grants_allow(&key.grants, permission, bucket.as_str())
         }
-        GrantScope::Cluster => false,
+        GrantScope::Tenant(_) | GrantScope::Cluster => false,
     }
 }
 
-/// Returns whether `grant` applies to `bucket`. A wildcard never matches a reserved bucket.
+/// Returns whether `grant` applies to `bucket`. A wildcard never matches [`COMMITMENTS_BUCKET`].
 pub fn covers_bucket(grant: &v1::BucketGrant, bucket: &str) -> bool {
-    let matches_prefix = |prefix| !RESERVED_BUCKETS.contains(&bucket) && bucket.starts_with(prefix);
+    let matches_prefix = |prefix| bucket != COMMITMENTS_BUCKET && bucket.starts_with(prefix);
     grant.bucket == bucket || grant.bucket.strip_suffix('*').is_some_and(matches_prefix)
 }
 
@@ -335,9 +328,6 @@ fn describe_missing_role(subject: &str, permission: Permission, scope: GrantScop
         GrantScope::Bucket(_, bucket) if kind == S3 => {
             return describe_missing_bucket_role(subject, permission, bucket.as_str());
         }
-        GrantScope::Tenant(_) if kind == S3 => {
-            return describe_missing_bucket_role(subject, permission, STUDIES_BUCKET);
-        }
         _ if is_backup => format!("{subject} does not have the role {BACKUP}"),
         _ if permission.roles() == Permission::STATUS.roles() => format!("{subject} has no roles"),
         GrantScope::Anywhere => format!("{subject} does not have the role {roles} in any tenant"),
@@ -372,7 +362,7 @@ fn describe_missing_role(subject: &str, permission: Permission, scope: GrantScop
 fn describe_missing_bucket_role(subject: &str, permission: Permission, bucket: &str) -> String {
     let name = subject.split_once('/').map_or(subject, |(_, name)| name);
     let role = permission.roles().first().unwrap_or(&"reader");
-    let note = if RESERVED_BUCKETS.contains(&bucket) {
+    let note = if bucket == COMMITMENTS_BUCKET {
         " (wildcard grants do not include this bucket)"
     } else {
         ""

@@ -793,9 +793,6 @@ fn is_valid_name(text: &str) -> bool {
         && is_alphanumeric(bytes[bytes.len() - 1])
 }
 
-/// The name of the virtual bucket in which gateways expose a tenant's studies. Clients cannot
-/// create a bucket with this name.
-pub const STUDIES_BUCKET: &str = "studies";
 /// The name of the bucket in which gateways keep pending storage commitment requests.
 pub const COMMITMENTS_BUCKET: &str = "dicom-commitments";
 

@@ -5,7 +5,7 @@
 
 use s3s::{S3Error, S3Result, dto, s3_error};
 
-use crate::{bucket_records, context::RequestContext, outgoing::OutgoingObject};
+use crate::{bucket_records, context::RequestContext, versions};
 
 /// Returns whether a canned ACL and the `x-amz-grant-*` headers of a request grant rights only to
 /// the owner.
@@ -104,7 +104,7 @@ pub async fn get_object_acl(
     context: &RequestContext,
     input: dto::GetObjectAclInput,
 ) -> S3Result<dto::GetObjectAclOutput> {
-    OutgoingObject::find(
+    versions::find_object(
         context,
         &input.bucket,
         &input.key,
@@ -122,7 +122,7 @@ pub async fn put_object_acl(
     context: &RequestContext,
     input: dto::PutObjectAclInput,
 ) -> S3Result<dto::PutObjectAclOutput> {
-    OutgoingObject::find(
+    versions::find_object(
         context,
         &input.bucket,
         &input.key,

@@ -5,7 +5,6 @@
 
 use pacsvault_model::{
     catalog::buckets::SETTING_BYTES_MAX,
-    ids::STUDIES_BUCKET,
     wire::v1::{self, bucket_change::Kind},
 };
 use pacsvault_ports::peer::ErrorCode;
@@ -13,22 +12,14 @@ use s3s::{S3Error, S3ErrorCode, S3Result, s3_error, xml};
 
 use crate::{context::RequestContext, error::IntoS3Result};
 
-/// Returns the current record of a bucket. The `studies` bucket always exists.
+/// Returns the current record of a bucket.
 pub async fn get(context: &RequestContext, bucket: &str) -> S3Result<v1::BucketRecord> {
-    let record = context
+    context
         .client()
         .buckets()
         .get(&context.scope(bucket)?)
         .await
-        .into_s3()?;
-    let studies_record = || {
-        (bucket == STUDIES_BUCKET).then(|| v1::BucketRecord {
-            name: STUDIES_BUCKET.to_owned(),
-            ..Default::default()
-        })
-    };
-    studies_record()
-        .or(record)
+        .into_s3()?
         .ok_or_else(|| s3_error!(NoSuchBucket))
 }
 
@@ -38,7 +29,7 @@ pub async fn get_for_write(context: &RequestContext, bucket: &str) -> S3Result<v
     context
         .client()
         .buckets()
-        .get_for_write(&context.writable_scope(bucket)?)
+        .get_for_write(&context.scope(bucket)?)
         .await
         .into_s3()?
         .ok_or_else(|| s3_error!(NoSuchBucket))
@@ -55,7 +46,7 @@ pub async fn update(
     match context
         .client()
         .buckets()
-        .update(&context.writable_scope(bucket)?, kind)
+        .update(&context.scope(bucket)?, kind)
         .await
     {
         Err(error) if error.code == ErrorCode::PreconditionFailed => {

@@ -1,10 +1,7 @@
 //! The bucket operations: create, list and delete buckets, and configure their versioning, tags and
 //! encryption.
 
-use pacsvault_model::{
-    ids::STUDIES_BUCKET,
-    wire::v1::{self, bucket_change::Kind},
-};
+use pacsvault_model::wire::v1::{self, bucket_change::Kind};
 use s3s::{S3ErrorCode, S3Result, dto, s3_error};
 
 use crate::{
@@ -35,14 +32,6 @@ pub async fn list_buckets(
         .list(&context.tenant)
         .await
         .into_s3()?;
-    records.retain(|bucket| bucket.name != STUDIES_BUCKET);
-    if context.grants().any(|grant| grant.bucket == STUDIES_BUCKET) {
-        records.push(v1::BucketRecord {
-            name: STUDIES_BUCKET.to_owned(),
-            ..Default::default()
-        });
-        records.sort_by(|left, right| left.name.cmp(&right.name));
-    }
     let prefix = input.prefix.as_deref().unwrap_or_default();
     let after = input.continuation_token.unwrap_or_default();
     records.retain(|bucket| bucket.name.starts_with(prefix) && bucket.name > after);

@@ -4,14 +4,13 @@
 //! commits the write.
 
 use http::header;
-use pacsvault_model::ids::ObjectKey;
+use pacsvault_model::{catalog::CommittedVersion, ids::ObjectKey};
 use s3s::{S3Result, dto, s3_error};
 
 use crate::{
     context::RequestContext,
     error::with_headers,
     metadata::{ObjectMetadata, is_delete_marker},
-    outgoing::OutgoingObject,
     values::millis,
     versions,
 };
@@ -40,9 +39,8 @@ pub(crate) use source_conditions;
 impl Conditions {
     /// Evaluates the preconditions in the order of `SPEC: RFC 9110 §13.2.2`. Times are compared in
     /// seconds, which is the resolution of HTTP dates.
-    pub fn check(&self, object: &OutgoingObject) -> S3Result<()> {
-        let metadata = &object.metadata;
-        let is_newer = |date: &dto::Timestamp| object.modified_at.0 / 1_000 > millis(date) / 1_000;
+    pub fn check(&self, version: &CommittedVersion, metadata: &ObjectMetadata) -> S3Result<()> {
+        let is_newer = |date: &dto::Timestamp| version.time.0 / 1_000 > millis(date) / 1_000;
         let precondition_failed = match &self.if_match {
             Some(condition) => !metadata.matches(condition),
             None => self.if_unmodified_since.as_ref().is_some_and(is_newer),

@@ -26,7 +26,7 @@ use pacsvault_model::{
     ids::{ObjectKey, VersionNumber, WallMillis},
     wire::v1,
 };
-use pacsvault_ports::{peer::RequestError, trace_context::TraceContext};
+use pacsvault_ports::trace_context::TraceContext;
 use s3s::{
     S3Error, S3ErrorCode, S3Result, TrailingHeaders,
     checksum::ChecksumHasher,
@@ -340,19 +340,12 @@ pub fn read(
     version: CommittedVersion,
     range: Range<u64>,
 ) -> S3Result<BoxStream<'static, S3Result<Bytes>>> {
-    let chunks = read_stored(context, version, range).into_s3()?;
-    Ok(chunks.map(IntoS3Result::into_s3).boxed())
-}
-
-/// Like [`read`], but returns the errors of the cluster unchanged.
-pub fn read_stored(
-    context: &RequestContext,
-    version: CommittedVersion,
-    range: Range<u64>,
-) -> Result<BoxStream<'static, Result<Bytes, RequestError>>, RequestError> {
     let coordinator = context.client().coordinator();
-    let download = coordinator.read(version, range.start, Some(range.end - range.start))?;
+    let download = coordinator
+        .read(version, range.start, Some(range.end - range.start))
+        .into_s3()?;
     let mut reader = ContentStream::from(download);
     let trace = TraceContext::current();
-    Ok(stream::poll_fn(move |cx| trace.enter(|| reader.poll_next_unpin(cx))).boxed())
+    let chunks = stream::poll_fn(move |cx| trace.enter(|| reader.poll_next_unpin(cx)));
+    Ok(chunks.map(IntoS3Result::into_s3).boxed())
 }

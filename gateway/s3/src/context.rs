@@ -8,7 +8,7 @@ use std::sync::Arc;
 use pacsvault_client::Client;
 use pacsvault_model::{
     catalog::buckets::RESERVED_PREFIX,
-    ids::{ObjectKey, ObjectScope, STUDIES_BUCKET, Tenant},
+    ids::{ObjectKey, ObjectScope, Tenant},
     policy::access_keys::access_key_subject,
     wire::v1,
 };
@@ -111,18 +111,6 @@ impl RequestContext {
                 .parse()
                 .map_err(|error| s3_error!(InvalidBucketName, "{error}"))?,
         ))
-    }
-
-    /// Returns the scope of a bucket that the request modifies. Fails for the read-only `studies`
-    /// bucket.
-    pub fn writable_scope(&self, bucket: &str) -> S3Result<ObjectScope> {
-        if bucket == STUDIES_BUCKET {
-            return Err(s3_error!(
-                AccessDenied,
-                "the {STUDIES_BUCKET} bucket is read-only; store studies with C-STORE or STOW-RS"
-            ));
-        }
-        self.scope(bucket)
     }
 
     /// Returns the key of an object that the caller named. Fails if the name has the reserved

@@ -290,7 +290,6 @@ pub async fn delete_object(
     context: &RequestContext,
     input: dto::DeleteObjectInput,
 ) -> S3Result<dto::DeleteObjectOutput> {
-    context.writable_scope(&input.bucket)?;
     let target = DeleteTarget {
         name: input.key,
         version_id: input.version_id,
@@ -318,7 +317,6 @@ pub async fn delete_objects(
     context: &RequestContext,
     input: dto::DeleteObjectsInput,
 ) -> S3Result<dto::DeleteObjectsOutput> {
-    context.writable_scope(&input.bucket)?;
     if input.delete.objects.len() > LIST_ROWS_MAX {
         return Err(s3_error!(
             MalformedXML,

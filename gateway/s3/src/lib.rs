@@ -8,8 +8,7 @@
 //! - Operations: `buckets`, `acl`, `cors`, `object_read`, `object_write`, `multipart`, `listing`,
 //!   `delete`, `object_lock`, `tags` and `lifecycle`. [`lifecycle_worker`] expires objects in the
 //!   background.
-//! - Cluster access: `bucket_records`, `versions`, `content`, `outgoing`, `conditions` and
-//!   `retried_write`. [`studies`] presents the DICOM studies of a tenant as a read-only bucket.
+//! - Cluster access: `bucket_records`, `versions`, `content`, `conditions` and `retried_write`.
 //! - Shared types: `context`, `auth`, [`signature`], `host`, `metadata`, `keep_alive`,
 //!   `guarantees`, `version_order`, `error` and `values`.
 //!
@@ -50,11 +49,9 @@ mod object_lock;
 mod object_read;
 mod object_write;
 mod operations;
-mod outgoing;
 mod retried_write;
 mod server;
 pub mod signature;
-pub mod studies;
 mod tags;
 mod values;
 mod version_order;

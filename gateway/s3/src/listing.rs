@@ -2,33 +2,23 @@
 //!
 //! # Invariants
 //!
-//! - Every page but the last is full, except in the `studies` bucket, whose pages may be short.
+//! - Every page but the last is full.
 //! - A page is marked as truncated only if more entries follow.
 
 use base64::{Engine, prelude::BASE64_URL_SAFE_NO_PAD};
-use futures::{StreamExt, TryStreamExt, stream};
-use pacsvault_model::{
-    catalog::buckets::RESERVED_PREFIX, ids::STUDIES_BUCKET, limits::LIST_ROWS_MAX, wire::v1,
-};
+use pacsvault_client::buckets::ListedVersion;
+use pacsvault_model::{catalog::buckets::RESERVED_PREFIX, limits::LIST_ROWS_MAX, wire::v1};
 use s3s::{S3ErrorCode, S3Response, S3Result, dto, s3_error};
 
 use crate::{
     bucket_records,
     context::RequestContext,
     error::IntoS3Result,
-    metadata::{Checksum, is_delete_marker, object_name, version_id},
-    outgoing::OutgoingObject,
-    studies,
+    metadata::{Checksum, ObjectMetadata, is_delete_marker, object_name, version_id},
     values::{timestamp, to_signed},
     version_order::{EntryKind, VersionOrder},
     versions,
 };
-
-/// The most edited instances in one page of the `studies` bucket. The start of each one must be read
-/// to determine its size.
-const EDITED_INSTANCES_MAX: usize = 256;
-/// The number of instances whose sizes are determined concurrently.
-const MEASURE_CONCURRENCY: usize = 8;
 
 /// The parameters that the three list operations share.
 struct ListQuery<'a> {
@@ -40,14 +30,9 @@ struct ListQuery<'a> {
     all_versions: bool,
 }
 
-struct Listed {
-    object: OutgoingObject,
-    is_current: bool,
-}
-
 #[derive(Default)]
 struct Page {
-    versions: Vec<(String, Listed)>,
+    versions: Vec<(String, ListedVersion)>,
     prefixes: Vec<String>,
     /// The last entry of this page, if more entries follow. A common prefix has version 0.
     next: Option<v1::VersionName>,
@@ -62,7 +47,7 @@ impl Page {
         let version = self
             .versions
             .last()
-            .map(|(name, listed)| (name, listed.object.version.version.0));
+            .map(|(name, listed)| (name, listed.committed.version.0));
         let (name, version) = version.max(self.prefixes.last().map(|prefix| (prefix, 0)))?;
         Some(v1::VersionName {
             name: name.clone(),
@@ -169,20 +154,6 @@ async fn read_page(context: &RequestContext, query: ListQuery<'_>) -> S3Result<P
             .await
             .map(|_| Page::default());
     }
-    if bucket == STUDIES_BUCKET {
-        let after = after.unwrap_or_default().name;
-        let page = studies::list(
-            context.client(),
-            &context.tenant,
-            prefix,
-            delimiter,
-            &after,
-            rows_max,
-        )
-        .await
-        .into_s3()?;
-        return describe_instances(context, page).await;
-    }
     let scope = context.scope(bucket)?.to_string();
     let prefix = prefix.to_owned();
     let delimiter = delimiter.to_owned();
@@ -206,10 +177,6 @@ async fn read_page(context: &RequestContext, query: ListQuery<'_>) -> S3Result<P
             .into_s3_with_not_found(S3ErrorCode::NoSuchBucket)?;
         for listed in response.versions {
             let name = object_name(&listed.committed).to_owned();
-            let listed = Listed {
-                object: OutgoingObject::as_stored(listed.committed),
-                is_current: listed.is_current,
-            };
             page.versions.push((name, listed));
         }
         page.prefixes.extend(response.prefixes);
@@ -223,47 +190,15 @@ async fn read_page(context: &RequestContext, query: ListQuery<'_>) -> S3Result<P
     }
 }
 
-/// Determines the sizes and ETags in a page of the `studies` bucket, and shortens the page if it has
-/// too many edited instances.
-async fn describe_instances(context: &RequestContext, mut page: studies::Page) -> S3Result<Page> {
-    let first_excess = (0..page.objects.len())
-        .filter(|index| page.objects[*index].1.edit.is_some())
-        .nth(EDITED_INSTANCES_MAX);
-    if let Some(index) = first_excess {
-        page.objects.truncate(index);
-        page.next = page.objects.last().map(|(name, _)| name.clone());
-        page.prefixes
-            .retain(|prefix| Some(prefix) < page.next.as_ref());
-    }
-    let describe = |(name, instance): (String, studies::Instance)| {
-        let context = context.clone();
-        async move {
-            let listed = Listed {
-                object: OutgoingObject::for_listing(&context, instance).await?,
-                is_current: true,
-            };
-            S3Result::<_>::Ok((name, listed))
-        }
-    };
-    let versions = stream::iter(page.objects)
-        .map(describe)
-        .buffered(MEASURE_CONCURRENCY);
-    Ok(Page {
-        versions: versions.try_collect().await?,
-        prefixes: page.prefixes,
-        next: position_after(page.next.as_deref()),
-    })
-}
-
 fn to_objects(context: &RequestContext, page: &Page, encoding: NameEncoding) -> Vec<dto::Object> {
-    let object = |(name, listed): &(String, Listed)| {
-        let metadata = &listed.object.metadata;
+    let object = |(name, listed): &(String, ListedVersion)| {
+        let metadata = ObjectMetadata::from_version(&listed.committed);
         let checksum = metadata.checksum.as_ref();
         dto::Object {
             key: Some(encoding.encode(name)),
             e_tag: metadata.e_tag(),
-            size: Some(to_signed(listed.object.size_bytes)),
-            last_modified: Some(timestamp(listed.object.modified_at.0)),
+            size: Some(to_signed(listed.committed.commit.size_bytes)),
+            last_modified: Some(timestamp(listed.committed.time.0)),
             owner: Some(context.owner()),
             storage_class: Some(dto::ObjectStorageClass::from_static(
                 dto::ObjectStorageClass::STANDARD,
@@ -360,7 +295,6 @@ async fn marker_version(
 ) -> S3Result<u32> {
     match (name, id.filter(|id| !id.is_empty())) {
         (_, None) => Ok(0),
-        (Some(_), Some(_)) if bucket == STUDIES_BUCKET => Ok(0),
         (Some(name), Some("null")) => {
             let null_version =
                 versions::list(context, bucket, name, |version| version.settings.is_null, 1)
@@ -405,7 +339,7 @@ pub async fn list_object_versions(
     let mut order = Vec::new();
     let objects = to_objects(context, &page, encoding);
     for (object, (_, listed)) in objects.into_iter().zip(&page.versions) {
-        let committed = &listed.object.version;
+        let committed = &listed.committed;
         let dto::Object {
             key,
             e_tag,

@@ -263,7 +263,7 @@ async fn find_upload(
     name: &str,
     upload_id: &str,
 ) -> S3Result<(v1::UploadRecord, UploadSpec)> {
-    let scope = context.writable_scope(bucket)?.to_string();
+    let scope = context.scope(bucket)?.to_string();
     let prefix = name.to_owned();
     let request = v1::ListUploadsRequest {
         scope,
@@ -528,11 +528,11 @@ pub async fn upload_part_copy(
         object_write::find_copy_source(context, &input.copy_source, &source_conditions!(input))
             .await?;
     let range = match input.copy_source_range.as_deref().map(dto::Range::parse) {
-        None => 0..source.size_bytes,
+        None => 0..source.commit.size_bytes,
         Some(Ok(dto::Range::Int {
             first,
             last: Some(last),
-        })) if last < source.size_bytes => first..last + 1,
+        })) if last < source.commit.size_bytes => first..last + 1,
         Some(Ok(dto::Range::Int { last: Some(_), .. })) => return Err(s3_error!(InvalidRange)),
         Some(_) => {
             return Err(s3_error!(
@@ -546,7 +546,7 @@ pub async fn upload_part_copy(
         copy_source_version_id: copy_source_version_id.clone(),
     });
     let content = Content::new(
-        source.read(context, range.clone()).await?,
+        content::read(context, source, range.clone())?,
         range.end - range.start,
     );
     let (part, checksum) = store_part(

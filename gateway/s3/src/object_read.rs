@@ -10,19 +10,21 @@ use std::{io, ops::Range};
 
 use futures::{StreamExt, TryStreamExt};
 use http::header;
+use pacsvault_model::catalog::CommittedVersion;
 use s3s::{S3Response, S3Result, dto, s3_error};
 
 use crate::{
     bucket_records,
     conditions::Conditions,
+    content,
     context::RequestContext,
     error::with_headers,
     lifecycle,
     metadata::{Checksum, ObjectMetadata, object_name, sse_algorithm, version_id, with_checksum},
     object_lock::{legal_hold_status, retention_mode_name},
-    outgoing::OutgoingObject,
     tags,
     values::{timestamp, to_signed},
+    versions,
 };
 
 /// Builds a `$to` from the listed fields of `$from`. HeadObject has the same fields as GetObject,
@@ -75,22 +77,21 @@ fn requested_range(
     }
 }
 
-/// Returns the response headers, the object and the byte range to send.
+/// Returns the response headers, the version and the byte range to send.
 async fn prepare_response(
     context: &RequestContext,
     input: dto::GetObjectInput,
-) -> S3Result<(dto::GetObjectOutput, OutgoingObject, Range<u64>)> {
-    let object = OutgoingObject::find(
+) -> S3Result<(dto::GetObjectOutput, CommittedVersion, Range<u64>)> {
+    let committed = versions::find_object(
         context,
         &input.bucket,
         &input.key,
         input.version_id.as_deref(),
     )
     .await?;
-    let committed = &object.version;
-    let metadata = &object.metadata;
-    let size_bytes = object.size_bytes;
-    let selected_range = requested_range(&input, metadata, size_bytes);
+    let metadata = ObjectMetadata::from_version(&committed);
+    let size_bytes = committed.commit.size_bytes;
+    let selected_range = requested_range(&input, &metadata, size_bytes);
     let dto::GetObjectInput {
         if_match,
         if_none_match,
@@ -104,7 +105,7 @@ async fn prepare_response(
         if_modified_since,
         if_unmodified_since,
     }
-    .check(&object)?;
+    .check(&committed, &metadata)?;
     let selected_range = selected_range?;
     let header = |name: &str| metadata.headers.get(name).cloned();
     let range = selected_range.clone().unwrap_or(0..size_bytes);
@@ -130,8 +131,8 @@ async fn prepare_response(
             )
         }),
         e_tag: metadata.e_tag(),
-        last_modified: Some(timestamp(object.modified_at.0)),
-        version_id: Some(version_id(committed))
+        last_modified: Some(timestamp(committed.time.0)),
+        version_id: Some(version_id(&committed))
             .filter(|id| id != "null" || input.version_id.is_some()),
         cache_control: header("cache-control"),
         content_disposition: header("content-disposition"),
@@ -158,15 +159,15 @@ async fn prepare_response(
         server_side_encryption: sse_algorithm(),
         ..Default::default()
     };
-    Ok((with_checksum!(checksum, output), object, range))
+    Ok((with_checksum!(checksum, output), committed, range))
 }
 
 pub async fn get_object(
     context: &RequestContext,
     input: dto::GetObjectInput,
 ) -> S3Result<dto::GetObjectOutput> {
-    let (output, object, range) = prepare_response(context, input).await?;
-    let mut chunks = object.read(context, range).await?;
+    let (output, committed, range) = prepare_response(context, input).await?;
+    let mut chunks = content::read(context, committed, range)?;
     // Read the first chunk before responding, so that an unreadable object causes an error response
     // instead of a truncated body.
     let first_chunk = chunks.try_next().await?;
@@ -193,11 +194,10 @@ pub async fn head_object(
     let is_current = input.version_id.is_none();
     let get_input = copy_fields!(input => GetObjectInput: bucket key version_id range part_number checksum_mode
         if_match if_none_match if_modified_since if_unmodified_since);
-    let ((head, object, _), bucket) = futures::try_join!(
+    let ((head, committed, _), bucket) = futures::try_join!(
         prepare_response(context, get_input),
         bucket_records::get(context, &bucket_name)
     )?;
-    let committed = object.version;
     let expiration = lifecycle::expiration_header(
         context,
         &bucket,
@@ -227,14 +227,14 @@ pub async fn get_object_attributes(
     context: &RequestContext,
     input: dto::GetObjectAttributesInput,
 ) -> S3Result<dto::GetObjectAttributesOutput> {
-    let object = OutgoingObject::find(
+    let committed = versions::find_object(
         context,
         &input.bucket,
         &input.key,
         input.version_id.as_deref(),
     )
     .await?;
-    let metadata = &object.metadata;
+    let metadata = ObjectMetadata::from_version(&committed);
     let is_requested = |name| {
         input
             .object_attributes
@@ -286,11 +286,11 @@ pub async fn get_object_attributes(
         checksum,
         e_tag: metadata.e_tag().filter(|_| is_requested("ETag")),
         object_parts: (count > 0 && is_requested("ObjectParts")).then_some(object_parts),
-        object_size: is_requested("ObjectSize").then(|| to_signed(object.size_bytes)),
+        object_size: is_requested("ObjectSize").then(|| to_signed(committed.commit.size_bytes)),
         storage_class: is_requested("StorageClass")
             .then(|| dto::StorageClass::from_static(dto::StorageClass::STANDARD)),
-        last_modified: Some(timestamp(object.modified_at.0)),
-        version_id: Some(version_id(&object.version)).filter(|id| id != "null"),
+        last_modified: Some(timestamp(committed.time.0)),
+        version_id: Some(version_id(&committed)).filter(|id| id != "null"),
         ..Default::default()
     })
 }

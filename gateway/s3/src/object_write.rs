@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use pacsvault_model::{ids::ObjectKey, wire::v1};
+use pacsvault_model::{catalog::CommittedVersion, ids::ObjectKey, wire::v1};
 use s3s::{S3Result, dto, s3_error};
 
 use crate::{
@@ -17,7 +17,6 @@ use crate::{
         version_id, with_checksum,
     },
     object_lock::{check_lock_enabled, parse_retention},
-    outgoing::OutgoingObject,
     tags::{self, parse_tags},
     values::timestamp,
     versions,
@@ -271,7 +270,7 @@ pub async fn find_copy_source(
     context: &RequestContext,
     source: &dto::CopySource,
     conditions: &Conditions,
-) -> S3Result<(OutgoingObject, Option<String>)> {
+) -> S3Result<(CommittedVersion, Option<String>)> {
     let dto::CopySource::Bucket {
         bucket,
         key,
@@ -291,12 +290,11 @@ pub async fn find_copy_source(
             s3_error!(NoSuchKey)
         });
     }
-    let object = OutgoingObject::load(context, committed).await?;
     conditions
-        .check(&object)
+        .check(&committed, &ObjectMetadata::from_version(&committed))
         .map_err(|_| s3_error!(PreconditionFailed))?;
-    let id = Some(version_id(&object.version)).filter(|id| id != "null");
-    Ok((object, id))
+    let id = Some(version_id(&committed)).filter(|id| id != "null");
+    Ok((committed, id))
 }
 
 pub async fn copy_object(
@@ -313,7 +311,7 @@ pub async fn copy_object(
     )?;
     let (source, copy_source_version_id) =
         find_copy_source(context, &input.copy_source, &source_conditions!(input)).await?;
-    let source_metadata = source.metadata.clone();
+    let source_metadata = ObjectMetadata::from_version(&source);
     let algorithm = Algorithm::from_request(input.checksum_algorithm.as_ref())?;
     if input
         .metadata_directive
@@ -326,7 +324,7 @@ pub async fn copy_object(
                 ..
             }
         );
-        if source.version.commit.key == key && !has_source_version_id && algorithm.is_none() {
+        if source.commit.key == key && !has_source_version_id && algorithm.is_none() {
             return Err(s3_error!(
                 InvalidRequest,
                 "cannot copy an object to itself without replacing its metadata; set \
@@ -344,7 +342,7 @@ pub async fn copy_object(
         .tagging_directive
         .is_none_or(|directive| directive.as_str() != dto::TaggingDirective::REPLACE)
     {
-        settings.tags = source.version.settings.tags.clone();
+        settings.tags = source.settings.tags.clone();
     }
     let condition = |name| {
         let parsed = context
@@ -367,8 +365,8 @@ pub async fn copy_object(
         target: Some(key.clone()),
         copy_source_version_id: copy_source_version_id.clone(),
     });
-    let size_bytes = source.size_bytes;
-    let content = Content::new(source.read(context, 0..size_bytes).await?, size_bytes);
+    let size_bytes = source.commit.size_bytes;
+    let content = Content::new(content::read(context, source, 0..size_bytes)?, size_bytes);
     let content = Content {
         algorithm: algorithm.or(source_metadata.checksum.map(|checksum| checksum.0)),
         ..content

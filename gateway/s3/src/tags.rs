@@ -7,7 +7,7 @@ use bytes::Bytes;
 use pacsvault_model::wire::v1::{self, update_version};
 use s3s::{S3Result, dto, s3_error};
 
-use crate::{context::RequestContext, metadata::version_id, outgoing::OutgoingObject, versions};
+use crate::{context::RequestContext, metadata::version_id, versions};
 
 /// Tag values by key.
 pub type Tags = BTreeMap<String, String>;
@@ -85,14 +85,13 @@ pub async fn get_object_tagging(
     context: &RequestContext,
     input: dto::GetObjectTaggingInput,
 ) -> S3Result<dto::GetObjectTaggingOutput> {
-    let object = OutgoingObject::find(
+    let committed = versions::find_object(
         context,
         &input.bucket,
         &input.key,
         input.version_id.as_deref(),
     )
     .await?;
-    let committed = object.version;
     let version_id = Some(version_id(&committed)).filter(|id| id != "null");
     Ok(dto::GetObjectTaggingOutput {
         tag_set: tag_set(decrypt(context, &committed.settings)?),

@@ -6,7 +6,7 @@
 
 use pacsvault_model::{
     catalog::CommittedVersion,
-    ids::{ObjectKey, STUDIES_BUCKET, VersionNumber},
+    ids::{ObjectKey, VersionNumber},
     wire::v1::{self, bucket_change::Kind, update_version},
 };
 use pacsvault_ports::peer::{Class, Freshness};
@@ -17,7 +17,6 @@ use crate::{
     context::RequestContext,
     error::{IntoS3Result, with_headers},
     metadata::{is_delete_marker, object_name, version_id},
-    studies,
 };
 
 async fn lookup(
@@ -89,22 +88,16 @@ pub async fn find(
     name: &str,
     id: Option<&str>,
 ) -> S3Result<CommittedVersion> {
-    let found = match (bucket, id) {
-        (STUDIES_BUCKET, None | Some("null")) => match studies::instance_key(&context.tenant, name)
-        {
-            Some(key) => current(context, &key).await?,
-            None => None,
-        },
-        (STUDIES_BUCKET, Some(_)) => None,
-        (_, None) => current(context, &context.object_key(bucket, name)?).await?,
-        (_, Some("null")) => {
+    let found = match id {
+        None => current(context, &context.object_key(bucket, name)?).await?,
+        Some("null") => {
             context.object_key(bucket, name)?;
             list(context, bucket, name, |version| version.settings.is_null, 1)
                 .await?
                 .pop()
                 .map(|null_version| null_version.committed)
         }
-        (_, Some(id)) => {
+        Some(id) => {
             let number = id
                 .parse()
                 .ok()
@@ -172,7 +165,7 @@ pub async fn update_settings(
     context
         .client()
         .buckets()
-        .update(&context.writable_scope(bucket)?, change)
+        .update(&context.scope(bucket)?, change)
         .await
         .into_s3()?;
     Ok(Some(version_id(committed)).filter(|id| id != "null"))

@@ -470,9 +470,8 @@ fn check_bucket_with_markers_and_locks(fixture: &Fixture) -> anyhow::Result<()> 
 fn check_access_key_commands(fixture: &Fixture) -> anyhow::Result<()> {
     let processes = &fixture.cluster.processes;
     let run = |line: &str| output(processes.admin().args(line.split(' ')));
-    let created: Value = serde_json::from_str(&run(
-        "access-key create pacs --bucket pacs-* --read-studies --json",
-    )?)?;
+    let created: Value =
+        serde_json::from_str(&run("access-key create pacs --bucket pacs-* --json")?)?;
     let secret = string_field(&created, "secret_access_key")?;
     ensure_contains(
         &run("access-key create other")?,
@@ -488,10 +487,6 @@ fn check_access_key_commands(fixture: &Fixture) -> anyhow::Result<()> {
         (
             "access-key create third --bucket Wrong",
             "lowercase letters",
-        ),
-        (
-            "access-key grant pacs --bucket studies --role writer",
-            "is read-only",
         ),
         (
             "access-key revoke pacs --bucket pacs-1 --role writer",

@@ -1,9 +1,9 @@
-//! Checks that the command line, the `studies` bucket, offline media and the parts of DICOMweb that
-//! read stored bytes all follow the outgoing view.
+//! Checks that the command line, offline media and the parts of DICOMweb that read stored bytes all
+//! follow the outgoing view.
 
 use std::{path::Path, process::Command};
 
-use pacsvault_harness::{Gateway, free_ports, output};
+use pacsvault_harness::{Gateway, output};
 use pacsvault_testkit::{TestCluster, python};
 
 /// The cases in `tests/tools/dicom_export.py` share one cluster.
@@ -12,21 +12,13 @@ fn every_output_path_follows_the_outgoing_view() -> anyhow::Result<()> {
     let python = python()?;
     TestCluster::start(env!("CARGO_TARGET_TMPDIR"), 3, 1)?.run(|cluster| {
         let processes = &cluster.processes;
-        let s3_address = format!("127.0.0.1:{}", free_ports(1)?[0]);
-        let s3_config = format!("[s3]\nlisten = \"{s3_address}\"\n");
-        let gateway = Gateway::start(
-            processes,
-            "gateway",
-            "default_issuer = \"NORTH\"",
-            &s3_config,
-        )?;
+        let gateway = Gateway::start(processes, "gateway", "default_issuer = \"NORTH\"", "")?;
         let mut command = Command::new(&python);
         command
             .arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/tools/dicom_export.py"))
             .arg(&processes.bin_dir)
             .arg(&processes.dir)
-            .arg(&gateway.web_url)
-            .arg(format!("http://{s3_address}"));
+            .arg(&gateway.web_url);
         eprint!("{}", output(&mut command)?);
         Ok(())
     })

@@ -18,10 +18,9 @@ fn every_protocol_matches_the_identity_model_across_failover() -> anyhow::Result
     let sequence_count = if is_full_run() { 10 } else { 1 };
     TestCluster::start(TMP, 3, 1)?.run(|cluster| {
         let processes = &cluster.processes;
-        let ports = free_ports(2)?;
+        let ports = free_ports(1)?;
         let peer = peer_config("PEER", &format!("address = \"127.0.0.1:{}\"", ports[0]));
-        let s3 = format!("[s3]\nlisten = \"127.0.0.1:{}\"\n", ports[1]);
-        let _gateway = Gateway::start(processes, "gateway", "", &(peer + &s3))?;
+        let _gateway = Gateway::start(processes, "gateway", "", &peer)?;
         let mut command = Command::new(&python);
         command
             .arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/tools/dicom_model.py"))

@@ -20,11 +20,10 @@ fn packing_is_invisible_to_clients() -> anyhow::Result<()> {
     cluster.initialize()?;
     cluster.run(|cluster| {
         let processes = &mut cluster.processes;
-        let ports = free_ports(2)?;
+        let ports = free_ports(1)?;
         let peer = peer_config("PEER", &format!("address = \"127.0.0.1:{}\"", ports[0]));
-        let config = format!("{peer}\n[s3]\nlisten = \"127.0.0.1:{}\"\n", ports[1]);
         // The script runs the gateway and the nodes of site c itself, because it restarts them.
-        Gateway::start(processes, "gateway", "", &config)?.kill()?;
+        Gateway::start(processes, "gateway", "", &peer)?.kill()?;
         processes.kill(|node| node.site == "c")?;
         let mut command = Command::new(&python);
         command

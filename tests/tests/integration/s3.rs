@@ -77,7 +77,6 @@ fn third_party_clients_work_over_s3() -> anyhow::Result<()> {
         "lifecycle",
         "unsupported",
         "roles",
-        "studies",
         "awscli",
         "restic",
         "many_keys",

@@ -394,7 +394,7 @@ fn operator_role_cannot_reach_phi() -> anyhow::Result<()> {
             format!("share create {STUDY} --gateway https://example.org --recipient thief --purpose treatment"),
             "audit show".to_owned(),
             "access grant operator/ops reader".to_owned(),
-            "access-key create thief --bucket studies".to_owned(),
+            "access-key create thief".to_owned(),
         ] {
             ensure_fails(operator(&arguments), &["PV-PERMISSION-DENIED"]).context(arguments)?;
         }

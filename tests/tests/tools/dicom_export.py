@@ -1,6 +1,6 @@
-"""Changes and rejects instances, and compares what the command line, S3, offline media and DICOMweb return.
+"""Changes and rejects instances, and compares what the command line, offline media and DICOMweb return.
 
-usage: dicom_export.py BIN_DIR CLUSTER_DIR WEB_URL S3_URL [CASE...]
+usage: dicom_export.py BIN_DIR CLUSTER_DIR WEB_URL [CASE...]
 
 The gateway must have the default issuer NORTH.
 """
@@ -16,19 +16,16 @@ import zipfile
 from pathlib import Path
 
 import bagit
-import boto3
 import httpx
 import pydicom
-from botocore.config import Config
-from botocore.exceptions import ClientError
 from pydicom import Dataset, uid
 from pydicom.dataset import FileMetaDataset
 from pydicom.fileset import FileSet
 
 warnings.filterwarnings("ignore")
-BIN_DIR, CLUSTER_DIR, WEB_URL, S3_URL, *SELECTED_CASES = sys.argv[1:]
+BIN_DIR, CLUSTER_DIR, WEB_URL, *SELECTED_CASES = sys.argv[1:]
 os.chdir(CLUSTER_DIR)
-for variable in [name for name in os.environ if name.startswith(("AWS_", "PACSVAULT_"))]:
+for variable in [name for name in os.environ if name.startswith("PACSVAULT_")]:
     del os.environ[variable]
 os.environ |= {"HOME": CLUSTER_DIR, "PACSVAULT_CONFIG": "admin.toml", "no_proxy": "*", "NO_PROXY": "*"}
 HTTP = httpx.Client(base_url=WEB_URL, trust_env=False, timeout=120)
@@ -41,25 +38,6 @@ def run_cli(line, succeeds=True):
     result = subprocess.run([Path(BIN_DIR, "pacsvault"), "--json", *line.split()], capture_output=True, text=True)
     assert (result.returncode == 0) == succeeds, (line, result.stdout[-2000:], result.stderr[-2000:])
     return [json.loads(row) for row in result.stdout.splitlines()] if succeeds else result.stdout + result.stderr
-
-
-def s3_client(options):
-    [key] = run_cli(f"access-key create key-{time.time_ns()} {options}")
-    return boto3.client(
-        "s3",
-        endpoint_url=S3_URL,
-        region_name="us-east-1",
-        aws_access_key_id=key["access_key_id"],
-        aws_secret_access_key=key["secret_access_key"],
-        config=Config(retries={"total_max_attempts": 1}),
-    )
-
-
-def s3_error(call, **parameters):
-    try:
-        call(**parameters)
-    except ClientError as error:
-        return error.response["Error"]["Code"]
 
 
 def parse(file):
@@ -129,9 +107,6 @@ class Study:
     def url(self, instance):
         return f"/dicom-web/studies/{self.uid}/series/{self.series}/instances/{instance}"
 
-    def s3_key(self, instance):
-        return f"{self.uid}/{self.series}/{instance}.dcm"
-
     def wado_files(self):
         """Returns the visible instances as WADO-RS sends them, after checking their patient."""
         accept = {"Accept": "application/dicom; transfer-syntax=*"}
@@ -161,47 +136,6 @@ def command_line_applies_the_view():
     [digest] = [row["digest"] for row in rows if row.get("key") == rejected_key]
     run_cli(f"receipt get {rejected_key} --out rejected.receipt")
     assert digest in json.dumps(run_cli("receipt verify rejected.receipt"))
-
-
-def studies_bucket_describes_the_edited_bytes():
-    study = Study()
-    s3 = s3_client("--read-studies")
-    listing = lambda: {
-        entry["Key"]: (entry["Size"], entry["ETag"], entry["LastModified"].replace(microsecond=0))
-        for page in s3.get_paginator("list_objects_v2").paginate(Bucket="studies", Prefix=study.uid, MaxKeys=2)
-        for entry in page["Contents"]
-    }
-    before = listing()
-    study.reject()
-    study.merge()
-    after = listing()
-    assert set(after) == set(map(study.s3_key, study.visible))
-    for instance, expected in study.wado_files().items():
-        target = dict(Bucket="studies", Key=study.s3_key(instance))
-        head = s3.head_object(**target)
-        assert (len(expected), head["ETag"], head["LastModified"]) == after[target["Key"]]
-        assert head["ContentLength"] == len(expected)
-        assert s3.get_object(**target)["Body"].read() == expected
-        for first, length in [(0, 1), (300, 30_000), (70_000, 100), (len(expected) - 9, 9)]:
-            response = s3.get_object(**target, Range=f"bytes={first}-{first + length - 1}")
-            assert response["Body"].read() == expected[first : first + length], (instance, first)
-        assert s3_error(s3.get_object, **target, IfMatch=before[target["Key"]][1]) == "PreconditionFailed"
-    for call in [s3.get_object, s3.get_object_tagging]:
-        assert s3_error(call, Bucket="studies", Key=study.s3_key(study.rejected)) == "NoSuchKey"
-    study.merge("--undo")
-    assert listing() == {key: before[key] for key in after}
-
-
-def s3_copy_applies_the_view():
-    study = Study()
-    study.reject()
-    study.correct()
-    s3 = s3_client("--read-studies --bucket copies")
-    s3.create_bucket(Bucket="copies")
-    source = lambda instance: dict(Bucket="copies", Key="copy", CopySource=f"studies/{study.s3_key(instance)}")
-    s3.copy_object(**source(study.image))
-    assert s3.get_object(Bucket="copies", Key="copy")["Body"].read() == study.wado_files()[study.image]
-    assert s3_error(s3.copy_object, **source(study.rejected)) == "NoSuchKey"
 
 
 def medium_contents(name):
@@ -283,8 +217,6 @@ def rejected_instance_is_hidden_from_every_web_resource():
 
 CASES = [
     command_line_applies_the_view,
-    studies_bucket_describes_the_edited_bytes,
-    s3_copy_applies_the_view,
     default_medium_has_only_the_correct_patient,
     archive_medium_restores_the_stored_bytes,
     bulk_data_is_limited_to_offered_values,

@@ -1,7 +1,7 @@
 """Applies random identity changes to a cluster, and compares every protocol with the model in identity_model.py.
 
 The arguments are the same as for governance.py. The scenario `random_sequences` also reads the environment variables
-MODEL_SEED and MODEL_SEQUENCES, and needs a gateway that serves S3.
+MODEL_SEED and MODEL_SEQUENCES.
 """
 
 import email
@@ -17,8 +17,6 @@ import zipfile
 from collections import Counter
 from pathlib import Path
 
-import boto3
-from botocore.config import Config
 from chromium import Page
 from governance import (
     BIN_DIR,
@@ -314,10 +312,9 @@ class Steps:
 class Protocols:
     """Reads the studies of a model through every protocol, and compares the results with the model."""
 
-    def __init__(self, model, peer, s3, rng):
+    def __init__(self, model, peer, rng):
         self.model = model
         self.peer = peer
-        self.s3 = s3
         self.rng = rng
         # Each share link with its study, and the instances and the patient that the study had at that time.
         self.links = []
@@ -326,7 +323,6 @@ class Protocols:
         self.compare_dimse_retrieval()
         self.compare_wado()
         self.compare_shares()
-        self.compare_bucket()
         self.compare_command_line()
         self.compare_holds()
         self.wait_for_search_index()
@@ -393,15 +389,6 @@ class Protocols:
             self.check_files("share", datasets, expected)
             for item in [item for dataset in datasets for item in dataset.get("OriginalAttributesSequence", [])]:
                 assert not any(element.value for element in item.ModifiedAttributesSequence[0]), item
-
-    def compare_bucket(self):
-        datasets = []
-        for study_uid in self.study_uids():
-            for entry in self.s3.list_objects_v2(Bucket="studies", Prefix=f"{study_uid}/").get("Contents", []):
-                file = self.s3.get_object(Bucket="studies", Key=entry["Key"])["Body"].read()
-                assert len(file) == entry["Size"], entry
-                datasets.append(parse(file))
-        self.check_files("the studies bucket", datasets)
 
     def compare_command_line(self):
         study_uids = [study.uid for study in self.model.studies if study.visible()]
@@ -490,27 +477,14 @@ class Failover:
         return [(node["state"], node["layout_state"]) for node in nodes] == [("up", "up")] * len(NODES)
 
 
-def connect_s3():
-    [key] = run_cli("access-key create model --read-studies")
-    return boto3.client(
-        "s3",
-        endpoint_url="http://" + GATEWAY["s3"]["listen"],
-        region_name="us-east-1",
-        aws_access_key_id=key["access_key_id"],
-        aws_secret_access_key=key["secret_access_key"],
-        config=Config(read_timeout=120),
-    )
-
-
 def random_sequences():
     rng = random.Random(int(os.environ["MODEL_SEED"]))
     run_cli("access grant web/anonymous auditor")
     peer = Peer()
-    s3 = connect_s3()
     failover = Failover()
     for number in range(1, int(os.environ["MODEL_SEQUENCES"]) + 1):
         model = Model(create_patients(number), [f"2.25.{number}.{study}" for study in range(STUDY_COUNT)])
-        protocols = Protocols(model, peer, s3, rng)
+        protocols = Protocols(model, peer, rng)
         steps = Steps(model, peer, rng).generate()
         history = []
         try:

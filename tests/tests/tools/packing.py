@@ -21,7 +21,6 @@ import zipfile
 from hashlib import sha256
 from pathlib import Path
 
-import boto3
 import httpx
 import numpy
 from governance import (
@@ -295,15 +294,7 @@ class ReferenceStudy:
         self.send()
         run_cli(f"receipt get {key_of(self.slices[0])} --out before.receipt")
         self.secret = share("1.1")
-        [key] = run_cli("access-key create viewer --read-studies")
-        self.s3 = boto3.client(
-            "s3",
-            endpoint_url="http://" + GATEWAY["s3"]["listen"],
-            region_name="us-east-1",
-            aws_access_key_id=key["access_key_id"],
-            aws_secret_access_key=key["secret_access_key"],
-        )
-        self.interfaces = [self.read_dicomweb, self.read_dimse, self.read_s3, self.read_share, self.read_grpc]
+        self.interfaces = [self.read_dicomweb, self.read_dimse, self.read_share, self.read_grpc]
         self.before = [dict(read()) for read in self.interfaces]
         assert stat(self.slices[0])["pack"] is None
         self.pack_id = pack(self.datasets)
@@ -360,15 +351,6 @@ class ReferenceStudy:
             matches = [match.to_json() for _, match in association.send_c_find(query, FIND) if match]
             assert_equal(len(matches), len(self.datasets))
             yield "C-FIND", matches
-
-    def read_s3(self):
-        objects = self.s3.list_objects_v2(Bucket="studies", Prefix="1.1/")["Contents"]
-        assert_equal(len(objects), len(self.datasets))
-        yield "S3 listing", objects
-        for entry in objects:
-            for options in [{}, {"Range": "bytes=1000-70000"}]:
-                response = self.s3.get_object(Bucket="studies", Key=entry["Key"], IfMatch=entry["ETag"], **options)
-                yield f"S3 {entry['Key']} {options}", (response["LastModified"], digest(response["Body"].read()))
 
     def read_share(self):
         yield "shared files", shared_files(self.secret)

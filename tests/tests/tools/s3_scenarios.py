@@ -409,26 +409,6 @@ def roles():
     assert "s3/leaver" in run_cli("audit show --json")
 
 
-def studies():
-    run_cli("study generate sample --slices 3 --frames 0")
-    files = sorted(str(path) for path in Path("sample").rglob("*.dcm"))
-    run("storescu", "-aec", "PACSVAULT", *GATEWAYS["plain"]["dicom"]["listen"].split(":"), *files)
-    uid = lambda file, name: re.search(r"\[(.*)\]", run("dcmdump", "+P", name + "InstanceUID", file))[1]
-    names = {"/".join(uid(file, name) for name in ["Study", "Series", "SOP"]) + ".dcm": file for file in files}
-    bucket = Bucket(s3_client(create_access_key("research", "--read-studies")), "studies")
-    assert files and bucket.keys() == sorted(names)
-    for key, file in names.items():
-        # DIMSE does not transfer the preamble or the file meta information, so compare only the data sets.
-        data_set = lambda data: data[144 + int.from_bytes(data[140:144], "little") :]
-        assert data_set(bucket.read(key)) == data_set(Path(file).read_bytes())
-    assert [entry["Prefix"] for entry in bucket.list_objects_v2(Delimiter="/")["CommonPrefixes"]] == [
-        key.split("/")[0] + "/"
-    ]
-    assert_error("AccessDenied", bucket.put, key)
-    assert_error("AccessDenied", bucket.delete_object, Key=key)
-    assert_error("AccessDenied", Bucket(S3, "studies").read, key)
-
-
 def awscli():
     aws = lambda line: run(
         "aws", "--endpoint-url", HTTPS_URL, "--ca-bundle", "pki/ca.pem", "s3", *line.split(), env=KEYS

@@ -55,11 +55,11 @@ pub fn examples(info: &ClusterInfo, needs_export: bool) -> Vec<(&'static str, St
             format!("{curl} {}/studies", info.dicomweb_url),
         ),
         (
-            "List studies with S3",
+            "Create a bucket with S3",
             format!(
                 "export AWS_ACCESS_KEY_ID={access_key_id} \
-                 AWS_SECRET_ACCESS_KEY={secret_access_key}\naws --endpoint-url {} s3 ls \
-                 s3://studies/",
+                 AWS_SECRET_ACCESS_KEY={secret_access_key}\naws --endpoint-url {} s3 mb \
+                 s3://reports",
                 info.s3.endpoint_url
             ),
         ),

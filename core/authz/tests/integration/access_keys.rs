@@ -72,7 +72,6 @@ fn access_key_roles_apply_only_to_granted_buckets() {
         ("main/@pacs", "r....."),
         ("main/@old", "r.db.."),
         ("main/@older", "r....."),
-        ("main/@studies", "......"),
         ("main/@dicom-commitments", "......"),
         ("main/1.2", "......"),
         ("main", "......"),
@@ -94,16 +93,6 @@ fn access_key_roles_apply_only_to_granted_buckets() {
             "{client}"
         );
     }
-}
-
-#[test]
-fn studies_bucket_allows_only_explicit_read_grants() {
-    let policy =
-        policy_with_access_key(&[("studies", "reader"), ("stud*", "writer"), ("*", "curator")]);
-    let results = [Permission::READ, Permission::STORE, Permission::DELETE]
-        .map(|permission| check(&policy, "s3/pacs", permission, "main/1.2"));
-    assert_eq!(results.map(|result| result.is_ok()), [true, false, false]);
-    assert!(Policy::try_from(policy_with_access_key(&[("studies", "writer")])).is_err());
 }
 
 #[test]

@@ -28,7 +28,7 @@ use pacsvault_model::{
 use pacsvault_ports::{
     env::SharedEnv,
     peer::{ListCachedShards, OfferShards, Peer, PeerExt, ReportStudyUse, ShardData},
-    trace_context::{TraceContext, current_actor},
+    trace_context::TraceContext,
 };
 use tokio::sync::Semaphore;
 
@@ -318,12 +318,9 @@ impl SiteCacheClient {
     }
 }
 
-/// Returns the study of `key`, unless the current client uses S3. Bulk exports through S3 would
-/// evict the studies that clinicians need.
+/// Returns the study of `key`. Objects in buckets are not cached.
 fn cacheable_study(key: &ObjectKey) -> Option<ObjectScope> {
-    key.study()?;
-    let is_s3 = current_actor().is_some_and(|actor| actor.client.starts_with("s3/"));
-    (!is_s3).then(|| ObjectScope::containing(key))
+    key.study().map(|_| ObjectScope::containing(key))
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {

@@ -121,16 +121,6 @@ pub struct StripePosition {
     pub stripe: StripeIndex,
 }
 
-/// Returns a page token that starts a listing of `scope` at `name`, or at the next entry if `name`
-/// does not exist.
-///
-/// In a listing of studies, `name` is a Study Instance UID. Within a study, it is a series UID,
-/// optionally followed by a zero byte and an instance UID. `name` does not have to be a valid UID,
-/// but it must sort before `@`.
-pub fn token_from(tenant: &Tenant, scope: &ListScope, name: &str) -> Vec<u8> {
-    token(&[&scope.first_key(tenant), name.as_bytes()].concat())
-}
-
 /// Returns the page token that resumes a listing after the catalog key `key`.
 pub fn token(key: &[u8]) -> Vec<u8> {
     [&[TOKEN_FORMAT], key].concat()

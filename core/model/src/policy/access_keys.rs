@@ -3,15 +3,14 @@
 //! # Invariants
 //!
 //! - An access key has only the roles in its own grants, and has none outside its tenant.
-//! - An access key can never modify studies. It can read them only through a grant that names the
-//!   studies bucket (the virtual bucket that exposes a tenant's studies) without a wildcard.
+//! - An access key can neither read nor modify studies.
 
 use std::collections::BTreeSet;
 
 use super::{Policy, check_label, ensure};
 use crate::{
     encoding::{Parsed, parse_text, v1},
-    ids::{BucketName, STUDIES_BUCKET, Tenant},
+    ids::{BucketName, Tenant},
 };
 
 /// The subject kind of access keys. After a gateway has verified the signature of a request, it
@@ -49,22 +48,17 @@ fn check_grant(grant: &v1::BucketGrant) -> Parsed<()> {
         .strip_suffix('*')
         .map_or_else(|| grant.bucket.clone(), |prefix| format!("{prefix}aaa"));
     parse_text::<BucketName>("access_keys.grants.bucket", &name)?;
-    let roles = if grant.bucket == STUDIES_BUCKET {
-        &ACCESS_KEY_ROLES[..1]
-    } else {
-        &ACCESS_KEY_ROLES
-    };
     let roles_are_valid = !grant.roles.is_empty()
         && grant
             .roles
             .iter()
-            .all(|role| roles.contains(&role.as_str()));
+            .all(|role| ACCESS_KEY_ROLES.contains(&role.as_str()));
     let rule = || {
         format!(
             "invalid roles {:?} for bucket {}: expected one or more of {}",
             grant.roles,
             grant.bucket,
-            roles.join(", ")
+            ACCESS_KEY_ROLES.join(", ")
         )
     };
     ensure(roles_are_valid, "access_keys.grants.roles", rule)

@@ -23,10 +23,7 @@ use pacsvault_model::{
         buckets::{BucketChange, PARTS_MAX, Put, RESERVED_PREFIX, SETTING_BYTES_MAX, parts_prefix},
     },
     documents::is_disposable,
-    ids::{
-        BucketName, Date, ObjectKey, ObjectName, ObjectScope, STUDIES_BUCKET, VersionNumber,
-        WallMillis,
-    },
+    ids::{BucketName, Date, ObjectKey, ObjectName, ObjectScope, VersionNumber, WallMillis},
     policy::check_label,
     wire::{
         decode_framed, encode_framed, parse, required,
@@ -407,12 +404,7 @@ fn create_bucket(
 ) -> Result<(), CommandError> {
     let name = scope
         .bucket()
-        .filter(|name| name.as_str() != STUDIES_BUCKET);
-    let name = name.ok_or_else(|| {
-        not_allowed(format!(
-            "cannot create bucket {scope}: the name is reserved or invalid"
-        ))
-    })?;
+        .ok_or_else(|| not_allowed(format!("cannot create bucket {scope}: the name is invalid")))?;
     match find(txn.overlay, scope)? {
         Some(bucket) if bucket.lock.is_none() && lock.is_some() => {
             Err(Rejection::PreconditionFailed(format!(

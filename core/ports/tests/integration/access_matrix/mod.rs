@@ -16,7 +16,7 @@ use pacsvault_authz::{
 };
 use pacsvault_model::{
     catalog::Command,
-    ids::{ObjectScope, STUDIES_BUCKET},
+    ids::ObjectScope,
     layout::testing,
     origin::{Origin, Principal, RequestId},
     policy::{Person, Policy, ROLES, WILDCARD, access_keys::ACCESS_KEY_ROLES},
@@ -108,18 +108,11 @@ impl Credential {
             Some("s3/key") => {
                 let mut roles = roles.to_vec();
                 roles.retain(|role| ACCESS_KEY_ROLES.contains(role));
-                let bucket_grant = |bucket: &str, roles: &[&str]| v1::BucketGrant {
-                    bucket: bucket.to_owned(),
-                    roles: to_strings(roles),
-                };
-                let mut grants = Vec::new();
                 if !roles.is_empty() {
-                    grants.push(bucket_grant(WILDCARD, &roles));
-                }
-                if roles.contains(&"reader") {
-                    grants.push(bucket_grant(STUDIES_BUCKET, &["reader"]));
-                }
-                if !grants.is_empty() {
+                    let grants = vec![v1::BucketGrant {
+                        bucket: WILDCARD.to_owned(),
+                        roles: to_strings(&roles),
+                    }];
                     policy.access_keys.push(v1::AccessKey {
                         name: "key".to_owned(),
                         id: "KEY".to_owned(),
