@@ -15,6 +15,8 @@ pub mod environment;
 pub mod inject;
 pub mod log;
 pub mod resources;
+#[cfg(feature = "simulated-time")]
+pub mod simulated;
 
 use std::{
     sync::Arc,

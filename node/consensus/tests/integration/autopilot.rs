@@ -62,7 +62,7 @@ async fn propose(cluster: &TestCluster, node_id: u64, command: Command) -> Outco
     outcomes.into_iter().next().expect("one outcome")
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn unsupported_command_never_enters_the_log() {
     let mut cluster = TestCluster::init(short_settle_time).await;
     cluster.grow(3, 3).await;
@@ -117,7 +117,7 @@ fn store_cluster_version(cluster: &TestCluster, id: u64, version: u32) {
     store.flush().expect("the store is writable");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn leader_activates_the_version_that_all_members_support() {
     let mut cluster = TestCluster::init(|_| ()).await;
     cluster.grow(3, 3).await;
@@ -145,7 +145,7 @@ async fn leader_activates_the_version_that_all_members_support() {
     cluster.wait_until_converged().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn node_with_an_unsupported_cluster_version_does_not_start() {
     let mut cluster = TestCluster::init(|_| ()).await;
     cluster.stop(1).await;
@@ -168,7 +168,7 @@ async fn node_with_an_unsupported_cluster_version_does_not_start() {
     );
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn leadership_moves_permanently_off_a_down_node() {
     let mut cluster = TestCluster::init(short_settle_time).await;
     cluster.grow(3, 3).await;
@@ -207,7 +207,7 @@ async fn leadership_moves_permanently_off_a_down_node() {
     cluster.wait_until_converged().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn leadership_returns_to_the_preferred_site_once() {
     let mut cluster = TestCluster::init(|options| {
         long_election_timeouts(options);
@@ -239,7 +239,7 @@ async fn leadership_returns_to_the_preferred_site_once() {
     );
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn best_connected_node_leads_during_partial_partition() {
     let mut cluster = TestCluster::init(|options| {
         long_election_timeouts(options);
@@ -274,7 +274,7 @@ async fn best_connected_node_leads_during_partial_partition() {
     cluster.wait_until_converged().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn leadership_stays_when_a_node_is_unreachable_from_all() {
     let mut cluster = TestCluster::init(short_settle_time).await;
     cluster.grow(4, 3).await;
@@ -290,7 +290,7 @@ async fn leadership_stays_when_a_node_is_unreachable_from_all() {
     );
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn removed_leader_leaves_the_raft_group() {
     let mut cluster = TestCluster::init(short_settle_time).await;
     cluster.grow(4, 3).await;
@@ -336,7 +336,7 @@ async fn removed_leader_leaves_the_raft_group() {
     assert_eq!(joined, Outcome::Joined(NodeId(5)));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn node_behind_purged_log_catches_up_during_writes() {
     let mut cluster = TestCluster::init(|options| {
         options.snapshot_every = 30;

@@ -38,7 +38,7 @@ fn volumes(replica: &dyn Replica) -> BTreeSet<VolumeId> {
 
 fn default_options(_: &mut Options) {}
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn proposals_from_any_node_are_readable_on_every_node() {
     let mut cluster = TestCluster::init(default_options).await;
     cluster.grow(3, 3).await;
@@ -72,7 +72,7 @@ async fn proposals_from_any_node_are_readable_on_every_node() {
     cluster.wait_until_converged().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn crashed_leader_rejoins_after_failover() {
     let mut cluster = TestCluster::init(default_options).await;
     cluster.grow(3, 3).await;
@@ -103,7 +103,7 @@ async fn crashed_leader_rejoins_after_failover() {
     assert_eq!(volumes(cluster.replica(old_leader).as_ref()).len(), 100);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn acked_commands_survive_power_loss_of_all_nodes() {
     let mut cluster = TestCluster::init(|options| {
         options.snapshot_every = 20;
@@ -162,7 +162,7 @@ async fn acked_commands_survive_power_loss_of_all_nodes() {
     assert!(acked.len() >= 60, "{} acked", acked.len());
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn node_that_is_far_behind_fetches_a_snapshot() {
     let mut cluster = TestCluster::init(|options| {
         options.snapshot_every = 30;
@@ -213,7 +213,7 @@ async fn node_that_is_far_behind_fetches_a_snapshot() {
     cluster.wait_until_converged().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn follower_catches_up_although_writes_outpace_its_snapshot() {
     let mut cluster = TestCluster::init(|options| {
         options.snapshot_every = 10;
@@ -239,7 +239,7 @@ async fn follower_catches_up_although_writes_outpace_its_snapshot() {
         .expect("the follower catches up");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn restarted_leader_does_not_resume_its_term() {
     let mut cluster = TestCluster::init(default_options).await;
     cluster
@@ -264,7 +264,7 @@ async fn restarted_leader_does_not_resume_its_term() {
     assert_eq!(volumes(cluster.replica(1).as_ref()).len(), 1);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn wiped_node_cannot_participate_under_its_old_id() {
     let mut cluster = TestCluster::init(default_options).await;
     cluster.grow(3, 3).await;
@@ -287,7 +287,7 @@ async fn wiped_node_cannot_participate_under_its_old_id() {
     assert_eq!(wiped.status().leader, None);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn leadership_transfers_to_the_requested_node() {
     let mut cluster = TestCluster::init(default_options).await;
     cluster.grow(3, 3).await;
@@ -317,7 +317,7 @@ async fn leadership_transfers_to_the_requested_node() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn requests_without_quorum_fail_within_the_deadline() {
     let mut cluster = TestCluster::init(|options| options.deadline = Duration::from_secs(2)).await;
     cluster.grow(3, 3).await;
@@ -361,7 +361,7 @@ async fn requests_without_quorum_fail_within_the_deadline() {
     cluster.wait_until_converged().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn writes_resume_soon_after_leader_stops_responding() {
     let mut cluster = TestCluster::init(|options| {
         let defaults = Options::new(
@@ -409,7 +409,7 @@ async fn writes_resume_soon_after_leader_stops_responding() {
     );
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn voter_that_missed_a_membership_change_helps_to_elect_a_leader() {
     let mut cluster = TestCluster::init(default_options).await;
     cluster.grow(5, 5).await;
@@ -437,7 +437,7 @@ async fn voter_that_missed_a_membership_change_helps_to_elect_a_leader() {
     cluster.wait_until("a leader is elected", has_leader).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn removed_node_leaves_the_raft_group() {
     let mut cluster = TestCluster::init(default_options).await;
     cluster.grow(4, 3).await;
@@ -464,7 +464,7 @@ async fn removed_node_leaves_the_raft_group() {
         .expect("acked");
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn replica_serves_nothing_after_fatal_error() {
     let cluster = TestCluster::init(default_options).await;
     let replica = cluster.replica(1).clone();
@@ -567,7 +567,7 @@ async fn diverged_cluster(diverged: u64, leader: u64) -> TestCluster {
     cluster
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn diverged_leader_stops_only_itself() {
     let cluster = diverged_cluster(1, 1).await;
     cluster
@@ -589,7 +589,7 @@ async fn diverged_leader_stops_only_itself() {
     assert_eq!(stopped, [1]);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn diverged_follower_stops_itself() {
     let cluster = diverged_cluster(3, 1).await;
     cluster
@@ -606,7 +606,7 @@ async fn diverged_follower_stops_itself() {
     assert_eq!(stopped, [3]);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn rejoining_with_same_incarnation_returns_same_id() {
     let cluster = TestCluster::init(default_options).await;
     let replica: Arc<dyn Replica> = cluster.replica(1).clone();
@@ -623,7 +623,7 @@ async fn rejoining_with_same_incarnation_returns_same_id() {
     );
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn leader_that_cannot_send_large_entries_is_replaced() {
     let mut cluster = TestCluster::init(default_options).await;
     cluster.grow(3, 3).await;

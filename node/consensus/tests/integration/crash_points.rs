@@ -99,7 +99,7 @@ fn store_media(cluster: &mut TestCluster, id: u64, is_log_store: bool) -> SimKvM
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn acked_commands_survive_a_crash_at_every_operation() {
     assert_eq!(
         WRITE_POINTS.len()
@@ -146,7 +146,7 @@ async fn acked_commands_survive_a_crash_at_every_operation() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn snapshot_install_survives_a_crash_at_every_operation() {
     let mut cluster = TestCluster::init(short_log_and_timeouts).await;
     for number in 0..40 {

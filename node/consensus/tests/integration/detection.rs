@@ -8,7 +8,10 @@ use pacsvault_model::{
     catalog::{Command, Outcome},
     ids::{LogIndex, NodeId, VolumeId},
 };
-use pacsvault_ports::peer::{Freshness, Target};
+use pacsvault_ports::{
+    env::Env,
+    peer::{Freshness, Target},
+};
 
 use crate::support::{TestCluster, join};
 
@@ -32,17 +35,14 @@ async fn write(cluster: &TestCluster, node_id: u64, number: u128) {
     assert_eq!(outcomes, vec![Outcome::Done]);
 }
 
-/// Returns the milliseconds by which cluster time is ahead of the system clock.
+/// Returns the milliseconds by which cluster time is ahead of true time.
 fn catalog_ahead_ms(cluster: &TestCluster, node_id: u64) -> i64 {
-    let now = std::time::SystemTime::now()
-        .duration_since(std::time::UNIX_EPOCH)
-        .expect("after 1970")
-        .as_millis();
+    let now = cluster.env.wall().0;
     i64::try_from(cluster.replica(node_id).catalog_time().0).expect("small")
         - i64::try_from(now).expect("small")
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn leader_with_skewed_clock_is_replaced_without_moving_cluster_time() {
     let mut cluster = TestCluster::init(short_settle_time).await;
     cluster.grow(3, 3).await;
@@ -144,7 +144,7 @@ async fn rejoin(cluster: &mut TestCluster, id: u64) {
         .await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn rolled_back_voter_rejoins_as_new_replica() {
     let mut cluster = TestCluster::init(short_settle_time).await;
     cluster.grow(3, 3).await;
@@ -192,7 +192,7 @@ async fn rolled_back_voter_rejoins_as_new_replica() {
     write(&cluster, victim, 99).await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn node_rolled_back_to_sole_voter_yields_to_majority() {
     let mut cluster = TestCluster::init(with_seeds).await;
     let copies = [stop_and_copy(&mut cluster, 1).await, cluster.copy_disks(1)];
@@ -254,7 +254,7 @@ fn short_log(options: &mut Options) {
     options.log_keep = 10;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn sole_voter_detects_rollback_despite_longer_log() {
     let mut cluster = TestCluster::init(short_log).await;
     cluster.grow(2, 1).await;
@@ -340,7 +340,7 @@ fn both_detected_rollback(cluster: &TestCluster) -> bool {
         .all(|id| cluster.replica(*id).status().missing_up_to.is_some())
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn majority_detects_rollback_despite_longer_log() {
     let mut cluster = TestCluster::init(short_settle_time).await;
     cluster.grow(3, 3).await;
@@ -366,7 +366,7 @@ async fn majority_detects_rollback_despite_longer_log() {
     );
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn majority_rollback_loses_no_committed_writes() {
     let mut cluster = TestCluster::init(long_election_timeouts).await;
     cluster.grow(3, 3).await;
@@ -398,7 +398,7 @@ async fn majority_rollback_loses_no_committed_writes() {
     assert_eq!(volume_count(&cluster), written + 1);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn members_that_moved_find_each_other_without_a_leader() {
     let mut cluster = TestCluster::init(short_settle_time).await;
     cluster.grow(3, 3).await;
@@ -447,7 +447,7 @@ async fn members_that_moved_find_each_other_without_a_leader() {
     cluster.wait_until_converged().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn leader_is_reported_only_while_in_contact() {
     let mut cluster = TestCluster::init(short_settle_time).await;
     cluster.grow(3, 3).await;
@@ -502,7 +502,7 @@ async fn leader_is_reported_only_while_in_contact() {
     assert_eq!(reported_leader(&cluster, remaining), None);
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn restarted_voter_elects_a_candidate_that_its_log_does_not_list() {
     let mut cluster = TestCluster::init(short_settle_time).await;
     cluster.grow(3, 3).await;

@@ -409,7 +409,7 @@ async fn crash_while_truncating(tag: &'static str) {
     );
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn acked_commands_survive_every_crash_point() {
     // Nextest starts each test with `--exact`. Under `cargo test`, other tests share this process,
     // so start a new one.

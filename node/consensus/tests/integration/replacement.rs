@@ -79,7 +79,7 @@ fn has_stopped(cluster: &TestCluster, id: u64) -> bool {
     cluster.replica(id).status().fatal.is_some()
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn corrupt_voter_is_replaced_only_when_quorum_can_spare_it() {
     let mut cluster = start_cluster().await;
     cluster.stop(3).await;
@@ -134,7 +134,7 @@ async fn corrupt_voter_is_replaced_only_when_quorum_can_spare_it() {
     cluster.wait_until_converged().await;
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn two_corrupt_voters_of_three_are_not_replaced_together() {
     let cluster = start_cluster().await;
     read_corrupt_block(&cluster, 2);

@@ -29,7 +29,7 @@ fn volume_count(replica: &dyn Replica) -> usize {
     replica.layout().map_or(0, |layout| layout.volumes.len())
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[tokio::test(start_paused = true)]
 async fn returning_nodes_follow_rescued_survivor_after_crash() {
     let mut cluster = TestCluster::init(short_settle_time).await;
     cluster.grow(3, 3).await;

@@ -1,18 +1,17 @@
 //! End-to-end tests of volume maintenance, with a real catalog, a real volume on a simulated disk,
-//! and a manually advanced clock.
+//! and a simulated clock.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use std::{
     collections::BTreeMap,
     sync::{
-        Arc, Mutex,
-        atomic::{AtomicBool, AtomicU64, Ordering},
+        Arc,
+        atomic::{AtomicBool, Ordering},
     },
     time::Duration,
 };
 
 use bytes::Bytes;
-use futures::channel::oneshot;
 use pacsvault_catalog::objects;
 use pacsvault_consensus::Replica as _;
 use pacsvault_model::{
@@ -25,9 +24,9 @@ use pacsvault_model::{
 };
 use pacsvault_planner::config::HealingConfig;
 use pacsvault_ports::{
-    BoxFuture, crash,
+    crash,
     disk::Disk,
-    env::{Env, Job, MonoTime},
+    env::Env,
     peer::{
         ErrorCode, GetShard, Principal, Reply, Request, Service, ShardVerification, VerifyShards,
     },
@@ -35,10 +34,11 @@ use pacsvault_ports::{
 use pacsvault_repair::maintenance::{
     Maintenance, MaintenanceParts, VolumeTrust, scrub_history::ScrubHistory,
 };
-use pacsvault_runtime::TokioEnv;
+use pacsvault_runtime::{TokioEnv, simulated::SimulatedEnv};
 use pacsvault_service::{Dispatcher, LocalVolume, Membership, MembershipOrigin};
 use pacsvault_simdisk::SimDisk;
 use pacsvault_volume::{Identity, Options, Owner, Purpose, ShardVolume, Store, Volume};
+use tokio::time::{advance, sleep};
 
 use crate::support::{
     CLUSTER, FakeRegistry, FakeReplica, TestNode,
@@ -50,98 +50,6 @@ use crate::support::{
 /// segment.
 const SHARD_BYTES: usize = 20_000;
 const DAY_MILLIS: u64 = 24 * 3_600_000;
-
-#[derive(Default)]
-struct Clock {
-    now: Duration,
-    next_sleeper_id: u64,
-    sleepers: BTreeMap<(Duration, u64), oneshot::Sender<()>>,
-}
-
-/// An [`Env`] whose time advances only when the test calls `advance`.
-struct ManualEnv {
-    start_wall_millis: AtomicU64,
-    clock: Mutex<Clock>,
-}
-
-impl ManualEnv {
-    fn starting_at(wall_millis: u64) -> Arc<Self> {
-        Arc::new(Self {
-            start_wall_millis: AtomicU64::new(wall_millis),
-            clock: Mutex::default(),
-        })
-    }
-
-    /// Yields repeatedly, so that all runnable tasks make progress.
-    async fn run_ready_tasks() {
-        for _ in 0..64 {
-            tokio::task::yield_now().await;
-        }
-    }
-
-    async fn advance(&self, time: Duration) {
-        Self::run_ready_tasks().await;
-        let until = self.clock.lock().unwrap().now + time;
-        loop {
-            let woken = {
-                let mut clock = self.clock.lock().unwrap();
-                match clock.sleepers.pop_first() {
-                    Some(((at, _), wake)) if at <= until => {
-                        clock.now = clock.now.max(at);
-                        Some(wake)
-                    }
-                    Some((key, wake)) => {
-                        clock.sleepers.insert(key, wake);
-                        None
-                    }
-                    None => None,
-                }
-            };
-            match woken {
-                Some(wake) => drop(wake.send(())),
-                None => break,
-            }
-            Self::run_ready_tasks().await;
-        }
-        self.clock.lock().unwrap().now = until;
-    }
-}
-
-impl Env for ManualEnv {
-    fn now(&self) -> MonoTime {
-        MonoTime(self.clock.lock().unwrap().now)
-    }
-
-    fn wall(&self) -> WallMillis {
-        let elapsed_millis = u64::try_from(self.now().0.as_millis()).unwrap();
-        WallMillis(self.start_wall_millis.load(Ordering::Relaxed) + elapsed_millis)
-    }
-
-    fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()> {
-        let mut clock = self.clock.lock().unwrap();
-        let (wake, woken) = oneshot::channel();
-        let key = (clock.now + duration, clock.next_sleeper_id);
-        clock.next_sleeper_id += 1;
-        clock.sleepers.insert(key, wake);
-        Box::pin(async move {
-            if woken.await.is_err() {
-                std::future::pending::<()>().await;
-            }
-        })
-    }
-
-    fn spawn(&self, task: BoxFuture<'static, ()>) {
-        tokio::spawn(task);
-    }
-
-    fn run_blocking(&self, job: Job) {
-        job();
-    }
-
-    fn random(&self) -> u64 {
-        7
-    }
-}
 
 /// Reports the volume as failed while the flag is set.
 #[derive(Default)]
@@ -240,7 +148,7 @@ async fn store_shard(volume: &dyn ShardVolume, number: u64) {
 }
 
 struct MaintenanceFixture {
-    env: Arc<ManualEnv>,
+    env: Arc<SimulatedEnv>,
     disk: Arc<SimDisk>,
     replica: Arc<FakeReplica>,
     volume: Arc<Volume>,
@@ -250,7 +158,7 @@ struct MaintenanceFixture {
 impl MaintenanceFixture {
     /// Creates a volume that stores the first shard of each of `count` committed writes.
     async fn new(count: u64, wall_millis: u64) -> Self {
-        let env = ManualEnv::starting_at(wall_millis);
+        let env = SimulatedEnv::starting_at(WallMillis(wall_millis));
         let disk = formatted_disk();
         let replica = FakeReplica::new(1, catalog::Replica::with_cluster());
         let volume = open_volume(&disk, 77, env.clone());
@@ -286,8 +194,8 @@ impl MaintenanceFixture {
 
     /// Returns the fixture after a simulated restart of the process.
     fn restarted(&self) -> Self {
-        let now = self.env.wall().0;
-        let env = ManualEnv::starting_at(now);
+        self.env.kill_tasks();
+        let env = SimulatedEnv::starting_at(self.env.wall());
         let disk = Arc::new(self.disk.restart());
         let volume = open_volume(&disk, 78, env.clone());
         Self {
@@ -315,7 +223,7 @@ impl MaintenanceFixture {
     async fn advance_under_load(&self, maintenance: &Maintenance, seconds: u64) {
         for _ in 0..2 * seconds {
             maintenance.record_client_request();
-            self.env.advance(Duration::from_millis(500)).await;
+            sleep(Duration::from_millis(500)).await;
         }
     }
 }
@@ -324,7 +232,7 @@ fn histogram_total(status: &ScrubStatus) -> u64 {
     status.histogram.iter().sum()
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn scrub_reports_corruption_within_one_pass() {
     let fixture = MaintenanceFixture::new(20, START).await;
     let maintenance = fixture.maintenance(Duration::from_secs(14 * 24 * 3600));
@@ -334,7 +242,7 @@ async fn scrub_reports_corruption_within_one_pass() {
             .flip_bit(&fixture.segment_name(), 8192 + 5000, 3)
     );
     maintenance.start();
-    fixture.env.advance(Duration::from_secs(40)).await;
+    sleep(Duration::from_secs(40)).await;
     let masks: Vec<u32> = (1..=20)
         .map(|number| persisted_mask(&fixture.replica, number))
         .collect();
@@ -357,7 +265,7 @@ async fn scrub_reports_corruption_within_one_pass() {
         (1, 20, 20, 20)
     );
     // The damage is not reported again, and the scrubber is idle after a complete pass.
-    fixture.env.advance(Duration::from_secs(3600)).await;
+    sleep(Duration::from_secs(3600)).await;
     assert_eq!(
         (
             maintenance.scrub_status(volume(0)).corrupt,
@@ -367,7 +275,7 @@ async fn scrub_reports_corruption_within_one_pass() {
     );
     maintenance.scrub_now(None).unwrap();
     assert!(maintenance.scrub_status(volume(0)).manual);
-    fixture.env.advance(Duration::from_secs(10)).await;
+    sleep(Duration::from_secs(10)).await;
     let status = maintenance.scrub_status(volume(0));
     assert_eq!(
         (status.corrupt, status.verified, status.manual),
@@ -379,7 +287,7 @@ async fn scrub_reports_corruption_within_one_pass() {
     );
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn intact_shard_of_wrong_stripe_is_reported_as_damaged() {
     let fixture = MaintenanceFixture::new(2, START).await;
     let (mut header, data) = shards(99).1.swap_remove(0);
@@ -394,7 +302,7 @@ async fn intact_shard_of_wrong_stripe_is_reported_as_damaged() {
     store_shard(fixture.volume.as_ref(), 4).await;
     let maintenance = fixture.maintenance(Duration::from_secs(14 * 24 * 3600));
     maintenance.start();
-    fixture.env.advance(Duration::from_secs(20)).await;
+    sleep(Duration::from_secs(20)).await;
     assert_eq!(
         (
             persisted_mask(&fixture.replica, 2),
@@ -411,13 +319,13 @@ async fn intact_shard_of_wrong_stripe_is_reported_as_damaged() {
     );
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn missing_shard_is_reported() {
     let fixture = MaintenanceFixture::new(3, START).await;
     commit_write(&fixture.replica, 4);
     let maintenance = fixture.maintenance(Duration::from_secs(14 * 24 * 3600));
     maintenance.start();
-    fixture.env.advance(Duration::from_secs(1)).await;
+    sleep(Duration::from_secs(1)).await;
     let masks: Vec<u32> = (1..=4)
         .map(|number| persisted_mask(&fixture.replica, number))
         .collect();
@@ -456,7 +364,7 @@ async fn missing_shard_is_reported() {
             .unwrap(),
         2
     );
-    fixture.env.advance(Duration::from_secs(3600)).await;
+    sleep(Duration::from_secs(3600)).await;
     assert_eq!(
         (
             persisted_mask(&fixture.replica, 1),
@@ -467,11 +375,11 @@ async fn missing_shard_is_reported() {
     // Nothing is reported for a volume that has failed.
     commit_write(&fixture.replica, 5);
     fixture.failure_flag.0.store(true, Ordering::Relaxed);
-    fixture.env.advance(Duration::from_secs(3600)).await;
+    sleep(Duration::from_secs(3600)).await;
     assert_eq!(persisted_mask(&fixture.replica, 5), ALL);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn damage_is_counted_if_its_report_has_an_unknown_outcome() {
     let fixture = MaintenanceFixture::new(0, START).await;
     commit_write(&fixture.replica, 1);
@@ -481,12 +389,12 @@ async fn damage_is_counted_if_its_report_has_an_unknown_outcome() {
         .store(true, Ordering::SeqCst);
     let maintenance = fixture.maintenance(Duration::from_secs(14 * 24 * 3600));
     maintenance.start();
-    fixture.env.advance(Duration::from_secs(60)).await;
+    sleep(Duration::from_secs(60)).await;
     assert_eq!(persisted_mask(&fixture.replica, 1), ALL & !1);
     assert_eq!(maintenance.scrub_status(volume(0)).corrupt, 1);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn damage_is_not_reported_for_volume_of_another_node() {
     let mut fixture = MaintenanceFixture::new(1, START).await;
     fixture.replica = FakeReplica::new(2, catalog::Replica::with_cluster());
@@ -500,7 +408,7 @@ async fn damage_is_not_reported_for_volume_of_another_node() {
     fixture
         .maintenance(Duration::from_secs(14 * 24 * 3600))
         .start();
-    fixture.env.advance(Duration::from_secs(60)).await;
+    sleep(Duration::from_secs(60)).await;
     assert_eq!(
         (
             persisted_mask(&fixture.replica, 1),
@@ -510,7 +418,7 @@ async fn damage_is_not_reported_for_volume_of_another_node() {
     );
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn unfenced_volume_is_tested_and_reconciled_before_use() {
     let fixture = MaintenanceFixture::new(3, START).await;
     // Simulate a volume that failed in an earlier run of the process and lost one shard.
@@ -524,7 +432,7 @@ async fn unfenced_volume_is_tested_and_reconciled_before_use() {
     fixture.replica.apply(START, vec![fence]);
     let maintenance = fixture.maintenance(Duration::from_secs(14 * 24 * 3600));
     maintenance.start();
-    fixture.env.advance(Duration::from_secs(60)).await;
+    sleep(Duration::from_secs(60)).await;
     assert!(
         !maintenance.is_reconciled(volume(0)) && !fixture.failure_flag.is_trusted(volume(0)),
         "the volume has not been unfenced yet"
@@ -536,10 +444,10 @@ async fn unfenced_volume_is_tested_and_reconciled_before_use() {
     fixture
         .disk
         .set_shortage(Some(pacsvault_simdisk::ResourceShortage::Descriptors));
-    fixture.env.advance(Duration::from_secs(20)).await;
+    sleep(Duration::from_secs(20)).await;
     assert!(!fixture.failure_flag.is_trusted(volume(0)));
     fixture.disk.set_shortage(None);
-    fixture.env.advance(Duration::from_secs(20)).await;
+    sleep(Duration::from_secs(20)).await;
     assert!(maintenance.is_reconciled(volume(0)) && fixture.failure_flag.is_trusted(volume(0)));
     assert!(
         !fixture
@@ -558,7 +466,7 @@ async fn unfenced_volume_is_tested_and_reconciled_before_use() {
     );
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn unfenced_volume_returns_before_a_short_lost_after_expires() {
     let lost_after = Duration::from_secs(2);
     let fixture = MaintenanceFixture::new(1, START).await;
@@ -575,18 +483,18 @@ async fn unfenced_volume_returns_before_a_short_lost_after_expires() {
         ..HealingConfig::default()
     });
     maintenance.start();
-    fixture.env.advance(Duration::from_millis(1)).await;
+    sleep(Duration::from_millis(1)).await;
 
     fixture
         .replica
         .apply(START, vec![Command::UnfenceVolume { volume: volume(0) }]);
-    fixture.env.advance(lost_after / 2).await;
+    sleep(lost_after / 2).await;
 
     assert!(fixture.failure_flag.is_trusted(volume(0)));
     assert!(maintenance.is_reconciled(volume(0)));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn scrub_of_busy_volume_resumes_after_restart() {
     let fixture = MaintenanceFixture::new(20, START).await;
     let maintenance = fixture.maintenance(Duration::from_secs(1000));
@@ -625,7 +533,7 @@ async fn scrub_of_busy_volume_resumes_after_restart() {
     );
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn old_shards_are_unverified_without_scrub_history() {
     let fixture = MaintenanceFixture::new(10, START + 10 * DAY_MILLIS).await;
     let maintenance = fixture.maintenance(Duration::from_secs(14 * 24 * 3600));
@@ -636,25 +544,22 @@ async fn old_shards_are_unverified_without_scrub_history() {
         (status.histogram[6], status.oldest),
         (10, Some(WallMillis(START)))
     );
-    fixture.env.advance(Duration::from_secs(60)).await;
+    sleep(Duration::from_secs(60)).await;
     let status = maintenance.scrub_status(volume(0));
     assert_eq!((status.histogram[0], status.verified), (10, 10));
     assert!(status.oldest >= Some(WallMillis(START + 10 * DAY_MILLIS)));
     // The time since the last verification grows until the next pass resets it.
-    fixture
-        .env
-        .advance(Duration::from_secs(10 * 24 * 3600))
-        .await;
+    // `advance` skips the polls of the idle scrubber.
+    advance(Duration::from_secs(10 * 24 * 3600)).await;
+    sleep(Duration::from_secs(60)).await;
     assert_eq!(maintenance.scrub_status(volume(0)).histogram[4], 10);
-    fixture
-        .env
-        .advance(Duration::from_secs(2 * 24 * 3600))
-        .await;
+    advance(Duration::from_secs(2 * 24 * 3600)).await;
+    sleep(Duration::from_secs(60)).await;
     let status = maintenance.scrub_status(volume(0));
     assert_eq!((status.histogram[0], status.verified), (10, 20));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn compaction_reclaims_space_of_deleted_shards() {
     let fixture = MaintenanceFixture::new(600, START).await;
     let before = fixture.volume.status();
@@ -676,7 +581,7 @@ async fn compaction_reclaims_space_of_deleted_shards() {
         .await
         .unwrap();
     let deleted = fixture.volume.status();
-    fixture.env.advance(Duration::from_secs(120)).await;
+    sleep(Duration::from_secs(120)).await;
     let after = fixture.volume.status();
     assert_eq!((after.shards, after.used_bytes), (150, deleted.used_bytes));
     assert!(
@@ -771,7 +676,7 @@ async fn corrupt_shard_is_detected_by_reads_and_verification() {
     );
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn damage_is_reported_after_crash_during_maintenance() {
     for tag in ["healing.scrub.1", "healing.damage.1", "healing.damage.2"] {
         let mut fixture = MaintenanceFixture::new(5, START).await;
@@ -795,21 +700,22 @@ async fn damage_is_reported_after_crash_during_maintenance() {
         fixture
             .maintenance(Duration::from_secs(14 * 24 * 3600))
             .start();
-        fixture.env.advance(Duration::from_secs(10)).await;
+        sleep(Duration::from_secs(10)).await;
         drop(crash_hook);
         assert!(
             fired.load(Ordering::SeqCst),
             "crash point {tag} was not reached"
         );
 
-        let env = ManualEnv::starting_at(fixture.env.wall().0);
+        fixture.env.kill_tasks();
+        let env = SimulatedEnv::starting_at(fixture.env.wall());
         fixture.disk = Arc::new(fixture.disk.crash(3));
         fixture.volume = open_volume(&fixture.disk, 78, env.clone());
         fixture.env = env;
         let maintenance = fixture.maintenance(Duration::from_secs(14 * 24 * 3600));
         maintenance.start();
         maintenance.scrub_now(None).unwrap();
-        fixture.env.advance(Duration::from_secs(60)).await;
+        sleep(Duration::from_secs(60)).await;
         let masks: Vec<u32> = (1..=6)
             .map(|number| persisted_mask(&fixture.replica, number))
             .collect();

@@ -1,4 +1,5 @@
-//! An in-process cluster of replicas, connected by a loopback network whose links can be cut.
+//! An in-process cluster of replicas with a simulated clock, connected by a loopback network whose
+//! links can be cut.
 
 #![allow(dead_code, reason = "each test uses only some of the helpers")]
 
@@ -29,7 +30,7 @@ use pacsvault_ports::{
     kv::{Batch, Durability, Kv},
     peer::{Class, ErrorCode, NodeStatus, Peer, Reply, Request, RequestError, Target},
 };
-use pacsvault_runtime::TokioEnv;
+use pacsvault_runtime::{simulated::SimulatedEnv, wall_now};
 use pacsvault_simkv::SimKvMedia;
 
 pub const CLUSTER: ClusterId = ClusterId([9; 16]);
@@ -189,7 +190,7 @@ impl Peer for Loopback {
 }
 
 /// An environment whose wall clock is offset by an adjustable number of milliseconds.
-struct SkewedEnv(Arc<TokioEnv>, Arc<AtomicI64>);
+struct SkewedEnv(Arc<SimulatedEnv>, Arc<AtomicI64>);
 
 impl Env for SkewedEnv {
     fn now(&self) -> MonoTime {
@@ -233,6 +234,8 @@ pub struct Node {
 }
 
 pub struct TestCluster {
+    /// The source of true time.
+    pub env: Arc<SimulatedEnv>,
     pub links: Arc<Links>,
     pub nodes: BTreeMap<u64, Node>,
     pub configure: fn(&mut Options),
@@ -277,6 +280,7 @@ pub fn join_with_version(id: u64, incarnation: u8, version: u32) -> Command {
 impl TestCluster {
     pub fn new(configure: fn(&mut Options)) -> Self {
         Self {
+            env: SimulatedEnv::starting_at(wall_now()),
             links: Arc::default(),
             nodes: BTreeMap::new(),
             configure,
@@ -354,7 +358,7 @@ impl TestCluster {
         let node = &self.nodes[&id];
         Survivor::open(
             options,
-            TokioEnv::current(),
+            self.env.clone(),
             node.log.open(),
             node.state.open(),
         )
@@ -388,7 +392,7 @@ impl TestCluster {
             (node.log.open(), node.state.open())
         };
         let clock = self.clocks.entry(id).or_default().clone();
-        let env: SharedEnv = Arc::new(SkewedEnv(TokioEnv::current(), clock));
+        let env: SharedEnv = Arc::new(SkewedEnv(self.env.clone(), clock));
         let peer = Arc::new(Loopback {
             from: name(id),
             links: self.links.clone(),
