@@ -25,7 +25,6 @@ use pacsvault_ports::peer::{PeerExt, check_outcomes};
 
 use crate::support::init_cluster;
 
-const SEEDS: u64 = 3;
 const FAULTS: [Fault; 6] = [
     Fault::Crash,
     Fault::PowerLoss,
@@ -206,12 +205,7 @@ async fn run_scenario(sim: Sim, cluster: Arc<Cluster>) -> usize {
 #[test]
 fn sweeps_under_faults_remove_only_erased_data() {
     let mut erasure_count = 0;
-    let seed_multiplier = if std::env::var_os("PACSVAULT_FULL").is_some() {
-        16
-    } else {
-        1
-    };
-    for seed in 0..SEEDS * seed_multiplier {
+    for seed in 0..crate::support::seed_count(3, 48) {
         println!("seed {seed}");
         let sim = Sim::new(seed);
         // Without clock offsets, no write appears to have started after a later erasure.

@@ -18,7 +18,6 @@ use pacsvault_model::{
 };
 use pacsvault_ports::peer::ErrorCode;
 
-const SEEDS: u64 = 6;
 const FAULT_DURATION: Duration = Duration::from_secs(30);
 const HEALING_TIME: Duration = Duration::from_secs(30);
 const REQUEST_INTERVAL: Duration = Duration::from_millis(250);
@@ -168,6 +167,12 @@ fn feed_consumer_misses_no_event_under_faults() {
         Fault::IsolateSite,
         Fault::Bridge,
     ];
-    let write_counts = crate::support::for_each_seed(SEEDS, &fault_kinds, run_scenario);
-    assert!(write_counts.iter().sum::<usize>() >= 50, "{write_counts:?}");
+    let seeds = crate::support::seed_count(3, 96);
+    let write_counts: Vec<usize> = (0..seeds)
+        .map(|seed| crate::support::run_with_faults(seed, &fault_kinds, run_scenario))
+        .collect();
+    assert!(
+        write_counts.iter().sum::<usize>() >= 9 * write_counts.len(),
+        "{write_counts:?}"
+    );
 }

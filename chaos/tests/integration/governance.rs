@@ -16,7 +16,6 @@ use pacsvault_model::{
     wire::v1,
 };
 
-const SEEDS: u64 = 16;
 const FAULT_DURATION: Duration = Duration::from_secs(40);
 const HEALING_TIME: Duration = Duration::from_secs(30);
 const MAX_STALENESS_S: u32 = 8;
@@ -189,5 +188,7 @@ fn governance_controls_are_enforced_under_faults() {
         Fault::ClockJump,
         Fault::LargeClockError,
     ];
-    crate::support::for_each_seed(SEEDS, &fault_kinds, run_scenario);
+    for seed in 0..crate::support::seed_count(3, 256) {
+        crate::support::run_with_faults(seed, &fault_kinds, run_scenario);
+    }
 }

@@ -5,11 +5,11 @@ use pacsvault_chaos::{
     scenario::{HealthTrial, PlantedBug, overrides::Overrides},
 };
 
-use crate::support::run_passing_seed;
+use crate::support::{is_full_run, run_passing_seed};
 
 /// The seed that runs by default. Its fault affects the leader, and its profile needs every site.
 const DEFAULT_SEED: u64 = 1;
-/// The number of seeds for each trial if `PACSVAULT_FULL` is set.
+/// The number of seeds for each trial in a full run.
 const FULL_RUN_SEEDS: u64 = 20;
 
 fn assert_seed_passes(trial: HealthTrial, seed: u64) {
@@ -21,7 +21,7 @@ fn assert_seed_passes(trial: HealthTrial, seed: u64) {
 }
 
 fn assert_passes(trial: HealthTrial) {
-    if std::env::var_os("PACSVAULT_FULL").is_some() {
+    if is_full_run() {
         (0..FULL_RUN_SEEDS).for_each(|seed| assert_seed_passes(trial, seed));
     } else {
         assert_seed_passes(trial, DEFAULT_SEED);

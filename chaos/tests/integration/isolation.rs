@@ -6,11 +6,7 @@ use pacsvault_chaos::{
     scenario::{PlantedBug, overrides::Overrides},
 };
 
-use crate::support::run_passing_seed;
-
-const SEEDS: u64 = 4;
-/// The number of seeds if `PACSVAULT_FULL` is set.
-const FULL_RUN_SEEDS: u64 = 64;
+use crate::support::{is_full_run, run_passing_seed, seed_count};
 
 fn run_seed(seed: u64) -> Report {
     let overrides = Overrides {
@@ -22,14 +18,12 @@ fn run_seed(seed: u64) -> Report {
 
 #[test]
 fn isolated_site_keeps_its_guarantees() {
-    let mut seeds = SEEDS;
     let mut required_tags = vec![
         "isolation: stale read served",
         "isolation: stale reads expired",
         "isolation: uncached study rejected",
     ];
-    if std::env::var_os("PACSVAULT_FULL").is_some() {
-        seeds = FULL_RUN_SEEDS;
+    if is_full_run() {
         required_tags.extend([
             "isolation: leader isolated",
             "isolation: power lost before detection",
@@ -40,7 +34,7 @@ fn isolated_site_keeps_its_guarantees() {
             "isolation: power lost while forwarding",
         ]);
     }
-    let reports: Vec<Report> = (0..seeds).map(run_seed).collect();
+    let reports: Vec<Report> = (0..seed_count(4, 64)).map(run_seed).collect();
     let reached = coverage(&reports);
     for tag in required_tags {
         assert!(reached.contains_key(tag), "no seed reached {tag:?}");

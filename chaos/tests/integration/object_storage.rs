@@ -5,11 +5,7 @@ use pacsvault_chaos::{
     scenario::overrides::Overrides,
 };
 
-use crate::support::run_passing_seed;
-
-const SEEDS: u64 = 4;
-/// The number of seeds if `PACSVAULT_FULL` is set.
-const FULL_RUN_SEEDS: u64 = 64;
+use crate::support::{run_passing_seed, seed_count};
 
 fn run_seed(seed: u64) -> Report {
     let overrides = Overrides {
@@ -21,9 +17,7 @@ fn run_seed(seed: u64) -> Report {
 
 #[test]
 fn hybrid_packs_survive_provider_failures() {
-    let is_full_run = std::env::var_os("PACSVAULT_FULL").is_some();
-    let seeds = if is_full_run { FULL_RUN_SEEDS } else { SEEDS };
-    let reports: Vec<Report> = (0..seeds).map(run_seed).collect();
+    let reports: Vec<Report> = (0..seed_count(4, 64)).map(run_seed).collect();
     let reached = coverage(&reports);
     for tag in [
         "object storage: request throttled",

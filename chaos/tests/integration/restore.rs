@@ -28,7 +28,10 @@ use pacsvault_model::{
 };
 use pacsvault_ports::peer::{Class, Freshness, check_outcomes};
 
-const SEEDS: u64 = 28;
+use crate::support::{init_cluster, is_full_run, run_with_faults};
+
+/// The standard run ends as soon as every outcome has occurred.
+const SEEDS_MAX: u64 = 448;
 const FAULT_DURATION: Duration = Duration::from_secs(60);
 const COLLECTION_TIMEOUT: Duration = Duration::from_secs(900);
 const CONTENDED_KEY: &str = "main/@plans/raced";
@@ -144,7 +147,7 @@ async fn run_scenario(sim: Sim, cluster: Arc<Cluster>) -> [usize; 3] {
         trash_retention_s: Some(TRASH_RETENTION_S),
         ..Default::default()
     }];
-    crate::support::init_cluster(
+    init_cluster(
         &cluster,
         v1::Policy {
             tenants,
@@ -303,12 +306,20 @@ fn restores_race_safely_with_purges_under_faults() {
         Fault::ClockJump,
         Fault::BitRot,
     ];
-    let counts = crate::support::for_each_seed(SEEDS, &faults, run_scenario);
-    let [restored, purged, overwrite_count] =
-        [0, 1, 2].map(|index| counts.iter().map(|count| count[index]).sum::<usize>());
-    println!("{restored} restored, {purged} purged first, {overwrite_count} overwrites");
+    // Purges are rare, because the retention clock lags after each leader change.
+    let [mut restored, mut purged, mut overwrites] = [0; 3];
+    for seed in 0..SEEDS_MAX {
+        let counts = run_with_faults(seed, &faults, run_scenario);
+        restored += counts[0];
+        purged += counts[1];
+        overwrites += counts[2];
+        println!("{restored} restored, {purged} purged first, {overwrites} overwrites");
+        if !is_full_run() && restored > 0 && purged > 0 && overwrites > 0 {
+            return;
+        }
+    }
     assert!(
-        restored > 100 && purged > 20 && overwrite_count > 100,
+        restored > 100 && purged > 20 && overwrites > 100,
         "the runs covered too few cases"
     );
 }

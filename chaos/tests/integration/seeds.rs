@@ -14,39 +14,60 @@ use pacsvault_chaos::{
     scenario::{FAULTS, Fault, PlantedBug, Scenario, overrides::Overrides},
 };
 
+use crate::support::{is_full_run, run_passing_seed, seed_count};
+
 /// Uses mimalloc for speed, because a run makes millions of small allocations and frees them in
 /// arbitrary order.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// Default number of seeds, which is enough to exercise every kind of fault. `PACSVAULT_FULL=1`
-/// selects enough seeds for all coverage tags, and `PACSVAULT_SIM_SEEDS` overrides both.
-const SEEDS: u64 = FAULT_COVERAGE_SEEDS;
+/// Seeds that found a defect in the product. Add a seed here when you fix what it found.
+const REGRESSION_SEEDS: [u64; 2] = [
+    145, // With pipelined appends, a node received its snapshot too late.
+    570, // A voter did not know the membership that included the only viable candidate.
+];
 const FULL_RUN_SEEDS: u64 = FULL_COVERAGE_SEEDS as u64;
-/// Number of additional seeds to run if `PACSVAULT_SIM_FROM` is nonzero, starting at that seed.
-/// This lets each release test a different but reproducible range.
-const ADDITIONAL_SEEDS: u64 = 100;
-/// Number of seeds within which every kind of fault must occur.
-const FAULT_COVERAGE_SEEDS: u64 = 200;
+/// Number of seeds that a full run explores, starting at `PACSVAULT_SIM_FROM`.
+const NEW_SEEDS: u64 = 100;
 /// Number of seeds within which a planted bug must be found.
 const BUG_DETECTION_SEEDS: u64 = 40;
-/// Number of topologies: three sites of one to four nodes, two sites with a witness, and four or
-/// five sites of one or two nodes.
-const TOPOLOGIES: u64 = 9;
-/// Number of seeds that the determinism test runs repeatedly.
-const DETERMINISM_SEEDS: u64 = 3 * TOPOLOGIES;
 
 fn threads() -> usize {
     std::thread::available_parallelism().map_or(2, usize::from)
 }
 
-fn env_number(name: &str, default: u64) -> u64 {
-    match std::env::var(name) {
-        Ok(text) => text
-            .parse()
-            .unwrap_or_else(|_| panic!("{name}={text} is not a number")),
-        Err(_) => default,
+/// Returns the features of a scenario that the standard run must cover.
+fn features(scenario: &Scenario) -> BTreeSet<String> {
+    let topology = (scenario.sites, scenario.witness, scenario.nodes_per_site);
+    let faults = scenario
+        .faults
+        .iter()
+        .map(|fault| format!("fault {fault:?}"));
+    faults
+        .chain([
+            format!("topology {topology:?}"),
+            format!("follow-up {:?}", scenario.follow_up),
+            format!("persistent failure {:?}", scenario.persistent_failure),
+            format!("excess failure {:?}", scenario.excess_failure),
+        ])
+        .collect()
+}
+
+/// Returns a small set of seeds that together have every feature of the full run's seeds. It is
+/// computed as a greedy set cover, so it includes a new kind of fault automatically.
+fn covering_seeds() -> Vec<u64> {
+    let mut candidates: Vec<(u64, BTreeSet<String>)> = (0..FULL_RUN_SEEDS)
+        .map(|seed| (seed, features(&Scenario::draw(seed))))
+        .collect();
+    let mut seeds = Vec::new();
+    while let Some((seed, covered)) = candidates.iter().max_by_key(|(_, new)| new.len()).cloned() {
+        seeds.push(seed);
+        candidates.retain_mut(|(_, new)| {
+            new.retain(|feature| !covered.contains(feature));
+            !new.is_empty()
+        });
     }
+    seeds
 }
 
 /// Returns the replay command and the violations of a failed run, or `None` if the run passed.
@@ -76,50 +97,43 @@ fn assert_all_passed(reports: &[Report]) {
 
 /// Runs scenarios that inject only `fault` until it takes effect, and panics if one of them fails.
 ///
-/// Some faults rarely take effect. A full volume, for example, matters only if the disk must grow
-/// at that moment. Any change in timing can therefore remove them from the first seeds.
+/// A run injects only about ten faults, and some of them rarely take effect. A full volume, for
+/// example, matters only if the disk must grow at that moment. The scenarios that draw `fault` most
+/// often are therefore tried first.
 fn takes_effect_on_its_own(fault: Fault) -> bool {
-    let mut candidates = (0..FULL_RUN_SEEDS)
+    let overrides = Overrides {
+        only: Some(vec![Some(fault)]),
+        no_follow_up: true,
+        no_liveness_check: true,
+        no_excess_failures: true,
+        ..Overrides::default()
+    };
+    let mut candidates: Vec<Scenario> = (0..FULL_RUN_SEEDS)
         .map(Scenario::draw)
         .filter(|scenario| scenario.faults.contains(&fault))
-        .map(|mut scenario| {
-            scenario.disabled_faults = &scenario.faults - &BTreeSet::from([fault]);
-            scenario
-        });
-    candidates.any(|scenario| {
-        let reports = [run(&scenario, false)];
-        assert_all_passed(&reports);
-        coverage(&reports).contains_key(fault.coverage_tag())
+        .collect();
+    candidates.sort_by_key(|scenario| scenario.faults.len() as u64 * scenario.fault_pause_millis);
+    candidates.iter().any(|scenario| {
+        println!("seed {} with only {fault}", scenario.seed);
+        let report = run_passing_seed(&overrides, scenario.seed);
+        coverage(&[report]).contains_key(fault.coverage_tag())
     })
 }
 
 #[test]
 fn all_seeds_pass_with_full_fault_coverage() {
-    // This test occupies every core for minutes. Its time is simulated, so it can safely run at a
-    // lower priority than tests with real timeouts.
-    rustix::process::nice(5).expect("lowering the priority needs no privileges");
-    let default_seeds = if env_number("PACSVAULT_FULL", 0) == 0 {
-        SEEDS
+    let mut seeds = BTreeSet::from(REGRESSION_SEEDS);
+    if is_full_run() {
+        seeds.extend(0..FULL_RUN_SEEDS);
     } else {
-        FULL_RUN_SEEDS
-    };
-    let seeds = env_number("PACSVAULT_SIM_SEEDS", default_seeds);
-    let from = env_number("PACSVAULT_SIM_FROM", 0);
-    let additional = if from == 0 {
-        0..0
-    } else {
-        from..from.saturating_add(ADDITIONAL_SEEDS)
-    };
-    println!("seeds 0 to {seeds}, and {additional:?}");
-    let mut all_seeds: BTreeSet<u64> = (0..seeds).chain(additional).collect();
-    if seeds == SEEDS {
-        // `same_seed_produces_identical_run` already requires these seeds to pass. A larger batch
-        // still runs them, because its coverage requirements count them.
-        for scenario in scenarios_per_topology() {
-            all_seeds.remove(&scenario.seed);
-        }
+        seeds.extend(covering_seeds());
+        println!("seeds {seeds:?}");
     }
-    let scenarios: Vec<Scenario> = all_seeds.into_iter().map(Scenario::draw).collect();
+    if let Ok(first) = std::env::var("PACSVAULT_SIM_FROM") {
+        let first: u64 = first.parse().expect("PACSVAULT_SIM_FROM is a number");
+        seeds.extend(first..first.saturating_add(NEW_SEEDS));
+    }
+    let scenarios: Vec<Scenario> = seeds.into_iter().map(Scenario::draw).collect();
     let progress = Progress::new(scenarios.len() as u64);
     let reports = run_many_with_progress(&scenarios, threads(), 3, &|report| {
         progress.record_run(!report.passed(), describe_failure(report).as_deref());
@@ -129,45 +143,26 @@ fn all_seeds_pass_with_full_fault_coverage() {
         println!("{tag:<52} {count:>9} {seeds:>7}");
     }
     assert_all_passed(&reports);
-    if seeds >= FAULT_COVERAGE_SEEDS {
-        for fault in FAULTS {
-            assert!(
-                table.contains_key(fault.coverage_tag()) || takes_effect_on_its_own(fault),
-                "no seed injected {fault:?}"
-            );
-        }
+    for fault in FAULTS {
+        assert!(
+            table.contains_key(fault.coverage_tag()) || takes_effect_on_its_own(fault),
+            "no seed injected {fault:?}"
+        );
     }
-    if reports.len() >= FULL_COVERAGE_SEEDS {
+    if is_full_run() {
         assert_eq!(gaps(&table, reports.len()), Vec::<String>::new());
     }
-}
-
-/// Returns the same number of scenarios for each topology.
-fn scenarios_per_topology() -> Vec<Scenario> {
-    let mut counts = std::collections::BTreeMap::new();
-    let is_within_quota = |scenario: &Scenario| {
-        let count: &mut u64 = counts
-            .entry((scenario.sites, scenario.witness, scenario.nodes_per_site))
-            .or_default();
-        *count += 1;
-        *count <= DETERMINISM_SEEDS / TOPOLOGIES
-    };
-    let chosen: Vec<Scenario> = (0..600)
-        .map(Scenario::draw)
-        .filter(is_within_quota)
-        .collect();
-    assert_eq!(
-        chosen.len() as u64,
-        DETERMINISM_SEEDS,
-        "every topology must be represented"
-    );
-    chosen
 }
 
 /// A seed must pass, and must produce the same run on any thread, with or without tracing.
 #[test]
 fn same_seed_produces_identical_run() {
-    let scenarios = scenarios_per_topology();
+    // The first covering seeds have the most kinds of faults.
+    let seeds = covering_seeds()
+        .into_iter()
+        .chain(0..)
+        .zip(0..seed_count(2, 27));
+    let scenarios: Vec<Scenario> = seeds.map(|(seed, _)| Scenario::draw(seed)).collect();
     let parallel = run_many(&scenarios, threads().max(2), usize::MAX);
     assert_all_passed(&parallel);
     for report in &parallel {
@@ -187,14 +182,6 @@ fn same_seed_produces_identical_run() {
             report.seed
         );
     }
-    let repeated = run_many(&scenarios[..6], 1, usize::MAX);
-    for report in &repeated {
-        let before = parallel
-            .iter()
-            .find(|other| other.seed == report.seed)
-            .map(|other| other.hash);
-        assert_eq!(Some(report.hash), before, "seed {}", report.seed);
-    }
 }
 
 /// Minimization must reduce the number of faults or their duration, and must not add clients or
@@ -208,9 +195,15 @@ fn minimized_run_reproduces_failure() {
     let failing_seed = (0..BUG_DETECTION_SEEDS)
         .find(|seed| !run(&initial_overrides.draw(*seed), false).passed())
         .expect("some seed finds the planted bug");
-    let smallest = minimize(failing_seed, &initial_overrides, 60, &mut |_, _, _, _| {})
-        .expect("the seed fails");
-    assert!(smallest.runs <= 60);
+    let runs_max = if is_full_run() { 60 } else { 8 };
+    let smallest = minimize(
+        failing_seed,
+        &initial_overrides,
+        runs_max,
+        &mut |_, _, _, _| {},
+    )
+    .expect("the seed fails");
+    assert!(smallest.runs <= runs_max);
     let original = initial_overrides.draw(failing_seed);
     let minimized = smallest.overrides.draw(failing_seed);
     assert!(

@@ -27,7 +27,6 @@ use pacsvault_model::{
 };
 use pacsvault_ports::peer::{PeerExt, check_outcomes};
 
-const SEEDS: usize = 3;
 const STUDIES: u64 = 4;
 const FAULT_DURATION: Duration = Duration::from_secs(60);
 /// Time within which all studies must reach a tier. A study that failed repeatedly backs off for
@@ -262,13 +261,8 @@ fn has_cold_profile(scenario: &Scenario) -> bool {
 #[test]
 fn tier_transitions_preserve_content_under_faults() {
     let mut moved_count = 0;
-    let seed_multiplier = if std::env::var_os("PACSVAULT_FULL").is_some() {
-        16
-    } else {
-        1
-    };
     let scenarios = (0..u64::MAX).map(Scenario::draw).filter(has_cold_profile);
-    for scenario in scenarios.take(SEEDS * seed_multiplier) {
+    for (_, scenario) in (0..crate::support::seed_count(3, 48)).zip(scenarios) {
         let seed = scenario.seed;
         let faults = [
             Fault::Crash,

@@ -66,36 +66,37 @@ pub async fn init_cluster(cluster: &Arc<Cluster>, policy: v1::Policy) {
     }
 }
 
-/// Runs `run_scenario` on a new cluster with these `faults` for each seed. If `PACSVAULT_FULL` is
-/// set, the number of seeds is multiplied by 16.
-pub fn for_each_seed<T: Send + 'static, F: Future<Output = T> + Send + 'static>(
-    seeds: u64,
+/// Returns whether `cargo xtask test --full` started this test.
+pub fn is_full_run() -> bool {
+    std::env::var_os("PACSVAULT_FULL").is_some()
+}
+
+/// Returns the number of seeds to run: `standard` normally, and `full` in a full run.
+pub fn seed_count(standard: u64, full: u64) -> u64 {
+    if is_full_run() { full } else { standard }
+}
+
+/// Runs `run_scenario` on a new cluster with these `faults`.
+pub fn run_with_faults<T: Send + 'static, F: Future<Output = T> + Send + 'static>(
+    seed: u64,
     faults: &[Fault],
     run_scenario: impl Fn(Sim, Arc<Cluster>) -> F,
-) -> Vec<T> {
-    let run_seed = |seed| {
-        println!("seed {seed}");
-        let sim = Sim::new(seed);
-        let mut scenario = Scenario {
-            faults: faults.iter().copied().collect(),
-            ..Scenario::draw(seed)
-        };
-        if seed % PACKING_SEED_INTERVAL != 0 {
-            scenario.packing.disable();
-        }
-        let cluster = Cluster::new(&sim, scenario);
-        let result = sim.block_on(run_scenario(sim.clone(), cluster.clone()));
-        assert!(sim.panics().is_empty(), "{:?}", sim.panics());
-        cluster.shutdown();
-        sim.shutdown();
-        result
+) -> T {
+    println!("seed {seed}");
+    let sim = Sim::new(seed);
+    let mut scenario = Scenario {
+        faults: faults.iter().copied().collect(),
+        ..Scenario::draw(seed)
     };
-    let seed_multiplier = if std::env::var_os("PACSVAULT_FULL").is_some() {
-        16
-    } else {
-        1
-    };
-    (0..seeds * seed_multiplier).map(run_seed).collect()
+    if !seed.is_multiple_of(PACKING_SEED_INTERVAL) {
+        scenario.packing.disable();
+    }
+    let cluster = Cluster::new(&sim, scenario);
+    let result = sim.block_on(run_scenario(sim.clone(), cluster.clone()));
+    assert!(sim.panics().is_empty(), "{:?}", sim.panics());
+    cluster.shutdown();
+    sim.shutdown();
+    result
 }
 
 /// Runs one seed of a trial. If it fails, the panic message contains the command that replays it.
