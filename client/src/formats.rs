@@ -1,19 +1,6 @@
-//! The inventory of the stored DICOM formats, and the lossless copies of instances.
-//!
-//! A lossless copy is a document in the study of its original, so it is retained, backed up and
-//! erased with that study. A second instance would show each image twice, and a new version would
-//! replace the original, which a legal hold forbids.
-//!
-//! # Invariants
-//!
-//! - The name of a copy contains part of the original's digest, so it does not count as a copy of
-//!   content that replaces the original.
-//! - A copy has the attributes that were received, so the outgoing view hides it.
+//! The inventory of the stored DICOM formats.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    pin::pin,
-};
+use std::{collections::BTreeMap, pin::pin};
 
 use futures::{Stream, TryStreamExt, stream};
 use pacsvault_dicom::{
@@ -23,10 +10,9 @@ use pacsvault_dicom::{
 };
 use pacsvault_model::{
     catalog::{CommittedVersion, command::Attribute},
-    documents::is_lossless_copy,
-    ids::{Collection, ObjectKey, StudyItem, Uid},
+    ids::{Collection, Uid},
 };
-use pacsvault_ports::peer::{Class, ErrorCode, Freshness, ListScope, RequestError};
+use pacsvault_ports::peer::{Class, ErrorCode, ListScope, RequestError};
 
 use crate::{Client, listing::list_all};
 
@@ -37,8 +23,6 @@ const JPEG_EXTENDED: &str = "1.2.840.10008.1.2.4.51";
 const CONCURRENT_LISTINGS: usize = 8;
 /// Further formats are counted together as unknown. A writer can invent any number of formats.
 const FORMATS_MAX: usize = 100_000;
-/// The number of hexadecimal digits of the original's digest in the name of a copy.
-const NAME_DIGEST_DIGITS: usize = 16;
 
 /// One row of the inventory. A UID that the instances do not state is empty.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -56,8 +40,6 @@ pub struct Format {
 pub struct Totals {
     pub instances: u64,
     pub size_bytes: u64,
-    /// The number of those instances that have a lossless copy.
-    pub copies: u64,
 }
 
 /// A reason why future software may be unable to read a format.
@@ -70,21 +52,6 @@ pub enum Risk {
     RetiredSyntax,
     PrivateSyntax,
     Undecodable,
-}
-
-/// The current version of an instance, which may be rejected.
-pub struct StoredInstance {
-    pub version: CommittedVersion,
-    /// The key that its lossless copy has or would have.
-    pub copy_key: ObjectKey,
-    pub has_copy: bool,
-}
-
-/// The instances and the lossless copies of one study.
-pub struct StudyContents {
-    pub instances: Vec<StoredInstance>,
-    /// The copies whose original has been deleted or replaced.
-    pub orphaned_copies: BTreeSet<ObjectKey>,
 }
 
 impl Risk {
@@ -151,28 +118,22 @@ impl Format {
 }
 
 /// Counts the instances of the client's tenant by format. Only the catalog is read.
-/// `report_orphan` receives the key of each copy whose original has been deleted or replaced.
 ///
 /// # Errors
-/// See [`study_contents`].
-pub async fn inventory(
-    client: &Client,
-    report_orphan: impl Fn(&ObjectKey),
-) -> Result<BTreeMap<Format, Totals>, RequestError> {
+/// Fails if the caller lacks read access, or if the attributes cannot be decrypted.
+pub async fn inventory(client: &Client) -> Result<BTreeMap<Format, Totals>, RequestError> {
     let mut inventory = BTreeMap::<Format, Totals>::new();
-    let listings = studies(client).map_ok(|study| study_contents(client, study));
+    let listings = studies(client).map_ok(|study| list_instances(client, study));
     let mut listings = pin!(listings.try_buffer_unordered(CONCURRENT_LISTINGS));
-    while let Some(contents) = listings.try_next().await? {
-        contents.orphaned_copies.iter().for_each(&report_orphan);
-        for instance in contents.instances {
-            let mut format = Format::of(instance.version.attributes());
+    while let Some(instances) = listings.try_next().await? {
+        for instance in instances {
+            let mut format = Format::of(instance.attributes());
             if inventory.len() >= FORMATS_MAX && !inventory.contains_key(&format) {
                 format = Format::default();
             }
             let totals = inventory.entry(format).or_default();
             totals.instances += 1;
-            totals.size_bytes += instance.version.commit.size_bytes;
-            totals.copies += u64::from(instance.has_copy);
+            totals.size_bytes += instance.commit.size_bytes;
         }
     }
     Ok(inventory)
@@ -197,96 +158,24 @@ pub fn studies(client: &Client) -> impl Stream<Item = Result<Uid, RequestError>>
     pages.try_flatten()
 }
 
-/// Lists the instances of a study in the client's tenant.
-///
-/// # Errors
-/// Fails if the caller lacks read access, or if the attributes cannot be decrypted.
-pub async fn study_contents(client: &Client, study: Uid) -> Result<StudyContents, RequestError> {
-    let versions = list_all(client, &ListScope::Study(study)).await?.versions;
-    let mut copies: BTreeSet<ObjectKey> = versions
-        .iter()
-        .filter(|version| is_lossless_copy(version))
-        .map(CommittedVersion::key)
-        .collect();
-    let mut instances = Vec::new();
-    for version in versions {
-        if !version.commit.key.is_instance() {
-            continue;
-        }
-        let Some(copy_key) = copy_key(&version) else {
-            let message = format!(
-                "cannot determine the format of {}: its attributes cannot be decrypted; check the \
-                 keyring",
-                version.commit.key
-            );
-            return Err(RequestError::new(
-                Class::Reject,
-                ErrorCode::KeysUnavailable,
-                message,
-            ));
-        };
-        instances.push(StoredInstance {
-            has_copy: copies.remove(&copy_key),
-            copy_key,
-            version,
-        });
+/// Lists the current versions of the instances of a study, including rejected instances.
+async fn list_instances(
+    client: &Client,
+    study: Uid,
+) -> Result<Vec<CommittedVersion>, RequestError> {
+    let mut versions = list_all(client, &ListScope::Study(study)).await?.versions;
+    versions.retain(|version| version.commit.key.is_instance());
+    if let Some(version) = versions.iter().find(|version| version.details.is_none()) {
+        let message = format!(
+            "cannot determine the format of {}: its attributes cannot be decrypted; check the \
+             keyring",
+            version.commit.key
+        );
+        return Err(RequestError::new(
+            Class::Reject,
+            ErrorCode::KeysUnavailable,
+            message,
+        ));
     }
-    Ok(StudyContents {
-        instances,
-        orphaned_copies: copies,
-    })
-}
-
-/// Returns the keys of the lossless copies of all versions of an object. An application that
-/// deletes a single instance should also delete these.
-///
-/// # Errors
-/// Fails if a lookup fails for any reason other than a missing object.
-pub async fn copies_of(client: &Client, key: &ObjectKey) -> Result<Vec<ObjectKey>, RequestError> {
-    if !key.is_instance() {
-        return Ok(Vec::new());
-    }
-    let Some(current) = find(client, key).await? else {
-        return Ok(Vec::new());
-    };
-    let versions = client.versions_of(&current).await?;
-    let candidates: BTreeSet<ObjectKey> = versions.iter().filter_map(copy_key).collect();
-    let mut copies = Vec::new();
-    for candidate in candidates {
-        if find(client, &candidate)
-            .await?
-            .as_ref()
-            .is_some_and(is_lossless_copy)
-        {
-            copies.push(candidate);
-        }
-    }
-    Ok(copies)
-}
-
-async fn find(client: &Client, key: &ObjectKey) -> Result<Option<CommittedVersion>, RequestError> {
-    match client
-        .lookup_with_freshness(key, None, Freshness::Linearizable)
-        .await
-    {
-        Err(error) if error.class == Class::NotFound => Ok(None),
-        result => result.map(Some),
-    }
-}
-
-/// Returns `None` unless `original` is the decrypted record of an instance.
-fn copy_key(original: &CommittedVersion) -> Option<ObjectKey> {
-    let key = &original.commit.key;
-    let digest = blake3::Hash::from(original.digest()?.0).to_hex();
-    let name = format!(
-        "copy-{}-{}.dcm",
-        key.instance()?,
-        &digest[..NAME_DIGEST_DIGITS]
-    );
-    let item = StudyItem::Document(name.parse().ok()?);
-    Some(ObjectKey::in_study(
-        key.tenant.clone(),
-        key.study()?.clone(),
-        item,
-    ))
+    Ok(versions)
 }

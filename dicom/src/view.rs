@@ -16,7 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use pacsvault_model::{
     catalog::{CommittedVersion, command::Attribute},
-    documents::{ISSUER_IS_ASSIGNED, is_lossless_copy},
+    documents::ISSUER_IS_ASSIGNED,
     ids::{Uid, WallMillis},
     wire::v1,
 };
@@ -52,11 +52,10 @@ pub struct StudyView {
 }
 
 impl StudyView {
-    /// Returns whether `version` is an instance that other systems must not see, or a lossless copy.
-    /// A copy reflects neither the corrections nor the rejection of its original.
+    /// Returns whether `version` is an instance that other systems must not see.
     pub fn hides(&self, version: &CommittedVersion) -> bool {
         let instance = version.commit.key.instance();
-        instance.is_some_and(|instance| self.hidden.contains(instance)) || is_lossless_copy(version)
+        instance.is_some_and(|instance| self.hidden.contains(instance))
     }
 
     /// Returns `stored` with only the correction applied, sorted by tag.

@@ -39,7 +39,6 @@ pub mod ingest;
 pub mod instance_index;
 mod isolation;
 pub mod listing;
-pub mod lossless_copies;
 pub mod memory_limit;
 pub mod monitoring;
 pub mod outage;

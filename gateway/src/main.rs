@@ -4,12 +4,11 @@ use std::{path::PathBuf, process::ExitCode, sync::Arc, time::Duration};
 
 use anyhow::Context;
 use clap::Parser;
-use pacsvault_client::{Client, Mode, Uid};
+use pacsvault_client::{Client, Mode};
 use pacsvault_coordinator::isolation;
 use pacsvault_gateway::{
     auth_failures, config::Config, conformance, convert, dicomweb, dimse, file_checks, forwarding,
-    gateway::Gateway, hl7, lossless_copies::CopyJob, memory_limit, monitoring, outage, shutdown,
-    weak_settings,
+    gateway::Gateway, hl7, memory_limit, monitoring, outage, shutdown, weak_settings,
 };
 use pacsvault_gateway_net::{budget, tls};
 use pacsvault_gateway_s3 as s3;
@@ -80,15 +79,6 @@ struct Arguments {
     /// Print the DICOM conformance statement as Markdown, then exit
     #[arg(long)]
     conformance: bool,
-    /// Add a verified lossless copy of each instance that has this transfer syntax, then exit
-    ///
-    /// The copies are uncompressed, and the originals are kept. No listener is opened, so this can
-    /// run next to a gateway with the same configuration. See docs/operations/formats.md.
-    #[arg(long, value_name = "UID", conflicts_with_all = ["check", "check_config", "conformance"])]
-    add_lossless_copies: Option<String>,
-    /// Add copies only in the study with this Study Instance UID
-    #[arg(long, value_name = "UID", requires = "add_lossless_copies")]
-    study: Option<Uid>,
     /// Write logs as JSON, one object per line
     #[arg(long)]
     log_json: bool,
@@ -139,13 +129,6 @@ fn start(arguments: &Arguments) -> anyhow::Result<()> {
         println!("{}: configuration is valid", path.display());
         return Ok(());
     }
-    if let Some(transfer_syntax) = arguments.add_lossless_copies.clone() {
-        let job = CopyJob {
-            transfer_syntax,
-            study: arguments.study.clone(),
-        };
-        return runtime.block_on(add_lossless_copies(&config, &job));
-    }
     let filter = std::env::var("PACSVAULT_LOG").unwrap_or_else(|_| "info".to_owned());
     // Disable the logs of the `s3s` crate, which contain entire requests, including object names
     // and signatures.
@@ -155,24 +138,6 @@ fn start(arguments: &Arguments) -> anyhow::Result<()> {
     let result = runtime.block_on(serve(config, path));
     runtime.shutdown_timeout(Duration::from_secs(5));
     result
-}
-
-async fn add_lossless_copies(config: &Config, job: &CopyJob) -> anyhow::Result<()> {
-    memory_limit::install(config.memory_limit_bytes)?;
-    // Unlike the client of a serving gateway, this one does not fill the site cache.
-    let client = Client::connect(config.cluster.clone())?;
-    let summary = job
-        .run(&client, |original, result| match result {
-            Ok(copy) => println!("Verified {copy}"),
-            Err(error) => eprintln!("error: cannot copy {original}: {error}"),
-        })
-        .await?;
-    println!("{summary}");
-    anyhow::ensure!(
-        summary.failed == 0,
-        "some instances have no verified copy; their originals are unchanged"
-    );
-    Ok(())
 }
 
 fn connect(config: &Config) -> anyhow::Result<Client> {

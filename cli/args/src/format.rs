@@ -8,9 +8,8 @@ use crate::examples::examples;
 pub enum Format {
     /// Count the stored instances by SOP class, transfer syntax and year
     ///
-    /// The command flags retired, private and undecodable formats, and shows how many instances have
-    /// a lossless copy. It lists every study of the tenant, but reads no images. To add copies, run
-    /// `pacsvault-gateway --add-lossless-copies`.
+    /// The command flags retired, private and undecodable formats. It lists every study of the
+    /// tenant, but reads no images.
     #[command(after_help = examples(&[
         ("Show all formats", "pacsvault format inventory"),
         ("Show only the flagged formats", "pacsvault format inventory --flagged"),

@@ -1,6 +1,6 @@
 //! The `retention expunge` command, which requests the removal of data that was stored in error.
 
-use pacsvault_client::{Client, formats::copies_of};
+use pacsvault_client::Client;
 use pacsvault_model::catalog::{
     Command,
     command::GovernanceCommand,
@@ -60,11 +60,7 @@ pub async fn run(
 async fn deletions_of(client: &Client, name: &str) -> Result<Vec<Command>, Failure> {
     let tenant = &client.config().tenant;
     let deletions = match parse_selection(name, tenant)? {
-        Selection::Object(key) => {
-            let mut keys = copies_of(client, &key).await?;
-            keys.push(key);
-            object_delete_commands(client, &keys, None).await?
-        }
+        Selection::Object(key) => object_delete_commands(client, &[key], None).await?,
         Selection::Collection(ListScope::Study(study)) => {
             study_delete_commands(client, &format!("{tenant}/{study}")).await?
         }

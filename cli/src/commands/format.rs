@@ -2,21 +2,19 @@
 
 use pacsvault_cli_args::Format as FormatCommand;
 use pacsvault_client::formats::{self, Format, Risk, Totals};
-use pacsvault_model::ids::ObjectKey;
 use serde_json::{Value, json};
 
 use crate::{
     context::Context,
     failure::Failure,
-    output::{Listing, Report, Row, eprint_line, size_text},
+    output::{Listing, Row, eprint_line, size_text},
 };
 
 pub async fn run(context: &Context, command: FormatCommand) -> Result<(), Failure> {
     let FormatCommand::Inventory { flagged } = command;
     let client = context.connect()?;
     let mut listing = Listing::new(context.out);
-    let report_orphan = |key: &ObjectKey| context.out.print_to_stderr(&OrphanedCopy(key));
-    for (format, totals) in formats::inventory(&client, report_orphan).await? {
+    for (format, totals) in formats::inventory(&client).await? {
         let flags = Vec::from_iter(format.risks().into_iter().map(Risk::name));
         if !flagged || !flags.is_empty() {
             listing.push(&InventoryRow {
@@ -43,27 +41,10 @@ pub async fn run(context: &Context, command: FormatCommand) -> Result<(), Failur
             "YEAR",
             "INSTANCES",
             "SIZE",
-            "COPIES",
             "FLAGS",
         ]);
     }
     Ok(())
-}
-
-struct OrphanedCopy<'a>(&'a ObjectKey);
-
-impl Report for OrphanedCopy<'_> {
-    fn json(&self) -> Value {
-        json!({"orphaned_copy": self.0.to_string()})
-    }
-
-    fn text(&self) -> String {
-        format!(
-            "warning: the original of {} was deleted or replaced; remove this copy with `pacsvault \
-             object delete` unless you still need it",
-            self.0
-        )
-    }
 }
 
 struct InventoryRow {
@@ -82,7 +63,6 @@ impl Row for InventoryRow {
             "year": self.format.year,
             "instances": self.totals.instances,
             "size_bytes": self.totals.size_bytes,
-            "copies": self.totals.copies,
             "flags": self.flags,
         })
     }
@@ -97,7 +77,6 @@ impl Row for InventoryRow {
             or_unknown(&year.unwrap_or_default()),
             self.totals.instances.to_string(),
             size_text(self.totals.size_bytes),
-            self.totals.copies.to_string(),
             self.flags.join(", "),
         ]
     }

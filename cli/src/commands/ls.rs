@@ -153,8 +153,7 @@ async fn list_objects(
         let layout = client.layout().await?;
         let view = outgoing_view(client, &page.versions).await?;
         for current in page.versions {
-            let is_rejected = current.commit.key.is_instance()
-                && view.as_ref().is_some_and(|view| view.hides(&current));
+            let is_rejected = view.as_ref().is_some_and(|view| view.hides(&current));
             if is_rejected && !args.original {
                 omitted_count += 1;
                 continue;

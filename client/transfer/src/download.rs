@@ -143,12 +143,10 @@ impl Download {
         all_versions: bool,
         view: Option<&StudyView>,
     ) -> Result<Self, RequestError> {
-        let rejected_count = current
-            .extract_if(.., |version| view.is_some_and(|view| view.hides(version)))
-            .filter(|hidden| hidden.commit.key.is_instance())
-            .count();
+        let listed_count = current.len();
+        current.retain(|version| !view.is_some_and(|view| view.hides(version)));
         let mut summary = Summary {
-            rejected: rejected_count as u64,
+            rejected: (listed_count - current.len()) as u64,
             ..Summary::default()
         };
         let passes = plan_passes(client, current, all_versions, view, &mut summary).await?;

@@ -16,8 +16,6 @@ pub const DELETE_MARKER: &str = "application/vnd.pacsvault.delete-marker";
 /// The media type of a study's correction. Its attributes override those of the study's instances
 /// (see [`TARGET_PATIENT_IDS`]), and its versions form the correction history.
 pub const CORRECTION: &str = "application/vnd.pacsvault.correction";
-/// The media type of a DICOM file that is a copy of an instance in another transfer syntax.
-pub const LOSSLESS_COPY: &str = "application/vnd.pacsvault.lossless-copy";
 /// The DICOM tag Other Patient IDs. In a correction, it lists the patient IDs of the instances to
 /// which the correction applies, separated by `\`. A correction without this attribute applies to
 /// all instances.
@@ -44,11 +42,6 @@ pub fn correction_key(tenant: &Tenant, study: &Uid) -> ObjectKey {
 /// could not undo a correction that had another media type.
 pub fn is_correction(version: &CommittedVersion) -> bool {
     version.commit.media_type == CORRECTION
-}
-
-/// Returns whether a version is a document of a study with the media type [`LOSSLESS_COPY`].
-pub fn is_lossless_copy(version: &CommittedVersion) -> bool {
-    version.commit.key.document().is_some() && version.commit.media_type == LOSSLESS_COPY
 }
 
 /// Returns whether a version with this key and media type can be a member of a pack.

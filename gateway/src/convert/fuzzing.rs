@@ -24,7 +24,6 @@ pub fn plan(file: &[u8], attributes: &[Attribute]) -> bool {
             target_syntax: JPEG_LS_LOSSLESS.to_owned(),
         },
         Operation::Decode { frame },
-        Operation::Fingerprint,
         Operation::Compress { frame },
         Operation::Render {
             frame,

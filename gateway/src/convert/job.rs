@@ -96,8 +96,6 @@ pub enum Operation {
     Decode {
         frame: FrameSelector,
     },
-    /// Hashes the attributes and the decoded pixel data.
-    Fingerprint,
     /// Encodes a frame as JPEG-LS Lossless.
     Compress {
         frame: FrameSelector,
@@ -215,8 +213,6 @@ impl Job {
                 let pixel_bytes = all_frames_bytes.min(u32::MAX.into());
                 (frame_bytes, reencoded_bytes + pixel_bytes)
             }
-            Operation::Fingerprint if is_native => (0, 0),
-            Operation::Fingerprint => (frame_bytes, 0),
             Operation::Decode { .. } => (frame_bytes, frame_bytes),
             Operation::Compress { .. } => (frame_bytes, COMPRESSION_EXPANSION * frame_bytes),
             Operation::Render { options, .. } => {
@@ -241,13 +237,7 @@ impl Job {
         } else {
             WORKING_BYTES_PER_SAMPLE * frame_samples
         };
-        // A fingerprint has no output whose progress would extend the time limit.
-        let unreported_bytes = if operation == Operation::Fingerprint {
-            all_frames_bytes.min(u32::MAX.into())
-        } else {
-            loaded_bytes
-        };
-        let initial_time_s = BASE_TIME_S + unreported_bytes / MIB;
+        let initial_time_s = BASE_TIME_S + loaded_bytes / MIB;
         let mut job = Self {
             operation,
             output_bytes_max,

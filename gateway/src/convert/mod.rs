@@ -1,5 +1,5 @@
 //! Transcodes instances, and decodes and renders frames, for retrieval. Stored data is never
-//! modified.
+//! converted.
 //!
 //! Image decoders are complex, and some are written in or translated from C and C++, so each
 //! conversion runs in a new, sandboxed process.
@@ -46,10 +46,7 @@ use pacsvault_dicom::{
     transfer_syntax::{DEFLATED, EXPLICIT_LITTLE},
 };
 use pacsvault_gateway_net::budget;
-use pacsvault_model::{
-    catalog::{CommittedVersion, command::Attribute},
-    ids::Digest,
-};
+use pacsvault_model::catalog::{CommittedVersion, command::Attribute};
 pub use pixels::YBR_FULL_422;
 use task::Conversion;
 pub use worker::run_if_requested as run_decoder_process_if_requested;
@@ -148,17 +145,6 @@ pub async fn transcode(
         Some((chunk.map_err(io::Error::other), conversion))
     });
     Ok(stream::iter([Ok(first)]).chain(rest.fuse()).boxed())
-}
-
-/// Returns a hash of the attributes and the decoded pixel data of `file`. Transcoding to a native
-/// transfer syntax changes it only if information is lost.
-pub async fn fingerprint(file: InputFile) -> Result<Digest, ConvertError> {
-    let mut conversion = Conversion::start(Operation::Fingerprint, file, Bytes::new());
-    let hash = conversion.first_chunk().await?;
-    hash[..]
-        .try_into()
-        .map(Digest)
-        .map_err(|_| ConvertError::InvalidResult)
 }
 
 /// Returns the uncompressed pixel data of a frame, encoded as in Explicit VR Little Endian.

@@ -259,7 +259,7 @@ fn has_expected_format(operation: &Operation, result: &[u8]) -> bool {
         Operation::Render { .. } | Operation::Compress { .. } => {
             result.starts_with(b"\xff\xd8\xff")
         }
-        Operation::Transcode { .. } | Operation::Decode { .. } | Operation::Fingerprint => true,
+        Operation::Transcode { .. } | Operation::Decode { .. } => true,
     }
 }
 

@@ -1,7 +1,6 @@
 //! The `study delete` and `object delete` commands.
 
 use pacsvault_cli_args::ObjectDelete;
-use pacsvault_client::formats::copies_of;
 use pacsvault_model::ids::{ObjectKey, VersionNumber};
 use pacsvault_ports::peer::{Class, ErrorCode};
 use serde_json::{Value, json};
@@ -14,14 +13,12 @@ use crate::{
     resolve::object::{Selection, list_nonempty, parse_selection},
 };
 
-/// Deletes one object with its lossless copies, or every object in a study or bucket.
+/// Deletes one object, or every object in a study or bucket.
 pub async fn run(context: &Context, args: ObjectDelete) -> Result<(), Failure> {
     let client = context.connect()?;
     let text = args.object;
     let keys: Vec<ObjectKey> = match parse_selection(&text, &client.config().tenant)? {
-        Selection::Object(key) if args.version_number.is_some() => vec![key],
-        // The copies come first, because a repeated command can find them only through the original.
-        Selection::Object(key) => [copies_of(&client, &key).await?, vec![key]].concat(),
+        Selection::Object(key) => vec![key],
         Selection::Collection(_) if args.version_number.is_some() => {
             return Err(Failure::usage(
                 "--version requires the key of a single object",

@@ -17,7 +17,6 @@ use pacsvault_client::{Client, outgoing::to_request_error};
 use pacsvault_dicom::view::StudyView;
 use pacsvault_model::{
     catalog::CommittedVersion,
-    documents::is_lossless_copy,
     ids::{ObjectKey, VersionNumber},
 };
 use pacsvault_ports::peer::ErrorCode;
@@ -128,12 +127,6 @@ async fn select_content(
     args: &Get,
     version: &CommittedVersion,
 ) -> Result<Content, Failure> {
-    if is_lossless_copy(version) && !args.original {
-        return Err(Failure::usage(
-            "a lossless copy requires --original, because it does not reflect corrections, merges \
-             or rejections",
-        ));
-    }
     let view = requested_view(client, args, std::slice::from_ref(version)).await?;
     if view.as_ref().is_some_and(|view| view.hides(version)) {
         let text = format!("cannot retrieve {}: it has been rejected", version.key());

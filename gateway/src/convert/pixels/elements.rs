@@ -23,7 +23,7 @@ use pacsvault_dicom::{
 /// The File Meta Information must end within this many bytes. It usually has a few hundred.
 const FILE_META_BYTES_MAX: u64 = 256 << 10;
 /// The size of the pieces in which a value is copied. It is a multiple of every word size.
-pub const PIECE_BYTES: usize = 64 << 10;
+const PIECE_BYTES: usize = 64 << 10;
 
 /// The header of an element or an item.
 #[derive(Debug, Clone, Copy)]

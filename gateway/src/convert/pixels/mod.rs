@@ -8,7 +8,6 @@
 //! | `frames` | Divides the pixel data into frames |
 //! | `codec`, `jpeg`, `rle` | Decompress and compress one frame |
 //! | `transcode` | Writes an instance in another transfer syntax |
-//! | `fingerprint` | Hashes the content of an instance, to verify a transcoded copy |
 //! | `select` | Finds one frame and the attributes that apply to it |
 //! | `render`, `grayscale`, `lut` | Turn one frame into a JPEG or PNG image |
 //!
@@ -22,7 +21,6 @@
 
 mod codec;
 mod elements;
-mod fingerprint;
 mod frames;
 mod grayscale;
 mod jpeg;
@@ -56,7 +54,6 @@ pub fn convert(
         Operation::Transcode { target_syntax } => {
             return transcode::transcode(input, target_syntax, output);
         }
-        Operation::Fingerprint => fingerprint::fingerprint(input)?.as_bytes().to_vec(),
         Operation::Decode { frame } => select::select(input, *frame, Purpose::Pixels)?.frame.bytes,
         Operation::Compress { frame } => {
             jpeg::encode_ls(select::select(input, *frame, Purpose::Pixels)?.frame)?

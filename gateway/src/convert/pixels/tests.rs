@@ -187,30 +187,3 @@ fn deeply_nested_sequences_are_rejected() {
     let error = transcode(&file).expect_err("the nesting is too deep");
     assert!(error.to_string().contains("too deep"), "{error}");
 }
-
-#[test]
-fn fingerprint_changes_with_the_content_but_not_with_the_syntax() -> anyhow::Result<()> {
-    let mut attributes = DataSet::default();
-    attributes.push_text(tags::PATIENT_ID, "P1", "");
-    attributes.elements.extend(image(3, 8, 1).elements);
-    let original = encapsulated(JPEG_LS_LOSSLESS, &attributes, &[&jpeg_ls(&[1, 2, 3])?])?;
-    let expected = run(&Operation::Fingerprint, &original)?;
-    for syntax in [EXPLICIT_LITTLE, EXPLICIT_BIG, IMPLICIT_LITTLE] {
-        let target_syntax = syntax.to_owned();
-        let mut copy = FileMeta::new("1", "1", syntax).encode();
-        let data_offset = copy.len();
-        copy.extend(run(&Operation::Transcode { target_syntax }, &original)?);
-        assert_eq!(run(&Operation::Fingerprint, &copy)?, expected);
-        if syntax != IMPLICIT_LITTLE {
-            continue;
-        }
-        // Without VRs, every byte of the data set is significant.
-        for offset in data_offset..copy.len() {
-            let mut damaged = copy.clone();
-            damaged[offset] ^= 0x40;
-            let result = run(&Operation::Fingerprint, &damaged).ok();
-            assert_ne!(result.as_ref(), Some(&expected), "offset {offset}");
-        }
-    }
-    Ok(())
-}

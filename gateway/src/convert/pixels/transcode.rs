@@ -33,7 +33,7 @@ const POSSIBLY_LOSSY_SYNTAXES: [&str; 4] = [
     "1.2.840.10008.1.2.4.203",
 ];
 /// These attributes describe the fragments of the stored pixel data.
-pub const FRAGMENT_TAGS: [u32; 3] = [
+const FRAGMENT_TAGS: [u32; 3] = [
     tags::EXTENDED_OFFSET_TABLE,
     tags::EXTENDED_OFFSET_TABLE_LENGTHS,
     tags::ENCAPSULATED_PIXEL_DATA_VALUE_TOTAL_LENGTH,
@@ -84,13 +84,6 @@ pub fn transcode(
     transcoder.run()
 }
 
-/// Returns whether compression in `syntax` may have lost information, given the stored value of
-/// Lossy Image Compression.
-pub fn has_lossy_frames(syntax: &str, stored_flag: &str) -> bool {
-    LOSSY_SYNTAXES.contains(&syntax)
-        || (POSSIBLY_LOSSY_SYNTAXES.contains(&syntax) && stored_flag != "00")
-}
-
 impl Transcoder<'_> {
     fn run(mut self) -> anyhow::Result<()> {
         let root = self.reader.root();
@@ -135,10 +128,10 @@ impl Transcoder<'_> {
             Some(header) => self.reader.load(header, self.reader.root())?,
             None => DataSet::default(),
         };
-        let is_lossy = has_lossy_frames(
-            self.reader.syntax(),
-            &flag.ascii(tags::LOSSY_IMAGE_COMPRESSION),
-        );
+        let syntax = self.reader.syntax();
+        let is_declared_lossless = flag.ascii(tags::LOSSY_IMAGE_COMPRESSION) == "00";
+        let is_lossy = LOSSY_SYNTAXES.contains(&syntax)
+            || (POSSIBLY_LOSSY_SYNTAXES.contains(&syntax) && !is_declared_lossless);
         if is_lossy && self.attributes.get(tags::ROWS).is_some() {
             flag.elements.clear();
             flag.push_text(tags::LOSSY_IMAGE_COMPRESSION, "01", "");
