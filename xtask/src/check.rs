@@ -14,6 +14,10 @@ pub struct CheckOptions {
     /// and the checks that compile code, such as Clippy
     #[arg(long)]
     pure: bool,
+    /// Also build the API documentation, the planted bugs and the other feature sets, and check the
+    /// dependencies for security advisories, which needs internet access
+    #[arg(long, conflicts_with = "pure")]
+    full: bool,
 }
 
 /// Runs the static checks and stops at the first failure. Does not modify the source tree.
@@ -41,10 +45,9 @@ pub fn run(options: &CheckOptions) -> anyhow::Result<()> {
         .provide_or_skip("the check of licenses, banned crates and sources")?
     {
         let mut deny = tools::command("cargo-deny");
-        tools::run(
-            deny.args(["--locked", "check", "licenses", "bans", "sources"])
-                .current_dir(tools::root()),
-        )?;
+        deny.args(["--locked", "check", "licenses", "bans", "sources"]);
+        deny.args(options.full.then_some("advisories"));
+        tools::run(deny.current_dir(tools::root()))?;
     }
     tools::run(Build::Development.cargo("clippy").args([
         "--all-targets",
@@ -52,8 +55,27 @@ pub fn run(options: &CheckOptions) -> anyhow::Result<()> {
         "--deny",
         "warnings",
     ]))?;
+    if !options.full {
+        return Ok(());
+    }
+    check_release_features()?;
     bugs::check_compiles()?;
     check_api_documentation()
+}
+
+/// Lints the product without the features that only tests use, as in a release, and builds it with
+/// the optional `otlp` feature.
+fn check_release_features() -> anyhow::Result<()> {
+    let mut clippy = tools::cargo_command();
+    clippy.args(["clippy", "--workspace", "--", "--deny", "warnings"]);
+    Build::Development.select_rocksdb(&mut clippy);
+    tools::run(&mut clippy)?;
+    tools::run(Build::Development.cargo("build").args([
+        "--bin",
+        "pacsvault-node",
+        "--features",
+        "pacsvault-node/otlp",
+    ]))
 }
 
 fn check_workflows() -> anyhow::Result<()> {

@@ -4,7 +4,7 @@
 //! timeouts are configured in `.config/nextest.toml`. Tests whose prerequisites are unavailable are
 //! deselected and reported as skipped.
 
-use std::{collections::BTreeSet, fs, io::ErrorKind, process::Command};
+use std::{collections::BTreeSet, fs, io::ErrorKind, process::Command, thread};
 
 use anyhow::{Context, bail, ensure};
 use serde_json::Value;
@@ -21,6 +21,9 @@ const CRASH_MARKER: &str = "CRASH-CROSSED ";
 /// Functions named `child` are not tests. They are the entry points of the processes that crash
 /// tests start.
 const CHILD_ENTRY_POINTS: &str = "test(/(^|::)child$/)";
+
+/// The number of tests whose durations are listed after a run.
+const SLOWEST_TESTS: usize = 10;
 
 /// Which tests to run, and how.
 pub struct Selection {
@@ -42,6 +45,8 @@ pub struct Results {
     pub skipped: BTreeSet<String>,
     /// The crash points that passing tests exercised.
     pub crash_points: BTreeSet<String>,
+    /// The duration in seconds and the name of each test, slowest first.
+    durations: Vec<(f64, String)>,
 }
 
 /// Builds and runs the selected tests.
@@ -54,8 +59,15 @@ pub fn run(selection: &Selection) -> anyhow::Result<Results> {
         .context("cannot install cargo-nextest, which runs the tests")?;
     let mut unavailable = Vec::new();
     if !selection.unit_tests_only {
-        unavailable = provide_prerequisites(selection)?;
-        Build::Development.build_product()?;
+        // Installing the tools mostly waits for downloads, so it runs during the build.
+        unavailable = thread::scope(|scope| {
+            let installation = scope.spawn(|| provide_prerequisites(selection));
+            Build::Development.build_product()?;
+            tools::run(nextest("run", selection, "all()").arg("--no-run"))?;
+            installation
+                .join()
+                .expect("the installation does not panic")
+        })?;
     }
 
     let profile = if selection.full { "full" } else { "default" };
@@ -101,6 +113,10 @@ pub fn run(selection: &Selection) -> anyhow::Result<Results> {
             println!("SKIPPED because {reason}\n  {}", tests.join("\n  "));
         }
         results.skipped.extend(tests);
+    }
+    println!("Slowest tests:");
+    for (seconds, name) in results.durations.iter().take(SLOWEST_TESTS) {
+        println!("{seconds:8.1} s  {name}");
     }
     println!(
         "Nextest's summary counts tests that were not selected, such as those for --full, as \
@@ -175,9 +191,7 @@ fn nextest(subcommand: &str, selection: &Selection, filterset: &str) -> Command 
         command.args(["--run-ignored", "all"]);
     }
     if selection.full || prerequisites::skips_are_errors() {
-        command
-            .env_remove("PACSVAULT_SIM_SEEDS")
-            .env_remove("PROPTEST_CASES");
+        command.env_remove("PROPTEST_CASES");
     }
     if !selection.full && std::env::var_os("RUSTC_WRAPPER").is_none() {
         command.env("RUSTC_WRAPPER", tools::root().join("xtask/rustc-wrapper"));
@@ -222,6 +236,9 @@ fn parse_report(xml: &str) -> anyhow::Result<Results> {
             .attribute("name")
             .context("a test case has no name")?
             .to_owned();
+        if let Some(seconds) = test.attribute("time") {
+            results.durations.push((seconds.parse()?, name.clone()));
+        }
         let is_output =
             |node: &roxmltree::Node| matches!(node.tag_name().name(), "system-out" | "system-err");
         // Any other element describes a failure, an error, or a failed attempt before a retry.
@@ -243,6 +260,7 @@ fn parse_report(xml: &str) -> anyhow::Result<Results> {
             lines.filter_map(|line| line.split_once(CRASH_MARKER)?.1.split_whitespace().next());
         results.crash_points.extend(crash_points.map(str::to_owned));
     }
+    results.durations.sort_by(|a, b| b.0.total_cmp(&a.0));
     Ok(results)
 }
 

@@ -42,11 +42,12 @@ pub struct TestOptions {
     /// Build and run only the unit tests of libraries
     #[arg(long)]
     lib: bool,
-    /// Add the soak tests, which take hours: 1,000 simulator seeds, planted bugs, longer loads and
-    /// a rolling upgrade
+    /// Add the soak tests, which take hours: 1,000 fixed and 100 new simulator seeds, planted
+    /// bugs, longer loads and a rolling upgrade
     #[arg(long)]
     full: bool,
-    /// Seed for the property tests [default: derived from the commit, or from the time with --full]
+    /// Seed for the property tests, and the first new simulator seed of --full [default: derived
+    /// from the commit, or from the time with --full]
     #[arg(long)]
     seed: Option<u64>,
 }
@@ -88,6 +89,7 @@ pub fn run(options: &TestOptions) -> anyhow::Result<()> {
     let mut environment = vec![("PROPTEST_RNG_SEED", seed.to_string())];
     if options.full {
         environment.push(("PACSVAULT_FULL", "1".to_owned()));
+        environment.push(("PACSVAULT_SIM_FROM", seed.to_string()));
         if env::var_os(PREVIOUS_BIN_DIR_VARIABLE).is_none() {
             environment.push((
                 PREVIOUS_BIN_DIR_VARIABLE,
