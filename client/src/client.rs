@@ -227,8 +227,8 @@ impl Client {
         })
     }
 
-    /// Returns a client whose lookups, listings, searches and reads show the cluster as it was at
-    /// `time`. These requests require the `curator` role.
+    /// Returns a client whose lookups, listings and reads show the cluster as it was at `time`.
+    /// These requests require the `curator` role. Its searches fail with `PV-INVALID-ARGUMENT`.
     #[must_use]
     pub fn as_of(&self, time: WallMillis) -> Self {
         let reader = ObjectReader::new(self.content.clone(), Some(time));

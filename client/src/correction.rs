@@ -215,27 +215,6 @@ impl Corrections {
         Ok(studies)
     }
 
-    /// Returns the corrected attributes of each study with the given Patient ID.
-    ///
-    /// # Errors
-    /// Returns `PV-INVALID-ARGUMENT` if `id` is empty or contains a wildcard or a backslash.
-    pub async fn patient_studies(&self, id: &str) -> Result<Vec<Vec<Attribute>>, RequestError> {
-        check_patient_id(id)?;
-        self.search_studies(Attribute {
-            tag: tags::PATIENT_ID,
-            value: id.to_owned(),
-        })
-        .await
-    }
-
-    /// Returns all studies that match one key.
-    async fn search_studies(&self, key: Attribute) -> Result<Vec<Vec<Attribute>>, RequestError> {
-        let mut studies = Vec::new();
-        self.for_each_page(vec![key], |rows| studies.extend(rows))
-            .await?;
-        Ok(studies)
-    }
-
     async fn for_each_page(
         &self,
         filters: Vec<Attribute>,

@@ -5,13 +5,13 @@
 //! - A restore changes only metadata and deletes nothing.
 //! - Repeating a restore completes an interrupted one.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use pacsvault_client::{Client, correction::corrected_attributes};
 use pacsvault_model::{
     catalog::{Command, command::GovernanceCommand, history::RestorePoint},
-    ids::{ObjectKey, ObjectScope, WallMillis},
+    ids::{ObjectKey, ObjectScope, Uid, WallMillis},
     wire::{parse, v1},
 };
 use pacsvault_ports::peer::{ListScope, RequestError};
@@ -80,6 +80,26 @@ struct DifferencePages<'a> {
     restore: &'a PointInTimeRestore<'a>,
     remaining_scopes: &'a [ObjectScope],
     page_token: Bytes,
+}
+
+/// Returns the studies in the tenant of `client` whose correction has changed since `time`.
+pub async fn studies_with_changed_correction(
+    client: &Client,
+    time: WallMillis,
+) -> Result<BTreeSet<Uid>, RequestError> {
+    let scope = ObjectScope::for_tenant(&client.config().tenant);
+    let mut studies = BTreeSet::new();
+    let mut page_token = Bytes::new();
+    loop {
+        let page = list_changes(client, &scope, time, page_token).await?;
+        for change in page.changes.iter().filter(|change| change.correction) {
+            studies.extend(changed_key(change)?.study().cloned());
+        }
+        page_token = page.next_page_token;
+        if page_token.is_empty() {
+            return Ok(studies);
+        }
+    }
 }
 
 impl PointInTimeRestore<'_> {
@@ -174,22 +194,14 @@ impl DifferencePages<'_> {
             return Ok(None);
         };
         let page_token = std::mem::take(&mut self.page_token);
-        let page = self
-            .restore
-            .client
-            .call(v1::ListChangesRequest {
-                scope: scope.to_string(),
-                as_of_millis: self.restore.time.0,
-                page_token,
-            })
-            .await?;
+        let page = list_changes(self.restore.client, scope, self.restore.time, page_token).await?;
         self.page_token = page.next_page_token;
         if self.page_token.is_empty() {
             self.remaining_scopes = rest;
         }
         let mut differences = Vec::new();
         for entry in page.changes {
-            let key = parse("key", entry.key.clone()).map_err(|error| invalid_argument(&error))?;
+            let key = changed_key(&entry)?;
             differences.extend(self.classify(&key, &entry).await?.map(|change| Difference {
                 key,
                 change,
@@ -235,4 +247,22 @@ impl DifferencePages<'_> {
             },
         ))
     }
+}
+
+async fn list_changes(
+    client: &Client,
+    scope: &ObjectScope,
+    time: WallMillis,
+    page_token: Bytes,
+) -> Result<v1::ListChangesResponse, RequestError> {
+    let request = v1::ListChangesRequest {
+        scope: scope.to_string(),
+        as_of_millis: time.0,
+        page_token,
+    };
+    client.call(request).await
+}
+
+fn changed_key(change: &v1::ObjectChange) -> Result<ObjectKey, RequestError> {
+    parse("key", change.key.clone()).map_err(|error| invalid_argument(&error))
 }

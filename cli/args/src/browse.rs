@@ -101,6 +101,4 @@ pub struct Find {
     /// Print only the number of results
     #[arg(long)]
     pub count: bool,
-    #[command(flatten)]
-    pub point_in_time: AsOf,
 }

@@ -115,7 +115,7 @@ fn parse_sort_key(text: &str) -> Result<(u32, bool), Failure> {
 
 pub async fn run(context: &Context, args: args::Find) -> Result<(), Failure> {
     let (filters, fuzzy) = parse_terms(&args.conditions)?;
-    let client = context.connect_as_of(args.point_in_time).await?;
+    let client = context.connect()?;
     let level = match args.level {
         ResultLevel::Patients => FindLevel::Patient,
         ResultLevel::Studies => FindLevel::Study,

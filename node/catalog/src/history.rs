@@ -333,15 +333,6 @@ pub fn has_correction(
     Ok(found.is_some())
 }
 
-/// Returns whether `study` has gained or lost a version after `time`.
-pub fn is_changed_after(
-    view: &dyn View,
-    study: &ObjectScope,
-    time: WallMillis,
-) -> Result<bool, Error> {
-    Ok(totals_if_unchanged(view, study, time)?.is_none())
-}
-
 /// Like [`crate::studies::series_groups`], but as of the given time if there is one, and without
 /// the instances in `hidden`. This function reads every instance of the study.
 pub fn series_groups(
@@ -403,17 +394,15 @@ pub fn series_groups(
 pub fn first_stored(
     view: &dyn View,
     scope: &ObjectScope,
-    as_of: Option<WallMillis>,
 ) -> Result<BTreeMap<Bytes, WallMillis>, Error> {
     let mut times = BTreeMap::new();
     let mut resolver = Resolver::new(view);
     let range = keys::prefix_range(keys::object(&scope_prefix(scope)));
-    visit_objects(view, range, |name, object| {
-        let record = match as_of {
-            Some(time) => readable_at(view, name, &object, time)?,
-            None => object.current,
-        };
-        let version = record.map(|record| resolver.resolve(record)).transpose()?;
+    visit_objects(view, range, |_, object| {
+        let version = object
+            .current
+            .map(|record| resolver.resolve(record))
+            .transpose()?;
         if let Some(version) = version.filter(|version| version.commit.key.is_instance()) {
             let attributes = version.commit.encryption.study;
             let earliest = times.entry(attributes).or_insert(version.time);

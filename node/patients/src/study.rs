@@ -185,7 +185,7 @@ impl<'a> Study<'a> {
             return Ok(BTreeMap::new());
         }
         let view = self.registry.view;
-        Ok(history::first_stored(view, &self.scope(), self.as_of)?)
+        Ok(history::first_stored(view, &self.scope())?)
     }
 
     /// Returns the attributes of each visible group, with the correction but not the rules applied.

@@ -139,45 +139,6 @@ impl Database {
         })
     }
 
-    /// Returns the directory that contains the database.
-    pub(crate) fn dir(&self) -> &Path {
-        self.path.parent().unwrap_or(&self.path)
-    }
-
-    /// Copies the database to `dir`, creating the directory if necessary. The copy uses the same
-    /// key.
-    pub(crate) fn copy_to(&self, dir: &Path) -> Result<Self, String> {
-        let path = dir.join("studies.db");
-        let copy_files = || {
-            // Only the writer changes the file and its write-ahead log, so holding its lock gives a
-            // consistent copy.
-            let _writer = self.writer();
-            fs::create_dir_all(dir)?;
-            fs::copy(&self.path, &path)?;
-            let [from, to] = [&self.path, &path].map(|path| path.with_extension("db-wal"));
-            if from.exists() {
-                fs::copy(from, to).map(drop)
-            } else {
-                Ok(())
-            }
-        };
-        copy_files().map_err(|error| {
-            format!(
-                "cannot copy the search database to {}: {error}",
-                dir.display()
-            )
-        })?;
-        let writer =
-            Mutex::new(connect(&path, &self.key_pragma, false).map_err(|error| error.to_string())?);
-        Ok(Self {
-            path,
-            key_pragma: self.key_pragma.clone(),
-            writer,
-            readers: Mutex::default(),
-            is_loaded: AtomicBool::new(true),
-        })
-    }
-
     fn writer(&self) -> MutexGuard<'_, Connection> {
         self.writer.lock().unwrap_or_else(PoisonError::into_inner)
     }

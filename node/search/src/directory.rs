@@ -8,8 +8,7 @@
 //!
 //! A directory is named `GENERATION-INDEX-TIME` after the key generation of its database and the
 //! latest erasure that the catalog had applied before the database was created. It has never
-//! contained data of that or any earlier erasure. The name of a point-in-time copy is the name of
-//! its source, followed by a dot and a suffix.
+//! contained data of that or any earlier erasure.
 
 use std::{
     fs::{self, File},
@@ -35,9 +34,8 @@ impl DatabaseName {
         root.join(format!("{}-{}-{}", self.generation, index.0, time.0))
     }
 
-    /// Parses the name of a database or of a copy of it.
     fn parse(path: &Path) -> Option<Self> {
-        let (generation, erasure) = path.file_stem()?.to_str()?.split_once('-')?;
+        let (generation, erasure) = path.file_name()?.to_str()?.split_once('-')?;
         let (index, time) = erasure.split_once('-')?;
         Some(Self {
             generation: generation.parse().ok()?,
@@ -49,7 +47,7 @@ impl DatabaseName {
     }
 }
 
-/// Lists the databases and copies in `root`.
+/// Lists the databases in `root`.
 fn list(root: &Path) -> io::Result<Vec<(DatabaseName, PathBuf)>> {
     let entries = match fs::read_dir(root) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
@@ -71,8 +69,8 @@ pub(crate) fn newest(root: &Path, generation: u32) -> Option<DatabaseName> {
         .max_by_key(|name| (name.swept.time, name.swept.index))
 }
 
-/// Removes all databases and copies except the database `keep`. Connections that have the files
-/// open are not affected. A failure is logged, and [`is_swept`] reveals it.
+/// Removes all databases except `keep`. Connections that have the files open are not affected. A
+/// failure is logged, and [`is_swept`] reveals it.
 pub(crate) fn remove_all_except(root: &Path, keep: Option<DatabaseName>) {
     let keep = keep.map(|name| name.path(root));
     for (_, path) in list(root).unwrap_or_default() {
@@ -84,8 +82,7 @@ pub(crate) fn remove_all_except(root: &Path, keep: Option<DatabaseName>) {
     }
 }
 
-/// Returns whether no database or copy in `root` can contain data of `erasure`, even after a power
-/// loss.
+/// Returns whether no database in `root` can contain data of `erasure`, even after a power loss.
 pub(crate) fn is_swept(root: &Path, erasure: ErasurePoint) -> bool {
     let is_clean = list(root)
         .is_ok_and(|databases| databases.iter().all(|(name, _)| name.swept.covers(erasure)));
@@ -111,15 +108,12 @@ mod tests {
     }
 
     #[test]
-    fn copy_of_older_database_is_not_swept() {
+    fn older_database_is_not_swept() {
         let root = tempfile::tempdir().expect("a temporary directory is created");
         let root = root.path();
         let erasure = name(5).swept;
         assert!(is_swept(root, erasure), "there is no database");
-        for path in [
-            name(5).path(root),
-            name(4).path(root).with_extension("past-1"),
-        ] {
+        for path in [name(5).path(root), name(4).path(root)] {
             fs::create_dir(path).expect("the directory is created");
         }
         assert_eq!(newest(root, 1), Some(name(5)));

@@ -21,7 +21,7 @@ use pacsvault_dicom::tags;
 use pacsvault_keys::Keyring;
 use pacsvault_model::{
     catalog::{View, query::ChangedStudy},
-    ids::{Digest, LogIndex, ObjectScope, Uid, WallMillis},
+    ids::{Digest, LogIndex, ObjectScope, Uid},
 };
 use pacsvault_patients::{registry::Registry, study::Study};
 
@@ -31,7 +31,7 @@ use crate::{
 };
 
 /// The number of studies that are read and written in one batch.
-pub(crate) const STUDIES_PER_BATCH: usize = 512;
+const STUDIES_PER_BATCH: usize = 512;
 /// The number of threads that read the catalog during the initial load. Reading a study takes four
 /// times as long as writing it.
 const LOAD_THREADS: usize = 3;
@@ -111,16 +111,15 @@ fn read_studies(
     keyring: &Keyring,
     studies: &[ChangedStudy],
 ) -> Result<Vec<StudyUpdate>, String> {
-    let read_study = |changed| study_rows(view, keyring, changed, None);
+    let read_study = |changed| study_rows(view, keyring, changed);
     studies.iter().map(read_study).collect()
 }
 
-/// Builds the rows of a study at the time `as_of`, or its current rows if that is `None`.
-pub(crate) fn study_rows(
+/// Builds the rows of a study.
+fn study_rows(
     view: &dyn View,
     keyring: &Keyring,
     changed: &ChangedStudy,
-    as_of: Option<WallMillis>,
 ) -> Result<StudyUpdate, String> {
     let ChangedStudy { tenant, study, .. } = changed;
     let registry = Registry {
@@ -128,7 +127,7 @@ pub(crate) fn study_rows(
         keyring,
         tenant,
     };
-    let rows = presented_rows(study, Study::load(registry, study, as_of));
+    let rows = presented_rows(study, Study::load(registry, study, None));
     let mut rows = rows.map_err(|error| error.to_string())?;
     let scope = ObjectScope::for_study(tenant, study.clone());
     let labels = labels::of_study(view, &scope).map_err(|error| error.to_string())?;

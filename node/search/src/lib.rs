@@ -21,13 +21,11 @@
 //! - `schema` defines the tables, `database` manages the file, and `directory` names and removes
 //!   it.
 //! - `query` translates a search to SQL, and `page` assembles the results.
-//! - `point_in_time` creates copies of the database as of an earlier time.
 
 pub mod database;
 mod directory;
 pub mod indexer;
 mod page;
-mod point_in_time;
 pub mod query;
 pub mod rows;
 mod schema;

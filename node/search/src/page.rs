@@ -6,7 +6,7 @@ use std::{
     collections::{BTreeMap, BTreeSet, btree_map::Entry},
 };
 
-use pacsvault_catalog::{history::list, studies};
+use pacsvault_catalog::{objects::list, studies};
 use pacsvault_consensus::Replica;
 use pacsvault_dicom::{
     COMPUTED, Level, Patient, query::Condition, tags, transfer_syntax, view::StudyView,
@@ -53,19 +53,7 @@ impl SearchContext<'_> {
     ) -> Result<FindPage, Error> {
         let mut parsed = ParsedQuery::parse(self.request)?;
         let instance_uids = std::mem::take(&mut parsed.instance_uids);
-        // The UID index covers only the current state. A point-in-time search matches UIDs like any
-        // other instance attribute.
-        let is_point_in_time = self.request.freshness.as_of().is_some();
-        if is_point_in_time
-            && !instance_uids.is_empty()
-            && self.request.level != FindLevel::Instance
-        {
-            return Err(Error::Rejected(
-                "a point-in-time search by SOPInstanceUID is supported only at the instance level"
-                    .to_owned(),
-            ));
-        }
-        if !instance_uids.is_empty() && !is_point_in_time {
+        if !instance_uids.is_empty() {
             let mut instances = self.lookup_instances(&instance_uids)?;
             instances.retain(|version| self.instance_attributes(version).is_some());
             if self.request.level == FindLevel::Instance {
@@ -236,7 +224,7 @@ impl SearchContext<'_> {
                 keyring: &keyring,
                 tenant: &self.request.tenant,
             };
-            let study = Study::load(registry, uid, self.request.freshness.as_of()).ok()?;
+            let study = Study::load(registry, uid, None).ok()?;
             *last_view = Some((uid.clone(), study.view));
         }
         let (_, view) = last_view.as_ref()?;
@@ -314,7 +302,6 @@ impl SearchContext<'_> {
                         &scope,
                         &instance_token,
                         rows_needed,
-                        self.request.freshness.as_of(),
                     );
                     let listed = listed.map_err(from_catalog_error)?;
                     for version in &listed.versions {

@@ -36,7 +36,6 @@ use crate::{
     directory::{self, DatabaseName},
     indexer::catch_up,
     page::SearchContext,
-    point_in_time::SnapshotCache,
     query::Error,
     stall::SearchMonitor,
 };
@@ -89,7 +88,6 @@ pub struct SearchDatabase {
     /// Notified when a search is waiting, which ends the current batch interval.
     update_requested: Notify,
     replica: watch::Sender<Option<Arc<dyn Replica>>>,
-    snapshots: SnapshotCache,
     /// The erasure whose data is being removed from the files, or the default value.
     sweep_target: watch::Sender<ErasurePoint>,
     pub monitor: Arc<SearchMonitor>,
@@ -103,7 +101,6 @@ impl SearchDatabase {
         let replica = watch::Sender::new(None);
         let permits = Arc::new(Semaphore::new(READERS_MAX));
         let update_requested = Notify::new();
-        let snapshots = SnapshotCache::new(env.clone());
         Arc::new(Self {
             env,
             keys,
@@ -113,7 +110,6 @@ impl SearchDatabase {
             published,
             update_requested,
             replica,
-            snapshots,
             sweep_target: watch::Sender::default(),
         })
     }
@@ -198,7 +194,6 @@ impl SearchDatabase {
         active: &mut Option<ActiveDatabase>,
         pending: &mut Option<PendingDatabase>,
     ) -> Result<(), String> {
-        self.snapshots.evict_idle();
         let sweep_target = *self.sweep_target.borrow();
         let is_swept = |active: &ActiveDatabase| active.name.swept.covers(sweep_target);
         let is_current =
@@ -235,7 +230,7 @@ impl SearchDatabase {
                 self.remove_all_except(Some(opened.name)).await;
             }
         } else if sweep_target != ErasurePoint::default() {
-            // A point-in-time search may have copied the previous database while it was replaced.
+            // The previous database may still exist, because its removal can fail.
             let keep = active.as_ref().map(|active| active.name);
             if self.is_swept(sweep_target).await {
                 self.sweep_target.send_modify(|target| {
@@ -277,13 +272,10 @@ impl SearchDatabase {
         blocking(self.env.as_ref(), check).await.unwrap_or(false)
     }
 
-    /// Removes the point-in-time copies and all databases except `keep`.
-    async fn remove_all_except(self: &Arc<Self>, keep: Option<DatabaseName>) {
-        let service = self.clone();
-        let remove = move || {
-            service.snapshots.clear();
-            directory::remove_all_except(&service.dir, keep);
-        };
+    /// Removes all databases except `keep`.
+    async fn remove_all_except(&self, keep: Option<DatabaseName>) {
+        let root = self.dir.clone();
+        let remove = move || directory::remove_all_except(&root, keep);
         // The result is `None` only during shutdown.
         let _ = blocking(self.env.as_ref(), remove).await;
     }
@@ -505,29 +497,6 @@ impl Search for SearchService {
                     replica: replica.as_deref(),
                     last_view: None.into(),
                 };
-                let snapshot = request.freshness.as_of().map(|time| -> Result<_, String> {
-                    let replica = replica.as_ref().ok_or("the node is starting")?;
-                    service.snapshots.get(
-                        &database,
-                        replica.view().as_ref(),
-                        &keyring,
-                        &request.tenant,
-                        time,
-                    )
-                });
-                let snapshot = snapshot.transpose().map_err(|reason| {
-                    RequestError::new(
-                        Class::Retry,
-                        ErrorCode::SearchFailed,
-                        format!(
-                            "cannot run a point-in-time search on this node: {reason}; try \
-                             another node"
-                        ),
-                    )
-                })?;
-                let database = snapshot
-                    .as_ref()
-                    .map_or(&*database, |snapshot| &snapshot.database);
                 database
                     .read(|connection| context.fetch_page(connection))
                     .map_err(to_request_error)

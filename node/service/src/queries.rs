@@ -142,8 +142,7 @@ impl CatalogService {
             return Err(RequestError::new(
                 Class::Reject,
                 ErrorCode::InvalidArgument,
-                "cannot locate instances at a past point in time; use a list or search request \
-                 instead",
+                "cannot locate instances at a past point in time; use a list request instead",
             ));
         }
         loop {
@@ -167,6 +166,13 @@ impl CatalogService {
     }
 
     pub(crate) async fn find(&self, find: Find) -> Result<Reply, RequestError> {
+        if find.freshness.as_of().is_some() {
+            return Err(RequestError::new(
+                Class::Reject,
+                ErrorCode::InvalidArgument,
+                "cannot search at a past point in time; use a list request instead",
+            ));
+        }
         let search_unavailable = || {
             let text = "search is unavailable on this node because it has no keyring or search is \
                         disabled in its configuration; try another node";

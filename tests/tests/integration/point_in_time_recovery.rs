@@ -165,11 +165,11 @@ fn restore_undoes_attack_with_valid_credentials() -> anyhow::Result<()> {
                 .buffer_unordered(32)
                 .try_collect(),
         )?;
-        let query_results = |as_of_flag: &str| -> anyhow::Result<_> {
-            let mut results = vec![admin(&format!("ls{as_of_flag}"))?];
+        let query_results = || -> anyhow::Result<_> {
+            let mut results = vec![admin("ls")?];
             for level in ["study", "series", "instance"] {
                 results.push(admin(&format!(
-                    "find phantom --level {level} --sort AccessionNumber{as_of_flag}"
+                    "find phantom --level {level} --sort AccessionNumber"
                 ))?);
             }
             results
@@ -177,7 +177,7 @@ fn restore_undoes_attack_with_valid_credentials() -> anyhow::Result<()> {
                 .for_each(|rows| rows.sort_by_key(Value::to_string));
             Ok(results)
         };
-        let before = query_results("")?;
+        let before = query_results()?;
         let original_versions = cluster.runtime.block_on(list_all_versions(&client))?;
         admin(&format!("study get {} --out {dir}/before", STUDIES[0]))?;
         let patient =
@@ -202,10 +202,6 @@ fn restore_undoes_attack_with_valid_credentials() -> anyhow::Result<()> {
             " --as-of {}",
             pacsvault_model::ids::Date(pacsvault_model::ids::WallMillis(recovery_point_s * 1_000))
         );
-        let without_clock = |mut results: Vec<Vec<Value>>| {
-            results[0].retain(|row| row["bucket"] != "clock");
-            results
-        };
 
         cluster
             .runtime
@@ -222,8 +218,11 @@ fn restore_undoes_attack_with_valid_credentials() -> anyhow::Result<()> {
             "a study is still searchable after the attack"
         );
 
+        let mut past_listing = admin(&format!("ls{as_of}"))?;
+        past_listing.retain(|row| row["bucket"] != "clock");
+        past_listing.sort_by_key(Value::to_string);
         ensure!(
-            without_clock(query_results(&as_of)?) == before,
+            past_listing == before[0],
             "the historical state differs from the original"
         );
         json_rows(
@@ -248,10 +247,10 @@ fn restore_undoes_attack_with_valid_credentials() -> anyhow::Result<()> {
             "{trash}"
         );
 
-        let after_attack = query_results("")?;
+        let after_attack = query_results()?;
         admin(&format!("study restore --tenant main{as_of}"))?;
         ensure!(
-            query_results("")? == after_attack,
+            query_results()? == after_attack,
             "a dry run changed the state"
         );
         admin(&format!(
@@ -300,7 +299,7 @@ fn restore_undoes_attack_with_valid_credentials() -> anyhow::Result<()> {
                 .collect::<Vec<_>>()
         );
         ensure!(
-            query_results("")?[1..] == before[1..],
+            query_results()?[1..] == before[1..],
             "search results differ after the restore"
         );
         admin(&format!("study get {} --out {dir}/after", STUDIES[0]))?;
@@ -340,7 +339,6 @@ fn restore_undoes_attack_with_valid_credentials() -> anyhow::Result<()> {
         json_rows(processes.client(), "ls")?;
         for line in [
             "ls",
-            "find",
             "study restore",
             &format!(
                 "object get {} --out {dir}/denied",

@@ -8,15 +8,17 @@
 
 use std::{collections::BTreeSet, time::Instant};
 
-use pacsvault_admin::restore::{ChangeCounts, Plan, PointInTimeRestore};
+use pacsvault_admin::restore::{
+    ChangeCounts, Plan, PointInTimeRestore, studies_with_changed_correction,
+};
 use pacsvault_cli_args::Restore;
 use pacsvault_client::Client;
-use pacsvault_dicom::{patient_label, tags};
+use pacsvault_dicom::PatientId;
 use pacsvault_model::{
     catalog::{command::GovernanceCommand, history::RestorePoint},
-    ids::{ObjectKey, ObjectScope, VersionNumber},
+    ids::{ObjectKey, ObjectScope, Uid, VersionNumber, WallMillis},
 };
-use pacsvault_ports::peer::{Class, ErrorCode};
+use pacsvault_ports::peer::{Class, ErrorCode, ListScope};
 use serde_json::{Value, json};
 
 use crate::{
@@ -48,7 +50,7 @@ pub async fn run(context: &Context, args: Restore) -> Result<(), Failure> {
     let client = context.connect()?;
     let out = context.out;
     let historical_client = client.as_of(time);
-    let scopes = resolve_scopes(&client, &historical_client, &args).await?;
+    let scopes = resolve_scopes(&client, &historical_client, time, &args).await?;
     let restore = PointInTimeRestore {
         client: &client,
         past_client: &historical_client,
@@ -145,11 +147,12 @@ pub async fn run(context: &Context, args: Restore) -> Result<(), Failure> {
 async fn resolve_scopes(
     client: &Client,
     historical_client: &Client,
+    time: WallMillis,
     args: &Restore,
 ) -> Result<Vec<ObjectScope>, Failure> {
     let tenant = &client.config().tenant;
     if let Some(patient) = &args.patient {
-        return patient_scopes(client, historical_client, patient).await;
+        return patient_scopes(client, historical_client, time, patient).await;
     }
     let scopes: Vec<ObjectScope> = args
         .names
@@ -171,6 +174,7 @@ async fn resolve_scopes(
 async fn patient_scopes(
     client: &Client,
     historical_client: &Client,
+    time: WallMillis,
     patient: &str,
 ) -> Result<Vec<ObjectScope>, Failure> {
     let current_studies = fetch_patient_statuses(client, patient.to_owned()).await;
@@ -182,14 +186,10 @@ async fn patient_scopes(
         Err(failure) if failure.code != ErrorCode::NotFound => return Err(failure),
         current_studies => current_studies,
     };
-    let id = patient.rsplit_once('@').map_or(patient, |(id, _)| id);
-    for row in historical_client.corrections().patient_studies(id).await? {
-        let is_same_patient = id == patient || patient_label(&row) == patient.trim_end_matches('@');
-        for study in row
-            .iter()
-            .filter(|attribute| is_same_patient && attribute.tag == tags::STUDY_INSTANCE_UID)
-        {
-            scopes.insert(parse_scope(client, &study.value)?);
+    // The patient index does not list a study that a correction has assigned to someone else.
+    for study in studies_with_changed_correction(client, time).await? {
+        if has_patient(historical_client, &study, patient).await? {
+            scopes.insert(ObjectScope::for_study(&client.config().tenant, study));
         }
     }
     if scopes.is_empty() {
@@ -197,6 +197,26 @@ async fn patient_scopes(
     } else {
         Ok(scopes.into_iter().collect())
     }
+}
+
+/// Returns whether `study` presents an instance under the patient `label`. A label without `@`
+/// matches every issuer.
+async fn has_patient(client: &Client, study: &Uid, label: &str) -> Result<bool, Failure> {
+    let Some(patient) = PatientId::parse(label) else {
+        return Ok(false);
+    };
+    let tenant = &client.config().tenant;
+    let instances = client
+        .list_instances(tenant, ListScope::Study(study.clone()))
+        .await?;
+    let view = client.patients().study_view(tenant, study).await?;
+    Ok(instances
+        .iter()
+        .filter(|instance| !view.hides(instance))
+        .filter_map(|instance| PatientId::from_attributes(&view.attributes(instance.attributes())))
+        .any(|found| {
+            found.id == patient.id && (!label.contains('@') || found.issuer == patient.issuer)
+        }))
 }
 
 /// Makes version `number` of one object its current version.

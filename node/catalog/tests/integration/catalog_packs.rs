@@ -276,7 +276,7 @@ fn observe(view: &dyn View, as_of: Option<WallMillis>) -> Vec<String> {
         studies::series_groups(view, &scope.tenant, uid).unwrap(),
         objects::visible_versions(view, &scope).unwrap(),
         objects::last_instance_time(view, &scope).unwrap(),
-        history::first_stored(view, &scope, as_of).unwrap(),
+        history::first_stored(view, &scope).unwrap(),
         as_of.map(|time| history::differences(view, &scope, &[], time).unwrap()),
     );
     lines.push(format!("{summaries:?}"));
