@@ -13,10 +13,10 @@ use pacsvault_health::{
 use pacsvault_ports::peer::{Class, ErrorCode, RequestError, Warning};
 use pacsvault_security::{Expiry, expiry};
 
-use crate::client::{Client, Mode};
+use crate::client::Client;
 
-/// Creates the monitor for a client with a gateway certificate, and starts its probes. Run
-/// [`GatewayMonitor::run`] as a task, and call [`GatewayMonitor::deregister`] before exiting.
+/// Creates the monitor for a client in [`Mode::Direct`](crate::Mode::Direct), and starts its probes.
+/// Run [`GatewayMonitor::run`] as a task, and call [`GatewayMonitor::deregister`] before exiting.
 ///
 /// `instance` distinguishes this process from others with the same certificate, and should stay the
 /// same across a restart. `warnings` returns the application's own problems, and must not block.
@@ -27,11 +27,8 @@ pub fn monitor(
 ) -> Arc<GatewayMonitor> {
     let env = client.env().clone();
     let coordinator = client.coordinator().clone();
-    let is_direct = client.mode() == Mode::Direct;
     let prober = Prober::new(env.clone(), client.peer().clone(), ProbeOptions::default());
-    if is_direct {
-        env.spawn(Box::pin(prober.clone().run(Arc::new(coordinator.clone()))));
-    }
+    env.spawn(Box::pin(prober.clone().run(Arc::new(coordinator.clone()))));
     let connection = client.connection.clone();
     let local_state = move || {
         let credentials = connection.credential_store.current();
@@ -48,7 +45,6 @@ pub fn monitor(
         site: client.config().site.clone(),
         env,
         peer: client.peer().clone(),
-        keys: is_direct.then(|| coordinator.keys().clone()),
         coordinator,
         prober,
         seeds: client.seeds(),

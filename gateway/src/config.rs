@@ -590,6 +590,10 @@ impl Config {
             source,
         })?;
         let base_dir = absolute_path.parent().unwrap_or(Path::new("/"));
+        if raw.cluster.via_node.is_some() {
+            let reason = "this is a client setting, and a gateway always transfers shards itself";
+            return Err(invalid("cluster.via_node", reason.to_owned()));
+        }
         let cluster = Settings::from_env(|name| std::env::var(name).ok())
             .or(raw.cluster.relative_to(base_dir));
         let cluster = ClientConfig::try_from(cluster)?;
@@ -682,9 +686,9 @@ impl Config {
                     ),
                 ));
             }
-            if peer.store_and_forward && (cluster.site.is_none() || cluster.via_node) {
+            if peer.store_and_forward && cluster.site.is_none() {
                 let reason = "store-and-forward needs the nodes of the gateway's own site; set \
-                              cluster.site, and do not set cluster.via_node";
+                              cluster.site";
                 return Err(invalid("peers.store_and_forward", reason.to_owned()));
             }
             let tenant = peer.tenant.map(|tenant| tenant.parse()).transpose();
@@ -756,11 +760,6 @@ impl Config {
                 .map_err(|reason| invalid("web.patient_id_systems", reason))?;
         }
         let s3 = raw.s3.map(|s3| s3.resolve(base_dir));
-        if s3.is_some() && cluster.via_node {
-            let reason = "the S3 endpoint requires the gateway to encrypt data itself; remove \
-                          this setting or [s3]";
-            return Err(invalid("cluster.via_node", reason.to_owned()));
-        }
         let has_dimse = dicom.listen.is_some() || dicom.listen_tls.is_some();
         if !has_dimse && !hl7.is_enabled() && web.is_none() && s3.is_none() {
             let reason = "no endpoint is enabled; set dicom.listen, dicom.listen_tls, web.listen, \
@@ -956,6 +955,7 @@ pub(crate) mod tests {
     fn error_names_the_invalid_key() {
         for (settings, key) in [
             ("", "dicom.listen"),
+            ("via_node = true\n", "cluster.via_node"),
             (
                 "[dicom]\nlisten = \"0.0.0.0:1\"\nae_title = \"MUCH TOO LONG TITLE\"\n",
                 "dicom.ae_title",

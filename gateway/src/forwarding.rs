@@ -15,7 +15,6 @@ use std::{
 };
 
 use futures::TryStreamExt;
-use pacsvault_client::Mode;
 use pacsvault_coordinator::queue::{Delivery, Destination, QueueClient, Reach, Stored, forward};
 use pacsvault_model::ids::Tenant;
 use pacsvault_ports::{
@@ -50,10 +49,10 @@ impl QuotaPause {
     }
 }
 
-/// Forwards queued instances until the process exits. Returns if this gateway cannot forward.
+/// Forwards queued instances until the process exits. Returns if DIMSE is not enabled.
 pub async fn run(gateway: Arc<Gateway>) {
     let dicom = gateway.config().dicom.clone();
-    if gateway.client.mode() != Mode::Direct || dicom.listen.or(dicom.listen_tls).is_none() {
+    if dicom.listen.or(dicom.listen_tls).is_none() {
         return;
     }
     let queue = QueueClient::new(gateway.client.coordinator());

@@ -8,7 +8,7 @@
 use std::collections::BTreeSet;
 
 use futures::{FutureExt, future::try_join};
-use pacsvault_client::{Client, Mode, v1};
+use pacsvault_client::{Client, v1};
 use pacsvault_dicom::view::StudyView;
 use pacsvault_gateway_net::budget::{self, Reservation};
 use pacsvault_model::{
@@ -221,23 +221,14 @@ async fn instances(
     let mut page_token = Vec::new();
     loop {
         let memory = reserve_page().await?;
-        let mut page = match client.mode() {
-            Mode::Direct => {
-                let list = List {
-                    tenant: tenant.clone(),
-                    scope: scope.clone(),
-                    page_token,
-                    rows_max: LIST_ROWS_MAX,
-                    freshness,
-                };
-                client.coordinator().list(list).await?
-            }
-            Mode::ViaNode => {
-                client
-                    .list_in_tenant(tenant, scope.clone(), page_token)
-                    .await?
-            }
+        let list = List {
+            tenant: tenant.clone(),
+            scope: scope.clone(),
+            page_token,
+            rows_max: LIST_ROWS_MAX,
+            freshness,
         };
+        let mut page = client.coordinator().list(list).await?;
         page.versions
             .retain(|version| version.commit.key.is_instance());
         keep_versions(memory, &page.versions).await?;

@@ -144,9 +144,9 @@ fn connect(config: &Config) -> anyhow::Result<Client> {
     let client =
         Client::connect_for_gateway(config.cluster.clone(), budget::allotments().stripe_bytes)?;
     anyhow::ensure!(
-        config.s3.is_none() || client.mode() == Mode::Direct,
-        "the S3 endpoint requires a certificate with the gateway role; issue one with `pacsvault \
-         pki issue`"
+        client.mode() == Mode::Direct,
+        "the gateway requires a certificate with the gateway role; issue one with `pacsvault pki \
+         issue`"
     );
     check_tenant_keys(&client, config)?;
     Ok(client)
@@ -247,9 +247,7 @@ async fn serve(config: Config, path: PathBuf) -> anyhow::Result<()> {
     ));
     tokio::spawn(gateway.monitor.clone().run());
     tokio::spawn(outage::watch(gateway.clone()));
-    if gateway.client.mode() == Mode::Direct {
-        tokio::spawn(isolation::watch(gateway.client.coordinator().clone()));
-    }
+    tokio::spawn(isolation::watch(gateway.client.coordinator().clone()));
     tokio::spawn(convert::check_sandbox());
     tokio::spawn(auth_failures::run(gateway.client.clone()));
     let maintenance_gateway = gateway.clone();

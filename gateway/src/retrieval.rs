@@ -16,7 +16,7 @@ use futures::{
     future::join,
     stream::{self, BoxStream},
 };
-use pacsvault_client::{Client, GetQuery, Mode, read::ContentStream};
+use pacsvault_client::{Client, GetQuery, read::ContentStream};
 use pacsvault_coordinator::ReadSequence;
 use pacsvault_gateway_net::budget::Reservation;
 use pacsvault_model::{
@@ -82,8 +82,7 @@ pub async fn open(
 impl Retrieval {
     pub fn new(client: &Client, versions: Vec<CommittedVersion>, priority: Priority) -> Self {
         let mut memory = Reservation::empty();
-        let can_read_ahead = client.mode() == Mode::Direct
-            && versions.len() > 1
+        let can_read_ahead = versions.len() > 1
             && !versions.iter().any(queued::is_queued)
             && memory.try_grow_spare_to(listing::memory_bytes(&versions));
         Self {

@@ -10,7 +10,7 @@
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use futures::future::join_all;
-use pacsvault_client::{Client, Mode, target_of};
+use pacsvault_client::{Client, target_of};
 use pacsvault_model::wire::v1::Severity;
 use pacsvault_model::{layout::NodeState, wire::v1};
 use pacsvault_ports::peer::{PeerExt, RequestError};
@@ -204,13 +204,13 @@ fn check_keyring(found: &mut WeakSettings, client: &Client) {
             "run `pacsvault key restrict TENANT --out keyring.toml` for the tenants that the \
              gateway serves, install the file as its keyring, and restart the gateway",
         ),
-        Err(_) if client.mode() == Mode::Direct => found.add(
+        Err(_) => found.add(
             Severity::Medium,
             "gateway-keyring-unavailable",
             "the gateway's keyring is not available, so it could not be examined",
             "restore the connection to the key provider, and run the check again",
         ),
-        Ok(_) | Err(_) => {}
+        Ok(_) => {}
     }
 }
 

@@ -24,7 +24,7 @@ use std::{
 
 use bytes::Bytes;
 use futures::TryStreamExt;
-use pacsvault_client::{Client, Mode, read::ContentStream};
+use pacsvault_client::{Client, read::ContentStream};
 use pacsvault_coordinator::{Download, ReadSequence, isolation::check_available};
 use pacsvault_dicom::{attribute_value, tags};
 use pacsvault_gateway_net::budget::{self, Account, Reservation};
@@ -326,8 +326,8 @@ impl Series {
             }
         }
         // These downloads need no lookup, because the request that receives a file makes one.
-        let mut downloads = (client.mode() == Mode::Direct && !versions.is_empty())
-            .then(|| ReadSequence::new(client.coordinator(), versions));
+        let mut downloads =
+            (!versions.is_empty()).then(|| ReadSequence::new(client.coordinator(), versions));
         for (position, memory) in reads {
             let download = downloads
                 .as_mut()

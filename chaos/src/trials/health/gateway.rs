@@ -122,7 +122,7 @@ impl Gateway {
             .collect();
         let mut options = Options::new(principal, seeds.clone());
         options.site = Some(site_name(site));
-        options.keys = keys.clone();
+        options.keys = keys;
         let coordinator =
             Coordinator::new(options, env.clone(), peer.clone(), Arc::new(StubSigner));
         let prober = Prober::new(env.clone(), peer.clone(), ProbeOptions::default());
@@ -135,7 +135,6 @@ impl Gateway {
             coordinator: coordinator.clone(),
             prober,
             seeds,
-            keys: Some(keys),
             local_state: Box::new(LocalState::default),
         });
         env.spawn(Box::pin(monitor.clone().run()));

@@ -159,9 +159,6 @@ impl Capability {
     fn check_site(&self, evidence: &ClusterEvidence, site: &str) -> Result<(), Obstacle> {
         let processes = self.entry_points(evidence, site)?;
         let mut results = processes.iter().map(|process| {
-            if relays_through_node(evidence, *process) {
-                return Ok(());
-            }
             check_catalog(evidence, *process)?;
             (self.check_shards)(evidence, *process)
         });
@@ -186,17 +183,6 @@ impl Capability {
         }
         best_result
     }
-}
-
-/// Returns whether a ready gateway sends its data through a node. Such a gateway reports no keyring
-/// and runs no probes, so its readiness is the only evidence.
-fn relays_through_node(evidence: &ClusterEvidence, process: Process<'_>) -> bool {
-    process.evidence.catalog.is_none()
-        && known_gateways(evidence)
-            .iter()
-            .filter(|gateway| gateway.name == process.evidence.name)
-            .filter_map(|gateway| gateway.recent_heartbeat())
-            .any(|heartbeat| heartbeat.keyring.is_none())
 }
 
 /// Describes a site without evidence. The evaluating node may itself be the one that is cut off, so

@@ -13,7 +13,6 @@ use std::{
 
 use futures::future::join_all;
 use pacsvault_coordinator::{Coordinator, Operation};
-use pacsvault_keys::Keys;
 use pacsvault_model::{
     ids::{SiteName, WallMillis},
     layout::{Layout, NodeState},
@@ -52,8 +51,6 @@ pub struct GatewayOptions {
     pub prober: Arc<Prober>,
     /// The configured endpoints.
     pub seeds: Vec<Target>,
-    /// The keys with which the gateway encrypts data, or `None` if it sends its data through a node.
-    pub keys: Option<Arc<Keys>>,
     /// Called before each heartbeat. It must not block.
     pub local_state: Box<dyn Fn() -> LocalState + Send + Sync>,
 }
@@ -224,17 +221,12 @@ impl GatewayMonitor {
             .nodes
             .values()
             .filter(|node| node.state != NodeState::Removed);
-        let mut targets: Vec<Target> = members
+        members
             .map(|node| Target {
                 address: node.address.clone(),
                 name: Some(node.name.clone()),
             })
-            .collect();
-        // A gateway that sends its data through a node may be able to reach only a load balancer.
-        if self.options.keys.is_none() {
-            targets.extend(self.options.seeds.iter().cloned());
-        }
-        targets
+            .collect()
     }
 
     fn evidence(&self) -> v1::ProcessEvidence {
@@ -252,7 +244,7 @@ impl GatewayMonitor {
         let state = self.state();
         let mut warnings = state.local.warnings.clone();
         // The nodes report missing recovery shares, and a gateway's keyring is not affected by them.
-        let key_warnings = options.keys.iter().flat_map(|keys| keys.warnings());
+        let key_warnings = options.coordinator.keys().warnings().into_iter();
         warnings.extend(key_warnings.filter(|warning| warning.code != ErrorCode::KeysNotExported));
         evidence.warnings = warnings
             .into_iter()
@@ -262,7 +254,7 @@ impl GatewayMonitor {
                 action: warning.action,
             })
             .collect();
-        let keyring = options.keys.as_ref().and_then(|keys| keys.for_read().ok());
+        let keyring = options.coordinator.keys().for_read().ok();
         let registration_problem = state
             .registration_error
             .as_ref()
@@ -336,13 +328,12 @@ impl GatewayMonitor {
         self.state().registration_error = result.err().filter(|error| error.class == Class::Reject);
     }
 
-    /// A gateway reads the queues of its own site, and needs keys to do so.
+    /// A gateway reads the queues of its own site.
     fn can_read_queue_of(&self, target: &Target) -> bool {
         let state = self.state();
         let site = self.options.site.as_ref();
         let mut nodes = state.layout.iter().flat_map(|layout| layout.nodes.values());
-        self.options.keys.is_some()
-            && nodes.any(|node| node.address == target.address && Some(&node.site) == site)
+        nodes.any(|node| node.address == target.address && Some(&node.site) == site)
     }
 
     fn publish_readiness(&self) {
@@ -370,9 +361,7 @@ impl GatewayMonitor {
             return Readiness::from_condition(Err(temporary(ErrorCode::CertificateExpired, text)));
         }
         let catalog = Readiness::from_condition(state.responses.check_catalog());
-        let Some(keys) = &self.options.keys else {
-            return catalog;
-        };
+        let keys = self.options.coordinator.keys();
         let mut keyring = match keys.for_read() {
             Ok(keyring) => state.responses.check_keyring(&keyring, now),
             Err(error) => Readiness::from_condition(Err(error)),
