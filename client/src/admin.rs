@@ -20,8 +20,7 @@ use pacsvault_model::{
     wire::v1,
 };
 use pacsvault_ports::peer::{
-    Call, Class, ErrorCode, FindOutdated, GetHealth, PeerExt, RequestError, Target,
-    rejection_to_error,
+    Call, Class, ErrorCode, GetHealth, PeerExt, RequestError, Target, rejection_to_error,
 };
 use pacsvault_view::ClusterView;
 use tokio::time::timeout;
@@ -152,12 +151,33 @@ impl ClusterAdmin {
     /// # Errors
     /// Fails if no node responds.
     pub async fn keys_in_use(&self) -> Result<BTreeMap<u32, u64>, RequestError> {
-        self.query_any_node(FindOutdated {
-            current_generation: 0,
-            page_token: Vec::new(),
-        })
-        .await
-        .map(|page| page.versions_by_generation)
+        let request = Box::<v1::GetKeyUsageRequest>::default();
+        let usage = self.query_any_node(request).await?;
+        Ok(usage.versions.into_iter().collect())
+    }
+
+    /// Returns whether any attributes that instances share need a key generation before
+    /// `generation`. [`ClusterAdmin::keys_in_use`] does not account for all of them. The nodes scan
+    /// these attributes in every study.
+    ///
+    /// # Errors
+    /// Fails if no node responds. Requires the `operator` role for the cluster.
+    pub async fn has_shared_attributes_before(
+        &self,
+        generation: u32,
+    ) -> Result<bool, RequestError> {
+        let mut page_token = String::new();
+        loop {
+            let request = Box::new(v1::GetKeyUsageRequest {
+                scan_before_generation: generation,
+                page_token,
+            });
+            let page = self.query_any_node(request).await?;
+            if page.next_page_token.is_empty() {
+                return Ok(page.has_older_shared_attributes);
+            }
+            page_token = page.next_page_token;
+        }
     }
 
     /// Returns the key generation that encrypts the secret of each S3 access key, by name.
@@ -165,12 +185,9 @@ impl ClusterAdmin {
     /// # Errors
     /// Fails if no node responds.
     pub async fn access_key_generations(&self) -> Result<BTreeMap<String, u32>, RequestError> {
-        self.query_any_node(FindOutdated {
-            current_generation: 0,
-            page_token: Vec::new(),
-        })
-        .await
-        .map(|page| page.access_key_generations)
+        let request = Box::<v1::GetKeyUsageRequest>::default();
+        let usage = self.query_any_node(request).await?;
+        Ok(usage.access_key_generations.into_iter().collect())
     }
 
     /// Starts moving all shards off a node or volume. Use [`ClusterAdmin::drain_plan`] to follow

@@ -53,7 +53,7 @@ pub enum Error {
     )]
     RetireWithoutShares,
     /// Stored data still needs a key generation that would be retired.
-    #[error("cannot retire key generations: some data was still using an older generation")]
+    #[error("cannot retire key generations: some data still uses an older generation")]
     GenerationInUse,
     /// No recovery shares have been exported, so a key bundle could never be decrypted.
     #[error("cannot create a key bundle: no recovery shares have been exported to decrypt it")]

@@ -299,16 +299,9 @@ fn check_processes(report: &v1::HealthReport, active: u32) -> Result<(), Error> 
 
 /// Checks that no stored data and no access key uses a generation before `active`.
 async fn check_unused(client: &Client, keyring: &Keyring, active: u32) -> Result<(), Error> {
-    // Rewrapping re-encrypts data keys with the active generation. It visits every data key,
-    // including the keys of records that several instances share.
-    let outdated = client.coordinator().rewrap(&|_| ()).await?;
-    if outdated > 0
-        || client
-            .admin()
-            .keys_in_use()
-            .await?
-            .keys()
-            .any(|number| *number < active)
+    let in_use = client.admin().keys_in_use().await?;
+    if in_use.keys().any(|number| *number < active)
+        || client.admin().has_shared_attributes_before(active).await?
     {
         return Err(Error::GenerationInUse);
     }

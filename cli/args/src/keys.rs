@@ -70,13 +70,6 @@ pub enum Key {
         #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = parse_bounded_duration)]
         activate_after: Duration,
     },
-    /// Rewrap all object keys with the active generation
-    ///
-    /// The leader does this automatically, so you need this command only to wait for the result. It
-    /// requires an operator certificate and the complete keyring. The leader must also have the
-    /// keyring, because it verifies each key.
-    #[command(after_help = examples(&[("Rewrap after a rotation", "pacsvault key rewrap")]))]
-    Rewrap,
     /// Remove unused key generations from the keyring
     ///
     /// Erased studies can leave encrypted data on disks and in disk images. After the old

@@ -115,6 +115,7 @@ impl RoleRule {
         &[Role::Gateway, Role::Operator, Role::Backup],
     );
     pub const REPAIR: Self = Self::new("participate in repair", &[Role::Node]);
+    pub const REWRAP: Self = Self::new("rewrap keys", &[Role::Node]);
     pub const COLLECT_EVIDENCE: Self = Self::new("collect health evidence", &[Role::Node]);
     pub const PROBE: Self = Self::new(
         "probe network links",

@@ -175,7 +175,7 @@ pub fn rule(command: &Command) -> CommandRule<'_> {
         Command::RegisterGateway { .. } => (NODES, One(Permission::OPERATE, Cluster)),
         Command::ForgetGateway(_) => (NODES_AND_OPERATORS, One(Permission::OPERATE, Cluster)),
         // The leader computes the new value again, so the sender cannot choose it.
-        Command::Rewrap(_) => (NODES_AND_OPERATORS, One(Permission::OPERATE, Cluster)),
+        Command::Rewrap(_) => (NODES, One(Permission::OPERATE, Cluster)),
         Command::SetNodeState {
             state: NodeState::Removed,
             ..

@@ -577,18 +577,15 @@ impl Coordinator {
         }
     }
 
-    /// Re-encrypts all keys and shared metadata that use an older key generation. Calls `on_page`
-    /// with the number of items in each page, and returns the total.
+    /// Re-encrypts all keys and shared metadata that use an older key generation. Returns the
+    /// number of items. The cluster accepts this only from the coordinator of a node.
     ///
     /// # Errors
     ///
     /// Returns `PV-KEYS-UNAVAILABLE` without a keyring, and fails if the catalog is unavailable.
     /// Completed pages are not rolled back.
-    pub fn rewrap(
-        &self,
-        on_page: &(dyn Fn(u64) + Sync),
-    ) -> impl Future<Output = Result<u64, RequestError>> {
-        rewrap::rewrap(&self.committer, on_page)
+    pub fn rewrap(&self) -> impl Future<Output = Result<u64, RequestError>> {
+        rewrap::rewrap(&self.committer)
     }
 
     /// Reads any `k` complete shards of a stripe with their headers, skipping those in `exclude`.

@@ -3,19 +3,18 @@
 //!
 //! # Invariants
 //!
-//! - Each change is a compare-and-swap on the old ciphertext. If several processes rewrap the same
-//!   item, only one succeeds, and no concurrent write is undone.
+//! - Each change is a compare-and-swap on the old ciphertext. No concurrent write is undone.
 //! - Rewrapping can stop at any point. Everything remains decryptable, and the next scan handles
 //!   the remaining items.
-//! - The leader verifies each change, so rewrapping makes progress only while the leader has the
-//!   keyring.
+//! - Only the leader rewraps, so a rotation makes progress only while the leader has the keyring.
 
 use std::time::Duration;
 
 use pacsvault_keys::Keyring;
 use pacsvault_model::{
-    catalog::{Command, Outcome, command::Rewrap, query::OutdatedItem},
+    catalog::{Command, command::Rewrap, query::OutdatedItem},
     ids::WallMillis,
+    wire::v1,
 };
 use pacsvault_ports::peer::{FindOutdated, RequestError};
 
@@ -23,10 +22,10 @@ use crate::commit::Committer;
 
 /// The interval between checks for a new key generation.
 const POLL_INTERVAL: Duration = Duration::from_secs(20);
-/// The pause after a complete scan of the catalog.
-const RESCAN_INTERVAL: Duration = Duration::from_secs(600);
-/// The pause when another process appears to be rewrapping the same items.
-const CONTENTION_BACKOFF: Duration = Duration::from_secs(60);
+/// The pause after a complete scan of the catalog, as a multiple of the time that the scan took.
+const RESCAN_FACTOR: u32 = 10;
+/// The longest pause after a complete scan.
+const RESCAN_INTERVAL_MAX: Duration = Duration::from_secs(600);
 /// To give client requests priority, the scan pauses after each page for this multiple of the time
 /// that the page took.
 const THROTTLE_FACTOR: u32 = 2;
@@ -45,38 +44,35 @@ pub(crate) async fn rewrap_after_rotations(committer: Committer, is_leader: impl
         let active = keyring.active_generation(env.wall());
         // Nothing can be outdated before the first rotation.
         if active <= 1 || !is_leader() {
+            completed_generation = None;
             continue;
         }
         // Check again even after a complete scan, because a process without the new keyring keeps
         // writing with the old generation.
-        let Ok(page) = committer
-            .cluster
-            .catalog
-            .call(FindOutdated {
-                current_generation: 0,
-                page_token: Vec::new(),
-            })
-            .await
-        else {
+        let request = Box::<v1::GetKeyUsageRequest>::default();
+        let Ok(usage) = committer.cluster.catalog.call(request).await else {
             continue;
         };
         if completed_generation == Some(active)
-            && page
-                .versions_by_generation
-                .keys()
-                .all(|number| *number >= active)
+            && usage.versions.keys().all(|number| *number >= active)
         {
             continue;
         }
-        match rewrap(&committer, &|_| ()).await {
+        let started_at = env.now().0;
+        match rewrap(&committer).await {
             Ok(count) => {
-                tracing::info!(
-                    generation = active,
-                    count,
-                    "rewrapped data keys with the active key generation"
-                );
-                completed_generation = Some(active);
-                pause = RESCAN_INTERVAL;
+                if count > 0 {
+                    tracing::info!(
+                        generation = active,
+                        count,
+                        "rewrapped data keys with the active key generation"
+                    );
+                }
+                // A scan can rewrap the data key of a concurrent write and miss its shared
+                // attributes, so only a scan that finds nothing completes the rotation.
+                completed_generation = (count == 0).then_some(active);
+                let scan_duration = env.now().0.saturating_sub(started_at);
+                pause = (scan_duration * RESCAN_FACTOR).clamp(POLL_INTERVAL, RESCAN_INTERVAL_MAX);
             }
             Err(error) => {
                 tracing::info!(fault = %error, "key rewrap is incomplete and will be retried")
@@ -85,12 +81,9 @@ pub(crate) async fn rewrap_after_rotations(committer: Committer, is_leader: impl
     }
 }
 
-/// Rewraps all outdated keys, calls `on_page` for each page, and returns the number of items
-/// proposed. This includes items that the catalog rejected because they changed concurrently.
-pub(crate) async fn rewrap(
-    committer: &Committer,
-    on_page: &(dyn Fn(u64) + Sync),
-) -> Result<u64, RequestError> {
+/// Rewraps all outdated keys, and returns the number of items proposed. This includes items that the
+/// catalog rejected because they changed concurrently.
+pub(crate) async fn rewrap(committer: &Committer) -> Result<u64, RequestError> {
     let keyring = committer.cluster.options.keys.for_write()?;
     keyring.check_complete()?;
     let env = &committer.cluster.env;
@@ -112,30 +105,16 @@ pub(crate) async fn rewrap(
             .iter()
             .filter_map(|old| rewrap_command(&keyring, env.wall(), old))
             .collect();
-        let proposed_count = commands.len();
-        let outcomes = if commands.is_empty() {
-            Vec::new()
-        } else {
-            committer.propose(commands).await?
-        };
-        // The catalog rejects items that were concurrently deleted, changed or rewrapped.
-        let changed_count = outcomes
-            .iter()
-            .filter(|outcome| matches!(outcome, Outcome::Done))
-            .count();
-        count += proposed_count as u64;
-        on_page(proposed_count as u64);
+        count += commands.len() as u64;
+        if !commands.is_empty() {
+            committer.propose(commands).await?;
+        }
         if page.next_page_token.is_empty() {
             return Ok(count);
         }
         page_token = page.next_page_token;
         let throttle_pause = env.now().0.saturating_sub(started_at) * THROTTLE_FACTOR;
-        env.sleep(if changed_count * 2 < proposed_count {
-            CONTENTION_BACKOFF
-        } else {
-            throttle_pause
-        })
-        .await;
+        env.sleep(throttle_pause).await;
     }
 }
 

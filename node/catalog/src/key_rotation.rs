@@ -19,7 +19,7 @@ use pacsvault_model::{
         query::{OutdatedItem, OutdatedPage},
     },
     encryption::{generation, secret_generation},
-    ids::WriteId,
+    ids::{ObjectScope, WriteId},
     wire::{decode_framed, encode_framed, parse, parse_fixed, required, v1},
 };
 
@@ -28,7 +28,7 @@ use crate::{
     context::CommandError,
     keys,
     objects::{live::LiveRecord, members::pack_id, shared},
-    tables::{Table, read_message},
+    tables::{Table, read_message, scope_prefix},
     txn::Txn,
     versions::Versions,
 };
@@ -42,6 +42,15 @@ const SCANS_MAX: usize = 64;
 const PAGE_BYTES: usize = 4 << 20;
 /// The most results in one page. The rewrap commands for a full page fit into one log entry.
 const RESULTS_MAX: usize = 256;
+
+/// The result of [`find_shared_attributes`].
+#[derive(Debug, PartialEq, Eq)]
+pub enum SharedScan {
+    Found,
+    NotFound,
+    /// Nothing matches up to and including this study, and more studies follow.
+    PausedAfter(ObjectScope),
+}
 
 /// Returns the oldest key generation that new objects can use, or 0 if none has been retired.
 ///
@@ -141,21 +150,13 @@ pub(crate) fn rewrap(
 /// with a key generation older than `newest`.
 ///
 /// Pass an empty `after` to start. A page may be empty even if more pages follow. The data keys of
-/// purged versions are omitted, but their shared attributes are included. If `newest` is 0, nothing
-/// is scanned and the page describes only which generations are in use.
+/// purged versions are omitted, but their shared attributes are included.
 ///
 /// # Errors
 ///
 /// Fails if the stored state is unreadable.
 pub fn list_outdated(view: &dyn View, newest: u32, after: &[u8]) -> Result<OutdatedPage, Error> {
-    let mut page = OutdatedPage {
-        versions_by_generation: key_usage(view)?,
-        access_key_generations: access_key_generations(view)?,
-        ..OutdatedPage::default()
-    };
-    if newest == 0 {
-        return Ok(page);
-    }
+    let mut page = OutdatedPage::default();
     let (mut from, to) = keys::encrypted_rows();
     if from.as_slice() < after {
         from = keys::after(after.to_vec());
@@ -186,7 +187,53 @@ pub fn list_outdated(view: &dyn View, newest: u32, after: &[u8]) -> Result<Outda
     Ok(page)
 }
 
-fn access_key_generations(view: &dyn View) -> Result<BTreeMap<String, u32>, Error> {
+/// Looks for shared attributes that satisfy `is_match`, in the studies that follow `after`. Once
+/// `rows_max` rows have been examined, the scan pauses at the end of a study.
+///
+/// # Errors
+///
+/// Fails if the stored state is unreadable.
+pub fn find_shared_attributes(
+    view: &dyn View,
+    after: Option<&ObjectScope>,
+    rows_max: usize,
+    is_match: impl Fn(&OutdatedItem) -> bool,
+) -> Result<SharedScan, Error> {
+    let (first, to) = keys::prefix_range(keys::shared_prefix(&[]));
+    let mut from = after.map_or(first, |study| {
+        keys::prefix_range(keys::shared_prefix(&scope_prefix(study))).1
+    });
+    let mut examined = 0;
+    let mut last_study: Option<ObjectScope> = None;
+    loop {
+        let rows = view.scan(&from, &to, SCAN_ROWS)?;
+        let is_end = rows.len() < SCAN_ROWS;
+        for (row, value) in rows {
+            let name = keys::parse_shared(&row)?;
+            from = keys::after(row);
+            let Some(name) = name else { continue };
+            let study = ObjectScope::for_study(&name.tenant, name.study.clone());
+            if let Some(last) = last_study.filter(|last| examined >= rows_max && *last != study) {
+                return Ok(SharedScan::PausedAfter(last));
+            }
+            if parse_shared_attributes(name, &value)?.is_some_and(|item| is_match(&item)) {
+                return Ok(SharedScan::Found);
+            }
+            examined += 1;
+            last_study = Some(study);
+        }
+        if is_end {
+            return Ok(SharedScan::NotFound);
+        }
+    }
+}
+
+/// Returns the key generation that encrypts the secret of each S3 access key, by name.
+///
+/// # Errors
+///
+/// Fails if the stored state is unreadable.
+pub fn access_key_generations(view: &dyn View) -> Result<BTreeMap<String, u32>, Error> {
     let policy = access::policy(view)?;
     let access_keys = policy.message().access_keys.iter();
     Ok(access_keys

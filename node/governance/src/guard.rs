@@ -479,6 +479,12 @@ async fn dispatch(
         }
         Request::GetWeakSettings(_) => weak_settings::get_weak_settings(context, guard_permit()?)
             .into_reply(Reply::GetWeakSettings),
+        Request::GetKeyUsage(request) => {
+            let permit = guard_permit()?;
+            Box::pin(key_rotation::get_key_usage(context, permit, *request))
+                .await?
+                .into_reply(Reply::GetKeyUsage)
+        }
         Request::EncryptSecret(request) => {
             buckets::encrypt_secret(context, guard_permit()?, *request)?
                 .into_reply(Reply::EncryptSecret)
@@ -522,8 +528,6 @@ async fn dispatch(
             shard_access::authorize_cache_use(context, &request).await?;
             let reply = if matches!(request, Request::GetShard(_) | Request::PutShard(_)) {
                 shard_access::serve(context, request).await?
-            } else if matches!(request, Request::Outdated(_)) {
-                Box::pin(key_rotation::list_outdated(context, request)).await?
             } else if let Request::GetSweepStatus(status) = &request {
                 let erased = status.erasure.unwrap_or_default().into();
                 let queued = Box::pin(queue::erasure_location(context.node, erased)).await?;

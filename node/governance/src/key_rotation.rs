@@ -2,6 +2,7 @@
 //!
 //! # Invariants
 //!
+//! - Only nodes rewrap. A client learns which generations are in use, but receives no ciphertext.
 //! - A `Rewrap` command replaces the only wrapped copy of a key in the catalog. It enters the log
 //!   only on a node that has computed the same value from the old one with its own keyring. That
 //!   node appends the command itself and never forwards it.
@@ -12,10 +13,11 @@
 //! - Such a node also rejects an object whose data key it cannot decrypt, as happens if the writer's
 //!   keyring was derived from another root key.
 
-use std::collections::BTreeSet;
-
 use pacsvault_authz::{Permission, command::commit_record};
-use pacsvault_catalog::{key_rotation::key_usage, objects};
+use pacsvault_catalog::{
+    key_rotation::{SharedScan, access_key_generations, find_shared_attributes, key_usage},
+    objects,
+};
 use pacsvault_keys::Keyring;
 use pacsvault_model::{
     catalog::{
@@ -25,47 +27,87 @@ use pacsvault_model::{
     },
     encryption::{Encryption, generation},
     ids::{NodeName, ObjectScope, WallMillis},
-    origin::Principal,
     pack::{PackCommand, PackManifest},
-    wire::Proposal,
+    wire::{Proposal, parse_optional_text, v1},
 };
-use pacsvault_ports::peer::{Class, ErrorCode, Reply, Request, RequestError, Warning};
+use pacsvault_ports::peer::{Class, ErrorCode, Reply, RequestError, Warning};
 
 use crate::{
-    context::RequestContext,
+    context::{Authorized, Permit, RequestContext},
     error::{Error, denied},
     local::LocalNode,
 };
 
 const TRANSFER_LEADER_HINT: &str =
     "make a node that has the keyring the leader with `pacsvault cluster transfer-leader NODE`";
+/// The number of rows of shared attributes after which a page of a scan ends.
+const SHARED_ROWS_PER_PAGE: usize = 16_384;
 
-/// Serves an authorized `Outdated` request. Its reply contains object keys, and the name of a
-/// bucket object can be PHI. Such a reply is therefore authorized and audited like a listing.
-pub async fn list_outdated(context: &RequestContext<'_>, request: Request) -> Result<Reply, Error> {
+/// Reports which key generations are in use, and scans the shared attributes if `request` asks for
+/// that.
+pub async fn get_key_usage(
+    context: &RequestContext<'_>,
+    permit: Permit,
+    request: v1::GetKeyUsageRequest,
+) -> Result<Authorized<v1::GetKeyUsageResponse>, Error> {
+    let node = context.node;
     // A retirement must also see the keys of staged writes.
-    context.node.wait_for_acknowledged_writes().await?;
-    let reply = context.call_service(request).await?;
-    if let Reply::Outdated(page) = &reply
-        && !matches!(context.caller, Principal::Node(_))
-    {
-        let buckets: BTreeSet<ObjectScope> = page
-            .items
-            .iter()
-            .filter_map(|item| item.content.as_ref())
-            .filter(|(key, _)| key.object_name().is_some())
-            .map(|(key, _)| ObjectScope::containing(key))
-            .collect();
-        let permission = Permission::READ.for_action("list");
-        for bucket in &buckets {
-            context.require(permission, Some(bucket)).await?;
-        }
-        if !buckets.is_empty() {
-            let event = context.describe_access(permission.action, buckets);
-            context.record(event).await?;
+    node.wait_for_acknowledged_writes().await?;
+    let usage = node.scan(|view| {
+        Ok(v1::GetKeyUsageResponse {
+            versions: key_usage(view)?.into_iter().collect(),
+            access_key_generations: access_key_generations(view)?.into_iter().collect(),
+            ..v1::GetKeyUsageResponse::default()
+        })
+    });
+    let mut response = usage.await?;
+    if request.scan_before_generation > 0 {
+        context.require(Permission::OPERATE, None).await?;
+        let after = parse_optional_text("page_token", &request.page_token)?;
+        match find_older_shared_attributes(node, request.scan_before_generation, after).await? {
+            SharedScan::Found => response.has_older_shared_attributes = true,
+            SharedScan::NotFound => {}
+            SharedScan::PausedAfter(study) => {
+                // The token discloses that the study exists.
+                response.next_page_token = study.to_string();
+                context
+                    .record(context.describe_access("explain", [study]))
+                    .await?;
+            }
         }
     }
-    Ok(reply)
+    Ok(Authorized::new(permit, response))
+}
+
+/// Scans one page for shared attributes that need a generation before `oldest`.
+///
+/// A forged value that no key can decrypt is never rewrapped, so it must not prevent a retirement.
+/// Only a node that has the keyring can recognize it.
+async fn find_older_shared_attributes(
+    node: &LocalNode,
+    oldest: u32,
+    after: Option<ObjectScope>,
+) -> Result<SharedScan, Error> {
+    let keyring = node.parts.keys.for_read().ok();
+    let now = node.parts.env.wall();
+    node.scan(move |view| {
+        let is_forged = |item: &OutdatedItem| {
+            let rewrapped = keyring.as_ref().map(|keyring| keyring.rewrap(now, item));
+            matches!(
+                rewrapped,
+                Some(Err(pacsvault_keys::Error::DecryptionFailed))
+            )
+        };
+        let is_older =
+            |item: &OutdatedItem| generation(&item.encrypted) < oldest && !is_forged(item);
+        Ok(find_shared_attributes(
+            view,
+            after.as_ref(),
+            SHARED_ROWS_PER_PAGE,
+            is_older,
+        )?)
+    })
+    .await
 }
 
 /// Returns whether `proposal` must be submitted with [`submit_rewraps`].
@@ -159,7 +201,7 @@ fn verify(
     }
     Err(denied(format!(
         "the rewrapped value is not the original value encrypted with key generation {}, which is \
-         active on the leader; check that the client and the leader have the same keyring",
+         active on the leader",
         keyring.active_generation(now)
     )))
 }

@@ -107,8 +107,10 @@ async fn authorize_and_submit(
         };
         return Ok(Reply::Propose(vec![outcome; proposal.commands.len()]));
     }
-    let contains_rewrap = key_rotation::contains_rewrap(&proposal);
-    if is_forwarded && contains_rewrap {
+    if key_rotation::contains_rewrap(&proposal) {
+        if !is_forwarded {
+            return Err(denied("only nodes can rewrap keys"));
+        }
         return Box::pin(key_rotation::submit_rewraps(context.node, proposal)).await;
     }
     if is_forwarded {
@@ -141,9 +143,6 @@ async fn authorize_and_submit(
             proposal.origin.on_behalf_of.clear();
         }
         None => {}
-    }
-    if contains_rewrap {
-        return Box::pin(key_rotation::submit_rewraps(context.node, proposal)).await;
     }
     if !requires_leader {
         return context.call_service(Request::Propose(proposal)).await;

@@ -150,7 +150,7 @@ fn outdated_keyring_never_causes_a_silently_wrong_result() -> anyhow::Result<()>
         gateway.check_requests("c_store", "none")?;
         let retire = "key retire --keyring new.toml";
         ensure_fails(admin(cluster, retire), &[NAME, "uses generation 1"])?;
-        // The command fails while it still finds keys to rewrap.
+        // The command fails until the leader has rewrapped the keys.
         cluster.wait_until(WAIT_TIMEOUT, "the retirement", || {
             admin(cluster, &format!("{retire} --force")).map(|_| true)
         })?;

@@ -370,9 +370,9 @@ fn forged_rewrap_cannot_make_held_object_unreadable() -> anyhow::Result<()> {
                 admin(cluster, &format!("cluster transfer-leader {leader}"))?;
                 let mut is_rejected_by_leader = false;
                 for target in ["a1", "b1", KEYLESS_NODE] {
-                    let from_node = propose(&node, target, node_name.clone(), &forged);
-                    assert!(from_node.is_err(), "{target}: {from_node:?}");
-                    let result = propose(&operator, target, operator_name.clone(), &forged);
+                    let from_operator = propose(&operator, target, operator_name.clone(), &forged);
+                    assert!(from_operator.is_err(), "{target}: {from_operator:?}");
+                    let result = propose(&node, target, node_name.clone(), &forged);
                     let error = result.expect_err("the forged key must not enter the log");
                     is_rejected_by_leader |= error.message.contains(expected_error);
                 }
@@ -393,9 +393,12 @@ fn forged_rewrap_cannot_make_held_object_unreadable() -> anyhow::Result<()> {
             after: after.context("the key is not outdated")?,
             ..forged
         };
+        let error = propose(&operator, "a1", operator_name, &correct)
+            .expect_err("an operator must not rewrap keys");
+        ensure!(error.code == ErrorCode::PermissionDenied, "{error}");
         cluster.wait_until(WAIT_TIMEOUT, "the correct key to be stored", || {
             admin(cluster, "cluster transfer-leader a1")?;
-            propose(&operator, "a1", operator_name.clone(), &correct)?;
+            propose(&node, "a1", node_name.clone(), &correct)?;
             Ok(commit_record(cluster, "main", "held")?.encryption.key == correct.after)
         })?;
         ensure_readable(cluster, "held", "pki/keyring.toml")
@@ -467,11 +470,13 @@ fn rotation_with_restricted_keyrings_leaves_nothing_unreadable() -> anyhow::Resu
             &["clinic"],
         )?;
         admin(cluster, "access-key create viewer --keyring old.toml")?;
-        admin(cluster, "key rewrap")?;
-        ensure_fails(
-            admin(cluster, "key retire"),
-            &["viewer", "access-key rotate"],
-        )?;
+        cluster.wait_until(WAIT_TIMEOUT, "the leader to rewrap the keys", || {
+            ensure_fails(
+                admin(cluster, "key retire"),
+                &["viewer", "access-key rotate"],
+            )?;
+            Ok(true)
+        })?;
         admin(cluster, "access-key rotate viewer")?;
         ensure_contains(&admin(cluster, "key retire")?, &["Retired"])?;
 

@@ -398,8 +398,7 @@ fn operator_role_cannot_reach_phi() -> anyhow::Result<()> {
         ] {
             ensure_fails(operator(&arguments), &["PV-PERMISSION-DENIED"]).context(arguments)?;
         }
-        // The list of keys to rewrap contains the names of bucket objects.
-        admin(cluster, "object put admin.toml --bucket letters --name Doe-Jane.pdf")?;
+        // The records to rewrap contain encrypted patient attributes and the names of objects.
         let credentials = load_credentials(&pki, "operator-ops")?;
         let target = Target {
             address: cluster.node("a1").advertise.clone(),
@@ -413,7 +412,7 @@ fn operator_role_cannot_reach_phi() -> anyhow::Result<()> {
             let peer = TonicPeer::new(credentials);
             peer.call(&target, request, CALL_TIMEOUT).await
         });
-        ensure_denied(reply, "reader")?;
+        ensure_denied(reply, "cannot rewrap keys")?;
         let explain = format!("explain {STUDY}");
         ensure_contains(&admin(cluster, &explain)?, &["adults"])?;
         let text = operator(&explain)?;

@@ -337,7 +337,7 @@ def access_matrix():
         (
             "the whole cluster",
             via_grpc("Governance/ReadAuditLog", {}),
-            via_grpc("Catalog/Outdated", {"newest": 2}),
+            via_grpc("Governance/GetKeyUsage", {"scan_before_generation": 2}),
             via_cli("repair retry"),
         ),
     ]

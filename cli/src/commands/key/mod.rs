@@ -1,5 +1,5 @@
-//! The `key` commands, which manage encryption keys. Only `status`, `rewrap` and `retire` contact
-//! the cluster.
+//! The `key` commands, which manage encryption keys. Only `status` and `retire` contact the
+//! cluster.
 //!
 //! # Invariants
 //!
@@ -71,7 +71,6 @@ pub async fn run(context: &Context, command: Key) -> Result<(), Failure> {
                 "Wrote the key. Set key_file in [object_store] to its path.",
             )
         }
-        Key::Rewrap => rewrap(context).await,
         Key::Retire { force } => retire(context, &keyring_path()?, force).await,
         Key::Rotate {
             activate_after: delay,
@@ -140,19 +139,6 @@ async fn print_status(context: &Context, path: &Path) -> Result<(), Failure> {
                 .with_hint("use the latest keyring.toml of this cluster"))
         }
     }
-}
-
-/// Rewraps data keys with the active key generation. The leader does the same in the
-/// background.
-async fn rewrap(context: &Context) -> Result<(), Failure> {
-    let client = context.connect()?;
-    let bar = context
-        .out
-        .count_bar(client.admin().keys_in_use().await?.values().sum());
-    let count = client.coordinator().rewrap(&|count| bar.inc(count)).await?;
-    bar.finish_and_clear();
-    context.out.print(&KeysRewrapped { count });
-    Ok(())
 }
 
 fn rotate(context: &Context, path: &Path, active_from: WallMillis) -> Result<(), Failure> {
@@ -393,24 +379,6 @@ impl Report for KeyringRestricted<'_> {
              gateways that serve them.",
             path_text(self.path),
             self.tenants.join(", ")
-        )
-    }
-}
-
-/// The number of data keys that were rewrapped.
-struct KeysRewrapped {
-    count: u64,
-}
-
-impl Report for KeysRewrapped {
-    fn json(&self) -> Value {
-        json!({"rewrapped": self.count})
-    }
-
-    fn text(&self) -> String {
-        format!(
-            "Rewrapped {} with the active key generation.",
-            count_text(self.count, "data key")
         )
     }
 }

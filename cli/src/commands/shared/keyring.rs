@@ -65,8 +65,9 @@ impl From<Error> for Failure {
                 Self::usage(message).with_hint("run `pacsvault key export` first")
             }
             Error::GenerationInUse => Self::usage(message).with_hint(
-                "distribute the current keyring.toml to all nodes, gateways and clients, then run \
-                 this command again",
+                "distribute the current keyring.toml to all nodes, gateways and clients, and run \
+                 this command again after the leader has rewrapped the keys; `pacsvault key \
+                 status` shows the progress",
             ),
 Error::KeyringsNotCurrent(_) => Self::new(ErrorCode::KeysUnavailable, message).with_hint(
                 "install the current keyring everywhere and wait 20 seconds; remove a gateway that \

@@ -227,7 +227,7 @@ fn object_commands_match_the_table() {
         ),
         (
             Command::Rewrap(rewrap),
-            "no AnyNode operate:operator cluster",
+            "n AnyNode operate:operator cluster",
         ),
         (replace(), " AnyNode operate:operator cluster"),
     ]);

@@ -150,9 +150,9 @@ async fn rewrap_moves_data_keys_to_new_generation() {
         .with_generations(&root, 2, WallMillis(0))
         .expect("the root key matches");
     let after_rotation = cluster.coordinator(|options| options.keys = Keys::fixed(keyring.clone()));
-    assert_eq!(after_rotation.rewrap(&|_| ()).await.expect("is done"), 2);
+    assert_eq!(after_rotation.rewrap().await.expect("is done"), 2);
     assert_eq!(
-        after_rotation.rewrap(&|_| ()).await.expect("is done"),
+        after_rotation.rewrap().await.expect("is done"),
         0,
         "a second scan finds nothing"
     );

@@ -1,7 +1,5 @@
 //! The parameters and results of catalog queries.
 
-use std::collections::BTreeMap;
-
 use bytes::Bytes;
 
 use crate::{
@@ -142,10 +140,6 @@ pub struct OutdatedItem {
 pub struct OutdatedPage {
     /// The items whose key generation is older than the requested generation.
     pub items: Vec<OutdatedItem>,
-    /// The number of stored versions that use each key generation, across the entire catalog.
-    pub versions_by_generation: BTreeMap<u32, u64>,
-    /// The key generation that encrypts the secret of each S3 access key, by name.
-    pub access_key_generations: BTreeMap<String, u32>,
     /// The token that continues the scan. It is empty on the last page.
     pub next_page_token: Vec<u8>,
 }

@@ -494,16 +494,9 @@ impl TryFrom<v1::Outdated> for OutdatedItem {
 
 impl From<&OutdatedPage> for v1::OutdatedResponse {
     fn from(page: &OutdatedPage) -> Self {
-        let in_use = page
-            .versions_by_generation
-            .iter()
-            .map(|(generation, versions)| (*generation, *versions))
-            .collect();
         Self {
             found: page.items.iter().map(v1::Outdated::from).collect(),
             next: copy_bytes(&page.next_page_token),
-            in_use,
-            access_key_generations: page.access_key_generations.clone().into_iter().collect(),
         }
     }
 }
@@ -511,12 +504,9 @@ impl From<&OutdatedPage> for v1::OutdatedResponse {
 impl TryFrom<v1::OutdatedResponse> for OutdatedPage {
     type Error = InvalidField;
     fn try_from(message: v1::OutdatedResponse) -> Parsed<Self> {
-        let in_use = message.in_use.into_iter().collect();
         Ok(Self {
             items: parse_all("found", message.found)?,
             next_page_token: message.next.to_vec(),
-            versions_by_generation: in_use,
-            access_key_generations: message.access_key_generations.into_iter().collect(),
         })
     }
 }

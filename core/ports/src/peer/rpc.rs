@@ -119,13 +119,11 @@ declare_rpcs! {
             roles: RoleRule::READ_CATALOG, permission: Permission::READ, check: Content,
             effect: ReadOnly, policy: RecentOrIsolated, actor: Always, lane: Control,
         }
-        /// Lists the records that are encrypted with an older key generation. A request for
-        /// generation 0 matches no record and needs a weaker permission (see
-        /// [`Request::authorization`]).
+        /// Lists the records that are encrypted with an older key generation.
         Outdated = "/pacsvault.v1.Catalog/Outdated" {
             request: FindOutdated as Converted<v1::OutdatedRequest>,
             reply: Box<OutdatedPage> as Boxed<v1::OutdatedResponse>,
-            roles: RoleRule::READ_CATALOG, permission: Permission::OPERATE, check: Cluster,
+            roles: RoleRule::REWRAP, permission: Permission::OPERATE, check: Cluster,
             effect: ReadOnly, policy: Latest, actor: Always, lane: Control,
         }
         /// Proposes catalog commands, and returns one outcome for each. The request is forwarded to
@@ -391,6 +389,13 @@ declare_rpcs! {
             reply: Box<v1::GetWeakSettingsResponse> as Generated,
             roles: RoleRule::VIEW_SETTINGS, permission: Permission::READ_POLICY, check: Cluster,
             effect: ReadOnly, policy: Recent, actor: Always, lane: Control,
+        }
+        /// Reports which key generations are in use.
+        GetKeyUsage = "/pacsvault.v1.Governance/GetKeyUsage" {
+            request: Box<v1::GetKeyUsageRequest> as Generated,
+            reply: Box<v1::GetKeyUsageResponse> as Generated,
+            roles: RoleRule::READ_CATALOG, permission: Permission::STATUS, check: AnyTenant,
+            effect: ReadOnly, policy: Local, actor: UnlessFromNode, lane: Control,
         }
         /// Explains why studies are retained.
         ExplainRetention = "/pacsvault.v1.Governance/ExplainRetention" {
@@ -686,11 +691,9 @@ impl Request {
 
     /// Returns how a node applies the access policy to this request.
     ///
-    /// The result is the authorization that its method declares, with two exceptions:
-    ///
-    /// - `Outdated` for generation 0 lists no records, so it is authorized like `Status`.
-    /// - A [`Request::Forward`] keeps the permission of the inner request only if that request is
-    ///   checked with [`Check::AnyTenant`]. Otherwise it requires the cluster-wide operator role.
+    /// The result is the authorization that its method declares, except that a [`Request::Forward`]
+    /// keeps the permission of the inner request only if that request is checked with
+    /// [`Check::AnyTenant`]. Otherwise it requires the cluster-wide operator role.
     pub fn authorization(&self) -> Authorization {
         if let Self::Forward { request, .. } = self {
             let inner = request.authorization();
@@ -711,18 +714,6 @@ impl Request {
                 actor: ActorUse::UnlessFromNode,
             };
         }
-        let is_key_status = matches!(
-            self,
-            Self::Outdated(FindOutdated {
-                current_generation: 0,
-                ..
-            })
-        );
-        let method = if is_key_status {
-            Method::Status
-        } else {
-            self.method()
-        };
-        method.spec().authorization
+        self.method().spec().authorization
     }
 }

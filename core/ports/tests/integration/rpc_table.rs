@@ -3,9 +3,7 @@
 
 use pacsvault_authz::{Permission, certificate::Role};
 use pacsvault_model::ids::LogIndex;
-use pacsvault_ports::peer::{
-    ActorUse, Check, FindOutdated, Freshness, Method, PolicyFreshness, Request,
-};
+use pacsvault_ports::peer::{ActorUse, Check, Freshness, Method, PolicyFreshness, Request};
 
 const TABLE: &str = include_str!("rpc_table.txt");
 
@@ -14,13 +12,6 @@ fn forwarded(request: Request) -> Request {
         node: "a1".parse().expect("the name is valid"),
         request: Box::new(request),
     }
-}
-
-fn outdated(generation: u32) -> Request {
-    Request::Outdated(FindOutdated {
-        current_generation: generation,
-        page_token: Vec::new(),
-    })
 }
 
 #[test]
@@ -78,22 +69,12 @@ fn paths_are_unique() {
 }
 
 #[test]
-fn key_status_is_authorized_like_cluster_status() {
-    assert_eq!(outdated(0).authorization(), Request::Status.authorization());
-    assert_eq!(
-        outdated(1).authorization(),
-        Method::Outdated.spec().authorization
-    );
-}
-
-#[test]
 fn forwarding_requires_an_operator_except_for_status_requests() {
     let status = (Permission::STATUS, Check::AnyTenant);
     let operator = (Permission::OPERATE, Check::Cluster);
     for (request, expected) in [
         (Request::Status, status),
-        (outdated(0), status),
-        (outdated(1), operator),
+        (Request::GetKeyUsage(Box::default()), status),
         (Request::StartScrub(None), operator),
         (
             Request::GetLayout(Freshness::AtLeast(LogIndex(0))),

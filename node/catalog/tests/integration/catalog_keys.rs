@@ -4,9 +4,13 @@
 
 use crate::catalog_support::{Replica, START, commit_record, key, write_id_at};
 use bytes::Bytes;
-use pacsvault_catalog::{key_rotation::list_outdated, objects::lookup};
+use pacsvault_catalog::{
+    key_rotation::{SharedScan, find_shared_attributes, key_usage, list_outdated},
+    objects::lookup,
+};
 use pacsvault_model::catalog::command::{Command, Outcome, Rejection, Rewrap};
 use pacsvault_model::catalog::query::{OutdatedItem, OutdatedPage};
+use pacsvault_model::encryption::generation;
 
 const KEYS: [&str; 4] = [
     "main/1.2/1.3/1.4",
@@ -66,13 +70,8 @@ fn rewrap_changes_only_the_encryption() {
     let page = list_all_outdated(&replica);
     // There are four data keys (two versions of the first object, and two other objects), one set
     // of study attributes and one set of series attributes.
-    assert_eq!(
-        (
-            page.items.len(),
-            page.versions_by_generation.into_iter().collect::<Vec<_>>()
-        ),
-        (6, vec![(1, 4)])
-    );
+    assert_eq!(page.items.len(), 6);
+    assert_eq!(key_usage(&replica.state).unwrap(), [(1, 4)].into());
     for outdated in &page.items {
         assert_eq!(
             replica.apply_one(START, rewrap_command(outdated)),
@@ -86,13 +85,8 @@ fn rewrap_changes_only_the_encryption() {
             "the item was already rewrapped"
         );
     }
-    assert_eq!(
-        list_all_outdated(&replica),
-        OutdatedPage {
-            versions_by_generation: [(2, 4)].into(),
-            ..OutdatedPage::default()
-        }
-    );
+    assert_eq!(list_all_outdated(&replica), OutdatedPage::default());
+    assert_eq!(key_usage(&replica.state).unwrap(), [(2, 4)].into());
     let mut after = lookup(&replica.state, &key(KEYS[0]), None)
         .unwrap()
         .unwrap();
@@ -105,6 +99,40 @@ fn rewrap_changes_only_the_encryption() {
     );
     after.commit.encryption = before.commit.encryption.clone();
     assert_eq!(after, before);
+}
+
+/// The key usage counts only data keys, so it does not show that a generation is still needed.
+#[test]
+fn scan_finds_shared_attributes_that_outlast_their_data_keys() {
+    let mut replica = Replica::with_cluster();
+    for (name, number) in ["main/1.2/1.3/1.4", "main/2.2/2.3/2.4"]
+        .into_iter()
+        .zip(1..)
+    {
+        replica.expect_commit(
+            START,
+            commit_record(name, "abc", write_id_at(START, number)),
+        );
+    }
+    let mut items = list_all_outdated(&replica).items;
+    let last_shared = items.iter().rposition(|item| item.content.is_none());
+    let remaining = items.remove(last_shared.unwrap());
+    for outdated in &items {
+        replica.apply_one(START, rewrap_command(outdated));
+    }
+    assert_eq!(key_usage(&replica.state).unwrap(), [(2, 2)].into());
+
+    let is_old = |item: &OutdatedItem| generation(&item.encrypted) < 2;
+    let first_page = find_shared_attributes(&replica.state, None, 1, is_old).unwrap();
+    let SharedScan::PausedAfter(study) = first_page else {
+        panic!("the scan did not pause after the first study: {first_page:?}");
+    };
+    let second_page = |replica: &Replica| {
+        find_shared_attributes(&replica.state, Some(&study), 1, is_old).unwrap()
+    };
+    assert_eq!(second_page(&replica), SharedScan::Found);
+    replica.apply_one(START, rewrap_command(&remaining));
+    assert_eq!(second_page(&replica), SharedScan::NotFound);
 }
 
 #[test]
