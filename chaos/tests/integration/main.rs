@@ -8,7 +8,6 @@ mod health;
 mod isolation;
 mod object_storage;
 mod packing;
-mod raft_groups;
 mod restore;
 mod seeds;
 mod support;
