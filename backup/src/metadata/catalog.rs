@@ -20,10 +20,7 @@ use pacsvault_client::{
 use pacsvault_model::{
     audit::Omitted,
     ids::{ObjectScope, ProfileName, Tenant},
-    layout::{
-        self, DurabilityTarget, Failures,
-        profile::{Code, ReadPreference},
-    },
+    layout::{self, DurabilityTarget, Failures, profile::Code},
     wire::v1,
 };
 use pacsvault_ports::peer::{Class, ErrorCode, RequestError};
@@ -104,7 +101,6 @@ pub struct Profile {
     pub code: Code,
     durability_target: Vec<ToleratedFailures>,
     minimum_durability: Vec<ToleratedFailures>,
-    read_at_every_site: bool,
     /// The name of the media, unless they are only disks.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     media: Option<String>,
@@ -169,7 +165,6 @@ impl Profile {
             code: profile.code,
             durability_target: to_failures(&profile.durability_target),
             minimum_durability: to_failures(&profile.minimum_durability),
-            read_at_every_site: profile.read_preference == ReadPreference::EverySite,
             media: profile
                 .media
                 .uses_object_storage()
@@ -198,11 +193,6 @@ impl Profile {
             code: self.code,
             durability_target: to_target(&self.durability_target)?,
             minimum_durability: to_target(&self.minimum_durability)?,
-            read_preference: if self.read_at_every_site {
-                ReadPreference::EverySite
-            } else {
-                ReadPreference::OwnSite
-            },
             media: match &self.media {
                 Some(name) => layout::Media::ALL
                     .into_iter()

@@ -588,10 +588,7 @@ pub(crate) fn version_health_on(
 
 #[cfg(test)]
 mod tests {
-    use pacsvault_model::layout::{
-        Failures,
-        profile::{Code, ReadPreference},
-    };
+    use pacsvault_model::layout::{Failures, profile::Code};
 
     use super::*;
     use crate::testing::record;
@@ -604,7 +601,6 @@ mod tests {
             code: Code::new(2, 1).expect("2+1 is a valid code"),
             minimum_durability: target.clone(),
             durability_target: target,
-            read_preference: ReadPreference::OwnSite,
             media: pacsvault_model::layout::Media::Disks,
             pack_profile: None,
         }

@@ -9,7 +9,7 @@
 use pacsvault_model::layout::{
     DurabilityTarget, Failures, Profile,
     plan::{Topology, check_achievable},
-    profile::{Code, ReadPreference},
+    profile::Code,
 };
 
 use crate::rng::SimRng;
@@ -34,7 +34,6 @@ pub(super) fn profile_for(sites: usize, nodes_per_site: usize, witness: bool) ->
         code: Code::new(data, parity).expect("a valid code"),
         durability_target: DurabilityTarget::single(failures),
         minimum_durability: DurabilityTarget::single(Failures { sites: 0, nodes: 1 }),
-        read_preference: ReadPreference::OwnSite,
         media: pacsvault_model::layout::Media::Disks,
         pack_profile: None,
     }

@@ -8,10 +8,7 @@ use std::{ops::RangeInclusive, str::FromStr, time::Duration};
 use jiff::{Span, SpanRelativeTo, Timestamp, civil::DateTime, tz::TimeZone};
 use pacsvault_model::{
     ids::{ProfileName, SiteName, Uid, WallMillis},
-    layout::{
-        DurabilityTarget, Failures, Profile,
-        profile::{Code, ReadPreference},
-    },
+    layout::{DurabilityTarget, Failures, Profile, profile::Code},
 };
 use pacsvault_security::Role;
 use pacsvault_transfer::download::Range;
@@ -66,7 +63,6 @@ impl FromStr for ProfileArg {
             code,
             durability_target,
             minimum_durability,
-            read_preference: ReadPreference::OwnSite,
             media: pacsvault_model::layout::Media::Disks,
             pack_profile: None,
         }))

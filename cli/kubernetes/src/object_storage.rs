@@ -14,10 +14,7 @@
 use pacsvault_client::Client;
 use pacsvault_model::{
     ids::ProfileName,
-    layout::{
-        DurabilityTarget, Failures, Media, Profile,
-        profile::{Code, ReadPreference},
-    },
+    layout::{DurabilityTarget, Failures, Media, Profile, profile::Code},
 };
 use pacsvault_ports::peer::RequestError;
 use serde::Deserialize;
@@ -73,7 +70,6 @@ impl ProfileSettings {
                 sites: 0,
                 nodes: minimum_node_failures,
             }),
-            read_preference: ReadPreference::OwnSite,
             media,
             pack_profile: None,
         }

@@ -112,10 +112,7 @@ pub mod tests {
 
     use pacsvault_model::{
         ids::{ClusterId, Incarnation, LayoutVersion, VolumeId},
-        layout::{
-            DurabilityTarget, Failures, Profile, Roles, VolumeState,
-            profile::{Code, ReadPreference},
-        },
+        layout::{DurabilityTarget, Failures, Profile, Roles, VolumeState, profile::Code},
     };
 
     use super::*;
@@ -169,7 +166,6 @@ pub mod tests {
             code: Code::new(2, 1).expect("a code"),
             durability_target: DurabilityTarget::single(Failures { sites: 0, nodes: 1 }),
             minimum_durability: DurabilityTarget::single(Failures { sites: 0, nodes: 1 }),
-            read_preference: ReadPreference::OwnSite,
             media: pacsvault_model::layout::Media::Disks,
             pack_profile: None,
         };

@@ -27,7 +27,7 @@ use pacsvault_model::{
     },
     layout::{
         DurabilityTarget, Failures, Layout, Node, NodeState, Profile, Roles, Volume, VolumeState,
-        profile::{Code, ReadPreference},
+        profile::Code,
     },
     origin::{Origin, RequestId},
     wire::v1::{HealthReport, HealthStatus},
@@ -102,7 +102,6 @@ fn layout(cluster: ClusterId, address: &str) -> Layout {
         code: Code::new(2, 1).expect("a code"),
         durability_target: DurabilityTarget::single(failures(1)),
         minimum_durability: DurabilityTarget::single(failures(1)),
-        read_preference: ReadPreference::OwnSite,
         media: pacsvault_model::layout::Media::Disks,
         pack_profile: None,
     };

@@ -23,7 +23,7 @@ use pacsvault_model::{
     },
     layout::{
         DurabilityTarget, Failures, Layout, Node, NodeState, Profile, Roles, Volume, VolumeState,
-        profile::{Code, ReadPreference},
+        profile::Code,
     },
     origin::{Origin, RequestId},
     shard::{DurableShard, ShardHeader, ShardId},
@@ -95,7 +95,6 @@ fn layout(cluster: ClusterId, address: &str) -> Layout {
         code: Code::new(2, 1).expect("a code"),
         durability_target: DurabilityTarget::single(ONE_NODE),
         minimum_durability: DurabilityTarget::single(ONE_NODE),
-        read_preference: ReadPreference::OwnSite,
         media: pacsvault_model::layout::Media::Disks,
         pack_profile: None,
     };

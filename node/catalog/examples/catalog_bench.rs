@@ -14,10 +14,7 @@ use pacsvault_model::{
         ClusterId, Digest, Incarnation, LayoutVersion, LogIndex, Term, VolumeId, WallMillis,
         WriteId,
     },
-    layout::{
-        DurabilityTarget, Failures, Profile, Roles,
-        profile::{Code, ReadPreference},
-    },
+    layout::{DurabilityTarget, Failures, Profile, Roles, profile::Code},
     origin::{Origin, Principal, RequestId},
     wire::{Entry, Proposal},
 };
@@ -54,7 +51,6 @@ fn cluster_setup_commands() -> Vec<Command> {
         code: Code::new(4, 2).expect("a valid code"),
         durability_target: DurabilityTarget::single(Failures { sites: 1, nodes: 0 }),
         minimum_durability: DurabilityTarget::single(Failures { sites: 0, nodes: 1 }),
-        read_preference: ReadPreference::OwnSite,
         media: pacsvault_model::layout::Media::Disks,
         pack_profile: None,
     };

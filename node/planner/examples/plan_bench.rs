@@ -17,7 +17,6 @@ use pacsvault_model::{
     },
     layout::{
         DurabilityTarget, Failures, Layout, Node, NodeState, Profile, Roles, Volume, VolumeState,
-        profile::ReadPreference,
     },
 };
 use pacsvault_planner::{
@@ -106,7 +105,6 @@ impl Cluster {
             code: "4+2".parse().expect("a code"),
             durability_target: "1 site".parse().expect("a durability target"),
             minimum_durability: DurabilityTarget::single(Failures { sites: 0, nodes: 1 }),
-            read_preference: ReadPreference::OwnSite,
             media: pacsvault_model::layout::Media::Disks,
             pack_profile: None,
         };

@@ -115,10 +115,6 @@ impl<'a> DestinationChooser<'a> {
                 .filter(|_| is_draining)
                 .cloned()
                 .unwrap_or(current_target),
-            read_preference: real_profile.map_or(
-                pacsvault_model::layout::profile::ReadPreference::OwnSite,
-                |real_profile| real_profile.read_preference,
-            ),
             media: real_profile
                 .map(|real_profile| real_profile.media)
                 .unwrap_or_default(),

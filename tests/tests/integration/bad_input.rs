@@ -537,7 +537,6 @@ fn impossible_profile_is_rejected_with_explanation() -> anyhow::Result<()> {
                 code: Some(v1::ErasureCode { data, parity }),
                 durability_target: target,
                 minimum_durability: failures(0, 1),
-                read_preference: v1::ReadPreference::OwnSite.into(),
                 ..v1::Profile::default()
             };
             let mut set_profile = async |profile| {

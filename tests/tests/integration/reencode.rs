@@ -11,10 +11,7 @@ use anyhow::{Context, ensure};
 use pacsvault_model::{
     catalog::{Command, CommittedVersion},
     ids::{Collection, Digest, ProfileName, StripeIndex, Tenant, Uid, WriteId},
-    layout::{
-        DurabilityTarget, Failures, Profile,
-        profile::{Code, ReadPreference},
-    },
+    layout::{DurabilityTarget, Failures, Profile, profile::Code},
 };
 use pacsvault_ports::peer::ListScope;
 use pacsvault_testkit::{
@@ -50,7 +47,6 @@ fn near_profile() -> anyhow::Result<Profile> {
         code: Code::new(2, 4).context("a code")?,
         durability_target: DurabilityTarget::single(Failures { sites: 2, nodes: 0 }),
         minimum_durability: DurabilityTarget::single(Failures { sites: 1, nodes: 0 }),
-        read_preference: ReadPreference::EverySite,
         media: pacsvault_model::layout::Media::Disks,
         pack_profile: None,
     })

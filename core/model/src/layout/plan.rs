@@ -20,7 +20,7 @@ use std::{
 
 use super::{
     DurabilityTarget, Failures, Layout, Media, NodeState, Profile, Volume, VolumeState,
-    profile::{Code, ReadPreference},
+    profile::Code,
     spread::{SiteLoad, Spread, strongest_spread},
 };
 use crate::ids::{ProfileName, SiteName};
@@ -355,15 +355,9 @@ pub fn defaults_for(topology: &Topology) -> Vec<Profile> {
         _ => (5, 4, failures(1, 1)),
     };
     let hot = (nodes.len() >= 3).then_some((2, 4, failures(2, 0)));
-    let read_preference = if nodes.len() == 3 {
-        ReadPreference::EverySite
-    } else {
-        ReadPreference::OwnSite
-    };
     let (data, parity, target) = standard;
-    let standard = built_in("standard", data, parity, target, ReadPreference::OwnSite);
-    let hot = hot
-        .and_then(|(data, parity, target)| built_in("hot", data, parity, target, read_preference));
+    let standard = built_in("standard", data, parity, target);
+    let hot = hot.and_then(|(data, parity, target)| built_in("hot", data, parity, target));
     standard
         .into_iter()
         .chain(hot)
@@ -371,20 +365,13 @@ pub fn defaults_for(topology: &Topology) -> Vec<Profile> {
         .collect()
 }
 
-fn built_in(
-    name: &str,
-    data: u8,
-    parity: u8,
-    failures: Failures,
-    read_preference: ReadPreference,
-) -> Option<Profile> {
+fn built_in(name: &str, data: u8, parity: u8, failures: Failures) -> Option<Profile> {
     Some(Profile {
         name: name.parse().ok()?,
         version: 1,
         code: Code::new(data, parity)?,
         durability_target: DurabilityTarget::single(failures),
         minimum_durability: DurabilityTarget::single(Failures { sites: 0, nodes: 1 }),
-        read_preference,
         media: Media::Disks,
         pack_profile: None,
     })

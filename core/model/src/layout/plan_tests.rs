@@ -68,7 +68,6 @@ fn hot_profile_stores_a_readable_copy_in_each_of_three_sites() {
         ),
         ("hot", "2+4".into(), "any 2 sites".into())
     );
-    assert_eq!(hot.read_preference, ReadPreference::EverySite);
 }
 
 #[test]

@@ -254,18 +254,6 @@ impl FromStr for Code {
     }
 }
 
-/// The way in which a profile is meant to be read. The value is recorded, but neither placement nor
-/// reads currently depend on it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-#[repr(u8)]
-pub enum ReadPreference {
-    /// Prefer the reader's own site, then data shards over parity shards, then the sites with the
-    /// lowest latency.
-    OwnSite = 1,
-    /// Every site is meant to store at least `k` shards, so that reads can be served locally.
-    EverySite = 2,
-}
-
 /// The kinds of volume on which a profile stores shards.
 ///
 /// Object storage holds only packs, because providers charge for each request.
@@ -319,8 +307,7 @@ impl Media {
     }
 }
 
-/// A storage profile: a named combination of erasure code, durability requirements and read
-/// preference.
+/// A storage profile: a named combination of erasure code and durability requirements.
 ///
 /// Changing a profile creates a new version. Each write records the version that it used.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -336,8 +323,6 @@ pub struct Profile {
     /// The failure scenarios that even a degraded write must tolerate. Writes below this minimum
     /// are rejected.
     pub minimum_durability: DurabilityTarget,
-    /// The way in which data with this profile is meant to be read.
-    pub read_preference: ReadPreference,
     /// The kinds of volume on which the shards are stored.
     pub media: Media,
     /// The profile with which packs of this profile's instances are written, if it is another one.

@@ -7,7 +7,6 @@ use super::{
     DurabilityTarget, Failures, Layout, Node, NodeState, Profile, Roles, Volume, VolumeState,
 };
 use crate::ids::{ClusterId, Incarnation, LayoutVersion, NodeId, SiteName, VolumeId};
-use crate::layout::profile::ReadPreference;
 
 /// Returns the ID of the volume with this number. The volumes of node `n` are numbered from `n *
 /// volumes_per_node`.
@@ -108,7 +107,6 @@ pub fn profile(code: &str, target: &str) -> Profile {
         code: code.parse().expect("a code"),
         durability_target: target.parse().expect("a durability target"),
         minimum_durability: DurabilityTarget::single(Failures { sites: 0, nodes: 0 }),
-        read_preference: ReadPreference::OwnSite,
         media: super::Media::Disks,
         pack_profile: None,
     }

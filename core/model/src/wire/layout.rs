@@ -14,8 +14,7 @@ use crate::{
     },
     layout::{
         DurabilityTarget, Failures, Layout, Media, Node, NodeState, Profile, Roles, Volume,
-        VolumeState,
-        profile::{Code, ReadPreference},
+        VolumeState, profile::Code,
     },
     origin::{ON_BEHALF_OF_BYTES_MAX, Origin, RequestId, Source},
 };
@@ -201,17 +200,12 @@ pub(super) fn parse_durability_target(
 
 impl From<&Profile> for v1::Profile {
     fn from(profile: &Profile) -> Self {
-        let read_preference = match profile.read_preference {
-            ReadPreference::OwnSite => v1::ReadPreference::OwnSite,
-            ReadPreference::EverySite => v1::ReadPreference::EverySite,
-        };
         Self {
             name: profile.name.to_string(),
             version: profile.version,
             code: Some(profile.code.into()),
             durability_target: failure_set_messages(profile.durability_target.failures()),
             minimum_durability: failure_set_messages(profile.minimum_durability.failures()),
-            read_preference: read_preference.into(),
             media: match profile.media {
                 Media::Disks => v1::Media::Unspecified,
                 Media::Hybrid => v1::Media::Hybrid,
@@ -231,18 +225,6 @@ impl From<&Profile> for v1::Profile {
 impl TryFrom<v1::Profile> for Profile {
     type Error = InvalidField;
     fn try_from(message: v1::Profile) -> Parsed<Self> {
-        let read_preference = match v1::ReadPreference::try_from(message.read_preference) {
-            Ok(v1::ReadPreference::OwnSite | v1::ReadPreference::Unspecified) => {
-                ReadPreference::OwnSite
-            }
-            Ok(v1::ReadPreference::EverySite) => ReadPreference::EverySite,
-            Err(_) => {
-                return Err(InvalidField::new(
-                    "read_preference",
-                    "must be OWN_SITE or EVERY_SITE",
-                ));
-            }
-        };
         Ok(Self {
             name: parse_text("name", &message.name)?,
             version: message.version.max(1),
@@ -255,7 +237,6 @@ impl TryFrom<v1::Profile> for Profile {
                 "minimum_durability",
                 message.minimum_durability,
             )?,
-            read_preference,
             media: match v1::Media::try_from(message.media) {
                 Ok(v1::Media::Unspecified) => Media::Disks,
                 Ok(v1::Media::Hybrid) => Media::Hybrid,

@@ -23,7 +23,7 @@ use pacsvault_model::{
     },
     layout::{
         DurabilityTarget, Failures, Layout, Node, NodeState, Profile, Roles, Volume, VolumeState,
-        profile::{Code, ReadPreference},
+        profile::Code,
     },
     limits::CHUNK_BYTES,
     origin::{Origin, Principal},
@@ -103,7 +103,6 @@ fn layout() -> Layout {
         code: Code::new(4, 2).expect("a code"),
         durability_target: DurabilityTarget::single(Failures { sites: 1, nodes: 0 }),
         minimum_durability: DurabilityTarget::single(Failures { sites: 0, nodes: 1 }),
-        read_preference: ReadPreference::OwnSite,
         media: pacsvault_model::layout::Media::Disks,
         pack_profile: None,
     };

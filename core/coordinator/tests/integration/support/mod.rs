@@ -26,7 +26,7 @@ use pacsvault_model::{
     },
     layout::{
         DurabilityTarget, Failures, Layout, Node, NodeState, Profile, Roles, Volume, VolumeState,
-        profile::{Code, ReadPreference},
+        profile::Code,
     },
     origin::{Origin, Principal, RequestId},
     shard::{DurableShard, ShardHeader, ShardId},
@@ -137,7 +137,6 @@ fn layout(code: Code) -> Layout {
         code,
         durability_target: DurabilityTarget::single(Failures { sites: 1, nodes: 0 }),
         minimum_durability: DurabilityTarget::single(Failures { sites: 0, nodes: 1 }),
-        read_preference: ReadPreference::OwnSite,
         media: pacsvault_model::layout::Media::Disks,
         pack_profile: None,
     };

@@ -20,7 +20,7 @@ use pacsvault_model::ids::{
     ClusterId, Digest, Incarnation, LayoutVersion, LogIndex, NodeId, ObjectKey, Term, VolumeId,
     WallMillis, WriteId,
 };
-use pacsvault_model::layout::profile::{Code, ReadPreference};
+use pacsvault_model::layout::profile::Code;
 use pacsvault_model::layout::{DurabilityTarget, Failures, Profile, Roles};
 use pacsvault_model::origin::{Origin, Principal, RequestId};
 use pacsvault_model::wire::{Entry, Proposal};
@@ -192,7 +192,6 @@ pub fn profile() -> Profile {
         code: Code::new(4, 2).expect("the code is valid"),
         durability_target: DurabilityTarget::single(Failures { sites: 1, nodes: 0 }),
         minimum_durability: DurabilityTarget::single(Failures { sites: 0, nodes: 1 }),
-        read_preference: ReadPreference::OwnSite,
         media: pacsvault_model::layout::Media::Disks,
         pack_profile: None,
     }
