@@ -99,10 +99,9 @@ impl OpsServer {
         }
     }
 
-    /// Switches to the full set of routes, and starts the console's event polling.
+    /// Switches to the full set of routes.
     pub fn mark_started(&self, ops: OpsState) {
         let console = ops.console.clone();
-        tokio::spawn(console.clone().poll_events());
         let routes = Router::new()
             .route("/livez", get(handle_livez))
             .route("/startupz", get(|| async { "started\n" }))

@@ -142,7 +142,6 @@ fn test_console(
     browser.open("/")?;
     cluster.kill(|node| node.site == "b")?;
     browser.wait_for_text("Site b is down")?;
-    browser.wait_for_text("All storage nodes in site b are down")?;
     browser.wait_for_elements("#health.bad", 1)?;
     browser.wait_for_elements("#check-nodes", 1)?;
     browser.evaluate("document.querySelector('#check-nodes summary').click()")?;
@@ -153,10 +152,7 @@ fn test_console(
     browser.open("/#/topology")?;
     browser.wait_for_elements(".topology .arc:not(.good)", 2)?;
     browser.wait_for_text("Site b cannot store")?;
-    browser.save_docs_screenshot(docs_image_dir, "topology", false)?;
-    browser.open("/#/events")?;
-    browser.wait_for_text("is down. Its shards are unavailable")?;
-    browser.check_layout("events")
+    browser.save_docs_screenshot(docs_image_dir, "topology", false)
 }
 
 /// Checks that the console withdraws its health report when its node stops responding. The node is

@@ -15,9 +15,10 @@
 mod auth;
 mod backend;
 mod buckets;
-pub mod events;
 mod response;
 mod study;
+#[cfg(test)]
+mod testing;
 
 use std::{
     net::SocketAddr,
@@ -52,21 +53,12 @@ use tokio::sync::Mutex;
 pub use self::auth::authenticator;
 use self::{
     backend::Backend,
-    events::{ClusterSnapshot, EventLog},
     response::{build_response, json_response},
 };
 
 /// How long the cluster status is cached, so that the load does not grow with the number of
 /// browsers.
 const STATUS_CACHE_TTL: Duration = Duration::from_secs(1);
-/// How often the layout and the leader are checked for changes. Both are read from the local
-/// replica.
-const EVENT_POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// The minimum interval between health requests to the leader.
-const HEALTH_POLL_INTERVAL_MIN: Duration = Duration::from_secs(5);
-/// The interval between health requests is at least this duration times the number of nodes. Every
-/// node polls the leader, so this limits the leader to about four polls per second in total.
-const HEALTH_POLL_INTERVAL_PER_NODE: Duration = Duration::from_millis(250);
 
 /// The static files, as (name, content type, content).
 const ASSETS: &[(&str, &str, &str)] = &[
@@ -143,7 +135,6 @@ pub struct RemoteAddress(pub SocketAddr);
 pub struct Console {
     authenticator: HttpAuthenticator,
     backend: Arc<Backend>,
-    events: EventLog,
     status_cache: Mutex<Option<(Instant, Value)>>,
     capacity_cache: Mutex<Option<(Instant, Value)>>,
 }
@@ -158,7 +149,6 @@ impl Console {
         coordinator: Coordinator,
         cluster: ClusterId,
     ) -> Arc<Self> {
-        let events = EventLog::new(wall_now());
         let backend = Arc::new(Backend {
             node,
             local_target,
@@ -169,7 +159,6 @@ impl Console {
         Arc::new(Self {
             authenticator,
             backend,
-            events,
             status_cache: Mutex::default(),
             capacity_cache: Mutex::default(),
         })
@@ -185,12 +174,6 @@ impl Console {
                 }),
             )
             .route("/api/status", get(status))
-            .route(
-                "/api/events",
-                get(|State(console): State<Arc<Console>>| async move {
-                    json_response(Ok(console.events.to_json()))
-                }),
-            )
             .route("/api/capacity", get(capacity))
             .route("/api/what-if", get(what_if))
             .route(
@@ -217,38 +200,6 @@ impl Console {
             .route("/sign-out", post(auth::sign_out))
             .route_layer(from_fn_with_state(self.clone(), auth::parse_request))
             .with_state(self)
-    }
-
-    /// Polls the cluster and records changes as events, until the process exits.
-    pub async fn poll_events(self: Arc<Self>) {
-        let mut last_health_poll: Option<Instant> = None;
-        loop {
-            let mut snapshot = ClusterSnapshot::default();
-            if let Some(replica) = self.backend.node.replica() {
-                let status = replica.status();
-                snapshot.layout = replica.layout();
-                snapshot.leader = Some(status.current_leader());
-                snapshot.voters = Some(status.voters);
-            }
-            let node_count = u32::try_from(
-                snapshot
-                    .layout
-                    .as_ref()
-                    .map_or(0, |layout| layout.nodes.len()),
-            )
-            .unwrap_or(u32::MAX);
-            let health_interval = HEALTH_POLL_INTERVAL_MIN
-                .max(HEALTH_POLL_INTERVAL_PER_NODE.saturating_mul(node_count));
-            if last_health_poll
-                .is_none_or(|last_health_poll| last_health_poll.elapsed() >= health_interval)
-            {
-                snapshot.warnings = Some(self.backend.node.warnings());
-                snapshot.health = self.backend.health().await.ok();
-                last_health_poll = Some(Instant::now());
-            }
-            self.events.record(wall_now(), snapshot);
-            tokio::time::sleep(EVENT_POLL_INTERVAL).await;
-        }
     }
 
     /// Returns the cluster status, from the cache if it is recent enough.
@@ -405,9 +356,7 @@ fn parse_failure_scenario(layout: &Layout, query: &str) -> Result<FailureScenari
 
 #[cfg(test)]
 mod tests {
-    use events::tests::layout;
-
-    use super::*;
+    use super::{testing::layout, *};
 
     #[test]
     fn what_if_query_accepts_only_existing_names() {

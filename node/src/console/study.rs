@@ -293,7 +293,7 @@ mod tests {
     };
 
     use super::*;
-    use crate::console::events::tests::layout;
+    use crate::console::testing::layout;
 
     fn committed_version(key: &str) -> CommittedVersion {
         let failures = Failures { sites: 0, nodes: 1 };

@@ -3,7 +3,7 @@
 import { renderBucketsPage } from "./buckets.js";
 import { h, patchChildren } from "./dom.js";
 import { renderStaleBanner } from "./health.js";
-import { renderEventsPage, renderOverviewPage } from "./overview.js";
+import { renderOverviewPage } from "./overview.js";
 import { buildApiQuery, renderStudyPage } from "./study.js";
 import { renderTopologyPage } from "./topology.js";
 import { renderWhatIfPage } from "./what-if.js";
@@ -42,7 +42,7 @@ const PAGES = {
   "/": {
     title: "Overview",
     refreshSeconds: 3,
-    load: () => [loadStatus(), fetchJson("/api/events"), fetchJson("/api/capacity")],
+    load: () => [loadStatus(), fetchJson("/api/capacity")],
     render: renderOverviewPage,
   },
   "/topology": {
@@ -50,12 +50,6 @@ const PAGES = {
     refreshSeconds: 3,
     load: () => [loadStatus()],
     render: renderTopologyPage,
-  },
-  "/events": {
-    title: "Events",
-    refreshSeconds: 3,
-    load: () => [fetchJson("/api/events"), loadStatus()],
-    render: renderEventsPage,
   },
   "/what-if": {
     title: "Failure simulation",

@@ -1,4 +1,4 @@
-// Renders the overview page (health, redundancy, repair activity and nodes) and the event list.
+// Renders the overview page (health, redundancy, repair activity and nodes).
 
 import { h } from "./dom.js";
 import { formatLastBackup, renderBackupCards } from "./backups.js";
@@ -17,7 +17,7 @@ import {
   describeVolumeState,
 } from "./words.js";
 
-export function renderOverviewPage([status, eventLog, { capacity }]) {
+export function renderOverviewPage([status, { capacity }]) {
   return [
     h("h1.sr", null, "Overview"),
     renderHealthBanner(status.health_report, clusterFacts(status, capacity)),
@@ -36,14 +36,6 @@ export function renderOverviewPage([status, eventLog, { capacity }]) {
         h("span.hint", null, "Select one to simulate its failure"),
       ),
       renderSites(status, FAILURE_SIMULATION_LINKS),
-    ),
-    h(
-      "section",
-      { "aria-labelledby": "latest" },
-      h("h2", { id: "latest" }, "Recent events"),
-      renderEventList(eventLog.events.slice(0, 6), eventLog.since),
-      eventLog.events.length > 6 &&
-        h("p", null, h("a", { href: "#/events" }, `All ${eventLog.events.length} events`)),
     ),
   ];
 }
@@ -391,37 +383,4 @@ export function renderSites(status, linkBuilders, selection) {
         );
       }),
   );
-}
-
-const SEVERITY_STYLES = { warning: "bad", ok: "good", info: "plain" };
-
-export function renderEventList(events, since) {
-  if (!events.length)
-    return h("p.quiet", null, "No events since this node started (", renderTime(since), ").");
-  return h(
-    "ol.events",
-    null,
-    events.map((event) =>
-      h(
-        "li",
-        null,
-        renderTime(event.time),
-        statusBadge(SEVERITY_STYLES[event.severity], event.text),
-      ),
-    ),
-  );
-}
-
-export function renderEventsPage([eventLog]) {
-  return [
-    h("h1", null, "Events"),
-    h(
-      "p.quiet",
-      null,
-      "Cluster changes that this node has observed since it started (",
-      renderTime(eventLog.since),
-      "), newest first. Each node keeps its own list. See the node logs for older events.",
-    ),
-    renderEventList(eventLog.events, eventLog.since),
-  ];
 }
