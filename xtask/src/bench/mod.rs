@@ -11,7 +11,7 @@ mod studies;
 mod workload;
 
 use std::{
-    fs::{self, File},
+    fs::File,
     process::{Command, Stdio},
     time::Duration,
 };
@@ -20,10 +20,7 @@ use anyhow::ensure;
 use clap::{Args, Subcommand, ValueEnum};
 use pacsvault_harness::resident_bytes;
 
-use self::workload::{
-    Measurement, SMALL_OBJECT_BYTES, WORKLOADS, Workload, measure_transfer, median, start_cluster,
-    to_f64,
-};
+use self::workload::{Measurement, WORKLOADS, measure_transfer, median, start_cluster};
 use crate::{build::Build, setup, tools};
 
 #[derive(Args)]
@@ -51,8 +48,6 @@ pub struct Options {
 enum OtherSystem {
     /// Compare puts and gets with six OSDs in three zones, using a 4+2 pool without encryption
     Ceph,
-    /// Compare catalog commits with a three-member etcd cluster
-    Etcd,
 }
 
 /// The benchmarks that run only when they are selected by name.
@@ -68,11 +63,6 @@ enum Benchmark {
     Migration(migration::Options),
     /// Store and retrieve CT studies at several latencies between sites, and compare with Orthanc
     Studies(studies::Options),
-    /// Measure repair planning for ten million stripes, and opening, verifying and compacting a
-    /// volume
-    Plan,
-    /// Measure the latency and CPU time of small writes, and the CPU usage of an idle node
-    Cost,
     /// Compare S3 puts, gets, multipart uploads and listings with another S3 server
     S3(s3::Options),
     /// Measure searches in one million studies, and rebuilding the search index
@@ -101,13 +91,11 @@ pub fn run(options: &Options) -> anyhow::Result<()> {
         Some(Benchmark::ObjectStorage(options)) => return object_storage::run(options),
         Some(Benchmark::Migration(options)) => return migration::run(options),
         Some(Benchmark::Studies(options)) => return studies::run(options),
-        Some(Benchmark::Plan) => return bench_planning(),
         Some(Benchmark::Search) => return run_example_in_target_dir("search_bench", &[]),
         Some(Benchmark::Growth { instances }) => {
             return run_example_in_target_dir("growth_bench", &[&instances.to_string()]);
         }
         Some(Benchmark::PackCatalog { instances }) => return bench_pack_catalog(*instances),
-        Some(Benchmark::Cost) => return bench_cpu_cost(),
         Some(Benchmark::S3(options)) => {
             Build::Benchmark.build_product()?;
             print_header()?;
@@ -120,31 +108,19 @@ pub fn run(options: &Options) -> anyhow::Result<()> {
         tools::run(Build::Benchmark.cargo("build").arg("--examples"))?;
     }
     print_header()?;
-    match options.compare {
-        Some(OtherSystem::Ceph) => return ceph::compare(options.seconds, options.rounds),
-        Some(OtherSystem::Etcd) => return compare_with_etcd(options),
-        None => {}
+    if let Some(OtherSystem::Ceph) = options.compare {
+        return ceph::compare(options.seconds, options.rounds);
     }
     bench_transfers(options)?;
     if options.transfer_only {
         return Ok(());
     }
     bench_catalog_commits(options)?;
-    compare_with_etcd(options)?;
     bench_upload_memory()?;
     println!("\n## Erasure coding, one core");
     run_example("codec_bench", &[])?;
     println!("\n## Catalog, in memory");
-    run_example("catalog_bench", &[])?;
-    println!("\n## Shard transfer over mutual TLS on loopback");
-    run_example("rpc_bench", &[])?;
-    println!("\n## Shard store compared with raw disk writes");
-    let dir = tools::target_dir().join("bench-volume");
-    run_example("append_bench", &[&dir.display().to_string()])?;
-    if dir.exists() {
-        fs::remove_dir_all(dir)?;
-    }
-    Ok(())
+    run_example("catalog_bench", &[])
 }
 
 fn bench_pack_catalog(imported_instances: u64) -> anyhow::Result<()> {
@@ -185,53 +161,6 @@ fn run_example_in_target_dir(name: &str, arguments: &[&str]) -> anyhow::Result<(
     )
 }
 
-/// Measures the CPU usage of an idle node, and the latency and CPU time of small writes.
-fn bench_cpu_cost() -> anyhow::Result<()> {
-    const IDLE_DURATION: Duration = Duration::from_secs(20);
-    Build::Benchmark.build_product()?;
-    print_header()?;
-    let cluster = start_cluster(2)?;
-    let cpu_seconds_before = cluster.resource_usage().cpu_seconds;
-    std::thread::sleep(IDLE_DURATION);
-    let core_fraction = (cluster.resource_usage().cpu_seconds - cpu_seconds_before)
-        / IDLE_DURATION.as_secs_f64()
-        / to_f64(cluster.nodes.len() as u64);
-    println!(
-        "CPU usage of an idle node: {:.2}% of one core",
-        core_fraction * 100.0
-    );
-    let cases = [
-        ("put 4 KiB x 1", 4 << 10, "1"),
-        ("put 4 KiB x 16", 4 << 10, "16"),
-        ("put 512 KiB x 1", SMALL_OBJECT_BYTES, "1"),
-    ];
-    for (name, size_bytes, clients) in cases {
-        let workload = Workload {
-            name,
-            operation: "put",
-            object_bytes: size_bytes,
-            clients,
-            via_node: false,
-        };
-        let rounds = (0..3)
-            .map(|_| measure_transfer(&cluster, &workload, 3))
-            .collect::<anyhow::Result<Vec<_>>>()?;
-        let p50_ms = median(rounds.iter().map(|round| round.p50_ms).collect());
-        let cpu_s_per_gb = median(
-            rounds
-                .iter()
-                .map(|round| round.total_cpu_s_per_gb)
-                .collect(),
-        );
-        println!(
-            "{name}: p50 latency {p50_ms:.2} ms, {:.2} ms of CPU time per operation in all \
-             processes",
-            cpu_s_per_gb * to_f64(size_bytes) / 1e6
-        );
-    }
-    Ok(())
-}
-
 /// Runs an example that has already been built.
 fn run_example(name: &str, arguments: &[&str]) -> anyhow::Result<()> {
     tools::run(
@@ -243,21 +172,6 @@ fn run_example(name: &str, arguments: &[&str]) -> anyhow::Result<()> {
         )
         .args(arguments),
     )
-}
-
-/// Measures repair planning, and the operations of a volume that contains many small shards.
-fn bench_planning() -> anyhow::Result<()> {
-    tools::run(Build::Benchmark.cargo("build").arg("--examples"))?;
-    print_header()?;
-    println!("\n## Repair planning, 10 million stripes");
-    run_example("plan_bench", &[])?;
-    println!("\n## Volume with 100,000 small shards");
-    let dir = tools::target_dir().join("bench-volume");
-    run_example("open_bench", &[&dir.display().to_string()])?;
-    if dir.exists() {
-        fs::remove_dir_all(dir)?;
-    }
-    Ok(())
 }
 
 fn bench_transfers(options: &Options) -> anyhow::Result<()> {
@@ -312,22 +226,6 @@ fn bench_catalog_commits(options: &Options) -> anyhow::Result<()> {
     print!("{}", tools::output(&mut command)?);
     drop(cluster);
     Ok(())
-}
-
-/// Compares catalog commits with etcd in the same run and on the same disk. Skipped if etcd is not
-/// installed.
-fn compare_with_etcd(options: &Options) -> anyhow::Result<()> {
-    println!("\n## Catalog commits compared with etcd");
-    if !tools::on_path("etcd") || !tools::on_path("etcdctl") {
-        println!(
-            "Skipped because etcd is not installed. Install it with `apt-get install etcd-server \
-             etcd-client`."
-        );
-        return Ok(());
-    }
-    let mut command = Command::new("bash");
-    command.arg(tools::root().join("tests/etcd_bench.sh"));
-    tools::run(command.args([options.seconds.to_string(), options.rounds.to_string()]))
 }
 
 /// Measures peak memory while a large file is uploaded through one node. The memory usage of the

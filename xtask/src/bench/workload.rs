@@ -7,7 +7,7 @@ use serde_json::Value;
 use crate::{build::Build, cluster_health, tools};
 
 /// The size of a small object, in bytes.
-pub const SMALL_OBJECT_BYTES: u64 = 512 << 10;
+const SMALL_OBJECT_BYTES: u64 = 512 << 10;
 
 /// The size of a large object, in bytes.
 const LARGE_OBJECT_BYTES: u64 = 32 << 20;
