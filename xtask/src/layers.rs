@@ -281,7 +281,7 @@ const CRATES: &[Crate] = &[
         ],
     },
     Crate {
-        dir: "backup/media",
+        dir: "services/media",
         name: "media",
         allowed_dependencies: &[
             "model",
@@ -297,7 +297,7 @@ const CRATES: &[Crate] = &[
         ],
     },
     Crate {
-        dir: "backup",
+        dir: "services/backup",
         name: "backup",
         allowed_dependencies: &[
             "model",
@@ -339,7 +339,7 @@ const CRATES: &[Crate] = &[
         allowed_dependencies: &["model", "ports", "files", "coordinator", "dicom", "client"],
     },
     Crate {
-        dir: "client/transfer",
+        dir: "services/transfer",
         name: "transfer",
         allowed_dependencies: &[
             "model",
@@ -352,14 +352,14 @@ const CRATES: &[Crate] = &[
         ],
     },
     Crate {
-        dir: "client/migrate",
+        dir: "services/migrate",
         name: "migrate",
         allowed_dependencies: &[
             "model", "files", "runtime", "security", "view", "dicom", "client", "remote",
         ],
     },
     Crate {
-        dir: "cli/admin",
+        dir: "services/admin",
         name: "admin",
         allowed_dependencies: &[
             "model",
@@ -385,14 +385,14 @@ const CRATES: &[Crate] = &[
         allowed_dependencies: &[],
     },
     Crate {
-        dir: "cli/syslog",
+        dir: "services/syslog",
         name: "syslog",
         allowed_dependencies: &[
             "dns", "model", "ports", "files", "runtime", "view", "client",
         ],
     },
     Crate {
-        dir: "cli/forwarder",
+        dir: "services/forwarder",
         name: "forwarder",
         allowed_dependencies: &[
             "model", "files", "http", "runtime", "view", "client", "transfer", "remote",
@@ -404,7 +404,7 @@ const CRATES: &[Crate] = &[
         allowed_dependencies: &["model", "ports", "security", "client"],
     },
     Crate {
-        dir: "cli/kubernetes",
+        dir: "services/kubernetes",
         name: "kubernetes",
         allowed_dependencies: &[
             "model", "ports", "files", "http", "runtime", "keys", "security", "client", "admin",

@@ -20,7 +20,7 @@ use serde_json::Value;
 
 use crate::{health_reference, prerequisites, tools};
 
-#[path = "../../cli/forwarder/src/metrics/table.rs"]
+#[path = "../../services/forwarder/src/metrics/table.rs"]
 mod forwarder;
 #[path = "../../gateway/src/monitoring/table.rs"]
 mod gateway;

@@ -89,7 +89,8 @@ fn signed_item(authority: &Authority, key: ObjectKey, content: &[u8]) -> Result<
 }
 
 fn image_key() -> Result<ObjectKey> {
-    Ok(pacsvault_dicom::read(IMAGE, IMAGE.len() as u64)?.key(&"main".parse()?))
+    let header = pacsvault_dicom::read(IMAGE, IMAGE.len() as u64)?;
+    Ok(ObjectKey::for_instance(&"main".parse()?, &header))
 }
 
 /// Writes a medium that contains the test image under `key`, and a text document.
