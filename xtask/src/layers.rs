@@ -399,7 +399,7 @@ const CRATES: &[Crate] = &[
         ],
     },
     Crate {
-        dir: "cli/webhook",
+        dir: "services/kubernetes/src/webhook",
         name: "webhook",
         allowed_dependencies: &["model", "ports", "security", "client"],
     },

@@ -3,6 +3,8 @@
 //! The controller is not on the data path. It keeps its state in Kubernetes objects and changes
 //! them with optimistic concurrency, so it can stop at any time, and two controllers can overlap
 //! without electing a leader.
+//!
+//! [`webhook`] is the admission webhook that checks pod evictions.
 
 pub mod api;
 mod bootstrap;
@@ -16,5 +18,6 @@ mod secrets;
 pub mod smoke_test;
 mod state;
 mod status;
+pub mod webhook;
 
 pub use self::{config::Config, error::Error};

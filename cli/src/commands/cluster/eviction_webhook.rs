@@ -2,8 +2,8 @@
 //! Kubernetes evicts its pod.
 
 use pacsvault_cli_args::EvictionWebhook;
+use pacsvault_kubernetes::webhook::{Error, Event, Options, Webhook};
 use pacsvault_ports::peer::ErrorCode;
-use pacsvault_webhook::{Error, Event, Options, Webhook};
 
 use crate::{context::Context, failure::Failure, output::eprint_line};
 
