@@ -14,9 +14,9 @@ use std::{
 };
 
 use pacsvault_client::{Client, config::HOME_FILE};
-use pacsvault_files::IfExists;
 use pacsvault_model::wire::v1;
 use pacsvault_ports::trace_context::{Actor, set_process_actor};
+use pacsvault_runtime::files::IfExists;
 use pacsvault_security::oidc::Tokens;
 use serde::{Deserialize, Serialize};
 
@@ -38,7 +38,12 @@ impl SavedTokens {
     pub fn save(&self, path: &Path) -> Result<(), Failure> {
         let write = || {
             path.parent().map_or(Ok(()), fs::create_dir_all)?;
-            pacsvault_files::write(path, &serde_json::to_vec(self)?, 0o600, IfExists::Replace)
+            pacsvault_runtime::files::write(
+                path,
+                &serde_json::to_vec(self)?,
+                0o600,
+                IfExists::Replace,
+            )
         };
         write().map_err(|error| Failure::file("write", path, &error))
     }

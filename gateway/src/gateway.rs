@@ -160,7 +160,7 @@ fn prefetch_peer_addresses(config: &Config) {
         .filter(|peer| peer.tls_ca.is_some())
         .filter_map(|peer| peer.address.as_ref())
     {
-        pacsvault_dns::prefetch(address);
+        pacsvault_runtime::dns::prefetch(address);
     }
 }
 

@@ -23,12 +23,12 @@ use std::{
     sync::Mutex,
 };
 
-use pacsvault_files::FileLock;
 use pacsvault_model::ids::{ClusterId, Incarnation, NodeId, NodeName, VolumeId};
 use pacsvault_ports::{
     crash,
     peer::{Class, ErrorCode, RequestError},
 };
+use pacsvault_runtime::files::FileLock;
 use pacsvault_service::{Membership, MembershipOrigin, Registry};
 use serde::{Deserialize, Serialize};
 

@@ -25,11 +25,10 @@ use std::{
 
 use anyhow::{Context, ensure};
 use pacsvault_consensus::Quarantine;
-use pacsvault_files::sync_parent_dir;
 use pacsvault_kv::{Options, RocksKv};
 use pacsvault_model::ids::{ClusterId, Incarnation};
 use pacsvault_ports::crash;
-use pacsvault_runtime::wall_now;
+use pacsvault_runtime::{files::sync_parent_dir, wall_now};
 
 use crate::{
     config::Config,

@@ -51,17 +51,17 @@ const CRATES: &[Crate] = &[
         allowed_dependencies: &["model", "authz"],
     },
     Crate {
-        dir: "core/files",
+        dir: "core/runtime/src/files",
         name: "files",
         allowed_dependencies: &["ports"],
     },
     Crate {
-        dir: "core/dns",
+        dir: "core/runtime/src/dns",
         name: "dns",
         allowed_dependencies: &[],
     },
     Crate {
-        dir: "core/http",
+        dir: "core/runtime/src/http",
         name: "http",
         allowed_dependencies: &["dns"],
     },

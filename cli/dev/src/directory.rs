@@ -31,7 +31,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use pacsvault_files::{FileLock, IfExists};
+use pacsvault_runtime::files::{FileLock, IfExists};
 use pacsvault_security::http_auth::generate_token;
 use pacsvault_view::text::path_text;
 use tempfile::TempDir;
@@ -295,7 +295,7 @@ pub fn is_data_directory(path: &Path) -> bool {
 
 /// Atomically creates or replaces a file that only the current user can read.
 pub fn write_private_file(path: &Path, text: &str) -> Result<(), Error> {
-    pacsvault_files::write(path, text.as_bytes(), 0o600, IfExists::Replace)
+    pacsvault_runtime::files::write(path, text.as_bytes(), 0o600, IfExists::Replace)
         .map_err(|error| Error::file("write", path, error))
 }
 

@@ -6,9 +6,9 @@ use futures::TryStreamExt;
 use pacsvault_cli_args::Queue;
 use pacsvault_client::Client;
 use pacsvault_coordinator::queue::{Content, Entry, QueueClient, Reach};
-use pacsvault_files::{IfExists, PendingFile, sync_parent_dir};
 use pacsvault_model::ids::WriteId;
 use pacsvault_ports::peer::{ErrorCode, Warning};
+use pacsvault_runtime::files::{IfExists, PendingFile, sync_parent_dir};
 use pacsvault_view::text::{count_text, path_text, time_text};
 use serde_json::json;
 

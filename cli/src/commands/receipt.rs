@@ -7,12 +7,12 @@ use std::{
 
 use pacsvault_cli_args::Receipt;
 use pacsvault_client::receipt as signed_receipt;
-use pacsvault_files::IfExists;
 use pacsvault_model::{
     ids::VersionNumber,
     receipt::{Receipt as StorageReceipt, single_provider_text},
 };
 use pacsvault_ports::peer::ErrorCode;
+use pacsvault_runtime::files::IfExists;
 use pacsvault_security::Identity;
 use pacsvault_transfer::{FILE_MODE, download::check_replaceable};
 use pacsvault_view::json;
@@ -50,7 +50,7 @@ pub async fn run(context: &Context, command: Receipt) -> Result<(), Failure> {
             let version = client.lookup(&key, number.map(VersionNumber)).await?;
             check_replaceable(&out)?;
             let (receipt, signed_bytes) = client.verification().issue_receipt(&version).await?;
-            pacsvault_files::write(&out, &signed_bytes, FILE_MODE, IfExists::Replace)
+            pacsvault_runtime::files::write(&out, &signed_bytes, FILE_MODE, IfExists::Replace)
                 .map_err(|error| Failure::file("write", &out, &error))?;
             context.out.print(&ReceiptSaved {
                 receipt: &receipt,

@@ -9,7 +9,6 @@ use std::{
     time::{SystemTime, UNIX_EPOCH},
 };
 
-use pacsvault_files::IfExists;
 use pacsvault_keys::{Keyring, KeyringFile, RootKey, file::KEYRING_FILE};
 use pacsvault_model::{
     catalog::{
@@ -39,6 +38,7 @@ use pacsvault_ports::{
         Reply, Request, RequestError, Service, ShardVerification, VerifyShards, VolumeStatus,
     },
 };
+use pacsvault_runtime::files::IfExists;
 use pacsvault_security::{Authority, Credentials, Role, pki};
 use pacsvault_transport::{Server, ServerTls};
 use tokio::net::TcpListener;

@@ -23,12 +23,12 @@ use pacsvault_client::{
 };
 use pacsvault_coordinator::retry::{backoff, is_retryable};
 use pacsvault_dicom::{attribute_value, tags, view::StudyView};
-use pacsvault_files::{IfExists, PendingFile};
 use pacsvault_model::{
     catalog::CommittedVersion,
     ids::{ObjectLocation, StudyItem},
 };
 use pacsvault_ports::trace_context::{Actor, TraceContext, current_actor};
+use pacsvault_runtime::files::{IfExists, PendingFile};
 
 use crate::{
     error::{Error, Exclusion},

@@ -10,7 +10,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use pacsvault_files::IfExists;
+use pacsvault_runtime::files::IfExists;
 use zeroize::Zeroizing;
 
 const FILE_BYTES_MAX: u64 = 1024;
@@ -45,7 +45,7 @@ impl ProjectKey {
     pub fn create_file(path: &Path) -> io::Result<()> {
         let digits = blake3::Hash::from_bytes(rand::random()).to_hex();
         let text = Zeroizing::new(format!("{digits}\n"));
-        pacsvault_files::write(path, text.as_bytes(), 0o600, IfExists::Fail)
+        pacsvault_runtime::files::write(path, text.as_bytes(), 0o600, IfExists::Fail)
     }
 
     /// Reads a key file.

@@ -351,7 +351,7 @@ fn load_keyring(path: &Path, cluster: ClusterId, coverage: Coverage) -> Result<K
 
 #[cfg(test)]
 mod tests {
-    use pacsvault_files::IfExists;
+    use pacsvault_runtime::files::IfExists;
 
     use super::*;
     use crate::{RootKey, file::KEYRING_FILE};

@@ -15,8 +15,8 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use pacsvault_files::IfExists;
 use pacsvault_model::ids::{ClusterId, Digest, Tenant, WallMillis};
+use pacsvault_runtime::files::IfExists;
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
@@ -346,7 +346,8 @@ fn write_key_file(path: &Path, text: &str, if_exists: IfExists) -> Result<(), Er
         path: PathBuf::from(path),
         source: source.into(),
     };
-    pacsvault_files::write(path, text.as_bytes(), FILE_MODE, if_exists).map_err(write_error)
+    pacsvault_runtime::files::write(path, text.as_bytes(), FILE_MODE, if_exists)
+        .map_err(write_error)
 }
 
 #[cfg(test)]

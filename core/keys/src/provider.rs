@@ -23,7 +23,7 @@ use cryptoki::{
     session::{Session, UserType},
     types::AuthPin,
 };
-use pacsvault_http::{Body, Request};
+use pacsvault_runtime::http::{Body, Request};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -187,7 +187,7 @@ impl Provider {
             .map(read_trimmed)
             .transpose()?
             .unwrap_or_default();
-        let response = pacsvault_http::send(Request {
+        let response = pacsvault_runtime::http::send(Request {
             url: &format!("{address}/v1/{mount}/{operation}/{key}"),
             credential: Some(("X-Vault-Token", read_trimmed(token_file)?)),
             body: Some(Body {

@@ -1,5 +1,5 @@
-//! The production implementation of [`Env`] on Tokio, and process-wide setup such as logging and
-//! the allocator.
+//! The production implementation of [`Env`] on Tokio, access to [`files`], [`dns`] and [`http`],
+//! and process-wide setup such as logging and the allocator.
 //!
 //! Code that also runs in the simulator accesses clocks, tasks, threads and randomness only through
 //! [`Env`]. In production, [`TokioEnv`] provides them.
@@ -11,7 +11,10 @@
 //! - Tests inject faults into the process only through [`inject`].
 
 pub mod allocator;
+pub mod dns;
 pub mod environment;
+pub mod files;
+pub mod http;
 pub mod inject;
 pub mod log;
 pub mod resources;

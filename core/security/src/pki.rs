@@ -22,9 +22,9 @@ use std::{
 };
 
 use aws_lc_rs::rand::{SecureRandom, SystemRandom};
-use pacsvault_files::IfExists;
 use pacsvault_model::ids::{ClusterId, WallMillis};
 use pacsvault_ports::crash;
+use pacsvault_runtime::files::IfExists;
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
     KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, SanType, SerialNumber, date_time_ymd,
@@ -176,7 +176,7 @@ impl Authority {
         for certificate_pem in split_pem_blocks(&text) {
             let der = CertificateDer::from_pem_slice(certificate_pem.as_bytes())
                 .map_err(|error| malformed(CA_CERTIFICATE_FILE, error.to_string()))?;
-            if crate::credentials::extract_public_key(&der)? == key.public_key_raw() {
+            if crate::identity::extract_public_key(&der)? == key.public_key_raw() {
                 let cluster = identity::authority_cluster(&der)?;
                 return Ok(Self {
                     cluster,
@@ -510,10 +510,10 @@ fn publish_pair(dir: &Path, key: PemFile<'_>, certificate: PemFile<'_>) -> Resul
 /// Creates `file` in `dir` atomically and durably. Fails if it already exists.
 fn publish(dir: &Path, file: PemFile<'_>, mode: u32) -> Result<(), Error> {
     let path = dir.join(file.name);
-    pacsvault_files::write(&path, file.pem.as_bytes(), mode, IfExists::Fail).map_err(|source| {
-        match source.kind() {
+    pacsvault_runtime::files::write(&path, file.pem.as_bytes(), mode, IfExists::Fail).map_err(
+        |source| match source.kind() {
             io::ErrorKind::AlreadyExists => Error::Exists { path },
             _ => Error::WriteFile { path, source },
-        }
-    })
+        },
+    )
 }

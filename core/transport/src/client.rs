@@ -208,7 +208,7 @@ impl Peer for TonicPeer {
 pub fn prefetch_addresses(layout: &Layout) {
     for node in layout.nodes.values() {
         if node.state != NodeState::Removed {
-            pacsvault_dns::prefetch(&node.address);
+            pacsvault_runtime::dns::prefetch(&node.address);
         }
     }
 }

@@ -293,9 +293,11 @@ impl Link {
     }
 
     async fn connect(&self) -> Result<OpenConnection, RequestError> {
-        pacsvault_dns::connect_with(&self.address, |resolved| self.connect_to_any(resolved))
-            .await
-            .map_err(|error| unreachable_error(&self.address, &error.to_string()))?
+        pacsvault_runtime::dns::connect_with(&self.address, |resolved| {
+            self.connect_to_any(resolved)
+        })
+        .await
+        .map_err(|error| unreachable_error(&self.address, &error.to_string()))?
     }
 
     /// Returns the first connection that succeeds.

@@ -169,7 +169,7 @@ async fn establish(
     let memory = budget::reserve(CONNECTION_MEMORY_BYTES).await?;
     // A last known address may belong to another host by now, which only TLS can detect.
     let stream = match destination.tls {
-        Some(_) => pacsvault_dns::connect_tcp(&destination.address).await,
+        Some(_) => pacsvault_runtime::dns::connect_tcp(&destination.address).await,
         None => TcpStream::connect(&destination.address).await,
     };
     let stream = stream.map_err(in_step("connection"))?;

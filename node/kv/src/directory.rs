@@ -13,8 +13,8 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use pacsvault_files::FileLock;
 use pacsvault_ports::{crash, kv::KvError};
+use pacsvault_runtime::files::FileLock;
 
 use crate::error::{kv_error, step_failed};
 

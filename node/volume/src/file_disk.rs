@@ -25,8 +25,8 @@ use std::{
 };
 
 use bytes::Bytes;
-use pacsvault_files::FileLock;
 use pacsvault_ports::disk::{Disk, DiskFile, DiskSpace};
+use pacsvault_runtime::files::FileLock;
 use rustix::{
     fs::{Advice, AtFlags, Dir, FallocateFlags, FileType, Mode, OFlags},
     io::ReadWriteFlags,

@@ -12,9 +12,9 @@ use std::{
 };
 
 use pacsvault_client::{Client, audit::Verifier};
-use pacsvault_files::{IfExists, PendingFile};
 use pacsvault_model::wire::v1::{AuditLine, ReadAuditLogRequest};
 use pacsvault_ports::peer::RequestError;
+use pacsvault_runtime::files::{IfExists, PendingFile};
 use pacsvault_security::checkpoint::Checkpoint;
 use pacsvault_view::text::path_text;
 
@@ -152,7 +152,7 @@ impl<'a> Verification<'a> {
         }
         let verified = self.finish(&checkpoint_line, partial)?;
         if let Some(path) = self.checkpoint_file {
-            let write_result = pacsvault_files::write(
+            let write_result = pacsvault_runtime::files::write(
                 path,
                 format!("{checkpoint_line}\n").as_bytes(),
                 0o644,

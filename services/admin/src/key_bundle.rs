@@ -13,13 +13,13 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use pacsvault_files::IfExists;
 use pacsvault_keys::{
     KeyringFile,
     bundle::{Bundle, is_valid_file_name, parse_cluster_id},
     file::{KEYRING_FILE, ROOT_KEY_FILE},
 };
 use pacsvault_model::ids::ClusterId;
+use pacsvault_runtime::files::IfExists;
 use pacsvault_security::{Authority, credentials::TrustStore};
 
 use crate::{error::Error, keyring};
@@ -131,7 +131,7 @@ pub fn create(
     if out.exists() && parse_cluster_id(&read_limited(out)?) != Some(bundle.keyring.cluster) {
         return Err(Error::UnrelatedOutput(out.to_owned()));
     }
-    pacsvault_files::write(
+    pacsvault_runtime::files::write(
         out,
         bundle.encrypt(&root_key)?.as_bytes(),
         0o600,
@@ -188,7 +188,7 @@ pub fn restore(path: &Path, dir: &Path, shares: &[PathBuf]) -> Result<Restored, 
         } else {
             0o600
         };
-        pacsvault_files::write(&file, text.as_bytes(), mode, IfExists::Fail)
+        pacsvault_runtime::files::write(&file, text.as_bytes(), mode, IfExists::Fail)
             .map_err(|error| Error::file("write", &file, error))?;
     }
     if !keyring_path.exists() {

@@ -14,7 +14,6 @@ use std::{
 };
 
 use pacsvault_client::Client;
-use pacsvault_files::IfExists;
 use pacsvault_keys::{
     Keyring, KeyringFile, RootKey,
     file::{KEYRING_FILE, ROOT_KEY_FILE},
@@ -25,7 +24,7 @@ use pacsvault_model::{
     text::list_text,
     wire::v1,
 };
-use pacsvault_runtime::wall_now;
+use pacsvault_runtime::{files::IfExists, wall_now};
 use pacsvault_security::credentials::TrustStore;
 use pacsvault_view::text::path_text;
 
@@ -95,7 +94,7 @@ impl ShareExport {
         fs::create_dir_all(dir).map_err(|error| Error::file("create the directory", dir, error))?;
         for (text, number) in self.texts.iter().zip(1..) {
             let file = dir.join(format!("share-{number}.txt"));
-            pacsvault_files::write(&file, text.as_bytes(), 0o600, IfExists::Fail)
+            pacsvault_runtime::files::write(&file, text.as_bytes(), 0o600, IfExists::Fail)
                 .map_err(|error| Error::file("write", &file, error))?;
         }
         Ok(())

@@ -12,10 +12,9 @@
 use std::{collections::BTreeMap, fs, path::Path};
 
 use base64::{Engine, prelude::BASE64_STANDARD};
-use pacsvault_files::IfExists;
 use pacsvault_keys::{file::KEYRING_FILE, object_store::ObjectStoreKey};
 use pacsvault_model::ids::{SiteName, Tenant, WallMillis};
-use pacsvault_runtime::wall_now;
+use pacsvault_runtime::{files::IfExists, wall_now};
 use pacsvault_security::{
     Authority, Role,
     http_auth::generate_token,
@@ -272,7 +271,7 @@ impl PkiDirectory<'_> {
         let token_path = self.dir.join(&token_name);
         if !token_path.exists() {
             let token = generate_token();
-            pacsvault_files::write(&token_path, token.as_bytes(), 0o600, IfExists::Fail)
+            pacsvault_runtime::files::write(&token_path, token.as_bytes(), 0o600, IfExists::Fail)
                 .map_err(|error| Error::file("write", &token_path, error))?;
         }
         let token = self.read(&token_name)?;

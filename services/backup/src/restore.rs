@@ -19,8 +19,8 @@ use std::{
     thread,
 };
 
-use pacsvault_files::{IfExists, PendingFile, sync_parent_dir};
 use pacsvault_model::ids::{Digest, ObjectScope, Tenant};
+use pacsvault_runtime::files::{IfExists, PendingFile, sync_parent_dir};
 
 use crate::{
     Error, JobProgress, Snapshot,

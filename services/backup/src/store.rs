@@ -15,8 +15,8 @@ use std::{
 };
 
 use bytes::Bytes;
-use pacsvault_files::{IfExists, PendingFile, sync_parent_dir};
 use pacsvault_ports::crash;
+use pacsvault_runtime::files::{IfExists, PendingFile, sync_parent_dir};
 
 /// An entry in a file listing.
 pub struct StoredFile {

@@ -67,7 +67,7 @@ pub(crate) enum DeliveryError {
     #[error("the event contains an invalid tenant or UID")]
     InvalidIdentifier,
     #[error("cannot call the webhook: {0}")]
-    Http(#[from] pacsvault_http::Error),
+    Http(#[from] pacsvault_runtime::http::Error),
     #[error("the webhook returned HTTP status {0}")]
     HttpStatus(u16),
     #[error(transparent)]

@@ -9,8 +9,10 @@ use std::{
 
 use futures::future::{try_join_all, try_join3};
 use pacsvault_client::Client;
-use pacsvault_files::{FileLock, sync_parent_dir};
-use pacsvault_runtime::wall_now;
+use pacsvault_runtime::{
+    files::{FileLock, sync_parent_dir},
+    wall_now,
+};
 
 use crate::{Config, Error, State, metrics, route::Route};
 

@@ -35,11 +35,12 @@ impl Webhook {
         })?;
         let ca_pem = match &config.ca {
             Some(path) => read(path)?,
-            None => pacsvault_http::system_ca_pem().unwrap_or_default(),
+            None => pacsvault_runtime::http::system_ca_pem().unwrap_or_default(),
         };
-        let url = pacsvault_http::parse_url(&config.url).map_err(|error| error.to_string())?;
-        let http =
-            pacsvault_http::build_client(&url, &ca_pem).map_err(|error| error.to_string())?;
+        let url =
+            pacsvault_runtime::http::parse_url(&config.url).map_err(|error| error.to_string())?;
+        let http = pacsvault_runtime::http::build_client(&url, &ca_pem)
+            .map_err(|error| error.to_string())?;
         Ok(Self { http, url, keys })
     }
 
@@ -57,7 +58,10 @@ impl Webhook {
             .header("webhook-timestamp", timestamp_s)
             .header("webhook-signature", signatures)
             .body(body);
-        let response = request.send().await.map_err(pacsvault_http::Error::from)?;
+        let response = request
+            .send()
+            .await
+            .map_err(pacsvault_runtime::http::Error::from)?;
         if response.status().is_success() {
             Ok(())
         } else {

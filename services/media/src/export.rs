@@ -558,8 +558,8 @@ impl<O: Observer> Exporter<'_, O> {
         let mut dir = self.options.dir.clone();
         if self.options.split_bytes.is_some() {
             if !dir.is_dir() {
-                let created =
-                    fs::create_dir(&dir).and_then(|()| pacsvault_files::sync_parent_dir(&dir));
+                let created = fs::create_dir(&dir)
+                    .and_then(|()| pacsvault_runtime::files::sync_parent_dir(&dir));
                 created.map_err(|source| Error::CreateDirectory {
                     dir: dir.clone(),
                     source,

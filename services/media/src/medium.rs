@@ -20,13 +20,13 @@ use std::{
 
 use pacsvault_client::{correction::parse_correction, receipt::verify};
 use pacsvault_dicom::{attribute_value, view::replace};
-use pacsvault_files::{IfExists, PendingFile};
 use pacsvault_model::{
     catalog::command::Attribute,
     documents::{CORRECTION, ISSUER_IS_ASSIGNED},
     ids::{Digest, ObjectKey, Uid, VersionNumber, WallMillis},
     limits::ATTRIBUTES_BYTES_MAX,
 };
+use pacsvault_runtime::files::{IfExists, PendingFile};
 use sha2::{Digest as _, Sha256};
 
 use crate::{

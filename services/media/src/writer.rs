@@ -24,12 +24,12 @@ use pacsvault_dicom::{
     selected_attributes::{Key, Value, read_selected},
     tags,
 };
-use pacsvault_files::{IfExists, sync_parent_dir};
 use pacsvault_model::{
     catalog::command::Attribute,
     ids::{Collection, Digest, ObjectKey, ObjectLocation, UID_BYTES_MAX, Uid},
 };
 use pacsvault_ports::crash;
+use pacsvault_runtime::files::{IfExists, sync_parent_dir};
 use sha2::{Digest as _, Sha256};
 
 use crate::{
@@ -399,7 +399,7 @@ impl Writer {
     ) -> Result<Digest, Error> {
         let bytes = bytes.as_ref();
         let digest = sha256(bytes);
-        pacsvault_files::write(&self.dir.join(path), bytes, FILE_MODE, IfExists::Fail)
+        pacsvault_runtime::files::write(&self.dir.join(path), bytes, FILE_MODE, IfExists::Fail)
             .map_err(Error::writing(path))?;
         let is_payload = path.starts_with(PAYLOAD_DIR);
         self.payload_bytes += if is_payload { bytes.len() as u64 } else { 0 };

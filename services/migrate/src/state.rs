@@ -14,8 +14,7 @@ use std::{
 };
 
 use pacsvault_dicom::date_time::{format_date, parse_date};
-use pacsvault_files::FileLock;
-use pacsvault_runtime::wall_now;
+use pacsvault_runtime::{files::FileLock, wall_now};
 use rusqlite::{Connection, OpenFlags, OptionalExtension, params};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 

@@ -21,10 +21,9 @@ use std::{
 };
 
 use pacsvault_client::{Client, audit::parse_record};
-use pacsvault_files::IfExists;
 use pacsvault_model::wire::v1::{AuditLine, ReadAuditLogRequest};
 use pacsvault_ports::peer::{Class, RequestError};
-use pacsvault_runtime::wall_now;
+use pacsvault_runtime::{files::IfExists, wall_now};
 use pacsvault_view::text::time_text;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName, pem::PemObject};
 use tokio::{
@@ -100,7 +99,7 @@ fn load_cursor(path: &Path) -> io::Result<u64> {
 /// Atomically replaces the cursor file. A crash leaves either the new or the previous value, and
 /// the previous value only causes more records to be sent twice.
 fn save_cursor(path: &Path, next: u64) -> io::Result<()> {
-    pacsvault_files::write(
+    pacsvault_runtime::files::write(
         path,
         format!("{next}\n").as_bytes(),
         0o644,
@@ -222,7 +221,7 @@ impl<'a> Forwarder<'a> {
         Ok(timeout(SERVER_TIMEOUT, async {
             tls.connect(
                 name,
-                pacsvault_dns::connect_tcp(&self.options.server).await?,
+                pacsvault_runtime::dns::connect_tcp(&self.options.server).await?,
             )
             .await
         })

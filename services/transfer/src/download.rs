@@ -27,12 +27,12 @@ use pacsvault_coordinator::{
     retry::{backoff, is_retryable},
 };
 use pacsvault_dicom::{edit::Edit, view::StudyView};
-use pacsvault_files::{IfExists, PendingFile};
 use pacsvault_model::{
     catalog::CommittedVersion,
     ids::{Collection, Digest, ObjectKey, ObjectLocation, StudyItem, Uid, VersionNumber},
 };
 use pacsvault_ports::peer::{Class, ErrorCode, Freshness, ListScope, RequestError};
+use pacsvault_runtime::files::{IfExists, PendingFile};
 use pacsvault_view::buckets::{is_delete_marker, is_upload_part};
 use tokio::sync::mpsc;
 

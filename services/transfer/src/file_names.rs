@@ -16,8 +16,8 @@ use std::{
     sync::{Mutex, PoisonError},
 };
 
-use pacsvault_files::{IfExists, PendingFile, PublishError};
 use pacsvault_model::ids::{Digest, ObjectKey, VersionNumber};
+use pacsvault_runtime::files::{IfExists, PendingFile, PublishError};
 
 /// The maximum length of a fallback name. It fits the most restrictive file system, eCryptfs, which
 /// allows 143 bytes.

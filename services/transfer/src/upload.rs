@@ -38,7 +38,6 @@ use pacsvault_dicom::{
     Error as DicomError, Header,
     rejection_note::{self, RejectionNote},
 };
-use pacsvault_files::PendingFile;
 use pacsvault_model::{
     catalog::identity::reason_name,
     ids::{
@@ -49,6 +48,7 @@ use pacsvault_model::{
     receipt::Receipt,
 };
 use pacsvault_ports::peer::{Freshness, RequestError};
+use pacsvault_runtime::files::PendingFile;
 use tokio::sync::Semaphore;
 
 use crate::{
@@ -710,7 +710,7 @@ impl UploadContext<'_> {
                 .publish(pending_file, &path, key, version, |existing_path| {
                     Ok(!has_stronger_receipt(existing_path, &output.receipt))
                 })?;
-            pacsvault_files::sync_parent_dir(&path)?;
+            pacsvault_runtime::files::sync_parent_dir(&path)?;
             Ok(Some(path))
         });
         write_result.map_err(|source| Error::Receipt { path, source })

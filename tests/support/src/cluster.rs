@@ -17,7 +17,6 @@ use std::{
 
 use anyhow::{Context, bail};
 use pacsvault_client::{Client, Config};
-use pacsvault_files::FileLock;
 use pacsvault_harness::{Cluster, Node, NodeSpec, http_get};
 use pacsvault_keys::file::KEYRING_FILE;
 use pacsvault_model::{
@@ -27,7 +26,7 @@ use pacsvault_model::{
 use pacsvault_ports::peer::{
     ErrorCode, InitCluster, NodeStatus, Peer, Reply, Request, RequestError, Target,
 };
-use pacsvault_runtime::wall_now;
+use pacsvault_runtime::{files::FileLock, wall_now};
 use pacsvault_security::{Credentials, credentials::CredentialPaths};
 use pacsvault_transport::TonicPeer;
 use tokio::runtime::Runtime;

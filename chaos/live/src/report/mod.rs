@@ -19,7 +19,7 @@ use std::{
 };
 
 use anyhow::{Context, ensure};
-use pacsvault_files::IfExists;
+use pacsvault_runtime::files::IfExists;
 
 use self::{summary::Summary, timeline::Timeline};
 use crate::record::Run;
@@ -115,6 +115,6 @@ fn write_derived_files(run: &Run, dir: &Path) -> anyhow::Result<()> {
 }
 
 fn replace_file(path: &Path, text: &str) -> anyhow::Result<()> {
-    let written = pacsvault_files::write(path, text.as_bytes(), 0o666, IfExists::Replace);
+    let written = pacsvault_runtime::files::write(path, text.as_bytes(), 0o666, IfExists::Replace);
     written.with_context(|| format!("cannot write {}", path.display()))
 }

@@ -15,11 +15,10 @@ use std::{
 
 use pacsvault_admin::keyring::{self, Retirement, ShareExport, load};
 use pacsvault_cli_args::{Key, Provider as ProviderArgs};
-use pacsvault_files::IfExists;
 use pacsvault_keys::{Keyring, KeyringFile, Provider};
 use pacsvault_model::ids::{ClusterId, WallMillis};
 use pacsvault_ports::peer::ErrorCode;
-use pacsvault_runtime::wall_now;
+use pacsvault_runtime::{files::IfExists, wall_now};
 use serde_json::{Value, json};
 
 use crate::{
@@ -59,11 +58,11 @@ pub async fn run(context: &Context, command: Key) -> Result<(), Failure> {
             let source = keyring::load(&keyring_path()?)?;
             let key = pacsvault_keys::object_store::ObjectStoreKey::derive(&source.keyring)
                 .map_err(pacsvault_admin::error::Error::from)?;
-            pacsvault_files::write(
+            pacsvault_runtime::files::write(
                 &out,
                 key.to_text().as_bytes(),
                 0o600,
-                pacsvault_files::IfExists::Fail,
+                pacsvault_runtime::files::IfExists::Fail,
             )
             .map_err(|error| Failure::file("write", &out, &error))?;
             crate::output::report_done(

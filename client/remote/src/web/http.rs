@@ -14,7 +14,7 @@ use std::{
 
 use futures::{StreamExt, TryStreamExt};
 use pacsvault_client::outgoing::FileStream;
-use pacsvault_http::{USER_AGENT, cause_chain, is_local};
+use pacsvault_runtime::http::{USER_AGENT, cause_chain, is_local};
 use reqwest::{
     Client, RequestBuilder, Response, StatusCode, Url,
     header::{ACCEPT, AUTHORIZATION, HeaderValue},

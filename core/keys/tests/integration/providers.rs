@@ -13,10 +13,10 @@ use std::{
     thread,
 };
 
-use pacsvault_files::IfExists;
 use pacsvault_keys::{Keyring, KeyringFile, Keys, Provider, RootKey, file::KEYRING_FILE};
 use pacsvault_model::ids::{ClusterId, WallMillis};
 use pacsvault_ports::peer::ErrorCode;
+use pacsvault_runtime::files::IfExists;
 use serde_json::{Value, json};
 
 const CLUSTER: ClusterId = ClusterId([7; 16]);

@@ -32,13 +32,13 @@ use base64::{
 };
 use form_urlencoded::{Serializer, byte_serialize};
 use jsonwebtoken::{AlgorithmFamily, DecodingKey, Validation, errors::ErrorKind, jwk::Jwk};
-use pacsvault_http::{Body, Request};
 use pacsvault_model::{
     origin::USER_PREFIX,
     policy::{Person, check_subject, is_safe_url},
     wire::v1::Oidc,
 };
 use pacsvault_ports::peer::{Class, ErrorCode, RequestError};
+use pacsvault_runtime::http::{Body, Request};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -80,7 +80,10 @@ fn request_json(oidc: &Oidc, url: &str, form: &[(&str, &str)]) -> Result<Value, 
     if !is_safe_url(url) {
         return Err(provider_unavailable(url, "the URL does not use HTTPS"));
     }
-    let pem = oidc.ca_pem.clone().or_else(pacsvault_http::system_ca_pem);
+    let pem = oidc
+        .ca_pem
+        .clone()
+        .or_else(pacsvault_runtime::http::system_ca_pem);
     let pem = pem.unwrap_or_default();
     let mut request = Request {
         url,
@@ -108,7 +111,7 @@ fn request_json(oidc: &Oidc, url: &str, form: &[(&str, &str)]) -> Result<Value, 
         });
     }
     let response =
-        pacsvault_http::send(request).map_err(|error| provider_unavailable(url, error))?;
+        pacsvault_runtime::http::send(request).map_err(|error| provider_unavailable(url, error))?;
     serde_json::from_slice(&response.body)
         .map_err(|_| provider_unavailable(url, "the response is not valid JSON"))
 }

@@ -194,7 +194,7 @@ impl Api for HttpApi {
 
 /// Formats an error with its causes, but without the URL of the request.
 fn describe(error: reqwest::Error) -> String {
-    pacsvault_http::cause_chain(&error.without_url())
+    pacsvault_runtime::http::cause_chain(&error.without_url())
 }
 
 #[cfg(test)]

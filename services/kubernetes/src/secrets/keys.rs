@@ -6,12 +6,12 @@
 use std::{fs, path::Path};
 
 use pacsvault_admin::{key_bundle::CA_KEY_FILE, keyring, kubernetes::CA_ENTRY};
-use pacsvault_files::IfExists;
 use pacsvault_keys::{
     Keyring, KeyringFile,
     file::{KEYRING_FILE, ROOT_KEY_FILE},
 };
 use pacsvault_model::ids::WallMillis;
+use pacsvault_runtime::files::IfExists;
 use pacsvault_security::Authority;
 use tempfile::TempDir;
 
@@ -98,7 +98,7 @@ pub fn write_file(path: &Path, text: &str) -> Result<(), Error> {
     if read_file(path).is_ok_and(|existing| existing == text) {
         return Ok(());
     }
-    pacsvault_files::write(path, text.as_bytes(), 0o600, IfExists::Replace)
+    pacsvault_runtime::files::write(path, text.as_bytes(), 0o600, IfExists::Replace)
         .map_err(Error::io(format!("write {}", path.display())))
 }
 

@@ -14,8 +14,10 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use pacsvault_files::{IfExists, PendingFile};
-use pacsvault_runtime::wall_now;
+use pacsvault_runtime::{
+    files::{IfExists, PendingFile},
+    wall_now,
+};
 use pacsvault_security::{
     Credentials, Identity,
     report_signature::{ReportDigests, ReportSignature},
@@ -101,7 +103,7 @@ pub(crate) fn write(
     let signature =
         ReportSignature::sign(credentials, digests, wall_now()).map_err(Error::Signing)?;
     let path = dir.join(SIGNATURE_FILE);
-    pacsvault_files::write(&path, signature.as_bytes(), FILE_MODE, IfExists::Replace)
+    pacsvault_runtime::files::write(&path, signature.as_bytes(), FILE_MODE, IfExists::Replace)
         .map_err(Error::file("write", &path))?;
     Ok(summary)
 }

@@ -25,7 +25,7 @@ use std::{
 
 use tokio::net::TcpStream;
 
-use crate::cache::{Cache, Lookup};
+use crate::dns::cache::{Cache, Lookup};
 
 /// How long [`connect_tcp`] uses an address that DNS no longer confirms. The address could be
 /// assigned to another host, and the caller may be unable to detect that.

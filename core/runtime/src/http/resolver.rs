@@ -9,7 +9,7 @@ impl Resolve for CachingResolver {
         // The client replaces port 0 with the port of the URL.
         let name = format!("{}:0", name.as_str());
         Box::pin(async move {
-            let addresses = pacsvault_dns::resolve(&name).await?;
+            let addresses = crate::dns::resolve(&name).await?;
             let addresses: Addrs = Box::new(addresses.into_iter());
             Ok(addresses)
         })

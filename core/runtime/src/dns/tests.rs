@@ -5,7 +5,7 @@ use std::{
 };
 
 use super::*;
-use crate::cache::WORKERS_MAX;
+use crate::dns::cache::WORKERS_MAX;
 
 const NAME: &str = "node.example.org:7400";
 const OLD: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1)), 7400);

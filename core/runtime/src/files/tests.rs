@@ -162,14 +162,14 @@ fn crash_workload() {
 
 #[test]
 fn crash_leaves_either_old_or_new_content() {
-    let tags = tags_in(include_str!("lib.rs"));
+    let tags = tags_in(include_str!("mod.rs"));
     let mut crossed = BTreeSet::new();
     for tag in &tags {
         for hit in 1.. {
             let dir = tempfile::tempdir().expect("a directory");
             let mut command = Command::new(std::env::current_exe().expect("a test binary"));
             command
-                .args(["tests::crash_workload", "--exact", "--nocapture"])
+                .args(["files::tests::crash_workload", "--exact", "--nocapture"])
                 .env(DIR_VARIABLE, dir.path());
             let crash_at = format!("{tag}#{hit}");
             let Some(stdout) = run_until_crash(&mut command, &crash_at) else {
