@@ -76,7 +76,7 @@ const CRATES: &[Crate] = &[
         allowed_dependencies: &["model", "ports", "files", "http"],
     },
     Crate {
-        dir: "core/pack",
+        dir: "core/coordinator/src/pack_format",
         name: "pack",
         allowed_dependencies: &[],
     },

@@ -14,6 +14,7 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use pacsvault_coordinator::pack_format::MemberRead;
 use pacsvault_model::{
     catalog::CommitRecord,
     codec::Coder,
@@ -22,7 +23,6 @@ use pacsvault_model::{
     interleave::Interleaving,
     shard::ShardId,
 };
-use pacsvault_pack::MemberRead;
 
 use super::{
     disks::{ShardLocation, Stores, read_shard, survives},
@@ -214,7 +214,10 @@ pub(crate) fn contains_member(plaintext: &[u8], extent: PackExtent, content: &[u
         .is_some_and(|decoded| decoded == content)
 }
 
-fn decode_member(stored: &[u8], size_bytes: u64) -> Result<Vec<u8>, pacsvault_pack::Error> {
+fn decode_member(
+    stored: &[u8],
+    size_bytes: u64,
+) -> Result<Vec<u8>, pacsvault_coordinator::pack_format::Error> {
     let read = MemberRead::new(size_bytes, stored.len() as u64, 0..size_bytes)?;
     let (_, mut decoder) = read.start(&[])?;
     decoder.push(stored);

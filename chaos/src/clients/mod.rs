@@ -13,13 +13,14 @@ use futures::{
     channel::oneshot,
     future::{Either, select},
 };
-use pacsvault_coordinator::{Coordinator, Download, GetQuery, Options, ReceiptSigner};
+use pacsvault_coordinator::{
+    Coordinator, Download, GetQuery, Options, ReceiptSigner, pack_format::BLOCK_BYTES,
+};
 use pacsvault_model::{
     catalog::{Command, CommittedVersion, command::GovernanceCommand},
     ids::{LogIndex, ObjectScope, VersionNumber},
     pack::is_member,
 };
-use pacsvault_pack::BLOCK_BYTES;
 use pacsvault_ports::{
     BoxFuture,
     env::SharedEnv,

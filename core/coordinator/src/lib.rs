@@ -51,6 +51,7 @@ mod operations;
 mod options;
 mod own_writes;
 pub mod pack;
+pub mod pack_format;
 mod put;
 pub mod queue;
 mod reachability;

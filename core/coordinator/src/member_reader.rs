@@ -8,13 +8,13 @@ use std::{fmt::Display, ops::Range};
 
 use bytes::Bytes;
 use pacsvault_model::{ids::WriteId, pack::PackExtent};
-use pacsvault_pack::{MemberDecoder, MemberRead};
 use pacsvault_ports::peer::{Class, ErrorCode, RequestError};
 
 use crate::{
     decrypt::FRAME_CONTENT_BYTES,
     fetch::FetchError,
     memory::PIECE_BYTES_MAX,
+    pack_format::{MemberDecoder, MemberRead},
     stripe_layout::to_usize,
     stripe_part::PartFetch,
     stripe_reader::{StripeReader, StripeSource},
@@ -78,9 +78,9 @@ impl MemberReader {
 
     /// Decodes up to one piece of the blocks that have arrived. That is too little work to justify
     /// a handoff to another thread.
-    fn decode(&mut self) -> Result<Vec<u8>, pacsvault_pack::Error> {
+    fn decode(&mut self) -> Result<Vec<u8>, crate::pack_format::Error> {
         let mut blocks = Vec::new();
-        while blocks.len() < PIECE_BYTES_MAX / pacsvault_pack::BLOCK_BYTES
+        while blocks.len() < PIECE_BYTES_MAX / crate::pack_format::BLOCK_BYTES
             && let Some(block) = self.decoder.pop()?
         {
             blocks.push(block);

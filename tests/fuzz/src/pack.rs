@@ -3,8 +3,10 @@
 use std::{fs, ops::Range, path::Path};
 
 use bytes::Bytes;
+use pacsvault_coordinator::pack_format::{
+    BLOCK_BYTES, ExcerptWriter, MemberEncoder, MemberRead, Piece, Trailer,
+};
 use pacsvault_model::pack::PackManifest;
-use pacsvault_pack::{BLOCK_BYTES, ExcerptWriter, MemberEncoder, MemberRead, Piece, Trailer};
 
 use crate::pieces;
 
@@ -103,7 +105,7 @@ pub fn pack_excerpts(input: &[u8]) -> bool {
 }
 
 pub fn manifest_seeds() -> Vec<Vec<u8>> {
-    let golden = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../core/pack/tests/golden");
+    let golden = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../core/coordinator/tests/golden");
     vec![fs::read(golden.join("manifest.bin")).expect("the golden file")]
 }
 

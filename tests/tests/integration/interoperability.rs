@@ -139,7 +139,7 @@ fn read_packs(keyring: &Path, source: &Path) -> anyhow::Result<Vec<(String, Vec<
 
 #[test]
 fn python_client_extracts_golden_pack() -> anyhow::Result<()> {
-    let golden = Path::new(env!("CARGO_MANIFEST_DIR")).join("../core/pack/tests/golden");
+    let golden = Path::new(env!("CARGO_MANIFEST_DIR")).join("../core/coordinator/tests/golden");
     let members = read_packs(&golden.join("test-keyring.toml"), &golden)?;
     assert_eq!(members.len(), 3);
     for (name, content) in members {

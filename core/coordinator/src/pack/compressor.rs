@@ -5,7 +5,8 @@ use std::mem::take;
 
 use pacsvault_dicom::excerpt::ExcerptSelector;
 use pacsvault_model::{ids::Digest, pack::PackExtent};
-use pacsvault_pack::{
+
+use crate::pack_format::{
     BLOCK_BYTES, ExcerptWriter, MemberEncoder, MemberRead, Piece, extent_bytes_max,
 };
 

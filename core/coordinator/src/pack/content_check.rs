@@ -9,9 +9,11 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 use pacsvault_model::{ids::Digest, pack::PackExtent};
-use pacsvault_pack::{ExcerptGroup, MemberDecoder, MemberExcerpt, MemberRead, Piece, Trailer};
 
-use crate::stripe_layout::to_usize;
+use crate::{
+    pack_format::{ExcerptGroup, MemberDecoder, MemberExcerpt, MemberRead, Piece, Trailer},
+    stripe_layout::to_usize,
+};
 
 /// The extent of a member, and the size and digest of its content.
 pub struct ExpectedMember {

@@ -4,12 +4,15 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use pacsvault_model::catalog::CommittedVersion;
-use pacsvault_pack::{ExcerptGroup, Trailer};
 use pacsvault_ports::peer::RequestError;
 
 use crate::{
-    coordinator::Coordinator, fetch::FetchError, member_reader::corrupt_pack_error,
-    stripe_layout::plaintext_bytes, stripe_reader::StripeSource,
+    coordinator::Coordinator,
+    fetch::FetchError,
+    member_reader::corrupt_pack_error,
+    pack_format::{ExcerptGroup, Trailer},
+    stripe_layout::plaintext_bytes,
+    stripe_reader::StripeSource,
 };
 
 /// Reads the excerpts of one pack a group at a time, so that the caller can limit its memory.

@@ -13,9 +13,11 @@ mod stripes;
 mod verifier;
 mod writer;
 
-pub use crate::read_back::VerifyError;
+pub use crate::{
+    pack_format::{ExcerptGroup, Piece},
+    read_back::VerifyError,
+};
 pub use excerpts::ExcerptReader;
-pub use pacsvault_pack::{ExcerptGroup, Piece};
 pub use read_ahead::check_readable;
 pub use receipt::member_receipt;
 pub use verifier::verify_pack;

@@ -3,6 +3,7 @@
 mod encryption;
 mod failover;
 mod isolation;
+mod pack_format;
 mod pack_verification;
 mod packs;
 mod read_sequence;

@@ -2,7 +2,10 @@
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use bytes::Bytes;
-use pacsvault_coordinator::pack::VerifyError;
+use pacsvault_coordinator::{
+    pack::VerifyError,
+    pack_format::{ExcerptWriter, MemberEncoder, Piece},
+};
 use pacsvault_keys::{ContentKey, Keys, pack as pack_keys};
 use pacsvault_model::{
     codec::Coder,
@@ -10,7 +13,6 @@ use pacsvault_model::{
     interleave::interleave,
     shard::build_headers,
 };
-use pacsvault_pack::{ExcerptWriter, MemberEncoder, Piece};
 use pacsvault_ports::peer::ErrorCode;
 
 use crate::support::{

@@ -1,10 +1,12 @@
 //! Tests the excerpt section and the trailer.
 
 use bytes::Bytes;
-use pacsvault_pack::{EXCERPT_BYTES_MAX, Error, ExcerptWriter, MemberExcerpt, Piece};
+use pacsvault_coordinator::pack_format::{
+    EXCERPT_BYTES_MAX, Error, ExcerptWriter, MemberExcerpt, Piece,
+};
 use proptest::{collection::vec, prelude::*};
 
-use crate::support::{noise, read_excerpts, read_trailer};
+use crate::pack_format::support::{noise, read_excerpts, read_trailer};
 
 const MEMBERS_END: usize = 4_000;
 

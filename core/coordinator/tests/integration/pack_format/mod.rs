@@ -1,4 +1,4 @@
-//! Integration tests of `pacsvault-pack`.
+//! Tests of the plaintext format of packs.
 
 mod excerpts;
 mod golden;

@@ -5,7 +5,7 @@
 
 use std::{collections::BTreeSet, fs, path::Path};
 
-use crate::support::{read_excerpts, read_member, read_trailer, slice};
+use crate::pack_format::support::{read_excerpts, read_member, read_trailer, slice};
 
 struct Member {
     offset: u64,

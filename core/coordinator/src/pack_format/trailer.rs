@@ -12,13 +12,13 @@ use std::ops::Range;
 
 use bytes::{Buf, BufMut};
 
-use crate::{
+use crate::pack_format::{
     error::Error,
     excerpt::{EXCERPT_BYTES_MAX, ExcerptGroup, Piece, encode_excerpt},
     zstandard,
 };
 
-/// The version of the format that this crate reads and writes.
+/// The version of the format that this module reads and writes.
 pub const FORMAT_VERSION: u32 = 1;
 const MAGIC: &[u8] = b"PVLTPACK";
 const ENTRY_BYTES: usize = 16;

@@ -12,7 +12,7 @@
 //! - A payload is never longer than its content.
 //! - An unknown method is an error. A future codec must use a new method number.
 
-use crate::{planes, zstandard};
+use crate::pack_format::{planes, zstandard};
 
 /// The content size of every block of a member except the last. It is about the size of an
 /// encryption frame, which is the least that a reader can fetch.

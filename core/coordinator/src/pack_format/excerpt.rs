@@ -19,7 +19,7 @@ use std::{fmt, ops::Range};
 
 use bytes::{Buf, BufMut, Bytes};
 
-use crate::{error::Error, zstandard};
+use crate::pack_format::{error::Error, zstandard};
 
 /// The maximum uncompressed size of a group, and therefore of one member's encoded excerpt.
 pub const EXCERPT_BYTES_MAX: usize = 16 << 20;

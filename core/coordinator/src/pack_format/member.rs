@@ -18,7 +18,7 @@ use std::ops::Range;
 
 use bytes::{Buf, BytesMut};
 
-use crate::{
+use crate::pack_format::{
     block::{self, BLOCK_BYTES, HEADER_BYTES, Header},
     error::Error,
 };

@@ -2,10 +2,12 @@
 
 use std::{ops::Range, sync::LazyLock};
 
-use pacsvault_pack::{BLOCK_BYTES, Error, MemberEncoder, MemberRead, extent_bytes_max};
+use pacsvault_coordinator::pack_format::{
+    BLOCK_BYTES, Error, MemberEncoder, MemberRead, extent_bytes_max,
+};
 use proptest::{prelude::*, sample::Index};
 
-use crate::support::{noise, read_member};
+use crate::pack_format::support::{noise, read_member};
 
 /// Three blocks each of noise, text and pixels.
 static MIXED_CONTENT: LazyLock<Vec<u8>> = LazyLock::new(|| {

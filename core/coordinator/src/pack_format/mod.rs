@@ -4,7 +4,7 @@
 //! member extent ‖ … ‖ member extent ‖ excerpt group ‖ … ‖ excerpt group ‖ trailer
 //! ```
 //!
-//! This crate performs no I/O and no cryptography. It tells a reader which byte ranges to fetch and
+//! This module performs no I/O and no cryptography. It tells a reader which byte ranges to fetch and
 //! decodes them. `docs/reference/pack-format.md` specifies the complete format.
 //!
 //! # Invariants

@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use pacsvault_pack::{BLOCK_BYTES, Error, MemberExcerpt, MemberRead, Trailer};
+use pacsvault_coordinator::pack_format::{BLOCK_BYTES, Error, MemberExcerpt, MemberRead, Trailer};
 
 /// Returns incompressible bytes.
 pub fn noise(length: usize) -> Vec<u8> {
