@@ -17,7 +17,6 @@ use std::{
 };
 
 use pacsvault_health::ProbeOptions;
-use pacsvault_isolation::{IsolationConfig, SEGMENT_BYTES};
 use pacsvault_model::{
     ids::{NodeName, SiteName},
     layout::Roles,
@@ -27,6 +26,7 @@ use pacsvault_ports::peer::Target;
 use pacsvault_runtime::environment;
 use pacsvault_security::{http_auth::AccessSettings, networks::Networks};
 use pacsvault_service::{CacheConfig, PackingConfig};
+use pacsvault_site::isolation::{IsolationConfig, SEGMENT_BYTES};
 use serde::Deserialize;
 
 pub use crate::config_values::{parse_bytes, parse_duration};

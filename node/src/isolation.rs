@@ -3,9 +3,9 @@
 use std::{fs::File, sync::Arc};
 
 use anyhow::Context;
-use pacsvault_isolation::{Isolation, IsolationParts};
 use pacsvault_ports::{env::SharedEnv, peer::Peer};
 use pacsvault_service::Node;
+use pacsvault_site::isolation::{Isolation, IsolationParts};
 use pacsvault_volume::{FileDisk, file_disk::FileDiskOptions};
 
 use crate::config::Config;

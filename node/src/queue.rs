@@ -4,7 +4,7 @@ use std::{fs::File, io, sync::Arc};
 
 use anyhow::Context;
 use pacsvault_ports::env::SharedEnv;
-use pacsvault_queue::{QueueLimits, QueueStore};
+use pacsvault_site::queue::{QueueLimits, QueueStore};
 use pacsvault_volume::{FileDisk, file_disk::FileDiskOptions};
 
 use crate::config::Config;

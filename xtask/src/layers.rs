@@ -140,7 +140,7 @@ const CRATES: &[Crate] = &[
         allowed_dependencies: &["model", "ports", "keys", "volume"],
     },
     Crate {
-        dir: "node/queue",
+        dir: "node/site/src/queue",
         name: "queue",
         allowed_dependencies: &["model", "ports"],
     },
@@ -155,7 +155,7 @@ const CRATES: &[Crate] = &[
         allowed_dependencies: &["model", "catalog", "ports"],
     },
     Crate {
-        dir: "node/isolation",
+        dir: "node/site/src/isolation",
         name: "isolation",
         allowed_dependencies: &["model", "catalog", "ports", "consensus"],
     },
@@ -173,7 +173,7 @@ const CRATES: &[Crate] = &[
         ],
     },
     Crate {
-        dir: "node/cache",
+        dir: "node/site/src/cache",
         name: "cache",
         allowed_dependencies: &["model", "catalog", "ports"],
     },

@@ -3,15 +3,17 @@
 
 use std::{collections::BTreeMap, io, sync::Arc};
 
-use pacsvault_isolation::{Isolation, IsolationParts};
 use pacsvault_ports::{
     disk::{Disk, DiskFile, DiskSpace},
     env::SharedEnv,
     peer::Peer,
 };
-use pacsvault_queue::{QueueLimits, QueueStore};
 use pacsvault_service::{CacheConfig, Node};
 use pacsvault_simdisk::SimDisk;
+use pacsvault_site::{
+    isolation::{Isolation, IsolationParts},
+    queue::{QueueLimits, QueueStore},
+};
 
 use super::wrappers::{CheckedDisk, SkippedSync, SyncSkippingDisk};
 use crate::{

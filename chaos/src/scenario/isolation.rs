@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use pacsvault_isolation::IsolationConfig;
+use pacsvault_site::isolation::IsolationConfig;
 
 use super::Scenario;
 

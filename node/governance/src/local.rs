@@ -9,7 +9,6 @@ use std::{
 };
 
 use pacsvault_consensus::Replica;
-use pacsvault_isolation::Isolation;
 use pacsvault_keys::Keys;
 use pacsvault_model::{
     catalog::{Command, View},
@@ -26,7 +25,7 @@ use pacsvault_ports::{
         extract_reply,
     },
 };
-use pacsvault_queue::QueueStore;
+use pacsvault_site::{isolation::Isolation, queue::QueueStore};
 
 use crate::{
     error::Error, failures::Failures, recent_records::RecentRecords,

@@ -7,7 +7,6 @@ use std::{
     time::Duration,
 };
 
-use pacsvault_cache::{CacheConfig, Host};
 use pacsvault_consensus::Replica;
 use pacsvault_keys::Keys;
 use pacsvault_model::ids::{Digest, VolumeId};
@@ -18,6 +17,7 @@ use pacsvault_ports::{
     env::SharedEnv,
     peer::{Peer, RequestError, Search, Warning},
 };
+use pacsvault_site::cache::{CacheConfig, Host};
 
 use crate::{
     gc::GarbageCollector,

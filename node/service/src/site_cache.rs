@@ -3,13 +3,13 @@
 
 use std::sync::{Arc, OnceLock};
 
-use pacsvault_cache::{CacheConfig, Catalog, Host, SiteCache, cluster_status, forward_warm};
 use pacsvault_model::{catalog::View, ids::LogIndex, layout::Layout, wire::v1};
 use pacsvault_ports::{
     BoxFuture,
     disk::Disk,
     peer::{Class, ErrorCode, Freshness, GetShard, Reply, RequestError},
 };
+use pacsvault_site::cache::{CacheConfig, Catalog, Host, SiteCache, cluster_status, forward_warm};
 
 use crate::{queries::wait_for_staged_commits, slots::ReplicaSlot};
 

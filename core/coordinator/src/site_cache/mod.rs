@@ -1,4 +1,4 @@
-//! The coordinator's side of the site cache. `pacsvault_cache` describes the cache itself.
+//! The coordinator's side of the site cache. `pacsvault_site::cache` describes the cache itself.
 //!
 //! A reader obtains the *inventory* of a study from the node that caches it, so a miss costs no
 //! request. After a miss, the reader offers the complete shards that it has fetched to that node,

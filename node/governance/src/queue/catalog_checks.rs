@@ -19,7 +19,7 @@ use pacsvault_model::{
     wire::{copy_bytes, parse_text, required, v1},
 };
 use pacsvault_ports::peer::{Class, ErrorCode, RequestError};
-use pacsvault_queue::Entry;
+use pacsvault_site::queue::Entry;
 
 use crate::error::Error;
 

@@ -29,7 +29,7 @@ use pacsvault_ports::{
     env::{blocking, tick},
     peer::{Class, ErrorCode, Method, RequestError, rejection_to_error},
 };
-use pacsvault_queue::{Entry, QueueStore};
+use pacsvault_site::queue::{Entry, QueueStore};
 
 use crate::{
     context::{Authorized, Permit, RequestContext},

@@ -25,7 +25,6 @@ use std::{
 
 use futures::future::join_all;
 use metrics::gauge;
-use pacsvault_cache::SiteCache;
 use pacsvault_catalog::erasure;
 use pacsvault_consensus::Replica;
 use pacsvault_model::{
@@ -39,6 +38,7 @@ use pacsvault_ports::{
     env::SharedEnv,
     peer::{Class, ErrorCode, RequestError, Search},
 };
+use pacsvault_site::cache::SiteCache;
 
 use self::volume::VolumeSweep;
 use crate::{

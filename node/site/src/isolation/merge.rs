@@ -10,7 +10,7 @@ use pacsvault_consensus::Replica;
 use pacsvault_model::catalog::{audit::AccessEvent, command::GovernanceCommand};
 use pacsvault_ports::peer::{Freshness, RequestError, check_outcomes};
 
-use crate::journal::{Journal, unavailable};
+use crate::isolation::journal::{Journal, unavailable};
 
 /// The maximum number of entries in one proposal. The entry of a search can have about 80 KB.
 const PROPOSAL_ENTRIES_MAX: usize = 16;

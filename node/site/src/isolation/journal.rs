@@ -21,7 +21,7 @@ use pacsvault_ports::{
     peer::{Class, ErrorCode, RequestError},
 };
 
-use crate::{
+use crate::isolation::{
     lock, run_io,
     segments::{Access, Segments, Usage},
 };

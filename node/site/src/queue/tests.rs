@@ -21,7 +21,7 @@ use pacsvault_ports::{
 };
 use pacsvault_simdisk::{OpKind, Options, SimDisk};
 
-use crate::{
+use crate::queue::{
     QueueLimits, QueueStore,
     files::Part,
     store::{CLAIM_DURATION, UPLOAD_IDLE_TIMEOUT},

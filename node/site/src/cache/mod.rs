@@ -12,7 +12,7 @@
 //! | `schedule`, `fill` | The background copies of missing shards |
 //! | `priors` | The prefetch of a patient's earlier studies |
 //! | `router` | The requests that involve other nodes |
-//! | `cache` | The request handlers and the background tasks |
+//! | `site_cache` | The request handlers and the background tasks |
 //!
 //! # Invariants
 //!
@@ -21,18 +21,17 @@
 //! - The cache contains no metadata that a read uses. Lookups, authorization and the outgoing view
 //!   are the same for hits and misses.
 
-mod cache;
 mod contents;
 mod fill;
 mod priors;
 mod router;
 mod schedule;
 mod segment;
+mod site_cache;
 mod store;
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-pub use cache::{CacheConfig, SiteCache};
 use pacsvault_model::{
     catalog::View,
     ids::{LogIndex, NodeName, SiteName},
@@ -44,6 +43,7 @@ use pacsvault_ports::{
     peer::{Class, ErrorCode, Peer, RequestError, Target},
 };
 pub use router::{cluster_status, forward_warm};
+pub use site_cache::{CacheConfig, SiteCache};
 pub use store::remove_files;
 
 /// The catalog replica of this node. Every method fails until the node is a member.

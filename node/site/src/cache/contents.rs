@@ -27,7 +27,7 @@ use pacsvault_ports::{
     peer::{RequestError, ShardData},
 };
 
-use crate::{
+use crate::cache::{
     Host, lock,
     store::{Store, Writer},
     unavailable,

@@ -2,7 +2,7 @@
 //!
 //! While a site cannot reach a quorum, its gateways can encrypt incoming instances and queue them
 //! on two local nodes. After reconnection, the gateways store each instance normally and then have
-//! its entry deleted. This crate only stores the entries, and needs no keys. `pacsvault-governance`
+//! its entry deleted. This module only stores the entries, and needs no keys. `pacsvault-governance`
 //! authorizes the requests and compares entries with the catalog, and the `queue` module of
 //! `pacsvault-coordinator` is the client.
 //!

@@ -27,7 +27,7 @@ use pacsvault_ports::{
     },
 };
 
-use crate::{
+use crate::cache::{
     Host,
     contents::Contents,
     fill, lock,

@@ -16,7 +16,7 @@ use pacsvault_model::{
 };
 use pacsvault_ports::peer::{Class, ErrorCode, GetShard, PeerExt, RequestError};
 
-use crate::{
+use crate::cache::{
     contents::{Contents, Survey},
     lock, target_of, unavailable,
 };

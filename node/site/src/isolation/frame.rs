@@ -1,4 +1,4 @@
-//! The checksummed unit in which this crate writes files.
+//! The checksummed unit in which this module writes files.
 //!
 //! A frame consists of the payload length (8 bytes, big-endian), a digest of the file name and the
 //! payload (32 bytes), the payload, and zeros up to a multiple of [`ALIGNMENT_BYTES`]. The alignment

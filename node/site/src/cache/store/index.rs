@@ -8,7 +8,7 @@ use std::{
 use pacsvault_model::{ids::ObjectScope, shard::ShardId};
 use pacsvault_ports::disk::DiskFile;
 
-use crate::segment::Extent;
+use crate::cache::segment::Extent;
 
 const OPEN_FILES_MAX: usize = 64;
 

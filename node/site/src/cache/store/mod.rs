@@ -30,7 +30,7 @@ use pacsvault_ports::{
 };
 
 use self::index::Index;
-use crate::{
+use crate::cache::{
     lock,
     segment::{self, Extent},
 };

@@ -23,7 +23,7 @@ use pacsvault_ports::{
     peer::{Class, ErrorCode, RequestError, Warning},
 };
 
-use crate::{
+use crate::queue::{
     files::{Files, Part, is_corruption},
     index::{Entry, Index, QueueUsage},
 };

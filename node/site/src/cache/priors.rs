@@ -13,7 +13,7 @@ use pacsvault_model::{
 };
 use pacsvault_ports::peer::{Class, RequestError};
 
-use crate::{contents::Contents, lock, router::forward_warm};
+use crate::cache::{contents::Contents, lock, router::forward_warm};
 
 /// How long an arrival is remembered. Further instances within this time start no new prefetch.
 const ARRIVAL_LIFETIME: Duration = Duration::from_secs(600);

@@ -11,7 +11,7 @@ use pacsvault_model::{
 };
 use pacsvault_ports::peer::{Class, ErrorCode, PeerExt, ProbeCache, RequestError, parse_study};
 
-use crate::{Host, target_of, unavailable};
+use crate::cache::{Host, target_of, unavailable};
 
 const STATUS_DEADLINE: Duration = Duration::from_secs(2);
 const WARM_DEADLINE: Duration = Duration::from_secs(4);

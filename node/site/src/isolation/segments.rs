@@ -23,7 +23,7 @@ use pacsvault_ports::{
     disk::{Disk, DiskFile},
 };
 
-use crate::frame::{self, Recovered};
+use crate::isolation::frame::{self, Recovered};
 
 /// The size of a journal segment, unless its first batch is larger.
 pub const SEGMENT_BYTES: u64 = 1 << 20;

@@ -29,7 +29,7 @@ use pacsvault_ports::{
     peer::{Class, ErrorCode, Freshness, Peer, RequestError, Warning},
 };
 
-use crate::{
+use crate::isolation::{
     contact::{Clocks, Contact},
     detector,
     journal::{Journal, NEARLY_FULL, unavailable},

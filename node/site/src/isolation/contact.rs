@@ -15,7 +15,7 @@ use pacsvault_model::{
 };
 use pacsvault_ports::{crash, disk::Disk, env::Env};
 
-use crate::frame;
+use crate::isolation::frame;
 
 const FILE_NAME: &str = "contact";
 const TEMPORARY_NAME: &str = "contact.tmp";

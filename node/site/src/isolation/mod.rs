@@ -1,18 +1,18 @@
 //! Isolated mode, in which a node that cannot reach a quorum serves reads from its own replica.
 //!
-//! This crate determines whether the node is isolated and may serve, and keeps the audit records of
+//! This module determines whether the node is isolated and may serve, and keeps the audit records of
 //! that time until they can be merged into the audit log. `pacsvault-governance` decides which
 //! requests are served. ADR 24 explains the design.
 
 mod contact;
 mod detector;
 mod frame;
-mod isolation;
 mod journal;
 mod merge;
+mod mode;
 mod segments;
 
-pub use isolation::{Isolation, IsolationConfig, IsolationParts};
+pub use mode::{Isolation, IsolationConfig, IsolationParts};
 pub use segments::SEGMENT_BYTES;
 
 use std::{
