@@ -2,9 +2,9 @@
 
 use std::{path::Path, sync::Once};
 
+use pacsvault_cli::dev::selection;
 use pacsvault_cli_args::{self as args, Global};
 use pacsvault_client::{Client, Config, Settings};
-use pacsvault_dev::selection;
 use pacsvault_ports::{
     peer::Warning,
     trace_context::{RequestId, set_process_request_id},

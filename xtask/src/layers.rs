@@ -380,7 +380,7 @@ const CRATES: &[Crate] = &[
         allowed_dependencies: &["model", "security", "backup", "transfer"],
     },
     Crate {
-        dir: "cli/sizing",
+        dir: "cli/src/sizing",
         name: "sizing",
         allowed_dependencies: &[],
     },
@@ -411,14 +411,14 @@ const CRATES: &[Crate] = &[
         ],
     },
     Crate {
-        dir: "cli/dev",
+        dir: "cli/src/dev",
         name: "dev",
         allowed_dependencies: &[
             "model", "ports", "files", "security", "view", "dicom", "client",
         ],
     },
     Crate {
-        dir: "cli/bench",
+        dir: "cli/src/bench",
         name: "bench",
         allowed_dependencies: &["model", "ports", "coordinator", "client"],
     },

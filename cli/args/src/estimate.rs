@@ -1,4 +1,4 @@
-//! Arguments of `pacsvault cluster estimate`. The `pacsvault-sizing` crate checks their ranges.
+//! Arguments of `pacsvault cluster estimate`. `cli/src/sizing` checks their ranges.
 
 use std::{path::PathBuf, time::Duration};
 

@@ -2,7 +2,7 @@
 
 pub mod probe;
 
-use pacsvault_bench::load::{self, Error, Load, Measurement};
+use pacsvault_cli::bench::load::{self, Error, Load, Measurement};
 use pacsvault_cli_args::{self as args, Benchmark};
 use pacsvault_client::Mode;
 use pacsvault_model::ids::Uid;

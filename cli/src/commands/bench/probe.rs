@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use pacsvault_bench::probe;
+use pacsvault_cli::bench::probe;
 use pacsvault_cli_args::Probe;
 use pacsvault_ports::peer::ErrorCode;
 use serde_json::{Value, json};

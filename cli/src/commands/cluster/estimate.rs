@@ -1,16 +1,16 @@
 //! The `cluster estimate` command, which estimates the hardware and the cloud cost of a planned
 //! cluster.
 
+use pacsvault_cli::sizing::{
+    Cloud, CloudUsage, Code, ColdBuckets, ColdTier, Estimate, Prices, Scenario, Topology, Transfer,
+    Workload, Year, chart, text,
+};
 use pacsvault_cli_args::{self as args, EstimateTopology};
 use pacsvault_model::{
     layout::plan::defaults_for,
     limits::{STRIPE_BYTES_MAX, VOLUME_RESERVE_PERCENT},
 };
 use pacsvault_ports::peer::ErrorCode;
-use pacsvault_sizing::{
-    Cloud, CloudUsage, Code, ColdBuckets, ColdTier, Estimate, Prices, Scenario, Topology, Transfer,
-    Workload, Year, chart, text,
-};
 use serde_json::{Value, json};
 
 use super::plan::build_topology;

@@ -9,9 +9,7 @@ use std::{
     time::Duration,
 };
 
-use pacsvault_cli_args::dev::{Dev, DevCommand};
-use pacsvault_client::Settings;
-use pacsvault_dev::{
+use pacsvault_cli::dev::{
     Error, GATEWAY, NODES, PortOrigin, TerminationSignals,
     info::ClusterInfo,
     operations::{self, Started},
@@ -19,6 +17,8 @@ use pacsvault_dev::{
     site_of,
     supervisor::{self, Event},
 };
+use pacsvault_cli_args::dev::{Dev, DevCommand};
+use pacsvault_client::Settings;
 use pacsvault_ports::peer::ErrorCode;
 use serde_json::{Value, json};
 

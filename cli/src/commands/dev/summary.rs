@@ -1,6 +1,6 @@
 //! The text that describes a running development cluster.
 
-use pacsvault_dev::info::{AccessKey, ClusterInfo, Dicom, ProcessInfo};
+use pacsvault_cli::dev::info::{AccessKey, ClusterInfo, Dicom, ProcessInfo};
 
 use crate::output::{format_table, path_text};
 

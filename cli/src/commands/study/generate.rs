@@ -2,8 +2,8 @@
 
 use std::path::Path;
 
+use pacsvault_cli::dev::synthetic::{self, StudySpec};
 use pacsvault_cli_args::StudyGenerate;
-use pacsvault_dev::synthetic::{self, StudySpec};
 use pacsvault_ports::peer::ErrorCode;
 use serde_json::{Value, json};
 

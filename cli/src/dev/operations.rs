@@ -8,7 +8,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::{
+use crate::dev::{
     Error,
     control::{self, Request},
     info::{ClusterInfo, ProcessInfo},

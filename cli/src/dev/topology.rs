@@ -6,7 +6,7 @@ use std::{
     net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener},
 };
 
-use crate::{Error, PortOrigin};
+use crate::dev::{Error, PortOrigin};
 
 /// The registered DICOM port. The other ports follow it.
 pub const DEFAULT_BASE_PORT: u16 = 11112;

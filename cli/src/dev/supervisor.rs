@@ -13,7 +13,7 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-use crate::{
+use crate::dev::{
     Error,
     command::run_cli,
     control::{self, Request, Response},

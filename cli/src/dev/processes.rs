@@ -20,7 +20,7 @@ use pacsvault_view::text::path_text;
 use rustix::process::{Pid, Signal};
 use tokio::process::Child;
 
-use crate::{
+use crate::dev::{
     Error,
     command::{child_command, current_binary},
     directory::DataDirectory,

@@ -1,12 +1,12 @@
 //! Estimates the disks, memory, bandwidth and cloud cost of a planned cluster.
 //!
 //! [`Estimate::new`] calculates one result for each year of a [`Scenario`]. The formulas, and the
-//! measurements on which they are based, are explained in `docs/evaluation/sizing.md`. The crate
+//! measurements on which they are based, are explained in `docs/evaluation/sizing.md`. The module
 //! performs no I/O.
 //!
 //! # Invariants
 //!
-//! - The crate contains no provider prices. A cost is calculated only from [`Prices`].
+//! - The module contains no provider prices. A cost is calculated only from [`Prices`].
 //! - Every number in an [`Estimate`] is finite and not negative, and every size fits in a `u64`.
 
 mod archive;

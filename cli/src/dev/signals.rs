@@ -4,7 +4,7 @@ use std::fs;
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-use crate::Error;
+use crate::dev::Error;
 
 /// SIGINT, SIGTERM and SIGHUP.
 pub struct TerminationSignals(Vec<Signal>);

@@ -3,7 +3,7 @@
 //! Each shard is one object. Storing it takes one PUT, and one GET that reads it back to verify it.
 //! Clients cause egress only when they read cold studies, because other reads use the disks.
 
-use crate::{
+use crate::sizing::{
     archive::{Pack, Shards, StudyCounts},
     scenario::{ColdBuckets, Prices, Scenario},
     units::{DAYS_PER_YEAR, GB, MONTHS_PER_YEAR, NODE_BASE_MEMORY_BYTES, SECONDS_PER_DAY},

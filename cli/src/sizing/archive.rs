@@ -5,7 +5,7 @@
 //! period. The existing archive consists of equal cohorts that precede the first year. All of them
 //! are imported during the first year.
 
-use crate::scenario::{Code, Scenario};
+use crate::sizing::scenario::{Code, Scenario};
 
 /// The numbers of studies in one year. They are expected values, so they need not be integers.
 #[derive(Debug, Clone, Copy, Default)]

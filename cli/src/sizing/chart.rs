@@ -1,6 +1,6 @@
 //! Plots the capacity of each year as stacked bars, for a terminal and as an SVG image.
 
-use crate::{
+use crate::sizing::{
     estimate::{Estimate, Year},
     units::{size_text, size_unit},
 };

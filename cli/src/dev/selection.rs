@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 
 use pacsvault_client::{Settings, config::ENV_CONFIG};
 
-use crate::{
+use crate::dev::{
     control,
     directory::{self, OPERATOR_CONFIG},
     info::ClusterInfo,

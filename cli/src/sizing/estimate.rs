@@ -3,7 +3,7 @@
 //! The constants come from the sections "Catalog size" and "Memory" of `docs/evaluation/sizing.md`,
 //! which link to the measurements.
 
-use crate::{
+use crate::sizing::{
     archive::{Pack, StudyCounts, new_studies},
     cloud::{CloudUsage, MonthlyCost},
     scenario::{ARCHIVE_BYTES_MAX, ARCHIVE_STUDIES_MAX, InvalidScenario, Scenario, Topology},

@@ -11,7 +11,7 @@ use tokio::{
     net::TcpStream,
 };
 
-use crate::{
+use crate::dev::{
     Error,
     directory::OPERATOR_CONFIG,
     topology::{NODES, VOTER_COUNT},

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::{
+use crate::sizing::{
     Cloud, Code, ColdBuckets, ColdTier, Estimate, InvalidScenario, Prices, Scenario, Topology,
     Workload, Year, chart, text, units::GIB,
 };

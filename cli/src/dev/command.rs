@@ -11,7 +11,7 @@ use std::{
 use rustix::process::Signal;
 use tokio::process::Command;
 
-use crate::Error;
+use crate::dev::Error;
 
 /// How long a `pacsvault` command may take during the startup.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(90);

@@ -25,7 +25,7 @@ use tokio::{
     net::{UnixListener, UnixStream},
 };
 
-use crate::{Error, info::ClusterInfo};
+use crate::dev::{Error, info::ClusterInfo};
 
 /// The subdirectory of the data directory that contains the socket.
 pub const RUN_DIRECTORY: &str = "run";

@@ -1,6 +1,6 @@
 //! Formats an estimate for a terminal.
 
-use crate::{
+use crate::sizing::{
     chart,
     cloud::{CloudUsage, Transfer},
     estimate::{Estimate, Year},

@@ -36,7 +36,7 @@ use pacsvault_security::http_auth::generate_token;
 use pacsvault_view::text::path_text;
 use tempfile::TempDir;
 
-use crate::{
+use crate::dev::{
     Error, PortOrigin,
     command::run_cli,
     control::{self, RUN_DIRECTORY},
