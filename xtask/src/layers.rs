@@ -496,7 +496,7 @@ const CRATES: &[Crate] = &[
         allowed_dependencies: &["model", "ports"],
     },
     Crate {
-        dir: "chaos/kv",
+        dir: "chaos/disk/src/kv",
         name: "simkv",
         allowed_dependencies: &["model", "ports"],
     },

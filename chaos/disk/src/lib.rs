@@ -28,6 +28,7 @@
 
 mod faults;
 mod file;
+pub mod kv;
 mod random;
 #[cfg(test)]
 mod tests;

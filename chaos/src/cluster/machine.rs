@@ -20,8 +20,8 @@ use pacsvault_model::{
 };
 use pacsvault_ports::peer::RequestError;
 use pacsvault_service::{FORMAT_VERSION, Membership, Node, Registry};
-use pacsvault_simdisk::{DiskFaultEvent, OpKind, SilentWriteFault, SimDisk};
-use pacsvault_simkv::{self as simkv, SimKvMedia};
+use pacsvault_simdisk::kv as simkv;
+use pacsvault_simdisk::{DiskFaultEvent, OpKind, SilentWriteFault, SimDisk, kv::SimKvMedia};
 use pacsvault_volume::Volume;
 
 use super::site_stores::{self, SiteDisks};

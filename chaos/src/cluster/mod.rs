@@ -32,8 +32,7 @@ use pacsvault_ports::peer::{
     InitCluster, Peer, PeerExt, Principal, Reply, Request, Target, check_outcomes,
 };
 use pacsvault_service::Node;
-use pacsvault_simdisk::{OS_ERROR, SIMULATED};
-use pacsvault_simkv::INJECTED;
+use pacsvault_simdisk::{OS_ERROR, SIMULATED, kv::INJECTED};
 
 use self::{
     bucket::SimBucket,

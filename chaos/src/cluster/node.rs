@@ -24,8 +24,7 @@ use pacsvault_ports::{
 use pacsvault_service::{
     Dispatcher, LocalVolume, LoopbackPeer, MemberIdentity, Node, ReplicaStarter,
 };
-use pacsvault_simdisk::SimDisk;
-use pacsvault_simkv::INJECTED;
+use pacsvault_simdisk::{SimDisk, kv::INJECTED};
 use pacsvault_volume::{Identity, Options as VolumeOptions, Owner, Store, Volume};
 
 use super::{

@@ -14,7 +14,7 @@ use pacsvault_ports::{
     peer::{Class, ErrorCode, Peer, RequestError},
 };
 use pacsvault_service::{MemberIdentity, ReplicaStarter};
-use pacsvault_simkv::SimKvMedia;
+use pacsvault_simdisk::kv::SimKvMedia;
 
 use super::{log_history::LogHistory, machine::PowerLossCountdown, wrappers::FaultyKv};
 use crate::{

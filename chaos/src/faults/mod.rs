@@ -215,8 +215,8 @@ impl Nemesis {
                     &machines[target].state
                 };
                 let timing = *rng.pick(&[
-                    pacsvault_simkv::FailureTiming::Before,
-                    pacsvault_simkv::FailureTiming::After,
+                    pacsvault_simdisk::kv::FailureTiming::Before,
+                    pacsvault_simdisk::kv::FailureTiming::After,
                 ]);
                 store.fail_at(store.operation_count() + rng.below(10), timing);
             }
@@ -611,7 +611,7 @@ impl Nemesis {
             machine.latency.set(HEALTHY_LATENCY_MICROS);
             machine.power_loss.schedule(0);
             for store in [&machine.log, &machine.state] {
-                store.fail_at(u64::MAX, pacsvault_simkv::FailureTiming::Before);
+                store.fail_at(u64::MAX, pacsvault_simdisk::kv::FailureTiming::Before);
             }
         }
         self.drop_caches(&frozen);

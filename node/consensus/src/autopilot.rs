@@ -1083,7 +1083,7 @@ pub(crate) mod tests {
         peer::{Peer, Reply, Request, RequestError, Target},
     };
     use pacsvault_runtime::TokioEnv;
-    use pacsvault_simkv::SimKvMedia;
+    use pacsvault_simdisk::kv::SimKvMedia;
 
     use super::*;
     use crate::{

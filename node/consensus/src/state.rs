@@ -762,7 +762,7 @@ mod tests {
     use std::sync::atomic::AtomicUsize;
 
     use pacsvault_runtime::TokioEnv;
-    use pacsvault_simkv::{FailureTiming, KvFaultEvent, SimKvMedia};
+    use pacsvault_simdisk::kv::{FailureTiming, KvFaultEvent, SimKvMedia};
 
     use super::*;
     use crate::types::log_id;

@@ -12,7 +12,7 @@ use pacsvault_ports::{
     kv::{Batch, Durability, Kv as _},
     peer::{Class, ErrorCode, Freshness},
 };
-use pacsvault_simkv::SimKvMedia;
+use pacsvault_simdisk::kv::SimKvMedia;
 
 use crate::support::{TestCluster, WAIT_TIMEOUT, join};
 

@@ -11,7 +11,7 @@ use pacsvault_model::{
     ids::{NodeId, VolumeId},
 };
 use pacsvault_ports::peer::Freshness;
-use pacsvault_simkv::{FailureTiming, SimKvMedia};
+use pacsvault_simdisk::kv::{FailureTiming, SimKvMedia};
 
 /// The crash points covered by `acked_commands_survive_a_crash_at_every_operation`.
 const WRITE_POINTS: [&str; 5] = [

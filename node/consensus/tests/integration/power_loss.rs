@@ -35,7 +35,7 @@ use pacsvault_ports::{
     peer::Freshness,
 };
 use pacsvault_runtime::TokioEnv;
-use pacsvault_simkv::SimKvMedia;
+use pacsvault_simdisk::kv::SimKvMedia;
 
 type TestTypes = Types<TokioRuntime>;
 

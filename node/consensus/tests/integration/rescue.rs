@@ -9,7 +9,7 @@ use pacsvault_model::{
     ids::{NodeId, VolumeId},
 };
 use pacsvault_ports::{crash::CROSSED, peer::Freshness};
-use pacsvault_simkv::FailureTiming;
+use pacsvault_simdisk::kv::FailureTiming;
 
 use crate::support::TestCluster;
 

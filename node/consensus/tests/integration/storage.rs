@@ -17,7 +17,7 @@ use pacsvault_consensus::{
 use pacsvault_model::ids::LogIndex;
 use pacsvault_ports::kv::{Kv, KvError};
 use pacsvault_runtime::TokioEnv;
-use pacsvault_simkv::SimKvMedia;
+use pacsvault_simdisk::kv::SimKvMedia;
 use proptest::prelude::*;
 
 type TestTypes = Types<TokioRuntime>;

@@ -6,7 +6,7 @@ use std::{path::Path, sync::Arc};
 
 use pacsvault_kv::{Journal, Options, RocksKv};
 use pacsvault_ports::kv::{Batch, Change, Checkpoint, Durability, Kv, Rows};
-use pacsvault_simkv::{SimKv, SimKvMedia};
+use pacsvault_simdisk::kv::{SimKv, SimKvMedia};
 use proptest::prelude::*;
 
 #[derive(Debug, Clone)]

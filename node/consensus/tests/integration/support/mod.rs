@@ -31,7 +31,7 @@ use pacsvault_ports::{
     peer::{Class, ErrorCode, NodeStatus, Peer, Reply, Request, RequestError, Target},
 };
 use pacsvault_runtime::{simulated::SimulatedEnv, wall_now};
-use pacsvault_simkv::SimKvMedia;
+use pacsvault_simdisk::kv::SimKvMedia;
 
 pub const CLUSTER: ClusterId = ClusterId([9; 16]);
 /// The longest wait for an expected condition before the test fails.
@@ -224,7 +224,7 @@ impl Env for SkewedEnv {
 }
 
 /// A copy of a node's log and state stores.
-pub struct DiskCopy([pacsvault_simkv::Content; 2]);
+pub struct DiskCopy([pacsvault_simdisk::kv::Content; 2]);
 
 /// One node with its disks.
 pub struct Node {
@@ -313,7 +313,7 @@ impl TestCluster {
 
     /// Rolls the disks of `id`, which must be stopped, back to an earlier copy.
     pub fn roll_back(&mut self, id: u64, DiskCopy([log, state]): DiskCopy) {
-        let to_media = |rows: pacsvault_simkv::Content| {
+        let to_media = |rows: pacsvault_simdisk::kv::Content| {
             let media = SimKvMedia::new();
             let mut batch = Batch::default();
             rows.into_iter()

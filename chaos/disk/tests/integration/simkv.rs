@@ -2,7 +2,7 @@
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use pacsvault_ports::kv::{Batch, Durability, Kv};
-use pacsvault_simkv::{FailureTiming, SimKvMedia};
+use pacsvault_simdisk::kv::{FailureTiming, SimKvMedia};
 use proptest::prelude::*;
 
 fn numbered_batch(number: u8) -> Batch {

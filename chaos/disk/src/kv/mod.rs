@@ -3,7 +3,7 @@
 //! [`SimKvMedia`] represents the disk. The test harness owns it, so it outlives the simulated
 //! nodes. [`SimKvMedia::open`] returns a store for a node and invalidates the previous store, so
 //! that only one is usable at a time, as with a lock file. [`SimKvMedia::crash`] discards a random
-//! part of the unsynced writes. This crate is also the reference model against which the real store
+//! part of the unsynced writes. This module is also the reference model against which the real store
 //! is tested.
 //!
 //! # Invariants
@@ -27,7 +27,7 @@ use pacsvault_ports::kv::{
     InstallError, Kv, KvError, RemovalCheck, RewriteError, Row, Rows,
 };
 
-pub use crate::rows::Content;
+pub use crate::kv::rows::Content;
 
 /// The error message of an injected failure.
 pub const INJECTED: &str = "injected failure";

@@ -1,0 +1,3 @@
+//! Integration tests of `pacsvault-simdisk`.
+
+mod simkv;

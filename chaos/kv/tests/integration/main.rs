@@ -1,3 +1,0 @@
-//! Integration tests of `pacsvault-simkv`.
-
-mod simkv;
