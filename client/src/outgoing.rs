@@ -6,25 +6,14 @@
 use std::io;
 
 use bytes::Bytes;
-use futures::{
-    StreamExt, TryStreamExt,
-    stream::{self, BoxStream},
-};
+use futures::{StreamExt, TryStreamExt, stream};
 use pacsvault_dicom::edit::{Edit, FileEditor};
+pub use pacsvault_ports::file_stream::{FileStream, MemoryLimit};
 use pacsvault_ports::peer::{Class, ErrorCode, RequestError};
 
 /// How much of the edited file is produced before [`edit_file`] returns. This covers the attributes
 /// of almost every instance.
 const READ_AHEAD_BYTES: usize = 256 << 10;
-
-/// The bytes of a file, in order.
-pub type FileStream = BoxStream<'static, io::Result<Bytes>>;
-
-/// Limits the memory that editing a file can use.
-pub trait MemoryLimit: Send + 'static {
-    /// Adjusts the reserved memory to `total_bytes`.
-    fn reserve(&mut self, total_bytes: u64) -> impl Future<Output = io::Result<()>> + Send;
-}
 
 /// A [`MemoryLimit`] that allows everything.
 pub struct Unlimited;

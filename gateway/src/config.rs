@@ -25,12 +25,12 @@ use pacsvault_authz::dimse::Right;
 use pacsvault_client::{Config as ClientConfig, Settings};
 use pacsvault_dicom::{correction::check_value, tags};
 use pacsvault_dimse::ae_title::validate_ae_title;
-use pacsvault_gateway_net::{budget::LIMIT_BYTES_MIN, tls::TlsSettings};
 use pacsvault_gateway_s3::S3Settings;
 use pacsvault_model::{
     catalog::{command::Attribute, gateways::GatewayName},
     ids::{ProfileName, Tenant},
 };
+use pacsvault_net::{budget::LIMIT_BYTES_MIN, tls::TlsSettings};
 use pacsvault_runtime::environment;
 use pacsvault_security::http_auth::AccessSettings;
 use pacsvault_security::networks::Networks;

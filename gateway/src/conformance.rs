@@ -14,7 +14,7 @@ use pacsvault_dicom::{
     transfer_syntax::SYNTAXES,
 };
 use pacsvault_dimse::{association, command::status, connect};
-use pacsvault_gateway_net::limiter;
+use pacsvault_net::limiter;
 
 use crate::{
     config,

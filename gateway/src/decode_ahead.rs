@@ -13,7 +13,7 @@ use std::collections::VecDeque;
 
 use futures::{FutureExt, StreamExt, stream};
 use pacsvault_client::read::ContentStream;
-use pacsvault_gateway_net::budget::Reservation;
+use pacsvault_net::budget::Reservation;
 use pacsvault_ports::{peer::RequestError, trace_context::TraceContext};
 
 /// The first instances are decoded on demand. A consumer opens this many at once, and background

@@ -9,8 +9,8 @@ use std::{
     time::Duration,
 };
 
-use pacsvault_gateway_net::tls::{self, TlsSettings};
 use pacsvault_model::ids::Date;
+use pacsvault_net::tls::{self, TlsSettings};
 use pacsvault_ports::peer::{ErrorCode, Warning};
 use pacsvault_runtime::wall_now;
 use pacsvault_security::Expiry;

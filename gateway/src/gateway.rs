@@ -12,8 +12,8 @@ use pacsvault_client::{
 };
 use pacsvault_dicom::Header;
 pub use pacsvault_dicom::attribute_value;
-use pacsvault_gateway_net::budget;
 use pacsvault_model::{catalog::command::Attribute, ids::Tenant, limits::LIST_ROWS_MAX, wire::v1};
+use pacsvault_net::budget;
 use pacsvault_ports::peer::{Find, FindLevel, Freshness, RequestError, Warning};
 use tokio::sync::watch;
 

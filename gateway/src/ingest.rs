@@ -29,11 +29,9 @@ use pacsvault_dicom::{
     validation::{self, AffectedSop, DeclaredDataSet, Defect},
     view::assign_issuer,
 };
-use pacsvault_gateway_net::{
-    budget::{self, Exhausted, Reservation},
-    upload,
-};
+use pacsvault_gateway_upload as upload;
 use pacsvault_model::ids::{Uid, WallMillis};
+use pacsvault_net::budget::{self, Exhausted, Reservation};
 use pacsvault_ports::peer::{ErrorCode, RequestError};
 use tokio::{sync::Mutex, time::timeout};
 

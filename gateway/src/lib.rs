@@ -9,7 +9,7 @@
 //! ```
 //!
 //! [`dimse`], [`dicomweb`], [`hl7`] and the crate [`pacsvault_gateway_s3`] implement the protocols
-//! and do not depend on each other. All use the connection handling in [`pacsvault_gateway_net`].
+//! and do not depend on each other. All use the connection handling in [`pacsvault_net`].
 //! The DICOM and HL7 protocols also share the process state in [`gateway`].
 //!
 //! # Invariants

@@ -10,8 +10,8 @@ use pacsvault_gateway::{
     auth_failures, config::Config, conformance, convert, dicomweb, dimse, file_checks, forwarding,
     gateway::Gateway, hl7, memory_limit, monitoring, outage, shutdown, weak_settings,
 };
-use pacsvault_gateway_net::{budget, tls};
 use pacsvault_gateway_s3 as s3;
+use pacsvault_net::{budget, tls};
 use pacsvault_runtime::{
     allocator::{Allocator, keep_freed_memory},
     ignore_file_size_signal, log,

@@ -1,6 +1,6 @@
 //! Chooses the memory limit of the process, from which the budget is derived.
 
-use pacsvault_gateway_net::budget::{self, LIMIT_BYTES_MIN};
+use pacsvault_net::budget::{self, LIMIT_BYTES_MIN};
 use pacsvault_runtime::resources;
 
 /// The limit if neither a cgroup limit nor the size of the machine's memory is known.

@@ -7,7 +7,7 @@ use std::{sync::Arc, time::Duration};
 use axum::{Router, extract::State, http::StatusCode, routing::get};
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
 use pacsvault_client::gateway::Readiness;
-use pacsvault_gateway_net::{budget, http_server};
+use pacsvault_net::{budget, http_server};
 use tokio::net::TcpListener;
 
 use crate::{

@@ -5,12 +5,12 @@
 
 use std::{io, net::IpAddr};
 
-use pacsvault_gateway_net::{
+use pacsvault_model::origin::{Endpoint, Fingerprint};
+use pacsvault_net::{
     limiter::AdmissionHandle,
     proxy_protocol,
     tls::{self, TlsSettings},
 };
-use pacsvault_model::origin::{Endpoint, Fingerprint};
 use pacsvault_ports::auth_failures::Interface;
 use pacsvault_security::{client_certificate, networks::Networks};
 use tokio::net::TcpStream;

@@ -21,7 +21,6 @@ use futures::{TryStreamExt, stream::BoxStream};
 use pacsvault_client::{Client, PutHeader, read::ContentStream, v1};
 use pacsvault_coordinator::queue::{QueueClient, QueuedInstance};
 use pacsvault_dicom::{DEMOGRAPHIC_TAGS, tags};
-use pacsvault_gateway_net::budget::{self, Reservation};
 use pacsvault_model::{
     catalog::{CommitRecord, CommittedVersion, command::Attribute},
     encryption::{Details, Encryption},
@@ -29,6 +28,7 @@ use pacsvault_model::{
     layout::{DurabilityTarget, Failures, profile::Code},
     origin::{Origin, Principal, RequestId},
 };
+use pacsvault_net::budget::{self, Reservation};
 use pacsvault_ports::{
     peer::{Class, ErrorCode, RequestError},
     trace_context::current_actor,

@@ -18,11 +18,11 @@ use pacsvault_dicom::{
     tags,
     validation::Defect,
 };
-use pacsvault_gateway_net::budget::{self, Reservation};
 use pacsvault_model::{
     catalog::{CommittedVersion, identity::reason_name},
     wire::v1::RejectionReason,
 };
+use pacsvault_net::budget::{self, Reservation};
 use pacsvault_ports::{peer::RequestError, trace_context::TraceContext};
 
 use crate::{

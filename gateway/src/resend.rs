@@ -18,7 +18,7 @@ use futures::{StreamExt, TryStreamExt};
 use pacsvault_client::{Client, PutOutput};
 use pacsvault_coordinator::{GetQuery, PutHeader};
 use pacsvault_dicom::part10::locate_data_set;
-use pacsvault_gateway_net::upload;
+use pacsvault_gateway_upload as upload;
 use pacsvault_ports::{
     peer::{Class, RequestError},
     trace_context::TraceContext,

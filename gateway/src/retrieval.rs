@@ -18,11 +18,11 @@ use futures::{
 };
 use pacsvault_client::{Client, GetQuery, read::ContentStream};
 use pacsvault_coordinator::ReadSequence;
-use pacsvault_gateway_net::budget::Reservation;
 use pacsvault_model::{
     catalog::CommittedVersion,
     ids::{LogIndex, ObjectScope},
 };
+use pacsvault_net::budget::Reservation;
 use pacsvault_ports::peer::{Freshness, RequestError};
 
 use crate::{decode_ahead::DecodeAhead, listing, queued};

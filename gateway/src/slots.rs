@@ -1,11 +1,11 @@
 //! Limits the established DIMSE associations or HL7 connections of several listeners together.
 //!
 //! A peer that leaks connections must not lock out the others. One peer may therefore use a
-//! quarter of the slots, and the rules of [`pacsvault_gateway_net::fair`] keep slots free for peers
+//! quarter of the slots, and the rules of [`pacsvault_net::fair`] keep slots free for peers
 //! that have few. A peer that is not listed in the configuration can invent any number of AE
 //! titles, so it is identified by its address.
 
-use pacsvault_gateway_net::fair::{Grant, Owner, Pool, Shares};
+use pacsvault_net::fair::{Grant, Owner, Pool, Shares};
 
 pub(crate) struct ConnectionSlots {
     pool: Pool,

@@ -13,7 +13,7 @@ use pacsvault_dicom::{
     transfer_syntax::DataSetFormat,
     validation::{DeclaredDataSet, Defect, check_content},
 };
-use pacsvault_gateway_net::budget;
+use pacsvault_net::budget;
 
 type Chunks = BoxStream<'static, io::Result<Bytes>>;
 

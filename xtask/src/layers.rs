@@ -311,17 +311,17 @@ const CRATES: &[Crate] = &[
         ],
     },
     Crate {
-        dir: "gateway/net",
+        dir: "imaging/net",
         name: "gateway-net",
         allowed_dependencies: &["ports", "security", "coordinator", "client"],
     },
     Crate {
-        dir: "gateway/dimse",
+        dir: "imaging/dimse",
         name: "dimse",
         allowed_dependencies: &["dns", "ports", "dicom", "gateway-net"],
     },
     Crate {
-        dir: "client/remote",
+        dir: "imaging/remote",
         name: "remote",
         allowed_dependencies: &[
             "model",
@@ -334,7 +334,7 @@ const CRATES: &[Crate] = &[
         ],
     },
     Crate {
-        dir: "client/deid",
+        dir: "imaging/deid",
         name: "deid",
         allowed_dependencies: &["model", "ports", "files", "coordinator", "dicom", "client"],
     },

@@ -4,12 +4,10 @@ use std::{path::Path, slice};
 
 use pacsvault_cli_args::research::{self as args, Research, Retain};
 use pacsvault_client::{ErrorCode, Find, FindLevel, Freshness};
-use pacsvault_deid::{
-    Exclusion, Options, Project, ProjectKey,
-    export::{Export, ExportError, Outcome, Summary, find_studies},
-};
+use pacsvault_deid::{Exclusion, Options, Project, ProjectKey};
 use pacsvault_dicom::{keyword, query::parse_conditions};
 use pacsvault_model::limits::LIST_ROWS_MAX;
+use pacsvault_transfer::export::{Export, ExportError, Outcome, Summary, find_studies};
 use serde_json::{Value, json};
 
 use super::find::parse_terms;

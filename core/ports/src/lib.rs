@@ -14,6 +14,7 @@ pub mod client_network;
 pub mod crash;
 pub mod disk;
 pub mod env;
+pub mod file_stream;
 pub mod kv;
 pub mod peer;
 pub mod stall;

@@ -16,13 +16,13 @@ use std::{
 
 use http::Uri;
 use pacsvault_client::Client;
-use pacsvault_gateway_net::limiter::AdmissionHandle;
 use pacsvault_model::{
     encryption::secret_generation,
     ids::Tenant,
     policy::access_keys::{ACCESS_KEY_ID_BYTES_MAX, access_key_subject},
     wire::v1,
 };
+use pacsvault_net::limiter::AdmissionHandle;
 use s3s::{
     S3Error, S3ErrorCode, S3Request, S3Result,
     access::{S3Access, S3AccessContext},

@@ -20,12 +20,13 @@ use futures::{
 };
 use pacsvault_client::read::ContentStream;
 use pacsvault_coordinator::PutHeader;
-use pacsvault_gateway_net::{request_limits::BODY_STALLED, upload};
+use pacsvault_gateway_upload as upload;
 use pacsvault_model::{
     catalog::CommittedVersion,
     ids::{ObjectKey, VersionNumber, WallMillis},
     wire::v1,
 };
+use pacsvault_net::request_limits::BODY_STALLED;
 use pacsvault_ports::trace_context::TraceContext;
 use s3s::{
     S3Error, S3ErrorCode, S3Result, TrailingHeaders,

@@ -15,7 +15,6 @@ use std::{
 };
 
 use futures::{StreamExt, TryStreamExt, stream};
-use pacsvault_gateway_net::budget;
 use pacsvault_model::{
     catalog::{
         CommittedVersion,
@@ -27,6 +26,7 @@ use pacsvault_model::{
     limits::{LIST_ROWS_MAX, STRIPE_BYTES_MAX, STRIPES_MAX},
     wire::v1::{self, bucket_change::Kind},
 };
+use pacsvault_net::budget;
 use pacsvault_ports::trace_context::TraceContext;
 use s3s::{
     S3Error, S3ErrorCode, S3Result,

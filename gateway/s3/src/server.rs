@@ -15,13 +15,13 @@ use axum::{
 };
 use http::{HeaderValue, Method, StatusCode, header};
 use pacsvault_client::Client;
-use pacsvault_gateway_net::{
+use pacsvault_model::origin::Endpoint;
+use pacsvault_net::{
     browser_policy,
     http_server::{self, Https},
     request_limits,
     tls::TlsSettings,
 };
-use pacsvault_model::origin::Endpoint;
 use pacsvault_ports::{
     auth_failures::{self, Interface, Reason},
     trace_context::{RequestId, TraceContext},

@@ -2,7 +2,7 @@
 
 use std::io;
 
-use pacsvault_gateway_net::budget::Exhausted;
+use pacsvault_net::budget::Exhausted;
 
 /// The reason why a conversion failed. The stored instance is never affected.
 #[derive(Debug, thiserror::Error)]

@@ -45,8 +45,8 @@ use pacsvault_dicom::{
     tags,
     transfer_syntax::{DEFLATED, EXPLICIT_LITTLE},
 };
-use pacsvault_gateway_net::budget;
 use pacsvault_model::catalog::{CommittedVersion, command::Attribute};
+use pacsvault_net::budget;
 pub use pixels::YBR_FULL_422;
 use task::Conversion;
 pub use worker::run_if_requested as run_decoder_process_if_requested;

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
 use pacsvault_dicom::tags;
-use pacsvault_gateway_net::budget::{self, Reservation};
+use pacsvault_net::budget::{self, Reservation};
 use tokio::{sync::mpsc, task::JoinSet};
 
 use super::{

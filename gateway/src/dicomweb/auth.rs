@@ -19,8 +19,8 @@ use axum::{
 use bytes::Bytes;
 use hyper::body::{Frame, SizeHint};
 use pacsvault_authz::{GrantScope, Permission, policy::grants_allow};
-use pacsvault_gateway_net::limiter::AdmissionHandle;
 use pacsvault_model::wire::v1;
+use pacsvault_net::limiter::AdmissionHandle;
 use pacsvault_ports::{
     peer::{ErrorCode, RequestError},
     trace_context::{Actor, TraceContext},

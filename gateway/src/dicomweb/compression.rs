@@ -15,7 +15,7 @@ use axum::{
 use bytes::Bytes;
 use flate2::{Compression, write::GzEncoder};
 use futures::{StreamExt, TryStreamExt, stream, stream::BoxStream};
-use pacsvault_gateway_net::budget::Reservation;
+use pacsvault_net::budget::Reservation;
 
 use super::{content::split_chunks, media::DICOM_JSON};
 

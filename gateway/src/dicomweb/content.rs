@@ -22,8 +22,8 @@ use futures::{
 };
 use pacsvault_client::Client;
 use pacsvault_dicom::transfer_syntax;
-use pacsvault_gateway_net::budget::{self, Reservation};
 use pacsvault_model::catalog::CommittedVersion;
+use pacsvault_net::budget::{self, Reservation};
 use pacsvault_ports::peer::{Class, ErrorCode, RequestError};
 
 use super::{

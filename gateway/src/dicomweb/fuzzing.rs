@@ -6,7 +6,7 @@ use std::{collections::HashMap, io};
 use axum::http::{Request, header};
 use bytes::Bytes;
 use futures::{TryStreamExt, stream};
-use pacsvault_gateway_net::multipart_reader::{MultipartReader, parse_boundary};
+use pacsvault_net::multipart_reader::{MultipartReader, parse_boundary};
 use pacsvault_ports::peer::FindLevel;
 
 use super::{

@@ -27,11 +27,11 @@ use pacsvault_dicom::{
     tags,
     view::StudyView,
 };
-use pacsvault_gateway_net::budget::{self, Reservation};
 use pacsvault_model::{
     catalog::{CommittedVersion, command::Attribute},
     documents::ISSUER_IS_ASSIGNED,
 };
+use pacsvault_net::budget::{self, Reservation};
 use pacsvault_ports::peer::{Class, ErrorCode, RequestError};
 use serde_json::{Map, Value, json, value::RawValue};
 

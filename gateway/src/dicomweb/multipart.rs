@@ -72,7 +72,7 @@ pub fn response(
 #[cfg(test)]
 mod tests {
     use axum::body::to_bytes;
-    use pacsvault_gateway_net::multipart_reader::parse_boundary;
+    use pacsvault_net::multipart_reader::parse_boundary;
 
     use super::*;
 

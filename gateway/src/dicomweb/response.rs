@@ -7,7 +7,7 @@ use axum::{
     http::{HeaderMap, HeaderValue, StatusCode, header, uri::Authority},
     response::{IntoResponse, Response},
 };
-use pacsvault_gateway_net::budget::Exhausted;
+use pacsvault_net::budget::Exhausted;
 use pacsvault_ports::peer::{Class, ErrorCode, RequestError};
 use pacsvault_security::{http_auth::HttpAuthError, http_request::RequestSource};
 use serde_json::json;

@@ -15,12 +15,12 @@ use pacsvault_coordinator::isolation::check_available;
 use pacsvault_dicom::{
     Patient, edit::Edit, part10::FileMeta, tags, transfer_syntax, view::StudyView,
 };
-use pacsvault_gateway_net::budget::{Exhausted, Reservation};
 use pacsvault_model::{
     catalog::CommittedVersion,
     ids::{ObjectKey, StudyItem, Uid},
     wire::{encode_framed, v1},
 };
+use pacsvault_net::budget::{Exhausted, Reservation};
 use pacsvault_ports::peer::{Class, ErrorCode, RequestError};
 
 use super::{

@@ -14,8 +14,8 @@ use pacsvault_dicom::{
     request_attributes::{self, ITEM_TAGS, RequestItem},
     tags,
 };
-use pacsvault_gateway_net::budget::Reservation;
 use pacsvault_model::{catalog::command::Attribute, ids::ObjectKey};
+use pacsvault_net::budget::Reservation;
 use pacsvault_ports::peer::{Class, ErrorCode, FindLevel, RequestError};
 use serde_json::{Map, Value, json};
 

@@ -11,7 +11,7 @@ use axum::{
     response::{IntoResponse, Response},
     routing::{get, post},
 };
-use pacsvault_gateway_net::{
+use pacsvault_net::{
     browser_policy,
     http_server::{self, Https},
     request_limits,

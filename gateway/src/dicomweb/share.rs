@@ -27,12 +27,12 @@ use axum::{
 };
 use futures::{StreamExt, TryStreamExt, future::OptionFuture, stream};
 use pacsvault_dicom::{json as dicom_json, view::StudyView};
-use pacsvault_gateway_net::limiter::AdmissionHandle;
 use pacsvault_model::{
     catalog::{CommittedVersion, shares::SECRET_PREFIX},
     ids::{Date, ObjectScope, Uid, WallMillis},
     wire::v1,
 };
+use pacsvault_net::limiter::AdmissionHandle;
 use pacsvault_ports::{
     auth_failures::{self, Interface, Reason},
     trace_context::{Actor, TraceContext},

@@ -10,8 +10,8 @@ use axum::{
 };
 use futures::TryStreamExt;
 use pacsvault_dicom::{Header, json as dicom_json, tags, validation::Defect};
-use pacsvault_gateway_net::budget::Reservation;
-use pacsvault_gateway_net::multipart_reader::{MultipartReader, parse_boundary};
+use pacsvault_net::budget::Reservation;
+use pacsvault_net::multipart_reader::{MultipartReader, parse_boundary};
 use pacsvault_ports::peer::{Class, ErrorCode};
 use serde_json::{Map, Value, json};
 

@@ -3,7 +3,7 @@
 
 use axum::{http::HeaderMap, response::Response};
 use pacsvault_dicom::transfer_syntax::{self, OCTET_STREAM};
-use pacsvault_gateway_net::budget;
+use pacsvault_net::budget;
 
 use super::{
     frames::Image,

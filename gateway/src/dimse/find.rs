@@ -10,8 +10,8 @@ use pacsvault_dimse::{
     association::{DimseRequest, IncomingDataSet},
     command::status,
 };
-use pacsvault_gateway_net::budget::Exhausted;
 use pacsvault_model::ids::Tenant;
+use pacsvault_net::budget::Exhausted;
 use pacsvault_ports::peer::{Class, ErrorCode, Find, FindLevel, RequestError};
 
 use super::{

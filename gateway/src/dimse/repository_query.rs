@@ -16,8 +16,8 @@ use std::{collections::BTreeMap, fmt, slice};
 
 use pacsvault_client::Client;
 use pacsvault_dicom::{attribute_value, dataset::DataSet, tags};
-use pacsvault_gateway_net::budget::Reservation;
 use pacsvault_model::{catalog::command::Attribute, ids::Uid};
+use pacsvault_net::budget::Reservation;
 use pacsvault_ports::peer::{Find, FindLevel, RequestError};
 
 use crate::listing;

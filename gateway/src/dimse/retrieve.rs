@@ -39,15 +39,15 @@ use pacsvault_dimse::{
     command::{Command, SUBOPERATION_COUNT_TAGS, field, status},
     connect::{self, Destination},
 };
-use pacsvault_gateway_net::{
-    budget::{self, Reservation},
-    tls,
-};
 use pacsvault_model::{
     catalog::{CommittedVersion, command::Attribute},
     ids::Uid,
     limits::VIEW_LEASE_MILLIS,
     wire::v1,
+};
+use pacsvault_net::{
+    budget::{self, Reservation},
+    tls,
 };
 use pacsvault_ports::peer::{Class, ErrorCode, FindLevel, RequestError};
 use tokio::time::timeout;

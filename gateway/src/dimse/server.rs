@@ -28,12 +28,12 @@ use pacsvault_dimse::{
     command::{Command, field, status},
     find_options::{self, FindOptions},
 };
-use pacsvault_gateway_net::{
+use pacsvault_model::origin::Endpoint;
+use pacsvault_net::{
     budget::{Account, Reservation},
     fair::{Grant, Owner},
     limiter::{AdmissionHandle, PreAuthLimiter},
 };
-use pacsvault_model::origin::Endpoint;
 use pacsvault_ports::{
     BoxFuture,
     auth_failures::Interface,

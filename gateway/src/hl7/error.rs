@@ -1,6 +1,6 @@
 //! The reasons for a negative acknowledgement. No message contains patient data.
 
-use pacsvault_gateway_net::budget::Exhausted;
+use pacsvault_net::budget::Exhausted;
 use pacsvault_ports::peer::RequestError;
 
 /// A defect of a message. Sending the same message again cannot succeed.

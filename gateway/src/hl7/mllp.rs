@@ -6,7 +6,7 @@
 
 use std::io;
 
-use pacsvault_gateway_net::budget::Reservation;
+use pacsvault_net::budget::Reservation;
 use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncReadExt};
 
 use super::error::{InvalidMessage, MessageError};

@@ -8,7 +8,7 @@
 
 use std::{io, sync::Arc, time::Duration};
 
-use pacsvault_gateway_net::{
+use pacsvault_net::{
     budget::Account,
     fair::{Grant, Owner},
     limiter::{AdmissionHandle, PreAuthLimiter},

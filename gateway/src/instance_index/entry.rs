@@ -17,7 +17,7 @@ use pacsvault_dicom::{
     parser::{fragments::FragmentScanner, strict::MalformedDataSet},
     tags, transfer_syntax,
 };
-use pacsvault_gateway_net::budget::{self, Reservation};
+use pacsvault_net::budget::{self, Reservation};
 use serde_json::value::RawValue;
 
 use crate::{

@@ -9,8 +9,8 @@ use pacsvault_client::{
     Client,
     excerpts::{self, ExcerptGroup, ExcerptReader, Piece},
 };
-use pacsvault_gateway_net::budget::{self, Reservation};
 use pacsvault_model::catalog::CommittedVersion;
+use pacsvault_net::budget::{self, Reservation};
 
 /// The most memory that decoding a group needs for each of its uncompressed bytes. In the worst
 /// case, the group consists of excerpts that each have one empty piece.

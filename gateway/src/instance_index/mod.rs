@@ -28,8 +28,8 @@ use std::{
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
 use pacsvault_client::{Client, Receipt, excerpts::Piece};
-use pacsvault_gateway_net::budget::{self, Exhausted, Reservation};
 use pacsvault_model::{catalog::CommittedVersion, ids::WriteId};
+use pacsvault_net::budget::{self, Exhausted, Reservation};
 use pacsvault_ports::peer::{ErrorCode, RequestError};
 
 pub(crate) use self::entry::METADATA_VERSION;

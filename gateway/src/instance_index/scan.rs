@@ -9,8 +9,8 @@ use futures::{
 };
 use pacsvault_client::{Client, excerpts::Piece};
 use pacsvault_dicom::part10::locate_data_set;
-use pacsvault_gateway_net::budget::{self, Exhausted, Reservation};
 use pacsvault_model::{catalog::CommittedVersion, ids::ObjectKey};
+use pacsvault_net::budget::{self, Exhausted, Reservation};
 use pacsvault_ports::peer::{Class, ErrorCode, RequestError};
 
 use super::entry::{BuildError, Entry, EntryBuilder};

@@ -16,8 +16,8 @@ use pacsvault_dicom::{
     tags,
     view::StudyView,
 };
-use pacsvault_gateway_net::budget::{self, Reservation};
 use pacsvault_model::{catalog::CommittedVersion, ids::Uid};
+use pacsvault_net::budget::{self, Reservation};
 use pacsvault_ports::peer::{ErrorCode, Find, FindLevel, ListScope, RequestError};
 
 use self::rows::{Row, matching_rows};

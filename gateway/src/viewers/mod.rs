@@ -27,12 +27,12 @@ use futures::TryStreamExt;
 use pacsvault_client::{Client, read::ContentStream};
 use pacsvault_coordinator::{Download, ReadSequence, isolation::check_available};
 use pacsvault_dicom::{attribute_value, tags};
-use pacsvault_gateway_net::budget::{self, Account, Reservation};
 use pacsvault_model::{
     catalog::CommittedVersion,
     ids::{LogIndex, ObjectKey, Tenant, Uid},
     limits::VIEW_LEASE_MILLIS,
 };
+use pacsvault_net::budget::{self, Account, Reservation};
 use pacsvault_ports::{
     peer::{Freshness, ListScope, RequestError},
     trace_context::{Actor, TraceContext, current_actor},

@@ -2,11 +2,12 @@
 //!
 //! [`upload`] stores files and directories, and skips content that is already stored, so an
 //! interrupted import can be resumed by running it again. [`download`] writes verified objects to
-//! files.
+//! files, and [`export`] writes de-identified studies.
 
 mod batch;
 pub mod download;
 mod error;
+pub mod export;
 mod file_names;
 mod item;
 mod progress;

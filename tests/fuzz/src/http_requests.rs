@@ -8,9 +8,9 @@ use std::net::SocketAddr;
 use bytes::Bytes;
 use http::Request;
 use pacsvault_gateway::dicomweb;
-use pacsvault_gateway_net::proxy_protocol;
 use pacsvault_gateway_s3 as s3;
 use pacsvault_model::ids::WallMillis;
+use pacsvault_net::proxy_protocol;
 use pacsvault_security::{
     http_auth::{AccessSettings, HttpAuthenticator, Interface},
     http_request::{RequestSource, bearer_token, cookie},

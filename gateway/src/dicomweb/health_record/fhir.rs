@@ -7,7 +7,7 @@ use axum::{
     response::{IntoResponse, Response},
     routing::{get, post},
 };
-use pacsvault_gateway_net::budget;
+use pacsvault_net::budget;
 use serde_json::{Value, json};
 
 use super::{

@@ -18,7 +18,7 @@ use pacsvault_dicom::{
     date_time::{format_date, parse_date},
     tags,
 };
-use pacsvault_gateway_net::budget;
+use pacsvault_net::budget;
 use serde_json::{Value, json};
 
 use super::selection::{Literal, PatientKey, Row, Selector, study_start};

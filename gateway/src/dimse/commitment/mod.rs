@@ -34,7 +34,7 @@ use pacsvault_dimse::{
     association::DimseRequest,
     command::{Command, status},
 };
-use pacsvault_gateway_net::budget;
+use pacsvault_net::budget;
 
 pub(crate) use self::report::REPORT_TIMEOUT;
 pub use self::reporter::Reporter;

@@ -20,8 +20,8 @@ use pacsvault_dimse::{
     command::{Command, field, status},
     connect::{self, Destination},
 };
-use pacsvault_gateway_net::tls;
 use pacsvault_model::{ids::Uid, origin::Origin, policy::matches_subject};
+use pacsvault_net::tls;
 use pacsvault_ports::{
     peer::RequestError,
     trace_context::{Actor, TraceContext},

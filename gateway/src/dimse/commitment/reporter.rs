@@ -20,8 +20,8 @@ use std::{
 use futures::{StreamExt, stream};
 use pacsvault_authz::dimse::{Operation, allows};
 use pacsvault_dimse::association::Association;
-use pacsvault_gateway_net::budget;
 use pacsvault_model::ids::{ObjectKey, Tenant, WallMillis};
+use pacsvault_net::budget;
 use pacsvault_ports::peer::{Class, RequestError};
 use pacsvault_runtime::wall_now;
 
