@@ -7,7 +7,9 @@
 use std::{env, fs::File, path::Path};
 
 use anyhow::{Result, bail, ensure};
-use pacsvault_client::{Client, Config, PutHeader, Receipt, Settings, Source, dicom, receipt};
+use pacsvault_client::{
+    Client, Config, ObjectKey, PutHeader, Receipt, Settings, Source, dicom, receipt,
+};
 
 #[tokio::main]
 async fn main() -> Result<()> {
@@ -32,7 +34,7 @@ pub async fn store_file(client: &Client, path: &Path) -> Result<Receipt> {
     // read.
     let source = Source::file(path)?;
     let dicom_header = dicom::read_file(&File::open(path)?)?;
-    let key = dicom_header.key(&client.config().tenant);
+    let key = ObjectKey::for_instance(&client.config().tenant, &dicom_header);
 
     let mut header = PutHeader::new(key.clone(), "application/dicom");
     // The cluster does not parse the content. Searches match only these attributes.

@@ -108,6 +108,7 @@ pub use pacsvault_model::{
     catalog::command::Attribute,
     ids::{ObjectKey, Tenant, Uid, VersionNumber},
     receipt::Receipt,
+    study_view::StudyView,
 };
 pub use pacsvault_ports::peer::{
     Class, ErrorCode, Find, FindLevel, Freshness, ListScope, RequestError,

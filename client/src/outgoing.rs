@@ -1,7 +1,7 @@
 //! Turns a stored DICOM file into the file that other systems receive.
 //!
-//! [`StudyView::edit`](pacsvault_dicom::view::StudyView::edit) determines the changes, and
-//! [`edit_file`] applies them while the file is streamed.
+//! [`StudyView::edit`](pacsvault_model::study_view::StudyView::edit) determines the changes,
+//! and [`edit_file`] applies them while the file is streamed.
 
 use std::io;
 

@@ -6,13 +6,13 @@
 //! all of them can be undone.
 
 use pacsvault_coordinator::Coordinator;
-use pacsvault_dicom::view::StudyView;
 use pacsvault_model::{
     catalog::{
         command::{Command, GovernanceCommand},
         identity::{ConflictId, IdentityChange, IdentityCommand, InstanceRejection},
     },
     ids::{ObjectScope, Tenant, Uid, WallMillis},
+    study_view::StudyView,
     wire::v1,
 };
 use pacsvault_ports::peer::{RequestError, check_outcomes};

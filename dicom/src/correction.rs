@@ -1,5 +1,5 @@
 //! Corrections, which override the patient and study attributes of stored instances.
-//! [`crate::view`] applies them.
+//! The outgoing view of a study applies them.
 //!
 //! A correction is a list of attributes. It may include the pseudo-attribute `TARGET_PATIENT_IDS`,
 //! which restricts it to the instances of the listed patients.
@@ -7,13 +7,18 @@
 use std::collections::BTreeSet;
 
 use chrono::{NaiveDate, NaiveTime};
-use pacsvault_model::{catalog::command::Attribute, documents::TARGET_PATIENT_IDS};
 
 use crate::{
+    attribute::Attribute,
     attributes::{Level, Vr, lookup_indexed},
     patient::patient_label,
     tags,
 };
+
+/// The DICOM tag Other Patient IDs. In a correction, it lists the patient IDs of the instances to
+/// which the correction applies, separated by `\`. A correction without this attribute applies to
+/// all instances.
+pub const TARGET_PATIENT_IDS: u32 = 0x0010_1000;
 
 /// Returns whether a correction may set this attribute. All indexed patient and study attributes
 /// are correctable, except the Study Instance UID.

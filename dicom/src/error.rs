@@ -51,7 +51,7 @@ pub enum Error {
     Uid {
         /// The name of the invalid UID.
         name: &'static str,
-        reason: pacsvault_model::ids::Error,
+        reason: crate::uid::InvalidUid,
     },
 }
 

@@ -10,13 +10,8 @@ use std::{
     io::{self, Read, Seek, SeekFrom},
 };
 
-use pacsvault_model::{
-    catalog::command::Attribute,
-    ids::{ObjectKey, StudyItem, Tenant, Uid},
-    limits::ATTRIBUTES_BYTES_MAX,
-};
-
 use crate::{
+    attribute::{ATTRIBUTES_BYTES_MAX, Attribute},
     attributes::{INDEXED, Vr, keyword, lookup_indexed},
     charset::Charset,
     encoding::Encoding,
@@ -32,6 +27,7 @@ use crate::{
     selected_attributes::{Values, peek_items},
     sop_class, tags,
     transfer_syntax::{self, DataSetFormat},
+    uid::Uid,
 };
 
 /// The maximum size of a decoded value. Longer values are truncated at a character boundary,
@@ -99,17 +95,6 @@ pub struct Header {
     pub format: DataSetFormat,
     /// The offset of the first element, or of the deflate stream.
     pub data_offset_bytes: u64,
-}
-
-impl Header {
-    /// Returns the object key of the instance in `tenant`.
-    pub fn key(&self, tenant: &Tenant) -> ObjectKey {
-        let leaf = StudyItem::Instance {
-            series: self.series.clone(),
-            instance: self.instance.clone(),
-        };
-        ObjectKey::in_study(tenant.clone(), self.study.clone(), leaf)
-    }
 }
 
 /// Reads the header of a file whose cursor is at its start, and checks that the file is complete.

@@ -9,10 +9,10 @@
 
 pub mod stream;
 
-use pacsvault_model::catalog::command::Attribute;
 use serde_json::{Map, Number, Value as Json, json};
 
 use crate::{
+    attribute::Attribute,
     charset::Charset,
     encoding::Encoding,
     tags::{self, vr_of},

@@ -3,11 +3,11 @@
 //!
 //! | Area | Modules |
 //! |---|---|
-//! | Dictionary | [`tags`], [`vr`], [`transfer_syntax`], [`sop_class`] |
+//! | Dictionary | [`tags`], [`vr`], [`uid`], [`transfer_syntax`], [`sop_class`] |
 //! | Reading | [`parser`], [`read_file`], [`selected_attributes`], [`excerpt`], [`charset`], [`codestream`] |
 //! | Writing | [`writer`], [`part10`], [`dicomdir`], [`json`] |
 //! | Data sets and queries | [`dataset`], [`date_time`], [`matching`], [`query`], [`request_attributes`] |
-//! | Patient identity | [`view`], [`correction`], [`edit`], [`rejection_note`] |
+//! | Patient identity | [`correction`], [`edit`], [`rejection_note`] |
 //! | Network | [`pdu`], [`validation`] |
 //!
 //! [`read_file`] returns the three UIDs that form the key of an instance, and the attributes that
@@ -40,6 +40,7 @@
 //! - No input causes a panic or controls the depth of recursion.
 //! - Pixel data is not decoded, and the returned text contains no control characters.
 
+mod attribute;
 mod attributes;
 pub mod charset;
 pub mod codestream;
@@ -65,11 +66,12 @@ pub mod selected_attributes;
 pub mod sop_class;
 pub mod tags;
 pub mod transfer_syntax;
+pub mod uid;
 pub mod validation;
-pub mod view;
 pub mod vr;
 pub mod writer;
 
+pub use attribute::{ATTRIBUTES_BYTES_MAX, Attribute};
 pub use attributes::{
     COMPUTED, INDEXED, IndexedAttribute, Level, Vr, keyword, lookup_searchable,
     lookup_searchable_by_name, query_keys,

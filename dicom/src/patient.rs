@@ -5,10 +5,9 @@
 
 use std::fmt;
 
-use pacsvault_model::catalog::command::Attribute;
 use unicode_normalization::UnicodeNormalization;
 
-use crate::{date_time::normalize_date_time, tags};
+use crate::{attribute::Attribute, date_time::normalize_date_time, tags};
 
 /// The attributes that merges and demographic updates can set, other than the ID and its issuer.
 pub const DEMOGRAPHIC_TAGS: [u32; 3] = [

@@ -16,9 +16,9 @@
 use std::ops::RangeInclusive;
 
 use chrono::{NaiveDate, NaiveTime, TimeDelta};
-use pacsvault_model::catalog::command::Attribute;
 
 use crate::{
+    attribute::Attribute,
     attributes::{IndexedAttribute, Level, Vr, keyword, lookup_searchable},
     date_time::{self, ALL_TIMES, RangeForm},
     matching::{AttributeMatcher, InvalidQueryKey, REVERSED_RANGE, is_universal},

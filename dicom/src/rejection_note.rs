@@ -15,11 +15,7 @@ use std::{
 };
 
 use flate2::read::DeflateDecoder;
-use pacsvault_model::{
-    catalog::identity::{InstanceRejection, REJECTED_INSTANCES_MAX},
-    ids::Uid,
-    wire::v1::RejectionReason,
-};
+use pacsvault_proto::v1::RejectionReason;
 
 use crate::{
     header::Header,
@@ -29,6 +25,7 @@ use crate::{
     },
     patient::attribute_value,
     tags,
+    uid::Uid,
 };
 
 /// The SOP Class UID of Key Object Selection Document Storage.
@@ -38,6 +35,8 @@ pub const MEMORY_BYTES_MAX: u64 = 4 << 20;
 /// The most bytes of a data set, after inflation, that can precede the end of the list of instances.
 /// The longest list has about 3 MiB.
 pub const DATA_SET_BYTES_MAX: u64 = 16 << 20;
+/// The most instances that one rejection can name.
+pub const REJECTED_INSTANCES_MAX: usize = 20_000;
 /// The most studies whose instances one note can list.
 pub const STUDIES_MAX: usize = 100;
 /// The maximum length of a UID or a code, including excess padding.
@@ -59,6 +58,18 @@ const TITLES: [(&str, RejectionReason); 5] = [
     ("113039", RejectionReason::RetentionExpired),
     ("131360", RejectionReason::Withdrawn),
 ];
+
+/// The rejection of instances of one study, or its withdrawal.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct InstanceRejection {
+    pub study: Uid,
+    /// Any reason except `Unspecified` and `Note`.
+    pub reason: RejectionReason,
+    /// The SOP Instance UID of the rejection note, if there is one.
+    pub note: Option<Uid>,
+    /// At most [`REJECTED_INSTANCES_MAX`] SOP Instance UIDs.
+    pub instances: Vec<Uid>,
+}
 
 /// The content of a rejection note.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -10,9 +10,8 @@
 //! RequestedProcedureID     = "P1\P2"
 //! ```
 
-use pacsvault_model::catalog::command::Attribute;
-
 use crate::{
+    attribute::Attribute,
     matching::AttributeMatcher,
     selected_attributes::{Key, Value, Values},
     tags,

@@ -1,9 +1,7 @@
 //! The supported transfer syntaxes, with the encoding of their data sets and the media types of
 //! their frames.
 
-use pacsvault_model::ids::Uid;
-
-use crate::encoding::Encoding;
+use crate::{encoding::Encoding, uid::Uid};
 
 /// Implicit VR Little Endian, the default transfer syntax, which every DICOM implementation
 /// supports.

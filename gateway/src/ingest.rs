@@ -27,10 +27,12 @@ use pacsvault_dicom::{
     part10::{locate_data_set, missing_prefix},
     read, read_start, rejection_note, tags,
     validation::{self, AffectedSop, DeclaredDataSet, Defect},
-    view::assign_issuer,
 };
 use pacsvault_gateway_upload as upload;
-use pacsvault_model::ids::{Uid, WallMillis};
+use pacsvault_model::{
+    ids::{ObjectKey, Uid, WallMillis},
+    study_view::assign_issuer,
+};
 use pacsvault_net::budget::{self, Exhausted, Reservation};
 use pacsvault_ports::peer::{ErrorCode, RequestError};
 use tokio::{sync::Mutex, time::timeout};
@@ -252,7 +254,10 @@ pub async fn ingest(
             admission.map_err(cluster_error)?;
         }
     }
-    let mut put_header = PutHeader::new(header.key(&options.peer.tenant), "application/dicom");
+    let mut put_header = PutHeader::new(
+        ObjectKey::for_instance(&options.peer.tenant, &header),
+        "application/dicom",
+    );
     put_header.attributes.clone_from(&header.attributes);
     assign_issuer(&mut put_header.attributes, options.default_issuer);
     put_header.profile.clone_from(&options.peer.profile);

@@ -9,11 +9,11 @@ use std::collections::BTreeSet;
 
 use futures::{FutureExt, future::try_join};
 use pacsvault_client::{Client, v1};
-use pacsvault_dicom::view::StudyView;
 use pacsvault_model::{
     catalog::{CommittedVersion, command::Attribute},
     ids::{LogIndex, ObjectKey, ObjectScope, Tenant, Uid},
     limits::LIST_ROWS_MAX,
+    study_view::StudyView,
 };
 use pacsvault_net::budget::{self, Reservation};
 use pacsvault_ports::peer::{Class, Find, FindPage, Freshness, List, ListScope, RequestError};

@@ -370,6 +370,6 @@ fn parse_subset(text: &str) -> Result<DataSubset, String> {
 fn parse_collection(text: &str) -> Result<Collection, pacsvault_model::ids::Error> {
     match text.strip_prefix('@') {
         Some(bucket) => bucket.parse().map(Collection::Bucket),
-        None => text.parse().map(Collection::Study),
+        None => Ok(Collection::Study(text.parse()?)),
     }
 }

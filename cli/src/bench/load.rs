@@ -220,9 +220,13 @@ impl BenchmarkObjects {
     fn new(client: &Client, load: &Load) -> Result<Arc<Self>, Error> {
         let study = match &load.study {
             Some(study) => study.clone(),
-            None => format!("2.25.{}", client.env().random()).parse()?,
+            None => format!("2.25.{}", client.env().random())
+                .parse::<Uid>()
+                .map_err(ids::Error::from)?,
         };
-        let series = format!("{study}.1").parse()?;
+        let series = format!("{study}.1")
+            .parse::<Uid>()
+            .map_err(ids::Error::from)?;
         Ok(Arc::new(Self {
             client: client.clone(),
             study,

@@ -1,11 +1,11 @@
 //! Resolves arguments that name an object, a study or a bucket.
 
-use std::str::FromStr;
+use std::{fmt::Display, str::FromStr};
 
 use pacsvault_client::{Client, listing::list_all};
 use pacsvault_model::{
     catalog::CommittedVersion,
-    ids::{self, ObjectKey, ObjectScope, Tenant},
+    ids::{ObjectKey, ObjectScope, Tenant},
 };
 use pacsvault_ports::peer::{Class, ErrorCode, ListScope, RequestError};
 
@@ -56,7 +56,7 @@ pub fn parse_collection(text: &str) -> Result<ListScope, Failure> {
     })
 }
 
-fn parse_id<T: FromStr<Err = ids::Error>>(text: &str) -> Result<T, Failure> {
+fn parse_id<T: FromStr<Err: Display>>(text: &str) -> Result<T, Failure> {
     text.parse().map_err(|error| {
         Failure::usage(format!("{error}"))
             .with_hint("run `pacsvault ls` to list studies and buckets")

@@ -1,6 +1,8 @@
 //! Internal documents that pacsvault itself interprets. Their media types distinguish them from
 //! user documents.
 
+pub use pacsvault_dicom::correction::TARGET_PATIENT_IDS;
+
 use crate::{
     catalog::CommittedVersion,
     ids::{ObjectKey, StudyItem, Tenant, Uid},
@@ -16,11 +18,6 @@ pub const DELETE_MARKER: &str = "application/vnd.pacsvault.delete-marker";
 /// The media type of a study's correction. Its attributes override those of the study's instances
 /// (see [`TARGET_PATIENT_IDS`]), and its versions form the correction history.
 pub const CORRECTION: &str = "application/vnd.pacsvault.correction";
-/// The DICOM tag Other Patient IDs. In a correction, it lists the patient IDs of the instances to
-/// which the correction applies, separated by `\`. A correction without this attribute applies to
-/// all instances.
-pub const TARGET_PATIENT_IDS: u32 = 0x0010_1000;
-
 /// A tag that DICOM does not define. Among the catalog attributes of an instance, it indicates that
 /// the Issuer of Patient ID is the default of the sender and is not in the stored file.
 pub const ISSUER_IS_ASSIGNED: u32 = 0x0010_fffe;

@@ -14,8 +14,8 @@
 use std::{fmt, ops::Range};
 
 use bytes::Bytes;
+use pacsvault_dicom::Attribute;
 
-use crate::attribute::Attribute;
 use crate::ids::{Digest, DocumentName, WriteId};
 use crate::limits::CHUNK_BYTES;
 

@@ -10,13 +10,12 @@
 use std::{fmt, str::FromStr};
 
 use chrono::{DateTime, Datelike, Timelike};
+use pacsvault_dicom::Header;
+pub use pacsvault_dicom::uid::{InvalidUid, UID_BYTES_MAX, Uid};
 
 /// The maximum length in bytes of a site, node, profile or tenant name. It is the limit of a DNS
 /// label, so names can be used as host names.
 pub const NAME_BYTES_MAX: usize = 63;
-/// The maximum length of a DICOM UID in bytes. It is twice the limit in the DICOM standard
-/// (`SPEC: PS3.5 §9.1`), because some systems exceed that limit.
-pub const UID_BYTES_MAX: usize = 128;
 /// The maximum length in bytes of the name of a document attached to a study.
 pub const DOCUMENT_NAME_BYTES_MAX: usize = 255;
 /// The maximum length in bytes of an object name in a bucket, as in S3.
@@ -38,12 +37,8 @@ pub enum Error {
         kind: &'static str,
         text: String,
     },
-    #[error("invalid DICOM UID {text:?}: {reason}")]
-    Uid {
-        text: String,
-        /// The rule that the UID violates.
-        reason: &'static str,
-    },
+    #[error(transparent)]
+    Uid(#[from] InvalidUid),
     #[error(
         "invalid document name {text:?}: it must be 1 to 255 bytes long, must not contain '/', \
          '\\' or control characters, and must not start with '.'"
@@ -322,63 +317,6 @@ impl Digest {
     }
 }
 
-/// A DICOM unique identifier (UID), preserved exactly as the originating system wrote it.
-///
-/// Some modalities and export tools violate `SPEC: PS3.5 §9.1` by using leading zeros, empty
-/// components or letters. Their images must still be stored, so such UIDs are accepted. UIDs are
-/// compared without normalization.
-///
-/// Invariant: a UID has 1 to 128 ASCII letters, digits, '.', '-' or '_', and starts with a digit.
-/// It is therefore a safe file name, contains no key separator, and sorts before '@'.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Uid(String);
-
-impl Uid {
-    /// Returns the UID as a string, without padding.
-    pub fn as_str(&self) -> &str {
-        &self.0
-    }
-}
-
-impl FromStr for Uid {
-    type Err = Error;
-    fn from_str(text: &str) -> Result<Self, Error> {
-        let violation = if text.is_empty() {
-            Some("it is empty")
-        } else if text.len() > UID_BYTES_MAX {
-            Some("it is longer than 128 bytes")
-        } else if !text.starts_with(|c: char| c.is_ascii_digit()) {
-            Some("it does not start with a digit")
-        } else if !text
-            .bytes()
-            .all(|byte| byte.is_ascii_alphanumeric() || b".-_".contains(&byte))
-        {
-            Some("it contains characters other than digits, letters, '.', '-' and '_'")
-        } else {
-            None
-        };
-        match violation {
-            Some(reason) => Err(Error::Uid {
-                text: truncate_input(text),
-                reason,
-            }),
-            None => Ok(Self(text.to_owned())),
-        }
-    }
-}
-
-impl fmt::Display for Uid {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
-    }
-}
-
-impl fmt::Debug for Uid {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
-    }
-}
-
 /// The name of a document, such as a report or annotation, that is attached to a study.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct DocumentName(String);
@@ -635,6 +573,15 @@ impl ObjectKey {
         }
     }
 
+    /// Creates the key of the DICOM instance that `header` describes.
+    pub fn for_instance(tenant: &Tenant, header: &Header) -> Self {
+        let item = StudyItem::Instance {
+            series: header.series.clone(),
+            instance: header.instance.clone(),
+        };
+        Self::in_study(tenant.clone(), header.study.clone(), item)
+    }
+
     /// Creates the key of an object in a bucket.
     pub fn in_bucket(tenant: Tenant, bucket: BucketName, name: ObjectName) -> Self {
         Self {
@@ -822,44 +769,6 @@ mod tests {
                 text.parse::<ObjectKey>().expect("a valid key").to_string(),
                 text
             );
-        }
-    }
-
-    #[test]
-    fn nonconforming_uids_are_preserved() {
-        for text in [
-            "1.2.840.0113619.2",
-            "1.2.3.",
-            "1..2",
-            "1.2.3-a_B",
-            &"1".repeat(128),
-        ] {
-            assert_eq!(
-                text.parse::<Uid>()
-                    .expect("a UID that some modalities produce")
-                    .as_str(),
-                text
-            );
-        }
-    }
-
-    #[test]
-    fn uids_unsafe_in_keys_or_file_names_are_rejected() {
-        for (text, rule) in [
-            ("", "empty"),
-            ("..", "start with a digit"),
-            ("@", "start with a digit"),
-            ("1.2/3", "characters other than"),
-            ("1.2\0", "characters other than"),
-            ("1.2 ", "characters other than"),
-            ("1.2é", "characters other than"),
-            (&"1".repeat(129), "longer than 128"),
-        ] {
-            let error = text
-                .parse::<Uid>()
-                .expect_err("must be rejected")
-                .to_string();
-            assert!(error.contains(rule), "{error}");
         }
     }
 

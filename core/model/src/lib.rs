@@ -13,11 +13,11 @@
 //! - Data placement and integrity: [`layout`], [`codec`], [`checksum`], [`merkle`], [`encryption`],
 //!   [`interleave`], [`shard`] and [`health`].
 //! - Replicated metadata: [`catalog`], [`policy`], [`documents`], [`audit`] and [`receipt`].
+//! - What other systems see of a study: [`study_view`].
 //! - Serialization and formatting: [`wire`] and [`text`].
 //! - Diagnostics: [`codes`] defines the error codes, and [`probe`] defines the simulator's coverage
 //!   probes.
 
-mod attribute;
 pub mod audit;
 pub mod batch;
 pub mod catalog;
@@ -41,6 +41,7 @@ pub mod queue;
 pub mod receipt;
 pub mod shard;
 pub mod site_cache;
+pub mod study_view;
 pub mod text;
 pub mod wire;
 

@@ -1,5 +1,7 @@
 //! Size and time limits that apply across the system, each with the reason for its value.
 
+pub use pacsvault_dicom::ATTRIBUTES_BYTES_MAX;
+
 use crate::ids::ObjectKey;
 
 /// The maximum size of a stripe in bytes.
@@ -42,8 +44,6 @@ pub const RELOCATE_WINDOW_MILLIS: u64 = 120_000;
 pub const LEASE_MILLIS: u64 = 15 * 60_000;
 /// The maximum length of a media type in bytes. RFC 6838 allows 127 + 1 + 127.
 pub const MEDIA_TYPE_BYTES_MAX: usize = 255;
-/// The maximum size in bytes of the DICOM attributes that the catalog stores for one instance.
-pub const ATTRIBUTES_BYTES_MAX: usize = 16 << 10;
 /// The maximum encrypted size in bytes of the details of an instance or document. The details are
 /// its encrypted metadata: a digest, a document name of up to 255 bytes and a few numbers. The
 /// details must fit in a shard label.

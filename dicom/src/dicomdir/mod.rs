@@ -13,8 +13,6 @@ mod records;
 
 use std::collections::BTreeMap;
 
-use pacsvault_model::ids::{ObjectKey, Uid};
-
 use self::records::{PATIENT, Requirement, SERIES, STUDY};
 pub use self::records::{RecordType, condense_report};
 use crate::{
@@ -23,6 +21,7 @@ use crate::{
     part10::FileMeta,
     selected_attributes::{Key, Value, Values},
     sop_class, tags, transfer_syntax,
+    uid::Uid,
     writer::ElementWriter,
 };
 
@@ -58,8 +57,8 @@ struct Record {
 pub struct DirectoryEntry<'a> {
     /// The path of the file within the file-set.
     pub file: &'a str,
-    /// The object key, which contains the study, series and instance UIDs.
-    pub key: &'a ObjectKey,
+    /// The study, series and instance UIDs.
+    pub uids: [Option<&'a Uid>; 3],
     /// The SOP Class UID.
     pub class: &'a str,
     /// The Transfer Syntax UID.
@@ -74,8 +73,7 @@ impl Directory {
     /// by which the DICOMDIR grows.
     pub fn add(&mut self, entry: &DirectoryEntry<'_>, mut values: Values) -> u64 {
         let [study, series, instance] =
-            [entry.key.study(), entry.key.series(), entry.key.instance()]
-                .map(|uid| uid.map_or("", Uid::as_str).to_owned());
+            entry.uids.map(|uid| uid.map_or("", Uid::as_str).to_owned());
         values.extend([
             (tags::STUDY_INSTANCE_UID, Value::Text(study.clone())),
             (tags::SERIES_INSTANCE_UID, Value::Text(series.clone())),

@@ -208,7 +208,6 @@ mod tests {
     use std::{collections::BTreeMap, io::Read};
 
     use flate2::read::DeflateDecoder;
-    use pacsvault_model::ids::WallMillis;
 
     use super::*;
     use crate::{
@@ -227,7 +226,7 @@ mod tests {
             replaces_patient: true,
             new_uids: BTreeMap::from([("1.5".to_owned(), "2.25.5".to_owned())]),
             reason: Reason::Correct,
-            time: WallMillis(1_700_000_000_000),
+            time_ms: 1_700_000_000_000,
             withholds_original_values: false,
         }
     }

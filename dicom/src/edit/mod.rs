@@ -1,4 +1,4 @@
-//! Applies the changes that [`crate::view`] has computed to a file, and documents them in the
+//! Applies the changes that the outgoing view has computed to a file, and documents them in the
 //! Original Attributes Sequence (`SPEC: PS3.3 §C.12.1.1.9`).
 
 mod elements;
@@ -6,13 +6,11 @@ mod file;
 
 use std::collections::BTreeMap;
 
+use chrono::{DateTime, Datelike, Timelike};
 pub use file::FileEditor;
-use pacsvault_model::{
-    catalog::command::Attribute,
-    ids::{Date, WallMillis},
-};
 
 use crate::{
+    attribute::Attribute,
     dataset::{DataSet, Element},
     patient::DEMOGRAPHIC_TAGS,
     tags,
@@ -84,9 +82,9 @@ pub struct Edit {
     /// between instances intact when the instances are copied with new UIDs.
     pub new_uids: BTreeMap<String, String>,
     pub reason: Reason,
-    /// The time of the modification. It does not depend on the time of the request, so repeated
-    /// requests return the same bytes.
-    pub time: WallMillis,
+    /// The time of the modification, in milliseconds since 1970-01-01 UTC. It does not depend on
+    /// the time of the request, so repeated requests return the same bytes.
+    pub time_ms: u64,
     /// Whether the Original Attributes Sequence names the changed attributes without their values.
     pub withholds_original_values: bool,
 }
@@ -116,12 +114,16 @@ impl Edit {
     /// Returns the attributes of the new item of the Original Attributes Sequence, other than its
     /// Modified Attributes Sequence.
     pub fn provenance(&self) -> [Attribute; 4] {
-        let digits: String = Date(self.time)
-            .to_string()
-            .chars()
-            .filter(char::is_ascii_digit)
-            .take(14)
-            .collect();
+        let time = DateTime::from_timestamp_millis(self.time_ms.cast_signed()).unwrap_or_default();
+        let digits = format!(
+            "{:04}{:02}{:02}{:02}{:02}{:02}",
+            time.year(),
+            time.month(),
+            time.day(),
+            time.hour(),
+            time.minute(),
+            time.second()
+        );
         let values = [
             (tags::ATTRIBUTE_MODIFICATION_DATE_TIME, digits + "+0000"),
             (tags::MODIFYING_SYSTEM, MODIFYING_SYSTEM.to_owned()),

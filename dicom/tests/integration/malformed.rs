@@ -10,8 +10,7 @@ use std::{
     path::Path,
 };
 
-use pacsvault_dicom::{Error, Header, read_file, read_start};
-use pacsvault_model::limits::ATTRIBUTES_BYTES_MAX;
+use pacsvault_dicom::{ATTRIBUTES_BYTES_MAX, Error, Header, read_file, read_start};
 use proptest::{prelude::*, sample::Index};
 
 const UNDEFINED_LENGTH: u32 = u32::MAX;

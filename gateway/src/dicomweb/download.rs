@@ -13,8 +13,7 @@ use futures::{
     Stream, StreamExt, TryStreamExt, future,
     stream::{self, BoxStream},
 };
-use pacsvault_dicom::view::StudyView;
-use pacsvault_model::{catalog::CommittedVersion, ids::WallMillis};
+use pacsvault_model::{catalog::CommittedVersion, ids::WallMillis, study_view::StudyView};
 
 use super::{response::HttpError, retrieve, state::WebState, zip};
 use crate::{

@@ -25,11 +25,11 @@ use pacsvault_dicom::{
         },
     },
     tags,
-    view::StudyView,
 };
 use pacsvault_model::{
     catalog::{CommittedVersion, command::Attribute},
     documents::ISSUER_IS_ASSIGNED,
+    study_view::StudyView,
 };
 use pacsvault_net::budget::{self, Reservation};
 use pacsvault_ports::peer::{Class, ErrorCode, RequestError};
@@ -328,7 +328,6 @@ async fn sequence_pieces(
 #[cfg(test)]
 mod tests {
     use pacsvault_dicom::edit::Reason;
-    use pacsvault_model::ids::WallMillis;
 
     use super::*;
 
@@ -367,7 +366,7 @@ mod tests {
             replaces_patient: true,
             new_uids: BTreeMap::new(),
             reason: Reason::Correct,
-            time: WallMillis(0),
+            time_ms: 0,
             withholds_original_values: true,
         };
         let template = edited(TEMPLATE, Some(&edit))?;

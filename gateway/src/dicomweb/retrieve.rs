@@ -12,12 +12,11 @@ use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, future, stream};
 use pacsvault_client::{outgoing::edit_file, read::ContentStream};
 use pacsvault_coordinator::isolation::check_available;
-use pacsvault_dicom::{
-    Patient, edit::Edit, part10::FileMeta, tags, transfer_syntax, view::StudyView,
-};
+use pacsvault_dicom::{Patient, edit::Edit, part10::FileMeta, tags, transfer_syntax};
 use pacsvault_model::{
     catalog::CommittedVersion,
     ids::{ObjectKey, StudyItem, Uid},
+    study_view::StudyView,
     wire::{encode_framed, v1},
 };
 use pacsvault_net::budget::{Exhausted, Reservation};

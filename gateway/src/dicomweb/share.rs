@@ -26,10 +26,11 @@ use axum::{
     routing::{get, post},
 };
 use futures::{StreamExt, TryStreamExt, future::OptionFuture, stream};
-use pacsvault_dicom::{json as dicom_json, view::StudyView};
+use pacsvault_dicom::json as dicom_json;
 use pacsvault_model::{
     catalog::{CommittedVersion, shares::SECRET_PREFIX},
     ids::{Date, ObjectScope, Uid, WallMillis},
+    study_view::StudyView,
     wire::v1,
 };
 use pacsvault_net::limiter::AdmissionHandle;

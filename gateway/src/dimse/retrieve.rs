@@ -32,7 +32,6 @@ use pacsvault_dicom::{
     tags,
     transfer_syntax::{EXPLICIT_LITTLE, has_native_pixel_data},
     validation::UID_BYTES_MAX,
-    view::StudyView,
 };
 use pacsvault_dimse::{
     association::{Association, DimseRequest},
@@ -43,6 +42,7 @@ use pacsvault_model::{
     catalog::{CommittedVersion, command::Attribute},
     ids::Uid,
     limits::VIEW_LEASE_MILLIS,
+    study_view::StudyView,
     wire::v1,
 };
 use pacsvault_net::{

@@ -14,9 +14,8 @@ use pacsvault_dicom::{
     attribute_value,
     query::{Condition, parse_conditions},
     tags,
-    view::StudyView,
 };
-use pacsvault_model::{catalog::CommittedVersion, ids::Uid};
+use pacsvault_model::{catalog::CommittedVersion, ids::Uid, study_view::StudyView};
 use pacsvault_net::budget::{self, Reservation};
 use pacsvault_ports::peer::{ErrorCode, Find, FindLevel, ListScope, RequestError};
 

@@ -6,9 +6,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use pacsvault_dicom::{
     Level, Patient, attribute_value, lookup_searchable, query::Condition, tags, transfer_syntax,
-    view::replace,
 };
-use pacsvault_model::catalog::command::Attribute;
+use pacsvault_model::{catalog::command::Attribute, study_view::replace};
 use pacsvault_ports::peer::FindLevel;
 
 use crate::queued::identifies_patient;

@@ -4,8 +4,8 @@
 
 use std::collections::BTreeSet;
 
-use pacsvault_dicom::{Demographics, Patient, PatientId, tags, view::StudyView};
-use pacsvault_model::catalog::CommittedVersion;
+use pacsvault_dicom::{Demographics, Patient, PatientId, tags};
+use pacsvault_model::{catalog::CommittedVersion, study_view::StudyView};
 
 use crate::{error::Exclusion, values};
 
@@ -87,7 +87,7 @@ const PATIENT_VARIANTS_MAX: usize = 64;
 /// Returns whether the visible `instances` of a study would get different pseudonyms or describe
 /// different people. The study may then have been selected because of only one of them, and must be
 /// withheld with [`Exclusion::PatientConflict`].
-pub(crate) fn has_several_patients(instances: &[CommittedVersion], view: &StudyView) -> bool {
+pub fn has_several_patients(instances: &[CommittedVersion], view: &StudyView) -> bool {
     let mut seen = BTreeSet::new();
     // An instance whose details cannot be decrypted cannot be read either.
     for version in instances.iter().filter(|version| version.details.is_some()) {

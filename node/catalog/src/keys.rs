@@ -271,15 +271,14 @@ pub(crate) fn packed_uid(tenant: &Tenant, uid: &Uid, series_number: &[u8]) -> Ve
     build(PACKED_UID, &[&digest[..5], series_number])
 }
 
-fn parse_field<T: FromStr<Err = pacsvault_model::ids::Error>>(
+fn parse_field<T: FromStr<Err: ToString>>(
     record_kind: &'static str,
     text: &str,
 ) -> Result<T, Error> {
-    text.parse()
-        .map_err(|error: pacsvault_model::ids::Error| Error::Unreadable {
-            record_kind,
-            reason: error.to_string(),
-        })
+    text.parse().map_err(|error: T::Err| Error::Unreadable {
+        record_kind,
+        reason: error.to_string(),
+    })
 }
 
 pub(crate) fn object(name: &[u8]) -> Vec<u8> {

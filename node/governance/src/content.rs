@@ -14,9 +14,9 @@ use std::collections::BTreeSet;
 use futures::{FutureExt, future::try_join};
 use pacsvault_authz::{GrantScope, Permission};
 use pacsvault_catalog::{audit, objects};
-use pacsvault_dicom::view::StudyView;
 use pacsvault_model::{
     ids::{Collection, ObjectScope},
+    study_view::StudyView,
     wire::v1,
 };
 use pacsvault_ports::peer::{ListScope, Method, Reply, Request};

@@ -14,14 +14,13 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use pacsvault_authz::{GrantScope, Permission};
 use pacsvault_catalog::{access, patients, retention};
-use pacsvault_dicom::{
-    correction::parse_target_patients, label_attributes, patient_label, tags, view::StudyView,
-};
+use pacsvault_dicom::{correction::parse_target_patients, label_attributes, patient_label, tags};
 use pacsvault_keys::Keyring;
 use pacsvault_model::{
     catalog::{CommittedVersion, View, command::Attribute, retention::Pseudonym},
     documents::is_correction,
     ids::{ObjectScope, Tenant, Uid},
+    study_view::StudyView,
     wire::parse_fixed,
 };
 use pacsvault_patients::study::read_study;

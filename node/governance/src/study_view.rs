@@ -8,9 +8,9 @@
 //!   study that nothing can have changed.
 
 use pacsvault_catalog::{history, patients, rejections, trash};
-use pacsvault_dicom::view::StudyView;
 use pacsvault_model::{
     ids::{LogIndex, ObjectScope, WallMillis},
+    study_view::StudyView,
     wire::{InvalidField, parse_text, v1},
 };
 use pacsvault_patients::{

@@ -14,10 +14,11 @@
 
 use pacsvault_catalog::patients;
 use pacsvault_dicom::{
-    DEMOGRAPHIC_TAGS, Demographics, PatientId, attribute_value, correction::check_value, tags, view,
+    DEMOGRAPHIC_TAGS, Demographics, PatientId, attribute_value, correction::check_value, tags,
 };
 use pacsvault_model::{
     catalog::{command::Attribute, identity::PatientChange, retention::Pseudonym},
+    study_view,
     wire::{
         InvalidField,
         v1::{self, change_patient_request::Change},
@@ -283,7 +284,7 @@ fn update(
     let mut result = latest.map_or_else(Vec::new, |(_, patient)| {
         patient.demographics.to_attributes()
     });
-    view::replace(&mut result, &updated);
+    study_view::replace(&mut result, &updated);
     draft.remember(own);
     draft.remember([Demographics::from_attributes(&result)]);
     draft.details.updated = updated.iter().map(Into::into).collect();

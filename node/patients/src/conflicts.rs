@@ -12,10 +12,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use pacsvault_catalog::{erasure, patients, rejections, studies};
-use pacsvault_dicom::{Demographics, Patient, PatientId, view};
+use pacsvault_dicom::{Demographics, Patient, PatientId};
 use pacsvault_model::{
     catalog::{CommittedVersion, identity::conflict_kind_name},
     ids::Uid,
+    study_view,
     wire::{
         copy_bytes,
         v1::{self, ConflictKind},
@@ -189,7 +190,7 @@ fn apply_rule(
 ) -> Result<(PatientId, Demographics), Error> {
     let rule = registry.rule(id, None)?.unwrap_or_default();
     let mut attributes = demographics.to_attributes();
-    view::replace(&mut attributes, &rule.attributes);
+    study_view::replace(&mut attributes, &rule.attributes);
     let survivor = PatientId::from_attributes(&rule.attributes).unwrap_or_else(|| id.clone());
     Ok((survivor, Demographics::from_attributes(&attributes)))
 }

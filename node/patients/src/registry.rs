@@ -1,7 +1,7 @@
 //! Reads the decrypted records of the patients of one tenant.
 
 use pacsvault_catalog::patients;
-use pacsvault_dicom::{Demographics, PatientId, view::PatientRule};
+use pacsvault_dicom::{Demographics, PatientId};
 use pacsvault_keys::Keyring;
 use pacsvault_model::{
     catalog::{
@@ -10,6 +10,7 @@ use pacsvault_model::{
         retention::{PSEUDONYM_ID_BYTES, Pseudonym},
     },
     ids::{Tenant, WallMillis},
+    study_view::PatientRule,
     wire::{InvalidField, v1},
 };
 

@@ -6,13 +6,14 @@ use bytes::Bytes;
 use pacsvault_catalog::{history, objects, patients, rejections, studies};
 use pacsvault_dicom::{
     DEMOGRAPHIC_TAGS, Patient, attribute_value, correction::parse_target_patients, patient_label,
-    tags, view::StudyView,
+    tags,
 };
 use pacsvault_keys::Keyring;
 use pacsvault_model::{
     catalog::{View, command::Attribute, query::SeriesGroup, retention::Pseudonym},
     documents::{correction_key, is_correction},
     ids::{ObjectScope, Uid, WallMillis},
+    study_view::StudyView,
 };
 
 use crate::{Error, known::KnownDemographics, registry::Registry};

@@ -8,13 +8,12 @@ use std::{
 
 use pacsvault_catalog::{objects::list, studies};
 use pacsvault_consensus::Replica;
-use pacsvault_dicom::{
-    COMPUTED, Level, Patient, query::Condition, tags, transfer_syntax, view::StudyView,
-};
+use pacsvault_dicom::{COMPUTED, Level, Patient, query::Condition, tags, transfer_syntax};
 use pacsvault_keys::Keys;
 use pacsvault_model::{
     catalog::{CommittedVersion, command::Attribute},
     ids::Uid,
+    study_view::StudyView,
 };
 use pacsvault_patients::{registry::Registry, study::Study};
 use pacsvault_ports::peer::{Find, FindLevel, FindPage, ListScope};

@@ -18,11 +18,12 @@ use std::{
 };
 
 use bytes::Bytes;
-use pacsvault_dicom::{Patient, request_attributes::ITEM_TAGS, tags, view::StudyView};
+use pacsvault_dicom::{Patient, request_attributes::ITEM_TAGS, tags};
 use pacsvault_keys::Keyring;
 use pacsvault_model::{
     catalog::{command::Attribute, query::SeriesGroup},
     ids::{Tenant, Uid, WallMillis},
+    study_view::StudyView,
 };
 
 /// The maximum number of SOP classes that are indexed for one series.

@@ -2,12 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use pacsvault_dicom::{lookup_searchable, matching::AttributeMatcher, tags, view::StudyView};
+use pacsvault_dicom::{lookup_searchable, matching::AttributeMatcher, tags};
 use pacsvault_keys::{Keyring, RootKey};
 use pacsvault_model::{
     catalog::{command::Attribute, query::SeriesGroup},
     encryption::Encryption,
     ids::{ClusterId, Digest, LogIndex, ObjectKey, Tenant, WallMillis, WriteId},
+    study_view::StudyView,
 };
 use pacsvault_ports::peer::{Find, FindLevel, Freshness};
 

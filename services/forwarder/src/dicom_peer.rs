@@ -10,9 +10,9 @@ use std::{
 
 use pacsvault_client::{
     Client,
-    dicom::{attribute_value, tags, view::StudyView},
+    dicom::{attribute_value, tags},
 };
-use pacsvault_model::catalog::CommittedVersion;
+use pacsvault_model::{catalog::CommittedVersion, study_view::StudyView};
 use pacsvault_remote::{
     DEFAULT_TIMEOUT, DimseSettings, Format, RemoteArchive, RemoteError, Sender, TlsOptions,
 };

@@ -6,11 +6,11 @@ use std::{collections::BTreeSet, str::FromStr};
 
 use pacsvault_client::{
     Class, Client, Freshness, ListScope, ObjectKey, Tenant, Uid,
-    dicom::{attribute_value, tags, view::StudyView},
+    dicom::{attribute_value, tags},
     feed::{Event, EventKind},
     labels,
 };
-use pacsvault_model::{catalog::CommittedVersion, ids::StudyLabel};
+use pacsvault_model::{catalog::CommittedVersion, ids::StudyLabel, study_view::StudyView};
 use tokio::sync::OnceCell;
 
 use crate::error::DeliveryError;

@@ -34,11 +34,12 @@ use pacsvault_coordinator::{
     GetQuery,
     retry::{backoff, is_retryable},
 };
-use pacsvault_dicom::{attribute_value, tags, view::StudyView};
+use pacsvault_dicom::{attribute_value, tags};
 use pacsvault_model::{
     catalog::{CommittedVersion, command::Attribute, reports::JobKind},
     documents::{CORRECTION, correction_key, is_disposable},
     ids::{Collection, LogIndex, ObjectKey, StudyLabel, Uid, WallMillis},
+    study_view::StudyView,
     text::size_text,
     wire::v1,
 };

@@ -19,12 +19,13 @@ use std::{
 };
 
 use pacsvault_client::{correction::parse_correction, receipt::verify};
-use pacsvault_dicom::{attribute_value, view::replace};
+use pacsvault_dicom::attribute_value;
 use pacsvault_model::{
     catalog::command::Attribute,
     documents::{CORRECTION, ISSUER_IS_ASSIGNED},
     ids::{Digest, ObjectKey, Uid, VersionNumber, WallMillis},
     limits::ATTRIBUTES_BYTES_MAX,
+    study_view::replace,
 };
 use pacsvault_runtime::files::{IfExists, PendingFile};
 use sha2::{Digest as _, Sha256};
@@ -446,7 +447,9 @@ type SizeRange = std::ops::RangeInclusive<u64>;
 /// UIDs match the key.
 fn header_attributes(entry: &Entry, content: impl Read) -> Result<Vec<Attribute>, Error> {
     match pacsvault_dicom::read(content, entry.size_bytes) {
-        Ok(header) if header.key(&entry.key.tenant) == entry.key => Ok(header.attributes),
+        Ok(header) if ObjectKey::for_instance(&entry.key.tenant, &header) == entry.key => {
+            Ok(header.attributes)
+        }
         Err(pacsvault_dicom::Error::Read(error)) => Err(Error::reading(&entry.path)(error)),
         // A parse error is expected here: the cluster accepts arbitrary bytes under an instance
         // key, and the export did not classify this file as DICOM.

@@ -728,7 +728,7 @@ fn add_to_dicomdir(
     Ok(writer.dicomdir.add(
         &DirectoryEntry {
             file,
-            key: &entry.key,
+            uids: [entry.key.study(), entry.key.series(), entry.key.instance()],
             class,
             syntax,
             sequences_bytes_max,

@@ -3,8 +3,8 @@
 use pacsvault_client::{
     Attribute, Class, Client, ErrorCode, Find, FindLevel, Freshness, ListScope, RequestError, Uid,
 };
-use pacsvault_dicom::{attribute_value, tags, view::StudyView};
-use pacsvault_model::{catalog::CommittedVersion, ids::Collection};
+use pacsvault_dicom::{attribute_value, tags};
+use pacsvault_model::{catalog::CommittedVersion, ids::Collection, study_view::StudyView};
 
 use crate::{
     archives::{Instance, Listing, Study, StudySink},

@@ -8,8 +8,8 @@ use pacsvault_client::{
     Client, GetQuery, RequestError,
     outgoing::{FileStream, Unlimited, edit_file, to_request_error},
 };
-use pacsvault_dicom::{attribute_value, tags, view::StudyView};
-use pacsvault_model::catalog::CommittedVersion;
+use pacsvault_dicom::{attribute_value, tags};
+use pacsvault_model::{catalog::CommittedVersion, study_view::StudyView};
 use pacsvault_remote::{Format, RemoteArchive, RemoteError, Sender, Stored};
 
 use crate::{

@@ -26,10 +26,11 @@ use pacsvault_coordinator::{
     GetQuery,
     retry::{backoff, is_retryable},
 };
-use pacsvault_dicom::{edit::Edit, view::StudyView};
+use pacsvault_dicom::edit::Edit;
 use pacsvault_model::{
     catalog::CommittedVersion,
     ids::{Collection, Digest, ObjectKey, ObjectLocation, StudyItem, Uid, VersionNumber},
+    study_view::StudyView,
 };
 use pacsvault_ports::peer::{Class, ErrorCode, Freshness, ListScope, RequestError};
 use pacsvault_runtime::files::{IfExists, PendingFile};

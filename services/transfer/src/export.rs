@@ -23,10 +23,11 @@ use pacsvault_client::{
 };
 use pacsvault_coordinator::retry::{backoff, is_retryable};
 use pacsvault_deid::{Error, Exclusion, Project, Subject, deidentify_file, has_several_patients};
-use pacsvault_dicom::{attribute_value, tags, view::StudyView};
+use pacsvault_dicom::{attribute_value, tags};
 use pacsvault_model::{
     catalog::CommittedVersion,
     ids::{ObjectLocation, StudyItem},
+    study_view::StudyView,
 };
 use pacsvault_ports::trace_context::{Actor, TraceContext, current_actor};
 use pacsvault_runtime::files::{IfExists, PendingFile};

@@ -450,7 +450,7 @@ impl UploadContext<'_> {
         };
         let error = match (parsed, &self.options.bucket) {
             (Some(Ok(header)), _) => {
-                let key = header.key(&self.client.config().tenant);
+                let key = ObjectKey::for_instance(&self.client.config().tenant, &header);
                 let Header {
                     attributes,
                     warnings: mut notes,

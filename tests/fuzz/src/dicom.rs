@@ -30,7 +30,7 @@ use pacsvault_gateway::{
     edited_metadata::edit_metadata,
     instance_index::EntryBuilder,
 };
-use pacsvault_model::{catalog::command::Attribute, ids::WallMillis};
+use pacsvault_model::{catalog::command::Attribute, ids::Uid};
 use pacsvault_ports::peer::FindLevel;
 
 use crate::{block_on, pieces, to_seeds};
@@ -210,7 +210,7 @@ fn reassignment() -> Edit {
         replaces_patient: true,
         new_uids: [("1.2".to_owned(), "2.25.1".to_owned())].into(),
         reason: Reason::Correct,
-        time: WallMillis(0),
+        time_ms: 0,
         withholds_original_values: false,
     }
 }
@@ -231,9 +231,10 @@ pub fn dicomdir_record(input: &[u8]) -> bool {
     let Ok((_, values)) = read_selected(input, input.len() as u64, &keys) else {
         return false;
     };
+    let uids = ["1.2", "1.3", "1.4"].map(|uid| uid.parse::<Uid>().expect("a UID"));
     let entry = DirectoryEntry {
         file: "DICOM/A",
-        key: &"main/1.2/1.3/1.4".parse().expect("a key"),
+        uids: uids.each_ref().map(Some),
         class,
         syntax: transfer_syntax::EXPLICIT_LITTLE,
         sequences_bytes_max: 0,

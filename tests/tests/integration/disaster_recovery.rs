@@ -8,8 +8,10 @@
 use std::{fs, time::Instant};
 
 use pacsvault_coordinator::PutHeader;
-use pacsvault_dicom::{tags, view};
-use pacsvault_model::{catalog::command::Attribute, documents::ISSUER_IS_ASSIGNED};
+use pacsvault_dicom::tags;
+use pacsvault_model::{
+    catalog::command::Attribute, documents::ISSUER_IS_ASSIGNED, ids::ObjectKey, study_view,
+};
 use pacsvault_testkit::{
     MANUAL_PACKING_CONFIG, Operator, TestCluster, WAIT_TIMEOUT, is_full_run,
     runbook::{run_script, runbook_blocks, start_with_simulated_hosts},
@@ -47,9 +49,12 @@ fn store_with_assigned_issuer(cluster: &TestCluster) -> anyhow::Result<()> {
     for entry in fs::read_dir(cluster.processes.dir.join("study-4"))? {
         let file = fs::read(entry?.path())?;
         let parsed = pacsvault_dicom::read(&file[..], file.len() as u64)?;
-        let mut header = PutHeader::new(parsed.key(&client.config().tenant), "application/dicom");
+        let mut header = PutHeader::new(
+            ObjectKey::for_instance(&client.config().tenant, &parsed),
+            "application/dicom",
+        );
         header.attributes = parsed.attributes;
-        view::replace(&mut header.attributes, &assigned);
+        study_view::replace(&mut header.attributes, &assigned);
         cluster
             .runtime
             .block_on(client.coordinator().put(header, file.into()))?;

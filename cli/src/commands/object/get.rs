@@ -14,10 +14,10 @@ use std::{
 use futures::StreamExt;
 use pacsvault_cli_args::Get;
 use pacsvault_client::{Client, outgoing::to_request_error};
-use pacsvault_dicom::view::StudyView;
 use pacsvault_model::{
     catalog::CommittedVersion,
     ids::{ObjectKey, VersionNumber},
+    study_view::StudyView,
 };
 use pacsvault_ports::peer::ErrorCode;
 use pacsvault_transfer::download::{Content, Download, Summary, Target, find_objects, to_file};

@@ -1,8 +1,7 @@
 //! Fetches the outgoing view for the commands that list or retrieve instances.
 
 use pacsvault_client::Client;
-use pacsvault_dicom::view::StudyView;
-use pacsvault_model::catalog::CommittedVersion;
+use pacsvault_model::{catalog::CommittedVersion, study_view::StudyView};
 
 use crate::failure::Failure;
 

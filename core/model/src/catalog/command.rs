@@ -30,7 +30,7 @@ use crate::{
 };
 
 pub use super::record::{CommitRecord, CommittedVersion, Deletion, Relocation, StripeRecord};
-pub use crate::attribute::Attribute;
+pub use pacsvault_dicom::Attribute;
 
 /// The highest cluster version that this build supports. [`Command::version`] never exceeds it.
 ///

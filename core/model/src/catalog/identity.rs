@@ -4,6 +4,7 @@
 use std::{fmt, str::FromStr};
 
 use bytes::Bytes;
+pub use pacsvault_dicom::rejection_note::{InstanceRejection, REJECTED_INSTANCES_MAX};
 
 use crate::{
     catalog::retention::Pseudonym,
@@ -11,8 +12,6 @@ use crate::{
     ids::{Tenant, Uid},
 };
 
-/// The most instances that one rejection can name.
-pub const REJECTED_INSTANCES_MAX: usize = 20_000;
 /// The maximum size of the encrypted details of a patient.
 pub const PATIENT_DETAILS_BYTES_MAX: usize = 16 << 10;
 
@@ -45,18 +44,6 @@ pub enum IdentityChange {
     ForgetPatient(Pseudonym),
     /// Closes a conflict because a review has found the data to be correct.
     AcceptConflict(ConflictId),
-}
-
-/// The rejection of instances of one study, or its withdrawal.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct InstanceRejection {
-    pub study: Uid,
-    /// Any reason except `Unspecified` and `Note`.
-    pub reason: RejectionReason,
-    /// The SOP Instance UID of the rejection note, if there is one.
-    pub note: Option<Uid>,
-    /// At most [`REJECTED_INSTANCES_MAX`] SOP Instance UIDs.
-    pub instances: Vec<Uid>,
 }
 
 /// The new state of one patient.

@@ -8,8 +8,9 @@ use std::{
     ops::Range,
 };
 
+use pacsvault_dicom::Attribute;
+
 use crate::{
-    attribute::Attribute,
     encoding::v1,
     encryption::{Details, Encryption, Salt, content_bytes},
     ids::{

@@ -23,7 +23,8 @@
 //! 5. **Generated types have one import path**, `pacsvault_model::wire::v1`, and are never
 //!    re-exported individually, so a reader can recognize them. Only the gRPC clients and servers
 //!    come from `pacsvault_proto`. Inside this crate, the modules that `wire` depends on use
-//!    `crate::encoding::v1`. For applications, `pacsvault_client` re-exports the whole module.
+//!    `crate::encoding::v1`, and `dicom/`, which is below this crate, uses `pacsvault_proto`. For
+//!    applications, `pacsvault_client` re-exports the whole module.
 //!
 //! `cargo xtask layers` checks points 4 and 5.
 //!

@@ -47,24 +47,6 @@ pub(crate) fn reject_placement_ids(id: PlacementId) -> Parsed<Vec<VolumeId>> {
     ))
 }
 
-impl From<&Attribute> for v1::Attribute {
-    fn from(attribute: &Attribute) -> Self {
-        Self {
-            tag: attribute.tag,
-            value: attribute.value.clone(),
-        }
-    }
-}
-
-impl From<v1::Attribute> for Attribute {
-    fn from(message: v1::Attribute) -> Self {
-        Self {
-            tag: message.tag,
-            value: message.value,
-        }
-    }
-}
-
 /// Converts encryption metadata to its message. `commit_write_id` is the write ID of the enclosing
 /// commit record, if there is one. The message omits its own write ID if the two are equal.
 pub(super) fn encryption_message(

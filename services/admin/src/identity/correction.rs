@@ -16,10 +16,14 @@ use pacsvault_client::{
         correction::{check_value, is_correctable, parse_target_patients},
         edit::describes_patient,
         patient_label, tags,
-        view::{StudyView, replace},
     },
 };
-use pacsvault_model::{catalog::command::Attribute, ids::Uid, wire::v1};
+use pacsvault_model::{
+    catalog::command::Attribute,
+    ids::Uid,
+    study_view::{StudyView, replace},
+    wire::v1,
+};
 use pacsvault_ports::peer::{ErrorCode, RequestError};
 
 use super::{demographics_of, not_found, rejected, selection::StudyContents};

@@ -285,7 +285,7 @@ impl Relocation {
                     replaces_patient: false,
                     new_uids: new_uids.clone(),
                     reason: Reason::Correct,
-                    time,
+                    time_ms: time.0,
                     withholds_original_values: false,
                 });
                 let key = ObjectKey::in_study(
@@ -397,7 +397,7 @@ fn difference(
         replaces_patient,
         new_uids: BTreeMap::new(),
         reason: Reason::Correct,
-        time,
+        time_ms: time.0,
         withholds_original_values: replaces_patient,
     })
 }

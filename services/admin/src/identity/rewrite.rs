@@ -61,7 +61,7 @@ pub(super) async fn store_copy(
         )
     };
     let header = header
-        .filter(|header| header.key(&key.tenant) == key)
+        .filter(|header| ObjectKey::for_instance(&key.tenant, header) == key)
         .ok_or_else(|| invalid("the instance is malformed, so its UIDs cannot be replaced"))?;
     let mut put_header = PutHeader::new(key, original.commit.media_type.clone());
     put_header.attributes = header.attributes;

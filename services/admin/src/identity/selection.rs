@@ -4,9 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use pacsvault_client::{
     Client,
-    dicom::{Patient, PatientId, attribute_value, tags, view::StudyView},
+    dicom::{Patient, PatientId, attribute_value, tags},
 };
-use pacsvault_model::{catalog::CommittedVersion, ids::Uid};
+use pacsvault_model::{catalog::CommittedVersion, ids::Uid, study_view::StudyView};
 use pacsvault_ports::peer::{ErrorCode, ListScope, RequestError};
 
 use super::{not_found, rejected};

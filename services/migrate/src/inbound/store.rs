@@ -13,11 +13,11 @@ use futures::{StreamExt, stream};
 use pacsvault_client::{Client, PutHeader, RequestError, import};
 use pacsvault_dicom::{
     attribute_value, rejection_note::KEY_OBJECT_SELECTION_CLASS, tags, validation::Defect,
-    view::assign_issuer,
 };
 use pacsvault_model::{
-    ids::{ProfileName, WallMillis},
+    ids::{ObjectKey, ProfileName, WallMillis},
     pack::MEMBERS_MAX,
+    study_view::assign_issuer,
 };
 
 use super::spool::SpooledFile;
@@ -125,7 +125,11 @@ impl<'a> StudyWriter<'a> {
     /// Returns the files that have not been stored in a pack.
     async fn store_packs<'f>(&self, files: &'f [SpooledFile]) -> Vec<&'f SpooledFile> {
         let tenant = &self.client.config().tenant;
-        let keys = Vec::from_iter(files.iter().map(|file| file.header.key(tenant)));
+        let keys = Vec::from_iter(
+            files
+                .iter()
+                .map(|file| ObjectKey::for_instance(tenant, &file.header)),
+        );
         let sizes = Vec::from_iter(keys.iter().zip(files.iter().map(SpooledFile::size_bytes)));
         let mut packed = BTreeSet::new();
         for positions in import::plan(self.client.mode(), &sizes) {
@@ -205,7 +209,7 @@ impl<'a> StudyWriter<'a> {
     }
 
     fn put_header(&self, file: &SpooledFile) -> PutHeader {
-        let key = file.header.key(&self.client.config().tenant);
+        let key = ObjectKey::for_instance(&self.client.config().tenant, &file.header);
         let mut header = PutHeader::new(key, "application/dicom");
         header.profile.clone_from(&self.options.profile);
         header.attributes.clone_from(&file.header.attributes);

@@ -14,18 +14,18 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use pacsvault_model::{
-    catalog::{CommittedVersion, command::Attribute},
-    documents::ISSUER_IS_ASSIGNED,
-    ids::{Uid, WallMillis},
-    wire::v1,
+use pacsvault_dicom::{
+    DEMOGRAPHIC_TAGS, PatientId, attribute_value,
+    correction::applicable_to_instance,
+    edit::{Edit, Reason, describes_patient},
+    tags,
 };
 
 use crate::{
-    correction::applicable_to_instance,
-    edit::{Edit, Reason, describes_patient},
-    patient::{DEMOGRAPHIC_TAGS, PatientId, attribute_value},
-    tags,
+    catalog::{CommittedVersion, command::Attribute},
+    documents::ISSUER_IS_ASSIGNED,
+    encoding::v1,
+    ids::{Uid, WallMillis},
 };
 
 /// The combined effect of all merges and demographic updates on the instances of one patient.
@@ -40,7 +40,7 @@ pub struct PatientRule {
 /// default value presents a study as it is stored.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct StudyView {
-    /// The attributes of the study's correction (see [`crate::correction`]).
+    /// The attributes of the study's correction (see [`pacsvault_dicom::correction`]).
     pub correction: Vec<Attribute>,
     pub corrected_at: WallMillis,
     /// The rules for the patients that the study has after its correction.
@@ -137,7 +137,7 @@ impl StudyView {
             } else {
                 Reason::Correct
             },
-            time: stored_at.max(changed_at.unwrap_or_default()),
+            time_ms: stored_at.max(changed_at.unwrap_or_default()).0,
             withholds_original_values: self.withholds_original_values,
         })
     }
@@ -241,7 +241,14 @@ impl From<v1::StudyView> for StudyView {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::correction::tests::attribute_list;
+
+    fn attribute_list(pairs: &[(u32, &str)]) -> Vec<Attribute> {
+        let to_attribute = |(tag, value): &(u32, &str)| Attribute {
+            tag: *tag,
+            value: (*value).to_owned(),
+        };
+        pairs.iter().map(to_attribute).collect()
+    }
 
     fn stored() -> Vec<Attribute> {
         attribute_list(&[
@@ -303,6 +310,6 @@ mod tests {
             .edit_for(&attributes, WallMillis(5))
             .expect("the file has no issuer");
         assert!(edit.values == issuer);
-        assert_eq!((edit.reason, edit.time), (Reason::Coerce, WallMillis(5)));
+        assert_eq!((edit.reason, edit.time_ms), (Reason::Coerce, 5));
     }
 }
