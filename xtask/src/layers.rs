@@ -1,608 +1,28 @@
 //! Enforces the layering rules: which crates and libraries each crate may depend on, and which APIs
 //! it must not use.
 //!
-//! # Invariants
-//!
-//! [`CRATES`] lists every crate of the workspace, so a new dependency between crates requires a
-//! deliberate change to that table.
+//! The top-level directory of a crate determines its layer. See [`LAYERS`].
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    fs,
-    path::Path,
-};
+use std::{fs, path::Path};
 
 use anyhow::{Context, bail};
 use serde_json::Value;
 
 use crate::tools;
 
-struct Crate {
-    /// The directory, relative to the repository root.
-    dir: &'static str,
-    /// The package name without the `pacsvault-` prefix.
-    name: &'static str,
-    /// The workspace crates that this crate may depend on.
-    allowed_dependencies: &'static [&'static str],
-}
-
-/// The crates from the lowest layer to the highest. A crate depends only on crates that precede it
-/// in this list.
-const CRATES: &[Crate] = &[
-    // Libraries that all binaries share.
-    Crate {
-        dir: "proto",
-        name: "proto",
-        allowed_dependencies: &[],
-    },
-    Crate {
-        dir: "core/model",
-        name: "model",
-        allowed_dependencies: &["proto"],
-    },
-    Crate {
-        dir: "core/authz",
-        name: "authz",
-        allowed_dependencies: &["model"],
-    },
-    Crate {
-        dir: "core/ports",
-        name: "ports",
-        allowed_dependencies: &["model", "authz"],
-    },
-    Crate {
-        dir: "core/runtime/src/files",
-        name: "files",
-        allowed_dependencies: &["ports"],
-    },
-    Crate {
-        dir: "core/runtime/src/dns",
-        name: "dns",
-        allowed_dependencies: &[],
-    },
-    Crate {
-        dir: "core/runtime/src/http",
-        name: "http",
-        allowed_dependencies: &["dns"],
-    },
-    Crate {
-        dir: "core/runtime",
-        name: "runtime",
-        allowed_dependencies: &["model", "ports"],
-    },
-    Crate {
-        dir: "core/keys",
-        name: "keys",
-        allowed_dependencies: &["model", "ports", "files", "http"],
-    },
-    Crate {
-        dir: "core/coordinator/src/pack_format",
-        name: "pack",
-        allowed_dependencies: &[],
-    },
-    Crate {
-        dir: "core/security",
-        name: "security",
-        allowed_dependencies: &["model", "authz", "ports", "files", "http"],
-    },
-    Crate {
-        dir: "dicom",
-        name: "dicom",
-        allowed_dependencies: &["model"],
-    },
-    Crate {
-        dir: "core/coordinator",
-        name: "coordinator",
-        allowed_dependencies: &["model", "ports", "keys", "pack", "dicom"],
-    },
-    Crate {
-        dir: "core/health",
-        name: "health",
-        allowed_dependencies: &["model", "ports", "keys", "coordinator"],
-    },
-    Crate {
-        dir: "core/view",
-        name: "view",
-        allowed_dependencies: &["model", "ports"],
-    },
-    Crate {
-        dir: "core/transport",
-        name: "transport",
-        allowed_dependencies: &[
-            "dns",
-            "model",
-            "authz",
-            "ports",
-            "coordinator",
-            "proto",
-            "security",
-        ],
-    },
-    // The node.
-    Crate {
-        dir: "node/catalog",
-        name: "catalog",
-        allowed_dependencies: &["model"],
-    },
-    Crate {
-        dir: "node/planner",
-        name: "planner",
-        allowed_dependencies: &["model"],
-    },
-    Crate {
-        dir: "node/volume",
-        name: "volume",
-        allowed_dependencies: &["model", "ports", "files"],
-    },
-    Crate {
-        dir: "node/object_volume",
-        name: "object-volume",
-        allowed_dependencies: &["model", "ports", "keys", "volume"],
-    },
-    Crate {
-        dir: "node/site/src/queue",
-        name: "queue",
-        allowed_dependencies: &["model", "ports"],
-    },
-    Crate {
-        dir: "node/kv",
-        name: "kv",
-        allowed_dependencies: &["model", "ports", "files"],
-    },
-    Crate {
-        dir: "node/consensus",
-        name: "consensus",
-        allowed_dependencies: &["model", "catalog", "ports"],
-    },
-    Crate {
-        dir: "node/site/src/isolation",
-        name: "isolation",
-        allowed_dependencies: &["model", "catalog", "ports", "consensus"],
-    },
-    Crate {
-        dir: "node/repair",
-        name: "repair",
-        allowed_dependencies: &[
-            "model",
-            "catalog",
-            "planner",
-            "ports",
-            "volume",
-            "consensus",
-            "coordinator",
-        ],
-    },
-    Crate {
-        dir: "node/site/src/cache",
-        name: "cache",
-        allowed_dependencies: &["model", "catalog", "ports"],
-    },
-    Crate {
-        dir: "node/packer",
-        name: "packer",
-        allowed_dependencies: &["model", "catalog", "ports", "keys", "coordinator"],
-    },
-    Crate {
-        dir: "node/service",
-        name: "service",
-        allowed_dependencies: &[
-            "model",
-            "catalog",
-            "planner",
-            "ports",
-            "keys",
-            "coordinator",
-            "health",
-            "volume",
-            "consensus",
-            "repair",
-            "cache",
-            "packer",
-        ],
-    },
-    Crate {
-        dir: "node/patients",
-        name: "patients",
-        allowed_dependencies: &["model", "catalog", "keys", "dicom"],
-    },
-    Crate {
-        dir: "node/search",
-        name: "search",
-        allowed_dependencies: &[
-            "model",
-            "catalog",
-            "ports",
-            "keys",
-            "dicom",
-            "patients",
-            "consensus",
-        ],
-    },
-    Crate {
-        dir: "node/governance",
-        name: "governance",
-        allowed_dependencies: &[
-            "model",
-            "authz",
-            "catalog",
-            "ports",
-            "keys",
-            "dicom",
-            "patients",
-            "consensus",
-            "queue",
-            "isolation",
-        ],
-    },
-    Crate {
-        dir: "node",
-        name: "node",
-        allowed_dependencies: &[
-            "model",
-            "authz",
-            "catalog",
-            "planner",
-            "ports",
-            "files",
-            "keys",
-            "runtime",
-            "security",
-            "coordinator",
-            "health",
-            "view",
-            "transport",
-            "volume",
-            "object-volume",
-            "kv",
-            "consensus",
-            "queue",
-            "isolation",
-            "search",
-            "service",
-            "governance",
-        ],
-    },
-    // The client and the tools that are built on it.
-    Crate {
-        dir: "client",
-        name: "client",
-        allowed_dependencies: &[
-            "model",
-            "ports",
-            "keys",
-            "runtime",
-            "security",
-            "coordinator",
-            "health",
-            "view",
-            "proto",
-            "transport",
-            "dicom",
-        ],
-    },
-    Crate {
-        dir: "services/media",
-        name: "media",
-        allowed_dependencies: &[
-            "model",
-            "authz",
-            "ports",
-            "files",
-            "runtime",
-            "security",
-            "coordinator",
-            "view",
-            "dicom",
-            "client",
-        ],
-    },
-    Crate {
-        dir: "services/backup",
-        name: "backup",
-        allowed_dependencies: &[
-            "model",
-            "ports",
-            "files",
-            "runtime",
-            "coordinator",
-            "view",
-            "client",
-            "media",
-        ],
-    },
-    Crate {
-        dir: "imaging/net",
-        name: "gateway-net",
-        allowed_dependencies: &["ports", "security", "coordinator", "client"],
-    },
-    Crate {
-        dir: "imaging/dimse",
-        name: "dimse",
-        allowed_dependencies: &["dns", "ports", "dicom", "gateway-net"],
-    },
-    Crate {
-        dir: "imaging/remote",
-        name: "remote",
-        allowed_dependencies: &[
-            "model",
-            "http",
-            "security",
-            "dicom",
-            "client",
-            "gateway-net",
-            "dimse",
-        ],
-    },
-    Crate {
-        dir: "imaging/deid",
-        name: "deid",
-        allowed_dependencies: &["model", "ports", "files", "coordinator", "dicom", "client"],
-    },
-    Crate {
-        dir: "services/transfer",
-        name: "transfer",
-        allowed_dependencies: &[
-            "model",
-            "ports",
-            "files",
-            "coordinator",
-            "view",
-            "dicom",
-            "client",
-        ],
-    },
-    Crate {
-        dir: "services/migrate",
-        name: "migrate",
-        allowed_dependencies: &[
-            "model", "files", "runtime", "security", "view", "dicom", "client", "remote",
-        ],
-    },
-    Crate {
-        dir: "services/admin",
-        name: "admin",
-        allowed_dependencies: &[
-            "model",
-            "ports",
-            "files",
-            "keys",
-            "runtime",
-            "security",
-            "coordinator",
-            "view",
-            "transport",
-            "client",
-        ],
-    },
-    Crate {
-        dir: "cli/args",
-        name: "cli-args",
-        allowed_dependencies: &["model", "security", "backup", "transfer"],
-    },
-    Crate {
-        dir: "cli/src/sizing",
-        name: "sizing",
-        allowed_dependencies: &[],
-    },
-    Crate {
-        dir: "services/syslog",
-        name: "syslog",
-        allowed_dependencies: &[
-            "dns", "model", "ports", "files", "runtime", "view", "client",
-        ],
-    },
-    Crate {
-        dir: "services/forwarder",
-        name: "forwarder",
-        allowed_dependencies: &[
-            "model", "files", "http", "runtime", "view", "client", "transfer", "remote",
-        ],
-    },
-    Crate {
-        dir: "services/kubernetes/src/webhook",
-        name: "webhook",
-        allowed_dependencies: &["model", "ports", "security", "client"],
-    },
-    Crate {
-        dir: "services/kubernetes",
-        name: "kubernetes",
-        allowed_dependencies: &[
-            "model", "ports", "files", "http", "runtime", "keys", "security", "client", "admin",
-        ],
-    },
-    Crate {
-        dir: "cli/src/dev",
-        name: "dev",
-        allowed_dependencies: &[
-            "model", "ports", "files", "security", "view", "dicom", "client",
-        ],
-    },
-    Crate {
-        dir: "cli/src/bench",
-        name: "bench",
-        allowed_dependencies: &["model", "ports", "coordinator", "client"],
-    },
-    Crate {
-        dir: "cli",
-        name: "cli",
-        allowed_dependencies: &[
-            "model",
-            "authz",
-            "ports",
-            "files",
-            "keys",
-            "runtime",
-            "security",
-            "coordinator",
-            "health",
-            "view",
-            "transport",
-            "dicom",
-            "client",
-            "backup",
-            "media",
-            "bench",
-            "dev",
-            "webhook",
-            "kubernetes",
-            "sizing",
-            "syslog",
-            "forwarder",
-            "admin",
-            "cli-args",
-            "migrate",
-            "remote",
-            "deid",
-            "transfer",
-        ],
-    },
-    Crate {
-        dir: "gateway/s3",
-        name: "gateway-s3",
-        allowed_dependencies: &[
-            "model",
-            "dicom",
-            "authz",
-            "ports",
-            "coordinator",
-            "client",
-            "security",
-            "gateway-net",
-        ],
-    },
-    Crate {
-        dir: "gateway",
-        name: "gateway",
-        allowed_dependencies: &[
-            "dns",
-            "model",
-            "authz",
-            "ports",
-            "runtime",
-            "security",
-            "coordinator",
-            "dicom",
-            "client",
-            "deid",
-            "gateway-net",
-            "dimse",
-            "gateway-s3",
-        ],
-    },
-    // Simulation, tests and development tools.
-    Crate {
-        dir: "chaos/disk",
-        name: "simdisk",
-        allowed_dependencies: &["model", "ports"],
-    },
-    Crate {
-        dir: "chaos/disk/src/kv",
-        name: "simkv",
-        allowed_dependencies: &["model", "ports"],
-    },
-    Crate {
-        dir: "chaos/checker",
-        name: "checker",
-        allowed_dependencies: &[],
-    },
-    Crate {
-        dir: "chaos",
-        name: "chaos",
-        allowed_dependencies: &[
-            "pack",
-            "health",
-            "model",
-            "catalog",
-            "planner",
-            "ports",
-            "keys",
-            "coordinator",
-            "volume",
-            "consensus",
-            "service",
-            "governance",
-            "isolation",
-            "queue",
-            "object-volume",
-            "simdisk",
-            "simkv",
-            "checker",
-        ],
-    },
-    Crate {
-        dir: "tests/harness",
-        name: "harness",
-        allowed_dependencies: &[],
-    },
-    Crate {
-        dir: "tests/support",
-        name: "testkit",
-        allowed_dependencies: &[
-            "model",
-            "ports",
-            "keys",
-            "files",
-            "runtime",
-            "security",
-            "coordinator",
-            "transport",
-            "volume",
-            "client",
-            "checker",
-            "harness",
-        ],
-    },
-    Crate {
-        dir: "tests/fuzz",
-        name: "fuzz",
-        allowed_dependencies: &[
-            "deid",
-            "pack",
-            "proto",
-            "model",
-            "ports",
-            "keys",
-            "security",
-            "transport",
-            "dicom",
-            "volume",
-            "consensus",
-            "client",
-            "media",
-            "remote",
-            "gateway-net",
-            "dimse",
-            "gateway-s3",
-            "gateway",
-        ],
-    },
-    Crate {
-        dir: "tests",
-        name: "tests",
-        allowed_dependencies: &[],
-    },
-    Crate {
-        dir: "chaos/live",
-        name: "chaos-live",
-        allowed_dependencies: &[
-            "model",
-            "ports",
-            "files",
-            "runtime",
-            "security",
-            "coordinator",
-            "transport",
-            "client",
-            "checker",
-            "harness",
-            "testkit",
-        ],
-    },
-    Crate {
-        dir: "xtask",
-        name: "xtask",
-        allowed_dependencies: &["harness"],
-    },
+/// The top-level directories, from the lowest layer to the highest. A crate may depend on crates in
+/// its own directory and in lower layers. Directories in the same layer must not use each other,
+/// except in the last layer, which contains the tests and the development tools.
+const LAYERS: &[&[&str]] = &[
+    &["proto"],
+    &["dicom"],
+    &["core"],
+    &["imaging"],
+    &["client"],
+    &["node", "gateway"],
+    &["services"],
+    &["cli"],
+    &["chaos", "tests", "xtask"],
 ];
 
 /// Libraries that only the named crates may depend on.
@@ -615,7 +35,7 @@ const RESTRICTED_LIBRARIES: &[(&str, &[&str])] = &[
     (
         "reqwest",
         &[
-            "http",
+            "runtime",
             "forwarder",
             "remote",
             "backup",
@@ -636,7 +56,6 @@ const RESTRICTED_LIBRARIES: &[(&str, &[&str])] = &[
 /// [`NONDETERMINISTIC_PATTERNS`].
 const DETERMINISTIC_CRATES: &[&str] = &[
     "model",
-    "pack",
     "authz",
     "catalog",
     "planner",
@@ -644,17 +63,18 @@ const DETERMINISTIC_CRATES: &[&str] = &[
     "coordinator",
     "health",
     "repair",
-    "cache",
+    "site",
     "packer",
-    "queue",
     "service",
     "governance",
     "patients",
     "volume",
     "object-volume",
     "consensus",
-    "isolation",
 ];
+/// The other crates that [`DETERMINISTIC_CRATES`] may depend on. The simulator uses only the parts
+/// of `dicom` and `keys` that perform no I/O, and only [`EXEMPT_FILES`] may name `runtime`.
+const DETERMINISTIC_DEPENDENCIES: &[&str] = &["proto", "dicom", "keys", "runtime"];
 const NONDETERMINISTIC_PATTERNS: &[&str] = &[
     "Instant::now",
     "SystemTime::now",
@@ -667,10 +87,15 @@ const NONDETERMINISTIC_PATTERNS: &[&str] = &[
     "rand::",
     "HashMap::new",
     "thread::sleep",
+    "pacsvault_runtime",
 ];
 /// The crates that must not perform I/O or wait. Their non-test code must not contain
 /// [`IO_PATTERNS`].
-const IO_FREE_CRATES: &[&str] = &["model", "pack", "catalog", "planner"];
+const IO_FREE_CRATES: &[&str] = &["model", "catalog", "planner"];
+/// The other crates that [`IO_FREE_CRATES`] may depend on, for the types that they define.
+const IO_FREE_DEPENDENCIES: &[&str] = &["proto", "dicom"];
+/// The modules of other crates that must not contain [`IO_PATTERNS`].
+const IO_FREE_MODULES: &[&str] = &["core/coordinator/src/pack_format"];
 const IO_PATTERNS: &[&str] = &[
     "std::fs",
     "std::net",
@@ -726,10 +151,8 @@ const ALLOWED_GENERATED_TYPES: &[(&str, &str)] = &[
     ("node/consensus/src/snapshot.rs", "v1::SnapshotReadRequest"),
     // The catalog's commands use this enum directly, because a domain type would only repeat it.
     ("dicom/src/rejection_note.rs", "v1::RejectionReason"),
-    // This file defines the domain type of a view, and therefore its conversions.
-    ("dicom/src/view.rs", "v1::StudyView"),
-    ("dicom/src/view.rs", "v1::PatientRule"),
-    ("dicom/src/view.rs", "v1::Attribute"),
+    // This file defines the domain type of an attribute, and therefore its conversions.
+    ("dicom/src/attribute.rs", "v1::Attribute"),
 ];
 /// The files that may re-export the generated module: the file that defines it, the file through
 /// which other crates import it, and the client's public API.
@@ -739,10 +162,35 @@ const GENERATED_EXPORTS: &[&str] = &[
     "client/src/lib.rs",
 ];
 
+/// A member of the workspace.
+struct Crate {
+    /// The directory, relative to the repository root.
+    dir: String,
+    /// The package name without the `pacsvault-` prefix.
+    name: String,
+    /// The package names of its normal and build dependencies.
+    dependencies: Vec<String>,
+}
+
+impl Crate {
+    fn top_directory(&self) -> &str {
+        self.dir.split('/').next().unwrap_or_default()
+    }
+
+    /// Returns the index of the crate's layer in [`LAYERS`].
+    fn layer(&self) -> Option<usize> {
+        LAYERS
+            .iter()
+            .position(|layer| layer.contains(&self.top_directory()))
+    }
+
+    fn is_in(&self, names: &[&str]) -> bool {
+        names.contains(&self.name.as_str())
+    }
+}
+
 /// Checks every crate, and fails with a list of all violations.
 pub fn run() -> anyhow::Result<()> {
-    let mut violations = Vec::new();
-    let crate_names: BTreeSet<&str> = CRATES.iter().map(|member| member.name).collect();
     let mut metadata = tools::cargo_command();
     metadata.args([
         "metadata",
@@ -751,79 +199,113 @@ pub fn run() -> anyhow::Result<()> {
         "--no-deps",
         "--offline",
     ]);
-    let workspace = dependencies_by_directory(&tools::output(&mut metadata)?)?;
-    for member in CRATES {
-        for dependency in workspace
-            .get(member.dir)
-            .with_context(|| format!("no crate at {}", member.dir))?
-        {
-            match dependency.strip_prefix("pacsvault-") {
-                Some(name) if !crate_names.contains(name) => {
-                    violations.push(format!("{}: unknown crate {name}", member.dir))
-                }
-                Some(name) if !member.allowed_dependencies.contains(&name) => {
-                    violations.push(format!(
-                        "{}: {} may not use {name}",
-                        member.dir, member.name
-                    ));
-                }
-                Some(_) => {}
-                None => {
-                    let owner = RESTRICTED_LIBRARIES
-                        .iter()
-                        .find(|(library, _)| *library == dependency.as_str());
-                    if let Some((_, owners)) =
-                        owner.filter(|(_, owners)| !owners.contains(&member.name))
-                    {
-                        violations.push(format!(
-                            "{}: {dependency} may only be used by {}",
-                            member.dir,
-                            owners.join(", ")
-                        ));
-                    }
-                }
-            }
-        }
-        violations.extend(test_layout_violations(member.dir));
-        if DETERMINISTIC_CRATES.contains(&member.name) {
+    let workspace = parse_workspace(&tools::output(&mut metadata)?)?;
+    let mut violations = Vec::new();
+    let mut io_free_dirs: Vec<String> = IO_FREE_MODULES
+        .iter()
+        .map(|dir| (*dir).to_owned())
+        .collect();
+    for member in &workspace {
+        violations.extend(dependency_violations(member, &workspace));
+        violations.extend(test_layout_violations(&member.dir));
+        let sources = format!("{}/src", member.dir);
+        if member.is_in(DETERMINISTIC_CRATES) {
             violations.extend(find_forbidden_patterns(
-                member.dir,
+                &sources,
                 NONDETERMINISTIC_PATTERNS,
                 "makes runs unrepeatable; use the Env port",
             )?);
         }
-        if IO_FREE_CRATES.contains(&member.name) {
-            violations.extend(find_forbidden_patterns(
-                member.dir,
-                IO_PATTERNS,
-                "is not allowed in this crate, which is pure",
-            )?);
+        if member.is_in(IO_FREE_CRATES) {
+            io_free_dirs.push(sources);
         }
     }
-    for dir in workspace
-        .keys()
-        .filter(|dir| !CRATES.iter().any(|member| member.dir == dir.as_str()))
-    {
-        violations.push(format!(
-            "Cargo.toml: crate {dir} is in no layer; add it to xtask/src/layers.rs"
-        ));
+    for dir in &io_free_dirs {
+        violations.extend(find_forbidden_patterns(
+            dir,
+            IO_PATTERNS,
+            "is not allowed in this code, which is pure",
+        )?);
     }
-    violations.extend(generated_type_violations()?);
-    violations.extend(crate_table_violations(&fs::read_to_string(
-        tools::root().join("ARCHITECTURE.md"),
-    )?));
+    violations.extend(generated_type_violations(&workspace)?);
     if violations.is_empty() {
         println!(
             "layers: {} crates, all dependencies are allowed",
-            CRATES.len()
+            workspace.len()
         );
         return Ok(());
     }
     bail!("layers:\n  {}", violations.join("\n  "))
 }
 
+/// Reports the crates and libraries that `member` must not depend on.
+fn dependency_violations(member: &Crate, workspace: &[Crate]) -> Vec<String> {
+    let dir = &member.dir;
+    let mut violations = Vec::new();
+    if member.layer().is_none() {
+        violations.push(format!(
+            "{dir}: the directory is in no layer; move the crate, or add the directory to LAYERS \
+             in xtask/src/layers.rs"
+        ));
+    }
+    for dependency in &member.dependencies {
+        let name = dependency.strip_prefix("pacsvault-");
+        let used = workspace
+            .iter()
+            .find(|used| Some(used.name.as_str()) == name);
+        let problem = match used {
+            Some(used) => direction_problem(member, used).or_else(|| purity_problem(member, used)),
+            None => library_problem(member, dependency),
+        };
+        if let Some(problem) = problem {
+            violations.push(format!("{dir} may not depend on {dependency}: {problem}"));
+        }
+    }
+    violations
+}
+
+/// Explains why a dependency of `member` on `used` contradicts [`LAYERS`], if it does.
+fn direction_problem(member: &Crate, used: &Crate) -> Option<String> {
+    let (from, to) = (member.top_directory(), used.top_directory());
+    let layer = member.layer()?;
+    if from == to || used.layer()? < layer || layer == LAYERS.len() - 1 {
+        return None;
+    }
+    let lower_directories = LAYERS[..layer].concat().into_iter().chain([from]);
+    let allowed: Vec<String> = lower_directories.map(|dir| format!("{dir}/")).collect();
+    Some(format!(
+        "it is in {to}/, and {from}/ may use only {}; move the shared code to one of those \
+         directories",
+        allowed.join(", ")
+    ))
+}
+
+/// Explains why `used` would bring I/O or nondeterminism into `member`, if it would.
+fn purity_problem(member: &Crate, used: &Crate) -> Option<String> {
+    let rules = [
+        (IO_FREE_CRATES, IO_FREE_DEPENDENCIES, "pure"),
+        (
+            DETERMINISTIC_CRATES,
+            DETERMINISTIC_DEPENDENCIES,
+            "deterministic",
+        ),
+    ];
+    let (_, _, property) = rules.into_iter().find(|(crates, exceptions, _)| {
+        member.is_in(crates) && !used.is_in(crates) && !used.is_in(exceptions)
+    })?;
+    Some(format!("a {property} crate may use only {property} crates"))
+}
+
+/// Explains why `member` must not use `library`, if it is restricted to other crates.
+fn library_problem(member: &Crate, library: &str) -> Option<String> {
+    let (_, owners) = RESTRICTED_LIBRARIES
+        .iter()
+        .find(|(name, owners)| *name == library && !member.is_in(owners))?;
+    Some(format!("only {} may use it", owners.join(", ")))
+}
+
 /// Reports violations of the rule for generated Protobuf types.
-fn generated_type_violations() -> anyhow::Result<Vec<String>> {
+fn generated_type_violations(workspace: &[Crate]) -> anyhow::Result<Vec<String>> {
     let root = tools::root();
     let missing = WITHOUT_GENERATED_TYPES
         .iter()
@@ -831,8 +313,8 @@ fn generated_type_violations() -> anyhow::Result<Vec<String>> {
     let mut violations: Vec<String> = missing
         .map(|dir| format!("xtask/src/layers.rs: {dir} does not exist"))
         .collect();
-    for member in CRATES.iter().filter(|member| member.name != "xtask") {
-        let sources = root.join(member.dir).join("src");
+    for member in workspace.iter().filter(|member| member.name != "xtask") {
+        let sources = root.join(&member.dir).join("src");
         if !sources.is_dir() {
             continue;
         }
@@ -892,7 +374,9 @@ fn generated_type_violations_in(path: &str, text: &str) -> Vec<String> {
         let names_stub = words
             .iter()
             .any(|word| word.ends_with("_client") || word.ends_with("_server"));
-        if words.contains(&"pacsvault_proto") && (!names_stub || words.contains(&"self")) {
+        // `dicom/` is below the model, so it has no other way to import them.
+        let imports_directly = words.contains(&"pacsvault_proto") && !path.starts_with("dicom/");
+        if imports_directly && (!names_stub || words.contains(&"self")) {
             violations.push(format!(
                 "{path}: imports messages from pacsvault_proto; use pacsvault_model::wire::v1"
             ));
@@ -944,49 +428,20 @@ fn undeclared_test_modules(dir: &str) -> Vec<String> {
         .collect()
 }
 
-/// Reports differences between the table of crates in `ARCHITECTURE.md` and [`CRATES`].
-fn crate_table_violations(document: &str) -> Vec<String> {
-    let expected: BTreeSet<_> = CRATES
-        .iter()
-        .map(|member| (member.name, member.dir))
-        .collect();
-    let documented: BTreeSet<_> = document.lines().filter_map(parse_table_row).collect();
-    let absent = expected
-        .difference(&documented)
-        .map(|(name, dir)| format!("has no row for crate {name} in {dir}/"));
-    let unknown = documented
-        .difference(&expected)
-        .map(|(name, dir)| format!("has a row for crate {name} in {dir}/, which does not exist"));
-    absent
-        .chain(unknown)
-        .map(|violation| format!("ARCHITECTURE.md: the table of crates {violation}"))
-        .collect()
-}
-
-/// Returns the crate name and the directory from the first two cells of a row in the table of
-/// crates, or `None` if `line` is not such a row.
-fn parse_table_row(line: &str) -> Option<(&str, &str)> {
-    let (name, rest) = line.strip_prefix("| `")?.split_once("` | `")?;
-    let name = name
-        .strip_prefix("pacsvault-")
-        .or((name == "xtask").then_some(name))?;
-    Some((name, rest.split_once("/` |")?.0))
-}
-
-/// Parses the output of `cargo metadata`, and returns the dependencies of each workspace member by
-/// the member's directory. Development and build dependencies are omitted, because the layering
-/// rule does not apply to them.
-fn dependencies_by_directory(metadata: &str) -> anyhow::Result<BTreeMap<String, Vec<String>>> {
+/// Parses the output of `cargo metadata`. Development dependencies are omitted, because the layering
+/// rules do not apply to them.
+fn parse_workspace(metadata: &str) -> anyhow::Result<Vec<Crate>> {
     let metadata: Value =
         serde_json::from_str(metadata).context("cannot parse the output of `cargo metadata`")?;
     let root = metadata["workspace_root"]
         .as_str()
         .context("`cargo metadata` reported no workspace root")?;
-    let mut workspace = BTreeMap::new();
+    let mut workspace = Vec::new();
     for package in metadata["packages"]
         .as_array()
         .context("`cargo metadata` reported no packages")?
     {
+        let name = package["name"].as_str().context("a package has no name")?;
         let manifest = package["manifest_path"]
             .as_str()
             .context("a package has no manifest path")?;
@@ -997,26 +452,30 @@ fn dependencies_by_directory(metadata: &str) -> anyhow::Result<BTreeMap<String, 
         let dependencies = package["dependencies"]
             .as_array()
             .context("a package has no dependency list")?;
-        let normal = dependencies
+        let checked = dependencies
             .iter()
-            .filter(|dependency| dependency["kind"].is_null());
-        let names: Vec<String> = normal
+            .filter(|dependency| dependency["kind"] != "dev");
+        let names: Vec<String> = checked
             .filter_map(|dependency| dependency["name"].as_str())
             .map(str::to_owned)
             .collect();
-        workspace.insert(dir.display().to_string(), names);
+        workspace.push(Crate {
+            dir: dir.display().to_string(),
+            name: name.trim_start_matches("pacsvault-").to_owned(),
+            dependencies: names,
+        });
     }
     Ok(workspace)
 }
 
-/// Reports each line of non-test code in the crate at `dir` that contains one of `patterns`.
+/// Reports each line of non-test code below `dir` that contains one of `patterns`.
 fn find_forbidden_patterns(
     dir: &str,
     patterns: &[&str],
     reason: &str,
 ) -> anyhow::Result<Vec<String>> {
     let mut violations = Vec::new();
-    for path in tools::find_files(&tools::root().join(dir).join("src"), "rs")? {
+    for path in tools::find_files(&tools::root().join(dir), "rs")? {
         let relative_path = path
             .strip_prefix(tools::root())
             .unwrap_or(&path)
@@ -1044,33 +503,66 @@ fn find_forbidden_patterns(
 mod tests {
     use super::*;
 
+    /// Returns the violations of a crate in `from` that depends on a crate in `to`.
+    fn violations_between(from: &str, to: &str) -> Vec<String> {
+        let crate_in = |dir: &str| Crate {
+            dir: dir.to_owned(),
+            name: dir.rsplit('/').next().unwrap_or_default().to_owned(),
+            dependencies: Vec::new(),
+        };
+        let used = crate_in(to);
+        let mut member = crate_in(from);
+        member.dependencies.push(format!("pacsvault-{}", used.name));
+        dependency_violations(&member, &[used])
+    }
+
     #[test]
-    fn only_normal_dependencies_are_checked() -> anyhow::Result<()> {
-        let workspace = dependencies_by_directory(
-            r#"{"workspace_root": "/repo", "packages": [{"manifest_path": "/repo/node/kv/Cargo.toml", "dependencies": [
+    fn development_dependencies_are_not_checked() -> anyhow::Result<()> {
+        let workspace = parse_workspace(
+            r#"{"workspace_root": "/repo", "packages": [{"name": "pacsvault-kv", "manifest_path": "/repo/node/kv/Cargo.toml", "dependencies": [
                 {"name": "a", "kind": null}, {"name": "b", "kind": "dev"}, {"name": "c", "kind": "build"},
                 {"name": "d", "kind": null, "target": "cfg(unix)"}
             ]}]}"#,
         )?;
-        assert_eq!(workspace["node/kv"], ["a", "d"]);
+        assert_eq!(workspace[0].dir, "node/kv");
+        assert_eq!(workspace[0].name, "kv");
+        assert_eq!(workspace[0].dependencies, ["a", "c", "d"]);
         Ok(())
     }
 
     #[test]
-    fn only_crate_rows_are_parsed() {
+    fn dependencies_follow_the_order_of_directories() {
+        for (from, to, is_allowed) in [
+            ("client", "imaging/net", true),
+            ("gateway", "gateway/s3", true),
+            ("chaos/live", "tests/harness", true),
+            ("dicom", "core/model", false),
+            ("node", "gateway/s3", false),
+            ("gateway", "node/kv", false),
+            ("cli", "tests/harness", false),
+            ("unknown", "proto", false),
+        ] {
+            let violations = violations_between(from, to);
+            assert_eq!(violations.is_empty(), is_allowed, "{from} uses {to}");
+        }
+    }
+
+    #[test]
+    fn violation_names_the_allowed_directories() {
         assert_eq!(
-            parse_table_row("| `pacsvault-cli` | `cli/` | The command |"),
-            Some(("cli", "cli"))
-        );
-        assert_eq!(
-            parse_table_row("| `Disk` | `node/volume/` | no crate |"),
-            None
+            violations_between("dicom", "core/model"),
+            [
+                "dicom may not depend on pacsvault-model: it is in core/, and dicom/ may use only \
+              proto/, dicom/; move the shared code to one of those directories"
+            ]
         );
     }
 
     #[test]
-    fn crates_missing_from_table_are_reported() {
-        assert_eq!(crate_table_violations("").len(), CRATES.len());
+    fn pure_crates_depend_only_on_pure_crates() {
+        assert!(violations_between("node/catalog", "core/model").is_empty());
+        assert_eq!(violations_between("node/catalog", "core/ports").len(), 1);
+        assert_eq!(violations_between("node/repair", "core/transport").len(), 1);
     }
 
     #[test]
