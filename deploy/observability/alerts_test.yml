@@ -227,7 +227,7 @@ tests:
         exp_samples:
           - {labels: 'ALERTS{alertname="PacsvaultS3LifecycleFailing",alertstate="firing",severity="warning",job="v"}', value: 1}
 
-  - name: a missing gateway, failing writes and a full site raise only critical alerts (OPS-4, OPS-6)
+  - name: a missing gateway, failing writes and a full site raise only critical alerts
     interval: 1m
     input_series:
       - {series: 'pacsvault_node_info{job="v",node="a1"}', values: 1x200}
@@ -324,7 +324,7 @@ tests:
         exp_samples:
           - {labels: 'ALERTS{alertname="PacsvaultHealthUnknown",alertstate="firing",severity="warning",job="v"}', value: 1}
 
-  - name: the first rejected image raises a warning, and so does a later one (OPS-4)
+  - name: the first rejected image raises a warning, and so does a later one
     interval: 1m
     input_series:
       - {series: 'pacsvault_node_info{job="v",node="a1"}', values: 1x200}

@@ -47,49 +47,41 @@ fn health_stays_ok_without_faults() {
     assert_passes(HealthTrial::NoFault);
 }
 
-/// Regression test for OPS-3.
 #[test]
 fn stalled_log_is_reported_until_resolved() {
     assert_passes(HealthTrial::StalledLog);
 }
 
-/// Regression test for OPS-3.
 #[test]
 fn stalled_catalog_is_reported_until_resolved() {
     assert_passes(HealthTrial::StalledCatalog);
 }
 
-/// Regression test for OPS-3.
 #[test]
 fn stalled_volume_is_reported_until_resolved() {
     assert_passes(HealthTrial::StalledVolume);
 }
 
-/// Regression test for OPS-2.
 #[test]
 fn bandwidth_limit_is_reported_until_resolved() {
     assert_passes(HealthTrial::BandwidthLimit);
 }
 
-/// Regression test for OPS-2.
 #[test]
 fn large_packet_loss_is_reported_until_resolved() {
     assert_passes(HealthTrial::LargePacketLoss);
 }
 
-/// Regression test for OPS-6.
 #[test]
 fn full_site_is_reported_until_resolved() {
     assert_passes(HealthTrial::FullSite);
 }
 
-/// Regression test for OPS-1.
 #[test]
 fn outdated_keyring_is_reported_until_resolved() {
     assert_passes(HealthTrial::OutdatedKeyring);
 }
 
-/// Regression test for OPS-4.
 #[test]
 fn isolated_gateway_is_reported_until_resolved() {
     assert_passes(HealthTrial::IsolatedGateway);

@@ -834,7 +834,7 @@ mod tests {
         assert_eq!(buffer_capacity(9 * MIB, 10 * MIB), 10 * MIB);
     }
 
-    /// OPS-2: transfers over a slow link keep their memory for longer than the timeout.
+    /// Transfers over a slow link keep their memory for longer than the timeout.
     #[tokio::test]
     async fn slow_transfer_extends_the_wait_for_memory() {
         let env = VirtualTimeEnv::default();

@@ -446,7 +446,7 @@ mod tests {
         assert!(keys.for_read().is_ok() && keys.for_write().is_ok());
     }
 
-    /// OPS-1: the process missed a rotation, and its only generation has since been retired.
+    /// The process missed a rotation, and its only generation has since been retired.
     #[test]
     fn later_keyring_is_loaded_without_a_common_generation() {
         let (_dir, path) = saved_keyring();

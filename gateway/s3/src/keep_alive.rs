@@ -186,7 +186,6 @@ mod tests {
         response
     }
 
-    /// OBJ-4.
     #[tokio::test]
     async fn whitespace_is_sent_until_the_operation_ends() {
         let (finish, finished) = oneshot::channel::<()>();
@@ -201,7 +200,6 @@ mod tests {
         assert_eq!(chunks.next().await, Some(Bytes::from("<Result/>")));
     }
 
-    /// OBJ-4.
     #[tokio::test]
     async fn wrong_version_id_ends_in_an_error() {
         let document = final_document(Some(HeaderValue::from(7_u32)), async { success(8) }.boxed());

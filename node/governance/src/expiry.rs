@@ -104,7 +104,7 @@ mod tests {
     /// 2023-11-14.
     const STORED_AT: WallMillis = WallMillis(1_700_000_000_000);
 
-    /// OPS-9, and the other ways in which a recent study can receive a date that passes too early.
+    /// Covers the ways in which a recent study can receive a date that passes too early.
     #[test]
     fn implausible_expiry_is_doubted() {
         use ExpiryDoubt::{DatedBeforeBirth, NoPeriod, PlaceholderBirthDate, StoredLate};

@@ -61,7 +61,7 @@ mod tests {
         Ok(step_count)
     }
 
-    /// OPS-10: corruption in a block that no request reads was never detected.
+    /// No request reads the corrupt block, so only verification can find it.
     #[test]
     fn corruption_of_unread_block_is_detected() -> Result<(), Box<dyn std::error::Error>> {
         let dir = tempfile::tempdir()?;

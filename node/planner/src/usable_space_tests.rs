@@ -85,7 +85,7 @@ fn fill_with_stripes(layout: &Layout, profile: &Profile, free_mib: &[u64]) -> u6
     u64::from(stripes) * profile.code.data() as u64 * MIB
 }
 
-/// OPS-6: the free space of the large sites is of no use once the small site is full.
+/// The free space of the large sites is of no use once the small site is full.
 #[test]
 fn smallest_site_limits_the_profile() {
     let layout = cluster(&[2, 2, 2], 1);

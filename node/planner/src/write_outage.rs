@@ -208,7 +208,6 @@ mod tests {
         );
     }
 
-    /// OPS-8
     #[test]
     fn three_nodes_need_as_many_parity_shards_as_data_shards() {
         let healthy = Impairments::default();

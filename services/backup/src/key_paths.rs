@@ -74,7 +74,6 @@ fn current_key(version: &Version) -> Option<&str> {
 mod tests {
     use super::*;
 
-    /// BAK-1.
     #[test]
     fn only_safe_keys_become_paths() {
         let overlong = format!("b/{}", "ü".repeat(128));

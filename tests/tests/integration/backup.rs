@@ -556,7 +556,7 @@ fn check_append_only_repository(fixture: &Fixture) -> Result<()> {
     fixture.restic("check --read-data --no-lock").map(drop)
 }
 
-/// The backup host has no CA certificates, which only HTTPS needs (BAK-3).
+/// The backup host has no CA certificates, which only HTTPS needs.
 #[test]
 fn repository_on_s3_needs_no_delete_permission() -> Result<()> {
     let python = python()?;

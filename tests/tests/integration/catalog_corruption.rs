@@ -71,8 +71,8 @@ fn wait_for_replacements(
     Ok(())
 }
 
-/// OPS-10: after three bytes of a table file were flipped, the node never started again, and the
-/// documented procedure wiped its volumes.
+/// Flipped bytes in a table file must neither prevent the node from starting nor cost it its
+/// volumes.
 #[test]
 fn node_with_corrupt_replica_keeps_its_volumes() -> anyhow::Result<()> {
     let cluster = start_with_simulated_hosts(TestCluster::prepare(TMP, 3, 1)?)?;

@@ -87,8 +87,8 @@ fn ensure_a1_has_withdrawn(cluster: &TestCluster) -> anyhow::Result<()> {
     ensure_contains(&cluster.probe("a1", "/readyz")?.1, &["stalled"])
 }
 
-/// OPS-3: a frozen `data_dir` was not reported, its node remained the leader, and another voter was
-/// allowed to stop. The cluster is idle when the disks are frozen.
+/// A frozen `data_dir` must be reported, its node must not remain the leader, and no other voter
+/// may be allowed to stop. The cluster is idle when the disks are frozen.
 #[test]
 fn frozen_disks_are_out_of_service_until_thawed() -> anyhow::Result<()> {
     let mut cluster = TestCluster::prepare(TMP, 3, 1)?;

@@ -130,7 +130,7 @@ fn restart_nodes(cluster: &mut TestCluster) -> anyhow::Result<()> {
     cluster.wait_until_ready(WAIT_TIMEOUT)
 }
 
-/// OPS-1: one gateway misses a key rotation. Later, the nodes lose the new generation.
+/// One gateway misses a key rotation. Later, the nodes lose the new generation.
 #[test]
 fn outdated_keyring_never_causes_a_silently_wrong_result() -> anyhow::Result<()> {
     let mut cluster = TestCluster::prepare(TMP, 3, 1)?;
@@ -229,7 +229,7 @@ fn isolated_gateway_is_ready_until_the_period_ends() -> anyhow::Result<()> {
     })
 }
 
-/// OPS-4: the gateway's site is cut off, its certificate expires, and finally its host is lost.
+/// The gateway's site is cut off, its certificate expires, and finally its host is lost.
 #[test]
 fn gateway_that_cannot_work_is_reported() -> anyhow::Result<()> {
     start_with_isolation_period("0")?.run(|cluster| {

@@ -85,7 +85,7 @@ fn third_party_clients_work_over_s3() -> anyhow::Result<()> {
     run_cases(1, &[&PROTOCOL_CASES[..], &other_cases].concat(), &[])
 }
 
-/// The bucket backup (BAK-1, BAK-2) and the HTTP/2 cases (OBJ-2) share this cluster.
+/// The bucket backup and the HTTP/2 cases share this cluster.
 #[test]
 fn migration_from_minio_works_as_documented() -> anyhow::Result<()> {
     run_cases(1, &["bucket_backup", "minio_migration"], &PROTOCOL_CASES)

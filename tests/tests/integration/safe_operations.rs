@@ -56,7 +56,7 @@ fn standard_capacity(cluster: &TestCluster) -> anyhow::Result<Value> {
     standard.cloned().context("the default profile is missing")
 }
 
-/// OPS-6: one site is much smaller than the others.
+/// One site is much smaller than the others.
 #[test]
 fn full_site_is_reported_before_it_costs_site_redundancy() -> anyhow::Result<()> {
     let mut cluster = TestCluster::prepare(TMP, 2, 2)?;
@@ -105,7 +105,7 @@ fn capacity_report_waits_for_an_election() -> anyhow::Result<()> {
     })
 }
 
-/// OPS-7 and OPS-8 share a cluster: a node is stopped for maintenance and never returns.
+/// A node is stopped for maintenance and never returns.
 #[test]
 fn three_single_node_sites_can_be_maintained_safely() -> anyhow::Result<()> {
     let mut cluster = TestCluster::prepare(TMP, 3, 1)?;
@@ -123,7 +123,6 @@ fn three_single_node_sites_can_be_maintained_safely() -> anyhow::Result<()> {
     })
 }
 
-/// OPS-8
 fn stop_node_without_interrupting_writes(cluster: &mut TestCluster) -> anyhow::Result<()> {
     let set_cheap_profile = "profile set cheap=2+1:1_site --default";
     ensure_rejected(cluster, set_cheap_profile, &["PV-WRITE-OUTAGE"])?;
@@ -143,7 +142,6 @@ fn stop_node_without_interrupting_writes(cluster: &mut TestCluster) -> anyhow::R
     store(cluster, 1)
 }
 
-/// OPS-7
 fn replace_last_node_of_site(cluster: &mut TestCluster) -> anyhow::Result<()> {
     let lost_id = cluster.member_id("c1")?;
     cluster.processes.wipe("c1")?;

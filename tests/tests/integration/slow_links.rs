@@ -1,4 +1,4 @@
-//! Tests a cluster of three sites in which the kernel shapes the link of the leader's site (OPS-2).
+//! Tests a cluster of three sites in which the kernel shapes the link of the leader's site.
 //!
 //! Each test runs itself again in a new network namespace. Site number N uses the addresses
 //! `127.0.N.0/24`. All traffic that leaves the shaped site shares one queue, and so does all traffic
@@ -193,8 +193,7 @@ fn with_shaped_site(
     )
 }
 
-/// OPS-2: each shard takes about 10 seconds, twice its former deadline. The link then drops large
-/// packets, and finally recovers.
+/// Each shard takes about 10 seconds. The link then drops large packets, and finally recovers.
 #[test]
 fn write_fails_only_while_the_link_makes_no_progress() -> anyhow::Result<()> {
     with_shaped_site(|site| {
@@ -227,7 +226,7 @@ fn write_fails_only_while_the_link_makes_no_progress() -> anyhow::Result<()> {
     })
 }
 
-/// OPS-2: the reported cases.
+/// Large transfers saturate the link at 10 Mbit/s and at 100 Mbit/s.
 #[test]
 #[ignore = "takes four minutes, and an overloaded machine can cause elections"]
 fn concurrent_transfers_do_not_starve_heartbeats() -> anyhow::Result<()> {

@@ -2,7 +2,7 @@
 
 usage: dicom_web.py WEB_URL [CASE...]
 
-Run it in the directory of the cluster. The cases run over HTTP/1.1, and some of them again over HTTP/2 (OBJ-2).
+Run it in the directory of the cluster. The cases run over HTTP/1.1, and some of them again over HTTP/2.
 """
 
 import io

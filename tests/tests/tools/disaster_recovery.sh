@@ -167,7 +167,7 @@ recover_from_damaged_directory() {
   pacsvault backup recover --from-dir files --yes --jobs 1 &
   until [ -n "$(pacsvault ls --json)" ]; do kill -0 $!; done
   kill -9 $! || true
-  # OPS-5: the interrupted recovery is reported until it has been completed.
+  # The interrupted recovery is reported until it has been completed.
   expect_failure "disaster recovery has not finished" pacsvault status
   [ "$(check_status unfinished-operations)" = critical ]
   expect_failure PV-RECOVERY-INCOMPLETE pacsvault backup recover --from-dir files --yes

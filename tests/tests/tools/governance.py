@@ -777,7 +777,7 @@ def retention():
     ]
     run_cli(rule + " --yes")
     run_cli("retention add children --until-age 28 --yes")
-    # OPS-9: an age limit does not make the new study of an adult expire.
+    # An age limit does not make the new study of an adult expire.
     assert not run_cli("explain 1.2")[0]["retention"]
     assert not [entry for entry in run_cli("retention expire --include-imported --yes") if "study" in entry]
     run_cli("hold place case-1 1.2 1.3 --reason HIDDEN-REASON")

@@ -34,14 +34,14 @@ def bucket_backup():
         list(pool.map(lambda item: bucket.put(*item), (files | hostile).items()))
     backup("init")
 
-    # BAK-2: a killed backup keeps its progress.
+    # A killed backup keeps its progress.
     kill_backup_after_checkpoint()
     assert [row["state"] for row in backup("list")] == ["incomplete"]
     [resumed] = backup("run --checkpoint-interval 1s")
     assert resumed["objects"] == len(files | hostile) and resumed["reused_objects"] > 0, resumed
     assert [row["state"] for row in backup("list")] == ["good"]
 
-    # BAK-2: only the changed objects are listed and read.
+    # Only the changed objects are listed and read.
     for key in ["2026/0/0A", "New object"]:
         files[key] = b"new"
         bucket.put(key, b"new")
@@ -54,7 +54,7 @@ def bucket_backup():
     assert (incremental["listed_objects"], incremental["read_objects"]) == (4, 3), incremental
     run("restic", "--no-cache", "check", env=ENV)
 
-    # BAK-1: objects are restored under their keys, unless those are not safe paths.
+    # Objects are restored under their keys, unless those are not safe paths.
     [restored] = backup("restore --study @saved --out restored")
     assert read_files("restored/@saved/objects") == files
     assert sorted(read_files("restored/@saved/other").values()) == sorted([*hostile.values(), noncurrent])

@@ -37,7 +37,7 @@ def result_of(request):
 
 
 def mc():
-    """OBJ-1: mc relies on the order of versions and delete markers."""
+    """mc relies on the order of versions and delete markers."""
     keys, bucket = new_bucket("undo")
     env = {"MC_HOST_vault": HTTP_URL.replace("://", "://%s:%s@" % tuple(keys.values()))}
     bucket.put_bucket_versioning(VersioningConfiguration={"Status": "Enabled"})
@@ -56,7 +56,7 @@ def mc():
 
 
 def rclone():
-    """OBJ-2: `rclone check --download` reads an empty object."""
+    """`rclone check --download` reads an empty object."""
     keys, _ = new_bucket("checked")
     env = keys | {"RCLONE_S3_ENDPOINT": NEGOTIATED_URL, "RCLONE_S3_PROVIDER": "Other", "RCLONE_S3_ENV_AUTH": "true"}
     options = ["--ca-cert=pki/ca.pem", "--retries=1", "--low-level-retries=1", "checked", ":s3:checked"]
@@ -66,7 +66,7 @@ def rclone():
 
 
 def slow_operations():
-    """OBJ-4: a response that starts before its operation has finished has the correct version ID."""
+    """A response that starts before its operation has finished has the correct version ID."""
     keys, bucket = new_bucket("slow", ObjectLockEnabledForBucket=True)
     eager = Bucket(s3_client(keys, EAGER_URL), "slow")
     data = os.urandom(4 * MIB)
@@ -89,7 +89,7 @@ def slow_operations():
 
 
 def variations():
-    """OBJ-5: harmless variations are accepted, and the signature still protects the request."""
+    """Harmless variations are accepted, and the signature still protects the request."""
     keys, bucket = new_bucket("varied")
     path = "/varied/a%20%2B%C3%BC?x-id=PutObject"
     for options in [{"region": "US"}, {"region": "my_Site"}, {"headers": {"Expires": "0"}}]:
@@ -116,7 +116,7 @@ def variations():
 
 
 def guarantees():
-    """OBJ-5: a header that requests an integrity or security guarantee is never ignored."""
+    """A header that requests an integrity or security guarantee is never ignored."""
     keys, bucket = new_bucket("guarded")
     bucket.put("a", b"original")
     part_path = "/guarded/a?partNumber=1&uploadId=" + bucket.begin_upload("a")["UploadId"]
@@ -142,7 +142,7 @@ def guarantees():
 
 
 def deletion_limits():
-    """OBJ-3: an access key that reaches the limit blocks neither other keys nor its own retries."""
+    """An access key that reaches the limit blocks neither other keys nor its own retries."""
     policy = run_cli("policy show") + '\n[[tenants]]\nname = "limited"\nmax_deletions_per_hour = 3\n'
     Path("limited.toml").write_text(policy)
     run_cli("policy apply limited.toml --yes")

@@ -51,7 +51,7 @@ fn delay_shards(cluster: &TestCluster, nodes: &[u8], delay: Duration) {
     cluster.state().shard_delays = nodes.iter().map(|node| (*node, delay)).collect();
 }
 
-/// OPS-2: hedged reads doubled the traffic on a link that was already the bottleneck.
+/// Hedged reads would double the traffic on a link that is already the bottleneck.
 #[tokio::test]
 async fn reads_are_not_hedged_over_a_shared_slow_link() {
     let env = &virtual_time_env();
@@ -119,7 +119,7 @@ async fn node_that_receives_only_small_messages_stays_suspect() {
     assert!(coordinator.suspects().is_empty());
 }
 
-/// OPS-2: the write failed after 30 seconds, and blamed the number of volumes.
+/// The write must neither wait for its timeout nor blame the number of volumes.
 #[tokio::test]
 async fn impossible_write_fails_quickly_with_the_unresponsive_sites() {
     let env = &virtual_time_env();

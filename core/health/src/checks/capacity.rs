@@ -120,7 +120,6 @@ mod tests {
     use super::*;
     use crate::Check;
 
-    /// OPS-6
     #[test]
     fn warning_precedes_a_full_site() {
         for (usable_bytes, days_until_full, expected) in [

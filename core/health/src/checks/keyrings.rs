@@ -139,7 +139,6 @@ mod tests {
         }
     }
 
-    /// OPS-1.
     #[test]
     fn every_kind_of_outdated_keyring_is_reported() {
         let catalog = v1::GatewayEvidence {

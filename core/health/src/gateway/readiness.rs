@@ -351,7 +351,6 @@ mod tests {
         responses.check_catalog().err().map(|error| error.code)
     }
 
-    /// OPS-4.
     #[test]
     fn only_a_lasting_lack_of_a_leader_ends_readiness() {
         let mut responses = Responses::default();

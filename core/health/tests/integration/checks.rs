@@ -272,7 +272,6 @@ fn unresponsive_node_makes_site_redundancy_unknown() {
     assert_eq!(fixture.report().survives_site_loss, None);
 }
 
-/// OPS-2.
 #[test]
 fn slow_link_is_named_as_the_cause_of_failed_writes() {
     let mut fixture = Fixture::healthy();
@@ -317,7 +316,6 @@ fn lost_large_probes_are_an_outage_only_if_writes_fail() {
     assert_eq!(fixture.can_store()[2], Some(false));
 }
 
-/// OPS-1 and OPS-4.
 #[test]
 fn site_with_a_gateway_depends_on_that_gateway() {
     let mut fixture = Fixture::healthy();
@@ -353,7 +351,6 @@ fn no_site_can_store_without_a_leader() {
     assert_eq!(fixture.can_store(), [Some(false); 3]);
 }
 
-/// OPS-6 and OPS-7.
 #[test]
 fn lasting_loss_of_site_redundancy_is_critical() {
     let mut full = Fixture::healthy();
@@ -403,7 +400,6 @@ fn majority_of_voters_in_one_site_is_reported() {
     assert_eq!(fixture.report().survives_site_loss, Some(false));
 }
 
-/// OPS-3.
 #[test]
 fn voter_with_a_failed_replica_does_not_count() {
     let mut fixture = Fixture::healthy();
@@ -423,7 +419,6 @@ fn single_site_is_ok_without_claiming_site_redundancy() {
     assert_eq!(fixture.report().survives_site_loss, Some(false));
 }
 
-/// OPS-5.
 #[test]
 fn every_unfinished_operation_is_named() {
     let mut fixture = Fixture::healthy();

@@ -152,7 +152,7 @@ fn impairment(prober: &Prober) -> [Option<bool>; 2] {
     [transfer.sent, transfer.received].map(|result| Some(result?.impaired))
 }
 
-/// OPS-2. The fault starts just after a probe, which is the worst case.
+/// The fault starts just after a probe, which is the worst case.
 #[test]
 fn impaired_link_is_reported_until_it_recovers() {
     for (fault, expected) in [

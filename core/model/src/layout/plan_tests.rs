@@ -39,7 +39,7 @@ fn default_profile_depends_on_topology() {
     assert_eq!(default_profile_text(&[]), "none");
 }
 
-/// OPS-8: a rolling upgrade must not interrupt writes.
+/// A rolling upgrade must not interrupt writes.
 #[test]
 fn built_in_profiles_tolerate_a_node_outage_from_three_nodes() {
     for number in 0..7 * 4 * 4 * 2 {

@@ -116,7 +116,7 @@ mod tests {
         assert_eq!(risks(&cluster(&[2, 2, 2], 1), "4+2", 0), "");
     }
 
-    /// OPS-7: the runbook fences the volumes of a lost node before it removes the node.
+    /// The runbook fences the volumes of a lost node before it removes the node.
     #[test]
     fn fencing_does_not_hide_a_risk() {
         let mut layout = cluster(&[1, 1, 1], 1);
@@ -129,7 +129,7 @@ mod tests {
         }
     }
 
-    /// OPS-7: two sites and a witness.
+    /// The cluster has two sites and a witness.
     #[test]
     fn every_site_of_a_witness_topology_is_required() {
         let mut layout = cluster(&[1, 2, 1], 1);

@@ -53,7 +53,7 @@ async fn put_through_proxy(chunks_max: usize) -> Result<Reply, RequestError> {
     }
 }
 
-/// OPS-2: a shard had a fixed deadline.
+/// A fixed deadline for each shard would fail every large transfer over a slow link.
 #[tokio::test]
 async fn slow_request_succeeds_while_it_makes_progress() {
     put_through_proxy(usize::MAX)

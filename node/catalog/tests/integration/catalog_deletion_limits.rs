@@ -1,4 +1,4 @@
-//! Tests that the deletion limits in buckets affect only the sender that reaches them (OBJ-3).
+//! Tests that the deletion limits in buckets affect only the sender that reaches them.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use pacsvault_model::{

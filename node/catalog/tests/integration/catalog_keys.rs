@@ -198,7 +198,7 @@ fn shared_attributes_are_stored_once() {
     );
 }
 
-/// OPS-1: the catalog needs no keyring to reject a retired generation.
+/// The catalog needs no keyring to reject a retired generation.
 #[test]
 fn retired_generation_is_rejected_in_every_field() {
     let mut replica = Replica::with_cluster();

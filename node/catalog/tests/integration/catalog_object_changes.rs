@@ -1,4 +1,4 @@
-//! Tests the change feed of a bucket (BAK-2).
+//! Tests the change feed of a bucket.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use pacsvault_catalog::{Overlay, object_changes};

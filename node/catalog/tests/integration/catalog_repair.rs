@@ -1088,7 +1088,7 @@ fn node_required_by_default_profile_cannot_be_removed() {
     );
 }
 
-/// OPS-7: fencing the volumes first must not bypass the check.
+/// Fencing the volumes first must not bypass the check.
 #[test]
 fn last_node_of_a_site_is_removed_only_by_force() {
     let mut replica = Replica::with_cluster();

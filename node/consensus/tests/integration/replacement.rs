@@ -1,4 +1,4 @@
-//! Tests when a corrupt replica is replaced, and when its old files are removed (OPS-10).
+//! Tests when a corrupt replica is replaced, and when its old files are removed.
 
 use std::{
     io,
