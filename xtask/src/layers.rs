@@ -45,7 +45,7 @@ const RESTRICTED_LIBRARIES: &[(&str, &[&str])] = &[
     ),
     ("rcgen", &["security"]),
     // Only the gateway has a sandbox for the image decoders.
-    ("dicom-pixeldata", &["gateway"]),
+    ("image", &["gateway"]),
     ("charls", &["gateway"]),
     ("jpeg-decoder", &["gateway"]),
     ("jpeg2k", &["gateway"]),

@@ -3,7 +3,7 @@
 use std::io::Cursor;
 
 use anyhow::{Context, bail};
-use dicom_pixeldata::image::{
+use image::{
     DynamicImage, GrayImage, ImageFormat, RgbImage, codecs::jpeg::JpegEncoder, imageops::FilterType,
 };
 
