@@ -2,7 +2,7 @@
 //!
 //! Every build selects the whole workspace, even for one binary. Cargo derives the features of
 //! dependencies from the selected packages, so a narrower selection would compile many dependencies
-//! a second time.
+//! a second time. For the same reason, all commands of a profile enable the same features.
 
 use std::{env, path::PathBuf, process::Command};
 
@@ -12,6 +12,13 @@ use crate::{rocksdb, tools};
 pub const PRODUCT_BINARIES: [&str; 3] = ["pacsvault-node", "pacsvault", "pacsvault-gateway"];
 /// Names a directory of existing product binaries to use instead of building them.
 pub const BIN_DIR_VARIABLE: &str = "PACSVAULT_BIN_DIR";
+
+/// The features of every command in the `dev` profile. They add code that only tests need.
+const DEVELOPMENT_FEATURES: &str =
+    "pacsvault-fuzz/fuzzing,pacsvault-ports/crash-injection,pacsvault-runtime/simulated-time";
+/// Benchmarks that are Cargo examples enable this feature through development dependencies. Without
+/// it, the workspace would be compiled once for the product binaries and again for the examples.
+const BENCHMARK_FEATURES: &str = "pacsvault-ports/crash-injection";
 
 /// The purpose of a build, which determines the Cargo profile and how RocksDB is linked.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -27,6 +34,13 @@ pub enum Build {
 impl Build {
     /// Returns a Cargo command such as `build` or `clippy` for the whole workspace.
     pub fn cargo(self, subcommand: &str) -> Command {
+        let mut command = self.cargo_with_default_features(subcommand);
+        command.args(self.feature_arguments());
+        command
+    }
+
+    /// Like [`Self::cargo`], but for another commit, which may not define the same features.
+    pub fn cargo_with_default_features(self, subcommand: &str) -> Command {
         let mut command = tools::cargo_command();
         command.args([subcommand, "--workspace"]);
         if self != Self::Development {
@@ -37,6 +51,15 @@ impl Build {
         }
         self.select_rocksdb(&mut command);
         command
+    }
+
+    /// Returns the Cargo arguments that enable the features of this build.
+    pub fn feature_arguments(self) -> &'static [&'static str] {
+        match self {
+            Self::Development => &["--features", DEVELOPMENT_FEATURES],
+            Self::Benchmark => &["--features", BENCHMARK_FEATURES],
+            Self::Distribution => &[],
+        }
     }
 
     /// Sets the environment that selects the RocksDB library for a command that invokes Cargo.

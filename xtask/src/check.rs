@@ -66,10 +66,8 @@ pub fn run(options: &CheckOptions) -> anyhow::Result<()> {
 /// Lints the product without the features that only tests use, as in a release, and builds it with
 /// the optional `otlp` feature.
 fn check_release_features() -> anyhow::Result<()> {
-    let mut clippy = tools::cargo_command();
-    clippy.args(["clippy", "--workspace", "--", "--deny", "warnings"]);
-    Build::Development.select_rocksdb(&mut clippy);
-    tools::run(&mut clippy)?;
+    let mut clippy = Build::Development.cargo_with_default_features("clippy");
+    tools::run(clippy.args(["--", "--deny", "warnings"]))?;
     tools::run(Build::Development.cargo("build").args([
         "--bin",
         "pacsvault-node",

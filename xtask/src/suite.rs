@@ -199,6 +199,7 @@ fn nextest(subcommand: &str, selection: &Selection, filterset: &str) -> Command 
     // Many container images set this variable, so that every test would compile its Python packages
     // again.
     command.env_remove("PYTHONDONTWRITEBYTECODE");
+    command.args(Build::Development.feature_arguments());
     Build::Development.select_rocksdb(&mut command);
     command.env(BIN_DIR_VARIABLE, Build::Development.bin_dir());
     command

@@ -170,7 +170,7 @@ fn build_previous_binaries() -> anyhow::Result<PathBuf> {
             .arg("-C")
             .arg(&tree),
     )?;
-    let mut build = Build::Development.cargo("build");
+    let mut build = Build::Development.cargo_with_default_features("build");
     build.args([
         "--bin",
         "pacsvault-node",

@@ -4,6 +4,9 @@
 //! call to [`point`], immediately before the step that it describes. Tests cause a crash at each
 //! point and check the state that remains.
 //!
+//! This file is compiled only with the `crash-injection` feature, which releases do not enable.
+//! Without the feature, the module contains only a [`point`] function that does nothing.
+//!
 //! There are two ways to cause a crash:
 //!
 //! - With `PACSVAULT_CRASH_AT=name` in the environment, the process aborts when it first reaches

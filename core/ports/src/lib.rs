@@ -11,6 +11,7 @@
 
 pub mod auth_failures;
 pub mod client_network;
+#[cfg(any(test, feature = "crash-injection"))]
 pub mod crash;
 pub mod disk;
 pub mod env;
@@ -22,3 +23,11 @@ pub mod trace_context;
 
 /// A boxed, sendable future: the return type of async methods of object-safe traits.
 pub type BoxFuture<'a, T> = std::pin::Pin<Box<dyn Future<Output = T> + Send + 'a>>;
+
+/// Crash points, which have no effect without the `crash-injection` feature.
+#[cfg(not(any(test, feature = "crash-injection")))]
+pub mod crash {
+    /// Marks a crash point. Call this immediately before a step that a crash can interrupt.
+    #[inline]
+    pub fn point(_name: &'static str) {}
+}

@@ -11,6 +11,7 @@
 //! - This module buffers at most one message per transfer. The coordinator and HTTP/2 flow control
 //!   bound all other memory.
 
+#[cfg(feature = "fuzzing")]
 #[doc(hidden)]
 pub mod fuzzing;
 

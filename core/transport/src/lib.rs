@@ -23,6 +23,7 @@ pub mod client;
 mod cork;
 pub mod dispatch;
 pub mod frames;
+#[cfg(feature = "fuzzing")]
 #[doc(hidden)]
 pub mod fuzzing;
 mod lane_budget;

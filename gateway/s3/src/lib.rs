@@ -33,6 +33,7 @@ mod context;
 mod cors;
 mod delete;
 mod error;
+#[cfg(feature = "fuzzing")]
 #[doc(hidden)]
 pub mod fuzzing;
 mod guarantees;

@@ -23,6 +23,7 @@
 //! - A stream of chunks ends without an error only if the process has succeeded.
 
 mod error;
+#[cfg(feature = "fuzzing")]
 #[doc(hidden)]
 pub mod fuzzing;
 mod job;

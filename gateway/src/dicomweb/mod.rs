@@ -27,6 +27,7 @@ mod document;
 mod download;
 mod feed;
 mod frames;
+#[cfg(feature = "fuzzing")]
 #[doc(hidden)]
 pub mod fuzzing;
 mod health_record;

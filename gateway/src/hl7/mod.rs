@@ -21,6 +21,7 @@
 mod acknowledgement;
 mod adt;
 mod error;
+#[cfg(feature = "fuzzing")]
 #[doc(hidden)]
 pub mod fuzzing;
 mod message;

@@ -19,6 +19,7 @@ mod archive;
 mod dimse;
 mod error;
 mod file;
+#[cfg(feature = "fuzzing")]
 #[doc(hidden)]
 pub mod fuzzing;
 mod query;

@@ -32,6 +32,7 @@ mod autopilot;
 mod clock;
 mod facade;
 mod followers;
+#[cfg(feature = "fuzzing")]
 #[doc(hidden)]
 pub mod fuzzing;
 mod gate;

@@ -25,6 +25,7 @@ mod bag;
 mod contents;
 mod error;
 pub mod export;
+#[cfg(feature = "fuzzing")]
 #[doc(hidden)]
 pub mod fuzzing;
 pub mod import;

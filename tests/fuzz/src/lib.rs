@@ -6,6 +6,7 @@
 //!
 //! The image decoders are third-party code that runs only in a sandbox, so they are not fuzzed
 //! here.
+#![cfg(feature = "fuzzing")]
 
 mod archive;
 mod deid;

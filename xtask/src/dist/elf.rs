@@ -21,6 +21,8 @@ const SYSTEM_LIBRARIES: [&str; 5] = [
     "libcrypto.so.3",
 ];
 const SYSTEM_LOADERS: [&str; 2] = ["/lib64/ld-linux-x86-64.so.2", "/lib/ld-linux-aarch64.so.1"];
+/// The environment variable that makes a binary with the `crash-injection` feature abort.
+const CRASH_VARIABLE: &str = "PACSVAULT_CRASH_AT";
 
 /// What an executable or a shared library needs in order to be loaded.
 #[derive(Default)]
@@ -80,7 +82,8 @@ impl Linkage {
     }
 }
 
-/// Fails if a product binary depends on the build environment or belongs to another version.
+/// Fails if a product binary depends on the build environment, contains crash injection or belongs
+/// to another version.
 pub fn check_distributable(bin_dir: &Path) -> anyhow::Result<()> {
     for name in PRODUCT_BINARIES {
         let path = bin_dir.join(name);
@@ -91,6 +94,12 @@ pub fn check_distributable(bin_dir: &Path) -> anyhow::Result<()> {
                 path.display()
             )
         })?;
+        ensure!(
+            !contains_crash_injection(&fs::read(&path)?),
+            "cannot package {}, which contains {CRASH_VARIABLE}; rebuild it without the \
+             `crash-injection` feature, which tests and examples also enable",
+            path.display()
+        );
         let version = tools::output(Command::new(&path).arg("--version"))?;
         ensure!(
             version.split_whitespace().any(|word| word == VERSION),
@@ -100,6 +109,10 @@ pub fn check_distributable(bin_dir: &Path) -> anyhow::Result<()> {
         );
     }
     Ok(())
+}
+
+fn contains_crash_injection(binary: &[u8]) -> bool {
+    String::from_utf8_lossy(binary).contains(CRASH_VARIABLE)
 }
 
 /// Copies the product binaries without their symbol tables.
@@ -119,6 +132,14 @@ pub fn copy_stripped(bin_dir: &Path, destination: &Path) -> anyhow::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn crash_injection_is_detected() {
+        let source = include_bytes!("../../../core/ports/src/crash.rs");
+        assert!(contains_crash_injection(source));
+        assert!(contains_crash_injection(b"\xf0PACSVAULT_CRASH_AT\xff"));
+        assert!(!contains_crash_injection(b"\xf0PACSVAULT_CONFIG\xff"));
+    }
 
     #[test]
     fn dependency_on_the_build_environment_is_rejected() {

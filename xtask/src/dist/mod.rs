@@ -3,6 +3,7 @@
 //! # Invariants
 //!
 //! - All artifacts contain the same binaries, and those need only Debian's run-time libraries.
+//! - No artifact contains crash injection.
 //! - `SHA256SUMS` is written last, so its presence shows that the set of artifacts is complete.
 
 mod deb;

@@ -12,6 +12,7 @@
 //!   tokens with the same keys and audience, and gives them to other parties.
 //! - The provider is contacted only over TLS or on the local machine.
 
+#[cfg(feature = "fuzzing")]
 #[doc(hidden)]
 pub mod fuzzing;
 #[cfg(test)]

@@ -57,6 +57,7 @@ pub async fn present_errors(request: Request, next: Next) -> Response {
 }
 
 /// Parses `query` as a link and as a FHIR search, and returns the search keys of each valid result.
+#[cfg(feature = "fuzzing")]
 pub fn search_keys(query: &[(String, String)]) -> Vec<Vec<pacsvault_client::Attribute>> {
     let systems = fhir_query::IdentifierSystems::default();
     let selectors = [

@@ -20,6 +20,7 @@
 //! - An instance in a store-and-forward queue is never reported as committed.
 
 mod backlog;
+#[cfg(feature = "fuzzing")]
 #[doc(hidden)]
 pub mod fuzzing;
 mod queue;
