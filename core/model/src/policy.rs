@@ -9,16 +9,19 @@
 
 pub mod access_keys;
 pub mod cold_rules;
+mod validation;
 
 use std::collections::BTreeSet;
 
+pub use self::validation::{check_label, check_subject, subject_kind};
+use self::{access_keys::access_key_subject, validation::ensure};
 use access_keys::S3;
 use prost::Message;
 
 use crate::{
     encoding::{InvalidField, Parsed, parse_text, v1},
-    ids::{NodeName, ProfileName, Tenant},
-    origin::{ON_BEHALF_OF_BYTES_MAX, Principal},
+    ids::{ProfileName, Tenant},
+    origin::Principal,
 };
 
 /// The names of all roles.
@@ -283,6 +286,14 @@ impl Policy {
             .iter()
             .any(|pattern| matches_subject(pattern, subject))
     }
+
+    /// Returns the access key with this ID, unless it is blocked.
+    pub fn access_key(&self, id: &str) -> Option<&v1::AccessKey> {
+        self.0
+            .access_keys
+            .iter()
+            .find(|key| key.id == id && !self.is_blocked(&access_key_subject(key)))
+    }
 }
 
 /// Returns whether `pattern`, which is a subject or `KIND/*`, matches `subject`.
@@ -291,54 +302,6 @@ pub fn matches_subject(pattern: &str, subject: &str) -> bool {
         || pattern
             .strip_suffix("/*")
             .is_some_and(|kind| kind == subject_kind(subject))
-}
-
-/// Returns the `KIND` part of a `KIND/NAME` subject, or an empty string if there is no slash.
-pub fn subject_kind(subject: &str) -> &str {
-    subject.split_once('/').map_or("", |(kind, _)| kind)
-}
-
-/// Checks that `condition` is true. If it is false, returns an error for `field` with the message
-/// that `rule` produces.
-fn ensure(condition: bool, field: &str, rule: impl FnOnce() -> String) -> Parsed<()> {
-    if condition {
-        Ok(())
-    } else {
-        Err(InvalidField::new(field, rule()))
-    }
-}
-
-/// Checks that `subject` has the form `KIND/NAME`, where `KIND` is one of `kinds`.
-///
-/// # Errors
-///
-/// Returns an error for `field` if the kind is not in `kinds`, or if the subject is too long or
-/// contains control characters.
-pub fn check_subject(field: &str, subject: &str, kinds: &[&str]) -> Parsed<()> {
-    let is_well_formed =
-        subject.len() <= ON_BEHALF_OF_BYTES_MAX && !subject.contains(char::is_control);
-    let rule = || {
-        format!(
-            "invalid subject {subject:?}: expected KIND/NAME, where KIND is one of {}",
-            kinds.join(", ")
-        )
-    };
-    ensure(
-        is_well_formed && kinds.contains(&subject_kind(subject)),
-        field,
-        rule,
-    )
-}
-
-/// Checks the name of a legal hold or retention rule.
-///
-/// # Errors
-///
-/// Returns an error for `field` if the name is not a lowercase DNS label.
-pub fn check_label(field: &str, name: &str) -> Parsed<()> {
-    let rule =
-        || format!("invalid name {name:?}: use 1 to 63 lowercase letters, digits or hyphens");
-    ensure(name.parse::<NodeName>().is_ok(), field, rule)
 }
 
 /// Returns how long a multi-factor authentication is considered recent, in seconds.

@@ -25,7 +25,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use pacsvault_model::{
     catalog::command::DrainTarget,
-    health::{StripeGroup, StripeTotals, VolumeSpace, report::DrainPlan},
+    health::{StripeGroup, StripeTotals, VolumeSpace, profiles_in_use, report::DrainPlan},
     ids::{NodeId, SiteName, VolumeId},
     layout::{
         DurabilityTarget, Layout, NodeState, VolumeState,
@@ -129,7 +129,7 @@ pub fn drain_plan(
 }
 
 fn removal_risks(target: DrainTarget, layout: &Layout, groups: &[StripeGroup]) -> Vec<String> {
-    let profiles = layout.profiles_in_use(groups);
+    let profiles = profiles_in_use(layout, groups);
     match target {
         DrainTarget::Node(id) => layout
             .nodes

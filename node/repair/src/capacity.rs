@@ -15,7 +15,7 @@ use pacsvault_catalog::{packs, repair, usage_history};
 use pacsvault_consensus::Replica;
 use pacsvault_model::{
     catalog::{Command, Error, View},
-    health::{StripeGroup, report::ServedVolume},
+    health::{StripeGroup, profiles_in_use, report::ServedVolume},
     ids::VolumeId,
     layout::{Layout, Profile, Topology, plan::tolerates_node_outage},
     wire::v1,
@@ -176,7 +176,7 @@ fn build_report(
 ) -> Result<v1::CapacityReport, Error> {
     let space = ClusterSpace::new(layout, volumes, &repair::totals_by_volume(groups));
     let growth_bytes_per_day = growth::bytes_per_day(&usage_history::samples(view)?);
-    let in_use = layout.profiles_in_use(groups);
+    let in_use = profiles_in_use(layout, groups);
     let topology = Topology::after_drain(layout);
     let profile_capacity = |profile: &Profile| {
         let usable = space.usable(profile);

@@ -17,7 +17,10 @@ use pacsvault_catalog::{lease, repair};
 use pacsvault_consensus::Replica;
 use pacsvault_model::{
     catalog::{Command, Lease, Outcome},
-    health::report::{StopDecision, StopRequest},
+    health::{
+        profiles_in_use,
+        report::{StopDecision, StopRequest},
+    },
     ids::{NodeId, SiteName, WallMillis},
     layout::{Layout, Node, NodeState, VolumeState},
     limits::LEASE_MILLIS,
@@ -348,7 +351,7 @@ impl LeaseManager {
         let voters = self.replica.status().voters;
         CatalogReader::new(self.env.clone(), self.replica.clone())
             .read(move |view| {
-                let profiles = layout.profiles_in_use(&repair::groups(view)?);
+                let profiles = profiles_in_use(&layout, &repair::groups(view)?);
                 Ok(write_outage(
                     node,
                     &layout,

@@ -21,7 +21,7 @@ use std::collections::BTreeMap;
 use crate::{
     ids::{NodeId, PlacementId, ProfileName, ShardIndex, SiteName, StripeIndex, VolumeId, WriteId},
     layout::{
-        Failures, Layout,
+        Failures, Layout, Profile,
         profile::Code,
         survival::{PlacedShard, failures_to_loss},
     },
@@ -88,6 +88,15 @@ impl StripeGroup {
     pub fn placed_shards(&self) -> Vec<PlacedShard> {
         persisted_shards(&self.volumes, u32::MAX)
     }
+}
+
+/// Returns the default profile and the profiles of `groups`.
+pub fn profiles_in_use<'a>(layout: &'a Layout, groups: &[StripeGroup]) -> Vec<&'a Profile> {
+    let is_in_use = |profile: &&Profile| {
+        profile.name == layout.default_profile
+            || groups.iter().any(|group| group.profile == profile.name)
+    };
+    layout.profiles.values().filter(is_in_use).collect()
 }
 
 /// Returns the shards of a placement whose bits are set in `persisted`.

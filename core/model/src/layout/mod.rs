@@ -147,15 +147,6 @@ impl Layout {
             .map_or_else(|| node.to_string(), |record| record.name.to_string())
     }
 
-    /// Returns the default profile and the profiles of `groups`.
-    pub fn profiles_in_use(&self, groups: &[crate::health::StripeGroup]) -> Vec<&Profile> {
-        let is_in_use = |profile: &&Profile| {
-            profile.name == self.default_profile
-                || groups.iter().any(|group| group.profile == profile.name)
-        };
-        self.profiles.values().filter(is_in_use).collect()
-    }
-
     /// Returns the profiles whose durability targets the topology must support.
     ///
     /// A profile cannot be deleted, and cannot change from object storage to disks. So that a

@@ -7,7 +7,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{Policy, check_label, ensure};
+use super::validation::{check_label, ensure};
 use crate::{
     encoding::{Parsed, parse_text, v1},
     ids::{BucketName, Tenant},
@@ -24,16 +24,6 @@ pub const REDACTED_SECRET: &str = "(hidden)";
 pub const ACCESS_KEY_ID_BYTES_MAX: usize = 128;
 /// The roles that can be granted to an access key.
 pub const ACCESS_KEY_ROLES: [&str; 4] = ["reader", "writer", "curator", "operator"];
-
-impl Policy {
-    /// Returns the access key with this ID, unless it is blocked.
-    pub fn access_key(&self, id: &str) -> Option<&v1::AccessKey> {
-        self.0
-            .access_keys
-            .iter()
-            .find(|key| key.id == id && !self.is_blocked(&access_key_subject(key)))
-    }
-}
 
 /// Returns the subject that identifies an access key in the audit log.
 pub fn access_key_subject(key: &v1::AccessKey) -> String {

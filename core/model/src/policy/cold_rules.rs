@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{check_label, ensure};
+use super::validation::{check_label, ensure};
 use crate::{
     encoding::{Parsed, parse_text, v1},
     ids::StudyLabel,
