@@ -14,7 +14,7 @@ use pacsvault_model::ids::{Digest, WallMillis};
 use rustls_pki_types::CertificateDer;
 use serde::{Deserialize, Serialize};
 
-use crate::{Error, Role, Signer, TrustStore, credentials::extract_public_key};
+use crate::{Error, Role, Signer, TrustStore, identity::extract_public_key};
 
 /// A checkpoint of the audit log, with its signature and the signer's certificate chain.
 #[derive(Debug, Clone, Serialize, Deserialize)]

@@ -17,9 +17,11 @@ use pacsvault_model::ids::{ClusterId, Date, WallMillis};
 use rustls::RootCertStore;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, TrustAnchor, UnixTime, pem::PemObject};
 use webpki::{EndEntityCert, KeyUsage};
-use x509_parser::prelude::{FromDer, X509Certificate};
 
-use crate::{Error, Expiry, Identity, Role, identity};
+use crate::{
+    Error, Expiry, Identity, Role,
+    identity::{self, extract_public_key},
+};
 
 /// The paths of the PEM files that contain a process's credentials.
 #[derive(Debug, Clone, Copy)]
@@ -311,17 +313,6 @@ impl TrustStore {
             .map_err(to_error)?;
         Ok(identity)
     }
-}
-
-/// Returns the raw public key of a certificate. For P-256, this is an uncompressed point.
-pub(crate) fn extract_public_key(der: &[u8]) -> Result<Vec<u8>, Error> {
-    let malformed = |reason: String| Error::Malformed {
-        what: "the certificate".to_owned(),
-        reason,
-    };
-    let (_, certificate) =
-        X509Certificate::from_der(der).map_err(|error| malformed(error.to_string()))?;
-    Ok(certificate.public_key().subject_public_key.data.to_vec())
 }
 
 fn parse_key_pair(key: &PrivateKeyDer<'_>, source_name: &str) -> Result<EcdsaKeyPair, Error> {

@@ -24,7 +24,7 @@ use x509_parser::{
     prelude::{FromDer, X509Certificate},
 };
 
-use crate::{Error, credentials::extract_public_key};
+use crate::Error;
 
 const SCHEME: &str = "pacsvault://";
 
@@ -230,4 +230,15 @@ fn subject_alt_names(
         .map(|extension| extension.value.general_names.as_slice())
         .unwrap_or_default();
     Ok(names.iter().filter_map(select).collect())
+}
+
+/// Returns the raw public key of a certificate. For P-256, this is an uncompressed point.
+pub(crate) fn extract_public_key(der: &[u8]) -> Result<Vec<u8>, Error> {
+    let malformed = |reason: String| Error::Malformed {
+        what: "the certificate".to_owned(),
+        reason,
+    };
+    let (_, certificate) =
+        X509Certificate::from_der(der).map_err(|error| malformed(error.to_string()))?;
+    Ok(certificate.public_key().subject_public_key.data.to_vec())
 }

@@ -12,7 +12,7 @@ use rustls_pki_types::CertificateDer;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    Credentials, Error, Identity, Role, Signer, TrustStore, credentials::extract_public_key,
+    Credentials, Error, Identity, Role, Signer, TrustStore, identity::extract_public_key,
     signature::CHAIN_MAX,
 };
 

@@ -30,10 +30,7 @@ use pacsvault_model::ids::{ClusterId, WallMillis};
 use prost::Message;
 use rustls_pki_types::CertificateDer;
 
-use crate::{
-    Credentials, Error, Identity,
-    credentials::{TrustStore, extract_public_key},
-};
+use crate::{Credentials, Error, Identity, credentials::TrustStore, identity::extract_public_key};
 
 /// The format version of receipt files.
 pub const FORMAT_VERSION: u32 = 1;

@@ -58,7 +58,7 @@ use crate::{
     lane_budget::{CallSlots, LaneBudget, LanePermit},
     limits, metadata,
     progress::Progress,
-    request_body::{SmallBody, UploadBody},
+    request_body::{SmallBody, UploadBody, convert_read_error, receive_timeout_error},
     status::CallError,
 };
 
@@ -462,30 +462,6 @@ fn authorize(caller: &Principal, mut request: Request) -> Result<Request, Reques
         certificate::check_repair_write(caller)?;
     }
     Ok(request)
-}
-
-pub(crate) fn receive_timeout_error() -> CallError {
-    let text = "the request arrived too slowly and was not processed";
-    RequestError::new(Class::Retry, ErrorCode::ConnectionLost, text).into()
-}
-
-pub(crate) fn convert_read_error(error: &ReadError) -> CallError {
-    let text = error.to_string();
-    match error {
-        ReadError::TooLarge { .. } => {
-            RequestError::new(Class::Reject, ErrorCode::RequestTooLarge, text).into()
-        }
-        ReadError::BudgetExhausted => {
-            RequestError::new(Class::Exhausted, ErrorCode::Overloaded, text).into()
-        }
-        // The sender is unlikely to receive this error. The request was not processed.
-        ReadError::Stream(_) => {
-            RequestError::new(Class::Retry, ErrorCode::ConnectionLost, text).into()
-        }
-        ReadError::Truncated { .. } | ReadError::Trailing | ReadError::Compressed => {
-            InvalidField::new("message", text).into()
-        }
-    }
 }
 
 /// Returns the node to which the request must be forwarded, if any.

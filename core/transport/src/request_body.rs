@@ -9,18 +9,17 @@ use std::{
 
 use bytes::Bytes;
 use hyper::body::{Body, Frame, SizeHint};
-use pacsvault_model::{ids::Digest, limits::MESSAGE_BYTES_MAX};
+use pacsvault_model::{ids::Digest, limits::MESSAGE_BYTES_MAX, wire::InvalidField};
 use pacsvault_ports::peer::{Class, ErrorCode, RequestError};
 use tokio::{sync::mpsc, time::timeout};
 use tonic::Status;
 
 use crate::{
     call::MeteredRequestBody,
-    dispatch::{convert_read_error, receive_timeout_error},
     frames::{PREFIX_BYTES, ReadError},
     lane_budget::{LaneBudget, LanePermit},
     limits,
-    status::status_from_error,
+    status::{CallError, status_from_error},
 };
 
 /// A request of at most [`limits::SMALL_REQUEST_BYTES_MAX`] that must end within
@@ -215,6 +214,30 @@ impl Body for StrictBody {
 
     fn size_hint(&self) -> SizeHint {
         self.0.size_hint()
+    }
+}
+
+pub(crate) fn receive_timeout_error() -> CallError {
+    let text = "the request arrived too slowly and was not processed";
+    RequestError::new(Class::Retry, ErrorCode::ConnectionLost, text).into()
+}
+
+pub(crate) fn convert_read_error(error: &ReadError) -> CallError {
+    let text = error.to_string();
+    match error {
+        ReadError::TooLarge { .. } => {
+            RequestError::new(Class::Reject, ErrorCode::RequestTooLarge, text).into()
+        }
+        ReadError::BudgetExhausted => {
+            RequestError::new(Class::Exhausted, ErrorCode::Overloaded, text).into()
+        }
+        // The sender is unlikely to receive this error. The request was not processed.
+        ReadError::Stream(_) => {
+            RequestError::new(Class::Retry, ErrorCode::ConnectionLost, text).into()
+        }
+        ReadError::Truncated { .. } | ReadError::Trailing | ReadError::Compressed => {
+            InvalidField::new("message", text).into()
+        }
     }
 }
 
