@@ -30,10 +30,10 @@ use std::{
     path::{Path, PathBuf},
     sync::{
         Arc, Weak,
-        atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering},
+        atomic::{AtomicI64, Ordering},
     },
     thread,
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use pacsvault_model::ids::WallMillis;
@@ -144,9 +144,7 @@ pub enum Error {
 #[derive(Debug, Default)]
 pub struct Faults {
     wall_offset_ms: AtomicI64,
-    disk_delay_ms: AtomicU64,
-    /// Whether the next sync fails.
-    fail_next_sync: AtomicBool,
+    disk: Arc<disk::DiskFaults>,
 }
 
 impl Faults {
@@ -202,44 +200,21 @@ impl Faults {
 
     /// Wraps `inner` so that the injected delays and sync failures apply to it.
     pub fn wrap_disk(self: &Arc<Self>, inner: Arc<dyn Disk>) -> Arc<dyn Disk> {
-        Arc::new(disk::FaultyDisk::new(self.clone(), inner))
+        Arc::new(disk::FaultyDisk::new(self.disk.clone(), inner))
     }
 
     /// Activates `settings`, which replace `previous`.
     fn apply(&self, previous: FaultSettings, settings: FaultSettings) {
         self.wall_offset_ms
             .store(settings.wall_offset_ms, Ordering::Relaxed);
-        self.disk_delay_ms
+        self.disk
+            .delay_ms
             .store(settings.disk_delay_ms, Ordering::Relaxed);
         if settings.fail_sync != previous.fail_sync {
-            self.fail_next_sync
+            self.disk
+                .fail_next_sync
                 .store(settings.fail_sync, Ordering::Release);
         }
-    }
-
-    /// Blocks for the configured disk delay. Reducing the delay also shortens waits that are in
-    /// progress.
-    fn delay(&self) {
-        let started_at = Instant::now();
-        loop {
-            let delay = Duration::from_millis(self.disk_delay_ms.load(Ordering::Relaxed));
-            match delay
-                .checked_sub(started_at.elapsed())
-                .filter(|remaining| !remaining.is_zero())
-            {
-                Some(remaining) => thread::sleep(remaining.min(POLL_INTERVAL)),
-                None => return,
-            }
-        }
-    }
-
-    /// Returns an error if a sync failure is pending, and clears it.
-    fn check_sync_failure(&self) -> io::Result<()> {
-        if self.fail_next_sync.swap(false, Ordering::AcqRel) {
-            tracing::warn!("injecting a sync failure");
-            return Err(io::Error::other("injected sync failure"));
-        }
-        Ok(())
     }
 }
 
@@ -449,7 +424,7 @@ mod tests {
             watcher.poll(&faults);
             (
                 faults.wall_offset_ms.load(Ordering::Relaxed),
-                faults.disk_delay_ms.load(Ordering::Relaxed),
+                faults.disk.delay_ms.load(Ordering::Relaxed),
             )
         };
         assert_eq!(
@@ -471,7 +446,7 @@ mod tests {
         let faults = Faults::default();
         faults.apply(failing, failing);
         assert!(
-            faults.check_sync_failure().is_ok(),
+            faults.disk.check_sync_failure().is_ok(),
             "the initial settings must not fail a sync"
         );
         faults.apply(healthy, failing);
@@ -483,24 +458,24 @@ mod tests {
             },
         );
         assert!(
-            faults.check_sync_failure().is_err(),
+            faults.disk.check_sync_failure().is_err(),
             "an unrelated change must not cancel the failure"
         );
         assert!(
-            faults.check_sync_failure().is_ok(),
+            faults.disk.check_sync_failure().is_ok(),
             "only one sync must fail"
         );
         faults.apply(failing, healthy);
         faults.apply(healthy, failing);
         assert!(
-            faults.check_sync_failure().is_err(),
+            faults.disk.check_sync_failure().is_err(),
             "a second change must fail another sync"
         );
         faults.apply(failing, healthy);
         faults.apply(healthy, failing);
         faults.apply(failing, healthy);
         assert!(
-            faults.check_sync_failure().is_ok(),
+            faults.disk.check_sync_failure().is_ok(),
             "the failure was canceled before any sync"
         );
     }

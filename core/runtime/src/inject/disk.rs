@@ -8,25 +8,69 @@
 //! - A sync that is made to fail does not reach the underlying disk. Every other operation except
 //!   `read_cached` reaches it exactly once.
 
-use std::{io, sync::Arc};
+use std::{
+    io,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicU64, Ordering},
+    },
+    thread,
+    time::{Duration, Instant},
+};
 
 use bytes::Bytes;
 use pacsvault_ports::disk::{Disk, DiskFile, DiskSpace};
 
-use super::Faults;
+/// How often a delayed operation checks whether the delay has been reduced.
+const DELAY_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The disk faults that are active in this process.
+#[derive(Debug, Default)]
+pub(super) struct DiskFaults {
+    pub delay_ms: AtomicU64,
+    /// Whether the next sync fails.
+    pub fail_next_sync: AtomicBool,
+}
+
+impl DiskFaults {
+    /// Blocks for the configured disk delay. Reducing the delay also shortens waits that are in
+    /// progress.
+    fn delay(&self) {
+        let started_at = Instant::now();
+        loop {
+            let delay = Duration::from_millis(self.delay_ms.load(Ordering::Relaxed));
+            match delay
+                .checked_sub(started_at.elapsed())
+                .filter(|remaining| !remaining.is_zero())
+            {
+                Some(remaining) => thread::sleep(remaining.min(DELAY_CHECK_INTERVAL)),
+                None => return,
+            }
+        }
+    }
+
+    /// Returns an error if a sync failure is pending, and clears it.
+    pub(super) fn check_sync_failure(&self) -> io::Result<()> {
+        if self.fail_next_sync.swap(false, Ordering::AcqRel) {
+            tracing::warn!("injecting a sync failure");
+            return Err(io::Error::other("injected sync failure"));
+        }
+        Ok(())
+    }
+}
 
 pub(super) struct FaultyDisk {
-    faults: Arc<Faults>,
+    faults: Arc<DiskFaults>,
     inner: Arc<dyn Disk>,
 }
 
 struct FaultyFile {
-    faults: Arc<Faults>,
+    faults: Arc<DiskFaults>,
     inner: Arc<dyn DiskFile>,
 }
 
 impl FaultyDisk {
-    pub(super) fn new(faults: Arc<Faults>, inner: Arc<dyn Disk>) -> Self {
+    pub(super) fn new(faults: Arc<DiskFaults>, inner: Arc<dyn Disk>) -> Self {
         Self { faults, inner }
     }
 
