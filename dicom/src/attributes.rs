@@ -1,7 +1,13 @@
 //! The attributes that the catalog indexes: the query keys of the study, series and instance levels
 //! (`SPEC: PS3.4 §C.6.2`), and the attributes that are needed to decode an instance.
 
-use crate::{request_attributes::ITEM_TAGS, tags};
+use crate::tags;
+
+/// The indexed attributes of an item of the Request Attributes Sequence, sorted by tag.
+pub const ITEM_TAGS: [u32; 2] = [
+    tags::SCHEDULED_PROCEDURE_STEP_ID,
+    tags::REQUESTED_PROCEDURE_ID,
+];
 
 /// The value representation (VR) of an indexed attribute, which determines how its value is encoded
 /// and matched (`SPEC: PS3.5 §6.2`).

@@ -68,3 +68,21 @@ impl Encoding {
         }
     }
 }
+
+/// Converts a 16-bit or 32-bit binary number to decimal text. Returns an empty value for any other
+/// length.
+pub(crate) fn to_decimal_text(encoding: Encoding, value: &[u8]) -> Vec<u8> {
+    let number = match *value {
+        [a, b] => u32::from(encoding.u16([a, b])),
+        [a, b, c, d] => encoding.u32([a, b, c, d]),
+        _ => return Vec::new(),
+    };
+    number.to_string().into_bytes()
+}
+
+/// Converts an ASCII value to a string, and removes its padding and surrounding whitespace.
+pub(crate) fn trimmed_text(value: &[u8]) -> String {
+    String::from_utf8_lossy(value)
+        .trim_matches(['\0', ' ', '\t', '\r', '\n'])
+        .to_owned()
+}

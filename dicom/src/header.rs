@@ -14,7 +14,7 @@ use crate::{
     attribute::{ATTRIBUTES_BYTES_MAX, Attribute},
     attributes::{INDEXED, Vr, keyword, lookup_indexed},
     charset::Charset,
-    encoding::Encoding,
+    encoding::{Encoding, to_decimal_text, trimmed_text},
     error::{Error, UNRECOGNIZED_FORMAT},
     parser::{
         completeness::CompletenessCheck,
@@ -24,7 +24,7 @@ use crate::{
     },
     part10::{self, MAGIC, META_OFFSET, PREAMBLE_BYTES},
     request_attributes,
-    selected_attributes::{Values, peek_items},
+    selected_attributes::{Key, Values, peek_items, read_values},
     sop_class, tags,
     transfer_syntax::{self, DataSetFormat},
     uid::Uid,
@@ -623,24 +623,6 @@ impl HeaderBuilder {
     }
 }
 
-/// Converts a 16-bit or 32-bit binary number to decimal text. Returns an empty value for any other
-/// length.
-pub(crate) fn to_decimal_text(encoding: Encoding, value: &[u8]) -> Vec<u8> {
-    let number = match *value {
-        [a, b] => u32::from(encoding.u16([a, b])),
-        [a, b, c, d] => encoding.u32([a, b, c, d]),
-        _ => return Vec::new(),
-    };
-    number.to_string().into_bytes()
-}
-
-/// Converts an ASCII value to a string, and removes its padding and surrounding whitespace.
-pub(crate) fn trimmed_text(value: &[u8]) -> String {
-    String::from_utf8_lossy(value)
-        .trim_matches(['\0', ' ', '\t', '\r', '\n'])
-        .to_owned()
-}
-
 const fn value_bytes_max(vr: Vr) -> usize {
     match vr {
         Vr::As | Vr::Da | Vr::Is | Vr::Tm | Vr::Us => NUMERIC_VALUE_BYTES_MAX,
@@ -654,4 +636,20 @@ fn truncate_value(text: &str, vr: Vr) -> &str {
         end -= 1;
     }
     &text[..end]
+}
+
+/// Reads the attributes that `keys` selects from a file of `size_bytes`. Reading stops after the
+/// highest requested tag.
+///
+/// # Errors
+///
+/// Returns an error if the file is not DICOM or if an I/O error occurs.
+pub fn read_selected<'a>(
+    source: impl Read + 'a,
+    size_bytes: u64,
+    keys: &[Key],
+) -> Result<(FilePrefix, Values), Error> {
+    let (prefix, elements) = open(source, size_bytes)?;
+    let values = read_values(elements, keys).map_err(Error::Read)?;
+    Ok((prefix, values))
 }

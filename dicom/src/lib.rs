@@ -78,7 +78,7 @@ pub use attributes::{
 };
 pub use encoding::{Encoding, UNDEFINED_LENGTH};
 pub use error::Error;
-pub use header::{FilePrefix, Header, read, read_file, read_start};
+pub use header::{FilePrefix, Header, read, read_file, read_selected, read_start};
 pub use parser::stream::STREAM_BYTES_MAX;
 pub use patient::{
     DEMOGRAPHIC_TAGS, Demographics, Patient, PatientId, attribute_value, label_attributes,

@@ -10,18 +10,13 @@
 //! RequestedProcedureID     = "P1\P2"
 //! ```
 
+pub use crate::attributes::ITEM_TAGS;
 use crate::{
     attribute::Attribute,
     matching::AttributeMatcher,
     selected_attributes::{Key, Value, Values},
     tags,
 };
-
-/// The indexed attributes of an item, sorted by tag.
-pub const ITEM_TAGS: [u32; 2] = [
-    tags::SCHEDULED_PROCEDURE_STEP_ID,
-    tags::REQUESTED_PROCEDURE_ID,
-];
 
 /// Selects the indexed attributes of the sequence.
 pub(crate) const SEQUENCE_KEY: Key = Key {

@@ -9,16 +9,11 @@
 //!   value are read.
 //! - A malformed element causes attributes to be omitted. It does not cause an error.
 
-use std::{
-    collections::BTreeMap,
-    io::{self, Read},
-};
+use std::{collections::BTreeMap, io};
 
 use crate::{
     charset::Charset,
-    encoding::Encoding,
-    error::Error,
-    header::{FilePrefix, open, to_decimal_text, trimmed_text},
+    encoding::{Encoding, to_decimal_text, trimmed_text},
     parser::{
         element::ElementHeader,
         lenient::LenientReader,
@@ -63,27 +58,14 @@ pub enum Value {
 /// Attributes by tag.
 pub type Values = BTreeMap<u32, Value>;
 
-/// Reads the attributes that `keys` selects from a file of `size_bytes`. Reading stops after the
-/// highest requested tag.
-///
-/// # Errors
-///
-/// Returns an error if the file is not DICOM or if an I/O error occurs.
-pub fn read_selected<'a>(
-    source: impl Read + 'a,
-    size_bytes: u64,
-    keys: &[Key],
-) -> Result<(FilePrefix, Values), Error> {
-    let (prefix, elements) = open(source, size_bytes)?;
+/// Reads the attributes that `keys` selects from the data set at which `elements` is positioned.
+pub(crate) fn read_values(elements: LenientReader<'_>, keys: &[Key]) -> io::Result<Values> {
     let mut reader = Reader {
         elements,
         remaining_elements: ELEMENTS_MAX,
     };
     let last_tag = keys.iter().map(|key| key.tag).max().unwrap_or_default();
-    let values = reader
-        .read_data_set(keys, None, last_tag, Charset::default())
-        .map_err(Error::Read)?;
-    Ok((prefix, values))
+    reader.read_data_set(keys, None, last_tag, Charset::default())
 }
 
 /// Reads the items of the next element, which is the sequence `key`, without consuming it. Only the

@@ -6,7 +6,8 @@ use bytes::{Bytes, BytesMut};
 use futures::{StreamExt, TryStreamExt, stream};
 use pacsvault_dicom::{
     part10::FileMeta,
-    selected_attributes::{Key, Value, read_selected},
+    read_selected,
+    selected_attributes::{Key, Value},
     tags,
 };
 use pacsvault_ports::file_stream::FileStream;

@@ -21,7 +21,8 @@ use pacsvault_dicom::{
         Directory, DirectoryEntry, RECORDS_BYTES_MAX, RecordType, condense_report, missing_header,
     },
     edit::FileEditor,
-    selected_attributes::{Key, Value, read_selected},
+    read_selected,
+    selected_attributes::{Key, Value},
     tags,
 };
 use pacsvault_model::{

@@ -19,9 +19,7 @@ use pacsvault_dicom::{
     part10::{FileMeta, locate_data_set},
     pdu::{self, AssociationParameters, CHUNK_BYTES_MAX, Event, PduReader, ProposedContext},
     query::{combine_dates_and_times, parse_conditions},
-    rejection_note,
-    selected_attributes::read_selected,
-    tags, transfer_syntax,
+    read_selected, rejection_note, tags, transfer_syntax,
 };
 use pacsvault_dimse::command::{Command, field, status};
 use pacsvault_gateway::{
