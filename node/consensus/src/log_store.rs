@@ -66,7 +66,6 @@ use crate::{
         EntryRow, LogIdRow, PayloadRow, RowError, VoteRow, decode_row, encode_row, entry_from_row,
         entry_row,
     },
-    sweep::SWEPT,
     terms::TermIndex,
     types::{Entry, LogId, Member, Membership, Types, Vote, log_id},
 };
@@ -90,6 +89,9 @@ const COMMITTED_LINGER: Duration = Duration::from_millis(25);
 const SCAN_ROWS_MAX: usize = 256;
 /// The maximum size of one chunk of the entry stream to the state machine.
 const STREAM_BYTES_MAX: usize = 4 << 20;
+
+/// The key of the marker of the latest sweep, in both stores.
+pub(crate) const SWEPT: &[u8] = b"~raft/swept";
 
 /// The state store, which must be durable before log entries can be purged.
 pub trait DurableState: Send + Sync + 'static {

@@ -5,26 +5,19 @@
 //! entries: it has not withdrawn, it has applied every entry that the requester has applied, and it
 //! completes a synced write after it receives the request.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::collections::BTreeSet;
 
 use futures::{StreamExt, stream::FuturesUnordered};
 use openraft::AsyncRuntime;
-use pacsvault_model::ids::{LogIndex, NodeId};
-use pacsvault_ports::{
-    env::timeout,
-    peer::{Class, ErrorCode, RequestError},
-};
+use pacsvault_model::ids::NodeId;
 
 use crate::{
     local_replica::LocalReplica,
     messages::{ConfirmReply, ConfirmRequest, RequestBody, ResponseBody},
     network::Network,
-    state::stopped,
+    server::{CONFIRM_TIMEOUT, confirm},
     types::{StoredMembership, node_of},
 };
-
-/// How long a voter has to confirm.
-const CONFIRM_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// The result of a request to all voters except one.
 pub(crate) struct Confirmations {
@@ -70,34 +63,6 @@ pub(crate) async fn collect<R: AsyncRuntime>(
         intact_voter,
         unconfirmed: pending.into_iter().map(node_of).collect(),
     }
-}
-
-/// Confirms that the local replica can persist entries.
-pub(crate) async fn confirm(
-    net: &Network,
-    request: ConfirmRequest,
-) -> Result<ConfirmReply, RequestError> {
-    let confirmation = async {
-        net.storage.ensure_in_service()?;
-        net.storage.probe().await?;
-        if let Some(applied) = net.state.when_applied(LogIndex(request.applied)) {
-            applied.await.map_err(stopped)?;
-        }
-        net.state.ensure_running()?;
-        net.log.ensure_writable().map_err(stopped)?;
-        net.storage.ensure_in_service()
-    };
-    let timeout_error = || {
-        let message = "this replica cannot confirm that it persists entries: its disk is slow, or \
-                       it is behind the leader";
-        RequestError::new(Class::Retry, ErrorCode::ReplicaLagging, message)
-    };
-    timeout(net.env.as_ref(), CONFIRM_TIMEOUT, confirmation)
-        .await
-        .ok_or_else(timeout_error)??;
-    Ok(ConfirmReply {
-        is_corrupt: net.storage.corruption().is_some(),
-    })
 }
 
 /// Returns the confirmation of the voter `id`, or `None` if that voter does not confirm.

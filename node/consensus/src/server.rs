@@ -11,25 +11,29 @@
 //!   ([`Network::check_rollback`]).
 //! - At most one snapshot is fetched at a time. A newer offer supersedes the current one.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, TryLockError, atomic::Ordering};
+use std::{
+    sync::{Arc, Mutex, MutexGuard, PoisonError, TryLockError, atomic::Ordering},
+    time::Duration,
+};
 
 use bytes::Bytes;
 use openraft::{
     AsyncRuntime, Raft, Snapshot, async_runtime::watch::WatchReceiver, raft::AppendEntriesResponse,
 };
-use pacsvault_model::ids::{Incarnation, NodeName};
+use pacsvault_model::ids::{Incarnation, LogIndex, NodeName};
 use pacsvault_ports::{
+    env::timeout,
     kv::RewriteError,
     peer::{Class, ErrorCode, RequestError, Target},
 };
 
 use crate::{
     messages::{
-        Append, AppendReply, Envelope, Offer, OfferReply, ReplicaIds, RequestBody, RequestVote,
-        ResponseBody, ResponseEnvelope, TransferReply, VoteReply, required,
+        Append, AppendReply, ConfirmReply, ConfirmRequest, Envelope, Offer, OfferReply, ReplicaIds,
+        RequestBody, RequestVote, ResponseBody, ResponseEnvelope, TransferReply, VoteReply,
+        required,
     },
     network::{Network, lock},
-    persistence,
     rows::{
         LogIdRow, RowError, VoteRow, decode_row, encode_row, member_from_row, membership_row,
         snapshot_meta,
@@ -38,6 +42,9 @@ use crate::{
     state::{StateMachine, stopped},
     types::{SnapshotMeta, Types, Vote, node_of},
 };
+
+/// How long a voter has to confirm.
+pub(crate) const CONFIRM_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// The snapshot that is being fetched, or the result of the last fetch.
 struct IncomingSnapshot {
@@ -180,7 +187,7 @@ impl<R: AsyncRuntime> Server<R> {
                 RequestBody::Confirm(request) => {
                     let running_state = self.raft.metrics().borrow_watched().running_state.clone();
                     running_state.map_err(stopped)?;
-                    ResponseBody::Confirm(persistence::confirm(&self.net, request).await?)
+                    ResponseBody::Confirm(confirm(&self.net, request).await?)
                 }
                 RequestBody::Membership(_) => {
                     let metrics = self.raft.metrics();
@@ -454,6 +461,34 @@ impl<R: AsyncRuntime> Server<R> {
             .filter(|incoming| incoming.generation == generation);
         current.map(update).is_some()
     }
+}
+
+/// Confirms that the local replica can persist entries.
+pub(crate) async fn confirm(
+    net: &Network,
+    request: ConfirmRequest,
+) -> Result<ConfirmReply, RequestError> {
+    let confirmation = async {
+        net.storage.ensure_in_service()?;
+        net.storage.probe().await?;
+        if let Some(applied) = net.state.when_applied(LogIndex(request.applied)) {
+            applied.await.map_err(stopped)?;
+        }
+        net.state.ensure_running()?;
+        net.log.ensure_writable().map_err(stopped)?;
+        net.storage.ensure_in_service()
+    };
+    let timeout_error = || {
+        let message = "this replica cannot confirm that it persists entries: its disk is slow, or \
+                       it is behind the leader";
+        RequestError::new(Class::Retry, ErrorCode::ReplicaLagging, message)
+    };
+    timeout(net.env.as_ref(), CONFIRM_TIMEOUT, confirmation)
+        .await
+        .ok_or_else(timeout_error)??;
+    Ok(ConfirmReply {
+        is_corrupt: net.storage.corruption().is_some(),
+    })
 }
 
 #[cfg(test)]

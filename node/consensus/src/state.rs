@@ -61,11 +61,10 @@ use pacsvault_ports::{
 
 use crate::{
     log_retention::LogRetention,
-    log_store::DurableState,
+    log_store::{DurableState, SWEPT},
     machine::Catalog,
     options::Error,
     rows::{LogIdRow, MembershipRow, decode_row, encode_row, membership_from_row, membership_row},
-    sweep::SWEPT,
     types::{CommittedLeaderId, Entry, LogId, Member, SnapshotMeta, StoredMembership, Types},
 };
 

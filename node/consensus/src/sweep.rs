@@ -26,10 +26,7 @@ use pacsvault_ports::{
     kv::{RemovalCheck, RewriteError},
 };
 
-use crate::local_replica::LocalReplica;
-
-/// The key of the marker, in both stores.
-pub(crate) const SWEPT: &[u8] = b"~raft/swept";
+use crate::{local_replica::LocalReplica, log_store::SWEPT};
 
 /// How often a sweep checks whether the log has been purged or the old files have been removed.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
