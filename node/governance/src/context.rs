@@ -26,21 +26,22 @@ use pacsvault_catalog::audit;
 use pacsvault_model::{
     catalog::{audit::AccessEvent, command::GovernanceCommand},
     ids::{ObjectScope, Tenant},
-    origin::{Origin, Principal},
+    origin::{Origin, Principal, Source},
     policy::BACKUP,
     wire::InvalidField,
 };
 use pacsvault_ports::{
+    auth_failures::Reason,
     env::timeout,
     peer::{Class, ErrorCode, Reply, Request, RequestError},
-    trace_context::Actor,
+    trace_context::{Actor, current_connection},
 };
 
 use crate::{
     error::{Error, replace_unless_permanent},
+    failure_quota::Limits,
     failures,
     local::LocalNode,
-    source,
 };
 
 /// The timeout for recording a denial, whose failure does not affect the response.
@@ -48,6 +49,12 @@ const BEST_EFFORT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The maximum length of free text, such as the reason for a legal hold or the recipient of a share
 /// link.
 const REASON_BYTES_MAX: usize = 1_000;
+
+/// The number of denials that get their own record, for each requester and for the whole node.
+const DENIAL_LIMITS: Limits = Limits {
+    per_subject: 200,
+    total: 2_000,
+};
 
 /// Evidence that a request has passed one of the `require` methods of [`RequestContext`].
 ///
@@ -109,7 +116,7 @@ impl RequestContext<'_> {
         Ok(Origin {
             principal,
             on_behalf_of,
-            source: source::of(self),
+            source: source_of(self),
             ..self.node.replica()?.origin()
         })
     }
@@ -253,13 +260,13 @@ impl RequestContext<'_> {
             return;
         }
         let env = node.parts.env.as_ref();
-        let is_recorded = failures::try_reserve_denial(self)
+        let is_recorded = try_reserve_denial(self)
             && matches!(
                 timeout(env, BEST_EFFORT_TIMEOUT, self.record(denial)).await,
                 Some(Ok(()))
             );
         if !is_recorded {
-            failures::count_denial(self);
+            count_denial(self);
         }
     }
 
@@ -351,5 +358,75 @@ impl RequestContext<'_> {
             .keys
             .for_read()?
             .encrypt_reason(tenant, plaintext, random_bits.to_be_bytes())?)
+    }
+}
+
+/// Returns the network path of a request, which its audit records contain.
+///
+/// # Invariants
+///
+/// - A client cannot choose the connection in its records, and cannot name relays.
+/// - A proposal that a node submits for another principal always names that node. The receiver adds
+///   the name from the certificate of the connection.
+fn source_of(context: &RequestContext<'_>) -> Source {
+    let mut source = Source {
+        client: context
+            .actor
+            .as_ref()
+            .map(|actor| actor.client_endpoint)
+            .unwrap_or_default(),
+        ..Source::default()
+    };
+    add_caller(context, &context.requester.principal, &mut source);
+    source
+}
+
+/// Sets the source in the origin of a proposal that this node has received.
+pub fn stamp_source(context: &RequestContext<'_>, origin: &mut Origin) {
+    let is_forwarded = matches!(context.caller, Principal::Node(_)) && context.actor.is_none();
+    if is_forwarded {
+        add_caller(context, &origin.principal, &mut origin.source);
+    } else {
+        origin.source = source_of(context);
+    }
+}
+
+/// Adds what this node knows first-hand about a request that names `principal`.
+fn add_caller(context: &RequestContext<'_>, principal: &Principal, source: &mut Source) {
+    let is_for_thin_client = context.requester.principal != context.caller;
+    match &context.caller {
+        // This node's coordinator makes the call while it serves the client's own connection.
+        Principal::Node(node) if is_for_thin_client && *node == context.node.parts.name => {
+            source.connection = current_connection().unwrap_or_default();
+        }
+        Principal::Node(node) if context.caller != *principal => source.add_relay(node),
+        _ => source.connection = current_connection().unwrap_or_default(),
+    }
+}
+
+/// Returns whether a denial of this request may have its own record. If not, the caller must pass
+/// it to [`count_denial`].
+fn try_reserve_denial(context: &RequestContext<'_>) -> bool {
+    let node = context.node;
+    let subject = context.requester.subject();
+    let now = node.parts.env.now().0;
+    node.failures
+        .denials
+        .try_reserve(DENIAL_LIMITS, now, subject, 1)
+}
+
+/// Counts a denial that has no record of its own.
+fn count_denial(context: &RequestContext<'_>) {
+    let subject = context.requester.subject();
+    let actor = context.actor.as_deref();
+    failures::count(context.node, actor, Reason::NotAllowed, &subject);
+}
+
+/// Counts `error` if it is a denial that was not passed to [`RequestContext::record_denial`], so
+/// that a check outside the access policy cannot deny a request without a trace.
+pub fn count_unrecorded_denial(context: &RequestContext<'_>, Error(error): &Error) {
+    let is_recorded = context.has_recorded_denial.load(Ordering::Relaxed);
+    if error.code == ErrorCode::PermissionDenied && !is_recorded {
+        count_denial(context);
     }
 }

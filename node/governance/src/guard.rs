@@ -31,10 +31,10 @@ use pacsvault_ports::{
 
 use crate::{
     access, audit, buckets, conflicts, content,
-    context::{Authorized, RequestContext},
+    context::{Authorized, RequestContext, count_unrecorded_denial},
     erasure,
     error::{Error, denied, replace_unless_permanent},
-    failures, feed,
+    failure_reports, feed,
     governance::Governance,
     identity, isolated, key_rotation,
     local::LocalNode,
@@ -169,11 +169,14 @@ impl Service for Guard {
         let actor = current_actor()
             .filter(|_| matches!(request, Request::PutShard(_)))
             .map(|actor| actor.sender_only());
-        let response = members::serve(Self(self.0.clone()), sender, key, request);
+        let guard = Self(self.0.clone());
         Box::pin(
             TraceContext::current()
                 .with_actor(actor)
-                .attach(async move { response.await.map_err(|Error(error)| error) }),
+                .attach(async move {
+                    let response = members::serve(&guard.0.node, &guard, sender, key, request);
+                    response.await.map_err(|Error(error)| error)
+                }),
         )
     }
 
@@ -279,7 +282,7 @@ async fn serve_request(
     };
     dispatch(&context, authorization, request)
         .await
-        .inspect_err(|error| failures::count_unrecorded_denial(&context, error))
+        .inspect_err(|error| count_unrecorded_denial(&context, error))
 }
 
 /// Serves a request whose `actor` presents the secret of a share link.
@@ -491,7 +494,7 @@ async fn dispatch(
         }
         Request::ReportAuthenticationFailures(request) => {
             let permit = guard_permit()?;
-            Box::pin(failures::report_authentication_failures(
+            Box::pin(failure_reports::report_authentication_failures(
                 context, permit, *request,
             ))
             .await?

@@ -4,7 +4,7 @@
 //! bounds how stale the replica's copy of the access policy can be.
 
 use std::{
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError},
     time::Duration,
 };
 
@@ -28,12 +28,19 @@ use pacsvault_ports::{
 use pacsvault_site::{isolation::Isolation, queue::QueueStore};
 
 use crate::{
-    error::Error, failures::Failures, recent_records::RecentRecords,
-    search_terms::FingerprintSecret, uncommitted::Ledgers, weak_settings::GatewayReports,
+    error::Error, failure_quota::Failures, gateway_reports::GatewayReports,
+    recent_records::RecentRecords, uncommitted::Ledgers,
 };
 
 /// How long [`LocalNode::catch_up`] waits for a leader.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The secret in the fingerprints of this node's searches.
+///
+/// A digest of the fingerprint stays in the catalog after the terms have been erased. The secret
+/// exists only in memory, so not even the keyring suffices to confirm a guess of the terms.
+#[derive(Default)]
+pub struct FingerprintSecret(pub OnceLock<[u64; 4]>);
 
 /// Cryptographic operations that need an external identity provider or the node's private key.
 pub trait TrustProvider: Send + Sync + 'static {

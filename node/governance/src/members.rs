@@ -30,7 +30,6 @@ use pacsvault_ports::{
 use crate::{
     error::{Error, denied},
     failures, forwarded,
-    guard::Guard,
     local::LocalNode,
 };
 
@@ -48,12 +47,12 @@ enum Standing {
 /// Serves a request from the node `sender`, whose certificate contains `key`. It must run in a
 /// context without an `Actor`, unless the request is a `PutShard`, whose authorization ignores it.
 pub async fn serve(
-    guard: Guard,
+    node: &LocalNode,
+    guard: &impl Service,
     sender: NodeName,
     key: Option<Digest>,
     mut request: Request,
 ) -> Result<Reply, Error> {
-    let node = &guard.0.node;
     let caller = Principal::Node(sender.clone());
     let roles = request.method().spec().roles;
     if !roles.allows(Role::Node) {

@@ -31,9 +31,9 @@ use pacsvault_ports::peer::{Method, Reply, Request, RequestError, rejection_to_e
 
 use crate::{
     assessment,
-    context::RequestContext,
+    context::{RequestContext, stamp_source},
     error::{Error, denied},
-    key_rotation, rules, source,
+    key_rotation, rules,
 };
 
 /// How long the response to a rejection or an erasure is delayed, so that every lease on an earlier
@@ -83,7 +83,7 @@ async fn authorize_and_submit(
     context
         .require_within(Method::Propose.permission(), GrantScope::Anywhere, None)
         .await?;
-    source::stamp(context, &mut proposal.origin);
+    stamp_source(context, &mut proposal.origin);
     let is_forwarded = is_forwarded(context);
     let requires_leader =
         command::check_route(&context.caller, &context.requester, is_forwarded, &proposal)?;

@@ -1,7 +1,5 @@
 //! Formats and encrypts the terms of a search for its audit record.
 
-use std::sync::OnceLock;
-
 use pacsvault_catalog::search_terms::indexed_studies;
 use pacsvault_dicom::keyword;
 use pacsvault_model::{
@@ -22,13 +20,6 @@ const VALUE_BYTES_MAX: usize = 256;
 const PATIENT_GROUP: u32 = 0x0010;
 /// Marks the place at which text was truncated.
 const ELLIPSIS: &str = "...";
-
-/// The secret in the fingerprints of this node's searches.
-///
-/// A digest of the fingerprint stays in the catalog after the terms have been erased. The secret
-/// exists only in memory, so not even the keyring suffices to confirm a guess of the terms.
-#[derive(Default)]
-pub struct FingerprintSecret(OnceLock<[u64; 4]>);
 
 /// Returns the terms of a search as text, such as `study PatientName="Doe*"`.
 pub fn describe(find: &Find) -> String {

@@ -34,7 +34,7 @@ use crate::{
     context::RequestContext,
     error::{Error, denied},
     local::LocalNode,
-    uncommitted::{self, Sender, ShardUse},
+    uncommitted::{self, Receiver, Sender, ShardUse},
 };
 
 const READ_SHARD: Permission = Permission::READ.for_action("read-shard");
@@ -100,9 +100,22 @@ pub fn write(
     shard: &WritableShard,
     request: Request,
 ) -> BoxFuture<'static, Result<Reply, RequestError>> {
-    let charged = match (&request, Sender::of(&caller, actor)) {
-        (Request::PutShard(put), Some(sender)) => {
-            uncommitted::charge(node, &sender, &shard.tenant, put, shard.shard_use)
+    let charged = match (&request, Sender::of(&caller, actor), node.replica()) {
+        (Request::PutShard(put), Some(sender), Ok(replica)) => {
+            let receiver = Receiver {
+                name: &node.parts.name,
+                env: node.parts.env.as_ref(),
+                replica: replica.as_ref(),
+                free_bytes: &node.parts.free_bytes,
+            };
+            uncommitted::charge(
+                &receiver,
+                &node.uncommitted,
+                &sender,
+                &shard.tenant,
+                put,
+                shard.shard_use,
+            )
         }
         _ => Ok(None),
     };

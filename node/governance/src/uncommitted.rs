@@ -31,17 +31,16 @@ use pacsvault_catalog::{deduplicated_to, objects};
 use pacsvault_consensus::Replica;
 use pacsvault_model::{
     catalog::{StripeRecord, View},
-    ids::{Tenant, VolumeId, WriteId},
+    ids::{NodeName, Tenant, VolumeId, WriteId},
     layout::profile::Code,
     limits::WRITE_WINDOW_MILLIS,
     origin::{ON_BEHALF_OF_BYTES_MAX, Principal},
 };
 use pacsvault_ports::{
+    env::Env,
     peer::{Class, ErrorCode, PutShard, RequestError},
     trace_context::Actor,
 };
-
-use crate::local::LocalNode;
 
 /// The limit of a sender is the free space divided by this number.
 const SENDER_DIVISOR: u64 = 2;
@@ -142,33 +141,40 @@ impl Charge {
     }
 }
 
+/// The node that receives a shard.
+pub struct Receiver<'a> {
+    pub name: &'a NodeName,
+    pub env: &'a dyn Env,
+    pub replica: &'a dyn Replica,
+    /// Returns the free space of the node's volumes.
+    pub free_bytes: &'a dyn Fn() -> u64,
+}
+
 /// Counts a shard of `tenant` against `sender`, or rejects it. Returns a charge only if it can be
 /// refunded. Nothing is counted if the tenant has no write quota, which is also the case until a
 /// policy has been stored.
 pub fn charge(
-    node: &LocalNode,
+    node: &Receiver<'_>,
+    ledgers: &Ledgers,
     sender: &Sender<'_>,
     tenant: &Tenant,
     put: &PutShard,
     shard_use: ShardUse,
 ) -> Result<Option<Charge>, RequestError> {
-    let Ok(replica) = node.replica() else {
-        return Ok(None);
-    };
-    let policy = replica.policy();
+    let policy = node.replica.policy();
     let settings = policy.settings(tenant.as_str());
     let has_quota = settings.max_sender_bytes_per_day != Some(0);
     if !has_quota || shard_use == ShardUse::Referenced {
         return Ok(None);
     }
-    let wall_ms = node.parts.env.wall().0;
-    let shared_ledger = node.uncommitted.of(
+    let wall_ms = node.env.wall().0;
+    let shared_ledger = ledgers.of(
         sender.certificate,
         tenant,
         settings.hard_quota_bytes.is_some(),
     );
     let mut ledger = lock(&shared_ledger);
-    check_limits_if_due(node, replica.as_ref(), &mut ledger, wall_ms);
+    check_limits_if_due(node, &mut ledger, wall_ms);
     let write_id = put.header.id.write_id;
     let account = ledger.account_name(write_id, sender.client);
     if let Some(limit) = ledger.reached_limit(&account) {
@@ -184,7 +190,7 @@ pub fn charge(
              rejected or duplicates, or set max_sender_bytes_per_day to 0 for tenant {tenant} in \
              the access policy to lift the limit",
             limit.bytes(ledger.free_bytes),
-            node.parts.name
+            node.name
         );
         return Err(RequestError::new(
             Class::Reject,
@@ -206,19 +212,20 @@ pub fn charge(
     }))
 }
 
-fn check_limits_if_due(node: &LocalNode, replica: &dyn Replica, ledger: &mut Ledger, wall_ms: u64) {
-    let now = node.parts.env.now().0;
+fn check_limits_if_due(node: &Receiver<'_>, ledger: &mut Ledger, wall_ms: u64) {
+    let replica = node.replica;
+    let now = node.env.now().0;
     if now < ledger.next_check_at && !ledger.is_full() {
         return;
     }
-    ledger.free_bytes = (node.parts.free_bytes)();
+    ledger.free_bytes = (node.free_bytes)();
     if ledger.needs_reconciliation() {
         match replica.layout() {
             Some(layout) if replica.status().current_leader().is_some() => {
                 let is_local = |volume| {
                     layout
                         .node_of(volume)
-                        .is_some_and(|owner| owner.name == node.parts.name)
+                        .is_some_and(|owner| owner.name == *node.name)
                 };
                 let view = replica.view();
                 ledger.reconcile(wall_ms, |write_id| {
