@@ -51,6 +51,7 @@ pub mod digest;
 mod durability;
 pub mod durability_floor;
 pub mod erasure;
+mod evaluation_queue;
 pub mod feed;
 pub mod gateways;
 pub mod history;

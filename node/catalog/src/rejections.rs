@@ -26,9 +26,9 @@ use pacsvault_model::{
 use crate::{
     audit::AuditEvent,
     context::CommandError,
-    feed,
+    evaluation_queue, feed,
     overlay::Overlay,
-    retention, state, studies,
+    state, studies,
     tables::{Table, read_message, scan_prefix, scope_prefix},
     txn::Txn,
 };
@@ -272,5 +272,5 @@ fn on_changed(
     let detail = format!("{instance} {cause}");
     txn.record(AuditEvent::new(action, Some(study.clone()), detail));
     studies::mark_view_changed(txn.overlay, txn.context, study)?;
-    retention::on_version_removed(txn.overlay, txn.context, study)
+    evaluation_queue::on_version_removed(txn.overlay, txn.context, study)
 }

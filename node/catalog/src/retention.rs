@@ -31,6 +31,7 @@ use crate::{
     audit::AuditEvent,
     conflicts,
     context::{CommandContext, CommandError},
+    evaluation_queue::may_extend,
     feed, history, keys,
     objects::object_count,
     overlay::Overlay,
@@ -212,14 +213,6 @@ pub(crate) fn is_pending(view: &dyn View, study: &ObjectScope) -> Result<bool, E
     Ok(row.is_some())
 }
 
-/// Returns whether `study` has a pending evaluation that could extend its retention.
-fn may_extend(view: &dyn View, study: &ObjectScope) -> Result<bool, Error> {
-    Ok(
-        read_message::<v1::DueRecord>(view, &Table::PendingEvaluation.scope_key(study))?
-            .is_some_and(|pending| pending.may_extend),
-    )
-}
-
 /// Returns whether the same patient has a newer, visible study that the same rule retains for at
 /// least as long. A study with an open conflict may belong to another person, so it neither has nor
 /// is a successor.
@@ -290,28 +283,6 @@ pub(crate) fn on_version_added(
             }),
         );
     }
-}
-
-/// Queues a study for evaluation after it has lost a version, because it may now belong to a
-/// different patient. Unlike `on_version_added`, this function does not protect the study until the
-/// evaluation.
-pub(crate) fn on_version_removed(
-    overlay: &mut Overlay<'_>,
-    context: CommandContext<'_>,
-    scope: &ObjectScope,
-) -> Result<(), Error> {
-    if scope.study().is_some() {
-        let pending = v1::DueRecord {
-            index: context.index.0,
-            may_extend: may_extend(overlay, scope)?,
-            is_recheck: false,
-        };
-        overlay.put(
-            Table::PendingEvaluation.scope_key(scope),
-            encode_framed(&pending),
-        );
-    }
-    Ok(())
 }
 
 /// Queues a study that has not changed, because its conflicts may have.

@@ -1,6 +1,6 @@
 //! Sign-in to the console, and the middleware that authenticates its requests.
 
-use std::sync::Arc;
+use std::{net::SocketAddr, sync::Arc};
 
 use axum::{
     Extension,
@@ -20,13 +20,25 @@ use pacsvault_security::http_auth::{
 use serde_json::json;
 
 use super::{
-    Console, RemoteAddress, SIGN_IN_PAGE,
+    backend::Backend,
     response::{build_response, json_response},
 };
 use crate::config::Config;
 
 /// The size limit of the sign-in form, which contains only a token.
 const FORM_BYTES_MAX: usize = 4 << 10;
+
+pub(super) const SIGN_IN_PAGE: &str = include_str!("assets/sign-in.html");
+
+/// The remote address of a connection to the operations endpoint, stored as a request extension.
+#[derive(Debug, Clone, Copy)]
+pub struct RemoteAddress(pub SocketAddr);
+
+/// The state of the middleware and the sign-in handlers.
+pub(super) struct AuthState {
+    pub authenticator: HttpAuthenticator,
+    pub backend: Arc<Backend>,
+}
 
 /// Creates the console's authenticator.
 ///
@@ -41,12 +53,12 @@ pub fn authenticator(config: &Config) -> Result<HttpAuthenticator, TokenFileErro
 /// Middleware that parses the credentials of a request, and prevents other sites from signing the
 /// browser in or out.
 pub(super) async fn parse_request(
-    State(console): State<Arc<Console>>,
+    State(auth): State<Arc<AuthState>>,
     Extension(RemoteAddress(remote)): Extension<RemoteAddress>,
     mut request: Request,
     next: Next,
 ) -> Response {
-    let parsed = console
+    let parsed = auth
         .authenticator
         .parse(remote, false, request.version(), request.headers());
     let web_request = match parsed {
@@ -64,13 +76,13 @@ pub(super) async fn parse_request(
 
 /// Middleware that authenticates the client and checks that it has a role.
 pub(super) async fn authorize(
-    State(console): State<Arc<Console>>,
+    State(auth): State<Arc<AuthState>>,
     Extension(web_request): Extension<WebRequest>,
     request: Request,
     next: Next,
 ) -> Response {
     let is_page = request.uri().path() == "/";
-    let actor = match console.authenticator.authenticate(&web_request, wall_now()) {
+    let actor = match auth.authenticator.authenticate(&web_request, wall_now()) {
         Ok(actor) => actor,
         Err(denial) => return denial_response(&denial, is_page),
     };
@@ -80,10 +92,9 @@ pub(super) async fn authorize(
             require_role: true,
             ..v1::CheckAccessRequest::default()
         });
-        let result = console.backend.request(check).await;
+        let result = auth.backend.request(check).await;
         if !token.is_empty() {
-            console
-                .authenticator
+            auth.authenticator
                 .record_verification(&web_request, &token, &result);
         }
         match result {
@@ -97,7 +108,7 @@ pub(super) async fn authorize(
                 } else {
                     json_response(Err(error))
                 };
-                let cookie = console.authenticator.sign_out(&web_request);
+                let cookie = auth.authenticator.sign_out(&web_request);
                 append_header(&mut response, header::SET_COOKIE, &cookie);
                 response
             }
@@ -111,7 +122,7 @@ pub(super) async fn authorize(
 }
 
 pub(super) async fn sign_in_with_token(
-    State(console): State<Arc<Console>>,
+    State(auth): State<Arc<AuthState>>,
     Extension(web_request): Extension<WebRequest>,
     request: Request,
 ) -> Response {
@@ -126,29 +137,25 @@ pub(super) async fn sign_in_with_token(
         .find(|(name, _)| name == "token")
         .map(|(_, value)| value)
         .unwrap_or_default();
-    match console
-        .authenticator
-        .sign_in(&web_request, &token, wall_now())
-    {
+    match auth.authenticator.sign_in(&web_request, &token, wall_now()) {
         Ok(redirect) => redirect_response(&redirect),
         Err(denial) => denial_response(&denial, true),
     }
 }
 
 pub(super) async fn sign_in_with_oidc(
-    State(console): State<Arc<Console>>,
+    State(auth): State<Arc<AuthState>>,
     Extension(web_request): Extension<WebRequest>,
     RawQuery(query): RawQuery,
 ) -> Response {
-    let access = console
+    let access = auth
         .backend
         .request(Box::<v1::CheckAccessRequest>::default())
         .await;
     let next_step = move || {
         let oidc = access.map_err(HttpAuthError::SignIn)?.oidc;
         let query = query.unwrap_or_default();
-        console
-            .authenticator
+        auth.authenticator
             .oidc_sign_in(&web_request, oidc.as_ref(), &query, wall_now())
     };
     match tokio::task::spawn_blocking(next_step).await {
@@ -159,12 +166,12 @@ pub(super) async fn sign_in_with_oidc(
 }
 
 pub(super) async fn sign_out(
-    State(console): State<Arc<Console>>,
+    State(auth): State<Arc<AuthState>>,
     Extension(web_request): Extension<WebRequest>,
 ) -> Response {
     redirect_response(&SignInRedirect {
         location: "/".to_owned(),
-        cookies: vec![console.authenticator.sign_out(&web_request)],
+        cookies: vec![auth.authenticator.sign_out(&web_request)],
     })
 }
 

@@ -21,7 +21,6 @@ mod study;
 mod testing;
 
 use std::{
-    net::SocketAddr,
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -50,8 +49,9 @@ use pacsvault_view::{ClusterView, NODE_STATUS_TIMEOUT, StatusSnapshot, json as v
 use serde_json::{Value, json};
 use tokio::sync::Mutex;
 
-pub use self::auth::authenticator;
+pub use self::auth::{RemoteAddress, authenticator};
 use self::{
+    auth::AuthState,
     backend::Backend,
     response::{build_response, json_response},
 };
@@ -125,15 +125,9 @@ const ASSETS: &[(&str, &str, &str)] = &[
     ("icon.svg", "image/svg+xml", include_str!("assets/icon.svg")),
 ];
 const INDEX_PAGE: &str = include_str!("assets/index.html");
-const SIGN_IN_PAGE: &str = include_str!("assets/sign-in.html");
-
-/// The remote address of a connection to the operations endpoint, stored as a request extension.
-#[derive(Debug, Clone, Copy)]
-pub struct RemoteAddress(pub SocketAddr);
-
 /// The state shared by the console's handlers.
 pub struct Console {
-    authenticator: HttpAuthenticator,
+    auth: Arc<AuthState>,
     backend: Arc<Backend>,
     status_cache: Mutex<Option<(Instant, Value)>>,
     capacity_cache: Mutex<Option<(Instant, Value)>>,
@@ -157,7 +151,10 @@ impl Console {
             coordinator,
         });
         Arc::new(Self {
-            authenticator,
+            auth: Arc::new(AuthState {
+                authenticator,
+                backend: backend.clone(),
+            }),
             backend,
             status_cache: Mutex::default(),
             capacity_cache: Mutex::default(),
@@ -192,13 +189,22 @@ impl Console {
                 "/api/receipt",
                 get(study::receipt).with_state(self.backend.clone()),
             )
-            .route_layer(from_fn_with_state(self.clone(), auth::authorize));
+            .route_layer(from_fn_with_state(self.auth.clone(), auth::authorize));
         authenticated_routes
             .route("/console/{file}", get(asset))
-            .route("/sign-in", post(auth::sign_in_with_token))
-            .route(OIDC_PATH, get(auth::sign_in_with_oidc))
-            .route("/sign-out", post(auth::sign_out))
-            .route_layer(from_fn_with_state(self.clone(), auth::parse_request))
+            .route(
+                "/sign-in",
+                post(auth::sign_in_with_token).with_state(self.auth.clone()),
+            )
+            .route(
+                OIDC_PATH,
+                get(auth::sign_in_with_oidc).with_state(self.auth.clone()),
+            )
+            .route(
+                "/sign-out",
+                post(auth::sign_out).with_state(self.auth.clone()),
+            )
+            .route_layer(from_fn_with_state(self.auth.clone(), auth::parse_request))
             .with_state(self)
     }
 
@@ -254,7 +260,7 @@ impl Console {
             .name
             .as_ref()
             .map(|name| name.as_str());
-        value["served_by"] = json!({"node": node_name, "time": now_text(), "sign_in_required": !self.authenticator.allows_anonymous()});
+        value["served_by"] = json!({"node": node_name, "time": now_text(), "sign_in_required": !self.auth.authenticator.allows_anonymous()});
         *cache = Some((Instant::now(), value.clone()));
         value
     }
@@ -356,7 +362,7 @@ fn parse_failure_scenario(layout: &Layout, query: &str) -> Result<FailureScenari
 
 #[cfg(test)]
 mod tests {
-    use super::{testing::layout, *};
+    use super::{auth::SIGN_IN_PAGE, testing::layout, *};
 
     #[test]
     fn what_if_query_accepts_only_existing_names() {

@@ -18,8 +18,8 @@ use crate::{
     audit::AuditEvent,
     audit_batches,
     context::{CommandError, not_allowed},
-    keys, objects, retention, state,
-    state::update_state,
+    evaluation_queue, keys, objects, retention,
+    state::{self, update_state},
     trash::{self, TrashEntry},
     txn::Txn,
     versions::Versions,
@@ -70,7 +70,7 @@ pub(crate) fn expunge(
     let mut event = AuditEvent::for_version("expunge", key, *version);
     event.detail = format!("{} ({reason})", event.detail);
     txn.record(event);
-    retention::on_version_removed(txn.overlay, txn.context, &study)?;
+    evaluation_queue::on_version_removed(txn.overlay, txn.context, &study)?;
     // The dates of an empty study protect nothing, and would prevent its erasure.
     if objects::object_count(txn.overlay, &study)? == 0
         && trash::list_trash(txn.overlay, &study)?.is_empty()

@@ -26,7 +26,7 @@ use crate::{
     audit::AuditEvent,
     audit_batches,
     context::CommandError,
-    keys, object_lock,
+    evaluation_queue, keys, object_lock,
     objects::{is_protected, noncurrent_versions, precedence, read_object},
     retention,
     state::{state, update_state},
@@ -167,7 +167,11 @@ pub(crate) fn admit_deletion(
         trash_limit::check(txn, key, to_delete)?;
         approval::check_approved(txn, key.tenant.as_str())?;
         rate_limit::count_deletions(txn, key, count)?;
-        retention::on_version_removed(txn.overlay, txn.context, &ObjectScope::containing(key))?;
+        evaluation_queue::on_version_removed(
+            txn.overlay,
+            txn.context,
+            &ObjectScope::containing(key),
+        )?;
     }
     Ok(())
 }

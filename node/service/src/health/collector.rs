@@ -20,8 +20,6 @@ use pacsvault_ports::{
 };
 use tokio::sync::Mutex;
 
-use super::require_layout;
-
 /// The time limit of a collection.
 const COLLECTION_TIMEOUT: Duration = Duration::from_secs(3);
 /// The pause before a collection without a leader's report is repeated. The repetition keeps an
@@ -160,4 +158,11 @@ impl Collector {
             log_stalled_for: Duration::from_millis(message.log_stalled_millis),
         })
     }
+}
+
+pub(super) fn require_layout(replica: &dyn Replica) -> Result<Arc<Layout>, RequestError> {
+    replica.layout().ok_or_else(|| {
+        let message = "this node does not have the cluster layout; try another node";
+        RequestError::new(Class::Retry, ErrorCode::NotMember, message)
+    })
 }

@@ -23,11 +23,11 @@ use pacsvault_model::{
 use pacsvault_ports::{
     BoxFuture,
     env::{SharedEnv, tick},
-    peer::{Class, ErrorCode, Freshness, NodeStatus, Peer, RequestError},
+    peer::{Freshness, NodeStatus, Peer, RequestError},
 };
 use pacsvault_repair::lease::BadLinks;
 
-use self::collector::Collector;
+use self::collector::{Collector, require_layout};
 use crate::{
     gateways::GatewayHeartbeats,
     identity::MemberIdentity,
@@ -212,11 +212,4 @@ impl CatalogSource for LocalCatalog {
     fn local_node(&self) -> Option<&NodeName> {
         Some(&self.name)
     }
-}
-
-fn require_layout(replica: &dyn Replica) -> Result<Arc<Layout>, RequestError> {
-    replica.layout().ok_or_else(|| {
-        let message = "this node does not have the cluster layout; try another node";
-        RequestError::new(Class::Retry, ErrorCode::NotMember, message)
-    })
 }
