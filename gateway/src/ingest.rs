@@ -30,13 +30,14 @@ use pacsvault_dicom::{
 };
 use pacsvault_gateway_upload as upload;
 use pacsvault_model::{
-    ids::{ObjectKey, Uid, WallMillis},
+    ids::{ObjectKey, WallMillis},
     study_view::assign_issuer,
 };
 use pacsvault_net::budget::{self, Exhausted, Reservation};
 use pacsvault_ports::peer::{ErrorCode, RequestError};
 use tokio::{sync::Mutex, time::timeout};
 
+pub use crate::ingest_error::IngestError;
 use crate::{
     config::Peer,
     gateway::{Gateway, attribute_value},
@@ -65,49 +66,6 @@ pub struct StoredInstance {
     pub header: Header,
     /// The result of the write, including its receipt. `None` if the instance was only queued.
     pub output: Option<PutOutput>,
-}
-
-/// The reason why an instance could not be stored.
-#[derive(Debug, thiserror::Error)]
-pub enum IngestError {
-    /// The data is not a DICOM instance with a usable header.
-    #[error(transparent)]
-    Unreadable(#[from] pacsvault_dicom::Error),
-    /// The instance belongs to a different study than the request specified.
-    #[error("the instance belongs to study {}, which is not the study in the request", .0.study)]
-    StudyMismatch(Box<Header>),
-    /// The transfer succeeded, but the instance is incomplete, inconsistent or not supported.
-    #[error("cannot accept instance {}: {}", .0.instance, .1)]
-    Invalid(Box<Header>, Defect),
-    /// The instance is a rejection note, and its sender may only store instances.
-    #[error(
-        "cannot accept rejection note {}: the peer is not allowed to reject instances; add \
-         \"reject\" to its `allow` setting, and grant it the `reconciler` role",
-        .0.instance
-    )]
-    RejectionNotAllowed(Box<Header>),
-    /// The transfer failed or timed out while the header was being read.
-    #[error("the transfer was interrupted: {0}")]
-    Interrupted(#[from] io::Error),
-    /// The header does not fit in the memory budget of the sender.
-    #[error("cannot read the header: {0}")]
-    Memory(#[from] Exhausted),
-    /// The write to the cluster failed.
-    #[error("{1}")]
-    Cluster(Box<Header>, RequestError),
-}
-
-impl IngestError {
-    /// Returns the header of the instance, if it could be parsed.
-    pub fn header(&self) -> Option<&Header> {
-        match self {
-            Self::StudyMismatch(header)
-            | Self::RejectionNotAllowed(header)
-            | Self::Invalid(header, _)
-            | Self::Cluster(header, _) => Some(header),
-            Self::Unreadable(_) | Self::Interrupted(_) | Self::Memory(_) => None,
-        }
-    }
 }
 
 type FileStream = stream::Fuse<stream::BoxStream<'static, io::Result<Bytes>>>;
@@ -271,9 +229,15 @@ pub async fn ingest(
     let file = stream::once(async { Ok(head) }).chain(file).boxed();
     let mut file = reject_incomplete(file, &declared, header.format, defect.clone());
     if rejection_note::is_key_object_selection(&header) {
-        file = rejection_notes::apply_if_note(gateway, &header, &options, file)
-            .await
-            .map_err(|error| defect.get().cloned().map_or(error, invalid))?;
+        file = rejection_notes::apply_if_note(
+            gateway,
+            &header,
+            options.peer,
+            options.may_reject,
+            file,
+        )
+        .await
+        .map_err(|error| defect.get().cloned().map_or(error, invalid))?;
     }
     if is_queued {
         let result = Box::pin(enqueue(gateway, put_header, &options, file)).await;

@@ -36,6 +36,7 @@ pub mod gateway;
 pub mod hl7;
 mod inflate;
 pub mod ingest;
+mod ingest_error;
 pub mod instance_index;
 mod isolation;
 pub mod listing;

@@ -26,8 +26,9 @@ use pacsvault_net::budget::{self, Reservation};
 use pacsvault_ports::{peer::RequestError, trace_context::TraceContext};
 
 use crate::{
+    config::Peer,
     gateway::{Gateway, attribute_value},
-    ingest::{IngestError, IngestOptions},
+    ingest_error::IngestError,
 };
 
 /// The maximum size of a rejection note. A note that lists the most instances has about 7 MiB.
@@ -40,7 +41,8 @@ type Chunks = BoxStream<'static, io::Result<Bytes>>;
 pub(crate) async fn apply_if_note(
     gateway: &Gateway,
     header: &Header,
-    options: &IngestOptions<'_>,
+    peer: &Peer,
+    may_reject: bool,
     file: Chunks,
 ) -> Result<Chunks, IngestError> {
     let mut file = file.fuse();
@@ -66,7 +68,7 @@ pub(crate) async fn apply_if_note(
     match budget::run_parser(parse).await {
         Ok(None) => {}
         _ if start.len() > NOTE_BYTES_MAX => return Err(invalid(InvalidNote::TooLarge)),
-        Ok(Some(note)) => apply(gateway, header, options, note).await?,
+        Ok(Some(note)) => apply(gateway, header, peer, may_reject, note).await?,
         Err(defect) => return Err(invalid(defect)),
     }
     Ok(stream::once(async { Ok(start) }).chain(file).boxed())
@@ -75,15 +77,15 @@ pub(crate) async fn apply_if_note(
 async fn apply(
     gateway: &Gateway,
     header: &Header,
-    options: &IngestOptions<'_>,
+    peer: &Peer,
+    may_reject: bool,
     note: RejectionNote,
 ) -> Result<(), IngestError> {
-    let peer = options.peer;
     if note.reason == RejectionReason::Quality && gateway.config().dicom.expose_quality_rejections {
         return Ok(());
     }
     let boxed_header = || Box::new(header.clone());
-    if !options.may_reject {
+    if !may_reject {
         return Err(IngestError::RejectionNotAllowed(boxed_header()));
     }
     let cluster_error = |error: RequestError| IngestError::Cluster(boxed_header(), error);

@@ -46,10 +46,11 @@ use pacsvault_dicom::{
     tags,
     transfer_syntax::{DEFLATED, EXPLICIT_LITTLE},
 };
-use pacsvault_model::catalog::{CommittedVersion, command::Attribute};
+use pacsvault_model::catalog::CommittedVersion;
 use pacsvault_net::budget;
 pub use pixels::YBR_FULL_422;
 use task::Conversion;
+pub use task::InputFile;
 pub use worker::run_if_requested as run_decoder_process_if_requested;
 
 use crate::gateway::attribute_value;
@@ -58,15 +59,6 @@ use crate::gateway::attribute_value;
 /// reservation divided by this number. Sixteen such items fit beside the largest conversion, and
 /// the result for such an item fits into the first chunk, so its process does not wait for its turn.
 const READ_AHEAD_DIVISOR: u64 = 128;
-
-/// A DICOM file, or a prefix of one, that has not been read yet.
-pub struct InputFile {
-    pub chunks: BoxStream<'static, io::Result<Bytes>>,
-    /// The approximate size.
-    pub size_bytes: u64,
-    /// The attributes of the instance in the catalog, which declare the size of its pixel data.
-    pub attributes: Vec<Attribute>,
-}
 
 /// Selects one frame of an [`InputFile`].
 pub enum FrameSource {

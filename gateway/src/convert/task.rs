@@ -3,21 +3,36 @@
 //! The caller's future is not polled while its peer is not reading. Without a separate task, a
 //! stalled peer could therefore keep the decoder process and its memory indefinitely.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::{
+    io,
+    sync::{Arc, Mutex, PoisonError},
+};
 
 use bytes::Bytes;
-use futures::{StreamExt, TryStreamExt, stream};
+use futures::{
+    StreamExt, TryStreamExt,
+    stream::{self, BoxStream},
+};
 use pacsvault_dicom::tags;
+use pacsvault_model::catalog::command::Attribute;
 use pacsvault_net::budget::{self, Reservation};
 use tokio::{sync::mpsc, task::JoinSet};
 
 use super::{
-    InputFile,
     error::ConvertError,
     job::{Declared, HEAD_BYTES, Job, Operation},
     supervisor, turn,
 };
 use crate::gateway::attribute_value;
+
+/// A DICOM file, or a prefix of one, that has not been read yet.
+pub struct InputFile {
+    pub chunks: BoxStream<'static, io::Result<Bytes>>,
+    /// The approximate size.
+    pub size_bytes: u64,
+    /// The attributes of the instance in the catalog, which declare the size of its pixel data.
+    pub attributes: Vec<Attribute>,
+}
 
 /// Three seconds are enough for the running conversions of ordinary images to finish.
 static TURNS: turn::Turns = turn::Turns::new(std::time::Duration::from_secs(3));

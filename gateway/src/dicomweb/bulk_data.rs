@@ -20,7 +20,8 @@ use pacsvault_dicom::{
 use super::{
     content::Content,
     document,
-    frames::{FRAMES_MAX, Image, frames_response},
+    frames::{FRAMES_MAX, frames_response},
+    image::Image,
     media::{MediaRange, accepted_media},
     metadata,
     response::{HttpError, base_url, not_acceptable},

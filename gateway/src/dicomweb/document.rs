@@ -12,7 +12,7 @@ use axum::{
 use pacsvault_dicom::transfer_syntax::OCTET_STREAM;
 
 use super::{
-    frames::Image,
+    image::Image,
     media::MediaRange,
     response::{HttpError, base_url, not_acceptable},
     url::instance_url,

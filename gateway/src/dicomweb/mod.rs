@@ -31,6 +31,7 @@ mod frames;
 #[doc(hidden)]
 pub mod fuzzing;
 mod health_record;
+mod image;
 mod media;
 mod metadata;
 mod multipart;

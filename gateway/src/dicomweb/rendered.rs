@@ -11,10 +11,11 @@ use axum::{
 
 use super::{
     document,
-    frames::{Image, parse_frame_numbers},
+    frames::parse_frame_numbers,
+    image::Image,
     media::{MediaRange, accepted_media},
-    response::{HttpError, bad_request, not_acceptable},
-    retrieve::{PathParameters, conversion_failed, representative_instance},
+    response::{HttpError, bad_request, conversion_failed, not_acceptable},
+    retrieve::{PathParameters, representative_instance},
     state::WebState,
     url::{parameter, parse_query},
     video,

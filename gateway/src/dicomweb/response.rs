@@ -12,6 +12,8 @@ use pacsvault_ports::peer::{Class, ErrorCode, RequestError};
 use pacsvault_security::{http_auth::HttpAuthError, http_request::RequestSource};
 use serde_json::json;
 
+use crate::{convert::ConvertError, unreadable};
+
 /// The request header in which the middleware passes the base URL to the handlers.
 const BASE_URL_HEADER: &str = "x-pacsvault-base-url";
 
@@ -133,4 +135,25 @@ pub fn add_warning(response: &mut Response, message: &str) {
     if let Ok(warning) = format!("299 pacsvault \"{message}\"").parse() {
         response.headers_mut().append(header::WARNING, warning);
     }
+}
+
+pub fn conversion_failed(reason: ConvertError) -> HttpError {
+    if let ConvertError::Read(error) = &reason
+        && let Some(cause) = unreadable::cause(error)
+    {
+        return cause.into();
+    }
+    if reason.is_temporary() {
+        return HttpError::new(
+            StatusCode::SERVICE_UNAVAILABLE,
+            format!("cannot convert the instance: {reason}"),
+        );
+    }
+    HttpError::new(
+        StatusCode::NOT_ACCEPTABLE,
+        format!(
+            "cannot convert the instance to the requested format: {reason}; retrieve it in its \
+             stored transfer syntax"
+        ),
+    )
 }

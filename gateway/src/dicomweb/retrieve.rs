@@ -24,17 +24,17 @@ use pacsvault_ports::peer::{Class, ErrorCode, RequestError};
 
 use super::{
     content::Content,
-    frames::Image,
+    image::Image,
     media::{DICOM_JSON, MediaRange, accepted_media, with_transfer_syntax},
     metadata,
     multipart::{self, Part},
-    response::{HttpError, add_warning, base_url, not_acceptable, not_modified},
+    response::{HttpError, add_warning, base_url, conversion_failed, not_acceptable, not_modified},
     state::WebState,
     url::{instance_url, parse_query},
     video,
 };
 use crate::{
-    convert::{self, ConvertError},
+    convert,
     gateway::attribute_value,
     instance_index::METADATA_VERSION,
     listing::{self, Intent, Selection},
@@ -113,27 +113,6 @@ fn keeps_syntax_by_default(version: &CommittedVersion, stored_syntax: &str) -> b
     is_too_long
         || transfer_syntax::may_be_lossy(stored_syntax)
         || !transfer_syntax::is_decodable(stored_syntax)
-}
-
-pub fn conversion_failed(reason: ConvertError) -> HttpError {
-    if let ConvertError::Read(error) = &reason
-        && let Some(cause) = unreadable::cause(error)
-    {
-        return cause.into();
-    }
-    if reason.is_temporary() {
-        return HttpError::new(
-            StatusCode::SERVICE_UNAVAILABLE,
-            format!("cannot convert the instance: {reason}"),
-        );
-    }
-    HttpError::new(
-        StatusCode::NOT_ACCEPTABLE,
-        format!(
-            "cannot convert the instance to the requested format: {reason}; retrieve it in its \
-             stored transfer syntax"
-        ),
-    )
 }
 
 /// Returns the current versions of the visible instances that a URL identifies, and the view of their

@@ -6,7 +6,7 @@ use pacsvault_dicom::transfer_syntax::{self, OCTET_STREAM};
 use pacsvault_net::budget;
 
 use super::{
-    frames::Image,
+    image::Image,
     media::{MediaRange, with_transfer_syntax},
     response::{HttpError, base_url, not_acceptable},
     url::instance_url,

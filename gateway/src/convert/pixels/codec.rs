@@ -17,7 +17,7 @@ use pacsvault_dicom::{
 
 use super::{
     jpeg,
-    layout::{Frame, Layout, RGB, YBR_FULL, YBR_FULL_422, transpose},
+    layout::{Frame, Layout, RGB, Samples, YBR_FULL, YBR_FULL_422, transpose},
     rle,
 };
 
@@ -33,13 +33,6 @@ pub enum Codec {
     JpegLs,
     Jpeg2000,
     JpegXl,
-}
-
-/// The output of a decoder.
-pub struct Samples {
-    /// Little-endian samples that all have the same size, which is at least one byte.
-    pub bytes: Vec<u8>,
-    pub is_planar: bool,
 }
 
 impl Codec {

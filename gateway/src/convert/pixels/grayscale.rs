@@ -14,21 +14,6 @@ use super::{
 };
 use crate::convert::job::{RenderOptions, WindowFunction};
 
-/// The top-level attributes that the pipeline reads.
-pub const TAGS: [u32; 12] = [
-    tags::SOP_CLASS_UID,
-    tags::PIXEL_PADDING_VALUE,
-    tags::PIXEL_PADDING_RANGE_LIMIT,
-    tags::WINDOW_CENTER,
-    tags::WINDOW_WIDTH,
-    tags::RESCALE_INTERCEPT,
-    tags::RESCALE_SLOPE,
-    tags::VOILUT_FUNCTION,
-    tags::MODALITY_LUT_SEQUENCE,
-    tags::VOILUT_SEQUENCE,
-    tags::PRESENTATION_LUT_SHAPE,
-    tags::SHARED_FUNCTIONAL_GROUPS_SEQUENCE,
-];
 /// In X-Ray Angiographic and Radiofluoroscopic images, the Modality LUT restores the X-ray
 /// intensity for measurements, and the window applies to the stored values (`SPEC: PS3.3
 /// §C.8.7.1.1.2`).

@@ -5,10 +5,7 @@ use anyhow::ensure;
 use charls::{CharLS, FrameInfo, InterleaveMode};
 use jpeg_decoder::{ColorTransform, Decoder};
 
-use super::{
-    codec::Samples,
-    layout::{Frame, Layout},
-};
+use super::layout::{Frame, Layout, Samples};
 
 const START_OF_SCAN: u8 = 0xda;
 const JFIF_MARKER: u8 = 0xe0;

@@ -23,6 +23,13 @@ pub const TAGS: [u32; 10] = [
     tags::PIXEL_REPRESENTATION,
 ];
 
+/// The output of a decoder.
+pub struct Samples {
+    /// Little-endian samples that all have the same size, which is at least one byte.
+    pub bytes: Vec<u8>,
+    pub is_planar: bool,
+}
+
 /// The arrangement and the meaning of the samples of a frame.
 ///
 /// Invariant: `1 <= bits_stored <= high_bit + 1 <= bits_allocated`, and the frame is not empty.

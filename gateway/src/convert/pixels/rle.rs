@@ -5,7 +5,7 @@
 
 use anyhow::{Context, ensure};
 
-use super::{codec::Samples, layout::Layout};
+use super::layout::{Layout, Samples};
 
 const HEADER_BYTES: usize = 64;
 

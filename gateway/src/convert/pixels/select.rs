@@ -9,11 +9,26 @@ use super::{
     codec::Codec,
     elements::{ElementReader, Header},
     frames::FrameReader,
-    grayscale,
     layout::{self, Frame, Layout},
     lut,
 };
 use crate::convert::job::FrameSelector;
+
+/// The top-level attributes that the grayscale pipeline reads.
+const GRAYSCALE_TAGS: [u32; 12] = [
+    tags::SOP_CLASS_UID,
+    tags::PIXEL_PADDING_VALUE,
+    tags::PIXEL_PADDING_RANGE_LIMIT,
+    tags::WINDOW_CENTER,
+    tags::WINDOW_WIDTH,
+    tags::RESCALE_INTERCEPT,
+    tags::RESCALE_SLOPE,
+    tags::VOILUT_FUNCTION,
+    tags::MODALITY_LUT_SEQUENCE,
+    tags::VOILUT_SEQUENCE,
+    tags::PRESENTATION_LUT_SHAPE,
+    tags::SHARED_FUNCTIONAL_GROUPS_SEQUENCE,
+];
 
 /// Determines which attributes are needed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -83,7 +98,7 @@ pub fn select(
             pixel_header = Some(header);
             break;
         }
-        let is_for_display = grayscale::TAGS.contains(&tag) || lut::is_palette_attribute(tag);
+        let is_for_display = GRAYSCALE_TAGS.contains(&tag) || lut::is_palette_attribute(tag);
         if layout::TAGS.contains(&tag) || (purpose == Purpose::Display && is_for_display) {
             let loaded = reader.load(header, root)?;
             attributes.top_level.elements.extend(loaded.elements);

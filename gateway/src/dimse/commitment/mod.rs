@@ -38,15 +38,12 @@ use pacsvault_dimse::{
 use pacsvault_net::budget;
 
 pub(crate) use self::report::REPORT_TIMEOUT;
-pub use self::reporter::Reporter;
 use self::{
     queue::{Entry, PushError},
     request::{CommitmentRequest, InvalidRequest, REQUEST_BYTES_MAX},
 };
+pub use self::{reporter::Reporter, request::STORAGE_COMMITMENT_CLASS};
 use crate::config::Peer;
-
-/// The SOP Class UID of the Storage Commitment Push Model.
-pub const STORAGE_COMMITMENT_CLASS: &str = "1.2.840.10008.1.20.1";
 
 /// Handles the storage commitment requests of one association.
 pub(super) struct CommitmentService {

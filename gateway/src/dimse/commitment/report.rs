@@ -28,9 +28,8 @@ use pacsvault_ports::{
 };
 
 use super::{
-    STORAGE_COMMITMENT_CLASS,
     backlog::Backlog,
-    request::{CommitmentRequest, Reference},
+    request::{CommitmentRequest, Reference, STORAGE_COMMITMENT_CLASS},
 };
 use crate::{
     config::{CommitmentPolicy, Peer},

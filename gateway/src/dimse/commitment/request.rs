@@ -12,6 +12,9 @@ pub(super) const REQUEST_BYTES_MAX: usize = 8 << 20;
 /// The maximum number of instances in a request.
 pub(super) const INSTANCES_MAX: usize = 50_000;
 
+/// The SOP Class UID of the Storage Commitment Push Model.
+pub const STORAGE_COMMITMENT_CLASS: &str = "1.2.840.10008.1.20.1";
+
 /// The reason why a request is invalid. The messages fit into an Error Comment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(super) enum InvalidRequest {
