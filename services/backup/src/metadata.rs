@@ -27,44 +27,47 @@
 
 mod bucket;
 mod catalog;
+mod files;
 pub mod groups;
 mod identity;
+mod json;
 
 use std::{
     cmp::Ordering,
     collections::{BTreeMap, BTreeSet},
     fs,
-    io::{self, BufReader, Read},
+    io::{self, Read},
     path::PathBuf,
 };
 
 use futures::{StreamExt, TryStreamExt, stream};
 use pacsvault_client::Client;
 use pacsvault_model::{
-    catalog::CommittedVersion,
+    catalog::{CommittedVersion, buckets::RESERVED_PREFIX},
     documents::{DELETE_MARKER, is_disposable},
-    ids::{
-        self, Digest, ObjectKey, ObjectLocation, ObjectScope, StudyItem, Uid, VersionNumber,
-        WallMillis,
-    },
+    ids::{self, Digest, ObjectKey, ObjectLocation, ObjectScope, StudyItem, Uid, VersionNumber},
     wire::v1,
 };
 use pacsvault_ports::peer::{Class, ErrorCode, ListScope, RequestError};
-use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use serde::{Deserialize, Serialize};
 
+pub(crate) use self::json::text;
 pub use self::{
     bucket::{Bucket, VersionSettings},
     catalog::{
-        AUDIT_DIR, CA_FILE, CATALOG_DIR, CHECKPOINT_FILE, CLUSTER_FILE, CatalogFile, Cluster,
-        HOLDS_FILE, LegalHold, POLICY_FILE, Profile, REASONS_DIR, REPORTS_FILE, RetentionDate,
-        StudyRetention, export_catalog, retention_file,
+        AUDIT_DIR, CA_FILE, CATALOG_DIR, CHECKPOINT_FILE, CLUSTER_FILE, Cluster, HOLDS_FILE,
+        LegalHold, POLICY_FILE, Profile, REASONS_DIR, REPORTS_FILE, RetentionDate, StudyRetention,
+        export_catalog, retention_file,
     },
+    files::{CatalogFile, SnapshotFiles, read_json},
     identity::{IdentityPage, read_identity_page},
+    json::{FORMAT_VERSION, to_wall_millis},
+};
+use self::{
+    files::invalid_data,
+    json::{pretty_json, to_timestamp},
 };
 
-/// The format version of all JSON files in a snapshot. Adding a field does not require a new
-/// version.
-pub const FORMAT_VERSION: u32 = 1;
 /// The name of the file that contains a [`Collection`], in the collection's [`scope_dir`].
 pub const METADATA_FILE: &str = "metadata.json";
 
@@ -264,7 +267,7 @@ pub(crate) async fn fetch_versions(
 ) -> Result<Vec<Version>, RequestError> {
     let can_list_versions = scope.bucket().is_some() && client.coordinator().keyring().is_ok();
     if can_list_versions {
-        return bucket::fetch_versions(client, scope, name).await;
+        return fetch_bucket_versions(client, scope, name).await;
     }
     let list_scope = match scope.collection.clone() {
         Some(ids::Collection::Study(study)) => ListScope::Study(study),
@@ -437,24 +440,6 @@ fn file_name(name: &str, version: &str) -> String {
     )
 }
 
-/// Read access to the files of a snapshot, either in a repository or in a local directory.
-///
-/// Paths are relative to the root of the snapshot, use `/` as the separator, and have no leading
-/// slash. The methods may block.
-pub trait SnapshotFiles: Send + Sync {
-    /// Returns the names in a directory, in any order. `""` is the root.
-    ///
-    /// # Errors
-    /// Returns [`io::ErrorKind::NotFound`] if the directory does not exist.
-    fn list(&self, dir: &str) -> io::Result<Vec<String>>;
-
-    /// Opens a file for reading.
-    ///
-    /// # Errors
-    /// Returns [`io::ErrorKind::NotFound`] if the file does not exist.
-    fn open(&self, path: &str) -> io::Result<Box<dyn Read + Send>>;
-}
-
 /// A local directory to which `restic restore` has written a snapshot.
 pub struct RestoredDir(pub PathBuf);
 
@@ -573,27 +558,6 @@ pub(crate) fn read_metadata_file(
     }
 }
 
-/// Reads and parses a JSON file.
-///
-/// # Errors
-/// Fails if the file is unreadable or has an unexpected structure. The error gives the position but
-/// never quotes the content, which can contain PHI.
-pub fn read_json<T: DeserializeOwned>(snapshot: &dyn SnapshotFiles, path: &str) -> io::Result<T> {
-    let file = snapshot
-        .open(path)
-        .map_err(|error| io::Error::new(error.kind(), format!("{path}: {error}")))?;
-    serde_json::from_reader(BufReader::new(file)).map_err(|error| match error.is_io() {
-        true => invalid_data(path, &error.to_string()),
-        false => invalid_data(
-            path,
-            &format!(
-                "invalid JSON or unexpected structure at line {}",
-                error.line()
-            ),
-        ),
-    })
-}
-
 /// Rejects a file in an unsupported format, such as one that a later release wrote.
 ///
 /// # Errors
@@ -609,47 +573,52 @@ pub fn check_format(path: &str, format: u32) -> io::Result<()> {
     }
 }
 
-fn invalid_data(path: &str, reason: &str) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, format!("{path}: {reason}"))
-}
-
-fn pretty_json(value: &impl Serialize) -> Vec<u8> {
-    let mut json = serde_json::to_vec_pretty(value).expect("strings and integers always serialize");
-    json.push(b'\n');
-    json
-}
-
-fn to_timestamp(millis: u64) -> jiff::Timestamp {
-    let time = i64::try_from(millis)
-        .ok()
-        .and_then(|millis| jiff::Timestamp::from_millisecond(millis).ok());
-    time.unwrap_or(jiff::Timestamp::MAX)
-}
-
-/// Converts a timestamp to the catalog's representation. Times before the Unix epoch become 0.
-pub fn to_wall_millis(time: jiff::Timestamp) -> WallMillis {
-    WallMillis(u64::try_from(time.as_millisecond()).unwrap_or(0))
-}
-
-/// A serde adapter that represents a value as a string, using its `Display` and `FromStr`
-/// implementations.
-pub(crate) mod text {
-    use std::{fmt::Display, str::FromStr};
-
-    use serde::{Deserialize, Deserializer, Serializer, de::Error};
-
-    pub fn serialize<S: Serializer>(
-        value: &impl Display,
-        serializer: S,
-    ) -> Result<S::Ok, S::Error> {
-        serializer.collect_str(value)
+/// Returns all versions of a bucket or of its object `name`, except disposable ones, fetching up to
+/// 1,000 per request. The client must have the keyring.
+async fn fetch_bucket_versions(
+    client: &Client,
+    bucket: &ObjectScope,
+    name: Option<&str>,
+) -> Result<Vec<Version>, RequestError> {
+    let mut versions = Vec::new();
+    let mut last_current = None;
+    // Listings omit the reserved prefix by default, but interfaces other than S3 can store objects
+    // under it.
+    for prefix in name.map_or_else(|| vec!["", RESERVED_PREFIX], |name| vec![name]) {
+        let scope = bucket.to_string();
+        let prefix = prefix.to_owned();
+        let mut request = v1::ListObjectsRequest {
+            scope,
+            prefix,
+            versions: true,
+            exact: name.is_some(),
+            ..Default::default()
+        };
+        loop {
+            let page = match client.buckets().list_objects(request.clone()).await {
+                Err(error) if error.class == Class::NotFound => return Ok(Vec::new()),
+                page => page?,
+            };
+            for listed in page
+                .versions
+                .iter()
+                .filter(|listed| !is_disposable(&listed.committed.commit.media_type))
+            {
+                // Another version of a key may become current between two pages. Only the first
+                // version that is listed as current is marked as current.
+                let key = &listed.committed.commit.key;
+                let is_current =
+                    listed.is_current && last_current.replace(key.clone()).as_ref() != Some(key);
+                versions.push(Version::from_committed(
+                    &listed.committed,
+                    is_current.then_some(listed.committed.version),
+                )?);
+            }
+            request.page_token = page.next_page_token;
+            if request.page_token.is_empty() {
+                break;
+            }
+        }
     }
-
-    pub fn deserialize<'de, T: FromStr<Err: Display>, D: Deserializer<'de>>(
-        deserializer: D,
-    ) -> Result<T, D::Error> {
-        String::deserialize(deserializer)?
-            .parse()
-            .map_err(Error::custom)
-    }
+    Ok(versions)
 }

@@ -15,6 +15,7 @@
 mod bucket;
 mod content;
 mod identity;
+mod read;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -43,6 +44,7 @@ use pacsvault_model::{
 };
 use pacsvault_ports::peer::{Class, ErrorCode, RequestError, check_outcomes};
 
+use self::read::{corrupt, read_blocking};
 pub use self::{
     content::{Copier, CopyTotals, CorruptFile},
     identity::{IdentityRecovery, IdentityTotals},
@@ -102,22 +104,6 @@ pub struct DisasterRecovery {
 
 fn recovery_rejected(text: impl Into<String>) -> Error {
     RequestError::new(Class::Reject, ErrorCode::RecoveryIncomplete, text).into()
-}
-
-fn corrupt(cause: impl ToString) -> Error {
-    Error::Corrupt(cause.to_string())
-}
-
-/// Runs `work` on the snapshot in a blocking task.
-async fn read_blocking<T: Send + 'static>(
-    snapshot: &Arc<dyn SnapshotFiles>,
-    work: impl FnOnce(&dyn SnapshotFiles) -> io::Result<T> + Send + 'static,
-) -> Result<T, Error> {
-    let snapshot = snapshot.clone();
-    tokio::task::spawn_blocking(move || work(snapshot.as_ref()))
-        .await
-        .map_err(corrupt)?
-        .map_err(corrupt)
 }
 
 async fn load_json<T: serde::de::DeserializeOwned + Send + 'static>(

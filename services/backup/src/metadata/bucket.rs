@@ -6,15 +6,13 @@ use std::collections::BTreeMap;
 use base64::{Engine, prelude::BASE64_STANDARD};
 use pacsvault_client::Client;
 use pacsvault_model::{
-    catalog::buckets::RESERVED_PREFIX,
-    documents::is_disposable,
     ids::{ObjectScope, Tenant},
     wire::v1,
 };
-use pacsvault_ports::peer::{Class, RequestError};
+use pacsvault_ports::peer::RequestError;
 use serde::{Deserialize, Serialize};
 
-use super::{Version, text, to_timestamp, to_wall_millis};
+use super::json::{text, to_timestamp, to_wall_millis};
 
 /// A bucket and its settings.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -177,54 +175,4 @@ pub(super) async fn fetch_buckets(
         buckets.extend(record.map(|record| Bucket::from_record(scope, record)));
     }
     Ok(buckets)
-}
-
-/// Returns all versions of a bucket or of its object `name`, except disposable ones, fetching up to
-/// 1,000 per request. The client must have the keyring.
-pub(super) async fn fetch_versions(
-    client: &Client,
-    bucket: &ObjectScope,
-    name: Option<&str>,
-) -> Result<Vec<Version>, RequestError> {
-    let mut versions = Vec::new();
-    let mut last_current = None;
-    // Listings omit the reserved prefix by default, but interfaces other than S3 can store objects
-    // under it.
-    for prefix in name.map_or_else(|| vec!["", RESERVED_PREFIX], |name| vec![name]) {
-        let scope = bucket.to_string();
-        let prefix = prefix.to_owned();
-        let mut request = v1::ListObjectsRequest {
-            scope,
-            prefix,
-            versions: true,
-            exact: name.is_some(),
-            ..Default::default()
-        };
-        loop {
-            let page = match client.buckets().list_objects(request.clone()).await {
-                Err(error) if error.class == Class::NotFound => return Ok(Vec::new()),
-                page => page?,
-            };
-            for listed in page
-                .versions
-                .iter()
-                .filter(|listed| !is_disposable(&listed.committed.commit.media_type))
-            {
-                // Another version of a key may become current between two pages. Only the first
-                // version that is listed as current is marked as current.
-                let key = &listed.committed.commit.key;
-                let is_current =
-                    listed.is_current && last_current.replace(key.clone()).as_ref() != Some(key);
-                versions.push(Version::from_committed(
-                    &listed.committed,
-                    is_current.then_some(listed.committed.version),
-                )?);
-            }
-            request.page_token = page.next_page_token;
-            if request.page_token.is_empty() {
-                break;
-            }
-        }
-    }
-    Ok(versions)
 }

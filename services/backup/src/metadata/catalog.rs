@@ -27,7 +27,10 @@ use pacsvault_ports::peer::{Class, ErrorCode, RequestError};
 use serde::{Deserialize, Serialize};
 
 use super::{
-    Bucket, FORMAT_VERSION, bucket, identity::export_identity, pretty_json, text, to_timestamp,
+    Bucket, bucket,
+    files::CatalogFile,
+    identity::export_identity,
+    json::{FORMAT_VERSION, pretty_json, text, to_timestamp},
 };
 
 pub const CATALOG_DIR: &str = "catalog";
@@ -59,14 +62,6 @@ const SEGMENT_RECORDS: u64 = 1 << 14;
 const RETENTION_FILE_STUDIES: usize = 10_000;
 /// The maximum number of legal holds that the cluster lists for one tenant.
 const HOLDS_MAX: usize = 50_000;
-
-/// One file in `catalog/`.
-pub struct CatalogFile {
-    /// The path relative to the root of the snapshot.
-    pub path: String,
-    /// The content, or `None` if the file is unchanged from the parent snapshot.
-    pub content: Option<Vec<u8>>,
-}
 
 /// The configuration of the cluster that was backed up.
 #[derive(Debug, Clone, Serialize, Deserialize)]

@@ -19,7 +19,10 @@ use pacsvault_model::{
 use pacsvault_ports::peer::RequestError;
 use serde::{Deserialize, Serialize};
 
-use super::{CatalogFile, SnapshotFiles, invalid_data, pretty_json, read_json, text};
+use super::{
+    files::{CatalogFile, SnapshotFiles, invalid_data, read_json},
+    json::{pretty_json, text},
+};
 
 const IDENTITY_DIR: &str = "catalog/identity";
 

@@ -16,7 +16,7 @@ use pacsvault_model::{
 };
 use pacsvault_ports::peer::{ErrorCode, RequestError};
 
-use super::{load_json, propose, read_blocking};
+use super::{load_json, propose, read::read_blocking};
 use crate::{
     Error,
     metadata::{self, SnapshotFiles, Version, VersionSettings},

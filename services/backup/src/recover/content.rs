@@ -33,7 +33,7 @@ use pacsvault_model::{
 use pacsvault_ports::peer::{ErrorCode, RequestError};
 use tokio::sync::{Semaphore, mpsc};
 
-use super::{bucket, propose, read_blocking};
+use super::{bucket, propose, read::read_blocking};
 use crate::{
     Error,
     metadata::{self, SnapshotFiles, Version, VersionSettings},

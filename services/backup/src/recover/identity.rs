@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use pacsvault_model::catalog::{identity::IdentityRecord, recovery::RecoveryStep};
 
-use super::read_blocking;
+use super::read::read_blocking;
 use crate::{
     Error,
     metadata::{IdentityPage, SnapshotFiles, read_identity_page},
