@@ -30,10 +30,10 @@ use pacsvault_dicom::{
 };
 use pacsvault_gateway_upload as upload;
 use pacsvault_model::{
-    ids::{ObjectKey, WallMillis},
+    ids::{ObjectKey, Uid, WallMillis},
     study_view::assign_issuer,
 };
-use pacsvault_net::budget::{self, Exhausted, Reservation};
+use pacsvault_net::budget::{self, Reservation};
 use pacsvault_ports::peer::{ErrorCode, RequestError};
 use tokio::{sync::Mutex, time::timeout};
 

@@ -1,6 +1,6 @@
 //! The configuration file of the controller, which the Helm chart generates.
 
-use std::{env, fmt::Display, fs, path::Path, str::FromStr};
+use std::{env, fmt::Display, fs, path::Path};
 
 use pacsvault_admin::kubernetes::node_name;
 use pacsvault_model::{
@@ -14,7 +14,7 @@ use pacsvault_model::{
 use pacsvault_runtime::environment::read_toml;
 use serde::{Deserialize, Deserializer, de};
 
-use crate::{Error, object_storage};
+use crate::{Error, object_storage, text::parse_text};
 
 /// The desired state of the installation in one namespace.
 #[derive(Debug, Deserialize)]
@@ -116,15 +116,6 @@ impl InitSettings {
 
 fn invalid(reason: impl Display) -> Error {
     Error::Config(reason.to_string())
-}
-
-/// Deserializes a value from its text form.
-pub(crate) fn parse_text<'de, D, T>(deserializer: D) -> Result<T, D::Error>
-where
-    D: Deserializer<'de>,
-    T: FromStr<Err: Display>,
-{
-    T::from_str(&String::deserialize(deserializer)?).map_err(de::Error::custom)
 }
 
 fn parse_tenants<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<Tenant>, D::Error> {

@@ -18,6 +18,7 @@ mod secrets;
 pub mod smoke_test;
 mod state;
 mod status;
+mod text;
 pub mod webhook;
 
 pub use self::{config::Config, error::Error};

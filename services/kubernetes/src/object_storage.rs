@@ -19,7 +19,7 @@ use pacsvault_model::{
 use pacsvault_ports::peer::RequestError;
 use serde::Deserialize;
 
-use crate::{Error, api::Api, config::parse_text, state::State};
+use crate::{Error, api::Api, state::State, text::parse_text};
 
 /// The table `[object_storage]` of the controller's configuration.
 #[derive(Debug, Default, Deserialize)]

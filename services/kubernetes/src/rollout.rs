@@ -16,6 +16,7 @@
 //!   snapshot. A controller can therefore crash at any point or overlap with another one.
 
 mod decision;
+mod error;
 mod history;
 #[cfg(test)]
 mod model;
@@ -31,7 +32,7 @@ use pacsvault_model::{health::report::StopRequest, ids::NodeName, layout::NodeSt
 use serde_json::json;
 use tokio::time::{Instant, timeout};
 
-pub use self::decision::Status;
+pub use self::{decision::Status, error::Error};
 use self::{
     decision::{Action, decide},
     history::History,
@@ -47,23 +48,6 @@ const CONFIG_MAP: &str = "pacsvault-rollout";
 const QUERY_TIMEOUT: Duration = Duration::from_secs(3);
 /// Allows for a transfer of leadership, and limits the age of the snapshot behind a deletion.
 const LEASE_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// The reason why a step failed. The caller should try again.
-#[derive(Debug, thiserror::Error)]
-pub enum Error {
-    #[error(transparent)]
-    Api(#[from] api::Error),
-    #[error(
-        "cannot update the nodes: {field} of StatefulSet {name} is missing or invalid; apply the \
-         chart or the manifests again"
-    )]
-    StatefulSet { name: String, field: &'static str },
-    #[error(
-        "cannot update the nodes: ConfigMap pacsvault-rollout is invalid: {0}; delete it to reset \
-         the state of the rollout"
-    )]
-    Record(#[from] serde_json::Error),
-}
 
 /// Drives the rollout in one namespace.
 pub struct Rollout {

@@ -8,6 +8,7 @@ use pacsvault_model::wire::v1::{self, change_patient_request::Change};
 use pacsvault_ports::peer::ErrorCode;
 use serde_json::{Value, json};
 
+use super::lookup::unknown_patient;
 use crate::{
     commands::shared::patient::{label_text, parse_values, with_patient},
     context::Context,
@@ -113,7 +114,7 @@ pub async fn update(context: &Context, args: PatientUpdate) -> Result<(), Failur
             .with_hint("update the surviving patient, which `pacsvault patient show` names"));
     }
     if !plan.changed && patient.studies.is_empty() && patient.history.is_empty() {
-        return Err(super::unknown_patient());
+        return Err(unknown_patient());
     }
     let new_demographics = if args.undo {
         patient.received.clone()

@@ -29,6 +29,7 @@ use pacsvault_runtime::wall_now;
 use pacsvault_transport::status::invalid_argument;
 use serde_json::json;
 
+use super::lookup::describe_survivor;
 use crate::{
     commands::shared::{
         destructive::{execute_or_request_approval, study_delete_commands},
@@ -185,7 +186,7 @@ impl Plan {
         let patient = match target {
             Target::Patient(label) => {
                 statuses = fetch_patient_statuses(client, label.clone()).await?;
-                Some(super::describe_survivor(client, label).await?)
+                Some(describe_survivor(client, label).await?)
             }
             Target::Studies(studies) => {
                 for study in studies {

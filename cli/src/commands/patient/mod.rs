@@ -3,15 +3,11 @@
 
 mod change;
 mod erase;
+mod lookup;
 mod show;
 
 use pacsvault_cli_args::{ErasureWait, Patient};
-use pacsvault_client::Client;
-use pacsvault_model::{
-    ids::{ObjectScope, Uid},
-    wire::v1,
-};
-use pacsvault_ports::peer::ErrorCode;
+use pacsvault_model::ids::{ObjectScope, Uid};
 
 use super::{
     audit::read_history,
@@ -59,30 +55,6 @@ async fn erasure_status(
         .into_iter()
         .map(|study| ObjectScope::for_study(&client.config().tenant, study));
     require_complete(context, &client, &Vec::from_iter(studies), wait).await
-}
-
-/// Describes the patient under which the studies of the patient `label` are presented.
-async fn describe_survivor(
-    client: &Client,
-    label: &str,
-) -> Result<v1::PatientDescription, Failure> {
-    let tenant = &client.config().tenant;
-    let patient = client.patients().describe(tenant, label).await?;
-    if patient.survivor != patient.patient {
-        return Ok(client
-            .patients()
-            .describe(tenant, &patient.survivor)
-            .await?);
-    }
-    if patient.studies.is_empty() && patient.history.is_empty() && patient.aliases.is_empty() {
-        return Err(unknown_patient());
-    }
-    Ok(patient)
-}
-
-fn unknown_patient() -> Failure {
-    Failure::new(ErrorCode::NotFound, "no study found for this patient")
-        .with_hint("search by name with `pacsvault find`, and check the issuer and --tenant")
 }
 
 async fn print_access_report(context: &Context, patient: String) -> Result<(), Failure> {

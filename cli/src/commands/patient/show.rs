@@ -3,6 +3,7 @@
 use pacsvault_model::wire::v1;
 use serde_json::{Value, json};
 
+use super::lookup::describe_survivor;
 use crate::{
     commands::shared::{
         patient::{label_text, with_patient, with_patients},
@@ -30,7 +31,7 @@ const HISTORY_FIELDS: [&str; 8] = [
 pub async fn run(context: &Context, label: &str) -> Result<(), Failure> {
     let client = context.connect()?;
     let out = context.out;
-    let patient = super::describe_survivor(&client, label).await?;
+    let patient = describe_survivor(&client, label).await?;
     let statuses = fetch_patient_statuses(&client, patient.patient.clone()).await?;
     let mut history = history_rows(&patient);
     for alias in &patient.aliases {

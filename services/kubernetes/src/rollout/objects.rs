@@ -5,7 +5,7 @@ use std::{str::FromStr, time::Duration};
 use serde_json::Value;
 
 use super::{
-    Error,
+    error::Error,
     snapshot::{NodeSet, Pod, PodState, Settings, Snapshot},
 };
 use crate::api::name_of;
