@@ -30,7 +30,7 @@ use pacsvault_ports::{
     },
 };
 
-use self::modality::Modality;
+pub use self::modality::start_modality;
 use crate::{
     checks::{
         model::{Model, ReadRequest, SessionId},
@@ -597,17 +597,4 @@ pub fn start_clients(workload: &Arc<Workload>, until: Duration) -> Vec<oneshot::
         receiver
     });
     clients.collect()
-}
-
-/// Like [`start_clients`], for the client that stores, imports and erases entire studies.
-pub fn start_modality(workload: &Arc<Workload>, until: Duration) -> oneshot::Receiver<()> {
-    let client = Client::new(workload, 0);
-    let process = client.process;
-    let (sender, receiver) = oneshot::channel();
-    let task = async move {
-        Modality { client, until }.run().await;
-        drop(sender);
-    };
-    workload.cluster.sim.spawn(process, Box::pin(task));
-    receiver
 }

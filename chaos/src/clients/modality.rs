@@ -8,6 +8,7 @@
 use std::{ops::Range, sync::Arc, time::Duration};
 
 use bytes::Bytes;
+use futures::channel::oneshot;
 use pacsvault_catalog::packs;
 use pacsvault_coordinator::{
     Coordinator,
@@ -23,7 +24,7 @@ use pacsvault_ports::peer::{Class, RequestError};
 
 use super::{Client, put::random_content};
 use crate::{
-    checks::{model::AttemptOutcome, receipts::check_receipt},
+    checks::{model::AttemptOutcome, receipts::check_receipt, workload::Workload},
     scenario::{key_name, modality_keys, study_of},
 };
 
@@ -239,4 +240,17 @@ async fn write_pack(
             .await?;
     }
     writer.finish().await
+}
+
+/// Like [`super::start_clients`], for the client that stores, imports and erases entire studies.
+pub fn start_modality(workload: &Arc<Workload>, until: Duration) -> oneshot::Receiver<()> {
+    let client = Client::new(workload, 0);
+    let process = client.process;
+    let (sender, receiver) = oneshot::channel();
+    let task = async move {
+        Modality { client, until }.run().await;
+        drop(sender);
+    };
+    workload.cluster.sim.spawn(process, Box::pin(task));
+    receiver
 }

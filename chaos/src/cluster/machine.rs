@@ -7,10 +7,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{
-        Arc, Mutex, OnceLock, PoisonError,
-        atomic::{AtomicU64, Ordering},
-    },
+    sync::{Arc, Mutex, OnceLock, PoisonError},
 };
 
 use pacsvault_model::{
@@ -24,10 +21,13 @@ use pacsvault_simdisk::kv as simkv;
 use pacsvault_simdisk::{DiskFaultEvent, OpKind, SilentWriteFault, SimDisk, kv::SimKvMedia};
 use pacsvault_volume::Volume;
 
-use super::site_stores::{self, SiteDisks};
+use super::{
+    power_loss::PowerLossCountdown,
+    site_stores::{self, SiteDisks},
+};
 use crate::{
     env::{BlockingLatency, DiskStall},
-    exec::{ClockSkew, PowerLost, ProcessId, Sim},
+    exec::{ClockSkew, ProcessId, Sim},
     net::HostId,
     rng::SimRng,
     scenario::{Fault, Scenario},
@@ -74,31 +74,6 @@ impl Registry for MemoryRegistry {
             .unwrap_or_else(PoisonError::into_inner)
             .clone_from(joins);
         Ok(())
-    }
-}
-
-/// The number of disk operations until a scheduled power loss, or 0 if none is scheduled.
-#[derive(Debug, Default)]
-pub struct PowerLossCountdown(AtomicU64);
-
-impl PowerLossCountdown {
-    /// Schedules a power loss just before the `nth` operation from now. A value of 0 cancels it.
-    pub fn schedule(&self, nth: u64) {
-        self.0.store(nth, Ordering::Relaxed);
-    }
-
-    /// Counts one disk operation. If the power loss is due, this call unwinds and ends the process.
-    pub fn tick(&self) {
-        let remaining = self.0.load(Ordering::Relaxed);
-        if remaining > 0 {
-            self.0.store(remaining - 1, Ordering::Relaxed);
-            if remaining == 1 {
-                hit(Fault::PowerLossInOperation.coverage_tag());
-                // `resume_unwind` prints no panic message. The executor recognizes the payload and
-                // kills the process.
-                std::panic::resume_unwind(Box::new(PowerLost));
-            }
-        }
     }
 }
 

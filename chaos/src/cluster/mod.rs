@@ -40,7 +40,7 @@ use self::{
     damage::Component,
     log_history::LogHistory,
     machine::{Machine, NodeProcess, SimVolume, random_id},
-    packing::PackingFaults,
+    packing_faults::PackingFaults,
 };
 use crate::{
     exec::{ClockSkew, PowerLost, ProcessId, Sim},
@@ -58,6 +58,8 @@ mod node;
 mod object_store;
 pub mod packing;
 mod packing_bugs;
+pub mod packing_faults;
+mod power_loss;
 pub(crate) mod site_stores;
 mod starter;
 pub mod supervisor;

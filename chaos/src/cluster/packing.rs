@@ -4,15 +4,14 @@
 //! two of its steps. These faults are instead decided for each step.
 
 use std::{
-    collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak},
+    sync::{Arc, Weak},
     time::Duration,
 };
 
 use pacsvault_model::{
-    catalog::{Command, CommitRecord},
+    catalog::Command,
     ids::{NodeName, WriteId},
-    pack::{PackCommand, PackManifest},
+    pack::PackCommand,
     wire::Proposal,
 };
 use pacsvault_ports::{
@@ -20,7 +19,10 @@ use pacsvault_ports::{
     peer::{Peer, Reply, Request, RequestError, Target},
 };
 
-use super::Cluster;
+use super::{
+    Cluster,
+    packing_faults::{PackDefect, PackingStep},
+};
 use crate::{
     rng::{SimRng, splitmix},
     scenario::Fault,
@@ -28,91 +30,6 @@ use crate::{
 
 /// The share of packs, per 1,000, that a faulty packer gets wrong.
 const DEFECT_PER_MILLE: u64 = 300;
-
-/// A point in the switch-over from the originals to a pack.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum PackingStep {
-    /// The packer has written the shards and proposes the pack.
-    Prepare,
-    /// The verifier has read the pack back and proposes its activation.
-    Activate,
-}
-
-/// A callback that receives each step and the machine that performs it.
-pub type StepListener = Box<dyn Fn(PackingStep, usize) + Send + Sync>;
-
-/// A mistake of a faulty packer. Each one would make some member unreadable or less durable.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum PackDefect {
-    TruncatedExtent,
-    CorruptDetails,
-    WrongSalt,
-    WrongMerkleRoot,
-    /// Two shards are each recorded on the volume of the other.
-    SwappedShards,
-}
-
-impl PackDefect {
-    const ALL: [Self; 5] = [
-        Self::TruncatedExtent,
-        Self::CorruptDetails,
-        Self::WrongSalt,
-        Self::WrongMerkleRoot,
-        Self::SwappedShards,
-    ];
-
-    fn apply(self, commit: &mut CommitRecord, manifest: &mut PackManifest) {
-        let stripe = &mut commit.stripes[0];
-        let member = manifest.members.last_mut().expect("a pack has members");
-        match self {
-            Self::TruncatedExtent => member.extent.length -= 1,
-            Self::CorruptDetails => {
-                member.details = member.details.iter().map(|byte| byte ^ 1).collect();
-            }
-            Self::WrongSalt => stripe.salt[0] ^= 1,
-            Self::WrongMerkleRoot => stripe.shard_root.0[0] ^= 1,
-            Self::SwappedShards => {
-                let first = stripe.persisted.trailing_zeros() as usize;
-                let other = stripe
-                    .placement
-                    .iter()
-                    .rposition(|volume| *volume != stripe.placement[first])
-                    .expect("a stripe is on several volumes");
-                stripe.placement.swap(first, other);
-            }
-        }
-    }
-}
-
-/// The state of the packing faults of one run.
-#[derive(Default)]
-pub struct PackingFaults {
-    /// The decision for each proposed pack, which also applies when the proposal is repeated.
-    defects: Mutex<BTreeMap<WriteId, Option<PackDefect>>>,
-    listener: OnceLock<StepListener>,
-}
-
-impl PackingFaults {
-    fn defects(&self) -> MutexGuard<'_, BTreeMap<WriteId, Option<PackDefect>>> {
-        self.defects.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// Returns the defect of a pack, if a faulty packer has proposed it.
-    pub fn defect_of(&self, write_id: WriteId) -> Option<PackDefect> {
-        self.defects().get(&write_id).copied().flatten()
-    }
-
-    /// Sets the callback for all later steps. Only the first call has an effect.
-    pub fn set_listener(&self, listener: StepListener) {
-        self.listener.get_or_init(|| listener);
-    }
-
-    fn notify(&self, step: PackingStep, machine: usize) {
-        if let Some(listener) = self.listener.get() {
-            listener(step, machine);
-        }
-    }
-}
 
 /// Returns the pack command that `proposal` consists of.
 pub(super) fn pack_command(proposal: &Proposal) -> Option<PackCommand> {

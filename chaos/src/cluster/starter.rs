@@ -16,7 +16,7 @@ use pacsvault_ports::{
 use pacsvault_service::{MemberIdentity, ReplicaStarter};
 use pacsvault_simdisk::kv::SimKvMedia;
 
-use super::{log_history::LogHistory, machine::PowerLossCountdown, wrappers::FaultyKv};
+use super::{log_history::LogHistory, power_loss::PowerLossCountdown, wrappers::FaultyKv};
 use crate::{
     runtime::SimRuntime,
     scenario::{PlantedBug, Scenario},

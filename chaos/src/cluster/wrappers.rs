@@ -27,7 +27,7 @@ use pacsvault_service::Node;
 use pacsvault_simdisk::{FAILURE, OpKind, SimDisk};
 use pacsvault_volume::Volume;
 
-use super::{log_history::LogHistory, machine::PowerLossCountdown};
+use super::{log_history::LogHistory, power_loss::PowerLossCountdown};
 use crate::{
     exec::{PowerLost, ProcessId, Sim},
     scenario::PlantedBug,

@@ -3,10 +3,7 @@
 //! None of these faults destroys data. The fault phase injects them briefly and together with other
 //! faults. A health trial injects one of them for long enough that it must be reported.
 
-use std::sync::Arc;
-
-use super::Nemesis;
-use crate::{cluster::Cluster, net::Bottleneck, rng::SimRng, scenario::Fault};
+use crate::{cluster::Cluster, net::Bottleneck};
 
 /// A gray failure of one machine or of its site.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -53,37 +50,5 @@ impl GrayFault {
                 .flat_map(|other| &other.volumes)
                 .for_each(|volume| volume.disk.set_thin_full(active)),
         }
-    }
-}
-
-impl Nemesis {
-    /// Injects `fault` at machine `target` or at the leader, and counts it as a fault of `kind`.
-    pub(super) fn inject_gray_fault(
-        self: &Arc<Self>,
-        kind: Fault,
-        fault: GrayFault,
-        target: usize,
-        rng: &mut SimRng,
-    ) {
-        let cluster = &self.cluster;
-        let index = self
-            .leader_machine()
-            .filter(|_| rng.chance(300))
-            .unwrap_or(target);
-        let site = cluster.machines()[index].site;
-        let affected = match fault {
-            GrayFault::StalledLog | GrayFault::StalledCatalog | GrayFault::StalledVolume => {
-                vec![index]
-            }
-            GrayFault::RestrictedSite(_) | GrayFault::FullSite => cluster.machines_in_site(site),
-        };
-        if !cluster.damage().try_record_outage(&affected) {
-            return;
-        }
-        cluster.sim.hit(kind.coverage_tag());
-        fault.set_active(cluster, index, true);
-        self.schedule(rng.micros(100_000, 8_000_000), move |nemesis| {
-            fault.set_active(&nemesis.cluster, index, false);
-        });
     }
 }

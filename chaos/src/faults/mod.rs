@@ -18,7 +18,10 @@ use self::{
     operator::{AfterDrain, Operator},
 };
 use crate::{
-    cluster::{Cluster, StopMode, machine::HEALTHY_LATENCY_MICROS, supervisor::Supervisor},
+    cluster::{
+        Cluster, StopMode, machine::HEALTHY_LATENCY_MICROS, packing::step_rng,
+        packing_faults::PackingStep, supervisor::Supervisor,
+    },
     exec::ProcessId,
     net::{Bottleneck, HostId, NetworkConditions, Trigger},
     rng::SimRng,
@@ -30,12 +33,16 @@ mod disks;
 pub(crate) mod gray;
 mod links;
 pub mod operator;
-mod packing;
 
 const DAY_MILLIS: i64 = 86_400_000;
 /// An outage of this length is too short for any scenario to declare a node down, so it triggers no
 /// repair.
 const BRIEF_OUTAGE: Duration = Duration::from_millis(700);
+
+/// The share of packing steps, per 1,000, that a crash follows.
+const PACKING_CRASH_PER_MILLE: u64 = 300;
+
+const PACKING_DOWNTIME_MAX: Duration = Duration::from_millis(1_500);
 
 /// The fault injector of one run.
 pub struct Nemesis {
@@ -76,7 +83,7 @@ impl Nemesis {
             .filter(|kind| !PACKING_FAULTS.contains(kind))
             .collect();
         if self.cluster.scenario.has_fault(Fault::CrashInPacking) {
-            packing::crash_between_steps(&self);
+            crash_between_steps(&self);
         }
         if kinds.is_empty() {
             return;
@@ -643,4 +650,84 @@ impl Nemesis {
             }
         }
     }
+
+    /// Injects `fault` at machine `target` or at the leader, and counts it as a fault of `kind`.
+    fn inject_gray_fault(
+        self: &Arc<Self>,
+        kind: Fault,
+        fault: GrayFault,
+        target: usize,
+        rng: &mut SimRng,
+    ) {
+        let cluster = &self.cluster;
+        let index = self
+            .leader_machine()
+            .filter(|_| rng.chance(300))
+            .unwrap_or(target);
+        let site = cluster.machines()[index].site;
+        let affected = match fault {
+            GrayFault::StalledLog | GrayFault::StalledCatalog | GrayFault::StalledVolume => {
+                vec![index]
+            }
+            GrayFault::RestrictedSite(_) | GrayFault::FullSite => cluster.machines_in_site(site),
+        };
+        if !cluster.damage().try_record_outage(&affected) {
+            return;
+        }
+        cluster.sim.hit(kind.coverage_tag());
+        fault.set_active(cluster, index, true);
+        self.schedule(rng.micros(100_000, 8_000_000), move |nemesis| {
+            fault.set_active(&nemesis.cluster, index, false);
+        });
+    }
+}
+
+/// Crashes packers, verifiers and leaders after some of the steps of each switch-over, until the
+/// faults end.
+fn crash_between_steps(nemesis: &Arc<Nemesis>) {
+    let weak_nemesis = Arc::downgrade(nemesis);
+    nemesis
+        .cluster
+        .packing_faults
+        .set_listener(Box::new(move |step, machine| {
+            if let Some(nemesis) = weak_nemesis.upgrade() {
+                on_packing_step(&nemesis, step, machine);
+            }
+        }));
+}
+
+fn on_packing_step(nemesis: &Arc<Nemesis>, step: PackingStep, proposer: usize) {
+    let mut rng = step_rng(&nemesis.cluster, Fault::CrashInPacking);
+    if !rng.chance(PACKING_CRASH_PER_MILLE) {
+        return;
+    }
+    // The crash falls before the proposal is sent, during its replication, or into the next step.
+    let delay_max_micros = *rng.pick(&[0, 10_000, 200_000]);
+    let delay = rng.micros(0, delay_max_micros);
+    nemesis.schedule(delay, move |nemesis| {
+        if !nemesis.cluster.faults_enabled() {
+            return;
+        }
+        let leader = nemesis.leader_machine().filter(|_| rng.chance(350));
+        let tag = match (step, leader) {
+            (PackingStep::Prepare, None) => "packing: packer crashed at Prepare",
+            (PackingStep::Prepare, Some(_)) => "packing: leader crashed at Prepare",
+            (PackingStep::Activate, None) => "packing: verifier crashed at Activate",
+            (PackingStep::Activate, Some(_)) => "packing: leader crashed at Activate",
+        };
+        let machine = leader.unwrap_or(proposer);
+        nemesis.cluster.sim.hit(tag);
+        nemesis
+            .cluster
+            .sim
+            .event("pack", &[machine as u64], || tag.to_owned());
+        let mode = *rng.pick(&[StopMode::Process, StopMode::Power]);
+        nemesis.take_down(
+            &[machine],
+            mode,
+            PACKING_DOWNTIME_MAX,
+            Fault::CrashInPacking,
+            &mut rng,
+        );
+    });
 }

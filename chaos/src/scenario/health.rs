@@ -4,8 +4,6 @@ use std::fmt;
 
 use clap::ValueEnum;
 
-use super::Scenario;
-
 /// The single, lasting failure of a health trial.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum HealthTrial {
@@ -33,13 +31,5 @@ pub enum HealthTrial {
 impl fmt::Display for HealthTrial {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.to_possible_value().ok_or(fmt::Error)?.get_name())
-    }
-}
-
-impl HealthTrial {
-    /// Turns `scenario` into this trial, keeping its topology, profiles and latencies.
-    pub(super) fn apply(self, scenario: &mut Scenario) {
-        scenario.health_trial = Some(self);
-        scenario.use_production_settings();
     }
 }

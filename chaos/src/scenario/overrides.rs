@@ -10,11 +10,15 @@
 use std::{collections::BTreeSet, fmt, time::Duration};
 
 use clap::Args;
+use pacsvault_model::layout::{Media, Profile, profile::Code};
 
 use super::{
-    Fault, FollowUp, HealthTrial, IsolationTrial, ObjectStorageTrial, PlantedBug, Scenario,
-    sites::latencies,
+    Fault, FollowUp, HealthTrial, IsolationTrial, ObjectStorageTrial, PlantedBug, SITES_MAX,
+    Scenario, profiles::profile_for, sites::latencies,
 };
+
+/// The idle time of a trial that packs. The initial studies are stored in less time.
+const PACKING_IDLE_TIME: Duration = Duration::from_secs(5);
 
 /// Changes to drawn scenarios.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Args)]
@@ -123,16 +127,16 @@ impl Overrides {
         let mut scenario = Scenario::draw(seed);
         scenario.bug = self.bug;
         if let Some(trial) = self.health_trial {
-            trial.apply(&mut scenario);
+            apply_health_trial(trial, &mut scenario);
         }
         if self.isolation_trial {
-            IsolationTrial::apply(&mut scenario);
+            apply_isolation_trial(&mut scenario);
         }
         if let Some(nodes) = self.nodes {
             scenario.resize(usize::from(nodes));
         }
         if self.object_storage_trial {
-            ObjectStorageTrial::apply(&mut scenario);
+            apply_object_storage_trial(&mut scenario);
         }
         if let Some(only) = self.allowed_faults() {
             scenario.disabled_faults = scenario.faults.difference(&only).copied().collect();
@@ -230,6 +234,80 @@ impl fmt::Display for Overrides {
         }
         Ok(())
     }
+}
+
+/// Turns `scenario` into a health trial, keeping its topology, profiles and latencies.
+fn apply_health_trial(trial: HealthTrial, scenario: &mut Scenario) {
+    scenario.health_trial = Some(trial);
+    scenario.use_production_settings();
+}
+
+/// Turns `scenario` into an isolation trial, keeping its topology, profiles and latencies.
+fn apply_isolation_trial(scenario: &mut Scenario) {
+    let has_bit = |bit: u32| scenario.seed & (1 << bit) != 0;
+    let trial = IsolationTrial {
+        isolates_leader: has_bit(0),
+        link_flaps: has_bit(1),
+        outlasts_period: has_bit(0) != has_bit(2),
+        packs: has_bit(1) != has_bit(3),
+    };
+    let gc_interval = scenario.gc_interval;
+    scenario.use_production_settings();
+    // Erasure sweeps run at this interval.
+    scenario.gc_interval = gc_interval;
+    // A larger drift would make the `clocks` health check fail within the trial.
+    scenario.clock_ppm = scenario.clock_ppm.min(200);
+    if trial.packs {
+        scenario.packing.config.idle_after = PACKING_IDLE_TIME;
+    } else {
+        scenario.packing.disable();
+    }
+    scenario.isolation_trial = Some(trial);
+}
+
+/// Turns `scenario` into an object storage trial, keeping its latencies and the timing of its
+/// repairs.
+fn apply_object_storage_trial(scenario: &mut Scenario) {
+    let seed = scenario.seed;
+    let has_bit = |bit: u32| seed & (1 << bit) != 0;
+    scenario.object_storage_trial = Some(ObjectStorageTrial {
+        deletes_bucket: has_bit(0),
+        reuses_name: has_bit(0) == (has_bit(1) != has_bit(2)),
+    });
+    let nodes_per_site = if has_bit(1) { 2 } else { 1 };
+    scenario.sites = ObjectStorageTrial::CLOUD_SITE + 1;
+    scenario.witness = true;
+    scenario.nodes_per_site = usize::from(nodes_per_site);
+    scenario.extra_nodes = [0; SITES_MAX];
+    scenario.latency_micros = latencies(scenario.sites, |a, b| scenario.latency_micros[a][b]);
+
+    let on_disks = profile_for(scenario.sites, 1, false);
+    let hybrid = Profile {
+        name: "hybrid".parse().expect("a valid name"),
+        code: Code::new(2, 1).expect("a valid code"),
+        media: Media::Hybrid,
+        ..on_disks.clone()
+    };
+    scenario.profile = Profile {
+        code: Code::new(nodes_per_site, nodes_per_site).expect("a valid code"),
+        pack_profile: Some(hybrid.name.clone()),
+        ..on_disks
+    };
+    scenario.alternate_profile = Some(hybrid);
+
+    scenario.faults.clear();
+    scenario.clock_offset_millis = 0;
+    scenario.clock_ppm = scenario.clock_ppm.min(200);
+    scenario.healing.preferred_leader_site = None;
+    scenario.healing.rebalance_threshold_percent = 5;
+    // Only a scrub finds an object that was altered before its node last started.
+    scenario.healing.scrub_interval = Duration::from_secs(15);
+    scenario.tuning.capacity_bytes = 1 << 30;
+    scenario.tuning.snapshot_chunk_bytes = 1 << 20;
+    scenario.tuning.payload_entries_max = 64;
+    scenario.packing.keyless_machines.clear();
+    scenario.packing.config.idle_after = Duration::from_millis(500);
+    scenario.packing.config.max_wait = Duration::from_secs(1);
 }
 
 #[cfg(test)]
