@@ -5,7 +5,7 @@ use futures::{StreamExt, TryStreamExt, stream};
 use pacsvault_deid::{Options, Project, ProjectKey, deidentify_file};
 use pacsvault_dicom::{Encoding, parser::strict, part10, transfer_syntax};
 
-use crate::{block_on, dicom};
+use crate::{dicom, target::block_on};
 
 pub fn file_seeds() -> Vec<Vec<u8>> {
     let frames: [(&str, &[u8]); 4] = [

@@ -31,7 +31,7 @@ use pacsvault_gateway::{
 use pacsvault_model::{catalog::command::Attribute, ids::Uid};
 use pacsvault_ports::peer::FindLevel;
 
-use crate::{block_on, pieces, to_seeds};
+use crate::target::{block_on, pieces, to_seeds};
 
 const CT_CLASS: &str = "1.2.840.10008.5.1.4.1.1.2";
 const CLASSES: [&str; 3] = [

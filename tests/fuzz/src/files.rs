@@ -16,7 +16,7 @@ use pacsvault_security::{
 use pacsvault_volume::format::{Record, RecordBody};
 use rustls_pki_types::{CertificateDer, pem::PemObject};
 
-use crate::to_seeds;
+use crate::target::to_seeds;
 
 const CLUSTER: ClusterId = ClusterId([7; 16]);
 

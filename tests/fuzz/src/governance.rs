@@ -19,7 +19,7 @@ use pacsvault_security::{
     report_signature::{ReportDigests, ReportSignature},
 };
 
-use crate::to_seeds;
+use crate::target::to_seeds;
 
 const NOW: WallMillis = WallMillis(1_700_000_000_000);
 /// The number of records that a subtree hash replaces at the start of the exported log.

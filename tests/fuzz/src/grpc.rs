@@ -21,7 +21,11 @@ use prost_types::{
     field_descriptor_proto::Type,
 };
 
-use crate::{block_on, files::golden, http_requests::parse_request, pieces, to_seeds};
+use crate::{
+    files::golden,
+    http_requests::parse_request,
+    target::{block_on, pieces, to_seeds},
+};
 
 const MESSAGE_BYTES_MAX: usize = 1 << 10;
 /// The nesting depth of the most complete generated message.

@@ -2,7 +2,7 @@
 
 use pacsvault_gateway::hl7;
 
-use crate::to_seeds;
+use crate::target::to_seeds;
 
 pub fn message_seeds() -> Vec<Vec<u8>> {
     let seeds: [&[u8]; 3] = [

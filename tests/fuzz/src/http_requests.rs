@@ -18,7 +18,7 @@ use pacsvault_security::{
     oidc,
 };
 
-use crate::{block_on, pieces, to_seeds};
+use crate::target::{block_on, pieces, to_seeds};
 
 /// Builds a request whose body arrives in several pieces.
 pub fn parse_request(input: &[u8]) -> Option<Request<Vec<Bytes>>> {

@@ -20,15 +20,9 @@ pub mod mutation;
 mod pack;
 mod raft;
 mod remote;
+mod target;
 
-/// A parser together with examples of its input.
-pub struct Target {
-    pub name: &'static str,
-    /// Parses one input, and returns whether it was accepted.
-    pub run: fn(&[u8]) -> bool,
-    /// Returns the inputs from which mutation starts.
-    pub seeds: fn() -> Vec<Vec<u8>>,
-}
+pub use self::target::Target;
 
 /// Declares [`TARGETS`], and one test for each target.
 macro_rules! targets {
@@ -44,7 +38,7 @@ macro_rules! targets {
         mod survives_mutation {
             $(#[test]
             fn $name() {
-                crate::mutation::run(stringify!($name));
+                crate::mutation::run(crate::TARGETS, stringify!($name));
             })*
         }
     };
@@ -111,28 +105,4 @@ targets! {
     files::medium from medium_seeds,
     files::correction_document from correction_seeds,
     files::identifier from identifier_seeds,
-}
-
-/// Runs a future that may use Tokio's timers.
-fn block_on<T>(future: impl Future<Output = T>) -> T {
-    thread_local! {
-        static RUNTIME: tokio::runtime::Runtime = tokio::runtime::Builder::new_current_thread()
-            .enable_time()
-            .build()
-            .expect("a runtime");
-    }
-    RUNTIME.with(|runtime| runtime.block_on(future))
-}
-
-fn to_seeds<T: AsRef<[u8]>>(inputs: &[T]) -> Vec<Vec<u8>> {
-    inputs.iter().map(|input| input.as_ref().to_vec()).collect()
-}
-
-/// Splits `input` into pieces, as a network would. The piece size depends on the input.
-fn pieces(input: &[u8]) -> Vec<bytes::Bytes> {
-    let piece_bytes = 1 + input.len() % 97;
-    input
-        .chunks(piece_bytes)
-        .map(bytes::Bytes::copy_from_slice)
-        .collect()
 }

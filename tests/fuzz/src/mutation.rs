@@ -8,7 +8,7 @@ use std::panic;
 
 use rand::{Rng, SeedableRng, rngs::StdRng, seq::IndexedRandom};
 
-use crate::TARGETS;
+use crate::target::Target;
 
 const DEFAULT_ITERATIONS: u64 = 2_000;
 const INPUT_BYTES_MAX: usize = 64 << 10;
@@ -59,15 +59,15 @@ const NUMBERS: &[&str] = &[
     "NaN",
 ];
 
-/// Runs the target `name` on its seeds and on mutations of them.
+/// Runs the target `name` of `targets` on its seeds and on mutations of them.
 ///
 /// `PACSVAULT_FUZZ_ITERATIONS` lengthens the run, and `PACSVAULT_TEST_SEED` selects other
 /// mutations.
 ///
 /// # Panics
 /// Panics with the offending input if the target fails.
-pub fn run(name: &str) {
-    let target = TARGETS.iter().find(|target| target.name == name);
+pub fn run(targets: &[Target], name: &str) {
+    let target = targets.iter().find(|target| target.name == name);
     let target = target.expect("the target exists");
     let check = |input: &[u8]| {
         panic::catch_unwind(|| (target.run)(input))

@@ -8,7 +8,7 @@ use pacsvault_coordinator::pack_format::{
 };
 use pacsvault_model::pack::PackManifest;
 
-use crate::pieces;
+use crate::target::pieces;
 
 /// Each input consists of the size of a member in three bytes, followed by its extent.
 pub fn member_seeds() -> Vec<Vec<u8>> {

@@ -3,7 +3,7 @@
 use pacsvault_dicom::{Encoding, dataset::DataSet, tags};
 pub use pacsvault_remote::fuzzing::{find_response, qido_response, stow_response};
 
-use crate::to_seeds;
+use crate::target::to_seeds;
 
 pub fn find_seeds() -> Vec<Vec<u8>> {
     let mut identifier = DataSet::default();
