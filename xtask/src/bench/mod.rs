@@ -20,7 +20,9 @@ use anyhow::ensure;
 use clap::{Args, Subcommand, ValueEnum};
 use pacsvault_harness::resident_bytes;
 
-use self::workload::{Measurement, WORKLOADS, measure_transfer, median, start_cluster};
+use self::workload::{
+    Measurement, WORKLOADS, measure_transfer, median, print_header, start_cluster,
+};
 use crate::{build::Build, setup, tools};
 
 #[derive(Args)]
@@ -135,15 +137,6 @@ fn bench_pack_catalog(imported_instances: u64) -> anyhow::Result<()> {
             &["--mode", mode, "--instances", instances],
         )?;
     }
-    Ok(())
-}
-
-fn print_header() -> anyhow::Result<()> {
-    println!(
-        "Machine: {}\nCommit:  {}",
-        tools::describe_machine(),
-        tools::describe_commit()?
-    );
     Ok(())
 }
 

@@ -3,6 +3,7 @@
 
 use clap::Args;
 
+use super::workload::print_header;
 use crate::{build::Build, prerequisites, tools};
 
 #[derive(Args)]
@@ -20,7 +21,7 @@ pub fn run(options: &Options) -> anyhow::Result<()> {
     prerequisites::PYTHON.provide()?;
     prerequisites::MINIO.provide()?;
     Build::Benchmark.build_product()?;
-    super::print_header()?;
+    print_header()?;
     let python = prerequisites::python_program("python");
     let mut command = tools::command(&python);
     command.arg(tools::root().join("tests/tests/tools/object_storage_bench.py"));

@@ -158,3 +158,12 @@ pub fn median(mut values: Vec<f64>) -> f64 {
 pub fn to_f64(value: u64) -> f64 {
     value as f64
 }
+
+pub(super) fn print_header() -> anyhow::Result<()> {
+    println!(
+        "Machine: {}\nCommit:  {}",
+        tools::describe_machine(),
+        tools::describe_commit()?
+    );
+    Ok(())
+}

@@ -5,9 +5,9 @@ use std::{fs, path::Path, process::Command};
 use anyhow::Context;
 
 use super::{
-    VERSION, architecture,
     files::{self, Compression},
     prefix::{DOC_DIR, UNIT_DIR, ZSH_COMPLETION_DIR},
+    release::{VERSION, architecture},
 };
 use crate::{build::PRODUCT_BINARIES, tools};
 

@@ -8,8 +8,11 @@ use std::{
 
 use anyhow::{Context, bail, ensure};
 
-use super::VERSION;
-use crate::{build::PRODUCT_BINARIES, tools};
+use super::release::VERSION;
+use crate::{
+    build::{Build, PRODUCT_BINARIES},
+    setup, tools,
+};
 
 /// The libraries that a release may need. `docs/getting-started/installation.md` lists their
 /// packages.
@@ -127,6 +130,12 @@ pub fn copy_stripped(bin_dir: &Path, destination: &Path) -> anyhow::Result<()> {
         )?;
     }
     Ok(())
+}
+
+pub(super) fn build_release_binaries() -> anyhow::Result<()> {
+    setup::run()?;
+    Build::Distribution.build_product()?;
+    check_distributable(&Build::Distribution.bin_dir())
 }
 
 #[cfg(test)]

@@ -14,9 +14,10 @@ use clap::Args;
 use serde_json::{Value, json};
 
 use super::{
-    VERSION, elf,
+    elf::{self, build_release_binaries},
     files::{self, Compression},
     oci::{Image, Layer, Layout},
+    release::VERSION,
     runtime_packages::{self, RootBuilder},
     third_party::Crates,
 };
@@ -64,7 +65,7 @@ pub fn run(options: &Options) -> anyhow::Result<()> {
         Build::Development.build_product()?;
         build_development(&Build::Development.bin_dir(), &options.tag, out)?
     } else {
-        super::build_release_binaries()?;
+        build_release_binaries()?;
         build_release(&Crates::load()?, &options.tag, out, Compression::Default)?
     };
     for archive in archives {

@@ -3,7 +3,7 @@
 
 use std::{path::Path, process::Command};
 
-use super::VERSION;
+use super::release::VERSION;
 use crate::tools;
 
 /// The width of the help text. With the indentation of a man page, it fills 80 columns.

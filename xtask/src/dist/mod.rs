@@ -13,19 +13,21 @@ pub mod image;
 mod man;
 mod oci;
 mod prefix;
+mod release;
 mod runtime_packages;
 mod third_party;
 
-use std::{env, fs, path::Path};
+use std::{fs, path::Path};
 
-use anyhow::bail;
 use clap::Args;
 
-use self::{files::Compression, third_party::Crates};
-use crate::{build::Build, cache, prerequisites, setup, tools};
-
-const VERSION: &str = env!("CARGO_PKG_VERSION");
-const NOTICES_FILE: &str = "THIRD-PARTY-NOTICES.txt";
+use self::{
+    elf::build_release_binaries,
+    files::Compression,
+    release::{VERSION, architecture},
+    third_party::{Crates, NOTICES_FILE},
+};
+use crate::{build::Build, cache, prerequisites, tools};
 
 #[derive(Args)]
 pub struct Options {
@@ -72,12 +74,6 @@ pub fn run(options: &Options) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn build_release_binaries() -> anyhow::Result<()> {
-    setup::run()?;
-    Build::Distribution.build_product()?;
-    elf::check_distributable(&Build::Distribution.bin_dir())
-}
-
 fn write_artifacts(staging: &Path, out: &Path, compression: Compression) -> anyhow::Result<()> {
     let crates = Crates::load()?;
     files::write(&out.join(NOTICES_FILE), crates.notices())?;
@@ -117,15 +113,6 @@ fn write_checksums(out: &Path) -> anyhow::Result<()> {
         println!("{size_kib:>8} KiB  {}", name.display());
     }
     files::write(&out.join("SHA256SUMS"), checksums)
-}
-
-/// Returns the name that Debian and OCI use for this machine's architecture.
-fn architecture() -> anyhow::Result<&'static str> {
-    match env::consts::ARCH {
-        "x86_64" => Ok("amd64"),
-        "aarch64" => Ok("arm64"),
-        other => bail!("cannot build artifacts on {other}: use an x86-64 or AArch64 machine"),
-    }
 }
 
 #[cfg(test)]

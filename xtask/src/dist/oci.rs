@@ -12,8 +12,8 @@ use anyhow::Context;
 use serde_json::{Value, json};
 
 use super::{
-    architecture,
     files::{self, Compression},
+    release::architecture,
 };
 
 const INDEX_TYPE: &str = "application/vnd.oci.image.index.v1+json";

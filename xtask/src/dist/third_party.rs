@@ -12,7 +12,7 @@ use std::{
 use anyhow::{Context, ensure};
 use serde_json::{Value, json};
 
-use super::{NOTICES_FILE, VERSION, files};
+use super::{files, release::VERSION};
 use crate::tools;
 
 const PRODUCT_CRATES: [&str; 3] = ["pacsvault-node", "pacsvault-cli", "pacsvault-gateway"];
@@ -40,6 +40,8 @@ The list is followed by all license and notice files that the crates contain.
 Some of them cover alternative licenses, or tests and tools that are not compiled.
 
 ";
+
+pub(super) const NOTICES_FILE: &str = "THIRD-PARTY-NOTICES.txt";
 
 /// The third-party crates in the product binaries.
 pub struct Crates {
