@@ -4,8 +4,8 @@
 use clap::Args;
 
 use crate::{
-    bugs, build::Build, crash_points, docs, grpc_reference, layers, manifests, observability,
-    prerequisites, probes, protobuf, setup, systemd, threat_model, tools,
+    bugs, build::Build, crash_points, cycles, docs, grpc_reference, layers, manifests,
+    observability, prerequisites, probes, protobuf, setup, systemd, threat_model, tools,
 };
 
 #[derive(Args)]
@@ -27,6 +27,7 @@ pub fn run(options: &CheckOptions) -> anyhow::Result<()> {
         tools::run(tools::cargo_command().args(["fmt", "--all", "--check"]))?;
     }
     layers::run()?;
+    cycles::run()?;
     crash_points::check_unique()?;
     observability::check()?;
     grpc_reference::check()?;

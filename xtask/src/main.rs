@@ -15,6 +15,7 @@ mod conda;
 mod console;
 mod controls;
 mod crash_points;
+mod cycles;
 mod debian;
 mod demo;
 mod dist;
@@ -73,7 +74,8 @@ enum Command {
     /// tools
     #[command(after_help = "Example:\n  eval \"$(cargo xtask env)\"")]
     Env,
-    /// Check that each crate depends only on the crates that its layer allows
+    /// Check that each crate depends only on the crates that its layer allows, and that its
+    /// modules form no import cycle
     Layers,
     /// Lint, render and validate the Helm chart, and check that the plain manifests are up to date
     Manifests,
@@ -143,7 +145,7 @@ fn run(command: Command) -> anyhow::Result<()> {
             Ok(())
         }
         Command::Manifests => manifests::check(),
-        Command::Layers => layers::run(),
+        Command::Layers => layers::run().and_then(|()| cycles::run()),
         Command::CrashPoints => test::crash_points(),
         Command::Sim { arguments } => {
             // `--bug` and `--bugs` need a separate build of the simulator that contains the planted
