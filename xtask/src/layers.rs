@@ -147,6 +147,7 @@ const ALLOWED_GENERATED_TYPES: &[(&str, &str)] = &[
         "v1::forward_queue_entry_request",
     ),
     // These requests have no domain type, because it would validate nothing.
+    ("core/coordinator/src/rewrap.rs", "v1::GetKeyUsageRequest"),
     ("node/consensus/src/snapshot.rs", "v1::SnapshotFilesRequest"),
     ("node/consensus/src/snapshot.rs", "v1::SnapshotReadRequest"),
     // The catalog's commands use this enum directly, because a domain type would only repeat it.
@@ -266,7 +267,8 @@ fn dependency_violations(member: &Crate, workspace: &[Crate]) -> Vec<String> {
 
 /// Explains why a dependency of `member` on `used` contradicts [`LAYERS`], if it does.
 fn direction_problem(member: &Crate, used: &Crate) -> Option<String> {
-    let (from, to) = (member.top_directory(), used.top_directory());
+    let from = member.top_directory();
+    let to = used.top_directory();
     let layer = member.layer()?;
     if from == to || used.layer()? < layer || layer == LAYERS.len() - 1 {
         return None;
