@@ -236,13 +236,9 @@ async fn enable_trash(cluster: &Cluster) -> bool {
 }
 
 /// Runs scenarios on `threads` threads, with one simulation per thread at a time. Stops early after
-/// `failures_max` failing seeds. The reports are sorted by seed.
-pub fn run_many(scenarios: &[Scenario], threads: usize, failures_max: usize) -> Vec<Report> {
-    run_many_with_progress(scenarios, threads, failures_max, &|_| {})
-}
-
-/// Like [`run_many`], but also calls `on_report` from a worker thread as each run finishes.
-pub fn run_many_with_progress(
+/// `failures_max` failing seeds. The reports are sorted by seed. `on_report` is called from a worker
+/// thread as each run finishes.
+pub fn run_many(
     scenarios: &[Scenario],
     threads: usize,
     failures_max: usize,

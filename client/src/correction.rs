@@ -206,24 +206,10 @@ impl Corrections {
         patient.as_deref().map_or(Ok(()), check_patient_id)?;
         let mut studies = BTreeSet::new();
         let mut patient_rows = Vec::new();
-        self.for_each_page(keys, |rows| {
-            studies.extend(study_uids(&rows));
-            patient_rows.extend(rows.into_iter().filter(|_| patient.is_some()));
-        })
-        .await?;
-        check_single_issuer(&patient_rows)?;
-        Ok(studies)
-    }
-
-    async fn for_each_page(
-        &self,
-        filters: Vec<Attribute>,
-        mut on_page: impl FnMut(Vec<Vec<Attribute>>),
-    ) -> Result<(), RequestError> {
         let mut find = Find {
             tenant: self.tenant.clone(),
             level: FindLevel::Study,
-            filters,
+            filters: keys,
             fuzzy: false,
             order: None,
             skip_rows: 0,
@@ -240,10 +226,12 @@ impl Corrections {
                     ..find.clone()
                 })
                 .await?;
-            on_page(page.rows);
+            studies.extend(study_uids(&page.rows));
+            patient_rows.extend(page.rows.into_iter().filter(|_| patient.is_some()));
             find.page_token = page.next_page_token;
             if find.page_token.is_empty() {
-                return Ok(());
+                check_single_issuer(&patient_rows)?;
+                return Ok(studies);
             }
         }
     }

@@ -12,10 +12,7 @@ use pacsvault_chaos::{
     exec::Sim,
     minimize,
     progress::Progress,
-    run::{
-        Report, coverage, git_commit, replay_command, run, run_many_with_progress,
-        trace_last_second,
-    },
+    run::{Report, coverage, git_commit, replay_command, run, run_many, trace_last_second},
     scenario::{
         PlantedBug, Scenario, key_name,
         overrides::{Overrides, parse_duration},
@@ -174,7 +171,7 @@ fn run_batch(args: &Args) -> bool {
         .collect();
     let progress = Progress::new(seeds);
     let started_at = Instant::now();
-    let reports = run_many_with_progress(&scenarios, args.threads, args.failures, &|report| {
+    let reports = run_many(&scenarios, args.threads, args.failures, &|report| {
         progress.record_run(
             !report.passed(),
             format_failure(report, &args.overrides, "").as_deref(),

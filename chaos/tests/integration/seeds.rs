@@ -7,10 +7,7 @@ use pacsvault_chaos::{
     coverage::{FULL_COVERAGE_SEEDS, gaps},
     minimize::minimize,
     progress::Progress,
-    run::{
-        Report, coverage, run, run_many, run_many_with_progress, scenario_replay_command,
-        trace_last_second,
-    },
+    run::{Report, coverage, run, run_many, scenario_replay_command, trace_last_second},
     scenario::{FAULTS, Fault, PlantedBug, Scenario, overrides::Overrides},
 };
 
@@ -135,7 +132,7 @@ fn all_seeds_pass_with_full_fault_coverage() {
     }
     let scenarios: Vec<Scenario> = seeds.into_iter().map(Scenario::draw).collect();
     let progress = Progress::new(scenarios.len() as u64);
-    let reports = run_many_with_progress(&scenarios, threads(), 3, &|report| {
+    let reports = run_many(&scenarios, threads(), 3, &|report| {
         progress.record_run(!report.passed(), describe_failure(report).as_deref());
     });
     let table = coverage(&reports);
@@ -163,7 +160,7 @@ fn same_seed_produces_identical_run() {
         .chain(0..)
         .zip(0..seed_count(2, 27));
     let scenarios: Vec<Scenario> = seeds.map(|(seed, _)| Scenario::draw(seed)).collect();
-    let parallel = run_many(&scenarios, threads().max(2), usize::MAX);
+    let parallel = run_many(&scenarios, threads().max(2), usize::MAX, &|_| {});
     assert_all_passed(&parallel);
     for report in &parallel {
         let scenario = Scenario::draw(report.seed);

@@ -75,7 +75,7 @@ pub(crate) async fn rewrap_after_rotations(committer: Committer, is_leader: impl
                 pause = (scan_duration * RESCAN_FACTOR).clamp(POLL_INTERVAL, RESCAN_INTERVAL_MAX);
             }
             Err(error) => {
-                tracing::info!(fault = %error, "key rewrap is incomplete and will be retried")
+                tracing::info!(fault = %error, "rewrapping is incomplete and will be retried")
             }
         }
     }

@@ -127,7 +127,7 @@ pub async fn submit_rewraps(node: &LocalNode, mut proposal: Proposal) -> Result<
     let replica = node.replica()?;
     let status = replica.status();
     if status.leader != Some(status.node) {
-        let text = "this node is not the leader; send the rewrapped keys directly to the leader";
+        let text = "this node is not the leader";
         return Err(RequestError::new(Class::Retry, ErrorCode::NotLeader, text).into());
     }
     let keyring = node.parts.keys.for_write().map_err(|_| {

@@ -32,7 +32,6 @@ from governance import (
     SOP_CLASS,
     SPARE_PORT,
     WEB,
-    encode_dataset,
     image,
     put,
     run,
