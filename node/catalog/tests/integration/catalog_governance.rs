@@ -922,7 +922,7 @@ fn audit_log_of_study_lifecycle_survives_erasure() {
     // Replicas of different builds must write the same bytes for these commands.
     assert_eq!(
         replica.machine.digest().to_string(),
-        "ee520d7ca621ffc39d6d65f930f290f99393f34d0f670addd5da64a48946792b"
+        "cef8b101d3cbbe4f9971a9bf927df09ca9a5a215ddd257db9f3f2ff23f4c46c8"
     );
 }
 

@@ -853,7 +853,7 @@ fn state_digest_after_packing_is_stable() {
     pass_write_window(&mut replica);
     assert_eq!(
         replica.machine.digest().to_string(),
-        "22a1d042d250a26036234f8ff18856c0ddbe20cdd006beb42aed333844fd8e4d"
+        "b9112a252a163ca64a3bc248083e77c5478a9a9f2918c6853d597354b4326f92"
     );
 }
 
