@@ -234,7 +234,7 @@ fn phantom_pixels(seed: u64, number: u32) -> Vec<u8> {
                 -1000
             };
             let jitter = i16::try_from(noise() % 61).unwrap_or(0) - 30;
-            pixels.extend((hounsfield_units + jitter).to_le_bytes());
+            pixels.extend_from_slice(&(hounsfield_units + jitter).to_le_bytes());
         }
     }
     pixels

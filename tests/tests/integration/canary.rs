@@ -26,6 +26,8 @@ const NAMES: [(&str, &str); 2] = [("Phantom^Demo", "Zebulon^Wren"), ("PHANTOM", 
 const DOCUMENT: &str = "zebulon-wren-letter.txt";
 /// Number of bytes of process memory to search at a time.
 const CHUNK_BYTES: usize = 1 << 20;
+/// The page size of Linux on x86-64.
+const PAGE_BYTES: usize = 4096;
 
 /// The byte strings that must not appear on any node, each with a description.
 struct Canaries(Vec<(String, Vec<u8>)>);
@@ -67,6 +69,7 @@ impl Canaries {
         let maps = fs::read_to_string(format!("/proc/{pid}/maps"))?;
         let memory = File::open(format!("/proc/{pid}/mem"))
             .context("cannot open the memory of the node process")?;
+        let pagemap = File::open(format!("/proc/{pid}/pagemap"))?;
         let longest_canary_bytes = self
             .0
             .iter()
@@ -91,6 +94,10 @@ impl Canaries {
             let end = u64::from_str_radix(end, 16)?;
             while offset < end {
                 let length = usize::try_from(end - offset)?.min(chunk.len());
+                if !has_populated_page(&pagemap, offset, length)? {
+                    offset += CHUNK_BYTES as u64;
+                    continue;
+                }
                 // Some mappings, such as those of the kernel, cannot be read.
                 let Ok(read) = memory.read_at(&mut chunk[..length], offset) else {
                     break;
@@ -109,8 +116,21 @@ impl Canaries {
                 }
             }
         }
+        ensure!(scanned_bytes > 0, "no memory of process {pid} was searched");
         Ok(scanned_bytes)
     }
+}
+
+/// Returns whether any page of an address range is in memory or in swap. The allocator reserves
+/// gigabytes that the process never touches. The format of `pagemap` is in proc_pid_pagemap(5).
+fn has_populated_page(pagemap: &File, address: u64, length: usize) -> anyhow::Result<bool> {
+    const PRESENT_OR_SWAPPED: u64 = 0b11 << 62;
+    let mut entries = vec![0; length.div_ceil(PAGE_BYTES) * 8];
+    pagemap.read_exact_at(&mut entries, address / PAGE_BYTES as u64 * 8)?;
+    let (entries, _) = entries.as_chunks::<8>();
+    Ok(entries
+        .iter()
+        .any(|entry| u64::from_ne_bytes(*entry) & PRESENT_OR_SWAPPED != 0))
 }
 
 /// Writes the canary names into the files of a synthetic study, and returns all values to search
