@@ -11,6 +11,7 @@ use bytes::Bytes;
 use pacsvault_client::{Client, correction::corrected_attributes};
 use pacsvault_model::{
     catalog::{Command, command::GovernanceCommand, history::RestorePoint},
+    documents::is_correction,
     ids::{ObjectKey, ObjectScope, Uid, WallMillis},
     wire::{parse, v1},
 };
@@ -57,6 +58,16 @@ pub struct Plan {
     pub total: ChangeCounts,
 }
 
+/// The objects that did not exist at the restore time, under the keys that [`Client`] accepts.
+#[derive(Default)]
+pub struct NewerObjects {
+    /// All objects other than corrections.
+    pub objects: Vec<ObjectKey>,
+    /// The corrections of studies that had no instances at the restore time. Each must outlive the
+    /// instances of its study, which would otherwise appear under their original patient.
+    pub corrections: Vec<ObjectKey>,
+}
+
 /// How an object has changed since the restore time. The fields of [`ChangeCounts`] describe the
 /// variants.
 #[derive(Clone, Copy)]
@@ -70,6 +81,7 @@ enum Change {
 
 /// An object whose current state differs from its state at the restore time.
 struct Difference {
+    /// The catalog key, which contains a keyed digest in place of the name of a document.
     key: ObjectKey,
     change: Change,
     size_bytes: u64,
@@ -129,7 +141,7 @@ impl PointInTimeRestore<'_> {
         &self,
         list_newer: bool,
         on_restored: impl Fn(u64),
-    ) -> Result<Vec<ObjectKey>, RequestError> {
+    ) -> Result<NewerObjects, RequestError> {
         let mut newer = Vec::new();
         let mut pages = self.pages();
         while let Some(page) = pages.next_page().await? {
@@ -155,6 +167,46 @@ impl PointInTimeRestore<'_> {
             }
             self.client.governance().execute(&commands).await?;
             on_restored(commands.len() as u64);
+        }
+        self.resolve_names(newer).await
+    }
+
+    /// Replaces the digests in `catalog_keys` with document names, which only the records of the
+    /// documents contain. Omits documents that have been deleted in the meantime.
+    async fn resolve_names(
+        &self,
+        catalog_keys: Vec<ObjectKey>,
+    ) -> Result<NewerObjects, RequestError> {
+        let mut newer = NewerObjects::default();
+        let mut documents: BTreeMap<Uid, BTreeSet<ObjectKey>> = BTreeMap::new();
+        for key in catalog_keys {
+            match key.study().cloned() {
+                Some(study) if key.document().is_some() => {
+                    documents.entry(study).or_default().insert(key);
+                }
+                _ => newer.objects.push(key),
+            }
+        }
+        for (study, keys) in documents {
+            let mut page_token = Vec::new();
+            loop {
+                let scope = ListScope::Study(study.clone());
+                let page = self.client.list(scope, page_token).await?;
+                for version in &page.versions {
+                    if !keys.contains(&version.commit.key) {
+                        continue;
+                    }
+                    if is_correction(version) {
+                        newer.corrections.push(version.key());
+                    } else {
+                        newer.objects.push(version.key());
+                    }
+                }
+                page_token = page.next_page_token;
+                if page_token.is_empty() {
+                    break;
+                }
+            }
         }
         Ok(newer)
     }

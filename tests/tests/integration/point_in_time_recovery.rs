@@ -24,6 +24,8 @@ const STUDIES: [&str; 3] = [
     "2.25.7000000000002",
     "2.25.7000000000003",
 ];
+/// A study that is stored after the recovery point.
+const NEWER_STUDY: &str = "2.25.7000000000004";
 const DIFFERENCES_SHOWN_MAX: usize = 30;
 
 fn json_rows(mut command: Command, line: &str) -> anyhow::Result<Vec<Value>> {
@@ -261,6 +263,21 @@ fn restore_undoes_attack_with_valid_credentials() -> anyhow::Result<()> {
             admin("find phantom")?.len() == 1,
             "the patient's study was not restored"
         );
+
+        // Add a document to an old study, and a new study with a document and a correction.
+        admin(&format!(
+            "study generate {dir}/in4 --slices 1 --frames 0 --seed 4"
+        ))?;
+        json_rows(processes.client(), &format!("study put {dir}/in4"))?;
+        let reports = [STUDIES[2], NEWER_STUDY].map(|study| format!("main/{study}/@/report.txt"));
+        for key in &reports {
+            cluster
+                .runtime
+                .block_on(put(&client, key, "report".to_owned()))?;
+        }
+        admin(&format!(
+            "study correct {NEWER_STUDY} PatientName=Other PatientID=other --reason mistake"
+        ))?;
         let started_at = Instant::now();
         admin(&format!(
             "study restore --tenant main{as_of} --delete-newer --yes"
@@ -269,6 +286,18 @@ fn restore_undoes_attack_with_valid_credentials() -> anyhow::Result<()> {
             "{} objects restored in {:.1?}",
             original_versions.len(),
             started_at.elapsed()
+        );
+
+        // Only the correction of the old study remains. It was reverted, so its history is kept.
+        let restored_versions = cluster.runtime.block_on(list_all_versions(&client))?;
+        let documents: Vec<String> = restored_versions
+            .iter()
+            .filter(|version| version.commit.key.document().is_some())
+            .map(|version| version.key().to_string())
+            .collect();
+        ensure!(
+            documents == [format!("main/{}/@/correction", STUDIES[2])],
+            "unexpected documents after the restore: {documents:?}"
         );
 
         // The write IDs are unchanged, so no data was rewritten. Documents are excluded because the
@@ -284,7 +313,7 @@ fn restore_undoes_attack_with_valid_credentials() -> anyhow::Result<()> {
                 .map(|version| (version.commit.key.to_string(), version.commit.write_id))
                 .collect()
         };
-        let restored = write_ids(&cluster.runtime.block_on(list_all_versions(&client))?);
+        let restored = write_ids(&restored_versions);
         let originals = write_ids(&original_versions);
         ensure!(
             restored == originals,

@@ -4,12 +4,13 @@
 //!
 //! - The plan is shown before anything is changed.
 //! - Nothing is deleted without `--delete-newer`.
+//! - A correction is deleted only after its study has no instances left.
 //! - Repeating the command completes an interrupted restore.
 
 use std::{collections::BTreeSet, time::Instant};
 
 use pacsvault_admin::restore::{
-    ChangeCounts, Plan, PointInTimeRestore, studies_with_changed_correction,
+    ChangeCounts, NewerObjects, Plan, PointInTimeRestore, studies_with_changed_correction,
 };
 use pacsvault_cli_args::Restore;
 use pacsvault_client::Client;
@@ -23,7 +24,7 @@ use serde_json::{Value, json};
 
 use crate::{
     commands::shared::{
-        destructive::{execute_or_request_approval, object_delete_commands},
+        destructive::request_deletion,
         retention_status::{fetch_patient_statuses, fetch_statuses, retention_request},
     },
     context::Context,
@@ -95,7 +96,7 @@ pub async fn run(context: &Context, args: Restore) -> Result<(), Failure> {
             ));
         }
     }
-    if restorable + purged == 0 {
+    if restorable + purged == 0 && !args.delete_newer {
         eprint_line(format!(
             "warning: there is nothing to restore; the only differences are objects stored after \
              {timestamp}"
@@ -115,12 +116,7 @@ pub async fn run(context: &Context, args: Restore) -> Result<(), Failure> {
     let to_delete = restore
         .apply(args.delete_newer, |count| bar.inc(count))
         .await?;
-    execute_or_request_approval(
-        context,
-        &client,
-        &object_delete_commands(&client, &to_delete, None).await?,
-    )
-    .await?;
+    let deleted_count = delete_newer(context, &client, to_delete).await?;
     bar.finish_and_clear();
     let description = format!(
         "{} in {:.1} s",
@@ -139,7 +135,43 @@ pub async fn run(context: &Context, args: Restore) -> Result<(), Failure> {
             "to recover purged objects from a backup, see `pacsvault backup restore --help`",
         ));
     }
-    report_done(out, format!("Restored {description}."))
+    let mut message = format!("Restored {description}.");
+    if deleted_count > 0 {
+        let deleted = count_text(deleted_count, "newer object");
+        message = format!("{message} Deleted {deleted}.");
+    }
+    report_done(out, message)
+}
+
+/// Deletes the objects that did not exist at the restore time, and returns their number.
+///
+/// Corrections are deleted in a separate, later step, because the catalog accepts or rejects each
+/// deletion in a batch independently.
+async fn delete_newer(
+    context: &Context,
+    client: &Client,
+    newer: NewerObjects,
+) -> Result<usize, Failure> {
+    request_deletion(context, client, &newer.objects, None).await?;
+    let mut corrections = Vec::new();
+    for key in newer.corrections {
+        let Some(study) = key.study() else {
+            continue;
+        };
+        let instances = client
+            .list_instances(&key.tenant, ListScope::Study(study.clone()))
+            .await?;
+        if instances.is_empty() {
+            corrections.push(key);
+        } else {
+            eprint_line(format!(
+                "warning: the correction of study {study} is kept because the study still has \
+                 instances"
+            ));
+        }
+    }
+    request_deletion(context, client, &corrections, None).await?;
+    Ok(newer.objects.len() + corrections.len())
 }
 
 /// Returns the studies and buckets to restore: those of `--patient`, those that are named, or else
