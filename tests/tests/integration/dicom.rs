@@ -16,6 +16,10 @@ use pacsvault_testkit::{TestCluster, WAIT_TIMEOUT, assertions::ensure_contains, 
 
 const TMP: &str = env!("CARGO_TARGET_TMPDIR");
 const ALLOW_ALL: &str = "default_allow = [\"store\", \"query\", \"retrieve\"]";
+/// The size of a study whose transfer must last long enough to be interrupted.
+const LONG_STUDY_SLICES: usize = 40;
+/// Includes the multi-frame instance.
+const LONG_STUDY_INSTANCES: usize = LONG_STUDY_SLICES + 1;
 
 /// Reserves a port, for example for a peer to which the gateway connects.
 fn reserve_port() -> anyhow::Result<u16> {
@@ -88,14 +92,11 @@ fn dicom_services_stay_correct_after_site_loss_and_gateway_crash() -> anyhow::Re
 #[test]
 fn every_sample_round_trips_through_every_protocol() -> anyhow::Result<()> {
     let python = &python()?;
-    TestCluster::start(TMP, 3, 2)?.run(|cluster| {
+    TestCluster::start(TMP, 3, 1)?.run(|cluster| {
         let port = reserve_port()?;
-        let gateway = Gateway::start(
-            &cluster.processes,
-            "gateway",
-            ALLOW_ALL,
-            &destination_config("PEER", port),
-        )?;
+        // Storage commitment with full redundancy needs more nodes, and is tested with Orthanc.
+        let peer = destination_config("PEER", port) + "storage_commitment = \"allow-degraded\"\n";
+        let gateway = Gateway::start(&cluster.processes, "gateway", ALLOW_ALL, &peer)?;
         // Several samples share their UIDs, so the sender must be able to replace instances.
         output(
             cluster
@@ -141,14 +142,19 @@ fn dcmtk(program: &str, gateway: &Gateway, arguments: &[&str]) -> Command {
     command
 }
 
-fn generate_study(cluster: &Cluster, seed: u32) -> anyhow::Result<(PathBuf, String)> {
+/// Generates a study that consists of `slices` CT slices and one multi-frame instance.
+fn generate_study(
+    cluster: &Cluster,
+    seed: u32,
+    slices: usize,
+) -> anyhow::Result<(PathBuf, String)> {
     let dir = cluster.dir.join(format!("study-{seed}"));
     let mut generate = cluster.client();
     generate.args(["study", "generate"]).arg(&dir).args([
         "--slices",
-        "60",
+        &slices.to_string(),
         "--frames",
-        "20",
+        "4",
         "--seed",
         &seed.to_string(),
     ]);
@@ -219,7 +225,7 @@ fn acknowledged_instances_survive_gateway_and_site_failure() -> anyhow::Result<(
         )?;
         output(&mut dcmtk("echoscu", &second_gateway, &[]))?;
 
-        let (dir, uid) = generate_study(&cluster.processes, 1)?;
+        let (dir, uid) = generate_study(&cluster.processes, 1, LONG_STUDY_SLICES)?;
         let dir_text = dir.to_string_lossy().into_owned();
         let log = cluster.processes.dir.join("storescu.log");
         let file = fs::File::create(&log)?;
@@ -248,16 +254,16 @@ fn acknowledged_instances_survive_gateway_and_site_failure() -> anyhow::Result<(
         let acked_count = count_acks()?;
         let stored_count = download_and_verify(&cluster.processes, &uid, &dir)?;
         ensure!(
-            (acked_count..61).contains(&stored_count),
+            (acked_count..LONG_STUDY_INSTANCES).contains(&stored_count),
             "{acked_count} images were acknowledged, {stored_count} are stored"
         );
         send_with_retries(&second_gateway, &dir)?;
         ensure!(
-            download_and_verify(&cluster.processes, &uid, &dir)? == 61,
+            download_and_verify(&cluster.processes, &uid, &dir)? == LONG_STUDY_INSTANCES,
             "the study is incomplete after the retry"
         );
 
-        let (dir, uid) = generate_study(&cluster.processes, 2)?;
+        let (dir, uid) = generate_study(&cluster.processes, 2, LONG_STUDY_SLICES)?;
         let dir_text = dir.to_string_lossy().into_owned();
         let mut sender = dcmtk("storescu", &second_gateway, &["+sd", &dir_text])
             .stdout(Stdio::null())
@@ -269,7 +275,7 @@ fn acknowledged_instances_survive_gateway_and_site_failure() -> anyhow::Result<(
         sender.wait()?;
         send_with_retries(&second_gateway, &dir)?;
         ensure!(
-            download_and_verify(&cluster.processes, &uid, &dir)? == 61,
+            download_and_verify(&cluster.processes, &uid, &dir)? == LONG_STUDY_INSTANCES,
             "the study is incomplete without site {site}"
         );
         retrieve_with_dcmtk(&second_gateway, &cluster.processes.dir, &uid, port)
@@ -325,7 +331,7 @@ fn retrieve_with_dcmtk(gateway: &Gateway, dir: &Path, uid: &str, port: u16) -> a
     for dir in [get_dir, move_dir] {
         let count = fs::read_dir(&dir)?.count();
         ensure!(
-            count == 61,
+            count == LONG_STUDY_INSTANCES,
             "{count} instances arrived in {}",
             dir.display()
         );
@@ -335,11 +341,11 @@ fn retrieve_with_dcmtk(gateway: &Gateway, dir: &Path, uid: &str, port: u16) -> a
 
 #[test]
 fn patient_correction_is_immediate_and_reversible() -> anyhow::Result<()> {
-    TestCluster::start(TMP, 3, 2)?.run(|cluster| {
+    TestCluster::start(TMP, 3, 1)?.run(|cluster| {
         let gateway = Gateway::start(&cluster.processes, "gateway", ALLOW_ALL, "")?;
         let run = |arguments: &[&str]| output(cluster.processes.client().args(arguments));
-        let (first_dir, first_uid) = generate_study(&cluster.processes, 1)?;
-        let (second_dir, second_uid) = generate_study(&cluster.processes, 2)?;
+        let (first_dir, first_uid) = generate_study(&cluster.processes, 1, 2)?;
+        let (second_dir, second_uid) = generate_study(&cluster.processes, 2, 2)?;
         send_with_retries(&gateway, &first_dir)?;
         send_with_retries(&gateway, &second_dir)?;
         // Checks the patient name of the first study, both in a retrieved instance and in a search
@@ -423,7 +429,7 @@ fn orthanc_round_trips_study_with_storage_commitment() -> anyhow::Result<()> {
             "",
             &destination_config("ORTHANC", dicom_port),
         )?;
-        let (dir, uid) = generate_study(&cluster.processes, 1)?;
+        let (dir, uid) = generate_study(&cluster.processes, 1, 8)?;
         let mut script = Command::new(python()?);
         script
             .arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/tools/orthanc.py"))

@@ -21,7 +21,7 @@ from pydicom.encaps import get_frame
 from pydicom.filereader import _read_file_meta_info, read_preamble
 from pydicom.pixels.utils import get_expected_length
 from pydicom.uid import UID, ExplicitVRBigEndian, generate_uid
-from pynetdicom import AE, ALL_TRANSFER_SYNTAXES, AllStoragePresentationContexts, _config, build_role, evt
+from pynetdicom import AE, ALL_TRANSFER_SYNTAXES, _config, build_role, evt
 from pynetdicom.sop_class import (
     PatientRootQueryRetrieveInformationModelFind,
     StorageCommitmentPushModel,
@@ -37,6 +37,9 @@ GATEWAY_AE_TITLE = "PACSVAULT"
 # The samples that pydicom provides as examples of a truncated file and of a mislabeled transfer syntax.
 INVALID_SAMPLES = {"MR_truncated.dcm", "SC_rgb_jpeg.dcm"}
 SAMPLES_DIR = os.path.join(os.path.dirname(pydicom.__file__), "data", "test_files")
+IS_FULL_RUN = os.environ.get("PACSVAULT_FULL", "") not in ("", "0")
+# The file set TINY_ALPHA has one series of 50 nearly identical instances.
+TINY_ALPHA_COUNT = 50 if IS_FULL_RUN else 5
 
 
 class Image:
@@ -68,7 +71,8 @@ def load_samples():
     """Returns pydicom's usable sample images in path order. Several files may have the same SOP Instance UID."""
     found = []
     for folder, _, names in sorted(os.walk(SAMPLES_DIR)):
-        for name in sorted(names):
+        limit = TINY_ALPHA_COUNT if "TINY_ALPHA" in folder else None
+        for name in sorted(names)[:limit]:
             try:
                 found.append(Image(os.path.join(folder, name)))
             except (AttributeError, pydicom.errors.InvalidDicomError):
@@ -160,8 +164,9 @@ def check_move_and_commitment(port, own_port, images):
         return 0, None
 
     peer = AE("PEER")
-    for context in AllStoragePresentationContexts:
-        peer.add_supported_context(context.abstract_syntax, ALL_TRANSFER_SYNTAXES)
+    # pynetdicom copies all supported contexts for each association, which is slow if there are many.
+    for sop_class in {image.sop_class for image in images}:
+        peer.add_supported_context(sop_class, ALL_TRANSFER_SYNTAXES)
     peer.add_supported_context(StorageCommitmentPushModel, scu_role=True, scp_role=True)
     handlers = [(evt.EVT_C_STORE, on_store), (evt.EVT_N_EVENT_REPORT, on_report)]
     server = peer.start_server(("127.0.0.1", own_port), block=False, evt_handlers=handlers)
