@@ -23,7 +23,9 @@ use pacsvault_model::{
     documents::{DELETE_MARKER, SCRATCH},
     wire::v1::{self, bucket_change::Kind},
 };
-use pacsvault_testkit::{TestCluster, assertions::ensure_contains, disk::corrupt_volume};
+use pacsvault_testkit::{
+    TestCluster, assertions::ensure_contains, disk::corrupt_volume, is_full_run,
+};
 use serde_json::Value;
 
 /// A cluster that is initialized and accessed through the CLI.
@@ -590,10 +592,11 @@ fn closed_pipe() -> anyhow::Result<Stdio> {
     Ok(std::io::pipe()?.1.into())
 }
 
-/// Stores thousands of valid files mixed with invalid ones. Every valid file must be stored, and
+/// Stores many valid files mixed with invalid ones. Every valid file must be stored, and
 /// every invalid file must be reported with a reason.
 fn check_mixed_valid_and_invalid_files(fixture: &Fixture) -> anyhow::Result<()> {
-    const VALID_FILE_COUNT: u32 = 3000;
+    // Both counts exceed one page of a listing. The larger one also exceeds one pack.
+    let valid_file_count: u32 = if is_full_run() { 3000 } else { 1050 };
     let dir = fixture.dir.join("mixed");
     fs::create_dir_all(dir.join("DICOM"))?;
     let valid_file = |number: u32| {
@@ -605,7 +608,7 @@ fn check_mixed_valid_and_invalid_files(fixture: &Fixture) -> anyhow::Result<()> 
             number,
         )
     };
-    for number in 1..=VALID_FILE_COUNT {
+    for number in 1..=valid_file_count {
         // The file names are not valid UTF-8.
         let name = [b"DICOM/IM\xe9".as_slice(), number.to_string().as_bytes()].concat();
         fs::write(dir.join(OsStr::from_bytes(&name)), valid_file(number))?;
@@ -660,7 +663,7 @@ fn check_mixed_valid_and_invalid_files(fixture: &Fixture) -> anyhow::Result<()> 
     let rows = parse_json_lines(&second_put)?;
     let counts = summary(&rows)?;
     anyhow::ensure!(
-        counts["files"] == VALID_FILE_COUNT
+        counts["files"] == valid_file_count
             && counts["failed"] == invalid_files.len()
             && counts["skipped"] == 4,
         "{counts}"
@@ -678,8 +681,8 @@ fn check_mixed_valid_and_invalid_files(fixture: &Fixture) -> anyhow::Result<()> 
             "{name}: {error}"
         );
     }
-    anyhow::ensure!(fixture.json_rows(&["ls", "1.2.3"])?.len() == VALID_FILE_COUNT as usize);
-    anyhow::ensure!(counts["already_stored"] == VALID_FILE_COUNT, "{counts}");
+    anyhow::ensure!(fixture.json_rows(&["ls", "1.2.3"])?.len() == valid_file_count as usize);
+    anyhow::ensure!(counts["already_stored"] == valid_file_count, "{counts}");
     anyhow::ensure!(
         rows.iter()
             .filter(|row| row["key"].is_string())
@@ -687,7 +690,7 @@ fn check_mixed_valid_and_invalid_files(fixture: &Fixture) -> anyhow::Result<()> 
     );
     let receipt_files = list_files(&receipts)?;
     anyhow::ensure!(
-        receipt_files.len() == VALID_FILE_COUNT as usize,
+        receipt_files.len() == valid_file_count as usize,
         "{} receipts",
         receipt_files.len()
     );
@@ -702,7 +705,11 @@ fn check_mixed_valid_and_invalid_files(fixture: &Fixture) -> anyhow::Result<()> 
             .arg("--ca")
             .arg(ca),
     )?;
-    // Text output must not pass escape sequences from file names to the terminal.
+    // Text output must not pass escape sequences from file names to the terminal. A few valid
+    // files are enough for this check.
+    for path in list_files(&dir.join("DICOM"))?.iter().skip(10) {
+        fs::remove_file(path)?;
+    }
     let text_output = fixture
         .cluster
         .processes
