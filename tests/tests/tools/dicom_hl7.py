@@ -36,6 +36,8 @@ ENDPOINTS = json.loads(sys.argv[1])
 WEB_URL = ENDPOINTS["web"] + "/dicom-web"
 WEB = DICOMwebClient(WEB_URL)
 TIMEOUT_S = 120
+# The gateway uses plain HTTP. Without `verify=False`, every request would load the CA certificates.
+HTTP_OPTIONS = {"trust_env": False, "verify": False, "timeout": TIMEOUT_S}
 STORAGE_CLASSES = [CTImageStorage, KeyObjectSelectionDocumentStorage]
 CONTROL_IDS = itertools.count(1)
 
@@ -132,7 +134,7 @@ def stow(dataset):
     file = io.BytesIO()
     dataset.save_as(file, enforce_file_format=True)
     headers = {"Content-Type": "application/dicom"}
-    return httpx.post(f"{WEB_URL}/studies", content=file.getvalue(), headers=headers, trust_env=False, timeout=TIMEOUT_S)
+    return httpx.post(f"{WEB_URL}/studies", content=file.getvalue(), headers=headers, **HTTP_OPTIONS)
 
 
 def query(dataset, level="STUDY", **keys):
@@ -224,7 +226,7 @@ def rejected_instance_is_absent_from_every_service():
     for dataset, expected_status in [(kept, 200), (rejected, 404)]:
         url = f"{WEB_URL}/studies/{kept.StudyInstanceUID}/series/{kept.SeriesInstanceUID}/instances/{dataset.SOPInstanceUID}"
         for resource in ["", "/metadata", "/frames/1", "/rendered"]:
-            response = httpx.get(url + resource, trust_env=False, timeout=TIMEOUT_S)
+            response = httpx.get(url + resource, **HTTP_OPTIONS)
             assert response.status_code == expected_status, (resource, response)
 
     response = stow(rejected)
@@ -364,7 +366,7 @@ def patient_of(dataset):
 
 
 def message_count(result):
-    metrics = httpx.get(f"http://{ENDPOINTS['ops']}/metrics", trust_env=False, timeout=TIMEOUT_S).text
+    metrics = httpx.get(f"http://{ENDPOINTS['ops']}/metrics", **HTTP_OPTIONS).text
     return int(re.search(rf'pacsvault_gateway_hl7_messages_total{{result="{result}"}} (\d+)', metrics)[1])
 
 

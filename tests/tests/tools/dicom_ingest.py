@@ -54,6 +54,8 @@ PORT = int(sys.argv[2])
 WEB_URL = sys.argv[3] + "/dicom-web"
 OWN_PORT = int(sys.argv[4])
 TIMEOUT_S = 120
+# The gateway uses plain HTTP. Without `verify=False`, every request would load the CA certificates.
+HTTP_OPTIONS = {"trust_env": False, "verify": False, "timeout": TIMEOUT_S}
 PENDING = 0xFF00
 LONG_UID = "1.2." + "3" * 68
 
@@ -127,7 +129,7 @@ def store(*files):
 
 def stow(file):
     headers = {"Content-Type": "application/dicom"}
-    return httpx.post(f"{WEB_URL}/studies", content=file.content, headers=headers, trust_env=False, timeout=TIMEOUT_S)
+    return httpx.post(f"{WEB_URL}/studies", content=file.content, headers=headers, **HTTP_OPTIONS)
 
 
 def stow_failure_reason(file):
