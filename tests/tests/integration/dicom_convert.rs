@@ -38,7 +38,7 @@ fn run_cases(cases: &[&str]) -> anyhow::Result<()> {
 }
 
 #[test]
-fn transcoded_instances_match_independent_decoders() -> anyhow::Result<()> {
+fn converted_images_match_independent_implementations() -> anyhow::Result<()> {
     run_cases(&[
         "decoded_pixels_match_dcmtk",
         "native_syntaxes_keep_every_value",
@@ -46,12 +46,6 @@ fn transcoded_instances_match_independent_decoders() -> anyhow::Result<()> {
         "long_loop_reaches_a_peer_without_jpeg",
         "instance_can_exceed_the_conversion_memory",
         "late_failure_aborts_the_transfer",
-    ])
-}
-
-#[test]
-fn rendered_images_match_independent_renderers() -> anyhow::Result<()> {
-    run_cases(&[
         "grayscale_matches_dcmtk",
         "functional_groups_apply_to_their_frames",
         "padding_is_black",

@@ -30,6 +30,7 @@ fn run_cases(cases: &[&str]) -> anyhow::Result<()> {
 #[test]
 fn operations_on_patients_affect_exactly_one_person() -> anyhow::Result<()> {
     run_cases(&[
+        "viewer_sees_changes_to_buffered_images",
         "merge_is_a_standing_rule",
         "update_changes_all_studies",
         "shared_id_is_ambiguous",
@@ -37,11 +38,6 @@ fn operations_on_patients_affect_exactly_one_person() -> anyhow::Result<()> {
         "erased_study_is_flagged_when_it_returns",
         "hold_follows_the_patient",
     ])
-}
-
-#[test]
-fn reading_ahead_does_not_hide_changes_from_a_viewer() -> anyhow::Result<()> {
-    run_cases(&["viewer_sees_changes_to_buffered_images"])
 }
 
 #[test]

@@ -371,3 +371,4 @@ if __name__ == "__main__":
     PEER_PORT = int(sys.argv[3])
     for case in sys.argv[4:]:
         globals()[case]()
+        print(f"passed: {case}")
