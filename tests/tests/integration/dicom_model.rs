@@ -10,12 +10,13 @@ use pacsvault_testkit::{TestCluster, is_full_run, python, run_gateway_script, te
 const TMP: &str = env!("CARGO_TARGET_TMPDIR");
 
 /// Each sequence has about 40 steps, and kills the leader once. `PACSVAULT_FULL=1` selects more
-/// sequences.
+/// sequences, and more frequent comparisons.
 #[test]
 fn every_protocol_matches_the_identity_model_across_failover() -> anyhow::Result<()> {
     let python = python()?;
     let seed = test_seed();
     let sequence_count = if is_full_run() { 10 } else { 1 };
+    let steps_per_comparison = if is_full_run() { 5 } else { 10 };
     TestCluster::start(TMP, 3, 1)?.run(|cluster| {
         let processes = &cluster.processes;
         let ports = free_ports(1)?;
@@ -29,6 +30,10 @@ fn every_protocol_matches_the_identity_model_across_failover() -> anyhow::Result
             .arg(&processes.dir)
             .args(processes.pids().iter().map(u32::to_string))
             .env("MODEL_SEED", seed.to_string())
+            .env(
+                "MODEL_STEPS_PER_COMPARISON",
+                steps_per_comparison.to_string(),
+            )
             .env("MODEL_SEQUENCES", sequence_count.to_string());
         eprint!("{}", output(&mut command)?);
         Ok(())

@@ -1,7 +1,7 @@
 """Applies random identity changes to a cluster, and compares every protocol with the model in identity_model.py.
 
 The arguments are the same as for governance.py. The scenario `random_sequences` also reads the environment variables
-MODEL_SEED and MODEL_SEQUENCES.
+MODEL_SEED, MODEL_SEQUENCES and MODEL_STEPS_PER_COMPARISON.
 """
 
 import email
@@ -50,7 +50,6 @@ os.environ["PACSVAULT_GATEWAY_URL"] = WEB
 
 PATIENT_KEYWORDS = ["PatientID", "IssuerOfPatientID", "PatientName", "PatientBirthDate", "PatientSex"]
 REASON_CODES = ["quality", "patient-safety", "incorrect-worklist-entry", "retention-expired"]
-STEPS_PER_COMPARISON = 5
 STUDY_COUNT = 6
 OUT_OF_RESOURCES = 0xA700
 PENDING_STATUSES = (0xFF00, 0xFF01)
@@ -478,6 +477,7 @@ class Failover:
 
 def random_sequences():
     rng = random.Random(int(os.environ["MODEL_SEED"]))
+    steps_per_comparison = int(os.environ["MODEL_STEPS_PER_COMPARISON"])
     run_cli("access grant web/anonymous auditor")
     peer = Peer()
     failover = Failover()
@@ -498,7 +498,7 @@ def random_sequences():
                     failover.kill_leader()
                     protocols.compare()
                     failover.restart()
-                elif position % STEPS_PER_COMPARISON == 0 or position == len(steps):
+                elif position % steps_per_comparison == 0 or position == len(steps):
                     protocols.compare()
         except Exception as error:
             error.add_note("\n  ".join([f"The steps of sequence {number} were:", *history]))
