@@ -130,41 +130,70 @@ fn with_site(test: impl FnOnce(&Site<'_>) -> anyhow::Result<()>) -> anyhow::Resu
     })
 }
 
+/// The cases share a cluster, and each uses its own study. The first two require an empty queue.
+/// The third leaves a quarantined entry, and the last leaves a pending one.
 #[test]
-fn entry_is_forwarded_from_the_intact_parts_of_its_copies() -> anyhow::Result<()> {
+fn entries_are_forwarded_only_when_it_is_safe() -> anyhow::Result<()> {
     with_site(|site| {
-        let runtime = &site.cluster.runtime;
-        let content: Vec<u8> = (0..251).cycle().take(5 << 19).collect();
-        let id = site.enqueue(KEY, &content)?;
-        wait_for_check(site.cluster, "forward-queue", "warning")?;
-        let dir = &site.cluster.processes.dir;
-        fs::remove_file(dir.join(format!("a1/data/queue/{id}.0.main")))?;
-        fs::write(dir.join(format!("a2/data/queue/{id}.1.main")), "corrupt")?;
-        let instance = runtime.block_on(site.queue.find(&KEY.parse()?))?;
-        let instance = instance.context("the instance is not listed")?;
-        let mut reader = site.queue.read(&instance, 7, None);
-        let mut pieces = Vec::from_iter(runtime.block_on(reader.try_next())?);
-
-        ensure!(site.forward()? == 1);
-        ensure!(site.admin("queue list --json")?.trim().is_empty());
-        // The read that began in the queue continues from the stored version.
-        pieces.extend(runtime.block_on(reader.try_collect::<Vec<Bytes>>())?);
-        ensure!(pieces.concat() == content[7..], "the content has changed");
-        let stored = runtime.block_on(site.client.lookup(&instance.key, None))?;
-        ensure!(stored.origin.on_behalf_of == "ae/CT1");
-        wait_for_check(site.cluster, "forward-queue", "ok").map(drop)
+        entry_is_forwarded_from_the_intact_parts_of_its_copies(site)
+            .context("entry_is_forwarded_from_the_intact_parts_of_its_copies")?;
+        discard_is_audited(site).context("discard_is_audited")?;
+        entry_does_not_restore_a_deleted_instance(site)
+            .context("entry_does_not_restore_a_deleted_instance")?;
+        entry_is_kept_unless_the_catalog_has_its_content(site)
+            .context("entry_is_kept_unless_the_catalog_has_its_content")
     })
 }
 
-#[test]
-fn entry_is_kept_unless_the_catalog_has_its_content() -> anyhow::Result<()> {
-    with_site(|site| {
-        site.store(KEY, "other")?;
-        let id = site.enqueue(KEY, b"queued")?;
-        let result = site.forward_to(&FaultyDestination);
-        ensure!(result.is_err_and(|error| error.code == ErrorCode::Conflict));
-        site.expect_failure(&format!("queue discard {id} --yes"), "PV-QUEUE-PENDING")
-    })
+fn entry_is_forwarded_from_the_intact_parts_of_its_copies(site: &Site<'_>) -> anyhow::Result<()> {
+    let runtime = &site.cluster.runtime;
+    let content: Vec<u8> = (0..251).cycle().take(5 << 19).collect();
+    let id = site.enqueue(KEY, &content)?;
+    wait_for_check(site.cluster, "forward-queue", "warning")?;
+    let dir = &site.cluster.processes.dir;
+    fs::remove_file(dir.join(format!("a1/data/queue/{id}.0.main")))?;
+    fs::write(dir.join(format!("a2/data/queue/{id}.1.main")), "corrupt")?;
+    let instance = runtime.block_on(site.queue.find(&KEY.parse()?))?;
+    let instance = instance.context("the instance is not listed")?;
+    let mut reader = site.queue.read(&instance, 7, None);
+    let mut pieces = Vec::from_iter(runtime.block_on(reader.try_next())?);
+
+    ensure!(site.forward()? == 1);
+    ensure!(site.admin("queue list --json")?.trim().is_empty());
+    // The read that began in the queue continues from the stored version.
+    pieces.extend(runtime.block_on(reader.try_collect::<Vec<Bytes>>())?);
+    ensure!(pieces.concat() == content[7..], "the content has changed");
+    let stored = runtime.block_on(site.client.lookup(&instance.key, None))?;
+    ensure!(stored.origin.on_behalf_of == "ae/CT1");
+    wait_for_check(site.cluster, "forward-queue", "ok").map(drop)
+}
+
+fn discard_is_audited(site: &Site<'_>) -> anyhow::Result<()> {
+    let key = "main/1.2/1.2.1/1.2.1.1";
+    let id = site.enqueue(key, b"queued")?;
+    site.store(key, "newer")?;
+    site.expect_quarantine(ErrorCode::ChangedWhileQueued)?;
+    site.admin(&format!("queue discard {id} --yes"))?;
+    ensure!(site.admin("queue list --json")?.trim().is_empty());
+    let records = site.admin("audit show --action queue-discard --json")?;
+    ensure_contains(&records, &[id.to_string().as_str()])
+}
+
+fn entry_does_not_restore_a_deleted_instance(site: &Site<'_>) -> anyhow::Result<()> {
+    let key = "main/1.3/1.3.1/1.3.1.1";
+    site.enqueue(key, b"same")?;
+    site.store(key, "same")?;
+    site.admin(&format!("object delete {key} --yes"))?;
+    site.expect_quarantine(ErrorCode::ChangedWhileQueued)
+}
+
+fn entry_is_kept_unless_the_catalog_has_its_content(site: &Site<'_>) -> anyhow::Result<()> {
+    let key = "main/1.4/1.4.1/1.4.1.1";
+    site.store(key, "other")?;
+    let id = site.enqueue(key, b"queued")?;
+    let result = site.forward_to(&FaultyDestination);
+    ensure!(result.is_err_and(|error| error.code == ErrorCode::Conflict));
+    site.expect_failure(&format!("queue discard {id} --yes"), "PV-QUEUE-PENDING")
 }
 
 #[test]
@@ -181,29 +210,6 @@ fn conflicting_entry_waits_for_a_curator() -> anyhow::Result<()> {
         site.admin(&format!("queue retry {id}"))?;
         site.expect_quarantine(ErrorCode::ReplacementDenied)?;
         site.expect_failure(&format!("queue discard {id} --yes"), "PV-LEGAL-HOLD")
-    })
-}
-
-#[test]
-fn discard_is_audited() -> anyhow::Result<()> {
-    with_site(|site| {
-        let id = site.enqueue(KEY, b"queued")?;
-        site.store(KEY, "newer")?;
-        site.expect_quarantine(ErrorCode::ChangedWhileQueued)?;
-        site.admin(&format!("queue discard {id} --yes"))?;
-        ensure!(site.admin("queue list --json")?.trim().is_empty());
-        let records = site.admin("audit show --action queue-discard --json")?;
-        ensure_contains(&records, &[id.to_string().as_str()])
-    })
-}
-
-#[test]
-fn entry_does_not_restore_a_deleted_instance() -> anyhow::Result<()> {
-    with_site(|site| {
-        site.enqueue(KEY, b"same")?;
-        site.store(KEY, "same")?;
-        site.admin(&format!("object delete {KEY} --yes"))?;
-        site.expect_quarantine(ErrorCode::ChangedWhileQueued)
     })
 }
 
