@@ -49,7 +49,8 @@ RESUME_LIMIT_S = 10
 FAILURE_LIMIT_S = 2
 REQUEST_TIMEOUT_S = 30
 RECOVERY_TIMEOUT_S = 90
-LOAD_INTERVAL_S = 0.25
+LOAD_INTERVAL_S = 0.25 if os.environ.get("PACSVAULT_FULL") else 0.5
+PROBE_INTERVAL_S = 0.25
 QUEUE_BYTES = 32 << 20
 SUCCESS = 0
 OUT_OF_RESOURCES = 0xA700
@@ -244,8 +245,9 @@ class Scenario:
 
     def run(self):
         self.store_earlier_studies()
-        actions = (self.send_next_image, self.view_study, self.probe_readiness)
-        load = [self.pool.submit(self.repeat, action) for action in actions]
+        actions = (self.send_next_image, self.view_study)
+        load = [self.pool.submit(self.repeat, action, LOAD_INTERVAL_S) for action in actions]
+        load.append(self.pool.submit(self.repeat, self.probe_readiness, PROBE_INTERVAL_S))
         for study in (VIEWED, PRIOR):
             self.check(self.testbed.wait_until_cached, study, self.site)
 
@@ -320,12 +322,12 @@ class Scenario:
 
     # The load, which runs during every fault
 
-    def repeat(self, action):
+    def repeat(self, action, interval_s):
         for number in itertools.count():
             # pynetdicom raises RuntimeError if the association has just been lost.
             with contextlib.suppress(OSError, RuntimeError, http.client.HTTPException):
                 action(number)
-            if self.load_stopped.wait(LOAD_INTERVAL_S):
+            if self.load_stopped.wait(interval_s):
                 return
 
     def send_next_image(self, number):
