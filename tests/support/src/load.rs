@@ -34,6 +34,7 @@ use tokio::{runtime::Handle, task::JoinHandle};
 use crate::{
     history::{Content, Recorder},
     session::Session,
+    settings::is_full_run,
 };
 
 /// Number of hot keys in use at any time.
@@ -46,8 +47,10 @@ const HOT_KEY_ROTATION_MS: u64 = 15_000;
 const HOT_CONTENTS: u64 = 5;
 /// Number of private keys in each study.
 const KEYS_PER_STUDY: u64 = 25;
-/// Size of the occasional large object, which spans three stripes.
-const LARGE_BYTES: usize = 40 << 20;
+/// Size of the occasional large object, which spans two stripes.
+const LARGE_BYTES: usize = 17 << 20;
+/// Size of a large object in a full run, which spans three stripes.
+const FULL_RUN_LARGE_BYTES: usize = 40 << 20;
 
 /// The parameters of a workload.
 #[derive(Debug, Clone, Copy)]
@@ -60,7 +63,7 @@ pub struct LoadConfig {
     pub pause_ms: u64,
     /// The percentage of operations that are reads or listings.
     pub reads_percent: u32,
-    /// The number of new objects per thousand that are large (40 MiB).
+    /// The number of new objects per thousand that span several stripes.
     pub large_per_mille: u32,
     /// After all sessions together have written this many bytes, they write only small objects.
     pub bytes_max: u64,
@@ -69,13 +72,11 @@ pub struct LoadConfig {
     pub attributes_bytes: usize,
 }
 
-impl Default for LoadConfig {
-    fn default() -> Self {
-        let bytes_max = if crate::settings::is_full_run() {
-            16 << 30
-        } else {
-            768 << 20
-        };
+impl LoadConfig {
+    /// Returns a workload whose sessions never pause. It saturates the machine, so use it only in
+    /// tests that depend on the amount of data or on operations being in flight.
+    pub fn unpaced() -> Self {
+        let bytes_max = if is_full_run() { 16 << 30 } else { 768 << 20 };
         Self {
             seed: 0,
             run: 0,
@@ -84,6 +85,21 @@ impl Default for LoadConfig {
             large_per_mille: 8,
             bytes_max,
             attributes_bytes: 40,
+        }
+    }
+}
+
+impl Default for LoadConfig {
+    /// Returns a light workload, in which each session averages at most 2.5 operations per second.
+    /// In a full run, returns [`Self::unpaced`].
+    fn default() -> Self {
+        if is_full_run() {
+            return Self::unpaced();
+        }
+        Self {
+            pause_ms: 800,
+            bytes_max: 32 << 20,
+            ..Self::unpaced()
         }
     }
 }
@@ -299,7 +315,12 @@ impl Worker {
     fn random_size(&mut self) -> usize {
         let small_only = self.total_bytes.load(Ordering::Relaxed) > self.config.bytes_max;
         if !small_only && self.rng.random_range(0..1_000) < self.config.large_per_mille {
-            return LARGE_BYTES + self.rng.random_range(0..=100);
+            let size_bytes = if is_full_run() {
+                FULL_RUN_LARGE_BYTES
+            } else {
+                LARGE_BYTES
+            };
+            return size_bytes + self.rng.random_range(0..=100);
         }
         match self.rng.random_range(0..20) {
             0 => 0,

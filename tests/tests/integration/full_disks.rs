@@ -46,21 +46,21 @@ fn full_volume_disk_is_tolerated() -> anyhow::Result<()> {
     cluster.processes.start(|_| true)?;
     cluster.initialize()?;
     Scenario::new(cluster)?.run(|scenario| {
-        scenario.start_load(LoadConfig {
-            bytes_max: 4 << 30,
-            ..LoadConfig::default()
-        });
+        scenario.start_load(LoadConfig::default());
         // Store some data, and then fill the rest of the disk as another application would.
         scenario
             .load()
             .wait_for_acks(100, WAIT_TIMEOUT, "before the disk is full")?;
         let filler_bytes = scenario.cluster.disks[0].fill()?;
         eprintln!("filled the remaining {} MiB", filler_bytes >> 20);
-        scenario
-            .load()
-            .wait_for_acks(50, WAIT_TIMEOUT, "with a full disk")?;
         // Segments are preallocated, so the node reports the full disk only after it has used up
-        // its existing segments.
+        // its existing segments. Frequent large objects shorten the wait.
+        scenario.stop_load()?;
+        scenario.start_load(LoadConfig {
+            large_per_mille: 60,
+            bytes_max: 4 << 30,
+            ..LoadConfig::default()
+        });
         scenario
             .cluster
             .wait_until(WAIT_TIMEOUT, "c1 to report that its disk is full", || {
@@ -68,6 +68,11 @@ fn full_volume_disk_is_tolerated() -> anyhow::Result<()> {
                 let volume = status.volumes.first().context("c1 has a volume")?;
                 Ok(volume.state != VolumeState::Up && !volume.reason.is_empty())
             })?;
+        scenario.stop_load()?;
+        scenario.start_load(LoadConfig::default());
+        scenario
+            .load()
+            .wait_for_acks(50, WAIT_TIMEOUT, "with a full disk")?;
         scenario.stop_load()?;
         scenario.check_all()?;
         // The node must detect the freed space without any writes, and must find the same shards
@@ -94,7 +99,7 @@ fn metadata_heavy_load() -> LoadConfig {
         bytes_max: 32 << 20,
         large_per_mille: 0,
         attributes_bytes: 15 << 10,
-        ..LoadConfig::default()
+        ..LoadConfig::unpaced()
     }
 }
 

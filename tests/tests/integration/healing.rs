@@ -26,16 +26,20 @@ const TMP: &str = env!("CARGO_TARGET_TMPDIR");
 const HEAL_TIMEOUT: Duration = Duration::from_secs(300);
 
 fn start_scenario() -> anyhow::Result<Scenario> {
-    start_scenario_with(FAST_HEALING_CONFIG)
+    start_scenario_with(FAST_HEALING_CONFIG, LoadConfig::default())
 }
 
-fn start_scenario_with(node_config: &str) -> anyhow::Result<Scenario> {
-    let load_config = LoadConfig {
-        bytes_max: 192 << 20,
+fn start_scenario_with(node_config: &str, load_config: LoadConfig) -> anyhow::Result<Scenario> {
+    Scenario::start_with_load(TMP, 3, 2, node_config, limit_size(load_config))
+}
+
+/// Limits a workload to an amount of data that fits on the small volumes.
+fn limit_size(load_config: LoadConfig) -> LoadConfig {
+    LoadConfig {
+        bytes_max: load_config.bytes_max.min(192 << 20),
         large_per_mille: 4,
-        ..LoadConfig::default()
-    };
-    Scenario::start_with_load(TMP, 3, 2, node_config, load_config)
+        ..load_config
+    }
 }
 
 /// Returns the name of a node that is not the leader.
@@ -197,7 +201,7 @@ fn corruption_within_parity_limit_is_repaired() -> anyhow::Result<()> {
             r#"urgent_repair_after = "5min""#,
         )
         .replace(r#"down_after = "4s""#, r#"down_after = "5min""#);
-    start_scenario_with(&node_config)?.run(|scenario| {
+    start_scenario_with(&node_config, LoadConfig::unpaced())?.run(|scenario| {
         scenario.load().run_for(load_duration(3));
         scenario.stop_load()?;
         // Corrupt both nodes of one site. Together they store at most two shards of each stripe,
@@ -270,8 +274,11 @@ fn corruption_within_parity_limit_is_repaired() -> anyhow::Result<()> {
 
 #[test]
 fn repair_resumes_after_cluster_restart() -> anyhow::Result<()> {
-    start_scenario()?.run(|scenario| {
+    start_scenario_with(FAST_HEALING_CONFIG, LoadConfig::unpaced())?.run(|scenario| {
+        // Store enough data for the restarts to interrupt the repair.
         scenario.load().run_for(load_duration(4));
+        scenario.stop_load()?;
+        scenario.start_load(limit_size(LoadConfig::default()));
         let follower = pick_follower(scenario)?;
         scenario
             .cluster

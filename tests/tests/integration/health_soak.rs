@@ -41,7 +41,7 @@ fn heavy_load_raises_no_warning() -> anyhow::Result<()> {
         let recorder = Arc::new(Recorder::new(Instant::now(), &history_path)?);
         let config = LoadConfig {
             seed: test_seed(),
-            ..LoadConfig::default()
+            ..LoadConfig::unpaced()
         };
         let load = Load::start(cluster.runtime.handle(), clients, &recorder, config);
         script.arg(&gateway.web_url).arg(duration_s.to_string());

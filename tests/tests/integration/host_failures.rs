@@ -27,6 +27,15 @@ fn start_scenario() -> anyhow::Result<Scenario> {
     Scenario::new(cluster)
 }
 
+/// Returns a workload that writes enough for the volumes to need new segments.
+fn segment_filling_load() -> LoadConfig {
+    LoadConfig {
+        large_per_mille: 20,
+        bytes_max: 4 << 30,
+        ..LoadConfig::unpaced()
+    }
+}
+
 /// Limits each node to the file descriptors that it has open plus `headroom`. If `headroom` is
 /// `None`, sets the limit to 4,096.
 fn set_open_file_limit(cluster: &TestCluster, headroom: Option<usize>) -> anyhow::Result<()> {
@@ -68,10 +77,7 @@ fn ensure_healthy(cluster: &TestCluster) -> anyhow::Result<bool> {
 #[test]
 fn volumes_recover_from_descriptor_exhaustion_and_fencing() -> anyhow::Result<()> {
     start_scenario()?.run(|scenario| {
-        scenario.start_load(LoadConfig {
-            bytes_max: 4 << 30,
-            ..LoadConfig::default()
-        });
+        scenario.start_load(segment_filling_load());
         scenario
             .load()
             .wait_for_acks(50, TIMEOUT, "before descriptors run out")?;
@@ -188,10 +194,7 @@ fn volumes_recover_from_descriptor_exhaustion_and_fencing() -> anyhow::Result<()
 #[test]
 fn node_never_writes_to_mount_point_of_detached_disk() -> anyhow::Result<()> {
     start_scenario()?.run(|scenario| {
-        scenario.start_load(LoadConfig {
-            bytes_max: 4 << 30,
-            ..LoadConfig::default()
-        });
+        scenario.start_load(segment_filling_load());
         scenario
             .load()
             .wait_for_acks(20, TIMEOUT, "with all disks")?;

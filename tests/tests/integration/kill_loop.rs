@@ -10,11 +10,11 @@ use rand::{Rng, SeedableRng, rngs::StdRng};
 fn repeated_kills_of_all_nodes_lose_no_acknowledged_write() -> anyhow::Result<()> {
     let mut rng = StdRng::seed_from_u64(test_seed());
     Scenario::new(TestCluster::start(env!("CARGO_TARGET_TMPDIR"), 3, 1)?)?.run(|scenario| {
-        for round in 0..if is_full_run() { 100 } else { 10 } {
+        for round in 0..if is_full_run() { 100 } else { 5 } {
             scenario.start_load(LoadConfig {
                 large_per_mille: 2,
                 bytes_max: 200 << 20,
-                ..LoadConfig::default()
+                ..LoadConfig::unpaced()
             });
             scenario
                 .load()

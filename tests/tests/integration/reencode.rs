@@ -17,6 +17,7 @@ use pacsvault_ports::peer::ListScope;
 use pacsvault_testkit::{
     LoadConfig, Operator, Scenario, WAIT_TIMEOUT,
     inventory::Inventory,
+    is_full_run,
     scenario::{FAST_HEALING_CONFIG, load_duration},
 };
 
@@ -33,6 +34,8 @@ fn start_scenario() -> anyhow::Result<Scenario> {
     let load_config = LoadConfig {
         bytes_max: 128 << 20,
         large_per_mille: 4,
+        // Every session must write often enough for the studies in `STUDIES` to have content.
+        pause_ms: if is_full_run() { 0 } else { 200 },
         ..LoadConfig::default()
     };
     Scenario::start_with_load(TMP, 3, 2, FAST_HEALING_CONFIG, load_config)
