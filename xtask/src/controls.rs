@@ -35,8 +35,7 @@ configuration, your procedures and the laws that apply to you. pacsvault is pre-
 // The names of the tests that the controls cite.
 const AUTHORIZATION: &str = "authorization_is_consistent_across_interfaces";
 const USER_AUTHENTICATION: &str = "users_can_use_mfa_approval_and_emergency_access";
-const PEER_CERTIFICATE: &str = "certificate_cannot_use_the_ae_title_of_another_peer";
-const PEER_ADDRESS: &str = "peer_is_limited_to_its_addresses_and_operations";
+const PEER_AUTHENTICATION: &str = "dimse_endpoint_withstands_hostile_peers";
 const AUDIT: &str = "audit_log_is_complete_and_tamper_evident";
 const SYSLOG: &str = "rsyslog_receives_all_records_despite_outages";
 const ERASURE: &str = "retention_and_patient_erasure_are_enforced";
@@ -71,7 +70,7 @@ const CONTROLS: &[(&str, &str, &[&str])] = &[
         "HIPAA 164.312(a)(2)(i) unique user identification",
         "Users sign in with OpenID Connect, and audit records identify them. DIMSE clients are \
          identified as systems, by an AE title that is bound to an address or a certificate",
-        &[USER_AUTHENTICATION, PEER_CERTIFICATE, PEER_ADDRESS],
+        &[USER_AUTHENTICATION, PEER_AUTHENTICATION],
     ),
     (
         "HIPAA 164.312(a)(2)(ii) emergency access",

@@ -34,23 +34,8 @@ fn retention_and_patient_erasure_are_enforced() -> anyhow::Result<()> {
 }
 
 #[test]
-fn sender_cannot_replace_the_pixels_of_a_held_study() -> anyhow::Result<()> {
-    run_gateway_script(
-        env!("CARGO_TARGET_TMPDIR"),
-        "governance",
-        "held_study_replacement",
-        1,
-    )
-}
-
-#[test]
-fn checksum_collision_cannot_reassign_an_instance() -> anyhow::Result<()> {
-    run_gateway_script(
-        env!("CARGO_TARGET_TMPDIR"),
-        "governance",
-        "forged_resend",
-        1,
-    )
+fn sender_cannot_replace_or_reassign_an_instance() -> anyhow::Result<()> {
+    run_case("forged_instances")
 }
 
 #[test]

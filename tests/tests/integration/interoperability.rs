@@ -40,7 +40,7 @@ fn store_object(
 fn python_client_finds_and_reads_study() -> anyhow::Result<()> {
     TestCluster::start(TMP, 3, 1)?.run(|cluster| {
         let python = python()?;
-        let (key, content, _) = store_object(cluster, 20 << 20)?;
+        let (key, content, _) = store_object(cluster, 17 << 20)?;
         let pki = cluster.processes.pki_dir();
         let download = cluster.processes.dir.join("read");
         let tools = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/tools");
@@ -69,7 +69,7 @@ fn python_client_finds_and_reads_study() -> anyhow::Result<()> {
             &[
                 "pacsvault.v1.Archive",
                 "pacsvault.v1.Admin",
-                "announced 20971520",
+                "announced 17825792",
             ],
         )?;
         ensure_contains(&text, &["missing NOT_FOUND", "1.2.3.404 not found"])?;
@@ -106,8 +106,8 @@ fn python_client_finds_and_reads_study() -> anyhow::Result<()> {
             Command::new(&python)
                 .arg(tools.join("decrypt.py"))
                 .arg(vectors),
-        )
-        .map(drop)
+        )?;
+        extract_pack_from_volumes(cluster, &content)
     })
 }
 
@@ -149,26 +149,23 @@ fn python_client_extracts_golden_pack() -> anyhow::Result<()> {
 }
 
 /// Unlike the golden pack, this pack comes from the current writer and has several content stripes.
-#[test]
-fn python_client_extracts_pack_from_volumes() -> anyhow::Result<()> {
-    TestCluster::start(TMP, 3, 1)?.run(|cluster| {
-        let (_, content, _) = store_object(cluster, 17 << 20)?;
-        output(
-            cluster
-                .processes
-                .admin()
-                .args(["pack", "run", "--timeout", "120s"]),
-        )?;
-        let keyring = cluster.processes.pki_dir().join("keyring.toml");
-        // Compaction must not move records while the script reads the segment files.
-        cluster.processes.kill(|_| true)?;
-        let members = read_packs(&keyring, &cluster.processes.dir)?;
-        anyhow::ensure!(!members.is_empty(), "the volumes contain no pack");
-        for (name, extracted) in members {
-            anyhow::ensure!(extracted == content.bytes(), "{name} differs");
-        }
-        Ok(())
-    })
+/// The nodes are killed.
+fn extract_pack_from_volumes(cluster: &mut TestCluster, content: &Content) -> anyhow::Result<()> {
+    output(
+        cluster
+            .processes
+            .admin()
+            .args(["pack", "run", "--timeout", "120s"]),
+    )?;
+    let keyring = cluster.processes.pki_dir().join("keyring.toml");
+    // Compaction must not move records while the script reads the segment files.
+    cluster.processes.kill(|_| true)?;
+    let members = read_packs(&keyring, &cluster.processes.dir)?;
+    anyhow::ensure!(!members.is_empty(), "the volumes contain no pack");
+    for (name, extracted) in members {
+        anyhow::ensure!(extracted == content.bytes(), "{name} differs");
+    }
+    Ok(())
 }
 
 #[test]

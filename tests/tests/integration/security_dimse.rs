@@ -125,65 +125,90 @@ fn issue_modality_certificates(dir: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// A modality presents its own valid certificate together with the AE title of a peer in another
-/// tenant, and retrieves that tenant's images.
+/// The attacks share a gateway. The last one stores a storage commitment request, so it must follow
+/// the one that expects none.
 #[test]
-fn certificate_cannot_use_the_ae_title_of_another_peer() -> anyhow::Result<()> {
+fn dimse_endpoint_withstands_hostile_peers() -> anyhow::Result<()> {
     with_target(|target| {
-        for subject in ["gateway/demo", "ae/CLINIC"] {
-            target.admin(&format!(
-                "access grant {subject} reader writer --tenant clinic"
-            ))?;
-        }
-        target.attack("certificate_of_another_peer")
+        unlisted_ae_title_is_rejected_with_a_remedy(target).context("unlisted AE title")?;
+        peer_is_limited_to_its_addresses_and_operations(target)
+            .context("address and operations")?;
+        certificate_cannot_use_the_ae_title_of_another_peer(target).context("certificate")?;
+        proxy_header_is_accepted_only_from_a_trusted_proxy(target).context("PROXY header")?;
+        oversized_commitment_request_is_not_stored(target)
+            .context("oversized commitment request")?;
+        reused_uids_cannot_amplify_a_lookup(target).context("reused UIDs")?;
+        commitment_does_not_confirm_the_instance_of_another_sender(target)
+            .context("commitment for another sender")
+    })
+}
+
+/// An unknown system connects to a gateway with default settings, in order to store instances under
+/// the UIDs of an existing study.
+fn unlisted_ae_title_is_rejected_with_a_remedy(target: &Target<'_>) -> anyhow::Result<()> {
+    target.attack("unlisted_ae_title")?;
+    ensure_contains(
+        &fs::read_to_string(&target.gateway.log_path)?,
+        &[
+            r#"`ae_title = "STRANGER"`, `source_addresses = ["127.0.0.4"]`, `allow = ["store"]`"#,
+            "`pacsvault access grant ae/STRANGER writer --tenant main`",
+        ],
+    )?;
+    let description = "the rejection to be audited";
+    target.cluster.wait_until(WAIT_TIMEOUT, description, || {
+        let records = target.admin("audit show --json")?;
+        let mut records = records.lines();
+        Ok(records.any(|line| line.contains("ae/STRANGER") && line.contains("127.0.0.4")))
     })
 }
 
 /// A host on the network claims the AE title of a workstation and retrieves images. A peer that is
 /// configured only for storage commitment tries to query and retrieve.
-#[test]
-fn peer_is_limited_to_its_addresses_and_operations() -> anyhow::Result<()> {
-    with_target(|target| target.attack("ae_title_from_another_address"))
+fn peer_is_limited_to_its_addresses_and_operations(target: &Target<'_>) -> anyhow::Result<()> {
+    target.attack("ae_title_from_another_address")
 }
 
-/// An unknown system connects to a gateway with default settings, in order to store instances under
-/// the UIDs of an existing study.
-#[test]
-fn unlisted_ae_title_is_rejected_with_a_remedy() -> anyhow::Result<()> {
-    with_target(|target| {
-        target.attack("unlisted_ae_title")?;
-        ensure_contains(
-            &fs::read_to_string(&target.gateway.log_path)?,
-            &[
-                r#"`ae_title = "STRANGER"`, `source_addresses = ["127.0.0.4"]`, `allow = ["store"]`"#,
-                "`pacsvault access grant ae/STRANGER writer --tenant main`",
-            ],
-        )?;
-        let description = "the rejection to be audited";
-        target.cluster.wait_until(WAIT_TIMEOUT, description, || {
-            let records = target.admin("audit show --json")?;
-            let mut records = records.lines();
-            Ok(records.any(|line| line.contains("ae/STRANGER") && line.contains("127.0.0.4")))
-        })
-    })
+/// A modality presents its own valid certificate together with the AE title of a peer in another
+/// tenant, and retrieves that tenant's images.
+fn certificate_cannot_use_the_ae_title_of_another_peer(target: &Target<'_>) -> anyhow::Result<()> {
+    for subject in ["gateway/demo", "ae/CLINIC"] {
+        target.admin(&format!(
+            "access grant {subject} reader writer --tenant clinic"
+        ))?;
+    }
+    target.attack("certificate_of_another_peer")
 }
 
 /// A host sends a PROXY protocol header that names the address of a modality, either directly or
 /// through the trusted proxy.
-#[test]
-fn proxy_header_is_accepted_only_from_a_trusted_proxy() -> anyhow::Result<()> {
-    with_target(|target| target.attack("proxy_protocol"))
+fn proxy_header_is_accepted_only_from_a_trusted_proxy(target: &Target<'_>) -> anyhow::Result<()> {
+    target.attack("proxy_protocol")
 }
 
 /// A peer sends storage commitment requests with millions of items and disconnects. If they were
 /// stored, every gateway would load them again after each restart.
-#[test]
-fn oversized_commitment_request_is_not_stored() -> anyhow::Result<()> {
-    with_target(|target| {
-        target.attack("oversized_commitment_requests")?;
-        ensure!(target.pending_requests("")? == 0, "a request was stored");
-        Ok(())
-    })
+fn oversized_commitment_request_is_not_stored(target: &Target<'_>) -> anyhow::Result<()> {
+    target.attack("oversized_commitment_requests")?;
+    ensure!(target.pending_requests("")? == 0, "a request was stored");
+    Ok(())
+}
+
+/// A peer stores many instances with one SOP Instance UID and then repeats that UID in a request,
+/// so that the lookup would return far more records than the gateway has reserved memory for.
+fn reused_uids_cannot_amplify_a_lookup(target: &Target<'_>) -> anyhow::Result<()> {
+    target.attack("reused_uids")
+}
+
+/// A peer stores its own content under the UID that a modality is about to use. If the gateway
+/// confirmed that instance, the modality would delete the only copy of the genuine image.
+fn commitment_does_not_confirm_the_instance_of_another_sender(
+    target: &Target<'_>,
+) -> anyhow::Result<()> {
+    target.attack("commitment_for_another_sender")?;
+    ensure_contains(
+        &fs::read_to_string(&target.gateway.log_path)?,
+        &["ae/IMPOSTOR", "commitment_senders"],
+    )
 }
 
 /// A peer keeps sending valid storage commitment requests and never accepts their reports, in order
@@ -200,26 +225,6 @@ fn undelivered_commitment_requests_are_bounded_per_peer() -> anyhow::Result<()> 
             Ok(target.pending_requests("VIEWER/")? == 0)
         })
     })
-}
-
-/// A peer stores its own content under the UID that a modality is about to use. If the gateway
-/// confirmed that instance, the modality would delete the only copy of the genuine image.
-#[test]
-fn commitment_does_not_confirm_the_instance_of_another_sender() -> anyhow::Result<()> {
-    with_target(|target| {
-        target.attack("commitment_for_another_sender")?;
-        ensure_contains(
-            &fs::read_to_string(&target.gateway.log_path)?,
-            &["ae/IMPOSTOR", "commitment_senders"],
-        )
-    })
-}
-
-/// A peer stores many instances with one SOP Instance UID and then repeats that UID in a request,
-/// so that the lookup would return far more records than the gateway has reserved memory for.
-#[test]
-fn reused_uids_cannot_amplify_a_lookup() -> anyhow::Result<()> {
-    with_target(|target| target.attack("reused_uids"))
 }
 
 /// Runs `pacsvault security check`, and returns its exit code and its report.

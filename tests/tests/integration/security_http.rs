@@ -28,14 +28,10 @@ fn start_gateway(
     Ok(gateway)
 }
 
-/// Runs a case against a gateway with the default settings, and one that has a shared token, trusts
-/// a proxy at 127.0.0.2 and accepts Signature Version 2.
-fn run_case(case: &str) -> anyhow::Result<()> {
-    run_case_with_keys(case, "")
-}
-
-/// Like [`run_case`], but adds `keys` to the `[web]` and `[s3]` tables of the first gateway.
-fn run_case_with_keys(case: &str, keys: &str) -> anyhow::Result<()> {
+/// Runs `cases` in order against two gateways. The first has the default settings, and `keys` in its
+/// `[web]` and `[s3]` tables. The second has a shared token, trusts a proxy at 127.0.0.2 and accepts
+/// Signature Version 2.
+fn run_cases(cases: &[&str], keys: &str) -> anyhow::Result<()> {
     let python = python()?;
     TestCluster::start(env!("CARGO_TARGET_TMPDIR"), 3, 1)?.run(|cluster| {
         let processes = &cluster.processes;
@@ -47,60 +43,40 @@ fn run_case_with_keys(case: &str, keys: &str) -> anyhow::Result<()> {
         let _configured = start_gateway(processes, "configured", &web_keys, &s3_keys)?;
         let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/tools/security_http.py");
         let mut command = Command::new(python);
-        command.arg(script).arg(case);
+        command.arg(script).arg(cases.join(","));
         command.arg(&processes.bin_dir).arg(&processes.dir);
         eprint!("{}", output(&mut command)?);
         Ok(())
     })
 }
 
-/// The holder of an expired or limited S3 signature repeats, respells or rearranges parts of the
-/// request, to make it valid again or to select another operation such as removing a legal hold.
 #[test]
-fn s3_signature_cannot_be_revived_or_repurposed() -> anyhow::Result<()> {
-    run_case("s3_signatures")
-}
-
-/// A reverse proxy on the same host forwards requests that look as if they came from a local user.
-#[test]
-fn local_requests_need_credentials_by_default() -> anyhow::Result<()> {
-    run_case("local_requests")
-}
-
-/// An attacker reuses a session cookie after the sign-out, or sends requests from another site.
-#[test]
-fn browser_session_cannot_be_reused_or_forged() -> anyhow::Result<()> {
-    run_case("browser_sessions")
-}
-
-/// A client sends `X-Forwarded-For` to have its requests recorded under another address.
-#[test]
-fn audit_log_uses_forwarded_address_only_from_trusted_proxy() -> anyhow::Result<()> {
-    run_case("forwarded_addresses")
-}
-
-/// A client sends a credential that is larger than a node accepts, so that the node closes the
-/// connections that all clients of the gateway share.
-#[test]
-fn oversized_credentials_are_rejected_before_they_reach_a_node() -> anyhow::Result<()> {
-    run_case("oversized_credentials")
-}
-
-/// A writer stores a web page with a script, and sends its presigned URL to a user.
-#[test]
-fn responses_forbid_browsers_to_run_stored_scripts() -> anyhow::Result<()> {
-    run_case("stored_scripts")
+fn http_endpoints_withstand_hostile_clients() -> anyhow::Result<()> {
+    let cases = [
+        // A client sends `X-Forwarded-For` to have its requests recorded under another address.
+        "forwarded_addresses",
+        // An attacker reuses a session cookie after the sign-out, or sends requests from another site.
+        "browser_sessions",
+        // The holder of an expired or limited S3 signature repeats, respells or rearranges parts of the
+        // request, to make it valid again or to select another operation such as removing a legal hold.
+        "s3_signatures",
+        // A client sends a credential that is larger than a node accepts, so that the node closes the
+        // connections that all clients of the gateway share.
+        "oversized_credentials",
+        // A writer stores a web page with a script, and sends its presigned URL to a user.
+        "stored_scripts",
+        // A client that is not the API server asks the eviction webhook for the disruption lease.
+        "eviction_webhook",
+        // A reverse proxy on the same host forwards requests that look as if they came from a local user.
+        // This case deletes the token file, so it comes last.
+        "local_requests",
+    ];
+    run_cases(&cases, "")
 }
 
 /// A client without a certificate connects to HTTPS endpoints that require one.
 #[test]
 fn rejected_client_certificate_is_recorded_in_the_audit_log() -> anyhow::Result<()> {
     let tls = "tls = { cert = \"../pki/node-a1.pem\", key = \"../pki/node-a1.key\", client_ca = \"../pki/ca.pem\" }";
-    run_case_with_keys("rejected_certificates", tls)
-}
-
-/// A client that is not the API server asks the eviction webhook for the disruption lease.
-#[test]
-fn eviction_webhook_requires_its_token() -> anyhow::Result<()> {
-    run_case("eviction_webhook")
+    run_cases(&["rejected_certificates"], tls)
 }

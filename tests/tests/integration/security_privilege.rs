@@ -121,120 +121,129 @@ impl Attacker {
     }
 }
 
-/// The holder of a node certificate asks the nodes that have the keys to search and decrypt for it,
-/// both under its own name and in the name of the administrator.
 #[test]
-fn node_certificate_cannot_read_phi() -> anyhow::Result<()> {
+fn node_certificate_cannot_read_or_destroy_data() -> anyhow::Result<()> {
     TestCluster::start(TMP, 3, 1)?.run(|cluster| {
         store_study(cluster)?;
         let commit = store_document(cluster)?;
-        for arguments in [
-            "find PHANTOM".to_owned(),
-            "ls".to_owned(),
-            format!("study get {STUDY} --out stolen"),
-            format!("object get {DOCUMENT} --out stolen-note"),
-            format!("share create {STUDY} --gateway https://example.org --recipient thief --purpose treatment"),
-            "audit show".to_owned(),
-            "policy show".to_owned(),
-        ] {
-            let denial = ["PV-PERMISSION-DENIED", "node/c1 cannot"];
-            ensure_fails(run_as(cluster, "node-c1", &arguments), &denial).context(arguments)?;
-        }
-        run_as(cluster, "node-c1", "health --wait")?;
-
-        let attacker = Attacker::new(cluster, "c1")?;
-        let lookup = Request::Lookup(Lookup {
-            key: commit.key,
-            version: None,
-            freshness: Freshness::Linearizable,
-        });
-        // A node must not mistake its own certificate for one of its own components.
-        for node in ["a1", "c1"] {
-            ensure_denied(attacker.call(cluster, node, lookup.clone()), "node/c1")?;
-        }
-        let share = Share::try_from(v1::Share {
-            scope: format!("main/{STUDY}"),
-            digest: Bytes::copy_from_slice(&Digest::of(b"a chosen secret").0),
-            duration_ms: 60_000,
-            ..v1::Share::default()
-        })?;
-        let share = Command::from(GovernanceCommand::Share(Box::new(share)));
-        let (_, leader) = cluster.leader()?;
-        for origin in ["node/c1", "operator/admin"] {
-            let request = proposal(origin, share.clone())?;
-            ensure_denied(attacker.call(cluster, &leader, request), "cannot submit")?;
-        }
-        Ok(())
+        node_certificate_cannot_read_phi(cluster, &commit).context("reading")?;
+        node_certificate_cannot_destroy_data(cluster, &commit).context("destroying")
     })
+}
+
+/// The holder of a node certificate asks the nodes that have the keys to search and decrypt for it,
+/// both under its own name and in the name of the administrator.
+fn node_certificate_cannot_read_phi(
+    cluster: &TestCluster,
+    commit: &CommitRecord,
+) -> anyhow::Result<()> {
+    for arguments in [
+        "find PHANTOM".to_owned(),
+        "ls".to_owned(),
+        format!("study get {STUDY} --out stolen"),
+        format!("object get {DOCUMENT} --out stolen-note"),
+        format!(
+            "share create {STUDY} --gateway https://example.org --recipient thief --purpose treatment"
+        ),
+        "audit show".to_owned(),
+        "policy show".to_owned(),
+    ] {
+        let denial = ["PV-PERMISSION-DENIED", "node/c1 cannot"];
+        ensure_fails(run_as(cluster, "node-c1", &arguments), &denial).context(arguments)?;
+    }
+    run_as(cluster, "node-c1", "health --wait")?;
+
+    let attacker = Attacker::new(cluster, "c1")?;
+    let lookup = Request::Lookup(Lookup {
+        key: commit.key.clone(),
+        version: None,
+        freshness: Freshness::Linearizable,
+    });
+    // A node must not mistake its own certificate for one of its own components.
+    for node in ["a1", "c1"] {
+        ensure_denied(attacker.call(cluster, node, lookup.clone()), "node/c1")?;
+    }
+    let share = Share::try_from(v1::Share {
+        scope: format!("main/{STUDY}"),
+        digest: Bytes::copy_from_slice(&Digest::of(b"a chosen secret").0),
+        duration_ms: 60_000,
+        ..v1::Share::default()
+    })?;
+    let share = Command::from(GovernanceCommand::Share(Box::new(share)));
+    let (_, leader) = cluster.leader()?;
+    for origin in ["node/c1", "operator/admin"] {
+        let request = proposal(origin, share.clone())?;
+        ensure_denied(attacker.call(cluster, &leader, request), "cannot submit")?;
+    }
+    Ok(())
 }
 
 /// The holder of a member's certificate tries to delete an object, to take the other volumes out of
 /// service, and to record shard locations that do not store the shards.
-#[test]
-fn node_certificate_cannot_destroy_data() -> anyhow::Result<()> {
-    TestCluster::start(TMP, 3, 1)?.run(|cluster| {
-        let commit = store_document(cluster)?;
-        let layout = cluster.layout()?;
-        let (_, leader) = cluster.leader()?;
-        let attacker = Attacker::new(cluster, "c1")?;
-        let victim = layout
-            .volumes
-            .values()
-            .find(|volume| layout.nodes[&volume.node].name.as_str() == "a1")
-            .context("a1 has a volume")?;
-        let commands = [
-            Command::Delete {
-                key: commit.key.clone(),
-                version: None,
-            },
-            Command::SetVolumeState {
-                volume: victim.id,
-                state: VolumeState::Fenced,
-            },
-            Command::SetNodeState {
-                node: victim.node,
-                state: NodeState::Down,
-            },
-            Command::ReportCorruption {
-                volume: victim.id,
-                shards: Vec::new(),
-            },
-        ];
-        for command in commands {
-            for origin in ["node/c1", "node/a1", "operator/admin", "gateway/demo"] {
-                let request = proposal(origin, command.clone())?;
-                ensure_denied(attacker.call(cluster, &leader, request), "cannot submit")
-                    .with_context(|| format!("{origin}: {command:?}"))?;
-            }
+fn node_certificate_cannot_destroy_data(
+    cluster: &TestCluster,
+    commit: &CommitRecord,
+) -> anyhow::Result<()> {
+    let layout = cluster.layout()?;
+    let (_, leader) = cluster.leader()?;
+    let attacker = Attacker::new(cluster, "c1")?;
+    let victim = layout
+        .volumes
+        .values()
+        .find(|volume| layout.nodes[&volume.node].name.as_str() == "a1")
+        .context("a1 has a volume")?;
+    let commands = [
+        Command::Delete {
+            key: commit.key.clone(),
+            version: None,
+        },
+        Command::SetVolumeState {
+            volume: victim.id,
+            state: VolumeState::Fenced,
+        },
+        Command::SetNodeState {
+            node: victim.node,
+            state: NodeState::Down,
+        },
+        Command::ReportCorruption {
+            volume: victim.id,
+            shards: Vec::new(),
+        },
+    ];
+    for command in commands {
+        for origin in ["node/c1", "node/a1", "operator/admin", "gateway/demo"] {
+            let request = proposal(origin, command.clone())?;
+            ensure_denied(attacker.call(cluster, &leader, request), "cannot submit")
+                .with_context(|| format!("{origin}: {command:?}"))?;
         }
-        let mut foreign = commit.clone();
-        foreign.key = "clinic/1.2/1.3/1.4".parse()?;
-        let request = proposal("gateway/demo", Command::Commit(Box::new(foreign)))?;
-        ensure_denied(attacker.call(cluster, &leader, request), "tenant clinic")?;
+    }
+    let mut foreign = commit.clone();
+    foreign.key = "clinic/1.2/1.3/1.4".parse()?;
+    let request = proposal("gateway/demo", Command::Commit(Box::new(foreign)))?;
+    ensure_denied(attacker.call(cluster, &leader, request), "tenant clinic")?;
 
-        // Rotating the locations keeps the placement valid, but no shard is where the record says.
-        let stripe = &commit.stripes[0];
-        let mut rotated = stripe.placement.clone();
-        rotated.rotate_left(1);
-        let relocate = Relocate {
-            write_id: commit.write_id,
-            stripe: StripeIndex(0),
-            expected: stripe.placement.clone(),
-            persisted: stripe.persisted,
-            moves: (0..).map(ShardIndex).zip(rotated).collect(),
-            not_after: WallMillis(u64::MAX),
-        };
-        let request = proposal("node/c1", Command::Relocate(relocate))?;
-        let reply = attacker.call(cluster, &leader, request)?;
-        let Reply::Propose(outcomes) = reply else {
-            bail!("unexpected reply: {reply:?}");
-        };
-        let [Outcome::Rejected(rejection)] = &outcomes[..] else {
-            bail!("the relocation was accepted: {outcomes:?}");
-        };
-        ensure_contains(&rejection.to_string(), &["does not store an intact copy"])?;
-        admin(cluster, &format!("object get {DOCUMENT} --out copy")).map(drop)
-    })
+    // Rotating the locations keeps the placement valid, but no shard is where the record says.
+    let stripe = &commit.stripes[0];
+    let mut rotated = stripe.placement.clone();
+    rotated.rotate_left(1);
+    let relocate = Relocate {
+        write_id: commit.write_id,
+        stripe: StripeIndex(0),
+        expected: stripe.placement.clone(),
+        persisted: stripe.persisted,
+        moves: (0..).map(ShardIndex).zip(rotated).collect(),
+        not_after: WallMillis(u64::MAX),
+    };
+    let request = proposal("node/c1", Command::Relocate(relocate))?;
+    let reply = attacker.call(cluster, &leader, request)?;
+    let Reply::Propose(outcomes) = reply else {
+        bail!("unexpected reply: {reply:?}");
+    };
+    let [Outcome::Rejected(rejection)] = &outcomes[..] else {
+        bail!("the relocation was accepted: {outcomes:?}");
+    };
+    ensure_contains(&rejection.to_string(), &["does not store an intact copy"])?;
+    admin(cluster, &format!("object get {DOCUMENT} --out copy")).map(drop)
 }
 
 /// A node is removed, and its thief keeps using both its first and its renewed certificate: on a

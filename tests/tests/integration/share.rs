@@ -18,11 +18,6 @@ fn share_tracks_corrections_and_creator_permissions() -> anyhow::Result<()> {
 }
 
 #[test]
-fn unreadable_instances_do_not_block_their_study() -> anyhow::Result<()> {
-    run_case("unreadable_instances")
-}
-
-#[test]
-fn unconvertible_instances_do_not_block_their_study() -> anyhow::Result<()> {
-    run_case("unconvertible_instances")
+fn unusable_instances_do_not_block_their_study() -> anyhow::Result<()> {
+    run_case("unusable_instances")
 }

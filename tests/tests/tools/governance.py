@@ -948,6 +948,12 @@ def forged_resend():
     assert study["00100020"]["Value"] == ["P1"], study
 
 
+def forged_instances():
+    held_study_replacement()
+    # This case changes the default profile, so it comes last.
+    forged_resend()
+
+
 def junk_under_retention():
     """A sender stores junk while a ten-year retention rule is active."""
     run_cli("retention add all --years 10 --yes")

@@ -1,12 +1,13 @@
 """Attacks the authentication of the HTTP endpoints.
 
-usage: security_http.py CASE BIN_DIR CLUSTER_DIR
+usage: security_http.py CASE,CASE... BIN_DIR CLUSTER_DIR
 
-CASE names a function in this file. CLUSTER_DIR is the directory of a running cluster with the gateways "default" and
-"configured", which security_http.rs describes.
+Each CASE names a function in this file. CLUSTER_DIR is the directory of a running cluster with the gateways "default"
+and "configured", which security_http.rs describes.
 """
 
 import contextlib
+import functools
 import json
 import os
 import socket
@@ -26,7 +27,7 @@ from botocore.awsrequest import AWSRequest
 from botocore.config import Config
 from botocore.credentials import Credentials
 
-CASE, BIN_DIR, CLUSTER_DIR = sys.argv[1:]
+CASES, BIN_DIR, CLUSTER_DIR = sys.argv[1:]
 os.chdir(CLUSTER_DIR)
 for name in [name for name in os.environ if name.startswith(("AWS_", "PACSVAULT_"))]:
     del os.environ[name]
@@ -59,7 +60,8 @@ def expect(response, status, text=""):
     assert response[0] == status and text in response[1], response
 
 
-def create_credentials():
+@functools.cache
+def shared_credentials():
     key = json.loads(run_cli("access-key create test"))
     return Credentials(key["access_key_id"], key["secret_access_key"])
 
@@ -84,7 +86,7 @@ def presign(client, operation, seconds=600, **parameters):
 def s3_signatures():
     default = DEFAULT["s3"]["listen"]
     legacy = CONFIGURED["s3"]["listen"]
-    credentials = create_credentials()
+    credentials = shared_credentials()
     v4 = s3_client(default, credentials, "s3v4")
     v2 = s3_client(legacy, credentials, "s3")
     v4.create_bucket(Bucket="held", ObjectLockEnabledForBucket=True)
@@ -177,11 +179,11 @@ def browser_sessions():
 def forwarded_addresses():
     web = CONFIGURED["web"]["listen"]
     s3 = CONFIGURED["s3"]["listen"]
-    client = s3_client(s3, create_credentials(), "s3v4")
-    client.create_bucket(Bucket="held")
-    client.put_object(Bucket="held", Key="a", Body=b"x")
-    download = presign(client, "get_object")
-    forged = download.replace("/held/a", "/held/b")
+    client = s3_client(s3, shared_credentials(), "s3v4")
+    client.create_bucket(Bucket="proxied")
+    client.put_object(Bucket="proxied", Key="a", Body=b"x")
+    download = presign(client, "get_object", Bucket="proxied")
+    forged = download.replace("/proxied/a", "/proxied/b")
     for source, network in [("127.0.0.1", "198.51.100"), (PROXY, "192.0.2")]:
         for number, (address, target, token, status) in enumerate(
             [
@@ -222,12 +224,12 @@ def oversized_credentials():
 def stored_scripts():
     s3 = DEFAULT["s3"]["listen"]
     web = CONFIGURED["web"]["listen"]
-    client = s3_client(s3, create_credentials(), "s3v4")
-    client.create_bucket(Bucket="held")
-    client.put_object(Bucket="held", Key="a", Body=b"<script>alert(1)</script>", ContentType="text/html")
+    client = s3_client(s3, shared_credentials(), "s3v4")
+    client.create_bucket(Bucket="pages")
+    client.put_object(Bucket="pages", Key="a", Body=b"<script>alert(1)</script>", ContentType="text/html")
     for url, headers, status in [
-        (f"http://{s3}{presign(client, 'get_object')}", {}, 200),
-        (f"http://{s3}/held/a", {}, 403),
+        (f"http://{s3}{presign(client, 'get_object', Bucket='pages')}", {}, 200),
+        (f"http://{s3}/pages/a", {}, 403),
         (f"http://{web}/dicom-web/studies", {"authorization": f"Bearer {TOKEN}"}, 200),
     ]:
         response = httpx.get(url, headers=headers, timeout=60)
@@ -282,4 +284,5 @@ def eviction_webhook():
             webhook.kill()
 
 
-globals()[CASE]()
+for case in CASES.split(","):
+    globals()[case]()

@@ -555,13 +555,13 @@ def unconvertible_instances():
     """A writer adds an instance with corrupt pixel data, and then one that no decoder supports."""
 
     def store_compressed(number, transfer_syntax):
-        dataset = image_with_pixels("1.1", number=number)
+        dataset = image_with_pixels("1.2", number=number)
         dataset.file_meta.TransferSyntaxUID = transfer_syntax
         dataset.PixelData = encapsulate([b"not an image"])
         store(dataset)
 
-    files = store(image_with_pixels("1.1"), image_with_pixels("1.1", number=3))
-    url = WEB + "/dicom-web/studies/1.1"
+    files = store(image_with_pixels("1.2"), image_with_pixels("1.2", number=3))
+    url = WEB + "/dicom-web/studies/1.2"
     accept = {"accept": 'multipart/related; type="application/dicom"; transfer-syntax=' + ExplicitVRLittleEndian}
     has_all_files = lambda body: all(content + b"\r\n--" in body for content in files.values())
 
@@ -572,6 +572,11 @@ def unconvertible_instances():
     response = HTTP.get(url, headers=accept)
     assert response.status_code == 206 and "incomplete" in response.headers["warning"], response.headers
     assert has_all_files(response.content)
+
+
+def unusable_instances():
+    unconvertible_instances()
+    unreadable_instances()
 
 
 with CLEANUP:
