@@ -5,7 +5,7 @@
 use pacsvault_testkit::run_gateway_script;
 
 fn run_case(case: &str) -> anyhow::Result<()> {
-    run_gateway_script(env!("CARGO_TARGET_TMPDIR"), "governance", case, 2)
+    run_gateway_script(env!("CARGO_TARGET_TMPDIR"), "governance", case, 1)
 }
 
 #[test]
@@ -40,17 +40,12 @@ fn sender_cannot_replace_or_reassign_an_instance() -> anyhow::Result<()> {
 
 #[test]
 fn two_operators_can_remove_junk_under_retention() -> anyhow::Result<()> {
-    run_gateway_script(
-        env!("CARGO_TARGET_TMPDIR"),
-        "governance",
-        "junk_under_retention",
-        1,
-    )
+    run_case("junk_under_retention")
 }
 
 #[test]
 fn backup_role_is_read_only_and_monitored() -> anyhow::Result<()> {
-    run_case("backup")
+    run_gateway_script(env!("CARGO_TARGET_TMPDIR"), "governance", "backup", 2)
 }
 
 #[test]
