@@ -519,7 +519,8 @@ def minio_migration():
 
 
 def many_keys():
-    count = 1_000_000 if FULL else 2_100
+    # A page has at most 1,000 keys.
+    count = 1_000_000 if FULL else 1_100
     bucket = Bucket(S3, "many").create()
     keys = sorted(f"{index % 7}/{index % 100:02}/{index}" for index in range(count))
     started_at = time.monotonic()
@@ -537,7 +538,7 @@ def many_keys():
         f"{count} keys: stored in {stored - started_at:.1f} s, listed in {listed - stored:.1f} s, top-level prefixes listed in {time.monotonic() - listed:.2f} s"
     )
     assert folders(Prefix="3/", PaginationConfig={"PageSize": 30}) == [f"3/{index:02}/" for index in range(100)]
-    assert bucket.keys(call="list_objects", Prefix="6/9", PaginationConfig={"PageSize": 17}) == [
+    assert bucket.keys(call="list_objects", Prefix="6/9", PaginationConfig={"PageSize": 17 if FULL else 7}) == [
         key for key in keys if key.startswith("6/9")
     ]
     assert bucket.keys(StartAfter=keys[-3]) == keys[-2:]
