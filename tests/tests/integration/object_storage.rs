@@ -22,18 +22,13 @@ fn run_scenario(name: &str) -> anyhow::Result<()> {
 }
 
 #[test]
-fn bucket_holds_one_opaque_shard_of_each_pack_stripe() -> anyhow::Result<()> {
-    run_scenario("bucket_holds_one_opaque_shard_of_each_pack_stripe")
-}
-
-#[test]
 fn damaged_objects_are_repaired() -> anyhow::Result<()> {
     run_scenario("damaged_objects_are_repaired")
 }
 
 #[test]
-fn site_loss_with_slow_bucket_keeps_data_readable() -> anyhow::Result<()> {
-    run_scenario("site_loss_with_slow_bucket_keeps_data_readable")
+fn opaque_shards_in_a_slow_bucket_cover_a_site_loss() -> anyhow::Result<()> {
+    run_scenario("opaque_shards_in_a_slow_bucket_cover_a_site_loss")
 }
 
 #[test]
@@ -62,18 +57,13 @@ fn cluster_can_leave_the_provider() -> anyhow::Result<()> {
 }
 
 #[test]
-fn cold_study_survives_the_loss_of_a_bucket() -> anyhow::Result<()> {
-    run_scenario("cold_study_survives_the_loss_of_a_bucket")
+fn cold_study_survives_another_erasure_and_the_loss_of_a_bucket() -> anyhow::Result<()> {
+    run_scenario("cold_study_survives_another_erasure_and_the_loss_of_a_bucket")
 }
 
 #[test]
 fn round_trip_preserves_the_study_and_its_records() -> anyhow::Result<()> {
     run_scenario("round_trip_preserves_the_study_and_its_records")
-}
-
-#[test]
-fn patient_erasure_removes_the_objects() -> anyhow::Result<()> {
-    run_scenario("patient_erasure_removes_the_objects")
 }
 
 #[test]

@@ -113,15 +113,19 @@ def hybrid_study(cluster):
     study = new_study(cluster, 0)
     cluster.store_unpacked(study)
     cluster.pack(study)
+    wait_until_only_packed(cluster, study)
+    return study
+
+
+def wait_until_only_packed(cluster, study):
     cluster.wait_until_stored_in(study, [*DISK_SITES, CLOUD])
     # Until the unpacked instances are collected, they could hide a failure to read the pack.
     shard_count = len(DISK_SITES) * len(cluster.stripe_sites(study))
     cluster.wait_until("only the pack is on the disks", lambda: cluster.shard_count_on_disks() == shard_count)
-    return study
 
 
-@scenario(CLOUD)
 def bucket_holds_one_opaque_shard_of_each_pack_stripe(cluster):
+    """Stores and checks a packed study, and returns it."""
     add_hybrid_profile(cluster)
     study = new_study(cluster, 0)
     cluster.store_unpacked(study)
@@ -152,6 +156,7 @@ def bucket_holds_one_opaque_shard_of_each_pack_stripe(cluster):
         response = cluster.s3.get_object(Bucket=CLOUD, Key=name)
         visible = f"{name} {response['Metadata']}".encode() + response["Body"].read()
         assert not [secret for secret in secrets if secret.encode() in visible], f"{name} contains plaintext"
+    return study
 
 
 @scenario(CLOUD)
@@ -189,8 +194,9 @@ def damaged_objects_are_repaired(cluster):
 
 
 @scenario(CLOUD)
-def site_loss_with_slow_bucket_keeps_data_readable(cluster):
-    packed = hybrid_study(cluster)
+def opaque_shards_in_a_slow_bucket_cover_a_site_loss(cluster):
+    packed = bucket_holds_one_opaque_shard_of_each_pack_stripe(cluster)
+    wait_until_only_packed(cluster, packed)
     unpacked = new_study(cluster, 1)
     cluster.store_unpacked(unpacked)
     cluster.proxy.latency_s = 0.5
@@ -316,13 +322,23 @@ def move_ct_studies_to_buckets(cluster, studies):
         cluster.wait_until_stored_in(study, TWO_CLOUDS)
 
 
+def patient_erasure_removes_the_objects(cluster, erased, kept):
+    cluster.cli(f"patient erase --patient {patient_of(erased)} --yes --wait --timeout 120s")
+    for bucket in TWO_CLOUDS:
+        assert len(cluster.objects(bucket)) == len(cluster.stripe_sites(kept)), cluster.objects(bucket)
+    wait_until_intact(cluster, kept)
+
+
 @scenario(*TWO_CLOUDS)
-def cold_study_survives_the_loss_of_a_bucket(cluster):
+def cold_study_survives_another_erasure_and_the_loss_of_a_bucket(cluster):
     ct = new_study(cluster, 0)
     mr = new_study(cluster, 1, "MR")
-    cluster.store(ct)
-    cluster.store(mr)
-    move_ct_studies_to_buckets(cluster, [ct])
+    erased = new_study(cluster, 2)
+    for study in [ct, mr, erased]:
+        cluster.store(study)
+    move_ct_studies_to_buckets(cluster, [ct, erased])
+    patient_erasure_removes_the_objects(cluster, erased, ct)
+
     mr_stripes = cluster.stripe_sites(mr)
     assert mr_stripes == [DISK_SITES] * len(mr_stripes), mr_stripes
     cluster.wait_until("only the MR study is on the disks", lambda: cluster.shard_count_on_disks() == 2 * len(mr_stripes))
@@ -363,18 +379,6 @@ def round_trip_preserves_the_study_and_its_records(cluster):
     cluster.wait_until_stored_in(study, DISK_SITES)
     cluster.wait_until("the buckets are empty", lambda: not any(map(cluster.objects, TWO_CLOUDS)))
     assert_preserved()
-
-
-@scenario(*TWO_CLOUDS)
-def patient_erasure_removes_the_objects(cluster):
-    erased, kept = studies = [new_study(cluster, index) for index in range(2)]
-    for study in studies:
-        cluster.store(study)
-    move_ct_studies_to_buckets(cluster, studies)
-    cluster.cli(f"patient erase --patient {patient_of(erased)} --yes --wait --timeout 120s")
-    for bucket in TWO_CLOUDS:
-        assert len(cluster.objects(bucket)) == len(cluster.stripe_sites(kept)), cluster.objects(bucket)
-    wait_until_intact(cluster, kept)
 
 
 @scenario(CLOUD)

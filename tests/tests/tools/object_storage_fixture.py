@@ -282,7 +282,7 @@ class Cluster:
             for name, process in self.processes.items():
                 assert process.poll() is None, f"{name} exited"
             assert time.monotonic() - started_at < TIMEOUT_S, f"timed out waiting until {description}"
-            time.sleep(0.3)
+            time.sleep(0.5)
 
     def volumes_up(self):
         """Returns the IDs of the volumes that are up, by node."""
