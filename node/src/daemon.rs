@@ -11,7 +11,7 @@ use std::{
 };
 
 use anyhow::Context;
-use pacsvault_consensus::{Options, Quarantine, Replica, TokioRuntime};
+use pacsvault_consensus::{Options, Quarantine, Replica};
 use pacsvault_coordinator::{
     Coordinator, Options as CoordinatorOptions, rewrap_after_key_rotations,
 };
@@ -117,23 +117,16 @@ impl ReplicaStarter for LocalReplicaStarter {
             };
             let opened = blocking(env.as_ref(), move || open_stores_at(data_dir, &identity)).await;
             let stores = opened.ok_or_else(shutdown_error)??;
-            let replica = pacsvault_consensus::start::<TokioRuntime>(
-                options,
-                env,
-                peer,
-                stores.log,
-                stores.state,
-            )
-            .await;
-            let replica = replica.map_err(|error| {
+            let replica =
+                pacsvault_consensus::start(options, env, peer, stores.log, stores.state).await;
+            replica.map_err(|error| {
                 let code = if matches!(error, pacsvault_consensus::Error::StoreCorrupt(_)) {
                     ErrorCode::CatalogCorrupt
                 } else {
                     ErrorCode::MetadataOpenFailed
                 };
                 RequestError::new(Class::Reject, code, format_error_chain(&error))
-            })?;
-            Ok::<Arc<dyn Replica>, RequestError>(Arc::new(replica))
+            })
         };
         let env = self.env.clone();
         let quarantine = self.quarantine.clone();

@@ -48,7 +48,7 @@ use std::{
 use anyhow::{Context, bail, ensure};
 use bytes::Bytes;
 use futures::future::{join_all, ready};
-use pacsvault_consensus::{Options, Replica, TokioRuntime};
+use pacsvault_consensus::{Options, Replica};
 use pacsvault_model::{
     catalog::{
         COMMANDS_VERSION, Command, CommitRecord, Outcome, StripeRecord,
@@ -649,7 +649,7 @@ pub async fn rebuild(
         config.advertise.clone(),
     );
     options.autopilot = false;
-    let replica = pacsvault_consensus::start::<TokioRuntime>(
+    let replica = pacsvault_consensus::start(
         options,
         env,
         Arc::new(DisconnectedPeer),
@@ -657,7 +657,6 @@ pub async fn rebuild(
         stores.state,
     )
     .await?;
-    let replica: Arc<dyn Replica> = Arc::new(replica);
     replica.initialize().await?;
     let summary = CatalogRebuilder {
         replica: replica.clone(),

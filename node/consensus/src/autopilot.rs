@@ -1090,7 +1090,7 @@ pub(crate) mod tests {
         Options,
         messages::{ResponseBody, ResponseEnvelope},
         rows::{LogIdRow, encode_row},
-        start,
+        start_with_log_env,
         types::{Membership, StoredMembership, log_id},
     };
 
@@ -1129,7 +1129,8 @@ pub(crate) mod tests {
         options.autopilot = false;
         let log = SimKvMedia::new().open();
         let state = SimKvMedia::new().open();
-        let replica = start::<TokioRuntime>(options, TokioEnv::current(), peer, log, state).await;
+        let env = TokioEnv::current();
+        let replica = start_with_log_env(options, env.clone(), env, peer, log, state).await;
         replica.expect("the replica starts").inner
     }
 

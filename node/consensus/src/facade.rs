@@ -13,6 +13,7 @@ use std::sync::{Arc, Mutex, atomic::AtomicBool};
 
 use bytes::Bytes;
 use openraft::{AsyncRuntime, Raft, ServerState};
+use openraft_rt_tokio::TokioRuntime;
 use pacsvault_model::{
     catalog::{Outcome, View, erasure::ErasurePoint, staged::StagedCommits},
     ids::{LogIndex, NodeId, NodeName, WallMillis},
@@ -60,25 +61,31 @@ pub struct Consensus<R: AsyncRuntime> {
     pub(crate) inner: Arc<LocalReplica<R>>,
 }
 
-/// Starts the replica stored in `log` and `state`. If the stores are empty, the new replica waits
-/// to be initialized or added to a cluster.
+/// Starts the replica stored in `log` and `state` on Tokio. If the stores are empty, the new replica
+/// waits to be initialized or added to a cluster.
 ///
 /// # Errors
 ///
 /// Fails if the options are invalid, if a store fails, is corrupt or belongs to another node, or if
 /// the node is shutting down.
-pub async fn start<R: AsyncRuntime>(
+pub fn start(
     options: Options,
     env: SharedEnv,
     peer: Arc<dyn Peer>,
     log: Arc<dyn Kv>,
     state: Arc<dyn Kv>,
-) -> Result<Consensus<R>, Error> {
-    start_with_log_env(options, env.clone(), env, peer, log, state).await
+) -> BoxFuture<'static, Result<Arc<dyn Replica>, Error>> {
+    // Returning trait objects makes this crate, which development builds optimize, the only one that
+    // compiles openraft for Tokio.
+    Box::pin(async move {
+        let started =
+            start_with_log_env::<TokioRuntime>(options, env.clone(), env, peer, log, state);
+        Ok(Arc::new(started.await?) as Arc<dyn Replica>)
+    })
 }
 
-/// Like [`start`], but accesses the log entries through the blocking jobs of `log_env`. This lets
-/// the simulator stall the two stores independently.
+/// Like [`start`], but runs on `R` and accesses the log entries through the blocking jobs of
+/// `log_env`. This lets the simulator stall the two stores independently.
 ///
 /// # Errors
 ///

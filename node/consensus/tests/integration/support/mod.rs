@@ -12,9 +12,7 @@ use std::{
     time::Duration,
 };
 
-use pacsvault_consensus::{
-    Consensus, Error, Options, Quarantine, Replica, Status, TokioRuntime, rescue::Survivor, start,
-};
+use pacsvault_consensus::{Error, Options, Quarantine, Replica, Status, rescue::Survivor, start};
 use pacsvault_model::{
     catalog::{Command, Outcome, command::JoinNode},
     ids::{ClusterId, Incarnation, NodeId, NodeName, SiteName, WallMillis},
@@ -398,8 +396,7 @@ impl TestCluster {
             links: self.links.clone(),
         });
         let options = self.options(id, incarnation);
-        let replica: Consensus<TokioRuntime> = start(options, env, peer, log, state).await?;
-        let replica: Arc<dyn Replica> = Arc::new(replica);
+        let replica = start(options, env, peer, log, state).await?;
         self.links
             .replicas
             .lock()
