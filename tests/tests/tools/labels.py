@@ -40,8 +40,8 @@ def check_labels():
     assert find(f"Label=trial-17 SOPInstanceUID={FIRST}.1.1\\{OUTSIDE}.1.1 --level instance") == [FIRST]
     client = DICOMwebClient(WEB + "/dicom-web")
     rows = client.search_for_studies(search_filters={LABELS_TAG: "teaching,other"})
-    labels = [Dataset.from_json(row).private_block(0x7071, "PACSVAULT")[1].value for row in rows]
-    assert labels == ["teaching", ["teaching", "trial-17"]], labels
+    labels = {row.StudyInstanceUID: row.private_block(0x7071, "PACSVAULT")[1].value for row in map(Dataset.from_json, rows)}
+    assert labels == {OUTSIDE: "teaching", FIRST: ["teaching", "trial-17"]}, labels
     run_cli("media export --label teaching --out medium")
     exported = {entry["resource"] for entry in run_cli("audit show --action export")}
     assert exported == {f"main/{FIRST}", f"main/{OUTSIDE}"}, exported
