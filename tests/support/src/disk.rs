@@ -45,6 +45,15 @@ impl SmallDisk {
         })
     }
 
+    /// Frees the space that is preallocated for the write-ahead logs of RocksDB, so that a full
+    /// disk affects appends at once. The node must be idle.
+    pub fn release_preallocated_space(&self) -> anyhow::Result<()> {
+        let punch_hole = r#"fallocate --punch-hole --offset $(($(stat -c %s "$0") + 1048576)) --length 1GiB "$0""#;
+        let mut find = Command::new("find");
+        find.arg(&self.path).args(["-name", "*.log"]);
+        output(find.args(["-exec", "sh", "-c", punch_hole, "{}", ";"])).map(drop)
+    }
+
     /// Consumes all remaining space, as another application on the same disk could. Returns the
     /// number of bytes written.
     pub fn fill(&self) -> anyhow::Result<u64> {

@@ -16,8 +16,6 @@ use pacsvault_testkit::{
 };
 
 const TMP: &str = env!("CARGO_TARGET_TMPDIR");
-/// How long the load may take to exhaust the preallocated space of a log on a busy machine.
-const FILL_TIMEOUT: Duration = Duration::from_secs(360);
 
 /// Mounts a small disk for the directory `subdir` (`volume` or `data`) of node `name`. Requires
 /// root.
@@ -93,14 +91,17 @@ fn full_volume_disk_is_tolerated() -> anyhow::Result<()> {
     })
 }
 
-/// Returns a workload that fills the Raft log faster than the volumes.
-fn metadata_heavy_load() -> LoadConfig {
-    LoadConfig {
-        bytes_max: 32 << 20,
+/// Starts a workload that soon needs more space for the Raft log, but little for the volumes.
+fn start_metadata_heavy_load(scenario: &mut Scenario) -> anyhow::Result<()> {
+    for disk in &scenario.cluster.disks {
+        disk.release_preallocated_space()?;
+    }
+    scenario.start_load(LoadConfig {
         large_per_mille: 0,
         attributes_bytes: 15 << 10,
-        ..LoadConfig::unpaced()
-    }
+        ..LoadConfig::default()
+    });
+    Ok(())
 }
 
 /// Waits for node `name` to exit on its own, and returns the error that it printed.
@@ -121,7 +122,7 @@ fn wait_for_fatal_error(cluster: &mut TestCluster, name: &str) -> anyhow::Result
                 .with_context(|| format!("{name} exited without an error message"));
         }
         anyhow::ensure!(
-            started_at.elapsed() < FILL_TIMEOUT,
+            started_at.elapsed() < WAIT_TIMEOUT,
             "{name} is still running although its log disk is full"
         );
         thread::sleep(Duration::from_millis(50));
@@ -139,7 +140,7 @@ fn full_log_disk_stops_only_that_node() -> anyhow::Result<()> {
             "the leader is {}; the disk of a1 will be filled",
             scenario.cluster.leader()?.1
         );
-        scenario.start_load(metadata_heavy_load());
+        start_metadata_heavy_load(scenario)?;
         scenario
             .load()
             .wait_for_acks(100, WAIT_TIMEOUT, "before the log disk is full")?;
@@ -171,7 +172,7 @@ fn full_log_disks_on_all_nodes_lose_no_acknowledged_write() -> anyhow::Result<()
     let sites = [("a".parse()?, 1), ("b".parse()?, 1), ("c".parse()?, 1)];
     cluster.initialize_with_profiles(&plan::defaults_for(&plan::Topology::with_nodes(sites)))?;
     Scenario::new(cluster)?.run(|scenario| {
-        scenario.start_load(metadata_heavy_load());
+        start_metadata_heavy_load(scenario)?;
         scenario
             .load()
             .wait_for_acks(100, WAIT_TIMEOUT, "before the log disks are full")?;
@@ -181,7 +182,7 @@ fn full_log_disks_on_all_nodes_lose_no_acknowledged_write() -> anyhow::Result<()
         // At least two of the three nodes exit, which leaves no quorum. Any write that is
         // acknowledged in the meantime must survive.
         let started_at = Instant::now();
-        while scenario.cluster.processes.pids().len() > 1 && started_at.elapsed() < FILL_TIMEOUT {
+        while scenario.cluster.processes.pids().len() > 1 && started_at.elapsed() < WAIT_TIMEOUT {
             scenario.cluster.processes.reap()?;
             thread::sleep(Duration::from_millis(50));
         }
