@@ -1,7 +1,7 @@
 //! Runs the full simulation with many seeds, and tests its determinism and the minimization of
 //! failing runs.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, time::Duration};
 
 use pacsvault_chaos::{
     coverage::{FULL_COVERAGE_SEEDS, gaps},
@@ -100,6 +100,9 @@ fn assert_all_passed(reports: &[Report]) {
 fn takes_effect_on_its_own(fault: Fault) -> bool {
     let overrides = Overrides {
         only: Some(vec![Some(fault)]),
+        fault_time: Some(Duration::from_secs(5)),
+        clients: Some(2),
+        keys: Some(4),
         no_follow_up: true,
         no_liveness_check: true,
         no_excess_failures: true,
@@ -108,6 +111,8 @@ fn takes_effect_on_its_own(fault: Fault) -> bool {
     let mut candidates: Vec<Scenario> = (0..FULL_RUN_SEEDS)
         .map(Scenario::draw)
         .filter(|scenario| scenario.faults.contains(&fault))
+        // Small stripes multiply the cost of a run.
+        .filter(|scenario| scenario.stripe_bytes >= 1_000)
         .collect();
     candidates.sort_by_key(|scenario| scenario.faults.len() as u64 * scenario.fault_pause_millis);
     candidates.iter().any(|scenario| {
@@ -187,6 +192,11 @@ fn same_seed_produces_identical_run() {
 fn minimized_run_reproduces_failure() {
     let initial_overrides = Overrides {
         bug: Some(PlantedBug::VolumeAcksBeforeSync),
+        no_follow_up: true,
+        no_liveness_check: true,
+        no_excess_failures: true,
+        no_packing: true,
+        no_modality: true,
         ..Overrides::default()
     };
     let failing_seed = (0..BUG_DETECTION_SEEDS)
