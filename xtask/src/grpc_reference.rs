@@ -360,7 +360,7 @@ mod tests {
             "| `key` | 1 | [ObjectKey](#objectkey) |",
             "| `len_bytes` | 4 | optional `uint64` |",
             "| `data` | 2 | `bytes` (oneof `part`) |",
-            "| `in_use` | 3 | map from `uint32` to `uint64` |",
+            "| `versions` | 1 | map from `uint32` to `uint64` |",
         ] {
             ensure!(
                 page.contains(row),

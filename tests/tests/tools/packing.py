@@ -604,8 +604,6 @@ def responses_are_the_same_while_a_site_is_down():
 @step
 def packs_are_readable_after_their_key_generation_is_retired():
     study = reference_study()
-    # The secret of an access key is derived from its generation, so the key would prevent the retirement.
-    run_cli("access-key delete viewer")
     run_cli("key rotate --activate-after 100ms")
 
     def is_retired():
