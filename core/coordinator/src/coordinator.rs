@@ -610,6 +610,20 @@ impl Coordinator {
         shards::read_unverified_shards(&self.cluster, committed, stripe, exclude)
     }
 
+    /// Returns the `k` data shards of a stripe, decoded from the intact chunks of all its shards.
+    /// The conditions of [`Coordinator::read_unverified_shards`] apply.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error of class `Retry` if some chunk is intact in fewer than `k` reachable shards.
+    pub fn salvage_data_shards(
+        &self,
+        committed: &CommittedVersion,
+        stripe: StripeIndex,
+    ) -> impl Future<Output = Result<Vec<Bytes>, RequestError>> {
+        shards::salvage_data_shards(&self.cluster, committed, stripe)
+    }
+
     /// Reads and verifies one complete shard from a specific volume, and returns it with its
     /// header.
     ///

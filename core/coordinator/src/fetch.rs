@@ -7,7 +7,10 @@
 //! - With [`Verification::Digest`], the shard data is verified too. With [`Verification::Deferred`]
 //!   **the data is not authenticated here**, and the caller must verify it before use.
 //! - A fetch succeeds once it has any `k` shards, or all requested data shards. It fails only after
-//!   it has tried the current locations and then the locations from before the last move.
+//!   it has tried the current locations and then the locations from before the last move. A damage
+//!   report is only a hint: it moves a shard to the end of the order, but never excludes it.
+//! - A range whose verification is deferred is readable if each of its chunks is intact in any `k`
+//!   shards.
 //! - Requests that are no longer needed run to completion, so that slow and unresponsive nodes are
 //!   detected. Each keeps the fetch's working memory reserved until it ends.
 
@@ -79,6 +82,7 @@ pub struct StripeRead<'a> {
 
 /// Describes the shards to fetch. The plan is satisfied by all of `data_shards`, or by any `k`
 /// shards.
+#[derive(Clone)]
 pub struct FetchPlan<'a> {
     pub committed: &'a CommittedVersion,
     pub stripe: StripeIndex,
@@ -97,6 +101,14 @@ pub struct FetchPlan<'a> {
 impl FetchPlan<'_> {
     fn len_bytes(&self) -> u64 {
         self.columns.end - self.columns.start
+    }
+
+    /// Splits `columns` at the boundaries of the checksummed chunks.
+    fn chunks(&self) -> impl Iterator<Item = Range<u64>> {
+        let Range { start, end } = self.columns;
+        let chunk_bytes = CHUNK_BYTES as u64;
+        (start / chunk_bytes..end.div_ceil(chunk_bytes))
+            .map(move |chunk| start.max(chunk * chunk_bytes)..end.min((chunk + 1) * chunk_bytes))
     }
 
     fn stripe_record(&self) -> &StripeRecord {
@@ -188,6 +200,9 @@ pub struct FetchError {
     /// Whether so many shards are absent from their volumes or corrupt that the stripe would be
     /// unreadable even if every node responded.
     pub lacks_shards: bool,
+    /// Whether enough volumes responded, but some with corrupt data or a read error. Other ranges of
+    /// the stripe may then be readable.
+    pub is_range_damaged: bool,
 }
 
 impl FetchError {
@@ -209,6 +224,7 @@ impl From<RequestError> for FetchError {
             error,
             record_may_be_stale: false,
             lacks_shards: false,
+            is_range_damaged: false,
         }
     }
 }
@@ -244,9 +260,21 @@ pub async fn fetch_stripe_range(
         exclude: &BTreeSet::new(),
         working_memory: request.working_memory.clone(),
     };
-    let parts = fetch_shards(cluster, &layout, &plan).await?;
-    report_to_site_cache(cluster, &layout, &plan, &parts);
-    let data = reconstruct_data_shards(&cluster.coder(code), parts, &plan.data_shards)?;
+    let data = match fetch_shards(cluster, &layout, &plan).await {
+        Ok(parts) => {
+            report_to_site_cache(cluster, &layout, &plan, &parts);
+            reconstruct_data_shards(&cluster.coder(code), parts, &plan.data_shards)?
+        }
+        // A digest covers an entire shard, so it cannot verify a chunk.
+        Err(error)
+            if error.is_range_damaged
+                && plan.verification == Verification::Deferred
+                && plan.chunks().count() > 1 =>
+        {
+            Box::pin(fetch_by_chunk(cluster, &layout, &plan)).await?
+        }
+        Err(error) => return Err(error),
+    };
     if let Some(interleaving) = interleaving(&request.committed.commit, request.stripe) {
         let shards: Vec<Bytes> = data.into_iter().map(|(_, bytes)| bytes).collect();
         let end = to_usize(request.range.end);
@@ -272,6 +300,31 @@ pub async fn fetch_stripe_range(
         }
     }
     Ok(pieces)
+}
+
+/// Returns the data shards of `plan` with their indexes. Each chunk is fetched and decoded
+/// separately, so that intact chunks of different damaged shards can be combined.
+pub async fn fetch_by_chunk(
+    cluster: &Arc<Cluster>,
+    layout: &Arc<Layout>,
+    plan: &FetchPlan<'_>,
+) -> Result<Vec<(u8, Bytes)>, FetchError> {
+    let coder = cluster.coder(plan.committed.commit.code);
+    let new_buffer = |_| Vec::with_capacity(to_usize(plan.len_bytes()));
+    let mut buffers: Vec<Vec<u8>> = plan.data_shards.iter().map(new_buffer).collect();
+    for columns in plan.chunks() {
+        let chunk_plan = FetchPlan {
+            columns,
+            ..plan.clone()
+        };
+        let parts = fetch_shards(cluster, layout, &chunk_plan).await?;
+        let chunks = reconstruct_data_shards(&coder, parts, &plan.data_shards)?;
+        for (buffer, (_, chunk)) in buffers.iter_mut().zip(chunks) {
+            buffer.extend_from_slice(&chunk);
+        }
+    }
+    let shards = buffers.into_iter().map(Bytes::from);
+    Ok(plan.data_shards.iter().copied().zip(shards).collect())
 }
 
 fn report_to_site_cache(
@@ -365,9 +418,11 @@ fn ranked_candidates(
         // A partial read is cheapest from the data shards that contain it. A full stripe is
         // cheapest from local shards. Object storage charges for egress, so it comes after all disks.
         let is_billed = layout.is_object_store(volume);
+        let is_reported = stripe.persisted & (1 << index) == 0;
         if is_full_stripe {
             (
                 is_unavailable,
+                is_reported,
                 is_billed,
                 is_slow,
                 !is_local,
@@ -377,6 +432,7 @@ fn ranked_candidates(
         } else {
             (
                 is_unavailable,
+                is_reported,
                 is_billed,
                 !is_wanted,
                 is_slow,
@@ -386,9 +442,7 @@ fn ranked_candidates(
         }
     };
     let total = u8::try_from(stripe.placement.len()).unwrap_or(u8::MAX);
-    let is_candidate = |index: &u8| {
-        stripe.persisted & (1 << index) != 0 && !plan.exclude.contains(&ShardIndex(*index))
-    };
+    let is_candidate = |index: &u8| !plan.exclude.contains(&ShardIndex(*index));
     let mut order: Vec<u8> = (0..total).filter(is_candidate).collect();
     order.sort_by_key(|index| rank(*index));
     order
@@ -678,6 +732,8 @@ struct ShardErrors {
     causes: Causes,
     /// The shards that may be intact, because their volume did not report them absent or corrupt.
     undetermined: BTreeSet<ShardIndex>,
+    /// The shards whose volumes reported corrupt data or a read error.
+    damaged: BTreeSet<ShardIndex>,
     record_may_be_stale: bool,
 }
 
@@ -686,6 +742,9 @@ impl ShardErrors {
     /// the volume that failed.
     fn record(&mut self, shard: ShardIndex, error: &RequestError, is_current_location: bool) {
         self.record_may_be_stale |= is_current_location && error.class == Class::NotFound;
+        if error.class == Class::Corrupt {
+            self.damaged.insert(shard);
+        }
         if !matches!(
             error.code,
             ErrorCode::ShardNotFound | ErrorCode::ShardCorrupt
@@ -714,6 +773,8 @@ impl ShardErrors {
             error: RequestError::new(Class::Retry, ErrorCode::DataUnavailable, message),
             record_may_be_stale: self.record_may_be_stale,
             lacks_shards,
+            is_range_damaged: fetched_count + self.damaged.len()
+                >= plan.committed.commit.code.data(),
         }
     }
 }

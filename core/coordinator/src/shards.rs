@@ -19,7 +19,7 @@ use pacsvault_ports::peer::{Class, ErrorCode, RequestError};
 
 use crate::{
     cluster::Cluster,
-    fetch::{FetchPlan, ShardRead, Verification, fetch_shards},
+    fetch::{FetchPlan, ShardRead, Verification, fetch_by_chunk, fetch_shards},
     memory::ReadReservation,
 };
 
@@ -53,13 +53,13 @@ fn check_stripe(committed: &CommittedVersion, stripe: StripeIndex) -> Result<(),
     ))
 }
 
-/// Reads any `k` entire shards of a stripe without hashing their data.
-pub(crate) async fn read_unverified_shards(
-    cluster: &Arc<Cluster>,
-    committed: &CommittedVersion,
+/// Plans a fetch of `k` entire shards, and reserves the memory for them.
+async fn plan_full_fetch<'a>(
+    cluster: &Cluster,
+    committed: &'a CommittedVersion,
     stripe: StripeIndex,
-    exclude: &BTreeSet<ShardIndex>,
-) -> Result<Vec<(ShardHeader, Bytes)>, RequestError> {
+    exclude: &'a BTreeSet<ShardIndex>,
+) -> Result<(FetchPlan<'a>, Arc<ReadReservation>), RequestError> {
     check_stripe(committed, stripe)?;
     let code = committed.commit.code;
     let shard_bytes = code.shard_bytes(committed.commit.stripes[stripe.0 as usize].stripe_bytes);
@@ -80,6 +80,35 @@ pub(crate) async fn read_unverified_shards(
         exclude,
         working_memory,
     };
+    Ok((plan, content))
+}
+
+/// Decodes the data shards of a stripe chunk by chunk, without hashing them.
+pub(crate) async fn salvage_data_shards(
+    cluster: &Arc<Cluster>,
+    committed: &CommittedVersion,
+    stripe: StripeIndex,
+) -> Result<Vec<Bytes>, RequestError> {
+    let exclude = BTreeSet::new();
+    let (plan, content) = plan_full_fetch(cluster, committed, stripe, &exclude).await?;
+    let layout = cluster.layout().await?;
+    let shards = fetch_by_chunk(cluster, &layout, &plan)
+        .await
+        .map_err(|fetch_error| fetch_error.error)?;
+    Ok(shards
+        .into_iter()
+        .map(|(_, data)| with_reservation(data, &content))
+        .collect())
+}
+
+/// Reads any `k` entire shards of a stripe without hashing their data.
+pub(crate) async fn read_unverified_shards(
+    cluster: &Arc<Cluster>,
+    committed: &CommittedVersion,
+    stripe: StripeIndex,
+    exclude: &BTreeSet<ShardIndex>,
+) -> Result<Vec<(ShardHeader, Bytes)>, RequestError> {
+    let (plan, content) = plan_full_fetch(cluster, committed, stripe, exclude).await?;
     let layout = cluster.layout().await?;
     let parts = fetch_shards(cluster, &layout, &plan)
         .await

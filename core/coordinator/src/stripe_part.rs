@@ -31,6 +31,8 @@ pub struct PartFetch {
     pub stripe: StripeIndex,
     /// The byte range within the stored stripe.
     pub range: Range<u64>,
+    /// Whether the fetch includes more than `range`, and can therefore fail for unrelated damage.
+    pub is_shared: bool,
     receiver: oneshot::Receiver<FetchResult>,
     /// The result, if it was received before the reader needed it.
     received: Option<FetchResult>,
@@ -81,6 +83,7 @@ impl StripePart {
             readers.push((range.clone(), sender));
             fetches.push(PartFetch {
                 stripe: self.stripe,
+                is_shared: range != self.range,
                 range,
                 receiver,
                 received: None,

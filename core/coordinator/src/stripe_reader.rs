@@ -163,7 +163,13 @@ impl StripeReader {
             let Some(prefetch) = self.prefetched.front_mut() else {
                 return Ok(None);
             };
-            let content = prefetch.wait().await?;
+            let content = match prefetch.wait().await {
+                Err(error) if error.is_range_damaged && prefetch.is_shared => {
+                    self.restart();
+                    continue;
+                }
+                result => result?,
+            };
             self.prefetched.pop_front();
             self.current = Some((content, self.position));
         }

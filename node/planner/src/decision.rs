@@ -76,19 +76,17 @@ pub(super) fn assess_stripe(state: &StripeState, classifier: &ShardClassifier<'_
         target.is_some_and(|target| !covers(&durability, target)) || durability.is_empty();
     let survives_site_loss = durability.iter().any(|failures| failures.sites > 0);
     if durability.is_empty() {
-        if let Some((action, deferrals)) = plan_repair_from_fenced(state, classifier, &shard_states)
-        {
-            let margin = RedundancyMargin::Tolerates(0);
-            return Assessment {
-                margin,
-                effective_margin: margin,
-                below_target,
-                survives_site_loss,
-                action,
-                deferrals,
-            };
-        }
-        let (action, deferrals) = plan_unreadable(state, classifier, &shard_states);
+        let readable = shard_states
+            .iter()
+            .filter(|shard_state| shard_state.is_readable());
+        let (margin, (action, deferrals)) = if readable.count() >= k {
+            (
+                RedundancyMargin::Tolerates(0),
+                plan_repair_from_fenced(state, classifier, &shard_states),
+            )
+        } else {
+            (margin, plan_unreadable(state, classifier, &shard_states))
+        };
         return Assessment {
             margin,
             effective_margin: margin,
@@ -355,21 +353,11 @@ impl StripePlanner<'_> {
 /// Plans the repair of a stripe that has fewer than `k` available shards, but is readable with
 /// shards on fenced volumes that their nodes still serve. The stripe depends on those disks, so the
 /// plan moves as many shards as possible to other volumes.
-///
-/// Returns `None` if the stripe is unreadable even with the fenced volumes.
 fn plan_repair_from_fenced(
     state: &StripeState,
     classifier: &ShardClassifier<'_>,
     shard_states: &[ShardState<'_>],
-) -> Option<(Action, Vec<(Deferral, u8)>)> {
-    if shard_states
-        .iter()
-        .filter(|shard_state| shard_state.is_readable())
-        .count()
-        < state.code.data()
-    {
-        return None;
-    }
+) -> (Action, Vec<(Deferral, u8)>) {
     let chooser =
         DestinationChooser::new(state, classifier, shard_states.to_vec(), Vec::new(), true);
     let lost = chooser.shards_where(|shard_state| {
@@ -387,21 +375,22 @@ fn plan_repair_from_fenced(
     {
         Some(proposal) => {
             pacsvault_model::sometimes!("recovery: move off readable fenced volumes planned");
-            Some((Action::Move(Cause::Repair, proposal.moves), Vec::new()))
+            (Action::Move(Cause::Repair, proposal.moves), Vec::new())
         }
-        None => Some((
+        None => (
             Action::Wait,
             vec![(
                 Deferral::DependsOnFenced,
                 u8::try_from(lost.len()).unwrap_or(u8::MAX),
             )],
-        )),
+        ),
     }
 }
 
 /// Chooses the action for a stripe that has fewer than `k` readable shards.
 ///
-/// The volumes that previously stored the missing shards may still have copies. The plan assigns
+/// A shard that is not marked as persisted may nevertheless be intact, in whole or in part, and the
+/// volumes that previously stored the missing shards may still have copies. The plan assigns
 /// shards back to those volumes if that could make the stripe readable, or if the shards on
 /// unavailable nodes would not be sufficient. Otherwise the stripe waits for nodes to return. It is
 /// unrecoverable if all of these sources together provide fewer than `k` shards.
@@ -428,21 +417,34 @@ fn plan_unreadable(
     );
     let returnable_count = shards().filter(may_return).count();
     let missing = shards().filter(|entry| !entry.0.1.is_readable() && !may_return(entry));
-    let former_copy = |((shard, _), _): ((u8, &ShardState<'_>), &VolumeId)| {
-        let shard = ShardIndex(shard);
-        let former = *state.former.get(&shard)?;
+    let may_serve = |volume: &VolumeId| {
         let not_fenced = layout
             .volumes
-            .get(&former)
+            .get(volume)
             .is_some_and(|record| record.state != VolumeState::Fenced);
         let is_member = layout
-            .node_of(former)
+            .node_of(*volume)
             .is_some_and(|node| node.state != NodeState::Removed);
-        (not_fenced && is_member).then_some((shard, former))
+        not_fenced && is_member
+    };
+    let former_copy = |((shard, _), current): ((u8, &ShardState<'_>), &VolumeId)| {
+        let reported = (state.persisted & (1 << shard) == 0).then_some(*current);
+        let former = state.former.get(&ShardIndex(shard)).copied();
+        let locations = reported.into_iter().chain(former).filter(may_serve);
+        let volume = locations.min_by_key(|volume| !layout.is_available(*volume))?;
+        Some((ShardIndex(shard), volume))
     };
     let former_copies: Vec<(ShardIndex, VolumeId)> = missing.filter_map(former_copy).collect();
     let lost_count = state.code.total() - readable_count - returnable_count;
     if readable_count + returnable_count + former_copies.len() < k {
+        // A failing disk often returns read errors before its volume is fenced.
+        let served = state
+            .volumes
+            .iter()
+            .filter(|volume| classifier.is_served(**volume));
+        if served.count() >= k {
+            return plan_repair_from_fenced(state, classifier, shard_states);
+        }
         let reason = format!(
             "{k} of {} shards are needed; {readable_count} are available, {returnable_count} may \
              come back, and {lost_count} are lost or corrupt (previous volumes may still have {} \
@@ -452,9 +454,7 @@ fn plan_unreadable(
         );
         return (Action::Unrecoverable(reason), Vec::new());
     }
-    // If a node was unreachable when a staged commit was confirmed, its shard is not recorded as
-    // persisted but may still be on the volume that the placement names. That copy needs no free
-    // space, so the volume only has to be available.
+    // A copy at its current location needs no free space, so the volume only has to be available.
     let is_usable = |(shard, volume): &(ShardIndex, VolumeId)| {
         layout.is_writable(*volume)
             || (state.volumes.get(usize::from(shard.0)) == Some(volume)

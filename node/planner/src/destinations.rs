@@ -249,11 +249,9 @@ impl<'a> DestinationChooser<'a> {
     ) -> Option<MoveProposal> {
         let layout = self.classifier.input.layout;
         let k = self.state.code.data();
-        moves.retain(|shard, destination| {
-            *destination != self.volume(*shard)
-                || self.shard_states[usize::from(*shard)] == ShardState::RebuildInPlace
-        });
         let persisted = |shard: u8| self.state.persisted & (1 << shard) != 0;
+        moves
+            .retain(|shard, destination| *destination != self.volume(*shard) || !persisted(*shard));
         let unmoved = (0_u8..)
             .zip(&self.state.volumes)
             .filter(|(shard, _)| persisted(*shard) && !moves.contains_key(shard));

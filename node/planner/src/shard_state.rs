@@ -315,22 +315,26 @@ impl<'a> ShardClassifier<'a> {
         is_node_up && layout.is_available(volume) && !layout.is_draining(volume) && !has_space
     }
 
-    /// Returns the full volumes that previously stored a shard of this stripe. Such a volume can
-    /// take its shard back if it still has the old copy, which only its node can check.
+    /// Returns the full volumes that previously stored a shard of this stripe, or have reported it
+    /// as damaged. Such a volume can take its shard back if it still has the old copy, which only
+    /// its node can check.
     pub(super) fn full_former_volumes(&self, state: &StripeState) -> Vec<(ShardIndex, VolumeId)> {
         let shard_bytes = state.code.shard_bytes(state.stripe_bytes);
-        let has_moved = |(shard, former): &(&ShardIndex, &VolumeId)| {
-            state
-                .volumes
-                .get(usize::from(shard.0))
-                .is_some_and(|current| current != *former)
+        let full_location = |(shard, current): (u8, &VolumeId)| {
+            let reported = (state.persisted & (1 << shard) == 0).then_some(current);
+            let former = state
+                .former
+                .get(&ShardIndex(shard))
+                .filter(|former| *former != current);
+            let volume = reported
+                .into_iter()
+                .chain(former)
+                .find(|volume| self.is_full(**volume, shard_bytes))?;
+            Some((ShardIndex(shard), *volume))
         };
-        let full = state
-            .former
-            .iter()
-            .filter(|(_, former)| self.is_full(**former, shard_bytes));
-        full.filter(has_moved)
-            .map(|(shard, former)| (*shard, *former))
+        (0..)
+            .zip(&state.volumes)
+            .filter_map(full_location)
             .collect()
     }
 

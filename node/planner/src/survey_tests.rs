@@ -293,11 +293,16 @@ proptest! {
                 let shards: BTreeSet<ShardIndex> = task.moves.iter().map(|(shard, _)| *shard).collect();
                 prop_assert!(!task.moves.is_empty() && shards.len() == task.moves.len());
                 let is_former = |shard: &ShardIndex, to: &VolumeId| state.former.get(shard) == Some(to);
-                prop_assert!(task.moves.iter().all(|(shard, to)| fixture.layout.is_writable(*to) || is_former(shard, to)));
+                let is_in_place = |shard: &ShardIndex, to: &VolumeId| state.volumes[usize::from(shard.0)] == *to && fixture.layout.is_available(*to);
+                prop_assert!(task.moves.iter().all(|(shard, to)| fixture.layout.is_writable(*to) || is_former(shard, to) || is_in_place(shard, to)));
                 prop_assert_eq!(&survey.work, &[WorkItem { margin: task.margin, cause: task.cause, target: WorkTarget::Stripe(0) }]);
                 prop_assert_eq!(survey.pending[&task.cause].shard_bytes, task.write_bytes);
             }
-            StripePlan::Unrecoverable(_) => prop_assert_eq!(survey.work.len(), 1),
+            StripePlan::Unrecoverable(_) => {
+                prop_assert_eq!(survey.work.len(), 1);
+                let available = state.volumes.iter().filter(|id| fixture.layout.is_available(**id));
+                prop_assert!(available.count() < state.code.data(), "damage reports alone do not show a loss");
+            }
             StripePlan::Nothing => prop_assert!(survey.work.is_empty() && survey.blocked_reasons.is_empty()),
             StripePlan::Wait(reason) => prop_assert!(survey.work.is_empty() && !survey.blocked_reasons.is_empty(), "{}", reason),
         }

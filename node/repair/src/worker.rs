@@ -47,7 +47,7 @@ use pacsvault_model::{
     health::{Task, report::RepairOutcome},
     ids::{Digest, ShardIndex, SiteName, VolumeId, WallMillis},
     layout::{Layout, NodeState, VolumeState, profile::Code},
-    limits::RELOCATE_WINDOW_MILLIS,
+    limits::{CHUNK_BYTES, RELOCATE_WINDOW_MILLIS},
     shard::{DurableShard, Proofs, ShardHeader, ShardId},
 };
 use pacsvault_ports::{
@@ -89,6 +89,24 @@ struct ShardCopy {
     data: Bytes,
 }
 
+/// A shard from which others are computed.
+struct SourceShard {
+    index: ShardIndex,
+    /// The digest in the shard's header, or `None` if the shard was itself decoded.
+    digest: Option<Digest>,
+    data: Bytes,
+}
+
+impl From<ShardCopy> for SourceShard {
+    fn from(copy: ShardCopy) -> Self {
+        Self {
+            index: copy.header.id.shard,
+            digest: Some(copy.header.digest),
+            data: copy.data,
+        }
+    }
+}
+
 /// The number of bytes that one task has transferred.
 #[derive(Debug, Default, Clone, Copy)]
 struct TransferStats {
@@ -110,6 +128,8 @@ struct ReadFailure {
     message: String,
     /// Whether a retry cannot succeed unless the cluster changes.
     is_permanent: bool,
+    /// Whether the volume has the shard, so that some of its chunks may be intact.
+    is_damaged: bool,
 }
 
 /// A signer that always fails. Background work never issues receipts.
@@ -533,11 +553,9 @@ impl TaskExecution<'_> {
     }
 
     /// Returns the volumes that may have a copy of `shard`, in the order to try: `target` if it is
-    /// the current or former location, the current location if the shard is persisted there, and
-    /// the former location.
+    /// the current or former location, the current location, and the former location.
     fn source_volumes(&self, shard: ShardIndex, target: Option<VolumeId>) -> Vec<VolumeId> {
         let current = self.task.expected.get(usize::from(shard.0)).copied();
-        let persisted = self.task.persisted & (1 << shard.0) != 0;
         let former = self
             .version
             .relocations
@@ -546,11 +564,7 @@ impl TaskExecution<'_> {
             .copied();
         let on_target = target.filter(|target| Some(*target) == current || Some(*target) == former);
         let mut sources: Vec<VolumeId> = Vec::new();
-        for volume in on_target
-            .into_iter()
-            .chain(current.filter(|_| persisted))
-            .chain(former)
-        {
+        for volume in on_target.into_iter().chain(current).chain(former) {
             if !sources.contains(&volume) {
                 sources.push(volume);
             }
@@ -629,7 +643,7 @@ impl TaskExecution<'_> {
     ///
     /// The first attempt reads shards without verifying each one, and checks the result against the
     /// stripe's root. If that fails, the second attempt verifies each shard separately to find `k`
-    /// intact ones.
+    /// intact ones, or combines the intact chunks of damaged shards.
     async fn rebuild(
         &self,
         missing: &[ShardIndex],
@@ -662,7 +676,7 @@ impl TaskExecution<'_> {
     async fn reconstruct(
         &self,
         missing: &[ShardIndex],
-        shards: Vec<ShardCopy>,
+        shards: Vec<SourceShard>,
     ) -> Result<Option<BTreeMap<ShardIndex, ShardCopy>>, RequestError> {
         let code = self.version.commit.code;
         let stripe_record = &self.version.commit.stripes[stripe_index(self.task)];
@@ -676,10 +690,10 @@ impl TaskExecution<'_> {
         let work = move || {
             let mut inputs = vec![None; code.total()];
             let mut header_digests = vec![None; code.total()];
-            for ShardCopy { header, data } in shards {
-                let index = usize::from(header.id.shard.0);
-                inputs[index] = Some(data);
-                header_digests[index] = Some(header.digest);
+            for source in shards {
+                let index = usize::from(source.index.0);
+                inputs[index] = Some(source.data);
+                header_digests[index] = source.digest;
             }
             let all_indexes: Vec<ShardIndex> =
                 (0..=u8::MAX).map(ShardIndex).take(code.total()).collect();
@@ -726,7 +740,7 @@ impl TaskExecution<'_> {
         &self,
         missing: &[ShardIndex],
         stats: &mut TransferStats,
-    ) -> Option<Vec<ShardCopy>> {
+    ) -> Option<Vec<SourceShard>> {
         let k = self.version.commit.code.data();
         let persisted = |shard: &ShardIndex| self.task.persisted & (1 << shard.0) != 0;
         let locations = || (0..=u8::MAX).map(ShardIndex).zip(&self.task.expected);
@@ -761,7 +775,7 @@ impl TaskExecution<'_> {
         Some(
             shards
                 .into_iter()
-                .map(|(header, data)| ShardCopy { header, data })
+                .map(|(header, data)| ShardCopy { header, data }.into())
                 .collect(),
         )
     }
@@ -780,7 +794,7 @@ impl TaskExecution<'_> {
     async fn read_verified(
         &self,
         stats: &mut TransferStats,
-    ) -> Result<Result<Vec<ShardCopy>, String>, RequestError> {
+    ) -> Result<Result<Vec<SourceShard>, String>, RequestError> {
         pacsvault_model::sometimes!("recovery: repair read and verified shards individually");
         let k = self.version.commit.code.data();
         let mut intact = Vec::new();
@@ -808,7 +822,7 @@ impl TaskExecution<'_> {
             stats.add(shard_stats);
             failures.insert(shard, shard_failures);
             match found {
-                Some(copy) => intact.push(copy),
+                Some(copy) => intact.push(SourceShard::from(copy)),
                 None => reads.extend(remaining.next().map(|shard| self.find_shard(shard))),
             }
             if intact.len() >= k {
@@ -816,13 +830,22 @@ impl TaskExecution<'_> {
             }
         }
         let failures: Vec<ReadFailure> = failures.into_values().flatten().collect();
+        let intact_count = intact.len();
+        drop(intact);
+        // A chunk that is damaged in one copy needs `k` other copies.
+        let damaged_count = failures.iter().filter(|failure| failure.is_damaged).count();
+        if intact_count + damaged_count > k
+            && self.shard_bytes > CHUNK_BYTES as u64
+            && let Some(shards) = self.salvage(stats).await
+        {
+            return Ok(Ok(shards));
+        }
         let messages: Vec<String> = failures
             .iter()
             .map(|failure| failure.message.clone())
             .collect();
         let message = format!(
-            "only {} of the {k} required shards could be read: {}",
-            intact.len(),
+            "only {intact_count} of the {k} required shards could be read: {}",
             messages.join("; ")
         );
         if failures.iter().all(|failure| failure.is_permanent) {
@@ -830,6 +853,23 @@ impl TaskExecution<'_> {
         } else {
             Err(repair_failed(Class::Retry, message))
         }
+    }
+
+    /// Decodes the data shards from the intact chunks of all shards.
+    async fn salvage(&self, stats: &mut TransferStats) -> Option<Vec<SourceShard>> {
+        self.throttle(self.version.commit.code.data()).await;
+        let coordinator = &self.worker.coordinator;
+        let shards = coordinator
+            .salvage_data_shards(self.version, self.task.stripe)
+            .await
+            .ok()?;
+        stats.read_bytes += self.shard_bytes * shards.len() as u64;
+        let to_source = |(index, data)| SourceShard {
+            index: ShardIndex(index),
+            digest: None,
+            data,
+        };
+        Some((0..).zip(shards).map(to_source).collect())
     }
 
     /// Reads `shard` from the first reachable source volume that has it. Also returns the failures
@@ -851,14 +891,7 @@ impl TaskExecution<'_> {
             .iter()
             .find(|(moved, _)| *moved == shard)
             .map(|(_, target)| *target);
-        let sources = self.source_volumes(shard, target);
-        if sources.is_empty() {
-            failures.push(ReadFailure {
-                message: format!("shard {shard} was never stored durably"),
-                is_permanent: true,
-            });
-        }
-        for volume in sources {
+        for volume in self.source_volumes(shard, target) {
             let result = match self.is_readable(volume) {
                 true => self.read(shard, volume, &mut stats).await,
                 false => Err(RequestError::new(
@@ -882,18 +915,19 @@ impl TaskExecution<'_> {
         error: &RequestError,
     ) -> ReadFailure {
         // A failure is permanent only if the node was removed or the shard is missing or corrupt.
-        // Any other read, even from a fenced volume, may succeed on a retry or when the node
-        // returns.
+        // Any other read may succeed later, even after an I/O error or from a fenced volume.
         let removed = self
             .layout
             .node_of(volume)
             .is_none_or(|node| node.state == NodeState::Removed);
         let is_permanent = removed
             || error.code == ErrorCode::ObjectStoreMissing
-            || matches!(error.class, Class::NotFound | Class::Corrupt);
+            || error.code == ErrorCode::ShardCorrupt
+            || error.class == Class::NotFound;
         ReadFailure {
             message: format!("shard {shard} on volume {volume}: {} {error}", error.code),
             is_permanent,
+            is_damaged: error.class == Class::Corrupt,
         }
     }
 

@@ -252,9 +252,10 @@ impl ShardReader {
         offset_bytes: u64,
         len_bytes: u64,
     ) -> Result<ShardData, Error> {
-        // A request that starts at offset 0 and covers at least half of the record reads the entire
-        // record in one call. Otherwise the header is read first, to locate the chunks.
-        let read_entire_record = offset_bytes == 0 && len_bytes >= location.span_bytes() / 2;
+        // A request for the entire shard reads its record in one call. Otherwise the header is read
+        // first, to locate the chunks, so that a bad sector elsewhere does not fail the request.
+        let read_entire_record = offset_bytes == 0
+            && len_bytes >= location.span_bytes().saturating_sub(2 * SECTOR_BYTES);
         let first_read_bytes = if read_entire_record {
             location.span_bytes()
         } else {

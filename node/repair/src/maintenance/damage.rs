@@ -8,9 +8,9 @@
 //!
 //! - Only shards that the catalog records on this volume are reported, each once until it is
 //!   repaired.
-//! - A report can be redundant or late, in which case repair rewrites a shard that is already
-//!   intact, and the volume acknowledges that write immediately. A report can only lower the
-//!   redundancy that the catalog records, so a needless report is harmless.
+//! - A report is only a hint, because a read error can be temporary. The shard stops counting toward
+//!   redundancy, but readers and repair still try it. If repair finds it intact, it records the
+//!   shard as durable again without rewriting it.
 //! - If a suspect is dropped, the next read, reconciliation or scrub finds it again.
 
 use std::{
