@@ -845,6 +845,15 @@ impl DiskFile for FileHandle {
         self.write_at(offset, &[&zeros])
     }
 
+    fn is_unlinked(&self) -> bool {
+        let state = self.disk.state();
+        !state.dead
+            && !state
+                .names
+                .values()
+                .any(|inode| Arc::ptr_eq(inode, &self.inode))
+    }
+
     fn len(&self) -> io::Result<u64> {
         if self.disk.is_dead() {
             Err(power_lost())

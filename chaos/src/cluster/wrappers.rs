@@ -167,6 +167,10 @@ impl CheckedDisk {
 }
 
 impl DiskFile for CheckedFile {
+    fn is_unlinked(&self) -> bool {
+        self.file.is_unlinked()
+    }
+
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
         exit_on_power_loss(&self.disk, self.file.read_at(offset, buffer))
     }
@@ -265,6 +269,10 @@ impl DiskFile for SyncSkippingFile {
     fn sync_data(&self) -> io::Result<()> {
         // PLANTED BUG: nothing is made durable.
         Ok(())
+    }
+
+    fn is_unlinked(&self) -> bool {
+        self.0.is_unlinked()
     }
 
     fn len(&self) -> io::Result<u64> {

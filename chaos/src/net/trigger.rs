@@ -43,6 +43,7 @@ pub(super) fn request_kind(request: &Request) -> &'static str {
         | Request::GetEvidence(_)
         | Request::Ping(_)
         | Request::ProbeLink(_)
+        | Request::CheckShard(_)
         | Request::SendGatewayHeartbeat(_) => "monitoring",
         _ => "other",
     }

@@ -42,6 +42,7 @@ use pacsvault_ports::{
 use crate::{
     catalog_client::{CatalogResponse, unknown_outcome},
     cluster::Cluster,
+    evidence::check_stored,
     stripe::WrittenStripe,
 };
 
@@ -147,11 +148,32 @@ impl Committer {
         layout: &Layout,
     ) -> Result<CompletedWrite, RequestError> {
         let strict = commit.strict;
+        let write_id = commit.write_id;
         let command = match bucket_options {
             Some(options) => Command::Put(Box::new(Put { commit, options })),
             None => Command::Commit(Box::new(commit)),
         };
-        self.submit(command, strict, layout).await
+        let write = self.submit(command, strict, layout).await?;
+        if write.committed.commit.write_id != write_id {
+            Box::pin(self.check_duplicate(&write.committed)).await?;
+        }
+        Ok(write)
+    }
+
+    /// Checks the stored version to which a write was deduplicated. The new shards are discarded, so
+    /// they say nothing about the durability of that version.
+    ///
+    /// Unreachable volumes do not prevent the acknowledgment while the version is readable without
+    /// them, because senders repeat their writes precisely when a site has just failed.
+    async fn check_duplicate(&self, stored: &CommittedVersion) -> Result<(), RequestError> {
+        let checked = check_stored(&self.cluster, stored.clone()).await;
+        if checked
+            .is_ok_and(|checked| !checked.is_contradicted && !checked.version.durability.is_empty())
+        {
+            Ok(())
+        } else {
+            Err(durability_unconfirmed(stored))
+        }
     }
 
     /// Proposes a command that commits one write, and acknowledges that write.
@@ -187,16 +209,7 @@ impl Committer {
                 pacsvault_model::sometimes!(
                     "recovery: earlier record of a retried write is no longer durable enough"
                 );
-                let message = format!(
-                    "{} is stored but does not currently have the required redundancy; retry the \
-                     write",
-                    committed.commit.key
-                );
-                Err(RequestError::new(
-                    Class::Unknown,
-                    ErrorCode::DurabilityUnconfirmed,
-                    message,
-                ))
+                Err(durability_unconfirmed(&committed))
             }
             Some(Outcome::Committed {
                 version: committed,
@@ -452,4 +465,12 @@ fn settle_commands(commit: &CommitRecord, decision: CommitDecision) -> Vec<Comma
         write_id: commit.write_id,
         decision,
     })]
+}
+
+fn durability_unconfirmed(stored: &CommittedVersion) -> RequestError {
+    let message = format!(
+        "{} is stored but does not currently have the required redundancy; retry the write",
+        stored.commit.key
+    );
+    RequestError::new(Class::Unknown, ErrorCode::DurabilityUnconfirmed, message)
 }

@@ -28,6 +28,7 @@ use pacsvault_ports::{
 use crate::{
     cluster::Cluster,
     commit::{Committer, CompletedWrite, ReceiptSigner},
+    evidence::{self, CheckedVersion},
     get::Download,
     isolation::state::IsolationState,
     leader_watch::LeaderWatch,
@@ -346,6 +347,19 @@ impl Coordinator {
         pack_findings: &mut PackFindings,
     ) -> Result<(CommittedVersion, Vec<ShardCheck>), RequestError> {
         verify::verify(&self.cluster, committed, pack_findings).await
+    }
+
+    /// Has the volumes check the shards of `version`, and returns the durability that they confirm.
+    /// The certificate needs the `writer` role.
+    ///
+    /// # Errors
+    ///
+    /// Fails if no layout is cached and no node returns one.
+    pub async fn check_stored(
+        &self,
+        version: CommittedVersion,
+    ) -> Result<CheckedVersion, RequestError> {
+        evidence::check_stored(&self.cluster, version).await
     }
 
     /// Signs a new receipt that states which failures the version survives under the current

@@ -120,6 +120,25 @@ impl Decryptor {
     }
 }
 
+/// Returns the ranges of the stored stripes that hold the content of a version.
+pub fn stored_ranges(commit: &CommitRecord) -> Vec<(StripeIndex, Range<u64>)> {
+    let wanted = match commit.encryption.extent {
+        Some(extent) => extent.offset..extent.offset.saturating_add(extent.length),
+        None => 0..commit.size_bytes,
+    };
+    let stripes = commit.content_stripes().iter().zip(commit.content_ranges());
+    let mut ranges = Vec::new();
+    for ((record, content), stripe) in stripes.zip((0_u32..).map(StripeIndex)) {
+        let from = wanted.start.max(content.start);
+        let to = wanted.end.min(content.end);
+        if from < to {
+            let range = from - content.start..to - content.start;
+            ranges.push((stripe, frame_range(range, record.stripe_bytes)));
+        }
+    }
+    ranges
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

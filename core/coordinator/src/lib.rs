@@ -38,6 +38,7 @@ mod commit;
 mod coordinator;
 mod decrypt;
 mod encrypt;
+mod evidence;
 mod fetch;
 mod get;
 mod hedging;
@@ -76,6 +77,7 @@ mod verify;
 
 pub use commit::{CompletedWrite, ReceiptSigner};
 pub use coordinator::{Coordinator, rewrap_after_key_rotations};
+pub use evidence::CheckedVersion;
 pub use get::Download;
 pub use leader_watch::LeaderWatch;
 pub use operations::{OPERATION_WINDOW, Operation, OperationCounts, OperationTracker};

@@ -23,7 +23,7 @@ use pacsvault_ports::{env::MonoTime, peer::RequestError, trace_context::current_
 
 use crate::{
     coordinator::Coordinator,
-    decrypt::frame_range,
+    decrypt::stored_ranges,
     fetch::Verification,
     get::Download,
     stripe_part::{PartFetch, StripePart},
@@ -218,26 +218,13 @@ impl Iterator for ReadSequence {
 /// Returns the ranges that a download of all of `version` fetches. The record has not been
 /// authenticated yet, but the download does that before it uses the data.
 fn plan_ranges(position: usize, version: &CommittedVersion) -> Vec<PlannedRange> {
-    let commit = &version.commit;
-    let wanted = match commit.encryption.extent {
-        Some(extent) => extent.offset..extent.offset.saturating_add(extent.length),
-        None => 0..commit.size_bytes,
+    let to_planned = |(stripe, range)| PlannedRange {
+        position,
+        stripe,
+        range,
     };
-    let stripes = commit.content_stripes().iter().zip(commit.content_ranges());
-    let mut ranges = Vec::new();
-    for ((record, content), stripe) in stripes.zip((0_u32..).map(StripeIndex)) {
-        let from = wanted.start.max(content.start);
-        let to = wanted.end.min(content.end);
-        if from < to {
-            ranges.push(PlannedRange {
-                position,
-                stripe,
-                range: frame_range(
-                    from - content.start..to - content.start,
-                    record.stripe_bytes,
-                ),
-            });
-        }
-    }
-    ranges
+    stored_ranges(&version.commit)
+        .into_iter()
+        .map(to_planned)
+        .collect()
 }

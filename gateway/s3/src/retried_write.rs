@@ -5,11 +5,7 @@
 //! already is as the client requests.
 
 use pacsvault_model::{
-    catalog::CommittedVersion,
-    health::persisted_shards,
-    ids::ObjectKey,
-    layout::{Layout, survival::survives},
-    wire::v1,
+    catalog::CommittedVersion, ids::ObjectKey, layout::survival::covers, wire::v1,
 };
 use pacsvault_ports::{
     peer::{ErrorCode, RequestError},
@@ -56,21 +52,19 @@ pub async fn find_earlier(
         && current.settings.is_null
         && tags(&current.settings)? == requested_tags
         && ObjectMetadata::from_version(&current) == *metadata;
-    (is_retry && has_minimum_durability(&current, &layout)).then_some(current)
-}
-
-fn has_minimum_durability(version: &CommittedVersion, layout: &Layout) -> bool {
-    let commit = &version.commit;
-    layout.profiles.get(&commit.profile).is_some_and(|profile| {
-        commit.stripes.iter().all(|stripe| {
-            let shards = persisted_shards(&stripe.placement, stripe.persisted);
-            survives(
-                &shards,
-                commit.code.data(),
-                &profile.minimum_durability,
-                layout,
-            )
-            .is_ok()
-        })
-    })
+    if !is_retry {
+        return None;
+    }
+    let minimum = &layout
+        .profiles
+        .get(&current.commit.profile)?
+        .minimum_durability;
+    let checked = context
+        .client()
+        .coordinator()
+        .check_stored(current)
+        .await
+        .ok()?
+        .version;
+    covers(&checked.durability, minimum).then_some(checked)
 }

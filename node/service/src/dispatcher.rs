@@ -48,6 +48,10 @@ impl Dispatcher {
             Request::PutShard(put) => node.shards.put_shard(&caller, *put).await,
             Request::GetShard(get) if get.volume == CACHE_VOLUME => node.cache.get_shard(get).await,
             Request::GetShard(get) => node.shards.get_shard(get).await,
+            Request::CheckShard(check) => {
+                node.shards.check_shard(check.0).await?;
+                Ok(Reply::CheckShard(v1::CheckShardResponse {}))
+            }
             Request::ProbeCache(_) => Ok(node.cache.probe()),
             Request::ListCachedShards(list) => {
                 let inventory = node.cache.require()?.inventory(&list.study);

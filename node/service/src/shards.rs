@@ -137,6 +137,17 @@ impl ShardService {
             .map_err(RequestError::from)
     }
 
+    pub(crate) async fn check_shard(&self, range: GetShard) -> Result<(), RequestError> {
+        let volume = self.volume(range.volume)?;
+        let result = volume
+            .check(range.id, range.offset_bytes, range.len_bytes)
+            .await;
+        if let Err(Error::Corrupt { .. } | Error::Read { .. } | Error::NotFound { .. }) = &result {
+            self.mark_suspect(range.volume, range.id);
+        }
+        Ok(result?)
+    }
+
     /// Reads and verifies `shards` sequentially, and returns one result for each.
     pub(crate) async fn verify_shards(
         &self,

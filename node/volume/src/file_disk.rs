@@ -398,6 +398,12 @@ impl DiskFile for OpenFile {
         Ok(metadata.len().saturating_sub(allocated_bytes))
     }
 
+    fn is_unlinked(&self) -> bool {
+        self.file
+            .metadata()
+            .is_ok_and(|metadata| metadata.nlink() == 0)
+    }
+
     fn len(&self) -> io::Result<u64> {
         self.file.metadata().map(|metadata| metadata.len())
     }

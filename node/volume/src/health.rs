@@ -5,6 +5,8 @@
 //! - A media error or a failed data sync of a segment *poisons* the volume. The contents of the
 //!   disk are then unknown, and a retry could falsely report success, so the volume rejects every
 //!   write until it is reopened.
+//! - The deletion of a segment or of the identity file by another process also poisons the volume.
+//!   Its open files stay readable until the node stops, so repair can still copy the shards.
 //! - A full disk or a resource shortage fails only the current operation. The `io_error` module
 //!   explains why this is safe.
 
@@ -14,11 +16,12 @@ use std::{
 };
 
 use pacsvault_model::ids::VolumeId;
-use pacsvault_ports::disk::Disk;
+use pacsvault_ports::disk::{Disk, DiskFile};
 
 use crate::{
     crash,
     error::Error,
+    index::Index,
     io_error::{IoErrorCause, ResourceShortage},
 };
 
@@ -29,6 +32,7 @@ pub(crate) const POISON_NAME: &str = "volume.poisoned";
 pub(crate) struct Health {
     disk: Arc<dyn Disk>,
     volume: VolumeId,
+    identity_file: Arc<dyn DiskFile>,
     /// The first error that poisoned the volume.
     poison: OnceLock<Arc<str>>,
     /// The resource that the process or the host is known to lack, and the error message that
@@ -37,10 +41,15 @@ pub(crate) struct Health {
 }
 
 impl Health {
-    pub(crate) fn new(disk: Arc<dyn Disk>, volume: VolumeId) -> Self {
+    pub(crate) fn new(
+        disk: Arc<dyn Disk>,
+        volume: VolumeId,
+        identity_file: Arc<dyn DiskFile>,
+    ) -> Self {
         Self {
             disk,
             volume,
+            identity_file,
             poison: OnceLock::new(),
             shortage: Mutex::default(),
         }
@@ -55,6 +64,21 @@ impl Health {
                 reason: reason.clone(),
             }),
         }
+    }
+
+    /// Poisons the volume and fails unless a restart would find the given segments.
+    pub(crate) fn check_linked(&self, index: &Index, sequences: &[u64]) -> Result<(), Error> {
+        let file_of = |sequence| Some(index.read().segments.get(sequence)?.file.clone());
+        // The volume removes a segment from the index before it deletes the file itself.
+        let is_deleted = |sequence| {
+            file_of(sequence).is_some_and(|file| file.is_unlinked()) && file_of(sequence).is_some()
+        };
+        if self.identity_file.is_unlinked() || sequences.iter().any(is_deleted) {
+            return Err(self.poison_in_memory(
+                "its files were deleted; keep the node running until repair has finished",
+            ));
+        }
+        Ok(())
     }
 
     pub(crate) fn is_poisoned(&self) -> bool {

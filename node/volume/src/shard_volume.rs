@@ -43,6 +43,17 @@ pub trait ShardVolume: Send + Sync + 'static {
         purpose: Purpose,
     ) -> BoxFuture<'static, Result<ShardData, Error>>;
 
+    /// Checks that a range of a shard is intact and durable.
+    fn check(
+        &self,
+        id: ShardId,
+        offset_bytes: u64,
+        len_bytes: u64,
+    ) -> BoxFuture<'static, Result<(), Error>> {
+        let read = self.get(id, offset_bytes, len_bytes, Purpose::Client);
+        Box::pin(async move { read.await.map(drop) })
+    }
+
     fn header(&self, id: ShardId) -> BoxFuture<'static, Result<ShardHeader, Error>>;
 
     /// Reads an entire shard without using a cache, and verifies it.
@@ -140,6 +151,15 @@ impl ShardVolume for Volume {
         purpose: Purpose,
     ) -> BoxFuture<'static, Result<ShardData, Error>> {
         Self::get(self, id, offset_bytes, len_bytes, purpose)
+    }
+
+    fn check(
+        &self,
+        id: ShardId,
+        offset_bytes: u64,
+        len_bytes: u64,
+    ) -> BoxFuture<'static, Result<(), Error>> {
+        self.run_blocking(move |store| store.check(id, offset_bytes, len_bytes))
     }
 
     fn header(&self, id: ShardId) -> BoxFuture<'static, Result<ShardHeader, Error>> {

@@ -29,7 +29,7 @@ use crate::{
     checkpointer::{Checkpointer, UNSAVED_BYTES_MAX},
     compaction::{CompactionProgress, Compactor, SegmentIo},
     error::Error,
-    format::Identity,
+    format::{IDENTITY_NAME, Identity},
     health::Health,
     identity::{Owner, create_identity},
     index::{CompactionCandidate, Index},
@@ -64,7 +64,7 @@ pub struct Store {
     checkpointer: Checkpointer,
     metadata_repairer: MetadataRepairer,
     state_files: StateFiles,
-    pub(crate) probe_file: ProbeFile,
+    probe_file: ProbeFile,
 }
 
 impl Store {
@@ -103,7 +103,10 @@ impl Store {
             run_id: options.run_id,
         };
 
-        let health = Arc::new(Health::new(disk.clone(), volume));
+        let identity_file = disk
+            .open(IDENTITY_NAME)
+            .map_err(Error::open("open the identity file"))?;
+        let health = Arc::new(Health::new(disk.clone(), volume, identity_file));
         let capacity = Arc::new(capacity);
         let index = Arc::new(Index::new(table));
         let reader = Arc::new(ShardReader::new(volume, options.run_id, index.clone()));
@@ -249,6 +252,15 @@ impl Store {
         self.disk.detect_path_change()
     }
 
+    /// Checks that the files of the volume still exist and that its disk accepts writes. A failure
+    /// poisons the volume.
+    pub(crate) fn probe(&self) {
+        let sequences: Vec<u64> = self.index.read().segments.keys().copied().collect();
+        if self.health.check_linked(&self.index, &sequences).is_ok() {
+            self.probe_file.write();
+        }
+    }
+
     /// Tests whether a volume that was poisoned in an earlier run accepts writes again, and if so
     /// removes the marker file that records the poisoning.
     ///
@@ -318,6 +330,21 @@ impl Store {
     /// [`Store::read`].
     pub fn read_cached(&self, id: ShardId, offset_bytes: u64, len_bytes: u64) -> Option<ShardData> {
         self.reader.read_cached(id, offset_bytes, len_bytes)
+    }
+
+    /// Checks that a range of a shard is intact and would be found after a restart.
+    ///
+    /// # Errors
+    /// Fails like [`Store::read`], or with [`Error::Poisoned`].
+    pub fn check(&self, id: ShardId, offset_bytes: u64, len_bytes: u64) -> Result<(), Error> {
+        self.health.check_poison()?;
+        self.read_for(Purpose::Repair, id, offset_bytes, len_bytes)?;
+        let sequence = self
+            .index
+            .read()
+            .find(id)
+            .map(|location| location.sequence());
+        self.health.check_linked(&self.index, sequence.as_slice())
     }
 
     /// Reads the header of a shard.

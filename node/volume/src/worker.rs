@@ -416,7 +416,7 @@ impl Volume {
             Some(Box::pin(async move {
                 if may_write {
                     let store = shared.store.clone();
-                    blocking(&*shared.env, move || store.probe_file.write()).await;
+                    blocking(&*shared.env, move || store.probe()).await;
                 }
             }))
         };

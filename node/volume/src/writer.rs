@@ -700,9 +700,11 @@ impl BatchWriter {
         }
         file.sync_data()
             .map_err(|error| self.health.poison("sync a batch", error))?;
+        let last = batch.last().map(|planned| planned.record.stamp);
+        self.health
+            .check_linked(&self.index, last.map(|last| last.sequence).as_slice())?;
         self.log.set_durable_batch(batch_number);
         let mut table = self.index.write();
-        let last = batch.last().map(|planned| planned.record.stamp);
         if let Some(segment) = last.and_then(|last| table.segments.get_mut(&last.sequence)) {
             segment.last_record = last;
         }

@@ -43,6 +43,10 @@ pub struct GetShard {
     pub background: bool,
 }
 
+/// A request to check a range of a shard without returning it.
+#[derive(Debug, Clone)]
+pub struct CheckShard(pub GetShard);
+
 /// A range of a shard that the volume has verified against its chunk checksums. It contains at least
 /// the requested range. A volume returns complete chunks, and a node sends only the requested bytes.
 #[derive(Debug, Clone)]

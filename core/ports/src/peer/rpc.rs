@@ -36,9 +36,10 @@ use super::{
     codec::{Boxed, Codec, Converted, Encoded, Generated},
     macros::declare_rpcs,
     messages::{
-        Accepted, Find, FindOutdated, FindPage, Freshness, GetShard, InitCluster, JoinResult,
-        JoinVia, List, ListPage, Locate, LocateResult, Lookup, LookupResult, NodeStatus,
-        OutdatedPage, PutShard, ShardData, ShardVerification, TransferLeader, VerifyShards,
+        Accepted, CheckShard, Find, FindOutdated, FindPage, Freshness, GetShard, InitCluster,
+        JoinResult, JoinVia, List, ListPage, Locate, LocateResult, Lookup, LookupResult,
+        NodeStatus, OutdatedPage, PutShard, ShardData, ShardVerification, TransferLeader,
+        VerifyShards,
     },
     site_cache::{ListCachedShards, OfferShards, ProbeCache, ReportStudyUse},
     spec::{ActorUse, Authorization, Check, Effect, Lane, PolicyFreshness, Spec},
@@ -83,6 +84,13 @@ declare_rpcs! {
             reply: Box<ShardData> as v1::GetShardReply,
             roles: RoleRule::READ_SHARDS, permission: Permission::READ, check: AnyTenant,
             effect: ReadOnly, policy: Recent, actor: Always, lane: Bulk,
+        }
+        /// Checks that a part of a shard is intact and durable.
+        CheckShard = "/pacsvault.v1.Shards/CheckShard" {
+            request: CheckShard as Converted<v1::CheckShardRequest>,
+            reply: v1::CheckShardResponse as Generated,
+            roles: RoleRule::WRITE_SHARDS, permission: Permission::STORE, check: AnyTenant,
+            effect: ReadOnly, policy: Local, actor: Never, lane: Bulk,
         }
         /// Returns the cluster layout with at least the given freshness.
         GetLayout = "/pacsvault.v1.Catalog/GetLayout" {

@@ -14,9 +14,10 @@ use pacsvault_model::{
 };
 
 use super::messages::{
-    Accepted, Find, FindLevel, FindOutdated, FindPage, Freshness, GetShard, InitCluster,
-    JoinResult, JoinVia, List, Locate, LocateResult, Lookup, LookupResult, NodeStatus, PutShard,
-    ShardData, ShardVerification, Target, TransferLeader, VerifyShards, VolumeStatus, Warning,
+    Accepted, CheckShard, Find, FindLevel, FindOutdated, FindPage, Freshness, GetShard,
+    InitCluster, JoinResult, JoinVia, List, Locate, LocateResult, Lookup, LookupResult, NodeStatus,
+    PutShard, ShardData, ShardVerification, Target, TransferLeader, VerifyShards, VolumeStatus,
+    Warning,
 };
 use crate::kv::CheckpointFile;
 
@@ -122,6 +123,21 @@ impl TryFrom<v1::GetShardRequest> for GetShard {
             len_bytes: message.len_bytes,
             background: message.background,
         })
+    }
+}
+
+impl From<&CheckShard> for v1::CheckShardRequest {
+    fn from(check: &CheckShard) -> Self {
+        Self {
+            range: Some((&check.0).into()),
+        }
+    }
+}
+
+impl TryFrom<v1::CheckShardRequest> for CheckShard {
+    type Error = InvalidField;
+    fn try_from(message: v1::CheckShardRequest) -> Parsed<Self> {
+        parse("range", message.range).map(Self)
     }
 }
 

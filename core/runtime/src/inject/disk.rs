@@ -158,6 +158,10 @@ impl DiskFile for FaultyFile {
         self.inner.hole_bytes()
     }
 
+    fn is_unlinked(&self) -> bool {
+        self.inner.is_unlinked()
+    }
+
     fn len(&self) -> io::Result<u64> {
         self.inner.len()
     }

@@ -1,4 +1,4 @@
-//! Builds the report for a request from the current state of the catalog, and sends it in an
+//! Builds the report for a request from the current state of the volumes, and sends it in an
 //! N-EVENT-REPORT.
 //!
 //! A request identifies an instance only by its UID, and any writer can store other content under
@@ -8,8 +8,9 @@
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use futures::{StreamExt, stream};
+use futures::{StreamExt, TryStreamExt, stream};
 use pacsvault_client::Client;
+use pacsvault_coordinator::CheckedVersion;
 use pacsvault_dicom::{
     dataset::DataSet,
     tags,
@@ -36,6 +37,8 @@ use crate::{
     gateway::{Gateway, attribute_value},
 };
 
+/// The number of instances whose shards one report checks concurrently.
+const CONCURRENT_CHECKS_MAX: usize = 8;
 /// The well-known SOP Instance UID of the Storage Commitment Push Model.
 const STORAGE_COMMITMENT_INSTANCE: &str = "1.2.840.10008.1.20.1.1";
 /// How long a peer may take to respond to a report.
@@ -222,13 +225,13 @@ async fn build(
     Ok((event_type, report))
 }
 
-/// Returns the states of the stored objects that `references` name, by SOP Instance UID. Objects
-/// from senders that `peer` does not trust are omitted.
-async fn instance_states(
+/// Checks the shards of the stored objects that `references` name. Objects from senders that `peer`
+/// does not trust are omitted.
+async fn check_instances(
     client: &Client,
     peer: &Peer,
     references: &[Reference],
-) -> Result<HashMap<String, Vec<InstanceState>>, RequestError> {
+) -> Result<Vec<CheckedVersion>, RequestError> {
     let uids: Vec<Uid> = references
         .iter()
         .filter_map(|reference| reference.instance.parse().ok())
@@ -248,10 +251,26 @@ async fn instance_states(
              under [[peers]]"
         );
     }
-    let layout = client.coordinator().recent_layout().await?;
+    stream::iter(versions)
+        .map(|version| client.coordinator().check_stored(version))
+        .buffer_unordered(CONCURRENT_CHECKS_MAX)
+        .try_collect()
+        .await
+}
+
+/// Returns the states of the stored objects that `references` name, by SOP Instance UID.
+async fn instance_states(
+    client: &Client,
+    peer: &Peer,
+    references: &[Reference],
+) -> Result<HashMap<String, Vec<InstanceState>>, RequestError> {
+    let mut checked = check_instances(client, peer, references).await?;
+    if checked.iter().any(|instance| instance.is_contradicted) {
+        // The study may have been packed during the check.
+        checked = check_instances(client, peer, references).await?;
+    }
     let mut states: HashMap<String, Vec<InstanceState>> = HashMap::new();
-    for version in versions {
-        let version = version.with_current_durability(&layout);
+    for CheckedVersion { version, .. } in checked {
         let Some(uid) = version.commit.key.instance() else {
             continue;
         };
@@ -285,7 +304,7 @@ fn trusts_sender(peer: &Peer, sender: &str) -> bool {
 /// The current state of one stored object with a referenced SOP Instance UID.
 struct InstanceState {
     class: String,
-    /// Whether enough shards are available under the current layout.
+    /// Whether the volumes have confirmed enough shards to read the object.
     is_readable: bool,
     /// Whether the object meets the durability target of its profile.
     is_fully_redundant: bool,

@@ -209,6 +209,33 @@ fn failed_sync_or_write_poisons_volume() {
 }
 
 #[test]
+fn deleted_file_fences_the_volume() {
+    let detectors: [fn(&Store); 3] = [
+        |store| assert!(put(store, 2, 9000).is_err()),
+        |store| assert!(store.check(id(1), 0, 1).is_err()),
+        Store::probe,
+    ];
+    for prefix in ["seg-", "volume.id"] {
+        for detect in detectors {
+            let dir = tempfile::tempdir().unwrap();
+            let disk = Arc::new(crate::FileDisk::open(dir.path(), Default::default()).unwrap());
+            Store::format(&*disk, &identity()).unwrap();
+            let (store, _) = Store::open(disk.clone(), &owner(), options(1)).unwrap();
+            put(&store, 1, 9000).unwrap();
+            store.check(id(1), 0, u64::MAX).unwrap();
+            for name in disk.list_files().unwrap() {
+                if name.starts_with(prefix) {
+                    disk.remove(&name).unwrap();
+                }
+            }
+            detect(&store);
+            assert_eq!(store.status().state, VolumeState::Fenced, "{prefix}");
+            assert_eq!(read_data(&store, 1).unwrap(), shard(1, 9000).1);
+        }
+    }
+}
+
+#[test]
 fn full_disk_rejects_writes_at_reserves() {
     let disk_options = pacsvault_simdisk::Options {
         capacity_bytes: 4 << 20,

@@ -379,6 +379,10 @@ impl TestCluster {
         }
         Ok(match request {
             Request::ProbeLink(_) => Reply::ProbeLink(Default::default()),
+            Request::CheckShard(check) => {
+                self.handle_request(node, Request::GetShard(check.0))?;
+                Reply::CheckShard(Default::default())
+            }
             Request::Ping(_) => {
                 let status = v1::IsolationStatus {
                     since_millis: 1,

@@ -1,0 +1,106 @@
+//! Checks a stored version on its volumes before a sender is told that it may delete its copy.
+//!
+//! The catalog records that a shard was durable when it was written, and a scrub can take weeks to
+//! notice that this is no longer true. Each volume therefore verifies the chunks that hold the
+//! version. No shard data crosses the network.
+
+use std::sync::Arc;
+
+use futures::future::join_all;
+use pacsvault_model::{
+    catalog::CommittedVersion, health::persisted_shards, layout::Layout, shard::ShardId,
+};
+use pacsvault_ports::peer::{CheckShard, Class, ErrorCode, GetShard, PeerExt, RequestError};
+
+use crate::{
+    cluster::Cluster,
+    cluster_state::rpc_target,
+    decrypt::stored_ranges,
+    fetch::{ShardSpan, Verification},
+};
+
+/// A version whose shards have just been checked.
+#[derive(Debug, Clone)]
+pub struct CheckedVersion {
+    /// The record, with the durability that the confirmed shards provide.
+    pub version: CommittedVersion,
+    /// Whether a volume has contradicted the record. Either its shard is damaged, which its node
+    /// then reports to the catalog, or the record is outdated.
+    pub is_contradicted: bool,
+}
+
+enum Finding {
+    Confirmed,
+    Unreachable,
+    Contradicted,
+}
+
+pub(crate) async fn check_stored(
+    cluster: &Arc<Cluster>,
+    mut version: CommittedVersion,
+) -> Result<CheckedVersion, RequestError> {
+    let layout = cluster.recent_layout().await?;
+    let mut is_contradicted = false;
+    for (stripe, range) in stored_ranges(&version.commit) {
+        let columns =
+            ShardSpan::of(&version.commit, stripe, &range, Verification::Deferred).columns;
+        let write_id = version.commit.write_id;
+        let record = &mut version.commit.stripes[stripe.0 as usize];
+        let shards = persisted_shards(&record.placement, record.persisted);
+        let checks = shards.iter().map(|placed| {
+            let range = GetShard {
+                volume: placed.volume,
+                id: ShardId {
+                    write_id,
+                    stripe,
+                    shard: placed.shard,
+                },
+                offset_bytes: columns.start,
+                len_bytes: columns.end - columns.start,
+                background: false,
+            };
+            check_shard(cluster, &layout, range)
+        });
+        let findings = join_all(checks).await;
+        for (placed, finding) in shards.iter().zip(findings) {
+            is_contradicted |= matches!(finding, Finding::Contradicted);
+            if !matches!(finding, Finding::Confirmed) {
+                record.persisted &= !(1 << placed.shard.0);
+            }
+        }
+    }
+    Ok(CheckedVersion {
+        version: version.with_current_durability(&layout),
+        is_contradicted,
+    })
+}
+
+async fn check_shard(cluster: &Cluster, layout: &Layout, range: GetShard) -> Finding {
+    let volume = range.volume;
+    // An unresponsive node would cost a timeout for every stripe.
+    let node = layout
+        .node_of(volume)
+        .filter(|node| layout.is_available(volume) && !cluster.state().suspects.contains(node.id));
+    let Some(target) = node.map(rpc_target) else {
+        return Finding::Unreachable;
+    };
+    let deadline = cluster.options.shard_deadline;
+    let Err(error) = cluster
+        .peer
+        .invoke(&target, CheckShard(range), deadline)
+        .await
+    else {
+        return Finding::Confirmed;
+    };
+    cluster.record_shard_failure(layout, volume, &error);
+    if error.class == Class::Corrupt
+        || matches!(
+            error.code,
+            ErrorCode::ShardNotFound | ErrorCode::VolumeReadOnly
+        )
+    {
+        Finding::Contradicted
+    } else {
+        Finding::Unreachable
+    }
+}
