@@ -13,9 +13,12 @@ pub const STRIPE_BYTES_MAX: u64 = 16 << 20;
 /// The maximum number of stripes in one object. 65,536 × 16 MiB = 1 TiB, two orders of magnitude
 /// more than the largest whole-slide image that we have seen.
 pub const STRIPES_MAX: u32 = 65_536;
-/// The percentage of each volume's capacity that client writes must leave free, so that repair and
-/// compaction can continue on a full cluster.
+/// The percentage of each volume's capacity that client writes must leave free, so that work
+/// that frees space can continue on a full cluster.
 pub const VOLUME_RESERVE_PERCENT: u64 = 10;
+/// The additional percentage that repair, drains and rebalancing must leave free, so that they never
+/// use the last space for new images.
+pub const INGEST_RESERVE_PERCENT: u64 = 5;
 /// The number of bytes covered by one stored CRC32C. A range read verifies at most 64 KiB of extra
 /// data at each end.
 pub const CHUNK_BYTES: usize = 64 << 10;

@@ -155,7 +155,7 @@ struct StripePlanner<'a> {
     chooser: DestinationChooser<'a>,
     below_target: bool,
     /// Whether one more node failure could destroy the stripe. If so, repair does not wait for
-    /// nodes to return.
+    /// single nodes to return.
     urgent: bool,
     deferrals: BTreeMap<Deferral, u8>,
 }
@@ -229,7 +229,7 @@ impl StripePlanner<'_> {
 
     fn defer_awaited_shards(&mut self) {
         for shard_state in self.chooser.shard_states.clone() {
-            if let (ShardState::Awaited(outage), false) = (shard_state, self.urgent) {
+            if let Some(outage) = shard_state.awaited_outage(self.urgent) {
                 self.defer(Deferral::from_outage(outage), 1);
             }
         }
@@ -259,7 +259,8 @@ impl StripePlanner<'_> {
             .shards_where(|shard_state| shard_state == ShardState::RebuildInPlace);
         let overdue = self.chooser.shards_where(|shard_state| {
             shard_state == ShardState::Overdue
-                || (urgent && matches!(shard_state, ShardState::Awaited(_)))
+                || (matches!(shard_state, ShardState::Awaited(_))
+                    && shard_state.awaited_outage(urgent).is_none())
         });
         let suspected = self
             .chooser

@@ -10,8 +10,8 @@
 //! 2. Every stripe on the drained volumes that meets its durability target can meet it elsewhere.
 //! 3. There is free space for the shards that move.
 //!
-//! **Free space** is the free space that each writable volume reports, minus [`RESERVE_PERCENT`] of
-//! its capacity, the level at which client writes stop. If only some sites can receive a stripe's
+//! **Free space** is the free space that each writable volume reports, minus the reserve that
+//! repair must leave for client writes. If only some sites can receive a stripe's
 //! shards without weakening it, those sites must have the space. This condition is necessary but
 //! not sufficient, because it ignores how the space is divided among the nodes of a site.
 //!
@@ -37,13 +37,10 @@ use pacsvault_model::{
 };
 
 use crate::{
+    shard_state::repair_free_bytes,
     text::stripes_text,
     what_if::{add_totals, transfer_time_s},
 };
-
-/// The percentage of each volume's capacity that a drain must leave free. Client writes stop at
-/// this level, and a drain must not cause that.
-pub const RESERVE_PERCENT: u64 = 10;
 
 /// Predicts the effect of draining `target` now. If `rate_bytes_per_s` is 0, the plan has no
 /// estimated duration.
@@ -261,9 +258,7 @@ impl<'a> DrainDestinations<'a> {
                 continue;
             };
             let free = match spaces.get(&volume.id) {
-                Some(space) => space
-                    .free_bytes
-                    .saturating_sub(space.capacity_bytes / 100 * RESERVE_PERCENT),
+                Some(space) => repair_free_bytes(remaining_layout, volume.id, space),
                 None => {
                     destinations.unreported_volumes += 1;
                     0
@@ -389,8 +384,7 @@ impl<'a> DrainDestinations<'a> {
         let all_sites: BTreeSet<SiteName> = self.free_bytes.keys().cloned().collect();
         let total = free_bytes_in(&all_sites);
         reasons.push(format!(
-            "{} must be moved, and the remaining volumes have {} free, excluding a \
-             {RESERVE_PERCENT}% reserve",
+            "{} must be moved, and the remaining volumes have {} free, excluding their reserves",
             size_text(bytes),
             size_text(total)
         ));

@@ -99,7 +99,7 @@ fn drain_is_safe_when_the_same_site_has_free_space() {
     assert!(plan.safe && !plan.empty, "{plan:?}");
     assert_eq!(plan.volumes, [volume(0)]);
     assert_eq!(plan.moves, groups[0].totals);
-    assert_eq!(plan.free_elsewhere_bytes, 6 * 30 * GIB);
+    assert_eq!(plan.free_elsewhere_bytes, 6 * 25 * GIB);
     assert_eq!(plan.duration_s, Some(20));
 }
 
@@ -140,7 +140,7 @@ fn draining_nodes_are_not_destinations() {
     layout.nodes.get_mut(&NodeId(0)).expect("node 0").draining = true;
     let plan = drain_plan(node(1), &layout, &[], &spaces, 0);
     assert!(!plan.safe, "five of seven nodes are too few");
-    assert_eq!(plan.free_elsewhere_bytes, 5 * 80 * GIB);
+    assert_eq!(plan.free_elsewhere_bytes, 5 * 75 * GIB);
     let groups = [group(&[0, 2, 3, 4, 5, 6], "4+2", 1)];
     let repeated = drain_plan(node(0), &layout, &groups, &spaces, 0);
     assert!(
@@ -174,8 +174,8 @@ fn free_space_must_be_in_a_site_that_meets_the_target() {
         volume(1),
         VolumeSpace {
             capacity_bytes: 100 * GIB,
-            used_bytes: 40 * GIB,
-            free_bytes: 60 * GIB,
+            used_bytes: 35 * GIB,
+            free_bytes: 65 * GIB,
         },
     );
     assert!(drain_plan(node(0), &layout, &groups, &spaces, 0).safe);

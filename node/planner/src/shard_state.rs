@@ -15,7 +15,8 @@ use std::{
 use pacsvault_model::{
     health::{StripeState, StripeTotals, VolumeSpace},
     ids::{NodeId, ProfileName, ShardIndex, SiteName, VolumeId},
-    layout::{Node, NodeState, VolumeState},
+    layout::{Layout, Node, NodeState, VolumeState},
+    limits::{INGEST_RESERVE_PERCENT, VOLUME_RESERVE_PERCENT},
     text::size_text,
 };
 
@@ -26,9 +27,19 @@ use crate::{
 
 /// A volume receives a shard only if it has free space for at least this many shards of that size.
 const SHARDS_FREE_MIN: u64 = 2;
-/// A volume whose utilization is above this percentage receives no shards, so that repair does not
-/// fill its disk.
-const USED_PERCENT_MAX: u128 = 95;
+
+/// Returns the free space of `volume` that repair, drains and rebalancing may use.
+pub(super) fn repair_free_bytes(layout: &Layout, volume: VolumeId, space: &VolumeSpace) -> u64 {
+    // A bucket needs no space for compaction.
+    let reserve_percent = if layout.is_object_store(volume) {
+        INGEST_RESERVE_PERCENT
+    } else {
+        INGEST_RESERVE_PERCENT + VOLUME_RESERVE_PERCENT
+    };
+    space
+        .free_bytes
+        .saturating_sub(space.capacity_bytes / 100 * reserve_percent)
+}
 
 /// The state of one shard, as it affects repair.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -66,10 +77,19 @@ pub(super) enum Outage<'a> {
     Suspect(NodeId),
 }
 
-impl ShardState<'_> {
+impl<'a> ShardState<'a> {
     /// Returns whether the shard counts toward durability.
     pub(super) fn is_available(self) -> bool {
         matches!(self, Self::Healthy | Self::Draining | Self::Suspected)
+    }
+
+    /// Returns the outage whose end repair waits for. An `urgent` stripe waits only for a site,
+    /// because a site usually returns long before its data could be rebuilt.
+    pub(super) fn awaited_outage(self, urgent: bool) -> Option<Outage<'a>> {
+        let Self::Awaited(outage) = self else {
+            return None;
+        };
+        (!urgent || matches!(outage, Outage::Site(_))).then_some(outage)
     }
 
     /// Returns whether the shard can be read now.
@@ -126,10 +146,7 @@ impl Deferral {
 /// Classifies shards and volumes using the layout, the heartbeat ages and the reported free space.
 pub(super) struct ShardClassifier<'a> {
     pub(super) input: PlannerInput<'a>,
-    /// The sites whose storage nodes are all down or lost.
-    sites_down: BTreeSet<&'a SiteName>,
-    /// The sites in which no storage node is up. Unlike `sites_down`, this includes sites with
-    /// suspect nodes.
+    /// The sites in which no storage node is up.
     sites_unresponsive: BTreeSet<&'a SiteName>,
 }
 
@@ -147,14 +164,8 @@ impl<'a> ShardClassifier<'a> {
             .filter(|(_, any_up)| !any_up)
             .map(|(site, _)| site)
             .collect();
-        let sites_down = sites_unresponsive
-            .iter()
-            .copied()
-            .filter(|site| input.layout.is_site_down(site))
-            .collect();
         Self {
             input: *input,
-            sites_down,
             sites_unresponsive,
         }
     }
@@ -208,7 +219,7 @@ impl<'a> ShardClassifier<'a> {
             (NodeState::Lost, _) | (_, VolumeState::Down) => return ShardState::PresumedLost,
             // A site outage does not show that an individual node has failed, so repair waits even
             // if the node is draining.
-            (NodeState::Down, _) if self.sites_down.contains(&node.site) => {
+            (NodeState::Down, _) if self.sites_unresponsive.contains(&node.site) => {
                 return ShardState::Awaited(Outage::Site(&node.site));
             }
             // An operator who drains a down node does not expect it to return.
@@ -272,13 +283,14 @@ impl<'a> ShardClassifier<'a> {
     /// Returns whether `volume` can store a shard of this size without filling up. A volume without
     /// a space report is assumed to have space.
     pub(super) fn has_space_for(&self, volume: VolumeId, shard_bytes: u64) -> bool {
-        let Some(space) = self.input.spaces.get(&volume) else {
-            return true;
-        };
-        let has_headroom = space.free_bytes >= shard_bytes.saturating_mul(SHARDS_FREE_MIN);
-        let is_above_limit = u128::from(space.used_bytes) * 100
-            > u128::from(space.capacity_bytes) * USED_PERCENT_MAX;
-        has_headroom && !(is_above_limit && space.capacity_bytes > 0)
+        self.shard_bytes_max(volume)
+            .is_none_or(|max| shard_bytes <= max)
+    }
+
+    /// Returns the size of the largest shard that `volume` can accept, if it has reported its space.
+    pub(super) fn shard_bytes_max(&self, volume: VolumeId) -> Option<u64> {
+        let space = self.input.spaces.get(&volume)?;
+        Some(repair_free_bytes(self.input.layout, volume, space) / SHARDS_FREE_MIN)
     }
 
     /// Returns the nodes that have a writable volume with space for a shard of this size.

@@ -11,10 +11,10 @@
 //!
 //! # Timing
 //!
-//! Shards that are corrupt or permanently lost are repaired immediately, as are the unavailable
-//! shards of a stripe that the next node failure would destroy. Otherwise, repair waits. Shards on
-//! a node that is down are repaired after `repair_after`. Shards in a site that is entirely
-//! unavailable are repaired after its nodes are declared lost. If a stripe is unreadable, repair
+//! Shards that are corrupt or permanently lost are repaired immediately. Shards on a node that is
+//! down are repaired after `repair_after`, or immediately if the next node failure would destroy
+//! their stripe. Shards in a site that is entirely unavailable are repaired only after its nodes
+//! are declared lost or its volumes are fenced. If a stripe is unreadable, repair
 //! does not wait when the available volumes that previously stored its shards (its former volumes)
 //! may still have enough old copies. A node that has been suspect for `urgent_repair_after` while
 //! other nodes of its site are up counts as failed if its failure would leave the stripe one
@@ -361,13 +361,13 @@ const BLOCKED_STRIPES_MAX: u64 = 50_000;
 
 impl<'a> Surveyor<'a> {
     fn new(input: &PlannerInput<'a>) -> Self {
+        let classifier = ShardClassifier::new(input);
         let mut max_shard_sizes: Vec<u64> = input
             .spaces
-            .values()
-            .map(|space| space.free_bytes / 2)
+            .keys()
+            .filter_map(|volume| classifier.shard_bytes_max(*volume))
             .collect();
         max_shard_sizes.sort_unstable();
-        let classifier = ShardClassifier::new(input);
         let space_limited_profiles = capacity::profiles_degraded_by_space(&classifier);
         Self {
             classifier,

@@ -374,7 +374,7 @@ proptest! {
     }
 
     #[test]
-    fn site_outage_causes_only_urgent_repairs(
+    fn site_outage_causes_no_repairs(
         sites in prop::collection::vec(1_usize..=3, 2..=4), profile in profiles(), numbers in prop::collection::vec(any::<u128>(), 1..8),
         failed_site in 0_usize..4, heartbeat_age_s in 30_u64..80_000,
     ) {
@@ -385,7 +385,7 @@ proptest! {
         fixture.set_site(failed_site % sites.len(), NodeState::Down, heartbeat_age_s);
         let groups: Vec<StripeGroup> = states.iter().map(|state| group_from_stripe(state, 2)).collect();
         let survey = survey(&groups, &[], &fixture.input());
-        prop_assert!(survey.work.iter().all(|work| work.margin <= RedundancyMargin::Tolerates(0)), "{:?}", survey);
+        prop_assert!(survey.pending.is_empty(), "{:?}", survey);
     }
 
     #[test]
@@ -435,7 +435,7 @@ proptest! {
 fn shards_return_to_their_former_volumes_after_an_outage() {
     let mut fixture = Fixture::new(&[2, 2, 2], 2, &profile("4+2", "1 site"));
     let original_states: Vec<StripeState> = (0..200).map(|number| fixture.stripe(number)).collect();
-    fixture.set_site(1, NodeState::Down, 60);
+    fixture.set_site(1, NodeState::Lost, 90_000);
     let survey = survey(
         &[group_from_stripe(&original_states[0], 9)],
         &[],
@@ -699,9 +699,9 @@ fn corrupt_shard_is_rebuilt_in_place_unless_its_volume_is_full() {
     fixture.spaces.insert(
         state.volumes[4],
         VolumeSpace {
-            capacity_bytes: 100,
-            used_bytes: 96,
-            free_bytes: 1 << 40,
+            capacity_bytes: 100 << 30,
+            used_bytes: 86 << 30,
+            free_bytes: 14 << 30,
         },
     );
     let StripePlan::Task(planned_task) = plan_stripe(&state, &fixture.input()) else {

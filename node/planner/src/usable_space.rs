@@ -21,10 +21,8 @@ use pacsvault_model::{
     health::{StripeTotals, report::ServedVolume},
     ids::{SiteName, VolumeId},
     layout::{Layout, NodeState, Profile, Roles, Volume, VolumeState, placement::Placer},
-    limits::STRIPE_BYTES_MAX,
+    limits::{STRIPE_BYTES_MAX, VOLUME_RESERVE_PERCENT},
 };
-
-use crate::drain::RESERVE_PERCENT;
 
 /// A read-only bucket with at least this much space for clients is not full. It rejects uploads for
 /// another reason.
@@ -212,7 +210,7 @@ fn estimated_space(
         .get(&volume.id)
         .map_or(0, |totals| totals.shard_bytes);
     let free_bytes =
-        (volume.capacity_bytes / 100 * (100 - RESERVE_PERCENT)).saturating_sub(used_bytes);
+        (volume.capacity_bytes / 100 * (100 - VOLUME_RESERVE_PERCENT)).saturating_sub(used_bytes);
     Space {
         used_bytes,
         available_bytes: client_bytes(volume.state, roles, free_bytes),

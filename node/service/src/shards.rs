@@ -223,7 +223,7 @@ impl ShardService {
 }
 
 /// Returns whether a node writes this shard for a pack. Such a write must not count as client load,
-/// or packing would yield to itself. Unlike a repair, it must not use the reserve of the volume.
+/// or packing would yield to itself. Unlike a repair, it may use the same space as client writes.
 fn is_packing(caller: &Principal, put: &PutShard) -> bool {
     matches!(caller, Principal::Node(_))
         && Label::decode(&put.header.label).is_ok_and(|label| is_pack_key(&label.key))

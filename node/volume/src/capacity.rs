@@ -1,6 +1,7 @@
 //! Free space accounting, and the reserves that keep a nearly full volume able to recover space.
 //!
-//! As a volume fills up, client writes stop first, then repair writes, and then compaction.
+//! As a volume fills up, repair stops adding shards first. Client writes stop next, then the
+//! replacement of damaged records, and finally compaction.
 //! Deletions are never rejected because of a reserve, since they need little space and free a lot.
 
 use std::sync::{
@@ -8,7 +9,10 @@ use std::sync::{
     atomic::{AtomicU64, Ordering},
 };
 
-use pacsvault_model::health::SpaceLimits;
+use pacsvault_model::{
+    health::SpaceLimits,
+    limits::{INGEST_RESERVE_PERCENT, VOLUME_RESERVE_PERCENT},
+};
 use pacsvault_ports::disk::DiskSpace;
 
 use crate::{
@@ -17,11 +21,9 @@ use crate::{
     options::Options,
 };
 
-/// A client write is rejected if it would leave less than this share of the capacity free.
-const CLIENT_RESERVE_PERCENT: u64 = pacsvault_model::limits::VOLUME_RESERVE_PERCENT;
-/// A repair write is rejected if it would leave less than this share free. The remainder is for
-/// compaction and deletions.
-const REPAIR_RESERVE_PERCENT: u64 = 3;
+/// The replacement of a damaged record is rejected if it would leave less than this share of the
+/// capacity free. The remainder is for compaction and deletions.
+const REPLACEMENT_RESERVE_PERCENT: u64 = 3;
 /// Client and repair writes must also leave this many segments free, so that compaction has a
 /// segment to copy into. This reserve is capped at a quarter of the capacity. The free space
 /// includes the rest of the active segment, so reserving two guarantees one entire segment.
@@ -107,10 +109,22 @@ impl Capacity {
 
     /// Returns the number of bytes that a write for `purpose` must leave free.
     pub(crate) fn reserve_bytes(&self, purpose: Purpose) -> u64 {
-        let percent = match purpose {
-            Purpose::Client => CLIENT_RESERVE_PERCENT,
-            Purpose::Repair => REPAIR_RESERVE_PERCENT,
-        };
+        let client_reserve_bytes = self.reserve_of(VOLUME_RESERVE_PERCENT);
+        match purpose {
+            Purpose::Client => client_reserve_bytes,
+            Purpose::Repair => {
+                client_reserve_bytes + self.capacity_bytes / 100 * INGEST_RESERVE_PERCENT
+            }
+        }
+    }
+
+    /// Returns the number of bytes that the replacement of a damaged record must leave free.
+    /// Compaction can free the segment of that record only afterward.
+    pub(crate) fn replacement_reserve_bytes(&self) -> u64 {
+        self.reserve_of(REPLACEMENT_RESERVE_PERCENT)
+    }
+
+    fn reserve_of(&self, percent: u64) -> u64 {
         // The cap applies to small volumes, which cannot afford to keep two segments idle.
         let segment_reserve_bytes =
             (SEGMENTS_RESERVED * self.segment_bytes).min(self.capacity_bytes / 4);

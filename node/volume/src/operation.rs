@@ -11,7 +11,7 @@ use pacsvault_model::{
 pub enum Purpose {
     /// New content, which may fill at most 90% of the volume.
     Client,
-    /// Rebuilding or moving acknowledged content, which may fill at most 97% of the volume.
+    /// Rebuilding or moving acknowledged content, which may fill at most 85% of the volume.
     Repair,
 }
 

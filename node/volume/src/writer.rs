@@ -431,7 +431,11 @@ impl BatchWriter {
                     data.len() as u64,
                     crcs,
                 );
-                let reserve_bytes = self.capacity.reserve_bytes(purpose);
+                let reserve_bytes = if purpose == Purpose::Repair && self.reader.contains(id) {
+                    self.capacity.replacement_reserve_bytes()
+                } else {
+                    self.capacity.reserve_bytes(purpose)
+                };
                 if free_bytes.saturating_sub(align(record.span_bytes, SECTOR_BYTES)) < reserve_bytes
                 {
                     if purpose == Purpose::Client {

@@ -140,12 +140,8 @@ fn full_volume_can_be_compacted() {
             })
             .unwrap()
     };
-    let client_shard_count = fill(Purpose::Client, 0);
-    let shard_count = fill(Purpose::Repair, client_shard_count);
-    assert!(
-        shard_count > 150,
-        "{client_shard_count} by clients, {shard_count} with repair"
-    );
+    let shard_count = fill(Purpose::Client, 0);
+    assert!(shard_count > 150, "{shard_count}");
     // Delete 40% of every segment. No segment is mostly obsolete, but the volume is nearly full.
     let to_delete: Vec<_> = (0..shard_count)
         .filter(|number| number % 5 < 2)

@@ -267,16 +267,17 @@ fn full_disk_rejects_writes_at_reserves() {
         }
         unreachable!()
     };
-    let client_end = fill(Purpose::Client, 1);
+    let repair_end = fill(Purpose::Repair, 1);
+    assert_eq!(store.status().state, VolumeState::Up);
+    let client_end = fill(Purpose::Client, repair_end);
     assert_eq!(
         store.status().state,
         VolumeState::ReadOnly,
         "the status must show that writes are rejected"
     );
-    let repair_end = fill(Purpose::Repair, 1000);
     assert!(
-        client_end > 80 && repair_end > 1002,
-        "{client_end} by clients, then {repair_end} by repair"
+        repair_end > 80 && client_end > repair_end + 2,
+        "{repair_end} by repair, and {client_end} with clients"
     );
     assert_eq!(
         put(&store, 1, 30_000).map_err(|error| error.class()),
@@ -296,7 +297,7 @@ fn full_disk_rejects_writes_at_reserves() {
         "the free space has grown since the rejection"
     );
     let (store, _) = open(&disk.restart(), 2).unwrap();
-    assert_eq!(store.status().shards, repair_end - 1000 + 1);
+    assert_eq!(store.status().shards, 1);
 }
 
 #[test]
