@@ -261,6 +261,14 @@ impl ClusterAdmin {
         self.propose_change(Command::UnfenceVolume { volume }).await
     }
 
+    /// Pauses or resumes repair, drains and rebalancing in the whole cluster.
+    ///
+    /// # Errors
+    /// Fails if the caller is not an operator or the cluster is unavailable.
+    pub async fn set_repair_paused(&self, paused: bool) -> Result<(), RequestError> {
+        self.propose_change(Command::SetRepairPaused(paused)).await
+    }
+
     /// Retries the repair of all quarantined stripes.
     ///
     /// # Errors

@@ -75,6 +75,15 @@ pub enum Repair {
     /// after you reconnect a disk.
     #[command(after_help = examples(&[("Retry all quarantined stripes", "pacsvault repair retry")]))]
     Retry,
+    /// Pause repair, drains and rebalancing in the whole cluster
+    ///
+    /// Running tasks finish. Lost redundancy is not restored until you resume repair, so `pacsvault
+    /// health` reports a warning in the meantime.
+    #[command(after_help = examples(&[("Pause repair", "pacsvault repair pause")]))]
+    Pause,
+    /// Resume repair, drains and rebalancing
+    #[command(after_help = examples(&[("Resume repair", "pacsvault repair resume")]))]
+    Resume,
 }
 
 #[derive(Debug, Subcommand)]

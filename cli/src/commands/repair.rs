@@ -1,4 +1,4 @@
-//! The `repair` commands, which monitor automatic repair and retry failed repairs.
+//! The `repair` commands, which monitor and control automatic repair.
 
 use std::pin::pin;
 
@@ -45,6 +45,30 @@ pub async fn run(context: &Context, command: Repair) -> Result<(), Failure> {
             client.admin().retry_quarantined().await?;
             context.out.print(&RetryStarted);
             Ok(())
+        }
+        Repair::Pause | Repair::Resume => {
+            let paused = matches!(command, Repair::Pause);
+            client.admin().set_repair_paused(paused).await?;
+            context.out.print(&PauseChanged { paused });
+            Ok(())
+        }
+    }
+}
+
+struct PauseChanged {
+    paused: bool,
+}
+
+impl Report for PauseChanged {
+    fn json(&self) -> Value {
+        json!({"paused": self.paused})
+    }
+
+    fn text(&self) -> String {
+        if self.paused {
+            "Paused repair. Resume it with `pacsvault repair resume`.".to_owned()
+        } else {
+            "Resumed repair.".to_owned()
         }
     }
 }

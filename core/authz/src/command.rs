@@ -159,6 +159,7 @@ pub fn rule(command: &Command) -> CommandRule<'_> {
         | Command::UnfenceVolume { .. }
         | Command::SetOldestKeyGeneration(_)
         | Command::SetPackingPaused(_)
+        | Command::SetRepairPaused(_)
         | Command::RetryQuarantined => (OPERATORS, One(Permission::OPERATE, Cluster)),
         Command::SetStudyProfile { tenant, .. } => (
             OPERATORS,

@@ -186,6 +186,8 @@ fn success_events(view: &dyn View, command: &Command) -> Result<Vec<AuditEvent<'
         Command::RetryQuarantined => cluster_event("retry-repair", String::new()),
         Command::SetPackingPaused(true) => cluster_event("pause-packing", String::new()),
         Command::SetPackingPaused(false) => cluster_event("resume-packing", String::new()),
+        Command::SetRepairPaused(true) => cluster_event("pause-repair", String::new()),
+        Command::SetRepairPaused(false) => cluster_event("resume-repair", String::new()),
         Command::GrantLease { node, .. } => cluster_event("ok-to-stop", node.to_string()),
         Command::SetDrain { target, draining } => {
             let target_name = match target {

@@ -380,6 +380,7 @@ impl Machine {
                 reason,
             } => repair::commands::quarantine(&mut txn?, *write_id, *stripe, reason),
             Command::RetryQuarantined => repair::commands::retry_quarantined(overlay),
+            Command::SetRepairPaused(paused) => repair::commands::set_paused(txn?.overlay, *paused),
             Command::SetStudyProfile {
                 tenant,
                 study,

@@ -191,6 +191,7 @@ impl HealthReporter {
                 RedundancyMargin::Tolerates(failures) => Some(u32::from(*failures)),
             }),
             quarantined_stripes: catalog_survey.quarantined.1,
+            repair_paused: catalog_survey.is_paused,
             blocked_reasons: survey.blocked_reasons.clone(),
             repair_failure: repair_failure.unwrap_or_default(),
             rewrites_delayed: !self.rewrites.delay_reasons().is_empty(),

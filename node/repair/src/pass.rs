@@ -18,7 +18,7 @@ use std::{
     time::Duration,
 };
 
-use pacsvault_catalog::{lease, repair};
+use pacsvault_catalog::{lease, repair, state};
 use pacsvault_model::{
     catalog::{Error, Lease, View},
     health::{
@@ -102,6 +102,8 @@ pub struct CatalogSurvey {
     pub quarantined: (Vec<QuarantinedStripe>, u64),
     /// The most recently granted disruption lease, unless it was ended.
     pub lease: Option<Lease>,
+    /// Whether an operator has paused repair.
+    pub is_paused: bool,
 }
 
 impl CatalogSurvey {
@@ -133,6 +135,12 @@ impl CatalogSurvey {
         }
         let quarantined = repair::quarantined(view, QUARANTINED_REPORTED_MAX)?;
         let lease = lease::lease(view)?;
+        let is_paused = state::state(view)?.repair_paused;
+        if is_paused {
+            survey
+                .blocked_reasons
+                .push("an operator has paused repair".to_owned());
+        }
         Ok(Self {
             inputs,
             applied,
@@ -141,6 +149,7 @@ impl CatalogSurvey {
             survey,
             quarantined,
             lease,
+            is_paused,
         })
     }
 }

@@ -166,8 +166,14 @@ impl Scheduler {
         if self.is_survey_due(state, now, &layout) {
             self.survey(state, &layout).await?;
         }
-        self.plan(state).await?;
-        self.dispatch(&layout);
+        if state
+            .pass
+            .as_ref()
+            .is_some_and(|pass| !pass.catalog_survey.is_paused)
+        {
+            self.plan(state).await?;
+            self.dispatch(&layout);
+        }
         Ok(())
     }
 

@@ -302,6 +302,7 @@ fn cluster_commands_match_the_table() {
         (Command::UnfenceVolume { volume: VOLUME }, operator),
         (Command::RetryQuarantined, operator),
         (Command::SetPackingPaused(true), operator),
+        (Command::SetRepairPaused(true), operator),
         (
             Command::SetStudyProfile {
                 tenant: tenant(),

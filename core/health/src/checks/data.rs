@@ -54,6 +54,9 @@ pub(crate) fn repair(evidence: &ClusterEvidence, findings: &mut Findings) {
             data.quarantined_stripes
         ));
     }
+    if data.repair_paused {
+        findings.warning("repair is paused; resume it with `pacsvault repair resume`");
+    }
     if describe_amount(data.below_target).is_none() {
         return;
     }

@@ -170,6 +170,8 @@ pub enum Command {
     SetOldestKeyGeneration(u32),
     /// Pauses or resumes automatic packing.
     SetPackingPaused(bool),
+    /// Pauses or resumes repair, drains and rebalancing.
+    SetRepairPaused(bool),
     /// Adds a gateway to the registry, or updates its site.
     RegisterGateway {
         name: GatewayName,
@@ -219,6 +221,7 @@ impl Command {
             | Self::Rewrap(_)
             | Self::SetOldestKeyGeneration(_)
             | Self::SetPackingPaused(_)
+            | Self::SetRepairPaused(_)
             | Self::RegisterGateway { .. }
             | Self::ForgetGateway(_)
             | Self::Commit(_)

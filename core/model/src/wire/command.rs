@@ -136,6 +136,7 @@ impl From<&Command> for v1::Command {
             Command::EndLease(lease) => Kind::EndLease((*lease).into()),
             Command::SetOldestKeyGeneration(number) => Kind::SetOldestKeyGeneration(*number),
             Command::SetPackingPaused(paused) => Kind::SetPackingPaused(*paused),
+            Command::SetRepairPaused(paused) => Kind::SetRepairPaused(*paused),
             Command::RegisterGateway { name, site } => {
                 Kind::RegisterGateway(v1::GatewayRegistration {
                     name: name.to_string(),
@@ -253,6 +254,7 @@ impl TryFrom<v1::Command> for Command {
             Kind::EndLease(lease) => Self::EndLease(lease.into()),
             Kind::SetOldestKeyGeneration(number) => Self::SetOldestKeyGeneration(number),
             Kind::SetPackingPaused(paused) => Self::SetPackingPaused(paused),
+            Kind::SetRepairPaused(paused) => Self::SetRepairPaused(paused),
             Kind::RegisterGateway(gateway) => Self::RegisterGateway {
                 name: parse_text("name", &gateway.name)?,
                 site: (!gateway.site.is_empty())

@@ -49,6 +49,7 @@ use crate::{
     objects::{PlacementReader, live::LiveRecord},
     overlay::Overlay,
     repair::stripe_state,
+    state::update_state,
     txn::Txn,
     versions::{Versions, update_missing_index},
 };
@@ -176,6 +177,11 @@ pub(crate) fn quarantine(
     };
     txn.overlay
         .put(keys::quarantined(write_id, stripe), encode_framed(&row));
+    Ok(Outcome::Done)
+}
+
+pub(crate) fn set_paused(overlay: &mut Overlay<'_>, paused: bool) -> Result<Outcome, CommandError> {
+    update_state(overlay, |state| state.repair_paused = paused)?;
     Ok(Outcome::Done)
 }
 

@@ -293,6 +293,7 @@ fn repair_commands() -> Vec<Sample> {
         ("`quarantine`", quarantine),
         ("`retry_quarantined`", Command::RetryQuarantined),
         ("`set_packing_paused`", Command::SetPackingPaused(true)),
+        ("`set_repair_paused`", Command::SetRepairPaused(true)),
         ("`grant_lease`", grant_lease),
         ("`end_lease`", Command::EndLease(lease)),
         ("`record_usage`", Command::RecordUsage { stored_bytes: 1 }),
