@@ -7,7 +7,7 @@ use std::{
 
 use pacsvault_catalog::{
     erasure,
-    packs::{self, queue},
+    packs::{self, queue, redundancy::RedundancyRule},
 };
 use pacsvault_coordinator::{
     Coordinator, Throttle,
@@ -16,7 +16,7 @@ use pacsvault_coordinator::{
 use pacsvault_model::{
     catalog::{CommittedVersion, Error, Outcome, View, erasure::ErasurePoint},
     ids::{ObjectScope, ProfileName, WallMillis, WriteId},
-    layout::{Layout, placement::Placer, survival::covers},
+    layout::{Layout, placement::Placer},
     limits::WRITE_WINDOW_MILLIS,
     pack::{MANIFEST_BYTES_MAX, MEMBERS_MAX, PackCommand},
     wire::v1::{self, PackTaskResult},
@@ -273,16 +273,17 @@ async fn select_sources(
                 "profile {profile} has too little free space"
             )));
         }
+        let rule = RedundancyRule::new(&layout, profile, placer.durability());
         let mut excluded = BTreeSet::new();
         for source in &sources {
             let write_id = source.commit.write_id;
             if excluded.contains(&write_id) {
                 continue;
             }
-            if !covers(placer.durability(), &source.durability_target) {
+            if let Some(lost) = rule.lost_scenario(source) {
                 excluded.insert(write_id);
                 result = Err(TaskError(format!(
-                    "profile {profile} no longer meets the durability target of write {write_id}"
+                    "a new pack with profile {profile} would not survive the loss of {lost}"
                 )));
             } else if task.check_sources
                 && let Err(error) = check_readable(coordinator, source, throttle).await

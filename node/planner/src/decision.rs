@@ -116,12 +116,25 @@ pub(super) fn assess_stripe(state: &StripeState, classifier: &ShardClassifier<'_
             || (*shard_state == ShardState::Suspected && !urgent)
     };
     if !below_target && shard_states.iter().all(needs_no_work) {
+        let nodes: BTreeSet<NodeId> = state
+            .volumes
+            .iter()
+            .filter_map(|volume| Some(layout.node_of(*volume)?.id))
+            .collect();
+        let spread = if nodes.len() < state.volumes.len() && !has_suspects {
+            DestinationChooser::new(state, classifier, shard_states, durability, urgent)
+                .choose_to_spread()
+        } else {
+            None
+        };
         return Assessment {
             margin,
             effective_margin: margin,
             below_target,
             survives_site_loss,
-            action: Action::Nothing,
+            action: spread.map_or(Action::Nothing, |proposal| {
+                Action::Move(Cause::Misplaced, proposal.moves)
+            }),
             deferrals: Vec::new(),
         };
     }

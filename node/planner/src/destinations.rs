@@ -391,31 +391,44 @@ impl<'a> DestinationChooser<'a> {
             .into_iter()
             .chain(one_node)
             .filter(|fallback| !covers(&self.current_durability, fallback))
-            .find_map(|fallback| {
-                let combined = DurabilityTarget::new(
-                    fallback
-                        .failures()
-                        .iter()
-                        .chain(&self.current_durability)
-                        .copied()
-                        .collect(),
-                );
-                let profile = Profile {
-                    durability_target: combined.unwrap_or(fallback),
-                    ..self.profile.clone()
-                };
-                let shard_states = self.shard_states.clone();
-                let current_durability = self.current_durability.clone();
-                let full_volumes = self.full_volumes.clone();
-                Self {
-                    shard_states,
-                    current_durability,
-                    full_volumes,
-                    profile,
-                    ..*self
-                }
-                .choose_to_meet_target(moving)
-            })
+            .find_map(|fallback| self.choose_to_tolerate(fallback.failures(), moving))
+    }
+
+    /// Chooses the fewest moves that make the stripe as durable as a new one would be. Returns
+    /// `None` unless that is an improvement.
+    pub(super) fn choose_to_spread(&self) -> Option<MoveProposal> {
+        let all_shards = self.shards_where(|_| true);
+        let best = self
+            .evaluator()
+            .best_durability(&[], shard_count(&all_shards))?
+            .durability;
+        let improves =
+            |durability: &[Failures]| is_strictly_stronger(durability, &self.current_durability);
+        if !improves(&best) {
+            return None;
+        }
+        self.choose_to_tolerate(&best, &[])
+            .filter(|proposal| improves(&proposal.durability))
+    }
+
+    /// Like `choose_to_meet_target`, with `goal` in place of the durability target.
+    fn choose_to_tolerate(&self, goal: &[Failures], moving: &[u8]) -> Option<MoveProposal> {
+        let combined = goal
+            .iter()
+            .chain(&self.current_durability)
+            .copied()
+            .collect();
+        let chooser = Self {
+            shard_states: self.shard_states.clone(),
+            current_durability: self.current_durability.clone(),
+            full_volumes: self.full_volumes.clone(),
+            profile: Profile {
+                durability_target: DurabilityTarget::new(combined)?,
+                ..self.profile.clone()
+            },
+            ..*self
+        };
+        chooser.choose_to_meet_target(moving)
     }
 
     /// Assigns shards back to former volumes that are full. A copy that still exists on such a

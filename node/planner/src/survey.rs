@@ -6,7 +6,7 @@
 //!
 //! - [`Cause::Repair`]: a shard is not persisted, or its volume is unavailable.
 //! - [`Cause::Misplaced`]: all shards are present, but their placement misses a durability target
-//!   that could be met.
+//!   that could be met, or some share a node although they could survive more failures apart.
 //! - [`Cause::Drain`]: a shard is on a volume that an operator wants to empty.
 //!
 //! # Timing

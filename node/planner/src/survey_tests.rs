@@ -470,6 +470,18 @@ fn shards_return_to_their_former_volumes_after_an_outage() {
 }
 
 #[test]
+fn shards_are_spread_again_when_a_node_returns() {
+    let mut fixture = Fixture::new(&[2, 2, 2], 1, &profile("4+2", "1 site"));
+    let full_durability = fixture.durability(&fixture.stripe(1));
+    take_down(&mut fixture.layout, 0);
+    let mut state = fixture.stripe(1);
+    assert_eq!(fixture.heal(&mut state), (0, 0));
+    fixture.set_node(0, NodeState::Up, 0);
+    assert_eq!(fixture.heal(&mut state), (1, 1));
+    assert_eq!(fixture.durability(&state), full_durability);
+}
+
+#[test]
 fn repair_waits_for_a_down_site_until_it_is_lost() {
     let mut fixture = Fixture::new(&[3, 3, 3], 1, &profile("5+4", "1 site + 1 node"));
     let state = fixture.stripe(1);

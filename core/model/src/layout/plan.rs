@@ -213,6 +213,12 @@ pub fn accepts_writes(profile: &Profile, topology: &Topology) -> bool {
         .is_some_and(|spread| spread.meets_minimum)
 }
 
+/// Returns the failures that a new stripe tolerates while all nodes are available.
+pub fn best_durability(profile: &Profile, topology: &Topology) -> Vec<Failures> {
+    spread_over(profile, &topology.nodes_with(profile.media))
+        .map_or_else(Vec::new, |spread| spread.durability)
+}
+
 /// Returns whether a profile can meet its minimum durability while any one node is down.
 pub fn tolerates_node_outage(profile: &Profile, topology: &Topology) -> bool {
     let one_node = Failures { sites: 0, nodes: 1 };

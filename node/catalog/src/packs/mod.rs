@@ -7,6 +7,7 @@
 mod import;
 mod install;
 pub mod queue;
+pub mod redundancy;
 mod switch_over;
 mod validation;
 

@@ -6,7 +6,7 @@
 //! - A version keeps its key, number, time, writer, content ID, size, media type and shared
 //!   attributes. It keeps its profile, or gets that profile's pack profile. The catalog has no keys, so the verifier checks the content and the details.
 //! - A write is released only in the entry that activates its pack. In the layout of that entry, the
-//!   pack meets the durability target of its profile and that of every version that moves.
+//!   pack meets the durability target of its profile, and the [`RedundancyRule`] permits every move.
 //! - When a pack is prepared, each member either has its source or has been purged. A source that is
 //!   gone never returns, so a member that the verifier could not compare is never activated.
 //! - Nothing is deleted, so legal holds and retention dates do not prevent packing.
@@ -17,7 +17,7 @@ use pacsvault_model::{
     catalog::{CommitRecord, CommittedVersion, Error, Outcome, Rejection, View},
     encryption::generation,
     ids::{Digest, NodeName, ObjectKey, ObjectScope, WallMillis, WriteId},
-    layout::{Layout, NodeState, survival::covers},
+    layout::{Layout, NodeState},
     origin::Principal,
     pack::{PackManifest, PackMember, is_pack},
     wire::{encode_framed, required, v1},
@@ -25,6 +25,7 @@ use pacsvault_model::{
 
 use super::{
     install::{base_group, chunk_entry},
+    redundancy::RedundancyRule,
     validation::check_pack,
 };
 use crate::{
@@ -199,6 +200,7 @@ fn check_copies(
     manifest: &PackManifest,
 ) -> Result<usize, CommandError> {
     let mut resolver = Resolver::new(view);
+    let rule = RedundancyRule::new(layout, &pack.commit.profile, &pack.durability);
     let mut live_count = 0;
     for member in &manifest.members {
         let record = read_version(view, &keys::object_name(&member.key), member.version)?;
@@ -218,7 +220,7 @@ fn check_copies(
         if !is_copy {
             return Err(Rejection::Changed(describe(member)).into());
         }
-        check_durability(view, layout, pack, &source)?;
+        check_durability(view, layout, &rule, pack, &source)?;
         live_count += 1;
     }
     Ok(live_count)
@@ -228,6 +230,7 @@ fn check_copies(
 fn check_durability(
     view: &dyn View,
     layout: &Layout,
+    rule: &RedundancyRule,
     pack: &CommittedVersion,
     source: &CommittedVersion,
 ) -> Result<(), CommandError> {
@@ -240,10 +243,9 @@ fn check_durability(
         ))
         .into());
     }
-    if !covers(&pack.durability, &source.durability_target) {
+    if let Some(lost) = rule.lost_scenario(source) {
         return Err(not_allowed(format!(
-            "cannot pack {}: the pack does not meet the durability target with which the instance \
-             was stored",
+            "cannot pack {}: it would no longer survive the loss of {lost}",
             original.key
         ))
         .into());
@@ -259,12 +261,13 @@ fn plan_moves<'m>(
     manifest: &'m PackManifest,
 ) -> Result<Vec<Move<'m>>, CommandError> {
     let mut resolver = Resolver::new(view);
+    let rule = RedundancyRule::new(layout, &pack.commit.profile, &pack.durability);
     let mut moves = Vec::with_capacity(manifest.members.len());
     for member in &manifest.members {
         let source = read_source(view, member)?;
         let version = resolver.resolve(source.clone())?;
         if is_source(&version, member) {
-            check_durability(view, layout, pack, &version)?;
+            check_durability(view, layout, &rule, pack, &version)?;
             moves.push(Move { member, source });
         }
     }
