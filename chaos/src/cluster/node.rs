@@ -263,7 +263,12 @@ impl Cluster {
                 return;
             };
             let lookup_version = |write_id| {
-                objects::by_write_id(cluster.newest_replica()?.view().as_ref(), write_id).ok()
+                let view = cluster.newest_replica()?.view();
+                let version = objects::by_write_id(view.as_ref(), write_id).ok()?;
+                // The shards of a duplicate belong to no version.
+                let is_duplicate =
+                    pacsvault_catalog::is_deduplicated(view.as_ref(), write_id).ok()?;
+                (version.is_some() || !is_duplicate).then_some(version)
             };
             match cluster.logs.check_write(id, parts, lookup_version) {
                 Ok(0) => {}

@@ -27,7 +27,7 @@ use pacsvault_model::{
     },
     documents::{DELETE_MARKER, is_disposable},
     health::persisted_shards,
-    ids::{StripeIndex, VersionNumber, WriteId},
+    ids::{StripeIndex, VersionNumber, WallMillis, WriteId},
     limits::WRITE_WINDOW_MILLIS,
     origin::Principal,
     wire::{decode_framed, encode_framed, v1},
@@ -189,7 +189,7 @@ pub(crate) fn stage(
         && !versions.staging.contains(&commit.key)
         && by_write_id(txn.overlay, commit.write_id)?.is_none()
         && !pending_packs::contains(txn.overlay, commit.write_id)?
-        && deduplicated_to(txn.overlay, commit.write_id)?.is_none();
+        && !is_deduplicated(txn.overlay, commit.write_id)?;
     if !(is_fully_placed && is_new) || versions.staging.is_full() {
         return Err(Rejection::NotAllowed(
             "this write cannot be staged; commit it after its shards are durable".to_owned(),
@@ -287,15 +287,35 @@ fn without_source(staged: CommittedVersion) -> CommittedVersion {
     }
 }
 
-/// Returns the version to which this write was deduplicated, if any.
+/// Returns whether this write was deduplicated. No command can then commit it, so its shards are
+/// not needed.
 ///
 /// # Errors
 ///
 /// Fails if the stored state is unreadable.
-pub fn deduplicated_to(
+pub fn is_deduplicated(view: &dyn View, write_id: WriteId) -> Result<bool, Error> {
+    Ok(view.get(&keys::deduplicated(write_id))?.is_some())
+}
+
+/// Returns the first `limit` deduplicated writes that started at or after `since`.
+///
+/// # Errors
+///
+/// Fails if the stored state is unreadable.
+pub fn deduplicated_since(
     view: &dyn View,
-    write_id: WriteId,
-) -> Result<Option<CommittedVersion>, Error> {
+    since: WallMillis,
+    limit: usize,
+) -> Result<Vec<WriteId>, Error> {
+    let (_, to) = keys::all_deduplicated();
+    let rows = view.scan(&keys::deduplicated(WriteId::new(since, 0)), &to, limit)?;
+    rows.iter()
+        .map(|(key, _)| keys::parse_deduplicated(key))
+        .collect()
+}
+
+/// Returns the version to which this write was deduplicated, if any.
+fn deduplicated_to(view: &dyn View, write_id: WriteId) -> Result<Option<CommittedVersion>, Error> {
     let Some(value) = view.get(&keys::deduplicated(write_id))? else {
         return Ok(None);
     };

@@ -95,7 +95,7 @@ mod validation;
 mod versions;
 mod write_quota;
 
-pub use commit::deduplicated_to;
+pub use commit::{deduplicated_since, is_deduplicated};
 pub use keys::FIRST_BYTES;
 pub use machine::Machine;
 pub use overlay::Overlay;

@@ -16,6 +16,7 @@ use pacsvault_model::{
 };
 
 use crate::{
+    commit::is_deduplicated,
     context::CommandError,
     durability::DurabilityChecker,
     durability_floor, erasure, keys,
@@ -52,7 +53,9 @@ pub(crate) fn replace(
     if stored.commit.write_id != replace.replaces || is_member(&stored.commit) {
         return Err(Rejection::Changed(description()).into());
     }
-    if by_write_id(txn.overlay, commit.write_id)?.is_some() {
+    if by_write_id(txn.overlay, commit.write_id)?.is_some()
+        || is_deduplicated(txn.overlay, commit.write_id)?
+    {
         return Err(Rejection::Malformed(format!(
             "write ID {} has already been committed",
             commit.write_id

@@ -27,7 +27,7 @@ use std::{
     time::Duration,
 };
 
-use pacsvault_catalog::{deduplicated_to, objects};
+use pacsvault_catalog::{is_deduplicated, objects};
 use pacsvault_consensus::Replica;
 use pacsvault_model::{
     catalog::{StripeRecord, View},
@@ -251,7 +251,7 @@ fn referenced_bytes(
     is_local: impl Fn(VolumeId) -> bool,
 ) -> Option<u64> {
     let Some(version) = objects::by_write_id(view, write_id).ok()? else {
-        return deduplicated_to(view, write_id).ok()?.map(|_| 0);
+        return is_deduplicated(view, write_id).ok()?.then_some(0);
     };
     let commit = &version.commit;
     Some(local_bytes(commit.code, &commit.stripes, is_local))

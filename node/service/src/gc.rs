@@ -17,6 +17,11 @@
 //! only selects the shards to check; the rules for deleting them are those of a pass. The list and
 //! its tombstones expire, so a node that was down for longer finds these shards as orphans.
 //!
+//! # Duplicates
+//!
+//! A write that the catalog has deduplicated can never be committed, so its shards are deleted
+//! without waiting. Between passes, the collector checks the most recent of these writes.
+//!
 //! # Orphans
 //!
 //! An *orphan* is a shard whose write has no commit record. The state machine rejects a commit
@@ -60,7 +65,9 @@ use std::{
 };
 
 use metrics::counter;
-use pacsvault_catalog::{access, objects, packs, retention, state};
+use pacsvault_catalog::{
+    access, deduplicated_since, is_deduplicated, objects, packs, retention, state,
+};
 use pacsvault_model::{
     catalog::{CommittedVersion, Error, View},
     health::persisted_shards,
@@ -92,6 +99,10 @@ const POLL_INTERVAL: Duration = Duration::from_secs(2);
 const PAGE_RELEASES: usize = 32;
 /// The maximum number of those pages that one poll processes for each volume.
 const RELEASE_PAGES_MAX: usize = 64;
+/// A poll checks the deduplicated writes that started within this time. A pass finds the others.
+const RECENT_DUPLICATES_MILLIS: u64 = 60_000;
+/// The maximum number of those writes that one poll checks.
+const RECENT_DUPLICATES_MAX: usize = 4_096;
 /// How long to wait for another node to verify one shard.
 const VERIFY_TIMEOUT: Duration = Duration::from_secs(5);
 /// The delay after which a pass can delete the copies that the previous pass found stale. It
@@ -283,7 +294,7 @@ impl GarbageCollector {
     }
 
     /// Deletes the shards of the writes that log entries after `cursor` have released, and advances
-    /// `cursor`.
+    /// `cursor`. Also deletes those of recent duplicates.
     async fn collect_released(
         &self,
         local_volume: &LocalVolume,
@@ -297,6 +308,7 @@ impl GarbageCollector {
         ) {
             return Ok(());
         }
+        self.collect_duplicates(local_volume, tracker).await?;
         for _ in 0..RELEASE_PAGES_MAX {
             let view = self.replica.require()?.view();
             let volume = local_volume.volume.clone();
@@ -324,6 +336,38 @@ impl GarbageCollector {
                     .await?;
             }
             *cursor = last_index;
+        }
+        Ok(())
+    }
+
+    async fn collect_duplicates(
+        &self,
+        local_volume: &LocalVolume,
+        tracker: &StaleCopyTracker,
+    ) -> Result<(), RequestError> {
+        let replica = self.replica.require()?;
+        let since = WallMillis(
+            replica
+                .catalog_time()
+                .0
+                .saturating_sub(RECENT_DUPLICATES_MILLIS),
+        );
+        let view = replica.view();
+        let volume = local_volume.volume.clone();
+        let find_shards = move || -> Result<Vec<ShardId>, Error> {
+            let writes = deduplicated_since(view.as_ref(), since, RECENT_DUPLICATES_MAX)?;
+            Ok(writes
+                .into_iter()
+                .flat_map(|write_id| volume.shards_of(write_id))
+                .collect())
+        };
+        let shards = blocking(self.env.as_ref(), find_shards)
+            .await
+            .ok_or_else(shutting_down)?
+            .map_err(catalog_error)?;
+        for page in shards.chunks(PAGE_SHARDS) {
+            self.collect_page(local_volume, tracker, page.to_vec())
+                .await?;
         }
         Ok(())
     }
@@ -577,7 +621,12 @@ fn classify_page(
             cached = Some((shard.write_id, objects::by_write_id(view, shard.write_id)?));
         }
         let record = cached.as_ref().and_then(|(_, record)| record.as_ref());
-        match classify_shard(*shard, local_volume, record, catalog) {
+        let disposition = if record.is_none() && is_deduplicated(view, shard.write_id)? {
+            Disposition::Delete(catalog.index)
+        } else {
+            classify_shard(*shard, local_volume, record, catalog)
+        };
+        match disposition {
             Disposition::Keep => record_keep_coverage(*shard, local_volume, record),
             Disposition::Delete(authority) => {
                 if record.is_some() {

@@ -267,6 +267,14 @@ pub(crate) fn put(
             current_encoding(txn.overlay, earlier)?,
         )?);
     }
+    if txn
+        .overlay
+        .get(&keys::deduplicated(commit.write_id))?
+        .is_some()
+    {
+        let reason = format!("write ID {} has already been used", commit.write_id);
+        return Err(Rejection::Malformed(reason).into());
+    }
     if versions.staging.find_staged(commit)?.is_some() {
         return Err(Rejection::CommitPending.into());
     }
