@@ -238,14 +238,22 @@ pub fn is_unused(dir: &Path) -> bool {
 /// Returns the volumes recorded in the identity file in `dir`, by path, without locking or
 /// modifying the directory. The result is empty if the file is missing or unreadable.
 pub fn recorded_volumes(dir: &Path) -> BTreeMap<PathBuf, VolumeId> {
-    let content = fs::read_to_string(dir.join(IDENTITY_FILE_NAME))
-        .ok()
-        .and_then(|text| toml::from_str::<IdentityRecord>(&text).ok());
-    let volumes = content.map(|content| content.volumes).unwrap_or_default();
+    let volumes = read_record(dir)
+        .map(|content| content.volumes)
+        .unwrap_or_default();
     volumes
         .into_iter()
         .filter_map(|(path, id)| Some((path.into(), id.parse().ok()?)))
         .collect()
+}
+
+/// Like [`recorded_volumes`], for the incarnation.
+pub fn recorded_incarnation(dir: &Path) -> Option<Incarnation> {
+    read_record(dir)?.incarnation.parse().ok()
+}
+
+fn read_record(dir: &Path) -> Option<IdentityRecord> {
+    toml::from_str(&fs::read_to_string(dir.join(IDENTITY_FILE_NAME)).ok()?).ok()
 }
 
 /// Takes an exclusive lock on the data directory.

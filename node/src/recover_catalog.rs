@@ -862,14 +862,28 @@ impl CatalogRebuilder {
         })
         .await?;
         for node in nodes {
+            // A join does not adopt a volume that another data directory has created.
+            let join = JoinNode {
+                volumes: Vec::new(),
+                ..node.clone()
+            };
             let outcomes = self
-                .propose(recovery_origin(), vec![Command::JoinNode(node.clone())])
+                .propose(recovery_origin(), vec![Command::JoinNode(join)])
                 .await?;
-            ensure!(
-                matches!(outcomes[..], [Outcome::Joined(_)]),
-                "cannot add node {} to the recovered catalog: {outcomes:?}",
-                node.name
-            );
+            let [Outcome::Joined(id)] = outcomes[..] else {
+                bail!(
+                    "cannot add node {} to the recovered catalog: {outcomes:?}",
+                    node.name
+                );
+            };
+            for &(volume, capacity_bytes) in &node.volumes {
+                self.execute(Command::AddVolume {
+                    node: id,
+                    volume,
+                    capacity_bytes,
+                })
+                .await?;
+            }
         }
         if let Some(activate) = Command::activate_newest_version() {
             self.execute(activate).await?;

@@ -139,10 +139,12 @@ pub fn open_all(
 ///
 /// - Fails if the data directory is unused although a volume belongs to this node. The disk of the
 ///   data directory is probably not mounted.
+/// - Fails if a volume that is new to the data directory was formatted for another one. Its shards
+///   may belong to another catalog, and garbage collection would delete them.
 /// - Fails if an existing volume is omitted from the configuration while a new one would be
 ///   formatted. The path is probably misspelled.
 pub fn check(config: &Config, cluster: ClusterId) -> anyhow::Result<()> {
-    let present: BTreeMap<&Path, VolumeId> = config
+    let present: BTreeMap<&Path, Identity> = config
         .volumes
         .iter()
         .filter_map(|volume_config| {
@@ -153,7 +155,7 @@ pub fn check(config: &Config, cluster: ClusterId) -> anyhow::Result<()> {
         })
         .collect();
     if identity::is_unused(&config.data_dir)
-        && let Some((path, volume)) = present.first_key_value()
+        && let Some((path, Identity { volume, .. })) = present.first_key_value()
     {
         let text = format!(
             "{} is empty, but {} is in use as volume {volume} of node {}; mount the disk of \
@@ -166,6 +168,18 @@ pub fn check(config: &Config, cluster: ClusterId) -> anyhow::Result<()> {
         return Err(RequestError::new(Class::Reject, ErrorCode::NodeIdentityMismatch, text).into());
     }
     let recorded = identity::recorded_volumes(&config.data_dir);
+    let incarnation = identity::recorded_incarnation(&config.data_dir);
+    for (path, found) in &present {
+        let is_known =
+            recorded.contains_key(*path) || recorded.values().any(|id| *id == found.volume);
+        ensure!(
+            is_known || incarnation.is_none_or(|own| own == found.incarnation),
+            "volume {} at {} was formatted for another data directory, and may hold the data of \
+             another cluster; configure an empty directory, or see docs/runbooks/catalog-lost.md",
+            found.volume,
+            path.display()
+        );
+    }
     let is_new = |volume_config: &VolumeConfig| {
         !present.contains_key(volume_config.path.as_path())
             && !recorded.contains_key(&volume_config.path)
@@ -174,8 +188,10 @@ pub fn check(config: &Config, cluster: ClusterId) -> anyhow::Result<()> {
     for (path, volume) in &recorded {
         let is_omitted = would_format
             && !present.contains_key(path.as_path())
-            && !present.values().any(|id| id == volume);
-        if is_omitted && own_volume_at(path, config, cluster) == Some(*volume) {
+            && !present.values().any(|found| found.volume == *volume);
+        if is_omitted
+            && own_volume_at(path, config, cluster).is_some_and(|found| found.volume == *volume)
+        {
             bail!(
                 "volume {volume} of this node is at {0}, which is not in the configuration; \
                  correct `path` in [[volumes]]. To run without the volume, drain it first, then \
@@ -187,10 +203,10 @@ pub fn check(config: &Config, cluster: ClusterId) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Returns the ID of the volume at `path` if it is readable and belongs to this node.
-fn own_volume_at(path: &Path, config: &Config, cluster: ClusterId) -> Option<VolumeId> {
+/// Returns the identity of the volume at `path` if it is readable and belongs to this node.
+fn own_volume_at(path: &Path, config: &Config, cluster: ClusterId) -> Option<Identity> {
     let identity = Identity::decode(&fs::read(path.join(VOLUME_FILE)).ok()?).ok()?;
-    (identity.cluster == cluster && identity.node == config.name).then_some(identity.volume)
+    (identity.cluster == cluster && identity.node == config.name).then_some(identity)
 }
 
 /// Removes the record of the volume at `path` from the identity file, and returns the volume's ID.

@@ -35,7 +35,8 @@ impl Cluster {
             Some(id) => id,
             None => {
                 let store = self.bucket.connect(|_| {});
-                ObjectVolume::find_or_create(store, &key, &options, env.clone())
+                let creator = self.machines()[index].incarnation;
+                ObjectVolume::find_or_create(store, &key, &options, creator, env.clone())
                     .await
                     .map_err(|failure| format!("cannot open the volume in the bucket: {failure}"))?
             }

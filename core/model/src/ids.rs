@@ -242,6 +242,22 @@ hex_id! {
     /// so it cannot be mistaken for the original node.
     Incarnation, "incarnation", 16
 }
+
+impl VolumeId {
+    /// Returns the ID of a new volume in object storage. Any node with the keys can open such a
+    /// volume, so the second half of the ID records the data directory that created it.
+    pub fn created_by(creator: Incarnation, random: u64) -> Self {
+        let mut id = creator.0;
+        id[..8].copy_from_slice(&random.to_be_bytes());
+        Self(id)
+    }
+
+    /// Returns whether [`VolumeId::created_by`] returned this ID for `creator`.
+    pub fn is_created_by(self, creator: Incarnation) -> bool {
+        self.0[8..] == creator.0[8..]
+    }
+}
+
 hex_id! {
     /// The unique ID of one write. It consists of a 48-bit wall-clock time in milliseconds followed
     /// by 80 random bits.

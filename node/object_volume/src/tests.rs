@@ -10,7 +10,7 @@ use std::{
 use bytes::Bytes;
 use pacsvault_keys::object_store::ObjectStoreKey;
 use pacsvault_model::{
-    ids::{Digest, LogIndex, StripeIndex, WriteId},
+    ids::{Digest, Incarnation, LogIndex, StripeIndex, WriteId},
     layout::VolumeState,
     limits::{LABEL_BYTES_MAX, STRIPE_BYTES_MAX},
     shard::{ShardHeader, build_headers},
@@ -119,8 +119,14 @@ fn options() -> Options {
 }
 
 async fn open(bucket: &Arc<Bucket>, options: Options) -> ObjectVolume {
-    let id = ObjectVolume::find_or_create(bucket.clone(), &key("1"), &options, TokioEnv::current())
-        .await;
+    let id = ObjectVolume::find_or_create(
+        bucket.clone(),
+        &key("1"),
+        &options,
+        Incarnation([1; 16]),
+        TokioEnv::current(),
+    )
+    .await;
     let volume = ObjectVolume::open(
         id.expect("a volume"),
         bucket.clone(),
@@ -219,8 +225,14 @@ async fn provider_cannot_read_labels() {
         let mut windows = content.windows(LABEL.len());
         assert!(!windows.any(|window| window == LABEL || data.starts_with(window)));
     }
-    let result =
-        ObjectVolume::find_or_create(bucket, &key("2"), &options(), TokioEnv::current()).await;
+    let result = ObjectVolume::find_or_create(
+        bucket,
+        &key("2"),
+        &options(),
+        Incarnation([2; 16]),
+        TokioEnv::current(),
+    )
+    .await;
     assert_eq!(
         result.map_err(|failure| failure.kind),
         Err(FailureKind::Foreign)

@@ -21,7 +21,7 @@ use pacsvault_keys::object_store::ObjectStoreKey;
 use pacsvault_model::{
     checksum::verify_chunks,
     health::{SpaceLimits, report::ScrubStatus},
-    ids::{Digest, LogIndex, VolumeId, WriteId},
+    ids::{Digest, Incarnation, LogIndex, VolumeId, WriteId},
     layout::VolumeState,
     limits::CHUNK_BYTES,
     merkle,
@@ -101,8 +101,8 @@ impl ObjectVolume {
         identity::identify(&Client::new(store, env, options), key).await
     }
 
-    /// Returns the ID of the volume in `store`, and creates a volume if the prefix is unused. This
-    /// also tests that the bucket accepts writes.
+    /// Returns the ID of the volume in `store`, and creates a volume for `creator` if the prefix is
+    /// unused. This also tests that the bucket accepts writes.
     ///
     /// # Errors
     ///
@@ -111,16 +111,13 @@ impl ObjectVolume {
         store: Arc<dyn ObjectStore>,
         key: &ObjectStoreKey,
         options: &Options,
+        creator: Incarnation,
         env: SharedEnv,
     ) -> Result<VolumeId, Failure> {
         let client = Client::new(store, env.clone(), options);
-        let random_id = || {
-            let bits = u128::from(env.random()) << 64 | u128::from(env.random());
-            VolumeId(bits.to_be_bytes())
-        };
         let volume = identity::identify(&client, key)
             .await?
-            .unwrap_or_else(random_id);
+            .unwrap_or_else(|| VolumeId::created_by(creator, env.random()));
         identity::write(&client, key, volume).await?;
         Ok(volume)
     }

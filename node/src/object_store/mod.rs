@@ -55,8 +55,13 @@ pub async fn open(
                     format!("{location} does not contain a volume; check the bucket and the prefix")
                 })?;
                 }
-                let found =
-                    ObjectVolume::find_or_create(store.clone(), &key, &config.options, env.clone());
+                let found = ObjectVolume::find_or_create(
+                    store.clone(),
+                    &key,
+                    &config.options,
+                    identity.incarnation()?,
+                    env.clone(),
+                );
                 let id = found.await.map_err(|failure| {
                     let message = format!("cannot open the volume at {location}: {failure}");
                     RequestError::new(Class::Reject, failure.kind.code(), message)

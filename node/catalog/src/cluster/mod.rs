@@ -233,6 +233,7 @@ impl Cluster {
             .into());
         }
         object_storage::check_roles(&layout, join)?;
+        object_storage::check_ownership(&layout, join)?;
         let predecessor = object_storage::predecessor(&layout, join)?;
         // A node that replaces its predecessor under the same name also removes it.
         let replaced =
@@ -345,7 +346,7 @@ impl Cluster {
             .get(&node)
             .filter(|owner| owner.state != NodeState::Removed);
         let owner = owner.ok_or_else(|| Rejection::Unknown(format!("node {node}")))?;
-        if !owner.roles.storage {
+        if !owner.roles.stores_shards() {
             return Err(Rejection::NotAllowed(format!(
                 "node {} does not have the storage role",
                 owner.name

@@ -7,6 +7,9 @@
 //! - A volume in object storage moves only to another object store node of the same site, and only
 //!   while its current node is down. The previous node may still be running, but it deletes shards
 //!   only after a linearizable read has shown that the volume is assigned to it.
+//! - A node can bring a volume in object storage into the cluster only if it has created that
+//!   volume. Any other volume may belong to another catalog, even if the keys are the same, and
+//!   garbage collection would delete its shards. `recover-catalog` adds such volumes explicitly.
 //! - A profile never changes between disks and object storage, and the default profile uses disks.
 //! - A profile that uses only object storage survives the loss of a site, unless the operator has
 //!   accepted a single provider.
@@ -45,6 +48,24 @@ pub(super) fn check_roles(layout: &Layout, join: &JoinNode) -> Result<(), Reject
         )));
     }
     Ok(())
+}
+
+/// Rejects an object store node whose volume was created for another catalog.
+pub(super) fn check_ownership(layout: &Layout, join: &JoinNode) -> Result<(), Rejection> {
+    let foreign = join.volumes.iter().find(|(volume, _)| {
+        join.roles.object_store
+            && !layout.volumes.contains_key(volume)
+            && !volume.is_created_by(join.incarnation)
+    });
+    let Some((volume, _)) = foreign else {
+        return Ok(());
+    };
+    Err(Rejection::NotAllowed(format!(
+        "the bucket and prefix of node {} contain volume {volume}, which does not belong to this \
+         cluster; configure an unused prefix in [object_store], or see \
+         docs/runbooks/catalog-lost.md if the catalog of that volume is lost",
+        join.name
+    )))
 }
 
 /// Returns the node from which `join` takes over a volume in object storage, if there is one.

@@ -55,6 +55,18 @@ fn set_profile(name: &str, target: &str, media: Media, pack_profile: Option<&str
 }
 
 #[test]
+fn volume_of_another_catalog_is_not_adopted() {
+    let mut replica = Replica::with_cluster();
+    let rejection = replica.expect_rejection(START, Command::JoinNode(cloud_node(21, "cloud-1")));
+    assert!(
+        rejection
+            .to_string()
+            .contains("does not belong to this cluster"),
+        "{rejection}"
+    );
+}
+
+#[test]
 fn volume_is_taken_over_only_from_a_node_that_is_down() {
     for name in ["cloud-1", "cloud-2"] {
         let mut replica = Replica::with_cluster();
