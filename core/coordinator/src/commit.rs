@@ -119,23 +119,27 @@ impl Committer {
         &self,
         commands: Vec<Command>,
     ) -> Result<Vec<Outcome>, RequestError> {
+        Ok(self.propose_detailed(commands).await?.reply)
+    }
+
+    pub(crate) async fn propose_detailed(
+        &self,
+        commands: Vec<Command>,
+    ) -> Result<CatalogResponse<Vec<Outcome>>, RequestError> {
         let proposal = Proposal::new(self.origin(), commands);
-        let CatalogResponse {
-            reply: outcomes,
-            maybe_duplicated,
-        } = self.cluster.catalog.call_detailed(proposal).await?;
-        let rejection_error = outcomes.iter().find_map(|outcome| match outcome {
+        let response = self.cluster.catalog.call_detailed(proposal).await?;
+        let rejection_error = response.reply.iter().find_map(|outcome| match outcome {
             Outcome::Rejected(rejection) => Some(rejection_to_error(rejection)),
             _ => None,
         });
         match rejection_error {
-            Some(error) if maybe_duplicated => {
+            Some(error) if response.maybe_duplicated => {
                 // The rejection may be due to a stale cached layout, so refresh it before the
                 // caller retries.
                 let _ = self.cluster.refresh_layout().await;
                 Err(unknown_outcome(&error))
             }
-            _ => Ok(outcomes),
+            _ => Ok(response),
         }
     }
 

@@ -26,6 +26,7 @@ use pacsvault_ports::{
 };
 
 use crate::{
+    catalog_client::CatalogResponse,
     cluster::Cluster,
     commit::{Committer, CompletedWrite, ReceiptSigner},
     evidence::{self, CheckedVersion},
@@ -511,6 +512,15 @@ impl Coordinator {
         commands: Vec<Command>,
     ) -> impl Future<Output = Result<Vec<Outcome>, RequestError>> {
         self.committer.propose(commands)
+    }
+
+    /// Like [`Coordinator::propose`], but also reports whether another attempt may have been applied.
+    /// If so, an outcome without effect does not prove that the commands had no effect.
+    pub fn propose_detailed(
+        &self,
+        commands: Vec<Command>,
+    ) -> impl Future<Output = Result<CatalogResponse<Vec<Outcome>>, RequestError>> {
+        self.committer.propose_detailed(commands)
     }
 
     /// Waits briefly for pending confirmations of staged writes. Call this before the process

@@ -3,7 +3,8 @@
 //! # Invariants
 //!
 //! A deletion names the versions to delete. A proposal that is delayed or duplicated therefore
-//! cannot delete a version that was stored later.
+//! cannot delete a version that was stored later. For the same reason, a request selects versions
+//! again only if it has definitely deleted nothing.
 
 use std::time::Duration;
 
@@ -74,7 +75,7 @@ impl DeleteTarget {
     }
 }
 
-/// Deletes these versions. Returns whether any of them still existed.
+/// Deletes these versions. Returns `false` only if other requests had already deleted all of them.
 pub async fn remove_versions(
     context: &RequestContext,
     versions: &[&CommittedVersion],
@@ -85,14 +86,15 @@ pub async fn remove_versions(
     };
     let mut any_deleted = false;
     for batch in versions.chunks(COMMANDS_PER_ENTRY_MAX) {
-        let outcomes = context
+        let response = context
             .client()
             .coordinator()
-            .propose(batch.iter().map(delete).collect())
+            .propose_detailed(batch.iter().map(delete).collect())
             .await
             .into_s3()?;
-        check_outcomes(&outcomes).into_s3()?;
-        any_deleted |= outcomes.iter().any(
+        check_outcomes(&response.reply).into_s3()?;
+        any_deleted |= response.maybe_duplicated;
+        any_deleted |= response.reply.iter().any(
             |outcome| matches!(outcome, Outcome::Deleted { versions, .. } if !versions.is_empty()),
         );
     }
