@@ -40,12 +40,8 @@ pub async fn node_status(client: &Client, address: &str) -> Option<Box<NodeStatu
 }
 
 /// Returns the status of every node that responds.
-pub async fn node_statuses(client: &Client) -> Vec<NodeStatus> {
-    let requests = client
-        .config()
-        .endpoints
-        .iter()
-        .map(|address| node_status(client, address));
+pub async fn node_statuses(client: &Client, addresses: &[String]) -> Vec<NodeStatus> {
+    let requests = addresses.iter().map(|address| node_status(client, address));
     join_all(requests)
         .await
         .into_iter()

@@ -151,7 +151,7 @@ impl Supervisor<'_> {
                 }
                 (self.on_event)(Event::Exited(&report));
             }
-            let statuses = readiness::node_statuses(&client).await;
+            let statuses = readiness::node_statuses(&client, &self.ports.endpoints()).await;
             if !is_initialized && statuses.len() == NODES.len() {
                 run_cli(
                     self.directory.path(),

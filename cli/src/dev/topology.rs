@@ -12,6 +12,8 @@ use crate::dev::{Error, PortOrigin};
 pub const DEFAULT_BASE_PORT: u16 = 11112;
 /// The nodes, each named after its site. The first one initializes the cluster.
 pub const NODES: [&str; 6] = ["a1", "a2", "b1", "b2", "c1", "c2"];
+/// The nodes that clients list as endpoints: one per site, as in production.
+const SEEDS: [&str; 3] = ["a1", "b1", "c1"];
 /// The keyring of the gateway process, relative to the data directory.
 pub const GATEWAY_KEYRING: &str = "pki/gateway-keyring.toml";
 /// The name of the gateway process.
@@ -134,7 +136,8 @@ impl Ports {
         SocketAddr::new(ip, self.base.saturating_add(offset)).to_string()
     }
 
-    fn endpoints(self) -> Vec<String> {
+    /// Returns the gRPC addresses of all nodes.
+    pub fn endpoints(self) -> Vec<String> {
         NODES
             .into_iter()
             .filter_map(|node| self.grpc_address(node))
@@ -227,7 +230,10 @@ listen = "{s3}"
 
 /// Returns the connection settings of a client that uses the certificate `pki/IDENTITY.pem`.
 pub fn client_config(identity: &str, ports: Ports) -> String {
-    let endpoints = ports.endpoints();
+    let endpoints: Vec<String> = SEEDS
+        .into_iter()
+        .filter_map(|node| ports.grpc_address(node))
+        .collect();
     format!(
         r#"endpoints = {endpoints:?}
 ca = "pki/ca.pem"

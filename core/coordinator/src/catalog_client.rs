@@ -29,13 +29,17 @@ use futures::{
 };
 use pacsvault_model::{
     catalog::Command,
+    ids::LogIndex,
     layout::{Node, NodeState},
     wire::EncodedCommand,
 };
 use pacsvault_ports::{
     BoxFuture,
     env::{MonoTime, SharedEnv, timeout},
-    peer::{Call, Class, ErrorCode, Peer, Reply, Request, RequestError, Target, extract_reply},
+    peer::{
+        Call, Class, ErrorCode, Freshness, Peer, PeerExt, Reply, Request, RequestError, Target,
+        extract_reply,
+    },
 };
 
 use crate::{
@@ -178,6 +182,7 @@ impl CatalogClient {
             calls: FuturesUnordered::new(),
             awaited_targets: Vec::new(),
             unreachable: BTreeMap::new(),
+            follower: None,
         };
         let outage = {
             let isolation = pin!(self.isolation.wait_for(|_| true));
@@ -249,7 +254,29 @@ impl CatalogClient {
             if now + ROUND_PAUSE >= pending.deadline {
                 return Err(pending.deadline_error());
             }
+            if let Some(follower) = pending.follower.take() {
+                self.discover_nodes(&follower).await;
+            }
             self.env.sleep(ROUND_PAUSE).await;
+        }
+    }
+
+    /// Fetches the layout from `member` unless a recent one is cached, so that the next round also
+    /// tries the nodes that are not seeds.
+    async fn discover_nodes(&self, member: &Target) {
+        if !self
+            .state()
+            .is_layout_stale(self.env.now(), self.options.layout_age_max)
+        {
+            return;
+        }
+        let freshness = Freshness::AtLeast(LogIndex(0));
+        if let Ok(layout) = self
+            .peer
+            .invoke(member, freshness, self.options.catalog_deadline)
+            .await
+        {
+            self.state().cache_layout(layout, self.env.now());
         }
     }
 
@@ -423,6 +450,8 @@ struct PendingRequest<'a> {
     awaited_targets: Vec<Target>,
     /// The targets whose latest attempt failed to reach them.
     unreachable: BTreeMap<Target, RequestError>,
+    /// A target that reported in the current round that it is not the leader.
+    follower: Option<Target>,
 }
 
 impl PendingRequest<'_> {
@@ -477,6 +506,9 @@ impl PendingRequest<'_> {
                     }));
                 }
                 Err(error) => {
+                    if error.code == ErrorCode::NotLeader {
+                        self.follower = Some(target.clone());
+                    }
                     if error.is_connection_failure() {
                         self.unreachable.insert(target, error.clone());
                     } else {

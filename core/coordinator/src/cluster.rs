@@ -234,9 +234,9 @@ impl Cluster {
     /// Fails if no layout is cached and no node returns one.
     pub async fn recent_layout(self: &Arc<Self>) -> Result<Arc<Layout>, RequestError> {
         let now = self.env.now();
-        let is_stale = self.state().layout.as_ref().is_none_or(|(_, fetched_at)| {
-            now.0.saturating_sub(fetched_at.0) > self.options.layout_age_max
-        });
+        let is_stale = self
+            .state()
+            .is_layout_stale(now, self.options.layout_age_max);
         if is_stale && let Ok(layout) = self.refresh_layout().await {
             return Ok(layout);
         }
@@ -269,13 +269,7 @@ impl Cluster {
         freshness: Freshness,
     ) -> Result<Arc<Layout>, RequestError> {
         let layout = self.catalog.call(freshness).await?;
-        let mut state = self.state();
-        let newest = match &state.layout {
-            Some((cached, _)) if cached.version > layout.version => cached.clone(),
-            _ => layout,
-        };
-        state.layout = Some((newest.clone(), self.env.now()));
-        Ok(newest)
+        Ok(self.state().cache_layout(layout, self.env.now()))
     }
 
     /// Returns how many stripes one transfer may have in flight. Background work always uses the

@@ -4,6 +4,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
+    time::Duration,
 };
 
 use pacsvault_model::{
@@ -47,6 +48,25 @@ pub struct ClusterState {
     pub coders: BTreeMap<Code, Coder>,
     /// The most recently built placer, and the inputs from which it was built.
     pub placer: Option<(PlacerKey, Arc<Placer>)>,
+}
+
+impl ClusterState {
+    /// Caches a layout that was fetched at `now`, unless the cached one is newer. Returns the newer one.
+    pub fn cache_layout(&mut self, layout: Arc<Layout>, now: MonoTime) -> Arc<Layout> {
+        let newest = match &self.layout {
+            Some((cached, _)) if cached.version > layout.version => cached.clone(),
+            _ => layout,
+        };
+        self.layout = Some((newest.clone(), now));
+        newest
+    }
+
+    /// Returns whether the cached layout is missing or older than `age_max`.
+    pub fn is_layout_stale(&self, now: MonoTime, age_max: Duration) -> bool {
+        self.layout
+            .as_ref()
+            .is_none_or(|(_, fetched_at)| now.0.saturating_sub(fetched_at.0) > age_max)
+    }
 }
 
 /// The inputs of the cached placer. The placer is rebuilt when any of them changes.

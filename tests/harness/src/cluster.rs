@@ -386,16 +386,26 @@ impl Cluster {
         Ok(())
     }
 
-    fn write_client_config(&self, certificate: &str, file: &str) -> anyhow::Result<()> {
-        let endpoints: Vec<String> = self
+    /// Returns the endpoints for clients. As in production, these are one node of each site. A
+    /// cluster with fewer than three sites lists all its nodes.
+    pub fn seeds(&self) -> Vec<String> {
+        let mut sites = std::collections::BTreeSet::new();
+        let mut seeds: Vec<&Node> = self
             .nodes
             .iter()
-            .map(|node| format!("\"{}\"", node.advertise))
+            .filter(|node| sites.insert(&node.site))
             .collect();
+        if seeds.len() < 3 {
+            seeds = self.nodes.iter().collect();
+        }
+        seeds.iter().map(|node| node.advertise.clone()).collect()
+    }
+
+    fn write_client_config(&self, certificate: &str, file: &str) -> anyhow::Result<()> {
         let text = format!(
-            "endpoints = [{}]\nca = \"pki/ca.pem\"\ncert = \"pki/{certificate}.pem\"\nkey = \
+            "endpoints = {:?}\nca = \"pki/ca.pem\"\ncert = \"pki/{certificate}.pem\"\nkey = \
              \"pki/{certificate}.key\"\n",
-            endpoints.join(", ")
+            self.seeds()
         );
         Ok(fs::write(self.dir.join(file), text)?)
     }

@@ -83,7 +83,7 @@ impl Gateway {
         let ports = free_ports(3)?;
         let gateway_dir = cluster.dir.join(name);
         fs::create_dir_all(&gateway_dir)?;
-        let endpoints: Vec<&String> = cluster.nodes.iter().map(|node| &node.advertise).collect();
+        let endpoints = cluster.seeds();
         let text = format!(
             "ops_listen = \"127.0.0.1:{}\"\n[cluster]\n{cluster_config}endpoints = {endpoints:?}\nca = \
              \"../pki/ca.pem\"\ncert = \"../pki/gateway-demo.pem\"\nkey = \

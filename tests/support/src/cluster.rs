@@ -370,12 +370,7 @@ impl TestCluster {
     pub fn gateway_client_config(&self) -> anyhow::Result<Config> {
         let pki = self.processes.pki_dir();
         Ok(Config {
-            endpoints: self
-                .processes
-                .nodes
-                .iter()
-                .map(|node| node.advertise.clone())
-                .collect(),
+            endpoints: self.processes.seeds(),
             ca: pki.join("ca.pem"),
             cert: pki.join("gateway-demo.pem"),
             key: pki.join("gateway-demo.key"),

@@ -87,6 +87,28 @@ async fn only_proposals_are_routed_to_the_leader() {
 }
 
 #[tokio::test]
+async fn first_request_reaches_a_leader_that_is_not_a_seed() {
+    let cluster = TestCluster::new(4, 2);
+    put(&cluster.coordinator(use_long_deadlines), 1)
+        .await
+        .expect("is stored");
+    let coordinator = cluster.coordinator(use_long_deadlines);
+    let not_leader = RequestError::new(Class::Retry, ErrorCode::NotLeader, "as scripted");
+    cluster
+        .state()
+        .script
+        .push_back(ScriptedResponse::Error(not_leader));
+    coordinator
+        .lookup(&key(1), None, at_least(0))
+        .await
+        .expect("is found");
+    assert_ne!(
+        cluster.state().lookups.last().map(|(node, _)| *node),
+        Some(1)
+    );
+}
+
+#[tokio::test]
 async fn lookups_prefer_local_site_over_remote_seed() {
     let cluster = TestCluster::new(4, 2);
     let site_of = |node: u8| cluster.layout.nodes[&NodeId(node.into())].site.clone();
