@@ -21,10 +21,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use pacsvault_model::ids::{NodeId, SiteName};
-
-/// The maximum number of voters. More would make every commit wait for additional followers.
-pub const VOTERS_MAX: usize = 5;
+use pacsvault_model::{
+    ids::{NodeId, SiteName},
+    layout::quorum::{VOTERS_MAX, VoterLimits},
+};
 
 /// The maximum number of times that a plan is revised before it is returned. Each revision replaces
 /// at least one voter.
@@ -114,21 +114,10 @@ enum DeadVoters {
 /// Returns the largest valid set with an odd number of voters.
 fn desired_voters(candidates: &[Candidate], dead_voters: DeadVoters) -> Option<BTreeSet<NodeId>> {
     let ranked = rank_candidates(candidates, dead_voters);
-    let sites: BTreeSet<&SiteName> = ranked
-        .iter()
-        .map(|(_, candidate)| &candidate.site)
-        .collect();
+    let per_site = count_by_site(ranked.iter().map(|(_, candidate)| *candidate));
+    let limits = VoterLimits::for_candidates(&Vec::from_iter(per_site.into_values()))?;
     let votes = count_by_site(candidates.iter().filter(|candidate| candidate.voter));
-    let max_count = VOTERS_MAX.min(ranked.len());
-    let site_limit = |count: usize| {
-        if sites.len() >= 3 {
-            (count.saturating_sub(1) / 2).max(1)
-        } else {
-            count
-        }
-    };
-    let mut odd_counts = (1..=max_count).rev().filter(|count| count % 2 == 1);
-    odd_counts.find_map(|count| choose(&ranked, &votes, count, site_limit(count)))
+    choose(&ranked, &votes, limits.total, limits.per_site)
 }
 
 /// Returns the candidates that may be in a plan, each with its rank. Lower ranks are preferred.

@@ -132,6 +132,7 @@ impl Report for ProfilePlan<'_> {
                             WriteAvailability::Full => ("fully-redundant", Vec::new()),
                             WriteAvailability::Degraded(tolerated) => ("degraded", failures(tolerated)),
                             WriteAvailability::Rejected(tolerated) => ("rejected", failures(tolerated)),
+                            WriteAvailability::NoQuorum => ("rejected", Vec::new()),
                         };
                         json!({"failure": outage.to_string(), "writes": outcome, "survives": survives})
                     })

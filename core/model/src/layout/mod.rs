@@ -16,6 +16,7 @@
 pub mod placement;
 pub mod plan;
 pub mod profile;
+pub mod quorum;
 pub mod removal;
 mod spread;
 pub mod survival;

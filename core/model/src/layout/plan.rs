@@ -21,6 +21,7 @@ use std::{
 use super::{
     DurabilityTarget, Failures, Layout, Media, NodeState, Profile, Volume, VolumeState,
     profile::Code,
+    quorum,
     spread::{SiteLoad, Spread, strongest_spread},
 };
 use crate::ids::{ProfileName, SiteName};
@@ -42,6 +43,8 @@ pub struct Topology {
     pub object_store_sites: BTreeSet<SiteName>,
     /// The entries of `object_store_sites` that have a voter.
     pub witness_bucket_sites: BTreeSet<SiteName>,
+    /// The number of nodes with the voter role in each site that has any.
+    pub voter_candidates: BTreeMap<SiteName, usize>,
 }
 
 impl Topology {
@@ -73,6 +76,12 @@ impl Topology {
                 .count();
             let site = topology.sites.entry(node.site.clone()).or_default();
             site.extend((volumes > 0).then_some(volumes));
+            if node.roles.voter {
+                *topology
+                    .voter_candidates
+                    .entry(node.site.clone())
+                    .or_default() += 1;
+            }
             if node.roles.object_store {
                 topology.object_store_sites.insert(node.site.clone());
                 if node.roles.voter {
@@ -83,15 +92,15 @@ impl Topology {
         topology
     }
 
-    /// Creates a topology from the number of storage nodes in each site. Each node has one volume.
+    /// Creates a topology from the number of storage nodes in each site. Each node has one volume
+    /// and can vote. A site without storage nodes has one witness.
     pub fn with_nodes(sites: impl IntoIterator<Item = (SiteName, usize)>) -> Self {
-        Self {
-            sites: sites
-                .into_iter()
-                .map(|(site, nodes)| (site, vec![1; nodes]))
-                .collect(),
-            ..Self::default()
+        let mut topology = Self::default();
+        for (site, nodes) in sites {
+            topology.voter_candidates.insert(site.clone(), nodes.max(1));
+            topology.sites.insert(site, vec![1; nodes]);
         }
+        topology
     }
 
     /// Returns the number of nodes with disks in each site that has any.
@@ -393,6 +402,8 @@ pub enum WriteAvailability {
     /// Writes are rejected, because the best achievable durability is below the minimum. The field
     /// contains that best durability.
     Rejected(Vec<Failures>),
+    /// Enough disks remain, but writes are rejected, because the catalog has no quorum.
+    NoQuorum,
 }
 
 /// The guarantees of one profile on one topology, as presented to an operator.
@@ -430,10 +441,18 @@ impl Plan {
             sites,
             nodes: node_count,
         });
+        let candidates: Vec<usize> = topology.voter_candidates.values().copied().collect();
+        let availability = |failures| match writes_during_outage(profile, &nodes, failures) {
+            WriteAvailability::Full | WriteAvailability::Degraded(_)
+                if !quorum::survives(&candidates, failures) =>
+            {
+                WriteAvailability::NoQuorum
+            }
+            writes => writes,
+        };
         let outages = outages
-            .iter()
-            .map(|&failures| (failures, writes_during_outage(profile, &nodes, failures)))
-            .collect();
+            .map(|failures| (failures, availability(failures)))
+            .into();
         Ok(Self {
             profile: profile.clone(),
             shards,
@@ -478,7 +497,7 @@ fn writes_during_outage(
         }
     };
     let durability = |writes: &WriteAvailability| match writes {
-        WriteAvailability::Full => Vec::new(),
+        WriteAvailability::Full | WriteAvailability::NoQuorum => Vec::new(),
         WriteAvailability::Degraded(durability) | WriteAvailability::Rejected(durability) => {
             durability.clone()
         }
@@ -552,6 +571,7 @@ impl fmt::Display for Plan {
             write!(f, "\n    {outage}: ")?;
             match writes {
                 WriteAvailability::Full => write!(f, "accepted, fully redundant")?,
+                WriteAvailability::NoQuorum => write!(f, "rejected, no quorum of voters remains")?,
                 WriteAvailability::Degraded(durability) => write!(
                     f,
                     "accepted, degraded (would {})",

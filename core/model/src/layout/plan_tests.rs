@@ -151,7 +151,7 @@ fn plan_shows_durability_and_effect_of_outages() {
          one site; any 2 nodes\n\u{20} Shards per site:     site-0: 2 (2 nodes), site-1: 2 (2 nodes), site-2: 2 (2 \
          nodes)\n\u{20} New writes during an outage of:\n\u{20}   any one node: accepted, fully redundant\n\u{20}   \
          any one site: accepted, degraded (would survive the loss of any one node)\n\u{20}   any one site and one \
-         more node: accepted, degraded (would survive the loss of any one node)"
+         more node: rejected, no quorum of voters remains"
     );
 }
 
