@@ -33,6 +33,7 @@ use crate::{
     trace::{self, Event},
     trials::{
         health, isolation, object_storage, requests::read_after_corruption, run_final_trials,
+        self_healing,
     },
 };
 
@@ -153,6 +154,9 @@ async fn run_phases(workload: Arc<Workload>) {
     }
     if let Some(kind) = cluster.scenario.health_trial {
         return health::run_trial(&workload, &nemesis, kind).await;
+    }
+    if let Some(kind) = cluster.scenario.healing_trial {
+        return Box::pin(self_healing::run_trial(&workload, &nemesis, kind)).await;
     }
     if let Some(variant) = cluster.scenario.isolation_trial {
         return Box::pin(isolation::run_trial(&workload, &nemesis, variant)).await;
@@ -284,6 +288,7 @@ pub fn scenario_replay_command(scenario: &Scenario) -> String {
         &Overrides {
             bug: scenario.bug,
             health_trial: scenario.health_trial,
+            healing_trial: scenario.healing_trial,
             isolation_trial: scenario.isolation_trial.is_some(),
             object_storage_trial: scenario.object_storage_trial.is_some(),
             ..Overrides::default()

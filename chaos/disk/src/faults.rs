@@ -86,6 +86,8 @@ pub(crate) struct Faults {
     pub(crate) shortage: Option<ResourceShortage>,
     /// Whether writes fail as they do on a full thin-provisioned volume.
     pub(crate) thin_full: bool,
+    /// Whether every read fails.
+    pub(crate) unreadable: bool,
 }
 
 /// Whether a call needs a new file descriptor.

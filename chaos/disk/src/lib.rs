@@ -53,6 +53,8 @@ pub use crate::{
 
 /// Maximum length of the operation log. When the log is full, its older half is discarded.
 const LOG_ENTRIES_MAX: usize = 4096;
+/// The Linux error number for "Input/output error".
+const EIO: i32 = 5;
 /// The Linux error number for "Too many open files".
 const EMFILE: i32 = 24;
 /// The Linux error number for "Cannot allocate memory".
@@ -443,6 +445,11 @@ impl SimDisk {
         Err(io::Error::from_raw_os_error(errno))
     }
 
+    /// Sets whether every read fails with `EIO`, as it does while a controller resets.
+    pub fn set_unreadable(&self, unreadable: bool) {
+        self.state().faults.unreadable = unreadable;
+    }
+
     /// Sets whether writes to existing files fail with `StorageFull`, as they do when a
     /// thin-provisioned volume runs out of space.
     pub fn set_thin_full(&self, thin_full: bool) {
@@ -773,6 +780,9 @@ impl DiskFile for FileHandle {
                 .begin_op(&mut state, OpKind::Read, &self.name, 0)?;
             self.disk
                 .check_shortage(&mut state, DescriptorUse::NotRequired)?;
+            if state.faults.unreadable {
+                return Err(io::Error::from_raw_os_error(EIO));
+            }
             if let Some(error) = self.disk.take_injected_error(&mut state, OpKind::Read) {
                 return Err(error);
             }

@@ -5,9 +5,10 @@
 //! The volume's identity files are never corrupted, because the volume could not be opened without
 //! them.
 
+use pacsvault_model::limits::CHUNK_BYTES;
 use pacsvault_ports::disk::Disk as _;
 use pacsvault_simdisk::SimDisk;
-use pacsvault_volume::format::{RECORDS_START, Record, RecordBody, SECTOR_BYTES};
+use pacsvault_volume::format::{HEADER_BYTES_MAX, RECORDS_START, Record, RecordBody, SECTOR_BYTES};
 
 use crate::{cluster::corruption::RecoveryMetadata, rng::SimRng, scenario::Fault};
 
@@ -52,6 +53,32 @@ pub(crate) fn corrupt_segments(
         }
     }
     corrupted
+}
+
+/// Flips a bit in the given chunk of every shard that has such a chunk.
+pub(crate) fn corrupt_chunk(disk: &SimDisk, chunk: usize) -> std::io::Result<()> {
+    for name in disk
+        .list_files()?
+        .iter()
+        .filter(|name| name.starts_with("seg-"))
+    {
+        let file = disk.open(name)?;
+        let mut header = [0; HEADER_BYTES_MAX];
+        let mut offset = RECORDS_START;
+        while file.read_at(offset, &mut header).is_ok()
+            && let Ok(record) = Record::decode(&header)
+        {
+            if matches!(record.body, RecordBody::Shard(_)) && chunk < record.chunk_crcs.len() {
+                disk.flip_bit(
+                    name,
+                    offset + (record.header_bytes + chunk * CHUNK_BYTES) as u64,
+                    0,
+                );
+            }
+            offset += record.span_bytes;
+        }
+    }
+    Ok(())
 }
 
 /// Returns the recovery metadata that a fault of `kind` at `offset` would damage, if any.

@@ -23,6 +23,7 @@ pub mod overrides;
 mod packing;
 mod planted;
 mod profiles;
+mod self_healing;
 mod sites;
 mod tuning;
 
@@ -33,6 +34,7 @@ pub use isolation::IsolationTrial;
 pub use object_storage::ObjectStorageTrial;
 pub use packing::PackingScenario;
 pub use planted::{PackingBug, PlantedBug, planted_bugs};
+pub use self_healing::HealingTrial;
 pub use sites::{SITES_MAX, site_letter, site_name};
 pub use tuning::{Tuning, WorkloadMix};
 
@@ -172,6 +174,8 @@ pub struct Scenario {
     pub excess_failure: Option<ExcessFailure>,
     /// The health trial that replaces all phases of the run, if any. It is never drawn.
     pub health_trial: Option<HealthTrial>,
+    /// The self-healing trial that replaces all phases of the run, if any. It is never drawn.
+    pub healing_trial: Option<HealingTrial>,
     /// The isolation trial that replaces all phases of the run, if any. It is never drawn.
     pub isolation_trial: Option<IsolationTrial>,
     /// The object storage trial that replaces all phases of the run, if any. It is never drawn.
@@ -365,6 +369,7 @@ impl Scenario {
             workload: WorkloadMix::draw(rng),
             packing: PackingScenario::draw(packing_rng),
             health_trial: None,
+            healing_trial: None,
             isolation_trial: None,
             object_storage_trial: None,
             bug: None,

@@ -13,8 +13,8 @@ use clap::Args;
 use pacsvault_model::layout::{Media, Profile, profile::Code};
 
 use super::{
-    Fault, FollowUp, HealthTrial, IsolationTrial, ObjectStorageTrial, PlantedBug, SITES_MAX,
-    Scenario, profiles::profile_for, sites::latencies,
+    Fault, FollowUp, HealingTrial, HealthTrial, IsolationTrial, ObjectStorageTrial, PlantedBug,
+    SITES_MAX, Scenario, profiles::profile_for, sites::latencies,
 };
 
 /// The idle time of a trial that packs. The initial studies are stored in less time.
@@ -35,6 +35,9 @@ pub struct Overrides {
     /// Run two sites and an object store node whose provider fails, instead of the usual faults
     #[arg(long, conflicts_with_all = ["health_trial", "isolation_trial"])]
     pub object_storage_trial: bool,
+    /// Cause one event instead of the usual faults, and check that the cluster's reaction does no harm
+    #[arg(long, value_name = "EVENT", conflicts_with_all = ["health_trial", "isolation_trial", "object_storage_trial"])]
+    pub healing_trial: Option<HealingTrial>,
     /// Inject only these of the seed's fault types, for example crash,bit-rot, or `none`
     #[arg(long, value_delimiter = ',', value_parser = parse_fault_or_none)]
     pub only: Option<Vec<Option<Fault>>>,
@@ -138,6 +141,9 @@ impl Overrides {
         if self.object_storage_trial {
             apply_object_storage_trial(&mut scenario);
         }
+        if let Some(trial) = self.healing_trial {
+            apply_healing_trial(trial, &mut scenario);
+        }
         if let Some(only) = self.allowed_faults() {
             scenario.disabled_faults = scenario.faults.difference(&only).copied().collect();
         }
@@ -191,6 +197,9 @@ impl fmt::Display for Overrides {
         if let Some(trial) = self.health_trial {
             write!(f, " --health-trial {trial}")?;
         }
+        if let Some(trial) = self.healing_trial {
+            write!(f, " --healing-trial {trial}")?;
+        }
         if let Some(kinds) = &self.only {
             let name = |kind: &Option<Fault>| {
                 kind.map_or_else(|| "none".to_owned(), |kind| kind.to_string())
@@ -240,6 +249,34 @@ impl fmt::Display for Overrides {
 fn apply_health_trial(trial: HealthTrial, scenario: &mut Scenario) {
     scenario.health_trial = Some(trial);
     scenario.use_production_settings();
+}
+
+/// Turns `scenario` into a self-healing trial on three sites of two nodes, keeping its latencies.
+fn apply_healing_trial(trial: HealingTrial, scenario: &mut Scenario) {
+    scenario.healing_trial = Some(trial);
+    scenario.use_production_settings();
+    scenario.sites = 3;
+    scenario.resize(2);
+    scenario.volumes_per_node = 1;
+    scenario.latency_micros = latencies(scenario.sites, |a, b| scenario.latency_micros[a][b]);
+    scenario.healing.preferred_leader_site = None;
+    scenario.stripe_bytes = 1 << 20;
+    match trial {
+        HealingTrial::ReadErrors
+        | HealingTrial::DeletedFiles
+        | HealingTrial::Reboot
+        | HealingTrial::Duplicates => {
+            scenario.packing.config.idle_after = PACKING_IDLE_TIME;
+        }
+        HealingTrial::CorruptChunks | HealingTrial::PausedRepair => scenario.packing.disable(),
+        HealingTrial::FullDisks => {
+            scenario.packing.disable();
+            scenario.tuning.segment_bytes = 64 << 10;
+            scenario.tuning.capacity_bytes = 4 << 20;
+            scenario.healing.repair_after = Duration::from_secs(40);
+            scenario.healing.lost_after = Duration::from_secs(60);
+        }
+    }
 }
 
 /// Turns `scenario` into an isolation trial, keeping its topology, profiles and latencies.

@@ -27,6 +27,7 @@ mod follow_up;
 mod garbage_collection;
 mod healing;
 pub mod health;
+mod instances;
 pub mod isolation;
 pub mod liveness;
 pub mod object_storage;
@@ -35,6 +36,7 @@ mod packing;
 mod quorum_loss;
 mod reencoding;
 pub mod requests;
+pub mod self_healing;
 
 /// Heals the cluster and runs the trials that the scenario selects.
 pub async fn run_final_trials(workload: &Arc<Workload>, nemesis: &Arc<Nemesis>) {

@@ -22,16 +22,19 @@ use std::{
 
 use bytes::Bytes;
 use pacsvault_catalog::{objects, packs};
-use pacsvault_coordinator::{Coordinator, GetQuery, PutHeader};
+use pacsvault_coordinator::Coordinator;
 use pacsvault_model::{
     catalog::{CommitRecord, CommittedVersion},
-    ids::{ObjectKey, ObjectScope, ShardIndex, StripeIndex, WriteId},
+    ids::{ObjectKey, ObjectScope, ShardIndex, StripeIndex},
     layout::{Layout, VolumeState},
     pack::is_member,
     shard::ShardId,
 };
 
-use super::requests::verification_failures;
+use super::{
+    instances::{ATTEMPTS_MAX, Instance, POLL_INTERVAL, read_all},
+    requests::verification_failures,
+};
 use crate::{
     checks::workload::Workload,
     clients::Client,
@@ -45,11 +48,8 @@ const CLOUD_SITE: usize = ObjectStorageTrial::CLOUD_SITE;
 const STUDIES: usize = 4;
 /// Simulated time within which the cluster must reach each expected state.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(180);
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How often the operator retries quarantined stripes, which would otherwise wait for an hour.
 const INTERVENTION_INTERVAL: Duration = Duration::from_secs(10);
-/// The attempts of a request that must succeed. They cover the election of a new leader.
-const ATTEMPTS_MAX: usize = 10;
 
 #[derive(Debug, Clone, Copy)]
 enum TrialFault {
@@ -57,13 +57,6 @@ enum TrialFault {
     MissingObjects,
     AlteredObjects,
     Crash,
-}
-
-/// An acknowledged write.
-struct Instance {
-    key: ObjectKey,
-    content: Bytes,
-    write_id: WriteId,
 }
 
 struct Trial<'a> {
@@ -119,7 +112,7 @@ impl Trial<'_> {
             for number in numbers.take_while(|_| !faults_ended.load(Ordering::Relaxed)) {
                 instances.extend(self.write(&client, number, &mut rng).await);
                 // A read may fail during the faults, but `read` still reports wrong data.
-                drop(self.read(&client, rng.pick(&instances)).await);
+                drop(rng.pick(&instances).read(self.workload, &client).await);
                 sim.wait(rng.micros(200_000, 800_000)).await;
             }
         };
@@ -128,7 +121,7 @@ impl Trial<'_> {
 
         sim.phase("healing");
         self.wait_for_redundancy(&client, &instances).await?;
-        self.read_all(&client, &instances, "after healing").await?;
+        read_all(self.workload, &client, &instances, "after healing").await?;
         if variant.deletes_bucket {
             self.lose_bucket(&client, &instances).await?;
         } else {
@@ -136,7 +129,7 @@ impl Trial<'_> {
         }
         sim.phase("healing");
         self.wait_for_redundancy(&client, &instances).await?;
-        self.read_all(&client, &instances, "at the end").await
+        read_all(self.workload, &client, &instances, "at the end").await
     }
 
     /// Injects each fault once, in a random order.
@@ -210,7 +203,7 @@ impl Trial<'_> {
         for machine in cluster.machines_in_site(site) {
             self.nemesis.supervisor.take_down(machine, StopMode::Power);
         }
-        self.read_all(client, instances, "without a site").await?;
+        read_all(self.workload, client, instances, "without a site").await?;
         cluster.sim.hit("object storage: read without a site");
         cluster.bucket.set_fault(None);
         for machine in cluster.machines_in_site(site) {
@@ -228,8 +221,7 @@ impl Trial<'_> {
         let cluster = self.cluster;
         cluster.sim.phase("bucket deletion");
         cluster.bucket.destroy();
-        self.read_all(client, instances, "without the bucket")
-            .await?;
+        read_all(self.workload, client, instances, "without the bucket").await?;
         cluster.sim.hit("object storage: read without the bucket");
         let volume = cluster.machines()[self.machine].object_volume;
         self.wait_until("the volume of a deleted bucket is not fenced", async || {
@@ -260,47 +252,9 @@ impl Trial<'_> {
             .expect("a valid key");
         let size_bytes = 200 + rng.index(2_000);
         let content = Bytes::from(rng.bytes(size_bytes));
-        let header = PutHeader::new(key.clone(), "application/dicom");
-        let stored = client.put(header, content.clone()).await.ok()?;
-        self.workload.update_stats(|stats| stats.acked += 1);
-        Some(Instance {
-            key,
-            content,
-            write_id: stored.committed.commit.write_id,
-        })
-    }
-
-    /// Reads `instance`, and reports a violation if its content is wrong.
-    async fn read(&self, client: &Coordinator, instance: &Instance) -> Result<(), String> {
-        let query = GetQuery::whole(instance.key.clone());
-        let download = client.get(query).await.map_err(|error| error.to_string())?;
-        let content = download.bytes().await.map_err(|error| error.to_string())?;
-        self.workload.update_stats(|stats| stats.reads += 1);
-        if content != instance.content {
-            self.workload
-                .report_violation(format!("a read returned wrong data: {}", instance.key));
-        }
-        Ok(())
-    }
-
-    async fn read_all(
-        &self,
-        client: &Coordinator,
-        instances: &[Instance],
-        phase: &str,
-    ) -> Result<(), String> {
-        for instance in instances {
-            let mut attempt = 1;
-            while let Err(error) = self.read(client, instance).await {
-                if attempt == ATTEMPTS_MAX {
-                    let key = &instance.key;
-                    return Err(format!("an instance is unreadable {phase}: {key}: {error}"));
-                }
-                attempt += 1;
-                self.cluster.sim.wait(POLL_INTERVAL).await;
-            }
-        }
-        Ok(())
+        Instance::write(self.workload, client, key, content)
+            .await
+            .ok()
     }
 
     /// Waits until `check` succeeds. On timeout, returns `violation` with the latest reason.

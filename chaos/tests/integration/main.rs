@@ -10,5 +10,6 @@ mod object_storage;
 mod packing;
 mod restore;
 mod seeds;
+mod self_healing;
 mod support;
 mod tiering;

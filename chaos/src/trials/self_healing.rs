@@ -1,0 +1,432 @@
+//! The self-healing trials: the cluster's reaction to an event must not make the situation worse.
+//!
+//! Each trial runs a `4+2` profile on three sites of two nodes. Several events exceed the failures
+//! that the profile tolerates, but destroy no data.
+//!
+//! # Checked properties
+//!
+//! - Data that is intact on the disks is readable.
+//! - An acknowledged write is on disks that still have it after a restart.
+//! - Background work neither reduces redundancy nor stops ingest.
+//! - In the end, every stripe has an intact shard on each node, without an operator's help.
+
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use pacsvault_catalog::objects;
+use pacsvault_coordinator::{Coordinator, GetQuery};
+use pacsvault_model::{
+    catalog::{Command, CommittedVersion},
+    health::persisted_shards,
+    ids::ObjectKey,
+    limits::CHUNK_BYTES,
+    pack::is_member,
+};
+use pacsvault_ports::{disk::Disk as _, peer::VolumeStatus};
+use pacsvault_simdisk::SimDisk;
+
+use super::{
+    instances::{Instance, POLL_INTERVAL, read_all, require},
+    requests::verification_failures,
+};
+use crate::{
+    checks::workload::Workload,
+    clients::Client,
+    cluster::{Cluster, StopMode},
+    faults::{Nemesis, corrupt::corrupt_chunk},
+    rng::SimRng,
+    scenario::HealingTrial,
+};
+
+const MACHINES: usize = 6;
+const STUDY_INSTANCES: usize = 4;
+const SMALL_INSTANCE_BYTES: usize = 2_000;
+/// The size of an instance whose shards have three chunks each.
+const LARGE_INSTANCE_BYTES: usize = 11 * CHUNK_BYTES;
+/// Simulated time within which the cluster must reach each expected state.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(180);
+/// Simulated time in which background work that is due has its effect.
+const REACTION_TIME: Duration = Duration::from_secs(20);
+
+struct Trial<'a> {
+    workload: &'a Workload,
+    cluster: &'a Arc<Cluster>,
+    nemesis: &'a Nemesis,
+    rng: SimRng,
+    client: Coordinator,
+    client_site: usize,
+    instances: Vec<Instance>,
+}
+
+/// Runs the trial on an initialized cluster, and reports its violations to `workload`.
+pub async fn run_trial(workload: &Arc<Workload>, nemesis: &Nemesis, kind: HealingTrial) {
+    let cluster = &workload.cluster;
+    let mut rng = cluster.sim.random(SimRng::fork);
+    let client_site = rng.index(cluster.scenario.sites);
+    let mut trial = Trial {
+        workload,
+        cluster,
+        nemesis,
+        rng,
+        client: Client::new(workload, client_site).coordinator(),
+        client_site,
+        instances: Vec::new(),
+    };
+    if let Err(violation) = trial.run(kind).await {
+        workload.report_violation(violation);
+    }
+}
+
+impl Trial<'_> {
+    async fn run(&mut self, kind: HealingTrial) -> Result<(), String> {
+        self.wait_until("the cluster does not have five voters", async || match self
+            .cluster
+            .voter_count()
+        {
+            5 => Ok(()),
+            count => Err(format!("it has {count}")),
+        })
+        .await?;
+        self.cluster.sim.phase("faults");
+        match kind {
+            HealingTrial::ReadErrors => self.fail_reads().await?,
+            HealingTrial::CorruptChunks => self.corrupt_chunks().await?,
+            HealingTrial::DeletedFiles => self.delete_files().await?,
+            HealingTrial::FullDisks => self.lose_site_with_full_disks().await?,
+            HealingTrial::Reboot => self.reboot_during_packing().await?,
+            HealingTrial::Duplicates => self.send_duplicates().await?,
+            HealingTrial::PausedRepair => self.pause_repair().await?,
+        }
+        self.cluster.sim.phase("healing");
+        self.read_all("after the event").await?;
+        self.wait_for_redundancy().await?;
+        self.write(SMALL_INSTANCE_BYTES, "at the end").await
+    }
+
+    async fn fail_reads(&mut self) -> Result<(), String> {
+        self.write_packed_and_loose_instances().await?;
+        let count = 3 + self.rng.index(4);
+        let machines = self.choose_machines(count);
+        machines
+            .iter()
+            .for_each(|machine| self.disk(*machine).set_unreadable(true));
+        let sim = &self.cluster.sim;
+        let until = sim.now() + self.rng.micros(2_000_000, 30_000_000);
+        while sim.now() < until {
+            self.attempt_reads().await;
+            sim.wait(Duration::from_secs(2)).await;
+        }
+        machines
+            .iter()
+            .for_each(|machine| self.disk(*machine).set_unreadable(false));
+        Ok(())
+    }
+
+    async fn corrupt_chunks(&mut self) -> Result<(), String> {
+        self.write(LARGE_INSTANCE_BYTES, "at the start").await?;
+        self.wait_for_redundancy().await?;
+        let count = 3 + self.rng.index(4);
+        for (number, machine) in self.choose_machines(count).into_iter().enumerate() {
+            self.corrupt(machine, number % 3)?;
+        }
+        self.read_all("with different chunks corrupt").await?;
+        self.wait_for_redundancy().await?;
+
+        let stopped = self.stop_remote_site();
+        self.corrupt(self.cluster.machines_in_site(self.client_site)[0], 2)?;
+        self.cluster.sim.wait(REACTION_TIME / 2).await;
+        self.attempt_reads().await;
+        self.cluster.sim.wait(REACTION_TIME / 2).await;
+        let instance = &self.instances[0];
+        let query = GetQuery {
+            len_bytes: Some(100),
+            ..GetQuery::whole(instance.key.clone())
+        };
+        let read_start = || async { self.client.get(query.clone()).await?.bytes().await };
+        let start = require(
+            self.workload,
+            "an intact chunk of a corrupt shard is unreadable",
+            read_start,
+        )
+        .await?;
+        if start != instance.content[..100] {
+            return Err("a read returned wrong data".to_owned());
+        }
+        self.start(&stopped);
+        Ok(())
+    }
+
+    async fn delete_files(&mut self) -> Result<(), String> {
+        self.write_packed_and_loose_instances().await?;
+        let machines = self.choose_machines(3);
+        for machine in &machines {
+            let disk = self.disk(*machine);
+            disk.list_files()
+                .and_then(|names| names.iter().try_for_each(|name| disk.remove(name)))
+                .map_err(|error| error.to_string())?;
+        }
+        let record = self.records()?.swap_remove(0);
+        if self
+            .client
+            .check_stored(record)
+            .await
+            .is_ok_and(|checked| !checked.version.durability.is_empty())
+        {
+            return Err("shards in deleted files are confirmed as durable".to_owned());
+        }
+        self.write(SMALL_INSTANCE_BYTES, "without three volumes")
+            .await?;
+        self.cluster.sim.wait(REACTION_TIME).await;
+        for machine in &machines {
+            let volume = self.cluster.machines()[*machine].volumes[0].id;
+            self.cluster.stop(*machine, StopMode::Process);
+            self.cluster.replace_volume(*machine, volume);
+        }
+        self.start(&machines);
+        Ok(())
+    }
+
+    async fn lose_site_with_full_disks(&mut self) -> Result<(), String> {
+        let used_percent = self.rng.range(60, 88);
+        let has_space = |volume: &VolumeStatus| {
+            volume.free_bytes * 100 > volume.capacity_bytes * (100 - used_percent)
+        };
+        while self.volumes().iter().all(has_space) {
+            self.write(90_000, "below 90% usage").await?;
+        }
+        let Cluster { sim, scenario, .. } = self.cluster.as_ref();
+        self.wait_for_redundancy().await?;
+        let stopped = self.stop_remote_site();
+        let shard_count = self.shard_count();
+        sim.wait(scenario.healing.lost_after - REACTION_TIME / 2)
+            .await;
+        if self.shard_count() > shard_count {
+            return Err("repair rebuilds a site that is not lost".to_owned());
+        }
+        sim.wait(2 * REACTION_TIME).await;
+        self.write(SMALL_INSTANCE_BYTES, "after repair has used the free space")
+            .await?;
+        self.start(&stopped);
+        Ok(())
+    }
+
+    async fn reboot_during_packing(&mut self) -> Result<(), String> {
+        self.write_study().await?;
+        let machine = self.rng.index(MACHINES);
+        self.nemesis
+            .supervisor
+            .take_down(machine, StopMode::Process);
+        self.cluster.sim.wait(2 * REACTION_TIME).await;
+        self.check_placement()
+            .map_err(|reason| format!("background work has reduced redundancy: {reason}"))?;
+        self.write(SMALL_INSTANCE_BYTES, "during a reboot").await?;
+        self.start(&[machine]);
+        self.wait_for_packs().await
+    }
+
+    async fn send_duplicates(&mut self) -> Result<(), String> {
+        self.write_study().await?;
+        self.wait_for_packs().await?;
+        let shard_count = self.shard_count();
+        for Instance { key, content, .. } in self.instances.iter().cycle().take(5 * STUDY_INSTANCES)
+        {
+            self.put(key, content, "for a duplicate").await?;
+        }
+        self.cluster.sim.wait(REACTION_TIME).await;
+        if self.shard_count() > shard_count {
+            return Err("duplicates still occupy space".to_owned());
+        }
+        Ok(())
+    }
+
+    async fn pause_repair(&mut self) -> Result<(), String> {
+        self.write_study().await?;
+        self.set_repair_paused(true).await?;
+        let machine = self.rng.index(MACHINES);
+        self.corrupt(machine, 0)?;
+        // Verification makes the node report the damage.
+        drop(self.verify().await);
+        self.cluster.sim.wait(REACTION_TIME).await;
+        if self.verify().await.is_ok() {
+            return Err("repair continues while it is paused".to_owned());
+        }
+        self.set_repair_paused(false).await
+    }
+
+    async fn set_repair_paused(&self, paused: bool) -> Result<(), String> {
+        self.wait_until("repair cannot be paused or resumed", async || {
+            let accepted = self
+                .cluster
+                .propose_to_leader(Command::SetRepairPaused(paused))
+                .await;
+            accepted
+                .then_some(())
+                .ok_or_else(|| "the proposal failed".to_owned())
+        })
+        .await
+    }
+
+    fn choose_machines(&mut self, count: usize) -> Vec<usize> {
+        let mut remaining: Vec<usize> = (0..MACHINES).collect();
+        (0..count)
+            .map(|_| remaining.swap_remove(self.rng.index(remaining.len())))
+            .collect()
+    }
+
+    /// Powers off a site other than the client's, and returns its machines.
+    fn stop_remote_site(&self) -> Vec<usize> {
+        let site = (self.client_site + 1) % self.cluster.scenario.sites;
+        let machines = self.cluster.machines_in_site(site);
+        for machine in &machines {
+            self.nemesis.supervisor.take_down(*machine, StopMode::Power);
+        }
+        machines
+    }
+
+    fn start(&self, machines: &[usize]) {
+        for machine in machines {
+            self.nemesis.supervisor.bring_up(*machine);
+        }
+    }
+
+    fn disk(&self, machine: usize) -> SimDisk {
+        self.cluster.machines()[machine].volumes[0].disk.clone()
+    }
+
+    fn corrupt(&self, machine: usize, chunk: usize) -> Result<(), String> {
+        let volume = self.cluster.machines()[machine].volumes[0].id;
+        self.cluster.corruption().distrust(volume);
+        corrupt_chunk(&self.disk(machine), chunk).map_err(|error| error.to_string())
+    }
+
+    /// Returns the volumes of the running nodes.
+    fn volumes(&self) -> Vec<VolumeStatus> {
+        let nodes = (0..MACHINES).filter_map(|machine| self.cluster.node(machine));
+        nodes
+            .flat_map(|node| node.volumes().local_statuses())
+            .collect()
+    }
+
+    fn shard_count(&self) -> u64 {
+        self.volumes().iter().map(|volume| volume.shards).sum()
+    }
+
+    async fn put(&self, key: &ObjectKey, content: &Bytes, phase: &str) -> Result<Instance, String> {
+        let write = || Instance::write(self.workload, &self.client, key.clone(), content.clone());
+        require(
+            self.workload,
+            &format!("no write is accepted {phase}"),
+            write,
+        )
+        .await
+    }
+
+    async fn write(&mut self, size_bytes: usize, phase: &str) -> Result<(), String> {
+        let number = self.instances.len();
+        let key = format!("main/1.2.{}/1.3/1.4.{number}", number / STUDY_INSTANCES)
+            .parse()
+            .expect("a valid key");
+        let content = self.rng.bytes(size_bytes).into();
+        let instance = self.put(&key, &content, phase).await?;
+        self.instances.push(instance);
+        Ok(())
+    }
+
+    async fn write_study(&mut self) -> Result<(), String> {
+        for _ in 0..STUDY_INSTANCES {
+            self.write(SMALL_INSTANCE_BYTES, "at the start").await?;
+        }
+        self.wait_for_redundancy().await
+    }
+
+    async fn write_packed_and_loose_instances(&mut self) -> Result<(), String> {
+        self.write_study().await?;
+        self.wait_for_packs().await?;
+        self.write_study().await
+    }
+
+    /// Reads every instance. A read may fail, but must not return wrong data.
+    async fn attempt_reads(&self) {
+        for instance in &self.instances {
+            drop(instance.read(self.workload, &self.client).await);
+        }
+    }
+
+    async fn read_all(&self, phase: &str) -> Result<(), String> {
+        read_all(self.workload, &self.client, &self.instances, phase).await
+    }
+
+    fn records(&self) -> Result<Vec<CommittedVersion>, String> {
+        let view = self
+            .cluster
+            .newest_replica()
+            .ok_or("no replica runs")?
+            .view();
+        let lookup = |Instance { key, .. }: &Instance| {
+            let record =
+                objects::lookup(view.as_ref(), key, None).map_err(|error| error.to_string())?;
+            record.ok_or_else(|| format!("{key} has no record"))
+        };
+        self.instances.iter().map(lookup).collect()
+    }
+
+    /// Checks that the catalog places a shard of every stripe on each node.
+    fn check_placement(&self) -> Result<(), String> {
+        for CommittedVersion { commit, .. } in self.records()? {
+            for stripe in &commit.stripes {
+                let shards = persisted_shards(&stripe.placement, stripe.persisted);
+                let volumes: BTreeSet<_> = shards.iter().map(|shard| shard.volume).collect();
+                if volumes.len() < MACHINES {
+                    return Err(format!("{} is on {} nodes", commit.key, volumes.len()));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    async fn verify(&self) -> Result<(), String> {
+        for record in self.records()? {
+            if let Some(problem) = verification_failures(&self.client, &record).await.pop() {
+                return Err(format!("{}: {problem}", record.commit.key));
+            }
+        }
+        Ok(())
+    }
+
+    async fn wait_for_redundancy(&self) -> Result<(), String> {
+        self.wait_until("the cluster does not restore redundancy", async || {
+            self.check_placement()?;
+            self.verify().await
+        })
+        .await
+    }
+
+    /// Waits until the first study is packed.
+    async fn wait_for_packs(&self) -> Result<(), String> {
+        self.wait_until("a study is not packed", async || {
+            let records = self.records()?;
+            let loose = records[..STUDY_INSTANCES]
+                .iter()
+                .find(|record| !is_member(&record.commit));
+            loose.map_or(Ok(()), |record| Err(record.commit.key.to_string()))
+        })
+        .await
+    }
+
+    /// Waits until `check` succeeds. On timeout, returns `violation` with the latest reason.
+    async fn wait_until(
+        &self,
+        violation: &str,
+        check: impl AsyncFn() -> Result<(), String>,
+    ) -> Result<(), String> {
+        let sim = &self.cluster.sim;
+        let deadline = sim.now() + RECOVERY_TIMEOUT;
+        while let Err(reason) = check().await {
+            if sim.now() > deadline {
+                return Err(format!("{violation}: {reason}"));
+            }
+            sim.wait(POLL_INTERVAL).await;
+        }
+        Ok(())
+    }
+}
