@@ -206,6 +206,11 @@ impl Trial<'_> {
         sim.wait(2 * REACTION_TIME).await;
         self.write(SMALL_INSTANCE_BYTES, "after repair has used the free space")
             .await?;
+        self.read_all("without a site").await?;
+        // Near its limit, repair has no space to move shards of the degraded write to the site.
+        if used_percent > 80 {
+            self.instances.pop();
+        }
         self.start(&stopped);
         Ok(())
     }

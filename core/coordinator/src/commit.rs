@@ -159,7 +159,7 @@ impl Committer {
         };
         let write = self.submit(command, strict, layout).await?;
         if write.committed.commit.write_id != write_id {
-            Box::pin(self.check_duplicate(&write.committed)).await?;
+            Box::pin(self.check_duplicate(&write.committed, strict)).await?;
         }
         Ok(write)
     }
@@ -167,13 +167,23 @@ impl Committer {
     /// Checks the stored version to which a write was deduplicated. The new shards are discarded, so
     /// they say nothing about the durability of that version.
     ///
-    /// Unreachable volumes do not prevent the acknowledgment while the version is readable without
-    /// them, because senders repeat their writes precisely when a site has just failed.
-    async fn check_duplicate(&self, stored: &CommittedVersion) -> Result<(), RequestError> {
+    /// Unless the write is strict, unreachable volumes do not prevent the acknowledgment while the
+    /// version is readable without them, because senders repeat their writes precisely when a site
+    /// has just failed.
+    async fn check_duplicate(
+        &self,
+        stored: &CommittedVersion,
+        strict: bool,
+    ) -> Result<(), RequestError> {
+        let is_durable = |version: &CommittedVersion| {
+            if strict {
+                !version.degraded
+            } else {
+                !version.durability.is_empty()
+            }
+        };
         let checked = check_stored(&self.cluster, stored.clone()).await;
-        if checked
-            .is_ok_and(|checked| !checked.is_contradicted && !checked.version.durability.is_empty())
-        {
+        if checked.is_ok_and(|checked| !checked.is_contradicted && is_durable(&checked.version)) {
             Ok(())
         } else {
             Err(durability_unconfirmed(stored))

@@ -27,6 +27,8 @@ pub struct CheckedVersion {
     /// Whether a volume has contradicted the record. Either its shard is damaged, which its node
     /// then reports to the catalog, or the record is outdated.
     pub is_contradicted: bool,
+    /// Whether every volume that is in service has confirmed its shards.
+    pub is_complete: bool,
 }
 
 enum Finding {
@@ -41,6 +43,7 @@ pub(crate) async fn check_stored(
 ) -> Result<CheckedVersion, RequestError> {
     let layout = cluster.recent_layout().await?;
     let mut is_contradicted = false;
+    let mut is_complete = true;
     for (stripe, range) in stored_ranges(&version.commit) {
         let columns =
             ShardSpan::of(&version.commit, stripe, &range, Verification::Deferred).columns;
@@ -65,6 +68,7 @@ pub(crate) async fn check_stored(
         for (placed, finding) in shards.iter().zip(findings) {
             is_contradicted |= matches!(finding, Finding::Contradicted);
             if !matches!(finding, Finding::Confirmed) {
+                is_complete &= !layout.is_available(placed.volume);
                 record.persisted &= !(1 << placed.shard.0);
             }
         }
@@ -72,6 +76,7 @@ pub(crate) async fn check_stored(
     Ok(CheckedVersion {
         version: version.with_current_durability(&layout),
         is_contradicted,
+        is_complete,
     })
 }
 
@@ -96,7 +101,7 @@ async fn check_shard(cluster: &Cluster, layout: &Layout, range: GetShard) -> Fin
     if error.class == Class::Corrupt
         || matches!(
             error.code,
-            ErrorCode::ShardNotFound | ErrorCode::VolumeReadOnly
+            ErrorCode::ShardNotFound | ErrorCode::VolumeReadOnly | ErrorCode::ObjectStoreMissing
         )
     {
         Finding::Contradicted

@@ -18,7 +18,7 @@ use pacsvault_consensus::Replica;
 use pacsvault_model::{
     catalog::{Command, Lease, Outcome},
     health::{
-        profiles_in_use,
+        RedundancyMargin, profiles_in_use,
         report::{StopDecision, StopRequest},
     },
     ids::{NodeId, SiteName, WallMillis},
@@ -426,11 +426,10 @@ fn stripes_missing_shards_on(catalog_survey: &CatalogSurvey, node: NodeId) -> us
     });
     // A stripe that cannot be repaired must not keep the lease active.
     let planner_input = catalog_survey.inputs.planner_input();
-    let affected = affected.filter(|state| {
-        !matches!(
-            plan_stripe(state, &planner_input),
-            StripePlan::Unrecoverable(_)
-        )
+    let affected = affected.filter(|state| match plan_stripe(state, &planner_input) {
+        StripePlan::Task(task) => task.margin != RedundancyMargin::Unreadable,
+        StripePlan::Nothing | StripePlan::Wait(_) => true,
+        StripePlan::Unrecoverable(_) => false,
     });
     match affected.count() {
         // The survey was truncated, so stripes beyond its limit may be missing shards on this node.

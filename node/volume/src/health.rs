@@ -15,7 +15,7 @@ use std::{
     sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError},
 };
 
-use pacsvault_model::ids::VolumeId;
+use pacsvault_model::{ids::VolumeId, shard::ShardId};
 use pacsvault_ports::disk::{Disk, DiskFile};
 
 use crate::{
@@ -79,6 +79,12 @@ impl Health {
             ));
         }
         Ok(())
+    }
+
+    /// Like [`Health::check_linked`], for the segment that contains a shard.
+    pub(crate) fn check_shard_linked(&self, index: &Index, id: ShardId) -> Result<(), Error> {
+        let sequence = index.read().find(id).map(|location| location.sequence());
+        self.check_linked(index, sequence.as_slice())
     }
 
     pub(crate) fn is_poisoned(&self) -> bool {

@@ -339,12 +339,7 @@ impl Store {
     pub fn check(&self, id: ShardId, offset_bytes: u64, len_bytes: u64) -> Result<(), Error> {
         self.health.check_poison()?;
         self.read_for(Purpose::Repair, id, offset_bytes, len_bytes)?;
-        let sequence = self
-            .index
-            .read()
-            .find(id)
-            .map(|location| location.sequence());
-        self.health.check_linked(&self.index, sequence.as_slice())
+        self.health.check_shard_linked(&self.index, id)
     }
 
     /// Reads the header of a shard.

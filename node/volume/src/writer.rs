@@ -281,6 +281,7 @@ impl BatchWriter {
                 if self.reader.contains(shard)
                     && let Some(durable) = self.reader.already_stored(shard, header.digest)?
                 {
+                    self.health.check_shard_linked(&self.index, shard)?;
                     return Ok(Validated::AlreadyComplete(OpOutcome::Stored(durable)));
                 }
                 Ok(Validated::NeedsWrite(WriteRequest::Put {

@@ -39,6 +39,8 @@ use crate::{
 
 /// The number of instances whose shards one report checks concurrently.
 const CONCURRENT_CHECKS_MAX: usize = 8;
+/// The delay before an incomplete check is repeated.
+const RECHECK_DELAY: Duration = Duration::from_secs(1);
 /// The well-known SOP Instance UID of the Storage Commitment Push Model.
 const STORAGE_COMMITMENT_INSTANCE: &str = "1.2.840.10008.1.20.1.1";
 /// How long a peer may take to respond to a report.
@@ -265,8 +267,9 @@ async fn instance_states(
     references: &[Reference],
 ) -> Result<HashMap<String, Vec<InstanceState>>, RequestError> {
     let mut checked = check_instances(client, peer, references).await?;
-    if checked.iter().any(|instance| instance.is_contradicted) {
-        // The study may have been packed during the check.
+    if checked.iter().any(|instance| !instance.is_complete) {
+        // The study may have been packed during the check, or a request may have been lost.
+        tokio::time::sleep(RECHECK_DELAY).await;
         checked = check_instances(client, peer, references).await?;
     }
     let mut states: HashMap<String, Vec<InstanceState>> = HashMap::new();

@@ -820,7 +820,7 @@ fn pack_must_meet_the_original_target_of_each_version() {
     written.commit.stripes[0].persisted >>= 1;
     assert_rejected(
         written.prepare(&mut replica),
-        "with which the instance was stored",
+        "would no longer survive the loss of",
     );
 }
 
