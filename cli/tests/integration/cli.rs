@@ -286,7 +286,7 @@ fn estimate_needs_no_cluster() {
     assert!(output.status.success(), "{}", stderr(&output));
     let value: serde_json::Value = serde_json::from_slice(&output.stdout).expect("one JSON object");
     assert_eq!(value["default_code"], "2+2");
-    assert_eq!(value["years"][2]["raw_disk_bytes"], 8_000_000_000_000_u64);
+    assert_eq!(value["years"][2]["raw_disk_bytes"], 8_470_588_235_294_u64);
     assert_eq!(value["years"][2]["cloud"]["monthly_cost"], 53.49);
     let plot = std::fs::read_to_string(dir.path().join("capacity.svg")).expect("the plot exists");
     assert!(plot.starts_with("<svg "), "{plot}");

@@ -8,7 +8,7 @@ use pacsvault_cli::sizing::{
 use pacsvault_cli_args::{self as args, EstimateTopology};
 use pacsvault_model::{
     layout::plan::defaults_for,
-    limits::{STRIPE_BYTES_MAX, VOLUME_RESERVE_PERCENT},
+    limits::{INGEST_RESERVE_PERCENT, STRIPE_BYTES_MAX, VOLUME_RESERVE_PERCENT},
 };
 use pacsvault_ports::peer::ErrorCode;
 use serde_json::{Value, json};
@@ -64,7 +64,7 @@ fn build_scenario(args: &args::Estimate) -> Result<Scenario, Failure> {
             prices: prices(args),
         },
         stripe_bytes: STRIPE_BYTES_MAX,
-        volume_reserve_percent: VOLUME_RESERVE_PERCENT,
+        volume_reserve_percent: VOLUME_RESERVE_PERCENT + INGEST_RESERVE_PERCENT,
     })
 }
 
