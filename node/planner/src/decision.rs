@@ -242,7 +242,7 @@ impl StripePlanner<'_> {
 
     fn defer_awaited_shards(&mut self) {
         for shard_state in self.chooser.shard_states.clone() {
-            if let Some(outage) = shard_state.awaited_outage(self.urgent) {
+            if let Some(outage) = shard_state.blocking_outage(self.urgent) {
                 self.defer(Deferral::from_outage(outage), 1);
             }
         }
@@ -273,7 +273,7 @@ impl StripePlanner<'_> {
         let overdue = self.chooser.shards_where(|shard_state| {
             shard_state == ShardState::Overdue
                 || (matches!(shard_state, ShardState::Awaited(_))
-                    && shard_state.awaited_outage(urgent).is_none())
+                    && shard_state.blocking_outage(urgent).is_none())
         });
         let suspected = self
             .chooser

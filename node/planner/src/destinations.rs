@@ -150,6 +150,22 @@ impl<'a> DestinationChooser<'a> {
         )
     }
 
+    /// Returns an evaluator that treats the volumes of the staying shards as writable, because a
+    /// shard can stay on a volume that accepts no new shards.
+    fn optimistic_evaluator(&self, moving: &[u8]) -> PlacementEvaluator<'_> {
+        let staying_volumes: Vec<VolumeId> = self
+            .staying_shards(moving)
+            .into_iter()
+            .map(|(_, volume)| volume)
+            .collect();
+        PlacementEvaluator::with_extra_volumes(
+            self.classifier.input.layout,
+            &self.profile,
+            &self.full_volumes,
+            &staying_volumes,
+        )
+    }
+
     /// Returns the shards that stay in place when the shards in `moving` are moved, with their
     /// volumes. Shards on suspect nodes, and shards whose return the planner still waits for, are
     /// included unless the stripe is urgent.
@@ -312,20 +328,8 @@ impl<'a> DestinationChooser<'a> {
             .flat_map(|site| site.iter().map(|movable| movable.shard))
             .collect();
         let all_shards: Vec<u8> = moving.iter().chain(&movable_shards).copied().collect();
-        // First check whether the target could be met if every movable shard were placed again. A
-        // shard can stay on a volume that accepts no new shards, so this check treats the volumes
-        // of the staying shards as writable.
-        let staying_volumes: Vec<VolumeId> = self
-            .staying_shards(moving)
-            .into_iter()
-            .map(|(_, volume)| volume)
-            .collect();
-        let mut optimistic_evaluator = PlacementEvaluator::with_extra_volumes(
-            self.classifier.input.layout,
-            &self.profile,
-            &self.full_volumes,
-            &staying_volumes,
-        );
+        // First check whether the target could be met if every movable shard were placed again.
+        let mut optimistic_evaluator = self.optimistic_evaluator(moving);
         if !self.can_meet_target(&mut optimistic_evaluator, &all_shards) {
             return None;
         }
@@ -399,7 +403,7 @@ impl<'a> DestinationChooser<'a> {
     pub(super) fn choose_to_spread(&self) -> Option<MoveProposal> {
         let all_shards = self.shards_where(|_| true);
         let best = self
-            .evaluator()
+            .optimistic_evaluator(&[])
             .best_durability(&[], shard_count(&all_shards))?
             .durability;
         let improves =

@@ -85,7 +85,7 @@ impl<'a> ShardState<'a> {
 
     /// Returns the outage whose end repair waits for. An `urgent` stripe waits only for a site,
     /// because a site usually returns long before its data could be rebuilt.
-    pub(super) fn awaited_outage(self, urgent: bool) -> Option<Outage<'a>> {
+    pub(super) fn blocking_outage(self, urgent: bool) -> Option<Outage<'a>> {
         let Self::Awaited(outage) = self else {
             return None;
         };

@@ -477,6 +477,13 @@ fn shards_are_spread_again_when_a_node_returns() {
     let mut state = fixture.stripe(1);
     assert_eq!(fixture.heal(&mut state), (0, 0));
     fixture.set_node(0, NodeState::Up, 0);
+    // The node that took both shards of the site has filled up in the meantime.
+    let space = VolumeSpace {
+        capacity_bytes: 100 << 30,
+        used_bytes: 88 << 30,
+        free_bytes: 12 << 30,
+    };
+    fixture.spaces.insert(volume(1), space);
     assert_eq!(fixture.heal(&mut state), (1, 1));
     assert_eq!(fixture.durability(&state), full_durability);
 }

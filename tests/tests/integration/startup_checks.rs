@@ -333,6 +333,14 @@ fn port_or_directory_in_use_prevents_startup() -> anyhow::Result<()> {
         fs::write(&path, text.replace("data_dir = \"data\"", other_data))?;
         ensure_contains(
             &expect_startup_failure(&cluster.processes.bin_dir, &path)?,
+            &["was formatted for another data directory"],
+        )?;
+        fs::copy(
+            path.with_file_name("data/identity.toml"),
+            path.with_file_name("data-two/identity.toml"),
+        )?;
+        ensure_contains(
+            &expect_startup_failure(&cluster.processes.bin_dir, &path)?,
             &["another process", "volume"],
         )?;
         fs::write(&path, text)?;

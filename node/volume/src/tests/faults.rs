@@ -276,7 +276,7 @@ fn full_disk_rejects_writes_at_reserves() {
         "the status must show that writes are rejected"
     );
     assert!(
-        repair_end > 80 && client_end > repair_end + 2,
+        client_end > 80 && (3..=6).contains(&(client_end - repair_end)),
         "{repair_end} by repair, and {client_end} with clients"
     );
     assert_eq!(
