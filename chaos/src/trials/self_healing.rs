@@ -8,7 +8,8 @@
 //! - Data that is intact on the disks is readable.
 //! - An acknowledged write is on disks that still have it after a restart.
 //! - Background work neither reduces redundancy nor stops ingest.
-//! - In the end, every stripe has an intact shard on each node, without an operator's help.
+//! - In the end, every stripe has two intact shards in each site, without an operator's help. They
+//!   are on different nodes, unless one of these is full.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -43,8 +44,11 @@ const STUDY_INSTANCES: usize = 4;
 const SMALL_INSTANCE_BYTES: usize = 2_000;
 /// The size of an instance whose shards have three chunks each.
 const LARGE_INSTANCE_BYTES: usize = 11 * CHUNK_BYTES;
-/// Simulated time within which the cluster must reach each expected state.
-const RECOVERY_TIMEOUT: Duration = Duration::from_secs(180);
+/// Simulated time within which the cluster must reach each expected state. Repair may need the
+/// space of stale copies, which are kept for several minutes.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(900);
+/// With more than this usage, a volume may have no space for a repaired shard.
+const FULL_PERCENT: u64 = 83;
 /// Simulated time in which background work that is due has its effect.
 const REACTION_TIME: Duration = Duration::from_secs(20);
 
@@ -188,9 +192,7 @@ impl Trial<'_> {
 
     async fn lose_site_with_full_disks(&mut self) -> Result<(), String> {
         let used_percent = self.rng.range(60, 88);
-        let has_space = |volume: &VolumeStatus| {
-            volume.free_bytes * 100 > volume.capacity_bytes * (100 - used_percent)
-        };
+        let has_space = |volume: &VolumeStatus| is_used_less_than(volume, used_percent);
         while self.volumes().iter().all(has_space) {
             self.write(90_000, "below 90% usage").await?;
         }
@@ -375,14 +377,27 @@ impl Trial<'_> {
         self.instances.iter().map(lookup).collect()
     }
 
-    /// Checks that the catalog places a shard of every stripe on each node.
+    /// Checks that the catalog places two shards of every stripe in each site, and one on each
+    /// volume that is not full.
     fn check_placement(&self) -> Result<(), String> {
+        let locations = self.cluster.volume_locations();
+        let mut full = self.volumes();
+        full.retain(|volume| !is_used_less_than(volume, FULL_PERCENT));
         for CommittedVersion { commit, .. } in self.records()? {
             for stripe in &commit.stripes {
                 let shards = persisted_shards(&stripe.placement, stripe.persisted);
-                let volumes: BTreeSet<_> = shards.iter().map(|shard| shard.volume).collect();
+                let mut sites: Vec<usize> = shards
+                    .iter()
+                    .map(|shard| locations[&shard.volume].1)
+                    .collect();
+                sites.sort_unstable();
+                if sites != [0, 0, 1, 1, 2, 2] {
+                    return Err(format!("{} is in sites {sites:?}", commit.key));
+                }
+                let mut volumes: BTreeSet<_> = shards.iter().map(|shard| shard.volume).collect();
+                volumes.extend(full.iter().map(|status| status.volume));
                 if volumes.len() < MACHINES {
-                    return Err(format!("{} is on {} nodes", commit.key, volumes.len()));
+                    return Err(format!("{} has two shards on one node", commit.key));
                 }
             }
         }
@@ -428,10 +443,19 @@ impl Trial<'_> {
         let deadline = sim.now() + RECOVERY_TIMEOUT;
         while let Err(reason) = check().await {
             if sim.now() > deadline {
-                return Err(format!("{violation}: {reason}"));
+                let space =
+                    |volume: &VolumeStatus| (volume.shards, volume.used_bytes, volume.free_bytes);
+                let volumes: Vec<_> = self.volumes().iter().map(space).collect();
+                return Err(format!(
+                    "{violation}: {reason}; shards, used and free bytes by volume: {volumes:?}"
+                ));
             }
             sim.wait(POLL_INTERVAL).await;
         }
         Ok(())
     }
+}
+
+fn is_used_less_than(volume: &VolumeStatus, percent: u64) -> bool {
+    volume.free_bytes * 100 > volume.capacity_bytes * (100 - percent)
 }
