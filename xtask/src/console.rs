@@ -224,7 +224,8 @@ fn test_study_browser(
     browser.press_key("Enter")?;
     browser.wait_for_text("Phantom, Demo")?;
     browser.click("#studies tr")?;
-    browser.wait_for_text("Failures tolerated: any")?;
+    // Repair waits for the site to return.
+    browser.wait_for_text("Failures tolerated: none")?;
     browser.wait_for_text("31 / 60")?;
     browser.evaluate("document.querySelector('#viewer').focus()")?;
     browser.press_key("ArrowDown")?;
