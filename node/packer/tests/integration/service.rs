@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use pacsvault_catalog::packs::queue;
 use pacsvault_model::{
-    catalog::{Command, command::GovernanceCommand},
+    catalog::{Command, Outcome, command::GovernanceCommand},
     ids::NodeId,
     layout::NodeState,
     origin::Principal,
@@ -198,6 +198,14 @@ async fn invalid_pack_is_written_again_by_another_node() {
     let cluster = cluster_with_study().await;
     cluster.state().corrupts_next_pack = true;
     cluster.wait_until_packed().await;
+    // The verifier avoids the volume of the corrupt shard for a few seconds. A pack that it writes
+    // in that time is less redundant than the originals, so the catalog rejects it.
+    cluster.state().history.retain(|(_, _, outcome)| {
+        let Outcome::Rejected(rejection) = outcome else {
+            return true;
+        };
+        !rejection.to_string().contains("would no longer survive")
+    });
     assert_eq!(
         command_names(&cluster),
         ["prepare", "discard", "prepare", "activate"]
