@@ -223,6 +223,12 @@ fn test_study_browser(
     browser.call("Input.insertText", &json!({"text": "phantom"}))?;
     browser.press_key("Enter")?;
     browser.wait_for_text("Phantom, Demo")?;
+    // The page requests the placement only once, and the catalog counts the shards of site b until
+    // `down_after` has passed.
+    browser.wait_until(&format!(
+        "fetch('/api/studies/{STUDY_UID}/placement').then(response => response.json()).\
+         then(placement => placement.survives[''] === placement.images)"
+    ))?;
     browser.click("#studies tr")?;
     // Repair waits for the site to return.
     browser.wait_for_text("Failures tolerated: none")?;
@@ -446,7 +452,7 @@ impl Browser {
     fn evaluate(&mut self, script: &str) -> anyhow::Result<Value> {
         let mut response = self.call(
             "Runtime.evaluate",
-            &json!({"expression": script, "returnByValue": true}),
+            &json!({"expression": script, "returnByValue": true, "awaitPromise": true}),
         )?;
         ensure!(
             response["exceptionDetails"].is_null(),
