@@ -15,7 +15,7 @@ use pacsvault_model::{
         FailureScenario,
         report::{DrainPlan, Health, StopRequest, WhatIf},
     },
-    ids::{NodeId, ProfileName, Uid, VolumeId},
+    ids::{NodeId, ProfileName, Uid, VolumeId, WallMillis},
     layout::{NodeState, Profile, VolumeState},
     wire::v1,
 };
@@ -267,6 +267,14 @@ impl ClusterAdmin {
     /// Fails if the caller is not an operator or the cluster is unavailable.
     pub async fn set_repair_paused(&self, paused: bool) -> Result<(), RequestError> {
         self.propose_change(Command::SetRepairPaused(paused)).await
+    }
+
+    /// Lets cluster time follow a jump of the nodes' clocks, up to `time`. This cannot be undone.
+    ///
+    /// # Errors
+    /// Fails if the caller is not an operator or the cluster is unavailable.
+    pub async fn confirm_time(&self, time: WallMillis) -> Result<(), RequestError> {
+        self.propose_change(Command::ConfirmTime(time)).await
     }
 
     /// Retries the repair of all quarantined stripes.

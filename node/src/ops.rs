@@ -333,6 +333,7 @@ mod tests {
             members: Vec::new(),
             clocks: Vec::new(),
             time_ahead: None,
+            clock_jump: None,
             reset_pending: false,
             storage: pacsvault_consensus::StorageStatus::default(),
         };

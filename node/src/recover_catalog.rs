@@ -649,6 +649,7 @@ pub async fn rebuild(
         config.advertise.clone(),
     );
     options.autopilot = false;
+    options.follows_clock_jumps = true;
     let replica = pacsvault_consensus::start(
         options,
         env,

@@ -22,7 +22,7 @@ use std::{
 use pacsvault_consensus::Replica;
 use pacsvault_model::{
     catalog::Command,
-    ids::{ClusterId, ProfileName, Uid, VolumeId},
+    ids::{ClusterId, ProfileName, Uid, VolumeId, WallMillis},
     layout::Layout,
     origin::{Origin, RequestId},
     shard::ShardId,
@@ -475,6 +475,24 @@ impl Cluster {
         self.machines()[index].skew.wall_offset_millis = ahead_millis;
         if let Some(process) = self.process(index) {
             self.sim.set_wall_offset(process, ahead_millis);
+        }
+    }
+
+    /// Sets the offset of all wall clocks, and confirms the jump as an operator would.
+    pub async fn advance_clocks(&self, ahead_millis: i64) {
+        const ATTEMPTS_MAX: usize = 30;
+        for machine in 0..self.machine_count() {
+            self.set_wall_offset(machine, ahead_millis);
+        }
+        for _ in 0..ATTEMPTS_MAX {
+            // The leader learns the new values from the next heartbeats.
+            self.sim.wait(Duration::from_secs(2)).await;
+            if self
+                .propose_to_leader(Command::ConfirmTime(WallMillis(u64::MAX)))
+                .await
+            {
+                return;
+            }
         }
     }
 

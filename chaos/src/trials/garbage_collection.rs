@@ -82,20 +82,14 @@ pub(super) async fn run_trial(workload: &Arc<Workload>, rng: &mut SimRng) {
     let mut ages = OrphanAges::default();
     for jump in 0..CLOCK_JUMPS {
         // Each jump adds two hours, because cluster time may already be an hour ahead. The second
-        // jump also adds the write window, so that abandoned writes can no longer be committed. The
-        // write below is needed because cluster time advances only when log entries are written.
+        // jump also adds the write window, so that abandoned writes can no longer be committed.
         let write_window_millis = if jump == 0 {
             0
         } else {
             i64::try_from(WRITE_WINDOW_MILLIS).expect("a day")
         };
         let ahead_millis = write_window_millis + 2 * HOUR_MILLIS * (jump + 1);
-        for machine in 0..cluster.machine_count() {
-            cluster.set_wall_offset(machine, ahead_millis);
-        }
-        // The leader learns the new clock values from the next heartbeats. An entry that is written
-        // before they arrive would still have the old time.
-        cluster.sim.wait(Duration::from_secs(1)).await;
+        cluster.advance_clocks(ahead_millis).await;
         if !accepts_write(
             workload,
             rng.index(cluster.scenario.sites),

@@ -162,8 +162,7 @@ async fn run_scenario(sim: Sim, cluster: Arc<Cluster>) {
             "{records:?}"
         );
     }
-    (0..cluster.machine_count())
-        .for_each(|machine| cluster.set_wall_offset(machine, 30 * YEAR_MILLIS));
+    cluster.advance_clocks(30 * YEAR_MILLIS).await;
     sim.wait(HEALING_TIME).await;
     assert!(
         try_delete(&curator, &unprotected).await,

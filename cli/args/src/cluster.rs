@@ -66,6 +66,20 @@ pub enum Cluster {
         ),
     ]))]
     WhatIf(WhatIf),
+    /// Confirm that a jump of the nodes' clocks is correct
+    ///
+    /// Cluster time does not follow the clocks if they jump ahead by more than 20 hours, or if the
+    /// cluster was shut down for that long. This command lets it advance, but not beyond the
+    /// clock of this host. Cluster time cannot be moved back.
+    #[command(after_help = examples(&[
+        ("Show the time that would be confirmed", "pacsvault cluster confirm-time"),
+        ("Confirm it", "pacsvault cluster confirm-time --yes"),
+    ]))]
+    ConfirmTime {
+        /// Confirm the time. Without this flag, the command only shows it
+        #[arg(long)]
+        yes: bool,
+    },
     /// Run a Kubernetes webhook that delays unsafe pod evictions
     ///
     /// The validating webhook applies the check of `pacsvault node ok-to-stop` to each eviction. If

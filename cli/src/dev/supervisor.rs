@@ -168,6 +168,11 @@ impl Supervisor<'_> {
                 is_initialized = true;
             }
             if readiness::is_fully_available(&client, &statuses).await {
+                if is_restart {
+                    // The cluster may have been stopped for weeks. If this fails, health reports it.
+                    let _ =
+                        run_cli(self.directory.path(), ["cluster", "confirm-time", "--yes"]).await;
+                }
                 return directory::write_private_file(&marker, "");
             }
             let has_leader = statuses.iter().any(|status| status.leader.is_some());

@@ -160,6 +160,7 @@ pub fn rule(command: &Command) -> CommandRule<'_> {
         | Command::SetOldestKeyGeneration(_)
         | Command::SetPackingPaused(_)
         | Command::SetRepairPaused(_)
+        | Command::ConfirmTime(_)
         | Command::RetryQuarantined => (OPERATORS, One(Permission::OPERATE, Cluster)),
         Command::SetStudyProfile { tenant, .. } => (
             OPERATORS,

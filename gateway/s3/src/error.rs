@@ -35,8 +35,8 @@ impl<T> IntoS3Result<T> for Result<T, RequestError> {
                     | ErrorCode::ApprovalRequired,
                 ) => S3ErrorCode::AccessDenied,
                 _ if cause.is_denial() => S3ErrorCode::AccessDenied,
-                (Class::Retry | Class::Unknown, _)
-                | (_, ErrorCode::UpgradePending | ErrorCode::WriteDeleted) => {
+                _ if cause.is_temporary_rejection() => S3ErrorCode::ServiceUnavailable,
+                (Class::Retry | Class::Unknown, _) | (_, ErrorCode::WriteDeleted) => {
                     S3ErrorCode::ServiceUnavailable
                 }
                 (Class::Exhausted, _) => S3ErrorCode::SlowDown,

@@ -7,7 +7,8 @@
 //! # Invariants
 //!
 //! Expiration uses the ordinary deletion path. Retention and legal holds therefore block it, and
-//! expired versions go to the trash.
+//! expired versions go to the trash. Rules are evaluated at cluster time, so a wrong clock on a
+//! gateway expires nothing early.
 
 use std::time::Duration;
 
@@ -111,14 +112,14 @@ pub async fn run(client: Client, max_interval: Duration) {
         // Jitter keeps gateways that started at the same time from scanning at the same time.
         let jitter = u32::try_from(client.env().random() % 512).unwrap_or(0);
         tokio::time::sleep(max_interval * (512 + jitter) / 1_024).await;
-        let tenants = client
+        let listing = client
             .call(v1::ListBucketsRequest::default())
             .await
             .into_s3();
-        for tenant in log_failure(tenants)
-            .map(|reply| reply.tenants)
-            .unwrap_or_default()
-        {
+        let Some(listing) = log_failure(listing) else {
+            continue;
+        };
+        for tenant in &listing.tenants {
             let Ok(tenant) = tenant.parse::<Tenant>() else {
                 continue;
             };
@@ -131,7 +132,7 @@ pub async fn run(client: Client, max_interval: Duration) {
                     .iter()
                     .any(|setting| setting.name == LIFECYCLE_SETTING)
                 {
-                    log_failure(apply_rules(&context, &bucket.name).await);
+                    log_failure(apply_rules(&context, &bucket.name, listing.time_millis).await);
                 }
             }
         }
@@ -160,9 +161,8 @@ async fn load_rules(
     Ok((bucket.versioning(), enabled_rules(&bucket)?))
 }
 
-async fn apply_rules(context: &RequestContext, bucket: &str) -> S3Result<()> {
+async fn apply_rules(context: &RequestContext, bucket: &str, now_millis: u64) -> S3Result<()> {
     let expired_counter = metrics::counter!("pacsvault_gateway_s3_expired_total");
-    let now_millis = context.now_millis();
     let (_, rules) = load_rules(context, bucket).await?;
     let is_abandoned = |upload: &v1::UploadRecord| {
         let days = |rule: &dto::LifecycleRule| {

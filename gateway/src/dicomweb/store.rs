@@ -124,12 +124,7 @@ impl StoreResults {
                     {
                         failure_reason::OUT_OF_RESOURCES
                     }
-                    IngestError::Cluster(_, cause)
-                        if matches!(
-                            cause.code,
-                            ErrorCode::QuotaExceeded | ErrorCode::StorageQuotaExceeded
-                        ) =>
-                    {
+                    IngestError::Cluster(_, cause) if cause.is_temporary_rejection() => {
                         failure_reason::OUT_OF_RESOURCES
                     }
                     IngestError::Cluster(_, cause)

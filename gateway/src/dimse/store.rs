@@ -180,12 +180,7 @@ fn error_status(error: &IngestError) -> u16 {
         IngestError::Cluster(_, cause) if cause.code == ErrorCode::ReplacementDenied => {
             status::DUPLICATE_SOP_INSTANCE
         }
-        IngestError::Cluster(_, cause)
-            if matches!(
-                cause.code,
-                ErrorCode::QuotaExceeded | ErrorCode::StorageQuotaExceeded
-            ) =>
-        {
+        IngestError::Cluster(_, cause) if cause.is_temporary_rejection() => {
             status::OUT_OF_RESOURCES
         }
         IngestError::Cluster(_, cause) => match cause.class {

@@ -12,7 +12,7 @@ use pacsvault_model::{
         staged::StagedCommit,
     },
     documents::{CORRECTION, is_disposable},
-    ids::ObjectScope,
+    ids::{Date, ObjectScope},
     layout::{NodeState, VolumeState},
     origin::Origin,
     pack::PackCommand,
@@ -188,6 +188,7 @@ fn success_events(view: &dyn View, command: &Command) -> Result<Vec<AuditEvent<'
         Command::SetPackingPaused(false) => cluster_event("resume-packing", String::new()),
         Command::SetRepairPaused(true) => cluster_event("pause-repair", String::new()),
         Command::SetRepairPaused(false) => cluster_event("resume-repair", String::new()),
+        Command::ConfirmTime(time) => cluster_event("confirm-time", Date(*time).to_string()),
         Command::GrantLease { node, .. } => cluster_event("ok-to-stop", node.to_string()),
         Command::SetDrain { target, draining } => {
             let target_name = match target {

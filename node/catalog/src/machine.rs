@@ -381,6 +381,7 @@ impl Machine {
             } => repair::commands::quarantine(&mut txn?, *write_id, *stripe, reason),
             Command::RetryQuarantined => repair::commands::retry_quarantined(overlay),
             Command::SetRepairPaused(paused) => repair::commands::set_paused(txn?.overlay, *paused),
+            Command::ConfirmTime(_) => Ok(Outcome::Done),
             Command::SetStudyProfile {
                 tenant,
                 study,

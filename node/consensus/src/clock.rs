@@ -13,6 +13,9 @@
 //!   repeat the current cluster time. This happens, for example, if one of three voters is down and
 //!   another is set to 1970. Correcting a clock ends such a pause, whereas a jump forward could not
 //!   be undone.
+//! - Cluster time does not follow an unexplained jump of the clocks until an operator confirms it.
+//!   Only time that the leader's monotonic clock has measured explains a jump. A long shutdown
+//!   therefore needs a confirmation too, because it looks like a restart with wrong clocks.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -32,7 +35,10 @@ use crate::{
 pub(crate) const SAMPLE_MAX_AGE: Duration = Duration::from_secs(10);
 /// How far cluster time may be ahead of the voters' clocks before it is reported to operators. At
 /// one day ahead, writers with correct clocks are rejected.
-pub(crate) const AHEAD_WARNING_MILLIS: u64 = 3_600_000;
+const AHEAD_WARNING_MILLIS: u64 = 3_600_000;
+/// The largest step of the clocks that cluster time follows. It is less than the write window, so
+/// writes continue if the step is undone, and more than a shutdown overnight.
+const JUMP_MAX: Duration = Duration::from_secs(20 * 3_600);
 
 #[derive(Debug, Clone, Copy)]
 struct ClockSample {
@@ -130,13 +136,46 @@ fn voter_set_time(
     times.get(voters.len() / 2).copied()
 }
 
-/// Returns the timestamp for a new entry: the time that a majority of the clocks has reached, but
-/// never earlier than the catalog's current time.
-pub(crate) fn entry_time(
-    majority_time: Option<WallMillis>,
-    catalog_time: WallMillis,
-) -> WallMillis {
-    majority_time.map_or(catalog_time, |reached| reached.max(catalog_time))
+/// The leader's evidence of the current time.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct TimeEvidence {
+    /// The latest timestamp in the catalog, which is 0 before the first entry.
+    pub(crate) catalog: WallMillis,
+    /// The time that a majority of the voters' clocks has reached, if enough of them are known.
+    pub(crate) majority: Option<WallMillis>,
+    /// The leader's wall clock at its start, plus the monotonic time since then.
+    pub(crate) projected: WallMillis,
+    pub(crate) uptime: Duration,
+}
+
+impl TimeEvidence {
+    /// Returns how far the clocks are ahead of cluster time, if elapsed time does not explain it.
+    pub(crate) fn unexplained_jump(self) -> Option<Duration> {
+        let jump = self.since_last_entry(self.majority?);
+        let elapsed = self.since_last_entry(self.projected).min(self.uptime);
+        (self.catalog.0 > 0 && jump > elapsed + JUMP_MAX).then_some(jump)
+    }
+
+    /// Returns how far cluster time is ahead of the clocks, if operators should know.
+    pub(crate) fn time_ahead(self) -> Option<Duration> {
+        let ahead_ms = self.catalog.0.saturating_sub(self.majority?.0);
+        (ahead_ms > AHEAD_WARNING_MILLIS).then(|| Duration::from_millis(ahead_ms))
+    }
+
+    /// Returns the timestamp for a new entry, which is never earlier than the catalog's time.
+    pub(crate) fn entry_time(self) -> WallMillis {
+        let time = if self.unexplained_jump().is_none() {
+            self.majority
+        } else {
+            // The projection is also wrong if the leader has started after the jump.
+            Some(self.projected).filter(|time| self.since_last_entry(*time) <= JUMP_MAX)
+        };
+        time.map_or(self.catalog, |time| time.max(self.catalog))
+    }
+
+    fn since_last_entry(self, time: WallMillis) -> Duration {
+        Duration::from_millis(time.0.saturating_sub(self.catalog.0))
+    }
 }
 
 #[cfg(test)]
@@ -157,15 +196,39 @@ mod tests {
         for (id, wall) in (2..).zip(others) {
             clocks.record(id, WallMillis(*wall), at(100));
         }
-        entry_time(
-            clocks.majority_time(
+        let evidence = TimeEvidence {
+            catalog: WallMillis(catalog),
+            majority: clocks.majority_time(
                 &[(1..=voter_count).collect()],
                 (1, WallMillis(own)),
                 at(101),
             ),
-            WallMillis(catalog),
-        )
-        .0
+            projected: WallMillis(own),
+            uptime: Duration::ZERO,
+        };
+        evidence.entry_time().0
+    }
+
+    #[test]
+    fn time_follows_only_an_explained_jump() {
+        let after = |hours: u64| WallMillis(NOW_MS + hours * 3_600_000);
+        // All values are hours. Times are relative to the last entry.
+        for (case, majority, projected, uptime, expected) in [
+            ("small step", 2, 0, 100, 2),
+            ("jump", 48, 1, 100, 1),
+            ("outage without a restart", 48, 48, 100, 48),
+            ("shutdown overnight", 16, 16, 0, 16),
+            ("restart with wrong clocks", 48, 48, 0, 0),
+            ("clocks corrected after that restart", 1, 48, 1, 1),
+        ] {
+            let evidence = TimeEvidence {
+                catalog: after(0),
+                majority: Some(after(majority)),
+                projected: after(projected),
+                uptime: Duration::from_secs(uptime * 3_600),
+            };
+            assert_eq!(evidence.entry_time(), after(expected), "{case}");
+        }
     }
 
     #[test]

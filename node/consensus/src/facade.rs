@@ -166,6 +166,7 @@ async fn start_on<R: AsyncRuntime>(
         queue,
         entry_bytes_max,
         linger,
+        follows_clock_jumps: options.follows_clock_jumps,
     };
     env.spawn(Box::pin(batcher.run()));
     let server = Arc::new(Server::new(raft.clone(), net.clone()));

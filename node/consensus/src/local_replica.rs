@@ -37,7 +37,7 @@ use pacsvault_ports::{
 use tokio::sync::{mpsc, oneshot};
 
 use crate::{
-    clock::AHEAD_WARNING_MILLIS,
+    clock::TimeEvidence,
     gate,
     identity::Participation,
     network::Network,
@@ -522,22 +522,6 @@ impl<R: AsyncRuntime> LocalReplica<R> {
         (silence > self.options.election_max * LEADERLESS_ELECTION_TIMEOUTS).then_some(silence)
     }
 
-    /// See [`Status::time_ahead`].
-    fn time_ahead(&self, metrics: &RaftMetrics<Types<R>>) -> Option<Duration> {
-        let voters = metrics.membership_config.get_joint_config();
-        let majority_time =
-            self.net
-                .clocks
-                .majority_time(voters, self.net.own_clock(), self.env.now())?;
-        let ahead_ms = self
-            .state
-            .published()
-            .time
-            .0
-            .saturating_sub(majority_time.0);
-        (ahead_ms > AHEAD_WARNING_MILLIS).then(|| Duration::from_millis(ahead_ms))
-    }
-
     pub(crate) fn status(&self) -> Status {
         let mut metrics = self.metrics();
         let storage = &self.net.storage;
@@ -589,6 +573,10 @@ impl<R: AsyncRuntime> LocalReplica<R> {
             Participation::Retired { .. } => published.fatal.clone(),
             Participation::ResetPending => Some(RESET_PENDING_REASON.to_owned()),
         };
+        let time = is_leader.then(|| {
+            self.net
+                .time_evidence(metrics.membership_config.get_joint_config())
+        });
         Status {
             node: self.options.node,
             leader: metrics.current_leader.map(node_of),
@@ -625,11 +613,8 @@ impl<R: AsyncRuntime> LocalReplica<R> {
             } else {
                 Vec::new()
             },
-            time_ahead: if is_leader {
-                self.time_ahead(&metrics)
-            } else {
-                None
-            },
+            time_ahead: time.and_then(TimeEvidence::time_ahead),
+            clock_jump: time.and_then(TimeEvidence::unexplained_jump),
         }
     }
 }

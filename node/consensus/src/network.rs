@@ -37,7 +37,7 @@ use pacsvault_ports::{
 };
 
 use crate::{
-    clock::Clocks,
+    clock::{Clocks, TimeEvidence},
     followers::{Followers, Waiter},
     identity::{Identity, Participation},
     log_store::LogStore,
@@ -90,6 +90,7 @@ pub(crate) struct Network {
     pub(crate) chunk_bytes: u32,
     pub(crate) log: LogStore,
     pub(crate) clocks: Clocks,
+    wall_at_start: WallMillis,
     pub(crate) match_indexes: MatchIndexes,
     /// The most recent match index from a peer that this replica has found in its own log.
     verified_match: Mutex<Option<LogId>>,
@@ -155,6 +156,7 @@ impl Network {
             member,
             checkpoints: Checkpoints::new(state.clone(), env.clone()),
             started_at: env.now(),
+            wall_at_start: env.wall(),
             env,
             peer,
             state,
@@ -266,6 +268,18 @@ impl Network {
     /// Returns this replica's ID and wall clock.
     pub(crate) fn own_clock(&self) -> (u64, WallMillis) {
         (self.identity.replica_id(), self.env.wall())
+    }
+
+    pub(crate) fn time_evidence(&self, voters: &[BTreeSet<u64>]) -> TimeEvidence {
+        let uptime_ms = u64::try_from(self.uptime().as_millis()).unwrap_or(u64::MAX);
+        TimeEvidence {
+            catalog: self.state.published().time,
+            majority: self
+                .clocks
+                .majority_time(voters, self.own_clock(), self.env.now()),
+            projected: WallMillis(self.wall_at_start.0.saturating_add(uptime_ms)),
+            uptime: self.uptime(),
+        }
     }
 
     /// Returns the match indexes that a leader sends with its heartbeats, for itself, the voters,

@@ -119,6 +119,9 @@ pub struct Options {
     /// Whether this node runs the autopilot, which manages the membership while the node is the
     /// leader. The default is `true`. Tests that change the membership manually disable it.
     pub autopilot: bool,
+    /// Whether cluster time follows every jump of the clocks without a confirmation. The default is
+    /// `false`. A rebuild of the catalog enables it, because it replays the times of old writes.
+    pub follows_clock_jumps: bool,
     /// How long a voter may be unhealthy before a learner can replace it. The default is 5 minutes.
     pub voter_grace: Duration,
     /// If set, leadership moves to a caught-up voter in this site whenever there is one. Unset by
@@ -173,6 +176,7 @@ impl Options {
             deadline: Duration::from_secs(10),
             append_deadline: Duration::from_secs(2),
             autopilot: true,
+            follows_clock_jumps: false,
             voter_grace: Duration::from_secs(300),
             preferred_site: None,
             leader_settle: Duration::from_secs(10),

@@ -22,7 +22,7 @@ use openraft::{
     impls::OneshotResponder,
 };
 use pacsvault_model::{
-    catalog::Outcome,
+    catalog::{Command, Outcome},
     ids::WallMillis,
     limits::COMMANDS_PER_ENTRY_MAX,
     wire::{Entry, Proposal},
@@ -31,7 +31,6 @@ use pacsvault_ports::peer::{Class, ErrorCode, RequestError};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
 
 use crate::{
-    clock::entry_time,
     network::Network,
     state::StateMachine,
     types::{EncodedEntry, Types},
@@ -81,6 +80,7 @@ pub(crate) struct Batcher<R: AsyncRuntime> {
     pub(crate) queue: mpsc::Receiver<PendingProposal>,
     pub(crate) entry_bytes_max: usize,
     pub(crate) linger: Duration,
+    pub(crate) follows_clock_jumps: bool,
 }
 
 #[derive(Default)]
@@ -164,7 +164,7 @@ impl<R: AsyncRuntime> Batcher<R> {
     }
 
     /// Returns the timestamp for the next entry.
-    fn time(&self) -> WallMillis {
+    fn time(&self, proposals: &[Proposal]) -> WallMillis {
         let membership = self
             .raft
             .metrics()
@@ -172,11 +172,15 @@ impl<R: AsyncRuntime> Batcher<R> {
             .membership_config
             .clone();
         let voters = membership.membership().get_joint_config();
-        let majority_time =
-            self.net
-                .clocks
-                .majority_time(voters, self.net.own_clock(), self.net.env.now());
-        entry_time(majority_time, self.net.state.published().time)
+        let evidence = self.net.time_evidence(voters);
+        let mut confirmed = self.follows_clock_jumps.then_some(WallMillis(u64::MAX));
+        for command in proposals.iter().flat_map(Proposal::iter) {
+            if let Command::ConfirmTime(time) = command {
+                confirmed = confirmed.max(Some(*time));
+            }
+        }
+        let confirmed = confirmed.min(evidence.majority).unwrap_or(WallMillis(0));
+        evidence.entry_time().max(confirmed)
     }
 
     async fn submit(
@@ -192,7 +196,7 @@ impl<R: AsyncRuntime> Batcher<R> {
             proposals.push(pending.proposal);
         }
         let entry = Entry {
-            time: self.time(),
+            time: self.time(&proposals),
             proposals,
         };
         let data = EncodedEntry(Bytes::from(entry.encode()));

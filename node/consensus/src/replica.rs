@@ -79,6 +79,9 @@ pub struct Status {
     /// How far cluster time is ahead of the majority of the voters' clocks, if by more than an
     /// hour. Only the leader reports this.
     pub time_ahead: Option<Duration>,
+    /// How far those clocks have jumped ahead of cluster time, while the jump is not confirmed. Only
+    /// the leader reports this.
+    pub clock_jump: Option<Duration>,
     pub storage: StorageStatus,
 }
 

@@ -64,6 +64,7 @@ pub async fn list_buckets(
             .map(Tenant::to_string);
         let response = v1::ListBucketsResponse {
             tenants: tenants.collect(),
+            time_millis: context.node.replica()?.catalog_time().0,
             ..v1::ListBucketsResponse::default()
         };
         return Ok(Authorized::new(permit, response));

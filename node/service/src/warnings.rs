@@ -35,6 +35,7 @@ pub(crate) fn replica_warnings(status: &Status, layout: Option<&Layout>) -> Vec<
         .collect();
     warnings.extend(clock_warnings(&status.clocks, &name_of));
     warnings.extend(status.time_ahead.map(time_ahead_warning));
+    warnings.extend(status.clock_jump.map(clock_jump_warning));
     let leaderless_for = status
         .leaderless_for
         .filter(|duration| duration.as_secs() >= LEADERLESS_THRESHOLD_S);
@@ -118,6 +119,15 @@ fn time_ahead_warning(ahead: Duration) -> Warning {
                   writing clients to cluster time until real time catches up (see \
                   docs/operations/nodes.md), because writes from a client that is more than a day \
                   behind fail with PV-WRITE-EXPIRED";
+    Warning::new(ErrorCode::ClockSkew, text, action)
+}
+
+fn clock_jump_warning(jump: Duration) -> Warning {
+    let jump = DisplayDuration(u64::try_from(jump.as_millis()).unwrap_or(u64::MAX));
+    let text = format!(
+        "the nodes' clocks have jumped {jump} ahead, and cluster time has not followed them"
+    );
+    let action = "correct the clocks or, if they are right, run `pacsvault cluster confirm-time`";
     Warning::new(ErrorCode::ClockSkew, text, action)
 }
 
@@ -213,6 +223,7 @@ mod tests {
             members: Vec::new(),
             clocks: Vec::new(),
             time_ahead: None,
+            clock_jump: None,
             reset_pending: false,
             storage: StorageStatus::default(),
         }

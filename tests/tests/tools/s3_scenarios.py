@@ -613,7 +613,7 @@ def locks():
         bucket.delete_object(Key=key)
     assert_error("BucketNotEmpty", admin.delete_bucket)
     assert_intact("writing over them")
-    expire_early(bucket, len(locked))
+    expire_early(bucket)
     run_cli("trash empty --all --yes")
     assert_intact("lifecycle")
     # Deletion is allowed after retention expires, with a governance bypass, and after a legal hold is released.
@@ -631,11 +631,8 @@ def locks():
     )
 
 
-def expire_early(bucket, locked_count):
-    """Runs lifecycle rules on a gateway whose clock is four days ahead.
-
-    That gateway considers all retention expired. Its rules must remove every old version except the locked ones.
-    """
+def expire_early(bucket):
+    """Runs lifecycle rules on a gateway whose clock is four days ahead. They must not remove any version."""
     rule = {
         "Status": "Enabled",
         "Filter": {},
@@ -647,7 +644,11 @@ def expire_early(bucket, locked_count):
     Path("plain/ahead.toml").write_text(table + '\n[s3]\nlisten = "127.0.0.1:0"\nlifecycle_interval_s = 1\n')
     clock = {"LD_PRELOAD": LIBFAKETIME, "FAKETIME": "+4d", "FAKETIME_DONT_FAKE_MONOTONIC": "1"}
     with background_process("pacsvault-gateway", "--config", "plain/ahead.toml", env=clock):
-        eventually("old versions expire", lambda: len(bucket.list_object_versions()["Versions"]) <= locked_count)
+        version_count = len(bucket.list_object_versions()["Versions"])
+        for scan in range(1, 4):
+            bucket.put("expiring")
+            eventually("a scan ends", lambda: outcome(bucket.head_object, Key="expiring") != "ok")
+            assert len(bucket.list_object_versions()["Versions"]) == version_count + scan
     bucket.delete_bucket_lifecycle()
 
 

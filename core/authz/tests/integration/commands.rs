@@ -303,6 +303,7 @@ fn cluster_commands_match_the_table() {
         (Command::RetryQuarantined, operator),
         (Command::SetPackingPaused(true), operator),
         (Command::SetRepairPaused(true), operator),
+        (Command::ConfirmTime(WallMillis(1)), operator),
         (
             Command::SetStudyProfile {
                 tenant: tenant(),

@@ -39,20 +39,6 @@ use crate::{coordinator::Coordinator, request::PutHeader};
 
 /// The number of instances that one pass forwards concurrently.
 const CONCURRENT_WRITES: usize = 8;
-/// The rejections that are caused by the state of the gateway or the cluster, and not by the
-/// instance.
-const TEMPORARY_REJECTIONS: [ErrorCode; 10] = [
-    ErrorCode::CertificateExpired,
-    ErrorCode::ClockSkew,
-    ErrorCode::KeysUnavailable,
-    ErrorCode::NotMember,
-    ErrorCode::QuotaExceeded,
-    ErrorCode::StorageQuotaExceeded,
-    ErrorCode::TargetUnachievable,
-    ErrorCode::UntrustedCertificate,
-    ErrorCode::UpgradePending,
-    ErrorCode::WriteExpired,
-];
 
 /// A queued instance that is to be stored.
 pub struct Delivery {
@@ -288,7 +274,7 @@ fn request(entry: &Entry, step: Step) -> Box<v1::ForwardQueueEntryRequest> {
 /// Returns whether another attempt would fail in the same way until an operator acts.
 fn is_permanent(error: &RequestError) -> bool {
     match error.class {
-        Class::Reject => !TEMPORARY_REJECTIONS.contains(&error.code),
+        Class::Reject => !error.is_temporary_rejection(),
         Class::NotFound | Class::Corrupt => true,
         Class::Retry | Class::Unknown | Class::Exhausted | Class::Bug => false,
     }

@@ -172,6 +172,9 @@ pub enum Command {
     SetPackingPaused(bool),
     /// Pauses or resumes repair, drains and rebalancing.
     SetRepairPaused(bool),
+    /// Lets cluster time follow a jump of the voters' clocks, up to this time. The leader applies it
+    /// to the timestamp of the entry.
+    ConfirmTime(WallMillis),
     /// Adds a gateway to the registry, or updates its site.
     RegisterGateway {
         name: GatewayName,
@@ -222,6 +225,7 @@ impl Command {
             | Self::SetOldestKeyGeneration(_)
             | Self::SetPackingPaused(_)
             | Self::SetRepairPaused(_)
+            | Self::ConfirmTime(_)
             | Self::RegisterGateway { .. }
             | Self::ForgetGateway(_)
             | Self::Commit(_)
@@ -394,7 +398,8 @@ pub enum Rejection {
     /// uncommitted shards based on the start time of their write, so a start time in the future
     /// would delay their collection.
     #[error(
-        "the writer's clock is {} ahead of the cluster's clock; correct the writer's clock and retry the write",
+        "the writer's clock is {} ahead of the cluster's clock; correct the writer's clock or, if it is \
+         right, run `pacsvault cluster confirm-time`, and retry the write",
         duration_between(.now_ms, .started_at_ms)
     )]
     ClockAhead {

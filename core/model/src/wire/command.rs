@@ -137,6 +137,7 @@ impl From<&Command> for v1::Command {
             Command::SetOldestKeyGeneration(number) => Kind::SetOldestKeyGeneration(*number),
             Command::SetPackingPaused(paused) => Kind::SetPackingPaused(*paused),
             Command::SetRepairPaused(paused) => Kind::SetRepairPaused(*paused),
+            Command::ConfirmTime(time) => Kind::ConfirmTimeMillis(time.0),
             Command::RegisterGateway { name, site } => {
                 Kind::RegisterGateway(v1::GatewayRegistration {
                     name: name.to_string(),
@@ -255,6 +256,7 @@ impl TryFrom<v1::Command> for Command {
             Kind::SetOldestKeyGeneration(number) => Self::SetOldestKeyGeneration(number),
             Kind::SetPackingPaused(paused) => Self::SetPackingPaused(paused),
             Kind::SetRepairPaused(paused) => Self::SetRepairPaused(paused),
+            Kind::ConfirmTimeMillis(millis) => Self::ConfirmTime(WallMillis(millis)),
             Kind::RegisterGateway(gateway) => Self::RegisterGateway {
                 name: parse_text("name", &gateway.name)?,
                 site: (!gateway.site.is_empty())

@@ -41,6 +41,25 @@ impl RequestError {
         )
     }
 
+    /// Returns whether a write was rejected because of the state of the writer or the cluster, and
+    /// not because of its content. The sender should keep the data and send it again later.
+    pub fn is_temporary_rejection(&self) -> bool {
+        self.class == Class::Reject
+            && matches!(
+                self.code,
+                ErrorCode::CertificateExpired
+                    | ErrorCode::ClockSkew
+                    | ErrorCode::KeysUnavailable
+                    | ErrorCode::NotMember
+                    | ErrorCode::QuotaExceeded
+                    | ErrorCode::StorageQuotaExceeded
+                    | ErrorCode::TargetUnachievable
+                    | ErrorCode::UntrustedCertificate
+                    | ErrorCode::UpgradePending
+                    | ErrorCode::WriteExpired
+            )
+    }
+
     /// Returns whether the request was denied because the caller lacks permission, is not
     /// authenticated, or must use multi-factor authentication.
     pub fn is_denial(&self) -> bool {

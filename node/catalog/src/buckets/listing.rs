@@ -80,7 +80,7 @@ pub fn buckets(
     Ok(v1::ListBucketsResponse {
         buckets,
         next,
-        tenants: Vec::new(),
+        ..Default::default()
     })
 }
 

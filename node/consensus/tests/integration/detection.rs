@@ -6,7 +6,7 @@ use std::{ops::RangeInclusive, time::Duration};
 use pacsvault_consensus::{Options, Status};
 use pacsvault_model::{
     catalog::{Command, Outcome},
-    ids::{LogIndex, NodeId, VolumeId},
+    ids::{LogIndex, NodeId, VolumeId, WallMillis},
 };
 use pacsvault_ports::{
     env::Env,
@@ -83,6 +83,24 @@ async fn leader_with_skewed_clock_is_replaced_without_moving_cluster_time() {
         cluster.set_clock(skewed_node, 0);
     }
     cluster.wait_until_converged().await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn jump_of_all_clocks_moves_cluster_time_only_when_confirmed() {
+    let mut cluster = TestCluster::init(short_settle_time).await;
+    cluster.grow(3, 3).await;
+    (1..=3).for_each(|node| cluster.set_clock(node, YEAR_MS));
+    tokio::time::sleep(Duration::from_secs(15)).await;
+    let leader = cluster.leader().expect("a leader");
+    for (confirmed_ms, expected_ms) in [(-YEAR_MS, 0), (2 * YEAR_MS, YEAR_MS)] {
+        let replica = cluster.replica(leader);
+        assert!(replica.status().clock_jump.is_some());
+        let time = WallMillis(cluster.env.wall().0.saturating_add_signed(confirmed_ms));
+        let confirmation = replica.propose_own(vec![Command::ConfirmTime(time)]);
+        confirmation.await.expect("the proposal commits");
+        assert!(catalog_ahead_ms(&cluster, leader).abs_diff(expected_ms) < 1_000);
+    }
+    assert_eq!(cluster.replica(leader).status().clock_jump, None);
 }
 
 /// Gives a starting replica several seconds to reach the others before it campaigns.

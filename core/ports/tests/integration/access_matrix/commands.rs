@@ -294,6 +294,7 @@ fn repair_commands() -> Vec<Sample> {
         ("`retry_quarantined`", Command::RetryQuarantined),
         ("`set_packing_paused`", Command::SetPackingPaused(true)),
         ("`set_repair_paused`", Command::SetRepairPaused(true)),
+        ("`confirm_time_millis`", Command::ConfirmTime(WallMillis(1))),
         ("`grant_lease`", grant_lease),
         ("`end_lease`", Command::EndLease(lease)),
         ("`record_usage`", Command::RecordUsage { stored_bytes: 1 }),

@@ -239,6 +239,7 @@ impl Replica for FakeReplica {
             members: Vec::new(),
             clocks: Vec::new(),
             time_ahead: None,
+            clock_jump: None,
             reset_pending: false,
             storage: pacsvault_consensus::StorageStatus::default(),
         }
