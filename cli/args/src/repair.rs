@@ -68,6 +68,21 @@ pub enum Repair {
     /// also listed while the nodes that store it are merely down.
     #[command(after_help = examples(&[("List the affected studies", "pacsvault repair unreadable")]))]
     Unreadable,
+    /// Permanently remove the records of data that cannot be rebuilt
+    ///
+    /// This is the last resort after the destruction of too many disks. First send again every
+    /// instance of which you have a copy, which repairs it. The command then lists the lost versions
+    /// of the tenant, up to 20,000 at a time. A second operator must approve their removal, which
+    /// overrides legal holds, retention dates and Object Lock. The audit log records each version.
+    #[command(after_help = examples(&[
+        ("List the lost versions", "pacsvault repair declare-lost"),
+        ("Request their removal", "pacsvault repair declare-lost --yes"),
+    ]))]
+    DeclareLost {
+        /// Create the approval request. Without this flag, the command only lists the data
+        #[arg(long)]
+        yes: bool,
+    },
     /// Retry the repair of quarantined stripes
     ///
     /// A stripe is quarantined when too few intact shards are reachable to rebuild it. Its repair

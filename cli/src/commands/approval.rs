@@ -7,6 +7,7 @@ use pacsvault_model::{
         access::differences,
         approval,
         command::GovernanceCommand,
+        expunge::ExpungeReason,
         identity::{IdentityChange, IdentityCommand},
     },
     ids::Digest,
@@ -139,6 +140,12 @@ fn describe_command(command: &Command, policy: &v1::Policy) -> Vec<String> {
                 ..
             }) => "erase the merges and updates of a patient whose studies have been erased"
                 .to_owned(),
+            GovernanceCommand::Expunge(expunge) if expunge.reason == ExpungeReason::Lost => {
+                format!(
+                    "permanently remove {} v{} if it is still lost, overriding holds and retention",
+                    expunge.key, expunge.version
+                )
+            }
             GovernanceCommand::Expunge(expunge) => format!(
                 "permanently remove {} v{}, overriding retention ({})",
                 expunge.key, expunge.version, expunge.reason

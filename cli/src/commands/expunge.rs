@@ -1,10 +1,15 @@
-//! The `retention expunge` command, which requests the removal of data that was stored in error.
+//! The `retention expunge` and `repair declare-lost` commands, which request the removal of
+//! protected data.
 
 use pacsvault_client::Client;
-use pacsvault_model::catalog::{
-    Command,
-    command::GovernanceCommand,
-    expunge::{Expunge, ExpungeReason},
+use pacsvault_model::{
+    catalog::{
+        Command,
+        command::GovernanceCommand,
+        expunge::{Expunge, ExpungeReason},
+    },
+    ids::VersionNumber,
+    wire::{parse, v1},
 };
 use pacsvault_ports::peer::{ErrorCode, ListScope};
 use serde_json::json;
@@ -43,6 +48,40 @@ pub async fn run(
             }
         }
     }
+    request(context, client, expunges, yes).await
+}
+
+/// Lists the lost versions of the tenant. With `yes`, also requests approval to remove them.
+pub async fn declare_lost(context: &Context, client: &Client, yes: bool) -> Result<(), Failure> {
+    let tenant = &client.config().tenant;
+    let listing = v1::ListLostVersionsRequest {
+        tenant: tenant.to_string(),
+    };
+    let mut expunges = Vec::new();
+    for lost in client.call(listing).await?.versions {
+        expunges.push(Expunge {
+            version: VersionNumber(lost.version()),
+            key: parse("key", lost.key)
+                .map_err(|invalid| Failure::new(ErrorCode::Internal, invalid.to_string()))?,
+            reason: ExpungeReason::Lost,
+        });
+    }
+    if expunges.is_empty() {
+        let message = format!("tenant {tenant} has no data that is known to be lost");
+        return Err(Failure::new(ErrorCode::NotFound, message).with_hint(
+            "data on a node that is down counts as lost only after you fence its volumes; see \
+             docs/runbooks/data-unreadable.md",
+        ));
+    }
+    request(context, client, expunges, yes).await
+}
+
+async fn request(
+    context: &Context,
+    client: &Client,
+    expunges: Vec<Expunge>,
+    yes: bool,
+) -> Result<(), Failure> {
     let row =
         |expunge: &Expunge| json!({"key": expunge.key.to_string(), "version": expunge.version.0});
     print_records(context.out, &["key", "version"], expunges.iter().map(row));

@@ -12,11 +12,11 @@ use pacsvault_model::{health::report::Health, layout::Layout};
 use pacsvault_view::json;
 use serde_json::{Value, json};
 
-use super::shared::health;
+use super::{expunge, shared::health};
 use crate::{
     context::Context,
     failure::Failure,
-    output::{Listing, Report, Row, format_table, time_text},
+    output::{Listing, Report, Row, format_table, report_done, time_text},
 };
 
 pub async fn run(context: &Context, command: Repair) -> Result<(), Failure> {
@@ -41,6 +41,7 @@ pub async fn run(context: &Context, command: Repair) -> Result<(), Failure> {
             listing.finish(&["STUDY", "AFFECTED OBJECTS", "OBJECTS"]);
             Ok(())
         }
+        Repair::DeclareLost { yes } => expunge::declare_lost(context, &client, yes).await,
         Repair::Retry => {
             client.admin().retry_quarantined().await?;
             context.out.print(&RetryStarted);
@@ -49,26 +50,12 @@ pub async fn run(context: &Context, command: Repair) -> Result<(), Failure> {
         Repair::Pause | Repair::Resume => {
             let paused = matches!(command, Repair::Pause);
             client.admin().set_repair_paused(paused).await?;
-            context.out.print(&PauseChanged { paused });
-            Ok(())
-        }
-    }
-}
-
-struct PauseChanged {
-    paused: bool,
-}
-
-impl Report for PauseChanged {
-    fn json(&self) -> Value {
-        json!({"paused": self.paused})
-    }
-
-    fn text(&self) -> String {
-        if self.paused {
-            "Paused repair. Resume it with `pacsvault repair resume`.".to_owned()
-        } else {
-            "Resumed repair.".to_owned()
+            let message = if paused {
+                "Paused repair. Resume it with `pacsvault repair resume`."
+            } else {
+                "Resumed repair."
+            };
+            report_done(context.out, message)
         }
     }
 }

@@ -34,6 +34,7 @@ use pacsvault_model::{
     catalog::{
         Command, CommitRecord, buckets,
         command::GovernanceCommand,
+        expunge::ExpungeReason,
         identity::{IdentityChange, IdentityCommand},
         tiering,
     },
@@ -239,13 +240,17 @@ fn governance_rule(command: &GovernanceCommand) -> CommandRule<'_> {
             DirectToLeader,
             One(Permission::DELETE.for_action("erase"), Scope(scope)),
         ),
-        GovernanceCommand::Expunge(expunge) => (
-            DirectToLeader,
-            One(
-                Permission::DELETE.for_action("expunge"),
-                Object(&expunge.key),
-            ),
-        ),
+        GovernanceCommand::Expunge(expunge) => {
+            let permission = if expunge.reason == ExpungeReason::Lost {
+                Permission::CONTROL
+            } else {
+                Permission::DELETE
+            };
+            (
+                DirectToLeader,
+                One(permission.for_action("expunge"), Object(&expunge.key)),
+            )
+        }
         GovernanceCommand::Purge(scope) => (
             DirectToLeader,
             One(Permission::CONTROL.for_action("purge"), Scope(scope)),

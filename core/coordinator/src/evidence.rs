@@ -1,4 +1,4 @@
-//! Checks a stored version on its volumes before a sender is told that it may delete its copy.
+//! Checks a stored version on its volumes before the cluster confirms its storage to a sender.
 //!
 //! The catalog records that a shard was durable when it was written, and a scrub can take weeks to
 //! notice that this is no longer true. Each volume therefore verifies the chunks that hold the

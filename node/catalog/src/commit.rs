@@ -27,13 +27,14 @@ use pacsvault_model::{
     },
     documents::{DELETE_MARKER, is_disposable},
     health::persisted_shards,
-    ids::{StripeIndex, VersionNumber, WallMillis, WriteId},
+    ids::{ObjectScope, StripeIndex, VersionNumber, WallMillis, WriteId},
     limits::WRITE_WINDOW_MILLIS,
     origin::Principal,
     wire::{decode_framed, encode_framed, v1},
 };
 
 use crate::{
+    audit::AuditEvent,
     backup::recovery,
     buckets,
     context::{CommandContext, CommandError},
@@ -43,7 +44,7 @@ use crate::{
     overlay::Overlay,
     pending_packs, rejections,
     replacement::{self, Decision},
-    storage_quota,
+    retention, storage_quota,
     txn::Txn,
     validation::{already_committed, check_structure, current_encoding, next_version},
     versions::Versions,
@@ -115,6 +116,39 @@ pub(crate) fn commit(
     let current = object.current.as_ref();
     match replacement::check(txn, durability, commit, latest_profile, current)? {
         Decision::Store => {}
+        Decision::RepairOriginal(original) => {
+            erasure::check_not_canceled(txn.overlay, commit)?;
+            let repaired = CommittedVersion {
+                version: original.version,
+                time: original.time,
+                highest_version: original.highest_version,
+                settings: original.settings,
+                origin: original.origin,
+                ..next_version(
+                    layout,
+                    txn.context,
+                    commit,
+                    &object,
+                    latest_profile,
+                    assessment,
+                )?
+            };
+            versions.store_repaired(txn, &name, &object, &repaired)?;
+            retention::on_version_added(
+                txn.overlay,
+                txn.context,
+                &ObjectScope::containing(&commit.key),
+            );
+            txn.record(AuditEvent::for_version(
+                "repair-lost",
+                &commit.key,
+                repaired.version,
+            ));
+            return Ok(Outcome::Committed {
+                version: Box::new(repaired),
+                created: false,
+            });
+        }
         Decision::KeepOriginal(original) => {
             record_deduplication(txn.overlay, txn.context, commit.write_id, &original)?;
             return Ok(Outcome::Committed {

@@ -339,26 +339,6 @@ pub(crate) fn lower_recorded(layout: &Layout, committed: &mut CommittedVersion) 
     committed.degraded = !covers(&committed.durability, &committed.durability_target);
 }
 
-/// Returns whether some stripe of `commit` stays unreadable even after all temporary outages have
-/// ended, because too many of its shards are corrupt, on fenced volumes or on removed nodes. For a
-/// member of a pack, only the stripes that hold its content count.
-pub(crate) fn is_permanently_lost(layout: &Layout, commit: &CommitRecord) -> bool {
-    let layout = without_outages(layout);
-    let extent = commit.encryption.extent.map(|extent| extent.range());
-    let mut needed = commit
-        .content_ranges()
-        .zip(&commit.stripes)
-        .filter(|(range, _)| {
-            extent
-                .as_ref()
-                .is_none_or(|extent| range.start < extent.end && extent.start < range.end)
-        });
-    needed.any(|(_, stripe)| {
-        let remaining = persisted_shards(stripe).filter(|shard| layout.is_available(shard.volume));
-        remaining.count() < commit.code.data()
-    })
-}
-
 /// Returns a copy of `layout` in which every node that is not removed and every volume that is not
 /// fenced is up.
 fn without_outages(layout: &Layout) -> Layout {

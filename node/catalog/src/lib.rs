@@ -61,6 +61,7 @@ pub mod key_rotation;
 mod keys;
 pub mod labels;
 pub mod lease;
+pub mod loss;
 mod machine;
 pub mod node_keys;
 pub mod object_changes;

@@ -1,5 +1,5 @@
-//! Released writes: loose writes whose content has moved into a pack, packs without live members,
-//! and pending packs that were discarded.
+//! Released writes: loose writes whose content has moved into a pack or was sent again after its
+//! loss, packs without live members, and pending packs that were discarded.
 //!
 //! # Invariants
 //!

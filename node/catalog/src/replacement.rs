@@ -13,11 +13,13 @@
 //! - The catalog cannot verify the content ID that a writer states. A write with the same content
 //!   ID is therefore exempt from these rules only if the current version does not meet its
 //!   durability target, because sending it again may then be the only way to restore it.
-//! - In a protected study, that exemption applies only if the current version is permanently lost.
-//!   Otherwise, that version stays current and repair restores it. The write is acknowledged with
-//!   the present durability of that version, or is rejected with a retryable error.
+//! - In a protected study, the current version stays current and repair restores it. The write is
+//!   acknowledged with the present durability of that version, or is rejected with a retryable
+//!   error.
+//! - If the current version is [lost](crate::loss), such a write takes the place of its shards.
 //!
-//! Objects in buckets are not affected. They follow the versioning and Object Lock rules of S3.
+//! Only the last rule applies to commits in buckets. S3 writes are not affected, and follow the
+//! versioning and Object Lock rules of S3.
 
 use pacsvault_model::{
     catalog::{CommitRecord, CommittedVersion, Rejection},
@@ -29,8 +31,9 @@ use pacsvault_model::{
 
 use crate::{
     context::CommandError,
-    durability::{DurabilityChecker, is_permanently_lost},
+    durability::DurabilityChecker,
     instance_uids::Claim,
+    loss,
     objects::{is_protected, resolve},
     retention, state,
     txn::Txn,
@@ -42,6 +45,8 @@ pub(crate) enum Decision {
     Store,
     /// The write is acknowledged with this version, which stays current.
     KeepOriginal(Box<CommittedVersion>),
+    /// The shards of the write replace those of this lost version, which stays current.
+    RepairOriginal(Box<CommittedVersion>),
 }
 
 /// Decides whether `commit`, which was not deduplicated, becomes a new version in place of
@@ -57,7 +62,7 @@ pub(crate) fn check(
         return Ok(Decision::Store);
     };
     // A disaster recovery stores all versions of each object in order, and excludes other writers.
-    if commit.key.study().is_none() || state::recovery_blocker(txn.overlay)?.is_some() {
+    if state::recovery_blocker(txn.overlay)?.is_some() {
         return Ok(Decision::Store);
     }
     let original = resolve(txn.overlay, current.clone())?;
@@ -67,11 +72,18 @@ pub(crate) fn check(
         && !is_disposable(&commit.media_type)
         // A delete marker hides the object from readers, whatever its bytes are.
         && commit.media_type != DELETE_MARKER;
+    if is_same_content
+        && current.media_type == commit.media_type
+        && loss::is_lost(txn.overlay, txn.layout, current)?
+    {
+        return Ok(Decision::RepairOriginal(Box::new(original)));
+    }
+    if commit.key.study().is_none() {
+        return Ok(Decision::Store);
+    }
     if is_same_content && !meets_target(txn, durability, current) {
         let study = ObjectScope::containing(&commit.key);
-        if retention::active_protection(txn.overlay, &study)?.is_none()
-            || is_permanently_lost(txn.layout, current)
-        {
+        if retention::active_protection(txn.overlay, &study)?.is_none() {
             return Ok(Decision::Store);
         }
         // A delete marker cannot be acknowledged in place of an object.
@@ -128,7 +140,8 @@ fn keep_original(
             stripe,
             reason: format!(
                 "{} is already stored, and a legal hold or a retention date prevents its \
-                 replacement; retry after its nodes have returned or repair has finished",
+                 replacement; retry after its nodes have returned or repair has finished, or \
+                 fence the volumes that are destroyed",
                 commit.key
             ),
         }

@@ -93,7 +93,8 @@ impl Survivor {
         let published = self.state.published();
         let layout = published
             .layout
-            .ok_or_else(|| Error::ForeignData("a node that never joined a cluster".to_owned()))?;
+            .ok_or_else(|| Error::ForeignData("a node that has not saved a catalog yet; if it is a member, start it once, stop it, and \
+                 run the command again".to_owned()))?;
         let last = log_store::read_last_log_id(self.log.as_ref())?;
         if last.index < published.applied.0 {
             let reason = "it ends before the last entry applied to the catalog; start this node \

@@ -420,6 +420,11 @@ async fn dispatch(
         Request::ListChanges(request) => Box::pin(retention::list_changes(context, *request))
             .await?
             .into_reply(Reply::ListChanges),
+        Request::ListLostVersions(request) => {
+            Box::pin(protection::list_lost_versions(context, *request))
+                .await?
+                .into_reply(Reply::ListLostVersions)
+        }
         Request::PlaceHold(request) => Box::pin(retention::place_hold(context, *request))
             .await?
             .into_reply(Reply::PlaceHold),

@@ -13,6 +13,7 @@ use pacsvault_keys::Keys;
 use pacsvault_model::{
     catalog::{Command, View},
     ids::{Digest, LogIndex, NodeName, WallMillis},
+    layout::Layout,
     origin::{Origin, Principal},
     policy::{Person, Policy},
     wire::{Proposal, v1},
@@ -116,13 +117,11 @@ impl LocalNode {
     }
 
     pub fn replica(&self) -> Result<Arc<dyn Replica>, RequestError> {
-        (self.parts.replica)().ok_or_else(|| {
-            RequestError::new(
-                Class::Retry,
-                ErrorCode::NotMember,
-                "this node is not a cluster member yet",
-            )
-        })
+        (self.parts.replica)().ok_or_else(not_member)
+    }
+
+    pub fn layout(&self) -> Result<Arc<Layout>, RequestError> {
+        self.replica()?.layout().ok_or_else(not_member)
     }
 
     pub fn view(&self) -> Result<Arc<dyn View>, RequestError> {
@@ -251,4 +250,12 @@ impl LocalNode {
             )
         })?
     }
+}
+
+fn not_member() -> RequestError {
+    RequestError::new(
+        Class::Retry,
+        ErrorCode::NotMember,
+        "this node is not a cluster member yet",
+    )
 }

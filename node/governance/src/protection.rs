@@ -1,5 +1,5 @@
-//! The status of backups, restore tests, offline media and the trash, and the warnings that follow
-//! from it.
+//! The status of backups, restore tests, offline media, the trash and lost data, and the warnings
+//! that follow from it.
 //!
 //! # Invariants
 //!
@@ -8,13 +8,13 @@
 //!   would report a problem. The console and a metric still show that there is no backup.
 
 use pacsvault_authz::GrantScope;
-use pacsvault_catalog::backup::reports;
+use pacsvault_catalog::{backup::reports, loss};
 use pacsvault_model::{
     catalog::reports::{JobState, is_trash_nearly_full},
-    ids::{DisplayDuration, WallMillis},
-    wire::v1,
+    ids::{DisplayDuration, ObjectScope, WallMillis},
+    wire::{parse_text, v1},
 };
-use pacsvault_ports::peer::{Class, ErrorCode, Method, RequestError, Warning};
+use pacsvault_ports::peer::{ErrorCode, Method, Warning, rejection_to_error};
 
 use crate::{
     context::{Authorized, RequestContext},
@@ -36,19 +36,34 @@ pub async fn get_protection_status(
     Ok(Authorized::new(permit, status(context.node)?))
 }
 
+pub async fn list_lost_versions(
+    context: &RequestContext<'_>,
+    request: v1::ListLostVersionsRequest,
+) -> Result<Authorized<v1::ListLostVersionsResponse>, Error> {
+    let scope = ObjectScope::for_tenant(&parse_text("tenant", &request.tenant)?);
+    let permit = context
+        .require(Method::ListLostVersions.permission(), Some(&scope))
+        .await?;
+    context
+        .record(context.describe_access("explain", [scope.clone()]))
+        .await?;
+    let layout = context.node.layout()?;
+    let versions = context
+        .node
+        .scan(move |view| Ok(loss::list(view, &layout, &scope.tenant)?))
+        .await?
+        .map_err(|rejection| rejection_to_error(&rejection))?;
+    Ok(Authorized::new(
+        permit,
+        v1::ListLostVersionsResponse { versions },
+    ))
+}
+
 /// Returns the status according to this node's replica.
 pub fn status(node: &LocalNode) -> Result<v1::GetProtectionStatusResponse, Error> {
-    let replica = node.replica()?;
-    let not_member = || {
-        RequestError::new(
-            Class::Retry,
-            ErrorCode::NotMember,
-            "this node is not a cluster member yet",
-        )
-    };
     Ok(reports::protection_status(
-        replica.view().as_ref(),
-        replica.layout().ok_or_else(not_member)?.as_ref(),
+        node.view()?.as_ref(),
+        node.layout()?.as_ref(),
         node.now()?,
     )?)
 }

@@ -52,7 +52,7 @@ pub struct Options {
 /// The files of a study or bucket, compared with the cluster.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Comparison {
-    /// Files whose key does not exist in the cluster.
+    /// Files whose key does not exist in the cluster, or whose stored copy is unreadable.
     pub new: u64,
     /// Files whose content, or the content from which they were edited, is the current version.
     pub identical: u64,
@@ -115,12 +115,22 @@ enum KeyState {
 
 impl KeyState {
     async fn look_up(client: &Client, entry: &Entry) -> Result<Self, RequestError> {
-        let digests = [entry.digest, entry.stored_content().digest].map(Some);
         match client
             .lookup_with_freshness(&entry.key, None, Freshness::Linearizable)
             .await
         {
-            Ok(current) if digests.contains(&current.digest()) => Ok(Self::Identical),
+            Ok(current) if current.digest() == Some(entry.digest) => {
+                // Storing the same bytes again repairs a lost version.
+                let current = current.with_current_durability(&*client.layout().await?);
+                Ok(if current.durability.is_empty() {
+                    Self::Absent
+                } else {
+                    Self::Identical
+                })
+            }
+            Ok(current) if current.digest() == Some(entry.stored_content().digest) => {
+                Ok(Self::Identical)
+            }
             Ok(_) => Ok(Self::Conflicting),
             Err(error) if error.class == Class::NotFound => Ok(Self::Absent),
             Err(error) => Err(error),

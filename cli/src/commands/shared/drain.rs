@@ -251,7 +251,8 @@ impl From<Error> for Failure {
             Error::WouldBeUnreadable(_) => Self::new(ErrorCode::WouldBeUnreadable, message)
                 .with_hint(
                     "first bring back any other nodes or volumes that are down; `pacsvault \
-                     cluster what-if --lose-node NODE` shows how much data is affected",
+                     cluster what-if --lose-node NODE` shows how much data is affected; if the disks \
+                     are destroyed, see docs/runbooks/data-unreadable.md",
                 ),
             Error::NodeNotEmpty { node, state, .. } => {
                 let hint = match state {

@@ -1,10 +1,10 @@
-//! The command that removes data that was stored in error, although a retention rule protects it.
+//! The command that removes data that was stored in error or is lost, although it is protected.
 
 use std::{fmt, str::FromStr};
 
 use crate::ids::{ObjectKey, VersionNumber};
 
-/// Permanently removes one version of an object in a study. It requires two-person approval.
+/// Permanently removes one version of an object. It requires two-person approval.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Expunge {
     pub key: ObjectKey,
@@ -12,7 +12,7 @@ pub struct Expunge {
     pub reason: ExpungeReason,
 }
 
-/// Why data should never have been stored. The reasons are fixed values because free text could
+/// Why data is removed. The reasons are fixed values because free text could
 /// contain PHI, which the audit log would keep permanently.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ExpungeReason {
@@ -24,14 +24,17 @@ pub enum ExpungeReason {
     WrongDestination,
     /// The data is corrupt or incorrect, and is not part of a medical record.
     InvalidContent,
+    /// Too few shards remain to rebuild the data. The catalog verifies this.
+    Lost,
 }
 
 impl ExpungeReason {
-    pub const ALL: [Self; 4] = [
+    pub const ALL: [Self; 5] = [
         Self::UnauthorizedSender,
         Self::TestData,
         Self::WrongDestination,
         Self::InvalidContent,
+        Self::Lost,
     ];
 
     /// Returns the name of the reason on the command line and in the audit log.
@@ -41,6 +44,7 @@ impl ExpungeReason {
             Self::TestData => "test-data",
             Self::WrongDestination => "wrong-destination",
             Self::InvalidContent => "invalid-content",
+            Self::Lost => "lost",
         }
     }
 }

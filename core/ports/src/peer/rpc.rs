@@ -419,6 +419,13 @@ declare_rpcs! {
             roles: RoleRule::READ_GOVERNANCE, permission: Permission::CURATE.for_action("explain"), check: Handler,
             effect: ReadOnly, policy: Latest, actor: Always, lane: Control,
         }
+        /// Lists the versions that cannot be rebuilt.
+        ListLostVersions = "/pacsvault.v1.Governance/ListLostVersions" {
+            request: Box<v1::ListLostVersionsRequest> as Generated,
+            reply: Box<v1::ListLostVersionsResponse> as Generated,
+            roles: RoleRule::READ_GOVERNANCE, permission: Permission::OPERATE.for_action("explain"), check: Handler,
+            effect: ReadOnly, policy: Latest, actor: Always, lane: Control,
+        }
         /// Returns a page of the audit log.
         ReadAuditLog = "/pacsvault.v1.Governance/ReadAuditLog" {
             request: Box<v1::ReadAuditLogRequest> as Generated,

@@ -1,14 +1,18 @@
-//! Removes study data that was stored in error, although a retention rule protects it.
+//! Removes study data that was stored in error, although a retention rule protects it, and the
+//! records of [lost](crate::loss) data.
 //!
 //! # Invariants
 //!
 //! - An expunge always needs two-person approval, regardless of the tenant's settings.
-//! - It overrides only the dates that retention rules have assigned. It never overrides a legal
-//!   hold, and it does not apply to buckets, so it never overrides Object Lock.
+//! - Unless the version is lost, it overrides only the dates that retention rules have assigned. It
+//!   overrides neither a legal hold nor Object Lock.
 //! - The version is purged immediately. In the trash, its retention date would keep it for years.
 
 use pacsvault_model::{
-    catalog::{Rejection, expunge::Expunge},
+    catalog::{
+        Rejection,
+        expunge::{Expunge, ExpungeReason},
+    },
     ids::ObjectScope,
 };
 
@@ -18,7 +22,7 @@ use crate::{
     audit::AuditEvent,
     audit_batches,
     context::{CommandError, not_allowed},
-    evaluation_queue, keys, objects, retention,
+    evaluation_queue, keys, loss, objects, retention,
     state::{self, update_state},
     trash::{self, TrashEntry},
     txn::Txn,
@@ -37,14 +41,30 @@ pub(crate) fn expunge(
         reason,
     } = expunge;
     let study = ObjectScope::containing(key);
-    if study.study().is_none() {
+    let name = keys::object_name(key);
+    if *reason == ExpungeReason::Lost {
+        let record = objects::read_version(txn.overlay, &name, *version)?;
+        let Some(record) = record.filter(|record| record.deleted.is_none()) else {
+            return Ok(());
+        };
+        let stored = objects::resolve(txn.overlay, record)?;
+        if !loss::is_lost(txn.overlay, txn.layout, &stored.commit)? {
+            // A version that was repaired after the request must not block the rest of it.
+            if txn.context.requested_by.is_some() {
+                return Ok(());
+            }
+            return Err(not_allowed(format!(
+                "cannot declare version {version} of {key} lost: enough of its shards may still exist"
+            )).into());
+        }
+        loss::check_removable(txn.overlay, &stored)??;
+    } else if study.study().is_none() {
         return Err(not_allowed(format!(
             "cannot expunge {key}: only study data can be expunged, because retention rules do not \
              apply to buckets"
         ))
         .into());
-    }
-    if let Some(hold) = retention::hold_blocker(txn.overlay, &study)? {
+    } else if let Some(hold) = retention::hold_blocker(txn.overlay, &study)? {
         return Err(hold.into());
     }
     if let Some(reason) = state::recovery_blocker(txn.overlay)? {
@@ -53,7 +73,6 @@ pub(crate) fn expunge(
     check_not_suspended(txn.overlay, &study)?;
     approval::require(txn, "expunging data")?;
     let mut selection = Selection::of(txn, versions, key, Some(*version))?;
-    let name = keys::object_name(key);
     let trashed = TrashEntry::for_object(txn.overlay, &name)?
         .into_iter()
         .find(|entry| entry.version == *version);
@@ -72,7 +91,8 @@ pub(crate) fn expunge(
     txn.record(event);
     evaluation_queue::on_version_removed(txn.overlay, txn.context, &study)?;
     // The dates of an empty study protect nothing, and would prevent its erasure.
-    if objects::object_count(txn.overlay, &study)? == 0
+    if study.study().is_some()
+        && objects::object_count(txn.overlay, &study)? == 0
         && trash::list_trash(txn.overlay, &study)?.is_empty()
     {
         retention::clear_dates(txn, &study)?;

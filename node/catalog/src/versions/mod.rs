@@ -74,13 +74,49 @@ impl Versions {
         committed: &CommittedVersion,
     ) -> Result<(), Error> {
         let commit = &committed.commit;
-        let placements = self.index_stripes(txn.overlay, commit, committed.version, name)?;
+        let record = self.index_write(txn.overlay, name, committed)?;
         object_lock::schedule_expiry(txn.overlay, &committed.settings);
-        let mut record = stored_version_message(committed, &PlacementEncoding::ById(&placements));
-        intern_attributes(txn.overlay, &commit.key, &mut record)?;
-        self.derived.on_record_changed(None, Some(&record))?;
         tenant_usage::on_versions_added(txn.overlay, &commit.key.tenant, commit.size_bytes)?;
         self.supersede(txn, &commit.key, name, &object, record)
+    }
+
+    /// Stores `repaired` in place of the current version of `object`, whose shards are lost.
+    pub(crate) fn store_repaired(
+        &mut self,
+        txn: &mut Txn<'_, '_>,
+        name: &[u8],
+        object: &v1::ObjectRecord,
+        repaired: &CommittedVersion,
+    ) -> Result<(), Error> {
+        let lost = required("current version", object.current.clone())?;
+        let row = v1::ObjectRecord {
+            highest_version: object.highest_version,
+            current: Some(self.index_write(txn.overlay, name, repaired)?),
+        };
+        self.store_object(txn, &repaired.commit.key, object, &row)?;
+        if members::pack_id(&lost).is_some() {
+            self.remove_members(
+                txn,
+                &members::key_of_pack(&lost)?,
+                &[repaired.commit.size_bytes],
+            )
+        } else {
+            self.release(txn, vec![lost])
+        }
+    }
+
+    /// Adds a loose write to the indexes and the derived tables, and returns its stored form.
+    fn index_write(
+        &mut self,
+        overlay: &mut Overlay<'_>,
+        name: &[u8],
+        committed: &CommittedVersion,
+    ) -> Result<v1::StoredVersion, Error> {
+        let placements = self.index_stripes(overlay, &committed.commit, committed.version, name)?;
+        let mut record = stored_version_message(committed, &PlacementEncoding::ById(&placements));
+        intern_attributes(overlay, &committed.commit.key, &mut record)?;
+        self.derived.on_record_changed(None, Some(&record))?;
+        Ok(record)
     }
 
     /// Makes `record`, which is a new version in its stored form, the current version of `object`.
@@ -355,15 +391,7 @@ impl Versions {
         };
         let mut record = LiveRecord::load(txn.overlay, replace.replaces)?.ok_or_else(missing)?;
         self.unindex_stripes(txn.overlay, &record.message)?;
-        let placements = self.index_stripes(
-            txn.overlay,
-            &committed.commit,
-            committed.version,
-            &record.name,
-        )?;
-        let mut new = stored_version_message(committed, &PlacementEncoding::ById(&placements));
-        intern_attributes(txn.overlay, &committed.commit.key, &mut new)?;
-        self.derived.on_record_changed(None, Some(&new))?;
+        let new = self.index_write(txn.overlay, &record.name, committed)?;
         if record.is_current() {
             self.derived
                 .on_current_changed(Some(&record.message), Some(&new))?;

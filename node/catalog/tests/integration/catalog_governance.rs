@@ -5,7 +5,7 @@
 use pacsvault_catalog::{
     access, approval, audit,
     deletion::rate_limit,
-    durability_floor, erasure,
+    durability_floor, erasure, loss,
     objects::{self, by_write_id, lookup},
     repair::groups,
     retention, state,
@@ -317,12 +317,117 @@ fn resend_is_retryable_while_the_protected_original_is_not_durable_enough() {
     }
 }
 
-#[test]
-fn resend_restores_a_protected_instance_that_is_permanently_lost() {
+/// Returns a cluster in which both versions of the held instance are lost, because three disks have
+/// failed and repair has quarantined the stripes.
+fn replica_with_lost_instance() -> Replica {
     let mut replica = replica_with_degraded_instance(3, VolumeState::Fenced);
-    let (_, created) = replica.expect_commit(START, resend(3));
-    assert!(created);
-    assert_eq!(current_version(&replica), Some(3));
+    quarantine(&mut replica, 1);
+    quarantine(&mut replica, 2);
+    replica
+}
+
+fn quarantine(replica: &mut Replica, number: u64) {
+    let command = Command::Quarantine {
+        write_id: write_id_at(START, number),
+        stripe: StripeIndex(0),
+        reason: String::new(),
+    };
+    expect_success(replica, command);
+}
+
+fn lost_versions(replica: &Replica) -> Vec<u32> {
+    let layout = replica.machine.layout().unwrap();
+    let lost = loss::list(&replica.state, &layout, &study().tenant).unwrap();
+    lost.unwrap().iter().map(v1::Delete::version).collect()
+}
+
+fn declare_lost(version: u32) -> GovernanceCommand {
+    GovernanceCommand::Expunge(Expunge {
+        key: key(KEY),
+        version: VersionNumber(version),
+        reason: ExpungeReason::Lost,
+    })
+}
+
+#[test]
+fn data_is_lost_only_if_its_shards_cannot_return() {
+    let node_states = [NodeState::Suspect, NodeState::Down, NodeState::Lost];
+    for (shard_count, volume_state, node_steps, is_lost) in [
+        (3, VolumeState::Fenced, 0, false),
+        (3, VolumeState::Down, 3, false),
+        (2, VolumeState::Fenced, 3, false),
+        (3, VolumeState::Fenced, 2, true),
+    ] {
+        let mut replica = replica_with_degraded_instance(shard_count, volume_state);
+        for node in (1..=shard_count.into()).map(NodeId) {
+            for &state in &node_states[..node_steps] {
+                expect_success(&mut replica, Command::SetNodeState { node, state });
+            }
+        }
+        assert_eq!(lost_versions(&replica).is_empty(), !is_lost);
+        with_approval(&mut replica, declare_lost(2));
+        assert_eq!(is_purged(&replica, 2), is_lost);
+    }
+}
+
+#[test]
+fn resend_repairs_a_lost_version_in_place() {
+    let mut replica = replica_with_lost_instance();
+    assert_eq!(lost_versions(&replica), [1, 2]);
+    let (repaired, created) = replica.expect_commit(START + 1, resend(3));
+    assert!(!created && !repaired.degraded);
+    assert_eq!((repaired.version.0, repaired.time.0), (2, START));
+    assert_eq!(
+        lookup(&replica.state, &key(KEY), None).unwrap(),
+        Some(repaired)
+    );
+    assert_eq!(lost_versions(&replica), [1]);
+}
+
+#[test]
+fn lost_correction_can_be_removed_only_after_it_is_repeated() {
+    let name = "main/1.2/@/correction";
+    let mut replica = replica_with_policy(v1::TenantPolicy::default());
+    for (content, number) in [("first", 3), ("repeated", 4)] {
+        let record = CommitRecord {
+            media_type: CORRECTION.to_owned(),
+            ..commit_record(name, content, write_id_at(START, number))
+        };
+        replica.expect_commit(START, record);
+    }
+    for node in 0..3 {
+        expect_success(
+            &mut replica,
+            Command::SetVolumeState {
+                volume: volume(node),
+                state: VolumeState::Fenced,
+            },
+        );
+    }
+    for (version, number, is_removable) in [(1, 3, true), (2, 4, false)] {
+        quarantine(&mut replica, number);
+        let expunge = Expunge {
+            key: key(name),
+            version: VersionNumber(version),
+            reason: ExpungeReason::Lost,
+        };
+        with_approval(&mut replica, GovernanceCommand::Expunge(expunge));
+        assert_eq!(is_purged(&replica, number), is_removable);
+    }
+}
+
+#[test]
+fn two_operators_can_remove_lost_data_under_a_legal_hold() {
+    let mut replica = replica_with_lost_instance();
+    let rejection = replica.expect_rejection(START, declare_lost(1).into());
+    assert!(matches!(rejection, Rejection::ApprovalRequired(_)));
+    for version in [1, 2] {
+        assert_eq!(
+            with_approval(&mut replica, declare_lost(version)),
+            Outcome::Done
+        );
+    }
+    assert_eq!(groups(&replica.state).unwrap(), []);
 }
 
 /// Adds a profile that is required to survive only the loss of one node.

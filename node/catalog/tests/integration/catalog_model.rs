@@ -442,6 +442,8 @@ struct Model {
     changed: BTreeMap<ObjectKey, LogIndex>,
     /// Encodings that were superseded by re-encoding. They are marked as deleted.
     replaced: Vec<(VersionNumber, ModelVersion)>,
+    /// The writes in `replaced` that were lost. They are released, so they have no tombstone.
+    released: BTreeSet<WriteId>,
     quarantined: BTreeSet<(WriteId, StripeIndex)>,
     /// Maps each deduplicated write to the write whose version it received.
     deduplicated: BTreeMap<WriteId, WriteId>,
@@ -585,6 +587,14 @@ impl Model {
             return "insufficient redundancy".to_owned();
         }
         self.changed.insert(commit.key.clone(), index);
+        if let Some((number, existing)) = self.current_version(&commit.key)
+            && existing.commit.content_id == commit.content_id
+            && self.is_lost(&existing.commit)
+        {
+            self.released.insert(existing.commit.write_id);
+            self.replace_encoding(index, number, commit, !meets_target);
+            return format!("version {number} existing, degraded {}", !meets_target);
+        }
         let versions = self.objects.entry(commit.key.clone()).or_default();
         versions.push(ModelVersion {
             commit: commit.clone(),
@@ -727,10 +737,31 @@ impl Model {
         {
             return "insufficient redundancy".to_owned();
         }
+        self.replace_encoding(index, number, commit, false);
+        format!("version {number} created, degraded false")
+    }
+
+    fn is_lost(&self, commit: &CommitRecord) -> bool {
+        (0..)
+            .map(StripeIndex)
+            .zip(&commit.stripes)
+            .any(|(index, stripe)| {
+                stripe.persisted.count_ones() < 4
+                    && self.quarantined.contains(&(commit.write_id, index))
+            })
+    }
+
+    fn replace_encoding(
+        &mut self,
+        index: LogIndex,
+        number: VersionNumber,
+        commit: &CommitRecord,
+        degraded: bool,
+    ) {
         let slot = &mut self.objects.get_mut(&commit.key).unwrap()[number.0 as usize - 1];
         let new = ModelVersion {
             commit: commit.clone(),
-            degraded: false,
+            degraded,
             deleted: None,
         };
         let old = std::mem::replace(slot, new);
@@ -743,7 +774,6 @@ impl Model {
                 ..old
             },
         ));
-        format!("version {number} created, degraded false")
     }
 
     /// Grants a disruption lease, unless another node has an unexpired one.
@@ -962,6 +992,7 @@ fn check_reads(replica: &Replica, model: &Model, rows_max: usize) {
     let all_versions = || model.objects.values().flatten();
     let including_replaced = || all_versions().chain(model.replaced.iter().map(|(_, old)| old));
     let deleted: BTreeSet<_> = including_replaced()
+        .filter(|version| !model.released.contains(&version.commit.write_id))
         .filter_map(|version| {
             version
                 .deleted

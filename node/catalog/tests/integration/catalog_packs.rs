@@ -878,7 +878,7 @@ fn loose_version_stays_reachable_behind_a_packed_one() {
 }
 
 #[test]
-fn protected_member_is_replaced_only_if_its_own_stripe_is_lost() {
+fn protected_member_is_repaired_only_if_its_own_stripe_is_lost() {
     let mut replica = replica_with(2);
     let mut written = WrittenPack::of(&replica, |_| true);
     written.commit.stripes[0] = stripe(EXTENT_BYTES, ALL);
@@ -904,6 +904,12 @@ fn protected_member_is_replaced_only_if_its_own_stripe_is_lost() {
             },
         );
     }
+    let quarantine = Command::Quarantine {
+        write_id: written.commit.write_id,
+        stripe: StripeIndex(1),
+        reason: String::new(),
+    };
+    accept(&mut replica, quarantine);
     let resend = |number: u64| CommitRecord {
         write_id: write_id_at(START, 10 + number),
         ..loose_write(number)
@@ -912,8 +918,18 @@ fn protected_member_is_replaced_only_if_its_own_stripe_is_lost() {
         replica.apply_one(START, Command::Commit(Box::new(resend(0)))),
         "prevents its replacement",
     );
-    let (_, created) = replica.expect_commit(START, resend(1));
-    assert!(created);
+    let (repaired, _) = replica.expect_commit(START, resend(1));
+    assert_eq!(
+        (repaired.version.0, repaired.commit.write_id),
+        (1, resend(1).write_id)
+    );
+    // The rewrite of the pack removes the lost stripes.
+    assert_eq!(
+        packs::queue::rewrites(&replica.state, None, 2)
+            .unwrap()
+            .len(),
+        1
+    );
 }
 
 #[test]

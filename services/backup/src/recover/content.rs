@@ -7,7 +7,8 @@
 //! # Invariants
 //!
 //! - Each write declares its size and digest, so the cluster rejects a corrupt file.
-//! - Nothing is deleted, and a version that the cluster already has is not written again.
+//! - Nothing is deleted, and a version that the cluster already has is written again only if it is
+//!   current and unreadable.
 //! - The versions of one key are written sequentially.
 
 use std::{
@@ -30,7 +31,7 @@ use pacsvault_model::{
     layout::Layout,
     origin::{Origin, RequestId},
 };
-use pacsvault_ports::peer::{ErrorCode, RequestError};
+use pacsvault_ports::peer::{ErrorCode, ListScope, RequestError};
 use tokio::sync::{Semaphore, mpsc};
 
 use super::{bucket, propose, read::read_blocking};
@@ -238,6 +239,9 @@ impl Copier<'_> {
                 object.in_cluster.push(version);
             }
         }
+        if !self.is_recovery {
+            self.forget_unreadable(scope, &mut objects).await?;
+        }
         for versions in objects
             .values_mut()
             .flat_map(|object| [&mut object.in_snapshot, &mut object.in_cluster])
@@ -245,6 +249,44 @@ impl Copier<'_> {
             versions.sort_by_key(|version| version.version);
         }
         Ok((objects.into_values().collect(), CopyTotals::default()))
+    }
+
+    /// Treats the unreadable current versions of a study as absent if the snapshot has their content,
+    /// because writing the same bytes again repairs a lost version.
+    async fn forget_unreadable(
+        &self,
+        scope: &ObjectScope,
+        objects: &mut BTreeMap<ObjectKey, ObjectVersions>,
+    ) -> Result<(), RequestError> {
+        let Some(study) = scope.study() else {
+            return Ok(());
+        };
+        let layout = self.client.layout().await?;
+        let mut token = Vec::new();
+        loop {
+            let page = self
+                .client
+                .list_in_tenant(&scope.tenant, ListScope::Study(study.clone()), token)
+                .await?;
+            for stored in page.versions {
+                if let Some(object) = objects.get_mut(&stored.key())
+                    && object
+                        .in_snapshot
+                        .iter()
+                        .any(|version| Some(version.blake3) == stored.digest())
+                    && stored
+                        .with_current_durability(&layout)
+                        .durability
+                        .is_empty()
+                {
+                    object.in_cluster.retain(|version| !version.current);
+                }
+            }
+            token = page.next_page_token;
+            if token.is_empty() {
+                return Ok(());
+            }
+        }
     }
 
     /// Returns the version number under which the cluster already stores the content of

@@ -340,6 +340,13 @@ fn governance_commands() -> Vec<Sample> {
         ("`recover`", Recover(RecoveryStep::End(Policy::fallback()))),
         ("`release`", Release(study(), "case".into())),
         ("`erase`", GovernanceCommand::Erase(study())),
+        (
+            "`expunge` of lost data",
+            GovernanceCommand::Expunge(Expunge {
+                reason: ExpungeReason::Lost,
+                ..expunge.clone()
+            }),
+        ),
         ("`expunge`", GovernanceCommand::Expunge(expunge)),
         ("`purge`", Purge(study())),
         ("`resume`", ResumeDeletions(instance().tenant)),
