@@ -177,7 +177,7 @@ pub fn what_if(prediction: &WhatIf, layout: &Layout) -> Value {
         "meets_target": stripe_totals(prediction.meets_target), "below_target": stripe_totals(prediction.below_target),
         "writes": writes.collect::<Vec<_>>(), "rebuild": stripe_totals(prediction.rebuild),
         "urgent_bytes": prediction.urgent_bytes, "wan_bytes": prediction.wan_bytes, "rebuild_duration_s": prediction.repair_s,
-        "rate_bytes_per_s": prediction.rate_bytes_per_s,
+        "rate_bytes_per_s": prediction.rate_bytes_per_s, "shortfall_bytes": prediction.shortfall_bytes,
         "single_providers": prediction.single_providers.iter().map(|site| site.as_str()).collect::<Vec<_>>(),
     })
 }

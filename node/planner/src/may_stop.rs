@@ -16,7 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use pacsvault_model::{
     health::{FailureScenario, RedundancyMargin, StripeGroup, StripeState, report::WhatIf},
     ids::NodeId,
-    layout::{Layout, NodeState, VolumeState},
+    layout::{Layout, NodeState, VolumeState, availability::Conditions},
 };
 
 use crate::{text::stripes_text, what_if::what_if};
@@ -47,8 +47,7 @@ pub fn may_stop(
         };
         what_if(
             &scenario,
-            layout,
-            voters,
+            &Conditions::new(layout, voters),
             groups,
             incomplete,
             &BTreeMap::new(),

@@ -2,7 +2,7 @@
 //!
 //! The analysis changes a copy of the layout as the catalog would: failed nodes are marked lost,
 //! and failed volumes are fenced. It then evaluates the copy like the real layout, using `survival`
-//! for groups, `placement` for new writes, and a count of the voters for quorum.
+//! for groups, and `availability` for new writes and the quorum.
 //!
 //! # Estimates
 //!
@@ -33,30 +33,48 @@ use pacsvault_model::{
     ids::{NodeId, ProfileName, SiteName, VolumeId},
     layout::{
         Layout, NodeState, Profile, VolumeState,
-        placement::Placer,
+        availability::Conditions,
         profile::Code,
         survival::{PlacedShard, survives},
     },
 };
 
+use crate::shard_state::repair_free_bytes;
+
 /// Predicts the state of the cluster if all failures in `scenario` happened simultaneously.
 ///
 /// `groups` covers all stored stripes as if they were complete, and `incomplete` lists the stripes
-/// that lack shards. `voters` contains the current Raft voters. If `rate_bytes_per_s` is 0, the
-/// result has no estimated duration.
+/// that lack shards. If `rate_bytes_per_s` is 0, the result has no estimated duration.
 pub fn what_if(
     scenario: &FailureScenario,
-    layout: &Layout,
-    voters: &[NodeId],
+    current: &Conditions<'_>,
     groups: &[StripeGroup],
     incomplete: &[StripeState],
     spaces: &BTreeMap<VolumeId, VolumeSpace>,
     rate_bytes_per_s: u64,
 ) -> WhatIf {
+    let layout = current.layout;
     let (failed_layout, nodes_lost) = apply_failures(scenario, layout);
+    let after = Conditions {
+        layout: &failed_layout,
+        ..current.clone()
+    };
+    let mut free_by_site: BTreeMap<SiteName, u64> = BTreeMap::new();
+    for (volume, space) in spaces {
+        if let Some(node) = layout.node_of(*volume)
+            && failed_layout.is_available(*volume)
+            && !layout.is_object_store(*volume)
+        {
+            let free_bytes = free_by_site.entry(node.site.clone()).or_default();
+            if after.is_writable(*volume) {
+                *free_bytes += repair_free_bytes(layout, *volume, space);
+            }
+        }
+    }
     let mut analyzer = ImpactAnalyzer {
         layout: &failed_layout,
         rebuild_site: site_with_most_free_space(&failed_layout, spaces),
+        free_by_site: &free_by_site,
         totals: ImpactTotals::default(),
     };
     analyzer.analyze(groups, incomplete);
@@ -67,19 +85,23 @@ pub fn what_if(
         rebuild,
         urgent_bytes,
         wan_bytes,
+        disk_bytes,
+        confined_bytes,
     } = analyzer.totals;
-    let is_serving = |id: &&NodeId| {
-        let state = failed_layout.nodes.get(id).map(|node| node.state);
-        matches!(state, Some(NodeState::Up | NodeState::Suspect))
-    };
-    let remaining_voters = voters.iter().filter(is_serving).count();
-    let total_voters = voters.len();
-    let has_quorum = remaining_voters * 2 > total_voters;
+    let site_shortfalls = confined_bytes
+        .iter()
+        .map(|(site, bytes)| bytes.saturating_sub(free_by_site[site]));
+    let shortfall_bytes = disk_bytes
+        .saturating_sub(free_by_site.values().sum())
+        .max(site_shortfalls.sum());
+    let remaining_voters = after.serving_voters().count();
+    let total_voters = after.voters.len();
+    let has_quorum = after.has_quorum();
     let writes = failed_layout
         .profiles
         .values()
         .map(|profile| match has_quorum {
-            true => write_impact(profile, &failed_layout),
+            true => write_impact(profile, &after),
             false => WriteImpact {
                 profile: profile.name.clone(),
                 durability: Vec::new(),
@@ -106,6 +128,7 @@ pub fn what_if(
         rebuild,
         urgent_bytes,
         wan_bytes,
+        shortfall_bytes,
         repair_s: transfer_time_s(rebuild.shard_bytes, rate_bytes_per_s),
         rate_bytes_per_s,
         single_providers: single_providers(layout, groups),
@@ -153,9 +176,9 @@ fn apply_failures(scenario: &FailureScenario, layout: &Layout) -> (Layout, Vec<N
     (failed_layout, nodes_lost)
 }
 
-fn write_impact(profile: &Profile, layout: &Layout) -> WriteImpact {
+fn write_impact(profile: &Profile, conditions: &Conditions<'_>) -> WriteImpact {
     let name = profile.name.clone();
-    match Placer::new(layout, profile, &BTreeSet::new()) {
+    match conditions.place(profile) {
         Ok(placer) => {
             let reason = if placer.is_degraded() {
                 format!(
@@ -216,6 +239,10 @@ struct ImpactTotals {
     rebuild: StripeTotals,
     urgent_bytes: u64,
     wan_bytes: u64,
+    /// The part of `rebuild` that was stored on disks.
+    disk_bytes: u64,
+    /// The part of `disk_bytes` that must be rebuilt in its own site.
+    confined_bytes: BTreeMap<SiteName, u64>,
 }
 
 /// The placement that a set of stripes has in common.
@@ -241,6 +268,8 @@ struct ImpactAnalyzer<'a> {
     layout: &'a Layout,
     /// The site in which stripes are assumed to be rebuilt.
     rebuild_site: Option<SiteName>,
+    /// The space that repair can use in each site that still has disks.
+    free_by_site: &'a BTreeMap<SiteName, u64>,
     totals: ImpactTotals,
 }
 
@@ -318,6 +347,32 @@ impl ImpactAnalyzer<'_> {
         accumulated.wan_bytes = accumulated
             .wan_bytes
             .saturating_add(totals.shard_bytes.saturating_mul(impact.remote_reads));
+        let in_buckets = placement.volumes.iter().filter(|volume| {
+            self.layout.is_object_store(**volume) && !self.layout.is_available(**volume)
+        });
+        accumulated.disk_bytes +=
+            rebuilt_bytes.saturating_sub(totals.shard_bytes * in_buckets.count() as u64);
+        let site_of = |volume: &VolumeId| self.layout.node_of(*volume).map(|node| &node.site);
+        // With another shard, the loss of such a site would make the stripe unreadable.
+        let is_at_limit = |site: &SiteName| {
+            let local = placement
+                .volumes
+                .iter()
+                .filter(|volume| site_of(volume) == Some(site));
+            local.count() == usize::from(placement.code.parity_u8())
+        };
+        if self.free_by_site.keys().all(is_at_limit) {
+            let failed = placement
+                .volumes
+                .iter()
+                .filter(|volume| !self.layout.is_available(**volume));
+            for site in failed
+                .filter_map(site_of)
+                .filter(|site| self.free_by_site.contains_key(*site))
+            {
+                *accumulated.confined_bytes.entry(site.clone()).or_default() += totals.shard_bytes;
+            }
+        }
         if impact.margin == RedundancyMargin::Tolerates(0) {
             accumulated.urgent_bytes = accumulated.urgent_bytes.saturating_add(rebuilt_bytes);
         }

@@ -75,8 +75,7 @@ fn predict(
 ) -> WhatIf {
     what_if(
         scenario,
-        layout,
-        &voters(layout),
+        &Conditions::new(layout, &voters(layout)),
         groups,
         incomplete,
         &spaces(layout),
@@ -128,6 +127,36 @@ fn losing_one_of_three_sites_leaves_a_margin_of_zero() {
             && !prediction.writes[0].durability.is_empty()
             && !prediction.writes[0].reason.is_empty()
     );
+}
+
+#[test]
+fn prediction_includes_free_space() {
+    let mut layout = with_profile(cluster(&[2, 2, 2], 1), "4+2", "1 site");
+    for profile in layout.profiles.values_mut() {
+        profile.minimum_durability = "1 node".parse().expect("a durability target");
+    }
+    let voters = voters(&layout);
+    let groups = [group(&[0, 1, 2, 3, 4, 5], "4+2", 67)];
+    let space = VolumeSpace {
+        capacity_bytes: 100 * MIB,
+        used_bytes: 67 * MIB,
+        free_bytes: 33 * MIB,
+    };
+    let spaces = layout.volumes.keys().map(|id| (*id, space)).collect();
+    // Repair can add 18 MiB to each volume that is not full.
+    for (lost_count, full_count, shortfall_mib, accepts_writes) in
+        [(1, 0, 49, true), (2, 0, 62, true), (2, 2, 98, false)]
+    {
+        let scenario = FailureScenario {
+            nodes: (0..lost_count).map(NodeId).collect(),
+            ..FailureScenario::default()
+        };
+        let mut current = Conditions::new(&layout, &voters);
+        current.impairments.volumes = (2..2 + full_count).map(volume).collect();
+        let prediction = what_if(&scenario, &current, &groups, &[], &spaces, MIB);
+        assert_eq!(prediction.shortfall_bytes, shortfall_mib * MIB);
+        assert_eq!(prediction.writes[0].durability.is_empty(), !accepts_writes);
+    }
 }
 
 #[test]

@@ -8,22 +8,11 @@
 use std::collections::BTreeSet;
 
 use pacsvault_model::{
-    ids::{NodeId, SiteName, VolumeId},
-    layout::{Layout, Node, NodeState, Profile, placement::Placer},
+    ids::{NodeId, SiteName},
+    layout::{NodeState, Profile, availability::Conditions},
 };
 
 use crate::may_stop::with_all_up;
-
-/// The current problems that the layout may not record.
-#[derive(Debug, Clone, Default)]
-pub struct Impairments {
-    /// The members that are not serving.
-    pub nodes: BTreeSet<NodeId>,
-    /// The volumes that their nodes report as full, stalled or failed.
-    pub volumes: BTreeSet<VolumeId>,
-    /// The ordered pairs of sites whose link cannot carry writes.
-    pub links: BTreeSet<(SiteName, SiteName)>,
-}
 
 /// The interruption of writes that stopping a node would cause, with a message for the operator.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -37,45 +26,28 @@ pub enum WriteOutage {
 /// Returns the interruption of writes with `profiles` that stopping `node` would cause, if any.
 pub fn write_outage(
     node: NodeId,
-    layout: &Layout,
-    voters: &[NodeId],
+    current: &Conditions<'_>,
     profiles: &[&Profile],
-    impairments: &Impairments,
 ) -> Option<WriteOutage> {
-    let current = Conditions {
-        layout,
-        voters,
-        impairments,
-    };
     // A bad link may still carry some writes, and those must continue too.
-    let with_working_links = Conditions {
-        layout,
-        voters,
-        impairments: &Impairments {
-            links: BTreeSet::new(),
-            ..impairments.clone()
-        },
+    let mut with_working_links = current.clone();
+    with_working_links.impairments.links.clear();
+    let outage = |profiles: &[&Profile]| {
+        lost_writes(current, node, profiles)
+            .or_else(|| lost_writes(&with_working_links, node, profiles))
     };
-    let lost_writes = |profiles: &[&Profile]| {
-        current
-            .lost_writes(node, profiles)
-            .or_else(|| with_working_links.lost_writes(node, profiles))
-    };
-    let reason = lost_writes(profiles)?;
-    let healthy = Conditions {
-        layout: &with_all_up(layout),
-        voters,
-        impairments: &Impairments::default(),
-    };
+    let reason = outage(profiles)?;
+    let healthy_layout = with_all_up(current.layout);
+    let healthy = Conditions::new(&healthy_layout, current.voters);
     // An avoidable outage takes precedence, because stop hooks accept an unavoidable one.
     let mut protected = profiles.to_vec();
-    protected.retain(|profile| healthy.lost_writes(node, &[*profile]).is_none());
+    protected.retain(|profile| lost_writes(&healthy, node, &[*profile]).is_none());
     if !protected.is_empty()
-        && let Some(avoidable) = lost_writes(&protected)
+        && let Some(avoidable) = outage(&protected)
     {
         return Some(WriteOutage::Avoidable(format!(
             "{avoidable}; waiting for {} to recover",
-            current.impaired_components().join(", ")
+            impaired_components(current).join(", ")
         )));
     }
     Some(WriteOutage::Unavoidable(reason))
@@ -84,106 +56,64 @@ pub fn write_outage(
 /// The maximum number of components that a message names.
 const COMPONENTS_NAMED_MAX: usize = 8;
 
-struct Conditions<'a> {
-    layout: &'a Layout,
-    voters: &'a [NodeId],
-    impairments: &'a Impairments,
+/// Describes the first kind of write that succeeds with `node` but not without it.
+fn lost_writes(before: &Conditions<'_>, node: NodeId, profiles: &[&Profile]) -> Option<String> {
+    let after = before.without(|member| member.id == node);
+    if before.has_quorum() && !after.has_quorum() {
+        return Some(
+            "all writes would be rejected, because no quorum of voters would remain".to_owned(),
+        );
+    }
+    let serving = before
+        .layout
+        .nodes
+        .values()
+        .filter(|member| before.is_serving(member));
+    let sites: BTreeSet<&SiteName> = serving.map(|member| &member.site).collect();
+    let profile = profiles.iter().find(|profile| {
+        sites.iter().any(|site| {
+            before.seen_from(site).place(profile).is_ok()
+                && after.seen_from(site).place(profile).is_err()
+        })
+    })?;
+    Some(format!(
+        "writes with profile {} ({}) would be rejected, because the other nodes cannot meet its \
+         minimum durability ({})",
+        profile.name, profile.code, profile.minimum_durability
+    ))
 }
 
-impl Conditions<'_> {
-    /// Describes the first kind of write that succeeds with `node` but not without it.
-    fn lost_writes(&self, node: NodeId, profiles: &[&Profile]) -> Option<String> {
-        let sites: BTreeSet<&SiteName> = self.serving_nodes().map(|member| &member.site).collect();
-        let has_quorum = |stopped| sites.iter().any(|site| self.has_quorum(site, stopped));
-        if has_quorum(None) && !has_quorum(Some(node)) {
-            return Some(
-                "all writes would be rejected, because no quorum of voters would remain".to_owned(),
-            );
-        }
-        let profile = profiles.iter().find(|profile| {
-            sites.iter().any(|site| {
-                self.can_place(profile, site, None) && !self.can_place(profile, site, Some(node))
-            })
-        })?;
-        Some(format!(
-            "writes with profile {} ({}) would be rejected, because the other nodes cannot meet \
-             its minimum durability ({})",
-            profile.name, profile.code, profile.minimum_durability
-        ))
-    }
-
-    fn serving_nodes(&self) -> impl Iterator<Item = &Node> {
-        self.layout.nodes.values().filter(|node| {
-            node.state == NodeState::Up && !self.impairments.nodes.contains(&node.id)
-        })
-    }
-
-    fn reachable_nodes(&self, site: &SiteName, stopped: Option<NodeId>) -> BTreeSet<NodeId> {
-        self.serving_nodes()
-            .filter(|node| Some(node.id) != stopped)
-            .filter(|node| {
-                !self
-                    .impairments
-                    .links
-                    .contains(&(site.clone(), node.site.clone()))
-            })
-            .map(|node| node.id)
-            .collect()
-    }
-
-    /// Returns whether a voter in `site` can reach a majority of the voters.
-    fn has_quorum(&self, site: &SiteName, stopped: Option<NodeId>) -> bool {
-        let mut voters = self.reachable_nodes(site, stopped);
-        voters.retain(|node| self.voters.contains(node));
-        voters.len() * 2 > self.voters.len()
-            && voters
-                .iter()
-                .any(|voter| self.layout.nodes[voter].site == *site)
-    }
-
-    fn can_place(&self, profile: &Profile, site: &SiteName, stopped: Option<NodeId>) -> bool {
-        let reachable = self.reachable_nodes(site, stopped);
-        let mut avoid = self.impairments.volumes.clone();
-        let volumes = self.layout.volumes.values();
-        avoid.extend(
-            volumes
-                .filter(|volume| !reachable.contains(&volume.node))
-                .map(|volume| volume.id),
-        );
-        Placer::new(self.layout, profile, &avoid).is_ok()
-    }
-
-    fn impaired_components(&self) -> Vec<String> {
-        let layout = self.layout;
-        let serving: BTreeSet<NodeId> = self.serving_nodes().map(|node| node.id).collect();
-        let mut components = Vec::new();
-        for node in layout
-            .nodes
+fn impaired_components(conditions: &Conditions<'_>) -> Vec<String> {
+    let layout = conditions.layout;
+    let mut components = Vec::new();
+    for node in layout
+        .nodes
+        .values()
+        .filter(|node| node.state != NodeState::Removed)
+    {
+        let is_writable = layout
+            .volumes
             .values()
-            .filter(|node| node.state != NodeState::Removed)
-        {
-            let is_writable = layout.volumes.values().any(|volume| {
-                volume.node == node.id
-                    && layout.is_writable(volume.id)
-                    && !self.impairments.volumes.contains(&volume.id)
-            });
-            if !serving.contains(&node.id) {
-                components.push(format!("node {}", node.name));
-            } else if node.roles.storage && !is_writable {
-                components.push(format!("the full or unavailable volumes of {}", node.name));
-            }
+            .any(|volume| volume.node == node.id && conditions.is_writable(volume.id));
+        if !conditions.is_serving(node) {
+            components.push(format!("node {}", node.name));
+        } else if node.roles.storage && !is_writable {
+            components.push(format!("the full or unavailable volumes of {}", node.name));
         }
-        for (from, to) in &self.impairments.links {
-            components.push(format!("the link from site {from} to site {to}"));
-        }
-        components.truncate(COMPONENTS_NAMED_MAX);
-        components
     }
+    for (from, to) in &conditions.impairments.links {
+        components.push(format!("the link from site {from} to site {to}"));
+    }
+    components.truncate(COMPONENTS_NAMED_MAX);
+    components
 }
 
 #[cfg(test)]
 mod tests {
-    use pacsvault_model::layout::testing::{cluster, profile, site, volume};
+    use pacsvault_model::layout::{
+        availability::Impairments,
+        testing::{cluster, profile, site, volume},
+    };
 
     use super::*;
 
@@ -198,7 +128,12 @@ mod tests {
             minimum_durability: "1 node".parse().expect("a durability target"),
             ..profile(code, "1 site")
         };
-        write_outage(NodeId(0), &layout, &voters, &[&profile], impairments)
+        let conditions = Conditions {
+            layout: &layout,
+            voters: &voters,
+            impairments: impairments.clone(),
+        };
+        write_outage(NodeId(0), &conditions, &[&profile])
     }
 
     fn assert_waits_for(outage: Option<WriteOutage>, expected: &str) {
@@ -248,13 +183,12 @@ mod tests {
             volumes: [volume(2)].into(),
             ..Impairments::default()
         };
-        let outage = write_outage(
-            NodeId(0),
-            &layout,
-            &voters,
-            &[&cheap, &standard],
-            &impairments,
-        );
+        let conditions = Conditions {
+            layout: &layout,
+            voters: &voters,
+            impairments,
+        };
+        let outage = write_outage(NodeId(0), &conditions, &[&cheap, &standard]);
         assert_waits_for(outage, "(2+2)");
     }
 

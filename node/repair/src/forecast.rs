@@ -20,7 +20,7 @@ use pacsvault_model::{
         report::{DrainPlan, WhatIf},
     },
     ids::{NodeId, VolumeId},
-    layout::{Layout, NodeState, VolumeState},
+    layout::{Layout, NodeState, VolumeState, availability::Conditions},
 };
 use pacsvault_planner::{drain::drain_plan, what_if::what_if};
 use pacsvault_ports::{
@@ -89,11 +89,15 @@ impl Forecaster {
         }
         let voters = self.replica.status().voters;
         let (rate, reported_spaces) = self.rate_and_volume_space();
+        let impaired = self.replica.layout().and_then(|layout| {
+            self.leadership
+                .with_state(|leader| leader.impaired_volumes(&layout))
+        });
         let analysis = self.with_catalog(move |layout, groups, incomplete| {
             let spaces = reported_spaces.unwrap_or_else(|| estimate_volume_space(layout, groups));
-            what_if(
-                &scenario, layout, &voters, groups, incomplete, &spaces, rate,
-            )
+            let mut current = Conditions::new(layout, &voters);
+            current.impairments.volumes = impaired.unwrap_or_default();
+            what_if(&scenario, &current, groups, incomplete, &spaces, rate)
         });
         analysis.await
     }

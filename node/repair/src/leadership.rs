@@ -17,7 +17,7 @@ use pacsvault_model::{
     catalog::{Command, Outcome},
     health::report::ServedVolume,
     ids::{Term, VolumeId},
-    layout::Layout,
+    layout::{Layout, VolumeState},
     limits::COMMANDS_PER_ENTRY_MAX,
 };
 use pacsvault_planner::{config::HealingConfig, liveness::Liveness};
@@ -54,6 +54,13 @@ impl LeaderState {
             Some((volume.id, report.clone()))
         });
         reports.collect()
+    }
+
+    /// Returns the volumes that their nodes report as full, stalled or failed.
+    pub(crate) fn impaired_volumes(&self, layout: &Layout) -> BTreeSet<VolumeId> {
+        let mut reports = self.volume_reports(layout);
+        reports.retain(|_, report| report.state != VolumeState::Up);
+        reports.into_keys().collect()
     }
 }
 

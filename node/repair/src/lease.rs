@@ -22,14 +22,17 @@ use pacsvault_model::{
         report::{StopDecision, StopRequest},
     },
     ids::{NodeId, SiteName, WallMillis},
-    layout::{Layout, Node, NodeState, VolumeState},
+    layout::{
+        Layout, Node, NodeState,
+        availability::{Conditions, Impairments},
+    },
     limits::LEASE_MILLIS,
 };
 use pacsvault_planner::{
     config::HealingConfig,
     may_stop::may_stop,
     survey::{StripePlan, plan_stripe},
-    write_outage::{Impairments, WriteOutage, write_outage},
+    write_outage::{WriteOutage, write_outage},
 };
 use pacsvault_ports::{
     env::{SharedEnv, blocking},
@@ -338,27 +341,24 @@ impl LeaseManager {
         unavailable: BTreeSet<NodeId>,
         bad_links: BadLinks,
     ) -> Result<Option<WriteOutage>, RequestError> {
-        let reports = self
+        let volumes = self
             .leadership
-            .with_state(|leader| leader.volume_reports(&layout));
-        let mut reports = reports.ok_or_else(not_leader)?;
-        reports.retain(|_, report| report.state != VolumeState::Up);
+            .with_state(|leader| leader.impaired_volumes(&layout));
         let impairments = Impairments {
             nodes: unavailable,
-            volumes: reports.into_keys().collect(),
+            volumes: volumes.ok_or_else(not_leader)?,
             links: bad_links,
         };
         let voters = self.replica.status().voters;
         CatalogReader::new(self.env.clone(), self.replica.clone())
             .read(move |view| {
                 let profiles = profiles_in_use(&layout, &repair::groups(view)?);
-                Ok(write_outage(
-                    node,
-                    &layout,
-                    &voters,
-                    &profiles,
-                    &impairments,
-                ))
+                let current = Conditions {
+                    layout: &layout,
+                    voters: &voters,
+                    impairments,
+                };
+                Ok(write_outage(node, &current, &profiles))
             })
             .await
     }

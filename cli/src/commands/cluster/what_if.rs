@@ -210,7 +210,7 @@ fn rebuild_lines(prediction: &Prediction) -> Vec<String> {
         .repair_s
         .map(|seconds| format!("about {} at {rate}/s", seconds_text(seconds)));
     let duration = duration.unwrap_or_else(|| "duration unknown".to_owned());
-    vec![
+    let mut lines = vec![
         format!(
             "{} in {}, {duration}",
             size_text(rebuild.shard_bytes),
@@ -221,7 +221,14 @@ fn rebuild_lines(prediction: &Prediction) -> Vec<String> {
             size_text(prediction.urgent_bytes),
             size_text(prediction.wan_bytes)
         ),
-    ]
+    ];
+    if prediction.shortfall_bytes > 0 {
+        lines.push(format!(
+            "INCOMPLETE: the remaining disks have no space for at least {}",
+            size_text(prediction.shortfall_bytes)
+        ));
+    }
+    lines
 }
 
 #[cfg(test)]

@@ -8,8 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use pacsvault_model::{
     ids::SiteName,
     layout::{
-        Failures, Layout, NodeState, Profile, VolumeState, placement::Placer,
-        removal::VOTER_SITES_MIN,
+        Failures, Layout, NodeState, Profile, VolumeState, availability::Conditions,
+        placement::Placer, quorum, removal::VOTER_SITES_MIN,
     },
     wire::v1::HealthStatus,
 };
@@ -50,7 +50,7 @@ pub(crate) fn site_redundancy(evidence: &ClusterEvidence, findings: &mut Finding
         );
         findings.add(HealthStatus::Ok, text);
     }
-    survives &= check_voters(evidence, is_required, findings);
+    survives &= check_writes(evidence, profile, is_required, findings);
     // The survey still counts the shards of a node that has only just failed.
     let has_unresponsive_node = evidence.members().any(|node| {
         matches!(node.state, NodeState::Up | NodeState::Suspect)
@@ -138,9 +138,14 @@ fn without_outages(layout: &Layout) -> Layout {
     recovered
 }
 
-/// Reports the sites that the quorum depends on. Returns whether every committed log entry is
+/// Reports the sites that writes depend on. Returns whether every committed log entry is
 /// stored in more than one site.
-fn check_voters(evidence: &ClusterEvidence, is_required: bool, findings: &mut Findings) -> bool {
+fn check_writes(
+    evidence: &ClusterEvidence,
+    profile: &Profile,
+    is_required: bool,
+    findings: &mut Findings,
+) -> bool {
     let Some(leader) = evidence.leader() else {
         return false;
     };
@@ -164,24 +169,31 @@ fn check_voters(evidence: &ClusterEvidence, is_required: bool, findings: &mut Fi
         HealthStatus::Ok
     };
     let total = voter_ids.len();
+    let layout = &evidence.layout;
+    let current = Conditions::new(layout, voter_ids).without(|node| {
+        evidence
+            .response_of(node.id)
+            .is_some_and(has_failed_replica)
+    });
     let mut spans_sites = true;
     for site in sites {
         let local = voters().filter(|node| node.site == *site).count();
-        let remaining = voters()
-            .filter(|node| node.site != *site && node.state == NodeState::Up)
-            .filter(|node| {
-                !evidence
-                    .response_of(node.id)
-                    .is_some_and(has_failed_replica)
-            })
-            .count();
-        spans_sites &= local * 2 <= total;
-        if remaining * 2 <= total {
+        spans_sites &= !quorum::is_majority(local, total);
+        let after = current.without(|node| node.site == *site);
+        if !after.has_quorum() {
+            let remaining = after.serving_voters().count();
             let text = format!(
                 "the loss of site {site} would leave {remaining} of {total} voters, which is not a \
                  quorum"
             );
             findings.add(status, text);
+        } else if after.place(profile).is_err() {
+            // Either the topology is a deliberate choice, or another check reports the cause.
+            let text = format!(
+                "the loss of site {site} would stop writes with profile {}",
+                profile.name
+            );
+            findings.add(HealthStatus::Ok, text);
         }
     }
     spans_sites

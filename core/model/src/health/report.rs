@@ -192,9 +192,11 @@ pub struct WhatIf {
     /// The data that repair would rebuild elsewhere to meet the durability target if no lost
     /// component returned.
     pub rebuild: StripeTotals,
-    /// The number of bytes of `rebuild` that would be rebuilt immediately, because one more failure
+    /// The number of bytes of `rebuild` that would be rebuilt first, because one more failure
     /// could make them unreadable.
     pub urgent_bytes: u64,
+    /// The least number of bytes of `rebuild` for which the remaining disks would have no space.
+    pub shortfall_bytes: u64,
     /// The number of bytes that the rebuild would transfer between sites.
     pub wan_bytes: u64,
     /// The estimated duration of the rebuild in seconds, at `rate_bytes_per_s`.

@@ -3,6 +3,7 @@
 //!
 //! - [`placement`] chooses the volumes for the shards of a stripe.
 //! - [`survival`] determines which failures a set of persisted shards survives.
+//! - [`availability`] determines whether writes succeed after failures.
 //! - [`plan`] determines what a profile can guarantee on a topology before any data is written.
 //! - [`removal`] determines which guarantees are lost with a node or volume.
 //!
@@ -13,6 +14,7 @@
 //! - Node and volume IDs are never reused.
 //! - A node stores shards either on disks or in object storage, and so does a site.
 
+pub mod availability;
 pub mod placement;
 pub mod plan;
 pub mod profile;

@@ -39,13 +39,19 @@ impl VoterLimits {
     }
 }
 
+/// Returns whether `count` of `total` voters form a quorum.
+pub fn is_majority(count: usize, total: usize) -> bool {
+    count * 2 > total
+}
+
 /// Returns whether a quorum survives `failures`, whichever of the candidates in each site vote.
 pub fn survives(candidates: &[usize], failures: Failures) -> bool {
     VoterLimits::for_candidates(candidates).is_some_and(|limits| {
         let mut voters: Vec<usize> = limits.voters_max(candidates).collect();
         voters.sort_unstable();
         let in_failed_sites: usize = voters.iter().rev().take(failures.sites.into()).sum();
-        in_failed_sites + usize::from(failures.nodes) <= limits.total / 2
+        let failed = in_failed_sites + usize::from(failures.nodes);
+        is_majority(limits.total.saturating_sub(failed), limits.total)
     })
 }
 

@@ -133,6 +133,7 @@ function renderSimulationResult(result) {
             `${formatBytes(rebuild.shard_bytes)} in ${formatCount(rebuild.stripes, "stripe")}`,
           ),
           renderDefinition("Urgent", formatBytes(result.urgent_bytes)),
+          renderDefinition("Missing space", formatBytes(result.shortfall_bytes)),
           renderDefinition("Between sites", formatBytes(result.wan_bytes)),
           renderDefinition(
             "Duration",

@@ -311,6 +311,7 @@ pub fn what_if(scenario: FailureScenario) -> WhatIf {
         }],
         rebuild: stripe_totals(3),
         urgent_bytes: 4,
+        shortfall_bytes: 9,
         wan_bytes: 5,
         single_providers: vec!["cloud".parse().expect("a site name")],
         repair_s: Some(6),
