@@ -49,6 +49,7 @@ use crate::{
     identity::IdentityFile,
     object_store::IfUnused,
     ops::{OpsServer, OpsState},
+    optional,
     quarantine::QuarantineDirectory,
     stop_signals::StopSignals,
     telemetry, volumes,
@@ -292,7 +293,6 @@ pub async fn run(config: Config) -> anyhow::Result<ExitReason> {
     let descriptor_limit = descriptors::raise_limit();
     let credentials = credentials::load(&config)?;
     check_network(&config)?;
-    let authenticator = crate::console::authenticator(&config)?;
     let cluster = credentials.cluster();
     volumes::check(&config, cluster)?;
     let keys = load_keys(&config, cluster)?;
@@ -337,14 +337,9 @@ pub async fn run(config: Config) -> anyhow::Result<ExitReason> {
         .await
         .with_context(|| format!("cannot listen on {}", config.listen))?;
     let ops_server = OpsServer::starting(metrics.clone());
-    if let Some(listen) = config.ops_listen {
-        let ops_server = ops_server.clone();
-        tokio::spawn(async move {
-            if let Err(error) = ops_server.serve(listen).await {
-                tracing::error!(%error, "operations endpoint is unavailable");
-            }
-        });
-    }
+    let ops_task = config
+        .ops_listen
+        .map(|listen| tokio::spawn(ops_server.clone().serve(listen)));
     let volumes_config = config.clone();
     let volumes_identity = identity.clone();
     let volumes_env = env.clone();
@@ -412,7 +407,25 @@ pub async fn run(config: Config) -> anyhow::Result<ExitReason> {
         healing_config,
     );
     tokio::spawn(prefetch_member_addresses(node.clone()));
-    crate::site_cache::start(&node, &config)?;
+    optional::store(
+        &node,
+        ErrorCode::ComponentFailed,
+        crate::site_cache::start(&node, &config),
+    );
+    if let Some(task) = ops_task {
+        let node = node.clone();
+        tokio::spawn(async move {
+            if let Ok(Err(error)) = task.await {
+                optional::report_failure(&node, ErrorCode::ComponentFailed, &error);
+            }
+        });
+    }
+    let authenticator = crate::console::authenticator(&config).or_else(|error| {
+        optional::report_failure(&node, ErrorCode::ComponentFailed, &error.into());
+        let mut without_token = config.clone();
+        without_token.console_access.token_file = None;
+        crate::console::authenticator(&without_token)
+    })?;
     node.set_packing(config.packing.clone(), keys.clone());
     node.add_warning_source(Arc::new(move || {
         descriptor_budget
@@ -434,7 +447,7 @@ pub async fn run(config: Config) -> anyhow::Result<ExitReason> {
         keys.clone(),
         signer.clone(),
         crate::weak_settings::find(&config, faults.is_some()),
-    )?;
+    );
     peer.attach(&service);
 
     let local_target = Target {

@@ -19,7 +19,7 @@ use pacsvault_security::{checkpoint::Checkpoint, oidc::Verifier};
 use pacsvault_service::{Dispatcher, Node};
 use pacsvault_transport::CertificateSigner;
 
-use crate::{config::Config, isolation, queue};
+use crate::{config::Config, isolation, optional, queue};
 
 /// Verifies OIDC tokens and signs audit log checkpoints for the governance layer.
 struct NodeTrustProvider {
@@ -60,14 +60,14 @@ pub fn start(
     keys: Arc<Keys>,
     signer: Arc<CertificateSigner>,
     weak_settings: Vec<WeakSetting>,
-) -> anyhow::Result<Arc<dyn Service>> {
-    let isolation = isolation::start(config, node.clone(), &env, peer.clone())?;
+) -> Arc<dyn Service> {
+    let isolation = isolation::start(config, node.clone(), &env, peer.clone());
     let replica_node = node.clone();
     let volumes = node.volumes().clone();
     let governance = Governance::new(GovernanceParts {
         name: config.name.clone(),
-        isolation: Some(isolation),
-        queue: Some(queue::open(config, &env)?),
+        isolation: optional::store(node, ErrorCode::ComponentFailed, isolation),
+        queue: optional::store(node, ErrorCode::QueueUnavailable, queue::open(config, &env)),
         env: env.clone(),
         service: Arc::new(Dispatcher(node.clone())),
         replica: Box::new(move || replica_node.replica()),
@@ -94,5 +94,5 @@ pub fn start(
     env.spawn(Box::pin(
         governance.clone().record_failures(listener_failures),
     ));
-    Ok(Arc::new(Guard(governance)))
+    Arc::new(Guard(governance))
 }

@@ -24,6 +24,7 @@ pub mod object_store;
 pub mod ok_to_stop;
 pub mod ops;
 mod ops_connections;
+mod optional;
 pub mod quarantine;
 mod queue;
 pub mod recover_catalog;

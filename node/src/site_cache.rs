@@ -13,8 +13,7 @@ use crate::config::Config;
 
 const DIRECTORY: &str = "site-cache";
 
-/// Starts the cache or, if it is disabled, removes its files. The node must not start while such
-/// files remain, because it would confirm erasures without sweeping them.
+/// Starts the cache or, if it is disabled, removes its files, which no erasure would sweep.
 pub(crate) fn start(node: &Node, config: &Config) -> anyhow::Result<()> {
     let path = config.data_dir.join(DIRECTORY);
     if config.site_cache.is_none() && !path.is_symlink() && !path.try_exists()? {

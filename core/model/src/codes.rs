@@ -153,6 +153,7 @@ error_codes! {
     Unhealthy = "PV-UNHEALTHY",
     ActiveWarnings = "PV-ACTIVE-WARNINGS",
     ClockSkew = "PV-CLOCK-SKEW",
+    ComponentFailed = "PV-COMPONENT-FAILED",
     DataDirFull = "PV-DATA-DIR-FULL",
     DiskStalled = "PV-DISK-STALLED",
     TooManyOpenFiles = "PV-TOO-MANY-OPEN-FILES",

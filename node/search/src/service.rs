@@ -12,7 +12,7 @@
 use std::{
     fs,
     path::{Path, PathBuf},
-    sync::Arc,
+    sync::{Arc, atomic::Ordering},
     time::Duration,
 };
 
@@ -177,7 +177,11 @@ impl SearchDatabase {
         let mut active = None;
         let mut pending = None;
         loop {
-            if let Err(reason) = self.update_once(&replica, &mut active, &mut pending).await {
+            let result = self.update_once(&replica, &mut active, &mut pending).await;
+            self.monitor
+                .has_failed
+                .store(result.is_err(), Ordering::Relaxed);
+            if let Err(reason) = result {
                 tracing::warn!(reason = %reason, "search database failed; reopening it");
                 active = None;
                 pending = None;

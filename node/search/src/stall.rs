@@ -4,7 +4,10 @@ use std::{
     fs::File,
     io::{self, Write},
     path::{Path, PathBuf},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{
+        Arc, Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicBool, Ordering},
+    },
 };
 
 use pacsvault_model::ids::{LogIndex, NodeName};
@@ -25,6 +28,8 @@ pub struct SearchMonitor {
     dir: PathBuf,
     disk: StallDetector,
     indexer: Mutex<IndexerProgress>,
+    /// Whether the last attempt to open or update the database has failed.
+    pub(crate) has_failed: AtomicBool,
 }
 
 #[derive(Default)]
@@ -39,6 +44,7 @@ impl SearchMonitor {
             dir,
             disk: StallDetector::default(),
             indexer: Mutex::default(),
+            has_failed: AtomicBool::new(false),
         })
     }
 
@@ -92,6 +98,11 @@ impl SearchMonitor {
                           resume automatically when the disk responds";
             return Some(Warning::new(ErrorCode::DiskStalled, message, action));
         }
+        let action = format!("check the node's log, and the free space and the disk of {dir}");
+        if self.has_failed.load(Ordering::Relaxed) {
+            let message = format!("{name} cannot open or update its search database");
+            return Some(Warning::new(ErrorCode::SearchFailed, message, action));
+        }
         let indexer = self.indexer();
         let behind_at = indexer
             .behind_at
@@ -100,7 +111,6 @@ impl SearchMonitor {
             "the search database of {name} has not advanced beyond log entry {behind_at}, so \
              searches on this node can fail or omit recent studies"
         );
-        let action = format!("check the node's log, and the free space and the disk of {dir}");
         Some(Warning::new(ErrorCode::SearchFailed, message, action))
     }
 

@@ -179,7 +179,14 @@ impl Node {
     /// Starts this node's part of the site cache on `disk`. Call it before the node serves requests.
     /// Only the first call has an effect.
     pub fn set_site_cache(&self, config: CacheConfig, disk: Arc<dyn Disk>) {
-        self.sweeper.set_cache(self.cache.start(config, disk));
+        let cache = self.cache.start(config, disk);
+        self.sweeper.set_cache(cache.clone());
+        self.add_warning_source(Arc::new(move || Vec::from_iter(cache.warning())));
+    }
+
+    /// Keeps all erasures pending, because a store cannot be opened for the given reason.
+    pub fn add_unopened_store(&self, reason: String) {
+        self.sweeper.unopened().push(reason);
     }
 
     /// Makes a cluster that this node initializes start without a stored policy, and therefore

@@ -313,6 +313,9 @@ async fn check_no_local_backlog(client: &Client, node: &Node) -> Result<(), Requ
             ErrorCode::QueuePending | ErrorCode::QueueQuarantined => {
                 Some("queued or quarantined instances; review them with `pacsvault queue list`")
             }
+            ErrorCode::QueueUnavailable => {
+                Some("a failed queue that may contain instances; check the disk of its data_dir")
+            }
             ErrorCode::AuditBacklog => {
                 Some("audit records that are not in the audit log; wait until it has merged them")
             }

@@ -354,6 +354,45 @@ fn port_or_directory_in_use_prevents_startup() -> anyhow::Result<()> {
 }
 
 #[test]
+fn node_reports_failed_optional_components_instead_of_stopping() -> anyhow::Result<()> {
+    TestCluster::prepare(TMP, 1, 1)?.run(|cluster| {
+        cluster.processes.start(|_| true)?;
+        cluster.initialize()?;
+        cluster.processes.kill(|_| true)?;
+        cluster
+            .processes
+            .append_config("[console]\ntoken_file = \"absent.token\"\n")?;
+        let data_dir = cluster.processes.nodes[0]
+            .config_path
+            .with_file_name("data");
+        for name in ["isolation", "queue", "site-cache"] {
+            let path = data_dir.join(name);
+            if path.exists() {
+                fs::remove_dir_all(&path)?;
+            }
+            std::os::unix::fs::symlink("unmounted", path)?;
+        }
+        cluster.processes.start(|_| true)?;
+        cluster.wait_until_ready(WAIT_TIMEOUT)?;
+        let status = cluster
+            .processes
+            .admin()
+            .args(["status", "--json"])
+            .output()?;
+        ensure_contains(
+            &String::from_utf8(status.stdout)?,
+            &[
+                "PV-COMPONENT-FAILED",
+                "absent.token",
+                "data/isolation",
+                "data/queue",
+                "data/site-cache",
+            ],
+        )
+    })
+}
+
+#[test]
 fn check_config_finds_a_typo_without_certificates() -> anyhow::Result<()> {
     let cluster = TestCluster::prepare(TMP, 3, 1)?;
     let processes = &cluster.processes;

@@ -79,6 +79,8 @@ pub(crate) struct ErasureSweeper {
     search: OnceLock<Arc<dyn Search>>,
     /// The stores that are being swept or whose last sweep failed.
     activity: Mutex<BTreeMap<Store, Activity>>,
+    /// The reason for each store that could not be opened.
+    unopened: Mutex<Vec<String>>,
 }
 
 impl ErasureSweeper {
@@ -98,12 +100,17 @@ impl ErasureSweeper {
             cache: OnceLock::new(),
             search: OnceLock::new(),
             activity: Mutex::default(),
+            unopened: Mutex::default(),
         }
     }
 
     /// Includes the site cache in the sweeps. Only the first call has an effect.
     pub(crate) fn set_cache(&self, cache: Arc<SiteCache>) {
         let _ = self.cache.set(cache);
+    }
+
+    pub(crate) fn unopened(&self) -> MutexGuard<'_, Vec<String>> {
+        self.unopened.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Includes the search database in the sweeps. Only the first call has an effect.
@@ -183,6 +190,13 @@ impl ErasureSweeper {
                 detail,
             });
         }
+        locations.extend(self.unopened().iter().map(|reason| v1::ErasureLocation {
+            kind: ErasureLocationKind::Node.into(),
+            node: self.name.to_string(),
+            name: String::new(),
+            state: ErasureLocationState::Pending.into(),
+            detail: reason.clone(),
+        }));
         Ok(v1::GetSweepStatusResponse { locations })
     }
 

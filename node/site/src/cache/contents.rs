@@ -9,6 +9,7 @@
 use std::{
     collections::BTreeMap,
     sync::{Arc, Mutex},
+    time::Duration,
 };
 
 use pacsvault_catalog::{erasure, objects, packs};
@@ -24,7 +25,7 @@ use pacsvault_model::{
 };
 use pacsvault_ports::{
     env::blocking,
-    peer::{RequestError, ShardData},
+    peer::{ErrorCode, RequestError, ShardData, Warning},
 };
 
 use crate::cache::{
@@ -32,6 +33,9 @@ use crate::cache::{
     store::{Store, Writer},
     unavailable,
 };
+
+/// How long a failure is reported. A later success proves little, because it may not write anything.
+const WARNING_DURATION: Duration = Duration::from_secs(600);
 
 /// How much of a study is in the site.
 #[derive(Default)]
@@ -51,6 +55,8 @@ pub(crate) struct Contents {
     writer: Arc<tokio::sync::Mutex<Option<Writer>>>,
     /// The latest erasure whose data is gone. It is not stored, because every start sweeps again.
     swept: Mutex<ErasurePoint>,
+    /// The latest failure to change the files, and the time until which it is reported.
+    failure: Mutex<Option<(String, Duration)>>,
 }
 
 impl Contents {
@@ -61,6 +67,7 @@ impl Contents {
             size_bytes,
             writer: Arc::default(),
             swept: Mutex::default(),
+            failure: Mutex::default(),
         })
     }
 
@@ -191,9 +198,25 @@ impl Contents {
             };
             work(&contents, slot.insert(writer))
         };
-        blocking(self.host.env.as_ref(), job)
+        let result = blocking(self.host.env.as_ref(), job)
             .await
-            .ok_or_else(shutting_down)?
+            .ok_or_else(shutting_down)?;
+        if let Err(error) = &result
+            && error.code == ErrorCode::Unavailable
+        {
+            *lock(&self.failure) = Some((
+                error.message.clone(),
+                self.host.env.now().0 + WARNING_DURATION,
+            ));
+        }
+        result
+    }
+
+    pub(crate) fn warning(&self) -> Option<Warning> {
+        let (message, until) = lock(&self.failure).clone()?;
+        let action = "check the disk of the site-cache directory";
+        (self.host.env.now().0 < until)
+            .then(|| Warning::new(ErrorCode::ComponentFailed, message, action))
     }
 }
 

@@ -22,7 +22,7 @@ use pacsvault_ports::{
     disk::Disk,
     env::{blocking, tick, timeout},
     peer::{
-        Class, ErrorCode, GetShard, OfferShards, ReportStudyUse, RequestError, ShardData,
+        Class, ErrorCode, GetShard, OfferShards, ReportStudyUse, RequestError, ShardData, Warning,
         parse_study,
     },
 };
@@ -201,6 +201,11 @@ impl SiteCache {
             misses: self.misses.load(Ordering::Relaxed),
             error: String::new(),
         }
+    }
+
+    /// Returns a warning if a change of the files has failed recently.
+    pub fn warning(&self) -> Option<Warning> {
+        self.contents.warning()
     }
 
     /// Removes the data of all erasures that the local replica has applied.
