@@ -17,6 +17,11 @@ fn site_cache_follows_changes_to_studies() -> anyhow::Result<()> {
     run_script("site_cache.py")
 }
 
+#[test]
+fn queue_of_a_removed_site_is_recoverable() -> anyhow::Result<()> {
+    run_script("removed_site.py")
+}
+
 fn run_script(name: &str) -> anyhow::Result<()> {
     let tools = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/tests/tools");
     let status = Command::new(python()?)

@@ -7,6 +7,7 @@
 //! - No registration is sent after the deregistration.
 
 use std::{
+    collections::BTreeMap,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
@@ -14,8 +15,8 @@ use std::{
 use futures::future::join_all;
 use pacsvault_coordinator::{Coordinator, Operation};
 use pacsvault_model::{
-    ids::{SiteName, WallMillis},
-    layout::{Layout, NodeState},
+    ids::{NodeName, SiteName, WallMillis},
+    layout::{Layout, Node, NodeState},
     wire::v1::{self, RegistrationChange},
 };
 use pacsvault_ports::{
@@ -37,6 +38,9 @@ const PAUSE_MIN: Duration = Duration::from_millis(250);
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long an isolation that has ended keeps the gateway ready, until heartbeats report the leader.
 const RECONNECTION_GRACE: Duration = Duration::from_secs(6);
+
+/// How often the removed nodes of this site are asked for their queued instances.
+const REMOVED_NODE_INTERVAL: Duration = Duration::from_secs(15);
 
 /// The identity and the dependencies of a [`GatewayMonitor`].
 pub struct GatewayOptions {
@@ -83,6 +87,8 @@ struct State {
     transfers: Option<Readiness>,
     /// The reason why the catalog rejected the last registration.
     registration_error: Option<RequestError>,
+    /// The number of queued instances that each removed node has last reported.
+    stranded: BTreeMap<NodeName, u64>,
     is_stopping: bool,
 }
 
@@ -149,6 +155,7 @@ impl GatewayMonitor {
     pub async fn run(self: Arc<Self>) {
         let env = self.options.env.clone();
         let mut next_round = Duration::ZERO;
+        let mut next_removed_round = Duration::ZERO;
         loop {
             // This waits only until the first layout has been fetched.
             let layout = timeout(
@@ -179,6 +186,12 @@ impl GatewayMonitor {
             let heartbeat = self.heartbeat();
             for target in self.targets() {
                 env.spawn(Box::pin(self.clone().report_to(target, heartbeat.clone())));
+            }
+            if env.now().0 >= next_removed_round {
+                next_removed_round = env.now().0 + REMOVED_NODE_INTERVAL;
+                for node in self.removed_nodes() {
+                    env.spawn(Box::pin(self.clone().check_removed_node(node)));
+                }
             }
             env.sleep(PAUSE_MIN).await;
             let remaining = next_round.saturating_sub(env.now().0);
@@ -229,6 +242,36 @@ impl GatewayMonitor {
             .collect()
     }
 
+    /// Returns the removed nodes of this site whose addresses no member has taken over.
+    fn removed_nodes(&self) -> Vec<Node> {
+        let members = self.targets();
+        let layout = self.state().layout.clone();
+        layout
+            .iter()
+            .flat_map(|layout| layout.nodes.values())
+            .filter(|node| Some(&node.site) == self.options.site.as_ref())
+            .filter(|node| members.iter().all(|member| member.address != node.address))
+            .cloned()
+            .collect()
+    }
+
+    /// A site that is cut off cannot know that it was removed, and continues to queue instances. The
+    /// cluster no longer trusts its nodes, so only an operator can recover those instances.
+    async fn check_removed_node(self: Arc<Self>, node: Node) {
+        let target = Target {
+            address: node.address,
+            name: Some(node.name.clone()),
+        };
+        if let Ok(response) = self
+            .send(&target, &self.heartbeat(), RegistrationChange::Unspecified)
+            .await
+        {
+            self.state()
+                .stranded
+                .insert(node.name, response.queued_instances);
+        }
+    }
+
     fn evidence(&self) -> v1::ProcessEvidence {
         let options = &self.options;
         let site = options.site.as_ref().map_or("", SiteName::as_str);
@@ -243,6 +286,13 @@ impl GatewayMonitor {
         let readiness = self.readiness();
         let state = self.state();
         let mut warnings = state.local.warnings.clone();
+        for (node, count) in state.stranded.iter().filter(|(_, count)| **count > 0) {
+            warnings.push(Warning::new(
+                ErrorCode::QueuePending,
+                format!("queued instances that cannot be forwarded from the removed node {node}: {count}"),
+                "do not erase the node; see docs/runbooks/queued-instances.md",
+            ));
+        }
         // The nodes report missing recovery shares, and a gateway's keyring is not affected by them.
         let key_warnings = options.coordinator.keys().warnings().into_iter();
         warnings.extend(key_warnings.filter(|warning| warning.code != ErrorCode::KeysNotExported));
