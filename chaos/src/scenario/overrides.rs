@@ -270,6 +270,7 @@ fn apply_healing_trial(trial: HealingTrial, scenario: &mut Scenario) {
         }
         HealingTrial::CorruptChunks | HealingTrial::PausedRepair => scenario.packing.disable(),
         HealingTrial::FullDisks => {
+            scenario.gc_interval = Duration::from_secs(3_600);
             scenario.packing.disable();
             scenario.tuning.segment_bytes = 64 << 10;
             scenario.tuning.capacity_bytes = 4 << 20;

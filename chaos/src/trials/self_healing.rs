@@ -213,8 +213,30 @@ impl Trial<'_> {
         if used_percent > 80 {
             self.instances.pop();
         }
+        if used_percent < 70 {
+            // The rebuilt shards must make room again when the site returns.
+            let mut number = 0;
+            while self.try_write(number).await.is_ok() {
+                number += 1;
+            }
+            self.start(&stopped);
+            return self
+                .wait_until(
+                    "writes do not resume after the site has returned",
+                    async || self.try_write(number).await,
+                )
+                .await;
+        }
         self.start(&stopped);
         Ok(())
+    }
+
+    async fn try_write(&self, number: usize) -> Result<(), String> {
+        let key = format!("main/1.5/1.6/1.7.{number}")
+            .parse()
+            .expect("a valid key");
+        let write = Instance::write(self.workload, &self.client, key, vec![0; 90_000].into());
+        write.await.map(drop).map_err(|error| error.to_string())
     }
 
     async fn reboot_during_packing(&mut self) -> Result<(), String> {

@@ -172,7 +172,7 @@ pub fn check_repair_write(caller: &Principal) -> Result<(), Error> {
         | Principal::Operator(name)
         | Principal::Auditor(name)
         | Principal::Backup(name) => Err(Error::denied(format!(
-            "{name} cannot write to the space reserved for repair; only nodes can"
+            "{name} cannot write repaired shards; only nodes can"
         ))),
     }
 }

@@ -15,6 +15,7 @@ use pacsvault_catalog::{audit_batches, feed, object_lock, packs, retention, stat
 use pacsvault_model::{
     catalog::command::GovernanceCommand,
     ids::{LogIndex, ObjectScope, WallMillis},
+    layout::VolumeState,
 };
 use pacsvault_ports::{env::tick, peer::check_outcomes};
 
@@ -30,6 +31,10 @@ const FOLLOWER_TAKEOVER_POLLS: u32 = 5;
 
 /// How often the retention clock advances when no purge or object lock expiry is due sooner.
 const IDLE_TICK_INTERVAL: Duration = Duration::from_secs(600);
+
+/// Replaces [`IDLE_TICK_INTERVAL`] while a volume is full. Stale copies are deleted only after catalog
+/// time has advanced, and a cluster that rejects writes has no other log entries.
+const FULL_VOLUME_TICK_INTERVAL: Duration = Duration::from_secs(20);
 
 #[derive(Default)]
 struct MaintenanceProgress {
@@ -168,7 +173,17 @@ async fn advance_clock(
     let is_deadline_reached = deadlines
         .into_iter()
         .any(|(deadline, now_millis)| deadline.is_some_and(|deadline| deadline.0 <= now_millis));
-    if is_requeuing || is_deadline_reached || elapsed >= IDLE_TICK_INTERVAL {
+    let has_full_volume = node
+        .layout()?
+        .volumes
+        .values()
+        .any(|volume| volume.state == VolumeState::ReadOnly);
+    let interval = if has_full_volume {
+        FULL_VOLUME_TICK_INTERVAL
+    } else {
+        IDLE_TICK_INTERVAL
+    };
+    if is_requeuing || is_deadline_reached || elapsed >= interval {
         let replica = node.replica()?;
         check_outcomes(
             &replica

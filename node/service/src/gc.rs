@@ -109,6 +109,10 @@ const VERIFY_TIMEOUT: Duration = Duration::from_secs(5);
 /// includes a margin because catalog time lags behind real time.
 const STALE_RECHECK_DELAY: Duration = Duration::from_millis(RELOCATE_WINDOW_MILLIS + 15_000);
 
+/// The pause between passes while a volume is full, because its stale copies may be all that stops
+/// writes. A long pass extends it, so that passes take at most a tenth of the time.
+const FULL_VOLUME_PAUSE: Duration = Duration::from_secs(20);
+
 /// The decision for one shard on one volume.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Disposition {
@@ -233,12 +237,14 @@ impl GarbageCollector {
     /// a drain or rebalance.
     pub(crate) async fn run(&self, interval: Duration) {
         let mut pause = interval;
+        let mut full_volume_pause = FULL_VOLUME_PAUSE;
         let mut purge_count = 0;
         let mut release_cursors = BTreeMap::new();
         loop {
             purge_count = self
-                .wait_for_next_pass(pause, purge_count, &mut release_cursors)
+                .wait_for_next_pass(pause, full_volume_pause, purge_count, &mut release_cursors)
                 .await;
+            let started_at = self.env.now().0;
             let mut freed = 0;
             for (_, local_volume) in self.volumes.iter() {
                 match self.collect_volume(local_volume).await {
@@ -252,6 +258,8 @@ impl GarbageCollector {
                     }
                 }
             }
+            full_volume_pause =
+                FULL_VOLUME_PAUSE.max(9 * self.env.now().0.saturating_sub(started_at));
             pause = next_pause(
                 interval,
                 pause,
@@ -269,18 +277,25 @@ impl GarbageCollector {
     async fn wait_for_next_pass(
         &self,
         mut pause: Duration,
+        mut full_volume_pause: Duration,
         last_purge_count: u64,
         release_cursors: &mut BTreeMap<VolumeId, LogIndex>,
     ) -> u64 {
         loop {
             self.env.sleep(pause.min(POLL_INTERVAL)).await;
             pause = pause.saturating_sub(POLL_INTERVAL);
+            full_volume_pause = full_volume_pause.saturating_sub(POLL_INTERVAL);
+            let needs_space = full_volume_pause.is_zero()
+                && self
+                    .volumes
+                    .iter()
+                    .any(|(_, local)| local.volume.status().state == VolumeState::ReadOnly);
             let state = self
                 .replica
                 .get()
                 .and_then(|replica| state::state(replica.view().as_ref()).ok());
             let current_purge_count = state.map_or(last_purge_count, |state| state.purges);
-            if pause.is_zero() || current_purge_count != last_purge_count {
+            if pause.is_zero() || needs_space || current_purge_count != last_purge_count {
                 return current_purge_count;
             }
             for (_, local_volume) in self.volumes.iter() {

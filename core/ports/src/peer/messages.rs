@@ -23,7 +23,7 @@ pub struct PutShard {
     pub header: ShardHeader,
     /// The shard's content, which is `header.shard_bytes()` long.
     pub data: Bytes,
-    /// Whether the write is part of a repair, and can therefore use the space reserved for repair.
+    /// Whether the write is part of a repair, which has its own limit on the use of space.
     /// Only nodes can set this.
     pub repair: bool,
 }
