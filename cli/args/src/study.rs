@@ -19,7 +19,7 @@ pub enum Study {
     /// Store DICOM files
     ///
     /// Each file is stored under the UIDs in its header, and is durable when its line is printed. A
-    /// file that is already stored with the required redundancy is not sent again. A file with
+    /// file that is already stored with the required redundancy is not duplicated. A file with
     /// known UIDs but different content becomes a new version, with a warning. This requires the
     /// curator role, and is not possible while a legal hold or retention date protects the study.
     ///

@@ -11,8 +11,8 @@
 //!   returns the error instead.
 //! - Files with the same key are stored one after another in the order in which they were found, so
 //!   the last one becomes the current version. Storing all of them again changes nothing.
-//! - A file is reported as already stored only if the leader has confirmed it, and it gets a new
-//!   receipt.
+//! - A file is reported as already stored only if the leader and the volumes have confirmed it, and
+//!   it gets a new receipt.
 //! - A rejection note is applied before it is stored. A note that cannot be applied is not stored,
 //!   because it would suggest that its instances are hidden.
 
@@ -39,7 +39,7 @@ use pacsvault_dicom::{
     rejection_note::{self, RejectionNote},
 };
 use pacsvault_model::{
-    catalog::identity::reason_name,
+    catalog::{CommittedVersion, identity::reason_name},
     ids::{
         self, BucketName, Digest, ObjectKey, ObjectLocation, ProfileName, StudyItem, Uid,
         VersionNumber,
@@ -633,6 +633,8 @@ impl UploadContext<'_> {
                 KeyPosition::Intermediate => {}
                 KeyPosition::Last => return None,
             }
+        } else if !self.is_on_volumes(&committed).await {
+            return None;
         }
         let (receipt, signed_receipt) = self
             .client
@@ -660,6 +662,21 @@ impl UploadContext<'_> {
             ExistingContent::BelowTarget
         };
         Some(existing)
+    }
+
+    /// Returns whether the volumes confirm `version`. Only a direct client can ask them. Any other
+    /// sends the file, and its node then makes the same check.
+    async fn is_on_volumes(&self, version: &CommittedVersion) -> bool {
+        if self.client.mode() != Mode::Direct {
+            return false;
+        }
+        let checked = self
+            .client
+            .coordinator()
+            .check_stored(version.clone())
+            .await;
+        checked
+            .is_ok_and(|checked| !checked.is_contradicted && !checked.version.durability.is_empty())
     }
 
     /// Writes the file, unless it has been stored in a pack.
