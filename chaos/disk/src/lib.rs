@@ -855,7 +855,7 @@ impl DiskFile for FileHandle {
         self.write_at(offset, &[&zeros])
     }
 
-    fn is_unlinked(&self) -> bool {
+    fn is_destroyed(&self) -> bool {
         let state = self.disk.state();
         !state.dead
             && !state

@@ -167,8 +167,8 @@ impl CheckedDisk {
 }
 
 impl DiskFile for CheckedFile {
-    fn is_unlinked(&self) -> bool {
-        self.file.is_unlinked()
+    fn is_destroyed(&self) -> bool {
+        self.file.is_destroyed()
     }
 
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
@@ -271,8 +271,8 @@ impl DiskFile for SyncSkippingFile {
         Ok(())
     }
 
-    fn is_unlinked(&self) -> bool {
-        self.0.is_unlinked()
+    fn is_destroyed(&self) -> bool {
+        self.0.is_destroyed()
     }
 
     fn len(&self) -> io::Result<u64> {

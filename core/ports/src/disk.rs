@@ -56,9 +56,9 @@ pub trait DiskFile: Send + Sync {
     fn hole_bytes(&self) -> io::Result<u64> {
         Ok(0)
     }
-    /// Returns whether the file has been deleted. It can then still be read, written and synced, but
-    /// its contents are lost when it is closed.
-    fn is_unlinked(&self) -> bool;
+    /// Returns whether the file has been deleted or truncated while it was open. Writes and syncs
+    /// then still succeed, but a restart would not find their data.
+    fn is_destroyed(&self) -> bool;
     /// Returns the length of the file in bytes.
     fn len(&self) -> io::Result<u64>;
     fn is_empty(&self) -> io::Result<bool> {

@@ -83,6 +83,8 @@ struct OpenFile {
     /// A second handle to the file, opened with `O_DIRECT`. It is `None` if direct I/O is disabled
     /// or unsupported.
     direct: Option<File>,
+    /// The length of the file when it was opened. No operation shortens a file.
+    initial_len: u64,
 }
 
 /// Returns a function that adds the failed step and the path to an error.
@@ -151,6 +153,7 @@ impl FileDisk {
         };
         Ok(Arc::new(OpenFile {
             shared: self.shared.clone(),
+            initial_len: file.metadata()?.len(),
             file,
             direct,
         }))
@@ -398,10 +401,10 @@ impl DiskFile for OpenFile {
         Ok(metadata.len().saturating_sub(allocated_bytes))
     }
 
-    fn is_unlinked(&self) -> bool {
+    fn is_destroyed(&self) -> bool {
         self.file
             .metadata()
-            .is_ok_and(|metadata| metadata.nlink() == 0)
+            .is_ok_and(|metadata| metadata.nlink() == 0 || metadata.len() < self.initial_len)
     }
 
     fn len(&self) -> io::Result<u64> {

@@ -71,11 +71,11 @@ impl Health {
         let file_of = |sequence| Some(index.read().segments.get(sequence)?.file.clone());
         // The volume removes a segment from the index before it deletes the file itself.
         let is_deleted = |sequence| {
-            file_of(sequence).is_some_and(|file| file.is_unlinked()) && file_of(sequence).is_some()
+            file_of(sequence).is_some_and(|file| file.is_destroyed()) && file_of(sequence).is_some()
         };
-        if self.identity_file.is_unlinked() || sequences.iter().any(is_deleted) {
+        if self.identity_file.is_destroyed() || sequences.iter().any(is_deleted) {
             return Err(self.poison_in_memory(
-                "its files were deleted; keep the node running until repair has finished",
+                "its files were deleted or truncated; keep the node running until repair has finished",
             ));
         }
         Ok(())

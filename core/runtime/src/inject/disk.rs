@@ -158,8 +158,8 @@ impl DiskFile for FaultyFile {
         self.inner.hole_bytes()
     }
 
-    fn is_unlinked(&self) -> bool {
-        self.inner.is_unlinked()
+    fn is_destroyed(&self) -> bool {
+        self.inner.is_destroyed()
     }
 
     fn len(&self) -> io::Result<u64> {

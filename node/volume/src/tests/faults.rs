@@ -236,6 +236,22 @@ fn deleted_file_fences_the_volume() {
 }
 
 #[test]
+fn truncated_segment_fences_the_volume() {
+    let dir = tempfile::tempdir().unwrap();
+    let disk = Arc::new(crate::FileDisk::open(dir.path(), Default::default()).unwrap());
+    Store::format(&*disk, &identity()).unwrap();
+    let (store, _) = Store::open(disk.clone(), &owner(), options(1)).unwrap();
+    put(&store, 1, 100).unwrap();
+    for name in disk.list_files().unwrap() {
+        if name.starts_with("seg-") {
+            std::fs::write(dir.path().join(name), []).unwrap();
+        }
+    }
+    assert!(put(&store, 2, 100).is_err());
+    assert_eq!(store.status().state, VolumeState::Fenced);
+}
+
+#[test]
 fn full_disk_rejects_writes_at_reserves() {
     let disk_options = pacsvault_simdisk::Options {
         capacity_bytes: 4 << 20,
