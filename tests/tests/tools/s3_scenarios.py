@@ -627,7 +627,7 @@ def locks():
     assert {"governance", "held"}.isdisjoint(
         entry["Key"]
         for entry in bucket.list_object_versions()["Versions"]
-        if entry["VersionId"] == locked[entry["Key"]]
+        if entry["VersionId"] == locked.get(entry["Key"])
     )
 
 
