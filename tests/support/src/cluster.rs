@@ -203,7 +203,16 @@ impl TestCluster {
                 Err(error) => Err(error.into()),
             },
         )?;
-        self.wait_until_ready(WAIT_TIMEOUT)
+        self.wait_until_ready(WAIT_TIMEOUT)?;
+        // The new voters are already listed in the joint configuration, which still needs the first
+        // node for its quorum.
+        self.wait_until(WAIT_TIMEOUT, "the change of voters to complete", || {
+            let statuses = self.statuses();
+            let last_log = statuses.values().map(|status| status.last_log).max();
+            Ok(statuses
+                .values()
+                .all(|status| Some(status.applied) == last_log))
+        })
     }
 
     /// Waits until every node is up, all nodes follow the same leader, and the cluster has enough
