@@ -17,7 +17,8 @@ const FILES: [&str; 7] = [
 ];
 /// Messages that are serialized with serde, because users edit them as TOML or read them in a
 /// backup.
-const SERDE_MESSAGES: [&str; 10] = [
+const SERDE_MESSAGES: [&str; 11] = [
+    "Setting",
     "Policy",
     "Oidc",
     "Grant",
@@ -40,6 +41,25 @@ const OMITTED_IF_UNSET: &[&str] = &[
     "TenantPolicy.max_sender_bytes_per_day",
     "TenantPolicy.soft_quota_bytes",
     "TenantPolicy.hard_quota_bytes",
+];
+
+/// The fields that are written with a unit, each with its name in TOML and JSON.
+const FIELDS_WITH_UNITS: &[(&str, &str)] = &[
+    ("Policy.max_staleness_s", "max_staleness"),
+    ("Oidc.mfa_max_age_s", "mfa_max_age"),
+    ("TenantPolicy.trash_retention_s", "trash_retention"),
+    ("TenantPolicy.cold_after_s", "cold_after"),
+    ("TenantPolicy.study_stable_after_s", "study_stable_after"),
+    ("TenantPolicy.feed_retention_s", "feed_retention"),
+    ("TenantPolicy.max_trash_bytes", "max_trash_size"),
+    (
+        "TenantPolicy.max_sender_bytes_per_day",
+        "max_sender_size_per_day",
+    ),
+    ("TenantPolicy.soft_quota_bytes", "soft_quota"),
+    ("TenantPolicy.hard_quota_bytes", "hard_quota"),
+    ("ColdRule.after_s", "after"),
+    ("ColdRule.older_than_s", "older_than"),
 ];
 
 fn main() -> Result<(), Box<dyn Error>> {
@@ -74,6 +94,20 @@ fn main() -> Result<(), Box<dyn Error>> {
     let builder = OMITTED_IF_UNSET.iter().fold(builder, |builder, field| {
         builder.field_attribute(field, skip_if_unset)
     });
+    let builder = FIELDS_WITH_UNITS
+        .iter()
+        .fold(builder, |builder, (field, name)| {
+            let unit = if field.ends_with("_s") {
+                "seconds"
+            } else {
+                "bytes"
+            };
+            let attribute = format!(
+                "#[serde(rename = {name:?}, serialize_with = \"crate::units::serialize_{unit}\", \
+                 deserialize_with = \"crate::units::deserialize_{unit}\")]"
+            );
+            builder.field_attribute(field, attribute)
+        });
     builder
         .build_client(generate_services)
         .build_server(generate_services)

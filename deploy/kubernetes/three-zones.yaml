@@ -329,7 +329,7 @@ spec:
 ---
 # Source: pacsvault/templates/nodes.yaml
 # The entry point for clients. It routes to any ready node, from which the client discovers the others.
-# Object store nodes are excluded, because they have no keyring.
+# Witnesses and object store nodes are excluded, because they have no keyring.
 apiVersion: v1
 kind: Service
 metadata:
@@ -368,6 +368,9 @@ spec:
         kubectl.kubernetes.io/default-container: controller
         pacsvault.io/controller.toml: |-
           revision = "319d0054247cbf84"
+          [cluster_config]
+          document = "{\"dicom\":{\"ae_title\":\"PACSVAULT\"},\"peers\":{}}"
+          manager = "helm"
           [[grants]]
           roles = ["reader","writer"]
           subject = "gateway/pacsvault-a"
@@ -402,13 +405,11 @@ spec:
           nodes = 2
         pacsvault.io/gateway.toml: |-
           ops_listen = "0.0.0.0:9400"
-          peers = []
-          shutdown_delay_s = 10
-          shutdown_timeout_s = 300
+          shutdown_delay = "10s"
+          shutdown_timeout = "300s"
           [cluster]
           tenant = "main"
           [dicom]
-          ae_title = "PACSVAULT"
           listen = "0.0.0.0:11112"
           [s3]
           listen = "0.0.0.0:9000"
@@ -592,13 +593,11 @@ spec:
       annotations:
         pacsvault.io/gateway.toml: |-
           ops_listen = "0.0.0.0:9400"
-          peers = []
-          shutdown_delay_s = 10
-          shutdown_timeout_s = 300
+          shutdown_delay = "10s"
+          shutdown_timeout = "300s"
           [cluster]
           tenant = "main"
           [dicom]
-          ae_title = "PACSVAULT"
           listen = "0.0.0.0:11112"
           [s3]
           listen = "0.0.0.0:9000"
@@ -724,13 +723,11 @@ spec:
       annotations:
         pacsvault.io/gateway.toml: |-
           ops_listen = "0.0.0.0:9400"
-          peers = []
-          shutdown_delay_s = 10
-          shutdown_timeout_s = 300
+          shutdown_delay = "10s"
+          shutdown_timeout = "300s"
           [cluster]
           tenant = "main"
           [dicom]
-          ae_title = "PACSVAULT"
           listen = "0.0.0.0:11112"
           [s3]
           listen = "0.0.0.0:9000"
@@ -856,13 +853,11 @@ spec:
       annotations:
         pacsvault.io/gateway.toml: |-
           ops_listen = "0.0.0.0:9400"
-          peers = []
-          shutdown_delay_s = 10
-          shutdown_timeout_s = 300
+          shutdown_delay = "10s"
+          shutdown_timeout = "300s"
           [cluster]
           tenant = "main"
           [dicom]
-          ae_title = "PACSVAULT"
           listen = "0.0.0.0:11112"
           [s3]
           listen = "0.0.0.0:9000"

@@ -248,6 +248,7 @@ rules:
     resourceNames:
       - pacsvault-keys
       - pacsvault-nodes
+      - pacsvault-nodes-w
       - pacsvault-operator
       - pacsvault-gateway-a
       - pacsvault-gateway-b
@@ -329,7 +330,7 @@ spec:
 ---
 # Source: pacsvault/templates/nodes.yaml
 # The entry point for clients. It routes to any ready node, from which the client discovers the others.
-# Object store nodes are excluded, because they have no keyring.
+# Witnesses and object store nodes are excluded, because they have no keyring.
 apiVersion: v1
 kind: Service
 metadata:
@@ -367,7 +368,10 @@ spec:
       annotations:
         kubectl.kubernetes.io/default-container: controller
         pacsvault.io/controller.toml: |-
-          revision = "d90eb943cd328df0"
+          revision = "2620c56017d90766"
+          [cluster_config]
+          document = "{\"dicom\":{\"ae_title\":\"PACSVAULT\"},\"peers\":{}}"
+          manager = "helm"
           [[grants]]
           roles = ["reader","writer"]
           subject = "gateway/pacsvault-a"
@@ -396,15 +400,14 @@ spec:
           gateway = false
           name = "w"
           nodes = 1
+          witness = true
         pacsvault.io/gateway.toml: |-
           ops_listen = "0.0.0.0:9400"
-          peers = []
-          shutdown_delay_s = 10
-          shutdown_timeout_s = 300
+          shutdown_delay = "10s"
+          shutdown_timeout = "300s"
           [cluster]
           tenant = "main"
           [dicom]
-          ae_title = "PACSVAULT"
           listen = "0.0.0.0:11112"
           [s3]
           listen = "0.0.0.0:9000"
@@ -455,6 +458,15 @@ spec:
         options:
           - {name: timeout, value: "1"}
           - {name: attempts, value: "2"}
+      affinity:
+        nodeAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+            nodeSelectorTerms:
+            - matchExpressions:
+              - key: topology.kubernetes.io/zone
+                operator: NotIn
+                values:
+                - zone-w
       tolerations:
         - {key: node.kubernetes.io/not-ready, operator: Exists, effect: NoExecute, tolerationSeconds: 60}
         - {key: node.kubernetes.io/unreachable, operator: Exists, effect: NoExecute, tolerationSeconds: 60}
@@ -632,13 +644,11 @@ spec:
       annotations:
         pacsvault.io/gateway.toml: |-
           ops_listen = "0.0.0.0:9400"
-          peers = []
-          shutdown_delay_s = 10
-          shutdown_timeout_s = 300
+          shutdown_delay = "10s"
+          shutdown_timeout = "300s"
           [cluster]
           tenant = "main"
           [dicom]
-          ae_title = "PACSVAULT"
           listen = "0.0.0.0:11112"
           [s3]
           listen = "0.0.0.0:9000"
@@ -764,13 +774,11 @@ spec:
       annotations:
         pacsvault.io/gateway.toml: |-
           ops_listen = "0.0.0.0:9400"
-          peers = []
-          shutdown_delay_s = 10
-          shutdown_timeout_s = 300
+          shutdown_delay = "10s"
+          shutdown_timeout = "300s"
           [cluster]
           tenant = "main"
           [dicom]
-          ae_title = "PACSVAULT"
           listen = "0.0.0.0:11112"
           [s3]
           listen = "0.0.0.0:9000"
@@ -878,7 +886,7 @@ metadata:
     app.kubernetes.io/part-of: pacsvault
     pacsvault.io/site: "a"
   annotations:
-    pacsvault.io/revision: "d90eb943cd328df0"
+    pacsvault.io/revision: "2620c56017d90766"
     pacsvault.io/rollout-paused: "false"
     pacsvault.io/rollout-soak-seconds: "30"
     pacsvault.io/rollout-timeout-seconds: "600"
@@ -1050,7 +1058,7 @@ metadata:
     app.kubernetes.io/part-of: pacsvault
     pacsvault.io/site: "b"
   annotations:
-    pacsvault.io/revision: "d90eb943cd328df0"
+    pacsvault.io/revision: "2620c56017d90766"
     pacsvault.io/rollout-paused: "false"
     pacsvault.io/rollout-soak-seconds: "30"
     pacsvault.io/rollout-timeout-seconds: "600"
@@ -1222,7 +1230,7 @@ metadata:
     app.kubernetes.io/part-of: pacsvault
     pacsvault.io/site: "w"
   annotations:
-    pacsvault.io/revision: "d90eb943cd328df0"
+    pacsvault.io/revision: "2620c56017d90766"
     pacsvault.io/rollout-paused: "false"
     pacsvault.io/rollout-soak-seconds: "30"
     pacsvault.io/rollout-timeout-seconds: "600"
@@ -1244,7 +1252,6 @@ spec:
       labels:
         app.kubernetes.io/name: pacsvault
         app.kubernetes.io/part-of: pacsvault
-        pacsvault.io/serves-clients: "true"
         pacsvault.io/site: w
       annotations:
         pacsvault.io/node.toml: |-
@@ -1360,7 +1367,7 @@ spec:
           projected:
             defaultMode: 288  # 0440
             sources:
-              - secret: {name: pacsvault-nodes}
+              - secret: {name: pacsvault-nodes-w}
         # Scratch space for commands run with `kubectl exec`. The node writes only to its persistent volumes.
         - name: tmp
           emptyDir: {sizeLimit: 1Gi}

@@ -40,6 +40,7 @@
 //! - No input causes a panic or controls the depth of recursion.
 //! - Pixel data is not decoded, and the returned text contains no control characters.
 
+pub mod ae_title;
 mod attribute;
 mod attributes;
 pub mod charset;

@@ -15,23 +15,19 @@ use pacsvault_ports::peer::{ErrorCode, Warning};
 use pacsvault_runtime::wall_now;
 use pacsvault_security::Expiry;
 
-use crate::{
-    config::{Config, WebSettings},
-    gateway::Gateway,
-};
+use crate::{config::Config, gateway::Gateway};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Checks the files until the process exits. `startup` is the configuration that the process loaded
-/// from `path` when it started.
-pub async fn run(gateway: Arc<Gateway>, path: PathBuf, startup: Arc<Config>) {
+/// Checks the files until the process exits. The gateway has loaded its settings from `path`.
+pub async fn run(gateway: Arc<Gateway>, path: PathBuf) {
     loop {
-        let current = gateway.config();
+        let checked = gateway.clone();
         let path = path.clone();
-        let startup = startup.clone();
         let check = move || {
-            let mut warnings = Vec::from_iter(check_config(&path, &startup, &current));
-            warnings.extend(current.tls_settings().filter_map(check_certificate));
+            let mut warnings = Vec::from_iter(check_config(&path, &checked.host));
+            warnings.extend(check_peers(&checked));
+            warnings.extend(checked.host.tls_settings().filter_map(check_certificate));
             warnings
         };
         let Ok(warnings) = tokio::task::spawn_blocking(check).await else {
@@ -42,15 +38,14 @@ pub async fn run(gateway: Arc<Gateway>, path: PathBuf, startup: Arc<Config>) {
     }
 }
 
-fn check_config(path: &Path, startup: &Config, current: &Config) -> Option<Warning> {
+fn check_config(path: &Path, current: &Config) -> Option<Warning> {
     let (problem, action) = match Config::load(path) {
         // The error is omitted, because it can quote the file to callers that may not read it.
         Err(_) => (
             "cannot be loaded",
             "find the cause with `pacsvault-gateway --check`",
         ),
-        Ok(file) if requires_restart(startup, &file) => ("has changed", "restart the gateway"),
-        Ok(file) if file != *current => ("has changed", "run `systemctl reload pacsvault-gateway`"),
+        Ok(file) if file != *current => ("has changed", "restart the gateway"),
         Ok(_) => return None,
     };
     let text = format!(
@@ -60,23 +55,27 @@ fn check_config(path: &Path, startup: &Config, current: &Config) -> Option<Warni
     Some(Warning::new(ErrorCode::InvalidConfig, text, action))
 }
 
-/// Returns whether the configurations differ in a setting that a reload does not apply.
-fn requires_restart(startup: &Config, file: &Config) -> bool {
-    let fixed_web_settings = |config: &Config| {
-        config.web.clone().map(|web| WebSettings {
-            default_issuer: None,
-            patient_id_systems: Default::default(),
-            ..web
-        })
-    };
-    startup.cluster != file.cluster
-        || startup.listen_addresses() != file.listen_addresses()
-        || startup.dicom.max_associations != file.dicom.max_associations
-        || fixed_web_settings(startup) != fixed_web_settings(file)
-        || startup.s3 != file.s3
-        || startup.ops_listen != file.ops_listen
-        || startup.memory_limit_bytes != file.memory_limit_bytes
-        || startup.instance_name != file.instance_name
+/// Reports a peer setting that this host cannot honor, and whose absence only an outage would reveal.
+fn check_peers(gateway: &Gateway) -> Option<Warning> {
+    gateway
+        .host
+        .dicom
+        .listen
+        .or(gateway.host.dicom.listen_tls)?;
+    let config = gateway.config();
+    let peer = config
+        .peers
+        .values()
+        .find(|peer| peer.store_and_forward && !gateway.can_queue_for(peer))?;
+    let text = format!(
+        "peer {} has store_and_forward, but this gateway has no site",
+        peer.ae_title
+    );
+    Some(Warning::new(
+        ErrorCode::InvalidConfig,
+        text,
+        "set cluster.site, and restart the gateway",
+    ))
 }
 
 /// Checks the certificate of an endpoint, which the gateway loads again for each connection.
@@ -119,11 +118,10 @@ mod tests {
         let loaded = Config::load(&path).expect("the file is valid");
         let action_after = |addition: &str| {
             std::fs::write(&path, format!("{CONFIG}{addition}")).expect("write the file");
-            check_config(&path, &loaded, &loaded).map(|warning| warning.action)
+            check_config(&path, &loaded).map(|warning| warning.action)
         };
         assert_eq!(action_after("# A comment."), None);
         for (addition, expected) in [
-            ("ae_title = 'OTHER'", "reload"),
             ("max_associations = 8", "restart"),
             ("unknown = 1", "--check"),
         ] {

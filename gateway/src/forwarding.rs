@@ -16,6 +16,7 @@ use std::{
 
 use futures::TryStreamExt;
 use pacsvault_coordinator::queue::{Delivery, Destination, QueueClient, Reach, Stored, forward};
+use pacsvault_model::config::Peer;
 use pacsvault_model::ids::Tenant;
 use pacsvault_ports::{
     BoxFuture,
@@ -23,7 +24,6 @@ use pacsvault_ports::{
 };
 
 use crate::{
-    config::{Config, Peer},
     gateway::Gateway,
     ingest::{IngestError, IngestOptions, ingest},
 };
@@ -51,7 +51,7 @@ impl QuotaPause {
 
 /// Forwards queued instances until the process exits. Returns if DIMSE is not enabled.
 pub async fn run(gateway: Arc<Gateway>) {
-    let dicom = gateway.config().dicom.clone();
+    let dicom = &gateway.host.dicom;
     if dicom.listen.or(dicom.listen_tls).is_none() {
         return;
     }
@@ -68,7 +68,7 @@ pub async fn run(gateway: Arc<Gateway>) {
         } else {
             Reach::Site
         };
-        for tenant in tenants_to_poll(&gateway.config(), reach) {
+        for tenant in tenants_to_poll(&gateway, reach) {
             let next_poll = pauses.get(&tenant).map_or(0, |pause| pause.next_poll);
             if poll < next_poll {
                 continue;
@@ -90,11 +90,16 @@ pub async fn run(gateway: Arc<Gateway>) {
     }
 }
 
-fn tenants_to_poll(config: &Config, reach: Reach) -> BTreeSet<Tenant> {
-    let peers = config.peers.values().chain([&config.default_peer]);
-    peers
-        .filter(|peer| peer.store_and_forward || reach == Reach::Cluster)
+fn tenants_to_poll(gateway: &Gateway, reach: Reach) -> BTreeSet<Tenant> {
+    let config = gateway.config();
+    let unlisted = config.unlisted_peer(gateway.tenant());
+    config
+        .peers
+        .values()
+        .chain([&unlisted])
+        .filter(|peer| reach == Reach::Cluster || gateway.can_queue_for(peer))
         .map(|peer| peer.tenant.clone())
+        .filter(|tenant| gateway.has_keys_of(tenant))
         .collect()
 }
 
@@ -117,8 +122,7 @@ async fn store(gateway: &Gateway, delivery: Delivery) -> Result<Stored, RequestE
         tenant: header.key.tenant.clone(),
         profile: header.profile.clone(),
         accept_private: sender.accept_private,
-        store_and_forward: false,
-        ..gateway.config().default_peer.clone()
+        ..Peer::default()
     };
     let options = IngestOptions {
         peer: &peer,

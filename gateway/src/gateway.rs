@@ -2,7 +2,9 @@
 //! index and the shutdown signal.
 
 use std::{
-    sync::{Arc, Mutex, PoisonError, RwLock},
+    io,
+    net::IpAddr,
+    sync::{Arc, Mutex, PoisonError},
     time::{Duration, Instant},
 };
 
@@ -12,13 +14,16 @@ use pacsvault_client::{
 };
 use pacsvault_dicom::Header;
 pub use pacsvault_dicom::attribute_value;
+use pacsvault_dimse::connect::Destination;
+use pacsvault_model::config::{ClusterConfig, Peer};
 use pacsvault_model::{catalog::command::Attribute, ids::Tenant, limits::LIST_ROWS_MAX, wire::v1};
-use pacsvault_net::budget;
+use pacsvault_net::{budget, tls};
 use pacsvault_ports::peer::{Find, FindLevel, Freshness, RequestError, Warning};
 use tokio::sync::watch;
 
 use crate::{
-    config::{Config, Peer},
+    activity::{ActivityLog, RemoteSystem},
+    config::Config,
     instance_index::InstanceIndex,
     overload::OverloadDetector,
     viewers::Viewers,
@@ -31,6 +36,8 @@ const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(1);
 /// The progress of a gateway toward its exit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Phase {
+    /// The gateway waits for the cluster configuration, and has no listeners yet.
+    Starting,
     Serving,
     /// The gateway reports that it is not ready, but still accepts connections.
     ShutdownDelay,
@@ -46,47 +53,94 @@ pub struct Gateway {
     pub monitor: Arc<GatewayMonitor>,
     /// The latest result of [`crate::file_checks`].
     pub file_warnings: watch::Sender<Vec<Warning>>,
-    config: RwLock<Arc<Config>>,
+    /// The settings of this host.
+    pub host: Config,
+    pub(crate) activity: Arc<ActivityLog>,
     pub(crate) phase: watch::Sender<Phase>,
 }
 
 impl Gateway {
-    pub fn new(client: Client, config: Config) -> Arc<Self> {
+    pub fn new(client: Client, host: Config) -> Arc<Self> {
         let index = InstanceIndex::new(client.clone());
         let (file_warnings, latest_warnings) = watch::channel(Vec::new());
         let overload = Mutex::new(OverloadDetector::default());
-        let monitor = gateway::monitor(&client, config.instance(), move || {
+        let activity = Arc::new(ActivityLog::default());
+        let monitored_activity = activity.clone();
+        let monitor = gateway::monitor(&client, host.instance(), move || {
             let mut warnings: Vec<Warning> = latest_warnings.borrow().clone();
             let mut detector = overload.lock().unwrap_or_else(PoisonError::into_inner);
             warnings.extend(detector.observe(budget::exhaustion_count(), Instant::now()));
+            warnings.extend(monitored_activity.warning());
             warnings
         });
-        prefetch_peer_addresses(&config);
-        let config = RwLock::new(Arc::new(config));
         Arc::new(Self {
             client,
             index,
             viewers: Viewers::default(),
             monitor,
             file_warnings,
-            config,
-            phase: watch::Sender::new(Phase::Serving),
+            host,
+            activity,
+            phase: watch::Sender::new(Phase::Starting),
         })
     }
 
-    /// Returns a snapshot of the current configuration.
-    pub fn config(&self) -> Arc<Config> {
-        self.config
-            .read()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone()
+    /// Returns a snapshot of the cluster configuration.
+    pub fn config(&self) -> Arc<ClusterConfig> {
+        self.monitor.config().borrow().clone()
     }
 
-    /// Replaces the configuration. Established associations keep the peer settings that they
-    /// started with.
-    pub fn set_config(&self, config: Config) {
-        prefetch_peer_addresses(&config);
-        *self.config.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(config);
+    /// Returns the tenant of DICOMweb clients and of DIMSE callers without a peer record.
+    pub fn tenant(&self) -> &Tenant {
+        &self.host.cluster.tenant
+    }
+
+    /// Returns `false` if this gateway's keyring is restricted to other tenants.
+    pub(crate) fn has_keys_of(&self, tenant: &Tenant) -> bool {
+        !self
+            .client
+            .coordinator()
+            .keyring()
+            .is_ok_and(|keyring| keyring.check_tenant(tenant).is_err())
+    }
+
+    /// Store-and-forward needs the nodes of the gateway's own site.
+    pub(crate) fn can_queue_for(&self, peer: &Peer) -> bool {
+        peer.store_and_forward && self.host.cluster.site.is_some()
+    }
+
+    /// Lets the readiness check pass. Call it once the listeners are open.
+    pub fn mark_started(&self) {
+        self.phase.send_replace(Phase::Serving);
+    }
+
+    /// Returns the parameters of an outgoing association with `peer`.
+    pub(crate) fn destination(&self, peer: &Peer) -> Result<Destination, String> {
+        let no_address = || format!("no address is configured for {}", peer.ae_title);
+        Ok(Destination {
+            address: peer.address.clone().ok_or_else(no_address)?,
+            called_ae_title: peer.ae_title.clone(),
+            calling_ae_title: self.config().dicom.ae_title.clone(),
+            tls: tls::client_config(
+                self.host.dicom.tls.as_ref(),
+                peer.tls_ca.as_deref().map(str::as_bytes),
+            )?,
+        })
+    }
+
+    /// Records a failed TLS handshake. A connection that just closes, such as the probe of a load
+    /// balancer, is not a failure.
+    pub(crate) fn record_tls_failure(
+        &self,
+        address: IpAddr,
+        operation: &'static str,
+        error: &io::Error,
+    ) {
+        if error.kind() == io::ErrorKind::InvalidData {
+            let system = RemoteSystem::at(&self.config(), address);
+            self.activity
+                .record_failure(&system, operation, &format!("TLS handshake: {error}"));
+        }
     }
 
     /// Resolves when the endpoints must stop accepting connections.
@@ -142,9 +196,17 @@ impl Gateway {
         }
     }
 
-    /// Periodically removes unused entries from the instance index, and idle viewers. Never returns.
+    /// Periodically removes unused index entries, idle viewers and the activity of removed peers.
+    /// Never returns.
     pub async fn run_maintenance(&self) {
+        let mut updates = self.monitor.config();
+        updates.mark_changed();
         loop {
+            if updates.has_changed().unwrap_or(false) {
+                let config = updates.borrow_and_update().clone();
+                prefetch_peer_addresses(&config);
+                self.activity.retain_peers(&config);
+            }
             tokio::time::sleep(MAINTENANCE_INTERVAL).await;
             self.index.expire();
             self.viewers.expire();
@@ -153,7 +215,7 @@ impl Gateway {
 }
 
 /// Lets the first C-MOVE or storage commitment report to a TLS peer succeed during a DNS outage.
-fn prefetch_peer_addresses(config: &Config) {
+fn prefetch_peer_addresses(config: &ClusterConfig) {
     for address in config
         .peers
         .values()

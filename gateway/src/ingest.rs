@@ -29,6 +29,7 @@ use pacsvault_dicom::{
     validation::{self, AffectedSop, DeclaredDataSet, Defect},
 };
 use pacsvault_gateway_upload as upload;
+use pacsvault_model::config::Peer;
 use pacsvault_model::{
     ids::{ObjectKey, Uid, WallMillis},
     study_view::assign_issuer,
@@ -39,7 +40,6 @@ use tokio::{sync::Mutex, time::timeout};
 
 pub use crate::ingest_error::IngestError;
 use crate::{
-    config::Peer,
     gateway::{Gateway, attribute_value},
     instance_index::EntryBuilder,
     queued, rejection_notes,
@@ -202,7 +202,7 @@ pub async fn ingest(
         .map_err(invalid)?;
     let cluster_error = |error| IngestError::Cluster(Box::new(header.clone()), for_client(error));
     let isolation = gateway.client.coordinator().isolation();
-    let should_queue = || options.peer.store_and_forward && isolation.current().is_some();
+    let should_queue = || gateway.can_queue_for(options.peer) && isolation.current().is_some();
     let mut is_queued = should_queue();
     if !is_queued {
         let admission = gateway.monitor.admit_write().await;

@@ -21,6 +21,7 @@
 //! - Data is stored exactly as it was received.
 //! - A slow peer does not block other peers.
 
+mod activity;
 pub mod auth_failures;
 pub mod config;
 pub mod conformance;
@@ -53,6 +54,7 @@ mod retrieval;
 mod search;
 pub mod shutdown;
 mod slots;
+pub mod tasks;
 mod truncation;
 pub mod unreadable;
 mod viewers;

@@ -1,6 +1,6 @@
 //! The `pacsvault-gateway` binary, which serves a cluster over DIMSE, DICOMweb, HL7 and S3.
 
-use std::{path::PathBuf, process::ExitCode, sync::Arc, time::Duration};
+use std::{path::PathBuf, process::ExitCode, time::Duration};
 
 use anyhow::Context;
 use clap::Parser;
@@ -8,23 +8,24 @@ use pacsvault_client::{Client, Mode};
 use pacsvault_coordinator::isolation;
 use pacsvault_gateway::{
     auth_failures, config::Config, conformance, convert, dicomweb, dimse, file_checks, forwarding,
-    gateway::Gateway, hl7, memory_limit, monitoring, outage, shutdown, weak_settings,
+    gateway::Gateway, hl7, memory_limit, monitoring, outage, shutdown, tasks, weak_settings,
 };
 use pacsvault_gateway_s3 as s3;
 use pacsvault_net::{budget, tls};
 use pacsvault_runtime::{
     allocator::{Allocator, keep_freed_memory},
-    ignore_file_size_signal, log,
+    ignore_file_size_signal, log, notify_ready,
 };
 use pacsvault_security::http_auth::{HttpAuthenticator, Interface};
 use tokio::{
     net::TcpListener,
     signal::unix::{SignalKind, signal},
-    sync::Notify,
 };
 
 #[global_allocator]
 static ALLOCATOR: Allocator = Allocator;
+
+const STARTUP_LOG_INTERVAL: Duration = Duration::from_secs(15);
 
 const AFTER_HELP: &str = r#"Examples:
   pacsvault-gateway --config gateway.toml --check
@@ -40,11 +41,6 @@ Example configuration:
   [dicom]
   listen = "0.0.0.0:11112"      # DIMSE, with the AE title PACSVAULT
 
-  [[peers]]                     # AE titles that are not listed are rejected
-  ae_title = "CT1"
-  source_addresses = ["10.1.7.11"]
-  allow = ["store", "commit"]
-
   [web]
   listen = "127.0.0.1:8042"     # DICOMweb (/dicom-web) and the study browser
   token_file = "web-token"      # Create it with: openssl rand -hex 32
@@ -52,13 +48,15 @@ Example configuration:
   [s3]
   listen = "127.0.0.1:9000"     # S3 API
 
+Add each modality with `pacsvault peer add`. Other AE titles are rejected.
+
 Set PACSVAULT_LOG to change the log level, for example to info,pacsvault_gateway=debug.
 For all settings, see docs/reference/gateway-configuration.md."#;
 
 /// Serve a pacsvault cluster over DIMSE, DICOMweb, HL7 and S3
 ///
-/// The gateway is stateless. For high availability, run two or more gateways with the same
-/// configuration. SIGHUP reloads the DIMSE settings and peers. SIGTERM starts a graceful shutdown.
+/// The gateway is stateless. For high availability, run two or more gateways. They receive their
+/// peers and shared settings from the cluster. SIGTERM starts a graceful shutdown.
 #[derive(Parser)]
 #[command(name = "pacsvault-gateway", version, after_help = AFTER_HELP)]
 struct Arguments {
@@ -148,21 +146,19 @@ fn connect(config: &Config) -> anyhow::Result<Client> {
         "the gateway requires a certificate with the gateway role; issue one with `pacsvault pki \
          issue`"
     );
-    check_tenant_keys(&client, config)?;
+    // The check is skipped while the key provider is unavailable.
+    if let Ok(keyring) = client.coordinator().keyring() {
+        keyring.check_tenant(&config.cluster.tenant)?;
+    }
     Ok(client)
 }
 
-/// Fails if the keyring is restricted and lacks a tenant that the configuration names. The check is
-/// skipped while the key provider is unavailable.
-fn check_tenant_keys(client: &Client, config: &Config) -> anyhow::Result<()> {
-    let Ok(keyring) = client.coordinator().keyring() else {
-        return Ok(());
-    };
-    let peer_tenants = config.peers.values().map(|peer| &peer.tenant);
-    for tenant in peer_tenants.chain([&config.cluster.tenant]) {
-        keyring.check_tenant(tenant)?;
+async fn node_addresses(client: Client) -> Vec<String> {
+    let mut addresses = client.config().endpoints.clone();
+    if let Ok(layout) = client.coordinator().layout().await {
+        addresses.extend(layout.nodes.values().map(|node| node.address.clone()));
     }
-    Ok(())
+    addresses
 }
 
 async fn bind(listen: std::net::SocketAddr) -> anyhow::Result<TcpListener> {
@@ -173,14 +169,47 @@ async fn bind(listen: std::net::SocketAddr) -> anyhow::Result<TcpListener> {
 
 async fn serve(config: Config, path: PathBuf) -> anyhow::Result<()> {
     ignore_file_size_signal();
-    let mut hangups = signal(SignalKind::hangup())?;
+    // Without a handler, a SIGHUP that is meant to reload certificates would end the process.
+    let _hangups = signal(SignalKind::hangup())?;
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
     memory_limit::install(config.memory_limit_bytes)?;
     let metrics = monitoring::install()?;
+    let renewal = pacsvault_client::gateway::renewal(&config.cluster);
+    renewal
+        .renew_if_expired(&config.cluster.endpoints)
+        .await
+        .context("cannot renew the expired certificate")?;
     let client = connect(&config)?;
+    let renewal_client = client.clone();
+    tokio::spawn(renewal.run(move || node_addresses(renewal_client.clone())));
     let gateway = Gateway::new(client, config.clone());
+    if let Some(listen) = config.ops_listen {
+        let listener = bind(listen).await?;
+        tokio::spawn(monitoring::serve(gateway.clone(), listener, metrics));
+    }
+    tokio::spawn(file_checks::run(gateway.clone(), path));
+    tokio::spawn(gateway.monitor.clone().run());
     let mut endpoints = tokio::task::JoinSet::new();
+    let mut stop_signal = std::pin::pin!(async {
+        tokio::select! {
+            _ = terminate.recv() => {}
+            _ = interrupt.recv() => {}
+        }
+    });
+    // Without its peers and issuers, the gateway would refuse modalities permanently or assign
+    // studies to the wrong patient. A closed port makes them try again or use another gateway.
+    loop {
+        tokio::select! {
+            () = gateway.monitor.configured() => break,
+            () = &mut stop_signal => return Ok(()),
+            () = tokio::time::sleep(STARTUP_LOG_INTERVAL) => {
+                tracing::warn!(readiness = %gateway.monitor.readiness(), "waiting for the cluster configuration");
+                // An outage of the cluster must not hold up the boot of this host.
+                notify_ready();
+            }
+        }
+    }
     let reporter = dimse::commitment::Reporter::new(gateway.clone());
     let dimse_server = dimse::server::Server::new(gateway.clone(), reporter.clone());
     for (listen, with_tls) in [
@@ -189,7 +218,7 @@ async fn serve(config: Config, path: PathBuf) -> anyhow::Result<()> {
     ] {
         if let Some(listen) = listen {
             let listener = bind(listen).await?;
-            tracing::info!(%listen, tls = with_tls, ae_title = config.dicom.ae_title, "DIMSE endpoint listening");
+            tracing::info!(%listen, tls = with_tls, "DIMSE endpoint listening");
             endpoints.spawn(dimse::server::listen(
                 dimse_server.clone(),
                 listener,
@@ -221,7 +250,7 @@ async fn serve(config: Config, path: PathBuf) -> anyhow::Result<()> {
         tracing::info!(listen = %settings.listen, tls = settings.tls.is_some(), "S3 endpoint listening");
         tokio::spawn(s3::lifecycle_worker::run(
             gateway.client.clone(),
-            settings.lifecycle_interval,
+            gateway.monitor.config(),
         ));
         endpoints.spawn(async move {
             if let Err(error) = s3::serve(
@@ -229,6 +258,7 @@ async fn serve(config: Config, path: PathBuf) -> anyhow::Result<()> {
                 gateway.stopped(),
                 listener,
                 settings,
+                gateway.monitor.config(),
             )
             .await
             {
@@ -236,16 +266,6 @@ async fn serve(config: Config, path: PathBuf) -> anyhow::Result<()> {
             }
         });
     }
-    if let Some(listen) = config.ops_listen {
-        let listener = bind(listen).await?;
-        tokio::spawn(monitoring::serve(gateway.clone(), listener, metrics));
-    }
-    tokio::spawn(file_checks::run(
-        gateway.clone(),
-        path.clone(),
-        gateway.config(),
-    ));
-    tokio::spawn(gateway.monitor.clone().run());
     tokio::spawn(outage::watch(gateway.clone()));
     tokio::spawn(isolation::watch(gateway.client.coordinator().clone()));
     tokio::spawn(convert::check_sandbox());
@@ -254,26 +274,11 @@ async fn serve(config: Config, path: PathBuf) -> anyhow::Result<()> {
     tokio::spawn(async move { maintenance_gateway.run_maintenance().await });
     tokio::spawn(reporter.run());
     tokio::spawn(forwarding::run(gateway.clone()));
-    let reloads = Arc::new(Notify::new());
-    tokio::spawn(weak_settings::report_periodically(
-        gateway.clone(),
-        config,
-        reloads.clone(),
-    ));
-    loop {
-        tokio::select! {
-            _ = hangups.recv() => match Config::load(&path) {
-                Ok(config) => {
-                    gateway.set_config(config);
-                    reloads.notify_one();
-                    tracing::info!("configuration reloaded; it applies to new associations");
-                }
-                Err(error) => tracing::error!(%error, "cannot reload the configuration; keeping the previous one"),
-            },
-            _ = terminate.recv() => break,
-            _ = interrupt.recv() => break,
-        }
-    }
+    tokio::spawn(weak_settings::report_periodically(gateway.clone()));
+    tokio::spawn(tasks::run(gateway.clone()));
+    gateway.mark_started();
+    notify_ready();
+    stop_signal.await;
     shutdown::run(&gateway, endpoints).await;
     Ok(())
 }

@@ -40,7 +40,7 @@ fn choose(
         anyhow::ensure!(
             cgroup_bytes >= required_bytes,
             "the gateway needs {} MiB of memory, but its cgroup allows {} MiB; raise the limit of \
-             the container or service, or lower memory_limit_mib (to at least {})",
+             the container or service, or lower memory_limit (to at least {}MiB)",
             required_bytes >> 20,
             cgroup_bytes >> 20,
             LIMIT_BYTES_MIN >> 20
@@ -52,7 +52,7 @@ fn choose(
             available.cgroup_bytes,
             available.physical_bytes,
         ) {
-            (Some(bytes), _, _) => (bytes, "memory_limit_mib"),
+            (Some(bytes), _, _) => (bytes, "memory_limit"),
             (None, Some(bytes), _) => (bytes, "cgroup"),
             (None, None, Some(bytes)) => ((bytes / 2).max(LIMIT_BYTES_MIN), "half of the machine"),
             (None, None, None) => (FALLBACK_LIMIT_BYTES, "default"),

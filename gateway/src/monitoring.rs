@@ -120,10 +120,17 @@ fn report_readiness(
     gateway: &Gateway,
     is_sufficient: fn(&Readiness) -> bool,
 ) -> (StatusCode, String) {
-    if *gateway.phase.borrow() != Phase::Serving {
+    let phase = *gateway.phase.borrow();
+    if matches!(phase, Phase::ShutdownDelay | Phase::Draining) {
         return (StatusCode::SERVICE_UNAVAILABLE, "stopping\n".to_owned());
     }
     let readiness = gateway.monitor.readiness();
+    if phase == Phase::Starting {
+        return (
+            StatusCode::SERVICE_UNAVAILABLE,
+            format!("waiting for the cluster configuration; {readiness}\n"),
+        );
+    }
     let status = if is_sufficient(&readiness) {
         StatusCode::OK
     } else {

@@ -33,7 +33,7 @@ impl OverloadDetector {
             Warning::new(
                 ErrorCode::Overloaded,
                 "requests are being rejected because clients have used their share of the gateway",
-                "find the clients in the gateway's log; raise `memory_limit_mib`, or add a gateway",
+                "find the clients in the gateway's log; raise `memory_limit`, or add a gateway",
             )
         })
     }

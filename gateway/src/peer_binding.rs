@@ -5,6 +5,8 @@
 
 use std::{io, net::IpAddr};
 
+use pacsvault_model::config::Peer;
+use pacsvault_model::networks::Networks;
 use pacsvault_model::origin::{Endpoint, Fingerprint};
 use pacsvault_net::{
     limiter::AdmissionHandle,
@@ -12,7 +14,7 @@ use pacsvault_net::{
     tls::{self, TlsSettings},
 };
 use pacsvault_ports::auth_failures::Interface;
-use pacsvault_security::{client_certificate, networks::Networks};
+use pacsvault_security::client_certificate;
 use tokio::net::TcpStream;
 use tokio_rustls::server::TlsStream;
 
@@ -35,19 +37,7 @@ pub struct ClientCertificate {
     pub names: Vec<String>,
 }
 
-/// The conditions that a connection must meet to use an AE title. Every condition that is set must
-/// be met.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct PeerBinding {
-    /// The addresses from which the peer connects. An empty list is not a condition.
-    pub source_addresses: Networks,
-    /// A name that the client certificate must have. Case is ignored, and `*` is not a wildcard.
-    pub certificate_name: Option<String>,
-    /// The accepted client certificates. An empty list is not a condition.
-    pub certificate_fingerprints: Vec<Fingerprint>,
-}
-
-/// The condition of a [`PeerBinding`] that a connection does not meet.
+/// The condition of a peer record that a connection does not meet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Mismatch {
     Address,
@@ -103,6 +93,34 @@ impl Connection {
                 .map(|certificate| certificate.fingerprint),
         }
     }
+
+    /// Checks that the connection meets every condition that `peer` sets.
+    ///
+    /// # Errors
+    ///
+    /// Returns the first condition that is not met.
+    pub fn check(&self, peer: &Peer) -> Result<(), Mismatch> {
+        let addresses = &peer.source_addresses;
+        if !addresses.is_empty() && !addresses.contains(self.address) {
+            return Err(Mismatch::Address);
+        }
+        if !peer.requires_certificate() {
+            return Ok(());
+        }
+        let certificate = self.certificate.as_ref().ok_or(Mismatch::Certificate)?;
+        let has_name = peer.certificate_name.as_ref().is_none_or(|expected| {
+            let mut names = certificate.names.iter();
+            names.any(|name| name.eq_ignore_ascii_case(expected))
+        });
+        let fingerprints = &peer.certificate_sha256;
+        let has_fingerprint =
+            fingerprints.is_empty() || fingerprints.contains(&certificate.fingerprint);
+        if has_name && has_fingerprint {
+            Ok(())
+        } else {
+            Err(Mismatch::Certificate)
+        }
+    }
 }
 
 impl ClientCertificate {
@@ -110,48 +128,6 @@ impl ClientCertificate {
         Self {
             fingerprint: Fingerprint::of(der),
             names: client_certificate::names(der),
-        }
-    }
-}
-
-impl PeerBinding {
-    /// Returns whether no condition is set.
-    pub fn is_empty(&self) -> bool {
-        self.source_addresses.is_empty() && !self.requires_certificate()
-    }
-
-    pub fn requires_certificate(&self) -> bool {
-        self.certificate_name.is_some() || !self.certificate_fingerprints.is_empty()
-    }
-
-    /// Checks that `connection` meets every condition.
-    ///
-    /// # Errors
-    ///
-    /// Returns the first condition that is not met.
-    pub fn check(&self, connection: &Connection) -> Result<(), Mismatch> {
-        let addresses = &self.source_addresses;
-        if !addresses.is_empty() && !addresses.contains(connection.address) {
-            return Err(Mismatch::Address);
-        }
-        if !self.requires_certificate() {
-            return Ok(());
-        }
-        let certificate = connection
-            .certificate
-            .as_ref()
-            .ok_or(Mismatch::Certificate)?;
-        let has_name = self.certificate_name.as_ref().is_none_or(|expected| {
-            let mut names = certificate.names.iter();
-            names.any(|name| name.eq_ignore_ascii_case(expected))
-        });
-        let fingerprints = &self.certificate_fingerprints;
-        let has_fingerprint =
-            fingerprints.is_empty() || fingerprints.contains(&certificate.fingerprint);
-        if has_name && has_fingerprint {
-            Ok(())
-        } else {
-            Err(Mismatch::Certificate)
         }
     }
 }
@@ -173,10 +149,10 @@ mod tests {
 
     #[test]
     fn every_condition_must_be_met() {
-        let binding = PeerBinding {
+        let binding = Peer {
             source_addresses: Networks::parse(&["10.1.7.0/24"]).expect("a network"),
             certificate_name: Some("ct1.example.org".to_owned()),
-            certificate_fingerprints: Vec::new(),
+            ..Peer::default()
         };
         for (address, name, expected) in [
             ("10.1.7.11", Some("CT1.example.org"), Ok(())),
@@ -193,18 +169,18 @@ mod tests {
             ),
             ("10.1.7.11", None, Err(Mismatch::Certificate)),
         ] {
-            let result = binding.check(&connection(address, name));
+            let result = connection(address, name).check(&binding);
             assert_eq!(result, expected, "{address} {name:?}");
         }
     }
 
     #[test]
     fn fingerprint_accepts_only_the_listed_certificates() {
-        let binding = PeerBinding {
-            certificate_fingerprints: vec![Fingerprint::of(b"old"), Fingerprint::of(b"renewed")],
-            ..PeerBinding::default()
+        let binding = Peer {
+            certificate_sha256: vec![Fingerprint::of(b"old"), Fingerprint::of(b"renewed")],
+            ..Peer::default()
         };
-        let check = |name| binding.check(&connection("10.1.7.11", name));
+        let check = |name| connection("10.1.7.11", name).check(&binding);
         assert_eq!(check(Some("renewed")), Ok(()));
         assert_eq!(check(Some("other")), Err(Mismatch::Certificate));
         assert_eq!(check(None), Err(Mismatch::Certificate));

@@ -18,6 +18,7 @@ use pacsvault_dicom::{
     tags,
     validation::Defect,
 };
+use pacsvault_model::config::Peer;
 use pacsvault_model::{
     catalog::{CommittedVersion, identity::reason_name},
     wire::v1::RejectionReason,
@@ -26,7 +27,6 @@ use pacsvault_net::budget::{self, Reservation};
 use pacsvault_ports::{peer::RequestError, trace_context::TraceContext};
 
 use crate::{
-    config::Peer,
     gateway::{Gateway, attribute_value},
     ingest_error::IngestError,
 };

@@ -16,7 +16,7 @@ use crate::{
 
 /// Shuts the gateway down. `endpoints` contains the tasks that serve its listeners.
 pub async fn run(gateway: &Gateway, mut endpoints: JoinSet<()>) {
-    let settings = gateway.config().shutdown;
+    let settings = gateway.host.shutdown;
     if !settings.delay.is_zero() {
         tracing::info!(
             delay_s = settings.delay.as_secs(),

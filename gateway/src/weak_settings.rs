@@ -3,36 +3,33 @@
 //!
 //! # Invariants
 //!
-//! - A report describes the settings that are in effect. A change that requires a restart is not
-//!   reported after a reload.
 //! - The size of a report does not grow with the number of peers.
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use futures::future::join_all;
 use pacsvault_client::{Client, target_of};
+use pacsvault_model::config::{ClusterConfig, Peer};
 use pacsvault_model::wire::v1::Severity;
 use pacsvault_model::{layout::NodeState, wire::v1};
 use pacsvault_ports::peer::{PeerExt, RequestError};
 use pacsvault_security::weak_settings::WeakSettings;
-use tokio::{sync::Notify, time::timeout};
+use tokio::time::timeout;
 
-use crate::{
-    config::{Config, Peer},
-    gateway::Gateway,
-};
+use crate::{config::Config, gateway::Gateway};
 
 const REPORT_INTERVAL: Duration = Duration::from_secs(30);
 const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The maximum number of peers that one finding names.
 const NAMED_PEERS_MAX: usize = 20;
 
-/// Reports to every node immediately, after each notification of `reloads`, and periodically. Never
-/// returns. `startup` is the configuration with which the process started.
-pub async fn report_periodically(gateway: Arc<Gateway>, startup: Config, reloads: Arc<Notify>) {
-    let instance = startup.instance();
+/// Reports to every node immediately, after each change of the configuration, and periodically.
+/// Never returns.
+pub async fn report_periodically(gateway: Arc<Gateway>) {
+    let instance = gateway.host.instance();
+    let mut updates = gateway.monitor.config();
     loop {
-        let mut found = find(&startup, &gateway.config());
+        let mut found = find(&gateway.host, &gateway.config());
         check_keyring(&mut found, &gateway.client);
         let report = v1::ReportGatewaySettingsRequest {
             instance: instance.clone(),
@@ -41,8 +38,8 @@ pub async fn report_periodically(gateway: Arc<Gateway>, startup: Config, reloads
         if let Err(error) = send(&gateway.client, report).await {
             tracing::warn!(%error, "cannot report the gateway's settings for `pacsvault security check`; will retry");
         }
-        // A reload and the end of the interval have the same effect.
-        let _ = timeout(REPORT_INTERVAL, reloads.notified()).await;
+        // A change and the end of the interval have the same effect.
+        let _ = timeout(REPORT_INTERVAL, updates.changed()).await;
     }
 }
 
@@ -67,53 +64,53 @@ async fn send(
         .unwrap_or(Ok(()))
 }
 
-fn find(startup: &Config, current: &Config) -> WeakSettings {
+fn find(host: &Config, current: &ClusterConfig) -> WeakSettings {
     let mut found = WeakSettings::default();
-    found.check_ca_key(&startup.cluster.ca);
-    if startup.dicom.listen.is_some()
-        || startup.dicom.listen_tls.is_some()
-        || startup.hl7.is_enabled()
-    {
+    found.check_ca_key(&host.cluster.ca);
+    if host.dicom.listen.is_some() || host.dicom.listen_tls.is_some() || host.hl7.is_enabled() {
         check_peers(&mut found, current);
     }
-    if let Some(listen) = startup.dicom.listen {
+    if let Some(listen) = host.dicom.listen {
         let remedy = "move the peers to dicom.listen_tls, remove dicom.listen, and restart the \
                       gateway";
         check_plaintext_listener(&mut found, "dicom", listen, remedy);
     }
-    if let Some(listen) = startup.hl7.listen {
+    if let Some(listen) = host.hl7.listen {
         let remedy = "move the peers to hl7.listen_tls, remove hl7.listen, and restart the gateway";
         check_plaintext_listener(&mut found, "hl7", listen, remedy);
     }
-    if let Some(web) = &startup.web {
+    if let Some(web) = &host.web {
         found.check_http_access("web", &web.access);
         if web.tls.is_none() {
             let remedy = "set web.tls, and restart the gateway";
             check_plaintext_listener(&mut found, "web", web.listen, remedy);
         }
-        if web.allowed_origins.iter().any(|origin| origin == "*") {
+        if current
+            .web
+            .allowed_origins
+            .iter()
+            .any(|origin| origin == "*")
+        {
             found.add(
                 Severity::Medium,
                 "web-any-origin",
                 "scripts from every website may send requests to DICOMweb",
-                "replace \"*\" in web.allowed_origins with the origins of your viewers, and \
-                 restart the gateway",
+                "replace \"*\" in web.allowed_origins with the origins of your viewers",
             );
         }
     }
-    if let Some(s3) = &startup.s3 {
+    if let Some(s3) = &host.s3 {
         found.check_trusted_proxies("s3", &s3.trusted_proxies);
         if s3.tls.is_none() {
             let remedy = "set s3.tls, and restart the gateway";
             check_plaintext_listener(&mut found, "s3", s3.listen, remedy);
         }
-        if s3.allow_signature_v2 {
+        if current.s3.allow_signature_v2 {
             found.add(
                 Severity::Medium,
                 "s3-signature-v2",
                 "Signature Version 2 is accepted, which does not sign all parts of a request",
-                "switch the clients to Signature Version 4, remove s3.allow_signature_v2, and \
-                 restart the gateway",
+                "switch the clients to Signature Version 4, and unset s3.allow_signature_v2",
             );
         }
     }
@@ -136,8 +133,8 @@ fn check_plaintext_listener(
     }
 }
 
-fn check_peers(found: &mut WeakSettings, config: &Config) {
-    let default_rights = &config.default_peer.rights;
+fn check_peers(found: &mut WeakSettings, config: &ClusterConfig) {
+    let default_rights = &config.dicom.default_allow;
     if !default_rights.is_empty() {
         let names: Vec<&str> = default_rights.iter().map(|right| right.as_str()).collect();
         found.add(
@@ -147,7 +144,7 @@ fn check_peers(found: &mut WeakSettings, config: &Config) {
                 "any system that can connect may use these operations: {}",
                 names.join(", ")
             ),
-            "list each system in [[peers]], remove dicom.default_allow, and reload the gateway",
+            "run `pacsvault peer add` for each system, and unset dicom.default_allow",
         );
     }
     if let Some(peers) = peers_where(config, |peer| peer.store_and_forward) {
@@ -156,12 +153,11 @@ fn check_peers(found: &mut WeakSettings, config: &Config) {
             "dicom-store-and-forward",
             &format!("during an isolation, C-STORE succeeds with copies in one site for: {peers}"),
             "make each peer keep its instances until storage commitment, or remove its \
-             store_and_forward setting and reload the gateway",
+             store_and_forward setting",
         );
     }
-    let lacks_certificate =
-        |peer: &Peer| !peer.rights.is_empty() && !peer.binding.requires_certificate();
-    let has_any_address = |peer: &Peer| peer.binding.source_addresses.is_unrestricted();
+    let lacks_certificate = |peer: &Peer| !peer.allow.is_empty() && !peer.requires_certificate();
+    let has_any_address = |peer: &Peer| peer.source_addresses.is_unrestricted();
     if let Some(peers) = peers_where(config, |peer| {
         lacks_certificate(peer) && has_any_address(peer)
     }) {
@@ -169,7 +165,7 @@ fn check_peers(found: &mut WeakSettings, config: &Config) {
             Severity::High,
             "dicom-peer-any-address",
             &format!("any system that can connect may use these AE titles: {peers}"),
-            "set the source_addresses of each peer to its own addresses, and reload the gateway",
+            "set the source_addresses of each peer to its own addresses",
         );
     }
     if let Some(peers) = peers_where(config, |peer| {
@@ -179,8 +175,7 @@ fn check_peers(found: &mut WeakSettings, config: &Config) {
             Severity::Low,
             "dicom-peer-without-certificate",
             &format!("these peers are identified only by their network address: {peers}"),
-            "set certificate_name or certificate_sha256 for each peer that supports TLS, and \
-             reload the gateway",
+            "set certificate_name or certificate_sha256 for each peer that supports TLS",
         );
     }
     if let Some(peers) = peers_where(config, |peer| {
@@ -190,7 +185,7 @@ fn check_peers(found: &mut WeakSettings, config: &Config) {
             Severity::Medium,
             "dicom-destination-unencrypted",
             &format!("the gateway neither authenticates nor encrypts its connections to: {peers}"),
-            "enable TLS on each peer, set its tls_ca, and reload the gateway",
+            "enable TLS on each peer, set its tls_ca",
         );
     }
 }
@@ -215,7 +210,7 @@ fn check_keyring(found: &mut WeakSettings, client: &Client) {
 }
 
 /// Returns a list of the AE titles of the peers that meet `condition`, if there are any.
-fn peers_where(config: &Config, condition: impl Fn(&Peer) -> bool) -> Option<String> {
+fn peers_where(config: &ClusterConfig, condition: impl Fn(&Peer) -> bool) -> Option<String> {
     let mut ae_titles = config
         .peers
         .values()
@@ -244,86 +239,60 @@ mod tests {
     const WEAK: &str = r#"
         [dicom]
         listen = "0.0.0.0:104"
-        default_allow = ["store"]
 
-        [[peers]]
-        ae_title = "CT1"
-        source_addresses = ["10.1.7.11"]
-        address = "10.1.7.11:104"
-        allow = ["store"]
-
-        [[peers]]
-        ae_title = "MR1"
-        source_addresses = ["0.0.0.0/0"]
-        allow = ["store"]
-
-        [web]
+                        [web]
         listen = "127.0.0.1:8042"
         allow_anonymous = true
 
         [s3]
         listen = "0.0.0.0:9000"
-        allow_signature_v2 = true
-    "#;
+            "#;
 
     const STRONG: &str = r#"
         [dicom]
         listen_tls = "0.0.0.0:2762"
         tls = { cert = "tls.crt", key = "tls.key", client_ca = "modalities.pem" }
 
-        [[peers]]
-        ae_title = "CT1"
-        certificate_name = "ct1.example.org"
-        address = "ct1.example.org:2762"
-        tls_ca = "modalities.pem"
-        allow = ["store"]
-
-        [web]
+                [web]
         listen = "0.0.0.0:8042"
         tls = { cert = "tls.crt", key = "tls.key" }
     "#;
 
-    fn checks(startup: &str, current: &str) -> Vec<String> {
-        let load = |text| load_with_cluster(text).expect("the configuration is valid");
-        let found = find(&load(startup), &load(current)).into_vec();
-        found.into_iter().map(|setting| setting.check).collect()
+    fn checks(host: &str, document: &serde_json::Value) -> Vec<String> {
+        let host = load_with_cluster(host).expect("the file is valid");
+        let config = ClusterConfig::from_document(document).expect("the configuration is valid");
+        find(&host, &config)
+            .into_vec()
+            .into_iter()
+            .map(|setting| setting.check)
+            .collect()
     }
 
     #[test]
     fn only_weak_settings_are_reported() {
-        assert!(checks(STRONG, STRONG).is_empty());
+        let strong = serde_json::json!({"peers": {"CT1": {
+            "allow": "store",
+            "address": "ct1.example.org:2762",
+            "certificate_name": "ct1.example.org",
+            "tls_ca": "-----BEGIN CERTIFICATE-----",
+        }}});
+        let weak = serde_json::json!({
+            "dicom": {"default_allow": "store"},
+            "s3": {"allow_signature_v2": true},
+            "peers": {
+                "CT1": {"allow": "store", "address": "10.1.7.11:104", "store_and_forward": true},
+                "MR1": {"allow": "store", "source_addresses": "0.0.0.0/0"},
+            },
+        });
+        assert!(checks(STRONG, &strong).is_empty());
         assert_eq!(
-            checks(WEAK, WEAK),
+            checks(WEAK, &weak),
             [
                 "dicom-unlisted-peers",
+                "dicom-store-and-forward",
                 "dicom-peer-any-address",
                 "dicom-peer-without-certificate",
                 "dicom-destination-unencrypted",
-                "dicom-unencrypted",
-                "web-anonymous",
-                "s3-unencrypted",
-                "s3-signature-v2",
-            ]
-        );
-    }
-
-    #[test]
-    fn store_and_forward_is_reported() {
-        let mut config = load_with_cluster(STRONG).expect("the configuration is valid");
-        for peer in config.peers.values_mut() {
-            peer.store_and_forward = true;
-        }
-        assert_eq!(
-            find(&config, &config).into_vec()[0].check,
-            "dicom-store-and-forward"
-        );
-    }
-
-    #[test]
-    fn reload_does_not_hide_settings_that_require_a_restart() {
-        assert_eq!(
-            checks(WEAK, STRONG),
-            [
                 "dicom-unencrypted",
                 "web-anonymous",
                 "s3-unencrypted",

@@ -22,7 +22,7 @@ use crate::{config::Config, credentials};
 
 /// How often to check the certificate files for changes. Some environments, such as Kubernetes,
 /// replace the files without sending a signal.
-const FILE_POLL_INTERVAL: Duration = Duration::from_secs(30);
+const FILE_POLL_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The current credentials and the components that use them.
 pub struct CertificateManager {
@@ -48,7 +48,7 @@ impl CertificateManager {
         })
     }
 
-    fn current(&self) -> Arc<Credentials> {
+    pub(crate) fn current(&self) -> Arc<Credentials> {
         self.current
             .read()
             .unwrap_or_else(PoisonError::into_inner)

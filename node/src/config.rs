@@ -1,4 +1,5 @@
-//! Parses and validates the node's configuration file.
+//! Parses and validates the node's configuration file, which has only the settings of one host. The
+//! others are in the [cluster configuration](pacsvault_model::config).
 //!
 //! `${NAME}` in a string expands to the environment variable `NAME` (see
 //! [`pacsvault_runtime::environment`]), so that many nodes can share one file.
@@ -13,30 +14,29 @@
 use std::{
     net::{IpAddr, SocketAddr},
     path::{Path, PathBuf},
-    time::Duration,
 };
 
 use pacsvault_health::ProbeOptions;
+use pacsvault_model::networks::Networks;
 use pacsvault_model::{
     ids::{NodeName, SiteName},
     layout::Roles,
+    networks::check_address,
+    units::SizeValue,
 };
-use pacsvault_planner::config as healing;
 use pacsvault_ports::peer::Target;
 use pacsvault_runtime::environment;
-use pacsvault_security::{http_auth::AccessSettings, networks::Networks};
-use pacsvault_service::{CacheConfig, PackingConfig};
-use pacsvault_site::isolation::{IsolationConfig, SEGMENT_BYTES};
+use pacsvault_security::http_auth::AccessSettings;
+use pacsvault_service::CacheConfig;
+use pacsvault_site::isolation::SEGMENT_BYTES;
 use serde::Deserialize;
 
-pub use crate::config_values::{parse_bytes, parse_duration};
-use crate::{
-    config_values::{RawByteSize, RawDuration},
-    object_store::config::{ObjectStoreConfig, RawObjectStore},
-};
+use crate::object_store::config::{ObjectStoreConfig, RawObjectStore};
 
 /// The default of `forward_queue.max_size`.
 const DEFAULT_QUEUE_BYTES_MAX: u64 = 10 << 30;
+/// The default of `isolation.max_journal_size`.
+const DEFAULT_JOURNAL_BYTES_MAX: u64 = 256 << 20;
 
 /// An error in loading a configuration file.
 #[derive(Debug, thiserror::Error)]
@@ -87,14 +87,6 @@ struct RawConfig {
     #[serde(default)]
     volumes: Vec<RawVolume>,
     object_store: Option<RawObjectStore>,
-    #[serde(default)]
-    consensus: RawConsensus,
-    #[serde(default)]
-    gc: RawGc,
-    #[serde(default)]
-    erasure: RawErasure,
-    #[serde(default)]
-    healing: RawHealing,
     #[serde(default)]
     site_cache: RawSiteCache,
     #[serde(default)]
@@ -158,119 +150,33 @@ struct RawSearch {
 #[serde(deny_unknown_fields)]
 struct RawVolume {
     path: PathBuf,
-    capacity: Option<String>,
-}
-
-#[derive(Debug, Deserialize)]
-#[serde(deny_unknown_fields)]
-struct RawConsensus {
-    #[serde(default = "default_heartbeat_ms")]
-    heartbeat_ms: u64,
-    #[serde(default = "default_election_min_ms")]
-    election_min_ms: u64,
-    #[serde(default = "default_election_max_ms")]
-    election_max_ms: u64,
-}
-
-impl Default for RawConsensus {
-    fn default() -> Self {
-        Self {
-            heartbeat_ms: default_heartbeat_ms(),
-            election_min_ms: default_election_min_ms(),
-            election_max_ms: default_election_max_ms(),
-        }
-    }
-}
-
-fn default_heartbeat_ms() -> u64 {
-    200
-}
-
-fn default_election_min_ms() -> u64 {
-    500
-}
-
-fn default_election_max_ms() -> u64 {
-    1_000
-}
-
-#[derive(Debug, Deserialize)]
-#[serde(deny_unknown_fields)]
-struct RawGc {
-    interval_s: u64,
-}
-
-impl Default for RawGc {
-    fn default() -> Self {
-        Self { interval_s: 3_600 }
-    }
-}
-
-#[derive(Debug, Deserialize)]
-#[serde(deny_unknown_fields)]
-struct RawErasure {
-    delay_s: u64,
-}
-
-impl Default for RawErasure {
-    fn default() -> Self {
-        Self { delay_s: 600 }
-    }
-}
-
-/// The `[healing]` table. Omitted keys use the defaults of [`healing::HealingConfig`].
-#[derive(Debug, Default, Deserialize)]
-#[serde(deny_unknown_fields)]
-struct RawHealing {
-    heartbeat_interval: Option<RawDuration>,
-    suspect_after: Option<RawDuration>,
-    urgent_repair_after: Option<RawDuration>,
-    down_after: Option<RawDuration>,
-    repair_after: Option<RawDuration>,
-    lost_after: Option<RawDuration>,
-    up_after: Option<RawDuration>,
-    repair_rate: Option<RawByteSize>,
-    repair_concurrency: Option<usize>,
-    scrub_interval: Option<RawDuration>,
-    reconcile_interval: Option<RawDuration>,
-    rebalance_threshold_percent: Option<u8>,
-    voter_grace_period: Option<RawDuration>,
-    preferred_leader_site: Option<String>,
+    capacity: Option<SizeValue>,
 }
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct RawForwardQueue {
-    max_size: Option<RawByteSize>,
+    max_size: Option<SizeValue>,
 }
 
-/// The `[isolation]` table. Omitted keys use the defaults of [`IsolationConfig`].
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct RawIsolation {
-    max_duration: Option<RawDuration>,
-    max_journal_size: Option<RawByteSize>,
+    max_journal_size: Option<SizeValue>,
 }
 
 /// The `[site_cache]` table.
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct RawSiteCache {
-    size: Option<String>,
+    size: Option<SizeValue>,
     prior_studies: Option<u8>,
 }
 
-/// The `[packing]` table. Omitted keys use the defaults of [`PackingConfig`].
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct RawPacking {
     enabled: Option<bool>,
-    idle_after: Option<RawDuration>,
-    max_wait: Option<RawDuration>,
-    max_instances: Option<usize>,
-    max_size: Option<RawByteSize>,
-    concurrency: Option<usize>,
-    busy_duty_percent: Option<u32>,
 }
 
 /// A list of addresses, or one comma-separated string, which can come from an environment variable.
@@ -318,16 +224,6 @@ pub struct VolumeConfig {
     pub capacity_bytes: Option<u64>,
 }
 
-/// The Raft heartbeat interval and election timeouts.
-#[derive(Debug, Clone, Copy)]
-pub struct RaftTiming {
-    pub heartbeat_ms: u64,
-    /// The lower bound of the election timeout.
-    pub election_min_ms: u64,
-    /// The upper bound of the election timeout.
-    pub election_max_ms: u64,
-}
-
 /// A validated node configuration.
 #[derive(Debug, Clone)]
 pub struct Config {
@@ -359,19 +255,14 @@ pub struct Config {
     pub volumes: Vec<VolumeConfig>,
     /// The bucket of a node with the role `object-store`.
     pub object_store: Option<ObjectStoreConfig>,
-    pub raft_timing: RaftTiming,
-    /// The interval between garbage collection passes, in seconds.
-    pub gc_interval_s: u64,
-    /// How long erasures are collected before a sweep removes their bytes, in seconds.
-    pub erasure_delay_s: u64,
-    /// The timeouts and limits of failure detection and repair.
-    pub healing: healing::HealingConfig,
-    pub isolation: IsolationConfig,
+    /// The capacity of the audit journal of isolated mode.
+    pub journal_bytes_max: u64,
     /// The capacity of the store-and-forward queue.
     pub queue_bytes_max: u64,
     /// The settings of the site cache, or `None` if this node has no cache.
     pub site_cache: Option<CacheConfig>,
-    pub packing: PackingConfig,
+    /// Whether this node writes and verifies packs.
+    pub packing_enabled: bool,
     /// The settings that control access to the console.
     pub console_access: AccessSettings,
     /// The directory of the search database, or `None` if search is disabled.
@@ -480,18 +371,30 @@ impl Config {
         if let Some(mbit_per_s) = raw.network.min_throughput_mbit_per_s {
             probes.min_throughput_bytes_per_s = u64::from(mbit_per_s) * 1_000_000 / 8;
         }
-        let raft_timing =
-            parse_raft_timing(&raw.consensus).map_err(|reason| invalid("consensus", reason))?;
-        let healing = parse_healing(&raw.healing).map_err(|reason| invalid("healing", reason))?;
-        let isolation =
-            parse_isolation(&raw.isolation).map_err(|reason| invalid("isolation", reason))?;
-        let site_cache = parse_site_cache(&raw.site_cache)
-            .map_err(|reason| invalid("site_cache.size", reason))?;
-        let packing = parse_packing(&raw.packing).map_err(|reason| invalid("packing", reason))?;
+        let journal_bytes_max = raw
+            .isolation
+            .max_journal_size
+            .map_or(DEFAULT_JOURNAL_BYTES_MAX, |size| size.0);
+        if journal_bytes_max < SEGMENT_BYTES {
+            return Err(invalid(
+                "isolation.max_journal_size",
+                format!("must be at least {SEGMENT_BYTES} bytes"),
+            ));
+        }
+        let site_cache = raw
+            .site_cache
+            .size
+            .filter(|size| size.0 > 0)
+            .map(|size| CacheConfig {
+                size_bytes: size.0,
+                prior_studies: raw
+                    .site_cache
+                    .prior_studies
+                    .map_or(CacheConfig::DEFAULT_PRIOR_STUDIES, usize::from),
+            });
         let mut volumes = Vec::with_capacity(raw.volumes.len());
         for volume in raw.volumes {
-            let capacity = volume.capacity.as_deref().map(parse_bytes).transpose();
-            let capacity_bytes = capacity.map_err(|reason| invalid("volumes.capacity", reason))?;
+            let capacity_bytes = volume.capacity.map(|size| size.0);
             let path = config_dir.join(volume.path);
             if volumes
                 .iter()
@@ -531,12 +434,6 @@ impl Config {
                 ),
             ));
         }
-        if !(1..=86_400).contains(&raw.erasure.delay_s) {
-            return Err(invalid(
-                "erasure.delay_s",
-                "must be between 1 and 86400".to_owned(),
-            ));
-        }
         let console_access = AccessSettings {
             token_file: raw.console.token_file.map(|path| config_dir.join(path)),
             allow_anonymous: raw.console.allow_anonymous,
@@ -545,9 +442,6 @@ impl Config {
         console_access
             .check_anonymous_access(raw.ops_listen)
             .map_err(|reason| invalid("console.allow_anonymous", reason))?;
-        if raw.gc.interval_s == 0 {
-            return Err(invalid("gc.interval_s", "must be at least 1".to_owned()));
-        }
         Ok(Self {
             name: raw
                 .name
@@ -579,17 +473,13 @@ impl Config {
             },
             volumes,
             object_store,
-            raft_timing,
-            gc_interval_s: raw.gc.interval_s,
-            erasure_delay_s: raw.erasure.delay_s,
-            healing,
-            isolation,
+            journal_bytes_max,
             queue_bytes_max: raw
                 .forward_queue
                 .max_size
-                .map_or(DEFAULT_QUEUE_BYTES_MAX, |RawByteSize(value)| value),
+                .map_or(DEFAULT_QUEUE_BYTES_MAX, |SizeValue(value)| value),
             site_cache,
-            packing,
+            packing_enabled: raw.packing.enabled.unwrap_or(true),
             console_access,
             search_dir: raw.search.enabled.unwrap_or(true).then_some(search_dir),
         })
@@ -613,123 +503,6 @@ fn parse_roles(raw: &[RawRole]) -> Result<Roles, String> {
         return Err("specify at least one of storage, object-store, voter or witness".to_owned());
     }
     Ok(roles)
-}
-
-fn parse_raft_timing(raw: &RawConsensus) -> Result<RaftTiming, String> {
-    let is_consistent = (20..=5_000).contains(&raw.heartbeat_ms)
-        && raw.heartbeat_ms * 2 <= raw.election_min_ms
-        && raw.election_min_ms < raw.election_max_ms
-        && raw.election_max_ms <= 60_000;
-    if !is_consistent {
-        return Err(format!(
-            "inconsistent timeouts: heartbeat_ms ({}) must be between 20 and 5000, \
-             election_min_ms ({}) must be at least twice heartbeat_ms, and election_max_ms ({}) \
-             must be greater than election_min_ms and at most 60000",
-            raw.heartbeat_ms, raw.election_min_ms, raw.election_max_ms
-        ));
-    }
-    Ok(RaftTiming {
-        heartbeat_ms: raw.heartbeat_ms,
-        election_min_ms: raw.election_min_ms,
-        election_max_ms: raw.election_max_ms,
-    })
-}
-
-fn parse_healing(raw: &RawHealing) -> Result<healing::HealingConfig, String> {
-    let default = healing::HealingConfig::default();
-    let duration_or = |value: Option<RawDuration>, default: Duration| {
-        value.map_or(default, |RawDuration(value)| value)
-    };
-    let site = raw
-        .preferred_leader_site
-        .as_deref()
-        .map(str::parse::<SiteName>)
-        .transpose();
-    let settings = healing::HealingConfig {
-        heartbeat_interval: duration_or(raw.heartbeat_interval, default.heartbeat_interval),
-        suspect_after: duration_or(raw.suspect_after, default.suspect_after),
-        down_after: duration_or(raw.down_after, default.down_after),
-        lost_after: duration_or(raw.lost_after, default.lost_after),
-        up_after: duration_or(raw.up_after, default.up_after),
-        urgent_repair_after: duration_or(raw.urgent_repair_after, default.urgent_repair_after),
-        repair_after: duration_or(raw.repair_after, default.repair_after),
-        repair_rate: raw
-            .repair_rate
-            .map_or(default.repair_rate, |RawByteSize(value)| value),
-        repair_concurrency: raw.repair_concurrency.unwrap_or(default.repair_concurrency),
-        scrub_interval: duration_or(raw.scrub_interval, default.scrub_interval),
-        reconcile_interval: duration_or(raw.reconcile_interval, default.reconcile_interval),
-        rebalance_threshold_percent: raw
-            .rebalance_threshold_percent
-            .unwrap_or(default.rebalance_threshold_percent),
-        voter_grace_period: duration_or(raw.voter_grace_period, default.voter_grace_period),
-        preferred_leader_site: site.map_err(|error| format!("preferred_leader_site: {error}"))?,
-    };
-    settings.validate()?;
-    Ok(settings)
-}
-
-fn parse_isolation(raw: &RawIsolation) -> Result<IsolationConfig, String> {
-    let default = IsolationConfig::default();
-    let settings = IsolationConfig {
-        max_duration: raw
-            .max_duration
-            .map_or(default.max_duration, |RawDuration(value)| value),
-        journal_bytes_max: raw
-            .max_journal_size
-            .map_or(default.journal_bytes_max, |RawByteSize(value)| value),
-    };
-    if settings.journal_bytes_max < SEGMENT_BYTES {
-        return Err(format!(
-            "max_journal_size must be at least {SEGMENT_BYTES} bytes"
-        ));
-    }
-    Ok(settings)
-}
-
-fn parse_site_cache(raw: &RawSiteCache) -> Result<Option<CacheConfig>, String> {
-    let size_bytes = raw.size.as_deref().map(parse_bytes).transpose()?;
-    Ok(size_bytes
-        .filter(|bytes| *bytes > 0)
-        .map(|size_bytes| CacheConfig {
-            size_bytes,
-            prior_studies: raw
-                .prior_studies
-                .map_or(CacheConfig::DEFAULT_PRIOR_STUDIES, usize::from),
-        }))
-}
-
-fn parse_packing(raw: &RawPacking) -> Result<PackingConfig, String> {
-    let default = PackingConfig::default();
-    let settings = PackingConfig {
-        enabled: raw.enabled.unwrap_or(default.enabled),
-        idle_after: raw
-            .idle_after
-            .map_or(default.idle_after, |RawDuration(value)| value),
-        max_wait: raw
-            .max_wait
-            .map_or(default.max_wait, |RawDuration(value)| value),
-        max_instances: raw.max_instances.unwrap_or(default.max_instances),
-        max_bytes: raw
-            .max_size
-            .map_or(default.max_bytes, |RawByteSize(value)| value),
-        concurrency: raw.concurrency.unwrap_or(default.concurrency),
-        busy_duty_percent: raw.busy_duty_percent.unwrap_or(default.busy_duty_percent),
-        ..default
-    };
-    settings.validate()?;
-    Ok(settings)
-}
-
-fn check_address(address: &str) -> Result<(), String> {
-    let port = address
-        .rsplit_once(':')
-        .filter(|(host, _)| !host.is_empty())
-        .map(|(_, port)| port.parse::<u16>());
-    match port {
-        Some(Ok(port)) if port > 0 => Ok(()),
-        _ => Err(format!("{address:?} must have the form HOST:PORT")),
-    }
 }
 
 #[cfg(test)]
@@ -761,21 +534,6 @@ capacity = "2GiB"
         assert_eq!(config.volumes[0].path, Path::new("/etc/pacsvault/v1"));
         assert_eq!(config.volumes[0].capacity_bytes, Some(2 << 30));
         assert!(config.roles.storage && config.roles.voter);
-    }
-
-    #[test]
-    fn packing_settings_are_validated() {
-        for key in [
-            "idle_after",
-            "max_instances",
-            "max_size",
-            "concurrency",
-            "busy_duty_percent",
-        ] {
-            let text = format!("{MINIMAL_CONFIG}[packing]\n{key} = 0\n");
-            let error = parse(&text).expect_err(key).to_string();
-            assert!(error.contains(&format!("packing: {key} must")), "{error}");
-        }
     }
 
     #[test]
@@ -857,20 +615,10 @@ capacity = "2GiB"
                 .unwrap_or(line)
         });
         let full = read(&uncommented.collect::<Vec<_>>().join("\n"));
-        let mut defaults = shipped.healing;
-        defaults
-            .preferred_leader_site
-            .clone_from(&full.healing.preferred_leader_site);
-        assert_eq!(full.healing, defaults);
-        assert_eq!(full.packing, shipped.packing);
-        assert!(shipped.packing.enabled);
-        assert_eq!(
-            (full.gc_interval_s, full.raft_timing.heartbeat_ms),
-            (shipped.gc_interval_s, shipped.raft_timing.heartbeat_ms)
-        );
+        assert_eq!(full.journal_bytes_max, shipped.journal_bytes_max);
+        assert!(full.packing_enabled && shipped.packing_enabled);
         assert!(
-            full.healing.preferred_leader_site.is_some()
-                && full.volumes[0].capacity_bytes.is_some(),
+            full.volumes[0].capacity_bytes.is_some(),
             "all settings were uncommented"
         );
     }
@@ -901,10 +649,6 @@ capacity = "2GiB"
             ("tls", accepted_keys::<RawTls>()),
             ("network", accepted_keys::<RawNetwork>()),
             ("volumes", accepted_keys::<RawVolume>()),
-            ("consensus", accepted_keys::<RawConsensus>()),
-            ("gc", accepted_keys::<RawGc>()),
-            ("erasure", accepted_keys::<RawErasure>()),
-            ("healing", accepted_keys::<RawHealing>()),
             ("isolation", accepted_keys::<RawIsolation>()),
             ("forward_queue", accepted_keys::<RawForwardQueue>()),
             ("site_cache", accepted_keys::<RawSiteCache>()),
@@ -938,20 +682,8 @@ capacity = "2GiB"
         let (example, _) = block.split_once("```").expect("the block is closed");
         let config = parse(example).expect("the example is valid");
         let defaults = parse(MINIMAL_CONFIG).expect("the configuration is valid");
-        assert_eq!(config.healing, defaults.healing);
-        assert_eq!(config.gc_interval_s, defaults.gc_interval_s);
-        assert_eq!(
-            config.raft_timing.heartbeat_ms,
-            defaults.raft_timing.heartbeat_ms
-        );
-        assert_eq!(
-            config.raft_timing.election_min_ms,
-            defaults.raft_timing.election_min_ms
-        );
-        assert_eq!(
-            config.raft_timing.election_max_ms,
-            defaults.raft_timing.election_max_ms
-        );
+        assert_eq!(config.journal_bytes_max, defaults.journal_bytes_max);
+        assert_eq!(config.queue_bytes_max, defaults.queue_bytes_max);
     }
 
     #[test]
@@ -967,7 +699,7 @@ capacity = "2GiB"
     fn invalid_value_error_names_the_key() {
         for (from, to, key) in [
             ("\"127.0.0.1:7400\"", "\"0.0.0.0:7400\"", "advertise"),
-            ("2GiB", "2 parsecs", "volumes.capacity"),
+            ("2GiB", "2 parsecs", "capacity"),
             ("name = \"a1\"", "name = \"A 1\"", "name"),
             ("path = \"v1\"", "path = \"data\"", "volumes.path"),
             (
@@ -1010,145 +742,5 @@ capacity = "2GiB"
                 .source_address,
             Some(IpAddr::from([10, 1, 0, 5]))
         );
-    }
-
-    fn with_healing(lines: &str) -> Result<Config, Error> {
-        parse(&format!("{MINIMAL_CONFIG}[healing]\n{lines}\n"))
-    }
-
-    #[test]
-    fn omitted_healing_settings_use_defaults() {
-        let defaults = healing::HealingConfig::default();
-        assert_eq!(
-            parse(MINIMAL_CONFIG)
-                .expect("the configuration is valid")
-                .healing,
-            defaults
-        );
-        assert_eq!(
-            with_healing("")
-                .expect("the configuration is valid")
-                .healing,
-            defaults
-        );
-        assert_eq!(defaults.validate(), Ok(()));
-    }
-
-    #[test]
-    fn healing_settings_accept_numbers_or_strings() {
-        let healing = with_healing(
-            "heartbeat_interval = \"500ms\"\nsuspect_after = 2\nurgent_repair_after = \"5 \
-             s\"\ndown_after = 10\nlost_after = \"2h\"\nscrub_interval = \"7d\"\nrepair_after = \
-             \"1min\"\nrepair_rate = \"50MB\"\nrepair_concurrency = 4\npreferred_leader_site = \
-             \"site-b\"",
-        );
-        let healing = healing.expect("the configuration is valid").healing;
-        assert_eq!(healing.heartbeat_interval, Duration::from_millis(500));
-        assert_eq!(healing.suspect_after, Duration::from_secs(2));
-        assert_eq!(healing.urgent_repair_after, Duration::from_secs(5));
-        assert_eq!(healing.lost_after, Duration::from_secs(7_200));
-        assert_eq!(healing.scrub_interval, Duration::from_secs(7 * 24 * 3_600));
-        assert_eq!(healing.repair_after, Duration::from_secs(60));
-        assert_eq!(
-            (healing.repair_rate, healing.repair_concurrency),
-            (50_000_000, 4)
-        );
-        assert_eq!(
-            healing
-                .preferred_leader_site
-                .expect("the site is set")
-                .as_str(),
-            "site-b"
-        );
-        assert_eq!(healing.up_after, healing::HealingConfig::default().up_after);
-        assert_eq!(
-            with_healing("repair_rate = 1048576")
-                .expect("the configuration is valid")
-                .healing
-                .repair_rate,
-            1 << 20
-        );
-    }
-
-    #[test]
-    fn invalid_healing_settings_produce_actionable_errors() {
-        for (lines, expected_message) in [
-            ("suspect = 5", "unknown field `suspect`"),
-            ("suspect_after = \"5\"", "has no unit"),
-            ("suspect_after = \"5 fortnights\"", "use ms, s, min, h or d"),
-            ("suspect_after = \"soon\"", "must start with an integer"),
-            ("suspect_after = -5", "a number of seconds, or a string"),
-            ("suspect_after = 2.5", "a number of seconds, or a string"),
-            ("suspect_after = true", "a number of seconds, or a string"),
-            ("lost_after = \"99999d\"", "the maximum is ten years"),
-            (
-                "lost_after = 9223372036854775807",
-                "the maximum is ten years",
-            ),
-            ("repair_rate = \"fast\"", "must start with an integer"),
-            ("repair_rate = -1", "a number of bytes, or a string"),
-            (
-                "repair_concurrency = 0",
-                "repair_concurrency must be between 1 and 256",
-            ),
-            (
-                "rebalance_threshold_percent = 51",
-                "rebalance_threshold_percent must be between 1 and 50",
-            ),
-            ("rebalance_threshold_percent = 300", "line"),
-            (
-                "heartbeat_interval = \"10ms\"",
-                "heartbeat_interval must be at least 50ms",
-            ),
-            (
-                "heartbeat_interval = 2",
-                "suspect_after must be at least three times heartbeat_interval",
-            ),
-            (
-                "urgent_repair_after = 4",
-                "urgent_repair_after must not be shorter than suspect_after",
-            ),
-            (
-                "down_after = 9",
-                "down_after must not be shorter than urgent_repair_after",
-            ),
-            (
-                "lost_after = 29",
-                "lost_after must not be shorter than down_after",
-            ),
-            (
-                "lost_after = \"4min\"",
-                "lost_after must not be shorter than repair_after",
-            ),
-            (
-                "heartbeat_interval = \"2min\"\nsuspect_after = 400\nurgent_repair_after = \
-                 400\ndown_after = 400\nvoter_grace_period = 400",
-                "at most 1min",
-            ),
-            ("up_after = \"1h\"", "up_after must be at most 10min"),
-            (
-                "voter_grace_period = 1",
-                "voter_grace_period must not be shorter than suspect_after",
-            ),
-            (
-                "reconcile_interval = 0",
-                "reconcile_interval must be at least 1s",
-            ),
-            ("repair_rate = 50", "repair_rate is in bytes per second"),
-            (
-                "scrub_interval = 59",
-                "scrub_interval must be at least 1min",
-            ),
-            (
-                "preferred_leader_site = \"Site B\"",
-                "preferred_leader_site",
-            ),
-        ] {
-            let error = with_healing(lines).expect_err(lines).to_string();
-            assert!(
-                error.contains(expected_message) && error.contains("node.toml"),
-                "{lines}: {error}"
-            );
-        }
     }
 }

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use pacsvault_runtime::wall_now;
 use pacsvault_security::{Credentials, credentials::CredentialPaths};
+use pacsvault_transport::enrollment::Renewal;
 
 use crate::config::Config;
 
@@ -34,4 +35,13 @@ pub fn load(config: &Config) -> anyhow::Result<Arc<Credentials>> {
         config.name
     );
     Ok(Arc::new(credentials))
+}
+
+/// Returns the means to renew the certificate of a node that was enrolled with a join token.
+pub fn renewal(config: &Config) -> Renewal {
+    Renewal {
+        ca: config.tls.ca.clone(),
+        certificate: config.tls.cert.clone(),
+        key: config.tls.key.clone(),
+    }
 }

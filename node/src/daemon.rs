@@ -47,12 +47,15 @@ use crate::{
     disk_space::DiskSpaceMonitor,
     guard,
     identity::IdentityFile,
+    issuer::{NodeIssuer, member_addresses},
     object_store::IfUnused,
     ops::{OpsServer, OpsState},
     optional,
     quarantine::QuarantineDirectory,
     stop_signals::StopSignals,
-    telemetry, volumes,
+    telemetry,
+    volume_watcher::VolumeWatcher,
+    volumes,
     warnings::{WARNING_POLL_INTERVAL, WarningReporter},
 };
 
@@ -77,7 +80,6 @@ pub enum ExitReason {
 
 /// Opens the stores in the data directory and starts the Raft replica on them.
 struct LocalReplicaStarter {
-    config: Config,
     member: MemberIdentity,
     env: SharedEnv,
     peer: Arc<dyn Peer>,
@@ -98,11 +100,6 @@ impl ReplicaStarter for LocalReplicaStarter {
             member.address.clone(),
         );
         options.seeds.clone_from(&member.join);
-        options.heartbeat = Duration::from_millis(self.config.raft_timing.heartbeat_ms);
-        options.election_min = Duration::from_millis(self.config.raft_timing.election_min_ms);
-        options.election_max = Duration::from_millis(self.config.raft_timing.election_max_ms);
-        options.voter_grace = self.config.healing.voter_grace_period;
-        options.preferred_site = self.config.healing.preferred_leader_site.clone();
         options.quarantine = Some(self.quarantine.clone());
         let env = self.env.clone();
         let peer = self.peer.clone();
@@ -278,7 +275,7 @@ pub fn check_network(config: &Config) -> anyhow::Result<()> {
 }
 
 /// Runs a node until it receives a stop signal, must restart, or fails.
-pub async fn run(config: Config) -> anyhow::Result<ExitReason> {
+pub async fn run(config: Config, config_path: PathBuf) -> anyhow::Result<ExitReason> {
     ignore_file_size_signal();
     // Install the handler early, because the default action of SIGHUP terminates the process.
     let hangups = signal(SignalKind::hangup()).context("cannot listen for SIGHUP")?;
@@ -291,6 +288,12 @@ pub async fn run(config: Config) -> anyhow::Result<ExitReason> {
         metrics::gauge!("pacsvault_fault_injection_enabled").set(1.0);
     }
     let descriptor_limit = descriptors::raise_limit();
+    let renewal = credentials::renewal(&config);
+    let seeds = Vec::from_iter(config.join.iter().map(|seed| seed.address.clone()));
+    renewal
+        .renew_if_expired(&seeds)
+        .await
+        .context("cannot renew the expired certificate")?;
     let credentials = credentials::load(&config)?;
     check_network(&config)?;
     let cluster = credentials.cluster();
@@ -378,7 +381,6 @@ pub async fn run(config: Config) -> anyhow::Result<ExitReason> {
     ));
     let peer = LoopbackPeer::new(config.name.clone(), env.clone(), remote.clone());
     let starter = Arc::new(LocalReplicaStarter {
-        config: config.clone(),
         member: member.clone(),
         env: env.clone(),
         peer: peer.clone(),
@@ -386,7 +388,7 @@ pub async fn run(config: Config) -> anyhow::Result<ExitReason> {
         data_dir,
         quarantine: quarantine.clone(),
     });
-    let registry: Arc<dyn Registry> = identity;
+    let registry: Arc<dyn Registry> = identity.clone();
     let descriptor_budget = DescriptorBudget::new(
         descriptor_limit,
         opened
@@ -396,7 +398,6 @@ pub async fn run(config: Config) -> anyhow::Result<ExitReason> {
             .map(|local| local.capacity_bytes),
         CONNECTIONS_MAX,
     );
-    let healing_config = config.healing.clone();
     let node = Node::new(
         member.clone(),
         env.clone(),
@@ -404,7 +405,6 @@ pub async fn run(config: Config) -> anyhow::Result<ExitReason> {
         registry,
         starter,
         opened.volumes,
-        healing_config,
     );
     tokio::spawn(prefetch_member_addresses(node.clone()));
     optional::store(
@@ -426,15 +426,30 @@ pub async fn run(config: Config) -> anyhow::Result<ExitReason> {
         without_token.console_access.token_file = None;
         crate::console::authenticator(&without_token)
     })?;
-    node.set_packing(config.packing.clone(), keys.clone());
+    if config.packing_enabled {
+        node.set_packing_keys(keys.clone());
+    }
     node.add_warning_source(Arc::new(move || {
         descriptor_budget
             .warning(CONNECTIONS_MAX)
             .into_iter()
             .collect()
     }));
-    let absent_volume_warnings = opened.absent;
-    node.add_warning_source(Arc::new(move || absent_volume_warnings.clone()));
+    for (path, volume) in &opened.paths {
+        node.volumes().set_path(*volume, path.display().to_string());
+    }
+    let watcher = VolumeWatcher {
+        node: node.clone(),
+        config_path,
+        cluster,
+        identity,
+        env: env.clone(),
+        faults: faults.clone(),
+        open: opened.paths,
+    };
+    watcher
+        .start(opened.absent)
+        .context("cannot start the thread that opens new volumes")?;
     for (volume, reason) in &opened.failed {
         node.volumes().mark_previously_failed(*volume, reason);
     }
@@ -520,7 +535,15 @@ pub async fn run(config: Config) -> anyhow::Result<ExitReason> {
         ]
         .concat()
     }));
+    let renewing_node = node.clone();
+    tokio::spawn(renewal.run(move || std::future::ready(member_addresses(&renewing_node))));
+    let issuer = NodeIssuer {
+        node: node.clone(),
+        config: config.clone(),
+        certificates: certificates.clone(),
+    };
     let server = Server::new(tls, service, Some(coordinator))?
+        .with_issuer(Arc::new(issuer))
         .with_connection_limit(descriptor_budget.connections);
     let connections = server.counters();
     let warnings = Arc::new(WarningReporter::default());
@@ -537,6 +560,7 @@ pub async fn run(config: Config) -> anyhow::Result<ExitReason> {
         stopping,
     };
     ops_server.mark_started(ops.clone());
+    pacsvault_runtime::notify_ready();
     match serve(&config, data_dir, server, listener, ops, stop_signals).await {
         Err(error) if quarantine.needs_restart() => {
             tracing::error!(code = %ErrorCode::CatalogCorrupt, %error, "restarting to replace the corrupt catalog replica");
@@ -596,14 +620,8 @@ async fn serve(
             metrics.run_upkeep();
         }
     });
-    tokio::spawn(
-        node.clone()
-            .run_garbage_collector(Duration::from_secs(config.gc_interval_s)),
-    );
-    tokio::spawn(
-        node.clone()
-            .run_erasure_sweeper(Duration::from_secs(config.erasure_delay_s)),
-    );
+    tokio::spawn(node.clone().run_garbage_collector(Duration::MAX));
+    tokio::spawn(node.clone().run_erasure_sweeper());
     let membership = tokio::spawn(node.clone().run());
     tracing::info!(name = %config.name, site = %config.site, listen = %config.listen, "node started");
     let watched_node = node.clone();

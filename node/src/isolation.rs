@@ -28,7 +28,7 @@ pub fn start(
         peer,
         disk: Arc::new(disk),
         replica: Box::new(move || node.replica()),
-        config: config.isolation,
+        journal_bytes_max: config.journal_bytes_max,
     });
     env.spawn(Box::pin(isolation.clone().run()));
     Ok(isolation)

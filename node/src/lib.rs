@@ -11,7 +11,6 @@
 
 pub mod certificates;
 pub mod config;
-mod config_values;
 pub mod console;
 pub mod credentials;
 pub mod daemon;
@@ -20,6 +19,7 @@ pub mod disk_space;
 mod guard;
 pub mod identity;
 mod isolation;
+mod issuer;
 pub mod object_store;
 pub mod ok_to_stop;
 pub mod ops;
@@ -35,6 +35,7 @@ pub mod telemetry;
 pub mod threads;
 #[cfg(feature = "otlp")]
 pub mod traces;
+pub mod volume_watcher;
 pub mod volumes;
 pub mod warnings;
 mod weak_settings;

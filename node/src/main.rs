@@ -10,12 +10,13 @@ use std::{
 use anyhow::Context;
 use clap::{Args, Parser, Subcommand};
 use pacsvault_model::ids::NodeName;
+use pacsvault_model::units::parse_duration;
 use pacsvault_node::{
-    config::{Config, parse_duration},
+    config::Config,
     console, credentials,
     daemon::{self, ExitReason},
     disk_space::DiskSpaceMonitor,
-    ok_to_stop, quarantine, recover_catalog, recover_quorum, threads, volumes,
+    ok_to_stop, quarantine, recover_catalog, recover_quorum, threads, volume_watcher, volumes,
 };
 use pacsvault_ports::peer::{ErrorCode, RequestError};
 use pacsvault_runtime::{
@@ -42,8 +43,8 @@ Examples:
   # Wait up to five minutes until the running node can be stopped safely
   pacsvault-node --config /etc/pacsvault/node.toml --ok-to-stop --timeout 5min
 
-  # Allow a replacement disk to be formatted at the path of a failed one
-  pacsvault-node --config /etc/pacsvault/node.toml --forget-volume /srv/pacsvault/disk-1
+  # Use a new disk at the path of a failed one, without a restart
+  pacsvault-node add-volume /srv/pacsvault/disk-1 --replace
 
 Set PACSVAULT_LOG to change the log level, for example to info,pacsvault_volume=debug.
 For all settings, see docs/reference/node-configuration.md.";
@@ -64,7 +65,12 @@ Examples:
 #[command(version, after_help = EXAMPLES)]
 struct Arguments {
     /// Path of the TOML configuration file.
-    #[arg(long, env = "PACSVAULT_NODE_CONFIG", value_name = "FILE")]
+    #[arg(
+        long,
+        env = "PACSVAULT_NODE_CONFIG",
+        value_name = "FILE",
+        default_value = "/etc/pacsvault/node.toml"
+    )]
     config: PathBuf,
     /// Validate the configuration and certificates, then exit.
     #[arg(long)]
@@ -133,6 +139,14 @@ enum Command {
     /// This is a last resort. Read docs/runbooks/catalog-lost.md before you use it.
     #[command(after_help = RECOVER_CATALOG_EXAMPLES)]
     RecoverCatalog(RecoverCatalog),
+    /// Format an empty disk and add it to the running node
+    AddVolume {
+        /// Directory at which the disk is mounted
+        path: PathBuf,
+        /// Give up the volume that was at this path. The cluster rebuilds its shards
+        #[arg(long)]
+        replace: bool,
+    },
 }
 
 #[derive(Args)]
@@ -248,6 +262,12 @@ fn start(arguments: &Arguments, log_rate_limiter: log::LogRateLimiter) -> anyhow
         println!("To rebuild its shards immediately, run: pacsvault volume fence {volume} --yes");
         return Ok(());
     }
+    if let Some(Command::AddVolume { path, replace }) = &arguments.command {
+        eprintln!("Asking the running node to format {}...", path.display());
+        let volume = volume_watcher::request_volume(&arguments.config, &config, path, *replace)?;
+        println!("Added {} as volume {volume}.", path.display());
+        return Ok(());
+    }
     if arguments.reset_replica {
         quarantine::reset_replica(&config, credentials::load(&config)?.cluster())?;
         println!(
@@ -289,7 +309,7 @@ fn start(arguments: &Arguments, log_rate_limiter: log::LogRateLimiter) -> anyhow
         };
     }
     runtime.spawn(log_rate_limiter.run_summaries());
-    let exit_reason = runtime.block_on(daemon::run(config))?;
+    let exit_reason = runtime.block_on(daemon::run(config, arguments.config.clone()))?;
     // Wait at most `SHUTDOWN_TIMEOUT` for volumes that are still being opened. Opening is safe to
     // interrupt at any point.
     runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);

@@ -176,6 +176,10 @@ pub async fn take_inventory(
     for absent in &opened.absent {
         eprintln!("warning: {}", absent.message);
     }
+    anyhow::ensure!(
+        opened.absent.is_empty() || !opened.volumes.is_empty(),
+        "no volume can be opened; mount the disks"
+    );
     let join = JoinNode {
         name: config.name.clone(),
         incarnation: identity.incarnation()?,

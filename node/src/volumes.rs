@@ -4,9 +4,8 @@
 //!
 //! - A path that contained a volume must contain the same volume. An empty mount point is never
 //!   formatted as a new disk.
-//! - A recorded volume that is missing or unreadable is skipped if at least one other volume works,
-//!   so a failed disk does not take down its node. The cluster detects that the volume is
-//!   unavailable and rebuilds its shards.
+//! - A recorded volume that is missing or unreadable is skipped, so a failed disk does not take
+//!   down its node. The cluster detects that the volume is unavailable and rebuilds its shards.
 //! - Startup fails if a path contains a different volume than the recorded one, or if the path of a
 //!   new volume contains unrelated files. Both indicate an operator error.
 //! - Startup also fails if the process lacks the permissions, file descriptors or memory to open a
@@ -14,7 +13,13 @@
 //! - A volume that failed during a previous run is reported in [`OpenedVolumes::failed`], so that
 //!   the node can fence it before it accepts writes.
 
-use std::{collections::BTreeMap, fs, io::ErrorKind, path::Path, sync::Arc};
+use std::{
+    collections::BTreeMap,
+    fs,
+    io::ErrorKind,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
 
 use anyhow::{Context, bail, ensure};
 use pacsvault_model::ids::{ClusterId, Incarnation, VolumeId};
@@ -36,7 +41,9 @@ use crate::{
 };
 
 /// The name of the file that identifies a directory as a volume.
-const VOLUME_FILE: &str = pacsvault_volume::format::IDENTITY_NAME;
+pub(crate) const VOLUME_FILE: &str = pacsvault_volume::format::IDENTITY_NAME;
+/// The file with which `add-volume` asks the node to format a directory.
+pub(crate) const REQUEST_FILE: &str = "volume.new";
 /// This hint precedes the advice to change the directory's owner. A permission error can mean that
 /// the disk is not mounted, because an empty mount point is often accessible only to root.
 const CHECK_MOUNT_HINT: &str = "check that the disk is mounted; if it is";
@@ -54,6 +61,7 @@ pub struct OpenedVolumes {
     pub failed: BTreeMap<VolumeId, String>,
     /// One warning for each volume that was skipped.
     pub absent: Vec<Warning>,
+    pub paths: BTreeMap<PathBuf, VolumeId>,
 }
 
 /// Opens or formats every configured volume. This can take a long time for large volumes. If
@@ -61,8 +69,7 @@ pub struct OpenedVolumes {
 ///
 /// # Errors
 ///
-/// Fails if a volume is rejected as described in the module documentation, or if none of the
-/// configured volumes can be opened.
+/// Fails if a volume is rejected as described in the module documentation.
 pub fn open_all(
     config: &Config,
     cluster: ClusterId,
@@ -73,6 +80,7 @@ pub fn open_all(
     let mut volumes = BTreeMap::new();
     let mut failed = BTreeMap::new();
     let mut absent = Vec::new();
+    let mut paths = BTreeMap::new();
     let opener = VolumeOpener {
         config,
         cluster,
@@ -86,7 +94,7 @@ pub fn open_all(
         let (local_volume, recovery) = match opened {
             Ok(opened) => opened,
             Err(OpenVolumeError::Absent(error)) => {
-                absent.push((volume_config.path.as_path(), error));
+                absent.push(missing_warning(&volume_config.path, &error));
                 continue;
             }
             Err(OpenVolumeError::Rejected(error)) => {
@@ -105,31 +113,26 @@ pub fn open_all(
             failed.insert(id, text);
         }
         volumes.insert(id, local_volume);
+        paths.insert(volume_config.path.clone(), id);
     }
-    // If every volume is absent, a forgotten mount is more likely than the simultaneous failure of
-    // all disks.
-    if volumes.is_empty()
-        && let Some((path, error)) = absent.pop()
-    {
-        return Err(error.context(format!("cannot open volume {}", path.display())));
-    }
-    let absent = absent.into_iter().map(|(path, error)| {
-        tracing::error!(path = %path.display(), "starting without a volume: {error:#}");
-        let message = format!(
-            "this node started without volume {}: {error:#}",
-            path.display()
-        );
-        Warning::new(
-            ErrorCode::VolumeMissing,
-            message,
-            "mount or replace its disk, then restart this node",
-        )
-    });
+
     Ok(OpenedVolumes {
         volumes,
         failed,
-        absent: absent.collect(),
+        absent,
+        paths,
     })
+}
+
+pub(crate) fn missing_warning(path: &Path, error: &anyhow::Error) -> Warning {
+    Warning::new(
+        ErrorCode::VolumeMissing,
+        format!(
+            "this node runs without volume {}: {error:#}",
+            path.display()
+        ),
+        "the node uses the disk as soon as it is available",
+    )
 }
 
 /// Checks that the configuration does not overlook this node's existing data. Takes no lock and
@@ -283,6 +286,14 @@ impl VolumeOpener<'_> {
         volume_config: &VolumeConfig,
     ) -> Result<(LocalVolume, RecoveryReport), OpenVolumeError> {
         let path = &volume_config.path;
+        let request = path.join(REQUEST_FILE);
+        if request.exists() {
+            // After a crash between these steps, the path is new or still has its request.
+            if !path.join(VOLUME_FILE).try_exists()? {
+                self.identity.forget_volume(path)?;
+            }
+            fs::remove_file(request)?;
+        }
         let recorded_id = self.identity.volume_at(path)?;
         // An I/O error on a recorded volume indicates a failed disk. On a path without a recorded
         // volume, it indicates an operator error.
@@ -316,16 +327,21 @@ impl VolumeOpener<'_> {
                 }
             }
         };
-        let is_formatted = path
-            .join(VOLUME_FILE)
-            .try_exists()
-            .map_err(classify_io_error)?;
+        let is_formatted = path.join(VOLUME_FILE).try_exists().map_err(|error| {
+            match classify_io_error(error) {
+                // An empty mount point is often accessible only to root.
+                OpenVolumeError::Rejected(error) if recorded_id.is_some() => {
+                    OpenVolumeError::Absent(error)
+                }
+                other => other,
+            }
+        })?;
         match (recorded_id, is_formatted) {
             (Some(volume), false) => {
                 return Err(OpenVolumeError::Absent(anyhow::anyhow!(
-                    "volume {volume} is missing from this path; mount its disk and start the node \
-                     again. If the disk is permanently lost, replace it with an empty one and run \
-                     `pacsvault-node --config FILE --forget-volume {}`",
+                    "volume {volume} is missing from this path; mount its disk. If the disk is \
+                     permanently lost, mount an empty one and run `pacsvault-node add-volume {} \
+                     --replace`",
                     path.display()
                 )));
             }
@@ -423,13 +439,21 @@ impl VolumeOpener<'_> {
     }
 }
 
-fn reject_foreign_files(path: &Path) -> anyhow::Result<()> {
+pub(crate) fn reject_foreign_files(path: &Path) -> anyhow::Result<()> {
     let Ok(mut entries) = fs::read_dir(path) else {
         return Ok(());
     };
     // Allow the directory that mkfs creates, and our own lock and temporary files.
-    let is_expected =
-        |name: &str| ["lost+found", "lock", "volume.lock", "volume.id.tmp"].contains(&name);
+    let is_expected = |name: &str| {
+        [
+            "lost+found",
+            "lock",
+            "volume.lock",
+            "volume.id.tmp",
+            REQUEST_FILE,
+        ]
+        .contains(&name)
+    };
     match entries.find_map(|entry| {
         entry
             .ok()
@@ -584,15 +608,15 @@ mod tests {
             "{message}"
         );
         drop(competing_disk);
-        // A permission error does not mean that the volume is missing. Root bypasses permissions,
-        // so skip this check for root.
+        // An empty mount point may be inaccessible. Root bypasses permissions, so skip this check
+        // for root.
         let set_mode = |mode| {
             fs::set_permissions(dir.path().join("v2"), fs::Permissions::from_mode(mode))
                 .expect("the permissions are set")
         };
         set_mode(0);
         if fs::read_dir(dir.path().join("v2")).is_err() {
-            let message = startup_error();
+            let message = start().expect("the node starts").absent.remove(0).message;
             let mount_hint_at = message.find("check that the disk is mounted");
             let chown_hint_at = message.find("chown");
             assert!(
@@ -627,10 +651,10 @@ mod tests {
             forget(&config, CLUSTER, Path::new("v2")).is_err(),
             "the path contains a volume again"
         );
-        // If no volume is left, startup fails instead of presenting an empty node.
+        // A node that has no volume left still votes.
         for name in ["v1", "v2"] {
             fs::remove_dir_all(dir.path().join(name)).expect("the directory is removed");
         }
-        assert!(start().is_err());
+        assert_eq!(start().expect("the node starts").absent.len(), 2);
     }
 }

@@ -7,9 +7,11 @@
 //!
 //! # Invariants
 //!
-//! - All Rust code in this library, apart from this file, is generated.
+//! - All Rust code in this library, apart from this file and [`units`], is generated.
 //! - The schema changes only in compatible ways. Fields can be added, but are never renumbered.
 //! - Each message is declared once.
+
+pub mod units;
 
 /// Messages, clients and servers of `pacsvault.v1`.
 pub mod v1 {

@@ -21,7 +21,7 @@ const PACKAGE: &str = "pacsvault.v1";
 const PACKAGE_DIR: &str = "pacsvault/v1";
 
 /// The public files in the order of the page, each with the title of its section.
-const PUBLIC_FILES: [(&str, &str); 24] = [
+const PUBLIC_FILES: [(&str, &str); 26] = [
     ("archive.proto", "Archive types"),
     (COMMON_FILE, "Common types"),
     ("admin.proto", "Administration types"),
@@ -32,6 +32,8 @@ const PUBLIC_FILES: [(&str, &str); 24] = [
     ("identity.proto", "Patient identity types"),
     ("labels.proto", "Label types"),
     ("policy.proto", "Policy types"),
+    ("config.proto", "Configuration types"),
+    ("enrollment.proto", "Enrollment types"),
     ("share.proto", "Share link types"),
     ("capacity.proto", "Capacity types"),
     ("report.proto", "Job report types"),

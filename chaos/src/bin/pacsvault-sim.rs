@@ -13,12 +13,10 @@ use pacsvault_chaos::{
     minimize,
     progress::Progress,
     run::{Report, coverage, git_commit, replay_command, run, run_many, trace_last_second},
-    scenario::{
-        PlantedBug, Scenario, key_name,
-        overrides::{Overrides, parse_duration},
-    },
+    scenario::{PlantedBug, Scenario, key_name, overrides::Overrides},
     trace::{Filter, LEGEND, render, tail},
 };
+use pacsvault_model::units::parse_duration;
 
 /// The simulator uses mimalloc for speed, because a run makes millions of small allocations and
 /// frees them in arbitrary order.

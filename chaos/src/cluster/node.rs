@@ -154,22 +154,14 @@ impl Cluster {
             machine: index,
             name: name.clone(),
         });
-        let node = Node::new(
-            member,
-            env.clone(),
-            outgoing,
-            registry,
-            starter,
-            volumes,
-            self.scenario.healing.clone(),
-        );
+        let node = Node::new(member, env.clone(), outgoing, registry, starter, volumes);
         let packing = &self.scenario.packing;
         let packing_keys = if packing.keyless_machines.contains(&index) {
             Keys::none()
         } else {
             keys()
         };
-        node.set_packing(packing.config.clone(), packing_keys);
+        node.set_packing_keys(packing_keys);
         node.skip_initial_policy();
         for volume in poisoned_volumes {
             self.sim
@@ -212,7 +204,7 @@ impl Cluster {
         self.sim.spawn(process, Box::pin(probes));
         let garbage_collector = Arc::clone(&node).run_garbage_collector(self.scenario.gc_interval);
         self.sim.spawn(process, Box::pin(garbage_collector));
-        let sweeper = Arc::clone(&node).run_erasure_sweeper(self.scenario.gc_interval);
+        let sweeper = Arc::clone(&node).run_erasure_sweeper();
         self.sim.spawn(process, Box::pin(sweeper));
         if let Some(PlantedBug::Packing(bug)) = self.scenario.bug {
             let task = run_packing_bug(Arc::clone(&self), index, stores.clone(), bug);

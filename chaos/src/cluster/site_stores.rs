@@ -71,9 +71,9 @@ pub(super) fn start(
     env: &SharedEnv,
     peer: Arc<dyn Peer>,
 ) -> Result<SiteComponents, String> {
-    let Some(trial) = scenario.isolation_trial else {
+    if scenario.isolation_trial.is_none() {
         return Ok(SiteComponents::default());
-    };
+    }
     let disk_of = |store| wrap_disk(disks[&store].clone(), store, scenario.bug);
     let cache_config = CacheConfig {
         size_bytes: STORE_BYTES,
@@ -86,7 +86,7 @@ pub(super) fn start(
         peer,
         disk: disk_of(SiteStore::Journal),
         replica: Box::new(move || replica_owner.replica()),
-        config: trial.node_config(),
+        journal_bytes_max: STORE_BYTES,
     });
     env.spawn(Box::pin(Arc::clone(&isolation).run()));
     let limits = QueueLimits {

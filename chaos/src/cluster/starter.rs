@@ -65,8 +65,7 @@ impl ReplicaStarter for SimReplicaStarter {
         options.snapshot_every = self.scenario.snapshot_interval_entries;
         options.log_keep = self.scenario.retained_log_entries;
         options.deadline = Duration::from_secs(4);
-        options.voter_grace = self.scenario.healing.voter_grace_period;
-        options.preferred_site = self.scenario.healing.preferred_leader_site.clone();
+        options.config_override = Some(Arc::new(self.scenario.cluster_config()));
         options.leader_settle = Duration::from_secs(2);
         let tuning = &self.scenario.tuning;
         options.payload_entries_max = tuning.payload_entries_max;

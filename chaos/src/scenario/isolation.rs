@@ -1,8 +1,7 @@
 //! The scenarios of the isolation trial, which `crate::trials::isolation` runs.
 
+use pacsvault_model::config::IsolationConfig;
 use std::time::Duration;
-
-use pacsvault_site::isolation::IsolationConfig;
 
 /// The period of stale reads in a trial that outlasts it.
 const SHORT_STALE_PERIOD: Duration = Duration::from_secs(60);

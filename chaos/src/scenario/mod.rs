@@ -6,12 +6,13 @@
 
 use std::{collections::BTreeSet, ops::Range, time::Duration};
 
+use pacsvault_model::config::HealingConfig;
+use pacsvault_model::config::PackingConfig;
+use pacsvault_model::config::{ClusterConfig, ErasureConfig, GcConfig, Size};
 use pacsvault_model::{
     ids::{ObjectKey, Uid},
     layout::{Profile, plan::Topology},
 };
-use pacsvault_planner::config::HealingConfig;
-use pacsvault_service::PackingConfig;
 
 use crate::rng::{SimRng, splitmix};
 
@@ -191,6 +192,25 @@ pub struct Scenario {
 }
 
 impl Scenario {
+    /// Returns the settings of every node.
+    pub(crate) fn cluster_config(&self) -> ClusterConfig {
+        ClusterConfig {
+            healing: self.healing.clone(),
+            packing: self.packing.config.clone(),
+            isolation: self
+                .isolation_trial
+                .map(|trial| trial.node_config())
+                .unwrap_or_default(),
+            gc: GcConfig {
+                interval: self.gc_interval,
+            },
+            erasure: ErasureConfig {
+                delay: self.gc_interval,
+            },
+            ..ClusterConfig::default()
+        }
+    }
+
     /// Returns whether faults of this type are enabled.
     pub fn has_fault(&self, fault: Fault) -> bool {
         self.faults.contains(&fault) && !self.disabled_faults.contains(&fault)
@@ -500,7 +520,7 @@ fn draw_healing_config(rng: &mut SimRng, sites: usize) -> HealingConfig {
         lost_after,
         up_after: Duration::from_millis(rng.range(100, 800)),
         repair_after: down_after + Duration::from_millis(rng.range(0, 1_500)),
-        repair_rate: 0,
+        repair_rate: Size(0),
         repair_concurrency: rng.index(8) + 1,
         scrub_interval: Duration::from_secs(60),
         reconcile_interval: Duration::from_millis(rng.range(1_000, 5_000)),

@@ -1,8 +1,7 @@
 //! The packing settings of a run, and the parts of the workload that exercise packs.
 
+use pacsvault_model::config::PackingConfig;
 use std::{collections::BTreeSet, time::Duration};
-
-use pacsvault_service::PackingConfig;
 
 use crate::rng::SimRng;
 
@@ -42,7 +41,6 @@ impl PackingScenario {
     pub(super) fn draw(rng: &mut SimRng) -> Self {
         let production = PackingConfig::default();
         let mut config = PackingConfig {
-            enabled: true,
             idle_after: Duration::from_millis(*rng.pick(&[50, 200, 200, 1_000])),
             max_wait: Duration::from_millis(*rng.pick(&[100, 100, 500, 3_000])),
             max_instances: *rng.pick(&[3, 8, 8, 64]),

@@ -61,7 +61,7 @@ pub enum Access {
     /// The command fails if the subject still has one of the roles through a wildcard or
     /// all-tenants grant. To deny all access regardless of grants, use `pacsvault access block`.
     #[command(after_help = examples(&[
-        ("Revoke the read access of a workstation", "pacsvault access revoke ae/VIEWER1 reader"),
+        ("Revoke the read access of a user", "pacsvault access revoke user/alice reader"),
     ]))]
     Revoke(Roles),
     /// Deny all access to a user or certificate

@@ -12,6 +12,16 @@ use crate::{
 
 #[derive(Debug, Subcommand)]
 pub enum Cluster {
+    /// Create a cluster, with this host as its first node
+    ///
+    /// Generates the CA, the encryption keys, their backup and an administrator's certificate in the
+    /// administration directory, then configures and starts the node in the site that `--site` names.
+    /// Files that the directory already contains are used, so the command can be repeated.
+    #[command(after_help = examples(&[(
+        "Start a cluster that will have three sites of two nodes",
+        "pacsvault cluster create --sites 2,2,2 --site east \\\n  --address 10.1.0.5 --disk /srv/pacsvault/disk-1",
+    )]))]
+    Create(crate::host::CreateCluster),
     #[command(flatten)]
     Membership(Membership),
     /// Show which failures each profile survives

@@ -11,6 +11,7 @@ use crate::{
     browse::{Find, Health, Ls, Status},
     cache::Cache,
     cluster::Cluster,
+    config::Config,
     conflict::Conflict,
     dev,
     examples::examples,
@@ -18,6 +19,7 @@ use crate::{
     format::Format,
     forward::Forward,
     gateway::Gateway,
+    host::Host,
     keys::Key,
     kubernetes::Kubernetes,
     label::Label,
@@ -26,6 +28,7 @@ use crate::{
     object::{Bucket, Object, Receipt},
     pack::Pack,
     patient::Patient,
+    peer::Peer,
     pki::Pki,
     queue::Queue,
     quota::Quota,
@@ -306,11 +309,22 @@ pub enum Operations {
     #[command(subcommand)]
     Node(Node),
     /// Drain a volume or take it out of service
+    ///
+    /// To add or replace a disk, run `pacsvault-node add-volume` on its host.
     #[command(subcommand)]
     Volume(Volume),
     /// List gateways, and forget those that no longer exist
     #[command(subcommand)]
     Gateway(Gateway),
+    /// Show and change the settings that all nodes and gateways share
+    #[command(subcommand)]
+    Config(Config),
+    /// Manage modalities and other DICOM and HL7 systems
+    #[command(subcommand)]
+    Peer(Peer),
+    /// Add nodes, witnesses and gateways with join tokens
+    #[command(subcommand)]
+    Host(Host),
     /// Run the Kubernetes controller and back up its keys
     ///
     /// These commands run in the pods of the Helm chart. See docs/operations/kubernetes.md.

@@ -250,7 +250,7 @@ pub enum Provider {
 #[derive(Debug, Args)]
 pub struct Vault {
     /// URL of the server
-    #[arg(long, value_name = "URL")]
+    #[arg(long, value_name = "ADDRESS")]
     pub address: String,
     /// Name of the Transit key
     #[arg(long, value_name = "NAME")]

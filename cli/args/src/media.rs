@@ -9,6 +9,7 @@ use pacsvault_model::{
 };
 
 use crate::examples::examples;
+use crate::values::parse_days;
 
 #[derive(Debug, Subcommand)]
 pub enum Media {
@@ -24,7 +25,7 @@ pub enum Media {
         ("Export one study to a USB drive", "pacsvault media export --study 1.2.840.1 --out /mnt/usb"),
         (
             "Export a patient's studies to a disc that the patient keeps",
-            "pacsvault media export --patient 4711 --out ./disc --due-days 0 \\\n  --purpose patient-request",
+            "pacsvault media export --patient 4711 --out ./disc --due-after 0 \\\n  --purpose patient-request",
         ),
         (
             "Archive one year on 25 GB discs",
@@ -116,9 +117,9 @@ pub struct Export {
 /// The date of a medium's next verification.
 #[derive(Debug, Clone, Copy, Args)]
 pub struct VerificationSchedule {
-    /// Days until the next verification is due, or 0 for a medium that you hand over [default: the
-    /// previous interval, initially 365]
-    #[arg(long, value_name = "N")]
+    /// Time until the next verification is due, or 0 for a medium that you hand over [default: the
+    /// previous interval, initially 365d]
+    #[arg(long = "due-after", value_name = "DURATION", value_parser = parse_days::<u16>)]
     pub due_days: Option<u16>,
 }
 

@@ -3,8 +3,9 @@
 use std::path::PathBuf;
 
 use clap::Subcommand;
-use pacsvault_security::{Role, pki::MEMBER_DAYS_DEFAULT};
+use pacsvault_security::Role;
 
+use crate::values::parse_days;
 use crate::{
     examples::examples,
     values::{SiteNodes, parse_role},
@@ -12,6 +13,14 @@ use crate::{
 
 #[derive(Debug, Subcommand)]
 pub enum Pki {
+    /// Create the intermediate CA with which storage nodes enroll hosts
+    ///
+    /// `pacsvault cluster create` does this for you. Repeat it after a CA rotation.
+    #[command(after_help = examples(&[("Write new-pki/host-ca.key", "pacsvault pki host-ca new-pki")]))]
+    HostCa {
+        /// Directory of the root CA
+        dir: PathBuf,
+    },
     /// Create the certificate authority and encryption keys of a new cluster
     ///
     /// The command generates a cluster ID and writes four files. Give ca.pem to every node and
@@ -51,8 +60,8 @@ pub enum Pki {
         /// repeated
         #[arg(long = "host", value_name = "HOST")]
         hosts: Vec<String>,
-        /// Validity period in days
-        #[arg(long, value_name = "N", default_value_t = MEMBER_DAYS_DEFAULT)]
+        /// Validity period
+        #[arg(long = "valid-for", value_name = "DURATION", default_value = "825d", value_parser = parse_days::<u32>)]
         days: u32,
     },
     /// Renew certificates with new private keys
@@ -72,8 +81,8 @@ pub enum Pki {
         /// Certificates to renew
         #[arg(required = true, value_name = "CERTIFICATE")]
         certificates: Vec<PathBuf>,
-        /// Validity period in days
-        #[arg(long, value_name = "N", default_value_t = MEMBER_DAYS_DEFAULT)]
+        /// Validity period
+        #[arg(long = "valid-for", value_name = "DURATION", default_value = "825d", value_parser = parse_days::<u32>)]
         days: u32,
     },
     /// List certificates and their expiration dates
@@ -123,6 +132,10 @@ pub enum Pki {
         /// pacsvault-nodes-SITE, which has no keyring
         #[arg(long, value_name = "SITE", value_delimiter = ',')]
         object_store_sites: Vec<pacsvault_model::ids::SiteName>,
+        /// Sites in --nodes that have a witness, comma-separated. Each gets the Secret
+        /// pacsvault-nodes-SITE, which has no keyring
+        #[arg(long, value_name = "SITE", value_delimiter = ',')]
+        witness_sites: Vec<pacsvault_model::ids::SiteName>,
         /// Kubernetes namespace
         #[arg(long, value_name = "NAMESPACE", default_value = "pacsvault")]
         namespace: String,

@@ -200,6 +200,24 @@ pub enum Study {
         #[arg(long)]
         yes: bool,
     },
+    /// Send a study to a DICOM peer
+    ///
+    /// A gateway sends the instances with C-STORE, as it would for a C-MOVE. The peer needs only an
+    /// address. You need the reader role, and the transfer stops if this command is interrupted.
+    #[command(after_help = examples(&[
+        ("Send a study to a workstation", "pacsvault study send 1.2.840.1 --to VIEWER"),
+    ]))]
+    Send {
+        /// Study Instance UID
+        #[arg(value_name = "UID", value_parser = parse_study)]
+        study: Uid,
+        /// AE title of the peer
+        #[arg(long, value_name = "PEER")]
+        to: String,
+        /// Gateway that sends the study [default: the first ready one that can reach the peer]
+        #[arg(long, value_name = "GATEWAY")]
+        through: Option<String>,
+    },
     /// Show a study's chain of custody from the audit log
     #[command(after_help = examples(&[
         ("Show who stored, read, changed or deleted a study", "pacsvault study history 1.2.840.1"),

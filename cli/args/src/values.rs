@@ -5,10 +5,12 @@
 
 use std::{ops::RangeInclusive, str::FromStr, time::Duration};
 
-use jiff::{Span, SpanRelativeTo, Timestamp, civil::DateTime, tz::TimeZone};
+use jiff::{Timestamp, civil::DateTime, tz::TimeZone};
+pub(crate) use pacsvault_model::units::parse_duration;
 use pacsvault_model::{
     ids::{ProfileName, SiteName, Uid, WallMillis},
     layout::{DurabilityTarget, Failures, Profile, profile::Code},
+    units,
 };
 use pacsvault_security::Role;
 use pacsvault_transfer::download::Range;
@@ -121,55 +123,26 @@ pub(crate) fn parse_range(text: &str) -> Result<Range, String> {
 }
 
 pub(crate) fn parse_size(text: &str) -> Result<u64, String> {
-    let invalid =
-        || "expected a number of bytes, optionally followed by KiB, MiB, GiB or TiB".to_owned();
-    let lowercase = text.trim().to_ascii_lowercase();
-    let (digits, unit) = split_unit(&lowercase);
-    let scale: u64 = match unit {
-        "" | "b" => 1,
-        "k" | "kib" => 1 << 10,
-        "m" | "mib" => 1 << 20,
-        "g" | "gib" => 1 << 30,
-        "t" | "tib" => 1 << 40,
-        _ => return Err(invalid()),
-    };
-    let size = digits
-        .parse::<u64>()
-        .ok()
-        .and_then(|number| number.checked_mul(scale))
-        .ok_or_else(invalid)?;
-    if size == 0 {
-        Err("the size must be at least one byte".to_owned())
-    } else {
-        Ok(size)
+    match units::parse_size(text)? {
+        0 => Err("the size must be at least one byte".to_owned()),
+        bytes => Ok(bytes),
     }
 }
 
-/// Parses the syntax that every `<DURATION>` accepts, such as `500ms`, `5m`, `5min`, `30d` or `1d
-/// 12h`. A day is 24 hours.
-///
-/// Only `0` needs no unit. If `--window 30` were read as seconds, it would purge data that was
-/// meant to be kept for days.
-pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
-    let invalid = || "expected a duration with a unit, such as 500ms, 2s, 5m, 1h or 30d".to_owned();
-    let span: Span = if text == "0" {
-        Span::new()
-    } else {
-        text.parse().map_err(|_| invalid())?
-    };
-    let duration = span
-        .to_duration(SpanRelativeTo::days_are_24_hours())
-        .map_err(|_| invalid())?;
-    duration.try_into().map_err(|_| invalid())
+/// Parses a duration that consists of whole days, and returns their number.
+pub(crate) fn parse_days<T: TryFrom<u64>>(text: &str) -> Result<T, String> {
+    let duration = parse_duration(text)?;
+    let days = duration.as_secs() / 86_400;
+    T::try_from(days)
+        .ok()
+        .filter(|_| duration == Duration::from_secs(days * 86_400))
+        .ok_or_else(|| "expected whole days, such as 365d".to_owned())
 }
 
-/// Parses a duration within [`BOUNDED_DURATION_RANGE`]. For compatibility, a bare number is also
-/// accepted and means seconds.
+/// Parses a duration within [`BOUNDED_DURATION_RANGE`].
 pub(crate) fn parse_bounded_duration(text: &str) -> Result<Duration, String> {
-    let duration = parse_duration(text)
+    parse_duration(text)
         .ok()
-        .or_else(|| text.parse().ok().map(Duration::from_secs));
-    duration
         .filter(|duration| BOUNDED_DURATION_RANGE.contains(duration))
         .ok_or_else(|| {
             "expected a duration from 100ms to 24h, such as 500ms, 2s, 5m or 1h".to_owned()
@@ -216,33 +189,9 @@ pub(crate) fn parse_role(text: &str) -> Result<Role, String> {
         .ok_or_else(|| "expected node, gateway, operator, auditor or backup".to_owned())
 }
 
-/// Splits `text` into its leading digits and the unit that follows them.
-fn split_unit(text: &str) -> (&str, &str) {
-    let (digits, unit) = text.split_at(
-        text.find(|c: char| !c.is_ascii_digit())
-            .unwrap_or(text.len()),
-    );
-    (digits, unit.trim())
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn sizes_use_binary_units() {
-        assert_eq!(parse_size("512KiB"), Ok(512 << 10));
-        assert_eq!(parse_size("32 MiB"), Ok(32 << 20));
-        assert_eq!(parse_size("7"), Ok(7));
-        for text in ["", "KiB", "0", "5 parsecs", "99999999999GiB"] {
-            assert!(parse_size(text).is_err(), "{text}");
-        }
-    }
-
-    #[test]
-    fn durations_can_be_milliseconds() {
-        assert_eq!(parse_duration("20ms"), Ok(Duration::from_millis(20)));
-    }
 
     #[test]
     fn bounded_durations_are_range_checked() {
@@ -250,7 +199,6 @@ mod tests {
             parse_bounded_duration("500ms"),
             Ok(Duration::from_millis(500))
         );
-        assert_eq!(parse_bounded_duration("2"), Ok(Duration::from_secs(2)));
         assert_eq!(parse_bounded_duration("2s"), Ok(Duration::from_secs(2)));
         for text in [
             "",
@@ -263,30 +211,6 @@ mod tests {
         ] {
             assert!(parse_bounded_duration(text).is_err(), "{text}");
         }
-    }
-
-    #[test]
-    fn all_durations_share_one_syntax() {
-        for (text, seconds) in [
-            ("90s", 90),
-            ("5m", 300),
-            ("5min", 300),
-            ("1h 30m", 5_400),
-            ("1d", 86_400),
-        ] {
-            assert_eq!(
-                parse_duration(text),
-                Ok(Duration::from_secs(seconds)),
-                "{text}"
-            );
-            assert_eq!(parse_bounded_duration(text), parse_duration(text), "{text}");
-        }
-    }
-
-    #[test]
-    fn unbounded_durations_need_a_unit() {
-        assert_eq!(parse_duration("0"), Ok(Duration::ZERO));
-        assert!(parse_duration("30").is_err());
     }
 
     #[test]

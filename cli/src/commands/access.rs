@@ -85,6 +85,23 @@ pub async fn run(context: &Context, command: Access) -> Result<(), Failure> {
                 unattended: false,
             };
             edit_policy(&|policy| revoke_roles(policy, &grant)).await?;
+            if let Some(ae_title) = grant.subject.strip_prefix("ae/")
+                && let Some(peer) = pacsvault_client::cluster_config::get(&client)
+                    .await?
+                    .peers
+                    .get(ae_title)
+                && [WILDCARD, peer.tenant.as_str()].contains(&grant.tenant.as_str())
+                && peer
+                    .allow
+                    .iter()
+                    .any(|right| grant.roles.iter().any(|role| role == right.policy_role()))
+            {
+                return Err(Failure::usage(format!(
+                    "{} still has one of these roles as a peer",
+                    grant.subject
+                ))
+                .with_hint("change its rights with `pacsvault peer set`"));
+            }
             let wildcard_subject = format!("{}/*", subject_kind(&grant.subject));
             let still_grants_role = |other: &v1::Grant| {
                 [&grant.subject, &wildcard_subject].contains(&&other.subject)

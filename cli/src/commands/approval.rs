@@ -8,6 +8,7 @@ use pacsvault_model::{
         approval,
         command::GovernanceCommand,
         expunge::ExpungeReason,
+        hosts,
         identity::{IdentityChange, IdentityCommand},
     },
     ids::Digest,
@@ -133,6 +134,7 @@ fn describe_command(command: &Command, policy: &v1::Policy) -> Vec<String> {
             GovernanceCommand::Release(scope, name) => {
                 format!("release legal hold {name} on {scope}")
             }
+            GovernanceCommand::Host(command) => hosts::describe(command),
             GovernanceCommand::Purge(scope) => format!("empty the trash of {scope}"),
             GovernanceCommand::Erase(scope) => format!("erase {scope}"),
             GovernanceCommand::Identity(IdentityCommand {

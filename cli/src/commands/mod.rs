@@ -15,6 +15,7 @@ mod cache;
 mod capacity;
 mod cluster;
 mod completion;
+mod config;
 mod conflict;
 mod dev;
 mod expire;
@@ -27,6 +28,7 @@ mod forward;
 mod gateway;
 mod health;
 mod hold;
+mod host;
 mod key;
 mod kubernetes;
 mod label;
@@ -38,6 +40,7 @@ mod node;
 mod object;
 mod pack;
 mod patient;
+mod peer;
 mod pki;
 mod policy;
 mod profile;
@@ -124,6 +127,9 @@ async fn run_operations(context: &Context, command: Operations) -> Result<(), Fa
         Operations::Node(command) => node::run(context, command).await,
         Operations::Volume(command) => volume::run(context, command).await,
         Operations::Gateway(command) => gateway::run(context, command).await,
+        Operations::Config(command) => config::run(context, command).await,
+        Operations::Peer(command) => peer::run(context, command).await,
+        Operations::Host(command) => host::run(context, command).await,
         Operations::Kubernetes(command) => kubernetes::run(context, command).await,
         Operations::Profile(command) => profile::run(context, command).await,
         Operations::Cache(command) => cache::run(context, command).await,

@@ -72,6 +72,19 @@ pub async fn fetch_full_policy(client: &Client) -> Result<v1::Policy, Failure> {
     Ok(client.call(request).await?.policy.unwrap_or_default())
 }
 
+/// One difference between two configurations or two policies.
+pub struct Change<'a>(pub &'a str);
+
+impl Report for Change<'_> {
+    fn json(&self) -> Value {
+        json!({"change": self.0})
+    }
+
+    fn text(&self) -> String {
+        self.0.to_owned()
+    }
+}
+
 /// Returns the settings of the tenant `name`, and inserts default settings if the policy has none.
 pub fn tenant_entry<'a>(policy: &'a mut v1::Policy, name: &str) -> &'a mut v1::TenantPolicy {
     let index = policy
@@ -105,7 +118,7 @@ pub async fn update(
     }
     let new = Policy::try_from(new).map_err(|invalid| Failure::usage(invalid.to_string()))?;
     for line in differences(old, new.message()) {
-        context.out.print(&PolicyChange { description: line });
+        context.out.print(&Change(&line));
     }
     // Building an authorization URL checks that a new or changed provider can be used from this
     // machine.
@@ -213,21 +226,6 @@ impl Report for v1::Policy {
 
     fn text(&self) -> String {
         toml::to_string(self).expect("a policy contains only values that TOML can represent")
-    }
-}
-
-/// One difference between the current policy and the new policy.
-struct PolicyChange {
-    description: String,
-}
-
-impl Report for PolicyChange {
-    fn json(&self) -> Value {
-        json!({"change": self.description})
-    }
-
-    fn text(&self) -> String {
-        self.description.clone()
     }
 }
 

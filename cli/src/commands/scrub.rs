@@ -323,6 +323,7 @@ mod tests {
             ..ScrubStatus::default()
         };
         let volume = VolumeStatus {
+            path: String::new(),
             volume: VolumeId([0xab; 16]),
             state: VolumeState::Up,
             reason: String::new(),

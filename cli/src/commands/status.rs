@@ -261,7 +261,9 @@ impl Report for ClusterStatus<'_> {
             && !health.volumes.is_empty()
         {
             lines.push(String::new());
-            lines.push(health::volume_table(health, layout, now_millis));
+            let statuses = view.nodes.iter().flat_map(|node| &node.status);
+            let reported = Vec::from_iter(statuses.flat_map(|status| &status.volumes));
+            lines.push(health::volume_table(health, layout, &reported, now_millis));
         }
         lines.extend(health_report::topology_lines(&snapshot.health_report));
         lines.join("\n")

@@ -48,7 +48,7 @@ pub const GATEWAY_CLIENT_CONFIG: &str = "gateway-client.toml";
 const LOCK_FILE: &str = "pacsvault-dev.lock";
 const BASE_PORT_FILE: &str = "base-port";
 /// Development certificates are not renewed, so they are valid for ten years.
-const CERTIFICATE_DAYS: &str = "3650";
+const CERTIFICATE_VALIDITY: &str = "3650d";
 
 /// A data directory that this process has locked. A temporary directory is deleted when the value
 /// is dropped.
@@ -244,8 +244,8 @@ impl DataDirectory {
             "--role",
             role,
             name,
-            "--days",
-            CERTIFICATE_DAYS,
+            "--valid-for",
+            CERTIFICATE_VALIDITY,
         ];
         let hosts = ["--host", "127.0.0.1", "--host", "localhost"];
         run_cli(&self.path, issue.into_iter().chain(hosts)).await?;

@@ -8,7 +8,7 @@
 //!
 //! [`synthetic`] generates studies to store in such a cluster.
 
-mod command;
+pub mod command;
 mod control;
 mod directory;
 mod error;

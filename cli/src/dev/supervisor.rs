@@ -22,7 +22,7 @@ use crate::dev::{
     processes::{Processes, describe_log},
     readiness::{self, POLL_INTERVAL},
     signals::TerminationSignals,
-    topology::{self, AE_TITLE, GATEWAY, NODES, Ports},
+    topology::{self, AE_TITLE, CLUSTER_SETTINGS, GATEWAY, NODES, Ports},
 };
 
 /// How long each phase of the startup may take. A phase normally takes a few seconds.
@@ -172,6 +172,12 @@ impl Supervisor<'_> {
                     // The cluster may have been stopped for weeks. If this fails, health reports it.
                     let _ =
                         run_cli(self.directory.path(), ["cluster", "confirm-time", "--yes"]).await;
+                } else {
+                    run_cli(
+                        self.directory.path(),
+                        ["config", "set"].into_iter().chain(CLUSTER_SETTINGS),
+                    )
+                    .await?;
                 }
                 return directory::write_private_file(&marker, "");
             }

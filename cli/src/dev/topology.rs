@@ -182,17 +182,18 @@ key = "../../pki/node-{node}.key"
 [[volumes]]
 path = "volume"
 capacity = "4GiB"
-
-# These delays are shorter than the defaults so that you can watch a repair without waiting for minutes.
-[healing]
-down_after = "10s"
-repair_after = "15s"
-
-[erasure]
-delay_s = 5
 "#
     )
 }
+
+/// The initial cluster configuration. Short delays let users watch a repair, and any AE title may
+/// connect.
+pub const CLUSTER_SETTINGS: [&str; 4] = [
+    "healing.down_after=10s",
+    "healing.repair_after=15s",
+    "erasure.delay=5s",
+    "dicom.default_allow=store,query,retrieve",
+];
 
 /// Returns the configuration file of the gateway, which is stored in the data directory.
 pub fn gateway_config(ports: Ports) -> String {
@@ -214,9 +215,6 @@ pub fn gateway_config(ports: Ports) -> String {
 
 [dicom]
 listen = "{dicom}"
-ae_title = "{AE_TITLE}"
-# Any calling AE title may store, query and retrieve. Do not use this setting in production.
-default_allow = ["store", "query", "retrieve"]
 
 [web]
 listen = "{web}"

@@ -190,6 +190,7 @@ impl MockNode {
             .expect("the mutex is not poisoned")
             .len() as u64;
         let volumes = self.layout.volumes.keys().map(|volume| VolumeStatus {
+            path: String::new(),
             volume: *volume,
             state: VolumeState::Up,
             reason: String::new(),

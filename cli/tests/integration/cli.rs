@@ -101,8 +101,8 @@ fn expiring_certificate_is_reported_until_renewed_under_a_new_ca() {
         "east-1",
         "--host",
         "10.1.0.5",
-        "--days",
-        "2",
+        "--valid-for",
+        "2d",
     ]);
     assert!(
         !dir.path().join("elsewhere/ca.key").exists()

@@ -38,6 +38,7 @@ use pacsvault_model::{
         identity::{IdentityChange, IdentityCommand},
         tiering,
     },
+    config::affects_access,
     documents::DELETE_MARKER,
     ids::{Digest, NodeName, ObjectKey, ObjectScope, Tenant, VersionNumber},
     layout::{Layout, NodeState, VolumeState},
@@ -231,6 +232,19 @@ fn governance_rule(command: &GovernanceCommand) -> CommandRule<'_> {
     let (route, requirement) = match command {
         GovernanceCommand::SetPolicy(_) => {
             (DirectToLeader, One(Permission::ADMINISTER_ACCESS, Cluster))
+        }
+        GovernanceCommand::Host(v1::host_command::Kind::Redeem(_)) => (CreatedByNode, Internal),
+        GovernanceCommand::Host(_) => (
+            DirectToLeader,
+            One(Permission::ADMINISTER_ACCESS.for_action("enroll"), Cluster),
+        ),
+        GovernanceCommand::ChangeConfig(change) => {
+            let permission = if change.keys().any(affects_access) {
+                Permission::ADMINISTER_ACCESS.for_action("set-config")
+            } else {
+                Permission::TUNE
+            };
+            (DirectToLeader, One(permission, Cluster))
         }
         GovernanceCommand::Release(scope, _) => (
             DirectToLeader,

@@ -93,6 +93,8 @@ impl Permission {
         destructive: true,
         ..Self::ENCRYPT_SECRET
     };
+    /// Change settings that affect neither access nor the identity of patients.
+    pub const TUNE: Self = Self::new("set-config", &["operator", ACCESS_ADMIN]);
     /// Report the result of a backup, a restore test or a media verification.
     pub const REPORT: Self = Self::new("report", &["operator", BACKUP]);
     /// Manage nodes, volumes, profiles and encryption keys.

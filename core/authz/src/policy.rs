@@ -249,6 +249,7 @@ fn subject_grants<'a>(
         .grants
         .iter()
         .filter(move |grant| applies(&grant.subject))
+        .chain(policy.peer_grant(subject))
 }
 
 fn grant_allows(grant: &v1::Grant, permission: Permission, scope: GrantScope<'_>) -> bool {

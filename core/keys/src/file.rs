@@ -265,6 +265,15 @@ impl KeyringFile {
     /// fails. An existing file is then unchanged. After [`Error::Write`], the file is either
     /// unchanged or has the complete new content, which may not survive a power loss.
     pub fn save(&self, path: &Path, if_exists: IfExists) -> Result<(), Error> {
+        write_key_file(path, &self.to_text(path)?, if_exists)
+    }
+
+    /// Returns the contents of the file. `path` appears in error messages.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`KeyringFile::save`].
+    pub fn to_text(&self, path: &Path) -> Result<Zeroizing<String>, Error> {
         let secrets = Secrets::from(&self.keyring);
         let cluster = self.keyring.cluster;
         let exported_millis = self.keyring.exported_at.map(|exported| exported.0);
@@ -295,11 +304,7 @@ impl KeyringFile {
             path: path.to_owned(),
             reason: error.to_string(),
         })?;
-        write_key_file(
-            path,
-            &Zeroizing::new(format!("{HEADER_COMMENT}{text}")),
-            if_exists,
-        )
+        Ok(Zeroizing::new(format!("{HEADER_COMMENT}{text}")))
     }
 }
 

@@ -155,6 +155,7 @@ error_codes! {
     ClockSkew = "PV-CLOCK-SKEW",
     ComponentFailed = "PV-COMPONENT-FAILED",
     DataDirFull = "PV-DATA-DIR-FULL",
+    PeerFailing = "PV-PEER-FAILING",
     DiskStalled = "PV-DISK-STALLED",
     TooManyOpenFiles = "PV-TOO-MANY-OPEN-FILES",
     OutOfMemory = "PV-OUT-OF-MEMORY",

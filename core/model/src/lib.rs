@@ -12,7 +12,8 @@
 //! - Basic types: [`ids`], [`origin`], [`limits`] and [`batch`].
 //! - Data placement and integrity: [`layout`], [`codec`], [`checksum`], [`merkle`], [`encryption`],
 //!   [`interleave`], [`shard`] and [`health`].
-//! - Replicated metadata: [`catalog`], [`policy`], [`documents`], [`audit`] and [`receipt`].
+//! - Replicated metadata: [`catalog`], [`config`], [`policy`], [`documents`], [`audit`] and
+//!   [`receipt`].
 //! - What other systems see of a study: [`study_view`].
 //! - Serialization and formatting: [`wire`] and [`text`].
 //! - Diagnostics: [`codes`] defines the error codes, and [`probe`] defines the simulator's coverage
@@ -24,6 +25,7 @@ pub mod catalog;
 pub mod checksum;
 pub mod codec;
 pub mod codes;
+pub mod config;
 pub mod documents;
 mod encoding;
 pub mod encryption;
@@ -34,6 +36,7 @@ pub mod interleave;
 pub mod layout;
 pub mod limits;
 pub mod merkle;
+pub mod networks;
 pub mod origin;
 pub mod policy;
 pub mod probe;
@@ -46,3 +49,4 @@ pub mod text;
 pub mod wire;
 
 pub use catalog::pack;
+pub use pacsvault_proto::units;

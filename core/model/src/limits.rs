@@ -10,6 +10,11 @@ use crate::ids::ObjectKey;
 /// milliseconds. With a 4+2 code, 16 clients that each buffer one encoded stripe use 16 × 16 MiB ×
 /// 1.5 = 384 MiB.
 pub const STRIPE_BYTES_MAX: u64 = 16 << 20;
+/// The maximum number of members in a pack. It bounds the work of one catalog command.
+pub const PACK_MEMBERS_MAX: usize = 2_048;
+/// The content size in bytes at which writers end a pack. It bounds the cost of rewriting the pack
+/// after a member is purged. A larger instance gets a pack of its own.
+pub const PACK_CONTENT_BYTES_MAX: u64 = 512 << 20;
 /// The maximum number of stripes in one object. 65,536 × 16 MiB = 1 TiB, two orders of magnitude
 /// more than the largest whole-slide image that we have seen.
 pub const STRIPES_MAX: u32 = 65_536;

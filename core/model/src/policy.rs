@@ -11,7 +11,7 @@ pub mod access_keys;
 pub mod cold_rules;
 mod validation;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 pub use self::validation::{check_label, check_subject, subject_kind};
 use self::{access_keys::access_key_subject, validation::ensure};
@@ -19,6 +19,7 @@ use access_keys::S3;
 use prost::Message;
 
 use crate::{
+    config::ClusterConfig,
     encoding::{InvalidField, Parsed, parse_text, v1},
     ids::{ProfileName, Tenant},
     origin::Principal,
@@ -111,7 +112,11 @@ pub struct TenantSettings<'a> {
 
 /// A validated [`v1::Policy`].
 #[derive(Debug, Clone, PartialEq)]
-pub struct Policy(v1::Policy);
+pub struct Policy {
+    message: v1::Policy,
+    /// The roles that the peer records imply, by subject.
+    peer_grants: BTreeMap<String, v1::Grant>,
+}
 
 impl Eq for Policy {}
 
@@ -156,10 +161,40 @@ impl Policy {
             grant("console", "main", &["reader"]),
             grant(BACKUP, WILDCARD, &[BACKUP]),
         ];
-        Self(v1::Policy {
+        Self::new(v1::Policy {
             grants,
             ..v1::Policy::default()
         })
+    }
+
+    fn new(message: v1::Policy) -> Self {
+        Self {
+            message,
+            peer_grants: BTreeMap::new(),
+        }
+    }
+
+    /// Returns a copy that also grants each peer the roles that its rights need in its tenant.
+    #[must_use]
+    pub fn with_peers(&self, config: &ClusterConfig) -> Self {
+        let mut policy = Self::new(self.message.clone());
+        for peer in config.peers.values().filter(|peer| !peer.allow.is_empty()) {
+            let roles: BTreeSet<&str> =
+                peer.allow.iter().map(|right| right.policy_role()).collect();
+            let grant = v1::Grant {
+                subject: format!("ae/{}", peer.ae_title),
+                tenant: peer.tenant.to_string(),
+                roles: roles.into_iter().map(str::to_owned).collect(),
+                unattended: false,
+            };
+            policy.peer_grants.insert(grant.subject.clone(), grant);
+        }
+        policy
+    }
+
+    /// Returns the grant that the peer record of `subject` implies.
+    pub fn peer_grant(&self, subject: &str) -> Option<&v1::Grant> {
+        self.peer_grants.get(subject)
     }
 
     fn administered_by(subject: String) -> Self {
@@ -169,7 +204,7 @@ impl Policy {
             roles: vec!["operator".to_owned(), ACCESS_ADMIN.to_owned()],
             unattended: true,
         };
-        Self(v1::Policy {
+        Self::new(v1::Policy {
             grants: vec![grant],
             ..v1::Policy::default()
         })
@@ -177,21 +212,21 @@ impl Policy {
 
     /// Returns the underlying Protobuf message.
     pub fn message(&self) -> &v1::Policy {
-        &self.0
+        &self.message
     }
 
     /// Returns a copy with the version number incremented.
     #[must_use]
     pub fn with_next_version(&self) -> Self {
-        Self(v1::Policy {
-            version: self.0.version.saturating_add(1),
-            ..self.0.clone()
+        Self::new(v1::Policy {
+            version: self.message.version.saturating_add(1),
+            ..self.message.clone()
         })
     }
 
     /// Returns how long a node may serve requests without contact with a leader, in seconds.
     pub fn max_staleness_s(&self) -> u64 {
-        self.0.max_staleness_s.unwrap_or(45).into()
+        self.message.max_staleness_s.unwrap_or(45).into()
     }
 
     /// Returns the settings of `tenant`, with defaults applied.
@@ -199,7 +234,7 @@ impl Policy {
         let overrides = self.overrides(tenant);
         // Version 0 means that no policy has been stored yet. There is then no trash, no deletion
         // rate limit and no write quota by default.
-        let (default_trash_retention_s, default_deletions_per_hour) = if self.0.version == 0 {
+        let (default_trash_retention_s, default_deletions_per_hour) = if self.message.version == 0 {
             (0, 0)
         } else {
             (DEFAULT_TRASH_RETENTION_S, 10_000)
@@ -218,7 +253,7 @@ impl Policy {
                 .into(),
             max_sender_bytes_per_day: overrides
                 .and_then(|overrides| overrides.max_sender_bytes_per_day)
-                .or((self.0.version == 0).then_some(0)),
+                .or((self.message.version == 0).then_some(0)),
             soft_quota_bytes: overrides.and_then(|overrides| overrides.soft_quota_bytes),
             hard_quota_bytes: overrides.and_then(|overrides| overrides.hard_quota_bytes),
             retention_rules: overrides.map_or(&[], |overrides| &overrides.retention_rules),
@@ -273,7 +308,7 @@ impl Policy {
     }
 
     fn overrides(&self, tenant: &str) -> Option<&v1::TenantPolicy> {
-        self.0
+        self.message
             .tenants
             .iter()
             .find(|overrides| overrides.name == tenant)
@@ -281,7 +316,7 @@ impl Policy {
 
     /// Returns whether `subject` is blocked from all operations.
     pub fn is_blocked(&self, subject: &str) -> bool {
-        self.0
+        self.message
             .blocked
             .iter()
             .any(|pattern| matches_subject(pattern, subject))
@@ -289,7 +324,7 @@ impl Policy {
 
     /// Returns the access key with this ID, unless it is blocked.
     pub fn access_key(&self, id: &str) -> Option<&v1::AccessKey> {
-        self.0
+        self.message
             .access_keys
             .iter()
             .find(|key| key.id == id && !self.is_blocked(&access_key_subject(key)))
@@ -356,19 +391,17 @@ fn check_tenant(tenant: &v1::TenantPolicy) -> Parsed<()> {
             tenant.study_stable_after_s,
             None | Some(1..=STUDY_STABLE_AFTER_S_MAX)
         ),
-        "tenants.study_stable_after_s",
-        || format!("must be between 1 and {STUDY_STABLE_AFTER_S_MAX}"),
+        "tenants.study_stable_after",
+        || format!("must be between 1s and {STUDY_STABLE_AFTER_S_MAX}s"),
     )?;
     ensure(
         tenant.feed_retention_s != Some(0),
-        "tenants.feed_retention_s",
+        "tenants.feed_retention",
         || "must be at least 1".to_owned(),
     )?;
-    ensure(
-        tenant.cold_after_s != Some(0),
-        "tenants.cold_after_s",
-        || "must be at least 1; omit it to disable automatic tiering".to_owned(),
-    )?;
+    ensure(tenant.cold_after_s != Some(0), "tenants.cold_after", || {
+        "must be at least 1; omit it to disable automatic tiering".to_owned()
+    })?;
     tenant
         .cold_profile
         .iter()
@@ -376,8 +409,8 @@ fn check_tenant(tenant: &v1::TenantPolicy) -> Parsed<()> {
     cold_rules::check(tenant)?;
     // In other settings, 0 disables a limit. Here it would reject every write.
     for (field, limit_bytes) in [
-        ("tenants.soft_quota_bytes", tenant.soft_quota_bytes),
-        ("tenants.hard_quota_bytes", tenant.hard_quota_bytes),
+        ("tenants.soft_quota", tenant.soft_quota_bytes),
+        ("tenants.hard_quota", tenant.hard_quota_bytes),
     ] {
         ensure(limit_bytes != Some(0), field, || {
             "must be at least 1; omit it, or run `pacsvault quota clear`, to remove the limit"
@@ -385,7 +418,7 @@ fn check_tenant(tenant: &v1::TenantPolicy) -> Parsed<()> {
         })?;
     }
     if let Some((soft_bytes, hard_bytes)) = tenant.soft_quota_bytes.zip(tenant.hard_quota_bytes) {
-        ensure(soft_bytes <= hard_bytes, "tenants.soft_quota_bytes", || {
+        ensure(soft_bytes <= hard_bytes, "tenants.soft_quota", || {
             format!("must not exceed the hard limit of {hard_bytes} bytes")
         })?;
     }
@@ -418,8 +451,8 @@ fn check_tenant(tenant: &v1::TenantPolicy) -> Parsed<()> {
 impl TryFrom<v1::Policy> for Policy {
     type Error = InvalidField;
     fn try_from(message: v1::Policy) -> Parsed<Self> {
-        let policy = Self(message);
-        let unchecked = &policy.0;
+        let policy = Self::new(message);
+        let unchecked = &policy.message;
         let size = v1::Policy {
             version: 0,
             ..unchecked.clone()
@@ -431,8 +464,8 @@ impl TryFrom<v1::Policy> for Policy {
                  instead of individual users"
             )
         })?;
-        ensure(policy.max_staleness_s() >= 5, "max_staleness_s", || {
-            "must be at least 5".to_owned()
+        ensure(policy.max_staleness_s() >= 5, "max_staleness", || {
+            "must be at least 5s".to_owned()
         })?;
         let mut kinds = [&CERTIFICATE_KINDS[..], &["user", "group"], &FRONT_END_KINDS].concat();
         unchecked

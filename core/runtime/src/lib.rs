@@ -72,6 +72,13 @@ pub fn ignore_file_size_signal() {
     }
 }
 
+/// Tells systemd, if it has started this process, that the startup has succeeded.
+pub fn notify_ready() {
+    if let Err(error) = sd_notify::notify(false, &[sd_notify::NotifyState::Ready]) {
+        tracing::warn!(%error, "cannot notify systemd");
+    }
+}
+
 impl Env for TokioEnv {
     fn now(&self) -> MonoTime {
         MonoTime(self.started_at.elapsed())

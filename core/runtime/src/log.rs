@@ -37,8 +37,10 @@ const SUMMARY_INTERVAL: Duration = Duration::from_secs(60);
 const SUMMARY_TARGET: &str = "pacsvault_node::repeated";
 /// The log target of operator warnings.
 pub const WARNINGS_TARGET: &str = "pacsvault_node::warnings";
+/// The log target of the failures of DICOM peers, which the gateway limits for each peer.
+pub const PEERS_TARGET: &str = "pacsvault_gateway::peers";
 /// The targets that are exempt from the rate limit.
-const EXEMPT_TARGETS: [&str; 2] = [SUMMARY_TARGET, WARNINGS_TARGET];
+const EXEMPT_TARGETS: [&str; 3] = [PEERS_TARGET, SUMMARY_TARGET, WARNINGS_TARGET];
 /// The maximum length of the message that a summary quotes.
 const TEXT_BYTES_MAX: usize = 300;
 

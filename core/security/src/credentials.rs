@@ -279,7 +279,9 @@ impl TrustStore {
         let (leaf, intermediates) = chain.split_first().ok_or(Error::NoCertificate)?;
         // Check the identity first, because a cluster mismatch is a more helpful error than an
         // unknown issuer.
-        let identity = Identity::from_certificate(leaf)?.expect_cluster(self.cluster)?;
+        let identity = Identity::from_certificate(leaf)?
+            .expect_cluster(self.cluster)?
+            .check_issuers(intermediates)?;
         let to_error = |error: webpki::Error| match error {
             webpki::Error::CertExpired { .. } => Error::NotValidNow {
                 problem: "expired",

@@ -14,8 +14,7 @@
 use std::net::{IpAddr, SocketAddr};
 
 use http::{HeaderMap, header, uri::Authority};
-
-use crate::networks::Networks;
+use pacsvault_model::networks::Networks;
 
 const FORWARDED_FOR: &str = "x-forwarded-for";
 const FORWARDED_HOST: &str = "x-forwarded-host";

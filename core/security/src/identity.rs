@@ -27,6 +27,9 @@ use x509_parser::{
 use crate::Error;
 
 const SCHEME: &str = "pacsvault://";
+/// Marks an intermediate CA that is valid only for nodes and gateways. X.509 name constraints cannot
+/// express that, because they do not cover the path of a URI.
+pub(crate) const HOST_AUTHORITY_URI: &str = "pacsvault://host-ca";
 
 /// The cluster, role and name that a certificate states.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -110,6 +113,16 @@ impl Identity {
         }
     }
 
+    /// Rejects an identity that one of `intermediates` may not certify.
+    pub(crate) fn check_issuers(self, intermediates: &[CertificateDer<'_>]) -> Result<Self, Error> {
+        if matches!(self.role, Role::Node | Role::Gateway) || !has_host_authority(intermediates) {
+            return Ok(self);
+        }
+        Err(Error::Untrusted {
+            reason: format!("the host CA cannot certify {self}"),
+        })
+    }
+
     fn parse(uri: &str) -> Result<Self, Error> {
         let invalid = || Error::Identity {
             found: format!("it has {:?}", uri.chars().take(120).collect::<String>()),
@@ -158,6 +171,13 @@ pub fn peer_identity(
 pub fn key_digest(certificates: &[CertificateDer<'_>]) -> Result<Digest, Error> {
     let leaf = certificates.first().ok_or(Error::NoCertificate)?;
     Ok(Digest::of(&extract_public_key(leaf)?))
+}
+
+/// Returns whether one of `intermediates` is a host CA.
+pub fn has_host_authority(intermediates: &[CertificateDer<'_>]) -> bool {
+    intermediates.iter().any(|der| {
+        pacsvault_uris(der).is_ok_and(|uris| uris.iter().any(|uri| *uri == HOST_AUTHORITY_URI))
+    })
 }
 
 /// Returns the URI that identifies a cluster in its CA certificate.

@@ -30,12 +30,12 @@
 pub mod checkpoint;
 pub mod client_certificate;
 pub mod credentials;
+pub mod enrollment;
 mod error;
 pub mod expiry;
 pub mod http_auth;
 pub mod http_request;
 pub mod identity;
-pub mod networks;
 pub mod oidc;
 pub mod pki;
 pub mod report_signature;

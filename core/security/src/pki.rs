@@ -27,7 +27,8 @@ use pacsvault_ports::crash;
 use pacsvault_runtime::files::IfExists;
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
-    KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, SanType, SerialNumber, date_time_ymd,
+    KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, PublicKeyData, SanType, SerialNumber,
+    SubjectPublicKeyInfo, date_time_ymd,
 };
 use rustls_pki_types::{CertificateDer, pem::PemObject};
 
@@ -42,6 +43,9 @@ pub const AUTHORITY_DAYS: u32 = 7300;
 pub const MEMBER_DAYS_DEFAULT: u32 = 825;
 /// The maximum validity of a member's certificate, in days.
 pub const MEMBER_DAYS_MAX: u32 = AUTHORITY_DAYS;
+
+/// The file with the certificate and the key of the host CA. A node looks for it next to `ca.pem`.
+pub const HOST_CA_FILE: &str = "host-ca.key";
 
 const DAY_SECONDS: u64 = 86_400;
 const CA_CERTIFICATE_FILE: &str = "ca.pem";
@@ -105,7 +109,7 @@ impl Authority {
             .distinguished_name
             .push(DnType::CommonName, format!("pacsvault cluster {cluster}"));
         params.subject_alt_names = vec![uri_san(identity::authority_uri(cluster))?];
-        params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+        params.is_ca = IsCa::Ca(BasicConstraints::Constrained(1));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         let certificate = params
             .self_signed(&key)
@@ -215,37 +219,45 @@ impl Authority {
                 reason,
             });
         }
-        let mut params = base_params(request.now, request.days)?;
-        params
-            .distinguished_name
-            .push(DnType::OrganizationName, "pacsvault");
-        params
-            .distinguished_name
-            .push(DnType::CommonName, identity.to_string());
-        params.subject_alt_names = vec![uri_san(identity.uri())?];
-        for host in request.hosts {
-            params.subject_alt_names.push(host_san(host)?);
-        }
-        params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
-        params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
-        if request.role == Role::Node {
-            params
-                .extended_key_usages
-                .push(ExtendedKeyUsagePurpose::ServerAuth);
-        }
-        params.use_authority_key_identifier_extension = true;
-        params.is_ca = IsCa::ExplicitNoCa;
-        let step = "sign the certificate";
-        let issuer = Issuer::from_ca_cert_pem(&self.certificate_pem, &self.key)
-            .map_err(|error| crypto_error(step, &error))?;
+        let params = member_params(
+            base_params(request.now, request.days)?,
+            &identity,
+            request.hosts,
+        )?;
         let key = generate_key()?;
-        let certificate = params
-            .signed_by(&key, &issuer)
-            .map_err(|error| crypto_error(step, &error))?;
         Ok(IssuedCertificate {
-            certificate_pem: certificate.pem(),
+            certificate_pem: sign(&params, &key, &self.certificate_pem, &self.key)?,
             key_pem: key.serialize_pem(),
         })
+    }
+
+    /// Creates a [`HostAuthority`], and writes it to [`HOST_CA_FILE`] in `dir`.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Exists`], [`Error::WriteFile`] or [`Error::Crypto`].
+    pub fn create_host_authority(&self, dir: &Path, now: WallMillis) -> Result<(), Error> {
+        let mut params = base_params(now, AUTHORITY_DAYS)?;
+        params
+            .distinguished_name
+            .push(DnType::CommonName, "pacsvault host CA");
+        params.subject_alt_names = vec![uri_san(identity::HOST_AUTHORITY_URI.to_owned())?];
+        params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+        params.key_usages = vec![
+            KeyUsagePurpose::KeyCertSign,
+            KeyUsagePurpose::DigitalSignature,
+        ];
+        params.use_authority_key_identifier_extension = true;
+        let key = generate_key()?;
+        let pem = sign(&params, &key, &self.certificate_pem, &self.key)? + &key.serialize_pem();
+        publish(
+            dir,
+            PemFile {
+                name: HOST_CA_FILE,
+                pem: &pem,
+            },
+            0o600,
+        )
     }
 
     /// Issues a certificate and writes it to `dir` as `<role>-<name>.pem` and `<role>-<name>.key`.
@@ -314,6 +326,73 @@ impl Authority {
         let files = self.issue(dir, &request)?;
         Ok((identity, files))
     }
+}
+
+/// The intermediate CA with which storage nodes enroll hosts. Its certificates are valid only for
+/// nodes and gateways.
+pub struct HostAuthority {
+    /// The certificate and the private key.
+    pub pem: String,
+}
+
+impl HostAuthority {
+    /// Loads the file next to `ca`.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::ReadFile`] if this host has no host CA.
+    pub fn open(ca: &Path) -> Result<Self, Error> {
+        let path = ca.with_file_name(HOST_CA_FILE);
+        Ok(Self {
+            pem: fs::read_to_string(&path).map_err(|source| Error::ReadFile { path, source })?,
+        })
+    }
+
+    /// Returns a certificate chain in PEM format for the public key in `holder`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the file or `holder` is malformed.
+    pub fn certify(
+        &self,
+        identity: &Identity,
+        holder: &CertificateDer<'_>,
+        now: WallMillis,
+        lifetime: Duration,
+    ) -> Result<String, Error> {
+        let step = "use the host CA";
+        let mut params = member_params(base_params(now, 0)?, identity, &identity::hosts(holder)?)?;
+        // The times of the renewal and of the warning are fractions of the whole validity.
+        params.not_before = params.not_before.max(params.not_after - lifetime / 4);
+        params.not_after += lifetime;
+        let holder =
+            webpki::EndEntityCert::try_from(holder).map_err(|error| crypto_error(step, &error))?;
+        let public_key = SubjectPublicKeyInfo::from_der(&holder.subject_public_key_info())
+            .map_err(|error| crypto_error(step, &error))?;
+        let certificate_pem = split_pem_blocks(&self.pem).next().unwrap_or_default();
+        let key = KeyPair::from_pem(&self.pem.replace(certificate_pem, ""))
+            .map_err(|error| crypto_error(step, &error))?;
+        Ok(sign(&params, &public_key, certificate_pem, &key)? + certificate_pem + "\n")
+    }
+}
+
+/// Generates the key of a host at `address`, with a self-signed certificate that serves as its
+/// certificate request.
+///
+/// # Errors
+///
+/// Returns [`Error::InvalidParameter`] for an invalid address, or [`Error::Crypto`].
+pub fn generate_host_key(address: &str) -> Result<IssuedCertificate, Error> {
+    let mut params = CertificateParams::default();
+    params.subject_alt_names = vec![host_san(address)?];
+    let key = generate_key()?;
+    let certificate = params
+        .self_signed(&key)
+        .map_err(|error| crypto_error("sign the certificate", &error))?;
+    Ok(IssuedCertificate {
+        certificate_pem: certificate.pem(),
+        key_pem: key.serialize_pem(),
+    })
 }
 
 /// Writes a self-signed server certificate for `host` to `dir` as `<name>.key` and `<name>.crt`.
@@ -433,6 +512,46 @@ fn base_params(now: WallMillis, days: u32) -> Result<CertificateParams, Error> {
     Ok(params)
 }
 
+fn member_params(
+    mut params: CertificateParams,
+    identity: &Identity,
+    hosts: &[String],
+) -> Result<CertificateParams, Error> {
+    params
+        .distinguished_name
+        .push(DnType::OrganizationName, "pacsvault");
+    params
+        .distinguished_name
+        .push(DnType::CommonName, identity.to_string());
+    params.subject_alt_names = vec![uri_san(identity.uri())?];
+    for host in hosts {
+        params.subject_alt_names.push(host_san(host)?);
+    }
+    params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+    params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
+    if identity.role == Role::Node {
+        params
+            .extended_key_usages
+            .push(ExtendedKeyUsagePurpose::ServerAuth);
+    }
+    params.use_authority_key_identifier_extension = true;
+    params.is_ca = IsCa::ExplicitNoCa;
+    Ok(params)
+}
+
+/// Returns the certificate in PEM format.
+fn sign(
+    params: &CertificateParams,
+    key: &impl PublicKeyData,
+    issuer_pem: &str,
+    issuer_key: &KeyPair,
+) -> Result<String, Error> {
+    Issuer::from_ca_cert_pem(issuer_pem, issuer_key)
+        .and_then(|issuer| params.signed_by(key, &issuer))
+        .map(|certificate| certificate.pem())
+        .map_err(|error| crypto_error("sign the certificate", &error))
+}
+
 fn uri_san(uri: String) -> Result<SanType, Error> {
     let text = uri.clone();
     let uri = uri
@@ -464,7 +583,7 @@ fn generate_key() -> Result<KeyPair, Error> {
         .map_err(|error| crypto_error("generate a key", &error))
 }
 
-fn random_bytes<const N: usize>() -> Result<[u8; N], Error> {
+pub(crate) fn random_bytes<const N: usize>() -> Result<[u8; N], Error> {
     let mut bytes = [0; N];
     SystemRandom::new()
         .fill(&mut bytes)

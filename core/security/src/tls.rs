@@ -258,7 +258,11 @@ impl ClientCertVerifier for MemberVerifier {
     ) -> Result<ClientCertVerified, rustls::Error> {
         let identity = Identity::from_certificate(end_entity);
         identity
-            .and_then(|identity| identity.expect_cluster(self.cluster))
+            .and_then(|identity| {
+                identity
+                    .expect_cluster(self.cluster)?
+                    .check_issuers(intermediates)
+            })
             .map_err(certificate_error)?;
         self.chain_verifier
             .verify_client_cert(end_entity, intermediates, now)
@@ -294,11 +298,11 @@ fn certificate_error(error: Error) -> rustls::Error {
 
 /// Returns the error for a TLS 1.2 signature. TLS 1.2 is never negotiated, so such a signature is a
 /// protocol violation.
-fn tls12_unsupported() -> rustls::Error {
+pub(crate) fn tls12_unsupported() -> rustls::Error {
     rustls::Error::General("TLS 1.2 is not supported".to_owned())
 }
 
-fn config_error(error: &dyn fmt::Display) -> Error {
+pub(crate) fn config_error(error: &dyn fmt::Display) -> Error {
     Error::Crypto {
         step: "create the TLS configuration",
         reason: error.to_string(),

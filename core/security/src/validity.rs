@@ -20,6 +20,8 @@ pub struct Expiry {
     /// period remains, whichever is later. A short-lived certificate that is renewed automatically
     /// therefore causes a warning only if its renewal fails.
     pub warn_from: WallMillis,
+    /// The time from which an enrolled host renews the certificate. It precedes `warn_from`.
+    pub renew_from: WallMillis,
 }
 
 impl Expiry {
@@ -50,6 +52,7 @@ impl Expiry {
         let millis = |seconds: u64| WallMillis(seconds.saturating_mul(1000));
         Ok(Self {
             at: millis(not_after_s),
+            renew_from: millis(not_after_s - not_after_s.saturating_sub(not_before_s) * 2 / 5),
             warn_from: millis(not_after_s - warning_period_s),
         })
     }

@@ -5,9 +5,10 @@
 
 use std::path::Path;
 
+use pacsvault_model::networks::Networks;
 use pacsvault_model::wire::v1::{Severity, WeakSetting};
 
-use crate::{http_auth::AccessSettings, networks::Networks};
+use crate::http_auth::AccessSettings;
 
 /// The name of the CA's private key in the directory that `pacsvault pki init` creates.
 const CA_KEY_FILE: &str = "ca.key";

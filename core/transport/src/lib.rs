@@ -22,6 +22,7 @@ mod caller;
 pub mod client;
 mod cork;
 pub mod dispatch;
+pub mod enrollment;
 pub mod frames;
 #[cfg(feature = "fuzzing")]
 #[doc(hidden)]

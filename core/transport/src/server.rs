@@ -40,7 +40,7 @@ use pacsvault_ports::{
     peer::{CALL_DURATION_MAX, Class, ErrorCode, RequestError, Service},
 };
 use pacsvault_proto::{DESCRIPTORS, v1::archive_server::ArchiveServer};
-use pacsvault_security::{Credentials, Role, TrustStore, tls};
+use pacsvault_security::{Credentials, Role, TrustStore, enrollment::ALPN, tls};
 use rustls::{ServerConfig, pki_types::CertificateDer};
 use tokio::{
     io::BufReader,
@@ -49,7 +49,7 @@ use tokio::{
     task::{AbortHandle, JoinSet},
     time::{Instant, sleep, timeout},
 };
-use tokio_rustls::{TlsAcceptor, server::TlsStream};
+use tokio_rustls::{LazyConfigAcceptor, server::TlsStream};
 use tonic::service::Routes;
 
 use crate::{
@@ -57,6 +57,7 @@ use crate::{
     caller::{Caller, certificate_time},
     cork::Corked,
     dispatch::{ConnectionState, DispatchState, handle_call},
+    enrollment::{self, Issuer},
     limits,
     link::format_error_chain,
     progress::{MonitoredSocket, ProgressReporter},
@@ -170,6 +171,7 @@ pub struct Server {
     dispatch: Arc<DispatchState>,
     counters: Arc<Counters>,
     connections_max: usize,
+    issuer: Option<Arc<dyn Issuer>>,
 }
 
 impl Server {
@@ -204,6 +206,7 @@ impl Server {
             dispatch,
             counters: Arc::new(Counters::default()),
             connections_max: limits::CONNECTIONS_MAX,
+            issuer: None,
         })
     }
 
@@ -213,6 +216,15 @@ impl Server {
     pub fn with_connection_limit(self, connections: usize) -> Self {
         Self {
             connections_max: connections.min(limits::CONNECTIONS_MAX),
+            ..self
+        }
+    }
+
+    /// Also serves enrollments and renewals.
+    #[must_use]
+    pub fn with_issuer(self, issuer: Arc<dyn Issuer>) -> Self {
+        Self {
+            issuer: Some(issuer),
             ..self
         }
     }
@@ -236,7 +248,7 @@ impl Server {
                 accepted = listener.accept() => match accepted {
                     Ok((socket, address)) => {
                         increment(&self.counters.accepted);
-                        let handshake = handshake(socket, address, self.tls.clone(), self.counters.clone());
+                        let handshake = handshake(socket, address, self.tls.clone(), self.issuer.clone(), self.counters.clone());
                         self.spawn_pending(&mut pending, address, handshake);
                     }
                     Err(error) => {
@@ -440,6 +452,7 @@ async fn handshake(
     socket: TcpStream,
     address: SocketAddr,
     tls: Arc<ServerTls>,
+    issuer: Option<Arc<dyn Issuer>>,
     counters: Arc<Counters>,
 ) -> Option<AuthenticatedConnection> {
     let accept = async {
@@ -449,8 +462,20 @@ async fn handshake(
         let config = tls.config();
         let socket = MonitoredSocket::for_server(socket).map_err(|error| error.to_string())?;
         let socket = BufReader::with_capacity(limits::READ_BUFFER_BYTES, socket);
-        let mut stream = TlsAcceptor::from(config)
-            .accept(socket)
+        let start = LazyConfigAcceptor::new(Default::default(), socket)
+            .await
+            .map_err(|error| describe_handshake_error(&error))?;
+        let is_enrollment = start
+            .client_hello()
+            .alpn()
+            .is_some_and(|mut protocols| protocols.any(|name| name == ALPN));
+        if let Some(issuer) = issuer.filter(|_| is_enrollment) {
+            // The connection keeps its place among the pending ones, which are limited.
+            let served = enrollment::serve(issuer.as_ref(), start, address.ip()).await;
+            return served.map(|()| None).map_err(|error| error.to_string());
+        }
+        let mut stream = start
+            .into_stream(config)
             .await
             .inspect_err(|error| {
                 if is_certificate_error(error) {
@@ -463,13 +488,13 @@ async fn handshake(
         session.set_buffer_limit(Some(limits::TLS_BUFFER_BYTES));
         let chain = session.peer_certificates().unwrap_or_default().to_vec();
         let peer = Caller::from_chain(&chain, tls.cluster).map_err(|error| error.to_string())?;
-        Ok(AuthenticatedConnection {
+        Ok(Some(AuthenticatedConnection {
             stream,
             chain,
             peer,
             address,
             trust,
-        })
+        }))
     };
     let result = timeout(limits::HANDSHAKE_TIMEOUT, accept).await;
     let record_failure = |error: &String| {
@@ -480,6 +505,7 @@ async fn handshake(
         .unwrap_or_else(|_| Err("TLS handshake timed out".to_owned()))
         .inspect_err(record_failure)
         .ok()
+        .flatten()
 }
 
 /// Closes a connection that exceeds the limit. The peer may already have sent calls. Those calls

@@ -52,7 +52,7 @@ fn node(node: &NodeView, layout: Option<&Layout>) -> Value {
     let member = node.id.and_then(|id| layout?.nodes.get(&id));
     let volumes = status.iter().flat_map(|status| &status.volumes).map(|volume| {
         json!({
-            "id": volume.volume.to_string(), "state": volume_state(volume.state), "reason": volume.reason,
+            "id": volume.volume.to_string(), "state": volume_state(volume.state), "reason": volume.reason, "path": volume.path,
             "used_bytes": volume.used_bytes, "free_bytes": volume.free_bytes, "capacity_bytes": volume.capacity_bytes,
             "shards": volume.shards, "scrub": scrub(&volume.scrub),
             "draining": layout.map(|layout| layout.is_draining(volume.volume)),

@@ -37,6 +37,8 @@ modalities: {}
 cluster:
   initialize: true
   allowWriteOutage: false
+  # The cluster configuration, such as {tenants: {main: {issuer: NORTH}}, healing: {down_after: 1m}}.
+  config: {}
   # Roles in addition to those of the gateways, the modalities and the backup jobs.
   #   - {subject: web/token, roles: [reader]}
   grants: []
@@ -60,7 +62,7 @@ rollout:
   timeoutSeconds: 600
 
 node:
-  # Additional settings of node.toml, such as {healing: {down_after: 60s}}.
+  # Additional settings of node.toml, such as {site_cache: {size: 10GiB}}.
   config: {}
   logFilter: info,openraft=warn
   # Kubernetes does not allow changes to these values after the installation.
@@ -82,7 +84,7 @@ gateway:
   aeTitle: PACSVAULT
   defaultTenant: main
   tenants: []
-  # Additional settings of gateway.toml, such as {dicom: {accept_private: true}}.
+  # Additional settings of gateway.toml, such as {dicom: {max_associations: 512}}.
   config: {}
   logFilter: info
   shutdownDelaySeconds: 10

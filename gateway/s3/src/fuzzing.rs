@@ -58,7 +58,9 @@ pub async fn request(request: Request<Vec<Bytes>>) -> bool {
     let mut builder = S3ServiceBuilder::new(ParseOnly);
     builder.set_auth(SimpleAuth::from_single("KEY", "secret"));
     builder.set_access(ParseOnly);
-    builder.set_host(Domains(["s3.example".to_owned()].into()));
+    let mut config = pacsvault_model::config::ClusterConfig::default();
+    config.s3.domains.push("s3.example".to_owned());
+    builder.set_host(Domains(tokio::sync::watch::channel(config.into()).1));
     let service = builder.build();
     let response = service.call(request.map(s3s::Body::http_body_unsync)).await;
     is_signature_valid

@@ -10,13 +10,15 @@
 //! expired versions go to the trash. Rules are evaluated at cluster time, so a wrong clock on a
 //! gateway expires nothing early.
 
-use std::time::Duration;
+use std::sync::Arc;
 
 use futures::{StreamExt, stream};
 use pacsvault_client::{Client, buckets::ListedVersion};
+use pacsvault_model::config::ClusterConfig;
 use pacsvault_model::{catalog::CommittedVersion, ids::Tenant, wire::v1};
 use pacsvault_ports::peer::ErrorCode;
 use s3s::{S3ErrorCode, S3Result, dto};
+use tokio::sync::watch;
 
 use crate::{
     bucket_records,
@@ -107,11 +109,20 @@ impl VersionClassifier {
 
 /// Applies the lifecycle rules of all buckets repeatedly. The pause before each scan is random,
 /// between half of `max_interval` and `max_interval`. Never returns.
-pub async fn run(client: Client, max_interval: Duration) {
+pub async fn run(client: Client, mut config: watch::Receiver<Arc<ClusterConfig>>) {
     loop {
+        let max_interval = config.borrow().s3.lifecycle_interval;
         // Jitter keeps gateways that started at the same time from scanning at the same time.
         let jitter = u32::try_from(client.env().random() % 512).unwrap_or(0);
-        tokio::time::sleep(max_interval * (512 + jitter) / 1_024).await;
+        let change = async {
+            config
+                .wait_for(|config| config.s3.lifecycle_interval != max_interval)
+                .await
+                .is_ok()
+        };
+        if tokio::time::timeout(max_interval * (512 + jitter) / 1_024, change).await == Ok(false) {
+            return;
+        }
         let listing = client
             .call(v1::ListBucketsRequest::default())
             .await

@@ -3,9 +3,11 @@
 use std::sync::Arc;
 
 use pacsvault_client::Client;
+use pacsvault_model::config::ClusterConfig;
 use pacsvault_model::policy::access_keys::access_key_subject;
 use pacsvault_ports::trace_context::{Actor, TraceContext};
 use s3s::{S3, S3Request, S3Response, S3Result, dto, s3_error};
+use tokio::sync::watch;
 
 use crate::{
     acl,
@@ -20,7 +22,7 @@ use crate::{
 /// The implementation of the S3 API that `s3s` calls.
 pub struct Operations {
     pub client: Client,
-    pub region: Arc<str>,
+    pub config: watch::Receiver<Arc<ClusterConfig>>,
 }
 
 /// Implements each listed operation by calling its handler. `s3s` rejects all others with
@@ -32,7 +34,8 @@ macro_rules! operations {
             $(async fn $name(&self, request: S3Request<dto::$input>) -> S3Result<S3Response<dto::$output>> {
                 let (context, trace) = self.context(&request, stringify!($name))?;
                 memory::reserve_for_operation(stringify!($name)).await?;
-                trace.attach($module::$name(&context, request.input $(, &self.$setting)?)).await.map(S3Response::new)
+                $(let $setting = self.config.borrow().s3.$setting.clone();)?
+                trace.attach($module::$name(&context, request.input $(, &$setting)?)).await.map(S3Response::new)
             })*
 
             async fn head_object(&self, request: S3Request<dto::HeadObjectInput>) -> S3Result<S3Response<dto::HeadObjectOutput>> {

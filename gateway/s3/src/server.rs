@@ -15,6 +15,8 @@ use axum::{
 };
 use http::{HeaderValue, Method, StatusCode, header};
 use pacsvault_client::Client;
+use pacsvault_model::config::ClusterConfig;
+use pacsvault_model::networks::Networks;
 use pacsvault_model::origin::Endpoint;
 use pacsvault_net::{
     browser_policy,
@@ -26,7 +28,7 @@ use pacsvault_ports::{
     auth_failures::{self, Interface, Reason},
     trace_context::{RequestId, TraceContext},
 };
-use pacsvault_security::{http_request::client_address, networks::Networks};
+use pacsvault_security::http_request::client_address;
 use s3s::{
     S3Error, S3Result,
     config::{S3Config, StaticConfigProvider},
@@ -34,6 +36,7 @@ use s3s::{
     service::{S3Service, S3ServiceBuilder},
 };
 use tokio::net::TcpListener;
+use tokio::sync::watch;
 
 use crate::{
     auth::{self, AccessKeyCache, AuthenticatedRequest},
@@ -58,16 +61,8 @@ pub struct S3Settings {
     pub listen: SocketAddr,
     /// If set, the endpoint serves HTTPS.
     pub tls: Option<TlsSettings>,
-    /// The region that buckets report. Signatures may name any region.
-    pub region: String,
-    /// The domains for virtual-hosted-style requests, such as `BUCKET.s3.example.org`.
-    pub domains: Vec<String>,
-    /// The longest interval between two scans of the buckets that have lifecycle rules.
-    pub lifecycle_interval: Duration,
     /// How long a copy or a multipart completion runs before its response is started.
     pub keep_alive_delay: Duration,
-    /// Whether the deprecated Signature Version 2 is accepted.
-    pub allow_signature_v2: bool,
     /// The reverse proxies whose `X-Forwarded-For` header is honored.
     pub trusted_proxies: Networks,
 }
@@ -78,9 +73,8 @@ struct S3Server {
     service: S3Service,
     access_keys: AccessKeyCache,
     domains: Domains,
-    region: Arc<str>,
+    config: watch::Receiver<Arc<ClusterConfig>>,
     keep_alive_delay: Duration,
-    allow_signature_v2: bool,
     trusted_proxies: Networks,
 }
 
@@ -101,7 +95,7 @@ impl S3Server {
         };
         let signature = Signature::parse(request.method(), request.uri(), request.headers())
             .inspect_err(|_| report(Reason::Malformed, ""))?;
-        if signature.is_version_2() && !self.allow_signature_v2 {
+        if signature.is_version_2() && !self.config.borrow().s3.allow_signature_v2 {
             report(Reason::NotAllowed, "");
             return Err(auth::signature_v2_disabled());
         }
@@ -171,17 +165,17 @@ pub async fn serve(
     stopped: impl Future<Output = ()>,
     listener: TcpListener,
     settings: S3Settings,
+    config: watch::Receiver<Arc<ClusterConfig>>,
 ) -> anyhow::Result<()> {
     let access_keys = AccessKeyCache::new(client.clone());
-    let domains = Domains(settings.domains.into());
-    let region: Arc<str> = settings.region.into();
+    let domains = Domains(config.clone());
     let mut limits = S3Config::default();
     limits.post_object_max_file_size = FORM_FILE_BYTES_MAX;
     limits.xml_max_body_size = XML_BYTES_MAX;
     limits.form_max_fields_size = compat::FORM_BUFFER_BYTES_MAX;
     let mut builder = S3ServiceBuilder::new(Operations {
         client: client.clone(),
-        region: region.clone(),
+        config: config.clone(),
     });
     builder.set_config(Arc::new(StaticConfigProvider::new(Arc::new(limits))));
     builder.set_auth(access_keys.clone());
@@ -193,9 +187,8 @@ pub async fn serve(
         service,
         access_keys,
         domains,
-        region,
+        config,
         keep_alive_delay: settings.keep_alive_delay,
-        allow_signature_v2: settings.allow_signature_v2,
         trusted_proxies: settings.trusted_proxies.clone(),
     });
     let routes = request_limits::apply(
@@ -267,8 +260,9 @@ async fn handle(State(server): State<Arc<S3Server>>, mut request: Request) -> Re
         || "none".to_owned(),
         |authenticated| authenticated.operation.clone(),
     );
+    let region = server.config.borrow().s3.region.clone();
     let response =
-        compat::rewrite_response(response, &operation, request_id.as_str(), &server.region).await;
+        compat::rewrite_response(response, &operation, request_id.as_str(), &region).await;
     let status = response.status().as_str().to_owned();
     metrics::histogram!("pacsvault_gateway_s3_request_duration_seconds", "operation" => operation.clone())
         .record(started_at.elapsed());

@@ -198,8 +198,7 @@ pub async fn account(State(state): State<WebState>) -> Result<Response, HttpErro
         .await?;
     let can_request_emergency_access =
         grants_allow(&access.grants, Permission::EMERGENCY, GrantScope::Anywhere);
-    let config = state.gateway.config();
-    let tenant = GrantScope::Tenant(&config.default_peer.tenant);
+    let tenant = GrantScope::Tenant(state.gateway.tenant());
     let body = json!({
         "subject": access.subject,
         "emergency": can_request_emergency_access,
@@ -234,7 +233,7 @@ pub async fn request_emergency_access(
     State(state): State<WebState>,
     Form(EmergencyForm { patient, reason }): Form<EmergencyForm>,
 ) -> Response {
-    let tenant = state.gateway.config().default_peer.tenant.to_string();
+    let tenant = state.gateway.tenant().to_string();
     match state
         .gateway
         .client

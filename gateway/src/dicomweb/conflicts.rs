@@ -33,7 +33,7 @@ pub async fn list(
     RawQuery(query): RawQuery,
 ) -> Result<Response, HttpError> {
     let mut request = v1::ListConflictsRequest {
-        tenant: state.gateway.config().default_peer.tenant.to_string(),
+        tenant: state.gateway.tenant().to_string(),
         ..v1::ListConflictsRequest::default()
     };
     let query = parse_query(query.as_deref());

@@ -38,7 +38,7 @@ pub async fn read(
             }
         }
     }
-    let tenant = state.gateway.config().default_peer.tenant.clone();
+    let tenant = state.gateway.tenant().clone();
     let _page_memory = crate::listing::reserve_page().await?;
     let page = feed::read(&state.gateway.client, &tenant, &position, limit)
         .await

@@ -161,7 +161,7 @@ pub async fn placement(
         .parse()
         .map_err(|error| HttpError::new(StatusCode::BAD_REQUEST, format!("{error}")))?;
     let client = &state.gateway.client;
-    let tenant = state.gateway.config().default_peer.tenant.clone();
+    let tenant = state.gateway.tenant().clone();
     // An isolated site cannot know the state of the shards, and must not sign a receipt for them.
     client.coordinator().isolation().check_connected()?;
     let layout = client.layout().await?;

@@ -134,10 +134,9 @@ pub async fn resolve_instances(
         check_available(client.coordinator(), std::slice::from_ref(&version)).await?;
         return Ok((vec![version], view));
     }
-    let config = state.gateway.config();
     let series = path_uid(path, "series")?;
     let selection = Selection {
-        tenant: &config.default_peer.tenant,
+        tenant: state.gateway.tenant(),
         study: &study,
         series: series.as_ref(),
     };
@@ -159,7 +158,7 @@ pub fn instance_key(
     let (Some(study), Some(series), Some(instance)) = (study?, series?, instance?) else {
         return Ok(None);
     };
-    let tenant = state.gateway.config().default_peer.tenant.clone();
+    let tenant = state.gateway.tenant().clone();
     let item = StudyItem::Instance { series, instance };
     Ok(Some(ObjectKey::in_study(tenant, study, item)))
 }

@@ -126,7 +126,7 @@ async fn read_extra_attributes(
         return Ok((attributes, Reservation::empty()));
     }
     let gateway = &state.gateway;
-    let tenant = state.gateway.config().default_peer.tenant.clone();
+    let tenant = state.gateway.tenant().clone();
     let instance_row = match attribute_value(row, tags::SOP_INSTANCE_UID) {
         "" => {
             let filters = row
@@ -197,7 +197,7 @@ async fn run_search(
     let query = parse_query(query);
     let parameters = SearchParameters::parse(path, &query, level)?;
     let limit = parameters.limit;
-    let tenant = state.gateway.config().default_peer.tenant.clone();
+    let tenant = state.gateway.tenant().clone();
     let mut request = search_request(&tenant, level, parameters.filters, limit.max(1));
     request.fuzzy = parameters.fuzzy;
     request.skip_rows = parameters.offset;

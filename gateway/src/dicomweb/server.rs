@@ -173,6 +173,9 @@ async fn apply_origin_policy(
 ) -> Response {
     let cors_origin = web_request.origin.clone().filter(|origin| {
         state
+            .gateway
+            .config()
+            .web
             .allowed_origins
             .iter()
             .any(|allowed_origin| allowed_origin == "*" || allowed_origin == origin)
@@ -187,7 +190,7 @@ async fn apply_origin_policy(
         StatusCode::NO_CONTENT.into_response()
     } else if may_be_forged {
         let message = "cross-origin POST denied; add the origin to `web.allowed_origins` in the \
-                       gateway configuration, or add the reverse proxy to `web.trusted_proxies`";
+                       cluster configuration, or add the reverse proxy to `web.trusted_proxies`";
         HttpError::new(StatusCode::FORBIDDEN, message).into_response()
     } else {
         authenticate(state, web_request, request, next).await
@@ -231,7 +234,6 @@ pub async fn serve(
         authenticator: Arc::new(authenticator),
         is_tls: web.tls.is_some(),
         port,
-        allowed_origins: web.allowed_origins.clone().into(),
     };
     let auth_layer = middleware::from_fn_with_state(state.clone(), handle);
     let routes = routes()

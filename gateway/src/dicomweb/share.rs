@@ -166,7 +166,7 @@ async fn open_share(
         .scope
         .parse::<ObjectScope>()
         .ok()
-        .filter(|scope| scope.tenant == state.gateway.config().default_peer.tenant);
+        .filter(|scope| scope.tenant == *state.gateway.tenant());
     let study = local_scope
         .and_then(|scope| scope.study().cloned())
         .ok_or_else(invalid_link)?;
@@ -221,7 +221,7 @@ async fn shared_instances(
     study: &Uid,
 ) -> Result<(Vec<CommittedVersion>, StudyView), HttpError> {
     let gateway = &state.gateway;
-    let tenant = state.gateway.config().default_peer.tenant.clone();
+    let tenant = state.gateway.tenant().clone();
     let selection = Selection {
         tenant: &tenant,
         study,

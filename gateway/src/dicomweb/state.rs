@@ -14,6 +14,4 @@ pub struct WebState {
     pub is_tls: bool,
     /// The port of the listener.
     pub port: u16,
-    /// The origins that may send cross-origin requests.
-    pub allowed_origins: Arc<[String]>,
 }

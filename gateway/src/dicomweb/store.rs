@@ -222,21 +222,14 @@ pub async fn store(
         .and_then(|content_type| content_type.to_str().ok())
         .unwrap_or_default()
         .to_owned();
-    let config = state.gateway.config();
+    let peer = state.gateway.config().unlisted_peer(state.gateway.tenant());
     let base = base_url(&headers);
-    state
-        .gateway
-        .check_write_access(&config.default_peer.tenant)
-        .await?;
-    let web_issuer = config
-        .web
-        .as_ref()
-        .and_then(|web| web.default_issuer.as_ref());
+    state.gateway.check_write_access(&peer.tenant).await?;
     let options = || IngestOptions {
-        peer: &config.default_peer,
+        peer: &peer,
         expected_study: study.clone(),
         command: None,
-        default_issuer: web_issuer.unwrap_or(&config.default_peer.default_issuer),
+        default_issuer: peer.default_issuer(),
         // Only the access policy restricts the users of DICOMweb.
         may_reject: true,
         started_at: None,

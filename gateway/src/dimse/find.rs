@@ -230,7 +230,7 @@ async fn finish(request: &DimseRequest, status: u16, is_stale: bool) -> io::Resu
 }
 
 async fn respond_with_error(request: &DimseRequest, error: &RequestError) -> io::Result<()> {
-    tracing::warn!(peer = request.association.peer_ae_title, %error, "C-FIND failed");
+    request.explain_failure(error);
     let response = request.command.response(error_status(error));
     request.respond(&response.with_error(error)).await
 }

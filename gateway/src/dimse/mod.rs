@@ -9,6 +9,6 @@ pub mod find;
 pub mod identifier;
 mod move_batches;
 pub mod repository_query;
-pub mod retrieve;
+pub(crate) mod retrieve;
 pub mod server;
 pub mod store;

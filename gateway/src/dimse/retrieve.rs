@@ -21,6 +21,7 @@ use std::{
 use bytes::Bytes;
 use futures::{FutureExt, StreamExt, TryStreamExt, future::try_join, stream, stream::BoxStream};
 use pacsvault_client::{
+    gateway::Task,
     outgoing::{FileStream, edit_file},
     read::ContentStream,
 };
@@ -38,6 +39,7 @@ use pacsvault_dimse::{
     command::{Command, SUBOPERATION_COUNT_TAGS, field, status},
     connect::{self, Destination},
 };
+use pacsvault_model::config::Peer;
 use pacsvault_model::{
     catalog::{CommittedVersion, command::Attribute},
     ids::Uid,
@@ -45,10 +47,7 @@ use pacsvault_model::{
     study_view::StudyView,
     wire::v1,
 };
-use pacsvault_net::{
-    budget::{self, Reservation},
-    tls,
-};
+use pacsvault_net::budget::{self, Reservation};
 use pacsvault_ports::peer::{Class, ErrorCode, FindLevel, RequestError};
 use tokio::time::timeout;
 
@@ -58,7 +57,7 @@ use super::{
     move_batches::{self, Batch, Format},
 };
 use crate::{
-    config::Peer,
+    activity::RemoteSystem,
     convert,
     gateway::{Gateway, attribute_value, search_request},
     isolation::{STALE_NOTICE, Staleness},
@@ -128,6 +127,8 @@ struct SuboperationCounts {
     completed: u16,
     failed: u16,
     warning: u16,
+    /// The instances that the receiver has accepted. Unlike the counts of a response, it is exact.
+    accepted: u32,
     failed_instances: Vec<String>,
     /// The reason for the first failure, which becomes the Error Comment of the final response.
     first_error: Option<String>,
@@ -144,6 +145,7 @@ impl SuboperationCounts {
     /// Records the result of a sub-operation, which is the peer's status or an error message.
     fn record(&mut self, instance: &str, result: &Result<u16, String>) {
         self.remaining = self.remaining.saturating_sub(1);
+        self.accepted += u32::from(matches!(result, Ok(status::SUCCESS | 0xb000..=0xbfff)));
         match result {
             Ok(status::SUCCESS) => self.completed = self.completed.saturating_add(1),
             // C-STORE warning statuses have the form Bxxx (`SPEC: PS3.4 §B.2.3`).
@@ -189,13 +191,40 @@ struct InstanceSender<'a> {
 }
 
 /// Handles the C-GET and C-MOVE requests of one association.
-pub(super) struct RetrieveService {
+pub(crate) struct RetrieveService {
     gateway: Arc<Gateway>,
     peer: Arc<Peer>,
 }
 
+/// The origin of a transfer, which receives its progress and can cancel it.
+#[derive(Clone, Copy)]
+enum Requester<'a> {
+    Peer(&'a DimseRequest),
+    Administrator(&'a Task),
+}
+
+impl Requester<'_> {
+    fn is_cancelled(self) -> bool {
+        match self {
+            Self::Peer(request) => request.is_cancelled(),
+            Self::Administrator(task) => task.result.is_closed(),
+        }
+    }
+
+    async fn report(self, counts: &SuboperationCounts) -> io::Result<()> {
+        match self {
+            Self::Peer(request) => request.respond(&counts.pending(request)).await,
+            Self::Administrator(task) => {
+                task.result
+                    .send_modify(|result| result.sent_instances = counts.accepted);
+                Ok(())
+            }
+        }
+    }
+}
+
 impl RetrieveService {
-    pub(super) fn new(gateway: Arc<Gateway>, peer: Arc<Peer>) -> Self {
+    pub(crate) fn new(gateway: Arc<Gateway>, peer: Arc<Peer>) -> Self {
         Self { gateway, peer }
     }
 
@@ -453,7 +482,7 @@ impl RetrieveService {
                 Ok(available.map(|versions| Matches { versions, view }))
             }
             Err(error) => {
-                tracing::warn!(peer = request.association.peer_ae_title, error = %error, "C-MOVE or C-GET failed");
+                request.explain_failure(&error);
                 let is_isolated = matches!(
                     error.code,
                     ErrorCode::SiteIsolated | ErrorCode::IsolationExpired
@@ -480,7 +509,7 @@ impl RetrieveService {
         let Err(error) = check_available(client.coordinator(), &versions).await else {
             return Ok(Some(versions));
         };
-        tracing::warn!(peer = request.association.peer_ae_title, %error, "C-MOVE or C-GET failed");
+        request.explain_failure(&error);
         let mut counts = SuboperationCounts::new(versions.len());
         counts.first_error = Some(format!("{}: {error}", error.code));
         self.send_final_response(request, counts, versions, Staleness::begin(client))
@@ -503,7 +532,13 @@ impl RetrieveService {
             originator: None,
         };
         let remaining = self
-            .send_all(&request, &sender, versions, view, &mut counts)
+            .send_all(
+                Requester::Peer(&request),
+                &sender,
+                versions,
+                view,
+                &mut counts,
+            )
             .await?;
         self.send_final_response(&request, counts, remaining, staleness)
             .await
@@ -515,7 +550,7 @@ impl RetrieveService {
         let staleness = Staleness::begin(&self.gateway.client);
         let destination = request.command.0.ascii(tags::MOVE_DESTINATION);
         // An export must not be audited before its destination has been checked.
-        let Some(Matches { versions, mut view }) =
+        let Some(Matches { versions, view }) =
             self.resolve_request(&mut request, Intent::Inspect).await?
         else {
             return Ok(());
@@ -525,29 +560,9 @@ impl RetrieveService {
             .peers
             .get(&destination)
             .filter(|peer| peer.tenant == self.peer.tenant);
-        let target = match destination_peer.and_then(|peer| Some((peer, peer.address.clone()?))) {
-            None => Err(format!(
-                "no address is configured for Move Destination {destination}"
-            )),
-            Some((peer, address)) => {
-                match tls::client_config(config.dicom.tls.as_ref(), peer.tls_ca.as_deref()) {
-                    Ok(tls) => Ok(Destination {
-                        address,
-                        called_ae_title: destination.clone(),
-                        calling_ae_title: config.dicom.ae_title.clone(),
-                        tls,
-                    }),
-                    Err(error) => {
-                        tracing::warn!(
-                            destination,
-                            error,
-                            "cannot load the TLS configuration for the move destination"
-                        );
-                        Err("invalid TLS configuration for the Move Destination".to_owned())
-                    }
-                }
-            }
-        };
+        let target = destination_peer
+            .ok_or_else(|| format!("no address is configured for {destination}"))
+            .and_then(|peer| self.gateway.destination(peer));
         let target = match target {
             Ok(target) => target,
             Err(reason) => {
@@ -559,32 +574,106 @@ impl RetrieveService {
             }
         };
         let mut counts = SuboperationCounts::new(versions.len());
+        let remaining = self
+            .move_all(
+                Requester::Peer(&request),
+                &target,
+                versions,
+                view,
+                &mut counts,
+            )
+            .await?;
+        self.send_final_response(&request, counts, remaining, staleness)
+            .await
+    }
+
+    /// Sends the visible instances of `study` to the peer of this service.
+    pub(crate) async fn send_study(&self, study: &Uid, task: &Task) -> Result<(), String> {
+        let target = self.gateway.destination(&self.peer)?;
+        let selection = Selection {
+            tenant: &self.peer.tenant,
+            study,
+            series: None,
+        };
+        let (versions, _) =
+            listing::visible_instances(&self.gateway.client, selection, Intent::Inspect)
+                .await
+                .map_err(|error| error.to_string())?;
+        let total = u32::try_from(versions.len()).unwrap_or(u32::MAX);
+        if total == 0 {
+            return Err("the study does not exist, or all its instances are rejected".to_owned());
+        }
+        task.result
+            .send_modify(|result| result.total_instances = total);
+        let mut counts = SuboperationCounts::new(versions.len());
+        self.move_all(
+            Requester::Administrator(task),
+            &target,
+            versions,
+            None,
+            &mut counts,
+        )
+        .await
+        .map_err(|error| error.to_string())?;
+        task.result
+            .send_modify(|result| result.sent_instances = counts.accepted);
+        if counts.accepted == total {
+            return Ok(());
+        }
+        Err(counts
+            .first_error
+            .unwrap_or_else(|| "the transfer was canceled".to_owned()))
+    }
+
+    /// Sends `versions` on new associations, and returns those that were not attempted.
+    async fn move_all(
+        &self,
+        request: Requester<'_>,
+        target: &Destination,
+        versions: Vec<CommittedVersion>,
+        mut view: Option<ListedView>,
+        counts: &mut SuboperationCounts,
+    ) -> io::Result<Vec<CommittedVersion>> {
+        const OPERATION: &str = "outgoing C-STORE";
         let mut remaining = Vec::new();
         for batch in move_batches::divide(versions, format_of) {
             remaining.extend(
-                self.move_batch(&request, &target, batch, view.take(), &mut counts)
+                self.move_batch(request, target, batch, view.take(), counts)
                     .await?,
             );
         }
-        self.send_final_response(&request, counts, remaining, staleness)
-            .await
+        let receiver = RemoteSystem::peer(&target.called_ae_title);
+        match &counts.first_error {
+            Some(error) => self
+                .gateway
+                .activity
+                .record_failure(&receiver, OPERATION, error),
+            None if counts.accepted > 0 => {
+                self.gateway.activity.record_success(&receiver, OPERATION)
+            }
+            None => {}
+        }
+        Ok(remaining)
     }
 
     /// Sends a batch to `target`, and reconnects if the association ends early. Returns the
     /// instances that were not attempted.
     async fn move_batch(
         &self,
-        request: &DimseRequest,
+        request: Requester<'_>,
         target: &Destination,
         batch: Batch<CommittedVersion>,
         mut view: Option<ListedView>,
         counts: &mut SuboperationCounts,
     ) -> io::Result<Vec<CommittedVersion>> {
         let mut remaining = batch.instances;
-        let originator = Some((
-            request.association.peer_ae_title.as_str(),
-            request.command.message_id(),
-        ));
+        let originator = match request {
+            Requester::Peer(request) => Some((
+                request.association.peer_ae_title.as_str(),
+                request.command.message_id(),
+            )),
+            Requester::Administrator(_) => None,
+        };
         let mut last_error = "the instances have no valid SOP Class UID".to_owned();
         let mut failed_connections = 0;
         while failed_connections < FAILED_CONNECTIONS_MAX
@@ -617,13 +706,6 @@ impl RetrieveService {
             };
         }
         if !remaining.is_empty() && !request.is_cancelled() {
-            tracing::warn!(
-                destination = target.called_ae_title,
-                address = target.address,
-                error = last_error,
-                remaining = remaining.len(),
-                "cannot send the remaining instances to the move destination"
-            );
             counts.first_error.get_or_insert(last_error);
         }
         Ok(remaining)
@@ -633,7 +715,7 @@ impl RetrieveService {
     /// association ended or the peer canceled the request.
     async fn send_all(
         &self,
-        request: &DimseRequest,
+        request: Requester<'_>,
         sender: &InstanceSender<'_>,
         versions: Vec<CommittedVersion>,
         view: Option<ListedView>,
@@ -704,7 +786,7 @@ impl RetrieveService {
                     .is_none_or(|last_progress_at| last_progress_at.elapsed() >= PROGRESS_INTERVAL)
             {
                 last_progress_at = Some(Instant::now());
-                request.respond(&counts.pending(request)).await?;
+                request.report(counts).await?;
             }
         }
         drop(prepared);
@@ -758,6 +840,7 @@ impl RetrieveService {
         };
         let mut response = counts.add_to(request.command.response(status), true);
         if let Some(reason) = &counts.first_error {
+            request.explain_failure(reason);
             response = response.with_comment(reason);
         } else if staleness.is_stale() {
             response = response.with_comment(STALE_NOTICE);
@@ -865,10 +948,13 @@ async fn while_polling<T>(work: impl Future<Output = T>, background: impl Future
 /// Waits for `work`, and sends a pending response with `counts` every [`KEEPALIVE_INTERVAL`] until it
 /// completes.
 async fn with_keepalive<T>(
-    request: &DimseRequest,
+    request: Requester<'_>,
     counts: &SuboperationCounts,
     work: impl Future<Output = T>,
 ) -> io::Result<T> {
+    let Requester::Peer(request) = request else {
+        return Ok(work.await);
+    };
     let mut work = std::pin::pin!(work);
     loop {
         if let Ok(output) = timeout(KEEPALIVE_INTERVAL, &mut work).await {

@@ -10,9 +10,15 @@
 //!   `PreAuthLimiter` provides for new connections, and only for a limited time.
 //! - Established associations have separate slots, and no single peer can occupy all of them.
 
-use std::{collections::HashMap, io, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeSet, HashMap},
+    io,
+    sync::{Arc, Mutex, PoisonError},
+    time::Duration,
+};
 
-use pacsvault_authz::dimse::{Operation, Right, allows};
+use pacsvault_authz::dimse::{Operation, allows};
+use pacsvault_dicom::ae_title::validate_ae_title;
 use pacsvault_dicom::{
     pdu::{
         AssociationParameters, ContextResult, Event, PDU_BYTES_MAX, PduReader, ProposedContext,
@@ -23,12 +29,16 @@ use pacsvault_dicom::{
     validation::{is_storage_class, is_storage_syntax},
 };
 use pacsvault_dimse::{
-    ae_title::validate_ae_title,
     association::{Association, DimseRequest, NegotiatedContext, ReadTimeouts, Service},
     command::{Command, field, status},
     find_options::{self, FindOptions},
 };
-use pacsvault_model::origin::Endpoint;
+use pacsvault_model::config::Peer;
+use pacsvault_model::{
+    config::{ClusterConfig, Right},
+    origin::Endpoint,
+    text::list_text,
+};
 use pacsvault_net::{
     budget::{Account, Reservation},
     fair::{Grant, Owner},
@@ -46,14 +56,19 @@ use tokio::{
 };
 
 use super::{
-    admission::{Attempt, Denial, DenialLog},
+    admission::{Attempt, Denial},
     commitment::{CommitmentService, Reporter, STORAGE_COMMITMENT_CLASS},
     find::FindService,
     repository_query,
     retrieve::RetrieveService,
     store::StoreService,
 };
-use crate::{config::Peer, gateway::Gateway, peer_binding::Connection, slots::ConnectionSlots};
+use crate::{
+    activity::{ASSOCIATION, NEGOTIATION, RemoteSystem},
+    gateway::Gateway,
+    peer_binding::Connection,
+    slots::ConnectionSlots,
+};
 
 /// The largest asynchronous operations window that the gateway negotiates.
 pub(crate) const WINDOW_MAX: u16 = 16;
@@ -143,17 +158,15 @@ pub struct Server {
     gateway: Arc<Gateway>,
     reporter: Reporter,
     slots: ConnectionSlots,
-    denials: DenialLog,
 }
 
 impl Server {
     pub fn new(gateway: Arc<Gateway>, reporter: Reporter) -> Arc<Self> {
-        let slots = ConnectionSlots::new(gateway.config().dicom.max_associations);
+        let slots = ConnectionSlots::new(gateway.host.dicom.max_associations);
         Arc::new(Self {
             gateway,
             reporter,
             slots,
-            denials: DenialLog::default(),
         })
     }
 }
@@ -199,7 +212,7 @@ async fn handshake(
     admission: AdmissionHandle,
     with_tls: bool,
 ) -> io::Result<Option<AssociationFuture>> {
-    let config = server.gateway.config();
+    let config = &server.gateway.host;
     let mut connection =
         Connection::accept(&mut stream, admission, &config.dicom.trusted_proxies).await?;
     if !with_tls {
@@ -212,7 +225,12 @@ async fn handshake(
         .ok_or_else(|| io::Error::other("no TLS certificate is configured; set dicom.tls"))?;
     let stream = connection
         .start_tls(stream, settings, Interface::Dimse)
-        .await?;
+        .await
+        .inspect_err(|error| {
+            server
+                .gateway
+                .record_tls_failure(connection.address, ASSOCIATION, error)
+        })?;
     negotiate(server, stream, connection).await
 }
 
@@ -238,9 +256,16 @@ async fn negotiate<S: AsyncRead + AsyncWrite + Send + Unpin + 'static>(
             "expected an A-ASSOCIATE-RQ as the first PDU",
         ));
     };
-    let (peer, slot) = match admit(server, &connection, &request) {
+    let config = server.gateway.config();
+    let system = RemoteSystem::caller(&config, &request.calling_ae_title, remote_addr);
+    let attempt = attempt(&server.gateway, &config, &connection, &request);
+    let (peer, slot) = match admit(server, &attempt) {
         Ok(admitted) => admitted,
-        Err(rejection) => {
+        Err((rejection, cause)) => {
+            server
+                .gateway
+                .activity
+                .record_failure(&system, ASSOCIATION, &cause);
             metrics::counter!("pacsvault_gateway_rejected_associations_total").increment(1);
             writer.write_all(&rejection.encode()).await?;
             writer.shutdown().await?;
@@ -248,6 +273,7 @@ async fn negotiate<S: AsyncRead + AsyncWrite + Send + Unpin + 'static>(
         }
     };
     let response = build_acceptance(&request, &peer);
+    record_negotiation(&server.gateway, &system, &attempt, &peer, &response);
     writer.write_all(&response.encode()).await?;
     writer.flush().await?;
     let mut contexts = HashMap::new();
@@ -285,7 +311,21 @@ async fn negotiate<S: AsyncRead + AsyncWrite + Send + Unpin + 'static>(
         request.pdu_bytes_max,
     );
     tracing::info!(remote_addr = %remote_addr, peer = request.calling_ae_title, implementation = request.implementation, "association accepted");
-    let services: Arc<dyn Service> = Arc::new(Services::new(server, peer, &connection));
+    let services: Arc<dyn Service> = Arc::new(Session {
+        gateway: server.gateway.clone(),
+        reporter: server.reporter.clone(),
+        current: Mutex::new((
+            config,
+            Services::new(&server.gateway, &server.reporter, peer, &connection),
+        )),
+        titles: AssociationParameters {
+            calling_ae_title: request.calling_ae_title.clone(),
+            called_ae_title: request.called_ae_title.clone(),
+            ..AssociationParameters::default()
+        },
+        connection,
+        system,
+    });
     let gateway = server.gateway.clone();
     let account = Account::for_peer(slot.owner().clone());
     Ok(Some(Box::pin(account.scope(async move {
@@ -293,7 +333,7 @@ async fn negotiate<S: AsyncRead + AsyncWrite + Send + Unpin + 'static>(
         gauge.increment(1.0);
         let stop = async {
             gateway.stopped().await;
-            gateway.config().shutdown.idle_timeout()
+            gateway.host.shutdown.idle_timeout()
         };
         let result = association
             .run(pdu_reader, services, window.into(), READ_TIMEOUTS, stop)
@@ -306,50 +346,100 @@ async fn negotiate<S: AsyncRead + AsyncWrite + Send + Unpin + 'static>(
     }))))
 }
 
-/// Authenticates the peer and acquires a slot for its association. Logs the reason for a rejection.
-fn admit(
-    server: &Server,
-    connection: &Connection,
-    request: &AssociationParameters,
-) -> Result<(Peer, Grant), Rejection> {
-    let log_rejection = |rejection: Rejection| {
-        tracing::info!(remote_addr = %connection.address, peer = request.calling_ae_title, reason = rejection.description(), "association rejected");
-        rejection
-    };
-    if let Some(rejection) = request.incompatibility {
-        return Err(log_rejection(rejection));
-    }
-    let config = server.gateway.config();
+fn attempt<'a>(
+    gateway: &'a Gateway,
+    config: &'a ClusterConfig,
+    connection: &'a Connection,
+    request: &'a AssociationParameters,
+) -> Attempt<'a> {
     let requested_rights = request
         .proposed_contexts
         .iter()
         .filter_map(|proposed| required_right(&proposed.class, is_scp(request, &proposed.class)));
-    let attempt = Attempt {
-        config: &config,
+    Attempt {
+        config,
+        tenant: gateway.tenant(),
         connection,
         request,
         requested_rights: requested_rights.collect(),
-    };
-    let peer = attempt.admit().map_err(|denial| {
-        server
-            .denials
-            .report(&attempt, denial, "association rejected");
-        denial.rejection()
-    })?;
-    if attempt.exceeds_rights_of(peer) {
-        let outcome = "presentation contexts rejected";
-        server.denials.report(&attempt, Denial::NotAllowed, outcome);
     }
+}
+
+/// Authenticates the peer and acquires a slot for its association. The error includes the cause.
+fn admit(server: &Server, attempt: &Attempt<'_>) -> Result<(Peer, Grant), (Rejection, String)> {
+    let with_cause = |rejection: Rejection| (rejection, rejection.description().to_owned());
+    let request = attempt.request;
+    if let Some(rejection) = request.incompatibility {
+        return Err(with_cause(rejection));
+    }
+    let peer = attempt
+        .admit()
+        .map_err(|denial| (denial.rejection(), attempt.report(denial)))?;
     // The per-peer limits prevent a peer that leaks associations from locking out other peers. The
     // slot is acquired last, so that an impostor cannot occupy the slots of a listed peer.
-    let owner = if config.peers.contains_key(&request.calling_ae_title) {
+    let owner = if attempt.config.peers.contains_key(&request.calling_ae_title) {
         Owner::configured(&request.calling_ae_title)
     } else {
-        Owner::address(connection.address)
+        Owner::address(attempt.connection.address)
     };
     let slot = server.slots.try_acquire(&owner);
-    let slot = slot.ok_or_else(|| log_rejection(Rejection::BUSY))?;
-    Ok((peer.clone(), slot))
+    Ok((peer, slot.ok_or_else(|| with_cause(Rejection::BUSY))?))
+}
+
+/// Records why presentation contexts were refused. The association counts as failed if that leaves
+/// the peer nothing but C-ECHO.
+fn record_negotiation(
+    gateway: &Gateway,
+    system: &RemoteSystem,
+    attempt: &Attempt<'_>,
+    peer: &Peer,
+    response: &AssociationParameters,
+) {
+    const NAMED_MAX: usize = 4;
+    let mut refused = BTreeSet::new();
+    let mut is_usable = false;
+    for (proposed, outcome) in attempt
+        .request
+        .proposed_contexts
+        .iter()
+        .zip(&response.context_results)
+    {
+        let class = &proposed.class;
+        if outcome.result == CONTEXT_ACCEPTED {
+            is_usable |= class != VERIFICATION_CLASS;
+        } else if outcome.result == TRANSFER_SYNTAXES_NOT_SUPPORTED {
+            refused.insert(format!(
+                "{class} with transfer syntax {}",
+                list_text(&proposed.syntaxes, 1)
+            ));
+        } else if required_right(class, false).is_none() {
+            let remedy = if is_storage_class(class, true) {
+                " (needs accept_private)"
+            } else {
+                ""
+            };
+            refused.insert(format!("{class}{remedy}"));
+        }
+    }
+    let mut causes = Vec::new();
+    if attempt.exceeds_rights_of(peer) {
+        causes.push(attempt.report(Denial::NotAllowed));
+    }
+    if !refused.is_empty() {
+        causes.push(format!(
+            "refused SOP class {}",
+            list_text(refused, NAMED_MAX)
+        ));
+    }
+    if !causes.is_empty() {
+        let operation = if is_usable { NEGOTIATION } else { ASSOCIATION };
+        gateway
+            .activity
+            .record_failure(system, operation, &causes.join("; "));
+    }
+    if is_usable || causes.is_empty() {
+        gateway.activity.record_success(system, ASSOCIATION);
+    }
 }
 
 /// Returns whether the peer has proposed the SCP role for `class`.
@@ -442,7 +532,7 @@ fn select_transfer_syntax(
     peer: &Peer,
     peer_is_scp: bool,
 ) -> Result<String, u8> {
-    let is_permitted = |operation| allows(&peer.rights, operation);
+    let is_permitted = |operation| allows(&peer.allow, operation);
     let query = QUERY_RETRIEVE_CLASSES
         .iter()
         .find(|(uid, ..)| *uid == proposed.class);
@@ -483,6 +573,65 @@ fn select_transfer_syntax(
         .ok_or(TRANSFER_SYNTAXES_NOT_SUPPORTED)
 }
 
+/// Serves one association, and records the outcome of each request.
+struct Session {
+    gateway: Arc<Gateway>,
+    reporter: Reporter,
+    connection: Connection,
+    system: RemoteSystem,
+    /// The AE titles of the association request.
+    titles: AssociationParameters,
+    /// The services, and the configuration under which the peer was admitted to them.
+    current: Mutex<(Arc<ClusterConfig>, Arc<Services>)>,
+}
+
+impl Session {
+    /// Admits the peer again if the configuration has changed, because a router can keep its
+    /// association open for months.
+    fn services(&self) -> io::Result<Arc<Services>> {
+        let config = self.gateway.config();
+        let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
+        if !Arc::ptr_eq(&current.0, &config) {
+            let attempt = attempt(&self.gateway, &config, &self.connection, &self.titles);
+            let peer = attempt
+                .admit()
+                .map_err(|denial| io::Error::other(attempt.report(denial)))?;
+            *current = (
+                config,
+                Services::new(&self.gateway, &self.reporter, peer, &self.connection),
+            );
+        }
+        Ok(current.1.clone())
+    }
+}
+
+impl Service for Session {
+    fn serve(self: Arc<Self>, request: DimseRequest) -> BoxFuture<'static, io::Result<()>> {
+        let operation = match request.command.field() {
+            field::C_ECHO => "C-ECHO",
+            field::C_STORE => "C-STORE",
+            field::C_FIND => "C-FIND",
+            field::C_MOVE => "C-MOVE",
+            field::C_GET => "C-GET",
+            field::N_ACTION => "storage commitment request",
+            _ => "request",
+        };
+        Box::pin(async move {
+            let failure = request.failure.clone();
+            let result = async { self.services()?.serve(request).await }.await;
+            let activity = &self.gateway.activity;
+            match (failure.get(), &result) {
+                (Some(cause), _) => activity.record_failure(&self.system, operation, cause),
+                (None, Err(error)) => {
+                    activity.record_failure(&self.system, operation, &error.to_string())
+                }
+                (None, Ok(())) => activity.record_success(&self.system, operation),
+            }
+            result
+        })
+    }
+}
+
 /// Dispatches the requests of one association to the DIMSE services.
 struct Services {
     peer: Arc<Peer>,
@@ -495,17 +644,21 @@ struct Services {
 }
 
 impl Services {
-    fn new(server: &Server, peer: Peer, connection: &Connection) -> Self {
-        let gateway = &server.gateway;
+    fn new(
+        gateway: &Arc<Gateway>,
+        reporter: &Reporter,
+        peer: Peer,
+        connection: &Connection,
+    ) -> Arc<Self> {
         let peer = Arc::new(peer);
-        Self {
+        Arc::new(Self {
             store: StoreService::new(gateway.clone(), peer.clone(), connection.address),
             find: FindService::new(gateway.client.clone(), peer.tenant.clone()),
             retrieve: RetrieveService::new(gateway.clone(), peer.clone()),
-            commitment: CommitmentService::new(server.reporter.clone(), peer.clone()),
+            commitment: CommitmentService::new(reporter.clone(), peer.clone()),
             endpoint: connection.endpoint(),
             peer,
-        }
+        })
     }
 }
 
@@ -541,10 +694,13 @@ impl Service for Services {
                 .attach(async move {
                     let class = request.context()?.sop_class.clone();
                     let operation = request.command.field();
+                    let has_right = required_right(&class, false)
+                        .is_none_or(|right| self.peer.allow.contains(&right));
                     let is_query = |field: u16| {
-                        QUERY_RETRIEVE_CLASSES
-                            .iter()
-                            .any(|(uid, _, class_field)| *uid == class && *class_field == field)
+                        has_right
+                            && QUERY_RETRIEVE_CLASSES
+                                .iter()
+                                .any(|(uid, _, class_field)| *uid == class && *class_field == field)
                     };
                     match operation {
                         field::C_ECHO => {
@@ -554,7 +710,7 @@ impl Service for Services {
                         }
                         field::C_STORE
                             if is_storage_class(&class, self.peer.accept_private)
-                                && allows(&self.peer.rights, Operation::Store) =>
+                                && allows(&self.peer.allow, Operation::Store) =>
                         {
                             self.store.handle(request).await
                         }
@@ -572,7 +728,7 @@ impl Service for Services {
                         field::C_GET if is_query(operation) => {
                             self.retrieve.handle_get(request).await
                         }
-                        field::N_ACTION if class == STORAGE_COMMITMENT_CLASS => {
+                        field::N_ACTION if has_right && class == STORAGE_COMMITMENT_CLASS => {
                             self.commitment.handle(request).await
                         }
                         _ => {
@@ -593,24 +749,12 @@ impl Service for Services {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{config::CommitmentPolicy, peer_binding::PeerBinding};
 
     fn peer(rights: &[Right], accept_private: bool) -> Peer {
         Peer {
-            ae_title: "CT1".to_owned(),
-            address: None,
-            binding: PeerBinding::default(),
-            rights: rights.to_vec(),
-            tls_ca: None,
-            require_tls: false,
-            tenant: "main".parse().expect("a name"),
-            profile: None,
-            commitment_policy: CommitmentPolicy::default(),
-            commitment_senders: Vec::new(),
+            allow: rights.to_vec(),
             accept_private,
-            store_and_forward: false,
-            default_issuer: String::new(),
-            hl7_sender: None,
+            ..Peer::default()
         }
     }
 

@@ -22,6 +22,8 @@ use pacsvault_dimse::{
     association::DimseRequest,
     command::{Command, status},
 };
+use pacsvault_model::config::Peer;
+use pacsvault_model::ids::Uid;
 use pacsvault_ports::{
     auth_failures::{self, Interface, Reason},
     peer::{Class, ErrorCode},
@@ -29,7 +31,6 @@ use pacsvault_ports::{
 use tokio::sync::OnceCell;
 
 use crate::{
-    config::Peer,
     gateway::Gateway,
     ingest::{IngestError, IngestOptions, ingest},
 };
@@ -111,8 +112,8 @@ impl StoreService {
                 class: &class,
                 instance: &instance,
             }),
-            default_issuer: &self.peer.default_issuer,
-            may_reject: allows(&self.peer.rights, Operation::Reject),
+            default_issuer: self.peer.default_issuer(),
+            may_reject: allows(&self.peer.allow, Operation::Reject),
             started_at: None,
         };
         let started_at = std::time::Instant::now();
@@ -137,7 +138,15 @@ impl StoreService {
     }
 
     fn record_rejection(&self, request: &DimseRequest, error: &impl Display) {
-        tracing::warn!(peer = request.association.peer_ae_title, %error, "C-STORE failed");
+        match request
+            .command
+            .0
+            .ascii(tags::AFFECTED_SOP_INSTANCE_UID)
+            .parse::<Uid>()
+        {
+            Ok(instance) => request.explain_failure(&format!("{error} (instance {instance})")),
+            Err(_) => request.explain_failure(error),
+        }
         metrics::counter!("pacsvault_gateway_rejected_instances_total", "peer" => self.peer.ae_title.clone())
             .increment(1);
     }

@@ -31,7 +31,7 @@ pub enum MessageError {
     Invalid(#[from] InvalidMessage),
     #[error(
         "MSH-3 and MSH-4 do not identify exactly one peer that may use this connection; check \
-         hl7_application and hl7_facility in the gateway's configuration"
+         hl7_application and hl7_facility in the peer records"
     )]
     UnknownSender,
     #[error("the peer is not allowed to send this event; add \"{0}\" to its `allow` setting")]

@@ -7,6 +7,7 @@
 //! defect elsewhere, such as in a free-text note, therefore does not block the sender's queue.
 
 use pacsvault_dicom::charset::Charset;
+use pacsvault_model::config::{HL7_CHARSETS, dicom_charset_name};
 
 use super::error::InvalidMessage;
 
@@ -15,28 +16,6 @@ use super::error::InvalidMessage;
 const SEGMENT_BYTES_MAX: usize = 16 << 10;
 /// The value that instructs the receiver to delete its own value.
 const NULL: &str = "\"\"";
-
-/// The names of the character sets in MSH-18 (`SPEC: HL7 v2.5.1 Table 0211`), and in DICOM.
-const CHARSETS: [(&str, &str); 18] = [
-    ("", "ISO_IR 6"),
-    ("ASCII", "ISO_IR 6"),
-    ("ISO IR6", "ISO_IR 6"),
-    ("8859/1", "ISO_IR 100"),
-    ("8859/2", "ISO_IR 101"),
-    ("8859/3", "ISO_IR 109"),
-    ("8859/4", "ISO_IR 110"),
-    ("8859/5", "ISO_IR 144"),
-    ("8859/6", "ISO_IR 127"),
-    ("8859/7", "ISO_IR 126"),
-    ("8859/8", "ISO_IR 138"),
-    ("8859/9", "ISO_IR 148"),
-    ("8859/15", "ISO_IR 203"),
-    ("ISO IR87", "ISO 2022 IR 87"),
-    ("ISO IR159", "ISO 2022 IR 159"),
-    ("KS X 1001", "ISO 2022 IR 149"),
-    ("GB 18030-2000", "GB18030"),
-    ("UNICODE UTF-8", "ISO_IR 192"),
-];
 
 const SEVERAL_MESSAGES: InvalidMessage =
     InvalidMessage::Structure("the frame contains more than one message");
@@ -182,7 +161,7 @@ impl<'a> Message<'a> {
         };
         let names: Option<Vec<&str>> = declared
             .split(|byte| *byte == self.delimiters.repetition)
-            .take(CHARSETS.len())
+            .take(HL7_CHARSETS.len())
             .map(dicom_charset_name)
             .collect();
         let names = names.ok_or(InvalidMessage::InvalidField(
@@ -339,18 +318,6 @@ impl<'a> Repetition<'a> {
     }
 }
 
-/// Returns whether `name` is a supported value of MSH-18.
-pub fn is_supported_charset(name: &str) -> bool {
-    dicom_charset_name(name.as_bytes()).is_some()
-}
-
-fn dicom_charset_name(hl7_name: &[u8]) -> Option<&'static str> {
-    let hl7_name = hl7_name.trim_ascii();
-    let mut charsets = CHARSETS.iter();
-    let found = charsets.find(|(name, _)| name.as_bytes().eq_ignore_ascii_case(hl7_name));
-    found.map(|(_, dicom_name)| *dicom_name)
-}
-
 fn check_segment_size(subject: &'static str, bytes: &[u8]) -> Result<(), InvalidMessage> {
     if bytes.len() <= SEGMENT_BYTES_MAX {
         return Ok(());
@@ -426,7 +393,7 @@ mod tests {
 
     #[test]
     fn every_character_set_has_a_decoder() {
-        for (_, dicom_name) in CHARSETS {
+        for (_, dicom_name) in HL7_CHARSETS {
             assert_eq!(Charset::parse(dicom_name).1, None);
         }
     }

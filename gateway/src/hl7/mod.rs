@@ -29,4 +29,4 @@ mod mllp;
 pub mod server;
 mod service;
 
-pub(crate) use self::{message::is_supported_charset, service::Outcome};
+pub(crate) use self::service::Outcome;

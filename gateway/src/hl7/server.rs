@@ -29,7 +29,9 @@ use super::{
     mllp,
     service::{self, Outcome},
 };
-use crate::{gateway::Gateway, peer_binding::Connection, slots::ConnectionSlots};
+use crate::{
+    activity::RemoteSystem, gateway::Gateway, peer_binding::Connection, slots::ConnectionSlots,
+};
 
 /// The maximum number of established connections of all HL7 listeners together.
 const CONNECTIONS_MAX: usize = 64;
@@ -37,6 +39,8 @@ const CONNECTIONS_MAX: usize = 64;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 /// The time limit for receiving a message, and for sending its acknowledgement.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(60);
+
+const OPERATION: &str = "HL7 message";
 
 trait Transport: AsyncRead + AsyncWrite + Send + Unpin {}
 
@@ -53,6 +57,8 @@ struct Session {
     stream: BufReader<Box<dyn Transport>>,
     connection: Connection,
     slot: Grant,
+    /// The last identified sender, to which a malformed message is attributed.
+    sender: RemoteSystem,
 }
 
 impl Server {
@@ -71,36 +77,50 @@ impl Server {
         with_tls: bool,
     ) -> io::Result<Option<Session>> {
         let config = self.gateway.config();
-        let settings = &config.hl7;
+        let settings = &self.gateway.host.hl7;
         let mut connection =
             Connection::accept(&mut stream, admission, &settings.trusted_proxies).await?;
         let stream: Box<dyn Transport> = if with_tls {
             let tls = settings.tls.as_ref();
             let tls = tls
                 .ok_or_else(|| io::Error::other("no TLS certificate is configured; set hl7.tls"))?;
-            Box::new(connection.start_tls(stream, tls, Interface::Hl7).await?)
+            Box::new(
+                connection
+                    .start_tls(stream, tls, Interface::Hl7)
+                    .await
+                    .inspect_err(|error| {
+                        self.gateway
+                            .record_tls_failure(connection.address, OPERATION, error)
+                    })?,
+            )
         } else {
             Box::new(stream)
         };
         let address = connection.address;
-        let Some((peer, _)) = service::permitted_peers(&config, &connection).next() else {
+        let Some(peer) = service::permitted_peers(&config, &connection).next() else {
             auth_failures::report(Interface::Hl7, Reason::UnknownIdentity, Some(address), "");
-            tracing::info!(
-                remote_addr = %address,
-                tls = with_tls,
-                "HL7 connection rejected: no [[peers]] entry with hl7_application accepts its \
-                 address, its certificate and its encryption"
+            let cause = "no peer with hl7_application accepts the address, the certificate and the \
+                         encryption of the connection";
+            self.gateway.activity.record_failure(
+                &RemoteSystem::at(&config, address),
+                OPERATION,
+                cause,
             );
             return Ok(None);
         };
         let Some(slot) = self.slots.try_acquire(&Owner::configured(&peer.ae_title)) else {
-            tracing::warn!(remote_addr = %address, peer = peer.ae_title, "HL7 connection rejected: the peer has too many connections");
+            self.gateway.activity.record_failure(
+                &RemoteSystem::peer(&peer.ae_title),
+                OPERATION,
+                "the peer has too many connections",
+            );
             return Ok(None);
         };
         Ok(Some(Session {
             stream: BufReader::new(stream),
             connection,
             slot,
+            sender: RemoteSystem::peer(&peer.ae_title),
         }))
     }
 }
@@ -134,9 +154,11 @@ impl Session {
         let mut frame = timeout(TRANSFER_TIMEOUT, mllp::read_frame(&mut self.stream)).await??;
         let result = match frame.error.take() {
             Some(error) => Err(error),
-            None => service::process(gateway, &self.connection, &frame.message).await,
+            None => {
+                service::process(gateway, &self.connection, &frame.message, &mut self.sender).await
+            }
         };
-        self.record(&frame.message, &result);
+        self.record(gateway, &frame.message, &result);
         let response = acknowledgement::encode(&frame.message, result.as_ref().err(), wall_now());
         let send = async {
             self.stream
@@ -148,19 +170,19 @@ impl Session {
         Ok(frame.is_terminated)
     }
 
-    fn record(&self, message: &[u8], result: &Result<Outcome, MessageError>) {
+    fn record(&self, gateway: &Gateway, message: &[u8], result: &Result<Outcome, MessageError>) {
         let outcome = result
             .as_ref()
             .map_or_else(Outcome::of_error, |outcome| *outcome);
         outcome.counter().increment(1);
         if let Err(error) = result {
             let control_id = Message::parse(message).map(|message| message.printable_control_id());
-            tracing::warn!(
-                remote_addr = %self.connection.address,
-                control_id = control_id.unwrap_or_default(),
-                %error,
-                "HL7 message rejected"
-            );
+            let cause = format!("{error} (control ID {})", control_id.unwrap_or_default());
+            gateway
+                .activity
+                .record_failure(&self.sender, OPERATION, &cause);
+        } else {
+            gateway.activity.record_success(&self.sender, OPERATION);
         }
     }
 }

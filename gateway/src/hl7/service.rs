@@ -1,6 +1,7 @@
 //! Authorizes a message, and commits its changes on behalf of its sender.
 
-use pacsvault_authz::dimse::{Operation, Right, allows};
+use pacsvault_authz::dimse::{Operation, allows};
+use pacsvault_model::config::{ClusterConfig, Peer, Right};
 use pacsvault_model::wire::v1::{self, change_patient_request};
 use pacsvault_ports::{
     auth_failures::{self, Interface, Reason},
@@ -13,11 +14,7 @@ use super::{
     error::MessageError,
     message::{Message, msh},
 };
-use crate::{
-    config::{Config, Hl7Sender, Peer},
-    gateway::Gateway,
-    peer_binding::Connection,
-};
+use crate::{activity::RemoteSystem, gateway::Gateway, peer_binding::Connection};
 
 /// The result of a message, as the metric reports it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -79,30 +76,35 @@ impl Outcome {
 
 /// Returns the peers that may send HL7 messages on `connection`.
 pub fn permitted_peers<'a>(
-    config: &'a Config,
+    config: &'a ClusterConfig,
     connection: &Connection,
-) -> impl Iterator<Item = (&'a Peer, &'a Hl7Sender)> {
-    config
-        .peers
-        .values()
-        .filter(|peer| {
-            !peer.rights.is_empty()
-                && peer.binding.check(connection).is_ok()
-                && (connection.is_tls || !peer.require_tls)
-        })
-        .filter_map(|peer| Some((peer, peer.hl7_sender.as_ref()?)))
+) -> impl Iterator<Item = &'a Peer> {
+    config.peers.values().filter(|peer| {
+        !peer.allow.is_empty()
+            && peer.hl7_application.is_some()
+            && connection.check(peer).is_ok()
+            && (connection.is_tls || !peer.require_tls)
+    })
 }
 
 /// Processes one message. The current configuration applies, because a connection can stay open for
-/// months.
+/// months. Sets `sender` once the message has identified it.
 pub async fn process(
     gateway: &Gateway,
     connection: &Connection,
     bytes: &[u8],
+    sender: &mut RemoteSystem,
 ) -> Result<Outcome, MessageError> {
     let message = Message::parse(bytes)?;
     let config = gateway.config();
-    let (peer, sender) = identify_sender(&config, connection, &message)?;
+    let peer = identify_sender(&config, connection, &message).inspect_err(|_| {
+        let application = message
+            .header_component(msh::SENDING_APPLICATION, 1)
+            .escape_ascii()
+            .to_string();
+        *sender = RemoteSystem::caller(&config, &application, connection.address);
+    })?;
+    *sender = RemoteSystem::peer(&peer.ae_title);
     let Some(event) = adt::event(&message)? else {
         return Ok(Outcome::Ignored);
     };
@@ -111,16 +113,16 @@ pub async fn process(
         Event::Update => (Operation::UpdatePatient, Right::Update),
         Event::Merge => (Operation::MergePatients, Right::Merge),
     };
-    if !allows(&peer.rights, operation) {
+    if !allows(&peer.allow, operation) {
         let address = Some(connection.address);
         auth_failures::report(Interface::Hl7, Reason::NotAllowed, address, &subject);
         return Err(MessageError::NotAllowed(right.as_str()));
     }
     let defaults = Defaults {
-        issuer: &peer.default_issuer,
-        charset: &sender.default_charset,
+        issuer: peer.default_issuer(),
+        charset: &peer.hl7_charset,
     };
-    let may_update = allows(&peer.rights, Operation::UpdatePatient);
+    let may_update = allows(&peer.allow, Operation::UpdatePatient);
     let requests = adt::changes(&message, event, defaults)?
         .iter()
         .filter(|change| may_update || change.merge_into.is_some())
@@ -138,15 +140,15 @@ pub async fn process(
 }
 
 fn identify_sender<'a>(
-    config: &'a Config,
+    config: &'a ClusterConfig,
     connection: &Connection,
     message: &Message<'_>,
-) -> Result<(&'a Peer, &'a Hl7Sender), MessageError> {
+) -> Result<&'a Peer, MessageError> {
     let application = message.header_component(msh::SENDING_APPLICATION, 1);
     let facility = message.header_component(msh::SENDING_FACILITY, 1);
-    let mut matches = permitted_peers(config, connection).filter(|(_, sender)| {
-        let expected_facility = sender.facility.as_ref();
-        sender.application.as_bytes() == application
+    let mut matches = permitted_peers(config, connection).filter(|peer| {
+        let expected_facility = peer.hl7_facility.as_ref();
+        peer.hl7_application.as_deref().map(str::as_bytes) == Some(application)
             && expected_facility.is_none_or(|expected| expected.as_bytes() == facility)
     });
     // Peers can differ in their tenant and their issuer, so the gateway must not guess.
@@ -239,41 +241,35 @@ async fn commit(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::tests::load_with_cluster;
 
     const SETTINGS: &str = r#"
-        [hl7]
-        listen = "0.0.0.0:2575"
-
-        [[peers]]
-        ae_title = "NORTH"
+        [peers.NORTH]
         hl7_application = "HIS"
         hl7_facility = "N"
         source_addresses = ["10.0.0.1", "10.0.0.3"]
         allow = ["update"]
 
-        [[peers]]
-        ae_title = "SOUTH"
+        [peers.SOUTH]
         hl7_application = "HIS"
         source_addresses = ["10.0.0.2", "10.0.0.3"]
         allow = ["update"]
 
-        [[peers]]
-        ae_title = "ENCRYPTED"
+        [peers.ENCRYPTED]
         hl7_application = "HIS"
         source_addresses = ["10.0.0.4"]
         require_tls = true
         allow = ["update"]
 
-        [[peers]]
-        ae_title = "HIS"
+        [peers.HIS]
         source_addresses = ["10.0.0.5"]
         allow = ["store"]
     "#;
 
     #[test]
     fn sender_must_match_exactly_one_peer() {
-        let config = load_with_cluster(SETTINGS).expect("the configuration is valid");
+        let document =
+            pacsvault_runtime::environment::read_toml(SETTINGS, |_| None).expect("valid TOML");
+        let config = ClusterConfig::from_document(&document).expect("the configuration is valid");
         for (host, sender, expected) in [
             (1, "HIS^1.2^ISO|N", Some("NORTH")),
             (1, "HIS|S", None),
@@ -291,7 +287,7 @@ mod tests {
             let header = format!("MSH|^~\\&|{sender}");
             let message = Message::parse(header.as_bytes()).expect("the header is valid");
             let found = identify_sender(&config, &connection, &message).ok();
-            let ae_title = found.map(|(peer, _)| peer.ae_title.as_str());
+            let ae_title = found.map(|peer| peer.ae_title.as_str());
             assert_eq!(ae_title, expected, "{host} {sender}");
         }
     }

@@ -22,7 +22,7 @@ use std::{
     collections::HashMap,
     io,
     sync::{
-        Arc, Mutex, PoisonError,
+        Arc, Mutex, OnceLock, PoisonError,
         atomic::{AtomicBool, AtomicU16, Ordering},
     },
     time::Duration,
@@ -35,7 +35,7 @@ use pacsvault_dicom::{
     dataset::DataSet,
     parser::strict,
     pdu::{self, Event, PduReader},
-    transfer_syntax,
+    tags, transfer_syntax,
 };
 use pacsvault_net::budget::{self, Account, Reservation};
 use pacsvault_ports::BoxFuture;
@@ -240,9 +240,24 @@ pub struct DimseRequest {
     /// The data set that follows the command, if there is one.
     pub data: Option<IncomingDataSet>,
     cancelled: Arc<AtomicBool>,
+    /// Receives the first cause of a failure of the request.
+    pub failure: Arc<OnceLock<String>>,
 }
 
 impl DimseRequest {
+    /// Records why the request fails, in more detail than the Error Comment of a response allows.
+    pub fn explain_failure(&self, cause: &impl std::fmt::Display) {
+        self.failure.get_or_init(|| cause.to_string());
+    }
+
+    fn record_response(&self, response: &Command) {
+        // Success, the response limit of a repository query, Cancel and Pending (`SPEC: PS3.4 §C.4`).
+        if !matches!(response.status(), 0 | 0xb001 | 0xfe00 | 0xff00 | 0xff01) {
+            let comment = response.0.ascii(tags::ERROR_COMMENT);
+            self.explain_failure(&format!("{comment} (status {:04X})", response.status()));
+        }
+    }
+
     /// Returns whether the peer has sent a C-CANCEL for this request.
     pub fn is_cancelled(&self) -> bool {
         self.cancelled.load(Ordering::Relaxed)
@@ -272,6 +287,7 @@ impl DimseRequest {
     ///
     /// Fails if the connection is closed or the write times out.
     pub async fn respond(&self, response: &Command) -> io::Result<()> {
+        self.record_response(response);
         self.association.send(self.context_id, response, None).await
     }
 
@@ -282,6 +298,7 @@ impl DimseRequest {
     /// Fails if the presentation context was not accepted, the connection is closed or the write
     /// times out.
     pub async fn respond_with_data(&self, response: &Command, data: &DataSet) -> io::Result<()> {
+        self.record_response(response);
         let data = data.write(self.context()?.encoding());
         self.association
             .send(self.context_id, response, Some(data.into()))
@@ -742,6 +759,7 @@ impl Association {
                 command,
                 data,
                 cancelled,
+                failure: Arc::default(),
             };
             let result = account.scope(service.serve(request)).await;
             association

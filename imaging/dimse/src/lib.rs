@@ -4,7 +4,6 @@
 //! [`pacsvault_dicom::pdu`] encodes the upper layer protocol. [`connect`] opens an association,
 //! [`association`] exchanges messages, and [`command`] encodes their command sets.
 
-pub mod ae_title;
 pub mod association;
 pub mod command;
 pub mod connect;

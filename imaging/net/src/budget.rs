@@ -85,7 +85,7 @@ pub enum Exhausted {
     /// The request can never succeed with the current limit.
     #[error(
         "the request needs {} MiB of memory, but this gateway allows {} MiB for one client; \
-         request less data, or increase the gateway's memory limit (`memory_limit_mib`)",
+         request less data, or increase the gateway's memory limit (`memory_limit`)",
         .needed_bytes.div_ceil(1 << 20),
         .max_bytes >> 20
     )]

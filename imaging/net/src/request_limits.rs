@@ -29,7 +29,8 @@ use axum::{
 };
 use bytes::Bytes;
 use hyper::body::{Body as HttpBody, Frame, SizeHint};
-use pacsvault_security::{http_request::client_address, networks::Networks};
+use pacsvault_model::networks::Networks;
+use pacsvault_security::http_request::client_address;
 use tokio::{
     sync::Semaphore,
     time::{Sleep, sleep},

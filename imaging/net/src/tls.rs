@@ -152,16 +152,22 @@ fn is_certificate_failure(error: &io::Error) -> bool {
 /// match the certificate.
 pub fn client_config(
     identity: Option<&TlsSettings>,
-    authorities: Option<&Path>,
+    authorities: Option<&[u8]>,
 ) -> Result<Option<Arc<ClientConfig>>, String> {
     let Some(authorities) = authorities else {
         return Ok(None);
     };
+    let mut roots = RootCertStore::empty();
+    let (valid_count, _) =
+        roots.add_parsable_certificates(CertificateDer::pem_slice_iter(authorities).flatten());
+    if valid_count == 0 {
+        return Err("the CA of the remote system has no valid PEM certificate".to_owned());
+    }
     let builder = ClientConfig::builder_with_provider(crypto_provider())
         .with_safe_default_protocol_versions();
     let builder = builder
         .map_err(|error| error.to_string())?
-        .with_root_certificates(load_root_store(authorities)?);
+        .with_root_certificates(roots);
     let config = match identity {
         None => builder.with_no_client_auth(),
         Some(tls) => {

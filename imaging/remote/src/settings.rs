@@ -64,7 +64,16 @@ impl TlsOptions {
     }
 
     pub(crate) fn client_config(&self) -> Result<Option<Arc<ClientConfig>>, RemoteError> {
-        tls::client_config(self.identity()?.as_ref(), self.ca.as_deref())
+        let read = |path: &PathBuf| {
+            std::fs::read(path).map_err(|error| {
+                RemoteError::Settings(format!(
+                    "cannot read certificates from {}: {error}",
+                    path.display()
+                ))
+            })
+        };
+        let authorities = self.ca.as_ref().map(read).transpose()?;
+        tls::client_config(self.identity()?.as_ref(), authorities.as_deref())
             .map_err(RemoteError::Settings)
     }
 }

@@ -13,6 +13,7 @@ use pacsvault_model::{
         Command, Error, Rejection, View, access::differences, command::GovernanceCommand,
         retention::Pseudonym,
     },
+    config::{ClusterConfig, ConfigChange},
     ids::{ObjectScope, Tenant, WallMillis},
     layout::NodeState,
     policy::Policy,
@@ -22,7 +23,7 @@ use pacsvault_model::{
 use crate::{
     approval,
     audit::AuditEvent,
-    cold_rules,
+    cold_rules, config,
     context::{CommandContext, CommandError},
     history, patients, retention, shares,
     state::{self, update_state},
@@ -55,8 +56,9 @@ pub fn emergency_grants(
     Ok(grants)
 }
 
-/// The active access policy.
+/// The active access policy, and the configuration, whose peers add grants to it.
 pub(crate) struct Access {
+    config: Arc<ClusterConfig>,
     policy: Arc<Policy>,
 }
 
@@ -64,15 +66,32 @@ impl Default for Access {
     fn default() -> Self {
         Self {
             policy: Policy::fallback().into(),
+            config: Arc::default(),
         }
     }
 }
 
 impl Access {
     pub(crate) fn load(view: &dyn View) -> Result<Self, Error> {
+        let config = config::load(view)?;
         Ok(Self {
-            policy: policy(view)?.into(),
+            policy: policy(view)?.with_peers(&config).into(),
+            config: config.into(),
         })
+    }
+
+    pub(crate) fn config(&self) -> Arc<ClusterConfig> {
+        Arc::clone(&self.config)
+    }
+
+    pub(crate) fn change_config(
+        &mut self,
+        txn: &mut Txn<'_, '_>,
+        change: &ConfigChange,
+    ) -> Result<(), CommandError> {
+        self.config = config::apply(txn, &self.config, change)?.into();
+        self.policy = self.policy.with_peers(&self.config).into();
+        Ok(())
     }
 
     pub(crate) fn policy(&self) -> Arc<Policy> {
@@ -114,7 +133,7 @@ impl Access {
         requested: &Policy,
     ) -> Result<(), CommandError> {
         let old = txn.policy;
-        let new = requested.with_next_version();
+        let new = requested.with_next_version().with_peers(&self.config);
         if *old == new {
             return Ok(());
         }

@@ -88,7 +88,7 @@ pub fn list(
     let mut lost = BTreeSet::new();
     let mut permission = Ok(());
     let mut previous = None;
-    // Returns whether the list has room for more versions.
+    // Returns whether the list has space for more versions.
     let mut examine = |write_id: WriteId| {
         if previous.replace(write_id) != Some(write_id) {
             for version in live_versions(view, tenant, write_id)? {

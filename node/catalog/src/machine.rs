@@ -22,6 +22,7 @@ use pacsvault_model::{
         command::GovernanceCommand,
         staged::{CommitDecision, StagedCommits},
     },
+    config::ClusterConfig,
     ids::{Digest, LogIndex, Term, WallMillis},
     layout::{Layout, NodeState},
     policy::Policy,
@@ -38,7 +39,7 @@ use crate::{
     context::{CommandContext, CommandError},
     deletion,
     digest::{self, compare_digest},
-    erasure, feed, gateways, identity, key_rotation, keys, labels, lease, object_lock,
+    enrollment, erasure, feed, gateways, identity, key_rotation, keys, labels, lease, object_lock,
     overlay::Overlay,
     packs, provenance, reencode, released, repair, restore, retention, search_terms, shares, state,
     tiering,
@@ -101,6 +102,11 @@ impl Machine {
     /// Returns the active access policy.
     pub fn policy(&self) -> Arc<Policy> {
         self.access.policy()
+    }
+
+    /// Returns the cluster configuration.
+    pub fn config(&self) -> Arc<ClusterConfig> {
+        self.access.config()
     }
 
     /// Returns the commits that are staged.
@@ -427,6 +433,8 @@ impl Machine {
                     .map_or(Ok(()), |reason| Err(Rejection::NotAllowed(reason)))?;
                 access.set_policy(txn, new_policy)
             }
+            GovernanceCommand::Host(command) => enrollment::apply(txn, access, command),
+            GovernanceCommand::ChangeConfig(change) => access.change_config(txn, change),
             GovernanceCommand::Emergency(tenant, patient, reason) => {
                 access::grant_emergency(txn, tenant, patient, reason)
             }

@@ -24,6 +24,14 @@ pub(crate) enum Table {
     State = 1,
     /// Single row → `Policy`.
     Policy = 2,
+    /// The cluster configuration. The table has one row.
+    Config = 150,
+    /// The recent changes of the configuration, by version.
+    ConfigHistory = 151,
+    /// The join tokens, by the digest of their secret.
+    JoinToken = 152,
+    /// The hosts that may be members, by subject.
+    Host = 153,
     /// Scope, 00, hold name → `HoldRecord`.
     Hold = 3,
     /// Tenant, counter (see `crate::deletion::rate_limit`) → `DeletionRateRecord`.

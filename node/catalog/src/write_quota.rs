@@ -106,7 +106,7 @@ fn admit_bytes(
     let exceeded = |subject: &str, quota_bytes: u64| {
         Rejection::QuotaExceeded(format!(
             "cannot store the object: {subject} has reached its quota of {quota_bytes} bytes in \
-             24 hours; if this traffic is expected, raise max_sender_bytes_per_day for tenant \
+             24 hours; if this traffic is expected, raise max_sender_size_per_day for tenant \
              {tenant} in the access policy"
         ))
     };

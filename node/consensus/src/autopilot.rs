@@ -243,9 +243,15 @@ async fn reconcile<R: AsyncRuntime>(
     {
         return;
     }
-    let Some(mut change) = rollback_removal
-        .or_else(|| plan_change(metrics, &layout, state, now, replica.options.voter_grace))
-    else {
+    let Some(mut change) = rollback_removal.or_else(|| {
+        plan_change(
+            metrics,
+            &layout,
+            state,
+            now,
+            replica.cluster_config().healing.voter_grace_period,
+        )
+    }) else {
         return;
     };
     if let MembershipChange::AddLearner(id, _) = &mut change {
@@ -375,9 +381,10 @@ async fn transfer_leadership_if_needed<R: AsyncRuntime>(
     // The preferred site is therefore ignored soon after an election.
     let has_min_tenure =
         now.0.saturating_sub(state.leader_since.0) >= settle_time * MIN_TENURE_FACTOR;
-    let preferred_site = replica
-        .options
-        .preferred_site
+    let config = replica.cluster_config();
+    let preferred_site = config
+        .healing
+        .preferred_leader_site
         .as_ref()
         .filter(|_| has_min_tenure);
     let needs_probe = !own.removed
@@ -484,7 +491,15 @@ pub(crate) fn transfer_target<R: AsyncRuntime>(replica: &LocalReplica<R>) -> Opt
         .voter_ids()
         .filter_map(candidate)
         .collect();
-    best_successor(&own, &others, replica.options.preferred_site.as_ref())
+    best_successor(
+        &own,
+        &others,
+        replica
+            .cluster_config()
+            .healing
+            .preferred_leader_site
+            .as_ref(),
+    )
 }
 
 /// Records which members this node and each healthy voter can reach.

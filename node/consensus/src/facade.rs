@@ -16,6 +16,7 @@ use openraft::{AsyncRuntime, Raft, ServerState};
 use openraft_rt_tokio::TokioRuntime;
 use pacsvault_model::{
     catalog::{Outcome, View, erasure::ErasurePoint, staged::StagedCommits},
+    config::ClusterConfig,
     ids::{LogIndex, NodeId, NodeName, WallMillis},
     layout::Layout,
     origin::Origin,
@@ -345,6 +346,10 @@ impl<R: AsyncRuntime> Replica for Consensus<R> {
 
     fn policy(&self) -> Arc<Policy> {
         self.inner.state.published().policy
+    }
+
+    fn config(&self) -> Arc<ClusterConfig> {
+        self.inner.cluster_config()
     }
 
     fn view(&self) -> Arc<dyn View> {

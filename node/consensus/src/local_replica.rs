@@ -23,6 +23,7 @@ use openraft::{
 };
 use pacsvault_model::{
     catalog::{Command, Outcome, Rejection},
+    config::ClusterConfig,
     ids::{LogIndex, NodeId, Term},
     limits::COMMANDS_PER_ENTRY_MAX,
     origin::{Origin, Principal, RequestId},
@@ -520,6 +521,13 @@ impl<R: AsyncRuntime> LocalReplica<R> {
         };
         let silence = silence.unwrap_or_else(|| self.net.uptime());
         (silence > self.options.election_max * LEADERLESS_ELECTION_TIMEOUTS).then_some(silence)
+    }
+
+    pub(crate) fn cluster_config(&self) -> Arc<ClusterConfig> {
+        self.options
+            .config_override
+            .clone()
+            .unwrap_or_else(|| self.state.published().config)
     }
 
     pub(crate) fn status(&self) -> Status {

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use pacsvault_catalog::{Machine, Overlay};
 use pacsvault_model::{
     catalog::{Error, Outcome, staged::StagedCommits},
+    config::ClusterConfig,
     ids::{Digest, LogIndex, Term, WallMillis},
     layout::Layout,
     policy::Policy,
@@ -72,6 +73,10 @@ impl Catalog {
 
     pub(crate) fn policy(&self) -> Arc<Policy> {
         self.machine.policy()
+    }
+
+    pub(crate) fn config(&self) -> Arc<ClusterConfig> {
+        self.machine.config()
     }
 
     pub(crate) fn staged(&self) -> StagedCommits {

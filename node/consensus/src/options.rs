@@ -10,6 +10,7 @@
 use std::{sync::Arc, time::Duration};
 
 use openraft::{Config, SnapshotPolicy, StepDownPolicy};
+use pacsvault_model::config::ClusterConfig;
 use pacsvault_model::ids::{ClusterId, Incarnation, NodeId, NodeName, SiteName};
 use pacsvault_ports::{
     kv::{InstallError, KvError},
@@ -122,11 +123,9 @@ pub struct Options {
     /// Whether cluster time follows every jump of the clocks without a confirmation. The default is
     /// `false`. A rebuild of the catalog enables it, because it replays the times of old writes.
     pub follows_clock_jumps: bool,
-    /// How long a voter may be unhealthy before a learner can replace it. The default is 5 minutes.
-    pub voter_grace: Duration,
-    /// If set, leadership moves to a caught-up voter in this site whenever there is one. Unset by
-    /// default.
-    pub preferred_site: Option<SiteName>,
+    /// Replaces the configuration in the catalog. Simulations use it for values that an operator
+    /// cannot set.
+    pub config_override: Option<Arc<ClusterConfig>>,
     /// How long a reason to transfer leadership must persist before the transfer. The default is 10
     /// s.
     ///
@@ -177,8 +176,7 @@ impl Options {
             append_deadline: Duration::from_secs(2),
             autopilot: true,
             follows_clock_jumps: false,
-            voter_grace: Duration::from_secs(300),
-            preferred_site: None,
+            config_override: None,
             leader_settle: Duration::from_secs(10),
             compare_every: Duration::from_secs(30),
             quarantine: None,

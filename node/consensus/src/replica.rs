@@ -15,6 +15,7 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use pacsvault_model::{
     catalog::{Command, Outcome, View, erasure::ErasurePoint, staged::StagedCommits},
+    config::ClusterConfig,
     ids::{Digest, LogIndex, NodeId, NodeName, Term, WallMillis},
     layout::Layout,
     origin::Origin,
@@ -203,6 +204,9 @@ pub trait Replica: Send + Sync + 'static {
     /// Returns the locally applied policy. The last policy remains available after a fatal error,
     /// so that the node can still report the error.
     fn policy(&self) -> Arc<Policy>;
+
+    /// Returns the cluster configuration. It can change at any time, so do not keep its values.
+    fn config(&self) -> Arc<ClusterConfig>;
 
     /// Returns the locally applied catalog, for use with `pacsvault_model::catalog::query`. Reads
     /// block, but are usually served from memory. Two reads may observe different log positions.

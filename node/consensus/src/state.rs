@@ -45,6 +45,7 @@ use pacsvault_model::{
         staged::StagedCommits,
         view::{Row, Rows},
     },
+    config::ClusterConfig,
     ids::{Digest, LogIndex, Term, WallMillis},
     layout::Layout,
     policy::Policy,
@@ -103,6 +104,7 @@ pub(crate) struct PublishedState {
     pub(crate) digest: Digest,
     pub(crate) layout: Option<Arc<Layout>>,
     pub(crate) policy: Arc<Policy>,
+    pub(crate) config: Arc<ClusterConfig>,
     pub(crate) staged: StagedCommits,
     pub(crate) time: WallMillis,
     /// The index of the last applied entry that contained commands. `digest` is the digest at this
@@ -265,6 +267,7 @@ impl AppliedState {
             digest,
             layout: self.catalog.layout(),
             policy: self.catalog.policy(),
+            config: self.catalog.config(),
             staged: self.catalog.staged(),
             time: self.catalog.time(),
             digest_index,

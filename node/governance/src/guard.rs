@@ -30,7 +30,7 @@ use pacsvault_ports::{
 };
 
 use crate::{
-    access, audit, buckets, conflicts, content,
+    access, audit, buckets, config, conflicts, content,
     context::{Authorized, RequestContext, count_unrecorded_denial},
     erasure,
     error::{Error, denied, replace_unless_permanent},
@@ -182,6 +182,8 @@ impl Service for Guard {
 
     fn is_revoked(&self, caller: &Principal, key: Digest) -> bool {
         matches!(caller, Principal::Node(name) if members::is_revoked(&self.0.node, name, key))
+            || matches!(caller, Principal::Gateway(_))
+                && members::has_other_key(&self.0.node, caller, key)
     }
 
     fn admit_revoked(
@@ -191,7 +193,9 @@ impl Service for Guard {
         method: Option<Method>,
     ) -> Result<(), RequestError> {
         let Principal::Node(sender) = caller else {
-            return Ok(());
+            // The error is temporary, because this replica may not have a new enrollment yet.
+            let text = format!("{caller} is enrolled with another key; enroll this host again");
+            return Err(RequestError::new(Class::Retry, ErrorCode::NotMember, text));
         };
         members::admit_revoked(&self.0.node, sender, key, method).map_err(|Error(error)| error)
     }
@@ -475,6 +479,12 @@ async fn dispatch(
         Request::GetAccessKey(request) => Box::pin(buckets::get_access_key(context, *request))
             .await?
             .into_reply(Reply::GetAccessKey),
+        Request::GetConfig(request) => {
+            config::get_config(context, guard_permit()?, *request)?.into_reply(Reply::GetConfig)
+        }
+        Request::RunGatewayTask(task) => Box::pin(config::run_gateway_task(context, *task))
+            .await?
+            .into_reply(Reply::RunGatewayTask),
         Request::GetUsage(request) => Box::pin(usage::get_usage(context, *request))
             .await?
             .into_reply(Reply::GetUsage),
@@ -544,6 +554,8 @@ async fn dispatch(
                     status.locations.extend(queued);
                 }
                 reply
+            } else if let Request::SendGatewayHeartbeat(heartbeat) = request {
+                Box::pin(config::serve_heartbeat(context, heartbeat)).await?
             } else if matches!(request, Request::Health) {
                 quarantine::hide_scopes(context, context.call_service(request).await?)
             } else {

@@ -30,7 +30,7 @@ use pacsvault_site::{isolation::Isolation, queue::QueueStore};
 
 use crate::{
     error::Error, failure_quota::Failures, gateway_reports::GatewayReports,
-    recent_records::RecentRecords, uncommitted::Ledgers,
+    recent_records::RecentRecords, task_board::TaskBoard, uncommitted::Ledgers,
 };
 
 /// How long [`LocalNode::catch_up`] waits for a leader.
@@ -86,6 +86,7 @@ pub struct GovernanceParts {
 pub struct LocalNode {
     pub parts: GovernanceParts,
     pub gateway_reports: GatewayReports,
+    pub tasks: TaskBoard,
     pub failures: Failures,
     pub recent_records: RecentRecords,
     pub search_secret: FingerprintSecret,
@@ -104,6 +105,7 @@ impl LocalNode {
         Self {
             parts,
             gateway_reports: GatewayReports::default(),
+            tasks: TaskBoard::default(),
             failures: Failures::default(),
             recent_records: RecentRecords::default(),
             search_secret: FingerprintSecret::default(),

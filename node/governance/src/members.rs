@@ -14,7 +14,7 @@
 //!   node that it does not know.
 
 use pacsvault_authz::certificate::Role;
-use pacsvault_catalog::node_keys;
+use pacsvault_catalog::{hosts, node_keys};
 use pacsvault_consensus::Replica;
 use pacsvault_model::{
     health::report::StopDecision,
@@ -38,7 +38,7 @@ use crate::{
 enum Standing {
     /// A current member has the certificate's name.
     Member,
-    /// No current member has the name. The node has not joined yet, or the replica is lagging.
+    /// No current member has the name and the key. The node has not joined yet, or the replica is lagging.
     Unknown,
     /// The certificate's key belongs to a node that has been removed.
     Revoked,
@@ -89,6 +89,12 @@ pub fn is_revoked(node: &LocalNode, name: &NodeName, key: Digest) -> bool {
     matches!(standing(node, name, Some(key)), Ok(Standing::Revoked))
 }
 
+/// Returns whether the local replica lists another key for an enrolled host.
+pub fn has_other_key(node: &LocalNode, host: &Principal, key: Digest) -> bool {
+    node.view()
+        .is_ok_and(|view| hosts::has_other_key(view.as_ref(), host, key).unwrap_or(false))
+}
+
 /// Rejects a call with a revoked key before its request is received, unless [`serve`] may accept
 /// that request.
 pub fn admit_revoked(
@@ -134,6 +140,9 @@ fn standing(node: &LocalNode, name: &NodeName, key: Option<Digest>) -> Result<St
         && node_keys::is_revoked(replica.view().as_ref(), &layout, name, key)?
     {
         return Ok(Standing::Revoked);
+    }
+    if key.is_some_and(|key| has_other_key(node, &Principal::Node(name.clone()), key)) {
+        return Ok(Standing::Unknown);
     }
     let is_member = layout
         .nodes

@@ -187,7 +187,7 @@ pub fn charge(
         let text = format!(
             "cannot store the shard: {subject} has reached its limit of {} bytes of uncommitted \
              shards on node {}; they expire after 24 hours; find out why its writes are aborted, \
-             rejected or duplicates, or set max_sender_bytes_per_day to 0 for tenant {tenant} in \
+             rejected or duplicates, or set max_sender_size_per_day to 0 for tenant {tenant} in \
              the access policy to lift the limit",
             limit.bytes(ledger.free_bytes),
             node.name

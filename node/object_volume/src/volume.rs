@@ -816,6 +816,7 @@ impl ShardVolume for ObjectVolume {
         let free_bytes = shared.free_bytes();
         let index = lock(&shared.index);
         VolumeStatus {
+            path: String::new(),
             volume: shared.id,
             state,
             reason,

@@ -6,9 +6,8 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
+use pacsvault_model::config::PackingConfig;
 use pacsvault_model::ids::ObjectScope;
-
-use crate::config::PackingConfig;
 
 /// The most studies whose failures are remembered.
 const STUDIES_MAX: usize = 4_096;

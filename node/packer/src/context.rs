@@ -7,6 +7,7 @@ use std::{
 };
 
 use pacsvault_keys::Keys;
+use pacsvault_model::config::PackingConfig;
 use pacsvault_model::{
     catalog::{self, Command, Outcome, View},
     ids::{NodeId, NodeName, SiteName, Term, WallMillis},
@@ -21,8 +22,6 @@ use pacsvault_ports::{
     peer::{Class, ErrorCode, Peer, PeerExt, RequestError, Target},
 };
 
-use crate::config::PackingConfig;
-
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The node in which the service runs.
@@ -30,6 +29,7 @@ pub trait Host: Send + Sync + 'static {
     /// Returns the last known leader and the current term.
     fn leader(&self) -> Option<(NodeId, Term)>;
     fn layout(&self) -> Option<Arc<Layout>>;
+    fn config(&self) -> PackingConfig;
     /// Returns the local catalog replica. Two reads may observe different log positions.
     fn view(&self) -> Arc<dyn View>;
     /// Returns the time of the last applied log entry.
@@ -62,7 +62,7 @@ pub struct PackerParts {
     /// The `host:port` at which other nodes reach this node.
     pub address: String,
     pub site: SiteName,
-    pub config: PackingConfig,
+    /// Without keys, the node only schedules the work.
     pub keys: Arc<Keys>,
 }
 

@@ -21,7 +21,6 @@
 //!   log and does not count as use of a study.
 
 mod backoff;
-mod config;
 mod context;
 mod load;
 mod pacing;
@@ -36,6 +35,5 @@ mod verify_task;
 mod worker;
 mod write_task;
 
-pub use config::PackingConfig;
 pub use context::{ClusterConditions, Host, PackerParts};
 pub use packer::Packer;

@@ -4,9 +4,8 @@
 //! bottleneck. A duty cycle bounds its use of all three without knowing their speed. The leader
 //! divides one [`Budget`] among the tasks of the cluster, and a [`Pacer`] enforces each share.
 
+use pacsvault_model::config::PackingConfig;
 use std::time::Duration;
-
-use crate::config::PackingConfig;
 
 /// Work that has been due for this long starts to raise the budget of a busy cluster.
 const CATCH_UP_AFTER: Duration = Duration::from_secs(15 * 60);

@@ -4,13 +4,14 @@ use std::{collections::BTreeSet, time::Duration};
 
 use metrics::gauge;
 use pacsvault_catalog::packs::{self, PendingPack, queue};
+use pacsvault_model::config::PackingConfig;
 use pacsvault_model::{
     catalog::{Error, View},
     wire::v1::{self, PackingState},
 };
 use pacsvault_ports::peer::{ErrorCode, Warning};
 
-use crate::{config::PackingConfig, schedule::Schedule};
+use crate::schedule::Schedule;
 
 /// The number of queued rewrites at which counting stops.
 const COUNTED_REWRITES_MAX: usize = 10_000;

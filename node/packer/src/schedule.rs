@@ -13,6 +13,7 @@ use std::{
 };
 
 use pacsvault_catalog::packs::PendingPack;
+use pacsvault_model::config::PackingConfig;
 use pacsvault_model::{
     ids::{NodeId, NodeName, ObjectScope, Term, WallMillis, WriteId},
     layout::{Layout, Node, placement::Placer},
@@ -21,7 +22,6 @@ use pacsvault_model::{
 
 use crate::{
     backoff::Backoff,
-    config::PackingConfig,
     context::ClusterConditions,
     pacing::Budget,
     roster::{NODES_REQUIRED, Roster},

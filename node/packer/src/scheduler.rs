@@ -94,7 +94,7 @@ impl Scheduler {
     pub(crate) async fn status(&self) -> Result<v1::PackingStatus, RequestError> {
         let summary = self.parts.read(QueueSummary::read).await?;
         Ok(report::status(
-            &self.parts.config,
+            &self.parts.host.config(),
             &summary,
             &self.schedule(),
         ))
@@ -177,7 +177,7 @@ impl Scheduler {
         layout_version: &mut Option<LayoutVersion>,
     ) -> Result<(), RequestError> {
         let parts = &self.parts;
-        let config = &parts.config;
+        let config = &parts.host.config();
         let layout = parts.layout()?;
         // Results are collected before the catalog is read, so that the read includes their effects.
         self.schedule().collect_results(config, parts.now());
@@ -213,7 +213,7 @@ impl Scheduler {
     async fn refresh_survey(&self) -> Result<(), RequestError> {
         let now = self.parts.now();
         let catalog_time = self.parts.host.catalog_time();
-        let config = self.parts.config.clone();
+        let config = self.parts.host.config();
         let read = {
             let mut schedule = self.schedule();
             if now < schedule.next_survey_at {
@@ -283,7 +283,7 @@ impl Scheduler {
         let conditions = parts.host.conditions().await;
         let writable = self
             .schedule()
-            .writable_profiles(&parts.config, layout, conditions);
+            .writable_profiles(&parts.host.config(), layout, conditions);
         self.schedule().obstacle = writable.as_ref().err().copied();
         let Ok(profiles) = writable else {
             return Ok(());
@@ -291,7 +291,7 @@ impl Scheduler {
         // Each iteration occupies a node or removes a study from the survey.
         loop {
             let next = self.schedule().next_assignment(
-                &parts.config,
+                &parts.host.config(),
                 layout,
                 parts.now(),
                 parts.env.random(),
@@ -401,7 +401,7 @@ impl Scheduler {
     fn duty_percent(&self) -> u32 {
         let schedule = self.schedule();
         schedule
-            .budget(&self.parts.config)
+            .budget(&self.parts.host.config())
             .duty_percent(schedule.running.len())
     }
 
@@ -411,7 +411,7 @@ impl Scheduler {
     }
 
     fn survey_interval(&self) -> Duration {
-        (self.parts.config.idle_after / 4).clamp(SURVEY_INTERVAL_MIN, SURVEY_INTERVAL_MAX)
+        (self.parts.host.config().idle_after / 4).clamp(SURVEY_INTERVAL_MIN, SURVEY_INTERVAL_MAX)
     }
 
     fn schedule(&self) -> MutexGuard<'_, Schedule> {

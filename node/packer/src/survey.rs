@@ -7,12 +7,11 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use pacsvault_catalog::packs::queue;
+use pacsvault_model::config::PackingConfig;
 use pacsvault_model::{
     catalog::{Error, View},
     ids::{ObjectScope, WallMillis},
 };
-
-use crate::config::PackingConfig;
 
 /// The most studies, and the most rewrites, that one survey reads. Successive surveys read
 /// successive parts of a larger backlog.

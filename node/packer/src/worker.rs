@@ -98,7 +98,7 @@ impl Worker {
         options.shard_deadline = SHARD_DEADLINE;
         options.shard_hedge_delay = HEDGE_DELAY;
         options.straggler_grace = STRAGGLER_GRACE;
-        options.stripe_bytes = parts.config.stripe_bytes;
+        options.stripe_bytes = parts.host.config().stripe_bytes;
         options.background = true;
         options.keys = parts.keys.clone();
         let signer = Arc::new(NoSigner(parts.name.to_string()));
@@ -121,7 +121,7 @@ impl Worker {
         let (found_at, message) = lock(&self.last_invalid).clone()?;
         let action = "no data was lost, because the originals were kept; check the memory, the \
                       keyring and the integrity of both nodes; see docs/runbooks/packing.md";
-        (self.parts.now() < found_at + self.parts.config.retry_after_max)
+        (self.parts.now() < found_at + self.parts.host.config().retry_after_max)
             .then(|| Warning::new(ErrorCode::PackVerificationFailed, message, action))
     }
 
@@ -130,7 +130,7 @@ impl Worker {
         self: &Arc<Self>,
         request: v1::RunPackTaskRequest,
     ) -> v1::RunPackTaskResponse {
-        let eligible = self.parts.config.enabled && self.parts.keys.for_write().is_ok();
+        let eligible = self.parts.keys.for_write().is_ok();
         let failed = |cause: &str| (PackTaskResult::Failed, cause.to_owned());
         let (result, cause) = match request.task {
             None => TaskOutcome::default(),

@@ -251,8 +251,8 @@ async fn select_sources(
     // If space is short, a smaller pack still frees some.
     let available_bytes = writable.map_or(0, |writable| writable.available_bytes);
     let limit = Size {
-        members: parts.config.max_instances,
-        content_bytes: parts.config.max_bytes.min(available_bytes),
+        members: parts.host.config().max_instances,
+        content_bytes: parts.host.config().max_bytes.min(available_bytes),
         manifest_bytes: MANIFEST_BYTES_MAX - MANIFEST_OVERHEAD_BYTES,
     };
     let placer = layout

@@ -2,13 +2,12 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
+use pacsvault_model::config::HealingConfig;
 use pacsvault_model::{
     health::VolumeSpace,
     ids::{NodeId, VolumeId},
     layout::Layout,
 };
-
-use crate::config::HealingConfig;
 
 /// The state of the cluster that the planner needs in addition to the catalog's stripes.
 #[derive(Debug, Clone, Copy)]

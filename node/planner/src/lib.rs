@@ -10,7 +10,6 @@
 //! determine which failures a placement tolerates.
 
 pub mod capacity;
-pub mod config;
 mod decision;
 mod destinations;
 pub mod drain;

@@ -44,6 +44,7 @@ use std::{
     time::Duration,
 };
 
+use pacsvault_model::config::HealingConfig;
 use pacsvault_model::{
     catalog::command::Command,
     health::{
@@ -53,8 +54,6 @@ use pacsvault_model::{
     ids::{Incarnation, NodeId, VolumeId, WallMillis},
     layout::{Layout, Node, NodeState, Volume, VolumeState},
 };
-
-use crate::config::HealingConfig;
 
 /// The minimum time between two proposals of the same command, unless `suspect_after` is shorter.
 pub const REPROPOSE_AFTER: Duration = Duration::from_secs(3);
@@ -354,6 +353,11 @@ impl Liveness {
             volume_owners: BTreeMap::new(),
             proposed: BTreeMap::new(),
         }
+    }
+
+    /// Replaces the timeouts. The time that has already passed counts toward the new ones.
+    pub fn set_config(&mut self, config: HealingConfig) {
+        self.config = config;
     }
 
     /// Records a heartbeat. The leader must also pass its own heartbeats.

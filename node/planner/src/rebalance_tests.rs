@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use pacsvault_model::config::HealingConfig;
 use pacsvault_model::{
     health::StripeTotals,
     ids::{PlacementId, StripeIndex, WallMillis, WriteId},
@@ -14,7 +15,6 @@ use pacsvault_model::{
 use proptest::prelude::*;
 
 use super::*;
-use crate::config::HealingConfig;
 
 /// A model of a cluster that tracks every stripe individually.
 struct ClusterModel {

@@ -3,6 +3,7 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
+use pacsvault_model::config::HealingConfig;
 use pacsvault_model::{
     health::VolumeSpace,
     ids::{ShardIndex, SiteName, WallMillis},
@@ -16,7 +17,6 @@ use pacsvault_model::{
 use proptest::prelude::*;
 
 use super::*;
-use crate::config::HealingConfig;
 
 #[derive(Debug)]
 struct Fixture {

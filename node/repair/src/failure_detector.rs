@@ -10,7 +10,6 @@ use std::{sync::Arc, time::Duration};
 
 use pacsvault_consensus::Replica;
 use pacsvault_model::health::report::Heartbeat;
-use pacsvault_planner::config::HealingConfig;
 use pacsvault_ports::{
     env::{SharedEnv, tick},
     peer::{Class, ErrorCode, RequestError},
@@ -22,7 +21,6 @@ use crate::{forward::not_leader, leadership::Leadership};
 pub struct FailureDetector {
     env: SharedEnv,
     replica: Arc<dyn Replica>,
-    config: HealingConfig,
     leadership: Arc<Leadership>,
 }
 
@@ -30,13 +28,11 @@ impl FailureDetector {
     pub(crate) fn new(
         env: SharedEnv,
         replica: Arc<dyn Replica>,
-        config: HealingConfig,
         leadership: Arc<Leadership>,
     ) -> Self {
         Self {
             env,
             replica,
-            config,
             leadership,
         }
     }
@@ -75,12 +71,14 @@ impl FailureDetector {
 
     /// Evaluates the heartbeats until the node stops.
     pub(crate) async fn run(&self) {
-        let poll_interval = self.config.heartbeat_interval / 2;
         loop {
+            let config = self.replica.config();
+            let poll_interval = config.healing.heartbeat_interval / 2;
             let now = self.env.now().0;
             let layout = self.replica.layout();
             let evaluation = layout.as_ref().and_then(|layout| {
                 self.leadership.with_state(|leader| {
+                    leader.liveness.set_config(config.healing.clone());
                     (
                         leader.liveness.tick(now, layout),
                         leader.liveness.next_wakeup(now, layout),

@@ -113,7 +113,7 @@ impl WaitQueue {
 #[derive(Debug)]
 pub struct Governor {
     /// The configured limit in bytes per second, or 0 for no limit.
-    rate_limit: u64,
+    pub(crate) rate_limit: u64,
     /// The rate in bytes per second that is derived from client latency.
     adaptive_rate: u64,
     /// Whether the rate has never been reduced.

@@ -7,7 +7,6 @@ use std::sync::Arc;
 
 use pacsvault_consensus::Replica;
 use pacsvault_model::ids::{Incarnation, NodeName, SiteName};
-use pacsvault_planner::config::HealingConfig;
 use pacsvault_ports::{
     env::SharedEnv,
     peer::{Peer, Target},
@@ -44,7 +43,6 @@ pub struct HealerParts {
     pub site: SiteName,
     /// The incarnation of this node's data directory.
     pub incarnation: Incarnation,
-    pub config: HealingConfig,
 }
 
 /// The repair components of one node.
@@ -74,7 +72,6 @@ impl Healer {
             seeds,
             site,
             incarnation,
-            config,
         } = parts;
         let own_target = Target {
             address,
@@ -86,24 +83,17 @@ impl Healer {
             replica.clone(),
             own_target,
             site,
-            config.repair_rate,
         ));
-        let leadership = Arc::new(Leadership::new(
-            env.clone(),
-            replica.clone(),
-            config.clone(),
-        ));
+        let leadership = Arc::new(Leadership::new(env.clone(), replica.clone()));
         let failure_detector = Arc::new(FailureDetector::new(
             env.clone(),
             replica.clone(),
-            config.clone(),
             leadership.clone(),
         ));
         let heartbeats = Arc::new(HeartbeatSender {
             env: env.clone(),
             peer: peer.clone(),
             replica: replica.clone(),
-            config: config.clone(),
             volume_status,
             worker: worker.clone(),
             detector: failure_detector.clone(),
@@ -115,21 +105,18 @@ impl Healer {
             env.clone(),
             peer.clone(),
             replica.clone(),
-            config.clone(),
             leadership.clone(),
         ));
         let scheduler = Arc::new(Scheduler::new(
             env.clone(),
             peer.clone(),
             replica.clone(),
-            config.clone(),
             leadership.clone(),
             leases.clone(),
         ));
         let rewrites = Arc::new(RewriteService::new(
             env.clone(),
             replica.clone(),
-            config,
             leadership.clone(),
             worker.clone(),
         ));

@@ -13,7 +13,6 @@ use pacsvault_model::{
     health::report::{Heartbeat, ServedVolume},
     ids::{Incarnation, NodeId, VolumeId, WallMillis},
 };
-use pacsvault_planner::config::HealingConfig;
 use pacsvault_ports::{
     env::{SharedEnv, tick},
     peer::{Class, ErrorCode, Peer, PeerExt, RequestError, Target, VolumeStatus},
@@ -38,7 +37,6 @@ pub(crate) struct HeartbeatSender {
     pub(crate) env: SharedEnv,
     pub(crate) peer: Arc<dyn Peer>,
     pub(crate) replica: Arc<dyn Replica>,
-    pub(crate) config: HealingConfig,
     pub(crate) volume_status: Arc<dyn VolumeStatusSource>,
     pub(crate) worker: Arc<Worker>,
     /// Receives the heartbeats while this node is the leader.
@@ -53,7 +51,6 @@ pub(crate) struct HeartbeatSender {
 impl HeartbeatSender {
     /// Sends heartbeats until the node stops. A slow heartbeat does not delay the next one.
     pub(crate) async fn run(self: Arc<Self>) {
-        let interval = self.config.heartbeat_interval;
         loop {
             let sender = self.clone();
             let heartbeat = Box::pin(async move {
@@ -62,6 +59,7 @@ impl HeartbeatSender {
                 }
             });
             self.env.spawn(heartbeat);
+            let interval = self.replica.config().healing.heartbeat_interval;
             tick(self.env.as_ref(), interval).await;
         }
     }
@@ -76,7 +74,7 @@ impl HeartbeatSender {
         if leader == status.node {
             return self.detector.record_heartbeat(heartbeat);
         }
-        let deadline = HEARTBEAT_DEADLINE.min(self.config.suspect_after);
+        let deadline = HEARTBEAT_DEADLINE.min(self.replica.config().healing.suspect_after);
         let send_to = async |target: &Target| {
             self.peer
                 .invoke(target, Box::new(heartbeat.clone()), deadline)

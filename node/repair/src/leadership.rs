@@ -20,7 +20,7 @@ use pacsvault_model::{
     layout::{Layout, VolumeState},
     limits::COMMANDS_PER_ENTRY_MAX,
 };
-use pacsvault_planner::{config::HealingConfig, liveness::Liveness};
+use pacsvault_planner::liveness::Liveness;
 use pacsvault_ports::env::SharedEnv;
 use tokio::sync::{Notify, futures::Notified};
 
@@ -68,20 +68,18 @@ impl LeaderState {
 pub(crate) struct Leadership {
     env: SharedEnv,
     replica: Arc<dyn Replica>,
-    config: HealingConfig,
     state: Mutex<Option<LeaderState>>,
     /// Signaled when the scheduler has new work.
     wake: Notify,
 }
 
 impl Leadership {
-    pub(crate) fn new(env: SharedEnv, replica: Arc<dyn Replica>, config: HealingConfig) -> Self {
+    pub(crate) fn new(env: SharedEnv, replica: Arc<dyn Replica>) -> Self {
         Self {
             state: Mutex::default(),
             wake: Notify::new(),
             env,
             replica,
-            config,
         }
     }
 
@@ -105,7 +103,7 @@ impl Leadership {
             tracing::info!(term = %status.term, "started coordinating repair as the leader");
             telemetry::set_leader(true);
             self.wake.notify_one();
-            let config = &self.config;
+            let config = &self.replica.config().healing;
             *leader = Some(LeaderState {
                 term: status.term,
                 liveness: Liveness::new(config.clone(), self.env.now().0),

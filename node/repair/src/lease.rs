@@ -29,7 +29,6 @@ use pacsvault_model::{
     limits::LEASE_MILLIS,
 };
 use pacsvault_planner::{
-    config::HealingConfig,
     may_stop::may_stop,
     survey::{StripePlan, plan_stripe},
     write_outage::{WriteOutage, write_outage},
@@ -69,7 +68,6 @@ pub struct LeaseManager {
     env: SharedEnv,
     peer: Arc<dyn Peer>,
     replica: Arc<dyn Replica>,
-    config: HealingConfig,
     leadership: Arc<Leadership>,
 }
 
@@ -78,14 +76,12 @@ impl LeaseManager {
         env: SharedEnv,
         peer: Arc<dyn Peer>,
         replica: Arc<dyn Replica>,
-        config: HealingConfig,
         leadership: Arc<Leadership>,
     ) -> Self {
         Self {
             env,
             peer,
             replica,
-            config,
             leadership,
         }
     }
@@ -282,7 +278,7 @@ impl LeaseManager {
         let unavailable = members
             .filter(|node| node.state != NodeState::Up || heartbeat_ages.contains_key(&node.id));
         let within_grace_period =
-            |heartbeat_age: &Duration| *heartbeat_age < self.config.suspect_after;
+            |heartbeat_age: &Duration| *heartbeat_age < self.replica.config().healing.suspect_after;
         let awaited = heartbeat_ages
             .iter()
             .filter(|(_, heartbeat_age)| within_grace_period(heartbeat_age))

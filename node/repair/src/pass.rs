@@ -19,6 +19,7 @@ use std::{
 };
 
 use pacsvault_catalog::{lease, repair, state};
+use pacsvault_model::config::HealingConfig;
 use pacsvault_model::{
     catalog::{Error, Lease, View},
     health::{
@@ -29,7 +30,6 @@ use pacsvault_model::{
     layout::{Layout, profile::Code},
 };
 use pacsvault_planner::{
-    config::HealingConfig,
     input::PlannerInput,
     rebalance::{RebalanceMove, plan_rebalance, rebalance_task},
     survey::{StripePlan, Survey, WorkTarget, plan_stripe, stripe_totals, survey_with_aggregates},

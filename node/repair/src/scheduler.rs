@@ -20,7 +20,6 @@ use std::{
 use futures::future::select;
 use pacsvault_consensus::Replica;
 use pacsvault_model::{catalog::Command, health::report::RepairOutcome, ids::Term, layout::Layout};
-use pacsvault_planner::config::HealingConfig;
 use pacsvault_ports::{
     env::{SharedEnv, blocking, tick},
     peer::{Peer, PeerExt, RequestError},
@@ -75,7 +74,6 @@ pub(crate) struct Scheduler {
     env: SharedEnv,
     peer: Arc<dyn Peer>,
     replica: Arc<dyn Replica>,
-    config: HealingConfig,
     leadership: Arc<Leadership>,
     leases: Arc<LeaseManager>,
     /// Results that the next step has to process.
@@ -88,7 +86,6 @@ impl Scheduler {
         env: SharedEnv,
         peer: Arc<dyn Peer>,
         replica: Arc<dyn Replica>,
-        config: HealingConfig,
         leadership: Arc<Leadership>,
         leases: Arc<LeaseManager>,
     ) -> Self {
@@ -98,7 +95,6 @@ impl Scheduler {
             env,
             peer,
             replica,
-            config,
             leadership,
             leases,
         }
@@ -112,7 +108,7 @@ impl Scheduler {
                 tracing::warn!(code = %error.code, error = %error, "cannot complete the cluster health check");
             }
             // A follower can sleep longer, because it is woken when it becomes the leader.
-            let heartbeat_interval = self.config.heartbeat_interval;
+            let heartbeat_interval = self.replica.config().healing.heartbeat_interval;
             let is_leader = self.leadership.is_active();
             let pause = if is_leader {
                 (heartbeat_interval / 4).max(PAUSE_MIN)
@@ -185,7 +181,7 @@ impl Scheduler {
         if catalog_survey.inputs.layout.version != layout.version {
             return true;
         }
-        let heartbeat_interval = self.config.heartbeat_interval;
+        let heartbeat_interval = self.replica.config().healing.heartbeat_interval;
         // While a node's heartbeats are overdue, the passage of time alone can make repairs due.
         let has_pending_work = !catalog_survey.incomplete.is_empty()
             || !catalog_survey.survey.work.is_empty()
@@ -216,7 +212,7 @@ impl Scheduler {
             layout: layout.clone(),
             heartbeat_ages: leader.liveness.heartbeat_ages(started_at, layout),
             spaces: leader.liveness.spaces().unwrap_or_default(),
-            config: self.config.clone(),
+            config: self.replica.config().healing.clone(),
             catalog_time: self.replica.catalog_time(),
         });
         let Some(inputs) = inputs else { return Ok(()) };
@@ -240,7 +236,7 @@ impl Scheduler {
             .as_ref()
             .is_none_or(|pass| pass.catalog_survey.inputs.layout.version != layout.version);
         state.pass = Some(PlanningPass::new(catalog_survey.clone(), state.pass.take()));
-        let interval = (self.config.heartbeat_interval * IDLE_HEARTBEATS)
+        let interval = (self.replica.config().healing.heartbeat_interval * IDLE_HEARTBEATS)
             .max(state.survey_cost * SURVEY_INTERVAL_FACTOR);
         self.leadership.with_state(|leader| {
             leader.survey_expires_at = now + interval * 2 + SURVEY_DELAY_MAX;

@@ -191,15 +191,13 @@ impl Drop for TicketGuard<'_> {
 type MemoryReservation<'a> = [Option<SemaphorePermit<'a>>; 2];
 
 impl Worker {
-    /// Creates the worker of the node at `own_target` in `site`. The worker reads and writes at
-    /// most `rate_bytes_per_s`; zero means no limit.
+    /// Creates the worker of the node at `own_target` in `site`.
     pub fn new(
         env: SharedEnv,
         peer: Arc<dyn Peer>,
         replica: Arc<dyn Replica>,
         own_target: Target,
         site: SiteName,
-        rate_bytes_per_s: u64,
     ) -> Self {
         let mut options = Options::new(replica.origin().principal, vec![own_target]);
         options.is_in_node = true;
@@ -213,7 +211,7 @@ impl Worker {
         // coordinator's budget while it has memory reserved.
         options.stripe_memory_bytes = 8 * MEMORY_BYTES;
         let coordinator = Coordinator::new(options, env.clone(), peer.clone(), Arc::new(NoSigner));
-        let governor = Mutex::new(Governor::new(rate_bytes_per_s, env.now().0));
+        let governor = Mutex::new(Governor::new(0, env.now().0));
         Self {
             env,
             peer,
@@ -236,7 +234,10 @@ impl Worker {
     }
 
     fn governor(&self) -> MutexGuard<'_, Governor> {
-        self.governor.lock().unwrap_or_else(PoisonError::into_inner)
+        let rate_limit = self.replica.config().healing.repair_rate.0;
+        let mut governor = self.governor.lock().unwrap_or_else(PoisonError::into_inner);
+        governor.rate_limit = rate_limit;
+        governor
     }
 
     /// Records the latency of a client shard request.

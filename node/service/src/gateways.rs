@@ -72,8 +72,6 @@ impl GatewayHeartbeats {
         let site_text = site.as_ref().map_or("", SiteName::as_str);
         let in_use = key_rotation::key_usage(view.as_ref()).map_err(unreadable)?;
         let response = v1::SendGatewayHeartbeatResponse {
-            isolation: None,
-            queued_instances: 0,
             is_registered: registration
                 .as_ref()
                 .is_some_and(|registration| registration.site == site_text),
@@ -82,6 +80,7 @@ impl GatewayHeartbeats {
             oldest_key_generation: key_rotation::oldest_generation(view.as_ref())
                 .map_err(unreadable)?,
             key_generations_in_use: in_use.into_keys().collect(),
+            ..Default::default()
         };
         let command = match change {
             RegistrationChange::Unspecified => {

@@ -86,7 +86,7 @@ use pacsvault_ports::{
 
 use crate::{
     slots::ReplicaSlot,
-    stale::{StaleCopies, StaleCopyTracker},
+    stale::StaleCopyTracker,
     volumes::{LocalVolume, LocalVolumes},
 };
 
@@ -212,7 +212,6 @@ pub struct GarbageCollector {
     peer: Arc<dyn Peer>,
     replica: Arc<ReplicaSlot>,
     volumes: Arc<LocalVolumes>,
-    stale_trackers: Arc<StaleCopies>,
 }
 
 impl GarbageCollector {
@@ -221,22 +220,19 @@ impl GarbageCollector {
         peer: Arc<dyn Peer>,
         replica: Arc<ReplicaSlot>,
         volumes: Arc<LocalVolumes>,
-        stale_trackers: Arc<StaleCopies>,
     ) -> Self {
         Self {
             env,
             peer,
             replica,
             volumes,
-            stale_trackers,
         }
     }
 
     /// Collects garbage on all volumes once per `interval`, and never returns. The next pass starts
     /// sooner after a pass that found stale copies, so that a volume regains free space soon after
     /// a drain or rebalance.
-    pub(crate) async fn run(&self, interval: Duration) {
-        let mut pause = interval;
+    pub(crate) async fn run(&self, mut pause: Duration) {
         let mut full_volume_pause = FULL_VOLUME_PAUSE;
         let mut purge_count = 0;
         let mut release_cursors = BTreeMap::new();
@@ -246,7 +242,7 @@ impl GarbageCollector {
                 .await;
             let started_at = self.env.now().0;
             let mut freed = 0;
-            for (_, local_volume) in self.volumes.iter() {
+            for local_volume in self.volumes.all().values() {
                 match self.collect_volume(local_volume).await {
                     Ok(0) => {}
                     Ok(count) => {
@@ -261,12 +257,14 @@ impl GarbageCollector {
             full_volume_pause =
                 FULL_VOLUME_PAUSE.max(9 * self.env.now().0.saturating_sub(started_at));
             pause = next_pause(
-                interval,
+                self.interval(),
                 pause,
                 freed,
-                self.stale_trackers
-                    .values()
-                    .any(StaleCopyTracker::has_pending_copies),
+                self.volumes
+                    .all()
+                    .into_keys()
+                    .filter_map(|id| self.volumes.stale_tracker(id))
+                    .any(|tracker| tracker.has_pending_copies()),
             );
         }
     }
@@ -282,14 +280,16 @@ impl GarbageCollector {
         release_cursors: &mut BTreeMap<VolumeId, LogIndex>,
     ) -> u64 {
         loop {
+            pause = pause.min(self.interval());
             self.env.sleep(pause.min(POLL_INTERVAL)).await;
             pause = pause.saturating_sub(POLL_INTERVAL);
             full_volume_pause = full_volume_pause.saturating_sub(POLL_INTERVAL);
             let needs_space = full_volume_pause.is_zero()
                 && self
                     .volumes
-                    .iter()
-                    .any(|(_, local)| local.volume.status().state == VolumeState::ReadOnly);
+                    .all()
+                    .values()
+                    .any(|local| local.volume.status().state == VolumeState::ReadOnly);
             let state = self
                 .replica
                 .get()
@@ -298,7 +298,7 @@ impl GarbageCollector {
             if pause.is_zero() || needs_space || current_purge_count != last_purge_count {
                 return current_purge_count;
             }
-            for (_, local_volume) in self.volumes.iter() {
+            for local_volume in self.volumes.all().values() {
                 let volume = local_volume.volume.id();
                 let cursor = release_cursors.entry(volume).or_insert(LogIndex(0));
                 if let Err(error) = self.collect_released(local_volume, cursor).await {
@@ -308,6 +308,15 @@ impl GarbageCollector {
         }
     }
 
+    fn interval(&self) -> Duration {
+        self.replica
+            .get()
+            .map(|replica| replica.config())
+            .unwrap_or_default()
+            .gc
+            .interval
+    }
+
     /// Deletes the shards of the writes that log entries after `cursor` have released, and advances
     /// `cursor`. Also deletes those of recent duplicates.
     async fn collect_released(
@@ -315,7 +324,7 @@ impl GarbageCollector {
         local_volume: &LocalVolume,
         cursor: &mut LogIndex,
     ) -> Result<(), RequestError> {
-        let tracker = self.tracker(local_volume)?;
+        let tracker = &self.tracker(local_volume)?;
         // A deletion that fails would delay the other volumes at every poll.
         if matches!(
             local_volume.volume.status().state,
@@ -387,9 +396,9 @@ impl GarbageCollector {
         Ok(())
     }
 
-    fn tracker(&self, local_volume: &LocalVolume) -> Result<&StaleCopyTracker, RequestError> {
-        self.stale_trackers
-            .get(&local_volume.volume.id())
+    fn tracker(&self, local_volume: &LocalVolume) -> Result<Arc<StaleCopyTracker>, RequestError> {
+        self.volumes
+            .stale_tracker(local_volume.volume.id())
             .ok_or_else(|| {
                 RequestError::new(
                     Class::NotFound,
@@ -432,7 +441,7 @@ impl GarbageCollector {
     /// catalog or the volume cannot be accessed. Shards that were deleted before the error stay
     /// deleted.
     pub async fn collect_volume(&self, local_volume: &LocalVolume) -> Result<u64, RequestError> {
-        let tracker = self.tracker(local_volume)?;
+        let tracker = &self.tracker(local_volume)?;
         let mut after: Option<ShardId> = None;
         let mut freed = 0;
         loop {

@@ -6,8 +6,7 @@ use std::sync::{Arc, OnceLock, Weak};
 use pacsvault_consensus::Replica;
 use pacsvault_keys::Keys;
 use pacsvault_model::ids::{NodeId, VolumeId};
-use pacsvault_packer::{Packer, PackerParts, PackingConfig};
-use pacsvault_planner::config::HealingConfig;
+use pacsvault_packer::{Packer, PackerParts};
 use pacsvault_ports::{
     BoxFuture,
     env::SharedEnv,
@@ -38,12 +37,11 @@ pub(crate) struct Launcher {
     pub(crate) env: SharedEnv,
     pub(crate) peer: Arc<dyn Peer>,
     pub(crate) starter: Arc<dyn ReplicaStarter>,
-    pub(crate) healing_config: HealingConfig,
     pub(crate) volumes: Arc<LocalVolumes>,
     pub(crate) replica: Arc<ReplicaSlot>,
     pub(crate) repair: Arc<RepairSlot>,
-    /// The settings and the keys for packing. Without them, the node only schedules the work.
-    pub(crate) packing: OnceLock<(PackingConfig, Arc<Keys>)>,
+    /// The keys for packing. Without them, the node only schedules the work.
+    pub(crate) packing_keys: OnceLock<Arc<Keys>>,
 }
 
 impl Launcher {
@@ -68,22 +66,18 @@ impl Launcher {
             seeds: identity.join.clone(),
             site: identity.site.clone(),
             incarnation: identity.incarnation,
-            config: self.healing_config.clone(),
         });
         let maintenance = Maintenance::new(MaintenanceParts {
             env: self.env.clone(),
             replica: replica.clone(),
             volumes: self
                 .volumes
+                .all()
                 .iter()
                 .map(|(id, local)| (*id, local.volume.clone()))
                 .collect(),
             trust: Arc::new(WeakVolumes(Arc::downgrade(&self.volumes))),
-            config: self.healing_config.clone(),
         });
-        let (config, keys) = self
-            .packing
-            .get_or_init(|| (PackingConfig::default(), Keys::none()));
         let packer = Packer::start(PackerParts {
             env: self.env.clone(),
             peer: self.peer.clone(),
@@ -95,8 +89,7 @@ impl Launcher {
             name: identity.name.clone(),
             address: identity.address.clone(),
             site: identity.site.clone(),
-            config: config.clone(),
-            keys: keys.clone(),
+            keys: self.packing_keys.get_or_init(Keys::none).clone(),
         });
         self.repair.set(healer.clone(), maintenance.clone(), packer);
         self.replica.set(replica.clone());

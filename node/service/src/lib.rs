@@ -52,7 +52,6 @@ pub use launcher::ReplicaStarter;
 pub use loopback::LoopbackPeer;
 pub use membership::{Membership, MembershipOrigin, Registry};
 pub use node::Node;
-pub use pacsvault_packer::PackingConfig;
 pub use pacsvault_site::cache::{CacheConfig, remove_files as remove_cache_files};
 pub use status::WarningSource;
 pub use volumes::{LocalVolume, LocalVolumes};

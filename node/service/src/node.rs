@@ -10,8 +10,6 @@ use std::{
 use pacsvault_consensus::Replica;
 use pacsvault_keys::Keys;
 use pacsvault_model::ids::{Digest, VolumeId};
-use pacsvault_packer::PackingConfig;
-use pacsvault_planner::config::HealingConfig;
 use pacsvault_ports::{
     disk::Disk,
     env::SharedEnv,
@@ -29,7 +27,6 @@ use crate::{
     shards::ShardService,
     site_cache::CacheService,
     slots::{RepairSlot, ReplicaSlot},
-    stale::{StaleCopies, StaleCopyTracker},
     status::{StatusReporter, WarningSource},
     sweep::ErasureSweeper,
     volumes::{LocalVolume, LocalVolumes},
@@ -64,17 +61,10 @@ impl Node {
         registry: Arc<dyn Registry>,
         starter: Arc<dyn ReplicaStarter>,
         volumes: BTreeMap<VolumeId, LocalVolume>,
-        healing_config: HealingConfig,
     ) -> Arc<Self> {
         let identity = Arc::new(identity);
         let replica = Arc::new(ReplicaSlot::new(identity.name.clone()));
         let repair = Arc::new(RepairSlot::new(replica.clone()));
-        let stale_trackers: Arc<StaleCopies> = Arc::new(
-            volumes
-                .keys()
-                .map(|id| (*id, StaleCopyTracker::default()))
-                .collect(),
-        );
         let volumes = Arc::new(LocalVolumes::new(
             env.clone(),
             replica.clone(),
@@ -86,11 +76,10 @@ impl Node {
             env: env.clone(),
             peer: peer.clone(),
             starter,
-            healing_config,
             volumes: volumes.clone(),
             replica: replica.clone(),
             repair: repair.clone(),
-            packing: OnceLock::new(),
+            packing_keys: OnceLock::new(),
         });
         let registrar = Arc::new(Registrar::new(
             identity.clone(),
@@ -112,7 +101,6 @@ impl Node {
             identity.name.clone(),
             env.clone(),
             volumes.clone(),
-            stale_trackers.clone(),
             repair.clone(),
         );
         let cache = CacheService::new(Host {
@@ -144,13 +132,8 @@ impl Node {
             repair.clone(),
             volumes.clone(),
         );
-        let garbage_collector = GarbageCollector::new(
-            env,
-            peer.clone(),
-            replica.clone(),
-            volumes.clone(),
-            stale_trackers,
-        );
+        let garbage_collector =
+            GarbageCollector::new(env, peer.clone(), replica.clone(), volumes.clone());
         Arc::new(Self {
             identity,
             peer,
@@ -201,10 +184,10 @@ impl Node {
         self.registrar.set_key(key);
     }
 
-    /// Sets the settings and the keys with which this node writes and verifies packs. Only the first
-    /// call has an effect, and only before the replica starts.
-    pub fn set_packing(&self, config: PackingConfig, keys: Arc<Keys>) {
-        let _ = self.launcher.packing.set((config, keys));
+    /// Lets this node write and verify packs. Only the first call has an effect, and only before the
+    /// replica starts.
+    pub fn set_packing_keys(&self, keys: Arc<Keys>) {
+        let _ = self.launcher.packing_keys.set(keys);
     }
 
     /// Adds a source to [`Node::warnings`].
@@ -225,16 +208,15 @@ impl Node {
         self.membership.run().await
     }
 
-    /// Collects garbage on all volumes, pausing at most `interval` between passes, until the node
-    /// stops.
-    pub async fn run_garbage_collector(self: Arc<Self>, interval: Duration) {
-        self.garbage_collector.run(interval).await;
+    /// Collects garbage on all volumes until the node stops. The first pass starts after `first_pause`
+    /// or `gc.interval`, whichever is shorter.
+    pub async fn run_garbage_collector(self: Arc<Self>, first_pause: Duration) {
+        self.garbage_collector.run(first_pause).await;
     }
 
-    /// Removes the bytes of erased studies from the disks, until the node stops. A sweep starts
-    /// `delay` after an erasure, and includes the erasures that follow in the meantime.
-    pub async fn run_erasure_sweeper(self: Arc<Self>, delay: Duration) {
-        self.sweeper.run(delay).await;
+    /// Removes the bytes of erased studies from the disks until the node stops.
+    pub async fn run_erasure_sweeper(self: Arc<Self>) {
+        self.sweeper.run().await;
     }
 
     /// Returns the conditions that currently require an operator's attention.

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use pacsvault_consensus::Replica;
 use pacsvault_model::{
     catalog::View,
+    config::PackingConfig,
     ids::{NodeId, Term, WallMillis},
     layout::Layout,
 };
@@ -23,6 +24,10 @@ pub(crate) struct PackingHost {
 }
 
 impl Host for PackingHost {
+    fn config(&self) -> PackingConfig {
+        self.replica.config().packing.clone()
+    }
+
     fn leader(&self) -> Option<(NodeId, Term)> {
         let status = self.replica.status();
         let leader = status.current_leader().filter(|_| status.fatal.is_none())?;

@@ -24,14 +24,13 @@ use pacsvault_ports::{
 use pacsvault_repair::maintenance::damage::verify_shard;
 use pacsvault_volume::{Error, Purpose, ShardVolume};
 
-use crate::{slots::RepairSlot, stale::StaleCopies, volumes::LocalVolumes};
+use crate::{slots::RepairSlot, volumes::LocalVolumes};
 
 /// Serves shard requests.
 pub(crate) struct ShardService {
     name: NodeName,
     env: SharedEnv,
     volumes: Arc<LocalVolumes>,
-    stale_trackers: Arc<StaleCopies>,
     repair: Arc<RepairSlot>,
 }
 
@@ -40,14 +39,12 @@ impl ShardService {
         name: NodeName,
         env: SharedEnv,
         volumes: Arc<LocalVolumes>,
-        stale_trackers: Arc<StaleCopies>,
         repair: Arc<RepairSlot>,
     ) -> Self {
         Self {
             name,
             env,
             volumes,
-            stale_trackers,
             repair,
         }
     }
@@ -73,8 +70,8 @@ impl ShardService {
         let shard = put.header.id;
         let started_at = self.env.now().0;
         if self
-            .stale_trackers
-            .get(&volume_id)
+            .volumes
+            .stale_tracker(volume_id)
             .is_some_and(|tracker| !tracker.admit_write(shard))
         {
             pacsvault_model::sometimes!(
@@ -168,7 +165,7 @@ impl ShardService {
         let volume = self.volume(volume_id)?;
         let mut results = Vec::with_capacity(shards.len());
         for shard in shards {
-            let result = verify_shard(volume, shard)
+            let result = verify_shard(volume.as_ref(), shard)
                 .await
                 .map_err(RequestError::from)?;
             if !matches!(result, ShardVerification::Valid(_)) {
@@ -187,10 +184,10 @@ impl ShardService {
         }
     }
 
-    fn volume(&self, volume_id: VolumeId) -> Result<&dyn ShardVolume, RequestError> {
+    fn volume(&self, volume_id: VolumeId) -> Result<Arc<dyn ShardVolume>, RequestError> {
         self.volumes
             .get(volume_id)
-            .map(|local| local.volume.as_ref())
+            .map(|local| local.volume)
             .ok_or_else(|| {
                 let text = format!(
                     "volume {volume_id} is not on node {}; refresh the cluster layout",

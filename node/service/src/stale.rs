@@ -55,11 +55,7 @@ use std::{
     sync::{Mutex, MutexGuard, PoisonError},
 };
 
-use pacsvault_model::{
-    ids::{VolumeId, WallMillis},
-    limits::RELOCATE_WINDOW_MILLIS,
-    shard::ShardId,
-};
+use pacsvault_model::{ids::WallMillis, limits::RELOCATE_WINDOW_MILLIS, shard::ShardId};
 
 /// The maximum number of stale copies that are watched per volume. Each takes 48 bytes.
 pub const WATCHED_MAX: usize = 100_000;
@@ -72,9 +68,6 @@ struct TrackerState {
     /// The copies whose deletion is in progress.
     deleting: BTreeSet<ShardId>,
 }
-
-/// The trackers of all volumes of a node, shared by the garbage collector and the shard service.
-pub(crate) type StaleCopies = BTreeMap<VolumeId, StaleCopyTracker>;
 
 /// Tracks the stale copies on one volume. See the [module documentation](self) for the protocol.
 #[derive(Debug, Default)]

@@ -32,7 +32,10 @@ use pacsvault_ports::{
 };
 use pacsvault_volume::ShardVolume;
 
-use crate::slots::{RepairSlot, ReplicaSlot};
+use crate::{
+    slots::{RepairSlot, ReplicaSlot},
+    stale::StaleCopyTracker,
+};
 
 /// The pause between two attempts to fence a volume.
 const FENCE_RETRY_INTERVAL: Duration = Duration::from_millis(500);
@@ -49,7 +52,8 @@ pub struct LocalVolumes {
     env: SharedEnv,
     replica: Arc<ReplicaSlot>,
     repair: Arc<RepairSlot>,
-    volumes: BTreeMap<VolumeId, LocalVolume>,
+    volumes: RwLock<BTreeMap<VolumeId, (LocalVolume, Arc<StaleCopyTracker>)>>,
+    paths: Mutex<BTreeMap<VolumeId, String>>,
     /// Volumes for which fencing has been requested, with the reason.
     fencing: Mutex<BTreeMap<VolumeId, String>>,
     /// Volumes that failed in an earlier run of the process, with the reason.
@@ -69,23 +73,72 @@ impl LocalVolumes {
             env,
             replica,
             repair,
-            volumes,
+            volumes: RwLock::new(
+                volumes
+                    .into_iter()
+                    .map(|(id, local)| (id, (local, Arc::default())))
+                    .collect(),
+            ),
+            paths: Mutex::default(),
         }
     }
 
-    pub(crate) fn get(&self, id: VolumeId) -> Option<&LocalVolume> {
-        self.volumes.get(&id)
+    /// Starts to serve and maintain a volume. The replica must be running.
+    pub fn add(&self, local: LocalVolume) {
+        let volume = local.volume.clone();
+        self.volumes
+            .write()
+            .unwrap_or_else(PoisonError::into_inner)
+            .insert(volume.id(), (local, Arc::default()));
+        if let Some(maintenance) = self.repair.maintenance() {
+            maintenance.add(volume);
+        }
     }
 
-    /// Returns the volumes in ascending order of their IDs.
-    pub(crate) fn iter(&self) -> impl Iterator<Item = (&VolumeId, &LocalVolume)> {
-        self.volumes.iter()
+    /// Stops serving a volume whose disk has been replaced. The leader then marks it as down.
+    pub fn remove(&self, id: VolumeId) {
+        if let Some(maintenance) = self.repair.maintenance() {
+            maintenance.remove(id);
+        }
+        // Closing the files can block, so the lock is released first.
+        let _removed = self
+            .volumes
+            .write()
+            .unwrap_or_else(PoisonError::into_inner)
+            .remove(&id);
+    }
+
+    /// Sets the path that the status of a volume shows.
+    pub fn set_path(&self, id: VolumeId, path: String) {
+        self.paths
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .insert(id, path);
+    }
+
+    pub(crate) fn get(&self, id: VolumeId) -> Option<LocalVolume> {
+        let volumes = self.volumes.read().unwrap_or_else(PoisonError::into_inner);
+        volumes.get(&id).map(|(local, _)| local.clone())
+    }
+
+    pub(crate) fn stale_tracker(&self, id: VolumeId) -> Option<Arc<StaleCopyTracker>> {
+        let volumes = self.volumes.read().unwrap_or_else(PoisonError::into_inner);
+        volumes.get(&id).map(|(_, tracker)| tracker.clone())
+    }
+
+    /// Returns a snapshot of the volumes.
+    pub(crate) fn all(&self) -> BTreeMap<VolumeId, LocalVolume> {
+        let volumes = self.volumes.read().unwrap_or_else(PoisonError::into_inner);
+        volumes
+            .iter()
+            .map(|(id, (local, _))| (*id, local.clone()))
+            .collect()
     }
 
     /// Returns the state of each volume as this node observes it. Heartbeats carry this state.
     pub fn local_statuses(&self) -> Vec<VolumeStatus> {
         let layout = self.replica.get().and_then(|replica| replica.layout());
-        self.volumes
+        self.all()
             .iter()
             .map(|(id, local_volume)| self.local_status(*id, local_volume, layout.as_deref()))
             .collect()
@@ -171,6 +224,13 @@ impl LocalVolumes {
             state,
             reason,
             capacity_bytes: local_volume.capacity_bytes,
+            path: self
+                .paths
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner)
+                .get(&id)
+                .cloned()
+                .unwrap_or_default(),
             scrub,
             ..status
         }
@@ -225,7 +285,7 @@ impl LocalVolumes {
             );
             warnings.push(Warning::new(ErrorCode::VolumeFenced, message, action));
         }
-        for (id, local_volume) in &self.volumes {
+        for (id, local_volume) in &self.all() {
             warnings.extend(local_volume.volume.warnings());
             let Some(disk) = local_volume.volume.as_disk() else {
                 continue;
@@ -238,7 +298,7 @@ impl LocalVolumes {
                     stalled_for.as_secs()
                 );
                 let action = "check whether the file system is frozen or the disk is failing \
-                              (identity.toml in data_dir lists the volume's path); the volume \
+                              (`pacsvault status` shows the volume's path); the volume \
                               returns automatically when the disk responds";
                 warnings.push(Warning::new(ErrorCode::VolumeStalled, message, action));
                 // The check of the path below could block on this disk.

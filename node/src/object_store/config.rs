@@ -6,10 +6,9 @@ use std::{
     time::Duration,
 };
 
+use pacsvault_model::units::{DurationValue, SizeValue};
 use pacsvault_object_volume::Options;
 use serde::Deserialize;
-
-use crate::config_values::{RawByteSize, RawDuration};
 
 /// The storage classes whose objects cannot be read without a restore request.
 const ARCHIVE_CLASSES: [&str; 5] = [
@@ -34,12 +33,12 @@ pub(crate) struct RawObjectStore {
     secret_access_key_file: Option<PathBuf>,
     key_file: Option<PathBuf>,
     storage_class: Option<String>,
-    capacity: RawByteSize,
-    scrub_egress_per_day: Option<RawByteSize>,
-    repair_egress_per_day: Option<RawByteSize>,
-    check_interval: Option<RawDuration>,
-    list_interval: Option<RawDuration>,
-    request_timeout: Option<RawDuration>,
+    capacity: SizeValue,
+    scrub_egress_per_day: Option<SizeValue>,
+    repair_egress_per_day: Option<SizeValue>,
+    check_interval: Option<DurationValue>,
+    list_interval: Option<DurationValue>,
+    request_timeout: Option<DurationValue>,
 }
 
 /// The files that contain an access key.
@@ -117,9 +116,9 @@ impl RawObjectStore {
             }
         };
         let default = Options::new(self.bucket, self.capacity.0);
-        let size_or = |value: Option<RawByteSize>, default| value.map_or(default, |size| size.0);
+        let size_or = |value: Option<SizeValue>, default| value.map_or(default, |size| size.0);
         let duration_or =
-            |value: Option<RawDuration>, default| value.map_or(default, |duration| duration.0);
+            |value: Option<DurationValue>, default| value.map_or(default, |duration| duration.0);
         let options = Options {
             scrub_egress_bytes_per_day: size_or(
                 self.scrub_egress_per_day,

@@ -222,6 +222,7 @@ impl Store {
         };
         let table = self.index.read();
         VolumeStatus {
+            path: String::new(),
             volume: self.volume(),
             state,
             reason,

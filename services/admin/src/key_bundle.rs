@@ -20,6 +20,7 @@ use pacsvault_keys::{
 };
 use pacsvault_model::ids::ClusterId;
 use pacsvault_runtime::files::IfExists;
+use pacsvault_security::pki::HOST_CA_FILE;
 use pacsvault_security::{Authority, credentials::TrustStore};
 
 use crate::{error::Error, keyring};
@@ -104,6 +105,11 @@ pub fn create(
         );
     } else {
         on_omission(Omission::CaKey);
+    }
+    // The gateways that survive a disaster can renew their certificates only with the same host CA.
+    let host_ca = path.with_file_name(HOST_CA_FILE);
+    if host_ca.exists() {
+        files.insert(HOST_CA_FILE.to_owned(), read_limited(&host_ca)?);
     }
     if let Some(repository) = options.repository {
         // The bundle may be restored in a different directory, so a local path must be absolute.

@@ -4,9 +4,9 @@
 //!
 //! - Existing certificates and keys in the directory are used unchanged. The gateways' keyring is
 //!   derived from the complete keyring in every call, so that it follows key rotations.
-//! - An object store node has a Secret of its own, without the keyring. Mounting only some entries
-//!   of a shared Secret would not be enough, because a host can read every Secret that its pods
-//!   use.
+//! - A witness or an object store node has a Secret of its own, without the keyring. Mounting only
+//!   some entries of a shared Secret would not be enough, because a host can read every Secret that
+//!   its pods use.
 //! - The names of the Secrets and of their entries match those that the Helm chart mounts.
 
 use std::{collections::BTreeMap, fs, path::Path};
@@ -24,8 +24,8 @@ use serde_json::{Value, json};
 
 use crate::{error::Error, keyring};
 
-/// The Secret with the complete keyring and the certificates of all nodes except object store
-/// nodes, whose Secrets have this name followed by `-SITE`.
+/// The Secret with the complete keyring and the certificates of the nodes that have disks. The
+/// Secrets of the other nodes have this name followed by `-SITE`.
 pub const NODES_SECRET: &str = "pacsvault-nodes";
 /// The Secret with the certificate `operator/pacsvault`.
 pub const OPERATOR_SECRET: &str = "pacsvault-operator";
@@ -55,6 +55,8 @@ pub struct Options {
     pub nodes: Vec<(SiteName, u8)>,
     /// The sites in `nodes` whose node serves a bucket.
     pub object_store_sites: Vec<SiteName>,
+    /// The sites in `nodes` whose node is a witness.
+    pub witness_sites: Vec<SiteName>,
     /// The Kubernetes namespace.
     pub namespace: String,
     /// Whether to include the certificate and the registration of the eviction webhook.
@@ -79,8 +81,12 @@ impl Options {
             for ordinal in 0..*count {
                 let mut member = Member::node(node_name(site, ordinal), &self.namespace);
                 if self.object_store_sites.contains(site) {
+                    member.keys = Keys::Bucket;
+                } else if self.witness_sites.contains(site) {
+                    member.keys = Keys::None;
+                }
+                if member.keys != Keys::Keyring {
                     member.secret = format!("{NODES_SECRET}-{site}");
-                    member.is_object_store = true;
                 }
                 members.push(member);
             }
@@ -111,7 +117,15 @@ pub struct Member {
     pub certificate_entry: String,
     pub key_entry: String,
     hosts: Vec<String>,
-    is_object_store: bool,
+    keys: Keys,
+}
+
+/// The encryption keys that a member needs.
+#[derive(PartialEq)]
+enum Keys {
+    None,
+    Bucket,
+    Keyring,
 }
 
 impl Member {
@@ -126,7 +140,7 @@ impl Member {
                 format!("pacsvault.{namespace}.svc"),
                 "localhost".to_owned(),
             ],
-            is_object_store: false,
+            keys: Keys::Keyring,
             name,
         }
     }
@@ -139,7 +153,11 @@ impl Member {
             certificate_entry: CERTIFICATE_ENTRY.to_owned(),
             key_entry: KEY_ENTRY.to_owned(),
             hosts: Vec::new(),
-            is_object_store: false,
+            keys: if role == Role::Operator {
+                Keys::None
+            } else {
+                Keys::Keyring
+            },
         }
     }
 
@@ -162,13 +180,13 @@ impl Member {
     /// Fails if a file cannot be read, or if the gateways' keyring cannot be written to `dir`.
     pub fn shared_entries(&self, dir: &Path, options: &Options) -> Result<Entries, Error> {
         let mut entries = Entries::from([(CA_ENTRY.to_owned(), read_file(dir, CA_ENTRY)?)]);
-        if self.is_object_store {
+        if self.keys == Keys::Bucket {
             let source = keyring::load(&dir.join(KEYRING_FILE))?;
             let key = ObjectStoreKey::derive(&source.keyring)?;
             entries.insert(OBJECT_STORE_KEY_ENTRY.to_owned(), key.to_text());
             return Ok(entries);
         }
-        if options.without_keys || self.role == Role::Operator {
+        if options.without_keys || self.keys == Keys::None {
             return Ok(entries);
         }
         let mut text = read_file(dir, KEYRING_FILE)

@@ -9,6 +9,7 @@ pub mod drain;
 pub mod error;
 pub mod grants;
 pub mod identity;
+pub mod installation;
 pub mod key_bundle;
 pub mod keyring;
 pub mod kubernetes;

@@ -55,9 +55,9 @@ pub(crate) use self::json::text;
 pub use self::{
     bucket::{Bucket, VersionSettings},
     catalog::{
-        AUDIT_DIR, CA_FILE, CATALOG_DIR, CHECKPOINT_FILE, CLUSTER_FILE, Cluster, HOLDS_FILE,
-        LegalHold, POLICY_FILE, Profile, REASONS_DIR, REPORTS_FILE, RetentionDate, StudyRetention,
-        export_catalog, retention_file,
+        AUDIT_DIR, CA_FILE, CATALOG_DIR, CHECKPOINT_FILE, CLUSTER_FILE, CONFIG_FILE, Cluster,
+        HOLDS_FILE, LegalHold, POLICY_FILE, Profile, REASONS_DIR, REPORTS_FILE, RetentionDate,
+        StudyRetention, export_catalog, retention_file,
     },
     files::{CatalogFile, SnapshotFiles, read_json},
     identity::{IdentityPage, read_identity_page},

@@ -36,6 +36,7 @@ use pacsvault_model::{
         Command, buckets::RESERVED_PREFIX, command::GovernanceCommand, recovery::RecoveryStep,
         reports::Report,
     },
+    config::ClusterConfig,
     ids::{Digest, ObjectScope, VersionNumber},
     layout::NodeState,
     limits::COMMANDS_PER_ENTRY_MAX,
@@ -93,6 +94,8 @@ pub struct DisasterRecovery {
     pub former_nodes: Vec<String>,
     /// The policy that the cluster has after the recovery.
     pub policy: Policy,
+    /// The configuration of the original cluster.
+    pub config: ClusterConfig,
     /// The Merkle root of the audit log. The cluster uses it to identify the recovery.
     audit_root: Digest,
     /// The number of audit records that an earlier run has already restored.
@@ -302,6 +305,12 @@ impl DisasterRecovery {
             .extend(former_nodes.iter().map(|name| format!("node/{name}")));
         let policy = Policy::try_from(policy)
             .map_err(|error| corrupt(format!("{}: {error}", metadata::POLICY_FILE)))?;
+        let stored = v1::Configuration {
+            settings: load_json(&snapshot, metadata::CONFIG_FILE).await?,
+            ..v1::Configuration::default()
+        };
+        let config = ClusterConfig::try_from(stored)
+            .map_err(|error| corrupt(format!("{}: {error}", metadata::CONFIG_FILE)))?;
         let principal = client
             .credentials()
             .identity()
@@ -327,6 +336,7 @@ impl DisasterRecovery {
             cluster,
             former_nodes,
             policy,
+            config,
             audit_root,
             restored_records,
             snapshot,
@@ -549,12 +559,13 @@ impl DisasterRecovery {
         Ok(skipped_profiles)
     }
 
-    /// Reserves the numbers of deleted versions, restores the bucket settings, and opens the
-    /// cluster with the original policy.
+    /// Reserves the numbers of deleted versions, restores the bucket settings and the configuration,
+    /// and opens the cluster with the original policy. Returns the key and the problem of each setting
+    /// that was omitted because it names a site or a profile that this cluster lacks.
     ///
     /// # Errors
     /// Fails if the snapshot is corrupt, or if the cluster rejects a step.
-    pub async fn finish(&self) -> Result<(), Error> {
+    pub async fn finish(&self) -> Result<Vec<(String, String)>, Error> {
         for segment in audit_segments(&self.snapshot).await? {
             let lines = load_text(
                 &self.snapshot,
@@ -579,8 +590,16 @@ impl DisasterRecovery {
             )
             .await?;
         }
-        Ok(self
-            .apply_steps([RecoveryStep::End(self.policy.clone())])
-            .await?)
+        let layout = self.client.coordinator().linearizable_layout().await?;
+        let omitted = self.config.missing_references(&layout);
+        pacsvault_client::cluster_config::update(&self.client, |draft| {
+            draft.restore(&self.config);
+            omitted.iter().for_each(|(key, _)| draft.unset(key));
+            Ok(())
+        })
+        .await?;
+        self.apply_steps([RecoveryStep::End(self.policy.clone())])
+            .await?;
+        Ok(omitted)
     }
 }

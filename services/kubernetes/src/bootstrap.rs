@@ -1,4 +1,4 @@
-//! Initializes the cluster and grants the configured roles.
+//! Initializes the cluster, applies its configuration and grants the configured roles.
 //!
 //! # Invariants
 //!
@@ -13,7 +13,7 @@ use pacsvault_admin::{
     discovery::{self, Discovery},
     grants::grant_roles,
 };
-use pacsvault_client::Client;
+use pacsvault_client::{Client, cluster_config};
 use pacsvault_model::{
     catalog::command::GovernanceCommand,
     ids::ClusterId,
@@ -156,6 +156,27 @@ pub async fn ensure_granted(
     cluster.grant(&pending).await?;
     tracing::info!("granted roles: {}", records.join(", "));
     State::update(api, |state| state.grants.extend(records.clone())).await
+}
+
+/// Applies the cluster configuration if the values have changed since it was last applied.
+pub async fn ensure_configured(
+    api: &impl Api,
+    client: &Client,
+    config: &Config,
+) -> Result<(), Error> {
+    let Some(declared) = &config.cluster_config else {
+        return Ok(());
+    };
+    let digest = blake3::hash(declared.document.to_string().as_bytes()).to_string();
+    if State::load(api).await?.config == digest {
+        return Ok(());
+    }
+    cluster_config::update(client, |draft| {
+        draft.apply(&declared.document, &declared.manager)
+    })
+    .await?;
+    tracing::info!("applied the cluster configuration");
+    State::update(api, |state| state.config.clone_from(&digest)).await
 }
 
 /// Checks that all configured nodes have joined. They do not have to be up.

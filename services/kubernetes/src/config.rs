@@ -30,6 +30,7 @@ pub struct Config {
     pub(crate) init: Option<InitSettings>,
     #[serde(default)]
     pub(crate) grants: Vec<v1::Grant>,
+    pub(crate) cluster_config: Option<ConfigDocument>,
     #[serde(default)]
     pub(crate) object_storage: object_storage::Settings,
 }
@@ -44,6 +45,8 @@ pub(crate) struct Site {
     pub gateway: bool,
     #[serde(default)]
     pub object_store: bool,
+    #[serde(default)]
+    pub witness: bool,
 }
 
 #[derive(Debug, Deserialize)]
@@ -66,6 +69,16 @@ pub(crate) struct InitSettings {
     witness: bool,
     #[serde(default)]
     allow_write_outage: bool,
+}
+
+/// The part of the cluster configuration that the chart's values declare.
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct ConfigDocument {
+    /// Distinguishes the controllers of a cluster that spans several Kubernetes clusters.
+    pub manager: String,
+    #[serde(deserialize_with = "parse_text")]
+    pub document: serde_json::Value,
 }
 
 impl Config {

@@ -136,9 +136,15 @@ impl Controller {
         let layout = result?;
         self.removed_nodes
             .replace(bootstrap::removed_nodes(&layout));
-        bootstrap::ensure_granted(&self.api, &client, &self.config).await?;
+        // The issuers must be in place before the gateways may store. However, a setting can name a
+        // site or a profile that only the later steps provide.
+        let configured = bootstrap::ensure_configured(&self.api, &client, &self.config).await;
+        if configured.is_ok() {
+            bootstrap::ensure_granted(&self.api, &client, &self.config).await?;
+        }
         bootstrap::check_members(&layout, &self.config)?;
         object_storage::ensure_profiles(&self.api, &client, &self.config.object_storage).await?;
+        configured?;
         Ok(Progress::complete("all nodes have joined"))
     }
 

@@ -25,6 +25,8 @@ pub struct State {
     pub grants: BTreeSet<String>,
     /// The definitions of profiles that have been applied.
     pub profiles: BTreeSet<String>,
+    /// The digest of the cluster configuration that was last applied.
+    pub config: String,
     /// The latest status report, for operators.
     pub status: String,
 }
@@ -48,6 +50,7 @@ impl State {
             object["data"]["cluster"] = json!(new.cluster.unwrap_or_default());
             object["data"]["grants"] = json!(Vec::from_iter(new.grants).join("\n"));
             object["data"]["profiles"] = json!(Vec::from_iter(new.profiles).join("\n"));
+            object["data"]["config"] = json!(new.config);
             object["data"]["status"] = json!(new.status);
             match api.save(Kind::ConfigMap, &object).await {
                 Ok(_) => return Ok(()),
@@ -76,6 +79,7 @@ impl State {
             cluster: Some(entry("cluster").to_owned()).filter(|id| !id.is_empty()),
             grants: entry("grants").lines().map(str::to_owned).collect(),
             profiles: entry("profiles").lines().map(str::to_owned).collect(),
+            config: entry("config").to_owned(),
             status: entry("status").to_owned(),
         }
     }

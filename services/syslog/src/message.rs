@@ -200,7 +200,9 @@ fn classify_event(record: &Record, concerns_study: bool) -> (char, CodedValue, O
         ),
         "emergency" => ('E', alert, Some((110_127, "Emergency Override Started"))),
         "bypass-governance" => ('E', alert, Some((110_132, "Use of Restricted Function"))),
-        "set-policy" => ('E', alert, Some((110_129, "Security Configuration"))),
+        "set-policy" | "set-config" | "enroll" => {
+            ('E', alert, Some((110_129, "Security Configuration")))
+        }
         "hold" | "hold-patient" | "release" | "retain" | "share" | "revoke-share" => (
             'E',
             alert,

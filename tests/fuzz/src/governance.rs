@@ -34,7 +34,7 @@ client_id = "pacsvault"
 
 [[tenants]]
 name = "main"
-trash_retention_s = 2592000
+trash_retention = "30d"
 
 [[tenants.retention_rules]]
 name = "mammograms"

@@ -10,11 +10,11 @@ use http::Request;
 use pacsvault_gateway::dicomweb;
 use pacsvault_gateway_s3 as s3;
 use pacsvault_model::ids::WallMillis;
+use pacsvault_model::networks::Networks;
 use pacsvault_net::proxy_protocol;
 use pacsvault_security::{
     http_auth::{AccessSettings, HttpAuthenticator, Interface},
     http_request::{RequestSource, bearer_token, cookie},
-    networks::Networks,
     oidc,
 };
 

@@ -90,6 +90,8 @@ pub struct Cluster {
     capacity: String,
     /// Additional TOML configuration for nodes that are added later.
     extra_config: String,
+    /// The documents that [`Cluster::apply_initial_settings`] applies.
+    initial_settings: Vec<String>,
     cleanup_guard: CleanupGuard,
 }
 
@@ -180,6 +182,7 @@ impl Cluster {
             nodes: Vec::new(),
             capacity: "16GiB".to_owned(),
             extra_config: String::new(),
+            initial_settings: Vec::new(),
             cleanup_guard: CleanupGuard::for_cluster(dir)?,
         };
         output(
@@ -543,7 +546,32 @@ impl Cluster {
             "the first node to initialize the cluster",
             || Ok(output(self.admin().args(["--endpoints", first]).args(init)).is_ok()),
         )?;
-        self.wait_until_ready()
+        self.wait_until_ready()?;
+        self.apply_initial_settings()
+    }
+
+    /// Adds a TOML document to the cluster configuration that follows the initialization.
+    pub fn add_settings(&mut self, document: &str) {
+        self.initial_settings.push(document.to_owned());
+    }
+
+    pub fn apply_initial_settings(&self) -> anyhow::Result<()> {
+        self.initial_settings
+            .iter()
+            .try_for_each(|document| self.configure(document))
+    }
+
+    /// Applies a TOML document to the configuration of the running cluster, and removes nothing.
+    pub fn configure(&self, document: &str) -> anyhow::Result<()> {
+        if document.is_empty() {
+            return Ok(());
+        }
+        let mut paths = (0_u32..).map(|number| self.dir.join(format!("settings-{number}.toml")));
+        let path = paths
+            .find(|path| !path.exists())
+            .context("no unused file name")?;
+        fs::write(&path, document)?;
+        output(self.admin().args(["config", "apply"]).arg(path)).map(drop)
     }
 
     /// Waits until every node is up, a leader is elected, and the cluster has enough voters: five

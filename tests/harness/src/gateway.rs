@@ -20,12 +20,11 @@ use crate::{
     process::{client_command, resident_bytes, send_signal, spawn_server, wait_for_exit},
 };
 
-/// Returns a `[[peers]]` entry for a local peer that may use every operation. `settings` contains
+/// Returns the record of a local peer that may use every operation. `settings` contains
 /// additional keys.
 pub fn peer_config(ae_title: &str, settings: &str) -> String {
     format!(
-        r#"[[peers]]
-ae_title = "{ae_title}"
+        r#"[peers.{ae_title}]
 source_addresses = ["127.0.0.1"]
 allow = ["store", "commit", "query", "retrieve"]
 commitment_senders = ["ae/*"]
@@ -33,6 +32,9 @@ commitment_senders = ["ae/*"]
 "#
     )
 }
+
+/// A setting that lets every AE title store, query and retrieve. It must precede any table.
+pub const ALLOW_UNLISTED: &str = "dicom.default_allow = 'store,query,retrieve'\n";
 
 /// A configured gateway, and its process if it is running.
 pub struct Gateway {
@@ -51,16 +53,16 @@ pub struct Gateway {
 impl Gateway {
     /// Starts a gateway for `cluster` and waits until it is ready.
     ///
-    /// `dicom_config` contains additional keys for the `[dicom]` table, and `extra_config` contains
-    /// additional TOML tables.
+    /// `host_config` contains additional keys for the `[dicom]` table of its file, followed by other
+    /// tables. `settings` is applied to the cluster configuration first.
     pub fn start(
         cluster: &Cluster,
         name: &str,
-        dicom_config: &str,
-        extra_config: &str,
+        host_config: &str,
+        settings: &str,
     ) -> anyhow::Result<Self> {
-        let trailing_config = format!("{dicom_config}\n{extra_config}");
-        let mut gateway = Self::prepare(cluster, name, "", &trailing_config)?;
+        cluster.configure(settings)?;
+        let mut gateway = Self::prepare(cluster, name, "", host_config)?;
         gateway.spawn()?;
         cluster.wait_until(Duration::from_secs(30), "the gateway to be ready", || {
             Ok(gateway

@@ -15,7 +15,7 @@ mod process;
 pub use cleanup_guard::CleanupGuard;
 pub use cluster::{Cluster, Node, NodeAddresses, NodeSpec, ResourceUsage};
 pub use dev::{DEV_PORT_COUNT, DevCluster};
-pub use gateway::{Gateway, peer_config};
+pub use gateway::{ALLOW_UNLISTED, Gateway, peer_config};
 pub use http::http_get;
 pub use ports::free_ports;
 pub use process::{cpu_seconds, output, resident_bytes, send_signal, wait_for_exit};

@@ -26,7 +26,7 @@ COLD_SITES = ["cloud-1", "cloud-2"]
 PACKING_TIMEOUT_S = 300
 TAKEOVER_TIMEOUT_S = 300
 # Packs the images while the modality is still sending.
-PACKING_VALUES = "node:\n  config:\n    packing: {idle_after: 5s, max_wait: 10s}\n"
+PACKING_VALUES = "cluster:\n  config:\n    packing: {idle_after: 5s, max_wait: 10s}\n"
 
 
 def start_provider(env):

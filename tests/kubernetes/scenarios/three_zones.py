@@ -176,10 +176,10 @@ def crashing_node(env):
 def configuration_typo(env):
     """Misspelled node and gateway settings stop no node and no gateway."""
     before = ready_processes(env, NODES, GATEWAYS)
-    typos = {"down_after=45s": "down_aftr=45s,gateway.config.dicom.acept_private=true"}
+    typos = {"max_size=5GiB": "max_sise=5GiB,gateway.config.dicom.max_asociations=9"}
     env.run_block("change-setting", typos | WITHOUT_WAITING)
     message = wait_for_failed_check(env)
-    assert "down_aftr" in message or "acept_private" in message, message
+    assert "max_sise" in message or "max_asociations" in message, message
     time.sleep(UNATTENDED_S)
     assert ready_processes(env, NODES, GATEWAYS) == before
     recreate_pod(env, "pacsvault-c-1")
@@ -361,7 +361,7 @@ def store_failure(endpoint, **caller):
 
 
 def set_values(env, assignments):
-    env.run_block("change-setting", {"node.config.healing.down_after=45s": assignments} | WITHOUT_WAITING)
+    env.run_block("change-setting", {"node.config.forward_queue.max_size=5GiB": assignments} | WITHOUT_WAITING)
 
 
 def request_load_balancer(env):

@@ -204,6 +204,7 @@ impl TestCluster {
             },
         )?;
         self.wait_until_ready(WAIT_TIMEOUT)?;
+        self.processes.apply_initial_settings()?;
         // The new voters are already listed in the joint configuration, which still needs the first
         // node for its quorum.
         self.wait_until(WAIT_TIMEOUT, "the change of voters to complete", || {

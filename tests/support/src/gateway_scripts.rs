@@ -3,7 +3,7 @@
 
 use std::{path::Path, process::Command};
 
-use pacsvault_harness::{Gateway, free_ports, output, peer_config};
+use pacsvault_harness::{ALLOW_UNLISTED, Gateway, free_ports, output, peer_config};
 
 use crate::{
     cluster::{TestCluster, bin_dir},
@@ -29,12 +29,8 @@ pub fn run_gateway_script(
         let processes = &cluster.processes;
         let port = free_ports(1)?[0];
         let peer = peer_config("PEER", &format!("address = \"127.0.0.1:{port}\""));
-        let _gateway = Gateway::start(
-            processes,
-            "gateway",
-            "default_allow = [\"store\", \"query\", \"retrieve\"]",
-            &peer,
-        )?;
+        let _gateway =
+            Gateway::start(processes, "gateway", "", &format!("{ALLOW_UNLISTED}{peer}"))?;
         let mut command = Command::new(python);
         command
             .arg(Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("../tests/tools/{script}.py")))

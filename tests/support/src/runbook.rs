@@ -58,7 +58,7 @@ pub fn shell_blocks(page: &str) -> anyhow::Result<Vec<String>> {
 /// Installs the replacement scripts and starts a prepared cluster. Each node gets its own copy of
 /// its certificates and the keyring, as it would on a separate machine.
 pub fn start_with_simulated_hosts(mut cluster: TestCluster) -> anyhow::Result<TestCluster> {
-    cluster.processes.append_config(FAST_HEALING_CONFIG)?;
+    cluster.processes.add_settings(FAST_HEALING_CONFIG);
     let cluster_dir = cluster.processes.dir.clone();
     for (name, script) in [("ssh", SSH), ("scp", SCP), ("systemctl", SYSTEMCTL)] {
         let path = cluster_dir.join("scripts").join(name);

@@ -33,11 +33,17 @@ const SESSIONS: usize = 8;
 
 /// The maximum time that a write may take to return a result, including all retries.
 pub const WRITE_TIMEOUT: Duration = Duration::from_secs(120);
-/// Node configuration that makes failure detection, repair, scrubbing and rebalancing act within
+/// Configuration that makes failure detection, repair, scrubbing and rebalancing act within
 /// seconds instead of minutes.
-pub const FAST_HEALING_CONFIG: &str = "[healing]\nheartbeat_interval = \"300ms\"\nsuspect_after = \"2s\"\nurgent_repair_after = \
-     \"3s\"\ndown_after = \"4s\"\nrepair_after = \"1s\"\nup_after = \"1s\"\nreconcile_interval = \
-     \"5s\"\nscrub_interval = \"60s\"\nrebalance_threshold_percent = 1\n";
+pub const FAST_HEALING_CONFIG: &str = r#"
+[healing]
+suspect_after = "2s"
+down_after = "4s"
+repair_after = "1s"
+reconcile_interval = "5s"
+scrub_interval = "60s"
+rebalance_threshold_percent = 1
+"#;
 
 /// Returns a duration of `seconds`, or ten times as much in a full run.
 pub fn load_duration(seconds: u64) -> Duration {
@@ -58,7 +64,7 @@ pub struct Scenario {
 
 impl Scenario {
     /// Starts a cluster and a workload, and waits until the workload has written some data.
-    /// `node_config` is appended to the configuration of each node. If it is not empty, the
+    /// `node_config` is applied to the cluster configuration. If it is not empty, the
     /// capacity of each volume is also set to 512 MiB.
     pub fn start_with_load(
         tmp_dir: &str,
@@ -68,9 +74,9 @@ impl Scenario {
         load_config: LoadConfig,
     ) -> anyhow::Result<Self> {
         let mut cluster = TestCluster::prepare(tmp_dir, site_count, nodes_per_site)?;
-        cluster.processes.append_config(node_config)?;
+        cluster.processes.add_settings(node_config);
         if !node_config.contains("[packing]") {
-            cluster.processes.append_config(MANUAL_PACKING_CONFIG)?;
+            cluster.processes.add_settings(MANUAL_PACKING_CONFIG);
         }
         if !node_config.is_empty() {
             // With the default capacity, the test data would be too small to affect the utilization

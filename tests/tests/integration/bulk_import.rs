@@ -7,7 +7,7 @@ use pacsvault_testkit::{MANUAL_PACKING_CONFIG, TestCluster, python};
 
 fn start_cluster() -> anyhow::Result<TestCluster> {
     let mut cluster = TestCluster::prepare(env!("CARGO_TARGET_TMPDIR"), 3, 1)?;
-    cluster.processes.append_config(MANUAL_PACKING_CONFIG)?;
+    cluster.processes.add_settings(MANUAL_PACKING_CONFIG);
     cluster.processes.start(|_| true)?;
     cluster.initialize()?;
     Ok(cluster)

@@ -190,7 +190,7 @@ fn run(cluster: &TestCluster, mut command: Command, text: &str) -> anyhow::Resul
 #[test]
 fn nodes_without_keyring_never_see_plaintext() -> anyhow::Result<()> {
     let mut cluster = TestCluster::prepare(TMP, 3, 2)?;
-    cluster.processes.append_config(FAST_HEALING_CONFIG)?;
+    cluster.processes.add_settings(FAST_HEALING_CONFIG);
     // Small volumes have small segments, which are searched including their unused space.
     cluster.processes.set_volume_capacity("512MiB")?;
     withhold_keyring(&cluster)?;

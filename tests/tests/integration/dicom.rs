@@ -11,11 +11,10 @@ use std::{
 };
 
 use anyhow::{Context, ensure};
-use pacsvault_harness::{Cluster, Gateway, free_ports, output, peer_config};
+use pacsvault_harness::{ALLOW_UNLISTED, Cluster, Gateway, free_ports, output, peer_config};
 use pacsvault_testkit::{TestCluster, WAIT_TIMEOUT, assertions::ensure_contains, python};
 
 const TMP: &str = env!("CARGO_TARGET_TMPDIR");
-const ALLOW_ALL: &str = "default_allow = [\"store\", \"query\", \"retrieve\"]";
 /// The size of a study whose transfer must last long enough to be interrupted.
 const LONG_STUDY_SLICES: usize = 40;
 /// Includes the multi-frame instance.
@@ -37,19 +36,17 @@ fn dicom_services_stay_correct_after_site_loss_and_gateway_crash() -> anyhow::Re
         let peer_port = reserve_port()?;
         let tls_port = reserve_port()?;
         let certificate = "cert = \"../pki/node-a1.pem\"\nkey = \"../pki/node-a1.key\"";
-        let extra_config = format!(
-            "[web.tls]\n{certificate}\n[dicom.tls]\n{certificate}\nclient_ca = \
-             \"../pki/ca.pem\"\n{}{}{}",
+        let host_config = format!(
+            "listen_tls = '127.0.0.1:{tls_port}'\n[web.tls]\n{certificate}\n\
+             [dicom.tls]\n{certificate}\nclient_ca = '../pki/ca.pem'"
+        );
+        let settings = format!(
+            "{ALLOW_UNLISTED}{}{}{}",
             destination_config("PEER", peer_port),
             peer_config("TESTER", ""),
             peer_config("SECURE", "require_tls = true"),
         );
-        let mut gateway = Gateway::start(
-            &cluster.processes,
-            "gateway",
-            &format!("{ALLOW_ALL}\nlisten_tls = \"127.0.0.1:{tls_port}\""),
-            &extra_config,
-        )?;
+        let mut gateway = Gateway::start(&cluster.processes, "gateway", &host_config, &settings)?;
         let endpoints = [
             gateway.dicom_port.to_string(),
             tls_port.to_string(),
@@ -67,13 +64,9 @@ fn dicom_services_stay_correct_after_site_loss_and_gateway_crash() -> anyhow::Re
                     .arg(&pki),
             )
         };
-        // Add a peer by reloading the configuration.
+        // Add a peer while the gateway is running.
         let lenient_peer = peer_config("LENIENT", "storage_commitment = \"allow-degraded\"");
-        fs::write(
-            &gateway.config_path,
-            fs::read_to_string(&gateway.config_path)? + &lenient_peer,
-        )?;
-        gateway.signal("HUP")?;
+        cluster.processes.configure(&lenient_peer)?;
         run_case("healthy_cluster")?;
         cluster.processes.kill(|node| node.site == "c")?;
         run_case("site_offline")?;
@@ -96,7 +89,12 @@ fn every_sample_round_trips_through_every_protocol() -> anyhow::Result<()> {
         let port = reserve_port()?;
         // Storage commitment with full redundancy needs more nodes, and is tested with Orthanc.
         let peer = destination_config("PEER", port) + "storage_commitment = \"allow-degraded\"\n";
-        let gateway = Gateway::start(&cluster.processes, "gateway", ALLOW_ALL, &peer)?;
+        let gateway = Gateway::start(
+            &cluster.processes,
+            "gateway",
+            "",
+            &format!("{ALLOW_UNLISTED}{peer}"),
+        )?;
         // Several samples share their UIDs, so the sender must be able to replace instances.
         output(
             cluster
@@ -216,11 +214,11 @@ fn send_with_retries(gateway: &Gateway, dir: &Path) -> anyhow::Result<()> {
 fn acknowledged_instances_survive_gateway_and_site_failure() -> anyhow::Result<()> {
     TestCluster::start(TMP, 3, 2)?.run(|cluster| {
         let port = reserve_port()?;
-        let mut first_gateway = Gateway::start(&cluster.processes, "first", ALLOW_ALL, "")?;
+        let mut first_gateway = Gateway::start(&cluster.processes, "first", "", ALLOW_UNLISTED)?;
         let second_gateway = Gateway::start(
             &cluster.processes,
             "second",
-            ALLOW_ALL,
+            "",
             &destination_config("MOVESCU", port),
         )?;
         output(&mut dcmtk("echoscu", &second_gateway, &[]))?;
@@ -342,7 +340,7 @@ fn retrieve_with_dcmtk(gateway: &Gateway, dir: &Path, uid: &str, port: u16) -> a
 #[test]
 fn patient_correction_is_immediate_and_reversible() -> anyhow::Result<()> {
     TestCluster::start(TMP, 3, 1)?.run(|cluster| {
-        let gateway = Gateway::start(&cluster.processes, "gateway", ALLOW_ALL, "")?;
+        let gateway = Gateway::start(&cluster.processes, "gateway", "", ALLOW_UNLISTED)?;
         let run = |arguments: &[&str]| output(cluster.processes.client().args(arguments));
         let (first_dir, first_uid) = generate_study(&cluster.processes, 1, 2)?;
         let (second_dir, second_uid) = generate_study(&cluster.processes, 2, 2)?;

@@ -16,7 +16,7 @@ fn run_cases(cases: &[&str]) -> anyhow::Result<()> {
         let mut gateway = Gateway::start(cluster, "gateway", "", &peer)?;
         gateway.kill()?;
         let config = fs::read_to_string(&gateway.config_path)?;
-        let config = format!("memory_limit_mib = 1024\n{config}");
+        let config = format!("memory_limit = '1GiB'\n{config}");
         fs::write(&gateway.config_path, config)?;
         gateway.spawn()?;
         cluster.wait_until(WAIT_TIMEOUT, "the gateway to be ready", || {

@@ -12,7 +12,7 @@ fn every_output_path_follows_the_outgoing_view() -> anyhow::Result<()> {
     let python = python()?;
     TestCluster::start(env!("CARGO_TARGET_TMPDIR"), 3, 1)?.run(|cluster| {
         let processes = &cluster.processes;
-        let gateway = Gateway::start(processes, "gateway", "default_issuer = \"NORTH\"", "")?;
+        let gateway = Gateway::start(processes, "gateway", "", "tenants.main.issuer = 'NORTH'")?;
         let mut command = Command::new(&python);
         command
             .arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/tools/dicom_export.py"))

@@ -2,7 +2,7 @@
 
 use std::{path::Path, process::Command};
 
-use pacsvault_harness::{Gateway, output};
+use pacsvault_harness::{ALLOW_UNLISTED, Gateway, output};
 use pacsvault_testkit::{TestCluster, python};
 
 #[test]
@@ -11,7 +11,8 @@ fn feed_consumer_misses_no_event_when_servers_fail() -> anyhow::Result<()> {
     TestCluster::start(env!("CARGO_TARGET_TMPDIR"), 3, 2)?.run(|cluster| {
         let processes = &cluster.processes;
         // The script starts the gateway, because it also restarts it.
-        Gateway::prepare(processes, "gateway", "", "default_allow = [\"store\"]")?;
+        Gateway::prepare(processes, "gateway", "", "")?;
+        processes.configure(ALLOW_UNLISTED)?;
         let mut script = Command::new(python);
         script
             .arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/tools/dicom_feed.py"))

@@ -10,24 +10,16 @@ use serde_json::json;
 
 const TMP: &str = env!("CARGO_TARGET_TMPDIR");
 
-/// The peers that both gateways have.
 const DICOM_PEERS: &str = r#"
-    [[peers]]
-    ae_title = "PACS"
+    [peers.PACS]
     source_addresses = ["127.0.0.1"]
     allow = ["store", "commit", "query", "retrieve", "reject"]
     storage_commitment = "allow-degraded"
 
-    [[peers]]
-    ae_title = "UNGRANTED"
-    source_addresses = ["127.0.0.1"]
-    allow = ["store", "reject"]
-
-    [[peers]]
-    ae_title = "NORTH_CT"
+    [peers.NORTH_CT]
     source_addresses = ["127.0.0.1"]
     allow = ["store"]
-    default_issuer = "NORTH"
+    issuer = "NORTH"
 "#;
 
 fn admin(cluster: &Cluster, arguments: &str) -> anyhow::Result<String> {
@@ -45,15 +37,8 @@ fn client_fingerprint(cluster: &Cluster) -> anyhow::Result<String> {
     Ok(fingerprint.to_owned())
 }
 
-/// Starts two gateways and runs the cases of the script. Returns the gateway that has the HL7
-/// listeners.
+/// Starts a gateway, runs the cases of the script, and returns the gateway.
 fn run_cases(cluster: &Cluster, cases: &[&str]) -> anyhow::Result<Gateway> {
-    for subject in ["ae/PACS", "ae/NORTH_CT", "ae/HIS", "ae/REGISTRY"] {
-        admin(
-            cluster,
-            &format!("access grant {subject} reader writer reconciler"),
-        )?;
-    }
     let ports = free_ports(3)?;
     let hl7_port = ports[0];
     let hl7_tls_port = ports[1];
@@ -67,45 +52,39 @@ fn run_cases(cluster: &Cluster, cases: &[&str]) -> anyhow::Result<Gateway> {
         tls.cert = "../pki/node-a1.pem"
         tls.key = "../pki/node-a1.key"
         tls.client_ca = "../pki/ca.pem"
-
+        "#
+    );
+    let settings = format!(
+        r#"
+        tenants.main.issuer = "MAIN"
         {DICOM_PEERS}
 
-        [[peers]]
-        ae_title = "VIEWER"
+        [peers.VIEWER]
         address = "127.0.0.1:{destination_port}"
         allow = []
 
-        [[peers]]
-        ae_title = "HIS"
+        [peers.HIS]
         hl7_application = "HIS"
         source_addresses = ["127.0.0.1"]
         allow = ["update", "merge"]
 
-        [[peers]]
-        ae_title = "LAB"
+        [peers.LAB]
         hl7_application = "LAB"
         source_addresses = ["127.0.0.1"]
         allow = ["update"]
 
-        [[peers]]
-        ae_title = "REGISTRY"
+        [peers.REGISTRY]
         hl7_application = "REGISTRY"
         hl7_charset = "8859/1"
         certificate_sha256 = ["{fingerprint}"]
         allow = ["update"]
-        default_issuer = "NORTH"
+        issuer = "NORTH"
         "#
     );
-    let gateway = Gateway::start(cluster, "gateway", "default_issuer = \"MAIN\"", &tables)?;
-    let exposing = Gateway::start(
-        cluster,
-        "exposing",
-        "expose_quality_rejections = true",
-        DICOM_PEERS,
-    )?;
+    let gateway = Gateway::start(cluster, "gateway", &tables, &settings)?;
     let endpoints = json!({
         "dicom": gateway.dicom_port,
-        "exposing_dicom": exposing.dicom_port,
+        "cli": cluster.bin_dir.join("pacsvault"),
         "web": gateway.web_url,
         "ops": gateway.ops,
         "hl7": hl7_port,
@@ -160,7 +139,7 @@ fn hl7_messages_change_patients_only_if_valid_and_authorized() -> anyhow::Result
             ],
         )?;
         let log = fs::read_to_string(&gateway.log_path)?;
-        ensure_contains(&log, &["HL7 message rejected"])?;
+        ensure_contains(&log, &["HL7 message failed"])?;
         ensure!(!log.contains("Secret"), "the log contains patient data");
         cluster.wait_until(WAIT_TIMEOUT, "the messages to be audited", || {
             let records = admin(cluster, "audit show --json")?;

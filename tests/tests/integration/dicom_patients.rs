@@ -3,7 +3,7 @@
 
 use std::{path::Path, process::Command};
 
-use pacsvault_harness::{Gateway, output};
+use pacsvault_harness::{ALLOW_UNLISTED, Gateway, output};
 use pacsvault_testkit::{TestCluster, python};
 
 /// Starts a cluster and a gateway, and runs the cases of the script in the cluster's directory.
@@ -11,8 +11,7 @@ fn run_cases(cases: &[&str]) -> anyhow::Result<()> {
     let python = &python()?;
     TestCluster::start(env!("CARGO_TARGET_TMPDIR"), 3, 1)?.run(|cluster| {
         let processes = &cluster.processes;
-        let permissions = "default_allow = [\"store\", \"query\", \"retrieve\"]";
-        let gateway = Gateway::start(processes, "gateway", permissions, "")?;
+        let gateway = Gateway::start(processes, "gateway", "", ALLOW_UNLISTED)?;
         let mut script = Command::new(python);
         script
             .current_dir(&processes.dir)

@@ -3,19 +3,14 @@
 
 use std::{fs, path::Path, process::Command};
 
-use pacsvault_harness::{Gateway, output};
+use pacsvault_harness::{ALLOW_UNLISTED, Gateway, output};
 use pacsvault_testkit::{TestCluster, python};
 
 #[test]
 fn query_keys_are_matched_or_reported_as_unsupported() -> anyhow::Result<()> {
     let python = &python()?;
     TestCluster::start(env!("CARGO_TARGET_TMPDIR"), 3, 1)?.run(|cluster| {
-        let gateway = Gateway::start(
-            &cluster.processes,
-            "gateway",
-            "default_allow = [\"store\", \"query\"]",
-            "",
-        )?;
+        let gateway = Gateway::start(&cluster.processes, "gateway", "", ALLOW_UNLISTED)?;
         let binary = cluster.processes.bin_dir.join("pacsvault-gateway");
         let statement = output(Command::new(binary).arg("--conformance"))?;
         let statement_path = gateway.config_path.with_file_name("conformance.md");

@@ -75,7 +75,7 @@ fn runbook_restores_destroyed_cluster_from_backup() -> anyhow::Result<()> {
     let mut cluster = TestCluster::prepare(TMP, 3, 1)?;
     cluster.processes.add_node("a", None)?;
     // On a slow machine, automatic packing would change the studies between two comparisons.
-    cluster.processes.append_config(MANUAL_PACKING_CONFIG)?;
+    cluster.processes.add_settings(MANUAL_PACKING_CONFIG);
     start_with_simulated_hosts(cluster)?.run(|cluster| {
         let runbook = runbook_blocks("disaster-recovery")?;
         let [

@@ -7,7 +7,7 @@ use std::{
 };
 
 use anyhow::{Context, ensure};
-use pacsvault_harness::{Gateway, free_ports, output};
+use pacsvault_harness::{ALLOW_UNLISTED, Gateway, free_ports, output};
 use pacsvault_model::ids::WallMillis;
 use pacsvault_runtime::wall_now;
 use pacsvault_security::{Authority, Role, pki::CertificateRequest};
@@ -34,12 +34,7 @@ struct TestedGateway {
 impl TestedGateway {
     fn start(cluster: &TestCluster, keyring: &str) -> anyhow::Result<Self> {
         let s3 = format!("[s3]\nlisten = \"127.0.0.1:{}\"", free_ports(1)?[0]);
-        let mut process = Gateway::start(
-            &cluster.processes,
-            "gateway",
-            "default_allow = [\"store\"]",
-            &s3,
-        )?;
+        let mut process = Gateway::start(&cluster.processes, "gateway", &s3, ALLOW_UNLISTED)?;
         process.signal("TERM")?;
         process.wait_for_exit(WAIT_TIMEOUT)?;
         // The last gateway is reported after its shutdown, until one with any name replaces it.
@@ -205,7 +200,7 @@ fn start_with_isolation_period(max_duration: &str) -> anyhow::Result<TestCluster
     let mut cluster = TestCluster::prepare(TMP, 3, 1)?;
     cluster
         .processes
-        .append_config(&format!("[isolation]\nmax_duration = {max_duration}\n"))?;
+        .add_settings(&format!("[isolation]\nmax_duration = {max_duration}\n"));
     cluster.processes.start(|_| true)?;
     cluster.initialize()?;
     Ok(cluster)
@@ -284,16 +279,12 @@ fn gateway_that_cannot_work_is_reported() -> anyhow::Result<()> {
 #[test]
 fn association_opened_during_the_shutdown_delay_finishes() -> anyhow::Result<()> {
     TestCluster::start(TMP, 3, 1)?.run(|cluster| {
-        let mut gateway = Gateway::prepare(
-            &cluster.processes,
-            "gateway",
-            "",
-            "default_allow = [\"store\"]",
-        )?;
+        let mut gateway = Gateway::prepare(&cluster.processes, "gateway", "", "")?;
+        cluster.processes.configure(ALLOW_UNLISTED)?;
         let config = fs::read_to_string(&gateway.config_path)?;
         fs::write(
             &gateway.config_path,
-            format!("shutdown_delay_s = 8\nshutdown_timeout_s = 600\n{config}"),
+            format!("shutdown_delay = '8s'\nshutdown_timeout = '10m'\n{config}"),
         )?;
         gateway.spawn()?;
         cluster.wait_until(WAIT_TIMEOUT, "the gateway to start", || {

@@ -196,10 +196,7 @@ fn corruption_within_parity_limit_is_repaired() -> anyhow::Result<()> {
     // If repair moved the shards away while their nodes are stopped, only unreferenced copies would
     // be corrupt, and the scrub does not count those.
     let node_config = FAST_HEALING_CONFIG
-        .replace(
-            r#"urgent_repair_after = "3s""#,
-            r#"urgent_repair_after = "5min""#,
-        )
+        .replace(r#"suspect_after = "2s""#, r#"suspect_after = "5min""#)
         .replace(r#"down_after = "4s""#, r#"down_after = "5min""#);
     start_scenario_with(&node_config, LoadConfig::unpaced())?.run(|scenario| {
         scenario.load().run_for(load_duration(3));

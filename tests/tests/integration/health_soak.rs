@@ -9,7 +9,7 @@ use std::{
 };
 
 use anyhow::{Context, anyhow, ensure};
-use pacsvault_harness::{Gateway, output};
+use pacsvault_harness::{ALLOW_UNLISTED, Gateway, output};
 use pacsvault_testkit::{
     Load, LoadConfig, TestCluster, WAIT_TIMEOUT, health, history::Recorder, python, test_seed,
 };
@@ -29,8 +29,7 @@ fn heavy_load_raises_no_warning() -> anyhow::Result<()> {
     let mut script = Command::new(python()?);
     script.arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/tools/health_soak.py"));
     TestCluster::start(env!("CARGO_TARGET_TMPDIR"), 3, 2)?.run(|cluster| {
-        let permissions = "default_allow = [\"store\", \"query\", \"retrieve\"]";
-        let gateway = Gateway::start(&cluster.processes, "gateway", permissions, "")?;
+        let gateway = Gateway::start(&cluster.processes, "gateway", "", ALLOW_UNLISTED)?;
         health::wait_for_report(cluster, "a healthy cluster with a gateway", |report| {
             report["status"] == "ok" && report["gateways"][0]["ready"] == true
         })?;

@@ -175,7 +175,7 @@ fn check_export_selection(fixture: &Fixture<'_>) -> Result<()> {
     fixture.expect_failure("media export --all --out again --name whole", "already")?;
     // One of the patient's studies also contains an instance of another patient.
     fixture.expect_failure(
-        "media export --patient P1 --out patient --name patient --due-days 0",
+        "media export --patient P1 --out patient --name patient --due-after 0",
         "another patient",
     )?;
     assert_eq!(

@@ -81,7 +81,7 @@ fn request_stop(
 #[test]
 fn disruption_lease_lets_one_node_stop_at_a_time() -> anyhow::Result<()> {
     let mut cluster = TestCluster::prepare(TMP, 3, 1)?;
-    cluster.processes.append_config(FAST_HEALING_CONFIG)?;
+    cluster.processes.add_settings(FAST_HEALING_CONFIG);
     cluster.processes.start(|_| true)?;
     cluster.initialize()?;
     cluster.run(|cluster| {

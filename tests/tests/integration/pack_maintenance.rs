@@ -124,7 +124,7 @@ fn verify_reads(cluster: &TestCluster) -> anyhow::Result<()> {
 #[test]
 fn packed_study_under_legal_hold_stays_cold_until_it_is_assigned_a_profile() -> anyhow::Result<()> {
     let mut cluster = TestCluster::prepare(TMP, 3, 1)?;
-    cluster.processes.append_config("[gc]\ninterval_s = 1\n")?;
+    cluster.processes.add_settings("[gc]\ninterval = '1s'\n");
     cluster.processes.start(|_| true)?;
     cluster.initialize()?;
     cluster.run(|cluster| {

@@ -10,10 +10,8 @@ use pacsvault_testkit::{MANUAL_PACKING_CONFIG, TestCluster, python};
 fn packing_is_invisible_to_clients() -> anyhow::Result<()> {
     let python = python()?;
     let mut cluster = TestCluster::prepare(env!("CARGO_TARGET_TMPDIR"), 3, 2)?;
-    cluster.processes.append_config(MANUAL_PACKING_CONFIG)?;
-    cluster
-        .processes
-        .append_config("[erasure]\ndelay_s = 1\n")?;
+    cluster.processes.add_settings(MANUAL_PACKING_CONFIG);
+    cluster.processes.add_settings("[erasure]\ndelay = '1s'\n");
     // Small volumes have small segments, which the script searches for shards.
     cluster.processes.set_volume_capacity("1GiB")?;
     cluster.processes.start(|_| true)?;

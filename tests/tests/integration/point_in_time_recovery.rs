@@ -129,7 +129,7 @@ fn restore_undoes_attack_with_valid_credentials() -> anyhow::Result<()> {
     };
     let mut cluster = TestCluster::prepare(env!("CARGO_TARGET_TMPDIR"), 3, 1)?;
     // In a long run, automatic packing would change the write IDs that this test compares.
-    cluster.processes.append_config(MANUAL_PACKING_CONFIG)?;
+    cluster.processes.add_settings(MANUAL_PACKING_CONFIG);
     cluster.processes.start(|_| true)?;
     cluster.initialize()?;
     cluster.run(|cluster| {

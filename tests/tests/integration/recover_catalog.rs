@@ -85,7 +85,7 @@ fn store_new_version(cluster: &TestCluster, dir: &str) -> anyhow::Result<()> {
 #[test]
 fn lost_catalog_is_rebuilt_from_volumes() -> anyhow::Result<()> {
     let mut cluster = TestCluster::prepare(TMP, 3, 1)?;
-    cluster.processes.append_config(MANUAL_PACKING_CONFIG)?;
+    cluster.processes.add_settings(MANUAL_PACKING_CONFIG);
     cluster.processes.start(|_| true)?;
     cluster.initialize()?;
     cluster.run(|cluster| {

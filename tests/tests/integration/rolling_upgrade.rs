@@ -11,7 +11,6 @@
 //! release.
 
 use std::{
-    fs,
     path::{Path, PathBuf},
     sync::Arc,
     time::Duration,
@@ -42,6 +41,7 @@ fn start_previous_release(previous_bin_dir: &Path) -> anyhow::Result<Scenario> {
     }
     cluster.processes.start(|_| true)?;
     cluster.initialize()?;
+    cluster.processes.configure(FAST_HEALING_CONFIG)?;
     Scenario::new(cluster)
 }
 
@@ -94,8 +94,7 @@ fn ensure_no_node_exited(scenario: &mut Scenario) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Makes a node use the new binary at its next start. Also adds the fast healing settings, which
-/// were omitted until now because the old release might not support them.
+/// Makes a node use the new binary at its next start.
 fn switch_to_new_binary(scenario: &mut Scenario, name: &str) -> anyhow::Result<()> {
     let nodes = &mut scenario.cluster.processes.nodes;
     let node = nodes
@@ -103,11 +102,7 @@ fn switch_to_new_binary(scenario: &mut Scenario, name: &str) -> anyhow::Result<(
         .find(|node| node.name == name)
         .context("a node of this cluster")?;
     node.bin_dir = None;
-    let contents = fs::read_to_string(&node.config_path)?;
-    Ok(fs::write(
-        &node.config_path,
-        format!("{contents}\n{FAST_HEALING_CONFIG}"),
-    )?)
+    Ok(())
 }
 
 /// Checks that the cluster version is unchanged.

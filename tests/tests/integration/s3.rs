@@ -3,7 +3,7 @@
 
 use std::{path::Path, process::Command};
 
-use pacsvault_harness::{Gateway, free_ports, output};
+use pacsvault_harness::{ALLOW_UNLISTED, Gateway, free_ports, output};
 use pacsvault_testkit::{TestCluster, python};
 
 const TMP: &str = env!("CARGO_TARGET_TMPDIR");
@@ -30,17 +30,20 @@ fn run_cases(nodes_per_site: usize, cases: &[&str], http2_cases: &[&str]) -> any
     let python = python()?;
     TestCluster::start(TMP, 3, nodes_per_site)?.run(|cluster| {
         let processes = &cluster.processes;
+        processes.configure(&format!(
+            "{ALLOW_UNLISTED}[s3]\nlifecycle_interval = '1s'\ndomains = 's3.test'"
+        ))?;
         let start = |name: &str, extra_config: &str| {
             let s3 = format!(
-                "[s3]\nlisten = \"127.0.0.1:{}\"\nlifecycle_interval_s = 1\n{extra_config}",
+                "[s3]\nlisten = \"127.0.0.1:{}\"\n{extra_config}",
                 free_ports(1)?[0]
             );
-            Gateway::start(processes, name, "default_allow = [\"store\"]", &s3)
+            Gateway::start(processes, name, &s3, "")
         };
         let _gateways = [
-            start("plain", "domains = [\"s3.test\"]\n")?,
+            start("plain", "")?,
             start("secure", TLS)?,
-            start("eager", "keep_alive_delay_ms = 1\n")?,
+            start("eager", "keep_alive_delay = '1ms'\n")?,
         ];
         for (http_version, cases) in [("1", cases), ("2", http2_cases)] {
             if cases.is_empty() {

@@ -109,7 +109,6 @@ fn capacity_report_waits_for_an_election() -> anyhow::Result<()> {
 #[test]
 fn three_single_node_sites_can_be_maintained_safely() -> anyhow::Result<()> {
     let mut cluster = TestCluster::prepare(TMP, 3, 1)?;
-    cluster.processes.append_config(FAST_HEALING_CONFIG)?;
     cluster.processes.start(|_| true)?;
     cluster.run(|cluster| {
         let init = "cluster init --if-not-exists --development-policy --sites 1,1,1";
@@ -117,6 +116,7 @@ fn three_single_node_sites_can_be_maintained_safely() -> anyhow::Result<()> {
         ensure_rejected(cluster, &cheap_init, &["PV-WRITE-OUTAGE", "2+2"])?;
         admin(cluster, init)?;
         cluster.wait_until_ready(WAIT_TIMEOUT)?;
+        cluster.processes.configure(FAST_HEALING_CONFIG)?;
         store(cluster, 0)?;
         stop_node_without_interrupting_writes(cluster)?;
         replace_last_node_of_site(cluster)

@@ -11,13 +11,8 @@ fn run_case(case: &str) -> anyhow::Result<()> {
     TestCluster::start(env!("CARGO_TARGET_TMPDIR"), 3, 1)?.run(|cluster| {
         let processes = &cluster.processes;
         let ports = free_ports(2)?;
-        let config = format!(
-            "[s3]\nlisten = \"127.0.0.1:{}\"\n[[peers]]\nae_title = \"CT\"\naddress = \
-             \"127.0.0.1:{}\"\nsource_addresses = [\"127.0.0.7\"]\nallow = [\"store\", \
-             \"query\"]\n",
-            ports[0], ports[1]
-        );
-        let _gateway = Gateway::start(processes, "gateway", "", &config)?;
+        let s3 = format!("[s3]\nlisten = '127.0.0.1:{}'", ports[0]); let peer = format!("[peers.CT]\naddress = '127.0.0.1:{}'\nsource_addresses = '127.0.0.7'\nallow = 'store,query'", ports[1]);
+        let _gateway = Gateway::start(processes, "gateway", &s3, &peer)?;
         let mut script = Command::new(python);
         script
             .arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/tools/security_audit.py"))

@@ -4,7 +4,7 @@
 use std::{fs, path::Path, process::Command};
 
 use anyhow::{Context, ensure};
-use pacsvault_harness::{Cluster, Gateway, free_ports, output};
+use pacsvault_harness::{ALLOW_UNLISTED, Cluster, Gateway, free_ports, output};
 use pacsvault_testkit::{TestCluster, WAIT_TIMEOUT, assertions::ensure_contains, python};
 use serde_json::Value;
 
@@ -34,35 +34,29 @@ impl<'a> Target<'a> {
         );
         let peers = format!(
             r#"
-            [[peers]]
-            ae_title = "MAIN"
+            [peers.MAIN]
             certificate_name = "main.example.org"
             allow = ["retrieve"]
 
-            [[peers]]
-            ae_title = "CLINIC"
+            [peers.CLINIC]
             certificate_name = "clinic.example.org"
             allow = ["store", "retrieve"]
             tenant = "clinic"
 
-            [[peers]]
-            ae_title = "VIEWER"
+            [peers.VIEWER]
             source_addresses = ["127.0.0.2"]
             allow = ["store", "commit", "retrieve"]
 
-            [[peers]]
-            ae_title = "COMMITTER"
+            [peers.COMMITTER]
             source_addresses = ["127.0.0.1"]
             address = "127.0.0.1:{closed_port}"
             allow = ["commit"]
 
-            [[peers]]
-            ae_title = "IMPOSTOR"
+            [peers.IMPOSTOR]
             source_addresses = ["127.0.0.5"]
             allow = ["store"]
 
-            [[peers]]
-            ae_title = "PROXIED"
+            [peers.PROXIED]
             source_addresses = ["10.1.7.11"]
             allow = ["store"]
             "#
@@ -149,10 +143,7 @@ fn unlisted_ae_title_is_rejected_with_a_remedy(target: &Target<'_>) -> anyhow::R
     target.attack("unlisted_ae_title")?;
     ensure_contains(
         &fs::read_to_string(&target.gateway.log_path)?,
-        &[
-            r#"`ae_title = "STRANGER"`, `source_addresses = ["127.0.0.4"]`, `allow = ["store"]`"#,
-            "`pacsvault access grant ae/STRANGER writer --tenant main`",
-        ],
+        &["`pacsvault peer add 'STRANGER' --source-addresses 127.0.0.4 --allow store`"],
     )?;
     let description = "the rejection to be audited";
     target.cluster.wait_until(WAIT_TIMEOUT, description, || {
@@ -171,11 +162,7 @@ fn peer_is_limited_to_its_addresses_and_operations(target: &Target<'_>) -> anyho
 /// A modality presents its own valid certificate together with the AE title of a peer in another
 /// tenant, and retrieves that tenant's images.
 fn certificate_cannot_use_the_ae_title_of_another_peer(target: &Target<'_>) -> anyhow::Result<()> {
-    for subject in ["gateway/demo", "ae/CLINIC"] {
-        target.admin(&format!(
-            "access grant {subject} reader writer --tenant clinic"
-        ))?;
-    }
+    target.admin("access grant gateway/demo reader writer --tenant clinic")?;
     target.attack("certificate_of_another_peer")
 }
 
@@ -248,10 +235,9 @@ fn column<'a>(list: &'a Value, field: &str) -> Vec<&'a str> {
 /// A cluster lets every AE title read and write, and its operators receive no warning.
 #[test]
 fn security_check_reports_weak_settings_until_they_are_corrected() -> anyhow::Result<()> {
-    const ANY_SENDER: &str = "default_allow = [\"store\"]";
     TestCluster::start(TMP, 3, 1)?.run(|cluster| {
         let cluster = &cluster.processes;
-        let gateway = Gateway::start(cluster, "gateway", ANY_SENDER, "")?;
+        let _gateway = Gateway::start(cluster, "gateway", "", ALLOW_UNLISTED)?;
         let wait_for_gateway = |is_weak: bool| {
             cluster.wait_until(WAIT_TIMEOUT, "the gateway's report", || {
                 let (_, report) = security_check(cluster, &[])?;
@@ -266,9 +252,11 @@ fn security_check_reports_weak_settings_until_they_are_corrected() -> anyhow::Re
         let revoke = "pacsvault access revoke 'ae/*' reader writer --tenant main";
         ensure_contains(&report.to_string(), &[revoke, "ca-key-on-server"])?;
 
-        let config = fs::read_to_string(&gateway.config_path)?;
-        fs::write(&gateway.config_path, config.replace(ANY_SENDER, ""))?;
-        gateway.signal("HUP")?;
+        output(
+            cluster
+                .admin()
+                .args(["config", "unset", "dicom.default_allow"]),
+        )?;
         wait_for_gateway(false)?;
         let arguments = ["access", "revoke", "ae/*", "reader", "writer"];
         output(cluster.admin().args(arguments))?;

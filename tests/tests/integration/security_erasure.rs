@@ -140,9 +140,7 @@ fn pending_locations(status: &Value) -> Vec<String> {
 fn erasure_removes_shards_and_keys_from_raw_files() -> anyhow::Result<()> {
     let mut cluster = TestCluster::prepare(TMP, 3, 1)?;
     cluster.processes.set_volume_capacity("256MiB")?;
-    cluster
-        .processes
-        .append_config("[erasure]\ndelay_s = 1\n")?;
+    cluster.processes.add_settings("[erasure]\ndelay = '1s'\n");
     cluster.processes.start(|_| true)?;
     cluster.initialize()?;
     cluster.run(|cluster| {

@@ -15,7 +15,7 @@ fn start_gateway(
 ) -> anyhow::Result<Gateway> {
     let port = free_ports(1)?[0];
     let s3 = format!("[s3]\nlisten = \"127.0.0.1:{port}\"\n{s3_keys}\n");
-    let mut gateway = Gateway::start(cluster, name, "", &s3)?;
+    let mut gateway = Gateway::start(cluster, name, &s3, "")?;
     gateway.kill()?;
     let config = fs::read_to_string(&gateway.config_path)?;
     let config = config.replace("allow_anonymous = true", web_keys);
@@ -29,8 +29,7 @@ fn start_gateway(
 }
 
 /// Runs `cases` in order against two gateways. The first has the default settings, and `keys` in its
-/// `[web]` and `[s3]` tables. The second has a shared token, trusts a proxy at 127.0.0.2 and accepts
-/// Signature Version 2.
+/// `[web]` and `[s3]` tables. The second has a shared token and trusts a proxy at 127.0.0.2.
 fn run_cases(cases: &[&str], keys: &str) -> anyhow::Result<()> {
     let python = python()?;
     TestCluster::start(env!("CARGO_TARGET_TMPDIR"), 3, 1)?.run(|cluster| {
@@ -38,9 +37,8 @@ fn run_cases(cases: &[&str], keys: &str) -> anyhow::Result<()> {
         fs::write(processes.dir.join("token"), "0123456789abcdef".repeat(2))?;
         let proxies = "trusted_proxies = [\"127.0.0.2\"]";
         let web_keys = format!("token_file = \"../token\"\n{proxies}");
-        let s3_keys = format!("allow_signature_v2 = true\n{proxies}");
         let _default = start_gateway(processes, "default", keys, keys)?;
-        let _configured = start_gateway(processes, "configured", &web_keys, &s3_keys)?;
+        let _configured = start_gateway(processes, "configured", &web_keys, proxies)?;
         let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/tools/security_http.py");
         let mut command = Command::new(python);
         command.arg(script).arg(cases.join(","));

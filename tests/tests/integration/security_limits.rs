@@ -17,11 +17,11 @@ fn run_case(case: &str) -> anyhow::Result<()> {
         let cluster = &cluster.processes;
         let s3_port = free_ports(1)?[0];
         let peers = ["CT1", "HOSTILE1", "HOSTILE2", "HOSTILE3"].map(|title| peer_config(title, ""));
-        let tables = format!("{}[s3]\nlisten = \"127.0.0.1:{s3_port}\"\n", peers.concat());
-        let mut gateway = Gateway::start(cluster, "gateway", "", &tables)?;
+        let s3 = format!("[s3]\nlisten = \"127.0.0.1:{s3_port}\"\n");
+        let mut gateway = Gateway::start(cluster, "gateway", &s3, &peers.concat())?;
         gateway.kill()?;
         let config = fs::read_to_string(&gateway.config_path)?;
-        let config = format!("memory_limit_mib = 1024\n{config}");
+        let config = format!("memory_limit = '1GiB'\n{config}");
         fs::write(&gateway.config_path, config)?;
         gateway.spawn()?;
         cluster.wait_until(WAIT_TIMEOUT, "the gateway to be ready", || {

@@ -167,7 +167,7 @@ fn configuration_error_is_reported_with_its_location() -> anyhow::Result<()> {
             cluster,
             "16GiB",
             "16 bananas",
-            &["volumes.capacity", "bananas", "GiB"],
+            &["capacity = ", "bananas", "TiB", "line 16"],
         )?;
         expect_config_error(
             cluster,
@@ -185,7 +185,7 @@ fn configuration_error_is_reported_with_its_location() -> anyhow::Result<()> {
 }
 
 #[test]
-fn foreign_or_missing_disk_is_rejected_without_modification() -> anyhow::Result<()> {
+fn foreign_disk_is_rejected_without_modification() -> anyhow::Result<()> {
     TestCluster::prepare(TMP, 2, 1)?.run(|cluster| {
         cluster.processes.start(|_| true)?;
         cluster.initialize()?;
@@ -205,20 +205,8 @@ fn foreign_or_missing_disk_is_rejected_without_modification() -> anyhow::Result<
             )
         };
 
-        // The disk is not mounted, so the volume path is an empty directory.
-        fs::rename(&volume_dir, &moved_dir)?;
-        fs::create_dir(&volume_dir)?;
-        ensure_contains(
-            &startup_error(cluster)?,
-            &["is missing from this path", "mount its disk"],
-        )?;
-        anyhow::ensure!(
-            fs::read_dir(&volume_dir)?.next().is_none(),
-            "the empty mount point was written to"
-        );
-        fs::remove_dir(&volume_dir)?;
-
         // The disk of another node of the same cluster.
+        fs::rename(&volume_dir, &moved_dir)?;
         fs::rename(node_dirs[1].join("volume"), &volume_dir)?;
         ensure_contains(
             &startup_error(cluster)?,

@@ -36,7 +36,7 @@ def cli(line):
 def shorten_stability_delay():
     command = [BIN_DIR / "pacsvault", "--config", "admin.toml", "policy", "show"]
     policy = subprocess.check_output(command, cwd=CLUSTER_DIR, text=True)
-    (CLUSTER_DIR / "policy.toml").write_text(f'{policy}\n[[tenants]]\nname = "main"\nstudy_stable_after_s = 1\n')
+    (CLUSTER_DIR / "policy.toml").write_text(f'{policy}\n[[tenants]]\nname = "main"\nstudy_stable_after = "1s"\n')
     cli("policy apply policy.toml --yes")
 
 

@@ -70,9 +70,8 @@ def start_gateway():
 [web]
 listen = "127.0.0.1:{SPARE_PORT}"
 token_file = "token"
-[web.patient_id_systems]
-"{NORTH}" = "NORTH"
 """)
+    run_cli(f"config set web.patient_id_systems {NORTH}=NORTH")
     log = CLEANUP.enter_context(open("gateway/health-record.log", "w"))
     start([f"{BIN_DIR}/pacsvault-gateway", "--config", "gateway/health-record.toml"], stdout=log, stderr=log)
 

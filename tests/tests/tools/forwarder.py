@@ -251,7 +251,7 @@ def files_contain_no_patient_names():
 
 # The forwarder must work without the roles that the development policy grants to all gateways.
 policy = cli("policy show").replace("gateway/*", "gateway/demo")
-Path("policy.toml").write_text(policy + '\n[[tenants]]\nname = "main"\nstudy_stable_after_s = 1\n')
+Path("policy.toml").write_text(policy + '\n[[tenants]]\nname = "main"\nstudy_stable_after = "1s"\n')
 cli("policy apply policy.toml --yes")
 cli("pki issue pki --role gateway forwarder")
 cli("access grant gateway/forwarder reader")

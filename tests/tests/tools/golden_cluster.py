@@ -74,10 +74,6 @@ capacity = "256MiB"
 
 [site_cache]
 size = "64MiB"
-
-[packing]
-idle_after = "1d"
-max_wait = "1d"
 """
 
 GATEWAY_CONFIG = """\
@@ -87,13 +83,6 @@ site = "a"
 
 [dicom]
 listen = "{dicom}"
-ae_title = "PACSVAULT"
-
-[[peers]]
-ae_title = "CT1"
-source_addresses = ["127.0.0.1"]
-allow = ["store"]
-store_and_forward = true
 
 [web]
 listen = "{web}"
@@ -298,6 +287,8 @@ def write_exports(cluster):
 def write_archive(cluster, archive):
     write_configuration(cluster)
     cluster.initialize()
+    cluster.run("config set packing.idle_after=1d packing.max_wait=1d")
+    cluster.run("peer add CT1 --source-addresses 127.0.0.1 --allow store --store-and-forward")
     cluster.run("health --wait")
     Path("access-key.json").write_text(cluster.run("access-key create golden --json"))
     cluster.start("gateway")
@@ -373,6 +364,7 @@ def check_contents(cluster):
     cluster.wait_until("a search finds the study", lambda: UNPACKED in cluster.run(search, check=False))
     assert "golden-hold" in cluster.run(f"explain {PACKED}")
     assert "golden-rule" in cluster.run("retention list")
+    assert "true" in cluster.run("config get peers.CT1.store_and_forward")
     with cluster.s3() as s3:
         for key, content in S3_OBJECTS.items():
             response = s3.get_object(Bucket="golden", Key=key)

@@ -54,7 +54,8 @@ GATEWAY = read_toml("gateway/gateway.toml")
 NODES = [read_toml(path) for path in sorted(Path().glob("*/node.toml"))]
 WEB = "http://" + GATEWAY["web"]["listen"]
 CONSOLE = "http://" + NODES[1]["ops_listen"]
-SPARE_PORT = int(GATEWAY["peers"][0]["address"].split(":")[1])
+PEERS = [peer for path in Path().glob("settings-*.toml") for peer in read_toml(path).get("peers", {}).values()]
+SPARE_PORT = int(PEERS[0]["address"].split(":")[1])
 SOP_CLASS = uid.SecondaryCaptureImageStorage
 FIND, GET, MOVE = (
     getattr(sop_class, "StudyRootQueryRetrieveInformationModel" + entry) for entry in ["Find", "Get", "Move"]
@@ -683,7 +684,7 @@ def audit():
 
     # Isolate the first node. It serves reads that are already in the audit log until its state is too stale, and
     # rejects all other reads.
-    add_to_policy("", top="max_staleness_s = 25\n")
+    add_to_policy("", top="max_staleness = '25s'\n")
     serves = lambda study: not isinstance(call("Catalog/Lookup", {"key": object_key(study)}, node=0), str)
     assert serves("1.1") and call("Governance/GetOverview", {"tenant": "main"}, node=0).policy.max_staleness_s == 25
     for pid in map(int, PIDS[1:]):

@@ -226,11 +226,10 @@ class Scenario:
         port = testbed.request("free_port")
         # With allow-degraded, missing redundancy cannot hide a premature commitment.
         settings = f'address = "127.0.0.1:{port}"\nstore_and_forward = true\nstorage_commitment = "allow-degraded"'
-        testbed.append_config(map(gateway_of, SITES), peer_config(MODALITY, settings) + peer_config(STRICT))
         queue = f'[forward_queue]\nmax_size = "{QUEUE_BYTES >> 20}MiB"\n'
-        testbed.append_config(nodes_of(*SITES), MANUAL_PACKING + SITE_CACHE + queue)
+        testbed.append_config(nodes_of(*SITES), SITE_CACHE + queue)
         testbed.set_network(ROUND_TRIP_MS)
-        testbed.start_cluster()
+        testbed.start_cluster(MANUAL_PACKING + peer_config(MODALITY, settings) + peer_config(STRICT))
         self.site = testbed.leader()[0]
         remote_site = next(site for site in SITES if site != self.site)
         self.local = Gateway(testbed, self.site)

@@ -22,19 +22,16 @@ FIRST_STUDY_NUMBER = 314159265358979
 CLIENT_CONFIGS = ["client.toml", "pacsvault.toml"]
 NODE_SETTINGS = """
 [healing]
-heartbeat_interval = "300ms"
 suspect_after = "3s"
-urgent_repair_after = "5s"
 down_after = "6s"
 repair_after = "1s"
-up_after = "1s"
 reconcile_interval = "2s"
 
 [gc]
-interval_s = 2
+interval = "2s"
 
 [erasure]
-delay_s = 1
+delay = "1s"
 """
 OBJECT_STORE_SETTINGS = """
 check_interval = "1s"

@@ -173,6 +173,8 @@ class Cluster:
             "cluster init --sites 1,1 --witness --profile-spec 'standard=1+1:1 site' --allow-write-outage "
             "--development-policy --if-not-exists"
         )
+        (self.directory / "cluster.toml").write_text(MANUAL_PACKING + self.node_settings)
+        self.cli("config apply cluster.toml")
         self.wait_until_up()
         for grant in ["gateway/demo reader", "gateway/demo writer", "web/* reader"]:
             self.cli(f"access grant {grant} --tenant {TENANT}")
@@ -218,7 +220,7 @@ class Cluster:
         endpoints = [self.addresses[node] for node in DISK_NODES]
         addresses = {"address": self.addresses[name], "ops_address": self.addresses[f"{name}-ops"]}
         text = NODE_CONFIG.format(name=name, site=site, roles=roles, ca=ca, endpoints=endpoints, **addresses)
-        (home / "node.toml").write_text(text + storage + MANUAL_PACKING + self.node_settings)
+        (home / "node.toml").write_text(text + storage)
 
     def add_node(self, name, site, roles):
         """Starts another node and waits until it is up. An object store node gets a new bucket with the node's name."""

@@ -264,7 +264,7 @@ def measure_reads(benchmark):
     print_heading(f"Reading one slice of {studies[0].size_bytes / studies[0].count / 1000:.0f} kB")
     with benchmark.cluster() as cluster:
         # Repair must not rebuild the shards of the failed site during the measurement.
-        cluster.reconfigure(lambda config: config.replace('repair_after = "15s"', 'repair_after = "5min"'))
+        cluster.run("config", "unset", "healing.repair_after")
         for study in studies:
             cluster.store(study)
         cluster.pack(studies[1].uid)
@@ -350,15 +350,15 @@ def measure_ingest(benchmark):
     duration_s = benchmark.scale(8, 2)
     print_heading("C-STORE, instances per second", "Paused", "Packing")
     cases = [
-        ("One association", 1, ""),
-        ("Four associations", 4, ""),
+        ("One association", 1, 5),
+        ("Four associations", 4, 5),
         # If the load never lets up, packing raises its duty cycle to this value over some hours.
-        ("Four associations, catching up", 4, "busy_duty_percent = 12"),
+        ("Four associations, catching up", 4, 12),
     ]
-    for name, associations, setting in cases:
-        section = f'[packing]\nidle_after = "1s"\n{setting}\n'
+    for name, associations, duty_percent in cases:
         with benchmark.cluster() as cluster:
-            cluster.reconfigure(lambda config: config.replace('"4GiB"', '"16GiB"') + section)
+            cluster.reconfigure(lambda config: config.replace('"4GiB"', '"16GiB"'))
+            cluster.run("config", "set", "packing.idle_after=1s", f"packing.busy_duty_percent={duty_percent}")
             with modalities(cluster, study, associations):
                 wait_until("a backlog", lambda: cluster.report("pack", "status")["backlog_instances"] >= 200, 1)
                 # Averaging two baselines cancels out a steady drift in the speed of the machine.

@@ -23,8 +23,7 @@ def run(testbed):
     def queue_of(node):
         return testbed.config_paths[node].parent / testbed.config(node)["data_dir"] / "queue"
 
-    testbed.append_config(map(gateway_of, SITES), peer_config(MODALITY, "store_and_forward = true"))
-    testbed.start_cluster()
+    testbed.start_cluster(peer_config(MODALITY, "store_and_forward = true"))
     testbed.set_network(0, isolated_site="c")
     for node in nodes_of("c"):
         wait_until(f"the removal of {node}", lambda node=node: is_removed(node), interval_s=1)

@@ -641,7 +641,7 @@ def expire_early(bucket):
     }
     bucket.put_bucket_lifecycle_configuration(LifecycleConfiguration={"Rules": [rule]})
     table = re.search(r"\[cluster\]\n.*?(?=\n\[)", Path("plain/gateway.toml").read_text(), re.S)[0]
-    Path("plain/ahead.toml").write_text(table + '\n[s3]\nlisten = "127.0.0.1:0"\nlifecycle_interval_s = 1\n')
+    Path("plain/ahead.toml").write_text(table + '\n[s3]\nlisten = "127.0.0.1:0"\n')
     clock = {"LD_PRELOAD": LIBFAKETIME, "FAKETIME": "+4d", "FAKETIME_DONT_FAKE_MONOTONIC": "1"}
     with background_process("pacsvault-gateway", "--config", "plain/ahead.toml", env=clock):
         version_count = len(bucket.list_object_versions()["Versions"])

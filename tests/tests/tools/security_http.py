@@ -92,10 +92,11 @@ def s3_signatures():
     v4.create_bucket(Bucket="held", ObjectLockEnabledForBucket=True)
     v4.put_object(Bucket="held", Key="a", Body=b"original", ObjectLockLegalHoldStatus="ON")
 
-    # Signature Version 2 works only where it is enabled.
+    # Signature Version 2 works only if it is enabled.
+    expect(send(default, f"GET {presign(v2, 'get_object')} HTTP/1.1"), 400, "allow_signature_v2")
+    run_cli("config set s3.allow_signature_v2 true")
     expect(send(legacy, f"GET {presign(v2, 'get_object')} HTTP/1.1"), 200, "original")
     assert v2.get_object(Bucket="held", Key="a")["Body"].read() == b"original"
-    expect(send(default, f"GET {presign(v2, 'get_object')} HTTP/1.1"), 400, "allow_signature_v2")
 
     # The signature of an expired URL is moved to a second Authorization header, with its expiry as the date.
     release = b"<LegalHold><Status>OFF</Status></LegalHold>"

@@ -21,11 +21,9 @@ UNUSED = "2.25.104"
 class Scenario:
     def __init__(self, testbed):
         self.testbed = testbed
-        testbed.append_config(map(gateway_of, SITES), peer_config(STRICT))
-        testbed.append_config(nodes_of(*SITES), MANUAL_PACKING + "[erasure]\ndelay_s = 1\n")
         testbed.append_config(NODES, SITE_CACHE)
         testbed.set_network(10)
-        testbed.start_cluster()
+        testbed.start_cluster(MANUAL_PACKING + "[erasure]\ndelay = '1s'\n" + peer_config(STRICT))
         self.local = Gateway(testbed, SITE)
         self.remote = Gateway(testbed, "b")
         self.images = [image(VIEWED, number, side=512) for number in range(4)]

@@ -85,8 +85,9 @@ class Benchmark:
 
         self.testbed = cleanup.enter_context(self.prepare_cluster(options.binaries, "cluster"))
         ports = {name: self.testbed.request("free_port") for name in (DISCARD, KEEP)}
+        self.settings = MANUAL_PACKING + peer_config(AE_TITLE)
         for name, port in ports.items():
-            self.testbed.append_config(map(gateway_of, SITES), peer_config(name, f'address = "127.0.0.1:{port}"'))
+            self.settings += peer_config(name, f'address = "127.0.0.1:{port}"')
         if "cache" in options.parts:
             self.testbed.append_config(nodes_of(CACHE_SITE), SITE_CACHE)
         self.clients = Clients(cleanup, self.directory, max(options.slices, WARM_UP_SLICES), ports)
@@ -104,8 +105,6 @@ class Benchmark:
 
     def prepare_cluster(self, binaries, name):
         testbed = Testbed(self.options.chaos, binaries, self.directory / name, {"LD_PRELOAD": str(self.library)})
-        testbed.append_config(nodes_of(*SITES), MANUAL_PACKING)
-        testbed.append_config(map(gateway_of, SITES), peer_config(AE_TITLE))
         # The throughput probes would count as traffic of the retrieval during which they happen to run.
         for path in map(testbed.config_paths.get, nodes_of(*SITES)):
             path.write_text(path.read_text().replace("[network]", "[network]\nmin_throughput_mbit_per_s = 0"))
@@ -129,7 +128,7 @@ class Benchmark:
         return server
 
     def run(self):
-        self.testbed.start_cluster()
+        self.testbed.start_cluster(self.settings)
         if self.retrievals:
             self.load_studies()
             if "cache" in self.options.parts:
@@ -212,7 +211,7 @@ class Benchmark:
             if baseline_binaries:
                 baseline = cleanup.enter_context(self.prepare_cluster(baseline_binaries, "baseline"))
                 baseline.set_network(round_trip_ms)
-                baseline.start_cluster()
+                baseline.start_cluster(self.settings)
                 testbeds["baseline"] = baseline
             for testbed in testbeds.values():
                 for site in sites_by_role(testbed).values():

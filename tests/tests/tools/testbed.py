@@ -46,8 +46,7 @@ def gateway_of(site):
 
 
 def peer_config(ae_title, settings=""):
-    return f"""[[peers]]
-ae_title = "{ae_title}"
+    return f"""[peers.{ae_title}]
 source_addresses = ["127.0.0.1"]
 allow = ["store", "commit", "query", "retrieve"]
 {settings}
@@ -128,9 +127,12 @@ class Testbed:
     def set_network(self, round_trip_ms, isolated_site=None):
         self.request("set_network", round_trip_ms=round_trip_ms, isolated_site=isolated_site)
 
-    def start_cluster(self):
+    def start_cluster(self, settings=""):
+        """Starts all processes. `settings` is the cluster configuration in TOML."""
         self.start(nodes_of(*SITES))
         self.request("initialize")
+        (self.directory / "cluster.toml").write_text(settings)
+        self.cli("config", "apply", self.directory / "cluster.toml")
         self.restart_gateways()
 
     def restart_gateways(self):

@@ -45,7 +45,7 @@ pub struct Options {
     /// Measure repair without client load
     #[arg(long)]
     idle: bool,
-    /// Setting for the `[healing]` section of every node, for example `repair_concurrency = 16`
+    /// Setting for the `[healing]` table of the cluster, for example `repair_rate = "50MB"`
     /// (may be repeated)
     #[arg(long, value_name = "LINE")]
     healing: Vec<String>,
@@ -160,7 +160,7 @@ pub fn run(options: &Options) -> anyhow::Result<()> {
     )?;
     let mut cluster = Cluster::prepare(&Build::Benchmark.bin_dir(), &dir, 3, 2)?;
     if !options.healing.is_empty() {
-        cluster.append_config(&format!("[healing]\n{}\n", options.healing.join("\n")))?;
+        cluster.add_settings(&format!("[healing]\n{}\n", options.healing.join("\n")));
         println!("[healing] {}", options.healing.join(", "));
     }
     cluster.start(|_| true)?;

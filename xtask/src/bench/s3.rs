@@ -356,8 +356,8 @@ fn measure_pacsvault(load_divisor: u64) -> anyhow::Result<Vec<(String, f64)>> {
     let _gateway = Gateway::start(
         &cluster,
         "gateway",
+        &format!("[s3]\nlisten = '127.0.0.1:{port}'"),
         "",
-        &format!("[s3]\nlisten = \"127.0.0.1:{port}\"\n"),
     )?;
     let endpoint = S3Endpoint {
         url: format!("http://127.0.0.1:{port}"),

@@ -141,8 +141,8 @@ impl Manifest {
                 "references an undefined label or annotation",
             ),
             (
-                is_object_store(template) || self.avoids_object_store_zones(pod),
-                "must not run in a zone that contains only object store nodes",
+                is_keyless(template) || self.avoids_keyless_zones(pod),
+                "must not run in a zone that contains only nodes without the keyring",
             ),
         ];
         let image = if name == BACKUP {
@@ -234,12 +234,12 @@ impl Manifest {
                 "must have its own service account if and only if it serves a bucket",
             ),
             (
-                !is_object_store(template) || has_only_object_store_keys(template),
-                "must use key_file, and must not share a Secret with other nodes",
+                !is_keyless(template) || has_only_own_keys(template),
+                "must not share a Secret with other nodes, and must use key_file for a bucket",
             ),
             (
-                self.is_behind_client_service(template) != is_object_store(template),
-                "the Service for clients must select exactly the nodes that serve no bucket",
+                self.is_behind_client_service(template) != is_keyless(template),
+                "the Service for clients must select exactly the nodes that have the keyring",
             ),
         ]);
         rules
@@ -253,21 +253,21 @@ impl Manifest {
             .any(|selector| selector.iter().all(|(key, value)| labels[key] == *value))
     }
 
-    /// Returns whether a pod stays out of the zones whose hosts may belong to a provider.
-    fn avoids_object_store_zones(&self, pod: &Value) -> bool {
-        let zones = |serves_bucket: bool| -> BTreeSet<&str> {
+    /// Returns whether a pod stays out of the zones whose hosts must not receive the keyring.
+    fn avoids_keyless_zones(&self, pod: &Value) -> bool {
+        let zones = |keyless: bool| -> BTreeSet<&str> {
             self.node_templates()
                 .into_iter()
-                .filter(|template| is_object_store(template) == serves_bucket)
+                .filter(|template| is_keyless(template) == keyless)
                 .filter_map(|template| template["spec"]["nodeSelector"][ZONE_LABEL].as_str())
                 .collect()
         };
-        let provider_zones = &zones(true) - &zones(false);
+        let keyless_zones = &zones(true) - &zones(false);
         if let Some(zone) = pod["nodeSelector"][ZONE_LABEL].as_str() {
-            return !provider_zones.contains(zone);
+            return !keyless_zones.contains(zone);
         }
-        let exclusion = json!([{"key": ZONE_LABEL, "operator": "NotIn", "values": provider_zones}]);
-        provider_zones.is_empty()
+        let exclusion = json!([{"key": ZONE_LABEL, "operator": "NotIn", "values": keyless_zones}]);
+        keyless_zones.is_empty()
             || find_all(&pod["affinity"]["nodeAffinity"], "matchExpressions") == [&exclusion]
     }
 
@@ -294,7 +294,7 @@ impl Manifest {
         }
         let has_modalities = self
             .of_kind("Deployment")
-            .any(|deployment| deployment.to_string().contains("[[peers]]"));
+            .any(|deployment| deployment.to_string().contains("source_addresses"));
         vec![
             (has_modalities, "must not be exposed without modalities"),
             (
@@ -389,8 +389,15 @@ fn is_object_store(template: &Value) -> bool {
     text(&template["metadata"]["annotations"]["pacsvault.io/node.toml"]).contains("[object_store]")
 }
 
-/// Returns whether an object store node uses only the Secrets of its site, which have no keyring.
-fn has_only_object_store_keys(template: &Value) -> bool {
+/// Returns whether the pod is a witness or an object store node.
+fn is_keyless(template: &Value) -> bool {
+    is_object_store(template)
+        || text(&template["metadata"]["annotations"]["pacsvault.io/node.toml"])
+            .contains("\"witness\"")
+}
+
+/// Returns whether a node uses only the Secrets of its site, which have no keyring.
+fn has_only_own_keys(template: &Value) -> bool {
     let metadata = &template["metadata"];
     let site = text(&metadata["labels"]["pacsvault.io/site"]);
     let own_secrets = [
@@ -399,6 +406,7 @@ fn has_only_object_store_keys(template: &Value) -> bool {
         format!("{OBJECT_STORE}-{site}"),
     ];
     text(&metadata["annotations"]["pacsvault.io/node.toml"]).contains(KEY_FILE_SETTING)
+        == is_object_store(template)
         && secret_names(&template["spec"]).all(|secret| own_secrets.iter().any(|own| own == secret))
 }
 

@@ -65,7 +65,7 @@ pub enum Timings {
 }
 
 impl Timings {
-    /// Returns the text to append to each node's configuration file.
+    /// Returns the cluster configuration in TOML.
     fn configuration(self) -> String {
         match self {
             Self::Fast => format!("{FAST_HEALING_CONFIG}{VOTER_GRACE_CONFIG}"),
@@ -164,7 +164,7 @@ impl LocalDriver {
             &names.map(node_spec).collect::<Vec<_>>(),
         )?;
         cluster.processes.set_volume_capacity(VOLUME_CAPACITY)?;
-        cluster.processes.append_config(MANUAL_PACKING_CONFIG)?;
+        cluster.processes.add_settings(MANUAL_PACKING_CONFIG);
         let mut driver = Self {
             cluster,
             network,
@@ -207,6 +207,10 @@ impl LocalDriver {
         driver
             .cluster
             .initialize_with_profiles(&plan::defaults_for(&plan::Topology::with_nodes(sites)))?;
+        driver
+            .cluster
+            .processes
+            .configure(&driver.timings.configuration())?;
         driver.supports_injection = topology
             .nodes()
             .iter()
@@ -223,10 +227,8 @@ impl LocalDriver {
             .context("the node is not part of this cluster")
     }
 
-    /// Configures a node's timings and its fault injection file. Call this only for a node on the
-    /// current release, because the previous release does not support these settings.
+    /// Configures the fault injection file of a node on the current release.
     fn configure_node(&mut self, name: &str) -> anyhow::Result<()> {
-        let settings = self.timings.configuration();
         let node = self.node_mut(name)?;
         let inject_file = node.config_path.with_file_name(INJECT_FILE);
         fs::write(&inject_file, "{}")?;
@@ -234,10 +236,7 @@ impl LocalDriver {
             "PACSVAULT_INJECT".to_owned(),
             inject_file.display().to_string(),
         ));
-        Ok(fs::write(
-            &node.config_path,
-            format!("{}\n{settings}", fs::read_to_string(&node.config_path)?),
-        )?)
+        Ok(())
     }
 
     fn mount_small_disk(&mut self, name: &str) -> anyhow::Result<()> {

@@ -115,7 +115,11 @@ pub async fn run(context: &Context, args: Recover) -> Result<(), Failure> {
         ));
     }
     if let Some(recovery) = &recovery {
-        recovery.finish().await?;
+        for (key, problem) in recovery.finish().await? {
+            eprint_line(format!(
+                "warning: {key} was not restored, because {problem}"
+            ));
+        }
     }
     out.print(&RecoveryCompleted {
         totals: &copied_totals,
@@ -351,6 +355,10 @@ impl Report for RecoveryPlan<'_> {
                 format!(
                     "  policy:     {}; only you have access until the recovery is complete",
                     count_text(policy.grants.len(), "grant")
+                ),
+                format!(
+                    "  config:     all settings and {}",
+                    count_text(recovery.config.peers.len(), "peer")
                 ),
             ]);
             if !recovery.former_nodes.is_empty() {

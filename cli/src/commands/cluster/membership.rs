@@ -109,7 +109,7 @@ impl From<Inconclusive> for Failure {
 /// Returns the requested profiles, or the built-in profiles if none were requested. Fails if the
 /// topology cannot meet a profile's durability target, so that the error is reported before the
 /// cluster is initialized.
-fn validate_profiles(
+pub(super) fn validate_profiles(
     sites: &[u8],
     witness: bool,
     requested: Vec<Profile>,

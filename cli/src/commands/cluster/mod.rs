@@ -1,6 +1,7 @@
 //! The `cluster` commands, which create a cluster, change its membership, evaluate its fault
 //! tolerance and estimate its size.
 
+mod create;
 mod estimate;
 mod eviction_webhook;
 mod membership;
@@ -20,6 +21,7 @@ use crate::{
 pub async fn run(context: &Context, command: Cluster) -> Result<(), Failure> {
     match command {
         Cluster::Membership(command) => membership::run(context, command).await,
+        Cluster::Create(args) => create::run(context, args).await,
         Cluster::Plan(args) => plan::run(context, args).await,
         Cluster::Estimate(args) => estimate::run(context, &args),
         Cluster::ConfirmTime { yes } => confirm_time(context, yes).await,

@@ -180,7 +180,7 @@ impl From<Error> for Failure {
         let message = error.to_string();
         match error {
             Error::Request(error) => error.into(),
-            Error::DueDateRequired => Self::usage(format!("{message} with --due-days 0"))
+            Error::DueDateRequired => Self::usage(format!("{message} with --due-after 0"))
                 .with_hint("use an operator certificate"),
             Error::PermissionDenied => Self::new(ErrorCode::PermissionDenied, message)
                 .with_hint("pass an operator or backup certificate with --cert and --key"),

@@ -22,7 +22,7 @@ use serde_json::{Value, json};
 use crate::{
     context::Context,
     failure::Failure,
-    output::{Listing, Report, Row, count_text, eprint_line, path_text, time_text},
+    output::{Listing, Report, Row, count_text, eprint_line, path_text, report_done, time_text},
 };
 
 pub fn run(context: &Context, command: Pki) -> Result<(), Failure> {
@@ -35,6 +35,16 @@ pub fn run(context: &Context, command: Pki) -> Result<(), Failure> {
                 cluster: authority.cluster(),
                 dir: &dir,
             });
+        }
+        Pki::HostCa { dir } => {
+            Authority::open(&dir)?.create_host_authority(&dir, wall_now())?;
+            report_done(
+                context.out,
+                format!(
+                    "Created {}.",
+                    path_text(&dir.join(pacsvault_security::pki::HOST_CA_FILE))
+                ),
+            )?;
         }
         Pki::Issue {
             dir,
@@ -84,6 +94,7 @@ pub fn run(context: &Context, command: Pki) -> Result<(), Failure> {
             dir,
             nodes,
             object_store_sites,
+            witness_sites,
             namespace,
             eviction_webhook,
             backup,
@@ -94,7 +105,7 @@ pub fn run(context: &Context, command: Pki) -> Result<(), Failure> {
             let gateway_sites = nodes
                 .iter()
                 .map(|entry| entry.site.clone())
-                .filter(|site| !object_store_sites.contains(site))
+                .filter(|site| !object_store_sites.contains(site) && !witness_sites.contains(site))
                 .collect();
             let nodes = nodes
                 .into_iter()
@@ -103,6 +114,7 @@ pub fn run(context: &Context, command: Pki) -> Result<(), Failure> {
             let options = kubernetes::Options {
                 nodes,
                 object_store_sites,
+                witness_sites,
                 namespace,
                 eviction_webhook,
                 backup,
@@ -388,7 +400,9 @@ impl Report for AuthorityRotated<'_> {
              reload their certificates on SIGHUP. Gateways reload them automatically within 10 \
              s.\n  1. Trust both CAs. Create this file and distribute it as ca.pem:\n       cat \
              {to}/ca.pem {from}/ca.pem > both.pem\n  2. Renew all certificates and distribute the \
-             new files:\n       pacsvault pki renew OUT --ca-dir {to} CERTIFICATE...\n  3. Stop \
+             new files:\n       pacsvault pki renew OUT --ca-dir {to} CERTIFICATE...\n     Enrolled \
+             hosts need `pacsvault pki host-ca {to}` and a restart instead; see\n     \
+             docs/operations/certificates.md#rotate-the-ca.\n  3. Stop \
              trusting the old CA: distribute {to}/ca.pem as ca.pem.\n\nKeep {from}/ca.pem. You \
              need it to verify receipts that were signed before the rotation."
         )

@@ -12,10 +12,14 @@ use crate::{context::Context, failure::Failure, output::eprint_line};
 /// `dir` has none.
 pub fn run(context: &Context, dir: &Path, options: &kubernetes::Options) -> Result<(), Failure> {
     // A misspelled site would otherwise receive the keyring.
-    for site in &options.object_store_sites {
+    for site in options
+        .object_store_sites
+        .iter()
+        .chain(&options.witness_sites)
+    {
         if !options.nodes.iter().any(|(name, _)| name == site) {
             return Err(Failure::usage(format!(
-                "the object store site {site} is not listed in --nodes; add {site}=1"
+                "the site {site} is not listed in --nodes; add {site}=1"
             )));
         }
     }

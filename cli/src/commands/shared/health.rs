@@ -4,6 +4,7 @@ use pacsvault_model::{
     health::{RedundancyMargin, StripeTotals, TotalsByMargin, report::Health},
     layout::{Layout, NodeState},
 };
+use pacsvault_ports::peer::VolumeStatus;
 use pacsvault_view::text::{
     ago, cause_name, describe_redundancy, labeled, node_state, volume_state,
 };
@@ -124,7 +125,12 @@ pub fn repair_lines(health: &Health) -> Vec<String> {
 
 /// Formats a table of the volumes in the health report, which omits fenced volumes that no node
 /// serves any longer.
-pub fn volume_table(health: &Health, layout: &Layout, now_millis: u64) -> String {
+pub fn volume_table(
+    health: &Health,
+    layout: &Layout,
+    reported: &[&VolumeStatus],
+    now_millis: u64,
+) -> String {
     let rows: Vec<Vec<String>> = health
         .volumes
         .iter()
@@ -165,6 +171,11 @@ pub fn volume_table(health: &Health, layout: &Layout, now_millis: u64) -> String
                 ),
                 oldest,
                 volume.scrub.corrupt.to_string(),
+                reported
+                    .iter()
+                    .find(|status| status.volume == volume.volume)
+                    .map(|status| status.path.clone())
+                    .unwrap_or_default(),
             ]
         })
         .collect();
@@ -178,6 +189,7 @@ pub fn volume_table(health: &Health, layout: &Layout, now_millis: u64) -> String
             "USE%",
             "OLDEST SCRUB",
             "CORRUPT",
+            "PATH",
         ],
         &rows,
     )
@@ -351,7 +363,7 @@ pub mod tests {
 
     #[test]
     fn volume_table_shows_utilization_and_scrub_age() {
-        let text = volume_table(&sample_health(), &sample_layout(), 3 * 86_400_000);
+        let text = volume_table(&sample_health(), &sample_layout(), &[], 3 * 86_400_000);
         assert!(
             text.contains("50%") && text.contains("3.0 d ago") && text.contains("22abababab"),
             "{text}"

@@ -4,6 +4,7 @@ mod correct;
 mod generate;
 mod history;
 mod instances;
+mod send;
 
 use pacsvault_cli_args::{ObjectDelete, Study, Verify};
 
@@ -37,6 +38,7 @@ pub async fn run(context: &Context, command: Study) -> Result<(), Failure> {
             )
             .await
         }
+        Study::Send { study, to, through } => send::run(context, &study, &to, through).await,
         Study::Restore(args) => restore::run(context, args.into()).await,
         Study::Correct(args) => correct::correct(context, args).await,
         Study::Reject {

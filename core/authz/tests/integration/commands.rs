@@ -375,6 +375,10 @@ fn governance_commands_match_the_table() {
             "go DirectToLeader purge:operator! study",
         ),
         (
+            GovernanceCommand::ChangeConfig(Default::default()),
+            "go DirectToLeader set-config:operator,access-admin cluster",
+        ),
+        (
             GovernanceCommand::ResumeDeletions(tenant()),
             "go DirectToLeader resume-deletions:operator! tenant",
         ),

@@ -13,6 +13,7 @@ const ASSIGNMENTS: &[(ErrorCode, Check, HealthStatus)] = &[
     (ErrorCode::KeysNotExported, Check::Keyrings, Warning),
     (ErrorCode::InvalidConfig, Check::Gateways, Warning),
     (ErrorCode::Overloaded, Check::Gateways, Warning),
+    (ErrorCode::PeerFailing, Check::Gateways, Warning),
     (ErrorCode::ClockSkew, Check::Clocks, Warning),
     (ErrorCode::VolumeFenced, Check::Volumes, Warning),
     (ErrorCode::VolumeMissing, Check::Volumes, Warning),

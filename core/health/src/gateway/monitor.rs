@@ -15,6 +15,7 @@ use std::{
 use futures::future::join_all;
 use pacsvault_coordinator::{Coordinator, Operation};
 use pacsvault_model::{
+    config::ClusterConfig,
     ids::{NodeName, SiteName, WallMillis},
     layout::{Layout, Node, NodeState},
     wire::v1::{self, RegistrationChange},
@@ -28,6 +29,7 @@ use tokio::sync::{Notify, watch};
 use super::readiness::{
     Readiness, Responses, TRANSFERS_LOST, check_isolation, check_transfers, temporary,
 };
+use super::tasks::{Task, Tasks};
 use crate::Prober;
 
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2);
@@ -72,6 +74,9 @@ pub struct GatewayMonitor {
     options: GatewayOptions,
     state: Mutex<State>,
     readiness: watch::Sender<Readiness>,
+    /// Has the default values until a node has sent the configuration.
+    config: watch::Sender<Arc<ClusterConfig>>,
+    task_arrived: Notify,
     /// Requests a heartbeat before the end of the interval.
     wake: Notify,
     /// Held during a change of the registration.
@@ -90,6 +95,11 @@ struct State {
     /// The number of queued instances that each removed node has last reported.
     stranded: BTreeMap<NodeName, u64>,
     is_stopping: bool,
+    /// Identifies the configuration in use, once there is one.
+    config_changed_millis: Option<u64>,
+    /// The reason why the latest configuration could not be used.
+    config_warning: Option<Warning>,
+    tasks: Tasks,
 }
 
 impl GatewayMonitor {
@@ -102,6 +112,8 @@ impl GatewayMonitor {
             state: Mutex::new(state),
             readiness: watch::Sender::new(readiness),
             wake: Notify::new(),
+            config: watch::Sender::default(),
+            task_arrived: Notify::new(),
             registration_lock: tokio::sync::Mutex::new(()),
         })
     }
@@ -109,6 +121,36 @@ impl GatewayMonitor {
     /// Returns what the gateway can currently do.
     pub fn readiness(&self) -> Readiness {
         self.readiness.borrow().clone()
+    }
+
+    /// Returns the cluster configuration and its updates. The gateway must not serve requests before
+    /// [`GatewayMonitor::configured`] has completed.
+    pub fn config(&self) -> watch::Receiver<Arc<ClusterConfig>> {
+        self.config.subscribe()
+    }
+
+    /// Waits until a node has sent the cluster configuration.
+    pub async fn configured(&self) {
+        let mut updates = self.config();
+        if self.state().config_changed_millis.is_none() {
+            // The wait cannot fail, because `self` owns the sender.
+            let _ = updates.changed().await;
+        }
+    }
+
+    /// Waits for a task that an administrator has requested.
+    pub async fn next_task(&self) -> Task {
+        loop {
+            if let Some(task) = self.state().tasks.start_next() {
+                return task;
+            }
+            self.task_arrived.notified().await;
+        }
+    }
+
+    /// Sends the next heartbeat early.
+    pub fn report_soon(&self) {
+        self.wake.notify_one();
     }
 
     /// Lets a write fail early if the gateway is not ready or its site is isolated.
@@ -286,6 +328,7 @@ impl GatewayMonitor {
         let readiness = self.readiness();
         let state = self.state();
         let mut warnings = state.local.warnings.clone();
+        warnings.extend(state.config_warning.clone());
         for (node, count) in state.stranded.iter().filter(|(_, count)| **count > 0) {
             warnings.push(Warning::new(
                 ErrorCode::QueuePending,
@@ -329,7 +372,11 @@ impl GatewayMonitor {
         heartbeat: &v1::GatewayHeartbeat,
         change: RegistrationChange,
     ) -> Result<v1::SendGatewayHeartbeatResponse, RequestError> {
+        let config_changed_millis = self.state().config_changed_millis;
+        let task_results = self.state().tasks.results_for(&target.address);
         let request = Box::new(v1::SendGatewayHeartbeatRequest {
+            config_changed_millis,
+            task_results,
             heartbeat: Some(heartbeat.clone()),
             change: change.into(),
         });
@@ -347,9 +394,25 @@ impl GatewayMonitor {
 
     /// Sends one heartbeat, and registers through the same node if that is necessary.
     async fn report_to(self: Arc<Self>, target: Target, heartbeat: v1::GatewayHeartbeat) {
-        let result = self
+        let reported_millis = self.state().config_changed_millis;
+        let mut result = self
             .send(&target, &heartbeat, RegistrationChange::Unspecified)
             .await;
+        if let Ok(response) = &mut result {
+            if let Some(configuration) = response.configuration.take() {
+                self.adopt(configuration, reported_millis);
+            }
+            let mut state = self.state();
+            // A result must not suggest that the gateway uses the current configuration.
+            if state.config_warning.is_none() {
+                state.tasks.update(
+                    &target.address,
+                    std::mem::take(&mut response.tasks),
+                    self.options.env.now().0,
+                );
+                self.task_arrived.notify_one();
+            }
+        }
         let must_register = result
             .as_ref()
             .is_ok_and(|response| response.has_leader && !response.is_registered);
@@ -376,6 +439,36 @@ impl GatewayMonitor {
             .send(&target, &self.heartbeat(), RegistrationChange::Register)
             .await;
         self.state().registration_error = result.err().filter(|error| error.class == Class::Reject);
+    }
+
+    /// Uses a configuration that a node has sent in place of the one changed at `reported_millis`,
+    /// unless a faster response has already brought a newer one.
+    fn adopt(&self, configuration: v1::Configuration, reported_millis: Option<u64>) {
+        let mut state = self.state();
+        let changed_millis = Some(configuration.changed_millis);
+        if state.config_changed_millis != reported_millis
+            && changed_millis <= state.config_changed_millis
+        {
+            return;
+        }
+        let version = configuration.version;
+        match ClusterConfig::try_from(configuration) {
+            Ok(config) => {
+                tracing::info!(version, "using the cluster configuration");
+                state.config_changed_millis = changed_millis;
+                state.config_warning = None;
+                self.config.send_replace(config.into());
+            }
+            Err(error) => {
+                let text =
+                    format!("cannot use version {version} of the cluster configuration: {error}");
+                state.config_warning = Some(Warning::new(
+                    ErrorCode::InvalidConfig,
+                    text,
+                    "upgrade the gateway",
+                ));
+            }
+        }
     }
 
     /// A gateway reads the queues of its own site.

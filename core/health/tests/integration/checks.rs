@@ -173,6 +173,7 @@ fn healthy_node(layout: &Layout, node: &Node) -> NodeEvidence {
             voters: voters.to_vec(),
             learners: Vec::new(),
             volumes: vec![VolumeStatus {
+                path: String::new(),
                 volume: testing::volume(node.id.0),
                 state: VolumeState::Up,
                 reason: String::new(),

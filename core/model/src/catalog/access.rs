@@ -50,7 +50,7 @@ fn policy_lines(policy: &v1::Policy) -> Vec<String> {
         policy
             .max_staleness_s
             .iter()
-            .map(|seconds| line("max_staleness_s", seconds)),
+            .map(|seconds| format!("max_staleness {seconds}s")),
     );
     lines.extend(oidc.iter().map(|oidc| line("oidc", oidc)));
     lines

@@ -60,7 +60,7 @@ fn command_tenant(command: &Command) -> Result<Option<&Tenant>, Rejection> {
                 tenant,
                 kind: IdentityChange::ForgetPatient(_),
             }) => Ok(Some(tenant)),
-            GovernanceCommand::SetPolicy(_) => Ok(None),
+            GovernanceCommand::SetPolicy(_) | GovernanceCommand::Host(_) => Ok(None),
             _ => reject(),
         },
         _ => reject(),

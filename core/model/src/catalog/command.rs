@@ -18,6 +18,7 @@ use crate::{
         staged::{Settle, Stage},
         tiering,
     },
+    config::ConfigChange,
     encoding::v1,
     ids::{
         ClusterId, Digest, DisplayDuration, Incarnation, LogIndex, NodeId, NodeName, ObjectKey,
@@ -511,6 +512,10 @@ pub enum Outcome {
 pub enum GovernanceCommand {
     /// Replaces the policy, provided that the given policy has the current version number.
     SetPolicy(Policy),
+    /// Changes the cluster configuration.
+    ChangeConfig(ConfigChange),
+    /// Changes which hosts may join. It is validated when it is applied.
+    Host(v1::host_command::Kind),
     /// Records a granted or denied access in the audit log.
     Record(AccessEvent),
     /// Adds an entry of the proposing node's audit journal to the audit log.
@@ -595,6 +600,8 @@ impl GovernanceCommand {
             | Self::Expunge(_)
             | Self::Tier(..)
             | Self::ResumeDeletions(_)
+            | Self::ChangeConfig(_)
+            | Self::Host(_)
             | Self::BeginMigration { .. }
             | Self::Emergency(..)
             | Self::Identity(_)

@@ -47,6 +47,11 @@ impl GatewayName {
         })
     }
 
+    /// Returns the name in the gateway's certificate.
+    pub fn certificate(&self) -> &str {
+        &self.certificate
+    }
+
     /// Returns whether `character` can occur in either part of a name.
     pub fn allows(character: char) -> bool {
         character.is_ascii_alphanumeric() || ".-_:".contains(character)

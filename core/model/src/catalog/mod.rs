@@ -14,6 +14,7 @@ pub mod expunge;
 pub mod feed;
 pub mod gateways;
 pub mod history;
+pub mod hosts;
 pub mod identity;
 pub mod pack;
 pub mod query;

@@ -20,11 +20,9 @@ use crate::{
     limits::{DETAILS_BYTES_MAX, MEDIA_TYPE_BYTES_MAX},
 };
 
-/// The maximum number of members in a pack. It bounds the work of one catalog command.
-pub const MEMBERS_MAX: usize = 2_048;
-/// The content size in bytes at which writers end a pack. It bounds the cost of rewriting the pack
-/// after a member is purged. A larger instance gets a pack of its own.
-pub const CONTENT_BYTES_MAX: u64 = 512 << 20;
+pub use crate::limits::{
+    PACK_CONTENT_BYTES_MAX as CONTENT_BYTES_MAX, PACK_MEMBERS_MAX as MEMBERS_MAX,
+};
 /// The maximum size of an encoded manifest in bytes. A typical member needs 130 bytes.
 pub const MANIFEST_BYTES_MAX: usize = 4 << 20;
 /// The start of the document name of a pack. The catalog stores the names of other documents as

@@ -66,10 +66,10 @@ fn check_conditions(rule: &v1::ColdRule) -> Parsed<()> {
     let value_count = rule.modalities.len().max(rule.labels.len());
     let has_condition = periods != [None, None] || value_count > 0;
     ensure(has_condition, "cold_rules", || {
-        format!("rule {name} must set after_s, older_than_s, modalities or labels")
+        format!("rule {name} must set after, older_than, modalities or labels")
     })?;
     ensure(!periods.contains(&Some(0)), "cold_rules", || {
-        format!("after_s and older_than_s of rule {name} must be at least 1")
+        format!("after and older_than of rule {name} must be at least 1")
     })?;
     ensure(value_count <= VALUES_MAX, "cold_rules", || {
         format!("rule {name} can have at most {VALUES_MAX} modalities and {VALUES_MAX} labels")

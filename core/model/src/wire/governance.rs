@@ -17,6 +17,7 @@ use crate::{
         retention::Pseudonym,
         tiering::TierTransition,
     },
+    config::ConfigChange,
     ids::{Digest, LogIndex, VersionNumber, WallMillis},
 };
 
@@ -84,6 +85,10 @@ impl From<&GovernanceCommand> for v1::GovernanceCommand {
                     rule: String::new(),
                 })
             }
+            GovernanceCommand::ChangeConfig(change) => Kind::ChangeConfig(change.0.clone()),
+            GovernanceCommand::Host(kind) => Kind::Host(v1::HostCommand {
+                kind: Some(kind.clone()),
+            }),
             GovernanceCommand::ResumeDeletions(tenant) => Kind::Resume(tenant.to_string()),
             GovernanceCommand::BeginMigration { study, acquired_at } => {
                 Kind::BeginMigration(v1::BeginMigration {
@@ -174,6 +179,8 @@ impl TryFrom<v1::GovernanceCommand> for GovernanceCommand {
                     None => TierTransition::Cool(body.rule),
                 },
             ),
+            Kind::ChangeConfig(body) => Self::ChangeConfig(ConfigChange(body)),
+            Kind::Host(body) => Self::Host(required("host", body.kind)?),
             Kind::Resume(body) => Self::ResumeDeletions(parse_text("resume", &body)?),
             Kind::BeginMigration(body) => Self::BeginMigration {
                 study: parse_scope(&body.scope)?,

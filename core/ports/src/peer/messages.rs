@@ -226,6 +226,8 @@ pub struct FindOutdated {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct VolumeStatus {
     pub volume: VolumeId,
+    /// The directory on its host. Empty for a bucket.
+    pub path: String,
     /// The state that the node observes, which can differ from the state in the layout.
     pub state: VolumeState,
     /// The reason why the volume is not `Up`, or empty if it is.

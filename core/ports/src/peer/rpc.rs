@@ -377,6 +377,20 @@ declare_rpcs! {
             roles: RoleRule::READ_GOVERNANCE, permission: Permission::EXPLAIN, check: Handler,
             effect: ReadOnly, policy: Latest, actor: Always, lane: Control,
         }
+        /// Returns the cluster configuration.
+        GetConfig = "/pacsvault.v1.Governance/GetConfig" {
+            request: Box<v1::GetConfigRequest> as Generated,
+            reply: Box<v1::GetConfigResponse> as Generated,
+            roles: RoleRule::READ_GOVERNANCE, permission: Permission::READ_POLICY, check: Cluster,
+            effect: ReadOnly, policy: Latest, actor: Always, lane: Control,
+        }
+        /// Starts a task on gateways, or returns its progress.
+        RunGatewayTask = "/pacsvault.v1.Governance/RunGatewayTask" {
+            request: Box<v1::GatewayTask> as Generated,
+            reply: Box<v1::GatewayTaskStatus> as Generated,
+            roles: RoleRule::GATEWAY_TASKS, permission: Permission::READ_POLICY, check: Handler,
+            effect: Mutating, policy: Latest, actor: Always, lane: Control,
+        }
         /// Returns the status of backups, restore tests, offline media and the trash.
         GetProtectionStatus = "/pacsvault.v1.Governance/GetProtectionStatus" {
             request: Box<v1::GetProtectionStatusRequest> as Generated,

@@ -444,6 +444,7 @@ fn parse_scope(message: &v1::ListRequest) -> Parsed<ListScope> {
 impl From<&VolumeStatus> for v1::VolumeStatus {
     fn from(volume: &VolumeStatus) -> Self {
         Self {
+            path: volume.path.clone(),
             volume: copy_bytes(&volume.volume.0),
             state: v1::VolumeState::from(volume.state).into(),
             reason: volume.reason.clone(),
@@ -464,6 +465,7 @@ impl TryFrom<v1::VolumeStatus> for VolumeStatus {
             volume: VolumeId(parse_fixed("volume", &message.volume)?),
             state: parse_volume_state("state", message.state)?,
             reason: message.reason,
+            path: message.path,
             shards: message.shards,
             used_bytes: message.used_bytes,
             free_bytes: message.free_bytes,

@@ -31,6 +31,7 @@ use std::{
 };
 
 use http::{HeaderMap, StatusCode, Version};
+use pacsvault_model::networks::Networks;
 use pacsvault_model::{ids::WallMillis, origin::Endpoint, wire::v1::Oidc};
 use pacsvault_ports::{
     auth_failures::{self, Reason},
@@ -47,7 +48,6 @@ use crate::{
     http_request::{
         HeaderError, RequestSource, bearer_token, client_address, cookie, single_header,
     },
-    networks::Networks,
     oidc::Login,
 };
 

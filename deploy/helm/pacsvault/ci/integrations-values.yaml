@@ -13,10 +13,12 @@ modalities:
     config: {hl7_application: ADMISSIONS}
 cluster:
   grants: [{subject: web/token, roles: [reader]}]
+  config:
+    healing: {down_after: 60s, repair_rate: 104857600}
 certManager: {enabled: true, clusterId: 0123456789abcdef0123456789abcdef}
 node:
   config:
-    healing: {down_after: 60s, repair_rate: 104857600}
+    site_cache: {size: 10GiB}
   storage:
     volumes: {count: 2, storageClass: local, capacity: 90GiB}
   podLabels: {team: imaging}

@@ -8,10 +8,9 @@ to a revision: a pod that is recreated at the previous revision receives the pre
   {{- $values := .root.Values -}}
   {{- $volumes := list -}}
   {{- $roles := list "witness" -}}
-  {{- $extra := omit $values.node.config "site_cache" -}}
+  {{- $extra := omit $values.node.config "site_cache" "keyring" -}}
   {{- if .site.objectStore -}}
     {{- $roles = not .site.witness | ternary (list "object-store") (list "object-store" "voter") -}}
-    {{- $extra = omit $extra "keyring" -}}
   {{- else if .site.hasDisks -}}
     {{- $roles = list "storage" "voter" -}}
     {{- $extra = $values.node.config -}}
@@ -40,7 +39,7 @@ to a revision: a pod that is recreated at the previous revision receives the pre
 
 {{/*
 Returns "true" if the gateway pods wait in a preStop hook. A pod remains ready during the hook, so kube-proxy keeps
-forwarding connections to it. During the gateway's own shutdown_delay_s, the readiness probe fails and forwarding stops.
+forwarding connections to it. During the gateway's own shutdown_delay, the readiness probe fails and forwarding stops.
 The chart therefore uses that setting only for Kubernetes 1.28 and 1.29, which do not enable the sleep action by default.
 */}}
 {{- define "pacsvault.gatewayHasPreStopDelay" -}}
@@ -55,13 +54,12 @@ The chart therefore uses that setting only for Kubernetes 1.28 and 1.29, which d
   {{- $address := .Values.listenAddress -}}
   {{- $config := dict
     "ops_listen" (print $address ":9400")
-    "shutdown_delay_s" (ternary $gateway.shutdownDelaySeconds 0 (empty (include "pacsvault.gatewayHasPreStopDelay" .)))
-    "shutdown_timeout_s" $gateway.shutdownTimeoutSeconds
+    "shutdown_delay" (printf "%ds" (int (ternary $gateway.shutdownDelaySeconds 0 (empty (include "pacsvault.gatewayHasPreStopDelay" .)))))
+    "shutdown_timeout" (printf "%ds" (int $gateway.shutdownTimeoutSeconds))
     "cluster" (dict "tenant" $gateway.defaultTenant)
-    "dicom" (dict "listen" (print $address ":11112") "ae_title" $gateway.aeTitle)
+    "dicom" (dict "listen" (print $address ":11112"))
     "web" (dict "listen" (print $address ":8042"))
-    "s3" (dict "listen" (print $address ":9000"))
-    "peers" (include "pacsvault.peers" . | fromJsonArray) -}}
+    "s3" (dict "listen" (print $address ":9000")) -}}
   {{- if $gateway.web.tokenSecret -}}
     {{- $_ := set $config.web "token_file" "/web/token" -}}
   {{- end -}}
@@ -69,7 +67,7 @@ The chart therefore uses that setting only for Kubernetes 1.28 and 1.29, which d
   {{- include "pacsvault.toml" $config -}}
 {{- end -}}
 
-{{/* Returns the modalities as a JSON array of the gateway's peer entries. */}}
+{{/* Returns the modalities as a JSON array of peer records. */}}
 {{- define "pacsvault.peers" -}}
   {{- $peers := list -}}
   {{- range $title, $modality := .Values.modalities -}}
@@ -106,6 +104,16 @@ The chart therefore uses that setting only for Kubernetes 1.28 and 1.29, which d
   {{- toJson $ports -}}
 {{- end -}}
 
+{{/* Returns the cluster configuration, as JSON. */}}
+{{- define "pacsvault.clusterConfig" -}}
+  {{- $config := dict "dicom" (dict "ae_title" .Values.gateway.aeTitle) "peers" dict -}}
+  {{- range include "pacsvault.peers" . | fromJsonArray -}}
+    {{- $_ := set $config.peers .ae_title (omit . "ae_title") -}}
+  {{- end -}}
+  {{- include "pacsvault.addSettings" (dict "config" $config "extra" .Values.cluster.config "path" "cluster.config") -}}
+  {{- toJson $config -}}
+{{- end -}}
+
 {{/* Returns controller.toml. */}}
 {{- define "pacsvault.controllerConfig" -}}
   {{- $topology := include "pacsvault.topology" . | fromJson -}}
@@ -115,10 +123,15 @@ The chart therefore uses that setting only for Kubernetes 1.28 and 1.29, which d
     {{- $site := dict "name" .name "nodes" .nodes "gateway" (not (empty .gateways)) -}}
     {{- if .objectStore -}}
       {{- $_ := set $site "object_store" true -}}
+    {{- else if .witness -}}
+      {{- $_ := set $site "witness" true -}}
     {{- end -}}
     {{- $sites = append $sites $site -}}
   {{- end -}}
   {{- $config := dict "revision" (include "pacsvault.revision" .) "sites" $sites "grants" $access.grants -}}
+  {{- $_ := set $config "cluster_config" (dict
+    "manager" (print "helm-" .Values.multiCluster.localSite | trimSuffix "-")
+    "document" (include "pacsvault.clusterConfig" .)) -}}
   {{- if include "pacsvault.managesSecrets" . -}}
     {{- $_ := set $config "secrets" (dict
       "generate_keys" (and .Values.secrets.generateKeys $topology.hasFirstSite)
@@ -152,9 +165,6 @@ The chart therefore uses that setting only for Kubernetes 1.28 and 1.29, which d
     {{- $roles := list -}}
     {{- range .allow -}}
       {{- $roles = append $roles (get $operationRoles .) | uniq -}}
-    {{- end -}}
-    {{- if $roles -}}
-      {{- $grants = append $grants (dict "subject" (print "ae/" .ae_title) "tenant" .tenant "roles" $roles) -}}
     {{- end -}}
     {{- $_ := set $gatewayRoles .tenant (concat (dig .tenant list $gatewayRoles) $roles) -}}
   {{- end -}}

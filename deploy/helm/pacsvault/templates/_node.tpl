@@ -19,7 +19,7 @@ Every change restarts the nodes, so the template must not depend on the replica 
 {{- $resources := ternary $node.resources $values.witness.resources (not .site.witness) -}}
 {{- $account := include "pacsvault.nodeAccount" .site -}}
 {{- $credentialsSecret := (.site.objectStore).credentialsSecret -}}
-{{- $labels := empty .site.objectStore | ternary (dict "pacsvault.io/serves-clients" "true") dict -}}
+{{- $labels := .site.hasDisks | ternary (dict "pacsvault.io/serves-clients" "true") dict -}}
 metadata:
   {{- include "pacsvault.podMetadata" (dict "name" "pacsvault" "values" $node "site" .site "labels" $labels "annotations" $files) | nindent 2 }}
 spec:
@@ -105,17 +105,15 @@ spec:
       projected:
         defaultMode: 288  # 0440
         sources:
-          {{- /* A host can read the whole of every Secret that its pods use, so an object store node shares none. */}}
-          {{- if .site.objectStore }}
+          {{- /* A host can read the whole of every Secret that its pods use, so a node without disks shares none. */}}
+          {{- if .site.hasDisks }}
+          - secret: {name: {{ ternary "pacsvault-keyring" "pacsvault-nodes" $values.certManager.enabled }}}
+          {{- else if or .site.objectStore (not $values.certManager.enabled) }}
           - secret: {name: pacsvault-nodes-{{ .site.name }}}
-          {{- else if $values.certManager.enabled }}
-          - secret: {name: pacsvault-keyring}
-          {{- else }}
-          - secret: {name: pacsvault-nodes}
           {{- end }}
           {{- if $values.certManager.enabled }}
           {{- /* The list includes the Secrets of future nodes, so that scaling does not change the template. */}}
-          {{- range until (empty .site.objectStore | ternary (int $values.certManager.maxNodesPerSite) 1) }}
+          {{- range until (.site.hasDisks | ternary $values.certManager.maxNodesPerSite .site.nodes | int) }}
           {{- $suffix := printf "%s-%d" $.site.name . }}
           - secret:
               name: pacsvault-node-{{ $suffix }}

@@ -46,13 +46,13 @@
   {{- end -}}
 {{- end -}}
 
-{{/* Returns the zones that contain only object store sites, as JSON. Their hosts usually belong to a provider. */}}
-{{- define "pacsvault.objectStoreZones" -}}
+{{/* Returns the zones that contain only witnesses and object store sites, as JSON. Their hosts must not get the keyring. */}}
+{{- define "pacsvault.keylessZones" -}}
   {{- $zones := list -}}
   {{- $otherZones := list -}}
   {{- range (include "pacsvault.topology" . | fromJson).sites -}}
     {{- $zone := get .nodeSelector "topology.kubernetes.io/zone" -}}
-    {{- if and .objectStore $zone -}}
+    {{- if and (not .hasDisks) $zone -}}
       {{- $zones = append $zones $zone | uniq -}}
     {{- else -}}
       {{- $otherZones = append $otherZones $zone -}}

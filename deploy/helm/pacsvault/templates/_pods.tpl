@@ -54,10 +54,10 @@ nodeSelector:
   {{- toYaml . | nindent 2 }}
 {{- end }}
 {{- $affinity := .affinity | default dict }}
-{{- $objectStoreZones := include "pacsvault.objectStoreZones" .root | fromJsonArray }}
-{{- if and $objectStoreZones (not .site) }}
-  {{- /* A pod without a site could run on any host, and would bring its keys to a host of the provider. */}}
-  {{- $expression := dict "key" "topology.kubernetes.io/zone" "operator" "NotIn" "values" $objectStoreZones }}
+{{- $keylessZones := include "pacsvault.keylessZones" .root | fromJsonArray }}
+{{- if and $keylessZones (not .site) }}
+  {{- /* A pod without a site could run on any host, and would bring its keys to a witness or a provider. */}}
+  {{- $expression := dict "key" "topology.kubernetes.io/zone" "operator" "NotIn" "values" $keylessZones }}
   {{- $required := dict "nodeSelectorTerms" (list (dict "matchExpressions" (list $expression))) }}
   {{- $_ := set $affinity "nodeAffinity" (dict "requiredDuringSchedulingIgnoredDuringExecution" $required) }}
 {{- end }}

@@ -149,7 +149,7 @@ rules:
       - pacsvault-keys
       - pacsvault-nodes
       {{- range $topology.sites }}
-      {{- if .objectStore }}
+      {{- if not .hasDisks }}
       - pacsvault-nodes-{{ .name }}
       {{- end }}
       {{- end }}

@@ -75,7 +75,7 @@ spec:
     - {name: grpc, port: 7400, targetPort: grpc}
 ---
 # The entry point for clients. It routes to any ready node, from which the client discovers the others.
-# Object store nodes are excluded, because they have no keyring.
+# Witnesses and object store nodes are excluded, because they have no keyring.
 apiVersion: v1
 kind: Service
 metadata:

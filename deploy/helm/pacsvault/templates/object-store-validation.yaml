@@ -5,10 +5,6 @@
     {{- if or (ne (int $site.nodes) 1) $site.gateways -}}
       {{- fail (printf "sites.%s has an object store, so it must have one node and no gateways" $name) -}}
     {{- end -}}
-    {{- if and (eq $name $.Values.multiCluster.localSite) (include "pacsvault.managesSecrets" $) -}}
-      {{- $problem := printf "the controller would need the keyring in the Kubernetes cluster of the object store site %s" $name -}}
-      {{- fail (print $problem "; create its Secrets with `pacsvault pki secrets --object-store-sites`, and set secrets.generate=false") -}}
-    {{- end -}}
     {{- /* The schema could reject these classes too, but its message would not give the reason. */ -}}
     {{- if has .storageClass (list "GLACIER" "DEEP_ARCHIVE" "ARCHIVE" "COLD_ARCHIVE" "DEEP_COLD_ARCHIVE") -}}
       {{- $problem := printf "sites.%s.objectStore.storageClass is %s, whose objects need a restore request before each read" $name .storageClass -}}

@@ -44,3 +44,10 @@
 {{- if and .Values.backup.enabled .Values.image.digest (not .Values.backup.image.digest) -}}
   {{- fail "image.digest does not apply to the backup image; also set backup.image.digest" -}}
 {{- end -}}
+{{- range (include "pacsvault.topology" . | fromJson).sites -}}
+  {{- if and $.Values.multiCluster.localSite (not .hasDisks) (include "pacsvault.managesSecrets" $) -}}
+    {{- $problem := printf "the controller would need the keyring in the Kubernetes cluster of the site %s" .name -}}
+    {{- $option := empty .objectStore | ternary "--witness-sites" "--object-store-sites" -}}
+    {{- fail (printf "%s; create its Secrets with `pacsvault pki secrets %s`, and set secrets.generate=false" $problem $option) -}}
+  {{- end -}}
+{{- end -}}

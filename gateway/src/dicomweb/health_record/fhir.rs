@@ -195,14 +195,10 @@ fn server(state: &WebState, headers: &HeaderMap) -> Server {
     let dicomweb_url = base_url(headers);
     let origin = dicomweb_url.strip_suffix("/dicom-web").unwrap_or_default();
     let config = state.gateway.config();
-    let systems = config
-        .web
-        .as_ref()
-        .map(|web| web.patient_id_systems.clone());
     Server {
         fhir_url: format!("{origin}/fhir"),
         dicomweb_url,
-        systems: IdentifierSystems(systems.unwrap_or_default()),
+        systems: IdentifierSystems(config.web.patient_id_systems.clone()),
     }
 }
 

@@ -274,12 +274,7 @@ async fn search(
     filters: Vec<Attribute>,
     rows_max: usize,
 ) -> Result<Vec<Row>, HttpError> {
-    let request = search_request(
-        &gateway.config().default_peer.tenant,
-        level,
-        filters,
-        rows_max,
-    );
+    let request = search_request(gateway.tenant(), level, filters, rows_max);
     let mut search = Search::start(&gateway.client, request).await?;
     // An outdated index could list a corrected study under its former patient.
     search.disable_fallback();

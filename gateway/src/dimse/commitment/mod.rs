@@ -16,7 +16,7 @@
 //! - Each reference in the request appears exactly once in the report, as either committed or
 //!   failed.
 //! - An instance is reported as committed only if, when the report is built, the catalog shows that
-//!   it meets the peer's [`CommitmentPolicy`](crate::config::CommitmentPolicy).
+//!   it meets the peer's [`CommitmentPolicy`](pacsvault_model::config::CommitmentPolicy).
 //! - An instance in a store-and-forward queue is never reported as committed.
 
 mod backlog;
@@ -35,6 +35,7 @@ use pacsvault_dimse::{
     association::DimseRequest,
     command::{Command, status},
 };
+use pacsvault_model::config::Peer;
 use pacsvault_net::budget;
 
 pub(crate) use self::report::REPORT_TIMEOUT;
@@ -43,7 +44,6 @@ use self::{
     request::{CommitmentRequest, InvalidRequest, REQUEST_BYTES_MAX},
 };
 pub use self::{reporter::Reporter, request::STORAGE_COMMITMENT_CLASS};
-use crate::config::Peer;
 
 /// Handles the storage commitment requests of one association.
 pub(super) struct CommitmentService {
@@ -88,13 +88,10 @@ impl CommitmentService {
         encoding: Encoding,
     ) -> Result<Entry, Command> {
         let data = request.data.take();
+        let request = &*request;
         let command = &request.command;
         let reject = |status: u16, reason: String| {
-            tracing::warn!(
-                peer = self.peer.ae_title,
-                reason,
-                "storage commitment request rejected"
-            );
+            request.explain_failure(&reason);
             command.response(status).with_comment(&reason)
         };
         let reject_invalid = |error: InvalidRequest| {
@@ -130,7 +127,7 @@ impl CommitmentService {
                 Err(reject(status::RESOURCE_LIMITATION, error.to_string()))
             }
             Err(PushError::Cluster(error)) => {
-                tracing::warn!(peer = self.peer.ae_title, %error, "cannot store the storage commitment request");
+                request.explain_failure(&error);
                 Err(command
                     .response(status::PROCESSING_FAILURE)
                     .with_error(&error))

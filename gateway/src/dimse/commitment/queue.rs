@@ -15,6 +15,7 @@ use std::fmt::Write as _;
 use bytes::Bytes;
 use pacsvault_client::{Client, Source};
 use pacsvault_coordinator::{GetQuery, PutHeader};
+use pacsvault_model::config::Peer;
 use pacsvault_model::{
     catalog::CommittedVersion,
     documents::SCRATCH,
@@ -30,7 +31,6 @@ use pacsvault_ports::{
 use pacsvault_runtime::wall_now;
 
 use super::request::{CommitmentRequest, REQUEST_BYTES_MAX};
-use crate::config::Peer;
 
 /// The maximum number of stored requests of one peer.
 pub(super) const PENDING_MAX: usize = 1_000;

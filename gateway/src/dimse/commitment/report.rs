@@ -21,8 +21,8 @@ use pacsvault_dimse::{
     command::{Command, field, status},
     connect::{self, Destination},
 };
+use pacsvault_model::config::{CommitmentPolicy, Peer};
 use pacsvault_model::{ids::Uid, origin::Origin, policy::matches_subject};
-use pacsvault_net::tls;
 use pacsvault_ports::{
     peer::RequestError,
     trace_context::{Actor, TraceContext},
@@ -32,10 +32,7 @@ use super::{
     backlog::Backlog,
     request::{CommitmentRequest, Reference, STORAGE_COMMITMENT_CLASS},
 };
-use crate::{
-    config::{CommitmentPolicy, Peer},
-    gateway::{Gateway, attribute_value},
-};
+use crate::gateway::{Gateway, attribute_value};
 
 /// The number of instances whose shards one report checks concurrently.
 const CONCURRENT_CHECKS_MAX: usize = 8;
@@ -103,12 +100,10 @@ pub(super) async fn send(
     let (association, context_id) = match route {
         Route::Association(association, context_id) => (association, context_id),
         Route::Address(address) => {
-            let config = gateway.config();
             let destination = Destination {
                 address: address.to_owned(),
-                called_ae_title: peer.ae_title.clone(),
                 calling_ae_title: request.local_ae_title.clone(),
-                tls: tls::client_config(config.dicom.tls.as_ref(), peer.tls_ca.as_deref())?,
+                ..gateway.destination(peer)?
             };
             let classes = [(
                 STORAGE_COMMITMENT_CLASS.to_owned(),
@@ -202,7 +197,7 @@ async fn build(
             let failure = backlog_reason(backlog, instance).or(failure_reason(
                 stored,
                 class,
-                peer.commitment_policy,
+                peer.storage_commitment,
             ));
             match failure {
                 None => committed.push(item),
@@ -250,7 +245,7 @@ async fn check_instances(
             instance_count = untrusted.len(),
             "storage commitment does not confirm instances that another sender stored; only if you \
              expect {sender} to send this peer's instances, add \"{sender}\" to the peer's `commitment_senders` \
-             under [[peers]]"
+             with `pacsvault peer set`"
         );
     }
     stream::iter(versions)

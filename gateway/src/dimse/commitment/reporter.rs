@@ -20,6 +20,7 @@ use std::{
 use futures::{StreamExt, stream};
 use pacsvault_authz::dimse::{Operation, allows};
 use pacsvault_dimse::association::Association;
+use pacsvault_model::config::Peer;
 use pacsvault_model::ids::{ObjectKey, Tenant, WallMillis};
 use pacsvault_net::budget;
 use pacsvault_ports::peer::{Class, RequestError};
@@ -30,7 +31,7 @@ use super::{
     report::{self, Route},
     request::{CommitmentRequest, INSTANCES_MAX},
 };
-use crate::{config::Peer, gateway::Gateway};
+use crate::{activity::RemoteSystem, gateway::Gateway};
 
 /// The delay before a report is sent on the association of the request. Most peers release that
 /// association immediately, and the delay lets them do so before the report is sent.
@@ -128,7 +129,8 @@ impl Reporter {
         let peers: Vec<&Peer> = config
             .peers
             .values()
-            .filter(|peer| allows(&peer.rights, Operation::StorageCommitment))
+            .filter(|peer| allows(&peer.allow, Operation::StorageCommitment))
+            .filter(|peer| self.gateway.has_keys_of(&peer.tenant))
             .collect();
         let tenants: HashSet<&Tenant> = peers.iter().map(|peer| &peer.tenant).collect();
         let mut retries = Vec::new();
@@ -221,13 +223,21 @@ impl Reporter {
         let locks = self.locks_of(peer);
         let _delivery = locks.delivery.lock().await;
         let result = self.read_and_send(peer, entry, route).await;
+        const OPERATION: &str = "storage commitment report";
+        let system = RemoteSystem::peer(&peer.ae_title);
         if let Err(error) = &result {
             let next_step = match peer.address {
                 Some(_) => "will retry",
-                None => "to enable retries, set the peer's `address` under [[peers]]",
+                None => "to enable retries, set the peer's address with `pacsvault peer set`",
             };
-            tracing::warn!(peer = peer.ae_title, key = %entry.key, error, "cannot deliver the storage commitment report; {next_step}");
+            self.gateway.activity.record_failure(
+                &system,
+                OPERATION,
+                &format!("{error}; {next_step}"),
+            );
             metrics::counter!("pacsvault_gateway_commitment_report_failures_total").increment(1);
+        } else {
+            self.gateway.activity.record_success(&system, OPERATION);
         }
         result.is_ok()
     }

@@ -11,7 +11,8 @@ use std::{
     time::Duration,
 };
 
-use pacsvault_dimse::{ae_title::validate_ae_title, connect::Destination};
+use pacsvault_dicom::ae_title::validate_ae_title;
+use pacsvault_dimse::connect::Destination;
 use tokio::{
     task::JoinSet,
     time::{Instant, sleep},

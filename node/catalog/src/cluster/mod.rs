@@ -243,6 +243,7 @@ impl Cluster {
             result => result?,
         };
         node_keys::check_join(overlay, &layout, join)?;
+        crate::hosts::check_join(overlay, join, existing.is_some() || replaced.is_some())?;
         for (volume, _) in &join.volumes {
             check_owner(
                 &layout,

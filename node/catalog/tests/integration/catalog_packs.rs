@@ -853,7 +853,7 @@ fn state_digest_after_packing_is_stable() {
     pass_write_window(&mut replica);
     assert_eq!(
         replica.machine.digest().to_string(),
-        "b9112a252a163ca64a3bc248083e77c5478a9a9f2918c6853d597354b4326f92"
+        "ebddbb24147028a8ca100a46588c5efb765ec0b73dcf50dddc622040c648cf07"
     );
 }
 

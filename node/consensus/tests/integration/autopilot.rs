@@ -214,7 +214,9 @@ async fn leadership_returns_to_the_preferred_site_once() {
         // Leadership moves to the preferred site only when 30 times this duration has passed since
         // the last election.
         options.leader_settle = Duration::from_millis(200);
-        options.preferred_site = Some(site(3));
+        Arc::make_mut(options.config_override.get_or_insert_default())
+            .healing
+            .preferred_leader_site = Some(site(3));
     })
     .await;
     cluster.grow(3, 3).await;
@@ -246,7 +248,9 @@ async fn best_connected_node_leads_during_partial_partition() {
         // Leadership moves to the preferred site only when 30 times this duration has passed since
         // the last election.
         options.leader_settle = Duration::from_millis(200);
-        options.preferred_site = Some(site(1));
+        Arc::make_mut(options.config_override.get_or_insert_default())
+            .healing
+            .preferred_leader_site = Some(site(1));
     })
     .await;
     cluster.grow(3, 3).await;

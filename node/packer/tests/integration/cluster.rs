@@ -15,6 +15,7 @@ use futures::{
 use pacsvault_catalog::objects;
 use pacsvault_coordinator::{Coordinator, Options, PutHeader, ReceiptSigner};
 use pacsvault_keys::{Keyring, Keys, RootKey};
+use pacsvault_model::config::PackingConfig;
 use pacsvault_model::{
     catalog::{Command, CommittedVersion, Outcome, View},
     ids::{ClusterId, NodeId, Term, VolumeId, WallMillis},
@@ -24,7 +25,7 @@ use pacsvault_model::{
     shard::{DurableShard, ShardId},
     wire::{Proposal, v1},
 };
-use pacsvault_packer::{ClusterConditions, Host, Packer, PackerParts, PackingConfig};
+use pacsvault_packer::{ClusterConditions, Host, Packer, PackerParts};
 use pacsvault_ports::{
     BoxFuture,
     env::{Env, Job, MonoTime, SharedEnv},
@@ -52,6 +53,7 @@ pub struct State {
     /// Whether the stored shards of the next pack are corrupted.
     pub corrupts_next_pack: bool,
     term: u64,
+    config: PackingConfig,
     packers: Vec<Arc<Packer>>,
     /// Dropping the sender stops the tasks of all nodes.
     power: Option<oneshot::Sender<()>>,
@@ -78,6 +80,7 @@ impl TestCluster {
             writes_until_crash: None,
             corrupts_next_pack: false,
             term: 0,
+            config: PackingConfig::default(),
             packers: Vec::new(),
             power: None,
         };
@@ -93,6 +96,7 @@ impl TestCluster {
     /// Starts or restarts all nodes. Node 0 leads after the first start, and the next node leads
     /// after each restart. Only the nodes in `key_holders` have the keyring.
     pub fn start(&self, config: &PackingConfig, key_holders: &[u8]) {
+        self.state().config = config.clone();
         let (power, power_loss) = oneshot::channel();
         let env: SharedEnv = Arc::new(ProcessEnv {
             clock: self.env.clone(),
@@ -108,7 +112,6 @@ impl TestCluster {
                 name: member.name,
                 address: member.address,
                 site: member.site,
-                config: config.clone(),
                 keys: if key_holders.contains(&number) {
                     keys()
                 } else {
@@ -327,6 +330,10 @@ impl TestCluster {
 }
 
 impl Host for TestCluster {
+    fn config(&self) -> PackingConfig {
+        self.state().config.clone()
+    }
+
     fn leader(&self) -> Option<(NodeId, Term)> {
         let term = self.state().term;
         Some((NodeId(term), Term(term)))

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use pacsvault_catalog::packs::queue;
+use pacsvault_model::config::PackingConfig;
 use pacsvault_model::{
     catalog::{Command, Outcome, command::GovernanceCommand},
     ids::NodeId,
@@ -11,7 +12,7 @@ use pacsvault_model::{
     pack::is_member,
     wire::v1::{self, PackingState},
 };
-use pacsvault_packer::{Host, PackingConfig};
+use pacsvault_packer::Host;
 use pacsvault_ports::peer::ErrorCode;
 
 use crate::{catalog, cluster::TestCluster};

@@ -64,7 +64,11 @@ impl Compactor {
 
     /// Compacts volume `id` whenever it needs compaction, until the node stops.
     pub(crate) async fn run(self: Arc<Self>, id: VolumeId) {
-        let Some(volume) = self.volumes.disk(id) else {
+        let managed = self.volumes.get(id);
+        let Some(volume) = managed
+            .as_ref()
+            .and_then(|managed| managed.volume.as_disk())
+        else {
             return;
         };
         let mut schedule =

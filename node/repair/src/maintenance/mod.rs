@@ -20,12 +20,20 @@ mod volumes;
 
 pub use volumes::VolumeTrust;
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex, PoisonError},
+    time::Duration,
+};
 
+use futures::{
+    FutureExt,
+    future::{AbortHandle, abortable},
+};
 use pacsvault_consensus::Replica;
 use pacsvault_model::{health::report::ScrubStatus, ids::VolumeId, shard::ShardId};
-use pacsvault_planner::config::HealingConfig;
 use pacsvault_ports::{
+    BoxFuture,
     env::{SharedEnv, tick},
     peer::RequestError,
 };
@@ -48,7 +56,6 @@ pub struct MaintenanceParts {
     pub volumes: BTreeMap<VolumeId, Arc<dyn ShardVolume>>,
     /// Records which volumes have failed in an earlier run of the process.
     pub trust: Arc<dyn VolumeTrust>,
-    pub config: HealingConfig,
 }
 
 /// Assembles and starts the maintenance tasks of one node.
@@ -60,6 +67,8 @@ pub struct Maintenance {
     scrubber: Arc<Scrubber>,
     reconciler: Arc<Reconciler>,
     compactor: Arc<Compactor>,
+    /// The background tasks of each volume.
+    tasks: Mutex<BTreeMap<VolumeId, Vec<AbortHandle>>>,
 }
 
 impl Maintenance {
@@ -70,7 +79,6 @@ impl Maintenance {
             replica,
             volumes,
             trust,
-            config,
         } = parts;
         let volumes = Arc::new(ManagedVolumes::new(replica.clone(), trust.clone(), volumes));
         let activity = Arc::new(ClientActivity::new(env.clone()));
@@ -82,7 +90,6 @@ impl Maintenance {
         let scrubber = Arc::new(Scrubber::new(
             env.clone(),
             replica.clone(),
-            config.clone(),
             volumes.clone(),
             activity.clone(),
             damage.clone(),
@@ -90,7 +97,6 @@ impl Maintenance {
         let reconciler = Arc::new(Reconciler::new(
             env.clone(),
             replica,
-            config,
             volumes.clone(),
             trust,
             damage.clone(),
@@ -110,27 +116,58 @@ impl Maintenance {
             scrubber,
             reconciler,
             compactor,
+            tasks: Mutex::default(),
         })
     }
 
     /// Starts all tasks. They run until the node stops.
     pub fn start(&self) {
-        for id in self.volumes.ids() {
-            self.env.spawn(Box::pin(self.scrubber.clone().run(id)));
-            self.env.spawn(Box::pin(self.reconciler.clone().run(id)));
-            self.env.spawn(Box::pin(self.compactor.clone().run(id)));
-            self.env.spawn(Box::pin(monitor_free_space(
-                self.env.clone(),
-                self.volumes.clone(),
-                id,
-            )));
-            if let Some(disk) = self.volumes.disk(id) {
-                let volumes = self.volumes.clone();
-                let may_write = move || volumes.is_healthy(id);
-                self.env.spawn(disk.detect_stalls(may_write));
-            }
-        }
+        self.volumes.ids().for_each(|id| self.start_volume(id));
         self.env.spawn(Box::pin(self.damage.clone().run()));
+    }
+
+    /// Starts the maintenance of another volume.
+    pub fn add(&self, volume: Arc<dyn ShardVolume>) {
+        let id = volume.id();
+        self.volumes.insert(id, volume);
+        self.start_volume(id);
+    }
+
+    /// Stops the maintenance of a volume, and releases it.
+    pub fn remove(&self, id: VolumeId) {
+        let tasks = self
+            .tasks
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .remove(&id);
+        tasks.iter().flatten().for_each(AbortHandle::abort);
+        self.volumes.remove(id);
+    }
+
+    fn start_volume(&self, id: VolumeId) {
+        let mut tasks = self.tasks.lock().unwrap_or_else(PoisonError::into_inner);
+        if tasks.contains_key(&id) {
+            return;
+        }
+        let mut spawn = |task: BoxFuture<'static, ()>| {
+            let (task, handle) = abortable(task);
+            tasks.entry(id).or_default().push(handle);
+            self.env.spawn(Box::pin(task.map(drop)));
+        };
+        spawn(Box::pin(self.scrubber.clone().run(id)));
+        spawn(Box::pin(self.reconciler.clone().run(id)));
+        spawn(Box::pin(self.compactor.clone().run(id)));
+        spawn(Box::pin(monitor_free_space(
+            self.env.clone(),
+            self.volumes.clone(),
+            id,
+        )));
+        if let Some(managed) = self.volumes.get(id)
+            && let Some(disk) = managed.volume.as_disk()
+        {
+            let volumes = self.volumes.clone();
+            spawn(disk.detect_stalls(move || volumes.is_healthy(id)));
+        }
     }
 
     /// Records a client request for a shard. Scrubbing and compaction yield for a short time
@@ -172,7 +209,11 @@ impl Maintenance {
 /// Measures the free space of a volume periodically. If another process fills the disk, the cluster
 /// learns of it before a write fails.
 async fn monitor_free_space(env: SharedEnv, volumes: Arc<ManagedVolumes>, id: VolumeId) {
-    let Some(disk) = volumes.disk(id) else {
+    let managed = volumes.get(id);
+    let Some(disk) = managed
+        .as_ref()
+        .and_then(|managed| managed.volume.as_disk())
+    else {
         return;
     };
     loop {

@@ -15,11 +15,7 @@
 //!   absent uses the other shards of the stripe.
 
 use std::{
-    collections::BTreeMap,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
+    sync::{Arc, atomic::Ordering},
     time::Duration,
 };
 
@@ -32,7 +28,6 @@ use pacsvault_model::{
     layout::VolumeState,
     shard::ShardId,
 };
-use pacsvault_planner::config::HealingConfig;
 use pacsvault_ports::{
     env::{SharedEnv, blocking},
     peer::{Freshness, RequestError},
@@ -60,34 +55,24 @@ const POLLS_BEFORE_LOST: u32 = 4;
 pub(crate) struct Reconciler {
     env: SharedEnv,
     replica: Arc<dyn Replica>,
-    config: HealingConfig,
     volumes: Arc<ManagedVolumes>,
     trust: Arc<dyn VolumeTrust>,
     damage: Arc<DamageReporter>,
     scrubber: Arc<Scrubber>,
-    /// Whether each volume has been reconciled since this node started or the volume was last
-    /// fenced, whichever is later.
-    reconciled: BTreeMap<VolumeId, AtomicBool>,
 }
 
 impl Reconciler {
     pub(crate) fn new(
         env: SharedEnv,
         replica: Arc<dyn Replica>,
-        config: HealingConfig,
         volumes: Arc<ManagedVolumes>,
         trust: Arc<dyn VolumeTrust>,
         damage: Arc<DamageReporter>,
         scrubber: Arc<Scrubber>,
     ) -> Self {
         Self {
-            reconciled: volumes
-                .ids()
-                .map(|id| (id, AtomicBool::new(false)))
-                .collect(),
             env,
             replica,
-            config,
             volumes,
             trust,
             damage,
@@ -97,22 +82,23 @@ impl Reconciler {
 
     /// Returns whether `volume` has been reconciled since it was last out of service.
     pub(crate) fn is_reconciled(&self, volume: VolumeId) -> bool {
-        self.reconciled
-            .get(&volume)
-            .is_some_and(|reconciled| reconciled.load(Ordering::Acquire))
+        self.volumes
+            .get(volume)
+            .is_some_and(|managed| managed.reconciled.load(Ordering::Acquire))
     }
 
     /// Reconciles volume `id` when it enters service and then periodically, until the node stops.
     pub(crate) async fn run(self: Arc<Self>, id: VolumeId) {
-        let Some(managed) = self.volumes.get(id) else {
+        let Some(managed) = &self.volumes.get(id) else {
             return;
         };
-        let Some(reconciled) = self.reconciled.get(&id) else {
-            return;
-        };
-        let poll_interval = POLL_INTERVAL_MAX.min(self.config.lost_after / POLLS_BEFORE_LOST);
-        let mut next_due = Duration::ZERO;
+        let reconciled = &managed.reconciled;
+        let mut reconciled_at = Duration::ZERO;
         loop {
+            let config = self.replica.config();
+            let poll_interval =
+                POLL_INTERVAL_MAX.min(config.healing.lost_after / POLLS_BEFORE_LOST);
+            let next_due = reconciled_at + config.healing.reconcile_interval;
             self.test_unfenced_volume(id, managed).await;
             if self.volumes.layout_state(id) == Some(VolumeState::Fenced) {
                 reconciled.store(false, Ordering::Release);
@@ -130,7 +116,7 @@ impl Reconciler {
                             tracing::warn!(volume = %id, missing, "volume is missing shards that are listed in the catalog");
                         }
                         reconciled.store(true, Ordering::Release);
-                        next_due = self.env.now().0 + self.config.reconcile_interval;
+                        reconciled_at = self.env.now().0;
                     }
                     Err(error) => {
                         tracing::debug!(volume = %id, code = %error.code, error = %error, "reconciliation deferred")
@@ -173,7 +159,7 @@ impl Reconciler {
     /// Fails if the catalog, the volume or the Raft log is unavailable. Reports that were already
     /// made remain in effect.
     async fn reconcile(&self, id: VolumeId) -> Result<u64, RequestError> {
-        let Some(managed) = self.volumes.get(id) else {
+        let Some(managed) = &self.volumes.get(id) else {
             return Ok(0);
         };
         // This wait is only an optimization: a replica that lags far behind would suspect every

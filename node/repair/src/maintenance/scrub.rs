@@ -15,11 +15,7 @@
 //!   the shards that failed the check.
 //! - A restart repeats only the work that was done since the position was last saved.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use futures::future::select;
 use metrics::{counter, gauge};
@@ -29,20 +25,18 @@ use pacsvault_model::{
     ids::{VolumeId, WallMillis},
     shard::{ShardHeader, ShardId},
 };
-use pacsvault_planner::config::HealingConfig;
 use pacsvault_ports::{
     crash,
     env::{SharedEnv, blocking},
     peer::{Class, ErrorCode, RequestError, ShardVerification},
 };
 use pacsvault_volume::Error;
-use tokio::sync::Notify;
 
 use super::{
     activity::ClientActivity,
     damage::{DamageReporter, matches_catalog},
     scrub_history::{AgeHistogram, ScrubHistory, ScrubPass},
-    volumes::{ManagedVolume, ManagedVolumes},
+    volumes::{ManagedVolume, ManagedVolumes, ScrubRequest},
 };
 use crate::catalog_reader::{catalog_read_failed, shutting_down};
 
@@ -108,48 +102,26 @@ enum Step {
     Sleep(Duration),
 }
 
-/// An operator's request to scrub one volume immediately.
-#[derive(Default)]
-struct ScrubRequest {
-    /// Set by the request, and cleared when the scrub starts the pass.
-    pending: Mutex<bool>,
-    wake: Notify,
-}
-
-impl ScrubRequest {
-    fn pending(&self) -> MutexGuard<'_, bool> {
-        self.pending.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
-
 /// Scrubs the volumes of this node.
 pub(crate) struct Scrubber {
     env: SharedEnv,
     replica: Arc<dyn Replica>,
-    config: HealingConfig,
     volumes: Arc<ManagedVolumes>,
     activity: Arc<ClientActivity>,
     damage: Arc<DamageReporter>,
-    requests: BTreeMap<VolumeId, ScrubRequest>,
 }
 
 impl Scrubber {
     pub(crate) fn new(
         env: SharedEnv,
         replica: Arc<dyn Replica>,
-        config: HealingConfig,
         volumes: Arc<ManagedVolumes>,
         activity: Arc<ClientActivity>,
         damage: Arc<DamageReporter>,
     ) -> Self {
         Self {
-            requests: volumes
-                .ids()
-                .map(|id| (id, ScrubRequest::default()))
-                .collect(),
             env,
             replica,
-            config,
             volumes,
             activity,
             damage,
@@ -162,7 +134,7 @@ impl Scrubber {
     ///
     /// Fails if the volume is not on this node.
     pub(crate) fn scrub_now(&self, volume: Option<VolumeId>) -> Result<(), RequestError> {
-        if let Some(unknown) = volume.filter(|volume| !self.requests.contains_key(volume)) {
+        if let Some(unknown) = volume.filter(|volume| self.volumes.get(*volume).is_none()) {
             let message = format!(
                 "cannot start a scrub: volume {unknown} is not on this node; send the request to \
                  the node that owns it"
@@ -173,16 +145,16 @@ impl Scrubber {
                 message,
             ));
         }
-        for (id, request) in self
-            .requests
-            .iter()
-            .filter(|(id, _)| volume.is_none_or(|requested| requested == **id))
+        for id in self
+            .volumes
+            .ids()
+            .filter(|id| volume.is_none_or(|requested| requested == *id))
         {
-            *request.pending() = true;
-            if let Some(managed) = self.volumes.get(*id) {
+            if let Some(managed) = self.volumes.get(id) {
+                *managed.scrub_request.pending() = true;
                 managed.scrub_status().manual = true;
+                managed.scrub_request.wake.notify_one();
             }
-            request.wake.notify_one();
         }
         Ok(())
     }
@@ -195,12 +167,10 @@ impl Scrubber {
 
     /// Scrubs volume `id` repeatedly until the node stops.
     pub(crate) async fn run(self: Arc<Self>, id: VolumeId) {
-        let Some(managed) = self.volumes.get(id) else {
+        let Some(managed) = &self.volumes.get(id) else {
             return;
         };
-        let Some(request) = self.requests.get(&id) else {
-            return;
-        };
+        let request = &managed.scrub_request;
         // A volume in object storage can be read only after its bucket has been listed.
         while managed.volume.as_disk().is_none() && managed.volume.list(None, 0).await.is_err() {
             self.env.sleep(BUSY_PAUSE).await;
@@ -307,7 +277,8 @@ impl VolumeScrub<'_> {
 
     /// Returns the time in which a pass should complete.
     fn target_duration(&self) -> Duration {
-        self.scrubber.config.scrub_interval / TARGET_FRACTION.1 * TARGET_FRACTION.0
+        self.scrubber.replica.config().healing.scrub_interval / TARGET_FRACTION.1
+            * TARGET_FRACTION.0
     }
 
     /// Starts a pass if one is due or requested. Returns `None` if a pass is now in progress, and

@@ -8,12 +8,13 @@
 
 use std::{
     collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard, PoisonError, atomic::AtomicBool},
 };
 
 use pacsvault_consensus::Replica;
 use pacsvault_model::{health::report::ScrubStatus, ids::VolumeId, layout::VolumeState};
-use pacsvault_volume::{ShardVolume, Volume};
+use pacsvault_volume::ShardVolume;
+use tokio::sync::Notify;
 
 /// Records which volumes of this node have failed in an earlier run of the process.
 pub trait VolumeTrust: Send + Sync + 'static {
@@ -38,6 +39,23 @@ pub(crate) enum Eligibility {
 pub(crate) struct ManagedVolume {
     pub(crate) volume: Arc<dyn ShardVolume>,
     scrub_status: Mutex<ScrubStatus>,
+    pub(crate) scrub_request: ScrubRequest,
+    /// Whether the volume has been compared with the catalog since it was opened or fenced.
+    pub(crate) reconciled: AtomicBool,
+}
+
+/// An operator's request to scrub one volume immediately.
+#[derive(Default)]
+pub(crate) struct ScrubRequest {
+    /// Set by the request, and cleared when the scrub starts the pass.
+    pub(crate) pending: Mutex<bool>,
+    pub(crate) wake: Notify,
+}
+
+impl ScrubRequest {
+    pub(crate) fn pending(&self) -> MutexGuard<'_, bool> {
+        self.pending.lock().unwrap_or_else(PoisonError::into_inner)
+    }
 }
 
 impl ManagedVolume {
@@ -53,7 +71,7 @@ impl ManagedVolume {
 pub(crate) struct ManagedVolumes {
     replica: Arc<dyn Replica>,
     trust: Arc<dyn VolumeTrust>,
-    volumes: BTreeMap<VolumeId, ManagedVolume>,
+    volumes: Mutex<BTreeMap<VolumeId, Arc<ManagedVolume>>>,
 }
 
 impl ManagedVolumes {
@@ -62,34 +80,42 @@ impl ManagedVolumes {
         trust: Arc<dyn VolumeTrust>,
         volumes: BTreeMap<VolumeId, Arc<dyn ShardVolume>>,
     ) -> Self {
-        let volumes = volumes.into_iter().map(|(id, volume)| {
-            (
-                id,
-                ManagedVolume {
-                    volume,
-                    scrub_status: Mutex::default(),
-                },
-            )
-        });
-        Self {
+        let managed = Self {
             replica,
             trust,
-            volumes: volumes.collect(),
-        }
+            volumes: Mutex::default(),
+        };
+        volumes
+            .into_iter()
+            .for_each(|(id, volume)| managed.insert(id, volume));
+        managed
     }
 
-    pub(crate) fn get(&self, id: VolumeId) -> Option<&ManagedVolume> {
-        self.volumes.get(&id)
+    pub(crate) fn insert(&self, id: VolumeId, volume: Arc<dyn ShardVolume>) {
+        let managed = ManagedVolume {
+            volume,
+            scrub_status: Mutex::default(),
+            scrub_request: ScrubRequest::default(),
+            reconciled: AtomicBool::new(false),
+        };
+        self.volumes().insert(id, Arc::new(managed));
     }
 
-    /// Returns volume `id` if it is on a disk.
-    pub(crate) fn disk(&self, id: VolumeId) -> Option<&Volume> {
-        self.get(id)?.volume.as_disk()
+    pub(crate) fn remove(&self, id: VolumeId) {
+        self.volumes().remove(&id);
+    }
+
+    fn volumes(&self) -> MutexGuard<'_, BTreeMap<VolumeId, Arc<ManagedVolume>>> {
+        self.volumes.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn get(&self, id: VolumeId) -> Option<Arc<ManagedVolume>> {
+        self.volumes().get(&id).cloned()
     }
 
     /// Returns the volume IDs in ascending order.
     pub(crate) fn ids(&self) -> impl Iterator<Item = VolumeId> {
-        self.volumes.keys().copied()
+        Vec::from_iter(self.volumes().keys().copied()).into_iter()
     }
 
     /// Returns the state of the volume in the layout, if the layout assigns it to this node.

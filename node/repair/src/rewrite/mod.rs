@@ -21,7 +21,6 @@ use std::{sync::Arc, time::Duration};
 
 use pacsvault_consensus::Replica;
 use pacsvault_model::{ids::Term, layout::Layout};
-use pacsvault_planner::config::HealingConfig;
 use pacsvault_ports::env::SharedEnv;
 
 use self::{
@@ -46,7 +45,6 @@ struct TermProgress {
 pub(crate) struct RewriteService {
     env: SharedEnv,
     replica: Arc<dyn Replica>,
-    config: HealingConfig,
     reencoder: Arc<Reencoder>,
     tier_mover: Arc<TierMover>,
 }
@@ -55,7 +53,6 @@ impl RewriteService {
     pub(crate) fn new(
         env: SharedEnv,
         replica: Arc<dyn Replica>,
-        config: HealingConfig,
         leadership: Arc<Leadership>,
         worker: Arc<Worker>,
     ) -> Self {
@@ -75,7 +72,6 @@ impl RewriteService {
         Self {
             env,
             replica,
-            config,
             reencoder,
             tier_mover,
         }
@@ -134,7 +130,7 @@ impl RewriteService {
             return None;
         };
         if progress.term != status.term {
-            let reencoding = ReencodeProgress::new(&self.config);
+            let reencoding = ReencodeProgress::new(&self.replica.config().healing);
             *progress = TermProgress {
                 term: status.term,
                 reencoding,

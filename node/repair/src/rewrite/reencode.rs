@@ -30,12 +30,12 @@ use std::{
 
 use futures::{StreamExt, stream};
 use pacsvault_catalog::tiering;
+use pacsvault_model::config::HealingConfig;
 use pacsvault_model::{
     catalog::CommittedVersion,
     ids::{ProfileName, Term},
     layout::Layout,
 };
-use pacsvault_planner::config::HealingConfig;
 use pacsvault_ports::{env::SharedEnv, peer::RequestError};
 
 use super::{

@@ -9,14 +9,15 @@ use std::{
 
 use bytes::Bytes;
 use futures::FutureExt;
+use pacsvault_model::config::HealingConfig;
 use pacsvault_model::{
     catalog::{Command, Outcome},
+    config::Size,
     health::report::RepairOutcome,
     ids::{ShardIndex, StripeIndex, VolumeId},
     layout::{NodeState, VolumeState},
     shard::ShardId,
 };
-use pacsvault_planner::config::HealingConfig;
 use pacsvault_ports::{
     crash,
     peer::{Class, ErrorCode, RequestError},
@@ -419,7 +420,7 @@ async fn canceled_request_does_not_delay_later_requests() {
     let healer = TestCluster::new(false).healer(
         5,
         HealingConfig {
-            repair_rate: 64 << 10,
+            repair_rate: Size(64 << 10),
             ..fast_config()
         },
     );

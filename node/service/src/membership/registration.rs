@@ -83,6 +83,7 @@ impl Registrar {
             roles: identity.roles,
             volumes: self
                 .volumes
+                .all()
                 .iter()
                 .map(|(id, local)| (*id, local.capacity_bytes))
                 .collect(),
@@ -332,10 +333,10 @@ async fn maintain_registration(env: SharedEnv, registrar: Weak<Registrar>) {
             drop(registrar.try_register().await);
             continue;
         }
-        let key = registrar.key();
+        let command = registrar.join_command();
         let Some(version) = registrar
             .outdated_layout_version()
-            .filter(|version| last_attempt != Some((*version, key)))
+            .filter(|version| last_attempt != Some((*version, command.clone())))
         else {
             continue;
         };
@@ -353,7 +354,7 @@ async fn maintain_registration(env: SharedEnv, registrar: Weak<Registrar>) {
         if registrar.try_register().await.is_ok() {
             // The registration was accepted, or it will be rejected again until the layout or the
             // certificate changes.
-            last_attempt = Some((version, key));
+            last_attempt = Some((version, command));
         }
     }
 }

@@ -119,11 +119,12 @@ impl ErasureSweeper {
     }
 
     /// Starts a sweep `delay` after it finds an erasure that a store still contains. Never returns.
-    pub(crate) async fn run(&self, delay: Duration) {
+    pub(crate) async fn run(&self) {
         let pending_gauge = gauge!("pacsvault_erasure_pending");
         pending_gauge.set(0.0);
         // The erasure for which all stores were last found to be swept, and the catalog's marker at
-        // that time. Installing a snapshot can replace the marker with an older one.
+        // that time. Installing a snapshot can replace the marker with an older one, and a
+        // late disk can contain erased data.
         let mut settled = None;
         loop {
             self.env.sleep(POLL_INTERVAL).await;
@@ -133,7 +134,8 @@ impl ErasureSweeper {
             let Some(latest) = latest_erasure(replica.as_ref()) else {
                 continue;
             };
-            let current = Some((latest, replica.swept().await));
+            let volumes = Vec::from_iter(self.volumes.all().into_keys());
+            let current = Some((latest, replica.swept().await, volumes));
             if settled == current {
                 continue;
             }
@@ -147,6 +149,7 @@ impl ErasureSweeper {
                 continue;
             }
             pending_gauge.set(1.0);
+            let delay = replica.config().erasure.delay;
             self.env.sleep(delay).await;
             let latest = latest_erasure(replica.as_ref()).unwrap_or(latest);
             // Later entries are purged too, because a rejected command can contain a wrapped key.
@@ -204,7 +207,7 @@ impl ErasureSweeper {
         let mut stores = vec![Store::Catalog];
         stores.extend(self.cache.get().map(|_| Store::Cache));
         stores.extend(self.search.get().map(|_| Store::Search));
-        stores.extend(self.volumes.iter().map(|(id, _)| Store::Volume(*id)));
+        stores.extend(self.volumes.all().into_keys().map(Store::Volume));
         stores
     }
 

@@ -14,6 +14,7 @@ use std::{
 use bytes::Bytes;
 use pacsvault_catalog::objects;
 use pacsvault_consensus::Replica as _;
+use pacsvault_model::config::HealingConfig;
 use pacsvault_model::{
     catalog::{Command, Outcome, Relocate},
     encryption::content_bytes,
@@ -22,7 +23,6 @@ use pacsvault_model::{
     layout::VolumeState,
     shard::{ShardHeader, ShardId, build_headers},
 };
-use pacsvault_planner::config::HealingConfig;
 use pacsvault_ports::{
     crash,
     disk::Disk,
@@ -183,12 +183,12 @@ impl MaintenanceFixture {
     }
 
     fn maintenance_with(&self, config: HealingConfig) -> Arc<Maintenance> {
+        Arc::make_mut(&mut self.replica.config.lock().expect("no panic")).healing = config;
         Maintenance::new(MaintenanceParts {
             env: self.env.clone(),
             replica: self.replica.clone(),
             volumes: BTreeMap::from([(volume(0), self.volume.clone() as Arc<dyn ShardVolume>)]),
             trust: self.failure_flag.clone(),
-            config,
         })
     }
 

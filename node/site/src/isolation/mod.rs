@@ -12,7 +12,7 @@ mod merge;
 mod mode;
 mod segments;
 
-pub use mode::{Isolation, IsolationConfig, IsolationParts};
+pub use mode::{Isolation, IsolationParts};
 pub use segments::SEGMENT_BYTES;
 
 use std::{

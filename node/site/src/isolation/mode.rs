@@ -3,7 +3,7 @@
 //! # Invariants
 //!
 //! - A node serves stale reads only from a replica that a leader has confirmed within
-//!   [`IsolationConfig::max_duration`].
+//!   `isolation.max_duration`.
 //! - The catalog is flushed before the first stale read, so a power failure during the isolation
 //!   cannot undo a revocation or a correction that the node had applied.
 //! - Isolation ends only when the replica has caught up with a leader.
@@ -49,24 +49,6 @@ const ISOLATED_SAVE_INTERVAL: Duration = Duration::from_secs(5);
 /// The delay after a failure to open or merge the journal.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
-/// The `[isolation]` settings of a node.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct IsolationConfig {
-    /// How long the node serves stale reads after its last contact with a leader. Zero disables
-    /// isolated mode.
-    pub max_duration: Duration,
-    pub journal_bytes_max: u64,
-}
-
-impl Default for IsolationConfig {
-    fn default() -> Self {
-        Self {
-            max_duration: Duration::from_secs(24 * 3_600),
-            journal_bytes_max: 256 << 20,
-        }
-    }
-}
-
 /// The dependencies of [`Isolation`].
 pub struct IsolationParts {
     pub env: SharedEnv,
@@ -75,7 +57,7 @@ pub struct IsolationParts {
     pub disk: Arc<dyn Disk>,
     /// Returns the catalog replica, or `None` until the node is a cluster member.
     pub replica: Box<dyn Fn() -> Option<Arc<dyn Replica>> + Send + Sync>,
-    pub config: IsolationConfig,
+    pub journal_bytes_max: u64,
 }
 
 #[derive(Clone, Copy, Default)]
@@ -131,11 +113,11 @@ impl Isolation {
         let (Some(contact), Some(replica)) = (state.contact, (self.parts.replica)()) else {
             return Err(cannot_serve("it has no record of a contact with a leader"));
         };
-        let max_duration = self.parts.config.max_duration;
+        let max_duration = replica.config().isolation.max_duration;
         if contact.age(self.clocks()) >= max_duration {
             let text = format!(
                 "cannot serve requests in isolation: the limit of {} s since the last contact with \
-                 a leader at {} has expired; reconnect the site or increase isolation.max_duration",
+                 a leader at {} has expired; reconnect the site",
                 max_duration.as_secs(),
                 Date(contact.time)
             );
@@ -265,9 +247,6 @@ impl Isolation {
     async fn run_detector(&self) {
         let gauge = metrics::gauge!("pacsvault_isolated");
         gauge.set(0.0);
-        if self.parts.config.max_duration.is_zero() {
-            return;
-        }
         let env = self.parts.env.as_ref();
         let disk = self.parts.disk.clone();
         let now = self.clocks();
@@ -291,6 +270,9 @@ impl Isolation {
             return;
         };
         let state = self.state();
+        if replica.config().isolation.max_duration.is_zero() && !state.is_isolated {
+            return;
+        }
         let status = replica.status();
         let started_at = self.clocks();
         let interval = detector::confirm_interval(&status, &layout);
@@ -382,7 +364,7 @@ impl Isolation {
         let env = &self.parts.env;
         if self.journal.get().is_none() {
             let disk = self.parts.disk.clone();
-            let bytes_max = self.parts.config.journal_bytes_max;
+            let bytes_max = self.parts.journal_bytes_max;
             let opened = run_io(env.as_ref(), move || Segments::open(disk, bytes_max)).await;
             lock(&self.state).has_open_failed = opened.is_err();
             let segments = opened.map_err(unavailable)?;

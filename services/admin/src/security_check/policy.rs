@@ -38,7 +38,7 @@ pub(super) fn find(policy: &v1::Policy, tenants_with_data: &[String]) -> Vec<Wea
             Severity::Low,
             "policy-slow-revocation",
             &format!("an isolated node keeps serving a blocked subject for {seconds} s"),
-            &edit_policy("remove max_staleness_s"),
+            &edit_policy("remove max_staleness"),
         );
     }
     let configured = policy.tenants.iter().map(|tenant| &tenant.name);
@@ -156,7 +156,7 @@ fn check_tenant(found: &mut WeakSettings, name: &str, settings: &v1::TenantPolic
             settings.trash_retention_s == Some(0),
             "tenant-no-trash",
             "deletions cannot be undone",
-            "trash_retention_s",
+            "trash_retention",
         ),
         (
             settings.max_deletions_per_hour == Some(0),
@@ -168,7 +168,7 @@ fn check_tenant(found: &mut WeakSettings, name: &str, settings: &v1::TenantPolic
             settings.max_sender_bytes_per_day == Some(0),
             "tenant-no-write-quota",
             "one sender can fill the cluster",
-            "max_sender_bytes_per_day",
+            "max_sender_size_per_day",
         ),
     ];
     for (is_disabled, check, consequence, key) in disabled_protections {

@@ -46,6 +46,8 @@ pub const CLUSTER_FILE: &str = "catalog/cluster.json";
 /// The file that contains a list of [`LegalHold`].
 pub const HOLDS_FILE: &str = "catalog/holds.json";
 pub const POLICY_FILE: &str = "catalog/policy.json";
+/// The settings of the cluster configuration, including the peers.
+pub const CONFIG_FILE: &str = "catalog/config.json";
 /// The directory with one file per audit log segment, which maps record numbers to encrypted
 /// reasons in Base64. A reason is the justification that a user gave for the audited action.
 pub const REASONS_DIR: &str = "catalog/reasons";
@@ -278,6 +280,8 @@ pub async fn export_catalog<E: From<RequestError>>(
         profiles: layout.profiles.values().map(Profile::from_layout).collect(),
     };
     emit(new_file(CLUSTER_FILE, pretty_json(&cluster)))?;
+    let config = pacsvault_client::cluster_config::get(client).await?;
+    emit(new_file(CONFIG_FILE, pretty_json(&config.stored.settings)))?;
     emit(new_file(HOLDS_FILE, pretty_json(&holds)))?;
     export_identity(client, tenants, &empty_tenants, &mut emit).await?;
     emit(new_file(POLICY_FILE, pretty_json(&policy)))?;

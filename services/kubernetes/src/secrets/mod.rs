@@ -128,20 +128,26 @@ impl Secrets<'_> {
     }
 
     fn options(&self, api: &impl Api) -> Options {
-        let gateway_sites = self.sites.iter().filter(|site| site.gateway);
-        let object_store_sites = self.sites.iter().filter(|site| site.object_store);
+        let sites_with = |has: fn(&Site) -> bool| {
+            self.sites
+                .iter()
+                .filter(|site| has(site))
+                .map(|site| site.name.clone())
+                .collect()
+        };
         Options {
             nodes: self
                 .sites
                 .iter()
                 .map(|site| (site.name.clone(), site.nodes))
                 .collect(),
-            object_store_sites: object_store_sites.map(|site| site.name.clone()).collect(),
+            object_store_sites: sites_with(|site| site.object_store),
+            witness_sites: sites_with(|site| site.witness),
             namespace: api.namespace().to_owned(),
             eviction_webhook: false,
             backup: self.settings.backup,
             without_keys: false,
-            gateway_sites: gateway_sites.map(|site| site.name.clone()).collect(),
+            gateway_sites: sites_with(|site| site.gateway),
             gateway_name: NAME_PREFIX.to_owned(),
             gateway_tenants: self.settings.gateway_tenants.clone(),
         }

@@ -212,6 +212,22 @@ async fn previous_controller_does_not_undo_additions() -> Result<(), Error> {
 }
 
 #[tokio::test]
+async fn witness_receives_only_its_certificate() -> Result<(), Error> {
+    let api = FakeApi::default();
+    reconcile(
+        &api,
+        &CONFIG.replace("nodes = 1", "nodes = 1, witness = true"),
+    )
+    .await?;
+    let entries = load(&api, "pacsvault-nodes-w").await.entries;
+    assert_eq!(
+        Vec::from_iter(entries.into_keys()),
+        [CA_ENTRY, "pacsvault-w-0.key", "pacsvault-w-0.pem"]
+    );
+    Ok(())
+}
+
+#[tokio::test]
 async fn object_store_node_receives_only_its_own_keys() -> Result<(), Error> {
     let api = FakeApi::default();
     let config = CONFIG.replace("nodes = 1", "nodes = 1, object_store = true");

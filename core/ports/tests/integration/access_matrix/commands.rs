@@ -18,6 +18,7 @@ use pacsvault_model::{
         staged::{CommitDecision, Settle, Stage},
         tiering::TierTransition,
     },
+    config::ConfigChange,
     documents::DELETE_MARKER,
     encryption::Encryption,
     ids::{
@@ -320,6 +321,12 @@ fn governance_commands() -> Vec<Sample> {
         RevokeShare, SetPolicy, Tier,
     };
 
+    let unset = |key: &str| {
+        GovernanceCommand::ChangeConfig(ConfigChange(v1::ChangeConfig {
+            unset: vec![key.to_owned()],
+            ..Default::default()
+        }))
+    };
     let report = |retired| {
         let message = v1::JobReport {
             kind: "backup".into(),
@@ -349,6 +356,15 @@ fn governance_commands() -> Vec<Sample> {
         ),
         ("`expunge`", GovernanceCommand::Expunge(expunge)),
         ("`purge`", Purge(study())),
+        (
+            "`host` (tokens and admission)",
+            GovernanceCommand::Host(v1::host_command::Kind::RevokeTokens(true)),
+        ),
+        ("`change_config` (node settings)", unset("gc.interval")),
+        (
+            "`change_config` (peers and gateway settings)",
+            unset("peers.CT1.issuer"),
+        ),
         ("`resume`", ResumeDeletions(instance().tenant)),
         ("`request` (to erase)", Request(vec![erase()])),
         ("`approve` (an erasure)", Approve(Digest::of(b""))),

@@ -189,6 +189,7 @@ pub fn status() -> NodeStatus {
         voters: vec![NodeId(7), NodeId(9)],
         learners: vec![NodeId(11)],
         volumes: vec![VolumeStatus {
+            path: String::new(),
             volume: VolumeId([9; 16]),
             state: VolumeState::ReadOnly,
             reason: "nearly full".to_owned(),

@@ -17,10 +17,12 @@ use bytes::Bytes;
 pub use catalog::{START, volume, write_id_at};
 use pacsvault_catalog::objects;
 use pacsvault_consensus::{Replica, Status};
+use pacsvault_model::config::HealingConfig;
 use pacsvault_model::{
     catalog::erasure::ErasurePoint,
     catalog::{Command, CommittedVersion, Outcome, StripeRecord, View, staged::StagedCommits},
     codec::Coder,
+    config::ClusterConfig,
     encryption::{SALT_BYTES, content_bytes},
     health::{Cause, RedundancyMargin, Task},
     ids::{
@@ -33,7 +35,6 @@ use pacsvault_model::{
     shard::{DurableShard, ShardHeader, ShardId, build_headers},
     wire::Proposal,
 };
-use pacsvault_planner::config::HealingConfig;
 use pacsvault_ports::{
     BoxFuture,
     kv::CheckpointFile,
@@ -185,6 +186,10 @@ impl TestCluster {
                 from: member.name.clone(),
             }),
             replica: Arc::new(FakeReplica {
+                config: Arc::new(ClusterConfig {
+                    healing: config,
+                    ..ClusterConfig::default()
+                }),
                 cluster: self.clone(),
                 node: node_id(number),
             }),
@@ -197,7 +202,6 @@ impl TestCluster {
             seeds: Vec::new(),
             site: member.site,
             incarnation: member.incarnation,
-            config,
         });
         self.healers
             .lock()
@@ -423,6 +427,7 @@ impl VolumeStatusSource for FakeVolumes {
             .filter(|volume| volume.node == node_id(self.number));
         own_volumes
             .map(|volume| VolumeStatus {
+                path: String::new(),
                 volume: volume.id,
                 state: VolumeState::Up,
                 reason: String::new(),
@@ -564,6 +569,7 @@ impl Peer for FakePeer {
 
 /// One node's view of the shared catalog.
 struct FakeReplica {
+    config: Arc<ClusterConfig>,
     cluster: Arc<TestCluster>,
     node: NodeId,
 }
@@ -654,6 +660,10 @@ impl Replica for FakeReplica {
 
     fn policy(&self) -> Arc<Policy> {
         self.cluster.catalog().machine.policy()
+    }
+
+    fn config(&self) -> Arc<ClusterConfig> {
+        self.config.clone()
     }
 
     fn staged(&self) -> StagedCommits {

@@ -20,13 +20,13 @@ use pacsvault_consensus::{Replica, Status};
 use pacsvault_model::{
     catalog::erasure::ErasurePoint,
     catalog::{Command, Outcome, View, staged::StagedCommits},
+    config::ClusterConfig,
     ids::{ClusterId, Digest, Incarnation, LogIndex, NodeId, NodeName, Term, VolumeId, WallMillis},
     layout::{Layout, Roles},
     origin::Origin,
     policy::Policy,
     wire::Proposal,
 };
-use pacsvault_planner::config::HealingConfig;
 use pacsvault_ports::{
     BoxFuture,
     kv::CheckpointFile,
@@ -56,6 +56,7 @@ fn unsupported<T: Send + 'static>() -> BoxFuture<'static, Result<T, RequestError
 
 /// A replica that is its own leader and applies each proposal immediately.
 pub struct FakeReplica {
+    pub config: Mutex<Arc<ClusterConfig>>,
     node_id: NodeId,
     catalog: Mutex<catalog::Replica>,
     clock: AtomicU64,
@@ -72,6 +73,7 @@ impl FakeReplica {
         let initialized = AtomicBool::new(catalog.index > 0);
         Arc::new(Self {
             node_id: NodeId(node_id),
+            config: Mutex::default(),
             catalog: Mutex::new(catalog),
             clock: AtomicU64::new(START),
             initialized,
@@ -202,6 +204,10 @@ impl Replica for FakeReplica {
 
     fn policy(&self) -> Arc<Policy> {
         self.catalog.lock().expect("no panic").machine.policy()
+    }
+
+    fn config(&self) -> Arc<ClusterConfig> {
+        self.config.lock().expect("no panic").clone()
     }
 
     fn staged(&self) -> StagedCommits {
@@ -511,7 +517,6 @@ impl TestNode {
             registry,
             starter.clone(),
             volumes,
-            HealingConfig::default(),
         );
         Self {
             node,

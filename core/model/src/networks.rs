@@ -1,6 +1,7 @@
 //! Lists of IP addresses and networks in configuration files, such as `trusted_proxies`.
 
-use std::{fmt, net::IpAddr};
+use core::net::IpAddr;
+use std::fmt;
 
 use ipnet::IpNet;
 use serde::Deserialize;
@@ -44,6 +45,18 @@ impl Networks {
         self.0.iter().any(|network| network.contains(&address))
     }
 
+    /// Returns the entries in the form that [`Networks::parse`] accepts.
+    pub fn entries(&self) -> Vec<String> {
+        let to_text = |network: &IpNet| {
+            if network.prefix_len() == network.max_prefix_len() {
+                network.addr().to_string()
+            } else {
+                network.to_string()
+            }
+        };
+        self.0.iter().map(to_text).collect()
+    }
+
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
@@ -66,6 +79,24 @@ impl fmt::Display for Networks {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let entries: Vec<String> = self.0.iter().map(ToString::to_string).collect();
         formatter.write_str(&entries.join(", "))
+    }
+}
+
+/// Checks that `address` has the form `HOST:PORT`.
+///
+/// # Errors
+///
+/// Returns a message for the operator.
+pub fn check_address(address: &str) -> Result<(), String> {
+    let is_host = |host: &str| {
+        !host.is_empty()
+            && host
+                .bytes()
+                .all(|byte| byte.is_ascii_graphic() && byte != b'/')
+    };
+    match address.rsplit_once(':') {
+        Some((host, port)) if is_host(host) && matches!(port.parse::<u16>(), Ok(1..)) => Ok(()),
+        _ => Err(format!("{address:?} must have the form HOST:PORT")),
     }
 }
 

@@ -1,0 +1,68 @@
+//! Arguments of `pacsvault config`.
+
+use std::path::PathBuf;
+
+use clap::Subcommand;
+
+use crate::examples::examples;
+
+#[derive(Debug, Subcommand)]
+pub enum Config {
+    /// Show the cluster configuration
+    ///
+    /// Without arguments, prints the values that have been set, as a file that `config apply`
+    /// accepts.
+    #[command(after_help = examples(&[
+        ("Save the configuration", "pacsvault config get > cluster.toml"),
+        ("Print one value", "pacsvault config get healing.down_after"),
+        ("List the settings of one table", "pacsvault config get healing"),
+    ]))]
+    Get {
+        /// Setting or table to show
+        #[arg(id = "setting", value_name = "KEY")]
+        key: Option<String>,
+        /// List every setting, including those with default values
+        #[arg(long, conflicts_with = "setting")]
+        all: bool,
+    },
+    /// Change settings on all nodes and gateways
+    ///
+    /// The values take effect together, or not at all. Separate the items of a list with commas.
+    #[command(after_help = examples(&[
+        ("Set the home issuer of a tenant", "pacsvault config set tenants.main.issuer NORTH"),
+        ("Change two settings", "pacsvault config set healing.down_after=1m healing.repair_after=30m"),
+    ]))]
+    Set {
+        /// Settings and their values. A single one can also be written as `KEY VALUE`
+        #[arg(required = true, value_name = "KEY=VALUE")]
+        assignments: Vec<String>,
+    },
+    /// Return settings to their defaults
+    #[command(after_help = examples(&[("Remove the limit on repair", "pacsvault config unset healing.repair_rate")]))]
+    Unset {
+        /// Settings to reset
+        #[arg(required = true, value_name = "KEY")]
+        keys: Vec<String>,
+    },
+    /// Validate a file, and show what applying it would change
+    ///
+    /// Exits with 0 if there is no difference, with 1 if there is one, and with 2 if the file is
+    /// invalid.
+    #[command(after_help = examples(&[("Preview a change", "pacsvault config diff cluster.toml")]))]
+    Diff {
+        /// TOML file
+        file: PathBuf,
+    },
+    /// Apply the settings and the peers in a file
+    ///
+    /// A setting or a peer is removed only if a file with the same name contained it before.
+    /// Everything else is kept, including the peers that were added with `peer add`.
+    #[command(after_help = examples(&[("Apply a file from version control", "pacsvault config apply cluster.toml")]))]
+    Apply {
+        /// TOML file
+        file: PathBuf,
+    },
+    /// Show the last 100 changes and who made them
+    #[command(after_help = examples(&[("Show the changes", "pacsvault config history")]))]
+    History,
+}

@@ -1,0 +1,300 @@
+//! The `host` commands, which create join tokens and use them.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs, io,
+    net::UdpSocket,
+    path::{self, Path},
+};
+
+use pacsvault_admin::installation::Installation;
+use pacsvault_cli_args::host::{Host, HostOptions};
+use pacsvault_client::Client;
+use pacsvault_model::{
+    catalog::{Command, command::GovernanceCommand, hosts::role_name},
+    ids::Digest,
+    layout::NodeState,
+    text::list_text,
+    wire::v1::{self, HostRole, host_command::Kind},
+};
+use pacsvault_ports::peer::ErrorCode;
+use pacsvault_runtime::wall_now;
+use pacsvault_security::{
+    Role,
+    enrollment::{create_token, parse_chain, parse_token},
+    identity::key_digest,
+    pki::generate_host_key,
+};
+use pacsvault_transport::enrollment;
+use serde_json::{Value, json};
+
+use super::shared::destructive::execute_or_request_approval;
+use crate::{
+    context::Context,
+    failure::Failure,
+    output::{Report, eprint_line, path_text, report_done, time_text},
+};
+
+pub async fn run(context: &Context, command: Host) -> Result<(), Failure> {
+    match command {
+        Host::Join { token, host } => join(context, &token, host).await,
+        Host::Token {
+            hosts,
+            mut tenants,
+            valid_for,
+        } => {
+            let client = context.connect()?;
+            if tenants.is_empty() {
+                tenants.push(client.config().tenant.clone());
+            }
+            let terms = hosts.into_iter().map(|(role, site)| v1::JoinTerms {
+                role: role.into(),
+                site: site.to_string(),
+                tenants: tenants
+                    .iter()
+                    .filter(|_| role == HostRole::Gateway)
+                    .map(ToString::to_string)
+                    .collect(),
+                expires_millis: wall_now().0 + valid_for.as_secs() * 1_000,
+                ..Default::default()
+            });
+            create_tokens(context, &client, terms.collect()).await
+        }
+        Host::RevokeTokens => {
+            context
+                .connect()?
+                .governance()
+                .execute(&[to_command(Kind::RevokeTokens(true))])
+                .await?;
+            report_done(context.out, "Revoked all unused join tokens.")
+        }
+        Host::Admit { certificates } => {
+            let client = context.connect()?;
+            let mut commands = Vec::new();
+            for path in &certificates {
+                commands.push(to_command(Kind::Admit(read_node(&client, path)?)));
+            }
+            execute_or_request_approval(context, &client, &commands).await?;
+            report_done(context.out, "The nodes can now join.")
+        }
+    }
+}
+
+pub fn to_command(kind: Kind) -> Command {
+    GovernanceCommand::Host(kind).into()
+}
+
+/// Returns the name and the key in a node certificate of the cluster.
+pub fn read_node(client: &Client, path: &Path) -> Result<v1::Host, Failure> {
+    let chain = parse_chain(
+        &fs::read_to_string(path).map_err(|error| Failure::file("read", path, &error))?,
+    )?;
+    let identity = client.credentials().trust().verify(&chain, wall_now())?;
+    if identity.role != Role::Node {
+        return Err(Failure::usage(format!(
+            "{} is not a node certificate",
+            path_text(path)
+        )));
+    }
+    Ok(v1::Host {
+        name: identity.name,
+        key: key_digest(&chain)?.0.to_vec().into(),
+        ..Default::default()
+    })
+}
+
+/// Applies the defaults of `options`.
+pub fn describe_host(
+    options: HostOptions,
+    role: HostRole,
+    endpoints: &[String],
+) -> Result<Installation, Failure> {
+    let host_name = || {
+        let full_name = fs::read_to_string("/proc/sys/kernel/hostname").ok()?;
+        full_name
+            .trim()
+            .split('.')
+            .next()?
+            .to_lowercase()
+            .parse()
+            .ok()
+    };
+    // Connecting a UDP socket selects a route without sending anything.
+    let source_address = |endpoint: &String| {
+        let socket = UdpSocket::bind(if endpoint.starts_with('[') {
+            "[::]:0"
+        } else {
+            "0.0.0.0:0"
+        })
+        .ok()?;
+        socket.connect(endpoint).ok()?;
+        Some(socket.local_addr().ok()?.ip().to_string())
+    };
+    Ok(Installation {
+        role,
+        name: options
+            .name
+            .or_else(host_name)
+            .ok_or_else(|| Failure::usage("the host name is not a valid node name; set --name"))?,
+        address: options
+            .address
+            .or_else(|| endpoints.iter().find_map(source_address))
+            .ok_or_else(|| Failure::usage("set --address to the address of this host"))?,
+        disks: options
+            .disks
+            .iter()
+            .map(path::absolute)
+            .collect::<Result<_, _>>()
+            .map_err(setup_failure)?,
+        root: path::absolute(options.root.unwrap_or_else(|| "/".into())).map_err(setup_failure)?,
+    })
+}
+
+pub fn start(installation: &Installation) -> Result<(), Failure> {
+    if let Some(command) = installation.start().map_err(setup_failure)? {
+        eprint_line(format!(
+            "note: systemd is not in use; start the service with `{command}`"
+        ));
+    }
+    Ok(())
+}
+
+pub fn setup_failure(error: io::Error) -> Failure {
+    Failure::new(
+        ErrorCode::FileError,
+        format!("cannot set up this host: {error}"),
+    )
+}
+
+async fn join(context: &Context, token: &str, options: HostOptions) -> Result<(), Failure> {
+    let token = parse_token(token)
+        .ok_or_else(|| Failure::usage("the join token is incomplete or mistyped; copy it again"))?;
+    let installation = describe_host(options, token.role(), &token.endpoints)?;
+    installation.check().map_err(Failure::usage)?;
+    let key = generate_host_key(&installation.address)?;
+    let pinned = Digest(token.authority[..].try_into().unwrap_or_default());
+    let request = v1::EnrollRequest {
+        secret: token.secret.clone(),
+        name: installation.name.to_string(),
+    };
+    // If a response is lost, only this key can use the token again.
+    let attempts = [&token.endpoints[..]; 3].concat();
+    let response = enrollment::request(&attempts, &key, Some(pinned), &request, Ok)
+        .await
+        .map_err(|error| {
+            Failure::new(
+                ErrorCode::NotMember,
+                format!("cannot join the cluster: {error}"),
+            )
+            .with_hint(
+                "nothing was changed on this host; see docs/operations/certificates.md#troubleshooting",
+            )
+        })?;
+    installation
+        .write(&key.key_pem, &response)
+        .map_err(setup_failure)?;
+    start(&installation)?;
+    let site = response.terms.unwrap_or_default().site;
+    report_done(
+        context.out,
+        format!(
+            "Enrolled {} {} at {} in site {site}.",
+            role_name(token.role()),
+            installation.name,
+            installation.address
+        ),
+    )
+}
+
+async fn create_tokens(
+    context: &Context,
+    client: &Client,
+    hosts: Vec<v1::JoinTerms>,
+) -> Result<(), Failure> {
+    let credentials = client.credentials();
+    let layout = client.coordinator().linearizable_layout().await?;
+    let mut authority = None;
+    // One node of each site keeps the token short, and usable during a site outage.
+    let mut endpoints = BTreeMap::new();
+    for node in layout
+        .nodes
+        .values()
+        .filter(|node| node.roles.storage && node.state == NodeState::Up)
+    {
+        if !endpoints.contains_key(&node.site)
+            && let Some(found) = enrollment::host_authority(&node.address, &credentials).await
+            && *authority.get_or_insert(found) == found
+        {
+            endpoints.insert(&node.site, node.address.clone());
+        }
+    }
+    let authority = authority.ok_or_else(|| {
+        Failure::new(ErrorCode::Unavailable, "no running storage node has a host CA")
+            .with_hint("join tokens need a cluster from `pacsvault cluster create`; otherwise use `pacsvault host admit`")
+    })?;
+    let known_sites = BTreeSet::from_iter(layout.nodes.values().map(|node| node.site.to_string()));
+    let new_sites =
+        &BTreeSet::from_iter(hosts.iter().map(|terms| terms.site.clone())) - &known_sites;
+    if !new_sites.is_empty() {
+        eprint_line(format!(
+            "warning: these sites are new, and each will count as a separate failure domain: {}. \
+             Check the names, because a node cannot change its site. Existing sites: {}",
+            list_text(new_sites, 10),
+            list_text(known_sites, 10)
+        ));
+    }
+    let mut commands = Vec::new();
+    let mut tokens = Vec::new();
+    for terms in hosts {
+        let (text, record) = create_token(
+            &credentials,
+            terms.clone(),
+            authority,
+            endpoints.values().cloned().collect(),
+        )?;
+        commands.push(to_command(Kind::CreateToken(record)));
+        tokens.push(Token { text, terms });
+    }
+    let result = execute_or_request_approval(context, client, &commands).await;
+    // The cluster never learns the secrets, so they must be shown before the approval.
+    if result
+        .as_ref()
+        .err()
+        .is_none_or(|failure| failure.code == ErrorCode::ApprovalRequired)
+    {
+        tokens.iter().for_each(|token| context.out.print(token));
+    }
+    result
+}
+
+struct Token {
+    text: String,
+    terms: v1::JoinTerms,
+}
+
+impl Report for Token {
+    fn json(&self) -> Value {
+        json!({
+            "token": self.text,
+            "role": role_name(self.terms.role()),
+            "site": self.terms.site,
+            "expires": time_text(self.terms.expires_millis),
+        })
+    }
+
+    fn text(&self) -> String {
+        let role = self.terms.role();
+        let disk = if role == HostRole::Node {
+            " --disk /srv/pacsvault/disk-1"
+        } else {
+            ""
+        };
+        format!(
+            "# On a {} in site {}, before {}:\npacsvault host join {}{disk}\n",
+            role_name(role),
+            self.terms.site,
+            time_text(self.terms.expires_millis),
+            self.text
+        )
+    }
+}

@@ -1,0 +1,270 @@
+//! Requests certificates from storage nodes, for new hosts and for renewals.
+//!
+//! The caller has no certificate that gRPC would accept, so ALPN selects a separate protocol on the
+//! same port: one request and one response, each preceded by its length as a big-endian `u32`.
+//! [`pacsvault_security::enrollment`] describes the authentication.
+
+use std::{collections::BTreeSet, fs, io, net::IpAddr, path::PathBuf, sync::Arc, time::Duration};
+
+use pacsvault_model::{ids::Digest, wire::v1};
+use pacsvault_ports::BoxFuture;
+use pacsvault_runtime::{
+    dns,
+    files::{self, IfExists},
+    wall_now,
+};
+use pacsvault_security::{
+    Credentials, Expiry, Identity,
+    enrollment::{self, Chain, parse_chain},
+    identity::{has_host_authority, key_digest},
+    pki::{HostAuthority, IssuedCertificate},
+    tls,
+};
+use prost::Message;
+use rustls::ClientConfig;
+use tokio::{
+    io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt},
+    net::TcpStream,
+    time::{sleep, timeout},
+};
+use tokio_rustls::{StartHandshake, TlsConnector, client::TlsStream};
+
+const REQUEST_BYTES_MAX: u32 = 1 << 10;
+const RESPONSE_BYTES_MAX: u32 = 4 << 20;
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
+const RENEWAL_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// The validity of the certificate with which a storage node starts after its own has expired.
+const RESTART_LIFETIME: Duration = Duration::from_secs(86_400);
+
+/// Issues certificates on a node.
+pub trait Issuer: Send + Sync {
+    /// Returns `None` if the node has no host CA.
+    fn authority(&self) -> Option<HostAuthority>;
+    /// Serves a caller that holds the key of `chain`. The chain itself has not been verified.
+    fn serve(
+        &self,
+        authority: HostAuthority,
+        chain: Chain,
+        address: IpAddr,
+        request: v1::EnrollRequest,
+    ) -> BoxFuture<'_, v1::EnrollResponse>;
+}
+
+/// Keeps the certificate of an enrolled host valid. A certificate from another CA is left alone.
+///
+/// The key stays the same, so a renewal replaces one file and needs no leader.
+pub struct Renewal {
+    pub ca: PathBuf,
+    pub certificate: PathBuf,
+    pub key: PathBuf,
+}
+
+impl Renewal {
+    /// Replaces a certificate that expired while the host was switched off. A storage node signs its
+    /// own, so that a whole cluster can start again.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the certificate has expired and no node renews it.
+    pub async fn renew_if_expired(&self, endpoints: &[String]) -> io::Result<()> {
+        let Some((chain, _)) = self
+            .enrolled_chain()
+            .filter(|(_, expiry)| expiry.at < wall_now())
+        else {
+            return Ok(());
+        };
+        let Ok(authority) = HostAuthority::open(&self.ca) else {
+            return self.renew(endpoints).await;
+        };
+        let renewed = Identity::from_certificate(&chain[0]).and_then(|identity| {
+            authority.certify(&identity, &chain[0], wall_now(), RESTART_LIFETIME)
+        });
+        self.install(&renewed.map_err(io::Error::other)?)
+    }
+
+    /// Renews the certificate soon after startup and whenever it is due. Never returns.
+    pub async fn run<F: Future<Output = Vec<String>>>(self, endpoints: impl Fn() -> F) {
+        let mut has_renewed = false;
+        loop {
+            sleep(RENEWAL_CHECK_INTERVAL).await;
+            if self
+                .enrolled_chain()
+                .is_some_and(|(_, expiry)| !has_renewed || expiry.renew_from <= wall_now())
+            {
+                match self.renew(&endpoints().await).await {
+                    Ok(()) => has_renewed = true,
+                    Err(error) => {
+                        tracing::warn!(%error, "cannot renew the certificate; will retry")
+                    }
+                }
+            }
+        }
+    }
+
+    fn enrolled_chain(&self) -> Option<(Chain, Expiry)> {
+        let chain = parse_chain(&fs::read_to_string(&self.certificate).ok()?).ok()?;
+        let expiry = Expiry::of_chain(&chain)?;
+        has_host_authority(&chain[1..]).then_some((chain, expiry))
+    }
+
+    async fn renew(&self, endpoints: &[String]) -> io::Result<()> {
+        let host = IssuedCertificate {
+            certificate_pem: fs::read_to_string(&self.certificate)?,
+            key_pem: fs::read_to_string(&self.key)?,
+        };
+        // No secret is sent, and the result is verified, so the server needs no authentication.
+        request(
+            endpoints,
+            &host,
+            None,
+            &v1::EnrollRequest::default(),
+            |response| self.install(&response.certificate),
+        )
+        .await
+    }
+
+    fn install(&self, certificate: &str) -> io::Result<()> {
+        let renewed = Credentials::from_pem(
+            &fs::read_to_string(&self.ca)?,
+            certificate,
+            &fs::read_to_string(&self.key)?,
+            wall_now(),
+        )
+        .map_err(io::Error::other)?;
+        let previous = self
+            .enrolled_chain()
+            .and_then(|(chain, _)| Identity::from_certificate(&chain[0]).ok());
+        if previous.as_ref() != Some(renewed.identity()) {
+            return Err(io::Error::other("the new certificate has another identity"));
+        }
+        files::write(
+            &self.certificate,
+            certificate.as_bytes(),
+            0o644,
+            IfExists::Replace,
+        )?;
+        tracing::info!("certificate renewed");
+        Ok(())
+    }
+}
+
+/// Sends `request` to each endpoint in turn, until `accept` succeeds with a response.
+///
+/// # Errors
+///
+/// Returns the distinct reasons for which nodes have refused or, if none has responded, why they
+/// could not be reached.
+pub async fn request<T>(
+    endpoints: &[String],
+    host: &IssuedCertificate,
+    pinned: Option<Digest>,
+    request: &v1::EnrollRequest,
+    accept: impl Fn(v1::EnrollResponse) -> io::Result<T>,
+) -> io::Result<T> {
+    let config = enrollment::client_config(host, pinned).map_err(io::Error::other)?;
+    let mut refusals = Vec::new();
+    let mut unreachable = Vec::new();
+    for endpoint in endpoints {
+        let exchange = async {
+            let mut stream = connect(endpoint, config.clone()).await?;
+            send(&mut stream, request).await?;
+            timeout(
+                RESPONSE_TIMEOUT,
+                receive::<v1::EnrollResponse>(&mut stream, RESPONSE_BYTES_MAX),
+            )
+            .await?
+        };
+        match exchange.await {
+            Ok(response) if !response.error.is_empty() => refusals.push(response.error),
+            Ok(response) => match accept(response) {
+                Ok(result) => return Ok(result),
+                Err(error) => refusals.push(error.to_string()),
+            },
+            Err(error) => unreachable.push(format!(
+                "cannot reach the cluster's host CA at {endpoint}: {error}"
+            )),
+        }
+    }
+    let reasons = if refusals.is_empty() {
+        unreachable
+    } else {
+        refusals
+    };
+    Err(io::Error::other(
+        Vec::from_iter(BTreeSet::from_iter(reasons)).join("; "),
+    ))
+}
+
+/// Returns the key digest of the host CA that has certified the node at `endpoint`.
+pub async fn host_authority(endpoint: &str, credentials: &Credentials) -> Option<Digest> {
+    let stream = connect(endpoint, tls::client_config(credentials, None).ok()?)
+        .await
+        .ok()?;
+    let chain = stream.get_ref().1.peer_certificates()?;
+    // A chain can contain any certificate. The second one is authentic if the path needs it.
+    let verifies = |length| {
+        credentials
+            .trust()
+            .verify(&chain[..length], wall_now())
+            .is_ok()
+    };
+    (chain.len() == 2 && verifies(2) && !verifies(1) && has_host_authority(&chain[1..]))
+        .then(|| key_digest(&chain[1..]).ok())?
+}
+
+/// Completes a handshake that has selected enrollment, and serves its request.
+pub(crate) async fn serve(
+    issuer: &dyn Issuer,
+    handshake: StartHandshake<impl AsyncRead + AsyncWrite + Unpin>,
+    address: IpAddr,
+) -> io::Result<()> {
+    let authority = issuer.authority().ok_or(io::ErrorKind::Unsupported)?;
+    let config = enrollment::server_config(&authority).map_err(io::Error::other)?;
+    let mut stream = handshake.into_stream(config).await?;
+    let chain = stream
+        .get_ref()
+        .1
+        .peer_certificates()
+        .unwrap_or_default()
+        .to_vec();
+    let request = receive(&mut stream, REQUEST_BYTES_MAX).await?;
+    send(
+        &mut stream,
+        &issuer.serve(authority, chain, address, request).await,
+    )
+    .await?;
+    stream.shutdown().await
+}
+
+async fn connect(endpoint: &str, config: Arc<ClientConfig>) -> io::Result<TlsStream<TcpStream>> {
+    let name = tls::SERVER_NAME.try_into().map_err(io::Error::other)?;
+    let connection = async {
+        TlsConnector::from(config)
+            .connect(name, dns::connect_tcp(endpoint).await?)
+            .await
+    };
+    timeout(CONNECT_TIMEOUT, connection).await?
+}
+
+async fn send(stream: &mut (impl AsyncWrite + Unpin), message: &impl Message) -> io::Result<()> {
+    let bytes = message.encode_to_vec();
+    stream
+        .write_u32(bytes.len().try_into().map_err(io::Error::other)?)
+        .await?;
+    stream.write_all(&bytes).await?;
+    stream.flush().await
+}
+
+async fn receive<M: Message + Default>(
+    stream: &mut (impl AsyncRead + Unpin),
+    bytes_max: u32,
+) -> io::Result<M> {
+    let length = stream.read_u32().await?;
+    if length > bytes_max {
+        return Err(io::Error::other("the message is too large"));
+    }
+    let mut bytes = vec![0; length as usize];
+    stream.read_exact(&mut bytes).await?;
+    Ok(M::decode(&bytes[..])?)
+}

@@ -1,0 +1,251 @@
+//! The commands that create and redeem join tokens, and that admit hosts.
+//!
+//! # Invariants
+//!
+//! A token admits one key under one name. Repeating its redemption has no effect.
+
+use pacsvault_model::{
+    catalog::hosts::describe,
+    ids::{Digest, NodeName, SiteName, Tenant},
+    layout::NodeState,
+    origin::Principal,
+    policy::Policy,
+    wire::{
+        InvalidField, encode_framed, parse_fixed, parse_text,
+        v1::{self, HostRole, host_command::Kind},
+    },
+};
+
+use crate::{
+    access::Access,
+    approval,
+    audit::AuditEvent,
+    context::{CommandError, not_allowed},
+    gateways, hosts, node_keys, state,
+    tables::{Table, scan_messages},
+    txn::Txn,
+};
+
+const TOKENS_MAX: usize = 256;
+/// Seven days, with an allowance for the clock of the client.
+const TOKEN_LIFETIME_MAX_MILLIS: u64 = 7 * 86_400_000 + 600_000;
+/// The roles with which a gateway can serve every right of a peer.
+const GATEWAY_ROLES: [&str; 3] = ["reader", "writer", "reconciler"];
+
+pub(crate) fn apply(
+    txn: &mut Txn<'_, '_>,
+    access: &mut Access,
+    command: &Kind,
+) -> Result<(), CommandError> {
+    if matches!(command, Kind::CreateToken(_) | Kind::Admit(_)) {
+        for tenant in &txn.policy.message().tenants {
+            approval::check_approved(txn, &tenant.name)?;
+        }
+    }
+    let has_effect = match command {
+        Kind::CreateToken(record) => create_token(txn, record)?,
+        Kind::RevokeTokens(_) => {
+            delete_tokens(txn, u64::MAX)?;
+            true
+        }
+        Kind::Admit(host) => {
+            parse_fixed::<32>("key", &host.key).map_err(rejected)?;
+            let principal = principal_of(host)?;
+            let is_new = hosts::get(txn.overlay, &principal)?.is_none_or(|old| old.key != host.key);
+            if is_new {
+                txn.overlay
+                    .put(hosts::row_key(&principal), encode_framed(host));
+            }
+            is_new
+        }
+        Kind::Redeem(request) => redeem(txn, access, request)?,
+    };
+    if has_effect {
+        txn.record(AuditEvent::new("enroll", None, describe(command)));
+    }
+    Ok(())
+}
+
+fn create_token(txn: &mut Txn<'_, '_>, record: &v1::JoinTokenRecord) -> Result<bool, CommandError> {
+    let terms = record.terms.clone().unwrap_or_default();
+    let now = txn.context.time.0;
+    parse_fixed::<32>("secret_digest", &terms.secret_digest).map_err(rejected)?;
+    parse_text::<SiteName>("site", &terms.site).map_err(rejected)?;
+    for tenant in &terms.tenants {
+        parse_text::<Tenant>("tenants", tenant).map_err(rejected)?;
+    }
+    if terms.role() == HostRole::Unspecified
+        || !(now..now + TOKEN_LIFETIME_MAX_MILLIS).contains(&terms.expires_millis)
+    {
+        return Err(refusal(
+            "a join token must have a role, and must expire within 7 days",
+        ));
+    }
+    let key = Table::JoinToken.key(&[&terms.secret_digest]);
+    let existing = all_terms(txn)?;
+    if existing
+        .iter()
+        .any(|other| other.secret_digest == terms.secret_digest)
+    {
+        return Ok(false);
+    }
+    if existing
+        .iter()
+        .filter(|other| other.expires_millis > now)
+        .count()
+        >= TOKENS_MAX
+    {
+        return Err(refusal(
+            "there are too many join tokens; run `pacsvault host revoke-tokens`",
+        ));
+    }
+    delete_tokens(txn, now)?;
+    txn.overlay.put(key, encode_framed(record));
+    Ok(true)
+}
+
+fn redeem(
+    txn: &mut Txn<'_, '_>,
+    access: &mut Access,
+    request: &v1::RedeemJoinToken,
+) -> Result<bool, CommandError> {
+    let mut record = hosts::token(txn.overlay, &request.proof)?.unwrap_or_default();
+    let terms = record.terms.clone().unwrap_or_default();
+    if terms.expires_millis <= txn.context.time.0 {
+        return Err(refusal("the join token has expired"));
+    }
+    let host = v1::Host {
+        name: request.name.clone(),
+        key: request.key.clone(),
+        role: terms.role,
+        site: terms.site.clone(),
+    };
+    match &record.host {
+        Some(first) if *first == host => return Ok(false),
+        Some(first) => {
+            return Err(refusal(&format!(
+                "the join token was already used by {}",
+                first.name
+            )));
+        }
+        None => {}
+    }
+    let principal = principal_of(&host)?;
+    if is_name_taken(txn, &principal)? {
+        return Err(refusal(&format!(
+            "the name {principal} is in use or has grants; choose another one with --name"
+        )));
+    }
+    if terms.role() == HostRole::Gateway {
+        // The end of a recovery replaces the policy, and would drop the grants.
+        if let Some(reason) = state::recovery_blocker(txn.overlay)? {
+            return Err(refusal(&reason));
+        }
+        let mut policy = txn.policy.message().clone();
+        let subject = principal.to_string();
+        policy.grants.retain(|grant| grant.subject != subject);
+        policy
+            .grants
+            .extend(terms.tenants.iter().map(|tenant| v1::Grant {
+                subject: subject.clone(),
+                tenant: tenant.clone(),
+                roles: GATEWAY_ROLES.map(str::to_owned).to_vec(),
+                unattended: false,
+            }));
+        access.set_policy(txn, &Policy::try_from(policy).map_err(rejected)?)?;
+    }
+    txn.overlay
+        .put(hosts::row_key(&principal), encode_framed(&host));
+    record.host = Some(host);
+    txn.overlay.put(
+        Table::JoinToken.key(&[&terms.secret_digest]),
+        encode_framed(&record),
+    );
+    Ok(true)
+}
+
+/// A host can take over the name of a removed node, or of an enrolled gateway that has shut down.
+fn is_name_taken(txn: &Txn<'_, '_>, principal: &Principal) -> Result<bool, CommandError> {
+    for name in gateways::all(txn.overlay)?.keys() {
+        if *principal == Principal::Gateway(name.certificate().to_owned())
+            && gateways::running(txn.overlay, name)?.is_some()
+        {
+            return Ok(true);
+        }
+    }
+    // A host that has just enrolled may not have started yet.
+    for record in all_tokens(txn)? {
+        if let (Some(host), Some(terms)) = (record.host, record.terms)
+            && terms.expires_millis > txn.context.time.0
+            && let Principal::Node(name) = principal
+            && principal_of(&host)? == *principal
+            && !node_keys::is_revoked(
+                txn.overlay,
+                txn.layout,
+                name,
+                Digest(parse_fixed("key", &host.key).map_err(rejected)?),
+            )?
+        {
+            return Ok(true);
+        }
+    }
+    let subject = principal.to_string();
+    let has_grants = txn
+        .policy
+        .message()
+        .grants
+        .iter()
+        .any(|grant| grant.subject == subject);
+    if has_grants && hosts::get(txn.overlay, principal)?.is_none() {
+        return Ok(true);
+    }
+    let mut members = txn
+        .layout
+        .nodes
+        .values()
+        .filter(|node| node.state != NodeState::Removed);
+    Ok(txn.policy.is_blocked(&subject)
+        || members.any(|node| *principal == Principal::Node(node.name.clone())))
+}
+
+fn principal_of(host: &v1::Host) -> Result<Principal, CommandError> {
+    let name: NodeName = parse_text("name", &host.name).map_err(rejected)?;
+    Ok(if host.role() == HostRole::Gateway {
+        Principal::Gateway(name.to_string())
+    } else {
+        Principal::Node(name)
+    })
+}
+
+fn all_tokens(txn: &Txn<'_, '_>) -> Result<Vec<v1::JoinTokenRecord>, CommandError> {
+    Ok(scan_messages(
+        txn.overlay,
+        Table::JoinToken.key(&[]),
+        usize::MAX,
+    )?)
+}
+
+fn all_terms(txn: &Txn<'_, '_>) -> Result<Vec<v1::JoinTerms>, CommandError> {
+    Ok(all_tokens(txn)?
+        .into_iter()
+        .filter_map(|record| record.terms)
+        .collect())
+}
+
+fn delete_tokens(txn: &mut Txn<'_, '_>, expired_by_millis: u64) -> Result<(), CommandError> {
+    for terms in all_terms(txn)? {
+        if terms.expires_millis <= expired_by_millis {
+            txn.overlay
+                .delete(Table::JoinToken.key(&[&terms.secret_digest]));
+        }
+    }
+    Ok(())
+}
+
+fn refusal(reason: &str) -> CommandError {
+    not_allowed(reason.to_owned()).into()
+}
+
+fn rejected(error: InvalidField) -> CommandError {
+    refusal(&error.to_string())
+}

@@ -1,0 +1,76 @@
+//! The hosts that may be members of the cluster, and the tokens that admit more of them.
+//!
+//! # Invariants
+//!
+//! - Once any host is listed, a certificate alone no longer lets a node join.
+//! - An enrolled host has one key. A stolen host CA therefore cannot be used to call in its name.
+
+use pacsvault_model::{
+    catalog::{Error, View, command::JoinNode},
+    ids::Digest,
+    origin::Principal,
+    wire::v1::{self, HostRole},
+};
+
+use crate::{
+    context::{CommandError, not_allowed},
+    tables::{Table, read_message, scan_prefix},
+};
+
+/// Returns the token whose secret has the digest `proof`, even if it has expired or has been used.
+pub fn token(view: &dyn View, proof: &[u8]) -> Result<Option<v1::JoinTokenRecord>, Error> {
+    read_message(view, &Table::JoinToken.key(&[&Digest::of(proof).0]))
+}
+
+/// Returns whether `principal` is enrolled with a key other than `key`.
+pub fn has_other_key(view: &dyn View, principal: &Principal, key: Digest) -> Result<bool, Error> {
+    Ok(get(view, principal)?
+        .is_some_and(|host| host.role() != HostRole::Unspecified && host.key != key.0[..]))
+}
+
+/// Returns the record of an enrolled or admitted host.
+pub fn get(view: &dyn View, principal: &Principal) -> Result<Option<v1::Host>, Error> {
+    read_message(view, &row_key(principal))
+}
+
+pub(crate) fn row_key(principal: &Principal) -> Vec<u8> {
+    Table::Host.key(&[principal.to_string().as_bytes()])
+}
+
+/// Rejects a new node that has not been admitted, and any node that exceeds its token.
+pub(crate) fn check_join(
+    view: &dyn View,
+    join: &JoinNode,
+    is_member: bool,
+) -> Result<(), CommandError> {
+    let host = get(view, &Principal::Node(join.name.clone()))?;
+    let is_admitted = host
+        .as_ref()
+        .zip(join.key)
+        .is_some_and(|(host, key)| host.key == key.0[..]);
+    let is_enrolled = host
+        .as_ref()
+        .is_some_and(|host| host.role() != HostRole::Unspecified);
+    if (is_enrolled || !is_member)
+        && !is_admitted
+        && !scan_prefix(view, Table::Host.key(&[]), 1)?.is_empty()
+    {
+        return Err(not_allowed(format!(
+            "node {} has not been admitted; enroll it with `pacsvault host token`, or admit its \
+             certificate with `pacsvault host admit`",
+            join.name
+        ))
+        .into());
+    }
+    if let Some(host) = host.filter(|_| is_enrolled)
+        && (host.site != join.site.as_str()
+            || host.role() == HostRole::Witness && join.roles.stores_shards())
+    {
+        return Err(not_allowed(format!(
+            "the site or the roles of node {} differ from those of its join token",
+            join.name
+        ))
+        .into());
+    }
+    Ok(())
+}

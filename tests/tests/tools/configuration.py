@@ -1,0 +1,81 @@
+"""Follows a modality from its first refused association to its removal, as its administrator would."""
+
+import json
+import subprocess
+import sys
+from pathlib import Path
+
+from pydicom.dataset import Dataset, FileMetaDataset
+from pydicom.uid import ExplicitVRLittleEndian, ImplicitVRLittleEndian, RawDataStorage, generate_uid
+from pynetdicom import AE, evt
+from testbed import wait_until
+
+CLI = sys.argv[1]
+FIRST, SECOND, RECEIVER = map(int, sys.argv[2:])
+PRIVATE_CLASS = "1.3.12.2.1107.5.9.1"
+
+
+def cli(line, exit_code=0):
+    result = subprocess.run([CLI, "--config", "admin.toml", *line.split()], capture_output=True, text=True)
+    assert exit_code in (None, result.returncode), (line, result)
+    return result.stdout if exit_code == 0 else result.stdout + result.stderr
+
+
+def associate(port, sop_class=RawDataStorage):
+    modality = AE("CT1")
+    modality.add_requested_context(sop_class, ExplicitVRLittleEndian)
+    return modality.associate("127.0.0.1", port)
+
+
+def store(association, study):
+    instance = Dataset()
+    instance.update({"SOPClassUID": RawDataStorage, "SOPInstanceUID": generate_uid(), "PatientID": "7"})
+    instance.update({"StudyInstanceUID": study, "SeriesInstanceUID": generate_uid()})
+    instance.file_meta = FileMetaDataset()
+    instance.file_meta.TransferSyntaxUID = ExplicitVRLittleEndian
+    return association.send_c_store(instance).get("Status")
+
+
+def is_reported_as_failing():
+    return "PV-PEER-FAILING" in cli("health --json", None)
+
+
+# The suggested command is all that an unknown modality needs.
+cli("access revoke ae/* reader writer")
+assert associate(FIRST).is_rejected
+caller = json.loads(cli("peer list --json"))
+cli(caller["failures"][0]["detail"].split("`")[1].replace("'", "").removeprefix("pacsvault"))
+
+for _ in range(3):
+    assert not associate(SECOND, PRIVATE_CLASS).is_established
+assert f"{PRIVATE_CLASS} (needs accept_private)" in cli("peer show CT1")
+wait_until("health names the peer", is_reported_as_failing)
+
+# A file keeps the other peers, and also applies to open associations.
+associations = [associate(FIRST), associate(SECOND)]
+Path("cluster.toml").write_text(f'tenants.main.issuer = "NORTH"\npeers.VIEWER.address = "127.0.0.1:{RECEIVER}"')
+assert "NORTH" in cli("config diff cluster.toml", 1)
+cli("config apply cluster.toml")
+cli("config set tenants.main.issuer=SOUTH healing.down_after=1ms", 2)
+cli("config diff cluster.toml")
+assert [store(association, "1.1") for association in associations] == [0, 0]
+wait_until("health recovers", lambda: not is_reported_as_failing())
+
+# The receiver supports neither C-ECHO nor the stored transfer syntax.
+received = []
+receiver = AE("VIEWER")
+receiver.add_supported_context(RawDataStorage, ImplicitVRLittleEndian)
+handlers = [(evt.EVT_C_STORE, lambda event: received.append(event.dataset.IssuerOfPatientID) or 0)]
+server = receiver.start_server(("127.0.0.1", RECEIVER), block=False, evt_handlers=handlers)
+assert cli("peer echo VIEWER", 1).count("does not support C-ECHO") == 2
+cli("study send 1.1 --to VIEWER")
+assert received == ["NORTH", "NORTH"], received
+assert "ae/VIEWER" in cli("audit show --action export --actor operator/admin --json")
+cli("access revoke operator/* reader curator --all-tenants")
+assert "PV-PERMISSION-DENIED" in cli("study send 1.1 --to VIEWER", 1)
+server.shutdown()
+
+cli("peer remove CT1")
+assert [store(association, "1.2") for association in associations] == [None, None]
+assert len(cli("config history --json").splitlines()) == 3
+assert len(cli("audit show --action set-config --json").splitlines()) == 3

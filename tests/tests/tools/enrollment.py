@@ -1,0 +1,208 @@
+"""Creates a cluster of two sites and a witness with join tokens. Each host has a directory and a loopback address."""
+
+import json
+import os
+import random
+import re
+import shutil
+import subprocess
+import sys
+import tempfile
+import time
+from pathlib import Path
+
+from pydicom.dataset import Dataset, FileMetaDataset
+from pydicom.uid import ExplicitVRLittleEndian, RawDataStorage, generate_uid
+from pynetdicom import AE
+from testbed import TIMEOUT_S, wait_until
+
+BIN_DIR, LIBFAKETIME = sys.argv[1:3]
+HOSTS = {"a2": "node@a", "b1": "node@b", "b2": "node@b", "witness": "witness@c", "gateway": "gateway@a"}
+NETWORK = f"127.{random.randrange(200, 250)}.{random.randrange(256)}"
+ADDRESSES = {name: f"{NETWORK}.{number}" for number, name in enumerate(["a1", *HOSTS, "spare"], 1)}
+LIFETIME_S = 120
+PROCESSES = {}
+ENVIRONMENT = {}
+
+
+def run(line, fails=None, program="pacsvault"):
+    command = [f"{BIN_DIR}/{program}", *line.split()]
+    result = subprocess.run(command, env=ENVIRONMENT, capture_output=True, text=True, timeout=TIMEOUT_S)
+    if fails != "":
+        assert (result.returncode != 0 and fails in result.stderr) if fails else result.returncode == 0, result
+    return result.stdout
+
+
+def host_options(name, role="node"):
+    options = f"--root {name} --name {name} --address {ADDRESSES[name]}"
+    if role != "node":
+        return options
+    Path(f"{name}-disk").mkdir(exist_ok=True)
+    return f"{options} --disk {name}-disk"
+
+
+def config_of(name):
+    return next(Path(name, "etc/pacsvault").glob("*.toml"), None)
+
+
+def start(name):
+    config = config_of(name)
+    # The volumes share the host's file system, of which they would otherwise reserve a tenth.
+    config.write_text(re.sub(r"(?m)^(path = .*\n)(?!capacity)", r'\1capacity = "4GiB"\n', config.read_text()))
+    with open(f"{name}.log", "a") as log:
+        command = [f"{BIN_DIR}/pacsvault-{config.stem}", "--config", config]
+        PROCESSES[name] = subprocess.Popen(command, env=ENVIRONMENT, stderr=log)
+
+
+def kill(*names):
+    for name in names:
+        PROCESSES[name].kill()
+        PROCESSES.pop(name).wait()
+
+
+def token(arguments, fails=None):
+    return json.loads(run(f"host token {arguments} --json", fails).splitlines()[-1])["token"]
+
+
+def nodes():
+    status = json.loads(run("status --json", fails="") or "{}")
+    return {node["name"]: node for node in status.get("nodes", []) if node["state"] == "up"}
+
+
+def volumes(name):
+    return {Path(volume["path"]).name: volume["id"] for volume in nodes().get(name, {}).get("volumes", [])}
+
+
+def store():
+    modality = AE("CT1")
+    modality.add_requested_context(RawDataStorage, ExplicitVRLittleEndian)
+    association = modality.associate(ADDRESSES["gateway"], 11112)
+    if not association.is_established:
+        return False
+    instance = Dataset()
+    instance.update({"SOPClassUID": RawDataStorage, "SOPInstanceUID": generate_uid(), "PatientID": "7"})
+    instance.update({"StudyInstanceUID": "1.1", "SeriesInstanceUID": "1.1.1"})
+    instance.file_meta = FileMetaDataset()
+    instance.file_meta.TransferSyntaxUID = ExplicitVRLittleEndian
+    status = association.send_c_store(instance).get("Status")
+    association.release()
+    return status == 0
+
+
+def hosts_join_with_one_command_each():
+    line = f"cluster create --sites 2,2 --witness --site a {host_options('a1')}"
+    PROCESSES["create"] = subprocess.Popen([f"{BIN_DIR}/pacsvault", *line.split()], env=ENVIRONMENT)
+    wait_until("the first configuration file", lambda: config_of("a1") or PROCESSES["create"].poll())
+    start("a1")
+    assert PROCESSES.pop("create").wait() == 0
+    run(f"config set certificates.lifetime {LIFETIME_S}s")
+    tokens = map(json.loads, run(f"host token {' '.join(HOSTS.values())} --json").splitlines())
+    for name, issued in zip(HOSTS, tokens):
+        run(f"host join {issued['token']} {host_options(name, issued['role'])}")
+        start(name)
+    run("peer add CT1 --source-addresses 127.0.0.0/8 --allow store")
+    wait_until("the first C-STORE", store)
+    run(f"host join {issued['token']} {host_options('spare', 'gateway')}", "already used by gateway")
+
+
+def hosts_receive_only_the_secrets_of_their_role():
+    for name, secrets in [("b1", {"keyring.toml", "host-ca.key"}), ("gateway", {"keyring.toml"}), ("witness", set())]:
+        assert set(os.listdir(config_of(name).with_suffix(""))) == {"ca.pem", "host.pem", "host.key"} | secrets
+    assert "gateway-complete-keyring" not in run("security check --json", fails="")
+
+
+def bad_token_leaves_nothing_behind():
+    options = host_options("spare")
+    valid = token("node@a")
+    run(f"host join {valid[:-3]} {options}", "mistyped")
+    run(f"host join {valid} {options.replace('--name spare', '--name a1')}", "is in use")
+    run("host revoke-tokens")
+    run(f"host join {valid} {options}", "revoked")
+    assert not Path("spare").exists() and not os.listdir("spare-disk")
+
+
+def certificate_alone_cannot_join():
+    run(f"host join {token('witness@a')} {host_options('spare', 'witness')}")
+    config = config_of("spare")
+    config.write_text(config.read_text().replace('site = "a"', 'site = "b"'))
+    run(f"--config {config}", "differ from those of its join token", "pacsvault-node")
+    pki = Path(".config/pacsvault/pki")
+    run(f"pki issue {pki} --role node spare")
+    for extension in ["pem", "key"]:
+        shutil.copy(pki / f"node-spare.{extension}", config.with_suffix("") / f"host.{extension}")
+    run(f"--config {config}", "has not been admitted", "pacsvault-node")
+    run(f"host admit {pki}/node-spare.pem")
+    start("spare")
+    wait_until("the admitted node", lambda: "spare" in nodes())
+
+
+def token_waits_for_approval():
+    Path("policy.toml").write_text(run("policy show") + '[[tenants]]\nname = "main"\nrequire_approval = true\n')
+    run("policy apply policy.toml --yes")
+    run(f"host join {token('gateway@b', 'PV-APPROVAL-REQUIRED')} --root late --name late", "awaits approval")
+
+
+def disks_come_and_go_without_a_restart():
+    add = f"--config {config_of('b1')} add-volume second"
+    os.mkdir("second")
+    run(add, program="pacsvault-node")
+    wait_until("the added disk", lambda: "second" in volumes("b1"))
+    old = volumes("b1")["second"]
+
+    kill("b1")
+    os.rename("second", "unmounted")
+    os.rename("b1-disk", "first")
+    start("b1")
+    wait_until("the report of the missing disk", lambda: "PV-VOLUME-MISSING" in run("health --json", fails=""))
+    os.rename("unmounted", "second")
+    os.rename("first", "b1-disk")
+    wait_until("the late disk", lambda: volumes("b1").get("second") == old)
+
+    os.rename("second", "failed")
+    os.mkdir("second")
+    run(add, "--replace", "pacsvault-node")
+    run(f"{add} --replace", program="pacsvault-node")
+    wait_until("the replacement", lambda: volumes("b1").get("second") not in (old, None))
+    wait_until("a shard on the replacement", lambda: store() and has_shards("b1", "second"))
+
+
+def has_shards(name, disk):
+    return any(volume["path"].endswith(disk) and volume["shards"] for volume in nodes()[name]["volumes"])
+
+
+def no_store_fails_during_three_certificate_lifetimes():
+    deadline = time.monotonic() + 3 * LIFETIME_S
+    while time.monotonic() < deadline:
+        assert store()
+
+
+def cluster_starts_after_all_certificates_have_expired():
+    kill(*list(PROCESSES))
+    ENVIRONMENT.update(LD_PRELOAD=LIBFAKETIME, FAKETIME="+10m", FAKETIME_DONT_FAKE_MONOTONIC="1")
+    for name in ["a1", "a2", "b1", "b2", "spare"]:
+        start(name)
+    wait_until("the storage nodes", lambda: len(nodes()) == 5)
+    start("witness")
+    start("gateway")
+    wait_until("all hosts", lambda: "witness" in nodes() and store())
+
+
+with tempfile.TemporaryDirectory(dir=Path.cwd()) as directory:
+    os.chdir(directory)
+    ENVIRONMENT["HOME"] = directory
+    try:
+        hosts_join_with_one_command_each()
+        hosts_receive_only_the_secrets_of_their_role()
+        bad_token_leaves_nothing_behind()
+        certificate_alone_cannot_join()
+        token_waits_for_approval()
+        if "--full" in sys.argv:
+            no_store_fails_during_three_certificate_lifetimes()
+        disks_come_and_go_without_a_restart()
+        cluster_starts_after_all_certificates_have_expired()
+    except Exception:
+        for path in Path().glob("*.log"):
+            print(f"--- {path}", *path.read_text().splitlines()[-8:], sep="\n", file=sys.stderr)
+        raise
+    finally:
+        kill(*list(PROCESSES))
