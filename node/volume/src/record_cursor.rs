@@ -201,16 +201,20 @@ impl RecordCursor {
             return Ok(self.record_in_window(offset, needed_bytes));
         };
         // Most headers are shorter than the maximum, so this header may end before the unreadable
-        // sector. Retry with only the sector in which the header starts.
-        let bytes_left_in_sector = (offset + 1).next_multiple_of(SECTOR_BYTES) - offset;
-        if bytes_left_in_sector >= needed_bytes {
-            return Err(read_error);
+        // sector. Retry with fewer sectors, because a header can span several.
+        let first_sector = offset / SECTOR_BYTES;
+        let last_sector = (offset + needed_bytes - 1) / SECTOR_BYTES;
+        for sector in (first_sector..last_sector).rev() {
+            self.is_readable = false;
+            let len = (sector + 1) * SECTOR_BYTES - offset;
+            if self.read_window(offset, len).is_ok() {
+                return self
+                    .record_in_window(offset, len)
+                    .map(Some)
+                    .ok_or(read_error);
+            }
         }
-        self.is_readable = false;
-        self.read_window(offset, bytes_left_in_sector)?;
-        self.record_in_window(offset, bytes_left_in_sector)
-            .map(Some)
-            .ok_or(read_error)
+        Err(read_error)
     }
 
     /// Decodes a record header from the `len` buffered bytes at file offset `offset`, and checks

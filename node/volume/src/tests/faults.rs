@@ -383,13 +383,18 @@ fn unreadable_sector_affects_one_shard() {
 
 #[test]
 fn record_before_unreadable_sector_is_recovered() {
-    for sector in 2..6 {
+    // With the longer labels, some headers span two sectors.
+    let cases = (2..6).flat_map(|sector| [(sector, 8, 100), (sector, 900, 0)]);
+    for (sector, label_bytes, step_bytes) in cases {
         let disk = formatted_disk();
         let (store, _) = open(&disk, 1).unwrap();
         // Use one batch, so that several records share a sector and some end at a sector boundary.
-        let shards: Vec<_> = (1..=20)
-            .map(|number| shard(number, 40 + 100 * usize::try_from(number).unwrap()))
+        let mut shards: Vec<_> = (1..=20)
+            .map(|number| shard(number, 40 + step_bytes * usize::try_from(number).unwrap()))
             .collect();
+        for (header, _) in &mut shards {
+            header.label = vec![1; label_bytes].into();
+        }
         assert!(store.append(&shards).iter().all(Result::is_ok));
         let segment = segment_files(&disk).remove(0);
         disk.fail_reads_at(&segment, sector * 4096);
