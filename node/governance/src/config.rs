@@ -108,7 +108,7 @@ async fn replacement(
     let must_replace = match changed_millis {
         // A node that is still catching up could start the gateway without its issuers.
         None => node.has_recent_policy() || node.is_isolated(),
-        // A recovery can undo changes. Only a confirmed replica can tell that from being behind.
+        // A recovery can undo changes. Only a confirmed replica can distinguish that from lag.
         Some(millis) if millis > config.stored.changed_millis => {
             status.current_leader() == Some(status.node) && node.confirm_with_leader().await.is_ok()
         }
