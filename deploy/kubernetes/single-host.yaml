@@ -361,7 +361,7 @@ spec:
       annotations:
         kubectl.kubernetes.io/default-container: controller
         pacsvault.io/controller.toml: |-
-          revision = "74934be025fc0465"
+          revision = "fe80f82de2f171b3"
           [cluster_config]
           document = "{\"dicom\":{\"ae_title\":\"PACSVAULT\"},\"peers\":{}}"
           manager = "helm"
@@ -689,7 +689,7 @@ metadata:
     app.kubernetes.io/part-of: pacsvault
     pacsvault.io/site: "a"
   annotations:
-    pacsvault.io/revision: "74934be025fc0465"
+    pacsvault.io/revision: "fe80f82de2f171b3"
     pacsvault.io/rollout-paused: "false"
     pacsvault.io/rollout-soak-seconds: "30"
     pacsvault.io/rollout-timeout-seconds: "600"
@@ -714,6 +714,7 @@ spec:
         pacsvault.io/serves-clients: "true"
         pacsvault.io/site: a
       annotations:
+        kubectl.kubernetes.io/default-container: node
         pacsvault.io/node.toml: |-
           advertise = "${PACSVAULT_ADVERTISE}"
           data_dir = "/data"
@@ -750,6 +751,39 @@ spec:
         - {key: node.kubernetes.io/unreachable, operator: Exists, effect: NoExecute}
       # Must exceed the preStop timeout plus 20 seconds for shutdown.
       terminationGracePeriodSeconds: 90
+      initContainers:
+        - name: create-key
+          command: [/usr/local/bin/pacsvault, kubernetes, create-key, $(PACSVAULT_NODE)]
+          args:
+            - $(PACSVAULT_NODE).pacsvault-peers.$(PACSVAULT_NAMESPACE).svc
+            - pacsvault.$(PACSVAULT_NAMESPACE).svc
+            - localhost
+          image: "localhost/pacsvault:0.1.0"
+          imagePullPolicy: IfNotPresent
+          resources:
+            limits:
+              memory: 4Gi
+            requests:
+              cpu: 50m
+              memory: 256Mi
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
+          terminationMessagePolicy: FallbackToLogsOnError
+          env:
+            - name: PACSVAULT_NODE
+              valueFrom: {fieldRef: {fieldPath: metadata.name}}
+            - name: PACSVAULT_NAMESPACE
+              valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
+            - name: PACSVAULT_ENDPOINTS
+              value: "pacsvault-a-0.pacsvault-peers.$(PACSVAULT_NAMESPACE).svc:7400,pacsvault-b-0.pacsvault-peers.$(PACSVAULT_NAMESPACE).svc:7400,pacsvault-c-0.pacsvault-peers.$(PACSVAULT_NAMESPACE).svc:7400"
+            - {name: PACSVAULT_CA, value: /certificates/ca.pem}
+            - {name: PACSVAULT_CERT, value: /data/host.pem}
+            - {name: PACSVAULT_KEY, value: /data/host.key}
+          volumeMounts:
+            - {name: certificates, mountPath: /certificates, readOnly: true}
+            - {name: data, mountPath: /data}
       containers:
         - name: node
           command: [/usr/local/bin/pacsvault-node]
@@ -777,10 +811,10 @@ spec:
               valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
             - name: PACSVAULT_ENDPOINTS
               value: "pacsvault-a-0.pacsvault-peers.$(PACSVAULT_NAMESPACE).svc:7400,pacsvault-b-0.pacsvault-peers.$(PACSVAULT_NAMESPACE).svc:7400,pacsvault-c-0.pacsvault-peers.$(PACSVAULT_NAMESPACE).svc:7400"
-            - {name: PACSVAULT_ADVERTISE, value: "$(PACSVAULT_NODE).pacsvault-peers.$(PACSVAULT_NAMESPACE).svc:7400"}
             - {name: PACSVAULT_CA, value: /certificates/ca.pem}
-            - {name: PACSVAULT_CERT, value: /certificates/$(PACSVAULT_NODE).pem}
-            - {name: PACSVAULT_KEY, value: /certificates/$(PACSVAULT_NODE).key}
+            - {name: PACSVAULT_CERT, value: /data/host.pem}
+            - {name: PACSVAULT_KEY, value: /data/host.key}
+            - {name: PACSVAULT_ADVERTISE, value: "$(PACSVAULT_NODE).pacsvault-peers.$(PACSVAULT_NAMESPACE).svc:7400"}
           ports:
             - {name: grpc, containerPort: 7400}
             - {name: ops, containerPort: 9400}
@@ -853,7 +887,7 @@ metadata:
     app.kubernetes.io/part-of: pacsvault
     pacsvault.io/site: "b"
   annotations:
-    pacsvault.io/revision: "74934be025fc0465"
+    pacsvault.io/revision: "fe80f82de2f171b3"
     pacsvault.io/rollout-paused: "false"
     pacsvault.io/rollout-soak-seconds: "30"
     pacsvault.io/rollout-timeout-seconds: "600"
@@ -878,6 +912,7 @@ spec:
         pacsvault.io/serves-clients: "true"
         pacsvault.io/site: b
       annotations:
+        kubectl.kubernetes.io/default-container: node
         pacsvault.io/node.toml: |-
           advertise = "${PACSVAULT_ADVERTISE}"
           data_dir = "/data"
@@ -914,6 +949,39 @@ spec:
         - {key: node.kubernetes.io/unreachable, operator: Exists, effect: NoExecute}
       # Must exceed the preStop timeout plus 20 seconds for shutdown.
       terminationGracePeriodSeconds: 90
+      initContainers:
+        - name: create-key
+          command: [/usr/local/bin/pacsvault, kubernetes, create-key, $(PACSVAULT_NODE)]
+          args:
+            - $(PACSVAULT_NODE).pacsvault-peers.$(PACSVAULT_NAMESPACE).svc
+            - pacsvault.$(PACSVAULT_NAMESPACE).svc
+            - localhost
+          image: "localhost/pacsvault:0.1.0"
+          imagePullPolicy: IfNotPresent
+          resources:
+            limits:
+              memory: 4Gi
+            requests:
+              cpu: 50m
+              memory: 256Mi
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
+          terminationMessagePolicy: FallbackToLogsOnError
+          env:
+            - name: PACSVAULT_NODE
+              valueFrom: {fieldRef: {fieldPath: metadata.name}}
+            - name: PACSVAULT_NAMESPACE
+              valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
+            - name: PACSVAULT_ENDPOINTS
+              value: "pacsvault-a-0.pacsvault-peers.$(PACSVAULT_NAMESPACE).svc:7400,pacsvault-b-0.pacsvault-peers.$(PACSVAULT_NAMESPACE).svc:7400,pacsvault-c-0.pacsvault-peers.$(PACSVAULT_NAMESPACE).svc:7400"
+            - {name: PACSVAULT_CA, value: /certificates/ca.pem}
+            - {name: PACSVAULT_CERT, value: /data/host.pem}
+            - {name: PACSVAULT_KEY, value: /data/host.key}
+          volumeMounts:
+            - {name: certificates, mountPath: /certificates, readOnly: true}
+            - {name: data, mountPath: /data}
       containers:
         - name: node
           command: [/usr/local/bin/pacsvault-node]
@@ -941,10 +1009,10 @@ spec:
               valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
             - name: PACSVAULT_ENDPOINTS
               value: "pacsvault-a-0.pacsvault-peers.$(PACSVAULT_NAMESPACE).svc:7400,pacsvault-b-0.pacsvault-peers.$(PACSVAULT_NAMESPACE).svc:7400,pacsvault-c-0.pacsvault-peers.$(PACSVAULT_NAMESPACE).svc:7400"
-            - {name: PACSVAULT_ADVERTISE, value: "$(PACSVAULT_NODE).pacsvault-peers.$(PACSVAULT_NAMESPACE).svc:7400"}
             - {name: PACSVAULT_CA, value: /certificates/ca.pem}
-            - {name: PACSVAULT_CERT, value: /certificates/$(PACSVAULT_NODE).pem}
-            - {name: PACSVAULT_KEY, value: /certificates/$(PACSVAULT_NODE).key}
+            - {name: PACSVAULT_CERT, value: /data/host.pem}
+            - {name: PACSVAULT_KEY, value: /data/host.key}
+            - {name: PACSVAULT_ADVERTISE, value: "$(PACSVAULT_NODE).pacsvault-peers.$(PACSVAULT_NAMESPACE).svc:7400"}
           ports:
             - {name: grpc, containerPort: 7400}
             - {name: ops, containerPort: 9400}
@@ -1017,7 +1085,7 @@ metadata:
     app.kubernetes.io/part-of: pacsvault
     pacsvault.io/site: "c"
   annotations:
-    pacsvault.io/revision: "74934be025fc0465"
+    pacsvault.io/revision: "fe80f82de2f171b3"
     pacsvault.io/rollout-paused: "false"
     pacsvault.io/rollout-soak-seconds: "30"
     pacsvault.io/rollout-timeout-seconds: "600"
@@ -1042,6 +1110,7 @@ spec:
         pacsvault.io/serves-clients: "true"
         pacsvault.io/site: c
       annotations:
+        kubectl.kubernetes.io/default-container: node
         pacsvault.io/node.toml: |-
           advertise = "${PACSVAULT_ADVERTISE}"
           data_dir = "/data"
@@ -1078,6 +1147,39 @@ spec:
         - {key: node.kubernetes.io/unreachable, operator: Exists, effect: NoExecute}
       # Must exceed the preStop timeout plus 20 seconds for shutdown.
       terminationGracePeriodSeconds: 90
+      initContainers:
+        - name: create-key
+          command: [/usr/local/bin/pacsvault, kubernetes, create-key, $(PACSVAULT_NODE)]
+          args:
+            - $(PACSVAULT_NODE).pacsvault-peers.$(PACSVAULT_NAMESPACE).svc
+            - pacsvault.$(PACSVAULT_NAMESPACE).svc
+            - localhost
+          image: "localhost/pacsvault:0.1.0"
+          imagePullPolicy: IfNotPresent
+          resources:
+            limits:
+              memory: 4Gi
+            requests:
+              cpu: 50m
+              memory: 256Mi
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
+          terminationMessagePolicy: FallbackToLogsOnError
+          env:
+            - name: PACSVAULT_NODE
+              valueFrom: {fieldRef: {fieldPath: metadata.name}}
+            - name: PACSVAULT_NAMESPACE
+              valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
+            - name: PACSVAULT_ENDPOINTS
+              value: "pacsvault-a-0.pacsvault-peers.$(PACSVAULT_NAMESPACE).svc:7400,pacsvault-b-0.pacsvault-peers.$(PACSVAULT_NAMESPACE).svc:7400,pacsvault-c-0.pacsvault-peers.$(PACSVAULT_NAMESPACE).svc:7400"
+            - {name: PACSVAULT_CA, value: /certificates/ca.pem}
+            - {name: PACSVAULT_CERT, value: /data/host.pem}
+            - {name: PACSVAULT_KEY, value: /data/host.key}
+          volumeMounts:
+            - {name: certificates, mountPath: /certificates, readOnly: true}
+            - {name: data, mountPath: /data}
       containers:
         - name: node
           command: [/usr/local/bin/pacsvault-node]
@@ -1105,10 +1207,10 @@ spec:
               valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
             - name: PACSVAULT_ENDPOINTS
               value: "pacsvault-a-0.pacsvault-peers.$(PACSVAULT_NAMESPACE).svc:7400,pacsvault-b-0.pacsvault-peers.$(PACSVAULT_NAMESPACE).svc:7400,pacsvault-c-0.pacsvault-peers.$(PACSVAULT_NAMESPACE).svc:7400"
-            - {name: PACSVAULT_ADVERTISE, value: "$(PACSVAULT_NODE).pacsvault-peers.$(PACSVAULT_NAMESPACE).svc:7400"}
             - {name: PACSVAULT_CA, value: /certificates/ca.pem}
-            - {name: PACSVAULT_CERT, value: /certificates/$(PACSVAULT_NODE).pem}
-            - {name: PACSVAULT_KEY, value: /certificates/$(PACSVAULT_NODE).key}
+            - {name: PACSVAULT_CERT, value: /data/host.pem}
+            - {name: PACSVAULT_KEY, value: /data/host.key}
+            - {name: PACSVAULT_ADVERTISE, value: "$(PACSVAULT_NODE).pacsvault-peers.$(PACSVAULT_NAMESPACE).svc:7400"}
           ports:
             - {name: grpc, containerPort: 7400}
             - {name: ops, containerPort: 9400}

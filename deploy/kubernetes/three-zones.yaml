@@ -367,7 +367,7 @@ spec:
       annotations:
         kubectl.kubernetes.io/default-container: controller
         pacsvault.io/controller.toml: |-
-          revision = "319d0054247cbf84"
+          revision = "31c0771388e0440a"
           [cluster_config]
           document = "{\"dicom\":{\"ae_title\":\"PACSVAULT\"},\"peers\":{}}"
           manager = "helm"
@@ -965,7 +965,7 @@ metadata:
     app.kubernetes.io/part-of: pacsvault
     pacsvault.io/site: "a"
   annotations:
-    pacsvault.io/revision: "319d0054247cbf84"
+    pacsvault.io/revision: "31c0771388e0440a"
     pacsvault.io/rollout-paused: "false"
     pacsvault.io/rollout-soak-seconds: "30"
     pacsvault.io/rollout-timeout-seconds: "600"
@@ -990,6 +990,7 @@ spec:
         pacsvault.io/serves-clients: "true"
         pacsvault.io/site: a
       annotations:
+        kubectl.kubernetes.io/default-container: node
         pacsvault.io/node.toml: |-
           advertise = "${PACSVAULT_ADVERTISE}"
           data_dir = "/data"
@@ -1034,6 +1035,39 @@ spec:
                 matchLabels: {app.kubernetes.io/name: pacsvault}
       # Must exceed the preStop timeout plus 20 seconds for shutdown.
       terminationGracePeriodSeconds: 90
+      initContainers:
+        - name: create-key
+          command: [/usr/local/bin/pacsvault, kubernetes, create-key, $(PACSVAULT_NODE)]
+          args:
+            - $(PACSVAULT_NODE).pacsvault-peers.$(PACSVAULT_NAMESPACE).svc
+            - pacsvault.$(PACSVAULT_NAMESPACE).svc
+            - localhost
+          image: "localhost/pacsvault:0.1.0"
+          imagePullPolicy: IfNotPresent
+          resources:
+            limits:
+              memory: 4Gi
+            requests:
+              cpu: 250m
+              memory: 1Gi
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
+          terminationMessagePolicy: FallbackToLogsOnError
+          env:
+            - name: PACSVAULT_NODE
+              valueFrom: {fieldRef: {fieldPath: metadata.name}}
+            - name: PACSVAULT_NAMESPACE
+              valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
+            - name: PACSVAULT_ENDPOINTS
+              value: "pacsvault-a-0.pacsvault-peers.$(PACSVAULT_NAMESPACE).svc:7400,pacsvault-b-0.pacsvault-peers.$(PACSVAULT_NAMESPACE).svc:7400,pacsvault-c-0.pacsvault-peers.$(PACSVAULT_NAMESPACE).svc:7400"
+            - {name: PACSVAULT_CA, value: /certificates/ca.pem}
+            - {name: PACSVAULT_CERT, value: /data/host.pem}
+            - {name: PACSVAULT_KEY, value: /data/host.key}
+          volumeMounts:
+            - {name: certificates, mountPath: /certificates, readOnly: true}
+            - {name: data, mountPath: /data}
       containers:
         - name: node
           command: [/usr/local/bin/pacsvault-node]
@@ -1061,10 +1095,10 @@ spec:
               valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
             - name: PACSVAULT_ENDPOINTS
               value: "pacsvault-a-0.pacsvault-peers.$(PACSVAULT_NAMESPACE).svc:7400,pacsvault-b-0.pacsvault-peers.$(PACSVAULT_NAMESPACE).svc:7400,pacsvault-c-0.pacsvault-peers.$(PACSVAULT_NAMESPACE).svc:7400"
-            - {name: PACSVAULT_ADVERTISE, value: "$(PACSVAULT_NODE).pacsvault-peers.$(PACSVAULT_NAMESPACE).svc:7400"}
             - {name: PACSVAULT_CA, value: /certificates/ca.pem}
-            - {name: PACSVAULT_CERT, value: /certificates/$(PACSVAULT_NODE).pem}
-            - {name: PACSVAULT_KEY, value: /certificates/$(PACSVAULT_NODE).key}
+            - {name: PACSVAULT_CERT, value: /data/host.pem}
+            - {name: PACSVAULT_KEY, value: /data/host.key}
+            - {name: PACSVAULT_ADVERTISE, value: "$(PACSVAULT_NODE).pacsvault-peers.$(PACSVAULT_NAMESPACE).svc:7400"}
           ports:
             - {name: grpc, containerPort: 7400}
             - {name: ops, containerPort: 9400}
@@ -1137,7 +1171,7 @@ metadata:
     app.kubernetes.io/part-of: pacsvault
     pacsvault.io/site: "b"
   annotations:
-    pacsvault.io/revision: "319d0054247cbf84"
+    pacsvault.io/revision: "31c0771388e0440a"
     pacsvault.io/rollout-paused: "false"
     pacsvault.io/rollout-soak-seconds: "30"
     pacsvault.io/rollout-timeout-seconds: "600"
@@ -1162,6 +1196,7 @@ spec:
         pacsvault.io/serves-clients: "true"
         pacsvault.io/site: b
       annotations:
+        kubectl.kubernetes.io/default-container: node
         pacsvault.io/node.toml: |-
           advertise = "${PACSVAULT_ADVERTISE}"
           data_dir = "/data"
@@ -1206,6 +1241,39 @@ spec:
                 matchLabels: {app.kubernetes.io/name: pacsvault}
       # Must exceed the preStop timeout plus 20 seconds for shutdown.
       terminationGracePeriodSeconds: 90
+      initContainers:
+        - name: create-key
+          command: [/usr/local/bin/pacsvault, kubernetes, create-key, $(PACSVAULT_NODE)]
+          args:
+            - $(PACSVAULT_NODE).pacsvault-peers.$(PACSVAULT_NAMESPACE).svc
+            - pacsvault.$(PACSVAULT_NAMESPACE).svc
+            - localhost
+          image: "localhost/pacsvault:0.1.0"
+          imagePullPolicy: IfNotPresent
+          resources:
+            limits:
+              memory: 4Gi
+            requests:
+              cpu: 250m
+              memory: 1Gi
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
+          terminationMessagePolicy: FallbackToLogsOnError
+          env:
+            - name: PACSVAULT_NODE
+              valueFrom: {fieldRef: {fieldPath: metadata.name}}
+            - name: PACSVAULT_NAMESPACE
+              valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
+            - name: PACSVAULT_ENDPOINTS
+              value: "pacsvault-a-0.pacsvault-peers.$(PACSVAULT_NAMESPACE).svc:7400,pacsvault-b-0.pacsvault-peers.$(PACSVAULT_NAMESPACE).svc:7400,pacsvault-c-0.pacsvault-peers.$(PACSVAULT_NAMESPACE).svc:7400"
+            - {name: PACSVAULT_CA, value: /certificates/ca.pem}
+            - {name: PACSVAULT_CERT, value: /data/host.pem}
+            - {name: PACSVAULT_KEY, value: /data/host.key}
+          volumeMounts:
+            - {name: certificates, mountPath: /certificates, readOnly: true}
+            - {name: data, mountPath: /data}
       containers:
         - name: node
           command: [/usr/local/bin/pacsvault-node]
@@ -1233,10 +1301,10 @@ spec:
               valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
             - name: PACSVAULT_ENDPOINTS
               value: "pacsvault-a-0.pacsvault-peers.$(PACSVAULT_NAMESPACE).svc:7400,pacsvault-b-0.pacsvault-peers.$(PACSVAULT_NAMESPACE).svc:7400,pacsvault-c-0.pacsvault-peers.$(PACSVAULT_NAMESPACE).svc:7400"
-            - {name: PACSVAULT_ADVERTISE, value: "$(PACSVAULT_NODE).pacsvault-peers.$(PACSVAULT_NAMESPACE).svc:7400"}
             - {name: PACSVAULT_CA, value: /certificates/ca.pem}
-            - {name: PACSVAULT_CERT, value: /certificates/$(PACSVAULT_NODE).pem}
-            - {name: PACSVAULT_KEY, value: /certificates/$(PACSVAULT_NODE).key}
+            - {name: PACSVAULT_CERT, value: /data/host.pem}
+            - {name: PACSVAULT_KEY, value: /data/host.key}
+            - {name: PACSVAULT_ADVERTISE, value: "$(PACSVAULT_NODE).pacsvault-peers.$(PACSVAULT_NAMESPACE).svc:7400"}
           ports:
             - {name: grpc, containerPort: 7400}
             - {name: ops, containerPort: 9400}
@@ -1309,7 +1377,7 @@ metadata:
     app.kubernetes.io/part-of: pacsvault
     pacsvault.io/site: "c"
   annotations:
-    pacsvault.io/revision: "319d0054247cbf84"
+    pacsvault.io/revision: "31c0771388e0440a"
     pacsvault.io/rollout-paused: "false"
     pacsvault.io/rollout-soak-seconds: "30"
     pacsvault.io/rollout-timeout-seconds: "600"
@@ -1334,6 +1402,7 @@ spec:
         pacsvault.io/serves-clients: "true"
         pacsvault.io/site: c
       annotations:
+        kubectl.kubernetes.io/default-container: node
         pacsvault.io/node.toml: |-
           advertise = "${PACSVAULT_ADVERTISE}"
           data_dir = "/data"
@@ -1378,6 +1447,39 @@ spec:
                 matchLabels: {app.kubernetes.io/name: pacsvault}
       # Must exceed the preStop timeout plus 20 seconds for shutdown.
       terminationGracePeriodSeconds: 90
+      initContainers:
+        - name: create-key
+          command: [/usr/local/bin/pacsvault, kubernetes, create-key, $(PACSVAULT_NODE)]
+          args:
+            - $(PACSVAULT_NODE).pacsvault-peers.$(PACSVAULT_NAMESPACE).svc
+            - pacsvault.$(PACSVAULT_NAMESPACE).svc
+            - localhost
+          image: "localhost/pacsvault:0.1.0"
+          imagePullPolicy: IfNotPresent
+          resources:
+            limits:
+              memory: 4Gi
+            requests:
+              cpu: 250m
+              memory: 1Gi
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
+          terminationMessagePolicy: FallbackToLogsOnError
+          env:
+            - name: PACSVAULT_NODE
+              valueFrom: {fieldRef: {fieldPath: metadata.name}}
+            - name: PACSVAULT_NAMESPACE
+              valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
+            - name: PACSVAULT_ENDPOINTS
+              value: "pacsvault-a-0.pacsvault-peers.$(PACSVAULT_NAMESPACE).svc:7400,pacsvault-b-0.pacsvault-peers.$(PACSVAULT_NAMESPACE).svc:7400,pacsvault-c-0.pacsvault-peers.$(PACSVAULT_NAMESPACE).svc:7400"
+            - {name: PACSVAULT_CA, value: /certificates/ca.pem}
+            - {name: PACSVAULT_CERT, value: /data/host.pem}
+            - {name: PACSVAULT_KEY, value: /data/host.key}
+          volumeMounts:
+            - {name: certificates, mountPath: /certificates, readOnly: true}
+            - {name: data, mountPath: /data}
       containers:
         - name: node
           command: [/usr/local/bin/pacsvault-node]
@@ -1405,10 +1507,10 @@ spec:
               valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
             - name: PACSVAULT_ENDPOINTS
               value: "pacsvault-a-0.pacsvault-peers.$(PACSVAULT_NAMESPACE).svc:7400,pacsvault-b-0.pacsvault-peers.$(PACSVAULT_NAMESPACE).svc:7400,pacsvault-c-0.pacsvault-peers.$(PACSVAULT_NAMESPACE).svc:7400"
-            - {name: PACSVAULT_ADVERTISE, value: "$(PACSVAULT_NODE).pacsvault-peers.$(PACSVAULT_NAMESPACE).svc:7400"}
             - {name: PACSVAULT_CA, value: /certificates/ca.pem}
-            - {name: PACSVAULT_CERT, value: /certificates/$(PACSVAULT_NODE).pem}
-            - {name: PACSVAULT_KEY, value: /certificates/$(PACSVAULT_NODE).key}
+            - {name: PACSVAULT_CERT, value: /data/host.pem}
+            - {name: PACSVAULT_KEY, value: /data/host.key}
+            - {name: PACSVAULT_ADVERTISE, value: "$(PACSVAULT_NODE).pacsvault-peers.$(PACSVAULT_NAMESPACE).svc:7400"}
           ports:
             - {name: grpc, containerPort: 7400}
             - {name: ops, containerPort: 9400}

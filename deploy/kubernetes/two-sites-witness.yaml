@@ -368,7 +368,7 @@ spec:
       annotations:
         kubectl.kubernetes.io/default-container: controller
         pacsvault.io/controller.toml: |-
-          revision = "2620c56017d90766"
+          revision = "aa2388a0d2efbc41"
           [cluster_config]
           document = "{\"dicom\":{\"ae_title\":\"PACSVAULT\"},\"peers\":{}}"
           manager = "helm"
@@ -886,7 +886,7 @@ metadata:
     app.kubernetes.io/part-of: pacsvault
     pacsvault.io/site: "a"
   annotations:
-    pacsvault.io/revision: "2620c56017d90766"
+    pacsvault.io/revision: "aa2388a0d2efbc41"
     pacsvault.io/rollout-paused: "false"
     pacsvault.io/rollout-soak-seconds: "30"
     pacsvault.io/rollout-timeout-seconds: "600"
@@ -911,6 +911,7 @@ spec:
         pacsvault.io/serves-clients: "true"
         pacsvault.io/site: a
       annotations:
+        kubectl.kubernetes.io/default-container: node
         pacsvault.io/node.toml: |-
           advertise = "${PACSVAULT_ADVERTISE}"
           data_dir = "/data"
@@ -955,6 +956,39 @@ spec:
                 matchLabels: {app.kubernetes.io/name: pacsvault}
       # Must exceed the preStop timeout plus 20 seconds for shutdown.
       terminationGracePeriodSeconds: 90
+      initContainers:
+        - name: create-key
+          command: [/usr/local/bin/pacsvault, kubernetes, create-key, $(PACSVAULT_NODE)]
+          args:
+            - $(PACSVAULT_NODE).pacsvault-peers.$(PACSVAULT_NAMESPACE).svc
+            - pacsvault.$(PACSVAULT_NAMESPACE).svc
+            - localhost
+          image: "localhost/pacsvault:0.1.0"
+          imagePullPolicy: IfNotPresent
+          resources:
+            limits:
+              memory: 4Gi
+            requests:
+              cpu: 250m
+              memory: 1Gi
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
+          terminationMessagePolicy: FallbackToLogsOnError
+          env:
+            - name: PACSVAULT_NODE
+              valueFrom: {fieldRef: {fieldPath: metadata.name}}
+            - name: PACSVAULT_NAMESPACE
+              valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
+            - name: PACSVAULT_ENDPOINTS
+              value: "pacsvault-a-0.pacsvault-peers.$(PACSVAULT_NAMESPACE).svc:7400,pacsvault-b-0.pacsvault-peers.$(PACSVAULT_NAMESPACE).svc:7400,pacsvault-w-0.pacsvault-peers.$(PACSVAULT_NAMESPACE).svc:7400"
+            - {name: PACSVAULT_CA, value: /certificates/ca.pem}
+            - {name: PACSVAULT_CERT, value: /data/host.pem}
+            - {name: PACSVAULT_KEY, value: /data/host.key}
+          volumeMounts:
+            - {name: certificates, mountPath: /certificates, readOnly: true}
+            - {name: data, mountPath: /data}
       containers:
         - name: node
           command: [/usr/local/bin/pacsvault-node]
@@ -982,10 +1016,10 @@ spec:
               valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
             - name: PACSVAULT_ENDPOINTS
               value: "pacsvault-a-0.pacsvault-peers.$(PACSVAULT_NAMESPACE).svc:7400,pacsvault-b-0.pacsvault-peers.$(PACSVAULT_NAMESPACE).svc:7400,pacsvault-w-0.pacsvault-peers.$(PACSVAULT_NAMESPACE).svc:7400"
-            - {name: PACSVAULT_ADVERTISE, value: "$(PACSVAULT_NODE).pacsvault-peers.$(PACSVAULT_NAMESPACE).svc:7400"}
             - {name: PACSVAULT_CA, value: /certificates/ca.pem}
-            - {name: PACSVAULT_CERT, value: /certificates/$(PACSVAULT_NODE).pem}
-            - {name: PACSVAULT_KEY, value: /certificates/$(PACSVAULT_NODE).key}
+            - {name: PACSVAULT_CERT, value: /data/host.pem}
+            - {name: PACSVAULT_KEY, value: /data/host.key}
+            - {name: PACSVAULT_ADVERTISE, value: "$(PACSVAULT_NODE).pacsvault-peers.$(PACSVAULT_NAMESPACE).svc:7400"}
           ports:
             - {name: grpc, containerPort: 7400}
             - {name: ops, containerPort: 9400}
@@ -1058,7 +1092,7 @@ metadata:
     app.kubernetes.io/part-of: pacsvault
     pacsvault.io/site: "b"
   annotations:
-    pacsvault.io/revision: "2620c56017d90766"
+    pacsvault.io/revision: "aa2388a0d2efbc41"
     pacsvault.io/rollout-paused: "false"
     pacsvault.io/rollout-soak-seconds: "30"
     pacsvault.io/rollout-timeout-seconds: "600"
@@ -1083,6 +1117,7 @@ spec:
         pacsvault.io/serves-clients: "true"
         pacsvault.io/site: b
       annotations:
+        kubectl.kubernetes.io/default-container: node
         pacsvault.io/node.toml: |-
           advertise = "${PACSVAULT_ADVERTISE}"
           data_dir = "/data"
@@ -1127,6 +1162,39 @@ spec:
                 matchLabels: {app.kubernetes.io/name: pacsvault}
       # Must exceed the preStop timeout plus 20 seconds for shutdown.
       terminationGracePeriodSeconds: 90
+      initContainers:
+        - name: create-key
+          command: [/usr/local/bin/pacsvault, kubernetes, create-key, $(PACSVAULT_NODE)]
+          args:
+            - $(PACSVAULT_NODE).pacsvault-peers.$(PACSVAULT_NAMESPACE).svc
+            - pacsvault.$(PACSVAULT_NAMESPACE).svc
+            - localhost
+          image: "localhost/pacsvault:0.1.0"
+          imagePullPolicy: IfNotPresent
+          resources:
+            limits:
+              memory: 4Gi
+            requests:
+              cpu: 250m
+              memory: 1Gi
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
+          terminationMessagePolicy: FallbackToLogsOnError
+          env:
+            - name: PACSVAULT_NODE
+              valueFrom: {fieldRef: {fieldPath: metadata.name}}
+            - name: PACSVAULT_NAMESPACE
+              valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
+            - name: PACSVAULT_ENDPOINTS
+              value: "pacsvault-a-0.pacsvault-peers.$(PACSVAULT_NAMESPACE).svc:7400,pacsvault-b-0.pacsvault-peers.$(PACSVAULT_NAMESPACE).svc:7400,pacsvault-w-0.pacsvault-peers.$(PACSVAULT_NAMESPACE).svc:7400"
+            - {name: PACSVAULT_CA, value: /certificates/ca.pem}
+            - {name: PACSVAULT_CERT, value: /data/host.pem}
+            - {name: PACSVAULT_KEY, value: /data/host.key}
+          volumeMounts:
+            - {name: certificates, mountPath: /certificates, readOnly: true}
+            - {name: data, mountPath: /data}
       containers:
         - name: node
           command: [/usr/local/bin/pacsvault-node]
@@ -1154,10 +1222,10 @@ spec:
               valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
             - name: PACSVAULT_ENDPOINTS
               value: "pacsvault-a-0.pacsvault-peers.$(PACSVAULT_NAMESPACE).svc:7400,pacsvault-b-0.pacsvault-peers.$(PACSVAULT_NAMESPACE).svc:7400,pacsvault-w-0.pacsvault-peers.$(PACSVAULT_NAMESPACE).svc:7400"
-            - {name: PACSVAULT_ADVERTISE, value: "$(PACSVAULT_NODE).pacsvault-peers.$(PACSVAULT_NAMESPACE).svc:7400"}
             - {name: PACSVAULT_CA, value: /certificates/ca.pem}
-            - {name: PACSVAULT_CERT, value: /certificates/$(PACSVAULT_NODE).pem}
-            - {name: PACSVAULT_KEY, value: /certificates/$(PACSVAULT_NODE).key}
+            - {name: PACSVAULT_CERT, value: /data/host.pem}
+            - {name: PACSVAULT_KEY, value: /data/host.key}
+            - {name: PACSVAULT_ADVERTISE, value: "$(PACSVAULT_NODE).pacsvault-peers.$(PACSVAULT_NAMESPACE).svc:7400"}
           ports:
             - {name: grpc, containerPort: 7400}
             - {name: ops, containerPort: 9400}
@@ -1230,7 +1298,7 @@ metadata:
     app.kubernetes.io/part-of: pacsvault
     pacsvault.io/site: "w"
   annotations:
-    pacsvault.io/revision: "2620c56017d90766"
+    pacsvault.io/revision: "aa2388a0d2efbc41"
     pacsvault.io/rollout-paused: "false"
     pacsvault.io/rollout-soak-seconds: "30"
     pacsvault.io/rollout-timeout-seconds: "600"
@@ -1254,6 +1322,7 @@ spec:
         app.kubernetes.io/part-of: pacsvault
         pacsvault.io/site: w
       annotations:
+        kubectl.kubernetes.io/default-container: node
         pacsvault.io/node.toml: |-
           advertise = "${PACSVAULT_ADVERTISE}"
           data_dir = "/data"
@@ -1297,6 +1366,39 @@ spec:
                 matchLabels: {app.kubernetes.io/name: pacsvault}
       # Must exceed the preStop timeout plus 20 seconds for shutdown.
       terminationGracePeriodSeconds: 90
+      initContainers:
+        - name: create-key
+          command: [/usr/local/bin/pacsvault, kubernetes, create-key, $(PACSVAULT_NODE)]
+          args:
+            - $(PACSVAULT_NODE).pacsvault-peers.$(PACSVAULT_NAMESPACE).svc
+            - pacsvault.$(PACSVAULT_NAMESPACE).svc
+            - localhost
+          image: "localhost/pacsvault:0.1.0"
+          imagePullPolicy: IfNotPresent
+          resources:
+            limits:
+              memory: 4Gi
+            requests:
+              cpu: 100m
+              memory: 512Mi
+          securityContext:
+            allowPrivilegeEscalation: false
+            readOnlyRootFilesystem: true
+            capabilities: {drop: [ALL]}
+          terminationMessagePolicy: FallbackToLogsOnError
+          env:
+            - name: PACSVAULT_NODE
+              valueFrom: {fieldRef: {fieldPath: metadata.name}}
+            - name: PACSVAULT_NAMESPACE
+              valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
+            - name: PACSVAULT_ENDPOINTS
+              value: "pacsvault-a-0.pacsvault-peers.$(PACSVAULT_NAMESPACE).svc:7400,pacsvault-b-0.pacsvault-peers.$(PACSVAULT_NAMESPACE).svc:7400,pacsvault-w-0.pacsvault-peers.$(PACSVAULT_NAMESPACE).svc:7400"
+            - {name: PACSVAULT_CA, value: /certificates/ca.pem}
+            - {name: PACSVAULT_CERT, value: /data/host.pem}
+            - {name: PACSVAULT_KEY, value: /data/host.key}
+          volumeMounts:
+            - {name: certificates, mountPath: /certificates, readOnly: true}
+            - {name: data, mountPath: /data}
       containers:
         - name: node
           command: [/usr/local/bin/pacsvault-node]
@@ -1324,10 +1426,10 @@ spec:
               valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
             - name: PACSVAULT_ENDPOINTS
               value: "pacsvault-a-0.pacsvault-peers.$(PACSVAULT_NAMESPACE).svc:7400,pacsvault-b-0.pacsvault-peers.$(PACSVAULT_NAMESPACE).svc:7400,pacsvault-w-0.pacsvault-peers.$(PACSVAULT_NAMESPACE).svc:7400"
-            - {name: PACSVAULT_ADVERTISE, value: "$(PACSVAULT_NODE).pacsvault-peers.$(PACSVAULT_NAMESPACE).svc:7400"}
             - {name: PACSVAULT_CA, value: /certificates/ca.pem}
-            - {name: PACSVAULT_CERT, value: /certificates/$(PACSVAULT_NODE).pem}
-            - {name: PACSVAULT_KEY, value: /certificates/$(PACSVAULT_NODE).key}
+            - {name: PACSVAULT_CERT, value: /data/host.pem}
+            - {name: PACSVAULT_KEY, value: /data/host.key}
+            - {name: PACSVAULT_ADVERTISE, value: "$(PACSVAULT_NODE).pacsvault-peers.$(PACSVAULT_NAMESPACE).svc:7400"}
           ports:
             - {name: grpc, containerPort: 7400}
             - {name: ops, containerPort: 9400}

@@ -177,9 +177,9 @@ async fn serve(config: Config, path: PathBuf) -> anyhow::Result<()> {
     let metrics = monitoring::install()?;
     let renewal = pacsvault_client::gateway::renewal(&config.cluster);
     renewal
-        .renew_if_expired(&config.cluster.endpoints)
+        .ensure_valid(&config.cluster.endpoints)
         .await
-        .context("cannot renew the expired certificate")?;
+        .context("cannot obtain a valid certificate")?;
     let client = connect(&config)?;
     let renewal_client = client.clone();
     tokio::spawn(renewal.run(move || node_addresses(renewal_client.clone())));

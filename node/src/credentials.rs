@@ -37,7 +37,7 @@ pub fn load(config: &Config) -> anyhow::Result<Arc<Credentials>> {
     Ok(Arc::new(credentials))
 }
 
-/// Returns the means to renew the certificate of a node that was enrolled with a join token.
+/// Returns the means to renew the certificate of an enrolled node.
 pub fn renewal(config: &Config) -> Renewal {
     Renewal {
         ca: config.tls.ca.clone(),

@@ -290,10 +290,10 @@ pub async fn run(config: Config, config_path: PathBuf) -> anyhow::Result<ExitRea
     let descriptor_limit = descriptors::raise_limit();
     let renewal = credentials::renewal(&config);
     let seeds = Vec::from_iter(config.join.iter().map(|seed| seed.address.clone()));
-    renewal
-        .renew_if_expired(&seeds)
-        .await
-        .context("cannot renew the expired certificate")?;
+    tokio::select! {
+        result = renewal.ensure_valid(&seeds) => result.context("cannot obtain a valid certificate")?,
+        () = stop_signals.received() => return Ok(ExitReason::StopRequested),
+    }
     let credentials = credentials::load(&config)?;
     check_network(&config)?;
     let cluster = credentials.cluster();

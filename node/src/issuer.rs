@@ -77,7 +77,9 @@ impl Issuer for NodeIssuer {
 }
 
 impl NodeIssuer {
-    /// An expired certificate is accepted, because its host may have been switched off.
+    /// An expired certificate is accepted, because its host may have been switched off. An enrolled
+    /// node needs only its key. A gateway also needs an earlier certificate, because nodes decrypt
+    /// data for gateways, and a dishonest leader could list any key.
     fn renew(
         &self,
         replica: &dyn Replica,
@@ -89,22 +91,24 @@ impl NodeIssuer {
             .at
             .min(wall_now());
         let trust = self.certificates.current().trust().clone();
-        let identity = trust.verify(chain, last_valid_at)?;
-        let is_enrolled = chain.len() == 2
-            && has_host_authority(&chain[1..])
-            && trust.verify(&chain[..1], last_valid_at).is_err();
-        ensure!(is_enrolled, "the host CA has not issued this certificate");
+        let identity = Identity::from_certificate(&chain[0])?.expect_cluster(trust.cluster())?;
         let principal = identity.principal().context("invalid name")?;
         let key = key_digest(chain)?;
         let view = replica.view();
         let layout = replica.layout().context("the node has no catalog yet")?;
-        // A certificate that was forged with a stolen host CA must not survive its replacement.
-        let is_listed =
-            hosts::get(view.as_ref(), &principal)?.is_some_and(|host| host.key == key.0[..]);
-        ensure!(
-            is_listed || chain[1..] == enrollment::parse_chain(&authority.pem)?,
-            "{principal} is not enrolled"
-        );
+        let is_listed = hosts::get(view.as_ref(), &principal)?
+            .is_some_and(|host| host.role() != HostRole::Unspecified && host.key == key.0[..]);
+        let is_certified = chain.len() == 2
+            && has_host_authority(&chain[1..])
+            && trust.verify(chain, last_valid_at).is_ok()
+            && trust.verify(&chain[..1], last_valid_at).is_err();
+        let is_enrolled = if is_listed {
+            is_certified || identity.role == Role::Node
+        } else {
+            // A certificate that was forged with a stolen host CA must not survive its replacement.
+            is_certified && chain[1..] == enrollment::parse_chain(&authority.pem)?
+        };
+        ensure!(is_enrolled, "{principal} is not enrolled");
         let is_revoked = replica.policy().is_blocked(&principal.to_string())
             || hosts::has_other_key(view.as_ref(), &principal, key)?
             || matches!(&principal, Principal::Node(name) if node_keys::is_revoked(view.as_ref(), &layout, name, key)?);

@@ -11,7 +11,7 @@ use crate::{examples::examples, values::parse_bounded_duration};
 pub enum Kubernetes {
     /// Run the controller of a Kubernetes installation
     ///
-    /// The controller creates the Secrets, renews the certificates, initializes the cluster, grants
+    /// The controller creates the Secrets, initializes the cluster, admits the nodes, grants
     /// the configured roles and updates the nodes one at a time. It is ready when all of this is
     /// complete. The cluster serves clients even while the controller is down.
     #[command(after_help = examples(&[
@@ -23,6 +23,19 @@ pub enum Kubernetes {
         /// Address for /livez, /readyz and /metrics
         #[arg(long, value_name = "IP:PORT", default_value = "0.0.0.0:9400")]
         listen: SocketAddr,
+    },
+    /// Generate the private key of a node, and report its public key to the controller
+    ///
+    /// This is the init container of a node's pod. It creates the files that --key and --cert name,
+    /// unless they exist.
+    #[command(after_help = examples(&[
+        ("Prepare a node", "pacsvault kubernetes create-key pacsvault-a-0 pacsvault.imaging.svc"),
+    ]))]
+    CreateKey {
+        /// Name of the node
+        node: String,
+        /// DNS names for the node's certificate
+        hosts: Vec<String>,
     },
     /// Print a backup of the CA and the encryption keys
     ///

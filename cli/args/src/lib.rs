@@ -77,5 +77,4 @@ pub use self::{
     repair::{MediaArg, Profile, Repair, Scrub, ScrubCommand},
     requests::{Drain, Get, Restore, Target, Undrain},
     study::{Correct, InstanceSelection, ReasonCode, Study, StudyGenerate},
-    values::SiteNodes,
 };

@@ -6,10 +6,7 @@ use clap::Subcommand;
 use pacsvault_security::Role;
 
 use crate::values::parse_days;
-use crate::{
-    examples::examples,
-    values::{SiteNodes, parse_role},
-};
+use crate::{examples::examples, values::parse_role};
 
 #[derive(Debug, Subcommand)]
 pub enum Pki {
@@ -103,36 +100,29 @@ pub enum Pki {
     /// pacsvault-gateway-SITE. The CA, keys and certificates are created in the directory if they
     /// are missing and reused otherwise, so you can run the command again. Keep the directory safe.
     ///
-    /// To renew the certificates, run `pacsvault pki renew` into another directory, move the new
-    /// files over the old ones, and run this command again. Running nodes reload them
-    /// automatically.
+    /// The nodes renew their own certificates. To renew the others, run `pacsvault pki renew` into
+    /// another directory, move the new files over the old ones, and run this command again.
     #[command(after_help = examples(&[
         (
             "Create the Secrets for three sites in one Kubernetes cluster",
-            "pacsvault pki secrets ./pki --nodes a=2,b=2,c=2 | kubectl apply -f -",
+            "pacsvault pki secrets ./pki --sites a,b,c | kubectl apply -f -",
         ),
         (
             "Create the Secrets for a site that has its own Kubernetes cluster",
-            "pacsvault pki secrets ./pki --nodes b=2 | kubectl --context b apply -f -",
+            "pacsvault pki secrets ./pki --sites b | kubectl --context b apply -f -",
         ),
     ]))]
     Secrets {
         /// Directory for the CA, the keys and the certificates
         dir: PathBuf,
-        /// Number of nodes, including any witness, in each site of this Kubernetes cluster,
-        /// comma-separated
-        #[arg(
-            long,
-            required = true,
-            value_name = "SITE=COUNT",
-            value_delimiter = ','
-        )]
-        nodes: Vec<SiteNodes>,
-        /// Sites in --nodes that serve a bucket, comma-separated. Each gets the Secret
+        /// Sites in this Kubernetes cluster that have disks, comma-separated
+        #[arg(long, value_name = "SITE", value_delimiter = ',', required_unless_present_any = ["object_store_sites", "witness_sites"])]
+        sites: Vec<pacsvault_model::ids::SiteName>,
+        /// Sites that serve a bucket, comma-separated. Each gets the Secret
         /// pacsvault-nodes-SITE, which has no keyring
         #[arg(long, value_name = "SITE", value_delimiter = ',')]
         object_store_sites: Vec<pacsvault_model::ids::SiteName>,
-        /// Sites in --nodes that have a witness, comma-separated. Each gets the Secret
+        /// Sites that have a witness, comma-separated. Each gets the Secret
         /// pacsvault-nodes-SITE, which has no keyring
         #[arg(long, value_name = "SITE", value_delimiter = ',')]
         witness_sites: Vec<pacsvault_model::ids::SiteName>,
@@ -145,8 +135,8 @@ pub enum Pki {
         /// Also print the Secret pacsvault-backup, for backups and restore tests
         #[arg(long)]
         backup: bool,
-        /// Omit keyring.toml. The nodes then cannot decrypt the data, and serve only clients that
-        /// have the keyring
+        /// Omit the keyring and the host CA. The nodes then cannot decrypt the data, and serve only
+        /// clients that have the keyring
         #[arg(long)]
         without_keys: bool,
         /// Prefix of the names in the gateways' certificates. Roles and blocks apply to

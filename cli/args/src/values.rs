@@ -8,7 +8,7 @@ use std::{ops::RangeInclusive, str::FromStr, time::Duration};
 use jiff::{Timestamp, civil::DateTime, tz::TimeZone};
 pub(crate) use pacsvault_model::units::parse_duration;
 use pacsvault_model::{
-    ids::{ProfileName, SiteName, Uid, WallMillis},
+    ids::{ProfileName, Uid, WallMillis},
     layout::{DurabilityTarget, Failures, Profile, profile::Code},
     units,
 };
@@ -18,29 +18,6 @@ use pacsvault_transfer::download::Range;
 /// The allowed range of polling intervals and timeouts.
 const BOUNDED_DURATION_RANGE: RangeInclusive<Duration> =
     Duration::from_millis(100)..=Duration::from_secs(24 * 3600);
-
-/// The number of nodes in a site, written as `SITE=COUNT`.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct SiteNodes {
-    pub site: SiteName,
-    pub nodes: u8,
-}
-
-impl FromStr for SiteNodes {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, String> {
-        let invalid = || "expected SITE=COUNT with 1 to 32 nodes, such as a=2".to_owned();
-        let (site, nodes) = text.split_once('=').ok_or_else(invalid)?;
-        let site = site.parse().map_err(|error| format!("{error}"))?;
-        let nodes = nodes
-            .parse()
-            .ok()
-            .filter(|nodes| (1..=32).contains(nodes))
-            .ok_or_else(invalid)?;
-        Ok(Self { site, nodes })
-    }
-}
 
 /// A profile, written as `NAME=K+M:TARGET`. Its minimum durability is one node failure.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -243,19 +220,5 @@ mod tests {
         assert_eq!(profile.name.as_str(), "archive");
         assert_eq!(profile.code.to_string(), "8+4");
         assert!("archive=8+4".parse::<ProfileArg>().is_err());
-    }
-
-    #[test]
-    fn sites_have_1_to_32_nodes() {
-        assert_eq!(
-            "a=2".parse(),
-            Ok(SiteNodes {
-                site: "a".parse().expect("the name is valid"),
-                nodes: 2
-            })
-        );
-        for text in ["a", "a=0", "a=33", "a=x", "A=2"] {
-            assert!(text.parse::<SiteNodes>().is_err(), "{text}");
-        }
     }
 }

@@ -3,7 +3,9 @@
 use std::io;
 
 use pacsvault_cli_args::kubernetes::Kubernetes;
-use pacsvault_kubernetes::{Config, Error, api::HttpApi, controller, key_backup, smoke_test};
+use pacsvault_kubernetes::{
+    Config, Error, api::HttpApi, controller, enrollment, key_backup, smoke_test,
+};
 use pacsvault_ports::peer::ErrorCode;
 
 use crate::{
@@ -20,6 +22,11 @@ pub async fn run(context: &Context, command: Kubernetes) -> Result<(), Failure> 
             let client_config = context.settings()?.try_into()?;
             Ok(controller::run(api()?, config, client_config, listen).await?)
         }
+        Kubernetes::CreateKey { node, hosts } => Ok(enrollment::create_key(
+            &context.settings()?.try_into()?,
+            &node,
+            &hosts,
+        )?),
         Kubernetes::ExportKeys => {
             let backup = key_backup::export(&api()?).await?;
             context.out.print_json(&backup.manifest);
@@ -81,6 +88,7 @@ impl From<Error> for Failure {
             | Error::NotInitialized
             | Error::NodesMissing(_)
             | Error::Profile { .. }
+            | Error::Admission(_)
             | Error::Grant(_) => Self::new(ErrorCode::SystemError, message),
         }
     }

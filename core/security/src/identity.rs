@@ -180,6 +180,11 @@ pub fn has_host_authority(intermediates: &[CertificateDer<'_>]) -> bool {
     })
 }
 
+/// Returns whether `chain` is a self-signed certificate, which serves as a certificate request.
+pub fn is_request(chain: &[CertificateDer<'_>]) -> bool {
+    matches!(chain, [der] if webpki::EndEntityCert::try_from(der).is_ok_and(|parsed| parsed.issuer() == parsed.subject()))
+}
+
 /// Returns the URI that identifies a cluster in its CA certificate.
 pub(crate) fn authority_uri(cluster: ClusterId) -> String {
     format!("{SCHEME}{cluster}")

@@ -32,7 +32,9 @@ use rcgen::{
 };
 use rustls_pki_types::{CertificateDer, pem::PemObject};
 
-use crate::{Error, Expiry, Identity, Role, credentials::TrustStore, identity};
+use crate::{
+    Error, Expiry, Identity, Role, credentials::TrustStore, enrollment::parse_chain, identity,
+};
 
 /// Certificates are backdated by this many days, so that a node with a slow clock accepts them.
 pub const BACKDATED_DAYS: u32 = 7;
@@ -260,6 +262,18 @@ impl Authority {
         )
     }
 
+    /// Returns whether this CA has certified `authority`.
+    pub fn has_certified(&self, authority: &HostAuthority, now: WallMillis) -> bool {
+        let verify_sample = || {
+            let identity = Identity::new(self.cluster, Role::Node, "sample")?;
+            let request = parse_chain(&generate_node_key(&identity, &[])?.certificate_pem)?;
+            let chain = authority.certify(&identity, &request[0], now, Duration::from_secs(60))?;
+            TrustStore::parse(&self.certificate_pem, CA_CERTIFICATE_FILE)?
+                .verify(&parse_chain(&chain)?, now)
+        };
+        verify_sample().is_ok()
+    }
+
     /// Issues a certificate and writes it to `dir` as `<role>-<name>.pem` and `<role>-<name>.key`.
     ///
     /// Existing files are never overwritten. To renew a certificate, call [`Authority::renew`] with
@@ -385,6 +399,23 @@ impl HostAuthority {
 pub fn generate_host_key(address: &str) -> Result<IssuedCertificate, Error> {
     let mut params = CertificateParams::default();
     params.subject_alt_names = vec![host_san(address)?];
+    generate_self_signed(&params)
+}
+
+/// Generates a key and a certificate request for a node that is admitted by its key instead of a
+/// join token. Returns the errors of [`generate_host_key`].
+pub fn generate_node_key(
+    identity: &Identity,
+    hosts: &[String],
+) -> Result<IssuedCertificate, Error> {
+    generate_self_signed(&member_params(
+        CertificateParams::default(),
+        identity,
+        hosts,
+    )?)
+}
+
+fn generate_self_signed(params: &CertificateParams) -> Result<IssuedCertificate, Error> {
     let key = generate_key()?;
     let certificate = params
         .self_signed(&key)
@@ -416,19 +447,16 @@ pub fn write_self_signed(
     params.subject_alt_names = vec![host_san(host)?];
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
-    let key = generate_key()?;
-    let certificate = params
-        .self_signed(&key)
-        .map_err(|error| crypto_error("sign the certificate", &error))?;
+    let issued = generate_self_signed(&params)?;
     publish_pair(
         dir,
         PemFile {
             name: &format!("{name}.key"),
-            pem: &key.serialize_pem(),
+            pem: &issued.key_pem,
         },
         PemFile {
             name: &format!("{name}.crt"),
-            pem: &certificate.pem(),
+            pem: &issued.certificate_pem,
         },
     )
 }

@@ -16,7 +16,7 @@ use pacsvault_runtime::{
 use pacsvault_security::{
     Credentials, Expiry, Identity,
     enrollment::{self, Chain, parse_chain},
-    identity::{has_host_authority, key_digest},
+    identity::{has_host_authority, is_request, key_digest},
     pki::{HostAuthority, IssuedCertificate},
     tls,
 };
@@ -25,7 +25,7 @@ use rustls::ClientConfig;
 use tokio::{
     io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt},
     net::TcpStream,
-    time::{sleep, timeout},
+    time::{Instant, sleep, timeout},
 };
 use tokio_rustls::{StartHandshake, TlsConnector, client::TlsStream};
 
@@ -34,7 +34,9 @@ const RESPONSE_BYTES_MAX: u32 = 4 << 20;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 const RENEWAL_CHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// The validity of the certificate with which a storage node starts after its own has expired.
+/// How often a host checks whether the host CA has been replaced.
+const AUTHORITY_CHECK_INTERVAL: Duration = Duration::from_secs(60);
+/// The validity of a certificate that a storage node signs for itself at startup.
 const RESTART_LIFETIME: Duration = Duration::from_secs(86_400);
 
 /// Issues certificates on a node.
@@ -61,38 +63,54 @@ pub struct Renewal {
 }
 
 impl Renewal {
-    /// Replaces a certificate that expired while the host was switched off. A storage node signs its
-    /// own, so that a whole cluster can start again.
+    /// Obtains the first certificate for a request, or replaces one that became invalid while the
+    /// host was switched off. A storage node signs its own, so that a whole cluster can start. Any
+    /// other node with a request waits until the cluster has admitted its key.
     ///
     /// # Errors
     ///
-    /// Fails if the certificate has expired and no node renews it.
-    pub async fn renew_if_expired(&self, endpoints: &[String]) -> io::Result<()> {
-        let Some((chain, _)) = self
-            .enrolled_chain()
-            .filter(|(_, expiry)| expiry.at < wall_now())
-        else {
+    /// Fails if the certificate is invalid and no node renews it.
+    pub async fn ensure_valid(&self, endpoints: &[String]) -> io::Result<()> {
+        let Some((chain, _)) = self.enrolled_chain() else {
             return Ok(());
         };
-        let Ok(authority) = HostAuthority::open(&self.ca) else {
-            return self.renew(endpoints).await;
-        };
-        let renewed = Identity::from_certificate(&chain[0]).and_then(|identity| {
-            authority.certify(&identity, &chain[0], wall_now(), RESTART_LIFETIME)
-        });
-        self.install(&renewed.map_err(io::Error::other)?)
+        if self.verify(&fs::read_to_string(&self.certificate)?).is_ok() {
+            return Ok(());
+        }
+        if let Ok(authority) = HostAuthority::open(&self.ca) {
+            let renewed = Identity::from_certificate(&chain[0]).and_then(|identity| {
+                authority.certify(&identity, &chain[0], wall_now(), RESTART_LIFETIME)
+            });
+            return self.install(&renewed.map_err(io::Error::other)?);
+        }
+        loop {
+            match self.renew(endpoints, None).await {
+                Err(error) if is_request(&chain) => {
+                    tracing::info!(%error, "waiting for the first certificate")
+                }
+                result => return result,
+            }
+            sleep(RENEWAL_CHECK_INTERVAL).await;
+        }
     }
 
-    /// Renews the certificate soon after startup and whenever it is due. Never returns.
+    /// Renews the certificate soon after startup, when it is due, and when the host CA has been
+    /// replaced. Never returns.
     pub async fn run<F: Future<Output = Vec<String>>>(self, endpoints: impl Fn() -> F) {
         let mut has_renewed = false;
+        let mut checked_at = Instant::now();
         loop {
             sleep(RENEWAL_CHECK_INTERVAL).await;
-            if self
-                .enrolled_chain()
-                .is_some_and(|(_, expiry)| !has_renewed || expiry.renew_from <= wall_now())
-            {
-                match self.renew(&endpoints().await).await {
+            let Some((chain, expiry)) = self.enrolled_chain() else {
+                continue;
+            };
+            let is_due = !has_renewed || expiry.renew_from <= wall_now();
+            if is_due || checked_at.elapsed() >= AUTHORITY_CHECK_INTERVAL {
+                checked_at = Instant::now();
+                match self
+                    .renew(&endpoints().await, (!is_due).then_some(&chain))
+                    .await
+                {
                     Ok(()) => has_renewed = true,
                     Err(error) => {
                         tracing::warn!(%error, "cannot renew the certificate; will retry")
@@ -105,13 +123,21 @@ impl Renewal {
     fn enrolled_chain(&self) -> Option<(Chain, Expiry)> {
         let chain = parse_chain(&fs::read_to_string(&self.certificate).ok()?).ok()?;
         let expiry = Expiry::of_chain(&chain)?;
-        has_host_authority(&chain[1..]).then_some((chain, expiry))
+        (has_host_authority(&chain[1..]) || is_request(&chain)).then_some((chain, expiry))
     }
 
-    async fn renew(&self, endpoints: &[String]) -> io::Result<()> {
+    /// Requests a certificate, and installs it unless it is from the same host CA as `current`.
+    async fn renew(&self, endpoints: &[String], current: Option<&Chain>) -> io::Result<()> {
         let host = IssuedCertificate {
             certificate_pem: fs::read_to_string(&self.certificate)?,
             key_pem: fs::read_to_string(&self.key)?,
+        };
+        let accept = |response: v1::EnrollResponse| {
+            let renewed = parse_chain(&response.certificate).map_err(io::Error::other)?;
+            if current.is_some_and(|current| current.get(1) == renewed.get(1)) {
+                return Ok(());
+            }
+            self.install(&response.certificate)
         };
         // No secret is sent, and the result is verified, so the server needs no authentication.
         request(
@@ -119,19 +145,23 @@ impl Renewal {
             &host,
             None,
             &v1::EnrollRequest::default(),
-            |response| self.install(&response.certificate),
+            accept,
         )
         .await
     }
 
+    fn verify(&self, certificate: &str) -> io::Result<Credentials> {
+        let read = |path: &PathBuf| {
+            fs::read_to_string(path).map_err(|error| {
+                io::Error::other(format!("cannot read {}: {error}", path.display()))
+            })
+        };
+        Credentials::from_pem(&read(&self.ca)?, certificate, &read(&self.key)?, wall_now())
+            .map_err(io::Error::other)
+    }
+
     fn install(&self, certificate: &str) -> io::Result<()> {
-        let renewed = Credentials::from_pem(
-            &fs::read_to_string(&self.ca)?,
-            certificate,
-            &fs::read_to_string(&self.key)?,
-            wall_now(),
-        )
-        .map_err(io::Error::other)?;
+        let renewed = self.verify(certificate)?;
         let previous = self
             .enrolled_chain()
             .and_then(|(chain, _)| Identity::from_certificate(&chain[0]).ok());

@@ -53,7 +53,6 @@ certManager:
   enabled: false
   clusterId: ""
   issuerRef: {}
-  maxNodesPerSite: 10
 
 rollout:
   paused: false

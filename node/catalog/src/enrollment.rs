@@ -37,13 +37,11 @@ pub(crate) fn apply(
     access: &mut Access,
     command: &Kind,
 ) -> Result<(), CommandError> {
-    if matches!(command, Kind::CreateToken(_) | Kind::Admit(_)) {
-        for tenant in &txn.policy.message().tenants {
-            approval::check_approved(txn, &tenant.name)?;
-        }
-    }
     let has_effect = match command {
-        Kind::CreateToken(record) => create_token(txn, record)?,
+        Kind::CreateToken(record) => {
+            check_approved(txn)?;
+            create_token(txn, record)?
+        }
         Kind::RevokeTokens(_) => {
             delete_tokens(txn, u64::MAX)?;
             true
@@ -53,6 +51,7 @@ pub(crate) fn apply(
             let principal = principal_of(host)?;
             let is_new = hosts::get(txn.overlay, &principal)?.is_none_or(|old| old.key != host.key);
             if is_new {
+                check_approved(txn)?;
                 txn.overlay
                     .put(hosts::row_key(&principal), encode_framed(host));
             }
@@ -62,6 +61,13 @@ pub(crate) fn apply(
     };
     if has_effect {
         txn.record(AuditEvent::new("enroll", None, describe(command)));
+    }
+    Ok(())
+}
+
+fn check_approved(txn: &Txn<'_, '_>) -> Result<(), CommandError> {
+    for tenant in &txn.policy.message().tenants {
+        approval::check_approved(txn, &tenant.name)?;
     }
     Ok(())
 }

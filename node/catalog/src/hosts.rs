@@ -6,7 +6,7 @@
 //! - An enrolled host has one key. A stolen host CA therefore cannot be used to call in its name.
 
 use pacsvault_model::{
-    catalog::{Error, View, command::JoinNode},
+    catalog::{Error, Rejection, View, command::JoinNode},
     ids::Digest,
     origin::Principal,
     wire::v1::{self, HostRole},
@@ -55,8 +55,8 @@ pub(crate) fn check_join(
         && !is_admitted
         && !scan_prefix(view, Table::Host.key(&[]), 1)?.is_empty()
     {
-        return Err(not_allowed(format!(
-            "node {} has not been admitted; enroll it with `pacsvault host token`, or admit its \
+        return Err(Rejection::ClusterState(format!(
+            "waiting for node {} to be admitted; enroll it with `pacsvault host token`, or admit its \
              certificate with `pacsvault host admit`",
             join.name
         ))

@@ -2,8 +2,8 @@
 //!
 //! # Invariants
 //!
-//! No new cluster is created while an endpoint is unreachable or still starting, because that node
-//! may belong to an existing cluster.
+//! No new cluster is created while a required endpoint is unreachable or still starting, because
+//! that node may belong to an existing cluster.
 
 use std::time::{Duration, Instant};
 
@@ -32,6 +32,8 @@ pub struct Inconclusive(pub String);
 
 /// Polls all endpoints and the node at the address `first_node` until their status is conclusive.
 ///
+/// The endpoints in `optional` count only if they respond.
+///
 /// `on_waiting` receives a description of the endpoints that are not ready, whenever that
 /// description changes.
 ///
@@ -41,6 +43,7 @@ pub struct Inconclusive(pub String);
 pub async fn wait(
     client: &Client,
     first_node: &str,
+    optional: &[String],
     timeout: Duration,
     on_waiting: impl Fn(&str),
 ) -> Result<Discovery, Inconclusive> {
@@ -69,7 +72,11 @@ pub async fn wait(
             });
             (target.address.as_str(), status)
         }));
-        let not_ready = match evaluate_statuses(first_node, &responses.await) {
+        let mut responses = responses.await;
+        responses.retain(|(address, status)| {
+            status.is_ok() || !optional.iter().any(|other| other == address)
+        });
+        let not_ready = match evaluate_statuses(first_node, &responses) {
             Ok(discovery) => return Ok(discovery),
             Err(not_ready) => not_ready,
         };

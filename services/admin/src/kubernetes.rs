@@ -4,9 +4,10 @@
 //!
 //! - Existing certificates and keys in the directory are used unchanged. The gateways' keyring is
 //!   derived from the complete keyring in every call, so that it follows key rotations.
-//! - A witness or an object store node has a Secret of its own, without the keyring. Mounting only
-//!   some entries of a shared Secret would not be enough, because a host can read every Secret that
-//!   its pods use.
+//! - No Secret contains the private key of a node, because each node generates its own.
+//! - A witness or an object store node has a Secret of its own, without the keyring and the host CA.
+//!   Mounting only some entries of a shared Secret would not be enough, because a host can read
+//!   every Secret that its pods use.
 //! - The names of the Secrets and of their entries match those that the Helm chart mounts.
 
 use std::{collections::BTreeMap, fs, path::Path};
@@ -18,13 +19,15 @@ use pacsvault_runtime::{files::IfExists, wall_now};
 use pacsvault_security::{
     Authority, Role,
     http_auth::generate_token,
-    pki::{CertificateRequest, MEMBER_DAYS_DEFAULT, write_self_signed},
+    pki::{
+        CertificateRequest, HOST_CA_FILE, HostAuthority, MEMBER_DAYS_DEFAULT, write_self_signed,
+    },
 };
 use serde_json::{Value, json};
 
 use crate::{error::Error, keyring};
 
-/// The Secret with the complete keyring and the certificates of the nodes that have disks. The
+/// The Secret with the complete keyring and the host CA, for the nodes that have disks. The
 /// Secrets of the other nodes have this name followed by `-SITE`.
 pub const NODES_SECRET: &str = "pacsvault-nodes";
 /// The Secret with the certificate `operator/pacsvault`.
@@ -51,11 +54,11 @@ pub type Entries = BTreeMap<String, String>;
 
 /// The deployment that the Secrets are for.
 pub struct Options {
-    /// The number of nodes in each site.
-    pub nodes: Vec<(SiteName, u8)>,
-    /// The sites in `nodes` whose node serves a bucket.
+    /// Whether any site has disks.
+    pub has_disks: bool,
+    /// The sites whose node serves a bucket.
     pub object_store_sites: Vec<SiteName>,
-    /// The sites in `nodes` whose node is a witness.
+    /// The sites whose node is a witness.
     pub witness_sites: Vec<SiteName>,
     /// The Kubernetes namespace.
     pub namespace: String,
@@ -63,7 +66,7 @@ pub struct Options {
     pub eviction_webhook: bool,
     /// Whether to include a certificate with the backup role.
     pub backup: bool,
-    /// Whether to omit the keyring.
+    /// Whether to omit the keyring and the host CA.
     pub without_keys: bool,
     /// The sites that have gateways.
     pub gateway_sites: Vec<SiteName>,
@@ -74,134 +77,127 @@ pub struct Options {
 }
 
 impl Options {
-    /// Returns the holders of all certificates of the deployment.
-    pub fn members(&self) -> Vec<Member> {
-        let mut members = Vec::new();
-        for (site, count) in &self.nodes {
-            for ordinal in 0..*count {
-                let mut member = Member::node(node_name(site, ordinal), &self.namespace);
-                if self.object_store_sites.contains(site) {
-                    member.keys = Keys::Bucket;
-                } else if self.witness_sites.contains(site) {
-                    member.keys = Keys::None;
-                }
-                if member.keys != Keys::Keyring {
-                    member.secret = format!("{NODES_SECRET}-{site}");
-                }
-                members.push(member);
+    /// Returns the Secrets of the deployment. That of the operator comes last.
+    pub fn secrets(&self) -> Vec<SecretSpec> {
+        let mut secrets = Vec::new();
+        let mut add = |name, holder| secrets.push(SecretSpec { name, holder });
+        if self.has_disks {
+            add(NODES_SECRET.to_owned(), Holder::StorageNodes);
+        }
+        for site in &self.object_store_sites {
+            add(format!("{NODES_SECRET}-{site}"), Holder::ObjectStoreNode);
+        }
+        for site in &self.witness_sites {
+            if !self.object_store_sites.contains(site) {
+                add(format!("{NODES_SECRET}-{site}"), Holder::Witness);
             }
         }
-        members.push(Member::client(Role::Operator, NAME_PREFIX, OPERATOR_SECRET));
         for site in &self.gateway_sites {
             let name = format!("{}-{site}", self.gateway_name);
-            let secret = format!("{NAME_PREFIX}-gateway-{site}");
-            members.push(Member::client(Role::Gateway, &name, &secret));
+            add(
+                format!("{NAME_PREFIX}-gateway-{site}"),
+                Holder::Gateways(name),
+            );
         }
         if self.backup {
-            members.push(Member::client(
-                Role::Backup,
-                NAME_PREFIX,
-                "pacsvault-backup",
-            ));
+            add(format!("{NAME_PREFIX}-backup"), Holder::Backup);
         }
-        members
+        add(OPERATOR_SECRET.to_owned(), Holder::Operator);
+        secrets
     }
 }
 
-/// The holder of a certificate, and the location of that certificate in the Secrets.
-pub struct Member {
-    pub role: Role,
+/// A Secret, and the pods that mount it.
+pub struct SecretSpec {
     pub name: String,
-    /// The name of the Secret.
-    pub secret: String,
-    pub certificate_entry: String,
-    pub key_entry: String,
-    hosts: Vec<String>,
-    keys: Keys,
+    holder: Holder,
 }
 
-/// The encryption keys that a member needs.
-#[derive(PartialEq)]
-enum Keys {
-    None,
-    Bucket,
-    Keyring,
+enum Holder {
+    StorageNodes,
+    ObjectStoreNode,
+    Witness,
+    /// The gateways of one site, with the name in their certificate.
+    Gateways(String),
+    Backup,
+    Operator,
 }
 
-impl Member {
-    fn node(name: String, namespace: &str) -> Self {
-        Self {
-            role: Role::Node,
-            secret: NODES_SECRET.to_owned(),
-            certificate_entry: format!("{name}.pem"),
-            key_entry: format!("{name}.key"),
-            hosts: vec![
-                format!("{name}.pacsvault-peers.{namespace}.svc"),
-                format!("pacsvault.{namespace}.svc"),
-                "localhost".to_owned(),
-            ],
-            keys: Keys::Keyring,
-            name,
-        }
-    }
-
-    fn client(role: Role, name: &str, secret: &str) -> Self {
-        Self {
+impl SecretSpec {
+    /// Returns the parameters of a new certificate that is issued at `now`, if the Secret has one.
+    pub fn certificate_request(&self, now: WallMillis) -> Option<CertificateRequest<'_>> {
+        let (role, name) = match &self.holder {
+            Holder::StorageNodes | Holder::ObjectStoreNode | Holder::Witness => return None,
+            Holder::Gateways(name) => (Role::Gateway, name.as_str()),
+            Holder::Backup => (Role::Backup, NAME_PREFIX),
+            Holder::Operator => (Role::Operator, NAME_PREFIX),
+        };
+        Some(CertificateRequest {
             role,
-            name: name.to_owned(),
-            secret: secret.to_owned(),
-            certificate_entry: CERTIFICATE_ENTRY.to_owned(),
-            key_entry: KEY_ENTRY.to_owned(),
-            hosts: Vec::new(),
-            keys: if role == Role::Operator {
-                Keys::None
-            } else {
-                Keys::Keyring
-            },
-        }
-    }
-
-    /// Returns the parameters of a new certificate that is issued at `now`.
-    pub fn certificate_request(&self, now: WallMillis) -> CertificateRequest<'_> {
-        CertificateRequest {
-            role: self.role,
-            name: &self.name,
-            hosts: &self.hosts,
+            name,
+            hosts: &[],
             now,
             days: MEMBER_DAYS_DEFAULT,
-        }
+        })
     }
 
-    /// Returns the entries of its Secret other than the certificate and the private key: the CA
-    /// certificates from `dir`, and the encryption keys that its role needs.
+    /// Returns the entries other than the certificate and its private key, from the files in `dir`.
     ///
     /// # Errors
     ///
     /// Fails if a file cannot be read, or if the gateways' keyring cannot be written to `dir`.
     pub fn shared_entries(&self, dir: &Path, options: &Options) -> Result<Entries, Error> {
-        let mut entries = Entries::from([(CA_ENTRY.to_owned(), read_file(dir, CA_ENTRY)?)]);
-        if self.keys == Keys::Bucket {
-            let source = keyring::load(&dir.join(KEYRING_FILE))?;
-            let key = ObjectStoreKey::derive(&source.keyring)?;
-            entries.insert(OBJECT_STORE_KEY_ENTRY.to_owned(), key.to_text());
-            return Ok(entries);
+        let mut entries = vec![(CA_ENTRY, read_file(dir, CA_ENTRY)?)];
+        let keyring_path = dir.join(KEYRING_FILE);
+        let read_keyring = || {
+            read_file(dir, KEYRING_FILE).map_err(|error| Error::KeyringForSecrets(Box::new(error)))
+        };
+        match self.holder {
+            Holder::ObjectStoreNode => {
+                let key = ObjectStoreKey::derive(&keyring::load(&keyring_path)?.keyring)?;
+                entries.push((OBJECT_STORE_KEY_ENTRY, key.to_text()));
+            }
+            _ if options.without_keys => {}
+            Holder::Witness | Holder::Operator => {}
+            Holder::StorageNodes => {
+                entries.push((KEYRING_FILE, read_keyring()?));
+                entries.push((HOST_CA_FILE, read_file(dir, HOST_CA_FILE)?));
+            }
+            Holder::Backup => entries.push((KEYRING_FILE, read_keyring()?)),
+            Holder::Gateways(_) => {
+                keyring::restrict(
+                    &keyring_path,
+                    &options.gateway_tenants,
+                    &dir.join(GATEWAY_KEYRING_FILE),
+                )?;
+                entries.push((KEYRING_FILE, read_file(dir, GATEWAY_KEYRING_FILE)?));
+            }
         }
-        if options.without_keys || self.keys == Keys::None {
-            return Ok(entries);
-        }
-        let mut text = read_file(dir, KEYRING_FILE)
-            .map_err(|error| Error::KeyringForSecrets(Box::new(error)))?;
-        if self.role == Role::Gateway {
-            keyring::restrict(
-                &dir.join(KEYRING_FILE),
-                &options.gateway_tenants,
-                &dir.join(GATEWAY_KEYRING_FILE),
-            )?;
-            text = read_file(dir, GATEWAY_KEYRING_FILE)?;
-        }
-        entries.insert(KEYRING_FILE.to_owned(), text);
-        Ok(entries)
+        Ok(entries
+            .into_iter()
+            .map(|(name, text)| (name.to_owned(), text))
+            .collect())
     }
+}
+
+/// Creates the host CA in `dir`, unless `dir` has one that `authority` has certified.
+///
+/// # Errors
+///
+/// Fails if the file cannot be replaced.
+pub fn ensure_host_authority(
+    dir: &Path,
+    authority: &Authority,
+    now: WallMillis,
+) -> Result<(), Error> {
+    let path = dir.join(HOST_CA_FILE);
+    if let Ok(existing) = HostAuthority::open(&path) {
+        if authority.has_certified(&existing, now) {
+            return Ok(());
+        }
+        fs::remove_file(&path).map_err(|error| Error::file("remove", &path, error))?;
+    }
+    Ok(authority.create_host_authority(dir, now)?)
 }
 
 /// Returns the name of a node, which is also the name of its pod.
@@ -219,17 +215,16 @@ pub fn node_name(site: &SiteName, ordinal: u8) -> String {
 pub fn secrets(dir: &Path, authority: &Authority, options: &Options) -> Result<Value, Error> {
     let namespace = options.namespace.as_str();
     let directory = PkiDirectory { dir, authority };
-    let mut secrets = BTreeMap::<String, Entries>::new();
-    for member in options.members() {
-        let entries = secrets.entry(member.secret.clone()).or_default();
-        entries.extend(member.shared_entries(dir, options)?);
-        let (certificate, key) = directory.load_or_issue(&member)?;
-        entries.insert(member.certificate_entry, certificate);
-        entries.insert(member.key_entry, key);
-    }
+    ensure_host_authority(dir, authority, wall_now())?;
     let mut items = vec![namespace_manifest(namespace)];
-    for (name, entries) in secrets {
-        items.push(secret(namespace, &name, &json!(entries)));
+    for spec in options.secrets() {
+        let mut entries = spec.shared_entries(dir, options)?;
+        if let Some(request) = spec.certificate_request(wall_now()) {
+            let (certificate, key) = directory.load_or_issue(&request)?;
+            entries.insert(CERTIFICATE_ENTRY.to_owned(), certificate);
+            entries.insert(KEY_ENTRY.to_owned(), key);
+        }
+        items.push(secret(namespace, &spec.name, &json!(entries)));
     }
     if options.eviction_webhook {
         items.extend(directory.webhook_resources(namespace)?);
@@ -317,13 +312,12 @@ impl PkiDirectory<'_> {
         Ok([secret(namespace, &name, &files), registration])
     }
 
-    /// Returns the certificate and the private key of a member, and issues them first if they do
+    /// Returns the certificate and the private key of a client, and issues them first if they do
     /// not exist.
-    fn load_or_issue(&self, member: &Member) -> Result<(String, String), Error> {
-        let stem = format!("{}-{}", member.role, member.name);
+    fn load_or_issue(&self, request: &CertificateRequest<'_>) -> Result<(String, String), Error> {
+        let stem = format!("{}-{}", request.role, request.name);
         if !self.dir.join(format!("{stem}.pem")).exists() {
-            self.authority
-                .issue(self.dir, &member.certificate_request(wall_now()))?;
+            self.authority.issue(self.dir, request)?;
         }
         Ok((
             self.read(&format!("{stem}.pem"))?,

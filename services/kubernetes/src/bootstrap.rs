@@ -17,7 +17,7 @@ use pacsvault_client::{Client, cluster_config};
 use pacsvault_model::{
     catalog::command::GovernanceCommand,
     ids::ClusterId,
-    layout::{Layout, NodeState, Profile},
+    layout::{Layout, NodeState},
     policy::Policy,
     text::list_text,
     wire::v1,
@@ -25,7 +25,7 @@ use pacsvault_model::{
 use pacsvault_ports::peer::{ErrorCode, InitCluster, PeerExt, RequestError, Target};
 use pacsvault_runtime::wall_now;
 
-use crate::{Config, Error, api::Api, secrets::RemovedNodes, state::State};
+use crate::{Config, Error, api::Api, config::InitSettings, state::State};
 
 const INIT_TIMEOUT: Duration = Duration::from_secs(60);
 const NAMED_NODES_MAX: usize = 10;
@@ -41,8 +41,8 @@ pub enum Observation {
 pub trait Cluster {
     fn id(&self) -> ClusterId;
     async fn observe(&self) -> Result<Observation, Error>;
-    /// Initializes the cluster if all endpoints confirm that none exists.
-    async fn initialize(&self, profiles: Vec<Profile>) -> Result<(), Error>;
+    /// Initializes the cluster if all sites with disks confirm that none exists.
+    async fn initialize(&self, settings: &InitSettings) -> Result<(), Error>;
     async fn grant(&self, grants: &[v1::Grant]) -> Result<(), Error>;
 }
 
@@ -64,12 +64,20 @@ impl Cluster for Client {
         Ok(Observation::Initialized(view.layout?))
     }
 
-    async fn initialize(&self, profiles: Vec<Profile>) -> Result<(), Error> {
+    async fn initialize(&self, settings: &InitSettings) -> Result<(), Error> {
         let first_node = Target {
             address: self.config().endpoints[0].clone(),
             name: None,
         };
-        let discovery = discovery::wait(self, &first_node.address, Duration::ZERO, |_| ()).await?;
+        let profiles = settings.profiles()?;
+        // The chart lists witnesses last. A new one cannot respond until the cluster certifies it.
+        let witnesses = self
+            .config()
+            .endpoints
+            .get(settings.sites.len()..)
+            .unwrap_or_default();
+        let discovery =
+            discovery::wait(self, &first_node.address, witnesses, Duration::ZERO, |_| ()).await?;
         if discovery == Discovery::ClusterExists {
             return Ok(());
         }
@@ -118,7 +126,7 @@ pub async fn ensure_initialized(
     state.check_cluster(cluster.id())?;
     let is_recorded = state.cluster.is_some();
     if !is_recorded && let Some(init) = &config.init {
-        cluster.initialize(init.profiles()?).await?;
+        cluster.initialize(init).await?;
     }
     let layout = match cluster.observe().await? {
         Observation::Initialized(layout) => layout,
@@ -188,18 +196,7 @@ pub fn check_members(layout: &Layout, config: &Config) -> Result<(), Error> {
     Err(Error::NodesMissing(list_text(missing, NAMED_NODES_MAX)))
 }
 
-/// Returns the last node with each name that no member uses.
-pub fn removed_nodes(layout: &Layout) -> RemovedNodes {
-    let mut removed = RemovedNodes::new();
-    for node in layout.nodes.values() {
-        if !is_member(layout, node.name.as_str()) {
-            removed.insert(node.name.to_string(), node.incarnation);
-        }
-    }
-    removed
-}
-
-fn is_member(layout: &Layout, name: &str) -> bool {
+pub fn is_member(layout: &Layout, name: &str) -> bool {
     layout
         .nodes
         .values()
@@ -257,7 +254,7 @@ mod tests {
             })))
         }
 
-        async fn initialize(&self, _profiles: Vec<Profile>) -> Result<(), Error> {
+        async fn initialize(&self, _settings: &InitSettings) -> Result<(), Error> {
             self.is_initialized.set(true);
             Ok(())
         }

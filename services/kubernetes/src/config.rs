@@ -64,7 +64,7 @@ pub(crate) struct SecretSettings {
 #[serde(deny_unknown_fields)]
 pub(crate) struct InitSettings {
     /// The number of storage nodes in each site of the whole cluster that has disks.
-    sites: Vec<u8>,
+    pub sites: Vec<u8>,
     #[serde(default)]
     witness: bool,
     #[serde(default)]

@@ -22,9 +22,9 @@ use tokio::{
 use crate::{
     Config, Error,
     api::HttpApi,
-    bootstrap, object_storage,
+    bootstrap, enrollment, object_storage,
     rollout::{self, Rollout},
-    secrets::{self, RemovedNodes, Secrets},
+    secrets::{self, Secrets},
     state::State,
     status::{self, Progress, Status, Task},
 };
@@ -59,7 +59,6 @@ pub async fn run(
         config,
         client_config,
         client: RefCell::default(),
-        removed_nodes: RefCell::default(),
         status,
     };
     tokio::select! {
@@ -77,7 +76,6 @@ struct Controller {
     config: Config,
     client_config: pacsvault_client::Config,
     client: RefCell<Option<Client>>,
-    removed_nodes: RefCell<RemovedNodes>,
     status: watch::Sender<Status>,
 }
 
@@ -109,13 +107,12 @@ impl Controller {
             settings,
             endpoints: &self.client_config.endpoints,
         };
-        let removed_nodes = self.removed_nodes.borrow().clone();
         let oldest_generation = async {
             let report = self.client().ok()?.admin().check_health().await.ok()?;
             report.oldest_key_generation
         };
         let reconciled = desired
-            .reconcile(&self.api, &removed_nodes, oldest_generation, wall_now())
+            .reconcile(&self.api, oldest_generation, wall_now())
             .await;
         // Operators need the existing credentials even if the Secrets cannot be updated.
         let installed = secrets::install_credentials(&self.api, &self.client_config).await;
@@ -134,14 +131,14 @@ impl Controller {
             self.client.take();
         }
         let layout = result?;
-        self.removed_nodes
-            .replace(bootstrap::removed_nodes(&layout));
+        let admitted = enrollment::admit_nodes(&self.api, &client, &self.config, &layout).await;
         // The issuers must be in place before the gateways may store. However, a setting can name a
         // site or a profile that only the later steps provide.
         let configured = bootstrap::ensure_configured(&self.api, &client, &self.config).await;
         if configured.is_ok() {
             bootstrap::ensure_granted(&self.api, &client, &self.config).await?;
         }
+        admitted?;
         bootstrap::check_members(&layout, &self.config)?;
         object_storage::ensure_profiles(&self.api, &client, &self.config.object_storage).await?;
         configured?;

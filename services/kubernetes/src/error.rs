@@ -63,6 +63,8 @@ pub enum Error {
     NotInitialized,
     #[error("waiting for these nodes to join the cluster: {0}")]
     NodesMissing(String),
+    #[error("cannot admit the new nodes: {0}")]
+    Admission(String),
     #[error("cannot grant the configured roles: {0}")]
     Grant(String),
     #[error(

@@ -10,6 +10,7 @@ pub mod api;
 mod bootstrap;
 mod config;
 pub mod controller;
+pub mod enrollment;
 mod error;
 pub mod key_backup;
 mod object_storage;

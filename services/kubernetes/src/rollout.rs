@@ -41,7 +41,7 @@ use self::{
 use crate::api::{self, Api, Kind};
 
 /// Selects the StatefulSets and the pods of the nodes.
-const NODE_SELECTOR: &str = "app.kubernetes.io/name=pacsvault";
+pub(crate) const NODE_SELECTOR: &str = "app.kubernetes.io/name=pacsvault";
 /// The ConfigMap that contains the persistent state and the status.
 const CONFIG_MAP: &str = "pacsvault-rollout";
 /// Keeps an unavailable cluster from delaying the steps that could repair it.

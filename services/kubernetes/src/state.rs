@@ -21,6 +21,8 @@ const UPDATE_ATTEMPTS_MAX: u32 = 5;
 pub struct State {
     /// The ID of the cluster, once it has been initialized.
     pub cluster: Option<String>,
+    /// The nodes that have been admitted, each with the digest of its key.
+    pub nodes: BTreeSet<String>,
     /// The roles that have been granted.
     pub grants: BTreeSet<String>,
     /// The definitions of profiles that have been applied.
@@ -48,6 +50,7 @@ impl State {
                 return Ok(());
             }
             object["data"]["cluster"] = json!(new.cluster.unwrap_or_default());
+            object["data"]["nodes"] = json!(Vec::from_iter(new.nodes).join("\n"));
             object["data"]["grants"] = json!(Vec::from_iter(new.grants).join("\n"));
             object["data"]["profiles"] = json!(Vec::from_iter(new.profiles).join("\n"));
             object["data"]["config"] = json!(new.config);
@@ -77,6 +80,7 @@ impl State {
         let entry = |name: &str| object["data"][name].as_str().unwrap_or_default();
         Self {
             cluster: Some(entry("cluster").to_owned()).filter(|id| !id.is_empty()),
+            nodes: entry("nodes").lines().map(str::to_owned).collect(),
             grants: entry("grants").lines().map(str::to_owned).collect(),
             profiles: entry("profiles").lines().map(str::to_owned).collect(),
             config: entry("config").to_owned(),

@@ -95,8 +95,8 @@ def assert_has_only_its_own_keys(env, pod):
         for source in volume.get("projected", {}).get("sources", [volume]):
             if secret := source.get("secret"):
                 entries |= env.get("secret", secret.get("secretName") or secret["name"])["data"].keys()
-    expected = {"ca.pem", f"{pod}.pem", f"{pod}.key", "object-store.key", "access-key-id", "secret-access-key"}
-    assert entries - {"replaced-nodes"} == expected, entries
+    expected = {"ca.pem", "object-store.key", "access-key-id", "secret-access-key"}
+    assert entries == expected, entries
 
 
 def install(env):

@@ -130,10 +130,27 @@ def certificate_alone_cannot_join():
     run(f"pki issue {pki} --role node spare")
     for extension in ["pem", "key"]:
         shutil.copy(pki / f"node-spare.{extension}", config.with_suffix("") / f"host.{extension}")
-    run(f"--config {config}", "has not been admitted", "pacsvault-node")
-    run(f"host admit {pki}/node-spare.pem")
     start("spare")
+    wait_until("the refusal", lambda: "node spare to be admitted" in Path("spare.log").read_text())
+    assert "spare" not in nodes()
+    run(f"host admit {pki}/node-spare.pem")
     wait_until("the admitted node", lambda: "spare" in nodes())
+
+
+def only_the_enrolled_key_of_a_node_obtains_a_certificate():
+    kill("witness")
+    directory = config_of("witness").with_suffix("")
+    shutil.copy(directory / "host.key", "enrolled.key")
+    text = subprocess.check_output(["openssl", "x509", "-text", "-in", directory / "host.pem"], text=True)
+    request = f"openssl req -x509 -subj /CN=witness -addext subjectAltName={re.search(r'URI:[^,]+', text)[0]}"
+    request += f" -out {directory}/host.pem"
+    new_key = f"-newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout {directory}/host.key"
+    subprocess.check_call(f"{request} {new_key}".split())
+    start("witness")
+    wait_until("the refusal", lambda: "node/witness is not enrolled" in Path("witness.log").read_text())
+    shutil.copy("enrolled.key", directory / "host.key")
+    subprocess.check_call(f"{request} -key enrolled.key".split())
+    wait_until("a chain from the host CA", lambda: (directory / "host.pem").read_text().count("BEGIN") == 2)
 
 
 def token_waits_for_approval():
@@ -195,6 +212,7 @@ with tempfile.TemporaryDirectory(dir=Path.cwd()) as directory:
         hosts_receive_only_the_secrets_of_their_role()
         bad_token_leaves_nothing_behind()
         certificate_alone_cannot_join()
+        only_the_enrolled_key_of_a_node_obtains_a_certificate()
         token_waits_for_approval()
         if "--full" in sys.argv:
             no_store_fails_during_three_certificate_lifetimes()

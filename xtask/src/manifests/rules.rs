@@ -402,7 +402,6 @@ fn has_only_own_keys(template: &Value) -> bool {
     let site = text(&metadata["labels"]["pacsvault.io/site"]);
     let own_secrets = [
         format!("pacsvault-nodes-{site}"),
-        format!("pacsvault-node-{site}-0"),
         format!("{OBJECT_STORE}-{site}"),
     ];
     text(&metadata["annotations"]["pacsvault.io/node.toml"]).contains(KEY_FILE_SETTING)
@@ -420,7 +419,7 @@ fn secret_names(pod: &Value) -> impl Iterator<Item = &str> {
 /// Returns whether the pods named `workload` may use `secret`. No pod mounts the CA.
 fn may_use_secret(workload: &str, secret: &str) -> bool {
     let prefixes: &[&str] = match workload {
-        NODE => &["pacsvault-node", "pacsvault-keyring"],
+        NODE => &["pacsvault-nodes"],
         GATEWAY => &[GATEWAY, "pacsvault-web"],
         BACKUP => &[BACKUP, "pacsvault-repository", "pacsvault-keyring"],
         _ => &["pacsvault-operator", workload],

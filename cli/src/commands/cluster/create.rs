@@ -99,7 +99,7 @@ pub async fn run(context: &Context, args: CreateCluster) -> Result<(), Failure> 
     }
     start(&installation)?;
 
-    discovery::wait(&client, &endpoint, START_TIMEOUT, |_| ()).await?;
+    discovery::wait(&client, &endpoint, &[], START_TIMEOUT, |_| ()).await?;
     let request = InitCluster {
         profiles,
         client_time: Some(wall_now()),

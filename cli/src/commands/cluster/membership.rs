@@ -53,7 +53,7 @@ pub async fn run(context: &Context, command: Membership) -> Result<(), Failure> 
             let print_waiting =
                 |missing: &str| eprint_line(format!("waiting for all endpoints: {missing}"));
             if if_not_exists
-                && discovery::wait(&client, &address, timeout, print_waiting).await?
+                && discovery::wait(&client, &address, &[], timeout, print_waiting).await?
                     == Discovery::ClusterExists
             {
                 return report_done(context.out, already_initialized);

@@ -92,7 +92,7 @@ pub fn run(context: &Context, command: Pki) -> Result<(), Failure> {
         Pki::List { paths } => return list(context, &paths),
         Pki::Secrets {
             dir,
-            nodes,
+            sites,
             object_store_sites,
             witness_sites,
             namespace,
@@ -102,24 +102,15 @@ pub fn run(context: &Context, command: Pki) -> Result<(), Failure> {
             gateway_name,
             gateway_tenants,
         } => {
-            let gateway_sites = nodes
-                .iter()
-                .map(|entry| entry.site.clone())
-                .filter(|site| !object_store_sites.contains(site) && !witness_sites.contains(site))
-                .collect();
-            let nodes = nodes
-                .into_iter()
-                .map(|entry| (entry.site, entry.nodes))
-                .collect();
             let options = kubernetes::Options {
-                nodes,
+                has_disks: !sites.is_empty(),
                 object_store_sites,
                 witness_sites,
                 namespace,
                 eviction_webhook,
                 backup,
                 without_keys,
-                gateway_sites,
+                gateway_sites: sites,
                 gateway_name,
                 gateway_tenants,
             };

@@ -11,18 +11,6 @@ use crate::{context::Context, failure::Failure, output::eprint_line};
 /// Prints a `List` for `kubectl apply -f -`. The certificate authority and the keys are created if
 /// `dir` has none.
 pub fn run(context: &Context, dir: &Path, options: &kubernetes::Options) -> Result<(), Failure> {
-    // A misspelled site would otherwise receive the keyring.
-    for site in options
-        .object_store_sites
-        .iter()
-        .chain(&options.witness_sites)
-    {
-        if !options.nodes.iter().any(|(name, _)| name == site) {
-            return Err(Failure::usage(format!(
-                "the site {site} is not listed in --nodes; add {site}=1"
-            )));
-        }
-    }
     let authority = if dir.join("ca.pem").exists() {
         Authority::open(dir)?
     } else {

@@ -16,12 +16,13 @@ Every change restarts the nodes, so the template must not depend on the replica 
 {{- $node := $values.node -}}
 {{- $config := include "pacsvault.nodeConfig" . -}}
 {{- $files := dict "pacsvault.io/node.toml" $config -}}
+{{- $annotations := merge (dict "kubectl.kubernetes.io/default-container" "node") $files -}}
 {{- $resources := ternary $node.resources $values.witness.resources (not .site.witness) -}}
 {{- $account := include "pacsvault.nodeAccount" .site -}}
 {{- $credentialsSecret := (.site.objectStore).credentialsSecret -}}
 {{- $labels := .site.hasDisks | ternary (dict "pacsvault.io/serves-clients" "true") dict -}}
 metadata:
-  {{- include "pacsvault.podMetadata" (dict "name" "pacsvault" "values" $node "site" .site "labels" $labels "annotations" $files) | nindent 2 }}
+  {{- include "pacsvault.podMetadata" (dict "name" "pacsvault" "values" $node "site" .site "labels" $labels "annotations" $annotations) | nindent 2 }}
 spec:
   {{- include "pacsvault.podSpec" (dict "root" .root "values" $node "site" .site "account" $account "priority" "node") | nindent 2 }}
   {{- if not $values.singleHost }}
@@ -34,6 +35,19 @@ spec:
   {{- end }}
   # Must exceed the preStop timeout plus 20 seconds for shutdown.
   terminationGracePeriodSeconds: 90
+  initContainers:
+    - name: create-key
+      command: [/usr/local/bin/pacsvault, kubernetes, create-key, $(PACSVAULT_NODE)]
+      args:
+        - $(PACSVAULT_NODE).pacsvault-peers.$(PACSVAULT_NAMESPACE).svc
+        - pacsvault.$(PACSVAULT_NAMESPACE).svc
+        - localhost
+      {{- include "pacsvault.container" (dict "root" .root "resources" $resources) | nindent 6 }}
+      env:
+        {{- include "pacsvault.nodeIdentityEnv" .root | nindent 8 }}
+      volumeMounts:
+        - {name: certificates, mountPath: /certificates, readOnly: true}
+        - {name: data, mountPath: /data}
   containers:
     - name: node
       command: [/usr/local/bin/pacsvault-node]
@@ -43,9 +57,7 @@ spec:
         - {name: PACSVAULT_NODE_CONFIG, value: /config/node.toml}
         - {name: PACSVAULT_LOG, value: {{ quote $node.logFilter }}}
         - {name: PACSVAULT_SITE, value: {{ quote .site.name }}}
-        - name: PACSVAULT_NODE
-          valueFrom: {fieldRef: {fieldPath: metadata.name}}
-        {{- include "pacsvault.endpointsEnv" (include "pacsvault.topology" .root | fromJson).endpoints | nindent 8 }}
+        {{- include "pacsvault.nodeIdentityEnv" .root | nindent 8 }}
         {{- if $values.multiCluster.localSite }}
         - name: PACSVAULT_HOST_IP
           valueFrom: {fieldRef: {fieldPath: status.hostIP}}
@@ -57,9 +69,6 @@ spec:
         {{- else }}
         - {name: PACSVAULT_ADVERTISE, value: "$(PACSVAULT_NODE).pacsvault-peers.$(PACSVAULT_NAMESPACE).svc:7400"}
         {{- end }}
-        - {name: PACSVAULT_CA, value: /certificates/{{ if $values.certManager.enabled }}$(PACSVAULT_NODE)-{{ end }}ca.pem}
-        - {name: PACSVAULT_CERT, value: /certificates/$(PACSVAULT_NODE).pem}
-        - {name: PACSVAULT_KEY, value: /certificates/$(PACSVAULT_NODE).key}
         {{- include "pacsvault.items" (list $node.extraEnv 8) }}
       ports:
         - {name: grpc, containerPort: 7400}
@@ -106,24 +115,7 @@ spec:
         defaultMode: 288  # 0440
         sources:
           {{- /* A host can read the whole of every Secret that its pods use, so a node without disks shares none. */}}
-          {{- if .site.hasDisks }}
-          - secret: {name: {{ ternary "pacsvault-keyring" "pacsvault-nodes" $values.certManager.enabled }}}
-          {{- else if or .site.objectStore (not $values.certManager.enabled) }}
-          - secret: {name: pacsvault-nodes-{{ .site.name }}}
-          {{- end }}
-          {{- if $values.certManager.enabled }}
-          {{- /* The list includes the Secrets of future nodes, so that scaling does not change the template. */}}
-          {{- range until (.site.hasDisks | ternary $values.certManager.maxNodesPerSite .site.nodes | int) }}
-          {{- $suffix := printf "%s-%d" $.site.name . }}
-          - secret:
-              name: pacsvault-node-{{ $suffix }}
-              optional: true
-              items:
-                - {key: ca.crt, path: pacsvault-{{ $suffix }}-ca.pem}
-                - {key: tls.crt, path: pacsvault-{{ $suffix }}.pem}
-                - {key: tls.key, path: pacsvault-{{ $suffix }}.key}
-          {{- end }}
-          {{- end }}
+          - secret: {name: pacsvault-nodes{{ if not .site.hasDisks }}-{{ .site.name }}{{ end }}}
     {{- with $credentialsSecret }}
     # The node reads these files again when they change, so new credentials need no restart.
     - name: object-store
@@ -138,6 +130,16 @@ spec:
     - name: tmp
       emptyDir: {sizeLimit: 1Gi}
     {{- include "pacsvault.items" (list $node.extraVolumes 4) }}
+{{- end -}}
+
+{{/* Returns the variables with a node's name, seed addresses and credentials. */}}
+{{- define "pacsvault.nodeIdentityEnv" -}}
+- name: PACSVAULT_NODE
+  valueFrom: {fieldRef: {fieldPath: metadata.name}}
+{{ include "pacsvault.endpointsEnv" (include "pacsvault.topology" . | fromJson).endpoints }}
+- {name: PACSVAULT_CA, value: /certificates/ca.pem}
+- {name: PACSVAULT_CERT, value: /data/host.pem}
+- {name: PACSVAULT_KEY, value: /data/host.key}
 {{- end -}}
 
 {{/* Returns a claim template. Arguments: name, size, storageClass. */}}

@@ -532,7 +532,7 @@ impl MembershipManager {
                 cluster: self.identity.cluster,
                 incarnation,
             }),
-            // The cluster is still being initialized, so a retry will succeed.
+            // A retry will succeed once the cluster is initialized and has admitted the node.
             Some(Outcome::Rejected(rejection @ Rejection::ClusterState(_))) => Err(
                 RequestError::new(Class::Retry, ErrorCode::NotMember, rejection.to_string()),
             ),

@@ -8,7 +8,7 @@ use super::{
     error::Error,
     snapshot::{NodeSet, Pod, PodState, Settings, Snapshot},
 };
-use crate::api::name_of;
+use crate::{api::name_of, enrollment::INIT_CONTAINER};
 
 const REVISION: &str = "pacsvault.io/revision";
 // The settings are annotations, so that overlapping controllers use the same values.
@@ -131,8 +131,18 @@ fn pod_state(pod: &Value) -> PodState {
     }
 }
 
+/// Returns the status of the node's container, or of the init container that it waits for.
 fn node_container(pod: &Value) -> &Value {
-    find_entry(&pod["status"]["containerStatuses"], "name", NODE_CONTAINER)
+    let statuses = &pod["status"];
+    let mut init_containers = statuses["initContainerStatuses"]
+        .as_array()
+        .into_iter()
+        .flatten();
+    init_containers
+        .find(|container| {
+            container["name"] == INIT_CONTAINER && container["state"]["terminated"]["exitCode"] != 0
+        })
+        .unwrap_or_else(|| find_entry(&statuses["containerStatuses"], "name", NODE_CONTAINER))
 }
 
 fn find_entry<'a>(list: &'a Value, key: &str, value: &str) -> &'a Value {

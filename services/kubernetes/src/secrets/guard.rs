@@ -1,7 +1,7 @@
 //! Rejects changes to the Secret `pacsvault-keys` that would disconnect pods or make data
 //! unreadable, such as a skipped step of a rotation or the restore of an outdated backup.
 
-use pacsvault_admin::kubernetes::{CA_ENTRY, Member};
+use pacsvault_admin::kubernetes::{CA_ENTRY, CERTIFICATE_ENTRY, KEY_ENTRY};
 use pacsvault_keys::{Keyring, file::KEYRING_FILE};
 use pacsvault_model::ids::WallMillis;
 use pacsvault_security::{Credentials, TrustStore};
@@ -30,15 +30,14 @@ pub fn check_cluster(secret: &Secret, keys: &ClusterKeys) -> Result<(), Error> {
 }
 
 /// Checks that pods with the old and the new Secrets trust each other, because they receive a
-/// change at different times.
+/// change at different times. The operator's Secret represents the old ones, because it is saved last.
 pub fn check_ca_change(
-    nodes: &Secret,
-    members: &[Member],
+    operator: &Secret,
     source: &Secret,
     keys: &ClusterKeys,
     now: WallMillis,
 ) -> Result<(), Error> {
-    let Some(old_ca) = nodes.entries.get(CA_ENTRY) else {
+    let Some(old_ca) = operator.entries.get(CA_ENTRY) else {
         return Ok(());
     };
     let new_ca = source.require(CA_ENTRY)?;
@@ -49,20 +48,15 @@ pub fn check_ca_change(
              a ca.pem that contains both CAs",
         ));
     }
-    for member in members
-        .iter()
-        .filter(|member| member.secret == nodes.name())
+    if let Some(certificate) = operator.entries.get(CERTIFICATE_ENTRY)
+        && let Some(key) = operator.entries.get(KEY_ENTRY)
+        && Credentials::from_pem(new_ca, certificate, key, now).is_err()
+        && Credentials::from_pem(old_ca, certificate, key, now).is_ok()
     {
-        if let Some(certificate) = nodes.entries.get(&member.certificate_entry)
-            && let Some(key) = nodes.entries.get(&member.key_entry)
-            && Credentials::from_pem(new_ca, certificate, key, now).is_err()
-            && Credentials::from_pem(old_ca, certificate, key, now).is_ok()
-        {
-            return Err(source.unusable(
-                "its ca.pem lacks the CA of the nodes' current certificates; first combine the \
-                 new ca.key with a ca.pem that contains both CAs",
-            ));
-        }
+        return Err(source.unusable(
+            "its ca.pem lacks the CA of the current certificates; first combine the new ca.key \
+             with a ca.pem that contains both CAs",
+        ));
     }
     Ok(())
 }

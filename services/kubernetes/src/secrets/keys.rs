@@ -102,7 +102,7 @@ pub fn write_file(path: &Path, text: &str) -> Result<(), Error> {
         .map_err(Error::io(format!("write {}", path.display())))
 }
 
-fn read_file(path: &Path) -> Result<String, Error> {
+pub fn read_file(path: &Path) -> Result<String, Error> {
     fs::read_to_string(path).map_err(Error::io(format!("read {}", path.display())))
 }
 

@@ -8,7 +8,7 @@
 //! - Keys are not generated if there is evidence of an earlier installation.
 //! - A keyring is never replaced by that of another cluster, or by one that lacks a generation
 //!   that the cluster has not retired.
-//! - Certificates and tenants are never removed from a Secret. Controllers with different
+//! - Tenants are never removed from a Secret. Controllers with different
 //!   configurations therefore do not undo each other's changes.
 
 mod guard;
@@ -17,18 +17,15 @@ pub mod object;
 #[cfg(test)]
 mod tests;
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    time::Duration,
-};
+use std::time::Duration;
 
 use pacsvault_admin::kubernetes::{
-    CA_ENTRY, CERTIFICATE_ENTRY, KEY_ENTRY, Member, NAME_PREFIX, NODES_SECRET, OPERATOR_SECRET,
-    Options, node_name,
+    CA_ENTRY, CERTIFICATE_ENTRY, KEY_ENTRY, NAME_PREFIX, NODES_SECRET, OPERATOR_SECRET, Options,
+    ensure_host_authority, node_name,
 };
 use pacsvault_keys::file::KEYRING_FILE;
-use pacsvault_model::ids::{Incarnation, WallMillis};
-use pacsvault_security::{Credentials, Expiry, Role};
+use pacsvault_model::ids::WallMillis;
+use pacsvault_security::{Credentials, Expiry, pki::HOST_CA_FILE};
 use tokio::{net::TcpStream, time::timeout};
 
 use self::{
@@ -44,13 +41,7 @@ use crate::{
 
 /// Renewal starts 60 days before the cluster would warn about the expiry.
 const RENEW_BEFORE_EXPIRY_MS: u64 = 90 * 86_400_000;
-/// The entry of a node's Secret that lists the removed nodes whose certificates were replaced.
-/// It is saved together with the new certificate, so each removal causes exactly one replacement.
-const REPLACED_ENTRY: &str = "replaced-nodes";
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// The incarnations of removed nodes that have no successor yet, by node name.
-pub type RemovedNodes = BTreeMap<String, Incarnation>;
 
 /// The desired Secrets of an installation.
 pub struct Secrets<'a> {
@@ -68,17 +59,16 @@ impl Secrets<'_> {
     pub async fn reconcile(
         &self,
         api: &impl Api,
-        removed: &RemovedNodes,
         oldest_generation: impl Future<Output = Option<u32>>,
         now: WallMillis,
     ) -> Result<(), Error> {
-        let members = self.options(api).members();
+        let specs = self.options(api).secrets();
         // These Secrets are read before the keys. If another controller distributes newer keys in
         // the meantime, saving fails with a conflict instead of restoring the old keys.
         let mut secrets = Vec::new();
-        for name in BTreeSet::from_iter(members.iter().map(|member| &member.secret)) {
-            let secret = Secret::load(api, name).await?;
-            secrets.push(secret.unwrap_or_else(|| Secret::new(name)));
+        for spec in &specs {
+            let secret = Secret::load(api, &spec.name).await?;
+            secrets.push(secret.unwrap_or_else(|| Secret::new(&spec.name)));
         }
         let state = State::load(api).await?;
         let source = match Secret::load(api, KEYS_SECRET).await? {
@@ -100,27 +90,32 @@ impl Secrets<'_> {
             guard::check_cluster(secret, &keys)?;
         }
         // Other Secrets may have been unused, and therefore not updated, during earlier rotations.
-        if let Some(nodes) = secrets.iter().find(|secret| secret.name() == NODES_SECRET) {
-            guard::check_ca_change(nodes, &members, &source, &keys, now)?;
-            guard::check_keyring_change(nodes, &source, &keys, oldest_generation).await?;
+        let find = |name| secrets.iter().find(|secret| secret.name() == name);
+        if let Some(operator) = find(OPERATOR_SECRET) {
+            guard::check_ca_change(operator, &source, &keys, now)?;
         }
-        for mut secret in secrets {
+        if let Some(nodes) = find(NODES_SECRET) {
+            guard::check_keyring_change(nodes, &source, &keys, oldest_generation).await?;
+            if let Some(existing) = nodes.entries.get(HOST_CA_FILE) {
+                write_file(&keys.dir.path().join(HOST_CA_FILE), existing)?;
+            }
+            ensure_host_authority(keys.dir.path(), &keys.authority, now)?;
+        }
+        for (spec, mut secret) in specs.iter().zip(secrets) {
             let mut options = self.options(api);
             keep_tenants(&secret, &mut options)?;
-            let name = secret.name().to_owned();
-            for member in members.iter().filter(|member| member.secret == name) {
-                secret
-                    .entries
-                    .extend(member.shared_entries(keys.dir.path(), &options)?);
-                discard_revoked_certificate(&mut secret, member, removed);
-                if !has_current_certificate(&secret, member, &keys, now) {
-                    tracing::info!("issuing the certificate {}/{}", member.role, member.name);
-                    let issued = keys.authority.certify(&member.certificate_request(now))?;
-                    secret.entries.extend([
-                        (member.certificate_entry.clone(), issued.certificate_pem),
-                        (member.key_entry.clone(), issued.key_pem),
-                    ]);
-                }
+            secret
+                .entries
+                .extend(spec.shared_entries(keys.dir.path(), &options)?);
+            if let Some(request) = spec.certificate_request(now)
+                && !has_current_certificate(&secret, &keys, now)
+            {
+                tracing::info!("issuing the certificate {}/{}", request.role, request.name);
+                let issued = keys.authority.certify(&request)?;
+                secret.entries.extend([
+                    (CERTIFICATE_ENTRY.to_owned(), issued.certificate_pem),
+                    (KEY_ENTRY.to_owned(), issued.key_pem),
+                ]);
             }
             secret.save(api).await?;
         }
@@ -136,11 +131,10 @@ impl Secrets<'_> {
                 .collect()
         };
         Options {
-            nodes: self
+            has_disks: self
                 .sites
                 .iter()
-                .map(|site| (site.name.clone(), site.nodes))
-                .collect(),
+                .any(|site| !site.object_store && !site.witness),
             object_store_sites: sites_with(|site| site.object_store),
             witness_sites: sites_with(|site| site.witness),
             namespace: api.namespace().to_owned(),
@@ -233,29 +227,10 @@ fn keep_tenants(secret: &Secret, options: &mut Options) -> Result<(), Error> {
     Ok(())
 }
 
-/// Removing a node revokes its key, so the pod that takes over its name needs a new certificate.
-fn discard_revoked_certificate(secret: &mut Secret, member: &Member, removed: &RemovedNodes) {
-    if member.role == Role::Node
-        && let Some(incarnation) = removed.get(&member.name)
-    {
-        let line = format!("{} {incarnation}\n", member.name);
-        let replaced = secret.entries.entry(REPLACED_ENTRY.to_owned()).or_default();
-        if !replaced.contains(&line) {
-            replaced.push_str(&line);
-            secret.entries.remove(&member.certificate_entry);
-        }
-    }
-}
-
-/// Returns whether the member has a certificate from the current CA that is not due for renewal.
-fn has_current_certificate(
-    secret: &Secret,
-    member: &Member,
-    keys: &ClusterKeys,
-    now: WallMillis,
-) -> bool {
-    let certificate = secret.entries.get(&member.certificate_entry);
-    let Some((certificate, key)) = certificate.zip(secret.entries.get(&member.key_entry)) else {
+/// Returns whether the Secret has a certificate from the current CA that is not due for renewal.
+fn has_current_certificate(secret: &Secret, keys: &ClusterKeys, now: WallMillis) -> bool {
+    let certificate = secret.entries.get(CERTIFICATE_ENTRY);
+    let Some((certificate, key)) = certificate.zip(secret.entries.get(KEY_ENTRY)) else {
         return false;
     };
     Credentials::from_pem(keys.authority.certificate_pem(), certificate, key, now)

@@ -3,6 +3,7 @@ use std::{fs, net::TcpListener};
 use pacsvault_admin::kubernetes::{Entries, OBJECT_STORE_KEY_ENTRY};
 use pacsvault_keys::{Keyring, RootKey, object_store::ObjectStoreKey};
 use pacsvault_runtime::wall_now;
+use pacsvault_security::pki::HostAuthority;
 use serde_json::json;
 
 use super::*;
@@ -10,19 +11,15 @@ use crate::{Config, api::fake::FakeApi};
 
 const CONFIG: &str = r#"
     revision = "1"
-    sites = [{name = "a", nodes = 2, gateway = true}, {name = "w", nodes = 1}]
+    sites = [{name = "a", nodes = 2, gateway = true}, {name = "w", nodes = 1, witness = true},
+             {name = "cloud", nodes = 1, object_store = true}]
     secrets = {generate_keys = true, gateway_tenants = ["main"]}
 "#;
 /// The cluster has retired only the first key generation.
 const OLDEST_GENERATION: u32 = 2;
 const GATEWAY_SECRET: &str = "pacsvault-gateway-a";
 
-async fn reconcile_with(
-    api: &FakeApi,
-    config: &str,
-    removed: &RemovedNodes,
-    now: WallMillis,
-) -> Result<(), Error> {
+async fn reconcile_with(api: &FakeApi, config: &str, now: WallMillis) -> Result<(), Error> {
     let config = Config::parse(config)?;
     let secrets = Secrets {
         sites: &config.sites,
@@ -30,12 +27,12 @@ async fn reconcile_with(
         settings: config.secrets.as_ref().expect("the table is present"),
     };
     secrets
-        .reconcile(api, removed, async { Some(OLDEST_GENERATION) }, now)
+        .reconcile(api, async { Some(OLDEST_GENERATION) }, now)
         .await
 }
 
 async fn reconcile(api: &FakeApi, config: &str) -> Result<(), Error> {
-    reconcile_with(api, config, &RemovedNodes::new(), wall_now()).await
+    reconcile_with(api, config, wall_now()).await
 }
 
 async fn install() -> FakeApi {
@@ -60,22 +57,24 @@ async fn replace_keys(api: &FakeApi, entries: &Entries) -> Result<(), Error> {
 
 async fn assert_consistent(api: &FakeApi) -> Result<(), Error> {
     let keys = ClusterKeys::open(&load(api, KEYS_SECRET).await)?;
-    for (name, certificate, key, identity) in [
-        (
-            NODES_SECRET,
-            "pacsvault-w-0.pem",
-            "pacsvault-w-0.key",
-            "pacsvault-w-0",
-        ),
-        (OPERATOR_SECRET, "cert.pem", "key.pem", "pacsvault"),
-        (GATEWAY_SECRET, "cert.pem", "key.pem", "pacsvault-a"),
+    let pem = load(api, NODES_SECRET).await.entries[HOST_CA_FILE].clone();
+    assert!(
+        keys.authority
+            .has_certified(&HostAuthority { pem }, wall_now())
+    );
+    for (name, identity) in [
+        (OPERATOR_SECRET, "pacsvault"),
+        (GATEWAY_SECRET, "pacsvault-a"),
     ] {
         let entries = load(api, name).await.entries;
         let ca = keys.authority.certificate_pem();
-        let credentials =
-            Credentials::from_pem(ca, &entries[certificate], &entries[key], wall_now())?;
+        let credentials = Credentials::from_pem(
+            ca,
+            &entries[CERTIFICATE_ENTRY],
+            &entries[KEY_ENTRY],
+            wall_now(),
+        )?;
         assert_eq!(credentials.identity().name, identity);
-        assert!(!entries.contains_key("ca.key") && !entries.contains_key("recovery.key"));
     }
     let restricted = keys
         .keyring
@@ -150,9 +149,7 @@ async fn running_node_in_another_site_prevents_new_keys() -> Result<(), Error> {
         settings: config.secrets.as_ref().expect("the table is present"),
     };
     let api = FakeApi::default();
-    let result = secrets
-        .reconcile(&api, &RemovedNodes::new(), async { None }, wall_now())
-        .await;
+    let result = secrets.reconcile(&api, async { None }, wall_now()).await;
     assert!(matches!(result, Err(Error::EarlierInstallation(_))));
     Ok(())
 }
@@ -197,73 +194,31 @@ async fn recovery_waits_for_the_key_backup() -> Result<(), Error> {
 #[tokio::test]
 async fn previous_controller_does_not_undo_additions() -> Result<(), Error> {
     let api = install().await;
-    let config = CONFIG
-        .replace("nodes = 2", "nodes = 3")
-        .replace("main", "clinic");
+    let config = CONFIG.replace("main", "clinic");
     reconcile(&api, &config).await?;
     api.writes_max.set(Some(api.writes.get()));
     reconcile(&api, CONFIG).await?;
-    load(&api, NODES_SECRET)
-        .await
-        .require("pacsvault-a-2.pem")?;
     let keyring = read_keyring(&load(&api, GATEWAY_SECRET).await)?;
     assert_eq!(keyring.tenants().map(|tenants| tenants.len()), Some(2));
     Ok(())
 }
 
 #[tokio::test]
-async fn witness_receives_only_its_certificate() -> Result<(), Error> {
-    let api = FakeApi::default();
-    reconcile(
-        &api,
-        &CONFIG.replace("nodes = 1", "nodes = 1, witness = true"),
-    )
-    .await?;
-    let entries = load(&api, "pacsvault-nodes-w").await.entries;
-    assert_eq!(
-        Vec::from_iter(entries.into_keys()),
-        [CA_ENTRY, "pacsvault-w-0.key", "pacsvault-w-0.pem"]
-    );
-    Ok(())
-}
-
-#[tokio::test]
-async fn object_store_node_receives_only_its_own_keys() -> Result<(), Error> {
-    let api = FakeApi::default();
-    let config = CONFIG.replace("nodes = 1", "nodes = 1, object_store = true");
-    reconcile(&api, &config).await?;
-    let entries = load(&api, "pacsvault-nodes-w").await.entries;
-    let names: Vec<&str> = entries.keys().map(String::as_str).collect();
-    assert_eq!(
-        names,
-        [
-            CA_ENTRY,
-            OBJECT_STORE_KEY_ENTRY,
-            "pacsvault-w-0.key",
-            "pacsvault-w-0.pem"
-        ]
-    );
-    let nodes = load(&api, NODES_SECRET).await;
-    let key = ObjectStoreKey::derive(&read_keyring(&nodes)?)?;
-    assert_eq!(entries[OBJECT_STORE_KEY_ENTRY], key.to_text());
-    assert!(!nodes.entries.contains_key("pacsvault-w-0.key"));
-    Ok(())
-}
-
-#[tokio::test]
-async fn each_removal_replaces_the_key_of_that_node_once() -> Result<(), Error> {
+async fn each_pod_receives_only_the_keys_of_its_role() -> Result<(), Error> {
     let api = install().await;
-    for (incarnation, is_replaced) in [(1, true), (1, false), (2, true), (1, false)] {
-        let before = load(&api, NODES_SECRET).await.entries;
-        let removed = [("pacsvault-a-0".to_owned(), Incarnation([incarnation; 16]))];
-        reconcile_with(&api, CONFIG, &removed.into(), wall_now()).await?;
-        let after = load(&api, NODES_SECRET).await.entries;
-        assert_eq!(
-            before["pacsvault-a-0.key"] != after["pacsvault-a-0.key"],
-            is_replaced
-        );
-        assert_eq!(before["pacsvault-a-1.key"], after["pacsvault-a-1.key"]);
+    for (name, expected) in [
+        (NODES_SECRET, "ca.pem host-ca.key keyring.toml"),
+        ("pacsvault-nodes-w", "ca.pem"),
+        ("pacsvault-nodes-cloud", "ca.pem object-store.key"),
+        (GATEWAY_SECRET, "ca.pem cert.pem key.pem keyring.toml"),
+        (OPERATOR_SECRET, "ca.pem cert.pem key.pem"),
+    ] {
+        let entries = load(&api, name).await.entries;
+        assert_eq!(Vec::from_iter(entries.into_keys()).join(" "), expected);
     }
+    let key = ObjectStoreKey::derive(&read_keyring(&load(&api, NODES_SECRET).await)?)?;
+    let entries = load(&api, "pacsvault-nodes-cloud").await.entries;
+    assert_eq!(entries[OBJECT_STORE_KEY_ENTRY], key.to_text());
     Ok(())
 }
 
@@ -273,7 +228,7 @@ async fn certificates_are_renewed_90_days_before_expiry() -> Result<(), Error> {
     for (days, is_renewed) in [(734, false), (736, true), (737, false), (3_000, true)] {
         let before = load(&api, OPERATOR_SECRET).await.entries;
         let now = WallMillis(wall_now().0 + days * 86_400_000);
-        reconcile_with(&api, CONFIG, &RemovedNodes::new(), now).await?;
+        reconcile_with(&api, CONFIG, now).await?;
         let after = load(&api, OPERATOR_SECRET).await.entries;
         assert_eq!(before != after, is_renewed, "day {days}");
     }
