@@ -1,18 +1,15 @@
-//! Compiles `pacsvault/v1/*.proto` without a `protoc` binary and keeps the descriptor set for gRPC
+//! Compiles the schema without a `protoc` binary and keeps the descriptor set for gRPC
 //! reflection.
 
 use std::{env, error::Error, fs, path::PathBuf};
 
 use prost::Message;
 
-/// The root files of `pacsvault.v1`. Their imports are compiled automatically.
-const FILES: [&str; 7] = [
-    "pacsvault/v1/governance.proto",
-    "pacsvault/v1/archive.proto",
-    "pacsvault/v1/admin.proto",
-    "pacsvault/v1/internal.proto",
-    "pacsvault/v1/site_cache.proto",
-    "pacsvault/v1/queue.proto",
+/// The root files of the schema. Their imports are compiled automatically.
+const FILES: [&str; 4] = [
+    "pacsvault/admin/v1/services.proto",
+    "pacsvault/internal/v1/storage.proto",
+    "pacsvault/internal/v1/cluster.proto",
     "pacsvault/v1/records.proto",
 ];
 /// Messages that are serialized with serde, because users edit them as TOML or read them in a

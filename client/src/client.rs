@@ -5,21 +5,30 @@
 //! [`Client`] has valid credentials, but its cluster is not necessarily reachable.
 
 use std::{
+    ops::Deref,
     sync::{Arc, RwLock},
     time::Duration,
 };
 
-use pacsvault_coordinator::{Coordinator, GetQuery, Options, PutHeader, ReceiptSigner};
+use pacsvault_coordinator::{Coordinator, Options, ReceiptSigner};
+use pacsvault_imaging::{
+    accept::{self, StoreOptions},
+    open::{
+        listing::{Intent, Selection, Study, open_study},
+        outgoing::{FileStream, OutgoingView, to_request_error},
+        retrieval,
+    },
+    storage::Archive,
+};
 use pacsvault_keys::{Keys, cache::reload_keys_periodically};
 use pacsvault_model::{
     catalog::CommittedVersion,
-    ids::{LogIndex, ObjectKey, Tenant, Uid, VersionNumber, WallMillis},
-    layout::Layout,
+    ids::{ObjectKey, Uid, VersionNumber, WallMillis},
     origin::Principal,
 };
 use pacsvault_ports::{
-    env::{SharedEnv, timeout},
-    peer::{Call, Class, Find, FindPage, Freshness, ListPage, ListScope, RequestError, Target},
+    env::SharedEnv,
+    peer::{Call, ErrorCode, ListPage, ListScope, RequestError, Target},
 };
 use pacsvault_runtime::TokioEnv;
 use pacsvault_security::{Credentials, Role};
@@ -30,18 +39,17 @@ use crate::{
     audit::AuditLog,
     buckets::Buckets,
     config::Config,
-    connection::{self, Connection, NodeResponse, seeds},
+    connection::{Connection, NodeResponse, seeds},
     content::{Content, Direct},
     correction::Corrections,
     credentials::{self, CredentialStore},
     governance::Governance,
     objects::{ObjectReader, ObjectWriter},
     patients::Patients,
-    read::ContentStream,
     report::Reports,
-    source::Source,
+    source::{Source, file_changed_error},
     verify::Verification,
-    via_node::ViaNode,
+    via_node::{self, ViaNode},
     write::{ProgressCallback, PutOutput},
 };
 
@@ -74,9 +82,6 @@ pub enum Error {
     InvalidSourceAddress(String),
 }
 
-/// How long a linearizable search waits for the leader before it falls back to a local read.
-const LEADER_TIMEOUT: Duration = Duration::from_secs(3);
-
 /// Determines where content is encrypted and erasure coded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Mode {
@@ -90,7 +95,7 @@ pub enum Mode {
 
 /// A handle to a pacsvault cluster. Clones are cheap and share the same connections.
 ///
-/// The client reads, writes and searches objects. Methods such as [`Client::admin`] return the
+/// The client dereferences to an [`Archive`], which reads, writes and searches objects. Methods such as [`Client::admin`] return the
 /// other APIs.
 ///
 /// See the [crate documentation](crate) for an example, error handling and cancellation safety.
@@ -99,8 +104,7 @@ pub struct Client {
     pub(crate) connection: Arc<Connection>,
     mode: Mode,
     content: Arc<dyn Content>,
-    reader: ObjectReader,
-    writer: ObjectWriter,
+    archive: Archive,
     apis: Arc<Apis>,
 }
 
@@ -218,11 +222,15 @@ impl Client {
         );
         let apis = Arc::new(Apis::new(&connection, &reader, &writer));
         Ok(Self {
+            archive: Archive::new(
+                connection.coordinator.clone(),
+                connection.env.clone(),
+                reader,
+                writer,
+            ),
             connection,
             mode,
             content,
-            reader,
-            writer,
             apis,
         })
     }
@@ -232,12 +240,96 @@ impl Client {
     #[must_use]
     pub fn as_of(&self, time: WallMillis) -> Self {
         let reader = ObjectReader::new(self.content.clone(), Some(time));
-        let apis = Arc::new(Apis::new(&self.connection, &reader, &self.writer));
+        let apis = Arc::new(Apis::new(&self.connection, &reader, self.writer()));
         Self {
-            reader,
+            archive: Archive::new(
+                self.coordinator().clone(),
+                self.env().clone(),
+                reader,
+                self.writer().clone(),
+            ),
             apis,
             ..self.clone()
         }
+    }
+
+    /// Stores a DICOM file with the rules of every other entry point (see [`pacsvault_imaging::accept`]),
+    /// and retries like [`Archive::put`]. Requires the `writer` role.
+    ///
+    /// # Errors
+    /// Returns `PV-INVALID-DICOM` for an invalid or incomplete file, and the errors of [`Archive::put`].
+    pub async fn store(
+        &self,
+        options: &StoreOptions,
+        source: &Source,
+        progress: ProgressCallback<'_>,
+    ) -> Result<PutOutput, RequestError> {
+        let options = &options.for_source(source).await?;
+        let attempt = || async move {
+            progress(0);
+            match self.mode {
+                Mode::ViaNode => {
+                    Box::pin(via_node::store_on_node(
+                        &self.connection,
+                        options,
+                        source,
+                        progress,
+                    ))
+                    .await
+                }
+                Mode::Direct => {
+                    Box::pin(accept::store_source(
+                        self,
+                        &self.config().tenant,
+                        options,
+                        source,
+                        progress,
+                    ))
+                    .await
+                }
+            }
+        };
+        let result = self.writer().retry(&"the instance", source, attempt).await;
+        result.map_err(|error| match source {
+            Source::File { path, .. } if error.code == ErrorCode::DigestMismatch => {
+                file_changed_error(path)
+            }
+            Source::File { .. } | Source::Bytes(_) | Source::Stream(_) => error,
+        })
+    }
+
+    /// Returns the visible instances of a study in the client's tenant, and its outgoing view.
+    ///
+    /// # Errors
+    /// Fails if the caller lacks read access or no leader can be reached.
+    pub async fn open_study(&self, study: &Uid) -> Result<Study, RequestError> {
+        let selection = Selection {
+            tenant: &self.config().tenant,
+            study,
+            series: None,
+        };
+        Box::pin(open_study(self, selection, Intent::Inspect)).await
+    }
+
+    /// Starts to read the file of `instance` as `view` presents it. Convert the errors of the stream with
+    /// [`to_request_error`].
+    ///
+    /// # Errors
+    /// Returns `PV-NOT-FOUND` for a rejected instance, and the errors of [`Archive::get`].
+    pub async fn read_instance(
+        &self,
+        view: &OutgoingView,
+        instance: &CommittedVersion,
+    ) -> Result<FileStream, RequestError> {
+        // A node does not give a reader the stored bytes of an instance that the view changes.
+        if self.mode == Mode::ViaNode
+            && self.reader().as_of().is_none()
+            && view.edit(instance).is_some()
+        {
+            return via_node::retrieve_on_node(&self.connection, instance).await;
+        }
+        let stored = retrieval::open(self, instance, 0, None).await?;
+        view.apply(stored).await.map_err(to_request_error)
     }
 
     /// Returns the API for cluster status, drains, profiles and maintenance.
@@ -296,20 +388,9 @@ impl Client {
         self.connection.credential_store.current()
     }
 
-    /// Returns the source of time and randomness.
-    pub fn env(&self) -> &SharedEnv {
-        &self.connection.env
-    }
-
     /// Returns the transport, for low-level requests to a specific node.
     pub fn peer(&self) -> &Arc<TonicPeer> {
         &self.connection.peer
-    }
-
-    /// Returns the coordinator, for low-level catalog operations. It can write content only in
-    /// [`Mode::Direct`].
-    pub fn coordinator(&self) -> &Coordinator {
-        &self.connection.coordinator
     }
 
     /// Returns the configured endpoints.
@@ -333,50 +414,6 @@ impl Client {
             .await
     }
 
-    /// Calls an RPC of the `Governance` or `Buckets` service. The type of the request selects the
-    /// RPC.
-    ///
-    /// # Errors
-    /// Returns the RPC's error, or a retryable error if no node responds. The [`v1`](crate::v1)
-    /// messages document the requests, and the gRPC API reference lists the required roles.
-    pub async fn call<Q, A>(&self, request: Q) -> Result<A, RequestError>
-    where
-        Box<Q>: Call<Reply = Box<A>>,
-    {
-        connection::call(self.coordinator(), request).await
-    }
-
-    /// Returns the metadata of one version or, if `version` is `None`, of the current version.
-    ///
-    /// The result reflects this client's own writes, but can lag behind those of other clients. Use
-    /// [`Client::lookup_with_freshness`] for a linearizable read.
-    ///
-    /// # Errors
-    /// Returns `PV-NOT-FOUND` if the version does not exist. If the object has other versions, the
-    /// message names the current one.
-    pub async fn lookup(
-        &self,
-        key: &ObjectKey,
-        version: Option<VersionNumber>,
-    ) -> Result<CommittedVersion, RequestError> {
-        self.reader.lookup(key, version).await
-    }
-
-    /// Returns the metadata of one version, read with the given consistency level.
-    ///
-    /// # Errors
-    /// Returns `PV-NOT-FOUND` if the version does not exist.
-    pub async fn lookup_with_freshness(
-        &self,
-        key: &ObjectKey,
-        version: Option<VersionNumber>,
-        freshness: Freshness,
-    ) -> Result<CommittedVersion, RequestError> {
-        self.reader
-            .lookup_with_freshness(key, version, freshness)
-            .await
-    }
-
     /// Deletes one version or, if `version` is `None`, all existing versions, and returns their
     /// numbers.
     ///
@@ -392,18 +429,6 @@ impl Client {
         version: Option<VersionNumber>,
     ) -> Result<Vec<VersionNumber>, RequestError> {
         self.content.delete(key, version).await
-    }
-
-    /// Returns all versions of an object that are not deleted. `current` must be the object's
-    /// current version, and is returned last, after the other versions in ascending order.
-    ///
-    /// # Errors
-    /// Fails if a lookup fails for any reason other than a deleted version.
-    pub async fn versions_of(
-        &self,
-        current: &CommittedVersion,
-    ) -> Result<Vec<CommittedVersion>, RequestError> {
-        self.reader.versions_of(current).await
     }
 
     /// Returns one page of the studies, buckets or objects in the client's tenant. The read is
@@ -422,128 +447,13 @@ impl Client {
         self.list_in_tenant(&self.config().tenant, scope, page_token)
             .await
     }
+}
 
-    /// Returns one page of a listing in `tenant`. See [`Client::list`].
-    ///
-    /// # Errors
-    /// Fails if the caller lacks read access or no leader can be reached.
-    pub async fn list_in_tenant(
-        &self,
-        tenant: &Tenant,
-        scope: ListScope,
-        page_token: Vec<u8>,
-    ) -> Result<ListPage, RequestError> {
-        self.reader.list_in_tenant(tenant, scope, page_token).await
-    }
+impl Deref for Client {
+    type Target = Archive;
 
-    /// Returns the current versions of all DICOM instances in a study or series. Attached documents
-    /// are omitted.
-    ///
-    /// # Errors
-    /// Fails if the caller lacks read access or no leader can be reached.
-    pub async fn list_instances(
-        &self,
-        tenant: &Tenant,
-        scope: ListScope,
-    ) -> Result<Vec<CommittedVersion>, RequestError> {
-        self.reader.list_instances(tenant, scope).await
-    }
-
-    /// Searches for patients, studies, series or instances by DICOM attributes, and returns one
-    /// page of results.
-    ///
-    /// The results reflect this client's own writes. With [`Freshness::Linearizable`], they also
-    /// reflect all writes that were acknowledged to other clients. If no leader responds within 3
-    /// seconds, the search falls back to one node's index, which can lack the most recent writes of
-    /// any client.
-    ///
-    /// # Errors
-    /// Returns `PV-SEARCH-UNAVAILABLE` if no reachable node has a search index.
-    pub async fn search(&self, mut query: Find) -> Result<FindPage, RequestError> {
-        query.freshness = self.reader.effective_freshness(query.freshness);
-        if query.freshness == Freshness::Linearizable {
-            let leader_result = timeout(
-                self.env().as_ref(),
-                LEADER_TIMEOUT,
-                self.coordinator().search(query.clone()),
-            )
-            .await;
-            match leader_result {
-                Some(Ok(page)) => return Ok(page),
-                Some(Err(error)) if !matches!(error.class, Class::Retry | Class::Unknown) => {
-                    return Err(error);
-                }
-                _ => query.freshness = Freshness::AtLeast(LogIndex(0)),
-            }
-        }
-        self.coordinator().search(query).await
-    }
-
-    /// Finds the current versions of instances by SOP Instance UID, in no particular order. An
-    /// unknown UID has no result, and a UID that occurs in several series has several results. A
-    /// rejected instance has no result either, but a rejection note has.
-    ///
-    /// # Errors
-    /// Fails if the caller lacks read access or no node responds.
-    pub async fn locate(
-        &self,
-        tenant: &Tenant,
-        instances: &[Uid],
-    ) -> Result<Vec<CommittedVersion>, RequestError> {
-        self.coordinator().locate(tenant, instances).await
-    }
-
-    /// Returns the most recently seen cluster layout, and fetches it if necessary.
-    ///
-    /// # Errors
-    /// Fails if the layout must be fetched and no node returns it.
-    pub async fn layout(&self) -> Result<Arc<Layout>, RequestError> {
-        self.coordinator().layout().await
-    }
-
-    /// Starts reading an object or a byte range of it. If a node fails during the read, the client
-    /// continues from other nodes. Requires the `reader`, `curator` or `backup` role.
-    ///
-    /// # Errors
-    /// Returns `PV-NOT-FOUND` if the version does not exist, and `PV-INVALID-RANGE` if the range
-    /// starts beyond the end of the object. Later failures, such as `PV-DATA-UNAVAILABLE`, are
-    /// returned by the stream.
-    pub async fn get(&self, query: GetQuery) -> Result<ContentStream, RequestError> {
-        self.reader.get(query).await
-    }
-
-    /// Stores an object and returns after it is durable and committed. Requires the `writer` role.
-    ///
-    /// Transient failures are retried, with up to six attempts that start within 60 seconds. The
-    /// content is not parsed, so set `header.attributes` to make a DICOM instance searchable.
-    ///
-    /// # Errors
-    /// If the error's class is [`Class::Unknown`], the object may have been stored, and it is
-    /// safe to repeat the call. After any other error, nothing was stored.
-    ///
-    /// # Cancellation safety
-    /// If the future is dropped, the object is either stored completely or not at all. Treat the
-    /// outcome as unknown.
-    pub async fn put(
-        &self,
-        header: PutHeader,
-        source: &Source,
-        progress: ProgressCallback<'_>,
-    ) -> Result<PutOutput, RequestError> {
-        self.writer.put(header, source, progress).await
-    }
-
-    /// Makes a single attempt of [`Client::put`], for callers that implement their own retries.
-    ///
-    /// # Errors
-    /// See [`Client::put`].
-    pub async fn put_once(
-        &self,
-        header: PutHeader,
-        source: &Source,
-        progress: ProgressCallback<'_>,
-    ) -> Result<PutOutput, RequestError> {
-        self.writer.put_once(header, source, progress).await
+    fn deref(&self) -> &Archive {
+        &self.archive
     }
 }
 

@@ -134,7 +134,7 @@ impl Corrections {
     /// instances currently name.
     ///
     /// # Errors
-    /// See [`Client::put`](crate::Client::put).
+    /// See `Archive::put`.
     pub async fn correct(
         &self,
         study: &Uid,

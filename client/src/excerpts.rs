@@ -15,7 +15,7 @@ use crate::Client;
 /// current user.
 ///
 /// # Errors
-/// Fails like [`Client::get`].
+/// Fails like `Archive::get`.
 pub async fn open(
     client: &Client,
     version: &CommittedVersion,

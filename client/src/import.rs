@@ -1,11 +1,11 @@
 //! Bulk import, which stores many new DICOM instances of a study directly as packs.
 //!
-//! Instances that are stored with [`Client::put`] are packed later by the cluster, so their content
+//! Instances that are stored with [`Client::store`] are packed later by the cluster, so their content
 //! is written twice. An import writes it once, compressed, and needs one commit for each pack.
 //!
 //! Divide the instances of a study with [`plan`], and pass each group to [`store_pack`]. A pack is
 //! stored completely or not at all. If it fails for any reason, store its instances with
-//! [`Client::put`], which retries, detects duplicates and reports the error of each instance.
+//! [`Client::store`], which retries, detects duplicates and reports the error of each instance.
 
 use futures::{Stream, TryStreamExt};
 use pacsvault_coordinator::{
@@ -15,6 +15,7 @@ use pacsvault_coordinator::{
     unthrottled,
 };
 use pacsvault_dicom::Patient;
+use pacsvault_imaging::accept::{Sender, StoreOptions, pack_member};
 use pacsvault_model::{
     catalog::command::GovernanceCommand,
     ids::{ObjectKey, ObjectScope, Tenant, Uid, WallMillis},
@@ -99,6 +100,21 @@ pub fn plan(mode: Mode, instances: &[(&ObjectKey, u64)]) -> Vec<Vec<usize>> {
 /// If the future is dropped, either all instances are stored or none is.
 pub async fn store_pack(
     client: &Client,
+    instances: impl Stream<Item = Result<(StoreOptions, Source), RequestError>>,
+    progress: ProgressCallback<'_>,
+) -> Result<Vec<PutOutput>, RequestError> {
+    let sender = &Sender::current(client, &client.config().tenant).await?;
+    let members = instances
+        .and_then(|(options, source)| async move { pack_member(sender, &options, &source).await });
+    restore_pack(client, members, progress).await
+}
+
+/// Like [`store_pack`], but stores the given bytes and attributes without applying the DICOM rules.
+///
+/// # Errors
+/// See [`store_pack`].
+pub async fn restore_pack(
+    client: &Client,
     instances: impl Stream<Item = Result<(PutHeader, Source), RequestError>>,
     progress: ProgressCallback<'_>,
 ) -> Result<Vec<PutOutput>, RequestError> {
@@ -147,17 +163,12 @@ async fn write_pack(
     let mut sent_bytes = 0;
     while let Some((header, source)) = next {
         check_compatible(&first, &header)?;
-        // The timestamps of a recently modified file may not reveal a concurrent write. Hash the
-        // file first, so that such a write causes a digest mismatch.
-        let declared_digest = match header.declared_digest {
-            None if source.recently_modified_path().is_some() => Some(source.digest().await?),
-            declared => declared,
-        };
+
         let member = NewMember {
             key: header.key,
             media_type: header.media_type,
             attributes: header.attributes,
-            declared_digest,
+            declared_digest: header.declared_digest,
         };
         let start_bytes = sent_bytes;
         let content = source.chunks(CHUNK_BYTES).inspect_ok(|chunk| {

@@ -1,5 +1,5 @@
-//! The Rust client for pacsvault: store, read and search DICOM studies, verify receipts, and
-//! administer a cluster.
+//! The full client of a pacsvault cluster, with the direct data path and the administrative APIs. Our
+//! own programs use it. Most applications need only the much smaller `pacsvault-sdk`.
 //!
 //! Start with [`Client`]. All operations are asynchronous and need a Tokio runtime.
 //!
@@ -21,8 +21,7 @@
 //!
 //! # Example
 //!
-//! This program stores a DICOM file and verifies the receipt. The `examples` directory also has
-//! programs that read a study and search for studies.
+//! This program stores a DICOM file.
 //!
 //! ```no_run
 #![doc = include_str!("../examples/store_file.rs")]
@@ -74,7 +73,6 @@ pub mod client;
 pub mod cluster_config;
 pub mod config;
 mod connection;
-mod content;
 pub mod correction;
 mod credentials;
 pub mod excerpts;
@@ -86,17 +84,12 @@ pub mod governance;
 pub mod import;
 pub mod labels;
 pub mod listing;
-mod objects;
-pub mod outgoing;
 pub mod patients;
-pub mod read;
 pub mod receipt;
 pub mod report;
-pub mod source;
 pub mod status;
 pub mod verify;
 mod via_node;
-pub mod write;
 
 pub use client::{Client, Mode};
 pub use config::{Config, Settings};
@@ -104,6 +97,15 @@ pub use connection::{NodeResponse, target_of};
 pub use pacsvault_coordinator::{GetQuery, PutHeader};
 /// Reads the UIDs and the searchable attributes of DICOM files.
 pub use pacsvault_dicom as dicom;
+use pacsvault_imaging::storage::{content, objects};
+pub use pacsvault_imaging::{
+    accept::StoreOptions,
+    open::{
+        listing::Study,
+        outgoing::{self, OutgoingView},
+    },
+    storage::{Archive, read, source, write},
+};
 /// The generated Protobuf types that appear in this crate's API.
 pub use pacsvault_model::wire::v1;
 pub use pacsvault_model::{

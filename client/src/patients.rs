@@ -31,8 +31,8 @@ impl Patients {
         Self { coordinator, as_of }
     }
 
-    /// Returns the outgoing view of a study, which an application must apply to every instance that
-    /// it displays or sends to another system. Call this method after listing the instances, so
+    /// Describes the outgoing view of a study. To read its files, use
+    /// [`Client::open_study`](crate::Client::open_study) instead. Call this method after listing the instances, so
     /// that the view covers all of them. The read is linearizable.
     ///
     /// # Errors

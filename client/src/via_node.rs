@@ -7,6 +7,7 @@
 //! another node resumes at the same offset.
 
 use std::{
+    io,
     sync::{
         Arc, Mutex, PoisonError,
         atomic::{AtomicU64, Ordering},
@@ -15,11 +16,19 @@ use std::{
 };
 
 use bytes::Bytes;
-use futures::{Stream, StreamExt, stream};
+use futures::{
+    FutureExt, Stream, StreamExt,
+    stream::{self, BoxStream},
+};
+use pacsvault_api::{
+    RetrieveRequest, StoreHeader, StoreRequest, StoreResponse,
+    dicom_service_client::DicomServiceClient, retrieve_response, store_request,
+};
 use pacsvault_coordinator::{
     GetQuery, PutHeader, ShardCheck, ShardFinding,
     retry::{backoff, is_retryable},
 };
+use pacsvault_imaging::accept::StoreOptions;
 use pacsvault_model::{
     catalog::CommittedVersion,
     ids::{Digest, ObjectKey, ShardIndex, StripeIndex, VersionNumber, VolumeId},
@@ -30,9 +39,10 @@ use pacsvault_model::{
 };
 use pacsvault_ports::{
     BoxFuture,
-    peer::{Class, ErrorCode, Freshness, List, ListPage, Lookup, RequestError, Target},
+    file_stream::FileStream,
+    peer::{Class, ErrorCode, Freshness, Lane, List, ListPage, Lookup, RequestError, Target},
 };
-use pacsvault_proto::v1::archive_client::ArchiveClient;
+use pacsvault_proto::internal::v1::archive_client::ArchiveClient;
 use pacsvault_transport::{
     status::error_from_status,
     thin::{Channel, ThinDownload},
@@ -308,11 +318,146 @@ async fn put_on_node(
     }
     let key = header.key.clone();
     let declared_size_bytes = header.declared_size_bytes;
-    let sent = Arc::<SentContent>::default();
-    let (end_sender, mut end_receiver) = oneshot::channel();
     let host = connection.preferred_node().await?;
     let archive = connection.peer.archive(&host)?;
-    let upload = archive.put(header, request_stream(chunks, sent.clone(), end_sender));
+    let send = |content| archive.put(header, content).boxed();
+    let (response, digest) = upload(connection, &host, chunks, progress, send).await?;
+    let matches = |receipt: &Receipt| {
+        receipt.key == key
+            && receipt.digest == digest
+            && declared_size_bytes.is_none_or(|size| receipt.size_bytes == size)
+    };
+    acknowledge(
+        connection,
+        &host,
+        &response.signed_receipt,
+        response.created,
+        matches,
+    )
+}
+
+/// Makes one attempt to store a DICOM file through the public API of the preferred node.
+pub async fn store_on_node(
+    connection: &Connection,
+    options: &StoreOptions,
+    source: &Source,
+    progress: ProgressCallback<'_>,
+) -> Result<PutOutput, RequestError> {
+    let tenant = &connection.config.tenant;
+    let header = store_request::Part::Header(StoreHeader {
+        tenant: tenant.to_string(),
+        size_bytes: options.size_bytes,
+        digest: options
+            .digest
+            .map(|digest| Bytes::copy_from_slice(&digest.0))
+            .unwrap_or_default(),
+        profile: options
+            .profile
+            .as_ref()
+            .map(ToString::to_string)
+            .unwrap_or_default(),
+        strict: options.strict,
+        default_issuer: options.default_issuer.clone(),
+    });
+    let host = connection.preferred_node().await?;
+    let (channel, origin) = connection.peer.channel_for_lane(&host, Lane::Uploads)?;
+    let send = |content: BoxStream<'static, Bytes>| {
+        let parts = stream::iter([header]).chain(content.map(store_request::Part::Data));
+        let requests = parts.map(|part| StoreRequest { part: Some(part) });
+        store_call(DicomServiceClient::with_origin(channel, origin), requests).boxed()
+    };
+    let (response, digest) = upload(
+        connection,
+        &host,
+        source.chunks(CHUNK_BYTES),
+        progress,
+        send,
+    )
+    .await?;
+    let matches = |receipt: &Receipt| {
+        receipt.key.tenant == *tenant && (receipt.digest == digest || response.has_other_file_meta)
+    };
+    acknowledge(
+        connection,
+        &host,
+        &response.signed_receipt,
+        response.created,
+        matches,
+    )
+}
+
+async fn store_call(
+    mut node: DicomServiceClient<Channel>,
+    requests: impl Stream<Item = StoreRequest> + Send + 'static,
+) -> Result<StoreResponse, RequestError> {
+    Ok(node
+        .store(requests)
+        .await
+        .map_err(|status| error_from_status(&status, true))?
+        .into_inner())
+}
+
+/// Starts to read an instance in the outgoing view, through the public API of any node.
+pub async fn retrieve_on_node(
+    connection: &Connection,
+    version: &CommittedVersion,
+) -> Result<FileStream, RequestError> {
+    let key = &version.commit.key;
+    let [study, series, instance] = [key.study(), key.series(), key.instance()]
+        .map(|uid| uid.map(ToString::to_string).unwrap_or_default());
+    let request = &RetrieveRequest {
+        tenant: key.tenant.to_string(),
+        study,
+        series,
+        instance,
+        version: Some(version.version.0),
+    };
+    let send = |host: Target| async move {
+        let (channel, origin) = connection.peer.channel(&host)?;
+        let response = DicomServiceClient::with_origin(channel, origin)
+            .retrieve(request.clone())
+            .await;
+        Ok(response
+            .map_err(|status| error_from_status(&status, true))?
+            .into_inner())
+    };
+    let messages = connection
+        .call_any_node(HEDGE_DELAY, RESPONSE_TIMEOUT, send)
+        .await?;
+    let chunks = stream::try_unfold(messages, |mut messages| async move {
+        loop {
+            let message = messages
+                .message()
+                .await
+                .map_err(|status| error_from_status(&status, true))?;
+            match message.and_then(|message| message.part) {
+                Some(retrieve_response::Part::Start(_)) => {}
+                Some(retrieve_response::Part::Data(chunk)) => return Ok(Some((chunk, messages))),
+                Some(retrieve_response::Part::End(_)) => return Ok(None),
+                None => {
+                    return Err(RequestError::new(
+                        Class::Retry,
+                        ErrorCode::ConnectionLost,
+                        "the node ended the download early; retry the read",
+                    ));
+                }
+            }
+        }
+    });
+    Ok(chunks.map(|chunk| chunk.map_err(io::Error::other)).boxed())
+}
+
+/// Passes `chunks` to the call that `send` makes. Returns its response and the digest of what was sent.
+async fn upload<T, F: Future<Output = Result<T, RequestError>>>(
+    connection: &Connection,
+    host: &Target,
+    chunks: ChunkStream,
+    progress: ProgressCallback<'_>,
+    send: impl FnOnce(BoxStream<'static, Bytes>) -> F,
+) -> Result<(T, Digest), RequestError> {
+    let sent = Arc::<SentContent>::default();
+    let (end_sender, mut end_receiver) = oneshot::channel();
+    let upload = send(request_stream(chunks, sent.clone(), end_sender).boxed());
     tokio::pin!(upload);
     let mut source_ended = false;
     let response = loop {
@@ -333,7 +478,7 @@ async fn put_on_node(
         }
     };
     let response = response
-        .inspect_err(|error| connection.record_failure(&host, error))
+        .inspect_err(|error| connection.record_failure(host, error))
         .map_err(|error| match error.code {
             // Only this node is known to be cut off. Another node may still reach the cluster.
             ErrorCode::NoLeader | ErrorCode::NodesUnresponsive => RequestError {
@@ -351,11 +496,19 @@ async fn put_on_node(
             .finalize()
             .as_bytes(),
     );
-    let receipt = verify_receipt(connection, &response.signed_receipt, &host)?;
-    let matches_request = receipt.key == key
-        && receipt.digest == digest
-        && declared_size_bytes.is_none_or(|size| receipt.size_bytes == size);
-    if !matches_request {
+    Ok((response, digest))
+}
+
+/// Verifies the receipt of a write, and makes later reads of this client reflect the write.
+fn acknowledge(
+    connection: &Connection,
+    host: &Target,
+    signed_receipt: &[u8],
+    created: bool,
+    matches_request: impl Fn(&Receipt) -> bool,
+) -> Result<PutOutput, RequestError> {
+    let receipt = verify_receipt(connection, signed_receipt, host)?;
+    if !matches_request(&receipt) {
         let message = format!(
             "the receipt from {} for {} does not match the key or content that was sent",
             host.address, receipt.key
@@ -366,11 +519,13 @@ async fn put_on_node(
             message,
         ));
     }
-    connection.coordinator.record_write(&key, receipt.index);
+    connection
+        .coordinator
+        .record_write(&receipt.key, receipt.index);
     Ok(PutOutput {
         receipt,
-        signed_receipt: response.signed_receipt.to_vec(),
-        created: response.created,
+        signed_receipt: signed_receipt.to_vec(),
+        created,
         attempts: 1,
         is_null_version: false,
     })

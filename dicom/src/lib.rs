@@ -5,7 +5,7 @@
 //! |---|---|
 //! | Dictionary | [`tags`], [`vr`], [`uid`], [`transfer_syntax`], [`sop_class`] |
 //! | Reading | [`parser`], [`read_file`], [`selected_attributes`], [`excerpt`], [`charset`], [`codestream`] |
-//! | Writing | [`writer`], [`part10`], [`dicomdir`], [`json`] |
+//! | Writing | [`writer`], [`reencode`], [`part10`], [`dicomdir`], [`json`] |
 //! | Data sets and queries | [`dataset`], [`date_time`], [`matching`], [`query`], [`request_attributes`] |
 //! | Patient identity | [`correction`], [`edit`], [`rejection_note`] |
 //! | Network | [`pdu`], [`validation`] |
@@ -61,6 +61,7 @@ pub mod part10;
 mod patient;
 pub mod pdu;
 pub mod query;
+pub mod reencode;
 pub mod rejection_note;
 pub mod request_attributes;
 pub mod selected_attributes;

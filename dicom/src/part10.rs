@@ -163,8 +163,7 @@ pub fn locate_data_set(start: &[u8]) -> Option<(String, usize)> {
             &start[offset..],
             Encoding::EXPLICIT_LITTLE,
             Strictness::FileMeta,
-        )
-        .ok()?;
+        )?;
         let value_offset = offset + header.header_bytes;
         offset = value_offset + usize::try_from(header.length).ok()?;
         let value = start.get(value_offset..offset)?;

@@ -1,7 +1,7 @@
 //! Decides whether an incoming instance can be acknowledged.
 //!
-//! The header reader tolerates many defects, so that old files can be imported. Network transfers
-//! are stricter, because the gateway must be able to return every accepted instance: C-MOVE and
+//! The header reader tolerates many defects. These checks are stricter, because every output must be
+//! able to return every accepted instance: C-MOVE and
 //! C-GET name the SOP class, the instance and the transfer syntax to the receiver, and these must be
 //! valid and agree with the data set.
 
@@ -79,6 +79,21 @@ pub fn is_storage_class(class: &str, accept_private: bool) -> bool {
 /// Returns whether instances are accepted in the transfer syntax with the UID `syntax`.
 pub fn is_storage_syntax(syntax: &str, accept_private: bool) -> bool {
     transfer_syntax::lookup(syntax).is_some() || (accept_private && is_private_uid(syntax))
+}
+
+/// Selects one of the transfer syntaxes that a sender offers, in its order of preference. A lossy or
+/// private syntax is selected only if there is no alternative, so that the selection never causes a
+/// loss. Video is exempt, because senders do not transcode it.
+pub fn select_syntax(offered: &[String], is_acceptable: impl Fn(&str) -> bool) -> Option<&String> {
+    let preserves_content = |uid: &&String| {
+        let is_lossless =
+            transfer_syntax::lookup(uid).is_some() && !transfer_syntax::may_be_lossy(uid);
+        is_lossless || transfer_syntax::video_media_type(uid).is_some()
+    };
+    offered
+        .iter()
+        .find(preserves_content)
+        .or_else(|| offered.iter().find(|uid| is_acceptable(uid)))
 }
 
 /// Checks the UIDs in the data set, and compares them with the C-STORE command if there is one.

@@ -34,7 +34,7 @@ pub(crate) fn is_standard(vr: VrCode) -> bool {
 }
 
 /// Returns whether the code has the form of a VR, which is two upper-case letters.
-pub(crate) fn is_well_formed(vr: VrCode) -> bool {
+pub fn is_well_formed(vr: VrCode) -> bool {
     vr.iter().all(u8::is_ascii_uppercase)
 }
 

@@ -273,7 +273,7 @@ impl Config {
     }
 
     /// Returns the address of each protocol endpoint, or `None` for one that is disabled.
-    pub fn listen_addresses(&self) -> [Option<SocketAddr>; 6] {
+    fn listen_addresses(&self) -> [Option<SocketAddr>; 6] {
         [
             self.dicom.listen,
             self.dicom.listen_tls,

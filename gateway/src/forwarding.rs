@@ -25,7 +25,7 @@ use pacsvault_ports::{
 
 use crate::{
     gateway::Gateway,
-    ingest::{IngestError, IngestOptions, ingest},
+    ingest::{IngestOptions, ingest},
 };
 
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -133,7 +133,7 @@ async fn store(gateway: &Gateway, delivery: Delivery) -> Result<Stored, RequestE
         started_at: header.started_at,
     };
     let stored = ingest(gateway, content.map_err(io::Error::other), options).await;
-    let output = stored.map_err(to_request_error)?.output.ok_or_else(|| {
+    let output = stored.map_err(RequestError::from)?.output.ok_or_else(|| {
         let text = "internal error: a forwarded instance has no receipt";
         RequestError::new(Class::Bug, ErrorCode::Internal, text)
     })?;
@@ -143,19 +143,6 @@ async fn store(gateway: &Gateway, delivery: Delivery) -> Result<Stored, RequestE
         // `ingest` acknowledges other bytes only after it has compared the two data sets.
         has_other_file_meta: header.declared_digest != Some(output.receipt.digest),
     })
-}
-
-fn to_request_error(error: IngestError) -> RequestError {
-    let (class, code) = match &error {
-        IngestError::Cluster(_, cause) => return cause.clone(),
-        IngestError::Interrupted(_) => (Class::Retry, ErrorCode::UploadStalled),
-        IngestError::Memory(_) => (Class::Exhausted, ErrorCode::Overloaded),
-        IngestError::RejectionNotAllowed(_) => (Class::Reject, ErrorCode::PermissionDenied),
-        IngestError::Unreadable(_) | IngestError::StudyMismatch(_) | IngestError::Invalid(..) => {
-            (Class::Reject, ErrorCode::InvalidDicom)
-        }
-    };
-    RequestError::new(class, code, error.to_string())
 }
 
 #[cfg(test)]

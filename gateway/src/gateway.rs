@@ -166,6 +166,7 @@ impl Gateway {
         let request = self.client.call(v1::CheckAccessRequest {
             write_tenant: tenant.to_string(),
             require_role: false,
+            ..Default::default()
         });
         let response = tokio::time::timeout(ACCESS_CHECK_TIMEOUT, request).await;
         response

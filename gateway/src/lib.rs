@@ -26,7 +26,6 @@ pub mod auth_failures;
 pub mod config;
 pub mod conformance;
 pub mod convert;
-mod decode_ahead;
 pub mod dicomweb;
 pub mod dimse;
 pub mod edited_metadata;
@@ -37,25 +36,23 @@ pub mod gateway;
 pub mod hl7;
 mod inflate;
 pub mod ingest;
-mod ingest_error;
 pub mod instance_index;
 mod isolation;
-pub mod listing;
 pub mod memory_limit;
 pub mod monitoring;
 pub mod outage;
 mod overload;
 pub mod peer_binding;
 mod query_keys;
-mod queued;
-mod rejection_notes;
-mod resend;
-mod retrieval;
 mod search;
 pub mod shutdown;
 mod slots;
 pub mod tasks;
-mod truncation;
 pub mod unreadable;
 mod viewers;
 pub mod weak_settings;
+
+use pacsvault_imaging::{
+    open::{listing, retrieval},
+    queued,
+};

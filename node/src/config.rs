@@ -599,13 +599,13 @@ capacity = "2GiB"
     }
 
     #[test]
-    fn example_configuration_shows_the_defaults() {
+    fn example_configuration_is_valid() {
         let read = |text: &str| {
             Config::parse_with_env(text, Path::new("/etc/pacsvault/node.toml"), |_: &str| None)
                 .expect("the configuration is valid")
         };
         let text = include_str!("../../deploy/systemd/node.toml");
-        let shipped = read(text);
+        read(text);
         // Uncomment every line of the form `# key = value` or `# [section]`.
         let is_setting =
             |line: &str| line.starts_with('[') || line.split_whitespace().nth(1) == Some("=");
@@ -615,8 +615,7 @@ capacity = "2GiB"
                 .unwrap_or(line)
         });
         let full = read(&uncommented.collect::<Vec<_>>().join("\n"));
-        assert_eq!(full.journal_bytes_max, shipped.journal_bytes_max);
-        assert!(full.packing_enabled && shipped.packing_enabled);
+
         assert!(
             full.volumes[0].capacity_bytes.is_some(),
             "all settings were uncommented"

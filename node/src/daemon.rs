@@ -542,7 +542,16 @@ pub async fn run(config: Config, config_path: PathBuf) -> anyhow::Result<ExitRea
         config: config.clone(),
         certificates: certificates.clone(),
     };
-    let server = Server::new(tls, service, Some(coordinator))?
+    let configured_node = node.clone();
+    let cluster_config = move || {
+        configured_node
+            .replica()
+            .map(|replica| replica.config())
+            .unwrap_or_default()
+    };
+    let public_api =
+        pacsvault_node_api::routes(coordinator.clone(), env.clone(), Box::new(cluster_config));
+    let server = Server::with_routes(tls, service, Some(coordinator.clone()), public_api)?
         .with_issuer(Arc::new(issuer))
         .with_connection_limit(descriptor_budget.connections);
     let connections = server.counters();
@@ -560,6 +569,11 @@ pub async fn run(config: Config, config_path: PathBuf) -> anyhow::Result<ExitRea
         stopping,
     };
     ops_server.mark_started(ops.clone());
+    tokio::spawn(crate::ops::report_health(
+        ops.clone(),
+        coordinator,
+        server.health(),
+    ));
     pacsvault_runtime::notify_ready();
     match serve(&config, data_dir, server, listener, ops, stop_signals).await {
         Err(error) if quarantine.needs_restart() => {

@@ -39,11 +39,13 @@ use hyper_util::{rt::TokioIo, service::TowerToHyperService};
 use metrics_exporter_prometheus::PrometheusHandle;
 use pacsvault_catalog::shares;
 use pacsvault_consensus::Status;
+use pacsvault_coordinator::Coordinator;
 use pacsvault_model::{ids::DisplayDuration, layout::VolumeState};
 use pacsvault_ports::peer::VolumeStatus;
 use pacsvault_runtime::wall_now;
 use pacsvault_service::Node;
 use pacsvault_transport::server::Counters;
+use pacsvault_transport::server::ServiceHealth;
 
 /// The size of the read buffer of a connection, which also limits the request headers.
 const BUFFER_BYTES_MAX: usize = 64 << 10;
@@ -51,6 +53,7 @@ const BUFFER_BYTES_MAX: usize = 64 << 10;
 const CONNECTION_LIFETIME_MAX: Duration = Duration::from_secs(10);
 /// The delay before retrying after `accept` fails.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(20);
+const HEALTH_INTERVAL: Duration = Duration::from_millis(500);
 
 use crate::{
     certificates::CertificateManager,
@@ -195,6 +198,20 @@ async fn handle_readyz(State(ops): State<OpsState>) -> (StatusCode, String) {
         );
     }
     (StatusCode::OK, "ready\n".to_owned())
+}
+
+/// Publishes the readiness as the health of each gRPC service. Never returns.
+pub async fn report_health(ops: OpsState, coordinator: Coordinator, health: ServiceHealth) {
+    let mut published = None;
+    loop {
+        let (status, _) = handle_readyz(State(ops.clone())).await;
+        let is_ready = status == StatusCode::OK;
+        let has_keys = coordinator.check_keys().is_ok();
+        if published.replace((is_ready, has_keys)) != published {
+            health.set(is_ready, has_keys).await;
+        }
+        tokio::time::sleep(HEALTH_INTERVAL).await;
+    }
 }
 
 /// Returns the reason why the replica cannot serve up-to-date reads, or `None` if it can.

@@ -13,7 +13,7 @@
 
 pub mod units;
 
-/// Messages, clients and servers of `pacsvault.v1`.
+/// The messages of `pacsvault.v1`.
 pub mod v1 {
     #![allow(
         missing_docs,
@@ -23,6 +23,32 @@ pub mod v1 {
         reason = "generated; the .proto files carry the comments"
     )]
     include!(concat!(env!("OUT_DIR"), "/pacsvault.v1.rs"));
+}
+
+/// The clients and servers of `pacsvault.admin.v1`.
+#[cfg(feature = "services")]
+pub mod admin {
+    pub mod v1 {
+        #![allow(
+            clippy::all,
+            clippy::allow_attributes_without_reason,
+            reason = "generated"
+        )]
+        include!(concat!(env!("OUT_DIR"), "/pacsvault.admin.v1.rs"));
+    }
+}
+
+/// The clients and servers of `pacsvault.internal.v1`.
+#[cfg(feature = "services")]
+pub mod internal {
+    pub mod v1 {
+        #![allow(
+            clippy::all,
+            clippy::allow_attributes_without_reason,
+            reason = "generated"
+        )]
+        include!(concat!(env!("OUT_DIR"), "/pacsvault.internal.v1.rs"));
+    }
 }
 
 /// The encoded file descriptor set, including comments, which is served through gRPC reflection.

@@ -30,7 +30,7 @@ const RESTRICTED_LIBRARIES: &[(&str, &[&str])] = &[
     ("rocksdb", &["kv"]),
     ("rusqlite", &["search", "migrate", "forwarder"]),
     ("openraft", &["consensus", "chaos"]),
-    ("tonic", &["transport", "proto"]),
+    ("tonic", &["transport", "proto", "api", "node-api", "sdk"]),
     ("rustic_core", &["backup"]),
     (
         "reqwest",

@@ -14,10 +14,13 @@ use crate::{prerequisites, tools};
 /// The descriptor set, relative to the directory of the schema.
 const BASELINE: &str = "baseline.binpb";
 
-/// Fails if `proto/` is incompatible with the baseline.
+/// Fails if `proto/` is incompatible with its baselines, or if the public API violates a lint rule.
 pub fn check() -> anyhow::Result<()> {
     if prerequisites::BUF.provide_or_skip("the check for breaking protobuf changes")? {
         compare_with_baseline(&tools::root().join("proto"))?;
+        let public_dir = tools::root().join("proto/api");
+        compare_with_baseline(&public_dir)?;
+        tools::run(tools::command("buf").arg("lint").current_dir(public_dir))?;
         println!("protobuf: no breaking changes");
     }
     Ok(())

@@ -386,7 +386,4 @@ mod tests {
     fn unknown_fault_type_is_rejected() {
         assert!(CommandLine::try_parse_from(["x", "--only", "flood"]).is_err());
     }
-
-    #[test]
-    fn duration_must_be_numeric() {}
 }

@@ -24,7 +24,7 @@ pub enum Kubernetes {
         #[arg(long, value_name = "IP:PORT", default_value = "0.0.0.0:9400")]
         listen: SocketAddr,
     },
-    /// Generate the private key of a node, and report its public key to the controller
+    /// Generate the key of a node, and report its digest
     ///
     /// This is the init container of a node's pod. It creates the files that --key and --cert name,
     /// unless they exist.

@@ -33,7 +33,7 @@ pub enum Migrate {
         transfer: Box<Transfer>,
         #[command(flatten)]
         receiver: Receiver,
-        /// Issuer of Patient ID for instances that have none
+        /// Issuer of Patient ID for instances that have none [default: the tenant's home issuer]
         #[arg(long, value_name = "ISSUER", value_parser = parse_issuer)]
         issuer: Option<String>,
         /// Storage profile, if it is not the default profile

@@ -105,11 +105,11 @@ pub enum Pki {
     #[command(after_help = examples(&[
         (
             "Create the Secrets for three sites in one Kubernetes cluster",
-            "pacsvault pki secrets ./pki --sites a,b,c | kubectl apply -f -",
+            "pacsvault pki secrets ./pki --disk-sites a,b,c | kubectl apply -f -",
         ),
         (
             "Create the Secrets for a site that has its own Kubernetes cluster",
-            "pacsvault pki secrets ./pki --sites b | kubectl --context b apply -f -",
+            "pacsvault pki secrets ./pki --disk-sites b | kubectl --context b apply -f -",
         ),
     ]))]
     Secrets {
@@ -117,7 +117,7 @@ pub enum Pki {
         dir: PathBuf,
         /// Sites in this Kubernetes cluster that have disks, comma-separated
         #[arg(long, value_name = "SITE", value_delimiter = ',', required_unless_present_any = ["object_store_sites", "witness_sites"])]
-        sites: Vec<pacsvault_model::ids::SiteName>,
+        disk_sites: Vec<pacsvault_model::ids::SiteName>,
         /// Sites that serve a bucket, comma-separated. Each gets the Secret
         /// pacsvault-nodes-SITE, which has no keyring
         #[arg(long, value_name = "SITE", value_delimiter = ',')]

@@ -255,6 +255,7 @@ impl BenchmarkObjects {
         ))
     }
 
+    #[expect(clippy::disallowed_methods, reason = "the content is synthetic")]
     async fn write(&self, key: ObjectKey, content: Bytes) -> Result<(), RequestError> {
         let mut header = PutHeader::new(key, pacsvault_model::documents::SCRATCH);
         header.profile = self.profile.clone();
@@ -342,6 +343,7 @@ struct Reader {
 }
 
 impl AsyncOperation for Reader {
+    #[expect(clippy::disallowed_methods, reason = "the content is synthetic")]
     async fn execute(&mut self) -> Result<(), RequestError> {
         let key = self.keys[self.rng.random_range(0..self.keys.len())].clone();
         let mut stream = self.objects.client.get(GetQuery::whole(key)).await?;

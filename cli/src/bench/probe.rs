@@ -153,6 +153,7 @@ where
     stats
 }
 
+#[expect(clippy::disallowed_methods, reason = "the content is synthetic")]
 async fn write_document(
     client: &Client,
     study: &Uid,
@@ -191,6 +192,7 @@ async fn write_document(
 
 /// Reads the oldest document in even iterations and the newest one in odd iterations. Returns
 /// whether the content matches what was written.
+#[expect(clippy::disallowed_methods, reason = "the content is synthetic")]
 async fn read_document(
     client: &Client,
     iteration: u64,

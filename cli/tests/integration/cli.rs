@@ -58,7 +58,7 @@ fn gateway_secret_contains_the_certificate_with_the_requested_name() {
         (&["--gateway-name", "east-2"], "pki/gateway-east-2-a.pem"),
     ];
     for (flags, certificate_path) in cases {
-        let arguments = [&["pki", "secrets", "pki", "--sites", "a"], flags].concat();
+        let arguments = [&["pki", "secrets", "pki", "--disk-sites", "a"], flags].concat();
         let output = pacsvault(dir.path(), &arguments);
         assert!(output.status.success(), "{}", stderr(&output));
         let list: serde_json::Value = serde_json::from_slice(&output.stdout).expect("JSON");

@@ -36,6 +36,9 @@ impl Permission {
     /// Read a specific earlier version of a bucket object. A backup needs this for objects that
     /// were deleted after it listed them.
     pub const READ_LISTED_VERSION: Self = Self::new("read", &["curator", BACKUP]);
+    /// Read or write the stored bytes of an instance without the DICOM rules. [`Self::READ`] or
+    /// [`Self::STORE`] is required too.
+    pub const ORIGINALS: Self = Self::new("access-original", &["curator", "operator", BACKUP]);
     /// List multipart uploads. Every role that can store a part or abort an upload must be able to
     /// find that upload again.
     pub const LIST_UPLOADS: Self = Self::new("list", &["reader", "writer", "curator", BACKUP]);

@@ -298,7 +298,7 @@ pub fn covers_bucket(grant: &v1::BucketGrant, bucket: &str) -> bool {
 
 /// Returns the command that grants `role` to `subject` in `scope`, quoted for a POSIX shell. For
 /// [`GrantScope::Anywhere`], the command applies to the administrator's current tenant.
-pub fn grant_command(subject: &str, role: &str, scope: GrantScope<'_>) -> String {
+fn grant_command(subject: &str, role: &str, scope: GrantScope<'_>) -> String {
     let is_plain =
         |character: char| character.is_ascii_alphanumeric() || "/-_.@".contains(character);
     let subject = if subject.chars().all(is_plain) {

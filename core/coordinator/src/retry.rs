@@ -13,7 +13,6 @@
 
 use std::time::Duration;
 
-use pacsvault_model::ids::ObjectKey;
 use pacsvault_ports::{
     env::Env,
     peer::{Class, ErrorCode, RequestError},
@@ -52,7 +51,7 @@ pub async fn retry_write<
     B: Future<Output = bool>,
 >(
     env: &dyn Env,
-    key: &ObjectKey,
+    key: &(dyn std::fmt::Display + Sync),
     can_retry: impl Fn() -> B,
     mut attempt: impl FnMut() -> A,
 ) -> Result<RetriedWrite<T>, RequestError> {
@@ -228,7 +227,7 @@ pub(crate) mod tests {
     ) -> (Result<RetriedWrite<()>, RequestError>, usize) {
         let env = VirtualTimeEnv::default();
         let mut attempt_count = 0;
-        let key = "main/1.2/1.3/1.4".parse().expect("a valid key");
+        let key = "main/1.2/1.3/1.4";
         let attempt = || {
             let delay = env.sleep(duration);
             let outcome = classes[attempt_count.min(classes.len() - 1)];

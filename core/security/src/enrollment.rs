@@ -23,6 +23,7 @@ use rustls::{
 };
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime, pem::PemObject};
 
+pub use crate::identity::{Chain, parse_chain};
 use crate::{
     Credentials, Error, Role, Signer, TrustStore,
     identity::{extract_public_key, key_digest},
@@ -35,9 +36,6 @@ pub const ALPN: &[u8] = b"pacsvault-enroll/1";
 const TOKEN_PREFIX: &str = "pv1.";
 const SIGNATURE_DOMAIN: &[u8] = b"pacsvault join token v1\0";
 const CHECKSUM_BYTES: usize = 4;
-
-/// A certificate, followed by its intermediates.
-pub type Chain = Vec<CertificateDer<'static>>;
 
 /// Generates a token with `terms`. Returns its text, and its record for the catalog.
 ///
@@ -115,22 +113,6 @@ pub fn verify_token(
         });
     }
     Ok((terms, format!("operator/{}", signer.name)))
-}
-
-/// Parses certificates in PEM format. The result is not empty.
-///
-/// # Errors
-///
-/// Returns [`Error::NoCertificate`] if there is no valid one.
-pub fn parse_chain(pem: &str) -> Result<Chain, Error> {
-    let chain: Chain = CertificateDer::pem_slice_iter(pem.as_bytes())
-        .flatten()
-        .collect();
-    if chain.is_empty() {
-        Err(Error::NoCertificate)
-    } else {
-        Ok(chain)
-    }
 }
 
 /// Builds the configuration that accepts any client that holds the key of its certificate.

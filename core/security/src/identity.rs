@@ -18,7 +18,7 @@ use pacsvault_model::{
     ids::{ClusterId, Digest, NodeName},
     origin::Principal,
 };
-use rustls_pki_types::CertificateDer;
+use rustls_pki_types::{CertificateDer, pem::PemObject};
 use x509_parser::{
     extensions::GeneralName,
     prelude::{FromDer, X509Certificate},
@@ -266,4 +266,23 @@ pub(crate) fn extract_public_key(der: &[u8]) -> Result<Vec<u8>, Error> {
     let (_, certificate) =
         X509Certificate::from_der(der).map_err(|error| malformed(error.to_string()))?;
     Ok(certificate.public_key().subject_public_key.data.to_vec())
+}
+
+/// A certificate, followed by its intermediates.
+pub type Chain = Vec<CertificateDer<'static>>;
+
+/// Parses certificates in PEM format. The result is not empty.
+///
+/// # Errors
+///
+/// Returns [`Error::NoCertificate`] if there is no valid one.
+pub fn parse_chain(pem: &str) -> Result<Chain, Error> {
+    let chain: Chain = CertificateDer::pem_slice_iter(pem.as_bytes())
+        .flatten()
+        .collect();
+    if chain.is_empty() {
+        Err(Error::NoCertificate)
+    } else {
+        Ok(chain)
+    }
 }

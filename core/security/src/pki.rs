@@ -33,7 +33,9 @@ use rcgen::{
 use rustls_pki_types::{CertificateDer, pem::PemObject};
 
 use crate::{
-    Error, Expiry, Identity, Role, credentials::TrustStore, enrollment::parse_chain, identity,
+    Error, Expiry, Identity, Role,
+    credentials::TrustStore,
+    identity::{self, parse_chain},
 };
 
 /// Certificates are backdated by this many days, so that a node with a slow clock accepts them.

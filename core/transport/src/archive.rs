@@ -25,13 +25,14 @@ use pacsvault_coordinator::{
 };
 use pacsvault_model::{
     catalog::{CommittedVersion, command::Attribute},
-    ids::{Digest, LogIndex, ObjectKey, Tenant, Uid},
+    ids::{Digest, LogIndex, ObjectKey, ObjectScope, Tenant, Uid},
     layout::{
         DurabilityTarget, Failures, Layout,
         survival::{PlacedShard, covers, max_tolerated_failures, survives},
     },
     limits::LIST_ROWS_MAX,
     origin::Principal,
+    study_view::StudyView,
     wire::{
         InvalidField, copy_bytes, failure_set_messages, parse, parse_fixed, parse_on_behalf_of,
         parse_optional_text, parse_text, parse_version, required, v1,
@@ -40,7 +41,7 @@ use pacsvault_model::{
 use pacsvault_ports::peer::{
     Class, ErrorCode, Freshness, List, ListScope, Lookup, RequestError, Service,
 };
-use pacsvault_proto::v1::archive_server::Archive;
+use pacsvault_proto::internal::v1::archive_server::Archive;
 use tokio::time::timeout;
 use tonic::{Request, Response, Status, Streaming};
 
@@ -82,6 +83,30 @@ impl ArchiveService {
             .await?)
     }
 
+    /// A caller without the permission for originals can read an instance only if the outgoing view
+    /// leaves it as it is stored.
+    async fn authorize_stored_bytes(
+        &self,
+        caller: Principal,
+        version: &CommittedVersion,
+    ) -> Result<(), RequestError> {
+        let key = &version.commit.key;
+        if !key.is_instance()
+            || self.node.check_originals(caller.clone(), key, false).await == Ok(true)
+        {
+            return Ok(());
+        }
+        let request = v1::GetStudyViewRequest {
+            scope: ObjectScope::containing(key).to_string(),
+            ..Default::default()
+        };
+        let view = StudyView::from(*self.coordinator.call(Box::new(request)).await?);
+        if view.hides(version) || view.edit(version).is_some() {
+            self.node.check_originals(caller, key, true).await?;
+        }
+        Ok(())
+    }
+
     async fn receive_upload(
         &self,
         caller: Principal,
@@ -102,6 +127,12 @@ impl ArchiveService {
             .before_upload(caller.clone(), &header.key.tenant)
             .await
             .map_err(|error| status_from_error(&error))?;
+        if header.key.is_instance() {
+            self.node
+                .check_originals(caller.clone(), &header.key, true)
+                .await
+                .map_err(|error| status_from_error(&error))?;
+        }
         let mut upload = self.coordinator.acting_for(caller, "").begin_put(header);
         while let Some(part) = next_part(&mut stream).await? {
             let v1::put_request::Part::Data(data) = part else {
@@ -122,12 +153,10 @@ impl ArchiveService {
     }
 }
 
-/// Returns the next part of an upload, or `None` if the client has ended the stream cleanly.
+/// Returns the next message of an upload, or `None` if the client has ended the stream cleanly.
 /// `StrictBody` in `request_body` ensures that a reset stream produces an error and not
 /// `None`.
-async fn next_part(
-    stream: &mut Streaming<v1::PutRequest>,
-) -> Result<Option<v1::put_request::Part>, Status> {
+pub async fn next_message<M>(stream: &mut Streaming<M>) -> Result<Option<M>, Status> {
     let Ok(message) = timeout(limits::UPLOAD_IDLE_TIMEOUT, stream.message()).await else {
         let text = format!(
             "upload timed out: no data was received for {} s; nothing was stored",
@@ -139,7 +168,13 @@ async fn next_part(
             text,
         )));
     };
-    match message? {
+    message
+}
+
+async fn next_part(
+    stream: &mut Streaming<v1::PutRequest>,
+) -> Result<Option<v1::put_request::Part>, Status> {
+    match next_message(stream).await? {
         None => Ok(None),
         Some(v1::PutRequest { part: Some(part) }) => Ok(Some(part)),
         Some(v1::PutRequest { part: None }) => {
@@ -176,7 +211,7 @@ fn invalid_argument_status(invalid: InvalidField) -> Status {
 }
 
 /// Returns the caller that [`crate::dispatch`] has authenticated.
-fn authenticated_caller<T>(request: &Request<T>) -> Result<Principal, Status> {
+pub fn authenticated_caller<T>(request: &Request<T>) -> Result<Principal, Status> {
     let missing_caller = || {
         status_from_error(&RequestError::new(
             Class::Bug,
@@ -213,10 +248,14 @@ impl Archive for ArchiveService {
         &self,
         request: Request<v1::GetRequest>,
     ) -> Result<Response<Self::GetStream>, Status> {
+        let caller = authenticated_caller(&request)?;
         let query = parse_get_query(request.into_inner()).map_err(invalid_argument_status)?;
         let download = self
             .coordinator
             .get(query)
+            .await
+            .map_err(|error| status_from_error(&error))?;
+        self.authorize_stored_bytes(caller, download.committed())
             .await
             .map_err(|error| status_from_error(&error))?;
         let range = download.range();

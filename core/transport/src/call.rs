@@ -21,7 +21,7 @@ use hyper::body::{Body, Frame, Incoming, SizeHint};
 use metrics::{Counter, counter, histogram};
 use pacsvault_model::origin::Endpoint;
 use pacsvault_ports::{
-    peer::{ARCHIVE_METHODS, Class, Lane, Method, RequestError},
+    peer::{Class, DELEGATED_METHODS, Lane, Method, RequestError, operation_name},
     trace_context::{Actor, RequestId, TraceContext},
 };
 use pacsvault_security::Identity;
@@ -40,27 +40,27 @@ pub(crate) const GRPC_TIMEOUT: &str = "grpc-timeout";
 /// The header that limits the duration of a call after its request has arrived completely. It has
 /// the format of [`GRPC_TIMEOUT`].
 pub(crate) const HANDLER_TIMEOUT: &str = "pacsvault-handler-timeout";
-/// The prefix of every gRPC path in the API.
-pub(crate) const PATH_PREFIX: &str = "/pacsvault.v1.";
 
 /// Returns whether `operation` is a method of the streaming `Archive` service.
 fn is_streamed(operation: &str) -> bool {
-    ARCHIVE_METHODS.iter().any(|(name, _)| *name == operation)
+    DELEGATED_METHODS
+        .iter()
+        .any(|(path, _)| operation_name(path) == operation)
 }
 
 /// Returns the metric label for a path, in the form `Service/Method`. Health checks, reflection and
 /// unknown paths have the label `other`.
 fn operation_label(path: &str, method: Option<Method>) -> &'static str {
     let streamed = || {
-        ARCHIVE_METHODS
+        DELEGATED_METHODS
             .into_iter()
-            .map(|(name, _)| name)
-            .find(|name| path.strip_prefix(PATH_PREFIX) == Some(*name))
+            .map(|(known, _)| known)
+            .find(|known| *known == path)
     };
     method
-        .and_then(|method| method.spec().path.strip_prefix(PATH_PREFIX))
+        .map(|method| method.spec().path)
         .or_else(streamed)
-        .unwrap_or("other")
+        .map_or("other", operation_name)
 }
 
 /// An incoming call, from the arrival of its headers to the end of its response.
@@ -107,7 +107,7 @@ impl Call {
         let actor_error = actor.as_ref().err().cloned();
         let mut actor = actor.unwrap_or_default();
         if method.is_none() {
-            // This is not a unary call. For an `Archive` call, the coordinator on this node makes
+            // For a delegated method, the coordinator on this node makes
             // its own requests on behalf of the caller.
             actor.principal = peer.principal();
         }
@@ -308,18 +308,21 @@ impl<B: Body<Data = Bytes, Error = Status> + Unpin> Body for MeteredResponseBody
 
 #[cfg(test)]
 mod tests {
-    use pacsvault_proto::v1::archive_server::SERVICE_NAME;
+    use pacsvault_proto::internal::v1::archive_server::SERVICE_NAME;
 
     use super::*;
 
     #[test]
     fn operation_label_never_contains_caller_input() {
         let label = |path: &str| operation_label(path, Method::from_path(path));
-        assert_eq!(label("/pacsvault.v1.Shards/PutShard"), "Shards/PutShard");
+        assert_eq!(
+            label("/pacsvault.internal.v1.Shards/PutShard"),
+            "Shards/PutShard"
+        );
         assert_eq!(label(&format!("/{SERVICE_NAME}/Put")), "Archive/Put");
         for other in [
             "/grpc.health.v1.Health/Check",
-            "/pacsvault.v1.Archive/Steal",
+            "/pacsvault.internal.v1.Archive/Steal",
             "",
             "/",
         ] {

@@ -39,7 +39,8 @@ use pacsvault_model::{
 use pacsvault_ports::{
     auth_failures::{self, Interface, Reason},
     peer::{
-        ARCHIVE_METHODS, Class, ErrorCode, Lane, Method, Principal, Request, RequestError, Service,
+        Class, DELEGATED_METHODS, ErrorCode, Lane, Method, Principal, Request, RequestError,
+        Service,
     },
     trace_context::current_connection,
 };
@@ -51,7 +52,7 @@ use tower::ServiceExt;
 use crate::{
     call::{
         Call, FORWARD_TO, GRPC_TIMEOUT, HANDLER_TIMEOUT, MeteredRequestBody, MeteredResponseBody,
-        PATH_PREFIX, STALE_SINCE,
+        STALE_SINCE,
     },
     caller::Caller,
     frames::{Payload, ReadError, SuccessBody, read_message},
@@ -62,10 +63,11 @@ use crate::{
     status::CallError,
 };
 
-/// The path prefix of the `Archive` service.
-const ARCHIVE_PREFIX: &str = "/pacsvault.v1.Archive/";
-/// The path of the only call whose request is a stream of large messages.
-const UPLOAD_PATH: &str = "/pacsvault.v1.Archive/Put";
+/// The calls whose request is a stream of large messages.
+const UPLOAD_PATHS: [&str; 2] = [
+    "/pacsvault.dicom.v1.DicomService/Store",
+    "/pacsvault.internal.v1.Archive/Put",
+];
 /// The maximum size of an `OkToStop` request, which contains only a node name and a flag.
 const OK_TO_STOP_BYTES_MAX: usize = 1 << 10;
 /// The path prefixes of the services that every role may call.
@@ -275,8 +277,8 @@ async fn route_call(
         Err(error.into())
     } else if let Some(method) = Method::from_path(path) {
         handle_unary(state, peer, method, connection_state, request).await
-    } else if path.starts_with(ARCHIVE_PREFIX) {
-        match check_role(identity, archive_rule(path)) {
+    } else if let Some((_, rule)) = DELEGATED_METHODS.iter().find(|(known, _)| *known == path) {
+        match check_role(identity, *rule) {
             Ok(caller) => {
                 let mut request = request;
                 request.extensions_mut().insert(caller);
@@ -318,7 +320,7 @@ async fn call_tonic_service(
                     process the request; retry later or through another node";
         RequestError::new(Class::Exhausted, ErrorCode::Overloaded, text)
     })?;
-    let is_upload = request.uri().path() == UPLOAD_PATH;
+    let is_upload = UPLOAD_PATHS.contains(&request.uri().path());
     let request = request.map(|body| {
         if is_upload {
             tonic::body::Body::new(UploadBody::new(body, state.bulk.clone(), peer.key))
@@ -419,15 +421,6 @@ async fn with_timeout<T>(
         );
         RequestError::new(Class::Unknown, ErrorCode::Timeout, text)
     })
-}
-
-/// Returns the rule for a path of the `Archive` service. An unknown method gets the rule for
-/// writes, which is stricter than the rule for reads.
-fn archive_rule(path: &str) -> RoleRule {
-    let declared = ARCHIVE_METHODS
-        .iter()
-        .find(|(name, _)| path.strip_prefix(PATH_PREFIX) == Some(*name));
-    declared.map_or(RoleRule::WRITE_STUDIES, |(_, rule)| *rule)
 }
 
 /// Returns the principal of `identity` if its role satisfies `rule`.
@@ -562,28 +555,6 @@ mod tests {
             "operator/boss",
             "a node forwards the origin"
         );
-    }
-
-    #[test]
-    fn backup_role_can_read_but_not_write_archive() {
-        let allowed = |method: &str| {
-            let rule = archive_rule(&format!("{ARCHIVE_PREFIX}{method}"));
-            Role::ALL.map(|role| rule.allows(role))
-        };
-        for method in ["Get", "Head", "List", "Verify", "Receipt"] {
-            assert_eq!(
-                allowed(method),
-                [false, true, true, false, true],
-                "{method}"
-            );
-        }
-        for method in ["Put", "Delete", "Unknown"] {
-            assert_eq!(
-                allowed(method),
-                [false, true, true, false, false],
-                "{method}"
-            );
-        }
     }
 
     #[test]

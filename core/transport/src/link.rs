@@ -221,10 +221,10 @@ impl Link {
         }
         if let Some(actor) = current_actor() {
             let path = request.uri().path();
-            if path == "/pacsvault.v1.Shards/PutShard" {
+            if path == "/pacsvault.internal.v1.Shards/PutShard" {
                 // The node counts uncommitted shards by sender.
                 crate::actor::write_headers(&actor.sender_only(), request.headers_mut());
-            } else if !path.starts_with("/pacsvault.v1.Shards/") {
+            } else if !path.starts_with("/pacsvault.internal.v1.Shards/") {
                 crate::actor::write_headers(&actor, request.headers_mut());
             }
         }

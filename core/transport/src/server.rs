@@ -37,9 +37,9 @@ use pacsvault_model::{
 use pacsvault_ports::{
     auth_failures::{self, Interface, Reason},
     client_network::client_network,
-    peer::{CALL_DURATION_MAX, Class, ErrorCode, RequestError, Service},
+    peer::{CALL_DURATION_MAX, Class, DELEGATED_METHODS, ErrorCode, Method, RequestError, Service},
 };
-use pacsvault_proto::{DESCRIPTORS, v1::archive_server::ArchiveServer};
+use pacsvault_proto::{DESCRIPTORS, internal::v1::archive_server::ArchiveServer};
 use pacsvault_security::{Credentials, Role, TrustStore, enrollment::ALPN, tls};
 use rustls::{ServerConfig, pki_types::CertificateDer};
 use tokio::{
@@ -51,6 +51,7 @@ use tokio::{
 };
 use tokio_rustls::{LazyConfigAcceptor, server::TlsStream};
 use tonic::service::Routes;
+use tonic_health::{ServingStatus, server::HealthReporter};
 
 use crate::{
     archive::ArchiveService,
@@ -165,6 +166,33 @@ fn increment(counter: &AtomicU64) {
     counter.fetch_add(1, Ordering::Relaxed);
 }
 
+/// The statuses in `grpc.health.v1`. That of the empty service name is always `SERVING`.
+#[derive(Clone)]
+pub struct ServiceHealth(HealthReporter);
+
+impl ServiceHealth {
+    /// Updates every service. Those that return content also need the keyring.
+    pub async fn set(&self, is_ready: bool, has_keys: bool) {
+        let methods = Method::ALL
+            .iter()
+            .map(|method| (method.spec().path, is_ready));
+        let delegated = DELEGATED_METHODS.map(|(path, _)| (path, is_ready && has_keys));
+        let services = BTreeMap::from_iter(
+            methods
+                .chain(delegated)
+                .filter_map(|(path, is_serving)| Some((path.split('/').nth(1)?, is_serving))),
+        );
+        for (service, is_serving) in services {
+            let status = if is_serving {
+                ServingStatus::Serving
+            } else {
+                ServingStatus::NotServing
+            };
+            self.0.set_service_status(service, status).await;
+        }
+    }
+}
+
 /// The gRPC server of a node.
 pub struct Server {
     tls: Arc<ServerTls>,
@@ -172,6 +200,7 @@ pub struct Server {
     counters: Arc<Counters>,
     connections_max: usize,
     issuer: Option<Arc<dyn Issuer>>,
+    health: ServiceHealth,
 }
 
 impl Server {
@@ -186,16 +215,27 @@ impl Server {
         service: Arc<dyn Service>,
         archive: Option<Coordinator>,
     ) -> Result<Self, Error> {
+        Self::with_routes(tls, service, archive, Routes::default())
+    }
+
+    /// Like [`Self::new`], but also serves the public API in `routes`.
+    pub fn with_routes(
+        tls: Arc<ServerTls>,
+        service: Arc<dyn Service>,
+        archive: Option<Coordinator>,
+        routes: Routes,
+    ) -> Result<Self, Error> {
         let reflection = tonic_reflection::server::Builder::configure()
             .register_encoded_file_descriptor_set(DESCRIPTORS)
+            .register_encoded_file_descriptor_set(pacsvault_api::DESCRIPTORS)
+            // Tools need these types to display the details of an error.
+            .register_encoded_file_descriptor_set(tonic_types::pb::FILE_DESCRIPTOR_SET)
             .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
             .build_v1()?
             .max_decoding_message_size(limits::SMALL_REQUEST_BYTES_MAX);
-        // The reporter can be dropped, because the overall status (the empty service name) is
-        // `SERVING` from the start.
-        let (_, health) = tonic_health::server::health_reporter();
+        let (reporter, health) = tonic_health::server::health_reporter();
         let health = health.max_decoding_message_size(limits::SMALL_REQUEST_BYTES_MAX);
-        let mut routes = Routes::new(health).add_service(reflection);
+        let mut routes = routes.add_service(health).add_service(reflection);
         if let Some(coordinator) = archive {
             let archive = ArchiveServer::new(ArchiveService::new(service.clone(), coordinator));
             routes = routes.add_service(archive.max_decoding_message_size(MESSAGE_BYTES_MAX));
@@ -207,6 +247,7 @@ impl Server {
             counters: Arc::new(Counters::default()),
             connections_max: limits::CONNECTIONS_MAX,
             issuer: None,
+            health: ServiceHealth(reporter),
         })
     }
 
@@ -227,6 +268,10 @@ impl Server {
             issuer: Some(issuer),
             ..self
         }
+    }
+
+    pub fn health(&self) -> ServiceHealth {
+        self.health.clone()
     }
 
     pub fn counters(&self) -> Arc<Counters> {

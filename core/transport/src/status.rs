@@ -84,7 +84,8 @@ const CLASS_TABLE: [ClassMapping; 7] = [
 ];
 
 /// Errors of class `Reject` for which gRPC has a more specific code than `FAILED_PRECONDITION`.
-const SPECIFIC_CODES: [(ErrorCode, Code); 8] = [
+const SPECIFIC_CODES: [(ErrorCode, Code); 9] = [
+    (ErrorCode::InvalidDicom, Code::InvalidArgument),
     (ErrorCode::Unauthenticated, Code::Unauthenticated),
     (ErrorCode::MfaRequired, Code::Unauthenticated),
     (ErrorCode::InvalidArgument, Code::InvalidArgument),

@@ -29,7 +29,7 @@ use pacsvault_ports::{
     BoxFuture,
     peer::{Class, ErrorCode, Lane, RequestError, Target},
 };
-use pacsvault_proto::v1::archive_client::ArchiveClient;
+use pacsvault_proto::internal::v1::archive_client::ArchiveClient;
 use pacsvault_security::tls::SERVER_NAME;
 use tonic::{Status, Streaming};
 
@@ -106,7 +106,8 @@ impl TonicPeer {
         self.channel_for_lane(target, Lane::Bulk)
     }
 
-    fn channel_for_lane(
+    /// Like [`Self::channel`], but selects the connection.
+    pub fn channel_for_lane(
         &self,
         target: &Target,
         lane: Lane,

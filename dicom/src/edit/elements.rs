@@ -13,8 +13,8 @@ use crate::{
     dataset::{DataSet, Element, UTF8, Value},
     encoding::Encoding,
     parser::{
-        element::{ElementHeader, HEADER_BYTES_MAX, HEADER_BYTES_MIN, Strictness},
-        strict::{self, DEPTH_MAX},
+        strict,
+        walker::{ChunkWalker, ElementLocation, Piece, Token},
     },
     tags, vr,
 };
@@ -34,12 +34,7 @@ struct TextEncoding {
 pub(super) struct ElementEditor {
     edit: Edit,
     encoding: Encoding,
-    /// The start of an element header that is not complete yet.
-    header: Vec<u8>,
-    /// The number of bytes that remain of the current value.
-    value_bytes: u64,
-    /// The encoding of each enclosing sequence and item of undefined length.
-    enclosing: Vec<Encoding>,
+    chunks: ChunkWalker,
     /// The bytes of the current top-level element, if it is being captured.
     captured: Option<BytesMut>,
     stored_charset: String,
@@ -61,9 +56,7 @@ impl ElementEditor {
         Self {
             edit,
             encoding,
-            header: Vec::new(),
-            value_bytes: 0,
-            enclosing: Vec::new(),
+            chunks: ChunkWalker::new(encoding, 0),
             captured: None,
             stored_charset: String::new(),
             text: None,
@@ -87,21 +80,35 @@ impl ElementEditor {
 
     /// Consumes `input`, and appends the result to `output`.
     pub fn push(&mut self, mut input: &[u8], output: &mut Vec<u8>) -> Result<(), EditError> {
-        while !input.is_empty() && !self.is_done {
-            if self.value_bytes > 0 {
-                let length = usize::try_from(self.value_bytes)
-                    .map_or(input.len(), |remaining| remaining.min(input.len()));
-                let (value, rest) = input.split_at(length);
-                input = rest;
-                self.value_bytes -= length as u64;
-                self.forward(value, output)?;
-            } else if let Some(header) = self.read_header(&mut input)? {
-                self.begin_element(header, output)?;
-            } else {
-                continue;
+        while !self.is_done {
+            let is_top_level = self.chunks.walker.is_at_top_level();
+            let bytes = match self
+                .chunks
+                .next(&mut input)
+                .map_err(|_| EditError::Malformed)?
+            {
+                None => break,
+                Some(Piece::Data(data)) => data,
+                Some(Piece::Token(Token::Element(element))) if is_top_level => {
+                    self.write_additions_before(element.tag, output);
+                    self.is_done = element.tag >= tags::PIXEL_GROUP;
+                    self.captured =
+                        (!self.is_done && self.must_capture(element)).then(BytesMut::new);
+                    self.chunks.header()
+                }
+                // Some receivers would stop at padding or a delimiter, and miss the additions.
+                Some(Piece::Token(_)) if is_top_level => continue,
+                Some(Piece::Token(_)) => self.chunks.header(),
+            };
+            match &mut self.captured {
+                Some(captured) => captured.extend_from_slice(bytes),
+                None => output.extend_from_slice(bytes),
             }
-            if self.value_bytes == 0 && self.enclosing.is_empty() {
-                self.end_capture(output)?;
+            if self.buffered_bytes() > CAPTURED_BYTES_MAX {
+                return Err(EditError::TooLarge);
+            }
+            if self.chunks.can_end() {
+                self.end_capture(output);
             }
         }
         output.extend_from_slice(input);
@@ -110,77 +117,16 @@ impl ElementEditor {
 
     /// Writes the elements that follow the last element of the input.
     pub fn finish(&mut self, output: &mut Vec<u8>) -> Result<(), EditError> {
-        // Some writers pad a data set with zeros.
-        let is_in_header = self.header.iter().any(|byte| *byte != 0);
-        if !self.is_done && (is_in_header || self.value_bytes > 0 || !self.enclosing.is_empty()) {
+        if !self.is_done && !self.chunks.can_end() {
             return Err(EditError::Malformed);
         }
         self.write_additions_before(u32::MAX, output);
         Ok(())
     }
 
-    fn current_encoding(&self) -> Encoding {
-        self.enclosing.last().copied().unwrap_or(self.encoding)
-    }
-
-    /// Moves bytes from `input` to `self.header`, and returns the header once it is complete.
-    fn read_header(&mut self, input: &mut &[u8]) -> Result<Option<ElementHeader>, EditError> {
-        let wanted = if self.header.len() < HEADER_BYTES_MIN {
-            HEADER_BYTES_MIN
-        } else {
-            HEADER_BYTES_MAX
-        };
-        let (bytes, rest) = input.split_at(input.len().min(wanted - self.header.len()));
-        self.header.extend_from_slice(bytes);
-        *input = rest;
-        if self.header.len() < wanted {
-            return Ok(None);
-        }
-        if self.enclosing.is_empty() && self.header.iter().all(|byte| *byte == 0) {
-            self.header.clear();
-            return Ok(None);
-        }
-        match ElementHeader::parse(&self.header, self.current_encoding(), Strictness::Strict) {
-            Ok(header) => Ok(Some(header)),
-            Err(_) if wanted < HEADER_BYTES_MAX => Ok(None),
-            Err(_) => Err(EditError::Malformed),
-        }
-    }
-
-    fn begin_element(
-        &mut self,
-        header: ElementHeader,
-        output: &mut Vec<u8>,
-    ) -> Result<(), EditError> {
-        if self.enclosing.is_empty() {
-            if tags::is_delimiter(header.tag) {
-                return Err(EditError::Malformed);
-            }
-            self.write_additions_before(header.tag, output);
-            self.is_done = header.tag >= tags::PIXEL_GROUP;
-            self.captured = (!self.is_done && self.must_capture(header)).then(BytesMut::new);
-        }
-        let bytes = std::mem::take(&mut self.header);
-        self.forward(&bytes, output)?;
-        if matches!(header.tag, tags::ITEM_DELIMITER | tags::SEQUENCE_DELIMITER) {
-            self.enclosing.pop();
-        } else if !header.has_undefined_length() {
-            self.value_bytes = header.length.into();
-        } else if self.enclosing.len() > 2 * DEPTH_MAX {
-            return Err(EditError::Malformed);
-        } else if header.vr == Some(*b"UN") {
-            // `SPEC: PS3.5 §6.2.2`
-            self.enclosing.push(Encoding::IMPLICIT_LITTLE);
-        } else {
-            self.enclosing.push(self.current_encoding());
-        }
-        Ok(())
-    }
-
-    fn must_capture(&self, header: ElementHeader) -> bool {
-        let tag = header.tag;
-        let vr = header.vr.unwrap_or_else(|| tags::vr_of(tag));
-        let is_sequence = vr == *b"SQ" || header.has_undefined_length();
+    fn must_capture(&self, element: ElementLocation) -> bool {
+        let ElementLocation { tag, vr, .. } = element;
+        let is_sequence = vr == *b"SQ" || element.length.is_none();
         let converts_text = self
             .text
             .as_ref()
@@ -197,27 +143,22 @@ impl ElementEditor {
             || (maps_uids && (is_sequence || vr == *b"UI"))
     }
 
-    fn forward(&mut self, bytes: &[u8], output: &mut Vec<u8>) -> Result<(), EditError> {
-        match &mut self.captured {
-            Some(captured) => captured.extend_from_slice(bytes),
-            None => output.extend_from_slice(bytes),
-        }
-        if self.buffered_bytes() > CAPTURED_BYTES_MAX {
-            return Err(EditError::TooLarge);
-        }
-        Ok(())
-    }
-
-    /// Processes the captured element, if there is one.
-    fn end_capture(&mut self, output: &mut Vec<u8>) -> Result<(), EditError> {
+    /// Processes the captured element, if there is one. A malformed sequence is copied, unless it must
+    /// be removed.
+    fn end_capture(&mut self, output: &mut Vec<u8>) {
         let Some(bytes) = self.captured.take().map(BytesMut::freeze) else {
-            return Ok(());
+            return;
         };
-        let mut parsed = strict::parse(&bytes, self.encoding).map_err(|_| EditError::Malformed)?;
+        let tag = self.chunks.walker.top_level_tag();
+        let Ok(mut parsed) = strict::parse(&bytes, self.encoding) else {
+            if !self.edit.affects(tag) && tag != tags::ORIGINAL_ATTRIBUTES_SEQUENCE {
+                output.extend_from_slice(&bytes);
+            }
+            return;
+        };
         if let Some(charset) = self.text.as_ref().and_then(|text| text.converted_from) {
             parsed.convert_to_utf8(charset);
         }
-        let tag = parsed.elements.first().map_or(0, |element| element.tag);
         if tag == tags::SPECIFIC_CHARACTER_SET {
             self.stored_charset = parsed.ascii(tag);
         } else if self.edit.affects(tag) {
@@ -236,7 +177,6 @@ impl ElementEditor {
             self.replace_uids(&mut parsed);
             output.extend(parsed.write_as_read(self.encoding));
         }
-        Ok(())
     }
 
     fn replace_uids(&self, data_set: &mut DataSet) {

@@ -10,7 +10,7 @@ use crate::{
     attribute_value,
     parser::{completeness::INFLATED_BYTES_MAX, element::HEADER_BYTES_MIN},
     part10::{FileMeta, locate_data_set},
-    tags, transfer_syntax,
+    tags, transfer_syntax, vr,
 };
 
 /// The most bytes of a data set that one step processes.
@@ -134,7 +134,7 @@ impl FileEditor {
         let buffered_before = self.start.len() - input.len().min(STEP_BYTES);
         // The File Meta Information is complete only if something else follows it.
         let location = locate_data_set(&self.start)
-            .filter(|(_, offset)| self.start.len() >= offset + HEADER_BYTES_MIN / 2);
+            .filter(|(_, offset)| self.start.len() >= offset + HEADER_BYTES_MIN);
         let Some((syntax, offset)) = location else {
             input.advance(self.start.len() - buffered_before);
             if self.start.len() > META_BYTES_MAX {
@@ -148,13 +148,17 @@ impl FileEditor {
         } else {
             input.advance(offset - buffered_before);
         }
+        let mut encoding = transfer_syntax::encoding(&syntax);
+        // Only the data shows the encoding of a private transfer syntax.
+        if transfer_syntax::lookup(&syntax).is_none() {
+            encoding.explicit = vr::is_standard([meta[offset + 4], meta[offset + 5]]);
+        }
         meta.truncate(offset);
         let new_uid = attribute_value(&self.edit.values, tags::SOP_INSTANCE_UID);
         if !new_uid.is_empty() {
             let class = attribute_value(&self.edit.values, tags::SOP_CLASS_UID);
             meta = FileMeta::new(class, new_uid, &syntax).encode();
         }
-        let encoding = transfer_syntax::encoding(&syntax);
         self.elements = Some(ElementEditor::new(self.edit.clone(), encoding));
         self.deflated = (syntax == transfer_syntax::DEFLATED).then(|| Deflated {
             inflater: Decompress::new(false),
@@ -211,7 +215,10 @@ mod tests {
 
     use super::*;
     use crate::{
-        correction::tests::attribute_list, dataset::DataSet, edit::Reason, parser::strict,
+        correction::tests::attribute_list,
+        dataset::DataSet,
+        edit::Reason,
+        parser::{completeness::CompletenessCheck, strict},
         writer::ElementWriter,
     };
 
@@ -286,6 +293,37 @@ mod tests {
                 .is_sorted_by_key(|element| element.tag)
         );
         parsed.data_set
+    }
+
+    #[test]
+    fn every_complete_file_can_be_edited() {
+        let insertions: [&[u8]; 4] = [
+            b"\x19\0\x10\0\x02\0\0\0AB",
+            b"\x19\0\x10\0??\x02\0AB",
+            b"\xfe\xff\xdd\xe0\0\0\0\0",
+            &[0; 8],
+        ];
+        for syntax in [
+            transfer_syntax::EXPLICIT_LITTLE,
+            transfer_syntax::IMPLICIT_LITTLE,
+        ] {
+            let file = stored_file(syntax, 4);
+            let (_, start) = locate_data_set(&file).expect("a DICOM file");
+            for offset in start + 2..file.len() {
+                let (before, after) = file.split_at(offset);
+                let inserted = insertions.map(|bytes| [before, bytes, after].concat());
+                let replaced = [0, 8, 0xff].map(|byte| [before, &[byte], &after[1..]].concat());
+                for damaged in inserted.iter().chain(&replaced) {
+                    let mut check =
+                        CompletenessCheck::new(syntax, transfer_syntax::DataSetFormat::of(syntax));
+                    check.feed(&damaged[start..]);
+                    assert!(
+                        check.finish().is_err() || run(&reassignment(), damaged, 7).is_ok(),
+                        "{damaged:x?}"
+                    );
+                }
+            }
+        }
     }
 
     fn modified_attributes(data_set: &DataSet) -> &DataSet {

@@ -11,16 +11,17 @@ use std::io::{self, BufRead, BufReader, Read, Seek};
 
 use flate2::{Decompress, FlushDecompress, Status};
 
-use super::element::{ElementHeader, HEADER_BYTES_MAX, HEADER_BYTES_MIN, Strictness};
+use super::walker::{ChunkWalker, ElementLocation, MalformedDataSet, Piece, Token};
 use crate::{
     encoding::Encoding,
     tags,
     transfer_syntax::{self, DataSetFormat},
-    vr,
 };
 
 /// Pixel Data Provider URL, which replaces the pixel data in the JPIP transfer syntaxes.
 const PIXEL_DATA_PROVIDER_URL: u32 = 0x0028_7fe0;
+/// The private element in which some Philips CT scanners (`ELSCINT1`) store compressed pixels instead.
+const ELSCINT_PIXEL_DATA: u32 = 0x07a1_100a;
 /// The attributes that determine the size of the pixel data have values of at most this length.
 const IMAGE_VALUE_BYTES_MAX: u32 = 16;
 /// The most bytes that a deflated data set may inflate to. It bounds the time that a check takes.
@@ -36,6 +37,8 @@ pub enum Incomplete {
     Header,
     #[error("a sequence or the pixel data has no closing delimiter")]
     Delimiter,
+    #[error("{} at offset {}", .0.reason, .0.offset)]
+    Malformed(MalformedDataSet),
     #[error("the image has no pixel data")]
     NoPixelData,
     #[error("the pixel data has {actual_bytes} of {expected_bytes} bytes")]
@@ -58,7 +61,7 @@ fn format_tag(tag: u32) -> String {
 /// Checks one data set. Pass all of its bytes to [`feed`](Self::feed), and then call
 /// [`finish`](Self::finish).
 pub struct CompletenessCheck {
-    elements: ElementWalker,
+    elements: Findings,
     inflater: Option<Inflater>,
     /// The transfer syntax, or `None` if it is private.
     syntax: Option<&'static transfer_syntax::TransferSyntax>,
@@ -69,7 +72,7 @@ impl CompletenessCheck {
     /// transfer syntax with the UID `syntax`.
     pub fn new(syntax: &str, format: DataSetFormat) -> Self {
         Self {
-            elements: ElementWalker::new(format.encoding),
+            elements: Findings::new(format.encoding),
             inflater: format.is_deflated.then(|| Inflater {
                 state: Decompress::new(false),
                 result: None,
@@ -110,9 +113,8 @@ impl CompletenessCheck {
             file.consume(count);
             remaining_bytes -= count as u64;
             if !self.inflates() && self.elements.image_value.is_none() {
-                let skipped_bytes = self.elements.missing_bytes.min(remaining_bytes);
+                let skipped_bytes = self.elements.chunks.skip(remaining_bytes);
                 file.seek_relative(skipped_bytes.cast_signed())?;
-                self.elements.missing_bytes -= skipped_bytes;
                 remaining_bytes -= skipped_bytes;
             }
         }
@@ -153,7 +155,7 @@ struct Inflater {
 }
 
 impl Inflater {
-    fn feed(&mut self, mut bytes: &[u8], elements: &mut ElementWalker) {
+    fn feed(&mut self, mut bytes: &[u8], elements: &mut Findings) {
         let mut buffer = [0; INFLATE_BUFFER_BYTES];
         while self.result.is_none() {
             let read_before = self.state.total_in();
@@ -198,42 +200,23 @@ enum PixelData {
     },
 }
 
-/// Follows the element headers of an uncompressed data set.
-struct ElementWalker {
-    encoding: Encoding,
-    /// The bytes of the header that is being received.
-    header: Vec<u8>,
-    /// The tag of the latest header, and the number of bytes of its value that have not arrived.
-    tag: u32,
-    missing_bytes: u64,
-    /// The received part of that value, if it describes the image.
-    image_value: Option<Vec<u8>>,
-    /// The tag of the latest top-level element.
-    top_level_tag: Option<u32>,
-    /// The number of open sequences and items of undefined length.
-    depth: u64,
-    /// The depth of an open element with the VR UN, whose content is in Implicit VR Little Endian
-    /// (`SPEC: PS3.5 §6.2.2`).
-    unknown_vr_depth: Option<u64>,
-    /// Set when the remaining bytes are padding that follows the data set.
-    has_ended: bool,
+/// Collects the facts about an uncompressed data set.
+struct Findings {
+    chunks: ChunkWalker,
+    malformed: Option<MalformedDataSet>,
+    /// The latest element and the received part of its value, if it describes the image.
+    image_value: Option<(ElementLocation, Vec<u8>)>,
     image: ImageSize,
     pixel_data: PixelData,
     is_encapsulated: Option<bool>,
 }
 
-impl ElementWalker {
+impl Findings {
     fn new(encoding: Encoding) -> Self {
         Self {
-            encoding,
-            header: Vec::with_capacity(HEADER_BYTES_MAX),
-            tag: 0,
-            missing_bytes: 0,
+            chunks: ChunkWalker::new(encoding, 0),
+            malformed: None,
             image_value: None,
-            top_level_tag: None,
-            depth: 0,
-            unknown_vr_depth: None,
-            has_ended: false,
             image: ImageSize::default(),
             pixel_data: PixelData::Absent,
             is_encapsulated: None,
@@ -241,136 +224,69 @@ impl ElementWalker {
     }
 
     fn feed(&mut self, mut bytes: &[u8]) {
-        while !bytes.is_empty() && !self.has_ended {
-            if self.missing_bytes > 0 {
-                let (value, rest) = bytes.split_at(clamp_len(self.missing_bytes, bytes));
-                self.feed_value(value);
-                bytes = rest;
-                continue;
+        while self.malformed.is_none() {
+            let is_top_level = self.chunks.walker.is_at_top_level();
+            match self.chunks.next(&mut bytes) {
+                Err(error) => self.malformed = Some(error),
+                Ok(None) => return,
+                Ok(Some(Piece::Token(Token::Element(element)))) if is_top_level => {
+                    self.begin_top_level_element(element)
+                }
+                Ok(Some(Piece::Token(token))) => {
+                    if let (Token::Fragment(_), PixelData::Encapsulated { items }) =
+                        (token, &mut self.pixel_data)
+                    {
+                        *items += u64::from(self.chunks.walker.top_level_tag() == tags::PIXEL_DATA);
+                    }
+                }
+                Ok(Some(Piece::Data(data))) => {
+                    if let Some((_, value)) = &mut self.image_value {
+                        value.extend_from_slice(data);
+                    }
+                }
             }
-            let wanted_len = if self.header.len() < HEADER_BYTES_MIN {
-                HEADER_BYTES_MIN
-            } else {
-                HEADER_BYTES_MAX
-            };
-            let (part, rest) = bytes.split_at(bytes.len().min(wanted_len - self.header.len()));
-            self.header.extend_from_slice(part);
-            bytes = rest;
-            if let Some(header) = self.parse_header() {
-                self.header.clear();
-                self.begin_element(header);
-            }
-        }
-    }
-
-    fn feed_value(&mut self, bytes: &[u8]) {
-        self.missing_bytes -= bytes.len() as u64;
-        if let Some(value) = &mut self.image_value {
-            value.extend_from_slice(bytes);
-            if self.missing_bytes == 0 {
-                self.image.set(self.tag, value, self.encoding);
-            }
-        }
-    }
-
-    /// Returns the buffered header, or `None` if it needs more bytes.
-    fn parse_header(&self) -> Option<ElementHeader> {
-        let &[_, _, _, _, first, second, _, _, ..] = &self.header[..] else {
-            return None;
-        };
-        // Some writers use implicit VR for part of an explicit data set, and others write VRs such
-        // as `??`. Two printable characters are far more likely to be a VR than part of a length.
-        let has_vr = [first, second]
-            .iter()
-            .all(|byte| (b' '..=b'~').contains(byte));
-        let encoding = match self.unknown_vr_depth {
-            Some(_) => Encoding::IMPLICIT_LITTLE,
-            None => Encoding {
-                explicit: self.encoding.explicit && has_vr,
-                ..self.encoding
-            },
-        };
-        ElementHeader::parse(&self.header, encoding, Strictness::Lenient).ok()
-    }
-
-    fn begin_element(&mut self, header: ElementHeader) {
-        self.tag = header.tag;
-        self.image_value = None;
-        if self.depth == 0 {
-            if self.is_padding(header) {
-                self.has_ended = true;
-                return;
-            }
-            self.begin_top_level_element(header);
-        } else if let PixelData::Encapsulated { items } = &mut self.pixel_data
-            && self.top_level_tag == Some(tags::PIXEL_DATA)
-            && header.tag == tags::ITEM
-        {
-            *items += 1;
-        }
-        if matches!(header.tag, tags::ITEM_DELIMITER | tags::SEQUENCE_DELIMITER) {
-            self.depth = self.depth.saturating_sub(1);
-            self.unknown_vr_depth = self.unknown_vr_depth.filter(|depth| *depth < self.depth);
-        } else if header.has_undefined_length() {
-            if header.vr == Some(*b"UN") {
-                self.unknown_vr_depth = Some(self.depth);
-            }
-            self.depth += 1;
-        } else {
-            self.missing_bytes = header.length.into();
-        }
-    }
-
-    /// Returns whether a top-level header is really the start of zeros after the data set, or of
-    /// arbitrary bytes after the pixel data.
-    fn is_padding(&self, header: ElementHeader) -> bool {
-        self.top_level_tag.is_some_and(|previous| {
-            let is_plausible = header.tag > previous
-                && (!self.encoding.explicit || header.vr.is_some_and(vr::is_standard));
-            (header.tag == 0 && header.length == 0)
-                || (previous >= tags::FLOAT_PIXEL_DATA && !is_plausible)
-        })
-    }
-
-    fn begin_top_level_element(&mut self, header: ElementHeader) {
-        self.top_level_tag = Some(header.tag);
-        if header.tag == tags::PIXEL_DATA {
-            self.is_encapsulated = Some(header.has_undefined_length());
-        }
-        match header.tag {
-            tags::PIXEL_DATA if header.has_undefined_length() => {
-                self.pixel_data = PixelData::Encapsulated { items: 0 };
-            }
-            tags::PIXEL_DATA | tags::FLOAT_PIXEL_DATA | tags::DOUBLE_FLOAT_PIXEL_DATA => {
-                self.pixel_data = PixelData::Native {
-                    bytes: header.length.into(),
-                };
-            }
-            PIXEL_DATA_PROVIDER_URL => self.pixel_data = PixelData::Referenced,
-            tags::SAMPLES_PER_PIXEL..=tags::BITS_ALLOCATED
-                if header.length <= IMAGE_VALUE_BYTES_MAX =>
+            if let Some((element, value)) = self
+                .image_value
+                .take_if(|_| self.chunks.missing_bytes() == 0)
             {
-                self.image_value = Some(Vec::new());
+                self.image.set(element.tag, &value, element.encoding);
+            }
+        }
+    }
+
+    fn begin_top_level_element(&mut self, element: ElementLocation) {
+        if element.tag == tags::PIXEL_DATA {
+            self.is_encapsulated = Some(element.length.is_none());
+        }
+        match (element.tag, element.length) {
+            (tags::PIXEL_DATA, None) => self.pixel_data = PixelData::Encapsulated { items: 0 },
+            (tag, Some(length)) if tags::is_pixel_data(tag) => {
+                self.pixel_data = PixelData::Native {
+                    bytes: length.into(),
+                }
+            }
+            (PIXEL_DATA_PROVIDER_URL | ELSCINT_PIXEL_DATA, _) => {
+                self.pixel_data = PixelData::Referenced
+            }
+            (tags::SAMPLES_PER_PIXEL..=tags::BITS_ALLOCATED, Some(1..=IMAGE_VALUE_BYTES_MAX)) => {
+                self.image_value = Some((element, Vec::new()));
             }
             _ => {}
         }
     }
 
     fn check_structure(&self) -> Result<(), Incomplete> {
-        if self.missing_bytes > 0 {
-            return Err(Incomplete::Value {
-                tag: self.top_level_tag.unwrap_or(self.tag),
-                missing_bytes: self.missing_bytes,
-            });
+        let missing_bytes = self.chunks.missing_bytes();
+        match &self.malformed {
+            Some(error) => Err(Incomplete::Malformed(error.clone())),
+            None if self.chunks.can_end() => Ok(()),
+            None if missing_bytes > 0 => Err(Incomplete::Value {
+                tag: self.chunks.walker.top_level_tag(),
+                missing_bytes,
+            }),
+            None if self.chunks.walker.is_at_top_level() => Err(Incomplete::Header),
+            None => Err(Incomplete::Delimiter),
         }
-        if self.depth > 0 {
-            return Err(Incomplete::Delimiter);
-        }
-        let follows_pixel_data = self.top_level_tag >= Some(tags::FLOAT_PIXEL_DATA);
-        if !follows_pixel_data && self.header.iter().any(|byte| *byte != 0) {
-            return Err(Incomplete::Header);
-        }
-        Ok(())
     }
 }
 

@@ -24,19 +24,10 @@ pub enum Strictness {
     /// Accepts any VR, and uses the reserved bytes as evidence of the layout. Other layouts may be
     /// plausible too; see [`ElementHeader::candidates`].
     Lenient,
-    /// Rejects a VR that is not two upper-case letters. An unknown VR has a 16-bit length.
-    Strict,
+
     /// Accepts any VR. Only the binary and text VRs that occur in the File Meta Information have a
     /// 32-bit length.
     FileMeta,
-}
-
-/// The reason why [`ElementHeader::parse`] rejected a header.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct HeaderError {
-    /// The number of bytes of the header that were consumed.
-    pub offset: usize,
-    pub reason: &'static str,
 }
 
 /// The header of a data element, an item or a delimiter.
@@ -61,33 +52,12 @@ enum Layout {
 }
 
 impl ElementHeader {
-    /// Decodes the header at the start of `bytes`.
-    pub fn parse(
-        bytes: &[u8],
-        encoding: Encoding,
-        strictness: Strictness,
-    ) -> Result<Self, HeaderError> {
-        const VR_END: usize = 6;
+    /// Decodes the header at the start of `bytes`. Returns `None` if it is incomplete.
+    pub fn parse(bytes: &[u8], encoding: Encoding, strictness: Strictness) -> Option<Self> {
         let padded = zero_padded(bytes);
         let (layout, _) = Layout::select(padded, encoding, strictness);
-        let header = Self::decode(padded, encoding, layout);
-        let is_vr_invalid = header.vr.is_some_and(|vr| !vr::is_well_formed(vr));
-        if strictness == Strictness::Strict && is_vr_invalid && bytes.len() >= VR_END {
-            return Err(HeaderError {
-                offset: VR_END,
-                reason: "invalid VR",
-            });
-        }
-        if bytes.len() < header.header_bytes {
-            // The offset is that of the first incomplete field. Each field before the length (group
-            // number, element number, VR, reserved) has two bytes.
-            let offset = (bytes.len() / 2 * 2).min(layout.length_offset());
-            return Err(HeaderError {
-                offset,
-                reason: "unexpected end of data",
-            });
-        }
-        Ok(header)
+        Some(Self::decode(padded, encoding, layout))
+            .filter(|header| header.header_bytes <= bytes.len())
     }
 
     /// Returns the most likely interpretation of a header under [`Strictness::Lenient`], and the
@@ -166,13 +136,12 @@ impl Layout {
             return only(Self::Implicit);
         }
         match strictness {
-            Strictness::Strict if vr::has_long_length(vr) => only(Self::Long),
             Strictness::FileMeta
                 if matches!(&vr, b"OB" | b"UN" | b"OW" | b"UT" | b"UC" | b"UR") =>
             {
                 only(Self::Long)
             }
-            Strictness::Strict | Strictness::FileMeta => only(Self::Short),
+            Strictness::FileMeta => only(Self::Short),
             Strictness::Lenient if tag >> 16 == tags::ITEM >> 16 => only(Self::Implicit),
             Strictness::Lenient if vr::has_long_length(vr) && is_reserved_zero => only(Self::Long),
             Strictness::Lenient if vr::has_long_length(vr) => {
@@ -184,14 +153,6 @@ impl Layout {
                 (Self::Long, [Some(Self::Short), None])
             }
             Strictness::Lenient => (Self::Short, [Some(Self::Implicit), Some(Self::Long)]),
-        }
-    }
-
-    fn length_offset(self) -> usize {
-        match self {
-            Self::Implicit => 4,
-            Self::Short => 6,
-            Self::Long => 8,
         }
     }
 }
@@ -210,69 +171,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn truncated_header_reports_its_first_incomplete_field() {
-        let cases: [(&[u8], Encoding, &[usize]); 4] = [
-            (
-                b"\x10\0\x10\0\x02\0\0\0",
-                Encoding::IMPLICIT_LITTLE,
-                &[0, 0, 2, 2, 4, 4, 4, 4],
-            ),
-            (
-                b"\xfe\xff\0\xe0\x02\0\0\0",
-                Encoding::EXPLICIT_LITTLE,
-                &[0, 0, 2, 2, 4, 4, 4, 4],
-            ),
-            (
-                b"\x10\0\x10\0PN\x02\0",
-                Encoding::EXPLICIT_LITTLE,
-                &[0, 0, 2, 2, 4, 4, 6, 6],
-            ),
-            (
-                b"\x7f\xe0\0\x10OB\0\0\0\0\0\x02",
-                Encoding::EXPLICIT_BIG,
-                &[0, 0, 2, 2, 4, 4, 6, 6, 8, 8, 8, 8],
-            ),
-        ];
-        for (bytes, encoding, offsets) in cases {
-            assert_eq!(
-                ElementHeader::parse(bytes, encoding, Strictness::Strict)
-                    .map(|header| header.length),
-                Ok(2)
-            );
-            for (size, offset) in offsets.iter().enumerate() {
-                let expected = HeaderError {
-                    offset: *offset,
-                    reason: "unexpected end of data",
-                };
-                assert_eq!(
-                    ElementHeader::parse(&bytes[..size], encoding, Strictness::Strict),
-                    Err(expected)
-                );
-            }
-        }
-    }
-
-    #[test]
     fn strictness_selects_the_layout_of_an_irregular_header() {
-        let invalid = Err(HeaderError {
-            offset: 6,
-            reason: "invalid VR",
-        });
         let cases = [
-            (b"OB\0\0", [Ok(12), Ok(12), Ok(12)]),
-            (b"OB\x02\0", [Ok(8), Ok(12), Ok(12)]),
-            (b"SQ\0\0", [Ok(12), Ok(12), Ok(8)]),
-            (b"ZZ\0\0", [Ok(12), Ok(8), Ok(8)]),
-            (b"??\0\0", [Ok(8), invalid, Ok(8)]),
+            (b"OB\0\0", [Some(12), Some(12)]),
+            (b"OB\x02\0", [Some(8), Some(12)]),
+            (b"SQ\0\0", [Some(12), Some(8)]),
+            (b"ZZ\0\0", [Some(12), Some(8)]),
+            (b"??\0\0", [Some(8), Some(8)]),
         ];
         for (middle, expected) in cases {
             let bytes = [b"\x02\0\x01\0".as_slice(), middle, &[0; 4]].concat();
-            let sizes = [
-                Strictness::Lenient,
-                Strictness::Strict,
-                Strictness::FileMeta,
-            ]
-            .map(|strictness| {
+            let sizes = [Strictness::Lenient, Strictness::FileMeta].map(|strictness| {
                 ElementHeader::parse(&bytes, Encoding::EXPLICIT_LITTLE, strictness)
                     .map(|header| header.header_bytes)
             });

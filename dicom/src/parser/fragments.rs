@@ -163,8 +163,8 @@ impl FragmentScanner {
         let consumed_bytes = bytes.len().min(HEADER_BYTES_MIN - self.header.len());
         self.header.extend_from_slice(&bytes[..consumed_bytes]);
         // Parsing fails only while the header is incomplete.
-        if let Ok(header) =
-            ElementHeader::parse(&self.header, Encoding::IMPLICIT_LITTLE, Strictness::Strict)
+        if let Some(header) =
+            ElementHeader::parse(&self.header, Encoding::IMPLICIT_LITTLE, Strictness::Lenient)
         {
             self.header.clear();
             self.ended = header.tag != tags::ITEM;

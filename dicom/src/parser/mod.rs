@@ -1,16 +1,13 @@
 //! The data element parser.
 //!
-//! `element` is the only code that decodes an element header. Its `Strictness` option selects how
-//! irregular headers are treated. The other modules traverse the headers in the ways that their
-//! callers need:
+//! `element` decodes one header. Two modules traverse a data set:
 //!
-//! | Module | Input | On malformed input | Used for |
-//! |---|---|---|---|
-//! | `lenient` | A stream, in constant memory | Resumes at the next plausible element | Object keys, indexed attributes, DICOMDIR records |
-//! | `strict` | Bytes in memory | Stops and reports the offset | DIMSE messages, corrections, transcoding |
-//! | `events` | Chunks of a data set, in constant memory | Stops and reports the offset | DICOMweb metadata |
-//! | `fragments` | Chunks of encapsulated pixel data | Reports no frames | The frame index |
-//! | `completeness` | Chunks of a data set, in constant memory | Reports the data set as incomplete | Rejecting truncated instances |
+//! - `lenient` finds the UIDs and the indexed attributes at the start of any file. It detects the
+//!   encoding, and resumes after a malformed element, so that even a refusal can name the instance.
+//! - `walker` decides what is parseable. `completeness` (validation), `events` (metadata), `strict`
+//!   (data sets in memory), the editor and the transcoder are built on it.
+//!
+//! `fragments` finds the frames in encapsulated pixel data.
 //!
 //! # Invariants
 //!
@@ -24,3 +21,4 @@ pub mod fragments;
 pub(crate) mod lenient;
 pub(crate) mod stream;
 pub mod strict;
+pub mod walker;

@@ -12,16 +12,14 @@
 
 use bytes::Bytes;
 
-use super::element::{ElementHeader, Strictness};
+pub use super::walker::{DEPTH_MAX, MalformedDataSet};
+use super::walker::{ElementLocation, Token, Walker};
 use crate::{
     dataset::{DataSet, Element, Value},
-    encoding::{Encoding, UNDEFINED_LENGTH},
+    encoding::Encoding,
     tags,
-    vr::VrCode,
 };
 
-/// The deepest accepted nesting of sequences. Structured reports have about ten levels.
-pub const DEPTH_MAX: usize = 64;
 /// The maximum number of elements and items in a parsed data set, at all levels together. An
 /// enhanced multi-frame instance has about 60 for each frame.
 pub const ELEMENTS_MAX: u64 = 1 << 21;
@@ -29,36 +27,13 @@ pub const ELEMENTS_MAX: u64 = 1 << 21;
 /// doubled allocation both exist.
 const ELEMENT_MEMORY_BYTES: u64 = 3 * size_of::<Element>() as u64;
 
-/// The reason why a data set could not be parsed to its end.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("malformed data set at offset {offset}: {reason}")]
-pub struct MalformedDataSet {
-    /// The number of bytes that were consumed.
-    pub offset: u64,
-    /// A description of the defect.
-    pub reason: &'static str,
-}
-
-/// The header of the top-level pixel data element.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct PixelDataHeader {
-    /// The tag, which distinguishes integer from floating-point pixel data.
-    pub tag: u32,
-    /// The VR from the header, or from the dictionary if the encoding is implicit.
-    pub vr: VrCode,
-    /// The length of the value, or `None` if the pixel data is encapsulated.
-    pub length: Option<u32>,
-    /// The offset of the value from the start of the input.
-    pub value_offset: u64,
-}
-
 /// The result of [`parse_until_pixel_data`].
 #[derive(Debug)]
 pub struct PartialDataSet {
     /// The elements that were parsed.
     pub data_set: DataSet,
     /// The header of the pixel data, if parsing reached it.
-    pub pixels: Option<PixelDataHeader>,
+    pub pixels: Option<ElementLocation>,
     /// The defect that stopped parsing, if any.
     pub error: Option<MalformedDataSet>,
 }
@@ -68,19 +43,10 @@ pub struct PartialDataSet {
 pub fn parse_until_pixel_data(bytes: &Bytes, encoding: Encoding) -> PartialDataSet {
     let mut reader = StrictReader::new(bytes, encoding, Mode::Build);
     let mut data_set = DataSet::default();
-    let result = reader.read_elements(&mut data_set, Some(bytes.len()), 0);
-    let header = (result.is_ok() && reader.offset < bytes.len())
-        .then(|| reader.read_header().ok())
-        .flatten();
-    let pixels = header.map(|header| PixelDataHeader {
-        tag: header.tag,
-        vr: effective_vr(header),
-        length: (!header.has_undefined_length()).then_some(header.length),
-        value_offset: reader.offset as u64,
-    });
+    let result = reader.read_elements(&mut data_set, true);
     PartialDataSet {
         data_set,
-        pixels,
+        pixels: result.clone().unwrap_or_default(),
         error: result.err(),
     }
 }
@@ -108,11 +74,15 @@ impl DataSetSize {
 pub fn measure(bytes: &Bytes, encoding: Encoding) -> DataSetSize {
     let mut reader = StrictReader::new(bytes, encoding, Mode::Traverse);
     // The elements before a defect are parsed too, so they count.
-    let result = reader.read_elements(&mut DataSet::default(), Some(bytes.len()), 0);
+    let result = reader.read_elements(&mut DataSet::default(), true);
     DataSetSize {
-        has_pixel_data: result.is_ok() && reader.offset < bytes.len(),
+        has_pixel_data: matches!(result, Ok(Some(_))),
         element_count: reader.element_count,
-        bytes: reader.offset as u64,
+        bytes: match result {
+            Ok(Some(pixels)) => pixels.header_offset,
+            Ok(None) => bytes.len() as u64,
+            Err(error) => error.offset,
+        },
     }
 }
 
@@ -139,20 +109,10 @@ pub fn parse(bytes: &Bytes, encoding: Encoding) -> Result<DataSet, MalformedData
 /// # Errors
 /// Returns an error if the data set is malformed.
 pub fn validate(bytes: &Bytes, encoding: Encoding) -> Result<(), MalformedDataSet> {
-    // At depth 1 the data set is read like an item, so the reader does not stop at the pixel data.
     let mut reader = StrictReader::new(bytes, encoding, Mode::Traverse);
-    reader.read_elements(&mut DataSet::default(), Some(bytes.len()), 1)
-}
-
-/// Returns the VR from the header, or from the dictionary if the header has none.
-fn effective_vr(header: ElementHeader) -> VrCode {
-    header.vr.unwrap_or_else(|| {
-        if tags::is_delimiter(header.tag) {
-            *b"UN"
-        } else {
-            tags::vr_of(header.tag)
-        }
-    })
+    reader
+        .read_elements(&mut DataSet::default(), false)
+        .map(drop)
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -165,8 +125,7 @@ enum Mode {
 
 struct StrictReader<'a> {
     bytes: &'a Bytes,
-    offset: usize,
-    encoding: Encoding,
+    walker: Walker,
     mode: Mode,
     /// The number of elements and items that have been read.
     element_count: u64,
@@ -176,8 +135,7 @@ impl<'a> StrictReader<'a> {
     fn new(bytes: &'a Bytes, encoding: Encoding, mode: Mode) -> Self {
         Self {
             bytes,
-            offset: 0,
-            encoding,
+            walker: Walker::new(encoding, 0),
             mode,
             element_count: 0,
         }
@@ -202,146 +160,91 @@ impl<'a> StrictReader<'a> {
 
     fn error(&self, reason: &'static str) -> MalformedDataSet {
         MalformedDataSet {
-            offset: self.offset as u64,
+            offset: self.walker.offset(),
             reason,
         }
     }
 
-    fn read_header(&mut self) -> Result<ElementHeader, MalformedDataSet> {
-        let rest = self.bytes.get(self.offset..).unwrap_or_default();
-        let header =
-            ElementHeader::parse(rest, self.encoding, Strictness::Strict).map_err(|error| {
-                MalformedDataSet {
-                    offset: (self.offset + error.offset) as u64,
-                    reason: error.reason,
-                }
-            })?;
-        self.offset += header.header_bytes;
-        Ok(header)
+    /// Returns the next token, or `None` at the end of the data set.
+    fn next(&mut self) -> Result<Option<Token>, MalformedDataSet> {
+        let rest = self.slice(self.walker.offset(), self.bytes.len() as u64)?;
+        match self.walker.next(&rest)? {
+            Some((token, _)) => Ok(Some(token)),
+            None if self.walker.can_end_with(&rest) => Ok(None),
+            None => Err(self.error("unexpected end of data")),
+        }
     }
 
-    /// Reads elements up to `end`, or up to an item delimiter if there is no `end`. At depth 0, it
-    /// stops before the pixel data.
+    /// Reads the rest of the data set or of the current item. Returns the header of the pixel data if
+    /// it stops there.
     fn read_elements(
         &mut self,
         data_set: &mut DataSet,
-        end: Option<usize>,
-        depth: usize,
-    ) -> Result<(), MalformedDataSet> {
-        while end.is_none_or(|end| self.offset < end) {
-            let header_offset = self.offset;
-            let header = self.read_header()?;
-            let tag = header.tag;
-            if tag == tags::ITEM_DELIMITER && end.is_none() {
-                return Ok(());
-            }
-            if depth == 0 && tags::is_pixel_data(tag) {
-                self.offset = header_offset;
-                return Ok(());
-            }
-            let vr = effective_vr(header);
-            let value_offset = self.offset as u64;
-            let is_encapsulated =
-                tags::is_pixel_data(tag) && header.has_undefined_length() && &vr != b"SQ";
-            let value = if is_encapsulated {
-                self.read_fragments()?
-            } else {
-                self.read_value(vr, header.length, depth)?
+        stops_at_pixel_data: bool,
+    ) -> Result<Option<ElementLocation>, MalformedDataSet> {
+        while let Some(token) = self.next()? {
+            let header = match token {
+                Token::Element(header)
+                    if stops_at_pixel_data && tags::is_pixel_data(header.tag) =>
+                {
+                    return Ok(Some(header));
+                }
+                Token::Element(header) => header,
+                Token::End(_) | Token::Trailer => break,
+                Token::Item(_)
+                | Token::Fragment(_)
+                | Token::RedundantDelimiter
+                | Token::Padding => continue,
             };
-            let vr = if matches!(value, Value::Items(_)) {
-                *b"SQ"
-            } else {
-                vr
-            };
+            let value = self.read_value(header)?;
             let element = Element {
-                tag,
-                vr,
+                tag: header.tag,
+                vr: if matches!(value, Value::Items(_)) {
+                    *b"SQ"
+                } else {
+                    header.vr
+                },
                 value,
-                value_offset,
+                value_offset: header.value_offset,
             };
             self.add(&mut data_set.elements, element)?;
         }
-        Ok(())
+        Ok(None)
     }
 
-    fn read_value(
-        &mut self,
-        vr: VrCode,
-        length: u32,
-        depth: usize,
-    ) -> Result<Value, MalformedDataSet> {
-        if length == UNDEFINED_LENGTH || &vr == b"SQ" {
-            let end = if length == UNDEFINED_LENGTH {
-                None
-            } else {
-                Some(self.end_of(length)?)
-            };
-            let outer_encoding = self.encoding;
-            // A value with the VR `UN` is encoded in Implicit VR Little Endian (`SPEC: PS3.5
-            // §6.2.2`).
-            if &vr == b"UN" && length == UNDEFINED_LENGTH {
-                self.encoding = Encoding::IMPLICIT_LITTLE;
-            }
-            let items = self.read_items(end, depth + 1);
-            self.encoding = outer_encoding;
-            return items.map(Value::Items);
+    fn read_value(&mut self, header: ElementLocation) -> Result<Value, MalformedDataSet> {
+        let bytes = self.slice(header.value_offset, self.walker.offset())?;
+        if header.length.is_some() && &header.vr != b"SQ" {
+            return Ok(Value::Bytes(bytes));
         }
-        let end = self.end_of(length)?;
-        let value = self.bytes.slice(self.offset..end);
-        self.offset = end;
-        Ok(Value::Bytes(value))
-    }
-
-    fn read_fragments(&mut self) -> Result<Value, MalformedDataSet> {
-        let start = self.offset;
-        loop {
-            let header = self.read_header()?;
-            match header.tag {
-                tags::ITEM => self.offset = self.end_of(header.length)?,
-                tags::SEQUENCE_DELIMITER => {
-                    return Ok(Value::Fragments(self.bytes.slice(start..self.offset)));
-                }
-                _ => return Err(self.error("expected a fragment item")),
-            }
-        }
-    }
-
-    fn read_items(
-        &mut self,
-        end: Option<usize>,
-        depth: usize,
-    ) -> Result<Vec<DataSet>, MalformedDataSet> {
-        if depth > DEPTH_MAX {
-            return Err(self.error("sequence nesting too deep"));
-        }
+        self.walker.enter(header)?;
         let mut items = Vec::new();
-        while end.is_none_or(|end| self.offset < end) {
-            let header = self.read_header()?;
-            match header.tag {
-                tags::SEQUENCE_DELIMITER if end.is_none() => break,
-                tags::ITEM => {
-                    let mut item = DataSet::default();
-                    let end = if header.has_undefined_length() {
-                        None
-                    } else {
-                        Some(self.end_of(header.length)?)
-                    };
-                    self.read_elements(&mut item, end, depth)?;
-                    self.add(&mut items, item)?;
-                }
-                _ => return Err(self.error("expected a sequence item")),
+        while let Some(token) = self.next()?.filter(|token| !matches!(token, Token::End(_))) {
+            if let Token::Item(start) = token {
+                let mut item = DataSet::default();
+                self.walker.enter(start)?;
+                self.read_elements(&mut item, false)?;
+                self.add(&mut items, item)?;
             }
         }
-        Ok(items)
+        if header.is_encapsulated() {
+            return self
+                .slice(header.value_offset, self.walker.offset())
+                .map(Value::Fragments);
+        }
+        Ok(Value::Items(items))
     }
 
-    /// Returns the offset at which a value of `length` bytes ends, if the input contains all of it.
-    fn end_of(&self, length: u32) -> Result<usize, MalformedDataSet> {
-        let end = usize::try_from(length)
-            .ok()
-            .and_then(|length| self.offset.checked_add(length));
-        end.filter(|end| *end <= self.bytes.len())
-            .ok_or_else(|| self.error("value length exceeds data"))
+    fn slice(&self, start: u64, end: u64) -> Result<Bytes, MalformedDataSet> {
+        match (usize::try_from(start), usize::try_from(end)) {
+            (Ok(start), Ok(end)) if start <= end && end <= self.bytes.len() => {
+                Ok(self.bytes.slice(start..end))
+            }
+            _ => Err(MalformedDataSet {
+                offset: start.min(end),
+                reason: "value length exceeds data",
+            }),
+        }
     }
 }
 
@@ -389,7 +292,7 @@ mod tests {
     #[test]
     fn excessive_nesting_is_rejected() {
         let deep = [
-            0x08, 0, 0x99, 0x11, 0xff, 0xff, 0xff, 0xff, 0xfe, 0xff, 0, 0xe0, 0xff, 0xff, 0xff,
+            0xfa, 0xff, 0xfa, 0xff, 0xff, 0xff, 0xff, 0xff, 0xfe, 0xff, 0, 0xe0, 0xff, 0xff, 0xff,
             0xff,
         ]
         .repeat(100_000);

@@ -12,7 +12,7 @@ use std::io;
 use axum::{body::Body, extract::Request};
 use bytes::Bytes;
 use futures::{TryStreamExt, stream};
-use pacsvault_gateway_upload::CHUNK_OVERHEAD_BYTES;
+use pacsvault_imaging::upload::CHUNK_OVERHEAD_BYTES;
 use pacsvault_net::budget::Reservation;
 
 /// The maximum size of a signed chunk. Clients send chunks of 64 KiB to 1 MiB.

@@ -20,7 +20,7 @@ use futures::{
 };
 use pacsvault_client::read::ContentStream;
 use pacsvault_coordinator::PutHeader;
-use pacsvault_gateway_upload as upload;
+use pacsvault_imaging::upload;
 use pacsvault_model::{
     catalog::CommittedVersion,
     ids::{ObjectKey, VersionNumber, WallMillis},
@@ -218,6 +218,10 @@ impl StoredObject {
 
 /// Stores `content` under `key`. Computes the ETag and the checksum while streaming, unless
 /// `metadata` already has them.
+#[expect(
+    clippy::disallowed_methods,
+    reason = "a bucket object is not a DICOM instance"
+)]
 pub async fn store(
     context: &RequestContext,
     key: ObjectKey,
@@ -336,6 +340,10 @@ pub async fn store(
 }
 
 /// Returns a stream of the verified bytes of a version in `range`.
+#[expect(
+    clippy::disallowed_methods,
+    reason = "a bucket object is not a DICOM instance"
+)]
 pub fn read(
     context: &RequestContext,
     version: CommittedVersion,

@@ -107,8 +107,7 @@ impl VersionClassifier {
     }
 }
 
-/// Applies the lifecycle rules of all buckets repeatedly. The pause before each scan is random,
-/// between half of `max_interval` and `max_interval`. Never returns.
+/// Applies the lifecycle rules of all buckets after each random pause of up to `s3.lifecycle_interval`.
 pub async fn run(client: Client, mut config: watch::Receiver<Arc<ClusterConfig>>) {
     loop {
         let max_interval = config.borrow().s3.lifecycle_interval;

@@ -21,7 +21,7 @@ use axum::{
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use hyper::body::{Frame, SizeHint};
-use pacsvault_gateway_upload::CHUNK_OVERHEAD_BYTES;
+use pacsvault_imaging::upload::CHUNK_OVERHEAD_BYTES;
 use pacsvault_net::budget::{self, Exhausted, Reservation};
 use pacsvault_ports::peer::RequestError;
 use s3s::{S3Error, S3Result};

@@ -206,10 +206,14 @@ impl Content {
 }
 
 impl File {
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "the caller has checked that the view leaves these bytes unchanged"
+    )]
     async fn open(self, (offset, length): (u64, u64)) -> Result<Chunks, RequestError> {
         if let Some(data_offset) = self.deflated_offset {
             let deflated = retrieval::open(&self.client, &self.version, data_offset, None).await?;
-            let inflated = inflate(deflated.boxed());
+            let inflated = inflate(deflated.into_original().boxed());
             return Ok(take_exactly(
                 inflated,
                 offset.saturating_sub(data_offset),
@@ -227,7 +231,7 @@ impl File {
             ));
         }
         let content = retrieval::open(&self.client, &self.version, offset, Some(length)).await?;
-        Ok(content.boxed())
+        Ok(content.into_original().boxed())
     }
 }
 

@@ -13,7 +13,8 @@ use futures::{
     Stream, StreamExt, TryStreamExt, future,
     stream::{self, BoxStream},
 };
-use pacsvault_model::{catalog::CommittedVersion, ids::WallMillis, study_view::StudyView};
+use pacsvault_imaging::open::outgoing::OutgoingView;
+use pacsvault_model::{catalog::CommittedVersion, ids::WallMillis};
 
 use super::{response::HttpError, retrieve, state::WebState, zip};
 use crate::{
@@ -42,7 +43,7 @@ pub async fn handler(
 pub fn files(
     state: WebState,
     instances: Vec<CommittedVersion>,
-    view: StudyView,
+    view: OutgoingView,
 ) -> BoxStream<'static, io::Result<zip::File>> {
     let omissions = Omissions::default();
     let latest_time = instances.iter().map(|version| version.time).max();

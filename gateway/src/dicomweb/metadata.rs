@@ -26,10 +26,10 @@ use pacsvault_dicom::{
     },
     tags,
 };
+use pacsvault_imaging::open::outgoing::OutgoingView;
 use pacsvault_model::{
     catalog::{CommittedVersion, command::Attribute},
     documents::ISSUER_IS_ASSIGNED,
-    study_view::StudyView,
 };
 use pacsvault_net::budget::{self, Reservation};
 use pacsvault_ports::peer::{Class, ErrorCode, RequestError};
@@ -60,7 +60,7 @@ const MEMORY_PER_PARSED_BYTE: u64 = 48;
 pub fn array(
     state: WebState,
     instances: Vec<CommittedVersion>,
-    view: StudyView,
+    view: OutgoingView,
     base: String,
     omissions: Omissions,
 ) -> BoxStream<'static, Result<Bytes, RequestError>> {
@@ -190,7 +190,7 @@ struct JsonArray {
     state: WebState,
     /// The remaining instances, or `None` after the closing bracket.
     entries: Option<BoxStream<'static, Result<IndexedInstance, RequestError>>>,
-    view: StudyView,
+    view: OutgoingView,
     base: String,
     omissions: Omissions,
     is_empty: bool,

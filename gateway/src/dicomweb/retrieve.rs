@@ -10,16 +10,15 @@ use axum::{
 };
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, future, stream};
-use pacsvault_client::{outgoing::edit_file, read::ContentStream};
 use pacsvault_coordinator::isolation::check_available;
-use pacsvault_dicom::{Patient, edit::Edit, part10::FileMeta, tags, transfer_syntax};
+use pacsvault_dicom::{Patient, part10::FileMeta, tags, transfer_syntax};
+use pacsvault_imaging::open::outgoing::{OutgoingView, StoredFile};
 use pacsvault_model::{
     catalog::CommittedVersion,
     ids::{ObjectKey, StudyItem, Uid},
-    study_view::StudyView,
     wire::{encode_framed, v1},
 };
-use pacsvault_net::budget::{Exhausted, Reservation};
+use pacsvault_net::budget::Exhausted;
 use pacsvault_ports::peer::{Class, ErrorCode, RequestError};
 
 use super::{
@@ -121,7 +120,7 @@ pub async fn resolve_instances(
     state: &WebState,
     path: &HashMap<String, String>,
     intent: Intent,
-) -> Result<(Vec<CommittedVersion>, StudyView), HttpError> {
+) -> Result<(Vec<CommittedVersion>, OutgoingView), HttpError> {
     let client = &state.gateway.client;
     let study = path_uid(path, "study")?.ok_or_else(|| {
         HttpError::new(StatusCode::BAD_REQUEST, "the URL has no Study Instance UID")
@@ -140,7 +139,9 @@ pub async fn resolve_instances(
         study: &study,
         series: series.as_ref(),
     };
-    let (instances, view) = listing::visible_instances(client, selection, intent).await?;
+    let listing::Study {
+        instances, view, ..
+    } = listing::open_study(client, selection, intent).await?;
     if instances.is_empty() {
         return Err(no_instances());
     }
@@ -192,7 +193,7 @@ fn warn_on_patient_mismatch(mut response: Response, is_mismatched: bool) -> Resp
     response
 }
 
-fn has_patient_mismatch(instances: &[CommittedVersion], view: &StudyView) -> bool {
+fn has_patient_mismatch(instances: &[CommittedVersion], view: &OutgoingView) -> bool {
     let mut patients = instances
         .iter()
         .filter_map(|version| Patient::from_attributes(&view.attributes(version.attributes())));
@@ -236,23 +237,18 @@ fn select_media<'a>(
         .or_else(|| candidates().find(|media| decryptable().any(|version| suits(media, version))))
 }
 
-/// Opens an instance as a response part, with `edit` applied. It is transcoded if
+/// Opens an instance as a response part, with `view` applied. It is transcoded if
 /// `target_syntax` differs from the stored transfer syntax.
 async fn instance_part(
     version: &CommittedVersion,
-    reader: ContentStream,
+    reader: StoredFile,
     base: String,
     target_syntax: Option<String>,
-    edit: Option<Edit>,
+    view: &OutgoingView,
 ) -> Result<Part, HttpError> {
     let stored_syntax = attribute_value(version.attributes(), tags::TRANSFER_SYNTAX_UID).to_owned();
     let location = instance_url(&base, version);
-    let file = edit_file(
-        reader.map_err(io::Error::other).boxed(),
-        edit,
-        Reservation::empty(),
-    )
-    .await;
+    let file = view.apply(reader).await;
     let file = file.map_err(|error| match error.downcast::<Exhausted>() {
         Ok(exhausted) => exhausted.into(),
         Err(error) => match error.downcast::<RequestError>() {
@@ -308,7 +304,7 @@ pub fn readable_parts(
     instances: Vec<CommittedVersion>,
     base: String,
     syntax: SyntaxChoice,
-    view: StudyView,
+    view: OutgoingView,
     omissions: Omissions,
 ) -> stream::BoxStream<'static, Result<(CommittedVersion, Part), HttpError>> {
     let is_transcoded = |version: &CommittedVersion| syntax.target(version).is_some();
@@ -324,10 +320,10 @@ pub fn readable_parts(
     let open = move |(version, reader): retrieval::Opened| {
         let base = base.clone();
         let target_syntax = syntax.target(&version);
-        let edit = view.edit(&version);
+        let view = view.clone();
         async move {
             let part = match reader {
-                Ok(reader) => instance_part(&version, reader, base, target_syntax, edit).await,
+                Ok(reader) => instance_part(&version, reader, base, target_syntax, &view).await,
                 Err(error) => Err(error.into()),
             };
             (version, part)
@@ -445,7 +441,7 @@ pub async fn instances_handler(
             return file.single_part_response(&headers, DICOM_MEDIA_TYPE).await;
         }
         let reader = retrieval::open(&state.gateway.client, version, 0, None).await?;
-        let part = instance_part(version, reader, base, target_syntax, edit).await?;
+        let part = instance_part(version, reader, base, target_syntax, &view).await?;
         return Ok((
             [(header::CONTENT_TYPE, part.content_type)],
             Body::from_stream(part.content),
@@ -508,7 +504,7 @@ pub async fn metadata_handler(
     let (mut instances, view) = resolve_instances(&state, &path, Intent::Inspect).await?;
     let mut hasher = blake3::Hasher::new();
     hasher.update(&METADATA_VERSION.to_be_bytes());
-    hasher.update(&encode_framed(&v1::StudyView::from(&view)));
+    hasher.update(&encode_framed(&v1::StudyView::from(&*view)));
     for version in &instances {
         hasher.update(&version.commit.content_id.0);
     }

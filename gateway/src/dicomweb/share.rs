@@ -27,10 +27,10 @@ use axum::{
 };
 use futures::{StreamExt, TryStreamExt, future::OptionFuture, stream};
 use pacsvault_dicom::json as dicom_json;
+use pacsvault_imaging::open::outgoing::OutgoingView;
 use pacsvault_model::{
     catalog::{CommittedVersion, shares::SECRET_PREFIX},
     ids::{Date, ObjectScope, Uid, WallMillis},
-    study_view::StudyView,
     wire::v1,
 };
 use pacsvault_net::limiter::AdmissionHandle;
@@ -219,7 +219,7 @@ async fn link_status() -> StatusCode {
 async fn shared_instances(
     state: &WebState,
     study: &Uid,
-) -> Result<(Vec<CommittedVersion>, StudyView), HttpError> {
+) -> Result<(Vec<CommittedVersion>, OutgoingView), HttpError> {
     let gateway = &state.gateway;
     let tenant = state.gateway.tenant().clone();
     let selection = Selection {
@@ -227,8 +227,9 @@ async fn shared_instances(
         study,
         series: None,
     };
-    let (instances, view) =
-        listing::visible_instances(&gateway.client, selection, Intent::Inspect).await?;
+    let listing::Study {
+        instances, view, ..
+    } = listing::open_study(&gateway.client, selection, Intent::Inspect).await?;
     if instances.is_empty() {
         return Err(invalid_link());
     }

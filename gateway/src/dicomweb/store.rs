@@ -22,7 +22,7 @@ use super::{
 };
 use crate::{
     gateway::attribute_value,
-    ingest::{IngestError, IngestOptions, StoredInstance, ingest},
+    ingest::{AcceptError, Accepted, IngestOptions, ingest},
 };
 
 /// The memory for the result of one part, as JSON values and then as text, without its URL.
@@ -79,21 +79,21 @@ impl StoreResults {
     /// Records the result for one part. Returns an error if the entire request must fail.
     fn record(
         &mut self,
-        result: Result<StoredInstance, IngestError>,
+        result: Result<Accepted, AcceptError>,
         base: &str,
     ) -> Result<(), HttpError> {
         if result
             .as_ref()
-            .is_err_and(|error| !matches!(error, IngestError::Interrupted(_)))
+            .is_err_and(|error| !matches!(error, AcceptError::Interrupted(_)))
         {
             metrics::counter!("pacsvault_gateway_rejected_instances_total", "peer" => "other")
                 .increment(1);
         }
-        if let Err(IngestError::Cluster(_, cause)) = &result {
+        if let Err(AcceptError::Cluster(_, cause)) = &result {
             self.cluster_error = Some(cause.code);
         }
         match result {
-            Ok(StoredInstance { header, .. }) => {
+            Ok(Accepted { header, .. }) => {
                 let url = format!(
                     "{base}/studies/{}/series/{}/instances/{}",
                     header.study, header.series, header.instance
@@ -104,19 +104,19 @@ impl StoreResults {
             }
             // The client disconnected or the body is malformed, so the remaining parts cannot be
             // delimited.
-            Err(IngestError::Interrupted(error)) => {
+            Err(AcceptError::Interrupted(error)) => {
                 return Err(HttpError::new(
                     StatusCode::BAD_REQUEST,
                     format!("cannot read the request body: {error}"),
                 ));
             }
-            Err(IngestError::Cluster(_, cause)) if cause.is_denial() && self.stored.is_empty() => {
+            Err(AcceptError::Cluster(_, cause)) if cause.is_denial() && self.stored.is_empty() => {
                 return Err(cause.into());
             }
             Err(error) => {
                 tracing::warn!(error = %error, "cannot store an instance received by STOW-RS");
                 let reason = match &error {
-                    IngestError::Cluster(_, cause)
+                    AcceptError::Cluster(_, cause)
                         if matches!(
                             cause.class,
                             Class::Retry | Class::Unknown | Class::Exhausted
@@ -124,26 +124,26 @@ impl StoreResults {
                     {
                         failure_reason::OUT_OF_RESOURCES
                     }
-                    IngestError::Cluster(_, cause) if cause.is_temporary_rejection() => {
+                    AcceptError::Cluster(_, cause) if cause.is_temporary_rejection() => {
                         failure_reason::OUT_OF_RESOURCES
                     }
-                    IngestError::Cluster(_, cause)
+                    AcceptError::Cluster(_, cause)
                         if cause.code == ErrorCode::ReplacementDenied =>
                     {
                         failure_reason::DUPLICATE_SOP_INSTANCE
                     }
-                    IngestError::Cluster(_, cause) if cause.code == ErrorCode::InstanceRejected => {
+                    AcceptError::Cluster(_, cause) if cause.code == ErrorCode::InstanceRejected => {
                         failure_reason::PROCESSING_FAILURE
                     }
-                    IngestError::Cluster(_, cause) if cause.is_denial() => {
+                    AcceptError::Cluster(_, cause) if cause.is_denial() => {
                         failure_reason::NOT_AUTHORIZED
                     }
-                    IngestError::Memory(_) => failure_reason::OUT_OF_RESOURCES,
-                    IngestError::StudyMismatch(_) => failure_reason::DATA_SET_MISMATCH,
-                    IngestError::Invalid(_, Defect::UnsupportedClass) => {
+                    AcceptError::Memory(_) => failure_reason::OUT_OF_RESOURCES,
+                    AcceptError::StudyMismatch(_) => failure_reason::DATA_SET_MISMATCH,
+                    AcceptError::Invalid(_, Defect::UnsupportedClass) => {
                         failure_reason::SOP_CLASS_NOT_SUPPORTED
                     }
-                    IngestError::Invalid(_, Defect::UnsupportedSyntax) => {
+                    AcceptError::Invalid(_, Defect::UnsupportedSyntax) => {
                         failure_reason::TRANSFER_SYNTAX_NOT_SUPPORTED
                     }
                     _ => failure_reason::CANNOT_UNDERSTAND,
@@ -153,7 +153,7 @@ impl StoreResults {
                 // again.
                 let mut item = error.header().map(sop_reference).unwrap_or_default();
                 item.extend([element(tags::FAILURE_REASON, "US", reason.into())]);
-                let is_invalid = matches!(error, IngestError::Invalid(..));
+                let is_invalid = matches!(error, AcceptError::Invalid(..));
                 let list = if reason == failure_reason::CANNOT_UNDERSTAND && !is_invalid {
                     &mut self.other_failures
                 } else {

@@ -20,11 +20,7 @@ use std::{
 
 use bytes::Bytes;
 use futures::{FutureExt, StreamExt, TryStreamExt, future::try_join, stream, stream::BoxStream};
-use pacsvault_client::{
-    gateway::Task,
-    outgoing::{FileStream, edit_file},
-    read::ContentStream,
-};
+use pacsvault_client::{gateway::Task, outgoing::FileStream};
 use pacsvault_coordinator::isolation::check_available;
 use pacsvault_dicom::{
     Patient,
@@ -39,12 +35,12 @@ use pacsvault_dimse::{
     command::{Command, SUBOPERATION_COUNT_TAGS, field, status},
     connect::{self, Destination},
 };
+use pacsvault_imaging::open::outgoing::{OutgoingView, StoredFile};
 use pacsvault_model::config::Peer;
 use pacsvault_model::{
     catalog::{CommittedVersion, command::Attribute},
     ids::Uid,
     limits::VIEW_LEASE_MILLIS,
-    study_view::StudyView,
     wire::v1,
 };
 use pacsvault_net::budget::{self, Reservation};
@@ -97,7 +93,7 @@ const FAILED_CONNECTIONS_MAX: usize = 3;
 
 /// A study, or one of its series.
 type Scope = (Uid, Option<Uid>);
-type Views = BTreeMap<Uid, Result<StudyView, RequestError>>;
+type Views = BTreeMap<Uid, Result<OutgoingView, RequestError>>;
 
 /// The instances that a request selects.
 struct Matches {
@@ -109,7 +105,7 @@ struct Matches {
 /// The view that accompanied a listing.
 struct ListedView {
     study: Uid,
-    view: StudyView,
+    view: OutgoingView,
     requested_at: Instant,
 }
 
@@ -325,7 +321,9 @@ impl RetrieveService {
                 study: &study,
                 series: series.as_ref(),
             };
-            listing::visible_instances(&self.gateway.client, selection, intent).await
+            listing::open_study(&self.gateway.client, selection, intent)
+                .await
+                .map(|study| (study.instances, study.view))
         };
         let search = self.search(level, filters.to_vec());
         if let Some(scope) = only_scope(level, filters) {
@@ -595,10 +593,12 @@ impl RetrieveService {
             study,
             series: None,
         };
-        let (versions, _) =
-            listing::visible_instances(&self.gateway.client, selection, Intent::Inspect)
-                .await
-                .map_err(|error| error.to_string())?;
+        let listing::Study {
+            instances: versions,
+            ..
+        } = listing::open_study(&self.gateway.client, selection, Intent::Inspect)
+            .await
+            .map_err(|error| error.to_string())?;
         let total = u32::try_from(versions.len()).unwrap_or(u32::MAX);
         if total == 0 {
             return Err("the study does not exist, or all its instances are rejected".to_owned());
@@ -885,7 +885,7 @@ fn queued_patients_by_study(
 }
 
 /// Returns whether an instance can belong to one of `patients`. An empty list matches every instance.
-fn belongs_to(patients: &[Patient], version: &CommittedVersion, view: &StudyView) -> bool {
+fn belongs_to(patients: &[Patient], version: &CommittedVersion, view: &OutgoingView) -> bool {
     patients.is_empty()
         || Patient::from_attributes(&view.attributes(version.attributes())).is_none_or(|patient| {
             patients
@@ -898,7 +898,7 @@ fn belongs_to(patients: &[Patient], version: &CommittedVersion, view: &StudyView
 /// request must be transcoded.
 async fn prepare_file(
     version: &CommittedVersion,
-    content: Result<ContentStream, RequestError>,
+    content: Result<StoredFile, RequestError>,
     views: &Views,
     transcodes: bool,
 ) -> io::Result<FileStream> {
@@ -912,12 +912,7 @@ async fn prepare_file(
         Some(Err(error)) => return Err(io::Error::other(error.clone())),
         None => return Err(io::Error::other("the object is not a DICOM instance")),
     };
-    if view.hides(version) {
-        return Err(io::Error::other("the instance has been rejected"));
-    }
-    let content = content.map_err(io::Error::other)?;
-    let stored = content.map_err(io::Error::other).boxed();
-    let file = edit_file(stored, view.edit(version), Reservation::empty()).await?;
+    let file = view.apply(content.map_err(io::Error::other)?).await?;
     let size_bytes = version.commit.size_bytes;
     let mut memory = Reservation::empty();
     let can_buffer = size_bytes <= BUFFERED_INSTANCE_BYTES_MAX

@@ -26,7 +26,7 @@ use pacsvault_dicom::{
     },
     tags,
     transfer_syntax::{EXPLICIT_LITTLE, IMPLICIT_LITTLE},
-    validation::{is_storage_class, is_storage_syntax},
+    validation::{is_storage_class, is_storage_syntax, select_syntax},
 };
 use pacsvault_dimse::{
     association::{Association, DimseRequest, NegotiatedContext, ReadTimeouts, Service},
@@ -557,14 +557,11 @@ fn select_transfer_syntax(
     let sends_uncompressed =
         peer_is_scp && uncompressed.is_some() && !VIDEO_CLASSES.contains(&proposed.class.as_str());
     if is_storage_class(&proposed.class, peer.accept_private) && !sends_uncompressed {
-        // Instances are stored as received, so accept the first supported syntax in the peer's
-        // order of preference.
-        return proposed
-            .syntaxes
-            .iter()
-            .find(|uid| is_storage_syntax(uid, peer.accept_private))
-            .cloned()
-            .ok_or(TRANSFER_SYNTAXES_NOT_SUPPORTED);
+        return select_syntax(&proposed.syntaxes, |uid| {
+            is_storage_syntax(uid, peer.accept_private)
+        })
+        .cloned()
+        .ok_or(TRANSFER_SYNTAXES_NOT_SUPPORTED);
     }
     // The gateway encodes its own data sets uncompressed, and it can transcode outgoing instances
     // to these syntaxes.

@@ -32,7 +32,7 @@ use tokio::sync::OnceCell;
 
 use crate::{
     gateway::Gateway,
-    ingest::{IngestError, IngestOptions, ingest},
+    ingest::{AcceptError, IngestOptions, ingest},
 };
 
 /// Handles the C-STORE requests of one association.
@@ -123,9 +123,9 @@ impl StoreService {
         let response = match result {
             Ok(_) => request.command.response(status::SUCCESS),
             // The transfer failed, so abort the association instead of responding.
-            Err(IngestError::Interrupted(error)) => return Err(error),
+            Err(AcceptError::Interrupted(error)) => return Err(error),
             Err(error) => {
-                if matches!(error, IngestError::RejectionNotAllowed(_)) {
+                if matches!(error, AcceptError::RejectionNotAllowed(_)) {
                     let subject = format!("ae/{}", request.association.peer_ae_title);
                     let address = Some(self.address);
                     auth_failures::report(Interface::Dimse, Reason::NotAllowed, address, &subject);
@@ -154,45 +154,45 @@ impl StoreService {
 
 /// Adds the reason for a failed C-STORE to its response. An Error Comment is limited to 64
 /// characters, so the log has the details.
-fn with_error_comment(response: Command, error: &IngestError) -> Command {
+fn with_error_comment(response: Command, error: &AcceptError) -> Command {
     let comment = match error {
-        IngestError::Cluster(_, error) => return response.with_error(error),
-        IngestError::Unreadable(ParseError::Missing { missing }) => format!("{missing} is missing"),
-        IngestError::Unreadable(ParseError::Uid { name, .. }) => format!("{name} is invalid"),
-        IngestError::Unreadable(ParseError::Damaged { .. }) => {
+        AcceptError::Cluster(_, error) => return response.with_error(error),
+        AcceptError::Unreadable(ParseError::Missing { missing }) => format!("{missing} is missing"),
+        AcceptError::Unreadable(ParseError::Uid { name, .. }) => format!("{name} is invalid"),
+        AcceptError::Unreadable(ParseError::Damaged { .. }) => {
             "the data set is truncated or corrupt".to_owned()
         }
-        IngestError::Unreadable(_) => "the data set is not a DICOM instance".to_owned(),
-        IngestError::Invalid(_, defect) => defect.to_string(),
-        IngestError::StudyMismatch(_) => "the instance belongs to a different study".to_owned(),
-        IngestError::RejectionNotAllowed(_) => {
+        AcceptError::Unreadable(_) => "the data set is not a DICOM instance".to_owned(),
+        AcceptError::Invalid(_, defect) => defect.to_string(),
+        AcceptError::StudyMismatch(_) => "the instance belongs to a different study".to_owned(),
+        AcceptError::RejectionNotAllowed(_) => {
             "this AE title is not allowed to send rejection notes".to_owned()
         }
-        IngestError::Interrupted(_) => "the transfer was interrupted".to_owned(),
-        IngestError::Memory(_) => "not enough memory for the header".to_owned(),
+        AcceptError::Interrupted(_) => "the transfer was interrupted".to_owned(),
+        AcceptError::Memory(_) => "not enough memory for the header".to_owned(),
     };
     response.with_comment(&comment)
 }
 
 /// Maps an error to the status of a C-STORE response.
-fn error_status(error: &IngestError) -> u16 {
+fn error_status(error: &AcceptError) -> u16 {
     match error {
-        IngestError::StudyMismatch(_) | IngestError::Invalid(_, Defect::CommandMismatch(_)) => {
+        AcceptError::StudyMismatch(_) | AcceptError::Invalid(_, Defect::CommandMismatch(_)) => {
             status::DATA_SET_MISMATCH
         }
-        IngestError::RejectionNotAllowed(_) => status::NOT_AUTHORIZED,
-        IngestError::Memory(_) => status::OUT_OF_RESOURCES,
-        IngestError::Unreadable(_) | IngestError::Invalid(..) | IngestError::Interrupted(_) => {
+        AcceptError::RejectionNotAllowed(_) => status::NOT_AUTHORIZED,
+        AcceptError::Memory(_) => status::OUT_OF_RESOURCES,
+        AcceptError::Unreadable(_) | AcceptError::Invalid(..) | AcceptError::Interrupted(_) => {
             status::CANNOT_UNDERSTAND
         }
-        IngestError::Cluster(_, cause) if cause.is_denial() => status::NOT_AUTHORIZED,
-        IngestError::Cluster(_, cause) if cause.code == ErrorCode::ReplacementDenied => {
+        AcceptError::Cluster(_, cause) if cause.is_denial() => status::NOT_AUTHORIZED,
+        AcceptError::Cluster(_, cause) if cause.code == ErrorCode::ReplacementDenied => {
             status::DUPLICATE_SOP_INSTANCE
         }
-        IngestError::Cluster(_, cause) if cause.is_temporary_rejection() => {
+        AcceptError::Cluster(_, cause) if cause.is_temporary_rejection() => {
             status::OUT_OF_RESOURCES
         }
-        IngestError::Cluster(_, cause) => match cause.class {
+        AcceptError::Cluster(_, cause) => match cause.class {
             // Sending the instance again is safe, and may succeed once space or nodes are
             // available.
             Class::Retry | Class::Unknown | Class::Exhausted => status::OUT_OF_RESOURCES,

@@ -52,6 +52,10 @@ struct Scan {
 }
 
 /// Builds the entry of `version`. `pieces` are any ranges of its content, in order.
+#[expect(
+    clippy::disallowed_methods,
+    reason = "the view is applied when an entry is served"
+)]
 pub async fn build_entry(
     client: &Client,
     version: &CommittedVersion,
@@ -64,8 +68,11 @@ pub async fn build_entry(
         metrics::counter!("pacsvault_gateway_header_reads_total").increment(1);
         let client = client.clone();
         let record = record.clone();
-        let content =
-            async move { retrieval::open(&client, &record, offset_bytes, Some(len_bytes)).await };
+        let content = async move {
+            retrieval::open(&client, &record, offset_bytes, Some(len_bytes))
+                .await
+                .map(|file| file.into_original())
+        };
         content.map_ok(StreamExt::boxed).boxed()
     });
     let scan = Scan {

@@ -259,7 +259,7 @@ impl Session {
                 _memory: spare_memory(listing::view_memory_bytes(&view))?,
                 requested_at,
                 index,
-                hidden: view.hidden,
+                hidden: view.hidden.clone(),
             })
         });
     }
@@ -312,6 +312,10 @@ impl Series {
         })
     }
 
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "only the pixel data of visible instances is served"
+    )]
     fn read_ahead(&mut self, client: &Client, mut positions: Vec<usize>) {
         positions.retain(|position| self.versions[*position].commit.size_bytes <= FILE_BYTES_MAX);
         self.files
@@ -357,6 +361,10 @@ fn position_of(versions: &[CommittedVersion], key: &ObjectKey) -> Option<usize> 
         .position(|version| version.commit.key.instance() == key.instance())
 }
 
+#[expect(
+    clippy::disallowed_methods,
+    reason = "only the pixel data of visible instances is served"
+)]
 async fn read_file(
     client: Client,
     version: CommittedVersion,
@@ -365,7 +373,10 @@ async fn read_file(
 ) -> Option<Bytes> {
     let mut chunks = match download {
         Some(download) => ContentStream::from(download),
-        None => retrieval::open(&client, &version, 0, None).await.ok()?,
+        None => retrieval::open(&client, &version, 0, None)
+            .await
+            .ok()?
+            .into_original(),
     };
     // A chunk can keep a larger buffer alive, so the content is copied.
     let mut file = Vec::with_capacity(usize::try_from(version.commit.size_bytes).ok()?);

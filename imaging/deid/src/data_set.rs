@@ -1,8 +1,7 @@
 //! Traverses a data set and writes the elements that the rules permit.
 //!
-//! The parsers of `pacsvault_dicom` tolerate defects so that every instance can be stored and
-//! viewed. This traversal does not, because a misread length could place identifying bytes in a
-//! retained value. Tags must ascend, and each container must end exactly where it says.
+//! A misread length could place identifying bytes in a retained value. This module therefore also
+//! requires that tags ascend, and that each container ends exactly where it says.
 //!
 //! Sequences and items are written with undefined lengths, so none of them is buffered.
 
@@ -12,7 +11,7 @@ use bytes::Bytes;
 use pacsvault_dicom::{
     Encoding, UNDEFINED_LENGTH,
     dataset::{DataSet, Element},
-    parser::{element::ElementHeader, strict::DEPTH_MAX},
+    parser::walker::{DEPTH_MAX, ElementLocation, Token},
     part10::FileMeta,
     tags,
     vr::{self, VrCode},
@@ -61,23 +60,10 @@ pub(crate) struct DataSetFilter {
 /// The top-level data set, a sequence or an item.
 #[derive(Clone, Copy)]
 struct Container {
-    is_sequence: bool,
     /// If this is false, the container is traversed only to find its end.
     is_retained: bool,
-    encoding: Encoding,
-    /// `None` if the container ends with a delimiter or with the file.
-    end_offset: Option<u64>,
-    last_tag: Option<u32>,
-}
 
-impl Container {
-    fn delimiter(self) -> u32 {
-        if self.is_sequence {
-            tags::SEQUENCE_DELIMITER
-        } else {
-            tags::ITEM_DELIMITER
-        }
-    }
+    last_tag: Option<u32>,
 }
 
 impl DataSetFilter {
@@ -96,10 +82,7 @@ impl DataSetFilter {
             encoding,
             compression,
             current: Container {
-                is_sequence: false,
                 is_retained: true,
-                encoding,
-                end_offset: None,
                 last_tag: None,
             },
             parents: Vec::new(),
@@ -145,84 +128,58 @@ impl DataSetFilter {
             self.has_ended = true;
             return Ok(());
         }
-        if self.current.end_offset == Some(self.input.offset()) {
-            return self.close();
-        }
-        let header = self.input.read_header(self.current.encoding).await?;
-        self.check_bounds(header)?;
-        if header.tag == self.current.delimiter() {
-            require(self.current.end_offset.is_none() && header.length == 0)?;
-            return self.close();
-        }
-        if self.current.is_sequence {
-            require(header.tag == tags::ITEM)?;
-        } else {
-            require(!tags::is_delimiter(header.tag))?;
-        }
-        if !self.current.is_retained {
-            self.discard(header).await
-        } else if self.current.is_sequence {
-            self.output.item(UNDEFINED_LENGTH);
-            self.open(header, true)
-        } else {
-            self.filter_element(header).await
+        let is_retained = self.current.is_retained;
+        let token = self.input.read_token().await.map_err(|error| match error {
+            Error::Excluded(_) if self.parents.len() >= 2 * DEPTH_MAX => Exclusion::TooLarge.into(),
+            error => error,
+        });
+        match token? {
+            Token::Element(header) if is_retained => self.filter_element(header).await,
+            Token::Item(item) if is_retained => {
+                self.output.item(UNDEFINED_LENGTH);
+                self.open(item, true)
+            }
+            Token::Element(header) | Token::Item(header) => self.discard(header).await,
+            Token::Fragment(length) => self.input.skip(length as usize).await,
+            Token::End(container) => {
+                if is_retained {
+                    let is_item = container.tag == tags::ITEM;
+                    self.output.delimiter(if is_item {
+                        tags::ITEM_DELIMITER
+                    } else {
+                        tags::SEQUENCE_DELIMITER
+                    });
+                }
+                self.current = self.parents.pop().ok_or(Exclusion::Malformed)?;
+                Ok(())
+            }
+            Token::RedundantDelimiter | Token::Padding | Token::Trailer => {
+                Err(Exclusion::Malformed.into())
+            }
         }
     }
 
-    /// Checks that a value ends within the innermost container that has a length.
-    fn check_bounds(&self, header: ElementHeader) -> Result<(), Exclusion> {
-        let mut containers = self.parents.iter().chain([&self.current]).rev();
-        let limit = containers.find_map(|container| container.end_offset);
-        let end_offset = self.end_offset(header).unwrap_or(self.input.offset());
-        require(limit.is_none_or(|limit| end_offset <= limit))
-    }
-
-    fn end_offset(&self, header: ElementHeader) -> Option<u64> {
-        (!header.has_undefined_length()).then(|| self.input.offset() + u64::from(header.length))
-    }
-
-    fn open(&mut self, header: ElementHeader, is_retained: bool) -> Result<(), Error> {
-        if self.parents.len() >= 2 * DEPTH_MAX {
-            return Err(Exclusion::TooLarge.into());
-        }
-        let container = Container {
-            is_sequence: header.tag != tags::ITEM,
+    fn open(&mut self, header: ElementLocation, is_retained: bool) -> Result<(), Error> {
+        self.input
+            .walker
+            .enter(header)
+            .map_err(|_| Exclusion::TooLarge)?;
+        self.parents.push(self.current);
+        self.current = Container {
             is_retained,
-            encoding: self.value_encoding(header),
-            end_offset: self.end_offset(header),
             last_tag: None,
         };
-        self.parents.push(self.current);
-        self.current = container;
         Ok(())
     }
 
-    fn close(&mut self) -> Result<(), Error> {
-        if self.current.is_retained {
-            self.output.delimiter(self.current.delimiter());
-        }
-        self.current = self.parents.pop().ok_or(Exclusion::Malformed)?;
-        Ok(())
-    }
-
-    /// A value with the VR `UN` is encoded in Implicit VR Little Endian (`SPEC: PS3.5 §6.2.2`).
-    fn value_encoding(&self, header: ElementHeader) -> Encoding {
-        if header.vr == Some(*b"UN") {
-            Encoding::IMPLICIT_LITTLE
-        } else {
-            self.current.encoding
+    async fn discard(&mut self, header: ElementLocation) -> Result<(), Error> {
+        match header.length {
+            Some(length) => self.input.skip(length as usize).await,
+            None => self.open(header, false),
         }
     }
 
-    async fn discard(&mut self, header: ElementHeader) -> Result<(), Error> {
-        if header.has_undefined_length() {
-            self.open(header, false)
-        } else {
-            self.input.skip(header.length as usize).await
-        }
-    }
-
-    async fn filter_element(&mut self, header: ElementHeader) -> Result<(), Error> {
+    async fn filter_element(&mut self, header: ElementLocation) -> Result<(), Error> {
         let tag = header.tag;
         require(self.current.last_tag < Some(tag))?;
         self.current.last_tag = Some(tag);
@@ -257,7 +214,9 @@ impl DataSetFilter {
             self.output.header(tag, rule.vr, 0);
             return self.discard(header).await;
         }
-        let Some(vr) = output_vr(header, rule) else {
+        let declared_vr = self.input.walker.declared_vr();
+        require(!header.encoding.explicit || declared_vr.is_some_and(vr::is_well_formed))?;
+        let Some(vr) = output_vr(declared_vr, rule) else {
             return self.discard(header).await;
         };
         if &vr == b"SQ" {
@@ -269,13 +228,13 @@ impl DataSetFilter {
 
     async fn filter_value(
         &mut self,
-        header: ElementHeader,
+        header: ElementLocation,
         rule: Rule,
         vr: VrCode,
     ) -> Result<(), Error> {
-        let has_other_byte_order =
-            self.value_encoding(header).big_endian != self.encoding.big_endian;
-        if has_other_byte_order && !values::is_text(vr) {
+        // A value with the VR `UN` is little endian (`SPEC: PS3.5 §6.2.2`).
+        let is_big_endian = header.encoding.big_endian && &header.vr != b"UN";
+        if is_big_endian != self.encoding.big_endian && !values::is_text(vr) {
             return Err(Exclusion::UnsupportedEncoding.into());
         }
         let original = self.input.read(buffered_length(header)?).await?;
@@ -305,17 +264,16 @@ impl DataSetFilter {
 }
 
 /// Returns the length of a value that must be read into memory.
-fn buffered_length(header: ElementHeader) -> Result<usize, Exclusion> {
-    require(!header.has_undefined_length())?;
-    let length = header.length as usize;
+fn buffered_length(header: ElementLocation) -> Result<usize, Exclusion> {
+    let length = header.length.ok_or(Exclusion::Malformed)? as usize;
     (length <= VALUE_BYTES_MAX)
         .then_some(length)
         .ok_or(Exclusion::TooLarge)
 }
 
 /// Returns the VR to write, or `None` if the element does not contain the expected kind of data.
-fn output_vr(header: ElementHeader, rule: Rule) -> Option<VrCode> {
-    match header.vr.filter(|vr| vr != b"UN") {
+fn output_vr(declared: Option<VrCode>, rule: Rule) -> Option<VrCode> {
+    match declared.filter(|vr| vr != b"UN") {
         None if rule.other_vr.is_some() => Some(*b"UN"),
         None => Some(rule.vr),
         Some(vr) if vr == rule.vr || Some(vr) == rule.other_vr => Some(vr),

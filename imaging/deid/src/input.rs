@@ -7,7 +7,8 @@ use pacsvault_dicom::{
     Encoding,
     parser::{
         completeness::INFLATED_BYTES_MAX,
-        element::{ElementHeader, HEADER_BYTES_MAX, Strictness},
+        element::HEADER_BYTES_MAX,
+        walker::{Token, Walker},
     },
     part10, transfer_syntax,
 };
@@ -26,14 +27,13 @@ pub(crate) struct Input {
     chunk: Bytes,
     inflater: Option<Decompress>,
     buffer: BytesMut,
-    /// The number of bytes of the data set that have been consumed.
-    offset: u64,
+    pub walker: Walker,
 }
 
 impl Input {
     /// Skips the File Meta Information. Returns the data set and the UID of its transfer syntax.
     pub async fn open(file: FileStream) -> Result<(Self, String), Error> {
-        let mut raw = Self::new(file, None);
+        let mut raw = Self::new(file, None, Encoding::EXPLICIT_LITTLE);
         raw.peek(META_BYTES_MAX).await?;
         let mut start = part10::missing_prefix(&raw.buffer, "", "");
         start.extend_from_slice(&raw.buffer);
@@ -41,21 +41,20 @@ impl Input {
         let received = [Ok(Bytes::from(start).slice(offset..)), Ok(raw.chunk)];
         let data_set = stream::iter(received).chain(raw.file).boxed();
         let inflater = (syntax == transfer_syntax::DEFLATED).then(|| Decompress::new(false));
-        Ok((Self::new(data_set, inflater), syntax))
+        Ok((
+            Self::new(data_set, inflater, transfer_syntax::encoding(&syntax)),
+            syntax,
+        ))
     }
 
-    fn new(file: FileStream, inflater: Option<Decompress>) -> Self {
+    fn new(file: FileStream, inflater: Option<Decompress>, encoding: Encoding) -> Self {
         Self {
             file: file.fuse().boxed(),
             chunk: Bytes::new(),
             inflater,
             buffer: BytesMut::new(),
-            offset: 0,
+            walker: Walker::new(encoding, 0),
         }
-    }
-
-    pub fn offset(&self) -> u64 {
-        self.offset
     }
 
     /// Returns the next `count` bytes without consuming them, or fewer at the end of the data set.
@@ -67,7 +66,6 @@ impl Input {
     /// Consumes exactly `count` bytes. The caller must limit `count`.
     pub async fn read(&mut self, count: usize) -> Result<BytesMut, Error> {
         require(self.peek(count).await?.len() == count)?;
-        self.offset += count as u64;
         Ok(self.buffer.split_to(count))
     }
 
@@ -85,12 +83,17 @@ impl Input {
         Ok(())
     }
 
-    pub async fn read_header(&mut self, encoding: Encoding) -> Result<ElementHeader, Error> {
-        let bytes = self.peek(HEADER_BYTES_MAX).await?;
-        let header = ElementHeader::parse(bytes, encoding, Strictness::Strict)
-            .map_err(|_| Exclusion::Malformed)?;
-        self.read(header.header_bytes).await?;
-        Ok(header)
+    pub async fn read_token(&mut self) -> Result<Token, Error> {
+        self.peek(HEADER_BYTES_MAX).await?;
+        let (token, header_bytes) = self
+            .walker
+            .next(&self.buffer)
+            .ok()
+            .flatten()
+            .ok_or(Exclusion::Malformed)?;
+        require(!self.walker.has_overrun())?;
+        self.buffer.advance(header_bytes);
+        Ok(token)
     }
 
     /// Returns whether the data set ends here, and consumes any zeros that follow it.

@@ -1,7 +1,9 @@
 //! Copies the frames that an image declares, and nothing else from its Pixel Data element.
 
 use pacsvault_dicom::{
-    Encoding, UNDEFINED_LENGTH, parser::element::ElementHeader, tags, transfer_syntax,
+    Encoding, UNDEFINED_LENGTH,
+    parser::walker::{ElementLocation, Token},
+    tags, transfer_syntax,
 };
 
 use crate::{
@@ -111,14 +113,14 @@ pub(crate) struct PixelCopy {
 impl PixelCopy {
     /// Starts to copy the element whose header has just been read.
     pub async fn begin(
-        header: ElementHeader,
+        header: ElementLocation,
         compression: Compression,
         dimensions: &Dimensions,
         input: &mut Input,
         output: &mut Output,
     ) -> Result<Self, Error> {
         require(dimensions.is_image())?;
-        require(header.has_undefined_length() != (compression == Compression::Native))?;
+        require(header.length.is_none() != (compression == Compression::Native))?;
         let mut copy = Self {
             compression,
             remaining_bytes: 0,
@@ -126,18 +128,19 @@ impl PixelCopy {
             remaining_frames: dimensions.frame_count(),
             cleaner: None,
         };
-        if compression == Compression::Native {
-            let vr = header.vr.unwrap_or(*b"OW");
+        if let Some(length) = header.length {
+            let vr = input.walker.declared_vr().unwrap_or(*b"OW");
             require(matches!(&vr, b"OB" | b"OW" | b"OF" | b"OD" | b"UN"))?;
-            let size_bytes = dimensions.native_bytes(header.length)?;
+            let size_bytes = dimensions.native_bytes(length)?;
             copy.remaining_bytes = size_bytes as usize;
-            copy.excess_bytes = (header.length - size_bytes) as usize;
+            copy.excess_bytes = (length - size_bytes) as usize;
             output.header(header.tag, vr, size_bytes);
         } else {
             // The offset table is optional, and cannot be checked before the frames have been read.
-            let table = input.read_header(Encoding::EXPLICIT_LITTLE).await?;
-            require(table.tag == tags::ITEM)?;
-            input.skip(table.length as usize).await?;
+            let Token::Fragment(table_bytes) = input.read_token().await? else {
+                return Err(Exclusion::Malformed.into());
+            };
+            input.skip(table_bytes as usize).await?;
             output.header(header.tag, *b"OB", UNDEFINED_LENGTH);
             output.item(0);
         }
@@ -158,14 +161,12 @@ impl PixelCopy {
             input.skip(self.excess_bytes).await?;
             return Ok(true);
         }
-        let header = input.read_header(Encoding::EXPLICIT_LITTLE).await?;
         let is_between_frames = self.cleaner.as_ref().is_none_or(FrameCleaner::has_ended);
-        if header.tag == tags::SEQUENCE_DELIMITER {
+        let Token::Fragment(length) = input.read_token().await? else {
             require(is_between_frames && self.remaining_frames == 0)?;
             output.delimiter(tags::SEQUENCE_DELIMITER);
             return Ok(true);
-        }
-        require(header.tag == tags::ITEM && !header.has_undefined_length())?;
+        };
         if is_between_frames {
             require(self.remaining_frames > 0)?;
             self.remaining_frames -= 1;
@@ -177,8 +178,8 @@ impl PixelCopy {
                 require(matches!(start, [1..=15, 0, 0, 0, 64, 0, 0, 0]))?;
             }
         }
-        self.remaining_bytes = header.length as usize;
-        output.item(header.length);
+        self.remaining_bytes = length as usize;
+        output.item(length);
         Ok(false)
     }
 }

@@ -7,7 +7,7 @@
 //! |---|---|---|
 //! | Working memory | Every buffer whose size depends on input | The request waits, and then fails with a retryable error |
 //! | Requests | The small, fixed buffers of each request in progress | The same |
-//! | Uploads | The partial stripes that wait for a client | The upload waits (see `gateway/upload`) |
+//! | Uploads | The partial stripes that wait for a client | The upload waits (see `imaging/src/upload.rs`) |
 //! | Parsers | The threads that parse and inflate DICOM data | The request waits |
 //! | Connections | The authenticated HTTP connections | The connection remains pending (see [`crate::limiter`]) |
 //!

@@ -8,6 +8,7 @@ use std::{
 
 use futures::{StreamExt, TryStreamExt};
 use pacsvault_ports::file_stream::FileStream;
+use pacsvault_ports::trace_context::{Actor, TraceContext, current_actor};
 
 use crate::{
     dimse::{DimseArchive, DimseSender},
@@ -25,7 +26,11 @@ use crate::{
 /// Concurrent requests use separate connections. Dropping the future of a request closes its
 /// connection.
 #[derive(Clone)]
-pub struct RemoteArchive(Protocol);
+pub struct RemoteArchive {
+    protocol: Protocol,
+    /// The name of the archive in the audit log and in the access policy.
+    subject: String,
+}
 
 #[derive(Clone)]
 enum Protocol {
@@ -48,9 +53,10 @@ impl RemoteArchive {
     ///
     /// Fails if the settings are invalid.
     pub fn dimse(settings: DimseSettings) -> Result<Self, RemoteError> {
-        Ok(Self(Protocol::Dimse(Arc::new(DimseArchive::new(
-            &settings,
-        )?))))
+        Ok(Self {
+            protocol: Protocol::Dimse(Arc::new(DimseArchive::new(&settings)?)),
+            subject: format!("ae/{}", settings.called_ae_title),
+        })
     }
 
     /// Returns a DIMSE client that retrieves with C-MOVE, and receives the instances on `listen`.
@@ -66,7 +72,10 @@ impl RemoteArchive {
         other_senders: Vec<IpAddr>,
     ) -> Result<Self, RemoteError> {
         let archive = DimseArchive::with_receiver(&settings, listen, other_senders).await?;
-        Ok(Self(Protocol::Dimse(Arc::new(archive))))
+        Ok(Self {
+            protocol: Protocol::Dimse(Arc::new(archive)),
+            subject: format!("ae/{}", settings.called_ae_title),
+        })
     }
 
     /// Returns a DICOMweb client. It does not connect yet.
@@ -75,7 +84,29 @@ impl RemoteArchive {
     ///
     /// Fails if the settings are invalid.
     pub fn dicomweb(settings: WebSettings) -> Result<Self, RemoteError> {
-        Ok(Self(Protocol::Web(Arc::new(WebArchive::new(settings)?))))
+        let url = reqwest::Url::parse(&settings.base_url).ok();
+        Ok(Self {
+            subject: format!(
+                "web/{}",
+                url.as_ref()
+                    .and_then(|url| url.host_str())
+                    .unwrap_or_default()
+            ),
+            protocol: Protocol::Web(Arc::new(WebArchive::new(settings)?)),
+        })
+    }
+
+    /// Runs `export`, whose reads from the cluster are audited with this archive as their recipient. They
+    /// are denied if the access policy blocks it.
+    pub async fn as_recipient<T>(&self, export: impl Future<Output = T>) -> T {
+        let actor = Actor {
+            recipient: self.subject.clone(),
+            ..current_actor().as_deref().cloned().unwrap_or_default()
+        };
+        TraceContext::current()
+            .with_actor(Some(actor))
+            .attach(export)
+            .await
     }
 
     /// Sends a C-ECHO, or a QIDO-RS request for one study.
@@ -84,7 +115,7 @@ impl RemoteArchive {
     ///
     /// Fails if the archive is unreachable or rejects this client.
     pub async fn check(&self) -> Result<(), RemoteError> {
-        match &self.0 {
+        match &self.protocol {
             Protocol::Dimse(archive) => archive.echo().await,
             Protocol::Web(archive) => archive.find(&Query::new(Scope::Studies, 0)).await.map(drop),
         }
@@ -98,7 +129,7 @@ impl RemoteArchive {
     /// matches is reported as [`Matches::is_truncated`] instead.
     pub async fn find(&self, query: &Query) -> Result<Matches, RemoteError> {
         check_keys("the query", &query.scope, &[])?;
-        match &self.0 {
+        match &self.protocol {
             Protocol::Dimse(archive) => archive.find(query).await,
             Protocol::Web(archive) => archive.find(query).await,
         }
@@ -118,7 +149,7 @@ impl RemoteArchive {
     ) -> Result<RetrieveSummary, RemoteError> {
         let (scope, uids) = selection.requests();
         check_keys("the retrieval", &scope, uids)?;
-        match &self.0 {
+        match &self.protocol {
             Protocol::Dimse(archive) => archive.retrieve(selection, sink.as_ref()).await,
             Protocol::Web(archive) => archive.retrieve(selection, sink.as_ref()).await,
         }
@@ -126,7 +157,7 @@ impl RemoteArchive {
 
     /// Returns a sender. With DIMSE, each format that is not in `formats` needs a new association.
     pub fn sender(&self, formats: impl IntoIterator<Item = Format>) -> Sender {
-        Sender(match &self.0 {
+        Sender(match &self.protocol {
             Protocol::Dimse(archive) => {
                 SenderProtocol::Dimse(Box::new(archive.sender(formats.into_iter().collect())))
             }
@@ -136,7 +167,7 @@ impl RemoteArchive {
 
     /// Releases the idle associations. The client remains usable.
     pub async fn close(&self) {
-        if let Protocol::Dimse(archive) = &self.0 {
+        if let Protocol::Dimse(archive) = &self.protocol {
             archive.close().await;
         }
     }

@@ -22,6 +22,7 @@ mod file;
 #[cfg(feature = "fuzzing")]
 #[doc(hidden)]
 pub mod fuzzing;
+mod implicit_vr;
 mod query;
 mod retrieval;
 mod settings;

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use pacsvault_authz::{GrantScope, Permission, policy::requester_grants};
+use pacsvault_authz::{GrantScope, Permission, dimse, policy::requester_grants};
 use pacsvault_catalog::{
     approval, backup::reports, buckets::listing, deletion::rate_limit, objects, retention, state,
     tiering, trash,
@@ -27,12 +27,19 @@ pub async fn check_access(
     context: &RequestContext<'_>,
     request: v1::CheckAccessRequest,
 ) -> Result<Authorized<v1::CheckAccessResponse>, Error> {
-    let permit = if let Some(tenant) = parse_optional_text("write_tenant", &request.write_tenant)? {
+    let write_tenant: Option<Tenant> = parse_optional_text("write_tenant", &request.write_tenant)?;
+    let original_scope: Option<ObjectScope> =
+        parse_optional_text("original_scope", &request.original_scope)?;
+    let permit = if let Some(tenant) = &write_tenant {
         let permission = Permission::STORE_OR_CORRECT;
         context
-            .require(permission, Some(&ObjectScope::for_tenant(&tenant)))
+            .require(permission, Some(&ObjectScope::for_tenant(tenant)))
             .await?
-    } else if request.require_role {
+    } else if request.require_originals {
+        context
+            .require(Permission::ORIGINALS, original_scope.as_ref())
+            .await?
+    } else if request.require_role || original_scope.is_some() {
         context
             .require_within(Method::CheckAccess.permission(), GrantScope::Anywhere, None)
             .await?
@@ -44,6 +51,13 @@ pub async fn check_access(
     };
     let policy = context.node.policy();
     let response = v1::CheckAccessResponse {
+        sender: match write_tenant.filter(|_| request.describe_sender) {
+            Some(tenant) => Some(describe_sender(context, &tenant).await?),
+            None => None,
+        },
+        may_access_originals: original_scope.is_some_and(|scope| {
+            context.is_allowed(Permission::ORIGINALS, GrantScope::from_object_scope(&scope))
+        }),
         subject: context.requester.subject(),
         grants: requester_grants(&policy, &context.requester),
         mfa_verified: context
@@ -54,6 +68,36 @@ pub async fn check_access(
         oidc: policy.message().oidc.clone(),
     };
     Ok(Authorized::new(permit, response))
+}
+
+/// Returns the settings of the DICOM peer for which the caller acts, or else those of the tenant.
+async fn describe_sender(
+    context: &RequestContext<'_>,
+    tenant: &Tenant,
+) -> Result<v1::SenderSettings, Error> {
+    // A replica that is catching up could lack the issuer.
+    if !context.node.has_recent_policy() {
+        context.node.confirm_with_leader().await?;
+    }
+    let config = context.node.replica()?.config();
+    let listed = context
+        .requester
+        .client
+        .as_ref()
+        .and_then(|client| config.peer_of(client, tenant));
+    let unlisted = config.unlisted_peer(tenant);
+    let peer = listed.unwrap_or(&unlisted);
+    Ok(v1::SenderSettings {
+        default_issuer: peer.default_issuer().to_owned(),
+        profile: peer
+            .profile
+            .as_ref()
+            .map(ToString::to_string)
+            .unwrap_or_default(),
+        accept_private: listed.is_none_or(|peer| peer.accept_private),
+        may_reject: listed.is_none_or(|peer| dimse::allows(&peer.allow, dimse::Operation::Reject)),
+        expose_quality_rejections: config.dicom.expose_quality_rejections,
+    })
 }
 
 pub async fn get_overview(

@@ -14,7 +14,7 @@ use std::{sync::Arc, time::Duration};
 use futures::future::{Either, select};
 use pacsvault_authz::{GrantScope, Permission, Requester, policy::decide};
 use pacsvault_model::{
-    ids::{Digest, Tenant},
+    ids::{Digest, ObjectKey, ObjectScope, Tenant},
     origin::Principal,
     wire::v1,
 };
@@ -200,6 +200,23 @@ impl Service for Guard {
         members::admit_revoked(&self.0.node, sender, key, method).map_err(|Error(error)| error)
     }
 
+    fn check_originals(
+        &self,
+        caller: Principal,
+        key: &ObjectKey,
+        is_required: bool,
+    ) -> BoxFuture<'static, Result<bool, RequestError>> {
+        let request = v1::CheckAccessRequest {
+            original_scope: ObjectScope::containing(key).to_string(),
+            require_originals: is_required,
+            ..Default::default()
+        };
+        let response = self.handle(caller, Request::CheckAccess(Box::new(request)));
+        Box::pin(async move {
+            Ok(matches!(response.await?, Reply::CheckAccess(access) if access.may_access_originals))
+        })
+    }
+
     fn before_upload(
         &self,
         caller: Principal,
@@ -208,6 +225,7 @@ impl Service for Guard {
         let request = v1::CheckAccessRequest {
             write_tenant: tenant.to_string(),
             require_role: false,
+            ..Default::default()
         };
         let response = self.handle(caller, Request::CheckAccess(Box::new(request)));
         Box::pin(async move {

@@ -49,7 +49,12 @@ pub async fn identify(
         )?;
     }
     if node.policy().is_blocked(&actor.recipient) {
-        failures::count(node, Some(actor), Reason::NotAllowed, &caller.to_string());
+        failures::count(
+            node,
+            Some(actor),
+            Reason::NotAllowed,
+            &requester.principal.to_string(),
+        );
         return Err(denied(format!("{} is blocked", actor.recipient)));
     }
     if !actor.purpose.is_empty() && !PURPOSES.contains(&actor.purpose.as_str()) {

@@ -399,6 +399,10 @@ impl ReadSource for ChannelSource {
     }
 }
 
+#[expect(
+    clippy::disallowed_methods,
+    reason = "a backup contains the stored bytes"
+)]
 async fn open_version(
     cluster: Arc<ClusterSource>,
     version: Version,

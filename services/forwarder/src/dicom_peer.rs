@@ -9,15 +9,14 @@ use std::{
 };
 
 use pacsvault_client::{
-    Client,
+    Client, OutgoingView,
     dicom::{attribute_value, tags},
 };
-use pacsvault_model::{catalog::CommittedVersion, study_view::StudyView};
+use pacsvault_model::catalog::CommittedVersion;
 use pacsvault_remote::{
     DEFAULT_TIMEOUT, DimseSettings, Format, RemoteArchive, RemoteError, Sender, TlsOptions,
 };
 use pacsvault_runtime::wall_now;
-use pacsvault_transfer::download::Content;
 
 use crate::{
     config::DicomConfig,
@@ -94,7 +93,8 @@ impl DicomPeer {
         let mut first_error = None;
         let mut last_progress = Instant::now();
         for (instance, fingerprint) in unsent {
-            if let Err(error) = send_instance(study.client, &mut sender, instance, view).await {
+            let sending = send_instance(study.client, &mut sender, instance, view);
+            if let Err(error) = self.archive.as_recipient(sending).await {
                 let is_final = affects_all_instances(&error);
                 first_error.get_or_insert(error);
                 if is_final || last_progress.elapsed() > STALL_TIMEOUT {
@@ -122,7 +122,7 @@ impl DicomPeer {
         }
     }
 
-    fn fingerprint(&self, instance: &CommittedVersion, view: &StudyView) -> Fingerprint {
+    fn fingerprint(&self, instance: &CommittedVersion, view: &OutgoingView) -> Fingerprint {
         let name = format!("{}\0{}", self.identity, instance.key());
         // The content ID is not in the state directory, so the hash does not reveal the attributes.
         let mut content = blake3::Hasher::new_keyed(&instance.commit.content_id.0);
@@ -161,11 +161,9 @@ async fn send_instance(
     client: &Client,
     sender: &mut Sender,
     instance: &CommittedVersion,
-    view: &StudyView,
+    view: &OutgoingView,
 ) -> Result<(), DeliveryError> {
-    let file = Content::of(instance, Some(view))
-        .open(client, instance)
-        .await?;
+    let file = client.read_instance(view, instance).await?;
     sender.send(file).await?;
     Ok(())
 }

@@ -5,12 +5,13 @@
 use std::{collections::BTreeSet, str::FromStr};
 
 use pacsvault_client::{
-    Class, Client, Freshness, ListScope, ObjectKey, Tenant, Uid,
+    Class, Client, Freshness, ListScope, ObjectKey, OutgoingView, Tenant, Uid,
     dicom::{attribute_value, tags},
     feed::{Event, EventKind},
     labels,
 };
-use pacsvault_model::{catalog::CommittedVersion, ids::StudyLabel, study_view::StudyView};
+use pacsvault_imaging::open::listing::study_view;
+use pacsvault_model::{catalog::CommittedVersion, ids::StudyLabel};
 use tokio::sync::OnceCell;
 
 use crate::error::DeliveryError;
@@ -27,7 +28,7 @@ pub(crate) struct Study<'a> {
 /// The instances that other systems can see, and the outgoing view that covers them.
 pub(crate) struct Contents {
     pub instances: Vec<CommittedVersion>,
-    pub view: StudyView,
+    pub view: OutgoingView,
     /// The writer of each instance, including the hidden ones, from the oldest to the newest.
     pub writers: Vec<String>,
 }
@@ -86,11 +87,7 @@ impl<'a> Study<'a> {
 
     async fn load(&self) -> Result<Contents, DeliveryError> {
         let mut instances = self.list().await?;
-        let view = self
-            .client
-            .patients()
-            .study_view(&self.tenant, &self.uid)
-            .await?;
+        let view = study_view(self.client, &self.tenant, &self.uid, Vec::new()).await?;
         instances.sort_by_key(|instance| (instance.time, instance.index));
         let writers = instances
             .iter()

@@ -10,6 +10,8 @@ use serde_json::Value;
 
 pub use self::http::HttpApi;
 
+/// The container of a node's pod that generates its key.
+pub(crate) const INIT_CONTAINER: &str = "create-key";
 const NOT_FOUND: u16 = 404;
 const CONFLICT: u16 = 409;
 

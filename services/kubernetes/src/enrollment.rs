@@ -25,14 +25,13 @@ use serde_json::Value;
 
 use crate::{
     Config, Error,
-    api::{Api, Kind, name_of},
+    api::{Api, INIT_CONTAINER, Kind, name_of},
     bootstrap::is_member,
     rollout::NODE_SELECTOR,
     secrets::keys::{read_file, write_file},
     state::State,
 };
 
-pub(crate) const INIT_CONTAINER: &str = "create-key";
 const TERMINATION_MESSAGE_PATH: &str = "/dev/termination-log";
 
 /// Generates the key and the certificate request of the node `name` at the paths in `files`, unless
@@ -74,35 +73,46 @@ pub(crate) async fn admit_nodes(
     layout: &Layout,
 ) -> Result<(), Error> {
     let state = State::load(api).await?;
-    let mut hosts = reported_hosts(config, &api.list(Kind::Pod, NODE_SELECTOR).await?);
-    // A catalog that was restored from a backup can lack a recorded admission.
-    hosts.retain(|record, host| !state.nodes.contains(record) || !is_member(layout, &host.name));
-    if hosts.is_empty() {
-        return Ok(());
-    }
-    let commands: Vec<Command> = hosts
-        .values()
-        .map(|host| GovernanceCommand::Host(host_command::Kind::Admit(host.clone())).into())
-        .collect();
-    match client.governance().execute(&commands).await {
-        Ok(()) => {
-            State::update(api, |state| {
-                state.nodes.retain(|record| {
-                    hosts
-                        .values()
-                        .all(|host| !record.starts_with(&format!("{} ", host.name)))
-                });
-                state.nodes.extend(hosts.keys().cloned());
-            })
-            .await
+    let mut result = Ok(());
+    for (record, host) in reported_hosts(config, &api.list(Kind::Pod, NODE_SELECTOR).await?) {
+        let name = host.name.clone();
+        let is_own = |other: &String| other.starts_with(&format!("{name} "));
+        // A catalog that was restored from a backup can lack a recorded admission.
+        if state.nodes.contains(&record) && is_member(layout, &name) {
+            continue;
         }
+        if !state.nodes.contains(&record) && state.nodes.iter().any(is_own) {
+            // The removal would revoke the new key. Only an object store node can rejoin without one.
+            let has_bucket = config
+                .sites
+                .iter()
+                .any(|site| site.object_store && site.name.as_str() == host.site);
+            if is_member(layout, &name) && !has_bucket {
+                result = Err(Error::Admission(format!(
+                    "{name} has lost its data volume; run `pacsvault node remove {name} --lost` first"
+                )));
+                continue;
+            }
+            State::update(api, |state| state.nodes.retain(|other| !is_own(other))).await?;
+        }
+        match admit(client, host).await {
+            Ok(()) => State::update(api, |state| state.nodes.extend([record.clone()])).await?,
+            Err(error) => result = Err(error),
+        }
+    }
+    result
+}
+
+async fn admit(client: &Client, host: v1::Host) -> Result<(), Error> {
+    let commands: [Command; 1] = [GovernanceCommand::Host(host_command::Kind::Admit(host)).into()];
+    match client.governance().execute(&commands).await {
         Err(error) if error.code == ErrorCode::ApprovalRequired => {
             client.governance().request_approval(&commands).await?;
             Err(Error::Admission(
                 "waiting for two-person approval; see `pacsvault approval list`".to_owned(),
             ))
         }
-        Err(error) => Err(Error::Admission(error.to_string())),
+        result => result.map_err(|error| Error::Admission(error.to_string())),
     }
 }
 

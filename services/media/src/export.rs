@@ -467,6 +467,10 @@ impl<O: Observer> Exporter<'_, O> {
         Ok(items)
     }
 
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "the writer of the medium applies the view"
+    )]
     async fn prepare_item(
         &self,
         version: &CommittedVersion,
@@ -645,6 +649,10 @@ impl<O: Observer> Exporter<'_, O> {
 
     /// Passes the content of `item` to `on_chunk`. The read is audited as an export to the medium
     /// `name`. After a retryable error, the read resumes where it stopped.
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "the writer of the medium applies the view"
+    )]
     async fn read_item(
         &self,
         item: &Item,

@@ -23,7 +23,11 @@ use std::{
 
 use bytes::Bytes;
 use futures::{Stream, StreamExt, TryStreamExt, stream};
-use pacsvault_client::{Client, Source, import};
+use pacsvault_client::{
+    Client, Source, StoreOptions,
+    dicom::{attribute_value, tags},
+    import,
+};
 use pacsvault_coordinator::PutHeader;
 use pacsvault_model::ids::{Collection, ObjectKey, Tenant, Uid};
 use pacsvault_ports::peer::{Class, ErrorCode, Freshness, RequestError};
@@ -390,7 +394,17 @@ async fn store_file(
     if !key_state.should_store(options) {
         return Ok(None);
     }
-    client.put(header, &source, &|_| {}).await?;
+    if entry.key.is_instance() {
+        client
+            .store(&store_options(&header), &source, &|_| {})
+            .await?;
+    } else {
+        #[expect(
+            clippy::disallowed_methods,
+            reason = "the file is not a DICOM instance"
+        )]
+        client.put(header, &source, &|_| {}).await?;
+    }
     Ok(Some(entry.size_bytes))
 }
 
@@ -401,9 +415,22 @@ async fn store_pack(
 ) -> Result<(), RequestError> {
     let instances = stream::iter(entries)
         .then(|entry| open_file(medium, entry))
+        .map_ok(|(header, source)| (store_options(&header), source))
         .map_err(|error| RequestError::new(Class::Reject, ErrorCode::FileError, error.to_string()));
     import::store_pack(client, instances, &|_| {}).await?;
     Ok(())
+}
+
+/// An instance keeps the issuer that it had, or its lack of one, because its corrections refer to it.
+fn store_options(header: &PutHeader) -> StoreOptions {
+    StoreOptions {
+        default_issuer: Some(
+            attribute_value(&header.attributes, tags::ISSUER_OF_PATIENT_ID).to_owned(),
+        ),
+        size_bytes: header.declared_size_bytes,
+        digest: header.declared_digest,
+        ..StoreOptions::default()
+    }
 }
 
 /// Returns the header and the content with which a file is written.

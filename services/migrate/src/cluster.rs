@@ -4,7 +4,7 @@ use pacsvault_client::{
     Attribute, Class, Client, ErrorCode, Find, FindLevel, Freshness, ListScope, RequestError, Uid,
 };
 use pacsvault_dicom::{attribute_value, tags};
-use pacsvault_model::{catalog::CommittedVersion, ids::Collection, study_view::StudyView};
+use pacsvault_model::{catalog::CommittedVersion, ids::Collection};
 
 use crate::{
     archives::{Instance, Listing, Study, StudySink},
@@ -89,35 +89,25 @@ pub async fn find_study(client: &Client, study_uid: &str) -> Result<Option<Study
     Ok(studies.into_iter().find(|study| study.uid == study_uid))
 }
 
-/// Returns the stored instances of a study, and a view that covers all of them.
 pub async fn read_study(
     client: &Client,
     study_uid: &str,
-) -> Result<(Vec<CommittedVersion>, StudyView), Error> {
-    let tenant = &client.config().tenant;
-    let study = parse_study_uid(study_uid)?;
-    let scope = ListScope::Study(study.clone());
-    let versions = client
-        .list_instances(tenant, scope)
+) -> Result<pacsvault_client::Study, Error> {
+    client
+        .open_study(&parse_study_uid(study_uid)?)
         .await
-        .map_err(classify)?;
-    if versions.is_empty() {
-        return Ok((versions, StudyView::default()));
-    }
-    let view = client.patients().study_view(tenant, &study).await;
-    Ok((versions, view.map_err(classify)?))
+        .map_err(classify)
 }
 
 pub async fn list(client: &Client, study_uid: &str) -> Result<Listing, Error> {
-    let (versions, view) = read_study(client, study_uid).await?;
+    let study = read_study(client, study_uid).await?;
     let mut listing = Listing::default();
-    for version in &versions {
+    listing
+        .hidden
+        .extend(study.hidden.iter().map(|version| identify(version).0));
+    for version in &study.instances {
         let (uid, instance) = identify(version);
-        if view.hides(version) {
-            listing.hidden.insert(uid);
-            continue;
-        }
-        let attributes = view.attributes(version.attributes());
+        let attributes = study.view.attributes(version.attributes());
         listing
             .attributes
             .add(|tag| attribute_value(&attributes, tag));

@@ -83,7 +83,11 @@ pub async fn run(
     let passes = async {
         match &options.direction {
             Direction::In(store) => {
-                let spool = Spool::create(&options.state_dir, throttle.clone())?;
+                let spool = Spool::create(
+                    &options.state_dir,
+                    client.config().tenant.clone(),
+                    throttle.clone(),
+                )?;
                 let inbound = Inbound {
                     client,
                     archive,

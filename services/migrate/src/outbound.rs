@@ -1,15 +1,14 @@
 //! Migration from the cluster to another archive. Instances are sent in the outgoing view, in their
-//! stored transfer syntax.
+//! stored transfer syntax if the archive accepts it.
 
-use std::{io, sync::Arc};
+use std::sync::Arc;
 
-use futures::{StreamExt, TryStreamExt};
 use pacsvault_client::{
-    Client, GetQuery, RequestError,
-    outgoing::{FileStream, Unlimited, edit_file, to_request_error},
+    Client, RequestError,
+    outgoing::{FileStream, OutgoingView, to_request_error},
 };
 use pacsvault_dicom::{attribute_value, tags};
-use pacsvault_model::{catalog::CommittedVersion, study_view::StudyView};
+use pacsvault_model::catalog::CommittedVersion;
 use pacsvault_remote::{Format, RemoteArchive, RemoteError, Sender, Stored};
 
 use crate::{
@@ -57,8 +56,11 @@ impl Archives for Outbound<'_> {
 
     /// Sends all missing instances, regardless of the requested parts.
     async fn copy(&self, request: &CopyRequest<'_>) -> Result<Delivery, Error> {
-        let (mut versions, view) = cluster::read_study(self.client, &request.study.uid).await?;
-        versions.retain(|version| !view.hides(version));
+        let pacsvault_client::Study {
+            instances: versions,
+            view,
+            ..
+        } = cluster::read_study(self.client, &request.study.uid).await?;
         let formats = versions.iter().map(|version| Format {
             sop_class: attribute_value(version.attributes(), tags::SOP_CLASS_UID).to_owned(),
             transfer_syntax: attribute_value(version.attributes(), tags::TRANSFER_SYNTAX_UID)
@@ -73,7 +75,11 @@ impl Archives for Outbound<'_> {
             if !is_missing || delivery.sent.contains_key(&uid) {
                 continue;
             }
-            match self.send(&mut sender, version, &view).await? {
+            match self
+                .archive
+                .as_recipient(self.send(&mut sender, version, &view))
+                .await?
+            {
                 Ok(stored) => {
                     let warning = stored.warning.map(|status| format!("{status:04X}"));
                     delivery.warnings.extend(warning);
@@ -95,7 +101,7 @@ impl Outbound<'_> {
         &self,
         sender: &mut Sender,
         version: &CommittedVersion,
-        view: &StudyView,
+        view: &OutgoingView,
     ) -> Result<Result<Stored, Cause>, Error> {
         let read_error = match self.open(version, view).await {
             Ok(file) => match sender.send(file).await {
@@ -126,17 +132,11 @@ impl Outbound<'_> {
     async fn open(
         &self,
         version: &CommittedVersion,
-        view: &StudyView,
+        view: &OutgoingView,
     ) -> Result<FileStream, RequestError> {
-        let query = GetQuery {
-            version: Some(version.version),
-            ..GetQuery::whole(version.commit.key.clone())
-        };
-        let stored = self.client.get(query).await?.map_err(io::Error::other);
-        let edited = edit_file(stored.boxed(), view.edit(version), Unlimited).await;
         Ok(self
             .throttle
             .clone()
-            .apply(edited.map_err(to_request_error)?))
+            .apply(self.client.read_instance(view, version).await?))
     }
 }

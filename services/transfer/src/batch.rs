@@ -123,7 +123,7 @@ async fn store_pack(client: &Client, progress: &dyn Progress, items: &mut [Uploa
     let instances = Vec::from_iter(
         items
             .iter()
-            .map(|item| Ok((item.header.clone(), item.source.clone()))),
+            .map(|item| Ok((item.store_options(), item.source.clone()))),
     );
     let attempt = AttemptProgress::new(progress);
     let on_progress = |sent_bytes| attempt.set(sent_bytes);

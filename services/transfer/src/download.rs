@@ -20,17 +20,15 @@ use futures::{StreamExt, TryStreamExt, stream};
 use pacsvault_client::{
     Client,
     listing::{distinct_older_versions, list_all},
-    outgoing::{FileStream, Unlimited, edit_file, to_request_error},
+    outgoing::{FileStream, OutgoingView, to_request_error},
 };
 use pacsvault_coordinator::{
     GetQuery,
     retry::{backoff, is_retryable},
 };
-use pacsvault_dicom::edit::Edit;
 use pacsvault_model::{
     catalog::CommittedVersion,
     ids::{Collection, Digest, ObjectKey, ObjectLocation, StudyItem, Uid, VersionNumber},
-    study_view::StudyView,
 };
 use pacsvault_ports::peer::{Class, ErrorCode, Freshness, ListScope, RequestError};
 use pacsvault_runtime::files::{IfExists, PendingFile};
@@ -65,15 +63,15 @@ pub enum Content {
     /// The stored bytes, or a range of them.
     Stored(Option<Range>),
     /// The instance with the changes of the outgoing view.
-    Edited(Edit),
+    Edited(OutgoingView),
 }
 
 impl Content {
     /// Returns the entire content of `version`, as `view` presents it. Without a view, that is the
     /// stored content.
-    pub fn of(version: &CommittedVersion, view: Option<&StudyView>) -> Self {
-        view.filter(|_| version.commit.key.is_instance())
-            .and_then(|view| view.edit(version))
+    pub fn of(version: &CommittedVersion, view: Option<&OutgoingView>) -> Self {
+        view.filter(|view| version.commit.key.is_instance() && view.edit(version).is_some())
+            .cloned()
             .map_or(Self::Stored(None), Self::Edited)
     }
 
@@ -91,14 +89,18 @@ impl Content {
         client: &Client,
         version: &CommittedVersion,
     ) -> Result<FileStream, RequestError> {
-        let (range, edit) = match self {
-            Self::Stored(range) => (*range, None),
-            Self::Edited(edit) => (None, Some(edit.clone())),
-        };
-        let stored = client.get(version_query(version, range)).await?;
-        edit_file(stored.map_err(io::Error::other).boxed(), edit, Unlimited)
-            .await
-            .map_err(to_request_error)
+        match self {
+            Self::Edited(view) => client.read_instance(view, version).await,
+            #[expect(
+                clippy::disallowed_methods,
+                reason = "the original was requested, or the view changes nothing"
+            )]
+            Self::Stored(range) => Ok(client
+                .get(version_query(version, *range))
+                .await?
+                .map_err(io::Error::other)
+                .boxed()),
+        }
     }
 }
 
@@ -142,7 +144,7 @@ impl Download {
         client: &Client,
         mut current: Vec<CommittedVersion>,
         all_versions: bool,
-        view: Option<&StudyView>,
+        view: Option<&OutgoingView>,
     ) -> Result<Self, RequestError> {
         let listed_count = current.len();
         current.retain(|version| !view.is_some_and(|view| view.hides(version)));
@@ -261,7 +263,7 @@ async fn plan_passes(
     client: &Client,
     current_versions: Vec<CommittedVersion>,
     all_versions: bool,
-    view: Option<&StudyView>,
+    view: Option<&OutgoingView>,
     summary: &mut Summary,
 ) -> Result<[Vec<PlannedFile>; 2], RequestError> {
     let mut lookups = stream::iter(

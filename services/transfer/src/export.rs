@@ -15,11 +15,10 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use futures::{StreamExt, TryStreamExt, stream};
+use futures::{StreamExt, stream};
 use pacsvault_client::{
-    Class, Client, ErrorCode, Find, FindLevel, Freshness, GetQuery, ListScope, RequestError, Uid,
-    listing::list_all,
-    outgoing::{FileStream, Unlimited, edit_file, to_request_error},
+    Class, Client, ErrorCode, Find, FindLevel, RequestError, Uid,
+    outgoing::{FileStream, OutgoingView, to_request_error},
 };
 use pacsvault_coordinator::retry::{backoff, is_retryable};
 use pacsvault_deid::{Error, Exclusion, Project, Subject, deidentify_file, has_several_patients};
@@ -27,7 +26,6 @@ use pacsvault_dicom::{attribute_value, tags};
 use pacsvault_model::{
     catalog::CommittedVersion,
     ids::{ObjectLocation, StudyItem},
-    study_view::StudyView,
 };
 use pacsvault_ports::trace_context::{Actor, TraceContext, current_actor};
 use pacsvault_runtime::files::{IfExists, PendingFile};
@@ -221,20 +219,19 @@ impl<'a> Export<'a> {
     }
 
     /// Returns the visible instances of `study`, and its outgoing view.
-    async fn list(&self, study: &Uid) -> Result<(Vec<CommittedVersion>, StudyView), RequestError> {
-        let listing = list_all(self.client, &ListScope::Study(study.clone())).await?;
-        let tenant = &self.client.config().tenant;
-        let view = self.client.patients().study_view(tenant, study).await?;
-        let mut instances = listing.versions;
-        instances.retain(|version| version.commit.key.is_instance() && !view.hides(version));
-        Ok((instances, view))
+    async fn list(
+        &self,
+        study: &Uid,
+    ) -> Result<(Vec<CommittedVersion>, OutgoingView), RequestError> {
+        let study = self.client.open_study(study).await?;
+        Ok((study.instances, study.view))
     }
 
     /// Returns `None` unless `version` is an instance.
     fn plan(
         &self,
         study: &Uid,
-        view: &StudyView,
+        view: &OutgoingView,
         version: CommittedVersion,
     ) -> Option<PlannedFile> {
         let ObjectLocation::Study {
@@ -263,7 +260,7 @@ impl<'a> Export<'a> {
     async fn write_with_retries(
         &self,
         file: &PlannedFile,
-        view: &StudyView,
+        view: &OutgoingView,
     ) -> io::Result<Outcome> {
         let mut attempt = 1;
         loop {
@@ -283,7 +280,7 @@ impl<'a> Export<'a> {
     }
 
     /// Makes one attempt. Only a failure of the local file system is returned as an error.
-    async fn write(&self, file: &PlannedFile, view: &StudyView) -> io::Result<Outcome> {
+    async fn write(&self, file: &PlannedFile, view: &OutgoingView) -> io::Result<Outcome> {
         let mut content = match self.open(file, view).await {
             Ok(content) => content,
             Err(error) => return Ok(error.into()),
@@ -311,7 +308,7 @@ impl<'a> Export<'a> {
         Ok(Outcome::Written { size_bytes })
     }
 
-    async fn open(&self, file: &PlannedFile, view: &StudyView) -> Result<FileStream, Error> {
+    async fn open(&self, file: &PlannedFile, view: &OutgoingView) -> Result<FileStream, Error> {
         let version = &file.version;
         if version.details.is_none() {
             let message = "cannot decrypt the attributes of the instance; check the keyring";
@@ -320,12 +317,11 @@ impl<'a> Export<'a> {
         }
         self.project
             .check_sop_class(attribute_value(version.attributes(), tags::SOP_CLASS_UID))?;
-        let mut query = GetQuery::whole(version.key());
-        query.version = Some(version.version);
-        query.freshness = Freshness::AtLeast(version.index);
-        let stored = self.client.get(query).await.map_err(io::Error::other)?;
-        let stored = stored.map_err(io::Error::other).boxed();
-        let outgoing = edit_file(stored, view.edit(version), Unlimited).await?;
+        let outgoing = self
+            .client
+            .read_instance(view, version)
+            .await
+            .map_err(io::Error::other)?;
         deidentify_file(outgoing, self.project, &file.subject).await
     }
 

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use pacsvault_client::{PutHeader, PutOutput, RequestError, Source};
+use pacsvault_client::{PutHeader, PutOutput, RequestError, Source, StoreOptions};
 use pacsvault_model::catalog::identity::InstanceRejection;
 
 use crate::Error;
@@ -20,6 +20,14 @@ pub struct UploadItem {
 }
 
 impl UploadItem {
+    pub fn store_options(&self) -> StoreOptions {
+        StoreOptions {
+            profile: self.header.profile.clone(),
+            strict: self.header.strict,
+            ..StoreOptions::default()
+        }
+    }
+
     pub fn size_bytes(&self) -> u64 {
         // A file source always has a known size.
         self.source.size_bytes().unwrap_or(0)

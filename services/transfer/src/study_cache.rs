@@ -157,14 +157,18 @@ impl CachedStudy {
     /// Returns `true` for the first instance whose patient differs from the patient of the study,
     /// and `false` for all other instances.
     pub fn detect_patient_mismatch(&self, attributes: &[Attribute]) -> bool {
-        let Some(patient) = Patient::from_attributes(attributes) else {
+        let Some(mut patient) = Patient::from_attributes(attributes) else {
             return false;
         };
         let mut state = self.state();
-        let is_mismatch = state
-            .patient
-            .get_or_insert_with(|| patient.clone())
-            .differs_from(&patient);
+        let known = state.patient.get_or_insert_with(|| patient.clone());
+        // A file without an issuer is assigned one when it is accepted.
+        if let (Some(id), Some(known_id)) = (&mut patient.id, &known.id)
+            && id.issuer.is_empty()
+        {
+            id.issuer.clone_from(&known_id.issuer);
+        }
+        let is_mismatch = known.differs_from(&patient);
         is_mismatch && !mem::replace(&mut state.mismatch_reported, true)
     }
 }

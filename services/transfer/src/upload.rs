@@ -13,8 +13,8 @@
 //!   the last one becomes the current version. Storing all of them again changes nothing.
 //! - A file is reported as already stored only if the leader and the volumes have confirmed it, and
 //!   it gets a new receipt.
-//! - A rejection note is applied before it is stored. A note that cannot be applied is not stored,
-//!   because it would suggest that its instances are hidden.
+//! - The header of a DICOM file is read here only to plan the upload. [`Client::store`] decides whether
+//!   the instance is accepted.
 
 use std::{
     collections::{BTreeMap, HashSet},
@@ -538,19 +538,15 @@ impl UploadContext<'_> {
         position: KeyPosition,
     ) -> Result<FileResult, Error> {
         let _permit = self.write_slots.acquire().await;
-        for rejection in &item.rejections {
-            let patients = self.client.patients();
-            patients
-                .reject(&item.header.key.tenant, rejection.clone())
-                .await?;
-        }
+
         let study = match item.header.key.study() {
             Some(study) => self.studies.get_or_load(self.client, study).await,
             // A bucket can contain millions of objects, so it is not listed.
             None => Arc::default(),
         };
         let packed = matches!(item.pack_result, Some(Ok(_)));
-        let existing = if packed {
+        // A stored rejection note may have been withdrawn, so it is sent again.
+        let existing = if packed || !item.rejections.is_empty() {
             None
         } else {
             self.find_existing(&item, &study, position).await
@@ -688,10 +684,20 @@ impl UploadContext<'_> {
         };
         let attempt = AttemptProgress::new(self.progress);
         let on_progress = |sent_bytes| attempt.set(sent_bytes);
-        self.client
-            .put(item.header.clone(), &item.source, &on_progress)
-            .await
-            .map_err(|error| fallback_error(pack_error, error))
+        let result = if item.header.key.is_instance() {
+            self.client
+                .store(&item.store_options(), &item.source, &on_progress)
+                .await
+        } else {
+            #[expect(
+                clippy::disallowed_methods,
+                reason = "the file is not a DICOM instance"
+            )]
+            self.client
+                .put(item.header.clone(), &item.source, &on_progress)
+                .await
+        };
+        result.map_err(|error| fallback_error(pack_error, error))
     }
 
     /// Returns the number of the preceding version if that version has different content.
@@ -736,7 +742,7 @@ impl UploadContext<'_> {
 
 fn describe_rejection_note(note: &RejectionNote) -> String {
     let reason = reason_name(note.reason);
-    format!("this file is a rejection note ({reason}), and has been applied to its instances")
+    format!("this file is a rejection note ({reason})")
 }
 
 /// Returns whether the file name starts with a dot. Hidden files in a directory are not stored as

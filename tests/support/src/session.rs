@@ -37,7 +37,7 @@ impl Session {
     /// separately.
     ///
     /// # Errors
-    /// See [`Client::put`].
+    /// See `Archive::put`.
     pub async fn put(
         &self,
         header: &PutHeader,
@@ -57,7 +57,7 @@ impl Session {
     /// Makes a single attempt to write `content`.
     ///
     /// # Errors
-    /// See [`Client::put_once`].
+    /// See `Archive::put_once`.
     pub async fn put_once(
         &self,
         header: &PutHeader,

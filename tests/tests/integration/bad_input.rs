@@ -26,8 +26,9 @@ use pacsvault_ports::{
     env::{Env, Job, MonoTime},
     peer::{Class, ErrorCode, Peer, Request, RequestError, Target},
 };
-use pacsvault_proto::v1::{
-    admin_client::AdminClient, archive_client::ArchiveClient, catalog_client::CatalogClient,
+use pacsvault_proto::{
+    admin::v1::admin_client::AdminClient,
+    internal::v1::{archive_client::ArchiveClient, catalog_client::CatalogClient},
 };
 use pacsvault_runtime::{TokioEnv, wall_now};
 use pacsvault_security::{Authority, Credentials, tls};

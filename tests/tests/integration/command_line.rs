@@ -540,7 +540,7 @@ fn check_access_key_commands(fixture: &Fixture) -> anyhow::Result<()> {
 }
 
 /// Stores files that have crashed or confused other systems, and checks that every accepted file is
-/// returned byte for byte.
+/// returned byte for byte, after the header that is added to a file without one.
 fn check_known_problem_files(fixture: &Fixture) -> anyhow::Result<()> {
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("../dicom/tests/cases");
     let expected: BTreeMap<String, Value> =
@@ -580,8 +580,13 @@ fn check_known_problem_files(fixture: &Fixture) -> anyhow::Result<()> {
                 .arg(download.join(study)),
         )?;
     }
+    let returned = file_contents(&download)?;
+    let is_returned = |file: &Vec<u8>| match pacsvault_dicom::part10::locate_data_set(file) {
+        Some(_) => returned.contains(file),
+        None => returned.iter().any(|other| other.ends_with(file)),
+    };
     anyhow::ensure!(
-        stored_contents.is_subset(&file_contents(&download)?),
+        stored_contents.iter().all(is_returned),
         "a stored file was modified or not returned"
     );
     Ok(())

@@ -67,8 +67,8 @@ fn python_client_finds_and_reads_study() -> anyhow::Result<()> {
         ensure_contains(
             &text,
             &[
-                "pacsvault.v1.Archive",
-                "pacsvault.v1.Admin",
+                "pacsvault.internal.v1.Archive",
+                "pacsvault.admin.v1.Admin",
                 "announced 17825792",
             ],
         )?;

@@ -32,6 +32,12 @@ def reflect(channel, **request):
     return next(call(iter([reflection_pb2.ServerReflectionRequest(**request)]), timeout=10))
 
 
+def qualified(name):
+    """Adds the package to the name of one of the cluster's services or RPCs."""
+    packages = {"Admin": "admin", "Governance": "admin", "DicomService": "dicom"}
+    return f"pacsvault.{packages.get(name.split('/')[0], 'internal')}.v1.{name}"
+
+
 def load_schema(channel, symbol):
     pool = descriptor_pool.DescriptorPool()
     pending = [("file_containing_symbol", symbol)]
@@ -68,10 +74,10 @@ def main():
     services = sorted(service.name for service in reflect(channel, list_services="").list_services_response.service)
     print("services", " ".join(services))
 
-    pool = load_schema(channel, "pacsvault.v1.Archive")
+    pool = load_schema(channel, "pacsvault.internal.v1.Archive")
     message = lambda name: message_factory.GetMessageClass(pool.FindMessageTypeByName("pacsvault.v1." + name))
     method = lambda kind, name, request, reply: getattr(channel, kind)(
-        f"/pacsvault.v1.Archive/{name}",
+        f"/pacsvault.internal.v1.Archive/{name}",
         request_serializer=message(request).SerializeToString,
         response_deserializer=message(reply).FromString,
     )

@@ -414,12 +414,9 @@ def interrupted_move_can_be_completed():
     source = generate_uid(None)
     intact = [image("I2", JOHN, source, source + ".1", InstanceNumber=number) for number in range(5)]
     store(*intact)
-    # The last instance has a malformed sequence, which interrupts the move after some copies have been stored.
-    bad = image("I2", JOHN, source, source + ".2", ReferencedImageSequence=[data_set(ReferencedFrameNumber=1)])
-    content = io.BytesIO()
-    bad.save_as(content, enforce_file_format=True)
-    Path("malformed.dcm").write_bytes(content.getvalue().replace(b"\x60\x11IS\x02", b"\x60\x11IS\x20"))
-    cli("study put malformed.dcm")
+    # A sequence that is too large to edit interrupts the move after some copies have been stored.
+    bad = image("I2", JOHN, source, source + ".2", WaveformSequence=[data_set(EncapsulatedDocument=bytes(17 << 20))])
+    store(bad)
     cli(f"study move {source} {target} --yes", fails="cannot copy")
     assert len(retrieve(target)) > 1 and "reject" not in custody(source)
     cli(f"study split {source} --yes", fails="an interrupted move")

@@ -30,7 +30,7 @@ from xml.etree import ElementTree
 import grpc
 import httpx
 import oidc_provider_mock
-from client import open_channel, load_schema
+from client import open_channel, load_schema, qualified
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric.ec import ECDSA
 from google.protobuf import message_factory
@@ -166,14 +166,14 @@ def call(method, *messages, cert="operator-admin", token="", node=None, headers=
                 break
         return response
     with open_channel(NODES[node]["advertise"], "pki/ca.pem", f"pki/{cert}.pem", f"pki/{cert}.key") as channel:
-        service = "pacsvault.v1." + method.split("/")[0]
+        service = qualified(method.split("/")[0])
         pool = POOLS[service] = POOLS.get(service) or load_schema(channel, service)
         descriptor = pool.FindServiceByName(service).methods_by_name[method.split("/")[1]]
         request_type, response_type = (
             message_factory.GetMessageClass(entry) for entry in [descriptor.input_type, descriptor.output_type]
         )
         stub = channel.stream_stream(
-            "/pacsvault.v1." + method, request_type.SerializeToString, response_type.FromString
+            "/" + qualified(method), request_type.SerializeToString, response_type.FromString
         )
         try:
             return list(
@@ -313,17 +313,18 @@ def access_matrix():
         (
             "store",
             store_new_file_via_cli,
-            via_grpc("Archive/Put", {"header": {"key": object_key("1.2")}}, {"data": new}),
+            via_grpc("DicomService/Store", {"header": {"tenant": "main"}}, {"data": new}),
         ),
         (
             "read",
             via_cli("study get 1.1 --out back"),
-            via_grpc("Archive/Get", {"key": object_key("1.1")}),
+            via_grpc("DicomService/Retrieve", {"tenant": "main", "study": "1.1"}),
             via_grpc("Catalog/Lookup", {"key": object_key("1.1")}),
         ),
         (
             "find",
             via_cli("find PatientID=P1"),
+            via_grpc("DicomService/Find", {"tenant": "main"}),
             via_grpc("Catalog/Find", {"tenant": "main"}),
             via_grpc("Archive/List", {"tenant": "main"}),
         ),

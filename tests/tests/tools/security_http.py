@@ -260,7 +260,7 @@ def rejected_certificates():
 
 
 def eviction_webhook():
-    items = json.loads(run_cli("pki secrets pki --sites a --eviction-webhook"))["items"]
+    items = json.loads(run_cli("pki secrets pki --disk-sites a --eviction-webhook"))["items"]
     by_kind = {item["kind"]: item for item in items if "eviction-webhook" in item["metadata"]["name"]}
     for name, value in by_kind["Secret"]["stringData"].items():
         Path(f"webhook-{name}").write_text(value)

@@ -8,7 +8,7 @@ usage: shards.py ADDRESS CA CERT KEY KEYRING TENANT STUDY SERIES INSTANCE OUTPUT
 import sys
 import tomllib
 
-from client import open_channel, load_schema
+from client import open_channel, load_schema, qualified
 from google.protobuf import message_factory
 from decrypt import content_key, decrypt_details, decrypt_stripe, parse_keys
 
@@ -18,7 +18,7 @@ def main():
     secrets = tomllib.load(open(keyring, "rb"))["secrets"]
     generations = {entry["number"]: parse_keys(entry["secret"]) for entry in secrets["generations"]}
     channels = {address: open_channel(address, ca, cert, key)}
-    pools = [load_schema(channels[address], "pacsvault.v1." + name) for name in ["Catalog", "Shards"]]
+    pools = [load_schema(channels[address], qualified(name)) for name in ["Catalog", "Shards"]]
 
     def message(name):
         for pool in pools:
@@ -31,7 +31,7 @@ def main():
     def call(channel, method, request, reply):
         encode = type(request).SerializeToString
         decode = message(reply).FromString
-        return channel.unary_unary("/pacsvault.v1." + method, encode, decode)(request, timeout=20)
+        return channel.unary_unary("/" + qualified(method), encode, decode)(request, timeout=20)
 
     layout = call(channels[address], "Catalog/GetLayout", message("GetLayoutRequest")(), "Layout")
     addresses = {node.id: node.address for node in layout.nodes}

@@ -10,7 +10,7 @@ import zipfile
 from pathlib import Path
 
 import httpx
-from client import open_channel, load_schema
+from client import open_channel, load_schema, qualified
 from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from decrypt import content_key, decrypt_details, derive, digest, key_of_tenant
@@ -206,7 +206,7 @@ def all_methods():
         NODES[0]["advertise"], "pki/ca.pem", "pki/operator-admin.pem", "pki/operator-admin.key"
     ) as channel:
         for name in ["Archive", "Catalog", "Shards", "Governance", "Admin", "Healing", "Consensus", "Monitoring", "SiteCache"]:
-            service = load_schema(channel, "pacsvault.v1." + name).FindServiceByName("pacsvault.v1." + name)
+            service = load_schema(channel, qualified(name)).FindServiceByName(qualified(name))
             yield from (f"{name}/{method.name}" for method in service.methods)
 
 

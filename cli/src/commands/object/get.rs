@@ -13,11 +13,11 @@ use std::{
 
 use futures::StreamExt;
 use pacsvault_cli_args::Get;
+use pacsvault_client::OutgoingView;
 use pacsvault_client::{Client, outgoing::to_request_error};
 use pacsvault_model::{
     catalog::CommittedVersion,
     ids::{ObjectKey, VersionNumber},
-    study_view::StudyView,
 };
 use pacsvault_ports::peer::ErrorCode;
 use pacsvault_transfer::download::{Content, Download, Summary, Target, find_objects, to_file};
@@ -114,7 +114,7 @@ async fn requested_view(
     client: &Client,
     args: &Get,
     versions: &[CommittedVersion],
-) -> Result<Option<StudyView>, Failure> {
+) -> Result<Option<OutgoingView>, Failure> {
     if args.original {
         return Ok(None);
     }

@@ -237,15 +237,13 @@ async fn has_patient(client: &Client, study: &Uid, label: &str) -> Result<bool, 
     let Some(patient) = PatientId::parse(label) else {
         return Ok(false);
     };
-    let tenant = &client.config().tenant;
-    let instances = client
-        .list_instances(tenant, ListScope::Study(study.clone()))
-        .await?;
-    let view = client.patients().study_view(tenant, study).await?;
-    Ok(instances
+    let study = client.open_study(study).await?;
+    Ok(study
+        .instances
         .iter()
-        .filter(|instance| !view.hides(instance))
-        .filter_map(|instance| PatientId::from_attributes(&view.attributes(instance.attributes())))
+        .filter_map(|instance| {
+            PatientId::from_attributes(&study.view.attributes(instance.attributes()))
+        })
         .any(|found| {
             found.id == patient.id && (!label.contains('@') || found.issuer == patient.issuer)
         }))

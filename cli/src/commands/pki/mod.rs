@@ -92,7 +92,7 @@ pub fn run(context: &Context, command: Pki) -> Result<(), Failure> {
         Pki::List { paths } => return list(context, &paths),
         Pki::Secrets {
             dir,
-            sites,
+            disk_sites,
             object_store_sites,
             witness_sites,
             namespace,
@@ -103,14 +103,14 @@ pub fn run(context: &Context, command: Pki) -> Result<(), Failure> {
             gateway_tenants,
         } => {
             let options = kubernetes::Options {
-                has_disks: !sites.is_empty(),
+                has_disks: !disk_sites.is_empty(),
                 object_store_sites,
                 witness_sites,
                 namespace,
                 eviction_webhook,
                 backup,
                 without_keys,
-                gateway_sites: sites,
+                gateway_sites: disk_sites,
                 gateway_name,
                 gateway_tenants,
             };
@@ -392,7 +392,7 @@ impl Report for AuthorityRotated<'_> {
              s.\n  1. Trust both CAs. Create this file and distribute it as ca.pem:\n       cat \
              {to}/ca.pem {from}/ca.pem > both.pem\n  2. Renew all certificates and distribute the \
              new files:\n       pacsvault pki renew OUT --ca-dir {to} CERTIFICATE...\n     Enrolled \
-             hosts need `pacsvault pki host-ca {to}` and a restart instead; see\n     \
+             hosts need `pacsvault pki host-ca {to}` instead; see\n     \
              docs/operations/certificates.md#rotate-the-ca.\n  3. Stop \
              trusting the old CA: distribute {to}/ca.pem as ca.pem.\n\nKeep {from}/ca.pem. You \
              need it to verify receipts that were signed before the rotation."

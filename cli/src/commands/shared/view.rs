@@ -1,7 +1,8 @@
 //! Fetches the outgoing view for the commands that list or retrieve instances.
 
-use pacsvault_client::Client;
-use pacsvault_model::{catalog::CommittedVersion, study_view::StudyView};
+use pacsvault_client::{Client, OutgoingView};
+use pacsvault_imaging::open::listing::study_view;
+use pacsvault_model::catalog::CommittedVersion;
 
 use crate::failure::Failure;
 
@@ -10,7 +11,7 @@ use crate::failure::Failure;
 pub async fn outgoing_view(
     client: &Client,
     versions: &[CommittedVersion],
-) -> Result<Option<StudyView>, Failure> {
+) -> Result<Option<OutgoingView>, Failure> {
     let instance_key = versions
         .iter()
         .map(|version| &version.commit.key)
@@ -19,5 +20,5 @@ pub async fn outgoing_view(
     else {
         return Ok(None);
     };
-    Ok(Some(client.patients().study_view(tenant, study).await?))
+    Ok(Some(study_view(client, tenant, study, Vec::new()).await?))
 }

@@ -124,6 +124,13 @@ impl ClusterConfig {
         peer
     }
 
+    /// Returns the peer of `tenant` that a subject such as `ae/CT1` names.
+    pub fn peer_of(&self, subject: &str, tenant: &Tenant) -> Option<&Peer> {
+        self.peers
+            .get(subject.strip_prefix("ae/")?)
+            .filter(|peer| peer.tenant == *tenant)
+    }
+
     /// Returns the key, the declaration and the effective value of every setting.
     pub fn describe(mut self) -> Vec<(String, Field, Value)> {
         let mut tables: Vec<String> = NODE_TABLES

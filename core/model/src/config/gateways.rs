@@ -317,7 +317,8 @@ fn check_default_rights(rights: &[Right]) -> Result<(), String> {
     )
 }
 
-fn check_issuer(issuer: &str) -> Result<(), String> {
+/// Checks an Issuer of Patient ID, and returns the rule that it violates.
+pub fn check_issuer(issuer: &str) -> Result<(), String> {
     require(
         issuer.trim() == issuer,
         "an issuer must have no leading or trailing space",

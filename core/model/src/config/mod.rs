@@ -21,7 +21,7 @@ pub use cluster::{ClusterConfig, ConfigChange, affects_access};
 pub use draft::Draft;
 pub use gateways::{
     CommitmentPolicy, DicomConfig, HL7_CHARSETS, Peer, Right, S3Config, TenantConfig, WebConfig,
-    dicom_charset_name,
+    check_issuer, dicom_charset_name,
 };
 pub use nodes::{
     CertificatesConfig, ErasureConfig, GcConfig, HealingConfig, IsolationConfig, PackingConfig,

@@ -128,6 +128,17 @@ pub trait Service: Send + Sync + 'static {
     ) -> BoxFuture<'static, Result<(), RequestError>> {
         Box::pin(std::future::ready(Ok(())))
     }
+
+    /// Returns whether `caller` may read and write the stored bytes of an instance without the DICOM
+    /// rules. If `is_required` is set, a missing permission is an audited denial.
+    fn check_originals(
+        &self,
+        _caller: Principal,
+        _key: &pacsvault_model::ids::ObjectKey,
+        _is_required: bool,
+    ) -> BoxFuture<'static, Result<bool, RequestError>> {
+        Box::pin(async { Ok(true) })
+    }
 }
 
 /// Serves searches from a database that is derived from the catalog.

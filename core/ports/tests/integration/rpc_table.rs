@@ -3,7 +3,9 @@
 
 use pacsvault_authz::{Permission, certificate::Role};
 use pacsvault_model::ids::LogIndex;
-use pacsvault_ports::peer::{ActorUse, Check, Freshness, Method, PolicyFreshness, Request};
+use pacsvault_ports::peer::{
+    ActorUse, Check, Freshness, Method, PolicyFreshness, Request, operation_name,
+};
 
 const TABLE: &str = include_str!("rpc_table.txt");
 
@@ -27,7 +29,9 @@ fn declarations_match_the_table() {
     );
     for line in rows {
         let columns: Vec<&str> = line.split_whitespace().collect();
-        let spec = Method::from_path(&format!("/pacsvault.v1.{}", columns[0]))
+        let spec = Method::ALL
+            .iter()
+            .find(|method| operation_name(method.spec().path) == columns[0])
             .expect("the method exists")
             .spec();
         let roles = Role::ALL

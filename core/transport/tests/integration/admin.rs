@@ -18,7 +18,9 @@ use pacsvault_model::{
 use pacsvault_ports::peer::{
     Accepted, Class, ErrorCode, Peer, Reply, Request, RequestError, ShardVerification, VerifyShards,
 };
-use pacsvault_proto::v1::{admin_client::AdminClient, catalog_client::CatalogClient};
+use pacsvault_proto::{
+    admin::v1::admin_client::AdminClient, internal::v1::catalog_client::CatalogClient,
+};
 use pacsvault_security::Role;
 use pacsvault_transport::TonicPeer;
 

@@ -38,7 +38,7 @@ use pacsvault_ports::{
     },
     trace_context::{RequestId, TraceContext, current_request_id},
 };
-use pacsvault_proto::v1::archive_client::ArchiveClient;
+use pacsvault_proto::internal::v1::archive_client::ArchiveClient;
 use pacsvault_runtime::TokioEnv;
 use pacsvault_security::Role;
 use pacsvault_transport::{ThinArchive, ThinDownload, TonicPeer};
@@ -662,7 +662,7 @@ async fn trailers_within_a_message_do_not_complete_an_upload() {
         .peer
         .channel(&fixture.server.target)
         .expect("a channel");
-    let request = http::Request::post(format!("{}pacsvault.v1.Archive/Put", origin))
+    let request = http::Request::post(format!("{}pacsvault.internal.v1.Archive/Put", origin))
         .header("content-type", "application/grpc")
         .header("te", "trailers")
         .body(tonic::body::Body::new(RawBody(frames)))

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use pacsvault_model::wire::v1;
 use pacsvault_ports::peer::{Class, ErrorCode, Peer, Request, Target};
-use pacsvault_proto::v1::admin_client::AdminClient;
+use pacsvault_proto::admin::v1::admin_client::AdminClient;
 use pacsvault_security::{Credentials, Role, tls};
 use pacsvault_transport::{ServerTls, TonicPeer, server};
 use rustls::{
@@ -274,9 +274,9 @@ async fn health_and_reflection_are_open_to_every_role() {
         .map(|service| service.name)
         .collect();
     for expected in [
-        "pacsvault.v1.Archive",
-        "pacsvault.v1.Admin",
-        "pacsvault.v1.Shards",
+        "pacsvault.internal.v1.Archive",
+        "pacsvault.admin.v1.Admin",
+        "pacsvault.internal.v1.Shards",
         "grpc.health.v1.Health",
     ] {
         assert!(

@@ -21,7 +21,7 @@ use pacsvault_ports::peer::{
     Class, ErrorCode, Freshness, GetShard, JoinResult, List, ListScope, Lookup, LookupResult, Peer,
     Principal, Reply, Request, RequestError, Target, TransferLeader,
 };
-use pacsvault_proto::v1::shards_client::ShardsClient;
+use pacsvault_proto::internal::v1::shards_client::ShardsClient;
 use pacsvault_security::Role;
 use pacsvault_transport::{TonicPeer, check_source};
 use tokio::net::TcpListener;

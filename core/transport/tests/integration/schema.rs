@@ -2,19 +2,26 @@
 
 use std::collections::BTreeSet;
 
-use pacsvault_ports::peer::{ARCHIVE_METHODS, Method};
+use pacsvault_ports::peer::{DELEGATED_METHODS, Method};
 use prost::Message;
 use prost_types::FileDescriptorSet;
 
 #[test]
 fn every_rpc_in_the_schema_is_declared() {
-    let schema =
-        FileDescriptorSet::decode(pacsvault_proto::DESCRIPTORS).expect("the descriptors are valid");
+    let schema = FileDescriptorSet::decode(
+        &[pacsvault_proto::DESCRIPTORS, pacsvault_api::DESCRIPTORS].concat()[..],
+    )
+    .expect("the descriptors are valid");
     let mut defined = BTreeSet::new();
-    for service in schema.file.iter().flat_map(|file| &file.service) {
+    for (file, service) in schema
+        .file
+        .iter()
+        .flat_map(|file| file.service.iter().map(move |service| (file, service)))
+    {
         for method in &service.method {
             defined.insert(format!(
-                "/pacsvault.v1.{}/{}",
+                "/{}.{}/{}",
+                file.package(),
                 service.name(),
                 method.name()
             ));
@@ -24,9 +31,7 @@ fn every_rpc_in_the_schema_is_declared() {
     let peer_methods = Method::ALL
         .iter()
         .map(|method| method.spec().path.to_owned());
-    let archive_methods = ARCHIVE_METHODS
-        .iter()
-        .map(|(name, _)| format!("/pacsvault.v1.{name}"));
+    let archive_methods = DELEGATED_METHODS.iter().map(|(path, _)| (*path).to_owned());
     let declared: BTreeSet<String> = peer_methods.chain(archive_methods).collect();
     assert_eq!(
         defined, declared,

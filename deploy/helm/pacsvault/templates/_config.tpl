@@ -152,10 +152,6 @@ The chart therefore uses that setting only for Kubernetes 1.28 and 1.29, which d
 
 {{/* Returns the grants that the values imply and the tenants of the gateways, as JSON. */}}
 {{- define "pacsvault.access" -}}
-  {{- $operationRoles := dict
-    "store" "writer" "commit" "writer"
-    "query" "reader" "retrieve" "reader"
-    "reject" "reconciler" "update" "reconciler" "merge" "reconciler" -}}
   {{- $grants := list -}}
   {{- $gatewayRoles := dict -}}
   {{- range append .Values.gateway.tenants .Values.gateway.defaultTenant -}}
@@ -163,8 +159,8 @@ The chart therefore uses that setting only for Kubernetes 1.28 and 1.29, which d
   {{- end -}}
   {{- range include "pacsvault.peers" . | fromJsonArray -}}
     {{- $roles := list -}}
-    {{- range .allow -}}
-      {{- $roles = append $roles (get $operationRoles .) | uniq -}}
+    {{- if or (has "reject" .allow) (has "update" .allow) (has "merge" .allow) -}}
+      {{- $roles = list "reconciler" -}}
     {{- end -}}
     {{- $_ := set $gatewayRoles .tenant (concat (dig .tenant list $gatewayRoles) $roles) -}}
   {{- end -}}

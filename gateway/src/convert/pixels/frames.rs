@@ -4,13 +4,10 @@
 //! number of frames. A compressed frame starts at each fragment that starts a codestream.
 
 use anyhow::{Context, ensure};
+use pacsvault_dicom::reencode::{ElementReader, Header, swap_bytes};
 use pacsvault_dicom::vr;
 
-use super::{
-    codec::Codec,
-    elements::{ElementReader, Header, Scope, swap_bytes},
-    layout::Layout,
-};
+use super::{codec::Codec, layout::Layout};
 
 /// The number of bytes that identify the start of a codestream.
 const SIGNATURE_BYTES: usize = 8;
@@ -34,7 +31,6 @@ pub struct NativeFrames {
 }
 
 pub struct EncapsulatedFrames {
-    fragments: Scope,
     codec: Codec,
     is_single_frame: bool,
     /// `None` at the end of the pixel data.
@@ -55,7 +51,6 @@ impl FrameReader {
         layout: &Layout,
         frame_count: u32,
     ) -> anyhow::Result<Self> {
-        let root = reader.root();
         let codec = Codec::of_syntax(reader.syntax());
         ensure!(
             header.length.is_some() == (codec == Codec::Native),
@@ -64,7 +59,7 @@ impl FrameReader {
         if let Some(length) = header.length {
             return Ok(Self::Native(NativeFrames {
                 frame_bits: layout.frame_bits(),
-                swapped_word_bytes: if root.encoding.big_endian {
+                swapped_word_bytes: if header.encoding.big_endian {
                     vr::word_size_bytes(header.vr)
                 } else {
                     1
@@ -74,14 +69,12 @@ impl FrameReader {
                 carried_bit_offset: 0,
             }));
         }
-        let fragments = reader.enter_sequence(header, root)?;
-        let offset_table_bytes = reader.next_fragment(fragments)?.context(TOO_FEW_FRAMES)?;
+        let offset_table_bytes = reader.next_fragment()?.context(TOO_FEW_FRAMES)?;
         reader.skip_bytes(offset_table_bytes)?;
         Ok(Self::Encapsulated(EncapsulatedFrames {
-            fragments,
             codec,
             is_single_frame: frame_count == 1,
-            next_fragment: FragmentStart::read(reader, fragments)?,
+            next_fragment: FragmentStart::read(reader)?,
         }))
     }
 
@@ -151,7 +144,7 @@ impl EncapsulatedFrames {
         loop {
             frame.extend_from_slice(&fragment.signature);
             reader.append_bytes(fragment.unread_bytes, &mut frame)?;
-            match FragmentStart::read(reader, self.fragments)? {
+            match FragmentStart::read(reader)? {
                 Some(next) if self.continues_frame(&next) => fragment = next,
                 next => {
                     self.next_fragment = next;
@@ -171,8 +164,8 @@ impl EncapsulatedFrames {
 
 impl FragmentStart {
     /// Reads the start of the next fragment that is not empty.
-    fn read(reader: &mut ElementReader, fragments: Scope) -> anyhow::Result<Option<Self>> {
-        while let Some(length) = reader.next_fragment(fragments)? {
+    fn read(reader: &mut ElementReader) -> anyhow::Result<Option<Self>> {
+        while let Some(length) = reader.next_fragment()? {
             if length > 0 {
                 let mut signature = Vec::new();
                 reader.append_bytes(length.min(SIGNATURE_BYTES), &mut signature)?;

@@ -3,7 +3,6 @@
 //!
 //! | Module | Purpose |
 //! |---|---|
-//! | `elements` | Reads a data set as a stream, and copies its elements into another encoding |
 //! | `layout` | Describes an uncompressed frame |
 //! | `frames` | Divides the pixel data into frames |
 //! | `codec`, `jpeg`, `rle` | Decompress and compress one frame |
@@ -20,7 +19,6 @@
 //! - Error messages contain no attribute values other than the dimensions of the image.
 
 mod codec;
-mod elements;
 mod frames;
 mod grayscale;
 mod jpeg;

@@ -3,11 +3,11 @@
 use std::io::Read;
 
 use anyhow::{Context, ensure};
+use pacsvault_dicom::reencode::{ElementReader, Header};
 use pacsvault_dicom::{dataset::DataSet, tags};
 
 use super::{
     codec::Codec,
-    elements::{ElementReader, Header},
     frames::FrameReader,
     layout::{self, Frame, Layout},
     lut,
@@ -90,9 +90,11 @@ pub fn select(
     };
     let mut reader = ElementReader::open(input)?;
     let mut attributes = Attributes::default();
-    let root = reader.root();
     let mut pixel_header = None;
-    while let Some(header) = reader.next(root)?.filter(|header| header.tag <= last_tag) {
+    while let Some(header) = reader
+        .next_header()?
+        .filter(|header| header.tag <= last_tag)
+    {
         let tag = header.tag;
         if tags::is_pixel_data(tag) {
             pixel_header = Some(header);
@@ -100,7 +102,7 @@ pub fn select(
         }
         let is_for_display = GRAYSCALE_TAGS.contains(&tag) || lut::is_palette_attribute(tag);
         if layout::TAGS.contains(&tag) || (purpose == Purpose::Display && is_for_display) {
-            let loaded = reader.load(header, root)?;
+            let loaded = reader.load(header)?;
             attributes.top_level.elements.extend(loaded.elements);
         } else if purpose == Purpose::Display && tag == tags::PER_FRAME_FUNCTIONAL_GROUPS_SEQUENCE {
             let photometric = attributes.top_level.ascii(tags::PHOTOMETRIC_INTERPRETATION);
@@ -110,7 +112,7 @@ pub fn select(
             }
             attributes.per_frame = load_nth_item(&mut reader, header, index)?;
         } else {
-            reader.skip(header, root)?;
+            reader.skip(header)?;
         }
     }
     ensure!(
@@ -151,14 +153,14 @@ fn load_nth_item(
     header: Header,
     index: u32,
 ) -> anyhow::Result<DataSet> {
-    let sequence = reader.enter_sequence(header, reader.root())?;
+    reader.enter(header)?;
     let mut selected = DataSet::default();
     let mut position = 0_u64;
-    while let Some(item) = reader.next_item(sequence)? {
+    while let Some(item) = reader.next_header()? {
         if position == u64::from(index) {
             selected = reader.load_item(item)?;
         } else {
-            reader.skip_item(item)?;
+            reader.skip(item)?;
         }
         position += 1;
     }

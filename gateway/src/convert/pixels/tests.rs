@@ -2,6 +2,7 @@
 //! pydicom and DCMTK is in `tests/tests/tools/dicom_convert.py`.
 
 use bytes::Bytes;
+use pacsvault_dicom::reencode::Output;
 use pacsvault_dicom::{
     Encoding,
     dataset::DataSet,
@@ -12,9 +13,7 @@ use pacsvault_dicom::{
 };
 
 use super::{
-    convert,
-    elements::Output,
-    jpeg,
+    convert, jpeg,
     layout::{Frame, Layout},
 };
 use crate::convert::job::{FrameSelector, Operation};

@@ -4,6 +4,7 @@ use std::io::{Read, Write};
 
 use anyhow::{Context, ensure};
 use flate2::{Compression, write::DeflateEncoder};
+use pacsvault_dicom::reencode::{ElementReader, Header, Output, swap_bytes};
 use pacsvault_dicom::{
     dataset::DataSet,
     tags,
@@ -12,7 +13,6 @@ use pacsvault_dicom::{
 
 use super::{
     codec::Codec,
-    elements::{ElementReader, Header, Output, swap_bytes},
     frames::FrameReader,
     jpeg,
     layout::{self, Frame, Layout, YBR_FULL, YBR_FULL_422},
@@ -86,10 +86,9 @@ pub fn transcode(
 
 impl Transcoder<'_> {
     fn run(mut self) -> anyhow::Result<()> {
-        let root = self.reader.root();
         let changes_pixels = self.compresses || self.source != Codec::Native;
         let mut has_passed_lossy_flag = false;
-        while let Some(header) = self.reader.next(root)? {
+        while let Some(header) = self.reader.next_header()? {
             if !has_passed_lossy_flag && header.tag >= tags::LOSSY_IMAGE_COMPRESSION {
                 has_passed_lossy_flag = true;
                 let is_flag = header.tag == tags::LOSSY_IMAGE_COMPRESSION;
@@ -102,10 +101,10 @@ impl Transcoder<'_> {
                 tag if changes_pixels && layout::TAGS.contains(&tag) => {
                     self.write_layout_attribute(header)?;
                 }
-                tag if FRAGMENT_TAGS.contains(&tag) => self.reader.skip(header, root)?,
+                tag if FRAGMENT_TAGS.contains(&tag) => self.reader.skip(header)?,
                 tags::ICON_IMAGE_SEQUENCE if self.source != Codec::Native => {
                     // Loading omits compressed pixel data, without which an icon is invalid.
-                    let sequence = self.reader.load(header, root)?;
+                    let sequence = self.reader.load(header)?;
                     let mut icons = sequence.items(header.tag).iter();
                     if icons.all(|icon| icon.get(tags::PIXEL_DATA).is_some()) {
                         self.output.write_elements(&sequence)?;
@@ -114,7 +113,7 @@ impl Transcoder<'_> {
                 tag if tags::is_pixel_data(tag) && (changes_pixels || header.length.is_none()) => {
                     self.write_pixel_data(header)?;
                 }
-                _ => self.reader.copy(header, root, &mut self.output)?,
+                _ => self.reader.copy(header, &mut self.output)?,
             }
         }
         Ok(())
@@ -125,7 +124,7 @@ impl Transcoder<'_> {
     /// §C.7.6.1.1.5`).
     fn write_lossy_flag(&mut self, header: Option<Header>) -> anyhow::Result<()> {
         let mut flag = match header {
-            Some(header) => self.reader.load(header, self.reader.root())?,
+            Some(header) => self.reader.load(header)?,
             None => DataSet::default(),
         };
         let syntax = self.reader.syntax();
@@ -146,7 +145,7 @@ impl Transcoder<'_> {
             self.attributes.get(header.tag).is_none(),
             "an attribute of the Image Pixel module occurs twice"
         );
-        let stored = self.reader.load(header, self.reader.root())?;
+        let stored = self.reader.load(header)?;
         let mut converted = DataSet::default();
         match header.tag {
             tags::PHOTOMETRIC_INTERPRETATION => {

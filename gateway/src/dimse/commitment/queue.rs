@@ -85,6 +85,10 @@ impl Entry {
 
 /// Stores `request` for `peer`, on behalf of the current actor. Calls for the same peer must not
 /// overlap.
+#[expect(
+    clippy::disallowed_methods,
+    reason = "a saved request is not a DICOM instance"
+)]
 pub(super) async fn push(
     client: &Client,
     peer: &Peer,
@@ -143,6 +147,10 @@ pub(super) async fn list(
 }
 
 /// Reads the stored form of a request.
+#[expect(
+    clippy::disallowed_methods,
+    reason = "a saved request is not a DICOM instance"
+)]
 pub(super) async fn read(client: &Client, entry: &Entry) -> Result<Bytes, RequestError> {
     // A later version could be larger than the one whose size was checked.
     let query = GetQuery {

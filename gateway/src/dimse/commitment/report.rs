@@ -1,16 +1,11 @@
 //! Builds the report for a request from the current state of the volumes, and sends it in an
 //! N-EVENT-REPORT.
-//!
-//! A request identifies an instance only by its UID, and any writer can store other content under
-//! that UID first. A report therefore confirms only the instances that the requester stored, or
-//! that a sender in its `commitment_senders` setting stored.
 
-use std::{collections::HashMap, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use futures::{StreamExt, TryStreamExt, stream};
+use futures::{StreamExt, stream};
 use pacsvault_client::Client;
-use pacsvault_coordinator::CheckedVersion;
 use pacsvault_dicom::{
     dataset::DataSet,
     tags,
@@ -21,8 +16,8 @@ use pacsvault_dimse::{
     command::{Command, field, status},
     connect::{self, Destination},
 };
-use pacsvault_model::config::{CommitmentPolicy, Peer};
-use pacsvault_model::{ids::Uid, origin::Origin, policy::matches_subject};
+use pacsvault_imaging::commitment::{self, reason, trusts_sender};
+use pacsvault_model::config::Peer;
 use pacsvault_ports::{
     peer::RequestError,
     trace_context::{Actor, TraceContext},
@@ -32,12 +27,8 @@ use super::{
     backlog::Backlog,
     request::{CommitmentRequest, Reference, STORAGE_COMMITMENT_CLASS},
 };
-use crate::gateway::{Gateway, attribute_value};
+use crate::gateway::Gateway;
 
-/// The number of instances whose shards one report checks concurrently.
-const CONCURRENT_CHECKS_MAX: usize = 8;
-/// The delay before an incomplete check is repeated.
-const RECHECK_DELAY: Duration = Duration::from_secs(1);
 /// The well-known SOP Instance UID of the Storage Commitment Push Model.
 const STORAGE_COMMITMENT_INSTANCE: &str = "1.2.840.10008.1.20.1.1";
 /// How long a peer may take to respond to a report.
@@ -47,15 +38,6 @@ const LOCATE_BATCH_MAX: usize = 500;
 /// How often one attempt checks again whether queued instances have been forwarded.
 const BACKLOG_CHECKS_MAX: usize = 5;
 const BACKLOG_CHECK_INTERVAL: Duration = Duration::from_secs(3);
-
-/// The Failure Reason values of a report (`SPEC: PS3.3 §C.14.1.1`).
-mod reason {
-    pub const PROCESSING_FAILURE: u16 = 0x0110;
-    pub const NO_SUCH_OBJECT_INSTANCE: u16 = 0x0112;
-    pub const CLASS_INSTANCE_CONFLICT: u16 = 0x0119;
-    /// The instance is stored, but does not currently meet the commitment policy.
-    pub const RESOURCE_LIMITATION: u16 = 0x0213;
-}
 
 /// The way in which a report reaches its peer.
 pub(super) enum Route<'a> {
@@ -188,18 +170,12 @@ async fn build(
     let mut committed = Vec::new();
     let mut failed = Vec::new();
     for batch in request.references.chunks(LOCATE_BATCH_MAX) {
-        let states = instance_states(client, peer, batch).await?;
-        for Reference { class, instance } in batch {
+        let reasons = commitment::check(client, peer, batch).await?;
+        for (Reference { class, instance }, reason) in batch.iter().zip(reasons) {
             let mut item = DataSet::default();
             item.push_text(tags::REFERENCED_SOP_CLASS_UID, class, "");
             item.push_text(tags::REFERENCED_SOP_INSTANCE_UID, instance, "");
-            let stored = states.get(instance).map(Vec::as_slice).unwrap_or_default();
-            let failure = backlog_reason(backlog, instance).or(failure_reason(
-                stored,
-                class,
-                peer.storage_commitment,
-            ));
-            match failure {
+            match backlog_reason(backlog, instance).or(reason) {
                 None => committed.push(item),
                 Some(reason) => {
                     item.push_u16(tags::FAILURE_REASON, reason);
@@ -220,112 +196,6 @@ async fn build(
         }
     }
     Ok((event_type, report))
-}
-
-/// Checks the shards of the stored objects that `references` name. Objects from senders that `peer`
-/// does not trust are omitted.
-async fn check_instances(
-    client: &Client,
-    peer: &Peer,
-    references: &[Reference],
-) -> Result<Vec<CheckedVersion>, RequestError> {
-    let uids: Vec<Uid> = references
-        .iter()
-        .filter_map(|reference| reference.instance.parse().ok())
-        .collect();
-    let (versions, untrusted): (Vec<_>, Vec<_>) = client
-        .locate(&peer.tenant, &uids)
-        .await?
-        .into_iter()
-        .partition(|version| trusts_sender(peer, &sender_of(&version.origin)));
-    if let Some(version) = untrusted.first() {
-        let sender = sender_of(&version.origin);
-        tracing::warn!(
-            peer = peer.ae_title,
-            instance_count = untrusted.len(),
-            "storage commitment does not confirm instances that another sender stored; only if you \
-             expect {sender} to send this peer's instances, add \"{sender}\" to the peer's `commitment_senders` \
-             with `pacsvault peer set`"
-        );
-    }
-    stream::iter(versions)
-        .map(|version| client.coordinator().check_stored(version))
-        .buffer_unordered(CONCURRENT_CHECKS_MAX)
-        .try_collect()
-        .await
-}
-
-/// Returns the states of the stored objects that `references` name, by SOP Instance UID.
-async fn instance_states(
-    client: &Client,
-    peer: &Peer,
-    references: &[Reference],
-) -> Result<HashMap<String, Vec<InstanceState>>, RequestError> {
-    let mut checked = check_instances(client, peer, references).await?;
-    if checked.iter().any(|instance| !instance.is_complete) {
-        // The study may have been packed during the check, or a request may have been lost.
-        tokio::time::sleep(RECHECK_DELAY).await;
-        checked = check_instances(client, peer, references).await?;
-    }
-    let mut states: HashMap<String, Vec<InstanceState>> = HashMap::new();
-    for CheckedVersion { version, .. } in checked {
-        let Some(uid) = version.commit.key.instance() else {
-            continue;
-        };
-        let state = InstanceState {
-            class: attribute_value(version.attributes(), tags::SOP_CLASS_UID).to_owned(),
-            is_readable: !version.durability.is_empty(),
-            is_fully_redundant: !version.degraded,
-        };
-        states.entry(uid.to_string()).or_default().push(state);
-    }
-    Ok(states)
-}
-
-/// Returns the subject that stored a version, such as `ae/CT1`.
-fn sender_of(origin: &Origin) -> String {
-    if origin.on_behalf_of.is_empty() {
-        origin.principal.to_string()
-    } else {
-        origin.on_behalf_of.clone()
-    }
-}
-
-fn trusts_sender(peer: &Peer, sender: &str) -> bool {
-    sender.strip_prefix("ae/") == Some(&peer.ae_title)
-        || peer
-            .commitment_senders
-            .iter()
-            .any(|pattern| matches_subject(pattern, sender))
-}
-
-/// The current state of one stored object with a referenced SOP Instance UID.
-struct InstanceState {
-    class: String,
-    /// Whether the volumes have confirmed enough shards to read the object.
-    is_readable: bool,
-    /// Whether the object meets the durability target of its profile.
-    is_fully_redundant: bool,
-}
-
-/// Returns the Failure Reason for an instance, or `None` if it is committed. `stored` lists all
-/// objects with its SOP Instance UID.
-fn failure_reason(stored: &[InstanceState], class: &str, policy: CommitmentPolicy) -> Option<u16> {
-    if stored.is_empty() {
-        return Some(reason::NO_SUCH_OBJECT_INSTANCE);
-    }
-    let mut same_class = stored
-        .iter()
-        .filter(|instance| instance.class.is_empty() || instance.class == class)
-        .peekable();
-    if same_class.peek().is_none() {
-        return Some(reason::CLASS_INSTANCE_CONFLICT);
-    }
-    let meets_policy = same_class.all(|instance| {
-        instance.is_readable
-            && (instance.is_fully_redundant || policy == CommitmentPolicy::AllowDegraded)
-    });
-    (!meets_policy).then_some(reason::RESOURCE_LIMITATION)
 }
 
 #[cfg(test)]
@@ -349,49 +219,6 @@ mod tests {
         backlog.is_incomplete = true;
         assert_eq!(
             backlog_reason(&backlog, "1.3"),
-            Some(reason::RESOURCE_LIMITATION)
-        );
-    }
-
-    #[test]
-    fn only_stored_instances_that_meet_the_policy_are_committed() {
-        let ct = |is_fully_redundant| {
-            let class = "1.2.840.10008.5.1.4.1.1.2".to_owned();
-            vec![InstanceState {
-                class,
-                is_readable: true,
-                is_fully_redundant,
-            }]
-        };
-        let reason_for =
-            |stored: &[InstanceState], class: &str, policy| failure_reason(stored, class, policy);
-        let class = "1.2.840.10008.5.1.4.1.1.2";
-        assert_eq!(
-            reason_for(&[], class, CommitmentPolicy::AllowDegraded),
-            Some(reason::NO_SUCH_OBJECT_INSTANCE)
-        );
-        assert_eq!(
-            reason_for(&ct(true), "1.2.3", CommitmentPolicy::FullyRedundant),
-            Some(reason::CLASS_INSTANCE_CONFLICT)
-        );
-        assert_eq!(
-            reason_for(&ct(false), class, CommitmentPolicy::FullyRedundant),
-            Some(reason::RESOURCE_LIMITATION)
-        );
-        assert_eq!(
-            reason_for(&ct(false), class, CommitmentPolicy::AllowDegraded),
-            None
-        );
-        assert_eq!(
-            reason_for(&ct(true), class, CommitmentPolicy::FullyRedundant),
-            None
-        );
-        let lost = [InstanceState {
-            is_readable: false,
-            ..ct(false).remove(0)
-        }];
-        assert_eq!(
-            reason_for(&lost, class, CommitmentPolicy::AllowDegraded),
             Some(reason::RESOURCE_LIMITATION)
         );
     }

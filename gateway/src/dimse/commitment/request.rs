@@ -5,6 +5,7 @@
 //! the SOP Instance UID of one instance, separated by a tab.
 
 use pacsvault_dicom::{dataset::DataSet, tags};
+pub(super) use pacsvault_imaging::commitment::Reference;
 use pacsvault_model::ids::Uid;
 
 /// The maximum size of a request, both as a data set and in its stored form.
@@ -28,14 +29,6 @@ pub(super) enum InvalidRequest {
     Reference,
     #[error("request is too large; commit fewer instances at a time")]
     TooLarge,
-}
-
-/// An instance for which commitment is requested. The UIDs need not be valid: an invalid one is
-/// reported as not stored.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Reference {
-    pub class: String,
-    pub instance: String,
 }
 
 /// A request that is within the limits of this module.

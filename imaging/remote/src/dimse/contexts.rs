@@ -127,6 +127,9 @@ impl Contexts {
         let mut contexts = Self::for_operations(&[ECHO]);
         for format in formats {
             contexts.add(&format.sop_class, &format.transfer_syntax);
+            if transfer_syntax::has_native_pixel_data(&format.transfer_syntax) {
+                contexts.add(&format.sop_class, IMPLICIT_LITTLE);
+            }
         }
         contexts
     }
@@ -189,19 +192,9 @@ impl Contexts {
     }
 }
 
-/// Selects one of the transfer syntaxes that an archive offers for sending, in its order of
-/// preference. A lossy or private syntax is selected only if there is no alternative, so that the
-/// selection never causes a loss. Video is exempt, because archives do not transcode it.
+/// A migration must not leave instances in an unknown transfer syntax behind.
 pub(super) fn select_syntax(offered: &[String]) -> Option<&String> {
-    let preserves_content = |uid: &&String| {
-        let is_lossless =
-            transfer_syntax::lookup(uid).is_some() && !transfer_syntax::may_be_lossy(uid);
-        is_lossless || transfer_syntax::video_media_type(uid).is_some()
-    };
-    offered
-        .iter()
-        .find(preserves_content)
-        .or_else(|| offered.iter().find(|uid| is_uid(uid)))
+    pacsvault_dicom::validation::select_syntax(offered, is_uid)
 }
 
 #[cfg(test)]

@@ -2,7 +2,10 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use pacsvault_dicom::tags;
+use pacsvault_dicom::{
+    tags,
+    transfer_syntax::{IMPLICIT_LITTLE, has_native_pixel_data},
+};
 use pacsvault_dimse::{
     command::{Command, field, status},
     connect::CONTEXTS_MAX,
@@ -15,7 +18,8 @@ use super::{
 };
 use crate::{
     error::{RemoteError, Status},
-    file::{Format, OutgoingFile, Stored},
+    file::{Format, OutgoingFile, Stored, prepend},
+    implicit_vr::to_implicit_vr,
 };
 
 const OPERATION: &str = "C-STORE";
@@ -41,15 +45,21 @@ impl DimseSender {
         let OutgoingFile {
             format,
             instance_uid,
-            data_set,
-            ..
+            mut data_set,
+            prefix,
         } = file;
         let session = self.take_session(&format).await?;
         let Format {
             sop_class,
             transfer_syntax,
         } = format;
-        let Some((context_id, _)) = session.find_context(&sop_class, &[&transfer_syntax]) else {
+        let mut context = session.find_context(&sop_class, &[&transfer_syntax]);
+        // Every receiver must support this transfer syntax (`SPEC: PS3.5 §10.1`).
+        if context.is_none() && has_native_pixel_data(&transfer_syntax) {
+            context = session.find_context(&sop_class, &[IMPLICIT_LITTLE]);
+            data_set = to_implicit_vr(prepend(prefix, data_set));
+        }
+        let Some((context_id, _)) = context else {
             self.session = Some(session);
             return Err(RemoteError::Unsupported {
                 operation: OPERATION,

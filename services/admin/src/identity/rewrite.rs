@@ -3,11 +3,11 @@
 
 use std::io;
 
-use bytes::{Bytes, BytesMut};
+use bytes::BytesMut;
 use futures::{StreamExt, TryStreamExt, stream};
 use pacsvault_client::{
     Client, GetQuery, PutHeader, Source,
-    dicom::{self, attribute_value, edit::Edit, part10, tags},
+    dicom::{self, edit::Edit},
     outgoing::{FileStream, Unlimited, edit_file},
 };
 use pacsvault_model::{catalog::CommittedVersion, ids::ObjectKey};
@@ -20,6 +20,10 @@ const BUFFERED_BYTES_MAX: usize = 16 << 20;
 
 /// Applies `edits` to `original` in order, and stores the result under `key`. Returns after the copy
 /// is durable.
+#[expect(
+    clippy::disallowed_methods,
+    reason = "a curator copies an accepted instance"
+)]
 pub(super) async fn store_copy(
     client: &Client,
     original: &CommittedVersion,
@@ -69,21 +73,16 @@ pub(super) async fn store_copy(
     Ok(())
 }
 
-/// Returns the content of `original` as a file with a preamble and File Meta Information. `pacsvault
-/// study put` also stores files that lack them.
+/// Returns the content of `original`.
+#[expect(
+    clippy::disallowed_methods,
+    reason = "a curator copies an accepted instance"
+)]
 async fn open(client: &Client, original: &CommittedVersion) -> Result<FileStream, RequestError> {
     let query = GetQuery {
         version: Some(original.version),
         freshness: Freshness::AtLeast(original.index),
         ..GetQuery::whole(original.key())
     };
-    let mut content = client.get(query).await?;
-    let first = content.try_next().await?.unwrap_or_default();
-    let prefix = part10::missing_prefix(
-        &first,
-        attribute_value(original.attributes(), tags::SOP_CLASS_UID),
-        attribute_value(original.attributes(), tags::SOP_INSTANCE_UID),
-    );
-    let start = stream::iter([Ok(Bytes::from(prefix)), Ok(first)]);
-    Ok(start.chain(content.map_err(io::Error::other)).boxed())
+    Ok(client.get(query).await?.map_err(io::Error::other).boxed())
 }

@@ -359,6 +359,10 @@ impl Copier<'_> {
     /// Imports the instances that have one version in the snapshot and none in the cluster, and
     /// records the results in `objects`. Stops at the first pack that fails, because the usual
     /// cause, such as an earlier deletion of the study, also applies to the other packs.
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "a recovery restores the stored bytes"
+    )]
     async fn import_packs(&self, objects: &mut [ObjectVersions], layout: &Layout) {
         let mut versions = Vec::new();
         let mut results = Vec::new();
@@ -382,7 +386,7 @@ impl Copier<'_> {
                 let content = file_source(self.snapshot.clone(), snapshot_path(version));
                 Ok((put_header(version, layout), content))
             });
-            match import::store_pack(self.client, instances, &|_| {}).await {
+            match import::restore_pack(self.client, instances, &|_| {}).await {
                 Ok(outputs) => {
                     for (position, output) in positions.into_iter().zip(outputs) {
                         *results[position] = Some(Ok(output.receipt.version));
@@ -482,6 +486,10 @@ impl Copier<'_> {
 
     /// Writes `version` and returns the number that the cluster assigned. `key` is the key as the
     /// catalog stores it (see `Coordinator::catalog_key`).
+    #[expect(
+        clippy::disallowed_methods,
+        reason = "a recovery restores the stored bytes"
+    )]
     async fn write_version(
         &self,
         version: &Version,

@@ -8,7 +8,7 @@ use super::{
     error::Error,
     snapshot::{NodeSet, Pod, PodState, Settings, Snapshot},
 };
-use crate::{api::name_of, enrollment::INIT_CONTAINER};
+use crate::api::{INIT_CONTAINER, name_of};
 
 const REVISION: &str = "pacsvault.io/revision";
 // The settings are annotations, so that overlapping controllers use the same values.

@@ -1,26 +1,23 @@
-//! Receives instances into temporary files, and validates them as the gateway does for C-STORE.
+//! Receives instances into temporary files, and tells the source whether they will be accepted.
 //!
 //! The files are not synced, and are not used after a restart. The source keeps its copy, and the
 //! next reconciliation retrieves every instance that did not reach the cluster.
 
 use std::{
-    fs::{self, DirBuilder, File},
-    io::{self, Read, Seek, SeekFrom, Write},
+    fs::{self, DirBuilder},
+    io,
     os::unix::fs::DirBuilderExt,
     path::{Path, PathBuf},
     sync::Arc,
 };
 
-use futures::{FutureExt, StreamExt, future::BoxFuture};
-use pacsvault_client::{Source, Uid};
+use futures::{FutureExt, StreamExt, TryStreamExt, future::BoxFuture};
+use pacsvault_client::{Source, Tenant, Uid, v1};
 use pacsvault_dicom::{
-    Header, attribute_value,
-    parser::completeness::CompletenessCheck,
-    part10::{locate_data_set, missing_prefix},
-    rejection_note::{self, RejectionNote},
-    tags,
-    validation::{self, AffectedSop, DeclaredDataSet, Defect},
+    Header,
+    validation::{AffectedSop, Defect},
 };
+use pacsvault_imaging::accept::{AcceptError, Incoming, Sender};
 use pacsvault_remote::{AnnouncedSop, IncomingInstance, InstanceSink, SinkError};
 use tempfile::{NamedTempFile, TempPath};
 use tokio::{io::AsyncWriteExt, sync::mpsc};
@@ -31,15 +28,12 @@ const SPOOL_DIR: &str = "migration-spool";
 const INSTANCE_BYTES_MAX: u64 = 64 << 30;
 /// The number of received files that can wait while a batch is being stored.
 const WAITING_FILES_MAX: usize = 16;
-/// The length of the start of a file that is searched for the data set.
-const START_BYTES: u64 = 64 << 10;
-/// A migration must not leave instances with a private SOP class or transfer syntax behind.
-const ACCEPT_PRIVATE: bool = true;
+const CHUNK_BYTES: u64 = 256 << 10;
 
 /// A valid instance in a temporary file, which is deleted when this value is dropped.
 pub struct SpooledFile {
     pub header: Header,
-    pub note: Option<RejectionNote>,
+    pub is_rejection_note: bool,
     pub source: Source,
     _path: TempPath,
 }
@@ -65,12 +59,17 @@ pub enum Arrival {
 #[derive(Clone)]
 pub struct Spool {
     dir: PathBuf,
+    tenant: Tenant,
     throttle: Arc<Throttle>,
 }
 
 impl Spool {
     /// Creates an empty spool. The caller must have locked `state_dir`.
-    pub fn create(state_dir: &Path, throttle: Arc<Throttle>) -> Result<Self, Error> {
+    pub fn create(
+        state_dir: &Path,
+        tenant: Tenant,
+        throttle: Arc<Throttle>,
+    ) -> Result<Self, Error> {
         let dir = state_dir.join(SPOOL_DIR);
         if dir.exists() {
             fs::remove_dir_all(&dir).map_err(Error::file("remove", &dir))?;
@@ -79,7 +78,11 @@ impl Spool {
             .mode(0o700)
             .create(&dir)
             .map_err(Error::file("create", &dir))?;
-        Ok(Self { dir, throttle })
+        Ok(Self {
+            dir,
+            tenant,
+            throttle,
+        })
     }
 
     pub fn open_sink(&self) -> (Arc<Sink>, mpsc::Receiver<Arrival>) {
@@ -110,8 +113,54 @@ impl Spool {
             output.write_all(&chunk).await?;
         }
         output.flush().await?;
-        let dir = self.dir.clone();
-        tokio::task::spawn_blocking(move || inspect(&dir, file, announced.as_ref())).await?
+        let source = Source::file(file.path())?;
+        Ok(match self.validate(&source, announced.as_ref()).await {
+            Ok((header, is_rejection_note)) => Arrival::Valid(Box::new(SpooledFile {
+                header,
+                is_rejection_note,
+                source,
+                _path: file.into_temp_path(),
+            })),
+            Err(AcceptError::Interrupted(error)) => return Err(error),
+            // The full message quotes the value, which could be any text.
+            Err(AcceptError::Unreadable(pacsvault_dicom::Error::Uid { name, .. })) => {
+                invalid(Defect::InvalidUid(name).to_string())
+            }
+            Err(AcceptError::Invalid(header, defect)) => Arrival::Invalid {
+                uid: announced_uid(announced.as_ref()).or(Some(header.instance)),
+                defect: defect.to_string(),
+            },
+            Err(error) => invalid(error.to_string()),
+        })
+    }
+
+    /// Returns the header of a valid file, and whether it is a rejection note.
+    async fn validate(
+        &self,
+        source: &Source,
+        announced: Option<&AnnouncedSop>,
+    ) -> Result<(Header, bool), AcceptError> {
+        // A migration must not leave instances with a private SOP class or transfer syntax behind.
+        let settings = v1::SenderSettings {
+            accept_private: true,
+            ..Default::default()
+        };
+        let sender = Sender {
+            tenant: self.tenant.clone(),
+            settings,
+        };
+        let command = announced.map(|announced| AffectedSop {
+            class: &announced.sop_class,
+            instance: &announced.sop_instance,
+        });
+        let incoming = Incoming::receive(
+            sender,
+            source.chunks(CHUNK_BYTES).map_err(io::Error::other).boxed(),
+            command,
+        )
+        .await?;
+        let is_rejection_note = incoming.is_rejection_note();
+        Ok((incoming.validate().await?, is_rejection_note))
     }
 }
 
@@ -151,100 +200,6 @@ impl InstanceSink for Sink {
     }
 }
 
-#[derive(Debug, thiserror::Error)]
-enum ValidationError {
-    #[error(transparent)]
-    Defect(#[from] Defect),
-    #[error(transparent)]
-    Disk(#[from] io::Error),
-}
-
 fn announced_uid(announced: Option<&AnnouncedSop>) -> Option<Uid> {
     announced?.sop_instance.parse().ok()
-}
-
-fn inspect(
-    dir: &Path,
-    mut file: NamedTempFile,
-    announced: Option<&AnnouncedSop>,
-) -> io::Result<Arrival> {
-    let header = match pacsvault_dicom::read(file.as_file(), file.as_file().metadata()?.len()) {
-        Ok(header) => header,
-        Err(error) => {
-            let defect = match error {
-                // The full message quotes the value, which could be any text.
-                pacsvault_dicom::Error::Uid { name, .. } => Defect::InvalidUid(name).to_string(),
-                error => error.to_string(),
-            };
-            return Ok(Arrival::Invalid {
-                uid: announced_uid(announced),
-                defect,
-            });
-        }
-    };
-    match validate(dir, &mut file, &header, announced) {
-        Ok(note) => Ok(Arrival::Valid(Box::new(SpooledFile {
-            header,
-            note,
-            source: Source::file(file.path())?,
-            _path: file.into_temp_path(),
-        }))),
-        Err(ValidationError::Defect(defect)) => Ok(Arrival::Invalid {
-            uid: announced_uid(announced).or(Some(header.instance)),
-            defect: defect.to_string(),
-        }),
-        Err(ValidationError::Disk(error)) => Err(error),
-    }
-}
-
-/// Validates `file`, and replaces it with a complete DICOM file if it lacks a part of the prefix.
-fn validate(
-    dir: &Path,
-    file: &mut NamedTempFile,
-    header: &Header,
-    announced: Option<&AnnouncedSop>,
-) -> Result<Option<RejectionNote>, ValidationError> {
-    let command = announced.map(|announced| AffectedSop {
-        class: &announced.sop_class,
-        instance: &announced.sop_instance,
-    });
-    validation::check_uids(header, command, ACCEPT_PRIVATE)?;
-
-    let mut start = Vec::new();
-    seek_to(file, 0)?
-        .take(START_BYTES)
-        .read_to_end(&mut start)?;
-    let sop_class = attribute_value(&header.attributes, tags::SOP_CLASS_UID);
-    let prefix = missing_prefix(&start, sop_class, header.instance.as_str());
-    let (syntax, offset_bytes) =
-        locate_data_set(&[&prefix[..], &start].concat()).ok_or(Defect::FileMeta)?;
-    let declared = DeclaredDataSet {
-        syntax,
-        offset_bytes,
-    };
-    validation::check_encoding(header, &declared, prefix.len(), ACCEPT_PRIVATE)?;
-
-    let size_bytes = file.as_file().metadata()?.len();
-    let data_set = seek_to(file, header.data_offset_bytes)?;
-    let mut check = CompletenessCheck::new(&declared.syntax, header.format);
-    check.feed_file(
-        data_set,
-        size_bytes.saturating_sub(header.data_offset_bytes),
-    )?;
-    validation::check_content(&declared.syntax, &check)?;
-    let note = rejection_note::read(header, seek_to(file, 0)?).map_err(Defect::from)?;
-
-    if !prefix.is_empty() {
-        let mut completed = NamedTempFile::new_in(dir)?;
-        completed.write_all(&prefix)?;
-        io::copy(&mut seek_to(file, 0)?, &mut completed)?;
-        *file = completed;
-    }
-    Ok(note)
-}
-
-fn seek_to(file: &NamedTempFile, offset_bytes: u64) -> io::Result<&File> {
-    let mut file = file.as_file();
-    file.seek(SeekFrom::Start(offset_bytes))?;
-    Ok(file)
 }

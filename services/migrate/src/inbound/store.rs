@@ -3,21 +3,17 @@
 //! # Invariants
 //!
 //! - The study is marked as imported before any of its instances is stored.
-//! - A rejection note is applied before it is stored, but after the other instances of its
+//! - A rejection note is stored after the other instances of its
 //!   retrieval, which the cluster would otherwise not accept.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use chrono::NaiveTime;
 use futures::{StreamExt, stream};
-use pacsvault_client::{Client, PutHeader, RequestError, import};
-use pacsvault_dicom::{
-    attribute_value, rejection_note::KEY_OBJECT_SELECTION_CLASS, tags, validation::Defect,
-};
+use pacsvault_client::{Client, import};
 use pacsvault_model::{
     ids::{ObjectKey, ProfileName, WallMillis},
     pack::MEMBERS_MAX,
-    study_view::assign_issuer,
 };
 
 use super::spool::SpooledFile;
@@ -39,7 +35,7 @@ const CONCURRENT_WRITES: usize = 8;
 pub struct StoreOptions {
     /// The storage profile, if it is not the default profile.
     pub profile: Option<ProfileName>,
-    /// The Issuer of Patient ID for instances that have none, or an empty string.
+    /// The Issuer of Patient ID for instances that have none, or an empty string for the home issuer.
     pub default_issuer: String,
 }
 
@@ -69,7 +65,7 @@ impl<'a> StudyWriter<'a> {
     /// Adds an instance whose UID has not been added before.
     pub async fn add(&mut self, file: SpooledFile) -> Result<(), Error> {
         self.batch_bytes += file.size_bytes();
-        if file.note.is_some() {
+        if file.is_rejection_note {
             self.notes.push(file);
         } else {
             self.batch.push(file);
@@ -93,7 +89,7 @@ impl<'a> StudyWriter<'a> {
     async fn store_all(&mut self) -> Result<(), Error> {
         self.store_batch().await?;
         for file in std::mem::take(&mut self.notes) {
-            if let Err(error) = self.store_note(&file).await {
+            if let Err(error) = self.put(&file).await {
                 let cause = Reason::Rejected.with_detail(error.into_request_failure()?);
                 self.failures
                     .insert(file.header.instance.to_string(), cause);
@@ -135,7 +131,7 @@ impl<'a> StudyWriter<'a> {
         for positions in import::plan(self.client.mode(), &sizes) {
             let members = positions.iter().map(|position| {
                 let file = &files[*position];
-                Ok((self.put_header(file), file.source.clone()))
+                Ok((self.options(), file.source.clone()))
             });
             let result = Box::pin(import::store_pack(
                 self.client,
@@ -165,55 +161,26 @@ impl<'a> StudyWriter<'a> {
         Ok(failures)
     }
 
-    async fn store_note(&self, file: &SpooledFile) -> Result<(), Error> {
-        let tenant = &self.client.config().tenant;
-        // A note is hidden permanently, and so would be an image with the same UID.
-        let uids = [file.header.instance.clone()];
-        let namesakes = self.client.locate(tenant, &uids).await;
-        for version in namesakes.map_err(cluster::classify)? {
-            if attribute_value(version.attributes(), tags::SOP_CLASS_UID)
-                != KEY_OBJECT_SELECTION_CLASS
-            {
-                return Err(Error::Request(Defect::NoteUidInUse.to_string()));
-            }
-        }
-        // Only rejection notes need the `reconciler` role, so a denial does not end the run.
-        let classify = |error: RequestError| {
-            if error.is_denial() {
-                Error::Request(format!(
+    async fn put(&self, file: &SpooledFile) -> Result<(), Error> {
+        match Box::pin(self.client.store(&self.options(), &file.source, &|_| {})).await {
+            Ok(_) => Ok(()),
+            // Only rejection notes need the `reconciler` role, so a denial does not end the run.
+            Err(error) if file.is_rejection_note && error.is_denial() => {
+                Err(Error::Request(format!(
                     "cannot apply the rejection note: {}",
                     cluster::describe(&error)
-                ))
-            } else {
-                cluster::classify(error)
+                )))
             }
-        };
-        for rejection in file.note.iter().flat_map(|note| &note.rejections) {
-            let result = self
-                .client
-                .patients()
-                .reject(tenant, rejection.clone())
-                .await;
-            result.map_err(classify)?;
+            Err(error) => Err(cluster::classify(error)),
         }
-        self.put(file).await
     }
 
-    async fn put(&self, file: &SpooledFile) -> Result<(), Error> {
-        let result = Box::pin(
-            self.client
-                .put(self.put_header(file), &file.source, &|_| {}),
-        )
-        .await;
-        result.map(drop).map_err(cluster::classify)
-    }
-
-    fn put_header(&self, file: &SpooledFile) -> PutHeader {
-        let key = ObjectKey::for_instance(&self.client.config().tenant, &file.header);
-        let mut header = PutHeader::new(key, "application/dicom");
-        header.profile.clone_from(&self.options.profile);
-        header.attributes.clone_from(&file.header.attributes);
-        assign_issuer(&mut header.attributes, &self.options.default_issuer);
-        header
+    fn options(&self) -> pacsvault_client::StoreOptions {
+        pacsvault_client::StoreOptions {
+            profile: self.options.profile.clone(),
+            default_issuer: Some(self.options.default_issuer.clone())
+                .filter(|issuer| !issuer.is_empty()),
+            ..Default::default()
+        }
     }
 }

@@ -22,7 +22,7 @@ use pacsvault_model::{
     policy::{Person, Policy, ROLES, WILDCARD, access_keys::ACCESS_KEY_ROLES},
     wire::{Proposal, v1},
 };
-use pacsvault_ports::peer::{ARCHIVE_METHODS, ActorUse, Check, Method};
+use pacsvault_ports::peer::{ActorUse, Check, DELEGATED_METHODS, Method, operation_name};
 
 const PAGE: &str = "../../docs/reference/access-matrix.md";
 /// The line of the page after which the generated tables begin.
@@ -231,7 +231,7 @@ fn write_rpcs(page: &mut String) {
     write_header(page, "RPCs", &["RPC", "Member", "Joining node"]);
     for method in Method::ALL {
         let spec = method.spec();
-        let name = spec.path.trim_start_matches("/pacsvault.v1.");
+        let name = operation_name(spec.path);
         let authorization = spec.authorization;
         let is_for_nodes = spec.roles.allows(Role::Node);
         let nodes = [is_for_nodes, is_for_nodes && method.is_needed_to_join()].map(yes_or_no);
@@ -258,10 +258,12 @@ fn write_rpcs(page: &mut String) {
         });
         write_row(page, &format!("`{name}`"), nodes.into_iter().chain(others));
     }
-    for (name, roles) in ARCHIVE_METHODS {
+    for (path, roles) in DELEGATED_METHODS {
+        let name = operation_name(path);
         // The service calls `Catalog/Propose` or `Catalog/Lookup` on behalf of its caller.
         let permission = match name {
-            "Archive/Put" => Permission::STORE,
+            "DicomService/ListNodes" => Permission::STATUS,
+            "Archive/Put" | "DicomService/Store" | "DicomService/Commit" => Permission::STORE,
             "Archive/Delete" => Permission::DELETE,
             _ => Method::Lookup.permission(),
         };

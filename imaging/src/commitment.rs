@@ -1,0 +1,227 @@
+//! Decides whether a sender may delete its copy of an instance (`SPEC: PS3.4 Annex J`).
+//!
+//! A request identifies an instance only by its UID, and any writer can store other content under
+//! that UID first. A report therefore confirms only the instances that the requester stored, or
+//! that a sender in its `commitment_senders` setting stored.
+
+use std::{collections::HashMap, time::Duration};
+
+use futures::{StreamExt, TryStreamExt, stream};
+use pacsvault_coordinator::CheckedVersion;
+use pacsvault_dicom::{attribute_value, tags};
+use pacsvault_model::{
+    config::{CommitmentPolicy, Peer},
+    ids::Uid,
+    origin::Origin,
+    policy::matches_subject,
+};
+use pacsvault_ports::{
+    peer::RequestError,
+    trace_context::{Actor, TraceContext, current_actor},
+};
+
+use crate::storage::{Archive, without_client};
+
+/// The number of instances whose shards one report checks concurrently.
+const CONCURRENT_CHECKS_MAX: usize = 8;
+/// The delay before an incomplete check is repeated.
+const RECHECK_DELAY: Duration = Duration::from_secs(1);
+
+/// The Failure Reason values of a report (`SPEC: PS3.3 §C.14.1.1`).
+pub mod reason {
+    pub const PROCESSING_FAILURE: u16 = 0x0110;
+    pub const NO_SUCH_OBJECT_INSTANCE: u16 = 0x0112;
+    pub const CLASS_INSTANCE_CONFLICT: u16 = 0x0119;
+    /// The instance is stored, but does not currently meet the commitment policy.
+    pub const RESOURCE_LIMITATION: u16 = 0x0213;
+}
+
+/// An instance for which commitment is requested. The UIDs need not be valid: an invalid one is
+/// reported as not stored.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Reference {
+    pub class: String,
+    pub instance: String,
+}
+
+/// Returns the Failure Reason of each reference, or `None` if the volumes confirm its instance.
+///
+/// # Errors
+/// Fails if the catalog is unavailable, or if the certificate may not read it.
+pub async fn check(
+    archive: &Archive,
+    peer: &Peer,
+    references: &[Reference],
+) -> Result<Vec<Option<u16>>, RequestError> {
+    let recipient = current_actor()
+        .map(|actor| actor.recipient.clone())
+        .unwrap_or_default();
+    let actor = Actor {
+        recipient,
+        ..without_client().unwrap_or_default()
+    };
+    let states = TraceContext::current()
+        .with_actor(Some(actor))
+        .attach(instance_states(archive, peer, references))
+        .await?;
+    let reasons = references.iter().map(|Reference { class, instance }| {
+        let stored = states.get(instance).map(Vec::as_slice).unwrap_or_default();
+        failure_reason(stored, class, peer.storage_commitment)
+    });
+    Ok(reasons.collect())
+}
+
+/// Checks the shards of the stored objects that `references` name. Objects from senders that `peer`
+/// does not trust are omitted.
+async fn check_instances(
+    archive: &Archive,
+    peer: &Peer,
+    references: &[Reference],
+) -> Result<Vec<CheckedVersion>, RequestError> {
+    let uids: Vec<Uid> = references
+        .iter()
+        .filter_map(|reference| reference.instance.parse().ok())
+        .collect();
+    let (versions, untrusted): (Vec<_>, Vec<_>) = archive
+        .locate(&peer.tenant, &uids)
+        .await?
+        .into_iter()
+        .partition(|version| trusts_sender(peer, &sender_of(&version.origin)));
+    if let Some(version) = untrusted.first() {
+        let sender = sender_of(&version.origin);
+        tracing::warn!(
+            peer = peer.ae_title,
+            instance_count = untrusted.len(),
+            "storage commitment does not confirm instances that another sender stored; only if you \
+             expect {sender} to send this peer's instances, add \"{sender}\" to the peer's `commitment_senders` \
+             with `pacsvault peer set`"
+        );
+    }
+    stream::iter(versions)
+        .map(|version| archive.coordinator().check_stored(version))
+        .buffer_unordered(CONCURRENT_CHECKS_MAX)
+        .try_collect()
+        .await
+}
+
+/// Returns the states of the stored objects that `references` name, by SOP Instance UID.
+async fn instance_states(
+    archive: &Archive,
+    peer: &Peer,
+    references: &[Reference],
+) -> Result<HashMap<String, Vec<InstanceState>>, RequestError> {
+    let mut checked = check_instances(archive, peer, references).await?;
+    if checked.iter().any(|instance| !instance.is_complete) {
+        // The study may have been packed during the check, or a request may have been lost.
+        tokio::time::sleep(RECHECK_DELAY).await;
+        checked = check_instances(archive, peer, references).await?;
+    }
+    let mut states: HashMap<String, Vec<InstanceState>> = HashMap::new();
+    for CheckedVersion { version, .. } in checked {
+        let Some(uid) = version.commit.key.instance() else {
+            continue;
+        };
+        let state = InstanceState {
+            class: attribute_value(version.attributes(), tags::SOP_CLASS_UID).to_owned(),
+            is_readable: !version.durability.is_empty(),
+            is_fully_redundant: !version.degraded,
+        };
+        states.entry(uid.to_string()).or_default().push(state);
+    }
+    Ok(states)
+}
+
+/// Returns the subject that stored a version, such as `ae/CT1`.
+fn sender_of(origin: &Origin) -> String {
+    if origin.on_behalf_of.is_empty() {
+        origin.principal.to_string()
+    } else {
+        origin.on_behalf_of.clone()
+    }
+}
+
+/// Returns whether `peer` accepts commitment for the instances that the subject `sender` has stored.
+pub fn trusts_sender(peer: &Peer, sender: &str) -> bool {
+    sender.strip_prefix("ae/") == Some(&peer.ae_title)
+        || peer
+            .commitment_senders
+            .iter()
+            .any(|pattern| matches_subject(pattern, sender))
+}
+
+/// The current state of one stored object with a referenced SOP Instance UID.
+struct InstanceState {
+    class: String,
+    /// Whether the volumes have confirmed enough shards to read the object.
+    is_readable: bool,
+    /// Whether the object meets the durability target of its profile.
+    is_fully_redundant: bool,
+}
+
+/// Returns the Failure Reason for an instance, or `None` if it is committed. `stored` lists all
+/// objects with its SOP Instance UID.
+fn failure_reason(stored: &[InstanceState], class: &str, policy: CommitmentPolicy) -> Option<u16> {
+    if stored.is_empty() {
+        return Some(reason::NO_SUCH_OBJECT_INSTANCE);
+    }
+    let mut same_class = stored
+        .iter()
+        .filter(|instance| instance.class.is_empty() || instance.class == class)
+        .peekable();
+    if same_class.peek().is_none() {
+        return Some(reason::CLASS_INSTANCE_CONFLICT);
+    }
+    let meets_policy = same_class.all(|instance| {
+        instance.is_readable
+            && (instance.is_fully_redundant || policy == CommitmentPolicy::AllowDegraded)
+    });
+    (!meets_policy).then_some(reason::RESOURCE_LIMITATION)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_stored_instances_that_meet_the_policy_are_committed() {
+        let ct = |is_fully_redundant| {
+            let class = "1.2.840.10008.5.1.4.1.1.2".to_owned();
+            vec![InstanceState {
+                class,
+                is_readable: true,
+                is_fully_redundant,
+            }]
+        };
+        let reason_for =
+            |stored: &[InstanceState], class: &str, policy| failure_reason(stored, class, policy);
+        let class = "1.2.840.10008.5.1.4.1.1.2";
+        assert_eq!(
+            reason_for(&[], class, CommitmentPolicy::AllowDegraded),
+            Some(reason::NO_SUCH_OBJECT_INSTANCE)
+        );
+        assert_eq!(
+            reason_for(&ct(true), "1.2.3", CommitmentPolicy::FullyRedundant),
+            Some(reason::CLASS_INSTANCE_CONFLICT)
+        );
+        assert_eq!(
+            reason_for(&ct(false), class, CommitmentPolicy::FullyRedundant),
+            Some(reason::RESOURCE_LIMITATION)
+        );
+        assert_eq!(
+            reason_for(&ct(false), class, CommitmentPolicy::AllowDegraded),
+            None
+        );
+        assert_eq!(
+            reason_for(&ct(true), class, CommitmentPolicy::FullyRedundant),
+            None
+        );
+        let lost = [InstanceState {
+            is_readable: false,
+            ..ct(false).remove(0)
+        }];
+        assert_eq!(
+            reason_for(&lost, class, CommitmentPolicy::AllowDegraded),
+            Some(reason::RESOURCE_LIMITATION)
+        );
+    }
+}

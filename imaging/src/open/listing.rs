@@ -1,0 +1,404 @@
+//! Searches and lists on behalf of a peer, and charges the results to its memory budget.
+//!
+//! The size of a page is known only after it has arrived. An estimate is therefore reserved for the
+//! duration of the request to the cluster, and then replaced with the actual size.
+//!
+//! Listings and lookups include the instances in the store-and-forward queue of this site.
+
+use std::{collections::BTreeSet, sync::Arc};
+
+use futures::{FutureExt, future::try_join};
+use pacsvault_model::wire::v1;
+use pacsvault_model::{
+    catalog::{CommittedVersion, command::Attribute},
+    ids::{LogIndex, ObjectKey, ObjectScope, Tenant, Uid},
+    limits::LIST_ROWS_MAX,
+    study_view::StudyView,
+};
+use pacsvault_net::budget::{self, Reservation};
+use pacsvault_ports::peer::{Class, Find, FindPage, Freshness, List, ListScope, RequestError};
+
+use super::outgoing::OutgoingView;
+use crate::queued;
+use crate::storage::Archive;
+
+/// The estimate for one row while it is received and decoded. A typical row needs about half.
+const ROW_ESTIMATE_BYTES: u64 = 7 << 10;
+/// The memory of a version without its attributes and stripes.
+const VERSION_MEMORY_BYTES: u64 = 2 << 10;
+/// The memory of the record of one stripe.
+const STRIPE_MEMORY_BYTES: u64 = 256;
+/// The memory of one hidden SOP Instance UID in the view of a study.
+const HIDDEN_UID_MEMORY_BYTES: u64 = 128;
+
+/// A study, or one of its series.
+#[derive(Clone, Copy)]
+pub struct Selection<'a> {
+    pub tenant: &'a Tenant,
+    pub study: &'a Uid,
+    pub series: Option<&'a Uid>,
+}
+
+/// The current versions of the instances of a [`Selection`], in key order.
+pub struct Study {
+    /// The instances that other systems can see.
+    pub instances: Vec<CommittedVersion>,
+    /// The rejected instances and the rejection notes.
+    pub hidden: Vec<CommittedVersion>,
+    pub view: OutgoingView,
+}
+
+/// The purpose of a listing.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Intent {
+    /// It may not read them.
+    Inspect,
+    /// It reads them, so the read can be audited together with the listing.
+    Read,
+}
+
+/// Returns one page of search results, and the reservation for its rows.
+///
+/// # Errors
+///
+/// Fails if the search fails or memory is exhausted.
+pub async fn search(
+    archive: &Archive,
+    query: Find,
+) -> Result<(FindPage, Reservation), RequestError> {
+    reserve_results(query.page_size, Box::pin(archive.search(query))).await
+}
+
+/// Like [`search`], but does not fall back to a possibly outdated index if no leader responds.
+///
+/// # Errors
+///
+/// Fails if the search fails or memory is exhausted.
+pub async fn search_without_fallback(
+    archive: &Archive,
+    query: Find,
+) -> Result<(FindPage, Reservation), RequestError> {
+    reserve_results(
+        query.page_size,
+        Box::pin(archive.coordinator().search(query)),
+    )
+    .await
+}
+
+async fn reserve_results(
+    page_size: usize,
+    search: impl Future<Output = Result<FindPage, RequestError>>,
+) -> Result<(FindPage, Reservation), RequestError> {
+    let mut memory = budget::reserve(page_size as u64 * ROW_ESTIMATE_BYTES).await?;
+    let page = search.await?;
+    let bytes = rows_bytes(&page.rows);
+    memory.grow_to(bytes).await?;
+    memory.shrink_to(bytes);
+    Ok((page, memory))
+}
+
+/// Returns the selected instances and the view of their study.
+/// Both are linearizable. Their memory stays reserved until the current request ends.
+///
+/// Only the view waits for the leader. Any replica that has reached its log index can then serve
+/// the pages of the listing.
+///
+/// # Errors
+///
+/// Fails if a request to the cluster fails or memory is exhausted.
+pub async fn open_study(
+    archive: &Archive,
+    selection: Selection<'_>,
+    intent: Intent,
+) -> Result<Study, RequestError> {
+    let Selection {
+        tenant,
+        study,
+        series,
+    } = selection;
+    let scope = match series {
+        Some(series) => ListScope::Series(study.clone(), series.clone()),
+        None => ListScope::Study(study.clone()),
+    };
+    let is_selected = |key: &ObjectKey| series.is_none() || key.series() == series;
+    let records = queued_records(archive, tenant, Some(study), &is_selected).await?;
+    let patients = queued::patients(&records, study);
+    let (mut view, covered_index) =
+        request_view(archive, tenant, study, intent, patients.clone()).await?;
+    let freshness = match covered_index {
+        // The study has versions in the trash, or the node runs an earlier release.
+        LogIndex(0) => Freshness::Linearizable,
+        index => Freshness::AtLeast(index),
+    };
+    let mut versions = instances(archive, tenant, scope, freshness).await?;
+    if versions
+        .iter()
+        .any(|version| !is_covered(version, covered_index))
+    {
+        view = study_view(archive, tenant, study, patients).await?;
+    }
+    queued::merge(&mut versions, records);
+    let (hidden, instances) = versions
+        .into_iter()
+        .partition(|version| view.hides(version));
+    Ok(Study {
+        instances,
+        hidden,
+        view,
+    })
+}
+
+/// Returns the current version of an instance of `study`, and a view that covers it. The view may
+/// hide the instance.
+///
+/// # Errors
+///
+/// Fails if the instance does not exist, a request to the cluster fails or memory is exhausted.
+pub async fn instance_with_view(
+    archive: &Archive,
+    key: &ObjectKey,
+    study: &Uid,
+) -> Result<(CommittedVersion, OutgoingView), RequestError> {
+    if let Some(record) = queued::find(archive, key).await? {
+        return Box::pin(queued_instance_with_view(archive, record, study)).await;
+    }
+    let view = request_view(archive, &key.tenant, study, Intent::Inspect, Vec::new());
+    // The error of the lookup takes precedence.
+    let (version, view) = try_join(archive.lookup(key, None), view.map(Ok)).await?;
+    let (mut view, covered_index) = view?;
+    if !is_covered(&version, covered_index) {
+        view = study_view(archive, &key.tenant, study, Vec::new()).await?;
+    }
+    Ok((version, view))
+}
+
+/// Returns whether a view with `covered_index` covers `version`. A version that has become current
+/// again keeps its original index, so it may have done so after the view was computed.
+fn is_covered(version: &CommittedVersion, covered_index: LogIndex) -> bool {
+    version.index <= covered_index && version.highest_version.is_none()
+}
+
+async fn queued_instance_with_view(
+    archive: &Archive,
+    record: CommittedVersion,
+    study: &Uid,
+) -> Result<(CommittedVersion, OutgoingView), RequestError> {
+    let key = record.key();
+    let mut versions = match archive.lookup(&key, None).await {
+        Ok(stored) => vec![stored],
+        Err(error) if error.class == Class::NotFound => Vec::new(),
+        Err(error) => return Err(error),
+    };
+    queued::merge(&mut versions, vec![record]);
+    let view = study_view(
+        archive,
+        &key.tenant,
+        study,
+        queued::patients(&versions, study),
+    )
+    .await?;
+    Ok((versions.swap_remove(0), view))
+}
+
+/// Returns the provisional records of the selected queued instances.
+async fn queued_records(
+    archive: &Archive,
+    tenant: &Tenant,
+    study: Option<&Uid>,
+    is_selected: &(dyn Fn(&ObjectKey) -> bool + Sync),
+) -> Result<Vec<CommittedVersion>, RequestError> {
+    if !queued::is_relevant(archive) {
+        return Ok(Vec::new());
+    }
+    let (mut instances, memory) = queued::list(archive, tenant, study).await?;
+    instances.retain(|instance| is_selected(&instance.key));
+    let records = Vec::from_iter(instances.into_iter().map(queued::provisional_record));
+    keep_versions(memory, &records).await?;
+    Ok(records)
+}
+
+/// Lists the stored instances in `scope`, including the hidden ones. Any replica can respond, so
+/// the most recent writes can be missing.
+///
+/// # Errors
+///
+/// Fails if a request to the cluster fails or memory is exhausted.
+pub async fn recent_instances(
+    archive: &Archive,
+    tenant: &Tenant,
+    scope: ListScope,
+) -> Result<Vec<CommittedVersion>, RequestError> {
+    instances(archive, tenant, scope, Freshness::AtLeast(LogIndex(0))).await
+}
+
+async fn instances(
+    archive: &Archive,
+    tenant: &Tenant,
+    scope: ListScope,
+    freshness: Freshness,
+) -> Result<Vec<CommittedVersion>, RequestError> {
+    let mut instances = Vec::new();
+    let mut page_token = Vec::new();
+    loop {
+        let memory = reserve_page().await?;
+        let list = List {
+            tenant: tenant.clone(),
+            scope: scope.clone(),
+            page_token,
+            rows_max: LIST_ROWS_MAX,
+            freshness,
+        };
+        let mut page = archive.reader().list(list).await?;
+        page.versions
+            .retain(|version| version.commit.key.is_instance());
+        keep_versions(memory, &page.versions).await?;
+        instances.append(&mut page.versions);
+        page_token = page.next_page_token;
+        if page_token.is_empty() {
+            return Ok(instances);
+        }
+    }
+}
+
+/// Finds instances by their SOP Instance UIDs. Their memory stays reserved until the current
+/// request ends.
+///
+/// # Errors
+///
+/// Fails if a request to the cluster fails or memory is exhausted.
+pub async fn locate(
+    archive: &Archive,
+    tenant: &Tenant,
+    uids: &[Uid],
+) -> Result<Vec<CommittedVersion>, RequestError> {
+    let mut instances = Vec::new();
+    let requested = BTreeSet::from_iter(uids);
+    let is_requested = |key: &ObjectKey| key.instance().is_some_and(|uid| requested.contains(uid));
+    let records = queued_records(archive, tenant, None, &is_requested).await?;
+    for batch in uids.chunks(LIST_ROWS_MAX) {
+        let memory = budget::reserve(batch.len() as u64 * ROW_ESTIMATE_BYTES).await?;
+        let mut versions = archive.locate(tenant, batch).await?;
+        keep_versions(memory, &versions).await?;
+        instances.append(&mut versions);
+    }
+    queued::merge(&mut instances, records);
+    Ok(instances)
+}
+
+/// Returns the outgoing view of `study`, and removes the instances that it hides from `instances`.
+/// The view is requested after the instances, so that it covers all of them.
+///
+/// # Errors
+///
+/// Fails if the request to the cluster fails or memory is exhausted.
+pub async fn apply_view(
+    archive: &Archive,
+    tenant: &Tenant,
+    study: &Uid,
+    instances: &mut Vec<CommittedVersion>,
+) -> Result<OutgoingView, RequestError> {
+    let view = study_view(archive, tenant, study, queued::patients(instances, study)).await?;
+    instances.retain(|version| !view.hides(version));
+    Ok(view)
+}
+
+/// Returns the outgoing view of a study. Its memory stays reserved until the current request ends.
+/// The view covers the stored instances, and the queued instances of `queued_patients`.
+///
+/// # Errors
+///
+/// Fails if the request to the cluster fails or memory is exhausted.
+pub async fn study_view(
+    archive: &Archive,
+    tenant: &Tenant,
+    study: &Uid,
+    queued_patients: Vec<v1::QueuedPatient>,
+) -> Result<OutgoingView, RequestError> {
+    let (view, _) = request_view(archive, tenant, study, Intent::Inspect, queued_patients).await?;
+    Ok(view)
+}
+
+/// Returns the view, and the log index up to which it covers the versions of the study.
+///
+/// # Errors
+///
+/// See [`study_view`].
+pub async fn request_view(
+    archive: &Archive,
+    tenant: &Tenant,
+    study: &Uid,
+    intent: Intent,
+    queued_patients: Vec<v1::QueuedPatient>,
+) -> Result<(OutgoingView, LogIndex), RequestError> {
+    let study = ObjectScope::for_study(tenant, study.clone());
+    let request = v1::GetStudyViewRequest {
+        scope: study.to_string(),
+        as_of_millis: archive.reader().as_of().map(|time| time.0),
+        precedes_read: intent == Intent::Read,
+        queued_patients,
+    };
+    let response: v1::StudyView = archive.call(request).await?;
+    let covered_index = LogIndex(response.covered_index);
+    let view = StudyView::from(response);
+    let bytes = view_memory_bytes(&view);
+    if bytes > 0 {
+        budget::reserve(bytes).await?.keep_for_request();
+    }
+    Ok((
+        OutgoingView {
+            study,
+            view: Arc::new(view),
+        },
+        covered_index,
+    ))
+}
+
+/// Estimates the memory of `view`.
+pub fn view_memory_bytes(view: &StudyView) -> u64 {
+    let rule_bytes = view
+        .rules
+        .values()
+        .map(|rule| attributes_bytes(&rule.attributes));
+    view.hidden.len() as u64 * HIDDEN_UID_MEMORY_BYTES + rule_bytes.sum::<u64>()
+}
+
+/// Reserves the estimate for one page of a listing.
+///
+/// # Errors
+///
+/// Fails if memory is exhausted.
+pub async fn reserve_page() -> Result<Reservation, RequestError> {
+    Ok(budget::reserve(LIST_ROWS_MAX as u64 * ROW_ESTIMATE_BYTES).await?)
+}
+
+async fn keep_versions(
+    mut memory: Reservation,
+    versions: &[CommittedVersion],
+) -> Result<(), RequestError> {
+    let bytes = memory_bytes(versions);
+    memory.grow_to(bytes).await?;
+    memory.shrink_to(bytes);
+    memory.keep_for_request();
+    Ok(())
+}
+
+/// Estimates the memory of `versions`.
+pub fn memory_bytes(versions: &[CommittedVersion]) -> u64 {
+    // A version contains its attributes in both encrypted and decrypted form.
+    let version_bytes = |version: &CommittedVersion| {
+        VERSION_MEMORY_BYTES
+            + 2 * attributes_bytes(version.attributes())
+            + version.commit.stripes.len() as u64 * STRIPE_MEMORY_BYTES
+    };
+    versions.iter().map(version_bytes).sum()
+}
+
+/// Estimates the memory of search results.
+pub fn rows_bytes(rows: &[Vec<Attribute>]) -> u64 {
+    rows.iter().map(|row| attributes_bytes(row)).sum()
+}
+
+fn attributes_bytes(attributes: &[Attribute]) -> u64 {
+    let attribute_bytes = |attribute: &Attribute| size_of::<Attribute>() + attribute.value.len();
+    attributes.iter().map(attribute_bytes).sum::<usize>() as u64
+}
