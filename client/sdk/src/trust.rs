@@ -29,8 +29,11 @@ type Failure = Box<dyn StdError>;
 pub fn verify_receipt(signed_receipt: &[u8], ca_pem: &[u8]) -> Result<Receipt, Error> {
     let verify = || -> Result<Receipt, Failure> {
         let signed = SignedReceipt::decode(signed_receipt)?;
-        let (1, [1, encoded @ ..]) = (signed.format, &signed.payload[..]) else {
-            return Err("unknown format".into());
+        if signed.format != 1 {
+            return Err("unknown signature format".into());
+        }
+        let [1, encoded @ ..] = &signed.payload[..] else {
+            return Err("unknown payload format".into());
         };
         let receipt = Receipt::decode(encoded)?;
         let chain = Vec::from_iter(
