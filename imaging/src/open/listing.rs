@@ -45,6 +45,8 @@ pub struct Study {
     pub instances: Vec<CommittedVersion>,
     /// The rejected instances and the rejection notes.
     pub hidden: Vec<CommittedVersion>,
+    /// The objects of the study that are not instances.
+    pub documents: Vec<CommittedVersion>,
     pub view: OutgoingView,
 }
 
@@ -130,7 +132,10 @@ pub async fn open_study(
         LogIndex(0) => Freshness::Linearizable,
         index => Freshness::AtLeast(index),
     };
-    let mut versions = instances(archive, tenant, scope, freshness).await?;
+    let (mut versions, documents): (Vec<_>, _) = objects(archive, tenant, scope, freshness)
+        .await?
+        .into_iter()
+        .partition(|version| version.commit.key.is_instance());
     if versions
         .iter()
         .any(|version| !is_covered(version, covered_index))
@@ -144,6 +149,7 @@ pub async fn open_study(
     Ok(Study {
         instances,
         hidden,
+        documents,
         view,
     })
 }
@@ -228,16 +234,18 @@ pub async fn recent_instances(
     tenant: &Tenant,
     scope: ListScope,
 ) -> Result<Vec<CommittedVersion>, RequestError> {
-    instances(archive, tenant, scope, Freshness::AtLeast(LogIndex(0))).await
+    let mut versions = objects(archive, tenant, scope, Freshness::AtLeast(LogIndex(0))).await?;
+    versions.retain(|version| version.commit.key.is_instance());
+    Ok(versions)
 }
 
-async fn instances(
+async fn objects(
     archive: &Archive,
     tenant: &Tenant,
     scope: ListScope,
     freshness: Freshness,
 ) -> Result<Vec<CommittedVersion>, RequestError> {
-    let mut instances = Vec::new();
+    let mut versions = Vec::new();
     let mut page_token = Vec::new();
     loop {
         let memory = reserve_page().await?;
@@ -249,13 +257,12 @@ async fn instances(
             freshness,
         };
         let mut page = archive.reader().list(list).await?;
-        page.versions
-            .retain(|version| version.commit.key.is_instance());
+
         keep_versions(memory, &page.versions).await?;
-        instances.append(&mut page.versions);
+        versions.append(&mut page.versions);
         page_token = page.next_page_token;
         if page_token.is_empty() {
-            return Ok(instances);
+            return Ok(versions);
         }
     }
 }

@@ -59,6 +59,32 @@ impl OutgoingView {
         )
         .await
     }
+
+    /// Returns the size of the file that [`Self::apply`] produces. An image is read only up to its pixel
+    /// data.
+    ///
+    /// # Errors
+    /// See [`edit_file`].
+    pub async fn size_bytes(&self, stored: StoredFile) -> io::Result<u64> {
+        let version = stored.0.committed_version();
+        let stored_bytes = version.commit.size_bytes;
+        let Some(edit) = self.edit(version) else {
+            return Ok(stored_bytes);
+        };
+        let file = stored.0.map_err(io::Error::other).boxed();
+        let mut edited = EditedFile::new(file, edit, Unlimited);
+        let mut size_bytes = 0;
+        while !edited.is_done() {
+            size_bytes += edited.next().await?.map_or(0, |chunk| chunk.len() as u64);
+        }
+        let consumed_bytes = edited.received_bytes - edited.input.len() as u64;
+        Ok(size_bytes + stored_bytes.saturating_sub(consumed_bytes))
+    }
+
+    /// Omits the replaced values, which can describe another patient, from the files.
+    pub fn withhold_original_values(&mut self) {
+        Arc::make_mut(&mut self.view).withholds_original_values = true;
+    }
 }
 
 impl Deref for OutgoingView {
@@ -107,23 +133,7 @@ pub async fn edit_file(
     Ok(nonempty.boxed())
 }
 
-/// Returns the size that `file` has after `edit`, given its stored size. An image is read only up to
-/// its pixel data.
-///
-/// # Errors
-/// See [`edit_file`].
-pub async fn edited_size(file: FileStream, stored_bytes: u64, edit: Edit) -> io::Result<u64> {
-    let mut edited = EditedFile::new(file, edit, Unlimited);
-    let mut size_bytes = 0;
-    while !edited.is_done() {
-        size_bytes += edited.next().await?.map_or(0, |chunk| chunk.len() as u64);
-    }
-    let consumed_bytes = edited.received_bytes - edited.input.len() as u64;
-    let unchanged_bytes = stored_bytes.saturating_sub(consumed_bytes);
-    Ok(size_bytes + unchanged_bytes)
-}
-
-/// Converts an error of [`edit_file`] or [`edited_size`]. The error of a failed read is returned
+/// Converts an error of [`edit_file`]. The error of a failed read is returned
 /// unchanged. A file that cannot be edited has the code `PV-UNSUPPORTED`.
 pub fn to_request_error(error: io::Error) -> RequestError {
     error.downcast().unwrap_or_else(|error| {

@@ -5,12 +5,12 @@
 use std::{collections::BTreeSet, str::FromStr};
 
 use pacsvault_client::{
-    Class, Client, Freshness, ListScope, ObjectKey, OutgoingView, Tenant, Uid,
+    Class, Client, Freshness, ObjectKey, OutgoingView, Tenant, Uid,
     dicom::{attribute_value, tags},
     feed::{Event, EventKind},
     labels,
 };
-use pacsvault_imaging::open::listing::study_view;
+use pacsvault_imaging::open::listing::{Intent, Selection, apply_view, open_study};
 use pacsvault_model::{catalog::CommittedVersion, ids::StudyLabel};
 use tokio::sync::OnceCell;
 
@@ -86,8 +86,7 @@ impl<'a> Study<'a> {
     }
 
     async fn load(&self) -> Result<Contents, DeliveryError> {
-        let mut instances = self.list().await?;
-        let view = study_view(self.client, &self.tenant, &self.uid, Vec::new()).await?;
+        let (mut instances, view) = self.open().await?;
         instances.sort_by_key(|instance| (instance.time, instance.index));
         let writers = instances
             .iter()
@@ -104,19 +103,29 @@ impl<'a> Study<'a> {
         })
     }
 
-    async fn list(&self) -> Result<Vec<CommittedVersion>, DeliveryError> {
+    /// Returns the instances of the event, including the hidden ones.
+    async fn open(&self) -> Result<(Vec<CommittedVersion>, OutgoingView), DeliveryError> {
         let Event {
             kind,
             series,
             instance,
             ..
         } = self.event;
-        let scope = match (*kind == EventKind::Stored, series, instance) {
-            (true, Some(series), Some(instance)) => return self.look_up(series, instance).await,
-            (true, Some(series), None) => ListScope::Series(self.uid.clone(), parse(series)?),
-            _ => ListScope::Study(self.uid.clone()),
+        let series = series.as_deref().filter(|_| *kind == EventKind::Stored);
+        if let Some((series, instance)) = series.zip(instance.as_deref()) {
+            let found = self.look_up(series, instance).await?;
+            let mut visible = found.clone();
+            let view = apply_view(self.client, &self.tenant, &self.uid, &mut visible).await?;
+            return Ok((found, view));
+        }
+        let series = series.map(parse).transpose()?;
+        let selection = Selection {
+            tenant: &self.tenant,
+            study: &self.uid,
+            series: series.as_ref(),
         };
-        Ok(self.client.list_instances(&self.tenant, scope).await?)
+        let study = open_study(self.client, selection, Intent::Inspect).await?;
+        Ok(([study.instances, study.hidden].concat(), study.view))
     }
 
     async fn look_up(

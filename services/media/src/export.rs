@@ -26,15 +26,15 @@ use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
 use pacsvault_authz::{GrantScope, Permission, policy::grants_allow};
 use pacsvault_client::{
-    Client,
-    listing::list_all,
-    outgoing::{edited_size, to_request_error},
+    Client, OutgoingView, Study,
+    outgoing::{FileStream, to_request_error},
 };
 use pacsvault_coordinator::{
     GetQuery,
     retry::{backoff, is_retryable},
 };
 use pacsvault_dicom::{attribute_value, tags};
+use pacsvault_imaging::open::retrieval;
 use pacsvault_model::{
     catalog::{CommittedVersion, command::Attribute, reports::JobKind},
     documents::{CORRECTION, correction_key, is_disposable},
@@ -362,9 +362,7 @@ impl<O: Observer> Exporter<'_, O> {
         let mut token = Vec::new();
         loop {
             let page = self.client.list(scope.clone(), token).await?;
-            let items = self
-                .prepare_items(page.versions, &StudyView::default())
-                .await?;
+            let items = self.prepare_items(page.versions, None).await?;
             self.write_items(None, &items).await?;
             token = page.next_page_token;
             if token.is_empty() {
@@ -374,21 +372,20 @@ impl<O: Observer> Exporter<'_, O> {
     }
 
     async fn export_study(&mut self, study: Uid) -> Result<(), Error> {
-        let mut versions = list_all(self.client, &ListScope::Study(study.clone()))
-            .await?
-            .versions;
-        let tenant = &self.client.config().tenant;
-        let correction_key = correction_key(tenant, &study);
-        let view = StudyView {
-            withholds_original_values: true,
-            ..self.client.patients().study_view(tenant, &study).await?
-        };
-        versions.retain(|version| !view.hides(version));
+        let Study {
+            instances: mut versions,
+            documents,
+            mut view,
+            ..
+        } = self.client.open_study(&study).await?;
+        versions.extend(documents);
+        view.withhold_original_values();
+        let correction_key = correction_key(&self.client.config().tenant, &study);
         if !self.options.as_received {
             // The edited files do not need the correction, which names the original patient.
             versions.retain(|version| version.commit.media_type != CORRECTION);
         }
-        let mut items = self.prepare_items(versions, &view).await?;
+        let mut items = self.prepare_items(versions, Some(&view)).await?;
         if let Some(reason) = self.skip_reason(&items, &view) {
             self.skipped_studies += 1;
             self.observer.study_skipped(&study, reason);
@@ -439,7 +436,7 @@ impl<O: Observer> Exporter<'_, O> {
     async fn prepare_items(
         &mut self,
         mut versions: Vec<CommittedVersion>,
-        view: &StudyView,
+        view: Option<&OutgoingView>,
     ) -> Result<Vec<Item>, RequestError> {
         versions.retain(|version| {
             !is_disposable(&version.commit.media_type) && !is_delete_marker(version)
@@ -467,31 +464,24 @@ impl<O: Observer> Exporter<'_, O> {
         Ok(items)
     }
 
-    #[expect(
-        clippy::disallowed_methods,
-        reason = "the writer of the medium applies the view"
-    )]
     async fn prepare_item(
         &self,
         version: &CommittedVersion,
-        view: &StudyView,
+        view: Option<&OutgoingView>,
     ) -> Result<Item, RequestError> {
         let (claims, receipt) = self.client.verification().issue_receipt(version).await?;
-        let form = match view.edit(version).filter(|_| claims.key.is_instance()) {
+        let view = view.filter(|_| claims.key.is_instance());
+        let form = match view.and_then(|view| Some((view, view.edit(version)?))) {
             None => Form::Unchanged,
-            Some(edit) if self.options.as_received => Form::AsReceived(edit),
+            Some((_, edit)) if self.options.as_received => Form::AsReceived(edit),
             // The size must be known before the file is assigned to a medium.
-            Some(edit) => {
-                let query = GetQuery {
-                    version: Some(version.version),
-                    freshness: Freshness::AtLeast(version.index),
-                    ..GetQuery::whole(version.key())
-                };
-                let file = self.client.get(query).await?;
-                let file = file.map_err(io::Error::other).boxed();
-                let size = edited_size(file, claims.size_bytes, edit.clone()).await;
-                let size_bytes = size.map_err(to_request_error)?;
-                Form::Edited { edit, size_bytes }
+            Some((view, _)) => {
+                let file = retrieval::open(self.client, version, 0, None).await?;
+                Form::Edited {
+                    view: view.clone(),
+                    stored: Box::new(version.clone()),
+                    size_bytes: view.size_bytes(file).await.map_err(to_request_error)?,
+                }
             }
         };
         Ok(Item {
@@ -649,23 +639,13 @@ impl<O: Observer> Exporter<'_, O> {
 
     /// Passes the content of `item` to `on_chunk`. The read is audited as an export to the medium
     /// `name`. After a retryable error, the read resumes where it stopped.
-    #[expect(
-        clippy::disallowed_methods,
-        reason = "the writer of the medium applies the view"
-    )]
     async fn read_item(
         &self,
         item: &Item,
         name: &str,
         mut on_chunk: impl FnMut(Bytes) -> Result<(), Error>,
     ) -> Result<(), Error> {
-        let version = Some(item.version);
-        let freshness = Freshness::AtLeast(self.min_read_index);
-        let mut query = GetQuery {
-            version,
-            freshness,
-            ..GetQuery::whole(item.key.clone())
-        };
+        let mut offset_bytes = 0;
         let mut attempt = 1;
         loop {
             let actor = Actor {
@@ -675,9 +655,9 @@ impl<O: Observer> Exporter<'_, O> {
             let read_attempt = TraceContext::current()
                 .with_actor(Some(actor))
                 .attach(async {
-                    let mut content = self.client.get(query.clone()).await?;
-                    while let Some(chunk) = content.try_next().await? {
-                        query.offset_bytes += chunk.len() as u64;
+                    let mut content = self.open_item(item, offset_bytes).await?;
+                    while let Some(chunk) = content.try_next().await.map_err(to_request_error)? {
+                        offset_bytes += chunk.len() as u64;
                         if let Err(error) = on_chunk(chunk) {
                             return Ok(Err(error));
                         }
@@ -695,6 +675,38 @@ impl<O: Observer> Exporter<'_, O> {
                 .await;
             attempt += 1;
         }
+    }
+
+    /// Returns the content of `item` from `offset_bytes` on.
+    async fn open_item(
+        &self,
+        item: &Item,
+        mut offset_bytes: u64,
+    ) -> Result<FileStream, RequestError> {
+        if let Form::Edited { view, stored, .. } = &item.form {
+            let file = retrieval::open(self.client, stored, 0, None).await?;
+            let file = view.apply(file).await.map_err(to_request_error)?;
+            let skip = move |chunk: Bytes| {
+                let skipped_bytes = usize::try_from(offset_bytes)
+                    .unwrap_or(usize::MAX)
+                    .min(chunk.len());
+                offset_bytes -= skipped_bytes as u64;
+                chunk.slice(skipped_bytes..)
+            };
+            return Ok(file.map_ok(skip).boxed());
+        }
+        let query = GetQuery {
+            version: Some(item.version),
+            freshness: Freshness::AtLeast(self.min_read_index),
+            offset_bytes,
+            ..GetQuery::whole(item.key.clone())
+        };
+        #[expect(
+            clippy::disallowed_methods,
+            reason = "the original was requested, or the view changes nothing"
+        )]
+        let content = self.client.get(query).await?;
+        Ok(content.map_err(io::Error::other).boxed())
     }
 
     /// Finishes the current medium, reads it back, and adds it to the inventory.

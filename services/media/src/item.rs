@@ -2,9 +2,10 @@
 
 use std::collections::BTreeSet;
 
+use pacsvault_client::OutgoingView;
 use pacsvault_dicom::{attribute_value, edit::Edit, tags};
 use pacsvault_model::{
-    catalog::command::Attribute,
+    catalog::{CommittedVersion, command::Attribute},
     documents::ISSUER_IS_ASSIGNED,
     ids::{Digest, ObjectKey, VersionNumber, WallMillis},
 };
@@ -37,7 +38,11 @@ pub enum Form {
     /// The view does not change the object.
     Unchanged,
     /// The file has the changes, and then has `size_bytes`.
-    Edited { edit: Edit, size_bytes: u64 },
+    Edited {
+        view: OutgoingView,
+        stored: Box<CommittedVersion>,
+        size_bytes: u64,
+    },
     /// The file has the stored content. Only the DICOMDIR and `CORRECT.TXT` show the changes.
     AsReceived(Edit),
 }

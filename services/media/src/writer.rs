@@ -14,13 +14,11 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use bytes::Bytes;
 use pacsvault_dicom::{
     FilePrefix, attribute_value,
     dicomdir::{
         Directory, DirectoryEntry, RECORDS_BYTES_MAX, RecordType, condense_report, missing_header,
     },
-    edit::FileEditor,
     read_selected,
     selected_attributes::{Key, Value},
     tags,
@@ -287,13 +285,9 @@ impl Writer {
                 item.key.collection()
             )));
         }
-        let editor = match &item.form {
-            Form::Edited { edit, .. } => Some(FileEditor::new(edit.clone())),
-            Form::Unchanged | Form::AsReceived(_) => None,
-        };
+
         Ok(ItemWriter {
-            editor,
-            edited_hasher: blake3::Hasher::new(),
+            edited_hasher: matches!(item.form, Form::Edited { .. }).then(blake3::Hasher::new),
             counters: self.counters.next(&item.key),
             writer: self,
             item,
@@ -455,10 +449,8 @@ pub struct ItemWriter<'a> {
     writer: &'a mut Writer,
     item: &'a Item,
     counters: PathCounters,
-    /// Applies the outgoing view, if the item has the form [`Form::Edited`].
-    editor: Option<FileEditor>,
-    /// The digest of the output of `editor`.
-    edited_hasher: blake3::Hasher,
+    /// The digest of the content, if the item has the form [`Form::Edited`].
+    edited_hasher: Option<blake3::Hasher>,
     /// The first bytes of the content, which are buffered until there are enough to decide whether
     /// the file is DICOM. That decision determines its path.
     prefix: Vec<u8>,
@@ -486,34 +478,14 @@ impl OutputFile {
 }
 
 impl ItemWriter<'_> {
-    /// Processes the next chunk of the stored content.
+    /// Writes the next chunk of the content.
     ///
     /// # Errors
-    /// Returns [`Error::Write`] on an I/O error, and [`Error::InvalidFile`] if the content cannot be
-    /// edited.
+    /// Returns [`Error::Write`] on an I/O error.
     pub fn write(&mut self, bytes: &[u8]) -> Result<(), Error> {
-        let Some(mut editor) = self.editor.take() else {
-            return self.append(bytes);
-        };
-        let mut input = Bytes::copy_from_slice(bytes);
-        while !input.is_empty() {
-            let edited = editor.step(&mut input).map_err(|_| self.edit_failed())?;
-            self.append_edited(&edited)?;
+        if let Some(hasher) = &mut self.edited_hasher {
+            hasher.update(bytes);
         }
-        self.editor = Some(editor);
-        Ok(())
-    }
-
-    fn edit_failed(&self) -> Error {
-        Defect::Malformed.at(&format!("an instance in {}", self.item.key.collection()))
-    }
-
-    fn append_edited(&mut self, bytes: &[u8]) -> Result<(), Error> {
-        self.edited_hasher.update(bytes);
-        self.append(bytes)
-    }
-
-    fn append(&mut self, bytes: &[u8]) -> Result<(), Error> {
         if let Some(file) = &mut self.file {
             return file.write(bytes);
         }
@@ -552,10 +524,8 @@ impl ItemWriter<'_> {
     pub fn finish(mut self) -> Result<(), Error> {
         let mut digest = self.item.digest;
         let mut edited_from = None;
-        if let Some(editor) = self.editor.take() {
-            let end = editor.finish().map_err(|_| self.edit_failed())?;
-            self.append_edited(&end)?;
-            digest = Digest(self.edited_hasher.finalize().into());
+        if let Some(hasher) = &self.edited_hasher {
+            digest = Digest(hasher.finalize().into());
             edited_from = Some(StoredContent {
                 size_bytes: self.item.size_bytes,
                 digest: self.item.digest,

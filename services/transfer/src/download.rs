@@ -30,7 +30,7 @@ use pacsvault_model::{
     catalog::CommittedVersion,
     ids::{Collection, Digest, ObjectKey, ObjectLocation, StudyItem, Uid, VersionNumber},
 };
-use pacsvault_ports::peer::{Class, ErrorCode, Freshness, ListScope, RequestError};
+use pacsvault_ports::peer::{Freshness, ListScope, RequestError};
 use pacsvault_runtime::files::{IfExists, PendingFile};
 use pacsvault_view::buckets::{is_delete_marker, is_upload_part};
 use tokio::sync::mpsc;
@@ -309,48 +309,31 @@ async fn plan_passes(
     Ok([current_pass, older_pass])
 }
 
-/// Returns the objects of a study or a series. If only the series is given, all studies are
-/// searched for it.
+/// Returns the scope of a study or a series. If only the series is given, all studies are searched for
+/// it.
 ///
 /// # Errors
-/// Returns `PV-NOT-FOUND` if there are no such objects.
-pub async fn find_objects(
+/// Fails if the studies cannot be listed.
+pub async fn find_scope(
     client: &Client,
     study: Option<Uid>,
     series: Option<Uid>,
-) -> Result<Vec<CommittedVersion>, RequestError> {
-    let requested = series
-        .as_ref()
-        .or(study.as_ref())
-        .map(ToString::to_string)
-        .unwrap_or_default();
-    let studies = match study {
-        Some(study) => vec![Collection::Study(study)],
-        None => list_all(client, &ListScope::Studies)
-            .await?
-            .collections
-            .into_iter()
-            .map(|row| row.collection)
-            .collect(),
+) -> Result<Option<ListScope>, RequestError> {
+    let Some(series) = series else {
+        return Ok(study.map(ListScope::Study));
     };
-    for collection in studies {
-        let Collection::Study(study) = collection else {
-            continue;
-        };
-        let scope = match &series {
-            Some(series) => ListScope::Series(study, series.clone()),
-            None => ListScope::Study(study),
-        };
-        let objects = list_all(client, &scope).await?.versions;
-        if !objects.is_empty() {
-            return Ok(objects);
+    if let Some(study) = study {
+        return Ok(Some(ListScope::Series(study, series)));
+    }
+    for row in list_all(client, &ListScope::Studies).await?.collections {
+        if let Collection::Study(study) = row.collection {
+            let scope = ListScope::Series(study, series.clone());
+            if !list_all(client, &scope).await?.versions.is_empty() {
+                return Ok(Some(scope));
+            }
         }
     }
-    Err(RequestError::new(
-        Class::NotFound,
-        ErrorCode::NotFound,
-        format!("no objects found in {requested}"),
-    ))
+    Ok(None)
 }
 
 /// Returns the path of an object relative to the directory of its study or bucket. Object names are

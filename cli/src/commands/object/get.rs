@@ -13,14 +13,14 @@ use std::{
 
 use futures::StreamExt;
 use pacsvault_cli_args::Get;
-use pacsvault_client::OutgoingView;
-use pacsvault_client::{Client, outgoing::to_request_error};
+use pacsvault_client::{Client, OutgoingView, listing::list_all, outgoing::to_request_error};
+use pacsvault_imaging::open::listing;
 use pacsvault_model::{
     catalog::CommittedVersion,
-    ids::{ObjectKey, VersionNumber},
+    ids::{ObjectKey, Uid, VersionNumber},
 };
-use pacsvault_ports::peer::ErrorCode;
-use pacsvault_transfer::download::{Content, Download, Summary, Target, find_objects, to_file};
+use pacsvault_ports::peer::{ErrorCode, ListScope};
+use pacsvault_transfer::download::{Content, Download, Summary, Target, find_scope, to_file};
 use pacsvault_view::buckets::is_delete_marker;
 use serde_json::{Value, json};
 
@@ -30,25 +30,63 @@ use crate::{
     context::Context,
     failure::Failure,
     output::{Report, count_text, eprint_line, path_text, size_text},
-    resolve::object::{Selection, list_nonempty, parse_selection},
+    resolve::object::{Selection, no_objects_failure, parse_selection},
 };
 
 pub async fn run(context: &Context, args: Get) -> Result<(), Failure> {
     let client = context.connect_as_of(args.point_in_time).await?;
-    let versions = match &args.object {
+    let (name, scope) = match &args.object {
         Some(text) => match parse_selection(text, &client.config().tenant)? {
-            Selection::Object(key) if args.all_versions => vec![client.lookup(&key, None).await?],
+            Selection::Object(key) if args.all_versions => {
+                let versions = vec![client.lookup(&key, None).await?];
+                let view = requested_view(&client, &args, &versions).await?;
+                return download_objects(context, &client, &args, versions, view).await;
+            }
             Selection::Object(key) => return download_object(context, &client, &args, key).await,
             Selection::Collection(_) if args.version_number.is_some() || args.range.is_some() => {
                 return Err(Failure::usage(
                     "--version and --range require the key of a single object",
                 ));
             }
-            Selection::Collection(scope) => list_nonempty(&client, text, &scope).await?,
+            Selection::Collection(scope) => (text.as_str(), Some(scope)),
         },
-        None => find_objects(&client, args.study.clone(), args.series.clone()).await?,
+        None => (
+            args.series
+                .as_ref()
+                .or(args.study.as_ref())
+                .map_or("", Uid::as_str),
+            find_scope(&client, args.study.clone(), args.series.clone()).await?,
+        ),
     };
-    download_objects(context, &client, &args, versions).await
+    let scope = scope.ok_or_else(|| no_objects_failure(name))?;
+    let (versions, view) = open_scope(&client, &args, &scope).await?;
+    if versions.is_empty() {
+        return Err(no_objects_failure(name));
+    }
+    download_objects(context, &client, &args, versions, view).await
+}
+
+/// Returns all objects in `scope`, and the view to apply to them.
+async fn open_scope(
+    client: &Client,
+    args: &Get,
+    scope: &ListScope,
+) -> Result<(Vec<CommittedVersion>, Option<OutgoingView>), Failure> {
+    let (study, series) = match scope {
+        ListScope::Study(study) if !args.original => (study, None),
+        ListScope::Series(study, series) if !args.original => (study, Some(series)),
+        _ => return Ok((list_all(client, scope).await?.versions, None)),
+    };
+    let selection = listing::Selection {
+        tenant: &client.config().tenant,
+        study,
+        series,
+    };
+    let study = listing::open_study(client, selection, listing::Intent::Inspect).await?;
+    Ok((
+        [study.instances, study.hidden, study.documents].concat(),
+        Some(study.view),
+    ))
 }
 
 async fn download_object(
@@ -148,6 +186,7 @@ async fn download_objects(
     client: &Client,
     args: &Get,
     versions: Vec<CommittedVersion>,
+    view: Option<OutgoingView>,
 ) -> Result<(), Failure> {
     let out = args.out.as_deref().unwrap_or(Path::new("."));
     if out == Path::new("-") {
@@ -155,7 +194,7 @@ async fn download_objects(
             "cannot write multiple files to standard output; specify a directory with --out",
         ));
     }
-    let view = requested_view(client, args, &versions).await?;
+
     let download = Download::plan(client, versions, args.all_versions, view.as_ref()).await?;
     let bar = TransferBar(context.out.bytes_bar(download.size_bytes()));
     let print_result = |version: &CommittedVersion, path: &Path, result| {

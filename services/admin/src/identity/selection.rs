@@ -3,11 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use pacsvault_client::{
-    Client,
+    Client, OutgoingView,
     dicom::{Patient, PatientId, attribute_value, tags},
 };
-use pacsvault_model::{catalog::CommittedVersion, ids::Uid, study_view::StudyView};
-use pacsvault_ports::peer::{ErrorCode, ListScope, RequestError};
+use pacsvault_model::{catalog::CommittedVersion, ids::Uid};
+use pacsvault_ports::peer::{ErrorCode, RequestError};
 
 use super::{not_found, rejected};
 
@@ -46,15 +46,13 @@ pub(super) struct Instance {
 pub(super) struct StudyContents {
     pub uid: Uid,
     pub instances: Vec<Instance>,
-    pub view: StudyView,
+    pub view: OutgoingView,
 }
 
 impl StudyContents {
     pub async fn load(client: &Client, study: &Uid) -> Result<Self, RequestError> {
-        let tenant = &client.config().tenant;
-        let versions = client
-            .list_instances(tenant, ListScope::Study(study.clone()))
-            .await?;
+        let opened = client.open_study(study).await?;
+        let versions = [opened.instances, opened.hidden].concat();
         let to_instance = |version: CommittedVersion| {
             Some(Instance {
                 series: version.commit.key.series()?.clone(),
@@ -65,7 +63,7 @@ impl StudyContents {
         Ok(Self {
             uid: study.clone(),
             instances: versions.into_iter().filter_map(to_instance).collect(),
-            view: client.patients().study_view(tenant, study).await?,
+            view: opened.view,
         })
     }
 
