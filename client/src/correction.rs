@@ -11,12 +11,13 @@ use bytes::Bytes;
 use pacsvault_coordinator::{Coordinator, PutHeader};
 use pacsvault_dicom::{
     attribute_value,
-    correction::{parse_target_patients, set_target_patients},
-    patient_label, tags,
+    correction::{add_targets, is_correctable, is_target, parse_target_patients},
+    query::add_default_issuer,
+    tags,
 };
 use pacsvault_model::{
     catalog::{CommittedVersion, command::Attribute},
-    documents::{CORRECTION, TARGET_PATIENT_IDS, correction_key},
+    documents::{CORRECTION, correction_key},
     ids::{Tenant, Uid},
     limits::LIST_ROWS_MAX,
 };
@@ -129,9 +130,8 @@ impl Corrections {
     /// the DICOM files.
     ///
     /// Changing the Patient ID or its issuer assigns the study to another patient, and removes all
-    /// patient attributes that `attributes` does not set. The correction applies to the patients listed in the
-    /// [`TARGET_PATIENT_IDS`] attribute or, if that is absent, to all patients that the study's
-    /// instances currently name.
+    /// patient attributes that `attributes` does not set. The correction applies to the instances that
+    /// `attributes` name (see [`add_targets`]), or else to all that the study has now.
     ///
     /// # Errors
     /// See `Archive::put`.
@@ -148,13 +148,17 @@ impl Corrections {
             .last()
             .map_or(0, |last_version| last_version.version.0);
         attributes.retain(|attribute| attribute.tag != tags::REASON_FOR_THE_ATTRIBUTE_MODIFICATION);
-        if attributes
-            .iter()
-            .all(|attribute| attribute.tag == TARGET_PATIENT_IDS)
-        {
+        if attributes.iter().all(|attribute| is_target(attribute.tag)) {
             attributes.clear();
         } else if parse_target_patients(&attributes).is_none() {
-            set_target_patients(&mut attributes, self.original_patients(study).await?);
+            let instances = self
+                .reader
+                .list_instances(tenant, ListScope::Study(study.clone()))
+                .await?;
+            add_targets(
+                &mut attributes,
+                instances.iter().map(CommittedVersion::attributes),
+            );
         }
         // The sequence number makes the content differ from that of the previous correction, even
         // if the attributes are the same. Every correction therefore creates a new version.
@@ -177,20 +181,48 @@ impl Corrections {
             .await
     }
 
-    /// Returns the patients that a study's DICOM files name, ignoring corrections, in the format of
-    /// [`patient_label`].
+    /// Corrects instances before they are stored, so that no reader sees them without `values`.
+    /// `instances` are the attributes that they will have, including an assigned issuer.
     ///
     /// # Errors
-    /// Fails if the caller lacks read access or no leader can be reached.
-    pub async fn original_patients(&self, study: &Uid) -> Result<BTreeSet<String>, RequestError> {
-        let instances = self
-            .reader
-            .list_instances(&self.tenant, ListScope::Study(study.clone()))
-            .await?;
-        Ok(instances
+    /// Returns `PV-AMBIGUOUS-PATIENT` if the study already has a correction with other values, and the
+    /// errors of [`Self::correct`].
+    pub async fn correct_in_advance(
+        &self,
+        study: &Uid,
+        values: &[Attribute],
+        instances: &[Vec<Attribute>],
+        justification: &str,
+    ) -> Result<(), RequestError> {
+        let current = self
+            .history(study)
+            .await?
+            .last()
+            .map(corrected_attributes)
+            .unwrap_or_default();
+        let (current_values, mut correction): (Vec<_>, Vec<_>) = current
             .iter()
-            .map(|instance| patient_label(instance.attributes()))
-            .collect())
+            .cloned()
+            .partition(|attribute| is_correctable(attribute.tag));
+        if !current_values.iter().all(|value| values.contains(value)) {
+            let message = format!(
+                "cannot assign the patient of study {study}: it already has another correction; see `pacsvault study correct {study}`"
+            );
+            return Err(RequestError::new(
+                Class::Reject,
+                ErrorCode::AmbiguousPatient,
+                message,
+            ));
+        }
+        correction.extend_from_slice(values);
+        add_targets(&mut correction, instances.iter().map(Vec::as_slice));
+        if !correction
+            .iter()
+            .all(|attribute| current.contains(attribute))
+        {
+            self.correct(study, correction, justification).await?;
+        }
+        Ok(())
     }
 
     /// Returns the UIDs of the studies whose corrected attributes match all `keys`.
@@ -198,7 +230,11 @@ impl Corrections {
     /// # Errors
     /// Returns `PV-INVALID-ARGUMENT` if a Patient ID key is empty, can match several IDs, or is
     /// used by more than one issuer.
-    pub async fn find_studies(&self, keys: Vec<Attribute>) -> Result<BTreeSet<Uid>, RequestError> {
+    pub async fn find_studies(
+        &self,
+        mut keys: Vec<Attribute>,
+    ) -> Result<BTreeSet<Uid>, RequestError> {
+        add_default_issuer(&mut keys, "*");
         let patient = keys
             .iter()
             .find(|key| key.tag == tags::PATIENT_ID)

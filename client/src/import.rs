@@ -104,8 +104,10 @@ pub async fn store_pack(
     progress: ProgressCallback<'_>,
 ) -> Result<Vec<PutOutput>, RequestError> {
     let sender = &Sender::current(client, &client.config().tenant).await?;
-    let members = instances
-        .and_then(|(options, source)| async move { pack_member(sender, &options, &source).await });
+    let arrival = &tokio::sync::OnceCell::new();
+    let members = instances.and_then(|(options, source)| async move {
+        pack_member(client, arrival, sender, &options, &source).await
+    });
     restore_pack(client, members, progress).await
 }
 

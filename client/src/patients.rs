@@ -46,8 +46,7 @@ impl Patients {
         let request = v1::GetStudyViewRequest {
             scope: ObjectScope::for_study(tenant, study.clone()).to_string(),
             as_of_millis: self.as_of.map(|time| time.0),
-            precedes_read: false,
-            queued_patients: Vec::new(),
+            ..Default::default()
         };
         let view: v1::StudyView = call(&self.coordinator, request).await?;
         Ok(view.into())

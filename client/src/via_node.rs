@@ -375,7 +375,7 @@ pub async fn store_on_node(
     )
     .await?;
     let matches = |receipt: &Receipt| {
-        receipt.key.tenant == *tenant && (receipt.digest == digest || response.has_other_file_meta)
+        receipt.key.tenant == *tenant && (receipt.digest == digest || response.is_equivalent)
     };
     acknowledge(
         connection,

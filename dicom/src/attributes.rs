@@ -240,7 +240,7 @@ pub const INDEXED: [IndexedAttribute; 38] = [
 
 /// Attributes that are computed for query responses and are not stored in any instance (`SPEC:
 /// PS3.4 §C.3.4`).
-pub const COMPUTED: [IndexedAttribute; 7] = [
+pub const COMPUTED: [IndexedAttribute; 8] = [
     row(
         tags::MODALITIES_IN_STUDY,
         "ModalitiesInStudy",
@@ -278,6 +278,7 @@ pub const COMPUTED: [IndexedAttribute; 7] = [
         Level::Series,
     ),
     row(tags::STUDY_LABELS, "Label", Vr::Lo, Level::Study),
+    row(tags::OPEN_CONFLICTS, "OpenConflicts", Vr::Lo, Level::Study),
 ];
 
 /// Returns the standard keys of C-FIND and QIDO-RS. The other searchable attributes are private, or
@@ -292,7 +293,7 @@ pub fn query_keys() -> impl Iterator<Item = &'static IndexedAttribute> {
         .iter()
         .chain(&COMPUTED)
         .filter(|attribute| !ENCODING_TAGS.contains(&attribute.tag))
-        .filter(|attribute| attribute.tag != tags::STUDY_LABELS)
+        .filter(|attribute| attribute.tag < tags::STUDY_LABELS_CREATOR)
 }
 
 /// Looks up a tag in [`INDEXED`].
@@ -333,7 +334,7 @@ mod tests {
     #[test]
     fn searchable_attributes_match_the_dictionary() {
         let searchable = INDEXED.iter().chain(&COMPUTED);
-        for attribute in searchable.filter(|attribute| attribute.tag != tags::STUDY_LABELS) {
+        for attribute in searchable.filter(|attribute| attribute.tag < tags::STUDY_LABELS_CREATOR) {
             assert_eq!(tags::parse(attribute.keyword), Some(attribute.tag));
             assert_eq!(tags::vr_of(attribute.tag), attribute.vr.name().as_bytes());
         }

@@ -1,8 +1,8 @@
 //! Corrections, which override the patient and study attributes of stored instances.
 //! The outgoing view of a study applies them.
 //!
-//! A correction is a list of attributes. It may include the pseudo-attribute `TARGET_PATIENT_IDS`,
-//! which restricts it to the instances of the listed patients.
+//! A correction is a list of attributes. Two pseudo-attributes name the instances to which it
+//! applies, so that it cannot affect one that arrives later.
 
 use std::collections::BTreeSet;
 
@@ -11,14 +11,20 @@ use chrono::{NaiveDate, NaiveTime};
 use crate::{
     attribute::Attribute,
     attributes::{Level, Vr, lookup_indexed},
-    patient::patient_label,
+    patient::{IDENTITY_TAGS, attribute_value, patient_label},
     tags,
 };
 
 /// The DICOM tag Other Patient IDs. In a correction, it lists the patient IDs of the instances to
 /// which the correction applies, separated by `\`. A correction without this attribute applies to
 /// all instances.
-pub const TARGET_PATIENT_IDS: u32 = 0x0010_1000;
+const TARGET_PATIENT_IDS: u32 = 0x0010_1000;
+/// A tag that DICOM does not define. Its value further restricts a correction, and consists of the
+/// sorted digests of SOP Instance UIDs.
+const TARGET_INSTANCES: u32 = 0x0010_fffd;
+/// The number of hexadecimal digits of BLAKE3 in each of those digests. Even in a study with 20,000
+/// instances, a new one matches by chance with a probability below 10⁻¹⁰.
+const DIGEST_DIGITS: usize = 12;
 
 /// Returns whether a correction may set this attribute. All indexed patient and study attributes
 /// are correctable, except the Study Instance UID.
@@ -36,20 +42,90 @@ pub fn parse_target_patients(correction: &[Attribute]) -> Option<BTreeSet<String
     Some(list.value.split('\\').map(str::to_owned).collect())
 }
 
-/// Restricts a correction to the instances of `patients`.
-pub fn set_target_patients(correction: &mut Vec<Attribute>, patients: BTreeSet<String>) {
-    correction.retain(|attribute| attribute.tag != TARGET_PATIENT_IDS);
+/// Makes a correction apply to `instances`, given their stored attributes, as well as to those that
+/// it already names.
+pub fn add_targets<'a>(
+    correction: &mut Vec<Attribute>,
+    instances: impl IntoIterator<Item = &'a [Attribute]>,
+) {
+    let mut patients = parse_target_patients(correction).unwrap_or_default();
+    let mut digests = BTreeSet::from_iter(target_digests(correction).iter().copied());
+    for instance in instances {
+        patients.insert(patient_label(instance));
+        digests.insert(digest_of(attribute_value(instance, tags::SOP_INSTANCE_UID)));
+    }
+    correction.retain(|attribute| !is_target(attribute.tag));
     correction.push(Attribute {
         tag: TARGET_PATIENT_IDS,
         value: Vec::from_iter(patients).join("\\"),
     });
+    correction.push(Attribute {
+        tag: TARGET_INSTANCES,
+        value: digests.into_iter().flatten().map(char::from).collect(),
+    });
+}
+
+/// Returns whether `tag` is one of the pseudo-attributes that name the instances of a correction.
+pub fn is_target(tag: u32) -> bool {
+    [TARGET_PATIENT_IDS, TARGET_INSTANCES].contains(&tag)
+}
+
+/// Returns whether a correction names the instance with the SOP Instance UID `uid`. An empty `uid`
+/// stands for any instance that it names.
+pub fn names_instance(correction: &[Attribute], uid: &str) -> bool {
+    let digests = target_digests(correction);
+    digests.is_empty() || uid.is_empty() || digests.binary_search(&digest_of(uid)).is_ok()
+}
+
+/// Returns whether an instance arrived after `correction` had given its study another patient, and
+/// has the former one.
+pub fn is_late(instance: &[Attribute], correction: &[Attribute]) -> bool {
+    correction
+        .iter()
+        .any(|value| IDENTITY_TAGS.contains(&value.tag))
+        && parse_target_patients(correction)
+            .is_some_and(|former| former.contains(&patient_label(instance)))
+        && !names_instance(
+            correction,
+            attribute_value(instance, tags::SOP_INSTANCE_UID),
+        )
+}
+
+fn target_digests(correction: &[Attribute]) -> &[[u8; DIGEST_DIGITS]] {
+    attribute_value(correction, TARGET_INSTANCES)
+        .as_bytes()
+        .as_chunks()
+        .0
+}
+
+fn digest_of(uid: &str) -> [u8; DIGEST_DIGITS] {
+    let digits = blake3::hash(uid.as_bytes()).to_hex();
+    std::array::from_fn(|index| digits.as_bytes()[index])
+}
+
+/// Returns whether a file with the attributes `file` describes its patient and study as `presented`
+/// does. It may lack the issuer.
+pub fn has_same_description(file: &[Attribute], presented: &[Attribute]) -> bool {
+    let mut compared = file
+        .iter()
+        .chain(presented)
+        .map(|attribute| attribute.tag)
+        .filter(|tag| is_correctable(*tag));
+    compared.all(|tag| match attribute_value(file, tag) {
+        "" if tag == tags::ISSUER_OF_PATIENT_ID => true,
+        value => value == attribute_value(presented, tag),
+    })
 }
 
 /// Returns the attributes of `correction` that apply to an instance. The result is empty if the
-/// correction does not target the instance's patient, because applying it would merge two patients.
+/// correction does not name it.
 pub fn applicable_to_instance(instance: &[Attribute], correction: &[Attribute]) -> Vec<Attribute> {
     let is_targeted = parse_target_patients(correction)
-        .is_none_or(|patients| patients.contains(&patient_label(instance)));
+        .is_none_or(|patients| patients.contains(&patient_label(instance)))
+        && names_instance(
+            correction,
+            attribute_value(instance, tags::SOP_INSTANCE_UID),
+        );
     correction
         .iter()
         .filter(|attribute| is_targeted && is_correctable(attribute.tag))

@@ -10,6 +10,7 @@ use std::{
     io::{self, Read, Seek, SeekFrom},
 };
 
+use crate::parser::completeness::ELSCINT_PIXEL_DATA;
 use crate::{
     attribute::{ATTRIBUTES_BYTES_MAX, Attribute},
     attributes::{INDEXED, Vr, keyword, lookup_indexed},
@@ -383,7 +384,7 @@ impl HeaderBuilder {
             // belong to a nested object, in which case the correct UID follows.
             elements.is_uncertain |= element.tag < previous_tag;
             let has_key = self.has_key();
-            has_pixels |= tags::is_pixel_data(element.tag);
+            has_pixels |= tags::is_pixel_data(element.tag) || element.tag == ELSCINT_PIXEL_DATA;
             if self.is_partial_input
                 && has_key
                 && !elements.is_uncertain

@@ -83,6 +83,6 @@ pub use error::Error;
 pub use header::{FilePrefix, Header, read, read_file, read_selected, read_start};
 pub use parser::stream::STREAM_BYTES_MAX;
 pub use patient::{
-    DEMOGRAPHIC_TAGS, Demographics, Patient, PatientId, attribute_value, label_attributes,
-    patient_label,
+    Agreement, DEMOGRAPHIC_TAGS, Demographics, IDENTITY_TAGS, Patient, PatientId, attribute_value,
+    label_attributes, patient_label,
 };

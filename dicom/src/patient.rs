@@ -3,12 +3,15 @@
 //! A patient is identified by the Patient ID and its issuer, which are compared exactly (`SPEC:
 //! PS3.4 §C.2.2.2.1`). The demographics only serve to detect two people under one identity.
 
-use std::fmt;
+use std::{fmt, slice};
 
+use pacsvault_proto::v1;
 use unicode_normalization::UnicodeNormalization;
 
 use crate::{attribute::Attribute, date_time::normalize_date_time, tags};
 
+/// The attributes that identify a patient.
+pub const IDENTITY_TAGS: [u32; 2] = [tags::PATIENT_ID, tags::ISSUER_OF_PATIENT_ID];
 /// The attributes that merges and demographic updates can set, other than the ID and its issuer.
 pub const DEMOGRAPHIC_TAGS: [u32; 3] = [
     tags::PATIENT_NAME,
@@ -130,6 +133,17 @@ fn unescape(text: &str) -> String {
         })
 }
 
+/// How the demographics of an instance relate to those that are known for its Patient ID.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Agreement {
+    /// No value differs.
+    Agrees,
+    /// The birth date and the sex agree, and the name differs: a changed name, or a twin.
+    OtherName,
+    /// The instance may show another person.
+    Contradicts,
+}
+
 /// The name, birth date and sex of a patient, in DICOM format. An empty value is unknown.
 #[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Demographics {
@@ -161,12 +175,49 @@ impl Demographics {
             .collect()
     }
 
+    /// Compares each value with all values that `known` has for it. A missing value neither differs
+    /// from another nor is evidence of agreement.
+    pub fn compare(&self, known: &[Self]) -> Agreement {
+        let matches = |has_value: fn(&Self) -> bool, differs: fn(&Self, &Self) -> bool| {
+            let comparable = known
+                .iter()
+                .filter(|other| has_value(self) && has_value(other));
+            comparable.map(|other| !differs(self, other)).max()
+        };
+        let name = matches(Self::has_name, Self::has_other_name);
+        let birth_date = matches(
+            |person| !normalize_date_time(&person.birth_date).is_empty(),
+            Self::has_other_birth_date,
+        );
+        // Modalities send `O` or `U` if the sex was not entered.
+        let sex = matches(
+            |person| ["F", "M", "f", "m"].contains(&person.sex.as_str()),
+            |left, right| !left.sex.eq_ignore_ascii_case(&right.sex),
+        );
+        match [name, birth_date, sex] {
+            [Some(false), Some(true), Some(true)] => Agreement::OtherName,
+            values if values.contains(&Some(false)) => Agreement::Contradicts,
+            _ => Agreement::Agrees,
+        }
+    }
+
     /// Returns whether the names, the birth dates or the sexes are known to differ.
     pub fn conflicts_with(&self, other: &Self) -> bool {
-        // Modalities send `O` or `U` if the sex was not entered.
-        let sexes = [&self.sex, &other.sex].map(|sex| sex.to_ascii_uppercase());
-        let is_other_sex = sexes == ["F", "M"] || sexes == ["M", "F"];
-        is_other_sex || self.has_other_name(other) || self.has_other_birth_date(other)
+        self.compare(slice::from_ref(other)) != Agreement::Agrees
+    }
+
+    /// Like [`Demographics::conflicts_with`], but tolerates [`Agreement::OtherName`].
+    pub fn contradicts(&self, other: &Self) -> bool {
+        self.compare(slice::from_ref(other)) == Agreement::Contradicts
+    }
+
+    /// Returns whether both the names and the birth dates differ, which no single error explains.
+    pub fn is_other_person(&self, other: &Self) -> bool {
+        self.has_other_name(other) && self.has_other_birth_date(other)
+    }
+
+    pub fn has_name(&self) -> bool {
+        self.name.contains(char::is_alphanumeric)
     }
 
     /// Returns whether both names are known and differ.
@@ -205,6 +256,27 @@ impl Demographics {
         let left = normalize_date_time(&self.birth_date);
         let right = normalize_date_time(&other.birth_date);
         !left.is_empty() && !right.is_empty() && left != right
+    }
+}
+
+impl From<Demographics> for v1::PatientSummary {
+    fn from(demographics: Demographics) -> Self {
+        Self {
+            patient: String::new(),
+            name: demographics.name,
+            birth_date: demographics.birth_date,
+            sex: demographics.sex,
+        }
+    }
+}
+
+impl From<&v1::PatientSummary> for Demographics {
+    fn from(summary: &v1::PatientSummary) -> Self {
+        Self {
+            name: summary.name.clone(),
+            birth_date: summary.birth_date.clone(),
+            sex: summary.sex.clone(),
+        }
     }
 }
 
@@ -249,8 +321,7 @@ impl Patient {
             id: PatientId::from_attributes(attributes),
             demographics: Demographics::from_attributes(attributes),
         };
-        let has_name = patient.demographics.name.contains(char::is_alphanumeric);
-        (patient.has_id() || has_name).then_some(patient)
+        (patient.has_id() || patient.demographics.has_name()).then_some(patient)
     }
 
     /// Returns whether the patient has a Patient ID, and not only a name.

@@ -17,6 +17,7 @@ use std::ops::RangeInclusive;
 
 use chrono::{NaiveDate, NaiveTime, TimeDelta};
 
+use crate::patient::attribute_value;
 use crate::{
     attribute::Attribute,
     attributes::{IndexedAttribute, Level, Vr, keyword, lookup_searchable},
@@ -154,6 +155,31 @@ pub fn combine_dates_and_times(filters: &mut Vec<Attribute>) {
         filters.push(Attribute {
             tag: tags::EXTENDED_MATCHING_MECHANISMS,
             value: COMBINED_DATE_TIME.to_owned(),
+        });
+    }
+}
+
+/// Restricts a search by Patient ID to `issuer`, unless `keys` name an issuer or a UID. The issuer `*`
+/// matches every patient.
+pub fn add_default_issuer(keys: &mut Vec<Attribute>, issuer: &str) {
+    let selects = |tag| !attribute_value(keys, tag).trim_matches('*').is_empty();
+    let has_uid = [
+        tags::STUDY_INSTANCE_UID,
+        tags::SERIES_INSTANCE_UID,
+        tags::SOP_INSTANCE_UID,
+    ]
+    .into_iter()
+    .any(selects);
+    let tag = tags::ISSUER_OF_PATIENT_ID;
+    if !issuer.is_empty()
+        && selects(tags::PATIENT_ID)
+        && !has_uid
+        && attribute_value(keys, tag).is_empty()
+    {
+        keys.retain(|key| key.tag != tag);
+        keys.push(Attribute {
+            tag,
+            value: issuer.to_owned(),
         });
     }
 }

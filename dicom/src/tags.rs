@@ -266,6 +266,8 @@ pub const SEQUENCE_DELIMITER: u32 = 0xfffe_e0dd;
 /// The private attribute in which searches match and return the labels of a study. It is never
 /// read from an instance or written to one.
 pub const STUDY_LABELS: u32 = 0x7071_1001;
+/// The private attribute in which searches return the kinds of the open conflicts of a study.
+pub const OPEN_CONFLICTS: u32 = 0x7071_1002;
 /// The Private Creator element that reserves the block of [`STUDY_LABELS`].
 pub const STUDY_LABELS_CREATOR: u32 = 0x7071_0010;
 /// The lowest tag of the group that contains the pixel data.

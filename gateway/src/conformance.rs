@@ -59,7 +59,7 @@ const STORE_STATUSES: &[StatusRow] = &[
     (
         status::DUPLICATE_SOP_INSTANCE,
         "Failure: Duplicate SOP Instance",
-        "Different content is already stored under the same UIDs, and the sender cannot replace it.",
+        "Different content is already stored under the same UIDs, and a pending version cannot be stored.",
     ),
     (
         status::CANNOT_UNDERSTAND,

@@ -138,10 +138,16 @@ async fn store(gateway: &Gateway, delivery: Delivery) -> Result<Stored, RequestE
         RequestError::new(Class::Bug, ErrorCode::Internal, text)
     })?;
     metrics::counter!("pacsvault_gateway_forwarded_instances_total").increment(1);
+    let key = gateway
+        .client
+        .coordinator()
+        .keyring()?
+        .catalog_key(&output.receipt.key)?;
     Ok(Stored {
+        pending_key: (key != header.key).then(|| key.to_string()),
         version: output.receipt.version,
         // `ingest` acknowledges other bytes only after it has compared the two data sets.
-        has_other_file_meta: header.declared_digest != Some(output.receipt.digest),
+        is_equivalent: key != header.key || header.declared_digest != Some(output.receipt.digest),
     })
 }
 

@@ -4,9 +4,9 @@
 use std::{io, sync::Arc};
 
 use bytes::Bytes;
-use futures::{Stream, StreamExt};
-use pacsvault_client::{gateway::for_client, v1};
-use pacsvault_dicom::validation::AffectedSop;
+use futures::{Stream, StreamExt, future::BoxFuture};
+use pacsvault_client::{gateway::for_client, outgoing::FileStream, v1};
+use pacsvault_dicom::{Attribute, transfer_syntax::EXPLICIT_LITTLE, validation::AffectedSop};
 pub use pacsvault_imaging::accept::{AcceptError, Accepted};
 use pacsvault_imaging::accept::{Incoming, Route, Sender};
 use pacsvault_model::{
@@ -15,7 +15,7 @@ use pacsvault_model::{
 };
 use tokio::sync::Mutex;
 
-use crate::{gateway::Gateway, instance_index::EntryBuilder};
+use crate::{convert, gateway::Gateway, instance_index::EntryBuilder};
 
 /// The settings that apply to an incoming instance.
 pub struct IngestOptions<'a> {
@@ -113,9 +113,14 @@ async fn store(
         }
     });
     let accepted = incoming
+        .with_transcoder(decode)
         .accept(&gateway.client, Route::Store { started_at })
         .await?;
-    if let Some(output) = accepted.output.as_ref().filter(|_| !accepted.is_resent) {
+    if let Some(output) = accepted
+        .output
+        .as_ref()
+        .filter(|output| !accepted.is_equivalent && output.receipt.key.is_instance())
+    {
         let builder = builder.lock().await.take();
         // If no entry can be built now, the first request for the metadata tries again.
         if let Some(builder) = builder
@@ -126,6 +131,23 @@ async fn store(
         gateway.record_stored(peer, &accepted.header, output);
     }
     Ok(accepted)
+}
+
+fn decode(
+    chunks: FileStream,
+    size_bytes: u64,
+    attributes: Vec<Attribute>,
+) -> BoxFuture<'static, io::Result<FileStream>> {
+    let file = convert::InputFile {
+        chunks,
+        size_bytes,
+        attributes,
+    };
+    Box::pin(async {
+        convert::transcode(file, EXPLICIT_LITTLE)
+            .await
+            .map_err(io::Error::other)
+    })
 }
 
 async fn enqueue(

@@ -1,10 +1,13 @@
 //! Decides whether a sender may delete its copy of an instance (`SPEC: PS3.4 Annex J`).
 //!
 //! A request identifies an instance only by its UID, and any writer can store other content under
-//! that UID first. A report therefore confirms only the instances that the requester stored, or
-//! that a sender in its `commitment_senders` setting stored.
+//! that UID first. A report therefore confirms an instance only if the requester, or a sender in its
+//! `commitment_senders` setting, last sent the content that readers receive.
 
-use std::{collections::HashMap, time::Duration};
+use std::{
+    collections::{HashMap, HashSet},
+    time::Duration,
+};
 
 use futures::{StreamExt, TryStreamExt, stream};
 use pacsvault_coordinator::CheckedVersion;
@@ -12,8 +15,9 @@ use pacsvault_dicom::{attribute_value, tags};
 use pacsvault_model::{
     config::{CommitmentPolicy, Peer},
     ids::Uid,
-    origin::Origin,
+    limits::LIST_ROWS_MAX,
     policy::matches_subject,
+    wire::v1,
 };
 use pacsvault_ports::{
     peer::RequestError,
@@ -60,35 +64,60 @@ pub async fn check(
         recipient,
         ..without_client().unwrap_or_default()
     };
+    let mut pending = HashSet::new();
     let states = TraceContext::current()
         .with_actor(Some(actor))
-        .attach(instance_states(archive, peer, references))
+        .attach(instance_states(archive, peer, references, &mut pending))
         .await?;
     let reasons = references.iter().map(|Reference { class, instance }| {
+        if pending.contains(instance) {
+            return Some(reason::PROCESSING_FAILURE);
+        }
         let stored = states.get(instance).map(Vec::as_slice).unwrap_or_default();
         failure_reason(stored, class, peer.storage_commitment)
     });
     Ok(reasons.collect())
 }
 
-/// Checks the shards of the stored objects that `references` name. Objects from senders that `peer`
-/// does not trust are omitted.
+/// Checks the shards of the stored objects that `references` name, and that `peer` has sent. Adds the
+/// UIDs for which it has sent other content to `pending`.
 async fn check_instances(
     archive: &Archive,
     peer: &Peer,
     references: &[Reference],
+    pending: &mut HashSet<String>,
 ) -> Result<Vec<CheckedVersion>, RequestError> {
     let uids: Vec<Uid> = references
         .iter()
         .filter_map(|reference| reference.instance.parse().ok())
         .collect();
-    let (versions, untrusted): (Vec<_>, Vec<_>) = archive
-        .locate(&peer.tenant, &uids)
-        .await?
-        .into_iter()
-        .partition(|version| trusts_sender(peer, &sender_of(&version.origin)));
+    let mut located = archive.locate(&peer.tenant, &uids).await?;
+    located.sort_by(|left, right| left.commit.key.cmp(&right.commit.key));
+    let studies =
+        located.chunk_by(|left, right| left.commit.key.study() == right.commit.key.study());
+    let batches = Vec::from_iter(studies.flat_map(|study| study.chunks(LIST_ROWS_MAX)));
+    let own_subject = format!("ae/{}", peer.ae_title);
+    let is_trusted = |senders: &[String]| senders.iter().any(|sender| trusts_sender(peer, sender));
+    let mut versions = Vec::new();
+    let mut untrusted = Vec::new();
+    for batch in batches {
+        let keys = batch
+            .iter()
+            .map(|version| version.commit.key.to_string())
+            .collect();
+        let response = archive.call(v1::ListSendersRequest { keys }).await?;
+        for (version, senders) in batch.iter().zip(response.instances) {
+            if is_trusted(&senders.unconfirmed) && !senders.confirmed.contains(&own_subject) {
+                pending.extend(version.commit.key.instance().map(Uid::to_string));
+            } else if is_trusted(&senders.confirmed) {
+                versions.push(version.clone());
+            } else {
+                untrusted.push(version);
+            }
+        }
+    }
     if let Some(version) = untrusted.first() {
-        let sender = sender_of(&version.origin);
+        let sender = version.origin.sender();
         tracing::warn!(
             peer = peer.ae_title,
             instance_count = untrusted.len(),
@@ -109,12 +138,13 @@ async fn instance_states(
     archive: &Archive,
     peer: &Peer,
     references: &[Reference],
+    pending: &mut HashSet<String>,
 ) -> Result<HashMap<String, Vec<InstanceState>>, RequestError> {
-    let mut checked = check_instances(archive, peer, references).await?;
+    let mut checked = check_instances(archive, peer, references, pending).await?;
     if checked.iter().any(|instance| !instance.is_complete) {
         // The study may have been packed during the check, or a request may have been lost.
         tokio::time::sleep(RECHECK_DELAY).await;
-        checked = check_instances(archive, peer, references).await?;
+        checked = check_instances(archive, peer, references, pending).await?;
     }
     let mut states: HashMap<String, Vec<InstanceState>> = HashMap::new();
     for CheckedVersion { version, .. } in checked {
@@ -129,15 +159,6 @@ async fn instance_states(
         states.entry(uid.to_string()).or_default().push(state);
     }
     Ok(states)
-}
-
-/// Returns the subject that stored a version, such as `ae/CT1`.
-fn sender_of(origin: &Origin) -> String {
-    if origin.on_behalf_of.is_empty() {
-        origin.principal.to_string()
-    } else {
-        origin.on_behalf_of.clone()
-    }
 }
 
 /// Returns whether `peer` accepts commitment for the instances that the subject `sender` has stored.

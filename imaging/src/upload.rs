@@ -57,11 +57,20 @@ pub async fn put(
     header: PutHeader,
     content: impl Stream<Item = io::Result<Bytes>> + Send + 'static,
 ) -> Result<PutOutput, RequestError> {
+    put_keeping_source(archive, header, content.boxed()).await.0
+}
+
+/// Like [`put`], but also returns the content, which can be read again if it is short.
+pub(crate) async fn put_keeping_source(
+    archive: &Archive,
+    header: PutHeader,
+    content: BoxStream<'static, io::Result<Bytes>>,
+) -> (Result<PutOutput, RequestError>, Source) {
     let was_too_slow = Arc::new(AtomicBool::new(false));
     let pool = budget::upload_pool();
     let content = admit(
         pool,
-        content.boxed(),
+        content,
         header.declared_size_bytes,
         was_too_slow.clone(),
     )
@@ -76,13 +85,10 @@ pub async fn put(
         budget::record_exhaustion("uploads", budget::current_peer().owner());
         let message = "the upload was too slow while other clients were waiting for memory; \
                        nothing was stored; retry the write";
-        return Err(RequestError::new(
-            Class::Retry,
-            ErrorCode::UploadStalled,
-            message,
-        ));
+        let error = RequestError::new(Class::Retry, ErrorCode::UploadStalled, message);
+        return (Err(error), source);
     }
-    result
+    (result, source)
 }
 
 /// Waits until `content` may be passed to the coordinator, and returns an equivalent stream.

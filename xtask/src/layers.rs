@@ -152,7 +152,8 @@ const ALLOWED_GENERATED_TYPES: &[(&str, &str)] = &[
     ("node/consensus/src/snapshot.rs", "v1::SnapshotReadRequest"),
     // The catalog's commands use this enum directly, because a domain type would only repeat it.
     ("dicom/src/rejection_note.rs", "v1::RejectionReason"),
-    // This file defines the domain type of an attribute, and therefore its conversions.
+    // These files define domain types, and therefore their conversions.
+    ("dicom/src/patient.rs", "v1::PatientSummary"),
     ("dicom/src/attribute.rs", "v1::Attribute"),
 ];
 /// The files that may re-export the generated module: the file that defines it, the file through

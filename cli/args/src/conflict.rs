@@ -1,6 +1,6 @@
 //! Arguments of `pacsvault conflict`.
 
-use clap::Subcommand;
+use clap::{Subcommand, ValueEnum};
 use pacsvault_model::catalog::identity::ConflictId;
 
 use crate::examples::examples;
@@ -25,13 +25,30 @@ pub enum Conflict {
     /// Accepting a conflict changes no study, and cannot be undone. Accept it only if the studies
     /// belong to one person, because the conflict then no longer prevents a merge or an erasure. New
     /// evidence opens a new conflict.
-    #[command(after_help = examples(&[("Accept a conflict", "pacsvault conflict accept 3fa85f6457174562 --yes")]))]
+    ///
+    /// For pending versions, --use selects the content that readers receive. The other content stays
+    /// stored.
+    #[command(after_help = examples(&[
+        ("Accept a conflict", "pacsvault conflict accept 3fa85f6457174562 --yes"),
+        ("Accept the instances that were sent again", "pacsvault conflict accept 3fa85f6457174562 --use pending --yes"),
+    ]))]
     Accept {
         /// ID of the conflict, as shown by `pacsvault conflict list`
         #[arg(value_name = "CONFLICT")]
         id: ConflictId,
+        /// The versions that are correct. Required for a conflict of the kind `pending-version`
+        #[arg(long = "use", value_name = "VERSIONS")]
+        keep: Option<Keep>,
         /// Close the conflict. Without this flag, the command only shows it
         #[arg(long)]
         yes: bool,
     },
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum Keep {
+    /// Those that readers receive now
+    Current,
+    /// Those that were sent later
+    Pending,
 }

@@ -63,7 +63,7 @@ pub use self::{
     browse::{AsOf, Find, Health, Ls, ResultLevel, Status},
     cluster::{Cluster, EvictionWebhook, Membership, Plan, WhatIf},
     command::{Cli, Command, Common, Data, Global, Operations, Protection, Security, Tools},
-    conflict::Conflict,
+    conflict::{Conflict, Keep},
     estimate::{Estimate, EstimateTopology},
     format::Format,
     gateway::Gateway,
@@ -76,5 +76,5 @@ pub use self::{
     queue::Queue,
     repair::{MediaArg, Profile, Repair, Scrub, ScrubCommand},
     requests::{Drain, Get, Restore, Target, Undrain},
-    study::{Correct, InstanceSelection, ReasonCode, Study, StudyGenerate},
+    study::{Correct, InstanceSelection, ReasonCode, Study, StudyGenerate, StudyImport},
 };

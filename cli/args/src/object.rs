@@ -149,6 +149,7 @@ impl From<ObjectPut> for upload::Options {
             concurrency,
         } = write;
         Self {
+            default_issuer: None,
             paths,
             study,
             bucket,

@@ -20,8 +20,8 @@ pub enum Study {
     ///
     /// Each file is stored under the UIDs in its header, and is durable when its line is printed. A
     /// file that is already stored with the required redundancy is not duplicated. A file with
-    /// known UIDs but different content becomes a new version, with a warning. This requires the
-    /// curator role, and is not possible while a legal hold or retention date protects the study.
+    /// known UIDs but different content becomes a new version, with a warning. Without the curator
+    /// role, or under a legal hold, it becomes a pending version that awaits review.
     ///
     /// With a gateway certificate and the keyring, 32 or more new instances of a study are
     /// compressed and stored directly as a pack. Each file still gets its own receipt. If a pack
@@ -45,6 +45,17 @@ pub enum Study {
         ("Fail if a file cannot be stored with full redundancy", "pacsvault study put ct-0001.dcm --strict"),
     ]))]
     Put(StudyPut),
+    /// Import the studies of another institution, such as those on a CD
+    ///
+    /// Another institution can use the ID of one of your patients for another person. The command shows
+    /// the patients in the files, and those in the archive with the same IDs. It stores the files only if
+    /// you assign them to a local patient or to a foreign issuer.
+    #[command(after_help = examples(&[
+        ("Preview a CD", "pacsvault study import /media/cdrom"),
+        ("Import it for a local patient", "pacsvault study import /media/cdrom --patient 4711 --yes"),
+        ("Import it with its own patient IDs", "pacsvault study import /media/cdrom --issuer LAKESIDE --yes"),
+    ]))]
+    Import(StudyImport),
     /// Download a study or a series
     ///
     /// Instances are written to `SERIES/INSTANCE.dcm` and documents to `documents/NAME`.
@@ -269,6 +280,21 @@ pub struct StudyPut {
     no_pack: bool,
 }
 
+#[derive(Debug, Args)]
+pub struct StudyImport {
+    #[command(flatten)]
+    pub files: StudyPut,
+    /// Assign the studies to this patient, with a correction. Write ID@ISSUER to specify the issuer
+    #[arg(long, value_name = "ID", group = "identity")]
+    pub patient: Option<String>,
+    /// Keep the patient IDs, and assign this issuer to those that have none
+    #[arg(long, value_name = "ISSUER", group = "identity", value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    pub issuer: Option<String>,
+    /// Store the files. Without this flag, the command only shows the plan
+    #[arg(long, requires = "identity")]
+    pub yes: bool,
+}
+
 impl From<StudyPut> for upload::Options {
     fn from(
         StudyPut {
@@ -288,6 +314,7 @@ impl From<StudyPut> for upload::Options {
             receipts: write.receipts,
             jobs: write.concurrency.jobs,
             pack: !no_pack,
+            default_issuer: None,
         }
     }
 }

@@ -1,15 +1,20 @@
 //! The `conflict` commands, which review the evidence that the patient of a study may be wrong.
 
-use pacsvault_cli_args::Conflict;
+use pacsvault_admin::identity::pending;
+use pacsvault_cli_args::{Conflict, Keep};
 use pacsvault_client::Client;
+use pacsvault_dicom::Patient;
 use pacsvault_model::{
-    catalog::identity::{ConflictId, conflict_kind_name},
+    catalog::{
+        CommittedVersion,
+        identity::{ConflictId, conflict_kind_name},
+    },
     wire::v1::{self, ConflictKind},
 };
 use pacsvault_ports::peer::ErrorCode;
 use serde_json::{Value, json};
 
-use super::shared::patient::{with_patient, with_patients};
+use super::shared::patient::{summary_of, with_patient, with_patients};
 use crate::{
     context::Context,
     failure::Failure,
@@ -43,7 +48,11 @@ pub async fn run(context: &Context, command: Conflict) -> Result<(), Failure> {
         }
         Conflict::Show { id } => {
             let conflict = find(&client, id).await?;
-            print_conflict(out, &conflict);
+            let versions = match pending::versions(&client, &conflict).await {
+                Err(error) if error.is_denial() => Vec::new(),
+                result => result?,
+            };
+            print_conflict(out, &conflict, &versions);
             if !out.json {
                 out.print_line("\nTo resolve the conflict:");
                 for (cause, command) in remedies(&conflict) {
@@ -52,10 +61,38 @@ pub async fn run(context: &Context, command: Conflict) -> Result<(), Failure> {
             }
             Ok(())
         }
-        Conflict::Accept { id, yes } => {
-            print_conflict(out, &find(&client, id).await?);
+        Conflict::Accept { id, keep, yes } => {
+            let conflict = find(&client, id).await?;
+            if keep.is_some() != (conflict.kind() == ConflictKind::PendingVersion) {
+                let message = "--use must be given for pending versions, and only for them";
+                let hint = format!("run `pacsvault conflict show {id}` to see the choices");
+                return Err(Failure::usage(message).with_hint(hint));
+            }
+            let versions = pending::versions(&client, &conflict).await?;
+            print_conflict(out, &conflict, &versions);
+            if keep == Some(Keep::Pending) {
+                for key in pending::check_promotion(&client, &versions).await? {
+                    eprint_line(format!(
+                        "warning: {key} stays visible, because its pending version is in another \
+                         series; remove it with `pacsvault object delete`"
+                    ));
+                }
+            }
             if !yes {
                 return report_dry_run(out);
+            }
+            if keep == Some(Keep::Pending) {
+                let bar = out.bytes_bar(
+                    versions
+                        .iter()
+                        .map(|version| version.commit.size_bytes)
+                        .sum(),
+                );
+                for version in &versions {
+                    pending::promote(&client, version).await?;
+                    bar.inc(version.commit.size_bytes);
+                }
+                bar.finish_and_clear();
             }
             client.patients().accept_conflict(tenant, id).await?;
             report_done(out, format!("\nAccepted conflict {id}."))
@@ -94,7 +131,15 @@ fn list_row(out: Output, conflict: &v1::Conflict) -> Value {
     with_patients(row, &patients, out.json)
 }
 
-fn print_conflict(out: Output, conflict: &v1::Conflict) {
+fn print_conflict(out: Output, conflict: &v1::Conflict, pending: &[CommittedVersion]) {
+    let pending_rows = pending.iter().map(|version| {
+        let key = version.key().to_string();
+        let row = json!({"pending_version": key, "sender": version.origin.sender()});
+        with_patient(
+            row,
+            &summary_of(Patient::from_attributes(version.attributes()).as_ref()),
+        )
+    });
     let unknown = [v1::PatientSummary::default()];
     let mut rows = Vec::new();
     for study in &conflict.studies {
@@ -110,6 +155,7 @@ fn print_conflict(out: Output, conflict: &v1::Conflict) {
         let to_json = |(cause, command)| json!({"cause": cause, "command": command});
         let mut report = summary_row(conflict);
         report["studies"] = rows.into();
+        report["pending_versions"] = pending_rows.collect();
         report["remedies"] = remedies(conflict).into_iter().map(to_json).collect();
         return out.print_json(&report);
     }
@@ -125,6 +171,21 @@ fn print_conflict(out: Output, conflict: &v1::Conflict) {
         &["study", "patient", "name", "birth_date", "sex"],
         rows,
     );
+    if !pending.is_empty() {
+        out.print_line("");
+        print_records(
+            out,
+            &[
+                "pending_version",
+                "sender",
+                "patient",
+                "name",
+                "birth_date",
+                "sex",
+            ],
+            pending_rows,
+        );
+    }
 }
 
 /// Returns the possible causes of `conflict`, each with its command. If the conflict concerns only
@@ -142,7 +203,18 @@ fn remedies(conflict: &v1::Conflict) -> Vec<(&'static str, String)> {
     };
     let mut remedies = Vec::from_iter(advice(conflict.kind()).remedies.iter().map(complete));
     let accept = format!("pacsvault conflict accept {} --yes", conflict.id);
-    remedies.push(("the data is correct as it is", accept));
+    if conflict.kind() == ConflictKind::PendingVersion {
+        remedies.push((
+            "the pending versions are correct",
+            format!("{accept} --use pending"),
+        ));
+        remedies.push((
+            "the current versions are correct",
+            format!("{accept} --use current"),
+        ));
+    } else {
+        remedies.push(("the data is correct as it is", accept));
+    }
     remedies
 }
 
@@ -189,6 +261,26 @@ fn advice(kind: ConflictKind) -> Advice {
                     "pacsvault study correct STUDY_UID PatientName=NAME PatientBirthDate=DATE --reason TEXT",
                 ),
             ],
+        },
+        ConflictKind::Name => Advice {
+            meaning: "Instances with the same patient ID, birth date and sex have different names.",
+            remedies: &[
+                (
+                    "the name has changed or is spelled differently",
+                    "pacsvault patient update ID PatientName=NAME",
+                ),
+                (
+                    "a study belongs to another person, such as a twin",
+                    "pacsvault study correct STUDY_UID PatientID=ID --reason TEXT",
+                ),
+            ],
+        },
+        ConflictKind::PendingVersion => Advice {
+            meaning: "Instances were sent again with other content. Readers still receive the current versions.",
+            remedies: &[(
+                "you want to compare the files",
+                "pacsvault study get STUDY_UID --original",
+            )],
         },
         ConflictKind::DuplicateInstance => Advice {
             meaning: "The same SOP Instance UID is stored under different patients.",

@@ -155,7 +155,7 @@ async fn list_objects(
         for current in page.versions {
             let is_rejected = view.as_ref().is_some_and(|view| view.hides(&current));
             if is_rejected && !args.original {
-                omitted_count += 1;
+                omitted_count += u64::from(current.commit.key.is_instance());
                 continue;
             }
             if args.versions {

@@ -191,7 +191,7 @@ impl Client {
             .key
             .as_ref()
             .is_some_and(|key| key.tenant == header.tenant);
-        if !is_same_tenant || (receipt.digest != header.digest && !response.has_other_file_meta) {
+        if !is_same_tenant || (receipt.digest != header.digest && !response.is_equivalent) {
             return Err(Error::Receipt("it is for another file".to_owned()));
         }
         Ok(StoreResponse {

@@ -22,9 +22,9 @@ pub enum Operation {
     Retrieve,
     /// Send a rejection note.
     Reject,
-    /// Send the HL7 events A08 and A31.
+    /// Send HL7 events that update a patient.
     UpdatePatient,
-    /// Send the HL7 events A40 and A47.
+    /// Send HL7 events that merge patients.
     MergePatients,
 }
 

@@ -648,13 +648,15 @@ impl PendingRequest<'_> {
 /// its write ID, and a deletion by its version.
 fn hedge_delay_for(options: &Options, request: &Request) -> Option<Duration> {
     match request {
-        Request::Lookup(_) | Request::GetLayout(_) | Request::CheckAccess(_) => {
-            Some(options.lookup_hedge_delay)
-        }
+        Request::Lookup(_)
+        | Request::GetLayout(_)
+        | Request::CheckAccess(_)
+        | Request::DescribeArrival(_) => Some(options.lookup_hedge_delay),
         Request::List(_)
         | Request::Find(_)
         | Request::Locate(_)
         | Request::GetStudyView(_)
+        | Request::ListSenders(_)
         | Request::ListBuckets(_)
         | Request::ListObjects(_)
         | Request::ListChangedObjects(_)

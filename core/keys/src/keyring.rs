@@ -32,12 +32,13 @@ use pacsvault_model::{
         query::OutdatedItem,
         retention::{PSEUDONYM_ID_BYTES, Pseudonym},
     },
+    documents::correction_key,
     encryption::{Details, Encryption, GENERATION_BYTES, generation},
     ids::{
         ClusterId, Digest, DocumentName, ObjectKey, ObjectLocation, StudyItem, Tenant, Uid,
         WallMillis, WriteId,
     },
-    limits::{ATTRIBUTES_BYTES_MAX, details_bytes_max},
+    limits::{ATTRIBUTES_BYTES_MAX, CORRECTION_ATTRIBUTES_BYTES_MAX, details_bytes_max},
     pack::pack_key,
     wire::v1,
 };
@@ -349,6 +350,19 @@ impl Keyring {
             hex::encode(&digest[..16])
                 .parse()
                 .expect("hexadecimal digits are a valid document name"),
+        ))
+    }
+
+    /// Returns the content ID that an object with the catalog key `key` has for content with `digest`.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::MissingTenant`] if the keyring lacks the object's tenant.
+    pub fn content_id(&self, key: &ObjectKey, digest: Digest) -> Result<Digest, Error> {
+        Ok(content_id::from_digest(
+            &self.naming_keys.key_of(&key.tenant)?,
+            key,
+            digest,
         ))
     }
 
@@ -786,11 +800,17 @@ impl WriteAttributes {
             .iter()
             .map(|attribute| attribute.value.len() + 4)
             .sum();
-        if length > ATTRIBUTES_BYTES_MAX {
-            return Err(Error::AttributesTooLong {
-                length,
-                limit: ATTRIBUTES_BYTES_MAX,
-            });
+        let is_correction = key
+            .document()
+            .and(key.study())
+            .is_some_and(|study| *key == correction_key(&key.tenant, study));
+        let limit = if is_correction {
+            CORRECTION_ATTRIBUTES_BYTES_MAX
+        } else {
+            ATTRIBUTES_BYTES_MAX
+        };
+        if length > limit {
+            return Err(Error::AttributesTooLong { length, limit });
         }
         let generation_number = keyring.active_generation(now);
         let [study, series, instance_attributes] = split_by_level(key, attributes);

@@ -1,10 +1,8 @@
 //! Internal documents that pacsvault itself interprets. Their media types distinguish them from
 //! user documents.
 
-pub use pacsvault_dicom::correction::TARGET_PATIENT_IDS;
-
 use crate::{
-    catalog::CommittedVersion,
+    catalog::{CommittedVersion, identity::ConflictId},
     ids::{ObjectKey, StudyItem, Tenant, Uid},
 };
 
@@ -16,8 +14,11 @@ pub const PACK: &str = crate::catalog::PACK_MEDIA_TYPE;
 /// deleted.
 pub const DELETE_MARKER: &str = "application/vnd.pacsvault.delete-marker";
 /// The media type of a study's correction. Its attributes override those of the study's instances
-/// (see [`TARGET_PATIENT_IDS`]), and its versions form the correction history.
+/// (see [`pacsvault_dicom::correction`]), and its versions form the correction history.
 pub const CORRECTION: &str = "application/vnd.pacsvault.correction";
+/// The media type of a DICOM file that was sent with the UID of a stored instance and other content. A
+/// study has one such document for each instance and sender.
+pub const PENDING_VERSION: &str = "application/vnd.pacsvault.pending-version";
 /// A tag that DICOM does not define. Among the catalog attributes of an instance, it indicates that
 /// the Issuer of Patient ID is the default of the sender and is not in the stored file.
 pub const ISSUER_IS_ASSIGNED: u32 = 0x0010_fffe;
@@ -39,6 +40,21 @@ pub fn correction_key(tenant: &Tenant, study: &Uid) -> ObjectKey {
 /// could not undo a correction that had another media type.
 pub fn is_correction(version: &CommittedVersion) -> bool {
     version.commit.media_type == CORRECTION
+}
+
+pub fn is_pending_version(version: &CommittedVersion) -> bool {
+    version.commit.media_type == PENDING_VERSION
+}
+
+/// Returns the ID under which the decision about a pending version is recorded.
+pub fn pending_version_id(version: &CommittedVersion) -> ConflictId {
+    ConflictId::of(
+        &[
+            &version.commit.content_id.0[..],
+            &version.version.0.to_be_bytes(),
+        ]
+        .concat(),
+    )
 }
 
 /// Returns whether a version with this key and media type can be a member of a pack.

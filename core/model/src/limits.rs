@@ -56,6 +56,10 @@ pub const MEDIA_TYPE_BYTES_MAX: usize = 255;
 /// its encrypted metadata: a digest, a document name of up to 255 bytes and a few numbers. The
 /// details must fit in a shard label.
 pub const DETAILS_BYTES_MAX: usize = 1 << 10;
+/// The maximum size in bytes of the attributes of a correction, which is enough to name 60,000
+/// instances.
+pub const CORRECTION_ATTRIBUTES_BYTES_MAX: usize = 768 << 10;
+
 /// The maximum number of commands in one log entry. At about 600 bytes per command, a full entry
 /// has about 300 KiB and needs one fsync.
 pub const COMMANDS_PER_ENTRY_MAX: usize = 512;

@@ -11,22 +11,27 @@
 //!   patient in the Patient module or the Patient Study module.
 //! - A merge or a demographic update describes the same person, so it changes only the attributes
 //!   that it names, and removes an age that no longer fits the birth date.
+//! - A correction applies only to the instances that it names, and a rule only to those that do not
+//!   contradict it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use pacsvault_dicom::{
-    DEMOGRAPHIC_TAGS, PatientId, attribute_value,
+    Agreement, DEMOGRAPHIC_TAGS, Demographics, IDENTITY_TAGS, PatientId, attribute_value,
     correction::applicable_to_instance,
     edit::{Edit, Reason, describes_patient},
     tags,
 };
 
 use crate::{
-    catalog::{CommittedVersion, command::Attribute},
-    documents::ISSUER_IS_ASSIGNED,
+    catalog::{CommittedVersion, command::Attribute, identity::conflict_kind_name},
+    documents::{ISSUER_IS_ASSIGNED, is_pending_version},
     encoding::v1,
     ids::{Uid, WallMillis},
 };
+
+/// Accompanies a response that includes a study with an open conflict. It fits in a DIMSE Error Comment.
+pub const REVIEW_NOTICE: &str = "the patient or the content of a study is under review";
 
 /// The combined effect of all merges and demographic updates on the instances of one patient.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -34,6 +39,22 @@ pub struct PatientRule {
     /// The attributes to replace. An empty value clears an attribute.
     pub attributes: Vec<Attribute>,
     pub changed_at: WallMillis,
+    /// The demographics of the person whom the rule describes. The list is empty if the patient was merged
+    /// before having a study.
+    pub known: Vec<Demographics>,
+}
+
+impl PatientRule {
+    /// Applies the rule to the attributes of an instance, as far as they agree with it.
+    pub fn apply(&self, attributes: &mut Vec<Attribute>) {
+        let mut values = self.attributes.clone();
+        match Demographics::from_attributes(attributes).compare(&self.known) {
+            Agreement::Agrees => {}
+            Agreement::OtherName => values.retain(|value| value.tag != tags::PATIENT_NAME),
+            Agreement::Contradicts => values.clear(),
+        }
+        replace(attributes, &values);
+    }
 }
 
 /// The differences between the stored instances of a study and those that other systems see. The
@@ -49,13 +70,23 @@ pub struct StudyView {
     pub hidden: BTreeSet<Uid>,
     /// Whether the recipient must not see the values that were replaced.
     pub withholds_original_values: bool,
+    pub open_conflicts: BTreeSet<v1::ConflictKind>,
+    /// The instances that a retrieval by patient must omit, if they were requested.
+    pub disputed: BTreeSet<Uid>,
 }
 
 impl StudyView {
-    /// Returns whether `version` is an instance that other systems must not see.
+    /// Returns whether `version` is an instance or a pending version that other systems must not see.
     pub fn hides(&self, version: &CommittedVersion) -> bool {
         let instance = version.commit.key.instance();
         instance.is_some_and(|instance| self.hidden.contains(instance))
+            || is_pending_version(version)
+    }
+
+    /// Returns the text that tells a reader about the open conflicts, if there are any.
+    pub fn warning(&self) -> Option<String> {
+        let kinds = Vec::from_iter(self.open_conflicts.iter().copied().map(conflict_kind_name));
+        (!kinds.is_empty()).then(|| format!("{REVIEW_NOTICE} ({})", kinds.join(", ")))
     }
 
     /// Returns `stored` with only the correction applied, sorted by tag.
@@ -64,7 +95,7 @@ impl StudyView {
         let mut attributes = stored.to_vec();
         attributes.retain(|attribute| attribute.tag != ISSUER_IS_ASSIGNED);
         if is_reassignment(stored, &correction) {
-            let identifies = |tag| [tags::PATIENT_ID, tags::ISSUER_OF_PATIENT_ID].contains(&tag);
+            let identifies = |tag| IDENTITY_TAGS.contains(&tag);
             attributes
                 .retain(|attribute| identifies(attribute.tag) || !describes_patient(attribute.tag));
         }
@@ -80,7 +111,7 @@ impl StudyView {
     /// Applies the rule of their patient to attributes that have already been corrected.
     pub fn with_patient_rule(&self, mut corrected: Vec<Attribute>) -> Vec<Attribute> {
         if let Some(rule) = self.rule_for(&corrected) {
-            replace(&mut corrected, &rule.attributes);
+            rule.apply(&mut corrected);
         }
         corrected
     }
@@ -152,7 +183,7 @@ impl StudyView {
 fn is_reassignment(stored: &[Attribute], correction: &[Attribute]) -> bool {
     correction.iter().any(|attribute| {
         let original = attribute_value(stored, attribute.tag);
-        [tags::PATIENT_ID, tags::ISSUER_OF_PATIENT_ID].contains(&attribute.tag)
+        IDENTITY_TAGS.contains(&attribute.tag)
             && !original.is_empty()
             && original != attribute.value.trim_matches(' ')
     })
@@ -200,6 +231,7 @@ impl From<&StudyView> for v1::StudyView {
             patient: patient.exact_label(),
             attributes: encode(&rule.attributes),
             changed_millis: rule.changed_at.0,
+            known: rule.known.iter().cloned().map(Into::into).collect(),
         };
         Self {
             correction: encode(&view.correction),
@@ -208,6 +240,12 @@ impl From<&StudyView> for v1::StudyView {
             hidden_instances: view.hidden.iter().map(Uid::to_string).collect(),
             withholds_original_values: view.withholds_original_values,
             covered_index: 0,
+            open_conflicts: view
+                .open_conflicts
+                .iter()
+                .map(|kind| i32::from(*kind))
+                .collect(),
+            disputed_instances: view.disputed.iter().map(Uid::to_string).collect(),
         }
     }
 }
@@ -223,16 +261,21 @@ impl From<v1::StudyView> for StudyView {
             let rule = PatientRule {
                 attributes: decode(rule.attributes),
                 changed_at: WallMillis(rule.changed_millis),
+                known: rule.known.iter().map(Into::into).collect(),
             };
             Some((patient, rule))
         };
+        let open_conflicts = message.open_conflicts().collect();
         let rules = message.patient_rules.into_iter().filter_map(decode_rule);
-        let hidden = message.hidden_instances.iter();
+        let decode_uids =
+            |uids: &[String]| uids.iter().filter_map(|uid| uid.parse().ok()).collect();
         Self {
             correction: decode(message.correction),
             corrected_at: WallMillis(message.corrected_millis),
             rules: rules.collect(),
-            hidden: hidden.filter_map(|uid| uid.parse().ok()).collect(),
+            hidden: decode_uids(&message.hidden_instances),
+            disputed: decode_uids(&message.disputed_instances),
+            open_conflicts,
             withholds_original_values: message.withholds_original_values,
         }
     }
@@ -286,6 +329,7 @@ mod tests {
         let rule = |id| PatientRule {
             attributes: attribute_list(&[(tags::PATIENT_ID, id)]),
             changed_at: WallMillis(0),
+            known: Vec::new(),
         };
         let patient = |label| PatientId::parse(label).expect("the ID is not empty");
         let view = StudyView {

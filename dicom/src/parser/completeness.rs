@@ -21,7 +21,7 @@ use crate::{
 /// Pixel Data Provider URL, which replaces the pixel data in the JPIP transfer syntaxes.
 const PIXEL_DATA_PROVIDER_URL: u32 = 0x0028_7fe0;
 /// The private element in which some Philips CT scanners (`ELSCINT1`) store compressed pixels instead.
-const ELSCINT_PIXEL_DATA: u32 = 0x07a1_100a;
+pub(crate) const ELSCINT_PIXEL_DATA: u32 = 0x07a1_100a;
 /// The attributes that determine the size of the pixel data have values of at most this length.
 const IMAGE_VALUE_BYTES_MAX: u32 = 16;
 /// The most bytes that a deflated data set may inflate to. It bounds the time that a check takes.

@@ -181,25 +181,24 @@ pub fn no_instances() -> HttpError {
     )
 }
 
-/// Adds a warning if the response contains instances of more than one patient. This happens when
-/// two patients share a Study Instance UID, and therefore a URL.
-fn warn_on_patient_mismatch(mut response: Response, is_mismatched: bool) -> Response {
-    if is_mismatched {
-        add_warning(
-            &mut response,
-            "the response contains instances of more than one patient",
-        );
+fn with_warnings(mut response: Response, warnings: &[String]) -> Response {
+    for warning in warnings {
+        add_warning(&mut response, warning);
     }
     response
 }
 
-fn has_patient_mismatch(instances: &[CommittedVersion], view: &OutgoingView) -> bool {
+/// Two patients can share a Study Instance UID, and therefore a URL.
+fn warnings(instances: &[CommittedVersion], view: &OutgoingView) -> Vec<String> {
     let mut patients = instances
         .iter()
         .filter_map(|version| Patient::from_attributes(&view.attributes(version.attributes())));
-    patients
+    let is_mixed = patients
         .next()
-        .is_some_and(|first| patients.any(|other| first.differs_from(&other)))
+        .is_some_and(|first| patients.any(|other| first.differs_from(&other)));
+    let mixed =
+        is_mixed.then(|| "the response contains instances of more than one patient".to_owned());
+    mixed.into_iter().chain(view.warning()).collect()
 }
 
 /// Returns whether the gateway has a way to send `version` in the transfer syntax `syntax`, which
@@ -448,7 +447,7 @@ pub async fn instances_handler(
         )
             .into_response());
     }
-    let is_mismatched = has_patient_mismatch(&instances, &view);
+    let warnings = warnings(&instances, &view);
     // Failures that are known in advance come first, so that the headers can declare them.
     if let SyntaxChoice::Named(syntax) = &syntax {
         instances.sort_by_key(|version| can_provide(version, syntax));
@@ -467,7 +466,7 @@ pub async fn instances_handler(
     let parts = parts.map_err(|error| io::Error::other(error.message));
     let response = multipart::response(DICOM_MEDIA_TYPE, parts);
     let response = declare_omissions(response, &omissions, instance_count)?;
-    Ok(warn_on_patient_mismatch(response, is_mismatched))
+    Ok(with_warnings(response, &warnings))
 }
 
 /// Returns a part that lists the omitted instances and then aborts the response, if that is
@@ -517,7 +516,7 @@ pub async fn metadata_handler(
     if path.contains_key("instance") {
         state.gateway.index.entry(&instances[0]).await?;
     }
-    let is_mismatched = has_patient_mismatch(&instances, &view);
+    let warnings = warnings(&instances, &view);
     unreadable::move_undecryptable_to_front(&mut instances);
     let instance_count = instances.len();
     let omissions = Omissions::default();
@@ -536,7 +535,7 @@ pub async fn metadata_handler(
     ];
     let response = (StatusCode::OK, headers, body).into_response();
     let response = declare_omissions(response, &omissions, instance_count)?;
-    Ok(warn_on_patient_mismatch(response, is_mismatched))
+    Ok(with_warnings(response, &warnings))
 }
 
 /// Returns the instance that a URL identifies. For a study or a series, returns the middle instance.

@@ -14,6 +14,7 @@ use pacsvault_dicom::{
     request_attributes::{self, ITEM_TAGS, RequestItem},
     tags,
 };
+use pacsvault_model::study_view::REVIEW_NOTICE;
 use pacsvault_model::{catalog::command::Attribute, ids::ObjectKey};
 use pacsvault_net::budget::Reservation;
 use pacsvault_ports::peer::{Class, ErrorCode, FindLevel, RequestError};
@@ -31,7 +32,7 @@ use super::{
 use crate::{
     gateway::{attribute_value, search_request},
     listing,
-    search::Search,
+    search::{Search, has_open_conflict},
 };
 
 /// The number of results whose `includefield` attributes are read concurrently.
@@ -208,10 +209,12 @@ async fn run_search(
     let base = base_url(headers);
     let mut search = Search::start(&state.gateway.client, request).await?;
     let mut has_more = false;
+    let mut has_conflict = false;
     while rows.len() < limit && search.has_more() {
         let (mut page, _page_memory) = search.next_page().await?;
         has_more = rows.len() + page.len() > limit;
         page.truncate(limit - rows.len());
+        has_conflict |= has_open_conflict(&page);
         for batch in page.chunks(INCLUDE_FIELD_CONCURRENCY) {
             let extras = try_join_all(
                 batch
@@ -280,6 +283,9 @@ async fn run_search(
             ),
         );
     }
+    if has_conflict {
+        add_warning(&mut response, REVIEW_NOTICE);
+    }
     if has_more {
         add_warning(
             &mut response,
@@ -347,15 +353,18 @@ pub fn row_to_json(row: &[Attribute], level: FindLevel, base: &str) -> Map<Strin
             .filter(|attribute| !ITEM_TAGS.contains(&attribute.tag))
             .map(dicom_json::attribute),
     );
-    let labels = attribute_value(row, tags::STUDY_LABELS);
-    if !labels.is_empty() {
+    for tag in [tags::STUDY_LABELS, tags::OPEN_CONFLICTS] {
+        let values = attribute_value(row, tag);
+        if values.is_empty() {
+            continue;
+        }
         attributes.insert(
             dicom_json::tag_key(tags::STUDY_LABELS_CREATOR),
             json!({"vr": "LO", "Value": [PRIVATE_CREATOR]}),
         );
         attributes.insert(
-            dicom_json::tag_key(tags::STUDY_LABELS),
-            json!({"vr": "LO", "Value": Vec::from_iter(labels.split('\\'))}),
+            dicom_json::tag_key(tag),
+            json!({"vr": "LO", "Value": Vec::from_iter(values.split('\\'))}),
         );
     }
     let items = request_attributes::items(|tag| attribute_value(row, tag));

@@ -127,7 +127,12 @@ impl SearchParameters {
         match parse_tag(top_level_name) {
             // At the study level, Modalities in Study substitutes for Modality. Labels are always
             // returned, and must not be read from an instance.
-            Some(tags::MODALITY | tags::STUDY_LABELS | tags::STUDY_LABELS_CREATOR) => {}
+            Some(
+                tags::MODALITY
+                | tags::STUDY_LABELS
+                | tags::OPEN_CONFLICTS
+                | tags::STUDY_LABELS_CREATOR,
+            ) => {}
             // The index contains only some attributes of this sequence.
             Some(tag) if tag != tags::REQUEST_ATTRIBUTES_SEQUENCE && is_returned(tag, level) => {
                 self.indexed_tags.insert(tag);

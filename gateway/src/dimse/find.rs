@@ -1,8 +1,10 @@
 //! C-FIND: searches for patients, studies, series and instances (`SPEC: PS3.4 §C.4.1`).
 
 use std::io;
+use std::sync::Arc;
 
 use pacsvault_client::Client;
+use pacsvault_dicom::query::add_default_issuer;
 use pacsvault_dicom::{
     Encoding, dataset::DataSet, parser::strict, query::combine_dates_and_times, tags,
 };
@@ -10,7 +12,7 @@ use pacsvault_dimse::{
     association::{DimseRequest, IncomingDataSet},
     command::status,
 };
-use pacsvault_model::ids::Tenant;
+use pacsvault_model::{config::Peer, study_view::REVIEW_NOTICE};
 use pacsvault_net::budget::Exhausted;
 use pacsvault_ports::peer::{Class, ErrorCode, Find, FindLevel, RequestError};
 
@@ -21,7 +23,7 @@ use super::{
 use crate::{
     gateway::search_request,
     isolation::{STALE_NOTICE, Staleness},
-    search::Search,
+    search::{Search, has_open_conflict},
 };
 
 /// The number of rows in one search request to the cluster.
@@ -83,12 +85,12 @@ pub(super) fn has_level(sop_class: &str, level: FindLevel) -> bool {
 /// Handles the C-FIND requests of one association.
 pub(super) struct FindService {
     client: Client,
-    tenant: Tenant,
+    peer: Arc<Peer>,
 }
 
 impl FindService {
-    pub(super) fn new(client: Client, tenant: Tenant) -> Self {
-        Self { client, tenant }
+    pub(super) fn new(client: Client, peer: Arc<Peer>) -> Self {
+        Self { client, peer }
     }
 
     /// Handles a C-FIND request, with one pending response for each match.
@@ -126,8 +128,10 @@ impl FindService {
         let paging = (context.sop_class == repository_query::SOP_CLASS)
             .then(|| Paging::extract(&mut identifier, level));
         let mut keys = RequestKeys::parse(&identifier, level);
-        let filters = std::mem::take(&mut keys.filters);
-        let mut query = search_request(&self.tenant, level, filters, PAGE_ROWS);
+        let mut filters = std::mem::take(&mut keys.filters);
+        // The nodes do the same, but do not search the store-and-forward queue.
+        add_default_issuer(&mut filters, self.peer.default_issuer());
+        let mut query = search_request(&self.peer.tenant, level, filters, PAGE_ROWS);
         query.fuzzy = options.has_fuzzy_names;
         if options.combines_date_and_time {
             combine_dates_and_times(&mut query.filters);
@@ -160,11 +164,13 @@ impl FindService {
             Err(error) => return respond_with_error(request, &error).await,
         };
         let pending = request.command.response(pending_status(keys));
+        let mut has_conflict = false;
         while search.has_more() {
             let (rows, _memory) = match search.next_page().await {
                 Ok(page) => page,
                 Err(error) => return respond_with_error(request, &error).await,
             };
+            has_conflict |= has_open_conflict(&rows);
             for row in &rows {
                 if request.is_cancelled() {
                     return finish(request, status::CANCELLED, staleness.is_stale()).await;
@@ -172,6 +178,16 @@ impl FindService {
                 let identifier = keys.response(row, &request.association.local_ae_title);
                 request.respond_with_data(&pending, &identifier).await?;
             }
+        }
+        if has_conflict && !staleness.is_stale() {
+            return request
+                .respond(
+                    &request
+                        .command
+                        .response(status::SUCCESS)
+                        .with_comment(REVIEW_NOTICE),
+                )
+                .await;
         }
         finish(request, status::SUCCESS, staleness.is_stale()).await
     }

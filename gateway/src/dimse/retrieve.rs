@@ -6,6 +6,7 @@
 //! - Each matching instance is first counted as remaining, and then exactly once as completed,
 //!   failed or completed with a warning. After a cancellation, unsent instances stay in the
 //!   remaining count.
+//! - A retrieval by patient counts the instances whose patient is disputed as failed.
 //! - The failure of one instance does not prevent the others from being sent.
 //! - An instance is sent in its stored transfer syntax. It is transcoded only if the peer does not
 //!   accept that syntax.
@@ -26,6 +27,7 @@ use pacsvault_dicom::{
     Patient,
     dataset::DataSet,
     part10::locate_data_set,
+    query::add_default_issuer,
     tags,
     transfer_syntax::{EXPLICIT_LITTLE, has_native_pixel_data},
     validation::UID_BYTES_MAX,
@@ -41,6 +43,7 @@ use pacsvault_model::{
     catalog::{CommittedVersion, command::Attribute},
     ids::Uid,
     limits::VIEW_LEASE_MILLIS,
+    study_view::REVIEW_NOTICE,
     wire::v1,
 };
 use pacsvault_net::budget::{self, Reservation};
@@ -96,10 +99,28 @@ type Scope = (Uid, Option<Uid>);
 type Views = BTreeMap<Uid, Result<OutgoingView, RequestError>>;
 
 /// The instances that a request selects.
+#[derive(Default)]
 struct Matches {
     versions: Vec<CommittedVersion>,
     /// The view that covers all of `versions`, if they come from a single listing.
     view: Option<ListedView>,
+    /// The matching instances that are not in `versions`, because their patient is disputed.
+    withheld: Vec<Uid>,
+    has_open_conflict: bool,
+}
+
+impl Matches {
+    fn initial_counts(&self) -> SuboperationCounts {
+        let mut counts = SuboperationCounts::new(self.versions.len());
+        counts.has_open_conflict = self.has_open_conflict;
+        for uid in &self.withheld {
+            counts.record_failure(
+                uid.as_str(),
+                "the patient is under review; retrieve by Study Instance UID",
+            );
+        }
+        counts
+    }
 }
 
 /// The view that accompanied a listing.
@@ -128,6 +149,7 @@ struct SuboperationCounts {
     failed_instances: Vec<String>,
     /// The reason for the first failure, which becomes the Error Comment of the final response.
     first_error: Option<String>,
+    has_open_conflict: bool,
 }
 
 impl SuboperationCounts {
@@ -273,6 +295,7 @@ impl RetrieveService {
         if filters.iter().any(|key| key.value.contains(['*', '?'])) {
             return Err(invalid("wildcards are not allowed in C-MOVE or C-GET keys"));
         }
+        add_default_issuer(&mut filters, self.peer.default_issuer());
         let tenant = &self.peer.tenant;
         let uids = |tag: u32| {
             let list = attribute_value(&filters, tag)
@@ -301,7 +324,7 @@ impl RetrieveService {
             let versions = self.restrict_to_patient(versions, &filters).await?;
             return Ok(Matches {
                 versions,
-                view: None,
+                ..Matches::default()
             });
         }
         self.list_matches(level, &filters, intent).await
@@ -333,33 +356,52 @@ impl RetrieveService {
             let (found, listed) =
                 try_join(search, list(scope.clone(), intent).boxed().map(Ok)).await?;
             let Some(patients) = found.get(&scope) else {
-                return Ok(Matches {
-                    versions: Vec::new(),
-                    view: None,
-                });
+                return Ok(Matches::default());
             };
             let (mut versions, view) = listed?;
             versions.retain(|version| belongs_to(patients, version, &view));
+            let has_open_conflict = !view.open_conflicts.is_empty();
             let view = Some(ListedView {
                 study: scope.0,
                 view,
                 requested_at,
             });
-            return Ok(Matches { versions, view });
+            return Ok(Matches {
+                versions,
+                view,
+                withheld: Vec::new(),
+                has_open_conflict,
+            });
         }
-        let mut versions = Vec::new();
-        for (scope, patients) in search.await? {
-            let (mut instances, view) = list(scope, Intent::Inspect).await?;
+        let mut found = search.await?;
+        if level == FindLevel::Patient {
+            retain_one_issuer(&mut found)?;
+        }
+        let mut matches = Matches::default();
+        for (scope, patients) in found {
+            let (mut instances, view) = list(scope.clone(), Intent::Inspect).await?;
             instances.retain(|version| belongs_to(&patients, version, &view));
-            versions.extend(instances);
+            matches.has_open_conflict |= !view.open_conflicts.is_empty();
+            if level == FindLevel::Patient {
+                let disputed =
+                    listing::disputed_instances(&self.gateway.client, tenant, &scope.0).await?;
+                let withheld = instances.extract_if(.., |version| {
+                    version
+                        .commit
+                        .key
+                        .instance()
+                        .is_some_and(|uid| disputed.contains(uid))
+                });
+                matches
+                    .withheld
+                    .extend(withheld.filter_map(|version| version.commit.key.instance().cloned()));
+            }
+            matches.versions.extend(instances);
         }
         if level == FindLevel::Series {
-            versions = self.restrict_to_patient(versions, filters).await?;
+            matches.versions = self.restrict_to_patient(matches.versions, filters).await?;
         }
-        Ok(Matches {
-            versions,
-            view: None,
-        })
+        Ok(matches)
     }
 
     /// Returns the matching studies, or the matching series at the series level. Two patients can
@@ -475,9 +517,12 @@ impl RetrieveService {
             Err(error) => Err(error),
         };
         match matches {
-            Ok(Matches { versions, view }) => {
-                let available = self.require_available(request, versions).await?;
-                Ok(available.map(|versions| Matches { versions, view }))
+            Ok(matches) => {
+                let available = self.require_available(request, matches.versions).await?;
+                Ok(available.map(|versions| Matches {
+                    versions,
+                    ..matches
+                }))
             }
             Err(error) => {
                 request.explain_failure(&error);
@@ -518,12 +563,11 @@ impl RetrieveService {
     /// Handles a C-GET request, which returns the instances on the same association.
     pub(super) async fn handle_get(&self, mut request: DimseRequest) -> io::Result<()> {
         let staleness = Staleness::begin(&self.gateway.client);
-        let Some(Matches { versions, view }) =
-            self.resolve_request(&mut request, Intent::Read).await?
-        else {
+        let Some(matches) = self.resolve_request(&mut request, Intent::Read).await? else {
             return Ok(());
         };
-        let mut counts = SuboperationCounts::new(versions.len());
+        let mut counts = matches.initial_counts();
+        let Matches { versions, view, .. } = matches;
         let association = request.association.clone();
         let sender = InstanceSender {
             association: &association,
@@ -548,9 +592,7 @@ impl RetrieveService {
         let staleness = Staleness::begin(&self.gateway.client);
         let destination = request.command.0.ascii(tags::MOVE_DESTINATION);
         // An export must not be audited before its destination has been checked.
-        let Some(Matches { versions, view }) =
-            self.resolve_request(&mut request, Intent::Inspect).await?
-        else {
+        let Some(matches) = self.resolve_request(&mut request, Intent::Inspect).await? else {
             return Ok(());
         };
         let config = self.gateway.config();
@@ -571,7 +613,8 @@ impl RetrieveService {
                 return request.respond(&response).await;
             }
         };
-        let mut counts = SuboperationCounts::new(versions.len());
+        let mut counts = matches.initial_counts();
+        let Matches { versions, view, .. } = matches;
         let remaining = self
             .move_all(
                 Requester::Peer(&request),
@@ -635,6 +678,8 @@ impl RetrieveService {
         counts: &mut SuboperationCounts,
     ) -> io::Result<Vec<CommittedVersion>> {
         const OPERATION: &str = "outgoing C-STORE";
+        // An instance that was withheld is not a failure of the receiver.
+        let earlier_error = counts.first_error.take();
         let mut remaining = Vec::new();
         for batch in move_batches::divide(versions, format_of) {
             remaining.extend(
@@ -653,6 +698,7 @@ impl RetrieveService {
             }
             None => {}
         }
+        counts.first_error = counts.first_error.take().or(earlier_error);
         Ok(remaining)
     }
 
@@ -844,6 +890,8 @@ impl RetrieveService {
             response = response.with_comment(reason);
         } else if staleness.is_stale() {
             response = response.with_comment(STALE_NOTICE);
+        } else if counts.has_open_conflict {
+            response = response.with_comment(REVIEW_NOTICE);
         }
         if counts.failed_instances.is_empty() {
             return request.respond(&response).await;
@@ -856,6 +904,26 @@ impl RetrieveService {
         );
         request.respond_with_data(&response, &failed).await
     }
+}
+
+/// If a peer without an issuer has matched the patients of several, keeps those who have none either.
+fn retain_one_issuer(found: &mut BTreeMap<Scope, Vec<Patient>>) -> Result<(), RequestError> {
+    let issuer = |patient: &Patient| patient.id.clone().map(|id| id.issuer).unwrap_or_default();
+    if BTreeSet::from_iter(found.values().flatten().map(issuer)).len() < 2 {
+        return Ok(());
+    }
+    found.retain(|_, patients| {
+        patients.retain(|patient| issuer(patient).is_empty());
+        !patients.is_empty()
+    });
+    if found.is_empty() {
+        return Err(RequestError::new(
+            Class::Reject,
+            ErrorCode::AmbiguousPatient,
+            "add the Issuer of Patient ID; several issuers use this ID",
+        ));
+    }
+    Ok(())
 }
 
 /// Returns the only study or series that `filters` name. Returns `None` if they also name a patient,

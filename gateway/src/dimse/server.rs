@@ -650,7 +650,7 @@ impl Services {
         let peer = Arc::new(peer);
         Arc::new(Self {
             store: StoreService::new(gateway.clone(), peer.clone(), connection.address),
-            find: FindService::new(gateway.client.clone(), peer.tenant.clone()),
+            find: FindService::new(gateway.client.clone(), peer.clone()),
             retrieve: RetrieveService::new(gateway.clone(), peer.clone()),
             commitment: CommitmentService::new(reporter.clone(), peer.clone()),
             endpoint: connection.endpoint(),

@@ -2,8 +2,8 @@
 //!
 //! | Event | Segments | Changes |
 //! |---|---|---|
-//! | A08, A31 | PID | Updates the demographics of the patient in PID-3 |
-//! | A40, A47 | PID and MRG, repeated | Merges the patient in MRG-1 into the one in PID-3, and updates the latter |
+//! | A04, A08, A31 | PID | Updates the demographics of the patient in PID-3 |
+//! | A18, A34, A40, A47 | PID and MRG, repeated | Merges the patient in MRG-1 into the one in PID-3, and updates the latter |
 //!
 //! A change of the ID (A47) is a merge into a patient who has no studies yet.
 
@@ -119,8 +119,8 @@ pub fn event(message: &Message<'_>) -> Result<Option<Event>, InvalidMessage> {
     // A second message in the frame would be lost if the first one is acknowledged and ignored.
     message.check_single()?;
     Ok(match (message_type, trigger) {
-        (b"ADT", b"A08" | b"A31") => Some(Event::Update),
-        (b"ADT", b"A40" | b"A47") => Some(Event::Merge),
+        (b"ADT", b"A04" | b"A08" | b"A31") => Some(Event::Update),
+        (b"ADT", b"A18" | b"A34" | b"A40" | b"A47") => Some(Event::Merge),
         _ => None,
     })
 }
@@ -415,6 +415,14 @@ mod tests {
             describe("A40", body),
             Ok(expected.map(String::from).to_vec())
         );
+    }
+
+    #[test]
+    fn registrations_and_legacy_merges_change_patients() {
+        let segments = "PID|||1||Doe\rMRG|2";
+        for (event, equivalent) in [("A04", "A08"), ("A18", "A40"), ("A34", "A40")] {
+            assert_eq!(describe(event, segments), describe(equivalent, segments));
+        }
     }
 
     #[test]

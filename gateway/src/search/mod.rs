@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use pacsvault_client::Client;
 use pacsvault_coordinator::queue::QueuedInstance;
 use pacsvault_dicom::{
-    attribute_value,
+    attribute_value, patient_label,
     query::{Condition, parse_conditions},
     tags,
 };
@@ -41,7 +41,7 @@ struct Overlay {
     /// The studies that `leading_rows` describe.
     studies: BTreeSet<String>,
     /// The rows of a patient-level search. Those that the database lacks follow its last page.
-    patients: BTreeMap<[String; 2], Row>,
+    patients: BTreeMap<String, Row>,
     /// The number of combined rows that remain to be skipped.
     skip_rows: u64,
 }
@@ -130,7 +130,7 @@ impl Overlay {
     fn add(&mut self, level: FindLevel, study: &Uid, rows: Vec<Row>) {
         for row in rows {
             if level == FindLevel::Patient {
-                self.patients.entry(patient_key(&row)).or_insert(row);
+                self.patients.entry(patient_label(&row)).or_insert(row);
             } else {
                 self.studies.insert(study.to_string());
                 self.leading_rows.push(row);
@@ -144,7 +144,7 @@ impl Overlay {
         }
         let mut rows = std::mem::take(&mut self.leading_rows);
         for row in page {
-            self.patients.remove(&patient_key(&row));
+            self.patients.remove(&patient_label(&row));
             if !self
                 .studies
                 .contains(attribute_value(&row, tags::STUDY_INSTANCE_UID))
@@ -163,15 +163,17 @@ impl Overlay {
     }
 }
 
+/// Returns whether one of `rows` belongs to a study that awaits review.
+pub fn has_open_conflict(rows: &[Row]) -> bool {
+    rows.iter()
+        .any(|row| !attribute_value(row, tags::OPEN_CONFLICTS).is_empty())
+}
+
 fn is_out_of_memory(error: &RequestError) -> bool {
     matches!(
         error.code,
         ErrorCode::Overloaded | ErrorCode::ObjectTooLarge
     )
-}
-
-fn patient_key(row: &Row) -> [String; 2] {
-    [tags::PATIENT_ID, tags::ISSUER_OF_PATIENT_ID].map(|tag| attribute_value(row, tag).to_owned())
 }
 
 /// Groups instances by study, in descending order of the time at which each study began to arrive.

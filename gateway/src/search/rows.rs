@@ -88,6 +88,7 @@ fn add_computed_attributes(instances: &mut [Row]) {
             (tags::AVAILABLE_TRANSFER_SYNTAX_UID, syntaxes),
             // Only the search database knows the labels, and an instance must not supply them.
             (tags::STUDY_LABELS, String::new()),
+            (tags::OPEN_CONFLICTS, String::new()),
             (
                 tags::NUMBER_OF_STUDY_RELATED_SERIES,
                 series_sizes.len().to_string(),

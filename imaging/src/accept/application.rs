@@ -8,9 +8,9 @@ use std::{
 
 use futures::{StreamExt, TryStreamExt, stream};
 use pacsvault_coordinator::PutHeader;
-use pacsvault_model::ids::Tenant;
+use pacsvault_model::{ids::Tenant, wire::v1};
 use pacsvault_ports::peer::{Class, ErrorCode, RequestError};
-use tokio::sync::watch;
+use tokio::sync::{OnceCell, watch};
 
 use super::{
     incoming::{Incoming, Route},
@@ -30,8 +30,8 @@ type InputError = Arc<OnceLock<RequestError>>;
 /// A stored file.
 pub struct Stored {
     pub output: PutOutput,
-    /// Whether the receipt covers the same data set with other File Meta Information.
-    pub has_other_file_meta: bool,
+    /// Whether the receipt covers the same content with other bytes.
+    pub is_equivalent: bool,
     /// See [`pacsvault_dicom::Header::warnings`].
     pub warnings: Vec<String>,
 }
@@ -56,7 +56,7 @@ pub async fn store_stream(
         output: accepted
             .output
             .expect("only a queued instance lacks a receipt"),
-        has_other_file_meta: has_added_prefix || accepted.is_resent,
+        is_equivalent: has_added_prefix || accepted.is_equivalent,
         warnings: accepted.header.warnings,
     })
 }
@@ -90,16 +90,19 @@ pub async fn store_source(
 }
 
 /// Returns what a pack must store for a file. The content fails at its end if the file is incomplete.
+/// The members of a pack have one study and patient, so they share `arrival`.
 ///
 /// # Errors
 /// Fails if the header is invalid, and for a rejection note, which must be accepted on its own.
 pub async fn pack_member(
+    archive: &Archive,
+    arrival: &OnceCell<v1::Arrival>,
     sender: &Sender,
     options: &StoreOptions,
     source: &Source,
 ) -> Result<(PutHeader, Source), RequestError> {
     let options = options.for_source(source).await?;
-    let (incoming, _) = receive(sender.clone(), &options, source.chunks(CHUNK_BYTES)).await?;
+    let (mut incoming, _) = receive(sender.clone(), &options, source.chunks(CHUNK_BYTES)).await?;
     if incoming.is_rejection_note() {
         return Err(RequestError::new(
             Class::Reject,
@@ -107,6 +110,10 @@ pub async fn pack_member(
             "a rejection note cannot be imported in a pack",
         ));
     }
+    let arrival = arrival
+        .get_or_try_init(|| incoming.describe(archive))
+        .await?;
+    incoming.assign_issuer(arrival.study_issuer.as_deref());
     Ok((
         incoming.put_header,
         Source::stream_with_budget(incoming.content, |_| false),

@@ -1,6 +1,9 @@
 //! An instance between its header and its acknowledgement.
 
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::{
+    io,
+    sync::{Arc, OnceLock},
+};
 
 use bytes::Bytes;
 use futures::{FutureExt, StreamExt, TryStreamExt, stream};
@@ -21,14 +24,14 @@ use pacsvault_model::{
 use pacsvault_net::budget::Reservation;
 use pacsvault_ports::{
     file_stream::FileStream,
-    peer::{ErrorCode, RequestError},
+    peer::{Class, ErrorCode, RequestError},
 };
 
 use super::{
     error::AcceptError,
     head::Head,
     rejection_notes,
-    resend::{self, DataSetSummary},
+    repeated::{Repeated, Transcoder},
     sender::Sender,
     truncation::reject_incomplete,
 };
@@ -44,7 +47,7 @@ pub struct Incoming {
     sender: Sender,
     declared: DeclaredDataSet,
     note: Option<RejectionNote>,
-    summary: Option<DataSetSummary>,
+    transcoder: Option<Transcoder>,
     /// Set if `content` has failed because the file is incomplete.
     defect: Arc<OnceLock<Defect>>,
     /// The size of the prefix that was prepended to the file.
@@ -70,8 +73,8 @@ pub struct Accepted {
     pub header: Header,
     /// The result of the write, including its receipt. `None` if the instance was only queued.
     pub output: Option<PutOutput>,
-    /// Whether the receipt is for an earlier file with the same data set and other File Meta Information.
-    pub is_resent: bool,
+    /// Whether the receipt is for an earlier file with the same content and other bytes.
+    pub is_equivalent: bool,
 }
 
 impl Incoming {
@@ -129,10 +132,8 @@ impl Incoming {
             value: declared.syntax.clone(),
         };
         replace(&mut put_header.attributes, &[syntax]);
-        assign_issuer(&mut put_header.attributes, &sender.settings.default_issuer);
         put_header.profile = sender.settings.profile.parse().ok();
 
-        let summary = DataSetSummary::for_file(&head);
         let defect = Arc::new(OnceLock::new());
         let file = stream::once(async { Ok(head) }).chain(file).boxed();
         let mut content = reject_incomplete(file, &declared, header.format, defect.clone());
@@ -147,7 +148,7 @@ impl Incoming {
             sender,
             declared,
             note,
-            summary,
+            transcoder: None,
             defect,
             added_bytes: prefix.len() as u64,
             put_header,
@@ -178,6 +179,13 @@ impl Incoming {
             .content
             .and_then(move |chunk| observer(chunk.clone()).map(|()| Ok(chunk)))
             .boxed();
+        self
+    }
+
+    /// Allows a comparison with a stored instance that has another compression.
+    #[must_use]
+    pub fn with_transcoder(mut self, transcoder: Transcoder) -> Self {
+        self.transcoder = Some(transcoder);
         self
     }
 
@@ -216,79 +224,111 @@ impl Incoming {
         }
     }
 
-    async fn write(self, archive: &Archive, route: Route) -> Result<Accepted, RequestError> {
+    /// Asks a nearby node about the study and the UID of the instance.
+    pub(super) async fn describe(
+        &mut self,
+        archive: &Archive,
+    ) -> Result<v1::Arrival, RequestError> {
+        let attributes = &self.header.attributes;
+        let lacks_issuer = attribute_value(attributes, tags::ISSUER_OF_PATIENT_ID).is_empty();
+        let patient = attributes
+            .iter()
+            .filter(|attribute| lacks_issuer && queued::identifies_patient(attribute.tag));
+        let request = v1::DescribeArrivalRequest {
+            key: self.put_header.key.to_string(),
+            patient: patient.map(Into::into).collect(),
+        };
+        archive.call(request).await
+    }
+
+    /// Gives an instance without an issuer that of its study, or else that of its sender.
+    pub(super) fn assign_issuer(&mut self, study_issuer: Option<&str>) {
+        assign_issuer(
+            &mut self.put_header.attributes,
+            study_issuer.unwrap_or(&self.sender.settings.default_issuer),
+        );
+    }
+
+    async fn enqueue(
+        mut self,
+        archive: &Archive,
+        ae_title: String,
+    ) -> Result<Accepted, RequestError> {
+        self.assign_issuer(None);
+        let v1::SenderSettings {
+            default_issuer,
+            accept_private,
+            may_reject,
+            ..
+        } = self.sender.settings;
+        let sender = v1::QueueSender {
+            peer: ae_title,
+            default_issuer,
+            accept_private,
+            may_reject,
+        };
+        queued::enqueue(archive, self.put_header, sender, self.content).await?;
+        Ok(Accepted {
+            header: self.header,
+            output: None,
+            is_equivalent: false,
+        })
+    }
+
+    async fn write(mut self, archive: &Archive, route: Route) -> Result<Accepted, RequestError> {
+        match route {
+            Route::Queue { ae_title } => return Box::pin(self.enqueue(archive, ae_title)).await,
+            Route::Store { started_at } => self.put_header.started_at = started_at,
+            Route::StoreOnce => {}
+        }
+        let arrival = self.describe(archive).await?;
+        self.assign_issuer(arrival.study_issuer.as_deref());
         let Self {
             header,
-            mut put_header,
+            put_header,
+            mut content,
             ..
         } = self;
-        let summary = Arc::new(Mutex::new(self.summary));
-        let shared_summary = summary.clone();
-        let content = self.content.inspect_ok(move |chunk| {
-            if let Some(summary) = shared_summary
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner)
-                .as_mut()
-            {
-                summary.update(chunk);
-            }
-        });
-        let result = match route {
-            Route::Store { started_at } => {
-                put_header.started_at = started_at;
-                upload::put(archive, put_header.clone(), content).await
-            }
-            Route::StoreOnce => {
+        if arrival.stored_content_id.is_empty() {
+            let (result, source) = if matches!(route, Route::StoreOnce) {
                 let source = Source::stream_with_budget(content, |_| false);
-                archive.put_once(put_header.clone(), &source, &|_| {}).await
-            }
-            Route::Queue { ae_title } => {
-                let v1::SenderSettings {
-                    default_issuer,
-                    accept_private,
-                    may_reject,
-                    ..
-                } = self.sender.settings;
-                let sender = v1::QueueSender {
-                    peer: ae_title,
-                    default_issuer,
-                    accept_private,
-                    may_reject,
-                };
-                Box::pin(queued::enqueue(
-                    archive,
-                    put_header,
-                    sender,
-                    content.boxed(),
-                ))
-                .await?;
+                (
+                    archive.put_once(put_header.clone(), &source, &|_| {}).await,
+                    source,
+                )
+            } else {
+                upload::put_keeping_source(archive, put_header.clone(), content).await
+            };
+            if !matches!(&result, Err(error) if error.code == ErrorCode::ReplacementDenied) {
                 return Ok(Accepted {
                     header,
-                    output: None,
-                    is_resent: false,
+                    output: Some(result?),
+                    is_equivalent: false,
                 });
             }
-        };
-        let summary = summary
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .take();
-        let is_resent = result.is_err();
-        let output = match (result, summary) {
-            (Err(denial), Some(received)) if denial.code == ErrorCode::ReplacementDenied => {
-                put_header.declared_size_bytes = None;
-                Box::pin(resend::acknowledge_if_stored(
-                    archive, put_header, &received,
-                ))
-                .await?
-                .ok_or(denial)?
+            if !source.is_replayable().await {
+                let message =
+                    "another write with this SOP Instance UID came first; send the instance again";
+                return Err(RequestError::new(
+                    Class::Retry,
+                    ErrorCode::Conflict,
+                    message,
+                ));
             }
-            (result, _) => result?,
+            content = source.chunks(u64::MAX).map_err(io::Error::other).boxed();
+        }
+        let repeated = Repeated {
+            archive,
+            received: &header,
+            header: put_header,
+            arrival,
+            transcoder: self.transcoder,
         };
+        let (output, is_equivalent) = Box::pin(repeated.store(content)).await?;
         Ok(Accepted {
             header,
             output: Some(output),
-            is_resent,
+            is_equivalent,
         })
     }
 }

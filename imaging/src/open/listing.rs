@@ -45,7 +45,8 @@ pub struct Study {
     pub instances: Vec<CommittedVersion>,
     /// The rejected instances and the rejection notes.
     pub hidden: Vec<CommittedVersion>,
-    /// The objects of the study that are not instances.
+    /// The objects of the study that are not instances. They include the pending versions, which the view
+    /// hides.
     pub documents: Vec<CommittedVersion>,
     pub view: OutgoingView,
 }
@@ -343,6 +344,7 @@ pub async fn request_view(
         as_of_millis: archive.reader().as_of().map(|time| time.0),
         precedes_read: intent == Intent::Read,
         queued_patients,
+        ..Default::default()
     };
     let response: v1::StudyView = archive.call(request).await?;
     let covered_index = LogIndex(response.covered_index);
@@ -360,13 +362,34 @@ pub async fn request_view(
     ))
 }
 
+/// Returns the instances of `study` that a retrieval by patient must omit, because they may show another
+/// person.
+///
+/// # Errors
+///
+/// Fails if the request to the cluster fails.
+pub async fn disputed_instances(
+    archive: &Archive,
+    tenant: &Tenant,
+    study: &Uid,
+) -> Result<BTreeSet<Uid>, RequestError> {
+    let request = v1::GetStudyViewRequest {
+        scope: ObjectScope::for_study(tenant, study.clone()).to_string(),
+        find_disputes: true,
+        ..Default::default()
+    };
+    Ok(StudyView::from(archive.call(request).await?).disputed)
+}
+
 /// Estimates the memory of `view`.
 pub fn view_memory_bytes(view: &StudyView) -> u64 {
     let rule_bytes = view
         .rules
         .values()
         .map(|rule| attributes_bytes(&rule.attributes));
-    view.hidden.len() as u64 * HIDDEN_UID_MEMORY_BYTES + rule_bytes.sum::<u64>()
+    view.hidden.len() as u64 * HIDDEN_UID_MEMORY_BYTES
+        + rule_bytes.sum::<u64>()
+        + attributes_bytes(&view.correction)
 }
 
 /// Reserves the estimate for one page of a listing.

@@ -11,7 +11,7 @@ use pacsvault_model::{
 use pacsvault_ports::{
     env::{SharedEnv, timeout},
     peer::{Call, Class, Find, FindPage, Freshness, ListPage, ListScope, RequestError},
-    trace_context::{Actor, current_actor},
+    trace_context::{Actor, TraceContext, current_actor},
 };
 
 use super::{
@@ -254,6 +254,14 @@ impl Archive {
     ) -> Result<PutOutput, RequestError> {
         self.writer.put_once(header, source, progress).await
     }
+}
+
+/// Runs `request` as [`without_client`].
+pub(crate) async fn as_certificate<T>(request: impl Future<Output = T>) -> T {
+    TraceContext::current()
+        .with_actor(without_client())
+        .attach(request)
+        .await
 }
 
 /// Returns the actor for a lookup that a write needs. A modality may only be allowed to write, so its

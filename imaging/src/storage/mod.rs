@@ -8,4 +8,4 @@ pub mod source;
 pub mod write;
 
 pub use archive::Archive;
-pub(crate) use archive::without_client;
+pub(crate) use archive::{as_certificate, without_client};

@@ -221,7 +221,8 @@ async fn store(
         receipt: Some(convert(&v1::Receipt::from(&stored.output.receipt))),
         signed_receipt: stored.output.signed_receipt.into(),
         created: stored.output.created,
-        has_other_file_meta: stored.has_other_file_meta,
+        is_pending: !stored.output.receipt.key.is_instance(),
+        is_equivalent: stored.is_equivalent,
         warnings: stored.warnings,
     })
 }

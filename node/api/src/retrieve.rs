@@ -16,6 +16,7 @@ use pacsvault_imaging::{
     },
     storage::Archive,
 };
+use pacsvault_model::catalog::identity::conflict_kind_name;
 use pacsvault_model::{
     ids::{ObjectKey, StudyItem, Tenant, Uid},
     wire::{InvalidField, parse_optional_text, parse_text, parse_version, required},
@@ -149,6 +150,12 @@ impl Files {
             transfer_syntax: attribute_value(version.attributes(), tags::TRANSFER_SYNTAX_UID)
                 .to_owned(),
             instance_count: self.instance_count,
+            open_conflicts: self
+                .view
+                .open_conflicts
+                .iter()
+                .map(|kind| conflict_kind_name(*kind).to_owned())
+                .collect(),
         })))
     }
 }

@@ -38,6 +38,7 @@ use crate::{
     backup::recovery,
     buckets,
     context::{CommandContext, CommandError},
+    deliveries,
     durability::{DurabilityChecker, lower_recorded},
     erasure, instance_uids, key_rotation, keys,
     objects::{by_write_id, read_object, read_version, resolve},
@@ -93,7 +94,8 @@ pub(crate) fn commit(
     let name = keys::object_name(&commit.key);
     let object = read_object(txn.overlay, &name)?.unwrap_or_default();
     let assessment = durability.assess(layout, commit, latest_profile);
-    if let Some(duplicate) = find_duplicate(txn.overlay, commit, object.current.as_ref())?
+    let same_content = find_duplicate(txn.overlay, commit, object.current.as_ref())?;
+    if let Some(duplicate) = same_content.clone()
         // A disposable version, such as an upload part, is not protected from deletion, so it
         // cannot substitute for a regular one.
         && (!is_disposable(&duplicate.commit.media_type) || is_disposable(&commit.media_type))
@@ -134,6 +136,7 @@ pub(crate) fn commit(
                 )?
             };
             versions.store_repaired(txn, &name, &object, &repaired)?;
+            deliveries::record(txn.overlay, txn.context, &repaired)?;
             retention::on_version_added(
                 txn.overlay,
                 txn.context,
@@ -178,6 +181,9 @@ pub(crate) fn commit(
     };
     admission.count(txn);
     uid_claim.record(txn);
+    if let Some(previous) = &same_content {
+        deliveries::record(txn.overlay, txn.context, previous)?;
+    }
     versions.staging.unstage(txn.overlay, &commit.key);
     versions.store_version(txn, &name, object, &committed)?;
     Ok(Outcome::Committed {
@@ -371,6 +377,7 @@ fn record_deduplication(
     write_id: WriteId,
     target: &CommittedVersion,
 ) -> Result<(), Error> {
+    deliveries::record(overlay, context, target)?;
     let horizon = context.time.0.saturating_sub(WRITE_WINDOW_MILLIS);
     let (from, to) = keys::all_deduplicated();
     for (key, _) in overlay.scan(&from, &to, DEDUP_EVICTIONS_PER_INSERT)? {

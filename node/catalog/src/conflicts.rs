@@ -25,6 +25,7 @@ use crate::{
     context::CommandError,
     keys,
     overlay::Overlay,
+    pending_versions, studies,
     tables::{Table, parse_scope, read_message, scan_messages, scan_prefix, scope_prefix},
     txn::Txn,
 };
@@ -96,6 +97,21 @@ pub fn any_open(
     Ok(false)
 }
 
+/// Returns the kinds of the open conflicts of `study`.
+pub fn open_kinds(
+    view: &dyn View,
+    study: &ObjectScope,
+) -> Result<BTreeSet<v1::ConflictKind>, Error> {
+    let assessment: Option<v1::Retention> = read_message(view, &Table::Retention.scope_key(study))?;
+    let mut kinds = BTreeSet::new();
+    for finding in assessment.unwrap_or_default().conflicts {
+        if !is_accepted(view, &study.tenant, &finding.id)? {
+            kinds.insert(finding.kind());
+        }
+    }
+    Ok(kinds)
+}
+
 /// Returns the studies that have a conflict which refers to `study`.
 pub(crate) fn dependents(view: &dyn View, study: &ObjectScope) -> Result<Vec<ObjectScope>, Error> {
     let prefix = Table::ConflictDependent.scope_key(study);
@@ -156,14 +172,27 @@ pub(crate) fn accept(
     if open_entries.is_empty() && !is_accepted(txn.overlay, tenant, &id.0)? {
         return Err(Rejection::NotFound(format!("open conflict {id}")).into());
     }
-    store_accepted(txn.overlay, tenant, id)?;
     for entry in open_entries {
         let kind = required("finding", entry.finding)?.kind();
         let study = ObjectScope::for_study(tenant, parse_text("study", &entry.study)?);
+        if kind == v1::ConflictKind::PendingVersion {
+            let undecided = pending_versions::undecided(txn.overlay, &study)?;
+            if pending_versions::conflict_id(&undecided) != id {
+                let message = format!(
+                    "cannot close conflict {id}: the pending versions of {study} have changed; run \
+                     `pacsvault conflict list` again"
+                );
+                return Err(Rejection::NotAllowed(message).into());
+            }
+            for version in undecided {
+                store_accepted(txn.overlay, tenant, version)?;
+            }
+        }
+        studies::reindex(txn.overlay, txn.context, &study)?;
         let detail = format!("{} {id}", conflict_kind_name(kind));
         txn.record(AuditEvent::new("accept-conflict", Some(study), detail));
     }
-    Ok(())
+    Ok(store_accepted(txn.overlay, tenant, id)?)
 }
 
 pub(crate) fn store_accepted(

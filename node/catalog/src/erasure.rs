@@ -24,7 +24,7 @@ use crate::{
     audit::{self, AuditEvent},
     audit_batches,
     context::CommandError,
-    deletion, feed, keys, labels,
+    deletion, deliveries, feed, keys, labels,
     objects::{self, all_records, chunks, shared},
     pending_packs, provenance, rejections, retention, search_terms, shares,
     state::{state, update_state},
@@ -90,6 +90,7 @@ pub(crate) fn erase(
     retention::erase_study(txn, study)?;
     rejections::erase_study(txn.overlay, study)?;
     labels::erase_study(txn.overlay, study)?;
+    deliveries::erase_study(txn.overlay, study)?;
     shares::erase_study(txn.overlay, study)?;
     tiering::erase_study(txn.overlay, study)?;
     feed::record_study(txn, study, v1::FeedEventType::Erased)?;

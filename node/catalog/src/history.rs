@@ -11,7 +11,7 @@
 //!   as the parts of multipart uploads, add no rows either.
 //! - A query as of a given time includes the changes made at exactly that time.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use pacsvault_model::{
@@ -333,13 +333,13 @@ pub fn has_correction(
     Ok(found.is_some())
 }
 
-/// Like [`crate::studies::series_groups`], but as of the given time if there is one, and without
-/// the instances in `hidden`. This function reads every instance of the study.
+/// Like [`crate::studies::series_groups`], but as of the given time if there is one, and only for
+/// the instances that `is_included` selects. This function reads every instance of the study.
 pub fn series_groups(
     view: &dyn View,
     scope: &ObjectScope,
     as_of: Option<WallMillis>,
-    hidden: &BTreeSet<Uid>,
+    is_included: &dyn Fn(&Uid) -> bool,
 ) -> Result<Vec<SeriesGroup>, Error> {
     let mut groups: Vec<SeriesGroup> = Vec::new();
     let mut resolver = Resolver::new(view);
@@ -356,7 +356,7 @@ pub fn series_groups(
             };
             let commit = resolver.resolve(record)?.commit;
             let instance = commit.key.instance();
-            let is_visible = instance.is_some_and(|instance| !hidden.contains(instance));
+            let is_visible = instance.is_some_and(is_included);
             let Some(series) = commit.key.series().filter(|_| is_visible).cloned() else {
                 return Ok(true);
             };

@@ -7,8 +7,9 @@
 //!
 //! - Different content becomes current only if the node that received the proposal has found that
 //!   the writer may replace content (see `Proposal::forbids_replacement`).
-//! - While a legal hold or a retention date protects a study, no writer can replace its content.
-//!   The one exception is the study's correction, whose versions form its history.
+//! - While a legal hold protects a study, no writer can replace its content, except for its correction.
+//!   A retention date does the same, but allows a new version of an instance, which deletes nothing.
+//! - A sender can always replace its own pending version, which no reader receives.
 //! - The same rules apply to a SOP Instance UID that another series of the study already uses.
 //! - The catalog cannot verify the content ID that a writer states. A write with the same content
 //!   ID is therefore exempt from these rules only if the current version does not meet its
@@ -23,7 +24,7 @@
 
 use pacsvault_model::{
     catalog::{CommitRecord, CommittedVersion, Rejection},
-    documents::{CORRECTION, DELETE_MARKER, is_disposable},
+    documents::{CORRECTION, DELETE_MARKER, PENDING_VERSION, is_disposable},
     ids::ObjectScope,
     layout::{Profile, survival::covers},
     wire::v1,
@@ -78,7 +79,11 @@ pub(crate) fn check(
     {
         return Ok(Decision::RepairOriginal(Box::new(original)));
     }
-    if commit.key.study().is_none() {
+    let is_own_pending_version = commit.key.document().is_some()
+        && commit.media_type == PENDING_VERSION
+        && current.media_type == PENDING_VERSION
+        && original.origin.sender() == txn.context.origin.sender();
+    if commit.key.study().is_none() || is_own_pending_version {
         return Ok(Decision::Store);
     }
     if is_same_content && !meets_target(txn, durability, current) {
@@ -174,7 +179,14 @@ fn check_unprotected(
     operation: &str,
     alternative: &str,
 ) -> Result<(), CommandError> {
-    match retention::active_protection(txn.overlay, &ObjectScope::containing(&commit.key))? {
+    let study = ObjectScope::containing(&commit.key);
+    let adds_version = commit.key.is_instance() && commit.media_type == "application/dicom";
+    let protection = if adds_version {
+        retention::hold_blocker(txn.overlay, &study)?
+    } else {
+        retention::active_protection(txn.overlay, &study)?
+    };
+    match protection {
         Some(reason) => Err(denial(format!(
             "cannot {operation}: {reason}; {alternative}"
         ))),

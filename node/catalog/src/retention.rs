@@ -208,7 +208,7 @@ pub(crate) fn protects_any_data(view: &dyn View) -> Result<bool, Error> {
 }
 
 /// Returns whether `study` is queued for evaluation.
-pub(crate) fn is_pending(view: &dyn View, study: &ObjectScope) -> Result<bool, Error> {
+pub fn is_pending(view: &dyn View, study: &ObjectScope) -> Result<bool, Error> {
     let row = view.get(&Table::PendingEvaluation.scope_key(study))?;
     Ok(row.is_some())
 }
@@ -251,7 +251,8 @@ fn has_successor(
 
 fn is_fully_rejected(view: &dyn View, study: &ObjectScope) -> Result<bool, Error> {
     let hidden = rejections::hidden_instances(view, study, None)?;
-    Ok(!hidden.is_empty() && history::series_groups(view, study, None, &hidden)?.is_empty())
+    Ok(!hidden.is_empty()
+        && history::series_groups(view, study, None, &|uid| !hidden.contains(uid))?.is_empty())
 }
 
 /// Returns whether `retention` has a date from the same rule as `date` that is at least as late.
@@ -355,6 +356,9 @@ fn store_retention(
     new: &v1::Retention,
 ) -> Result<(), Error> {
     let old = retention(txn.overlay, study)?;
+    if old.conflicts != new.conflicts {
+        studies::reindex(txn.overlay, txn.context, study)?;
+    }
     if old != *new {
         patients::reindex_study(txn.overlay, study, &old, new);
         let now = txn.context.time;

@@ -166,6 +166,8 @@ pub(crate) enum Table {
     WriteQuota = 70,
     /// Study, SOP Instance UID → the UID of the series that contains the instance.
     InstanceUid = 71,
+    /// Object name → `DeliveryRecord`.
+    Delivery = 72,
     /// Tenant, patient pseudonym → `PatientRecord`.
     PatientRecord = 90,
     /// Tenant, pseudonym of the target of a merge, pseudonym of its source → empty.

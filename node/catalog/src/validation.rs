@@ -12,12 +12,13 @@ use std::collections::BTreeMap;
 
 use pacsvault_model::{
     catalog::{CommitRecord, CommittedVersion, Error, Outcome, Rejection, View},
+    documents::CORRECTION,
     encryption::{content_bytes, generation},
     ids::{ObjectKey, VersionNumber, WallMillis},
     layout::{Failures, Layout, NodeState, Profile, VolumeState, survival::covers},
     limits::{
-        ATTRIBUTES_BYTES_MAX, MEDIA_TYPE_BYTES_MAX, STRIPE_BYTES_MAX, STRIPES_MAX,
-        WRITE_WINDOW_MILLIS, details_bytes_max,
+        ATTRIBUTES_BYTES_MAX, CORRECTION_ATTRIBUTES_BYTES_MAX, MEDIA_TYPE_BYTES_MAX,
+        STRIPE_BYTES_MAX, STRIPES_MAX, WRITE_WINDOW_MILLIS, details_bytes_max,
     },
     pack::{MANIFEST_BYTES_MAX, is_member, is_pack, is_pack_key},
     wire::v1,
@@ -166,7 +167,11 @@ pub(crate) fn check_encoding(
     {
         return Err("the object is not encrypted".to_owned());
     }
-    check_shared_attributes(&commit.key, [&encryption.study[..], &encryption.series[..]])
+    check_shared_attributes(
+        &commit.key,
+        &commit.media_type,
+        [&encryption.study[..], &encryption.series[..]],
+    )
 }
 
 fn check_length(field: &str, bytes: usize, max: usize) -> Result<(), String> {
@@ -179,12 +184,21 @@ fn check_length(field: &str, bytes: usize, max: usize) -> Result<(), String> {
 }
 
 /// Checks the encrypted study and series attributes of the object with this key.
-pub(crate) fn check_shared_attributes(key: &ObjectKey, shared: [&[u8]; 2]) -> Result<(), String> {
+pub(crate) fn check_shared_attributes(
+    key: &ObjectKey,
+    media_type: &str,
+    shared: [&[u8]; 2],
+) -> Result<(), String> {
+    let bytes_max = if media_type == CORRECTION {
+        CORRECTION_ATTRIBUTES_BYTES_MAX
+    } else {
+        ATTRIBUTES_BYTES_MAX
+    };
     // The extra eighth allows for the overhead of encryption and names.
     check_length(
         "attribute list",
         shared[0].len() + shared[1].len(),
-        ATTRIBUTES_BYTES_MAX / 8 * 9,
+        bytes_max / 8 * 9,
     )?;
     if shared.iter().any(|shared| {
         !shared.is_empty() && (shared.len() <= WRAPPED_KEY_BYTES - 32 || key.study().is_none())

@@ -25,7 +25,7 @@ use crate::{
     context::{Authorized, RequestContext},
     emergency::{EmergencyScope, study_uid_of},
     error::{Error, denied},
-    patients, search_terms, study_view,
+    patients, search_keys, search_terms, study_view,
 };
 
 /// Authorizes a lookup, listing or search, passes it to the service, and records the result in the
@@ -88,7 +88,12 @@ pub async fn read(
                 .await?;
         }
     }
-    let mut reply = context.call_service(request).await?;
+    let mut reply = match request {
+        Request::Find(find) if emergency_scope.is_none() => {
+            Box::pin(search_keys::search(context, find)).await?
+        }
+        request => context.call_service(request).await?,
+    };
     if let Some(emergency) = emergency_scope {
         reply = Box::pin(emergency.filter(context.node, reply)).await?;
     }

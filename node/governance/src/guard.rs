@@ -30,7 +30,7 @@ use pacsvault_ports::{
 };
 
 use crate::{
-    access, audit, buckets, config, conflicts, content,
+    access, arrival, audit, buckets, config, conflicts, content,
     context::{Authorized, RequestContext, count_unrecorded_denial},
     erasure,
     error::{Error, denied, replace_unless_permanent},
@@ -453,6 +453,12 @@ async fn dispatch(
         Request::GetStudyView(request) => Box::pin(content::get_study_view(context, *request))
             .await?
             .into_reply(Reply::GetStudyView),
+        Request::DescribeArrival(request) => Box::pin(arrival::describe(context, *request))
+            .await?
+            .into_reply(Reply::DescribeArrival),
+        Request::ListSenders(request) => Box::pin(arrival::list_senders(context, *request))
+            .await?
+            .into_reply(Reply::ListSenders),
         Request::GetPatient(request) => Box::pin(patients::get_patient(context, *request))
             .await?
             .into_reply(Reply::GetPatient),

@@ -21,6 +21,7 @@
 //!   replication, repair and status requests.
 
 mod access;
+mod arrival;
 mod assessment;
 mod audit;
 mod buckets;
@@ -54,6 +55,7 @@ mod queue;
 mod recent_records;
 mod retention;
 pub mod rules;
+mod search_keys;
 mod search_terms;
 mod shard_access;
 mod share;

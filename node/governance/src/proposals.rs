@@ -15,12 +15,13 @@ use pacsvault_authz::{
     command::{self, Requirement},
     policy::check_not_blocked,
 };
-use pacsvault_catalog::{approval, audit, objects};
+use pacsvault_catalog::{approval, audit, history, objects};
 use pacsvault_model::{
     catalog::{
         self, Command, CommitRecord, Outcome, Rejection, command::GovernanceCommand,
         identity::IdentityChange, recovery,
     },
+    config::Right,
     documents::{CORRECTION, correction_key, is_disposable},
     ids::{ObjectKey, ObjectScope, VersionNumber},
     limits::VIEW_LEASE_MILLIS,
@@ -268,7 +269,27 @@ pub fn may_replace_content(context: &RequestContext<'_>, proposal: &Proposal) ->
             return true;
         };
         context.is_allowed(Permission::REPLACE, GrantScope::Tenant(&commit.key.tenant))
+            || may_supersede(context, commit).unwrap_or(false)
     })
+}
+
+/// Returns whether the requester is a peer that is trusted to replace this instance, which it has stored
+/// itself. In a corrected study, the new content could belong to the former patient.
+fn may_supersede(context: &RequestContext<'_>, commit: &CommitRecord) -> Result<bool, Error> {
+    let key = &commit.key;
+    let client = context.requester.client.as_deref().unwrap_or_default();
+    let config = context.node.replica()?.config();
+    if !config
+        .peer_of(client, &key.tenant)
+        .is_some_and(|peer| peer.allow.contains(&Right::Supersede))
+    {
+        return Ok(false);
+    }
+    let view = context.node.view()?;
+    let current = objects::lookup(view.as_ref(), key, None)?;
+    Ok(current.is_some_and(|current| {
+        current.origin.sender() == client && current.commit.media_type == commit.media_type
+    }) && !history::has_correction(view.as_ref(), &ObjectScope::containing(key), None)?)
 }
 
 fn commit_permission(context: &RequestContext<'_>, commit: &CommitRecord) -> Permission {

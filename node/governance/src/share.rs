@@ -225,7 +225,7 @@ async fn patient_to_share(context: &RequestContext<'_>, share: &Share) -> Result
         let groups = read_study(view, &keyring, &study_scope, |study| study.visible_groups())?;
         let missing = shared_series
             .iter()
-            .find(|series| groups.iter().all(|group| group.series != **series));
+            .find(|series| groups.iter().all(|group| group.stored.series != **series));
         if groups.is_empty() || missing.is_some() {
             let series = missing
                 .map(|series| format!("series {series} of "))
@@ -386,6 +386,8 @@ impl ShareAccess<'_> {
             Request::GetStudyView(mut request) => {
                 // These would reveal the rules of patients who are not in the shared study.
                 request.queued_patients.clear();
+                request.presented_as.clear();
+                request.find_disputes = false;
                 let (mut view, covered_index) =
                     study_view::compute(&self.context, &request).await?;
                 // The replaced values can describe another patient.

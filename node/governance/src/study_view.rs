@@ -7,19 +7,21 @@
 //! - If the view cannot be computed, the request fails. A node without keys can respond only for a
 //!   study that nothing can have changed.
 
-use pacsvault_catalog::{history, patients, rejections, trash};
+use pacsvault_catalog::{conflicts, history, patients, rejections, retention, trash};
 use pacsvault_model::{
     ids::{LogIndex, ObjectScope, WallMillis},
     study_view::StudyView,
     wire::{InvalidField, parse_text, v1},
 };
 use pacsvault_patients::{
+    arrival::view_that_presented,
+    conflicts::disputed_instances,
     registry::Registry,
     study::{GroupAttributes, Study},
 };
 use pacsvault_ports::peer::{Freshness, List, ListScope};
 
-use crate::{context::RequestContext, error::Error, local::LocalNode};
+use crate::{assessment, context::RequestContext, error::Error, local::LocalNode};
 
 const QUEUED_PATIENTS_MAX: usize = 64;
 
@@ -47,16 +49,15 @@ pub async fn compute(
         .ok_or_else(|| InvalidField::new("scope", "must identify a study"))?;
     let queued = queued_patients(request)?;
     let as_of = request.as_of_millis.map(WallMillis);
-    // The result of this listing is not needed. The call waits until the replica is current and the
-    // study's staged writes have been resolved, and it validates the point in time.
-    node.call(List {
-        tenant: scope.tenant.clone(),
-        scope: ListScope::Study(uid.clone()),
-        page_token: Vec::new(),
-        rows_max: 1,
-        freshness: as_of.map_or(freshness, Freshness::AsOf),
-    })
-    .await?;
+    wait_for_writes(node, &scope, as_of.map_or(freshness, Freshness::AsOf)).await?;
+    let finds_disputes = request.find_disputes;
+    if finds_disputes && !context.is_stale && retention::is_pending(node.view()?.as_ref(), &scope)?
+    {
+        // The other studies of the patient may not have been indexed either.
+        Box::pin(assessment::catch_up(node, &scope.tenant)).await?;
+    }
+    let presented_as =
+        GroupAttributes::from_iter(request.presented_as.iter().cloned().map(Into::into));
     let mut covered_index = resolved_index(node, &scope).await?;
     // The view omits the trash, from which a version can return with its original index.
     if trash::has_versions(node.view()?.as_ref(), &scope)? {
@@ -65,16 +66,19 @@ pub async fn compute(
     let keyring = node.parts.keys.for_read();
     let view = node.scan(move |view| {
         let tenant = &scope.tenant;
+        let open_conflicts = conflicts::open_kinds(view, &scope)?;
         let keyring = match keyring {
             Ok(keyring) => keyring,
             Err(error) => {
-                if patients::has_records(view, tenant)?
+                if finds_disputes
+                    || patients::has_records(view, tenant)?
                     || history::has_correction(view, &scope, as_of)?
                 {
                     return Err(error.into());
                 }
                 return Ok(StudyView {
                     hidden: rejections::hidden_instances(view, &scope, as_of)?,
+                    open_conflicts,
                     ..StudyView::default()
                 });
             }
@@ -86,9 +90,33 @@ pub async fn compute(
         };
         let mut study = Study::load(registry, &uid, as_of)?;
         study.cover_queued(&queued)?;
-        Ok(study.view)
+        study.view.open_conflicts = open_conflicts;
+        if finds_disputes {
+            study.view.disputed = disputed_instances(&study)?;
+        }
+        Ok(view_that_presented(&study, &presented_as)?.unwrap_or(study.view))
     });
     Ok((view.await?, covered_index))
+}
+
+/// Waits until the replica meets `freshness` and the staged writes of `study` have been resolved. A
+/// listing does both, and also validates a point in time.
+pub async fn wait_for_writes(
+    node: &LocalNode,
+    study: &ObjectScope,
+    freshness: Freshness,
+) -> Result<(), Error> {
+    if let Some(uid) = study.study() {
+        node.call(List {
+            tenant: study.tenant.clone(),
+            scope: ListScope::Study(uid.clone()),
+            page_token: Vec::new(),
+            rows_max: 1,
+            freshness,
+        })
+        .await?;
+    }
+    Ok(())
 }
 
 fn queued_patients(request: &v1::GetStudyViewRequest) -> Result<Vec<GroupAttributes>, Error> {

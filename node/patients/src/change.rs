@@ -8,17 +8,17 @@
 //! - A request that is repeated changes nothing.
 //! - Nothing is stored for the update of a patient who has neither a study nor a record. Most
 //!   messages of an HL7 feed concern people without images.
-//! - A patient whose studies may belong to several people is not merged.
-//! - Only a curator can make a change that closes a conflict between the demographics of one ID, or
-//!   that targets an ID which has been merged away.
+//! - A change records the demographics to which it applies. If the studies of an ID contradict each
+//!   other, the change of a reconciler applies only to those that agree with it, and that of a curator
+//!   fails unless one error explains the difference.
+//! - Only a curator can target an ID that has been merged away.
 
 use pacsvault_catalog::patients;
 use pacsvault_dicom::{
-    DEMOGRAPHIC_TAGS, Demographics, PatientId, attribute_value, correction::check_value, tags,
+    Agreement, DEMOGRAPHIC_TAGS, Demographics, PatientId, attribute_value, correction::check_value,
 };
 use pacsvault_model::{
     catalog::{command::Attribute, identity::PatientChange, retention::Pseudonym},
-    study_view,
     wire::{
         InvalidField,
         v1::{self, change_patient_request::Change},
@@ -28,8 +28,7 @@ use pacsvault_model::{
 use crate::{
     Error,
     describe::{Census, identify},
-    known::are_different_people,
-    registry::{Registry, overwrite, to_attributes, to_demographics, to_summary},
+    registry::{Registry, overwrite, to_attributes},
 };
 
 /// The most demographics that are remembered as describing one patient.
@@ -103,8 +102,8 @@ impl Draft {
             for value in [&mut entry.name, &mut entry.birth_date, &mut entry.sex] {
                 *value = value.chars().take(KNOWN_VALUE_CHARS_MAX).collect();
             }
-            known.retain(|other| to_demographics(other) != entry);
-            known.push(to_summary(String::new(), entry));
+            known.retain(|other| Demographics::from(other) != entry);
+            known.push(entry.into());
         }
         known.drain(..known.len().saturating_sub(KNOWN_DEMOGRAPHICS_MAX));
     }
@@ -118,6 +117,34 @@ impl Draft {
             .filter(|(_, patient)| patient.id.as_ref() == Some(&self.id));
         own.map(|(_, patient)| patient.demographics.clone())
             .collect()
+    }
+
+    /// Returns the demographics of this patient's instances to which a change with `values` applies.
+    fn affected_demographics(
+        &self,
+        census: &Census,
+        values: &[Attribute],
+        requester: Requester,
+    ) -> Vec<Demographics> {
+        let mut own = self.own_demographics(census);
+        if own.is_empty() && self.details.known.is_empty() {
+            let hidden = census
+                .stored
+                .iter()
+                .filter(|patient| patient.id.as_ref() == Some(&self.id));
+            own.extend(hidden.map(|patient| patient.demographics.clone()));
+        }
+        let mut evidence = Vec::from_iter(self.details.known.iter().map(Demographics::from));
+        if requester == Requester::Curator
+            || (evidence.is_empty() && !any_pair(&own, Demographics::contradicts))
+        {
+            return own;
+        }
+        let stated = Demographics::from_attributes(values);
+        evidence.push(stated.clone());
+        own.retain(|received| received.compare(&evidence) != Agreement::Contradicts);
+        own.push(stated);
+        own
     }
 
     /// Returns the attributes that a patient who is merged into this one takes over. `aliases` are
@@ -261,32 +288,36 @@ fn update(
         && members.len() == 1
         && !has_only_hidden_studies
         && presented.all(|(_, patient)| is_current(&patient.demographics));
-    if updated == before || is_unnecessary {
+    let affected = draft.affected_demographics(&census, &updated, requester);
+    let known = Vec::from_iter(draft.details.known.iter().map(Demographics::from));
+    let is_repeated = updated == before
+        && affected
+            .iter()
+            .all(|received| received.compare(&known) == Agreement::Agrees);
+    if is_repeated || is_unnecessary {
         return Ok(Vec::new());
     }
     if requester == Requester::Reconciler && draft.merged_into.is_some() {
         return Err(retired_id_error("patient"));
     }
-    // An update is how a curator reconciles a changed name or a mistyped birth date. A routine
-    // message is no evidence that the studies belong to one person: twins differ only in the name.
-    let own = draft.own_demographics(&census);
-    let is_other_person = match requester {
-        Requester::Curator => are_different_people,
-        Requester::Reconciler => Demographics::conflicts_with,
-    };
-    let has_two_people = own
-        .iter()
-        .any(|left| own.iter().any(|right| is_other_person(left, right)));
-    if has_two_people {
+    if any_pair(
+        &draft.own_demographics(&census),
+        Demographics::is_other_person,
+    ) && (requester == Requester::Curator || !is_complete(values))
+    {
         census.check_unambiguous("update the patient")?;
     }
-    let latest = census.presented.last();
-    let mut result = latest.map_or_else(Vec::new, |(_, patient)| {
-        patient.demographics.to_attributes()
-    });
-    study_view::replace(&mut result, &updated);
-    draft.remember(own);
-    draft.remember([Demographics::from_attributes(&result)]);
+    if affected.is_empty() {
+        // The patient has only the studies of its aliases.
+        draft.remember(
+            census
+                .presented
+                .last()
+                .map(|(_, patient)| patient.demographics.clone()),
+        );
+    }
+    draft.remember(affected);
+    draft.remember([Demographics::from_attributes(&updated)]);
     draft.details.updated = updated.iter().map(Into::into).collect();
     Ok(vec![draft])
 }
@@ -296,7 +327,9 @@ fn reset(mut draft: Draft) -> Vec<Draft> {
         return Vec::new();
     }
     draft.details.updated.clear();
-    draft.details.known.clear();
+    if draft.merged_into.is_none() {
+        draft.details.known.clear();
+    }
     vec![draft]
 }
 
@@ -333,22 +366,17 @@ fn merge(
     }
     let source_members = patients::with_aliases(view, tenant, &source.pseudonym)?;
     let source_census = Census::of(registry, &source_members)?;
-    source_census.check_unambiguous("merge the source patient")?;
     let target_members = patients::with_aliases(view, tenant, &target.pseudonym)?;
     let target_census = Census::of(registry, &target_members)?;
-    target_census.check_unambiguous("merge into the target patient")?;
+    if requester == Requester::Curator || !is_complete(values) {
+        source_census.check_unambiguous("merge the source patient")?;
+        target_census.check_unambiguous("merge into the target patient")?;
+    }
 
     let target_aliases = &target_members[1..];
     let mut merged = target.inherited_attributes(registry, &target_census, target_aliases)?;
     overwrite(&mut merged, values);
-    let own = source.own_demographics(&source_census);
-    if !own.is_empty() {
-        source.remember(own);
-        let mut presented = merged.clone();
-        overwrite(&mut presented, &to_attributes(&target.details.updated));
-        let has_name = !attribute_value(&presented, tags::PATIENT_NAME).is_empty();
-        source.remember(has_name.then(|| Demographics::from_attributes(&presented)));
-    }
+    source.remember(source.affected_demographics(&source_census, &merged, requester));
     source.merged_into = Some(target.pseudonym);
     source.details.merged = merged.iter().map(Into::into).collect();
     if !is_reversal {
@@ -356,6 +384,18 @@ fn merge(
     }
     target.unlink();
     Ok(vec![target, source])
+}
+
+fn any_pair(people: &[Demographics], differ: fn(&Demographics, &Demographics) -> bool) -> bool {
+    people
+        .iter()
+        .any(|left| people.iter().any(|right| differ(left, right)))
+}
+
+/// Returns whether `values` are enough to tell two people with one ID apart.
+fn is_complete(values: &[Attribute]) -> bool {
+    let stated = Demographics::from_attributes(values);
+    stated.has_name() && !stated.birth_date.is_empty()
 }
 
 fn retired_id_error(field: &'static str) -> Error {

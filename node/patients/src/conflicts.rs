@@ -2,21 +2,25 @@
 //!
 //! # Invariants
 //!
-//! - Demographics are compared before merges and updates are applied. A rule therefore cannot hide
-//!   that another person has been imaged under the same ID.
-//! - They are also compared afterward, because a merge copies the demographics of its target, and
-//!   those can turn out to be wrong.
+//! - An instance that differs from the rule of its patient is a conflict. All others are compared as
+//!   they are presented.
 //! - The ID of a conflict depends only on its evidence. Accepting a conflict closes it for every
 //!   study with the same evidence, and new evidence opens a new conflict.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use pacsvault_catalog::{erasure, patients, rejections, studies};
-use pacsvault_dicom::{Demographics, Patient, PatientId};
+use pacsvault_catalog::{
+    conflicts, erasure, history, objects, patients, pending_versions, rejections, studies,
+};
+use pacsvault_dicom::{Agreement, Demographics, Patient, PatientId, correction::is_late};
 use pacsvault_model::{
-    catalog::{CommittedVersion, identity::conflict_kind_name},
-    ids::Uid,
-    study_view,
+    catalog::{
+        CommittedVersion,
+        identity::{ConflictId, conflict_kind_name},
+        query::ListScope,
+    },
+    ids::{ObjectScope, Uid, WallMillis},
+    limits::LIST_ROWS_MAX,
     wire::{
         copy_bytes,
         v1::{self, ConflictKind},
@@ -25,9 +29,8 @@ use pacsvault_model::{
 
 use crate::{
     Error,
-    known::KnownDemographics,
     registry::Registry,
-    study::{Study, distinct_patients},
+    study::{GroupAttributes, Study, distinct_patients},
 };
 
 /// The number of other studies of the same patient with which a study is compared.
@@ -49,6 +52,30 @@ struct Evidence {
     facts: BTreeSet<String>,
 }
 
+impl Evidence {
+    fn id(&self, registry: Registry<'_>) -> Result<ConflictId, Error> {
+        let text = format!("{} {:?}", conflict_kind_name(self.kind), self.facts);
+        Ok(registry.keyring.conflict_id(registry.tenant, &text)?)
+    }
+
+    fn is_open(&self, registry: Registry<'_>) -> Result<bool, Error> {
+        Ok(!conflicts::is_accepted(
+            registry.view,
+            registry.tenant,
+            &self.id(registry)?.0,
+        )?)
+    }
+}
+
+/// The result of comparing one patient of a study with what else is known about that identity.
+#[derive(Default)]
+struct Comparison {
+    /// The same evidence can involve several studies.
+    findings: Vec<(Evidence, Option<Uid>)>,
+    /// The studies that show the same person. The set is empty if the patient differs from its rule.
+    agreeing: BTreeSet<Uid>,
+}
+
 /// The evidence that has been found so far, each with another study that it involves.
 type Findings = BTreeMap<Evidence, Option<Uid>>;
 
@@ -60,139 +87,221 @@ type Findings = BTreeMap<Evidence, Option<Uid>>;
 pub fn find(study: &Study<'_>) -> Result<Vec<v1::ConflictFinding>, Error> {
     let registry = study.registry;
     let received = study.visible_attributes()?;
-    if received.is_empty() {
-        return Ok(Vec::new());
-    }
-    let mut findings = Findings::new();
-    let presented = study.pseudonyms(&study.presented(&received))?;
-    if presented.len() > 1 {
-        let mut facts = BTreeSet::from([study.uid.to_string()]);
-        facts.extend(presented.iter().map(|patient| format!("{patient:?}")));
-        let kind = ConflictKind::MixedStudy;
-        findings.insert(Evidence { kind, facts }, None);
-    }
-    let own_patients = distinct_patients(&received);
-    for patient in own_patients.iter().take(COMPARED_PATIENTS_MAX) {
-        compare_demographics(study, patient, &own_patients, &mut findings)?;
-        compare_merged_patients(study, patient, &mut findings)?;
+    let mut findings =
+        Findings::from_iter(mixed_study(study, &received)?.map(|evidence| (evidence, None)));
+    for patient in distinct_patients(&received)
+        .iter()
+        .take(COMPARED_PATIENTS_MAX)
+    {
+        for (evidence, related) in compare(study, patient)?.findings {
+            findings.entry(evidence).or_insert(related);
+        }
     }
     find_duplicates(study, &mut findings)?;
-    if let Some(erased) = erasure::of_study(registry.view, &study.scope())? {
+    if !received.is_empty()
+        && let Some(erased) = erasure::of_study(registry.view, &study.scope())?
+    {
         let facts = BTreeSet::from([study.uid.to_string(), erased.time.0.to_string()]);
         let kind = ConflictKind::ErasedStudy;
         findings.insert(Evidence { kind, facts }, None);
     }
     let to_finding = |(evidence, related): (Evidence, Option<Uid>)| {
-        let text = format!("{} {:?}", conflict_kind_name(evidence.kind), evidence.facts);
-        let id = registry.keyring.conflict_id(registry.tenant, &text)?;
         Ok(v1::ConflictFinding {
-            id: copy_bytes(&id.0),
+            id: copy_bytes(&evidence.id(registry)?.0),
             kind: evidence.kind.into(),
             related_study: related.map(|uid| uid.to_string()).unwrap_or_default(),
         })
     };
-    findings
+    let undecided = pending_versions::undecided(registry.view, &study.scope())?;
+    let pending = (!undecided.is_empty()).then(|| v1::ConflictFinding {
+        id: copy_bytes(&pending_versions::conflict_id(&undecided).0),
+        kind: ConflictKind::PendingVersion.into(),
+        related_study: String::new(),
+    });
+    pending
         .into_iter()
+        .map(Ok)
+        .chain(findings.into_iter().map(to_finding))
         .take(FINDINGS_MAX)
-        .map(to_finding)
         .collect()
 }
 
-/// Compares `patient` with the demographics that are known to describe that identity. If there are
-/// none, compares `patient` with the other instances that have the same identity.
-fn compare_demographics(
-    study: &Study<'_>,
-    patient: &Patient,
-    own_patients: &BTreeSet<Patient>,
-    findings: &mut Findings,
-) -> Result<(), Error> {
-    let Some(id) = &patient.id else {
-        return Ok(());
-    };
+/// Returns the instances of `study` whose patient is the subject of an open conflict: those that
+/// contradict what was known on their arrival, and those that arrived after a reassignment under the
+/// former patient.
+///
+/// # Errors
+///
+/// Fails if the catalog cannot be read or a key is missing.
+pub fn disputed_instances(study: &Study<'_>) -> Result<BTreeSet<Uid>, Error> {
     let registry = study.registry;
-    let pseudonym = registry.pseudonym(id)?;
-    let known = KnownDemographics::of(&registry.details(&pseudonym)?.unwrap_or_default());
-    if known.includes(&patient.demographics) {
-        return Ok(());
-    }
-    let mut others: Vec<(Demographics, Option<Uid>)> = Vec::new();
-    let mut add_others = |patients: &BTreeSet<Patient>, related: Option<&Uid>| {
-        let same_identity = patients.iter().filter(|other| other.id == patient.id);
-        others.extend(same_identity.map(|other| (other.demographics.clone(), related.cloned())));
-    };
-    add_others(own_patients, None);
-    let limit = COMPARED_STUDIES_MAX + 1;
-    for scope in patients::own_studies(registry.view, registry.tenant, &pseudonym, limit)? {
-        if let Some(uid) = scope.study().filter(|uid| *uid != study.uid) {
-            let other = Study::load_leniently(registry, uid)?;
-            add_others(&distinct_patients(&other.visible_attributes()?), Some(uid));
+    let received = study.visible_attributes()?;
+    let mut disputed_patients = BTreeSet::new();
+    for patient in distinct_patients(&received)
+        .into_iter()
+        .take(COMPARED_PATIENTS_MAX)
+    {
+        if is_disputed(study, &patient)? {
+            disputed_patients.insert(patient);
         }
     }
-    others.retain(|(other, _)| patient.demographics.conflicts_with(other));
-    if others.is_empty() {
-        let latest = known.latest_conflict(&patient.demographics);
-        others.extend(latest.map(|latest| (latest.clone(), None)));
-    }
-    for (other, related) in others {
-        let facts = BTreeSet::from([fact(id, &patient.demographics), fact(id, &other)]);
-        let kind = ConflictKind::Demographics;
-        findings.entry(Evidence { kind, facts }).or_insert(related);
-    }
-    Ok(())
-}
-
-/// Compares `patient` with the other patients that have the same survivor, after the rules of both
-/// have been applied.
-fn compare_merged_patients(
-    study: &Study<'_>,
-    patient: &Patient,
-    findings: &mut Findings,
-) -> Result<(), Error> {
-    let Some(id) = &patient.id else {
-        return Ok(());
-    };
-    let registry = study.registry;
-    let pseudonym = registry.pseudonym(id)?;
-    let mut members = patients::group(registry.view, registry.tenant, &pseudonym)?;
-    members.retain(|member| *member != pseudonym);
-    if members.is_empty() {
-        return Ok(());
-    }
-    let (survivor, own) = apply_rule(registry, id, &patient.demographics)?;
-    let scopes = patients::studies_of(registry.view, registry.tenant, &members)?;
-    let uids = scopes.iter().filter_map(|scope| scope.study());
-    for uid in uids.take(COMPARED_STUDIES_MAX) {
-        let groups = Study::load_leniently(registry, uid)?.visible_attributes()?;
-        for other in distinct_patients(&groups)
-            .iter()
-            .take(COMPARED_PATIENTS_MAX)
-        {
-            let Some(other_id) = other.id.as_ref().filter(|other_id| *other_id != id) else {
+    let correction = &study.view.correction;
+    let is_mixed =
+        mixed_study(study, &received)?.map_or(Ok(false), |evidence| evidence.is_open(registry))?;
+    let mut disputed = BTreeSet::new();
+    let scope = ListScope::Study(study.uid.clone());
+    let mut page_token = (!disputed_patients.is_empty() || is_mixed).then(Vec::new);
+    while let Some(token) = page_token {
+        let page = objects::list(
+            registry.view,
+            registry.tenant,
+            &scope,
+            &token,
+            LIST_ROWS_MAX,
+        )?;
+        for version in &page.versions {
+            let Some(uid) = version
+                .commit
+                .key
+                .instance()
+                .filter(|_| !study.view.hides(version))
+            else {
                 continue;
             };
-            let (other_survivor, other) = apply_rule(registry, other_id, &other.demographics)?;
-            if other_survivor == survivor && other.conflicts_with(&own) {
-                let facts = BTreeSet::from([fact(&survivor, &own), fact(&survivor, &other)]);
-                let kind = ConflictKind::Demographics;
-                let related = (uid != study.uid).then(|| uid.clone());
-                findings.entry(Evidence { kind, facts }).or_insert(related);
+            let stored = registry
+                .keyring
+                .decrypt_details(&version.commit)?
+                .attributes;
+            let patient = Patient::from_attributes(&study.view.corrected_attributes(&stored));
+            if (is_mixed && is_late(&stored, correction))
+                || patient.is_some_and(|patient| disputed_patients.contains(&patient))
+            {
+                disputed.insert(uid.clone());
+            }
+        }
+        page_token = Some(page.next_page_token).filter(|token| !token.is_empty());
+    }
+    Ok(disputed)
+}
+
+/// Without a rule, the person who had the ID first keeps it. One misfiled study therefore does not
+/// withhold a patient's history.
+fn is_disputed(study: &Study<'_>, patient: &Patient) -> Result<bool, Error> {
+    let registry = study.registry;
+    let stored_at = |uid: &Uid| -> Result<Option<WallMillis>, Error> {
+        let scope = ObjectScope::for_study(registry.tenant, uid.clone());
+        Ok(history::first_stored(registry.view, &scope)?
+            .into_values()
+            .min())
+    };
+    let Comparison { findings, agreeing } = compare(study, patient)?;
+    for (evidence, related) in findings {
+        if evidence.kind == ConflictKind::Demographics && evidence.is_open(registry)? {
+            let other_time = stored_at(related.as_ref().unwrap_or(study.uid))?;
+            let own_times: Vec<_> = agreeing.iter().map(stored_at).collect::<Result<_, _>>()?;
+            if own_times.iter().all(|time| *time >= other_time) {
+                return Ok(true);
             }
         }
     }
-    Ok(())
+    Ok(false)
 }
 
-/// Returns the identity and the demographics that result from the rule of `id`.
-fn apply_rule(
-    registry: Registry<'_>,
-    id: &PatientId,
-    demographics: &Demographics,
-) -> Result<(PatientId, Demographics), Error> {
-    let rule = registry.rule(id, None)?.unwrap_or_default();
-    let mut attributes = demographics.to_attributes();
-    study_view::replace(&mut attributes, &rule.attributes);
-    let survivor = PatientId::from_attributes(&rule.attributes).unwrap_or_else(|| id.clone());
-    Ok((survivor, Demographics::from_attributes(&attributes)))
+fn mixed_study(study: &Study<'_>, received: &[GroupAttributes]) -> Result<Option<Evidence>, Error> {
+    let presented = study.pseudonyms(&study.presented(received))?;
+    let mut facts = BTreeSet::from([study.uid.to_string()]);
+    facts.extend(presented.iter().map(|patient| format!("{patient:?}")));
+    let kind = ConflictKind::MixedStudy;
+    Ok((presented.len() > 1).then_some(Evidence { kind, facts }))
+}
+
+/// Compares `patient` with its rule, and with the other instances that have the same survivor.
+fn compare(study: &Study<'_>, patient: &Patient) -> Result<Comparison, Error> {
+    let registry = study.registry;
+    let mut comparison = Comparison::default();
+    let Some(id) = &patient.id else {
+        return Ok(comparison);
+    };
+    let members = patients::group(registry.view, registry.tenant, &registry.pseudonym(id)?)?;
+    let scopes = patients::studies_of(registry.view, registry.tenant, &members)?;
+    let mut other_studies = scopes
+        .iter()
+        .filter_map(ObjectScope::study)
+        .filter(|uid| *uid != study.uid);
+    let own = Presentation::of(study, id, &patient.demographics);
+    if let Some(kind) = kind_of(own.agreement) {
+        let facts = BTreeSet::from([fact(id, &patient.demographics)]);
+        comparison
+            .findings
+            .push((Evidence { kind, facts }, other_studies.next().cloned()));
+        return Ok(comparison);
+    }
+    for uid in [study.uid]
+        .into_iter()
+        .chain(other_studies.take(COMPARED_STUDIES_MAX))
+    {
+        let other_study = Study::load_leniently(registry, uid)?;
+        for received in distinct_patients(&other_study.visible_attributes()?)
+            .iter()
+            .take(COMPARED_PATIENTS_MAX)
+        {
+            let Some(other_id) = &received.id else {
+                continue;
+            };
+            let other = Presentation::of(&other_study, other_id, &received.demographics);
+            if other.id != own.id || other.agreement != Agreement::Agrees {
+                continue;
+            }
+            // A rule that knows no demographics would hide that two people were imaged under its ID.
+            let [left, right] = if other_id == id && !own.is_known {
+                [&patient.demographics, &received.demographics]
+            } else {
+                [&own.demographics, &other.demographics]
+            };
+            if let Some(kind) = kind_of(left.compare(std::slice::from_ref(right))) {
+                let facts = BTreeSet::from([fact(&own.id, left), fact(&own.id, right)]);
+                comparison.findings.push((
+                    Evidence { kind, facts },
+                    (uid != study.uid).then(|| uid.clone()),
+                ));
+            } else if left == right || (right.has_name() && !right.birth_date.is_empty()) {
+                comparison.agreeing.insert(uid.clone());
+            }
+        }
+    }
+    Ok(comparison)
+}
+
+/// A patient after the rule of its ID.
+struct Presentation {
+    id: PatientId,
+    demographics: Demographics,
+    agreement: Agreement,
+    /// Whether the rule knows any demographics.
+    is_known: bool,
+}
+
+impl Presentation {
+    fn of(study: &Study<'_>, id: &PatientId, received: &Demographics) -> Self {
+        let known = study.view.rules.get(id).map_or(&[][..], |rule| &rule.known);
+        let attributes = study
+            .view
+            .with_patient_rule([id.to_attributes(), received.to_attributes()].concat());
+        Self {
+            id: PatientId::from_attributes(&attributes).unwrap_or_else(|| id.clone()),
+            demographics: Demographics::from_attributes(&attributes),
+            agreement: received.compare(known),
+            is_known: !known.is_empty(),
+        }
+    }
+}
+
+fn kind_of(agreement: Agreement) -> Option<ConflictKind> {
+    match agreement {
+        Agreement::Agrees => None,
+        Agreement::OtherName => Some(ConflictKind::Name),
+        Agreement::Contradicts => Some(ConflictKind::Demographics),
+    }
 }
 
 fn fact(id: &PatientId, demographics: &Demographics) -> String {

@@ -1,8 +1,8 @@
 //! Describes patients and conflicts for the people who review them.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use pacsvault_catalog::{conflicts, patients, retention};
+use pacsvault_catalog::{conflicts, patients, pending_versions, retention};
 use pacsvault_dicom::{Demographics, Patient, PatientId, patient_label};
 use pacsvault_model::{
     catalog::{identity::ConflictId, retention::Pseudonym},
@@ -84,7 +84,9 @@ pub struct Census {
     /// Like `received`, but after merges and updates.
     pub presented: BTreeSet<(u64, Patient)>,
     /// The open conflicts between these demographics.
-    pub conflicts: BTreeSet<ConflictId>,
+    pub conflicts: BTreeMap<ConflictId, ConflictKind>,
+    /// The patients of all instances, including rejected and deleted ones, which can become visible again.
+    pub stored: BTreeSet<Patient>,
 }
 
 impl Census {
@@ -99,17 +101,22 @@ impl Census {
         for (position, scope) in studies.iter().enumerate() {
             let assessment = retention::retention(registry.view, scope)?;
             for finding in &assessment.conflicts {
-                if finding.kind() == ConflictKind::Demographics
-                    && !conflicts::is_accepted(registry.view, registry.tenant, &finding.id)?
+                if matches!(
+                    finding.kind(),
+                    ConflictKind::Demographics | ConflictKind::Name
+                ) && !conflicts::is_accepted(registry.view, registry.tenant, &finding.id)?
                 {
                     let id = ConflictId(parse_fixed("id", &finding.id)?);
-                    census.conflicts.insert(id);
+                    census.conflicts.insert(id, finding.kind());
                 }
             }
             let Some(uid) = scope.study().filter(|_| position < PATIENT_STUDIES_MAX) else {
                 continue;
             };
             let study = Study::load_leniently(registry, uid)?;
+            census
+                .stored
+                .extend(distinct_patients(&study.all_attributes()?));
             let mut groups = study.visible_attributes()?;
             groups.retain(|attributes| {
                 PatientId::from_attributes(attributes)
@@ -131,9 +138,13 @@ impl Census {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::Ambiguous`] if there is an open conflict.
+    /// Returns [`Error::Ambiguous`] if there is an open `demographics` conflict.
     pub fn check_unambiguous(&self, operation: &str) -> Result<(), Error> {
-        let Some(conflict) = self.conflicts.first() else {
+        let Some((conflict, _)) = self
+            .conflicts
+            .iter()
+            .find(|(_, kind)| **kind == ConflictKind::Demographics)
+        else {
             return Ok(());
         };
         Err(Error::Ambiguous(format!(
@@ -188,7 +199,7 @@ pub fn patient(
         received,
         presented,
         studies: studies.iter().map(ToString::to_string).collect(),
-        conflicts: census.conflicts.iter().map(ToString::to_string).collect(),
+        conflicts: census.conflicts.keys().map(ToString::to_string).collect(),
         history,
         pseudonym: copy_bytes(&pseudonym),
     })
@@ -212,11 +223,15 @@ pub fn conflict(registry: Registry<'_>, id: ConflictId) -> Result<Option<v1::Con
         }
     }
     let mut studies = Vec::new();
+    let mut undecided = Vec::new();
     for uid in uids.into_iter().take(CONFLICT_STUDIES_MAX) {
         let scope = ObjectScope::for_study(registry.tenant, uid);
         let groups = read_study(registry.view, registry.keyring, &scope, |study| {
             study.visible_attributes()
         })?;
+        if finding.kind() == ConflictKind::PendingVersion {
+            undecided = pending_versions::undecided(registry.view, &scope)?;
+        }
         studies.push(v1::ConflictStudy {
             scope: scope.to_string(),
             patients: summarize_groups(&groups),
@@ -226,6 +241,7 @@ pub fn conflict(registry: Registry<'_>, id: ConflictId) -> Result<Option<v1::Con
     Ok(Some(v1::Conflict {
         id: id.to_string(),
         kind: finding.kind,
+        pending_versions: undecided.iter().map(|id| copy_bytes(&id.0)).collect(),
         since_millis: since_millis.unwrap_or_default(),
         studies,
     }))

@@ -7,16 +7,17 @@
 //! |---|---|
 //! | [`registry`] | Reads the record of a patient, and resolves labels and chains of merges |
 //! | [`study`] | Computes the outgoing view of a study, and the patients that it contains |
+//! | [`arrival`] | Relates an arriving instance to its study, and finds the senders of a stored one |
 //! | [`conflicts`] | Finds the evidence that an identity may be wrong |
 //! | [`assessment`] | Determines the patients under which a study is indexed |
 //! | [`change`] | Plans merges and demographic updates |
 //! | [`describe`] | Describes patients and conflicts for the people who review them |
 
+pub mod arrival;
 pub mod assessment;
 pub mod change;
 pub mod conflicts;
 pub mod describe;
-mod known;
 pub mod registry;
 pub mod study;
 

@@ -81,22 +81,13 @@ impl Registry<'_> {
     ///
     /// Fails if the record cannot be read or decrypted.
     pub fn details(&self, patient: &Pseudonym) -> Result<Option<v1::PatientDetails>, Error> {
-        self.details_at(patient, None)
-    }
-
-    /// Like [`Registry::details`], but returns the details at `as_of` if that is set.
-    pub(crate) fn details_at(
-        &self,
-        patient: &Pseudonym,
-        as_of: Option<WallMillis>,
-    ) -> Result<Option<v1::PatientDetails>, Error> {
-        patients::state(self.view, self.tenant, patient, as_of)?
+        patients::state(self.view, self.tenant, patient, None)?
             .map(|state| self.decrypt(patient, &state))
             .transpose()
     }
 
     /// Returns the combined effect of the updates and merges of `patient` and of the patients into
-    /// which it is merged, or `None` if they change nothing.
+    /// which it is merged, or `None` if the patient has never been changed.
     ///
     /// # Errors
     ///
@@ -113,11 +104,18 @@ impl Registry<'_> {
                 continue;
             };
             let details = self.decrypt(&member, &state)?;
+            if member == first {
+                rule.known = details.known.iter().map(Into::into).collect();
+            }
             overwrite(&mut rule.attributes, &to_attributes(&details.updated));
             overwrite(&mut rule.attributes, &to_attributes(&details.merged));
             rule.changed_at = rule.changed_at.max(WallMillis(state.time_millis));
         }
-        Ok((!rule.attributes.is_empty()).then_some(rule))
+        if !rule.known.is_empty() {
+            rule.known
+                .push(Demographics::from_attributes(&rule.attributes));
+        }
+        Ok((rule != PatientRule::default()).then_some(rule))
     }
 }
 
@@ -143,19 +141,9 @@ pub(crate) fn to_attributes(messages: &[v1::Attribute]) -> Vec<Attribute> {
     messages.iter().cloned().map(Attribute::from).collect()
 }
 
-pub(crate) fn to_demographics(summary: &v1::PatientSummary) -> Demographics {
-    Demographics {
-        name: summary.name.clone(),
-        birth_date: summary.birth_date.clone(),
-        sex: summary.sex.clone(),
-    }
-}
-
 pub(crate) fn to_summary(label: String, demographics: Demographics) -> v1::PatientSummary {
     v1::PatientSummary {
         patient: label,
-        name: demographics.name,
-        birth_date: demographics.birth_date,
-        sex: demographics.sex,
+        ..demographics.into()
     }
 }

@@ -5,8 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 use pacsvault_catalog::{history, objects, patients, rejections, studies};
 use pacsvault_dicom::{
-    DEMOGRAPHIC_TAGS, Patient, attribute_value, correction::parse_target_patients, patient_label,
-    tags,
+    Patient, PatientId, attribute_value,
+    correction::{names_instance, parse_target_patients},
+    patient_label, tags,
 };
 use pacsvault_keys::Keyring;
 use pacsvault_model::{
@@ -16,13 +17,31 @@ use pacsvault_model::{
     study_view::StudyView,
 };
 
-use crate::{Error, known::KnownDemographics, registry::Registry};
+use crate::{Error, registry::Registry};
 
 /// The attributes, other than the Patient ID, by which people usually look for a study.
 const LOOKUP_TAGS: [u32; 3] = [tags::PATIENT_NAME, tags::STUDY_DATE, tags::ACCESSION_NUMBER];
 
 /// The patient, study and series attributes that a group of instances has in common.
 pub type GroupAttributes = Vec<Attribute>;
+
+/// Instances that have the same stored attributes, and that the correction treats alike.
+pub struct Group {
+    pub stored: SeriesGroup,
+    /// Whether the correction names them.
+    pub is_named: bool,
+}
+
+impl Group {
+    /// Applies the correction of `view` to the decrypted attributes of the group.
+    pub fn correct(&self, view: &StudyView, attributes: &[Attribute]) -> GroupAttributes {
+        if self.is_named {
+            view.corrected_attributes(attributes)
+        } else {
+            StudyView::default().corrected_attributes(attributes)
+        }
+    }
+}
 
 /// One study, together with its outgoing view.
 pub struct Study<'a> {
@@ -54,7 +73,7 @@ impl<'a> Study<'a> {
             study.view.corrected_at = correction.time;
         }
         if patients::has_records(registry.view, registry.tenant)? {
-            study.load_rules(&[])?;
+            study.load_rules(&study.all_attributes()?)?;
         }
         Ok(study)
     }
@@ -65,9 +84,7 @@ impl<'a> Study<'a> {
     ///
     /// See [`Study::load`].
     pub fn cover_queued(&mut self, queued: &[GroupAttributes]) -> Result<(), Error> {
-        if queued.is_empty() {
-            return Ok(());
-        }
+        self.load_rules(queued)?;
         let corrected = queued
             .iter()
             .map(|group| self.view.corrected_attributes(group));
@@ -75,38 +92,16 @@ impl<'a> Study<'a> {
         self.load_rules(&corrected)
     }
 
-    /// Adds the rules of the study's patients, and of those in `queued`, to the view.
-    ///
-    /// If the study appears to be of another person than the one whom a rule describes, it keeps its
-    /// own demographics. They are the only sign of a wrong Patient ID that a reader can see.
-    fn load_rules(&mut self, queued: &[GroupAttributes]) -> Result<(), Error> {
-        let registry = self.registry;
-        let queued_patients = distinct_patients(queued);
-        let mut all_patients = distinct_patients(&self.all_attributes()?);
-        all_patients.extend(queued_patients.iter().cloned());
-        let identities = all_patients
-            .iter()
-            .filter_map(|patient| patient.id.as_ref());
-        for id in BTreeSet::from_iter(identities) {
-            let Some(mut rule) = registry.rule(id, self.as_of)? else {
-                continue;
-            };
-            let details = registry.details_at(&registry.pseudonym(id)?, self.as_of)?;
-            let known = KnownDemographics::of(&details.unwrap_or_default());
-            let has_other_person = |patients: &BTreeSet<Patient>| {
-                patients.iter().any(|patient| {
-                    patient.id.as_ref() == Some(id) && known.is_other_person(&patient.demographics)
-                })
-            };
-            // The first condition avoids reading the instances in the usual case.
-            if has_other_person(&all_patients)
-                && (has_other_person(&queued_patients)
-                    || has_other_person(&distinct_patients(&self.identifying_attributes()?)))
-            {
-                rule.attributes
-                    .retain(|attribute| !DEMOGRAPHIC_TAGS.contains(&attribute.tag));
+    /// Adds the rules of the patients in `groups` to the view.
+    fn load_rules(&mut self, groups: &[GroupAttributes]) -> Result<(), Error> {
+        for id in BTreeSet::from_iter(
+            groups
+                .iter()
+                .filter_map(|group| PatientId::from_attributes(group)),
+        ) {
+            if let Some(rule) = self.registry.rule(&id, self.as_of)? {
+                self.view.rules.insert(id, rule);
             }
-            self.view.rules.insert(id.clone(), rule);
         }
         Ok(())
     }
@@ -153,13 +148,40 @@ impl<'a> Study<'a> {
     /// # Errors
     ///
     /// Fails if the catalog cannot be read.
-    pub fn visible_groups(&self) -> Result<Vec<SeriesGroup>, Error> {
+    pub fn visible_groups(&self) -> Result<Vec<Group>, Error> {
+        self.groups(&self.view.hidden)
+    }
+
+    fn groups(&self, omitted: &BTreeSet<Uid>) -> Result<Vec<Group>, Error> {
         let Registry { view, tenant, .. } = self.registry;
-        Ok(if self.as_of.is_none() && self.view.hidden.is_empty() {
-            studies::series_groups(view, tenant, self.uid)?
-        } else {
-            history::series_groups(view, &self.scope(), self.as_of, &self.view.hidden)?
-        })
+        let mut groups =
+            if self.as_of.is_none() && omitted.is_empty() && self.view.correction.is_empty() {
+                let stored = studies::series_groups(view, tenant, self.uid)?;
+                Vec::from_iter(stored.into_iter().map(|stored| Group {
+                    stored,
+                    is_named: true,
+                }))
+            } else {
+                self.scan_groups(true, omitted)?
+            };
+        groups.extend(self.scan_groups(false, omitted)?);
+        Ok(groups)
+    }
+
+    fn scan_groups(&self, is_named: bool, omitted: &BTreeSet<Uid>) -> Result<Vec<Group>, Error> {
+        let correction = &self.view.correction;
+        if !is_named && correction.is_empty() {
+            return Ok(Vec::new());
+        }
+        let is_included = |uid: &Uid| {
+            !omitted.contains(uid) && names_instance(correction, uid.as_str()) == is_named
+        };
+        let stored =
+            history::series_groups(self.registry.view, &self.scope(), self.as_of, &is_included)?;
+        Ok(stored
+            .into_iter()
+            .map(|stored| Group { stored, is_named })
+            .collect())
     }
 
     /// If `groups` disagree about one of the `LOOKUP_TAGS`, returns the time at which each value of
@@ -169,8 +191,9 @@ impl<'a> Study<'a> {
     /// # Errors
     ///
     /// Fails if the catalog cannot be read or a key is missing.
-    pub fn precedence(&self, groups: &[SeriesGroup]) -> Result<BTreeMap<Bytes, WallMillis>, Error> {
-        let distinct = BTreeSet::from_iter(groups.iter().map(|group| &group.study_attributes));
+    pub fn precedence(&self, groups: &[Group]) -> Result<BTreeMap<Bytes, WallMillis>, Error> {
+        let distinct =
+            BTreeSet::from_iter(groups.iter().map(|group| &group.stored.study_attributes));
         if distinct.len() < 2 {
             return Ok(BTreeMap::new());
         }
@@ -204,8 +227,7 @@ impl<'a> Study<'a> {
     ///
     /// Fails if the catalog cannot be read or a key is missing.
     pub fn current_attributes(&self) -> Result<Vec<GroupAttributes>, Error> {
-        let Registry { view, tenant, .. } = self.registry;
-        self.decrypt_groups(&studies::series_groups(view, tenant, self.uid)?)
+        self.decrypt_groups(&self.groups(&BTreeSet::new())?)
     }
 
     /// Returns all study attributes and all series attributes that the catalog still stores,
@@ -215,7 +237,7 @@ impl<'a> Study<'a> {
     ///
     /// Fails if the catalog cannot be read or a key is missing.
     pub fn all_attributes(&self) -> Result<Vec<GroupAttributes>, Error> {
-        let mut all = Vec::new();
+        let mut all = self.decrypt_groups(&self.scan_groups(false, &BTreeSet::new())?)?;
         for encrypted in objects::all_shared_attributes(self.registry.view, &self.scope())? {
             let attributes = self.decrypt(&encrypted)?;
             // The attributes of a correction do not come from any instance.
@@ -283,11 +305,11 @@ impl<'a> Study<'a> {
             .collect()
     }
 
-    fn decrypt_groups(&self, groups: &[SeriesGroup]) -> Result<Vec<GroupAttributes>, Error> {
-        let decrypt_group = |group: &SeriesGroup| {
-            let mut attributes = self.decrypt(&group.study_attributes)?;
-            attributes.extend(self.decrypt(&group.series_attributes)?);
-            Ok(self.view.corrected_attributes(&attributes))
+    fn decrypt_groups(&self, groups: &[Group]) -> Result<Vec<GroupAttributes>, Error> {
+        let decrypt_group = |group: &Group| {
+            let mut attributes = self.decrypt(&group.stored.study_attributes)?;
+            attributes.extend(self.decrypt(&group.stored.series_attributes)?);
+            Ok(group.correct(&self.view, &attributes))
         };
         groups.iter().map(decrypt_group).collect()
     }

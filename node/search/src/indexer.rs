@@ -13,6 +13,7 @@ use std::{
 };
 
 use pacsvault_catalog::{
+    conflicts,
     digest::digest_at,
     labels,
     studies::{all_studies, changed_studies},
@@ -20,7 +21,7 @@ use pacsvault_catalog::{
 use pacsvault_dicom::tags;
 use pacsvault_keys::Keyring;
 use pacsvault_model::{
-    catalog::{View, query::ChangedStudy},
+    catalog::{View, identity::conflict_kind_name, query::ChangedStudy},
     ids::{Digest, LogIndex, ObjectScope, Uid},
 };
 use pacsvault_patients::{registry::Registry, study::Study};
@@ -131,7 +132,11 @@ fn study_rows(
     let mut rows = rows.map_err(|error| error.to_string())?;
     let scope = ObjectScope::for_study(tenant, study.clone());
     let labels = labels::of_study(view, &scope).map_err(|error| error.to_string())?;
+    let kinds = conflicts::open_kinds(view, &scope).map_err(|error| error.to_string())?;
+    let kinds = Vec::from_iter(kinds.into_iter().map(conflict_kind_name));
     for row in &mut rows {
+        row.attributes
+            .insert(tags::OPEN_CONFLICTS, kinds.join("\\"));
         // Even an empty list is inserted, to replace a value that a writer has forged.
         row.attributes.insert(tags::STUDY_LABELS, labels.join("\\"));
     }

@@ -44,6 +44,8 @@ const STEPS_PER_TIMEOUT_CHECK: i32 = 100_000;
 /// The maximum number of patterns that are joined with `OR`. SQLite limits the depth of an
 /// expression, so a longer list is evaluated by the function `accepted`.
 const ALTERNATIVES_MAX: usize = 100;
+/// The expressions that identify a patient. Without a Patient ID, each study has a patient of its own.
+const PATIENT_KEY: [&str; 3] = ["s.patient", "s.issuer", "(s.patient = '') * s.tie_breaker"];
 /// Separates the parts of a page token.
 const TOKEN_SEPARATOR: char = '\0';
 
@@ -507,7 +509,7 @@ impl QueryPlan {
     fn sort_order(&self, request: &Find) -> Result<(Vec<String>, bool), Error> {
         let (expression, descending) = match request.order {
             _ if request.level == FindLevel::Patient => {
-                return Ok((vec!["s.patient".into(), "s.issuer".into()], false));
+                return Ok((PATIENT_KEY.map(str::to_owned).to_vec(), false));
             }
             None => (self.date_time_column, true),
             Some((tags::STUDY_DATE | tags::STUDY_TIME, descending)) => {
@@ -701,11 +703,14 @@ fn fetch_batch(
     let (select_prefix, group_by) = if is_patient {
         let patient_columns = "s.patient, s.issuer, s.name, s.birth, s.sex, count(*), \
                                sum(s.series), sum(s.instances), max(s.moment), ";
-        (patient_columns, "GROUP BY s.patient, s.issuer")
+        (
+            patient_columns,
+            format!("GROUP BY {}", PATIENT_KEY.join(", ")),
+        )
     } else if plan.uses_word_index && skip > 0 {
-        ("DISTINCT ", "")
+        ("DISTINCT ", String::new())
     } else {
-        ("", "")
+        ("", String::new())
     };
     let sql = format!(
         "SELECT {select_prefix}{}, {} FROM {} WHERE {} {group_by} ORDER BY {} LIMIT {limit} \
@@ -834,7 +839,7 @@ pub fn count_rows(
     } = QueryPlan::new(request, parsed);
     prepare_connection(connection, std::mem::take(&mut conditions.matchers))?;
     let row = match request.level {
-        FindLevel::Patient => "DISTINCT s.patient, s.issuer".to_owned(),
+        FindLevel::Patient => format!("DISTINCT {}", PATIENT_KEY.join(", ")),
         FindLevel::Study if uses_word_index => format!("DISTINCT {id_column}"),
         FindLevel::Study => "1".to_owned(),
         FindLevel::Series | FindLevel::Instance => format!("DISTINCT {id_column}, r.uid"),

@@ -21,10 +21,11 @@ use bytes::Bytes;
 use pacsvault_dicom::{Patient, request_attributes::ITEM_TAGS, tags};
 use pacsvault_keys::Keyring;
 use pacsvault_model::{
-    catalog::{command::Attribute, query::SeriesGroup},
+    catalog::command::Attribute,
     ids::{Tenant, Uid, WallMillis},
     study_view::StudyView,
 };
+use pacsvault_patients::study::Group;
 
 /// The maximum number of SOP classes that are indexed for one series.
 const SERIES_CLASSES_MAX: usize = 16;
@@ -61,14 +62,14 @@ pub fn build_rows(
     keyring: &Keyring,
     tenant: &Tenant,
     study: &Uid,
-    groups: Vec<SeriesGroup>,
+    groups: Vec<Group>,
     view: &StudyView,
     precedence: &BTreeMap<Bytes, WallMillis>,
 ) -> Vec<StudyRow> {
     let mut readable_groups = Vec::new();
     let mut decrypted: BTreeMap<&[u8], Vec<Attribute>> = BTreeMap::new();
     let mut first_error = None;
-    'groups: for group in &groups {
+    'groups: for whole @ Group { stored: group, .. } in &groups {
         for encrypted in [&group.study_attributes, &group.series_attributes] {
             if decrypted.contains_key(&encrypted[..]) {
                 continue;
@@ -83,7 +84,8 @@ pub fn build_rows(
                 }
             }
         }
-        let study_attributes = view.attributes(&decrypted[&group.study_attributes[..]]);
+        let study_attributes =
+            view.with_patient_rule(whole.correct(view, &decrypted[&group.study_attributes[..]]));
         readable_groups.push(DecryptedGroup {
             series: group.series.as_str(),
             instances: group.instances,

@@ -32,7 +32,7 @@ pub const PATIENT_COUNT_TAGS: [u32; 3] = [
 ];
 
 /// The attribute columns of the `study` table.
-pub const STUDY_COLUMNS: [Column; 19] = [
+pub const STUDY_COLUMNS: [Column; 20] = [
     column(tags::STUDY_DATE, "date"),
     column(tags::STUDY_TIME, "time"),
     column(tags::ACCESSION_NUMBER, "accession"),
@@ -52,6 +52,7 @@ pub const STUDY_COLUMNS: [Column; 19] = [
     column(tags::NUMBER_OF_STUDY_RELATED_SERIES, "series"),
     column(tags::NUMBER_OF_STUDY_RELATED_INSTANCES, "instances"),
     column(tags::STUDY_LABELS, "labels"),
+    column(tags::OPEN_CONFLICTS, "conflicts"),
 ];
 
 /// The attribute columns of the `series` table.
@@ -77,7 +78,8 @@ pub const SERIES_COLUMNS: [Column; 18] = [
 ];
 
 /// The attributes whose columns contain a list, with `\` between the values.
-pub const LIST_TAGS: [u32; 4] = [
+pub const LIST_TAGS: [u32; 5] = [
+    tags::OPEN_CONFLICTS,
     tags::STUDY_LABELS,
     tags::MODALITIES_IN_STUDY,
     tags::SOP_CLASSES_IN_STUDY,
@@ -105,7 +107,7 @@ CREATE TABLE study (
                                  TEXT, modalities TEXT, classes TEXT, referring TEXT,
   utc_offset TEXT,
   description TEXT, name TEXT, patient TEXT, issuer TEXT, birth TEXT, sex TEXT, age TEXT, number \
-                                 TEXT, series INTEGER, instances INTEGER, labels TEXT
+                                 TEXT, series INTEGER, instances INTEGER, labels TEXT, conflicts TEXT
 );
 CREATE TABLE series (
   study INTEGER, uid TEXT, place INTEGER, class TEXT, date TEXT, time TEXT, modality TEXT, \

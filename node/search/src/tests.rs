@@ -10,6 +10,7 @@ use pacsvault_model::{
     ids::{ClusterId, Digest, LogIndex, ObjectKey, Tenant, WallMillis, WriteId},
     study_view::StudyView,
 };
+use pacsvault_patients::study::Group;
 use pacsvault_ports::peer::{Find, FindLevel, Freshness};
 
 use crate::{
@@ -455,7 +456,10 @@ fn invalid_ciphertext_affects_only_the_rows_that_depend_on_it() {
         study_attributes: Encryption::placeholder(write_id).key,
         ..genuine.clone()
     };
-    let groups = vec![forged, genuine];
+    let groups = Vec::from([forged, genuine].map(|stored| Group {
+        stored,
+        is_named: true,
+    }));
     let view = StudyView::default();
     let rows = build_rows(
         &keyring,

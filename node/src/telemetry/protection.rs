@@ -99,6 +99,8 @@ fn conflict_gauges(view: &dyn View) -> Option<Gauges> {
         ConflictKind::Demographics,
         ConflictKind::DuplicateInstance,
         ConflictKind::ErasedStudy,
+        ConflictKind::Name,
+        ConflictKind::PendingVersion,
     ];
     let to_gauge = |kind| {
         let labels = vec![("kind", conflict_kind_name(kind).to_owned())];

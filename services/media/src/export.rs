@@ -33,8 +33,8 @@ use pacsvault_coordinator::{
     GetQuery,
     retry::{backoff, is_retryable},
 };
-use pacsvault_dicom::{attribute_value, tags};
-use pacsvault_imaging::open::retrieval;
+use pacsvault_dicom::{PatientId, tags};
+use pacsvault_imaging::open::{listing::disputed_instances, retrieval};
 use pacsvault_model::{
     catalog::{CommittedVersion, command::Attribute, reports::JobKind},
     documents::{CORRECTION, correction_key, is_disposable},
@@ -106,7 +106,7 @@ pub struct Summary {
 pub enum SkipReason {
     /// The study does not exist, is empty, or has only rejected instances.
     Empty,
-    /// The study was selected by its patient, and also contains instances of another patient.
+    /// The study was selected by its patient, and may contain instances of another.
     OtherPatient,
 }
 
@@ -378,7 +378,11 @@ impl<O: Observer> Exporter<'_, O> {
             mut view,
             ..
         } = self.client.open_study(&study).await?;
-        versions.extend(documents);
+        versions.extend(
+            documents
+                .into_iter()
+                .filter(|document| !view.hides(document)),
+        );
         view.withhold_original_values();
         let correction_key = correction_key(&self.client.config().tenant, &study);
         if !self.options.as_received {
@@ -386,7 +390,14 @@ impl<O: Observer> Exporter<'_, O> {
             versions.retain(|version| version.commit.media_type != CORRECTION);
         }
         let mut items = self.prepare_items(versions, Some(&view)).await?;
-        if let Some(reason) = self.skip_reason(&items, &view) {
+        let is_disputed = self.options.patient.is_some()
+            && !disputed_instances(self.client, &correction_key.tenant, &study)
+                .await?
+                .is_empty();
+        if let Some(reason) = self
+            .skip_reason(&items, &view)
+            .or(is_disputed.then_some(SkipReason::OtherPatient))
+        {
             self.skipped_studies += 1;
             self.observer.study_skipped(&study, reason);
             return Ok(());
@@ -416,15 +427,13 @@ impl<O: Observer> Exporter<'_, O> {
     /// Returns the reason why a study that consists of `items` must not be exported, if there is
     /// one.
     fn skip_reason(&self, items: &[Item], view: &StudyView) -> Option<SkipReason> {
-        let belongs_to_other_patient = |item: &Item| {
-            let outgoing = view.attributes(&item.attributes);
-            let id = attribute_value(&outgoing, tags::PATIENT_ID);
-            let selected = self.options.patient.as_ref();
-            item.key.is_instance() && selected.is_some_and(|patient| patient.trim() != id)
-        };
+        let instances = items.iter().filter(|item| item.key.is_instance());
+        let patients = BTreeSet::from_iter(
+            instances.map(|item| PatientId::from_attributes(&view.attributes(&item.attributes))),
+        );
         if items.is_empty() && !self.options.all {
             Some(SkipReason::Empty)
-        } else if items.iter().any(belongs_to_other_patient) {
+        } else if self.options.patient.is_some() && patients.len() > 1 {
             Some(SkipReason::OtherPatient)
         } else {
             None

@@ -24,7 +24,7 @@ use pacsvault_model::{
     catalog::command::Attribute,
     documents::{CORRECTION, ISSUER_IS_ASSIGNED},
     ids::{Digest, ObjectKey, Uid, VersionNumber, WallMillis},
-    limits::ATTRIBUTES_BYTES_MAX,
+    limits::CORRECTION_ATTRIBUTES_BYTES_MAX,
     study_view::replace,
 };
 use pacsvault_runtime::files::{IfExists, PendingFile};
@@ -333,7 +333,7 @@ impl Medium {
             }
         } else if entry.is_correction() {
             let mut text = Vec::new();
-            let mut prefix = (&mut content).take(2 * ATTRIBUTES_BYTES_MAX as u64);
+            let mut prefix = (&mut content).take(2 * CORRECTION_ATTRIBUTES_BYTES_MAX as u64);
             prefix
                 .read_to_end(&mut text)
                 .map_err(Error::reading(&entry.path))?;

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use chrono::NaiveDate;
 use pacsvault_dicom::{
+    Patient,
     date_time::{normalize_date_time, parse_date},
     tags,
 };
@@ -103,6 +104,8 @@ pub struct Listing {
     /// The UIDs of the stored instances that the cluster hides. They are not in `instances`.
     pub hidden: BTreeSet<String>,
     pub attributes: StudyAttributes,
+    /// The patient in the database of a remote archive, if it names exactly one.
+    pub patient: Option<Patient>,
     /// The number of instances that the archive states for the study.
     pub study_count: Option<u64>,
     /// The sum of the numbers of instances that the archive states or lists for each series.
@@ -123,6 +126,8 @@ impl Listing {
 
 pub struct CopyRequest<'a> {
     pub study: &'a Study,
+    /// See [`Listing::patient`].
+    pub patient: Option<&'a Patient>,
     pub parts: Vec<Part>,
     /// The instances that the source is known to have.
     pub expected: &'a Instances,

@@ -151,6 +151,7 @@ impl Comparison {
     ) -> Result<(), Error> {
         let request = CopyRequest {
             study,
+            patient: self.source.patient.as_ref(),
             parts: self.parts(level),
             expected: &self.expected,
             is_listing_partial: self.listing_problem().is_some(),

@@ -4,7 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use pacsvault_dicom::tags;
+use pacsvault_dicom::{Attribute, Patient, tags};
 use pacsvault_remote::{Matches, Query, RemoteArchive, RemoteError, Row, Scope};
 
 use crate::{
@@ -85,6 +85,16 @@ pub async fn list(
         listing.attributes.add(|tag| row.value(tag));
     }
 
+    let mut patients = BTreeSet::from_iter(study_rows.iter().map(|row| {
+        Patient::from_attributes(&COMPARED_TAGS.map(|tag| Attribute {
+            tag,
+            value: row.value(tag).to_owned(),
+        }))
+    }));
+    listing.patient = patients
+        .pop_first()
+        .flatten()
+        .filter(|_| patients.is_empty());
     let series_query = Query {
         scope: Scope::Series {
             study_uid: study_uid.to_owned(),

@@ -12,6 +12,7 @@ pub struct UploadItem {
     pub path: PathBuf,
     pub source: Source,
     pub header: PutHeader,
+    pub default_issuer: Option<String>,
     pub notes: Vec<String>,
     /// The rejections that the file requests, if it is a rejection note.
     pub rejections: Vec<InstanceRejection>,
@@ -24,6 +25,7 @@ impl UploadItem {
         StoreOptions {
             profile: self.header.profile.clone(),
             strict: self.header.strict,
+            default_issuer: self.default_issuer.clone(),
             ..StoreOptions::default()
         }
     }

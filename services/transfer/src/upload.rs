@@ -88,6 +88,35 @@ pub struct Options {
     /// Whether many new instances of one study are stored directly as a pack, if the client can do
     /// so (see [`pacsvault_client::import`]).
     pub pack: bool,
+    /// See [`pacsvault_client::StoreOptions::default_issuer`].
+    pub default_issuer: Option<String>,
+}
+
+fn is_pending_version(path: &Path, header: &Header) -> bool {
+    let name = path.file_name().unwrap_or_default().to_string_lossy();
+    name.starts_with(&format!("pending-{}-", header.instance))
+}
+
+/// Returns the headers of the DICOM instances that an upload of `paths` would store.
+///
+/// # Errors
+/// Fails if a file cannot be read.
+pub fn read_headers(paths: &[PathBuf]) -> Result<Vec<Header>, Error> {
+    let mut scan = Scan::new(paths);
+    if let Some((_, error)) = scan.rejected.pop() {
+        return Err(error);
+    }
+    let mut headers = Vec::new();
+    for ScannedFile { path, .. } in scan.files {
+        match File::open(&path)
+            .map_err(DicomError::Read)
+            .and_then(|file| pacsvault_dicom::read_file(&file))
+        {
+            Err(DicomError::Read(error)) => return Err(Error::file("read", &path, error)),
+            result => headers.extend(result.ok()),
+        }
+    }
+    Ok(headers)
 }
 
 /// The result of one path.
@@ -445,10 +474,16 @@ impl UploadContext<'_> {
                 header: self.header(key, &self.options.media_type),
                 notes: Vec::new(),
                 rejections: Vec::new(),
+                default_issuer: self.options.default_issuer.clone(),
                 pack_result: None,
             })))
         };
         let error = match (parsed, &self.options.bucket) {
+            // A download or a restore writes pending versions next to the instances.
+            (Some(Ok(header)), _) if !is_explicit && is_pending_version(&path, &header) => {
+                let reason = "a pending version is stored only if it is named explicitly";
+                return Ok(Inspection::Skip(reason.to_owned()));
+            }
             (Some(Ok(header)), _) => {
                 let key = ObjectKey::for_instance(&self.client.config().tenant, &header);
                 let Header {
@@ -465,6 +500,7 @@ impl UploadContext<'_> {
                     header,
                     notes,
                     rejections: note.map(|note| note.rejections).unwrap_or_default(),
+                    default_issuer: self.options.default_issuer.clone(),
                     pack_result: None,
                 })));
             }
@@ -534,7 +570,7 @@ impl UploadContext<'_> {
 
     async fn store(
         &self,
-        item: Box<UploadItem>,
+        mut item: Box<UploadItem>,
         position: KeyPosition,
     ) -> Result<FileResult, Error> {
         let _permit = self.write_slots.acquire().await;
@@ -568,7 +604,7 @@ impl UploadContext<'_> {
                     ..
                 } = output.receipt;
                 study.set_current_version(
-                    &item.header.key,
+                    &output.receipt.key,
                     CurrentVersion {
                         version,
                         size_bytes,
@@ -577,7 +613,13 @@ impl UploadContext<'_> {
                 output
             }
         };
-        let supersedes = if output.created {
+        let is_pending = item.header.key.is_instance() && !output.receipt.key.is_instance();
+        if is_pending {
+            let note = "other content is already stored under this SOP Instance UID, so the file is a \
+                        pending version; review it with `pacsvault conflict list`";
+            item.notes.push(note.to_owned());
+        }
+        let supersedes = if output.created && !is_pending {
             self.superseded_version(&output.receipt).await
         } else {
             None

@@ -3,27 +3,55 @@
 
 use std::{path::Path, process::Command};
 
-use pacsvault_harness::{ALLOW_UNLISTED, Gateway, output};
+use pacsvault_harness::{ALLOW_UNLISTED, Gateway, free_ports, output};
 use pacsvault_testkit::{TestCluster, python};
 
-/// Starts a cluster and a gateway, and runs the cases of the script in the cluster's directory.
-fn run_cases(cases: &[&str]) -> anyhow::Result<()> {
+/// Starts a cluster and a gateway, and runs a script in the cluster's directory.
+fn run_script(name: &str, settings: &str, arguments: &[&str]) -> anyhow::Result<()> {
     let python = &python()?;
     TestCluster::start(env!("CARGO_TARGET_TMPDIR"), 3, 1)?.run(|cluster| {
         let processes = &cluster.processes;
-        let gateway = Gateway::start(processes, "gateway", "", ALLOW_UNLISTED)?;
+        let gateway = Gateway::start(processes, "gateway", "", settings)?;
         let mut script = Command::new(python);
         script
             .current_dir(&processes.dir)
             .env("PACSVAULT_CONFIG", processes.dir.join("admin.toml"))
             .env("WEB_URL", &gateway.web_url)
-            .arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/tools/dicom_patients.py"))
+            .arg(
+                Path::new(env!("CARGO_MANIFEST_DIR"))
+                    .join("tests/tools")
+                    .join(name),
+            )
             .arg(processes.bin_dir.join("pacsvault"))
             .arg(gateway.dicom_port.to_string())
-            .args(cases);
+            .args(arguments);
         eprint!("{}", output(&mut script)?);
         Ok(())
     })
+}
+
+fn run_cases(cases: &[&str]) -> anyhow::Result<()> {
+    run_script("dicom_patients.py", ALLOW_UNLISTED, cases)
+}
+
+#[test]
+fn arrivals_are_kept_under_the_right_patient() -> anyhow::Result<()> {
+    let ports = free_ports(2)?;
+    let settings = format!(
+        r#"tenants.main.issuer = "HOME"
+[peers]
+PEER = {{source_addresses = ["127.0.0.1"], allow = ["store", "commit", "query", "retrieve"]}}
+SOUTH = {{source_addresses = ["127.0.0.1"], allow = ["store", "commit", "retrieve"], issuer = "SOUTH"}}
+EDITOR = {{source_addresses = ["127.0.0.1"], allow = ["store", "supersede"]}}
+ORTHANC = {{address = "127.0.0.1:{}", allow = ["store", "retrieve"], issuer = "READING"}}
+"#,
+        ports[1]
+    );
+    run_script(
+        "dicom_arrivals.py",
+        &settings,
+        &[&ports[0].to_string(), &ports[1].to_string()],
+    )
 }
 
 #[test]

@@ -42,8 +42,9 @@ struct FaultyDestination;
 impl Destination for FaultyDestination {
     fn store(&self, _: Delivery) -> BoxFuture<'_, Result<Stored, RequestError>> {
         Box::pin(std::future::ready(Ok(Stored {
+            pending_key: None,
             version: VersionNumber(1),
-            has_other_file_meta: false,
+            is_equivalent: false,
         })))
     }
 }

@@ -294,14 +294,15 @@ def main():
     own_port = int(sys.argv[3])
     samples = load_samples()
     sent = [image for image in samples if image.name not in INVALID_SAMPLES]
-    store(port, sent)
-    check_invalid(port, address, [image for image in samples if image.name in INVALID_SAMPLES])
-    # Some files have the same SOP Instance UID but different content. The last one stored is the current version.
+    # Some files have the same SOP Instance UID. They are sent at the end.
     images = list({image.uid: image for image in sent}.values())
+    store(port, images)
+    check_invalid(port, address, [image for image in samples if image.name in INVALID_SAMPLES])
     check_get(port, images)
     check_find(port, images)
     check_move_and_commitment(port, own_port, images)
     check_dicomweb(address, images)
+    store(port, [image for image in sent if image not in images])
     store_malformed(address)
 
 

@@ -170,6 +170,8 @@ class Steps:
         self.peer = peer
         self.rng = rng
         self.numbers = itertools.count(1)
+        # The instances and the files that the peer has retrieved.
+        self.fetched = []
 
     def choose(self, options):
         options = list(options)
@@ -187,9 +189,37 @@ class Steps:
             patient = study.instances[0].patient
         series = f"{study.uid}.{self.rng.randint(1, 2)}"
         instance = Instance(f"{series}.{next(self.numbers)}", series, patient)
-        assert self.peer.store(create_dataset(study, instance)) == 0
+        dataset = create_dataset(study, instance)
+        if any(study.owner(other) == patient for other in study.visible()) and self.rng.random() < 0.5:
+            # A late report has the issuer of its study.
+            dataset.pop("IssuerOfPatientID", None)
+        assert self.peer.store(dataset) == 0
         study.instances.append(instance)
         return f"store {instance.uid} for {patient.label}"
+
+    def fetch(self):
+        if pair := self.choose(self.model.visible()):
+            [dataset] = self.peer.get(QueryRetrieveLevel="IMAGE", SOPInstanceUID=pair[1].uid)
+            dataset.file_meta = create_dataset(*pair).file_meta
+            self.fetched.append((pair[1], dataset))
+            return f"fetch {pair[1].uid}"
+
+    def send_back(self):
+        visible = {instance.uid for _, instance in self.model.visible()}
+        for instance, dataset in self.fetched:
+            # If a merge and a correction have led to the same patient, only one of those views is recognized.
+            is_unique = [patient for patient, _ in instance.views].count(patient_of(dataset)) == 1
+            if instance.uid in visible and is_unique:
+                assert self.peer.store(dataset) == 0
+        return "send back what was fetched"
+
+    def send_other_pixels(self):
+        if pair := self.choose(pair for pair in self.model.visible() if not pair[0].correction):
+            dataset = create_dataset(*pair)
+            dataset.PixelData = str(next(self.numbers)).encode().ljust(64)
+            assert self.peer.store(dataset) == 0
+            pair[1].is_pending = True
+            return f"send other pixels for {pair[1].uid}"
 
     def choose_rejected(self):
         pairs = [(study, instance) for study in self.model.studies for instance in study.instances]
@@ -245,10 +275,13 @@ class Steps:
         if not study:
             return None
         # A correction stores the current name of an updated patient, and keeps it if the update is undone.
-        excluded = [instance.patient, study.owner(instance), *self.model.updates]
+        excluded = [instance.patient, *(study.correction or []), *self.model.updates]
+        was_corrected = bool(study.correction)
         if target := self.choose(patient for patient in self.model.patients if patient not in excluded):
             values = "" if self.model.has_visible_instances(target) else demographic_arguments(target)
             study.correction = (instance.patient, target)
+            for other in study.instances:
+                other.is_named |= other.patient == instance.patient and (not other.rejection or not was_corrected)
             return self.cli(
                 f"study correct {study.uid} --original-patient {instance.patient.label} PatientID={target.id} "
                 f"IssuerOfPatientID={target.issuer} {values} --reason test"
@@ -257,6 +290,8 @@ class Steps:
     def undo_correction(self):
         if study := self.choose(study for study in self.model.studies if study.correction):
             study.correction = None
+            for instance in study.instances:
+                instance.is_named = False
             return self.cli(f"study correct {study.uid} --revert-to 0 --reason test")
 
     def reject(self):
@@ -296,15 +331,18 @@ class Steps:
                 model.erase(study)
         if not mixed_study and not is_blocked:
             model.forget(patient)
+            # The archive no longer knows what it has sent under this patient.
+            self.fetched.clear()
         return self.cli(f"patient erase {selection} --yes", "PV-ERASURE-INCOMPLETE" if is_blocked else None)
 
     def generate(self):
         """Returns a random sequence that contains every type of step. Undoing requires an earlier change."""
         changes = [self.store] * 4 + [self.merge] * 3 + [self.reject] * 2 + [self.update, self.correct]
+        changes += [self.fetch] * 3
         others = [self.unmerge, self.undo_update, self.undo_correction, self.reinstate, self.store_again]
-        others += [self.hold, self.erase] + [self.unmerge, self.erase, self.store]
+        others += [self.hold, self.erase] + [self.unmerge, self.erase, self.store, self.send_back, self.send_other_pixels]
         shuffled = lambda steps: self.rng.sample(steps, len(steps))
-        return [self.store] * 8 + shuffled(changes) + shuffled(changes + others)
+        return [self.store] * 8 + shuffled(changes) + shuffled(changes + others) + [self.send_back]
 
 
 class Protocols:
@@ -437,14 +475,15 @@ class Protocols:
 
         model = self.model
         return_keys = dict.fromkeys(PATIENT_KEYWORDS + ["StudyInstanceUID", "NumberOfStudyRelatedInstances"], "")
-        for patient_id in sorted({patient.id for patient in model.patients}):
-            expected = [pair for pair in model.visible() if model.presented(*pair).id == patient_id]
-            matches = self.peer.find(**return_keys | {"QueryRetrieveLevel": "STUDY", "PatientID": patient_id})
+        for patient in model.patients:
+            expected = model.found_by(patient)
+            keys = {"PatientID": patient.id, "IssuerOfPatientID": patient.issuer}
+            matches = self.peer.find(**return_keys | keys | {"QueryRetrieveLevel": "STUDY"})
             check_studies("C-FIND", matches, expected)
-            check_studies("QIDO-RS", qido("studies", PatientID=patient_id), expected)
+            check_studies("QIDO-RS", qido("studies", **keys), expected)
             check_equal(
                 "QIDO-RS for instances",
-                [(row.SOPInstanceUID, patient_of(row)) for row in qido("instances", PatientID=patient_id)],
+                [(row.SOPInstanceUID, patient_of(row)) for row in qido("instances", **keys)],
                 [(instance.uid, model.presented(study, instance)) for study, instance in expected],
             )
 
@@ -491,6 +530,7 @@ def random_sequences():
                 history.append(step.__name__)
                 history[-1] = step() or f"({step.__name__} skipped)"
                 model.extend_holds()
+                model.record_views()
                 conflicts = [conflict for conflict in list_conflicts() if conflict[1] in protocols.study_uids()]
                 check_equal("review queue", conflicts, model.conflicts())
                 if position == len(steps) // 2:

@@ -85,8 +85,8 @@ def assert_prints(line, *expected):
 
 
 @contextlib.contextmanager
-def associate(contexts, **options):
-    ae = AE("PEER")
+def associate(contexts, title="PEER", **options):
+    ae = AE(title)
     ae.dimse_timeout = ae.acse_timeout = ae.network_timeout = TIMEOUT_S
     for context in contexts:
         ae.add_requested_context(*context)
@@ -98,8 +98,8 @@ def associate(contexts, **options):
         association.release()
 
 
-def c_store(dataset):
-    with associate([(dataset.SOPClassUID, dataset.file_meta.TransferSyntaxUID)]) as association:
+def c_store(dataset, title="PEER"):
+    with associate([(dataset.SOPClassUID, dataset.file_meta.TransferSyntaxUID)], title) as association:
         return association.send_c_store(dataset).Status
 
 
@@ -110,7 +110,7 @@ def store(*datasets):
     return datasets[0].StudyInstanceUID
 
 
-def c_get(model, query):
+def c_get(model, query, title="PEER", status=0):
     received = []
 
     def on_store(event):
@@ -120,9 +120,9 @@ def c_get(model, query):
     syntaxes = [ExplicitVRLittleEndian, ImplicitVRLittleEndian, DeflatedExplicitVRLittleEndian]
     contexts = [(model,), *((SecondaryCaptureImageStorage, syntax) for syntax in syntaxes)]
     role = build_role(SecondaryCaptureImageStorage, scp_role=True)
-    with associate(contexts, ext_neg=[role], evt_handlers=[(evt.EVT_C_STORE, on_store)]) as association:
-        statuses = [status.Status for status, _ in association.send_c_get(query, model)]
-    assert statuses[-1] == 0, statuses
+    with associate(contexts, title, ext_neg=[role], evt_handlers=[(evt.EVT_C_STORE, on_store)]) as association:
+        statuses = [response.Status for response, _ in association.send_c_get(query, model)]
+    assert statuses[-1] == status, statuses
     return sorted(received, key=lambda dataset: dataset.InstanceNumber)
 
 
@@ -224,7 +224,7 @@ def update_changes_all_studies():
     cli("patient update U0 PatientName=Poe^Jane --yes", fails="PV-NOT-FOUND")
     cli("patient update U1 PatientName=Poe^Jane --yes")
     assert identities(study) == [("U1", JANE | {"PatientName": "Poe^Jane"})]
-    cli(f"study correct {study} PatientName=Loe^Jane --reason test", fails="overrides them")
+    cli(f"study correct {study} PatientName=Doe^Jane --reason test", fails="overrides them")
     cli("patient update U1 --undo --yes")
     assert identities(study) == [("U1", JANE)]
     assert "update-patient" in custody(study)
@@ -309,6 +309,13 @@ def correction_replaces_the_patient_module():
     assert identity(modification.ModifiedAttributesSequence[0]) == ("C2", JOHN)
     assert_no_new_errors(original, corrected)
     assert "correct" in custody(study) and not conflicts_of(study)
+
+    # John is then imaged under the same worklist entry.
+    late = image("C2", JOHN, study, original.SeriesInstanceUID, InstanceNumber=2)
+    store(late)
+    assert identities(study) == [("C1", JANE), ("C2", JOHN)] and list(conflicts_of(study)) == ["mixed-study"]
+    cli(f"study correct {study} AccessionNumber=A2 --reason test", fails="arrived after")
+    cli(f"study split {study} --patient C2 --yes")
 
     # The demographics of the first correction must not remain after the second.
     cli(f"study correct {study} PatientID=C3 PatientName=Poe^Pat --reason 'wrong again'")
@@ -489,6 +496,7 @@ def study_put_applies_rejection_notes():
     assert uids(retrieve(study)) == uids([kept, rejected])
 
 
-for case in sys.argv[3:]:
-    globals()[case]()
-    print(f"passed: {case}")
+if __name__ == "__main__":
+    for case in sys.argv[3:]:
+        globals()[case]()
+        print(f"passed: {case}")

@@ -33,6 +33,12 @@ class Instance:
     patient: Patient
     # The reason code of the active rejection.
     rejection: str | None = None
+    # Whether the correction of the study names the instance.
+    is_named: bool = False
+    # Whether other content awaits review.
+    is_pending: bool = False
+    # Each patient and address with which the instance has been presented.
+    views: set = field(default_factory=set)
 
 
 @dataclass
@@ -49,7 +55,7 @@ class Study:
 
     def owner(self, instance):
         """Returns the patient of an instance after the correction, and before merges and updates."""
-        if self.correction and self.correction[0] == instance.patient:
+        if instance.is_named:
             return self.correction[1]
         return instance.patient
 
@@ -86,6 +92,10 @@ class Model:
     def visible(self):
         return [(study, instance) for study in self.studies for instance in study.visible()]
 
+    def found_by(self, patient):
+        """Returns what a search by ID and issuer finds. A former ID stands for its survivor."""
+        return [(study, item) for study, item in self.visible() if self.survivor(study.owner(item)) == self.survivor(patient)]
+
     def has_visible_instances(self, patient):
         return any(study.owner(instance) == patient for study, instance in self.visible())
 
@@ -95,6 +105,8 @@ class Model:
         for study in self.studies:
             if len(self.survivors(study, study.visible())) > 1:
                 conflicts.add(("mixed-study", study.uid))
+            if any(instance.is_pending for instance in study.instances):
+                conflicts.add(("pending-version", study.uid))
             if study.was_erased and study.visible():
                 conflicts.add(("erased-study", study.uid))
         return conflicts
@@ -103,6 +115,11 @@ class Model:
         if source in self.chain(target):
             del self.merges[target]
         self.merges[source] = target
+
+    def record_views(self):
+        for study in self.studies:
+            for item in study.instances:
+                item.views |= {(item.patient, item.patient.address), (self.presented(study, item), self.address(study, item))}
 
     def extend_holds(self):
         """A study stays on hold if it has belonged to a held patient at any time."""

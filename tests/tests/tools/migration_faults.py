@@ -134,7 +134,7 @@ def report_names_every_gap():
     archive.files["4.5.1.0"].StudyInstanceUID = "9.9"
     archive.fatal.add("4.6.1.0")
     for uid in ("4.7.1.0", "4.7.1.1"):
-        archive.records[uid].PatientName = "Corrected^Name"
+        archive.records[uid].update({"PatientID": "CORRECTED", "PatientName": "Corrected^Name", "AccessionNumber": "OTHER"})
     # The listings of 4.8 and 4.9 are truncated, and this instance is neither listed nor sent.
     del archive.files[f"4.8.1.{RESULT_LIMIT}"]
 
@@ -156,7 +156,8 @@ def report_names_every_gap():
         **dict.fromkeys(["4.2", "4.3", "4.4", "4.5", "4.6", "4.8"], "incomplete"),
         "4.7": "different",
     }, statuses
-    assert studies["4.7"]["different_attributes"] == ["PatientName"], studies["4.7"]
+    # The patient in the database of the source has been recorded as a correction.
+    assert studies["4.7"]["different_attributes"] == ["AccessionNumber"], studies["4.7"]
     assert [problem["kind"] for problem in studies["4.8"]["problems"]] == ["count_mismatch"], studies["4.8"]
     truncated = [gap["query"] for gap in summary["search_gaps"] if gap["kind"] == "truncated"]
     assert truncated and all("20200115" in query for query in truncated), summary

@@ -82,7 +82,13 @@ async fn open_scope(
         study,
         series,
     };
-    let study = listing::open_study(client, selection, listing::Intent::Inspect).await?;
+    let mut study = listing::open_study(client, selection, listing::Intent::Inspect).await?;
+    study
+        .documents
+        .retain(|document| !study.view.hides(document));
+    if let Some(warning) = study.view.warning() {
+        eprint_line(format!("warning: {warning}"));
+    }
     Ok((
         [study.instances, study.hidden, study.documents].concat(),
         Some(study.view),

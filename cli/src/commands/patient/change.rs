@@ -1,9 +1,9 @@
 //! The `patient merge` and `patient update` commands, which store standing rules.
 
-use pacsvault_admin::identity::demographics_of;
 use pacsvault_cli_args::{Merge, PatientChange, PatientUpdate};
 use pacsvault_client::Client;
 use pacsvault_dicom::DEMOGRAPHIC_TAGS;
+use pacsvault_dicom::Demographics;
 use pacsvault_model::wire::v1::{self, change_patient_request::Change};
 use pacsvault_ports::peer::ErrorCode;
 use serde_json::{Value, json};
@@ -78,8 +78,8 @@ fn warn_about_demographics(
     target: &v1::PatientDescription,
     copies_demographics: bool,
 ) {
-    let has_other_birth_date = source.presented.iter().map(demographics_of).any(|own| {
-        let mut others = target.presented.iter().map(demographics_of);
+    let has_other_birth_date = source.presented.iter().map(Demographics::from).any(|own| {
+        let mut others = target.presented.iter().map(Demographics::from);
         others.any(|other| own.has_other_birth_date(&other))
     });
     if has_other_birth_date {

@@ -12,9 +12,9 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use pacsvault_admin::identity::{demographics_of, describe_different_people};
 use pacsvault_cli_args::ErasureWait;
 use pacsvault_client::Client;
+use pacsvault_dicom::Demographics;
 use pacsvault_model::{
     catalog::{
         Command,
@@ -279,18 +279,19 @@ impl Plan {
 fn block_other_people(statuses: &mut [v1::RetentionStatus]) {
     let summaries = statuses.iter().flat_map(|status| &status.patients);
     let people = BTreeSet::from_iter(
-        summaries.map(|summary| (summary.patient.clone(), demographics_of(summary))),
+        summaries.map(|summary| (summary.patient.clone(), Demographics::from(summary))),
     );
     for status in statuses {
         let names_other_person = status.patients.iter().any(|summary| {
-            let own = demographics_of(summary);
-            people.iter().any(|(label, other)| {
-                *label == summary.patient && describe_different_people(&own, other)
-            })
+            let own = Demographics::from(summary);
+            people
+                .iter()
+                .any(|(label, other)| *label == summary.patient && own.is_other_person(other))
         });
         let reason = if status.multiple_patients {
             "the study also contains data of another patient; preserve that patient's images with \
-             `pacsvault study split`, then erase the rest with `pacsvault patient erase --study UID`"
+             `pacsvault study split` (after accepting them, if they are pending versions), \
+             then erase the rest with `pacsvault patient erase --study UID`"
         } else if names_other_person && status.retention_reason.is_empty() {
             "another study with this patient ID has a different name and birth date; use \
              `pacsvault patient erase --study UID` for the studies of the right person"

@@ -52,9 +52,7 @@ pub fn summary_of(patient: Option<&Patient>) -> v1::PatientSummary {
             || patient_label(&demographics.to_attributes()),
             PatientId::exact_label,
         ),
-        name: demographics.name.clone(),
-        birth_date: demographics.birth_date.clone(),
-        sex: demographics.sex.clone(),
+        ..demographics.clone().into()
     }
 }
 

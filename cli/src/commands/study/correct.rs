@@ -10,7 +10,7 @@ use pacsvault_client::{
 };
 use pacsvault_dicom::{
     PatientId,
-    correction::{is_correctable, parse_target_patients, set_target_patients},
+    correction::{is_correctable, parse_target_patients},
     keyword, patient_label, tags,
 };
 use pacsvault_model::catalog::{CommittedVersion, command::Attribute};
@@ -221,19 +221,25 @@ async fn new_correction(
             "specify at least one corrected value, for example PatientID=4711",
         ));
     }
+    if args.original_patients.is_empty() && study.has_late_instances() {
+        let message = "cannot determine which instances to correct: some arrived after the study was \
+                       reassigned, and may show the former patient";
+        let hint = "if they do, run `pacsvault study split` first; otherwise add --original-patient ID \
+                    to reassign them too";
+        return Err(Failure::usage(message).with_hint(hint));
+    }
     let patients = select_original_patients(
         study.original_patients(),
         &study.corrected_patients(),
         &args.original_patients,
     )?;
-    let mut correction = study.correction_with(client, &patients, &values).await?;
+    let correction = study.correction_with(client, &patients, &values).await?;
     if correction.removes_name {
         eprint_line(
             "warning: the correction leaves the study without a patient name; to add the \
              demographics, correct PatientName, PatientBirthDate and PatientSex",
         );
     }
-    set_target_patients(&mut correction.attributes, patients);
     Ok(correction.attributes)
 }
 

@@ -3,6 +3,7 @@
 mod correct;
 mod generate;
 mod history;
+mod import;
 mod instances;
 mod send;
 
@@ -17,6 +18,7 @@ use crate::{context::Context, failure::Failure};
 pub async fn run(context: &Context, command: Study) -> Result<(), Failure> {
     match command {
         Study::Put(args) => put::run(context, args.into()).await,
+        Study::Import(args) => import::run(context, args).await,
         Study::Get(args) => get::run(context, args.into()).await,
         Study::Verify { study } => {
             verify::run(

@@ -49,11 +49,13 @@ pub struct Delivery {
 }
 
 /// The version with which a [`Delivery`] was acknowledged.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone)]
 pub struct Stored {
+    /// The catalog key of the pending version, if the instance became one.
+    pub pending_key: Option<String>,
     pub version: VersionNumber,
-    /// Whether the version has the same data set with other File Meta Information.
-    pub has_other_file_meta: bool,
+    /// Whether the version has the same content with other bytes, or under another key.
+    pub is_equivalent: bool,
 }
 
 /// The normal write path.
@@ -71,8 +73,9 @@ impl Destination for Coordinator {
                 upload.write(bytes).await?;
             }
             Ok(Stored {
+                pending_key: None,
                 version: upload.finish().await?.committed.version,
-                has_other_file_meta: false,
+                is_equivalent: false,
             })
         })
     }
@@ -166,9 +169,9 @@ impl Forwarder<'_> {
                 Ok(stored) => {
                     stored_count += 1;
                     Step::Commit(v1::QueueCommit {
-                        key: manifest.key,
+                        key: stored.pending_key.unwrap_or(manifest.key),
                         version: stored.version.0,
-                        has_other_file_meta: stored.has_other_file_meta,
+                        is_equivalent: stored.is_equivalent,
                     })
                 }
                 Err(error) if is_permanent(&error) => {

@@ -9,7 +9,7 @@ pub use pacsvault_dicom::rejection_note::{InstanceRejection, REJECTED_INSTANCES_
 use crate::{
     catalog::retention::Pseudonym,
     encoding::v1::{self, RejectionReason},
-    ids::{Tenant, Uid},
+    ids::{Digest, Tenant, Uid},
 };
 
 /// The maximum size of the encrypted details of a patient.
@@ -76,6 +76,14 @@ pub enum IdentityRecord {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ConflictId(pub [u8; 8]);
 
+impl ConflictId {
+    /// Derives an ID from evidence that contains no PHI.
+    pub fn of(evidence: &[u8]) -> Self {
+        let digest = Digest::of(evidence);
+        Self(std::array::from_fn(|index| digest.0[index]))
+    }
+}
+
 impl fmt::Display for ConflictId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:016x}", u64::from_be_bytes(self.0))
@@ -117,5 +125,7 @@ pub fn conflict_kind_name(kind: v1::ConflictKind) -> &'static str {
         v1::ConflictKind::Demographics => "demographics",
         v1::ConflictKind::DuplicateInstance => "duplicate-instance",
         v1::ConflictKind::ErasedStudy => "erased-study",
+        v1::ConflictKind::Name => "name",
+        v1::ConflictKind::PendingVersion => "pending-version",
     }
 }

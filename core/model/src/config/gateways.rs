@@ -90,7 +90,7 @@ section! {
 section! {
     /// The settings of one tenant.
     TenantConfig {
-        /// The home issuer: the Issuer of Patient ID for IDs that reach a gateway without one. It
+        /// The home issuer: the Issuer of Patient ID for IDs that are stored or searched without one. It
         /// does not affect instances that are already stored.
         issuer: String = String::new() => check_issuer;
     }
@@ -100,7 +100,7 @@ section! {
     /// A remote DICOM or HL7 system.
     Peer {
         /// The operations that the peer may request: `store`, `commit`, `query`, `retrieve`,
-        /// `reject`, `update` and `merge`. A peer without any can only receive instances.
+        /// `reject`, `supersede`, `update` and `merge`. A peer without any can only receive instances.
         allow: Vec<Right> = Vec::new();
         /// The `HOST:PORT` at which the peer receives instances and storage commitment reports.
         address: Option<String> = None => optional(check_address);
@@ -109,7 +109,7 @@ section! {
         source_addresses: Networks = Networks::default();
         /// The tenant in which the peer stores, queries and retrieves.
         tenant: Tenant = "main".parse().expect("the name is valid");
-        /// The issuer of the patient IDs that the peer sends without one. The default is the home
+        /// The issuer of the patient IDs that the peer stores or queries without one. The default is the home
         /// issuer of the tenant, and an empty value assigns none.
         issuer: Option<String> = None => optional(check_issuer);
         /// The profile for the instances that the peer stores, instead of the cluster's default.
@@ -161,6 +161,8 @@ pub enum Right {
     Retrieve,
     /// Hide instances by storing a rejection note. The note also requires [`Right::Store`].
     Reject,
+    /// Replace the instances that the peer has stored itself, without a review.
+    Supersede,
     /// Update the demographics of a patient with an HL7 message.
     Update,
     /// Merge patients, or change the ID of a patient, with an HL7 message.
@@ -176,6 +178,7 @@ impl Right {
             Self::Query => "query",
             Self::Retrieve => "retrieve",
             Self::Reject => "reject",
+            Self::Supersede => "supersede",
             Self::Update => "update",
             Self::Merge => "merge",
         }
@@ -184,7 +187,7 @@ impl Right {
     /// Returns the role that the right implies in the peer's tenant.
     pub fn policy_role(self) -> &'static str {
         match self {
-            Self::Store | Self::Commit => "writer",
+            Self::Store | Self::Commit | Self::Supersede => "writer",
             Self::Query | Self::Retrieve => "reader",
             Self::Reject | Self::Update | Self::Merge => "reconciler",
         }

@@ -461,6 +461,20 @@ declare_rpcs! {
             roles: RoleRule::READ_CATALOG, permission: Permission::READ, check: Handler,
             effect: ReadOnly, policy: RecentOrIsolated, actor: Always, lane: Control,
         }
+        /// Returns what the local replica knows about an instance that is about to be stored.
+        DescribeArrival = "/pacsvault.admin.v1.Governance/DescribeArrival" {
+            request: Box<v1::DescribeArrivalRequest> as Generated,
+            reply: Box<v1::Arrival> as Generated,
+            roles: RoleRule::READ_CATALOG, permission: Permission::STORE, check: Handler,
+            effect: ReadOnly, policy: Local, actor: Always, lane: Control,
+        }
+        /// Returns the senders to whom instances can be confirmed.
+        ListSenders = "/pacsvault.admin.v1.Governance/ListSenders" {
+            request: Box<v1::ListSendersRequest> as Generated,
+            reply: Box<v1::ListSendersResponse> as Generated,
+            roles: RoleRule::READ_CATALOG, permission: Permission::READ, check: Handler,
+            effect: ReadOnly, policy: Recent, actor: Always, lane: Control,
+        }
         /// Describes a patient.
         GetPatient = "/pacsvault.admin.v1.Governance/GetPatient" {
             request: Box<v1::GetPatientRequest> as Generated,

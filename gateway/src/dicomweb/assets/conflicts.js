@@ -14,6 +14,14 @@ const KINDS = {
     "Different demographics under one patient ID",
     "Correct the study that belongs to another person, or update the patient's demographics.",
   ],
+  name: [
+    "Different names with the same ID, birth date and sex",
+    "Update the patient's name, or correct the study if it belongs to a twin.",
+  ],
+  "pending-version": [
+    "Images were sent again with other content",
+    "Accept the conflict, and keep either the current or the pending versions.",
+  ],
   "duplicate-instance": [
     "The same image under different patients",
     "Reject the copy that is attributed to the wrong patient.",

@@ -108,7 +108,7 @@ async fn search(
     let server = server(&state, &headers);
     let query = Query::parse(&parameters, &server.systems)?;
     let selection = select_current(&state, &query.selector).await?;
-    let mut warnings = Vec::from_iter(selection.warning());
+    let mut warnings = selection.warnings();
     let (studies, malformed): (Vec<Row>, Vec<Row>) = selection
         .studies
         .into_iter()

@@ -127,7 +127,7 @@ impl Link {
         // The filters apply afterward, so that they cannot conceal a second person with the same ID.
         let selection = self.selector.select(&state.gateway).await?;
         let withheld_warning = selection.warning();
-        self.warnings.extend(withheld_warning.clone());
+        self.warnings.extend(selection.warnings());
         let mut studies = selection.studies;
         studies.retain(|study| self.includes(study));
         studies.truncate(self.studies_max.map_or(usize::MAX, NonZeroUsize::get));

@@ -7,7 +7,8 @@
 //!
 //! - Identifiers are compared exactly. An ID never matches a patient of another issuer, and an ID
 //!   without an issuer never matches a patient who has one.
-//! - All returned studies have the same ID and issuer, and their demographics do not conflict.
+//! - All returned studies have the same ID and issuer, and their demographics do not contradict
+//!   each other. Different names come with a warning.
 //! - A study that also contains another patient is withheld, because its UID retrieves both.
 //! - Error messages contain no attribute values.
 
@@ -17,15 +18,17 @@ use axum::http::StatusCode;
 use chrono::{NaiveDate, NaiveTime};
 use pacsvault_client::{Attribute, FindLevel};
 use pacsvault_dicom::{
-    Demographics, Patient, PatientId, attribute_value,
+    Agreement, Demographics, Patient, PatientId, attribute_value,
     date_time::{parse_date, parse_time},
+    query::add_default_issuer,
     tags,
 };
+use pacsvault_model::study_view::REVIEW_NOTICE;
 
 use crate::{
     dicomweb::response::{HttpError, bad_request},
     gateway::{Gateway, search_request},
-    search::Search,
+    search::{Search, has_open_conflict},
 };
 
 const STUDIES_MAX: usize = 2_000;
@@ -85,6 +88,7 @@ pub struct Selection {
     pub studies: Vec<Row>,
     /// The number of matching studies that were omitted because their patient is uncertain.
     withheld_count: usize,
+    has_other_names: bool,
 }
 
 impl Selector {
@@ -101,7 +105,9 @@ impl Selector {
     ///
     /// Returns 409 (Conflict) if they may belong to several people, or if all of them are withheld.
     pub async fn select(&self, gateway: &Gateway) -> Result<Selection, HttpError> {
-        let rows = search(gateway, FindLevel::Study, self.filters(), STUDIES_MAX).await?;
+        let mut filters = self.filters();
+        add_default_issuer(&mut filters, "*");
+        let rows = search(gateway, FindLevel::Study, filters, STUDIES_MAX).await?;
         let mut selection = self.identify(rows)?;
         if !selection.studies.is_empty() {
             // A study has one row for each of its patients, and the keys may have matched only one.
@@ -147,7 +153,15 @@ impl Selector {
             rows.retain(has_issuer);
         }
         let matching_count = rows.len();
-        rows.retain(|row| self.confirms(&Demographics::from_attributes(row)));
+        let confirmed = rows
+            .iter()
+            .map(|row| Demographics::from_attributes(row))
+            .filter(|stored| self.confirms(stored));
+        let confirmed = Vec::from_iter(BTreeSet::from_iter(confirmed));
+        rows.retain(|row| {
+            let stored = Demographics::from_attributes(row);
+            self.confirms(&stored) || stored.compare(&confirmed) == Agreement::OtherName
+        });
         if !is_one_person(&rows) {
             return Err(conflict(
                 "the matching images may belong to more than one patient; search for the study in \
@@ -156,8 +170,15 @@ impl Selector {
         }
         rows.sort_by_cached_key(|row| (study_start(row), study_uid(row).to_owned()));
         rows.reverse();
+        let mut variants =
+            BTreeSet::from_iter(rows.iter().map(|row| Demographics::from_attributes(row)));
+        variants.insert(self.demographics.clone());
+        let has_other_names = variants
+            .iter()
+            .any(|own| variants.iter().any(|other| own.has_other_name(other)));
         Ok(Selection {
             withheld_count: matching_count - rows.len(),
+            has_other_names,
             studies: rows,
         })
     }
@@ -165,7 +186,7 @@ impl Selector {
     /// Returns whether a study has the name and the birth date that the request states, if any.
     fn confirms(&self, stored: &Demographics) -> bool {
         let expected = &self.demographics;
-        (expected.name.is_empty() || stored.name.contains(char::is_alphanumeric))
+        (expected.name.is_empty() || stored.has_name())
             && (expected.birth_date.is_empty() || !stored.birth_date.is_empty())
             && !expected.conflicts_with(stored)
     }
@@ -182,6 +203,20 @@ impl Selection {
         Some(format!(
             "{subject} may contain images of another patient; contact the PACS administrator"
         ))
+    }
+
+    /// Returns all texts that must accompany the selection.
+    pub fn warnings(&self) -> Vec<String> {
+        let mut warnings = Vec::from_iter(self.warning());
+        if self.has_other_names {
+            warnings.push(
+                "the studies have different patient names; check that each belongs to this patient"
+                    .to_owned(),
+            );
+        } else if has_open_conflict(&self.studies) {
+            warnings.push(REVIEW_NOTICE.to_owned());
+        }
+        warnings
     }
 
     /// Keeps the studies that have exactly one row in `parts`, with an unchanged patient.
@@ -250,7 +285,7 @@ fn is_one_person(rows: &[Row]) -> bool {
     let ids = BTreeSet::from_iter(rows.iter().map(|row| PatientId::from_attributes(row)));
     let variants = BTreeSet::from_iter(rows.iter().map(|row| Demographics::from_attributes(row)));
     // Every pair is compared, because a study without demographics is compatible with any person.
-    let has_conflict = |own: &Demographics| variants.iter().any(|other| own.conflicts_with(other));
+    let has_conflict = |own: &Demographics| variants.iter().any(|other| own.contradicts(other));
     ids.len() == 1
         && !ids.contains(&None)
         && variants.len() <= DEMOGRAPHIC_VARIANTS_MAX
@@ -296,7 +331,7 @@ async fn search(
 mod tests {
     use super::*;
 
-    /// Parses rows of the form `UID/ID/ISSUER/NAME/BIRTH DATE`, separated by spaces.
+    /// Parses rows of the form `UID/ID/ISSUER/NAME/BIRTH DATE/SEX`, separated by spaces.
     fn rows(text: &str) -> Vec<Row> {
         let columns = [
             tags::STUDY_INSTANCE_UID,
@@ -304,6 +339,7 @@ mod tests {
             tags::ISSUER_OF_PATIENT_ID,
             tags::PATIENT_NAME,
             tags::PATIENT_BIRTH_DATE,
+            tags::PATIENT_SEX,
         ];
         let to_attribute = |(value, tag): (&str, u32)| Attribute {
             tag,
@@ -362,6 +398,21 @@ mod tests {
     }
 
     #[test]
+    fn other_name_is_returned_with_a_warning() {
+        for stated_name in ["", "Jones"] {
+            let mut selector = patient(None);
+            stated_name.clone_into(&mut selector.demographics.name);
+            let selection = selector
+                .identify(rows("1/P//Smith/19800101/F 2/P//Jones/19800101/F"))
+                .ok();
+            assert!(
+                selection
+                    .is_some_and(|found| found.studies.len() == 2 && found.warnings().len() == 1)
+            );
+        }
+    }
+
+    #[test]
     fn stated_birth_date_must_be_confirmed() {
         let mut selector = patient(None);
         selector.demographics.birth_date = "19500101".to_owned();
@@ -374,6 +425,7 @@ mod tests {
         let mut selection = Selection {
             studies: rows("1/P 2/P 3/P"),
             withheld_count: 0,
+            has_other_names: false,
         };
         selection.withhold_mixed_studies(&rows("1/P 2/P 2/Q 3/Q"));
         assert_eq!(selection.studies, rows("1/P"));

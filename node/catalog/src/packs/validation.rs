@@ -67,7 +67,7 @@ fn check_members(view: &dyn View, manifest: &PackManifest) -> Result<(), Command
             return Err(Rejection::Malformed(reason).into());
         }
         let shared = [&member.study[..], &member.series[..]];
-        check_shared_attributes(&member.key, shared).map_err(Rejection::Malformed)?;
+        check_shared_attributes(&member.key, "", shared).map_err(Rejection::Malformed)?;
         for encrypted in shared {
             if !encrypted.is_empty() && generation(encrypted) < oldest_generation {
                 return Err(Rejection::KeyRetired(generation(encrypted)).into());

@@ -246,10 +246,10 @@ fn protected_instance_cannot_be_replaced_by_any_role() {
     let protections: [fn(&mut Replica); 2] = [place_hold, |replica| {
         retain(replica, study(), 1, 100, false)
     }];
-    for protect in protections {
+    for (protect, allows_new_version) in protections.into_iter().zip([false, true]) {
         let mut replica = replica_with_policy(v1::TenantPolicy::default());
         protect(&mut replica);
-        for (media_type, number) in [("application/dicom", 3), (SCRATCH, 4), (CORRECTION, 5)] {
+        for (media_type, number) in [(DELETE_MARKER, 3), (SCRATCH, 4), (CORRECTION, 5)] {
             let forged = CommitRecord {
                 media_type: media_type.to_owned(),
                 ..commit_record(KEY, "forged", write_id_at(START, number))
@@ -261,6 +261,9 @@ fn protected_instance_cannot_be_replaced_by_any_role() {
         let (_, created) = replica.expect_commit(START, resent);
         assert!(!created);
         assert_eq!(current_version(&replica), Some(2));
+        let edited = commit_record(KEY, "edited", write_id_at(START, 7));
+        let outcome = replica.apply_one(START, commit_command(edited));
+        assert_eq!(denies_replacement(&outcome), !allows_new_version);
     }
 }
 

@@ -15,6 +15,7 @@ use pacsvault_dicom::PatientId;
 use pacsvault_keys::{Keyring, queue::EntryKey};
 use pacsvault_model::{
     catalog::{CommittedVersion, View, command::Attribute, erasure::ErasurePoint},
+    documents::is_pending_version,
     ids::{ObjectKey, ObjectScope, VersionNumber, WriteId},
     wire::{copy_bytes, parse_text, required, v1},
 };
@@ -118,8 +119,11 @@ pub fn verify_commit(
     let awaits_review = entry
         .quarantine_code()
         .is_some_and(|code| code != ErrorCode::QueueCorrupt.as_str());
-    let is_equivalent = commit.has_other_file_meta && !awaits_review;
+    let is_equivalent = commit.is_equivalent && !awaits_review;
     let is_stored = version.is_some_and(|version| match &entry.key {
+        Some(own_key) if is_pending_version(&version) => {
+            is_equivalent && ObjectScope::containing(own_key) == ObjectScope::containing(&key)
+        }
         Some(own_key) => *own_key == key && (is_equivalent || has_content_of(&version, entry)),
         None => key.tenant == entry.name.tenant,
     });

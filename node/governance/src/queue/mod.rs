@@ -212,7 +212,7 @@ pub async fn forward(
         }
         Step::Commit(commit) => {
             catalog_checks::verify_commit(node.view()?.as_ref(), &entry, &commit)?;
-            if commit.has_other_file_meta || entry.key.is_none() {
+            if commit.is_equivalent || entry.key.is_none() {
                 // This node cannot verify the gateway's comparison, so it records who made it.
                 record_change(context, &entry, "queue-duplicate", "").await?;
             }

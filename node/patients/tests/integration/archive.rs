@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 use pacsvault_catalog::{conflicts, retention};
-use pacsvault_dicom::{Demographics, PatientId, correction::set_target_patients, patient_label};
+use pacsvault_dicom::{Demographics, PatientId, correction::add_targets, patient_label, tags};
 use pacsvault_keys::{Keyring, RootKey};
 use pacsvault_model::{
     catalog::{
@@ -20,6 +20,7 @@ use pacsvault_model::{
 use pacsvault_patients::{
     Error, assessment,
     change::{self, Requester},
+    conflicts::disputed_instances,
     describe,
     registry::Registry,
     study::{Study, read_study},
@@ -31,6 +32,8 @@ pub struct Archive {
     replica: Replica,
     keyring: Keyring,
     tenant: Tenant,
+    /// The study and the attributes of each instance.
+    stored: Vec<(u8, Vec<Attribute>)>,
     /// The caller of merges and updates.
     pub requester: Requester,
 }
@@ -49,7 +52,7 @@ fn demographics(text: &str) -> Vec<Attribute> {
     let demographics = Demographics {
         name: name.to_owned(),
         birth_date: birth_date.to_owned(),
-        sex: String::new(),
+        sex: if birth_date.is_empty() { "" } else { "F" }.to_owned(),
     };
     let mut attributes = demographics.to_attributes();
     attributes.retain(|attribute| !attribute.value.is_empty());
@@ -77,6 +80,7 @@ impl Archive {
             replica: Replica::with_cluster(),
             keyring: Keyring::initial(ClusterId([7; 16]), &RootKey::new([1; 32])),
             tenant: "main".parse().unwrap(),
+            stored: Vec::new(),
             requester: Requester::Curator,
         }
     }
@@ -147,6 +151,11 @@ impl Archive {
 
     /// Stores an instance, and does not assess its study.
     pub fn store_unassessed(&mut self, study: u8, instance: u8, attributes: &[Attribute]) {
+        let uid = Attribute {
+            tag: tags::SOP_INSTANCE_UID,
+            value: format!("2.{instance}"),
+        };
+        self.stored.push((study, [attributes, &[uid]].concat()));
         self.commit(
             &instance_key(study, instance),
             "application/dicom",
@@ -162,7 +171,11 @@ impl Archive {
     /// Assigns the instances that were stored under `label` to `patient`.
     pub fn correct(&mut self, study: u8, label: &str, patient: &str) {
         let mut correction = patient_attributes(patient);
-        set_target_patients(&mut correction, [label.to_owned()].into());
+        let named = self
+            .stored
+            .iter()
+            .filter(|(number, stored)| *number == study && patient_label(stored) == label);
+        add_targets(&mut correction, named.map(|(_, stored)| &stored[..]));
         let key = correction_key(&self.tenant, &study_uid(study));
         self.commit(&key, CORRECTION, &correction);
         self.assess();
@@ -231,6 +244,18 @@ impl Archive {
         self.presented_at(study, None)
     }
 
+    /// Returns the patient with which the instance at this position in the order of arrival is sent.
+    pub fn presented_instance(&self, position: usize) -> String {
+        let (study, stored) = &self.stored[position];
+        let uid = study_uid(*study);
+        format_patient(
+            &Study::load(self.registry(), &uid, None)
+                .unwrap()
+                .view
+                .attributes(stored),
+        )
+    }
+
     pub fn conflicts(&self) -> Vec<v1::Conflict> {
         let mut open = Vec::new();
         let mut after = None;
@@ -240,6 +265,16 @@ impl Archive {
             after = Some(id);
         }
         open
+    }
+
+    pub fn disputed(&self, study: u8) -> Vec<String> {
+        let uid = study_uid(study);
+        let study = Study::load(self.registry(), &uid, None).unwrap();
+        disputed_instances(&study)
+            .unwrap()
+            .iter()
+            .map(Uid::to_string)
+            .collect()
     }
 
     pub fn conflict_kinds(&self) -> Vec<v1::ConflictKind> {

@@ -100,13 +100,22 @@ fn invalid_value_is_rejected_without_being_quoted() {
 }
 
 #[test]
-fn reconciler_cannot_close_a_conflict_with_an_update() {
-    let mut archive = Archive::new();
-    archive.requester = Requester::Reconciler;
-    archive.store(1, 1, ANN);
-    archive.store(2, 2, "A|Archer^Ben|19700101");
-    let result = archive.update("A", "Archer^Ann|19700101");
-    assert!(matches!(result, Err(Error::Ambiguous(_))), "{result:?}");
+fn change_of_a_reconciler_spares_another_person_with_the_id() {
+    for (change, expected) in [
+        (Change::Update(true), "A|Smith^Ann|19700101"),
+        (Change::MergeInto("C".to_owned()), "C|Smith^Ann|19700101"),
+    ] {
+        let mut archive = Archive::new();
+        archive.requester = Requester::Reconciler;
+        archive.store(1, 1, "A|Baker^Bob|19800202");
+        archive.store(2, 2, ANN);
+        archive
+            .submit(&request("A", change, "Smith^Ann|19700101"))
+            .unwrap();
+        assert_eq!(archive.presented(1), ["A|Baker^Bob|19800202"]);
+        assert_eq!(archive.presented(2), [expected]);
+        assert_eq!(archive.disputed(1), ["2.1"]);
+    }
 }
 
 #[test]

@@ -4,7 +4,7 @@ use pacsvault_model::{
     catalog::identity::IdentityChange,
     wire::v1::{ConflictKind, RejectionReason},
 };
-use pacsvault_patients::describe;
+use pacsvault_patients::{change::Requester, describe};
 
 use crate::archive::{ANN, Archive, BOB, TRAUMA, patient_attributes};
 
@@ -68,7 +68,8 @@ fn update_resolves_a_changed_name() {
     let mut archive = Archive::new();
     archive.store(1, 1, ANN);
     archive.store(2, 2, "A|Smith^Ann|19700101");
-    assert_eq!(archive.conflict_kinds(), [ConflictKind::Demographics]);
+    assert_eq!(archive.conflict_kinds(), [ConflictKind::Name]);
+    archive.requester = Requester::Reconciler;
     archive.update("A", "Smith^Ann").unwrap();
     assert!(archive.conflicts().is_empty());
 }
@@ -155,4 +156,16 @@ fn demographics_that_a_merge_copied_from_a_misfiled_study_are_a_conflict() {
     archive.update("A", "Archer^Ann|19700101").unwrap();
     assert_eq!(archive.presented(1), [ANN]);
     assert!(archive.conflicts().is_empty());
+}
+
+#[test]
+fn misfiled_study_does_not_make_the_others_disputed() {
+    let mut archive = Archive::new();
+    for (number, patient) in [(3, ANN), (2, BOB_AS_ANN), (1, ANN)] {
+        archive.store(number, number, patient);
+    }
+    assert_eq!(
+        [1, 2, 3].map(|study| archive.disputed(study).len()),
+        [0, 1, 0]
+    );
 }

@@ -6,4 +6,5 @@ mod archive;
 mod catalog_support;
 mod changes;
 mod conflicts;
+mod model;
 mod view;

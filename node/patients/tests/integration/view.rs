@@ -134,7 +134,7 @@ fn storage_order_matters_only_if_lookup_attributes_disagree() {
         assert_eq!(precedence.len(), expected);
         let times = groups
             .iter()
-            .map(|group| precedence.get(&group.study_attributes));
+            .map(|group| precedence.get(&group.stored.study_attributes));
         assert!(times.is_sorted());
     }
 }
@@ -144,10 +144,32 @@ fn rules_do_not_rename_another_person_who_is_imaged_under_the_id() {
     let mut archive = three_patients();
     archive.update("A", "Smith^Ann").unwrap();
     archive.merge("T", "A").unwrap();
-    for (number, patient) in [(4, "A|Cook^Cy|19900303"), (5, "T|Cook^Cy|19900303")] {
-        archive.store(number, number, patient);
-        assert_eq!(archive.presented(number), ["A|Cook^Cy|19900303"]);
+    for (number, (received, presented, is_disputed)) in (4..).zip([
+        ("A|Cook^Cy|19900303", "A|Cook^Cy|19900303", true),
+        ("T|Cook^Cy|19900303", "T|Cook^Cy|19900303", true),
+        ("A|Cook^Cy|", "A|Cook^Cy|", true),
+        ("A|Archer^Ann|19450505", "A|Archer^Ann|19450505", true),
+        ("A|Archer^Bea|19700101", "A|Archer^Bea|19700101", false),
+        ("T|Archer^Bea|19700101", "A|Archer^Bea|19700101", false),
+        ("A|ARCHER^ANN|", "A|Smith^Ann|", false),
+    ]) {
+        archive.store(number, number, received);
+        assert_eq!(archive.presented(number), [presented]);
+        assert_eq!(
+            !archive.disputed(number).is_empty(),
+            is_disputed,
+            "{received}"
+        );
     }
+}
+
+#[test]
+fn correction_does_not_apply_to_a_later_instance() {
+    let mut archive = three_patients();
+    archive.correct(3, "B", ANN);
+    archive.store(3, 4, BOB);
+    assert_eq!(archive.presented(3), [ANN, BOB]);
+    assert_eq!(archive.disputed(3), ["2.4"]);
 }
 
 #[test]

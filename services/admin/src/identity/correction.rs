@@ -12,8 +12,11 @@ use std::collections::BTreeSet;
 use pacsvault_client::{
     Client,
     dicom::{
-        DEMOGRAPHIC_TAGS, Demographics, PatientId, attribute_value,
-        correction::{check_value, is_correctable, parse_target_patients},
+        DEMOGRAPHIC_TAGS, Demographics, IDENTITY_TAGS, PatientId, attribute_value,
+        correction::{
+            add_targets, check_value, is_correctable, is_late, is_target, names_instance,
+            parse_target_patients,
+        },
         edit::describes_patient,
         patient_label, tags,
     },
@@ -26,9 +29,7 @@ use pacsvault_model::{
 };
 use pacsvault_ports::peer::{ErrorCode, RequestError};
 
-use super::{demographics_of, not_found, rejected, selection::StudyContents};
-
-const IDENTITY_TAGS: [u32; 2] = [tags::PATIENT_ID, tags::ISSUER_OF_PATIENT_ID];
+use super::{not_found, rejected, selection::StudyContents};
 
 /// A study that is about to be corrected.
 pub struct CorrectableStudy(StudyContents);
@@ -59,6 +60,16 @@ impl CorrectableStudy {
     /// Returns the labels of the patients to whose instances the current correction applies.
     pub fn corrected_patients(&self) -> BTreeSet<String> {
         parse_target_patients(&self.0.view.correction).unwrap_or_default()
+    }
+
+    /// Returns whether visible instances have arrived under the former patient since the study was
+    /// reassigned. They may show that patient.
+    pub fn has_late_instances(&self) -> bool {
+        let contents = &self.0;
+        contents.instances.iter().any(|instance| {
+            contents.is_visible(instance)
+                && is_late(instance.version.attributes(), &contents.view.correction)
+        })
     }
 
     /// Returns the labels of the patients that the stored files name. A patient whose instances
@@ -101,14 +112,26 @@ impl CorrectableStudy {
         let mut stored = Vec::new();
         for instance in &self.0.instances {
             let attributes = instance.version.attributes();
-            if patients.contains(&patient_label(attributes)) {
+            let is_eligible = self.0.is_visible(instance)
+                || names_instance(&view.correction, instance.uid.as_str());
+            if is_eligible && patients.contains(&patient_label(attributes)) {
                 stored.push(attributes);
             }
         }
+        // The instances that arrived later join the current correction before `values` are added to it.
+        let mut extended = StudyView::clone(view);
+        let former = self.corrected_patients();
+        add_targets(
+            &mut extended.correction,
+            stored
+                .iter()
+                .copied()
+                .filter(|stored| former.contains(&patient_label(stored))),
+        );
         let current = Vec::from_iter(
             stored
                 .iter()
-                .map(|stored| view.corrected_attributes(stored)),
+                .map(|stored| extended.corrected_attributes(stored)),
         );
         let mut attributes = view.correction.clone();
         attributes.retain(|attribute| is_correctable(attribute.tag));
@@ -138,6 +161,13 @@ impl CorrectableStudy {
         let removes_name = stored.iter().zip(&current).any(|(stored, current)| {
             has_name(current) && !has_name(&new_view.corrected_attributes(stored))
         });
+        attributes.extend(
+            view.correction
+                .iter()
+                .filter(|value| is_target(value.tag))
+                .cloned(),
+        );
+        add_targets(&mut attributes, stored);
         Ok(NewCorrection {
             attributes,
             removes_name,
@@ -213,6 +243,44 @@ fn new_identity(
     Ok(identities.pop_first().flatten().filter(|_| is_changed))
 }
 
+/// Returns the values with which a correction assigns instances to the patient `label`, who has the
+/// `received` demographics unless the archive knows others.
+///
+/// # Errors
+/// Returns `PV-NOT-FOUND` if `label` has no issuer and is unknown, and `PV-AMBIGUOUS-PATIENT` if the
+/// patient appears to be another person.
+pub async fn assignment(
+    client: &Client,
+    label: &str,
+    received: &Demographics,
+) -> Result<Vec<Attribute>, RequestError> {
+    let description = client
+        .patients()
+        .describe(&client.config().tenant, label)
+        .await?;
+    let target = PatientId::parse(&description.patient)
+        .filter(|_| is_known(&description) || label.contains('@'));
+    let message = "no patient has this ID; for a patient without studies, specify ID@ISSUER";
+    let target = target.ok_or_else(|| not_found(message.to_owned()))?;
+    let mut values = target.to_attributes();
+    let known = known_demographics(client, &target, &values)
+        .await?
+        .unwrap_or_else(|| received.clone());
+    if known.is_other_person(received) {
+        return Err(rejected(
+            ErrorCode::AmbiguousPatient,
+            "cannot assign the files to this patient, who has another name and birth date; check the ID with `pacsvault patient show`",
+        ));
+    }
+    values.extend(
+        known
+            .to_attributes()
+            .into_iter()
+            .filter(|value| !value.value.is_empty()),
+    );
+    Ok(values)
+}
+
 /// Returns the demographics of `target`, or `None` if the archive has no study of that patient.
 async fn known_demographics(
     client: &Client,
@@ -242,11 +310,11 @@ async fn known_demographics(
     // A merged patient is presented with the demographics of the survivor. They must not be stored in
     // the correction, because the merge can be undone.
     let known = if description.survivor == description.patient {
-        Vec::from_iter(description.presented.iter().map(demographics_of))
+        Vec::from_iter(description.presented.iter().map(Demographics::from))
     } else {
         let received = description.received.iter();
         let own = received.filter(|summary| summary.patient == description.patient);
-        Vec::from_iter(own.map(demographics_of))
+        Vec::from_iter(own.map(Demographics::from))
     };
     choose_demographics(known, &Demographics::from_attributes(values))
 }

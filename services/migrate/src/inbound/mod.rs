@@ -139,7 +139,8 @@ impl Inbound<'_> {
         request: &CopyRequest<'_>,
         mut arrivals: mpsc::Receiver<Arrival>,
     ) -> Result<Delivery, Error> {
-        let mut writer = StudyWriter::new(self.client, self.options, request.study);
+        let mut writer =
+            StudyWriter::new(self.client, self.options, request.study, request.patient);
         let mut delivery = Delivery::default();
         let mut accepted = BTreeSet::new();
         for _ in 0..=STUDY_INSTANCES_MAX {

@@ -10,10 +10,15 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use chrono::NaiveTime;
 use futures::{StreamExt, stream};
-use pacsvault_client::{Client, import};
+use pacsvault_client::{Client, RequestError, import};
+use pacsvault_dicom::{
+    Demographics, IDENTITY_TAGS, Patient, PatientId, attribute_value, correction::check_value,
+};
+use pacsvault_imaging::accept::Sender;
 use pacsvault_model::{
     ids::{ObjectKey, ProfileName, WallMillis},
     pack::MEMBERS_MAX,
+    study_view::assign_issuer,
 };
 
 use super::spool::SpooledFile;
@@ -43,6 +48,10 @@ pub struct StudyWriter<'a> {
     client: &'a Client,
     options: &'a StoreOptions,
     study: &'a Study,
+    /// The patient in the database of the source.
+    patient: Option<&'a Patient>,
+    /// The demographics in the first file.
+    person: Option<Demographics>,
     batch: Vec<SpooledFile>,
     batch_bytes: u64,
     notes: Vec<SpooledFile>,
@@ -50,11 +59,18 @@ pub struct StudyWriter<'a> {
 }
 
 impl<'a> StudyWriter<'a> {
-    pub fn new(client: &'a Client, options: &'a StoreOptions, study: &'a Study) -> Self {
+    pub fn new(
+        client: &'a Client,
+        options: &'a StoreOptions,
+        study: &'a Study,
+        patient: Option<&'a Patient>,
+    ) -> Self {
         Self {
             client,
             options,
             study,
+            patient,
+            person: None,
             batch: Vec::new(),
             batch_bytes: 0,
             notes: Vec::new(),
@@ -102,9 +118,96 @@ impl<'a> StudyWriter<'a> {
         self.mark_as_imported().await?;
         let files = std::mem::take(&mut self.batch);
         self.batch_bytes = 0;
+        if let Err(error) = self.correct_patient(&files).await {
+            let cause = if error.is_denial() {
+                cluster::describe(&error)
+            } else {
+                cluster::classify(error).into_request_failure()?
+            };
+            let detail = format!(
+                "the source lists the study under another patient than its files name, and the correction failed: {cause}"
+            );
+            self.failures.extend(files.iter().map(|file| {
+                (
+                    file.header.instance.to_string(),
+                    Reason::Rejected.with_detail(detail.clone()),
+                )
+            }));
+            return Ok(());
+        }
         let failures = self.store_each(&self.store_packs(&files).await).await?;
         self.failures.extend(failures);
         Ok(())
+    }
+
+    /// Records the patient in the database of the source as a correction, if `files` name another. Many
+    /// archives apply merges and corrections only to their database.
+    async fn correct_patient(&mut self, files: &[SpooledFile]) -> Result<(), RequestError> {
+        let (Some(listed), Some(first)) = (self.patient, files.first()) else {
+            return Ok(());
+        };
+        let mut values = [
+            listed
+                .id
+                .as_ref()
+                .map(PatientId::to_attributes)
+                .unwrap_or_default(),
+            listed.demographics.to_attributes(),
+        ]
+        .concat();
+        // A query response may have replaced the characters that it could not encode.
+        values.retain(|value| {
+            !value.value.is_empty()
+                && !value.value.contains(['?', char::REPLACEMENT_CHARACTER])
+                && check_value(value).is_ok()
+        });
+        let differs = |file: &&SpooledFile| {
+            let attributes = &file.header.attributes;
+            let [id, issuer] = IDENTITY_TAGS.map(|tag| {
+                (
+                    attribute_value(&values, tag),
+                    attribute_value(attributes, tag),
+                )
+            });
+            (!id.0.is_empty() && id.0 != id.1)
+                || (!issuer.0.is_empty() && !issuer.1.is_empty() && issuer.0 != issuer.1)
+                || Demographics::from_attributes(attributes)
+                    .conflicts_with(&Demographics::from_attributes(&values))
+        };
+        let mut instances = Vec::from_iter(
+            files
+                .iter()
+                .filter(differs)
+                .map(|file| file.header.attributes.clone()),
+        );
+        // The files of several people keep their patients, which opens a conflict.
+        let person = self
+            .person
+            .get_or_insert_with(|| Demographics::from_attributes(&first.header.attributes));
+        if instances.is_empty()
+            || files.iter().any(|file| {
+                person.contradicts(&Demographics::from_attributes(&file.header.attributes))
+            })
+        {
+            return Ok(());
+        }
+        let sender = Sender::current(self.client, &self.client.config().tenant).await?;
+        let issuer = self
+            .options()
+            .default_issuer
+            .unwrap_or(sender.settings.default_issuer);
+        for attributes in &mut instances {
+            assign_issuer(attributes, &issuer);
+        }
+        self.client
+            .corrections()
+            .correct_in_advance(
+                &first.header.study,
+                &values,
+                &instances,
+                "patient in the database of the migration source",
+            )
+            .await
     }
 
     async fn mark_as_imported(&self) -> Result<(), Error> {

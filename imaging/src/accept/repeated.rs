@@ -1,0 +1,261 @@
+//! Stores an instance whose SOP Instance UID its study already has.
+//!
+//! # Invariants
+//!
+//! - The same content is acknowledged by writing the stored file again. The catalog deduplicates that
+//!   write if the stored version is durable enough, and records its sender.
+//! - Content that cannot be shown to be the same is kept. The catalog decides whether it replaces the
+//!   current version, and it otherwise becomes a pending version. Only a long file from a certificate that
+//!   cannot read is refused instead.
+
+use std::io;
+
+use bytes::Bytes;
+use futures::{StreamExt, TryStreamExt, future::BoxFuture, stream};
+use pacsvault_coordinator::PutHeader;
+use pacsvault_dicom::{
+    Attribute, attribute_value,
+    correction::has_same_description,
+    part10::locate_data_set,
+    tags,
+    transfer_syntax::{EXPLICIT_LITTLE, IMPLICIT_LITTLE},
+};
+use pacsvault_model::{
+    catalog::CommittedVersion,
+    documents::{PENDING_VERSION, SCRATCH},
+    ids::{Digest, ObjectKey, ObjectScope, StudyItem},
+    study_view::StudyView,
+    wire::v1,
+};
+use pacsvault_net::budget::Reservation;
+use pacsvault_ports::{
+    file_stream::FileStream,
+    peer::{Class, ErrorCode, Freshness, RequestError},
+};
+
+use super::{
+    fingerprint::Fingerprint,
+    spool::{self, Spool},
+};
+use crate::{
+    open::outgoing::edit_file,
+    storage::{Archive, as_certificate, write::PutOutput},
+    upload,
+};
+
+/// The longest preamble and File Meta Information of a file that is compared.
+const FILE_META_BYTES_MAX: usize = 256 << 10;
+
+/// Converts a file, given its size and its catalog attributes, to a data set in Explicit VR Little Endian.
+pub type Transcoder =
+    fn(FileStream, u64, Vec<Attribute>) -> BoxFuture<'static, io::Result<FileStream>>;
+
+pub struct Repeated<'a> {
+    pub archive: &'a Archive,
+    pub received: &'a pacsvault_dicom::Header,
+    pub header: PutHeader,
+    pub arrival: v1::Arrival,
+    pub transcoder: Option<Transcoder>,
+}
+
+impl Repeated<'_> {
+    /// Returns the result of the write, and whether it is for other bytes than those of `file`.
+    pub async fn store(&self, file: FileStream) -> Result<(PutOutput, bool), RequestError> {
+        let spool = match Spool::in_memory(file).await? {
+            Ok(spool) => spool,
+            Err(file) => {
+                if self.look_up().await.is_err_and(|error| error.is_denial()) {
+                    // This certificate could not read a temporary object either.
+                    return Ok((self.put(self.header.clone(), file).await?, false));
+                }
+                let mut header = self.document(
+                    &format!("received-{:016x}", self.archive.env().random()),
+                    SCRATCH,
+                );
+                header.attributes.clear();
+                Box::pin(Spool::in_cluster(self.archive, header, file)).await?
+            }
+        };
+        let result = Box::pin(self.store_spooled(&spool)).await;
+        Box::pin(spool.discard(self.archive)).await;
+        result
+    }
+
+    async fn store_spooled(&self, spool: &Spool) -> Result<(PutOutput, bool), RequestError> {
+        let archive = self.archive;
+        let (digest, size_bytes) = spool.digest_and_size();
+        let content_id = archive
+            .coordinator()
+            .keyring()?
+            .content_id(&self.header.key, digest)?;
+        if self.arrival.stored_content_id == content_id.0[..] {
+            // These bytes can also restore a version that is lost.
+            if let Some(output) = self.try_to_replace(spool).await? {
+                return Ok((output, false));
+            }
+        }
+        let stored = match self.look_up().await {
+            Err(error) if error.is_denial() || error.class == Class::NotFound => None,
+            result => Some(result?),
+        };
+        if let Some(stored) = stored {
+            let comparison = Box::pin(self.has_content_of(&stored, spool, size_bytes)).await;
+            if comparison
+                .inspect_err(|error| tracing::info!(%error, "cannot compare a repeated instance"))
+                .unwrap_or(false)
+            {
+                let mut header = self.header.clone();
+                header.attributes = stored.attributes().to_vec();
+                header.profile = Some(stored.commit.profile.clone());
+                header.declared_size_bytes = None;
+                let file = spool::read(archive, stored.key(), stored.version).await?;
+                return Ok((
+                    self.put(header, file).await?,
+                    stored.digest() != Some(digest),
+                ));
+            }
+        }
+        if let Some(output) = self.try_to_replace(spool).await? {
+            return Ok((output, false));
+        }
+        let sender = Digest::of(self.arrival.sender.as_bytes()).to_string();
+        let header = self.document(
+            &format!("pending-{}-{sender:.16}.dcm", self.received.instance),
+            PENDING_VERSION,
+        );
+        Ok((self.put(header, spool.open(archive).await?).await?, false))
+    }
+
+    async fn look_up(&self) -> Result<CommittedVersion, RequestError> {
+        Box::pin(as_certificate(self.archive.lookup_with_freshness(
+            &self.header.key,
+            None,
+            Freshness::Linearizable,
+        )))
+        .await
+    }
+
+    async fn put(&self, header: PutHeader, file: FileStream) -> Result<PutOutput, RequestError> {
+        Box::pin(upload::put(self.archive, header, file)).await
+    }
+
+    async fn try_to_replace(&self, spool: &Spool) -> Result<Option<PutOutput>, RequestError> {
+        match self
+            .put(self.header.clone(), spool.open(self.archive).await?)
+            .await
+        {
+            Err(error) if error.code == ErrorCode::ReplacementDenied => Ok(None),
+            result => result.map(Some),
+        }
+    }
+
+    fn document(&self, name: &str, media_type: &str) -> PutHeader {
+        let item = StudyItem::Document(name.parse().expect("a UID is valid in a document name"));
+        let mut header = self.header.clone();
+        header.key = ObjectKey::in_study(header.key.tenant, self.received.study.clone(), item);
+        media_type.clone_into(&mut header.media_type);
+        header
+    }
+
+    /// Returns whether `spool` has the content of the stored file, or of one of its outgoing views.
+    async fn has_content_of(
+        &self,
+        stored: &CommittedVersion,
+        spool: &Spool,
+        size_bytes: u64,
+    ) -> io::Result<bool> {
+        let attributes = &self.received.attributes;
+        let mut edit = None;
+        if !has_same_description(attributes, stored.attributes()) {
+            let request = v1::GetStudyViewRequest {
+                scope: ObjectScope::containing(&self.header.key).to_string(),
+                presented_as: attributes.iter().map(Into::into).collect(),
+                ..Default::default()
+            };
+            let view = StudyView::from(
+                as_certificate(self.archive.call(request))
+                    .await
+                    .map_err(io::Error::other)?,
+            );
+            if !has_same_description(attributes, &view.attributes(stored.attributes())) {
+                return Ok(false);
+            }
+            edit = view.edit(stored);
+        }
+        let is_same_syntax = syntax_of(stored.attributes()) == syntax_of(&self.header.attributes);
+        // Decoding is tried last, because two encoders also differ within one transfer syntax.
+        for decodes in [false, true] {
+            if (!decodes && !is_same_syntax)
+                || (decodes && is_same_syntax && is_plain(stored.attributes()))
+            {
+                continue;
+            }
+            let file = spool.open(self.archive).await.map_err(io::Error::other)?;
+            let received = self
+                .fingerprint(file, size_bytes, &self.header.attributes, decodes)
+                .await?;
+            let file = spool::read(self.archive, stored.key(), stored.version)
+                .await
+                .map_err(io::Error::other)?;
+            let file = edit_file(file, edit.clone(), Reservation::empty()).await?;
+            if self
+                .fingerprint(file, stored.commit.size_bytes, stored.attributes(), decodes)
+                .await?
+                .matches(&received)
+            {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    async fn fingerprint(
+        &self,
+        mut file: FileStream,
+        size_bytes: u64,
+        attributes: &[Attribute],
+        decodes: bool,
+    ) -> io::Result<Fingerprint> {
+        if decodes && !is_plain(attributes) {
+            let transcode = self
+                .transcoder
+                .ok_or_else(|| io::Error::other("only a gateway can decode images"))?;
+            return Fingerprint::of(
+                transcode(file, size_bytes, attributes.to_vec()).await?,
+                EXPLICIT_LITTLE,
+            )
+            .await;
+        }
+        let mut head = Bytes::new();
+        while head.len() < FILE_META_BYTES_MAX
+            && let Some(chunk) = file.try_next().await?
+        {
+            head = if head.is_empty() {
+                chunk
+            } else {
+                [head, chunk].concat().into()
+            };
+            if let Some((syntax, offset)) =
+                locate_data_set(&head).filter(|(_, offset)| *offset < head.len())
+            {
+                return Fingerprint::of(
+                    stream::iter([Ok(head.slice(offset..))]).chain(file).boxed(),
+                    &syntax,
+                )
+                .await;
+            }
+        }
+        Err(io::Error::other(
+            "the File Meta Information is missing or too long",
+        ))
+    }
+}
+
+fn syntax_of(attributes: &[Attribute]) -> &str {
+    attribute_value(attributes, tags::TRANSFER_SYNTAX_UID)
+}
+
+/// Returns whether the values of an instance are uncompressed and little-endian.
+fn is_plain(attributes: &[Attribute]) -> bool {
+    [EXPLICIT_LITTLE, IMPLICIT_LITTLE].contains(&syntax_of(attributes))
+}

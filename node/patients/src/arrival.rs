@@ -1,0 +1,166 @@
+//! Relates an arriving instance to what its study already contains.
+
+use std::collections::BTreeMap;
+
+use pacsvault_catalog::{deliveries, objects, pending_versions, studies};
+use pacsvault_dicom::{
+    Demographics, PatientId, attribute_value, correction::has_same_description, tags,
+};
+use pacsvault_keys::Keyring;
+use pacsvault_model::{
+    catalog::{CommittedVersion, View, command::Attribute},
+    ids::{ObjectKey, ObjectScope, Uid, WallMillis},
+    study_view::StudyView,
+    wire::v1,
+};
+
+use crate::{Error, study::Study};
+
+/// The most views of a study that are compared with a returned instance.
+const VIEWS_MAX: usize = 32;
+
+/// Returns the current version of the instance of `study` with this UID, in whichever series.
+///
+/// # Errors
+/// Fails if the catalog cannot be read.
+pub fn stored_instance(
+    view: &dyn View,
+    study: &ObjectScope,
+    uid: &Uid,
+) -> Result<Option<CommittedVersion>, Error> {
+    let mut versions = studies::by_uid(view, &study.tenant, uid)?.into_iter();
+    Ok(versions.rfind(|version| version.commit.key.study() == study.study()))
+}
+
+/// Returns the issuer that `study` has for the Patient ID in `received`, if the demographics agree. A
+/// repeated instance keeps the issuer of its `stored` version.
+///
+/// # Errors
+/// Fails if the catalog cannot be read or a key is missing.
+pub fn study_issuer(
+    study: &Study<'_>,
+    stored: Option<&CommittedVersion>,
+    received: &[Attribute],
+) -> Result<Option<String>, Error> {
+    let has_id = |patient: &PatientId| patient.id == attribute_value(received, tags::PATIENT_ID);
+    if let Some(stored) = stored {
+        let attributes = study
+            .registry
+            .keyring
+            .decrypt_details(&stored.commit)?
+            .attributes;
+        if let Some(patient) = PatientId::from_attributes(&attributes).filter(has_id) {
+            return Ok(Some(patient.issuer));
+        }
+    }
+    let own = Demographics::from_attributes(received);
+    let corrected = study.visible_attributes()?;
+    let issuer_of = |group: &Vec<Attribute>| {
+        let other = Demographics::from_attributes(group);
+        let agrees =
+            own == other || (own.has_name() && other.has_name() && !own.contradicts(&other));
+        let patient = PatientId::from_attributes(group)?;
+        (agrees && has_id(&patient)).then_some(patient.issuer)
+    };
+    Ok(corrected
+        .iter()
+        .chain(&study.presented(&corrected))
+        .find_map(issuer_of))
+}
+
+/// Returns the most recent view of `study` that gave an instance the attributes of `file`.
+///
+/// # Errors
+/// Fails if the catalog cannot be read or a key is missing.
+pub fn view_that_presented(
+    study: &Study<'_>,
+    file: &[Attribute],
+) -> Result<Option<StudyView>, Error> {
+    let registry = study.registry;
+    let Ok(uid) = attribute_value(file, tags::SOP_INSTANCE_UID).parse() else {
+        return Ok(None);
+    };
+    let Some(version) = stored_instance(registry.view, &study.scope(), &uid)? else {
+        return Ok(None);
+    };
+    let stored = registry
+        .keyring
+        .decrypt_details(&version.commit)?
+        .attributes;
+    let mut view = study.view.clone();
+    for _ in 0..VIEWS_MAX {
+        if has_same_description(file, &view.attributes(&stored)) {
+            return Ok(Some(view));
+        }
+        let changed_at = view
+            .rules
+            .values()
+            .map(|rule| rule.changed_at)
+            .fold(view.corrected_at, WallMillis::max);
+        let Some(before) = changed_at.0.checked_sub(1) else {
+            break;
+        };
+        view = Study::load(registry, study.uid, Some(WallMillis(before)))?.view;
+    }
+    Ok(None)
+}
+
+/// Returns the senders of the instances `keys` of `study`. Only the latest write of a sender counts.
+/// Only a study with pending versions requires the keyring.
+///
+/// # Errors
+/// Fails if the catalog cannot be read or a key is missing.
+pub fn senders(
+    view: &dyn View,
+    keyring: Option<&Keyring>,
+    study: &ObjectScope,
+    keys: &[ObjectKey],
+) -> Result<Vec<v1::InstanceSenders>, Error> {
+    // The writes of each SOP Instance UID, and whether they have the current content.
+    let mut pending_writes: BTreeMap<Uid, Vec<_>> = BTreeMap::new();
+    for pending in pending_versions::all(view, study)? {
+        let keyring = keyring.ok_or(pacsvault_keys::Error::DecryptionFailed)?;
+        let details = keyring.decrypt_details(&pending.commit)?;
+        let Ok(uid) = attribute_value(&details.attributes, tags::SOP_INSTANCE_UID).parse() else {
+            continue;
+        };
+        let is_current = match stored_instance(view, study, &uid)? {
+            Some(current) => keyring.decrypt_details(&current.commit)?.digest == details.digest,
+            None => false,
+        };
+        let writes = deliveries::of_version(view, &pending)?
+            .into_iter()
+            .map(|write| (write, is_current));
+        pending_writes.entry(uid).or_default().extend(writes);
+    }
+    let senders_of = |key: &ObjectKey| {
+        let mut writes = Vec::new();
+        if let Some(current) = objects::lookup(view, key, None)? {
+            writes.extend(
+                deliveries::of_version(view, &current)?
+                    .into_iter()
+                    .map(|write| (write, true)),
+            );
+        }
+        writes.extend(
+            key.instance()
+                .and_then(|uid| pending_writes.get(uid))
+                .into_iter()
+                .flatten()
+                .cloned(),
+        );
+        writes.sort_by_key(|(write, _)| write.time_millis);
+        let mut latest = BTreeMap::new();
+        latest.extend(
+            writes
+                .into_iter()
+                .map(|(write, is_current)| (write.sender, is_current)),
+        );
+        let (confirmed, unconfirmed) = latest.keys().cloned().partition(|sender| latest[sender]);
+        Ok(v1::InstanceSenders {
+            confirmed,
+            unconfirmed,
+        })
+    };
+    keys.iter().map(senders_of).collect()
+}
