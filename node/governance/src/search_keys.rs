@@ -13,7 +13,7 @@ pub async fn search(context: &RequestContext<'_>, mut find: Box<Find>) -> Result
     let is_exact = !attribute_value(&find.filters, tags::PATIENT_ID).contains(['*', '?']);
     let config = context.node.replica()?.config();
     let client = context.requester.client.as_deref().unwrap_or_default();
-    // Workstations append a wildcard on their own, whereas a person uses one to find anybody.
+    // Workstations append a wildcard on their own, whereas a person uses one to search all issuers.
     if is_exact || client.starts_with("ae/") {
         let unlisted = config.unlisted_peer(&find.tenant);
         let peer = config.peer_of(client, &find.tenant).unwrap_or(&unlisted);

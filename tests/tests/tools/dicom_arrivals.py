@@ -131,10 +131,10 @@ def retrieval_by_patient_sends_one_person():
 
 
 def patients_without_an_id_are_separate():
-    store(image("", JANE, PatientName="Nobody^Jane"), image("", JOHN, PatientName="Nobody^John"))
+    store(image("", JANE, PatientName="Unlisted^Jane"), image("", JOHN, PatientName="Unlisted^John"))
     model = sop_class.PatientRootQueryRetrieveInformationModelFind
     with associate([(model,)]) as association:
-        responses = association.send_c_find(data_set(QueryRetrieveLevel="PATIENT", PatientName="Nobody*"), model)
+        responses = association.send_c_find(data_set(QueryRetrieveLevel="PATIENT", PatientName="Unlisted*"), model)
         assert len([match for _, match in responses if match]) == 2
 
 

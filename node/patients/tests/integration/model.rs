@@ -110,7 +110,7 @@ fn check(steps: &[Step]) {
                     .map(|image| image.corrected)
                     .filter(|patient| patient.0 == label),
             );
-            // A change to an ID without studies names whoever is imaged under it.
+            // A change to an ID without studies names every person who is imaged under it.
             named.extend(
                 PEOPLE
                     .into_iter()
