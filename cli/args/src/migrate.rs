@@ -20,7 +20,8 @@ pub enum Migrate {
     ///
     /// The command copies the newest studies first, compares both archives, and writes a signed
     /// report to the state directory. Run it again to resume after an interruption, or to copy
-    /// studies that have arrived since. The exit code is 0 only if every study is complete.
+    /// studies that have arrived since. The exit code is 0 only if every study is complete and the
+    /// search is verified. A search for all studies needs --expected-studies for that.
     ///
     /// It requires the reader and writer roles, and the reconciler role for rejection notes.
     #[command(after_help = examples(&[
@@ -83,6 +84,10 @@ pub struct Transfer {
     /// Migrate only studies with these dates, such as 20240101-20241231
     #[arg(long, value_name = "RANGE", allow_hyphen_values = true)]
     pub date: Option<String>,
+    /// Number of studies to migrate according to the source's own database. It confirms a search
+    /// that the source may have cut off
+    #[arg(long, value_name = "N")]
+    pub expected_studies: Option<u64>,
     /// Migrate the studies in this file, which has one Study Instance UID on each line
     #[arg(long, value_name = "FILE", conflicts_with = "date")]
     pub study_list: Option<PathBuf>,

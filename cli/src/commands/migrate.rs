@@ -81,6 +81,7 @@ async fn migrate(
     let windows = args.schedule.iter().map(|text| text.parse());
     let options = Options {
         direction,
+        expected_studies: args.expected_studies,
         archive_name: args.archive.clone(),
         state_dir: args.state_dir.clone(),
         scope,
@@ -104,7 +105,12 @@ async fn migrate(
         return Ok(());
     }
     let message = "cannot confirm that the destination matches the source";
-    let hint = "resolve the findings in the report, and run the same command again";
+    let hint = if summary.knows_all_studies() {
+        "resolve the findings in the report, and run the same command again"
+    } else {
+        "resolve the findings in the report, and confirm the search with --expected-studies or \
+         --study-list, using the source's own database"
+    };
     Err(Failure::new(ErrorCode::MigrationIncomplete, message).with_hint(hint))
 }
 

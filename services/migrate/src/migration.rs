@@ -10,7 +10,7 @@ use std::{
 use futures::FutureExt;
 use pacsvault_client::Client;
 use pacsvault_remote::RemoteArchive;
-use pacsvault_runtime::wall_now;
+use pacsvault_runtime::{resources::raise_descriptor_limit, wall_now};
 use pacsvault_security::report_signature;
 
 use crate::{
@@ -47,6 +47,8 @@ pub struct Options {
     pub archive_name: String,
     pub state_dir: PathBuf,
     pub scope: Scope,
+    /// See [`Summary::expected_studies`].
+    pub expected_studies: Option<u64>,
     pub schedule: Schedule,
     pub bytes_per_s: Option<NonZeroU64>,
     /// The number of studies that are reconciled concurrently.
@@ -83,16 +85,19 @@ pub async fn run(
     let passes = async {
         match &options.direction {
             Direction::In(store) => {
-                let spool = Spool::create(
-                    &options.state_dir,
-                    client.config().tenant.clone(),
-                    throttle.clone(),
-                )?;
+                let spool = Spool {
+                    dir: options.state_dir.clone(),
+                    tenant: client.config().tenant.clone(),
+                    throttle: throttle.clone(),
+                };
+                // Half of the descriptors remain for connections and for files that are in no batch.
+                let files_max = usize::try_from(raise_descriptor_limit() / 2).unwrap_or(usize::MAX);
                 let inbound = Inbound {
                     client,
                     archive,
                     pacer,
                     spool,
+                    batch_files_max: files_max / options.jobs,
                     options: store,
                 };
                 engine.run(&inbound).await
@@ -124,6 +129,7 @@ pub async fn run(
     client.coordinator().flush().await;
     let summary = report::write(
         state,
+        options.expected_studies,
         &options.state_dir.join(REPORT_DIR),
         &client.credentials(),
     )?;

@@ -138,17 +138,23 @@ pub enum GapKind {
     InvalidResults,
     UndatedStudies,
     LimitUnknown,
+    TotalMismatch,
     SourceChanging,
 }
 
 impl GapKind {
-    /// Returns whether the gap makes a migration incomplete. The other kinds are warnings, which
-    /// even a flawless migration from a source with a result limit or with ongoing writes has.
+    /// Returns whether the gap makes a migration incomplete. Even a flawless migration from a
+    /// source that is in service keeps finding new data.
     pub fn is_failure(self) -> bool {
-        match self {
-            Self::Truncated | Self::QueryFailed | Self::InvalidResults => true,
-            Self::UndatedStudies | Self::LimitUnknown | Self::SourceChanging => false,
-        }
+        self != Self::SourceChanging
+    }
+
+    /// Returns whether the gap is only a doubt about a result limit, which a total can remove.
+    pub(crate) fn is_unverified(self) -> bool {
+        matches!(
+            self,
+            Self::Truncated | Self::UndatedStudies | Self::LimitUnknown
+        )
     }
 
     pub fn description(self) -> &'static str {
@@ -159,13 +165,14 @@ impl GapKind {
             Self::QueryFailed => "The source failed the query.",
             Self::InvalidResults => "The source returned results without a usable UID.",
             Self::UndatedStudies => {
-                "The results were truncated, so a study without a valid date and time may not \
-                 have been found."
+                "The result is unverified. It may have been cut off, and narrower queries can miss \
+                 a study without a valid date and time."
             }
             Self::LimitUnknown => {
                 "No query returned more studies than this one, and it cannot be narrowed. A result \
                  limit would not have been detected."
             }
+            Self::TotalMismatch => "The number of studies differs from the expected total.",
             Self::SourceChanging => "The last pass still found new studies or instances.",
         }
     }

@@ -140,7 +140,10 @@ impl Comparison {
         for level in levels {
             self.copy(archives, study, level).await?;
         }
-        Ok(self.listing_problem().or_else(|| self.retrieval_problem()))
+        Ok(self
+            .listing_problem()
+            .or_else(|| self.retrieval_problem())
+            .or_else(|| self.destination_problem()))
     }
 
     async fn copy(
@@ -292,6 +295,18 @@ impl Comparison {
                 "The source has not sent the whole study ({failure}), and no count confirms its \
                  list of instances."
             ))
+        })
+    }
+
+    /// A truncated listing of the destination can hide instances that the source does not have.
+    fn destination_problem(&self) -> Option<Problem> {
+        let known_count = Some(self.destination.instances.len() as u64);
+        let stated_count = self.destination.study_count;
+        let is_unconfirmed = self.destination.is_partial && stated_count != known_count;
+        (is_unconfirmed || stated_count > known_count).then(|| {
+            ProblemKind::ListingTruncated.with_detail(
+                "The destination's list of instances is incomplete, and no count confirms it.",
+            )
         })
     }
 

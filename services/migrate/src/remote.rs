@@ -103,7 +103,8 @@ pub async fn list(
         returned: vec![tags::NUMBER_OF_SERIES_RELATED_INSTANCES],
         matches_max: SERIES_MAX,
     };
-    let series_rows = available_rows(finder, &series_query, &mut listing).await?;
+    let (series_rows, is_partial) = available_rows(finder, &series_query).await?;
+    listing.is_partial = is_partial;
     let mut series_counts: BTreeMap<&str, u32> = known
         .values()
         .map(|instance| (instance.series_uid.as_str(), 0))
@@ -120,10 +121,19 @@ pub async fn list(
             listing.is_partial = true;
             break;
         }
-        let query = instance_query(study_uid, series_uid, remaining_count);
-        let rows = available_rows(finder, &query, &mut listing).await?;
-        listing.series_total += u64::from(count).max(rows.len() as u64);
-        for row in rows {
+        let mut query = instance_query(study_uid, series_uid, remaining_count);
+        // C-GET needs the SOP classes, but the key is optional. Orthanc reads it from the files, and
+        // fails the query if one of them is lost.
+        query.returned.push(tags::SOP_CLASS_UID);
+        let (rows, mut is_partial) = available_rows(finder, &query).await?;
+        let mut plain_rows = Vec::new();
+        if is_partial || rows.len() < count as usize {
+            query.returned.clear();
+            (plain_rows, is_partial) = available_rows(finder, &query).await?;
+        }
+        listing.is_partial |= is_partial;
+        listing.series_total += u64::from(count).max(rows.len().max(plain_rows.len()) as u64);
+        for row in plain_rows.into_iter().chain(rows) {
             let instance = Instance {
                 series_uid: series_uid.to_owned(),
                 sop_class: row.value(tags::SOP_CLASS_UID).to_owned(),
@@ -158,6 +168,7 @@ pub async fn list_expected(
             .any(|row| row.value(tags::SOP_INSTANCE_UID) == uid)
         {
             listing.instances.insert(uid.clone(), instance.clone());
+            listing.is_partial = true;
         }
     }
     Ok(listing)
@@ -186,29 +197,24 @@ fn instance_query(study_uid: &str, series_uid: &str, matches_max: usize) -> Quer
             series_uid: series_uid.to_owned(),
         },
         filters: Vec::new(),
-        returned: vec![tags::SOP_CLASS_UID],
+        returned: Vec::new(),
         matches_max,
     }
 }
 
-/// Returns the results of `query`, and marks `listing` as partial if some may be missing. Neither a
-/// study nor a series can be empty.
-async fn available_rows(
-    finder: &impl Finder,
-    query: &Query,
-    listing: &mut Listing,
-) -> Result<Vec<Row>, Error> {
+/// Returns the results of `query`, and whether some are evidently missing. Neither a study nor a
+/// series can be empty.
+async fn available_rows(finder: &impl Finder, query: &Query) -> Result<(Vec<Row>, bool), Error> {
     match finder.query_twice(query).await {
         Ok(matches) => {
-            listing.is_partial |=
+            let is_partial =
                 matches.is_truncated || matches.invalid_count > 0 || matches.rows.is_empty();
-            Ok(matches.rows)
+            Ok((matches.rows, is_partial))
         }
         Err(error) => {
             let cause = error.into_request_failure()?;
             tracing::info!(cause, "cannot list a part of a study");
-            listing.is_partial = true;
-            Ok(Vec::new())
+            Ok((Vec::new(), true))
         }
     }
 }

@@ -74,7 +74,7 @@ def measure(options, size):
         state_dir = home / "migration"
         command = [cluster.binary, "--config", cluster.info["gateway_client_config"], "migrate", "in"]
         command += [f"{AE_TITLE}@127.0.0.1:{archive.server_address[1]}", "--listen", f"127.0.0.1:{receiver_port}"]
-        command += ["--state-dir", state_dir]
+        command += ["--state-dir", state_dir, "--expected-studies", str(study_count)]
         started_at = time.monotonic()
         initial_cpu_s = source_cpu_time_s()
         cpu_s, peak_bytes = run_measured(command, cluster.environment | ALLOCATOR_SETTINGS)

@@ -177,6 +177,12 @@ def discarded_instance_is_reported():
     assert missing_instances(studies) == {"4.9.1.2": "not_stored"}, studies
 
 
+def unlisted_instance_of_the_destination_is_reported():
+    with FaultyArchive(make_study("4.9", RESULT_LIMIT + 3, StudyDate="20200109")).serve():
+        _, studies = migrate("unlisted", f"out {ARCHIVE} {study_list('4.9')}", exit_code=1)
+    assert [problem["kind"] for problem in studies["4.9"]["problems"]] == ["listing_truncated"], studies
+
+
 def sequence(**attributes):
     item = Dataset()
     item.update(attributes)
@@ -250,6 +256,7 @@ def receiver_requires_a_certificate():
 run_cases(
     report_names_every_gap,
     discarded_instance_is_reported,
+    unlisted_instance_of_the_destination_is_reported,
     destination_receives_the_outgoing_view,
     unknown_move_destination_is_explained,
     receiver_checks_the_address,

@@ -54,6 +54,8 @@ def run_orthanc():
     settings = {
         "StorageDirectory": str(home),
         "SyncStorageArea": False,
+        # A cache would hide the loss of a file.
+        "MaximumStorageCacheSize": 0,
         "HttpPort": HTTP_PORT,
         "DicomPort": DICOM_PORT,
         "DicomModalities": {"migration": [AE_TITLE, "127.0.0.1", RECEIVER_PORT]},
@@ -98,6 +100,11 @@ def complete_count(state_dir):
     return json.loads(result.stdout)["studies"]["complete"] if result.returncode == 0 else 0
 
 
+def has_unnamed_file(process):
+    links = subprocess.run(["ls", "-l", f"/proc/{process.pid}/fd"], capture_output=True, text=True).stdout
+    return any("/move/" in link and link.endswith("(deleted)") for link in links.splitlines())
+
+
 def killed_migration_resumes():
     newest = make_study("1.0", StudyDate="20240301")
     # At the limited rate, this study takes several minutes, so the process is killed before it is complete.
@@ -113,17 +120,45 @@ def killed_migration_resumes():
         try:
             wait_until("the first study", lambda: process.poll() is not None or complete_count("move"), interval_s=0.5)
             assert process.poll() is None, "the migration has ended before it was killed"
+            wait_until("a temporary file", lambda: has_unnamed_file(process))
         finally:
             process.kill()
     assert complete_count("move") == 1
     check_stored(newest)
+    assert not any(b"DICM" in path.read_bytes() for path in Path("move").rglob("*") if path.is_file())
 
-    summary, studies = migrate("move", arguments)
+    summary, studies = migrate("move", arguments, exit_code=1)
     assert set(studies) == {instance.StudyInstanceUID for instance in instances}, set(studies)
     assert summary["source_instances"] == len(instances), summary
-    # This caveat shows that the migration has encountered the result limit.
     assert "undated_studies" in [gap["kind"] for gap in summary["search_gaps"]], summary
     check_stored(instances)
+    migrate("move", f"{arguments} --expected-studies {len(studies)}")
+
+
+def migrate_with_lost_file(uid, archive):
+    """Returns the reported number of missing instances, and the instances whose files remain."""
+    instances = make_study(uid, count=12)
+    replace_contents(instances)
+    lost = instances.pop(6)
+    [path] = (path for path in CLUSTER.glob("orthanc-*/*/*/*") if lost.PixelData in path.read_bytes())
+    path.unlink()
+    summary, _ = migrate(f"lost-{uid}", f"in {archive} {study_list(uid)}", exit_code=1)
+    return summary["missing_instances"], instances
+
+
+def lost_file_affects_no_other_instance():
+    for uid, archive in (("4.1", f"{DIMSE} {WITH_MOVE}"), ("4.2", DIMSE)):
+        missing_count, remaining = migrate_with_lost_file(uid, archive)
+        assert missing_count == 1, missing_count
+        check_stored(remaining)
+
+
+def failed_listing_makes_the_loss_unknown():
+    missing_count, _ = migrate_with_lost_file("4.3", WEB)
+    # Orthanc reads the files even for a QIDO-RS request without any keys.
+    assert httpx.get(f"{WEB_URL}/studies/4.3/series/4.3.1/instances", headers=orthanc.headers, trust_env=False).is_error
+    assert missing_count is None, missing_count
+    assert "an unknown number missing" in Path("lost-4.3/report/report.html").read_text()
 
 
 def check_round_trip(archive, instances, scope):
@@ -157,6 +192,8 @@ AUTHORIZATION_FILE.write_text(AUTHORIZATION + "\n")
 with run_orthanc():
     run_cases(
         killed_migration_resumes,
+        lost_file_affects_no_other_instance,
+        failed_listing_makes_the_loss_unknown,
         get_and_store_preserve_content,
         dicomweb_preserves_content,
         missing_credentials_are_reported,

@@ -90,8 +90,10 @@ pub struct Faults {
     pub rejects_large_searches: bool,
     pub omits_counts: bool,
     pub ignored_key: Option<u32>,
-    /// A key that causes every query with it to fail.
+    /// A key that causes every query that matches on it to fail.
     pub failing_key: Option<u32>,
+    /// An optional key that causes every query that requests it to fail.
+    pub unreadable_key: Option<u32>,
     /// The numbers of the operations at which an archive is unavailable.
     pub outages: BTreeSet<u32>,
 }
@@ -216,7 +218,10 @@ impl Finder for Model {
         } else {
             self.step(&self.step_count).await?;
         }
-        if self.faults.failing_key.is_some_and(has_key) {
+        let is_returned = |key| query.returned.contains(&key);
+        if self.faults.failing_key.is_some_and(has_key)
+            || self.faults.unreadable_key.is_some_and(is_returned)
+        {
             return Err(Error::Request("injected failure".to_owned()));
         }
         let mut rows = self.rows(query);

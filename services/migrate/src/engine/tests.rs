@@ -78,7 +78,11 @@ impl Fixture {
             Ok(())
         };
         self.state.for_each_outcome(insert).unwrap();
-        (Summary::collect(&self.state).unwrap(), outcomes)
+        let total = self.model.studies.len() as u64;
+        (
+            Summary::collect(&self.state, Some(total)).unwrap(),
+            outcomes,
+        )
     }
 }
 
@@ -120,9 +124,9 @@ fn any_behavior() -> impl Strategy<Value = Behavior> {
 
 prop_compose! {
     fn any_study()(
-        date in select(vec!["", "19991231", "20240228", "20240229", "20240229"]),
+        date in select(vec!["", "", "19991231", "20240228", "20240229", "20240229"]),
         time in select(vec!["", "000000", "115959.5", "120000", "235959"]),
-        patient_id in select(vec!["1", "12", "13", "P7"]),
+        patient_id in select(vec!["", "1", "12", "13", "P7"]),
         has_outdated_name in proptest::bool::weighted(0.2),
         series in collection::vec(collection::vec(any_behavior(), 1..5), 1..4),
     ) -> ModelStudy {
@@ -138,6 +142,7 @@ prop_compose! {
         omits_counts in any::<bool>(),
         ignored_key in option::weighted(0.2, select(vec![tags::STUDY_DATE, tags::STUDY_TIME])),
         failing_key in option::weighted(0.2, select(vec![tags::STUDY_DATE, tags::STUDY_TIME])),
+        unreadable_key in option::weighted(0.2, Just(tags::SOP_CLASS_UID)),
         outages in collection::btree_set(0..200_u32, 0..4),
     ) -> Faults {
         Faults {
@@ -147,6 +152,7 @@ prop_compose! {
             omits_counts,
             ignored_key,
             failing_key,
+            unreadable_key,
             outages,
         }
     }
@@ -209,12 +215,17 @@ fn check_study(model: &Model, study: &ModelStudy, outcome: &StudyOutcome) {
 proptest! {
     #[test]
     fn interrupted_migration_copies_or_reports_everything(
-        studies in collection::vec(any_study(), 0..12),
+        mut studies in collection::vec(any_study(), 0..12),
+        // No query can separate the copies of this study.
+        (repeated, repeat_count) in (any_study(), select(vec![0, 0, 3, 7])),
+        has_dates in any::<bool>(),
         faults in any_faults(),
         jobs in 1..4_usize,
         interruptions in collection::vec((1..60_u32, 1..600_u32), 0..4),
     ) {
-        let fixture = Fixture { jobs, ..Fixture::new(studies, faults) };
+        studies.extend(vec![repeated; repeat_count]);
+        let scope = if has_dates { Scope::Dates("20240101-".parse().unwrap()) } else { Scope::All };
+        let fixture = Fixture { scope, jobs, ..Fixture::new(studies, faults) };
         let model = &fixture.model;
         for (steps, searches) in interruptions {
             let last_step = model.step_count.get() + steps;
@@ -224,21 +235,23 @@ proptest! {
             });
         }
         let (summary, outcomes) = fixture.finish();
+        let without_total = Summary::collect(&fixture.state, None).unwrap();
 
         prop_assert_eq!(summary.studies.total, outcomes.len() as u64);
         for study in &model.studies {
             if let Some(outcome) = outcomes.get(&study.uid) {
                 check_study(model, study, outcome);
                 prop_assert!(outcome.status == Status::Complete || !summary.is_complete);
-                continue;
+                if outcome.status == Status::Incomplete {
+                    prop_assert_ne!(summary.missing_instances, Some(0));
+                }
+            } else if !has_dates || study.date.starts_with("2024") {
+                for report in [&summary, &without_total] {
+                    prop_assert!(!report.knows_all_studies(), "study {} was missed", study.uid);
+                    prop_assert!(!report.is_complete);
+                    prop_assert_ne!(report.missing_instances, Some(0));
+                }
             }
-            let is_undated = study.date.is_empty() || study.time.is_empty();
-            let is_reported = summary.search_gaps.iter().any(|gap| {
-                gap.kind.is_failure()
-                    || gap.kind == GapKind::LimitUnknown
-                    || (gap.kind == GapKind::UndatedStudies && is_undated)
-            });
-            prop_assert!(is_reported, "study {} was missed without a gap", study.uid);
         }
     }
 }
@@ -260,7 +273,14 @@ fn silent_limit_hides_no_instance() {
     let (summary, _) = five_studies(Some(2)).finish();
     assert!(summary.is_complete, "{summary:?}");
     assert_eq!(summary.source_instances, 15);
-    assert_eq!(summary.search_gaps[0].kind, GapKind::UndatedStudies);
+}
+
+#[test]
+fn day_below_the_limit_needs_no_total() {
+    let mut fixture = five_studies(Some(4));
+    fixture.scope = Scope::Dates("20240101".parse().unwrap());
+    fixture.finish();
+    assert!(Summary::collect(&fixture.state, None).unwrap().is_complete);
 }
 
 #[test]
@@ -342,7 +362,11 @@ fn failed_day_without_times_is_a_gap() {
     let mut studies = vec![study("20240101", "", "P1"); 3];
     studies.push(study("20250101", "080000", "X"));
     let (summary, _) = Fixture::new(studies, faults).finish();
-    assert!(!summary.is_complete, "{summary:?}");
+    let mut gaps = summary.search_gaps.iter();
+    assert!(
+        gaps.any(|gap| gap.kind == GapKind::QueryFailed),
+        "{summary:?}"
+    );
 }
 
 /// Returns a source with one study that lists at most four instances and states no count.

@@ -42,6 +42,8 @@ pub struct Inbound<'a> {
     pub archive: &'a RemoteArchive,
     pub pacer: &'a Pacer,
     pub spool: Spool,
+    /// The most files that one job keeps open for a batch.
+    pub batch_files_max: usize,
     pub options: &'a StoreOptions,
 }
 
@@ -162,7 +164,7 @@ impl Inbound<'_> {
                     };
                     delivery.sent.insert(uid.clone(), instance);
                     if !request.destination.contains(&uid) && accepted.insert(uid) {
-                        writer.add(*file).await?;
+                        writer.add(*file, self.batch_files_max).await?;
                     }
                 }
                 Arrival::Invalid {

@@ -1,15 +1,9 @@
 //! Receives instances into temporary files, and tells the source whether they will be accepted.
 //!
-//! The files are not synced, and are not used after a restart. The source keeps its copy, and the
-//! next reconciliation retrieves every instance that did not reach the cluster.
+//! The files have no names, so the kernel frees them even if the process is killed. The source keeps
+//! its copy, and the next reconciliation retrieves every instance that did not reach the cluster.
 
-use std::{
-    fs::{self, DirBuilder},
-    io,
-    os::unix::fs::DirBuilderExt,
-    path::{Path, PathBuf},
-    sync::Arc,
-};
+use std::{fs::File, io, os::fd::AsRawFd, path::PathBuf, sync::Arc};
 
 use futures::{FutureExt, StreamExt, TryStreamExt, future::BoxFuture};
 use pacsvault_client::{Source, Tenant, Uid, v1};
@@ -19,12 +13,10 @@ use pacsvault_dicom::{
 };
 use pacsvault_imaging::accept::{AcceptError, Incoming, Sender};
 use pacsvault_remote::{AnnouncedSop, IncomingInstance, InstanceSink, SinkError};
-use tempfile::{NamedTempFile, TempPath};
 use tokio::{io::AsyncWriteExt, sync::mpsc};
 
 use crate::{error::Error, pacing::Throttle};
 
-const SPOOL_DIR: &str = "migration-spool";
 const INSTANCE_BYTES_MAX: u64 = 64 << 30;
 /// The number of received files that can wait while a batch is being stored.
 const WAITING_FILES_MAX: usize = 16;
@@ -35,7 +27,7 @@ pub struct SpooledFile {
     pub header: Header,
     pub is_rejection_note: bool,
     pub source: Source,
-    _path: TempPath,
+    _file: File,
 }
 
 impl SpooledFile {
@@ -58,33 +50,12 @@ pub enum Arrival {
 
 #[derive(Clone)]
 pub struct Spool {
-    dir: PathBuf,
-    tenant: Tenant,
-    throttle: Arc<Throttle>,
+    pub dir: PathBuf,
+    pub tenant: Tenant,
+    pub throttle: Arc<Throttle>,
 }
 
 impl Spool {
-    /// Creates an empty spool. The caller must have locked `state_dir`.
-    pub fn create(
-        state_dir: &Path,
-        tenant: Tenant,
-        throttle: Arc<Throttle>,
-    ) -> Result<Self, Error> {
-        let dir = state_dir.join(SPOOL_DIR);
-        if dir.exists() {
-            fs::remove_dir_all(&dir).map_err(Error::file("remove", &dir))?;
-        }
-        DirBuilder::new()
-            .mode(0o700)
-            .create(&dir)
-            .map_err(Error::file("create", &dir))?;
-        Ok(Self {
-            dir,
-            tenant,
-            throttle,
-        })
-    }
-
     pub fn open_sink(&self) -> (Arc<Sink>, mpsc::Receiver<Arrival>) {
         let (arrivals, receiver) = mpsc::channel(WAITING_FILES_MAX);
         let spool = self.clone();
@@ -97,8 +68,8 @@ impl Spool {
             uid: announced_uid(announced.as_ref()),
             defect,
         };
-        let file = NamedTempFile::new_in(&self.dir)?;
-        let mut output = tokio::fs::File::from_std(file.reopen()?);
+        let file = tempfile::tempfile_in(&self.dir)?;
+        let mut output = tokio::fs::File::from_std(file.try_clone()?);
         let mut chunks = self.throttle.clone().apply(instance.file);
         let mut size_bytes = 0;
         while let Some(chunk) = chunks.next().await {
@@ -113,13 +84,13 @@ impl Spool {
             output.write_all(&chunk).await?;
         }
         output.flush().await?;
-        let source = Source::file(file.path())?;
+        let source = Source::file(format!("/proc/self/fd/{}", file.as_raw_fd()).as_ref())?;
         Ok(match self.validate(&source, announced.as_ref()).await {
             Ok((header, is_rejection_note)) => Arrival::Valid(Box::new(SpooledFile {
                 header,
                 is_rejection_note,
                 source,
-                _path: file.into_temp_path(),
+                _file: file,
             })),
             Err(AcceptError::Interrupted(error)) => return Err(error),
             // The full message quotes the value, which could be any text.

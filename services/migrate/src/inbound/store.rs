@@ -79,7 +79,7 @@ impl<'a> StudyWriter<'a> {
     }
 
     /// Adds an instance whose UID has not been added before.
-    pub async fn add(&mut self, file: SpooledFile) -> Result<(), Error> {
+    pub async fn add(&mut self, file: SpooledFile, batch_files_max: usize) -> Result<(), Error> {
         self.batch_bytes += file.size_bytes();
         if file.is_rejection_note {
             self.notes.push(file);
@@ -88,7 +88,9 @@ impl<'a> StudyWriter<'a> {
         }
         if self.notes.len() >= NOTES_MAX {
             self.store_all().await?;
-        } else if self.batch.len() >= MEMBERS_MAX || self.batch_bytes >= BATCH_BYTES {
+        } else if self.batch.len() >= MEMBERS_MAX.min(batch_files_max)
+            || self.batch_bytes >= BATCH_BYTES
+        {
             self.store_batch().await?;
         }
         Ok(())

@@ -73,11 +73,12 @@ pub fn verify(dir: &Path, ca_pem: &str) -> Result<(Summary, Identity), Error> {
 /// Writes the report of a run without pending studies, and replaces any earlier report in `dir`.
 pub(crate) fn write(
     state: &State,
+    expected_studies: Option<u64>,
     dir: &Path,
     credentials: &Credentials,
 ) -> Result<Summary, Error> {
     fs::create_dir_all(dir).map_err(Error::file("create", dir))?;
-    let summary = Summary::collect(state)?;
+    let summary = Summary::collect(state, expected_studies)?;
     let mut json_file = ReportFile::create(dir.join(JSON_FILE))?;
     let mut html_file = ReportFile::create(dir.join(HTML_FILE))?;
     json_file.append(&format!(

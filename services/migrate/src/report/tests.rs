@@ -44,7 +44,7 @@ fn signed_by(role: Role) -> (TempDir, String) {
         copied_count: 0,
     };
     state.save_study(&reconciled).unwrap();
-    write(&state, dir.path(), &credentials).unwrap();
+    write(&state, None, dir.path(), &credentials).unwrap();
     (dir, ca_pem)
 }
 
@@ -97,5 +97,5 @@ fn golden_report_verifies() {
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/golden");
     let ca_pem = fs::read_to_string(dir.join("ca.pem")).unwrap();
     let (summary, _) = verify(&dir, &ca_pem).unwrap();
-    assert!(summary.missing_instances > 0);
+    assert!(summary.missing_instances > Some(0));
 }

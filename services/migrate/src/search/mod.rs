@@ -10,8 +10,9 @@
 //!
 //! # Invariants
 //!
-//! - If the archive has a fixed limit of at least two results, a study with a date and a time is
-//!   either found or is in a period that is returned as a [`SearchGap`].
+//! - If the archive has a fixed limit, every study in the scope is either found or covered by a
+//!   [`SearchGap`]. Only a response that is smaller than another one counts as complete, and only a
+//!   division by date counts as exhaustive. A search for all studies therefore always has a gap.
 //! - The number of queries is bounded even if the archive fails all of them or ignores their keys.
 
 mod period;
@@ -67,6 +68,11 @@ pub async fn search(
         gaps: Vec::new(),
     };
     let scope = dates.map_or(Scope::All, Scope::Dates).to_string();
+    if dates.is_some() {
+        search.probe_limit().await?;
+    } else {
+        search.add_gap(GapKind::UndatedStudies, &scope);
+    }
     let everything = search.query(search.scope_filters()).await?;
     search.has_limit = everything.defect.is_some();
     search.first_uids = Some(everything.studies.into_keys().collect());
@@ -83,12 +89,6 @@ pub async fn search(
                 gap.kind = GapKind::Truncated;
             }
         }
-        gaps.push(SearchGap {
-            kind: GapKind::UndatedStudies,
-            query: scope,
-        });
-    } else if search.largest_count < 2 {
-        gaps.retain(|gap| gap.kind != GapKind::LimitUnknown);
     }
     Ok(gaps)
 }
@@ -133,6 +133,17 @@ struct Search<'a, F> {
 }
 
 impl<F: Finder> Search<'_, F> {
+    /// Obtains a response that can show those for a range of dates to be below the limit.
+    async fn probe_limit(&mut self) -> Result<(), Error> {
+        let query = Query::new(pacsvault_remote::Scope::Studies, MATCHES_MAX);
+        match self.pacer.run(|| self.finder.query(&query)).await {
+            Ok(matches) => self.largest_count = matches.rows.len() as u64,
+            Err(Error::Request(_)) => {}
+            Err(error) => return Err(error),
+        }
+        Ok(())
+    }
+
     /// Searches depth first, so that the stack has at most one response for each level.
     async fn search_periods(&mut self) -> Result<(), Error> {
         let widest = Period::Days(self.dates.unwrap_or(DateRange::ALL));
@@ -197,6 +208,9 @@ impl<F: Finder> Search<'_, F> {
         } else if is_one_day && response.defect.is_some() {
             self.failed_day_count += 1;
         }
+        if is_one_day && self.dates.is_some() && self.may_be_truncated(&response) {
+            self.add_gap(GapKind::UndatedStudies, &period.to_string());
+        }
         Ok(response)
     }
 
@@ -229,7 +243,6 @@ impl<F: Finder> Search<'_, F> {
     }
 
     async fn search_patients(&mut self, scope: &str) -> Result<(), Error> {
-        let mut has_large_patient = false;
         let mut prefixes = self.extensions("");
         while let Some(prefix) = prefixes.pop() {
             let response = self.query_patients(format!("{prefix}*")).await?;
@@ -243,12 +256,8 @@ impl<F: Finder> Search<'_, F> {
                 .any(|id| id.starts_with(&prefix) && !id.contains('*'));
             if is_match && self.may_be_truncated(&response) {
                 prefixes.extend(self.extensions(&prefix));
-                let exact = self.query_patients(prefix).await?;
-                has_large_patient |= self.may_be_truncated(&exact);
+                self.query_patients(prefix).await?;
             }
-        }
-        if has_large_patient && !self.has_limit {
-            self.add_gap(GapKind::LimitUnknown, "the studies of one patient");
         }
         Ok(())
     }
