@@ -55,8 +55,15 @@ pub struct Export {
     /// Comma-separated kinds of information to retain
     #[arg(long, value_name = "OPTION", value_enum, value_delimiter = ',')]
     pub retain: Vec<Retain>,
-    /// Also export the ultrasound images, screenshots or photographs of this SOP class, because you
+    /// Comma-separated descriptive attributes to keep unchanged, such as `SeriesDescription`. The
+    /// files then do not conform to the profile, and you must check the text for names
+    #[arg(long, value_name = "ATTRIBUTE", value_delimiter = ',')]
+    pub keep: Vec<String>,
+    /// Also export the secondary images, ultrasound images or photographs of this series, because you
     /// have checked that they show nothing that identifies a patient. Can be repeated
+    #[arg(long, value_name = "UID")]
+    pub reviewed_series: Vec<Uid>,
+    /// Like --reviewed-series, for all images of this SOP class. Can be repeated
     #[arg(long, value_name = "UID")]
     pub reviewed_sop_class: Vec<Uid>,
 }
@@ -67,4 +74,5 @@ pub enum Retain {
     ShiftedDates,
     PatientCharacteristics,
     DeviceIdentity,
+    SafePrivate,
 }

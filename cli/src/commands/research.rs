@@ -4,7 +4,7 @@ use std::{path::Path, slice};
 
 use pacsvault_cli_args::research::{self as args, Research, Retain};
 use pacsvault_client::{ErrorCode, Find, FindLevel, Freshness};
-use pacsvault_deid::{Exclusion, Options, Project, ProjectKey};
+use pacsvault_deid::{Descriptor, Exclusion, Options, Project, ProjectKey};
 use pacsvault_dicom::{keyword, query::parse_conditions};
 use pacsvault_model::limits::LIST_ROWS_MAX;
 use pacsvault_transfer::export::{Export, ExportError, Outcome, Summary, find_studies};
@@ -50,9 +50,17 @@ fn load_project(args: &args::Export) -> Result<Project, Failure> {
         shifted_dates: args.retain.contains(&Retain::ShiftedDates),
         patient_characteristics: args.retain.contains(&Retain::PatientCharacteristics),
         device_identity: args.retain.contains(&Retain::DeviceIdentity),
+        safe_private: args.retain.contains(&Retain::SafePrivate),
     };
+    let descriptors = args.keep.iter().map(|name| {
+        name.parse::<Descriptor>()
+            .map_err(|error| Failure::usage(format!("cannot keep {name}: {error}")))
+    });
     let reviewed = args.reviewed_sop_class.iter().map(ToString::to_string);
-    let project = Project::new(key, options).with_reviewed_sop_classes(reviewed.collect());
+    let project = Project::new(key, options)
+        .with_reviewed_sop_classes(reviewed.collect())
+        .with_reviewed_series(&args.reviewed_series)
+        .with_descriptors(descriptors.collect::<Result<_, _>>()?);
     for class in &args.reviewed_sop_class {
         if project.check_sop_class(class.as_str()).is_err() {
             return Err(Failure::usage(format!(
@@ -115,6 +123,9 @@ async fn export(context: &Context, args: args::Export) -> Result<(), Failure> {
         bar.inc(1);
     }
     bar.finish_and_clear();
+    for (dir, loss) in &summary.private_losses {
+        context.out.print(&Omission::PrivateData(dir, loss));
+    }
     context.out.print(&Exported {
         summary: &summary,
         dir: &args.out,
@@ -148,10 +159,11 @@ impl From<ExportError> for Failure {
     }
 }
 
-/// An instance or a study that is missing from the export.
+/// An instance, a study or the private data of a series that is missing from the export.
 enum Omission<'a> {
     Excluded(&'a str, Exclusion),
     Failed(&'a str, Failure),
+    PrivateData(&'a Path, &'a str),
 }
 
 impl Report for Omission<'_> {
@@ -163,6 +175,7 @@ impl Report for Omission<'_> {
             Self::Failed(key, failure) => {
                 json!({"key": key, "error": failure.to_json()["error"]})
             }
+            Self::PrivateData(dir, loss) => json!({"series": path_text(dir), "private_loss": loss}),
         }
     }
 
@@ -172,6 +185,10 @@ impl Report for Omission<'_> {
                 format!("Excluded {key}: {exclusion} [{}]", exclusion.code())
             }
             Self::Failed(key, failure) => format!("Cannot read {key}: {failure}"),
+            Self::PrivateData(dir, loss) => format!(
+                "Series {} may not convert correctly without its private data [{loss}]",
+                path_text(dir)
+            ),
         }
     }
 }

@@ -22,9 +22,10 @@ use crate::{
     input::Input,
     output::Output,
     pixel_data::{Compression, Dimensions, PixelCopy},
+    private::{PRIVATE_BYTES_MAX, PrivateBlocks},
     project::{Project, Subject, VALUE_BYTES_MAX},
     screening::Screening,
-    table::{Action, EDITION, Options, Rule},
+    table::{Action, EDITION, Rule},
     values,
 };
 
@@ -50,6 +51,7 @@ pub(crate) struct DataSetFilter {
     /// The new top-level elements that have not been written, in tag order.
     additions: VecDeque<Element>,
     screening: Screening,
+    private_loss: Option<&'static str>,
     dimensions: Dimensions,
     new_instance_uid: String,
     pixel_copy: Option<PixelCopy>,
@@ -58,12 +60,12 @@ pub(crate) struct DataSetFilter {
 }
 
 /// The top-level data set, a sequence or an item.
-#[derive(Clone, Copy)]
+#[derive(Default)]
 struct Container {
     /// If this is false, the container is traversed only to find its end.
     is_retained: bool,
-
     last_tag: Option<u32>,
+    private_blocks: PrivateBlocks,
 }
 
 impl DataSetFilter {
@@ -83,11 +85,12 @@ impl DataSetFilter {
             compression,
             current: Container {
                 is_retained: true,
-                last_tag: None,
+                ..Container::default()
             },
             parents: Vec::new(),
-            additions: additions(project.options(), subject).elements.into(),
+            additions: additions(project, subject).elements.into(),
             screening: Screening::default(),
+            private_loss: None,
             dimensions: Dimensions::default(),
             new_instance_uid: String::new(),
             pixel_copy: None,
@@ -113,6 +116,14 @@ impl DataSetFilter {
         Ok(FileMeta::new(sop_class, &self.new_instance_uid, syntax)
             .encode()
             .into())
+    }
+
+    /// See [`crate::Deidentified::private_loss`].
+    pub fn private_loss(&self) -> Option<&'static str> {
+        self.screening
+            .is_mosaic
+            .then_some("mosaic")
+            .or(self.private_loss)
     }
 
     async fn step(&mut self) -> Result<(), Error> {
@@ -164,11 +175,8 @@ impl DataSetFilter {
             .walker
             .enter(header)
             .map_err(|_| Exclusion::TooLarge)?;
-        self.parents.push(self.current);
-        self.current = Container {
-            is_retained,
-            last_tag: None,
-        };
+        self.parents.push(std::mem::take(&mut self.current));
+        self.current.is_retained = is_retained;
         Ok(())
     }
 
@@ -207,7 +215,7 @@ impl DataSetFilter {
                 .inspect(tag, value, self.project.reviewed_sop_classes())?;
         }
         let options = self.project.options();
-        let Some(rule) = Rule::find(tag, options) else {
+        let Some(rule) = self.find_rule(header).await? else {
             return self.discard(header).await;
         };
         if rule.action(options) == Action::Empty {
@@ -224,6 +232,27 @@ impl DataSetFilter {
             return self.open(header, true);
         }
         self.filter_value(header, rule, vr).await
+    }
+
+    /// Returns `None` if the element is removed.
+    async fn find_rule(&mut self, header: ElementLocation) -> Result<Option<Rule>, Error> {
+        if (header.tag >> 16).is_multiple_of(2) {
+            return Ok(self.project.rule(header.tag));
+        }
+        let Ok(length @ ..=PRIVATE_BYTES_MAX) = buffered_length(header) else {
+            return Ok(None);
+        };
+        let value = self.input.peek(length).await?;
+        let element = self
+            .current
+            .private_blocks
+            .identify(header.tag, value)
+            .unwrap_or_default();
+        let rule = element.rule.filter(|_| self.project.options().safe_private);
+        if rule.is_none() {
+            self.private_loss = self.private_loss.or(element.loss);
+        }
+        Ok(rule)
     }
 
     async fn filter_value(
@@ -284,7 +313,8 @@ fn output_vr(declared: Option<VrCode>, rule: Rule) -> Option<VrCode> {
 }
 
 /// Returns the pseudonym and the description of the method, in tag order (`SPEC: PS3.15 §E.1.1`).
-fn additions(options: Options, subject: &Subject) -> DataSet {
+fn additions(project: &Project, subject: &Subject) -> DataSet {
+    let options = project.options();
     let methods = [
         (true, "113100", "Basic Application Confidentiality Profile"),
         (
@@ -302,6 +332,7 @@ fn additions(options: Options, subject: &Subject) -> DataSet {
             "113109",
             "Retain Device Identity Option",
         ),
+        (options.safe_private, "113111", "Retain Safe Private Option"),
     ];
     let mut codes = Vec::new();
     for (is_used, value, meaning) in methods {
@@ -322,11 +353,18 @@ fn additions(options: Options, subject: &Subject) -> DataSet {
     added.push_bytes(tags::PATIENT_NAME, subject.pseudonym());
     added.push_bytes(tags::PATIENT_ID, subject.pseudonym());
     added.push_bytes(PATIENT_IDENTITY_REMOVED, "YES");
-    added.push_bytes(
-        DEIDENTIFICATION_METHOD,
-        format!("pacsvault, PS3.15 {EDITION} Table E.1-1"),
-    );
-    added.push_items(DEIDENTIFICATION_METHOD_CODE_SEQUENCE, codes);
+    if project.descriptors.is_empty() {
+        added.push_bytes(
+            DEIDENTIFICATION_METHOD,
+            format!("pacsvault, PS3.15 {EDITION} Table E.1-1"),
+        );
+        added.push_items(DEIDENTIFICATION_METHOD_CODE_SEQUENCE, codes);
+    } else {
+        // The profile permits descriptors only if they have been cleaned, so its codes do not apply.
+        let mut method = vec!["pacsvault, deviates from PS3.15 by keeping"];
+        method.extend(project.descriptors.iter().map(|kept| kept.keyword));
+        added.push_bytes(DEIDENTIFICATION_METHOD, method.join("\\"));
+    }
     added.push_bytes(LONGITUDINAL_TEMPORAL_INFORMATION_MODIFIED, dates);
     added
 }

@@ -18,6 +18,13 @@ use crate::{
 const READ_AHEAD_BYTES: usize = 1 << 20;
 const CHUNK_BYTES: usize = 256 << 10;
 
+pub struct Deidentified {
+    pub content: FileStream,
+    /// The information that converters need and that was removed with the private attributes:
+    /// `mosaic`, `diffusion`, `suv` or `tomosynthesis`. Only the start of the file is considered.
+    pub private_loss: Option<&'static str>,
+}
+
 /// De-identifies `file`, to which the outgoing view must have been applied. The result has the
 /// original transfer syntax, or Explicit VR Little Endian if the original is deflated.
 ///
@@ -31,7 +38,7 @@ pub async fn deidentify_file(
     file: FileStream,
     project: &Project,
     subject: &Subject,
-) -> Result<FileStream, Error> {
+) -> Result<Deidentified, Error> {
     let (input, stored_syntax) = Input::open(file).await?;
     let syntax = match transfer_syntax::lookup(&stored_syntax).map(|syntax| syntax.uid) {
         Some(transfer_syntax::DEFLATED) => transfer_syntax::EXPLICIT_LITTLE,
@@ -49,11 +56,15 @@ pub async fn deidentify_file(
     ));
     let start = filter.read(READ_AHEAD_BYTES).await?;
     let meta = filter.file_meta(syntax)?;
+    let private_loss = filter.private_loss();
     let rest = stream::try_unfold(filter, |mut filter| async move {
         let chunk = filter.read(CHUNK_BYTES).await?;
         Ok::<_, io::Error>((!chunk.is_empty()).then_some((chunk, filter)))
     });
-    Ok(stream::iter([Ok(meta), Ok(start)]).chain(rest).boxed())
+    Ok(Deidentified {
+        content: stream::iter([Ok(meta), Ok(start)]).chain(rest).boxed(),
+        private_loss,
+    })
 }
 
 #[cfg(test)]
@@ -103,7 +114,7 @@ mod tests {
     fn run_chunks(chunks: Vec<io::Result<Bytes>>) -> Result<Vec<Bytes>, Error> {
         let file = stream::iter(chunks).boxed();
         let output = block_on(deidentify_file(file, &project(), &subject("1.2", "1", "")))?;
-        Ok(block_on(output.try_collect::<Vec<Bytes>>())?)
+        Ok(block_on(output.content.try_collect::<Vec<Bytes>>())?)
     }
 
     fn run(file: &[u8]) -> Result<Vec<Bytes>, Error> {

@@ -21,14 +21,15 @@ mod input;
 mod key;
 mod output;
 mod pixel_data;
+mod private;
 mod project;
 mod screening;
 mod table;
 mod values;
 
 pub use error::{Error, Exclusion};
-pub use file::deidentify_file;
+pub use file::{Deidentified, deidentify_file};
 pub use key::{KeyError, ProjectKey};
 pub use project::{Project, Subject};
 pub use screening::has_several_patients;
-pub use table::{EDITION, Options};
+pub use table::{Descriptor, EDITION, NotDescriptor, Options};

@@ -2,14 +2,14 @@
 
 use std::{fmt, sync::Arc};
 
-use pacsvault_dicom::{PatientId, vr};
+use pacsvault_dicom::{PatientId, tags, vr};
 use pacsvault_model::{catalog::command::Attribute, ids::Uid};
 
 use crate::{
     error::{Exclusion, require},
     key::ProjectKey,
     screening,
-    table::{Action, Options, Rule},
+    table::{Action, Descriptor, Options, Rule},
     values,
 };
 
@@ -31,6 +31,8 @@ pub struct Project {
     key: ProjectKey,
     options: Options,
     reviewed_sop_classes: Arc<[String]>,
+    reviewed_series: Arc<[Uid]>,
+    pub(crate) descriptors: Arc<[Descriptor]>,
 }
 
 /// A patient's pseudonym and date offset in one project.
@@ -59,6 +61,8 @@ impl Project {
             key,
             options,
             reviewed_sop_classes: Arc::default(),
+            reviewed_series: Arc::default(),
+            descriptors: Arc::default(),
         }
     }
 
@@ -68,6 +72,35 @@ impl Project {
     pub fn with_reviewed_sop_classes(mut self, uids: Vec<String>) -> Self {
         self.reviewed_sop_classes = uids.into();
         self
+    }
+
+    /// Like [`Self::with_reviewed_sop_classes`], for single series. See [`Self::for_instance`].
+    #[must_use]
+    pub fn with_reviewed_series(mut self, uids: &[Uid]) -> Self {
+        self.reviewed_series = uids.into();
+        self
+    }
+
+    /// Keeps these attributes unchanged. The output then does not claim to conform to the profile.
+    #[must_use]
+    pub fn with_descriptors(mut self, descriptors: Vec<Descriptor>) -> Self {
+        self.descriptors = descriptors.into();
+        self
+    }
+
+    /// Returns the settings for one instance, which reflect whether its series was reviewed.
+    #[must_use]
+    pub fn for_instance(&self, series: &Uid, sop_class: &str) -> Self {
+        if self.reviewed_series.contains(series) {
+            return self
+                .clone()
+                .with_reviewed_sop_classes(vec![sop_class.to_owned()]);
+        }
+        self.clone()
+    }
+
+    pub fn has_reviewed_images(&self) -> bool {
+        !self.reviewed_sop_classes.is_empty() || !self.reviewed_series.is_empty()
     }
 
     pub fn options(&self) -> Options {
@@ -104,6 +137,14 @@ impl Project {
     /// Returns the reason why all instances of the class are excluded.
     pub fn check_sop_class(&self, uid: &str) -> Result<(), Exclusion> {
         screening::check_sop_class(uid, &self.reviewed_sop_classes)
+    }
+
+    /// Returns the rule for a standard attribute, or `None` if it is removed.
+    pub(crate) fn rule(&self, tag: u32) -> Option<Rule> {
+        if self.descriptors.iter().any(|kept| kept.tag == tag) {
+            return Some(Rule::keep(tags::vr_of(tag), usize::MAX));
+        }
+        Rule::find(tag, self.options)
     }
 
     /// Returns the replacement for `original` without padding, or `None` to remove the attribute.
@@ -185,8 +226,6 @@ fn map_values(text: &[u8], replace: impl Fn(&str) -> String) -> Vec<u8> {
 
 #[cfg(test)]
 pub(crate) mod tests {
-    use pacsvault_dicom::tags;
-
     use super::*;
 
     pub(crate) fn project() -> Project {

@@ -66,8 +66,10 @@ const CLASSES_TO_REVIEW: &[&str] = &[
     "77.1.5.4", // Ophthalmic Tomography Image
 ];
 
-/// Parts of Image Type that mark screenshots and dose reports in the SOP class of a modality.
-const SCREENSHOT_TYPES: [&str; 6] = [
+/// Parts of Image Type that mark screenshots and dose reports in the SOP class of a modality. Many
+/// devices mark them only as secondary, like any other image that was created after the examination.
+const SCREENSHOT_TYPES: [&str; 7] = [
+    "SECONDARY",
     "SCREEN",
     "CAPTURE",
     "REPORT",
@@ -130,6 +132,8 @@ pub(crate) struct Screening {
     /// Empty until an acceptable SOP Class UID has been read.
     sop_class: String,
     needs_review: bool,
+    /// Whether the image consists of tiled slices, whose layout is in private attributes.
+    pub is_mosaic: bool,
 }
 
 impl Screening {
@@ -160,6 +164,7 @@ impl Screening {
             }
             tags::IMAGE_TYPE => {
                 self.needs_review |= SCREENSHOT_TYPES.iter().any(|part| text.contains(part));
+                self.is_mosaic = text.contains("MOSAIC");
             }
             tags::MODALITY => {
                 self.needs_review |= matches!(text.as_str(), "US" | "IVUS" | "SC" | "OT" | "DOC");

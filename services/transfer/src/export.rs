@@ -18,10 +18,12 @@ use std::{
 use futures::{StreamExt, stream};
 use pacsvault_client::{
     Class, Client, ErrorCode, Find, FindLevel, RequestError, Uid,
-    outgoing::{FileStream, OutgoingView, to_request_error},
+    outgoing::{OutgoingView, to_request_error},
 };
 use pacsvault_coordinator::retry::{backoff, is_retryable};
-use pacsvault_deid::{Error, Exclusion, Project, Subject, deidentify_file, has_several_patients};
+use pacsvault_deid::{
+    Deidentified, Error, Exclusion, Project, Subject, deidentify_file, has_several_patients,
+};
 use pacsvault_dicom::{attribute_value, tags};
 use pacsvault_model::{
     catalog::CommittedVersion,
@@ -61,6 +63,8 @@ pub enum ExportError {
 pub enum Outcome {
     Written {
         size_bytes: u64,
+        /// See [`Deidentified::private_loss`].
+        private_loss: Option<&'static str>,
     },
     Excluded(Exclusion),
     /// The instance could not be read, or the study could not be listed.
@@ -86,6 +90,8 @@ pub struct Summary {
     pub excluded: u64,
     /// The instances that could not be read, and the studies that could not be listed.
     pub failed: u64,
+    /// The [`Deidentified::private_loss`] of each series that has one, by its directory.
+    pub private_losses: BTreeMap<PathBuf, &'static str>,
 }
 
 /// Returns the studies that match `find`, in the order in which they must be exported.
@@ -129,6 +135,7 @@ pub struct Export<'a> {
 
 struct PlannedFile {
     version: CommittedVersion,
+    series: Uid,
     subject: Subject,
     series_dir: PathBuf,
     name: String,
@@ -136,7 +143,7 @@ struct PlannedFile {
 
 impl<'a> Export<'a> {
     /// Creates `dir` if it does not exist. The audit log records each study as exported to
-    /// `project/PROJECT_NAME`, followed by `+reviewed` if the project has reviewed SOP classes.
+    /// `project/PROJECT_NAME`, followed by `+reviewed` if the project has reviewed images.
     ///
     /// # Errors
     /// Fails if the directory cannot be created or is not empty.
@@ -146,10 +153,10 @@ impl<'a> Export<'a> {
         project_name: &str,
         dir: &'a Path,
     ) -> Result<Self, ExportError> {
-        let suffix = if project.reviewed_sop_classes().is_empty() {
-            ""
-        } else {
+        let suffix = if project.has_reviewed_images() {
             "+reviewed"
+        } else {
+            ""
         };
         let export = Self {
             client,
@@ -205,9 +212,15 @@ impl<'a> Export<'a> {
         while let Some((file, result)) = results.next().await {
             let outcome = result.map_err(|error| self.write_error(error))?;
             match outcome {
-                Outcome::Written { size_bytes } => {
+                Outcome::Written {
+                    size_bytes,
+                    private_loss,
+                } => {
                     summary.files += 1;
                     summary.bytes += size_bytes;
+                    if let Some(loss) = private_loss {
+                        summary.private_losses.insert(file.series_dir.clone(), loss);
+                    }
                 }
                 Outcome::Excluded(_) => summary.excluded += 1,
                 Outcome::Failed(_) => summary.failed += 1,
@@ -251,6 +264,7 @@ impl<'a> Export<'a> {
             .join(self.project.uid(series.as_str()));
         Some(PlannedFile {
             version,
+            series,
             subject,
             series_dir,
             name: format!("{}.dcm", self.project.uid(instance.as_str())),
@@ -281,8 +295,11 @@ impl<'a> Export<'a> {
 
     /// Makes one attempt. Only a failure of the local file system is returned as an error.
     async fn write(&self, file: &PlannedFile, view: &OutgoingView) -> io::Result<Outcome> {
-        let mut content = match self.open(file, view).await {
-            Ok(content) => content,
+        let Deidentified {
+            mut content,
+            private_loss,
+        } = match self.open(file, view).await {
+            Ok(opened) => opened,
             Err(error) => return Ok(error.into()),
         };
         // The directories are created last, so that an excluded instance leaves nothing behind.
@@ -305,24 +322,28 @@ impl<'a> Export<'a> {
             Ok(pending.publish(&path, IfExists::Fail)?)
         })
         .await?;
-        Ok(Outcome::Written { size_bytes })
+        Ok(Outcome::Written {
+            size_bytes,
+            private_loss,
+        })
     }
 
-    async fn open(&self, file: &PlannedFile, view: &OutgoingView) -> Result<FileStream, Error> {
+    async fn open(&self, file: &PlannedFile, view: &OutgoingView) -> Result<Deidentified, Error> {
         let version = &file.version;
         if version.details.is_none() {
             let message = "cannot decrypt the attributes of the instance; check the keyring";
             let error = RequestError::new(Class::Reject, ErrorCode::KeysUnavailable, message);
             return Err(Error::Read(io::Error::other(error)));
         }
-        self.project
-            .check_sop_class(attribute_value(version.attributes(), tags::SOP_CLASS_UID))?;
+        let sop_class = attribute_value(version.attributes(), tags::SOP_CLASS_UID);
+        let project = self.project.for_instance(&file.series, sop_class);
+        project.check_sop_class(sop_class)?;
         let outgoing = self
             .client
             .read_instance(view, version)
             .await
             .map_err(io::Error::other)?;
-        deidentify_file(outgoing, self.project, &file.subject).await
+        deidentify_file(outgoing, &project, &file.subject).await
     }
 
     fn write_error(&self, source: io::Error) -> ExportError {

@@ -65,6 +65,7 @@ fn deidentify(input: &[u8], chunk_bytes: usize) -> Option<Vec<u8>> {
         shifted_dates: true,
         patient_characteristics: true,
         device_identity: true,
+        safe_private: true,
     };
     let project = Project::new(ProjectKey::from_bytes([7; 32]), options);
     let subject = project.subject(&"1.2".parse().expect("a valid UID"), &[]);
@@ -74,6 +75,6 @@ fn deidentify(input: &[u8], chunk_bytes: usize) -> Option<Vec<u8>> {
         .collect();
     let file = stream::iter(chunks).map(Ok).boxed();
     let output = block_on(deidentify_file(file, &project, &subject)).ok()?;
-    let chunks = block_on(output.try_collect::<Vec<Bytes>>()).ok()?;
+    let chunks = block_on(output.content.try_collect::<Vec<Bytes>>()).ok()?;
     Some(chunks.concat())
 }

@@ -63,7 +63,8 @@ class Export:
     def __init__(self, study, options="", key="trial.key"):
         self.directory = Path(f"export-{next(NUMBERS)}")
         rows = cli(f"research export StudyInstanceUID={ROOT}.{study} --project-key {key} --out {self.directory} {options}")
-        self.excluded = {int(row["key"].rsplit(".", 1)[1]): row["excluded"] for row in rows[:-1]}
+        self.excluded = {int(row["key"].rsplit(".", 1)[1]): row["excluded"] for row in rows if "key" in row}
+        self.losses = {Path(row["series"]): row["private_loss"] for row in rows if "series" in row}
         files = [path for path in self.directory.rglob("*") if path.is_file()]
         assert len(files) == rows[-1]["summary"]["files"]
         self.paths = {int(pydicom.dcmread(path, specific_tags=["InstanceNumber"]).InstanceNumber): path for path in files}
@@ -229,6 +230,39 @@ def options_retain_only_their_attributes():
     assert all(image[keyword].value == expected[image[keyword].VR] for keyword in dates)
 
 
+def kept_attributes_replace_the_claim_of_conformance():
+    for image in Export(1, "--keep SeriesDescription,ROIName").images():
+        assert retained_keywords(image) == {"SeriesDescription", "ROIName"}
+        assert "DeidentificationMethodCodeSequence" not in image
+        assert image.DeidentificationMethod[1:] == ["SeriesDescription", "ROIName"]
+
+
+def diffusion_image(syntax):
+    image = sample()
+    image.remove_private_tags()
+    image.file_meta.TransferSyntaxUID = syntax
+    image.private_block(0x0019, TEXT, create=True).add_new(0x0C, "IS", MARKERS["IS"])
+    block = image.private_block(0x0019, "SIEMENS MR HEADER", create=True)
+    block.add_new(0x0C, "IS", 1000)
+    block.add_new(0x0F, "SH", TEXT)
+    # An item does not inherit the creators of its parent.
+    image.ReferencedImageSequence = [Dataset()]
+    image.ReferencedImageSequence[0].add_new(0x0019110C, "IS", MARKERS["IS"])
+    return image
+
+
+def private_data_is_retained_or_reported():
+    assert retained_by(Export(1, "--retain safe-private"), "113111") == set()
+    images = [diffusion_image(uid.ExplicitVRLittleEndian), diffusion_image(uid.ImplicitVRLittleEndian)]
+    store(8, [*images, sample(ImageType=["ORIGINAL", "PRIMARY", "M", "MOSAIC"]), sample()], ["EIGHT"])
+    for options, loss, values in (("", "diffusion", []), ("--retain safe-private", None, ["SIEMENS MR HEADER", 1000])):
+        export = Export(8, options)
+        export.assert_no_marker()
+        assert [export.losses.get(export.paths[number].parent) for number in range(4)] == [loss, loss, "mosaic", None], export.losses
+        for image in export.images()[:2]:
+            assert [element.value for element in image.iterall() if element.is_private] == values
+
+
 def key_determines_the_output():
     export = Export(1)
     assert Export(1, "--via-node").content() == export.content()
@@ -281,8 +315,9 @@ def instances_remain_valid():
     images.append(compressed(uid.JPEGBaseline8Bit, format="JPEG", xmp=TEXT.encode(), restart_marker_rows=1))
     images.append(compressed(uid.JPEG2000Lossless, format="JPEG2000", no_jp2=True, tile_size=(64, 64)))
     store(4, images, [f"{TEXT}4"])
-    for options in ("", "--retain shifted-dates,patient-characteristics,device-identity"):
-        export = Export(4, options)
+    for options in ("", "--retain shifted-dates,patient-characteristics,device-identity,safe-private"):
+        # The MR samples are secondary images.
+        export = Export(4, f"{options} --reviewed-sop-class {uid.MRImageStorage}")
         assert len(export.paths) == len(images), export.excluded
         export.assert_no_marker()
         for number, path in export.paths.items():
@@ -301,7 +336,8 @@ def unsafe_instances_are_excluded():
         (sample(SOPClassUID=uid.UltrasoundImageStorage), "unreviewed-image"),
         (sample(SOPClassUID=uid.UltrasoundImageStorage, BurnedInAnnotation="YES"), "unreviewed-image"),
         (sample(SOPClassUID=uid.SecondaryCaptureImageStorage), "unreviewed-image"),
-        (sample(ImageType=["DERIVED", "SECONDARY", "SCREEN SAVE"]), "unreviewed-image"),
+        (sample(ImageType=["DERIVED", "PRIMARY", "SCREEN SAVE"]), "unreviewed-image"),
+        (sample(ImageType=["DERIVED", "SECONDARY"]), "unreviewed-image"),
         (sample(ConversionType="DF"), "unreviewed-image"),
         (sample(SOPClassUID=uid.EncapsulatedPDFStorage), "unsupported-sop-class"),
         (sample(SOPClassUID=uid.BasicTextSRStorage), "unsupported-sop-class"),
@@ -319,6 +355,7 @@ def unsafe_instances_are_excluded():
     assert export.excluded == dict(enumerate(reason for _, reason in cases)), export.excluded
     assert not list(export.directory.iterdir())
     assert list(Export(5, f"--reviewed-sop-class {uid.UltrasoundImageStorage}").paths) == [0]
+    assert list(Export(5, f"--reviewed-series {ROOT}.5.1.1 --reviewed-series {ROOT}.5.1.4").paths) == [4]
     store(6, [sample(), sample()], ["ONE", "OTHER"])
     store(7, [sample(), sample(PatientName="OTHER^JOHN")], ["SHARED"])
     assert Export(6).excluded == Export(7).excluded == {0: "patient-conflict", 1: "patient-conflict"}
@@ -330,6 +367,7 @@ def unsafe_arguments_are_rejected():
         "Label= --out new",
         "PatientName=^ --out new",
         "--all --out study-1",
+        *(f"--all --out new --keep {name}" for name in ("PatientName", "00100020", "AccessionNumber", "InstitutionName", "Unknown")),
         f"--all --out new --reviewed-sop-class {uid.BasicTextSRStorage}",
     ):
         cli(f"research export --project-key trial.key {arguments}", exit_code=2)
@@ -347,6 +385,8 @@ os.chdir(CLUSTER)
 Path("trial.key").write_text("07" * 32)
 basic_profile_removes_every_marker()
 options_retain_only_their_attributes()
+kept_attributes_replace_the_claim_of_conformance()
+private_data_is_retained_or_reported()
 key_determines_the_output()
 outgoing_view_is_applied()
 instances_remain_valid()
