@@ -86,6 +86,7 @@ pub mod labels;
 pub mod listing;
 pub mod patients;
 pub mod receipt;
+pub mod recovery;
 pub mod report;
 pub mod status;
 pub mod verify;

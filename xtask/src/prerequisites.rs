@@ -182,7 +182,7 @@ pub const DCMTK: Prerequisite = Prerequisite {
         relocation: DICOM_DICTIONARY,
     },
     tests: "package(pacsvault-tests) & \
-            test(/^(backup|disaster_recovery|dev_cluster|dicom|dicom_deid|media|s3|tutorial)::/) | \
+            test(/^(backup|disaster_recovery|dev_cluster|dicom|dicom_deid|life_cycle|media|s3|tutorial)::/) | \
             package(pacsvault-tests) & test(/^security_(dimse|erasure|sandbox)::/)",
 };
 
@@ -191,7 +191,7 @@ pub const PYTHON: Prerequisite = Prerequisite {
     probe: r#""$PACSVAULT_TEST_PYTHON" -c 'import pydicom'"#,
     source: Source::Python,
     tests: "package(pacsvault-tests) & \
-            test(/^(dicom[a-z0-9_]*|forwarder|gateway_health|golden_cluster|governance|media|object_storage|packing|s3|share)::|\
+            test(/^(dicom[a-z0-9_]*|forwarder|gateway_health|golden_cluster|governance|life_cycle|media|object_storage|packing|s3|share)::|\
             ^security_(audit|dimse|http|limits|sandbox)::|^backup::.*\
             _on_s3_|^interoperability::python_client_/) | \
             package(pacsvault-chaos-live) & test(/^isolated_site::/)",
@@ -216,7 +216,7 @@ pub const MINIO: Prerequisite = Prerequisite {
         version: "2025.01.20.14.49.07",
         program: "minio",
     },
-    tests: "package(pacsvault-tests) & test(/^(s3::migration_|object_storage::)/)",
+    tests: "package(pacsvault-tests) & test(/^(s3::migration_|life_cycle::|object_storage::)/)",
 };
 
 pub const ORTHANC: Prerequisite = Prerequisite {

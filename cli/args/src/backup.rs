@@ -76,7 +76,8 @@ pub enum Backup {
     ///
     /// The oldest study, the largest study and a random study are restored to a private temporary
     /// directory, which is deleted afterward. Their digests are compared with the cluster's, and
-    /// every instance is opened with DCMTK's `dcmdump` or with pydicom.
+    /// every instance is opened with DCMTK's `dcmdump` or with pydicom. If the certificate may write,
+    /// one object of each profile is also recovered into the cluster as a temporary object.
     ///
     /// The result is reported to the cluster; results for offline media use the name `media`. The
     /// exit code is 1 if any check fails.

@@ -39,7 +39,10 @@ use super::{
 };
 use crate::{
     open::outgoing::edit_file,
-    storage::{Archive, as_certificate, write::PutOutput},
+    storage::{
+        Archive, as_certificate,
+        write::{PutOutput, profile_for_rewrite},
+    },
     upload,
 };
 
@@ -106,7 +109,9 @@ impl Repeated<'_> {
             {
                 let mut header = self.header.clone();
                 header.attributes = stored.attributes().to_vec();
-                header.profile = Some(stored.commit.profile.clone());
+                let layout = archive.layout().await?;
+                header.profile =
+                    profile_for_rewrite(&layout, stored.commit.profile.as_str()).or(header.profile);
                 header.declared_size_bytes = None;
                 let file = spool::read(archive, stored.key(), stored.version).await?;
                 return Ok((

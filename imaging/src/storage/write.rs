@@ -1,6 +1,6 @@
 //! The result and the progress callback of a write.
 
-use pacsvault_model::receipt::Receipt;
+use pacsvault_model::{ids::ProfileName, layout::Layout, receipt::Receipt};
 
 /// A callback that receives the number of bytes sent in the current attempt. The number restarts at
 /// 0 on a retry.
@@ -22,4 +22,22 @@ pub struct PutOutput {
     pub attempts: u32,
     /// Whether this is the S3 null version, written to a bucket in which versioning is not enabled.
     pub is_null_version: bool,
+}
+
+/// Returns the profile with which to write content again that was stored with the profile `stored`,
+/// or `None` for the profile of a new write.
+///
+/// A writer chooses durability, and the cluster chooses placement later. A pack profile therefore
+/// stands for the profile whose packs it stores, and object storage is never written directly.
+pub fn profile_for_rewrite(layout: &Layout, stored: &str) -> Option<ProfileName> {
+    let mut names = [&layout.default_profile]
+        .into_iter()
+        .chain(layout.profiles.keys());
+    let source =
+        names.find(|name| name.as_str() != stored && layout.pack_profile(name).as_str() == stored);
+    let name: ProfileName = match source {
+        Some(source) if layout.default_profile.as_str() != stored => source.clone(),
+        _ => stored.parse().ok()?,
+    };
+    layout.profiles.get(&name)?.can_store(false).then_some(name)
 }

@@ -19,7 +19,7 @@ const TABLE_FILE: &str = "table-of-contents.jsonl";
 pub struct ContentsEntry {
     #[serde(with = "metadata::text")]
     pub scope: ObjectScope,
-    /// The number of versions.
+    /// The number of versions whose content is in the snapshot.
     pub objects: u64,
     /// The total size of these versions.
     pub size_bytes: u64,

@@ -45,6 +45,7 @@ use pacsvault_model::{
 };
 use pacsvault_ports::peer::{Class, ErrorCode, RequestError, check_outcomes};
 
+pub(crate) use self::content::rehearse;
 use self::read::{corrupt, read_blocking};
 pub use self::{
     content::{Copier, CopyTotals, CorruptFile},

@@ -241,7 +241,7 @@ impl Repository {
         info.added_bytes += added_bytes(&file);
         info.studies = table_entries
             .iter()
-            .filter(|table_entry| table_entry.scope.study().is_some())
+            .filter(|table_entry| table_entry.scope.study().is_some() && table_entry.objects > 0)
             .count() as u64;
         info.objects = table_entries
             .iter()

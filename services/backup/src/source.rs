@@ -8,7 +8,7 @@
 //!   and a pass of the archiver fails unless every file was archived or recorded as skipped.
 
 use std::{
-    collections::BTreeSet,
+    collections::BTreeMap,
     ffi::OsStr,
     io::{self, Cursor, Read},
     iter::Map,
@@ -67,6 +67,13 @@ const MODE_DIR: u32 = 1 << 31;
 type Content = Box<dyn Read + Send>;
 type Item = ReadSourceEntry<Content>;
 
+/// The versions that the metadata of a study or bucket lists, but that the snapshot lacks.
+#[derive(Default)]
+pub struct Omitted {
+    pub objects: u64,
+    pub size_bytes: u64,
+}
+
 /// The cluster connection and error state that the threads of one round of a backup share.
 pub struct ClusterSource {
     pub client: Client,
@@ -74,7 +81,7 @@ pub struct ClusterSource {
     pub progress: Arc<JobProgress>,
     pub checkpoint: CheckpointTimer,
     /// The studies and buckets in which a file was skipped.
-    incomplete_scopes: Mutex<BTreeSet<ObjectScope>>,
+    incomplete_scopes: Mutex<BTreeMap<ObjectScope, Omitted>>,
     skipped_files: AtomicU64,
     /// The number of outage errors since the last successful read.
     outage_errors: AtomicU64,
@@ -107,12 +114,17 @@ impl ClusterSource {
         self.is_stopped() || self.checkpoint.postpone_if_due()
     }
 
-    /// Records that the snapshot lacks some data of a study or bucket.
-    pub fn mark_incomplete(&self, scope: ObjectScope) {
-        self.incomplete_scopes
+    /// Records that the snapshot lacks `version`.
+    fn mark_omitted(&self, version: &Version) {
+        let mut scopes = self
+            .incomplete_scopes
             .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .insert(scope);
+            .unwrap_or_else(PoisonError::into_inner);
+        let omitted = scopes
+            .entry(ObjectScope::containing(&version.key))
+            .or_default();
+        omitted.objects += 1;
+        omitted.size_bytes += version.size_bytes;
     }
 
     /// Records that `subject` cannot be read. `subject` is logged, so it must not name a document,
@@ -155,7 +167,7 @@ impl ClusterSource {
     }
 
     /// Returns and clears the set of studies and buckets in which a file was skipped.
-    pub fn take_incomplete_scopes(&self) -> BTreeSet<ObjectScope> {
+    pub fn take_incomplete_scopes(&self) -> BTreeMap<ObjectScope, Omitted> {
         std::mem::take(
             &mut self
                 .incomplete_scopes
@@ -257,7 +269,7 @@ impl Feed {
             });
         if !is_in_parent {
             if cluster.must_postpone() {
-                cluster.mark_incomplete(ObjectScope::containing(&version.key));
+                cluster.mark_omitted(&version);
                 return Ok(());
             }
             cluster.checkpoint.start();
@@ -467,8 +479,7 @@ impl VersionReader {
     /// that makes the archiver skip the file.
     fn record_skipped(&self) -> io::Error {
         self.cluster.skipped_files.fetch_add(1, Relaxed);
-        self.cluster
-            .mark_incomplete(ObjectScope::containing(&self.version.key));
+        self.cluster.mark_omitted(&self.version);
         io::ErrorKind::Other.into()
     }
 }

@@ -98,7 +98,9 @@ impl<'a> Walk<'a> {
     pub fn finish(mut self, changed: &mut BTreeSet<ObjectScope>) -> Vec<ContentsEntry> {
         let incomplete_scopes = self.cluster.take_incomplete_scopes();
         for entry in &mut self.contents {
-            if incomplete_scopes.contains(&entry.scope) {
+            if let Some(omitted) = incomplete_scopes.get(&entry.scope) {
+                entry.objects -= omitted.objects;
+                entry.size_bytes -= omitted.size_bytes;
                 entry.complete = false;
                 // The next pass must see the same changes again.
                 entry.change_cursor = self.changed.get(&entry.scope).cloned().unwrap_or_default();

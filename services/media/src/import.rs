@@ -10,7 +10,7 @@
 //!   [`Options::replace`] is set. The key is checked just before the write, but not atomically with
 //!   it.
 //! - Corrections are stored before instances, so an instance is never shown with uncorrected
-//!   patient attributes.
+//!   patient attributes. No correction or erasure is reverted (see [`StudyCopy`]).
 //! - Many new instances of one study are stored as a pack. If that fails, they are stored one at a
 //!   time.
 
@@ -27,9 +27,10 @@ use pacsvault_client::{
     Client, Source, StoreOptions,
     dicom::{attribute_value, tags},
     import,
+    recovery::StudyCopy,
 };
 use pacsvault_coordinator::PutHeader;
-use pacsvault_model::ids::{Collection, ObjectKey, Tenant, Uid};
+use pacsvault_model::ids::{Collection, ObjectKey, ObjectScope, Tenant, Uid};
 use pacsvault_ports::peer::{Class, ErrorCode, Freshness, RequestError};
 use tokio::task::spawn_blocking;
 
@@ -47,7 +48,7 @@ pub struct Options {
     /// The studies to import. If this is empty, the whole medium is imported.
     pub studies: Vec<Uid>,
     /// Whether a file becomes the current version if the cluster has different content under its
-    /// key.
+    /// key. A correction is never replaced.
     pub replace: bool,
     /// Whether a medium that is not in the inventory is accepted.
     pub allow_unknown: bool,
@@ -141,8 +142,9 @@ impl KeyState {
         }
     }
 
-    fn should_store(self, options: &Options) -> bool {
-        self == Self::Absent || (self == Self::Conflicting && options.replace)
+    fn should_store(self, entry: &Entry, options: &Options) -> bool {
+        self == Self::Absent
+            || (self == Self::Conflicting && options.replace && !entry.is_correction())
     }
 }
 
@@ -224,7 +226,7 @@ impl<'a> Import<'a> {
                 KeyState::Identical => comparison.identical += 1,
                 KeyState::Conflicting => comparison.conflicting += 1,
             }
-            if key_state.should_store(self.options) {
+            if key_state.should_store(entry, self.options) {
                 plan.pending.push(entry);
             }
             if key_state == KeyState::Absent && entry.key.is_instance() {
@@ -232,7 +234,33 @@ impl<'a> Import<'a> {
                 plan.new_instances.entry(study).or_default().push(entry);
             }
         }
+        self.check_identities(&plan.pending).await?;
         Ok(plan)
+    }
+
+    /// Fails if storing `pending` would revert an erasure or a correction.
+    async fn check_identities(&self, pending: &[&Entry]) -> Result<(), RequestError> {
+        let mut studies = BTreeMap::from_iter(
+            pending
+                .iter()
+                .map(|entry| (ObjectScope::containing(&entry.key), Vec::new())),
+        );
+        for entry in self.medium.entries() {
+            if let Some(entries) = studies.get_mut(&ObjectScope::containing(&entry.key)) {
+                entries.push(entry);
+            }
+        }
+        for (scope, entries) in studies {
+            let correction = entries.iter().find(|entry| entry.is_correction());
+            let is_edited = entries.iter().any(|entry| entry.edited_from.is_some());
+            let copy = StudyCopy {
+                first_stored_at: entries.iter().map(|entry| entry.time).min(),
+                correction: correction.map(|entry| entry.version.0),
+                edited_at: is_edited.then_some(self.medium.label().time),
+            };
+            Box::pin(copy.check(self.client, &scope)).await?;
+        }
+        Ok(())
     }
 }
 
@@ -391,7 +419,7 @@ async fn store_file(
 ) -> Result<Option<u64>, Error> {
     let (header, source) = open_file(medium, entry).await?;
     let key_state = KeyState::look_up(client, entry).await?;
-    if !key_state.should_store(options) {
+    if !key_state.should_store(entry, options) {
         return Ok(None);
     }
     if entry.key.is_instance() {

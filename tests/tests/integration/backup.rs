@@ -377,6 +377,10 @@ fn corrupt_repository_or_medium_fails_restore_test() -> Result<()> {
         let expected = [("oldest", oldest), ("largest", largest), ("random", random)]
             .map(|(reason, uid)| (reason, format!("main/{uid}")));
         assert_eq!(selected_studies, [expected.clone(), expected].concat());
+        ensure_contains(
+            &results[3].to_string(),
+            &["NOT tested (this certificate cannot write)"],
+        )?;
         assert_eq!(
             fixture.last_row("backup verify --read-data")?["read_objects"],
             6
@@ -442,7 +446,7 @@ fn corrupt_repository_or_medium_fails_restore_test() -> Result<()> {
 #[test]
 fn crashed_or_incomplete_backup_is_never_reported_as_good() -> Result<()> {
     with_fixture(|fixture| {
-        fixture.store_study(1, 1)?;
+        let saved_study = fixture.store_study(1, 1)?;
         fixture.json_rows("backup init")?;
         let first = fixture.last_row("backup run")?;
         fixture.store_study(2, 1)?;
@@ -491,12 +495,21 @@ fn crashed_or_incomplete_backup_is_never_reported_as_good() -> Result<()> {
                 .map(|row| row["state"].clone()),
         );
         assert_eq!(states, ["good", "incomplete", "incomplete"]);
+        assert_eq!(fixture.last_row("backup list")?["objects"], 2);
         fixture.gateway(&format!("study delete {unreadable_study} --yes"))?;
         fs::remove_dir_all(fixture.dir.join("sent/3"))?;
         assert_eq!(work_counters(&fixture.last_row("backup run")?), [0, 0, 2]);
         fixture.restic("check")?;
         fixture.restic("restore latest --tag complete --target back")?;
-        fixture.ensure_same_contents("back", "sent")
+        fixture.ensure_same_contents("back", "sent")?;
+
+        // A recovery repairs the study if the cluster has noticed its loss, and must otherwise fail.
+        match fixture.admin(&format!("backup recover --study {saved_study} --yes")) {
+            Ok(_) => fixture
+                .admin(&format!("study get {saved_study} --out repaired"))
+                .map(drop),
+            Err(error) => ensure_contains(&error.to_string(), &["1 file cannot be read"]),
+        }
     })
 }
 

@@ -40,6 +40,7 @@ mod health_soak;
 mod host_failures;
 mod interoperability;
 mod kill_loop;
+mod life_cycle;
 mod media;
 mod metrics;
 mod node_lifecycle;

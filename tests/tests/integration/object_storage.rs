@@ -7,12 +7,21 @@ use pacsvault_harness::{free_ports, output};
 use pacsvault_testkit::{cluster::bin_dir, python};
 
 /// The number of consecutive ports that the script needs.
-const PORT_COUNT: usize = 12;
+const PORT_COUNT: usize = 13;
 
 fn run_scenario(name: &str) -> anyhow::Result<()> {
+    run_script("object_storage.py", name)
+}
+
+/// Runs one scenario of a script that uses `tools/object_storage_fixture.py`.
+pub fn run_script(file: &str, name: &str) -> anyhow::Result<()> {
     let base_port = free_ports(PORT_COUNT)?[0];
     let mut script = Command::new(python()?);
-    script.arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/tools/object_storage.py"));
+    script.arg(
+        Path::new(env!("CARGO_MANIFEST_DIR"))
+            .join("tests/tools")
+            .join(file),
+    );
     script.arg(name);
     script.arg("--binaries").arg(bin_dir()?);
     script.args(["--directory", env!("CARGO_TARGET_TMPDIR")]);

@@ -92,6 +92,7 @@ def other_clusters_import_media_and_backups():
 
 
 def deleted_studies_are_stored_with_single_writes():
+    cli("access grant gateway/* auditor", config="admin")
     for command in ("study put 1.1", "media import medium --yes", "backup recover --study 1.1 --yes"):
         cli("study delete 1.1 --yes")
         cli(command)

@@ -150,6 +150,8 @@ def default_medium_has_only_the_correct_patient():
     study = Study()
     study.reject()
     study.correct()
+    # The audit log, which has whole seconds, must show that the correction preceded the export.
+    time.sleep(1)
     run_cli(f"media export --patient R{study.patient} --out edited --name edited")
     patients, files = medium_contents("edited")
     assert patients == {(f"R{study.patient}", RIGHT_NAME)} and set(files) == study.visible

@@ -119,7 +119,6 @@ compare() {
   pacsvault audit show --action hold | grep "asked by the court"
   pacsvault receipt verify outside/receipts/*
   expect_failure PV-UNDER-RETENTION pacsvault study delete "$(study 1)" --yes
-  expect_failure PV-LEGAL-HOLD pacsvault study delete "$(study 4)" --yes
   expect_failure PV-LEGAL-HOLD pacsvault --tenant lab object delete @results --yes
 }
 
@@ -128,10 +127,8 @@ resume_operation() {
   export RESTIC_PASSWORD_FILE=pki/repository-password
   put_note "$(study 2)" six report
   pacsvault object stat "$(study 2)/@/report" --json | jq -e '.version == 6'
-  pacsvault study delete "$(study 3)" --yes && pacsvault trash empty "$(study 3)" --yes
   pacsvault backup recover --yes | grep "is already complete"
-  pacsvault backup recover --study "$(study 3)" --study "$(study 2)" --yes
-  gateway study get "$(study 3)" --out purged && diff -r purged "outside/before/$(study 3)-current"
+  pacsvault backup recover --study "$(study 2)" --yes
   pacsvault object stat "$(study 2)/@/report" --json | jq -e '.version == 4'
 }
 

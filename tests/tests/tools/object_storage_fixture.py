@@ -21,7 +21,7 @@ import boto3
 from testbed import MANUAL_PACKING, TIMEOUT_S, http_get
 
 # The number of consecutive ports that a cluster needs.
-PORT_COUNT = 12
+PORT_COUNT = 13
 DISK_NODES = ["a1", "b1"]
 TENANT = "radiology-department"
 PREFIX = "archive"
@@ -127,20 +127,22 @@ class ProxyConnection(socketserver.StreamRequestHandler):
 class Cluster:
     """An object store node, its site and its first bucket have the same name. The first of these nodes is a voter."""
 
-    def __init__(self, options, directory, buckets, node_settings, object_store_settings):
+    def __init__(self, options, directory, buckets, node_settings, object_store_settings, site_c_roles):
         self.binaries = options.binaries
         self.directory = directory
         self.buckets = buckets
         self.node_settings = node_settings
         self.object_store_settings = object_store_settings
-        self.nodes = DISK_NODES + buckets
+        # The roles of the node c1, which takes the place of the buckets.
+        self.site_c_roles = site_c_roles
+        self.nodes = DISK_NODES + (buckets or ["c1"])
         # The nodes that have no volume.
-        self.witnesses = []
+        self.witnesses = ["c1"] if site_c_roles == ["voter"] else []
         self.processes = {}
         self.free_ports = list(range(options.base_port, options.base_port + PORT_COUNT))
         self.ports = {}
         self.addresses = {}
-        self.assign_ports("minio", "proxy", "gateway", "gateway-ops", *self.nodes, *(f"{node}-ops" for node in self.nodes))
+        self.assign_ports("minio", "proxy", "gateway", "gateway-ops", "dicom", *self.nodes, *(f"{node}-ops" for node in self.nodes))
         self.proxy = Proxy(self.ports["proxy"], self.ports["minio"])
         threading.Thread(target=self.proxy.serve_forever, daemon=True).start()
         self.s3 = boto3.client(
@@ -166,18 +168,30 @@ class Cluster:
         self.spawn("minio", command, credentials | {"MINIO_BROWSER": "off", "MINIO_UPDATE": "off"})
         self.write_configs()
         self.wait_until("MinIO is ready", lambda: http_get(self.addresses["minio"], "/minio/health/cluster")[0] == 200)
+        self.create()
+
+    def create(self):
         for bucket in self.buckets:
             self.s3.create_bucket(Bucket=bucket)
         self.start(*self.nodes)
-        self.cli(
-            "cluster init --sites 1,1 --witness --profile-spec 'standard=1+1:1 site' --allow-write-outage "
-            "--development-policy --if-not-exists"
-        )
+        topology = "--sites 1,1 --witness --profile-spec 'standard=1+1:1 site' --allow-write-outage"
+        if "storage" in self.site_c_roles:
+            topology = "--sites 1,1,1"
+        self.cli(f"cluster init {topology} --development-policy --if-not-exists")
         (self.directory / "cluster.toml").write_text(MANUAL_PACKING + self.node_settings)
         self.cli("config apply cluster.toml")
         self.wait_until_up()
         for grant in ["gateway/demo reader", "gateway/demo writer", "web/* reader"]:
             self.cli(f"access grant {grant} --tenant {TENANT}")
+
+    def destroy(self):
+        """Stops the nodes, and deletes their disks and buckets. The keys and the configuration files remain."""
+        self.kill(*self.nodes)
+        for node in self.nodes:
+            for path in filter(Path.is_dir, (self.directory / node).iterdir()):
+                shutil.rmtree(path)
+        for bucket in self.buckets:
+            self.s3.delete_bucket(Bucket=bucket)
 
     def write_configs(self):
         endpoints = [self.addresses[node] for node in DISK_NODES]
@@ -192,11 +206,14 @@ class Cluster:
         (self.directory / "gateway.toml").write_text(
             f'ops_listen = "{self.addresses["gateway-ops"]}"\n'
             f"[cluster]\n{(self.directory / 'client.toml').read_text()}"
+            f'[dicom]\nlisten = "{self.addresses["dicom"]}"\n'
             f'[web]\nlisten = "{self.addresses["gateway"]}"\nallow_anonymous = true\n'
         )
         self.cli("key object-store --out object-store.key")
         for name in DISK_NODES:
             self.write_node_config(name, name[0], ["storage", "voter"])
+        if self.site_c_roles:
+            self.write_node_config("c1", "c", self.site_c_roles)
         for name in self.buckets:
             self.write_node_config(name, name, ["object-store", "voter"] if name == self.buckets[0] else ["object-store"])
 
@@ -260,7 +277,7 @@ class Cluster:
     def run(self, arguments):
         command = [self.binaries / "pacsvault", *shlex.split(arguments), "--json"]
         options = {"capture_output": True, "text": True, "timeout": 3 * TIMEOUT_S}
-        return subprocess.run(command, cwd=self.directory, env={"HOME": self.directory}, **options)
+        return subprocess.run(command, cwd=self.directory, env={"HOME": self.directory, "PATH": os.environ["PATH"]}, **options)
 
     def cli(self, arguments):
         """Runs a command that must succeed, and returns its lines of JSON."""
@@ -357,11 +374,11 @@ def add_arguments(parser):
 
 
 @contextlib.contextmanager
-def running_cluster(options, buckets, node_settings="", object_store_settings=""):
+def running_cluster(options, buckets, node_settings="", object_store_settings="", site_c_roles=()):
     """Yields an initialized cluster. Its files are kept after a failure."""
     options.directory.mkdir(parents=True, exist_ok=True)
     directory = Path(tempfile.mkdtemp(prefix="object-storage-", dir=options.directory))
-    cluster = Cluster(options, directory, buckets, node_settings, object_store_settings)
+    cluster = Cluster(options, directory, buckets, node_settings, object_store_settings, site_c_roles)
     try:
         cluster.initialize()
         yield cluster

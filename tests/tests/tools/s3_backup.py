@@ -36,9 +36,10 @@ def bucket_backup():
 
     # A killed backup keeps its progress.
     kill_backup_after_checkpoint()
-    assert [row["state"] for row in backup("list")] == ["incomplete"]
+    [checkpoint] = backup("list")
+    assert checkpoint["state"] == "incomplete"
     [resumed] = backup("run --checkpoint-interval 1s")
-    assert resumed["objects"] == len(files | hostile) and resumed["reused_objects"] > 0, resumed
+    assert resumed["objects"] == len(files | hostile) and resumed["reused_objects"] == checkpoint["objects"] > 0, resumed
     assert [row["state"] for row in backup("list")] == ["good"]
 
     # Only the changed objects are listed and read.

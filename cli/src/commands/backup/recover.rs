@@ -13,8 +13,8 @@ use pacsvault_backup::{
     recover::{Copier, CopyTotals, CorruptFile, DisasterRecovery, RecoveryState},
 };
 use pacsvault_cli_args::backup::Recover;
-use pacsvault_client::{Client, audit::parse_record};
-use pacsvault_model::{ids::ObjectScope, wire::v1};
+use pacsvault_client::Client;
+use pacsvault_model::ids::ObjectScope;
 use pacsvault_ports::peer::ErrorCode;
 use serde_json::{Value, json};
 
@@ -35,7 +35,11 @@ pub async fn run(context: &Context, args: Recover) -> Result<(), Failure> {
     let client = context.connect()?;
     let out = context.out;
     client.coordinator().check_keys()?;
-    let (snapshot, name) = tokio::task::block_in_place(|| open_snapshot(&args))?;
+    let OpenSnapshot {
+        files: snapshot,
+        name,
+        time,
+    } = tokio::task::block_in_place(|| open_snapshot(&args))?;
     let bar = out
         .bytes_bar(0)
         .with_finish(indicatif::ProgressFinish::AndClear);
@@ -106,7 +110,7 @@ pub async fn run(context: &Context, args: Recover) -> Result<(), Failure> {
     }
     if !copied_totals.corrupt_files.is_empty() && !args.skip_corrupt {
         let text = format!(
-            "cannot complete the recovery: {} in the snapshot cannot be read",
+            "cannot complete the recovery: {} cannot be read",
             count_text(copied_totals.corrupt_files.len(), "file")
         );
         return Err(Failure::new(ErrorCode::RecoveryIncomplete, text).with_hint(
@@ -123,14 +127,23 @@ pub async fn run(context: &Context, args: Recover) -> Result<(), Failure> {
     }
     out.print(&RecoveryCompleted {
         totals: &copied_totals,
+        snapshot_time: time,
         is_entire_cluster: recovery.is_some(),
         seconds: started_at.elapsed().as_secs_f64(),
     });
     Ok(())
 }
 
-/// Opens the snapshot. Also returns its name for use in messages.
-fn open_snapshot(args: &Recover) -> Result<(Arc<dyn SnapshotFiles>, String), Failure> {
+struct OpenSnapshot {
+    files: Arc<dyn SnapshotFiles>,
+    /// The name for use in messages.
+    name: String,
+    /// The time up to which the snapshot has every change. A restored directory does not record it,
+    /// and an incomplete snapshot can contain studies from an earlier one.
+    time: Option<String>,
+}
+
+fn open_snapshot(args: &Recover) -> Result<OpenSnapshot, Failure> {
     if let Some(dir) = &args.from_dir {
         if !dir.join(metadata::CATALOG_DIR).is_dir() && args.selection().is_empty() {
             let hint = "pass the --target directory of `restic restore`, or use --repo to read \
@@ -141,7 +154,11 @@ fn open_snapshot(args: &Recover) -> Result<(Arc<dyn SnapshotFiles>, String), Fai
             ))
             .with_hint(hint));
         }
-        return Ok((Arc::new(RestoredDir(dir.clone())), path_text(dir)));
+        return Ok(OpenSnapshot {
+            files: Arc::new(RestoredDir(dir.clone())),
+            name: path_text(dir),
+            time: None,
+        });
     }
     let snapshot = super::repository::open(&args.repo)?.snapshot(args.snapshot.as_deref())?;
     let name = format!("snapshot {}", snapshot.entry().short_id());
@@ -154,7 +171,11 @@ fn open_snapshot(args: &Recover) -> Result<(Arc<dyn SnapshotFiles>, String), Fai
         let text = format!("cannot recover from {name}: it is incomplete, so some data is missing");
         return Err(Failure::new(ErrorCode::RecoveryIncomplete, text).with_hint(PARTIAL_HINT));
     }
-    Ok((Arc::new(snapshot), name))
+    Ok(OpenSnapshot {
+        time: (!is_incomplete).then(|| time_text(snapshot.entry().time.0)),
+        files: Arc::new(snapshot),
+        name,
+    })
 }
 
 async fn plan_cluster_recovery(
@@ -205,8 +226,7 @@ async fn plan_cluster_recovery(
     Ok(recovery)
 }
 
-/// Resolves the studies and buckets that were selected with `--study` and `--bucket`, and warns
-/// about any that were erased.
+/// Resolves the studies and buckets that were selected with `--study` and `--bucket`.
 async fn resolve_selection(
     copier: &Copier<'_>,
     names: &[String],
@@ -239,37 +259,8 @@ async fn resolve_selection(
             )
             .with_hint(hint));
         }
-        match erasure_time(client, scope).await {
-            Ok(None) => {}
-            Ok(Some(time)) => eprint_line(format!(
-                "WARNING: {scope} was erased at {time}. Recover it only if the erasure was a \
-                 mistake."
-            )),
-            Err(failure) => eprint_line(format!(
-                "warning: cannot check whether {scope} was erased: {}",
-                failure.message
-            )),
-        }
     }
     Ok(scopes)
-}
-
-/// Returns the time of the latest erasure of `study` according to the audit log.
-async fn erasure_time(client: &Client, study: &ObjectScope) -> Result<Option<String>, Failure> {
-    let mut request = v1::ReadAuditLogRequest {
-        scope: study.to_string(),
-        ..v1::ReadAuditLogRequest::default()
-    };
-    let mut time = None;
-    while request.size != Some(request.from) {
-        for line in client.audit_log().read_page(&mut request).await?.lines {
-            let record = parse_record(&line.line)?;
-            time = (record.action == "erase" && !record.denied)
-                .then_some(record.time)
-                .or(time);
-        }
-    }
-    Ok(time)
 }
 
 fn print_unreadable(out: Output, totals: &CopyTotals) {
@@ -380,6 +371,7 @@ impl Report for RecoveryPlan<'_> {
 /// The data that a recovery has stored.
 struct RecoveryCompleted<'a> {
     totals: &'a CopyTotals,
+    snapshot_time: Option<String>,
     is_entire_cluster: bool,
     seconds: f64,
 }
@@ -388,6 +380,7 @@ impl Report for RecoveryCompleted<'_> {
     fn json(&self) -> Value {
         let mut value = totals_json(self.totals);
         value["done"] = true.into();
+        value["identity_changes_unknown_after"] = self.snapshot_time.clone().into();
         value["seconds"] = self.seconds.into();
         value["renumbered"] = self.totals.renumbered.into();
         value
@@ -409,7 +402,13 @@ impl Report for RecoveryCompleted<'_> {
                 );
             }
         }
-        text
+        format!(
+            "{text}\nThe snapshot lacks the corrections, merges, rejections and erasures after {}. \
+             Repeat those that were not made in this cluster.",
+            self.snapshot_time
+                .as_deref()
+                .unwrap_or("the start of its last complete backup")
+        )
     }
 }
 

@@ -244,7 +244,10 @@ struct TestResult<'a> {
 
 impl Report for TestResult<'_> {
     fn json(&self) -> Value {
-        json!({"name": self.source_name, "ok": self.outcome.is_ok(), "duration_ms": self.duration_ms})
+        json!({
+            "name": self.source_name, "ok": self.outcome.is_ok(), "detail": self.outcome.as_ref().ok(),
+            "duration_ms": self.duration_ms,
+        })
     }
 
     fn text(&self) -> String {

@@ -34,7 +34,7 @@ pub(super) async fn run(context: &Context, args: Import) -> Result<(), Failure> 
     print_plan(context.out, &plan, &options);
     if !args.yes && !plan.is_empty() {
         eprint_line(
-            "note: the import also restores data that was deliberately deleted or erased after \
+            "note: the import also restores data that was deliberately deleted after \
              the export; pass --study to import only some studies",
         );
         return report_dry_run(context.out);

@@ -10,6 +10,8 @@
 //! - Nothing is deleted, and a version that the cluster already has is written again only if it is
 //!   current and unreadable.
 //! - The versions of one key are written sequentially.
+//! - Every version is read back from the cluster, even if the cluster already had it.
+//! - In a cluster that is in use, a correction is never replaced, and is written before the instances.
 
 use std::{
     collections::BTreeMap,
@@ -19,19 +21,20 @@ use std::{
 
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
-use pacsvault_client::{Client, Source, import};
-use pacsvault_coordinator::PutHeader;
+use pacsvault_client::{Client, Source, import, recovery::StudyCopy, write::profile_for_rewrite};
+use pacsvault_coordinator::{GetQuery, PutHeader};
 use pacsvault_model::{
     catalog::{
         command::{Attribute, GovernanceCommand},
         history::RestorePoint,
         recovery::{RecoveredVersion, RecoveryStep},
     },
+    documents::{CORRECTION, SCRATCH},
     ids::{ObjectKey, ObjectScope, VersionNumber},
     layout::Layout,
     origin::{Origin, RequestId},
 };
-use pacsvault_ports::peer::{ErrorCode, ListScope, RequestError};
+use pacsvault_ports::peer::{ErrorCode, Freshness, ListScope, RequestError};
 use tokio::sync::{Semaphore, mpsc};
 
 use super::{bucket, propose, read::read_blocking};
@@ -55,7 +58,10 @@ const CORRUPTION_CODES: [ErrorCode; 3] = [
     ErrorCode::SizeMismatch,
 ];
 
-/// A file or directory that is missing from the snapshot or corrupt.
+/// The bucket for the temporary objects of [`rehearse`].
+const SCRATCH_BUCKET: &str = "pacsvault-restore-test";
+
+/// A file or directory that is missing or corrupt in the snapshot, or unreadable in the cluster.
 #[derive(Debug, Clone)]
 pub struct CorruptFile {
     /// The path in the snapshot.
@@ -122,6 +128,14 @@ struct ObjectVersions {
     in_cluster: Vec<Version>,
     /// The result of the attempt to import the only version in a pack, if there was one.
     pack_result: Option<Result<VersionNumber, RequestError>>,
+}
+
+impl ObjectVersions {
+    fn is_correction(&self) -> bool {
+        self.in_snapshot
+            .iter()
+            .any(|version| version.media_type == CORRECTION)
+    }
 }
 
 /// The result of copying the versions of one key.
@@ -203,12 +217,12 @@ impl Copier<'_> {
         scope: &ObjectScope,
     ) -> Result<(Vec<ObjectVersions>, CopyTotals), Error> {
         let owned_scope = scope.clone();
-        let snapshot_versions = match read_blocking(&self.snapshot, move |snapshot| {
+        let mut snapshot_versions = match read_blocking(&self.snapshot, move |snapshot| {
             metadata::read_collection(snapshot, &owned_scope)
         })
         .await
         {
-            Ok(collection) => collection.into_versions(),
+            Ok(collection) => Vec::from_iter(collection.into_versions()),
             Err(error) => {
                 let corrupt_files = vec![CorruptFile {
                     path: metadata::scope_dir(scope),
@@ -223,6 +237,9 @@ impl Copier<'_> {
                 ));
             }
         };
+        if !self.is_recovery {
+            self.keep_identity(scope, &mut snapshot_versions).await?;
+        }
         let mut objects: BTreeMap<ObjectKey, ObjectVersions> = BTreeMap::new();
         for version in snapshot_versions {
             objects
@@ -249,6 +266,33 @@ impl Copier<'_> {
             versions.sort_by_key(|version| version.version);
         }
         Ok((objects.into_values().collect(), CopyTotals::default()))
+    }
+
+    /// Removes the corrections that must not become current from `versions`. These include the
+    /// snapshot's earlier ones, because an interrupted copy would leave one of them in effect.
+    async fn keep_identity(
+        &self,
+        scope: &ObjectScope,
+        versions: &mut Vec<Version>,
+    ) -> Result<(), RequestError> {
+        versions.retain(|version| version.current || version.media_type != CORRECTION);
+        let correction = versions
+            .iter()
+            .find(|version| version.media_type == CORRECTION);
+        let copy = StudyCopy {
+            first_stored_at: versions
+                .iter()
+                .map(|version| metadata::to_wall_millis(version.time))
+                .min(),
+            correction: correction.map(|version| version.version),
+            edited_at: None,
+        };
+        if let Some(current) = Box::pin(copy.check(self.client, scope)).await? {
+            let key = current.key();
+            versions
+                .retain(|version| version.key != key || Some(version.blake3) == current.digest());
+        }
+        Ok(())
     }
 
     /// Treats the unreadable current versions of a study as absent if the snapshot has their content,
@@ -327,6 +371,16 @@ impl Copier<'_> {
         if !self.is_recovery {
             bucket::create_if_missing(self.client, &self.snapshot, scope).await?;
             let _permit = write_slots.acquire().await;
+            if let Some(position) = objects.iter().position(ObjectVersions::is_correction) {
+                totals = self
+                    .copy_object(objects.remove(position), layout)
+                    .await?
+                    .totals;
+                if let Some(file) = totals.corrupt_files.first_mut() {
+                    file.reason += "; the study was skipped, because it needs this correction";
+                    return Ok(totals);
+                }
+            }
             Box::pin(self.import_packs(&mut objects, layout)).await;
         }
         let copy_one = |object| async move {
@@ -446,6 +500,24 @@ impl Copier<'_> {
                 });
                 number
             };
+            if !backed_up.is_delete_marker() {
+                match read_back(self.client, &backed_up.key, VersionNumber(number)).await {
+                    Err(error)
+                        if error.code.is_unreadable()
+                            || error.code == ErrorCode::DataUnavailable =>
+                    {
+                        outcome.totals.corrupt_files.push(CorruptFile {
+                            path: snapshot_path(&backed_up),
+                            reason: format!("the cluster cannot read its copy: {error}"),
+                        });
+                        // An unreadable version must not replace the current one.
+                        if !self.is_recovery {
+                            continue;
+                        }
+                    }
+                    result => result?,
+                }
+            }
             outcome.totals.renumbered += u64::from(number != backed_up.version);
             if let Some(existing) = object
                 .in_cluster
@@ -529,6 +601,50 @@ impl Copier<'_> {
     }
 }
 
+/// Writes `version` and reads it back like a recovery, but as a temporary object that is then deleted.
+#[expect(
+    clippy::disallowed_methods,
+    reason = "a recovery restores the stored bytes"
+)]
+pub(crate) async fn rehearse(
+    client: &Client,
+    snapshot: Arc<dyn SnapshotFiles>,
+    version: &Version,
+) -> Result<(), RequestError> {
+    let key = format!(
+        "{}/@{SCRATCH_BUCKET}/{:016x}",
+        version.key.tenant,
+        client.env().random()
+    );
+    let key: ObjectKey = key.parse().expect("the key is valid");
+    let mut header = put_header(version, &*client.layout().await?);
+    header.key = key.clone();
+    header.media_type = SCRATCH.to_owned();
+    header.attributes.clear();
+    let content = file_source(snapshot, snapshot_path(version));
+    let number = client.put(header, &content, &|_| {}).await?.receipt.version;
+    let result = read_back(client, &key, number).await;
+    client.delete(key, Some(number)).await?;
+    result
+}
+
+/// Reads a version to its end, which verifies its content.
+#[expect(clippy::disallowed_methods, reason = "the bytes are discarded")]
+async fn read_back(
+    client: &Client,
+    key: &ObjectKey,
+    version: VersionNumber,
+) -> Result<(), RequestError> {
+    let query = GetQuery {
+        version: Some(version),
+        freshness: Freshness::Linearizable,
+        ..GetQuery::whole(key.clone())
+    };
+    let mut content = Box::pin(client.get(query)).await?;
+    while content.try_next().await?.is_some() {}
+    Ok(())
+}
+
 fn put_header(version: &Version, layout: &Layout) -> PutHeader {
     let attribute = |(tag, value): (&String, &String)| {
         Some(Attribute {
@@ -538,11 +654,7 @@ fn put_header(version: &Version, layout: &Layout) -> PutHeader {
     };
     let mut header = PutHeader::new(version.key.clone(), version.media_type.clone());
     header.attributes = version.attributes.iter().filter_map(attribute).collect();
-    header.profile = version
-        .profile
-        .parse()
-        .ok()
-        .filter(|name| layout.profiles.contains_key(name));
+    header.profile = profile_for_rewrite(layout, &version.profile);
     header.declared_size_bytes = Some(version.size_bytes);
     header.declared_digest = Some(version.blake3);
     header

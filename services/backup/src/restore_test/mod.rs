@@ -7,6 +7,8 @@
 //!   digest differs from the one that the cluster has for the same version, and a third-party
 //!   reader opens every instance. Digests are compared with the cluster only if the test has a
 //!   client.
+//! - With a client that may write, one version of each profile in a snapshot is also recovered into
+//!   the cluster. Otherwise, the summary says that this was not tested.
 //! - The scratch directory is private and contains one study at a time. [`ScratchDir::remove`]
 //!   deletes it even while an interrupted test is still writing to it.
 
@@ -15,10 +17,11 @@ mod reader;
 pub use reader::Reader;
 
 use std::{
+    collections::BTreeSet,
     fmt, fs, io,
     os::unix::fs::PermissionsExt,
     path::{Path, PathBuf},
-    sync::atomic::Ordering::Relaxed,
+    sync::{Arc, atomic::Ordering::Relaxed},
     time::{Duration, Instant},
 };
 
@@ -27,6 +30,7 @@ use pacsvault_client::Client;
 use pacsvault_media::{Medium, inventory};
 use pacsvault_model::{
     ids::{Digest, LogIndex, ObjectKey, ObjectScope, VersionNumber},
+    origin::Principal,
     wire::v1,
 };
 use pacsvault_ports::peer::{Class, Freshness, ListScope, RequestError};
@@ -34,7 +38,9 @@ use pacsvault_view::text::{count_text, path_text};
 use tempfile::TempDir;
 use tokio::runtime::Handle;
 
-use crate::{JobProgress, Repository, Snapshot, contents::ContentsEntry, metadata};
+use crate::{
+    JobProgress, Repository, Snapshot, contents::ContentsEntry, metadata, recover::rehearse,
+};
 
 const LOOKUP_CONCURRENCY: usize = 16;
 
@@ -105,6 +111,9 @@ pub struct Summary {
     pub instances: usize,
     /// Files whose digest matches the cluster.
     pub matched_digests: u64,
+    /// The number of profiles of which a version was recovered into the cluster, or the reason why
+    /// that was not tested.
+    pub recovered_profiles: Result<usize, &'static str>,
 }
 
 impl fmt::Display for Summary {
@@ -117,7 +126,11 @@ impl fmt::Display for Summary {
             self.reader,
             count_text(self.instances, "instance"),
             count_text(self.matched_digests, "digest")
-        )
+        )?;
+        match self.recovered_profiles {
+            Ok(count) => write!(f, "; recovered samples of {}", count_text(count, "profile")),
+            Err(reason) => write!(f, "; recovery into the cluster NOT tested ({reason})"),
+        }
     }
 }
 
@@ -209,6 +222,7 @@ impl RestoreTester {
             reader: reader.name,
             instances: 0,
             matched_digests: 0,
+            recovered_profiles: self.recover_samples(source, progress)?,
         };
         for (selected_as, study) in samples {
             let started_at = Instant::now();
@@ -234,6 +248,56 @@ impl RestoreTester {
             });
         }
         Ok(summary)
+    }
+
+    /// Returns the value of [`Summary::recovered_profiles`].
+    fn recover_samples(
+        &self,
+        source: &Source,
+        progress: &JobProgress,
+    ) -> Result<Result<usize, &'static str>, Error> {
+        let (Some(client), Source::Snapshot(snapshot)) = (&self.client, source) else {
+            return Ok(Err("needs a repository and a cluster"));
+        };
+        let read_only = Ok(Err("this certificate cannot write"));
+        // An attempt would add a denial to the audit log in every scheduled test.
+        if let Some(Principal::Backup(_)) = client.credentials().identity().principal() {
+            return read_only;
+        }
+        let mut profiles = BTreeSet::new();
+        for entry in snapshot.contents(None)? {
+            // `Source::snapshot` has already reported unreadable metadata.
+            let collection = metadata::read_collection(snapshot.as_ref(), &entry.scope);
+            for version in collection
+                .into_iter()
+                .flat_map(|collection| collection.versions)
+            {
+                if profiles.contains(&version.profile) {
+                    continue;
+                }
+                // Content that has been erased must not return, even temporarily.
+                match self
+                    .runtime
+                    .block_on(client.lookup(&version.key, Some(VersionNumber(version.version))))
+                {
+                    Err(error) if error.class == Class::NotFound => continue,
+                    result => result?,
+                };
+                match self
+                    .runtime
+                    .block_on(rehearse(client, Arc::new(*snapshot.clone()), &version))
+                {
+                    Err(error) if error.is_denial() => return read_only,
+                    Err(error) => {
+                        let summary = format!("cannot recover profile {}", version.profile);
+                        progress.record_sensitive_problem(format!("{summary}: {error}"), summary);
+                    }
+                    Ok(()) => {}
+                }
+                profiles.insert(version.profile);
+            }
+        }
+        Ok(Ok(profiles.len()))
     }
 }
 
