@@ -243,8 +243,14 @@ impl ClusterAdmin {
     /// They are copied if the volume is still readable, and rebuilt otherwise.
     ///
     /// # Errors
-    /// Fails if the catalog rejects the change or no leader can be reached.
-    pub async fn fence_volume(&self, volume: VolumeId) -> Result<(), RequestError> {
+    /// Unless `force` is true, returns `PV-TARGET-UNACHIEVABLE` if the volume works and stored data
+    /// or a profile depends on it.
+    pub async fn fence_volume(&self, volume: VolumeId, force: bool) -> Result<(), RequestError> {
+        if force {
+            return self
+                .propose_change(Command::ForceFenceVolume { volume })
+                .await;
+        }
         self.propose_change(Command::SetVolumeState {
             volume,
             state: VolumeState::Fenced,

@@ -13,6 +13,7 @@ use std::{
 use pacsvault_coordinator::{Coordinator, Options, ReceiptSigner};
 use pacsvault_imaging::{
     accept::{self, StoreOptions},
+    identity::TenantArchive,
     open::{
         listing::{Intent, Selection, Study, open_study},
         outgoing::{FileStream, OutgoingView, to_request_error},
@@ -309,6 +310,14 @@ impl Client {
             series: None,
         };
         Box::pin(open_study(self, selection, Intent::Inspect)).await
+    }
+
+    /// Returns the studies of the client's tenant, for the procedures in [`crate::identity`].
+    pub fn tenant_archive(&self) -> TenantArchive<'_> {
+        TenantArchive {
+            archive: self,
+            tenant: &self.config().tenant,
+        }
     }
 
     /// Starts to read the file of `instance` as `view` presents it. Convert the errors of the stream with

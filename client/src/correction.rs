@@ -5,19 +5,19 @@
 //! author and reason, so any earlier state can be inspected and restored. Changes require the
 //! `curator` role.
 
-use std::{collections::BTreeSet, fmt::Write};
+use std::collections::BTreeSet;
 
-use bytes::Bytes;
-use pacsvault_coordinator::{Coordinator, PutHeader};
+use pacsvault_coordinator::Coordinator;
 use pacsvault_dicom::{
     attribute_value,
     correction::{add_targets, is_correctable, is_target, parse_target_patients},
     query::add_default_issuer,
     tags,
 };
+use pacsvault_imaging::identity::correction::document;
 use pacsvault_model::{
     catalog::{CommittedVersion, command::Attribute},
-    documents::{CORRECTION, correction_key},
+    documents::correction_key,
     ids::{Tenant, Uid},
     limits::LIST_ROWS_MAX,
 };
@@ -27,7 +27,6 @@ use pacsvault_ports::peer::{
 
 use crate::{
     objects::{ObjectReader, ObjectWriter},
-    source::Source,
     write::PutOutput,
 };
 
@@ -160,25 +159,8 @@ impl Corrections {
                 instances.iter().map(CommittedVersion::attributes),
             );
         }
-        // The sequence number makes the content differ from that of the previous correction, even
-        // if the attributes are the same. Every correction therefore creates a new version.
-        let mut text = format!(
-            "correction {} of study {study}: {justification}\n",
-            last_version + 1
-        );
-        for Attribute { tag, value } in &attributes {
-            // Writing to a `String` cannot fail.
-            let _ = writeln!(text, "({:04x},{:04x}) {value}", tag >> 16, tag & 0xffff);
-        }
-        attributes.push(Attribute {
-            tag: tags::REASON_FOR_THE_ATTRIBUTE_MODIFICATION,
-            value: justification.to_owned(),
-        });
-        let mut header = PutHeader::new(correction_key(tenant, study), CORRECTION);
-        header.attributes = attributes;
-        self.writer
-            .put(header, &Source::from(Bytes::from(text)), &|_| {})
-            .await
+        let (header, content) = document(tenant, study, last_version, attributes, justification);
+        self.writer.put(header, &content, &|_| {}).await
     }
 
     /// Corrects instances before they are stored, so that no reader sees them without `values`.

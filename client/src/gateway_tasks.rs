@@ -1,4 +1,4 @@
-//! Runs a task on gateways, such as a C-ECHO or the transfer of a study.
+//! Runs a task on gateways, such as a C-ECHO.
 
 use std::time::Duration;
 
@@ -21,14 +21,12 @@ const SILENCE_MAX: Duration = Duration::from_secs(7);
 pub async fn run(
     client: &Client,
     mut task: v1::GatewayTask,
-    mut on_progress: impl FnMut(&v1::GatewayTaskResult),
 ) -> Result<v1::GatewayTaskStatus, RequestError> {
     let env = client.env();
     task.id = env.random();
     let mut silent_since = None;
     loop {
         let status = client.call(task.clone()).await?;
-        status.results.iter().for_each(&mut on_progress);
         let now = env.now().0;
         if status.results.iter().any(|result| !result.finished) {
             silent_since = None;

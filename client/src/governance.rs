@@ -107,21 +107,16 @@ impl Governance {
         }
     }
 
-    /// Executes `commands` in order. Consecutive deletions and reverts are batched into shared log
+    /// Executes `commands` in order. Consecutive deletions are batched into shared log
     /// entries.
     ///
     /// # Errors
     /// Returns the first rejection. The operation is not atomic: earlier commands, and other
     /// commands in the same batch, may have taken effect. Later batches are not sent.
     pub async fn execute(&self, commands: &[Command]) -> Result<(), RequestError> {
-        // A command other than a deletion or a revert can affect thousands of versions. It gets its
+        // A command other than a deletion can affect thousands of versions. It gets its
         // own log entry, so that concurrent writes are not delayed behind a batch of such commands.
-        let affects_single_key = |command: &Command| match command {
-            Command::Governance(governance) => {
-                matches!(**governance, GovernanceCommand::Revert(..))
-            }
-            other => matches!(other, Command::Delete { .. }),
-        };
+        let affects_single_key = |command: &Command| matches!(command, Command::Delete { .. });
         let runs = commands
             .chunk_by(|previous, next| affects_single_key(previous) && affects_single_key(next));
         for batch in runs.flat_map(|run| run.chunks(COMMANDS_PER_ENTRY_MAX)) {
@@ -131,7 +126,7 @@ impl Governance {
     }
 
     /// Requests two-person approval for `commands`, and returns the digests that the approver must
-    /// approve. One request is created for every [`approval::COMMANDS_MAX`] commands.
+    /// approve. One request is created for each job, or for every [`approval::COMMANDS_MAX`] commands.
     ///
     /// # Errors
     /// Fails if the caller lacks the roles that the commands require, or if the catalog rejects a
@@ -141,7 +136,12 @@ impl Governance {
         commands: &[Command],
     ) -> Result<Vec<Digest>, RequestError> {
         let mut digests = Vec::new();
-        for batch in commands.chunks(approval::COMMANDS_MAX) {
+        let has_large_job = commands.iter().any(|command| command.steps().len() > 1);
+        for batch in commands.chunks(if has_large_job {
+            1
+        } else {
+            approval::COMMANDS_MAX
+        }) {
             self.execute(&[GovernanceCommand::Request(batch.to_vec()).into()])
                 .await?;
             let encoded = Some(v1::Commands {

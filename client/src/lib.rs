@@ -101,6 +101,7 @@ pub use pacsvault_dicom as dicom;
 use pacsvault_imaging::storage::{content, objects};
 pub use pacsvault_imaging::{
     accept::StoreOptions,
+    identity,
     open::{
         listing::Study,
         outgoing::{self, OutgoingView},

@@ -9,7 +9,7 @@ use pacsvault_coordinator::Coordinator;
 use pacsvault_model::{
     catalog::{
         command::{Command, GovernanceCommand},
-        identity::{ConflictId, IdentityChange, IdentityCommand, InstanceRejection},
+        identity::{ConflictId, IdentityChange, IdentityCommand},
     },
     ids::{ObjectScope, Tenant, Uid, WallMillis},
     study_view::StudyView,
@@ -82,20 +82,6 @@ impl Patients {
         request: v1::ChangePatientRequest,
     ) -> Result<v1::ChangePatientResponse, RequestError> {
         call(&self.coordinator, request).await
-    }
-
-    /// Hides instances from other systems, or makes them visible again. The change is atomic, and
-    /// is safe to repeat.
-    ///
-    /// # Errors
-    /// Requires the `reconciler` or `curator` role.
-    pub async fn reject(
-        &self,
-        tenant: &Tenant,
-        rejection: InstanceRejection,
-    ) -> Result<(), RequestError> {
-        self.propose(tenant, IdentityChange::Reject(rejection))
-            .await
     }
 
     /// Returns all conflicts that await review.

@@ -7,12 +7,7 @@
 //! gateway also polls all nodes occasionally, so that entries are still forwarded after the setting
 //! has been turned off or the gateways of their site have been lost.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    io,
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::BTreeSet, io, sync::Arc, time::Duration};
 
 use futures::TryStreamExt;
 use pacsvault_coordinator::queue::{Delivery, Destination, QueueClient, Reach, Stored, forward};
@@ -21,6 +16,7 @@ use pacsvault_model::ids::Tenant;
 use pacsvault_ports::{
     BoxFuture,
     peer::{Class, ErrorCode, RequestError},
+    retry::{Backoff, RetryPolicy},
 };
 
 use crate::{
@@ -31,23 +27,9 @@ use crate::{
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// One in this many polls includes all nodes and tenants.
 const POLLS_PER_CLUSTER_POLL: u64 = 30;
-/// The longest pause for a tenant that is out of storage quota, which is about 15 minutes.
-const QUOTA_PAUSE_POLLS_MAX: u64 = 450;
-
 /// The pause of a tenant that is out of storage quota. The shards of each rejected write count for a
 /// day toward the limit on uncommitted shards, so the pause doubles with each attempt.
-#[derive(Default)]
-struct QuotaPause {
-    length_polls: u64,
-    next_poll: u64,
-}
-
-impl QuotaPause {
-    fn extend(&mut self, poll: u64) {
-        self.length_polls = (self.length_polls * 2).clamp(1, QUOTA_PAUSE_POLLS_MAX);
-        self.next_poll = poll + self.length_polls;
-    }
-}
+const QUOTA_RETRY: RetryPolicy = RetryPolicy::new(POLL_INTERVAL, Duration::from_secs(15 * 60));
 
 /// Forwards queued instances until the process exits. Returns if DIMSE is not enabled.
 pub async fn run(gateway: Arc<Gateway>) {
@@ -57,7 +39,8 @@ pub async fn run(gateway: Arc<Gateway>) {
     }
     let queue = QueueClient::new(gateway.client.coordinator());
     let destination = Ingestion(gateway.clone());
-    let mut pauses: BTreeMap<Tenant, QuotaPause> = BTreeMap::new();
+    let started_at = tokio::time::Instant::now();
+    let mut pauses = Backoff::<Tenant>::default();
     for poll in 1_u64.. {
         tokio::time::sleep(POLL_INTERVAL).await;
         if gateway.client.coordinator().isolation().current().is_some() {
@@ -69,8 +52,7 @@ pub async fn run(gateway: Arc<Gateway>) {
             Reach::Site
         };
         for tenant in tenants_to_poll(&gateway, reach) {
-            let next_poll = pauses.get(&tenant).map_or(0, |pause| pause.next_poll);
-            if poll < next_poll {
+            if !pauses.is_ready(&tenant, started_at.elapsed()) {
                 continue;
             }
             match forward(&queue, &tenant, reach, &destination).await {
@@ -82,7 +64,8 @@ pub async fn run(gateway: Arc<Gateway>) {
                 Err(error) => {
                     tracing::warn!(%tenant, %error, "cannot forward all queued instances; will retry");
                     if error.code == ErrorCode::StorageQuotaExceeded {
-                        pauses.entry(tenant).or_default().extend(poll);
+                        let now = started_at.elapsed();
+                        pauses.record_failure(tenant, QUOTA_RETRY, now, error.message);
                     }
                 }
             }
@@ -149,20 +132,4 @@ async fn store(gateway: &Gateway, delivery: Delivery) -> Result<Stored, RequestE
         // `ingest` acknowledges other bytes only after it has compared the two data sets.
         is_equivalent: key != header.key || header.declared_digest != Some(output.receipt.digest),
     })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn quota_pause_doubles_up_to_its_limit() {
-        let mut pause = QuotaPause::default();
-        let mut poll = 100;
-        for length_polls in [1, 2, 4, 8, 16, 32, 64, 128, 256, 450, 450] {
-            pause.extend(poll);
-            assert_eq!(pause.next_poll, poll + length_polls);
-            poll = pause.next_poll;
-        }
-    }
 }

@@ -6,10 +6,12 @@
 //! | [`accept`] | The way in: validate an instance, assign its issuer, apply a rejection note, and store it |
 //! | [`open`] | The way out: list a study, and read its files in the outgoing view |
 //! | [`commitment`] | Decide whether a sender may delete its copy of an instance |
+//! | [`identity`] | Reject, reinstate and move the stored instances of a study |
 //! | [`storage`] | The stored objects, without any DICOM rule |
 
 pub mod accept;
 pub mod commitment;
+pub mod identity;
 pub mod open;
 pub mod queued;
 pub mod storage;

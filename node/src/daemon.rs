@@ -53,6 +53,7 @@ use crate::{
     optional,
     quarantine::QuarantineDirectory,
     stop_signals::StopSignals,
+    study_editor::NodeStudyEditor,
     telemetry,
     volume_watcher::VolumeWatcher,
     volumes,
@@ -454,7 +455,7 @@ pub async fn run(config: Config, config_path: PathBuf) -> anyhow::Result<ExitRea
         node.volumes().mark_previously_failed(*volume, reason);
     }
     let signer = Arc::new(CertificateSigner::new(&credentials)?);
-    let service = guard::start(
+    let guard = guard::start(
         &node,
         &config,
         env.clone(),
@@ -463,6 +464,7 @@ pub async fn run(config: Config, config_path: PathBuf) -> anyhow::Result<ExitRea
         signer.clone(),
         crate::weak_settings::find(&config, faults.is_some()),
     );
+    let service: Arc<dyn pacsvault_ports::peer::Service> = guard.clone();
     peer.attach(&service);
 
     let local_target = Target {
@@ -551,6 +553,12 @@ pub async fn run(config: Config, config_path: PathBuf) -> anyhow::Result<ExitRea
     };
     let public_api =
         pacsvault_node_api::routes(coordinator.clone(), env.clone(), Box::new(cluster_config));
+    let editor = NodeStudyEditor {
+        name: config.name.clone(),
+        coordinator: coordinator.clone(),
+        env: env.clone(),
+    };
+    env.spawn(Box::pin(guard.0.clone().run_jobs(Some(Arc::new(editor)))));
     let server = Server::with_routes(tls, service, Some(coordinator.clone()), public_api)?
         .with_issuer(Arc::new(issuer))
         .with_connection_limit(descriptor_budget.connections);

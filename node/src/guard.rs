@@ -12,7 +12,7 @@ use pacsvault_model::{
 use pacsvault_ports::{
     BoxFuture, auth_failures,
     env::{SharedEnv, blocking},
-    peer::{Class, ErrorCode, Peer, RequestError, Service},
+    peer::{Class, ErrorCode, Peer, RequestError},
 };
 use pacsvault_runtime::wall_now;
 use pacsvault_security::{checkpoint::Checkpoint, oidc::Verifier};
@@ -60,7 +60,7 @@ pub fn start(
     keys: Arc<Keys>,
     signer: Arc<CertificateSigner>,
     weak_settings: Vec<WeakSetting>,
-) -> Arc<dyn Service> {
+) -> Arc<Guard> {
     let isolation = isolation::start(config, node.clone(), &env, peer.clone());
     let replica_node = node.clone();
     let volumes = node.volumes().clone();

@@ -31,6 +31,7 @@ pub mod recover_catalog;
 pub mod recover_quorum;
 mod site_cache;
 mod stop_signals;
+mod study_editor;
 pub mod telemetry;
 pub mod threads;
 #[cfg(feature = "otlp")]

@@ -26,7 +26,7 @@ const SERVICE_FILES: [&str; 2] = [
 const PACKAGE_DIR: &str = "pacsvault/v1";
 
 /// The documented files in the order of the cluster page, each with the title of its section.
-const TYPE_FILES: [(&str, &str); 26] = [
+const TYPE_FILES: [(&str, &str); 27] = [
     ("archive.proto", "Archive types"),
     (COMMON_FILE, "Common types"),
     ("admin.proto", "Administration types"),
@@ -35,6 +35,7 @@ const TYPE_FILES: [(&str, &str); 26] = [
     ("evidence.proto", "Health evidence types"),
     ("governance.proto", "Governance types"),
     ("identity.proto", "Patient identity types"),
+    ("jobs.proto", "Job types"),
     ("labels.proto", "Label types"),
     ("policy.proto", "Policy types"),
     ("config.proto", "Configuration types"),

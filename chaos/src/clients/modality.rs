@@ -193,7 +193,7 @@ impl Modality {
                     .is_ok_and(|packs| !packs.is_empty())
             });
             if cluster
-                .propose_to_leader(GovernanceCommand::Erase(study.clone()).into())
+                .propose_to_leader(GovernanceCommand::erase_deleted(study.clone()).into())
                 .await
             {
                 if is_packed {

@@ -193,6 +193,8 @@ impl Cluster {
         });
         self.sim
             .spawn(process, Box::pin(Arc::clone(&governance).run()));
+        self.sim
+            .spawn(process, Box::pin(Arc::clone(&governance).run_jobs(None)));
         let guarded_service: Arc<dyn Service> = Arc::new(Guard(governance));
         peer.attach(&guarded_service);
         self.net.serve(host, process, guarded_service);

@@ -231,10 +231,7 @@ impl Operator {
         self.sleep(detection_delay).await;
         for volume in volumes {
             if !self
-                .propose_until_accepted(Command::SetVolumeState {
-                    volume,
-                    state: VolumeState::Fenced,
-                })
+                .propose_until_accepted(Command::ForceFenceVolume { volume })
                 .await
             {
                 return;
@@ -530,11 +527,8 @@ impl Operator {
 
     /// Fences a volume, whether or not its data is intact.
     pub async fn fence_volume(self: Arc<Self>, volume: VolumeId) {
-        self.propose_until_accepted(Command::SetVolumeState {
-            volume,
-            state: VolumeState::Fenced,
-        })
-        .await;
+        self.propose_until_accepted(Command::ForceFenceVolume { volume })
+            .await;
     }
 
     fn unfencing(&self) -> MutexGuard<'_, BTreeSet<VolumeId>> {

@@ -63,7 +63,7 @@ async fn try_erase(cluster: &Cluster, key: &ObjectKey) -> bool {
         key: key.clone(),
         version: None,
     };
-    let erase = GovernanceCommand::Erase(ObjectScope::containing(key)).into();
+    let erase = GovernanceCommand::erase_deleted(ObjectScope::containing(key)).into();
     let origin = Origin::new(Principal::Operator("operator".into()), RequestId::new(1));
     let proposal = Proposal::new(origin, [delete, erase]);
     for machine in 0..cluster.machine_count() {

@@ -6,6 +6,7 @@ mod feed;
 mod governance;
 mod health;
 mod isolation;
+mod jobs;
 mod object_storage;
 mod packing;
 mod restore;

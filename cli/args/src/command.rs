@@ -20,6 +20,7 @@ use crate::{
     forward::Forward,
     gateway::Gateway,
     host::Host,
+    job::Job,
     keys::Key,
     kubernetes::Kubernetes,
     label::Label,
@@ -359,6 +360,12 @@ pub enum Operations {
     /// Check stored shards for corruption
     #[command(subcommand)]
     Scrub(ScrubCommand),
+    /// Follow and control long operations
+    ///
+    /// Erasing, expiring, expunging, restoring, moving and sending are jobs that the cluster runs. A job
+    /// continues if the command that started it is interrupted.
+    #[command(subcommand)]
+    Job(Job),
 }
 
 #[derive(Debug, Subcommand)]

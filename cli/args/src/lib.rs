@@ -30,6 +30,7 @@ pub mod forward;
 mod gateway;
 pub mod help;
 pub mod host;
+mod job;
 mod keys;
 pub mod kubernetes;
 mod label;
@@ -67,6 +68,7 @@ pub use self::{
     estimate::{Estimate, EstimateTopology},
     format::Format,
     gateway::Gateway,
+    job::Job,
     keys::{Key, KeyBackup, Provider},
     label::{Label, LabelChange},
     node::{Node, Remove, Volume},

@@ -290,6 +290,7 @@ impl From<ObjectRestore> for Restore {
             as_of,
             version_number,
             delete_newer,
+            undo_identity: false,
             yes,
         }
     }

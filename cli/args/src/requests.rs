@@ -40,6 +40,7 @@ pub struct Restore {
     /// The version to make current.
     pub version_number: Option<u32>,
     pub delete_newer: bool,
+    pub undo_identity: bool,
     pub yes: bool,
 }
 

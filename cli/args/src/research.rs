@@ -57,7 +57,11 @@ pub struct Export {
     pub retain: Vec<Retain>,
     /// Comma-separated descriptive attributes to keep unchanged, such as `SeriesDescription`. The
     /// files then do not conform to the profile, and you must check the text for names
-    #[arg(long, value_name = "ATTRIBUTE", value_delimiter = ',')]
+    #[arg(
+        long = "keep-attribute",
+        value_name = "ATTRIBUTE",
+        value_delimiter = ','
+    )]
     pub keep: Vec<String>,
     /// Also export the secondary images, ultrasound images or photographs of this series, because you
     /// have checked that they show nothing that identifies a patient. Can be repeated

@@ -102,8 +102,8 @@ pub enum Study {
     },
     /// Restore studies to their state at an earlier time
     ///
-    /// Point-in-time recovery undoes the deletions, overwrites and corrections made since the given
-    /// time. No data is copied, and the versions that are current now remain stored. Data that has
+    /// Point-in-time recovery undoes the deletions and overwrites since the given time, and lists the
+    /// identity changes. No data is copied, and the versions that are current now remain stored. Data that has
     /// been purged from the trash can only be restored from a backup.
     ///
     /// Without a UID or `--patient`, the command restores the whole tenant, including its buckets.
@@ -178,8 +178,8 @@ pub enum Study {
     /// Move series or instances to another study
     ///
     /// The instances are copied with new UIDs and with the patient and study attributes of the
-    /// target study. After all copies are durable, the originals are rejected. If the command is
-    /// interrupted, run it again. To undo a move, reinstate the originals with `pacsvault study
+    /// target study. After all copies are durable, the originals are rejected. To undo a move,
+    /// reinstate the originals with `pacsvault study
     /// reinstate`.
     #[command(after_help = examples(&[
         ("Show what would be moved", "pacsvault study move 1.2.840.1 1.2.840.2 --series 1.2.840.1.3"),
@@ -198,8 +198,8 @@ pub enum Study {
     /// Move series, or the instances of one patient, to a new study
     ///
     /// The instances are copied with new UIDs, and keep their patient and study attributes. After
-    /// all copies are durable, the originals are rejected. If the command is interrupted, run it
-    /// again. To undo a split, reinstate the originals with `pacsvault study reinstate`.
+    /// all copies are durable, the originals are rejected. To undo a split,
+    /// reinstate the originals with `pacsvault study reinstate`.
     #[command(after_help = examples(&[
         ("Separate the second patient of a study", "pacsvault study split 1.2.840.1 --patient 4712 --yes"),
         ("Give one series its own study", "pacsvault study split 1.2.840.1 --series 1.2.840.1.3 --yes"),
@@ -214,7 +214,7 @@ pub enum Study {
     /// Send a study to a DICOM peer
     ///
     /// A gateway sends the instances with C-STORE, as it would for a C-MOVE. The peer needs only an
-    /// address. You need the reader role, and the transfer stops if this command is interrupted.
+    /// address. You need the reader role.
     #[command(after_help = examples(&[
         ("Send a study to a workstation", "pacsvault study send 1.2.840.1 --to VIEWER"),
     ]))]
@@ -385,6 +385,10 @@ pub struct StudyRestore {
     /// Also move objects that were created after that time to the trash
     #[arg(long)]
     delete_newer: bool,
+    /// Also undo the corrections, patient merges and demographic updates since that time. This affects
+    /// all studies of those patients
+    #[arg(long)]
+    undo_identity: bool,
     /// Restore the data. Without this flag, the command only shows the plan
     #[arg(long)]
     yes: bool,
@@ -397,6 +401,7 @@ impl From<StudyRestore> for Restore {
             patient,
             as_of,
             delete_newer,
+            undo_identity,
             yes,
         }: StudyRestore,
     ) -> Self {
@@ -406,6 +411,7 @@ impl From<StudyRestore> for Restore {
             as_of: Some(as_of),
             version_number: None,
             delete_newer,
+            undo_identity,
             yes,
         }
     }

@@ -10,6 +10,7 @@ use pacsvault_model::{
         expunge::ExpungeReason,
         hosts,
         identity::{IdentityChange, IdentityCommand},
+        removal::{Removal, RemovalMode},
     },
     ids::Digest,
     wire::v1,
@@ -17,7 +18,10 @@ use pacsvault_model::{
 use pacsvault_ports::peer::ErrorCode;
 use serde_json::{Value, json};
 
-use super::shared::erasure::report_started;
+use super::shared::{
+    erasure::{erased_studies, report_started},
+    jobs::follow_started,
+};
 use crate::{
     context::Context,
     failure::Failure,
@@ -48,8 +52,11 @@ async fn review(
         ..
     } = client.governance().overview().await?;
     requests.retain(|request| digest.is_none_or(|digest| approval::digest(request) == digest));
-    let operation_count =
-        |request: &v1::ApprovalRequest| request.commands.as_ref().map(|batch| batch.commands.len());
+    let operation_count = |request: &v1::ApprovalRequest| {
+        approval::commands(request)
+            .ok()
+            .map(|commands| commands.iter().flat_map(Command::steps).count())
+    };
     let row = |request| {
         json!({
             "request": approval::digest(request).to_string(),
@@ -79,6 +86,7 @@ async fn review(
     let policy = policy.unwrap_or_default();
     for description in commands
         .iter()
+        .flat_map(Command::steps)
         .flat_map(|command| describe_command(command, &policy))
     {
         out.print(&Operation { description });
@@ -96,6 +104,9 @@ async fn review(
         .governance()
         .execute(&[decision_command.into()])
         .await?;
+    if approved {
+        follow_started(context, &client, &commands).await?;
+    }
     report_done(
         out,
         if approved {
@@ -104,17 +115,10 @@ async fn review(
             "\nDeclined the request."
         },
     )?;
-    let erased_studies = commands.iter().filter_map(|command| {
-        let Command::Governance(governance_command) = command else {
-            return None;
-        };
-        if let (GovernanceCommand::Erase(study), true) = (&**governance_command, approved) {
-            Some(study.clone())
-        } else {
-            None
-        }
-    });
-    report_started(context, &client, &Vec::from_iter(erased_studies)).await
+    if !approved {
+        return Ok(());
+    }
+    report_started(context, &client, &erased_studies(&commands)).await
 }
 
 /// Describes `command` for the approver. A policy change produces one line for each difference from
@@ -136,7 +140,16 @@ fn describe_command(command: &Command, policy: &v1::Policy) -> Vec<String> {
             }
             GovernanceCommand::Host(command) => hosts::describe(command),
             GovernanceCommand::Purge(scope) => format!("empty the trash of {scope}"),
-            GovernanceCommand::Erase(scope) => format!("erase {scope}"),
+            GovernanceCommand::Remove(Removal {
+                study,
+                mode: RemovalMode::Expunge(reason),
+                ..
+            }) => format!("permanently remove {study}, overriding retention ({reason})"),
+            GovernanceCommand::Remove(removal) => {
+                format!("{} {}", removal.mode.action(), removal.study)
+            }
+            GovernanceCommand::RevertStudy(study, _) => format!("restore {study}"),
+            GovernanceCommand::Revert(key, _) => format!("restore {key}"),
             GovernanceCommand::Identity(IdentityCommand {
                 kind: IdentityChange::ForgetPatient(_),
                 ..

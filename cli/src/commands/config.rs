@@ -118,7 +118,7 @@ pub async fn update(
             kind: v1::GatewayTaskKind::Confirm.into(),
             ..Default::default()
         };
-        match gateway_tasks::run(client, task, |_| ()).await {
+        match gateway_tasks::run(client, task).await {
             Ok(status) => warn_about_silent_gateways(&status),
             Err(error) => eprint_line(format!(
                 "warning: cannot confirm the change with the gateways: {error}"

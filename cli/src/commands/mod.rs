@@ -29,6 +29,7 @@ mod gateway;
 mod health;
 mod hold;
 mod host;
+mod job;
 mod key;
 mod kubernetes;
 mod label;
@@ -136,6 +137,7 @@ async fn run_operations(context: &Context, command: Operations) -> Result<(), Fa
         Operations::Pack(command) => pack::run(context, command).await,
         Operations::Tier(command) => tier::run(context, command).await,
         Operations::Repair(command) => repair::run(context, command).await,
+        Operations::Job(command) => job::run(context, command).await,
         Operations::Scrub(command) => scrub::run(context, command).await,
     }
 }

@@ -130,7 +130,7 @@ async fn ask_gateways(
         peer: name.to_owned(),
         ..Default::default()
     };
-    let status = gateway_tasks::run(client, task, |_| ()).await?;
+    let status = gateway_tasks::run(client, task).await?;
     warn_about_silent_gateways(&status);
     Ok(status)
 }

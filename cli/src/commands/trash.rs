@@ -3,17 +3,16 @@
 use pacsvault_cli_args::retention::{ScopeSelection, Trash};
 use pacsvault_client::Client;
 use pacsvault_model::{
-    catalog::{Command, command::GovernanceCommand, trash::VERSIONS_PER_COMMAND_MAX},
-    ids::ObjectScope,
-    wire::v1,
+    catalog::command::GovernanceCommand,
+    wire::v1::{self, JobKind},
 };
 use serde_json::{Value, json};
 
 use super::{
     policy,
     shared::{
-        destructive::execute_or_request_approval,
-        retention_status::{fetch_selected_statuses, fetch_statuses, retention_request},
+        jobs::{self, Plan},
+        retention_status::{fetch_statuses, retention_request},
     },
 };
 use crate::{
@@ -23,30 +22,12 @@ use crate::{
         Report, count_text, eprint_line, print_records, report_done, report_dry_run, seconds_text,
         size_text, time_text,
     },
-    resolve::object::parse_scope,
 };
 
-/// Prints and returns the selected studies and buckets that have versions in the trash. Without a
-/// selection, the listing covers the entire tenant.
-async fn list_trashed(
+fn print_statuses<'a>(
     context: &Context,
-    client: &Client,
-    selection: Option<ScopeSelection>,
-) -> Result<Vec<v1::RetentionStatus>, Failure> {
-    let mut statuses = match selection.filter(|selection| !selection.all) {
-        Some(selection) => fetch_selected_statuses(client, selection).await?,
-        None => {
-            fetch_statuses(
-                client,
-                v1::ExplainRetentionRequest {
-                    trashed: true,
-                    ..retention_request(&client.config().tenant)
-                },
-            )
-            .await?
-        }
-    };
-    statuses.retain(|status| status.trashed > 0);
+    statuses: impl IntoIterator<Item = &'a v1::RetentionStatus>,
+) {
     let row = |status: &v1::RetentionStatus| {
         json!({
             "scope": status.scope,
@@ -58,40 +39,67 @@ async fn list_trashed(
     print_records(
         context.out,
         &["scope", "versions", "purge_at", "blocked_by"],
-        statuses.iter().map(row),
+        statuses.into_iter().map(row),
     );
-    Ok(statuses)
 }
 
-/// Builds enough commands to cover every trashed version in `statuses`. One command processes a
-/// limited number of versions, so it is repeated for a large scope.
-fn batch_commands(
+/// Restores or purges the selected trash. With `--all`, protected studies and buckets are skipped.
+async fn run_job(
+    context: &Context,
     client: &Client,
-    statuses: &[v1::RetentionStatus],
-    command: fn(ObjectScope) -> GovernanceCommand,
-) -> Result<Vec<Command>, Failure> {
-    let batches = statuses.iter().flat_map(|status| {
-        (0..status.trashed)
-            .step_by(VERSIONS_PER_COMMAND_MAX)
-            .map(move |_| status)
-    });
-    batches
-        .map(|status| Ok(command(parse_scope(client, &status.scope)?).into()))
-        .collect()
+    kind: JobKind,
+    selection: ScopeSelection,
+    yes: bool,
+) -> Result<(), Failure> {
+    let out = context.out;
+    let mut plan = Plan::fetch(
+        client,
+        jobs::request(kind),
+        &selection.names,
+        selection.patient,
+    )
+    .await?;
+    print_statuses(context, plan.statuses().map(|(status, _)| status));
+    if !yes {
+        return report_dry_run(out);
+    }
+    if !selection.all {
+        plan.check_unblocked()?;
+    }
+    jobs::run(context, client, kind, &plan.steps).await?;
+    plan.items.retain(|item| item.blocked_by.is_empty());
+    let count = count_text(
+        plan.statuses()
+            .map(|(status, _)| status.trashed)
+            .sum::<u64>(),
+        "version",
+    );
+    if kind == JobKind::Restore {
+        return report_done(out, format!("\nRestored {count}."));
+    }
+    if !out.json
+        && plan
+            .statuses()
+            .any(|(status, _)| status.objects > 0 && !status.scope.contains('@'))
+    {
+        eprint_line(
+            "note: the bytes of a packed instance remain until its pack is rewritten; to rewrite \
+             it now, run `pacsvault pack run`",
+        );
+    }
+    report_done(out, format!("\nPermanently deleted {count}."))
 }
 
 pub async fn run(context: &Context, command: Trash) -> Result<(), Failure> {
     let client = context.connect()?;
     let out = context.out;
-    let version_count_text = |statuses: &[v1::RetentionStatus]| {
-        count_text(
-            statuses.iter().map(|status| status.trashed).sum::<u64>(),
-            "version",
-        )
-    };
     match command {
         Trash::List => {
-            list_trashed(context, &client, None).await?;
+            let request = v1::ExplainRetentionRequest {
+                trashed: true,
+                ..retention_request(&client.config().tenant)
+            };
+            print_statuses(context, &fetch_statuses(&client, request).await?);
             let overview = client.governance().overview().await?;
             out.print(&TrashUsage {
                 size_bytes: overview.trash_bytes,
@@ -115,52 +123,10 @@ pub async fn run(context: &Context, command: Trash) -> Result<(), Failure> {
             policy::update(context, &client, &old, new, yes).await
         }
         Trash::Restore { selection, yes } => {
-            let statuses = list_trashed(context, &client, Some(selection)).await?;
-            if !yes {
-                return report_dry_run(out);
-            }
-            let commands = batch_commands(&client, &statuses, GovernanceCommand::Restore)?;
-            // Commands are executed one at a time, so that other writes can be committed between
-            // them.
-            for batch in out
-                .count_bar(commands.len() as u64)
-                .wrap_iter(commands.chunks(1))
-            {
-                client.governance().execute(batch).await?;
-            }
-            report_done(
-                out,
-                format!("\nRestored {}.", version_count_text(&statuses)),
-            )
+            run_job(context, &client, JobKind::Restore, selection, yes).await
         }
         Trash::Empty { selection, yes } => {
-            let is_entire_tenant = selection.all;
-            let mut statuses = list_trashed(context, &client, Some(selection)).await?;
-            if !yes {
-                return report_dry_run(out);
-            }
-            // With `--all`, studies and buckets that are protected from deletion are skipped. An
-            // explicitly selected study or bucket is always submitted, and the catalog decides
-            // whether it can be purged.
-            statuses.retain(|status| status.retention_reason.is_empty() || !is_entire_tenant);
-            execute_or_request_approval(
-                context,
-                &client,
-                &batch_commands(&client, &statuses, GovernanceCommand::Purge)?,
-            )
-            .await?;
-            let is_partly_purged_study =
-                |status: &v1::RetentionStatus| status.objects > 0 && !status.scope.contains('@');
-            if !out.json && statuses.iter().any(is_partly_purged_study) {
-                eprint_line(
-                    "note: the bytes of a packed instance remain until its pack is rewritten; to \
-                     rewrite it now, run `pacsvault pack run`",
-                );
-            }
-            report_done(
-                out,
-                format!("\nPermanently deleted {}.", version_count_text(&statuses)),
-            )
+            run_job(context, &client, JobKind::Purge, selection, yes).await
         }
         Trash::Resume => {
             let state = if client.governance().overview().await?.deletions_suspended {

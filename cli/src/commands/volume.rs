@@ -48,10 +48,7 @@ async fn fence(
     volume: VolumeId,
     force: bool,
 ) -> Result<(), Failure> {
-    if !force {
-        pacsvault_admin::drain::check_fence(client, volume).await?;
-    }
-    client.admin().fence_volume(volume).await?;
+    client.admin().fence_volume(volume, force).await?;
     let text = "Fenced the volume. Its shards are being moved to other volumes. Repair may still \
                 read from the disk, so keep it attached until `pacsvault repair status` shows \
                 that repair is idle and nothing is waiting.";

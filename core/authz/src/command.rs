@@ -36,6 +36,7 @@ use pacsvault_model::{
         command::GovernanceCommand,
         expunge::ExpungeReason,
         identity::{IdentityChange, IdentityCommand},
+        removal::RemovalMode,
         tiering,
     },
     config::affects_access,
@@ -63,6 +64,8 @@ const RECOVER: &[Permission] = &[
     Permission::CONTROL.for_action("recover"),
     Permission::ADMINISTER_ACCESS.for_action("recover"),
 ];
+
+const MOVE: &[Permission] = &[Permission::CURATE.for_action("move"), Permission::STORE];
 
 /// The authorization rule of one command.
 #[derive(Debug, Clone, Copy)]
@@ -103,10 +106,12 @@ pub enum Requirement<'a> {
     /// [`Permission::DELETE`]. [`Permission::STORE`] is sufficient for a specific version of a
     /// disposable document, which is temporary data that is never retained.
     Delete(&'a ObjectKey, Option<VersionNumber>),
-    /// The permissions of all the commands for which two-person approval is requested.
+    /// The permissions of all the commands in a job or an approval request.
     Commands(&'a [Command]),
     /// The permissions of all commands in the pending approval request with this digest.
     PendingRequest(Digest),
+    /// The permissions of the remaining steps of the job with this ID.
+    Job(&'a str),
     /// No permission is sufficient, because only nodes create the command.
     Internal,
 }
@@ -184,6 +189,7 @@ pub fn rule(command: &Command) -> CommandRule<'_> {
             state: NodeState::Removed,
             ..
         }
+        | Command::ForceFenceVolume { .. }
         | Command::ForceRemoveNode { .. } => (OPERATORS, One(Permission::CONTROL, Cluster)),
         Command::SetVolumeState {
             state: VolumeState::Fenced,
@@ -250,10 +256,37 @@ fn governance_rule(command: &GovernanceCommand) -> CommandRule<'_> {
             DirectToLeader,
             One(Permission::DELETE.for_action("release"), Scope(scope)),
         ),
-        GovernanceCommand::Erase(scope) => (
-            DirectToLeader,
-            One(Permission::DELETE.for_action("erase"), Scope(scope)),
+        GovernanceCommand::Remove(removal) => (
+            if matches!(removal.mode, RemovalMode::Delete | RemovalMode::Expire) {
+                AnyNode
+            } else {
+                DirectToLeader
+            },
+            One(
+                Permission::DELETE.for_action(removal.mode.action()),
+                Scope(&removal.study),
+            ),
         ),
+        GovernanceCommand::StartJob { steps, .. } => {
+            let is_direct = steps.iter().any(|step| rule(step).route == DirectToLeader);
+            (
+                if is_direct { DirectToLeader } else { AnyNode },
+                Requirement::Commands(steps),
+            )
+        }
+        GovernanceCommand::SetJobState(_, id, v1::JobState::Running) => {
+            (DirectToLeader, Requirement::Job(id))
+        }
+        GovernanceCommand::SetJobState(tenant, ..) => {
+            (AnyNode, One(Permission::STOP_JOB, Resource::Tenant(tenant)))
+        }
+        GovernanceCommand::Task(study, v1::job_task::Kind::Send(_)) => (
+            AnyNode,
+            One(Permission::READ.for_action("export"), Scope(study)),
+        ),
+        GovernanceCommand::Task(study, v1::job_task::Kind::Move(_)) => {
+            (AnyNode, Requirement::All(MOVE, Scope(study)))
+        }
         GovernanceCommand::Expunge(expunge) => {
             let permission = if expunge.reason == ExpungeReason::Lost {
                 Permission::CONTROL
@@ -289,7 +322,9 @@ fn governance_rule(command: &GovernanceCommand) -> CommandRule<'_> {
         }
         GovernanceCommand::Identity(command) => identity_rule(command),
         GovernanceCommand::Decline(digest) => (AnyNode, Requirement::PendingRequest(*digest)),
-        GovernanceCommand::Restore(scope) => (
+        GovernanceCommand::Restore(scope)
+        | GovernanceCommand::RevertStudy(scope, _)
+        | GovernanceCommand::Task(scope, v1::job_task::Kind::UndoIdentityMillis(_)) => (
             AnyNode,
             One(Permission::CURATE.for_action("restore"), Scope(scope)),
         ),
@@ -335,6 +370,7 @@ fn governance_rule(command: &GovernanceCommand) -> CommandRule<'_> {
         // The secret of a share link opens a study, so a node must not be able to choose one.
         GovernanceCommand::Share(_)
         | GovernanceCommand::Tick(..)
+        | GovernanceCommand::AdvanceJob(_)
         | GovernanceCommand::Tier(
             _,
             tiering::TierTransition::Cool(_) | tiering::TierTransition::Complete(..),
@@ -498,6 +534,7 @@ pub fn is_forwardable(command: &Command) -> bool {
         | Requirement::Delete(..)
         | Requirement::Commands(_)
         | Requirement::PendingRequest(_)
+        | Requirement::Job(_)
         | Requirement::Internal => false,
     };
     rule.route == Route::AnyNode && is_harmless

@@ -100,6 +100,8 @@ impl Permission {
     pub const TUNE: Self = Self::new("set-config", &["operator", ACCESS_ADMIN]);
     /// Report the result of a backup, a restore test or a media verification.
     pub const REPORT: Self = Self::new("report", &["operator", BACKUP]);
+    /// Pause or cancel a job.
+    pub const STOP_JOB: Self = Self::new("set-job-state", &["curator", "operator"]);
     /// Manage nodes, volumes, profiles and encryption keys.
     pub const OPERATE: Self = Self::new("operate", &["operator"]);
     /// Empty the trash, fence a volume, or remove a node.

@@ -16,6 +16,7 @@ use std::time::Duration;
 use pacsvault_ports::{
     env::Env,
     peer::{Class, ErrorCode, RequestError},
+    retry::RetryPolicy,
 };
 
 /// The maximum number of attempts per write. The backoff between them totals about three seconds,
@@ -25,9 +26,8 @@ pub const ATTEMPTS_MAX: u32 = 6;
 pub const RETRY_WINDOW: Duration = Duration::from_secs(60);
 /// A write that repeatedly lacks nodes is not retried if the next attempt would end later than this.
 const SHORTAGE_WINDOW: Duration = Duration::from_secs(9);
-/// The delay before the second attempt. It doubles for each further attempt, with up to 50% jitter
-/// added.
-const INITIAL_BACKOFF: Duration = Duration::from_millis(100);
+const RETRY: RetryPolicy =
+    RetryPolicy::new(Duration::from_millis(100), Duration::from_millis(102_400));
 
 /// A write that was acknowledged, and how many attempts it took.
 #[derive(Debug, Clone)]
@@ -112,9 +112,7 @@ pub fn is_shortage(code: ErrorCode) -> bool {
 
 /// Returns the delay before attempt number `attempt + 1`.
 pub fn backoff(attempt: u32, random: u64) -> Duration {
-    let base = INITIAL_BACKOFF * 2_u32.saturating_pow(attempt.saturating_sub(1).min(10));
-    let jitter_ms = random % u64::try_from(base.as_millis() / 2).unwrap_or(1).max(1);
-    base + Duration::from_millis(jitter_ms)
+    RETRY.jittered_delay(attempt, random)
 }
 
 /// Combines the errors of all attempts into the error of the write.

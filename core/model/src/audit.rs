@@ -11,7 +11,7 @@ use std::ops::Range;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 
-use crate::ids::{Digest, ObjectScope};
+use crate::ids::{Digest, ObjectScope, WallMillis};
 
 /// An audit record of one change or access.
 ///
@@ -89,6 +89,14 @@ pub struct Record {
 }
 
 impl Record {
+    /// Returns the last millisecond at which the event can have happened, or `None` if `time` is invalid.
+    pub fn latest_time(&self) -> Option<WallMillis> {
+        let second = chrono::DateTime::parse_from_rfc3339(&self.time).ok()?;
+        u64::try_from(second.timestamp_millis() + 999)
+            .ok()
+            .map(WallMillis)
+    }
+
     /// Returns the time at which the recorded event happened, in RFC 3339 format.
     pub fn event_time(&self) -> &str {
         if self.accessed_at.is_empty() {

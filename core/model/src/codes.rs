@@ -236,6 +236,7 @@ error_codes! {
     TrashNearlyFull = "PV-TRASH-NEARLY-FULL",
     TrashFull = "PV-TRASH-FULL",
     ErasureIncomplete = "PV-ERASURE-INCOMPLETE",
+    JobIncomplete = "PV-JOB-INCOMPLETE",
     BackupCorrupt = "PV-BACKUP-CORRUPT",
     BackupIncomplete = "PV-BACKUP-INCOMPLETE",
     BackupShrunk = "PV-BACKUP-SHRUNK",

@@ -10,6 +10,7 @@
 //! - Every operation that can take time is either async or runs under [`env::Env::run_blocking`].
 
 pub mod auth_failures;
+pub mod client_load;
 pub mod client_network;
 #[cfg(any(test, feature = "crash-injection"))]
 pub mod crash;
@@ -18,8 +19,10 @@ pub mod env;
 pub mod file_stream;
 pub mod kv;
 pub mod peer;
+pub mod retry;
 pub mod stall;
 pub mod trace_context;
+pub mod worker;
 
 /// A boxed, sendable future: the return type of async methods of object-safe traits.
 pub type BoxFuture<'a, T> = std::pin::Pin<Box<dyn Future<Output = T> + Send + 'a>>;

@@ -17,6 +17,7 @@ use pacsvault_model::{
         Command, Error, Rejection, View,
         approval::{check, commands, digest, request_tenant},
         command::GovernanceCommand,
+        removal::{Removal, RemovalMode},
     },
     ids::{Digest, ObjectScope, WallMillis},
     origin::USER_PREFIX,
@@ -66,51 +67,43 @@ fn pending_request(
     })
 }
 
-/// Rejects a purge or erasure if its scope has versions that entered the trash at or after
-/// `request_index`, because the request did not cover them.
-fn check_trash_unchanged(
+/// Rejects `command` if it would destroy more than a reviewer saw at the log index `index`, whose catalog
+/// time is `time`.
+pub(crate) fn check_unchanged(
     view: &dyn View,
     command: &Command,
-    request_index: u64,
+    index: u64,
+    time: WallMillis,
 ) -> Result<(), CommandError> {
-    let Command::Governance(governance) = command else {
-        return Ok(());
+    let outdated = |change: String| {
+        Err(Rejection::ApprovalRequired(format!(
+            "{change} after the request was made; submit a new request"
+        ))
+        .into())
     };
-    let (GovernanceCommand::Purge(scope) | GovernanceCommand::Erase(scope)) = &**governance else {
-        return Ok(());
+    let (scope, is_erasure) = match command.governance() {
+        Some(GovernanceCommand::Purge(scope)) => (scope, false),
+        Some(GovernanceCommand::Remove(Removal {
+            study,
+            contents: None,
+            ..
+        })) => return outdated(format!("{study} may have changed")),
+        Some(GovernanceCommand::Remove(removal)) => (
+            &removal.study,
+            matches!(removal.mode, RemovalMode::Erase(_)),
+        ),
+        _ => return Ok(()),
     };
     if trash::list_trash(view, scope)?
         .iter()
-        .any(|entry| entry.index >= request_index)
+        .any(|entry| entry.index >= index)
     {
-        return Err(Rejection::ApprovalRequired(format!(
-            "more objects were moved to the trash of {scope} after the request was made; decline \
-             this request and submit a new one"
-        ))
-        .into());
+        return outdated(format!("more objects were moved to the trash of {scope}"));
     }
-    Ok(())
-}
-
-/// Rejects an erasure if its study may belong to another patient than at the time of `request`.
-fn check_patient_unchanged(
-    view: &dyn View,
-    command: &Command,
-    request: &v1::ApprovalRequest,
-) -> Result<(), CommandError> {
-    let Command::Governance(governance) = command else {
-        return Ok(());
-    };
-    let GovernanceCommand::Erase(scope) = &**governance else {
-        return Ok(());
-    };
-    let requested_at = WallMillis(request.until_millis.saturating_sub(REQUEST_TTL_MILLIS));
-    if studies::is_view_changed_after(view, scope, requested_at)? {
-        return Err(Rejection::ApprovalRequired(format!(
-            "a merge, an update or a rejection affected {scope} after the request was made, so the \
-             study may belong to another patient; decline this request and submit a new one"
-        ))
-        .into());
+    if is_erasure && studies::is_view_changed_after(view, scope, time)? {
+        return outdated(format!(
+            "{scope} may belong to another patient, because a merge, an update or a rejection affected it"
+        ));
     }
     Ok(())
 }
@@ -228,9 +221,9 @@ pub(crate) fn approve(
         return Err(Rejection::Blocked(request.requested_by).into());
     }
     let commands = commands(&request)?;
-    for command in &commands {
-        check_trash_unchanged(txn.overlay, command, request.index)?;
-        check_patient_unchanged(txn.overlay, command, &request)?;
+    let requested_at = WallMillis(request.until_millis.saturating_sub(REQUEST_TTL_MILLIS));
+    for command in commands.iter().flat_map(Command::steps) {
+        check_unchanged(txn.overlay, command, request.index, requested_at)?;
     }
     txn.record(audit_event("approve", &request));
     Ok(ApprovedRequest {

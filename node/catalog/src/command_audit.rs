@@ -177,6 +177,9 @@ fn success_events(view: &dyn View, command: &Command) -> Result<Vec<AuditEvent<'
             "set-volume-state",
             format!("{volume} {}", volume_state_name(*state)),
         ),
+        Command::ForceFenceVolume { volume } => {
+            cluster_event("set-volume-state", format!("{volume} fenced (forced)"))
+        }
         Command::UnfenceVolume { volume } => cluster_event("unfence", volume.to_string()),
         Command::SetProfile { profile, .. } => {
             cluster_event("set-profile", format!("{} {}", profile.name, profile.code))
@@ -304,7 +307,7 @@ fn denied_access(command: &Command) -> Option<AccessEvent> {
         Command::Bucket(change) => ("bypass-governance", change.scope.clone()),
         Command::Governance(governance) => match &**governance {
             GovernanceCommand::Purge(scope) => ("purge", scope.clone()),
-            GovernanceCommand::Erase(scope) => ("erase", scope.clone()),
+            GovernanceCommand::Remove(removal) => (removal.mode.action(), removal.study.clone()),
             GovernanceCommand::Expunge(expunge) => {
                 ("expunge", ObjectScope::containing(&expunge.key))
             }

@@ -95,17 +95,18 @@ pub(crate) fn commit(
     let object = read_object(txn.overlay, &name)?.unwrap_or_default();
     let assessment = durability.assess(layout, commit, latest_profile);
     let same_content = find_duplicate(txn.overlay, commit, object.current.as_ref())?;
+    // No writer can request the profile with which the cluster has placed a version in object storage.
+    let placement_profile = same_content
+        .as_ref()
+        .and_then(|stored| layout.profiles.get(&stored.commit.profile))
+        .filter(|profile| !commit.strict && !profile.can_store(false));
     if let Some(duplicate) = same_content.clone()
         // A disposable version, such as an upload part, is not protected from deletion, so it
         // cannot substitute for a regular one.
         && (!is_disposable(&duplicate.commit.media_type) || is_disposable(&commit.media_type))
         // A delete marker has the same content as an empty object, but is not equivalent to one.
         && (duplicate.commit.media_type == DELETE_MARKER) == (commit.media_type == DELETE_MARKER)
-&& let Some(duplicate) = durability.check_duplicate(
-    layout,
-    duplicate,
-    commit.strict,
-    latest_profile,
+&& let Some(duplicate) = durability.check_duplicate( layout, duplicate, commit.strict, placement_profile.unwrap_or(latest_profile),
     &assessment.tolerated,
 ) {
         pacsvault_model::sometimes!("recovery: put deduplicated by its content");

@@ -6,7 +6,6 @@
 use pacsvault_model::{
     catalog::{CommittedVersion, Error, View},
     documents::is_pending_version,
-    ids::ObjectScope,
     wire::{
         copy_bytes, encode_framed,
         v1::{self, delivery_record::Delivery},
@@ -17,7 +16,7 @@ use crate::{
     context::CommandContext,
     keys,
     overlay::Overlay,
-    tables::{Table, read_message, scan_prefix},
+    tables::{Table, read_message},
 };
 
 /// The most senders that are remembered for one object.
@@ -60,13 +59,6 @@ pub(crate) fn record(
         deliveries,
     };
     overlay.put(row_key(version), encode_framed(&record));
-    Ok(())
-}
-
-pub(crate) fn erase_study(overlay: &mut Overlay<'_>, study: &ObjectScope) -> Result<(), Error> {
-    for (key, _) in scan_prefix(overlay, Table::Delivery.scope_key(study), usize::MAX)? {
-        overlay.delete(key);
-    }
     Ok(())
 }
 

@@ -13,59 +13,29 @@
 
 use pacsvault_model::{
     catalog::{CommitRecord, Error, Rejection, View, erasure::ErasurePoint},
-    documents::is_disposable,
     encryption::Encryption,
-    ids::{ObjectKey, ObjectScope, VersionNumber, WriteId},
-    wire::{copy_bytes, encode_framed, parse, required, v1},
+    ids::{ObjectScope, WallMillis, WriteId},
+    wire::{copy_bytes, encode_framed, required, v1},
 };
 
 use crate::{
-    approval,
     audit::{self, AuditEvent},
-    audit_batches,
     context::CommandError,
-    deletion, deliveries, feed, keys, labels,
-    objects::{self, all_records, chunks, shared},
-    pending_packs, provenance, rejections, retention, search_terms, shares,
+    feed, keys, labels,
+    objects::{self, all_records, shared},
+    pending_packs, provenance, retention, search_terms, shares,
     state::{state, update_state},
-    tables::{Table, read_message, scan_prefix, scope_prefix},
+    tables::{Table, delete_prefix, read_message, scan_prefix, scope_prefix},
     tiering,
-    trash::TrashEntry,
     txn::Txn,
-    versions::Versions,
 };
 
-/// Purges the study's trash and destroys its keys and identifying metadata. The version records
-/// remain, without their keys, because they authorize garbage collection and prevent the reuse of
-/// version numbers.
-pub(crate) fn erase(
-    txn: &mut Txn<'_, '_>,
-    versions: &mut Versions,
-    study: &ObjectScope,
-) -> Result<(), CommandError> {
-    versions.staging.check_none_staged(study)?;
-    deletion::check_purge(txn, study)?;
-    approval::check_approved(txn, study.tenant.as_str())?;
-    let remaining = match study.study() {
-        Some(_) => remaining_disposable(txn.overlay, study)?,
-        None => None,
-    };
-    let Some(remaining) = remaining else {
-        return Err(Rejection::NotAllowed(format!(
-            "cannot erase {study}: it must be a study whose objects have all been deleted"
-        ))
-        .into());
-    };
-    // Temporary data can arrive after the caller has listed the objects to delete.
-    for key in remaining {
-        deletion::delete(txn, versions, &key, None)?;
-    }
-    for entry in TrashEntry::scan(txn.overlay, Table::Trash.scope_key(study), usize::MAX)? {
-        deletion::purge_entry(txn, versions, &entry)?;
-    }
+/// Destroys the keys and the identifying metadata of a study whose versions have all been purged. The
+/// version records remain, without their keys, because they authorize garbage collection.
+pub(crate) fn erase(txn: &mut Txn<'_, '_>, study: &ObjectScope) -> Result<(), Error> {
     // Purging the last member has released each active pack.
     pending_packs::discard_study(txn, study)?;
-    chunks::erase_study(txn.overlay, &scope_prefix(study))?;
+    delete_prefix(txn.overlay, keys::member_chunk(&scope_prefix(study)))?;
     for (row, mut record) in all_records(txn.overlay, study)? {
         let commit = required("commit", record.commit.as_mut())?;
         let Encryption { key, details, .. } = Encryption::placeholder(WriteId([0; 16]));
@@ -88,14 +58,13 @@ pub(crate) fn erase(
     audit::erase_reasons(txn.overlay, study)?;
     search_terms::erase_study(txn.overlay, study)?;
     retention::erase_study(txn, study)?;
-    rejections::erase_study(txn.overlay, study)?;
+    delete_prefix(txn.overlay, Table::Rejection.scope_key(study))?;
     labels::erase_study(txn.overlay, study)?;
-    deliveries::erase_study(txn.overlay, study)?;
+    delete_prefix(txn.overlay, Table::Delivery.scope_key(study))?;
     shares::erase_study(txn.overlay, study)?;
     tiering::erase_study(txn.overlay, study)?;
     feed::record_study(txn, study, v1::FeedEventType::Erased)?;
     provenance::erase_study(txn.overlay, study);
-    audit_batches::close_study(txn, study)?;
     txn.record(AuditEvent::new("erase", Some(study.clone()), ""));
     let erasure = start_sweep(txn)?;
     txn.overlay
@@ -116,21 +85,22 @@ pub(crate) fn start_sweep(txn: &mut Txn<'_, '_>) -> Result<v1::ErasureRecord, Er
     Ok(erasure)
 }
 
-/// Returns the keys of the objects that remain in `study`, or `None` unless they are all disposable.
-fn remaining_disposable(
-    view: &dyn View,
+/// Remembers an erasure from the audit log of a backup.
+pub(crate) fn import(
+    txn: &mut Txn<'_, '_>,
     study: &ObjectScope,
-) -> Result<Option<Vec<ObjectKey>>, Error> {
-    let mut keys = Vec::new();
-    for visible in objects::visible_versions(view, study)? {
-        let key = parse("key", visible.key)?;
-        let version = objects::lookup(view, &key, visible.version.map(VersionNumber))?;
-        if version.is_some_and(|version| !is_disposable(&version.commit.media_type)) {
-            return Ok(None);
-        }
-        keys.push(key);
-    }
-    Ok(Some(keys))
+    time: WallMillis,
+) -> Result<(), Error> {
+    txn.overlay.put(
+        Table::Erasure.scope_key(study),
+        encode_framed(&v1::ErasureRecord {
+            index: 0,
+            time_millis: time.0,
+        }),
+    );
+    // A backup keeps the parts of the audit log that earlier runs copied, and those parts may contain
+    // reasons that were erased later.
+    audit::erase_reasons(txn.overlay, study)
 }
 
 /// Returns the latest erasure of any study, or the default value if there has been none.

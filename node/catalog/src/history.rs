@@ -17,12 +17,13 @@ use bytes::Bytes;
 use pacsvault_model::{
     catalog::{
         CommittedVersion, Error, Rejection, View,
+        jobs::JOB_PREFIX,
         query::{self, CollectionRow, ListScope, Page, SeriesGroup},
     },
     documents::{CORRECTION, is_disposable},
     ids::{Date, LogIndex, ObjectKey, ObjectScope, Tenant, Uid, VersionNumber, WallMillis},
     limits::LIST_ROWS_MAX,
-    wire::{parse_fixed, required, v1},
+    wire::{parse, parse_fixed, required, v1},
 };
 
 use crate::{
@@ -413,8 +414,55 @@ pub fn first_stored(
     Ok(times)
 }
 
+/// The difference between an object's earlier state and its current state.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ObjectChange {
+    pub key: ObjectKey,
+    /// The version that was current at the earlier time.
+    pub previous_version: Option<u32>,
+    pub current_version: Option<u32>,
+    /// The highest version number that the object has had.
+    pub highest_version: u32,
+    /// Whether the previous version has been purged.
+    pub purged: bool,
+    /// The size of the previous version, or else of the latest one.
+    pub size_bytes: u64,
+    /// Whether the object is the correction of its study.
+    pub correction: bool,
+    /// Whether a job has written the object.
+    pub is_from_job: bool,
+}
+
+/// One page of [`differences`].
+#[derive(Debug, Default)]
+pub struct Differences {
+    /// The studies and buckets that were examined, in key order.
+    pub scopes: Vec<ObjectScope>,
+    pub changes: Vec<ObjectChange>,
+    /// Empty on the last page.
+    pub next_page_token: Bytes,
+}
+
+/// Returns whether objects of `study` were deleted after `time`, and no longer have records.
+pub fn is_forgotten_since(
+    view: &dyn View,
+    study: &ObjectScope,
+    time: WallMillis,
+) -> Result<bool, Error> {
+    let Some(name) = keys::purged_name(&scope_prefix(study)) else {
+        return Ok(false);
+    };
+    Ok(!view
+        .scan(
+            &timeline_key(&name, time.0.saturating_add(1)),
+            &timeline_key(&name, u64::MAX),
+            1,
+        )?
+        .is_empty())
+}
+
 /// Returns one page of the objects in `scope` whose current state differs from their state at
-/// `time`.
+/// `time`. A page never divides a study.
 ///
 /// # Errors
 ///
@@ -424,10 +472,10 @@ pub fn differences(
     scope: &ObjectScope,
     page_token: &[u8],
     time: WallMillis,
-) -> Result<v1::ListChangesResponse, Error> {
+) -> Result<Differences, Error> {
     let range = keys::prefix_range(keys::object(&scope_prefix(scope)));
     let mut from = objects::page_start(&range, page_token)?;
-    let mut page = v1::ListChangesResponse::default();
+    let mut page = Differences::default();
     let mut examined = 0;
     while let Some((collection, object_range)) = next_collection(view, &from, &range.1)? {
         let mut stopped_at = None;
@@ -435,9 +483,11 @@ pub fn differences(
             stopped_at = visit_objects(view, (from, object_range.1.clone()), |name, object| {
                 page.changes.extend(difference(view, name, &object, time)?);
                 examined += 1;
-                Ok(page.changes.len() < LIST_ROWS_MAX && examined < ROWS_EXAMINED_MAX)
+                Ok(collection.study().is_some()
+                    || page.changes.len() < LIST_ROWS_MAX && examined < ROWS_EXAMINED_MAX)
             })?;
         }
+        page.scopes.push(collection);
         from = object_range.1;
         examined += 1;
         if let Some(last) = stopped_at
@@ -455,29 +505,39 @@ fn difference(
     name: &[u8],
     object: &v1::ObjectRecord,
     time: WallMillis,
-) -> Result<Option<v1::ObjectChange>, Error> {
+) -> Result<Option<ObjectChange>, Error> {
     let previous = current_at(view, name, object, time)?;
-    let Some(record) = previous
-        .as_ref()
-        .or(object.current.as_ref())
-        .filter(|record| has_history(record))
-    else {
+    let previous_version = previous.as_ref().map(|previous| previous.version);
+    let current_version = object.current.as_ref().map(|current| current.version);
+    let mut record = previous.or_else(|| object.current.clone());
+    // A correction that was made and deleted since then must return with the instances of its study.
+    let is_transient = record.is_none()
+        && trash::deleted_at(view, name, object.highest_version)?
+            .is_some_and(|deleted| deleted > time);
+    if is_transient {
+        record = read_version(view, name, VersionNumber(object.highest_version))?;
+    }
+    let Some(record) = record.filter(has_history) else {
         return Ok(None);
     };
-    let commit = required("commit", record.commit.as_ref())?;
-    let difference = v1::ObjectChange {
-        key: commit.key.clone(),
-        previous_version: previous.as_ref().map(|previous| previous.version),
-        current_version: object.current.as_ref().map(|current| current.version),
-        trashed: deleted_since(view, name, time)?.len() as u64,
+    let commit = required("commit", record.commit)?;
+    let correction = commit.media_type == CORRECTION;
+    let is_changed = previous_version != current_version
+        || (is_transient && correction)
+        || (previous_version.is_some() && !deleted_since(view, name, time)?.is_empty());
+    let change = ObjectChange {
+        key: parse("key", commit.key)?,
+        previous_version,
+        current_version,
+        highest_version: object.highest_version,
         purged: record.deleted.is_some(),
         size_bytes: commit.size_bytes,
-        correction: commit.media_type == CORRECTION,
+        correction,
+        is_from_job: record.origin.is_some_and(|origin| {
+            origin.principal.starts_with("node/") && origin.on_behalf_of.starts_with(JOB_PREFIX)
+        }),
     };
-    Ok(Some(difference).filter(|change| {
-        change.previous_version != change.current_version
-            || (change.trashed > 0 && change.previous_version.is_some())
-    }))
+    Ok(is_changed.then_some(change))
 }
 
 /// Returns the versions of an object that existed at `time` and have been moved to the trash since.

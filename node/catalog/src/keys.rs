@@ -33,14 +33,14 @@
 //! | 28 | name of a derived table | index up to which the table is valid | every entry | start of a rebuild |
 //! | 29 | tenant 00 study 00 series 00, two shared attribute IDs (0f) | count and bytes of the current versions with these attributes | any change of the totals | reaching 0 |
 //! | 2a | digest (8 bytes) of tenant and SOP Instance UID, write ID | – | a loose version becoming current | the version ceasing to be current |
-//! | 2b | tenant 00 study 00 | index of the last entry that changed the study | any change of the study | not yet |
+//! | 2b | tenant 00 study 00 | index of the last entry that changed the study | any change of the study | never |
 //! | 2c | log index u64, tenant 00 study 00 | – | with 2b | the next change of the study |
 //! | 2f | tenant 00 study 00, second u64; no fields for the totals | count and bytes of the current instance versions that are not packed | any change of the totals | reaching 0 |
 //! | 30 | log index u64, write ID | – (a tombstone) | purge, replace | not yet |
 //! | 31 | tenant 00 study 00 | profile to which the study is pinned | set study profile | clearing the profile |
 //! | 32 | see [`crate::tables`] | policy, audit log, legal holds, retention, trash, timeline | | |
 //!
-//! A future command that records completed garbage collection may remove the rows marked "not yet".
+//! The rows marked "not yet" stay until their whole study has been purged (see `crate::purged_studies`).
 //! The state digest does not cover rows 01 and 02, which store the digest, or rows 25 and 27 to 2f,
 //! which belong to the derived tables (see `crate::derived`).
 //!
@@ -249,6 +249,13 @@ pub(crate) fn is_pack_name(name: &[u8]) -> bool {
     let [_, collection, item, _] = name_parts(name);
     let document = item.strip_prefix(b"@").unwrap_or_default();
     !collection.starts_with(b"@") && document.starts_with(pack::NAME_PREFIX.as_bytes())
+}
+
+/// Returns the name of the object that stands for the objects of a [purged study](crate::purged_studies).
+/// No document has an empty name. Returns `None` for a bucket, whose objects can have any name.
+pub(crate) fn purged_name(collection: &[u8]) -> Option<Vec<u8>> {
+    let [_, name, ..] = name_parts(collection);
+    (!name.starts_with(b"@")).then(|| [collection, b"@\0"].concat())
 }
 
 /// Returns the prefix of the object rows of a study's packs.

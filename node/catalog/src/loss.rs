@@ -12,10 +12,9 @@ use std::collections::BTreeSet;
 use pacsvault_model::{
     catalog::{CommitRecord, CommittedVersion, Error, Rejection, View, approval::COMMANDS_MAX},
     documents::CORRECTION,
-    ids::{StripeIndex, Tenant, VolumeId, WriteId},
+    ids::{ObjectKey, StripeIndex, Tenant, VersionNumber, VolumeId, WriteId},
     layout::{Layout, NodeState, VolumeState},
     pack::is_pack_key,
-    wire::v1,
 };
 
 use crate::{durability::persisted_shards, keys, objects, packs, repair};
@@ -84,7 +83,7 @@ pub fn list(
     view: &dyn View,
     layout: &Layout,
     tenant: &Tenant,
-) -> Result<Result<Vec<v1::Delete>, Rejection>, Error> {
+) -> Result<Result<BTreeSet<(ObjectKey, VersionNumber)>, Rejection>, Error> {
     let mut lost = BTreeSet::new();
     let mut permission = Ok(());
     let mut previous = None;
@@ -121,11 +120,7 @@ pub fn list(
             break;
         }
     }
-    let messages = lost.iter().map(|(key, version)| v1::Delete {
-        key: Some(key.into()),
-        version: Some(version.0),
-    });
-    Ok(permission.map(|()| messages.collect()))
+    Ok(permission.map(|()| lost))
 }
 
 /// Returns the versions of `tenant` whose content is in a write.

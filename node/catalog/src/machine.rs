@@ -24,9 +24,9 @@ use pacsvault_model::{
     },
     config::ClusterConfig,
     ids::{Digest, LogIndex, Term, WallMillis},
-    layout::{Layout, NodeState},
+    layout::{Layout, NodeState, VolumeState},
     policy::Policy,
-    wire::{Entry, copy_bytes, decode_framed, encode_framed, parse_fixed, v1},
+    wire::{Entry, copy_bytes, decode_framed, encode_framed, parse, parse_fixed, v1},
 };
 
 use crate::{
@@ -36,13 +36,14 @@ use crate::{
     audit_batches, audit_journal, backup, buckets,
     cluster::{Cluster, removal::RemovalRisks},
     command_audit, commit,
-    context::{CommandContext, CommandError},
+    context::{CommandContext, CommandError, not_allowed},
     deletion,
     digest::{self, compare_digest},
-    enrollment, erasure, feed, gateways, identity, key_rotation, keys, labels, lease, object_lock,
+    enrollment, erasure, feed, gateways, identity, jobs, key_rotation, keys, labels, lease,
+    object_lock,
     overlay::Overlay,
-    packs, provenance, reencode, released, repair, restore, retention, search_terms, shares, state,
-    tiering,
+    packs, provenance, purged_studies, reencode, released, removal, repair, restore, retention,
+    search_terms, shares, state, tiering,
     txn::Txn,
     usage_history,
     versions::Versions,
@@ -328,6 +329,13 @@ impl Machine {
                 volume,
                 capacity_bytes,
             } => cluster.add_volume(overlay, *node, *volume, *capacity_bytes),
+            Command::SetVolumeState {
+                volume,
+                state: VolumeState::Fenced,
+            } => cluster.fence_volume(overlay, context, versions, *volume),
+            Command::ForceFenceVolume { volume } => {
+                cluster.set_volume_state(overlay, *volume, VolumeState::Fenced)
+            }
             Command::SetVolumeState { volume, state } => {
                 cluster.set_volume_state(overlay, *volume, *state)
             }
@@ -458,6 +466,7 @@ impl Machine {
                 audit_batches::close_expired(txn)?;
                 feed::tick(txn)?;
                 released::remove_expired(txn.overlay, context.time)?;
+                purged_studies::tick(txn, &versions.staging)?;
                 object_lock::remove_expired(txn.overlay)?;
                 search_terms::remove_expired(txn.overlay, context.time)?;
                 Ok(deletion::purge_expired(txn, versions)?)
@@ -466,12 +475,47 @@ impl Machine {
             GovernanceCommand::ResumeDeletions(tenant) => {
                 Ok(deletion::rate_limit::resume(txn, tenant)?)
             }
-            GovernanceCommand::Erase(study) => erasure::erase(txn, versions, study),
+            GovernanceCommand::Remove(removal) => removal::apply(txn, versions, removal),
             GovernanceCommand::Expunge(expunge) => {
                 deletion::expunge::expunge(txn, versions, expunge)
             }
             GovernanceCommand::Restore(scope) => restore::restore(txn, versions, scope),
-            GovernanceCommand::Revert(key, to) => restore::revert(txn, versions, key, *to),
+            GovernanceCommand::Revert(key, to) => {
+                let restored = restore::revert(txn, versions, key, *to)?;
+                txn.record_versions("restore", &restored, "");
+                Ok(())
+            }
+            GovernanceCommand::RevertStudy(study, time) => {
+                restore::revert_study(txn, versions, study, *time)
+            }
+            GovernanceCommand::StartJob { id, kind, steps } => {
+                jobs::start(txn, &access.config(), id, *kind, steps)
+            }
+            GovernanceCommand::SetJobState(tenant, id, state) => {
+                jobs::set_state(txn, tenant, id, *state)
+            }
+            GovernanceCommand::Task(..) => {
+                Err(not_allowed("a task must be a step of a job").into())
+            }
+            GovernanceCommand::AdvanceJob(advance) => {
+                let Some((job, step)) = jobs::next_step(overlay, advance)? else {
+                    return Ok(());
+                };
+                if advance.report.is_none() {
+                    let origin = &parse("origin", job.origin.clone())?;
+                    let requested_by = job.approved_by.as_ref().map(|_| job.requested_by.as_str());
+                    self.execute(
+                        overlay,
+                        CommandContext {
+                            origin,
+                            requested_by,
+                            ..context
+                        },
+                        &step,
+                    )?;
+                }
+                Ok(jobs::record_progress(overlay, context.time, job, advance)?)
+            }
             GovernanceCommand::Tier(study, step) => tiering::apply(txn, study, step),
             GovernanceCommand::BeginMigration { study, acquired_at } => {
                 erasure::check_migratable(txn.overlay, study)?;

@@ -168,14 +168,6 @@ pub(crate) fn apply(
     Ok(())
 }
 
-/// Removes the rejections of an erased study.
-pub(crate) fn erase_study(overlay: &mut Overlay<'_>, study: &ObjectScope) -> Result<(), Error> {
-    for (key, _) in scan_prefix(overlay, Table::Rejection.scope_key(study), usize::MAX)? {
-        overlay.delete(key);
-    }
-    Ok(())
-}
-
 pub(crate) fn store(
     overlay: &mut Overlay<'_>,
     study: &ObjectScope,

@@ -8,39 +8,81 @@
 use std::collections::BTreeSet;
 
 use pacsvault_model::{
-    catalog::{Rejection, history::RestorePoint, trash::VERSIONS_PER_COMMAND_MAX},
-    ids::{ObjectKey, ObjectScope, VersionNumber},
+    catalog::{Error, Rejection, history::RestorePoint},
+    ids::{ObjectKey, ObjectScope, VersionNumber, WallMillis},
     wire::{encode_framed, v1},
 };
 
 use crate::{
-    audit::AuditEvent,
-    context::CommandError,
-    history::{current_at, deleted_since, out_of_range_rejection},
+    context::{CommandError, not_allowed},
+    history::{self, current_at, deleted_since, out_of_range_rejection},
     keys,
     objects::{self, precedence, read_object, read_version},
     retention,
-    tables::Table,
     trash::TrashEntry,
     txn::Txn,
     versions::Versions,
 };
 
-/// Restores a bounded batch of the versions in the trash of `scope`. A restored version becomes
-/// current if the object has no current version, or if `objects::precedence` ranks it above the
-/// current one.
+/// Restores a [batch](TrashEntry::batch) from the trash of `scope`.
 pub(crate) fn restore(
     txn: &mut Txn<'_, '_>,
     versions: &mut Versions,
     scope: &ObjectScope,
 ) -> Result<(), CommandError> {
     versions.staging.check_none_staged(scope)?;
+    let entries = TrashEntry::batch(txn.overlay, scope)?;
+    txn.record_versions(
+        "restore",
+        &Vec::from_iter(entries.iter().map(TrashEntry::target)),
+        "",
+    );
+    Ok(restore_entries(txn, versions, &entries)?)
+}
+
+/// Returns the objects of a study to their state at `time`, except for those that have been purged or
+/// did not exist. The correction is only taken out of the trash, because an earlier one could name the
+/// wrong patient.
+pub(crate) fn revert_study(
+    txn: &mut Txn<'_, '_>,
+    versions: &mut Versions,
+    study: &ObjectScope,
+    time: WallMillis,
+) -> Result<(), CommandError> {
+    if study.study().is_none() {
+        return Err(not_allowed(format!("{study} is not a study")).into());
+    }
+    versions.staging.check_none_staged(study)?;
+    out_of_range_rejection(txn.overlay, time)?.map_or(Ok(()), Err)?;
+    let mut restored = Vec::new();
+    for change in history::differences(txn.overlay, study, &[], time)?.changes {
+        if change.correction {
+            let mut entries = TrashEntry::for_object(txn.overlay, &keys::object_name(&change.key))?;
+            entries.retain(|entry| entry.deleted_millis > time.0);
+            restore_entries(txn, versions, &entries)?;
+            restored.extend(entries.iter().map(TrashEntry::target));
+        } else if !change.purged {
+            restored.extend(revert(
+                txn,
+                versions,
+                &change.key,
+                RestorePoint::Time(time),
+            )?);
+        }
+    }
+    txn.record_versions("restore", &restored, "");
+    Ok(())
+}
+
+/// A restored version becomes current if the object has no current version, or if
+/// `objects::precedence` ranks it above the current one.
+fn restore_entries(
+    txn: &mut Txn<'_, '_>,
+    versions: &mut Versions,
+    entries: &[TrashEntry],
+) -> Result<(), Error> {
     let mut names_with_null = BTreeSet::new();
-    for entry in TrashEntry::scan(
-        txn.overlay,
-        Table::Trash.scope_key(scope),
-        VERSIONS_PER_COMMAND_MAX,
-    )? {
+    for entry in entries {
         let record = entry.take(txn.overlay)?;
         let name = keys::object_name(&entry.key);
         names_with_null.extend(objects::is_null_version(&record).then(|| name.clone()));
@@ -66,25 +108,20 @@ pub(crate) fn restore(
             txn.context,
             &ObjectScope::containing(&entry.key),
         );
-        txn.record(AuditEvent::for_version(
-            "restore",
-            &entry.key,
-            entry.version,
-        ));
     }
-    Ok(names_with_null
+    names_with_null
         .iter()
-        .try_for_each(|name| objects::keep_one_null(txn.overlay, name))?)
+        .try_for_each(|name| objects::keep_one_null(txn.overlay, name))
 }
 
 /// Makes an earlier version of `key` the current one. If the key did not exist at the requested
-/// time, nothing changes.
+/// time, nothing changes. Returns the restored versions, which the caller must audit.
 pub(crate) fn revert(
     txn: &mut Txn<'_, '_>,
     versions: &mut Versions,
     key: &ObjectKey,
     restore_point: RestorePoint,
-) -> Result<(), CommandError> {
+) -> Result<Vec<(ObjectKey, VersionNumber)>, CommandError> {
     if versions.staging.contains(key) {
         return Err(Rejection::CommitPending.into());
     }
@@ -102,7 +139,7 @@ pub(crate) fn revert(
         RestorePoint::Time(time) => {
             out_of_range_rejection(txn.overlay, time)?.map_or(Ok(()), Err)?;
             let Some(target) = current_at(txn.overlay, &name, &object, time)? else {
-                return Ok(());
+                return Ok(Vec::new());
             };
             (target, deleted_since(txn.overlay, &name, time)?)
         }
@@ -125,15 +162,15 @@ pub(crate) fn revert(
         .as_ref()
         .is_some_and(|current| current.version == version.0);
     if is_current && to_restore.is_empty() {
-        return Ok(());
+        return Ok(Vec::new());
     }
     let mut restored_null = false;
     for entry in &to_restore {
         restored_null |= objects::is_null_version(&entry.take(txn.overlay)?);
-        txn.record(AuditEvent::for_version("restore", key, entry.version));
     }
+    let mut restored = Vec::from_iter(to_restore.iter().map(TrashEntry::target));
     if !is_current && to_restore.iter().all(|entry| entry.version != version) {
-        txn.record(AuditEvent::for_version("restore", key, version));
+        restored.push((key.clone(), version));
     }
     if let Some(current) = object.current.clone() {
         txn.overlay.put(
@@ -159,5 +196,5 @@ pub(crate) fn revert(
     if restored_null {
         objects::keep_one_null(txn.overlay, &name)?;
     }
-    Ok(())
+    Ok(restored)
 }

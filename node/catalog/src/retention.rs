@@ -154,10 +154,7 @@ pub fn deletion_blocker(
 }
 
 /// Returns the legal hold or the unexpired retention date that protects a study, if there is one.
-pub(crate) fn active_protection(
-    view: &dyn View,
-    study: &ObjectScope,
-) -> Result<Option<Rejection>, Error> {
+pub fn active_protection(view: &dyn View, study: &ObjectScope) -> Result<Option<Rejection>, Error> {
     match hold_blocker(view, study)? {
         Some(hold) => Ok(Some(hold)),
         None => date_blocker(view, study),

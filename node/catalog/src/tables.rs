@@ -10,7 +10,7 @@ use pacsvault_model::{
 };
 use prost::Message;
 
-use crate::keys;
+use crate::{keys, overlay::Overlay};
 
 /// The number of rows read per scan.
 const SCAN_ROWS: usize = 1_024;
@@ -184,6 +184,14 @@ pub(crate) enum Table {
     ConflictDependent = 96,
     /// Study → the time (u64) at which a rejection or a change to its patient last affected it.
     ViewChange = 97,
+    /// Job ID → `Job`.
+    Job = 160,
+    /// ID of a running job → empty.
+    RunningJob = 161,
+    /// Job ID, 00, position u32 → the `Command` of a step that has not succeeded.
+    JobStep = 162,
+    /// Time u64, study whose records may be replaced by one at that time → empty.
+    CompactionQueue = 163,
 }
 
 impl Table {
@@ -246,6 +254,14 @@ pub(crate) fn scan_prefix(view: &dyn View, prefix: Vec<u8>, limit: usize) -> Res
         };
         from = keys::after(last);
     }
+}
+
+/// Deletes all rows whose keys begin with `prefix`.
+pub(crate) fn delete_prefix(overlay: &mut Overlay<'_>, prefix: Vec<u8>) -> Result<(), Error> {
+    for (row, _) in scan_prefix(overlay, prefix, usize::MAX)? {
+        overlay.delete(row);
+    }
+    Ok(())
 }
 
 /// Returns the decoded values of the first `limit` rows whose keys begin with `prefix`.

@@ -10,7 +10,7 @@
 use std::iter;
 
 use pacsvault_model::{
-    catalog::{Error, View},
+    catalog::{Error, View, trash::VERSIONS_PER_COMMAND_MAX},
     ids::{ObjectKey, ObjectScope, Tenant, VersionNumber, WallMillis},
     layout::Layout,
     policy::Policy,
@@ -69,6 +69,20 @@ impl TrashEntry {
             .into_iter()
             .map(parse_record)
             .collect()
+    }
+
+    /// Returns the entries that one command handles: all those of a study, or a batch from a bucket.
+    pub fn batch(view: &dyn View, scope: &ObjectScope) -> Result<Vec<Self>, Error> {
+        let limit = if scope.study().is_some() {
+            usize::MAX
+        } else {
+            VERSIONS_PER_COMMAND_MAX
+        };
+        Self::scan(view, Table::Trash.scope_key(scope), limit)
+    }
+
+    pub fn target(&self) -> (ObjectKey, VersionNumber) {
+        (self.key.clone(), self.version)
     }
 
     /// Returns the entries of the object with this name.

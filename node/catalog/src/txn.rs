@@ -9,6 +9,7 @@
 //! There is no rollback. A command must make all checks that can reject it before its first change.
 
 use pacsvault_model::{
+    ids::{ObjectKey, ObjectScope, VersionNumber},
     layout::Layout,
     policy::{Policy, TenantSettings},
 };
@@ -46,6 +47,32 @@ impl<'t, 'o> Txn<'t, 'o> {
     /// Appends `event` to the audit log, attributed to the origin of this command.
     pub fn record(&mut self, event: AuditEvent<'_>) {
         self.audit.append(self.overlay, self.context, event);
+    }
+
+    /// Audits a change to `versions` of one study or bucket. Several objects of a study share one record.
+    /// `suffix` is appended to each detail.
+    pub fn record_versions(
+        &mut self,
+        action: &str,
+        versions: &[(ObjectKey, VersionNumber)],
+        suffix: &str,
+    ) {
+        if let [(first, _), .., (last, _)] = versions
+            && first.study().is_some()
+            && first != last
+        {
+            let detail = format!("{} versions{suffix}", versions.len());
+            return self.record(AuditEvent::new(
+                action,
+                Some(ObjectScope::containing(first)),
+                detail,
+            ));
+        }
+        for (key, version) in versions {
+            let mut event = AuditEvent::for_version(action, key, *version);
+            event.detail.push_str(suffix);
+            self.record(event);
+        }
     }
 
     /// Returns the settings of `tenant`, with the defaults filled in.

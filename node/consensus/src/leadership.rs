@@ -28,7 +28,7 @@ use pacsvault_model::{
     ids::{NodeId, SiteName},
     layout::{Node, NodeState},
 };
-use pacsvault_ports::env::MonoTime;
+use pacsvault_ports::{env::MonoTime, retry::RetryPolicy};
 
 /// The longest backoff after failed transfers, as a multiple of the settle time (how long the
 /// choice of a successor must be stable before a transfer).
@@ -171,10 +171,10 @@ impl TransferTimer {
 
     /// Records a failed transfer and starts an exponential backoff.
     pub(crate) fn record_failure(&mut self, now: MonoTime, settle: Duration) {
-        let backoff = settle.max(Duration::from_secs(1))
-            * 2_u32.saturating_pow(self.failures).min(BACKOFF_FACTOR_MAX);
+        let initial = settle.max(Duration::from_secs(1));
+        let policy = RetryPolicy::new(initial, initial * BACKOFF_FACTOR_MAX);
         self.failures += 1;
-        self.not_before = MonoTime(now.0 + backoff);
+        self.not_before = MonoTime(now.0 + policy.delay(self.failures));
     }
 }
 

@@ -1,13 +1,11 @@
 //! Serves the cluster configuration, and passes it and the administrators' tasks to the gateways.
 
-use pacsvault_authz::Permission;
 use pacsvault_catalog::{config, gateways};
 use pacsvault_model::{
-    catalog::{audit::AccessEvent, gateways::GatewayName},
-    ids::ObjectScope,
+    catalog::gateways::GatewayName,
     origin::Principal,
     wire::{
-        InvalidField, parse_optional_text, parse_text,
+        InvalidField, parse_optional_text,
         v1::{self, GatewayTaskKind},
     },
 };
@@ -46,13 +44,12 @@ pub async fn run_gateway_task(
     if task.peer.len() + task.study.len() > TASK_TEXT_BYTES_MAX {
         return Err(InvalidField::new("peer", "the name is too long").into());
     }
-    let permit = if task.kind() == GatewayTaskKind::Send {
-        authorize_send(context, &task).await?
-    } else {
-        context
-            .require(Method::RunGatewayTask.permission(), None)
-            .await?
-    };
+    if task.kind() == GatewayTaskKind::Send {
+        return Err(InvalidField::new("kind", "only a job can send a study").into());
+    }
+    let permit = context
+        .require(Method::RunGatewayTask.permission(), None)
+        .await?;
     let node = context.node;
     let results = node.tasks.poll(&task, node.parts.env.now().0)?;
     let view = node.view()?;
@@ -129,36 +126,4 @@ fn sender_name(
         &request.heartbeat.as_ref()?.evidence.as_ref()?.name,
     )
     .ok()
-}
-
-/// The gateway reads the study in its own name, so this check and record concern the requester.
-async fn authorize_send(
-    context: &RequestContext<'_>,
-    task: &v1::GatewayTask,
-) -> Result<Permit, Error> {
-    let study: ObjectScope = parse_text("study", &task.study)?;
-    let permit = context
-        .require(Permission::READ.for_action("export"), Some(&study))
-        .await?;
-    if task.gateway.is_empty() || study.study().is_none() {
-        return Err(InvalidField::new("task", "must name one gateway and one study").into());
-    }
-    let config = context.node.replica()?.config();
-    if config
-        .peers
-        .get(&task.peer)
-        .is_none_or(|peer| peer.tenant != study.tenant)
-    {
-        let problem = format!(
-            "tenant {} has no peer {:?}; see `pacsvault peer list`",
-            study.tenant, task.peer
-        );
-        return Err(InvalidField::new("peer", problem).into());
-    }
-    let event = AccessEvent {
-        recipient: format!("ae/{}", task.peer),
-        ..context.describe_access("export", [study])
-    };
-    context.record(event).await?;
-    Ok(permit)
 }

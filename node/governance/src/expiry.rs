@@ -12,10 +12,7 @@ use pacsvault_keys::Keyring;
 use pacsvault_model::{
     catalog::View,
     ids::{ObjectScope, WallMillis},
-    wire::{
-        Parsed,
-        v1::{self, ExpiryDoubt},
-    },
+    wire::{Parsed, v1},
 };
 use pacsvault_patients::study::read_study;
 
@@ -31,21 +28,44 @@ const STORED_BEFORE_EXPIRY_MILLIS_MIN: u64 = 300 * DAY_MILLIS;
 const PLACEHOLDER_BIRTH_YEARS: [i32; 3] = [1900, 1901, 1970];
 const PLAUSIBLE_AGE_YEARS_MAX: u32 = 115;
 
+/// A reason why the retention dates of a study may have passed too early.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ExpiryDoubt {
+    NoPeriod,
+    /// Either the study was imported, or the clock of its modality was wrong.
+    StoredLate,
+    DatedBeforeBirth,
+    PlaceholderBirthDate,
+    IdentityConflict,
+}
+
+impl ExpiryDoubt {
+    pub(crate) fn text(self) -> &'static str {
+        match self {
+            Self::NoPeriod => "no rule with --years matches",
+            Self::StoredLate => "stored long after its study date",
+            Self::DatedBeforeBirth => "study date precedes birth date",
+            Self::PlaceholderBirthDate => "birth date may be a placeholder",
+            Self::IdentityConflict => "open identity conflict",
+        }
+    }
+}
+
 /// Assesses a study that has retention dates, none of which protects it any longer.
 pub(crate) fn assess(
     view: &dyn View,
     keyring: &Keyring,
     rules: &[v1::RetentionRule],
     scope: &ObjectScope,
-) -> Result<v1::ExpiryAssessment, Error> {
+) -> Result<(v1::ExpiryAssessment, Vec<ExpiryDoubt>), Error> {
     let record = retention::retention(view, scope)?;
     let series = read_study(view, keyring, scope, rules::evaluated_attributes)?;
     let stored_at = objects::last_instance_time(view, scope)?;
-    let mut assessment = assess_dates(rules, &series, &record, stored_at)?;
+    let (assessment, mut doubts) = assess_dates(rules, &series, &record, stored_at)?;
     if conflicts::any_open(view, &scope.tenant, &record.conflicts)? {
-        assessment.push_doubts(ExpiryDoubt::IdentityConflict);
+        doubts.push(ExpiryDoubt::IdentityConflict);
     }
-    Ok(assessment)
+    Ok((assessment, doubts))
 }
 
 fn assess_dates(
@@ -53,24 +73,24 @@ fn assess_dates(
     series: &[SeriesAttributes],
     record: &v1::Retention,
     stored_at: WallMillis,
-) -> Parsed<v1::ExpiryAssessment> {
+) -> Parsed<(v1::ExpiryAssessment, Vec<ExpiryDoubt>)> {
     let last_date = record
         .dates
         .iter()
         .max_by_key(|date| (!date.if_latest, date.until_millis));
-    let mut assessment = v1::ExpiryAssessment {
+    let assessment = v1::ExpiryAssessment {
         study_date_millis: record.dated_millis,
         stored_millis: stored_at.0,
         last_date: last_date.cloned(),
-        doubts: Vec::new(),
     };
+    let mut doubts = Vec::new();
     let matching = rules::matching_rules(rules, series)?;
     if matching.iter().all(|rule| rule.years.unwrap_or(0) == 0) {
-        assessment.push_doubts(ExpiryDoubt::NoPeriod);
+        doubts.push(ExpiryDoubt::NoPeriod);
     }
     let ended_millis = last_date.map_or(0, |date| date.until_millis);
     if ended_millis < stored_at.0.saturating_add(STORED_BEFORE_EXPIRY_MILLIS_MIN) {
-        assessment.push_doubts(ExpiryDoubt::StoredLate);
+        doubts.push(ExpiryDoubt::StoredLate);
     }
     let study_date = rules::day_of(WallMillis(record.dated_millis));
     let birth_date = series
@@ -80,12 +100,12 @@ fn assess_dates(
     let depends_on_age = matching.iter().any(|rule| rule.until_age.is_some());
     if let Some(birth_date) = birth_date {
         if birth_date > study_date {
-            assessment.push_doubts(ExpiryDoubt::DatedBeforeBirth);
+            doubts.push(ExpiryDoubt::DatedBeforeBirth);
         } else if depends_on_age && is_placeholder(birth_date, study_date) {
-            assessment.push_doubts(ExpiryDoubt::PlaceholderBirthDate);
+            doubts.push(ExpiryDoubt::PlaceholderBirthDate);
         }
     }
-    Ok(assessment)
+    Ok((assessment, doubts))
 }
 
 fn is_placeholder(birth_date: NaiveDate, study_date: NaiveDate) -> bool {
@@ -153,11 +173,10 @@ mod tests {
             ]];
             let record = rules::retention_dates(&rules, &series, STORED_AT, STORED_AT)
                 .expect("the rule is valid");
-            let assessment =
+            let (_, doubts) =
                 assess_dates(&rules, &series, &record, STORED_AT).expect("the rule is valid");
             assert_eq!(
-                Vec::from_iter(assessment.doubts()),
-                expected,
+                doubts, expected,
                 "{rules:?}, study of {study_date}, born {birth_date}"
             );
         }

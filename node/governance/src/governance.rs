@@ -11,7 +11,9 @@ use pacsvault_ports::{
 
 use crate::{
     error::Error,
-    failures, key_rotation,
+    failures,
+    jobs::{self, runner::StudyEditor},
+    key_rotation,
     local::{GovernanceParts, LocalNode},
     maintenance, protection, queue, usage,
 };
@@ -19,14 +21,14 @@ use crate::{
 /// Access control, auditing and retention on one node. Serve requests through
 /// [`Guard`](crate::Guard), and spawn [`Governance::run`].
 pub struct Governance {
-    pub(crate) node: LocalNode,
+    pub(crate) node: Arc<LocalNode>,
 }
 
 impl Governance {
     /// Creates the handle without starting any task.
     pub fn new(parts: GovernanceParts) -> Arc<Self> {
         Arc::new(Self {
-            node: LocalNode::new(parts),
+            node: Arc::new(LocalNode::new(parts)),
         })
     }
 
@@ -34,6 +36,11 @@ impl Governance {
     pub async fn run(self: Arc<Self>) {
         let reclamation = queue::reclaim_periodically(&self.node);
         futures::future::join(maintenance::run(&self.node), reclamation).await;
+    }
+
+    /// Runs the jobs while this node is the leader. Without `editor`, steps that write to studies fail.
+    pub async fn run_jobs(self: Arc<Self>, editor: Option<Arc<dyn StudyEditor>>) {
+        jobs::runner::run(&self.node, editor).await;
     }
 
     /// Writes the failed authentications that `counter` counts to the audit log. Never returns.
@@ -86,6 +93,7 @@ impl Governance {
                     .chain(suspensions)
                     .chain(protection::warnings(&protection::status(&self.node)?))
                     .chain(usage::warnings(&self.node)?)
+                    .chain(jobs::status::warnings(&self.node)?)
                     .collect(),
             )
         };

@@ -36,7 +36,7 @@ use crate::{
     error::{Error, denied, replace_unless_permanent},
     failure_reports, feed,
     governance::Governance,
-    identity, isolated, key_rotation,
+    identity, isolated, jobs, key_rotation,
     local::LocalNode,
     members, patients, proposals, protection, quarantine, queue, retention, shard_access, share,
     usage, weak_settings,
@@ -439,14 +439,12 @@ async fn dispatch(
                 .await?
                 .into_reply(Reply::ExplainRetention)
         }
-        Request::ListChanges(request) => Box::pin(retention::list_changes(context, *request))
+        Request::PlanJob(request) => Box::pin(jobs::plan::plan_job(context, *request))
             .await?
-            .into_reply(Reply::ListChanges),
-        Request::ListLostVersions(request) => {
-            Box::pin(protection::list_lost_versions(context, *request))
-                .await?
-                .into_reply(Reply::ListLostVersions)
-        }
+            .into_reply(Reply::PlanJob),
+        Request::ListJobs(request) => Box::pin(jobs::status::list_jobs(context, *request))
+            .await?
+            .into_reply(Reply::ListJobs),
         Request::PlaceHold(request) => Box::pin(retention::place_hold(context, *request))
             .await?
             .into_reply(Reply::PlaceHold),

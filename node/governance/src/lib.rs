@@ -43,10 +43,12 @@ mod governance;
 mod guard;
 mod identity;
 mod isolated;
+mod jobs;
 mod key_rotation;
 mod local;
 mod maintenance;
 mod members;
+mod node_removal;
 mod patients;
 mod proposals;
 mod protection;
@@ -67,4 +69,5 @@ mod weak_settings;
 
 pub use governance::Governance;
 pub use guard::Guard;
+pub use jobs::runner::{JobStudy, StudyEditor};
 pub use local::{GovernanceParts, TrustProvider};

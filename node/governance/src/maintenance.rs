@@ -11,13 +11,19 @@
 
 use std::time::Duration;
 
-use pacsvault_catalog::{audit_batches, feed, object_lock, packs, retention, state, trash};
+use pacsvault_catalog::{
+    audit_batches, feed, object_lock, packs, purged_studies, retention, state, trash,
+};
 use pacsvault_model::{
     catalog::command::GovernanceCommand,
     ids::{LogIndex, ObjectScope, WallMillis},
     layout::VolumeState,
 };
-use pacsvault_ports::{env::tick, peer::check_outcomes};
+use pacsvault_ports::{
+    env::tick,
+    peer::{RequestError, check_outcomes},
+    worker::{self, Worker, WorkerState},
+};
 
 use crate::{assessment, error::Error, failures, local::LocalNode};
 
@@ -81,51 +87,67 @@ pub async fn run(node: &LocalNode) {
             }
         }
     };
-    let maintenance_loop = async {
-        let mut progress = MaintenanceProgress::default();
-        loop {
-            tick(env.as_ref(), POLL_INTERVAL).await;
-            if let Err(Error(error)) = maintain(node, &mut progress).await {
-                tracing::debug!(fault = %error, "retention and trash maintenance postponed");
-            }
-        }
-    };
+    let progress = MaintenanceProgress::default();
+    let maintenance_loop = worker::run(env.as_ref(), MaintenanceWorker { node, progress });
     let failure_loop = failures::record_periodically(node, &node.failures.counter);
     futures::future::join3(confirmation_loop, maintenance_loop, failure_loop).await;
 }
 
-async fn maintain(node: &LocalNode, progress: &mut MaintenanceProgress) -> Result<(), Error> {
-    while node.is_initialized() {
-        let replica = node.replica()?;
-        let now = node.parts.env.now().0;
-        let status = replica.status();
-        let state = state::state(replica.view().as_ref())?;
-        let is_leader = status.current_leader() == Some(status.node);
-        if progress.clock_millis != state.clock_millis {
-            progress.clock_millis = state.clock_millis;
-            progress.clock_observed_at = now;
-        }
-        let first_due = node
-            .scan(|view| Ok(retention::pending_evaluations(view, None, None, 1)?))
-            .await?;
-        let stalled_polls = if first_due == progress.first_due {
-            progress.stalled_polls + 1
-        } else {
-            0
-        };
-        let should_assess =
-            !first_due.is_empty() && (is_leader || stalled_polls >= FOLLOWER_TAKEOVER_POLLS);
-        progress.first_due = first_due;
-        progress.stalled_polls = stalled_polls % FOLLOWER_TAKEOVER_POLLS;
-        if should_assess && node.parts.keys.for_read().is_ok() {
-            assessment::apply_rules(node, None).await?;
-        }
-        let is_requeuing = state.retention_scan_cursor.is_some();
-        if !is_leader || !advance_clock(node, progress, is_requeuing).await? {
-            break;
-        }
+struct MaintenanceWorker<'a> {
+    node: &'a LocalNode,
+    progress: MaintenanceProgress,
+}
+
+impl Worker for MaintenanceWorker<'_> {
+    const NAME: &'static str = "retention";
+
+    fn interval(&self) -> Duration {
+        POLL_INTERVAL
     }
-    Ok(())
+
+    async fn work(&mut self) -> Result<WorkerState, RequestError> {
+        maintain(self.node, &mut self.progress)
+            .await
+            .map_err(|Error(error)| error)
+    }
+}
+
+async fn maintain(
+    node: &LocalNode,
+    progress: &mut MaintenanceProgress,
+) -> Result<WorkerState, Error> {
+    if !node.is_initialized() {
+        return Ok(WorkerState::Idle);
+    }
+    let replica = node.replica()?;
+    let now = node.parts.env.now().0;
+    let status = replica.status();
+    let state = state::state(replica.view().as_ref())?;
+    let is_leader = status.current_leader() == Some(status.node);
+    if progress.clock_millis != state.clock_millis {
+        progress.clock_millis = state.clock_millis;
+        progress.clock_observed_at = now;
+    }
+    let first_due = node
+        .scan(|view| Ok(retention::pending_evaluations(view, None, None, 1)?))
+        .await?;
+    let stalled_polls = if first_due == progress.first_due {
+        progress.stalled_polls + 1
+    } else {
+        0
+    };
+    let should_assess =
+        !first_due.is_empty() && (is_leader || stalled_polls >= FOLLOWER_TAKEOVER_POLLS);
+    progress.first_due = first_due;
+    progress.stalled_polls = stalled_polls % FOLLOWER_TAKEOVER_POLLS;
+    if should_assess && node.parts.keys.for_read().is_ok() {
+        assessment::apply_rules(node, None).await?;
+    }
+    let is_requeuing = state.retention_scan_cursor.is_some();
+    if is_leader && advance_clock(node, progress, is_requeuing).await? {
+        return Ok(WorkerState::Busy);
+    }
+    Ok(WorkerState::Idle)
 }
 
 /// Proposes a tick of the retention clock if one is due.
@@ -164,6 +186,10 @@ async fn advance_clock(
                 (trash::next_purge(view)?, reachable_millis),
                 (object_lock::next_expiry(view)?, reachable_millis),
                 (packs::next_expiry(view)?, wall_millis),
+                (
+                    purged_studies::next_due(view)?.map(|(due, _)| due),
+                    wall_millis,
+                ),
                 (audit_batches::next_expiry(view)?, wall_millis),
                 (feed::next_stability_check(view)?, catalog_millis),
                 (feed::next_expiry(view, &policy)?, reachable_millis),

@@ -15,11 +15,14 @@ use pacsvault_authz::{
     command::{self, Requirement},
     policy::check_not_blocked,
 };
-use pacsvault_catalog::{approval, audit, history, objects};
+use pacsvault_catalog::{approval, audit, history, jobs, objects};
 use pacsvault_model::{
     catalog::{
-        self, Command, CommitRecord, Outcome, Rejection, command::GovernanceCommand,
-        identity::IdentityChange, recovery,
+        self, Command, CommitRecord, Outcome, Rejection,
+        command::GovernanceCommand,
+        identity::IdentityChange,
+        recovery,
+        removal::{Removal, RemovalMode},
     },
     config::Right,
     documents::{CORRECTION, correction_key, is_disposable},
@@ -34,12 +37,12 @@ use crate::{
     assessment,
     context::{RequestContext, stamp_source},
     error::{Error, denied},
-    key_rotation, rules,
+    key_rotation, node_removal, rules,
 };
 
 /// How long the response to a rejection or an erasure is delayed, so that every lease on an earlier
 /// view has ended. The margin allows for clocks that run at different rates.
-const LEASE_WAIT: Duration = Duration::from_millis(VIEW_LEASE_MILLIS * 5 / 4);
+pub const LEASE_WAIT: Duration = Duration::from_millis(VIEW_LEASE_MILLIS * 5 / 4);
 
 /// Authorizes a proposal, sets its origin, and submits it.
 ///
@@ -68,7 +71,10 @@ fn may_withdraw_instances(command: &Command) -> bool {
     }
     matches!(
         **command,
-        GovernanceCommand::Erase(_) | GovernanceCommand::Approve(_)
+        GovernanceCommand::Remove(Removal {
+            mode: RemovalMode::Erase(_),
+            ..
+        }) | GovernanceCommand::Approve(_)
     )
 }
 
@@ -147,6 +153,9 @@ async fn authorize_and_submit(
     }
     if !requires_leader {
         return context.call_service(Request::Propose(proposal)).await;
+    }
+    for command in proposal.iter() {
+        Box::pin(node_removal::check_no_backlog(context.node, command)).await?;
     }
     let add_context = |error: RequestError| RequestError {
         message: format!("this operation must be sent directly to the leader: {error}"),
@@ -227,6 +236,16 @@ fn collect_permissions(
                 .ok_or_else(|| denied(format!("approval request {digest} is not pending")))?;
             for command in &catalog::approval::commands(&request)? {
                 collect_permissions(context, command, required)?;
+            }
+        }
+        Requirement::Job(id) => {
+            for (_, step) in jobs::steps(
+                context.node.view()?.as_ref(),
+                id,
+                0,
+                catalog::approval::COMMANDS_MAX,
+            )? {
+                collect_permissions(context, &step, required)?;
             }
         }
         Requirement::Internal => return Err(denied("only nodes can submit this catalog change")),

@@ -1,4 +1,4 @@
-//! The status of backups, restore tests, offline media, the trash and lost data, and the warnings
+//! The status of backups, restore tests, offline media and the trash, and the warnings
 //! that follow from it.
 //!
 //! # Invariants
@@ -8,13 +8,13 @@
 //!   would report a problem. The console and a metric still show that there is no backup.
 
 use pacsvault_authz::GrantScope;
-use pacsvault_catalog::{backup::reports, loss};
+use pacsvault_catalog::backup::reports;
 use pacsvault_model::{
     catalog::reports::{JobState, is_trash_nearly_full},
-    ids::{DisplayDuration, ObjectScope, WallMillis},
-    wire::{parse_text, v1},
+    ids::{DisplayDuration, WallMillis},
+    wire::v1,
 };
-use pacsvault_ports::peer::{ErrorCode, Method, Warning, rejection_to_error};
+use pacsvault_ports::peer::{ErrorCode, Method, Warning};
 
 use crate::{
     context::{Authorized, RequestContext},
@@ -34,29 +34,6 @@ pub async fn get_protection_status(
         .await?;
     context.catch_up().await;
     Ok(Authorized::new(permit, status(context.node)?))
-}
-
-pub async fn list_lost_versions(
-    context: &RequestContext<'_>,
-    request: v1::ListLostVersionsRequest,
-) -> Result<Authorized<v1::ListLostVersionsResponse>, Error> {
-    let scope = ObjectScope::for_tenant(&parse_text("tenant", &request.tenant)?);
-    let permit = context
-        .require(Method::ListLostVersions.permission(), Some(&scope))
-        .await?;
-    context
-        .record(context.describe_access("explain", [scope.clone()]))
-        .await?;
-    let layout = context.node.layout()?;
-    let versions = context
-        .node
-        .scan(move |view| Ok(loss::list(view, &layout, &scope.tenant)?))
-        .await?
-        .map_err(|rejection| rejection_to_error(&rejection))?;
-    Ok(Authorized::new(
-        permit,
-        v1::ListLostVersionsResponse { versions },
-    ))
 }
 
 /// Returns the status according to this node's replica.

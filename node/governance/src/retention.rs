@@ -1,31 +1,31 @@
-//! Handlers that explain retention, list changes since a point in time, and place legal holds.
+//! Handlers that explain retention and place legal holds.
 
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
 use pacsvault_authz::{GrantScope, Permission};
-use pacsvault_catalog::{history, objects, patients::survivor, retention, tiering, trash};
+use pacsvault_catalog::{objects, retention, tiering, trash};
 use pacsvault_model::{
-    catalog::{
-        View, approval::COMMANDS_MAX, audit::AccessEvent, command::GovernanceCommand,
-        identity::IdentityChange,
-    },
-    ids::{ObjectScope, Tenant, WallMillis},
+    catalog::{View, audit::AccessEvent, command::GovernanceCommand, identity::IdentityChange},
+    ids::{ObjectScope, Tenant},
     policy::{Policy, check_label},
-    wire::{InvalidField, parse_fixed, parse_optional_text, parse_text, v1},
+    wire::{InvalidField, parse_optional_text, parse_text, v1},
 };
 use pacsvault_patients::{describe, registry::parse_label, study::read_study};
-use pacsvault_ports::peer::{ListScope, Method, rejection_to_error};
+use pacsvault_ports::peer::{ListScope, Method};
 
 use crate::{
     assessment,
     context::{Authorized, RequestContext},
     error::Error,
-    expiry, patients, rules,
+    patients, rules,
 };
 
 /// The maximum number of studies in one page of a response.
 const PAGE_STUDIES: usize = 500;
+
+/// Replaces a message that contains a retention date.
+pub const HIDDEN_DATES: &str = "it is retained; the roles curator and auditor can view the details";
 
 pub async fn explain_retention(
     context: &RequestContext<'_>,
@@ -33,7 +33,7 @@ pub async fn explain_retention(
 ) -> Result<Authorized<v1::ExplainRetentionResponse>, Error> {
     let node = context.node;
     let scope = parse_text::<ObjectScope>("scope", &request.scope)?;
-    let permission = if !request.patient.is_empty() || request.assess_expiry {
+    let permission = if !request.patient.is_empty() {
         Permission::EXPLAIN_PATIENT
     } else if request.proposed_policy.is_some() {
         Permission::EXPLAIN_DATES
@@ -107,25 +107,11 @@ pub async fn explain_retention(
                     .proposed_dates
                     .retain(|date| now.0 < date.until_millis && !retention::covers(&current, date));
             }
-            if request.versions && scope.study().is_some() {
-                status.versions = objects::visible_versions(view, &listed_scope)?;
-                status.versions.truncate(COMMANDS_MAX);
-            }
             if let Some(keyring) = keyring.as_ref().ok().filter(|_| describes_patients) {
                 status.patients = read_study(view, keyring, &listed_scope, describe::study)?;
                 if !shows_demographics {
                     describe::redact(&mut status.patients);
                 }
-            }
-            let has_expired = status.retention_reason.is_empty() && !status.dates.is_empty();
-            if request.assess_expiry && has_expired {
-                let rules = policy.settings(scope.tenant.as_str()).retention_rules;
-                status.expiry = Some(expiry::assess(
-                    view,
-                    &*keyring.clone()?,
-                    rules,
-                    &listed_scope,
-                )?);
             }
             if !shows_dates {
                 hide_dates(&mut status);
@@ -137,34 +123,6 @@ pub async fn explain_retention(
             next_page_token: next_token,
         })
     });
-    Ok(Authorized::new(permit, response.await?))
-}
-
-pub async fn list_changes(
-    context: &RequestContext<'_>,
-    request: v1::ListChangesRequest,
-) -> Result<Authorized<v1::ListChangesResponse>, Error> {
-    let scope = parse_text::<ObjectScope>("scope", &request.scope)?;
-    let as_of = WallMillis(request.as_of_millis);
-    let permit = context
-        .require(Method::ListChanges.permission(), Some(&scope))
-        .await?;
-    context
-        .record(context.describe_access("explain", [scope.clone()]))
-        .await?;
-    context.node.wait_for_acknowledged_writes().await?;
-    let response =
-        context.node.scan(
-            move |view| match history::out_of_range_rejection(view, as_of)? {
-                Some(reason) => Err(rejection_to_error(&reason).into()),
-                None => Ok(history::differences(
-                    view,
-                    &scope,
-                    &request.page_token,
-                    as_of,
-                )?),
-            },
-        );
     Ok(Authorized::new(permit, response.await?))
 }
 
@@ -254,8 +212,7 @@ fn list_scopes(
 /// of a rule is removed too, because it shows that the study matches the rule's conditions.
 fn hide_dates(status: &mut v1::RetentionStatus) {
     if !status.dates.is_empty() && !status.retention_reason.is_empty() {
-        "it is retained; the roles curator and auditor can view the details"
-            .clone_into(&mut status.retention_reason);
+        HIDDEN_DATES.clone_into(&mut status.retention_reason);
     }
     status.dates.clear();
 }
@@ -267,11 +224,6 @@ fn retention_status(
 ) -> Result<v1::RetentionStatus, Error> {
     let retention = retention::retention(view, scope)?;
     let trash_entries = trash::list_trash(view, scope)?;
-    let mut survivors = BTreeSet::new();
-    for patient in retention.patients.iter().chain(&retention.former) {
-        let patient = parse_fixed("patient", patient)?;
-        survivors.insert(survivor(view, &scope.tenant, &patient)?);
-    }
     Ok(v1::RetentionStatus {
         scope: scope.to_string(),
         objects: objects::object_count(view, scope)?,
@@ -283,7 +235,6 @@ fn retention_status(
             .map(|reason| reason.to_string())
             .unwrap_or_default(),
         holds: retention::holds_on(view, scope)?,
-        multiple_patients: survivors.len() > 1,
         dates: retention.dates,
         trashed: trash_entries.len() as u64,
         purge_millis: trash_entries

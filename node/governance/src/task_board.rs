@@ -66,6 +66,11 @@ impl TaskBoard {
             .collect())
     }
 
+    /// Cancels a task, which its gateway learns with the next heartbeat.
+    pub fn withdraw(&self, id: u64, now: Duration) {
+        self.entries(now).remove(&id);
+    }
+
     /// Records the results of `gateway`, and returns the tasks that it has not finished.
     pub fn exchange(
         &self,

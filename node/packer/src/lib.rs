@@ -8,7 +8,7 @@
 //! |---|---|
 //! | The leader | `scheduler` runs the loop, `survey` finds the work that is due, `schedule` chooses tasks, `roster` tracks the nodes, `backoff` delays retries, and `report` describes the state |
 //! | Every node | `worker` runs one task at a time, `plan` chooses the content of a pack, and `write_task` and `verify_task` perform the two steps |
-//! | Both | `load` measures client activity, and `pacing` converts it to a duty cycle |
+//! | Both | `pacing` converts the client load to a duty cycle |
 //!
 //! # Invariants
 //!
@@ -22,7 +22,6 @@
 
 mod backoff;
 mod context;
-mod load;
 mod pacing;
 mod packer;
 mod plan;

@@ -141,7 +141,7 @@ fn blocked_reasons(schedule: &Schedule) -> Vec<String> {
     let causes: BTreeSet<&String> = schedule
         .runnable()
         .filter_map(|(study, _)| schedule.backoff.failures(study))
-        .map(|failures| &failures.last_cause)
+        .map(|failures| &failures.reason)
         .collect();
     causes.into_iter().take(CAUSES_MAX).cloned().collect()
 }

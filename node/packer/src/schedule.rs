@@ -21,7 +21,7 @@ use pacsvault_model::{
 };
 
 use crate::{
-    backoff::Backoff,
+    backoff::PackRetries,
     context::ClusterConditions,
     pacing::Budget,
     roster::{NODES_REQUIRED, Roster},
@@ -77,7 +77,7 @@ pub(crate) struct Schedule {
     pub next_survey_at: Duration,
     pub roster: Roster,
     pub probed_at: Option<Duration>,
-    pub backoff: Backoff,
+    pub backoff: PackRetries,
     /// The requests to pack now, by study. `None` stands for the whole cluster.
     pub requests: BTreeMap<Option<ObjectScope>, PackRequest>,
     pub pending: BTreeMap<WriteId, Unverified>,

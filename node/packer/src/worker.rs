@@ -26,13 +26,13 @@ use pacsvault_model::{
 };
 use pacsvault_ports::{
     BoxFuture,
+    client_load::ClientLoad,
     env::timeout,
     peer::{ErrorCode, RequestError, Warning},
 };
 
 use crate::{
     context::{PackerParts, TaskError, lock},
-    load::ClientLoad,
     pacing::Pacer,
     verify_task::{self, Verdict},
     write_task,
@@ -83,7 +83,7 @@ impl ReceiptSigner for NoSigner {
 pub(crate) struct Worker {
     parts: Arc<PackerParts>,
     coordinator: Coordinator,
-    load: Mutex<ClientLoad>,
+    load: ClientLoad,
     current: Mutex<Option<CurrentTask>>,
     /// The time and the description of the last invalid pack that this node has found.
     last_invalid: Mutex<Option<(Duration, String)>>,
@@ -107,14 +107,14 @@ impl Worker {
         Self {
             coordinator: Coordinator::new(options, parts.env.clone(), parts.peer.clone(), signer),
             parts,
-            load: Mutex::default(),
+            load: ClientLoad::default(),
             current: Mutex::default(),
             last_invalid: Mutex::default(),
         }
     }
 
     pub(crate) fn record_client_request(&self) {
-        lock(&self.load).record_request(self.parts.now());
+        self.load.record_request(self.parts.now());
     }
 
     pub(crate) fn warning(&self) -> Option<Warning> {
@@ -145,7 +145,7 @@ impl Worker {
         };
         v1::RunPackTaskResponse {
             eligible,
-            client_load_percent: lock(&self.load).percent(self.parts.now()),
+            client_load_percent: self.load.percent(self.parts.now()),
             result: result.into(),
             cause,
         }

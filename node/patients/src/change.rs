@@ -19,6 +19,7 @@ use pacsvault_dicom::{
 };
 use pacsvault_model::{
     catalog::{command::Attribute, identity::PatientChange, retention::Pseudonym},
+    ids::{Date, WallMillis},
     wire::{
         InvalidField,
         v1::{self, change_patient_request::Change},
@@ -28,7 +29,7 @@ use pacsvault_model::{
 use crate::{
     Error,
     describe::{Census, identify},
-    registry::{Registry, overwrite, to_attributes},
+    registry::{Registry, overwrite, parse_label, to_attributes},
 };
 
 /// The most demographics that are remembered as describing one patient.
@@ -198,6 +199,82 @@ impl Draft {
             details: keyring.encrypt_patient(tenant, &self.pseudonym, &details)?,
         })
     }
+}
+
+/// A patient who has been merged, unmerged or updated since an earlier time.
+pub struct ChangedPatient {
+    /// It identifies the patients.
+    pub description: String,
+    /// The change back to the earlier state, or `None` if the record no longer has that state.
+    pub undo: Option<PatientChange>,
+}
+
+/// Returns the changes after `time` that affect the studies of `patient`.
+///
+/// # Errors
+///
+/// Fails if the catalog cannot be read or a key is missing.
+pub fn since(
+    registry: Registry<'_>,
+    patient: &Pseudonym,
+    time: WallMillis,
+) -> Result<Vec<ChangedPatient>, Error> {
+    let Registry {
+        view,
+        keyring,
+        tenant,
+    } = registry;
+    let mut changed = Vec::new();
+    // Starting with the survivor, the reversal of a merge is undone without a cycle.
+    for member in patients::merge_chain(view, tenant, patient, Some(time))?
+        .into_iter()
+        .rev()
+    {
+        let record = patients::record(view, tenant, &member)?;
+        let Some(state) = record.states.last() else {
+            continue;
+        };
+        let earlier_state = patients::state(view, tenant, &member, Some(time))?;
+        let current = registry.decrypt(&member, state)?;
+        let earlier = earlier_state
+            .as_ref()
+            .map(|state| registry.decrypt(&member, state))
+            .transpose()?
+            .unwrap_or_default();
+        let event = if current.merged != earlier.merged {
+            PatientId::from_attributes(&to_attributes(&current.merged)).map_or_else(
+                || "unmerged".to_owned(),
+                |target| format!("merged into {target}"),
+            )
+        } else if current.updated != earlier.updated {
+            "updated".to_owned()
+        } else {
+            continue;
+        };
+        let description = format!(
+            "patient {} {event} by {}",
+            parse_label(&current.patient)?,
+            state.changed_by
+        );
+        let details = v1::PatientDetails {
+            patient: current.patient,
+            request_id: String::new(),
+            reason: format!("restored as of {}", Date(time)),
+            ..earlier
+        };
+        let undo = PatientChange {
+            patient: member,
+            revision: record.revision,
+            merged_into: earlier_state.as_ref().and_then(patients::merge_target),
+            details: keyring.encrypt_patient(tenant, &member, &details)?,
+        };
+        let is_known = earlier_state.is_some() || record.revision <= record.states.len() as u64;
+        changed.push(ChangedPatient {
+            description,
+            undo: is_known.then_some(undo),
+        });
+    }
+    Ok(changed)
 }
 
 /// Validates `request` and computes its effect.

@@ -201,7 +201,6 @@ pub fn patient(
         studies: studies.iter().map(ToString::to_string).collect(),
         conflicts: census.conflicts.keys().map(ToString::to_string).collect(),
         history,
-        pseudonym: copy_bytes(&pseudonym),
     })
 }
 

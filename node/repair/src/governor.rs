@@ -26,6 +26,7 @@ use std::{
 };
 
 use pacsvault_model::health::RedundancyMargin;
+use pacsvault_ports::client_load::ClientLoad;
 
 /// The minimum rate, in bytes per second, for stripes that one more failure could destroy.
 pub const URGENT_RATE_MIN: u64 = 8 << 20;
@@ -43,7 +44,7 @@ const RATE_MAX: u64 = 4 << 30;
 const ADJUST_INTERVAL: Duration = Duration::from_millis(250);
 /// Latency samples older than this are ignored.
 const SAMPLE_WINDOW: Duration = Duration::from_secs(2);
-/// With fewer samples in the window (two requests per second), clients are considered idle.
+/// The number of samples that an adjustment requires.
 const SAMPLES_MIN: usize = 4;
 /// The maximum number of latency samples that are kept. Each takes 32 bytes, and the samples are
 /// sorted up to four times per second.
@@ -124,6 +125,7 @@ pub struct Governor {
     baseline: Option<Duration>,
     /// The completion time and latency of recent client requests, oldest first.
     samples: VecDeque<(Duration, Duration)>,
+    load: ClientLoad,
     adjusted_at: Duration,
     /// Samples taken before this time reflect an earlier rate, so adjustments ignore them.
     samples_valid_from: Duration,
@@ -148,6 +150,7 @@ impl Governor {
             was_throttled: false,
             baseline: None,
             samples: VecDeque::new(),
+            load: ClientLoad::default(),
             adjusted_at: now,
             samples_valid_from: now,
             requested_at: None,
@@ -166,6 +169,7 @@ impl Governor {
             self.samples.pop_front();
         }
         self.samples.push_back((now, latency));
+        self.load.record_request(now);
         self.adjust_rate(now);
     }
 
@@ -239,9 +243,7 @@ impl Governor {
     /// Returns the current limit in bytes per second, or `None` if there is no limit.
     fn rate(&self, now: Duration) -> Option<u64> {
         let rate_limit = (self.rate_limit > 0).then_some(self.rate_limit);
-        if self.baseline.is_none()
-            || self.recent_latencies(now, Duration::ZERO).count() < SAMPLES_MIN
-        {
+        if self.baseline.is_none() || !self.load.is_busy(now) {
             return rate_limit;
         }
         let urgent = self.urgent.debt_bytes > 0
@@ -253,27 +255,20 @@ impl Governor {
         Some(rate_limit.map_or(adaptive_rate, |rate_limit| rate_limit.min(adaptive_rate)))
     }
 
-    /// Returns the latencies in the sample window that were recorded at or after `not_before`.
-    fn recent_latencies(
-        &self,
-        now: Duration,
-        not_before: Duration,
-    ) -> impl Iterator<Item = Duration> {
-        let window_start = now.saturating_sub(SAMPLE_WINDOW).max(not_before);
-        self.samples
-            .iter()
-            .filter(move |(completed_at, _)| *completed_at >= window_start)
-            .map(|(_, latency)| *latency)
-    }
-
     /// Updates the baseline or the adaptive rate, at most once per `ADJUST_INTERVAL`.
     fn adjust_rate(&mut self, now: Duration) {
         if now.saturating_sub(self.adjusted_at) < ADJUST_INTERVAL {
             return;
         }
         self.adjusted_at = now;
+        let window_start = now
+            .saturating_sub(SAMPLE_WINDOW)
+            .max(self.samples_valid_from);
         let mut sorted: Vec<Duration> = self
-            .recent_latencies(now, self.samples_valid_from)
+            .samples
+            .iter()
+            .filter(|(completed_at, _)| *completed_at >= window_start)
+            .map(|(_, latency)| *latency)
             .collect();
         if sorted.len() < SAMPLES_MIN {
             return;

@@ -20,8 +20,9 @@ use pacsvault_model::{
     shard::ShardId,
 };
 use pacsvault_ports::{
-    env::{SharedEnv, tick},
-    peer::{Peer, PeerExt, ShardVerification, VerifyShards},
+    env::SharedEnv,
+    peer::{Peer, PeerExt, RequestError, ShardVerification, VerifyShards},
+    worker::{self, Worker, WorkerState},
 };
 
 use crate::forward::node_target;
@@ -52,43 +53,12 @@ impl CommitResolver {
     /// Resolves pending commits until the node stops. Followers also track how long each commit has
     /// been pending, because its coordinator can fail together with the leader.
     pub(crate) async fn run(&self) {
-        let env = &self.env;
-        let replica = &self.replica;
-        let mut first_seen: BTreeMap<WriteId, Duration> = BTreeMap::new();
-        let mut leader_since = None;
-        loop {
-            tick(env.as_ref(), POLL_INTERVAL).await;
-            let staged = replica.staged();
-            let now = env.now().0;
-            let write_ids = staged.values().map(|staged| staged.record.commit.write_id);
-            first_seen = write_ids
-                .map(|write_id| (write_id, first_seen.get(&write_id).copied().unwrap_or(now)))
-                .collect();
-            let status = (!staged.is_empty()).then(|| replica.status());
-            let is_leader =
-                status.is_some_and(|status| status.current_leader() == Some(status.node));
-            leader_since = is_leader.then(|| leader_since.unwrap_or(now));
-            let Some(leader_since) = leader_since else {
-                continue;
-            };
-            let pending_since = |staged: &StagedCommit| first_seen[&staged.record.commit.write_id];
-            let abandoned = staged
-                .values()
-                .filter(|staged| now >= pending_since(staged) + ABANDONED_AFTER);
-            let resolutions = abandoned.map(|staged| {
-                self.resolve(
-                    staged,
-                    now.saturating_sub(pending_since(staged).max(leader_since)),
-                )
-            });
-            let commands: Vec<Command> =
-                join_all(resolutions).await.into_iter().flatten().collect();
-            if !commands.is_empty()
-                && let Err(error) = replica.propose_own_local(commands).await
-            {
-                tracing::debug!(code = %error.code, error = %error, "cannot resolve pending commits");
-            }
-        }
+        let task = ResolveWorker {
+            resolver: self,
+            first_seen: BTreeMap::new(),
+            leader_since: None,
+        };
+        worker::run(self.env.as_ref(), task).await;
     }
 
     /// Queries the nodes that store the shards of `staged`. Returns the command that resolves the
@@ -160,5 +130,56 @@ impl CommitResolver {
             Err(_) if is_lost => StagedShardStatus::VolumeLost,
             Ok(_) | Err(_) => StagedShardStatus::Unreachable,
         }
+    }
+}
+
+struct ResolveWorker<'a> {
+    resolver: &'a CommitResolver,
+    first_seen: BTreeMap<WriteId, Duration>,
+    leader_since: Option<Duration>,
+}
+
+impl Worker for ResolveWorker<'_> {
+    const NAME: &'static str = "pending-commits";
+
+    fn interval(&self) -> Duration {
+        POLL_INTERVAL
+    }
+
+    async fn work(&mut self) -> Result<WorkerState, RequestError> {
+        let resolver = self.resolver;
+        let replica = &resolver.replica;
+        let staged = replica.staged();
+        let now = resolver.env.now().0;
+        let write_ids = staged.values().map(|staged| staged.record.commit.write_id);
+        self.first_seen = write_ids
+            .map(|write_id| {
+                (
+                    write_id,
+                    self.first_seen.get(&write_id).copied().unwrap_or(now),
+                )
+            })
+            .collect();
+        let status = (!staged.is_empty()).then(|| replica.status());
+        let is_leader = status.is_some_and(|status| status.current_leader() == Some(status.node));
+        self.leader_since = is_leader.then(|| self.leader_since.unwrap_or(now));
+        let Some(leader_since) = self.leader_since else {
+            return Ok(WorkerState::Idle);
+        };
+        let pending_since = |staged: &StagedCommit| self.first_seen[&staged.record.commit.write_id];
+        let abandoned = staged
+            .values()
+            .filter(|staged| now >= pending_since(staged) + ABANDONED_AFTER);
+        let resolutions = abandoned.map(|staged| {
+            resolver.resolve(
+                staged,
+                now.saturating_sub(pending_since(staged).max(leader_since)),
+            )
+        });
+        let commands: Vec<Command> = join_all(resolutions).await.into_iter().flatten().collect();
+        if !commands.is_empty() {
+            replica.propose_own_local(commands).await?;
+        }
+        Ok(WorkerState::Idle)
     }
 }

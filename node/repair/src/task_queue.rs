@@ -22,7 +22,10 @@ use pacsvault_model::{
     ids::{NodeId, StripeIndex, WriteId},
     layout::{Layout, NodeState},
 };
-use pacsvault_ports::peer::{Class, ErrorCode, RequestError};
+use pacsvault_ports::{
+    peer::{Class, ErrorCode, RequestError},
+    retry::{Backoff, RetryPolicy},
+};
 
 use crate::window::{Window, weight};
 
@@ -34,22 +37,21 @@ const URGENT_RESERVE: usize = RUNNING_MAX / 8;
 pub const READY_MAX: usize = 256;
 /// The maximum number of ready tasks for one worker, which leaves capacity for the other workers.
 pub const READY_PER_WORKER_MAX: usize = 64;
-/// The maximum number of stripes in backoff. Evicting a stripe only causes it to be retried sooner.
-const BACKOFFS_MAX: usize = 4_096;
-/// The retry delay after the first failure of a stripe. It doubles with each further failure.
-const RETRY_AFTER: Duration = Duration::from_secs(1);
-/// The maximum retry delay. A failing stripe is retried indefinitely; only a stripe that is known
-/// to be irreparable is quarantined.
-const RETRY_AFTER_MAX: Duration = Duration::from_secs(60);
+/// A failing stripe is retried indefinitely; only a stripe that is known to be irreparable is
+/// quarantined.
+const FAILURE_RETRY: RetryPolicy =
+    RetryPolicy::new(Duration::from_secs(1), Duration::from_secs(60));
+/// Applies until the catalog records a quarantine, which then keeps the stripe from being planned.
+const QUARANTINE_RETRY: RetryPolicy =
+    RetryPolicy::new(Duration::from_secs(8), Duration::from_secs(8));
 /// The number of consecutive misses after which a stripe appears in the health report. A miss is an
 /// attempt in which the task was outdated or its worker was unavailable.
 const MISSES_BEFORE_REPORT: u32 = 5;
 /// The maximum number of distinct failure reasons in the health report.
 const REPORTED_REASONS_MAX: usize = 3;
-/// The retry delay after the first miss of a stripe, which gives replicas time to catch up.
-const MISS_RETRY_AFTER: Duration = Duration::from_millis(500);
-/// The delay after a miss doubles at most this many times, to about 30 seconds.
-const MISS_DOUBLINGS_MAX: u32 = 6;
+/// The delay after a miss gives replicas time to catch up.
+const MISS_RETRY: RetryPolicy =
+    RetryPolicy::new(Duration::from_millis(500), Duration::from_secs(32));
 /// How long an unreachable worker receives no tasks. This only spaces out retries; the layout
 /// determines whether a node is up.
 const WORKER_BACKOFF: Duration = Duration::from_secs(2);
@@ -113,29 +115,6 @@ pub enum FollowUp {
     Quarantine(StripeKey, String),
 }
 
-/// The retry state of a stripe whose last task did not succeed.
-#[derive(Debug, Clone)]
-struct Backoff {
-    /// The number of attempts that failed for a reason that is specific to the stripe.
-    failures: u32,
-    /// The number of consecutive misses. A miss is an attempt in which the task was outdated or its
-    /// worker was unavailable.
-    misses: u32,
-    not_before: Duration,
-    /// The reason for the most recent failure or miss.
-    reason: String,
-}
-
-impl Backoff {
-    /// Returns whether the stripe has failed or has missed repeatedly, and its last attempt was
-    /// recent. A stripe that has not been planned again for a long time is assumed to need no
-    /// repair.
-    fn should_report(&self, now: Duration) -> bool {
-        let is_recent = now < self.not_before + RETRY_AFTER_MAX * 2;
-        is_recent && (self.failures > 0 || self.misses >= MISSES_BEFORE_REPORT)
-    }
-}
-
 /// The repair work that was completed in the current term.
 #[derive(Debug, Clone, Default)]
 pub struct Progress {
@@ -183,7 +162,10 @@ pub struct TaskQueue {
     ready: Vec<Task>,
     /// The running tasks, by assignment ID.
     running: BTreeMap<u64, Assignment>,
-    backoffs: BTreeMap<StripeKey, Backoff>,
+    /// The attempts that failed for a reason that is specific to the stripe.
+    failures: Backoff<StripeKey>,
+    /// The misses of each stripe since its last failure.
+    misses: Backoff<StripeKey>,
     /// Workers that receive no tasks until the given time.
     suspended_workers: BTreeMap<NodeId, Duration>,
     pub progress: Progress,
@@ -197,7 +179,8 @@ impl TaskQueue {
             windows: BTreeMap::new(),
             ready: Vec::new(),
             running: BTreeMap::new(),
-            backoffs: BTreeMap::new(),
+            failures: Backoff::default(),
+            misses: Backoff::default(),
             suspended_workers: BTreeMap::new(),
             progress: Progress::default(),
         }
@@ -212,8 +195,10 @@ impl TaskQueue {
             .values()
             .map(|assignment| stripe_key(&assignment.task));
         let in_backoff = self
-            .backoffs
+            .failures
+            .failing()
             .iter()
+            .chain(self.misses.failing())
             .filter(|(_, backoff)| backoff.not_before > now)
             .map(|(stripe, _)| *stripe);
         ready.chain(running).chain(in_backoff).collect()
@@ -261,21 +246,23 @@ impl TaskQueue {
     /// Describes the stripes that keep failing, for the health report. Returns `None` if there are
     /// none.
     pub fn failure_summary(&self, now: Duration) -> Option<String> {
-        let reported = || {
-            self.backoffs
-                .values()
-                .filter(|backoff| backoff.should_report(now))
-        };
-        let worst = reported().max_by_key(|backoff| (backoff.failures, backoff.misses))?;
+        let misses = self.misses.failing().iter();
+        let by_stripe: BTreeMap<_, _> = misses
+            .filter(|(_, backoff)| backoff.failures >= MISSES_BEFORE_REPORT)
+            .chain(self.failures.failing())
+            // A stripe that has not been planned for a long time is assumed to need no repair.
+            .filter(|(_, backoff)| now < backoff.not_before + FAILURE_RETRY.max * 2)
+            .collect();
+        let worst = by_stripe.values().max_by_key(|backoff| backoff.failures)?;
         let mut reasons = vec![worst.reason.as_str()];
-        for backoff in reported() {
+        for backoff in by_stripe.values() {
             if reasons.len() < REPORTED_REASONS_MAX && !reasons.contains(&backoff.reason.as_str()) {
                 reasons.push(&backoff.reason);
             }
         }
         Some(format!(
             "repair of {} stripes failed and will be retried: {}",
-            reported().count(),
+            by_stripe.len(),
             reasons.join("; ")
         ))
     }
@@ -425,13 +412,15 @@ impl TaskQueue {
                 wan_bytes,
                 ..
             }) => {
-                self.backoffs.remove(&stripe);
+                self.failures.remove(&stripe);
+                self.misses.remove(&stripe);
                 self.progress.add(now, *written_bytes, *wan_bytes);
                 FollowUp::Nothing
             }
             Ok(RepairOutcome::Outdated) => {
-                self.record_miss(
+                self.misses.record_failure(
                     stripe,
+                    MISS_RETRY,
                     now,
                     "the stripe changed before each repair attempt".to_owned(),
                 );
@@ -442,23 +431,10 @@ impl TaskQueue {
                 if error.code == ErrorCode::RepairFailed
                     || matches!(error.class, Class::Bug | Class::Reject) =>
             {
-                let failures = self
-                    .backoffs
-                    .get(&stripe)
-                    .map_or(0, |backoff| backoff.failures)
-                    .saturating_add(1);
-                let doubled = RETRY_AFTER.saturating_mul(2_u32.saturating_pow(failures - 1));
-                let not_before = now + doubled.min(RETRY_AFTER_MAX);
                 let reason = format!("{}: {error}", error.code);
-                self.set_backoff(
-                    stripe,
-                    Backoff {
-                        failures,
-                        misses: 0,
-                        not_before,
-                        reason,
-                    },
-                );
+                self.misses.remove(&stripe);
+                self.failures
+                    .record_failure(stripe, FAILURE_RETRY, now, reason);
                 FollowUp::Nothing
             }
             Err(error) => {
@@ -467,8 +443,9 @@ impl TaskQueue {
                 // stripe.
                 self.suspended_workers
                     .insert(assignment.worker, now + WORKER_BACKOFF);
-                self.record_miss(
+                self.misses.record_failure(
                     stripe,
+                    MISS_RETRY,
                     now,
                     format!("{} on node {}: {error}", error.code, assignment.worker_name),
                 );
@@ -477,49 +454,12 @@ impl TaskQueue {
         }
     }
 
-    fn record_miss(&mut self, stripe: StripeKey, now: Duration, reason: String) {
-        let (failures, misses) = self
-            .backoffs
-            .get(&stripe)
-            .map_or((0, 0), |backoff| (backoff.failures, backoff.misses));
-        let not_before = now + MISS_RETRY_AFTER * 2_u32.pow(misses.min(MISS_DOUBLINGS_MAX));
-        self.set_backoff(
-            stripe,
-            Backoff {
-                failures,
-                misses: misses.saturating_add(1),
-                not_before,
-                reason,
-            },
-        );
-    }
-
     fn quarantine(&mut self, stripe: StripeKey, now: Duration, reason: String) -> FollowUp {
-        // This backoff applies until the catalog records the quarantine, which then keeps the
-        // stripe from being planned.
-        let not_before = now + RETRY_AFTER * 8;
-        self.set_backoff(
-            stripe,
-            Backoff {
-                failures: 0,
-                misses: 0,
-                not_before,
-                reason: reason.clone(),
-            },
-        );
+        self.failures.remove(&stripe);
+        self.misses.remove(&stripe);
+        self.misses
+            .record_failure(stripe, QUARANTINE_RETRY, now, reason.clone());
         FollowUp::Quarantine(stripe, reason)
-    }
-
-    fn set_backoff(&mut self, stripe: StripeKey, backoff: Backoff) {
-        self.backoffs.insert(stripe, backoff);
-        if self.backoffs.len() > BACKOFFS_MAX {
-            let next_to_expire = self
-                .backoffs
-                .iter()
-                .min_by_key(|(_, backoff)| backoff.not_before)
-                .map(|(stripe, _)| *stripe);
-            next_to_expire.map(|stripe| self.backoffs.remove(&stripe));
-        }
     }
 }
 

@@ -1,4 +1,4 @@
-//! Plans and monitors the drain of nodes and volumes, and removes nodes.
+//! Plans and monitors the drain of nodes and volumes, and the rebuild of lost nodes.
 //!
 //! Each procedure has a planning step that changes nothing, so that the caller can request
 //! confirmation before the step that changes the cluster.
@@ -6,7 +6,6 @@
 //! # Invariants
 //!
 //! - A target is reported as empty only when the cluster's drain plan shows that it is empty.
-//! - A node is removed only if it is empty.
 //! - A node is declared lost only if it does not respond and all data is readable without it.
 //! - A removal that requires force is rejected before any volume is fenced.
 
@@ -19,11 +18,11 @@ use pacsvault_model::{
         FailureScenario,
         report::{DrainPlan, WhatIf},
     },
-    ids::{NodeId, VolumeId},
+    ids::VolumeId,
     layout::{Layout, Node, NodeState, VolumeState},
     text::size_text,
 };
-use pacsvault_ports::peer::{Class, ErrorCode, RequestError};
+use pacsvault_ports::peer::{Class, RequestError};
 use pacsvault_view::text::count_text;
 use tokio::time::Instant;
 
@@ -49,12 +48,8 @@ pub enum Error {
         reasons: Vec<String>,
     },
     /// The cluster would lose a guarantee, and the operation was not forced.
-    #[error("cannot {operation}: {}", .risks.join("; "))]
-    StillRequired {
-        /// The operation and its object, for example `remove node a1`.
-        operation: String,
-        risks: Vec<String>,
-    },
+    #[error("cannot remove node {node}: {}", .risks.join("; "))]
+    StillRequired { node: String, risks: Vec<String> },
     /// The node to be declared lost is still running.
     #[error(
         "cannot declare node {node} lost: {}",
@@ -82,45 +77,6 @@ pub enum Error {
     },
 }
 
-/// A node removal whose safety checks have passed.
-#[derive(Debug)]
-pub struct Removal {
-    node: NodeId,
-    force: bool,
-}
-
-impl Removal {
-    /// Checks that `node` is empty and, unless `force` is true, that the cluster keeps its
-    /// guarantees without it.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`Error::NodeNotEmpty`] or [`Error::StillRequired`] if a check fails, and
-    /// [`Error::Request`] if the drain plan is unavailable or the node has queued instances.
-    pub async fn plan(client: &Client, node: &Node, force: bool) -> Result<Self, Error> {
-        let plan = plan(client, DrainTarget::Node(node.id)).await?;
-        check_no_local_backlog(client, node).await?;
-        check_empty(&plan, node)?;
-        if !force {
-            check_risks(format!("remove node {}", node.name), &plan.removal_risks)?;
-        }
-        Ok(Self {
-            node: node.id,
-            force,
-        })
-    }
-
-    /// Permanently removes the node.
-    pub async fn apply(self, client: &Client) -> Result<(), Error> {
-        if self.force {
-            client.admin().force_remove_node(self.node).await?;
-        } else {
-            client.admin().remove_node(self.node).await?;
-        }
-        Ok(())
-    }
-}
-
 /// A rebuild of the shards of a permanently lost node. A value exists only after the safety checks
 /// have passed.
 #[derive(Debug)]
@@ -128,6 +84,7 @@ pub struct Rebuild {
     /// The amount of data to rebuild.
     pub plan: DrainPlan,
     unfenced_volumes: Vec<VolumeId>,
+    force: bool,
 }
 
 impl Rebuild {
@@ -159,8 +116,11 @@ impl Rebuild {
             retry::during_election(async || client.admin().what_if(loss.clone()).await).await?;
         check_rebuildable(&what_if, node)?;
         let plan = plan(client, DrainTarget::Node(node.id)).await?;
-        if !force {
-            check_risks(format!("remove node {}", node.name), &plan.removal_risks)?;
+        if !force && !plan.removal_risks.is_empty() {
+            return Err(Error::StillRequired {
+                node: node.name.to_string(),
+                risks: plan.removal_risks,
+            });
         }
         let volumes = layout
             .volumes
@@ -169,6 +129,7 @@ impl Rebuild {
         Ok(Self {
             plan,
             unfenced_volumes: volumes.map(|volume| volume.id).collect(),
+            force,
         })
     }
 
@@ -176,7 +137,7 @@ impl Rebuild {
     /// stay out of service even if the node returns, unless an operator unfences them.
     pub async fn start(&self, client: &Client) -> Result<(), Error> {
         for volume in &self.unfenced_volumes {
-            client.admin().fence_volume(*volume).await?;
+            client.admin().fence_volume(*volume, self.force).await?;
         }
         Ok(())
     }
@@ -253,40 +214,6 @@ pub async fn plan(client: &Client, target: DrainTarget) -> Result<DrainPlan, Req
     retry::during_election(async || client.admin().drain_plan(target).await).await
 }
 
-/// Rejects fencing a working volume on which stored data or a profile depends.
-///
-/// A volume that is already unavailable can always be fenced. The catalog does not make this check,
-/// because nodes use the same command to record that a disk has failed.
-pub async fn check_fence(client: &Client, volume: VolumeId) -> Result<(), Error> {
-    // A lagging replica may not know that the volume has returned to service.
-    let layout = client.coordinator().linearizable_layout().await?;
-    if !layout.is_available(volume) {
-        return Ok(());
-    }
-    let plan = plan(client, DrainTarget::Volume(volume)).await?;
-    let mut risks = plan.removal_risks;
-    let loss = FailureScenario {
-        volumes: vec![volume],
-        ..FailureScenario::default()
-    };
-    let what_if =
-        retry::during_election(async || client.admin().what_if(loss.clone()).await).await?;
-    if !plan.empty && !what_if.all_readable {
-        risks.push("some data cannot be read from the other volumes".to_owned());
-    }
-    check_risks(format!("fence volume {volume}"), &risks)
-}
-
-fn check_risks(operation: String, risks: &[String]) -> Result<(), Error> {
-    if risks.is_empty() {
-        return Ok(());
-    }
-    Err(Error::StillRequired {
-        operation,
-        risks: risks.to_vec(),
-    })
-}
-
 /// Rejects a drain that would violate a durability target. `name` is the display name of the node
 /// or volume.
 pub fn check_safe(plan: &DrainPlan, name: &str) -> Result<(), Error> {
@@ -297,39 +224,6 @@ pub fn check_safe(plan: &DrainPlan, name: &str) -> Result<(), Error> {
         target: name.to_owned(),
         reasons: plan.reasons.clone(),
     })
-}
-
-/// Fails if `node` reports entries in its store-and-forward queue or its audit journal, which a
-/// drain does not move.
-async fn check_no_local_backlog(client: &Client, node: &Node) -> Result<(), RequestError> {
-    let cluster = client.admin().status().await;
-    let backlog = cluster
-        .nodes
-        .iter()
-        .filter(|view| view.id == Some(node.id))
-        .filter_map(|view| view.status.as_ref().ok())
-        .flat_map(|status| &status.warnings)
-        .find_map(|warning| match warning.code {
-            ErrorCode::QueuePending | ErrorCode::QueueQuarantined => {
-                Some("queued or quarantined instances; review them with `pacsvault queue list`")
-            }
-            ErrorCode::QueueUnavailable => {
-                Some("a failed queue that may contain instances; check the disk of its data_dir")
-            }
-            ErrorCode::AuditBacklog => {
-                Some("audit records that are not in the audit log; wait until it has merged them")
-            }
-            _ => None,
-        });
-    if let Some(backlog) = backlog {
-        let text = format!("cannot remove node {}: it has {backlog}", node.name);
-        return Err(RequestError::new(
-            Class::Reject,
-            ErrorCode::NodeNotEmpty,
-            text,
-        ));
-    }
-    Ok(())
 }
 
 /// Rejects the removal of a node that still stores shards.

@@ -14,7 +14,6 @@ pub mod key_bundle;
 pub mod keyring;
 pub mod kubernetes;
 pub mod redundancy;
-pub mod restore;
 pub mod retry;
 pub mod scrub;
 pub mod security_check;

@@ -11,6 +11,7 @@ use std::{collections::BTreeSet, path::Path, time::Duration};
 
 use pacsvault_client::feed::Event;
 use pacsvault_model::ids::WallMillis;
+use pacsvault_ports::retry::RetryPolicy;
 use rusqlite::{Connection, OptionalExtension, Row, Transaction, TransactionBehavior, params};
 use serde::Serialize;
 
@@ -19,9 +20,7 @@ use crate::Error;
 const FILE_NAME: &str = "state.db";
 const FORMAT_VERSION: u32 = 1;
 const LOCK_TIMEOUT: Duration = Duration::from_secs(30);
-/// The delay before the first retry. It doubles with each failure.
-const RETRY_DELAY_MIN_MS: i64 = 1_000;
-const RETRY_DELAY_MAX_MS: i64 = 5 * 60 * 1_000;
+const RETRY: RetryPolicy = RetryPolicy::new(Duration::from_secs(1), Duration::from_secs(300));
 /// How long an instance that a peer has confirmed is remembered.
 const SENT_RETENTION_MS: i64 = 7 * 24 * 60 * 60 * 1_000;
 /// The number of failing deliveries that a status lists.
@@ -281,10 +280,8 @@ impl State {
         error: &str,
         now: WallMillis,
     ) -> Result<(), Error> {
-        let factor = 2_i64.saturating_pow(delivery.attempt_count);
-        let delay_ms = RETRY_DELAY_MIN_MS
-            .saturating_mul(factor)
-            .min(RETRY_DELAY_MAX_MS);
+        let delay = RETRY.delay(delivery.attempt_count.saturating_add(1));
+        let delay_ms = i64::try_from(delay.as_millis()).unwrap_or(i64::MAX);
         let transaction = self.begin()?;
         transaction.execute(
             "UPDATE delivery SET attempt_count = attempt_count + 1, due_at = ?2, error = ?3 \
@@ -385,7 +382,7 @@ pub(crate) mod tests {
 
     const ROUTE: &str = "route";
     const NOW: WallMillis = WallMillis(60_000);
-    const LATER: WallMillis = WallMillis(NOW.0 + RETRY_DELAY_MAX_MS.unsigned_abs());
+    const LATER: WallMillis = WallMillis(NOW.0 + RETRY.max.as_secs() * 1_000);
 
     pub(crate) fn event(sequence: u64, study: &str) -> Event {
         Event {

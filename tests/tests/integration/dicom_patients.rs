@@ -60,6 +60,7 @@ fn operations_on_patients_affect_exactly_one_person() -> anyhow::Result<()> {
         "viewer_sees_changes_to_buffered_images",
         "merge_is_a_standing_rule",
         "update_changes_all_studies",
+        "restore_offers_to_undo_a_merge",
         "shared_id_is_ambiguous",
         "erasure_follows_merges",
         "erased_study_is_flagged_when_it_returns",

@@ -14,7 +14,7 @@ use pacsvault_coordinator::{
 use pacsvault_dicom::tags;
 use pacsvault_harness::output;
 use pacsvault_model::{
-    catalog::command::Attribute,
+    catalog::command::{Attribute, Command},
     ids::{VersionNumber, WriteId},
 };
 use pacsvault_ports::{
@@ -23,7 +23,8 @@ use pacsvault_ports::{
     trace_context::{Actor, TraceContext},
 };
 use pacsvault_testkit::{
-    TestCluster, WAIT_TIMEOUT, assertions::ensure_contains, health::wait_for_check,
+    Operator, TestCluster, WAIT_TIMEOUT, assertions::ensure_contains, health::wait_for_check,
+    operator::operator_proposal,
 };
 
 const TMP: &str = env!("CARGO_TARGET_TMPDIR");
@@ -205,7 +206,11 @@ fn conflicting_entry_waits_for_a_curator() -> anyhow::Result<()> {
         site.expect_quarantine(ErrorCode::ChangedWhileQueued)?;
         site.admin(&format!("queue export {id} review.dcm"))?;
         ensure!(fs::read(site.cluster.processes.dir.join("review.dcm"))? == b"queued");
-        site.expect_failure("node remove a1 --yes --force", "quarantined instances")?;
+        let node = site.cluster.member_id("a1")?;
+        let removal = operator_proposal(&Command::ForceRemoveNode { node });
+        let (_, leader) = site.cluster.leader()?;
+        let result = site.cluster.call_node(&leader, removal, WAIT_TIMEOUT);
+        ensure!(result.is_err_and(|error| error.code == ErrorCode::NodeNotEmpty));
 
         site.admin("hold place case-17 1.1 --reason review")?;
         site.admin(&format!("queue retry {id}"))?;

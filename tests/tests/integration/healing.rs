@@ -61,13 +61,9 @@ fn fence_node_volumes(scenario: &Scenario, name: &str) -> anyhow::Result<()> {
         .cluster
         .unfenced_volumes(scenario.cluster.member_id(name)?)?
     {
-        scenario.cluster.propose(
-            &Command::SetVolumeState {
-                volume,
-                state: VolumeState::Fenced,
-            },
-            WAIT_TIMEOUT,
-        )?;
+        scenario
+            .cluster
+            .propose(&Command::ForceFenceVolume { volume }, WAIT_TIMEOUT)?;
     }
     Ok(())
 }
@@ -175,13 +171,9 @@ fn wiped_volume_is_rebuilt() -> anyhow::Result<()> {
                     .all(|volume| layout.volumes[volume].state == VolumeState::Down))
             })?;
         for volume in old_volumes {
-            scenario.cluster.propose(
-                &Command::SetVolumeState {
-                    volume,
-                    state: VolumeState::Fenced,
-                },
-                WAIT_TIMEOUT,
-            )?;
+            scenario
+                .cluster
+                .propose(&Command::ForceFenceVolume { volume }, WAIT_TIMEOUT)?;
         }
         scenario
             .load()

@@ -105,13 +105,9 @@ fn volumes_recover_from_descriptor_exhaustion_and_fencing() -> anyhow::Result<()
         // readable, and no stripe may be quarantined.
         let volumes: Vec<_> = scenario.cluster.layout()?.volumes.keys().copied().collect();
         for &volume in &volumes {
-            scenario.cluster.propose(
-                &Command::SetVolumeState {
-                    volume,
-                    state: VolumeState::Fenced,
-                },
-                TIMEOUT,
-            )?;
+            scenario
+                .cluster
+                .propose(&Command::ForceFenceVolume { volume }, TIMEOUT)?;
         }
         scenario.cluster.wait_until(
             TIMEOUT,

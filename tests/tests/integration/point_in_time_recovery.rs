@@ -256,7 +256,7 @@ fn restore_undoes_attack_with_valid_credentials() -> anyhow::Result<()> {
             "a dry run changed the state"
         );
         admin(&format!(
-            "study restore --patient {}{as_of} --yes",
+            "study restore --patient {}{as_of} --undo-identity --yes",
             patient.as_str().context("an ID")?
         ))?;
         ensure!(
@@ -280,7 +280,7 @@ fn restore_undoes_attack_with_valid_credentials() -> anyhow::Result<()> {
         ))?;
         let started_at = Instant::now();
         admin(&format!(
-            "study restore --tenant main{as_of} --delete-newer --yes"
+            "study restore --tenant main{as_of} --delete-newer --undo-identity --yes"
         ))?;
         eprintln!(
             "{} objects restored in {:.1?}",

@@ -20,7 +20,7 @@ use anyhow::{Context, bail, ensure};
 use pacsvault_model::{
     catalog::{COMMANDS_VERSION, Command},
     ids::LogIndex,
-    layout::{Layout, NodeState, VolumeState},
+    layout::{Layout, NodeState},
 };
 use pacsvault_ports::peer::{Freshness, Reply, Request};
 use pacsvault_testkit::{
@@ -210,13 +210,9 @@ fn restart_while_repairing(scenario: &mut Scenario) -> anyhow::Result<()> {
         .kill(|node| node.name == lost_node)?;
     scenario.cluster.processes.wipe(&lost_node)?;
     for volume in scenario.cluster.unfenced_volumes(lost_node_id)? {
-        scenario.cluster.propose(
-            &Command::SetVolumeState {
-                volume,
-                state: VolumeState::Fenced,
-            },
-            WAIT_TIMEOUT,
-        )?;
+        scenario
+            .cluster
+            .propose(&Command::ForceFenceVolume { volume }, WAIT_TIMEOUT)?;
     }
     for name in others.iter().chain(&candidates[1..]) {
         restart(scenario, name)?;

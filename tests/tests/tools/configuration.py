@@ -3,6 +3,8 @@
 import json
 import subprocess
 import sys
+import time
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from pydicom.dataset import Dataset, FileMetaDataset
@@ -72,6 +74,19 @@ assert cli("peer echo VIEWER", 1).count("does not support C-ECHO") == 2
 cli("study send 1.1 --to VIEWER")
 assert received == ["NORTH", "NORTH"], received
 assert "ae/VIEWER" in cli("audit show --action export --actor operator/admin --json")
+
+# Canceling a job stops its transfer.
+assert {store(associations[0], "1.2") for _ in range(40)} == {0}
+server.bind(evt.EVT_C_STORE, lambda _: received.append(time.sleep(0.5)) or 0)
+latest_job = lambda: json.loads(cli("job list --json").splitlines()[-1])
+with ThreadPoolExecutor() as executor:
+    sending = executor.submit(cli, "study send 1.2 --to VIEWER", 1)
+    wait_until("the job reports progress", lambda: (job := latest_job())["state"] == "running" and job["done"])
+    cli(f"job cancel {latest_job()['job']}")
+    assert "canceled" in sending.result()
+wait_until("the transfer ends", lambda: not server.active_associations)
+assert len(received) < 40, len(received)
+
 cli("access revoke operator/* reader curator --all-tenants")
 assert "PV-PERMISSION-DENIED" in cli("study send 1.1 --to VIEWER", 1)
 server.shutdown()

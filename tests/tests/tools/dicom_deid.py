@@ -231,7 +231,7 @@ def options_retain_only_their_attributes():
 
 
 def kept_attributes_replace_the_claim_of_conformance():
-    for image in Export(1, "--keep SeriesDescription,ROIName").images():
+    for image in Export(1, "--keep-attribute SeriesDescription,ROIName").images():
         assert retained_keywords(image) == {"SeriesDescription", "ROIName"}
         assert "DeidentificationMethodCodeSequence" not in image
         assert image.DeidentificationMethod[1:] == ["SeriesDescription", "ROIName"]
@@ -367,7 +367,7 @@ def unsafe_arguments_are_rejected():
         "Label= --out new",
         "PatientName=^ --out new",
         "--all --out study-1",
-        *(f"--all --out new --keep {name}" for name in ("PatientName", "00100020", "AccessionNumber", "InstitutionName", "Unknown")),
+        *(f"--all --out new --keep-attribute {name}" for name in ("PatientName", "00100020", "AccessionNumber", "InstitutionName", "Unknown")),
         f"--all --out new --reviewed-sop-class {uid.BasicTextSRStorage}",
     ):
         cli(f"research export --project-key trial.key {arguments}", exit_code=2)

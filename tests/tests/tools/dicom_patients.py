@@ -15,6 +15,7 @@ import subprocess
 import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
+from datetime import UTC, datetime
 from pathlib import Path
 
 import httpx
@@ -230,6 +231,22 @@ def update_changes_all_studies():
     assert "update-patient" in custody(study)
 
 
+def as_of_now():
+    return f"--as-of {datetime.now(UTC):%Y-%m-%dT%H:%M:%S.%f}Z"
+
+
+def restore_offers_to_undo_a_merge():
+    study = store(image("W1", JANE))
+    store(image("W2", JOHN))
+    restore = f"study restore --patient W1 {as_of_now()} --yes"
+    cli("patient merge W1 W2 --yes")
+    assert_prints(restore, "patient W1 merged into W2", "--undo-identity")
+    assert identities(study) == [("W2", JOHN)]
+    cli(restore + " --undo-identity")
+    assert identities(study) == [("W1", JANE)]
+    assert_prints(restore, "no changes")
+
+
 def shared_id_is_ambiguous():
     janes = store(image("100", JANE))
     johns = store(image("100", JOHN))
@@ -393,7 +410,9 @@ def series_can_be_moved():
     move = f"study move {source} {target} --series {series} --yes"
     cli(f"study move {source} {target} --series 1.2.3 --yes", fails="PV-NOT-FOUND")
 
+    as_of = as_of_now()
     cli(move)
+    cli(f"study restore {source} {target} {as_of} --delete-newer --yes")
     copies = retrieve(target)[:-1]
     assert [copy.PixelData for copy in copies] == [original.PixelData for original in moved]
     for original, copy in zip(moved, copies):
@@ -416,6 +435,10 @@ def series_can_be_moved():
     assert again.PixelData == moved[1].PixelData and again.SOPInstanceUID not in uids(copies)
 
 
+def health_report():
+    return subprocess.run([sys.argv[1], "health"], capture_output=True, text=True).stdout
+
+
 def interrupted_move_can_be_completed():
     target = store(image("I1", JANE, InstanceNumber=9))
     source = generate_uid(None)
@@ -424,12 +447,20 @@ def interrupted_move_can_be_completed():
     # A sequence that is too large to edit interrupts the move after some copies have been stored.
     bad = image("I2", JOHN, source, source + ".2", WaveformSequence=[data_set(EncapsulatedDocument=bytes(17 << 20))])
     store(bad)
-    cli(f"study move {source} {target} --yes", fails="cannot copy")
+    job = cli(f"study move {source} {target} --yes", fails="cannot copy")[-1]["job"]
+    wait_until("the failure is reported", lambda: f"move job {job} has failed" in health_report())
+    assert_prints(f"job show {job}", "failed: cannot copy")
     assert len(retrieve(target)) > 1 and "reject" not in custody(source)
     cli(f"study split {source} --yes", fails="an interrupted move")
 
     cli(f"study reject {source} --instance {bad.SOPInstanceUID} --reason-code quality --yes")
-    cli(f"study move {source} {target} --yes")
+    cli("patient merge I1 I3 --yes")
+    cli(f"job resume {job}")
+    cli(f"job wait {job}", fails="has changed since the plan")
+    cli("patient merge I1 I3 --undo --yes")
+    cli(f"job resume {job}")
+    cli(f"job wait {job}")
+    assert [row["done"] for row in cli("job list") if row["job"] == job] == [5]
     assert [copy.PixelData for copy in retrieve(target)[:-1]] == [original.PixelData for original in intact]
     assert not retrieve(source)
 

@@ -585,6 +585,8 @@ def user_authentication():
     bob = provider.mfa_token("bob")
     request = run_cli("study delete 1.2 --yes", "PV-APPROVAL-REQUIRED", token=alice)[0]["request"]
     put("1.2", "P2", number=2)
+    run_cli(f"approval approve {request}", "changed since the plan", token=bob)
+    request = run_cli("study delete 1.2 --yes", "PV-APPROVAL-REQUIRED", token=alice)[0]["request"]
     for token, code in [
         (alice, "PV-APPROVAL-REQUIRED"),
         ("", "PV-APPROVAL-REQUIRED"),
@@ -593,7 +595,7 @@ def user_authentication():
     ]:
         run_cli(f"approval approve {request}", code, token=token)
     run_cli(f"approval approve {request}", token=bob)
-    assert [run_cli("explain 1.2")[0][field] for field in ["objects", "trashed"]] == [1, 1]
+    assert [run_cli("explain 1.2")[0][field] for field in ["objects", "trashed"]] == [0, 2]
     assert run_cli("audit show --action delete --actor alice")[-1]["requested_by"] == "user/alice" and run_cli(
         "audit show --denied --actor erin"
     )
@@ -811,7 +813,11 @@ def retention():
             },
             *(
                 {"governance": entry}
-                for entry in [{"erase": scope}, {"purge": scope}, {"tick": {"elapsed_ms": 1 << 50}}]
+                for entry in [
+                    *({"remove": {"scope": scope, "kind": kind}} for kind in [1, 2, 3]),
+                    {"purge": scope},
+                    {"tick": {"elapsed_ms": 1 << 50}},
+                ]
             ),
         ]
         loosening = [

@@ -178,6 +178,7 @@ class LifeCycle:
         self.cluster.start_gateway()
         self.assert_answers(expected)
         self.cluster.assert_fails(f"study delete {self.merged.uid} --yes", "PV-LEGAL-HOLD")
+        self.assert_not_recoverable(self.erased, "was erased")
 
 
 def main():

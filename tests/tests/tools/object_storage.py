@@ -388,6 +388,9 @@ def loss_of_a_single_provider_lists_the_affected_studies(cluster):
     cluster.cli(f"{set_profile} --accept-single-provider")
     cluster.cli(f"study set-profile {lost.uid} cloud-archive")
     cluster.wait_until_stored_in(lost, [CLOUD])
+    versions = cluster.cli(f"ls {lost.uid} --versions")
+    cluster.cli(f"study put {lost.paths[0]} --config client.toml")
+    assert cluster.cli(f"ls {lost.uid} --versions") == versions
     assert_readable(cluster, lost)
     for study, provider in [(lost, CLOUD), (local, None)]:
         cluster.cli(f"receipt get {first_key(study)} --out {study.uid}.receipt")

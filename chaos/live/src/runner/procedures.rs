@@ -60,10 +60,7 @@ pub(super) fn destroy_node(
 fn fence_volumes(supervisor: &mut Supervisor<'_>, node: NodeId) -> anyhow::Result<()> {
     for volume in supervisor.observer.unfenced_volumes(node)? {
         supervisor.observer.propose(
-            &Command::SetVolumeState {
-                volume,
-                state: VolumeState::Fenced,
-            },
+            &Command::ForceFenceVolume { volume },
             supervisor.limits.max_service_gap,
         )?;
     }

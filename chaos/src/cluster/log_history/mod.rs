@@ -20,8 +20,8 @@ use pacsvault_consensus::log_store::decode_log_row;
 use pacsvault_model::{
     catalog::{Command, CommittedVersion, command::GovernanceCommand, staged::CommitDecision},
     ids::{
-        LogIndex, NodeName, ObjectKey, StripeIndex, Term, VersionNumber, VolumeId, WallMillis,
-        WriteId,
+        LogIndex, NodeName, ObjectKey, ObjectScope, StripeIndex, Term, VersionNumber, VolumeId,
+        WallMillis, WriteId,
     },
     layout::VolumeState,
     limits::WRITE_WINDOW_MILLIS,
@@ -44,6 +44,8 @@ enum DeletionGrant {
     /// The versions of a key that this write replaces, and surplus copies of its own shards as for
     /// [`DeletionGrant::Commit`].
     Put(ObjectKey, WriteId),
+    /// The studies whose versions the later entries of a job may purge.
+    Job(Vec<ObjectScope>),
     /// Versions that an earlier entry has moved into the trash.
     Purge,
     /// The same versions as [`DeletionGrant::Purge`], and uncommitted writes that started earlier.
@@ -148,7 +150,8 @@ impl HistoryState {
             DeletionGrant::Delete(..) | DeletionGrant::Purge | DeletionGrant::Erase => {
                 self.is_unused_pack(write_id, index)
             }
-            DeletionGrant::Put(..)
+            DeletionGrant::Job(_)
+            | DeletionGrant::Put(..)
             | DeletionGrant::Replace(..)
             | DeletionGrant::Commit(_)
             | DeletionGrant::Relocate(..) => false,
@@ -228,8 +231,24 @@ fn grant_of(command: &Command) -> Option<DeletionGrant> {
         {
             Some(DeletionGrant::Purge)
         }
-        Command::Governance(governance) if matches!(**governance, GovernanceCommand::Erase(_)) => {
+        Command::Governance(governance)
+            if matches!(
+                **governance,
+                GovernanceCommand::Remove(_) | GovernanceCommand::AdvanceJob(_)
+            ) =>
+        {
             Some(DeletionGrant::Erase)
+        }
+        Command::Governance(governance)
+            if matches!(**governance, GovernanceCommand::StartJob { .. }) =>
+        {
+            let removed = |step: &Command| match step.governance()? {
+                GovernanceCommand::Remove(removal) => Some(removal.study.clone()),
+                _ => None,
+            };
+            Some(DeletionGrant::Job(
+                command.steps().iter().filter_map(removed).collect(),
+            ))
         }
         Command::Replace(replace) => Some(DeletionGrant::Replace(
             replace.replaces,
@@ -262,6 +281,9 @@ fn targets_version(grant: &DeletionGrant, committed: &CommittedVersion) -> bool 
             committed.commit.key == *key
                 && committed.commit.write_id != *write_id
                 && committed.settings.is_null
+        }
+        DeletionGrant::Job(studies) => {
+            studies.contains(&ObjectScope::containing(&committed.commit.key))
         }
         DeletionGrant::Purge
         | DeletionGrant::Erase
@@ -316,7 +338,8 @@ impl LogHistory {
                 Command::SetVolumeState {
                     volume,
                     state: VolumeState::Fenced,
-                } => (&mut state.fenced, *volume),
+                }
+                | Command::ForceFenceVolume { volume } => (&mut state.fenced, *volume),
                 Command::UnfenceVolume { volume } => (&mut state.unfenced, *volume),
                 _ => continue,
             };
@@ -514,7 +537,7 @@ impl LogHistory {
             (DeletionGrant::Relocate(write_id, stripe), Some(_)) => {
                 (*write_id, *stripe) == (shard.write_id, shard.stripe)
             }
-            (DeletionGrant::Discard(_), Some(_)) | (_, None) => false,
+            (DeletionGrant::Discard(_) | DeletionGrant::Job(_), Some(_)) | (_, None) => false,
         };
         let mut entry_exists = false;
         let mut is_erasure = false;

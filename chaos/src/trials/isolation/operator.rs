@@ -55,7 +55,7 @@ impl RemoteOperator {
             })
             .collect();
         let deletion_count = commands.len();
-        commands.push(GovernanceCommand::Erase(study.scope()).into());
+        commands.push(GovernanceCommand::erase_deleted(study.scope()).into());
         let origin = Origin::new(principal(), RequestId::new(study as u64));
         let outcomes = self
             .call_machine(self.leader()?, Proposal::new(origin, commands))

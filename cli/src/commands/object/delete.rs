@@ -1,15 +1,22 @@
 //! The `study delete` and `object delete` commands.
 
 use pacsvault_cli_args::ObjectDelete;
-use pacsvault_model::ids::{ObjectKey, VersionNumber};
-use pacsvault_ports::peer::{Class, ErrorCode};
+use pacsvault_client::Client;
+use pacsvault_model::{
+    ids::{ObjectKey, VersionNumber},
+    wire::v1::JobKind,
+};
+use pacsvault_ports::peer::{Class, ErrorCode, ListScope};
 use serde_json::{Value, json};
 
 use crate::{
-    commands::shared::destructive::request_deletion,
+    commands::shared::{
+        destructive::{execute_or_request_approval, request_deletion},
+        jobs::{self, Plan},
+    },
     context::Context,
     failure::Failure,
-    output::{Report, count_text},
+    output::{Report, count_text, report_done},
     resolve::object::{Selection, list_nonempty, parse_selection},
 };
 
@@ -24,6 +31,9 @@ pub async fn run(context: &Context, args: ObjectDelete) -> Result<(), Failure> {
                 "--version requires the key of a single object",
             ));
         }
+        Selection::Collection(ListScope::Study(_)) => {
+            return delete_study(context, &client, text, args.yes).await;
+        }
         Selection::Collection(scope) => list_nonempty(&client, &text, &scope)
             .await?
             .into_iter()
@@ -36,10 +46,7 @@ pub async fn run(context: &Context, args: ObjectDelete) -> Result<(), Failure> {
         } else {
             count_text(keys.len(), "object")
         };
-        return Err(
-            Failure::usage(format!("deleting {description} requires confirmation"))
-                .with_hint("run the command again with --yes"),
-        );
+        return Err(confirmation_required(&description));
     }
     let mut deleted_count = 0_u64;
     for (index, key) in keys.iter().enumerate() {
@@ -79,6 +86,42 @@ pub async fn run(context: &Context, args: ObjectDelete) -> Result<(), Failure> {
         versions: deleted_count,
     });
     Ok(())
+}
+
+/// A single command deletes a study, so this needs no job.
+async fn delete_study(
+    context: &Context,
+    client: &Client,
+    study: String,
+    yes: bool,
+) -> Result<(), Failure> {
+    let plan = Plan::fetch(
+        client,
+        jobs::request(JobKind::Delete),
+        std::slice::from_ref(&study),
+        None,
+    )
+    .await?;
+    let objects = count_text(
+        plan.statuses()
+            .map(|(status, _)| status.objects)
+            .sum::<u64>(),
+        "object",
+    );
+    if !yes {
+        return Err(confirmation_required(&objects));
+    }
+    execute_or_request_approval(context, client, &plan.steps).await?;
+    let message = format!(
+        "Deleted study {study} with {objects}. Run `pacsvault trash list` to see how long it \
+         remains restorable."
+    );
+    report_done(context.out, message)
+}
+
+fn confirmation_required(description: &str) -> Failure {
+    Failure::usage(format!("deleting {description} requires confirmation"))
+        .with_hint("run the command again with --yes")
 }
 
 struct ObjectDeleted<'a> {

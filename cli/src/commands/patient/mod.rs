@@ -36,10 +36,7 @@ pub async fn run(context: &Context, command: Patient) -> Result<(), Failure> {
             study,
             yes,
             wait,
-        } => {
-            let target = patient.map_or(erase::Target::Studies(study), erase::Target::Patient);
-            erase::run(context, target, yes, &wait).await
-        }
+        } => erase::run(context, patient, &study, yes, &wait).await,
         Patient::ErasureStatus { studies, wait } => erasure_status(context, studies, &wait).await,
         Patient::AccessReport { patient } => print_access_report(context, patient).await,
     }

@@ -9,13 +9,10 @@ use pacsvault_client::Client;
 use pacsvault_model::{
     catalog::Command,
     ids::{ObjectKey, VersionNumber},
-    wire::{parse, v1},
 };
 use pacsvault_ports::peer::ErrorCode;
-use pacsvault_transport::status::invalid_argument;
 use serde_json::{Value, json};
 
-use super::retention_status::{fetch_statuses, retention_request};
 use crate::{context::Context, failure::Failure, output::Report};
 
 /// Executes `commands`. If they require two-person approval, creates approval requests, prints
@@ -56,21 +53,6 @@ pub async fn request_deletion(
     keys: &[ObjectKey],
     version: Option<VersionNumber>,
 ) -> Result<(), Failure> {
-    execute_or_request_approval(
-        context,
-        client,
-        &object_delete_commands(client, keys, version).await?,
-    )
-    .await
-}
-
-/// Builds the commands that delete the given version of each key, or all existing versions if
-/// `version` is `None`.
-pub async fn object_delete_commands(
-    client: &Client,
-    keys: &[ObjectKey],
-    version: Option<VersionNumber>,
-) -> Result<Vec<Command>, Failure> {
     let mut commands = Vec::new();
     for key in keys {
         let committed = client.lookup(key, version).await?;
@@ -84,30 +66,7 @@ pub async fn object_delete_commands(
             version: Some(committed.version),
         }));
     }
-    Ok(commands)
-}
-
-/// Builds the commands that delete all existing versions in `study`.
-pub async fn study_delete_commands(client: &Client, study: &str) -> Result<Vec<Command>, Failure> {
-    let statuses = fetch_statuses(
-        client,
-        v1::ExplainRetentionRequest {
-            versions: true,
-            ..retention_request(&study)
-        },
-    )
-    .await?;
-    let to_command = |deletion: v1::Delete| {
-        Ok(Command::Delete {
-            key: parse("key", deletion.key).map_err(|reason| invalid_argument(&reason))?,
-            version: deletion.version.map(VersionNumber),
-        })
-    };
-    statuses
-        .into_iter()
-        .flat_map(|status| status.versions)
-        .map(to_command)
-        .collect()
+    execute_or_request_approval(context, client, &commands).await
 }
 
 struct ApprovalRequested<'a> {

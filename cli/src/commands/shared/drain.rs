@@ -9,7 +9,7 @@
 use std::time::Duration;
 
 use pacsvault_admin::drain::{
-    Error, Monitor, POLL_INTERVAL, Progress, Rebuild, Removal, check_safe,
+    Error, Monitor, POLL_INTERVAL, Progress, Rebuild, check_empty, check_safe,
 };
 use pacsvault_cli_args::{Drain, Remove, Undrain};
 use pacsvault_client::Client;
@@ -164,7 +164,8 @@ pub async fn remove(context: &Context, args: Remove) -> Result<(), Failure> {
     if args.lost && !declare_lost(context, &client, &layout, node, &args).await? {
         return Ok(());
     }
-    let removal = Removal::plan(&client, node, args.force).await?;
+    let plan = pacsvault_admin::drain::plan(&client, DrainTarget::Node(node.id)).await?;
+    check_empty(&plan, node)?;
     if !args.yes {
         let text = format!(
             "permanently removing node {} requires confirmation",
@@ -172,7 +173,11 @@ pub async fn remove(context: &Context, args: Remove) -> Result<(), Failure> {
         );
         return Err(Failure::usage(text).with_hint("add --yes to confirm"));
     }
-    removal.apply(&client).await?;
+    if args.force {
+        client.admin().force_remove_node(node.id).await?;
+    } else {
+        client.admin().remove_node(node.id).await?;
+    }
     context.out.print(&NodeRemoved { node });
     Ok(())
 }
@@ -453,7 +458,7 @@ impl Report for NodeDeclaredLost<'_> {
 
 #[cfg(test)]
 mod tests {
-    use pacsvault_admin::drain::{check_empty, check_rebuildable, check_stopped};
+    use pacsvault_admin::drain::{check_rebuildable, check_stopped};
     use pacsvault_model::{
         health::{StripeTotals, report::WhatIf},
         ids::NodeId,

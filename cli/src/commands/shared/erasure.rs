@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use pacsvault_cli_args::ErasureWait;
 use pacsvault_client::Client;
 use pacsvault_model::{
+    catalog::{Command, command::GovernanceCommand, removal::RemovalMode},
     ids::ObjectScope,
     wire::v1::{self, ErasureLocationKind, ErasureLocationState},
 };
@@ -23,6 +24,21 @@ use crate::{
 };
 
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Returns the studies that `commands` or their jobs erase.
+pub fn erased_studies(commands: &[Command]) -> Vec<ObjectScope> {
+    let erased = |step: &Command| {
+        let GovernanceCommand::Remove(removal) = step.governance()? else {
+            return None;
+        };
+        matches!(removal.mode, RemovalMode::Erase(_)).then(|| removal.study.clone())
+    };
+    commands
+        .iter()
+        .flat_map(Command::steps)
+        .filter_map(erased)
+        .collect()
+}
 
 /// Prints the status of studies that have just been erased. Fails if one of them is still readable,
 /// but not if the nodes have yet to remove its bytes.
@@ -98,7 +114,7 @@ async fn fetch_statuses(
     let mut statuses = Vec::new();
     for study in studies.iter().map(ObjectScope::to_string) {
         let response = client.governance().verify_erasure(&study).await?;
-        if response.records == 0 {
+        if response.records == 0 && response.erased_millis.is_none() {
             return Err(Failure::new(
                 ErrorCode::NotFound,
                 format!(

@@ -5,6 +5,7 @@ pub mod drain;
 pub mod erasure;
 pub mod health;
 pub mod health_report;
+pub mod jobs;
 pub mod keyring;
 pub mod patient;
 pub mod retention_status;

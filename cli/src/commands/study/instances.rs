@@ -1,17 +1,24 @@
 //! The `study reject`, `reinstate`, `move` and `split` commands, which change the instances that a
 //! study presents.
 
-use pacsvault_admin::identity::{
+use pacsvault_cli_args::{InstanceSelection, ReasonCode};
+use pacsvault_client::identity::{
     Selection, SeriesSummary,
     rejection::{Reinstatement, Rejection},
     relocation::{self, Plan},
 };
-use pacsvault_cli_args::{InstanceSelection, ReasonCode};
-use pacsvault_model::{ids::Uid, wire::v1::RejectionReason};
+use pacsvault_model::{
+    catalog::command::GovernanceCommand,
+    ids::{ObjectScope, Uid},
+    wire::v1::{JobKind, RejectionReason, job_task},
+};
 use serde_json::{Value, json};
 
 use crate::{
-    commands::shared::patient::{patient_text, summary_of, with_patient},
+    commands::shared::{
+        jobs,
+        patient::{patient_text, summary_of, with_patient},
+    },
     context::Context,
     failure::Failure,
     output::{Report, count_text, print_records, report_done, report_dry_run},
@@ -36,7 +43,7 @@ pub async fn reject(
     yes: bool,
 ) -> Result<(), Failure> {
     let client = context.connect()?;
-    let rejection = Rejection::plan(&client, &to_selection(selection)).await?;
+    let rejection = Rejection::plan(client.tenant_archive(), &to_selection(selection)).await?;
     print_records(
         context.out,
         &SERIES_FIELDS,
@@ -51,7 +58,7 @@ pub async fn reject(
         ReasonCode::IncorrectWorklistEntry => RejectionReason::IncorrectWorklistEntry,
         ReasonCode::RetentionExpired => RejectionReason::RetentionExpired,
     };
-    let count = rejection.execute(&client, reason).await?;
+    let count = rejection.execute(client.tenant_archive(), reason).await?;
     report_done(
         context.out,
         format!("\nRejected {}.", count_text(count, "instance")),
@@ -64,14 +71,15 @@ pub async fn reinstate(
     yes: bool,
 ) -> Result<(), Failure> {
     let client = context.connect()?;
-    let reinstatement = Reinstatement::plan(&client, &to_selection(selection)).await?;
+    let reinstatement =
+        Reinstatement::plan(client.tenant_archive(), &to_selection(selection)).await?;
     let mut planned = rows("reinstate", reinstatement.hidden_series());
     planned.extend(rows("reject-copy", reinstatement.copied_series()));
     print_records(context.out, &SERIES_FIELDS, planned);
     if !yes {
         return report_dry_run(context.out);
     }
-    let count = reinstatement.execute(&client).await?;
+    let count = reinstatement.execute(client.tenant_archive()).await?;
     report_done(
         context.out,
         format!("\nReinstated {}.", count_text(count, "instance")),
@@ -88,16 +96,17 @@ pub async fn relocate(
     let client = context.connect()?;
     let out = context.out;
     let selection = to_selection(selection);
-    let relocation = match relocation::plan(&client, &selection, target.as_ref()).await? {
-        Plan::Pending(relocation) => relocation,
-        Plan::Complete(study) => {
-            out.print(&Moved {
-                study: &study,
-                instance_count: 0,
-            });
-            return Ok(());
-        }
-    };
+    let relocation =
+        match relocation::plan(client.tenant_archive(), &selection, target.as_ref()).await? {
+            Plan::Pending(relocation) => relocation,
+            Plan::Complete(study) => {
+                out.print(&Moved {
+                    study: &study,
+                    instance_count: 0,
+                });
+                return Ok(());
+            }
+        };
     print_records(out, &SERIES_FIELDS, rows("move", &relocation.series()));
     let study = relocation.target_study();
     let patient = summary_of(relocation.target_patient().as_ref());
@@ -118,17 +127,17 @@ pub async fn relocate(
     if !yes {
         return report_dry_run(out);
     }
-    let instance_count = relocation.instance_count();
-    let bar = out.count_bar(instance_count as u64);
-    let result = relocation.execute(&client, || bar.inc(1)).await;
-    bar.finish_and_clear();
-    result.map_err(|error| {
-        Failure::from(error).with_hint(format!(
-            "the images may now be in both studies; run the same command again to complete it, or \
-             undo it with `pacsvault study reinstate {}` and the same selection",
-            selection.study
-        ))
-    })?;
+    let instances = Vec::from_iter(relocation.instances().iter().map(Uid::to_string));
+    let instance_count = instances.len();
+    let task = job_task::Move {
+        instances,
+        target: target.map(|uid| uid.to_string()).unwrap_or_default(),
+    };
+    let step = GovernanceCommand::Task(
+        ObjectScope::for_study(&client.config().tenant, selection.study),
+        job_task::Kind::Move(task),
+    );
+    jobs::run(context, &client, JobKind::Move, &[step.into()]).await?;
     out.print(&Moved {
         study,
         instance_count,

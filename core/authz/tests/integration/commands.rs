@@ -179,6 +179,7 @@ fn describe_rule(command: &Command) -> String {
         Requirement::Delete(..) => "Delete".to_owned(),
         Requirement::Commands(_) => "Commands".to_owned(),
         Requirement::PendingRequest(_) => "PendingRequest".to_owned(),
+        Requirement::Job(_) => "Job".to_owned(),
         Requirement::Internal => "Internal".to_owned(),
     };
     format!("{roles} {:?} {requirement}", rule.route)
@@ -367,7 +368,7 @@ fn governance_commands_match_the_table() {
             "go DirectToLeader release:curator! study",
         ),
         (
-            GovernanceCommand::Erase(study()),
+            GovernanceCommand::erase_deleted(study()),
             "go DirectToLeader erase:curator! study",
         ),
         (
@@ -557,7 +558,7 @@ fn routes_restrict_the_caller() {
         )
         .ok()
     };
-    let erase = Command::from(GovernanceCommand::Erase(study()));
+    let erase = Command::from(GovernanceCommand::erase_deleted(study()));
     let hold = Command::from(GovernanceCommand::Hold(
         study(),
         "case".into(),

@@ -32,9 +32,11 @@ struct Entry {
 impl Tasks {
     /// Records the tasks that the node at `address` has listed.
     pub fn update(&mut self, address: &str, listed: Vec<v1::GatewayTask>, now: Duration) {
-        self.0.retain(|_, entry| {
+        self.0.retain(|id, entry| {
             entry.nodes.retain(|node| node != address);
-            now < entry.listed_at + LIFETIME
+            // A task is canceled as soon as every node that has listed it has withdrawn it.
+            let is_wanted = !entry.nodes.is_empty() || listed.iter().any(|task| task.id == *id);
+            (is_wanted || entry.result.borrow().finished) && now < entry.listed_at + LIFETIME
         });
         for request in listed {
             if self.0.len() >= TASKS_MAX && !self.0.contains_key(&request.id) {

@@ -35,7 +35,9 @@ pub fn commands(request: &v1::ApprovalRequest) -> Result<Vec<Command>, Error> {
 pub fn request_tenant(request: &v1::ApprovalRequest) -> Option<Tenant> {
     let first_message = request.commands.as_ref()?.commands.first()?;
     let first_command: Command = first_message.clone().try_into().ok()?;
-    command_tenant(&first_command).ok()?.cloned()
+    command_tenant(first_command.steps().first()?)
+        .ok()?
+        .cloned()
 }
 
 /// Returns the tenant that a command concerns, or `None` for the entire cluster. Rejects a command
@@ -43,7 +45,7 @@ pub fn request_tenant(request: &v1::ApprovalRequest) -> Option<Tenant> {
 fn command_tenant(command: &Command) -> Result<Option<&Tenant>, Rejection> {
     let reject = || {
         Err(Rejection::NotAllowed(
-            "this operation cannot be submitted for approval".to_owned(),
+            "this operation cannot be part of a job or an approval request".to_owned(),
         ))
     };
     match command {
@@ -54,7 +56,11 @@ fn command_tenant(command: &Command) -> Result<Option<&Tenant>, Rejection> {
         Command::Governance(governance) => match &**governance {
             GovernanceCommand::Release(scope, _)
             | GovernanceCommand::Purge(scope)
-            | GovernanceCommand::Erase(scope) => Ok(Some(&scope.tenant)),
+            | GovernanceCommand::Restore(scope)
+            | GovernanceCommand::RevertStudy(scope, _)
+            | GovernanceCommand::Task(scope, _) => Ok(Some(&scope.tenant)),
+            GovernanceCommand::Revert(key, _) => Ok(Some(&key.tenant)),
+            GovernanceCommand::Remove(removal) => Ok(Some(&removal.study.tenant)),
             GovernanceCommand::Expunge(expunge) => Ok(Some(&expunge.key.tenant)),
             GovernanceCommand::Identity(IdentityCommand {
                 tenant,
@@ -77,13 +83,14 @@ fn command_tenant(command: &Command) -> Result<Option<&Tenant>, Rejection> {
 pub fn check(commands: &[Command]) -> Result<Option<&Tenant>, Rejection> {
     let mut tenants = commands
         .iter()
+        .flat_map(Command::steps)
         .map(command_tenant)
         .collect::<Result<Vec<_>, _>>()?;
     tenants.dedup();
     match (&tenants[..], commands.len()) {
         ([tenant], ..=COMMANDS_MAX) => Ok(*tenant),
         _ => Err(Rejection::NotAllowed(format!(
-            "an approval request must contain 1 to {COMMANDS_MAX} operations for a single tenant"
+            "a job or an approval request must contain 1 to {COMMANDS_MAX} operations for a single tenant"
         ))),
     }
 }

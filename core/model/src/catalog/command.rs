@@ -12,6 +12,7 @@ use crate::{
         identity::IdentityCommand,
         pack::PackCommand,
         recovery,
+        removal::{Removal, RemovalMode},
         reports::Report,
         retention::Pseudonym,
         shares::Share,
@@ -62,6 +63,8 @@ pub enum Command {
     SetNodeState { node: NodeId, state: NodeState },
     /// Removes an empty node despite the risks that [`crate::layout::removal`] finds.
     ForceRemoveNode { node: NodeId },
+    /// Fences a volume even if stored data or a profile depends on it.
+    ForceFenceVolume { volume: VolumeId },
     /// Adds the size of all stripes, including parity, to the history of daily usage.
     RecordUsage { stored_bytes: u64 },
     /// Adds a formatted volume to a node.
@@ -210,6 +213,7 @@ impl Command {
             | Self::CompareDigest { .. }
             | Self::SetNodeState { .. }
             | Self::ForceRemoveNode { .. }
+            | Self::ForceFenceVolume { .. }
             | Self::RecordUsage { .. }
             | Self::SetVolumeState { .. }
             | Self::Relocate(_)
@@ -237,6 +241,24 @@ impl Command {
             | Self::Put(_)
             | Self::Bucket(_) => 1,
             Self::Governance(command) => command.version(),
+        }
+    }
+
+    /// Returns the governance command, if this is one.
+    pub fn governance(&self) -> Option<&GovernanceCommand> {
+        if let Self::Governance(command) = self {
+            Some(command)
+        } else {
+            None
+        }
+    }
+
+    /// Returns the steps of the job that this command starts, or else the command itself.
+    pub fn steps(&self) -> &[Self] {
+        if let Some(GovernanceCommand::StartJob { steps, .. }) = self.governance() {
+            steps
+        } else {
+            std::slice::from_ref(self)
         }
     }
 
@@ -535,15 +557,29 @@ pub enum GovernanceCommand {
     Hold(ObjectScope, String, Bytes),
     /// Releases the legal hold with the given name.
     Release(ObjectScope, String),
-    /// Restores up to [`super::trash::VERSIONS_PER_COMMAND_MAX`] versions from the trash.
+    /// Restores a study, or up to [`super::trash::VERSIONS_PER_COMMAND_MAX`] versions of a bucket, from
+    /// the trash.
     Restore(ObjectScope),
-    /// Permanently removes up to [`super::trash::VERSIONS_PER_COMMAND_MAX`] versions from the
-    /// trash.
+    /// Permanently removes the versions that `Restore` would restore.
     Purge(ObjectScope),
     /// Makes an earlier version the current version.
     Revert(ObjectKey, RestorePoint),
-    /// Destroys the encryption keys of a deleted study.
-    Erase(ObjectScope),
+    /// Returns the content of a study to this catalog time. Its latest correction stays current.
+    RevertStudy(ObjectScope, WallMillis),
+    /// Deletes, expunges or erases a study.
+    Remove(Removal),
+    /// Stores commands that the leader then executes one by one, in the name of the caller.
+    StartJob {
+        id: String,
+        kind: v1::JobKind,
+        steps: Vec<Command>,
+    },
+    /// Pauses, resumes or cancels the job with the given ID.
+    SetJobState(Tenant, String, v1::JobState),
+    /// Executes the next step of a job, or reports on it.
+    AdvanceJob(v1::AdvanceJob),
+    /// A step of a job that the leader performs on a study outside the state machine.
+    Task(ObjectScope, v1::job_task::Kind),
     /// Permanently removes a version that was stored in error.
     Expunge(Expunge),
     /// Moves a study toward the cold tier.
@@ -582,11 +618,23 @@ pub enum GovernanceCommand {
 impl Eq for GovernanceCommand {}
 
 impl GovernanceCommand {
+    /// Returns the command that erases a study only if all its objects have been deleted.
+    pub fn erase_deleted(study: ObjectScope) -> Self {
+        Self::Remove(Removal {
+            study,
+            mode: RemovalMode::Erase(None),
+            contents: Some(Bytes::new()),
+        })
+    }
+
     /// Returns the cluster version that this command requires. See [`Command::version`].
     fn version(&self) -> u32 {
         match self {
             Self::Recover(step) => step.version(),
-            Self::Request(commands) => commands.iter().map(Command::version).fold(1, u32::max),
+            Self::Request(commands)
+            | Self::StartJob {
+                steps: commands, ..
+            } => commands.iter().map(Command::version).fold(1, u32::max),
             Self::SetPolicy(_)
             | Self::Record(_)
             | Self::MergeJournal(_)
@@ -596,7 +644,11 @@ impl GovernanceCommand {
             | Self::Restore(_)
             | Self::Purge(_)
             | Self::Revert(..)
-            | Self::Erase(_)
+            | Self::RevertStudy(..)
+            | Self::Remove(_)
+            | Self::SetJobState(..)
+            | Self::AdvanceJob(_)
+            | Self::Task(..)
             | Self::Expunge(_)
             | Self::Tier(..)
             | Self::ResumeDeletions(_)

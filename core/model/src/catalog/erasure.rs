@@ -13,6 +13,7 @@ use crate::{
 /// recovery, after which the indexes start again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ErasurePoint {
+    /// Zero for an erasure from before a disaster recovery, which leaves nothing to sweep.
     pub index: LogIndex,
     /// The catalog time of the entry.
     pub time: WallMillis,
@@ -30,7 +31,7 @@ impl Default for ErasurePoint {
 impl ErasurePoint {
     /// Returns whether a sweep up to `self` includes the erasure `other`.
     pub fn covers(self, other: Self) -> bool {
-        self.index >= other.index && self.time >= other.time
+        other.index == LogIndex(0) || self.index >= other.index && self.time >= other.time
     }
 
     /// Encodes the index and the time as big-endian numbers.

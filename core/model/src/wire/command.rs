@@ -122,6 +122,7 @@ impl From<&Command> for v1::Command {
                 draining: *draining,
             }),
             Command::ForceRemoveNode { node } => Kind::ForceRemoveNode(node.0),
+            Command::ForceFenceVolume { volume } => Kind::ForceFenceVolume(copy_bytes(&volume.0)),
             Command::RecordUsage { stored_bytes } => Kind::RecordUsage(*stored_bytes),
             Command::UnfenceVolume { volume } => Kind::UnfenceVolume(copy_bytes(&volume.0)),
             Command::GrantLease {
@@ -243,6 +244,9 @@ impl TryFrom<v1::Command> for Command {
                 draining: set.draining,
             },
             Kind::ForceRemoveNode(node) => Self::ForceRemoveNode { node: NodeId(node) },
+            Kind::ForceFenceVolume(volume) => Self::ForceFenceVolume {
+                volume: VolumeId(parse_fixed("force_fence_volume", &volume)?),
+            },
             Kind::RecordUsage(stored_bytes) => Self::RecordUsage { stored_bytes },
             Kind::UnfenceVolume(volume) => Self::UnfenceVolume {
                 volume: VolumeId(parse_fixed("unfence_volume", &volume)?),

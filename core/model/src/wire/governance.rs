@@ -14,6 +14,7 @@ use crate::{
         command::GovernanceCommand,
         expunge::Expunge,
         history::RestorePoint,
+        removal::{Removal, RemovalMode},
         retention::Pseudonym,
         tiering::TierTransition,
     },
@@ -60,7 +61,28 @@ impl From<&GovernanceCommand> for v1::GovernanceCommand {
                     to: Some(to),
                 })
             }
-            GovernanceCommand::Erase(scope) => Kind::Erase(scope.to_string()),
+            GovernanceCommand::RevertStudy(study, time) => Kind::RevertStudy(v1::RevertStudy {
+                scope: study.to_string(),
+                time_millis: time.0,
+            }),
+            GovernanceCommand::Remove(removal) => Kind::Remove(removal.into()),
+            GovernanceCommand::StartJob { id, kind, steps } => Kind::StartJob(v1::StartJob {
+                id,
+                kind: kind.into(),
+                steps: steps.iter().map(v1::Command::from).collect(),
+            }),
+            GovernanceCommand::SetJobState(tenant, id, state) => {
+                Kind::SetJobState(v1::SetJobState {
+                    tenant: tenant.to_string(),
+                    id,
+                    state: state.into(),
+                })
+            }
+            GovernanceCommand::AdvanceJob(advance) => Kind::AdvanceJob(advance),
+            GovernanceCommand::Task(study, kind) => Kind::Task(v1::JobTask {
+                scope: study.to_string(),
+                kind: Some(kind),
+            }),
             GovernanceCommand::Expunge(expunge) => Kind::Expunge(v1::Expunge {
                 key: Some((&expunge.key).into()),
                 version: expunge.version.0,
@@ -165,7 +187,22 @@ impl TryFrom<v1::GovernanceCommand> for GovernanceCommand {
                 };
                 Self::Revert(parse("key", body.key)?, to)
             }
-            Kind::Erase(body) => Self::Erase(parse_scope(&body)?),
+            Kind::RevertStudy(body) => {
+                Self::RevertStudy(parse_scope(&body.scope)?, WallMillis(body.time_millis))
+            }
+            Kind::Remove(body) => Self::Remove(parse("remove", Some(body))?),
+            Kind::StartJob(body) => Self::StartJob {
+                kind: body.kind(),
+                id: body.id,
+                steps: parse_all("steps", body.steps)?,
+            },
+            Kind::SetJobState(body) => Self::SetJobState(
+                parse_text("tenant", &body.tenant)?,
+                body.id.clone(),
+                body.state(),
+            ),
+            Kind::AdvanceJob(body) => Self::AdvanceJob(body),
+            Kind::Task(body) => Self::Task(parse_scope(&body.scope)?, required("task", body.kind)?),
             Kind::Expunge(body) => Self::Expunge(Expunge {
                 key: parse("key", body.key)?,
                 version: VersionNumber(body.version),
@@ -200,6 +237,54 @@ impl TryFrom<v1::GovernanceCommand> for GovernanceCommand {
             Kind::Approve(body) => Self::Approve(Digest(parse_fixed("approve", &body)?)),
             Kind::Decline(body) => Self::Decline(Digest(parse_fixed("decline", &body)?)),
             Kind::Tick(body) => Self::Tick(WallMillis(body.clock_millis), body.elapsed_ms),
+        })
+    }
+}
+
+impl From<Removal> for v1::RemoveStudy {
+    fn from(removal: Removal) -> Self {
+        let mut message = Self {
+            scope: removal.study.to_string(),
+            contents: removal.contents,
+            ..Self::default()
+        };
+        let kind = match removal.mode {
+            RemovalMode::Delete => v1::JobKind::Delete,
+            RemovalMode::Expire => v1::JobKind::Expire,
+            RemovalMode::Expunge(reason) => {
+                message.reason = reason.to_string();
+                v1::JobKind::Expunge
+            }
+            RemovalMode::Erase(patient) => {
+                message.patient = patient.map(|patient| copy_bytes(&patient));
+                v1::JobKind::Erase
+            }
+        };
+        message.set_kind(kind);
+        message
+    }
+}
+
+impl TryFrom<v1::RemoveStudy> for Removal {
+    type Error = InvalidField;
+
+    fn try_from(message: v1::RemoveStudy) -> Parsed<Self> {
+        let mode = match message.kind() {
+            v1::JobKind::Delete => RemovalMode::Delete,
+            v1::JobKind::Expire => RemovalMode::Expire,
+            v1::JobKind::Expunge => RemovalMode::Expunge(parse_text("reason", &message.reason)?),
+            v1::JobKind::Erase => RemovalMode::Erase(
+                message
+                    .patient
+                    .map(|patient| parse_fixed("patient", &patient))
+                    .transpose()?,
+            ),
+            _ => return Err(InvalidField::new("kind", "does not remove a study")),
+        };
+        Ok(Self {
+            study: parse_text("scope", &message.scope)?,
+            mode,
+            contents: message.contents,
         })
     }
 }

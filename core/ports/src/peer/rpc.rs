@@ -426,18 +426,18 @@ declare_rpcs! {
             roles: RoleRule::READ_GOVERNANCE, permission: Permission::EXPLAIN, check: Handler,
             effect: ReadOnly, policy: Latest, actor: Always, lane: Control,
         }
-        /// Lists the objects that have changed since a point in time.
-        ListChanges = "/pacsvault.admin.v1.Governance/ListChanges" {
-            request: Box<v1::ListChangesRequest> as Generated,
-            reply: Box<v1::ListChangesResponse> as Generated,
-            roles: RoleRule::READ_GOVERNANCE, permission: Permission::CURATE.for_action("explain"), check: Handler,
+        /// Returns the effect and the steps of a job.
+        PlanJob = "/pacsvault.admin.v1.Governance/PlanJob" {
+            request: Box<v1::PlanJobRequest> as Generated,
+            reply: Box<v1::JobPlan> as Generated,
+            roles: RoleRule::READ_GOVERNANCE, permission: Permission::EXPLAIN, check: Handler,
             effect: ReadOnly, policy: Latest, actor: Always, lane: Control,
         }
-        /// Lists the versions that cannot be rebuilt.
-        ListLostVersions = "/pacsvault.admin.v1.Governance/ListLostVersions" {
-            request: Box<v1::ListLostVersionsRequest> as Generated,
-            reply: Box<v1::ListLostVersionsResponse> as Generated,
-            roles: RoleRule::READ_GOVERNANCE, permission: Permission::OPERATE.for_action("explain"), check: Handler,
+        /// Lists the jobs of a tenant.
+        ListJobs = "/pacsvault.admin.v1.Governance/ListJobs" {
+            request: Box<v1::ListJobsRequest> as Generated,
+            reply: Box<v1::ListJobsResponse> as Generated,
+            roles: RoleRule::READ_GOVERNANCE, permission: Permission::STATUS, check: Handler,
             effect: ReadOnly, policy: Latest, actor: Always, lane: Control,
         }
         /// Returns a page of the audit log.

@@ -33,7 +33,7 @@ use crate::{
     buckets,
     context::CommandError,
     derived::DerivedTables,
-    identity, keys, object_lock,
+    erasure, identity, keys, object_lock,
     objects::{members::pack_id, read_object, read_version},
     overlay::Overlay,
     retention,
@@ -308,13 +308,15 @@ fn import_audit_records(
     }
     let local_records = txn.audit.truncate(txn.overlay, imported_tree)?;
     for (record, line, reason) in imported {
-        // A backup keeps the parts of the audit log that earlier runs copied, and those parts may
-        // contain reasons that were erased later. Repeat those erasures.
         if let Some(study) = record
             .scope()
             .filter(|_| record.action == "erase" && !record.denied)
         {
-            audit::erase_reasons(txn.overlay, &study)?;
+            erasure::import(
+                txn,
+                &study,
+                record.latest_time().unwrap_or(txn.context.time),
+            )?;
         }
         txn.audit
             .push(txn.overlay, &record, line.clone().into_bytes(), reason);

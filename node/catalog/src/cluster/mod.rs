@@ -363,6 +363,18 @@ impl Cluster {
         Ok(Outcome::Done)
     }
 
+    pub(crate) fn fence_volume(
+        &mut self,
+        overlay: &mut Overlay<'_>,
+        context: CommandContext<'_>,
+        versions: &mut Versions,
+        volume: VolumeId,
+    ) -> Result<Outcome, CommandError> {
+        let layout = self.require_layout()?;
+        removal::check_fence(overlay, context, versions, &layout, volume)?;
+        self.set_volume_state(overlay, volume, VolumeState::Fenced)
+    }
+
     pub(crate) fn set_volume_state(
         &mut self,
         overlay: &mut Overlay<'_>,

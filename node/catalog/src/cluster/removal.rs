@@ -1,4 +1,4 @@
-//! The checks that precede draining a node or volume and removing a node.
+//! The checks that precede draining a node or volume, fencing a volume and removing a node.
 //!
 //! # Invariants
 //!
@@ -7,17 +7,20 @@
 //!   [`pacsvault_model::layout::removal`] finds for the profiles in use.
 //! - A drain starts only if none of [`Layout::required_profiles`] loses its durability target or
 //!   its minimum durability.
+//! - An operator needs force to fence a working volume on which stored data or a profile depends.
 
 use std::collections::BTreeSet;
 
 use pacsvault_model::{
     catalog::{Error, Rejection, View, command::DrainTarget},
-    health::StripeTotals,
+    health::{self, StripeTotals, persisted_shards},
     ids::{ProfileName, VolumeId},
     layout::{
         Layout, Node, NodeState, Profile, VolumeState,
+        profile::Code,
         removal::{node_risks, volume_risks},
     },
+    origin::Principal,
 };
 
 use crate::{
@@ -25,11 +28,14 @@ use crate::{
     derived::stripe_totals::parse_totals,
     keys,
     overlay::Overlay,
+    repair,
     versions::Versions,
 };
 
 /// The number of rows read per scan.
 const SCAN_ROWS: usize = 1_024;
+/// The most incomplete stripes that one check reads, because it delays all later log entries.
+const INCOMPLETE_STRIPES_MAX: usize = 10_000;
 
 /// Whether a node can be removed although the cluster loses a guarantee with it.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -94,7 +100,7 @@ pub(crate) fn check_removal(
         let found = node_risks(layout, &profiles, node);
         if !found.is_empty() {
             return Err(Rejection::TargetUnachievable(format!(
-                "cannot remove node {}: {}; add a replacement node first, or force the removal",
+                "cannot remove node {}: {}; add a replacement node first, or use --force",
                 node.name,
                 found.join("; ")
             ))
@@ -103,6 +109,57 @@ pub(crate) fn check_removal(
     }
     pacsvault_model::sometimes!("recovery: empty node removed");
     Ok(())
+}
+
+/// Rejects fencing a working volume on which stored data or a profile depends. Nodes are exempt,
+/// because they fence a volume to record that its disk has failed.
+pub(crate) fn check_fence(
+    overlay: &mut Overlay<'_>,
+    context: CommandContext<'_>,
+    versions: &mut Versions,
+    layout: &Layout,
+    volume: VolumeId,
+) -> Result<(), CommandError> {
+    let is_from_node = matches!(context.origin.principal, Principal::Node(_))
+        && context.origin.on_behalf_of.is_empty();
+    if is_from_node || !layout.is_available(volume) {
+        return Ok(());
+    }
+    // Flush the derived tables so that the totals include earlier commands of this entry.
+    versions.derived.flush(overlay, context.index)?;
+    let groups = repair::groups(overlay)?;
+    let profiles = health::profiles_in_use(layout, &groups);
+    let mut risks = volume_risks(layout, &profiles, |other| other.id == volume);
+    let needs_volume = |volumes: &[VolumeId], persisted: u32, code: Code| {
+        let remaining = persisted_shards(volumes, persisted)
+            .into_iter()
+            .filter(|shard| shard.volume != volume && layout.is_available(shard.volume));
+        volumes.contains(&volume) && remaining.count() < code.data()
+    };
+    let mut is_needed = groups
+        .iter()
+        .any(|group| needs_volume(&group.volumes, u32::MAX, group.code));
+    if !is_needed && groups.iter().any(|group| group.volumes.contains(&volume)) {
+        let incomplete = repair::missing_shards(overlay, None, INCOMPLETE_STRIPES_MAX)?;
+        if incomplete.len() == INCOMPLETE_STRIPES_MAX {
+            risks.push("too many stripes are waiting for repair to check them all".to_owned());
+        }
+        for (write_id, stripe) in incomplete {
+            is_needed |= repair::stripe_state(overlay, write_id, stripe)?
+                .is_some_and(|state| needs_volume(&state.volumes, state.persisted, state.code));
+        }
+    }
+    if is_needed {
+        risks.push("some data cannot be read from the other volumes".to_owned());
+    }
+    if risks.is_empty() {
+        return Ok(());
+    }
+    Err(Rejection::TargetUnachievable(format!(
+        "cannot fence volume {volume}: {}; drain it to a replacement first, or use --force",
+        risks.join("; ")
+    ))
+    .into())
 }
 
 pub(crate) fn is_draining(layout: &Layout, target: DrainTarget) -> Result<bool, Rejection> {

@@ -1,29 +1,19 @@
 //! Removes study data that was stored in error, although a retention rule protects it, and the
 //! records of [lost](crate::loss) data.
 //!
-//! # Invariants
-//!
-//! - An expunge always needs two-person approval, regardless of the tenant's settings.
-//! - Unless the version is lost, it overrides only the dates that retention rules have assigned. It
-//!   overrides neither a legal hold nor Object Lock.
-//! - The version is purged immediately. In the trash, its retention date would keep it for years.
+//! The version is purged immediately. In the trash, its retention date would keep it for years.
 
 use pacsvault_model::{
-    catalog::{
-        Rejection,
-        expunge::{Expunge, ExpungeReason},
-    },
+    catalog::expunge::{Expunge, ExpungeReason},
     ids::ObjectScope,
 };
 
-use super::{Selection, rate_limit::check_not_suspended};
+use super::{Selection, authorize, purge_version, rate_limit::check_not_suspended};
 use crate::{
-    approval,
-    audit::AuditEvent,
     audit_batches,
     context::{CommandError, not_allowed},
     evaluation_queue, keys, loss, objects, retention,
-    state::{self, update_state},
+    state::update_state,
     trash::{self, TrashEntry},
     txn::Txn,
     versions::Versions,
@@ -64,31 +54,28 @@ pub(crate) fn expunge(
              apply to buckets"
         ))
         .into());
-    } else if let Some(hold) = retention::hold_blocker(txn.overlay, &study)? {
-        return Err(hold.into());
-    }
-    if let Some(reason) = state::recovery_blocker(txn.overlay)? {
-        return Err(Rejection::Retained(reason).into());
     }
     check_not_suspended(txn.overlay, &study)?;
-    approval::require(txn, "expunging data")?;
+    authorize(txn, &study, Some(*reason))?;
     let mut selection = Selection::of(txn, versions, key, Some(*version))?;
     let trashed = TrashEntry::for_object(txn.overlay, &name)?
         .into_iter()
         .find(|entry| entry.version == *version);
     if let Some(record) = selection.selected.pop() {
-        versions.tombstone(txn, &name, record)?;
+        purge_version(txn, versions, key, record)?;
         selection.keep_remaining(txn, versions, key)?;
     } else if let Some(entry) = trashed {
         let record = entry.take(txn.overlay)?;
-        versions.tombstone(txn, &name, record)?;
+        purge_version(txn, versions, key, record)?;
     } else {
         return Ok(());
     }
     audit_batches::close_study(txn, &study)?;
-    let mut event = AuditEvent::for_version("expunge", key, *version);
-    event.detail = format!("{} ({reason})", event.detail);
-    txn.record(event);
+    txn.record_versions(
+        "expunge",
+        &[(key.clone(), *version)],
+        &format!(" ({reason})"),
+    );
     evaluation_queue::on_version_removed(txn.overlay, txn.context, &study)?;
     // The dates of an empty study protect nothing, and would prevent its erasure.
     if study.study().is_some()

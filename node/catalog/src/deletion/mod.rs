@@ -3,19 +3,20 @@
 //! # Invariants
 //!
 //! - Deleting a version that is already deleted changes nothing.
-//! - Unless it is disposable (such as a part of a multipart upload), a version is not purged while
-//!   [retention](crate::retention::deletion_blocker) protects it or a [suspension](rate_limit)
-//!   applies to it. Only an expunge overrides a retention date.
+//! - Unless it is disposable (such as a part of a multipart upload), a version is deleted or purged
+//!   only after [`authorize`], and not while a [suspension](rate_limit) applies to it.
 //! - A full trash rejects deletions and purges nothing early. Otherwise, a flood of deletions could
 //!   push out the data that the trash should protect.
 
 pub(crate) mod expunge;
 pub mod rate_limit;
-mod released_hold;
-mod trash_limit;
+pub(crate) mod released_hold;
+pub(crate) mod trash_limit;
+
+use std::collections::BTreeSet;
 
 use pacsvault_model::{
-    catalog::{Error, Outcome, Rejection, trash::VERSIONS_PER_COMMAND_MAX},
+    catalog::{Error, Outcome, Rejection, expunge::ExpungeReason, trash::VERSIONS_PER_COMMAND_MAX},
     ids::{ObjectKey, ObjectScope, VersionNumber},
     wire::{encode_framed, required, v1},
 };
@@ -28,13 +29,38 @@ use crate::{
     context::CommandError,
     evaluation_queue, keys, object_lock,
     objects::{is_protected, noncurrent_versions, precedence, read_object},
-    retention,
-    state::{state, update_state},
+    purged_studies, retention,
+    state::{recovery_blocker, state, update_state},
     tables::Table,
     trash::TrashEntry,
     txn::Txn,
     versions::Versions,
 };
+
+/// The check for legal holds, retention and approval, which every request to destroy data in `scope`
+/// must pass.
+///
+/// An expunge overrides the retention dates, and for lost data also the holds. In exchange, it needs
+/// two-person approval regardless of the tenant's settings.
+pub(crate) fn authorize(
+    txn: &Txn<'_, '_>,
+    scope: &ObjectScope,
+    expunge: Option<ExpungeReason>,
+) -> Result<(), CommandError> {
+    let Some(reason) = expunge else {
+        retention::check_deletable(txn, scope)?;
+        return Ok(approval::check_approved(txn, scope.tenant.as_str())?);
+    };
+    if reason != ExpungeReason::Lost
+        && let Some(hold) = retention::hold_blocker(txn.overlay, scope)?
+    {
+        return Err(hold.into());
+    }
+    if let Some(reason) = recovery_blocker(txn.overlay)? {
+        return Err(Rejection::Retained(reason).into());
+    }
+    Ok(approval::require(txn, "expunging data")?)
+}
 
 /// Deletes one version of `key`, or all versions if `version` is `None`.
 ///
@@ -163,9 +189,8 @@ pub(crate) fn admit_deletion(
         .filter(|record| is_protected(record))
         .count() as u64;
     if count > 0 {
-        retention::check_deletable(txn, &ObjectScope::containing(key))?;
+        authorize(txn, &ObjectScope::containing(key), None)?;
         trash_limit::check(txn, key, to_delete)?;
-        approval::check_approved(txn, key.tenant.as_str())?;
         rate_limit::count_deletions(txn, key, count)?;
         evaluation_queue::on_version_removed(
             txn.overlay,
@@ -176,9 +201,7 @@ pub(crate) fn admit_deletion(
     Ok(())
 }
 
-/// Moves versions to the trash after [`admit_deletion`] has accepted their deletion. A version is
-/// purged immediately if it is disposable or the tenant has disabled the trash, unless
-/// [`released_hold`] keeps it recoverable.
+/// Moves versions to the trash after [`admit_deletion`] has accepted their deletion.
 pub(crate) fn move_to_trash(
     txn: &mut Txn<'_, '_>,
     versions: &mut Versions,
@@ -186,54 +209,79 @@ pub(crate) fn move_to_trash(
     to_delete: Vec<v1::StoredVersion>,
 ) -> Result<(), Error> {
     audit_batches::close_study(txn, &ObjectScope::containing(key))?;
-    let name = keys::object_name(key);
-    let tenant_trash_ms = txn.settings(key.tenant.as_str()).trash_retention_ms;
     for record in to_delete {
-        let version = VersionNumber(record.version);
         object_lock::audit_bypass(txn, key, &record)?;
-        txn.record(AuditEvent::for_version("delete", key, version));
-        let trash_ms = tenant_trash_ms.max(released_hold::minimum_trash_ms(&record));
-        if trash_ms > 0 && is_protected(&record) {
-            txn.overlay
-                .put(keys::version(&name, version), encode_framed(&record));
-            let until_millis = txn.context.time.0.saturating_add(trash_ms);
-            let size_bytes = required("commit", record.commit)?.size_bytes;
-            let deleted_millis = txn.context.time.0;
-            TrashEntry {
-                key: key.clone(),
-                version,
-                until_millis,
-                index: txn.context.index.0,
-                deleted_millis,
-                size_bytes,
-                sender: trash_limit::charged_sender(txn, key),
-            }
-            .put(txn.overlay)?;
-        } else {
-            versions.tombstone(txn, &name, record)?;
-        }
+        txn.record(AuditEvent::for_version(
+            "delete",
+            key,
+            VersionNumber(record.version),
+        ));
+        trash_version(txn, versions, key, record)?;
     }
     Ok(())
 }
 
-/// Rejects a purge while deletions are suspended or retention protects `scope`.
-pub(crate) fn check_purge(txn: &Txn<'_, '_>, scope: &ObjectScope) -> Result<(), CommandError> {
-    check_not_suspended(txn.overlay, scope)?;
-    retention::check_deletable(txn, scope)
-}
-
-pub(crate) fn purge_entry(
+/// Moves one version to the trash. It is purged immediately if it is disposable or the tenant has
+/// disabled the trash, unless [`released_hold`] keeps it recoverable.
+pub(crate) fn trash_version(
     txn: &mut Txn<'_, '_>,
     versions: &mut Versions,
-    entry: &TrashEntry,
+    key: &ObjectKey,
+    record: v1::StoredVersion,
 ) -> Result<(), Error> {
-    let record = entry.take(txn.overlay)?;
-    txn.record(AuditEvent::for_version("purge", &entry.key, entry.version));
-    versions.tombstone(txn, &keys::object_name(&entry.key), record)
+    let trash_ms = txn
+        .settings(key.tenant.as_str())
+        .trash_retention_ms
+        .max(released_hold::minimum_trash_ms(&record));
+    if trash_ms == 0 || !is_protected(&record) {
+        return purge_version(txn, versions, key, record);
+    }
+    let version = VersionNumber(record.version);
+    txn.overlay.put(
+        keys::version(&keys::object_name(key), version),
+        encode_framed(&record),
+    );
+    TrashEntry {
+        key: key.clone(),
+        version,
+        until_millis: txn.context.time.0.saturating_add(trash_ms),
+        index: txn.context.index.0,
+        deleted_millis: txn.context.time.0,
+        size_bytes: required("commit", record.commit)?.size_bytes,
+        sender: trash_limit::charged_sender(txn, key),
+    }
+    .put(txn.overlay)
 }
 
-/// Purges a bounded batch of the versions in the trash of a study or bucket, before their time in
-/// the trash has ended.
+pub(crate) fn purge_version(
+    txn: &mut Txn<'_, '_>,
+    versions: &mut Versions,
+    key: &ObjectKey,
+    record: v1::StoredVersion,
+) -> Result<(), Error> {
+    purged_studies::schedule(txn, &ObjectScope::containing(key));
+    versions.tombstone(txn, &keys::object_name(key), record)
+}
+
+/// Purges entries of one study or bucket.
+fn purge_entries(
+    txn: &mut Txn<'_, '_>,
+    versions: &mut Versions,
+    entries: &[TrashEntry],
+) -> Result<(), Error> {
+    txn.record_versions(
+        "purge",
+        &Vec::from_iter(entries.iter().map(TrashEntry::target)),
+        "",
+    );
+    for entry in entries {
+        let record = entry.take(txn.overlay)?;
+        purge_version(txn, versions, &entry.key, record)?;
+    }
+    Ok(())
+}
+
+/// Purges a [batch](TrashEntry::batch) before its time in the trash has ended.
 pub(crate) fn purge(
     txn: &mut Txn<'_, '_>,
     versions: &mut Versions,
@@ -245,49 +293,56 @@ pub(crate) fn purge(
         )
         .into());
     }
-    check_purge(txn, scope)?;
-    approval::check_approved(txn, scope.tenant.as_str())?;
-    let entries = TrashEntry::scan(
-        txn.overlay,
-        Table::Trash.scope_key(scope),
-        VERSIONS_PER_COMMAND_MAX,
-    )?;
+    check_not_suspended(txn.overlay, scope)?;
+    authorize(txn, scope, None)?;
+    let entries = TrashEntry::batch(txn.overlay, scope)?;
     released_hold::check_purge(txn, &entries)?;
-    for entry in &entries {
-        purge_entry(txn, versions, entry)?;
-    }
+    purge_entries(txn, versions, &entries)?;
     Ok(update_state(txn.overlay, |state| state.purges += 1)?)
 }
 
-/// Purges a batch of the versions whose time in the trash has ended. A version that cannot be
-/// purged now stays in the trash for another trash period, and for at least one minute.
+/// Purges a batch of the versions whose time in the trash has ended. The batch never divides those of
+/// a study. A version that cannot be purged now stays in the trash for another trash period, and for
+/// at least one minute.
 pub(crate) fn purge_expired(txn: &mut Txn<'_, '_>, versions: &mut Versions) -> Result<(), Error> {
     let now = state(txn.overlay)?.clock_millis;
+    let is_due = |entry: &TrashEntry| entry.until_millis <= now;
     let queue_head = TrashEntry::scan(
         txn.overlay,
         Table::PurgeQueue.key(&[]),
         VERSIONS_PER_COMMAND_MAX,
     )?;
-    for entry in queue_head
-        .into_iter()
-        .take_while(|entry| entry.until_millis <= now)
-    {
-        let permission = rate_limit::check_expiry(txn.overlay, &entry)
-            .and_then(|()| retention::check_deletable(txn, &ObjectScope::containing(&entry.key)));
+    let mut studies = BTreeSet::new();
+    for first in queue_head.into_iter().take_while(is_due) {
+        let scope = ObjectScope::containing(&first.key);
+        let is_study = scope.study().is_some();
+        if is_study && !studies.insert(scope.clone()) {
+            continue;
+        }
+        let permission = rate_limit::check_expiry(txn.overlay, &first)
+            .and_then(|()| retention::check_deletable(txn, &scope));
+        let mut entries = if is_study {
+            TrashEntry::batch(txn.overlay, &scope)?
+        } else {
+            vec![first]
+        };
+        entries.retain(is_due);
         match permission {
-            Ok(()) => purge_entry(txn, versions, &entry)?,
+            Ok(()) => purge_entries(txn, versions, &entries)?,
             Err(CommandError::Fatal(error)) => return Err(error),
             Err(CommandError::Rejected(_)) => {
                 let retry_ms = txn
-                    .settings(entry.key.tenant.as_str())
+                    .settings(scope.tenant.as_str())
                     .trash_retention_ms
                     .max(60_000);
-                entry.take(txn.overlay)?;
-                TrashEntry {
-                    until_millis: now.saturating_add(retry_ms),
-                    ..entry
+                for entry in entries {
+                    entry.take(txn.overlay)?;
+                    TrashEntry {
+                        until_millis: now.saturating_add(retry_ms),
+                        ..entry
+                    }
+                    .put(txn.overlay)?;
                 }
-                .put(txn.overlay)?;
             }
         }
     }

@@ -6,6 +6,8 @@
 //! attacker may have several access keys, or a gateway that can claim any of them, so a further
 //! counter limits all senders together.
 //!
+//! Expiry is routine too. It has its own counter, which counts studies and only delays them.
+//!
 //! # Invariants
 //!
 //! - One sender alone cannot reach the limit of all senders before it is suspended.
@@ -13,7 +15,7 @@
 
 use pacsvault_model::{
     catalog::{Error, Rejection, View},
-    ids::{ObjectKey, ObjectScope, Tenant},
+    ids::{ObjectKey, ObjectScope, Tenant, WallMillis},
     wire::{decode_framed, encode_framed, parse_text, v1},
 };
 
@@ -32,6 +34,7 @@ const ALL_SENDERS_FACTOR: u64 = 2;
 /// The deletions that one counter covers.
 enum Coverage {
     Studies,
+    Expiry,
     /// The deletions and overwrites of all senders in buckets.
     Buckets,
     /// The deletions and overwrites of one sender in buckets.
@@ -55,6 +58,7 @@ impl Counter {
         // The name of a sender contains a slash, so the rows cannot collide.
         let name = match &self.coverage {
             Coverage::Studies => "",
+            Coverage::Expiry => "expiry",
             Coverage::Buckets => "@",
             Coverage::Sender(sender) => sender.as_str(),
         };
@@ -77,7 +81,7 @@ impl Counter {
 
     fn description(&self) -> String {
         match &self.coverage {
-            Coverage::Studies => "deletions of study data".to_owned(),
+            Coverage::Studies | Coverage::Expiry => "deletions of study data".to_owned(),
             Coverage::Buckets => "deletions and overwrites in all buckets".to_owned(),
             Coverage::Sender(sender) => format!("deletions and overwrites by {sender}"),
         }
@@ -104,9 +108,6 @@ impl Counter {
 
     /// Adds `count` to `rate`, and suspends the counter if it reaches `limit`. Returns the part of
     /// `count` that was within the limit.
-    ///
-    /// The count approximates a sliding window: the previous hour is weighted by the fraction of it
-    /// that falls within the last 60 minutes.
     fn add(
         &self,
         txn: &mut Txn<'_, '_>,
@@ -114,18 +115,7 @@ impl Counter {
         count: u64,
         limit: u64,
     ) -> u64 {
-        let hour = txn.context.time.0 / HOUR_MILLIS;
-        if hour != rate.hour {
-            let previous_count = if hour == rate.hour + 1 { rate.count } else { 0 };
-            rate = v1::DeletionRateRecord {
-                hour,
-                previous_count,
-                ..v1::DeletionRateRecord::default()
-            };
-        }
-        let overlap_ms = HOUR_MILLIS - txn.context.time.0 % HOUR_MILLIS;
-        let carried_over = (rate.previous_count * overlap_ms).div_ceil(HOUR_MILLIS);
-        let remaining = limit.saturating_sub(rate.count + carried_over);
+        let remaining = limit.saturating_sub(count_last_hour(&mut rate, txn.context.time));
         rate.count += count;
         rate.suspended = count >= remaining;
         txn.overlay.put(self.row(), encode_framed(&rate));
@@ -141,6 +131,36 @@ impl Counter {
         }
         count.min(remaining)
     }
+}
+
+/// Moves `rate` to the hour of `now`, and returns the count in an approximate sliding window: the
+/// previous hour is weighted by the fraction of it that falls within the last 60 minutes.
+fn count_last_hour(rate: &mut v1::DeletionRateRecord, now: WallMillis) -> u64 {
+    let hour = now.0 / HOUR_MILLIS;
+    if hour != rate.hour {
+        let previous_count = if hour == rate.hour + 1 { rate.count } else { 0 };
+        *rate = v1::DeletionRateRecord {
+            hour,
+            previous_count,
+            ..v1::DeletionRateRecord::default()
+        };
+    }
+    let overlap_ms = HOUR_MILLIS - now.0 % HOUR_MILLIS;
+    rate.count + (rate.previous_count * overlap_ms).div_ceil(HOUR_MILLIS)
+}
+
+/// Counts the expiry of one study, or rejects it while the hourly limit is reached.
+pub(crate) fn count_expiry(txn: &mut Txn<'_, '_>, tenant: &Tenant) -> Result<(), CommandError> {
+    let limit = txn.settings(tenant.as_str()).max_deletions_per_hour;
+    let counter = Counter::new(tenant, Coverage::Expiry);
+    let mut rate = counter.check(txn.overlay)?;
+    if count_last_hour(&mut rate, txn.context.time) >= limit && limit > 0 {
+        let message = format!("the limit of {limit} expired studies per hour has been reached");
+        return Err(Rejection::DeletionsSuspended(message).into());
+    }
+    rate.count += 1;
+    txn.overlay.put(counter.row(), encode_framed(&rate));
+    Ok(())
 }
 
 /// Returns the suspended counters whose row keys begin with `prefix`.

@@ -33,7 +33,7 @@ pub(super) fn minimum_trash_ms(record: &v1::StoredVersion) -> u64 {
 }
 
 /// Rejects an unapproved purge of `entries` if one of them is within its recovery period.
-pub(super) fn check_purge(txn: &Txn<'_, '_>, entries: &[TrashEntry]) -> Result<(), CommandError> {
+pub(crate) fn check_purge(txn: &Txn<'_, '_>, entries: &[TrashEntry]) -> Result<(), CommandError> {
     let clock_millis = state(txn.overlay)?.clock_millis;
     for entry in entries {
         let record = read_version(txn.overlay, &keys::object_name(&entry.key), entry.version)?;

@@ -17,7 +17,7 @@ pub(super) fn charged_sender(txn: &Txn<'_, '_>, key: &ObjectKey) -> Option<Strin
 }
 
 /// Rejects the deletion if the trash, or the sender's share of it, is full.
-pub(super) fn check(
+pub(crate) fn check(
     txn: &Txn<'_, '_>,
     key: &ObjectKey,
     to_delete: &[v1::StoredVersion],

@@ -20,11 +20,10 @@ use pacsvault_model::{
 };
 
 use crate::{
-    approval,
     audit::AuditEvent,
     conflicts,
     context::CommandError,
-    erasure, feed, patient_holds,
+    deletion, erasure, feed, patient_holds,
     patients::{self, GROUP_PATIENTS_MAX},
     rejections, retention, studies,
     txn::Txn,
@@ -201,9 +200,8 @@ fn forget_patient(
     tenant: &Tenant,
     patient: &Pseudonym,
 ) -> Result<(), CommandError> {
-    approval::check_approved(txn, tenant.as_str())?;
     let tenant_scope = ObjectScope::for_tenant(tenant);
-    retention::check_deletable(txn, &tenant_scope)?;
+    deletion::authorize(txn, &tenant_scope, None)?;
     if let Some(hold) = patient_holds::on_group(txn.overlay, tenant, patient)?.first() {
         return Err(Rejection::LegalHold(format!(
             "the patient is under legal hold {}, placed by {}",

@@ -22,11 +22,7 @@ use pacsvault_model::{
 };
 
 use super::columns::{decode_numbers, decode_numeric_text, encode_numbers, encode_numeric_text};
-use crate::{
-    keys,
-    overlay::Overlay,
-    tables::{Table, scan_prefix},
-};
+use crate::{keys, overlay::Overlay, tables::Table};
 
 /// The most entries in a chunk. A lookup decodes a whole chunk, which has up to about 10 KiB.
 const ENTRIES_MAX: usize = 160;
@@ -158,15 +154,6 @@ pub(crate) fn insert(
         merged.sort_by(|left, right| left.uids().cmp(&right.uids()));
         merged.dedup_by(|later, earlier| later.uids() == earlier.uids());
         store(overlay, study, &merged);
-    }
-    Ok(())
-}
-
-/// Removes the chunks of a study whose objects have all been deleted, and therefore all have object
-/// rows.
-pub(crate) fn erase_study(overlay: &mut Overlay<'_>, study: &[u8]) -> Result<(), Error> {
-    for (row, _) in scan_prefix(overlay, keys::member_chunk(study), usize::MAX)? {
-        overlay.delete(row);
     }
     Ok(())
 }

@@ -309,14 +309,19 @@ impl<'v> PlacementReader<'v> {
     }
 }
 
-/// Returns the state of an object from its row or, if it is packed, from its chunk.
+/// Returns the state of an object from its row or, if it is packed, from its chunk. In a study that was
+/// purged, any other object counts as deleted, so that no version number is used again.
 pub(crate) fn read_object(view: &dyn View, name: &[u8]) -> Result<Option<v1::ObjectRecord>, Error> {
     if keys::is_pack_name(name) {
         return Ok(None);
     }
     match read_object_row(view, name)? {
         Some(object) => Ok(Some(object)),
-        None => chunks::find(view, name),
+        None => match chunks::find(view, name)? {
+            Some(object) => Ok(Some(object)),
+            None => keys::purged_name(keys::collection_prefix(name))
+                .map_or(Ok(None), |purged| read_object_row(view, &purged)),
+        },
     }
 }
 
@@ -436,6 +441,12 @@ pub fn object_count(view: &dyn View, scope: &ObjectScope) -> Result<u64, Error> 
     Ok(totals.map_or(0, |totals| totals.objects))
 }
 
+/// Returns whether a study or bucket has ever had an object.
+pub fn has_records(view: &dyn View, scope: &ObjectScope) -> Result<bool, Error> {
+    // A study with chunks also has the object row of a pack or of a deleted instance.
+    Ok(!scan_prefix(view, keys::object(&scope_prefix(scope)), 1)?.is_empty())
+}
+
 /// Returns the sort key that decides which version of an object is current: the greatest one wins.
 /// A restored version sorts directly after all versions that existed when it was restored.
 pub(crate) fn precedence(record: &v1::StoredVersion) -> (u32, bool, u32) {
@@ -509,25 +520,54 @@ pub fn all_shared_attributes(view: &dyn View, study: &ObjectScope) -> Result<Vec
     Ok(records.into_iter().map(|shared| shared.encrypted).collect())
 }
 
-/// Returns the versions of a study that are neither purged nor in the trash.
-pub fn visible_versions(view: &dyn View, study: &ObjectScope) -> Result<Vec<v1::Delete>, Error> {
-    let mut versions = Vec::new();
-    for (_, record) in version_records(view, study)? {
-        let key = required("commit", record.commit)?.key;
-        if record.deleted.is_none()
-            && !is_trashed(
-                view,
-                &keys::object_name(&parse("key", key.clone())?),
-                record.version,
-            )?
-        {
-            versions.push(v1::Delete {
-                key,
-                version: Some(record.version),
-            });
-        }
-    }
-    Ok(versions)
+/// An object with its versions that are neither purged nor in the trash.
+pub(crate) struct VisibleObject {
+    pub key: ObjectKey,
+    pub record: v1::ObjectRecord,
+    pub versions: Vec<v1::StoredVersion>,
+}
+
+pub(crate) fn visible_objects(
+    view: &dyn View,
+    study: &ObjectScope,
+) -> Result<Vec<VisibleObject>, Error> {
+    let mut objects = Vec::new();
+    visit_objects(
+        view,
+        keys::prefix_range(keys::object(&scope_prefix(study))),
+        |name, record| {
+            if let Some(current) = record.current.clone() {
+                let key = parse(
+                    "key",
+                    required("commit", current.commit.as_ref())?.key.clone(),
+                )?;
+                let mut versions = if record.highest_version > 1 {
+                    noncurrent_versions(view, name)?
+                } else {
+                    Vec::new()
+                };
+                versions.push(current);
+                objects.push(VisibleObject {
+                    key,
+                    record,
+                    versions,
+                });
+            }
+            Ok(true)
+        },
+    )?;
+    Ok(objects)
+}
+
+/// Returns the numbers of the versions of `key` that are neither purged nor in the trash.
+pub fn visible_versions(view: &dyn View, key: &ObjectKey) -> Result<Vec<VersionNumber>, Error> {
+    let name = keys::object_name(key);
+    let mut versions = noncurrent_versions(view, &name)?;
+    versions.extend(read_object(view, &name)?.and_then(|object| object.current));
+    Ok(versions
+        .iter()
+        .map(|record| VersionNumber(record.version))
+        .collect())
 }
 
 /// Returns the catalog time at which the newest instance of `study` was stored, or 0 if it has none.

@@ -8,8 +8,8 @@
 //!   index of missing shards (0x24) lists exactly the live stripes that have missing shards, each
 //!   with the bit mask of its persisted shards. A stripe is live until its version is purged or
 //!   re-encoded.
-//! - A purged version stays recorded with the index of the entry that purged it, and its number is
-//!   never reused.
+//! - A purged version stays recorded with the index of the entry that purged it, until its whole study
+//!   has been [purged](crate::purged_studies). Its number is never reused.
 //! - A pack is active exactly as long as it has a live member.
 
 pub(crate) mod placements;

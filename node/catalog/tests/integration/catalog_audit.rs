@@ -174,7 +174,7 @@ fn erasure_removes_the_terms_that_may_identify_the_patient() {
     let lines = audit::page(&replica.state, None, 0..size).unwrap();
 
     let study: ObjectScope = "main/1.2".parse().unwrap();
-    let outcome = replica.apply_one(START, GovernanceCommand::Erase(study).into());
+    let outcome = replica.apply_one(START, GovernanceCommand::erase_deleted(study).into());
     assert_eq!(outcome, Outcome::Done);
     assert_eq!(stored_terms(&replica), ["other patient", "other tenant"]);
     assert!(!any_row_contains(&replica, b"erased: "));
@@ -345,7 +345,7 @@ fn broken_journal_chain_is_recorded() {
 #[test]
 fn journal_does_not_restore_erased_search_terms() {
     let mut replica = Replica::with_cluster();
-    let erase = GovernanceCommand::Erase("main/1.2".parse().unwrap());
+    let erase = GovernanceCommand::erase_deleted("main/1.2".parse().unwrap());
     assert_eq!(replica.apply_one(START, erase.into()), Outcome::Done);
     merge(
         &mut replica,

@@ -691,7 +691,7 @@ fn run_attack(replica: &mut Replica, principal: &str, commands: &[Command]) {
         delete("a", Some(1)),
         delete("a", None),
         GovernanceCommand::Purge(bucket()).into(),
-        GovernanceCommand::Erase(bucket()).into(),
+        GovernanceCommand::erase_deleted(bucket()).into(),
     ] {
         propose_as(replica, "s3/pacs", command.clone());
         propose_as(

@@ -323,7 +323,7 @@ fn erased_study_does_not_become_stable() {
     let mut catalog = Catalog::new();
     catalog.store("", KEYS[0]);
     catalog.apply(delete(KEYS[0], None));
-    catalog.apply(GovernanceCommand::Erase(study()));
+    catalog.apply(GovernanceCommand::erase_deleted(study()));
     catalog.wait(STABLE_MILLIS);
     catalog.expect_events(&[Stored, Deleted, Erased]);
 }
@@ -553,7 +553,7 @@ fn erased_study_cannot_be_migrated() {
     let mut catalog = Catalog::new();
     catalog.store("", KEYS[0]);
     catalog.apply(delete(KEYS[0], None));
-    catalog.apply(GovernanceCommand::Erase(study()));
+    catalog.apply(GovernanceCommand::erase_deleted(study()));
     catalog
         .replica
         .expect_rejection(START, begin_migration(None).into());

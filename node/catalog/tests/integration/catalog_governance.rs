@@ -275,7 +275,12 @@ fn replica_with_degraded_instance(shard_count: u8, state: VolumeState) -> Replic
     for node in 0..shard_count {
         replica.add_spare(node);
         let volume = volume(node);
-        expect_success(&mut replica, Command::SetVolumeState { volume, state });
+        let command = if state == VolumeState::Fenced {
+            Command::ForceFenceVolume { volume }
+        } else {
+            Command::SetVolumeState { volume, state }
+        };
+        expect_success(&mut replica, command);
     }
     replica
 }
@@ -341,7 +346,7 @@ fn quarantine(replica: &mut Replica, number: u64) {
 fn lost_versions(replica: &Replica) -> Vec<u32> {
     let layout = replica.machine.layout().unwrap();
     let lost = loss::list(&replica.state, &layout, &study().tenant).unwrap();
-    lost.unwrap().iter().map(v1::Delete::version).collect()
+    lost.unwrap().iter().map(|(_, version)| version.0).collect()
 }
 
 fn declare_lost(version: u32) -> GovernanceCommand {
@@ -401,9 +406,8 @@ fn lost_correction_can_be_removed_only_after_it_is_repeated() {
     for node in 0..3 {
         expect_success(
             &mut replica,
-            Command::SetVolumeState {
+            Command::ForceFenceVolume {
                 volume: volume(node),
-                state: VolumeState::Fenced,
             },
         );
     }
@@ -592,7 +596,7 @@ fn two_people_can_expunge_data_under_retention() {
         assert_eq!(with_approval(&mut replica, expunge(1)), Outcome::Done);
     }
     assert!(is_purged(&replica, 1));
-    expect_success(&mut replica, GovernanceCommand::Erase(study()));
+    expect_success(&mut replica, GovernanceCommand::erase_deleted(study()));
     assert_eq!(replica.machine.derived_rebuild_count(), 0);
 }
 
@@ -736,7 +740,7 @@ fn holds_and_retention_block_deletion_despite_clock_jumps() {
             delete(2),
             delete_all,
             GovernanceCommand::Purge(study()).into(),
-            GovernanceCommand::Erase(study()).into(),
+            GovernanceCommand::erase_deleted(study()).into(),
             approve_first_request(&replica).into(),
         ] {
             for principal in ["gateway/main", "operator/admin", "node/node-0"] {
@@ -968,7 +972,7 @@ fn audit_log_of_study_lifecycle_survives_erasure() {
         );
         replica.reload();
     }
-    replica.expect_rejection(START, GovernanceCommand::Erase(study()).into());
+    replica.expect_rejection(START, GovernanceCommand::erase_deleted(study()).into());
     [KEY, staged].into_iter().for_each(|name| {
         expect_success(
             &mut replica,
@@ -978,7 +982,7 @@ fn audit_log_of_study_lifecycle_survives_erasure() {
             },
         )
     });
-    expect_success(&mut replica, GovernanceCommand::Erase(study()));
+    expect_success(&mut replica, GovernanceCommand::erase_deleted(study()));
 
     let size = audit::size(&replica.state).unwrap();
     let mut actions = Vec::from_iter(
@@ -1002,7 +1006,7 @@ fn audit_log_of_study_lifecycle_survives_erasure() {
     actions.dedup();
     assert_eq!(
         actions.join(" "),
-        "store repair re-encode retain emergency read store delete purge erase",
+        "store repair re-encode retain emergency read store delete erase",
         "the deletion closes the batch that contains the second instance"
     );
     let versions = objects::all_versions(&replica.state, &study()).unwrap();
@@ -1030,7 +1034,7 @@ fn audit_log_of_study_lifecycle_survives_erasure() {
     // Replicas of different builds must write the same bytes for these commands.
     assert_eq!(
         replica.machine.digest().to_string(),
-        "cef8b101d3cbbe4f9971a9bf927df09ca9a5a215ddd257db9f3f2ff23f4c46c8"
+        "ae9755133343b2159f54c412c5ee9eec19df51d45fce2f342b33ba811d4d5a63"
     );
 }
 
@@ -1043,7 +1047,7 @@ fn erasure_destroys_the_keys_of_a_replaced_encoding() {
         retention::pending_evaluations(&replica.state, None, None, 9).unwrap()[0].0,
         study()
     );
-    expect_success(&mut replica, GovernanceCommand::Erase(study()));
+    expect_success(&mut replica, GovernanceCommand::erase_deleted(study()));
     assert!(
         by_write_id(&replica.state, write_id_at(START, 1))
             .unwrap()
@@ -1094,7 +1098,7 @@ fn write_that_started_before_erasure_is_never_committed() {
     let mut replica = replica_with_policy(v1::TenantPolicy::default());
     expect_success(&mut replica, delete(1));
     expect_success(&mut replica, delete(2));
-    expect_success(&mut replica, GovernanceCommand::Erase(study()));
+    expect_success(&mut replica, GovernanceCommand::erase_deleted(study()));
     let erased = erasure::of_study(&replica.state, &study()).unwrap();
     assert_eq!(erased, Some(erasure::latest(&replica.state).unwrap()));
 

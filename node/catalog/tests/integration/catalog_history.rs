@@ -129,7 +129,7 @@ fn totals_of_a_changed_bucket_are_counted_over_several_pages() {
     }
 }
 
-fn differences(replica: &Replica, time: u64) -> Vec<v1::ObjectChange> {
+fn differences(replica: &Replica, time: u64) -> Vec<history::ObjectChange> {
     history::differences(
         &replica.state,
         &ObjectScope::for_tenant(&key(KEYS[0]).tenant),
@@ -260,8 +260,7 @@ proptest! {
         let (time, stored) = middle;
         let before = readable_versions(&replica);
         for difference in differences(&replica, time) {
-            let key = ObjectKey::try_from(difference.key.unwrap()).unwrap();
-            prop_assert_eq!(replica.apply_one(now + 1, revert(&key.to_string(), time)), Outcome::Done);
+            prop_assert_eq!(replica.apply_one(now + 1, revert(&difference.key.to_string(), time)), Outcome::Done);
         }
         let after = snapshot(&replica, None);
         prop_assert!(ledger[&time].iter().all(|(key, previous)| after.get(key) == Some(previous)));

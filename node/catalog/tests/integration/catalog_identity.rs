@@ -22,6 +22,7 @@ use pacsvault_model::{
             PatientChange,
         },
         recovery::RecoveryStep,
+        removal::{Removal, RemovalMode},
         retention::Pseudonym,
     },
     ids::{LogIndex, ObjectScope, Tenant, Uid, WallMillis},
@@ -141,7 +142,7 @@ impl Catalog {
 
     fn erase(&mut self, study: u16) {
         assert!(is_accepted(&self.delete(study)));
-        self.expect_success(GovernanceCommand::Erase(scope(study)));
+        self.expect_success(GovernanceCommand::erase_deleted(scope(study)));
     }
 
     /// Returns a change that is based on the current revision of `patient`.
@@ -453,12 +454,37 @@ fn note_cannot_withdraw_the_rejection_of_an_operator() {
 }
 
 #[test]
+fn erasure_by_patient_spares_a_study_that_may_belong_to_another() {
+    let changes: [fn(&mut Catalog); 4] = [
+        |_| (),
+        |catalog| drop(catalog.link(1, None)),
+        |catalog| catalog.assess(1, 1, vec![finding(1, "")]),
+        |catalog| {
+            catalog.delete(1);
+            catalog.store(1);
+        },
+    ];
+    for (number, change) in changes.into_iter().enumerate() {
+        let mut catalog = Catalog::new();
+        catalog.add_study(1, 1);
+        catalog.merge(1, 2);
+        change(&mut catalog);
+        let outcome = catalog.apply(GovernanceCommand::Remove(Removal {
+            study: scope(1),
+            mode: RemovalMode::Erase(Some(pseudonym(2))),
+            contents: None,
+        }));
+        assert_eq!(is_accepted(&outcome), number == 0, "{number}: {outcome:?}");
+    }
+}
+
+#[test]
 fn pending_erasure_cannot_be_approved_after_an_unmerge() {
     let mut catalog = Catalog::new();
     catalog.add_study(1, 1);
     catalog.merge(1, 2);
     catalog.delete(1);
-    let erase = GovernanceCommand::Erase(scope(1));
+    let erase = GovernanceCommand::erase_deleted(scope(1));
     catalog.expect_success(GovernanceCommand::Request(vec![erase.into()]));
     catalog.link(1, None);
     let request = &approval::requests(&catalog.replica.state).unwrap()[0];

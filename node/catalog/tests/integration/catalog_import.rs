@@ -212,7 +212,7 @@ fn import_follows_the_rules_of_single_writes() {
         vec![
             store(other),
             delete(other),
-            GovernanceCommand::Erase(study()).into(),
+            GovernanceCommand::erase_deleted(study()).into(),
         ],
     ] {
         assert_like_single_writes(&setup, START, |_| ());

@@ -80,7 +80,7 @@ fn labels_of_a_deleted_study_remain_until_its_erasure() {
     let key = key(INSTANCE);
     replica.apply_one(START, Command::Delete { key, version: None });
     assert_eq!(stored_labels(&replica), ["trial"]);
-    let erase = GovernanceCommand::Erase(STUDY.parse().unwrap());
+    let erase = GovernanceCommand::erase_deleted(STUDY.parse().unwrap());
     assert_eq!(replica.apply_one(START, erase.into()), Outcome::Done);
     assert!(stored_labels(&replica).is_empty());
 }

@@ -14,6 +14,7 @@ use pacsvault_model::{
         command::{GovernanceCommand, Rewrap, WrappedItem},
         history::RestorePoint,
         query::ListScope,
+        removal::{Removal, RemovalMode},
         view::{Row, Rows},
     },
     documents::PACK,
@@ -274,7 +275,7 @@ fn observe(view: &dyn View, as_of: Option<WallMillis>) -> Vec<String> {
     }
     let summaries = (
         studies::series_groups(view, &scope.tenant, uid).unwrap(),
-        objects::visible_versions(view, &scope).unwrap(),
+        pacsvault_catalog::removal::contents(view, &scope).unwrap(),
         objects::last_instance_time(view, &scope).unwrap(),
         history::first_stored(view, &scope).unwrap(),
         as_of.map(|time| history::differences(view, &scope, &[], time).unwrap()),
@@ -383,8 +384,9 @@ fn step() -> impl Strategy<Value = Step> {
             governance(GovernanceCommand::Revert(instance(number), RestorePoint::Version(version)))
         }),
         1 => Just(governance(GovernanceCommand::Restore(study()))),
+        1 => Just(governance(GovernanceCommand::Remove(Removal { study: study(), mode: RemovalMode::Delete, contents: None }))),
         2 => Just(governance(GovernanceCommand::Purge(study()))),
-        1 => Just(governance(GovernanceCommand::Erase(study()))),
+        1 => Just(governance(GovernanceCommand::erase_deleted(study()))),
         4 => any::<u8>().prop_map(Step::Prepare),
         4 => Just(Step::Activate),
         1 => Just(Step::PassWriteWindow),
@@ -786,7 +788,7 @@ fn erasure_destroys_the_keys_of_released_active_and_pending_packs() {
     let pending = prepare_all(&mut replica);
     accept(&mut replica, delete(0));
     accept(&mut replica, delete(1));
-    accept(&mut replica, GovernanceCommand::Erase(study()));
+    accept(&mut replica, GovernanceCommand::erase_deleted(study()));
     assert!(is_released(&replica, active.commit.write_id));
     assert!(is_released(&replica, pending.commit.write_id));
     let member = &pending.manifest.members[0];
@@ -853,7 +855,7 @@ fn state_digest_after_packing_is_stable() {
     pass_write_window(&mut replica);
     assert_eq!(
         replica.machine.digest().to_string(),
-        "ebddbb24147028a8ca100a46588c5efb765ec0b73dcf50dddc622040c648cf07"
+        "f28490cea1c905401cee860d38749539fe3d71128ea968aa087197f20f16dbb3"
     );
 }
 
@@ -945,7 +947,7 @@ fn generation_of_shared_attributes_stays_in_use_after_packing() {
         assert!(uses_first_generation(&replica));
         if is_erased {
             accept(&mut replica, delete(0));
-            accept(&mut replica, GovernanceCommand::Erase(study()));
+            accept(&mut replica, GovernanceCommand::erase_deleted(study()));
         }
         for outdated in key_rotation::list_outdated(&replica.state, 2, &[])
             .unwrap()

@@ -30,7 +30,9 @@ use pacsvault_model::{
         DurabilityTarget, Failures, NodeState, Profile, Roles, VolumeState, profile::Code,
         survival::covers,
     },
+    origin::{Origin, Principal, RequestId},
     shard::ShardId,
+    wire::Proposal,
 };
 
 use crate::catalog_support::{
@@ -50,6 +52,10 @@ fn set_node(node: u64, state: NodeState) -> Command {
 
 fn force_removal(node: u64) -> Command {
     Command::ForceRemoveNode { node: NodeId(node) }
+}
+
+fn force_fence(volume: VolumeId) -> Command {
+    Command::ForceFenceVolume { volume }
 }
 
 fn set_volume(volume: VolumeId, state: VolumeState) -> Command {
@@ -463,7 +469,7 @@ fn relocation_with_invalid_moves_is_rejected() {
     )));
     let unknown = expect_relocation_rejected(&mut replica, id, &[(0, VolumeId([99; 16]))]);
     assert!(matches!(unknown, Rejection::Unknown(_)));
-    replica.apply_one(START, set_volume(spare(1), VolumeState::Fenced));
+    replica.apply_one(START, force_fence(spare(1)));
     assert_eq!(
         expect_relocation_rejected(&mut replica, id, &[(1, spare(1))]),
         Rejection::Fenced { volume: spare(1) }
@@ -964,7 +970,7 @@ fn invalid_or_stale_replacement_is_rejected() {
         ),
         "a re-encoding is never degraded: {rejection}"
     );
-    replica.apply_one(START, set_volume(volume(2), VolumeState::Fenced));
+    replica.apply_one(START, force_fence(volume(2)));
     assert_eq!(
         reject(&mut replica, valid.clone()),
         Rejection::Fenced { volume: volume(2) }
@@ -1093,7 +1099,7 @@ fn node_required_by_default_profile_cannot_be_removed() {
 fn last_node_of_a_site_is_removed_only_by_force() {
     let mut replica = Replica::with_cluster();
     replica.apply_one(START, set_node(1, NodeState::Removed));
-    replica.apply_one(START, set_volume(volume(3), VolumeState::Fenced));
+    replica.apply_one(START, force_fence(volume(3)));
     let rejection = replica.expect_rejection(START, set_node(4, NodeState::Removed));
     assert!(
         rejection.to_string().contains("last node of site site-0"),
@@ -1104,6 +1110,60 @@ fn last_node_of_a_site_is_removed_only_by_force() {
     }
     let layout = replica.machine.layout().unwrap();
     assert_eq!(layout.nodes[&NodeId(4)].state, NodeState::Removed);
+}
+
+/// Returns a replica whose default profile cannot meet its target without `volume(3)`, and a
+/// command that fences that volume.
+fn replica_with_required_volume() -> (Replica, Command) {
+    let mut replica = Replica::with_cluster();
+    let fence = |node| set_volume(volume(node), VolumeState::Fenced);
+    assert_eq!(replica.apply_one(START, fence(0)), Outcome::Done);
+    (replica, fence(3))
+}
+
+#[test]
+fn volume_required_by_a_profile_is_fenced_only_by_force() {
+    let (mut replica, fence) = replica_with_required_volume();
+    let rejection = replica.expect_rejection(START, fence);
+    assert!(matches!(rejection, Rejection::TargetUnachievable(_)));
+    assert_eq!(
+        replica.apply_one(START, force_fence(volume(3))),
+        Outcome::Done
+    );
+    assert!(!replica.machine.layout().unwrap().is_available(volume(3)));
+}
+
+#[test]
+fn unavailable_volume_is_fenced_without_force() {
+    let (mut replica, fence) = replica_with_required_volume();
+    replica.apply_one(START, set_node(4, NodeState::Down));
+    assert_eq!(replica.apply_one(START, fence), Outcome::Done);
+}
+
+#[test]
+fn node_fences_its_failed_volume_without_force() {
+    let (mut replica, fence) = replica_with_required_volume();
+    let origin = Origin::new(Principal::Node(join(3).name), RequestId::new(1));
+    let outcomes = replica.propose(START, Proposal::new(origin, [fence]));
+    assert_eq!(outcomes, [Outcome::Done]);
+}
+
+#[test]
+fn fence_that_makes_a_stripe_unreadable_is_rejected() {
+    for (persisted, down_nodes) in [(ALL, 2..4), (ALL >> 1, 2..3)] {
+        let mut replica = Replica::with_cluster();
+        let mut record = commit_record(KEY, "abcd", write_id_at(START, 1));
+        record.stripes[0].persisted = persisted;
+        replica.expect_commit(START, record);
+        for node in down_nodes {
+            replica.apply_one(START, set_node(node, NodeState::Down));
+        }
+        let rejection = replica.expect_rejection(START, set_volume(volume(0), VolumeState::Fenced));
+        assert!(
+            rejection.to_string().contains("cannot be read"),
+            "{rejection}"
+        );
+    }
 }
 
 #[test]
@@ -1244,7 +1304,7 @@ fn drain_that_makes_target_unachievable_is_rejected() {
         replica.apply_one(START, drain(DrainTarget::Volume(volume(3)), false)),
         Outcome::Done
     );
-    replica.apply_one(START, set_volume(volume(3), VolumeState::Fenced));
+    replica.apply_one(START, force_fence(volume(3)));
     let fenced = replica.expect_rejection(START, drain(DrainTarget::Volume(volume(3)), true));
     assert!(matches!(fenced, Rejection::NotAllowed(_)));
     replica.apply_one(START, set_node(4, NodeState::Removed));

@@ -170,7 +170,7 @@ fn commit_with_shard_on_fenced_volume_is_rejected() {
         state,
     };
     assert_eq!(
-        replica.apply_one(START, fence(VolumeState::Fenced)),
+        replica.apply_one(START, Command::ForceFenceVolume { volume: volume(3) }),
         Outcome::Done
     );
     assert_eq!(
@@ -207,7 +207,7 @@ fn fenced_volume_returns_only_through_unfence() {
         volume: volume(3),
         state,
     };
-    replica.apply_one(START, set(VolumeState::Fenced));
+    replica.apply_one(START, Command::ForceFenceVolume { volume: volume(3) });
     // State changes that were in flight when the volume was fenced do not unfence it.
     for late in [VolumeState::Down, VolumeState::ReadOnly, VolumeState::Up] {
         assert!(
@@ -409,9 +409,8 @@ fn commit_without_shard(lost: u8, number: u64) -> CommitRecord {
 
 #[test]
 fn write_is_not_deduplicated_to_a_less_durable_version() {
-    let fence = |node| Command::SetVolumeState {
+    let fence = |node| Command::ForceFenceVolume {
         volume: volume(node),
-        state: VolumeState::Fenced,
     };
     let mut replica = Replica::with_cluster();
     let (old, _) = replica.expect_commit(START, commit_record(KEY, "a", write_id_at(START, 1)));

@@ -307,7 +307,7 @@ fn history_command(kind: u8, name: &str, size: usize, number: u64) -> Command {
         12 => GovernanceCommand::Restore(study()).into(),
         13 => GovernanceCommand::Purge(study()).into(),
         14 => GovernanceCommand::Purge(bucket()).into(),
-        _ => GovernanceCommand::Erase(study()).into(),
+        _ => GovernanceCommand::erase_deleted(study()).into(),
     }
 }
 

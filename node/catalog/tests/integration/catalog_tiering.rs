@@ -419,7 +419,7 @@ fn study_with_pinned_profile_does_not_cool() {
         Rejection::NotFound(_)
     ));
     assert_eq!(
-        replica.apply_one(START, GovernanceCommand::Erase(study()).into()),
+        replica.apply_one(START, GovernanceCommand::erase_deleted(study()).into()),
         Outcome::Done
     );
     assert_eq!(

@@ -11,6 +11,7 @@ mod catalog_governance;
 mod catalog_history;
 mod catalog_identity;
 mod catalog_import;
+mod catalog_jobs;
 mod catalog_keys;
 mod catalog_labels;
 mod catalog_model;

@@ -26,8 +26,9 @@ use pacsvault_model::{
     },
 };
 use pacsvault_ports::{
-    env::{blocking, tick},
+    env::blocking,
     peer::{Class, ErrorCode, Method, RequestError, rejection_to_error},
+    worker::{self, Worker, WorkerState},
 };
 use pacsvault_site::queue::{Entry, QueueStore};
 
@@ -300,10 +301,24 @@ pub async fn erasure_location(
 
 /// Periodically reclaims abandoned uploads. Returns only if the node has no queue.
 pub async fn reclaim_periodically(node: &LocalNode) {
-    while node.parts.queue.is_some() {
-        tick(node.parts.env.as_ref(), RECLAIM_INTERVAL).await;
+    if node.parts.queue.is_some() {
+        worker::run(node.parts.env.as_ref(), ReclaimWorker(node)).await;
+    }
+}
+
+struct ReclaimWorker<'a>(&'a LocalNode);
+
+impl Worker for ReclaimWorker<'_> {
+    const NAME: &'static str = "queue-reclamation";
+
+    fn interval(&self) -> Duration {
+        RECLAIM_INTERVAL
+    }
+
+    async fn work(&mut self) -> Result<WorkerState, RequestError> {
         // The queue reports a failed disk as a warning.
-        let _ = run_blocking(node, QueueStore::reclaim_abandoned_uploads).await;
+        let _ = run_blocking(self.0, QueueStore::reclaim_abandoned_uploads).await;
+        Ok(WorkerState::Idle)
     }
 }
 

@@ -161,7 +161,7 @@ async fn erasure_stops_a_running_task_before_it_writes() {
         purge(&cluster, key);
     }
     let study = "main/1.1".parse().expect("the scope is valid");
-    cluster.apply(GovernanceCommand::Erase(study).into());
+    cluster.apply(GovernanceCommand::erase_deleted(study).into());
     cluster.wait_for(|status| status.running_tasks == 0).await;
     assert_eq!(cluster.state().shards.len(), shard_count);
 }

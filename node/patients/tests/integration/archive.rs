@@ -186,7 +186,7 @@ impl Archive {
         let key = instance_key(study, instance);
         let scope = format!("main/1.{study}").parse().unwrap();
         self.apply(Command::Delete { key, version: None });
-        self.apply(GovernanceCommand::Erase(scope));
+        self.apply(GovernanceCommand::erase_deleted(scope));
         self.assess();
     }
 

@@ -13,11 +13,10 @@ use std::{sync::Arc, time::Duration};
 
 use metrics::{counter, gauge};
 use pacsvault_model::{ids::VolumeId, layout::VolumeState};
-use pacsvault_ports::env::SharedEnv;
+use pacsvault_ports::{client_load::ClientLoad, env::SharedEnv};
 use pacsvault_volume::{CompactionProgress, Error, Volume};
 
 use super::{
-    activity::ClientActivity,
     compaction_schedule::{CompactionSchedule, VolumeSample},
     damage::DamageReporter,
     volumes::ManagedVolumes,
@@ -43,7 +42,7 @@ const POLL_INTERVAL_WAITING: Duration = Duration::from_secs(1);
 pub(crate) struct Compactor {
     env: SharedEnv,
     volumes: Arc<ManagedVolumes>,
-    activity: Arc<ClientActivity>,
+    load: Arc<ClientLoad>,
     damage: Arc<DamageReporter>,
 }
 
@@ -51,13 +50,13 @@ impl Compactor {
     pub(crate) fn new(
         env: SharedEnv,
         volumes: Arc<ManagedVolumes>,
-        activity: Arc<ClientActivity>,
+        load: Arc<ClientLoad>,
         damage: Arc<DamageReporter>,
     ) -> Self {
         Self {
             env,
             volumes,
-            activity,
+            load,
             damage,
         }
     }
@@ -140,7 +139,8 @@ impl Compactor {
             let idle_pause = self.env.now().0.saturating_sub(started_at).max(PAUSE_MIN);
             let pause = if status.state == VolumeState::ReadOnly {
                 PAUSE_VOLUME_FULL
-            } else if self.activity.is_active() && !schedule.is_behind(reclaimable_bytes) {
+            } else if self.load.is_busy(self.env.now().0) && !schedule.is_behind(reclaimable_bytes)
+            {
                 idle_pause * PAUSE_BUSY_FACTOR
             } else {
                 idle_pause

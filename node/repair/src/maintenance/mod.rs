@@ -9,7 +9,6 @@
 //!   volume is healthy. A volume that has failed, even in an earlier run of the process, is not
 //!   healthy until it is trusted again (see `VolumeTrust`).
 
-mod activity;
 mod compaction;
 mod compaction_schedule;
 pub mod damage;
@@ -34,14 +33,15 @@ use pacsvault_consensus::Replica;
 use pacsvault_model::{health::report::ScrubStatus, ids::VolumeId, shard::ShardId};
 use pacsvault_ports::{
     BoxFuture,
+    client_load::ClientLoad,
     env::{SharedEnv, tick},
     peer::RequestError,
 };
 use pacsvault_volume::ShardVolume;
 
 use self::{
-    activity::ClientActivity, compaction::Compactor, damage::DamageReporter, reconcile::Reconciler,
-    scrub::Scrubber, volumes::ManagedVolumes,
+    compaction::Compactor, damage::DamageReporter, reconcile::Reconciler, scrub::Scrubber,
+    volumes::ManagedVolumes,
 };
 
 /// The interval between free space checks of a volume. Each check is one file system call.
@@ -62,7 +62,7 @@ pub struct MaintenanceParts {
 pub struct Maintenance {
     env: SharedEnv,
     volumes: Arc<ManagedVolumes>,
-    activity: Arc<ClientActivity>,
+    load: Arc<ClientLoad>,
     damage: Arc<DamageReporter>,
     scrubber: Arc<Scrubber>,
     reconciler: Arc<Reconciler>,
@@ -81,7 +81,7 @@ impl Maintenance {
             trust,
         } = parts;
         let volumes = Arc::new(ManagedVolumes::new(replica.clone(), trust.clone(), volumes));
-        let activity = Arc::new(ClientActivity::new(env.clone()));
+        let load = Arc::new(ClientLoad::default());
         let damage = Arc::new(DamageReporter::new(
             env.clone(),
             replica.clone(),
@@ -91,7 +91,7 @@ impl Maintenance {
             env.clone(),
             replica.clone(),
             volumes.clone(),
-            activity.clone(),
+            load.clone(),
             damage.clone(),
         ));
         let reconciler = Arc::new(Reconciler::new(
@@ -105,13 +105,13 @@ impl Maintenance {
         let compactor = Arc::new(Compactor::new(
             env.clone(),
             volumes.clone(),
-            activity.clone(),
+            load.clone(),
             damage.clone(),
         ));
         Arc::new(Self {
             env,
             volumes,
-            activity,
+            load,
             damage,
             scrubber,
             reconciler,
@@ -170,10 +170,9 @@ impl Maintenance {
         }
     }
 
-    /// Records a client request for a shard. Scrubbing and compaction yield for a short time
-    /// afterward.
+    /// Records a client request for a shard. Scrubbing and compaction yield while clients are busy.
     pub fn record_client_request(&self) {
-        self.activity.record_request();
+        self.load.record_request(self.env.now().0);
     }
 
     /// Schedules the verification of a shard that was unreadable or missing.

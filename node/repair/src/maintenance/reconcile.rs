@@ -31,6 +31,7 @@ use pacsvault_model::{
 use pacsvault_ports::{
     env::{SharedEnv, blocking},
     peer::{Freshness, RequestError},
+    worker::{self, Worker, WorkerState},
 };
 
 use super::{
@@ -92,39 +93,13 @@ impl Reconciler {
         let Some(managed) = &self.volumes.get(id) else {
             return;
         };
-        let reconciled = &managed.reconciled;
-        let mut reconciled_at = Duration::ZERO;
-        loop {
-            let config = self.replica.config();
-            let poll_interval =
-                POLL_INTERVAL_MAX.min(config.healing.lost_after / POLLS_BEFORE_LOST);
-            let next_due = reconciled_at + config.healing.reconcile_interval;
-            self.test_unfenced_volume(id, managed).await;
-            if self.volumes.layout_state(id) == Some(VolumeState::Fenced) {
-                reconciled.store(false, Ordering::Release);
-            }
-            let is_reconciled = reconciled.load(Ordering::Acquire);
-            if self.volumes.eligibility(id) == Eligibility::Eligible
-                && (!is_reconciled || self.env.now().0 >= next_due)
-            {
-                match self.reconcile(id).await {
-                    Ok(missing) => {
-                        if missing > 0 {
-                            pacsvault_model::sometimes!(
-                                "recovery: volume lacked shards listed in the catalog"
-                            );
-                            tracing::warn!(volume = %id, missing, "volume is missing shards that are listed in the catalog");
-                        }
-                        reconciled.store(true, Ordering::Release);
-                        reconciled_at = self.env.now().0;
-                    }
-                    Err(error) => {
-                        tracing::debug!(volume = %id, code = %error.code, error = %error, "reconciliation deferred")
-                    }
-                }
-            }
-            self.env.sleep(poll_interval).await;
-        }
+        let task = ReconcileWorker {
+            reconciler: &self,
+            id,
+            managed,
+            reconciled_at: Duration::ZERO,
+        };
+        worker::run(self.env.as_ref(), task).await;
     }
 
     /// Runs a write test on a volume that failed in an earlier run of the process, once an operator
@@ -229,4 +204,42 @@ fn expected_shards_page(
         expected.extend(ids.filter(|id| is_recorded_on(version, volume, *id)));
     }
     Ok((expected, next_cursor))
+}
+
+struct ReconcileWorker<'a> {
+    reconciler: &'a Reconciler,
+    id: VolumeId,
+    managed: &'a ManagedVolume,
+    reconciled_at: Duration,
+}
+
+impl Worker for ReconcileWorker<'_> {
+    const NAME: &'static str = "reconciliation";
+
+    fn interval(&self) -> Duration {
+        let config = self.reconciler.replica.config();
+        POLL_INTERVAL_MAX.min(config.healing.lost_after / POLLS_BEFORE_LOST)
+    }
+
+    async fn work(&mut self) -> Result<WorkerState, RequestError> {
+        let Self { reconciler, id, .. } = *self;
+        let reconciled = &self.managed.reconciled;
+        let next_due = self.reconciled_at + reconciler.replica.config().healing.reconcile_interval;
+        reconciler.test_unfenced_volume(id, self.managed).await;
+        if reconciler.volumes.layout_state(id) == Some(VolumeState::Fenced) {
+            reconciled.store(false, Ordering::Release);
+        }
+        if reconciler.volumes.eligibility(id) == Eligibility::Eligible
+            && (!reconciled.load(Ordering::Acquire) || reconciler.env.now().0 >= next_due)
+        {
+            let missing = reconciler.reconcile(id).await?;
+            if missing > 0 {
+                pacsvault_model::sometimes!("recovery: volume lacked shards listed in the catalog");
+                tracing::warn!(volume = %id, missing, "volume is missing shards that are listed in the catalog");
+            }
+            reconciled.store(true, Ordering::Release);
+            self.reconciled_at = reconciler.env.now().0;
+        }
+        Ok(WorkerState::Idle)
+    }
 }

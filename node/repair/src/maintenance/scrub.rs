@@ -26,6 +26,7 @@ use pacsvault_model::{
     shard::{ShardHeader, ShardId},
 };
 use pacsvault_ports::{
+    client_load::ClientLoad,
     crash,
     env::{SharedEnv, blocking},
     peer::{Class, ErrorCode, RequestError, ShardVerification},
@@ -33,7 +34,6 @@ use pacsvault_ports::{
 use pacsvault_volume::Error;
 
 use super::{
-    activity::ClientActivity,
     damage::{DamageReporter, matches_catalog},
     scrub_history::{AgeHistogram, ScrubHistory, ScrubPass},
     volumes::{ManagedVolume, ManagedVolumes, ScrubRequest},
@@ -107,7 +107,7 @@ pub(crate) struct Scrubber {
     env: SharedEnv,
     replica: Arc<dyn Replica>,
     volumes: Arc<ManagedVolumes>,
-    activity: Arc<ClientActivity>,
+    load: Arc<ClientLoad>,
     damage: Arc<DamageReporter>,
 }
 
@@ -116,14 +116,14 @@ impl Scrubber {
         env: SharedEnv,
         replica: Arc<dyn Replica>,
         volumes: Arc<ManagedVolumes>,
-        activity: Arc<ClientActivity>,
+        load: Arc<ClientLoad>,
         damage: Arc<DamageReporter>,
     ) -> Self {
         Self {
             env,
             replica,
             volumes,
-            activity,
+            load,
             damage,
         }
     }
@@ -373,7 +373,7 @@ impl VolumeScrub<'_> {
     /// Waits while clients are active, unless the pass is behind schedule or an operator has
     /// requested a scrub.
     async fn wait_for_clients(&self) {
-        while self.scrubber.activity.is_active()
+        while self.scrubber.load.is_busy(self.scrubber.env.now().0)
             && !self.progress().on_demand
             && !*self.request.pending()
         {
@@ -388,7 +388,7 @@ impl VolumeScrub<'_> {
     async fn throttle(&mut self, bytes: u64) {
         let rate = match (
             self.progress().on_demand,
-            self.scrubber.activity.is_active(),
+            self.scrubber.load.is_busy(self.scrubber.env.now().0),
         ) {
             (true, false) => RATE_ON_DEMAND,
             (true, true) => RATE_ON_DEMAND_BUSY,

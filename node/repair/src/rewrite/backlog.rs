@@ -17,11 +17,9 @@ use std::{
 };
 
 use pacsvault_model::{ids::ProfileName, layout::profile::Code};
+use pacsvault_ports::retry::{Backoff, RetryPolicy};
 
-use super::{
-    listing::StudyKey,
-    rewriter::{REASONS_MAX, RETRY_AFTER},
-};
+use super::{listing::StudyKey, rewriter::REASONS_MAX};
 
 /// The interval between the starts of two full counts, each of which covers all studies that have
 /// an assigned profile. Counts must be repeated because clients keep writing new versions with the
@@ -35,16 +33,7 @@ pub(crate) const RECOUNT_INTERVAL: Duration = Duration::from_secs(180);
 /// instances takes about 10 ms.
 pub(crate) const COUNT_BATCH_STUDIES: usize = 32;
 
-/// The retry delay of a study doubles at most this many times, to about five minutes.
-const RETRY_DOUBLINGS_MAX: u32 = 6;
-
-/// The retry state of a study whose last turn failed.
-#[derive(Debug, Clone)]
-struct Backoff {
-    failures: u32,
-    not_before: Duration,
-    reason: String,
-}
+const RETRY: RetryPolicy = RetryPolicy::new(Duration::from_secs(5), Duration::from_secs(320));
 
 /// The progress of the periodic count of all studies.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -69,7 +58,7 @@ pub struct Backlog {
     blocked_profiles: BTreeMap<ProfileName, String>,
     /// The number of versions that remain to be re-encoded in each study.
     remaining: BTreeMap<StudyKey, u64>,
-    backoffs: BTreeMap<StudyKey, Backoff>,
+    backoffs: Backoff<StudyKey>,
     /// The study that had the most recent turn.
     last_study: Option<StudyKey>,
 }
@@ -91,7 +80,7 @@ impl Backlog {
             uncounted: BTreeSet::new(),
             blocked_profiles: BTreeMap::new(),
             remaining: BTreeMap::new(),
-            backoffs: BTreeMap::new(),
+            backoffs: Backoff::default(),
             last_study: None,
         }
     }
@@ -128,7 +117,7 @@ impl Backlog {
         self.uncounted
             .retain(|study| assignments.contains_key(study));
         self.backoffs
-            .retain(|study, _| assignments.contains_key(study));
+            .retain(|study| assignments.contains_key(study));
         match self.full_count {
             FullCount::Due(due_at) if due_at <= now => {
                 self.full_count = FullCount::Running(None, now)
@@ -215,10 +204,7 @@ impl Backlog {
                     .assignments
                     .get(*study)
                     .is_some_and(|profile| self.is_blocked(profile))
-                && self
-                    .backoffs
-                    .get(*study)
-                    .is_none_or(|backoff| backoff.not_before <= now)
+                && self.backoffs.is_ready(study, now)
         };
         let after = self
             .last_study
@@ -242,24 +228,12 @@ impl Backlog {
         if self.assignments.contains_key(study) {
             self.uncounted.insert(study.clone());
         }
-        let Some(reason) = failure else {
-            self.backoffs.remove(study);
-            return;
-        };
-        let failures = self
-            .backoffs
-            .get(study)
-            .map_or(0, |backoff| backoff.failures)
-            .saturating_add(1);
-        let not_before = now + RETRY_AFTER * 2_u32.pow((failures - 1).min(RETRY_DOUBLINGS_MAX));
-        self.backoffs.insert(
-            study.clone(),
-            Backoff {
-                failures,
-                not_before,
-                reason,
-            },
-        );
+        match failure {
+            Some(reason) => self
+                .backoffs
+                .record_failure(study.clone(), RETRY, now, reason),
+            None => self.backoffs.remove(study),
+        }
     }
 
     /// Returns the current erasure code of `profile`.
@@ -276,6 +250,7 @@ impl Backlog {
     pub fn delay_reasons(&self) -> Vec<String> {
         let mut reasons: Vec<String> = self
             .backoffs
+            .failing()
             .iter()
             .take(REASONS_MAX)
             .map(|((tenant, study), backoff)| {
@@ -292,6 +267,7 @@ impl Backlog {
         }
         if let Some(more) = self
             .backoffs
+            .failing()
             .len()
             .checked_sub(REASONS_MAX)
             .filter(|more| *more > 0)

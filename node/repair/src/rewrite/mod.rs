@@ -21,11 +21,15 @@ use std::{sync::Arc, time::Duration};
 
 use pacsvault_consensus::Replica;
 use pacsvault_model::{ids::Term, layout::Layout};
-use pacsvault_ports::env::SharedEnv;
+use pacsvault_ports::{
+    env::SharedEnv,
+    peer::RequestError,
+    worker::{self, WorkerState},
+};
 
 use self::{
     reencode::{ReencodeProgress, Reencoder},
-    rewriter::{POLL_INTERVAL, Rewriter, RoundOutcome},
+    rewriter::{POLL_INTERVAL, Rewriter},
     tiering::{TierMover, TieringProgress},
 };
 use crate::{catalog_reader::CatalogReader, leadership::Leadership, worker::Worker};
@@ -89,35 +93,11 @@ impl RewriteService {
 
     /// Runs rounds until the node stops.
     pub(crate) async fn run(&self) {
-        let mut progress = TermProgress::default();
-        loop {
-            let reencoding = match self.sync_with_term(&mut progress) {
-                Some(layout) => {
-                    self.reencoder
-                        .run_round(progress.term, &layout, &mut progress.reencoding)
-                        .await
-                }
-                None => {
-                    self.reencoder.report_idle();
-                    Ok(RoundOutcome::Idle)
-                }
-            };
-            let tiering = self
-                .tier_mover
-                .run_round(progress.term, &mut progress.tiering)
-                .await;
-            let mut pause = POLL_INTERVAL;
-            for round in [reencoding, tiering] {
-                match round {
-                    Ok(RoundOutcome::Continue) => pause = ROUND_PAUSE,
-                    Ok(RoundOutcome::Idle) => {}
-                    Err(error) => {
-                        tracing::warn!(code = %error.code, error = %error, "re-encoding pass failed")
-                    }
-                }
-            }
-            self.env.sleep(pause).await;
-        }
+        let task = RewriteWorker {
+            service: self,
+            progress: TermProgress::default(),
+        };
+        worker::run(self.env.as_ref(), task).await;
     }
 
     /// Resets `progress` unless it belongs to the current term. Returns the layout if this node is
@@ -138,5 +118,45 @@ impl RewriteService {
             };
         }
         Some(layout)
+    }
+}
+
+struct RewriteWorker<'a> {
+    service: &'a RewriteService,
+    progress: TermProgress,
+}
+
+impl worker::Worker for RewriteWorker<'_> {
+    const NAME: &'static str = "rewrite";
+
+    fn interval(&self) -> Duration {
+        POLL_INTERVAL
+    }
+
+    async fn work(&mut self) -> Result<WorkerState, RequestError> {
+        let service = self.service;
+        let progress = &mut self.progress;
+        let reencoding = match service.sync_with_term(progress) {
+            Some(layout) => {
+                service
+                    .reencoder
+                    .run_round(progress.term, &layout, &mut progress.reencoding)
+                    .await
+            }
+            None => {
+                service.reencoder.report_idle();
+                Ok(WorkerState::Idle)
+            }
+        };
+        let tiering = service
+            .tier_mover
+            .run_round(progress.term, &mut progress.tiering)
+            .await;
+        // A failure of one kind of rewrite must not slow down the other.
+        if matches!(reencoding, Ok(WorkerState::Busy)) || matches!(tiering, Ok(WorkerState::Busy)) {
+            service.env.sleep(ROUND_PAUSE).await;
+            return Ok(WorkerState::Busy);
+        }
+        reencoding.and(tiering)
     }
 }

@@ -36,12 +36,12 @@ use pacsvault_model::{
     ids::{ProfileName, Term},
     layout::Layout,
 };
-use pacsvault_ports::{env::SharedEnv, peer::RequestError};
+use pacsvault_ports::{env::SharedEnv, peer::RequestError, worker::WorkerState};
 
 use super::{
     backlog::{Backlog, COUNT_BATCH_STUDIES, RECOUNT_INTERVAL},
     listing::{ReencodeTarget, read_assignments},
-    rewriter::{CONCURRENCY, POLL_INTERVAL, RewriteOutcome, Rewriter, RoundOutcome},
+    rewriter::{CONCURRENCY, POLL_INTERVAL, RewriteOutcome, Rewriter},
 };
 use crate::{catalog_reader::CatalogReader, telemetry};
 
@@ -131,7 +131,7 @@ impl Reencoder {
         term: Term,
         layout: &Layout,
         progress: &mut ReencodeProgress,
-    ) -> Result<RoundOutcome, RequestError> {
+    ) -> Result<WorkerState, RequestError> {
         let now = self.env.now().0;
         if progress.refreshed_at.is_none_or(|refreshed_at| {
             now.saturating_sub(refreshed_at)
@@ -168,7 +168,7 @@ impl Reencoder {
             .should_yield(&mut progress.yielding_since, now);
         self.report(&progress.backlog, is_yielding);
         if is_yielding {
-            return Ok(RoundOutcome::Idle);
+            return Ok(WorkerState::Idle);
         }
         let turn = progress.turn.take().or_else(|| {
             let (study, profile) = progress.backlog.next_study(now)?;
@@ -181,14 +181,14 @@ impl Reencoder {
         });
         let Some(turn) = turn else {
             return Ok(if progress.backlog.studies_to_count(1).is_empty() {
-                RoundOutcome::Idle
+                WorkerState::Idle
             } else {
-                RoundOutcome::Continue
+                WorkerState::Busy
             });
         };
         self.reencode_page(term, progress, turn).await?;
         self.report(&progress.backlog, false);
-        Ok(RoundOutcome::Continue)
+        Ok(WorkerState::Busy)
     }
 
     async fn count_studies(

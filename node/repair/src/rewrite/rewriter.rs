@@ -31,23 +31,12 @@ use crate::{governor::Urgency, leadership::Leadership, worker::Worker};
 pub(crate) const CONCURRENCY: usize = 2;
 /// The pause between rounds when there is no work. It bounds the delay until new work is noticed.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_secs(2);
-/// The retry delay after the first failure of a study. It doubles with each further failure, up to
-/// a limit.
-pub(crate) const RETRY_AFTER: Duration = Duration::from_secs(5);
 /// The longest time that rewriting yields to repair while no stripe is below its durability target.
 /// Under load, some writes commit before all of their shards are durable, so there is almost always
 /// a shard to repair. Without this limit, those repairs would starve rewriting.
 const YIELD_MAX: Duration = Duration::from_secs(60);
 /// The maximum number of studies whose delay is reported individually.
 pub(crate) const REASONS_MAX: usize = 8;
-
-/// The result of one round.
-pub(crate) enum RoundOutcome {
-    /// More work is ready.
-    Continue,
-    /// No work is ready.
-    Idle,
-}
 
 /// The result of rewriting one version.
 pub(crate) enum RewriteOutcome {

@@ -35,14 +35,16 @@ use pacsvault_model::{
     layout::Layout,
     wire::v1::{self, TierState},
 };
-use pacsvault_ports::{env::SharedEnv, peer::RequestError};
+use pacsvault_ports::{
+    env::SharedEnv,
+    peer::RequestError,
+    retry::{BACKOFF_KEYS_MAX, Backoff, RetryPolicy},
+    worker::WorkerState,
+};
 
 use super::{
     listing::visit_writes,
-    rewriter::{
-        CONCURRENCY, POLL_INTERVAL, REASONS_MAX, RETRY_AFTER, RewriteOutcome, Rewriter,
-        RoundOutcome,
-    },
+    rewriter::{CONCURRENCY, POLL_INTERVAL, REASONS_MAX, RewriteOutcome, Rewriter},
 };
 use crate::{catalog_reader::CatalogReader, telemetry};
 
@@ -52,12 +54,8 @@ const PAGE_STUDIES: usize = 128;
 /// of this size means that transitions are failing or falling behind, so starting more would not
 /// help.
 const COOLING_MAX: u64 = 256;
-/// The maximum number of studies in backoff. At this limit, all transitions pause for the longest
-/// retry delay, and all backoffs are reset.
-const BACKOFFS_MAX: usize = 4_096;
-/// The retry delay of a study doubles at most this many times, to about 85 minutes. The delay is
-/// long because each attempt can leave orphaned shards for a day.
-const RETRY_DOUBLINGS_MAX: u32 = 10;
+/// The delay grows to about 85 minutes, because each attempt can leave orphaned shards for a day.
+const RETRY: RetryPolicy = RetryPolicy::new(Duration::from_secs(5), Duration::from_secs(5_120));
 /// How many times a tenant is scanned per period of a rule, within the limits on the scan interval.
 /// The period is the longer of the rule's idle period and its minimum age.
 const SCANS_PER_PERIOD: u64 = 100;
@@ -76,7 +74,7 @@ const BATCH_BYTES_MAX: u64 = 512 << 20;
 pub(crate) struct TieringProgress {
     /// The round-robin position among the cooling studies.
     last_study: Option<ObjectScope>,
-    backoffs: BTreeMap<ObjectScope, Backoff>,
+    backoffs: Backoff<Transition>,
     /// The policy version to which `scans` applies.
     policy_version: u64,
     scans: BTreeMap<Tenant, Scan>,
@@ -89,15 +87,6 @@ pub(crate) struct TieringProgress {
     unassessed: (Option<(ObjectScope, LogIndex)>, Duration),
 }
 
-/// The retry state of a study whose transition failed.
-struct Backoff {
-    /// The generation of the tier record for which the transition failed.
-    generation: u64,
-    failures: u32,
-    not_before: Duration,
-    reason: String,
-}
-
 /// The progress of the scan for matching studies in one tenant.
 #[derive(Default)]
 struct Scan {
@@ -108,6 +97,7 @@ struct Scan {
 }
 
 /// A cooling study, and the generation of its tier record before its writes were listed.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct Transition {
     study: ObjectScope,
     generation: u64,
@@ -186,41 +176,33 @@ impl TieringProgress {
         })
     }
 
-    /// Records a failed batch and puts the study into backoff.
-    fn record_failure(&mut self, transition: &Transition, now: Duration, reason: String) {
-        let generation = transition.generation;
-        let failures = self
-            .backoffs
-            .get(&transition.study)
-            .filter(|backoff| backoff.generation == generation)
-            .map_or(0, |backoff| backoff.failures);
-        if self.backoffs.len() >= BACKOFFS_MAX {
+    /// Records the result of a batch. If too many studies fail, all transitions pause.
+    fn record_batch(&mut self, transition: Transition, now: Duration, failure: Option<String>) {
+        // The failures of an earlier generation no longer apply.
+        self.backoffs
+            .retain(|other| other.study != transition.study || *other == transition);
+        let Some(reason) = failure else {
+            self.backoffs.remove(&transition);
+            return;
+        };
+        if self.backoffs.failing().len() >= BACKOFF_KEYS_MAX {
             self.backoffs.clear();
-            self.paused_until = now + RETRY_AFTER * 2_u32.pow(RETRY_DOUBLINGS_MAX);
+            self.paused_until = now + RETRY.max;
         }
-        let not_before = now + RETRY_AFTER * 2_u32.pow(failures.min(RETRY_DOUBLINGS_MAX));
-        self.backoffs.insert(
-            transition.study.clone(),
-            Backoff {
-                generation,
-                failures: failures.saturating_add(1),
-                not_before,
-                reason,
-            },
-        );
+        self.backoffs.record_failure(transition, RETRY, now, reason);
     }
 
     fn delay_reasons(&self) -> Vec<String> {
-        let describe = |(study, backoff): (&ObjectScope, &Backoff)| {
-            format!(
-                "tier transition of study {study} is delayed: {}",
-                backoff.reason
-            )
-        };
         self.backoffs
+            .failing()
             .iter()
             .take(REASONS_MAX)
-            .map(describe)
+            .map(|(Transition { study, .. }, backoff)| {
+                format!(
+                    "tier transition of study {study} is delayed: {}",
+                    backoff.reason
+                )
+            })
             .collect()
     }
 }
@@ -264,14 +246,14 @@ impl TierMover {
         self: &Arc<Self>,
         term: Term,
         progress: &mut TieringProgress,
-    ) -> Result<RoundOutcome, RequestError> {
+    ) -> Result<WorkerState, RequestError> {
         let layout = self
             .replica
             .layout()
             .filter(|_| self.rewriter.is_leader_in(term));
         let Some(layout) = layout else {
             self.report(&v1::TierTotals::default(), Vec::new());
-            return Ok(RoundOutcome::Idle);
+            return Ok(WorkerState::Idle);
         };
         let query = self.catalog.read(|view| {
             let policy = access::policy(view)?;
@@ -294,22 +276,20 @@ impl TierMover {
         let is_paused = self.env.now().0 < progress.paused_until;
         reasons.extend(is_paused.then(|| {
             format!(
-                "all tier transitions are paused for 90 minutes because more than {BACKOFFS_MAX} \
-                 studies failed to change tier"
+                "all tier transitions are paused for 90 minutes because more than \
+                 {BACKOFF_KEYS_MAX} studies failed to change tier"
             )
         }));
         self.report(&totals, reasons);
         if is_yielding || is_paused {
-            return Ok(RoundOutcome::Idle);
+            return Ok(WorkerState::Idle);
         }
         if totals.cooling > 0
             && let Some(transition) = self.next_transition(progress).await?
         {
-            match self.advance(term, &layout, &transition).await? {
-                Some(reason) => progress.record_failure(&transition, self.env.now().0, reason),
-                None => drop(progress.backoffs.remove(&transition.study)),
-            }
-            return Ok(RoundOutcome::Continue);
+            let failure = self.advance(term, &layout, &transition).await?;
+            progress.record_batch(transition, self.env.now().0, failure);
+            return Ok(WorkerState::Busy);
         }
         self.scan_for_matching_studies(progress).await
     }
@@ -349,13 +329,7 @@ impl TierMover {
         });
         for transition in query.await? {
             progress.last_study = Some(transition.study.clone());
-            let in_backoff = progress
-                .backoffs
-                .get(&transition.study)
-                .is_some_and(|backoff| {
-                    backoff.generation == transition.generation && now < backoff.not_before
-                });
-            if !in_backoff {
+            if progress.backoffs.is_ready(&transition, now) {
                 return Ok(Some(transition));
             }
         }
@@ -436,7 +410,7 @@ impl TierMover {
     async fn scan_for_matching_studies(
         &self,
         progress: &mut TieringProgress,
-    ) -> Result<RoundOutcome, RequestError> {
+    ) -> Result<WorkerState, RequestError> {
         let policy = self.catalog.read(access::policy).await?;
         let now = self.env.now().0;
         if progress.policy_version != policy.message().version {
@@ -454,7 +428,7 @@ impl TierMover {
                 .is_none_or(|scan| scan.not_before <= now)
         });
         let Some(tenant) = due_tenant else {
-            return Ok(RoundOutcome::Idle);
+            return Ok(WorkerState::Idle);
         };
         let rules = policy.cold_rules(tenant.as_str());
         let scan = progress.scans.entry(tenant.clone()).or_default();
@@ -505,7 +479,7 @@ impl TierMover {
                 .collect();
             self.replica.propose_own_local(commands).await?;
         }
-        Ok(RoundOutcome::Continue)
+        Ok(WorkerState::Busy)
     }
 }
 

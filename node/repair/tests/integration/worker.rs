@@ -15,7 +15,7 @@ use pacsvault_model::{
     config::Size,
     health::report::RepairOutcome,
     ids::{ShardIndex, StripeIndex, VolumeId},
-    layout::{NodeState, VolumeState},
+    layout::NodeState,
     shard::ShardId,
 };
 use pacsvault_ports::{
@@ -327,9 +327,8 @@ async fn outdated_task_writes_nothing() {
         healer.worker().run(mismatched_task).await.unwrap(),
         RepairOutcome::Outdated
     );
-    let fence = Command::SetVolumeState {
+    let fence = Command::ForceFenceVolume {
         volume: catalog::spare(0),
-        state: VolumeState::Fenced,
     };
     assert_eq!(
         cluster.catalog().apply_one(crate::support::START, fence),

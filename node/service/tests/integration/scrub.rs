@@ -20,7 +20,6 @@ use pacsvault_model::{
     encryption::content_bytes,
     health::report::ScrubStatus,
     ids::{NodeId, ShardIndex, StripeIndex, VolumeId, WallMillis},
-    layout::VolumeState,
     shard::{ShardHeader, ShardId, build_headers},
 };
 use pacsvault_ports::{
@@ -222,6 +221,7 @@ impl MaintenanceFixture {
     /// Advances time under continuous client load.
     async fn advance_under_load(&self, maintenance: &Maintenance, seconds: u64) {
         for _ in 0..2 * seconds {
+            maintenance.record_client_request();
             maintenance.record_client_request();
             sleep(Duration::from_millis(500)).await;
         }
@@ -425,10 +425,7 @@ async fn unfenced_volume_is_tested_and_reconciled_before_use() {
     fixture.disk.create("volume.poisoned", 0).unwrap();
     fixture.failure_flag.0.store(true, Ordering::Relaxed);
     commit_write(&fixture.replica, 4);
-    let fence = Command::SetVolumeState {
-        volume: volume(0),
-        state: VolumeState::Fenced,
-    };
+    let fence = Command::ForceFenceVolume { volume: volume(0) };
     fixture.replica.apply(START, vec![fence]);
     let maintenance = fixture.maintenance(Duration::from_secs(14 * 24 * 3600));
     maintenance.start();
@@ -471,13 +468,9 @@ async fn unfenced_volume_returns_before_a_short_lost_after_expires() {
     let lost_after = Duration::from_secs(2);
     let fixture = MaintenanceFixture::new(1, START).await;
     fixture.failure_flag.0.store(true, Ordering::Relaxed);
-    fixture.replica.apply(
-        START,
-        vec![Command::SetVolumeState {
-            volume: volume(0),
-            state: VolumeState::Fenced,
-        }],
-    );
+    fixture
+        .replica
+        .apply(START, vec![Command::ForceFenceVolume { volume: volume(0) }]);
     let maintenance = fixture.maintenance_with(HealingConfig {
         lost_after,
         ..HealingConfig::default()

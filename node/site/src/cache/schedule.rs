@@ -3,14 +3,14 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use pacsvault_model::ids::ObjectScope;
+use pacsvault_ports::retry::RetryPolicy;
 
 /// A fill waits until its study has not been used for this long. It then does not compete with the
 /// client, and does not fetch the shards that a reader is about to offer.
 const QUIET_PERIOD: Duration = Duration::from_secs(3);
 /// The longest time by which continued use postpones a fill.
 const POSTPONEMENT_MAX: Duration = Duration::from_secs(30);
-/// The delay before a job is repeated. It doubles with each failure.
-const RETRY_DELAY: Duration = Duration::from_secs(1);
+const RETRY: RetryPolicy = RetryPolicy::new(Duration::from_secs(1), Duration::from_secs(256));
 const FAILURES_MAX: u32 = 8;
 /// The number of waiting studies above which further studies are ignored.
 const JOBS_MAX: usize = 4_096;
@@ -49,7 +49,7 @@ impl Schedule {
     /// Schedules another attempt, unless there have been too many failures.
     pub(crate) fn retry(&mut self, study: ObjectScope, failures: u32, now: Duration) {
         if failures <= FAILURES_MAX
-            && let Some(job) = self.job(study, now + RETRY_DELAY * 2_u32.pow(failures))
+            && let Some(job) = self.job(study, now + RETRY.delay(failures + 1))
         {
             job.failures = failures;
         }

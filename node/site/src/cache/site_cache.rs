@@ -25,6 +25,7 @@ use pacsvault_ports::{
         Class, ErrorCode, GetShard, OfferShards, ReportStudyUse, RequestError, ShardData, Warning,
         parse_study,
     },
+    worker::{self, Worker, WorkerState},
 };
 
 use crate::cache::{
@@ -38,7 +39,7 @@ use crate::cache::{
 };
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// The pause after the cache's files could not be loaded or swept.
+/// The pause after the cache's files could not be loaded.
 const ERROR_PAUSE: Duration = Duration::from_secs(5);
 /// Offers are ignored once their study uses this fraction of the cache, so that a study that cannot
 /// fit does not evict all others. The fill checks the size before it copies the rest.
@@ -227,28 +228,16 @@ impl SiteCache {
             tracing::warn!(%error, "cannot load the site cache");
             self.host.env.sleep(ERROR_PAUSE).await;
         }
+        let follower = CatalogFollower {
+            cache: &self,
+            cursor: Cursor::default(),
+        };
         futures::future::join3(
-            self.follow_catalog(),
+            worker::run(self.host.env.as_ref(), follower),
             self.fill_studies(),
             self.prefetch_priors(),
         )
         .await;
-    }
-
-    async fn follow_catalog(&self) {
-        let used_gauge = gauge!("pacsvault_site_cache_used_bytes");
-        let mut cursor = Cursor::default();
-        loop {
-            used_gauge.set(self.contents.store.used_bytes() as f64);
-            if let Ok(applied) = self.host.catalog.applied()
-                && cursor.applied != Some(applied)
-                && let Err(error) = self.process_changes(&mut cursor, applied).await
-            {
-                tracing::warn!(%error, "cannot apply changes of the catalog to the site cache");
-                self.host.env.sleep(ERROR_PAUSE).await;
-            }
-            tick(self.host.env.as_ref(), POLL_INTERVAL).await;
-        }
     }
 
     async fn process_changes(
@@ -373,5 +362,30 @@ fn changed_studies(
             return Ok(changed);
         }
         last = page.pop();
+    }
+}
+
+/// Applies the changes of the catalog to the cache.
+struct CatalogFollower<'a> {
+    cache: &'a SiteCache,
+    cursor: Cursor,
+}
+
+impl Worker for CatalogFollower<'_> {
+    const NAME: &'static str = "site-cache";
+
+    fn interval(&self) -> Duration {
+        POLL_INTERVAL
+    }
+
+    async fn work(&mut self) -> Result<WorkerState, RequestError> {
+        let cache = self.cache;
+        gauge!("pacsvault_site_cache_used_bytes").set(cache.contents.store.used_bytes() as f64);
+        if let Ok(applied) = cache.host.catalog.applied()
+            && self.cursor.applied != Some(applied)
+        {
+            cache.process_changes(&mut self.cursor, applied).await?;
+        }
+        Ok(WorkerState::Idle)
     }
 }

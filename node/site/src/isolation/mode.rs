@@ -27,6 +27,7 @@ use pacsvault_ports::{
     disk::Disk,
     env::{SharedEnv, tick, timeout},
     peer::{Class, ErrorCode, Freshness, Peer, RequestError, Warning},
+    worker::{self, Worker, WorkerState},
 };
 
 use crate::isolation::{
@@ -46,8 +47,6 @@ const LEADERLESS_CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
 const SAVE_INTERVAL: Duration = Duration::from_secs(60);
 /// How often an isolated node saves the time that has elapsed.
 const ISOLATED_SAVE_INTERVAL: Duration = Duration::from_secs(5);
-/// The delay after a failure to open or merge the journal.
-const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The dependencies of [`Isolation`].
 pub struct IsolationParts {
@@ -88,7 +87,11 @@ impl Isolation {
 
     /// Detects isolation and merges the journal for as long as the node runs.
     pub async fn run(self: Arc<Self>) {
-        join(self.run_detector(), self.run_journal()).await;
+        join(
+            self.run_detector(),
+            worker::run(self.parts.env.as_ref(), JournalWorker(&self)),
+        )
+        .await;
     }
 
     pub fn is_isolated(&self) -> bool {
@@ -348,18 +351,6 @@ impl Isolation {
         state.saved_at = result.is_ok().then(|| env.now().0);
     }
 
-    /// Runs even if isolated mode is disabled, because an earlier run may have left a journal.
-    async fn run_journal(&self) {
-        let env = self.parts.env.as_ref();
-        loop {
-            if let Err(error) = self.maintain_journal().await {
-                tracing::warn!(code = %error.code, %error, "cannot merge the audit journal yet");
-                env.sleep(RETRY_INTERVAL).await;
-            }
-            tick(env, POLL_INTERVAL).await;
-        }
-    }
-
     async fn maintain_journal(&self) -> Result<(), RequestError> {
         let env = &self.parts.env;
         if self.journal.get().is_none() {
@@ -387,4 +378,20 @@ fn cannot_serve(cause: &str) -> RequestError {
         "this node is isolated and cannot serve requests: {cause}; use another node or reconnect the site"
     );
     RequestError::new(Class::Retry, ErrorCode::SiteIsolated, text)
+}
+
+/// Runs even if isolated mode is disabled, because an earlier run may have left a journal.
+struct JournalWorker<'a>(&'a Isolation);
+
+impl Worker for JournalWorker<'_> {
+    const NAME: &'static str = "audit-journal";
+
+    fn interval(&self) -> Duration {
+        POLL_INTERVAL
+    }
+
+    async fn work(&mut self) -> Result<WorkerState, RequestError> {
+        self.0.maintain_journal().await?;
+        Ok(WorkerState::Idle)
+    }
 }

@@ -20,6 +20,7 @@ use pacsvault_client::{
         edit::describes_patient,
         patient_label, tags,
     },
+    identity::StudyContents,
 };
 use pacsvault_model::{
     catalog::command::Attribute,
@@ -29,7 +30,7 @@ use pacsvault_model::{
 };
 use pacsvault_ports::peer::{ErrorCode, RequestError};
 
-use super::{not_found, rejected, selection::StudyContents};
+use super::{not_found, rejected};
 
 /// A study that is about to be corrected.
 pub struct CorrectableStudy(StudyContents);
@@ -48,7 +49,7 @@ impl CorrectableStudy {
     /// # Errors
     /// Returns `PV-NOT-FOUND` if the study has no DICOM instances.
     pub async fn load(client: &Client, study: &Uid) -> Result<Self, RequestError> {
-        let contents = StudyContents::load(client, study).await?;
+        let contents = StudyContents::load(client.tenant_archive(), study).await?;
         if contents.instances.is_empty() {
             return Err(not_found(format!(
                 "cannot correct study {study}: it has no DICOM instances"

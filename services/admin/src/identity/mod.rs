@@ -1,38 +1,9 @@
-//! Procedures that put images under the right patient and study. None of them modifies or deletes a
-//! stored file, and all of them are safe to repeat after an interruption.
-//!
-//! | Module | Purpose |
-//! |---|---|
-//! | [`correction`] | Completes a correction that assigns a study to another patient |
-//! | [`rejection`] | Hides instances, and makes them visible again |
-//! | [`relocation`] | Moves instances to another study, and splits a study |
+//! Prepares corrections, and decides on pending versions.
 
-mod copies;
 pub mod correction;
 pub mod pending;
-pub mod rejection;
-pub mod relocation;
-mod rewrite;
-mod selection;
 
-use pacsvault_client::dicom::{Demographics, Patient};
 use pacsvault_ports::peer::{Class, ErrorCode, RequestError};
-
-pub use selection::{Selection, SeriesSummary};
-
-/// Returns whether `patients` have several identities, or clearly describe several people.
-fn are_several_people(patients: &[Patient]) -> bool {
-    let is_other_person = |left: &Patient, right: &Patient| {
-        if left.id == right.id && left.has_id() {
-            Demographics::is_other_person(&left.demographics, &right.demographics)
-        } else {
-            left.differs_from(right)
-        }
-    };
-    patients
-        .iter()
-        .any(|left| patients.iter().any(|right| is_other_person(left, right)))
-}
 
 fn rejected(code: ErrorCode, message: impl Into<String>) -> RequestError {
     RequestError::new(Class::Reject, code, message.into())

@@ -13,6 +13,7 @@ use pacsvault_model::{
         history::RestorePoint,
         identity::{ConflictId, IdentityChange, IdentityCommand, InstanceRejection},
         recovery::RecoveryStep,
+        removal::{Removal, RemovalMode},
         reports::Report,
         shares::Share,
         staged::{CommitDecision, Settle, Stage},
@@ -66,7 +67,7 @@ pub fn bucket() -> ObjectScope {
 }
 
 pub fn erase() -> Command {
-    GovernanceCommand::Erase(study()).into()
+    GovernanceCommand::erase_deleted(study()).into()
 }
 
 pub fn samples() -> Vec<Sample> {
@@ -76,6 +77,7 @@ pub fn samples() -> Vec<Sample> {
         cluster_commands(),
         repair_commands(),
         governance_commands(),
+        job_commands(),
         internal_governance_commands(),
         identity_commands(),
         bucket_commands(),
@@ -246,6 +248,10 @@ fn cluster_commands() -> Vec<Sample> {
             "`set_volume_state` (other)",
             volume_state(0, VolumeState::Up),
         ),
+        (
+            "`force_fence_volume`",
+            Command::ForceFenceVolume { volume: volume(0) },
+        ),
         ("`unfence_volume`", unfence),
         ("`set_profile`", set_profile),
         ("`set_study_profile`", set_study_profile),
@@ -346,7 +352,10 @@ fn governance_commands() -> Vec<Sample> {
         ("`set_policy`", SetPolicy(Policy::fallback())),
         ("`recover`", Recover(RecoveryStep::End(Policy::fallback()))),
         ("`release`", Release(study(), "case".into())),
-        ("`erase`", GovernanceCommand::Erase(study())),
+        (
+            "`remove` (erase)",
+            GovernanceCommand::erase_deleted(study()),
+        ),
         (
             "`expunge` of lost data",
             GovernanceCommand::Expunge(Expunge {
@@ -382,6 +391,46 @@ fn governance_commands() -> Vec<Sample> {
         ("`freeze`", Tier(study(), TierTransition::Freeze)),
         ("`report`", report(false)),
         ("`report` (retire)", report(true)),
+    ];
+    commands
+        .into_iter()
+        .map(|(name, command)| (name, command.into()))
+        .collect()
+}
+
+fn job_commands() -> Vec<Sample> {
+    use GovernanceCommand::{AdvanceJob, Remove, RevertStudy, SetJobState, StartJob, Task};
+    use v1::job_task::{Kind, Move, Send};
+    let set_state = |state| SetJobState(instance().tenant, "id".into(), state);
+    let commands = [
+        (
+            "`remove` (delete)",
+            Remove(Removal {
+                study: study(),
+                mode: RemovalMode::Delete,
+                contents: None,
+            }),
+        ),
+        ("`revert_study`", RevertStudy(study(), WallMillis(1))),
+        (
+            "`start_job` (an erasure)",
+            StartJob {
+                id: "id".into(),
+                kind: v1::JobKind::Erase,
+                steps: vec![erase()],
+            },
+        ),
+        (
+            "`set_job_state` (resume an erasure)",
+            set_state(v1::JobState::Running),
+        ),
+        (
+            "`set_job_state` (pause or cancel)",
+            set_state(v1::JobState::Paused),
+        ),
+        ("`advance_job`", AdvanceJob(v1::AdvanceJob::default())),
+        ("`task` (send)", Task(study(), Kind::Send(Send::default()))),
+        ("`task` (move)", Task(study(), Kind::Move(Move::default()))),
     ];
     commands
         .into_iter()

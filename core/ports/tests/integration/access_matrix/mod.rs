@@ -297,7 +297,9 @@ fn has_permissions(policy: &Policy, requester: &Requester, command: &Command) ->
         Requirement::Commands(commands) => commands
             .iter()
             .all(|command| has_permissions(policy, requester, command)),
-        Requirement::PendingRequest(_) => has_permissions(policy, requester, &commands::erase()),
+        Requirement::PendingRequest(_) | Requirement::Job(_) => {
+            has_permissions(policy, requester, &commands::erase())
+        }
         Requirement::Internal => false,
     }
 }

@@ -13,14 +13,13 @@
 
 use std::collections::{BTreeMap, btree_map::Entry};
 
-use pacsvault_client::Client;
 use pacsvault_model::{
     ids::{Digest, Uid},
     limits::LIST_ROWS_MAX,
 };
 use pacsvault_ports::peer::{Freshness, Locate, RequestError};
 
-use super::selection::StudyContents;
+use super::{TenantArchive, selection::StudyContents};
 
 /// The number of times that one instance can be moved out of its study.
 pub(super) const GENERATIONS_MAX: u8 = 8;
@@ -41,7 +40,7 @@ pub(super) struct StoredCopy {
 impl Copies {
     /// Finds the copies of `originals`, which are instances of `study`. The read is linearizable.
     pub async fn find(
-        client: &Client,
+        archive: TenantArchive<'_>,
         study: &Uid,
         originals: &[Uid],
     ) -> Result<Self, RequestError> {
@@ -54,11 +53,11 @@ impl Copies {
         let mut remaining = &candidates[..];
         while !remaining.is_empty() {
             let request = Locate {
-                tenant: client.config().tenant.clone(),
+                tenant: archive.tenant.clone(),
                 instances: remaining[..remaining.len().min(LIST_ROWS_MAX)].to_vec(),
                 freshness: Freshness::Linearizable,
             };
-            let located = client.coordinator().call(request).await?;
+            let located = archive.coordinator().call(request).await?;
             for version in &located.versions {
                 let key = &version.commit.key;
                 let (Some(study), Some(uid)) = (key.study(), key.instance()) else {
@@ -66,7 +65,9 @@ impl Copies {
                 };
                 let contents = match studies.entry(study.clone()) {
                     Entry::Occupied(entry) => entry.into_mut(),
-                    Entry::Vacant(entry) => entry.insert(StudyContents::load(client, study).await?),
+                    Entry::Vacant(entry) => {
+                        entry.insert(StudyContents::load(archive, study).await?)
+                    }
                 };
                 let copy = StoredCopy {
                     study: study.clone(),

@@ -5,27 +5,24 @@ use std::io;
 
 use bytes::BytesMut;
 use futures::{StreamExt, TryStreamExt, stream};
-use pacsvault_client::{
-    Client, GetQuery, PutHeader, Source,
-    dicom::{self, edit::Edit},
-    outgoing::{FileStream, Unlimited, edit_file},
-};
+use pacsvault_coordinator::{GetQuery, PutHeader};
+use pacsvault_dicom::{self as dicom, edit::Edit};
 use pacsvault_model::{catalog::CommittedVersion, ids::ObjectKey};
 use pacsvault_ports::peer::{ErrorCode, Freshness, RequestError};
 
-use super::rejected;
+use super::{TenantArchive, rejected};
+use crate::{
+    open::outgoing::{FileStream, Unlimited, edit_file},
+    storage::source::Source,
+};
 
 /// How much of a copy is held in memory. The indexed attributes must be within this part.
 const BUFFERED_BYTES_MAX: usize = 16 << 20;
 
 /// Applies `edits` to `original` in order, and stores the result under `key`. Returns after the copy
 /// is durable.
-#[expect(
-    clippy::disallowed_methods,
-    reason = "a curator copies an accepted instance"
-)]
 pub(super) async fn store_copy(
-    client: &Client,
+    archive: TenantArchive<'_>,
     original: &CommittedVersion,
     edits: Vec<Edit>,
     key: ObjectKey,
@@ -39,7 +36,7 @@ pub(super) async fn store_copy(
             .downcast::<RequestError>()
             .unwrap_or_else(|error| invalid(&error.to_string()))
     };
-    let mut file = open(client, original).await?;
+    let mut file = open(archive, original).await?;
     for edit in edits {
         file = edit_file(file, Some(edit), Unlimited)
             .await
@@ -69,20 +66,19 @@ pub(super) async fn store_copy(
         .ok_or_else(|| invalid("the instance is malformed, so its UIDs cannot be replaced"))?;
     let mut put_header = PutHeader::new(key, original.commit.media_type.clone());
     put_header.attributes = header.attributes;
-    client.put(put_header, &content, &|_| {}).await?;
+    archive.put(put_header, &content, &|_| {}).await?;
     Ok(())
 }
 
 /// Returns the content of `original`.
-#[expect(
-    clippy::disallowed_methods,
-    reason = "a curator copies an accepted instance"
-)]
-async fn open(client: &Client, original: &CommittedVersion) -> Result<FileStream, RequestError> {
+async fn open(
+    archive: TenantArchive<'_>,
+    original: &CommittedVersion,
+) -> Result<FileStream, RequestError> {
     let query = GetQuery {
         version: Some(original.version),
         freshness: Freshness::AtLeast(original.index),
         ..GetQuery::whole(original.key())
     };
-    Ok(client.get(query).await?.map_err(io::Error::other).boxed())
+    Ok(archive.get(query).await?.map_err(io::Error::other).boxed())
 }

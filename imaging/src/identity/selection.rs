@@ -2,14 +2,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use pacsvault_client::{
-    Client, OutgoingView,
-    dicom::{Patient, PatientId, attribute_value, tags},
-};
+use pacsvault_dicom::{Patient, PatientId, attribute_value, tags};
 use pacsvault_model::{catalog::CommittedVersion, ids::Uid};
 use pacsvault_ports::peer::{ErrorCode, RequestError};
 
-use super::{not_found, rejected};
+use super::{TenantArchive, not_found, rejected};
+use crate::open::{
+    listing::{self, Intent},
+    outgoing::OutgoingView,
+};
 
 /// The instances of one study to which an operation applies. An instance must satisfy every
 /// criterion that is given, so a selection without criteria is the whole study.
@@ -36,22 +37,27 @@ pub struct SeriesSummary {
 
 /// The current version of a DICOM instance.
 #[derive(Clone)]
-pub(super) struct Instance {
+pub struct Instance {
     pub series: Uid,
     pub uid: Uid,
     pub version: CommittedVersion,
 }
 
 /// All instances of a study, including the rejected ones, together with its outgoing view.
-pub(super) struct StudyContents {
+pub struct StudyContents {
     pub uid: Uid,
     pub instances: Vec<Instance>,
     pub view: OutgoingView,
 }
 
 impl StudyContents {
-    pub async fn load(client: &Client, study: &Uid) -> Result<Self, RequestError> {
-        let opened = client.open_study(study).await?;
+    pub async fn load(archive: TenantArchive<'_>, study: &Uid) -> Result<Self, RequestError> {
+        let selection = listing::Selection {
+            tenant: archive.tenant,
+            study,
+            series: None,
+        };
+        let opened = Box::pin(listing::open_study(&archive, selection, Intent::Inspect)).await?;
         let versions = [opened.instances, opened.hidden].concat();
         let to_instance = |version: CommittedVersion| {
             Some(Instance {

@@ -7,18 +7,22 @@
 
 use std::collections::BTreeSet;
 
-use pacsvault_client::Client;
 use pacsvault_model::{
-    catalog::identity::{InstanceRejection, REJECTED_INSTANCES_MAX},
+    catalog::{
+        command::GovernanceCommand,
+        identity::{IdentityChange, IdentityCommand, InstanceRejection, REJECTED_INSTANCES_MAX},
+    },
     ids::Uid,
     wire::v1::RejectionReason,
 };
-use pacsvault_ports::peer::RequestError;
+use pacsvault_ports::peer::{RequestError, check_outcomes};
 
 use super::{
+    TenantArchive,
     copies::Copies,
     selection::{Instance, Selection, SeriesSummary, StudyContents, uids_of},
 };
+use crate::open::listing::study_view;
 
 /// The reason for which a move rejects its originals, and its reversal rejects the copies. It
 /// prevents a modality from storing the instances again.
@@ -50,8 +54,11 @@ impl Rejection {
     ///
     /// # Errors
     /// Returns `PV-NOT-FOUND` if a part of the selection matches no instance.
-    pub async fn plan(client: &Client, selection: &Selection) -> Result<Self, RequestError> {
-        let contents = StudyContents::load(client, &selection.study).await?;
+    pub async fn plan(
+        archive: TenantArchive<'_>,
+        selection: &Selection,
+    ) -> Result<Self, RequestError> {
+        let contents = StudyContents::load(archive, &selection.study).await?;
         Ok(Self(Change::new(&contents, &contents.select(selection)?)))
     }
 
@@ -66,10 +73,10 @@ impl Rejection {
     /// Requires the `reconciler` or `curator` role.
     pub async fn execute(
         &self,
-        client: &Client,
+        archive: TenantArchive<'_>,
         reason: RejectionReason,
     ) -> Result<usize, RequestError> {
-        set_reason(client, &self.0.study, &self.0.instances, reason).await?;
+        set_reason(archive, &self.0.study, &self.0.instances, reason).await?;
         Ok(self.0.instances.len())
     }
 }
@@ -86,13 +93,16 @@ impl Reinstatement {
     ///
     /// # Errors
     /// Returns `PV-NOT-FOUND` if a part of the selection matches no instance.
-    pub async fn plan(client: &Client, selection: &Selection) -> Result<Self, RequestError> {
-        let contents = StudyContents::load(client, &selection.study).await?;
+    pub async fn plan(
+        archive: TenantArchive<'_>,
+        selection: &Selection,
+    ) -> Result<Self, RequestError> {
+        let contents = StudyContents::load(archive, &selection.study).await?;
         let mut selected = contents.select(selection)?;
         let mut copies = Vec::new();
         let mut pending = vec![(contents.uid.clone(), uids_of(&selected))];
         while let Some((study, originals)) = pending.pop() {
-            let found = Copies::find(client, &study, &originals).await?;
+            let found = Copies::find(archive, &study, &originals).await?;
             for target in found.studies.values() {
                 let mut instances = target.instances.clone();
                 instances.retain(|instance| found.by_uid.contains_key(&instance.uid));
@@ -125,24 +135,23 @@ impl Reinstatement {
     /// # Errors
     /// Requires the `reconciler` or `curator` role. After an error, plan and execute the
     /// reinstatement again.
-    pub async fn execute(&self, client: &Client) -> Result<usize, RequestError> {
+    pub async fn execute(&self, archive: TenantArchive<'_>) -> Result<usize, RequestError> {
         for change in &self.copies {
-            set_reason(client, &change.study, &change.instances, MOVED).await?;
+            set_reason(archive, &change.study, &change.instances, MOVED).await?;
         }
         let Change {
             study, instances, ..
         } = &self.originals;
-        let tenant = &client.config().tenant;
-        let before = client.patients().study_view(tenant, study).await?;
-        set_reason(client, study, instances, RejectionReason::Withdrawn).await?;
-        let after = client.patients().study_view(tenant, study).await?;
+        let before = study_view(&archive, archive.tenant, study, Vec::new()).await?;
+        set_reason(archive, study, instances, RejectionReason::Withdrawn).await?;
+        let after = study_view(&archive, archive.tenant, study, Vec::new()).await?;
         Ok(before.hidden.difference(&after.hidden).count())
     }
 }
 
 /// Rejects or reinstates `instances`. The change is atomic for up to [`REJECTED_INSTANCES_MAX`].
 pub(super) async fn set_reason(
-    client: &Client,
+    archive: TenantArchive<'_>,
     study: &Uid,
     instances: &[Uid],
     reason: RejectionReason,
@@ -155,10 +164,11 @@ pub(super) async fn set_reason(
             note: None,
             instances: batch.to_vec(),
         };
-        client
-            .patients()
-            .reject(&client.config().tenant, rejection)
-            .await?;
+        let command = GovernanceCommand::Identity(IdentityCommand {
+            tenant: archive.tenant.clone(),
+            kind: IdentityChange::Reject(rejection),
+        });
+        check_outcomes(&archive.coordinator().propose(vec![command.into()]).await?)?;
     }
     Ok(())
 }

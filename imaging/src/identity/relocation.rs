@@ -17,14 +17,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use futures::{StreamExt, TryStreamExt, stream};
-use pacsvault_client::{
-    Client,
-    dicom::{
-        INDEXED, Patient, attribute_value,
-        correction::is_correctable,
-        edit::{Edit, Reason, describes_patient},
-        tags,
-    },
+use pacsvault_dicom::{
+    INDEXED, Patient, attribute_value,
+    correction::is_correctable,
+    edit::{Edit, Reason, describes_patient},
+    tags,
 };
 use pacsvault_model::{
     catalog::{command::Attribute, identity::REJECTED_INSTANCES_MAX},
@@ -32,10 +29,9 @@ use pacsvault_model::{
     ids::{ObjectKey, StudyItem, Uid, WallMillis},
 };
 use pacsvault_ports::peer::{ErrorCode, RequestError};
-use pacsvault_runtime::wall_now;
 
 use super::{
-    are_several_people,
+    TenantArchive, are_several_people,
     copies::{self, Copies, GENERATIONS_MAX},
     not_found, rejected,
     rejection::{MOVED, set_reason},
@@ -83,7 +79,7 @@ struct Target {
 /// Returns `PV-NOT-FOUND` if the selection or the target has no visible instance, and
 /// `PV-AMBIGUOUS-PATIENT` if one of them contains several patients.
 pub async fn plan(
-    client: &Client,
+    archive: TenantArchive<'_>,
     selection: &Selection,
     target: Option<&Uid>,
 ) -> Result<Plan, RequestError> {
@@ -92,20 +88,20 @@ pub async fn plan(
         let message = "cannot move instances to the study that already contains them";
         return Err(rejected(ErrorCode::InvalidArgument, message));
     }
-    let source = StudyContents::load(client, study).await?;
+    let source = StudyContents::load(archive, study).await?;
     let selected = source.select(selection)?;
     let mut originals = selected.clone();
     originals.retain(|instance| source.is_visible(instance));
     if originals.is_empty() {
-        let copies = Copies::find(client, study, &uids_of(&selected)).await?;
+        let copies = Copies::find(archive, study, &uids_of(&selected)).await?;
         return completed_target(study, &copies, target).map(Plan::Complete);
     }
     check_movable(&source, &originals)?;
     let existing_target = match target {
-        Some(uid) => Some(StudyContents::load(client, uid).await?),
+        Some(uid) => Some(StudyContents::load(archive, uid).await?),
         None => None,
     };
-    let copies = Copies::find(client, study, &uids_of(&originals)).await?;
+    let copies = Copies::find(archive, study, &uids_of(&originals)).await?;
     let mut copy_uids = BTreeMap::new();
     for original in &originals {
         let uid = choose_copy_uid(study, original, &copies, existing_target.as_ref())?;
@@ -250,8 +246,9 @@ impl Relocation {
         self.source.summarize(&self.originals)
     }
 
-    pub fn instance_count(&self) -> usize {
-        self.originals.len()
+    /// Returns the SOP Instance UIDs of the originals.
+    pub fn instances(&self) -> Vec<Uid> {
+        uids_of(&self.originals)
     }
 
     /// Returns the UID of the study that receives the copies.
@@ -270,12 +267,16 @@ impl Relocation {
     /// Stores the copies and then rejects the originals. `on_copied` is called for each instance.
     ///
     /// # Errors
-    /// Requires the `writer` and `curator` roles. After an error, plan and execute the same
-    /// operation again.
-    pub async fn execute(&self, client: &Client, on_copied: impl Fn()) -> Result<(), RequestError> {
-        let new_uids = self.new_uids();
-        let time = wall_now();
-        let copy = async |original: &Instance| {
+    /// After an error, plan and execute the same operation again.
+    pub async fn execute(
+        &self,
+        archive: TenantArchive<'_>,
+        mut on_copied: impl FnMut(),
+    ) -> Result<(), RequestError> {
+        let new_uids = &self.new_uids();
+        let time = archive.env().wall();
+        let copy = |position: usize| async move {
+            let original = &self.originals[position];
             let series = copies::series_uid(&self.source.uid, &original.series, &self.target_uid);
             let instance = self.copy_uids[&original.uid].clone();
             if !self.stored_copies.contains(&instance) {
@@ -289,22 +290,21 @@ impl Relocation {
                     withholds_original_values: false,
                 });
                 let key = ObjectKey::in_study(
-                    client.config().tenant.clone(),
+                    archive.tenant.clone(),
                     self.target_uid.clone(),
                     StudyItem::Instance { series, instance },
                 );
-                store_copy(client, &original.version, edits, key).await?;
+                store_copy(archive, &original.version, edits, key).await?;
             }
-            on_copied();
             Ok::<(), RequestError>(())
         };
-        stream::iter(&self.originals)
-            .map(&copy)
-            .buffer_unordered(CONCURRENT_COPIES)
-            .try_collect::<()>()
-            .await?;
-        client.coordinator().flush().await;
-        set_reason(client, &self.source.uid, &uids_of(&self.originals), MOVED).await
+        let mut copies = stream::iter(0..self.originals.len())
+            .map(copy)
+            .buffer_unordered(CONCURRENT_COPIES);
+        while copies.try_next().await?.is_some() {
+            on_copied();
+        }
+        set_reason(archive, &self.source.uid, &uids_of(&self.originals), MOVED).await
     }
 
     /// Returns the replacements that preserve the references between the moved instances.

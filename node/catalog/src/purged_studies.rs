@@ -1,0 +1,135 @@
+//! Replaces the records of a study whose versions have all been purged with one record.
+//!
+//! That record is a deleted object, which has the highest version number in the study and the time of
+//! its last deletion. The attributes that the instances shared remain, so that an erasure still finds
+//! the study by its patient.
+//!
+//! # Invariants
+//!
+//! A write is forgotten only after its write window. It cannot be committed again, and any remaining
+//! shards are collected as orphans.
+
+use pacsvault_model::{
+    catalog::{Error, View, trash::VERSIONS_PER_COMMAND_MAX},
+    ids::{LogIndex, ObjectScope, WallMillis, WriteId},
+    limits::WRITE_WINDOW_MILLIS,
+    wire::{encode_framed, parse_fixed, required, v1},
+};
+
+use crate::{
+    keys, objects,
+    tables::{Table, delete_prefix, parse_scope, scan_prefix, scope_prefix},
+    txn::Txn,
+    versions::staging::Staging,
+};
+
+/// How long the records remain. Without them, a node collects shards only while all members are up.
+const DELAY_MILLIS: u64 = 7 * 86_400_000;
+
+/// Records that versions of `scope` have been purged, which may have been its last ones.
+pub(crate) fn schedule(txn: &mut Txn<'_, '_>, scope: &ObjectScope) {
+    if scope.study().is_some() {
+        let due_millis = txn.context.time.0.saturating_add(DELAY_MILLIS);
+        txn.overlay
+            .put(queue_row(WallMillis(due_millis), scope), Vec::new());
+    }
+}
+
+/// Returns the study that is examined next, and the catalog time at which that happens.
+pub fn next_due(view: &dyn View) -> Result<Option<(WallMillis, ObjectScope)>, Error> {
+    let prefix = Table::CompactionQueue.key(&[]);
+    let Some((row, _)) = scan_prefix(view, prefix.clone(), 1)?.pop() else {
+        return Ok(None);
+    };
+    let (time, study) = required("time", row[prefix.len()..].split_first_chunk())?;
+    Ok(Some((
+        WallMillis(u64::from_be_bytes(*time)),
+        parse_scope(study)?,
+    )))
+}
+
+/// Compacts a bounded number of the studies that are due.
+pub(crate) fn tick(txn: &mut Txn<'_, '_>, staging: &Staging) -> Result<(), Error> {
+    let mut examined = 0;
+    while examined < VERSIONS_PER_COMMAND_MAX
+        && let Some((due, study)) = next_due(txn.overlay)?
+        && due <= txn.context.time
+    {
+        txn.overlay.delete(queue_row(due, &study));
+        examined += 1;
+        if objects::object_count(txn.overlay, &study)? == 0
+            && staging.check_none_staged(&study).is_ok()
+        {
+            examined += compact(txn, &study)?;
+        }
+    }
+    Ok(())
+}
+
+fn queue_row(due: WallMillis, study: &ObjectScope) -> Vec<u8> {
+    Table::CompactionQueue.key(&[&due.0.to_be_bytes(), &scope_prefix(study)])
+}
+
+/// Returns the number of records that were examined.
+fn compact(txn: &mut Txn<'_, '_>, study: &ObjectScope) -> Result<usize, Error> {
+    let overlay = &mut *txn.overlay;
+    let records = objects::all_records(overlay, study)?;
+    let mut write_rows = Vec::new();
+    for (_, record) in &records {
+        let write_id = WriteId(parse_fixed(
+            "write_id",
+            &required("commit", record.commit.as_ref())?.write_id,
+        )?);
+        let is_closed = write_id.time().0.saturating_add(WRITE_WINDOW_MILLIS) < txn.context.time.0;
+        // The purge of such a record schedules the study again.
+        let Some(deletion) = record.deleted.as_ref().filter(|_| is_closed) else {
+            return Ok(records.len());
+        };
+        write_rows.extend([
+            keys::write(write_id),
+            keys::replaced(write_id),
+            keys::tombstone(LogIndex(deletion.index), write_id),
+        ]);
+    }
+    let Some(highest_version) = records.iter().map(|(_, record)| record.version).max() else {
+        return Ok(0);
+    };
+    let timeline = scan_prefix(overlay, Table::Timeline.scope_key(study), usize::MAX)?;
+    let deleted_at = timeline
+        .iter()
+        .filter_map(|(row, _)| row.last_chunk::<8>())
+        .max();
+
+    write_rows.into_iter().for_each(|row| overlay.delete(row));
+    let prefix = scope_prefix(study);
+    for rows in [
+        keys::object(&prefix),
+        keys::versions(&prefix).0,
+        keys::member_chunk(&prefix),
+    ] {
+        delete_prefix(overlay, rows)?;
+    }
+    for table in [
+        Table::Timeline,
+        Table::Replaced,
+        Table::InstanceUid,
+        Table::Delivery,
+    ] {
+        delete_prefix(overlay, table.scope_key(study))?;
+    }
+    let name = required("study", keys::purged_name(&prefix))?;
+    overlay.put(
+        keys::object(&name),
+        encode_framed(&v1::ObjectRecord {
+            highest_version,
+            current: None,
+        }),
+    );
+    if let Some(time) = deleted_at {
+        overlay.put(
+            Table::Timeline.key(&[&name, time]),
+            highest_version.to_be_bytes().to_vec(),
+        );
+    }
+    Ok(records.len())
+}
