@@ -356,18 +356,18 @@ pub fn deduplicated_since(
 }
 
 /// Returns the version to which this write was deduplicated, if any.
-fn deduplicated_to(view: &dyn View, write_id: WriteId) -> Result<Option<CommittedVersion>, Error> {
+fn deduplicated_to(
+    view: &dyn View,
+    write_id: WriteId,
+) -> Result<Option<CommittedVersion>, CommandError> {
     let Some(value) = view.get(&keys::deduplicated(write_id))? else {
         return Ok(None);
     };
     let target: v1::WriteRecord = decode_framed("deduplication record", &value)?;
-    let missing_record = || {
-        Error::Inconsistent(format!(
-            "write {write_id} was deduplicated to a version whose record is missing"
-        ))
-    };
+    // The record is gone if the whole study has been purged.
+    let purged = || Rejection::NotFound(format!("the version that write {write_id} repeats"));
     let record = read_version(view, &target.object, VersionNumber(target.version))?;
-    resolve(view, record.ok_or_else(missing_record)?).map(Some)
+    Ok(Some(resolve(view, record.ok_or_else(purged)?)?))
 }
 
 /// Records that `write_id` was deduplicated to `target`, until the write window of `write_id`

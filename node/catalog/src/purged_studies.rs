@@ -17,7 +17,7 @@ use pacsvault_model::{
 };
 
 use crate::{
-    keys, objects,
+    keys, objects, pending_packs,
     tables::{Table, delete_prefix, parse_scope, scan_prefix, scope_prefix},
     txn::Txn,
     versions::staging::Staging,
@@ -91,9 +91,13 @@ fn compact(txn: &mut Txn<'_, '_>, study: &ObjectScope) -> Result<usize, Error> {
             keys::tombstone(LogIndex(deletion.index), write_id),
         ]);
     }
-    let Some(highest_version) = records.iter().map(|(_, record)| record.version).max() else {
-        return Ok(0);
-    };
+    let prefix = scope_prefix(study);
+    let name = required("study", keys::purged_name(&prefix))?;
+    let earlier = objects::read_object(overlay, &name)?.unwrap_or_default();
+    let highest_version = records
+        .iter()
+        .map(|(_, record)| record.version)
+        .fold(earlier.highest_version, u32::max);
     let timeline = scan_prefix(overlay, Table::Timeline.scope_key(study), usize::MAX)?;
     let deleted_at = timeline
         .iter()
@@ -101,7 +105,6 @@ fn compact(txn: &mut Txn<'_, '_>, study: &ObjectScope) -> Result<usize, Error> {
         .max();
 
     write_rows.into_iter().for_each(|row| overlay.delete(row));
-    let prefix = scope_prefix(study);
     for rows in [
         keys::object(&prefix),
         keys::versions(&prefix).0,
@@ -117,7 +120,6 @@ fn compact(txn: &mut Txn<'_, '_>, study: &ObjectScope) -> Result<usize, Error> {
     ] {
         delete_prefix(overlay, table.scope_key(study))?;
     }
-    let name = required("study", keys::purged_name(&prefix))?;
     overlay.put(
         keys::object(&name),
         encode_framed(&v1::ObjectRecord {
@@ -131,5 +133,7 @@ fn compact(txn: &mut Txn<'_, '_>, study: &ObjectScope) -> Result<usize, Error> {
             highest_version.to_be_bytes().to_vec(),
         );
     }
+    // A pending pack refers to the records of its members.
+    pending_packs::discard_study(txn, study)?;
     Ok(records.len())
 }

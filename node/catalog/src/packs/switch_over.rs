@@ -62,8 +62,8 @@ pub fn source_of(view: &dyn View, member: &PackMember) -> Result<Option<Committe
     Ok(is_source(&version, member).then_some(version))
 }
 
-/// Returns the record of a member's version. It existed when the pack was prepared, and version
-/// records are never removed.
+/// Returns the record of a member's version. It existed when the pack was prepared, and the pack is
+/// discarded when the record is removed.
 fn read_source(view: &dyn View, member: &PackMember) -> Result<v1::StoredVersion, Error> {
     read_version(view, &keys::object_name(&member.key), member.version)?
         .ok_or_else(|| Error::Inconsistent(format!("{} is missing", describe(member))))

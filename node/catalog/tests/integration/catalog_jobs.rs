@@ -108,6 +108,8 @@ fn tick(replica: &mut Replica, day: u64) {
 fn large_study_changes_as_a_whole_until_one_record_remains() {
     let size = VERSIONS_PER_COMMAND_MAX as u64 + 50;
     let mut replica = replica_with_studies(&[size]);
+    let duplicate = commit_record("main/1.0/1.3/1.4.0", "pixels", write_id_at(START, 0));
+    replica.expect_commit(START, duplicate.clone());
     let expire = plan(&replica, 0, RemovalMode::Expire);
     let delete = plan(&replica, 0, RemovalMode::Delete);
     accept(&mut replica, START + 1, delete);
@@ -137,6 +139,7 @@ fn large_study_changes_as_a_whole_until_one_record_remains() {
     assert!(row_count < 200, "{row_count} rows remain");
     let is_forgotten =
         |time| history::is_forgotten_since(&replica.state, &study(0), WallMillis(time)).unwrap();
+    replica.expect_rejection(START, Command::Commit(Box::new(duplicate)));
     assert!(is_forgotten(START) && !is_forgotten(START + 2));
     assert_eq!(
         store(&mut replica, START + 400 * DAY_MILLIS, "main/1.0/1.3/1.4.0"),
