@@ -139,8 +139,8 @@ fn large_study_changes_as_a_whole_until_one_record_remains() {
     assert!(row_count < 200, "{row_count} rows remain");
     let is_forgotten =
         |time| history::is_forgotten_since(&replica.state, &study(0), WallMillis(time)).unwrap();
-    replica.expect_rejection(START, Command::Commit(Box::new(duplicate)));
     assert!(is_forgotten(START) && !is_forgotten(START + 2));
+    replica.expect_rejection(START, Command::Commit(Box::new(duplicate)));
     assert_eq!(
         store(&mut replica, START + 400 * DAY_MILLIS, "main/1.0/1.3/1.4.0"),
         2
