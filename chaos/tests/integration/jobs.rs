@@ -11,7 +11,7 @@ use pacsvault_chaos::{
 };
 use pacsvault_coordinator::{Coordinator, PutHeader};
 use pacsvault_model::{
-    catalog::command::GovernanceCommand,
+    catalog::{Command, command::GovernanceCommand},
     ids::ObjectScope,
     policy::Policy,
     wire::{
@@ -125,6 +125,15 @@ async fn run_scenario(sim: Sim, cluster: Arc<Cluster>, delay: Duration) {
                 .await;
             stored_at = Some(stored.expect("the write succeeds").receipt.time.0);
         }
+    }
+    // Catalog time can stall while clocks are skewed, and the first deletion must be later.
+    while cluster
+        .newest_replica()
+        .map(|replica| replica.catalog_time().0)
+        <= stored_at
+    {
+        sim.wait(Duration::from_secs(1)).await;
+        cluster.propose_to_leader(Command::RetryQuarantined).await;
     }
     let operations = [
         (JobKind::Delete, None, 0),
