@@ -84,18 +84,6 @@ tests:
         exp_samples:
           - {labels: 'ALERTS{alertname="PacsvaultHighErrorRate",alertstate="firing",severity="critical",job="v",operation="Archive/Put"}', value: 1}
 
-  - name: fault injection raises a warning
-    interval: 1m
-    input_series:
-      - {series: 'pacsvault_node_info{job="v",node="a1"}', values: 1x60}
-      - {series: 'pacsvault_health_status{job="v",node="a1"}', values: 0x60}
-      - {series: 'pacsvault_fault_injection_enabled{job="v",node="a1"}', values: 1x60}
-    promql_expr_test:
-      - expr: ALERTS
-        eval_time: 20m
-        exp_samples:
-          - {labels: 'ALERTS{alertname="PacsvaultFaultInjectionEnabled",alertstate="firing",severity="warning",job="v",node="a1"}', value: 1}
-
   - name: absent metrics are detected for each cluster separately
     interval: 1m
     input_series:

@@ -10,10 +10,6 @@ use crate::config::Config;
 
 /// Loads the certificate and key, and checks that the certificate belongs to the configured node.
 ///
-/// Validity is checked against the system clock, which fault injection does not shift. rustls
-/// always checks peer certificates against that clock, so the node uses the same time for its own
-/// certificate and for those of its peers.
-///
 /// # Errors
 ///
 /// Fails if the files do not contain valid node credentials, or if the certificate names another

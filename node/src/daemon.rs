@@ -22,9 +22,9 @@ use pacsvault_ports::{
     BoxFuture,
     env::{SharedEnv, blocking},
     kv::Kv,
-    peer::{Class, ErrorCode, FAULTS_SUFFIX, Peer, Principal, RequestError, Target},
+    peer::{Class, ErrorCode, Peer, Principal, RequestError, Target},
 };
-use pacsvault_runtime::{TokioEnv, ignore_file_size_signal, inject::Faults, wall_now};
+use pacsvault_runtime::{TokioEnv, ignore_file_size_signal, wall_now};
 use pacsvault_search::{SearchDatabase, SearchService};
 use pacsvault_service::{
     FORMAT_VERSION, LoopbackPeer, MemberIdentity, Node, Registry, ReplicaStarter,
@@ -282,12 +282,7 @@ pub async fn run(config: Config, config_path: PathBuf) -> anyhow::Result<ExitRea
     let hangups = signal(SignalKind::hangup()).context("cannot listen for SIGHUP")?;
     let mut stop_signals = StopSignals::listen().context("cannot listen for SIGTERM and SIGINT")?;
     let metrics = telemetry::install(&config)?;
-    let faults = Faults::from_environment()?;
     let env: SharedEnv = TokioEnv::current();
-    let env = faults.iter().fold(env, |env, faults| faults.wrap_env(env));
-    if faults.is_some() {
-        metrics::gauge!("pacsvault_fault_injection_enabled").set(1.0);
-    }
     let descriptor_limit = descriptors::raise_limit();
     let renewal = credentials::renewal(&config);
     let seeds = Vec::from_iter(config.join.iter().map(|seed| seed.address.clone()));
@@ -328,11 +323,7 @@ pub async fn run(config: Config, config_path: PathBuf) -> anyhow::Result<ExitRea
             .filter(|seed| seed.address != config.advertise)
             .cloned()
             .collect(),
-        binary_version: format!(
-            "{}{}",
-            env!("CARGO_PKG_VERSION"),
-            faults.as_ref().map_or("", |_| FAULTS_SUFFIX)
-        ),
+        binary_version: env!("CARGO_PKG_VERSION").to_owned(),
         format_version: FORMAT_VERSION,
     };
     // Bind the port first, so that two processes with the same configuration cannot both open the
@@ -347,16 +338,8 @@ pub async fn run(config: Config, config_path: PathBuf) -> anyhow::Result<ExitRea
     let volumes_config = config.clone();
     let volumes_identity = identity.clone();
     let volumes_env = env.clone();
-    let volumes_faults = faults.clone();
-    let open_volumes = move || {
-        volumes::open_all(
-            &volumes_config,
-            cluster,
-            &volumes_identity,
-            &volumes_env,
-            volumes_faults.as_ref(),
-        )
-    };
+    let open_volumes =
+        move || volumes::open_all(&volumes_config, cluster, &volumes_identity, &volumes_env);
     let open_all_volumes = async {
         let mut opened = blocking(env.as_ref(), open_volumes)
             .await
@@ -445,7 +428,6 @@ pub async fn run(config: Config, config_path: PathBuf) -> anyhow::Result<ExitRea
         cluster,
         identity,
         env: env.clone(),
-        faults: faults.clone(),
         open: opened.paths,
     };
     watcher
@@ -462,7 +444,7 @@ pub async fn run(config: Config, config_path: PathBuf) -> anyhow::Result<ExitRea
         peer.clone(),
         keys.clone(),
         signer.clone(),
-        crate::weak_settings::find(&config, faults.is_some()),
+        crate::weak_settings::find(&config),
     );
     let service: Arc<dyn pacsvault_ports::peer::Service> = guard.clone();
     peer.attach(&service);

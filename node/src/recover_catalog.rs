@@ -165,7 +165,7 @@ pub async fn take_inventory(
         |volume_identity| volume_identity.incarnation,
     );
     let identity = IdentityFile::open(&config.data_dir, &config.name, cluster, incarnation)?;
-    let mut opened = volumes::open_all(config, cluster, &identity, &env, None)?;
+    let mut opened = volumes::open_all(config, cluster, &identity, &env)?;
     if let Some(object_store) = &config.object_store {
         let keys = crate::daemon::load_keys(config, cluster)?;
         let local =

@@ -14,10 +14,7 @@ use std::{
 use anyhow::{Context, bail, ensure};
 use pacsvault_model::ids::{ClusterId, VolumeId};
 use pacsvault_ports::{env::SharedEnv, peer::Warning};
-use pacsvault_runtime::{
-    files::{self, IfExists},
-    inject::Faults,
-};
+use pacsvault_runtime::files::{self, IfExists};
 use pacsvault_service::Node;
 use tokio::sync::watch;
 
@@ -36,7 +33,6 @@ pub(crate) struct VolumeWatcher {
     pub cluster: ClusterId,
     pub identity: Arc<IdentityFile>,
     pub env: SharedEnv,
-    pub faults: Option<Arc<Faults>>,
     pub open: BTreeMap<PathBuf, VolumeId>,
 }
 
@@ -99,13 +95,7 @@ impl VolumeWatcher {
             volumes: vec![volume.clone()],
             ..config.clone()
         };
-        let opened = volumes::open_all(
-            &only_this,
-            self.cluster,
-            &self.identity,
-            &self.env,
-            self.faults.as_ref(),
-        )?;
+        let opened = volumes::open_all(&only_this, self.cluster, &self.identity, &self.env)?;
         let local = self.node.volumes();
         for (id, volume) in opened.volumes {
             ensure!(

@@ -28,7 +28,6 @@ use pacsvault_ports::{
     env::SharedEnv,
     peer::{Class, ErrorCode, RequestError, Warning},
 };
-use pacsvault_runtime::inject::Faults;
 use pacsvault_service::LocalVolume;
 use pacsvault_volume::{
     FileDisk, Identity, IoErrorCause, Options, Owner, RecoveryReport, ResourceShortage, Store,
@@ -64,8 +63,7 @@ pub struct OpenedVolumes {
     pub paths: BTreeMap<PathBuf, VolumeId>,
 }
 
-/// Opens or formats every configured volume. This can take a long time for large volumes. If
-/// `faults` is set, its faults are injected into the disks.
+/// Opens or formats every configured volume. This can take a long time for large volumes.
 ///
 /// # Errors
 ///
@@ -75,7 +73,6 @@ pub fn open_all(
     cluster: ClusterId,
     identity: &IdentityFile,
     env: &SharedEnv,
-    faults: Option<&Arc<Faults>>,
 ) -> anyhow::Result<OpenedVolumes> {
     let mut volumes = BTreeMap::new();
     let mut failed = BTreeMap::new();
@@ -87,7 +84,6 @@ pub fn open_all(
         identity,
         incarnation: identity.incarnation()?,
         env,
-        faults,
     };
     for volume_config in &config.volumes {
         let opened = opener.open(volume_config);
@@ -277,7 +273,6 @@ struct VolumeOpener<'a> {
     identity: &'a IdentityFile,
     incarnation: Incarnation,
     env: &'a SharedEnv,
-    faults: Option<&'a Arc<Faults>>,
 }
 
 impl VolumeOpener<'_> {
@@ -358,9 +353,6 @@ impl VolumeOpener<'_> {
             _ => classify_io_error(error),
         })?;
         let disk: Arc<dyn Disk> = Arc::new(disk);
-        let disk = self
-            .faults
-            .map_or_else(|| disk.clone(), |faults| faults.wrap_disk(disk.clone()));
         if !is_formatted {
             let volume = VolumeId(self.random_bytes());
             let identity = Identity {
@@ -494,7 +486,7 @@ mod tests {
         )
         .expect("the identity file opens");
         let env: SharedEnv = TokioEnv::current();
-        open_all(&config, CLUSTER, &identity, &env, None).expect("opening succeeds")
+        open_all(&config, CLUSTER, &identity, &env).expect("opening succeeds")
     }
 
     #[tokio::test]
@@ -590,7 +582,6 @@ mod tests {
                 CLUSTER,
                 &identity.expect("the identity file opens"),
                 &env,
-                None,
             )
         };
         let original_ids: Vec<VolumeId> = start()

@@ -6,16 +6,8 @@ use pacsvault_security::weak_settings::WeakSettings;
 use crate::config::Config;
 
 /// Returns the weak settings of a node that runs with `config`.
-pub fn find(config: &Config, has_fault_injection: bool) -> Vec<WeakSetting> {
+pub fn find(config: &Config) -> Vec<WeakSetting> {
     let mut found = WeakSettings::default();
-    if has_fault_injection {
-        found.add(
-            Severity::High,
-            "fault-injection",
-            "a file on the host can make the node corrupt data or change its clock",
-            "remove PACSVAULT_INJECT from the node's environment, and restart the node",
-        );
-    }
     found.check_ca_key(&config.tls.ca);
     if let Some(listen) = config.ops_listen {
         let access = &config.console_access;

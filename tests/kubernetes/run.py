@@ -22,7 +22,7 @@ from harness.registry import SCENARIOS
 # Contains the name of the topology that is installed on the running rig.
 INSTALLED_MARKER = WORK_DIR / ".topology"
 REPORT_HEADER = """\
-| Scenario | Result | Duration | Longest write interruption | Failed associations | Images verified | Notes |
+| Scenario | Result | Duration | Longest write interruption | Failed stores | Images verified | Notes |
 |---|---|---|---|---|---|---|"""
 
 
@@ -33,8 +33,8 @@ class Result:
     duration_s: float = 0
     # None if the scenario ended before writes were known to have resumed.
     interruption_s: float | None = None
-    associations: int = 0
-    failed_associations: int = 0
+    stores: int = 0
+    failed_stores: int = 0
     verified_images: int = 0
     notes: list[str] = field(default_factory=list)
 
@@ -44,7 +44,7 @@ class Result:
             "passed" if self.passed else "FAILED",
             f"{self.duration_s:.0f} s",
             "unknown" if self.interruption_s is None else f"{self.interruption_s:.1f} s",
-            f"{self.failed_associations} of {self.associations}",
+            f"{self.failed_stores} of {self.stores}",
             str(self.verified_images),
             "; ".join(self.notes),
         ]
@@ -60,7 +60,7 @@ def parse_options():
     parser.add_argument("names", nargs="*", metavar="NAME", help="scenarios or topologies to run (default: all)")
     parser.add_argument("--list", action="store_true", help="list the scenarios and exit")
     parser.add_argument("--artifacts", type=path, default=target / "image", help="output of `xtask image` or `dist`")
-    parser.add_argument("--binaries", type=path, default=target / "debug", help="directory of the pacsvault command")
+    parser.add_argument("--binaries", type=path, default=target / "debug", help="directory of the client programs")
     parser.add_argument("--upgrade-binaries", type=path, help="directory of a second build, for the upgrade scenario")
     parser.add_argument("--out", type=path, default=target / "kubernetes", help="directory for logs and the report")
     parser.add_argument("--keep", action="store_true", help="stop at the first failure, and leave the rig running")
@@ -109,8 +109,8 @@ def execute(scenario, env, result):
     result.verified_images = env.verify_images()
     if (limit := scenario.max_interruption_s) is not None:
         assert result.interruption_s <= limit, f"writes were interrupted for more than {limit} s"
-    if (limit := scenario.max_failed_associations) is not None:
-        assert env.traffic.failed_associations <= limit, f"more than {limit} associations failed"
+    if (limit := scenario.max_failed_stores) is not None:
+        assert len(env.traffic.failed_stores()) <= limit, f"more than {limit} stores failed"
 
 
 def run_scenario(scenario, options):
@@ -130,8 +130,8 @@ def run_scenario(scenario, options):
         finally:
             env.close()
     result.duration_s = time.monotonic() - started_at
-    result.failed_associations = env.traffic.failed_associations
-    result.associations = len(env.traffic.acknowledged_at) + result.failed_associations
+    result.failed_stores = len(env.traffic.failed_stores())
+    result.stores = len(env.traffic.stores())
     result.notes = env.notes
     print(result.table_row(), flush=True)
     return result

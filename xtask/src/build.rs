@@ -9,7 +9,12 @@ use std::{env, path::PathBuf, process::Command};
 use crate::{rocksdb, tools};
 
 /// The binaries that users install.
-pub const PRODUCT_BINARIES: [&str; 3] = ["pacsvault-node", "pacsvault", "pacsvault-gateway"];
+pub const PRODUCT_BINARIES: [&str; 4] = [
+    "pacsvault-node",
+    "pacsvault",
+    "pacsvault-gateway",
+    "pacsvault-workload",
+];
 /// Names a directory of existing product binaries to use instead of building them.
 pub const BIN_DIR_VARIABLE: &str = "PACSVAULT_BIN_DIR";
 

@@ -54,7 +54,7 @@ const TLS: &str = "openssl_needs_tls_1_3_and_client_certificate";
 const DICOM: &str = "dicom_services_stay_correct_after_site_loss_and_gateway_crash";
 const RECEIPT: &str = "openssl_verifies_only_unmodified_receipt";
 const BIT_ROT: &str = "corruption_within_parity_limit_is_repaired";
-const SITE_LOSS: &str = "loss_of_leader_site_is_tolerated";
+const SITE_LOSS: &str = "loss_of_leader_site_or_link_is_tolerated";
 const CATALOG_RECOVERY: &str = "lost_catalog_is_rebuilt_from_volumes";
 const SIMULATION: &str = "all_seeds_pass_with_full_fault_coverage";
 

@@ -30,7 +30,7 @@ pub struct Options {
 /// Runs the selected scenarios and prints their report.
 pub fn run(options: &Options) -> anyhow::Result<()> {
     prerequisites::PYTHON.provide()?;
-    let mut command = tools::command(prerequisites::python_program("python"));
+    let mut command = prerequisites::python_command();
     command.arg(tools::root().join("tests/kubernetes/run.py"));
     if options.list {
         return tools::run(command.arg("--list"));

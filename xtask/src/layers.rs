@@ -41,6 +41,7 @@ const RESTRICTED_LIBRARIES: &[(&str, &[&str])] = &[
             "backup",
             "kubernetes",
             "node",
+            "workload",
         ],
     ),
     ("rcgen", &["security"]),
@@ -538,7 +539,7 @@ mod tests {
         for (from, to, is_allowed) in [
             ("client", "imaging/net", true),
             ("gateway", "gateway/s3", true),
-            ("chaos/live", "tests/harness", true),
+            ("tests/support", "chaos/checker", true),
             ("dicom", "core/model", false),
             ("node", "gateway/s3", false),
             ("gateway", "node/kv", false),

@@ -8,6 +8,7 @@ mod bench;
 mod bugs;
 mod build;
 mod cache;
+mod chaos;
 mod check;
 mod checkout;
 mod cluster_health;
@@ -54,7 +55,7 @@ struct Arguments {
 enum Command {
     /// Store a study in a three-site cluster, kill a site, and verify failover and repair
     Demo(demo::Options),
-    /// Build pacsvault, pacsvault-node and pacsvault-gateway with the development profile
+    /// Build the product binaries with the development profile
     Build,
     /// Run the unit, simulation and end-to-end tests
     Test(test::TestOptions),
@@ -89,10 +90,11 @@ enum Command {
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         arguments: Vec<String>,
     },
-    /// Inject faults into real processes, for example `chaos list` or `chaos run site-outage
-    /// --minutes 3`
+    /// Inject faults into a local cluster under a hospital workload, for example `chaos
+    /// site-outage` or `chaos --minutes 30`
+    #[command(disable_help_flag = true)]
     Chaos {
-        /// Arguments for `pacsvault-chaos`
+        /// Arguments for the fault injector
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         arguments: Vec<String>,
     },
@@ -158,11 +160,7 @@ fn run(command: Command) -> anyhow::Result<()> {
             }
             Build::Development.run("pacsvault-sim", &arguments)
         }
-        Command::Chaos { arguments } => {
-            setup::run()?;
-            Build::Benchmark.build_product()?;
-            Build::Benchmark.run("pacsvault-chaos", &arguments)
-        }
+        Command::Chaos { arguments } => chaos::run(&arguments),
         Command::Kubernetes(options) => kubernetes::run(&options),
         Command::Bench(options) => bench::run(&options),
         Command::Dist(options) => dist::run(&options),

@@ -13,6 +13,7 @@ use std::{
     env, fs,
     os::unix::fs::PermissionsExt,
     path::{Path, PathBuf},
+    process::Command,
 };
 
 use anyhow::{Context, bail, ensure};
@@ -194,7 +195,7 @@ pub const PYTHON: Prerequisite = Prerequisite {
             test(/^(dicom[a-z0-9_]*|forwarder|gateway_health|golden_cluster|governance|life_cycle|media|object_storage|packing|s3|share)::|\
             ^security_(audit|dimse|http|limits|sandbox)::|^backup::.*\
             _on_s3_|^interoperability::python_client_/) | \
-            package(pacsvault-chaos-live) & test(/^isolated_site::/)",
+            package(pacsvault-tests) & test(/^(chaos|isolated_site)::/)",
 };
 
 pub const PROMTOOL: Prerequisite = Prerequisite {
@@ -216,7 +217,8 @@ pub const MINIO: Prerequisite = Prerequisite {
         version: "2025.01.20.14.49.07",
         program: "minio",
     },
-    tests: "package(pacsvault-tests) & test(/^(s3::migration_|life_cycle::|object_storage::)/)",
+    tests: "package(pacsvault-tests) & \
+            test(/^(chaos::random_|s3::migration_|life_cycle::|object_storage::)/)",
 };
 
 pub const ORTHANC: Prerequisite = Prerequisite {
@@ -251,6 +253,50 @@ pub const BUF: Prerequisite = Prerequisite {
         program: "buf",
     },
     tests: "package(xtask) & test(/^protobuf::/)",
+};
+
+pub const FAKETIME: Prerequisite = Prerequisite {
+    name: "faketime",
+    probe: r#"test -f "$PACSVAULT_TEST_FAKETIME""#,
+    source: Source::Debian {
+        packages: &["libfaketime"],
+        programs: &[],
+        relocation: "",
+    },
+    tests: "package(pacsvault-tests) & test(/^bad_input::node_clock_skew_|^chaos::random_|\
+            ^golden_cluster::|^s3::object_lock_is_enforced_/)",
+};
+
+pub const NETWORK_TOOLS: Prerequisite = Prerequisite {
+    name: "network-tools",
+    probe: "ip -Version && tc -Version && nft --version",
+    source: Source::Debian {
+        packages: &["iproute2", "nftables"],
+        programs: &["bin/ip", "sbin/tc", "usr/sbin/nft"],
+        relocation: "",
+    },
+    tests: "package(pacsvault-tests) & test(/^(chaos|isolated_site|slow_links)::/)",
+};
+
+pub const NETWORK_FAULTS: Prerequisite = Prerequisite {
+    name: "network-faults",
+    probe: "unshare --net --mount-proc --pid --fork sh -c \
+            'ip link add type veth && ip tuntap add mode tun && nft add table ip probe'",
+    source: Source::Machine {
+        requirement: "emulating a network requires root, and a kernel with veth, TUN and nftables",
+    },
+    tests: "package(pacsvault-tests) & test(/^(chaos|isolated_site)::/)",
+};
+
+pub const E2FSPROGS: Prerequisite = Prerequisite {
+    name: "e2fsprogs",
+    probe: "mkfs.ext4 -V",
+    source: Source::Debian {
+        packages: &["e2fsprogs"],
+        programs: &["sbin/mkfs.ext4"],
+        relocation: r#"export MKE2FS_CONFIG="$prefix/etc/mke2fs.conf""#,
+    },
+    tests: "package(pacsvault-tests) & test(/^(chaos|disk_stalls)::|^node_lifecycle::liveness_/)",
 };
 
 /// Everything that the tests need.
@@ -374,17 +420,7 @@ fi"#,
         },
         tests: "package(pacsvault-tests) & test(/^backup::.*_on_sftp_/)",
     },
-    Prerequisite {
-        name: "faketime",
-        probe: r#"test -f "$PACSVAULT_TEST_FAKETIME""#,
-        source: Source::Debian {
-            packages: &["libfaketime"],
-            programs: &[],
-            relocation: "",
-        },
-        tests: "package(pacsvault-tests) & \
-                test(/^bad_input::node_clock_skew_|^golden_cluster::|^s3::object_lock_is_enforced_/)",
-    },
+    FAKETIME,
     Prerequisite {
         name: "softhsm",
         probe: r#"softhsm2-util --version && test -f "$PACSVAULT_TEST_SOFTHSM""#,
@@ -395,6 +431,10 @@ fi"#,
         },
         tests: "package(pacsvault-keys) & test(/^providers::pkcs11_token_/)",
     },
+    // The probes of the machine's capabilities, which follow, need these tools.
+    NETWORK_TOOLS,
+    E2FSPROGS,
+    NETWORK_FAULTS,
     Prerequisite {
         name: "traffic-shaping",
         probe: "unshare --net sh -c 'tc qdisc add dev lo root handle 1: htb && \
@@ -411,17 +451,15 @@ fi"#,
         source: Source::Machine {
             requirement: "mounting a file system requires root",
         },
-        tests: "(package(pacsvault-tests) & test(/^full_disks::/)) | \
-                (package(pacsvault-chaos-live) & \
-                test(/^interrupted::sigkill_leaves_no_processes_or_mounts/))",
+        tests: "package(pacsvault-tests) & test(/^full_disks::/)",
     },
     Prerequisite {
         name: "loop-devices",
-        probe: r#"test "$(id -u)" = 0 && losetup --find && command -v mkfs.ext4 && command -v fsfreeze"#,
+        probe: r#"test "$(id -u)" = 0 && losetup --find && command -v fsfreeze"#,
         source: Source::Machine {
-            requirement: "freezing a file system requires root, a loop device, mkfs.ext4 and fsfreeze",
+            requirement: "injecting disk faults requires root, a loop device and fsfreeze",
         },
-        tests: "package(pacsvault-tests) & test(/^disk_stalls::/)",
+        tests: E2FSPROGS.tests,
     },
 ];
 
@@ -527,9 +565,16 @@ pub fn python_program(name: &str) -> PathBuf {
     cache::root().join(PYTHON_ENTRY).join("bin").join(name)
 }
 
+/// Returns a command for the interpreter of the virtual environment, with [`environment`].
+pub fn python_command() -> Command {
+    let mut command = tools::command(python_program("python"));
+    command.envs(environment());
+    command
+}
+
 /// Returns the variables through which tests and probes find the prerequisites that are not
 /// programs on `PATH`.
-pub fn environment() -> [(&'static str, PathBuf); 5] {
+pub fn environment() -> [(&'static str, PathBuf); 6] {
     let packaged = |entry: &str, relative: &str| {
         let system = Path::new("/").join(relative);
         if system.is_file() {
@@ -542,6 +587,7 @@ pub fn environment() -> [(&'static str, PathBuf); 5] {
         |entry: &str, file: &str| packaged(entry, &format!("{}/{file}", library_directory()));
     [
         ("PACSVAULT_TEST_PYTHON", python_program("python")),
+        ("PYTHONPATH", tools::root().join("chaos")),
         (
             "PACSVAULT_TEST_ORTHANC_DICOMWEB",
             packaged(

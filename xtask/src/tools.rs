@@ -93,6 +93,13 @@ fn format_command(command: &Command) -> String {
         .join(" ")
 }
 
+/// Returns whether the arguments for another program ask for its help text.
+pub fn requests_help(arguments: &[String]) -> bool {
+    arguments
+        .iter()
+        .any(|argument| argument == "--help" || argument == "-h")
+}
+
 /// Returns whether the program `name` is on [`search_path`].
 pub fn on_path(name: &str) -> bool {
     env::split_paths(&search_path()).any(|dir| dir.join(name).is_file())

@@ -1,13 +1,5 @@
 //! The history of client requests and their results, which is the input of the checker.
 //!
-//! # File format
-//!
-//! Each line is one operation in JSON, so a history can be written incrementally and remains
-//! readable if a crash ends it after any complete line. A recorder may write an operation twice: a
-//! start record without an end time when the operation starts, and an end record when it ends. If
-//! it does so for all operations, a truncated file still contains every put that a result refers
-//! to. `History::write` writes each operation only once.
-//!
 //! # Invariants
 //!
 //! In a history for which [`History::validation_errors`] returns nothing:
@@ -16,17 +8,10 @@
 //! - An operation with a definite result has an end time, and no operation ends before it starts.
 //! - Each result is valid for its request.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    fmt,
-    io::{BufRead, Write},
-};
-
-use serde::{Deserialize, Serialize};
+use std::{collections::BTreeSet, fmt};
 
 /// One operation on one key, as its caller observed it.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Operation {
     /// Identifies the operation within the history.
     pub number: u64,
@@ -40,15 +25,12 @@ pub struct Operation {
     pub started: u64,
     /// The time at which the result arrived or the caller stopped waiting, or `None` if the client
     /// crashed. No request is sent for the operation after this time.
-    #[serde(default)]
     pub ended: Option<u64>,
-    #[serde(rename = "answer")]
     pub result: CallResult,
 }
 
 /// The request of an operation.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case", deny_unknown_fields)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Call {
     /// Stores content as a new version. If the newest live version already has that content, the
     /// put may return that version instead.
@@ -77,8 +59,7 @@ pub enum Call {
 }
 
 /// The result of an operation.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case", deny_unknown_fields)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub enum CallResult {
     /// A put succeeded.
     Stored {
@@ -119,44 +100,6 @@ pub struct History {
     pub operations: Vec<Operation>,
 }
 
-/// An error in reading, writing or validating a history.
-#[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
-pub enum Error {
-    /// The input could not be read.
-    #[error("cannot read line {line} of the history")]
-    Read {
-        /// The line number, starting at 1.
-        line: usize,
-        #[source]
-        source: std::io::Error,
-    },
-    /// A line is not a valid operation.
-    #[error("cannot parse line {line} of the history as an operation: {text}")]
-    Parse {
-        /// The line number, starting at 1.
-        line: usize,
-        /// The beginning of the line.
-        text: String,
-        #[source]
-        source: serde_json::Error,
-    },
-    /// The history is malformed. See [`History::validation_errors`].
-    #[error("the history is malformed: {0}")]
-    Malformed(String),
-    /// The output could not be written.
-    #[error("cannot write operation {number} to the history")]
-    Write {
-        /// The number of the operation.
-        number: u64,
-        #[source]
-        source: std::io::Error,
-    },
-}
-
-/// Maximum number of characters of an invalid line that an error message quotes.
-const QUOTED_CHARS_MAX: usize = 120;
-
 impl Operation {
     /// Returns whether the outcome of the operation is known.
     pub fn has_definite_result(&self) -> bool {
@@ -183,18 +126,6 @@ impl Operation {
             ) => Some(write_id),
             _ => None,
         }
-    }
-
-    /// Returns whether `self` is the start record of the operation that `end_record` completes.
-    fn is_start_of(&self, end_record: &Self) -> bool {
-        let without_result = |operation: &Self| Self {
-            ended: None,
-            result: CallResult::Unknown,
-            ..operation.clone()
-        };
-        self.ended.is_none()
-            && end_record.ended.is_some()
-            && without_result(self) == without_result(end_record)
     }
 
     /// Describes why this operation is invalid on its own, if it is.
@@ -324,62 +255,6 @@ pub(crate) fn abbreviate(content: &str) -> &str {
 }
 
 impl History {
-    /// Reads one JSON object per line, skipping empty lines. The end record of an operation
-    /// replaces its start record.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the input cannot be read, a line is not a valid operation, or the history is
-    /// malformed.
-    pub fn read(lines: impl BufRead) -> Result<Self, Error> {
-        let mut operations: Vec<Operation> = Vec::new();
-        let mut index_by_number = BTreeMap::new();
-        for (text, line) in lines.lines().zip(1..) {
-            let text = text.map_err(|source| Error::Read { line, source })?;
-            if text.trim().is_empty() {
-                continue;
-            }
-            let parsed: Operation = serde_json::from_str(&text).map_err(|source| {
-                let text = text.chars().take(QUOTED_CHARS_MAX).collect();
-                Error::Parse { line, text, source }
-            })?;
-            match index_by_number
-                .get(&parsed.number)
-                .and_then(|index: &usize| operations.get_mut(*index))
-            {
-                Some(start_record) if start_record.is_start_of(&parsed) => *start_record = parsed,
-                _ => {
-                    index_by_number.insert(parsed.number, operations.len());
-                    operations.push(parsed);
-                }
-            }
-        }
-        let history = Self { operations };
-        match history.validation_errors().into_iter().next() {
-            Some(error) => Err(Error::Malformed(error)),
-            None => Ok(history),
-        }
-    }
-
-    /// Writes each operation as one line of JSON.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`Error::Write`] if writing to `out` fails.
-    pub fn write(&self, mut out: impl Write) -> Result<(), Error> {
-        for operation in &self.operations {
-            let write_error = |source| Error::Write {
-                number: operation.number,
-                source,
-            };
-            let mut text =
-                serde_json::to_vec(operation).map_err(|source| write_error(source.into()))?;
-            text.push(b'\n');
-            out.write_all(&text).map_err(write_error)?;
-        }
-        Ok(())
-    }
-
     /// Describes each way in which the history is malformed. The history can be checked only if the
     /// list is empty.
     pub fn validation_errors(&self) -> Vec<String> {

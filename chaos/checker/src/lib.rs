@@ -54,7 +54,7 @@ use std::collections::BTreeMap;
 
 use crate::{facts::Facts, search::SearchOutcome};
 pub use crate::{
-    history::{Call, CallResult, Error, History, Operation},
+    history::{Call, CallResult, History, Operation},
     violation::{Verdict, Violation, ViolationKind},
 };
 

@@ -2,16 +2,13 @@
 
 use std::fmt;
 
-use serde::Serialize;
-
 use crate::history::Operation;
 
 /// Maximum number of operations that a violation lists when it is displayed.
 const DISPLAYED_OPERATIONS_MAX: usize = 12;
 
 /// The way in which a history violates the consistency model.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize)]
-#[serde(rename_all = "snake_case")]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 #[non_exhaustive]
 pub enum ViolationKind {
     /// The history is malformed, which indicates a bug in the code that recorded it.
@@ -24,10 +21,8 @@ pub enum ViolationKind {
     /// A deleted version became visible again.
     ResurrectedDelete,
     /// A write that was reported as rejected became visible.
-    #[serde(rename = "refused_seen")]
     RejectedWriteVisible,
     /// One write created two versions.
-    #[serde(rename = "two_outcomes")]
     DuplicateWrite,
     /// One version had two different contents, or was attributed to two writes.
     VersionReused,
@@ -35,20 +30,16 @@ pub enum ViolationKind {
     /// it created a version but returned the ID of another write.
     WrongRecord,
     /// A read returned content that no client wrote to that key.
-    #[serde(rename = "invented_content")]
     UnexpectedContent,
     /// A version was observed before the put that created it started.
-    #[serde(rename = "from_the_future")]
     ReadBeforeWrite,
     /// A session failed to read its own acknowledged write.
-    #[serde(rename = "session_went_back")]
     ReadYourWrites,
     /// Version numbers do not follow the order of the writes, or there are too few writes to
     /// account for the highest version number observed.
     VersionOrder,
     /// No order of the operations explains the result of a delete, or two deletes both reported
     /// that they deleted the same version.
-    #[serde(rename = "delete_disagrees")]
     InconsistentDelete,
 }
 
@@ -73,13 +64,12 @@ impl fmt::Display for ViolationKind {
 }
 
 /// One violation of the consistency model.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Violation {
     pub kind: ViolationKind,
     /// The key of the affected object. Empty if the violation is not about one object.
     pub key: String,
     /// A one-sentence description.
-    #[serde(rename = "what")]
     pub message: String,
     /// The operations involved, ordered by start time.
     pub operations: Vec<Operation>,
@@ -118,7 +108,7 @@ impl fmt::Display for Violation {
 }
 
 /// The result of checking a history.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Verdict {
     /// The number of operations checked.
     pub operations: usize,

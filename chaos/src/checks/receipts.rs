@@ -34,6 +34,10 @@ pub fn check_receipt(workload: &Workload, key: usize, write: &CompletedWrite) {
     }
     let committed = &write.committed;
     let receipt = &write.receipt;
+    let is_earlier_copy_in_outage = !write.created
+        && cluster
+            .layout()
+            .is_some_and(|layout| committed.is_surviving_outage(&layout));
     match cluster
         .scenario
         .profiles()
@@ -44,7 +48,10 @@ pub fn check_receipt(workload: &Workload, key: usize, write: &CompletedWrite) {
                 "the durability target of a receipt differs from that of its profile",
             );
         }
-        Some(profile) if !covers(&committed.durability, &profile.minimum_durability) => {
+        Some(profile)
+            if !covers(&committed.durability, &profile.minimum_durability)
+                && !is_earlier_copy_in_outage =>
+        {
             workload.report_violation(format!(
                 "write {} was acknowledged below the minimum durability of its profile",
                 committed.commit.write_id

@@ -25,6 +25,8 @@ pub enum HealthTrial {
     OutdatedKeyring,
     /// One gateway cannot reach any node.
     IsolatedGateway,
+    /// The link between two sites is cut.
+    CutLink,
 }
 
 /// Formats the name used on the command line.

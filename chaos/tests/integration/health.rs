@@ -87,6 +87,11 @@ fn isolated_gateway_is_reported_until_resolved() {
     assert_passes(HealthTrial::IsolatedGateway);
 }
 
+#[test]
+fn cut_link_fails_no_store() {
+    assert_passes(HealthTrial::CutLink);
+}
+
 /// Seed 0 has a 2+2 profile, for which two of its three sites are enough.
 #[test]
 fn full_site_is_reported_although_writes_meet_their_target() {

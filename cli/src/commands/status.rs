@@ -11,7 +11,7 @@ use pacsvault_model::{
     layout::{Layout, NodeState, Profile, VolumeState},
     wire::v1::HealthReport,
 };
-use pacsvault_ports::peer::{Class, ErrorCode, FAULTS_SUFFIX, RequestError, Warning};
+use pacsvault_ports::peer::{Class, ErrorCode, RequestError, Warning};
 use pacsvault_runtime::wall_now;
 use pacsvault_view::{
     health::Problems,
@@ -324,16 +324,6 @@ fn node_problem_lines(node: &NodeView) -> Vec<String> {
         .map(|reason| format!("{}: {reason}", node.name()))
         .into_iter()
         .collect();
-    if node
-        .status
-        .as_ref()
-        .is_ok_and(|status| status.binary_version.ends_with(FAULTS_SUFFIX))
-    {
-        lines.push(format!(
-            "{}: fault injection is enabled (PACSVAULT_INJECT)",
-            node.name()
-        ));
-    }
     for volume in node.status.iter().flat_map(|status| &status.volumes) {
         if volume.state != VolumeState::Up {
             let state = volume_state(volume.state);
@@ -517,24 +507,6 @@ mod tests {
         ] {
             assert!(text.contains(expected), "{expected}: {text}");
         }
-    }
-
-    #[test]
-    fn node_with_fault_injection_enabled_is_reported() {
-        let mut snapshot = snapshot_with(Ok(sample_health()));
-        let cluster = snapshot.view.cluster;
-        let node = &mut snapshot.view.nodes[0];
-        let mut status = status_of(node, cluster);
-        node.status = Ok(Box::new(status.clone()));
-        assert!(!status_text(&snapshot, 0).contains("PACSVAULT_INJECT"));
-        status.binary_version.push_str(FAULTS_SUFFIX);
-        snapshot.view.nodes[0].status = Ok(Box::new(status));
-        let text = status_text(&snapshot, 0);
-        assert!(!text.contains("warnings:"));
-        assert!(
-            text.contains("fault injection is enabled (PACSVAULT_INJECT)"),
-            "{text}"
-        );
     }
 
     #[test]

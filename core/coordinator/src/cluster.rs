@@ -118,9 +118,27 @@ impl Cluster {
         {
             return Ok(placer.clone());
         }
-        let placer = Arc::new(Placer::new(layout, profile, avoid)?);
+        let placer = Placer::new(layout, profile, avoid)
+            .or_else(|_| Placer::new(&self.fallback_layout(layout), profile, avoid))?;
+        let placer = Arc::new(placer);
         self.state().placer = Some((key, placer.clone()));
         Ok(placer)
+    }
+
+    /// Returns the layout for a write that needs more nodes. In it, the suspect nodes of this
+    /// coordinator's site are writable.
+    ///
+    /// If only the link to the leader's site has failed, the leader suspects the very nodes that this
+    /// coordinator can still reach. Their shards count toward durability until they are marked as
+    /// down, and leadership moves to a better-connected node before that.
+    pub fn fallback_layout(&self, layout: &Layout) -> Layout {
+        let mut layout = layout.clone();
+        for node in layout.nodes.values_mut() {
+            if node.state == NodeState::Suspect && Some(&node.site) == self.options.site.as_ref() {
+                node.state = NodeState::Up;
+            }
+        }
+        layout
     }
 
     /// Returns the shared coder for `code`. Coders are reused because they own caches and recycled

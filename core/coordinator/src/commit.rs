@@ -218,7 +218,8 @@ impl Committer {
                 version: committed,
                 created: false,
             }) if (strict && committed.degraded)
-                || !meets_minimum_durability(&committed, layout) =>
+                || !(meets_minimum_durability(&committed, layout)
+                    || committed.is_surviving_outage(layout)) =>
             {
                 pacsvault_model::sometimes!(
                     "recovery: earlier record of a retried write is no longer durable enough"

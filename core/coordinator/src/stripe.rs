@@ -226,7 +226,8 @@ pub async fn persist(
             } else {
                 ErrorCode::NoWritableVolumes
             };
-            placement::place(&layout, profile, id.write_id, id.stripe, &avoid).map_err(|_| {
+            let fallback = cluster.fallback_layout(&layout);
+            placement::place(&fallback, profile, id.write_id, id.stripe, &avoid).map_err(|_| {
                 let causes = with_known_causes(cluster, &layout, Causes::default());
                 durability_error(code, requirement, &causes)
             })?
@@ -271,7 +272,7 @@ pub async fn persist(
         avoid.extend(failures);
         avoid.extend(cluster.volumes_to_avoid(&layout));
         let Ok(moves) = placement::place_missing(
-            &layout,
+            &cluster.fallback_layout(&layout),
             profile,
             id.write_id,
             id.stripe,

@@ -32,8 +32,9 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const OVERDUE_CHECKS: u32 = 2;
 /// An operation of this age is slow: the request that caused it has usually timed out.
 const SLOW_CHECKS: u32 = 4;
-/// One operation of this age means that the disk is stalled.
-const STALLED_CHECKS: u32 = 15;
+/// One operation of this age means that the disk is stalled. If the disk is the leader's, stores wait
+/// for [`PROBE_INTERVAL`], these checks and an election, which must take less than 20 seconds.
+const STALLED_CHECKS: u32 = 8;
 /// This number of consecutive slow probes also means that the disk is stalled.
 const SLOW_PROBES_MAX: u32 = 4;
 /// The number of consecutive fast probes that end a stall.
@@ -253,8 +254,8 @@ mod tests {
     }
 
     #[test]
-    fn idle_frozen_disk_is_stalled_within_20_seconds() {
-        assert!(Fixture::with_probe_latency(3_600).is_stalled_after(20));
+    fn idle_frozen_disk_is_stalled_within_13_seconds() {
+        assert!(Fixture::with_probe_latency(3_600).is_stalled_after(13));
     }
 
     #[test]

@@ -8,14 +8,12 @@
 //!
 //! - A [`TokioEnv`] must be created inside a Tokio runtime.
 //! - Blocking work runs on Tokio's blocking threads, never on the threads that serve sockets.
-//! - Tests inject faults into the process only through [`inject`].
 
 pub mod allocator;
 pub mod dns;
 pub mod environment;
 pub mod files;
 pub mod http;
-pub mod inject;
 pub mod log;
 pub mod resources;
 #[cfg(feature = "simulated-time")]

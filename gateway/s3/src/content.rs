@@ -27,7 +27,10 @@ use pacsvault_model::{
     wire::v1,
 };
 use pacsvault_net::request_limits::BODY_STALLED;
-use pacsvault_ports::trace_context::TraceContext;
+use pacsvault_ports::{
+    peer::{Class, ErrorCode, RequestError},
+    trace_context::TraceContext,
+};
 use s3s::{
     S3Error, S3ErrorCode, S3Result, TrailingHeaders,
     checksum::ChecksumHasher,
@@ -356,5 +359,19 @@ pub fn read(
     let mut reader = ContentStream::from(download);
     let trace = TraceContext::current();
     let chunks = stream::poll_fn(move |cx| trace.enter(|| reader.poll_next_unpin(cx)));
-    Ok(chunks.map(IntoS3Result::into_s3).boxed())
+    Ok(chunks
+        .map(|chunk| chunk.map_err(read_error).into_s3())
+        .boxed())
+}
+
+/// A version that disappears during a read may have been overwritten, so its key can still exist.
+fn read_error(error: RequestError) -> RequestError {
+    if error.class != Class::NotFound {
+        return error;
+    }
+    RequestError::new(
+        Class::Retry,
+        ErrorCode::Conflict,
+        "the object changed during the read; retry the request",
+    )
 }

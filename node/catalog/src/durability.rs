@@ -18,7 +18,7 @@ use pacsvault_model::{
     catalog::{CommitRecord, CommittedVersion, Rejection, StripeRecord},
     ids::{ProfileName, ShardIndex, VolumeId},
     layout::{
-        DurabilityTarget, Failures, Layout, NodeState, Profile, VolumeState,
+        DurabilityTarget, Failures, Layout, Profile,
         survival::{PlacedShard, common_durability, covers, max_tolerated_failures, survives},
     },
 };
@@ -316,7 +316,7 @@ pub(crate) fn tolerated_by_both(left: &[Failures], right: &[Failures]) -> Vec<Fa
 /// Lowers the recorded durability to what the persisted shards will tolerate once all temporary
 /// outages have ended.
 pub(crate) fn lower_recorded(layout: &Layout, committed: &mut CommittedVersion) {
-    let layout = without_outages(layout);
+    let layout = layout.without_outages();
     let data_shards = committed.commit.code.data();
     let distinct_stripes: BTreeMap<(&[VolumeId], u32), &StripeRecord> = committed
         .commit
@@ -337,25 +337,4 @@ pub(crate) fn lower_recorded(layout: &Layout, committed: &mut CommittedVersion) 
         current,
     ]));
     committed.degraded = !covers(&committed.durability, &committed.durability_target);
-}
-
-/// Returns a copy of `layout` in which every node that is not removed and every volume that is not
-/// fenced is up.
-fn without_outages(layout: &Layout) -> Layout {
-    let mut recovered = layout.clone();
-    for node in recovered
-        .nodes
-        .values_mut()
-        .filter(|node| node.state != NodeState::Removed)
-    {
-        node.state = NodeState::Up;
-    }
-    for volume in recovered
-        .volumes
-        .values_mut()
-        .filter(|volume| volume.state != VolumeState::Fenced)
-    {
-        volume.state = VolumeState::Up;
-    }
-    recovered
 }

@@ -138,6 +138,11 @@ fn keep_original(
     ) {
         original.durability_target = latest_profile.durability_target.clone();
     }
+    // Otherwise, no retained study could be sent again during a site outage.
+    let present = original.clone().with_current_durability(txn.layout);
+    if !commit.strict && present.is_surviving_outage(txn.layout) {
+        return Ok(Decision::KeepOriginal(Box::new(present)));
+    }
     // The new shards are not used, so their durability is not compared with that of the original.
     match durability.check_duplicate(txn.layout, original, commit.strict, latest_profile, &[]) {
         Some(original) => Ok(Decision::KeepOriginal(Box::new(original))),

@@ -252,11 +252,6 @@ pub const SECTIONS: &[Section] = &[
                 "Unix time at which the node's certificate (node) or the first of its CA \
                  certificates (ca) expires.",
             ),
-            gauge(
-                "pacsvault_fault_injection_enabled",
-                &[],
-                "1 if the node was started with fault injection enabled. Absent otherwise.",
-            ),
         ],
     },
     Section {

@@ -34,8 +34,6 @@ use crate::{
 pub struct NodeAddresses {
     /// The `ip:port` on which the node listens.
     pub bind: String,
-    /// The `host:port` to which other nodes and clients connect.
-    pub advertise: String,
     /// The `ip:port` of the operations endpoint.
     pub ops: String,
     /// The source address of the node's outgoing connections.
@@ -49,10 +47,7 @@ pub struct NodeSpec {
     pub name: String,
     /// The site name, such as `a`.
     pub site: String,
-    /// Whether the node is a witness, which votes but stores no shards.
-    pub witness: bool,
-    /// The addresses to use. If `None`, the node listens on free loopback ports, with no proxy in
-    /// front of it.
+    /// The addresses to use. If `None`, the node listens on free loopback ports.
     pub addresses: Option<NodeAddresses>,
 }
 
@@ -62,10 +57,8 @@ pub struct Node {
     pub name: String,
     /// The site name, such as `a`.
     pub site: String,
-    /// The gRPC address at which the test connects to the node directly.
+    /// The gRPC address.
     pub address: String,
-    /// The gRPC address that the node advertises to other nodes and to clients.
-    pub advertise: String,
     /// The address of the operations endpoint.
     pub ops: String,
     pub config_path: PathBuf,
@@ -88,8 +81,6 @@ pub struct Cluster {
     pub nodes: Vec<Node>,
     /// The volume capacity of nodes that are added later.
     capacity: String,
-    /// Additional TOML configuration for nodes that are added later.
-    extra_config: String,
     /// The documents that [`Cluster::apply_initial_settings`] applies.
     initial_settings: Vec<String>,
     cleanup_guard: CleanupGuard,
@@ -121,7 +112,6 @@ fn assign_addresses(specs: &[NodeSpec]) -> anyhow::Result<Vec<(&NodeSpec, NodeAd
     let loopback_addresses = |ports: &[u16]| {
         let [bind, ops] = [0, 1].map(|index| format!("127.0.0.1:{}", ports[index]));
         NodeAddresses {
-            advertise: bind.clone(),
             bind,
             ops,
             source: None,
@@ -156,7 +146,6 @@ impl Cluster {
         let new_spec = |(site, number)| NodeSpec {
             name: format!("{site}{number}"),
             site: String::from(site),
-            witness: false,
             addresses: None,
         };
         Self::prepare_with_nodes(bin_dir, dir, &positions.map(new_spec).collect::<Vec<_>>())
@@ -181,7 +170,6 @@ impl Cluster {
             dir: dir.to_path_buf(),
             nodes: Vec::new(),
             capacity: "16GiB".to_owned(),
-            extra_config: String::new(),
             initial_settings: Vec::new(),
             cleanup_guard: CleanupGuard::for_cluster(dir)?,
         };
@@ -203,7 +191,7 @@ impl Cluster {
         let seeds = seed_addresses(
             specs
                 .iter()
-                .map(|(spec, addresses)| (&spec.site, &addresses.advertise)),
+                .map(|(spec, addresses)| (&spec.site, &addresses.bind)),
         );
         for (spec, addresses) in &specs {
             cluster.create_node(spec, addresses, &seeds)?;
@@ -237,21 +225,11 @@ impl Cluster {
         addresses: &NodeAddresses,
         seeds: &[String],
     ) -> anyhow::Result<()> {
-        let NodeSpec {
-            name,
-            site,
-            witness,
-            ..
-        } = spec;
+        let NodeSpec { name, site, .. } = spec;
         self.issue_certificate(&self.pki_dir(), "node", name)?;
         let node_dir = self.dir.join(name);
         fs::create_dir_all(&node_dir)?;
         let config_path = node_dir.join("node.toml");
-        let roles = if *witness {
-            "roles = [\"witness\"]\n"
-        } else {
-            ""
-        };
         let source = addresses
             .source
             .map(|source| format!("[network]\nsource = \"{source}\"\n\n"))
@@ -261,15 +239,11 @@ impl Cluster {
             self.capacity
         );
         let text = format!(
-            "name = \"{name}\"\nsite = \"{site}\"\n{roles}data_dir = \"data\"\nlisten = \
+            "name = \"{name}\"\nsite = \"{site}\"\ndata_dir = \"data\"\nlisten = \
              \"{}\"\nadvertise = \"{}\"\nops_listen = \"{}\"\njoin = \
              {seeds:?}\n\n{source}[tls]\nca = \"../pki/ca.pem\"\ncert = \
-             \"../pki/node-{name}.pem\"\nkey = \"../pki/node-{name}.key\"\n\n{}{}",
-            addresses.bind,
-            addresses.advertise,
-            addresses.ops,
-            if *witness { "" } else { &volume },
-            self.extra_config,
+             \"../pki/node-{name}.pem\"\nkey = \"../pki/node-{name}.key\"\n\n{volume}",
+            addresses.bind, addresses.bind, addresses.ops,
         );
         fs::write(&config_path, text)?;
         self.nodes.push(Node {
@@ -277,7 +251,6 @@ impl Cluster {
             name: name.clone(),
             site: site.clone(),
             address: addresses.bind.clone(),
-            advertise: addresses.advertise.clone(),
             ops: addresses.ops.clone(),
             config_path,
             bin_dir: None,
@@ -288,7 +261,7 @@ impl Cluster {
     }
 
     /// Returns the name for the next node of `site`. Stopped and wiped nodes keep their numbers.
-    pub fn next_node_name(&self, site: &str) -> String {
+    fn next_node_name(&self, site: &str) -> String {
         format!(
             "{site}{}",
             self.nodes.iter().filter(|node| node.site == site).count() + 1
@@ -297,28 +270,21 @@ impl Cluster {
 
     /// Configures a new node in `site` and returns its name. The node joins the cluster when it is
     /// started.
-    pub fn add_node(
-        &mut self,
-        site: &str,
-        addresses: Option<NodeAddresses>,
-    ) -> anyhow::Result<String> {
+    pub fn add_node(&mut self, site: &str) -> anyhow::Result<String> {
         let spec = NodeSpec {
             name: self.next_node_name(site),
             site: site.to_owned(),
-            witness: false,
-            addresses,
+            addresses: None,
         };
-        let seeds = seed_addresses(self.nodes.iter().map(|node| (&node.site, &node.advertise)));
+        let seeds = seed_addresses(self.nodes.iter().map(|node| (&node.site, &node.address)));
         for (spec, addresses) in assign_addresses(std::slice::from_ref(&spec))? {
             self.create_node(spec, &addresses, &seeds)?;
         }
         Ok(spec.name)
     }
 
-    /// Appends `text` (TOML tables) to the configuration of every node, including nodes that are
-    /// added later.
+    /// Appends `text` (TOML tables) to the configuration of every node.
     pub fn append_config(&mut self, text: &str) -> anyhow::Result<()> {
-        self.extra_config.push_str(&format!("\n{text}"));
         for node in &self.nodes {
             let contents = fs::read_to_string(&node.config_path)?;
             fs::write(&node.config_path, format!("{contents}\n{text}"))?;
@@ -384,7 +350,6 @@ impl Cluster {
             &node.config_path,
             fs::read_to_string(&node.config_path)?.replace(&node.address, &address),
         )?;
-        node.advertise.clone_from(&address);
         node.address = address;
         Ok(())
     }
@@ -401,7 +366,7 @@ impl Cluster {
         if seeds.len() < 3 {
             seeds = self.nodes.iter().collect();
         }
-        seeds.iter().map(|node| node.advertise.clone()).collect()
+        seeds.iter().map(|node| node.address.clone()).collect()
     }
 
     fn write_client_config(&self, certificate: &str, file: &str) -> anyhow::Result<()> {

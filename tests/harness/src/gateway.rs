@@ -62,7 +62,7 @@ impl Gateway {
         settings: &str,
     ) -> anyhow::Result<Self> {
         cluster.configure(settings)?;
-        let mut gateway = Self::prepare(cluster, name, "", host_config)?;
+        let mut gateway = Self::prepare(cluster, name, host_config)?;
         gateway.spawn()?;
         cluster.wait_until(Duration::from_secs(30), "the gateway to be ready", || {
             Ok(gateway
@@ -74,20 +74,14 @@ impl Gateway {
 
     /// Writes the configuration file of a gateway without starting it.
     ///
-    /// `cluster_config` contains additional lines for the `[cluster]` table. `trailing_config`
-    /// follows the keys of the `[dicom]` table, which is the last one.
-    pub fn prepare(
-        cluster: &Cluster,
-        name: &str,
-        cluster_config: &str,
-        trailing_config: &str,
-    ) -> anyhow::Result<Self> {
+    /// `trailing_config` follows the keys of the `[dicom]` table, which is the last one.
+    pub fn prepare(cluster: &Cluster, name: &str, trailing_config: &str) -> anyhow::Result<Self> {
         let ports = free_ports(3)?;
         let gateway_dir = cluster.dir.join(name);
         fs::create_dir_all(&gateway_dir)?;
         let endpoints = cluster.seeds();
         let text = format!(
-            "ops_listen = \"127.0.0.1:{}\"\n[cluster]\n{cluster_config}endpoints = {endpoints:?}\nca = \
+            "ops_listen = \"127.0.0.1:{}\"\n[cluster]\nendpoints = {endpoints:?}\nca = \
              \"../pki/ca.pem\"\ncert = \"../pki/gateway-demo.pem\"\nkey = \
              \"../pki/gateway-demo.key\"\n[web]\nallow_anonymous = true\nlisten = \"127.0.0.1:{}\"\n[dicom]\nlisten = \
              \"127.0.0.1:{}\"\n{trailing_config}",

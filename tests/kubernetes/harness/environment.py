@@ -11,7 +11,7 @@ from contextlib import suppress
 
 from . import documentation, images, rig
 from .load_balancer import Backend
-from .traffic import Ledger, Traffic
+from .traffic import PERMISSIONS, Traffic
 from .waiting import wait_until
 
 WORK_DIR = rig.STATE / "work"
@@ -34,17 +34,18 @@ class Environment:
         self.log_file = log_file
         self.work_dir = WORK_DIR
         # Replacements for every block. They last as long as the installation.
-        self.replacements = {}
+        self.replacements = dict(PERMISSIONS)
         self.replacements_file = WORK_DIR / ".replacements"
         if self.replacements_file.exists():
             self.replacements = json.loads(self.replacements_file.read_text())
         self.notes = []
         self.background_groups = []
-        self.ledger = Ledger(WORK_DIR / "acknowledged")
-        self.traffic = Traffic(self.ledger, self.dicom_backends, self.log)
+        self.traffic = Traffic(WORK_DIR / "workload", self.dicom_backends, log_file)
 
     def close(self):
-        self.traffic.stop()
+        self.traffic.close()
+        for store in self.traffic.failed_stores():
+            self.log(f"failed C-STORE: {store}")
         self.replacements_file.write_text(json.dumps(self.replacements))
         for group in self.background_groups:
             with suppress(ProcessLookupError):
@@ -147,7 +148,7 @@ class Environment:
     def verify_images(self):
         """Checks every image that has been acknowledged since the installation, and returns their number."""
         self.log("verifying images")
-        count = self.ledger.verify(self.dicom_endpoint())
+        count = self.traffic.verify()
         self.log(f"verified {count} images")
         return count
 

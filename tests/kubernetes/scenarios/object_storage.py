@@ -82,12 +82,6 @@ def report(env, *arguments):
     return json.loads(pacsvault(env, *arguments, "--json", check=False).partition("\n")[0] or "{}")
 
 
-def earlier_studies(env):
-    """Returns the UIDs of the acknowledged studies to which the modality is no longer adding images."""
-    studies = {image.parent.name for image in env.ledger.directory.glob("*/*")}
-    return sorted(studies - {env.traffic.study_uid})
-
-
 def assert_has_only_its_own_keys(env, pod):
     """Checks the whole of each Secret that an object store pod uses, because the pod's host can read it."""
     entries = set()
@@ -155,7 +149,7 @@ def cloud_node_replacement(env):
 
         # Retrieval prefers the disks, but verification also reads the shards in the bucket.
         pacsvault(env, "access", "grant", "operator/pacsvault", "reader", "--all-tenants")
-        for study in earlier_studies(env):
+        for study in env.traffic.earlier_studies():
             env.log(pacsvault(env, "study", "verify", study))
         pacsvault(env, "access", "revoke", "operator/pacsvault", "reader", "--all-tenants")
 
@@ -198,10 +192,12 @@ def cold_tier_bucket_loss(env):
     start_provider(env)
     s3 = s3_client()
     wait_for_health(env)
-    study = earlier_studies(env)[0]
-    pacsvault(env, "pack", "run", study, "--timeout", f"{PACKING_TIMEOUT_S}s")
-    pacsvault(env, "tier", "freeze", study, "--wait")
-    status = report(env, "tier", "status", study)
+    study = env.traffic.earlier_studies()[0]
+    # The workload could add a rejection note to the study.
+    with env.traffic.paused():
+        pacsvault(env, "pack", "run", study, "--timeout", f"{PACKING_TIMEOUT_S}s")
+        pacsvault(env, "tier", "freeze", study, "--wait")
+        status = report(env, "tier", "status", study)
     assert status["state"] == "cold" and status["cold_profile"] == "cloud-archive", status
     assert has_shards(s3, "cloud-1") and has_shards(s3, "cloud-2", prefix="pacsvault/")
 

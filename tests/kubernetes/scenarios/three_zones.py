@@ -5,11 +5,13 @@ import json
 import time
 from pathlib import Path
 
+import pydicom
 import yaml
 from harness import WORKSTATION_ADDRESS, Topology, scenario, wait_until
 from harness.images import IMAGE_REPOSITORY, PROGRAMS
-from harness.traffic import StoreFailure, generate_image, store_image
-from pydicom.uid import generate_uid
+from harness.traffic import MODALITY
+from pydicom.uid import CTImageStorage
+from pynetdicom import AE
 
 MACHINES = ["a1", "a2", "b1", "b2", "c1", "c2"]
 ADDED_MACHINES = ["a3", "b3", "c3"]
@@ -30,7 +32,7 @@ UNLISTED_ADDRESS = "10.0.0.1"
 FAILING_PROGRAM = Path("/bin/false")
 WITHOUT_WAITING = {"--wait --timeout 30m": ""}
 # The limits for planned changes and bad rollouts, which a modality must not notice.
-UNDISTURBED = {"max_interruption_s": 10, "max_failed_associations": 0}
+UNDISTURBED = {"max_interruption_s": 10, "max_failed_stores": 0}
 
 
 def install(env):
@@ -40,7 +42,7 @@ def install(env):
     for machine in MACHINES:
         mount_empty_disks(env, machine)
     env.run_block("local-disks")
-    images = write_study(env.work_dir / "study")
+    images = write_study(env)
 
     started_at = time.monotonic()
     env.rig("load", env.options.image)
@@ -49,8 +51,7 @@ def install(env):
     elapsed_s = time.monotonic() - started_at
     env.note(f"first study after {elapsed_s:.0f} s")
     assert elapsed_s <= FIRST_STUDY_LIMIT_S
-    for image in images:
-        env.ledger.record(image)
+    assert retrieve_study(env, images[0].StudyInstanceUID) == {image.SOPInstanceUID: image for image in images}
 
     env.run_block("backup-keys")
     env.run_block("helm-test")
@@ -88,8 +89,8 @@ def closed_by_default(env):
 
     # The gateways accept the regular traffic only from the workstation's address, so the Service must preserve it.
     endpoint = env.dicom_endpoint()
-    assert "rejected" in store_failure(endpoint, ae_title="UNLISTED")
-    assert "rejected" in store_failure(endpoint, source_address=UNLISTED_ADDRESS)
+    assert is_rejected(endpoint, ae_title="UNLISTED")
+    assert is_rejected(endpoint, source_address=UNLISTED_ADDRESS)
     # The restricted Pod Security Standard warns about each running pod that violates it.
     label = "pod-security.kubernetes.io/enforce=restricted"
     env.kubectl("label", "namespace", env.namespace, label, "--dry-run=server", "--warnings-as-errors")
@@ -248,7 +249,7 @@ def dns_outage(env):
     machine = leader_machine(env)
     env.rig("dns", "off")
     time.sleep(DNS_EXPIRY_S)
-    assert env.traffic.failed_associations == 0, "the DNS outage alone disturbed the modality"
+    assert not env.traffic.failed_stores(), "the DNS outage alone disturbed the modality"
     env.rig("cut", machine)
     env.traffic.wait_for_stores(count=20)
     env.verify_images()
@@ -342,22 +343,29 @@ def mount_empty_disks(env, machine):
         env.rig("disk", machine, path, size)
 
 
-def write_study(directory):
-    directory.mkdir()
-    study_uid = generate_uid(prefix=None)
-    images = [generate_image(study_uid, number) for number in range(FIRST_STUDY_IMAGES)]
+def write_study(env):
+    env.shell(f"pacsvault study generate study --slices {FIRST_STUDY_IMAGES}")
+    images = list(map(pydicom.dcmread, env.work_dir.glob("study/*")))
     for image in images:
-        image.save_as(directory / f"{image.InstanceNumber}.dcm", enforce_file_format=True)
+        # The workload refuses a tenant that has other patients.
+        image.PatientID = "WORKLOAD-FIRST-STUDY"
+        image.save_as(image.filename)
     return images
 
 
-def store_failure(endpoint, **caller):
-    """Returns the reason why the caller cannot store an image."""
-    try:
-        store_image(endpoint, generate_image(generate_uid(prefix=None), 1), **caller)
-    except StoreFailure as failure:
-        return str(failure)
-    raise AssertionError(f"the archive accepted an image from {caller}")
+def retrieve_study(env, uid):
+    address, port = env.dicom_endpoint()
+    keys = f"-k QueryRetrieveLevel=STUDY -k StudyInstanceUID={uid}"
+    env.shell(f"mkdir retrieved; cd retrieved; getscu --study +B -aet {MODALITY} -aec PACSVAULT {keys} {address} {port}")
+    return {image.SOPInstanceUID: image for image in map(pydicom.dcmread, env.work_dir.glob("retrieved/*"))}
+
+
+def is_rejected(endpoint, ae_title=MODALITY, source_address=""):
+    caller = AE(ae_title)
+    caller.add_requested_context(CTImageStorage)
+    association = caller.associate(*endpoint, ae_title="PACSVAULT", bind_address=(source_address, 0))
+    association.release()
+    return association.is_rejected
 
 
 def set_values(env, assignments):

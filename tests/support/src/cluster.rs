@@ -444,14 +444,6 @@ impl TestCluster {
         }
     }
 
-    /// Keeps the cluster directory when this value is dropped. The processes are still killed.
-    pub fn keep_dir(&mut self) {
-        if let Some(dir) = self.dir.take() {
-            // The returned path is already known as the cluster directory.
-            let _ = dir.keep();
-        }
-    }
-
     /// Runs `test`, and prints the error and the node logs if it fails.
     pub fn run(mut self, test: impl FnOnce(&mut Self) -> anyhow::Result<()>) -> anyhow::Result<()> {
         let result = test(&mut self);

@@ -20,13 +20,6 @@ pub fn report(cluster: &TestCluster) -> anyhow::Result<Value> {
     cluster.processes.health()
 }
 
-/// Waits until every check passes, and returns the report.
-pub fn wait_until_ok(cluster: &TestCluster) -> anyhow::Result<Value> {
-    wait_for_report(cluster, "the health to be OK", |report| {
-        report["status"] == "ok"
-    })
-}
-
 /// Waits until a check has the status `ok`, `unknown`, `warning` or `critical`, and returns the
 /// check.
 pub fn wait_for_check(cluster: &TestCluster, name: &str, status: &str) -> anyhow::Result<Value> {

@@ -8,7 +8,7 @@
 //!   concurrently even on a machine with two cores.
 //! - Every write that a [`history::Recorder`] lists as acknowledged has a receipt.
 //! - Dropping a cluster kills its processes by PID and removes its directory, including after a
-//!   panic. The directory is kept if `PACSVAULT_KEEP` is set or the test called `keep_dir`.
+//!   panic. The directory is kept if `PACSVAULT_KEEP` is set.
 //!
 //! # Modules
 //!

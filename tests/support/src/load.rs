@@ -37,6 +37,8 @@ use crate::{
     settings::is_full_run,
 };
 
+/// The percentage of operations that are reads or listings.
+const READS_PERCENT: u32 = 25;
 /// Number of hot keys in use at any time.
 const HOT_KEYS: u64 = 6;
 /// Interval after which sessions move to new hot keys, so that the history of a key stays short
@@ -61,8 +63,6 @@ pub struct LoadConfig {
     pub run: u64,
     /// The maximum pause of a session between two operations.
     pub pause_ms: u64,
-    /// The percentage of operations that are reads or listings.
-    pub reads_percent: u32,
     /// The number of new objects per thousand that span several stripes.
     pub large_per_mille: u32,
     /// After all sessions together have written this many bytes, they write only small objects.
@@ -81,7 +81,6 @@ impl LoadConfig {
             seed: 0,
             run: 0,
             pause_ms: 0,
-            reads_percent: 25,
             large_per_mille: 8,
             bytes_max,
             attributes_bytes: 40,
@@ -135,14 +134,6 @@ impl Load {
         let total_bytes = Arc::new(AtomicU64::new(0));
         let mut workers = Vec::new();
         for (client, number) in clients.into_iter().zip(1..) {
-            recorder.register_session(
-                number,
-                client
-                    .config()
-                    .site
-                    .as_ref()
-                    .map_or("", |site| site.as_str()),
-            );
             let worker = Worker {
                 session: Session {
                     number,
@@ -255,7 +246,7 @@ fn hot_key_name(run: u64, generation: u64, number: u64) -> String {
 impl Worker {
     async fn run(mut self) {
         while !self.stop_requested.load(Ordering::Relaxed) {
-            let is_read = self.rng.random_range(0..100) < self.config.reads_percent;
+            let is_read = self.rng.random_range(0..100) < READS_PERCENT;
             match (is_read, self.rng.random_range(0..24)) {
                 (false, 0..13) => self.put_new().await,
                 (false, 13..15) => self.put_duplicate().await,
@@ -531,13 +522,8 @@ mod tests {
 
     #[tokio::test]
     async fn stop_reports_panicked_and_hung_sessions() {
-        let dir = tempfile::tempdir().expect("a temporary directory can be created");
-        let recorder = Arc::new(
-            Recorder::new(Instant::now(), &dir.path().join("history.jsonl"))
-                .expect("the history file can be created"),
-        );
         let load = |workers| Load {
-            recorder: recorder.clone(),
+            recorder: Arc::default(),
             stop_requested: Arc::default(),
             workers,
         };

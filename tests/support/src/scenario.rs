@@ -32,7 +32,7 @@ use crate::{
 const SESSIONS: usize = 8;
 
 /// The maximum time that a write may take to return a result, including all retries.
-pub const WRITE_TIMEOUT: Duration = Duration::from_secs(120);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(120);
 /// Configuration that makes failure detection, repair, scrubbing and rebalancing act within
 /// seconds instead of minutes.
 pub const FAST_HEALING_CONFIG: &str = r#"
@@ -96,14 +96,10 @@ impl Scenario {
 
     /// Wraps a running cluster without starting a workload.
     pub fn new(cluster: TestCluster) -> anyhow::Result<Self> {
-        let recorder = Arc::new(Recorder::new(
-            Instant::now(),
-            &cluster.processes.dir.join("history.jsonl"),
-        )?);
         let clients = vec![cluster.client(false)?, cluster.client(true)?];
         Ok(Self {
             cluster,
-            recorder,
+            recorder: Arc::default(),
             clients,
             load: None,
             seed: test_seed(),
@@ -179,7 +175,7 @@ impl Scenario {
             self.cluster
                 .runtime
                 .block_on(checks::verify_reads(&self.clients, &self.recorder)),
-            checks::check_history(&self.recorder.history()?),
+            checks::check_history(&self.recorder.history()),
             checks::check_no_violations(&self.recorder),
             checks::verify_receipts(&self.recorder, &self.cluster.ca_pem()?)
                 .map(|(_, detail)| detail),

@@ -90,14 +90,12 @@ impl Session {
             }
         };
         match &result {
-            Ok(output) => {
-                self.recorder
-                    .end(number, self.record_ack(&key, content, output), size_bytes)
-            }
+            Ok(output) => self
+                .recorder
+                .end(number, self.record_ack(&key, content, output)),
             Err(error) => self.recorder.end(
                 number,
                 self.record_error(&format!("the write of {key}"), error),
-                0,
             ),
         }
         result
@@ -142,8 +140,6 @@ impl Session {
             }
             return CallResult::Unknown;
         }
-        self.recorder
-            .record_error(error.code.as_str(), &format!("{operation}: {error}"));
         match error.class {
             Class::Retry | Class::Unknown | Class::Exhausted => {}
             Class::Reject | Class::NotFound | Class::Corrupt | Class::Bug => {
@@ -172,7 +168,7 @@ impl Session {
             Err(error) if error.class == Class::NotFound => CallResult::Missing,
             Err(error) => self.record_error(&format!("the deletion of {name}"), &error),
         };
-        self.recorder.end(number, call_result, 0);
+        self.recorder.end(number, call_result);
     }
 
     /// Reads an object, or a byte range that is derived from `range_seed`. Returns the response and
@@ -189,7 +185,7 @@ impl Session {
             },
         );
         let (call_result, bytes) = self.read(query, range_seed).await;
-        self.recorder.end(number, call_result.clone(), bytes);
+        self.recorder.end(number, call_result.clone());
         (call_result, bytes)
     }
 
@@ -304,7 +300,7 @@ impl Session {
                 .as_ref()
                 .map(|listed| listed.get(&key).map_or(CallResult::Missing, found_result));
             self.recorder
-                .end_listing(number, call_result.unwrap_or(CallResult::Unknown));
+                .end(number, call_result.unwrap_or(CallResult::Unknown));
         }
         let listed = listed?;
         let written_keys = self.recorder.keys_with_prefix(&prefix);

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 /// The timeout for events that normally happen within seconds. It is generous because a busy
-/// machine can be much slower. Timing requirements are measured by `pacsvault-chaos` and the
+/// machine can be much slower. Timing requirements are measured by `pacsvault-workload` and the
 /// benchmarks on dedicated machines.
 pub const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 

@@ -11,7 +11,7 @@ fn feed_consumer_misses_no_event_when_servers_fail() -> anyhow::Result<()> {
     TestCluster::start(env!("CARGO_TARGET_TMPDIR"), 3, 2)?.run(|cluster| {
         let processes = &cluster.processes;
         // The script starts the gateway, because it also restarts it.
-        Gateway::prepare(processes, "gateway", "", "")?;
+        Gateway::prepare(processes, "gateway", "")?;
         processes.configure(ALLOW_UNLISTED)?;
         let mut script = Command::new(python);
         script

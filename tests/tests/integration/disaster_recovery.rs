@@ -73,7 +73,7 @@ fn destroy(cluster: &mut TestCluster) -> anyhow::Result<()> {
 #[test]
 fn runbook_restores_destroyed_cluster_from_backup() -> anyhow::Result<()> {
     let mut cluster = TestCluster::prepare(TMP, 3, 1)?;
-    cluster.processes.add_node("a", None)?;
+    cluster.processes.add_node("a")?;
     // On a slow machine, automatic packing would change the studies between two comparisons.
     cluster.processes.add_settings(MANUAL_PACKING_CONFIG);
     start_with_simulated_hosts(cluster)?.run(|cluster| {
@@ -94,7 +94,7 @@ fn runbook_restores_destroyed_cluster_from_backup() -> anyhow::Result<()> {
         };
         let create_cluster = format!("{restore_keys}\n{start_nodes}\n{initialize}");
         let endpoints = NODES
-            .map(|node| format!("{:?}", cluster.node(node).advertise))
+            .map(|node| format!("{:?}", cluster.node(node).address))
             .join(", ");
         let variables = [
             ("NODES", NODES.join(" ")),

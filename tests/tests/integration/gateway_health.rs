@@ -279,7 +279,7 @@ fn gateway_that_cannot_work_is_reported() -> anyhow::Result<()> {
 #[test]
 fn association_opened_during_the_shutdown_delay_finishes() -> anyhow::Result<()> {
     TestCluster::start(TMP, 3, 1)?.run(|cluster| {
-        let mut gateway = Gateway::prepare(&cluster.processes, "gateway", "", "")?;
+        let mut gateway = Gateway::prepare(&cluster.processes, "gateway", "")?;
         cluster.processes.configure(ALLOW_UNLISTED)?;
         let config = fs::read_to_string(&gateway.config_path)?;
         fs::write(

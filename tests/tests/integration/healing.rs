@@ -1,6 +1,6 @@
-//! Tests self-healing with real processes under load: wiped nodes and volumes, corrupt segments,
-//! and restarts during repair. Each test ends by reading all acknowledged data, and then inspects
-//! the volumes directly to verify full redundancy.
+//! Tests self-healing with real processes under load: forgotten volumes, scrubbing, draining,
+//! rebalancing and the prediction of failures. Each test ends by reading all acknowledged data, and
+//! then inspects the volumes directly to verify full redundancy.
 //!
 //! The tests are short by default. `PACSVAULT_FULL=1` makes the timed phases of the workloads ten
 //! times as long, and `PACSVAULT_TEST_SEED` repeats the random choices of a run.
@@ -54,85 +54,10 @@ fn pick_follower(scenario: &Scenario) -> anyhow::Result<String> {
     nodes.find(|name| *name != leader).context("six nodes")
 }
 
-/// Fences all volumes of a permanently lost node, as an operator would, so that their shards are
-/// rebuilt immediately.
-fn fence_node_volumes(scenario: &Scenario, name: &str) -> anyhow::Result<()> {
-    for volume in scenario
-        .cluster
-        .unfenced_volumes(scenario.cluster.member_id(name)?)?
-    {
-        scenario
-            .cluster
-            .propose(&Command::ForceFenceVolume { volume }, WAIT_TIMEOUT)?;
-    }
-    Ok(())
-}
-
 fn verify_healed(scenario: &mut Scenario) -> anyhow::Result<()> {
     scenario.stop_load()?;
     scenario.wait_until_healed(HEAL_TIMEOUT)?;
     scenario.verify_volumes()
-}
-
-#[test]
-fn wiped_node_rejoins_as_new_member_after_repair() -> anyhow::Result<()> {
-    start_scenario()?.run(|scenario| {
-        let follower = pick_follower(scenario)?;
-        let old_id = scenario.cluster.member_id(&follower)?;
-        scenario
-            .cluster
-            .processes
-            .kill(|node| node.name == follower)?;
-        scenario.cluster.processes.wipe(&follower)?;
-        fence_node_volumes(scenario, &follower)?;
-        scenario
-            .load()
-            .wait_for_acks(10, WAIT_TIMEOUT, "after a node was destroyed")?;
-        scenario.wait_until_healed(HEAL_TIMEOUT)?;
-        scenario.cluster.propose(
-            &Command::SetNodeState {
-                node: old_id,
-                state: NodeState::Removed,
-            },
-            WAIT_TIMEOUT,
-        )?;
-        scenario
-            .cluster
-            .processes
-            .start(|node| node.name == follower)?;
-        scenario
-            .cluster
-            .wait_until(WAIT_TIMEOUT, "the new node to be a member", || {
-                Ok(scenario.cluster.member_id(&follower)? != old_id
-                    && scenario.cluster.statuses().len() == 6)
-            })?;
-        scenario.load().run_for(load_duration(3));
-        verify_healed(scenario)
-    })
-}
-
-#[test]
-fn node_failure_triggers_automatic_repair() -> anyhow::Result<()> {
-    start_scenario()?.run(|scenario| {
-        let follower = pick_follower(scenario)?;
-        let id = scenario.cluster.member_id(&follower)?;
-        scenario
-            .cluster
-            .processes
-            .kill(|node| node.name == follower)?;
-        scenario
-            .cluster
-            .wait_until(WAIT_TIMEOUT, "the node to be marked down", || {
-                Ok(scenario.cluster.layout()?.nodes[&id].state == NodeState::Down)
-            })?;
-        scenario.wait_until_healed(HEAL_TIMEOUT)?;
-        // The node returns with its old shards. This must neither resurrect deleted data nor lose
-        // current data.
-        scenario.load().run_for(load_duration(2));
-        scenario.cluster.processes.start(|_| true)?;
-        scenario.cluster.wait_until_ready(WAIT_TIMEOUT)?;
-        verify_healed(scenario)
-    })
 }
 
 #[test]
@@ -257,35 +182,6 @@ fn corruption_within_parity_limit_is_repaired() -> anyhow::Result<()> {
                     .any(|volume| volume.scrub.corrupt > 0))
             },
         )?;
-        verify_healed(scenario)
-    })
-}
-
-#[test]
-fn repair_resumes_after_cluster_restart() -> anyhow::Result<()> {
-    start_scenario_with(FAST_HEALING_CONFIG, LoadConfig::unpaced())?.run(|scenario| {
-        // Store enough data for the restarts to interrupt the repair.
-        scenario.load().run_for(load_duration(4));
-        scenario.stop_load()?;
-        scenario.start_load(limit_size(LoadConfig::default()));
-        let follower = pick_follower(scenario)?;
-        scenario
-            .cluster
-            .processes
-            .kill(|node| node.name == follower)?;
-        scenario.cluster.processes.wipe(&follower)?;
-        fence_node_volumes(scenario, &follower)?;
-        for round in 0..3 {
-            std::thread::sleep(Duration::from_millis(300 * (round + 1)));
-            scenario.cluster.processes.kill(|_| true)?;
-            scenario
-                .cluster
-                .processes
-                .start(|node| node.name != follower)?;
-            scenario
-                .load()
-                .wait_for_acks(5, WAIT_TIMEOUT, "after everything was restarted")?;
-        }
         verify_healed(scenario)
     })
 }
@@ -455,7 +351,7 @@ fn rebalancing_moves_data_to_added_node() -> anyhow::Result<()> {
                 &|_| {},
             ))?;
         }
-        let new_node = scenario.cluster.processes.add_node("b", None)?;
+        let new_node = scenario.cluster.processes.add_node("b")?;
         scenario.cluster.processes.start(|_| true)?;
         scenario.cluster.wait_until_ready(WAIT_TIMEOUT)?;
         scenario.stop_load()?;

@@ -1,12 +1,6 @@
 //! Checks that heavy load alone never makes a health check fail.
 
-use std::{
-    path::Path,
-    process::Command,
-    sync::Arc,
-    thread,
-    time::{Duration, Instant},
-};
+use std::{path::Path, process::Command, sync::Arc, thread, time::Duration};
 
 use anyhow::{Context, anyhow, ensure};
 use pacsvault_harness::{ALLOW_UNLISTED, Gateway, output};
@@ -36,8 +30,7 @@ fn heavy_load_raises_no_warning() -> anyhow::Result<()> {
 
         // These clients write through the nodes, whose outcomes are also evidence.
         let clients = vec![cluster.client(true)?, cluster.client(true)?];
-        let history_path = cluster.processes.dir.join("history.jsonl");
-        let recorder = Arc::new(Recorder::new(Instant::now(), &history_path)?);
+        let recorder = Arc::new(Recorder::default());
         let config = LoadConfig {
             seed: test_seed(),
             ..LoadConfig::unpaced()

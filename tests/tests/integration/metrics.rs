@@ -31,7 +31,6 @@ const EVENT_DRIVEN_METRICS: &[&str] = &[
     "pacsvault_health_gateway_heartbeat_age_seconds",
     "pacsvault_peer_failures_total",
     "pacsvault_warning",
-    "pacsvault_fault_injection_enabled",
     "pacsvault_gc_deleted_shards_total",
     "pacsvault_scrub_corrupt_shards_total",
     "pacsvault_compaction_moved_bytes_total",

@@ -1,33 +1,25 @@
 //! Tests planned starts and stops: the health probes during startup, and the disruption lease that
 //! lets only one node stop at a time.
 
-use std::{fs, process::Command, time::Duration};
+use std::{process::Command, time::Duration};
 
 use anyhow::ensure;
 use pacsvault_model::health::report::{StopDecision, StopRequest};
 use pacsvault_ports::peer::{Reply, Request};
-use pacsvault_testkit::{Operator, TestCluster, WAIT_TIMEOUT, scenario::FAST_HEALING_CONFIG};
+use pacsvault_testkit::{
+    Operator, TestCluster, WAIT_TIMEOUT, disk::FreezableDisk, scenario::FAST_HEALING_CONFIG,
+};
 
 const TMP: &str = env!("CARGO_TARGET_TMPDIR");
 
 #[test]
 fn liveness_probe_succeeds_while_volumes_open() -> anyhow::Result<()> {
-    let mut cluster = TestCluster::prepare(TMP, 1, 1)?;
-    let inject_path = cluster.processes.dir.join("inject.json");
-    let set_disk_delay = |millis: u64| -> anyhow::Result<()> {
-        let temp_path = inject_path.with_extension("next");
-        fs::write(&temp_path, format!("{{\"disk_delay_ms\": {millis}}}"))?;
-        Ok(fs::rename(temp_path, &inject_path)?)
-    };
-    // Opening a volume takes at least five disk operations, each of which is delayed.
-    set_disk_delay(3_000)?;
-    cluster.processes.nodes[0].environment = vec![(
-        "PACSVAULT_INJECT".to_owned(),
-        inject_path.display().to_string(),
-    )];
+    let cluster = TestCluster::prepare(TMP, 1, 1)?;
     let name = cluster.processes.nodes[0].name.clone();
-    cluster.processes.start(|_| true)?;
-    cluster.run(|cluster| {
+    let disk = FreezableDisk::mount(&cluster.node(&name).config_path.with_file_name("volume"))?;
+    cluster.run(move |cluster| {
+        let frozen = disk.freeze()?;
+        cluster.processes.start(|_| true)?;
         cluster.wait_until(WAIT_TIMEOUT, "the operations port", || {
             Ok(cluster.probe(&name, "/livez")?.0 == 200)
         })?;
@@ -37,7 +29,7 @@ fn liveness_probe_succeeds_while_volumes_open() -> anyhow::Result<()> {
                 "{path}"
             );
         }
-        set_disk_delay(0)?;
+        drop(frozen);
         cluster.wait_until(WAIT_TIMEOUT, "the volumes to be open", || {
             Ok(cluster.probe(&name, "/startupz")?.0 == 200)
         })?;
@@ -49,6 +41,30 @@ fn liveness_probe_succeeds_while_volumes_open() -> anyhow::Result<()> {
             "{status_code} {message}"
         );
         ensure!(cluster.probe(&name, "/livez")?.0 == 200);
+        Ok(())
+    })
+}
+
+#[test]
+fn leader_transfers_leadership_on_sigterm() -> anyhow::Result<()> {
+    TestCluster::start(TMP, 3, 1)?.run(|cluster| {
+        cluster.wait_until_converged(WAIT_TIMEOUT)?;
+        let (_, leader) = cluster.leader()?;
+        cluster
+            .processes
+            .stop(WAIT_TIMEOUT, |node| node.name == leader)?;
+        // No election timeout has expired yet.
+        let statuses = cluster.statuses();
+        ensure!(
+            statuses
+                .values()
+                .any(|status| status.leader.is_some() && status.leader == status.node),
+            "there is no leader after {leader} has stopped: {statuses:?}"
+        );
+        for name in statuses.keys() {
+            let (status_code, body) = cluster.probe(name, "/readyz")?;
+            ensure!(status_code == 200, "{name} is not ready: {body}");
+        }
         Ok(())
     })
 }

@@ -1,6 +1,6 @@
-//! Tests re-encoding with real processes. Studies change their profile while they are read, written
-//! and deleted, and one test also changes the profile back. All acknowledged data must remain
-//! intact, and the volumes must match the catalog.
+//! Tests re-encoding with real processes. Studies change their profile, and change it back. All
+//! acknowledged data must remain intact, and the volumes must match the catalog. The simulator
+//! tests re-encoding under load.
 //!
 //! The tests are short by default. `PACSVAULT_FULL=1` makes the timed phases of the workloads ten
 //! times as long, and `PACSVAULT_TEST_SEED` repeats the random choices of a run.
@@ -190,28 +190,6 @@ fn verify_reencoded(scenario: &mut Scenario) -> anyhow::Result<()> {
         }
     }
     Ok(())
-}
-
-#[test]
-fn reencoding_under_load_loses_no_data() -> anyhow::Result<()> {
-    start_scenario()?.run(|scenario| {
-        let near = near_profile()?;
-        scenario.cluster.propose(
-            &Command::SetProfile {
-                profile: near.clone(),
-                make_default: false,
-            },
-            WAIT_TIMEOUT,
-        )?;
-        set_study_profiles(scenario, Some(near.name.clone()))?;
-        scenario.load().run_for(load_duration(5));
-        scenario
-            .load()
-            .wait_for_acks(10, WAIT_TIMEOUT, "while a study is re-encoded")?;
-        scenario.stop_load()?;
-        wait_until_reencoded(scenario, &near)?;
-        verify_reencoded(scenario)
-    })
 }
 
 #[test]

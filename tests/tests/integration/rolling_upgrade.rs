@@ -177,7 +177,7 @@ fn ensure_old_release_rejected(
     scenario: &mut Scenario,
     previous_bin_dir: &Path,
 ) -> anyhow::Result<()> {
-    let new_node = scenario.cluster.processes.add_node("a", None)?;
+    let new_node = scenario.cluster.processes.add_node("a")?;
     let reason = expect_startup_failure(
         previous_bin_dir,
         &scenario.cluster.node(&new_node).config_path,

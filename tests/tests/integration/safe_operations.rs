@@ -60,7 +60,7 @@ fn standard_capacity(cluster: &TestCluster) -> anyhow::Result<Value> {
 #[test]
 fn full_site_is_reported_before_it_costs_site_redundancy() -> anyhow::Result<()> {
     let mut cluster = TestCluster::prepare(TMP, 2, 2)?;
-    cluster.processes.add_node("c", None)?;
+    cluster.processes.add_node("c")?;
     cluster.processes.set_volume_capacity("400MiB")?;
     let path = &cluster.node("c1").config_path;
     fs::write(path, fs::read_to_string(path)?.replace("400MiB", "24MiB"))?;

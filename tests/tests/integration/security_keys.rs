@@ -119,7 +119,7 @@ impl<'a> Attacker<'a> {
 
     fn call<C: Call>(&self, node: &str, call: C) -> Result<C::Reply, RequestError> {
         let target = Target {
-            address: self.cluster.node(node).advertise.clone(),
+            address: self.cluster.node(node).address.clone(),
             name: None,
         };
         let response = async { self.peer.invoke(&target, call, CALL_TIMEOUT).await };

@@ -108,7 +108,7 @@ impl Attacker {
         request: Request,
     ) -> Result<Reply, RequestError> {
         let target = Target {
-            address: cluster.node(node).advertise.clone(),
+            address: cluster.node(node).address.clone(),
             name: None,
         };
         let actor = Actor {
@@ -252,7 +252,7 @@ fn node_certificate_cannot_destroy_data(
 fn removal_revokes_the_node_certificate() -> anyhow::Result<()> {
     const NODE: &str = "c2";
     let mut cluster = TestCluster::prepare(TMP, 3, 1)?;
-    cluster.processes.add_node("c", None)?;
+    cluster.processes.add_node("c")?;
     cluster.processes.start(|_| true)?;
     cluster.initialize()?;
     cluster.run(|cluster| {
@@ -272,7 +272,7 @@ fn removal_revokes_the_node_certificate() -> anyhow::Result<()> {
         cluster.processes.start(|node| node.name == NODE)?;
         let id = cluster.member_id(NODE)?;
         cluster.wait_until(WAIT_TIMEOUT, "the node to register again", || {
-            Ok(cluster.layout()?.nodes[&id].address == cluster.node(NODE).advertise)
+            Ok(cluster.layout()?.nodes[&id].address == cluster.node(NODE).address)
         })?;
 
         cluster.processes.kill(|node| node.name == NODE)?;
@@ -307,7 +307,7 @@ fn removal_revokes_the_node_certificate() -> anyhow::Result<()> {
 #[test]
 fn cluster_stays_available_after_removal_of_its_leader() -> anyhow::Result<()> {
     let mut cluster = TestCluster::prepare(TMP, 3, 1)?;
-    cluster.processes.add_node("a", None)?;
+    cluster.processes.add_node("a")?;
     cluster.processes.start(|_| true)?;
     cluster.initialize()?;
     cluster.run(|cluster| {
@@ -410,7 +410,7 @@ fn operator_role_cannot_reach_phi() -> anyhow::Result<()> {
         // The records to rewrap contain encrypted patient attributes and the names of objects.
         let credentials = load_credentials(&pki, "operator-ops")?;
         let target = Target {
-            address: cluster.node("a1").advertise.clone(),
+            address: cluster.node("a1").address.clone(),
             name: None,
         };
         let request = Request::Outdated(FindOutdated {

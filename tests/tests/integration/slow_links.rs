@@ -174,10 +174,8 @@ fn with_shaped_site(
             specs.push(NodeSpec {
                 name: format!("{site}{host}"),
                 site: site.to_owned(),
-                witness: false,
                 addresses: Some(NodeAddresses {
                     bind: format!("{address}:7400"),
-                    advertise: format!("{address}:7400"),
                     ops: format!("{address}:7401"),
                     source: Some(address),
                 }),

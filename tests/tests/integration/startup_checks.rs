@@ -384,7 +384,7 @@ fn node_reports_failed_optional_components_instead_of_stopping() -> anyhow::Resu
 fn check_config_finds_a_typo_without_certificates() -> anyhow::Result<()> {
     let cluster = TestCluster::prepare(TMP, 3, 1)?;
     let processes = &cluster.processes;
-    let gateway = Gateway::prepare(processes, "gateway", "", "")?;
+    let gateway = Gateway::prepare(processes, "gateway", "")?;
     fs::remove_dir_all(processes.pki_dir())?;
     for (binary, config) in [
         ("pacsvault-node", &processes.nodes[0].config_path),

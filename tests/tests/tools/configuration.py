@@ -7,10 +7,10 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+from injector.system import wait_until
 from pydicom.dataset import Dataset, FileMetaDataset
 from pydicom.uid import ExplicitVRLittleEndian, ImplicitVRLittleEndian, RawDataStorage, generate_uid
 from pynetdicom import AE, evt
-from testbed import wait_until
 
 CLI = sys.argv[1]
 FIRST, SECOND, RECEIVER = map(int, sys.argv[2:])

@@ -35,9 +35,9 @@ from dicom_patients import (
     uids,
     wait_until,
 )
+from injector.host import http_get
 from pydicom import uid
 from pynetdicom import evt, sop_class
-from testbed import http_get
 
 HTTP = httpx.Client(trust_env=False, timeout=TIMEOUT_S)
 WEB = os.environ["WEB_URL"]

@@ -13,9 +13,9 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import httpx
+from injector.system import TIMEOUT_S, wait_until
 from pydicom import Dataset, FileMetaDataset, uid
 from pynetdicom import AE
-from testbed import TIMEOUT_S, wait_until
 
 BIN_DIR, CLUSTER_DIR = (Path(argument).resolve() for argument in sys.argv[1:3])
 NODE_PIDS = dict(argument.split("=") for argument in sys.argv[3:])

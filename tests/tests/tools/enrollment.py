@@ -11,10 +11,10 @@ import tempfile
 import time
 from pathlib import Path
 
+from injector.system import TIMEOUT_S, wait_until
 from pydicom.dataset import Dataset, FileMetaDataset
 from pydicom.uid import ExplicitVRLittleEndian, RawDataStorage, generate_uid
 from pynetdicom import AE
-from testbed import TIMEOUT_S, wait_until
 
 BIN_DIR, LIBFAKETIME = sys.argv[1:3]
 HOSTS = {"a2": "node@a", "b1": "node@b", "b2": "node@b", "witness": "witness@c", "gateway": "gateway@a"}

@@ -21,9 +21,10 @@ from urllib.parse import parse_qs, urlparse
 import httpx
 from client import load_schema, open_channel
 from grpc_health.v1 import health_pb2, health_pb2_grpc
+from injector.system import wait_until
 from pydicom import Dataset, FileMetaDataset, dcmread, uid
 from pynetdicom import AE, _config, build_role, evt, sop_class
-from testbed import split_multipart, wait_until
+from testbed import split_multipart
 
 BINARY, GATEWAY_PORT, WEB, PEER_PORT, EXAMPLE_PORT = sys.argv[1:]
 REPOSITORY = Path(__file__).parents[3]

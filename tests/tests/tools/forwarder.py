@@ -17,11 +17,12 @@ import threading
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
+from injector.host import http_get
+from injector.system import wait_until
 from pydicom.dataset import Dataset, FileMetaDataset
 from pydicom.uid import CTImageStorage, ExplicitVRLittleEndian
 from pynetdicom import AE, evt
 from standardwebhooks import Webhook
-from testbed import http_get, wait_until
 
 CLI = [sys.argv[1], "--config", "admin.toml"]
 GATEWAY_PORT = int(sys.argv[2])

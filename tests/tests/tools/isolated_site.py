@@ -1,21 +1,18 @@
 """Isolates the leader's site during C-STORE and retrieval, kills and restarts its processes, and reconnects it.
 
-usage: isolated_site.py CHAOS_BINARY BIN_DIR TMP_DIR
+usage: isolated_site.py BIN_DIR TMP_DIR
 
-A failed check does not stop the others. docs/operations/chaos-testing.md describes the scenario.
+A failed check does not stop the others.
 """
 
 import contextlib
 import http.client
-import ipaddress
 import itertools
 import json
 import os
 import random
-import shutil
 import subprocess
 import sys
-import tempfile
 import threading
 import time
 import traceback
@@ -23,6 +20,8 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
 
+from injector.faults import killed
+from injector.system import wait_until
 from pydicom import Dataset, FileMetaDataset
 from pydicom.uid import CTImageStorage, ExplicitVRLittleEndian, generate_uid
 from pynetdicom import AE, build_role, dsutils, evt
@@ -32,16 +31,17 @@ from pynetdicom.sop_class import StudyRootQueryRetrieveInformationModelFind as F
 from pynetdicom.sop_class import StudyRootQueryRetrieveInformationModelGet as Get
 from pynetdicom.sop_class import StudyRootQueryRetrieveInformationModelMove as Move
 from testbed import (
+    CLIENT_SUBNET,
+    DICOM_PORT,
     MANUAL_PACKING,
     SITE_CACHE,
     SITES,
     Testbed,
+    UniformNetwork,
     data_set_of,
-    gateway_of,
-    nodes_of,
+    metric,
     peer_config,
     split_multipart,
-    wait_until,
 )
 
 ROUND_TRIP_MS = 10
@@ -143,20 +143,20 @@ class Gateway:
     """The clients of one gateway. They record every acknowledged instance and every successful HTTP request."""
 
     # Each HTTP request has its own source address, and therefore needs its own audit record.
-    source_numbers = itertools.count(int(ipaddress.ip_address("127.40.0.1")))
+    source_numbers = itertools.count(1)
 
     def __init__(self, testbed, site):
-        self.name = gateway_of(site)
-        self.config = testbed.config(self.name)
+        self.host = testbed.gateway(site)
+        self.headers = testbed.web_headers()
         self.acknowledged = []
         self.accesses = []
 
     def web(self, study, path, accept="application/dicom+json"):
-        source = str(ipaddress.ip_address(next(self.source_numbers)))
-        address = self.config["web"]["listen"]
+        source = str(CLIENT_SUBNET[next(self.source_numbers)])
+        address = self.host.config()["web"]["listen"]
         connection = http.client.HTTPConnection(address, timeout=REQUEST_TIMEOUT_S, source_address=(source, 0))
         with contextlib.closing(connection):
-            connection.request("GET", f"/dicom-web/studies{path}", headers={"Accept": accept})
+            connection.request("GET", f"/dicom-web/studies{path}", headers=self.headers | {"Accept": accept})
             response = connection.getresponse()
             if response.status == 200:
                 self.accesses.append((source, study))
@@ -174,11 +174,10 @@ class Gateway:
         ae.dimse_timeout = REQUEST_TIMEOUT_S
         for sop_class in (CTImageStorage, Find, Get, Move, Commitment):
             ae.add_requested_context(sop_class, ExplicitVRLittleEndian)
-        host, port = self.config["dicom"]["listen"].split(":")
-        association = ae.associate(host, int(port), ae_title="PACSVAULT", **options)
+        association = ae.associate(self.host.address, DICOM_PORT, ae_title="PACSVAULT", **options)
         try:
             if not association.is_established:
-                raise ConnectionError(f"{self.name} did not accept an association")
+                raise ConnectionError(f"{self.host.name} did not accept an association")
             yield association
         finally:
             association.release()
@@ -223,14 +222,14 @@ class Scenario:
         self.load_stopped = threading.Event()
         cleanup.callback(self.load_stopped.set)
 
-        port = testbed.request("free_port")
+        address = testbed.network.client_address
         # With allow-degraded, missing redundancy cannot hide a premature commitment.
-        settings = f'address = "127.0.0.1:{port}"\nstore_and_forward = true\nstorage_commitment = "allow-degraded"'
+        settings = f'address = "{address}:{DICOM_PORT}"\nstore_and_forward = true\nstorage_commitment = "allow-degraded"'
         queue = f'[forward_queue]\nmax_size = "{QUEUE_BYTES >> 20}MiB"\n'
-        testbed.append_config(nodes_of(*SITES), SITE_CACHE + queue)
-        testbed.set_network(ROUND_TRIP_MS)
-        testbed.start_cluster(MANUAL_PACKING + peer_config(MODALITY, settings) + peer_config(STRICT))
-        self.site = testbed.leader()[0]
+        testbed.network.set_round_trip(ROUND_TRIP_MS)
+        testbed.start(MANUAL_PACKING + peer_config(MODALITY, settings) + peer_config(STRICT), lambda _: SITE_CACHE + queue)
+        self.site = testbed.leader().site
+        self.nodes = testbed.select("node", site=self.site)
         remote_site = next(site for site in SITES if site != self.site)
         self.local = Gateway(testbed, self.site)
         self.remote = Gateway(testbed, remote_site)
@@ -239,7 +238,7 @@ class Scenario:
         listener.add_supported_context(CTImageStorage, ExplicitVRLittleEndian)
         listener.add_supported_context(Commitment, scu_role=True, scp_role=True)
         self.handlers = [(evt.EVT_C_STORE, receive, [self.moved]), (evt.EVT_N_EVENT_REPORT, self.receive_report)]
-        listener.start_server(("127.0.0.1", port), block=False, evt_handlers=self.handlers)
+        listener.start_server((address, DICOM_PORT), block=False, evt_handlers=self.handlers)
         cleanup.callback(listener.shutdown)
 
     def run(self):
@@ -251,23 +250,20 @@ class Scenario:
             self.check(self.testbed.wait_until_cached, study, self.site)
 
         self.log(f"Isolating site {self.site}")
-        self.testbed.set_network(ROUND_TRIP_MS, isolated_site=self.site)
-        self.check(self.reads_resume_in_time)
-        self.check(self.instances_are_queued)
-        self.check(self.merge_applies_to_queued_instance)
-        self.check(self.other_sites_keep_working)
-        self.check_isolated_operation()
+        with self.testbed.network.isolate(self.site):
+            self.check(self.reads_resume_in_time)
+            self.check(self.instances_are_queued)
+            self.check(self.merge_applies_to_queued_instance)
+            self.check(self.other_sites_keep_working)
+            self.check_isolated_operation()
 
-        self.log("Killing and restarting the site's processes")
-        processes = [*nodes_of(self.site), self.local.name]
-        self.testbed.kill(processes)
-        self.testbed.start(processes)
-        self.check(self.site_serves_after_restart)
-        self.check_isolated_operation()
-        self.check(self.full_queue_refuses_instance)
+            with killed(self.testbed.select(site=self.site)):
+                self.log("Restarting the site's processes after SIGKILL")
+            self.check(self.site_serves_after_restart)
+            self.check_isolated_operation()
+            self.check(self.full_queue_refuses_instance)
 
-        self.log("Reconnecting the site")
-        self.testbed.set_network(ROUND_TRIP_MS)
+        self.log("Reconnected the site")
         self.check(self.normal_operation_resumes)
         self.load_stopped.set()
         self.check(self.load_saw_no_wrong_result, load)
@@ -313,11 +309,11 @@ class Scenario:
         for study in (VIEWED, PRIOR, UNCACHED):
             for number in range(4):
                 self.remote.store(STRICT, image(study, number, side=512))
-        self.testbed.cli("pack", "run", PRIOR)
+        self.testbed.cli(f"pack run {PRIOR}")
         earlier = image(f"{MERGED}0", 1)
         earlier.PatientID = patient_of(MERGED)
         self.remote.store(STRICT, earlier)
-        self.testbed.cli("patient", "merge", patient_of(MERGED), patient_of(VIEWED), "--reason", "duplicate", "--yes")
+        self.testbed.cli(f"patient merge {patient_of(MERGED)} {patient_of(VIEWED)} --reason duplicate --yes")
 
     # The load, which runs during every fault
 
@@ -338,7 +334,7 @@ class Scenario:
             assert_contains(response.data_sets(), self.images_of(VIEWED))
 
     def probe_readiness(self, _number):
-        status, text = self.testbed.readiness(self.local.name)
+        status, text = self.local.host.get("/readyz")
         if status != 200:
             self.unready_responses.append(f"{time.monotonic() - self.started_at:.1f} s: {text}")
 
@@ -381,7 +377,7 @@ class Scenario:
 
     def committed_uids(self, gateway, images):
         transaction = self.request_commitment(gateway, images)
-        assert transaction, f"{gateway.name} refused a storage commitment request"
+        assert transaction, f"{gateway.host.name} refused a storage commitment request"
         wait_until("the commitment report", lambda: transaction in self.committed_by_transaction, RECOVERY_TIMEOUT_S)
         return self.committed_by_transaction[transaction]
 
@@ -477,7 +473,7 @@ class Scenario:
         assert not self.request_commitment(self.local, self.images_of(QUEUED))
 
         def deferrals():
-            return self.testbed.log(self.remote.name).count("queue is unreachable")
+            return self.remote.host.log_path.read_text().count("queue is unreachable")
 
         transaction = self.request_commitment(self.remote, self.images_of(QUEUED))
         wait_until("the deferral of the report", deferrals, RECOVERY_TIMEOUT_S)
@@ -489,7 +485,7 @@ class Scenario:
         assert report["status"] != "ok" and check["status"] in ("warning", "critical"), check
 
     def site_serves_after_restart(self):
-        wait_until("readiness", lambda: self.testbed.readiness(self.local.name)[0] == 200, RECOVERY_TIMEOUT_S)
+        wait_until("readiness", lambda: self.local.host.get("/readyz")[0] == 200, RECOVERY_TIMEOUT_S)
         self.seconds_until_stale_response(self.local.qido, time.monotonic())
         self.wait_for_next_acknowledgment()
         self.unready_responses.clear()
@@ -501,20 +497,20 @@ class Scenario:
         images = list(self.local.acknowledged)
         wait_until("storage commitment", lambda: self.request_commitment(self.local, images), RECOVERY_TIMEOUT_S)
         assert_contains(self.local.wado(QUEUED).data_sets(), self.images_of(QUEUED))
-        wait_until("readiness", lambda: self.testbed.is_fully_ready(self.local.name), RECOVERY_TIMEOUT_S)
+        wait_until("readiness", self.local.host.is_ready, RECOVERY_TIMEOUT_S)
         self.wait_for_next_acknowledgment()
         assert not self.local.wado(VIEWED).is_stale
 
     def only_conflicting_instance_is_quarantined(self):
         queued = ("pacsvault_queue_instances", 'state="queued"')
-        wait_until("forwarding", lambda: self.testbed.metric(nodes_of(self.site), *queued) == 0, RECOVERY_TIMEOUT_S, 1)
-        entries = self.testbed.cli("queue", "list")
+        wait_until("forwarding", lambda: metric(self.nodes, *queued) == 0, RECOVERY_TIMEOUT_S, 1)
+        entries = self.testbed.cli("queue list")
         assert [entry["state"] for entry in entries] == ["quarantined"], entries
         assert f"/{CONFLICTING}/" in entries[0]["key"], entries
         quarantined, stored = self.images_of(CONFLICTING)
         assert self.local.wado(CONFLICTING).data_sets() == [encode(stored)]
         path = self.testbed.directory / "quarantined.dcm"
-        self.testbed.cli("queue", "export", entries[0]["id"], path)
+        self.testbed.cli(f"queue export {entries[0]['id']} '{path}'")
         assert data_set_of(path.read_bytes()) == encode(quarantined)
 
     def acknowledged_instances_are_present(self, study):
@@ -531,8 +527,8 @@ class Scenario:
 
     def audit_log_is_complete(self):
         backlog = "pacsvault_audit_journal_bytes"
-        wait_until("the merge", lambda: self.testbed.metric(nodes_of(self.site), backlog) == 0, RECOVERY_TIMEOUT_S, 1)
-        records = self.testbed.cli("audit", "show")
+        wait_until("the merge", lambda: metric(self.nodes, backlog) == 0, RECOVERY_TIMEOUT_S, 1)
+        records = self.testbed.cli("audit show")
         accesses = set()
         actions = set()
         for record in records:
@@ -548,26 +544,18 @@ class Scenario:
         self.log(f"Checked {len(self.local.accesses)} HTTP requests and {len(merged)} merged records")
 
     def audit_log_is_verifiable(self):
-        self.testbed.cli("audit", "verify")
+        self.testbed.cli("audit verify")
         path = self.testbed.directory / "audit.jsonl"
-        self.testbed.cli("audit", "export", "--out", path)
-        subprocess.check_call([sys.executable, AUDIT_VERIFIER, self.testbed.directory / "pki/ca.pem", path])
+        self.testbed.cli(f"audit export --out '{path}'")
+        subprocess.check_call([sys.executable, AUDIT_VERIFIER, self.testbed.pki / "ca.pem", path])
 
     def no_process_panicked(self):
-        for name in self.testbed.config_paths:
-            assert "panicked" not in self.testbed.log(name), name
+        for host in self.testbed.select():
+            assert "panicked" not in host.log_path.read_text(), host.name
 
 
 def main():
-    chaos_binary, binaries, tmp_dir = (Path(argument).absolute() for argument in sys.argv[1:])
-    tmp_dir.mkdir(parents=True, exist_ok=True)
-    directory = tempfile.mkdtemp(prefix="isolated-site-", dir=tmp_dir)
-    with contextlib.ExitStack() as cleanup:
-        if "PACSVAULT_KEEP" in os.environ:
-            print(f"Keeping {directory}")
-        else:
-            cleanup.callback(shutil.rmtree, directory)
-        testbed = cleanup.enter_context(Testbed(chaos_binary, binaries, Path(directory, "cluster")))
+    with Testbed(UniformNetwork(), *sys.argv[1:]) as testbed, contextlib.ExitStack() as cleanup:
         scenario = Scenario(testbed, cleanup)
         scenario.run()
         if scenario.failures:

@@ -8,10 +8,11 @@ import re
 import urllib.request
 
 import pydicom
+from injector.system import TIMEOUT_S
 from object_storage import CLOUD, DISK_SITES, TWO_CLOUDS, add_hybrid_profile, move_ct_studies_to_buckets, new_study, patient_of
 from object_storage_fixture import TENANT, add_arguments, first_key, running_cluster
 from study_clients import AE_TITLE, Server, run_dcmtk, store
-from testbed import TIMEOUT_S, peer_config, split_multipart
+from testbed import peer_config, split_multipart
 
 TOPOLOGIES = {
     "three_sites": {"buckets": [], "site_c_roles": ["storage", "voter"]},

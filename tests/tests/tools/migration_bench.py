@@ -102,7 +102,7 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("sizes", nargs="*", type=int, default=[20_000, 100_000], help="the numbers of instances")
     parser.add_argument("--instances-per-study", type=int, default=40, help="fewer than 32 are not stored as a pack")
-    parser.add_argument("--binaries", type=path, required=True, help="contains the three product binaries")
+    parser.add_argument("--binaries", type=path, required=True, help="contains the product binaries")
     parser.add_argument("--directory", type=path, required=True, help="where to create the temporary files")
     parser.add_argument("--base-port", type=int, default=12112, help="the first of 17 consecutive ports")
     options = parser.parse_args()

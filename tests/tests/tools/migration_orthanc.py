@@ -12,6 +12,8 @@ import tempfile
 from pathlib import Path
 
 import httpx
+from injector.host import http_get
+from injector.system import wait_until
 from migration_support import (
     AE_TITLE,
     CLUSTER,
@@ -30,7 +32,6 @@ from migration_support import (
     to_file,
 )
 from pydicom.uid import ImplicitVRLittleEndian, RLELossless, RTImageStorage
-from testbed import http_get, wait_until
 
 RESULT_LIMIT = 3
 DIMSE = f"ORTHANC@127.0.0.1:{DICOM_PORT}"

@@ -8,9 +8,9 @@ import tempfile
 from pathlib import Path
 
 import pydicom
+from injector.host import http_get
 from object_storage_fixture import DISK_NODES, PREFIX, SECRET_ACCESS_KEY, TENANT, add_arguments, first_key, running_cluster
 from study_clients import Study
-from testbed import http_get
 
 CLOUD = "cloud"
 TWO_CLOUDS = ["cloud-east", "cloud-west"]

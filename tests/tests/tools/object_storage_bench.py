@@ -15,9 +15,10 @@ import statistics
 import sys
 import time
 
+from injector.system import TIMEOUT_S
 from object_storage_fixture import add_arguments, running_cluster
 from study_clients import SLOT_BYTES, Study, send_request
-from testbed import TIMEOUT_S, split_multipart
+from testbed import split_multipart
 
 BUCKETS = ["cloud-east", "cloud-west"]
 LATENCY_MS = 30

@@ -18,7 +18,9 @@ import time
 from pathlib import Path
 
 import boto3
-from testbed import MANUAL_PACKING, TIMEOUT_S, http_get
+from injector.host import http_get
+from injector.system import TIMEOUT_S
+from testbed import MANUAL_PACKING
 
 # The number of consecutive ports that a cluster needs.
 PORT_COUNT = 13

@@ -1,17 +1,16 @@
 """Checks which studies a site caches, and that the cache follows their changes.
 
-usage: site_cache.py CHAOS_BINARY BIN_DIR TMP_DIR
+usage: site_cache.py BIN_DIR TMP_DIR
 """
 
 import sys
-import tempfile
-from pathlib import Path
 
+from injector.faults import killed
+from injector.system import wait_until
 from isolated_site import STRICT, Gateway, assert_contains, image, patient_of
-from testbed import MANUAL_PACKING, SITE_CACHE, SITES, Testbed, gateway_of, nodes_of, peer_config, wait_until
+from testbed import MANUAL_PACKING, SITE_CACHE, Testbed, UniformNetwork, metric, peer_config
 
 SITE = "a"
-NODES = nodes_of(SITE)
 VIEWED = "2.25.101"
 PRIOR = "2.25.102"
 ARRIVING = "2.25.103"
@@ -21,9 +20,10 @@ UNUSED = "2.25.104"
 class Scenario:
     def __init__(self, testbed):
         self.testbed = testbed
-        testbed.append_config(NODES, SITE_CACHE)
-        testbed.set_network(10)
-        testbed.start_cluster(MANUAL_PACKING + "[erasure]\ndelay = '1s'\n" + peer_config(STRICT))
+        testbed.network.set_round_trip(10)
+        settings = MANUAL_PACKING + "[erasure]\ndelay = '1s'\n" + peer_config(STRICT)
+        testbed.start(settings, lambda site: SITE_CACHE if site == SITE else "")
+        self.nodes = testbed.select("node", site=SITE)
         self.local = Gateway(testbed, SITE)
         self.remote = Gateway(testbed, "b")
         self.images = [image(VIEWED, number, side=512) for number in range(4)]
@@ -31,12 +31,12 @@ class Scenario:
             self.remote.store(STRICT, dataset)
 
     def metric(self, name, label=""):
-        return self.testbed.metric(NODES, f"pacsvault_site_cache_{name}", label)
+        return metric(self.nodes, f"pacsvault_site_cache_{name}", label)
 
     def files_containing(self, content):
         pattern = content.encode() if isinstance(content, str) else content
         paths = []
-        for path in self.testbed.directory.glob("*/data/site-cache/*.cache"):
+        for path in self.testbed.directory.glob("*/var/lib/pacsvault/site-cache/*.cache"):
             try:
                 if pattern in path.read_bytes():
                     paths.append(path)
@@ -78,7 +78,7 @@ class Scenario:
         self.remote.store(STRICT, late)
         self.testbed.wait_until_cached(VIEWED, SITE)
         assert self.files_containing(late.SOPInstanceUID)
-        self.testbed.cli("object", "delete", f"main/{VIEWED}/{late.SeriesInstanceUID}/{late.SOPInstanceUID}", "--yes")
+        self.testbed.cli(f"object delete main/{VIEWED}/{late.SeriesInstanceUID}/{late.SOPInstanceUID} --yes")
         wait_until("the removal of the instance", lambda: not self.files_containing(late.SOPInstanceUID))
 
     def packed_study_stays_cached(self):
@@ -87,44 +87,38 @@ class Scenario:
         originals = path.read_bytes()
         samples = [originals[end - 1_000 : end] for end in range(50_000, len(originals), 50_000)]
         assert samples
-        self.testbed.cli("pack", "run", VIEWED)
+        self.testbed.cli(f"pack run {VIEWED}")
         self.wait_for_hit()
         wait_until("the removal of the originals", lambda: not any(map(self.files_containing, samples)))
 
     def correction_applies_to_cached_study(self):
-        self.testbed.cli("study", "correct", VIEWED, "AccessionNumber=CORRECTED", "--reason", "test")
+        self.testbed.cli(f"study correct {VIEWED} AccessionNumber=CORRECTED --reason test")
         self.testbed.wait_until_cached(VIEWED, SITE)
         wait_until("the correction", lambda: b"CORRECTED" in self.local.wado(VIEWED).content())
 
     def arrival_prefetches_prior_of_merged_patient(self):
-        self.testbed.cli("patient", "merge", patient_of(PRIOR), patient_of(ARRIVING), "--yes")
+        self.testbed.cli(f"patient merge {patient_of(PRIOR)} {patient_of(ARRIVING)} --yes")
         self.local.store(STRICT, image(ARRIVING, 1))
         for study in (ARRIVING, PRIOR):
             self.testbed.wait_until_cached(study, SITE)
         assert not self.files_containing(UNUSED)
 
     def erasure_includes_cache(self):
-        report = self.testbed.cli("patient", "erase", "--patient", patient_of(VIEWED), "--yes", "--wait", "--timeout", "120s")
+        report = self.testbed.cli(f"patient erase --patient {patient_of(VIEWED)} --yes --wait --timeout 120s")
         assert "'cache'" in str(report), report
         assert not self.files_containing(VIEWED)
-        assert sum(node["studies"] for node in self.testbed.cli("cache", "status")) == 2
+        assert sum(node["studies"] for node in self.testbed.cli("cache status")) == 2
 
     def disabled_cache_is_removed(self):
-        self.testbed.kill(NODES)
-        for node in NODES:
-            path = self.testbed.config_paths[node]
-            path.write_text(path.read_text().replace(SITE_CACHE, ""))
-        self.testbed.start(NODES)
-        wait_until("the nodes", lambda: all(self.testbed.readiness(node)[0] == 200 for node in NODES))
+        with killed(self.nodes):
+            for node in self.nodes:
+                node.config_path.write_text(node.config_path.read_text().replace(SITE_CACHE, ""))
+        wait_until("the nodes", lambda: all(node.is_ready() for node in self.nodes))
         assert not self.files_containing("")
 
 
 def main():
-    chaos_binary, binaries, tmp_dir = (Path(argument).absolute() for argument in sys.argv[1:])
-    with (
-        tempfile.TemporaryDirectory(prefix="site-cache-", dir=tmp_dir) as directory,
-        Testbed(chaos_binary, binaries, Path(directory, "cluster")) as testbed,
-    ):
+    with Testbed(UniformNetwork(), *sys.argv[1:]) as testbed:
         scenario = Scenario(testbed)
         for step in (
             scenario.read_fills_cache_without_second_transfer,

@@ -7,26 +7,17 @@ import argparse
 import contextlib
 import json
 import os
-import subprocess
 import sys
 import tempfile
 import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+from injector.host import http_get
+from injector.system import wait_until
 from study_clients import AE_TITLE, DISCARD, KEEP, Clients, Server, Study, start_process, store
 from study_report import TARGET_ROUND_TRIP_MS, Case, Results, format_tables, plot
-from testbed import (
-    MANUAL_PACKING,
-    SITE_CACHE,
-    SITES,
-    Testbed,
-    gateway_of,
-    http_get,
-    nodes_of,
-    peer_config,
-    wait_until,
-)
+from testbed import DICOM_PORT, MANUAL_PACKING, SITE_CACHE, SITES, Testbed, UniformNetwork, peer_config
 
 EXAMPLES = """examples:
   cargo xtask bench studies
@@ -37,6 +28,10 @@ RETRIEVALS = ["wado", "move", "get", "viewer"]
 PARTS = [*RETRIEVALS, "cache", "store", "adapt"]
 # Only this site has a site cache, so the same studies stay uncached in the other two.
 CACHE_SITE = "c"
+# The benchmark has its own network namespace, in which all ports are free.
+DESTINATION_PORTS = {DISCARD: 11113, KEEP: 11114}
+# The throughput probes would count as traffic of the retrieval during which they happen to run.
+SMALL_PROBES = "[network]\nmin_throughput_mbit_per_s = 0\n"
 WARM_UP_SLICES = 16
 ADAPTATION_TIMEOUT_S = 45
 # The write path has adapted when it reaches this fraction of the rate of a newly started gateway.
@@ -48,12 +43,12 @@ def progress(*values):
 
 
 def gateway(testbed, site):
-    config = testbed.config(gateway_of(site))
-    return Server(config["dicom"]["listen"], config["web"]["listen"])
+    host = testbed.gateway(site)
+    return Server(f"{host.address}:{DICOM_PORT}", host.config()["web"]["listen"], testbed.web_headers())
 
 
 def sites_by_role(testbed):
-    site = testbed.leader()[0]
+    site = testbed.leader().site
     if site == CACHE_SITE:
         raise RuntimeError("the leader has moved to the site with the cache; run the benchmark on an idle machine")
     return {"leader": site, "other": "b" if site == "a" else "a"}
@@ -62,38 +57,31 @@ def sites_by_role(testbed):
 def usage(testbed, site):
     """Returns the cumulative traffic and CPU time."""
 
-    def cpu_seconds(name):
-        fields = Path(f"/proc/{testbed.pids[name]}/stat").read_text().rpartition(")")[2].split()
+    def cpu_seconds(process):
+        fields = Path(f"/proc/{process.pid}/stat").read_text().rpartition(")")[2].split()
         return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
-    return testbed.request("usage") | {
-        "gateway_cpu_s": cpu_seconds(gateway_of(site)),
-        "nodes_cpu_s": sum(map(cpu_seconds, nodes_of(*SITES))),
+    return {
+        "inter_site_bytes": testbed.network.inter_site_bytes(),
+        "relay_cpu_s": sum(map(cpu_seconds, testbed.network.delay_lines)),
+        "gateway_cpu_s": cpu_seconds(testbed.gateway(site).process),
+        "nodes_cpu_s": sum(cpu_seconds(node.process) for node in testbed.select("node")),
     }
 
 
 class Benchmark:
     def __init__(self, options, cleanup):
+        self.network = UniformNetwork()
         self.options = options
         self.cleanup = cleanup
         self.directory = Path(cleanup.enter_context(tempfile.TemporaryDirectory(dir=options.out)))
         self.results = Results()
         self.retrievals = [part for part in RETRIEVALS if part in options.parts]
-        self.library = self.directory / "direct_in_site.so"
-        source = Path(__file__).with_name("direct_in_site.c")
-        subprocess.check_call(["cc", "-shared", "-fPIC", "-O2", "-o", self.library, source])
+        self.testbed = self.start_cluster(options.binaries, cleanup)
+        self.clients = Clients(cleanup, self.directory, max(options.slices, WARM_UP_SLICES), DESTINATION_PORTS)
+        self.orthanc = self.start_orthanc()
 
-        self.testbed = cleanup.enter_context(self.prepare_cluster(options.binaries, "cluster"))
-        ports = {name: self.testbed.request("free_port") for name in (DISCARD, KEEP)}
-        self.settings = MANUAL_PACKING + peer_config(AE_TITLE)
-        for name, port in ports.items():
-            self.settings += peer_config(name, f'address = "127.0.0.1:{port}"')
-        if "cache" in options.parts:
-            self.testbed.append_config(nodes_of(CACHE_SITE), SITE_CACHE)
-        self.clients = Clients(cleanup, self.directory, max(options.slices, WARM_UP_SLICES), ports)
-        self.orthanc = self.start_orthanc(ports)
-
-        self.testbed.cli("study", "generate", self.directory / "templates", "--slices", "8")
+        self.testbed.cli(f"study generate '{self.directory}/templates' --slices 8")
         templates = sorted(self.directory.glob("templates/*.dcm"))
         self.warm_up_study = Study(1, WARM_UP_SLICES, templates, self.directory / "warm-up")
         self.studies = {
@@ -103,19 +91,21 @@ class Benchmark:
         self.store_paths = self.studies["unpacked"].paths[: options.store_slices]
         os.sync()
 
-    def prepare_cluster(self, binaries, name):
-        testbed = Testbed(self.options.chaos, binaries, self.directory / name, {"LD_PRELOAD": str(self.library)})
-        # The throughput probes would count as traffic of the retrieval during which they happen to run.
-        for path in map(testbed.config_paths.get, nodes_of(*SITES)):
-            path.write_text(path.read_text().replace("[network]", "[network]\nmin_throughput_mbit_per_s = 0"))
+    def start_cluster(self, binaries, cleanup):
+        settings = MANUAL_PACKING + peer_config(AE_TITLE)
+        for name, port in DESTINATION_PORTS.items():
+            settings += peer_config(name, f'address = "{self.network.client_address}:{port}"')
+        cache = SITE_CACHE if "cache" in self.options.parts else ""
+        testbed = cleanup.enter_context(Testbed(self.network, binaries, self.directory))
+        testbed.start(settings, lambda site: SMALL_PROBES + (cache if site == CACHE_SITE else ""))
         return testbed
 
-    def start_orthanc(self, destination_ports):
-        modalities = {**destination_ports, AE_TITLE: destination_ports[DISCARD]}
+    def start_orthanc(self):
+        modalities = {**DESTINATION_PORTS, AE_TITLE: DESTINATION_PORTS[DISCARD]}
         settings = {
             "StorageDirectory": str(self.directory / "orthanc"),
-            "HttpPort": self.testbed.request("free_port"),
-            "DicomPort": self.testbed.request("free_port"),
+            "HttpPort": 8042,
+            "DicomPort": DICOM_PORT,
             "MaximumPduLength": 131072,
             "DicomModalities": {name: [name, "127.0.0.1", port] for name, port in modalities.items()},
             "Plugins": [os.environ["PACSVAULT_TEST_ORTHANC_DICOMWEB"]],
@@ -128,7 +118,6 @@ class Benchmark:
         return server
 
     def run(self):
-        self.testbed.start_cluster(self.settings)
         if self.retrievals:
             self.load_studies()
             if "cache" in self.options.parts:
@@ -151,8 +140,8 @@ class Benchmark:
         with ThreadPoolExecutor() as pool:
             list(pool.map(lambda target: store(target, paths, as_new_study=False), [server, self.orthanc]))
         # An import writes packs directly, so no garbage collection runs during the measurements.
-        self.testbed.cli("study", "put", self.studies["packed"].directory, config="client.toml")
-        self.testbed.cli("pack", "run", self.studies["packed"].uid)
+        self.testbed.cli(f"study put '{self.studies['packed'].directory}'")
+        self.testbed.cli(f"pack run {self.studies['packed'].uid}")
         for operation in {"move", "get"}.intersection(self.retrievals):
             for study in self.studies.values():
                 self.clients.verify_dimse(operation, server, study)
@@ -160,8 +149,8 @@ class Benchmark:
 
     def set_latency(self, round_trip_ms):
         """Changes the latency, and replaces the gateways with ones that have seen no other latency."""
-        self.testbed.set_network(round_trip_ms)
-        self.testbed.restart_gateways()
+        with self.testbed.gateways_stopped():
+            self.network.set_round_trip(round_trip_ms)
         if self.retrievals:
             for server in [self.orthanc, *(gateway(self.testbed, site) for site in SITES)]:
                 self.clients.wado(server, self.warm_up_study)
@@ -209,10 +198,7 @@ class Benchmark:
         with contextlib.ExitStack() as cleanup:
             testbeds = {"": self.testbed}
             if baseline_binaries:
-                baseline = cleanup.enter_context(self.prepare_cluster(baseline_binaries, "baseline"))
-                baseline.set_network(round_trip_ms)
-                baseline.start_cluster(self.settings)
-                testbeds["baseline"] = baseline
+                testbeds["baseline"] = self.start_cluster(baseline_binaries, cleanup)
             for testbed in testbeds.values():
                 for site in sites_by_role(testbed).values():
                     store(gateway(testbed, site), self.warm_up_study.paths)
@@ -232,7 +218,7 @@ class Benchmark:
         reference = store(server, self.store_paths)
         self.set_latency(0)
         store(server, self.store_paths)
-        self.testbed.set_network(TARGET_ROUND_TRIP_MS)
+        self.network.set_round_trip(TARGET_ROUND_TRIP_MS)
         changed_at = time.monotonic()
         while True:
             rate = store(server, self.store_paths)
@@ -273,7 +259,6 @@ def parse_options():
     add("--json", action="store_true", help="print JSON instead of tables")
     # `cargo xtask` sets these options.
     add("--binaries", type=path, required=True, help=argparse.SUPPRESS)
-    add("--chaos", type=path, required=True, help=argparse.SUPPRESS)
     add("--machine", help=argparse.SUPPRESS)
     add("--commit", help=argparse.SUPPRESS)
     options = parser.parse_args()

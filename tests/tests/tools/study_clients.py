@@ -6,18 +6,18 @@ with the original afterward.
 
 import contextlib
 import http.client
-import ipaddress
 import os
 import re
 import shutil
 import subprocess
 import time
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
 import pydicom
-from testbed import TIMEOUT_S, data_set_of, split_multipart, wait_until
+from injector.system import TIMEOUT_S, wait_until
+from testbed import CLIENT_SUBNET, data_set_of, split_multipart
 
 AE_TITLE = "BENCH"
 # The C-MOVE destinations. The first discards the instances, and the second writes them to files.
@@ -37,6 +37,7 @@ VIEWER_CONNECTIONS = 6
 class Server:
     dicom: str
     web: str
+    web_headers: dict = field(default_factory=dict)
     is_orthanc: bool = False
 
 
@@ -104,8 +105,9 @@ def start_process(cleanup, command, log_path):
     cleanup.callback(process.kill)
 
 
-def send_request(connection, path, part_type):
-    connection.request("GET", path, headers={"Accept": f'multipart/related; type="{part_type}"; transfer-syntax=*'})
+def send_request(connection, path, part_type, headers=None):
+    headers = (headers or {}) | {"Accept": f'multipart/related; type="{part_type}"; transfer-syntax=*'}
+    connection.request("GET", path, headers=headers)
     response = connection.getresponse()
     assert response.status == 200, f"GET {path}: {response.status} {response.read()}"
     return response
@@ -117,7 +119,7 @@ class Clients:
     def __init__(self, cleanup, directory, slices, destination_ports):
         # The buffer is filled, so that no page faults occur during a measurement.
         self.buffer = bytearray(b"x") * (slices * SLOT_BYTES)
-        self.source = ipaddress.ip_address("127.40.0.0")
+        self.source = CLIENT_SUBNET[0]
         self.received = directory / "received"
         self.received.mkdir()
         self.discard_log = directory / f"{DISCARD}.log"
@@ -140,7 +142,7 @@ class Clients:
         self._become_new_client()
         started_at = time.perf_counter()
         with self._connect(server) as connection:
-            response = send_request(connection, f"/dicom-web/studies/{study.uid}", "application/dicom")
+            response = send_request(connection, f"/dicom-web/studies/{study.uid}", "application/dicom", server.web_headers)
             first = response.read(2048)
             header = first[first.index(b"DICM") - 128 :]
             first += response.read(study.data_set_bytes - len(data_set_of(header)))
@@ -161,7 +163,7 @@ class Clients:
                 for index, uid in pending:
                     path = f"/dicom-web/studies/{study.uid}/series/{study.uid}.1/instances/{uid}/frames/1"
                     slot = memoryview(self.buffer)[index * SLOT_BYTES : (index + 1) * SLOT_BYTES]
-                    length = send_request(connection, path, "application/octet-stream").readinto(slot)
+                    length = send_request(connection, path, "application/octet-stream", server.web_headers).readinto(slot)
                     bodies[uid] = slot[:length]
 
         started_at = time.perf_counter()

@@ -18,7 +18,7 @@ pub fn run(options: &Options) -> anyhow::Result<()> {
     Build::Benchmark.build_product()?;
     println!("Machine: {}", tools::describe_machine());
     println!("Commit:  {}", tools::describe_commit()?);
-    let mut command = tools::command(prerequisites::python_program("python"));
+    let mut command = prerequisites::python_command();
     command.arg(tools::root().join("tests/tests/tools/migration_bench.py"));
     command.arg("--binaries").arg(Build::Benchmark.bin_dir());
     command.arg("--directory").arg(tools::target_dir());

@@ -22,8 +22,7 @@ pub fn run(options: &Options) -> anyhow::Result<()> {
     prerequisites::MINIO.provide()?;
     Build::Benchmark.build_product()?;
     print_header()?;
-    let python = prerequisites::python_program("python");
-    let mut command = tools::command(&python);
+    let mut command = prerequisites::python_command();
     command.arg(tools::root().join("tests/tests/tools/object_storage_bench.py"));
     command.arg("--binaries").arg(Build::Benchmark.bin_dir());
     command.arg("--directory").arg(tools::target_dir());

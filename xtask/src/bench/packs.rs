@@ -27,9 +27,8 @@ pub struct Options {
 pub fn run(options: &Options) -> anyhow::Result<()> {
     prerequisites::PYTHON.provide()?;
     prerequisites::DCMTK.provide()?;
-    let python = prerequisites::python_program("python");
     let images = cache::entry("images", &IMAGE_PACKAGES.join(" "), |directory| {
-        let mut pip = tools::command(&python);
+        let mut pip = prerequisites::python_command();
         pip.args([
             "-m",
             "pip",
@@ -50,7 +49,7 @@ pub fn run(options: &Options) -> anyhow::Result<()> {
     }
     println!("Machine: {}", tools::describe_machine());
     println!("Commit:  {}", tools::describe_commit()?);
-    let mut command = tools::command(&python);
+    let mut command = prerequisites::python_command();
     command.arg(tools::root().join("tests/tests/tools/pack_bench.py"));
     command.arg("--binaries").arg(Build::Benchmark.bin_dir());
     command.arg("--images").arg(images);

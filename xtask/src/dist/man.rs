@@ -1,4 +1,4 @@
-//! Converts the `--help` output of the servers to man pages. The command-line tool generates its
+//! Converts the `--help` output of a program to a man page. The command-line tool generates its
 //! own pages.
 
 use std::{path::Path, process::Command};
@@ -10,7 +10,7 @@ use crate::tools;
 const HELP_COLUMNS: &str = "72";
 
 /// Returns the page of the program `name` in `bin_dir`, for section 1.
-pub fn server_page(bin_dir: &Path, name: &str, summary: &str) -> anyhow::Result<String> {
+pub fn help_page(bin_dir: &Path, name: &str, summary: &str) -> anyhow::Result<String> {
     // The help text would otherwise show the values of the builder's environment variables.
     let help = tools::output(
         Command::new(bin_dir.join(name))

@@ -16,12 +16,16 @@ const DOCUMENTATION: [(&str, &str); 3] = [
     ("CHANGELOG.md", "share/doc/pacsvault/CHANGELOG.md"),
     ("deploy/observability", "share/pacsvault/observability"),
 ];
-/// The servers, and the summaries of their man pages.
-const SERVERS: [(&str, &str); 2] = [
+/// The programs whose help text becomes their man page, and their summaries.
+const HELP_PAGES: [(&str, &str); 3] = [
     ("pacsvault-node", "storage and metadata server of pacsvault"),
     (
         "pacsvault-gateway",
         "DICOM, DICOMweb, HL7 and S3 server of pacsvault",
+    ),
+    (
+        "pacsvault-workload",
+        "test a pacsvault cluster with a hospital workload",
     ),
 ];
 
@@ -59,8 +63,8 @@ fn copy_systemd_files(prefix: &Path) -> anyhow::Result<()> {
 }
 
 fn write_man_pages(dir: &Path, bin_dir: &Path) -> anyhow::Result<()> {
-    for (name, summary) in SERVERS {
-        let page = man::server_page(bin_dir, name, summary)?;
+    for (name, summary) in HELP_PAGES {
+        let page = man::help_page(bin_dir, name, summary)?;
         files::write(&dir.join(format!("{name}.1")), page)?;
     }
     tools::output(cli(bin_dir).args(["man", "--out"]).arg(dir))?;

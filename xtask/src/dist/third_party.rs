@@ -15,7 +15,12 @@ use serde_json::{Value, json};
 use super::{files, release::VERSION};
 use crate::tools;
 
-const PRODUCT_CRATES: [&str; 3] = ["pacsvault-node", "pacsvault-cli", "pacsvault-gateway"];
+const PRODUCT_CRATES: [&str; 4] = [
+    "pacsvault-node",
+    "pacsvault-cli",
+    "pacsvault-gateway",
+    "pacsvault-workload",
+];
 const LICENSE_FILE_PREFIXES: [&str; 6] = [
     "LICENSE",
     "LICENCE",

@@ -2,5 +2,4 @@
 
 mod common;
 mod exhaustive;
-mod file_format;
 mod histories;

@@ -9,10 +9,13 @@ use std::{
         Arc, Mutex, MutexGuard, PoisonError,
         atomic::{AtomicU64, Ordering},
     },
+    time::Duration,
 };
 
 use bytes::Bytes;
-use pacsvault_coordinator::{Coordinator, GetQuery, Options, PutHeader, retry::retry_write};
+use pacsvault_coordinator::{
+    Coordinator, GetQuery, Options, PutHeader, isolation, retry::retry_write,
+};
 use pacsvault_health::{
     ProbeOptions, Prober,
     gateway::{GatewayMonitor, GatewayOptions, LocalState},
@@ -38,6 +41,7 @@ use crate::{
 /// The size of each object. With every profile, its shards are larger than one packet.
 const OBJECT_BYTES: usize = 12 << 10;
 const OBJECTS_PER_STUDY: u64 = 4;
+const STORE_DURATION_MAX: Duration = Duration::from_secs(20);
 /// The longest pause of a client between two operations.
 const PAUSE_MICROS_MAX: u64 = 8_000_000;
 
@@ -138,6 +142,7 @@ impl Gateway {
             local_state: Box::new(LocalState::default),
         });
         env.spawn(Box::pin(monitor.clone().run()));
+        env.spawn(Box::pin(isolation::watch(coordinator.clone())));
         Arc::new(Self {
             workload: Arc::clone(workload),
             traffic: Arc::clone(traffic),
@@ -202,6 +207,7 @@ impl Gateway {
     }
 
     async fn store(&self) -> Result<Outcome, RequestError> {
+        let started_at = self.env.now().0;
         self.monitor.admit_write().await?;
         let number = self.traffic.next_object.fetch_add(1, Ordering::Relaxed);
         let key = object_key(number);
@@ -229,7 +235,10 @@ impl Gateway {
             },
         );
         self.workload.update_stats(|stats| stats.acked += 1);
-        Ok(if write.committed.degraded {
+        let elapsed = self.env.now().0 - started_at;
+        Ok(if elapsed > STORE_DURATION_MAX {
+            Outcome::Failed(format!("the store took {elapsed:?}"))
+        } else if write.committed.degraded {
             Outcome::Degraded
         } else {
             Outcome::Complete

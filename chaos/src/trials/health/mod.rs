@@ -11,6 +11,7 @@
 //!   durability target for `DETECTION_TIMEOUT`.
 //! - From `DETECTION_TIMEOUT` after the start of the fault, the appropriate check names the
 //!   affected component, and all clients that can avoid the component are served.
+//! - No store fails because one disk or link has failed, even before the failure is detected.
 //! - Health returns to OK after the fault, without an operator, and no acknowledged data is lost.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
@@ -32,7 +33,7 @@ use crate::{
     exec::ProcessId,
     faults::{Nemesis, gray::GrayFault},
     keys::{CURRENT_GENERATION, keys, outdated_keys},
-    net::Bottleneck,
+    net::{Bottleneck, HostId},
     scenario::{HealthTrial, site_name},
 };
 
@@ -137,6 +138,7 @@ impl Trial {
         sim.phase("gray failure");
         let location = self.choose_location(nemesis);
         let served_clients = self.clients_to_serve(location);
+        let started_at = sim.now();
         self.set_fault(location, true);
         sim.wait(DETECTION_TIMEOUT).await;
         let detected_by = sim.now();
@@ -144,10 +146,22 @@ impl Trial {
         sim.wait(OBSERVATION_TIME).await;
         detection?;
         self.check_named(location).await?;
+        let is_single_failure = matches!(
+            self.kind,
+            HealthTrial::StalledLog
+                | HealthTrial::StalledCatalog
+                | HealthTrial::StalledVolume
+                | HealthTrial::CutLink
+        );
         for (site, operation) in served_clients {
+            let since = if is_single_failure && operation == Operation::Store {
+                started_at
+            } else {
+                detected_by
+            };
             self.traffic
                 .observations
-                .check_served(site, operation, detected_by)
+                .check_served(site, operation, since)
                 .map_err(|client| format!("the fault is not routed around: {client}"))?;
         }
 
@@ -211,8 +225,23 @@ impl Trial {
         }
     }
 
+    fn neighbor_of(&self, site: usize) -> usize {
+        (site + 1) % self.gateways.len()
+    }
+
+    fn hosts_in_site(&self, site: usize) -> Vec<HostId> {
+        let cluster = &self.workload.cluster;
+        let machines = cluster.machines_in_site(site).into_iter();
+        machines
+            .map(|machine| cluster.machines()[machine].host)
+            .chain([self.gateways[site].host])
+            .collect()
+    }
+
     fn set_fault(&mut self, location: Location, active: bool) {
         let cluster = &self.workload.cluster;
+        let hosts = self.hosts_in_site(location.site);
+        let neighbors = self.hosts_in_site(self.neighbor_of(location.site));
         let gateway = &mut self.gateways[location.site];
         let set_gray_fault = |fault: GrayFault| fault.set_active(cluster, location.machine, active);
         match self.kind {
@@ -237,7 +266,15 @@ impl Trial {
                     cluster.net.cut(gateway.host, machine.host);
                 }
             }
-            HealthTrial::IsolatedGateway => cluster.net.heal(),
+            HealthTrial::CutLink if active => {
+                for host in hosts {
+                    for neighbor in &neighbors {
+                        cluster.net.cut(host, *neighbor);
+                        cluster.net.cut(*neighbor, host);
+                    }
+                }
+            }
+            HealthTrial::IsolatedGateway | HealthTrial::CutLink => cluster.net.heal(),
         }
     }
 
@@ -251,7 +288,9 @@ impl Trial {
             HealthTrial::StalledLog | HealthTrial::StalledCatalog | HealthTrial::StalledVolume => {
                 (Check::DiskStalls, node)
             }
-            HealthTrial::BandwidthLimit | HealthTrial::LargePacketLoss => (Check::Links, site),
+            HealthTrial::BandwidthLimit | HealthTrial::LargePacketLoss | HealthTrial::CutLink => {
+                (Check::Links, site)
+            }
             HealthTrial::FullSite => (Check::Capacity, site),
             HealthTrial::OutdatedKeyring => (Check::Keyrings, gateway_name(location.site)),
             HealthTrial::IsolatedGateway => (Check::Gateways, gateway_name(location.site)),
@@ -275,7 +314,7 @@ impl Trial {
         let cluster = &self.workload.cluster;
         let unwritable: BTreeSet<usize> = match self.kind {
             HealthTrial::StalledVolume => BTreeSet::from([location.machine]),
-            HealthTrial::LargePacketLoss | HealthTrial::FullSite => cluster
+            HealthTrial::LargePacketLoss | HealthTrial::FullSite | HealthTrial::CutLink => cluster
                 .machines_in_site(location.site)
                 .into_iter()
                 .collect(),

@@ -147,13 +147,13 @@ async fn send<C: Call>(cluster: &Cluster, target: &Target, call: C) -> Option<C:
     reply?.ok()
 }
 
-/// Returns whether most of the nodes that can vote respond and are not isolated. They may be in an
-/// election, so one node that has lost contact with them must not start an isolation.
+/// Returns whether most of the nodes that can vote respond, and one of them is not isolated. It may be
+/// in an election, which the isolated ones can join.
 fn may_elect_leader(layout: &Layout, responses: &Responses) -> bool {
     let voters = || members(layout).filter(|node| node.roles.voter);
-    let undecided =
-        voters().filter(|node| matches!(responses.get(&node.address), Some(Response::Undecided)));
-    2 * undecided.count() > voters().count()
+    let responses = || voters().filter_map(|node| responses.get(&node.address));
+    2 * responses().count() > voters().count()
+        && responses().any(|response| matches!(response, Response::Undecided))
 }
 
 /// Returns the isolation that the nodes report, given that none of them has a quorum.

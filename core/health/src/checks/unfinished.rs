@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use pacsvault_model::layout::VolumeState;
-use pacsvault_ports::peer::{ErrorCode, FAULTS_SUFFIX};
+use pacsvault_ports::peer::ErrorCode;
 
 use crate::{ClusterEvidence, findings::Findings};
 
@@ -60,7 +60,7 @@ fn drains(evidence: &ClusterEvidence, findings: &mut Findings) {
 fn upgrade(evidence: &ClusterEvidence, findings: &mut Findings) {
     let mut nodes_by_version: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     for node in evidence.responders() {
-        let version = node.status.binary_version.trim_end_matches(FAULTS_SUFFIX);
+        let version = node.status.binary_version.as_str();
         nodes_by_version
             .entry(version)
             .or_default()

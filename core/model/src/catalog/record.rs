@@ -261,4 +261,17 @@ impl CommittedVersion {
         self.degraded = !covers(&self.durability, &self.durability_target);
         self
     }
+
+    /// Returns whether the version is readable, and meets its durability target apart from temporary
+    /// outages. It is then surviving the kind of failure for which it was acknowledged.
+    pub fn is_surviving_outage(&self, layout: &Layout) -> bool {
+        let recovered = Self {
+            durability: self.durability_target.failures().to_vec(),
+            ..self.clone()
+        };
+        !self.durability.is_empty()
+            && !recovered
+                .with_current_durability(&layout.without_outages())
+                .degraded
+    }
 }

@@ -211,6 +211,28 @@ impl Layout {
         node_is_up && matches!(record.state, VolumeState::Up | VolumeState::ReadOnly)
     }
 
+    /// Returns a copy in which every node that is not removed and every volume that is not
+    /// fenced is up.
+    #[must_use]
+    pub fn without_outages(&self) -> Self {
+        let mut recovered = self.clone();
+        for node in recovered
+            .nodes
+            .values_mut()
+            .filter(|node| node.state != NodeState::Removed)
+        {
+            node.state = NodeState::Up;
+        }
+        for volume in recovered
+            .volumes
+            .values_mut()
+            .filter(|volume| volume.state != VolumeState::Fenced)
+        {
+            volume.state = VolumeState::Up;
+        }
+        recovered
+    }
+
     /// Returns whether `volume` can receive new shards.
     pub fn is_writable(&self, volume: VolumeId) -> bool {
         let Some(record) = self.volumes.get(&volume) else {

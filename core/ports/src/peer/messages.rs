@@ -246,10 +246,6 @@ pub struct VolumeStatus {
     pub scrub: ScrubStatus,
 }
 
-/// The suffix of [`NodeStatus::binary_version`] on a node with fault injection enabled. Such a node
-/// does not behave like a normal node of that version.
-pub const FAULTS_SUFFIX: &str = "+faults";
-
 /// One node's view of itself and of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeStatus {

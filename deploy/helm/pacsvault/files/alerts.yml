@@ -308,17 +308,6 @@ groups:
             deleted. Check the gateway logs for the cause.
           runbook_url: docs/runbooks/s3-errors.md
 
-      - alert: PacsvaultFaultInjectionEnabled
-        expr: pacsvault_fault_injection_enabled == 1
-        labels:
-          severity: warning
-        annotations:
-          summary: Fault injection is enabled on a node.
-          description: >-
-            Node {{ $labels.node }} of cluster {{ $labels.job }} can simulate clock and disk failures. Unless a chaos
-            test is in progress, restart the node without `PACSVAULT_INJECT`.
-          runbook_url: docs/runbooks/fault-injection-enabled.md
-
   # The controller is not on the data path, so these alerts are warnings. They never fire outside Kubernetes.
   - name: pacsvault-kubernetes
     rules:

@@ -298,20 +298,27 @@ fn resend(spare_count: u8) -> CommitRecord {
 /// A gateway commits other bytes under the content ID of a held instance that has lost a shard.
 #[test]
 fn resend_does_not_replace_a_degraded_protected_instance() {
-    let mut replica = replica_with_degraded_instance(1, VolumeState::Down);
-    let (acknowledged, created) = replica.expect_commit(START, resend(1));
-    assert!(!created);
-    assert_eq!(acknowledged.commit.write_id, write_id_at(START, 2));
-    assert!(acknowledged.degraded);
-    assert_eq!(acknowledged.durability, [Failures { sites: 0, nodes: 1 }]);
-    assert_eq!(current_version(&replica), Some(2));
+    // The second case is a site outage.
+    for (shard_count, nodes) in [(1, 1), (2, 0)] {
+        let mut replica = replica_with_degraded_instance(shard_count, VolumeState::Down);
+        let (acknowledged, created) = replica.expect_commit(START, resend(shard_count));
+        assert!(!created);
+        assert_eq!(acknowledged.commit.write_id, write_id_at(START, 2));
+        assert!(acknowledged.degraded);
+        assert_eq!(acknowledged.durability, [Failures { sites: 0, nodes }]);
+        assert_eq!(current_version(&replica), Some(2));
+    }
 }
 
 #[test]
 fn resend_is_retryable_while_the_protected_original_is_not_durable_enough() {
-    // The original is below its target, below its minimum, or temporarily unreadable.
-    for (shard_count, strict) in [(1, true), (2, false), (3, false)] {
-        let mut replica = replica_with_degraded_instance(shard_count, VolumeState::Down);
+    // The original is below its target, permanently below its minimum, or temporarily unreadable.
+    for (shard_count, state, strict) in [
+        (1, VolumeState::Down, true),
+        (2, VolumeState::Fenced, false),
+        (3, VolumeState::Down, false),
+    ] {
+        let mut replica = replica_with_degraded_instance(shard_count, state);
         let record = CommitRecord {
             strict,
             ..resend(shard_count)

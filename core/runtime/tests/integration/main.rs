@@ -1,3 +1,0 @@
-//! Integration tests of `pacsvault-runtime`.
-
-mod inject;
