@@ -11,6 +11,7 @@ import subprocess
 import sys
 import threading
 import time
+import traceback
 from pathlib import Path
 from random import Random
 
@@ -22,9 +23,8 @@ from .network import Loopback, Network
 from .system import Failure, disable_fsync, enter_namespaces, run
 from .workload import Workload
 
-# The only deviations from the production defaults, so that this work happens within a run.
+# These intervals are shortened, so that this work happens within a run.
 INTERVALS = "packing.idle_after=10s packing.max_wait=1m gc.interval=1m"
-TRASH_WINDOW = "1m"
 SITE_CACHE = '[site_cache]\nsize = "64MiB"'
 WEB_TLS = '[web.tls]\ncert = "{0}.pem"\nkey = "{0}.key"'
 PAUSE_BETWEEN_FAULTS_S = 8
@@ -75,7 +75,6 @@ def create_cluster(options, is_root):
     cluster = Cluster(options.binaries.absolute(), options.out / "cluster", network, topology, is_root, prepare_host)
     cluster.create()
     cluster.cli(f"config set tenants.main.issuer=HOSPITAL {INTERVALS}")
-    cluster.cli(f"trash configure --window {TRASH_WINDOW} --yes")
     return cluster
 
 
@@ -170,7 +169,8 @@ def run_experiment(options, cluster):
 def main():
     options = parse_options()
     is_root = enter_namespaces()
-    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    for number in [signal.SIGTERM, signal.SIGHUP]:
+        signal.signal(number, signal.default_int_handler)
     options.faults = options.faults or list(FAULTS)
     if not is_root:
         omitted = [name for name in options.faults if name not in PROCESS_FAULTS]
@@ -196,6 +196,10 @@ try:
     sys.exit(main())
 except (Failure, subprocess.TimeoutExpired) as error:
     print(f"error: {error}", file=sys.stderr)
+    sys.exit(2)
+except Exception:
+    # The default status would mean that data was lost.
+    traceback.print_exc()
     sys.exit(2)
 except KeyboardInterrupt:
     sys.exit(128 + signal.SIGINT)

@@ -1,5 +1,6 @@
 """A disk: an ext4 file system on a loop device, backed by a sparse file."""
 
+import atexit
 import contextlib
 import fcntl
 import os
@@ -52,6 +53,18 @@ class Disk:
                     size_bytes //= 2
         yield
         filler.unlink()
+
+    @contextlib.contextmanager
+    def frozen(self):
+        # A process that waits for a frozen file system cannot be killed.
+        @atexit.register
+        def thaw():
+            run("fsfreeze --unfreeze", self.mount_point)
+
+        run("fsfreeze --freeze", self.mount_point)
+        yield
+        thaw()
+        atexit.unregister(thaw)
 
     def flip_bits(self, random, count):
         """Corrupts up to `count` of the blocks that have been written to the segment files."""

@@ -7,10 +7,10 @@ import time
 
 from .cluster import NODE_PORT
 from .network import subnet_of
-from .system import run, wait_until
+from .system import wait_until
 
-# After heavy packet loss, TCP takes this long to restore its timeouts and its sending rate.
-TCP_RECOVERY_S = 30
+# After a link was lossy or congested, TCP takes this long to restore its timeouts and its sending rate.
+TCP_RECOVERY_S = 45
 FAULTS = {}
 # The faults that need neither root nor loop devices.
 PROCESS_FAULTS = ["kill", "pause", "rolling-outage", "clock"]
@@ -76,12 +76,11 @@ def choose_disk(cluster, random):
 
 
 def unfence(cluster, host):
-    """Follows docs/runbooks/volume-down.md."""
-    wait_until(f"{host.name} to be ready", host.is_ready)
-    identity = (host.data_dir / "identity.toml").read_text()
-    for volume in wait_until("a leader", lambda: cluster.report("repair status").get("volumes")):
-        if volume["id"] in identity and volume["state"] == "fenced":
-            cluster.cli(f"volume unfence {volume['id']}")
+    """Follows docs/runbooks/volume-down.md. Returns whether all hosts are up."""
+    for volume in cluster.report("repair status").get("volumes", []):
+        if volume["state"] == "fenced" and volume["id"] in (host.data_dir / "identity.toml").read_text():
+            cluster.cli(f"volume unfence {volume['id']}", check=False)
+    return cluster.is_up()
 
 
 @fault
@@ -205,8 +204,10 @@ def slow_link(experiment, random):
     site, other = choose_link(experiment.cluster, random)
     limits = {"delay_ms": random.choice([40, 200]), "mbit_per_s": random.choice([1, 10])}
     text = "Slow the link between {} and {} to {delay_ms} ms, {mbit_per_s} Mbit/s".format(site, other, **limits)
-    with failure(experiment, text, is_tolerated=False), network.slow(site, other, **limits), network.slow(other, site, **limits):
-        experiment.hold(random, expects_warning=False)
+    with failure(experiment, text, is_tolerated=False):
+        with network.slow(site, other, **limits), network.slow(other, site, **limits):
+            experiment.hold(random, expects_warning=False)
+        time.sleep(TCP_RECOVERY_S)
 
 
 @fault
@@ -218,19 +219,15 @@ def io_error(experiment, random):
         experiment.hold(random)
         with killed([host]):
             disk.remount()
-        unfence(experiment.cluster, host)
+        wait_until("the volume to be in service", lambda: unfence(experiment.cluster, host), interval_s=1)
 
 
 @fault
 def disk_stall(experiment, random):
     """A disk stops completing writes."""
     name, _, disk = choose_disk(experiment.cluster, random)
-    with failure(experiment, f"Stall {name}"):
-        run("fsfreeze --freeze", disk.mount_point)
-        try:
-            experiment.hold(random)
-        finally:
-            run("fsfreeze --unfreeze", disk.mount_point)
+    with failure(experiment, f"Stall {name}"), disk.frozen():
+        experiment.hold(random)
 
 
 @fault

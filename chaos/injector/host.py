@@ -108,5 +108,5 @@ class Host:
                 self.changed.notify_all()
                 if self.stop_count:
                     continue
-            print(f"{self.name} exited with status {status}", flush=True)
+            print(f"{self.name} exited with status {status}; see {self.log_path}", flush=True)
             time.sleep(RESTART_DELAY_S)

@@ -32,8 +32,9 @@ class Maintenance:
         cli("access grant backup/main backup --all-tenants")
         cli(f"backup init {REPOSITORY}")
         cli(f"access grant operator/admin reader writer curator --unattended {LEGACY}")
-        cli("retention add baseline --years 10 --yes")
-        cli(f"retention add baseline --years 10 --yes {LEGACY}")
+        for tenant in ["", LEGACY]:
+            cli(f"retention add baseline --years 10 --yes {tenant}")
+            cli(f"trash configure --window 1m --yes {tenant}")
 
     def run(self, tasks):
         for task in itertools.cycle(self.random.sample(tasks, len(tasks))):
@@ -102,5 +103,11 @@ class Maintenance:
         with self.experiment.between_faults:
             del self.cluster.hosts[old.name]
         self.cli(f"node drain {old.name} --yes --wait")
-        self.cli(f"node remove {old.name} --yes")
+        self.retry(self._remove_node, old)
         old.stop()
+
+    def _remove_node(self, host):
+        # An attempt with an unknown outcome may have removed the node.
+        nodes = self.cluster.report("status").get("nodes")
+        if not nodes or any(node["name"] == host.name for node in nodes):
+            self.cluster.cli(f"node remove {host.name} --yes")

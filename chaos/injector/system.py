@@ -43,7 +43,7 @@ def wait_until(description, condition, timeout_s=TIMEOUT_S, interval_s=0.2):
 def enter_namespaces():
     """Restarts this program in new network, mount and PID namespaces. Returns False if that is not permitted.
 
-    However the program ends, the kernel then removes its processes, mounts, loop devices and firewall rules.
+    When the program ends, the kernel then removes its processes, mounts, loop devices and firewall rules.
     """
     if not os.environ.pop("PACSVAULT_IN_NAMESPACES", None):
         if subprocess.run([*UNSHARE, "true"], capture_output=True).returncode != 0:

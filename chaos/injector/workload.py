@@ -77,11 +77,11 @@ class Workload:
 
     def verify(self, label, sites):
         """Returns whether the data is intact. The findings appear in the report."""
-        command = self._command("verify", "--label", label, *(f"--site={site}" for site in sites))
-        status = subprocess.call(command, env=self.cluster.environment, stdout=subprocess.DEVNULL)
-        if status not in (0, 1, 3):
-            raise Failure(f"the verification exited with status {status}")
-        return status != 1
+        command = self._command("verify", "--json", "--label", label, *(f"--site={site}" for site in sites))
+        output = subprocess.run(command, env=self.cluster.environment, stdout=subprocess.PIPE).stdout
+        if not output:
+            raise Failure("the verification could not run")
+        return not json.loads(output)["findings"]
 
     def report(self):
         """Prints the report, and returns its exit status."""

@@ -38,7 +38,7 @@ pub struct Instance {
     pub data_set: Bytes,
 }
 
-/// What a retrieval or a search returned for one instance.
+/// One instance in the result of a retrieval or a search.
 #[derive(Debug, Clone)]
 pub struct Observation {
     pub uid: String,

@@ -5,7 +5,7 @@
 //!
 //! The actors in [`hospital`] append their requests and responses to the [`ledger`], and [`verify`]
 //! reads everything back. The checker and the [`report`] are pure functions of the ledger and of
-//! what the reads returned.
+//! the results of the reads.
 
 mod check;
 mod clients;

@@ -271,7 +271,7 @@ fn verdict_follows_the_documented_rules() {
         (Unavailable, &[MarkDown("a"), Store, Fail, Seconds(46), HealthOk, Store, Fail]),
         (DataFailure, &[MarkDegraded, Found(Lost)]),
         (DataFailure, &[Found(StaleRead)]),
-        (Passed, &[MarkDown("a"), Found(StaleRead)]),
+        (Passed, &[MarkDown("a"), Found(StaleRead), MarkEnd]),
         (Unavailable, &[Found(StaleRead), Store, Fail]),
         (DataFailure, &[Store, Fail, Get, Value(7)]),
     ];
@@ -286,12 +286,14 @@ fn verdict_follows_the_documented_rules() {
 }
 
 #[test]
-fn test_without_verified_instances_does_not_pass() {
+fn incomplete_test_does_not_pass() {
     let cases: [&[Step]; _] = [
         &[],
         &[Store, Ack],
         &[Verify, Store, Ack],
         &[Store, Fail, Verify],
+        &[Store, Ack, Verify, Store, Ack],
+        &[Store, Ack, MarkDegraded, Verify],
     ];
     for steps in cases {
         let report = Report::new(&history(steps), MAX_PAUSE_MS);

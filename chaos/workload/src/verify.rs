@@ -98,7 +98,7 @@ impl Verifier<'_> {
         if let Some(bucket) = &site.bucket {
             let keys = s3::keys(&site.ledger.history()?.test_id);
             for key in &keys {
-                // The linearizability check judges the value.
+                // The linearizability check validates the value.
                 let attempt = async || {
                     let error = site.read_key(bucket, key).await?.err();
                     Ok(Vec::from_iter(error.map(|error| unreadable(key, &error))))

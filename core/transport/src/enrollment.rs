@@ -74,7 +74,7 @@ impl Renewal {
         let Some((chain, _)) = self.enrolled_chain() else {
             return Ok(());
         };
-        if self.verify(&fs::read_to_string(&self.certificate)?).is_ok() {
+        if self.is_valid() {
             return Ok(());
         }
         if let Ok(authority) = HostAuthority::open(&self.ca) {
@@ -104,7 +104,8 @@ impl Renewal {
             let Some((chain, expiry)) = self.enrolled_chain() else {
                 continue;
             };
-            let is_due = !has_renewed || expiry.renew_from <= wall_now();
+            // A certificate is not valid yet if it was issued while this host's clock was ahead.
+            let is_due = !has_renewed || expiry.renew_from <= wall_now() || !self.is_valid();
             if is_due || checked_at.elapsed() >= AUTHORITY_CHECK_INTERVAL {
                 checked_at = Instant::now();
                 match self
@@ -148,6 +149,10 @@ impl Renewal {
             accept,
         )
         .await
+    }
+
+    fn is_valid(&self) -> bool {
+        fs::read_to_string(&self.certificate).is_ok_and(|text| self.verify(&text).is_ok())
     }
 
     fn verify(&self, certificate: &str) -> io::Result<Credentials> {

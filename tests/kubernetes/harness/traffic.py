@@ -72,7 +72,8 @@ class Traffic:
         assert output, "the verification could not run; see the log"
         report = json.loads(output)
         # Each scenario has its own limits for availability.
-        assert report["verdict"] in ("passed", "availability_failure"), (report["reasons"], report["findings"][:10])
+        assert not report["findings"], report["findings"][:10]
+        assert report["verifications"][-1]["instances"] > 0, "nothing was verified"
         return report["verifications"][-1]["instances"]
 
     def stores(self):

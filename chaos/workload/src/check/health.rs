@@ -17,6 +17,7 @@ const GRACE_MS: u64 = 45_000;
 #[derive(Default, Serialize)]
 pub struct HealthSummary {
     pub samples: usize,
+    pub unanswered: usize,
     pub untruthful: Vec<UntruthfulSample>,
     pub not_ok_outside_marks_ms: u64,
     pub checks_outside_marks: BTreeSet<String>,
@@ -57,6 +58,7 @@ pub fn check(history: &History, sites: &BTreeMap<String, Availability>) -> Healt
         let sample = &timed.value;
         let span = Span::ending_at(timed.at_ms, sample.duration_ms);
         summary.samples += 1;
+        summary.unanswered += usize::from(sample.status == HealthStatus::NoAnswer);
         if sample.status == HealthStatus::Ok {
             let fault = faults.iter().find(|(fault, _)| {
                 fault.start_ms + GRACE_MS < span.start_ms && span.end_ms <= fault.end_ms

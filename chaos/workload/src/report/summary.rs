@@ -127,7 +127,7 @@ impl Report {
         report.add_requests(history);
         report.add_pauses(history);
         report.add_findings(history);
-        report.decide();
+        report.decide(history);
         report
     }
 
@@ -199,7 +199,7 @@ impl Report {
     }
 
     /// The first rule that applies determines the verdict.
-    fn decide(&mut self) {
+    fn decide(&mut self, history: &History) {
         let totals = &self.totals;
         let rules = [
             (
@@ -226,6 +226,21 @@ impl Report {
                 !self.health.untruthful.is_empty(),
                 Verdict::AvailabilityFailure,
                 "health was OK during a fault",
+            ),
+            (
+                (1..totals.acknowledged_instances).contains(&totals.unverified_instances),
+                Verdict::NoEvidence,
+                "some instances have not been verified yet",
+            ),
+            (
+                history.marks.iter().any(|mark| mark.end_ms.is_none()),
+                Verdict::NoEvidence,
+                "a mark has not been ended",
+            ),
+            (
+                self.health.unanswered > 0 && self.health.unanswered == self.health.samples,
+                Verdict::NoEvidence,
+                "the health command never answered",
             ),
         ];
         let broken = Vec::from_iter(rules.into_iter().filter(|(applies, ..)| *applies));

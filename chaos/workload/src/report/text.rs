@@ -64,7 +64,7 @@ pub fn headline(report: &Report) -> String {
             "PASSED: no data was lost or wrong, and no unexcused C-STORE failed".to_owned()
         }
         Verdict::DataFailure => format!("FAILED: {reasons}"),
-        Verdict::NoEvidence => format!("NO EVIDENCE: {reasons}"),
+        Verdict::NoEvidence => format!("INCOMPLETE: {reasons}"),
         Verdict::AvailabilityFailure => format!("FAILED: the data is intact, but {reasons}"),
     }
 }
@@ -99,8 +99,9 @@ pub fn overview(report: &Report) -> Vec<String> {
             seconds(report.max_pause_ms)
         ),
         format!(
-            "Health: {} samples, {} untruthful. Not OK outside the marks: {}.",
+            "Health: {} samples, {} unanswered, {} untruthful. Not OK outside the marks: {}.",
             health.samples,
+            health.unanswered,
             health.untruthful.len(),
             seconds(health.not_ok_outside_marks_ms)
         ),
@@ -127,7 +128,7 @@ pub fn describe_mark(summary: &MarkSummary) -> String {
         }
     });
     format!(
-        "{} {} ({}). Failed C-STOREs: {}. Longest pause: {}.",
+        "{} {} ({}). Unexcused failures: {}. Longest pause: {}.",
         format_time(summary.span.start_ms, TIME),
         summary.mark.text,
         seconds(summary.span.duration_ms()),
