@@ -86,7 +86,8 @@ class Maintenance:
         for host in self.cluster.members():
             if self.experiment.is_ending.is_set():
                 return
-            self.cli(f"node ok-to-stop {host.name}")
+            # This is ExecStop in the systemd unit.
+            self.retry(self.cluster.execute, [*host.prefix, *host.command, "--ok-to-stop", "--allow-unavoidable-outage"])
             with self.experiment.disruption(f"Restart {host.name}"):
                 host.stop(signal.SIGTERM)
                 host.start()
