@@ -19,6 +19,7 @@ const PLOT_WIDTH: u64 = 980;
 const LINE_HEIGHT: u64 = 20;
 const STRIP_HEIGHT: u64 = 14;
 const BAR_WIDTH_MIN: u64 = 2;
+const MARK_LABEL_WIDTH: u64 = 30;
 const TIME_STEPS: u64 = 7;
 /// The grid lines of the logarithmic chart of waits, whose base is at [`WAIT_BASE_MS`].
 const WAIT_LABELS: [&str; 3] = ["0.1 s", "1 s", "10 s"];
@@ -97,6 +98,7 @@ pub fn render(report: &Report, history: &History) -> String {
 
 /// Draws overlapping marks in separate rows.
 fn draw_marks(canvas: &mut Canvas, report: &Report) {
+    let label_ms = report.span.duration_ms() * MARK_LABEL_WIDTH / PLOT_WIDTH;
     let mut remaining = Vec::from_iter(report.marks.iter().zip(1..));
     while !remaining.is_empty() {
         canvas.strip("Marks");
@@ -110,7 +112,7 @@ fn draw_marks(canvas: &mut Canvas, report: &Report) {
                     "font-size:11px",
                     &format!("[{number}]"),
                 );
-                free_from_ms = mark.span.end_ms;
+                free_from_ms = mark.span.end_ms.max(mark.span.start_ms + label_ms);
             }
             !fits
         });
