@@ -259,13 +259,14 @@ async fn retried_write_with_insufficient_durability_is_not_acknowledged() {
     let content = content(1_000);
     let coordinator = cluster.coordinator(|_| {});
     let stored = put(&coordinator, &content).await.expect("is stored");
-    let script_duplicate_commit = |nodes| {
+    let script_duplicate_commit = |nodes, lost_shards: u32| {
         let durability = vec![Failures { sites: 0, nodes }];
-        let committed = Box::new(CommittedVersion {
+        let mut committed = Box::new(CommittedVersion {
             durability,
             degraded: true,
             ..stored.committed.clone()
         });
+        committed.commit.stripes[0].persisted >>= lost_shards;
         cluster
             .state()
             .script
@@ -274,7 +275,11 @@ async fn retried_write_with_insufficient_durability_is_not_acknowledged() {
                 created: false,
             }));
     };
-    script_duplicate_commit(0);
+    script_duplicate_commit(0, 0);
+    put(&coordinator, &content)
+        .await
+        .expect("the shards return when the outage ends");
+    script_duplicate_commit(0, 2);
     let error = put(&coordinator, &content)
         .await
         .expect_err("the minimum durability is the loss of one node");
@@ -283,12 +288,12 @@ async fn retried_write_with_insufficient_durability_is_not_acknowledged() {
         (Class::Unknown, ErrorCode::DurabilityUnconfirmed),
         "{error}"
     );
-    script_duplicate_commit(1);
+    script_duplicate_commit(1, 1);
     let degraded = put(&coordinator, &content)
         .await
         .expect("the minimum durability is met");
     assert!(degraded.receipt.degraded && !degraded.created);
-    script_duplicate_commit(1);
+    script_duplicate_commit(1, 1);
     let mut header = PutHeader::new(key(1), "application/dicom");
     header.strict = true;
     let error = coordinator
