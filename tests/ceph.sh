@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Runs a small Ceph cluster on 127.0.0.1 for comparative benchmarks: one monitor, one manager and six OSDs on six hosts in three zones.
 # The pool is erasure coded 4+2, with one shard per host. The disks are fully prewritten files, which gives BlueStore its best
-# performance. Encryption and authentication are disabled.
+# performance. Encryption and authentication are disabled. CEPH_OSD_GIB sets the size of each disk, 4 GiB by default.
 #
 # usage: tests/ceph.sh up DIR    creates and starts the cluster in about 90 s; DIR/pids lists its processes
 #        tests/ceph.sh s3 DIR    adds radosgw with a 4+2 data pool; its URL is in DIR/s3-url, and the access key and secret are `bench`

@@ -9,8 +9,6 @@ from .cluster import NODE_PORT
 from .network import subnet_of
 from .system import wait_until
 
-# After a link was lossy or congested, TCP takes this long to restore its timeouts and its sending rate.
-TCP_RECOVERY_S = 45
 FAULTS = {}
 # The faults that need neither root nor loop devices.
 PROCESS_FAULTS = ["kill", "pause", "rolling-outage", "clock"]
@@ -194,7 +192,6 @@ def packet_loss(experiment, random):
     with failure(experiment, f"Lose {percent}% of the packets of site {site}", is_tolerated=False):
         with experiment.cluster.network.isolate(site, f"numgen random mod 100 < {percent}"):
             experiment.hold(random, expects_warning=False)
-        time.sleep(TCP_RECOVERY_S)
 
 
 @fault
@@ -207,7 +204,6 @@ def slow_link(experiment, random):
     with failure(experiment, text, is_tolerated=False):
         with network.slow(site, other, **limits), network.slow(other, site, **limits):
             experiment.hold(random, expects_warning=False)
-        time.sleep(TCP_RECOVERY_S)
 
 
 @fault

@@ -503,7 +503,7 @@ pub fn describe_request(kind: &str, request: &Request) -> String {
             let shards: Vec<String> = shards.iter().map(ToString::to_string).collect();
             format!("on volume {volume}: {}", shards.join(" "))
         }
-        Request::RunPackTask(request) => format!("{:?}", request.task),
+        Request::RunRewriteTask(request) => format!("{:?}", request.task),
         _ => String::new(),
     };
     format!("{kind} {details}")
@@ -564,7 +564,9 @@ fn describe_pack_command(command: &PackCommand) -> String {
 /// Describes the result of a request.
 pub fn describe_response(result: &Result<Reply, RequestError>) -> String {
     match result {
-        Ok(Reply::RunPackTask(response)) => format!("{:?} {}", response.result(), response.cause),
+        Ok(Reply::RunRewriteTask(response)) => {
+            format!("{:?} {}", response.result(), response.cause)
+        }
         Ok(Reply::Lookup(LookupResult {
             committed: Some(committed),
             applied,

@@ -2,13 +2,13 @@
 //! their compressed frames. See [`pacsvault_dicom::excerpt`].
 
 pub use pacsvault_coordinator::pack::{ExcerptGroup, ExcerptReader, Piece};
-use pacsvault_model::catalog::CommittedVersion;
+use pacsvault_model::{catalog::CommittedVersion, pack::is_loose};
 use pacsvault_ports::peer::RequestError;
 
 use crate::Client;
 
-/// Opens the excerpts of the pack that contains `version`. Returns `None` if the version is not
-/// packed. Requires [`Mode::Direct`](crate::Mode::Direct).
+/// Opens the excerpts of the pack that contains `version`. Returns `None` if the version is
+/// loose. Requires [`Mode::Direct`](crate::Mode::Direct).
 ///
 /// The excerpts also describe the other members of the pack, which can be deleted, be rejected or
 /// belong to another patient. Use only the excerpts of versions that a node has returned for the
@@ -20,7 +20,7 @@ pub async fn open(
     client: &Client,
     version: &CommittedVersion,
 ) -> Result<Option<ExcerptReader>, RequestError> {
-    if version.commit.encryption.extent.is_none() {
+    if is_loose(&version.commit) {
         return Ok(None);
     }
     // The record may come from a listing. The lookup adds the read to the audit log.

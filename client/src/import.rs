@@ -152,12 +152,12 @@ async fn write_pack(
     let Some(first) = next.as_ref().map(|(header, _)| header.clone()) else {
         return Ok(Vec::new());
     };
-    let Some(study) = first.key.study() else {
+    if first.key.study().is_none() {
         return Err(invalid("only DICOM instances can be packed"));
-    };
+    }
     let options = PackOptions {
         tenant: first.key.tenant.clone(),
-        study: study.clone(),
+        collection: first.key.collection(),
         profile: first.profile.clone(),
         strict: first.strict,
     };

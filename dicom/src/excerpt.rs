@@ -122,6 +122,11 @@ impl ExcerptSelector {
         }
     }
 
+    /// Returns the memory that the selected excerpts occupy.
+    pub fn memory_bytes(&self) -> usize {
+        self.selection.total_bytes + size_of_val(&self.selection.excerpts[..])
+    }
+
     /// Returns the excerpts of the bytes that have been pushed.
     pub fn finish(mut self) -> Vec<Excerpt> {
         self.parse_start();

@@ -152,13 +152,13 @@ impl Bench {
         };
         let mut manifest = v1::PackManifest {
             tenant: "main".to_owned(),
-            study: uid(999, 0, 1, random.get_u128()),
+            collection: uid(999, 0, 1, random.get_u128()),
             ..v1::PackManifest::default()
         };
         let mut offset = 0;
         for (group, count) in (0..).zip(SERIES_SIZES) {
             let series = uid(998, group, 5, random.get_u128());
-            let key: ObjectKey = format!("main/{}/{series}/1", manifest.study).parse()?;
+            let key: ObjectKey = format!("main/{}/{series}/1", manifest.collection).parse()?;
             let example =
                 catalog::commit_record(&self.keyring, study, key, &attributes(study, group, 180));
             let data_key = self
@@ -180,7 +180,7 @@ impl Bench {
                 let length = 170_000 + variation % 80_021;
                 manifest.members.push(v1::PackMember {
                     group,
-                    instance: uid(group, position, count, random.get_u128()),
+                    name: uid(group, position, count, random.get_u128()),
                     version: 1,
                     time_millis: self.time.0,
                     source: Bytes::new(),
@@ -230,9 +230,8 @@ impl Bench {
         }
         sizes.push(manifest.encode().len() as u64);
         let commit = self.write(&last.key, &[], &sizes);
-        let study = last.key.study().ok_or("the key has no study")?;
         Ok(CommitRecord {
-            key: pack_key(&last.key.tenant, study, commit.write_id),
+            key: pack_key(&last.key.tenant, &last.key.collection(), commit.write_id),
             size_bytes,
             media_type: PACK.to_owned(),
             ..commit

@@ -174,27 +174,22 @@ impl Demo {
     }
 
     /// Packs `stored`, which must be the only data in the cluster, and reports the space that its
-    /// shards take before and after.
+    /// shards take.
     fn pack(&self, stored: &StoredFiles) -> anyhow::Result<()> {
-        let before = self.describe_stored_size()?;
-        self.report(&format!("With parity, the separate files take {before}."));
         let timeout_s = TIMEOUT.as_secs() + stored.size_bytes / PACKING_BYTES_PER_S_MIN;
         self.cluster
             .run(&["pack", "run", "--timeout", &format!("{timeout_s}s")])?;
         self.report("Packed the files, which otherwise happens when a study has become idle.");
-        let after = self.describe_stored_size()?;
-        self.report(&format!("With the same redundancy, they now take {after}."));
-        Ok(())
-    }
-
-    fn describe_stored_size(&self) -> anyhow::Result<String> {
         let capacity: Value = serde_json::from_str(&self.cluster.run(&["capacity", "--json"])?)?;
         let (stored_bytes, ratio) = capacity["stored_bytes"]
             .as_u64()
             .zip(capacity["stored_per_logical_byte"].as_f64())
             .with_context(|| format!("the capacity report has no stored size: {capacity}"))?;
         let size = cluster_health::format_size(stored_bytes);
-        Ok(format!("{size}, or {ratio:.2} times their original size"))
+        self.report(&format!(
+            "Compressed and with parity, they take {size}, or {ratio:.2} times their original size."
+        ));
+        Ok(())
     }
 
     /// Kills the leader's site, reads and writes during the outage, and restarts the site. Returns

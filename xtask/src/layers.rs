@@ -65,7 +65,7 @@ const DETERMINISTIC_CRATES: &[&str] = &[
     "health",
     "repair",
     "site",
-    "packer",
+    "rewrite",
     "service",
     "governance",
     "patients",

@@ -10,14 +10,16 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use bytes::Bytes;
+use pacsvault_coordinator::pack_format::MemberEncoder;
 use pacsvault_model::{
     catalog::{CommittedVersion, StripeRecord},
     codec::Coder,
     encryption::content_bytes,
     ids::{Digest, StripeIndex, VolumeId},
+    interleave::interleave,
     layout::Failures,
     merkle,
-    pack::is_member,
+    pack::is_loose,
     shard::{ShardHeader, ShardId},
 };
 use pacsvault_ports::disk::Disk;
@@ -84,26 +86,30 @@ pub fn contains_text(disk: &dyn Disk, text: &str) -> bool {
     })
 }
 
-/// Encrypts and encodes `content` as recorded in `version`, and returns the expected shards of each
-/// stripe.
+/// Compresses, encrypts and encodes `content` as recorded in `version`, and returns the expected
+/// shards of each stripe.
 fn encode_shards(content: &Bytes, version: &CommittedVersion) -> Vec<Vec<Bytes>> {
     let commit = &version.commit;
     let coder = Coder::new(commit.code);
     let key = keyring().unwrap_content_key(&commit.key, &commit.encryption);
     let key = key.expect("the keyring decrypts the data key");
+    let mut extent = Vec::new();
+    let mut encoder = MemberEncoder::default();
+    encoder.push(content, &mut extent);
+    encoder.finish(&mut extent);
     let mut offset = 0;
     let last = commit.stripes.len() - 1;
     let mut encode_stripe = |(position, stripe): (usize, &StripeRecord)| {
         let end =
             offset + usize::try_from(content_bytes(stripe.stripe_bytes)).unwrap_or(usize::MAX);
-        let plaintext = content.slice(offset..end.min(content.len()));
-        offset = end;
+        let plaintext = extent.get(offset..end).unwrap_or_default();
         let index = StripeIndex(u32::try_from(position).expect("the stripe index fits in u32"));
         let ciphertext = key
-            .stripe_key(index, &stripe.salt)
-            .encrypt(&plaintext, position == last);
+            .stripe_key(index, &stripe.salt, offset as u64)
+            .encrypt(plaintext, position == last);
+        offset = end;
         coder
-            .encode(ciphertext.into())
+            .encode(interleave(commit.code, &ciphertext).into())
             .expect("the stripe is within the size limit")
     };
     commit
@@ -124,7 +130,7 @@ pub(crate) enum ExpectedShards {
 
 impl ExpectedShards {
     pub(crate) fn new(content: &Bytes, version: &CommittedVersion) -> Self {
-        if is_member(&version.commit) {
+        if !is_loose(&version.commit) {
             Self::Roots(
                 version
                     .commit

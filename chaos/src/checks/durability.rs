@@ -17,7 +17,7 @@ use pacsvault_model::{
     catalog::{self, CommittedVersion},
     ids::{LogIndex, ProfileName, ShardIndex, StripeIndex, VersionNumber, VolumeId, WriteId},
     layout::{DurabilityTarget, Layout, NodeState, Profile, VolumeState, survival::covers},
-    pack::is_pack,
+    pack::{is_member, is_pack},
     shard::ShardId,
 };
 use pacsvault_ports::peer::Freshness;
@@ -29,11 +29,7 @@ use super::{
     packs::{check_activations, contains_member, read_plaintext},
     workload::Workload,
 };
-use crate::{
-    cluster::Cluster,
-    keys::keyring,
-    scenario::{key_name, study_of},
-};
+use crate::{cluster::Cluster, keys::keyring, scenario::key_name};
 
 /// Interval between comparisons of the catalog with the disks while faults are being injected.
 const CHECK_INTERVAL: Duration = Duration::from_millis(2_500);
@@ -343,7 +339,9 @@ fn verify_on_disks(
     cluster.sim.hit("all versions verified on disk");
     for (required_version, record) in records {
         let write_id = record.commit.write_id;
-        let requested_profiles = cluster.requested_profiles(study_of(&record.commit.key));
+        let study = record.commit.key.study();
+        let requested_profiles =
+            study.map_or_else(BTreeSet::new, |study| cluster.requested_profiles(study));
         let required_targets = required_durability(
             &required_version.acked_record,
             record,
@@ -407,9 +405,10 @@ fn verify_members(
     let mut plaintexts: BTreeMap<WriteId, Vec<u8>> = BTreeMap::new();
     for (required_version, record) in records {
         let commit = &record.commit;
-        let Some(extent) = commit.encryption.extent else {
+        if !is_member(commit) {
             continue;
-        };
+        }
+        let extent = commit.encryption.extent;
         let plaintext = match plaintexts.entry(commit.write_id) {
             Entry::Occupied(entry) => entry.into_mut(),
             Entry::Vacant(entry) => entry.insert(read_plaintext(stores, commit)?),

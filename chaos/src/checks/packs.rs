@@ -5,8 +5,8 @@
 //! Only an activation authorizes the deletion of originals (see [`crate::cluster::log_history`]).
 //! Before any activation enters a Raft log:
 //!
-//! - A node other than the packer has received every durable shard of the pack. That node sends the
-//!   activation.
+//! - A node other than the packer has received every durable shard of the pack, or has had it hashed
+//!   by its volume. That node sends the activation.
 //! - The shards that volumes have written meet the durability target of the pack. They also meet
 //!   the target of every original.
 //! - The pack has none of the defects that a faulty packer introduces.
@@ -14,13 +14,13 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
-use pacsvault_coordinator::pack_format::MemberRead;
+use pacsvault_coordinator::pack_format::decode_extent;
 use pacsvault_model::{
     catalog::CommitRecord,
     codec::Coder,
     encryption::{FRAME_BYTES, PackExtent},
     ids::{ShardIndex, StripeIndex},
-    interleave::Interleaving,
+    interleave::deinterleave,
     shard::ShardId,
 };
 
@@ -187,11 +187,9 @@ pub(crate) fn read_plaintext(stores: &Stores, commit: &CommitRecord) -> Result<V
         if index as usize == content_stripe_count {
             break;
         }
-        let ciphertext = Interleaving::new(commit.code, stripe_bytes)
-            .gather(data_shards, 0, 0..stripe_bytes)
+        let ciphertext = deinterleave(commit.code, data_shards, stripe_bytes)
             .ok_or_else(|| describe("its shards are too short"))?;
-        let stripe_key =
-            key.pack_stripe_key(StripeIndex(index), &stripe.salt, plaintext.len() as u64);
+        let stripe_key = key.stripe_key(StripeIndex(index), &stripe.salt, plaintext.len() as u64);
         let frames = ciphertext.chunks(to_usize(FRAME_BYTES));
         let frame_count = frames.len();
         for (frame, number) in frames.zip(0_u32..) {
@@ -210,23 +208,8 @@ pub(crate) fn contains_member(plaintext: &[u8], extent: PackExtent, content: &[u
     let range = extent.range();
     plaintext
         .get(to_usize(range.start)..to_usize(range.end))
-        .and_then(|stored| decode_member(stored, content.len() as u64).ok())
+        .and_then(|stored| decode_extent(stored, content.len() as u64).ok())
         .is_some_and(|decoded| decoded == content)
-}
-
-fn decode_member(
-    stored: &[u8],
-    size_bytes: u64,
-) -> Result<Vec<u8>, pacsvault_coordinator::pack_format::Error> {
-    let read = MemberRead::new(size_bytes, stored.len() as u64, 0..size_bytes)?;
-    let (_, mut decoder) = read.start(&[])?;
-    decoder.push(stored);
-    let mut content = Vec::new();
-    while let Some(piece) = decoder.pop()? {
-        content.extend(piece);
-    }
-    decoder.finish()?;
-    Ok(content)
 }
 
 fn to_usize(bytes: u64) -> usize {

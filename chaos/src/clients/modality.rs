@@ -25,11 +25,13 @@ use pacsvault_ports::peer::{Class, RequestError};
 use super::{Client, put::random_content};
 use crate::{
     checks::{model::AttemptOutcome, receipts::check_receipt, workload::Workload},
-    scenario::{key_name, modality_keys, study_of},
+    scenario::{FIRST_BUCKET_STUDY, key_name, modality_keys},
 };
 
 /// The most studies in one run, which bounds its cost.
 const STUDIES_MAX: usize = 3;
+/// The share of the studies, per 1,000, that are stored in a bucket.
+const BUCKET_PER_MILLE: u64 = 250;
 const SMALL_INSTANCE_BYTES_MAX: u64 = 6_144;
 /// Reading a range of an instance of this size needs its block table.
 const LARGE_INSTANCE_BYTES: u64 = 400_000;
@@ -44,7 +46,11 @@ pub(super) struct Modality {
 
 impl Modality {
     pub(super) async fn run(mut self) {
-        for study in 0..STUDIES_MAX {
+        for mut study in 0..STUDIES_MAX {
+            let packing = &self.client.workload.cluster.scenario.packing;
+            if !packing.has_large_instance && self.client.rng.chance(BUCKET_PER_MILLE) {
+                study += FIRST_BUCKET_STUDY;
+            }
             self.run_study(modality_keys(study).start).await;
         }
     }
@@ -83,8 +89,10 @@ impl Modality {
         if has_large_instance {
             series[1].1 = random_content(&mut self.client.rng, LARGE_INSTANCE_BYTES);
         }
-        let is_imported =
-            self.client.rng.chance(packing.import_per_mille) && self.import(&series).await;
+        let is_study = key_name(first_key).is_instance();
+        let is_imported = is_study
+            && self.client.rng.chance(packing.import_per_mille)
+            && self.import(&series).await;
         if !is_imported {
             for (key, content) in series {
                 self.proceed()?;
@@ -98,7 +106,7 @@ impl Modality {
             self.read_large_instance(first_key + 1).await?;
         }
         self.pause().await?;
-        if self.client.rng.chance(packing.erase_per_mille) {
+        if is_study && self.client.rng.chance(packing.erase_per_mille) {
             return self.erase(first_key..late_key + 1).await;
         }
         self.client.delete(first_key).await;
@@ -223,7 +231,7 @@ async fn write_pack(
     let first_key = key_name(series[0].0);
     let options = PackOptions {
         tenant: first_key.tenant.clone(),
-        study: study_of(&first_key).clone(),
+        collection: first_key.collection(),
         profile: None,
         strict: false,
     };

@@ -10,13 +10,15 @@ use std::{
 
 use pacsvault_model::{
     catalog::Command,
-    ids::{NodeName, WriteId},
+    ids::{Digest, NodeName, VolumeId, WriteId},
     pack::PackCommand,
+    shard::ShardId,
     wire::Proposal,
 };
 use pacsvault_ports::{
     BoxFuture,
-    peer::{Peer, Reply, Request, RequestError, Target},
+    links::Links,
+    peer::{GetShard, Peer, Reply, Request, RequestError, Target, VerifyShards},
 };
 
 use super::{
@@ -109,7 +111,32 @@ pub fn step_rng(cluster: &Cluster, fault: Fault) -> SimRng {
     SimRng::new(state ^ splitmix(fault as u64))
 }
 
+impl PackingPeer {
+    /// Records that this node has checked a shard, unless `call` returns only a part of it.
+    fn record_read(
+        &self,
+        cluster: &Cluster,
+        location: (VolumeId, ShardId),
+        call: BoxFuture<'static, Result<Reply, RequestError>>,
+    ) -> BoxFuture<'static, Result<Reply, RequestError>> {
+        let name = self.name.clone();
+        let logs = Arc::clone(&cluster.logs);
+        Box::pin(async move {
+            let reply = call.await?;
+            if !matches!(&reply, Reply::GetShard(shard) if Digest::of(&shard.data) != shard.header.digest)
+            {
+                logs.record_shard_read(name, location.0, location.1);
+            }
+            Ok(reply)
+        })
+    }
+}
+
 impl Peer for PackingPeer {
+    fn links(&self) -> Arc<Links> {
+        self.inner.links()
+    }
+
     fn call(
         &self,
         target: &Target,
@@ -138,17 +165,21 @@ impl Peer for PackingPeer {
                         .hit("packing: pack repaired by a node without keys");
                 }
             }
-            Request::GetShard(get) => {
-                let volume = get.volume;
-                let shard = get.id;
-                let name = self.name.clone();
-                let logs = Arc::clone(&cluster.logs);
-                let call = self.inner.call(target, request, deadline);
-                return Box::pin(async move {
-                    let reply = call.await?;
-                    logs.record_shard_read(name, volume, shard);
-                    Ok(reply)
-                });
+            Request::GetShard(GetShard { volume, id, .. }) => {
+                let location = (*volume, *id);
+                return self.record_read(
+                    &cluster,
+                    location,
+                    self.inner.call(target, request, deadline),
+                );
+            }
+            Request::VerifyShards(VerifyShards { volume, shards }) => {
+                let location = (*volume, shards[0]);
+                return self.record_read(
+                    &cluster,
+                    location,
+                    self.inner.call(target, request, deadline),
+                );
             }
             _ => {}
         }

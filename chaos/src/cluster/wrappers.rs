@@ -21,6 +21,7 @@ use pacsvault_ports::{
         Batch, CheckpointBuilder, CheckpointInstaller, Durability, Kv, KvError, RemovalCheck,
         RewriteError, Rows,
     },
+    links::Links,
     peer::{Peer, PutShard, Reply, Request, RequestError, Target},
 };
 use pacsvault_service::Node;
@@ -438,6 +439,10 @@ impl FaultyPeer {
 }
 
 impl Peer for FaultyPeer {
+    fn links(&self) -> Arc<Links> {
+        self.inner.links()
+    }
+
     fn call(
         &self,
         target: &Target,

@@ -21,6 +21,7 @@ use crate::exec::{ProcessId, Sim};
 const FRAME_BYTES: u64 = 16 << 10;
 /// The size of the largest message that fits into a packet which is not lost.
 const SMALL_PACKET_BYTES: u64 = 1_400;
+const RETRANSMISSION_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// A restriction of the path from one site to another.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -29,6 +30,8 @@ pub enum Bottleneck {
     Bandwidth { bits_per_second: u64 },
     /// Full-sized packets are lost, as on a path with a wrong MTU. Only small messages arrive.
     LargePacketLoss,
+    /// One in five transmissions of a frame is lost, and is repeated after a timeout.
+    PacketLoss,
 }
 
 /// The sending site and the receiving site.
@@ -80,10 +83,11 @@ impl Bottlenecks {
         size_bytes: u64,
         progress: &Weak<CallProgress>,
     ) -> bool {
-        let mut remaining_bytes = size_bytes;
+        // An empty message still needs a packet.
+        let mut remaining_bytes = size_bytes.max(1);
         while remaining_bytes > 0 {
             let frame_bytes = remaining_bytes.min(FRAME_BYTES);
-            let Some(delay) = self.queue_frame(sim.now(), sites, frame_bytes) else {
+            let Some(delay) = self.queue_frame(sim, sites, frame_bytes) else {
                 sim.hit("large message lost");
                 return false;
             };
@@ -98,12 +102,21 @@ impl Bottlenecks {
     }
 
     /// Returns the time until the frame has been sent, or `None` if it is lost.
-    fn queue_frame(&self, now: Duration, sites: SitePair, frame_bytes: u64) -> Option<Duration> {
+    fn queue_frame(&self, sim: &Sim, sites: SitePair, frame_bytes: u64) -> Option<Duration> {
+        let now = sim.now();
         let mut paths = self.paths();
         let Some(path) = paths.get_mut(&sites) else {
             return Some(Duration::ZERO);
         };
         match path.bottleneck {
+            Bottleneck::PacketLoss => {
+                let losses = (0..4).take_while(|_| sim.random(|rng| rng.chance(200)));
+                Some(
+                    losses
+                        .map(|attempt| RETRANSMISSION_TIMEOUT * (1_u32 << attempt))
+                        .sum(),
+                )
+            }
             Bottleneck::LargePacketLoss => {
                 (frame_bytes <= SMALL_PACKET_BYTES).then_some(Duration::ZERO)
             }

@@ -27,6 +27,7 @@ use futures::{
 use pacsvault_model::{ids::LogIndex, shard::DurableShard};
 use pacsvault_ports::{
     BoxFuture,
+    links::Links,
     peer::{
         CALL_DURATION_MAX, Class, ErrorCode, Peer, Principal, Reply, Request, RequestError,
         Service, Target,
@@ -374,6 +375,7 @@ impl Net {
         caller: Principal,
     ) -> Arc<SimPeer> {
         Arc::new(SimPeer {
+            links: Arc::default(),
             net: Arc::clone(self),
             host,
             process,
@@ -510,6 +512,7 @@ fn timed_out(address: &str, deadline: Duration) -> RequestError {
 
 /// One host's view of the network.
 pub struct SimPeer {
+    links: Arc<Links>,
     net: Arc<Net>,
     host: HostId,
     process: ProcessId,
@@ -517,6 +520,10 @@ pub struct SimPeer {
 }
 
 impl Peer for SimPeer {
+    fn links(&self) -> Arc<Links> {
+        Arc::clone(&self.links)
+    }
+
     fn call(
         &self,
         target: &Target,

@@ -34,7 +34,7 @@ pub(super) fn request_kind(request: &Request) -> &'static str {
         Request::OkToStop(_) => "may-stop",
         Request::StartScrub(_) => "scrub-now",
         Request::VerifyShards(_) => "verify-shards",
-        Request::RunPackTask(_) => "pack-task",
+        Request::RunRewriteTask(_) => "rewrite-task",
         Request::WriteQueueEntry(_)
         | Request::ReadQueueEntry(_)
         | Request::ForwardQueueEntry(_) => "queue",

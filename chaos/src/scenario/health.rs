@@ -19,6 +19,8 @@ pub enum HealthTrial {
     BandwidthLimit,
     /// The links of one site deliver only small messages.
     LargePacketLoss,
+    /// The links of one site lose 20% of their packets.
+    PacketLoss,
     /// All volumes of one site are full.
     FullSite,
     /// One gateway restarts with a keyring that has only a retired generation.

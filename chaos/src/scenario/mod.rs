@@ -6,10 +6,8 @@
 
 use std::{collections::BTreeSet, ops::Range, time::Duration};
 
-use pacsvault_model::config::HealingConfig;
-use pacsvault_model::config::PackingConfig;
-use pacsvault_model::config::{ClusterConfig, ErasureConfig, GcConfig, Size};
 use pacsvault_model::{
+    config::{ClusterConfig, ErasureConfig, GcConfig, HealingConfig, PackingConfig, Size},
     ids::{ObjectKey, Uid},
     layout::{Profile, plan::Topology},
 };
@@ -42,6 +40,8 @@ pub use tuning::{Tuning, WorkloadMix};
 /// The number of the first key of the simulated modality. The shared keys have lower numbers.
 const FIRST_MODALITY_KEY: usize = 1_000;
 const KEYS_PER_MODALITY_STUDY: usize = 10;
+/// The modality stores the studies with this number or a higher one as files in a shared bucket.
+pub const FIRST_BUCKET_STUDY: usize = 100;
 /// The stripe size of runs with a large instance. Such a stripe has two encryption frames.
 const LARGE_STRIPE_BYTES: u64 = 80 << 10;
 
@@ -483,6 +483,9 @@ pub fn modality_keys(study: usize) -> Range<usize> {
 /// Returns the object key with number `key`. The shared keys belong to two studies with two series
 /// each, and every fifth one is a document. Each range of [`modality_keys`] is one series.
 pub fn key_name(key: usize) -> ObjectKey {
+    if key >= modality_keys(FIRST_BUCKET_STUDY).start {
+        return format!("main/@pacs/{key}").parse().expect("a valid key");
+    }
     if key >= FIRST_MODALITY_KEY {
         let study = key / KEYS_PER_MODALITY_STUDY;
         let text = format!("main/1.3.{study}/1.3.{study}.1/1.3.{study}.1.{key}");
@@ -500,9 +503,9 @@ pub fn key_name(key: usize) -> ObjectKey {
     text.parse().expect("a valid key")
 }
 
-/// Returns the study of a key produced by [`key_name`].
+/// Returns the study of a key that is not in a bucket.
 pub fn study_of(key: &ObjectKey) -> &Uid {
-    key.study().expect("all keys of a run are in studies")
+    key.study().expect("the key is in a study")
 }
 
 /// Draws timing that is fast enough for an outage to be detected and repaired within seconds.

@@ -10,8 +10,10 @@
 use std::{collections::BTreeSet, fmt, time::Duration};
 
 use clap::Args;
-use pacsvault_model::layout::{Media, Profile, profile::Code};
-use pacsvault_model::units::parse_duration;
+use pacsvault_model::{
+    layout::{Media, Profile, profile::Code},
+    units::parse_duration,
+};
 
 use super::{
     Fault, FollowUp, HealingTrial, HealthTrial, IsolationTrial, ObjectStorageTrial, PlantedBug,
@@ -249,6 +251,10 @@ fn apply_healing_trial(trial: HealingTrial, scenario: &mut Scenario) {
             scenario.packing.config.idle_after = PACKING_IDLE_TIME;
         }
         HealingTrial::CorruptChunks | HealingTrial::PausedRepair => scenario.packing.disable(),
+        HealingTrial::SlowRepair => {
+            scenario.packing.config.idle_after = Duration::from_secs(1);
+            scenario.healing.repair_rate.0 = 2 << 10;
+        }
         HealingTrial::FullDisks => {
             scenario.gc_interval = Duration::from_secs(3_600);
             scenario.packing.disable();

@@ -21,6 +21,8 @@ pub enum HealingTrial {
     Duplicates,
     /// A shard is corrupted while an operator has paused repair.
     PausedRepair,
+    /// Small instances arrive without pauses while a replaced disk is slowly rebuilt.
+    SlowRepair,
 }
 
 /// Formats the name used on the command line.

@@ -88,7 +88,7 @@ fn find_remaining_work(workload: &Workload, view: &dyn View) -> Result<Option<St
     for key in workload.with_model(|model| model.written_keys()) {
         let key = key_name(key);
         studies.insert(ObjectScope::containing(&key));
-        if key.is_instance()
+        if key.document().is_none()
             && objects::lookup(view, &key, None)?.is_some_and(|current| !is_member(&current.commit))
         {
             return Ok(Some(format!("{key} is loose, but is not in the backlog")));

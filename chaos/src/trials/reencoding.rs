@@ -14,12 +14,11 @@ use super::healing::wait_for_healing;
 use crate::{
     checks::{durability::current_record, workload::Workload},
     faults::Nemesis,
-    scenario::study_of,
 };
 
-/// Simulated time within which re-encoding must complete: the longest backoff of a study that
-/// failed repeatedly during the faults, plus one minute.
-const REENCODING_TIMEOUT: Duration = Duration::from_secs(320 + 60);
+/// Simulated time within which re-encoding must complete: the longest time until a study is
+/// listed again, plus two minutes.
+const REENCODING_TIMEOUT: Duration = Duration::from_secs(180 + 120);
 
 /// Waits until every study uses its requested profile and the cluster is fully redundant. Reports a
 /// violation and returns `false` on timeout.
@@ -62,7 +61,10 @@ fn find_pending_version(workload: &Workload, replica: &dyn Replica) -> Option<St
     };
     for required_version in workload.with_model(|model| model.required_versions()) {
         let key = &required_version.acked_record.commit.key;
-        let requested = tiering::study_profile(view.as_ref(), &key.tenant, study_of(key))
+        let Some(study) = key.study() else {
+            continue;
+        };
+        let requested = tiering::study_profile(view.as_ref(), &key.tenant, study)
             .ok()
             .flatten();
         let (Some(requested), Some(current)) =

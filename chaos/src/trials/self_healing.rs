@@ -8,6 +8,7 @@
 //! - Data that is intact on the disks is readable.
 //! - An acknowledged write is on disks that still have it after a restart.
 //! - Background work neither reduces redundancy nor stops ingest.
+//! - Packing continues during a repair and under a light, steady load.
 //! - In the end, every stripe has two intact shards in each site, without an operator's help. They
 //!   are on different nodes, unless one of these is full.
 
@@ -51,6 +52,8 @@ const RECOVERY_TIMEOUT: Duration = Duration::from_secs(900);
 const FULL_PERCENT: u64 = 83;
 /// Simulated time in which background work that is due has its effect.
 const REACTION_TIME: Duration = Duration::from_secs(20);
+/// Simulated time after which the record of an acknowledged, staged write is in the catalog.
+const CONFIRMATION_TIME: Duration = Duration::from_secs(1);
 
 struct Trial<'a> {
     workload: &'a Workload,
@@ -100,6 +103,7 @@ impl Trial<'_> {
             HealingTrial::Reboot => self.reboot_during_packing().await?,
             HealingTrial::Duplicates => self.send_duplicates().await?,
             HealingTrial::PausedRepair => self.pause_repair().await?,
+            HealingTrial::SlowRepair => self.pack_during_repair().await?,
         }
         self.cluster.sim.phase("healing");
         self.read_all("after the event").await?;
@@ -280,6 +284,45 @@ impl Trial<'_> {
             return Err("repair continues while it is paused".to_owned());
         }
         self.set_repair_paused(false).await
+    }
+
+    async fn pack_during_repair(&mut self) -> Result<(), String> {
+        let sim = &self.cluster.sim;
+        for _ in 0..40 * STUDY_INSTANCES {
+            self.write(SMALL_INSTANCE_BYTES, "at the start").await?;
+            sim.wait(Duration::from_millis(50)).await;
+        }
+        sim.wait(CONFIRMATION_TIME).await;
+        let records = self.records()?;
+        let packed = records.iter().filter(|record| is_member(&record.commit));
+        if packed.count() < records.len() / 3 {
+            return Err("packing does not keep up with a light load".to_owned());
+        }
+        sim.wait(REACTION_TIME).await;
+        let machine = self.rng.index(MACHINES);
+        let volume = self.cluster.machines()[machine].volumes[0].id;
+        let count_damaged = |mut records: Vec<CommittedVersion>| {
+            records.retain(|record| record.commit.stripes[0].placement.contains(&volume));
+            records.len()
+        };
+        let damaged = count_damaged(self.records()?);
+        self.cluster.stop(machine, StopMode::Process);
+        self.cluster.replace_volume(machine, volume);
+        self.start(&[machine]);
+        self.wait_until("repair does not start", async || {
+            let has_started = count_damaged(self.records()?) < damaged;
+            has_started.then_some(()).ok_or_else(String::new)
+        })
+        .await?;
+        let deadline = sim.now() + 2 * REACTION_TIME;
+        while sim.now() < deadline && count_damaged(self.records()?) > 0 {
+            self.write(SMALL_INSTANCE_BYTES, "during a repair").await?;
+            sim.wait(CONFIRMATION_TIME).await;
+            if is_member(&self.records()?[records.len()].commit) {
+                return Ok(());
+            }
+        }
+        Err("packing waits for repair".to_owned())
     }
 
     async fn set_repair_paused(&self, paused: bool) -> Result<(), String> {

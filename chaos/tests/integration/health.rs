@@ -73,6 +73,11 @@ fn large_packet_loss_is_reported_until_resolved() {
 }
 
 #[test]
+fn lossy_site_does_not_delay_other_sites() {
+    assert_passes(HealthTrial::PacketLoss);
+}
+
+#[test]
 fn full_site_is_reported_until_resolved() {
     assert_passes(HealthTrial::FullSite);
 }

@@ -344,8 +344,8 @@ pub enum Operations {
     Cache(Cache),
     /// Monitor and control the packing of studies
     ///
-    /// The cluster automatically compresses the instances of each idle study into packs, which use
-    /// less space and are faster to repair. Clients receive the same bytes as before.
+    /// The cluster automatically combines the instances of each idle study into packs, which use
+    /// less memory and are faster to repair. Clients receive the same bytes as before.
     #[command(subcommand)]
     Pack(Pack),
     /// Move rarely used studies to the cold tier

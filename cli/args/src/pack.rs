@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use clap::Subcommand;
-use pacsvault_model::ids::Uid;
+use pacsvault_model::ids::Collection;
 
 use crate::{examples::examples, values::parse_duration};
 
@@ -14,18 +14,18 @@ pub enum Pack {
     Status,
     /// Pack now, and wait for the result
     ///
-    /// The command packs the instances that are stored when it starts, even if their study is not
-    /// idle or packing is paused. It also rewrites the packs that contain purged instances. Packing
+    /// The command packs the objects that are stored when it starts, even if their study is not
+    /// idle or packing is paused. It also rewrites the packs that contain purged versions. Packing
     /// still yields to clients and to repair. The command fails if packing stays blocked for a
     /// minute. It is safe to interrupt.
     #[command(after_help = examples(&[
-        ("Pack the studies of all tenants", "pacsvault pack run"),
+        ("Pack the studies and buckets of all tenants", "pacsvault pack run"),
         ("Pack one study", "pacsvault pack run 1.2.840.1"),
     ]))]
     Run {
-        /// Study Instance UID [default: all studies]
-        #[arg(value_name = "UID")]
-        study: Option<Uid>,
+        /// Study or bucket [default: all studies and buckets]
+        #[arg(value_name = "UID|@BUCKET")]
+        collection: Option<Collection>,
         /// Fail if packing has not finished after this time
         #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
         timeout: Option<Duration>,

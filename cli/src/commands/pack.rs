@@ -35,13 +35,19 @@ pub async fn run(context: &Context, command: Pack) -> Result<(), Failure> {
                 retry::during_election(async || client.admin().packing_status().await).await?;
             context.out.print(&StatusReport(status));
         }
-        Pack::Run { study, timeout } => {
-            let study = study.map(|uid| ObjectScope::for_study(&client.config().tenant, uid));
-            if let Some(study) = &study {
-                check_exists(&client, study).await?;
+        Pack::Run {
+            collection,
+            timeout,
+        } => {
+            let scope = collection.map(|collection| ObjectScope {
+                tenant: client.config().tenant.clone(),
+                collection: Some(collection),
+            });
+            if let Some(scope) = &scope {
+                check_exists(&client, scope).await?;
             }
             let bar = context.out.count_bar(0);
-            let result = pack_now(&client, study.as_ref(), timeout, &bar).await;
+            let result = pack_now(&client, scope.as_ref(), timeout, &bar).await;
             bar.finish_and_clear();
             context.out.print(&result?);
         }
@@ -54,28 +60,28 @@ pub async fn run(context: &Context, command: Pack) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Fails for an unknown study, which would otherwise appear to be completely packed.
-async fn check_exists(client: &Client, study: &ObjectScope) -> Result<(), Failure> {
-    let statuses = fetch_statuses(client, retention_request(study)).await?;
+/// Fails for an unknown study or bucket, which would otherwise appear to be completely packed.
+async fn check_exists(client: &Client, scope: &ObjectScope) -> Result<(), Failure> {
+    let statuses = fetch_statuses(client, retention_request(scope)).await?;
     if statuses
         .iter()
         .any(|status| status.objects + status.trashed > 0)
     {
         Ok(())
     } else {
-        Err(no_objects_failure(&study.to_string()))
+        Err(no_objects_failure(&scope.to_string()))
     }
 }
 
 /// Repeats the request until its work is complete, so that it survives a change of leader.
 async fn pack_now(
     client: &Client,
-    study: Option<&ObjectScope>,
+    scope: Option<&ObjectScope>,
     timeout: Option<Duration>,
     bar: &ProgressBar,
 ) -> Result<RunCompleted, Failure> {
     let mut request = v1::RequestPackingRequest {
-        scope: study.map(ToString::to_string).unwrap_or_default(),
+        scope: scope.map(ToString::to_string).unwrap_or_default(),
         cutoff_millis: 0,
     };
     let started_at = Instant::now();

@@ -156,7 +156,7 @@ fn disk_shards(scenario: &Scenario) -> f64 {
 /// Returns the traffic between the sites with disks in one year.
 ///
 /// A study is written, read for packing, written as a pack, and read to verify the pack. It is read
-/// once more when it becomes cold.
+/// once more when it becomes cold. It is compressed in all of these transfers.
 fn inter_site_bytes(scenario: &Scenario, counts: StudyCounts) -> f64 {
     let site_count = f64::from(scenario.topology.disk_site_count());
     // A write sends the shards of the other sites, and a read fetches those that its site lacks.
@@ -165,9 +165,8 @@ fn inter_site_bytes(scenario: &Scenario, counts: StudyCounts) -> f64 {
     let unpacked = scenario.default_code.total() / f64::from(scenario.default_code.data);
     let packed = disk_shards(scenario) / f64::from(scenario.pack_code().data);
     let pack_bytes = Pack::new(scenario).bytes;
-    let per_arrival = scenario.workload.study_bytes as f64 * (write(unpacked) + read(unpacked))
-        + pack_bytes * (write(packed) + read(packed));
-    counts.arrived * per_arrival + counts.cooled * pack_bytes * read(packed)
+    let per_arrival = write(unpacked) + read(unpacked) + write(packed) + read(packed);
+    pack_bytes * (counts.arrived * per_arrival + counts.cooled * read(packed))
 }
 
 /// Returns how many of the `k` shards that rebuild a lost shard come from another site with disks.

@@ -131,8 +131,8 @@ fn three_sites_follow_the_sizing_formulas() {
         year.node_memory_bytes,
         2.0 * GIB + 0.252 * 63.0 * 1_048_576.0 * 2.0,
     );
-    // 2.4 TB of instances and 1.2 TB of packs are each written (1.0) and read (0.5).
-    assert_close(year.inter_site_bits_per_second, 5.4e12 * 8.0 / 31_536_000.0);
+    // 1.2 TB of compressed instances and 1.2 TB of packs are each written (1.0) and read (0.5).
+    assert_close(year.inter_site_bits_per_second, 3.6e12 * 8.0 / 31_536_000.0);
     assert_close(year.node_rebuild_bytes, 0.9e12 * 3.0);
     assert_eq!(year.cloud, None);
 }

@@ -36,6 +36,7 @@ use pacsvault_model::{
 use pacsvault_ports::{
     BoxFuture,
     env::{MonoTime, SharedEnv, timeout},
+    links::Links,
     peer::{
         Call, Class, ErrorCode, Freshness, Peer, PeerExt, Reply, Request, RequestError, Target,
         extract_reply,
@@ -89,6 +90,7 @@ pub struct CatalogClient {
     options: Options,
     pub env: SharedEnv,
     pub peer: Arc<dyn Peer>,
+    pub links: Arc<Links>,
     pub leader_watch: Arc<LeaderWatch>,
     pub isolation: Arc<IsolationState>,
     state: Arc<Mutex<ClusterState>>,
@@ -103,6 +105,7 @@ impl CatalogClient {
     ) -> Self {
         let leader_watch = LeaderWatch::new(&options, env.clone(), peer.clone(), state.clone());
         let isolation = Arc::new(IsolationState::default());
+        let links = peer.links();
         let peer = Arc::new(Gate {
             peer,
             state: isolation.clone(),
@@ -110,6 +113,7 @@ impl CatalogClient {
         Self {
             leader_watch: Arc::new(leader_watch),
             isolation,
+            links,
             options,
             env,
             peer,
@@ -323,8 +327,7 @@ impl CatalogClient {
             .nodes
             .values()
             .any(|node| node.address == preferred.address && node.site != *site);
-        let is_healthy =
-            |node: &&Node| node.state == NodeState::Up && !state.suspects.contains(node.id);
+        let is_healthy = |node: &&Node| node.state == NodeState::Up && !self.links.is_down(node.id);
         layout
             .nodes
             .values()
@@ -352,8 +355,9 @@ impl CatalogClient {
                 .collect();
             nodes.sort_by_key(|node| {
                 (
-                    state.suspects.contains(node.id),
+                    self.links.is_down(node.id),
                     Some(&node.site) != self.options.site.as_ref(),
+                    self.links.is_impaired(&node.site),
                     node.id,
                 )
             });
@@ -366,7 +370,7 @@ impl CatalogClient {
             targets.retain(|target| !isolation.unreachable.contains(&target.address));
         }
         let now = self.env.now();
-        targets.sort_by_key(|target| state.suspects.deprioritized_until(&target.address, now));
+        targets.sort_by_key(|target| state.deprioritized_until(&target.address, now));
         targets
     }
 
@@ -386,7 +390,7 @@ impl CatalogClient {
         if is_retryable(error.class)
             && ![ErrorCode::ReplicaLagging, ErrorCode::SearchUnavailable].contains(&error.code)
         {
-            state.suspects.deprioritize(
+            state.deprioritize(
                 &target.address,
                 MonoTime(self.env.now().0 + FAILED_NODE_PENALTY),
             );
@@ -423,7 +427,7 @@ impl CatalogClient {
         }
         let until = MonoTime(now.0 + SLOW_NODE_PENALTY);
         for slower in waiting {
-            state.suspects.deprioritize(&slower.address, until);
+            state.deprioritize(&slower.address, until);
         }
     }
 }
@@ -545,7 +549,7 @@ impl PendingRequest<'_> {
         self.client.env.spawn(Box::pin(context.attach(async move {
             let result = call.await;
             match &result {
-                Ok(_) => client.state().suspects.record_success(&task_target.address),
+                Ok(_) => client.state().record_success(&task_target.address),
                 Err(error) => client.record_request_failure(&task_target, error),
             }
             // The receiver is gone if another attempt responded first.

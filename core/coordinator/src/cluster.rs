@@ -1,8 +1,8 @@
 //! The cluster as one coordinator sees it: the cached layout, object lookups, shard placement and
 //! node health.
 //!
-//! Requests to the catalog go through [`CatalogClient`]. The `suspects` module describes how
-//! failing nodes are avoided.
+//! Requests to the catalog go through [`CatalogClient`]. A node that [`Links`] has as down is a
+//! *suspect*. It has a probe task, which ends the suspicion once the node exchanges a large message.
 
 use std::{
     collections::BTreeSet,
@@ -10,10 +10,11 @@ use std::{
     time::Duration,
 };
 
+use futures::future::join_all;
 use pacsvault_model::{
     catalog::CommittedVersion,
     codec::Coder,
-    ids::{LayoutVersion, LogIndex, NodeId, ObjectKey, VersionNumber, VolumeId, WriteId},
+    ids::{LayoutVersion, LogIndex, NodeId, ObjectKey, SiteName, VersionNumber, VolumeId, WriteId},
     layout::{
         Layout, Node, NodeState, Profile,
         placement::{self, Placer},
@@ -23,6 +24,7 @@ use pacsvault_model::{
 };
 use pacsvault_ports::{
     env::{MonoTime, SharedEnv},
+    links::Links,
     peer::{
         Class, ErrorCode, Freshness, GetStatus, Lookup, Peer, PeerExt, Request, RequestError,
         Target, probe_link,
@@ -32,7 +34,6 @@ use pacsvault_ports::{
 use crate::{
     catalog_client::CatalogClient,
     cluster_state::{ClusterState, PlacerKey, rpc_target},
-    latency::WINDOW_MIN,
     memory::{MemoryBudget, ReadReservation},
     operations::OperationTracker,
     options::Options,
@@ -42,6 +43,16 @@ use crate::{
 /// The interval between two probes of a suspect node.
 const PROBE_INTERVAL: Duration = Duration::from_millis(500);
 const PROBE_DEADLINE: Duration = Duration::from_secs(1);
+/// The idle timeout of a probe for which a write waits. Together with that of a shard, it is well
+/// below 10 seconds.
+const WRITE_PROBE_DEADLINE: Duration = Duration::from_secs(2);
+/// Stripes in flight per transfer between nearby nodes. One is encoded or consumed while the other
+/// is on the network.
+const WINDOW_MIN: usize = 2;
+/// Stripes in flight between distant nodes. Five stripes of 16 MiB per 100 ms give 840 MB/s.
+const WINDOW_MAX: usize = 5;
+/// The window grows by one stripe for each multiple of this duration in the latency spread.
+const WINDOW_STEP: Duration = Duration::from_millis(15);
 /// How long a volume is excluded from placement after it rejected a shard request.
 const VOLUME_EXCLUSION_PERIOD: Duration = Duration::from_secs(10);
 /// The maximum number of times that a reader looks up its commit record again to find moved shards.
@@ -55,6 +66,7 @@ pub struct Cluster {
     pub peer: Arc<dyn Peer>,
     /// Unlike `peer`, this also sends requests to the unreachable sites during an isolation.
     pub ungated_peer: Arc<dyn Peer>,
+    pub links: Arc<Links>,
     pub memory: MemoryBudget,
     pub site_cache: Option<Arc<SiteCacheClient>>,
     pub operations: Arc<OperationTracker>,
@@ -67,7 +79,7 @@ pub struct Cluster {
 
 impl Cluster {
     pub fn new(options: Options, env: SharedEnv, peer: Arc<dyn Peer>) -> Self {
-        let memory = MemoryBudget::new(options.stripe_memory_bytes, options.memory_timeout);
+        let mut memory = MemoryBudget::new(options.stripe_memory_bytes, options.memory_timeout);
         let state = Arc::new(Mutex::default());
         let catalog = Arc::new(CatalogClient::new(
             options.clone(),
@@ -75,8 +87,11 @@ impl Cluster {
             peer.clone(),
             state.clone(),
         ));
+        let links = catalog.links.clone();
+        memory.links = links.clone();
         Self {
-            site_cache: SiteCacheClient::new(&options, &env, &peer, &state),
+            site_cache: SiteCacheClient::new(&options, &env, &peer, &state, &links),
+            links,
             operations: OperationTracker::new(env.clone()),
             options,
             env,
@@ -293,33 +308,21 @@ impl Cluster {
     /// Returns how many stripes one transfer may have in flight. Background work always uses the
     /// minimum, because its memory budget is sized for that.
     pub fn transfer_window(&self) -> usize {
-        if self.options.background {
-            WINDOW_MIN
-        } else {
-            self.state().min_latencies.window()
-        }
+        let layout = self.state().layout.clone();
+        let Some((layout, _)) = layout.filter(|_| !self.options.background) else {
+            return WINDOW_MIN;
+        };
+        let steps = self
+            .links
+            .latency_spread(layout.nodes.keys().copied())
+            .as_millis()
+            / WINDOW_STEP.as_millis();
+        usize::try_from(steps).map_or(WINDOW_MAX, |steps| (WINDOW_MIN + steps).min(WINDOW_MAX))
     }
 
-    /// Records the latency of a shard read from `node`.
-    pub fn record_latency(&self, node: NodeId, latency: Duration) {
-        let now = self.env.now();
-        let mut state = self.state();
-        state.min_latencies.record(node, latency, now);
-        state.hedging.record(node, latency, now);
-    }
-
-    /// Returns how long a fetch from `nodes` waits before it hedges, which is at most
-    /// [`Options::shard_hedge_delay`].
-    ///
-    /// The maximum is used while a latency is unknown, and always for background work. The load of
-    /// background work makes its latencies vary, and each hedged read adds to that load.
-    pub fn hedge_delay(&self, nodes: &[NodeId]) -> Duration {
-        let delay_max = self.options.shard_hedge_delay;
-        if self.options.background {
-            return delay_max;
-        }
-        let late_after = self.state().hedging.late_after(nodes, self.env.now());
-        late_after.map_or(delay_max, |delay| delay.min(delay_max))
+    /// See [`Links::site_to_avoid`].
+    pub fn site_to_avoid(&self, layout: &Layout) -> Option<SiteName> {
+        self.links.site_to_avoid(layout, self.options.site.as_ref())
     }
 
     /// Locks the cached cluster state.
@@ -442,20 +445,20 @@ impl Cluster {
 
     /// Returns the nodes that recently failed to respond to shard requests.
     pub fn suspects(&self) -> BTreeSet<NodeId> {
-        self.state().suspects.nodes.keys().copied().collect()
+        self.links.failures().into_keys().collect()
     }
 
     /// Returns the volumes that new writes should avoid.
     pub fn volumes_to_avoid(&self, layout: &Layout) -> BTreeSet<VolumeId> {
         let state = self.state();
         let now = self.env.now();
+        let suspects = self.suspects();
         let on_suspect_nodes = layout
             .volumes
             .values()
-            .filter(|volume| state.suspects.contains(volume.node));
+            .filter(|volume| suspects.contains(&volume.node));
         let excluded = state
-            .suspects
-            .volumes
+            .excluded_volumes
             .iter()
             .filter(|(_, (until, _))| *until > now)
             .map(|(volume, _)| *volume);
@@ -490,8 +493,7 @@ impl Cluster {
             | Class::Bug => {
                 let until = MonoTime(self.env.now().0 + VOLUME_EXCLUSION_PERIOD);
                 self.state()
-                    .suspects
-                    .volumes
+                    .excluded_volumes
                     .insert(volume, (until, error.clone()));
             }
             Class::NotFound => {}
@@ -500,12 +502,38 @@ impl Cluster {
 
     /// Excludes `node` from new writes until it responds to a probe.
     pub fn suspect(&self, node: &Node, error: &RequestError) {
-        let previous_error = self.state().suspects.nodes.insert(node.id, error.clone());
-        if previous_error.is_none() {
+        if self.links.mark_down(node, error) {
             tracing::info!(node = %node.name, code = %error.code, reason = %error, "node is not responding; excluding it from new writes");
-            self.env
-                .spawn(Box::pin(probe(Arc::downgrade(&self.catalog), node.id)));
+            let recovery = wait_for_recovery(Arc::downgrade(&self.catalog), node.id);
+            let links = self.links.clone();
+            let id = node.id;
+            self.env.spawn(Box::pin(async move {
+                recovery.await;
+                links.mark_up(id);
+            }));
         }
+    }
+
+    /// Probes `nodes` concurrently, so that a write does not discover the nodes of a site that is cut
+    /// off one timeout after another. Exactly those that fail are suspects afterward.
+    ///
+    /// Returns whether a node was silent. A refused connection does not count, because the node may
+    /// be restarting, and another attempt costs no time.
+    pub async fn probe_nodes(&self, layout: &Layout, nodes: &BTreeSet<NodeId>) -> bool {
+        let deadline = WRITE_PROBE_DEADLINE.min(self.options.shard_deadline);
+        let silent_at = self.env.now().0 + deadline / 2;
+        let mut probes = Vec::new();
+        for node in nodes.iter().filter_map(|id| layout.nodes.get(id)) {
+            probes.push(async move {
+                let result = probe_link(self.peer.as_ref(), &rpc_target(node), deadline).await;
+                match &result {
+                    Ok(()) => self.links.mark_up(node.id),
+                    Err(error) => self.suspect(node, error),
+                }
+                result.is_err() && self.env.now().0 >= silent_at
+            });
+        }
+        join_all(probes).await.contains(&true)
     }
 
     /// Generates the ID for a write that starts now.
@@ -534,17 +562,16 @@ fn raise_freshness(freshness: Freshness, min_index: LogIndex) -> Freshness {
     }
 }
 
-/// Probes a suspect node and clears the suspicion once the node responds or is removed. Stops if
-/// the client is dropped.
-async fn probe(client: Weak<CatalogClient>, id: NodeId) {
-    let client = loop {
+/// Probes a suspect node until it responds or is removed, or until the client is dropped.
+async fn wait_for_recovery(client: Weak<CatalogClient>, id: NodeId) {
+    loop {
         let Some(strong_client) = client.upgrade() else {
             return;
         };
         let pause = strong_client.env.sleep(PROBE_INTERVAL);
         drop(strong_client);
         pause.await;
-        let Some(strong_client) = client.upgrade() else {
+        let Some(strong_client) = client.upgrade().filter(|client| client.links.is_down(id)) else {
             return;
         };
         // Read the address from the latest layout, because the node may have stopped responding
@@ -555,7 +582,7 @@ async fn probe(client: Weak<CatalogClient>, id: NodeId) {
             .as_ref()
             .and_then(|(layout, _)| layout.nodes.get(&id).cloned());
         let Some(node) = node.filter(|node| node.state != NodeState::Removed) else {
-            break strong_client;
+            return;
         };
         if probe_link(
             strong_client.peer.as_ref(),
@@ -566,8 +593,7 @@ async fn probe(client: Weak<CatalogClient>, id: NodeId) {
         .is_ok()
         {
             tracing::info!(node = %node.name, "node is responding again");
-            break strong_client;
+            return;
         }
-    };
-    client.state().suspects.nodes.remove(&id);
+    }
 }

@@ -12,12 +12,12 @@ use pacsvault_model::{
     ids::{LayoutVersion, ProfileName, VolumeId},
     layout::{Layout, placement::Placer, profile::Code},
 };
-use pacsvault_ports::{env::MonoTime, peer::Target};
-
-use crate::{
-    hedging::Hedging, isolation::probed::ProbedStripes, latency::MinLatencies,
-    own_writes::OwnWrites, slow_reads::SlowReads, suspects::Suspects, table_cache::TableCache,
+use pacsvault_ports::{
+    env::MonoTime,
+    peer::{RequestError, Target},
 };
+
+use crate::{isolation::probed::ProbedStripes, own_writes::OwnWrites, table_cache::TableCache};
 
 /// The mutable state of a coordinator.
 #[derive(Default)]
@@ -28,13 +28,17 @@ pub struct ClusterState {
     pub is_refreshing_layout: bool,
     pub own_writes: OwnWrites,
     pub block_tables: TableCache,
-    pub suspects: Suspects,
+    /// Volumes that rejected a shard request, with the time until which placement avoids them and
+    /// the error.
+    pub excluded_volumes: BTreeMap<VolumeId, (MonoTime, RequestError)>,
+    /// Addresses that failed a catalog request, and the time until which they are tried last. An
+    /// unreachable site therefore does not delay every request with a timeout.
+    deprioritized: BTreeMap<String, MonoTime>,
     pub probed_stripes: ProbedStripes,
-    pub slow_reads: SlowReads,
-    pub min_latencies: MinLatencies,
     /// The epoch that each volume reported with its most recently acknowledged shard.
     pub epochs: BTreeMap<VolumeId, u64>,
-    pub hedging: Hedging,
+    /// The number of fetches that must start before the budget for early hedged reads is full again.
+    pub hedge_debt: u32,
     /// The endpoint that responded most recently. Later failures do not clear it.
     pub last_responder: Option<Target>,
     /// The endpoint that most recently served a read. It is tried first until it fails a request.
@@ -59,6 +63,29 @@ impl ClusterState {
         };
         self.layout = Some((newest.clone(), now));
         newest
+    }
+
+    /// Returns the time until which `address` is tried last, if it is currently deprioritized.
+    pub fn deprioritized_until(&self, address: &str, now: MonoTime) -> Option<MonoTime> {
+        self.deprioritized
+            .get(address)
+            .copied()
+            .filter(|until| *until > now)
+    }
+
+    /// Tries `address` last until at least `until`, because it failed a request or another node
+    /// responded first.
+    pub fn deprioritize(&mut self, address: &str, until: MonoTime) {
+        let expiry = self
+            .deprioritized
+            .entry(address.to_owned())
+            .or_insert(until);
+        *expiry = until.max(*expiry);
+    }
+
+    /// Restores the normal priority of `address` after a successful request.
+    pub fn record_success(&mut self, address: &str) {
+        self.deprioritized.remove(address);
     }
 
     /// Returns whether the cached layout is missing or older than `age_max`.

@@ -8,8 +8,8 @@ use pacsvault_keys::Keyring;
 use pacsvault_model::{
     catalog::{Command, CommittedVersion, Outcome},
     ids::{
-        LogIndex, NodeId, ObjectKey, ProfileName, ShardIndex, StripeIndex, Tenant, Uid,
-        VersionNumber, VolumeId, WriteId,
+        LogIndex, NodeId, ObjectKey, ShardIndex, StripeIndex, Tenant, Uid, VersionNumber, VolumeId,
+        WriteId,
     },
     layout::{Layout, Node, Profile},
     limits::{COMMANDS_PER_ENTRY_MAX, LIST_ROWS_MAX},
@@ -36,11 +36,10 @@ use crate::{
     operations::{Operation, OperationTracker},
     options::Options,
     put::Upload,
-    reencode::{ReencodeOutcome, Reencoder},
+    reencode::Reencoder,
     request::{GetQuery, PutHeader},
     rewrap, shards,
     stripe::insufficient_redundancy,
-    throttle::{Throttle, unthrottled},
     verify::{self, PackFindings, ShardCheck},
 };
 
@@ -536,38 +535,9 @@ impl Coordinator {
         .await;
     }
 
-    /// Re-encodes the given version with the newest version of `profile`. A pack is re-encoded as a
-    /// whole, through its own record and not that of a member.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the content cannot be read or written. The class is `Unknown` if the outcome of the
-    /// proposal is not known. Retrying is safe, because the version is either unchanged or
-    /// completely replaced.
-    pub async fn reencode(
-        &self,
-        committed: &CommittedVersion,
-        profile: &ProfileName,
-    ) -> Result<ReencodeOutcome, RequestError> {
-        self.reencode_throttled(committed, profile, &unthrottled)
-            .await
-    }
-
-    /// Like [`Coordinator::reencode`], but rate limited. `throttle` is charged for the bytes read
-    /// and the shard bytes written. Dropping the future, or an error from `throttle`, abandons the
-    /// operation.
-    ///
-    /// # Errors
-    ///
-    /// Returns the errors of [`Coordinator::reencode`], and any error from `throttle`.
-    pub fn reencode_throttled(
-        &self,
-        committed: &CommittedVersion,
-        profile: &ProfileName,
-        throttle: Throttle<'_>,
-    ) -> impl Future<Output = Result<ReencodeOutcome, RequestError>> {
-        self.reencoder
-            .reencode_throttled(committed, profile, throttle)
+    /// Returns the steps of a re-encoding, which can run on different nodes.
+    pub fn reencoder(&self) -> &Reencoder {
+        &self.reencoder
     }
 
     /// Checks whether a strict write with `profile` could meet its durability target, given this

@@ -14,7 +14,6 @@ use pacsvault_model::{
     catalog::CommitRecord,
     encryption::{FRAME_BYTES, TAG_BYTES},
     ids::StripeIndex,
-    pack::{is_member, is_pack},
 };
 
 /// The plaintext size of a full frame.
@@ -90,12 +89,8 @@ impl Decryptor {
                 break;
             }
             let stripe_key = self.stripe_key.get_or_insert_with(|| {
-                if is_member(commit) || is_pack(commit) {
-                    let range = commit.content_ranges().nth(self.stripe.0 as usize);
-                    key.pack_stripe_key(self.stripe, &stripe.salt, range.unwrap_or_default().start)
-                } else {
-                    key.stripe_key(self.stripe, &stripe.salt)
-                }
+                let range = commit.content_ranges().nth(self.stripe.0 as usize);
+                key.stripe_key(self.stripe, &stripe.salt, range.unwrap_or_default().start)
             });
             let ends_stripe = frame_end == stripe.stripe_bytes;
             let is_last = ends_stripe && self.stripe.0 as usize + 1 == stripes.len();
@@ -122,10 +117,7 @@ impl Decryptor {
 
 /// Returns the ranges of the stored stripes that hold the content of a version.
 pub fn stored_ranges(commit: &CommitRecord) -> Vec<(StripeIndex, Range<u64>)> {
-    let wanted = match commit.encryption.extent {
-        Some(extent) => extent.offset..extent.offset.saturating_add(extent.length),
-        None => 0..commit.size_bytes,
-    };
+    let wanted = commit.encryption.extent.range();
     let stripes = commit.content_stripes().iter().zip(commit.content_ranges());
     let mut ranges = Vec::new();
     for ((record, content), stripe) in stripes.zip((0_u32..).map(StripeIndex)) {

@@ -16,7 +16,7 @@ use crate::{
     cluster::Cluster,
     cluster_state::rpc_target,
     decrypt::stored_ranges,
-    fetch::{ShardSpan, Verification},
+    fetch::{Verification, shard_columns},
 };
 
 /// A version whose shards have just been checked.
@@ -45,8 +45,7 @@ pub(crate) async fn check_stored(
     let mut is_contradicted = false;
     let mut is_complete = true;
     for (stripe, range) in stored_ranges(&version.commit) {
-        let columns =
-            ShardSpan::of(&version.commit, stripe, &range, Verification::Deferred).columns;
+        let columns = shard_columns(&version.commit, stripe, &range, Verification::Deferred);
         let write_id = version.commit.write_id;
         let record = &mut version.commit.stripes[stripe.0 as usize];
         let shards = persisted_shards(&record.placement, record.persisted);
@@ -85,7 +84,7 @@ async fn check_shard(cluster: &Cluster, layout: &Layout, range: GetShard) -> Fin
     // An unresponsive node would cost a timeout for every stripe.
     let node = layout
         .node_of(volume)
-        .filter(|node| layout.is_available(volume) && !cluster.state().suspects.contains(node.id));
+        .filter(|node| layout.is_available(volume) && !cluster.links.is_down(node.id));
     let Some(target) = node.map(rpc_target) else {
         return Finding::Unreachable;
     };

@@ -6,7 +6,7 @@
 //! - Every shard header is verified against the Merkle root in the catalog.
 //! - With [`Verification::Digest`], the shard data is verified too. With [`Verification::Deferred`]
 //!   **the data is not authenticated here**, and the caller must verify it before use.
-//! - A fetch succeeds once it has any `k` shards, or all requested data shards. It fails only after
+//! - A fetch succeeds once it has any `k` shards. It fails only after
 //!   it has tried the current locations and then the locations from before the last move. A damage
 //!   report is only a hint: it moves a shard to the end of the order, but never excludes it.
 //! - A range whose verification is deferred is readable if each of its chunks is intact in any `k`
@@ -28,6 +28,7 @@ use pacsvault_model::{
     checksum,
     codec::Coder,
     ids::{Digest, NodeId, ShardIndex, StripeIndex, VolumeId},
+    interleave::Interleaving,
     layout::{Layout, Node, profile::Code},
     limits::CHUNK_BYTES,
     merkle,
@@ -36,6 +37,7 @@ use pacsvault_model::{
 };
 use pacsvault_ports::{
     BoxFuture,
+    links::Direction,
     peer::{Class, ErrorCode, GetShard, PeerExt, RequestError, ShardData},
     trace_context::TraceContext,
 };
@@ -44,14 +46,19 @@ use crate::{
     causes::Causes,
     cluster::Cluster,
     cluster_state::rpc_target,
-    memory::{PIECE_BYTES_MAX, ReadReservation},
-    slow_reads::ReadSample,
-    stripe_layout::{interleaving, to_usize},
+    memory::{PIECE_BYTES_MAX, ReadReservation, to_usize},
 };
 
-/// A fetch hedges to a slow node only after it has waited this many times as long as that node is
-/// expected to take.
-const SLOW_HEDGE_FACTOR: u32 = 3;
+/// A node whose reads take this long is tried after the others.
+const SLOW_READ_DURATION: Duration = Duration::from_secs(1);
+/// The difference in the backlog of two links that is worth decoding a parity shard.
+const BACKLOG_STEP: Duration = Duration::from_millis(100);
+const HEDGE_DELAY_MIN: Duration = Duration::from_millis(10);
+/// At most one in this many fetches is hedged before the default delay. A burst of load makes many
+/// fetches late, and hedging them all would add to it (Dean and Barroso, "The Tail at Scale", 2013).
+const FETCHES_PER_EARLY_HEDGE: u32 = 20;
+/// The number of early hedges that are allowed in a burst.
+const EARLY_HEDGES_MAX: u32 = 8;
 /// A fetch hedges to object storage only after this time, so that mere slowness causes no egress.
 const BILLED_HEDGE_WAIT: Duration = Duration::from_secs(2);
 /// The shortest time by which a hedged read is postponed, which is the resolution of timers.
@@ -80,15 +87,12 @@ pub struct StripeRead<'a> {
     pub working_memory: Arc<ReadReservation>,
 }
 
-/// Describes the shards to fetch. The plan is satisfied by all of `data_shards`, or by any `k`
-/// shards.
+/// Describes the shards to fetch. Any `k` of them satisfy the plan.
 #[derive(Clone)]
 pub struct FetchPlan<'a> {
     pub committed: &'a CommittedVersion,
     pub stripe: StripeIndex,
-    /// The indexes of the required data shards. Listing all `k` means that any `k` shards are
-    /// equally useful.
-    pub data_shards: Vec<u8>,
+
     /// The byte range to read, which is the same in every shard.
     pub columns: Range<u64>,
     pub verification: Verification,
@@ -125,67 +129,20 @@ pub struct ShardPart {
     pub data: Bytes,
 }
 
-/// The shards and shard bytes that cover a byte range of a stripe.
-pub struct ShardSpan {
-    /// The data shards that contain the range.
-    pub shards: Range<u64>,
-    /// The bytes to read from each shard. This is the entire shard if the range covers several
-    /// contiguous shards or digests must be checked.
-    pub columns: Range<u64>,
-    /// The size of the allocation behind each buffer that [`fetch_stripe_range`] returns.
-    pub buffer_bytes: u64,
-}
-
-impl ShardSpan {
-    /// Returns the number of bytes fetched from all shards together.
-    pub fn bytes(&self) -> u64 {
-        (self.shards.end - self.shards.start) * (self.columns.end - self.columns.start)
-    }
-
-    /// Computes the span of the non-empty `range` of a stripe.
-    pub fn of(
-        commit: &CommitRecord,
-        stripe: StripeIndex,
-        range: &Range<u64>,
-        verification: Verification,
-    ) -> Self {
-        let shard_bytes = commit
-            .code
-            .shard_bytes(commit.stripes[stripe.0 as usize].stripe_bytes);
-        let Some(interleaving) = interleaving(commit, stripe) else {
-            return Self::contiguous(range, shard_bytes, verification);
-        };
-        let columns = match verification {
-            Verification::Digest => 0..shard_bytes,
-            Verification::Deferred => {
-                let columns = interleaving.columns(&(to_usize(range.start)..to_usize(range.end)));
-                columns.start as u64..columns.end as u64
-            }
-        };
-        Self {
-            shards: 0..commit.code.data() as u64,
-            columns,
-            buffer_bytes: PIECE_BYTES_MAX as u64,
-        }
-    }
-
-    /// Computes the span of the non-empty `range` in a stripe that is not interleaved, and whose
-    /// shards are `shard_bytes` long.
-    pub fn contiguous(range: &Range<u64>, shard_bytes: u64, verification: Verification) -> Self {
-        let first = range.start / shard_bytes;
-        let last = (range.end - 1) / shard_bytes;
-        let columns = if first == last && verification == Verification::Deferred {
-            align_to_chunks(
-                range.start - first * shard_bytes..range.end - first * shard_bytes,
-                shard_bytes,
-            )
-        } else {
-            0..shard_bytes
-        };
-        Self {
-            shards: first..last + 1,
-            buffer_bytes: columns.end - columns.start,
-            columns,
+/// Returns the bytes of each shard that cover the non-empty `range` of a stripe.
+pub fn shard_columns(
+    commit: &CommitRecord,
+    stripe: StripeIndex,
+    range: &Range<u64>,
+    verification: Verification,
+) -> Range<u64> {
+    let stripe_bytes = commit.stripes[stripe.0 as usize].stripe_bytes;
+    match verification {
+        Verification::Digest => 0..commit.code.shard_bytes(stripe_bytes),
+        Verification::Deferred => {
+            let columns = Interleaving::new(commit.code, to_usize(stripe_bytes))
+                .columns(&(to_usize(range.start)..to_usize(range.end)));
+            columns.start as u64..columns.end as u64
         }
     }
 }
@@ -239,10 +196,7 @@ pub async fn fetch_stripe_range(
     if request.range.is_empty() {
         return Ok(Vec::new());
     }
-    let shard_bytes = code.shard_bytes(stripe.stripe_bytes);
-    let ShardSpan {
-        shards, columns, ..
-    } = ShardSpan::of(
+    let columns = shard_columns(
         &request.committed.commit,
         request.stripe,
         &request.range,
@@ -252,18 +206,16 @@ pub async fn fetch_stripe_range(
     let plan = FetchPlan {
         committed: request.committed,
         stripe: request.stripe,
-        data_shards: (0..code.data_u8())
-            .filter(|index| shards.contains(&u64::from(*index)))
-            .collect(),
+
         columns: columns.clone(),
         verification: request.verification,
         exclude: &BTreeSet::new(),
         working_memory: request.working_memory.clone(),
     };
-    let data = match fetch_shards(cluster, &layout, &plan).await {
+    let shards = match fetch_shards(cluster, &layout, &plan).await {
         Ok(parts) => {
             report_to_site_cache(cluster, &layout, &plan, &parts);
-            reconstruct_data_shards(&cluster.coder(code), parts, &plan.data_shards)?
+            reconstruct_data_shards(&cluster.coder(code), parts)?
         }
         // A digest covers an entire shard, so it cannot verify a chunk.
         Err(error)
@@ -275,56 +227,39 @@ pub async fn fetch_stripe_range(
         }
         Err(error) => return Err(error),
     };
-    if let Some(interleaving) = interleaving(&request.committed.commit, request.stripe) {
-        let shards: Vec<Bytes> = data.into_iter().map(|(_, bytes)| bytes).collect();
-        let end = to_usize(request.range.end);
-        let gather = |start: usize| {
-            let range = start..end.min(start + PIECE_BYTES_MAX);
-            let piece = interleaving.gather(&shards, to_usize(columns.start), range);
-            Bytes::from(piece.expect("the fetched columns cover the range"))
-        };
-        let starts = (to_usize(request.range.start)..end).step_by(PIECE_BYTES_MAX);
-        return Ok(starts.map(gather).collect());
-    }
-    let mut pieces = Vec::with_capacity(data.len());
-    for (index, bytes) in data {
-        let part_offset = u64::from(index) * shard_bytes + columns.start;
-        let from = request.range.start.max(part_offset) - part_offset;
-        let to = request
-            .range
-            .end
-            .min(part_offset + bytes.len() as u64)
-            .saturating_sub(part_offset);
-        if from < to {
-            pieces.push(bytes.slice(to_usize(from)..to_usize(to)));
-        }
-    }
-    Ok(pieces)
+    let interleaving = Interleaving::new(code, to_usize(stripe.stripe_bytes));
+    let end = to_usize(request.range.end);
+    let gather = |start: usize| {
+        let range = start..end.min(start + PIECE_BYTES_MAX);
+        let piece = interleaving.gather(&shards, to_usize(columns.start), range);
+        Bytes::from(piece.expect("the fetched columns cover the range"))
+    };
+    let starts = (to_usize(request.range.start)..end).step_by(PIECE_BYTES_MAX);
+    Ok(starts.map(gather).collect())
 }
 
-/// Returns the data shards of `plan` with their indexes. Each chunk is fetched and decoded
+/// Returns the data shards of `plan`. Each chunk is fetched and decoded
 /// separately, so that intact chunks of different damaged shards can be combined.
 pub async fn fetch_by_chunk(
     cluster: &Arc<Cluster>,
     layout: &Arc<Layout>,
     plan: &FetchPlan<'_>,
-) -> Result<Vec<(u8, Bytes)>, FetchError> {
+) -> Result<Vec<Bytes>, FetchError> {
     let coder = cluster.coder(plan.committed.commit.code);
     let new_buffer = |_| Vec::with_capacity(to_usize(plan.len_bytes()));
-    let mut buffers: Vec<Vec<u8>> = plan.data_shards.iter().map(new_buffer).collect();
+    let mut buffers: Vec<Vec<u8>> = (0..coder.code().data()).map(new_buffer).collect();
     for columns in plan.chunks() {
         let chunk_plan = FetchPlan {
             columns,
             ..plan.clone()
         };
         let parts = fetch_shards(cluster, layout, &chunk_plan).await?;
-        let chunks = reconstruct_data_shards(&coder, parts, &plan.data_shards)?;
-        for (buffer, (_, chunk)) in buffers.iter_mut().zip(chunks) {
+        let chunks = reconstruct_data_shards(&coder, parts)?;
+        for (buffer, chunk) in buffers.iter_mut().zip(chunks) {
             buffer.extend_from_slice(&chunk);
         }
     }
-    let shards = buffers.into_iter().map(Bytes::from);
-    Ok(plan.data_shards.iter().copied().zip(shards).collect())
+    Ok(buffers.into_iter().map(Bytes::from).collect())
 }
 
 fn report_to_site_cache(
@@ -353,41 +288,25 @@ fn align_to_chunks(range: Range<u64>, shard_bytes: u64) -> Range<u64> {
     range.start / chunk * chunk..(range.end.div_ceil(chunk) * chunk).min(shard_bytes)
 }
 
-/// Returns the fetched range of each data shard in `wanted`, reconstructing those that are missing
-/// from `parts`.
+/// Returns the fetched range of each data shard, reconstructing those that `parts` lacks.
 fn reconstruct_data_shards(
     coder: &Coder,
     parts: Vec<ShardPart>,
-    wanted: &[u8],
-) -> Result<Vec<(u8, Bytes)>, RequestError> {
+) -> Result<Vec<Bytes>, RequestError> {
     let mut shards: Vec<Option<Bytes>> = vec![None; coder.code().total()];
     for part in parts {
         shards[usize::from(part.shard.0)] = Some(part.data);
     }
-    let missing_shards: Vec<ShardIndex> = wanted
-        .iter()
-        .filter(|index| shards[usize::from(**index)].is_none())
-        .map(|index| ShardIndex(*index))
-        .collect();
-    if !missing_shards.is_empty() {
+    if shards[..coder.code().data()].contains(&None) {
         pacsvault_model::sometimes!("recovery: read decoded from parity");
-        let rebuilt = coder.rebuild(&shards, &missing_shards).map_err(|error| {
-            RequestError::new(
-                Class::Bug,
-                ErrorCode::Internal,
-                format!("cannot decode a stripe from verified shards: {error}"),
-            )
-        })?;
-        for (index, data) in missing_shards.iter().zip(rebuilt) {
-            shards[usize::from(index.0)] = Some(data);
-        }
     }
-    let take = |index: &u8| {
-        shards[usize::from(*index)]
-            .clone()
-            .map(|data| (*index, data))
-    };
-    Ok(wanted.iter().filter_map(take).collect())
+    coder.data_shards(&shards).map_err(|error| {
+        RequestError::new(
+            Class::Bug,
+            ErrorCode::Internal,
+            format!("cannot decode a stripe from verified shards: {error}"),
+        )
+    })
 }
 
 /// A shard and a volume from which to request it.
@@ -400,51 +319,38 @@ fn ranked_candidates(
     plan: &FetchPlan<'_>,
 ) -> VecDeque<Candidate> {
     let stripe = plan.stripe_record();
-    let is_full_stripe = plan.data_shards.len() == plan.committed.commit.code.data();
+
     let now = cluster.env.now();
-    let state = cluster.state();
+    let avoided_site = cluster.site_to_avoid(layout);
     let rank = |index: u8| {
         let volume = stripe.placement[usize::from(index)];
         let node = layout.node_of(volume);
-        let is_unavailable = !layout.is_available(volume)
-            || node.is_none_or(|node| state.suspects.contains(node.id));
-        let is_slow = node.is_some_and(|node| {
-            state
-                .slow_reads
-                .should_avoid(node.id, plan.len_bytes(), now)
-        });
+        let is_unavailable =
+            !layout.is_available(volume) || node.is_none_or(|node| cluster.links.is_down(node.id));
+        let is_impaired = node.is_some_and(|node| Some(&node.site) == avoided_site.as_ref());
+        let estimate = node.map(|node| cluster.links.estimate_read(node, plan.len_bytes(), now));
+        let is_slow = estimate.is_some_and(|estimate| estimate.typical >= SLOW_READ_DURATION);
+        let backlog =
+            estimate.map(|estimate| estimate.backlog.as_millis() / BACKLOG_STEP.as_millis());
         let is_local = node.is_some_and(|node| Some(&node.site) == cluster.options.site.as_ref());
-        let is_wanted = plan.data_shards.contains(&index);
-        // A partial read is cheapest from the data shards that contain it. A full stripe is
-        // cheapest from local shards. Object storage charges for egress, so it comes after all disks.
+        // Object storage charges for egress, so it comes after all disks.
         let is_billed = layout.is_object_store(volume);
         let is_reported = stripe.persisted & (1 << index) == 0;
-        if is_full_stripe {
-            (
-                is_unavailable,
-                is_reported,
-                is_billed,
-                is_slow,
-                !is_local,
-                !is_wanted,
-                index,
-            )
-        } else {
-            (
-                is_unavailable,
-                is_reported,
-                is_billed,
-                !is_wanted,
-                is_slow,
-                !is_local,
-                index,
-            )
-        }
+        (
+            is_unavailable,
+            is_reported,
+            is_impaired,
+            is_billed,
+            is_slow,
+            !is_local,
+            backlog,
+            index,
+        )
     };
     let total = u8::try_from(stripe.placement.len()).unwrap_or(u8::MAX);
     let is_candidate = |index: &u8| !plan.exclude.contains(&ShardIndex(*index));
     let mut order: Vec<u8> = (0..total).filter(is_candidate).collect();
-    order.sort_by_key(|index| rank(*index));
+    order.sort_by_cached_key(|index| rank(*index));
     order
         .into_iter()
         .map(|index| (ShardIndex(index), stripe.placement[usize::from(index)]))
@@ -463,9 +369,8 @@ async fn add_cached_candidates(
         .locate(layout, &plan.committed.commit, plan.stripe)
         .await?;
     let cache_node = Some(in_site.cache_node);
-    let state = cluster.state();
-    in_site.rank_first(queue, &plan.data_shards, |volume| {
-        serving_node(layout, volume, cache_node).is_none_or(|node| state.suspects.contains(node.id))
+    in_site.rank_first(queue, |volume| {
+        serving_node(layout, volume, cache_node).is_none_or(|node| cluster.links.is_down(node.id))
     });
     let total = plan.committed.commit.code.total();
     queue.retain(|(shard, _)| usize::from(shard.0) < total && !plan.exclude.contains(shard));
@@ -490,8 +395,7 @@ fn former_locations(plan: &FetchPlan<'_>) -> impl Iterator<Item = Candidate> {
         .map(|(shard, volume)| (*shard, *volume))
 }
 
-/// Fetches shards until it has all of `plan.data_shards` or any `k` shards. Hedges slow requests
-/// and replaces failed ones.
+/// Fetches shards until it has `k`. Hedges slow requests and replaces failed ones.
 pub async fn fetch_shards(
     cluster: &Arc<Cluster>,
     layout: &Arc<Layout>,
@@ -509,31 +413,20 @@ pub async fn fetch_shards(
     let mut tried_former_locations = false;
     let request_shard =
         |candidate: Candidate| spawn_shard_read(cluster, layout, plan, candidate, cache_node);
-    // If a required data shard is not among the best candidates, for example because its volume is
-    // unavailable, `k` shards are needed.
-    let is_direct = queue
-        .iter()
-        .take(plan.data_shards.len())
-        .all(|(shard, _)| plan.data_shards.contains(&shard.0));
-    for candidate in take_candidates(
-        &mut queue,
-        if is_direct { plan.data_shards.len() } else { k },
-    ) {
+    for candidate in take_candidates(&mut queue, k) {
         if let Some(node) = serving_node(layout, candidate.1, cache_node) {
-            first_nodes.push(node.id);
+            first_nodes.push(node);
         }
         calls.push(request_shard(candidate));
     }
-    // If a required data shard fails or is slow, `k` shards are needed to reconstruct it.
-    let mut hedge_timer = Some(cluster.env.sleep(cluster.hedge_delay(&first_nodes)));
-    cluster.state().hedging.record_fetch();
+
+    let mut hedge_timer = Some(cluster.env.sleep(hedge_delay(cluster, plan, &first_nodes)));
+    {
+        let debt = &mut cluster.state().hedge_debt;
+        *debt = debt.saturating_sub(1);
+    }
     loop {
-        let has_enough = parts.len() >= k
-            || plan
-                .data_shards
-                .iter()
-                .all(|index| parts.iter().any(|part| part.shard.0 == *index));
-        if has_enough {
+        if parts.len() >= k {
             return Ok(parts);
         }
         let next = match hedge_timer.take() {
@@ -549,7 +442,7 @@ pub async fn fetch_shards(
                 }
                 Either::Right(((), _)) => {
                     let waited = cluster.env.now().0.saturating_sub(started_at);
-                    if let Some(delay) = postpone_hedge(cluster, &first_nodes, waited) {
+                    if let Some(delay) = postpone_hedge(cluster, plan, &first_nodes, waited) {
                         hedge_timer = Some(cluster.env.sleep(delay));
                         continue;
                     }
@@ -623,17 +516,43 @@ pub async fn fetch_shards(
     }
 }
 
+/// Returns the time after which a fetch from `nodes` is late: twice what the slowest one is expected
+/// to take. Background work is never hedged early, because its own load makes its latencies vary.
+fn hedge_delay(cluster: &Cluster, plan: &FetchPlan<'_>, nodes: &[&Node]) -> Duration {
+    let now = cluster.env.now();
+    let default_delay = cluster.options.shard_hedge_delay;
+    let delays = nodes.iter().map(|node| {
+        let estimate = cluster.links.estimate_read(node, plan.len_bytes(), now);
+        let delay_min = if estimate.is_reliable && !cluster.options.background {
+            HEDGE_DELAY_MIN
+        } else {
+            default_delay
+        };
+        delay_min.max(2 * estimate.slow.max(estimate.backlog))
+    });
+    delays.max().unwrap_or(default_delay)
+}
+
 /// Returns how much longer a fetch from `nodes` must wait, or `None` if it may hedge now. The delay
 /// is computed again, because concurrent reads may have shown that the latency has risen.
-fn postpone_hedge(cluster: &Cluster, nodes: &[NodeId], waited: Duration) -> Option<Duration> {
-    let delay = cluster.hedge_delay(nodes);
-    let delay_max = cluster.options.shard_hedge_delay;
+fn postpone_hedge(
+    cluster: &Cluster,
+    plan: &FetchPlan<'_>,
+    nodes: &[&Node],
+    waited: Duration,
+) -> Option<Duration> {
+    let delay = hedge_delay(cluster, plan, nodes);
+    let default_delay = cluster.options.shard_hedge_delay;
+    let debt = &mut cluster.state().hedge_debt;
     let due = if waited < delay {
         delay
-    } else if waited < delay_max && !cluster.state().hedging.try_hedge_early() {
-        delay_max
-    } else {
+    } else if waited >= default_delay {
         return None;
+    } else if *debt <= (EARLY_HEDGES_MAX - 1) * FETCHES_PER_EARLY_HEDGE {
+        *debt += FETCHES_PER_EARLY_HEDGE;
+        return None;
+    } else {
+        default_delay
     };
     Some(due.saturating_sub(waited).max(HEDGE_POSTPONEMENT_MIN))
 }
@@ -652,18 +571,8 @@ fn hedge_wait_min(
         Duration::ZERO
     };
     layout.node_of(volume).map_or(Duration::ZERO, |node| {
-        let state = cluster.state();
-        let slow_duration = state
-            .slow_reads
-            .expected_duration(node.id, plan.len_bytes(), now);
-        // The median ignores the size of the reads, so it may delay a hedged read only briefly.
-        let median = state
-            .hedging
-            .median(node.id, now)
-            .min(cluster.options.shard_hedge_delay);
-        (slow_duration * SLOW_HEDGE_FACTOR)
-            .max(median * 3 / 2)
-            .max(wait_min)
+        let estimate = cluster.links.estimate_read(node, plan.len_bytes(), now);
+        wait_min.max(estimate.typical.max(estimate.backlog) * 3 / 2)
     })
 }
 
@@ -844,20 +753,21 @@ impl ShardRead {
             len_bytes: self.columns.end - self.columns.start,
             background: cluster.options.background,
         };
-        let started_at = cluster.env.now();
-        let _transfer = cluster.memory.transfers.begin(started_at);
-        let shard = cluster
+        let len_bytes = get.len_bytes;
+        let target = rpc_target(node);
+        let call = cluster
             .peer
-            .invoke(&rpc_target(node), get, cluster.options.shard_deadline)
+            .invoke(&target, get, cluster.options.shard_deadline);
+        let shard = cluster
+            .links
+            .measure(
+                cluster.env.as_ref(),
+                node,
+                Direction::Receive,
+                len_bytes,
+                call,
+            )
             .await?;
-        let finished_at = cluster.env.now();
-        let sample = ReadSample {
-            len_bytes: shard.data.len() as u64,
-            duration: finished_at.0.saturating_sub(started_at.0),
-            finished_at,
-        };
-        cluster.record_latency(node.id, sample.duration);
-        cluster.state().slow_reads.record(node.id, sample);
         self.verify(*shard)
     }
 

@@ -8,9 +8,9 @@
 //!
 //! # Invariants
 //!
-//! - The extent of a member is used only after the member's details, which authenticate it, have
+//! - The extent is used only after the version's details, which authenticate it, have
 //!   been decrypted.
-//! - If a download starts on a member and covers all of it, the last piece is returned only if the
+//! - If a download covers the entire content, the last piece is returned only if the
 //!   content matches its digest.
 
 use std::{ops::Range, sync::Arc};
@@ -20,7 +20,7 @@ use pacsvault_keys::{ContentKey, Error};
 use pacsvault_model::{
     catalog::{CommitRecord, CommittedVersion},
     ids::{Digest, LayoutVersion},
-    pack::{is_member, is_pack},
+    pack::is_pack,
 };
 use pacsvault_ports::peer::{Class, ErrorCode, Freshness, RequestError};
 
@@ -53,6 +53,7 @@ pub struct Download {
 }
 
 enum Reader {
+    /// Returns the ciphertext, for re-encoding.
     Stripes(Box<StripeReader>),
     Member(Box<MemberReader>),
 }
@@ -77,16 +78,12 @@ impl Download {
                 message,
             ));
         }
-        // Decryption authenticates each stripe, but not the object size in the record. Check that
-        // the stripes add up to it.
-        if !committed.commit.has_consistent_size() {
-            return Err(Error::DecryptionFailed.into());
-        }
+
         let end = len_bytes.map_or(size, |len| size.min(offset_bytes.saturating_add(len)));
-        let is_whole_member = is_member(&committed.commit) && offset_bytes == 0 && end == size;
+        let is_whole = offset_bytes == 0 && end == size;
         let source = StripeSource::new(cluster, Arc::new(committed), Some(key));
         Ok(Self {
-            hasher: is_whole_member.then(Box::default),
+            hasher: is_whole.then(Box::default),
             ..Self::with_range(source, offset_bytes..end)
         })
     }
@@ -172,15 +169,11 @@ impl Download {
         let source = &self.source;
         let remaining = self.position..self.range.end;
         let fetches = std::mem::take(&mut self.fetches);
-        let reader = match (&mut self.reader, source.committed.commit.encryption.extent) {
+        let reader = match (&mut self.reader, &source.key) {
             (Some(reader), _) => reader,
-            (slot, None) => {
-                let stripes = source.read(remaining).with_fetches(fetches);
-                slot.insert(Reader::Stripes(Box::new(stripes)))
-            }
-            (slot, Some(extent)) => {
-                let member =
-                    Box::pin(MemberReader::open(source, extent, remaining, fetches)).await?;
+            (slot, None) => slot.insert(Reader::Stripes(Box::new(source.read(remaining)))),
+            (slot, Some(_)) => {
+                let member = Box::pin(MemberReader::open(source, remaining, fetches)).await?;
                 slot.insert(Reader::Member(Box::new(member)))
             }
         };
@@ -197,7 +190,7 @@ impl Download {
             {
                 let write_id = source.committed.commit.write_id;
                 return Err(
-                    corrupt_pack_error(write_id, "a member does not match its digest").into(),
+                    corrupt_pack_error(write_id, "the content does not match its digest").into(),
                 );
             }
         }

@@ -1,13 +1,13 @@
 //! The write and read paths of the cluster. A coordinator runs in a gateway, in the CLI, or behind
 //! a node's `Archive` endpoint.
 //!
-//! A write hashes the content, splits it into stripes, and encrypts and erasure codes each stripe.
+//! A write compresses the content, splits it into stripes, and encrypts and encodes each stripe.
 //! It then sends every shard to a volume. Once the durable shards meet the profile's durability
 //! requirement, it proposes a commit record to the catalog.
 //!
 //! A read looks up the commit record, fetches `k` shards of each stripe, and checks their headers
-//! against the Merkle root in the record. It reconstructs any missing data shards and decrypts the
-//! content. If the version is a member of a [`pack`], the read also decompresses it.
+//! against the Merkle root in the record. It reconstructs any missing data shards, and decrypts
+//! and decompresses the content.
 //!
 //! # Invariants
 //!
@@ -29,22 +29,20 @@
 //! Other crates provide networking and authentication (`transport`), durable shard storage
 //! (`volume`) and the authoritative metadata (`catalog`).
 
-mod active_transfers;
 mod catalog_client;
 mod causes;
 mod cluster;
 mod cluster_state;
 mod commit;
+mod compressor;
 mod coordinator;
 mod decrypt;
-mod encrypt;
+
 mod evidence;
 mod fetch;
 mod get;
-mod hedging;
 pub mod import;
 pub mod isolation;
-mod latency;
 mod leader_watch;
 mod member_reader;
 mod memory;
@@ -55,7 +53,6 @@ pub mod pack;
 pub mod pack_format;
 mod put;
 pub mod queue;
-mod reachability;
 mod read_back;
 mod read_sequence;
 mod read_share;
@@ -65,12 +62,10 @@ pub mod retry;
 mod rewrap;
 mod shards;
 mod site_cache;
-mod slow_reads;
 mod stripe;
-mod stripe_layout;
 mod stripe_part;
 mod stripe_reader;
-mod suspects;
+mod stripe_writer;
 mod table_cache;
 mod throttle;
 mod verify;
@@ -85,7 +80,7 @@ pub use operations::{OPERATION_WINDOW, Operation, OperationCounts, OperationTrac
 pub use options::Options;
 pub use put::Upload;
 pub use read_sequence::ReadSequence;
-pub use reencode::ReencodeOutcome;
+pub use reencode::Reencoder;
 pub use request::{GetQuery, PutHeader};
 pub use throttle::{Throttle, unthrottled};
 pub use verify::{PackFindings, ShardCheck, ShardFinding};

@@ -1,4 +1,5 @@
-//! Reads a range of a member by decompressing the blocks of its extent.
+//! Reads a range of a version by decompressing the blocks of its extent. A version that has a write
+//! of its own is the only member of that write.
 //!
 //! An entire member, or a range of a small one, needs one round trip. For a range of a large
 //! member, the block table is consulted first. Tables are cached, so that a viewer that steps
@@ -13,9 +14,8 @@ use pacsvault_ports::peer::{Class, ErrorCode, RequestError};
 use crate::{
     decrypt::FRAME_CONTENT_BYTES,
     fetch::FetchError,
-    memory::PIECE_BYTES_MAX,
+    memory::{PIECE_BYTES_MAX, to_usize},
     pack_format::{MemberDecoder, MemberRead},
-    stripe_layout::to_usize,
     stripe_part::PartFetch,
     stripe_reader::{StripeReader, StripeSource},
     table_cache::TableKey,
@@ -33,12 +33,12 @@ impl MemberReader {
     /// `fetches` contains any of its blocks that have already been requested.
     pub async fn open(
         source: &StripeSource,
-        extent: PackExtent,
         content: Range<u64>,
         fetches: Vec<PartFetch>,
     ) -> Result<Self, FetchError> {
         let commit = &source.committed.commit;
         let write_id = commit.write_id;
+        let extent = commit.encryption.extent;
         if !commit.has_consistent_size() {
             return Err(corrupt_pack_error(write_id, "a member extends past its end").into());
         }
@@ -126,8 +126,7 @@ async fn read_table(
 
 /// Returns the error for a pack whose authenticated plaintext is not valid.
 pub fn corrupt_pack_error(write_id: WriteId, reason: impl Display) -> RequestError {
-    let message = format!(
-        "cannot decode the pack with write ID {write_id}: {reason}; restore the instance from a backup"
-    );
+    let message =
+        format!("cannot decode write {write_id}: {reason}; restore the instance from a backup");
     RequestError::new(Class::Corrupt, ErrorCode::DecryptionFailed, message)
 }

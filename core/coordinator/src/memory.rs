@@ -38,19 +38,17 @@ use std::{
     time::Duration,
 };
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use futures::future::{Either, select};
 use metrics::histogram;
 use pacsvault_ports::{
     env::{Env, MonoTime},
+    links::Links,
     peer::{CALL_DURATION_MAX, Class, ErrorCode, RequestError},
 };
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use crate::{
-    active_transfers::ActiveTransfers,
-    read_share::{ReadShare, ReadShares},
-};
+use crate::read_share::{ReadShare, ReadShares};
 
 /// The largest piece that is returned to a reader. A stalled reader that copies pieces, as gRPC
 /// does, always retains this much.
@@ -65,6 +63,8 @@ const INITIAL_CAPACITY_BYTES: u64 = 64 << 10;
 /// The largest reservation that may use the pools for small transfers. At 4+2, this covers a read
 /// of about 680 KiB or a write of just under 512 KiB.
 const SMALL_TRANSFER_BYTES_MAX: u64 = 1 << 20;
+/// A shard transfer of this age is slow but making progress, because it has outlived its idle timeout.
+const SLOW_TRANSFER_AGE: Duration = Duration::from_secs(6);
 /// How often a waiting transfer checks for parked buffers to evict.
 const EVICTION_INTERVAL: Duration = Duration::from_millis(100);
 
@@ -209,7 +209,7 @@ impl<T> Drop for ParkedHandle<T> {
 /// A stripe whose content is still being received.
 #[derive(Default)]
 pub struct PartialStripe {
-    pub(crate) content: BytesMut,
+    pub(crate) content: Vec<u8>,
     /// The number of content bytes that `reservation` covers.
     pub(crate) capacity: usize,
     pub(crate) reservation: WriteReservation,
@@ -220,32 +220,19 @@ pub struct PartialStripe {
 
 /// Fetched data that the reader has not consumed yet.
 pub struct ReadBuffer {
-    /// The unread bytes of each shard, in order.
-    pub(crate) shards: VecDeque<Bytes>,
-    /// The fetched size of one shard. Its entire allocation stays alive until its last piece is
-    /// dropped.
-    pub(crate) shard_bytes: u64,
-    /// Whether a piece of the first shard has already been returned.
-    pub(crate) is_first_shard_started: bool,
-    /// Covers `shards`, and the shard that the most recent piece came from.
+    /// The unread pieces, in order. Each has at most [`PIECE_BYTES_MAX`].
+    pub(crate) pieces: VecDeque<Bytes>,
+    /// Covers `pieces`, and the piece that was returned last.
     pub(crate) reservation: ReadReservation,
     pub(crate) fetched_at: MonoTime,
 }
 
 impl ReadBuffer {
-    /// Returns the next piece. The memory of a shard is released when the first piece of the
-    /// following shard is taken, because the reader has dropped the previous piece by then.
+    /// Returns the next piece, and releases the memory of the previous one.
     pub(crate) fn take_piece(&mut self) -> Option<Bytes> {
-        let mut piece = self.shards.pop_front()?;
-        if !self.is_first_shard_started {
-            self.reservation
-                .shrink_to((self.shards.len() as u64 + 1) * self.shard_bytes);
-        }
-        self.is_first_shard_started = piece.len() > PIECE_BYTES_MAX;
-        if self.is_first_shard_started {
-            self.shards.push_front(piece.split_off(PIECE_BYTES_MAX));
-        }
-        Some(piece)
+        self.reservation
+            .shrink_to((self.pieces.len() * PIECE_BYTES_MAX) as u64);
+        self.pieces.pop_front()
     }
 
     /// Parks the buffer. It becomes evictable [`READ_EVICTION_DELAY`] after it was fetched.
@@ -265,7 +252,7 @@ pub struct MemoryBudget {
     small_reads: Pool,
     pub read_shares: ReadShares,
     timeout: Duration,
-    pub transfers: ActiveTransfers,
+    pub links: Arc<Links>,
     /// Fetched data that is waiting for its reader.
     pub parked_reads: Arc<ParkedBuffers<ReadBuffer>>,
     /// Partial stripes that are waiting for their writer.
@@ -368,7 +355,7 @@ impl MemoryBudget {
             reads,
             small_reads: Pool::new(bytes / 16),
             timeout,
-            transfers: ActiveTransfers::default(),
+            links: Arc::default(),
             parked_reads: ParkedBuffers::new(),
             parked_writes: ParkedBuffers::new(),
         }
@@ -572,7 +559,11 @@ impl MemoryBudget {
         loop {
             let now = env.now();
             parked.evict(now, kib);
-            if now.0 < started_at + CALL_DURATION_MAX && self.transfers.has_slow_transfer(now) {
+            let is_link_slow = self
+                .links
+                .oldest_transfer()
+                .is_some_and(|since| now.0 >= since.0 + SLOW_TRANSFER_AGE);
+            if now.0 < started_at + CALL_DURATION_MAX && is_link_slow {
                 deadline = now.0.saturating_add(timeout);
             }
             let remaining = deadline.saturating_sub(now.0);
@@ -603,6 +594,11 @@ impl MemoryBudget {
         );
         RequestError::new(Class::Exhausted, ErrorCode::Overloaded, message)
     }
+}
+
+/// Converts an offset into a buffer. A value that does not fit is past the end of any buffer.
+pub fn to_usize(value: u64) -> usize {
+    usize::try_from(value).unwrap_or(usize::MAX)
 }
 
 /// Returns the buffer capacity to use for `filled` bytes out of at most `max_bytes`. The capacity
@@ -676,9 +672,7 @@ mod tests {
         let memory = MemoryBudget::new(32 * MIB, TIMEOUT);
         let _window = try_read(&memory, 3 * MIB);
         let buffer = ReadBuffer {
-            shards: VecDeque::new(),
-            shard_bytes: MIB,
-            is_first_shard_started: false,
+            pieces: VecDeque::new(),
             reservation: try_read(&memory, 2 * MIB).expect("memory is available"),
             fetched_at: MonoTime::default(),
         };
@@ -840,7 +834,16 @@ mod tests {
         let env = VirtualTimeEnv::default();
         let memory = MemoryBudget::new(16 << 20, TIMEOUT);
         let _reservation = memory.reserve_read(&env, 16 << 20).await;
-        let _transfer = memory.transfers.begin(env.now());
+        let layout = pacsvault_model::layout::testing::cluster(&[1], 1);
+        let node = layout.nodes.values().next().expect("a node");
+        let direction = pacsvault_ports::links::Direction::Receive;
+        let mut transfer =
+            pin!(
+                memory
+                    .links
+                    .measure::<()>(&env, node, direction, MIB, std::future::pending())
+            );
+        assert!(futures::poll!(&mut transfer).is_pending());
         assert!(memory.reserve_read(&env, 16 << 20).await.is_err());
         assert!(env.now().0 >= CALL_DURATION_MAX);
     }

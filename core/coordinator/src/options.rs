@@ -50,12 +50,13 @@ pub struct Options {
     /// by at least this much. Staging sends the commit record concurrently with the shards, which
     /// saves a round trip but costs a second log entry. Zero stages every eligible write.
     pub staging_latency_threshold: Duration,
-    /// The longest time that a read waits for a shard before it also requests another one.
+    /// How long a read waits for a shard before it also requests another one, unless the link is
+    /// known to be faster or slower.
     pub shard_hedge_delay: Duration,
     /// A cached layout older than this is refreshed.
     pub layout_age_max: Duration,
-    /// Whether this coordinator's reads are background work. A node slows its own background work
-    /// for client reads, but not for background reads.
+    /// Whether this coordinator's transfers are background work. A node slows its own background
+    /// work only for the transfers of clients.
     pub background: bool,
     /// The keys for encrypting and decrypting content.
     pub keys: Arc<Keys>,

@@ -1,92 +1,78 @@
-//! Splits an upload into stripes, writes them to volumes, and commits the result.
+//! Compresses an upload, splits it into stripes, writes them to volumes, and commits the result.
 //!
 //! # Invariants
 //!
-//! - At most one window of stripes (see [`crate::latency`]) is in flight in addition to the stripe
-//!   being filled.
-//! - The stripe being filled reserves memory as its bytes arrive, not for its maximum size. A
-//!   stripe in flight keeps its reservation until all of its shard requests have ended, including
-//!   slow requests that the write no longer waits for.
-//! - The commit record lists the stripes in content order.
+//! - The stripe being filled reserves memory as its bytes arrive, not for its maximum size.
 //! - The content digest covers exactly the bytes passed to [`Upload::write`].
 //! - Each stripe is encrypted before it is erasure coded. Each write attempt has its own data key,
 //!   because a client may send different bytes when it retries.
 
-use std::{collections::VecDeque, sync::Arc, time::Duration};
+use std::{mem::take, sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use futures::channel::oneshot;
 use pacsvault_keys::WriteEncryptor;
 use pacsvault_model::{
-    catalog::{CommitRecord, CommittedVersion, StripeRecord},
-    codec::Coder,
-    encryption::Encryption,
-    ids::{Digest, ProfileName, StripeIndex, WriteId},
-    layout::{Layout, Profile, profile::Code},
-    limits::{MEDIA_TYPE_BYTES_MAX, STRIPES_MAX},
-    shard::{Label, ObjectLabel},
+    catalog::StripeRecord,
+    encryption::PackState,
+    ids::{ProfileName, WriteId},
+    layout::{Layout, Profile},
+    limits::{MEDIA_TYPE_BYTES_MAX, OBJECT_BYTES_MAX, STANDALONE_BYTES_MIN},
+    shard::ObjectLabel,
 };
 use pacsvault_ports::{
-    env::{Env, MonoTime, blocking},
+    env::{Env, MonoTime},
     peer::{Class, ErrorCode, RequestError},
-    trace_context::TraceContext,
 };
 
 use crate::{
-    cluster::{Cluster, shutdown_error},
+    cluster::Cluster,
     commit::{Committer, CompletedWrite},
-    encrypt::UploadInput,
-    memory::{GrowRequest, ParkedHandle, PartialStripe, buffer_capacity},
+    compressor::{BATCH_BYTES, Compressor},
+    memory::{ParkedHandle, PartialStripe, buffer_capacity, to_usize},
     operations::Operation,
+    pack_format::{BLOCK_BYTES, extent_bytes_max},
     request::PutHeader,
-    stripe::{self, DurabilityRequirement, EncodedStripe, WrittenStripe},
+    stripe::WrittenStripe,
+    stripe_writer::{StripePlan, StripeWriter, compute, too_large_error},
 };
 
 /// The largest stripe that is staged. For a larger one, the transfer time outweighs the saved round
 /// trip.
 const STAGED_BYTES_MAX: u64 = 4 << 20;
 
-/// Stripes up to this size are encoded on the calling task. Encoding 256 KiB takes about 0.2 ms,
-/// which is less than a handoff to another thread.
-const INLINE_BYTES_MAX: usize = 1 << 20;
+/// The excerpts of an upload are outside the memory budget. An object that needs more stays loose,
+/// and gets its excerpts when it is packed.
+const EXCERPT_MEMORY_BYTES_MAX: usize = 256 << 10;
 
 /// A partial stripe becomes evictable if its writer sends nothing for this long.
 const WRITER_IDLE_TIMEOUT: Duration = Duration::from_secs(5);
-/// A partial stripe also becomes evictable if it takes this long to fill, which corresponds to
-/// about 2 Mbit/s.
+/// A partial stripe also becomes evictable if a stripe's length of content takes this long to arrive,
+/// which corresponds to about 2 Mbit/s.
 const STRIPE_FILL_TIMEOUT: Duration = Duration::from_secs(60);
-
-pub(crate) type PersistResult = Result<WrittenStripe, RequestError>;
-
-/// The parameters of an upload, which are determined before its first stripe.
-#[derive(Clone)]
-struct UploadPlan {
-    profile: Arc<Profile>,
-    coder: Coder,
-    input: UploadInput,
-}
 
 /// A write in progress.
 pub struct Upload {
     committer: Committer,
     header: PutHeader,
     write_id: WriteId,
-    /// The existing version, if this upload is a re-encoding.
-    reencode_source: Option<Arc<CommittedVersion>>,
-    plan: Option<UploadPlan>,
-    /// The content ID and encryption metadata for the commit record. They are known once the last
-    /// stripe is encrypted.
-    content_info: Option<(Digest, Encryption)>,
-    hasher: blake3::Hasher,
+    /// Created by the first write, which resolves the profile.
+    output: Option<Box<Output>>,
     size_bytes: u64,
+}
+
+/// The compressed content of an upload, from the stripe that is being filled to the volumes.
+struct Output {
+    cluster: Arc<Cluster>,
+    encryptor: WriteEncryptor,
+    compressor: Box<Compressor>,
+    stripes: StripeWriter,
     partial: PartialStripe,
     /// The partial stripe between two calls of `write`.
     parked: Option<ParkedHandle<PartialStripe>>,
-    next_stripe: u32,
-    in_flight: VecDeque<oneshot::Receiver<PersistResult>>,
-    /// Receives the intended placement of the most recent stripe.
-    placement: Option<oneshot::Receiver<StripeRecord>>,
-    durable_stripes: Vec<StripeRecord>,
+    /// The greatest plaintext size of a stripe of this upload.
+    stripe_bytes_max: usize,
+    /// Counts the content, to restart [`STRIPE_FILL_TIMEOUT`] after each stripe's length of it.
+    timed_bytes: usize,
 }
 
 impl Upload {
@@ -95,40 +81,8 @@ impl Upload {
             committer,
             header,
             write_id,
-            reencode_source: None,
-            plan: None,
-            content_info: None,
-            hasher: blake3::Hasher::new(),
+            output: None,
             size_bytes: 0,
-            partial: PartialStripe::default(),
-            parked: None,
-            next_stripe: 0,
-            in_flight: VecDeque::new(),
-            placement: None,
-            durable_stripes: Vec::new(),
-        }
-    }
-
-    /// Creates a strict upload that re-encodes an existing version with `profile`.
-    pub(crate) fn for_reencode(
-        committer: Committer,
-        old: Arc<CommittedVersion>,
-        profile: ProfileName,
-        write_id: WriteId,
-    ) -> Self {
-        let size_bytes = old
-            .commit
-            .stripes
-            .iter()
-            .map(|stripe| stripe.stripe_bytes)
-            .sum();
-        let mut header = PutHeader::new(old.commit.key.clone(), old.commit.media_type.clone());
-        header.profile = Some(profile);
-        header.strict = true;
-        header.declared_size_bytes = Some(size_bytes);
-        Self {
-            reencode_source: Some(old),
-            ..Self::new(committer, header, write_id)
         }
     }
 
@@ -145,47 +99,14 @@ impl Upload {
     /// After any error, the write cannot succeed and the upload must be dropped. Nothing is visible
     /// to readers.
     pub async fn write(&mut self, bytes: Bytes) -> Result<(), RequestError> {
-        self.unpark()?;
-        let step = self.committer.cluster.operations.begin(Operation::Store);
-        step.end(self.fill(bytes).await)?;
-        self.park();
-        Ok(())
-    }
-
-    /// Parks the partial stripe, so that other transfers can reclaim its memory if the writer
-    /// stalls.
-    fn park(&mut self) {
-        if self.partial.reservation.is_empty() {
-            return;
+        if let Some(output) = &mut self.output {
+            output.unpark()?;
         }
-        let cluster = &self.committer.cluster;
-        let now = cluster.env.now();
-        let started_at = *self.partial.started_at.get_or_insert(now);
-        let evictable_at =
-            MonoTime((now.0 + WRITER_IDLE_TIMEOUT).min(started_at.0 + STRIPE_FILL_TIMEOUT));
-        let partial = std::mem::take(&mut self.partial);
-        let kib = partial.reservation.kib();
-        self.parked = Some(
-            cluster
-                .memory
-                .parked_writes
-                .park(partial, kib, evictable_at),
-        );
+        let step = self.committer.cluster.operations.begin(Operation::Store);
+        step.end(Box::pin(self.fill(bytes)).await)
     }
 
-    fn unpark(&mut self) -> Result<(), RequestError> {
-        let Some(parked) = self.parked.take() else {
-            return Ok(());
-        };
-        self.partial = parked.unpark().ok_or_else(|| {
-            let message = "the upload was too slow and its buffer memory was reassigned to \
-                           waiting transfers; nothing was stored; retry the write";
-            RequestError::new(Class::Retry, ErrorCode::UploadStalled, message)
-        })?;
-        Ok(())
-    }
-
-    async fn fill(&mut self, mut bytes: Bytes) -> Result<(), RequestError> {
+    async fn fill(&mut self, bytes: Bytes) -> Result<(), RequestError> {
         self.committer.cluster.catalog.isolation.check_connected()?;
         self.size_bytes += bytes.len() as u64;
         if let Some(declared) = self.header.declared_size_bytes
@@ -201,107 +122,13 @@ impl Upload {
                 message,
             ));
         }
-        let UploadPlan { profile, input, .. } = self.plan().await?;
-        let code = profile.code;
-        let stripe_bytes_max = self.committer.cluster.options.stripe_bytes;
-        while !bytes.is_empty() {
-            if self.partial.content.len()
-                == input.stripe_input_bytes(self.next_stripe, stripe_bytes_max)
-            {
-                let full = std::mem::take(&mut self.partial.content).freeze();
-                self.send_stripe(full, false).await?;
-            }
-            let stripe_bytes = input.stripe_input_bytes(self.next_stripe, stripe_bytes_max);
-            let free_bytes = stripe_bytes - self.partial.content.len();
-            let chunk = bytes.split_to(free_bytes.min(bytes.len()));
-            // The label (the metadata in the shard headers) of the last stripe includes
-            // `late_attributes`. If the upload has any, that stripe must wait for the end of the
-            // upload.
-            let known_size = self
-                .header
-                .declared_size_bytes
-                .filter(|_| self.header.late_attributes.is_none());
-            let is_complete =
-                known_size.map(|declared| declared == self.size_bytes && bytes.is_empty());
-            if self.partial.content.is_empty()
-                && let Some(is_last) = is_complete
-                && (chunk.len() == stripe_bytes || is_last)
-            {
-                // The entire stripe arrived in one piece, as is typical for small objects, so it is
-                // sent without a copy.
-                self.reserve_memory(code, chunk.len(), chunk.len()).await?;
-                self.send_stripe(chunk, is_last).await?;
-                continue;
-            }
-            let filled = self.partial.content.len() + chunk.len();
-            if filled > self.partial.capacity {
-                let max_bytes =
-                    self.header
-                        .declared_size_bytes
-                        .map_or(stripe_bytes as u64, |declared| {
-                            // `size_bytes` already includes this call's input, so add back the part
-                            // that has not been sent in earlier stripes.
-                            (declared - self.size_bytes)
-                                .saturating_add((filled + bytes.len()) as u64)
-                        });
-                let max_bytes = max_bytes.min(stripe_bytes as u64);
-                let capacity = usize::try_from(buffer_capacity(filled as u64, max_bytes))
-                    .unwrap_or(stripe_bytes);
-                let max_bytes = usize::try_from(max_bytes).unwrap_or(stripe_bytes);
-                self.reserve_memory(code, capacity, max_bytes).await?;
-                self.partial.capacity = capacity;
-                // Growing the buffer copies it, so a large buffer is allocated only once. Untouched
-                // pages use no physical memory.
-                let reserved = if capacity <= INLINE_BYTES_MAX {
-                    max_bytes.min(INLINE_BYTES_MAX)
-                } else {
-                    max_bytes
-                };
-                self.partial
-                    .content
-                    .reserve(reserved - self.partial.content.len());
-            }
-            // A full stripe is not sent until more input arrives or the upload ends, because its
-            // encryption and its label depend on whether it is the last stripe.
-            self.partial.content.extend_from_slice(&chunk);
+        if self.size_bytes > OBJECT_BYTES_MAX {
+            return Err(too_large_error());
         }
-        Ok(())
-    }
-
-    /// Reserves memory for `content_bytes` of a stripe that may grow to `max_bytes`. The
-    /// reservation covers the peak usage: either plaintext plus ciphertext, or ciphertext plus
-    /// parity.
-    async fn reserve_memory(
-        &mut self,
-        code: Code,
-        content_bytes: usize,
-        max_bytes: usize,
-    ) -> Result<(), RequestError> {
-        let data_shards = code.data() as u64;
-        let parity_shards = (code.total() - code.data()) as u64;
-        let encoded_bytes = |content_bytes: usize| {
-            content_bytes as u64 * (data_shards + data_shards.max(parity_shards)) / data_shards + 1
-        };
-        let is_first = self.next_stripe == 0 && self.partial.reservation.is_empty();
-        let request = GrowRequest {
-            target_bytes: encoded_bytes(content_bytes),
-            full_bytes: encoded_bytes(max_bytes),
-            is_first,
-        };
-        let cluster = &self.committer.cluster;
-        let wait_started_at = cluster.env.now();
-        cluster
-            .memory
-            .grow(
-                cluster.env.as_ref(),
-                &mut self.partial.reservation,
-                &request,
-            )
-            .await?;
-        if let Some(started_at) = &mut self.partial.started_at {
-            // Time spent waiting for memory does not count against the writer.
-            started_at.0 += cluster.env.now().0.saturating_sub(wait_started_at.0);
-        }
+        let output = self.take_output().await?;
+        let output = self.output.insert(output);
+        output.write(bytes).await?;
+        output.park();
         Ok(())
     }
 
@@ -322,41 +149,35 @@ impl Upload {
     }
 
     async fn commit(mut self) -> Result<CompletedWrite, RequestError> {
-        self.end_content().await?;
-        if self.next_stripe == 1
-            && self.header.bucket.is_none()
-            && let Some(placement) = self.placement.take()
-            && let Ok(stripe) = placement.await
-            && let layout = self.committer.cluster.layout().await?
-            && let Some(expected) = expected_if_staged(&self.committer.cluster, &layout, stripe)
-            && let Some(only_stripe) = self.in_flight.pop_front()
+        let mut output = self.take_output().await?;
+        let object = self.end_content(&mut output).await?;
+        let mut stripes = output.stripes;
+        let cluster = &self.committer.cluster;
+        if self.header.bucket.is_none()
+            && let Some(stripe) = stripes.only_placement().await
+            && let layout = cluster.layout().await?
+            && let Some(expected) = expected_if_staged(cluster, &layout, stripe)
         {
-            let commit = self
-                .build_commit_record(vec![expected.stripe.clone()], &layout)
-                .await?;
+            let commit =
+                stripes
+                    .plan
+                    .commit_record(object, vec![expected.stripe.clone()], layout.version);
+            let written = async move { stripes.oldest().await };
             return self
                 .committer
-                .stage(commit, &layout, expected, await_stripe(only_stripe))
+                .stage(commit, &layout, expected, written)
                 .await;
         }
-        let (commit, layout) = self.wait_until_durable().await?;
+        let commit = stripes.finish(object).await?;
+        let layout = cluster.layout().await?;
         self.committer
             .commit(commit, self.header.bucket, &layout)
             .await
     }
 
-    /// Like [`Upload::finish`], but returns the commit record instead of proposing it. The shards
-    /// are durable, and nothing is visible until a command with this record is applied.
-    pub(crate) async fn finish_uncommitted(
-        mut self,
-    ) -> Result<(CommitRecord, Arc<Layout>), RequestError> {
-        self.end_content().await?;
-        self.wait_until_durable().await
-    }
-
-    /// Sends the last stripe, and checks the declared size and digest.
-    async fn end_content(&mut self) -> Result<(), RequestError> {
-        self.unpark()?;
+    /// Checks the declared size and digest, sends the last stripe, and returns its label.
+    async fn end_content(&self, output: &mut Output) -> Result<ObjectLabel, RequestError> {
+        output.unpark()?;
         if let Some(declared) = self.header.declared_size_bytes
             && self.size_bytes != declared
         {
@@ -371,26 +192,17 @@ impl Upload {
                 message,
             ));
         }
-        if let Some(late_attributes) = self.header.late_attributes.clone()
-            && let plan = self.plan().await?
-            && let UploadInput::NewContent(encryptor) = &plan.input
-        {
-            let encryptor =
-                encryptor.with_attributes(late_attributes.get().map_or(&[], Vec::as_slice))?;
-            self.plan = Some(UploadPlan {
-                input: UploadInput::NewContent(Arc::new(encryptor)),
-                ..plan
-            });
+        if let Some(late_attributes) = &self.header.late_attributes {
+            output.encryptor = output
+                .encryptor
+                .with_attributes(late_attributes.get().map_or(&[], Vec::as_slice))?;
         }
-        if !self.partial.content.is_empty() || self.next_stripe == 0 {
-            let rest = std::mem::take(&mut self.partial.content).freeze();
-            if self.partial.reservation.is_empty() {
-                let code = self.plan().await?.profile.code;
-                self.reserve_memory(code, rest.len(), rest.len()).await?;
-            }
-            self.send_stripe(rest, true).await?;
+        let member = output.compressor.end_member(&mut output.partial.content);
+        if member.size_bytes != self.size_bytes {
+            let message = "an earlier part of the upload was interrupted; nothing was stored";
+            return Err(RequestError::new(Class::Bug, ErrorCode::Internal, message));
         }
-        let digest = Digest(*self.hasher.finalize().as_bytes());
+        let digest = member.digest;
         if let Some(declared) = self.header.declared_digest
             && declared != digest
         {
@@ -404,50 +216,40 @@ impl Upload {
                 message,
             ));
         }
-        Ok(())
-    }
-
-    /// Waits for all stripes in flight and builds the commit record.
-    async fn wait_until_durable(&mut self) -> Result<(CommitRecord, Arc<Layout>), RequestError> {
-        while !self.in_flight.is_empty() {
-            self.await_oldest().await?;
+        let (content_id, mut encryption) =
+            output
+                .encryptor
+                .commit_metadata(digest, member.size_bytes, member.extent.length);
+        let profile = &output.stripes.plan.profile;
+        // An object that must move to a pack profile is copied in any case.
+        if member.extent.length >= STANDALONE_BYTES_MIN
+            && profile.pack_profile.is_none()
+            && !output.compressor.omits_excerpts()
+        {
+            encryption.pack_state = PackState::Standalone;
+            output
+                .partial
+                .content
+                .extend(take(&mut output.compressor).finish());
         }
-        let stripes = std::mem::take(&mut self.durable_stripes);
-        let layout = self.committer.cluster.layout().await?;
-        Ok((self.build_commit_record(stripes, &layout).await?, layout))
-    }
-
-    async fn build_commit_record(
-        &mut self,
-        stripes: Vec<StripeRecord>,
-        layout: &Layout,
-    ) -> Result<CommitRecord, RequestError> {
-        let UploadPlan { profile, input, .. } = self.plan().await?;
-        let key = input.key().clone();
-        let size_bytes = input.size_bytes(self.size_bytes);
-        let (content_id, encryption) = self.content_info.take().expect("the last stripe was sent");
-        Ok(CommitRecord {
-            write_id: self.write_id,
-            key,
-            size_bytes,
+        let object = ObjectLabel {
+            size_bytes: member.size_bytes,
             content_id,
             profile: profile.name.clone(),
             profile_version: profile.version,
-            code: profile.code,
-            layout: layout.version,
-            stripes,
             media_type: self.header.media_type.clone(),
-            encryption,
-            strict: self.header.strict,
             coordinator: self.committer.signer_name(),
-        })
+            encryption,
+        };
+        output.send_full_stripes().await?;
+        output.send_stripe(Some(object.clone())).await?;
+        Ok(object)
     }
 
-    /// Returns the parameters of the upload. The first call resolves the profile and sets up
-    /// encryption.
-    async fn plan(&mut self) -> Result<UploadPlan, RequestError> {
-        if let Some(plan) = &self.plan {
-            return Ok(plan.clone());
+    /// Takes the output. The first call resolves the profile and generates the data key.
+    async fn take_output(&mut self) -> Result<Box<Output>, RequestError> {
+        if let Some(output) = self.output.take() {
+            return Ok(output);
         }
         if self.header.media_type.len() > MEDIA_TYPE_BYTES_MAX {
             // Check this here. Otherwise every volume would reject its shard and be excluded from
@@ -463,7 +265,7 @@ impl Upload {
         }
         let cluster = &self.committer.cluster;
         let profile = resolve_profile(cluster, self.header.profile.as_ref()).await?;
-        if self.reencode_source.is_none() && !profile.can_store(false) {
+        if !profile.can_store(false) {
             let message = format!(
                 "cannot write with profile {}: it uses object storage, which holds only packs; \
                  write with a profile on disks",
@@ -475,157 +277,149 @@ impl Upload {
                 message,
             ));
         }
-        let input = match &self.reencode_source {
-            None => UploadInput::NewContent(Arc::new(self.begin_encryption()?)),
-            Some(old) => UploadInput::Ciphertext(old.clone(), cluster.coder(old.commit.code)),
-        };
-        let plan = UploadPlan {
-            coder: cluster.coder(profile.code),
-            profile: Arc::new(profile),
-            input,
-        };
-        self.plan = Some(plan.clone());
-        Ok(plan)
-    }
-
-    /// Generates the data key for this write attempt.
-    fn begin_encryption(&self) -> Result<WriteEncryptor, RequestError> {
-        let env = &self.committer.cluster.env;
-        let keys = &self.committer.cluster.options.keys;
-        let random = random_data_key(env.as_ref());
-        Ok(keys.for_write()?.begin_write(
-            env.wall(),
+        let encryptor = cluster.options.keys.for_write()?.begin_write(
+            cluster.env.wall(),
             &self.header.key,
             self.write_id,
             &self.header.attributes,
-            random,
-        )?)
-    }
-
-    /// Encodes a stripe and starts to write its shards. Waits first if the window of stripes in
-    /// flight is full.
-    async fn send_stripe(&mut self, content: Bytes, is_last: bool) -> Result<(), RequestError> {
-        if self.next_stripe == STRIPES_MAX {
-            let message = format!(
-                "the object exceeds the limit of {STRIPES_MAX} stripes of 16 MiB; split it into \
-                 smaller objects"
-            );
-            return Err(RequestError::new(
-                Class::Reject,
-                ErrorCode::ObjectTooLarge,
-                message,
-            ));
-        }
-        let UploadPlan {
+            random_data_key(cluster.env.as_ref()),
+        )?;
+        let plan = StripePlan {
+            write_id: self.write_id,
+            key: encryptor.catalog_key().clone(),
             profile,
-            coder,
-            input,
-            ..
-        } = self.plan().await?;
-        let window = self.committer.cluster.transfer_window();
-        while self.in_flight.len() >= window {
-            self.await_oldest().await?;
+            strict: self.header.strict,
+        };
+        let stripes = StripeWriter::new(cluster.clone(), plan);
+        let extent_bytes_max = self
+            .header
+            .declared_size_bytes
+            .map_or(u64::MAX, extent_bytes_max);
+        Ok(Box::new(Output {
+            cluster: cluster.clone(),
+            encryptor,
+            compressor: Box::default(),
+            stripe_bytes_max: stripes.capacity().min(to_usize(extent_bytes_max)),
+            stripes,
+            partial: PartialStripe::default(),
+            parked: None,
+            timed_bytes: 0,
+        }))
+    }
+}
+
+impl Output {
+    async fn write(&mut self, mut bytes: Bytes) -> Result<(), RequestError> {
+        self.timed_bytes += bytes.len();
+        while !bytes.is_empty() {
+            let free_bytes = self
+                .stripes
+                .capacity()
+                .saturating_sub(self.partial.content.len());
+            let batch = bytes.split_to(free_bytes.clamp(BLOCK_BYTES, BATCH_BYTES).min(bytes.len()));
+            self.reserve_memory(batch.len()).await?;
+            let mut compressor = take(&mut self.compressor);
+            let mut content = take(&mut self.partial.content);
+            (self.compressor, self.partial.content) =
+                compute(&self.cluster, batch.len(), move || {
+                    compressor.push(&batch, &mut content);
+                    compressor.limit_excerpts(EXCERPT_MEMORY_BYTES_MAX);
+                    (compressor, content)
+                })
+                .await?;
+            self.send_full_stripes().await?;
         }
-        let stripe = StripeIndex(self.next_stripe);
-        self.next_stripe += 1;
-        let reservation = Arc::new(std::mem::take(&mut self.partial).reservation);
-        let object_info = is_last.then(|| ObjectInfo {
-            size_bytes: input.size_bytes(self.size_bytes),
-            profile: profile.clone(),
-            media_type: self.header.media_type.clone(),
-            coordinator: self.committer.signer_name(),
-        });
-        let encoded = self
-            .encrypt_and_encode(coder, stripe, input, object_info, content)
-            .await?;
-        let (result_sender, result_receiver) = oneshot::channel();
-        let (placement_sender, placement_receiver) = oneshot::channel();
-        self.placement = Some(placement_receiver);
-        let cluster = self.committer.cluster.clone();
-        let strict = self.header.strict;
-        self.committer
-            .cluster
-            .env
-            .spawn(Box::pin(TraceContext::current().attach(async move {
-                let result = stripe::persist(
-                    &cluster,
-                    encoded,
-                    &DurabilityRequirement {
-                        profile: &profile,
-                        strict,
-                    },
-                    &reservation,
-                    placement_sender,
-                )
-                .await;
-                drop(reservation);
-                // The receiver is gone if the upload was abandoned. Garbage collection frees the
-                // orphaned shards.
-                let _ = result_sender.send(result);
-            })));
-        self.in_flight.push_back(result_receiver);
         Ok(())
     }
 
-    /// Encrypts and encodes a stripe. `object_info` is set only for the last stripe.
-    async fn encrypt_and_encode(
-        &mut self,
-        coder: Coder,
-        stripe: StripeIndex,
-        input: UploadInput,
-        object_info: Option<ObjectInfo>,
-        content: Bytes,
-    ) -> Result<EncodedStripe, RequestError> {
-        let write_id = self.write_id;
-        let is_inline = content.len() <= INLINE_BYTES_MAX;
-        let mut hasher = std::mem::take(&mut self.hasher);
-        let encode = move || {
-            let encoded = input
-                .encrypt_stripe(
-                    coder.code(),
-                    stripe,
-                    &mut hasher,
-                    content,
-                    object_info.is_some(),
-                )
-                .and_then(|encrypted| {
-                    let (content_id, encryption) = encrypted.content_info;
-                    let object = object_info.map(|info| info.into_label(content_id, encryption));
-                    let label = Label {
-                        key: input.key().clone(),
-                        salt: encrypted.salt,
-                        object,
-                    };
-                    let encoded =
-                        stripe::encode(&coder, write_id, stripe, &label, encrypted.bytes)?;
-                    Ok((
-                        encoded,
-                        label
-                            .object
-                            .map(|object| (object.content_id, object.encryption)),
-                    ))
-                });
-            (hasher, encoded)
-        };
-        let (hasher, encoded) = if is_inline {
-            encode()
-        } else {
-            blocking(self.committer.cluster.env.as_ref(), encode)
-                .await
-                .ok_or_else(shutdown_error)?
-        };
-        self.hasher = hasher;
-        let (encoded, content_info) = encoded?;
-        self.content_info = content_info;
-        Ok(encoded)
+    /// Sends every stripe that more plaintext follows. The last stripe has a different encryption
+    /// and label.
+    async fn send_full_stripes(&mut self) -> Result<(), RequestError> {
+        while self.partial.content.len() > self.stripes.capacity() {
+            let rest = self.partial.content.split_off(self.stripes.capacity());
+            self.send_stripe(None).await?;
+            self.partial.content = rest;
+        }
+        Ok(())
     }
 
-    async fn await_oldest(&mut self) -> Result<(), RequestError> {
-        let Some(oldest) = self.in_flight.pop_front() else {
+    /// Sends the partial stripe. `object` is set only for the last one.
+    async fn send_stripe(&mut self, object: Option<ObjectLabel>) -> Result<(), RequestError> {
+        self.reserve_memory(0).await?;
+        let partial = take(&mut self.partial);
+        let stripe = self
+            .stripes
+            .encrypt(
+                &self.encryptor.content_key,
+                partial.content,
+                object.is_some(),
+            )
+            .await?;
+        self.stripes.send(stripe, object, partial.reservation).await
+    }
+
+    /// Reserves memory for the partial stripe and `more_bytes`.
+    async fn reserve_memory(&mut self, more_bytes: usize) -> Result<(), RequestError> {
+        let partial = &mut self.partial;
+        let filled = (partial.content.len() + more_bytes).min(self.stripe_bytes_max);
+        if filled <= partial.capacity {
+            return Ok(());
+        }
+        partial.capacity = to_usize(buffer_capacity(filled as u64, self.stripe_bytes_max as u64));
+        let wait_started_at = self.cluster.env.now();
+        self.stripes
+            .reserve(
+                &mut partial.reservation,
+                partial.capacity,
+                self.stripe_bytes_max,
+            )
+            .await?;
+        if let Some(started_at) = &mut partial.started_at {
+            // Time spent waiting for memory does not count against the writer.
+            started_at.0 += self.cluster.env.now().0.saturating_sub(wait_started_at.0);
+        }
+        if partial.capacity > BATCH_BYTES {
+            // Growing the buffer copies it, so a large one is allocated once, with room for the blocks
+            // that overflow the stripe. Untouched pages use no physical memory.
+            let buffer_bytes = self.stripe_bytes_max + 3 * BLOCK_BYTES;
+            partial
+                .content
+                .reserve_exact(buffer_bytes.saturating_sub(partial.content.len()));
+        }
+        Ok(())
+    }
+
+    /// Parks the partial stripe, so that other transfers can reclaim its memory if the writer
+    /// stalls.
+    fn park(&mut self) {
+        let mut partial = take(&mut self.partial);
+        let now = self.cluster.env.now();
+        let started_at = partial
+            .started_at
+            .filter(|_| self.timed_bytes < self.stripes.capacity())
+            .unwrap_or(now);
+        partial.started_at = Some(started_at);
+        self.timed_bytes %= self.stripes.capacity();
+        let evictable_at =
+            MonoTime((now.0 + WRITER_IDLE_TIMEOUT).min(started_at.0 + STRIPE_FILL_TIMEOUT));
+        let kib = partial.reservation.kib();
+        self.parked = Some(
+            self.cluster
+                .memory
+                .parked_writes
+                .park(partial, kib, evictable_at),
+        );
+    }
+
+    fn unpark(&mut self) -> Result<(), RequestError> {
+        let Some(parked) = self.parked.take() else {
             return Ok(());
         };
-        self.durable_stripes
-            .push(await_stripe(oldest).await?.stripe);
+        self.partial = parked.unpark().ok_or_else(|| {
+            let message = "the upload was too slow and its buffer memory was reassigned to \
+                           waiting transfers; nothing was stored; retry the write";
+            RequestError::new(Class::Retry, ErrorCode::UploadStalled, message)
+        })?;
         Ok(())
     }
 }
@@ -662,32 +456,6 @@ pub(crate) fn random_data_key(env: &dyn Env) -> [u8; 32] {
     key
 }
 
-pub(crate) async fn await_stripe(stripe: oneshot::Receiver<PersistResult>) -> PersistResult {
-    stripe.await.map_err(|_| shutdown_error())?
-}
-
-/// The object metadata that is stored in the label of the last stripe.
-struct ObjectInfo {
-    size_bytes: u64,
-    profile: Arc<Profile>,
-    media_type: String,
-    coordinator: String,
-}
-
-impl ObjectInfo {
-    fn into_label(self, content_id: Digest, encryption: Encryption) -> ObjectLabel {
-        ObjectLabel {
-            size_bytes: self.size_bytes,
-            content_id,
-            profile: self.profile.name.clone(),
-            profile_version: self.profile.version,
-            media_type: self.media_type,
-            coordinator: self.coordinator,
-            encryption,
-        }
-    }
-}
-
 /// For a write with one stripe, returns the placement and volume epochs with which that stripe must
 /// be stored for the staged commit to be acknowledged. Returns `None` if staging is not worthwhile,
 /// or if the epoch of a volume is unknown.
@@ -696,16 +464,16 @@ fn expected_if_staged(
     layout: &Layout,
     stripe: StripeRecord,
 ) -> Option<WrittenStripe> {
-    let state = cluster.state();
     let nodes = stripe
         .placement
         .iter()
         .filter_map(|volume| Some(layout.node_of(*volume)?.id));
     let is_worthwhile = stripe.stripe_bytes <= STAGED_BYTES_MAX
-        && state.min_latencies.spread(nodes) >= cluster.options.staging_latency_threshold;
+        && cluster.links.latency_spread(nodes) >= cluster.options.staging_latency_threshold;
     if !is_worthwhile {
         return None;
     }
+    let state = cluster.state();
     let epochs = stripe
         .placement
         .iter()

@@ -3,6 +3,7 @@
 //! A Merkle proof shows only that a shard is the one that the writer intended. A faulty writer can
 //! commit to parity that does not belong to the data, which would go unnoticed until a shard is
 //! lost. Each stripe is therefore encoded again and compared with what the volumes have stored.
+//! Only the `k` nearest shards cross the network. The others are hashed by their own nodes.
 //!
 //! # Invariants
 //!
@@ -18,18 +19,21 @@ use pacsvault_model::{
     catalog::CommittedVersion,
     codec::Coder,
     ids::{ShardIndex, StripeIndex},
+    interleave::deinterleave,
+    layout::Layout,
     shard::ShardHeader,
 };
 use pacsvault_ports::{
     env::blocking,
-    peer::{Class, ErrorCode, RequestError},
+    peer::{Class, ErrorCode, PeerExt, RequestError, ShardVerification, VerifyShards},
 };
 
 use crate::{
     cluster::{Cluster, shutdown_error},
+    cluster_state::rpc_target,
     fetch::{ShardRead, Verification},
+    memory::to_usize,
     stripe,
-    stripe_layout::{interleaving, to_usize},
     throttle::Throttle,
 };
 
@@ -75,10 +79,18 @@ pub async fn read_back_stripe(
             });
         }
     }
-    let calls: Vec<_> = reads
-        .iter()
-        .map(|read| read.execute(cluster, &layout))
-        .collect();
+    reads.sort_by_key(|read| {
+        layout.node_of(read.volume).map(|node| &node.site) != cluster.options.site.as_ref()
+    });
+    let mut calls = Vec::new();
+    for (position, read) in reads.iter().enumerate() {
+        calls.push(read_back_shard(
+            cluster,
+            &layout,
+            read,
+            position < code.data(),
+        ));
+    }
     let responses = join_all(calls).await;
     let mut shards = Vec::new();
     for (read, response) in reads.iter().zip(responses) {
@@ -91,6 +103,45 @@ pub async fn read_back_stripe(
         .await
         .ok_or_else(shutdown_error)?
         .map_err(|reason| VerifyError::Invalid(format!("stripe {stripe}: {reason}")))
+}
+
+/// Returns the header of a shard. Its data is either returned too, or verified by its node.
+async fn read_back_shard(
+    cluster: &Cluster,
+    layout: &Layout,
+    read: &ShardRead,
+    needs_data: bool,
+) -> Result<(ShardHeader, Option<Bytes>), RequestError> {
+    let Some(node) = layout.node_of(read.volume).filter(|_| !needs_data) else {
+        let (header, data) = read.execute(cluster, layout).await?;
+        return Ok((header, Some(data)));
+    };
+    let first_byte = ShardRead {
+        columns: 0..1,
+        ..*read
+    };
+    let (header, _) = first_byte.execute(cluster, layout).await?;
+    let request = VerifyShards {
+        volume: read.volume,
+        shards: vec![read.id],
+    };
+    let results = cluster
+        .peer
+        .invoke(
+            &rpc_target(node),
+            request,
+            cluster.options.operation_deadline,
+        )
+        .await?;
+    if results != [ShardVerification::Valid(read.root)] {
+        let message = format!("shard {} is corrupt", read.id.shard);
+        return Err(RequestError::new(
+            Class::Corrupt,
+            ErrorCode::ShardCorrupt,
+            message,
+        ));
+    }
+    Ok((header, None))
 }
 
 fn shard_error(read: &ShardRead, error: RequestError) -> VerifyError {
@@ -112,13 +163,13 @@ fn check_stripe(
     coder: &Coder,
     committed: &CommittedVersion,
     stripe: StripeIndex,
-    shards: &[(ShardHeader, Bytes)],
+    shards: &[(ShardHeader, Option<Bytes>)],
 ) -> Result<Bytes, String> {
     let commit = &committed.commit;
     let record = &commit.stripes[stripe.0 as usize];
     let mut slots = vec![None; commit.code.total()];
     for (header, data) in shards {
-        slots[usize::from(header.id.shard.0)] = Some(data.clone());
+        slots[usize::from(header.id.shard.0)].clone_from(data);
     }
     let data_shards = coder
         .data_shards(&slots)
@@ -126,7 +177,7 @@ fn check_stripe(
     let stripe_bytes = to_usize(record.stripe_bytes);
     let joined = Bytes::from(data_shards.concat()).slice(..stripe_bytes);
     let label = committed.shard_label(stripe);
-    let expected = stripe::encode(coder, commit.write_id, stripe, &label, joined.clone())
+    let expected = stripe::encode(coder, commit.write_id, stripe, &label, joined)
         .map_err(|error| error.message)?;
     if expected.root != record.shard_root {
         return Err("encoding the data does not reproduce the Merkle root".to_owned());
@@ -134,7 +185,7 @@ fn check_stripe(
     for (header, data) in shards {
         let shard = header.id.shard;
         let (expected_header, expected_data) = &expected.shards[usize::from(shard.0)];
-        if data != expected_data {
+        if data.as_ref().is_some_and(|data| data != expected_data) {
             return Err(format!("shard {shard} is corrupt"));
         }
         if header != expected_header {
@@ -143,11 +194,7 @@ fn check_stripe(
             ));
         }
     }
-    let Some(interleaving) = interleaving(commit, stripe) else {
-        return Ok(joined);
-    };
     drop(expected);
-    drop(joined);
-    let stored = interleaving.gather(&data_shards, 0, 0..stripe_bytes);
+    let stored = deinterleave(commit.code, &data_shards, stripe_bytes);
     Ok(stored.expect("entire shards cover the stripe").into())
 }

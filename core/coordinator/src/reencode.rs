@@ -1,7 +1,7 @@
 //! Re-encoding reads a stored version, writes it again with another profile, and replaces the old
 //! encoding.
 //!
-//! It uses an ordinary [`Download`], which verifies every byte, and an ordinary [`Upload`] with a
+//! It uses an ordinary [`Download`], which verifies every byte, and a [`StripeWriter`] with a
 //! new write ID, which is durable before anything is proposed. Only the last step differs: it
 //! proposes `Replace` instead of a commit.
 //!
@@ -11,9 +11,8 @@
 //!   stripe with the old erasure code reproduces the Merkle root in the record, and if the new
 //!   shards meet the profile's durability target. The catalog checks the target again, and rejects
 //!   the replacement if the record has changed.
-//! - For a pack, and for a move to another profile, every durable shard of the new encoding is read
-//!   back first, and the bytes in those shards must equal the bytes that were copied. The content
-//!   stripes of a pack are interleaved again for the new number of data shards.
+//! - The new encoding is read back first, and is compared only with the old record, so one node can
+//!   check the work of another.
 //! - The content keeps its key, so its metadata, key rotation and erasure are unaffected.
 //! - After a crash at any point, the version is either unchanged or replaced. Garbage collection
 //!   frees the shards of an uncommitted encoding, and the tombstone that the replacement wrote
@@ -26,48 +25,30 @@
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use pacsvault_model::{
     catalog::{Command, CommitRecord, CommittedVersion, Outcome, Rejection, Replace},
     ids::{Digest, ProfileName, StripeIndex},
-    layout::profile::Code,
-    pack::{is_member, is_pack},
+    interleave::interleave,
+    layout::Profile,
+    merkle,
+    pack::is_member,
+    shard::ObjectLabel,
 };
-use pacsvault_ports::{
-    env::blocking,
-    peer::{Class, ErrorCode, RequestError},
-};
+use pacsvault_ports::peer::{Class, ErrorCode, RequestError, rejection_to_error};
 
 use crate::{
-    cluster::shutdown_error,
     commit::Committer,
     get::Download,
-    put::Upload,
+    memory::to_usize,
     read_back::{VerifyError, read_back_stripe},
+    stripe_writer::{StoredStripe, StripePlan, StripeWriter, compute},
     throttle::Throttle,
 };
 
-/// The outcome of a re-encoding.
-#[derive(Debug, Clone)]
-#[non_exhaustive]
-pub enum ReencodeOutcome {
-    /// The version now has this record.
-    Replaced(Box<CommittedVersion>),
-    /// The version was concurrently deleted or re-encoded. The caller should look it up again.
-    Outdated,
-    /// The replacement was rejected and the version is unchanged. A retry may succeed after the
-    /// cluster changes.
-    Rejected(Rejection),
-}
-
-impl ReencodeOutcome {
-    fn unknown_profile(profile: &ProfileName) -> Self {
-        Self::Rejected(Rejection::Unknown(format!("profile {profile}")))
-    }
-}
-
 /// Replaces the encoding of stored versions.
 #[derive(Clone)]
-pub(crate) struct Reencoder {
+pub struct Reencoder {
     committer: Committer,
 }
 
@@ -76,13 +57,18 @@ impl Reencoder {
         Self { committer }
     }
 
-    /// Re-encodes a version with the newest version of `profile`, without decrypting it.
-    pub(crate) async fn reencode_throttled(
+    /// Writes a new encoding with the newest version of `profile`. Returns the command that would
+    /// activate it, or `None` if the version is gone.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the content cannot be read or written, or if `throttle` fails.
+    pub async fn write(
         &self,
         committed: &CommittedVersion,
         profile: &ProfileName,
         throttle: Throttle<'_>,
-    ) -> Result<ReencodeOutcome, RequestError> {
+    ) -> Result<Option<Replace>, RequestError> {
         if is_member(&committed.commit) {
             return Err(RequestError::new(
                 Class::Reject,
@@ -90,68 +76,85 @@ impl Reencoder {
                 "cannot re-encode a single member of a pack; change the profile of its study",
             ));
         }
-        let Some(code) = self.current_code(profile).await? else {
-            return Ok(ReencodeOutcome::unknown_profile(profile));
+        // A stale profile would be noticed only after a long write.
+        let layout = self.committer.cluster.refresh_layout().await?;
+        let Some(target) = layout.profiles.get(profile) else {
+            let unknown = Rejection::Unknown(format!("profile {profile}"));
+            return Err(rejection_to_error(&unknown));
         };
         let copied = self
-            .copy_ciphertext(&Arc::new(committed.clone()), profile, code, throttle)
+            .copy_ciphertext(&Arc::new(committed.clone()), target, throttle)
             .await;
-        let Some((commit, digest)) = none_if_not_found(copied)? else {
-            return Ok(ReencodeOutcome::Outdated);
-        };
-        if is_pack(&commit) || commit.profile != committed.commit.profile {
-            let new = Arc::new(CommittedVersion {
-                commit: commit.clone(),
-                relocations: Default::default(),
-                ..committed.clone()
-            });
-            self.verify_new_encoding(&new, digest, throttle).await?;
-        }
-        self.replace(Replace {
+        Ok(none_if_not_found(copied)?.map(|commit| Replace {
             commit,
             version: committed.version,
             replaces: committed.commit.write_id,
-        })
-        .await
+        }))
     }
 
-    /// Returns the erasure code of the newest version of `profile`. The layout is refreshed first,
-    /// to avoid starting a long write with a stale profile.
-    async fn current_code(&self, profile: &ProfileName) -> Result<Option<Code>, RequestError> {
-        Ok(self
-            .committer
-            .cluster
-            .refresh_layout()
-            .await?
-            .profiles
-            .get(profile)
-            .map(|profile| profile.code))
-    }
-
-    /// Copies the stored bytes to a new encoding. Returns the same values as [`pipe`].
+    /// Copies the stored bytes to a new, durable encoding. The stripes keep their boundaries, because
+    /// each has its own key.
     async fn copy_ciphertext(
         &self,
         old: &Arc<CommittedVersion>,
-        profile: &ProfileName,
-        code: Code,
+        profile: &Profile,
         throttle: Throttle<'_>,
-    ) -> Result<(CommitRecord, Digest), RequestError> {
-        let upload = Upload::for_reencode(
-            self.committer.clone(),
-            old.clone(),
-            profile.clone(),
-            self.committer.cluster.new_write_id(),
-        );
-        pipe(
-            Download::ciphertext(self.committer.cluster.clone(), old.clone()),
-            upload,
-            code,
-            throttle,
-        )
-        .await
+    ) -> Result<CommitRecord, RequestError> {
+        let cluster = &self.committer.cluster;
+        let commit = &old.commit;
+        let plan = StripePlan {
+            write_id: cluster.new_write_id(),
+            key: commit.key.clone(),
+            profile: profile.clone(),
+            strict: true,
+        };
+        let object = ObjectLabel {
+            size_bytes: commit.size_bytes,
+            content_id: commit.content_id,
+            profile: profile.name.clone(),
+            profile_version: profile.version,
+            media_type: commit.media_type.clone(),
+            coordinator: self.committer.signer_name(),
+            encryption: commit.encryption.clone(),
+        };
+        let mut stripes = StripeWriter::new(cluster.clone(), plan);
+        let mut download = Download::ciphertext(cluster.clone(), old.clone());
+        let mut piece = Bytes::new();
+        for (count, record) in (1..).zip(&commit.stripes) {
+            let size = to_usize(record.stripe_bytes);
+            let mut bytes = Vec::with_capacity(size);
+            while bytes.len() < size {
+                if piece.is_empty() {
+                    piece = download.next().await.ok_or_else(|| {
+                        let message = "internal error: a read ended before its last stripe";
+                        RequestError::new(Class::Bug, ErrorCode::Internal, message)
+                    })??;
+                    throttle(piece.len() as u64).await?;
+                }
+                bytes.extend_from_slice(&piece.split_to(piece.len().min(size - bytes.len())));
+            }
+            let reservation = stripes.admit(size, throttle).await?;
+            let label = (count == commit.stripes.len()).then(|| object.clone());
+            let salt = record.salt;
+            stripes
+                .send(StoredStripe { bytes, salt }, label, reservation)
+                .await?;
+        }
+        // A finished download would otherwise keep the memory of its last piece reserved.
+        drop(download);
+        stripes.finish(object).await
     }
 
-    async fn replace(&self, replace: Replace) -> Result<ReencodeOutcome, RequestError> {
+    /// Proposes a verified replacement. The cluster accepts this only from the leader. Returns the
+    /// new record, or `None` if the version has been deleted or replaced in the meantime.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the proposal is rejected or its outcome is not known.
+    pub async fn replace(
+        &self,
+        replace: Replace,
+    ) -> Result<Option<CommittedVersion>, RequestError> {
         let outcomes = self
             .committer
             .propose(vec![Command::Replace(Box::new(replace))])
@@ -163,17 +166,17 @@ impl Reencoder {
                 self.committer
                     .cluster
                     .record_write(&committed.commit.key, committed.index);
-                Ok(ReencodeOutcome::Replaced(committed))
+                Ok(Some(*committed))
             }
             Some(
                 Outcome::Committed { .. }
                 | Outcome::Rejected(Rejection::Changed(_) | Rejection::NotFound(_)),
-            ) => Ok(ReencodeOutcome::Outdated),
+            ) => Ok(None),
             Some(Outcome::Rejected(rejection)) => {
                 // The rejection may be due to a stale cached layout, so refresh it before the
                 // caller retries.
                 let _ = self.committer.cluster.refresh_layout().await;
-                Ok(ReencodeOutcome::Rejected(rejection))
+                Err(rejection_to_error(&rejection))
             }
             _ => Err(RequestError::new(
                 Class::Bug,
@@ -183,69 +186,59 @@ impl Reencoder {
         }
     }
 
-    /// Verifies an encoding that is not in the catalog yet. `digest` covers the stored bytes.
-    async fn verify_new_encoding(
+    /// Verifies that the shards of `commit`, which is not in the catalog yet, store the same bytes
+    /// as those of `old`.
+    ///
+    /// # Errors
+    ///
+    /// Returns `PV-REENCODE-FAILED` if they do not. Also fails if a volume is unavailable.
+    pub async fn verify(
         &self,
-        new: &Arc<CommittedVersion>,
-        digest: Digest,
+        old: &CommittedVersion,
+        commit: &CommitRecord,
         throttle: Throttle<'_>,
     ) -> Result<(), RequestError> {
         let verification_error = |reason: String| {
             let message = format!(
                 "cannot verify the re-encoded copy (write ID {}), so the existing copy was kept: \
                  {reason}",
-                new.commit.write_id
+                commit.write_id
             );
             RequestError::new(Class::Retry, ErrorCode::ReencodeFailed, message)
         };
+        let sizes = |commit: &CommitRecord| {
+            Vec::from_iter(commit.stripes.iter().map(|stripe| stripe.stripe_bytes))
+        };
+        if sizes(&old.commit) != sizes(commit) {
+            return Err(verification_error("its stripes differ in size".to_owned()));
+        }
         let cluster = &self.committer.cluster;
-        let mut hasher = Box::new(blake3::Hasher::new());
-        for (index, _) in (0_u32..).zip(&new.commit.stripes) {
-            let stored = match read_back_stripe(cluster, new, StripeIndex(index), throttle).await {
+        let new = Arc::new(CommittedVersion {
+            commit: commit.clone(),
+            relocations: Default::default(),
+            ..old.clone()
+        });
+        for (index, record) in (0_u32..).zip(&old.commit.stripes) {
+            let stored = match read_back_stripe(cluster, &new, StripeIndex(index), throttle).await {
                 Ok(stored) => stored,
                 Err(VerifyError::Invalid(reason)) => return Err(verification_error(reason)),
                 Err(VerifyError::Unavailable(error)) => return Err(error),
             };
-            let hash = move || {
-                hasher.update(&stored);
-                hasher
-            };
-            hasher = blocking(cluster.env.as_ref(), hash)
-                .await
-                .ok_or_else(shutdown_error)?;
+            let coder = cluster.coder(old.commit.code);
+            let old_root = compute(cluster, stored.len(), move || {
+                let shards = coder
+                    .encode(interleave(coder.code(), &stored).into())
+                    .ok()?;
+                let digests: Vec<Digest> = shards.iter().map(|shard| Digest::of(shard)).collect();
+                Some(merkle::root(&digests))
+            });
+            if old_root.await? != Some(record.shard_root) {
+                let reason = format!("stripe {index} does not match the original");
+                return Err(verification_error(reason));
+            }
         }
-        if *hasher.finalize().as_bytes() == digest.0 {
-            Ok(())
-        } else {
-            Err(verification_error(
-                "the digest of the copy does not match the original".to_owned(),
-            ))
-        }
+        Ok(())
     }
-}
-
-/// Copies the remainder of `download` into `upload` and waits until it is durable. Returns the
-/// commit record and the BLAKE3 digest of the copied bytes.
-async fn pipe(
-    mut download: Download,
-    mut upload: Upload,
-    code: Code,
-    throttle: Throttle<'_>,
-) -> Result<(CommitRecord, Digest), RequestError> {
-    let mut hasher = blake3::Hasher::new();
-    while let Some(piece) = download.next().await {
-        let piece = piece?;
-        let written = (piece.len() * code.total()).div_ceil(code.data());
-        throttle((piece.len() + written) as u64).await?;
-        hasher.update(&piece);
-        upload.write(piece).await?;
-    }
-    // A finished download would otherwise keep the memory of its last piece reserved.
-    drop(download);
-    Ok((
-        upload.finish_uncommitted().await?.0,
-        Digest(*hasher.finalize().as_bytes()),
-    ))
 }
 
 /// Maps a `NotFound` error to `None`.

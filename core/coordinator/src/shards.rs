@@ -74,7 +74,7 @@ async fn plan_full_fetch<'a>(
     let plan = FetchPlan {
         committed,
         stripe,
-        data_shards: (0..code.data_u8()).collect(),
+
         columns: 0..shard_bytes,
         verification: Verification::Deferred,
         exclude,
@@ -97,7 +97,7 @@ pub(crate) async fn salvage_data_shards(
         .map_err(|fetch_error| fetch_error.error)?;
     Ok(shards
         .into_iter()
-        .map(|(_, data)| with_reservation(data, &content))
+        .map(|data| with_reservation(data, &content))
         .collect())
 }
 

@@ -9,7 +9,8 @@
 //! - If the placement for a strict write cannot meet the durability target, nothing is sent.
 //!   Otherwise the shards would become orphans on volumes that may already be short of space.
 //! - Until the durability target is met, a write waits for every shard that is making progress. A
-//!   slow link therefore delays a write but does not reduce its durability.
+//!   slow link therefore delays a write but does not reduce its durability, unless the link is
+//!   known to be impaired. Its site is then left out if the write can succeed without it.
 //! - Every shard request runs to completion, even if its result is no longer needed. It keeps the
 //!   stripe's memory reserved until then, and a failure is recorded.
 
@@ -37,13 +38,13 @@ use pacsvault_model::{
 use pacsvault_ports::{
     BoxFuture,
     env::timeout,
+    links::Direction,
     peer::{Class, ErrorCode, PeerExt, PutShard, RequestError},
     trace_context::TraceContext,
 };
 
 use crate::{
     causes::Causes, cluster::Cluster, cluster_state::rpc_target, memory::WriteReservation,
-    reachability::probe_nodes,
 };
 
 /// The maximum number of placement rounds per stripe. Each round excludes at least one more volume.
@@ -185,12 +186,12 @@ pub async fn persist(
     let id = encoded.shards[0].0.id;
     let mut layout = cluster.layout().await?;
     let mut avoid = cluster.volumes_to_avoid(&layout);
-    let mut placer = cluster.placer(&layout, profile, &avoid);
+    let mut placer = choose_placer(cluster, &layout, requirement, &avoid);
     if !requirement.strict && placer.as_ref().is_ok_and(|placer| placer.is_degraded()) {
         // The cached layout may date from an outage that has ended.
         layout = cluster.recent_layout().await?;
         avoid = cluster.volumes_to_avoid(&layout);
-        placer = cluster.placer(&layout, profile, &avoid);
+        placer = choose_placer(cluster, &layout, requirement, &avoid);
         if placer.as_ref().is_ok_and(|placer| !placer.is_degraded()) {
             pacsvault_model::sometimes!("recovery: write fully placed after a layout refresh");
         }
@@ -199,7 +200,7 @@ pub async fn persist(
         // The cached layout may predate the recovery of some volumes.
         layout = newest_layout(cluster).await?;
         avoid = cluster.volumes_to_avoid(&layout);
-        placer = cluster.placer(&layout, profile, &avoid);
+        placer = choose_placer(cluster, &layout, requirement, &avoid);
         if let Ok(degraded) = placer.as_ref()
             && degraded.is_degraded()
         {
@@ -213,15 +214,14 @@ pub async fn persist(
         // the current layout, and try once more with all nodes, unless that would cost a timeout.
         Err(_) => {
             let suspects = cluster.suspects();
-            let probes = probe_nodes(cluster, &layout, &suspects);
-            let (newest, reachability) = join(newest_layout(cluster), probes).await;
+            let probes = cluster.probe_nodes(&layout, &suspects);
+            let (newest, has_silent_node) = join(newest_layout(cluster), probes).await;
             layout = newest?;
             avoid.retain(|volume| {
                 let node = layout.node_of(*volume);
-                reachability.has_silent_node
-                    && node.is_some_and(|node| reachability.failed.contains(&node.id))
+                has_silent_node && node.is_some_and(|node| cluster.links.is_down(node.id))
             });
-            let code = if reachability.has_silent_node {
+            let code = if has_silent_node {
                 ErrorCode::NodesUnresponsive
             } else {
                 ErrorCode::NoWritableVolumes
@@ -265,9 +265,7 @@ pub async fn persist(
                 catalog.leader_watch.investigate().await;
             }));
             let untried = untried_nodes(cluster, &layout, &progress);
-            progress.has_silent_node |= probe_nodes(cluster, &layout, &untried)
-                .await
-                .has_silent_node;
+            progress.has_silent_node |= cluster.probe_nodes(&layout, &untried).await;
         }
         avoid.extend(failures);
         avoid.extend(cluster.volumes_to_avoid(&layout));
@@ -296,6 +294,36 @@ pub async fn persist(
         stripe: progress.to_record(&encoded),
         epochs: progress.epochs,
     })
+}
+
+/// Returns a placer that excludes `avoid`, and also an impaired site if `requirement` allows that.
+fn choose_placer(
+    cluster: &Cluster,
+    layout: &Layout,
+    requirement: &DurabilityRequirement<'_>,
+    avoid: &BTreeSet<VolumeId>,
+) -> Result<Arc<Placer>, placement::Error> {
+    if let Some(site) = cluster.site_to_avoid(layout) {
+        let is_in_site = |volume: &&VolumeId| {
+            layout
+                .node_of(**volume)
+                .is_some_and(|node| node.site == site)
+        };
+        let avoid = layout
+            .volumes
+            .keys()
+            .filter(is_in_site)
+            .chain(avoid)
+            .copied()
+            .collect();
+        let may_degrade = !requirement.strict && !cluster.options.background;
+        if let Ok(placer) = cluster.placer(layout, requirement.profile, &avoid)
+            && (may_degrade || !placer.is_degraded())
+        {
+            return Ok(placer);
+        }
+    }
+    cluster.placer(layout, requirement.profile, avoid)
 }
 
 /// Returns the leader's layout, or the cached one if that takes too long.
@@ -335,10 +363,10 @@ fn untried_nodes(cluster: &Cluster, layout: &Layout, progress: &WriteProgress) -
 fn with_known_causes(cluster: &Cluster, layout: &Layout, mut causes: Causes) -> Causes {
     let now = cluster.env.now();
     let state = cluster.state();
-    for (node, error) in &state.suspects.nodes {
+    for (node, error) in &cluster.links.failures() {
         causes.add_error(layout.nodes.get(node), error);
     }
-    for (volume, (until, error)) in &state.suspects.volumes {
+    for (volume, (until, error)) in &state.excluded_volumes {
         if *until > now {
             causes.add_error(layout.node_of(*volume), error);
         }
@@ -355,10 +383,8 @@ async fn failed_write_error(
     progress: WriteProgress,
 ) -> RequestError {
     // A node that responds to a probe was only busy, so the write is worth retrying.
-    let has_silent_node = progress.has_silent_node
-        || probe_nodes(cluster, layout, &cluster.suspects())
-            .await
-            .has_silent_node;
+    let has_silent_node =
+        progress.has_silent_node || cluster.probe_nodes(layout, &cluster.suspects()).await;
     let code = if has_silent_node {
         ErrorCode::NodesUnresponsive
     } else {
@@ -550,25 +576,24 @@ async fn put_shard(
         )
     })?;
     let expected = (header.id, volume, header.digest);
-    let started_at = cluster.env.now().0;
+    let len_bytes = data.len() as u64;
     let put = Box::new(PutShard {
         volume,
         header,
         data,
         repair: false,
+        background: cluster.options.background,
     });
-    let _transfer = cluster.memory.transfers.begin(cluster.env.now());
-    let durable = cluster
+    let target = rpc_target(node);
+    let call = cluster
         .peer
-        .invoke(&rpc_target(node), put, cluster.options.shard_deadline)
+        .invoke(&target, put, cluster.options.shard_deadline);
+    let durable = cluster
+        .links
+        .measure(cluster.env.as_ref(), node, Direction::Send, len_bytes, call)
         .await?;
     if (durable.id, durable.volume, durable.digest) == expected {
-        let mut state = cluster.state();
-        state.epochs.insert(volume, durable.epoch);
-        let now = cluster.env.now();
-        state
-            .min_latencies
-            .record(node.id, now.0.saturating_sub(started_at), now);
+        cluster.state().epochs.insert(volume, durable.epoch);
         return Ok(durable);
     }
     Err(RequestError::new(

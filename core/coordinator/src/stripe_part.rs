@@ -9,9 +9,8 @@ use pacsvault_ports::trace_context::TraceContext;
 
 use crate::{
     cluster::{Cluster, shutdown_error},
-    fetch::{FetchError, ShardSpan, StripeRead, Verification, fetch_stripe_range},
-    memory::{ParkedHandle, ReadBuffer, ReadReservation},
-    stripe_layout::{interleaving, to_usize},
+    fetch::{FetchError, StripeRead, Verification, fetch_stripe_range, shard_columns},
+    memory::{ParkedHandle, ReadBuffer, ReadReservation, to_usize},
 };
 
 type FetchResult = Result<ParkedHandle<ReadBuffer>, FetchError>;
@@ -23,7 +22,8 @@ pub struct StripePart {
     /// The byte range within the stored stripe.
     pub range: Range<u64>,
     verification: Verification,
-    span: ShardSpan,
+    /// The number of bytes that are fetched from all shards together.
+    fetched_bytes: u64,
 }
 
 /// The range of a started part that is meant for one reader. Dropping it releases the data.
@@ -46,8 +46,9 @@ impl StripePart {
         range: Range<u64>,
         verification: Verification,
     ) -> Self {
+        let columns = shard_columns(&committed.commit, stripe, &range, verification);
         Self {
-            span: ShardSpan::of(&committed.commit, stripe, &range, verification),
+            fetched_bytes: (columns.end - columns.start) * committed.commit.code.data() as u64,
             committed,
             stripe,
             range,
@@ -57,15 +58,8 @@ impl StripePart {
 
     /// Returns the memory needed to fetch the part and to reconstruct its missing shards.
     pub fn memory_bytes(&self) -> u64 {
-        let code = self.committed.commit.code;
-        let data_shards = code.data() as u64;
-        let parity_shards = (code.total() - code.data()) as u64;
-        let part_bytes = self.span.bytes();
-        if interleaving(&self.committed.commit, self.stripe).is_some() {
-            // Restoring the order of the cells copies the part.
-            return 2 * part_bytes + 1024;
-        }
-        part_bytes + part_bytes * parity_shards.min(data_shards) / data_shards + 1024
+        // Restoring the order of the cells copies the part.
+        2 * self.fetched_bytes + 1024
     }
 
     /// Starts the fetch, and returns a handle for each of `ranges`. The ranges must be within the
@@ -102,7 +96,7 @@ impl StripePart {
         reservation: ReadReservation,
         readers: Vec<(Range<u64>, oneshot::Sender<FetchResult>)>,
     ) {
-        let (mut reservation, working_memory) = reservation.split_at(self.span.bytes());
+        let (mut reservation, working_memory) = reservation.split_at(self.fetched_bytes);
         let request = StripeRead {
             committed: &self.committed,
             stripe: self.stripe,
@@ -117,14 +111,13 @@ impl StripePart {
             .sum();
         for (range, sender) in readers {
             // The readers share the buffers, so each accounts for its proportion of them.
-            let own_bytes = self.span.bytes() * (range.end - range.start) / total_bytes;
+            let own_bytes = self.fetched_bytes * (range.end - range.start) / total_bytes;
             let (own_reservation, rest) = reservation.split_at(own_bytes);
             reservation = rest;
             let parked = result.as_ref().map_err(FetchError::clone).map(|pieces| {
                 let buffer = ReadBuffer {
-                    shards: slice_pieces(pieces, self.range.start, &range),
-                    shard_bytes: self.span.buffer_bytes,
-                    is_first_shard_started: false,
+                    pieces: slice_pieces(pieces, self.range.start, &range),
+
                     reservation: own_reservation,
                     fetched_at: cluster.env.now(),
                 };

@@ -33,7 +33,6 @@ use crate::{
     fetch::{FetchError, Verification},
     memory::{PIECE_BYTES_MAX, ParkedHandle, READ_EVICTION_DELAY, ReadBuffer, ReadReservation},
     read_share::ReadShare,
-    stripe_layout::interleaving,
     stripe_part::{PartFetch, StripePart},
 };
 
@@ -287,19 +286,10 @@ impl StripeReader {
     fn next_part(&mut self) -> Option<StripePart> {
         let (stripe, range) = self.pending.front_mut()?;
         let stripe = *stripe;
-        let mut part = range.clone();
-        let commit = &self.committed.commit;
-        let shard_bytes = commit
-            .code
-            .shard_bytes(commit.stripes[stripe.0 as usize].stripe_bytes);
-        if part.end - part.start > self.part_bytes_max {
-            part.end = part.start + self.part_bytes_max;
-            // A range that spans contiguous shards would fetch them entirely.
-            if interleaving(commit, stripe).is_none() {
-                let end_of_shard = (part.start / shard_bytes + 1) * shard_bytes;
-                part.end = part.end.min(end_of_shard);
-            }
-        }
+        let part = range.start
+            ..range
+                .end
+                .min(range.start.saturating_add(self.part_bytes_max));
         Some(StripePart::new(
             self.committed.clone(),
             stripe,
@@ -345,24 +335,20 @@ mod tests {
     use pacsvault_ports::env::MonoTime;
 
     use super::*;
-    use crate::{fetch::ShardSpan, memory::MemoryBudget, retry::tests::VirtualTimeEnv};
-
-    const MIB: usize = 1 << 20;
+    use crate::{memory::MemoryBudget, retry::tests::VirtualTimeEnv};
 
     #[test]
-    fn shard_memory_is_reserved_until_last_piece_is_consumed() {
+    fn memory_is_released_as_pieces_are_consumed() {
         let memory = MemoryBudget::new(32 << 20, Duration::ZERO);
         let reservation = memory
             .reserve_read(&VirtualTimeEnv::default(), 2 << 20)
             .now_or_never()
             .expect("does not block")
             .expect("memory is available");
-        let shards = VecDeque::from([Bytes::from(vec![1; MIB]), Bytes::from(vec![2; MIB / 2])]);
+        let pieces = [1, 2].map(|byte| Bytes::from(vec![byte; PIECE_BYTES_MAX]));
         let fetched_at = MonoTime::default();
         let mut content = ReadBuffer {
-            shards,
-            shard_bytes: 1 << 20,
-            is_first_shard_started: false,
+            pieces: pieces.into(),
             reservation,
             fetched_at,
         };
@@ -370,26 +356,6 @@ mod tests {
         while let Some(piece) = content.take_piece() {
             taken.push((piece[0], content.reservation.kib()));
         }
-        assert_eq!(
-            taken,
-            [
-                (1, 2_048),
-                (1, 2_048),
-                (1, 2_048),
-                (1, 2_048),
-                (2, 1_024),
-                (2, 1_024)
-            ]
-        );
-    }
-
-    #[test]
-    fn range_spanning_shards_fetches_them_entirely() {
-        let bytes = |range: Range<u64>| {
-            ShardSpan::contiguous(&range, 4 << 20, Verification::Deferred).bytes()
-        };
-        assert_eq!(bytes(0..16 << 20), 16 << 20);
-        assert_eq!(bytes(10..20), 64 << 10);
-        assert_eq!(bytes((4 << 20) - 1..(4 << 20) + 1), 8 << 20);
+        assert_eq!(taken, [(1, 512), (2, 256)]);
     }
 }

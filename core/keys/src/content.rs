@@ -7,7 +7,7 @@
 //! ```text
 //! salt        first 16 bytes of HMAC(derive(data key, "salts"),
 //!                 BLAKE3 of the content up to the end of this stripe, stripe length as u64)
-//! stripe key  derive(data key, "stripe", stripe index as u32 || salt)
+//! stripe key  derive(data key, "pack stripe", stripe index as u32 || salt || offset as u64)
 //! frame       AES-256-GCM of 65,520 bytes (fewer in a stripe's last frame), then the tag
 //! nonce       1 byte: 1 in the object's last frame, otherwise 0; 7 zero bytes;
 //!                 index of the frame within its stripe as u32
@@ -55,22 +55,11 @@ impl ContentKey {
             .salt(&[&prefix_digest.0, &(plaintext_len as u64).to_be_bytes()])
     }
 
-    /// Derives the key of a stripe.
-    pub fn stripe_key(&self, stripe: StripeIndex, salt: &Salt) -> StripeKey {
-        let data = [&stripe.0.to_be_bytes()[..], salt].concat();
-        StripeKey(cipher(&self.0.derive("stripe", &data)))
-    }
-
-    /// Derives the key of a content stripe that starts at `plaintext_offset` of a pack.
+    /// Derives the key of a content stripe that starts at `plaintext_offset` of its write.
     ///
     /// A reader computes that offset from the lengths of stripes that it does not read. If the key
     /// did not depend on it, a record with forged lengths could shift a read into another member.
-    pub fn pack_stripe_key(
-        &self,
-        stripe: StripeIndex,
-        salt: &Salt,
-        plaintext_offset: u64,
-    ) -> StripeKey {
+    pub fn stripe_key(&self, stripe: StripeIndex, salt: &Salt, plaintext_offset: u64) -> StripeKey {
         let data = [
             &stripe.0.to_be_bytes()[..],
             salt,
@@ -162,6 +151,7 @@ mod tests {
         key.stripe_key(
             StripeIndex(0),
             &key.salt(&Digest::of(content), content.len()),
+            0,
         )
     }
 
@@ -248,7 +238,7 @@ mod tests {
             // Two stripes with the same plaintext and salt also have different keys.
             let salt = salt(&left);
             let [first, second] =
-                [0, 1].map(|stripe| key.stripe_key(StripeIndex(stripe), &salt).encrypt(&left, true));
+                [0, 1].map(|stripe| key.stripe_key(StripeIndex(stripe), &salt, 0).encrypt(&left, true));
             prop_assert_ne!(first, second);
         }
     }

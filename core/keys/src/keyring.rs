@@ -33,7 +33,7 @@ use pacsvault_model::{
         retention::{PSEUDONYM_ID_BYTES, Pseudonym},
     },
     documents::correction_key,
-    encryption::{Details, Encryption, GENERATION_BYTES, generation},
+    encryption::{Details, Encryption, GENERATION_BYTES, PackExtent, PackState, generation},
     ids::{
         ClusterId, Digest, DocumentName, ObjectKey, ObjectLocation, StudyItem, Tenant, Uid,
         WallMillis, WriteId,
@@ -48,7 +48,7 @@ use crate::{
     Error,
     content::ContentKey,
     content_id, hex,
-    member::MemberContext,
+    member::{MemberContext, encrypted_len},
     message::{decrypt, encrypt},
     secret::Secret,
     tenant_keys::TenantKeys,
@@ -76,8 +76,6 @@ const STUDY_LEVEL_TAGS: [u32; 8] = [
     0x0020_0010, // Study ID
     0x0008_0005, // Specific Character Set
 ];
-/// The size of the salt and the authentication tag that encryption adds to a version's `Details`.
-const DETAILS_OVERHEAD_BYTES: usize = 32;
 
 /// The key from which a cluster's keyring is derived.
 #[derive(Debug, Clone)]
@@ -404,9 +402,11 @@ impl Keyring {
         encryption: &Encryption,
     ) -> Result<ContentKey, Error> {
         let write_id = encryption.write_id;
-        let context = if encryption.extent.is_some() {
-            let study = key.study().ok_or(Error::DecryptionFailed)?;
-            data_key_context(&pack_key(&key.tenant, study, write_id), write_id)
+        let context = if encryption.pack_state == PackState::Member {
+            data_key_context(
+                &pack_key(&key.tenant, &key.collection(), write_id),
+                write_id,
+            )
         } else {
             data_key_context(key, write_id)
         };
@@ -475,7 +475,8 @@ impl Keyring {
             id: [0; 8],
         };
         let plaintext = self.decrypt_for_tenant(tenant, &shared_context(&name), encrypted)?;
-        Ok(decode_details(&plaintext)?
+        Ok(v1::Details::decode(plaintext.as_slice())
+            .map_err(|_| Error::DecryptionFailed)?
             .attributes
             .into_iter()
             .map(Attribute::from)
@@ -712,17 +713,13 @@ impl Keyring {
 }
 
 fn check_details_size(key: &ObjectKey, details: &Details) -> Result<(), Error> {
-    let length = v1::Details::from(details).encoded_len() + DETAILS_OVERHEAD_BYTES;
+    let length = encrypted_len(details);
     let limit = details_bytes_max(key);
     if length > limit {
         Err(Error::AttributesTooLong { length, limit })
     } else {
         Ok(())
     }
-}
-
-fn decode_details(plaintext: &[u8]) -> Result<v1::Details, Error> {
-    v1::Details::decode(plaintext).map_err(|_| Error::DecryptionFailed)
 }
 
 /// Decrypts the details of a version without the attributes that it shares with other instances.
@@ -733,28 +730,14 @@ pub(crate) fn decrypt_own_details(
     let content_key = keyring.unwrap_content_key(&commit.key, &commit.encryption)?;
     let tenant_naming_key = keyring.naming_keys.key_of(&commit.key.tenant)?;
     let digest = content_id::to_digest(&tenant_naming_key, &commit.key, commit.content_id);
-    if let Some(extent) = commit.encryption.extent {
-        let context = MemberContext {
-            pack_key: &content_key,
-            key: &commit.key,
-            digest,
-            size_bytes: commit.size_bytes,
-            extent,
-        };
-        return Ok(Details {
-            digest,
-            document: None,
-            attributes: context.decrypt(&commit.encryption.details)?,
-        });
-    }
-    let details_key = content_key.0.derive("details", &[]);
-    let plaintext = decrypt(&details_key, &[], &commit.encryption.details)?;
-    let details =
-        Details::try_from(decode_details(&plaintext)?).map_err(|_| Error::DecryptionFailed)?;
-    if details.digest != digest {
-        return Err(Error::DecryptionFailed);
-    }
-    Ok(details)
+    let context = MemberContext {
+        pack_key: &content_key,
+        key: &commit.key,
+        digest,
+        size_bytes: commit.size_bytes,
+        extent: commit.encryption.extent,
+    };
+    context.decrypt(&commit.encryption.details)
 }
 
 /// Splits attributes into study, series and instance level, in that order. Omits the SOP Instance
@@ -893,27 +876,33 @@ impl WriteEncryptor {
         Ok(encryptor)
     }
 
-    /// Returns the plaintext details, encoded as `v1::Details`, for content with the BLAKE3 digest
-    /// `digest`.
-    pub fn encode_details(&self, digest: Digest) -> Vec<u8> {
-        v1::Details::from(&Details {
-            digest,
-            ..self.attributes.details.clone()
-        })
-        .encode_to_vec()
-    }
-
     /// Returns the content ID and the encryption metadata for the commit record of content with the
-    /// BLAKE3 digest `digest`.
-    pub fn commit_metadata(&self, digest: Digest) -> (Digest, Encryption) {
-        let plaintext = self.encode_details(digest);
+    /// given BLAKE3 digest and size, which was compressed to `extent_bytes`.
+    pub fn commit_metadata(
+        &self,
+        digest: Digest,
+        size_bytes: u64,
+        extent_bytes: u64,
+    ) -> (Digest, Encryption) {
+        let extent = PackExtent {
+            offset: 0,
+            length: extent_bytes,
+        };
+        let context = MemberContext {
+            pack_key: &self.content_key,
+            key: &self.key,
+            digest,
+            size_bytes,
+            extent,
+        };
         let encryption = Encryption {
             write_id: self.write_id,
             key: self.wrapped_key.clone(),
-            details: encrypt(&self.content_key.0.derive("details", &[]), &[], &plaintext).into(),
+            details: context.encrypt(&self.attributes.details),
             study: self.attributes.encrypted_study.clone(),
             series: self.attributes.encrypted_series.clone(),
-            extent: None,
+            extent,
+            pack_state: PackState::Loose,
         };
         (
             content_id::from_digest(&self.tenant_naming_key, &self.key, digest),

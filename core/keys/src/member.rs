@@ -1,4 +1,4 @@
-//! The encrypted details of a pack member. The catalog stores them for every instance, so they are
+//! The encrypted details of a version. The catalog stores them for every instance, so they are
 //! as short as possible: typically 10 bytes.
 //!
 //! ```text
@@ -10,7 +10,7 @@
 //!
 //! # Invariants
 //!
-//! The details decrypt only with the data key of their pack and with the member's own key, digest,
+//! The details decrypt only with the data key of their write and with the version's own key, digest,
 //! size and extent.
 
 use aws_lc_rs::{
@@ -20,7 +20,8 @@ use aws_lc_rs::{
 use bytes::Bytes;
 use pacsvault_model::{
     catalog::command::Attribute,
-    ids::{Digest, ObjectKey},
+    encryption::Details,
+    ids::{Digest, DocumentName, ObjectKey},
     pack::PackExtent,
 };
 use prost::encoding::{decode_varint, encode_varint};
@@ -38,6 +39,8 @@ const KIND_BITS: u32 = 2;
 const NUMERIC_KINDS: [(u64, u32); 2] = [(0, 0x0020_0013), (1, 0x0028_0008)];
 /// The kind whose remaining bits are the length of the value. The tag and the value follow.
 const TEXT_KIND: u64 = 2;
+/// The kind whose remaining bits are the length of the document name that follows. It comes first.
+const DOCUMENT_KIND: u64 = 3;
 
 /// The values to which the details of a member are bound.
 pub(crate) struct MemberContext<'a> {
@@ -49,17 +52,14 @@ pub(crate) struct MemberContext<'a> {
 }
 
 impl MemberContext<'_> {
-    pub(crate) fn encrypt(&self, attributes: &[Attribute]) -> Bytes {
-        let mut encoded = Vec::new();
-        for attribute in attributes {
-            encode_attribute(attribute, &mut encoded);
-        }
+    pub(crate) fn encrypt(&self, details: &Details) -> Bytes {
+        let mut encoded = encode(details);
         let tag = self.tag(&encoded);
         self.apply_keystream(&tag, &mut encoded);
         [&tag[..], &encoded].concat().into()
     }
 
-    pub(crate) fn decrypt(&self, details: &[u8]) -> Result<Vec<Attribute>, Error> {
+    pub(crate) fn decrypt(&self, details: &[u8]) -> Result<Details, Error> {
         let (tag, ciphertext) = details
             .split_first_chunk::<TAG_BYTES>()
             .ok_or(Error::DecryptionFailed)?;
@@ -67,11 +67,16 @@ impl MemberContext<'_> {
         self.apply_keystream(tag, &mut encoded);
         verify_slices_are_equal(tag, &self.tag(&encoded)).map_err(|_| Error::DecryptionFailed)?;
         let mut input = encoded.as_slice();
+        let document = decode_document(&mut input);
         let mut attributes = Vec::new();
         while !input.is_empty() {
             attributes.push(decode_attribute(&mut input).ok_or(Error::DecryptionFailed)?);
         }
-        Ok(attributes)
+        Ok(Details {
+            digest: self.digest,
+            document,
+            attributes,
+        })
     }
 
     fn tag(&self, encoded_attributes: &[u8]) -> [u8; TAG_BYTES] {
@@ -99,6 +104,40 @@ impl MemberContext<'_> {
             .less_safe_encrypt(bytes, EncryptionContext::Iv128([0_u8; 16].into()))
             .expect("CTR mode accepts input of any length");
     }
+}
+
+/// Returns the length of `details` after encryption.
+pub(crate) fn encrypted_len(details: &Details) -> usize {
+    TAG_BYTES + encode(details).len()
+}
+
+fn encode(details: &Details) -> Vec<u8> {
+    let mut encoded = Vec::new();
+    if let Some(document) = &details.document {
+        let name = document.as_str();
+        encode_varint(
+            ((name.len() as u64) << KIND_BITS) | DOCUMENT_KIND,
+            &mut encoded,
+        );
+        encoded.extend_from_slice(name.as_bytes());
+    }
+    for attribute in &details.attributes {
+        encode_attribute(attribute, &mut encoded);
+    }
+    encoded
+}
+
+/// Consumes the document name, if `input` starts with one.
+fn decode_document(input: &mut &[u8]) -> Option<DocumentName> {
+    let mut rest = *input;
+    let header = decode_varint(&mut rest).ok()?;
+    if header & ((1 << KIND_BITS) - 1) != DOCUMENT_KIND {
+        return None;
+    }
+    let (name, rest) = rest.split_at_checked(usize::try_from(header >> KIND_BITS).ok()?)?;
+    let document = std::str::from_utf8(name).ok()?.parse().ok()?;
+    *input = rest;
+    Some(document)
 }
 
 fn encode_attribute(attribute: &Attribute, output: &mut Vec<u8>) {

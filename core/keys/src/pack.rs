@@ -7,7 +7,7 @@
 use bytes::Bytes;
 use pacsvault_model::{
     catalog::{CommitRecord, command::Attribute},
-    ids::{Digest, ObjectKey, Tenant, Uid, WallMillis, WriteId},
+    ids::{Collection, Digest, ObjectKey, Tenant, WallMillis, WriteId},
     pack::{self, PackExtent},
 };
 
@@ -50,11 +50,11 @@ pub fn begin_pack(
     keyring: &Keyring,
     now: WallMillis,
     tenant: &Tenant,
-    study: &Uid,
+    collection: &Collection,
     write_id: WriteId,
     data_key: [u8; 32],
 ) -> Result<WriteEncryptor, Error> {
-    let key = pack::pack_key(tenant, study, write_id);
+    let key = pack::pack_key(tenant, collection, write_id);
     let attributes = WriteAttributes::new(keyring, now, &key, &[])?;
     WriteEncryptor::new(keyring, now, key, write_id, attributes, data_key)
 }
@@ -81,7 +81,7 @@ pub fn member_details(
         size_bytes: source.size_bytes,
         extent,
     };
-    Ok(context.encrypt(&details.attributes))
+    Ok(context.encrypt(&details))
 }
 
 /// Encrypts the metadata of a new instance in the pack with the data key `pack_key`.
@@ -106,7 +106,7 @@ pub fn new_member(
     };
     Ok(MemberMetadata {
         content_id: content_id::from_digest(&tenant_naming_key, member.key, member.digest),
-        details: context.encrypt(&attributes.details.attributes),
+        details: context.encrypt(&attributes.details),
         study: attributes.encrypted_study,
         series: attributes.encrypted_series,
     })

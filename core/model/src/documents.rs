@@ -2,8 +2,8 @@
 //! user documents.
 
 use crate::{
-    catalog::{CommittedVersion, identity::ConflictId},
-    ids::{ObjectKey, StudyItem, Tenant, Uid},
+    catalog::{CommittedVersion, buckets::RESERVED_PREFIX, identity::ConflictId},
+    ids::{COMMITMENTS_BUCKET, ObjectKey, ObjectLocation, StudyItem, Tenant, Uid},
 };
 
 /// The media type of temporary data, such as the objects that a benchmark writes.
@@ -59,7 +59,13 @@ pub fn pending_version_id(version: &CommittedVersion) -> ConflictId {
 
 /// Returns whether a version with this key and media type can be a member of a pack.
 pub fn is_packable(key: &ObjectKey, media_type: &str) -> bool {
-    key.is_instance() && !is_disposable(media_type) && ![DELETE_MARKER, PACK].contains(&media_type)
+    let is_client_data = match &key.location {
+        ObjectLocation::Study { .. } => key.is_instance(),
+        ObjectLocation::Bucket { bucket, name } => {
+            bucket.as_str() != COMMITMENTS_BUCKET && !name.as_str().starts_with(RESERVED_PREFIX)
+        }
+    };
+    is_client_data && !is_disposable(media_type) && ![DELETE_MARKER, PACK].contains(&media_type)
 }
 
 /// Returns whether content of this media type is temporary data. Writers may delete such

@@ -2,7 +2,7 @@
 //! module contains no plaintext keys and performs no cryptography. `core/keys` describes the key
 //! hierarchy.
 //!
-//! Content is encrypted before it is erasure coded. A stored stripe is a sequence of frames of
+//! Content is compressed, encrypted and then erasure coded. A stripe is a sequence of frames of
 //! [`FRAME_BYTES`], of which the last may be shorter. Each frame ends with an authentication tag of
 //! [`TAG_BYTES`].
 //!
@@ -16,8 +16,10 @@ use std::{fmt, ops::Range};
 use bytes::Bytes;
 use pacsvault_dicom::Attribute;
 
-use crate::ids::{Digest, DocumentName, WriteId};
-use crate::limits::CHUNK_BYTES;
+use crate::{
+    ids::{Digest, DocumentName, WriteId},
+    limits::CHUNK_BYTES,
+};
 
 /// The size of a full frame in bytes, including its tag. It equals the number of shard bytes that
 /// one stored checksum covers, so a range read decrypts and verifies in units of the same size.
@@ -43,8 +45,8 @@ pub fn stored_bytes(content: u64) -> u64 {
     content + content.div_ceil(FRAME_BYTES - TAG_BYTES).max(1) * TAG_BYTES
 }
 
-/// The range of a pack's plaintext that holds the compressed content of one member.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+/// The range of a write's plaintext that holds the compressed content of one version.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct PackExtent {
     pub offset: u64,
     pub length: u64,
@@ -54,6 +56,17 @@ impl PackExtent {
     pub fn range(self) -> Range<u64> {
         self.offset..self.offset.saturating_add(self.length)
     }
+}
+
+/// The relation between a version and the write that stores it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum PackState {
+    /// The version has its own write, and packing can combine it with others.
+    Loose,
+    /// The record is that of a pack, or of a version that is too large to benefit from packing.
+    Standalone,
+    /// The version shares the write of a pack.
+    Member,
 }
 
 /// The encryption parameters and the encrypted metadata of an object version.
@@ -70,8 +83,9 @@ pub struct Encryption {
     pub study: Bytes,
     /// The attributes that all instances of the series share, stored like `study`.
     pub series: Bytes,
-    /// Set if the version is a member of a pack. `write_id` and `key` are then those of the pack.
-    pub extent: Option<PackExtent>,
+    pub extent: PackExtent,
+    /// For a member, `write_id` and `key` are those of the pack.
+    pub pack_state: PackState,
 }
 
 impl Encryption {
@@ -94,7 +108,8 @@ impl Encryption {
             details: Bytes::from_static(&[0; 80]),
             study: Bytes::new(),
             series: Bytes::new(),
-            extent: None,
+            extent: PackExtent::default(),
+            pack_state: PackState::Loose,
         }
     }
 }

@@ -472,6 +472,16 @@ pub enum Collection {
     Bucket(BucketName),
 }
 
+impl FromStr for Collection {
+    type Err = Error;
+    fn from_str(text: &str) -> Result<Self, Error> {
+        match text.strip_prefix('@') {
+            Some(bucket) => bucket.parse().map(Self::Bucket),
+            None => Ok(Self::Study(text.parse()?)),
+        }
+    }
+}
+
 impl fmt::Display for Collection {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -547,13 +557,9 @@ impl FromStr for ObjectScope {
         let Some((tenant, name)) = text.split_once('/') else {
             return Ok(Self::for_tenant(&text.parse()?));
         };
-        let collection = match name.strip_prefix('@') {
-            Some(bucket) => Collection::Bucket(bucket.parse()?),
-            None => Collection::Study(name.parse()?),
-        };
         Ok(Self {
             tenant: tenant.parse()?,
-            collection: Some(collection),
+            collection: Some(name.parse()?),
         })
     }
 }

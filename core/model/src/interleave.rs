@@ -2,7 +2,7 @@
 //!
 //! The erasure code splits a stripe into `k` contiguous data shards. Reconstructing a range of one
 //! of them needs the same range of `k` other shards, which is `k` times the requested amount. The
-//! content stripes of a pack are therefore permuted before they are encoded, so that a range costs
+//! bytes of a stripe are therefore permuted before they are encoded, so that a range costs
 //! about its own length from any `k` shards.
 //!
 //! For a stripe of `L` bytes, a shard has `w = ceil(L / k)` bytes. Data shard `i` has
@@ -115,6 +115,15 @@ impl Interleaving {
             })
         })
     }
+}
+
+/// Restores a stripe of `stripe_bytes` from its `k` data shards. Returns `None` if they are too short.
+pub fn deinterleave<B: AsRef<[u8]>>(
+    code: Code,
+    shards: &[B],
+    stripe_bytes: usize,
+) -> Option<Vec<u8>> {
+    Interleaving::new(code, stripe_bytes).gather(shards, 0, 0..stripe_bytes)
 }
 
 /// Permutes `stripe` so that encoding the result with `code` yields interleaved data shards.

@@ -15,9 +15,14 @@ pub const PACK_MEMBERS_MAX: usize = 2_048;
 /// The content size in bytes at which writers end a pack. It bounds the cost of rewriting the pack
 /// after a member is purged. A larger instance gets a pack of its own.
 pub const PACK_CONTENT_BYTES_MAX: u64 = 512 << 20;
+/// The compressed size from which an object is not packed. Its shards are then large enough to be
+/// read and repaired efficiently, so a copy would cost bandwidth and save nothing.
+pub const STANDALONE_BYTES_MIN: u64 = 4 << 20;
 /// The maximum number of stripes in one object. 65,536 × 16 MiB = 1 TiB, two orders of magnitude
 /// more than the largest whole-slide image that we have seen.
 pub const STRIPES_MAX: u32 = 65_536;
+/// The maximum size of an object before compression, which keeps sums of sizes from overflowing.
+pub const OBJECT_BYTES_MAX: u64 = 1 << 40;
 /// The percentage of each volume's capacity that client writes must leave free, so that work
 /// that frees space can continue on a full cluster.
 pub const VOLUME_RESERVE_PERCENT: u64 = 10;

@@ -18,6 +18,7 @@ pub mod disk;
 pub mod env;
 pub mod file_stream;
 pub mod kv;
+pub mod links;
 pub mod peer;
 pub mod retry;
 pub mod stall;

@@ -29,6 +29,7 @@ use pacsvault_model::{
 };
 use pacsvault_ports::{
     BoxFuture,
+    links::Links,
     peer::{
         CALL_DURATION_MAX, Class, ErrorCode, Lane, Method, Peer, Reply, Request, RequestError,
         Target,
@@ -46,7 +47,7 @@ use crate::{
 };
 
 /// The connections to one target.
-struct Links {
+struct Connections {
     consensus: Arc<Link>,
     control: Arc<Link>,
     bulk: Vec<Arc<Link>>,
@@ -55,7 +56,7 @@ struct Links {
     next_bulk: AtomicUsize,
 }
 
-impl Links {
+impl Connections {
     fn link(&self, lane: Lane) -> &Arc<Link> {
         match lane {
             Lane::Consensus => &self.consensus,
@@ -73,7 +74,8 @@ impl Links {
 pub struct TonicPeer {
     credentials: RwLock<Arc<Credentials>>,
     source: Option<IpAddr>,
-    targets: Mutex<BTreeMap<Target, Arc<Links>>>,
+    targets: Mutex<BTreeMap<Target, Arc<Connections>>>,
+    links: Arc<Links>,
 }
 
 impl TonicPeer {
@@ -91,6 +93,7 @@ impl TonicPeer {
             credentials: RwLock::new(credentials),
             source,
             targets: Mutex::new(BTreeMap::new()),
+            links: Arc::default(),
         }
     }
 
@@ -109,13 +112,13 @@ impl TonicPeer {
 
     /// Returns a connection to `target` for `lane`.
     pub(crate) fn link(&self, target: &Target, lane: Lane) -> Result<Arc<Link>, RequestError> {
-        Ok(self.links(target)?.link(lane).clone())
+        Ok(self.connections(target)?.link(lane).clone())
     }
 
-    fn links(&self, target: &Target) -> Result<Arc<Links>, RequestError> {
+    fn connections(&self, target: &Target) -> Result<Arc<Connections>, RequestError> {
         let mut targets = self.targets.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(links) = targets.get(target) {
-            return Ok(links.clone());
+        if let Some(connections) = targets.get(target) {
+            return Ok(connections.clone());
         }
         if targets.len() >= limits::TARGETS_MAX {
             targets.clear();
@@ -141,7 +144,7 @@ impl TonicPeer {
                 connect_timeout,
             )
         };
-        let links = Arc::new(Links {
+        let connections = Arc::new(Connections {
             consensus: link(limits::CONNECT_TIMEOUT),
             control: link(limits::CONNECT_TIMEOUT),
             bulk: (0..limits::BULK_CONNECTIONS)
@@ -150,12 +153,16 @@ impl TonicPeer {
             uploads: link(limits::BULK_CONNECT_TIMEOUT),
             next_bulk: AtomicUsize::new(0),
         });
-        targets.insert(target.clone(), links.clone());
-        Ok(links)
+        targets.insert(target.clone(), connections.clone());
+        Ok(connections)
     }
 }
 
 impl Peer for TonicPeer {
+    fn links(&self) -> Arc<Links> {
+        self.links.clone()
+    }
+
     fn call(
         &self,
         target: &Target,

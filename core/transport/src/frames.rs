@@ -359,6 +359,7 @@ mod tests {
                 volume: Bytes::from_static(b"v"),
                 header: None,
                 repair: true,
+                background: false,
                 data: data.clone(),
             };
             let mut frames = collect_frames(Payload::with_tail(

@@ -7,9 +7,12 @@
 //!
 //! # Invariants
 //!
-//! - A connection is not limited until it sees a queue of [`QUEUE_DELAY_MAX`].
+//! - A connection is not limited until a queue of [`QUEUE_DELAY_MAX`] persists, or one of
+//!   [`BURST_DELAY_MAX`] appears.
 //! - If the queue persists although the connection has slowed down, other traffic is causing it.
 //!   The limit is then suspended, so that such traffic cannot starve the cluster.
+//! - A limit does not outlast its cause. It rises while almost nothing is in flight, and ends when
+//!   the connection has been idle for [`IDLE_TIME_MAX`].
 //! - A connection without a backlog has no timer.
 
 use std::{
@@ -31,7 +34,15 @@ use crate::limits;
 
 /// The tolerated queuing delay. It exceeds the 40 ms of a delayed acknowledgment.
 const QUEUE_DELAY_MAX: Duration = Duration::from_millis(60);
+/// The queuing delay that is tolerated for [`BURST_SAMPLES_MAX`] samples. It is half of the timeout
+/// of a heartbeat. Yielding to every burst, such as a probe, would leave the link idle afterward.
+const BURST_DELAY_MAX: Duration = Duration::from_millis(250);
+const BURST_SAMPLES_MAX: u32 = 4;
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(200);
+/// With so few packets in flight, a connection is not causing a queue. Its round-trip time is also
+/// misleading, because it is out of date or includes delayed acknowledgments.
+const HARMLESS_PACKETS_MAX: u32 = 2;
+const IDLE_TIME_MAX: Duration = Duration::from_secs(2);
 /// Sampling starts after this much data has been written.
 const SAMPLING_BYTES_MIN: usize = 64 << 10;
 /// The lowest limit, in bytes per second. A link of 10 Mbit/s carries 38 such connections.
@@ -41,7 +52,7 @@ const RATE_MAX: u64 = 1 << 30;
 /// The additive increase per sample, which makes connections converge to equal rates.
 const RATE_STEP: u64 = 2 << 10;
 /// After this many consecutive samples without a queue, the limit doubles with each further one.
-const CLEAR_SAMPLES_MAX: u32 = 20;
+const CLEAR_SAMPLES_MAX: u32 = 10;
 /// After this many consecutive samples with a queue, the limit is suspended.
 const QUEUED_SAMPLES_MAX: u32 = 25;
 /// The number of samples for which the limit is suspended.
@@ -59,6 +70,7 @@ pub(crate) struct Pacer {
     /// The bytes that were written since the last sample.
     written_bytes: usize,
     interval: Option<Interval>,
+    sampled_at: Option<Instant>,
     controller: RateController,
 }
 
@@ -86,13 +98,25 @@ impl Pacer {
                 return;
             }
             self.written_bytes = 0;
+            let previous_sample = self.sampled_at.replace(Instant::now());
+            if previous_sample.is_some_and(|at| at.elapsed() > IDLE_TIME_MAX)
+                && std::mem::take(&mut self.controller).limit.is_some()
+            {
+                set_rate_limit(socket, None);
+            }
             let info = tcp_info(socket);
-            let queue_delay = queue_delay(socket, &info);
+            let measured_delay = queue_delay(socket, &info);
+            let is_harmless = info.tcpi_unacked <= HARMLESS_PACKETS_MAX;
+            let queue_delay = if is_harmless {
+                Duration::ZERO
+            } else {
+                measured_delay
+            };
             let has_backlog = info.tcpi_notsent_bytes > 0;
-            // The kernel can send in bursts of 64 KiB. Between two bursts, the round-trip time is
-            // out of date, so the interval continues.
+            // Without an acknowledgment, the round-trip time is out of date, so the interval continues.
             if let Some(interval) = &mut self.interval
                 && has_backlog
+                && !is_harmless
                 && interval.acked_bytes == info.tcpi_bytes_acked
             {
                 interval
@@ -131,19 +155,29 @@ struct RateController {
     limit: Option<u64>,
     clear_samples: u32,
     queued_samples: u32,
+    previous_delay: Duration,
 }
 
 impl RateController {
     fn update(&mut self, queue_delay: Duration, delivered_bytes_per_s: u64) {
+        let previous_delay = std::mem::replace(&mut self.previous_delay, queue_delay);
         if queue_delay > QUEUE_DELAY_MAX {
             self.clear_samples = 0;
             self.queued_samples =
                 (self.queued_samples + 1) % (QUEUED_SAMPLES_MAX + SUSPENDED_SAMPLES);
+            if self.queued_samples <= BURST_SAMPLES_MAX && queue_delay <= BURST_DELAY_MAX {
+                return;
+            }
             // Acknowledgments arrive in bursts, so a single sample has a bounded effect.
             let rate = self.limit.map_or(delivered_bytes_per_s, |limit| {
                 delivered_bytes_per_s.clamp(limit / 2, limit)
             });
-            let reduced = (rate - rate / 8).max(RATE_MIN);
+            // If the queue is already draining, a further reduction would leave the link idle.
+            let is_draining = queue_delay < previous_delay * 7 / 8;
+            let reduced = self
+                .limit
+                .filter(|_| is_draining)
+                .unwrap_or((rate - rate / 8).max(RATE_MIN));
             self.limit = (self.queued_samples < QUEUED_SAMPLES_MAX).then_some(reduced);
             return;
         }
@@ -155,8 +189,8 @@ impl RateController {
             0
         };
         let increased = self.limit.map(|limit| match self.clear_samples {
-            0 => limit + RATE_STEP,
-            1..=CLEAR_SAMPLES_MAX => limit + limit / 8 + RATE_STEP,
+            0 => limit + limit / 8 + RATE_STEP,
+            1..=CLEAR_SAMPLES_MAX => limit + limit / 3 + RATE_STEP,
             _ => limit * 2,
         });
         self.limit = increased.filter(|limit| *limit < RATE_MAX);
@@ -230,11 +264,14 @@ mod tests {
     #[test]
     fn rate_is_limited_only_while_there_is_a_queue() {
         let mut controller = RateController::default();
-        controller.update(QUEUE_DELAY_MAX, LINK_RATE);
+        controller.update(BURST_DELAY_MAX, LINK_RATE);
         assert_eq!(controller.limit, None);
-        controller.update(2 * QUEUE_DELAY_MAX, LINK_RATE);
+        controller.update(2 * BURST_DELAY_MAX, LINK_RATE);
         assert!(controller.limit.is_some_and(|limit| limit < LINK_RATE));
-        for _ in 0..2 * CLEAR_SAMPLES_MAX {
+        let reduced = controller.limit;
+        controller.update(BURST_DELAY_MAX * 3 / 2, LINK_RATE);
+        assert_eq!(controller.limit, reduced, "the queue is draining");
+        for _ in 0..3 * CLEAR_SAMPLES_MAX {
             controller.update(Duration::ZERO, LINK_RATE);
         }
         assert_eq!(controller.limit, None);

@@ -41,10 +41,10 @@ pub fn text_lines(status: &PackingStatus) -> Vec<String> {
         lines.extend(labeled("due for", [seconds_text(status.overdue_s)]));
     }
     if status.running_tasks > 0 {
-        let tasks = format!(
-            "{}, at a duty cycle of {}%",
-            status.running_tasks, status.duty_percent
-        );
+        let tasks = match status.duty_percent {
+            0 => status.running_tasks.to_string(),
+            duty => format!("{}, at a duty cycle of {duty}%", status.running_tasks),
+        };
         lines.extend(labeled("tasks", [tasks]));
     }
     let instances = count_text(status.packed_instances, "instance");

@@ -170,7 +170,7 @@ pub async fn placement(
     let mut instance_count = 0_u64;
     let mut total_bytes = 0_u64;
     let mut degraded_count = 0_u64;
-    let mut counted_packs = BTreeSet::new();
+    let mut counted_writes = BTreeSet::new();
     let mut last_version = None;
     let mut page_token = Vec::new();
     let _page_memory = crate::listing::reserve_page().await?;
@@ -198,8 +198,7 @@ pub async fn placement(
                 .or_default() += 1;
             // The members of a pack share its shards.
             let commit = &version.commit;
-            let has_new_shards =
-                commit.encryption.extent.is_none() || counted_packs.insert(commit.write_id);
+            let has_new_shards = counted_writes.insert(commit.write_id);
             let new_stripes = commit.stripes.iter().filter(|_| has_new_shards);
             for volume in new_stripes.flat_map(|stripe| &stripe.placement) {
                 let node = layout

@@ -57,9 +57,8 @@ impl PackExcerpts {
 impl Excerpts {
     /// Returns the pieces of a member of the pack, in order.
     pub fn of(&self, member: &CommittedVersion) -> Arc<[Piece]> {
-        let extent = member.commit.encryption.extent;
-        extent
-            .and_then(|extent| self.by_extent_offset.get(&extent.offset))
+        self.by_extent_offset
+            .get(&member.commit.encryption.extent.offset)
             .cloned()
             .unwrap_or_default()
     }

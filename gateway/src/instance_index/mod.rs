@@ -28,7 +28,7 @@ use std::{
 use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream};
 use pacsvault_client::{Client, Receipt, excerpts::Piece};
-use pacsvault_model::{catalog::CommittedVersion, ids::WriteId};
+use pacsvault_model::{catalog::CommittedVersion, ids::WriteId, pack::is_member};
 use pacsvault_net::budget::{self, Exhausted, Reservation};
 use pacsvault_ports::peer::{ErrorCode, RequestError};
 
@@ -94,7 +94,7 @@ impl InstanceIndex {
                 results.insert(position, Ok(entry));
             } else {
                 let commit = &instances[position].commit;
-                let pack = commit.encryption.extent.map(|_| commit.write_id);
+                let pack = is_member(commit).then_some(commit.write_id);
                 missing.entry(pack).or_default().push(position);
             }
         }

@@ -4,9 +4,7 @@ use futures::StreamExt;
 use pacsvault_coordinator::{CompletedWrite, Coordinator, GetQuery, PutHeader, ShardCheck};
 use pacsvault_model::{
     catalog::CommittedVersion,
-    encryption::content_bytes,
     ids::{ObjectKey, VersionNumber},
-    limits::STRIPE_BYTES_MAX,
     receipt::Receipt,
 };
 use pacsvault_ports::{
@@ -69,14 +67,7 @@ impl Content for Direct {
     ) -> BoxFuture<'a, Result<PutOutput, RequestError>> {
         Box::pin(async move {
             let mut upload = self.0.begin_put(header);
-            // Content that is already in memory is passed in full stripes, which the coordinator
-            // does not copy.
-            let chunk_bytes = if matches!(source, Source::Bytes(_)) {
-                content_bytes(STRIPE_BYTES_MAX)
-            } else {
-                CHUNK_BYTES
-            };
-            let mut chunks = source.chunks(chunk_bytes);
+            let mut chunks = source.chunks(CHUNK_BYTES);
             let mut sent_bytes = 0;
             while let Some(chunk) = chunks.next().await {
                 let chunk = chunk?;

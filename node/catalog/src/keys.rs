@@ -35,7 +35,7 @@
 //! | 2a | digest (8 bytes) of tenant and SOP Instance UID, write ID | – | a loose version becoming current | the version ceasing to be current |
 //! | 2b | tenant 00 study 00 | index of the last entry that changed the study | any change of the study | never |
 //! | 2c | log index u64, tenant 00 study 00 | – | with 2b | the next change of the study |
-//! | 2f | tenant 00 study 00, second u64; no fields for the totals | count and bytes of the current instance versions that are not packed | any change of the totals | reaching 0 |
+//! | 2f | tenant 00 study 00, second u64; or tenant 00 @ bucket 00, second u64, name 00; no fields for the totals | count and bytes of the current versions that wait to be packed | any change of the totals | reaching 0 |
 //! | 30 | log index u64, write ID | – (a tombstone) | purge, replace | not yet |
 //! | 31 | tenant 00 study 00 | profile to which the study is pinned | set study profile | clearing the profile |
 //! | 32 | see [`crate::tables`] | policy, audit log, legal holds, retention, trash, timeline | | |
@@ -53,6 +53,7 @@ use std::str::FromStr;
 use pacsvault_model::{
     catalog::{
         Error,
+        buckets::RESERVED_PREFIX,
         command::SharedName,
         query::{COLLECTION, ListScope, OBJECT},
     },
@@ -172,10 +173,16 @@ pub(crate) fn all_staged() -> Range {
     prefix_range(vec![STAGED])
 }
 
-/// Returns the prefix of the packing backlog of `study`, which is encoded by [`tenant_study`]. If
-/// `study` is empty, the result is the key of the totals.
-pub(crate) fn pack_backlog(study: &[u8]) -> Vec<u8> {
-    build(PACK_BACKLOG, &[study])
+/// Returns the prefix of the packing backlog of a study or bucket, given its [`collection_prefix`].
+/// If that is empty, the result is the key of the totals.
+pub(crate) fn pack_backlog(collection: &[u8]) -> Vec<u8> {
+    build(PACK_BACKLOG, &[collection])
+}
+
+/// Returns the prefix of the backlog rows for arrivals at `time_millis`, rounded up to a second.
+pub(crate) fn pack_backlog_second(collection: &[u8], time_millis: u64) -> Vec<u8> {
+    let second = time_millis.div_ceil(1_000);
+    build(PACK_BACKLOG, &[collection, &second.to_be_bytes()])
 }
 
 pub(crate) fn lease() -> Vec<u8> {
@@ -247,8 +254,17 @@ pub(crate) fn collection_prefix(name: &[u8]) -> &[u8] {
 /// Returns whether an object name is reserved for a pack.
 pub(crate) fn is_pack_name(name: &[u8]) -> bool {
     let [_, collection, item, _] = name_parts(name);
-    let document = item.strip_prefix(b"@").unwrap_or_default();
-    !collection.starts_with(b"@") && document.starts_with(pack::NAME_PREFIX.as_bytes())
+    item.strip_prefix(pack_namespace(collection))
+        .is_some_and(|rest| rest.starts_with(pack::NAME_PREFIX.as_bytes()))
+}
+
+/// Returns the bytes between the name of a study or bucket and the names of its packs.
+fn pack_namespace(collection_name: &[u8]) -> &'static [u8] {
+    if collection_name.starts_with(b"@") {
+        RESERVED_PREFIX.as_bytes()
+    } else {
+        b"@"
+    }
 }
 
 /// Returns the name of the object that stands for the objects of a [purged study](crate::purged_studies).
@@ -258,9 +274,15 @@ pub(crate) fn purged_name(collection: &[u8]) -> Option<Vec<u8>> {
     (!name.starts_with(b"@")).then(|| [collection, b"@\0"].concat())
 }
 
-/// Returns the prefix of the object rows of a study's packs.
-pub(crate) fn packs_prefix(study: &[u8]) -> Vec<u8> {
-    build(OBJECT, &[study, b"@", pack::NAME_PREFIX.as_bytes()])
+/// Returns the range of the object rows of the packs in the study or bucket with which `name` begins.
+pub(crate) fn packs(name: &[u8]) -> Range {
+    let [_, collection, ..] = name_parts(name);
+    let parts = [
+        collection_prefix(name),
+        pack_namespace(collection),
+        pack::NAME_PREFIX.as_bytes(),
+    ];
+    prefix_range(build(OBJECT, &parts))
 }
 
 pub(crate) fn member_chunk(last_name: &[u8]) -> Vec<u8> {

@@ -14,7 +14,7 @@ use pacsvault_model::{
     documents::CORRECTION,
     ids::{ObjectKey, StripeIndex, Tenant, VersionNumber, VolumeId, WriteId},
     layout::{Layout, NodeState, VolumeState},
-    pack::is_pack_key,
+    pack::{is_member, is_pack_key},
 };
 
 use crate::{durability::persisted_shards, keys, objects, packs, repair};
@@ -29,7 +29,7 @@ pub(crate) fn is_lost(
     layout: &Layout,
     commit: &CommitRecord,
 ) -> Result<bool, Error> {
-    let extent = commit.encryption.extent.map(|extent| extent.range());
+    let extent = is_member(commit).then(|| commit.encryption.extent.range());
     let needed = commit.code.data();
     for (index, (range, stripe)) in (0..).zip(commit.content_ranges().zip(&commit.stripes)) {
         if extent

@@ -1,4 +1,4 @@
-//! Counts the live members of each pack, and keeps the totals of each tenant.
+//! Counts the live members of each pack, indexes those in buckets, and keeps the totals of each tenant.
 //!
 //! # Invariants
 //!
@@ -7,22 +7,52 @@
 use pacsvault_model::{
     catalog::{CommittedVersion, Error, View},
     ids::{ObjectScope, Tenant},
+    pack::{MEMBERS_MAX, PackMember},
     wire::{encode_framed, v1},
 };
 
 use crate::{
-    tables::{Table, read_message, scan_messages, scope_prefix},
+    keys,
+    tables::{Table, delete_prefix, read_message, scan_messages, scope_prefix},
     txn::Txn,
 };
 
 fn pack_row(table: Table, pack: &CommittedVersion) -> Vec<u8> {
-    let study = scope_prefix(&ObjectScope::containing(&pack.commit.key));
-    table.key(&[&study, &pack.commit.encryption.write_id.0])
+    let scope = scope_prefix(&ObjectScope::containing(&pack.commit.key));
+    table.key(&[&scope, &pack.commit.encryption.write_id.0])
 }
 
 /// Returns the member counts of a pack. They are 0 unless the pack is active.
 pub fn usage(view: &dyn View, pack: &CommittedVersion) -> Result<v1::PackUsage, Error> {
     Ok(read_message(view, &pack_row(Table::PackUsage, pack))?.unwrap_or_default())
+}
+
+/// Records the members of a new pack in a bucket, which is too large to be searched for them.
+pub(crate) fn index_members(
+    txn: &mut Txn<'_, '_>,
+    pack: &CommittedVersion,
+    members: &[PackMember],
+) {
+    if pack.commit.key.study().is_some() {
+        return;
+    }
+    let prefix = pack_row(Table::PackMember, pack);
+    for member in members {
+        let record = v1::WriteRecord {
+            version: member.version.0,
+            object: keys::object_name(&member.key).into(),
+        };
+        let row = [&prefix[..], &member.extent.offset.to_be_bytes()].concat();
+        txn.overlay.put(row, encode_framed(&record));
+    }
+}
+
+/// Returns the members of an active pack in a bucket, including those that have left it.
+pub(crate) fn indexed_members(
+    view: &dyn View,
+    pack: &CommittedVersion,
+) -> Result<Vec<v1::WriteRecord>, Error> {
+    scan_messages(view, pack_row(Table::PackMember, pack), MEMBERS_MAX)
 }
 
 /// Returns the totals of the active packs of `tenant`.
@@ -58,7 +88,7 @@ pub(crate) fn set(
     if after.live_members == 0 {
         txn.overlay.delete(usage_row);
         txn.overlay.delete(rewrite_row);
-        return Ok(());
+        return delete_prefix(txn.overlay, pack_row(Table::PackMember, pack));
     }
     txn.overlay.put(usage_row, encode_framed(&after));
     // A later purge does not postpone the rewrite.

@@ -101,7 +101,7 @@ pub(crate) enum Table {
     TierCooling = 27,
     /// Tenant → `TierTotals`.
     TierTotals = 28,
-    /// Study, ID of a pack that contains purged versions → the time (u64) of the first purge.
+    /// Scope, ID of a pack that contains purged versions → the time (u64) of the first purge.
     PackRewrite = 110,
     /// Single row → empty. It exists while automatic packing is paused.
     PackingPaused = 111,
@@ -110,7 +110,9 @@ pub(crate) enum Table {
     /// Series number without leading zero bytes → tenant 00 study 00 series 00. The row whose key
     /// has no fields contains the last assigned number (u64).
     PackedSeries = 101,
-    /// Study, pack ID → `PackUsage`.
+    /// Bucket, pack ID, extent offset u64 → the `WriteRecord` that names the member at that offset.
+    PackMember = 108,
+    /// Scope, pack ID → `PackUsage`.
     PackUsage = 102,
     /// Tenant → `PackTotals`.
     PackTotals = 103,

@@ -24,7 +24,7 @@ use pacsvault_model::{
 
 use crate::{
     overlay::Overlay,
-    tables::{Table, parse_scope, read_message, scan_prefix},
+    tables::{Table, parse_scope, read_message, scan_messages, scan_prefix},
     trash,
 };
 
@@ -63,6 +63,20 @@ pub fn report(
         })
     };
     tenants.iter().map(describe).collect()
+}
+
+/// Returns the size of the versions of all tenants that have not been purged.
+///
+/// # Errors
+///
+/// Fails if the stored state is unreadable.
+pub fn stored_bytes(view: &dyn View) -> Result<u64, Error> {
+    let tenants: Vec<v1::TenantUsageRecord> =
+        scan_messages(view, Table::TenantUsage.key(&[]), usize::MAX)?;
+    Ok(tenants
+        .iter()
+        .map(|totals| totals.stored_bytes)
+        .fold(0, u64::saturating_add))
 }
 
 pub(crate) fn totals(view: &dyn View, tenant: &Tenant) -> Result<v1::TenantUsageRecord, Error> {

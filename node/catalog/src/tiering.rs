@@ -25,9 +25,9 @@ use pacsvault_model::{
         tiering::{TierTransition, state_name},
     },
     ids::{ObjectScope, ProfileName, Tenant, Uid, WallMillis},
-    layout::{Layout, Profile},
+    layout::{Layout, Profile, survival::covers},
     origin::Origin,
-    pack::is_pack,
+    pack::is_loose,
     policy::{Policy, subject_kind},
     wire::{
         decode_framed, encode_framed, parse_text,
@@ -74,10 +74,33 @@ pub fn totals(view: &dyn View, tenant: Option<&Tenant>) -> Result<v1::TierTotals
 
 /// Returns the profile with which `version` should be stored, if that is not its current profile
 /// and erasure code. This is the pinned profile of its study or, for a study that is not hot, the
-/// cold profile if it is cheaper. Only a pack gets a profile that uses object storage.
+/// cold profile if it is cheaper. A loose version gets no profile that uses object storage.
 /// A profile that could take a protected version below the
 /// [durability floor](durability_floor) is never returned.
 pub fn preferred_profile<'a>(
+    view: &dyn View,
+    layout: &'a Layout,
+    version: &CommittedVersion,
+) -> Result<Option<&'a Profile>, Error> {
+    let target = target_profile(view, layout, version)?;
+    Ok(target.filter(|profile| profile.can_store(!is_loose(&version.commit))))
+}
+
+/// Returns the [preferred profile](preferred_profile) of a pack that contains `version`, if the pack
+/// may be written with it directly. Packing never lowers a durability target.
+pub fn preferred_pack_profile<'a>(
+    view: &dyn View,
+    layout: &'a Layout,
+    version: &CommittedVersion,
+) -> Result<Option<&'a ProfileName>, Error> {
+    let target = target_profile(view, layout, version)?.filter(|profile| {
+        let tolerated = profile.durability_target.failures();
+        profile.pack_profile.is_none() && covers(tolerated, &version.durability_target)
+    });
+    Ok(target.map(|profile| &profile.name))
+}
+
+fn target_profile<'a>(
     view: &dyn View,
     layout: &'a Layout,
     version: &CommittedVersion,
@@ -100,7 +123,7 @@ pub fn preferred_profile<'a>(
                 cold.is_cheaper_than(media, commit.code)
             }),
     };
-    let Some(profile) = preferred.filter(|profile| profile.can_store(is_pack(commit))) else {
+    let Some(profile) = preferred else {
         return Ok(None);
     };
     let is_permitted = durability_floor::permits_profile(version, profile)

@@ -18,9 +18,9 @@ use pacsvault_model::{
     layout::{Failures, Layout, NodeState, Profile, VolumeState, survival::covers},
     limits::{
         ATTRIBUTES_BYTES_MAX, CORRECTION_ATTRIBUTES_BYTES_MAX, MEDIA_TYPE_BYTES_MAX,
-        STRIPE_BYTES_MAX, STRIPES_MAX, WRITE_WINDOW_MILLIS, details_bytes_max,
+        OBJECT_BYTES_MAX, STRIPE_BYTES_MAX, STRIPES_MAX, WRITE_WINDOW_MILLIS, details_bytes_max,
     },
-    pack::{MANIFEST_BYTES_MAX, is_member, is_pack, is_pack_key},
+    pack::{MANIFEST_BYTES_MAX, is_loose, is_member, is_pack, is_pack_key},
     wire::v1,
 };
 
@@ -121,7 +121,7 @@ pub(crate) fn check_encoding(
     }
     let mut volumes = commit.stripes.iter().flat_map(|stripe| &stripe.placement);
     let is_in_object_storage = volumes.any(|volume| layout.is_object_store(*volume));
-    if !is_pack(commit) && (is_in_object_storage || !profile.can_store(false)) {
+    if is_loose(commit) && (is_in_object_storage || !profile.can_store(false)) {
         return Err("object storage holds only packs".to_owned());
     }
     check_sizes(commit)?;
@@ -252,12 +252,20 @@ fn check_sizes(commit: &CommitRecord) -> Result<(), String> {
     {
         return Err("the last stripe is empty".to_owned());
     }
-    // No overflow: STRIPES_MAX × STRIPE_BYTES_MAX is 1 TiB.
-    let sum: u64 = stripes
-        .iter()
-        .map(|stripe| content_bytes(stripe.stripe_bytes))
-        .sum();
-    if sum == commit.size_bytes {
+    let sum = commit.plaintext_bytes();
+    // Quotas count the declared size, so the stripes may exceed it only by the block headers and
+    // the excerpts.
+    let size_bytes = commit.size_bytes;
+    let is_plausible = if size_bytes > OBJECT_BYTES_MAX {
+        false
+    } else if is_pack(commit) {
+        sum == size_bytes
+    } else if is_loose(commit) {
+        sum <= size_bytes + size_bytes / 4096 + 4
+    } else {
+        sum <= 2 * size_bytes
+    };
+    if is_plausible && commit.has_consistent_size() {
         Ok(())
     } else {
         Err(format!(

@@ -103,6 +103,8 @@ struct AutopilotState {
     /// The local digest index just after the last `Command::CompareDigest` was proposed.
     last_compared_index: LogIndex,
     transfer_timer: TransferTimer,
+    /// Whether the uplink of this site has been unimpaired at any time in this term.
+    has_uplink_worked: bool,
     /// The time of the last connectivity probe, and the members that each voter could reach.
     connectivity: Option<(MonoTime, BTreeMap<NodeId, BTreeSet<NodeId>>)>,
     /// When the activation of a cluster version was last proposed.
@@ -345,6 +347,28 @@ async fn transfer_leadership_if_needed<R: AsyncRuntime>(
     if membership.get_joint_config().len() > 1 {
         return false;
     }
+    let links = replica.net.peer.links();
+    for (id, acked_at) in metrics.heartbeat.iter().flatten() {
+        let is_late = acked_at.is_some_and(|at| at.elapsed() > replica.options.election_min);
+        if is_late
+            && *id != metrics.id
+            && state.silent_for(*id, now) < Some(STABILIZATION_TIME)
+            && let Some(node) = layout.nodes.get(&node_of(*id))
+        {
+            links.examine(node);
+        }
+    }
+    let own_site = layout
+        .nodes
+        .get(&node_of(metrics.id))
+        .map(|node| &node.site);
+    // If all links are impaired, every leader blames its own uplink. Only a leader that has seen its
+    // uplink work therefore leaves at once.
+    let blames_uplink = own_site.is_some_and(|site| links.is_uplink_impaired(layout, site));
+    state.has_uplink_worked |= !blames_uplink;
+    let tenure = now.0.saturating_sub(state.leader_since.0);
+    let is_uplink_impaired =
+        blames_uplink && (state.has_uplink_worked || tenure >= replica.options.leader_settle);
     let settle_time = replica.options.leader_settle;
     let candidate = |state: &AutopilotState, id: u64, min_healthy_time: Duration| {
         let node = layout.nodes.get(&node_of(id))?;
@@ -353,20 +377,27 @@ async fn transfer_leadership_if_needed<R: AsyncRuntime>(
             .as_ref()
             .and_then(|(_, reachable_by_node)| reachable_by_node.get(&node.id).cloned());
         let clock_in_sync = !state.clock_skewed.contains(&node.id);
+        let is_impaired = if Some(&node.site) == own_site {
+            is_uplink_impaired
+        } else {
+            !is_uplink_impaired && links.is_impaired(&node.site)
+        };
+        let is_healthy = state.healthy_for(id, now) >= Some(min_healthy_time);
+        let candidate = LeaderCandidate::new(node, is_healthy, reachable);
         Some(LeaderCandidate {
             clock_in_sync,
-            ..LeaderCandidate::new(
-                node,
-                state.healthy_for(id, now) >= Some(min_healthy_time),
-                reachable,
-            )
+            eligible: candidate.eligible && !is_impaired,
+            ..candidate
         })
     };
     let Some(own) = candidate(state, metrics.id, STABILIZATION_TIME) else {
         return false;
     };
     // The new leader must have been healthy for a while, unless this leader is being removed.
-    let min_healthy_time = if own.removed {
+    // Across an impaired uplink, no voter stays in contact for long.
+    let min_healthy_time = if is_uplink_impaired {
+        Duration::ZERO
+    } else if own.removed {
         STABILIZATION_TIME
     } else {
         STABILIZATION_TIME.max(settle_time / 2)
@@ -379,15 +410,15 @@ async fn transfer_leadership_if_needed<R: AsyncRuntime>(
     };
     // Leading from another site is harmless, whereas each new leader restarts failure detection.
     // The preferred site is therefore ignored soon after an election.
-    let has_min_tenure =
-        now.0.saturating_sub(state.leader_since.0) >= settle_time * MIN_TENURE_FACTOR;
+    let has_min_tenure = tenure >= settle_time * MIN_TENURE_FACTOR;
     let config = replica.cluster_config();
     let preferred_site = config
         .healing
         .preferred_leader_site
         .as_ref()
         .filter(|_| has_min_tenure);
-    let needs_probe = !own.removed
+    let is_urgent = own.removed || is_uplink_impaired;
+    let needs_probe = !is_urgent
         && (state.has_unreachable_member(layout, now)
             || better_leader_exists(&own, &candidates(state), preferred_site));
     match (needs_probe, &state.connectivity) {
@@ -414,9 +445,9 @@ async fn transfer_leadership_if_needed<R: AsyncRuntime>(
     let target = best_successor(&own, &candidates(state), preferred_site);
     let target_reaches_more =
         own.eligible && target.is_some_and(|to| reachable_count(to) > reachable_count(own.node));
-    // A removed leader transfers immediately. A transfer to a better-connected node waits only half
+    // An urgent transfer starts immediately. A transfer to a better-connected node waits only half
     // the usual time, because members that the leader cannot reach get no service.
-    let transfer_delay = match (own.removed, target_reaches_more) {
+    let transfer_delay = match (is_urgent, target_reaches_more) {
         (true, _) => Duration::ZERO,
         (false, true) => settle_time / 2,
         (false, false) => settle_time,
@@ -433,6 +464,7 @@ async fn transfer_leadership_if_needed<R: AsyncRuntime>(
         to = layout.name_of(to),
         leaving = own.removed,
         eligible = own.eligible,
+        uplink_impaired = is_uplink_impaired,
         clock_in_sync = own.clock_in_sync,
         target_reaches_more_nodes = target_reaches_more,
         "transferring leadership"

@@ -5,7 +5,7 @@
 //! Leadership moves only to a caught-up voter that is strictly better than the current leader. The
 //! criteria are, in order:
 //!
-//! 1. The node is up and not draining.
+//! 1. The node is up and not draining, and its site is not behind an impaired link.
 //! 2. It reaches a strict superset of the members that the leader reaches.
 //! 3. It reaches the same members, and its clock agrees with the majority.
 //! 4. It is equal in all of the above, and is in the preferred site.
@@ -39,7 +39,7 @@ const BACKOFF_FACTOR_MAX: u32 = 32;
 pub(crate) struct LeaderCandidate {
     pub(crate) node: NodeId,
     pub(crate) site: SiteName,
-    /// Whether the node is up and not draining.
+    /// Whether the node meets criterion 1.
     pub(crate) eligible: bool,
     /// Whether the node was removed from the layout and must step down without delay.
     pub(crate) removed: bool,

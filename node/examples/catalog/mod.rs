@@ -218,7 +218,7 @@ pub fn commit_record(
     );
     let (content_id, encryption) = encryptor
         .expect("the attributes are within the size limit")
-        .commit_metadata(digest);
+        .commit_metadata(digest, 524_288, 524_288);
     let stripe = StripeRecord {
         stripe_bytes: stored_bytes(524_288),
         salt: [3; SALT_BYTES],

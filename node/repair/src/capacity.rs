@@ -11,7 +11,7 @@ use std::{
 };
 
 use metrics::gauge;
-use pacsvault_catalog::{packs, repair, usage_history};
+use pacsvault_catalog::{packs, repair, tenant_usage, usage_history};
 use pacsvault_consensus::Replica;
 use pacsvault_model::{
     catalog::{Command, Error, View},
@@ -225,9 +225,8 @@ fn space_usage(
         .iter()
         .map(|group| group.totals.content_bytes)
         .fold(0, u64::saturating_add);
-    let unpacked_bytes = compressed_bytes.saturating_sub(packed.stripe_bytes);
     Ok(v1::SpaceUsage {
-        logical_bytes: unpacked_bytes.saturating_add(packed.content_bytes),
+        logical_bytes: tenant_usage::stored_bytes(view)?,
         compressed_bytes,
         stored_bytes: growth::stored_bytes(groups),
         reclaimable_bytes: volumes

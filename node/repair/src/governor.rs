@@ -169,7 +169,7 @@ impl Governor {
             self.samples.pop_front();
         }
         self.samples.push_back((now, latency));
-        self.load.record_request(now);
+        self.load.record_request(now, latency, Duration::ZERO);
         self.adjust_rate(now);
     }
 

@@ -21,7 +21,6 @@ use crate::{
     leadership::Leadership,
     lease::LeaseManager,
     pending_commits::CommitResolver,
-    rewrite::RewriteService,
     scheduler::Scheduler,
     worker::Worker,
 };
@@ -51,7 +50,6 @@ pub struct Healer {
     heartbeats: Arc<HeartbeatSender>,
     failure_detector: Arc<FailureDetector>,
     scheduler: Arc<Scheduler>,
-    rewrites: Arc<RewriteService>,
     commit_resolver: CommitResolver,
     leases: Arc<LeaseManager>,
     health: HealthReporter,
@@ -114,12 +112,6 @@ impl Healer {
             leadership.clone(),
             leases.clone(),
         ));
-        let rewrites = Arc::new(RewriteService::new(
-            env.clone(),
-            replica.clone(),
-            leadership.clone(),
-            worker.clone(),
-        ));
         let commit_resolver = CommitResolver::new(env.clone(), peer.clone(), replica.clone());
         let capacity = Arc::new(CapacityMonitor::new(
             env.clone(),
@@ -133,7 +125,6 @@ impl Healer {
             replica.clone(),
             leadership.clone(),
             leases.clone(),
-            rewrites.clone(),
             capacity.clone(),
         );
         let forecaster = Forecaster::new(env, peer, replica, leadership);
@@ -142,7 +133,6 @@ impl Healer {
             heartbeats,
             failure_detector,
             scheduler,
-            rewrites,
             commit_resolver,
             leases,
             health,
@@ -156,7 +146,6 @@ impl Healer {
         futures::join!(
             self.heartbeats.clone().run(),
             self.failure_detector.run(),
-            self.rewrites.run(),
             self.commit_resolver.run(),
             self.scheduler.clone().run(),
             self.capacity.run(),

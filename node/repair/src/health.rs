@@ -29,7 +29,6 @@ use crate::{
     leadership::{LeaderState, Leadership},
     lease::LeaseManager,
     pass::CatalogSurvey,
-    rewrite::RewriteService,
 };
 
 /// How long a request waits for a new leader to complete its first survey of the catalog (see
@@ -44,7 +43,6 @@ pub struct HealthReporter {
     replica: Arc<dyn Replica>,
     leadership: Arc<Leadership>,
     leases: Arc<LeaseManager>,
-    rewrites: Arc<RewriteService>,
     capacity: Arc<CapacityMonitor>,
 }
 
@@ -55,7 +53,6 @@ impl HealthReporter {
         replica: Arc<dyn Replica>,
         leadership: Arc<Leadership>,
         leases: Arc<LeaseManager>,
-        rewrites: Arc<RewriteService>,
         capacity: Arc<CapacityMonitor>,
     ) -> Self {
         Self {
@@ -64,7 +61,6 @@ impl HealthReporter {
             replica,
             leadership,
             leases,
-            rewrites,
             capacity,
         }
     }
@@ -194,7 +190,7 @@ impl HealthReporter {
             repair_paused: catalog_survey.is_paused,
             blocked_reasons: survey.blocked_reasons.clone(),
             repair_failure: repair_failure.unwrap_or_default(),
-            rewrites_delayed: !self.rewrites.delay_reasons().is_empty(),
+            rewrites_delayed: false,
             recovery_in_progress: recovery.is_some_and(|record| !record.ended),
             versions_with_old_keys: versions_by_generation.values().rev().skip(1).sum(),
         })
@@ -230,7 +226,6 @@ impl HealthReporter {
                 .cloned(),
         );
         delay_reasons.extend(leader.queue.failure_summary(now));
-        delay_reasons.extend(self.rewrites.delay_reasons());
         Health {
             leader: self.replica.status().node,
             layout: layout.version,

@@ -7,7 +7,6 @@
 //! - `scheduler` runs on the leader. It surveys the catalog ([`pass`]), lets [`pacsvault_planner`]
 //!   choose the most urgent work, and assigns tasks ([`task_queue`]).
 //! - [`worker`] executes tasks at the rate that the [`governor`] allows.
-//! - `rewrite` re-encodes studies and moves unused ones to the cold tier.
 //! - `pending_commits` resolves staged commits that their coordinators have abandoned.
 //! - [`lease`] decides whether a node may be stopped.
 //! - [`capacity`] reports the usable space and records its history.
@@ -46,7 +45,6 @@ pub mod maintenance;
 pub mod pass;
 mod pending_commits;
 mod remaining_quorum;
-mod rewrite;
 mod scheduler;
 pub mod task_queue;
 mod telemetry;

@@ -3,7 +3,7 @@
 //!
 //! # Invariants
 //!
-//! - Label values are bounded: they are redundancy margins, causes, tier states or cluster members.
+//! - Label values are bounded: they are redundancy margins, causes or cluster members.
 //! - A node resets the leader's gauges to 0 when it loses leadership, so that stale values are not
 //!   mistaken for current ones.
 
@@ -17,7 +17,6 @@ use metrics::{counter, gauge};
 use pacsvault_model::{
     health::{Cause, RedundancyMargin, report::RepairOutcome},
     layout::NodeState,
-    wire::v1,
 };
 
 use crate::{pass::CatalogSurvey, task_queue::TaskQueue};
@@ -61,7 +60,6 @@ fn reset_leader_gauges() {
     }
     gauge!("pacsvault_repair_running_stripes").set(0.0);
     gauge!("pacsvault_repair_rate_bytes_per_second").set(0.0);
-    gauge!("pacsvault_reencode_pending_versions").set(0.0);
     set_member_states(std::iter::empty());
 }
 
@@ -135,24 +133,4 @@ pub fn record_survey(catalog_survey: &CatalogSurvey, queue: &mut TaskQueue, now:
 /// Exports the current rate limit for this node's background work. Zero means no limit.
 pub fn set_rate_limit(bytes_per_s: u64) {
     gauge!("pacsvault_repair_rate_limit_bytes_per_second").set(bytes_per_s as f64);
-}
-
-/// Counts one re-encoded version.
-pub fn record_reencoded_version() {
-    counter!("pacsvault_reencode_versions_total").increment(1);
-}
-
-/// Exports the totals of the studies that are not in the hot tier.
-pub fn set_tier_totals(totals: &v1::TierTotals) {
-    for (state, count) in [("cooling", totals.cooling), ("cold", totals.cold)] {
-        gauge!("pacsvault_tier_studies", "state" => state).set(count as f64);
-    }
-    let bytes = totals.bytes.unwrap_or_default();
-    gauge!("pacsvault_tier_cold_content_bytes").set(bytes.content_bytes as f64);
-    gauge!("pacsvault_tier_cold_stored_bytes").set(bytes.stored_bytes as f64);
-}
-
-/// Exports the number of versions that are known to need re-encoding.
-pub fn set_reencode_pending(count: u64) {
-    gauge!("pacsvault_reencode_pending_versions").set(count as f64);
 }

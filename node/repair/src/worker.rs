@@ -206,9 +206,8 @@ impl Worker {
         options.shard_hedge_delay = HEDGE_AFTER;
         options.background = true;
         // The coordinator allows 7/16 of this budget (896 MiB) for reads of any size. Tasks read at
-        // most twice their own budget (512 MiB), and two re-encodings read three 16 MiB stripes
-        // each at twice their content size (192 MiB). The total fits, so no task waits for the
-        // coordinator's budget while it has memory reserved.
+        // most twice their own budget (512 MiB), so no task waits for the coordinator's budget while it
+        // has memory reserved.
         options.stripe_memory_bytes = 8 * MEMORY_BYTES;
         let coordinator = Coordinator::new(options, env.clone(), peer.clone(), Arc::new(NoSigner));
         let governor = Mutex::new(Governor::new(0, env.now().0));
@@ -251,18 +250,12 @@ impl Worker {
         self.governor().allowed_rate(self.env.now().0)
     }
 
-    /// Returns the coordinator that the background work of this node uses.
-    pub(crate) fn coordinator(&self) -> &Coordinator {
-        &self.coordinator
-    }
-
     /// Returns the number of running tasks.
     pub fn task_count(&self) -> usize {
         self.active_stripes().len()
     }
 
-    /// Waits until the governor allows the transfer of `bytes`. Re-encoding and tiering share this
-    /// limit with repair.
+    /// Waits until the governor allows the transfer of `bytes`.
     ///
     /// Dropping the future removes the request from the queue.
     pub async fn throttle(&self, urgency: Urgency, bytes: u64) {
@@ -1014,6 +1007,7 @@ impl TaskExecution<'_> {
             header: copy.header,
             data: copy.data,
             repair: true,
+            background: true,
         };
         let durable = self
             .worker

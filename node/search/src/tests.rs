@@ -443,7 +443,7 @@ fn invalid_ciphertext_affects_only_the_rows_that_depend_on_it() {
     let (_, encryption) = keyring
         .begin_write(WallMillis(1), &key, write_id, &[patient_id], [2; 32])
         .expect("the keyring has the tenant")
-        .commit_metadata(Digest([0; 32]));
+        .commit_metadata(Digest([0; 32]), 1, 1);
     let genuine = SeriesGroup {
         series: "1.3".parse().expect("a UID"),
         instances: 1,

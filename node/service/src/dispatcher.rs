@@ -45,7 +45,7 @@ impl Dispatcher {
         // which prevents loops.
         let is_forwarded = matches!(&caller, Principal::Node(name) if *name != node.identity.name);
         match request {
-            Request::PutShard(put) => node.shards.put_shard(&caller, *put).await,
+            Request::PutShard(put) => node.shards.put_shard(*put).await,
             Request::GetShard(get) if get.volume == CACHE_VOLUME => node.cache.get_shard(get).await,
             Request::GetShard(get) => node.shards.get_shard(get).await,
             Request::CheckShard(check) => {
@@ -187,11 +187,12 @@ impl Dispatcher {
                 .map(|status| Reply::GetSweepStatus(Box::new(status))),
             Request::Health => {
                 let healer = node.repair.require_healer()?;
-                let health = if is_forwarded {
+                let mut health = if is_forwarded {
                     healer.health().report_local().await?
                 } else {
                     healer.health().report().await?
                 };
+                health.blocked_reasons.extend(node.repair.rewrite_delays());
                 Ok(Reply::Health(Box::new(health)))
             }
             Request::WhatIf(scenario) => {
@@ -222,19 +223,19 @@ impl Dispatcher {
                 Ok(Reply::GetCapacity(Box::new(report)))
             }
             Request::GetPackingStatus(_) => {
-                let packer = node.repair.require_packer()?;
-                let status = Box::pin(packer.status(is_forwarded)).await?;
+                let rewriter = node.repair.require_rewriter()?;
+                let status = Box::pin(rewriter.status(is_forwarded)).await?;
                 Ok(Reply::GetPackingStatus(Box::new(status)))
             }
             Request::RequestPacking(request) => {
-                let packer = node.repair.require_packer()?;
-                let response = Box::pin(packer.request(*request, is_forwarded)).await?;
+                let rewriter = node.repair.require_rewriter()?;
+                let response = Box::pin(rewriter.request(*request, is_forwarded)).await?;
                 Ok(Reply::RequestPacking(Box::new(response)))
             }
-            Request::RunPackTask(request) => {
-                let packer = node.repair.require_packer()?;
-                let response = Box::pin(packer.run_task(&caller, *request)).await?;
-                Ok(Reply::RunPackTask(Box::new(response)))
+            Request::RunRewriteTask(request) => {
+                let rewriter = node.repair.require_rewriter()?;
+                let response = Box::pin(rewriter.run_task(&caller, *request)).await?;
+                Ok(Reply::RunRewriteTask(Box::new(response)))
             }
             Request::OkToStop(stop) => {
                 let healer = node.repair.require_healer()?;

@@ -6,7 +6,6 @@ use std::sync::{Arc, OnceLock, Weak};
 use pacsvault_consensus::Replica;
 use pacsvault_keys::Keys;
 use pacsvault_model::ids::{NodeId, VolumeId};
-use pacsvault_packer::{Packer, PackerParts};
 use pacsvault_ports::{
     BoxFuture,
     env::SharedEnv,
@@ -16,10 +15,11 @@ use pacsvault_repair::{
     Healer, HealerParts, VolumeStatusSource,
     maintenance::{Maintenance, MaintenanceParts, VolumeTrust},
 };
+use pacsvault_rewrite::{Rewriter, RewriterParts};
 
 use crate::{
     identity::MemberIdentity,
-    packing::PackingHost,
+    rewrite::RewriteHost,
     slots::{RepairSlot, ReplicaSlot},
     volumes::LocalVolumes,
 };
@@ -40,7 +40,7 @@ pub(crate) struct Launcher {
     pub(crate) volumes: Arc<LocalVolumes>,
     pub(crate) replica: Arc<ReplicaSlot>,
     pub(crate) repair: Arc<RepairSlot>,
-    /// The keys for packing. Without them, the node only schedules the work.
+    /// The keys for packing. Without them, the node only schedules and re-encodes.
     pub(crate) packing_keys: OnceLock<Arc<Keys>>,
 }
 
@@ -53,7 +53,7 @@ impl Launcher {
         Ok(replica)
     }
 
-    /// Publishes `replica`, and starts repair, maintenance and packing on it.
+    /// Publishes `replica`, and starts repair, maintenance and rewriting on it.
     fn start_repair(&self, node: NodeId, replica: &Arc<dyn Replica>) {
         let identity = &self.identity;
         let healer = Healer::new(HealerParts {
@@ -78,10 +78,10 @@ impl Launcher {
                 .collect(),
             trust: Arc::new(WeakVolumes(Arc::downgrade(&self.volumes))),
         });
-        let packer = Packer::start(PackerParts {
+        let rewriter = Rewriter::start(RewriterParts {
             env: self.env.clone(),
             peer: self.peer.clone(),
-            host: Arc::new(PackingHost {
+            host: Arc::new(RewriteHost {
                 replica: replica.clone(),
                 healer: healer.clone(),
             }),
@@ -91,7 +91,8 @@ impl Launcher {
             site: identity.site.clone(),
             keys: self.packing_keys.get_or_init(Keys::none).clone(),
         });
-        self.repair.set(healer.clone(), maintenance.clone(), packer);
+        self.repair
+            .set(healer.clone(), maintenance.clone(), rewriter);
         self.replica.set(replica.clone());
         self.env.spawn(Box::pin(healer.run()));
         maintenance.start();

@@ -10,6 +10,7 @@ use pacsvault_model::ids::NodeName;
 use pacsvault_ports::{
     BoxFuture,
     env::{SharedEnv, timeout},
+    links::Links,
     peer::{Class, ErrorCode, Peer, Principal, Reply, Request, RequestError, Service, Target},
 };
 
@@ -42,6 +43,10 @@ impl LoopbackPeer {
 }
 
 impl Peer for LoopbackPeer {
+    fn links(&self) -> Arc<Links> {
+        self.remote.links()
+    }
+
     fn call(
         &self,
         target: &Target,

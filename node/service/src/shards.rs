@@ -6,16 +6,14 @@
 //!   [`crate::stale`] explains why.
 //! - A volume is fenced if a write fails with `Error::Write` or `Error::Poisoned`.
 //! - A shard that cannot be read is marked as suspect.
-//! - Client requests make background work yield, and repair and packing requests do not.
+//! - Client requests make background work yield, and background requests do not.
 
 use std::{sync::Arc, time::Duration};
 
 use pacsvault_model::{
     ids::{NodeName, VolumeId},
     limits::LIST_ROWS_MAX,
-    origin::Principal,
-    pack::is_pack_key,
-    shard::{Label, ShardId},
+    shard::ShardId,
 };
 use pacsvault_ports::{
     env::SharedEnv,
@@ -49,11 +47,7 @@ impl ShardService {
         }
     }
 
-    pub(crate) async fn put_shard(
-        &self,
-        caller: &Principal,
-        put: PutShard,
-    ) -> Result<Reply, RequestError> {
+    pub(crate) async fn put_shard(&self, put: PutShard) -> Result<Reply, RequestError> {
         let volume_id = put.volume;
         let purpose = if put.repair {
             Purpose::Repair
@@ -83,7 +77,8 @@ impl ShardService {
             );
             return Err(RequestError::new(Class::Retry, ErrorCode::VolumeBusy, text));
         }
-        let is_background = put.repair || is_packing(caller, &put);
+        let is_background = put.background;
+        let size_bytes = put.data.len();
         if !is_background {
             self.record_client_request();
         }
@@ -94,7 +89,7 @@ impl ShardService {
         {
             Ok(durable) => {
                 if !is_background {
-                    self.record_client_latency(started_at);
+                    self.record_client_latency(started_at, size_bytes);
                 }
                 Ok(Reply::PutShard(durable))
             }
@@ -123,8 +118,10 @@ impl ShardService {
             .await;
         // Background reads are excluded from client latency. Nodes also read on behalf of clients,
         // so the request's `background` flag, not the caller's identity, marks a background read.
-        if result.is_ok() && !get.background {
-            self.record_client_latency(started_at);
+        if let Ok(shard) = &result
+            && !get.background
+        {
+            self.record_client_latency(started_at, shard.data.len());
         }
         if let Err(Error::Corrupt { .. } | Error::Read { .. } | Error::NotFound { .. }) = &result {
             self.mark_suspect(get.volume, get.id);
@@ -197,31 +194,21 @@ impl ShardService {
             })
     }
 
-    /// Records the start of a client request, which makes scrubbing, compaction and packing yield
-    /// for a while.
+    /// Records the start of a client request, which makes scrubbing and compaction yield.
     fn record_client_request(&self) {
         if let Some(maintenance) = self.repair.maintenance() {
             maintenance.record_client_request();
         }
-        if let Some(packer) = self.repair.packer() {
-            packer.record_client_request();
-        }
     }
 
-    /// Records the latency of a completed client request. Repair yields when latency is higher than
-    /// usual.
-    fn record_client_latency(&self, started_at: Duration) {
+    /// Records a completed client request, from which repair and rewriting derive their pace.
+    fn record_client_latency(&self, started_at: Duration, size_bytes: usize) {
+        let latency = self.env.now().0.saturating_sub(started_at);
         if let Some(healer) = self.repair.healer() {
-            healer
-                .worker()
-                .record_client_latency(self.env.now().0.saturating_sub(started_at));
+            healer.worker().record_client_latency(latency);
+        }
+        if let Some(rewriter) = self.repair.rewriter() {
+            rewriter.record_client_request(latency, size_bytes as u64);
         }
     }
-}
-
-/// Returns whether a node writes this shard for a pack. Such a write must not count as client load,
-/// or packing would yield to itself. Unlike a repair, it may use the same space as client writes.
-fn is_packing(caller: &Principal, put: &PutShard) -> bool {
-    matches!(caller, Principal::Node(_))
-        && Label::decode(&put.header.label).is_ok_and(|label| is_pack_key(&label.key))
 }

@@ -11,9 +11,9 @@ use std::sync::{Arc, PoisonError, RwLock};
 
 use pacsvault_consensus::Replica;
 use pacsvault_model::ids::NodeName;
-use pacsvault_packer::Packer;
 use pacsvault_ports::peer::{Class, ErrorCode, RequestError};
 use pacsvault_repair::{Healer, maintenance::Maintenance};
+use pacsvault_rewrite::Rewriter;
 
 /// The catalog replica, once this node is a member of a cluster.
 pub(crate) struct ReplicaSlot {
@@ -58,7 +58,7 @@ pub(crate) struct RepairSlot {
     replica: Arc<ReplicaSlot>,
     healer: RwLock<Option<Arc<Healer>>>,
     maintenance: RwLock<Option<Arc<Maintenance>>>,
-    packer: RwLock<Option<Arc<Packer>>>,
+    rewriter: RwLock<Option<Arc<Rewriter>>>,
 }
 
 impl RepairSlot {
@@ -66,7 +66,7 @@ impl RepairSlot {
         Self {
             healer: RwLock::new(None),
             maintenance: RwLock::new(None),
-            packer: RwLock::new(None),
+            rewriter: RwLock::new(None),
             replica,
         }
     }
@@ -75,9 +75,12 @@ impl RepairSlot {
         &self,
         healer: Arc<Healer>,
         maintenance: Arc<Maintenance>,
-        packer: Arc<Packer>,
+        rewriter: Arc<Rewriter>,
     ) {
-        *self.packer.write().unwrap_or_else(PoisonError::into_inner) = Some(packer);
+        *self
+            .rewriter
+            .write()
+            .unwrap_or_else(PoisonError::into_inner) = Some(rewriter);
         *self
             .maintenance
             .write()
@@ -99,16 +102,22 @@ impl RepairSlot {
             .clone()
     }
 
-    pub(crate) fn packer(&self) -> Option<Arc<Packer>> {
-        self.packer
+    pub(crate) fn rewriter(&self) -> Option<Arc<Rewriter>> {
+        self.rewriter
             .read()
             .unwrap_or_else(PoisonError::into_inner)
             .clone()
     }
 
-    pub(crate) fn require_packer(&self) -> Result<Arc<Packer>, RequestError> {
+    /// Returns the reasons for which re-encoding is delayed. Only the leader has any.
+    pub(crate) fn rewrite_delays(&self) -> Vec<String> {
+        self.rewriter()
+            .map_or_else(Vec::new, |rewriter| rewriter.delay_reasons())
+    }
+
+    pub(crate) fn require_rewriter(&self) -> Result<Arc<Rewriter>, RequestError> {
         self.replica.require()?;
-        self.packer().ok_or_else(still_starting)
+        self.rewriter().ok_or_else(still_starting)
     }
 
     pub(crate) fn require_healer(&self) -> Result<Arc<Healer>, RequestError> {

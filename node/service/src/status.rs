@@ -79,8 +79,8 @@ impl StatusReporter {
             .unwrap_or_default();
         let packing_warnings = self
             .repair
-            .packer()
-            .map(|packer| packer.warnings())
+            .rewriter()
+            .map(|rewriter| rewriter.warnings())
             .unwrap_or_default();
         replica_warnings
             .chain(self.volumes.warnings())

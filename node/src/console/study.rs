@@ -144,7 +144,8 @@ fn object_json(version: &CommittedVersion, layout: &Layout) -> Value {
         fields.remove("key");
     }
     row["write_id"] = json!(version.commit.write_id.to_string());
-    row["packed_bytes"] = json!(version.commit.encryption.extent.map(|extent| extent.length));
+    row["packed_bytes"] =
+        json!(is_member(&version.commit).then_some(version.commit.encryption.extent.length));
     row["sites"] = json!(view_json::shards_per_site(version, layout));
     row["stripes"] = json!(version.commit.stripes.len());
     row["code"] = json!(version.commit.code.to_string());

@@ -11,6 +11,7 @@ use pacsvault_model::{
     codec::Coder,
     documents::PACK,
     ids::{Digest, ShardIndex},
+    interleave::{deinterleave, interleave},
     layout::profile::Code,
     merkle,
     pack::PackManifest,
@@ -52,9 +53,13 @@ fn decode_stripe(
     let coder = Coder::new(code);
     let indexes = (0..=u8::MAX).take(code.total()).map(ShardIndex);
     let slots = Vec::from_iter(indexes.map(|index| shards.get(&index).cloned()));
-    let mut bytes = Bytes::from(coder.data_shards(&slots).ok()?.concat());
-    bytes.truncate(usize::try_from(stripe.stripe_bytes).ok()?);
-    let encoded = coder.encode(bytes.clone()).ok()?;
+    let stripe_bytes = usize::try_from(stripe.stripe_bytes).ok()?;
+    let bytes = Bytes::from(deinterleave(
+        code,
+        &coder.data_shards(&slots).ok()?,
+        stripe_bytes,
+    )?);
+    let encoded = coder.encode(interleave(code, &bytes).into()).ok()?;
     let digests = Vec::from_iter(encoded.iter().map(|shard| Digest::of(shard)));
     (merkle::root(&digests) == stripe.shard_root).then_some(bytes)
 }

@@ -740,7 +740,7 @@ pub const SECTIONS: &[Section] = &[
             gauge(
                 "pacsvault_reencode_pending_versions",
                 &[],
-                "Packs and unpacked versions waiting to be re-encoded with a different profile.",
+                "Packs and unpacked versions waiting to be re-encoded, in up to 64 studies.",
             ),
             counter(
                 "pacsvault_reencode_versions_total",

@@ -19,12 +19,14 @@ use std::{
 
 use anyhow::{Context, ensure};
 use bytes::Bytes;
+use pacsvault_coordinator::pack_format::decode_extent;
 use pacsvault_harness::Cluster;
 use pacsvault_keys::{Keyring, KeyringFile, file::KEYRING_FILE};
 use pacsvault_model::{
     codec::Coder,
-    encryption::{FRAME_BYTES, content_bytes},
+    encryption::FRAME_BYTES,
     ids::{ClusterId, Digest, NodeName, ShardIndex, StripeIndex, WriteId},
+    interleave::deinterleave,
     layout::profile::Code,
     merkle,
     shard::{Label, ShardHeader, ShardId},
@@ -179,17 +181,7 @@ impl Inventory {
                 .range((*write_id, StripeIndex(0))..=(*write_id, StripeIndex(u32::MAX)))
                 .map(|((_, index), stripe)| (*index, stripe))
                 .collect();
-            let found_bytes: u64 = stripes
-                .iter()
-                .map(|(_, stripe)| content_bytes(stripe.stripe_bytes))
-                .sum();
-            if found_bytes != *size_bytes {
-                failures.push(format!(
-                    "{write_id}: stripes of {found_bytes} bytes on the volumes, {size_bytes} \
-                     expected"
-                ));
-                continue;
-            }
+
             for (index, stripe) in &stripes {
                 if let Some(reason) = stripe.redundancy_shortfall() {
                     failures.push(format!("{write_id}/{index}: {reason}"));
@@ -202,7 +194,7 @@ impl Inventory {
                 .decode(*write_id, &stripes)
                 .with_context(|| write_id.to_string())?;
             ensure!(
-                Digest::of(&decoded) == *digest,
+                decoded.len() as u64 == *size_bytes && Digest::of(&decoded) == *digest,
                 "{write_id}: the content decoded from the shards does not match its digest"
             );
             stats.decoded_bytes += decoded.len() as u64;
@@ -254,9 +246,10 @@ impl Inventory {
                     Some(read.context("an intact shard cannot be read")?.data);
             }
             let data = Coder::new(stripe.code).data_shards(&shards)?;
-            let mut ciphertext = data.concat();
-            ciphertext.truncate(usize::try_from(stripe.stripe_bytes)?);
-            let stripe_key = content_key.stripe_key(*index, &stripe.label.salt);
+            let ciphertext = deinterleave(stripe.code, &data, stripe.stripe_bytes.try_into()?)
+                .context("the shards are too short")?;
+            let stripe_key =
+                content_key.stripe_key(*index, &stripe.label.salt, content.len() as u64);
             let frames = ciphertext.chunks(FRAME_BYTES.try_into()?);
             let frame_count = frames.len();
             for (frame, number) in frames.zip(0_u32..) {
@@ -264,7 +257,8 @@ impl Inventory {
                 stripe_key.decrypt(number, is_last, frame, &mut content)?;
             }
         }
-        Ok(content)
+        content.truncate(object.encryption.extent.length.try_into()?);
+        Ok(decode_extent(&content, object.size_bytes)?)
     }
 }
 

@@ -121,7 +121,7 @@ fn put_header(key: &ObjectKey) -> v1::PutHeader {
 }
 
 fn data_part(len: usize) -> Part {
-    Part::Data(Bytes::from(vec![0x5A; len]))
+    Part::Data(Content::generate(0, len).1)
 }
 
 /// Sends exactly these parts and ends the stream cleanly.

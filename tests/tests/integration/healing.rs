@@ -18,6 +18,7 @@ use pacsvault_model::{
 use pacsvault_ports::peer::Request;
 use pacsvault_testkit::{
     LoadConfig, Operator, Scenario, WAIT_TIMEOUT, disk,
+    history::Content,
     scenario::{FAST_HEALING_CONFIG, load_duration},
 };
 
@@ -344,7 +345,7 @@ fn rebalancing_moves_data_to_added_node() -> anyhow::Result<()> {
         for number in 1..=40 {
             let key = format!("main/1.2.826.0.7/1.2.826.0.7.1/1.2.826.0.7.1.{number}").parse()?;
             let header = PutHeader::new(key, "application/octet-stream");
-            let content = Source::Bytes(vec![number; 8 << 20].into());
+            let content = Source::Bytes(Content::generate(number, 8 << 20).1);
             scenario.cluster.runtime.block_on(scenario.clients[0].put(
                 header,
                 &content,

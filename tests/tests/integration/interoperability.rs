@@ -23,9 +23,11 @@ const HTTP2_PREFACE: &[u8] =
 /// Stores one object, and returns its key, its content and its signed receipt.
 fn store_object(
     cluster: &TestCluster,
+    number: u32,
     size_bytes: usize,
 ) -> anyhow::Result<(ObjectKey, Content, Vec<u8>)> {
-    let key: ObjectKey = "main/1.2.826.0.8/1.2.826.0.8.1/1.2.826.0.8.1.1".parse()?;
+    let key: ObjectKey =
+        format!("main/1.2.826.0.8/1.2.826.0.8.1/1.2.826.0.8.1.{number}").parse()?;
     let (content, bytes) = Content::generate(8, size_bytes);
     let header = PutHeader::new(key.clone(), "application/dicom");
     let source = Source::Bytes(bytes);
@@ -40,7 +42,7 @@ fn store_object(
 fn python_client_finds_and_reads_study() -> anyhow::Result<()> {
     TestCluster::start(TMP, 3, 1)?.run(|cluster| {
         let python = python()?;
-        let (key, content, _) = store_object(cluster, 17 << 20)?;
+        let (key, content, _) = store_object(cluster, 1, 17 << 20)?;
         let pki = cluster.processes.pki_dir();
         let download = cluster.processes.dir.join("read");
         let tools = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/tools");
@@ -107,7 +109,7 @@ fn python_client_finds_and_reads_study() -> anyhow::Result<()> {
                 .arg(tools.join("decrypt.py"))
                 .arg(vectors),
         )?;
-        extract_pack_from_volumes(cluster, &content)
+        extract_pack_from_volumes(cluster)
     })
 }
 
@@ -150,7 +152,12 @@ fn python_client_extracts_golden_pack() -> anyhow::Result<()> {
 
 /// Unlike the golden pack, this pack comes from the current writer and has several content stripes.
 /// The nodes are killed.
-fn extract_pack_from_volumes(cluster: &mut TestCluster, content: &Content) -> anyhow::Result<()> {
+fn extract_pack_from_volumes(cluster: &mut TestCluster) -> anyhow::Result<()> {
+    // Larger objects are not packed.
+    let (_, content, _) = store_object(cluster, 2, 3 << 20)?;
+    for number in 3..8 {
+        store_object(cluster, number, content.size_bytes)?;
+    }
     output(
         cluster
             .processes
@@ -220,7 +227,7 @@ fn openssl_needs_tls_1_3_and_client_certificate() -> anyhow::Result<()> {
 #[test]
 fn openssl_verifies_only_unmodified_receipt() -> anyhow::Result<()> {
     TestCluster::start(TMP, 3, 1)?.run(|cluster| {
-        let (_, _, signed_receipt) = store_object(cluster, 100_000)?;
+        let (_, _, signed_receipt) = store_object(cluster, 1, 100_000)?;
         let receipt = SignedReceipt::decode(&signed_receipt)?;
         let dir = cluster.processes.dir.clone();
         let file = |name: &str| dir.join(name);

@@ -20,8 +20,8 @@ const KEPT_STUDY: &str = "2.25.7000000000001";
 const NODES: [&str; 3] = ["a1", "b1", "c1"];
 /// The node that is offline during the erasure.
 const OFFLINE: &str = "c1";
-/// The length of the byte strings that the test searches for.
-const NEEDLE_BYTES: usize = 24;
+/// The length of the byte strings that the test searches for. Encrypted details can be this short.
+const NEEDLE_BYTES: usize = 8;
 
 /// Runs a CLI command with the operator certificate. Returns whether it succeeded, and the last
 /// line of its JSON output.

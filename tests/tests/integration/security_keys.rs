@@ -206,6 +206,7 @@ fn gateway_cannot_access_shards_of_another_tenant() -> anyhow::Result<()> {
                 header,
                 data,
                 repair: false,
+                background: false,
             };
             let result = attacker.call_volume(volume, Box::new(put))?;
             anyhow::Ok(result.err().map(|error| error.code))

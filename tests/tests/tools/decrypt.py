@@ -60,12 +60,28 @@ def content_key(generations, key, write_id, encrypted):
     return decrypt_with_tenant_key(generations, key.split("/")[0], write_id + key.encode(), encrypted)
 
 
-def decrypt_details(key, encrypted):
-    return decrypt_text(derive(key, b"details"), b"", encrypted)
+def details_tag(data_key, key, content_hash, numbers, attributes):
+    """`numbers` are the size of the content, and the offset and the length of its extent."""
+    encoded = [number.to_bytes(8) for number in numbers]
+    return digest(derive(data_key, b"member tag"), key.encode(), content_hash, *encoded, attributes)[:8]
 
 
-def decrypt_stripe(key, index, salt, stored, is_last):
-    return decrypt_frames(derive(key, b"stripe", index.to_bytes(4, "big") + salt), stored, is_last)
+def decrypt_details(data_key, key, content_hash, numbers, details):
+    """Authenticates the arguments of `details_tag`, and returns the encoded attributes."""
+    cipher_key = derive(data_key, b"member attributes", details[:8] + numbers[1].to_bytes(8))
+    attributes = Cipher(algorithms.AES(cipher_key), modes.CTR(bytes(16))).decryptor().update(details[8:])
+    if not hmac.compare_digest(details[:8], details_tag(data_key, key, content_hash, numbers, attributes)):
+        raise ValueError("the details of a version fail authentication")
+    return attributes
+
+
+def decrypt_stripes(data_key, stripes):
+    """Returns the plaintext of a write from the salt and the stored bytes of each content stripe."""
+    plaintext = b""
+    for index, (salt, stored) in enumerate(stripes):
+        stripe_key = derive(data_key, b"pack stripe", index.to_bytes(4) + salt + len(plaintext).to_bytes(8))
+        plaintext += decrypt_frames(stripe_key, stored, index + 1 == len(stripes))
+    return plaintext
 
 
 def decrypt_frames(stripe_key, stored, is_last):
@@ -88,20 +104,14 @@ def main():
     for vector in vectors["objects"]:
         field = lambda name: bytes.fromhex(vector[name])
         key = content_key(generations, vector["key"], field("attempt"), field("encrypted_key"))
-        text = decrypt_details(key, field("details"))
-        assert text == field("opened_details")
-        last = len(vector["stripes"]) - 1
-        stripes = [
-            (position, bytes.fromhex(entry["salt"]), bytes.fromhex(entry["stored"]))
-            for position, entry in enumerate(vector["stripes"])
-        ]
-        content = b"".join(
-            decrypt_stripe(key, position, salt, stored, position == last) for position, salt, stored in stripes
-        )
-        assert content == field("content")
-        # Field 1 of the details is the BLAKE3 digest of the content.
+        stripes = [(bytes.fromhex(entry["salt"]), bytes.fromhex(entry["stored"])) for entry in vector["stripes"]]
+        extent = decrypt_stripes(key, stripes)
+        content = field("content")
+        # The extent is one uncompressed block.
+        assert extent == len(content).to_bytes(4) + content
+        decrypt_details(key, vector["key"], field("digest"), (len(content), 0, len(extent)), field("details"))
         tenant_naming_key = key_of_tenant(naming_key, vector["key"].split("/")[0])
-        assert content_digest(tenant_naming_key, vector["key"], field("content_id")) == text[2:34]
+        assert content_digest(tenant_naming_key, vector["key"], field("content_id")) == field("digest")
         print("opened", vector["key"], len(content))
     access_key = vectors["access_key"]
     encrypted = bytes.fromhex(access_key["encrypted_secret"])

@@ -50,6 +50,7 @@ from governance import (
 )
 from PIL import Image
 from pydicom import Dataset, dcmread, uid
+from pydicom.data import get_testdata_file
 from pydicom.encaps import encapsulate
 from pynetdicom import AE, build_role, evt
 from pynetdicom.sop_class import StorageCommitmentPushModel
@@ -60,6 +61,11 @@ SYNTAXES = [
     uid.JPEGBaseline8Bit,
     uid.DeflatedExplicitVRLittleEndian,
 ]
+# These files of pydicom cover every transfer syntax for which it has a sample.
+REAL_FILES = """
+    CT_small examples_overlay waveform_ecg SC_rgb_jpeg_dcmd MR_small_bigendian image_dfl MR_small_RLE examples_ybr_color
+    JPGExtended SC_rgb_jpeg_gdcm MR_small_jpeg_ls_lossless JPEGLSNearLossless_16 J2K_pixelrep_mismatch JPEG2000
+""".split()
 # The Via header simulates a proxy. Without it, the gateway would trust this client because it is on the same machine.
 OUTSIDE = httpx.Client(base_url=WEB, headers={"via": "elsewhere"}, timeout=60)
 AS_STORED = {"accept": "application/dicom; transfer-syntax=*"}
@@ -183,12 +189,8 @@ def commit_record(dataset):
 def pack(datasets):
     """Packs the study of `datasets`, and returns the ID of the one pack that must then contain all of them."""
     run_cli(f"pack run {datasets[0].StudyInstanceUID} --timeout 120s")
-    pack_ids = set()
-    for dataset in datasets:
-        commit = commit_record(dataset)
-        assert commit.encryption.HasField("extent"), f"{key_of(dataset)} is not packed"
-        pack_ids.add(commit.write_id)
-    [pack_id] = pack_ids
+    assert stat(datasets[0])["pack"], f"{key_of(datasets[0])} is not packed"
+    [pack_id] = {commit_record(dataset).write_id for dataset in datasets}
     return pack_id
 
 
@@ -426,15 +428,17 @@ def resent_instances_are_deduplicated():
 
 @step
 def verification_covers_only_the_stripes_of_a_member():
-    datasets = [slice_of("1.2", 1), slice_of("1.2", 2, side=3000), slice_of("1.2", 3)]
-    datasets[1].PixelData = random.Random(2).randbytes(2 * 3000 * 3000)
+    # Each instance is small enough to be packed, and the fifth one crosses the end of the first stripe.
+    datasets = [slice_of("1.2", number, side=1350) for number in range(1, 7)]
+    for dataset in datasets:
+        dataset.PixelData = random.Random(2).randbytes(len(dataset.PixelData))
     store(datasets)
     pack(datasets)
     stripe_count = len(stat(datasets[0])["stripes"])
     assert stripe_count > 2, stripe_count
     for cert, options in [(THIN, ""), (THICK, ""), (THICK, "--via-node")]:
         *rows, _ = run_cli(f"study verify 1.2 {options}", cert=cert)
-        assert_equal([row["shards"] / SHARDS_PER_STRIPE for row in rows], [2, stripe_count, 2])
+        assert_equal([row["shards"] / SHARDS_PER_STRIPE for row in rows], [2, 2, 2, 2, stripe_count, 2])
     placement = HTTP.get(f"{WEB}/api/studies/1.2/placement").json()
     assert_equal(sum(placement["shards_by_site"].values()), stripe_count * SHARDS_PER_STRIPE)
     assert_equal(download("1.2"), files_of(datasets))
@@ -590,13 +594,38 @@ def patient_erasure_removes_the_pack():
         assert_equal(web(path).status_code, 404)
 
 
+def store_real_files(study):
+    datasets = [dcmread(get_testdata_file(f"{name}.dcm", download=False)) for name in REAL_FILES]
+    for number, dataset in enumerate(datasets, 1):
+        series = f"{study}.{number}"
+        dataset.update({"StudyInstanceUID": study, "SeriesInstanceUID": series, "SOPInstanceUID": f"{series}.1"})
+        dataset.update({"PatientID": "REAL", "PatientName": "Real^Files", "PatientBirthDate": "", "PatientSex": ""})
+    store(datasets, "--no-pack")
+    return datasets
+
+
+def assert_identical(datasets, is_packed):
+    assert_equal(bool(stat(datasets[0])["pack"]), is_packed)
+    for cert in [THIN, THICK]:
+        assert_equal(download(datasets[0].StudyInstanceUID, cert), files_of(datasets))
+    retrieved = {dataset.SOPInstanceUID: digest(web(path_of(dataset), AS_STORED).content) for dataset in datasets}
+    assert_equal(retrieved, files_of(datasets))
+
+
 @step
 def responses_are_the_same_while_a_site_is_down():
     study = reference_study()
+    loose = store_real_files("1.12")
+    packed = store_real_files("1.13")
+    assert_identical(packed, is_packed=False)
+    pack(packed)
+    assert_identical(packed, is_packed=True)
     stop_server("c1")
     stop_server("c2")
     try:
         study.assert_unchanged()
+        assert_identical(loose, is_packed=False)
+        assert_identical(packed, is_packed=True)
     finally:
         start_site_c()
 

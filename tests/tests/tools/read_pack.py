@@ -1,15 +1,15 @@
-"""Extracts the instances in packs from segment files, without a catalog or a running cluster.
+"""Extracts the members of packs from segment files, without a catalog or a running cluster.
 
 The script follows docs/reference/pack-format.md, and shares no code with pacsvault. It keeps all packs in memory, and
 requires the packages `cryptography` and `zstandard`.
 
 usage: read_pack.py KEYRING OUTPUT DIRECTORY...
 
-It reads the segment files below each DIRECTORY, and writes each member to OUTPUT/INSTANCE_UID-VERSION.dcm. It prints the
-BLAKE3 digest that the pack records for each file, in the format of `b3sum --check`.
+It reads the segment files below each DIRECTORY, and writes each member to OUTPUT/INSTANCE_UID-VERSION.dcm. An object of a
+bucket is written to OUTPUT/DIGEST, and its key and version are printed on standard error. The script prints
+the BLAKE3 digest that the pack records for each file, in the format of `b3sum --check`.
 """
 
-import hmac
 import io
 import re
 import struct
@@ -20,9 +20,8 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import zstandard
-from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
 
-from decrypt import content_digest, content_key, decrypt_frames, derive, digest, key_of_tenant, parse_keys
+from decrypt import content_digest, content_key, decrypt_details, decrypt_stripes, key_of_tenant, parse_keys
 
 RECORD_MAGIC = b"PVSRECRD"
 PACK_MEDIA_TYPE = b"application/vnd.pacsvault.pack"
@@ -252,24 +251,24 @@ class Pack:
         *content_stripes, manifest_stripe = stripes
         label = manifest_stripe[0].label
         self.tenant = label.message(1).text(1)
-        document = label.message(1).message(3)
-        self.study = document.text(1)
-        self.manifest = b"".join(data_shards_of(manifest_stripe))
+        self.is_bucket = bool(label.message(1).data(4))
+        name = label.message(1).message(4 if self.is_bucket else 3)
+        self.collection = f"{self.tenant}/{'@' if self.is_bucket else ''}{name.text(1)}"
+        self.manifest = deinterleave(data_shards_of(manifest_stripe))
 
         secrets = tomllib.loads(Path(keyring_path).read_text())["secrets"]
         generations = {entry["number"]: parse_keys(entry["secret"]) for entry in secrets["generations"]}
         self.naming_key = key_of_tenant(parse_keys(secrets["names"]), self.tenant)
         encryption = label.message(2).message(7)
-        pack_key = f"{self.tenant}/{self.study}/@/{document.text(2)}"
+        pack_key = self.object_key("@", name.text(2))
         self.data_key = content_key(generations, pack_key, encryption.data(1), encryption.data(2))
 
-        self.plaintext = b""
-        for index, shards in enumerate(content_stripes):
-            stored = deinterleave(data_shards_of(shards))
-            is_last = index + 1 == len(content_stripes)
-            context = struct.pack(">I16sQ", index, shards[0].label.data(3), len(self.plaintext))
-            self.plaintext += decrypt_frames(derive(self.data_key, b"pack stripe", context), stored, is_last)
+        stored = [(shards[0].label.data(3), deinterleave(data_shards_of(shards))) for shards in content_stripes]
+        self.plaintext = decrypt_stripes(self.data_key, stored)
         require(len(self.plaintext) == label.message(2).integer(1), "the pack has the wrong size")
+
+    def object_key(self, series, name):
+        return f"{self.collection}/{name}" if self.is_bucket else f"{self.collection}/{series}/{name}"
 
     def members(self):
         manifest = Message.framed(self.manifest)
@@ -282,23 +281,21 @@ class Pack:
             yield member
 
     def read_member(self, entry, series):
-        instance = entry.text(2)
-        require(re.fullmatch(r"[\w.-]+", instance), "an instance UID is not a safe file name")
-        key = f"{self.tenant}/{self.study}/{series}/{instance}"
+        name = entry.text(2)
+        key = self.object_key(series, name)
         size = entry.integer(6)
         offset = entry.message(8).integer(1)
         length = entry.message(8).integer(2)
         member_digest = content_digest(self.naming_key, key, entry.data(7))
 
-        tag = entry.data(9)[:8]
-        cipher_key = derive(self.data_key, b"member attributes", tag + offset.to_bytes(8))
-        attributes = Cipher(algorithms.AES(cipher_key), modes.CTR(bytes(16))).decryptor().update(entry.data(9)[8:])
-        numbers = [number.to_bytes(8) for number in (size, offset, length)]
-        expected = digest(derive(self.data_key, b"member tag"), key.encode(), member_digest, *numbers, attributes)
-        require(hmac.compare_digest(tag, expected[:8]), "a manifest entry fails authentication")
+        decrypt_details(self.data_key, key, member_digest, (size, offset, length), entry.data(9))
 
         content = decode_extent(self.plaintext[offset : offset + length], size)
-        return Member(f"{instance}-{entry.integer(3)}.dcm", member_digest, offset, length, content)
+        if self.is_bucket:
+            print(f"{member_digest.hex()} is version {entry.integer(3)} of {key}", file=sys.stderr)
+            return Member(member_digest.hex(), member_digest, offset, length, content)
+        require(re.fullmatch(r"[\w.-]+", name), "an instance UID is not a safe file name")
+        return Member(f"{name}-{entry.integer(3)}.dcm", member_digest, offset, length, content)
 
 
 def main():

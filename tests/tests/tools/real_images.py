@@ -43,6 +43,17 @@ def load(path):
     return dataset, pixels
 
 
+def insert_ct_pixels(packages, paths):
+    """Gives each of three CT slices of 512 by 512 pixels the unchanged pixels of a real one."""
+    for path, source in zip(paths, SOURCES["CT"], strict=True):
+        original, pixels = load(packages / source)
+        dataset = pydicom.dcmread(path)
+        for keyword in ("BitsStored", "HighBit", "PixelRepresentation"):
+            setattr(dataset, keyword, original.get(keyword))
+        dataset.PixelData = pixels.tobytes()
+        dataset.save_as(path)
+
+
 def write_study(packages, modality, count, directory):
     """Writes a study with one series of `count` instances to `directory`, and returns its UID."""
     sources = [load(packages / path) for path in SOURCES[modality]]

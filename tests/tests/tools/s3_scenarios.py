@@ -66,6 +66,14 @@ def tags(**pairs):
     return [{"Key": key, "Value": value} for key, value in pairs.items()]
 
 
+def pack(bucket, key):
+    """Packs a bucket, and checks that this moves `key` into a pack without changing the listing."""
+    before = bucket.list_object_versions()["Versions"]
+    run_cli(f"pack run @{bucket.name}")
+    assert json.loads(run_cli(f"object stat @{bucket.name}/{key} --json"))["pack"]
+    assert bucket.list_object_versions()["Versions"] == before
+
+
 def tampered_bodies(bucket):
     """Pins the text of the two errors of s3s that the gateway cannot recognize by their type."""
     signer = SigV4Auth(Credentials(KEYS["AWS_ACCESS_KEY_ID"], KEYS["AWS_SECRET_ACCESS_KEY"]), "s3", "us-east-1")
@@ -100,6 +108,7 @@ def objects():
     }
     etag = bucket.put("a", data, Tagging="ward=Zq-7", **headers)["ETag"]
     assert etag == f'"{md5(data).hexdigest()}"'
+    pack(bucket, "a")
     bucket.copy_object(Key="copy", CopySource="objects/a")
     for key in ["a", "copy"]:
         response = S3_TLS.get_object(Bucket="objects", Key=key)
@@ -126,6 +135,7 @@ def objects():
     for key in unusual_keys:
         bucket.put(key, key.encode())
     bucket.put("empty", b"")
+    pack(bucket, "copy")
     assert [bucket.read(key).decode() for key in unusual_keys] == unusual_keys and bucket.read("empty") == b""
     assert bucket.keys(PaginationConfig={"PageSize": 3}) == sorted(
         [*unusual_keys, "a", "copy", "empty"], key=str.encode
@@ -567,6 +577,7 @@ def locks():
         key: bucket.put(key, key.encode(), **extra)["VersionId"]
         for key, extra in (lock_options | {"held": {"ObjectLockLegalHoldStatus": "ON"}}).items()
     }
+    pack(bucket, "held")
     version_args = lambda key: {"Key": key, "VersionId": locked[key]}
     bypass = {"BypassGovernanceRetention": True}
 

@@ -1,4 +1,4 @@
-"""Reads an unpacked instance directly from the catalog and the volumes, and decrypts it with the keyring.
+"""Reads a loose instance directly from the catalog and the volumes, and decrypts it with the keyring.
 
 The script uses the gRPC schema but none of the Rust client code.
 
@@ -10,7 +10,8 @@ import tomllib
 
 from client import open_channel, load_schema, qualified
 from google.protobuf import message_factory
-from decrypt import content_key, decrypt_details, decrypt_stripe, parse_keys
+from decrypt import content_digest, content_key, decrypt_details, decrypt_stripes, key_of_tenant, parse_keys
+from read_pack import decode_extent, deinterleave
 
 
 def main():
@@ -48,23 +49,26 @@ def main():
     data_key = content_key(
         generations, object_key, commit.encryption.write_id or commit.write_id, commit.encryption.key
     )
-    details = message("Details").FromString(decrypt_details(data_key, commit.encryption.details))
-    print("digest", details.digest.hex())
+    digest = content_digest(key_of_tenant(parse_keys(secrets["names"]), tenant), object_key, commit.content_id)
+    length = commit.encryption.extent.length
+    decrypt_details(data_key, object_key, digest, (commit.size_bytes, 0, length), commit.encryption.details)
+    print("digest", digest.hex())
+    stripes = []
+    for index, stripe in enumerate(commit.stripes):
+        parts = []
+        for shard in range(commit.code.data):
+            volume = stripe.volumes[16 * shard : 16 * shard + 16]
+            node_address = volume_addresses[volume]
+            channel = channels.setdefault(node_address, None) or open_channel(node_address, ca, cert, key)
+            channels[node_address] = channel
+            request = message("GetShardRequest")(
+                volume=volume, write_id=commit.write_id, stripe=index, shard=shard, len_bytes=1 << 24
+            )
+            data = call(channel, "Shards/GetShard", request, "GetShardReply").data
+            parts.append(data[: max(0, stripe.stripe_bytes - shard * len(data))])
+        stripes.append((stripe.salt, deinterleave(parts)))
     with open(output, "wb") as file:
-        for index, stripe in enumerate(commit.stripes):
-            stored = b""
-            for shard in range(commit.code.data):
-                volume = stripe.volumes[16 * shard : 16 * shard + 16]
-                node_address = volume_addresses[volume]
-                channel = channels.setdefault(node_address, None) or open_channel(node_address, ca, cert, key)
-                channels[node_address] = channel
-                request = message("GetShardRequest")(
-                    volume=volume, write_id=commit.write_id, stripe=index, shard=shard, len_bytes=1 << 24
-                )
-                stored += call(channel, "Shards/GetShard", request, "GetShardReply").data
-            is_last = index + 1 == len(commit.stripes)
-            stored = stored[: stripe.stripe_bytes]
-            file.write(decrypt_stripe(data_key, index, stripe.salt, stored, is_last))
+        file.write(decode_extent(decrypt_stripes(data_key, stripes)[:length], commit.size_bytes))
 
 
 main()

@@ -11,9 +11,8 @@ from pathlib import Path
 
 import httpx
 from client import open_channel, load_schema, qualified
-from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
-from decrypt import content_key, decrypt_details, derive, digest, key_of_tenant
+from decrypt import content_digest, content_key, derive, details_tag, digest, key_of_tenant
 from governance import (
     CONSOLE,
     CLEANUP,
@@ -499,10 +498,10 @@ def forge_instance(study, number, is_decryptable):
     encryption.key = encryption.key[:4] + salt + wrapped_key
     # The nodes verify only the data key. Details that do not match the content ID fail to decrypt later.
     if is_decryptable:
-        content_digest = decrypt_details(data_key, encryption.details)[2:34]
         naming_key = key_of_tenant(bytes.fromhex(secrets["names"]), "main")
-        cipher = Cipher(algorithms.AES(digest(naming_key, b"content", key)), modes.ECB())
-        commit.content_id = cipher.encryptor().update(content_digest)
+        content_hash = content_digest(naming_key, key.decode(), commit.content_id)
+        numbers = (commit.size_bytes, 0, encryption.extent.length)
+        encryption.details = details_tag(data_key, key.decode(), content_hash, numbers, b"")
     response = call("Catalog/Propose", {"commands": [{"commit": commit}]}, cert="gateway-demo")
     assert not isinstance(response, str) and response.outcomes[0].HasField("committed"), response
 

@@ -1,4 +1,4 @@
-"""Stores and retrieves CT studies through the gateway at several latencies between sites, and compares with Orthanc.
+"""Stores and retrieves CT studies through the gateway over delayed, limited and lossy links, and compares with Orthanc.
 
 docs/evaluation/benchmarks.md describes the method.
 """
@@ -14,24 +14,25 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from injector.host import http_get
-from injector.system import wait_until
-from study_clients import AE_TITLE, DISCARD, KEEP, Clients, Server, Study, start_process, store
-from study_report import TARGET_ROUND_TRIP_MS, Case, Results, format_tables, plot
+from injector.system import run, wait_until
+from real_images import insert_ct_pixels
+from study_clients import AE_TITLE, ASSOCIATIONS, DISCARD, KEEP, Clients, Server, Study
+from study_clients import gateway, start_process, store, store_in_parallel
+from study_report import LIMITED_MBIT_PER_S, OPERATIONS, TARGET_ROUND_TRIP_MS, Case, Results, format_tables, plot
+from study_trials import TRIALS
 from testbed import DICOM_PORT, MANUAL_PACKING, SITE_CACHE, SITES, Testbed, UniformNetwork, peer_config
 
 EXAMPLES = """examples:
-  cargo xtask bench studies
-  cargo xtask bench studies wado viewer --latencies 20 --rounds 5
-  cargo xtask bench studies store --latencies 20 --baseline ../previous/target/benchmark
+  cargo xtask bench studies --baseline ../previous/target/benchmark
+  cargo xtask bench studies open ingest --rounds 5
+  cargo xtask bench studies wado viewer move get store cache --latencies 0,5,20,50
 """
 RETRIEVALS = ["wado", "move", "get", "viewer"]
-PARTS = [*RETRIEVALS, "cache", "store", "adapt"]
+PARTS = OPERATIONS | {"cache": "Adds a site cache to wado and viewer"}
 # Only this site has a site cache, so the same studies stay uncached in the other two.
 CACHE_SITE = "c"
 # The benchmark has its own network namespace, in which all ports are free.
 DESTINATION_PORTS = {DISCARD: 11113, KEEP: 11114}
-# The throughput probes would count as traffic of the retrieval during which they happen to run.
-SMALL_PROBES = "[network]\nmin_throughput_mbit_per_s = 0\n"
 WARM_UP_SLICES = 16
 ADAPTATION_TIMEOUT_S = 45
 # The write path has adapted when it reaches this fraction of the rate of a newly started gateway.
@@ -42,11 +43,6 @@ def progress(*values):
     print(*values, file=sys.stderr, flush=True)
 
 
-def gateway(testbed, site):
-    host = testbed.gateway(site)
-    return Server(f"{host.address}:{DICOM_PORT}", host.config()["web"]["listen"], testbed.web_headers())
-
-
 def sites_by_role(testbed):
     site = testbed.leader().site
     if site == CACHE_SITE:
@@ -54,19 +50,9 @@ def sites_by_role(testbed):
     return {"leader": site, "other": "b" if site == "a" else "a"}
 
 
-def usage(testbed, site):
-    """Returns the cumulative traffic and CPU time."""
-
-    def cpu_seconds(process):
-        fields = Path(f"/proc/{process.pid}/stat").read_text().rpartition(")")[2].split()
-        return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
-
-    return {
-        "inter_site_bytes": testbed.network.inter_site_bytes(),
-        "relay_cpu_s": sum(map(cpu_seconds, testbed.network.delay_lines)),
-        "gateway_cpu_s": cpu_seconds(testbed.gateway(site).process),
-        "nodes_cpu_s": sum(cpu_seconds(node.process) for node in testbed.select("node")),
-    }
+def cpu_seconds(processes):
+    rows = [Path(f"/proc/{process.pid}/stat").read_text().rpartition(")")[2].split() for process in processes]
+    return sum(int(fields[11]) + int(fields[12]) for fields in rows) / os.sysconf("SC_CLK_TCK")
 
 
 class Benchmark:
@@ -77,12 +63,15 @@ class Benchmark:
         self.directory = Path(cleanup.enter_context(tempfile.TemporaryDirectory(dir=options.out)))
         self.results = Results()
         self.retrievals = [part for part in RETRIEVALS if part in options.parts]
-        self.testbed = self.start_cluster(options.binaries, cleanup)
+        self.is_reading = bool(self.retrievals) or "open" in options.parts
+        self.builds = {"": options.binaries} | ({"baseline": options.baseline} if options.baseline else {})
+        self.testbeds = {}
         self.clients = Clients(cleanup, self.directory, max(options.slices, WARM_UP_SLICES), DESTINATION_PORTS)
-        self.orthanc = self.start_orthanc()
+        self.orthanc, self.orthanc_process = self.start_orthanc()
 
-        self.testbed.cli(f"study generate '{self.directory}/templates' --slices 8")
+        run(f"'{options.binaries}/pacsvault' study generate --slices 3", self.directory / "templates")
         templates = sorted(self.directory.glob("templates/*.dcm"))
+        insert_ct_pixels(options.images, templates)
         self.warm_up_study = Study(1, WARM_UP_SLICES, templates, self.directory / "warm-up")
         self.studies = {
             "unpacked": Study(2, options.slices, templates, self.directory / "unpacked"),
@@ -91,14 +80,15 @@ class Benchmark:
         self.store_paths = self.studies["unpacked"].paths[: options.store_slices]
         os.sync()
 
-    def start_cluster(self, binaries, cleanup):
+    @contextlib.contextmanager
+    def cluster(self, build, has_cache=False):
         settings = MANUAL_PACKING + peer_config(AE_TITLE)
         for name, port in DESTINATION_PORTS.items():
             settings += peer_config(name, f'address = "{self.network.client_address}:{port}"')
-        cache = SITE_CACHE if "cache" in self.options.parts else ""
-        testbed = cleanup.enter_context(Testbed(self.network, binaries, self.directory))
-        testbed.start(settings, lambda site: SMALL_PROBES + (cache if site == CACHE_SITE else ""))
-        return testbed
+        self.network.set_round_trip(TARGET_ROUND_TRIP_MS)
+        with Testbed(self.network, self.builds[build], self.options.out) as testbed:
+            testbed.start(settings, lambda site: SITE_CACHE if has_cache and site == CACHE_SITE else "")
+            yield testbed
 
     def start_orthanc(self):
         modalities = {**DESTINATION_PORTS, AE_TITLE: DESTINATION_PORTS[DISCARD]}
@@ -112,111 +102,132 @@ class Benchmark:
         }
         path = self.directory / "orthanc.json"
         path.write_text(json.dumps(settings))
-        start_process(self.cleanup, ["Orthanc", path], path.with_suffix(".log"))
+        process = start_process(self.cleanup, ["Orthanc", path], path.with_suffix(".log"))
         server = Server(f"127.0.0.1:{settings['DicomPort']}", f"127.0.0.1:{settings['HttpPort']}", is_orthanc=True)
         wait_until("Orthanc", lambda: http_get(server.web, "/system")[0] == 200)
-        return server
+        return server, process
 
     def run(self):
-        if self.retrievals:
+        parts = self.options.parts
+        for part in filter(TRIALS.get, parts):
+            # The targets of the other trials are absolute.
+            for build in self.builds if part == "traffic" else [""]:
+                with self.cluster(build) as testbed:
+                    for variant, sample in TRIALS[part](testbed, self.store_paths):
+                        self.record(Case(TARGET_ROUND_TRIP_MS, part, "", variant, build), sample)
+        if set(parts) <= set(TRIALS):
+            return
+        self.testbeds = {build: self.cleanup.enter_context(self.cluster(build, "cache" in parts)) for build in self.builds}
+        if self.is_reading:
             self.load_studies()
-            if "cache" in self.options.parts:
-                self.fill_cache()
+        if "cache" in parts:
+            self.fill_cache()
         for round_trip_ms in self.options.latencies:
-            self.set_latency(round_trip_ms)
             is_target = round_trip_ms == TARGET_ROUND_TRIP_MS
             rounds = self.options.rounds if is_target else self.options.other_rounds
-            for _ in range(rounds):
-                self.measure_retrievals(round_trip_ms, ["leader", "other"] if is_target else ["other"])
-            if "store" in self.options.parts:
-                self.measure_stores(round_trip_ms, rounds, self.options.baseline if is_target else None)
-        if "adapt" in self.options.parts:
+            self.measure_rates([*RETRIEVALS, "store"], rounds, round_trip_ms)
+        self.measure_rates(["open", "ingest"], self.options.rounds, TARGET_ROUND_TRIP_MS, LIMITED_MBIT_PER_S)
+        if "adapt" in parts:
             self.measure_adaptation()
 
     def load_studies(self):
         progress("Storing the studies")
-        server = gateway(self.testbed, "a")
+        servers = [self.orthanc, *(gateway(testbed, "a") for testbed in self.testbeds.values())]
         paths = self.warm_up_study.paths + self.studies["unpacked"].paths
         with ThreadPoolExecutor() as pool:
-            list(pool.map(lambda target: store(target, paths, as_new_study=False), [server, self.orthanc]))
-        # An import writes packs directly, so no garbage collection runs during the measurements.
-        self.testbed.cli(f"study put '{self.studies['packed'].directory}'")
-        self.testbed.cli(f"pack run {self.studies['packed'].uid}")
+            list(pool.map(lambda server: store(server, paths, as_new_study=False), servers))
+        for testbed in self.testbeds.values():
+            # An import writes packs directly, so no garbage collection runs during the measurements.
+            testbed.cli(f"study put '{self.studies['packed'].directory}'")
+            testbed.cli(f"pack run {self.studies['packed'].uid}")
         for operation in {"move", "get"}.intersection(self.retrievals):
             for study in self.studies.values():
-                self.clients.verify_dimse(operation, server, study)
+                self.clients.verify_dimse(operation, gateway(self.testbeds[""], "a"), study)
         os.sync()
 
-    def set_latency(self, round_trip_ms):
-        """Changes the latency, and replaces the gateways with ones that have seen no other latency."""
-        with self.testbed.gateways_stopped():
-            self.network.set_round_trip(round_trip_ms)
-        if self.retrievals:
-            for server in [self.orthanc, *(gateway(self.testbed, site) for site in SITES)]:
-                self.clients.wado(server, self.warm_up_study)
+    def set_links(self, round_trip_ms, mbit_per_s=None):
+        """Changes the links, and replaces the gateways with ones that have seen no other links."""
+        with contextlib.ExitStack() as stopped:
+            for testbed in self.testbeds.values():
+                stopped.enter_context(testbed.gateways_stopped())
+            self.network.set_round_trip(round_trip_ms, mbit_per_s)
+        for testbed in self.testbeds.values():
+            for site in sites_by_role(testbed).values():
+                store(gateway(testbed, site), self.warm_up_study.paths)
+            if self.is_reading:
+                for server in [self.orthanc, *(gateway(testbed, site) for site in SITES)]:
+                    self.clients.wado(server, self.warm_up_study)
 
     def record(self, case, sample):
         self.results.add(case, sample)
         progress(*case, *(f"{name}={value:.2f}" for name, value in sample.items()))
 
-    def time_retrieval(self, operation, server, study):
-        sample = getattr(self.clients, operation)(server, study)
-        return {"images_per_s": len(study.paths) / sample.pop("seconds"), **sample}
+    def transfer(self, operation, server, study):
+        """Returns the number of images, and the sample."""
+        if operation == "store":
+            return len(self.store_paths), {"images_per_s": store(server, self.store_paths)}
+        if operation == "ingest":
+            paths = self.store_paths[::2]
+            return ASSOCIATIONS * len(paths), {"images_per_s": store_in_parallel(server, paths)}
+        sample = getattr(self.clients, "wado" if operation == "open" else operation)(server, study)
+        return len(study.paths), {"images_per_s": len(study.paths) / sample.pop("seconds"), **sample}
 
-    def retrieve(self, case, site, study):
-        before = usage(self.testbed, site)
-        sample = self.time_retrieval(case.operation, gateway(self.testbed, site), study)
+    def measure(self, case):
+        """Records one transfer with its CPU time and its traffic."""
+        study = self.studies[case.variant or "unpacked"]
+        testbed = self.testbeds[case.build]
+        server = self.orthanc
+        groups = {"cpu_ms": [self.orthanc_process]}
+        if case.site != "orthanc":
+            site = sites_by_role(testbed).get(case.site, CACHE_SITE)
+            server = gateway(testbed, site)
+            groups["cpu_ms"] = [host.process for host in testbed.select()]
+            groups["gateway_cpu_ms"] = [testbed.gateway(site).process]
+            groups["network_cpu_ms"] = self.network.delay_lines
+        bytes_before = self.network.inter_site_bytes()
+        cpu_before = {name: cpu_seconds(processes) for name, processes in groups.items()}
+        count, sample = self.transfer(case.operation, server, study)
         if case.site == "filling":
-            self.testbed.wait_until_cached(study.uid, site)
+            testbed.wait_until_cached(study.uid, CACHE_SITE)
         # Responses that the gateway no longer needs may still be in transit.
         time.sleep(case.round_trip_ms / 1000)
-        used = {name: value - before[name] for name, value in usage(self.testbed, site).items()}
-        sample["inter_site_ratio"] = used["inter_site_bytes"] / study.size_bytes
-        for process in ("gateway", "nodes", "relay"):
-            sample[f"{process}_cpu_ms"] = used[f"{process}_cpu_s"] * 1000 / len(study.paths)
+        for name, processes in groups.items():
+            sample[name] = (cpu_seconds(processes) - cpu_before[name]) * 1000 / count
+        if case.site != "orthanc":
+            sample["inter_site_ratio"] = (self.network.inter_site_bytes() - bytes_before) / (count * study.data_set_bytes)
         self.record(case, sample)
 
     def fill_cache(self):
         """Measures the first retrieval in the site with the cache, including the traffic that fills the cache."""
-        self.set_latency(TARGET_ROUND_TRIP_MS)
-        self.testbed.wait_until_cached(self.warm_up_study.uid, CACHE_SITE)
-        for state, study in self.studies.items():
-            self.retrieve(Case(TARGET_ROUND_TRIP_MS, "wado", "filling", state), CACHE_SITE, study)
+        self.set_links(TARGET_ROUND_TRIP_MS)
+        self.testbeds[""].wait_until_cached(self.warm_up_study.uid, CACHE_SITE)
+        for state in self.studies:
+            self.measure(Case(TARGET_ROUND_TRIP_MS, "wado", "filling", state))
 
-    def measure_retrievals(self, round_trip_ms, roles):
-        for operation in self.retrievals:
-            sites = {role: site for role, site in sites_by_role(self.testbed).items() if role in roles}
+    def cases(self, operation, round_trip_ms, is_limited):
+        """Yields the cases of one round, in which Orthanc and the builds alternate."""
+        if not is_limited:
+            yield Case(round_trip_ms, operation, "orthanc")
+        for state in [""] if operation in ("store", "ingest") else self.studies:
+            for role in ["leader", "other"] if operation in ("store", "wado") else ["other"]:
+                yield from (Case(round_trip_ms, operation, role, state, build) for build in self.builds)
             if "cache" in self.options.parts and operation in ("wado", "viewer"):
-                sites["cached"] = CACHE_SITE
-            sample = self.time_retrieval(operation, self.orthanc, self.studies["unpacked"])
-            self.record(Case(round_trip_ms, operation, "orthanc"), sample)
-            for state, study in self.studies.items():
-                for role, site in sites.items():
-                    self.retrieve(Case(round_trip_ms, operation, role, state), site, study)
+                yield Case(round_trip_ms, operation, "cached", state)
 
-    def measure_stores(self, round_trip_ms, rounds, baseline_binaries):
-        with contextlib.ExitStack() as cleanup:
-            testbeds = {"": self.testbed}
-            if baseline_binaries:
-                testbeds["baseline"] = self.start_cluster(baseline_binaries, cleanup)
-            for testbed in testbeds.values():
-                for site in sites_by_role(testbed).values():
-                    store(gateway(testbed, site), self.warm_up_study.paths)
-            for _ in range(rounds):
-                rate = store(self.orthanc, self.store_paths)
-                self.record(Case(round_trip_ms, "store", "orthanc"), {"images_per_s": rate})
-                for role in ("leader", "other"):
-                    for variant, testbed in testbeds.items():
-                        rate = store(gateway(testbed, sites_by_role(testbed)[role]), self.store_paths)
-                        self.record(Case(round_trip_ms, "store", role, variant), {"images_per_s": rate})
+    def measure_rates(self, operations, rounds, round_trip_ms, mbit_per_s=None):
+        operations = [operation for operation in operations if operation in self.options.parts]
+        if operations:
+            self.set_links(round_trip_ms, mbit_per_s)
+        for operation in operations:
+            for case in rounds * list(self.cases(operation, round_trip_ms, bool(mbit_per_s))):
+                self.measure(case)
 
     def measure_adaptation(self):
         """Raises the latency under a running gateway, and waits until it stores as fast as a newly started one."""
-        server = gateway(self.testbed, sites_by_role(self.testbed)["leader"])
-        self.set_latency(TARGET_ROUND_TRIP_MS)
-        store(server, self.warm_up_study.paths)
+        server = gateway(self.testbeds[""], sites_by_role(self.testbeds[""])["leader"])
+        self.set_links(TARGET_ROUND_TRIP_MS)
         reference = store(server, self.store_paths)
-        self.set_latency(0)
+        self.set_links(0)
         store(server, self.store_paths)
         self.network.set_round_trip(TARGET_ROUND_TRIP_MS)
         changed_at = time.monotonic()
@@ -244,21 +255,22 @@ def parse_options():
     parser = argparse.ArgumentParser(
         "cargo xtask bench studies",
         description=__doc__,
-        epilog=EXAMPLES,
+        epilog="\n".join(["parts:", *(f"  {name:12} {title}" for name, title in PARTS.items()), "", EXAMPLES]),
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     add = parser.add_argument
-    add("parts", nargs="*", default=PARTS, help=f"any of: {', '.join(PARTS)}; cache extends wado and viewer")
-    add("--latencies", type=latencies, default="0,5,20,50", help="round-trip times in ms (default: %(default)s)")
+    add("parts", nargs="*", default=list(PARTS), help="what to measure (default: everything)")
+    add("--latencies", type=latencies, default="20", help="round-trip times in ms (default: %(default)s)")
     add("--rounds", type=count, default=3, help=f"rounds at {TARGET_ROUND_TRIP_MS} ms (default: %(default)s)")
     add("--other-rounds", type=count, default=1, help="rounds at the other latencies (default: %(default)s)")
     add("--slices", type=count, default=500, help="slices in each study (default: %(default)s)")
     add("--store-slices", type=count, default=100, help="how many of them a timed C-STORE sends (default: %(default)s)")
-    add("--baseline", type=path, metavar="DIR", help="compare C-STORE with the binaries in this directory")
+    add("--baseline", type=path, metavar="DIR", help="alternate with the binaries in this directory")
     add("--out", type=path, metavar="DIR", help="where to write the results (default: target/bench-studies)")
     add("--json", action="store_true", help="print JSON instead of tables")
     # `cargo xtask` sets these options.
     add("--binaries", type=path, required=True, help=argparse.SUPPRESS)
+    add("--images", type=path, required=True, help=argparse.SUPPRESS)
     add("--machine", help=argparse.SUPPRESS)
     add("--commit", help=argparse.SUPPRESS)
     options = parser.parse_args()

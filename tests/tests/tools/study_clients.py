@@ -17,7 +17,7 @@ from pathlib import Path
 
 import pydicom
 from injector.system import TIMEOUT_S, wait_until
-from testbed import CLIENT_SUBNET, data_set_of, split_multipart
+from testbed import CLIENT_SUBNET, DICOM_PORT, data_set_of, split_multipart
 
 AE_TITLE = "BENCH"
 # The C-MOVE destinations. The first discards the instances, and the second writes them to files.
@@ -31,6 +31,7 @@ PIXEL_BYTES = 512 << 10
 # The buffer space for one slice with its DICOM and multipart headers.
 SLOT_BYTES = PIXEL_BYTES + 4096
 VIEWER_CONNECTIONS = 6
+ASSOCIATIONS = 8
 
 
 @dataclass
@@ -39,6 +40,11 @@ class Server:
     web: str
     web_headers: dict = field(default_factory=dict)
     is_orthanc: bool = False
+
+
+def gateway(testbed, site):
+    host = testbed.gateway(site)
+    return Server(f"{host.address}:{DICOM_PORT}", host.config()["web"]["listen"], testbed.web_headers())
 
 
 class Study:
@@ -86,12 +92,28 @@ def run_dcmtk(program, server, *arguments):
     return finished_at - started_at, text
 
 
+def time_stores(server, paths, as_new_study=True):
+    """Sends files on one association, and returns the Unix times of each request and its response."""
+    options = ["+IR", str(len(paths))] if as_new_study else []
+    _, log = run_dcmtk("storescu", server, "--required", *options, *paths)
+    assert log.count("Received Store Response (Success)") == len(paths), log[-2000:]
+    times = list(map(float, re.findall(r"(\d+\.\d+) (?:Sending Store Request|Received Store Response)", log)))
+    return list(zip(times[::2], times[1::2], strict=True))
+
+
+def rate_of(times):
+    return len(times) / (max(end for _, end in times) - min(start for start, _ in times))
+
+
 def store(server, paths, as_new_study=True):
     """Sends files on one association, and returns the number of images per second."""
-    options = ["+IR", str(len(paths))] if as_new_study else []
-    seconds, log = run_dcmtk("storescu", server, "--required", *options, *paths)
-    assert log.count("Received Store Response (Success)") == len(paths), log[-2000:]
-    return len(paths) / seconds
+    return rate_of(time_stores(server, paths, as_new_study))
+
+
+def store_in_parallel(server, paths):
+    """Sends the files as a new study on each of several associations, and returns the total images per second."""
+    with ThreadPoolExecutor(ASSOCIATIONS) as pool:
+        return rate_of(sum(pool.map(time_stores, [server] * ASSOCIATIONS, [paths] * ASSOCIATIONS), []))
 
 
 def study_keys(study):
@@ -103,6 +125,7 @@ def start_process(cleanup, command, log_path):
         process = subprocess.Popen(command, env=DCMTK_ENVIRONMENT, stdout=log, stderr=log)
     cleanup.callback(process.wait)
     cleanup.callback(process.kill)
+    return process
 
 
 def send_request(connection, path, part_type, headers=None):

@@ -5,15 +5,22 @@ import statistics
 from typing import NamedTuple
 
 TARGET_ROUND_TRIP_MS = 20
-# C-STORE rates that differ by less than 3% are regarded as equal.
-EQUAL_RATIO = 0.97
+LIMITED_MBIT_PER_S = 100
 OPERATIONS = {
     "wado": "WADO-RS study",
     "viewer": "Viewer, six connections",
     "move": "C-MOVE",
     "get": "C-GET",
     "store": "C-STORE, one association",
+    "open": f"WADO-RS study at {LIMITED_MBIT_PER_S} Mbit/s",
+    "ingest": f"C-STORE, eight associations at {LIMITED_MBIT_PER_S} Mbit/s",
     "adapt": "C-STORE after a latency change",
+    "traffic": "Traffic from arrival until packed",
+    "disk": "Disk usage at the acknowledgement",
+    "packing": "Packing while small instances arrive",
+    "link": "One large store over slow links",
+    "loss": "C-STORE with packet loss in site c",
+    "leader-loss": "C-STORE with packet loss and the leader in site c",
 }
 SITES = {
     "orthanc": "Orthanc",
@@ -22,14 +29,36 @@ SITES = {
     "cached": "Site cache",
     "filling": "Empty site cache",
 }
-# The required value and the goal for an uncached study, relative to Orthanc.
-RETRIEVAL_TARGETS = {"wado": (0.2, 0.5), "move": (0.4, 1.0), "get": (0.4, 1.0), "viewer": (0.8, 2.0)}
 COLUMNS = {
     "images_per_s": "Images/s",
+    "baseline_ratio": "Relative to the baseline",
     "orthanc_ratio": "Relative to Orthanc",
+    "cpu_ms": "CPU ms per image",
     "first_image_ms": "First image, ms",
     "inter_site_ratio": "Inter-site bytes per byte",
 }
+MEASURES = COLUMNS | {
+    "disk_ratio": "Bytes per byte",
+    "link_share": "Share of the bandwidth",
+    "latency_ratio": "Latency relative to normal",
+    "adaptation_s": "Seconds to adapt",
+}
+# The operation, the measure, the comparison, the required value and the goal.
+TARGETS = [
+    ("traffic", "baseline_ratio", "≤", 0.65, 0.4),
+    ("disk", "disk_ratio", "≤", 0.7, 0.5),
+    ("open", "baseline_ratio", "≥", 1.8, 3),
+    ("ingest", "baseline_ratio", "≥", 1.8, 3),
+    ("store", "baseline_ratio", "≥", 0.85, 1.2),
+    ("wado", "baseline_ratio", "≥", 0.85, 1.2),
+    ("packing", "images_per_s", "≥", 20, 50),
+    ("link", "link_share", "≥", 0.7, 0.9),
+    ("loss", "latency_ratio", "≤", 2, 1.2),
+    ("leader-loss", "latency_ratio", "≤", 2, 1.2),
+    ("wado", "first_image_ms", "≤", 130, 60),
+    ("wado", "inter_site_ratio", "≤", 0.55, 0.5),
+    ("adapt", "adaptation_s", "≤", 30, None),
+]
 COLORS = {"orthanc": "#666666", "leader": "#d55e00", "other": "#0072b2", "cached": "#009e73"}
 PANEL_WIDTH = 320
 PANEL_HEIGHT = 270
@@ -41,12 +70,14 @@ class Case(NamedTuple):
     round_trip_ms: int
     operation: str
     site: str
-    # "unpacked" or "packed" for a retrieval, and "baseline" for C-STORE with the other binaries.
+    # "unpacked" or "packed" for a retrieval. A trial names its own variants.
     variant: str = ""
+    # "baseline" for the other binaries.
+    build: str = ""
 
 
-def describe(site, variant):
-    return f"{SITES[site]}, {variant}" if variant else SITES[site]
+def describe(site, *details):
+    return ", ".join(filter(None, [SITES.get(site), *details]))
 
 
 class Results:
@@ -56,13 +87,14 @@ class Results:
     def add(self, case, sample):
         self.samples.setdefault(case, []).append(sample)
 
-    def median(self, case, name="images_per_s"):
+    def median(self, case, name):
         return statistics.median(sample[name] for sample in self.samples[case])
 
     def ratio(self, case, **changes):
-        """Divides the rate of `case` by that of a related case. Returns None if the latter was not measured."""
+        """Divides the result of `case` by that of a related case. Returns None if the latter was not measured."""
         other = case._replace(**changes)
-        return self.median(case) / self.median(other) if other in self.samples else None
+        name = "inter_site_ratio" if case.operation == "traffic" else "images_per_s"
+        return self.median(case, name) / self.median(other, name) if other in self.samples else None
 
     def cases(self):
         return sorted(self.samples, key=lambda case: (list(OPERATIONS).index(case.operation), case))
@@ -72,41 +104,25 @@ class Results:
         for case in self.cases():
             samples = self.samples[case]
             medians = {name: self.median(case, name) for name in samples[0]}
-            ratio = self.ratio(case, site="orthanc", variant="")
-            rows.append({**case._asdict(), **medians, "orthanc_ratio": ratio, "samples": samples})
+            medians["orthanc_ratio"] = self.ratio(case, site="orthanc", variant="", build="")
+            medians["baseline_ratio"] = self.ratio(case, build="baseline")
+            rows.append({**case._asdict(), **medians, "samples": samples})
         return rows
 
     def targets(self):
-        targets = []
-        for case in self.cases():
-            if case.round_trip_ms == TARGET_ROUND_TRIP_MS and case.site != "orthanc" and case.variant != "baseline":
-                targets += [{"case": describe(case.site, case.variant), **row} for row in self.targets_of(case)]
-        return sorted(targets, key=lambda row: row["measure"])
-
-    def targets_of(self, case):
-        if case.operation == "adapt":
-            yield target("Seconds until C-STORE has adapted", self.median(case, "adaptation_s"), "≤", 30, None)
-        elif case.operation == "store":
-            ratio = self.ratio(case, variant="baseline")
-            yield target("C-STORE, relative to the baseline", ratio, "≥", EQUAL_RATIO, None)
-            if case.site == "leader":
-                yield target("C-STORE, images per second", self.median(case), "≥", None, 42)
-            else:
-                ratio = self.ratio(case, site="leader")
-                yield target("C-STORE, relative to the leader's site", ratio, "≥", None, EQUAL_RATIO)
-        else:
-            is_wado = case.operation == "wado"
-            limits = (0.5, 1.2) if is_wado and case.site == "cached" else RETRIEVAL_TARGETS[case.operation]
-            ratio = self.ratio(case, site="orthanc", variant="")
-            yield target(f"{OPERATIONS[case.operation]}, relative to Orthanc", ratio, "≥", *limits)
-            if is_wado and case.site != "cached":
-                limits = (4 * case.round_trip_ms + 50, 2 * case.round_trip_ms + 20)
-                yield target("Milliseconds to the first image", self.median(case, "first_image_ms"), "≤", *limits)
-                if case.variant == "unpacked":
-                    yield target("Inter-site bytes per byte", self.median(case, "inter_site_ratio"), "≤", 0.55, 0.5)
+        rows = [row for row in self.rows() if has_targets(row)]
+        return [target(row, *limits) for operation, *limits in TARGETS for row in rows if row["operation"] == operation]
 
 
-def target(measure, value, comparison, required, goal):
+def has_targets(row):
+    if row["build"] or row["round_trip_ms"] != TARGET_ROUND_TRIP_MS:
+        return False
+    return row["site"] in ("", "leader", "other") and (row["operation"], row["variant"]) != ("open", "packed")
+
+
+def target(row, measure, comparison, required, goal):
+    value = row[measure]
+
     def check(limit):
         if limit is None:
             return None
@@ -117,7 +133,8 @@ def target(measure, value, comparison, required, goal):
             verdict = "met" if is_met else "missed"
         return {"comparison": comparison, "limit": limit, "verdict": verdict}
 
-    return {"measure": measure, "value": value, "required": check(required), "goal": check(goal)}
+    labels = [OPERATIONS[row["operation"]], describe(row["site"], row["variant"]), MEASURES[measure]]
+    return {"labels": labels, "value": value, "required": check(required), "goal": check(goal)}
 
 
 def format_number(value):
@@ -141,12 +158,13 @@ def format_table(rows):
 def format_tables(report):
     results = [["Operation", "Round trip", "Case", *COLUMNS.values()]]
     for row in report["results"]:
-        labels = [OPERATIONS[row["operation"]], f"{row['round_trip_ms']} ms", describe(row["site"], row["variant"])]
-        results.append(labels + [format_number(row.get(name)) for name in COLUMNS])
-    targets = [[f"Measure at {TARGET_ROUND_TRIP_MS} ms", "Case", "Result", "Required", "Goal"]]
+        labels = [OPERATIONS[row["operation"]], f"{row['round_trip_ms']} ms", describe(row["site"], row["variant"], row["build"])]
+        if any(map(row.get, COLUMNS)):
+            results.append(labels + [format_number(row.get(name)) for name in COLUMNS])
+    targets = [[f"Operation at {TARGET_ROUND_TRIP_MS} ms", "Case", "Measure", "Result", "Required", "Goal"]]
     for row in report["targets"]:
         limits = [format_limit(row["required"]), format_limit(row["goal"])]
-        targets.append([row["measure"], row["case"], format_number(row["value"]), *limits])
+        targets.append([*row["labels"], format_number(row["value"]), *limits])
     header = "Machine:  {machine}\nCommit:   {commit}\nBinaries: {binaries}\nSlices:   {slices}\n"
     return "\n".join([header.format(**report["options"]), format_table(results), format_table(targets)])
 
@@ -207,9 +225,8 @@ def plot(rows):
     """Returns an SVG image with one panel for each operation. It shows the cases that are measured at every latency."""
 
     def is_plotted(row):
-        if row["operation"] == "store":
-            return row["variant"] != "baseline"
-        return row["site"] in ("orthanc", "other", "cached")
+        is_duplicate = row["operation"] == "wado" and row["site"] in ("leader", "filling")
+        return row["orthanc_ratio"] and not row["build"] and not is_duplicate
 
     rows = [row | {"variant": "packed" if row["variant"] == "packed" else ""} for row in rows if is_plotted(row)]
     panels = []

@@ -67,11 +67,11 @@ class UniformNetwork(Network):
         run(f"ip route add local {CLIENT_SUBNET} dev lo")
         self.delays = contextlib.ExitStack()
 
-    def set_round_trip(self, round_trip_ms):
+    def set_round_trip(self, round_trip_ms, mbit_per_s=None):
         self.delays.close()
         if round_trip_ms:
             for link in itertools.permutations(SITES, 2):
-                self.delays.enter_context(self.slow(*link, round_trip_ms / 2))
+                self.delays.enter_context(self.slow(*link, round_trip_ms / 2, mbit_per_s))
 
 
 class Testbed(Cluster):

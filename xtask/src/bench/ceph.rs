@@ -38,7 +38,7 @@ impl Ceph {
         let ceph = Self {
             dir: tools::target_dir().join("bench-ceph"),
         };
-        println!("Creating a Ceph cluster, which first writes 24 GiB of disk images ...");
+        println!("Creating a Ceph cluster, which first writes its disk images ...");
         ceph.run_script("up")?;
         Ok(ceph)
     }

@@ -12,6 +12,7 @@ mod workload;
 
 use std::{
     fs::File,
+    io::{self, Read},
     process::{Command, Stdio},
     time::Duration,
 };
@@ -57,13 +58,13 @@ enum OtherSystem {
 enum Benchmark {
     /// Destroy a node under load, and measure rebuild time, rebuild throughput and client latency
     Heal(repair::Options),
-    /// Compare disk usage, read latency, rebuild rate and C-STORE rate with and without packing
+    /// Compare disk usage and rebuild rate with and without packing
     Packs(packs::Options),
     /// Measure the requests per GB stored in object storage, and the time to open a study from it
     ObjectStorage(object_storage::Options),
     /// Measure the throughput and the peak memory of a migration at two archive sizes
     Migration(migration::Options),
-    /// Store and retrieve CT studies at several latencies between sites, and compare with Orthanc
+    /// Store and retrieve CT studies over delayed, limited and lossy links, and compare with Orthanc
     Studies(studies::Options),
     /// Compare S3 puts, gets, multipart uploads and listings with another S3 server
     S3(s3::Options),
@@ -227,8 +228,9 @@ fn bench_upload_memory() -> anyhow::Result<()> {
     let cluster = start_cluster(2)?;
     let initial_bytes = cluster.resident_bytes_max();
     let path = cluster.dir.join("large.bin");
-    // A sparse file needs no disk reads, and the write path does not treat zeros specially.
-    File::create(&path)?.set_len(2 << 30)?;
+    // Compressible content would not fill the buffers.
+    let mut noise = File::open("/dev/urandom")?.take(2 << 30);
+    io::copy(&mut noise, &mut File::create(&path)?)?;
     let mut command = cluster.client();
     command.args(["object", "put"]).arg(&path).args([
         "--study",

@@ -1,9 +1,10 @@
-//! `bench studies`: measures whole studies through the gateway at several latencies between sites,
+//! `bench studies`: measures whole studies through the gateway over delayed, limited and lossy links,
 //! and compares the results with Orthanc. The measurements and their options are in
 //! `tests/tests/tools/study_bench.py`.
 
 use clap::Args;
 
+use super::packs::provide_images;
 use crate::{build::Build, prerequisites, tools};
 
 #[derive(Args)]
@@ -32,6 +33,7 @@ pub fn run(options: &Options) -> anyhow::Result<()> {
     command
         .arg("--out")
         .arg(tools::target_dir().join("bench-studies"));
+    command.arg("--images").arg(provide_images()?);
     command.arg("--machine").arg(tools::describe_machine());
     command.arg("--commit").arg(tools::describe_commit()?);
     tools::run(command.args(&options.arguments))

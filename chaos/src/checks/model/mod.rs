@@ -758,9 +758,10 @@ impl Model {
 /// Returns a name for the stored bytes of `record` that no other version has.
 fn encoding_id(record: &CommittedVersion) -> String {
     let write_id = record.commit.write_id;
-    match record.commit.encryption.extent {
-        Some(extent) => format!("{write_id}+{}", extent.offset),
-        None => write_id.to_string(),
+    if is_member(&record.commit) {
+        format!("{write_id}+{}", record.commit.encryption.extent.offset)
+    } else {
+        write_id.to_string()
     }
 }
 

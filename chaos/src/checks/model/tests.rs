@@ -1,7 +1,7 @@
 //! Tests that each rule of the model detects a history that violates it, and accepts valid
 //! histories.
 
-use pacsvault_model::pack::PackExtent;
+use pacsvault_model::{encryption::PackState, pack::PackExtent};
 
 use super::*;
 use crate::testing::{object_key, record, write_id};
@@ -297,7 +297,8 @@ fn earlier_delete_does_not_excuse_lost_reencoded_write() {
 fn extent_of_a_pack_belongs_to_one_version() {
     let member = |version: u8, offset: u64| {
         let mut member = record(90, version.into(), &[version; 4]);
-        member.commit.encryption.extent = Some(PackExtent { offset, length: 9 });
+        member.commit.encryption.extent = PackExtent { offset, length: 9 };
+        member.commit.encryption.pack_state = PackState::Member;
         member
     };
     let mut model = Model::default();

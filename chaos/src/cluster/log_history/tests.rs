@@ -14,10 +14,7 @@ use pacsvault_model::{
 use pacsvault_volume::format::Record;
 
 use super::*;
-use crate::{
-    scenario::study_of,
-    testing::{deletion, object_key, origin, record, write_id},
-};
+use crate::testing::{deletion, object_key, origin, record, write_id};
 
 const VOLUME: VolumeId = VolumeId([1; 16]);
 const BEFORE_EXPIRY: WallMillis = WallMillis(2_000);
@@ -267,7 +264,7 @@ fn uncommitted_write_may_be_deleted_after_it_expires() {
 fn pack_entries_release_only_unused_writes() {
     let key = object_key();
     let mut pack = record(9, 1, b"two members");
-    pack.commit.key = pack_key(&key.tenant, study_of(&key), write_id(9));
+    pack.commit.key = pack_key(&key.tenant, &key.collection(), write_id(9));
     let member = |number: u8| PackMember {
         key: object_key(),
         version: VersionNumber(number.into()),

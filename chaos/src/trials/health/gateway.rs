@@ -21,7 +21,7 @@ use pacsvault_health::{
     gateway::{GatewayMonitor, GatewayOptions, LocalState},
 };
 use pacsvault_keys::Keys;
-use pacsvault_model::ids::ObjectKey;
+use pacsvault_model::{catalog::CommittedVersion, ids::ObjectKey};
 use pacsvault_ports::{
     env::SharedEnv,
     peer::{Class, Freshness, List, ListScope, Principal, RequestError, Target},
@@ -206,8 +206,8 @@ impl Gateway {
         }
     }
 
-    async fn store(&self) -> Result<Outcome, RequestError> {
-        let started_at = self.env.now().0;
+    /// Stores a new object.
+    pub(super) async fn put(&self) -> Result<CommittedVersion, RequestError> {
         self.monitor.admit_write().await?;
         let number = self.traffic.next_object.fetch_add(1, Ordering::Relaxed);
         let key = object_key(number);
@@ -235,10 +235,16 @@ impl Gateway {
             },
         );
         self.workload.update_stats(|stats| stats.acked += 1);
+        Ok(write.committed)
+    }
+
+    async fn store(&self) -> Result<Outcome, RequestError> {
+        let started_at = self.env.now().0;
+        let stored = self.put().await?;
         let elapsed = self.env.now().0 - started_at;
         Ok(if elapsed > STORE_DURATION_MAX {
             Outcome::Failed(format!("the store took {elapsed:?}"))
-        } else if write.committed.degraded {
+        } else if stored.degraded {
             Outcome::Degraded
         } else {
             Outcome::Complete

@@ -12,6 +12,7 @@
 //! - From `DETECTION_TIMEOUT` after the start of the fault, the appropriate check names the
 //!   affected component, and all clients that can avoid the component are served.
 //! - No store fails because one disk or link has failed, even before the failure is detected.
+//! - A lossy site does not delay the stores of other sites, and a thin link degrades no store.
 //! - Health returns to OK after the fault, without an operator, and no acknowledged data is lost.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
@@ -163,6 +164,9 @@ impl Trial {
                 .observations
                 .check_served(site, operation, since)
                 .map_err(|client| format!("the fault is not routed around: {client}"))?;
+            if operation == Operation::Store {
+                self.check_placement(nemesis, location, site).await?;
+            }
         }
 
         sim.phase("healing");
@@ -177,6 +181,51 @@ impl Trial {
             .read_all()
             .await
             .map_err(|error| format!("an acknowledged object is unreadable after healing: {error}"))
+    }
+
+    /// Checks that a store in `site` depends on a lossy site neither for its shards nor for its
+    /// commit, and that it still uses a link that is merely thin.
+    async fn check_placement(
+        &self,
+        nemesis: &Nemesis,
+        location: Location,
+        site: usize,
+    ) -> Result<(), String> {
+        let is_lossy = self.kind == HealthTrial::PacketLoss && self.gateways.len() > 2;
+        if !is_lossy && self.kind != HealthTrial::BandwidthLimit {
+            return Ok(());
+        }
+        let cluster = &self.workload.cluster;
+        let stored = self.gateways[site]
+            .put()
+            .await
+            .map_err(|error| error.to_string())?;
+        let is_involved = |machine: usize| {
+            let placement = &stored.commit.stripes[0].placement;
+            nemesis.leader_machine() == Some(machine)
+                || cluster.machines()[machine]
+                    .volumes
+                    .iter()
+                    .any(|volume| placement.contains(&volume.id))
+        };
+        if is_lossy
+            && cluster
+                .machines_in_site(location.site)
+                .into_iter()
+                .any(is_involved)
+        {
+            return Err(format!(
+                "stores in {} wait for a lossy site",
+                site_name(site)
+            ));
+        }
+        if !is_lossy && stored.degraded {
+            return Err(format!(
+                "a thin link degrades the stores in {}",
+                site_name(site)
+            ));
+        }
+        Ok(())
     }
 
     fn all_clients(&self) -> impl Iterator<Item = (usize, Operation)> {
@@ -258,6 +307,9 @@ impl Trial {
             HealthTrial::LargePacketLoss => {
                 set_gray_fault(GrayFault::RestrictedSite(Bottleneck::LargePacketLoss))
             }
+            HealthTrial::PacketLoss => {
+                set_gray_fault(GrayFault::RestrictedSite(Bottleneck::PacketLoss))
+            }
             HealthTrial::FullSite => set_gray_fault(GrayFault::FullSite),
             HealthTrial::OutdatedKeyring if active => *gateway = gateway.restart(outdated_keys()),
             HealthTrial::OutdatedKeyring => *gateway = gateway.restart(keys()),
@@ -288,9 +340,10 @@ impl Trial {
             HealthTrial::StalledLog | HealthTrial::StalledCatalog | HealthTrial::StalledVolume => {
                 (Check::DiskStalls, node)
             }
-            HealthTrial::BandwidthLimit | HealthTrial::LargePacketLoss | HealthTrial::CutLink => {
-                (Check::Links, site)
-            }
+            HealthTrial::BandwidthLimit
+            | HealthTrial::LargePacketLoss
+            | HealthTrial::PacketLoss
+            | HealthTrial::CutLink => (Check::Links, site),
             HealthTrial::FullSite => (Check::Capacity, site),
             HealthTrial::OutdatedKeyring => (Check::Keyrings, gateway_name(location.site)),
             HealthTrial::IsolatedGateway => (Check::Gateways, gateway_name(location.site)),
@@ -314,7 +367,10 @@ impl Trial {
         let cluster = &self.workload.cluster;
         let unwritable: BTreeSet<usize> = match self.kind {
             HealthTrial::StalledVolume => BTreeSet::from([location.machine]),
-            HealthTrial::LargePacketLoss | HealthTrial::FullSite | HealthTrial::CutLink => cluster
+            HealthTrial::LargePacketLoss
+            | HealthTrial::PacketLoss
+            | HealthTrial::FullSite
+            | HealthTrial::CutLink => cluster
                 .machines_in_site(location.site)
                 .into_iter()
                 .collect(),
@@ -330,7 +386,8 @@ impl Trial {
             .is_some_and(|layout| can_meet_minimum_durability(cluster, &layout, &unwritable));
         let disables_gateway = matches!(
             self.kind,
-            HealthTrial::LargePacketLoss
+            HealthTrial::PacketLoss
+                | HealthTrial::LargePacketLoss
                 | HealthTrial::OutdatedKeyring
                 | HealthTrial::IsolatedGateway
         );

@@ -6,6 +6,7 @@ use pacsvault_model::{
     catalog::{CommittedVersion, command::Attribute},
     ids::VersionNumber,
     layout::Layout,
+    pack::is_member,
 };
 use pacsvault_view::{
     buckets::{is_delete_marker, version_lock_text},
@@ -115,9 +116,10 @@ impl Report for ObjectMetadata<'_> {
             .iter()
             .map(|stripe| json::stripe(stripe, layout))
             .collect();
-        let pack = commit.encryption.extent.map(|extent| {
-            json!({"id": commit.encryption.write_id.to_string(), "offset": extent.offset, "compressed_bytes": extent.length})
-        });
+        let extent = commit.encryption.extent;
+        let pack = is_member(commit).then(
+            || json!({"id": commit.encryption.write_id.to_string(), "offset": extent.offset}),
+        );
         let mut value = json::object_version(version);
         if let Value::Object(fields) = &mut value {
             let extra_fields = json!({
@@ -126,7 +128,7 @@ impl Report for ObjectMetadata<'_> {
                 "code": commit.code.to_string(), "durability_target": version.durability_target.to_string(),
                 "layout_version": commit.layout.0,
                 "term": version.term.0, "index": version.index.0, "coordinator": commit.coordinator,
-                "strict": commit.strict, "pack": pack,
+                "strict": commit.strict, "pack": pack, "compressed_bytes": extent.length,
                 "origin": version.origin.to_string(), "attributes": attributes, "stripes": placement,
                 "sites": json::shards_per_site(version, layout),
             });
@@ -149,9 +151,10 @@ impl Report for ObjectMetadata<'_> {
             "by {} (Raft term {}, index {})",
             commit.coordinator, version.term, version.index
         );
-        let stored = match commit.encryption.extent {
-            Some(_) => format!("{time}; packed {writer}"),
-            None => format!("{time} {writer}"),
+        let stored = if is_member(commit) {
+            format!("{time}; packed {writer}")
+        } else {
+            format!("{time} {writer}")
         };
         let fields = [
             ("Key", version.key().to_string()),
@@ -163,6 +166,10 @@ impl Report for ObjectMetadata<'_> {
                     commit.size_bytes,
                     size_text(commit.size_bytes)
                 ),
+            ),
+            (
+                "Compressed size",
+                size_text(commit.encryption.extent.length),
             ),
             ("BLAKE3", digest_text(version)),
             ("Media type", commit.media_type.clone()),
@@ -190,12 +197,10 @@ impl Report for ObjectMetadata<'_> {
             .iter()
             .map(|(name, value)| format!("{name:<19} {value}"))
             .collect();
-        if let Some(extent) = commit.encryption.extent {
+        if is_member(commit) {
             lines.push(format!(
-                "{:<19} {} (this instance uses {} of it, and shares its shards)",
-                "Pack",
-                commit.encryption.write_id,
-                size_text(extent.length)
+                "{:<19} {} (this object shares its shards)",
+                "Pack", commit.encryption.write_id
             ));
         }
         if commit.key.object_name().is_some() && !is_delete_marker(version) {

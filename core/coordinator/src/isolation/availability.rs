@@ -73,7 +73,7 @@ async fn probe(
     let plan = FetchPlan {
         committed,
         stripe,
-        data_shards: (0..committed.commit.code.data_u8()).collect(),
+
         columns: 0..1,
         verification: Verification::Deferred,
         exclude: &BTreeSet::new(),

@@ -205,9 +205,8 @@ fn end_isolation(cluster: &Cluster, layout: &Layout, responses: &Responses) {
     tracing::info!("leaving isolated mode");
     // The first write needs these nodes, and must not have to wait for their probes.
     for node in members(layout).filter(|node| responses.contains_key(&node.address)) {
-        let mut cluster_state = cluster.state();
-        cluster_state.suspects.nodes.remove(&node.id);
-        cluster_state.suspects.record_success(&node.address);
+        cluster.links.mark_up(node.id);
+        cluster.state().record_success(&node.address);
     }
     state.publish(None, cluster.env.now());
 }

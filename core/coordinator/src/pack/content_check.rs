@@ -11,8 +11,8 @@ use bytes::Bytes;
 use pacsvault_model::{ids::Digest, pack::PackExtent};
 
 use crate::{
+    memory::to_usize,
     pack_format::{ExcerptGroup, MemberDecoder, MemberExcerpt, MemberRead, Piece, Trailer},
-    stripe_layout::to_usize,
 };
 
 /// The extent of a member, and the size and digest of its content.

@@ -11,7 +11,6 @@ use crate::{
     fetch::FetchError,
     member_reader::corrupt_pack_error,
     pack_format::{ExcerptGroup, Trailer},
-    stripe_layout::plaintext_bytes,
     stripe_reader::StripeSource,
 };
 
@@ -43,7 +42,7 @@ impl ExcerptReader {
             Arc::new(member.clone()),
             Some(key),
         );
-        let pack_bytes = plaintext_bytes(commit);
+        let pack_bytes = commit.plaintext_bytes();
         let tail = source.read(Trailer::tail_range(pack_bytes)).bytes().await;
         let tail = tail.map_err(FetchError::for_current_record)?;
         let trailer = Trailer::parse(&tail, pack_bytes)
@@ -59,7 +58,7 @@ impl ExcerptReader {
         if member.details.is_none() || encryption.write_id != pack_id {
             return None;
         }
-        self.trailer.group_of(encryption.extent?.offset)
+        self.trailer.group_of(encryption.extent.offset)
     }
 
     /// Returns the input for [`ExcerptGroup::decode`].

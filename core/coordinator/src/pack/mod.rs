@@ -4,12 +4,11 @@
 //! another process has written. Neither proposes anything to the catalog. The content of a member
 //! is read with an ordinary [`crate::Download`].
 
-mod compressor;
 mod content_check;
 mod excerpts;
 mod read_ahead;
 mod receipt;
-mod stripes;
+
 mod verifier;
 mod writer;
 

@@ -1,4 +1,4 @@
-//! Reads the sources of a pack ahead of the writer, so that the latency between sites is not paid
+//! Reads the compressed sources of a pack ahead of the writer, so that the latency between sites is not paid
 //! once for each instance.
 //!
 //! # Liveness
@@ -7,7 +7,7 @@
 //! the writer. A large source is streamed instead, and nothing is read ahead while it is open. No
 //! read therefore waits for memory that a paused writer holds for another source.
 
-use std::collections::VecDeque;
+use std::{collections::VecDeque, sync::Arc};
 
 use bytes::Bytes;
 use futures::{
@@ -16,12 +16,14 @@ use futures::{
     stream::{self, BoxStream},
 };
 use pacsvault_model::catalog::CommittedVersion;
-use pacsvault_ports::{
-    peer::{Class, ErrorCode, RequestError},
-    trace_context::TraceContext,
-};
+use pacsvault_ports::{peer::RequestError, trace_context::TraceContext};
 
-use crate::{cluster::shutdown_error, coordinator::Coordinator, get::Download, throttle::Throttle};
+use crate::{
+    cluster::shutdown_error,
+    coordinator::Coordinator,
+    stripe_reader::{StripeReader, StripeSource},
+    throttle::Throttle,
+};
 
 /// The maximum number of sources that are read ahead.
 const SOURCES_MAX: usize = 16;
@@ -35,7 +37,7 @@ pub struct ReadAhead {
 }
 
 impl ReadAhead {
-    /// Returns the content of the first of the `remaining` sources. Each call must pass the sources
+    /// Returns the extent of the first of the `remaining` sources. Each call must pass the sources
     /// of the previous call without the first one.
     pub fn open_first(
         &mut self,
@@ -44,7 +46,7 @@ impl ReadAhead {
     ) -> Result<BoxStream<'static, Result<Bytes, RequestError>>, RequestError> {
         let mut buffered_bytes = 0;
         for (index, source) in remaining.iter().take(SOURCES_MAX).enumerate() {
-            buffered_bytes += source.commit.size_bytes;
+            buffered_bytes += source.commit.encryption.extent.length;
             if buffered_bytes > BUFFERED_BYTES_MAX {
                 break;
             }
@@ -58,7 +60,11 @@ impl ReadAhead {
         }
         let download = open(coordinator, &remaining[0])?;
         let pieces = stream::unfold(download, |mut download| async move {
-            let piece = download.next().await?;
+            let piece = download
+                .next()
+                .await
+                .map_err(|failure| failure.error)
+                .transpose()?;
             Some((piece, download))
         });
         Ok(pieces.boxed())
@@ -69,7 +75,7 @@ impl ReadAhead {
         let (sender, receiver) = oneshot::channel();
         let read = async move {
             let content = match download {
-                Ok(download) => download.bytes().await,
+                Ok(download) => download.bytes().await.map_err(|failure| failure.error),
                 Err(error) => Err(error),
             };
             // The receiver is gone if the pack was abandoned.
@@ -91,28 +97,29 @@ pub async fn check_readable(
     source: &CommittedVersion,
     throttle: Throttle<'_>,
 ) -> Result<(), RequestError> {
-    let mut download = open(coordinator, source)?;
-    let mut hasher = blake3::Hasher::new();
+    let mut download = coordinator
+        .read(source.clone(), 0, None)?
+        .without_record_refresh();
     while let Some(piece) = download.next().await {
-        let piece = piece?;
-        hasher.update(&piece);
-        throttle(piece.len() as u64).await?;
-    }
-    if *hasher.finalize().as_bytes() != coordinator.committer.details(source)?.digest.0 {
-        let message = "the content of an instance does not match its digest";
-        return Err(RequestError::new(
-            Class::Corrupt,
-            ErrorCode::DigestMismatch,
-            message,
-        ));
+        throttle(piece?.len() as u64).await?;
     }
     Ok(())
 }
 
 /// Starts to read a source. Its record is never looked up again, because a lookup is audited as a
 /// read and counts as use of the study.
-fn open(coordinator: &Coordinator, source: &CommittedVersion) -> Result<Download, RequestError> {
-    coordinator
-        .read(source.clone(), 0, None)
-        .map(Download::without_record_refresh)
+fn open(
+    coordinator: &Coordinator,
+    source: &CommittedVersion,
+) -> Result<StripeReader, RequestError> {
+    let commit = &source.commit;
+    let key = coordinator
+        .keyring()?
+        .unwrap_content_key(&commit.key, &commit.encryption)?;
+    let stripes = StripeSource::new(
+        coordinator.committer.cluster.clone(),
+        Arc::new(source.clone()),
+        Some(key),
+    );
+    Ok(stripes.read(commit.encryption.extent.range()))
 }

@@ -45,7 +45,7 @@ const TAIL_BYTES_MAX: u64 = 40 << 20;
 /// The number of stored bytes that are checked between two calls of the throttle.
 const STEP_BYTES: usize = 1 << 20;
 
-/// Reads back every shard of `pack`, and checks that the pack can replace `originals`.
+/// Verifies every shard of `pack`, and checks that the pack can replace `originals`.
 ///
 /// `originals` has one entry for each member of `manifest`. An entry may be `None` only if the
 /// catalog is certain to skip that member. `throttle` is charged for the shard bytes that are read.
@@ -136,7 +136,7 @@ fn check_structure(pack: &CommitRecord, manifest: &PackManifest) -> Result<u64, 
         let length = content_bytes(stripe.stripe_bytes.min(STRIPE_BYTES_MAX));
         length > 0 && stored_bytes(length) == stripe.stripe_bytes
     });
-    if !has_valid_stripes || !has_no_empty_frames || !pack.has_consistent_size() {
+    if !has_valid_stripes || !has_no_empty_frames || pack.plaintext_bytes() != pack.size_bytes {
         return Err("the stripes do not match the size of the pack".to_owned());
     }
     let mut members_end = 0;

@@ -2,44 +2,45 @@
 //!
 //! # Invariants
 //!
-//! - A copied version matches the size and digest in its record.
-//! - New content has no other copy and no verifier, so each of its blocks is decoded again and
-//!   compared with the input before it is stored.
+//! - The extent of a copied version is unchanged, and decodes to the digest in its record.
 //! - In addition to the coordinator's memory budget, a writer holds one stripe, one batch of
 //!   content, the sources that are read ahead, the manifest and the compressed excerpts.
 
 use std::{mem::take, sync::Arc};
 
 use bytes::Bytes;
-use futures::{Stream, StreamExt, stream::BoxStream};
-use pacsvault_keys::{ContentKey, Keyring, pack as pack_keys};
+use futures::{Stream, StreamExt};
+use pacsvault_keys::{Keyring, WriteEncryptor, pack as pack_keys};
 use pacsvault_model::{
     catalog::{CommitRecord, CommittedVersion, command::Attribute},
-    ids::{Digest, ObjectKey, ProfileName, Tenant, Uid, VersionNumber, WallMillis},
+    documents::PACK,
+    encryption::{PackState, Salt},
+    ids::{Collection, Digest, ObjectKey, ProfileName, Tenant, VersionNumber, WallMillis},
     pack::{MANIFEST_BYTES_MAX, MEMBERS_MAX, PackManifest, PackMember},
+    shard::ObjectLabel,
 };
 use pacsvault_ports::{
     env::blocking,
     peer::{Class, ErrorCode, RequestError},
 };
 
-use super::{
-    compressor::{BATCH_BYTES, CompressedMember, Compressor, decodes_to},
-    read_ahead::ReadAhead,
-    stripes::{StripePlan, StripeWriter},
-};
+use super::read_ahead::ReadAhead;
 use crate::{
     cluster::shutdown_error,
+    compressor::{BATCH_BYTES, CompressedMember, Compressor},
     coordinator::Coordinator,
+    member_reader::corrupt_pack_error,
+    pack_format::{self, MemberRead},
     put::{random_data_key, resolve_profile},
+    stripe_writer::{StoredStripe, StripePlan, StripeWriter, compute},
     throttle::Throttle,
 };
 
-/// The study and the durability of a new pack.
+/// The study or bucket and the durability of a new pack.
 #[derive(Debug, Clone)]
 pub struct PackOptions {
     pub tenant: Tenant,
-    pub study: Uid,
+    pub collection: Collection,
     /// The storage profile, or `None` for the default profile. If it has a pack profile that can
     /// meet its durability target, that profile is used instead.
     pub profile: Option<ProfileName>,
@@ -71,13 +72,6 @@ enum MemberError {
     Pack(RequestError),
 }
 
-/// Whether the writer decodes its own output again.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum RoundTrip {
-    Check,
-    LeaveToVerifier,
-}
-
 /// A pack that is being written. Members must be added in ascending order of key and version.
 ///
 /// After an error or a canceled call, the writer rejects all further calls. Dropping it abandons
@@ -85,12 +79,14 @@ enum RoundTrip {
 pub struct PackWriter<'a> {
     coordinator: Coordinator,
     keyring: Arc<Keyring>,
-    data_key: ContentKey,
+    encryptor: WriteEncryptor,
     /// Selects the key generation, so that equal shared attributes have equal ciphertexts.
     started_at: WallMillis,
     throttle: Throttle<'a>,
     compressor: Box<Compressor>,
-    stripes: StripeWriter<'a>,
+    /// The plaintext of the stripe that is being filled.
+    buffer: Vec<u8>,
+    stripes: StripeWriter,
     manifest: PackManifest,
     /// The number of members whose content was started. It exceeds the number of members in the
     /// manifest if one of them was not completed.
@@ -98,7 +94,7 @@ pub struct PackWriter<'a> {
 }
 
 impl<'a> PackWriter<'a> {
-    /// Starts a pack. `throttle` is charged for the content of each member, at least once per MiB,
+    /// Starts a pack. `throttle` is charged for the input of each member, at least once per MiB,
     /// and for the shard bytes of each stripe.
     ///
     /// # Errors
@@ -132,25 +128,26 @@ impl<'a> PackWriter<'a> {
             &keyring,
             started_at,
             &options.tenant,
-            &options.study,
+            &options.collection,
             write_id,
             random_data_key(cluster.env.as_ref()),
         )?;
-        let data_key = encryptor.content_key.clone();
+
         let plan = StripePlan {
             write_id,
             profile,
             strict: options.strict,
-            encryptor,
+            key: encryptor.catalog_key().clone(),
         };
         Ok(Self {
             coordinator: coordinator.clone(),
             keyring,
-            data_key,
+            encryptor,
+            buffer: Vec::new(),
             started_at,
             throttle,
             compressor: Box::default(),
-            stripes: StripeWriter::new(cluster.clone(), plan, throttle),
+            stripes: StripeWriter::new(cluster.clone(), plan),
             manifest: PackManifest::default(),
             started_members: 0,
         })
@@ -192,10 +189,17 @@ impl<'a> PackWriter<'a> {
         content: impl Stream<Item = Result<Bytes, RequestError>> + Send,
     ) -> Result<Digest, RequestError> {
         self.begin_member()?;
-        let compressed = match self.add_content(content.boxed(), RoundTrip::Check).await {
-            Ok(compressed) => compressed,
-            Err(MemberError::Source(error) | MemberError::Pack(error)) => return Err(error),
-        };
+        let mut content = content.boxed();
+        while let Some(piece) = content.next().await {
+            let mut piece = piece?;
+            while !piece.is_empty() {
+                self.compress(piece.split_to(piece.len().min(BATCH_BYTES)))
+                    .await?;
+            }
+        }
+        let mut rest = Vec::new();
+        let compressed = self.compressor.end_member(&mut rest);
+        self.write(&rest).await?;
         if member
             .declared_digest
             .is_some_and(|declared| declared != compressed.digest)
@@ -209,8 +213,12 @@ impl<'a> PackWriter<'a> {
             attributes: &member.attributes,
             extent: compressed.extent,
         };
-        let metadata =
-            pack_keys::new_member(&self.keyring, self.started_at, &self.data_key, &description)?;
+        let metadata = pack_keys::new_member(
+            &self.keyring,
+            self.started_at,
+            &self.encryptor.content_key,
+            &description,
+        )?;
         self.manifest.members.push(PackMember {
             key: member.key,
             version: VersionNumber(1),
@@ -233,15 +241,9 @@ impl<'a> PackWriter<'a> {
     ///
     /// Returns `PV-OBJECT-TOO-LARGE` if the manifest exceeds its limit. Also fails if the members
     /// are not instances of the study in ascending order, or if the pack cannot be stored.
-    pub async fn finish(self) -> Result<WrittenPack, RequestError> {
+    pub async fn finish(mut self) -> Result<WrittenPack, RequestError> {
         self.check_complete()?;
-        let Self {
-            coordinator,
-            compressor,
-            mut stripes,
-            manifest,
-            ..
-        } = self;
+        let manifest = take(&mut self.manifest);
         let encoded_manifest = manifest.encode();
         if encoded_manifest.len() > MANIFEST_BYTES_MAX {
             let message = format!(
@@ -254,12 +256,40 @@ impl<'a> PackWriter<'a> {
                 message,
             ));
         }
-        let committer = &coordinator.committer;
-        let tail = blocking(committer.cluster.env.as_ref(), move || compressor.finish())
+        let compressor = take(&mut self.compressor);
+        let env = self.coordinator.committer.cluster.env.as_ref();
+        let tail = blocking(env, move || compressor.finish())
             .await
             .ok_or_else(shutdown_error)?;
-        stripes.write(&tail).await?;
-        let commit = Box::pin(stripes.finish(encoded_manifest, committer.signer_name())).await?;
+        self.write(&tail).await?;
+        self.send_content(true).await?;
+        let (size_bytes, digest) = self.stripes.plaintext();
+        let (content_id, mut encryption) = self
+            .encryptor
+            .commit_metadata(digest, size_bytes, size_bytes);
+        encryption.pack_state = PackState::Standalone;
+        let profile = &self.stripes.plan.profile;
+        let object = ObjectLabel {
+            size_bytes,
+            content_id,
+            profile: profile.name.clone(),
+            profile_version: profile.version,
+            media_type: PACK.to_owned(),
+            coordinator: self.coordinator.committer.signer_name(),
+            encryption,
+        };
+        let reservation = self
+            .stripes
+            .admit(encoded_manifest.len(), self.throttle)
+            .await?;
+        let stripe = StoredStripe {
+            bytes: encoded_manifest,
+            salt: Salt::default(),
+        };
+        self.stripes
+            .send(stripe, Some(object.clone()), reservation)
+            .await?;
+        let commit = Box::pin(self.stripes.finish(object)).await?;
         manifest
             .validate(&commit)
             .map_err(|reason| invalid_pack(&reason))?;
@@ -294,23 +324,25 @@ impl<'a> PackWriter<'a> {
         self.begin_member().map_err(MemberError::Pack)?;
         let source = &remaining[0];
         let commit = &source.commit;
-        let content = read_ahead
+        let extent = read_ahead
             .open_first(&self.coordinator, remaining)
             .map_err(MemberError::Source)?;
-        let compressed = self
-            .add_content(content, RoundTrip::LeaveToVerifier)
-            .await?;
+        let compressed = self.copy_extent(commit, extent).await?;
         let expected = self
             .coordinator
             .committer
             .details(source)
             .map_err(MemberError::Source)?;
-        if compressed.digest != expected.digest || compressed.size_bytes != commit.size_bytes {
+        if compressed.digest != expected.digest {
             return Err(MemberError::Source(digest_mismatch(Class::Corrupt)));
         }
-        let details =
-            pack_keys::member_details(&self.keyring, &self.data_key, commit, compressed.extent)
-                .map_err(|error| MemberError::Source(error.into()))?;
+        let details = pack_keys::member_details(
+            &self.keyring,
+            &self.encryptor.content_key,
+            commit,
+            compressed.extent,
+        )
+        .map_err(|error| MemberError::Source(error.into()))?;
         self.manifest.members.push(PackMember {
             key: commit.key.clone(),
             version: source.version,
@@ -327,57 +359,84 @@ impl<'a> PackWriter<'a> {
         Ok(())
     }
 
-    /// Compresses and stores the content of one member.
-    async fn add_content(
+    /// Appends the extent of `source` unchanged. It is decoded only for its digest and its excerpt.
+    async fn copy_extent(
         &mut self,
-        mut content: BoxStream<'_, Result<Bytes, RequestError>>,
-        round_trip: RoundTrip,
+        source: &CommitRecord,
+        mut extent: impl Stream<Item = Result<Bytes, RequestError>> + Unpin,
     ) -> Result<CompressedMember, MemberError> {
-        let mut piece = Bytes::new();
-        loop {
-            let mut batch = Vec::new();
-            while batch.len() < BATCH_BYTES {
-                if piece.is_empty() {
-                    match content.next().await {
-                        Some(next) => piece = next.map_err(MemberError::Source)?,
-                        None => break,
+        let corrupt = |error: pack_format::Error| {
+            MemberError::Source(corrupt_pack_error(source.write_id, error))
+        };
+        let length = source.encryption.extent.length;
+        let read = MemberRead::new(source.size_bytes, length, 0..source.size_bytes);
+        let (_, mut decoder) = read.and_then(|read| read.start(&[])).map_err(corrupt)?;
+        while let Some(piece) = extent.next().await {
+            for blocks in piece.map_err(MemberError::Source)?.chunks(BATCH_BYTES) {
+                (self.throttle)(blocks.len() as u64)
+                    .await
+                    .map_err(MemberError::Pack)?;
+                decoder.push(blocks);
+                let mut compressor = take(&mut self.compressor);
+                let decode = move || {
+                    while let Some(content) = decoder.pop()? {
+                        compressor.push_copied(&content);
                     }
-                }
-                let length = piece.len().min(BATCH_BYTES - batch.len());
-                batch.extend_from_slice(&piece.split_to(length));
-            }
-            let added = self.add_batch(batch, round_trip).await;
-            if let Some(member) = added.map_err(MemberError::Pack)? {
-                return Ok(member);
+                    Ok((compressor, decoder))
+                };
+                let decoded =
+                    blocking(self.coordinator.committer.cluster.env.as_ref(), decode).await;
+                (self.compressor, decoder) = decoded
+                    .ok_or_else(|| MemberError::Pack(shutdown_error()))?
+                    .map_err(corrupt)?;
+                self.write(blocks).await.map_err(MemberError::Pack)?;
             }
         }
+        decoder.finish().map_err(corrupt)?;
+        Ok(self.compressor.end_copied_member(length))
     }
 
-    /// Compresses and stores one batch. A batch that is not full ends the member.
-    async fn add_batch(
-        &mut self,
-        batch: Vec<u8>,
-        round_trip: RoundTrip,
-    ) -> Result<Option<CompressedMember>, RequestError> {
+    /// Appends one batch of a new member.
+    async fn compress(&mut self, batch: Bytes) -> Result<(), RequestError> {
         (self.throttle)(batch.len() as u64).await?;
         let mut compressor = take(&mut self.compressor);
-        let compress = move || {
+        let cluster = &self.coordinator.committer.cluster;
+        let (compressor, blocks) = compute(cluster, batch.len(), move || {
             let mut blocks = Vec::with_capacity(batch.len());
             compressor.push(&batch, &mut blocks);
-            let member = (batch.len() < BATCH_BYTES).then(|| compressor.end_member(&mut blocks));
-            if round_trip == RoundTrip::Check && !decodes_to(&blocks, &batch) {
-                let message = "compressed content does not decode to the original; nothing was \
-                               stored; check the memory of this machine";
-                return Err(RequestError::new(Class::Bug, ErrorCode::Internal, message));
-            }
-            Ok((compressor, blocks, member))
-        };
-        let env = self.coordinator.committer.cluster.env.as_ref();
-        let (compressor, blocks, member) =
-            blocking(env, compress).await.ok_or_else(shutdown_error)??;
+            (compressor, blocks)
+        })
+        .await?;
         self.compressor = compressor;
-        self.stripes.write(&blocks).await?;
-        Ok(member)
+        self.write(&blocks).await
+    }
+
+    /// Appends plaintext. A full stripe is sent only when more follows, because the last content
+    /// stripe is encrypted differently.
+    async fn write(&mut self, mut plaintext: &[u8]) -> Result<(), RequestError> {
+        let capacity = self.stripes.capacity();
+        while !plaintext.is_empty() {
+            if self.buffer.len() == capacity {
+                Box::pin(self.send_content(false)).await?;
+            }
+            let free_bytes = capacity - self.buffer.len();
+            let (piece, rest) = plaintext.split_at(free_bytes.min(plaintext.len()));
+            // Untouched pages use no physical memory, so a small pack does not pay for this.
+            self.buffer.reserve_exact(free_bytes);
+            self.buffer.extend_from_slice(piece);
+            plaintext = rest;
+        }
+        Ok(())
+    }
+
+    async fn send_content(&mut self, is_last: bool) -> Result<(), RequestError> {
+        let plaintext = take(&mut self.buffer);
+        let reservation = self.stripes.admit(plaintext.len(), self.throttle).await?;
+        let stripe = self
+            .stripes
+            .encrypt(&self.encryptor.content_key, plaintext, is_last)
+            .await?;
+        self.stripes.send(stripe, None, reservation).await
     }
 }
 

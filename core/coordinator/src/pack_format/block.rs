@@ -10,9 +10,14 @@
 //! # Invariants
 //!
 //! - A payload is never longer than its content.
+//! - A block is written only after it has been decoded and compared with its content, because no
+//!   uncompressed copy remains.
 //! - An unknown method is an error. A future codec must use a new method number.
 
-use crate::pack_format::{planes, zstandard};
+use crate::pack_format::{
+    planes::{self, Content},
+    zstandard,
+};
 
 /// The content size of every block of a member except the last. It is about the size of an
 /// encryption frame, which is the least that a reader can fetch.
@@ -43,11 +48,39 @@ impl Header {
 
 /// Appends a block with `content`, which has at most [`BLOCK_BYTES`], to `output`.
 pub(crate) fn encode(content: &[u8], output: &mut Vec<u8>) {
+    encode_with(compress, content, output);
+}
+
+fn encode_with(
+    compress: impl Fn(&[u8], &mut Vec<u8>) -> Option<u8>,
+    content: &[u8],
+    output: &mut Vec<u8>,
+) {
     let mut compressed = Vec::new();
-    let (method, payload) = match compress(content, &mut compressed) {
-        Some(method) if compressed.len() < content.len() => (method, compressed.as_slice()),
-        _ => (UNCOMPRESSED, content),
-    };
+    if let Some(method) = compress(content, &mut compressed)
+        && compressed.len() < content.len()
+    {
+        let start = output.len();
+        append(method, &compressed, output);
+        if decodes_to(&output[start..], content) {
+            return;
+        }
+        tracing::error!(
+            "a compressed block differs from the original and is stored uncompressed; check the memory of this machine"
+        );
+        output.truncate(start);
+    }
+    append(UNCOMPRESSED, content, output);
+}
+
+fn decodes_to(block: &[u8], content: &[u8]) -> bool {
+    Header::parse(block)
+        .filter(|header| HEADER_BYTES + header.payload_bytes == block.len())
+        .and_then(|header| decode(&header, &block[HEADER_BYTES..], content.len()))
+        .is_some_and(|decoded| decoded == content)
+}
+
+fn append(method: u8, payload: &[u8], output: &mut Vec<u8>) {
     let length = u32::try_from(payload.len()).expect("a payload is no longer than a block");
     output.push(method);
     output.extend_from_slice(&length.to_be_bytes()[1..]);
@@ -72,14 +105,47 @@ fn compress(content: &[u8], payload: &mut Vec<u8>) -> Option<u8> {
     if content.len() < COMPRESSIBLE_BYTES_MIN {
         return None;
     }
-    if !planes::is_beneficial(content) {
-        zstandard::compress(content, payload);
-        return Some(ZSTANDARD);
+    match planes::classify(content) {
+        Content::Incompressible => None,
+        Content::Bytes => {
+            zstandard::compress(content, payload);
+            Some(ZSTANDARD)
+        }
+        Content::Words => {
+            // The planes have very different statistics, so each gets its own Huffman table.
+            let transformed = planes::split(content);
+            let (lows, highs) = transformed.split_at(content.len() / 2);
+            zstandard::compress_plane(lows, payload);
+            zstandard::compress_plane(highs, payload);
+            Some(PLANES)
+        }
     }
-    // The planes have very different statistics. Separate frames give each its own Huffman table.
-    let transformed = planes::split(content);
-    let (lows, highs) = transformed.split_at(content.len() / 2);
-    zstandard::compress(lows, payload);
-    zstandard::compress(highs, payload);
-    Some(PLANES)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn defective_compressor_cannot_change_the_content() {
+        let content: Vec<u8> = (0..2_000_u16)
+            .flat_map(|pixel| (pixel * 7 % 999).to_le_bytes())
+            .collect();
+        let mut correct = Vec::new();
+        assert_eq!(compress(&content, &mut correct), Some(PLANES));
+        for bit in 0..correct.len() * 8 {
+            let defective = |content: &[u8], payload: &mut Vec<u8>| {
+                let method = compress(content, payload);
+                payload[bit / 8] ^= 1 << (bit % 8);
+                method
+            };
+            let mut block = Vec::new();
+            encode_with(defective, &content, &mut block);
+            let header = Header::parse(&block).expect("the block has a header");
+            assert_eq!(
+                decode(&header, &block[HEADER_BYTES..], content.len()).as_ref(),
+                Some(&content)
+            );
+        }
+    }
 }

@@ -34,6 +34,23 @@ pub fn extent_bytes_max(size_bytes: u64) -> u64 {
     size_bytes.saturating_add(overhead_bytes(size_bytes))
 }
 
+/// Decodes an entire extent that is in memory.
+///
+/// # Errors
+///
+/// Fails unless `extent` is a valid encoding of `size_bytes` of content.
+pub fn decode_extent(extent: &[u8], size_bytes: u64) -> Result<Vec<u8>, Error> {
+    let (_, mut decoder) =
+        MemberRead::new(size_bytes, extent.len() as u64, 0..size_bytes)?.start(&[])?;
+    decoder.push(extent);
+    let mut content = Vec::new();
+    while let Some(piece) = decoder.pop()? {
+        content.extend(piece);
+    }
+    decoder.finish()?;
+    Ok(content)
+}
+
 /// Encodes the content of one member, which can arrive in pieces of any length.
 #[derive(Default)]
 pub struct MemberEncoder {
@@ -122,7 +139,7 @@ impl MemberRead {
     /// Returns the part of the block offset table that [`Self::start`] needs, if any.
     pub fn table_range(&self) -> Option<Range<u64>> {
         let count = block_count(self.size_bytes);
-        if self.blocks == (0..count) {
+        if self.blocks == (0..count) || self.is_short_prefix() {
             return None;
         }
         let position = |entry: u64| self.table_start() + entry * TABLE_ENTRY_BYTES;
@@ -139,6 +156,10 @@ impl MemberRead {
     /// Returns [`Error::InvalidTable`] if the table does not describe a possible range of blocks.
     pub fn start(self, table: &[u8]) -> Result<(Range<u64>, MemberDecoder), Error> {
         let (stored, expected_table) = match self.table_range() {
+            None if self.blocks.end < block_count(self.size_bytes) => {
+                let end_max = self.blocks.end * (FULL_BLOCK_BYTES + HEADER_BYTES as u64);
+                (0..end_max.min(self.table_start()), None)
+            }
             None => (0..self.extent_bytes, Some(OffsetTable::default())),
             Some(range) if range.end - range.start == table.len() as u64 => {
                 (self.locate_blocks(table).ok_or(Error::InvalidTable)?, None)
@@ -153,6 +174,12 @@ impl MemberRead {
             expected_table,
         };
         Ok((stored, decoder))
+    }
+
+    /// Returns whether the range is at the start, like a DICOM header, and so short that fetching
+    /// its greatest possible length costs less than consulting the table.
+    fn is_short_prefix(&self) -> bool {
+        self.blocks.start == 0 && self.blocks.end * FULL_BLOCK_BYTES <= UNNEEDED_BYTES_MAX
     }
 
     fn table_start(&self) -> u64 {
@@ -234,7 +261,9 @@ impl MemberDecoder {
                 return Ok(Some(content));
             }
         }
-        if self.input.len() > self.expected_suffix().len() {
+        if let Some(table) = &self.expected_table
+            && self.input.len() > table.entries.len()
+        {
             return Err(Error::InvalidExtent);
         }
         Ok(None)
@@ -251,17 +280,12 @@ impl MemberDecoder {
         if !self.blocks.is_empty() {
             return Err(Error::InvalidExtent);
         }
-        if self.input[..] != *self.expected_suffix() {
+        if let Some(table) = &self.expected_table
+            && self.input != table.entries
+        {
             return Err(Error::InvalidTable);
         }
         Ok(())
-    }
-
-    fn expected_suffix(&self) -> &[u8] {
-        match &self.expected_table {
-            Some(table) => &table.entries,
-            None => &[],
-        }
     }
 }
 

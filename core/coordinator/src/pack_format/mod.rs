@@ -1,4 +1,4 @@
-//! The plaintext format of a pack, which stores many instances of one study in a single write.
+//! The plaintext format of every write. A loose write consists of one extent.
 //!
 //! ```text
 //! member extent ‖ … ‖ member extent ‖ excerpt group ‖ … ‖ excerpt group ‖ trailer
@@ -26,5 +26,5 @@ mod zstandard;
 pub use block::BLOCK_BYTES;
 pub use error::Error;
 pub use excerpt::{EXCERPT_BYTES_MAX, ExcerptGroup, MemberExcerpt, Piece};
-pub use member::{MemberDecoder, MemberEncoder, MemberRead, extent_bytes_max};
+pub use member::{MemberDecoder, MemberEncoder, MemberRead, decode_extent, extent_bytes_max};
 pub use trailer::{ExcerptWriter, FORMAT_VERSION, Trailer};

@@ -6,19 +6,30 @@
 //!
 //! The loops carry no state between iterations where possible, so that the compiler vectorizes them.
 
-/// The approximate number of words from which [`is_beneficial`] estimates the entropy.
+/// The approximate number of words from which [`classify`] estimates the entropy.
 const SAMPLE_WORDS: usize = 1024;
 /// The estimate is too inaccurate for content with fewer words.
 const WORDS_MIN: usize = 512;
 /// The transform is used only if it reduces the entropy to this fraction or less.
 const ENTROPY_RATIO_MAX: f64 = 0.95;
 
-/// Estimates from a sample whether `content` compresses better after the transform. This avoids
-/// compressing every block twice.
-pub(crate) fn is_beneficial(content: &[u8]) -> bool {
+/// A sample of random bytes has an entropy of about 7.9 bits per byte.
+const INCOMPRESSIBLE_BITS_MIN: f64 = 7.8;
+
+/// The kind of data in a block.
+pub(crate) enum Content {
+    /// Data that is already compressed or encrypted.
+    Incompressible,
+    Bytes,
+    /// 16-bit samples, which compress better after the transform.
+    Words,
+}
+
+/// Classifies `content` from a sample, which avoids trying every method on every block.
+pub(crate) fn classify(content: &[u8]) -> Content {
     let (words, _) = content.as_chunks::<2>();
     if words.len() < WORDS_MIN {
-        return false;
+        return Content::Bytes;
     }
     let mut original_counts = [0; 256];
     let mut low_counts = [0; 256];
@@ -34,7 +45,15 @@ pub(crate) fn is_beneficial(content: &[u8]) -> bool {
         high_counts[usize::from(high)] += 1;
     }
     let transformed_bits = entropy_bits(&low_counts) + entropy_bits(&high_counts);
-    transformed_bits < entropy_bits(&original_counts) * ENTROPY_RATIO_MAX
+    let original_bits = entropy_bits(&original_counts);
+    let sample_bytes = f64::from(original_counts.iter().sum::<u32>());
+    if transformed_bits < original_bits * ENTROPY_RATIO_MAX {
+        Content::Words
+    } else if original_bits < sample_bytes * INCOMPRESSIBLE_BITS_MIN {
+        Content::Bytes
+    } else {
+        Content::Incompressible
+    }
 }
 
 /// Applies the transform.

@@ -7,7 +7,7 @@ use std::cell::RefCell;
 
 use zstd::{
     bulk::{Compressor, Decompressor},
-    zstd_safe::compress_bound,
+    zstd_safe::{CParameter, compress_bound},
 };
 
 /// Higher levels search harder for repeated strings, which are rare in pixel data. On CT and MR
@@ -17,14 +17,36 @@ const LEVEL: i32 = 1;
 thread_local! {
     static COMPRESSOR: RefCell<Compressor<'static>> =
         RefCell::new(Compressor::new(LEVEL).expect("the compression level is valid"));
+    static PLANE_COMPRESSOR: RefCell<Compressor<'static>> = RefCell::new(plane_compressor());
     static DECOMPRESSOR: RefCell<Decompressor<'static>> = RefCell::default();
 }
 
 /// Appends one frame with `content` to `output`.
 pub(crate) fn compress(content: &[u8], output: &mut Vec<u8>) {
+    COMPRESSOR.with_borrow_mut(|compressor| append_frame(compressor, content, output));
+}
+
+/// Like [`compress`], for a byte plane of pixel data.
+pub(crate) fn compress_plane(plane: &[u8], output: &mut Vec<u8>) {
+    PLANE_COMPRESSOR.with_borrow_mut(|compressor| append_frame(compressor, plane, output));
+}
+
+/// Apart from runs, repeated strings in pixel noise are coincidences. A minimal search gives the
+/// same size on CT and MR images, and is up to a quarter faster in both directions.
+fn plane_compressor() -> Compressor<'static> {
+    let mut compressor = Compressor::new(LEVEL).expect("the compression level is valid");
+    for parameter in [CParameter::MinMatch(7), CParameter::HashLog(6)] {
+        compressor
+            .set_parameter(parameter)
+            .expect("the parameter is valid");
+    }
+    compressor
+}
+
+fn append_frame(compressor: &mut Compressor<'_>, content: &[u8], output: &mut Vec<u8>) {
     let mut frame: Vec<u8> = Vec::with_capacity(compress_bound(content.len()));
-    COMPRESSOR
-        .with_borrow_mut(|compressor| compressor.compress_to_buffer(content, &mut frame))
+    compressor
+        .compress_to_buffer(content, &mut frame)
         .expect("the buffer is large enough for the worst case");
     output.extend_from_slice(&frame);
 }

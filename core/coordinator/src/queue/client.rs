@@ -259,12 +259,11 @@ impl QueueClient {
         if nodes.len() < COPIES {
             return None;
         }
-        let state = self.cluster().state();
+        let mut failures = self.cluster().links.failures();
         let position = nodes
             .iter()
-            .position(|node| state.suspects.contains(node.id))?;
-        let id = nodes.remove(position).id;
-        Some((id, state.suspects.nodes.get(&id)?.clone()))
+            .position(|node| failures.contains_key(&node.id))?;
+        failures.remove_entry(&nodes.remove(position).id)
     }
 
     async fn collect<C: Call<Reply = Box<v1::QueuePage>>>(

@@ -27,6 +27,7 @@ use pacsvault_model::{
 };
 use pacsvault_ports::{
     env::SharedEnv,
+    links::Links,
     peer::{ListCachedShards, OfferShards, Peer, PeerExt, ReportStudyUse, ShardData},
     trace_context::TraceContext,
 };
@@ -35,9 +36,8 @@ use tokio::sync::Semaphore;
 use self::directory::Directory;
 use crate::{
     cluster_state::{ClusterState, rpc_target},
-    memory::MemoryBudget,
+    memory::{MemoryBudget, to_usize},
     options::Options,
-    stripe_layout::to_usize,
 };
 
 /// The number of studies whose inventory is remembered.
@@ -79,12 +79,11 @@ pub struct SiteShards {
 
 impl SiteShards {
     /// Adds the cached shards to the ranked `candidates`, and moves the shards in the site to the
-    /// front, starting with the `wanted` ones. Volumes for which `is_suspect` returns true are not
-    /// moved.
+    /// front. Volumes for which `is_suspect` returns true are not moved.
     pub fn rank_first(
         &self,
         candidates: &mut VecDeque<(ShardIndex, VolumeId)>,
-        wanted: &[u8],
+
         is_suspect: impl Fn(VolumeId) -> bool,
     ) {
         let contains = |shards: u32, shard: ShardIndex| shards & (1 << shard.0) != 0;
@@ -97,7 +96,7 @@ impl SiteShards {
             .sort_by_cached_key(|(shard, volume)| {
                 let is_in_site = *volume == CACHE_VOLUME || contains(self.local, *shard);
                 if is_in_site && !is_suspect(*volume) {
-                    (false, !wanted.contains(&shard.0))
+                    (false, false)
                 } else {
                     // The original of a cached shard helps only if the cache fails.
                     (true, contains(self.cached, *shard))
@@ -112,6 +111,7 @@ pub struct SiteCacheClient {
     env: SharedEnv,
     peer: Arc<dyn Peer>,
     cluster_state: Arc<Mutex<ClusterState>>,
+    links: Arc<Links>,
     directory: Directory,
     /// The time until which each node is avoided after a timeout.
     paused_until: Mutex<BTreeMap<NodeId, Duration>>,
@@ -130,12 +130,14 @@ impl SiteCacheClient {
         env: &SharedEnv,
         peer: &Arc<dyn Peer>,
         cluster_state: &Arc<Mutex<ClusterState>>,
+        links: &Arc<Links>,
     ) -> Option<Arc<Self>> {
         Some(Arc::new(Self {
             site: options.site.clone().filter(|_| options.use_site_cache)?,
             env: env.clone(),
             peer: peer.clone(),
             cluster_state: cluster_state.clone(),
+            links: links.clone(),
             directory: Directory::new(env.clone(), peer.clone()),
             paused_until: Mutex::default(),
             inventories: Mutex::default(),
@@ -243,8 +245,7 @@ impl SiteCacheClient {
 
     fn is_suspect(&self, node: NodeId) -> bool {
         let paused_until = lock(&self.paused_until).get(&node).copied();
-        paused_until.is_some_and(|until| self.env.now().0 < until)
-            || lock(&self.cluster_state).suspects.contains(node)
+        paused_until.is_some_and(|until| self.env.now().0 < until) || self.links.is_down(node)
     }
 
     fn inventory(&self, study: &ObjectScope) -> SharedInventory {

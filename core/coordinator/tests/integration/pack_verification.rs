@@ -91,12 +91,26 @@ impl Forgery {
         assert!(excerpts.add(self.excerpt_extent_offset, &[self.excerpt]));
         let tail = excerpts.finish(self.extents.len() as u64);
         let plaintext = [self.extents, tail].concat();
-        study.pack.commit.size_bytes = plaintext.len() as u64;
+        let commit = &mut study.pack.commit;
+        commit.size_bytes = plaintext.len() as u64;
+        commit.encryption.extent.length = commit.size_bytes;
+        let description = pack_keys::NewMember {
+            key: &commit.key,
+            size_bytes: commit.size_bytes,
+            digest: Digest::of(&plaintext),
+            attributes: &[],
+            extent: commit.encryption.extent,
+        };
+        let keyring = study.coordinator.keyring().unwrap();
+        let metadata =
+            pack_keys::new_member(&keyring, WallMillis(1), &self.key, &description).unwrap();
+        commit.content_id = metadata.content_id;
+        commit.encryption.details = metadata.details;
         let code = study.pack.commit.code;
         let write_id = study.pack.commit.write_id;
-        let stripe_key =
-            self.key
-                .pack_stripe_key(StripeIndex(0), &study.pack.commit.stripes[0].salt, 0);
+        let stripe_key = self
+            .key
+            .stripe_key(StripeIndex(0), &study.pack.commit.stripes[0].salt, 0);
         let mut encrypted = stripe_key.encrypt(&plaintext, true);
         if self.is_interleaved {
             encrypted = interleave(code, &encrypted);

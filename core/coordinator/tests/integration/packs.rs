@@ -6,16 +6,22 @@ use std::{collections::BTreeSet, ops::Range};
 use bytes::Bytes;
 use futures::stream;
 use pacsvault_coordinator::{
-    PackFindings, ReencodeOutcome, ShardFinding,
+    PackFindings, ShardFinding,
     pack::{ExcerptReader, NewMember},
+    unthrottled,
 };
 use pacsvault_keys::Keys;
-use pacsvault_model::{catalog::CommittedVersion, checksum::chunk_crcs, ids::Digest};
+use pacsvault_model::{
+    catalog::CommittedVersion, checksum::chunk_crcs, encryption::PackState, ids::Digest,
+};
 use pacsvault_ports::peer::{ErrorCode, RequestError};
 
-use crate::support::{
-    TestCluster, content, key,
-    packs::{PackedStudy, attributes, begin_pack, image, wait_for_every_shard},
+use crate::{
+    reencode::run_steps,
+    support::{
+        TestCluster, content, key,
+        packs::{PackedStudy, attributes, begin_pack, image, wait_for_every_shard},
+    },
 };
 
 async fn read(
@@ -43,14 +49,12 @@ async fn reencode(study: &mut PackedStudy) {
         wait_for_every_shard(options);
         options.keys = Keys::none();
     });
-    match keyless.reencode(&study.pack, &"hot".parse().unwrap()).await {
-        Ok(ReencodeOutcome::Replaced(pack)) => study.pack = *pack,
-        outcome => panic!("the pack was not re-encoded: {outcome:?}"),
-    }
+    let replaced = run_steps(&keyless, &study.pack, "hot", &unthrottled).await;
+    study.pack = replaced.unwrap().unwrap();
 }
 
 #[tokio::test]
-async fn every_range_of_a_member_equals_the_original() {
+async fn every_range_equals_the_original_before_and_after_packing() {
     let contents = [
         image(700_000),
         Bytes::new(),
@@ -62,7 +66,13 @@ async fn every_range_of_a_member_equals_the_original() {
         let study =
             PackedStudy::new(&contents, |options| options.stripe_bytes = stripe_bytes).await;
         study.verify().await.unwrap();
-        for (member, content) in study.activate().iter().zip(&contents) {
+        let members = study
+            .manifest
+            .members
+            .iter()
+            .map(|member| member.to_version(&study.pack));
+        let versions: Vec<_> = members.chain(study.originals.clone()).collect();
+        for (member, content) in versions.iter().zip(contents.iter().cycle()) {
             let size = content.len();
             let edges = [0, 65_535, 65_536, 400_000, size.saturating_sub(1), size];
             for start in edges {
@@ -88,7 +98,7 @@ async fn slice_costs_about_its_compressed_size_with_any_site_down() {
             take_traffic(&study);
             assert!(read(&study, &member, 0..slice.len()).await.unwrap() == slice);
             let (requests, bytes) = take_traffic(&study);
-            let extent = member.commit.encryption.extent.unwrap();
+            let extent = member.commit.encryption.extent;
             assert!(requests <= 4 + stopped_nodes.len(), "{requests} requests");
             // The extent is rounded to frames at both ends.
             assert!(
@@ -198,10 +208,7 @@ async fn download_resumes_wherever_its_content_moves() {
 async fn member_cannot_be_reencoded_alone() {
     let study = PackedStudy::new(&[content(10)], |_| {}).await;
     let member = &study.activate()[0];
-    let outcome = study
-        .coordinator
-        .reencode(member, &"hot".parse().unwrap())
-        .await;
+    let outcome = run_steps(&study.coordinator, member, "hot", &unthrottled).await;
     assert_eq!(outcome.unwrap_err().code, ErrorCode::InvalidArgument);
 }
 
@@ -209,7 +216,7 @@ async fn member_cannot_be_reencoded_alone() {
 async fn packing_completes_with_less_memory_than_one_stripe() {
     let mut contents = vec![content(90_000); 20];
     // This source is too large to be read ahead.
-    contents[3] = vec![3; 9 << 20].into();
+    contents[3] = content(9 << 20);
     let study =
         PackedStudy::new(&contents, |options| options.stripe_memory_bytes = 256 << 10).await;
     study.verify().await.unwrap();
@@ -298,10 +305,30 @@ async fn verifying_all_members_reads_each_shard_once() {
 async fn excerpt_of_an_image_is_its_header() {
     let file = image(100_000);
     let study = PackedStudy::new(&[content(999), file.clone()], |_| {}).await;
-    let download = study
-        .coordinator
-        .read(study.activate().remove(1), 0, None)
-        .unwrap();
+    assert_excerpt(
+        &study,
+        study.activate().remove(1),
+        &file[..file.len() - 100_000],
+    )
+    .await;
+}
+
+#[tokio::test]
+async fn large_image_is_stored_as_a_complete_pack() {
+    let file = image(9_000_000);
+    let study = PackedStudy::new(&[image(5_000_000), file.clone()], |_| {}).await;
+    let states = [0, 1].map(|index| study.originals[index].commit.encryption.pack_state);
+    assert_eq!(states, [PackState::Loose, PackState::Standalone]);
+    assert_excerpt(
+        &study,
+        study.originals[1].clone(),
+        &file[..file.len() - 9_000_000],
+    )
+    .await;
+}
+
+async fn assert_excerpt(study: &PackedStudy, version: CommittedVersion, expected: &[u8]) {
+    let download = study.coordinator.read(version, 0, None).unwrap();
     let member = download.committed();
     let reader = ExcerptReader::open(&study.coordinator, member)
         .await
@@ -311,7 +338,7 @@ async fn excerpt_of_an_image_is_its_header() {
     let excerpt = excerpts.last().unwrap();
     assert_eq!(
         excerpt.extent_offset,
-        member.commit.encryption.extent.unwrap().offset
+        member.commit.encryption.extent.offset
     );
-    assert_eq!(excerpt.pieces[0].bytes, file[..file.len() - 100_000]);
+    assert_eq!(excerpt.pieces[0].bytes, expected);
 }

@@ -109,7 +109,7 @@ async fn shard_with_forged_checksums_is_reconstructed() {
     }
     assert!(read(&coordinator).await.expect("five valid shards remain") == content);
     let query = GetQuery {
-        offset_bytes: 1_899_000,
+        offset_bytes: 1_602_000,
         len_bytes: Some(2_000),
         ..GetQuery::whole(key(1))
     };
@@ -120,7 +120,7 @@ async fn shard_with_forged_checksums_is_reconstructed() {
         .bytes()
         .await
         .expect("five valid shards remain");
-    assert!(part == content[1_899_000..1_901_000]);
+    assert!(part == content[1_602_000..1_604_000]);
 }
 
 #[tokio::test]

@@ -7,22 +7,34 @@ use std::sync::{
 
 use bytes::Bytes;
 use pacsvault_coordinator::{
-    Coordinator, GetQuery, PutHeader, ReencodeOutcome, ShardFinding, unthrottled,
+    Coordinator, GetQuery, PutHeader, ShardFinding, Throttle, unthrottled,
 };
 use pacsvault_model::{
     catalog::{CommittedVersion, Outcome, Rejection, command::Attribute},
-    ids::{ProfileName, ShardIndex},
+    ids::ShardIndex,
     layout::profile::Code,
 };
-use pacsvault_ports::peer::{Class, ErrorCode, RequestError};
+use pacsvault_ports::peer::{Class, ErrorCode, RequestError, rejection_to_error};
 
 use crate::support::{ScriptedResponse, TestCluster, content, key, packs::wait_for_every_shard};
 
 /// The content size in bytes, which fills three stripes of at most 1 MiB.
 const CONTENT_BYTES: usize = 2_500_000;
 
-fn hot_profile() -> ProfileName {
-    "hot".parse().expect("a name")
+/// Runs all steps of a re-encoding on one coordinator.
+pub async fn run_steps(
+    coordinator: &Coordinator,
+    old: &CommittedVersion,
+    profile: &str,
+    throttle: Throttle<'_>,
+) -> Result<Option<CommittedVersion>, RequestError> {
+    let reencoder = coordinator.reencoder();
+    let profile = profile.parse().expect("a name");
+    let Some(replace) = reencoder.write(old, &profile, throttle).await? else {
+        return Ok(None);
+    };
+    reencoder.verify(old, &replace.commit, throttle).await?;
+    reencoder.replace(replace).await
 }
 
 /// Stores `content` with code 4+2 and a searchable attribute, and returns its record.
@@ -55,22 +67,18 @@ async fn reencode_changes_only_the_encoding() {
         cluster.state().versions.clear();
         let content = content(size);
         let old = store(&cluster, &coordinator, &content).await;
-        let outcome = coordinator
-            .reencode(&old, &hot_profile())
+        let outcome = run_steps(&coordinator, &old, "hot", &unthrottled)
             .await
             .expect("is re-encoded");
-        assert!(
-            matches!(outcome, ReencodeOutcome::Replaced(_)),
-            "{outcome:?}"
-        );
+        assert!(outcome.is_some(), "{outcome:?}");
         let new = current_record(&cluster);
         assert_eq!(
             (new.commit.code, new.commit.profile_version),
             (Code::new(2, 4).expect("a code"), 3)
         );
         assert_eq!(
-            (&new.commit.profile, new.version),
-            (&hot_profile(), old.version)
+            (new.commit.profile.as_str(), new.version),
+            ("hot", old.version)
         );
         assert_ne!(new.commit.write_id, old.commit.write_id);
         assert_eq!(
@@ -108,36 +116,29 @@ async fn reencode_skips_concurrently_deleted_or_replaced_version() {
     let cluster = TestCluster::new(4, 2);
     let coordinator = cluster.coordinator(|_| {});
     let old = store(&cluster, &coordinator, &content(CONTENT_BYTES)).await;
-    coordinator
-        .reencode(&old, &hot_profile())
+    run_steps(&coordinator, &old, "hot", &unthrottled)
         .await
         .expect("is re-encoded");
     let first = current_record(&cluster);
-    let retried = coordinator
-        .reencode(&old, &hot_profile())
+    let retried = run_steps(&coordinator, &old, "hot", &unthrottled)
         .await
         .expect("returns an outcome");
-    assert!(matches!(retried, ReencodeOutcome::Outdated), "{retried:?}");
+    assert!(retried.is_none(), "{retried:?}");
     assert_eq!(
         current_record(&cluster),
         first,
         "the first replacement is kept"
     );
     cluster.state().versions.clear();
-    let gone = coordinator
-        .reencode(&first, &hot_profile())
+    let gone = run_steps(&coordinator, &first, "hot", &unthrottled)
         .await
         .expect("returns an outcome");
-    assert!(matches!(gone, ReencodeOutcome::Outdated), "{gone:?}");
+    assert!(gone.is_none(), "{gone:?}");
     cluster.state().shards.clear();
-    let collected = coordinator
-        .reencode(&first, &hot_profile())
+    let collected = run_steps(&coordinator, &first, "hot", &unthrottled)
         .await
         .expect("returns an outcome");
-    assert!(
-        matches!(collected, ReencodeOutcome::Outdated),
-        "{collected:?}"
-    );
+    assert!(collected.is_none(), "{collected:?}");
 }
 
 #[tokio::test]
@@ -149,8 +150,7 @@ async fn reencode_below_durability_target_is_not_proposed() {
     // be met.
     cluster.state().full_nodes.extend([1, 4, 2, 5]);
     let calls = cluster.state().catalog_calls;
-    let error = coordinator
-        .reencode(&old, &hot_profile())
+    let error = run_steps(&coordinator, &old, "hot", &unthrottled)
         .await
         .expect_err("only one site is writable");
     assert_eq!(
@@ -163,8 +163,7 @@ async fn reencode_below_durability_target_is_not_proposed() {
     // The coordinator now knows which volumes are full, so a futile retry leaves no orphans on the
     // others.
     let shards = cluster.state().shards.len();
-    let retried = coordinator
-        .reencode(&old, &hot_profile())
+    let retried = run_steps(&coordinator, &old, "hot", &unthrottled)
         .await
         .expect_err("only one site is writable");
     assert_eq!(
@@ -181,8 +180,7 @@ async fn reencode_fails_on_merkle_root_mismatch() {
     let coordinator = cluster.coordinator(|_| {});
     let mut old = store(&cluster, &coordinator, &content(CONTENT_BYTES)).await;
     old.commit.stripes[1].shard_root.0[0] ^= 1;
-    let error = coordinator
-        .reencode(&old, &hot_profile())
+    let error = run_steps(&coordinator, &old, "hot", &unthrottled)
         .await
         .expect_err("a root differs");
     assert_eq!(error.code, ErrorCode::ShardsMissing, "{error:?}");
@@ -197,14 +195,6 @@ async fn rejected_reencode_reports_reason() {
     let cluster = TestCluster::new(4, 2);
     let coordinator = cluster.coordinator(|_| {});
     let old = store(&cluster, &coordinator, &content(CONTENT_BYTES)).await;
-    let unknown = coordinator
-        .reencode(&old, &"cold".parse().expect("a name"))
-        .await
-        .expect("returns an outcome");
-    assert!(
-        matches!(unknown, ReencodeOutcome::Rejected(Rejection::Unknown(_))),
-        "{unknown:?}"
-    );
     let pending = Rejection::UpgradePending {
         needed: 2,
         present: 1,
@@ -215,11 +205,10 @@ async fn rejected_reencode_reports_reason() {
         .push_back(ScriptedResponse::Outcome(Outcome::Rejected(
             pending.clone(),
         )));
-    let rejected = coordinator
-        .reencode(&old, &hot_profile())
+    let rejected = run_steps(&coordinator, &old, "hot", &unthrottled)
         .await
-        .expect("returns an outcome");
-    assert!(matches!(rejected, ReencodeOutcome::Rejected(rejection) if rejection == pending));
+        .expect_err("is rejected");
+    assert_eq!(rejected.code, rejection_to_error(&pending).code);
     assert_eq!(current_record(&cluster), old);
 }
 
@@ -236,8 +225,7 @@ async fn throttle_is_charged_for_every_byte() {
             Box::pin(async { Ok(()) })
         }
     };
-    coordinator
-        .reencode_throttled(&old, &hot_profile(), &counting_throttle)
+    run_steps(&coordinator, &old, "hot", &counting_throttle)
         .await
         .expect("is re-encoded");
     let stored: u64 = old
@@ -258,12 +246,10 @@ async fn throttle_error_aborts_reencode() {
     let cluster = TestCluster::new(4, 2);
     let coordinator = cluster.coordinator(|_| {});
     let old = store(&cluster, &coordinator, &content(CONTENT_BYTES)).await;
-    coordinator
-        .reencode(&old, &hot_profile())
+    run_steps(&coordinator, &old, "hot", &unthrottled)
         .await
         .expect("is re-encoded");
     let second = current_record(&cluster);
-    let standard = "standard".parse().expect("a name");
     let failing_throttle = |_| -> pacsvault_ports::BoxFuture<'static, Result<(), RequestError>> {
         Box::pin(async {
             Err(RequestError::new(
@@ -273,14 +259,28 @@ async fn throttle_error_aborts_reencode() {
             ))
         })
     };
-    let error = coordinator
-        .reencode_throttled(&second, &standard, &failing_throttle)
+    let error = run_steps(&coordinator, &second, "standard", &failing_throttle)
         .await
         .expect_err("the throttle aborts the operation");
     assert_eq!(
         (error.code, current_record(&cluster)),
         (ErrorCode::NotLeader, second)
     );
+}
+
+#[tokio::test]
+async fn consistent_encoding_of_other_bytes_fails_verification() {
+    let cluster = TestCluster::new(4, 2);
+    let coordinator = cluster.coordinator(|_| {});
+    let mut old = store(&cluster, &coordinator, &content(CONTENT_BYTES)).await;
+    let reencoder = coordinator.reencoder();
+    let profile = "hot".parse().expect("a name");
+    let written = reencoder.write(&old, &profile, &unthrottled).await;
+    let new = written.expect("is written").expect("is current").commit;
+    old.commit.stripes[0].shard_root.0[0] ^= 1;
+    let verified = reencoder.verify(&old, &new, &unthrottled).await;
+    let error = verified.expect_err("the original differs");
+    assert_eq!(error.code, ErrorCode::ReencodeFailed, "{error}");
 }
 
 #[tokio::test]
@@ -292,14 +292,10 @@ async fn reencode_tolerates_lost_shards() {
         .state()
         .shards
         .retain(|(_, id), _| id.shard > ShardIndex(1));
-    let outcome = coordinator
-        .reencode(&old, &hot_profile())
+    let outcome = run_steps(&coordinator, &old, "hot", &unthrottled)
         .await
         .expect("is re-encoded");
-    assert!(
-        matches!(outcome, ReencodeOutcome::Replaced(_)),
-        "{outcome:?}"
-    );
+    assert!(outcome.is_some(), "{outcome:?}");
 }
 
 #[tokio::test]
@@ -319,8 +315,7 @@ async fn old_encoding_is_kept_if_verification_fails() {
             });
             unthrottled(bytes)
         };
-        let error = coordinator
-            .reencode_throttled(&old, &hot_profile(), &throttle)
+        let error = run_steps(&coordinator, &old, "hot", &throttle)
             .await
             .expect_err("the new encoding is damaged");
         assert_eq!(error.code, ErrorCode::ReencodeFailed, "{error}");

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use bytes::Bytes;
 use pacsvault_coordinator::{
-    CompletedWrite, Coordinator, Download, GetQuery, PutHeader, ShardFinding,
+    CompletedWrite, Coordinator, Download, GetQuery, PutHeader, ShardFinding, unthrottled,
 };
 use pacsvault_model::{
     catalog::{CommittedVersion, command::Relocation},
@@ -15,7 +15,10 @@ use pacsvault_model::{
 };
 use pacsvault_ports::peer::{Class, ErrorCode, Freshness, RequestError};
 
-use crate::support::{TestCluster, content, key};
+use crate::{
+    reencode::run_steps,
+    support::{TestCluster, content, key},
+};
 
 /// The content size in bytes, which fills three stripes of at most 1 MiB.
 const CONTENT_BYTES: usize = 2_500_000;
@@ -115,8 +118,7 @@ async fn read_falls_back_to_former_shard_locations() {
 /// Re-encodes key 1 and removes its old shards.
 async fn reencode(cluster: &TestCluster, coordinator: &Coordinator, profile: &str) {
     let old = cluster.state().versions[0].clone();
-    coordinator
-        .reencode(&old, &profile.parse().expect("a name"))
+    run_steps(coordinator, &old, profile, &unthrottled)
         .await
         .expect("is re-encoded");
     cluster
@@ -314,7 +316,7 @@ async fn shard_read_prefers_local_shards_unless_excluded() {
         .read_unverified_shards(&committed, StripeIndex(0), &BTreeSet::new())
         .await
         .expect("reads");
-    assert!(read.iter().all(|(_, data)| data.len() == 150_040));
+    assert!(read.iter().all(|(_, data)| data.len() == 150_066));
     assert_eq!(shard_indexes(read), local_shards, "two shards are local");
     let read = coordinator
         .read_unverified_shards(&committed, StripeIndex(0), &local_shards)

@@ -119,6 +119,12 @@ fn add_transfers<'a>(evidence: &'a ClusterEvidence, process: Process<'a>, links:
         };
         let outbound = format!("from {process} to node {}", node.name);
         let inbound = format!("from node {} to {process}", node.name);
+        if transfer.loses_packets {
+            let link = links.entry((local_site, node.site.as_str())).or_default();
+            link.problems.push(format!(
+                "many packets are lost on the round trip {outbound}"
+            ));
+        }
         let directions = [
             ((local_site, node.site.as_str()), outbound, transfer.sent),
             ((node.site.as_str(), local_site), inbound, transfer.received),

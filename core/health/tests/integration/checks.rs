@@ -154,6 +154,7 @@ fn healthy_node(layout: &Layout, node: &Node) -> NodeEvidence {
         node: layout.name_of(partner),
         sent: fast,
         received: fast,
+        loses_packets: false,
         min_throughput_bytes_per_s: 1_875_000,
     });
     NodeEvidence {

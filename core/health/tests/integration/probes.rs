@@ -8,6 +8,7 @@ use std::{
     time::Duration,
 };
 
+use futures::FutureExt;
 use pacsvault_health::{CatalogSource, ProbeOptions, Prober, respond_to_link_probe};
 use pacsvault_model::{
     layout::{Layout, testing},
@@ -16,6 +17,7 @@ use pacsvault_model::{
 use pacsvault_ports::{
     BoxFuture,
     env::Env,
+    links::{Direction, Links},
     peer::{Peer, Reply, Request, RequestError, Target},
 };
 
@@ -66,6 +68,7 @@ struct Network {
     time: VirtualTime,
     layout: Arc<Layout>,
     link: Mutex<Link>,
+    links: Arc<Links>,
     transferred_bytes: AtomicU64,
 }
 
@@ -87,6 +90,10 @@ impl Network {
 }
 
 impl Peer for Network {
+    fn links(&self) -> Arc<Links> {
+        self.links.clone()
+    }
+
     fn call(
         &self,
         _: &Target,
@@ -129,6 +136,7 @@ fn start(node_count: usize) -> (Arc<Network>, Arc<Prober>) {
         time: time.clone(),
         layout: Arc::new(testing::cluster(&[node_count], 1)),
         link: Mutex::new(FAST),
+        links: Arc::default(),
         transferred_bytes: AtomicU64::new(0),
     });
     let prober = Prober::new(
@@ -164,7 +172,10 @@ fn impaired_link_is_reported_until_it_recovers() {
         let (network, prober) = start(3);
         network.run_with(fault, 55);
         assert_eq!(impairment(&prober), expected.map(Some), "{fault:?}");
+        let is_impaired = || network.links.is_impaired(&testing::site(0));
+        assert_eq!(is_impaired(), fault.mbit_per_s == 1, "{fault:?}");
         network.run_with(FAST, 30);
+        assert!(!is_impaired(), "{fault:?}");
         assert_eq!(impairment(&prober), [Some(false); 2], "{fault:?}");
     }
 }
@@ -220,6 +231,24 @@ fn traffic_does_not_grow_with_the_number_of_nodes() {
         network.transferred_bytes.load(Ordering::Relaxed)
     });
     assert_eq!(small, large);
+}
+
+#[test]
+fn shard_transfers_replace_the_large_probe() {
+    let (network, prober) = start(1);
+    let node = network.layout.nodes.values().next().expect("a node");
+    network.transferred_bytes.store(0, Ordering::Relaxed);
+    for _ in 0..120 {
+        for direction in [Direction::Send, Direction::Receive] {
+            let transfer = network
+                .links
+                .measure(&network.time, node, direction, 1 << 20, async { Ok(()) });
+            assert!(transfer.now_or_never().is_some());
+        }
+        network.time.run_for(1);
+    }
+    assert_eq!(network.transferred_bytes.load(Ordering::Relaxed), 0);
+    assert_eq!(impairment(&prober), [Some(false); 2]);
 }
 
 #[test]

@@ -10,6 +10,7 @@ use pacsvault_model::{
         command::{Attribute, WrappedItem},
         query::OutdatedItem,
     },
+    encryption::PackState,
     ids::{ClusterId, Digest, LayoutVersion, ObjectKey, WallMillis, WriteId},
     layout::profile::Code,
     pack::{PackExtent, is_pack_key},
@@ -45,7 +46,7 @@ fn instance_key(number: u8) -> ObjectKey {
 }
 
 fn record(encryptor: &WriteEncryptor) -> CommitRecord {
-    let (content_id, encryption) = encryptor.commit_metadata(DIGEST);
+    let (content_id, encryption) = encryptor.commit_metadata(DIGEST, 700, 300);
     CommitRecord {
         write_id: encryption.write_id,
         key: encryptor.catalog_key().clone(),
@@ -71,12 +72,11 @@ fn loose_version(attributes: &[Attribute]) -> CommitRecord {
 
 fn pack(number: u8) -> WriteEncryptor {
     let key = instance_key(4);
-    let study = key.study().expect("the key has a study");
     begin_pack(
         &keyring(),
         NOW,
         &key.tenant,
-        study,
+        &key.collection(),
         WriteId([number; 16]),
         [number; 32],
     )
@@ -90,7 +90,8 @@ fn move_into(pack: &WriteEncryptor, source: &CommitRecord) -> CommitRecord {
     member.write_id = pack_record.write_id;
     member.encryption.write_id = pack_record.write_id;
     member.encryption.key = pack_record.encryption.key;
-    member.encryption.extent = Some(EXTENT);
+    member.encryption.extent = EXTENT;
+    member.encryption.pack_state = PackState::Member;
     member.encryption.details =
         member_details(&keyring(), &pack.content_key, source, EXTENT).expect("the source is valid");
     member
@@ -125,19 +126,9 @@ fn modified_member_record_is_rejected() {
         |member| member.key = instance_key(5),
         |member| member.size_bytes += 1,
         |member| member.content_id.0[31] ^= 1,
-        |member| member.encryption.extent = None,
-        |member| {
-            member.encryption.extent = Some(PackExtent {
-                offset: 0,
-                ..EXTENT
-            })
-        },
-        |member| {
-            member.encryption.extent = Some(PackExtent {
-                length: 4,
-                ..EXTENT
-            })
-        },
+        |member| member.encryption.pack_state = PackState::Loose,
+        |member| member.encryption.extent.offset = 0,
+        |member| member.encryption.extent.length = 4,
         |member| member.encryption.details.truncate(8),
         |member| member.encryption.details.clear(),
         |member| {

@@ -40,7 +40,7 @@ fn restricted_keyring_encrypts_like_complete_keyring() {
             .expect("the keyring has the tenant");
         (
             encryptor.catalog_key().clone(),
-            encryptor.commit_metadata(Digest::of(b"content")),
+            encryptor.commit_metadata(Digest::of(b"content"), 7, 11),
             keyring.encrypt_text(&tenant("main"), "ward=7").ok(),
             keyring.encrypt_secret(now, &tenant("main"), "ID", "x").ok(),
         )
@@ -61,7 +61,7 @@ fn restricted_keyring_cannot_decrypt_other_tenant() {
     let encryptor = complete_keyring()
         .begin_write(NOW, &document_key(), WriteId([1; 16]), &[], [2; 32])
         .expect("the keyring has the tenant");
-    let (_, encryption) = encryptor.commit_metadata(Digest::of(b"content"));
+    let (_, encryption) = encryptor.commit_metadata(Digest::of(b"content"), 7, 11);
     let secret = complete_keyring().encrypt_secret(NOW, &victim, "ID", "secret");
     let secret = secret.expect("the keyring has the tenant");
 

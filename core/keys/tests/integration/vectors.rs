@@ -35,28 +35,27 @@ fn object_vector(keyring: &Keyring, key_text: &str, length: u8) -> Value {
         .begin_write(WallMillis(0), &key, write_id, &attributes, [length; 32])
         .expect("short attributes");
     let content: Vec<u8> = (0..length).collect();
-    let parts: Vec<&[u8]> = if content.is_empty() {
-        vec![&[]]
-    } else {
-        content.chunks(100).collect()
-    };
+    // The extent is one uncompressed block.
+    let plaintext = [&[0, 0, 0, length], &content[..]].concat();
     let mut end = 0;
-    let stripes = parts.iter().zip(0..).map(|(part, index)| {
+    let stripes = plaintext.chunks(100).zip(0..).map(|(part, index)| {
+        let offset = end as u64;
         end += part.len();
         let salt = encryptor
             .content_key
-            .salt(&Digest::of(&content[..end]), part.len());
+            .salt(&Digest::of(&plaintext[..end]), part.len());
         let stored = encryptor
             .content_key
-            .stripe_key(StripeIndex(index), &salt)
-            .encrypt(part, end == content.len());
+            .stripe_key(StripeIndex(index), &salt, offset)
+            .encrypt(part, end == plaintext.len());
         json!({"salt": hex(&salt), "stored": hex(&stored)})
     });
     let stripes: Vec<Value> = stripes.collect();
-    let (content_id, encryption) = encryptor.commit_metadata(Digest::of(&content));
+    let (content_id, encryption) =
+        encryptor.commit_metadata(Digest::of(&content), length.into(), plaintext.len() as u64);
     json!({
         "key": encryptor.catalog_key().to_string(), "attempt": hex(&write_id.0), "encrypted_key": hex(&encryption.key),
-        "details": hex(&encryption.details), "opened_details": hex(&encryptor.encode_details(Digest::of(&content))),
+        "details": hex(&encryption.details), "digest": hex(&Digest::of(&content).0),
         "study": hex(&encryption.study), "content_id": hex(&content_id.0), "stripes": stripes, "content": hex(&content),
     })
 }
@@ -64,7 +63,7 @@ fn object_vector(keyring: &Keyring, key_text: &str, length: u8) -> Value {
 /// Returns the test vector of a pack member with one numeric and one textual attribute.
 fn member_vector(keyring: &Keyring) -> Value {
     let key: ObjectKey = "main/1.2/1.3/1.6".parse().expect("a key");
-    let study = key.study().expect("the key has a study");
+    let study = &key.collection();
     let pack_id = WriteId([5; 16]);
     let pack = begin_pack(keyring, WallMillis(0), &key.tenant, study, pack_id, [5; 32])
         .expect("the keyring is complete");
@@ -85,7 +84,7 @@ fn member_vector(keyring: &Keyring) -> Value {
     };
     let metadata =
         new_member(keyring, WallMillis(0), &pack.content_key, &member).expect("short attributes");
-    let (_, encryption) = pack.commit_metadata(Digest::of(b"pack"));
+    let (_, encryption) = pack.commit_metadata(Digest::of(b"pack"), 4, 4);
     json!({
         "pack_key": pack.catalog_key().to_string(),
         "pack_id": hex(&pack_id.0),

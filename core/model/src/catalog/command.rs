@@ -131,7 +131,7 @@ pub enum Command {
     RetryQuarantined,
     /// Replaces the encoding of a live version without changing its content.
     Replace(Box<Replace>),
-    /// A change to the packs of a study.
+    /// A change to the packs of a study or bucket.
     Pack(Box<PackCommand>),
     /// Sets the profile to which a study's instances are re-encoded in the background.
     SetStudyProfile {

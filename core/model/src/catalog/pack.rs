@@ -1,6 +1,6 @@
-//! Packs, which store many instances of one study as a single compressed write.
+//! Packs, which store many objects of one study or bucket as a single write.
 //!
-//! A *pack* is an ordinary write under a reserved key. A *member* is a version of an instance whose
+//! A *pack* is an ordinary write under a reserved key. A *member* is a version of an object whose
 //! content is in a pack, and a version that has a write of its own is *loose*. The record of a
 //! member combines its own identity with the write ID, stripes and data key of the pack. A write ID
 //! therefore does not identify a version.
@@ -12,12 +12,15 @@
 
 use bytes::Bytes;
 
-use super::record::{CommitRecord, CommittedVersion, PACK_MEDIA_TYPE};
+use super::{
+    buckets::RESERVED_PREFIX,
+    record::{CommitRecord, CommittedVersion, PACK_MEDIA_TYPE},
+};
 pub use crate::encryption::PackExtent;
 use crate::{
-    encryption::Encryption,
-    ids::{Digest, ObjectKey, StudyItem, Tenant, Uid, VersionNumber, WallMillis, WriteId},
-    limits::{DETAILS_BYTES_MAX, MEDIA_TYPE_BYTES_MAX},
+    encryption::{Encryption, PackState},
+    ids::{Collection, Digest, ObjectKey, StudyItem, Tenant, VersionNumber, WallMillis, WriteId},
+    limits::{MEDIA_TYPE_BYTES_MAX, OBJECT_BYTES_MAX, details_bytes_max},
 };
 
 pub use crate::limits::{
@@ -25,25 +28,37 @@ pub use crate::limits::{
 };
 /// The maximum size of an encoded manifest in bytes. A typical member needs 130 bytes.
 pub const MANIFEST_BYTES_MAX: usize = 4 << 20;
-/// The start of the document name of a pack. The catalog stores the names of other documents as
-/// hexadecimal digests, so they never have this prefix.
+/// The start of the name of a pack. In a study, the catalog stores the names of other documents as
+/// hexadecimal digests, so they never have this prefix. In a bucket, it follows [`RESERVED_PREFIX`].
 pub const NAME_PREFIX: &str = "pack-";
 
 /// Returns the reserved key under which the catalog stores a pack.
 ///
 /// # Panics
 ///
-/// Never panics, because the prefix and a hexadecimal ID form a valid document name.
-pub fn pack_key(tenant: &Tenant, study: &Uid, pack_id: WriteId) -> ObjectKey {
+/// Never panics, because the prefix and a hexadecimal ID form a valid name.
+pub fn pack_key(tenant: &Tenant, collection: &Collection, pack_id: WriteId) -> ObjectKey {
     let name = format!("{NAME_PREFIX}{pack_id}");
-    let name = name.parse().expect("the name is valid");
-    ObjectKey::in_study(tenant.clone(), study.clone(), StudyItem::Document(name))
+    match collection {
+        Collection::Study(study) => {
+            let name = name.parse().expect("the name is valid");
+            ObjectKey::in_study(tenant.clone(), study.clone(), StudyItem::Document(name))
+        }
+        Collection::Bucket(bucket) => {
+            let name = format!("{RESERVED_PREFIX}{name}");
+            let name = name.parse().expect("the name is valid");
+            ObjectKey::in_bucket(tenant.clone(), bucket.clone(), name)
+        }
+    }
 }
 
 /// Returns whether `key`, in the form in which the catalog stores it, is reserved for packs.
 pub fn is_pack_key(key: &ObjectKey) -> bool {
-    key.document()
-        .is_some_and(|name| name.as_str().starts_with(NAME_PREFIX))
+    let name = match key.object_name() {
+        Some(name) => name.as_str().strip_prefix(RESERVED_PREFIX),
+        None => key.document().map(|name| name.as_str()),
+    };
+    name.is_some_and(|name| name.starts_with(NAME_PREFIX))
 }
 
 /// Returns whether `commit` is the record of a pack itself.
@@ -53,10 +68,15 @@ pub fn is_pack(commit: &CommitRecord) -> bool {
 
 /// Returns whether the content of `commit` is stored in a pack.
 pub fn is_member(commit: &CommitRecord) -> bool {
-    commit.encryption.extent.is_some()
+    commit.encryption.pack_state == PackState::Member
 }
 
-/// One version of an instance in a pack.
+/// Returns whether `commit` is a write of one version that packing can combine with others.
+pub fn is_loose(commit: &CommitRecord) -> bool {
+    commit.encryption.pack_state == PackState::Loose && !is_pack(commit)
+}
+
+/// One version of an object in a pack.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PackMember {
     pub key: ObjectKey,
@@ -71,7 +91,7 @@ pub struct PackMember {
     pub content_id: Digest,
     pub media_type: String,
     pub extent: PackExtent,
-    /// The attributes of the instance, encrypted and authenticated with the pack's data key.
+    /// The attributes of the object, encrypted and authenticated with the pack's data key.
     pub details: Bytes,
     /// See [`Encryption::study`].
     pub study: Bytes,
@@ -93,7 +113,8 @@ impl PackMember {
                 details: self.details.clone(),
                 study: self.study.clone(),
                 series: self.series.clone(),
-                extent: Some(self.extent),
+                extent: self.extent,
+                pack_state: PackState::Member,
             },
             ..pack.clone()
         }
@@ -114,7 +135,7 @@ impl PackMember {
 /// The list of the members of a pack.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct PackManifest {
-    /// The members, ordered by key and version. All are instances of the same study.
+    /// The members, ordered by key and version. All belong to the same study or bucket.
     pub members: Vec<PackMember>,
 }
 
@@ -126,10 +147,9 @@ impl PackManifest {
     ///
     /// Returns a description of the first violation.
     pub fn validate(&self, pack: &CommitRecord) -> Result<(), String> {
-        let has_pack_key = pack.key.study().is_some_and(|study| {
-            pack.key == pack_key(&pack.key.tenant, study, pack.encryption.write_id)
-        });
-        if !has_pack_key || !is_pack(pack) || is_member(pack) {
+        let key = &pack.key;
+        let expected_key = pack_key(&key.tenant, &key.collection(), pack.encryption.write_id);
+        if *key != expected_key || !is_pack(pack) || is_member(pack) {
             return Err("the record does not have the key and media type of a pack".to_owned());
         }
         if !(1..=MEMBERS_MAX).contains(&self.members.len()) {
@@ -150,12 +170,12 @@ fn validate_member(
     previous: Option<&PackMember>,
     member: &PackMember,
 ) -> Result<(), &'static str> {
-    /// The size of the largest object, which keeps sums of sizes far from overflowing.
-    const SIZE_BYTES_MAX: u64 = 1 << 40;
-
     let key = &member.key;
-    if !key.is_instance() || key.tenant != pack.key.tenant || key.study() != pack.key.study() {
-        return Err("is not an instance of the pack's study");
+    if key.tenant != pack.key.tenant || key.collection() != pack.key.collection() {
+        return Err("does not belong to the pack's study or bucket");
+    }
+    if key.document().is_some() || is_pack_key(key) {
+        return Err("is a document or a pack");
     }
     if previous.is_some_and(|previous| (&previous.key, previous.version) >= (key, member.version)) {
         return Err("is out of order");
@@ -165,19 +185,19 @@ fn validate_member(
     if extent.is_empty() || extent.start < previous_end || extent.end > pack.size_bytes {
         return Err("has an invalid extent");
     }
-    if member.version.0 == 0 || member.size_bytes > SIZE_BYTES_MAX {
+    if member.version.0 == 0 || member.size_bytes > OBJECT_BYTES_MAX {
         return Err("has an invalid version or size");
     }
     if member.media_type.len() > MEDIA_TYPE_BYTES_MAX || member.media_type == PACK_MEDIA_TYPE {
         return Err("has an invalid media type");
     }
-    if !(1..=DETAILS_BYTES_MAX).contains(&member.details.len()) {
+    if !(1..=details_bytes_max(key)).contains(&member.details.len()) {
         return Err("has invalid details");
     }
     Ok(())
 }
 
-/// A change to the packs of a study.
+/// A change to the packs of a study or bucket.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum PackCommand {
     /// Records a pending pack, whose members are copies of existing versions. It releases nothing.

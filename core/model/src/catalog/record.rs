@@ -12,7 +12,7 @@ use pacsvault_dicom::Attribute;
 
 use crate::{
     encoding::v1,
-    encryption::{Details, Encryption, Salt, content_bytes},
+    encryption::{Details, Encryption, PackState, Salt, content_bytes},
     ids::{
         Digest, LayoutVersion, LogIndex, ObjectKey, ProfileName, ShardIndex, StripeIndex, Term,
         VersionNumber, VolumeId, WallMillis, WriteId,
@@ -83,7 +83,8 @@ impl CommitRecord {
     /// Returns the stripes that hold encrypted content: all of them, except for the manifest stripe
     /// in the record of a pack or a member.
     pub fn content_stripes(&self) -> &[StripeRecord] {
-        let has_manifest = self.encryption.extent.is_some() || self.media_type == PACK_MEDIA_TYPE;
+        let has_manifest =
+            self.encryption.pack_state == PackState::Member || self.media_type == PACK_MEDIA_TYPE;
         &self.stripes[..self.stripes.len().saturating_sub(usize::from(has_manifest))]
     }
 
@@ -102,23 +103,23 @@ impl CommitRecord {
     pub fn required_stripes(&self) -> impl Iterator<Item = (StripeIndex, &StripeRecord)> {
         let mut ranges = self.content_ranges();
         let stripes = (0..).map(StripeIndex).zip(&self.stripes);
-        stripes.filter(move |_| match (self.encryption.extent, ranges.next()) {
-            (Some(extent), Some(range)) => {
-                range.start < extent.range().end && extent.offset < range.end
-            }
-            (None, _) | (_, None) => true,
+        let extent = self.encryption.extent.range();
+        stripes.filter(move |_| {
+            self.encryption.pack_state != PackState::Member
+                || ranges
+                    .next()
+                    .is_none_or(|range| range.start < extent.end && extent.start < range.end)
         })
     }
 
-    /// Returns whether the content stripes add up to `size_bytes` or, for a member, contain its
-    /// extent.
+    /// Returns the size of the write's plaintext. For a member, the write is its pack.
+    pub fn plaintext_bytes(&self) -> u64 {
+        self.content_ranges().last().map_or(0, |last| last.end)
+    }
+
+    /// Returns whether the content stripes contain the extent.
     pub fn has_consistent_size(&self) -> bool {
-        self.content_ranges()
-            .last()
-            .is_some_and(|last| match self.encryption.extent {
-                Some(extent) => extent.range().end <= last.end,
-                None => last.end == self.size_bytes,
-            })
+        self.encryption.extent.range().end <= self.plaintext_bytes()
     }
 }
 

@@ -66,11 +66,9 @@ section! {
         idle_after: Duration = 5 * MINUTE => between(SECOND, 365 * DAY);
         /// The longest additional delay for an instance whose study keeps receiving instances.
         max_wait: Duration = 30 * MINUTE;
-        /// The number of packs that the cluster works on while clients are idle.
-        concurrency: usize = 4 => between(1, 64);
-        /// The share of the time in which the cluster works on one pack while clients are
-        /// continuously active. A lower value rises to 12 if the backlog is overdue.
-        busy_duty_percent: u32 = 5 => between(1, 100);
+        /// The share of the time that packing and re-encoding together get while clients saturate
+        /// the cluster. A lower value rises to 25 if the backlog is overdue.
+        busy_duty_percent: u32 = 15 => between(1, 100);
     }
     internal {
         /// The most instances in one pack.

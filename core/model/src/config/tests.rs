@@ -59,7 +59,7 @@ fn invalid_setting_is_rejected_with_its_cause() {
         ("healing.lost_after", "1m", "repair_after"),
         ("healing.repair_rate", "50", "64KiB"),
         ("healing.preferred_leader_site", "mars", "no site mars"),
-        ("packing.concurrency", "0", "between 1 and 64"),
+        ("packing.busy_duty_percent", "0", "between 1 and 100"),
         ("dicom.ae_title", "MUCH TOO LONG TITLE", "AE title"),
         ("dicom.default_allow", "store,commit", "peer add"),
         ("web.patient_id_systems", "NORTH=urn:north", "URI"),

@@ -91,11 +91,7 @@ impl From<&Command> for v1::Command {
             }),
             Command::RetryQuarantined => Kind::RetryQuarantined(true),
             Command::Pack(pack) => Kind::Pack(pack.as_ref().into()),
-            Command::Replace(replace) => Kind::Replace(v1::Replace {
-                commit: Some((&replace.commit).into()),
-                version: replace.version.0,
-                replaces: copy_bytes(&replace.replaces.0),
-            }),
+            Command::Replace(replace) => Kind::Replace(replace.as_ref().into()),
             Command::SetStudyProfile {
                 tenant,
                 study,
@@ -166,6 +162,27 @@ impl From<&Command> for v1::Command {
     }
 }
 
+impl From<&Replace> for v1::Replace {
+    fn from(replace: &Replace) -> Self {
+        Self {
+            commit: Some((&replace.commit).into()),
+            version: replace.version.0,
+            replaces: copy_bytes(&replace.replaces.0),
+        }
+    }
+}
+
+impl TryFrom<v1::Replace> for Replace {
+    type Error = InvalidField;
+    fn try_from(replace: v1::Replace) -> Parsed<Self> {
+        Ok(Self {
+            commit: parse("replace.commit", replace.commit)?,
+            version: VersionNumber(replace.version),
+            replaces: WriteId(parse_fixed("replace.replaces", &replace.replaces)?),
+        })
+    }
+}
+
 impl TryFrom<v1::Command> for Command {
     type Error = InvalidField;
     fn try_from(message: v1::Command) -> Parsed<Self> {
@@ -224,11 +241,7 @@ impl TryFrom<v1::Command> for Command {
                 ));
             }
             Kind::Pack(pack) => Self::Pack(Box::new(parse("pack", Some(pack))?)),
-            Kind::Replace(replace) => Self::Replace(Box::new(Replace {
-                commit: parse("replace.commit", replace.commit)?,
-                version: VersionNumber(replace.version),
-                replaces: WriteId(parse_fixed("replace.replaces", &replace.replaces)?),
-            })),
+            Kind::Replace(replace) => Self::Replace(Box::new(replace.try_into()?)),
             Kind::SetStudyProfile(set) => Self::SetStudyProfile {
                 tenant: parse_text("set_study_profile.tenant", &set.tenant)?,
                 study: parse_text("set_study_profile.study", &set.study)?,

@@ -13,7 +13,9 @@ use crate::{
         CommitRecord, Error,
         pack::{MEMBERS_MAX, PackCommand, PackExtent, PackManifest, PackMember},
     },
-    ids::{Digest, ObjectKey, StudyItem, Tenant, Uid, VersionNumber, WallMillis, WriteId},
+    ids::{
+        Collection, Digest, ObjectKey, StudyItem, Tenant, Uid, VersionNumber, WallMillis, WriteId,
+    },
     limits::MEDIA_TYPE_BYTES_MAX,
 };
 
@@ -61,7 +63,7 @@ impl From<&PackManifest> for v1::PackManifest {
         let mut message = Self::default();
         if let Some(first) = manifest.members.first() {
             message.tenant = first.key.tenant.to_string();
-            message.study = uid_text(first.key.study());
+            message.collection = first.key.collection().to_string();
         }
         message.members.reserve(manifest.members.len());
         let mut attribute_positions = BTreeMap::new();
@@ -85,7 +87,10 @@ impl From<&PackManifest> for v1::PackManifest {
             });
             message.members.push(v1::PackMember {
                 group,
-                instance: uid_text(member.key.instance()),
+                name: match member.key.object_name() {
+                    Some(name) => name.as_str().to_owned(),
+                    None => uid_text(member.key.instance()),
+                },
                 version: member.version.0,
                 time_millis: member.time.0,
                 source: member
@@ -119,7 +124,7 @@ impl TryFrom<v1::PackManifest> for PackManifest {
             return Err(InvalidField::new("members", reason));
         }
         let tenant: Tenant = parse_text("tenant", &message.tenant)?;
-        let study: Uid = parse_text("study", &message.study)?;
+        let collection: Collection = parse_text("collection", &message.collection)?;
         let shared = |position| element("groups", &message.shared_attributes, position).cloned();
         let mut members = Vec::with_capacity(message.members.len());
         for member in message.members {
@@ -127,9 +132,18 @@ impl TryFrom<v1::PackManifest> for PackManifest {
             if group.media_type.len() > MEDIA_TYPE_BYTES_MAX {
                 return Err(InvalidField::new("groups.media_type", "is too long"));
             }
-            let item = StudyItem::Instance {
-                series: parse_text("groups.series", &group.series)?,
-                instance: parse_text("members.instance", &member.instance)?,
+            let key = match &collection {
+                Collection::Study(study) => {
+                    let item = StudyItem::Instance {
+                        series: parse_text("groups.series", &group.series)?,
+                        instance: parse_text("members.name", &member.name)?,
+                    };
+                    ObjectKey::in_study(tenant.clone(), study.clone(), item)
+                }
+                Collection::Bucket(bucket) => {
+                    let name = parse_text("members.name", &member.name)?;
+                    ObjectKey::in_bucket(tenant.clone(), bucket.clone(), name)
+                }
             };
             let source = if member.source.is_empty() {
                 None
@@ -137,7 +151,7 @@ impl TryFrom<v1::PackManifest> for PackManifest {
                 Some(WriteId(parse_fixed("members.source", &member.source)?))
             };
             members.push(PackMember {
-                key: ObjectKey::in_study(tenant.clone(), study.clone(), item),
+                key,
                 version: VersionNumber(member.version),
                 time: WallMillis(member.time_millis),
                 source,

@@ -20,7 +20,7 @@ use crate::{
         command::{Attribute, Deletion, Relocation},
         query::{CollectionRow, Page},
     },
-    encryption::{Details, Encryption},
+    encryption::{Details, Encryption, PackState},
     ids::{
         ClusterId, Collection, Digest, LayoutVersion, LogIndex, PlacementId, ShardIndex, SiteName,
         StripeIndex, Term, VersionNumber, VolumeId, WallMillis, WriteId,
@@ -53,6 +53,11 @@ pub(super) fn encryption_message(
     encryption: &Encryption,
     commit_write_id: Option<WriteId>,
 ) -> v1::Encryption {
+    let pack_state = match encryption.pack_state {
+        PackState::Loose => v1::PackState::Loose,
+        PackState::Standalone => v1::PackState::Standalone,
+        PackState::Member => v1::PackState::Member,
+    };
     let is_same_write = commit_write_id == Some(encryption.write_id);
     v1::Encryption {
         write_id: if is_same_write {
@@ -64,7 +69,8 @@ pub(super) fn encryption_message(
         details: encryption.details.clone(),
         study: encryption.study.clone(),
         series: encryption.series.clone(),
-        extent: encryption.extent.map(Into::into),
+        extent: Some(encryption.extent.into()),
+        pack_state: pack_state.into(),
     }
 }
 
@@ -75,6 +81,11 @@ pub(super) fn parse_encryption(
     let write_id = match (message.write_id.is_empty(), commit_write_id) {
         (true, Some(write_id)) => write_id,
         _ => WriteId(parse_fixed("encryption.write_id", &message.write_id)?),
+    };
+    let pack_state = match message.pack_state() {
+        v1::PackState::Loose => PackState::Loose,
+        v1::PackState::Standalone => PackState::Standalone,
+        v1::PackState::Member => PackState::Member,
     };
     let v1::Encryption {
         key,
@@ -90,7 +101,8 @@ pub(super) fn parse_encryption(
         details,
         study,
         series,
-        extent: extent.map(Into::into),
+        extent: extent.unwrap_or_default().into(),
+        pack_state,
     })
 }
 

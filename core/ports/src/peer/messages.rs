@@ -26,6 +26,8 @@ pub struct PutShard {
     /// Whether the write is part of a repair, which has its own limit on the use of space.
     /// Only nodes can set this.
     pub repair: bool,
+    /// Whether the write is background work, which does not count as client load.
+    pub background: bool,
 }
 
 /// A request to read a shard or a byte range of it.

@@ -325,10 +325,10 @@ declare_rpcs! {
             roles: RoleRule::ADMINISTER, permission: Permission::OPERATE, check: Cluster,
             effect: Mutating, policy: Local, actor: UnlessFromNode, lane: Control,
         }
-        /// Starts or continues a packing task for the leader.
-        RunPackTask = "/pacsvault.internal.v1.Healing/RunPackTask" {
-            request: Box<v1::RunPackTaskRequest> as Generated,
-            reply: Box<v1::RunPackTaskResponse> as Generated,
+        /// Starts or continues a rewrite task for the leader.
+        RunRewriteTask = "/pacsvault.internal.v1.Healing/RunRewriteTask" {
+            request: Box<v1::RunRewriteTaskRequest> as Generated,
+            reply: Box<v1::RunRewriteTaskResponse> as Generated,
             roles: RoleRule::REPAIR, permission: Permission::OPERATE, check: Cluster,
             effect: Mutating, policy: Local, actor: UnlessFromNode, lane: Control,
         }

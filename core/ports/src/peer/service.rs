@@ -1,6 +1,6 @@
 //! The traits through which requests are sent and handled.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use pacsvault_model::{
     catalog::erasure::ErasurePoint,
@@ -14,7 +14,7 @@ use super::{
     messages::{Find, FindPage, Target},
     rpc::{Call, Reply, Request},
 };
-use crate::BoxFuture;
+use crate::{BoxFuture, links::Links};
 
 /// The longest duration of a call that keeps making progress. It allows for the 256 MiB that a
 /// coordinator can have in flight at 4 Mbit/s.
@@ -54,6 +54,12 @@ pub trait Peer: Send + Sync + 'static {
         request: Request,
         idle_timeout: Duration,
     ) -> BoxFuture<'static, Result<Reply, RequestError>>;
+
+    /// Returns the estimates of the links that this peer uses. By default they are not shared, so a
+    /// caller keeps the result.
+    fn links(&self) -> Arc<Links> {
+        Arc::default()
+    }
 }
 
 /// Adds typed calls to every [`Peer`].

@@ -72,6 +72,7 @@ impl From<&PutShard> for v1::PutShardRequest {
             volume: copy_bytes(&put.volume.0),
             header,
             repair: put.repair,
+            background: put.background,
             data: put.data.clone(),
         }
     }
@@ -95,6 +96,7 @@ impl TryFrom<v1::PutShardRequest> for PutShard {
             header,
             data: message.data,
             repair: message.repair,
+            background: message.background,
         })
     }
 }

@@ -338,9 +338,11 @@ fn key(instance_number: u32) -> ObjectKey {
         .expect("a key")
 }
 
+/// Returns incompressible bytes, which fill stripes of the same length.
 fn content(len: usize) -> Bytes {
-    (0..len)
-        .map(|index| u8::try_from(index % 253).expect("small"))
+    (0_u32..)
+        .flat_map(|block| Digest::of(&block.to_le_bytes()).0)
+        .take(len)
         .collect()
 }
 

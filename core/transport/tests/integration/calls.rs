@@ -484,6 +484,7 @@ async fn invalid_messages_are_rejected_without_closing_the_connection() {
         volume: vec![9; 16].into(),
         header,
         repair: false,
+        background: false,
         data: Bytes::from_static(b"data"),
     };
     let oversized = v1::PutShardRequest {

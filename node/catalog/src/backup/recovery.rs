@@ -432,8 +432,9 @@ fn backdate_version(
             .or_else(|| before.settings.clone()),
         ..before.clone()
     };
-    // Packing drops the request ID, so a repeated step must not restore it.
+    // Packing drops the request ID of an instance, so a repeated step must not restore it.
     if pack_id(&before).is_some()
+        && recovered.key.is_instance()
         && let (Some(origin), Some(packed)) = (&mut after.origin, &before.origin)
     {
         origin.request_id.clone_from(&packed.request_id);

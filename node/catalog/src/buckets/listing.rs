@@ -17,14 +17,14 @@ use pacsvault_model::{
     },
     ids::{Collection, ObjectScope, Tenant, VersionNumber},
     limits::LIST_ROWS_MAX,
-    wire::{decode_framed, parse_stored_version, v1},
+    wire::{decode_framed, v1},
 };
 use prost::Message;
 
 use crate::{
     buckets::{self, upload_key},
     keys,
-    objects::{self, PAGE_BYTES, PlacementReader, ROWS_EXAMINED_MAX, SCAN_ROWS, is_delete_marker},
+    objects::{self, PAGE_BYTES, ROWS_EXAMINED_MAX, Resolver, SCAN_ROWS, is_delete_marker},
     tables::{Table, parse_scope, read_message, scope_prefix},
     trash::is_trashed,
 };
@@ -123,7 +123,7 @@ pub fn uploads(
 }
 
 /// Returns one page of a bucket's objects. Objects with reserved names are omitted unless the
-/// requested prefix is itself reserved.
+/// requested prefix is itself reserved. Packs are always omitted.
 ///
 /// # Errors
 ///
@@ -140,7 +140,7 @@ pub fn objects(
         view,
         request,
         key_prefix,
-        placements: PlacementReader::new(view),
+        resolver: Resolver::new(view),
         page,
         rows_examined: 0,
         bytes: 0,
@@ -220,7 +220,7 @@ struct ObjectLister<'a> {
     request: &'a v1::ListObjectsRequest,
     /// The prefix of the keys of the bucket's objects.
     key_prefix: Vec<u8>,
-    placements: PlacementReader<'a>,
+    resolver: Resolver<'a>,
     page: v1::ListObjectsResponse,
     rows_examined: usize,
     bytes: usize,
@@ -285,6 +285,9 @@ impl ObjectLister<'_> {
         if name.starts_with(RESERVED_PREFIX) && !request.prefix.starts_with(RESERVED_PREFIX) {
             return Ok(self.skip_prefix(RESERVED_PREFIX));
         }
+        if keys::is_pack_name(&row[1..]) {
+            return Ok(Position::at(keys::packs(&row[1..]).1));
+        }
         let v1::ObjectRecord {
             highest_version,
             current,
@@ -342,9 +345,7 @@ impl ObjectLister<'_> {
     }
 
     fn push(&mut self, record: v1::StoredVersion, is_current: bool) -> Result<(), Error> {
-        let stored = v1::StoredVersion::from(&parse_stored_version(record, &mut |id| {
-            self.placements.get(id)
-        })?);
+        let stored = v1::StoredVersion::from(&self.resolver.resolve(record)?);
         self.bytes += stored.encoded_len();
         self.page.versions.push(v1::ListedVersion {
             stored: Some(stored),

@@ -1,8 +1,10 @@
-//! The instances whose current version is not in a pack yet.
+//! The objects whose current version is not in a pack yet.
 //!
 //! The instances of a study are counted by the second in which they arrived. The first and the last
 //! arrival therefore stay exact when instances leave the backlog, and a rebuild produces the same
 //! rows. A log entry usually changes one of these rows and the row of the totals.
+//!
+//! A bucket is too large to be searched for its loose objects, so each of them has its own row.
 //!
 //! # Invariants
 //!
@@ -12,17 +14,12 @@ use std::collections::BTreeMap;
 
 use pacsvault_model::{
     catalog::Error,
-    ids::LogIndex,
+    documents::is_packable,
+    ids::{LogIndex, ObjectKey},
     wire::{encode_framed, v1},
 };
 
-use crate::{
-    derived::table::DerivedTable,
-    keys,
-    objects::{is_delete_marker, is_protected},
-    overlay::Overlay,
-    tables::read_message,
-};
+use crate::{derived::table::DerivedTable, keys, overlay::Overlay, tables::read_message};
 
 /// The net change to one row.
 #[derive(Default)]
@@ -41,17 +38,23 @@ pub(crate) struct PackBacklogTable {
 /// cannot be packed or is already in a pack.
 pub(crate) fn backlog_key(record: &v1::StoredVersion) -> Option<Vec<u8>> {
     let commit = record.commit.as_ref()?;
-    let key = commit.key.as_ref()?;
-    let Some(v1::object_key::Name::Instance(name)) = &key.name else {
-        return None;
-    };
-    let is_member = commit.stripes.is_empty() || commit.encryption.as_ref()?.extent.is_some();
-    if is_member || !is_protected(record) || is_delete_marker(record) {
+    if commit.stripes.is_empty() || commit.encryption.as_ref()?.pack_state() != v1::PackState::Loose
+    {
         return None;
     }
-    let mut row = keys::pack_backlog(&keys::tenant_study(&key.tenant, &name.study));
-    row.extend_from_slice(&record.time_millis.div_ceil(1_000).to_be_bytes());
-    Some(row)
+    let key = ObjectKey::try_from(commit.key.clone()?).ok()?;
+    if !is_packable(&key, &commit.media_type) {
+        return None;
+    }
+    let name = keys::object_name(&key);
+    let collection = keys::collection_prefix(&name);
+    let mut row = keys::pack_backlog_second(collection, record.time_millis);
+    if key.is_instance() {
+        return Some(row);
+    }
+    row.extend_from_slice(&name[collection.len()..]);
+    // Catalog recovery would take an empty member for a copy of a delete marker.
+    (commit.size_bytes > 0).then_some(row)
 }
 
 impl PackBacklogTable {
@@ -73,7 +76,7 @@ impl DerivedTable for PackBacklogTable {
     }
 
     fn version(&self) -> u32 {
-        1
+        2
     }
 
     fn key_range(&self) -> keys::Range {

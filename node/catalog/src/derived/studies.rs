@@ -72,7 +72,7 @@ impl StudiesTable {
         self.studies
             .insert(keys::tenant_study(&key.tenant, &name.study));
         // Members are indexed by `objects::packed_uids`.
-        if encryption.extent.is_some() {
+        if encryption.pack_state() == v1::PackState::Member {
             return Ok(());
         }
         let write_id = parse_fixed("write_id", &commit.write_id).map(WriteId)?;

@@ -54,17 +54,22 @@ impl ChunkEntry {
     /// Returns the stored form of the version (see [`super::members`]).
     pub(crate) fn to_record(&self, study: &[u8]) -> v1::StoredVersion {
         let [tenant, study, ..] = keys::name_parts(study);
-        let group = &self.group;
         let name = v1::InstanceName {
             study: String::from_utf8_lossy(study).into_owned(),
-            series: group.series.clone(),
+            series: self.group.series.clone(),
             instance: self.instance.clone(),
         };
+        self.to_record_of(v1::ObjectKey {
+            tenant: String::from_utf8_lossy(tenant).into_owned(),
+            name: Some(v1::object_key::Name::Instance(name)),
+        })
+    }
+
+    /// Like [`Self::to_record`], for a member with any key.
+    pub(crate) fn to_record_of(&self, key: v1::ObjectKey) -> v1::StoredVersion {
+        let group = &self.group;
         let commit = v1::Commit {
-            key: Some(v1::ObjectKey {
-                tenant: String::from_utf8_lossy(tenant).into_owned(),
-                name: Some(v1::object_key::Name::Instance(name)),
-            }),
+            key: Some(key),
             size_bytes: self.size_bytes,
             content_id: copy_bytes(&self.content_id.0),
             media_type: group.media_type.clone(),
@@ -75,6 +80,7 @@ impl ChunkEntry {
                 study: group.study_attributes.clone(),
                 series: group.series_attributes.clone(),
                 extent: Some(self.extent.into()),
+                pack_state: v1::PackState::Member.into(),
             }),
             ..v1::Commit::default()
         };

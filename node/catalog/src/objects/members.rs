@@ -19,19 +19,17 @@ pub(crate) const PACK_VERSION: VersionNumber = VersionNumber(1);
 /// Returns the ID of the pack that holds the content of `record`, or `None` if it is not a member.
 pub(crate) fn pack_id(record: &v1::StoredVersion) -> Option<WriteId> {
     let encryption = record.commit.as_ref()?.encryption.as_ref()?;
-    encryption
-        .extent
-        .and(WriteId::from_slice(&encryption.write_id))
+    WriteId::from_slice(&encryption.write_id)
+        .filter(|_| encryption.pack_state() == v1::PackState::Member)
 }
 
 /// Returns the key of the pack of a member.
 pub(crate) fn key_of_pack(member: &v1::StoredVersion) -> Result<ObjectKey, Error> {
     let commit = required("commit", member.commit.as_ref())?;
     let key: ObjectKey = parse("key", commit.key.clone())?;
-    let study = required("key.study", key.study())?;
     Ok(pack_key(
         &key.tenant,
-        study,
+        &key.collection(),
         required("pack ID", pack_id(member))?,
     ))
 }

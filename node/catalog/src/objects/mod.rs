@@ -460,13 +460,10 @@ pub(crate) fn precedence(record: &v1::StoredVersion) -> (u32, bool, u32) {
 /// Version records, each with its row key.
 type KeyedRecords = Vec<(Vec<u8>, v1::StoredVersion)>;
 
-/// Returns the records of the active packs of a study.
+/// Returns the records of the active packs of a study or bucket.
 pub(crate) fn pack_records(view: &dyn View, scope: &ObjectScope) -> Result<KeyedRecords, Error> {
     let mut records = Vec::new();
-    if scope.study().is_none() {
-        return Ok(records);
-    }
-    for (row, value) in scan_prefix(view, keys::packs_prefix(&scope_prefix(scope)), usize::MAX)? {
+    for (row, value) in scan_prefix(view, keys::packs(&scope_prefix(scope)).0, usize::MAX)? {
         let object: v1::ObjectRecord = decode_framed("object record", &value)?;
         records.extend(object.current.map(|record| (row, record)));
     }

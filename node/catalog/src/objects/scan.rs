@@ -40,6 +40,10 @@ pub(crate) fn scan(
         // Object rows must be read before chunks (see `super::chunks`).
         let rows = view.scan(&from, &to, scan_rows)?;
         let mut end = match rows.get(scan_rows - 1) {
+            // A bucket can have millions of packs, which one seek skips.
+            Some((last, _)) if keys::is_pack_name(&last[1..]) => {
+                keys::packs(&last[1..]).1.min(to.clone())
+            }
             Some((last, _)) => keys::after(last.clone()),
             None => to.clone(),
         };

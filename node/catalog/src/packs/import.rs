@@ -123,6 +123,10 @@ pub(crate) fn recover(
 /// Checks that the command describes a newly written pack of first versions.
 fn check_form(commit: &CommitRecord, manifest: &PackManifest) -> Result<(), Rejection> {
     manifest.validate(commit).map_err(Rejection::Malformed)?;
+    // An import would bypass the versioning state and the default retention of a bucket.
+    if commit.key.study().is_none() {
+        return Err(malformed("only instances can be imported"));
+    }
     if commit.encryption.write_id != commit.write_id {
         return Err(malformed("its ID differs from its write ID"));
     }

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use pacsvault_model::{
     catalog::{CommittedVersion, Error, View},
-    ids::{ObjectScope, Uid, WallMillis},
+    ids::{ObjectKey, ObjectScope, Uid, WallMillis},
     pack::PackMember,
     wire::{copy_bytes, v1},
 };
@@ -61,14 +61,16 @@ pub(super) fn add_pack(
         live_bytes: members.iter().map(|member| member.size_bytes).sum(),
     };
     tenant_usage::on_versions_added(txn.overlay, &scope.tenant, usage.live_bytes)?;
-    versions.store_pack(txn, pack, usage)?;
+    versions.store_pack(txn, pack, members, usage)?;
 
+    let entries = new_entries(txn.overlay, pack, members, time)?;
+    if scope.bucket().is_some() {
+        let mut pairs = members.iter().zip(entries);
+        return pairs.try_for_each(|(member, entry)| add_row(txn, versions, &member.key, &entry));
+    }
     let mut first_versions = Vec::with_capacity(members.len());
     let mut later_versions = Vec::new();
-    for (position, entry) in new_entries(txn.overlay, pack, members, time)?
-        .into_iter()
-        .enumerate()
-    {
+    for (position, entry) in entries.into_iter().enumerate() {
         let key = &members[position].key;
         let repeats_key = position > 0 && members[position - 1].key == *key;
         if repeats_key || existing.binary_search(&position).is_ok() {
@@ -93,9 +95,7 @@ pub(super) fn add_pack(
     update_collection_totals(txn.overlay, txn.context, &pack.commit.key, &[], &sizes)?;
     chunks::insert(txn.overlay, &study, first_versions)?;
     for (key, entry) in later_versions {
-        let name = keys::object_name(key);
-        let object = read_object(txn.overlay, &name)?.unwrap_or_default();
-        versions.supersede(txn, key, &name, &object, entry.to_record(&study))?;
+        add_row(txn, versions, key, &entry)?;
     }
 
     let member_keys: Vec<_> = members.iter().map(|member| &member.key).collect();
@@ -103,6 +103,18 @@ pub(super) fn add_pack(
     retention::on_version_added(txn.overlay, txn.context, &scope);
     tiering::on_versions_changed(txn.overlay, &scope, txn.context.time)?;
     tiering::on_write(txn, &scope)
+}
+
+/// Makes a member the current version of `key`, with an object row instead of a chunk entry.
+fn add_row(
+    txn: &mut Txn<'_, '_>,
+    versions: &mut Versions,
+    key: &ObjectKey,
+    entry: &ChunkEntry,
+) -> Result<(), Error> {
+    let name = keys::object_name(key);
+    let object = read_object(txn.overlay, &name)?.unwrap_or_default();
+    versions.supersede(txn, key, &name, &object, entry.to_record_of(key.into()))
 }
 
 /// Returns the entries of new members, and stores their shared attributes.

@@ -1,13 +1,15 @@
-//! The work that waits for automatic packing: instances that are not packed yet, and packs that must
+//! The work that waits for automatic packing: objects that are not packed yet, and packs that must
 //! be rewritten because they contain purged versions.
 //!
 //! The queue is part of the catalog, so packing resumes after any crash or change of leader. The
-//! backlog of instances is a derived table. Arrival times are rounded up to whole seconds.
+//! backlog of objects is a derived table. Arrival times are rounded up to whole seconds.
+//!
+//! A bucket is queued like a study, but no query reads all of its objects or packs.
 
 use pacsvault_model::{
     catalog::{CommittedVersion, Error, Outcome, View, view::Rows},
     ids::{ObjectScope, WallMillis, WriteId},
-    wire::{decode_framed, parse_fixed, v1},
+    wire::{decode_framed, parse_fixed, required, v1},
 };
 
 use crate::{
@@ -19,19 +21,19 @@ use crate::{
 
 /// The most backlog rows that one count examines.
 const COUNTED_ROWS_MAX: usize = 16_384;
-/// The number of object rows that are read per scan.
+/// The number of rows that are read per scan.
 const SCAN_ROWS: usize = 128;
 
 /// The number and the total size of the instances that wait to be packed.
 pub type Backlog = v1::PackBacklogRecord;
 
-/// A study that has instances which wait to be packed.
+/// A study or bucket that has objects which wait to be packed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct QueuedStudy {
     pub study: ObjectScope,
-    /// The catalog time at which the oldest of those instances was stored.
+    /// The catalog time at which the oldest of those objects was stored.
     pub first_arrival: WallMillis,
-    /// The catalog time at which the newest of those instances was stored.
+    /// The catalog time at which the newest of those objects was stored.
     pub last_arrival: WallMillis,
 }
 
@@ -82,41 +84,59 @@ pub fn count_until(
     study: Option<&ObjectScope>,
     cutoff: WallMillis,
 ) -> Result<u64, Error> {
-    let (from, to) = backlog_range(study);
-    let rows = view.scan(&from, &to, COUNTED_ROWS_MAX)?;
-    if rows.len() == COUNTED_ROWS_MAX {
-        return Ok(totals(view)?.instances);
-    }
+    let (mut from, to) = backlog_range(study);
     let mut count = 0;
-    for (key, value) in rows {
-        if parse_arrival(&key)? <= cutoff {
-            count += decode_framed::<Backlog>("packing backlog record", &value)?.instances;
+    for _ in 0..COUNTED_ROWS_MAX / SCAN_ROWS {
+        let rows = view.scan(&from, &to, SCAN_ROWS)?;
+        for (key, value) in &rows {
+            if parse_arrival(key)? <= cutoff {
+                count += decode_framed::<Backlog>("packing backlog record", value)?.instances;
+            }
         }
+        from = match rows.into_iter().nth(SCAN_ROWS - 1) {
+            Some((last, _)) if parse_arrival(&last)? <= cutoff => keys::after(last),
+            // The remaining rows of this study or bucket are even later.
+            Some((last, _)) => backlog_range(Some(&parse_scope(&last[1..])?)).1,
+            None => return Ok(count),
+        };
     }
-    Ok(count)
+    Ok(totals(view)?.instances)
 }
 
-/// Returns, in key order, up to `limit` of the versions in the backlog of `study` that had arrived
-/// by `cutoff`.
+/// Returns up to `limit` of the versions in the backlog of `scope` that had arrived by `cutoff`.
+/// Those of a study are in key order, and those of a bucket in the order of their arrival.
 pub fn loose_versions(
     view: &dyn View,
-    study: &ObjectScope,
+    scope: &ObjectScope,
     cutoff: WallMillis,
     limit: usize,
 ) -> Result<Vec<CommittedVersion>, Error> {
-    let (mut from, to) = keys::prefix_range(keys::object(&scope_prefix(study)));
+    let prefix = scope_prefix(scope);
+    let is_bucket = scope.bucket().is_some();
+    let (mut from, to) = if is_bucket {
+        let (_, end) = keys::prefix_range(keys::pack_backlog_second(&prefix, cutoff.0));
+        (keys::pack_backlog(&prefix), end)
+    } else {
+        keys::prefix_range(keys::object(&prefix))
+    };
+    let mut resolver = objects::Resolver::new(view);
     let mut versions = Vec::new();
     loop {
         let rows = view.scan(&from, &to, SCAN_ROWS)?;
         let is_last_page = rows.len() < SCAN_ROWS;
         for (key, value) in rows {
-            let object: v1::ObjectRecord = decode_framed("object record", &value)?;
+            let object: v1::ObjectRecord = if is_bucket {
+                let (_, name) = split_backlog_key(&key)?;
+                objects::read_object(view, &[&prefix, name].concat())?.unwrap_or_default()
+            } else {
+                decode_framed("object record", &value)?
+            };
             if let Some(record) = object.current
                 && versions.len() < limit
                 && record.time_millis <= cutoff.0
                 && backlog_key(&record).is_some()
             {
-                versions.push(objects::resolve(view, record)?);
+                versions.push(resolver.resolve(record)?);
             }
             from = keys::after(key);
         }
@@ -185,9 +205,16 @@ fn backlog_range(study: Option<&ObjectScope>) -> keys::Range {
     (keys::after(from), to)
 }
 
+/// Returns the second in the key of a backlog row and, in a bucket, the rest of the object name.
+fn split_backlog_key(key: &[u8]) -> Result<(u64, &[u8]), Error> {
+    let rest = &key[1 + keys::collection_prefix(&key[1..]).len()..];
+    let (second, name) = required("arrival", rest.split_first_chunk())?;
+    Ok((u64::from_be_bytes(*second), name))
+}
+
 fn parse_arrival(key: &[u8]) -> Result<WallMillis, Error> {
-    let seconds = u64::from_be_bytes(parse_suffix(key)?);
-    Ok(WallMillis(seconds.saturating_mul(1_000)))
+    let (second, _) = split_backlog_key(key)?;
+    Ok(WallMillis(second.saturating_mul(1_000)))
 }
 
 fn parse_suffix<const N: usize>(key: &[u8]) -> Result<[u8; N], Error> {

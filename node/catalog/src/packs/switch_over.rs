@@ -3,8 +3,9 @@
 //!
 //! # Invariants
 //!
-//! - A version keeps its key, number, time, writer, content ID, size, media type and shared
-//!   attributes. It keeps its profile, or gets that profile's pack profile. The catalog has no keys, so the verifier checks the content and the details.
+//! - A version keeps its key, number, time, writer, content ID, size, media type, settings and shared
+//!   attributes. It keeps its profile, or gets that profile's pack profile or the preferred profile
+//!   of its study. The catalog has no keys, so the verifier checks the content and the details.
 //! - A write is released only in the entry that activates its pack. In the layout of that entry, the
 //!   pack meets the durability target of its profile, and the [`RedundancyRule`] permits every move.
 //! - When a pack is prepared, each member either has its source or has been purged. A source that is
@@ -152,17 +153,17 @@ pub(super) fn activate(
         return Err(Rejection::Changed(format!("every member of pack {write_id}")).into());
     }
 
-    let study = ObjectScope::containing(&pack.commit.key);
+    let scope = ObjectScope::containing(&pack.commit.key);
     let usage = v1::PackUsage {
         members: manifest.members.len() as u64,
         live_members: moves.len() as u64,
         live_bytes: moves.iter().map(|planned| planned.member.size_bytes).sum(),
     };
     pending_packs::remove(txn.overlay, write_id);
-    versions.store_pack(txn, &pack, usage)?;
+    versions.store_pack(txn, &pack, &manifest.members, usage)?;
     apply_moves(txn, versions, &pack, moves)?;
-    tiering::on_versions_changed(txn.overlay, &study, txn.context.time)?;
-    audit_batches::close_study(txn, &study)?;
+    tiering::on_versions_changed(txn.overlay, &scope, txn.context.time)?;
+    audit_batches::close_study(txn, &scope)?;
     let manifest_digest = Digest::of(&manifest.encode());
     let detail = format!(
         "{write_id} written by {} manifest {manifest_digest}",
@@ -170,7 +171,7 @@ pub(super) fn activate(
     );
     txn.record(AuditEvent {
         count: Some(usage.live_members),
-        ..AuditEvent::new("pack", Some(study), detail)
+        ..AuditEvent::new("pack", Some(scope), detail)
     });
     released::remove_expired(txn.overlay, txn.context.time)?;
     Ok(Outcome::Done)
@@ -236,6 +237,7 @@ fn check_durability(
 ) -> Result<(), CommandError> {
     let original = &source.commit;
     if ![&original.profile, layout.pack_profile(&original.profile)].contains(&&pack.commit.profile)
+        && tiering::preferred_pack_profile(view, layout, source)? != Some(&pack.commit.profile)
     {
         return Err(not_allowed(format!(
             "cannot pack {} with profile {}: it is stored with profile {}",
@@ -298,8 +300,10 @@ fn apply_moves(
             loose_records.push(source);
         }
     }
-    chunks::insert(txn.overlay, &study, entries)?;
-    packed_uids::insert(txn.overlay, &study, &loose_keys)?;
+    if pack.commit.key.study().is_some() {
+        chunks::insert(txn.overlay, &study, entries)?;
+        packed_uids::insert(txn.overlay, &study, &loose_keys)?;
+    }
     versions.release(txn, loose_records)?;
     for (old_pack, sizes) in sizes_by_pack {
         versions.remove_members(txn, &old_pack, &sizes)?;
@@ -332,10 +336,16 @@ fn replace_record(
     };
     let entry = chunk_entry(Arc::new(group), member, WallMillis(source.time_millis));
     let name = keys::object_name(&member.key);
-    let record = v1::StoredVersion {
+    let mut record = v1::StoredVersion {
         highest_version: source.highest_version,
-        ..entry.to_record(keys::collection_prefix(&name))
+        settings: source.settings.clone(),
+        ..entry.to_record_of((&member.key).into())
     };
+    let is_instance = member.key.is_instance();
+    if !is_instance {
+        // An object in a bucket keeps its row, which has space for the request ID.
+        record.origin.clone_from(&source.origin);
+    }
     // An earlier move may have removed the object row, but only for the highest version, which is
     // the last one of its key in the manifest.
     let mut object = required("object", read_object(txn.overlay, &name)?)?;
@@ -351,7 +361,7 @@ fn replace_record(
     versions
         .derived
         .on_current_changed(Some(source), Some(&record))?;
-    if object.highest_version == record.version && record.highest_version.is_none() {
+    if is_instance && object.highest_version == record.version && record.highest_version.is_none() {
         txn.overlay.delete(keys::object(&name));
         return Ok(Some(entry));
     }

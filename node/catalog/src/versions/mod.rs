@@ -23,6 +23,7 @@ use pacsvault_model::{
         LogIndex, ObjectKey, ObjectScope, PlacementId, StripeIndex, VersionNumber, WallMillis,
         WriteId,
     },
+    pack::PackMember,
     wire::{
         InvalidField, PlacementEncoding, copy_bytes, decode_framed, encode_framed,
         failure_set_messages, parse_fixed, relocation_message, required, stored_version_message,
@@ -151,11 +152,12 @@ impl Versions {
         self.store_object(txn, key, object, &row)
     }
 
-    /// Stores the record of a new pack. It does not count as an object of its study.
+    /// Stores the record of a new pack. It does not count as an object of its study or bucket.
     pub(crate) fn store_pack(
         &mut self,
         txn: &mut Txn<'_, '_>,
         pack: &CommittedVersion,
+        members: &[PackMember],
         usage: v1::PackUsage,
     ) -> Result<(), Error> {
         let name = keys::object_name(&pack.commit.key);
@@ -167,6 +169,7 @@ impl Versions {
             current: Some(record),
         };
         txn.overlay.put(keys::object(&name), encode_framed(&row));
+        pack_usage::index_members(txn, pack, members);
         pack_usage::set(txn, pack, usage)
     }
 

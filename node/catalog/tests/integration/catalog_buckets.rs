@@ -23,6 +23,7 @@ use pacsvault_model::{
     documents::{DELETE_MARKER, SCRATCH},
     ids::{Digest, ShardIndex, StripeIndex, VersionNumber, WallMillis},
     origin::Origin,
+    pack::is_pack,
     policy::Policy,
     wire::{
         Proposal, copy_bytes,
@@ -34,13 +35,16 @@ use v1::{
     update_version::Kind::{LegalHold, Retention, Tags},
 };
 
-use crate::catalog_support::{
-    ALL, NODES, Replica, START,
-    buckets::{
-        CountingView, VersionRow, bucket, bucket_command, delete, expect_success, is_purged, list,
-        list_versions, object, put, put_with, update_version_command, with_bucket,
+use crate::{
+    catalog_packs::{activate_newest, check_accounting, prepare_some},
+    catalog_support::{
+        ALL, NODES, Replica, START,
+        buckets::{
+            CountingView, VersionRow, bucket, bucket_command, delete, expect_success, is_purged,
+            list, list_versions, object, put, put_with, update_version_command, with_bucket,
+        },
+        commit_record, encryption, key, origin, spare, volume, write_id_at,
     },
-    commit_record, encryption, key, origin, spare, volume, write_id_at,
 };
 
 const DAY_MILLIS: u64 = 86_400_000;
@@ -142,7 +146,7 @@ impl ReferenceModel {
 }
 
 /// Applies a random history to a replica and the model, and compares them after each step. Some
-/// commands are duplicates of earlier ones.
+/// commands are duplicates of earlier ones. With an odd seed, versions are packed in between.
 fn run_random_history(seed: u64, names: &[&str], steps: u64) -> (Replica, ReferenceModel) {
     let mut replica = with_bucket(Kind::Create(false));
     let mut model = ReferenceModel::default();
@@ -191,6 +195,15 @@ fn run_random_history(seed: u64, names: &[&str], steps: u64) -> (Replica, Refere
             model.apply(&command),
             "seed {seed}, step {number}"
         );
+        match random_below(8) {
+            0 if seed % 2 == 1 => prepare_some(
+                &mut replica,
+                &bucket(),
+                random_below(256).try_into().unwrap(),
+            ),
+            1 | 2 => activate_newest(&mut replica),
+            _ => {}
+        }
         assert_eq!(
             list_versions(&replica),
             model.all_versions(),
@@ -208,7 +221,11 @@ fn versioning_and_conditional_writes_match_reference_model() {
         let (mut replica, model) = run_random_history(seed, &["a", "a/b"], 60);
         // After 31 days, the replaced and deleted versions have been purged, and all others remain.
         tick(&mut replica, 31, 31);
-        let remaining = (1..=60).filter(|number| is_purged(&replica, *number) == Some(false));
+        check_accounting(&replica.state, &bucket());
+        let records = objects::all_versions(&replica.state, &bucket()).unwrap();
+        let remaining = records
+            .iter()
+            .filter(|record| record.deleted.is_none() && !is_pack(&record.commit));
         assert_eq!(remaining.count(), model.all_versions().len(), "seed {seed}");
     }
 }

@@ -1041,7 +1041,7 @@ fn audit_log_of_study_lifecycle_survives_erasure() {
     // Replicas of different builds must write the same bytes for these commands.
     assert_eq!(
         replica.machine.digest().to_string(),
-        "ae9755133343b2159f54c412c5ee9eec19df51d45fce2f342b33ba811d4d5a63"
+        "7f1ea8a1f4ea3797db51063afa72b31a8be00a9c18c5211abedff0534f1a7914"
     );
 }
 

@@ -5,19 +5,20 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
 use pacsvault_catalog::{
-    Overlay, audit, history, key_rotation, objects, packs, repair, state, studies,
+    Overlay, audit, buckets::listing, history, key_rotation, objects, packs, repair, state, studies,
 };
 use pacsvault_model::{
     catalog::{
         Command, CommitRecord, CommittedVersion, Outcome, Rejection, Replace, StripeRecord, View,
         ViewError,
+        buckets::RESERVED_PREFIX,
         command::{GovernanceCommand, Rewrap, WrappedItem},
         history::RestorePoint,
         query::ListScope,
         removal::{Removal, RemovalMode},
         view::{Row, Rows},
     },
-    documents::PACK,
+    documents::{PACK, is_packable},
     encryption::Encryption,
     ids::{
         Digest, LogIndex, NodeId, ObjectKey, ObjectScope, ShardIndex, StripeIndex, VersionNumber,
@@ -33,10 +34,13 @@ use pacsvault_model::{
 };
 use proptest::prelude::*;
 
-use crate::catalog_storage_quota::check_tenant_usage;
-use crate::catalog_support::{
-    ALL, Replica, START, State, commit_record, key, origin, profile, stage, stripe, volume,
-    write_id_at,
+use crate::{
+    catalog_storage_quota::check_tenant_usage,
+    catalog_support::{
+        ALL, Replica, START, State,
+        buckets::{CountingView, bucket, object},
+        commit_record, key, origin, profile, stage, stripe, volume, write_id_at,
+    },
 };
 
 const PACKER: &str = "node/node-0";
@@ -127,8 +131,19 @@ struct WrittenPack {
 impl WrittenPack {
     /// Returns a pack of the live versions whose positions in key order are selected.
     fn of(replica: &Replica, is_selected: impl Fn(usize) -> bool) -> Self {
-        let mut versions = objects::all_versions(&replica.state, &study()).unwrap();
-        versions.retain(|version| version.deleted.is_none() && version.commit.key.is_instance());
+        Self::in_scope(replica, &study(), is_selected)
+    }
+
+    fn in_scope(
+        replica: &Replica,
+        scope: &ObjectScope,
+        is_selected: impl Fn(usize) -> bool,
+    ) -> Self {
+        let mut versions = objects::all_versions(&replica.state, scope).unwrap();
+        versions.retain(|version| {
+            version.deleted.is_none()
+                && is_packable(&version.commit.key, &version.commit.media_type)
+        });
         versions.sort_by_key(|version| (version.commit.key.clone(), version.version));
         let mut manifest = PackManifest::default();
         let mut size_bytes = 0;
@@ -161,7 +176,7 @@ impl WrittenPack {
         };
         let commit = CommitRecord {
             write_id,
-            key: pack_key(&study().tenant, study().study().unwrap(), write_id),
+            key: pack_key(&scope.tenant, scope.collection.as_ref().unwrap(), write_id),
             size_bytes,
             stripes: vec![stripe(size_bytes, ALL), manifest_stripe],
             media_type: PACK.to_owned(),
@@ -285,10 +300,10 @@ fn observe(view: &dyn View, as_of: Option<WallMillis>) -> Vec<String> {
 }
 
 /// Checks the counters and the queue of rewrites against the members of each pack.
-fn check_accounting(view: &dyn View) {
+pub fn check_accounting(view: &dyn View, scope: &ObjectScope) {
     let mut expected = v1::PackTotals::default();
     let mut incomplete = Vec::new();
-    for pack in packs::of_study(view, &study()).unwrap() {
+    for pack in packs::of_study(view, scope).unwrap() {
         let members = packs::members(view, &pack).unwrap();
         assert!(!members.is_empty(), "an empty pack is active");
         if members.len() as u64 * EXTENT_BYTES < pack.commit.size_bytes {
@@ -307,7 +322,7 @@ fn check_accounting(view: &dyn View) {
     let rewrites = packs::queue::rewrites(view, None, 100).unwrap();
     let queued: Vec<WriteId> = rewrites.iter().map(|rewrite| rewrite.pack_id).collect();
     assert_eq!(queued, incomplete);
-    for version in objects::all_versions(view, &study()).unwrap() {
+    for version in objects::all_versions(view, scope).unwrap() {
         if version.deleted.is_none() {
             let write = objects::by_write_id(view, version.commit.write_id).unwrap();
             assert_eq!(
@@ -327,7 +342,7 @@ fn check_writes_by_id(replica: &mut Replica) {
             encryption,
             ..
         } = version.commit;
-        if encryption.extent.is_some() {
+        if encryption.pack_state == pacsvault_model::encryption::PackState::Member {
             continue;
         }
         let rewrap = Rewrap {
@@ -393,6 +408,33 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
+/// Prepares a pack of the versions that a bit mask selects, if there are any.
+pub fn prepare_some(replica: &mut Replica, scope: &ObjectScope, mask: u8) {
+    let written =
+        WrittenPack::in_scope(replica, scope, |position| mask & (1 << (position % 8)) != 0);
+    if !written.manifest.members.is_empty() {
+        assert_eq!(written.prepare(replica), Outcome::Done);
+    }
+}
+
+/// Activates the newest pending pack, or discards it if it is outdated.
+pub fn activate_newest(replica: &mut Replica) {
+    let Some(pending) = packs::pending(&replica.state).unwrap().pop() else {
+        return;
+    };
+    let write_id = pending.write_id;
+    match send(replica, VERIFIER, PackCommand::Activate { write_id }) {
+        Outcome::Done
+        | Outcome::Rejected(Rejection::Changed(_) | Rejection::WriteExpired { .. }) => {}
+        other => panic!("unexpected outcome: {other:?}"),
+    }
+    // This has no effect if the activation has succeeded.
+    assert_eq!(
+        send(replica, VERIFIER, PackCommand::Discard { write_id }),
+        Outcome::Done
+    );
+}
+
 /// Applies a step to both replicas, except that `plain` never packs.
 fn apply_step(plain: &mut Replica, packed: &mut Replica, step: Step) {
     let time = plain.machine.time().0 + 10;
@@ -417,28 +459,8 @@ fn apply_step(plain: &mut Replica, packed: &mut Replica, step: Step) {
             apply_to_both(Command::Commit(Box::new(commit)));
         }
         Step::Apply(command) => apply_to_both(command),
-        Step::Prepare(mask) => {
-            let written = WrittenPack::of(packed, |position| mask & (1 << (position % 8)) != 0);
-            if !written.manifest.members.is_empty() {
-                assert_eq!(written.prepare(packed), Outcome::Done);
-            }
-        }
-        Step::Activate => {
-            if let Some(pending) = packs::pending(&packed.state).unwrap().pop() {
-                let write_id = pending.write_id;
-                match send(packed, VERIFIER, PackCommand::Activate { write_id }) {
-                    Outcome::Done
-                    | Outcome::Rejected(Rejection::Changed(_) | Rejection::WriteExpired { .. }) => {
-                    }
-                    other => panic!("unexpected outcome: {other:?}"),
-                }
-                // This has no effect if the activation has succeeded.
-                assert_eq!(
-                    send(packed, VERIFIER, PackCommand::Discard { write_id }),
-                    Outcome::Done
-                );
-            }
-        }
+        Step::Prepare(mask) => prepare_some(packed, &study(), mask),
+        Step::Activate => activate_newest(packed),
         Step::PassWriteWindow => {
             pass_write_window(plain);
             pass_write_window(packed);
@@ -461,7 +483,7 @@ proptest! {
             for as_of in [None, Some(times[times.len() / 2])] {
                 prop_assert_eq!(observe(&packed.state, as_of), observe(&plain.state, as_of));
             }
-            check_accounting(&packed.state);
+            check_accounting(&packed.state, &study());
             check_tenant_usage(&packed.state, &[study()]);
         }
         check_writes_by_id(&mut packed);
@@ -493,6 +515,75 @@ fn interleaved_packs_of_a_large_study_keep_every_instance() {
     );
     assert_eq!(packs::totals(&replica.state).unwrap().packs, 1);
     check_derived_tables(&mut replica);
+}
+
+/// Returns a replica whose bucket has received one object per second, with descending names.
+fn replica_with_objects(count: u64) -> Replica {
+    let mut replica = replica_with(0);
+    for number in 0..count {
+        let name = object(&(9_999 - number).to_string());
+        let commit = commit_record(&name, "content", write_id_at(START, number));
+        replica.expect_commit(START + number * 1_000, commit);
+    }
+    replica
+}
+
+#[test]
+fn packing_reads_a_bounded_part_of_a_bucket() {
+    let mut replica = replica_with_objects(300);
+    for packed in 0..100 {
+        WrittenPack::in_scope(&replica, &bucket(), |position| position == packed)
+            .prepare(&mut replica);
+        activate_newest(&mut replica);
+    }
+    let cutoff = WallMillis(START + 1_000);
+    let view = CountingView::new(&replica.state);
+    let loose = packs::queue::loose_versions(&view, &bucket(), cutoff, 1_000).unwrap();
+    let names = Vec::from_iter(loose.iter().map(|version| version.commit.key.to_string()));
+    assert_eq!(names, [object("9999"), object("9998")]);
+    let sources = packs::sources(&view, &bucket(), cutoff, 1).unwrap();
+    assert_eq!(packs::members(&view, &sources[0].pack).unwrap().len(), 1);
+    let reserved = v1::ListObjectsRequest {
+        prefix: RESERVED_PREFIX.to_owned(),
+        ..Default::default()
+    };
+    assert_eq!(
+        listing::objects(&view, &bucket(), &reserved)
+            .unwrap()
+            .versions,
+        []
+    );
+    let page = objects::list(&view, &bucket().tenant, &ListScope::Everything, &[], 1).unwrap();
+    assert_eq!(page.versions[0].commit.key, key(&object("9700")));
+    assert!(view.rows_read() < 100, "{}", view.rows_read());
+    assert_eq!(packs::queue::count_until(&view, None, cutoff), Ok(2));
+    assert!(view.rows_read() < 250, "{}", view.rows_read());
+    check_derived_tables(&mut replica);
+}
+
+#[test]
+fn pack_of_a_bucket_can_be_recovered_but_not_imported() {
+    let written = WrittenPack::in_scope(&replica_with_objects(3), &bucket(), |_| true);
+    let mut replica = replica_with(0);
+    let WrittenPack { commit, manifest } = written.clone();
+    let outcome = send(
+        &mut replica,
+        PACKER,
+        PackCommand::Import { commit, manifest },
+    );
+    assert_rejected(outcome, "only instances");
+    let WrittenPack { commit, manifest } = written.clone();
+    send(
+        &mut replica,
+        PACKER,
+        PackCommand::Recover { commit, manifest },
+    );
+    for member in &written.manifest.members {
+        let found = objects::lookup(&replica.state, &member.key, None).unwrap();
+        assert_eq!(found.unwrap().commit, member.to_commit(&written.commit));
+    }
+    check_accounting(&replica.state, &bucket());
+    check_tenant_usage(&replica.state, &[bucket()]);
 }
 
 /// A view that changes from one state to another after a given number of reads.
@@ -568,7 +659,7 @@ fn only_another_node_can_activate_a_pack() {
         assert_eq!(written.activate(&mut replica, VERIFIER), Outcome::Done);
     }
     assert!(is_released(&replica, loose_write(0).write_id));
-    check_accounting(&replica.state);
+    check_accounting(&replica.state, &study());
 }
 
 #[test]
@@ -755,7 +846,7 @@ fn members_follow_the_reencoding_of_their_pack() {
     pack(&mut replica, |_| true);
     pass_write_window(&mut replica);
     assert!(is_released(&replica, written.commit.write_id));
-    check_accounting(&replica.state);
+    check_accounting(&replica.state, &study());
 }
 
 #[test]
@@ -801,7 +892,7 @@ fn erasure_destroys_the_keys_of_released_active_and_pending_packs() {
         assert!(!contains_bytes(&replica.state, secret), "{secret:?}");
     }
     assert_rejected(pending.activate(&mut replica, VERIFIER), "not found");
-    check_accounting(&replica.state);
+    check_accounting(&replica.state, &study());
 }
 
 #[test]
@@ -855,7 +946,7 @@ fn state_digest_after_packing_is_stable() {
     pass_write_window(&mut replica);
     assert_eq!(
         replica.machine.digest().to_string(),
-        "f28490cea1c905401cee860d38749539fe3d71128ea968aa087197f20f16dbb3"
+        "60f52589ff41830e6191f37cfd30a995efcf4e139ae19883d5b8c6da77ac0c06"
     );
 }
 

@@ -578,7 +578,13 @@ fn inconsistent_commit_record_is_rejected() {
     let valid = commit_record(KEY, "abcdef", write_id_at(START, 1));
     type Mutation = (&'static str, fn(&mut CommitRecord));
     let mutations: Vec<Mutation> = vec![
-        ("size", |commit| commit.size_bytes += 1),
+        ("understated size", |commit| {
+            commit.stripes = vec![stripe(commit.size_bytes + 5, ALL)]
+        }),
+        ("size", |commit| commit.size_bytes = 1 << 41),
+        ("extent", |commit| {
+            commit.encryption.extent.length = commit.size_bytes + 1
+        }),
         ("no stripe", |commit| commit.stripes.clear()),
         ("code", |commit| commit.code = Code::new(3, 3).unwrap()),
         ("short placement", |commit| {

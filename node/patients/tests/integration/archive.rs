@@ -139,7 +139,7 @@ impl Archive {
             .keyring
             .begin_write(self.now(), key, write_id, attributes, [2; 32])
             .unwrap();
-        let (content_id, encryption) = encryptor.commit_metadata(Digest::of(&write_id.0));
+        let (content_id, encryption) = encryptor.commit_metadata(Digest::of(&write_id.0), 7, 7);
         let catalog_key = encryptor.catalog_key().to_string();
         self.apply(Command::Commit(Box::new(CommitRecord {
             content_id,

@@ -172,7 +172,8 @@ impl Maintenance {
 
     /// Records a client request for a shard. Scrubbing and compaction yield while clients are busy.
     pub fn record_client_request(&self) {
-        self.load.record_request(self.env.now().0);
+        self.load
+            .record_request(self.env.now().0, Duration::ZERO, Duration::ZERO);
     }
 
     /// Schedules the verification of a shard that was unreadable or missing.

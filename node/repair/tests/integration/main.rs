@@ -2,6 +2,5 @@
 
 mod cluster;
 mod pass;
-mod reencode;
 mod support;
 mod worker;

@@ -167,7 +167,12 @@ impl HealthMonitor {
             process: Some(process),
             gateways: self.gateways.evidence().ok(),
             keyring: keyring.map(|keyring| keyring.state(self.env.wall())),
-            data: healer.and_then(|healer| healer.health().data_evidence()),
+            data: healer
+                .and_then(|healer| healer.health().data_evidence())
+                .map(|data| v1::DataEvidence {
+                    rewrites_delayed: !self.repair.rewrite_delays().is_empty(),
+                    ..data
+                }),
             log_stalled_millis: u64::try_from(stalled_for.as_millis()).unwrap_or(u64::MAX),
         }
     }

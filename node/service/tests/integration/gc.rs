@@ -302,6 +302,7 @@ async fn put_shard(
         header: header(write_id, &data),
         data: data.into(),
         repair,
+        background: false,
     };
     fixture
         .call(Request::PutShard(Box::new(put)))

@@ -28,6 +28,7 @@ use pacsvault_model::{
         DurabilityTarget, Failures, Layout, Node, NodeState, Profile, Roles, Volume, VolumeState,
         profile::Code,
     },
+    merkle,
     origin::{Origin, Principal, RequestId},
     shard::{DurableShard, ShardHeader, ShardId},
     wire::v1,
@@ -37,7 +38,7 @@ use pacsvault_ports::{
     env::SharedEnv,
     peer::{
         Class, ErrorCode, Freshness, LookupResult, NodeStatus, Peer, Reply, Request, RequestError,
-        ShardData, Target,
+        ShardData, ShardVerification, Target,
     },
     trace_context::current_actor,
 };
@@ -379,6 +380,17 @@ impl TestCluster {
         }
         Ok(match request {
             Request::ProbeLink(_) => Reply::ProbeLink(Default::default()),
+            Request::VerifyShards(verify) => {
+                let (header, data) = &self.state().shards[&(verify.volume, verify.shards[0])];
+                let root = merkle::root_from_path(
+                    Digest::of(data),
+                    header.id.shard,
+                    header.code.total(),
+                    &header.merkle_path,
+                )
+                .expect("the path is complete");
+                Reply::VerifyShards(vec![ShardVerification::Valid(root)])
+            }
             Request::CheckShard(check) => {
                 self.handle_request(node, Request::GetShard(check.0))?;
                 Reply::CheckShard(Default::default())

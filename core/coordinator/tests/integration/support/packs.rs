@@ -51,7 +51,7 @@ pub fn attributes(number: u32) -> Vec<Attribute> {
 pub async fn begin_pack(coordinator: &Coordinator) -> PackWriter<'static> {
     let options = PackOptions {
         tenant: key(0).tenant,
-        study: key(0).study().expect("an instance key").clone(),
+        collection: key(0).collection(),
         profile: None,
         strict: true,
     };

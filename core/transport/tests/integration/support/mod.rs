@@ -169,6 +169,7 @@ pub fn put_shard(data: Bytes) -> Request {
         header,
         data,
         repair: false,
+        background: false,
     }))
 }
 

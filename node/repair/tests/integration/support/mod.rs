@@ -17,12 +17,12 @@ use bytes::Bytes;
 pub use catalog::{START, volume, write_id_at};
 use pacsvault_catalog::objects;
 use pacsvault_consensus::{Replica, Status};
-use pacsvault_model::config::HealingConfig;
 use pacsvault_model::{
-    catalog::erasure::ErasurePoint,
-    catalog::{Command, CommittedVersion, Outcome, StripeRecord, View, staged::StagedCommits},
+    catalog::{
+        CommittedVersion, Outcome, StripeRecord, View, erasure::ErasurePoint, staged::StagedCommits,
+    },
     codec::Coder,
-    config::ClusterConfig,
+    config::{ClusterConfig, HealingConfig},
     encryption::{SALT_BYTES, content_bytes},
     health::{Cause, RedundancyMargin, Task},
     ids::{
@@ -39,8 +39,8 @@ use pacsvault_ports::{
     BoxFuture,
     kv::CheckpointFile,
     peer::{
-        Accepted, Class, ErrorCode, Freshness, LookupResult, Peer, Reply, Request, RequestError,
-        ShardData, Target, VolumeStatus,
+        Accepted, Class, ErrorCode, Freshness, Peer, Reply, Request, RequestError, ShardData,
+        Target, VolumeStatus,
     },
 };
 use pacsvault_repair::{Healer, HealerParts, VolumeStatusSource};
@@ -163,14 +163,6 @@ impl TestCluster {
             .insert(volume);
     }
 
-    /// Makes all volumes accept writes again.
-    pub fn clear_full_volumes(&self) {
-        self.full_volumes
-            .lock()
-            .expect("the mutex is not poisoned")
-            .clear();
-    }
-
     pub fn set_leader(&self, number: u8) {
         self.leader.store(node_id(number).0, Ordering::SeqCst);
         self.term.fetch_add(1, Ordering::SeqCst);
@@ -224,11 +216,6 @@ impl TestCluster {
     /// Commits an object with one stripe of generated content. Only the shards in the bit mask
     /// `persisted` are stored.
     pub fn store(&self, number: u64, persisted: u32) -> WriteId {
-        self.store_under_key(number, number, persisted)
-    }
-
-    /// Like [`TestCluster::store`], but stores the object as a new version of key number `key`.
-    pub fn store_under_key(&self, key: u64, number: u64, persisted: u32) -> WriteId {
         let code = catalog::profile().code;
         let content: Vec<u8> = (0..STRIPE_BYTES as u64)
             .map(|index| (index * 31 + number * 7).to_le_bytes()[0])
@@ -251,7 +238,7 @@ impl TestCluster {
                     .insert((volume(index), header.id), (header, data));
             }
         }
-        let mut commit = catalog::commit_record(&format!("main/1.2/1.3/1.4.{key}"), "", id);
+        let mut commit = catalog::commit_record(&format!("main/1.2/1.3/1.4.{number}"), "", id);
         commit.size_bytes = content_bytes(STRIPE_BYTES as u64);
         commit.content_id = Digest::of(&content);
         let placement = (0..catalog::NODES).map(volume).collect();
@@ -520,26 +507,6 @@ impl Peer for FakePeer {
                         "the request is sent to the volume's node"
                     );
                     cluster.get_shard(&get)
-                }
-                Request::Propose(proposal) => {
-                    // Write IDs contain wall-clock time, so apply the proposal at that time.
-                    let write_times = proposal.iter().map(|command| match command {
-                        Command::Replace(replace) => replace.commit.write_id.time().0,
-                        other => {
-                            panic!("unexpected proposal from the repair coordinator: {other:?}")
-                        }
-                    });
-                    let time = write_times.max().unwrap_or(START);
-                    Ok(Reply::Propose(cluster.catalog().propose(time, proposal)))
-                }
-                Request::Lookup(lookup) => {
-                    let catalog = cluster.catalog();
-                    let found = objects::lookup(&catalog.state, &lookup.key, lookup.version)
-                        .expect("the catalog is readable");
-                    Ok(Reply::Lookup(LookupResult {
-                        committed: found.map(Box::new),
-                        applied: LogIndex(catalog.index),
-                    }))
                 }
                 Request::GetLayout(_) => Ok(Reply::GetLayout(cluster.layout())),
                 Request::Heartbeat(heartbeat) => healer?

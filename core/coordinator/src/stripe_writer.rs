@@ -1,0 +1,293 @@
+//! Encrypts, interleaves, encodes and stores the stripes of one write: an upload, a pack or a
+//! re-encoding.
+//!
+//! # Invariants
+//!
+//! - At most one transfer window of stripes is in flight.
+//! - A stripe in flight keeps its memory reserved until all of its shard requests have ended,
+//!   including slow requests that the write no longer waits for.
+//! - The salt of a stripe is derived from the plaintext that it encrypts.
+//! - The commit record lists the stripes in the order in which they were sent.
+
+use std::{collections::VecDeque, mem::take, sync::Arc};
+
+use futures::channel::oneshot;
+use pacsvault_keys::ContentKey;
+use pacsvault_model::{
+    catalog::{CommitRecord, StripeRecord},
+    encryption::{Salt, content_bytes},
+    ids::{Digest, LayoutVersion, ObjectKey, StripeIndex, WriteId},
+    interleave::interleave,
+    layout::Profile,
+    limits::STRIPES_MAX,
+    shard::{Label, ObjectLabel},
+};
+use pacsvault_ports::{
+    env::blocking,
+    peer::{Class, ErrorCode, RequestError},
+    trace_context::TraceContext,
+};
+
+use crate::{
+    cluster::{Cluster, shutdown_error},
+    memory::{GrowRequest, WriteReservation, to_usize},
+    stripe::{self, DurabilityRequirement, WrittenStripe},
+    throttle::Throttle,
+};
+
+/// Work on up to this many bytes takes too little time to justify a handoff to another thread.
+const INLINE_BYTES_MAX: usize = 512 << 10;
+
+type PersistResult = Result<WrittenStripe, RequestError>;
+
+/// The parameters that all stripes of a write share.
+pub struct StripePlan {
+    pub write_id: WriteId,
+    /// The catalog key of the object.
+    pub key: ObjectKey,
+    pub profile: Profile,
+    pub strict: bool,
+}
+
+/// A stripe before erasure coding.
+pub struct StoredStripe {
+    pub bytes: Vec<u8>,
+    pub salt: Salt,
+}
+
+/// The stripes of one write.
+pub struct StripeWriter {
+    cluster: Arc<Cluster>,
+    pub plan: Arc<StripePlan>,
+    /// Has consumed the plaintext of all encrypted stripes.
+    hasher: Box<blake3::Hasher>,
+    next_stripe: u32,
+    in_flight: VecDeque<oneshot::Receiver<PersistResult>>,
+    durable: Vec<StripeRecord>,
+    /// Receives the intended placement of the most recent stripe.
+    placement: Option<oneshot::Receiver<StripeRecord>>,
+}
+
+impl StripePlan {
+    /// Returns the record of the write whose last stripe has the label `object`.
+    pub fn commit_record(
+        &self,
+        object: ObjectLabel,
+        stripes: Vec<StripeRecord>,
+        layout: LayoutVersion,
+    ) -> CommitRecord {
+        CommitRecord {
+            write_id: self.write_id,
+            key: self.key.clone(),
+            size_bytes: object.size_bytes,
+            content_id: object.content_id,
+            profile: object.profile,
+            profile_version: object.profile_version,
+            code: self.profile.code,
+            layout,
+            stripes,
+            media_type: object.media_type,
+            encryption: object.encryption,
+            strict: self.strict,
+            coordinator: object.coordinator,
+        }
+    }
+}
+
+impl StripeWriter {
+    pub fn new(cluster: Arc<Cluster>, plan: StripePlan) -> Self {
+        Self {
+            cluster,
+            plan: Arc::new(plan),
+            hasher: Box::default(),
+            next_stripe: 0,
+            in_flight: VecDeque::new(),
+            durable: Vec::new(),
+            placement: None,
+        }
+    }
+
+    /// Returns the number of plaintext bytes in a full stripe.
+    pub fn capacity(&self) -> usize {
+        to_usize(content_bytes(self.cluster.options.stripe_bytes))
+    }
+
+    /// Returns the size and the digest of the plaintext that has been encrypted.
+    pub fn plaintext(&self) -> (u64, Digest) {
+        (
+            self.hasher.count(),
+            Digest(*self.hasher.finalize().as_bytes()),
+        )
+    }
+
+    /// Reserves memory for `bytes` of a stripe that may grow to `bytes_max`. The reservation covers
+    /// the peak usage: either two copies of the stripe, or the stripe and its parity.
+    pub async fn reserve(
+        &self,
+        reservation: &mut WriteReservation,
+        bytes: usize,
+        bytes_max: usize,
+    ) -> Result<(), RequestError> {
+        let code = self.plan.profile.code;
+        let peak_bytes =
+            |bytes: usize| (2 * bytes).max(bytes * code.total() / code.data()) as u64 + 1;
+        let request = GrowRequest {
+            target_bytes: peak_bytes(bytes),
+            full_bytes: peak_bytes(bytes_max),
+            is_first: self.next_stripe == 0 && reservation.is_empty(),
+        };
+        self.cluster
+            .memory
+            .grow(self.cluster.env.as_ref(), reservation, &request)
+            .await
+    }
+
+    /// Waits until the throttle, the transfer window and the memory budget allow another stripe.
+    ///
+    /// A throttled writer fills its stripe outside the budget, because it would otherwise block
+    /// other writes or be evicted.
+    pub async fn admit(
+        &mut self,
+        bytes: usize,
+        throttle: Throttle<'_>,
+    ) -> Result<WriteReservation, RequestError> {
+        let code = self.plan.profile.code;
+        throttle(code.shard_bytes(bytes as u64) * code.total() as u64).await?;
+        self.wait_until_in_flight_below(self.cluster.transfer_window())
+            .await?;
+        let mut reservation = WriteReservation::default();
+        self.reserve(&mut reservation, bytes, bytes).await?;
+        Ok(reservation)
+    }
+
+    /// Encrypts the next stripe. `is_last` marks the end of the plaintext.
+    pub async fn encrypt(
+        &mut self,
+        key: &ContentKey,
+        plaintext: Vec<u8>,
+        is_last: bool,
+    ) -> Result<StoredStripe, RequestError> {
+        let index = StripeIndex(self.next_stripe);
+        let key = key.clone();
+        let mut hasher = take(&mut self.hasher);
+        let (hasher, stripe) = compute(&self.cluster, plaintext.len(), move || {
+            let offset = hasher.count();
+            let prefix_digest = Digest(*hasher.update(&plaintext).finalize().as_bytes());
+            let salt = key.salt(&prefix_digest, plaintext.len());
+            let bytes = key
+                .stripe_key(index, &salt, offset)
+                .encrypt(&plaintext, is_last);
+            (hasher, StoredStripe { bytes, salt })
+        })
+        .await?;
+        self.hasher = hasher;
+        Ok(stripe)
+    }
+
+    /// Erasure codes the next stripe and starts to write its shards. `object` is set only for the
+    /// last stripe.
+    pub async fn send(
+        &mut self,
+        stripe: StoredStripe,
+        object: Option<ObjectLabel>,
+        reservation: WriteReservation,
+    ) -> Result<(), RequestError> {
+        if self.next_stripe == STRIPES_MAX {
+            return Err(too_large_error());
+        }
+        let index = StripeIndex(self.next_stripe);
+        self.next_stripe += 1;
+        let cluster = self.cluster.clone();
+        let plan = self.plan.clone();
+        let coder = cluster.coder(plan.profile.code);
+        let write_id = plan.write_id;
+        let label = Label {
+            key: plan.key.clone(),
+            salt: stripe.salt,
+            object,
+        };
+        let encoded = compute(&cluster, stripe.bytes.len(), move || {
+            let interleaved = interleave(coder.code(), &stripe.bytes);
+            drop(stripe);
+            stripe::encode(&coder, write_id, index, &label, interleaved.into())
+        })
+        .await??;
+        self.wait_until_in_flight_below(cluster.transfer_window())
+            .await?;
+        let (sender, receiver) = oneshot::channel();
+        let (placement_sender, placement) = oneshot::channel();
+        let persist = async move {
+            let requirement = DurabilityRequirement {
+                profile: &plan.profile,
+                strict: plan.strict,
+            };
+            let result = stripe::persist(
+                &cluster,
+                encoded,
+                &requirement,
+                &Arc::new(reservation),
+                placement_sender,
+            )
+            .await;
+            // The receiver is gone if the write was abandoned. Garbage collection frees its shards.
+            let _ = sender.send(result);
+        };
+        self.cluster
+            .env
+            .spawn(Box::pin(TraceContext::current().attach(persist)));
+        self.in_flight.push_back(receiver);
+        self.placement = Some(placement);
+        Ok(())
+    }
+
+    /// Returns the intended placement if the write has only one stripe.
+    pub async fn only_placement(&mut self) -> Option<StripeRecord> {
+        self.placement
+            .take()
+            .filter(|_| self.next_stripe == 1)?
+            .await
+            .ok()
+    }
+
+    /// Waits for the oldest stripe in flight, which must exist.
+    pub async fn oldest(&mut self) -> PersistResult {
+        let oldest = self.in_flight.pop_front().expect("a stripe is in flight");
+        oldest.await.map_err(|_| shutdown_error())?
+    }
+
+    /// Waits until all stripes are durable. Nothing is visible until the record is committed.
+    pub async fn finish(mut self, object: ObjectLabel) -> Result<CommitRecord, RequestError> {
+        self.wait_until_in_flight_below(1).await?;
+        let layout = self.cluster.layout().await?;
+        Ok(self
+            .plan
+            .commit_record(object, self.durable, layout.version))
+    }
+
+    async fn wait_until_in_flight_below(&mut self, limit: usize) -> Result<(), RequestError> {
+        while self.in_flight.len() >= limit {
+            let written = self.oldest().await?;
+            self.durable.push(written.stripe);
+        }
+        Ok(())
+    }
+}
+
+/// Runs CPU-bound `work` on `bytes` of input, on another thread if it is large.
+pub async fn compute<T: Send + 'static>(
+    cluster: &Cluster,
+    bytes: usize,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Result<T, RequestError> {
+    if bytes <= INLINE_BYTES_MAX {
+        return Ok(work());
+    }
+    blocking(cluster.env.as_ref(), work)
+        .await
+        .ok_or_else(shutdown_error)
+}
+
+pub fn too_large_error() -> RequestError {
+    let message = "the object exceeds the limit of 1 TiB; split it into smaller objects";
+    RequestError::new(Class::Reject, ErrorCode::ObjectTooLarge, message)
+}

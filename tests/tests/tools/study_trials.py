@@ -1,0 +1,168 @@
+"""The parts of study_bench.py that need a new cluster and the network to themselves.
+
+A trial receives the cluster and the files of a CT study. It yields each sample with the name of its case.
+"""
+
+import contextlib
+import http.client
+import io
+import os
+import statistics
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+import boto3
+import pydicom
+from injector.system import TIMEOUT_S, wait_until
+from study_clients import ASSOCIATIONS, gateway, store, store_in_parallel, time_stores
+from study_report import TARGET_ROUND_TRIP_MS
+from testbed import metric
+
+SMALL_INSTANCES_PER_S = 10
+# The time in which the cluster can notice the small instances before packing starts.
+LOAD_WARM_UP_S = 10
+PACKING_WINDOW_S = 60
+SLOW_MBIT_PER_S = 10
+LOSS_PERCENT = 20
+LOSS_SETTLING_S = 30
+LATENCY_WINDOW_S = 15
+
+
+def size_of(paths):
+    return sum(path.stat().st_size for path in paths)
+
+
+def disk_bytes(testbed, site=None):
+    return metric(testbed.select("node", site=site), "pacsvault_volume_used_bytes")
+
+
+def noise_image(template, rows, columns):
+    dataset = pydicom.dcmread(template)
+    dataset.update({"Rows": rows, "Columns": columns, "PixelData": os.urandom(2 * rows * columns)})
+    return dataset
+
+
+def pack_backlog(testbed, count, timeout_s):
+    """Makes the idle studies due, and returns how many of their `count` instances were packed within the timeout."""
+    deadline = time.monotonic() + timeout_s
+    testbed.cli("config set packing.idle_after=3s")
+    while (packed := testbed.report("pack status")["packed_instances"]) < count and time.monotonic() < deadline:
+        time.sleep(0.5)
+    return packed
+
+
+def measure_traffic(testbed, paths):
+    count = ASSOCIATIONS * len(paths)
+    before = testbed.network.inter_site_bytes()
+    store_in_parallel(gateway(testbed, "b"), paths)
+    assert pack_backlog(testbed, count, TIMEOUT_S) == count, "packing has not finished"
+    yield "", {"inter_site_ratio": (testbed.network.inter_site_bytes() - before) / (ASSOCIATIONS * size_of(paths))}
+
+
+def measure_disk(testbed, paths):
+    testbed.cli("access grant gateway/gateway-a curator --unattended")
+    [key] = testbed.cli("access-key create bench")
+    credentials = {f"aws_{name}": key[name] for name in ("access_key_id", "secret_access_key")}
+    endpoint = "http://" + testbed.gateway("a").config()["s3"]["listen"]
+    s3 = boto3.client("s3", "us-east-1", endpoint_url=endpoint, config=boto3.session.Config(proxies={}), **credentials)
+    store(gateway(testbed, "a"), paths)
+    dicom_bytes = disk_bytes(testbed)
+    yield "C-STORE", {"disk_ratio": dicom_bytes / size_of(paths)}
+    s3.create_bucket(Bucket="images")
+    for path in paths:
+        s3.put_object(Bucket="images", Key=path.stem, Body=path.read_bytes())
+    yield "S3", {"disk_ratio": (disk_bytes(testbed) - dicom_bytes) / size_of(paths)}
+
+
+def send_small_instances(server, template, stopped):
+    """Sends one study with STOW-RS, which needs less CPU time than pynetdicom. Returns the instances per second."""
+    dataset = noise_image(template, 32, 32)
+    headers = server.web_headers | {"Content-Type": 'multipart/related; type="application/dicom"; boundary=boundary'}
+
+    def send(file):
+        body = b"--boundary\r\nContent-Type: application/dicom\r\n\r\n%b\r\n--boundary--" % file
+        with contextlib.closing(http.client.HTTPConnection(server.web, timeout=TIMEOUT_S)) as connection:
+            connection.request("POST", "/dicom-web/studies", body, headers)
+            response = connection.getresponse()
+            assert response.status == 200, response.read()
+
+    started_at = time.monotonic()
+    requests = []
+    # A slow response must not delay the next instance.
+    with ThreadPoolExecutor(SMALL_INSTANCES_PER_S) as pool:
+        while not stopped.wait(started_at + len(requests) / SMALL_INSTANCES_PER_S - time.monotonic()):
+            dataset.SOPInstanceUID = pydicom.uid.generate_uid()
+            dataset.save_as(file := io.BytesIO(), enforce_file_format=True)
+            requests.append(pool.submit(send, file.getvalue()))
+    for request in requests:
+        request.result()
+    return len(requests) / (time.monotonic() - started_at)
+
+
+def measure_packing(testbed, paths):
+    testbed.cli("access grant web/token writer")
+    server = gateway(testbed, "a")
+    store_in_parallel(server, paths)
+    stopped = threading.Event()
+    with ThreadPoolExecutor() as pool:
+        sender = pool.submit(send_small_instances, server, paths[0], stopped)
+        try:
+            time.sleep(LOAD_WARM_UP_S)
+            started_at = time.monotonic()
+            rate = pack_backlog(testbed, ASSOCIATIONS * len(paths), PACKING_WINDOW_S) / (time.monotonic() - started_at)
+        finally:
+            stopped.set()
+    assert sender.result() >= 0.95 * SMALL_INSTANCES_PER_S, f"only {sender.result():.1f} instances per second arrived"
+    yield "", {"images_per_s": rate}
+
+
+def measure_link(testbed, paths):
+    path = testbed.directory / "large.dcm"
+    noise_image(paths[0], 3840, 4096).save_as(path)
+    with testbed.gateways_stopped():
+        testbed.network.set_round_trip(TARGET_ROUND_TRIP_MS, SLOW_MBIT_PER_S)
+    before = testbed.network.inter_site_bytes()
+    [(sent_at, acknowledged_at)] = time_stores(gateway(testbed, "a"), [path])
+    # With 4+2, a site needs half of the size. Shards that are missing or were sent twice do not count.
+    useful_bytes = min(size_of([path]) / 2, disk_bytes(testbed, "b"), disk_bytes(testbed, "c"))
+    share = 8 * useful_bytes / (acknowledged_at - sent_at) / (SLOW_MBIT_PER_S * 1e6)
+    yield "", {"link_share": share, "inter_site_ratio": (testbed.network.inter_site_bytes() - before) / size_of([path])}
+
+
+def store_latencies(testbed, paths, settling_s, window_s):
+    """Stores small studies in sites a and b. Returns the latencies in ms of the stores that end after `settling_s`."""
+    settled_at = time.time() + settling_s
+
+    def send(site):
+        times = []
+        while not times or times[-1][1] < settled_at + window_s:
+            times += time_stores(gateway(testbed, site), paths[:10])
+            time.sleep(0.5)
+        return site, [1000 * (end - start) for start, end in times if end > settled_at]
+
+    with ThreadPoolExecutor() as pool:
+        return dict(pool.map(send, "ab"))
+
+
+def measure_loss(testbed, paths, leader="a1"):
+    if testbed.leader().name != leader:
+        testbed.cli(f"cluster transfer-leader {leader}")
+    wait_until("the leader", lambda: testbed.leader().name == leader)
+    normal = store_latencies(testbed, paths, 2, LATENCY_WINDOW_S / 2)
+    with testbed.network.isolate("c", f"numgen random mod 100 < {LOSS_PERCENT}"):
+        lossy = store_latencies(testbed, paths, LOSS_SETTLING_S, LATENCY_WINDOW_S)
+    for site, latencies in lossy.items():
+        # A median would hide occasional stalls.
+        sample = {"normal_ms": statistics.mean(normal[site]), "mean_ms": statistics.mean(latencies), "max_ms": max(latencies)}
+        yield f"Site {site}", sample | {"latency_ratio": sample["mean_ms"] / sample["normal_ms"]}
+
+
+TRIALS = {
+    "traffic": measure_traffic,
+    "disk": measure_disk,
+    "packing": measure_packing,
+    "link": measure_link,
+    "loss": measure_loss,
+    "leader-loss": lambda testbed, paths: measure_loss(testbed, paths, leader="c1"),
+}
