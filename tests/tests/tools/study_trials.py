@@ -25,7 +25,7 @@ LOAD_WARM_UP_S = 10
 PACKING_WINDOW_S = 60
 SLOW_MBIT_PER_S = 10
 LOSS_PERCENT = 20
-LOSS_SETTLING_S = 30
+SETTLING_S = 30
 LATENCY_WINDOW_S = 15
 
 
@@ -122,6 +122,8 @@ def measure_link(testbed, paths):
     noise_image(paths[0], 3840, 4096).save_as(path)
     with testbed.gateways_stopped():
         testbed.network.set_round_trip(TARGET_ROUND_TRIP_MS, SLOW_MBIT_PER_S)
+    # Every process probes a link intensively until it has confirmed that the link is slow.
+    time.sleep(SETTLING_S)
     before = testbed.network.inter_site_bytes()
     [(sent_at, acknowledged_at)] = time_stores(gateway(testbed, "a"), [path])
     # With 4+2, a site needs half of the size. Shards that are missing or were sent twice do not count.
@@ -151,7 +153,7 @@ def measure_loss(testbed, paths, leader="a1"):
     wait_until("the leader", lambda: testbed.leader().name == leader)
     normal = store_latencies(testbed, paths, 2, LATENCY_WINDOW_S / 2)
     with testbed.network.isolate("c", f"numgen random mod 100 < {LOSS_PERCENT}"):
-        lossy = store_latencies(testbed, paths, LOSS_SETTLING_S, LATENCY_WINDOW_S)
+        lossy = store_latencies(testbed, paths, SETTLING_S, LATENCY_WINDOW_S)
     for site, latencies in lossy.items():
         # A median would hide occasional stalls.
         sample = {"normal_ms": statistics.mean(normal[site]), "mean_ms": statistics.mean(latencies), "max_ms": max(latencies)}

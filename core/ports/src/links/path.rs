@@ -207,7 +207,7 @@ impl Path {
                 time_limit.saturating_add(PROMPT_DELAY_MAX)
             };
             if elapsed <= conclusive_after {
-                // The link has room for a larger payload, which scheduling delays distort less.
+                // The link can carry a larger payload, which scheduling delays distort less.
                 let is_doubled = elapsed <= time_limit && self.history.is_about_to_fail();
                 self.next_probe_bytes = is_doubled.then_some(2 * probe.full_bytes);
                 return false;
