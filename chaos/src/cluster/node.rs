@@ -260,8 +260,9 @@ impl Cluster {
                 let view = cluster.newest_replica()?.view();
                 let version = objects::by_write_id(view.as_ref(), write_id).ok()?;
                 // The shards of a duplicate belong to no version.
-                let is_duplicate =
+                let is_reported =
                     pacsvault_catalog::is_deduplicated(view.as_ref(), write_id).ok()?;
+                let is_duplicate = cluster.logs.is_duplicate(write_id, is_reported);
                 (version.is_some() || !is_duplicate).then_some(version)
             };
             match cluster.logs.check_write(id, parts, lookup_version) {

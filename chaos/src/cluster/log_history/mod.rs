@@ -71,6 +71,8 @@ struct HistoryState {
     /// The latest timestamp among the entries at each index.
     times: BTreeMap<LogIndex, WallMillis>,
     replaced: BTreeSet<WriteId>,
+    /// The writes that the catalog has reported as duplicates.
+    duplicates: BTreeSet<WriteId>,
     /// The highest index of an entry that fences each volume.
     fenced: BTreeMap<VolumeId, LogIndex>,
     /// The highest index of an entry that unfences each volume.
@@ -109,6 +111,19 @@ impl HistoryState {
         }
     }
 
+    /// Returns whether the entries until `index` can have put a newer version in the place of `member`.
+    fn is_overwritten(&self, member: &PackMember, index: LogIndex) -> bool {
+        let mut writes = BTreeSet::new();
+        for grant in self.grants_until(index) {
+            if let DeletionGrant::Put(key, write_id) = grant
+                && *key == member.key
+            {
+                writes.insert(*write_id);
+            }
+        }
+        writes.len() > member.version.0 as usize
+    }
+
     /// Returns whether `write_id` is a pack on which no version can depend at `index`. Each member
     /// must have been deleted, or have another copy that a log entry can have put in its place.
     fn is_unused_pack(&self, write_id: WriteId, index: LogIndex) -> bool {
@@ -121,6 +136,7 @@ impl HistoryState {
                     if *key == member.key && version.is_none_or(|target| target == member.version))
             });
             is_deleted
+                || self.is_overwritten(member, index)
                 || member
                     .source
                     .is_some_and(|source| self.replaced.contains(&source))
@@ -147,11 +163,11 @@ impl HistoryState {
                     && (is_loose || self.is_unused_pack(write_id, index))
             }
             DeletionGrant::Discard(pack_id) => *pack_id == write_id,
-            DeletionGrant::Delete(..) | DeletionGrant::Purge | DeletionGrant::Erase => {
-                self.is_unused_pack(write_id, index)
-            }
+            DeletionGrant::Put(..)
+            | DeletionGrant::Delete(..)
+            | DeletionGrant::Purge
+            | DeletionGrant::Erase => self.is_unused_pack(write_id, index),
             DeletionGrant::Job(_)
-            | DeletionGrant::Put(..)
             | DeletionGrant::Replace(..)
             | DeletionGrant::Commit(_)
             | DeletionGrant::Relocate(..) => false,
@@ -417,6 +433,16 @@ impl LogHistory {
     /// Returns the activations that have entered a log since the previous call.
     pub fn take_activations(&self) -> Vec<Activation> {
         std::mem::take(&mut self.state().packs.unchecked)
+    }
+
+    /// Returns whether the catalog reports, or has ever reported, that a write is a duplicate.
+    /// Compaction can copy its tombstones after the catalog has forgotten it.
+    pub fn is_duplicate(&self, write_id: WriteId, is_reported: bool) -> bool {
+        let duplicates = &mut self.state().duplicates;
+        if is_reported {
+            duplicates.insert(write_id);
+        }
+        duplicates.contains(&write_id)
     }
 
     /// Checks the deletions in a disk write that `volume` is about to make, and returns how many
