@@ -14,7 +14,7 @@
 //!
 //! # Invariants
 //!
-//! - At most one window of parts (see [`crate::latency`]) is fetched ahead of the part being read.
+//! - At most one transfer window of parts is fetched ahead of the part being read.
 //! - Memory is reserved from before data is requested until the reader has consumed it. A download
 //!   waits for memory only while it has none reserved.
 //! - Every decrypted byte was authenticated with the content's key for its position. Modified,
