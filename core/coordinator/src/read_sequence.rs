@@ -42,6 +42,8 @@ const WINDOW_BYTES_PER_STRIPE: u64 = 8 << 20;
 const LEAD_TIME_MAX: Duration = Duration::from_secs(1);
 /// The least that a range counts against the window. This bounds the number of requests.
 const RANGE_COST_BYTES_MIN: u64 = 128 << 10;
+/// The most that a range counts because of the uncompressed size of its version.
+const CONTENT_COST_BYTES_MAX: u64 = 512 << 10;
 /// The maximum length of a fetch that combines several members.
 const BATCH_BYTES_MAX: u64 = 2 << 20;
 const BATCH_MEMBERS_MAX: usize = 64;
@@ -132,7 +134,7 @@ impl ReadSequence {
             let ranges = batch.iter().map(|planned| planned.range.clone());
             let fetches = part.start(&cluster, reservation, ranges);
             for (planned, fetch) in batch.iter().zip(fetches) {
-                let cost_bytes = RANGE_COST_BYTES_MIN.max(planned.range.end - planned.range.start);
+                let cost_bytes = self.cost_bytes(planned);
                 self.started_bytes += cost_bytes;
                 self.started.push_back(StartedRange {
                     position: planned.position,
@@ -167,6 +169,15 @@ impl ReadSequence {
             count += 1;
         }
         (range, count)
+    }
+
+    /// Returns how much `planned` counts against the window. If a compressed slice counted only its
+    /// stored bytes, the first one would compete with several times as many others.
+    fn cost_bytes(&self, planned: &PlannedRange) -> u64 {
+        let content_bytes = self.version_of(planned).commit.size_bytes;
+        content_bytes
+            .clamp(RANGE_COST_BYTES_MIN, CONTENT_COST_BYTES_MAX)
+            .max(planned.range.end - planned.range.start)
     }
 
     fn version_of(&self, planned: &PlannedRange) -> &CommittedVersion {
