@@ -17,7 +17,6 @@ from .disk import SIZE_BYTES, Disk
 from .host import Host, http_get
 from .system import EXIT_WITH_PARENT, Failure, wait_until
 
-NODES_PER_SITE = 2
 NODE_PORT = 7400
 COMMAND_TIMEOUT_S = 900
 
@@ -55,6 +54,8 @@ class Topology:
     witness_sites: str = ""
     bucket_sites: str = ""
     commands: tuple = ()
+    nodes_per_site: int = 2
+    has_gateways: bool = True
 
     @property
     def sites(self):
@@ -135,11 +136,11 @@ class Cluster:
         return wait_until("a leader", lambda: self.hosts.get(self.report("repair status").get("leader")))
 
     def create(self):
-        self.directory.mkdir()
+        self.directory.mkdir(exist_ok=True)
         self.web_token_file.touch(mode=0o600)
         self.web_token_file.write_text(secrets.token_hex())
         topology = self.topology
-        nodes = [f"{site}{number + 1}" for site in topology.storage_sites for number in range(NODES_PER_SITE)]
+        nodes = [f"{site}{number + 1}" for site in topology.storage_sites for number in range(topology.nodes_per_site)]
         self._create_first_node(nodes[0])
         for name in nodes[1:]:
             self.join(name, name[0], "node")
@@ -152,7 +153,7 @@ class Cluster:
         config.write_text(re.sub(r"endpoints = .*", f"endpoints = {self.endpoints()}", config.read_text()))
         for line in topology.commands:
             self.cli(line)
-        for site in topology.storage_sites:
+        for site in topology.storage_sites if topology.has_gateways else "":
             self.join(f"gateway-{site}", site, "gateway")
         wait_until("the gateways", self.is_up)
 
@@ -206,7 +207,7 @@ class Cluster:
     def _create_first_node(self, name):
         host = self.new_host(name, name[0], "node")
         sites = self.topology.storage_sites
-        line = f"cluster create --site {host.site} --sites {','.join(str(NODES_PER_SITE) for _ in sites)}"
+        line = f"cluster create --site {host.site} --sites {','.join(str(self.topology.nodes_per_site) for _ in sites)}"
         if len(sites) == 2:
             line += " --witness"
         with ThreadPoolExecutor() as executor:

@@ -48,7 +48,7 @@ class Host:
         # Faults and maintenance can overlap, so each `stop` needs its own `start`.
         self.stop_count = 1
         self.changed = threading.Condition()
-        self.root.mkdir()
+        self.root.mkdir(exist_ok=True)
         threading.Thread(target=self._supervise, daemon=True).start()
 
     def config(self):

@@ -543,7 +543,9 @@ fn describe_command(command: &Command) -> String {
 fn describe_pack_command(command: &PackCommand) -> String {
     let (action, commit, manifest) = match command {
         PackCommand::Prepare { commit, manifest } => ("prepare", commit, manifest),
-        PackCommand::Import { commit, manifest } => ("import", commit, manifest),
+        PackCommand::Import {
+            commit, manifest, ..
+        } => ("import", commit, manifest),
         PackCommand::Recover { commit, manifest } => ("recover", commit, manifest),
         PackCommand::Activate { write_id } => return format!("activate pack {write_id}"),
         PackCommand::Discard { write_id } => return format!("discard pack {write_id}"),

@@ -11,15 +11,16 @@ use futures::{Stream, TryStreamExt};
 use pacsvault_coordinator::{
     PutHeader,
     import::commit_import,
-    pack::{NewMember, PackOptions, PackWriter},
+    pack::{NewMember, PackOptions, PackWriter, WrittenPack},
     unthrottled,
 };
 use pacsvault_dicom::Patient;
 use pacsvault_imaging::accept::{Sender, StoreOptions, pack_member};
 use pacsvault_model::{
-    catalog::command::GovernanceCommand,
+    catalog::{Command, command::GovernanceCommand},
     ids::{ObjectKey, ObjectScope, Tenant, Uid, WallMillis},
-    pack::{CONTENT_BYTES_MAX, MEMBERS_MAX},
+    origin::Origin,
+    pack::{CONTENT_BYTES_MAX, MEMBERS_MAX, PackCommand},
 };
 use pacsvault_ports::peer::{Class, ErrorCode, RequestError, check_outcomes};
 
@@ -65,6 +66,11 @@ pub fn plan(mode: Mode, instances: &[(&ObjectKey, u64)]) -> Vec<Vec<usize>> {
     if mode != Mode::Direct || instances.len() < INSTANCES_MIN {
         return Vec::new();
     }
+    divide(instances)
+}
+
+/// Like [`plan`], for any number of instances and any client.
+pub fn divide(instances: &[(&ObjectKey, u64)]) -> Vec<Vec<usize>> {
     let mut positions = Vec::from_iter(0..instances.len());
     positions.sort_by_key(|position| instances[*position].0);
     let mut packs: Vec<Vec<usize>> = Vec::new();
@@ -120,20 +126,49 @@ pub async fn restore_pack(
     instances: impl Stream<Item = Result<(PutHeader, Source), RequestError>>,
     progress: ProgressCallback<'_>,
 ) -> Result<Vec<PutOutput>, RequestError> {
-    let result = write_pack(client, instances, progress).await;
-    // The caller falls back to single writes, which can succeed and hide the cause.
-    match &result {
-        Err(error) if error.class == Class::Bug => {
-            tracing::error!(code = %error.code, reason = %error, "cannot import a pack");
-        }
-        // The message may contain a file name, which can identify a patient.
-        Err(error) => tracing::info!(code = %error.code, "cannot import a pack"),
-        Ok(_) => {}
-    }
-    result
+    import_pack(client, instances, progress)
+        .await
+        .inspect_err(log_failure)
 }
 
-async fn write_pack(
+/// Like [`restore_pack`], for the operator who runs a disaster recovery. The instances get their
+/// original `writer` and `times`, and no receipts. Requires the keyring, but not [`Mode::Direct`].
+///
+/// # Errors
+/// See [`store_pack`].
+pub async fn recover_pack(
+    client: &Client,
+    instances: impl Stream<Item = Result<(PutHeader, Source), RequestError>>,
+    writer: Origin,
+    times: &[WallMillis],
+) -> Result<(), RequestError> {
+    let attempt = async {
+        let Some(WrittenPack { commit, manifest }) =
+            write_pack(client, instances, times, &|_| {}).await?
+        else {
+            return Ok(());
+        };
+        let command = Command::Pack(Box::new(PackCommand::Import {
+            commit,
+            manifest,
+            original_writer: Some(writer),
+        }));
+        check_outcomes(&client.coordinator().propose(vec![command]).await?)
+    };
+    attempt.await.inspect_err(log_failure)
+}
+
+/// The caller falls back to single writes, which can succeed and hide the cause.
+fn log_failure(error: &RequestError) {
+    if error.class == Class::Bug {
+        tracing::error!(code = %error.code, reason = %error, "cannot import a pack");
+    } else {
+        // The message may contain a file name, which can identify a patient.
+        tracing::info!(code = %error.code, "cannot import a pack");
+    }
+}
+
+async fn import_pack(
     client: &Client,
     instances: impl Stream<Item = Result<(PutHeader, Source), RequestError>>,
     progress: ProgressCallback<'_>,
@@ -143,6 +178,28 @@ async fn write_pack(
             "this requires a gateway certificate and the keyring",
         ));
     }
+    let Some(pack) = write_pack(client, instances, &[], progress).await? else {
+        return Ok(Vec::new());
+    };
+    let writes = Box::pin(commit_import(client.coordinator(), pack)).await?;
+    let outputs = writes.into_iter().map(|write| PutOutput {
+        receipt: write.receipt,
+        signed_receipt: write.signed_receipt,
+        created: write.created,
+        attempts: 1,
+        is_null_version: false,
+    });
+    Ok(outputs.collect())
+}
+
+/// Stores the shards of a pack, unless there are no instances. `original_times` is empty for new
+/// instances.
+async fn write_pack(
+    client: &Client,
+    instances: impl Stream<Item = Result<(PutHeader, Source), RequestError>>,
+    original_times: &[WallMillis],
+    progress: ProgressCallback<'_>,
+) -> Result<Option<WrittenPack>, RequestError> {
     let coordinator = client.coordinator();
     if let Some(outage) = coordinator.leader_watch().recent_outage() {
         return Err(outage);
@@ -150,7 +207,7 @@ async fn write_pack(
     let mut instances = Box::pin(instances);
     let mut next = instances.try_next().await?;
     let Some(first) = next.as_ref().map(|(header, _)| header.clone()) else {
-        return Ok(Vec::new());
+        return Ok(None);
     };
     if first.key.study().is_none() {
         return Err(invalid("only DICOM instances can be packed"));
@@ -188,16 +245,8 @@ async fn write_pack(
         }
         next = instances.try_next().await?;
     }
-    let pack = Box::pin(writer.finish()).await?;
-    let writes = Box::pin(commit_import(coordinator, pack)).await?;
-    let outputs = writes.into_iter().map(|write| PutOutput {
-        receipt: write.receipt,
-        signed_receipt: write.signed_receipt,
-        created: write.created,
-        attempts: 1,
-        is_null_version: false,
-    });
-    Ok(outputs.collect())
+    writer.backdate(original_times);
+    Box::pin(writer.finish()).await.map(Some)
 }
 
 /// Returns the error to report for an instance whose single write failed with `write_error`.

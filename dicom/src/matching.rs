@@ -184,7 +184,7 @@ pub fn fold_name(text: &str) -> String {
 }
 
 /// Splits a name that `fold_name` has normalized into words.
-fn split_words(name: &str) -> impl Iterator<Item = &str> {
+pub fn split_words(name: &str) -> impl Iterator<Item = &str> {
     name.split([' ', '^', ',', '-'])
         .filter(|word| !word.is_empty())
 }

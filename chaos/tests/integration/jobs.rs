@@ -20,7 +20,7 @@ use pacsvault_model::{
     },
 };
 
-use crate::support::{init_cluster, run_with_faults, seed_count};
+use crate::support::{init_cluster, leader, run_with_faults, seed_count};
 
 const STUDIES: u64 = 3;
 const INSTANCES: u64 = 3;
@@ -31,15 +31,6 @@ fn studies() -> impl Iterator<Item = ObjectScope> {
         format!("main/1.{number}")
             .parse()
             .expect("the scope is valid")
-    })
-}
-
-fn leader(cluster: &Cluster) -> Option<usize> {
-    (0..cluster.machine_count()).find(|index| {
-        cluster
-            .replica(*index)
-            .map(|replica| replica.status())
-            .is_some_and(|status| status.leader == Some(status.node))
     })
 }
 

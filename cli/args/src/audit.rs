@@ -29,11 +29,14 @@ pub enum Audit {
     Show(Show),
     /// Verify the audit log or an export against its signed checkpoint
     ///
-    /// Keep a checkpoint file outside the cluster and pass it to every run. The command then also
-    /// verifies that the log has only been appended to since the previous run. Verifying an export
-    /// needs only the CA certificate (`--ca`).
+    /// Without options, the command downloads and verifies every record. With `--checkpoint`, it
+    /// downloads only the hashes that prove that the log extends the checkpoint of the previous
+    /// run. Keep that file outside the cluster.
+    ///
+    /// In an export, every record is verified, which needs only the CA certificate (`--ca`).
     #[command(after_help = examples(&[
-        ("Verify the log for the first time", "pacsvault audit verify --checkpoint last.json --create-checkpoint"),
+        ("Verify every record", "pacsvault audit verify"),
+        ("Save the first checkpoint", "pacsvault audit verify --checkpoint last.json --create-checkpoint"),
         ("Verify that the log extends the saved checkpoint", "pacsvault audit verify --checkpoint last.json"),
         (
             "Verify the export of one study, without a cluster",

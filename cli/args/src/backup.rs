@@ -287,8 +287,8 @@ pub struct Recover {
     /// Finish the recovery without the files that cannot be read
     #[arg(long)]
     pub skip_corrupt: bool,
-    /// Number of files to transfer concurrently
-    #[arg(long, value_name = "N", default_value_t = 16, value_parser = clap::value_parser!(u16).range(1..=256))]
+    /// Number of files or packs to write concurrently. Fewer are written if they are large
+    #[arg(long, value_name = "N", default_value_t = 64, value_parser = clap::value_parser!(u16).range(1..=256))]
     pub jobs: u16,
     /// Start the recovery. Without this flag, the command only shows the plan
     #[arg(long)]

@@ -41,7 +41,8 @@ pub enum Cluster {
     /// Estimate disks, memory, bandwidth and cloud cost over the years
     ///
     /// The command calculates the requirements of each year from the study volume and the retention
-    /// period, and plots the capacity. It does not need a cluster.
+    /// period, and plots the capacity. It also projects the time for a rebuild and a recovery, and
+    /// shows when to start a second cluster. It does not need a cluster.
     ///
     /// To estimate the cost of object storage, give the four prices of your provider in any one
     /// currency. There are no built-in prices. The monthly cost includes storage, uploads and their

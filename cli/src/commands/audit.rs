@@ -2,7 +2,6 @@
 //! the audit records of a study.
 
 use std::{
-    collections::BTreeSet,
     fs, io,
     path::{Path, PathBuf},
 };
@@ -168,6 +167,13 @@ async fn show_records(context: &Context, args: Show) -> Result<(), Failure> {
         .saturating_sub(u64::try_from(args.since.as_millis()).unwrap_or(u64::MAX));
     let request = ReadAuditLogRequest {
         since_millis,
+        actor: args.actor.unwrap_or_default(),
+        address: args
+            .address
+            .map(|address| address.to_string())
+            .unwrap_or_default(),
+        action: args.action.unwrap_or_default(),
+        denied: args.denied,
         include_phi: true,
         ..default_request(context, &client).await?
     };
@@ -175,54 +181,21 @@ async fn show_records(context: &Context, args: Show) -> Result<(), Failure> {
         "number", "time", "actor", "source", "action", "denied", "resource", "reason", "detail",
     ];
     let mut rows = Vec::new();
-    let matches_actor = |subject: &String| {
-        args.actor.as_ref().is_none_or(|actor| {
-            subject == actor
-                || subject
-                    .split_once('/')
-                    .is_some_and(|(_, name)| name == actor)
-        })
-    };
-    let mut actions = BTreeSet::new();
     let on_line = |line: v1::AuditLine| -> Result<(), Failure> {
-        let record = parse_record(&line.line)?;
-        actions.insert(record.action.clone());
-        let matches_filters = [
-            &record.principal,
-            &record.on_behalf_of,
-            &record.requested_by,
-        ]
-        .into_iter()
-        .chain(&record.submitted_by)
-        .any(matches_actor)
-            && args.address.is_none_or(|address| {
-                [&record.address, &record.client_address].contains(&&address.to_string())
-            })
-            && args
-                .action
-                .as_ref()
-                .is_none_or(|action| *action == record.action)
-            && (record.denied || !args.denied);
-        if matches_filters {
-            if rows.len() == MAX_TABLE_ROWS {
-                print_records(context.out, &fields, rows.drain(..));
-            }
-            let mut row = record_json(&record, &line);
-            if !context.out.json {
-                add_table_details(&mut row);
-            }
-            rows.push(row);
+        let mut row = record_json(&parse_record(&line.line)?, &line);
+        if context.out.json {
+            context.out.print_json(&row);
+            return Ok(());
         }
+        if rows.len() == MAX_TABLE_ROWS {
+            print_records(context.out, &fields, rows.drain(..));
+        }
+        add_table_details(&mut row);
+        rows.push(row);
         Ok(())
     };
     audit::read(&client, request, AuditProgressBar::new(context), on_line).await?;
     print_records(context.out, &fields, rows);
-    if args.action.is_some_and(|action| !actions.contains(&action)) {
-        eprint_line(format!(
-            "note: no record has this action; the actions in this period are: {}",
-            Vec::from_iter(actions).join(", ")
-        ));
-    }
     Ok(())
 }
 
@@ -387,11 +360,16 @@ impl Report for Verified {
                 format!("\nThe log is consistent with the previous checkpoint ({size} records).")
             })
             .unwrap_or_default();
+        let size = self.checkpoint.size;
+        let subject = match verified_records(self) {
+            0 => format!(
+                "the Merkle tree of {}, but not their content,",
+                count_text(size, "record")
+            ),
+            count => format!("{} out of {size}", count_text(count, "record")),
+        };
         format!(
-            "Verified {} out of {} against the checkpoint signed at {}.{consistency}\nMerkle \
-             root: {}",
-            count_text(verified_records(self), "record"),
-            self.checkpoint.size,
+            "Verified {subject} against the checkpoint signed at {}.{consistency}\nMerkle root: {}",
             time_text(self.checkpoint.time_millis),
             self.checkpoint.root
         )

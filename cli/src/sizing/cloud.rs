@@ -5,8 +5,9 @@
 
 use crate::sizing::{
     archive::{Pack, Shards, StudyCounts},
+    measured::NODE_BASE_MEMORY_BYTES,
     scenario::{ColdBuckets, Prices, Scenario},
-    units::{DAYS_PER_YEAR, GB, MONTHS_PER_YEAR, NODE_BASE_MEMORY_BYTES, SECONDS_PER_DAY},
+    units::{DAYS_PER_YEAR, GB, MONTHS_PER_YEAR, SECONDS_PER_DAY},
 };
 
 /// The memory that an object store node needs for each shard in its index.

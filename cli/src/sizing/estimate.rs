@@ -1,25 +1,28 @@
 //! Calculates the hardware that a scenario needs in each year.
-//!
-//! The constants come from the sections "Catalog size" and "Memory" of `docs/evaluation/sizing.md`,
-//! which link to the measurements.
 
 use crate::sizing::{
     archive::{Pack, StudyCounts, new_studies},
     cloud::{CloudUsage, MonthlyCost},
+    measured::{
+        CATALOG_BYTES_PER_PACKED_INSTANCE, CATALOG_BYTES_PER_RECENT_INSTANCE,
+        CATALOG_BYTES_PER_STUDY, INDEX_BYTES_PER_SHARD, NODE_BASE_MEMORY_BYTES, REBUILD, RECOVERY,
+        SEARCH_BYTES_PER_STUDY,
+    },
     scenario::{ARCHIVE_BYTES_MAX, ARCHIVE_STUDIES_MAX, InvalidScenario, Scenario, Topology},
-    units::{DAYS_PER_YEAR, GB, MIB, MONTHS_PER_YEAR, NODE_BASE_MEMORY_BYTES, SECONDS_PER_DAY},
+    units::{DAYS_PER_YEAR, GB, MONTHS_PER_YEAR, SECONDS_PER_DAY},
 };
 
-const CATALOG_BYTES_PER_PACKED_INSTANCE: f64 = 100.0;
-const CATALOG_BYTES_PER_RECENT_INSTANCE: f64 = 800.0;
 /// An instance is recent until 24 hours after it was packed. The second day allows for a backlog.
 const RECENT_DAYS: f64 = 2.0;
-const SEARCH_BYTES_PER_STUDY: f64 = 600.0;
 /// The factor and the fixed size allow for audit records, the Raft log, compaction and snapshots.
 const METADATA_DISK_FACTOR: f64 = 3.0;
 const METADATA_DISK_BASE_BYTES: f64 = 10.0 * GB;
-/// The index of a volume on a disk takes 63 MiB per million shards.
-const INDEX_BYTES_PER_SHARD: f64 = 63.0 * MIB / 1e6;
+/// The link speed that the rebuild time assumes. It is the recommended minimum.
+const LINK_BITS_PER_SECOND: f64 = 1e9;
+/// The recommended limits of one cluster. More nodes do not raise them, because each node stores the
+/// whole catalog.
+const CLUSTER_CATALOG_BYTES_MAX: f64 = 150.0 * GB;
+const CLUSTER_STUDIES_MAX: f64 = 3.5e6;
 
 /// The requirements of a scenario in each year of its planning period.
 #[derive(Debug, Clone, PartialEq)]
@@ -53,6 +56,9 @@ pub struct Year {
     pub inter_site_bits_per_second: f64,
     /// The traffic between the sites with disks that rebuilds one lost node.
     pub node_rebuild_bytes: f64,
+    pub node_rebuild_seconds: f64,
+    /// The time to recover all studies from a backup.
+    pub recovery_seconds: f64,
     pub cloud: Option<CloudUsage>,
 }
 
@@ -81,6 +87,19 @@ impl Estimate {
     /// Returns the highest value that `quantity` has in any year.
     pub fn peak(&self, quantity: impl Fn(&Year) -> f64) -> f64 {
         self.years.iter().map(quantity).fold(0.0, f64::max)
+    }
+
+    /// Returns the number of studies above which a second cluster is recommended.
+    pub fn cluster_studies_max(&self) -> f64 {
+        let instances = f64::from(self.scenario.workload.instances_per_study);
+        let study_bytes = CATALOG_BYTES_PER_STUDY + instances * CATALOG_BYTES_PER_PACKED_INSTANCE;
+        CLUSTER_STUDIES_MAX.min(CLUSTER_CATALOG_BYTES_MAX / study_bytes)
+    }
+
+    /// Returns the first year that exceeds [`Self::cluster_studies_max`].
+    pub fn second_cluster_year(&self) -> Option<u32> {
+        let limit = self.cluster_studies_max();
+        Some(self.years.iter().find(|year| year.studies > limit)?.number)
     }
 
     /// Returns the cost of an average month of `year`, if the scenario has buckets and prices.
@@ -123,9 +142,15 @@ impl Year {
 
         let recent_studies = new_studies(scenario, number) * RECENT_DAYS / DAYS_PER_YEAR;
         let recent_instances = recent_studies * f64::from(workload.instances_per_study);
-        let catalog_bytes = (instances - recent_instances) * CATALOG_BYTES_PER_PACKED_INSTANCE
+        let catalog_bytes = studies * CATALOG_BYTES_PER_STUDY
+            + (instances - recent_instances) * CATALOG_BYTES_PER_PACKED_INSTANCE
             + recent_instances * CATALOG_BYTES_PER_RECENT_INSTANCE;
         let search_bytes = studies * SEARCH_BYTES_PER_STUDY;
+
+        let node_bytes = on_disks.bytes / node_count;
+        let node_studies = counts.hot * (disk_shards(scenario) / node_count).min(1.0);
+        let node_rebuild_bytes = node_bytes * remote_rebuild_sources(scenario);
+        let link_seconds = node_rebuild_bytes * 8.0 / LINK_BITS_PER_SECOND;
 
         Ok(Self {
             number,
@@ -142,7 +167,9 @@ impl Year {
             node_memory_bytes: NODE_BASE_MEMORY_BYTES + index_bytes,
             inter_site_bits_per_second: inter_site_bytes(scenario, counts) * 8.0
                 / (DAYS_PER_YEAR * SECONDS_PER_DAY),
-            node_rebuild_bytes: on_disks.bytes / node_count * remote_rebuild_sources(scenario),
+            node_rebuild_bytes,
+            node_rebuild_seconds: REBUILD.seconds(node_studies, node_bytes).max(link_seconds),
+            recovery_seconds: RECOVERY.seconds(studies, data_bytes),
             cloud: CloudUsage::new(scenario, StudyCounts::in_year(scenario, number - 1), counts),
         })
     }

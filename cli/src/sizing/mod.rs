@@ -13,6 +13,7 @@ mod archive;
 pub mod chart;
 mod cloud;
 mod estimate;
+mod measured;
 mod scenario;
 #[cfg(test)]
 mod tests;

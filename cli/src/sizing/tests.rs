@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::sizing::{
     Cloud, Code, ColdBuckets, ColdTier, Estimate, InvalidScenario, Prices, Scenario, Topology,
-    Workload, Year, chart, text, units::GIB,
+    Workload, Year, chart, measured, text, units::GIB,
 };
 
 /// The prices are powers of ten so that each term of a cost is easy to recognize.
@@ -121,10 +121,13 @@ fn three_sites_follow_the_sizing_formulas() {
     assert_close(year.raw_disk_bytes, 3.6e12 * 1.5 * 2.0 / 0.9);
     assert_close(year.raw_disk_bytes_per_node, 2e12);
     // Of 13,140,000 instances, the 24,000 of the last two days are recent.
-    assert_close(year.catalog_bytes, 13_116_000.0 * 100.0 + 24_000.0 * 800.0);
+    assert_close(
+        year.catalog_bytes,
+        36_000.0 * measured::CATALOG_BYTES_PER_STUDY + 13_116_000.0 * 100.0 + 24_000.0 * 800.0,
+    );
     assert_close(
         year.metadata_disk_bytes,
-        3.0 * (1_330_800_000.0 + 36_000.0 * 600.0) + 1e10,
+        3.0 * (year.catalog_bytes + 36_000.0 * measured::SEARCH_BYTES_PER_STUDY) + 1e10,
     );
     // Each node has 36,000 × 7 × 6 / 6 shards.
     assert_close(
@@ -134,7 +137,28 @@ fn three_sites_follow_the_sizing_formulas() {
     // 1.2 TB of compressed instances and 1.2 TB of packs are each written (1.0) and read (0.5).
     assert_close(year.inter_site_bits_per_second, 3.6e12 * 8.0 / 31_536_000.0);
     assert_close(year.node_rebuild_bytes, 0.9e12 * 3.0);
+    // The links need six hours for these 2.7 TB.
+    let processing_seconds = measured::REBUILD.seconds(36_000.0, 0.9e12);
+    assert_close(year.node_rebuild_seconds, processing_seconds.max(21_600.0));
+    assert_close(
+        year.recovery_seconds,
+        measured::RECOVERY.seconds(36_000.0, 7.2e12),
+    );
     assert_eq!(year.cloud, None);
+}
+
+#[test]
+fn second_cluster_starts_at_the_first_limit() {
+    for (studies_per_year, instances_per_study, expected) in [
+        (1_000_000, 2, None),
+        (1_500_000, 2, Some(3)),
+        (1_000_000, 1_000, Some(2)),
+    ] {
+        let mut scenario = three_sites();
+        scenario.workload.studies_per_year = studies_per_year;
+        scenario.workload.instances_per_study = instances_per_study;
+        assert_eq!(estimate(scenario).second_cluster_year(), expected);
+    }
 }
 
 #[test]

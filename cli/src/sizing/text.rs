@@ -11,9 +11,6 @@ use crate::sizing::{
     },
 };
 
-/// The link speed for which the rebuild time of a node is shown. It is the recommended minimum.
-const LINK_BITS_PER_SECOND: f64 = 1e9;
-
 /// Returns the report, without a final newline.
 pub fn report(estimate: &Estimate) -> String {
     let mut sections = vec![
@@ -117,7 +114,8 @@ fn capacity_table(estimate: &Estimate) -> String {
 
 fn hardware(estimate: &Estimate) -> String {
     let rebuild_bytes = estimate.peak(|year| year.node_rebuild_bytes);
-    let rebuild_days = rebuild_bytes * 8.0 / LINK_BITS_PER_SECOND / SECONDS_PER_DAY;
+    let rebuild_days = estimate.peak(|year| year.node_rebuild_seconds) / SECONDS_PER_DAY;
+    let recovery_days = estimate.peak(|year| year.recovery_seconds) / SECONDS_PER_DAY;
     let inter_site = estimate.peak(|year| year.inter_site_bits_per_second);
     fields(
         "Hardware (highest value of any year):",
@@ -125,6 +123,10 @@ fn hardware(estimate: &Estimate) -> String {
             (
                 "Disks per storage node",
                 size_text(estimate.peak(|year| year.raw_disk_bytes_per_node)),
+            ),
+            (
+                "Catalog on every node",
+                size_text(estimate.peak(|year| year.catalog_bytes)),
             ),
             (
                 "Metadata disk per node",
@@ -149,8 +151,20 @@ fn hardware(estimate: &Estimate) -> String {
                     days_text(rebuild_days)
                 ),
             ),
+            ("Recovery from a backup", days_text(recovery_days)),
+            ("Second cluster", second_cluster(estimate)),
         ],
     )
+}
+
+fn second_cluster(estimate: &Estimate) -> String {
+    let studies = estimate.cluster_studies_max();
+    let size = size_text(studies * estimate.scenario().workload.study_bytes as f64);
+    let limit = format!("{} studies ({size})", count_text(studies));
+    match estimate.second_cluster_year() {
+        Some(year) => format!("start one in year {year}, at {limit}"),
+        None => format!("not needed below {limit}"),
+    }
 }
 
 fn object_storage(estimate: &Estimate) -> String {

@@ -7,8 +7,6 @@ pub(crate) const GIB: f64 = 1024.0 * MIB;
 pub(crate) const SECONDS_PER_DAY: f64 = 86_400.0;
 pub(crate) const DAYS_PER_YEAR: f64 = 365.0;
 pub(crate) const MONTHS_PER_YEAR: f64 = 12.0;
-/// The bounded buffers and caches of a node, which `docs/reference/limits.md` lists.
-pub(crate) const NODE_BASE_MEMORY_BYTES: f64 = 2.0 * GIB;
 
 /// Returns the largest decimal unit that does not exceed `bytes`, as its size and its symbol.
 pub(crate) fn size_unit(bytes: f64) -> (f64, &'static str) {

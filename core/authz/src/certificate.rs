@@ -89,7 +89,10 @@ pub struct RoleRule {
 }
 
 impl RoleRule {
-    pub const WRITE_SHARDS: Self = Self::new("write shards", &[Role::Node, Role::Gateway]);
+    /// The guard accepts the shards of an operator only during a disaster recovery.
+    pub const WRITE_SHARDS: Self =
+        Self::new("write shards", &[Role::Node, Role::Gateway, Role::Operator]);
+    pub const CHECK_SHARDS: Self = Self::new("check shards", &[Role::Node, Role::Gateway]);
     pub const READ_SHARDS: Self =
         Self::new("read shards", &[Role::Node, Role::Gateway, Role::Backup]);
     pub const FIND_CACHE: Self = Self::new("find the site cache", &[Role::Node, Role::Gateway]);

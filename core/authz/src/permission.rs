@@ -54,8 +54,8 @@ impl Permission {
     /// Merge patients, update their demographics, or reject instances. All of these changes can be
     /// undone, and none of them deletes or discloses data.
     pub const RECONCILE: Self = Self::new("reconcile", &["reconciler", "curator"]);
-    /// Read the stored merges, demographic updates and rejections of a tenant.
-    pub const EXPORT_IDENTITY: Self = Self::new("list", &["curator", BACKUP]);
+    /// List the studies and buckets of a tenant, and read its retention dates and identity records.
+    pub const EXPORT_CHANGES: Self = Self::new("list", &["curator", BACKUP]);
     /// Replace an instance or a document of a study with different content.
     pub const REPLACE: Self = Self::CURATE.for_action("replace");
     /// Delete or erase data, or release a legal hold.

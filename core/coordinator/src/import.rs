@@ -37,6 +37,7 @@ pub async fn commit_import(
     let command = Command::Pack(Box::new(PackCommand::Import {
         commit,
         manifest: manifest.clone(),
+        original_writer: None,
     }));
     let pack = match coordinator.committer.submit(command, strict, &layout).await {
         Ok(write) => write.committed,

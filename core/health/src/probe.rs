@@ -7,6 +7,7 @@
 //! | Small message, to test for packet loss | The nodes of a site that was late | 1/50 | |
 //! | Large message in each direction without enough real traffic | One node of every site, in rotation | 2 to 2.5 | 1/2 until confirmed |
 //!
+//! [`Links`] chooses the size of the large message, which is only a few packets on a healthy link.
 //! The traffic of a process depends on the number of sites, and hardly on the number of nodes. A
 //! host with a faulty network interface is still found quickly, because its own probes fail.
 //!
@@ -46,7 +47,7 @@ const RESULT_INTERVALS_MAX: u32 = 4;
 pub struct ProbeOptions {
     /// The unit of all periods. Faults are detected within a minute if it is at most 10 s.
     pub interval: Duration,
-    /// The size of the large probe on a link that is not known to be slow.
+    /// The size of a probe that measures the throughput of a link that is not known to be slow.
     pub payload_bytes: u64,
     /// The throughput below which a link is slow, or 0 for no requirement. The lower setting of the
     /// two ends of a link applies.

@@ -30,6 +30,17 @@ pub fn keep_freed_memory() {
     mi_option_set_default(PURGE_DELAY, PURGE_DELAY_MILLIS);
 }
 
+/// Disables transparent huge pages for this process and its children. With them, each thread that
+/// reads a small file occupies several MiB.
+#[allow(unsafe_code, reason = "the call takes no pointers")]
+pub fn disable_huge_pages() {
+    #[cfg(target_os = "linux")]
+    // SAFETY: the arguments are integers of the size that the kernel expects.
+    unsafe {
+        libc::prctl(libc::PR_SET_THP_DISABLE, 1_usize, 0_usize, 0_usize, 0_usize);
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -535,7 +535,7 @@ mod tests {
             "{}",
             error.message
         );
-        assert!(check_role(&identity(Role::Operator), RoleRule::WRITE_SHARDS).is_err());
+        assert!(check_role(&identity(Role::Backup), RoleRule::WRITE_SHARDS).is_err());
         assert!(check_role(&identity(Role::Gateway), RoleRule::RAFT).is_err());
     }
 

@@ -1,6 +1,6 @@
 //! The audit log, which records changes and accesses. Accesses with the same caller, address,
 //! action and target within a short session share one record. The records are the leaves of a
-//! Merkle tree.
+//! Merkle tree. `audit_segments` stores them, and `audit_index` finds them.
 //!
 //! # Invariants
 //!
@@ -26,23 +26,33 @@ use pacsvault_model::{
 };
 
 use crate::{
+    audit_index::BLOCK_RECORDS,
+    audit_segments::{OpenSegment, missing, open_range, parse_line},
     context::CommandContext,
     objects::read_by_write_id,
     overlay::Overlay,
     search_terms,
     tables::{self, Table, read_message, scope_prefix},
 };
+pub use crate::{audit_index::Filter, audit_segments::Reader};
 
 /// The length of an access session. An access starts a session, and identical accesses to the same
 /// scope during that session share its audit record.
 pub const SESSION_MILLIS: u64 = 15 * 60_000;
+/// The capacity of each of the 65,536 slots into which sessions are hashed. A further session evicts
+/// the oldest, which only causes an additional audit record.
+const SLOT_SESSIONS_MAX: usize = 16;
 /// The size, in records, of the smallest subtree whose root hash is stored. The root hashes of
 /// smaller subtrees are computed from their records.
 const STORED_SUBTREE_RECORDS_MIN: u64 = 32;
-/// The maximum number of records that are examined for one page.
+/// The maximum number of records in one page.
 const PAGE_ROWS: usize = 2_000;
 /// A page ends when its records reach this total size.
 const PAGE_BYTES: usize = 2 << 20;
+/// A page also ends when the records that were examined for it reach this total size.
+const PAGE_EXAMINED_BYTES: usize = 16 << 20;
+/// The maximum number of times that the index is consulted for one page.
+const PAGE_LOOKUPS: usize = 1_000;
 
 /// The content of an audit record, apart from the caller and the time.
 pub(crate) struct AuditEvent<'a> {
@@ -127,12 +137,14 @@ impl<'a> AuditEvent<'a> {
 #[derive(Default)]
 pub(crate) struct AuditLog {
     tree: Tree,
+    open: OpenSegment,
 }
 
 impl AuditLog {
     pub(crate) fn load(view: &dyn View) -> Result<Self, Error> {
         Ok(Self {
             tree: tree(view, size(view)?)?,
+            open: OpenSegment::load(view)?,
         })
     }
 
@@ -150,17 +162,17 @@ impl AuditLog {
         overlay: &mut Overlay<'_>,
         prefix: Tree,
     ) -> Result<Vec<(Record, Vec<u8>)>, Error> {
-        let remove_record = |number| {
-            let record = read_record(overlay, number)?.0;
+        let mut reader = Reader::new(overlay);
+        let mut removed = Vec::new();
+        for number in prefix.size()..self.size() {
+            let record = reader.record(number)?;
             let reason = reason(overlay, &record)?.unwrap_or_default();
-            record
-                .scopes()
-                .for_each(|scope| overlay.delete(scope_index_key(&scope, number)));
-            Ok((record, reason))
-        };
-        let removed = (prefix.size()..self.size())
-            .map(remove_record)
-            .collect::<Result<_, Error>>()?;
+            removed.push((record, reason));
+        }
+        for key in removed.iter().filter_map(|(record, _)| reason_key(record)) {
+            overlay.delete(key);
+        }
+        self.open.truncate(overlay, prefix.size())?;
         self.tree = prefix;
         Ok(removed)
     }
@@ -173,18 +185,7 @@ impl AuditLog {
         context: CommandContext<'_>,
         access: &AccessEvent,
     ) -> Result<(), Error> {
-        let unrecorded = unrecorded_scopes(overlay, context.origin, access, context.time)?;
-        for &scope in &unrecorded {
-            let (slot, digest) = session_slot(context.origin, access, scope);
-            let until_millis = context.time.0.saturating_add(SESSION_MILLIS);
-            overlay.put(
-                slot,
-                encode_framed(&v1::SessionRecord {
-                    digest: copy_bytes(&digest.0),
-                    until_millis,
-                }),
-            );
-        }
+        let unrecorded = start_sessions(overlay, context, access)?;
         if let (Some(terms), Some(Some(first))) = (&access.search_terms, unrecorded.first()) {
             let digest = search_terms::store(
                 overlay,
@@ -259,8 +260,8 @@ impl AuditLog {
             count: event.count,
             request_id: context.origin.request.to_string(),
         };
-        let line = serde_json::to_vec(&record).expect("strings and numbers always serialize");
-        self.push(overlay, &record, line, event.reason);
+        let line = serde_json::to_string(&record).expect("strings and numbers always serialize");
+        self.push(overlay, &record, &line, event.reason);
     }
 
     /// Appends `line`, the serialized form of `record`, to the log and to the Merkle tree.
@@ -268,18 +269,19 @@ impl AuditLog {
         &mut self,
         overlay: &mut Overlay<'_>,
         record: &Record,
-        line: Vec<u8>,
+        line: &str,
         reason: &[u8],
     ) {
         let number = self.tree.size();
-        self.tree.push(1, leaf_hash(&line), |count, root| {
-            if count >= STORED_SUBTREE_RECORDS_MIN {
-                overlay.put(subtree_key(number + 1, count), root.0.to_vec());
-            }
-        });
-        overlay.put(record_key(number), line);
-        for scope in record.scopes() {
-            overlay.put(scope_index_key(&scope, number), reason.to_vec());
+        self.tree
+            .push(1, leaf_hash(line.as_bytes()), |count, root| {
+                if count >= STORED_SUBTREE_RECORDS_MIN {
+                    overlay.put(subtree_key(number + 1, count), root.0.to_vec());
+                }
+            });
+        self.open.push(overlay, record, line);
+        if let Some(key) = reason_key(record).filter(|_| !reason.is_empty()) {
+            overlay.put(key, reason.to_vec());
         }
     }
 }
@@ -320,25 +322,17 @@ fn terms_of<'a>(access: &'a AccessEvent, scope: Option<&ObjectScope>) -> Option<
 }
 
 /// Erases the reasons (encrypted justifications) of all records about a study. Reasons are stored
-/// in the scope index and a record contains only their digest, so the Merkle tree does not change.
+/// separately and a record contains only their digest, so the Merkle tree does not change.
 pub(crate) fn erase_reasons(overlay: &mut Overlay<'_>, study: &ObjectScope) -> Result<(), Error> {
-    for (row, reason) in
-        tables::scan_prefix(overlay, Table::AuditByScope.scope_key(study), usize::MAX)?
-    {
-        if !reason.is_empty() {
-            overlay.put(row, Vec::new());
-        }
-    }
-    Ok(())
+    tables::delete_prefix(overlay, Table::AuditReason.scope_key(study))
 }
 
-/// Returns the key and the identifying digest of an access session. Sessions are hashed into 2^20
-/// slots. A collision evicts a session, which only causes an additional audit record.
-fn session_slot(
+/// Returns the digest that identifies the session of `access` in `scope`.
+pub fn session_digest(
     origin: &Origin,
     access: &AccessEvent,
     scope: Option<&ObjectScope>,
-) -> (Vec<u8>, Digest) {
+) -> Digest {
     // The leader fills in the connection of a node, so the node cannot know it in advance. The
     // name of the node already identifies its address.
     let connection = if matches!(origin.principal, Principal::Node(_)) {
@@ -363,27 +357,14 @@ fn session_slot(
         text_or_empty(failure_report),
         access.failure_count.to_string(),
     ];
-    let digest = Digest::of(identity.join("\0").as_bytes());
-    (
-        Table::AuditSession.key(&[&[digest.0[0] >> 4], &digest.0[1..3]]),
-        digest,
-    )
+    Digest::of(identity.join("\0").as_bytes())
 }
 
 /// Returns a digest that is equal for two accesses if they belong to the same sessions.
 pub fn access_digest(origin: &Origin, access: &AccessEvent) -> Digest {
     let scopes = access.scopes.iter().map(Some).chain([None]);
-    let digests = scopes.flat_map(|scope| session_slot(origin, access, scope).1.0);
+    let digests = scopes.flat_map(|scope| session_digest(origin, access, scope).0);
     Digest::of(&digests.collect::<Vec<u8>>())
-}
-
-/// Returns the digest that identifies the session of `access` in `scope`.
-pub fn session_digest(
-    origin: &Origin,
-    access: &AccessEvent,
-    scope: Option<&ObjectScope>,
-) -> Digest {
-    session_slot(origin, access, scope).1
 }
 
 /// Returns the scopes of `access` that need a new audit record, because no session covers them at
@@ -394,86 +375,126 @@ pub fn unrecorded_scopes<'a>(
     access: &'a AccessEvent,
     now: WallMillis,
 ) -> Result<Vec<Option<&'a ObjectScope>>, Error> {
-    let mut missing = Vec::new();
-    for scope in access
-        .scopes
-        .iter()
-        .map(Some)
-        .chain(access.scopes.is_empty().then_some(None))
-    {
-        let (slot, digest) = session_slot(origin, access, scope);
-        let session: v1::SessionRecord = read_message(view, &slot)?.unwrap_or_default();
-        if session.digest != digest.0[..] || session.until_millis <= now.0 {
-            missing.push(scope);
-        }
-    }
-    Ok(missing)
+    Ok(find_sessions(view, origin, access, now)?.unrecorded)
 }
 
-fn record_key(number: u64) -> Vec<u8> {
-    Table::AuditRecord.key(&[&number.to_be_bytes()])
+/// The state of the sessions of one access.
+#[derive(Default)]
+struct Sessions<'a> {
+    /// The scopes that have no session.
+    unrecorded: Vec<Option<&'a ObjectScope>>,
+    /// The time at which the last session of any of the studies ends.
+    studies_until_millis: Option<u64>,
+}
+
+fn find_sessions<'a>(
+    view: &dyn View,
+    origin: &Origin,
+    access: &'a AccessEvent,
+    now: WallMillis,
+) -> Result<Sessions<'a>, Error> {
+    let mut found = Sessions::default();
+    let cluster = access.scopes.is_empty().then_some(None);
+    for scope in access.scopes.iter().map(Some).chain(cluster) {
+        let digest = session_digest(origin, access, scope);
+        let until_millis = read_slot(view, digest, now)?
+            .iter()
+            .find(|session| session.digest == digest.0[..])
+            .map(|session| session.until_millis);
+        if until_millis.is_none() {
+            found.unrecorded.push(scope);
+        } else if scope.and_then(ObjectScope::study).is_some() {
+            found.studies_until_millis = found.studies_until_millis.max(until_millis);
+        }
+    }
+    Ok(found)
+}
+
+/// Starts a session for each scope of `access` that has none, and returns those scopes.
+fn start_sessions<'a>(
+    overlay: &mut Overlay<'_>,
+    context: CommandContext<'_>,
+    access: &'a AccessEvent,
+) -> Result<Vec<Option<&'a ObjectScope>>, Error> {
+    let found = find_sessions(overlay, context.origin, access, context.time)?;
+    for &scope in &found.unrecorded {
+        // The session of a new search result ends early, with those of the other results. Otherwise,
+        // nearly every poll of a worklist would find an expired session and need a record.
+        let is_result = access.search_terms.is_some() && terms_of(access, scope).is_none();
+        let digest = session_digest(context.origin, access, scope);
+        let session = v1::SessionRecord {
+            digest: copy_bytes(&digest.0),
+            until_millis: found
+                .studies_until_millis
+                .filter(|_| is_result)
+                .unwrap_or(context.time.0.saturating_add(SESSION_MILLIS)),
+        };
+        let mut sessions = read_slot(overlay, digest, context.time)?;
+        sessions.insert(0, session);
+        sessions.truncate(SLOT_SESSIONS_MAX);
+        overlay.put(
+            slot_key(digest),
+            encode_framed(&v1::SessionSlotRecord { sessions }),
+        );
+    }
+    Ok(found.unrecorded)
+}
+
+/// Returns the unexpired sessions in the slot to which `session` belongs.
+fn read_slot(
+    view: &dyn View,
+    session: Digest,
+    now: WallMillis,
+) -> Result<Vec<v1::SessionRecord>, Error> {
+    let mut slot: v1::SessionSlotRecord =
+        read_message(view, &slot_key(session))?.unwrap_or_default();
+    slot.sessions.retain(|session| session.until_millis > now.0);
+    Ok(slot.sessions)
+}
+
+fn slot_key(session: Digest) -> Vec<u8> {
+    Table::AuditSession.key(&[&session.0[..2]])
 }
 
 fn subtree_key(end: u64, count: u64) -> Vec<u8> {
     Table::AuditSubtree.key(&[&end.to_be_bytes(), &count.to_be_bytes()])
 }
 
-fn scope_index_key(scope: &ObjectScope, number: u64) -> Vec<u8> {
-    Table::AuditByScope.key(&[&scope_prefix(scope), &[0], &number.to_be_bytes()])
-}
-
-fn parse_record_number(key: &[u8]) -> u64 {
-    key.last_chunk().copied().map_or(0, u64::from_be_bytes)
-}
-
-fn read_required(view: &dyn View, key: &[u8]) -> Result<Vec<u8>, Error> {
-    view.get(key)?
-        .ok_or_else(|| Error::Inconsistent("part of the audit log is missing".to_owned()))
-}
-
-/// Returns a record and the JSON line from which it was parsed.
-fn read_record(view: &dyn View, number: u64) -> Result<(Record, String), Error> {
-    let line = String::from_utf8_lossy(&read_required(view, &record_key(number))?).into_owned();
-    let unreadable = |error: serde_json::Error| Error::Unreadable {
-        record_kind: "audit record",
-        reason: error.to_string(),
-    };
-    Ok((serde_json::from_str(&line).map_err(unreadable)?, line))
+/// Returns the key of the reason of `record`, or `None` if the record has no reason.
+fn reason_key(record: &Record) -> Option<Vec<u8>> {
+    if record.reason_digest.is_empty() {
+        return None;
+    }
+    let scope = scope_prefix(&record.scope()?);
+    Some(Table::AuditReason.key(&[&scope, &[0], &record.number.to_be_bytes()]))
 }
 
 /// Returns the number of records.
 pub fn size(view: &dyn View) -> Result<u64, Error> {
-    Ok(view
-        .last(&record_key(0), &record_key(u64::MAX))?
-        .map_or(0, |(key, _)| parse_record_number(&key) + 1))
+    Ok(open_range(view)?.end)
 }
 
-fn subtree_root(view: &dyn View, subtree: Range<u64>) -> Result<Digest, Error> {
+fn subtree_root(reader: &mut Reader<'_>, subtree: Range<u64>) -> Result<Digest, Error> {
     let count = subtree.end - subtree.start;
     if count >= STORED_SUBTREE_RECORDS_MIN {
-        return Ok(Digest(parse_fixed(
-            "root",
-            &read_required(view, &subtree_key(subtree.end, count))?,
-        )?));
+        let root = reader.view.get(&subtree_key(subtree.end, count))?;
+        return Ok(Digest(parse_fixed("root", &root.ok_or_else(missing)?)?));
     }
     let mut tree = Tree::default();
     for number in subtree {
-        tree.push(
-            1,
-            leaf_hash(&read_required(view, &record_key(number))?),
-            |_, _| (),
-        );
+        tree.push(1, leaf_hash(reader.line(number)?.as_bytes()), |_, _| ());
     }
     Ok(tree.root())
 }
 
 /// Returns the Merkle tree of the first `size` records.
 pub fn tree(view: &dyn View, size: u64) -> Result<Tree, Error> {
+    let mut reader = Reader::new(view);
     let mut tree = Tree::default();
     for subtree in subtrees(0..size) {
         tree.push(
             subtree.end - subtree.start,
-            subtree_root(view, subtree)?,
+            subtree_root(&mut reader, subtree)?,
             |_, _| (),
         );
     }
@@ -482,11 +503,11 @@ pub fn tree(view: &dyn View, size: u64) -> Result<Tree, Error> {
 
 /// Returns the placeholder lines that replace the records of `range` in an export, one for each
 /// complete subtree.
-pub fn omission_lines(view: &dyn View, range: Range<u64>) -> Result<Vec<String>, Error> {
+pub fn omission_lines(reader: &mut Reader<'_>, range: Range<u64>) -> Result<Vec<String>, Error> {
     let line = |subtree: Range<u64>| {
         let omitted = Omitted {
             omitted: subtree.end - subtree.start,
-            hash: subtree_root(view, subtree)?.to_string(),
+            hash: subtree_root(reader, subtree)?.to_string(),
         };
         Ok(serde_json::to_string(&omitted).expect("strings and numbers always serialize"))
     };
@@ -497,86 +518,104 @@ pub fn omission_lines(view: &dyn View, range: Range<u64>) -> Result<Vec<String>,
 /// if there is none. Times are compared with a precision of one second.
 pub fn first_since(view: &dyn View, mut range: Range<u64>, time: WallMillis) -> Result<u64, Error> {
     let time = Date(time).to_string();
+    let mut reader = Reader::new(view);
+    // The start of the range is the result for every page but the first, so it is tried first.
+    let mut probe = range.start;
     while range.start < range.end {
-        let middle = range.start.midpoint(range.end);
-        range = if read_record(view, middle)?.0.time < time {
-            middle + 1..range.end
+        range = if reader.record(probe)?.time < time {
+            probe + 1..range.end
         } else {
-            range.start..middle
+            range.start..probe
         };
+        probe = range.start.midpoint(range.end);
     }
     Ok(range.start)
 }
 
-/// Returns one page of the records in `range` that concern `scope` or anything within it, each with
-/// its JSON line. The second result is the record number at which the next page starts.
+/// Like [`filtered_page`], for the records that concern `scope` or anything within it.
 pub fn page(
     view: &dyn View,
     scope: Option<&ObjectScope>,
     range: Range<u64>,
 ) -> Result<(Vec<(Record, String)>, u64), Error> {
-    let numbers: Vec<u64> = match scope.filter(|scope| scope.collection.is_some()) {
-        Some(collection) => {
-            let rows = view.scan(
-                &scope_index_key(collection, range.start),
-                &scope_index_key(collection, range.end),
-                PAGE_ROWS + 1,
-            )?;
-            rows.iter()
-                .map(|(key, _)| parse_record_number(key))
-                .collect()
-        }
-        None => range.clone().take(PAGE_ROWS + 1).collect(),
-    };
+    filtered_page(view, &Filter::for_scope(&text_or_empty(scope)), range)
+}
+
+/// Returns one page of the records in `range` that match `filter`, each with its JSON line. The
+/// second result is the record number at which the next page starts, or `range.end` if there is none.
+pub fn filtered_page(
+    view: &dyn View,
+    filter: &Filter<'_>,
+    range: Range<u64>,
+) -> Result<(Vec<(Record, String)>, u64), Error> {
+    let end = range.end.min(size(view)?);
+    let mut reader = Reader::new(view);
     let mut records = Vec::new();
     let mut bytes = 0;
-    for (examined, number) in numbers.into_iter().enumerate() {
-        if examined == PAGE_ROWS || bytes >= PAGE_BYTES {
-            return Ok((records, number));
+    let mut examined_bytes = 0;
+    let mut next = range.start;
+    for _ in 0..PAGE_LOOKUPS {
+        let candidate = filter.skip(view, next)?;
+        if candidate >= end {
+            return Ok((records, range.end));
         }
-        let (record, line) = read_record(view, number)?;
-        if scope
-            .is_none_or(|scope| record.resource.split('/').next() == Some(scope.tenant.as_str()))
-        {
-            bytes += line.len();
-            if !record.search_terms_digest.is_empty() {
-                bytes += SEARCH_TERMS_BYTES_MAX;
+        if candidate > next {
+            next = candidate;
+            continue;
+        }
+        next = end.min((candidate + 1).next_multiple_of(BLOCK_RECORDS));
+        for number in candidate..next {
+            if records.len() == PAGE_ROWS
+                || bytes >= PAGE_BYTES
+                || examined_bytes >= PAGE_EXAMINED_BYTES
+            {
+                return Ok((records, number));
             }
-            records.push((record, line));
+            let line = reader.line(number)?;
+            examined_bytes += line.len();
+            if !filter.may_match(&line) {
+                continue;
+            }
+            let record = parse_line(&line)?;
+            if filter.matches(&record) {
+                bytes += line.len();
+                if !record.search_terms_digest.is_empty() {
+                    bytes += SEARCH_TERMS_BYTES_MAX;
+                }
+                records.push((record, line));
+            }
         }
     }
-    Ok((records, range.end))
+    Ok((records, next))
 }
 
 /// Returns whether any record about `study`, starting at number `first`, satisfies `predicate`. If
-/// there is more than one page of records, it conservatively returns `true` without reading them.
+/// there are more than `PAGE_ROWS` records, it conservatively returns `true`.
+///
+/// It may decompress many segments, so it must not be called while an entry is applied.
 pub(crate) fn may_contain(
     view: &dyn View,
     study: &ObjectScope,
-    first: u64,
+    mut first: u64,
     predicate: impl Fn(&Record) -> bool,
 ) -> Result<bool, Error> {
-    let rows = view.scan(
-        &scope_index_key(study, first),
-        &scope_index_key(study, u64::MAX),
-        PAGE_ROWS + 1,
-    )?;
-    if rows.len() > PAGE_ROWS {
-        return Ok(true);
-    }
-    for (key, _) in &rows {
-        if predicate(&read_record(view, parse_record_number(key))?.0) {
+    let mut count = 0;
+    while first < u64::MAX {
+        let (records, next) = page(view, Some(study), first..u64::MAX)?;
+        count += records.len();
+        if count > PAGE_ROWS || records.iter().any(|(record, _)| predicate(record)) {
             return Ok(true);
         }
+        first = next;
     }
     Ok(false)
 }
 
 /// Returns the encrypted reason of a record, or `None` if it has none or the reason was erased.
 pub fn reason(view: &dyn View, record: &Record) -> Result<Option<Vec<u8>>, Error> {
-    let Some(scope) = record.scope().filter(|_| !record.reason_digest.is_empty()) else {
+    let Some(key) = reason_key(record) else {
         return Ok(None);
     };
-    let reason = view.get(&scope_index_key(&scope, record.number))?;
+    let reason = view.get(&key)?;
     Ok(reason.filter(|reason| Digest::of(reason).to_string() == record.reason_digest))
 }

@@ -25,6 +25,7 @@ use pacsvault_model::{
 use crate::{
     audit::AuditEvent,
     context::CommandContext,
+    queue::Queue,
     tables::{Table, read_message, scan_prefix, scope_prefix},
     txn::Txn,
 };
@@ -37,7 +38,9 @@ const BATCH_INSTANCES_MAX: u64 = 2_048;
 /// they cannot accumulate.
 const CLOSED_PER_OPENING_MAX: usize = 2;
 /// How many expired batches one tick of the retention clock closes.
-const CLOSED_PER_TICK_MAX: usize = 32;
+const CLOSED_PER_TICK_MAX: usize = 256;
+/// A command closes no further batch once it has recorded this many instances.
+const CLOSED_INSTANCES_MAX: u64 = 8 * BATCH_INSTANCES_MAX;
 /// The length of the digest that identifies the series and the sender of a batch.
 const ID_BYTES: usize = 16;
 
@@ -64,7 +67,7 @@ pub(crate) fn record_store(
             close(txn, row.clone())?;
         }
         close_oldest(txn, CLOSED_PER_OPENING_MAX)?;
-        open(txn, row, &study, series);
+        open(txn, row, &study, series)?;
     }
     txn.record(AuditEvent::for_version("store", key, committed.version));
     Ok(())
@@ -104,14 +107,17 @@ pub(crate) fn close_study(txn: &mut Txn<'_, '_>, scope: &ObjectScope) -> Result<
 
 /// Returns the catalog time from which a tick closes the oldest batch, or `None` if none is open.
 pub fn next_expiry(view: &dyn View) -> Result<Option<WallMillis>, Error> {
-    let Some((_, row)) = scan_prefix(view, Table::AuditBatchExpiry.key(&[]), 1)?.pop() else {
-        return Ok(None);
-    };
-    let batch: Option<v1::AuditBatchRecord> = read_message(view, &row)?;
-    Ok(batch.map(|batch| WallMillis(batch.until_millis)))
+    Ok(Queue::of(Table::AuditBatchExpiry)
+        .head(view)?
+        .map(WallMillis))
 }
 
-fn open(txn: &mut Txn<'_, '_>, row: Vec<u8>, study: &ObjectScope, series: &Uid) {
+fn open(
+    txn: &mut Txn<'_, '_>,
+    row: Vec<u8>,
+    study: &ObjectScope,
+    series: &Uid,
+) -> Result<(), Error> {
     let batch = v1::AuditBatchRecord {
         origin: Some(txn.context.origin.into()),
         study: study.to_string(),
@@ -120,28 +126,37 @@ fn open(txn: &mut Txn<'_, '_>, row: Vec<u8>, study: &ObjectScope, series: &Uid) 
         count: 0,
         last_millis: 0,
     };
-    txn.overlay
-        .put(expiry_key(&row, batch.until_millis), row.clone());
+    Queue::of(Table::AuditBatchExpiry).put(
+        txn.overlay,
+        expiry_key(&row, batch.until_millis),
+        row.clone(),
+    )?;
     txn.overlay.put(row, encode_framed(&batch));
+    Ok(())
 }
 
 fn close_oldest(txn: &mut Txn<'_, '_>, limit: usize) -> Result<(), Error> {
-    let from = Table::AuditBatchExpiry.key(&[]);
-    let to = Table::AuditBatchExpiry.key(&[&txn.context.time.0.saturating_add(1).to_be_bytes()]);
-    for (_, row) in txn.overlay.scan(&from, &to, limit)? {
-        close(txn, row)?;
+    let mut instances = 0;
+    for (_, row) in
+        Queue::of(Table::AuditBatchExpiry).front(txn.overlay, txn.context.time.0, limit)?
+    {
+        instances += close(txn, row)?;
+        if instances >= CLOSED_INSTANCES_MAX {
+            break;
+        }
     }
     Ok(())
 }
 
-/// Removes the rows of a batch, and records its instances in the name of their sender.
-fn close(txn: &mut Txn<'_, '_>, row: Vec<u8>) -> Result<(), Error> {
+/// Removes the rows of a batch, and records its instances in the name of their sender. Returns their
+/// number.
+fn close(txn: &mut Txn<'_, '_>, row: Vec<u8>) -> Result<u64, Error> {
     let batch: v1::AuditBatchRecord = required("audit batch", read_message(txn.overlay, &row)?)?;
     let prefix = instance_key(&row, "");
-    txn.overlay.delete(expiry_key(&row, batch.until_millis));
+    Queue::of(Table::AuditBatchExpiry).delete(txn.overlay, expiry_key(&row, batch.until_millis))?;
     txn.overlay.delete(row);
     if batch.count == 0 {
-        return Ok(());
+        return Ok(0);
     }
     let mut uids = blake3::Hasher::new();
     for (instance_row, _) in scan_prefix(txn.overlay, prefix.clone(), usize::MAX)? {
@@ -160,7 +175,7 @@ fn close(txn: &mut Txn<'_, '_>, row: Vec<u8>) -> Result<(), Error> {
         ..txn.context
     };
     txn.with_context(sender_context).record(event);
-    Ok(())
+    Ok(batch.count)
 }
 
 fn batch_detail(series: &str, last_stored: WallMillis, uids: &blake3::Hasher) -> String {

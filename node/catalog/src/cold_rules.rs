@@ -35,9 +35,12 @@ pub fn first_unassessed(
     for settings in &policy.message().tenants {
         if settings.cold_rules.iter().any(needs_assessment)
             && let Ok(tenant) = settings.name.parse::<Tenant>()
-            && let Some(first) = retention::pending_evaluations(view, Some(&tenant), None, 1)?.pop()
         {
-            return Ok(Some(first));
+            for queue in [retention::DueQueue::Changes, retention::DueQueue::Rescan] {
+                if let Some(first) = queue.read(view, Some(&tenant), None, 1)?.pop() {
+                    return Ok(Some(first));
+                }
+            }
         }
     }
     Ok(None)

@@ -129,7 +129,7 @@ fn record_commit(
             txn.overlay,
             txn.context,
             &ObjectScope::containing(&commit.key),
-        );
+        )?;
         tiering::on_write(
             &mut txn.with_context(writer_context),
             &ObjectScope::containing(&commit.key),

@@ -43,7 +43,9 @@ use crate::{
     erasure, instance_uids, key_rotation, keys,
     objects::{by_write_id, read_object, read_version, resolve},
     overlay::Overlay,
-    pending_packs, rejections,
+    pending_packs,
+    queue::Queue,
+    rejections,
     replacement::{self, Decision},
     retention, storage_quota,
     txn::Txn,
@@ -142,7 +144,7 @@ pub(crate) fn commit(
                 txn.overlay,
                 txn.context,
                 &ObjectScope::containing(&commit.key),
-            );
+            )?;
             txn.record(AuditEvent::for_version(
                 "repair-lost",
                 &commit.key,
@@ -348,11 +350,18 @@ pub fn deduplicated_since(
     since: WallMillis,
     limit: usize,
 ) -> Result<Vec<WriteId>, Error> {
-    let (_, to) = keys::all_deduplicated();
-    let rows = view.scan(&keys::deduplicated(WriteId::new(since, 0)), &to, limit)?;
+    let before = since
+        .0
+        .checked_sub(1)
+        .map(|millis| WriteId::new(WallMillis(millis), u128::MAX));
+    let rows = deduplicated_writes().scan(view, before.map(keys::deduplicated), u64::MAX, limit)?;
     rows.iter()
         .map(|(key, _)| keys::parse_deduplicated(key))
         .collect()
+}
+
+fn deduplicated_writes() -> Queue {
+    Queue::new(keys::all_deduplicated().0)
 }
 
 /// Returns the version to which this write was deduplicated, if any.
@@ -380,19 +389,23 @@ fn record_deduplication(
 ) -> Result<(), Error> {
     deliveries::record(overlay, context, target)?;
     let horizon = context.time.0.saturating_sub(WRITE_WINDOW_MILLIS);
-    let (from, to) = keys::all_deduplicated();
-    for (key, _) in overlay.scan(&from, &to, DEDUP_EVICTIONS_PER_INSERT)? {
+    let queue = deduplicated_writes();
+    for (key, _) in queue.front(overlay, u64::MAX, DEDUP_EVICTIONS_PER_INSERT)? {
         if keys::parse_deduplicated(&key)?.time().0 >= horizon {
             break;
         }
-        overlay.delete(key);
+        queue.delete(overlay, key)?;
     }
     if write_id.time().0 >= horizon {
         let record = v1::WriteRecord {
             version: target.version.0,
             object: keys::object_name(&target.commit.key).into(),
         };
-        overlay.put(keys::deduplicated(write_id), encode_framed(&record));
+        queue.put(
+            overlay,
+            keys::deduplicated(write_id),
+            encode_framed(&record),
+        )?;
     }
     Ok(())
 }

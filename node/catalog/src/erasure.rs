@@ -79,7 +79,6 @@ pub(crate) fn start_sweep(txn: &mut Txn<'_, '_>) -> Result<v1::ErasureRecord, Er
         time: txn.context.time,
     });
     update_state(txn.overlay, |state| {
-        state.purges += 1;
         state.last_erasure = Some(erasure);
     })?;
     Ok(erasure)

@@ -36,6 +36,7 @@
 //! | 2b | tenant 00 study 00 | index of the last entry that changed the study | any change of the study | never |
 //! | 2c | log index u64, tenant 00 study 00 | – | with 2b | the next change of the study |
 //! | 2f | tenant 00 study 00, second u64; or tenant 00 @ bucket 00, second u64, name 00; no fields for the totals | count and bytes of the current versions that wait to be packed | any change of the totals | reaching 0 |
+//! | 2f | 00, second u64, study or bucket whose backlog begins in that second | – | with its first row 2f | with that row |
 //! | 30 | log index u64, write ID | – (a tombstone) | purge, replace | not yet |
 //! | 31 | tenant 00 study 00 | profile to which the study is pinned | set study profile | clearing the profile |
 //! | 32 | see [`crate::tables`] | policy, audit log, legal holds, retention, trash, timeline | | |

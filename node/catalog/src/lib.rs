@@ -25,7 +25,7 @@
 //!
 //! | Layer | Modules |
 //! |---|---|
-//! | Storage | `overlay`, `keys`, `tables`, `context`, [`state`], [`digest`] |
+//! | Storage | `overlay`, `keys`, `tables`, `queue`, `context`, [`state`], [`digest`] |
 //! | Records | [`trash`], [`objects`], `derived`, [`studies`], [`patients`], `patient_holds`, [`audit`], `txn`, `provenance`, [`feed`] |
 //! | Rules | [`approval`], [`audit_batches`], [`conflicts`], [`retention`], [`rejections`], [`labels`], [`object_lock`], [`object_changes`], [`history`], [`tiering`], [`cold_rules`], [`shares`], `durability`, [`durability_floor`], `validation`, `write_quota`, [`tenant_usage`], `pack_usage`, `released`, `pending_packs` |
 //! | Versions and layout | `versions`, `cluster`, [`lease`] |
@@ -36,7 +36,9 @@ pub mod access;
 pub mod approval;
 pub mod audit;
 pub mod audit_batches;
+mod audit_index;
 pub mod audit_journal;
+mod audit_segments;
 pub mod backup;
 pub mod buckets;
 mod cluster;
@@ -81,6 +83,7 @@ mod pending_packs;
 pub mod pending_versions;
 mod provenance;
 pub mod purged_studies;
+mod queue;
 mod reencode;
 pub mod rejections;
 mod released;
@@ -108,3 +111,4 @@ pub use commit::{deduplicated_since, is_deduplicated};
 pub use keys::FIRST_BYTES;
 pub use machine::Machine;
 pub use overlay::Overlay;
+pub use queue::QueuedScope;

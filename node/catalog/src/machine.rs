@@ -40,10 +40,11 @@ use crate::{
     deletion,
     digest::{self, compare_digest},
     enrollment, erasure, feed, gateways, identity, jobs, key_rotation, keys, labels, lease,
+    object_changes::Position,
     object_lock,
     overlay::Overlay,
-    packs, provenance, purged_studies, reencode, released, removal, repair, restore, retention,
-    search_terms, shares, state, tiering,
+    packs, provenance, purged_studies, queue, reencode, released, removal, repair, restore,
+    retention, search_terms, shares, state, tiering,
     txn::Txn,
     usage_history,
     versions::Versions,
@@ -219,8 +220,11 @@ impl Machine {
                 });
             }
         }
+        let time = self.time;
+        backup::changes::record_entry(overlay, Position { time, index, term })?;
         self.applied = index;
         self.digest = Digest(*overlay.entry_digest().as_bytes());
+        queue::trim(overlay)?;
         self.versions.derived.flush(overlay, index)?;
         self.versions.derived.write_markers(overlay, index);
         self.store_meta(overlay);

@@ -1,9 +1,9 @@
-//! The change feed of a bucket, with which a backup finds the changed objects without listing the
-//! others.
+//! The change feeds with which a backup finds what has changed without listing the rest. Each bucket
+//! has a feed of its objects, and each tenant has one that `crate::backup::changes` defines.
 //!
 //! # Invariants
 //!
-//! - Every object that was ever changed has one row, at the position of its last change. The parts
+//! - Every name that was ever changed has one row, at the position of its last change. The parts
 //!   of multipart uploads have none. A row only moves forward, so a reader that follows its cursor
 //!   misses no change.
 //! - A position begins with the catalog time, because log indexes start again when the catalog is
@@ -14,7 +14,7 @@
 
 use pacsvault_model::{
     catalog::{Error, View, buckets::RESERVED_PREFIX},
-    ids::{ObjectKey, ObjectScope},
+    ids::{LogIndex, ObjectKey, ObjectScope, Term, WallMillis},
     limits::LIST_ROWS_MAX,
     wire::{copy_bytes, v1},
 };
@@ -22,6 +22,7 @@ use pacsvault_model::{
 use crate::{
     keys,
     objects::is_protected,
+    overlay::Overlay,
     state::state,
     tables::{Table, scan_prefix, scope_prefix},
     txn::Txn,
@@ -29,6 +30,21 @@ use crate::{
 
 /// The length of the time and the log index that precede the name in a row key.
 const POSITION_BYTES: usize = 16;
+
+/// The log entry that makes a change.
+#[derive(Clone, Copy)]
+pub(crate) struct Position {
+    pub time: WallMillis,
+    pub index: LogIndex,
+    pub term: Term,
+}
+
+/// One row of a feed.
+pub(crate) struct Change {
+    pub name: Vec<u8>,
+    /// The cursor that follows the row: the start of the catalog's history, the position and the name.
+    pub cursor: Vec<u8>,
+}
 
 /// Records that the versions of `key` have changed. `before` and `after` are its current versions.
 pub(crate) fn record(
@@ -44,26 +60,34 @@ pub(crate) fn record(
         return Ok(());
     }
     let bucket = scope_prefix(&ObjectScope::containing(key));
-    let feed_row = |position: &[u8]| Table::ObjectChange.key(&[&bucket, position, name.as_bytes()]);
-    let last_change_row = Table::LastObjectChange.key(&[&keys::object_name(key)]);
-    if let Some(previous) = txn.overlay.get(&last_change_row)? {
-        txn.overlay.delete(feed_row(&previous));
+    let at = Position {
+        time: txn.context.time,
+        index: txn.context.index,
+        term: txn.context.term,
+    };
+    append(txn.overlay, &bucket, name.as_bytes(), at)
+}
+
+/// Moves `name` to the end of `feed`.
+pub(crate) fn append(
+    overlay: &mut Overlay<'_>,
+    feed: &[u8],
+    name: &[u8],
+    at: Position,
+) -> Result<(), Error> {
+    let feed_row = |position: &[u8]| Table::ObjectChange.key(&[feed, position, name]);
+    let last_change_row = Table::LastObjectChange.key(&[feed, name]);
+    if let Some(previous) = overlay.get(&last_change_row)? {
+        overlay.delete(feed_row(&previous));
     }
-    let position = [
-        txn.context.time.0.to_be_bytes(),
-        txn.context.index.0.to_be_bytes(),
-    ]
-    .concat();
-    txn.overlay.put(feed_row(&position), Vec::new());
-    let span_row = Table::ObjectChangeSpan.key(&[&bucket, &txn.context.term.0.to_be_bytes()]);
-    let mut span = txn
-        .overlay
-        .get(&span_row)?
-        .unwrap_or_else(|| position.clone());
+    let position = [at.time.0.to_be_bytes(), at.index.0.to_be_bytes()].concat();
+    overlay.put(feed_row(&position), Vec::new());
+    let span_row = Table::ObjectChangeSpan.key(&[feed, &at.term.0.to_be_bytes()]);
+    let mut span = overlay.get(&span_row)?.unwrap_or_else(|| position.clone());
     span.truncate(POSITION_BYTES);
     span.extend_from_slice(&position);
-    txn.overlay.put(span_row, span);
-    txn.overlay.put(last_change_row, position);
+    overlay.put(span_row, span);
+    overlay.put(last_change_row, position);
     Ok(())
 }
 
@@ -77,41 +101,62 @@ pub fn list(
     bucket: &ObjectScope,
     cursor: &[u8],
 ) -> Result<v1::ListChangedObjectsResponse, Error> {
-    let (start, end) = keys::prefix_range(Table::ObjectChange.scope_key(bucket));
-    let cursor_millis = cursor
-        .first_chunk()
-        .map_or(0, |time| u64::from_be_bytes(*time));
-    if cursor_millis <= state(view)?.history_millis || !is_in_history(view, bucket, cursor)? {
-        let latest = view
-            .last(&start, &end)?
-            .map(|(row, _)| row[start.len()..].to_vec())
-            .unwrap_or_default();
+    let feed = scope_prefix(bucket);
+    if !cursor.is_empty()
+        && let Some(changes) = read(view, &feed, cursor)?
+    {
+        let names = changes
+            .iter()
+            .map(|change| String::from_utf8_lossy(&change.name).into_owned());
         return Ok(v1::ListChangedObjectsResponse {
-            cursor: latest.into(),
-            needs_full_listing: true,
-            ..Default::default()
+            names: names.collect(),
+            cursor: copy_bytes(changes.last().map_or(cursor, |change| &change.cursor)),
+            truncated: changes.len() == LIST_ROWS_MAX,
+            needs_full_listing: false,
         });
     }
-    let from = keys::after([start.as_slice(), cursor].concat());
-    let rows = view.scan(&from, &end, LIST_ROWS_MAX)?;
-    let names = rows
-        .iter()
-        .filter_map(|(row, _)| row.get(start.len() + POSITION_BYTES..))
-        .map(|name| String::from_utf8_lossy(name).into_owned());
+    let (start, end) = keys::prefix_range(Table::ObjectChange.key(&[&feed]));
+    let history = state(view)?.history_millis.to_be_bytes();
+    let latest = view
+        .last(&start, &end)?
+        .map(|(row, _)| [&history, &row[start.len()..]].concat());
     Ok(v1::ListChangedObjectsResponse {
-        names: names.collect(),
-        cursor: copy_bytes(rows.last().map_or(cursor, |(row, _)| &row[start.len()..])),
-        truncated: rows.len() == LIST_ROWS_MAX,
-        needs_full_listing: false,
+        cursor: latest.unwrap_or_default().into(),
+        needs_full_listing: true,
+        ..Default::default()
     })
 }
 
+/// Returns up to [`LIST_ROWS_MAX`] changes after `cursor`, or from the start if it is empty. Returns
+/// `None` if the cursor belongs to another history.
+pub(crate) fn read(
+    view: &dyn View,
+    feed: &[u8],
+    cursor: &[u8],
+) -> Result<Option<Vec<Change>>, Error> {
+    let history = state(view)?.history_millis.to_be_bytes();
+    let last_row = cursor.strip_prefix(&history).unwrap_or_default();
+    if !cursor.is_empty() && !is_in_history(view, feed, last_row)? {
+        return Ok(None);
+    }
+    let (start, end) = keys::prefix_range(Table::ObjectChange.key(&[feed]));
+    let from = keys::after([start.as_slice(), last_row].concat());
+    let rows = view.scan(&from, &end, LIST_ROWS_MAX)?;
+    let changes = rows.iter().filter_map(|(row, _)| {
+        Some(Change {
+            name: row.get(start.len() + POSITION_BYTES..)?.to_vec(),
+            cursor: [&history, &row[start.len()..]].concat(),
+        })
+    });
+    Ok(Some(changes.collect()))
+}
+
 /// Returns whether this catalog has applied the change at which `cursor` points.
-fn is_in_history(view: &dyn View, bucket: &ObjectScope, cursor: &[u8]) -> Result<bool, Error> {
+fn is_in_history(view: &dyn View, feed: &[u8], cursor: &[u8]) -> Result<bool, Error> {
     let Some(position) = cursor.get(..POSITION_BYTES) else {
         return Ok(false);
     };
-    let spans = scan_prefix(view, Table::ObjectChangeSpan.scope_key(bucket), usize::MAX)?;
+    let spans = scan_prefix(view, Table::ObjectChangeSpan.key(&[feed]), usize::MAX)?;
     Ok(spans
         .iter()
         .filter_map(|(_, span)| span.split_at_checked(POSITION_BYTES))

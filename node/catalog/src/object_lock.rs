@@ -16,15 +16,16 @@ use pacsvault_model::{
     catalog::{CommitRecord, Error, Rejection, View, trash::VERSIONS_PER_COMMAND_MAX},
     documents::{DELETE_MARKER, is_disposable},
     ids::{Date, ObjectKey, VersionNumber, WallMillis},
-    wire::{parse_fixed, v1},
+    wire::v1,
 };
 
 use crate::{
     audit::AuditEvent,
     context::{CommandContext, CommandError, not_allowed},
     overlay::Overlay,
+    queue::Queue,
     state::state,
-    tables::{Table, scan_prefix},
+    tables::Table,
     txn::Txn,
 };
 
@@ -186,39 +187,30 @@ pub(crate) fn check_unlocked(
 
 /// Records when the retention in `settings` ends, so that the leader advances the retention clock
 /// at that time. Periods that end in the same second share a row.
-pub(crate) fn schedule_expiry(overlay: &mut Overlay<'_>, settings: &v1::VersionSettings) {
-    if let Some(retention) = settings.retention {
-        overlay.put(
-            Table::LockExpiry.key(&[&retention.until_millis.div_ceil(1_000).to_be_bytes()]),
-            Vec::new(),
-        );
-    }
-}
-
-fn parse_expiry(row: &[u8]) -> Result<WallMillis, Error> {
-    Ok(WallMillis(
-        u64::from_be_bytes(parse_fixed("expiry", &row[2..])?).saturating_mul(1_000),
-    ))
+pub(crate) fn schedule_expiry(
+    overlay: &mut Overlay<'_>,
+    settings: &v1::VersionSettings,
+) -> Result<(), Error> {
+    let Some(retention) = settings.retention else {
+        return Ok(());
+    };
+    let queue = Queue::of(Table::LockExpiry);
+    let second = retention.until_millis.div_ceil(1_000);
+    queue.put(overlay, queue.key(second, &[]), Vec::new())
 }
 
 /// Returns the earliest scheduled end of a retention period.
 pub fn next_expiry(view: &dyn View) -> Result<Option<WallMillis>, Error> {
-    scan_prefix(view, Table::LockExpiry.key(&[]), 1)?
-        .first()
-        .map(|(row, _)| parse_expiry(row))
-        .transpose()
+    let second = Queue::of(Table::LockExpiry).head(view)?;
+    Ok(second.map(|second| WallMillis(second.saturating_mul(1_000))))
 }
 
 /// Removes scheduled expiries that the retention clock has passed.
 pub(crate) fn remove_expired(overlay: &mut Overlay<'_>) -> Result<(), Error> {
-    let first_unexpired =
-        Table::LockExpiry.key(&[&(state(overlay)?.clock_millis / 1_000 + 1).to_be_bytes()]);
-    for (row, _) in overlay.scan(
-        &Table::LockExpiry.key(&[]),
-        &first_unexpired,
-        VERSIONS_PER_COMMAND_MAX,
-    )? {
-        overlay.delete(row);
+    let queue = Queue::of(Table::LockExpiry);
+    let second = state(overlay)?.clock_millis / 1_000;
+    for (row, _) in queue.front(overlay, second, VERSIONS_PER_COMMAND_MAX)? {
+        queue.delete(overlay, row)?;
     }
     Ok(())
 }

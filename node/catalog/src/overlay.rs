@@ -10,7 +10,7 @@
 //! - The underlying view does not change while an overlay exists.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     sync::{Mutex, PoisonError},
 };
 
@@ -36,6 +36,10 @@ pub struct Overlay<'a> {
     /// Recent results from the base view. Consecutive commits to one study read the same rows.
     read_cache: Mutex<BTreeMap<Vec<u8>, Option<Vec<u8>>>>,
     journal: blake3::Hasher,
+    /// The rows whose changes were journaled since the current entry began.
+    journaled_rows: Vec<Vec<u8>>,
+    /// The positions at which rows were deleted from each queue, until `queue::trim` takes them.
+    pub(crate) dequeued: BTreeMap<(Vec<u8>, bool), BTreeSet<u64>>,
 }
 
 impl<'a> Overlay<'a> {
@@ -46,6 +50,8 @@ impl<'a> Overlay<'a> {
             pending: BTreeMap::new(),
             read_cache: Mutex::default(),
             journal: blake3::Hasher::new(),
+            journaled_rows: Vec::new(),
+            dequeued: BTreeMap::new(),
         }
     }
 
@@ -75,6 +81,12 @@ impl<'a> Overlay<'a> {
     /// entry's changes.
     pub(crate) fn begin_entry(&mut self, journal: blake3::Hasher) {
         self.journal = journal;
+        self.journaled_rows.clear();
+    }
+
+    /// Returns the keys of the rows that the current entry has changed within the digest.
+    pub(crate) fn journaled_rows(&self) -> &[Vec<u8>] {
+        &self.journaled_rows
     }
 
     /// Returns the digest of the data passed to [`Overlay::begin_entry`] and of every change since.
@@ -84,11 +96,13 @@ impl<'a> Overlay<'a> {
 
     pub(crate) fn put(&mut self, key: Vec<u8>, value: Vec<u8>) {
         self.append_to_journal(1, &key, &value);
+        self.journaled_rows.push(key.clone());
         self.put_outside_digest(key, value);
     }
 
     pub(crate) fn delete(&mut self, key: Vec<u8>) {
         self.append_to_journal(2, &key, &[]);
+        self.journaled_rows.push(key.clone());
         self.pending.insert(key, None);
     }
 

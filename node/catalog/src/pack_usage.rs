@@ -8,11 +8,12 @@ use pacsvault_model::{
     catalog::{CommittedVersion, Error, View},
     ids::{ObjectScope, Tenant},
     pack::{MEMBERS_MAX, PackMember},
-    wire::{encode_framed, v1},
+    wire::{encode_framed, parse_fixed, v1},
 };
 
 use crate::{
     keys,
+    queue::Queue,
     tables::{Table, delete_prefix, read_message, scan_messages, scope_prefix},
     txn::Txn,
 };
@@ -85,16 +86,22 @@ pub(crate) fn set(
 
     let usage_row = pack_row(Table::PackUsage, pack);
     let rewrite_row = pack_row(Table::PackRewrite, pack);
+    let rewrites = Queue::of(Table::PackRewriteQueue);
     if after.live_members == 0 {
         txn.overlay.delete(usage_row);
-        txn.overlay.delete(rewrite_row);
+        if let Some(time) = txn.overlay.get(&rewrite_row)? {
+            let millis = u64::from_be_bytes(parse_fixed("time", &time)?);
+            rewrites.delete(txn.overlay, rewrites.key(millis, &rewrite_row))?;
+            txn.overlay.delete(rewrite_row);
+        }
         return delete_prefix(txn.overlay, pack_row(Table::PackMember, pack));
     }
     txn.overlay.put(usage_row, encode_framed(&after));
     // A later purge does not postpone the rewrite.
     if after.live_members < after.members && before.live_members == before.members {
-        txn.overlay
-            .put(rewrite_row, txn.context.time.0.to_be_bytes().to_vec());
+        let millis = txn.context.time.0;
+        rewrites.put(txn.overlay, rewrites.key(millis, &rewrite_row), Vec::new())?;
+        txn.overlay.put(rewrite_row, millis.to_be_bytes().to_vec());
     }
     Ok(())
 }

@@ -17,8 +17,9 @@ use pacsvault_model::{
 use crate::{
     keys,
     overlay::Overlay,
+    queue::Queue,
     released,
-    tables::{Table, read_message, scan_prefix},
+    tables::{Table, read_message},
     txn::Txn,
 };
 
@@ -39,7 +40,7 @@ pub struct PendingPack {
 pub fn pending(view: &dyn View) -> Result<Vec<PendingPack>, Error> {
     let table = Table::PendingPack.key(&[]);
     let mut packs = Vec::new();
-    for (row, value) in scan_prefix(view, table.clone(), PENDING_PACKS_MAX)? {
+    for (row, value) in Queue::of(Table::PendingPack).front(view, u64::MAX, PENDING_PACKS_MAX)? {
         let record: v1::PendingPackRecord = decode_framed("pending pack", &value)?;
         packs.push(PendingPack {
             study: parse_text("study", &record.study)?,
@@ -79,7 +80,7 @@ pub(crate) fn insert(
     packer: &NodeName,
     pack: &CommittedVersion,
     encoded_manifest: Vec<u8>,
-) {
+) -> Result<(), Error> {
     let write_id = pack.commit.write_id;
     let record = v1::PendingPackRecord {
         study: ObjectScope::containing(&pack.commit.key).to_string(),
@@ -91,18 +92,19 @@ pub(crate) fn insert(
         manifest: encoded_manifest.into(),
     };
     overlay.put(
-        Table::PendingPack.key(&[&write_id.0]),
-        encode_framed(&record),
-    );
-    overlay.put(
         Table::PendingPackContent.key(&[&write_id.0]),
         encode_framed(&content),
     );
+    Queue::of(Table::PendingPack).put(
+        overlay,
+        Table::PendingPack.key(&[&write_id.0]),
+        encode_framed(&record),
+    )
 }
 
-pub(crate) fn remove(overlay: &mut Overlay<'_>, write_id: WriteId) {
-    overlay.delete(Table::PendingPack.key(&[&write_id.0]));
+pub(crate) fn remove(overlay: &mut Overlay<'_>, write_id: WriteId) -> Result<(), Error> {
     overlay.delete(Table::PendingPackContent.key(&[&write_id.0]));
+    Queue::of(Table::PendingPack).delete(overlay, Table::PendingPack.key(&[&write_id.0]))
 }
 
 /// Drops a pack if it is pending, and releases its shards.
@@ -110,7 +112,7 @@ pub(crate) fn discard(txn: &mut Txn<'_, '_>, write_id: WriteId) -> Result<(), Er
     let Some(content) = read_content(txn.overlay, write_id)? else {
         return Ok(());
     };
-    remove(txn.overlay, write_id);
+    remove(txn.overlay, write_id)?;
     // A packer can claim the ID of another write that is in progress. If that write has been
     // committed since, its shards must not be released.
     if txn.overlay.get(&keys::write(write_id))?.is_some() {

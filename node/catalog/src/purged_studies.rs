@@ -18,7 +18,8 @@ use pacsvault_model::{
 
 use crate::{
     keys, objects, pending_packs,
-    tables::{Table, delete_prefix, parse_scope, scan_prefix, scope_prefix},
+    queue::Queue,
+    tables::{Table, delete_prefix, scan_prefix, scope_prefix},
     txn::Txn,
     versions::staging::Staging,
 };
@@ -27,35 +28,32 @@ use crate::{
 const DELAY_MILLIS: u64 = 7 * 86_400_000;
 
 /// Records that versions of `scope` have been purged, which may have been its last ones.
-pub(crate) fn schedule(txn: &mut Txn<'_, '_>, scope: &ObjectScope) {
+pub(crate) fn schedule(txn: &mut Txn<'_, '_>, scope: &ObjectScope) -> Result<(), Error> {
     if scope.study().is_some() {
         let due_millis = txn.context.time.0.saturating_add(DELAY_MILLIS);
-        txn.overlay
-            .put(queue_row(WallMillis(due_millis), scope), Vec::new());
+        let queue = Queue::of(Table::CompactionQueue);
+        queue.put(txn.overlay, queue.scope_key(due_millis, scope), Vec::new())?;
     }
+    Ok(())
 }
 
-/// Returns the study that is examined next, and the catalog time at which that happens.
-pub fn next_due(view: &dyn View) -> Result<Option<(WallMillis, ObjectScope)>, Error> {
-    let prefix = Table::CompactionQueue.key(&[]);
-    let Some((row, _)) = scan_prefix(view, prefix.clone(), 1)?.pop() else {
-        return Ok(None);
-    };
-    let (time, study) = required("time", row[prefix.len()..].split_first_chunk())?;
-    Ok(Some((
-        WallMillis(u64::from_be_bytes(*time)),
-        parse_scope(study)?,
-    )))
+/// Returns the catalog time at which the next study is examined.
+pub fn next_due(view: &dyn View) -> Result<Option<WallMillis>, Error> {
+    Ok(Queue::of(Table::CompactionQueue)
+        .head(view)?
+        .map(WallMillis))
 }
 
 /// Compacts a bounded number of the studies that are due.
 pub(crate) fn tick(txn: &mut Txn<'_, '_>, staging: &Staging) -> Result<(), Error> {
     let mut examined = 0;
-    while examined < VERSIONS_PER_COMMAND_MAX
-        && let Some((due, study)) = next_due(txn.overlay)?
-        && due <= txn.context.time
-    {
-        txn.overlay.delete(queue_row(due, &study));
+    let queue = Queue::of(Table::CompactionQueue);
+    let now = txn.context.time;
+    for (study, due_millis) in queue.scopes(txn.overlay, None, now.0, VERSIONS_PER_COMMAND_MAX)? {
+        if examined >= VERSIONS_PER_COMMAND_MAX {
+            break;
+        }
+        queue.delete(txn.overlay, queue.scope_key(due_millis, &study))?;
         examined += 1;
         if objects::object_count(txn.overlay, &study)? == 0
             && staging.check_none_staged(&study).is_ok()
@@ -64,10 +62,6 @@ pub(crate) fn tick(txn: &mut Txn<'_, '_>, staging: &Staging) -> Result<(), Error
         }
     }
     Ok(())
-}
-
-fn queue_row(due: WallMillis, study: &ObjectScope) -> Vec<u8> {
-    Table::CompactionQueue.key(&[&due.0.to_be_bytes(), &scope_prefix(study)])
 }
 
 /// Returns the number of records that were examined.

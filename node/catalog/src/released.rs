@@ -20,7 +20,8 @@ use crate::{
     keys,
     objects::{self, members::PACK_VERSION},
     overlay::Overlay,
-    tables::{Table, scan_messages, scan_prefix, scope_prefix},
+    queue::Queue,
+    tables::{Table, scan_messages, scope_prefix},
     txn::Txn,
 };
 
@@ -63,8 +64,7 @@ pub(crate) fn record(txn: &mut Txn<'_, '_>, records: Vec<v1::StoredVersion>) -> 
         expires_millis: latest.0.saturating_add(WRITE_WINDOW_MILLIS + 1),
         pack: pack_name.unwrap_or_default().into(),
     };
-    txn.overlay.put(queue_row, encode_framed(&released));
-    Ok(())
+    Queue::of(Table::Released).put(txn.overlay, queue_row, encode_framed(&released))
 }
 
 fn write_ids(released: &v1::ReleasedWritesRecord) -> impl Iterator<Item = WriteId> {
@@ -76,32 +76,31 @@ fn write_ids(released: &v1::ReleasedWritesRecord) -> impl Iterator<Item = WriteI
 /// at most `limit` entries, and each of them completely.
 pub fn released_after(
     view: &dyn View,
-    after: LogIndex,
+    mut after: LogIndex,
     limit: usize,
 ) -> Result<Vec<(LogIndex, Vec<WriteId>)>, Error> {
-    let (table, end) = keys::prefix_range(Table::Released.key(&[]));
-    let mut from = Table::Released.key(&[&after.0.saturating_add(1).to_be_bytes()]);
+    let queue = Queue::of(Table::Released);
     let mut entries = Vec::new();
-    while entries.len() < limit
-        && let Some((row, _)) = view.scan(&from, &end, 1)?.pop()
-    {
-        let index = required("log index", row[table.len()..].first_chunk::<8>())?;
-        let prefix = Table::Released.key(&[index]);
+    while entries.len() < limit {
+        let next_entry = queue.key(after.0.saturating_add(1), &[]);
+        let Some((row, _)) = queue.scan(view, Some(next_entry), u64::MAX, 1)?.pop() else {
+            break;
+        };
+        after = LogIndex(queue.split(&row)?.0);
         let records: Vec<v1::ReleasedWritesRecord> =
-            scan_messages(view, prefix.clone(), usize::MAX)?;
-        let writes = records.iter().flat_map(write_ids).collect();
-        entries.push((LogIndex(u64::from_be_bytes(*index)), writes));
-        from = keys::prefix_range(prefix).1;
+            scan_messages(view, queue.key(after.0, &[]), usize::MAX)?;
+        entries.push((after, records.iter().flat_map(write_ids).collect()));
     }
     Ok(entries)
 }
 
 /// Returns the time at which the rows of the oldest released writes can be removed.
 pub fn next_expiry(view: &dyn View) -> Result<Option<WallMillis>, Error> {
-    let oldest: Vec<v1::ReleasedWritesRecord> = scan_messages(view, Table::Released.key(&[]), 1)?;
-    Ok(oldest
-        .first()
-        .map(|released| WallMillis(released.expires_millis)))
+    let Some((_, value)) = Queue::of(Table::Released).front(view, u64::MAX, 1)?.pop() else {
+        return Ok(None);
+    };
+    let oldest: v1::ReleasedWritesRecord = decode_framed("released writes", &value)?;
+    Ok(Some(WallMillis(oldest.expires_millis)))
 }
 
 /// Removes the rows of a bounded number of released writes whose write window has closed.
@@ -110,7 +109,8 @@ pub(crate) fn remove_expired(overlay: &mut Overlay<'_>, now: WallMillis) -> Resu
         return Ok(());
     }
     let mut removed = 0;
-    for (row, value) in scan_prefix(overlay, Table::Released.key(&[]), EXPIRED_ROWS_MAX)? {
+    let queue = Queue::of(Table::Released);
+    for (row, value) in queue.front(overlay, u64::MAX, EXPIRED_ROWS_MAX)? {
         let released: v1::ReleasedWritesRecord = decode_framed("released writes", &value)?;
         if released.expires_millis > now.0 || removed >= EXPIRED_WRITES_MAX {
             break;
@@ -124,7 +124,7 @@ pub(crate) fn remove_expired(overlay: &mut Overlay<'_>, now: WallMillis) -> Resu
         if !released.pack.is_empty() {
             overlay.delete(keys::version(&released.pack, PACK_VERSION));
         }
-        overlay.delete(row);
+        queue.delete(overlay, row)?;
     }
     Ok(())
 }

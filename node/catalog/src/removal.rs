@@ -26,7 +26,6 @@ use crate::{
     erasure, evaluation_queue, keys,
     objects::{VisibleObject, is_protected, visible_objects},
     patients, retention,
-    state::update_state,
     trash::TrashEntry,
     txn::Txn,
     versions::Versions,
@@ -130,7 +129,6 @@ pub(crate) fn apply(
         RemovalMode::Expunge(reason) => {
             txn.record_versions("expunge", &removed, &format!(" ({reason})"));
             retention::clear_dates(txn, study)?;
-            update_state(txn.overlay, |state| state.purges += 1)?;
         }
         RemovalMode::Erase(_) => erasure::erase(txn, study)?,
     }

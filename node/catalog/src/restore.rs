@@ -107,7 +107,7 @@ fn restore_entries(
             txn.overlay,
             txn.context,
             &ObjectScope::containing(&entry.key),
-        );
+        )?;
     }
     names_with_null
         .iter()
@@ -182,7 +182,7 @@ pub(crate) fn revert(
         );
     }
     txn.overlay.delete(keys::version(&name, version));
-    retention::on_version_added(txn.overlay, txn.context, &ObjectScope::containing(key));
+    retention::on_version_added(txn.overlay, txn.context, &ObjectScope::containing(key))?;
     let highest_version = Some(object.highest_version).filter(|number| *number > version.0);
     versions.set_current(
         txn,

@@ -1,8 +1,7 @@
 //! Legal holds and retention dates. Nodes that have the keyring evaluate the retention rules, and
 //! the catalog stores only the resulting dates.
 //!
-//! A study that changes is queued for evaluation. When a rule is added to the policy or changed, a
-//! rescan queues all studies, one batch at a time.
+//! `evaluation_queue` tracks the studies for which that is still to be done.
 //!
 //! # Invariants
 //!
@@ -18,12 +17,11 @@
 //!   the retention clock jump past a date. It can only make that clock run up to one eighth too
 //!   fast.
 
-use bytes::Bytes;
 use pacsvault_model::{
     catalog::{Error, Rejection, View, retention::Pseudonym},
     ids::{Date, LogIndex, ObjectScope, Tenant, WallMillis},
     policy::Policy,
-    wire::{decode_framed, encode_framed, parse_fixed, v1},
+    wire::{encode_framed, parse_fixed, v1},
 };
 
 use crate::{
@@ -31,19 +29,22 @@ use crate::{
     audit::AuditEvent,
     conflicts,
     context::{CommandContext, CommandError},
-    evaluation_queue::may_extend,
-    feed, history, keys,
+    evaluation_queue::{self, continue_rescan, may_extend},
+    feed, history,
     objects::object_count,
     overlay::Overlay,
     patient_holds, patients, rejections,
     state::{self, state, update_state},
     studies,
-    tables::{Table, parse_scope, read_message, scan_messages, scan_prefix, scope_prefix},
+    tables::{Table, read_message, scan_messages, scan_prefix, scope_prefix},
     txn::Txn,
 };
 
-/// The number of collections (studies and buckets) that one step of a rescan examines.
-const RESCAN_ROWS: usize = 1_024;
+pub use crate::evaluation_queue::{
+    DueQueue, DueStudy, RESCAN_BATCH_STUDIES, awaits_evaluation, is_pending,
+};
+pub(crate) use crate::evaluation_queue::{on_version_added, queue_recheck, start_rescan};
+
 /// The most legal holds that one scan returns.
 const HOLDS_MAX: usize = 50_000;
 
@@ -79,34 +80,6 @@ pub fn retention(view: &dyn View, study: &ObjectScope) -> Result<v1::Retention, 
     Ok(read_message(view, &Table::Retention.scope_key(study))?.unwrap_or_default())
 }
 
-/// Returns up to `limit` studies after `after` that are queued for evaluation, each with the index
-/// of the entry that last changed it. If `tenant` is `None`, all tenants are included.
-pub fn pending_evaluations(
-    view: &dyn View,
-    tenant: Option<&Tenant>,
-    after: Option<&ObjectScope>,
-    limit: usize,
-) -> Result<Vec<(ObjectScope, LogIndex)>, Error> {
-    let prefix = Table::PendingEvaluation.key(&[]);
-    let (first, to) = keys::prefix_range(tenant.map_or_else(
-        || prefix.clone(),
-        |tenant| Table::PendingEvaluation.scope_key(&ObjectScope::for_tenant(tenant)),
-    ));
-    let from = after.map_or(first, |study| {
-        keys::after(Table::PendingEvaluation.scope_key(study))
-    });
-    let parse_row = |(key, value): &(Vec<u8>, Vec<u8>)| {
-        Ok((
-            parse_scope(&key[prefix.len()..])?,
-            LogIndex(decode_framed::<v1::DueRecord>("pending retention record", value)?.index),
-        ))
-    };
-    view.scan(&from, &to, limit)?
-        .iter()
-        .map(parse_row)
-        .collect()
-}
-
 /// Returns the reason why nothing in a study or bucket may be deleted now, or `None` if deletion is
 /// allowed.
 ///
@@ -123,9 +96,9 @@ pub fn deletion_blocker(
     if let Some(reason) = state::recovery_blocker(view)? {
         return Ok(Some(Rejection::Retained(reason)));
     }
-    let (Some(collection), Some(_)) = (&scope.collection, scope.study()) else {
+    if scope.study().is_none() {
         return Ok(None);
-    };
+    }
     if let Some(date) = date_blocker(view, scope)? {
         return Ok(Some(date));
     }
@@ -135,22 +108,15 @@ pub fn deletion_blocker(
              not been indexed yet (this requires a node with the keyring); retry in a few seconds"
         ))));
     }
-    let state = state(view)?;
-    let awaits_evaluation = !policy
-        .settings(scope.tenant.as_str())
-        .retention_rules
-        .is_empty()
-        && (state
-            .retention_scan_cursor
-            .is_some_and(|from| from[..] <= keys::collection(&scope.tenant, collection)[..])
-            || may_extend(view, scope)?);
+    let rules = policy.settings(scope.tenant.as_str()).retention_rules;
+    let is_blocked = !rules.is_empty() && awaits_evaluation(view, scope)?;
     let message = || {
         format!(
             "the retention rules have not been evaluated for {scope} yet (this requires a node \
-             with the keyring); retry in a few seconds"
+             with the keyring); run `pacsvault explain` for the study to evaluate them now, and retry"
         )
     };
-    Ok(awaits_evaluation.then(|| Rejection::Retained(message())))
+    Ok(is_blocked.then(|| Rejection::Retained(message())))
 }
 
 /// Returns the legal hold or the unexpired retention date that protects a study, if there is one.
@@ -202,12 +168,6 @@ fn date_blocker(view: &dyn View, study: &ObjectScope) -> Result<Option<Rejection
 /// Returns whether the cluster has a legal hold, or has ever assigned a retention date.
 pub(crate) fn protects_any_data(view: &dyn View) -> Result<bool, Error> {
     Ok(state(view)?.has_retention_dates || !scan_prefix(view, Table::Hold.key(&[]), 1)?.is_empty())
-}
-
-/// Returns whether `study` is queued for evaluation.
-pub fn is_pending(view: &dyn View, study: &ObjectScope) -> Result<bool, Error> {
-    let row = view.get(&Table::PendingEvaluation.scope_key(study))?;
-    Ok(row.is_some())
 }
 
 /// Returns whether the same patient has a newer, visible study that the same rule retains for at
@@ -262,68 +222,6 @@ pub fn covers(retention: &v1::Retention, date: &v1::RetentionDate) -> bool {
 
 fn is_same_rule(left: &v1::RetentionDate, right: &v1::RetentionDate) -> bool {
     (&left.rule, left.if_latest) == (&right.rule, right.if_latest)
-}
-
-/// Queues a study for evaluation after it has gained a version. If its tenant has retention rules,
-/// the study is protected until it has been evaluated.
-pub(crate) fn on_version_added(
-    overlay: &mut Overlay<'_>,
-    context: CommandContext<'_>,
-    scope: &ObjectScope,
-) {
-    if scope.study().is_some() {
-        overlay.put(
-            Table::PendingEvaluation.scope_key(scope),
-            encode_framed(&v1::DueRecord {
-                index: context.index.0,
-                may_extend: true,
-                is_recheck: false,
-            }),
-        );
-    }
-}
-
-/// Queues a study that has not changed, because its conflicts may have.
-pub(crate) fn queue_recheck(
-    overlay: &mut Overlay<'_>,
-    context: CommandContext<'_>,
-    study: &ObjectScope,
-) -> Result<(), Error> {
-    let key = Table::PendingEvaluation.scope_key(study);
-    let pending = read_message(overlay, &key)?.unwrap_or(v1::DueRecord {
-        index: 0,
-        may_extend: false,
-        is_recheck: true,
-    });
-    let index = context.index.0;
-    overlay.put(key, encode_framed(&v1::DueRecord { index, ..pending }));
-    Ok(())
-}
-
-/// Starts a rescan, which queues every study for evaluation.
-pub(crate) fn start_rescan(
-    overlay: &mut Overlay<'_>,
-    context: CommandContext<'_>,
-) -> Result<(), Error> {
-    update_state(overlay, |state| {
-        state.retention_scan_cursor = Some(Bytes::new())
-    })?;
-    continue_rescan(overlay, context)
-}
-
-fn continue_rescan(overlay: &mut Overlay<'_>, context: CommandContext<'_>) -> Result<(), Error> {
-    let Some(from) = state(overlay)?.retention_scan_cursor else {
-        return Ok(());
-    };
-    let (first, end) = keys::all_collections();
-    let rows = overlay.scan(std::cmp::max(&first[..], &from[..]), &end, RESCAN_ROWS)?;
-    for (key, _) in &rows {
-        on_version_added(overlay, context, &parse_scope(&key[1..])?);
-    }
-    let next = rows
-        .get(RESCAN_ROWS - 1)
-        .map(|(last, _)| keys::after(last.clone()).into());
-    update_state(overlay, |state| state.retention_scan_cursor = next)
 }
 
 /// Advances the retention clock from `observed`, the value that the leader read, and continues the
@@ -417,8 +315,7 @@ pub(crate) fn clear_dates(txn: &mut Txn<'_, '_>, study: &ObjectScope) -> Result<
 
 /// Removes the retention dates of an erased study, its conflicts and its association with patients.
 pub(crate) fn erase_study(txn: &mut Txn<'_, '_>, study: &ObjectScope) -> Result<(), Error> {
-    txn.overlay
-        .delete(Table::PendingEvaluation.scope_key(study));
+    evaluation_queue::erase_study(txn.overlay, study)?;
     store_retention(txn, study, &v1::Retention::default())?;
     recheck_dependents(txn, study)
 }
@@ -488,24 +385,20 @@ pub(crate) fn apply_dates(
     policy_version: u64,
     evaluated: &v1::Retention,
 ) -> Result<(), CommandError> {
-    let Some(pending) =
-        read_message::<v1::DueRecord>(txn.overlay, &Table::PendingEvaluation.scope_key(study))?
-    else {
+    if !is_pending(txn.overlay, study)? && !awaits_evaluation(txn.overlay, study)? {
         return Ok(());
-    };
+    }
     if policy_version != txn.policy.message().version {
         return Err(Rejection::Changed("the policy".to_owned()).into());
     }
     let old_patients = Vec::from_iter(patients::all_in(&retention(txn.overlay, study)?));
     let extended_rules = extend(txn, study, evaluated)?;
-    if pending.index <= evaluated_index.0 {
-        txn.overlay
-            .delete(Table::PendingEvaluation.scope_key(study));
-    }
+    let has_changed =
+        evaluation_queue::on_evaluated(txn.overlay, txn.context, study, evaluated_index)?;
     for patient in patients::all_in(evaluated).filter(|patient| !old_patients.contains(patient)) {
         on_patient_added(txn, study, &patient)?;
     }
-    if !pending.is_recheck {
+    if has_changed {
         recheck_dependents(txn, study)?;
     }
     if !extended_rules.is_empty() {

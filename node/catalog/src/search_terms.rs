@@ -23,6 +23,7 @@ use pacsvault_model::{
 
 use crate::{
     overlay::Overlay,
+    queue::Queue,
     tables::{Table, read_message, scan_prefix, scope_prefix},
 };
 
@@ -73,16 +74,19 @@ pub(crate) fn store(
     if index_keys.is_empty() {
         add_to_tenant(overlay, tenant, digest)?;
     }
+    for key in &index_keys {
+        overlay.put(key.clone(), Vec::new());
+    }
     let expires_at = now.0.saturating_add(RETENTION_MILLIS);
-    index_keys.push(Table::SearchTermsExpiry.key(&[&expires_at.to_be_bytes(), &digest.0]));
+    let expiries = Queue::of(Table::SearchTermsExpiry);
+    let expiry_key = expiries.key(expires_at, &digest.0);
+    expiries.put(overlay, expiry_key.clone(), Vec::new())?;
+    index_keys.push(expiry_key);
     let row = v1::SearchTermsRecord {
         encrypted: copy_bytes(encrypted),
         index_keys: index_keys.iter().map(|key| copy_bytes(key)).collect(),
     };
     overlay.put(terms_key(&digest.0), encode_framed(&row));
-    for key in index_keys {
-        overlay.put(key, Vec::new());
-    }
     Ok(digest)
 }
 
@@ -92,22 +96,25 @@ pub(crate) fn erase_study(overlay: &mut Overlay<'_>, study: &ObjectScope) -> Res
     for (key, _) in scan_prefix(overlay, by_study, usize::MAX)? {
         remove_indexed(overlay, key)?;
     }
-    let by_tenant = Table::SearchTermsByTenant.scope_key(&ObjectScope::for_tenant(&study.tenant));
-    for (key, digest) in scan_prefix(overlay, by_tenant, usize::MAX)? {
+    let by_tenant = tenant_queue(&study.tenant);
+    for (key, digest) in by_tenant.front(overlay, u64::MAX, usize::MAX)? {
         remove(overlay, &digest)?;
-        overlay.delete(key);
+        by_tenant.delete(overlay, key)?;
     }
     Ok(())
 }
 
 /// Removes terms that are older than [`RETENTION_MILLIS`].
 pub(crate) fn remove_expired(overlay: &mut Overlay<'_>, now: WallMillis) -> Result<(), Error> {
-    let from = Table::SearchTermsExpiry.key(&[]);
-    let to = Table::SearchTermsExpiry.key(&[&now.0.to_be_bytes()]);
-    for (key, _) in overlay.scan(&from, &to, EXPIRED_PER_TICK_MAX)? {
+    let expiries = Queue::of(Table::SearchTermsExpiry);
+    for (key, _) in expiries.front(overlay, now.0.saturating_sub(1), EXPIRED_PER_TICK_MAX)? {
         remove_indexed(overlay, key)?;
     }
     Ok(())
+}
+
+fn tenant_queue(tenant: &Tenant) -> Queue {
+    Queue::new(Table::SearchTermsByTenant.tenant_key(tenant, &[]))
 }
 
 fn terms_key(digest: &[u8]) -> Vec<u8> {
@@ -116,18 +123,15 @@ fn terms_key(digest: &[u8]) -> Vec<u8> {
 
 /// Appends `digest` to the tenant's list, and removes the oldest terms if the list is full.
 fn add_to_tenant(overlay: &mut Overlay<'_>, tenant: &Tenant, digest: Digest) -> Result<(), Error> {
-    let prefix = scope_prefix(&ObjectScope::for_tenant(tenant));
-    let key = |sequence: u64| Table::SearchTermsByTenant.key(&[&prefix, &sequence.to_be_bytes()]);
-    let sequence = overlay
-        .last(&key(0), &key(u64::MAX))?
-        .and_then(|(last, _)| last.last_chunk().copied())
-        .map_or(0, |last| u64::from_be_bytes(last) + 1);
-    overlay.put(key(sequence), digest.0.to_vec());
+    let queue = tenant_queue(tenant);
+    let key = |sequence: u64| queue.key(sequence, &[]);
+    let sequence = queue.end(overlay)?;
+    queue.put(overlay, key(sequence), digest.0.to_vec())?;
     if let Some(oldest) = sequence.checked_sub(UNINDEXED_SEARCHES_MAX).map(key)
         && let Some(oldest_digest) = overlay.get(&oldest)?
     {
         remove(overlay, &oldest_digest)?;
-        overlay.delete(oldest);
+        queue.delete(overlay, oldest)?;
     }
     Ok(())
 }
@@ -137,7 +141,14 @@ fn remove_indexed(overlay: &mut Overlay<'_>, index_key: Vec<u8>) -> Result<(), E
     if let Some(digest) = index_key.last_chunk::<32>() {
         remove(overlay, digest)?;
     }
-    overlay.delete(index_key);
+    delete_index_row(overlay, index_key)
+}
+
+fn delete_index_row(overlay: &mut Overlay<'_>, key: Vec<u8>) -> Result<(), Error> {
+    if key.starts_with(&Table::SearchTermsExpiry.key(&[])) {
+        return Queue::of(Table::SearchTermsExpiry).delete(overlay, key);
+    }
+    overlay.delete(key);
     Ok(())
 }
 
@@ -145,7 +156,7 @@ fn remove(overlay: &mut Overlay<'_>, digest: &[u8]) -> Result<(), Error> {
     let key = terms_key(digest);
     if let Some(row) = read_message::<v1::SearchTermsRecord>(overlay, &key)? {
         for index_key in row.index_keys {
-            overlay.delete(index_key.to_vec());
+            delete_index_row(overlay, index_key.to_vec())?;
         }
         overlay.delete(key);
     }

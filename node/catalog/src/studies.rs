@@ -59,18 +59,28 @@ pub fn changed_studies(
         let study = keys::tenant_study(last.tenant.as_str(), last.study.as_str());
         from = keys::after(keys::changed_study(last.index, &study));
     }
-    let parse_row = |(key, _): &(Vec<u8>, Vec<u8>)| {
-        let (index, tenant, study) = keys::parse_changed_study(key)?;
-        Ok(ChangedStudy {
-            index,
-            tenant,
-            study,
-        })
-    };
     view.scan(&from, &to, limit)?
         .iter()
-        .map(parse_row)
+        .map(parse_change)
         .collect()
+}
+
+/// Returns the study that was changed last.
+pub fn last_change(view: &dyn View) -> Result<Option<ChangedStudy>, Error> {
+    let (from, to) = keys::changed_studies(LogIndex(0));
+    view.last(&from, &to)?
+        .as_ref()
+        .map(parse_change)
+        .transpose()
+}
+
+fn parse_change((key, _): &(Vec<u8>, Vec<u8>)) -> Result<ChangedStudy, Error> {
+    let (index, tenant, study) = keys::parse_changed_study(key)?;
+    Ok(ChangedStudy {
+        index,
+        tenant,
+        study,
+    })
 }
 
 /// Returns all studies, each with the log index of its last change, in key order, continuing after

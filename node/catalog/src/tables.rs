@@ -1,7 +1,8 @@
 //! The tables under key prefix 0x32, and helpers that read ranges of records.
 //!
 //! A key consists of the prefix, a [`Table`] byte and the fields that the variant documents. The
-//! state digest covers all of these rows, except those of [`Table::TenantUsage`].
+//! state digest covers all of these rows, except those of [`Table::TenantUsage`],
+//! [`Table::AuditSegment`] and [`Table::QueueSpans`].
 
 use pacsvault_model::{
     catalog::{Error, View, view::Rows},
@@ -48,6 +49,14 @@ pub(crate) enum Table {
     Retention = 7,
     /// Study that awaits the evaluation of retention rules → `DueRecord`.
     PendingEvaluation = 8,
+    /// Tenant, log index u64, study that awaits evaluation because it has changed → empty.
+    ChangedQueue = 201,
+    /// Tenant, log index u64, study that awaits evaluation because the rules have changed → empty.
+    RescanQueue = 202,
+    /// Study that was evaluated before a rescan reached it → the number (u64) of that rescan.
+    EvaluatedEarly = 203,
+    /// Key prefix of a `Queue` → the first and the last position (u64) of each of its spans.
+    QueueSpans = 200,
     /// Tenant, patient pseudonym, study → empty.
     Patient = 9,
     /// Object name, version u32 → `TrashRecord`.
@@ -63,13 +72,18 @@ pub(crate) enum Table {
     /// Kind, 00, name → `JobReportRecord`. The row whose key has no fields contains the
     /// `DeletionRateRecord` that limits the rate of reports from backup certificates.
     Report = 20,
-    /// Slot (20 bits) → `SessionRecord`.
+    /// Slot u16 → `SessionSlotRecord`.
     AuditSession = 13,
     /// Scope, 00, number (u64) of an audit record about the scope → the encrypted reason of that
     /// record.
-    AuditByScope = 14,
-    /// Record number u64 → the audit record as a line of JSON.
-    AuditRecord = 15,
+    AuditReason = 14,
+    /// Slot u64 → the number (u64) and the line of JSON of a recent audit record. The row whose key
+    /// has no fields contains the `OpenAuditSegmentRecord`.
+    AuditRing = 15,
+    /// Number (u64) of the first record → the lines of a closed segment, as a Zstandard frame.
+    AuditSegment = 190,
+    /// Field u8, hash of a value, number (u64) of the first record of a block → empty.
+    AuditIndex = 191,
     /// End u64, count u64 → the Merkle root of the `count` audit records before `end`.
     AuditSubtree = 16,
     /// Study, batch ID → `AuditBatchRecord`.
@@ -97,12 +111,14 @@ pub(crate) enum Table {
     Labels = 130,
     /// Study → `TierRecord`.
     Tier = 26,
-    /// Study that is cooling → empty.
+    /// Time u64, study that has been cooling since then → empty.
     TierCooling = 27,
     /// Tenant → `TierTotals`.
     TierTotals = 28,
     /// Scope, ID of a pack that contains purged versions → the time (u64) of the first purge.
     PackRewrite = 110,
+    /// Time u64, key of the `PackRewrite` row with that time → empty.
+    PackRewriteQueue = 204,
     /// Single row → empty. It exists while automatic packing is paused.
     PackingPaused = 111,
     /// Study that has ever had a pack → empty.
@@ -130,11 +146,11 @@ pub(crate) enum Table {
     Upload = 41,
     /// Second (u64) in which the Object Lock retention of some version ends → empty.
     LockExpiry = 42,
-    /// Bucket, time u64, log index u64, name of the object within the bucket → empty.
+    /// Feed (a bucket, or a tenant and 00), time u64, log index u64, name within the feed → empty.
     ObjectChange = 43,
-    /// Object name → the time (u64) and log index (u64) of its `ObjectChange` row.
+    /// Feed, name → the time (u64) and log index (u64) of its `ObjectChange` row.
     LastObjectChange = 44,
-    /// Bucket, Raft term u64 → the time and log index of the first and the last change in that term.
+    /// Feed, Raft term u64 → the time and log index of the first and the last change in that term.
     ObjectChangeSpan = 45,
     /// Node ID, digest of a public key that the node has used → empty.
     NodeKey = 80,

@@ -42,7 +42,9 @@ use crate::{
     durability_floor, keys, objects,
     overlay::Overlay,
     provenance,
-    tables::{Table, parse_scope, read_message, scan_messages},
+    queue::{Queue, QueuedScope},
+    studies,
+    tables::{Table, read_message, scan_messages},
     txn::Txn,
 };
 
@@ -131,21 +133,15 @@ fn target_profile<'a>(
     Ok(is_permitted.then_some(profile))
 }
 
-/// Returns up to `limit` cooling studies after `after`.
+/// Returns up to `limit` cooling studies after `after`, in the order in which they started cooling.
 pub fn cooling_studies(
     view: &dyn View,
-    after: Option<&ObjectScope>,
+    after: Option<&QueuedScope>,
     limit: usize,
-) -> Result<Vec<ObjectScope>, Error> {
-    let prefix = Table::TierCooling.key(&[]);
-    let (first, to) = keys::prefix_range(prefix.clone());
-    let from = after.map_or(first, |study| {
-        keys::after(Table::TierCooling.scope_key(study))
-    });
-    view.scan(&from, &to, limit)?
-        .iter()
-        .map(|(key, _)| parse_scope(&key[prefix.len()..]))
-        .collect()
+) -> Result<Vec<QueuedScope>, Error> {
+    let queue = Queue::of(Table::TierCooling);
+    let after = after.map(|(study, since_millis)| queue.scope_key(*since_millis, study));
+    queue.scopes(view, after, u64::MAX, limit)
 }
 
 /// Returns the studies in `studies` that are hot, are not pinned and match one of `rules` at `now`,
@@ -308,11 +304,16 @@ fn store(
         overlay.put(Table::Tier.scope_key(study), encode_framed(new));
     }
     if old.state != new.state {
+        let cooling = Queue::of(Table::TierCooling);
         if old.state() == TierState::Cooling {
-            overlay.delete(Table::TierCooling.scope_key(study));
+            cooling.delete(overlay, cooling.scope_key(old.since_millis, study))?;
         }
         if new.state() == TierState::Cooling {
-            overlay.put(Table::TierCooling.scope_key(study), Vec::new());
+            cooling.put(
+                overlay,
+                cooling.scope_key(new.since_millis, study),
+                Vec::new(),
+            )?;
         }
         let row = Table::TierTotals.scope_key(&ObjectScope::for_tenant(&study.tenant));
         let remainder = combine_totals(
@@ -542,6 +543,8 @@ pub(crate) fn set_study_profile(
                 }),
             );
             on_pinned(txn.overlay, &scope, txn.context.time)?;
+            // The leader finds new assignments among the changed studies.
+            studies::reindex(txn.overlay, txn.context, &scope)?;
         }
         None if txn.overlay.get(&key)?.is_some() => txn.overlay.delete(key),
         None => {}

@@ -10,18 +10,19 @@
 use std::iter;
 
 use pacsvault_model::{
-    catalog::{Error, View, trash::VERSIONS_PER_COMMAND_MAX},
+    catalog::{Error, View, trash::VERSIONS_PER_COMMAND_MAX, view::Rows},
     ids::{ObjectKey, ObjectScope, Tenant, VersionNumber, WallMillis},
     layout::Layout,
     policy::Policy,
-    wire::{encode_framed, parse, required, v1},
+    wire::{decode_framed, encode_framed, parse, required, v1},
 };
 
 use crate::{
     cluster::disk_volumes,
     keys,
     overlay::Overlay,
-    tables::{Table, parse_scope, read_message, scan_messages},
+    queue::Queue,
+    tables::{Table, parse_scope, read_message, scan_messages, scan_prefix},
 };
 
 /// By default, the trash of a tenant may use the cluster's raw disk capacity divided by this
@@ -44,6 +45,19 @@ pub(crate) struct TrashEntry {
 
 impl TrashEntry {
     pub fn scan(view: &dyn View, prefix: Vec<u8>, limit: usize) -> Result<Vec<Self>, Error> {
+        Self::parse_rows(&scan_prefix(view, prefix, limit)?)
+    }
+
+    /// Returns a batch of the entries whose time in the trash has ended, oldest first.
+    pub fn due(view: &dyn View, clock_millis: u64) -> Result<Vec<Self>, Error> {
+        Self::parse_rows(&Queue::of(Table::PurgeQueue).front(
+            view,
+            clock_millis,
+            VERSIONS_PER_COMMAND_MAX,
+        )?)
+    }
+
+    fn parse_rows(rows: &Rows) -> Result<Vec<Self>, Error> {
         let parse_record = |v1::TrashRecord {
                                 version: target,
                                 until_millis,
@@ -65,9 +79,8 @@ impl TrashEntry {
                 sender: Some(sender).filter(|sender| !sender.is_empty()),
             })
         };
-        scan_messages(view, prefix, limit)?
-            .into_iter()
-            .map(parse_record)
+        rows.iter()
+            .map(|(_, value)| parse_record(decode_framed("trash record", value)?))
             .collect()
     }
 
@@ -139,17 +152,17 @@ impl TrashEntry {
             size_bytes,
             sender: self.sender.clone().unwrap_or_default(),
         });
-        self.row_keys()
-            .into_iter()
-            .for_each(|row| overlay.put(row, record.clone()));
+        let [row, queue_row] = self.row_keys();
+        overlay.put(row, record.clone());
+        Queue::of(Table::PurgeQueue).put(overlay, queue_row, record)?;
         self.update_total(overlay, u64::saturating_add)
     }
 
     /// Removes the entry from the trash and returns its version record.
     pub fn take(&self, overlay: &mut Overlay<'_>) -> Result<v1::StoredVersion, Error> {
-        self.row_keys()
-            .into_iter()
-            .for_each(|row| overlay.delete(row));
+        let [row, queue_row] = self.row_keys();
+        overlay.delete(row);
+        Queue::of(Table::PurgeQueue).delete(overlay, queue_row)?;
         self.update_total(overlay, u64::saturating_sub)?;
         let record = read_message(
             overlay,
@@ -257,7 +270,5 @@ pub fn next_scope(
 
 /// Returns the earliest time at which any version is due to be purged.
 pub fn next_purge(view: &dyn View) -> Result<Option<WallMillis>, Error> {
-    Ok(TrashEntry::scan(view, Table::PurgeQueue.key(&[]), 1)?
-        .first()
-        .map(|entry| WallMillis(entry.until_millis)))
+    Ok(Queue::of(Table::PurgeQueue).head(view)?.map(WallMillis))
 }

@@ -166,6 +166,7 @@ pub(crate) async fn run<R: AsyncRuntime>(weak_replica: Weak<LocalReplica<R>>) {
         if let Some(match_indexes) = replica.net.match_indexes.take_unsaved() {
             replica.net.log.save_match_indexes(&match_indexes);
         }
+        trim_log(&replica, &metrics).await;
         if metrics.state == ServerState::Leader && !replica.net.storage.is_withdrawn() {
             if replica.leaderless_for(&metrics).is_none() {
                 replica.net.record_leader_contact();
@@ -178,6 +179,21 @@ pub(crate) async fn run<R: AsyncRuntime>(weak_replica: Weak<LocalReplica<R>>) {
         let pause = tick(replica.env.as_ref(), TICK_INTERVAL);
         drop(replica);
         pause.await;
+    }
+}
+
+/// Purges the entries that exceed the size limit of the log. The first entry is purged as soon as
+/// there is a snapshot, so that a new node receives the catalog instead of replaying a long log.
+async fn trim_log<R: AsyncRuntime>(replica: &LocalReplica<R>, metrics: &RaftMetrics<Types<R>>) {
+    let excess = replica.net.log.last_excess_index();
+    let Some(index) = excess.or(metrics.snapshot.map(|_| 1)) else {
+        return;
+    };
+    // A request fails only if the replica has stopped.
+    if metrics.snapshot.is_none_or(|id| id.index < index) {
+        let _ = replica.raft.trigger().snapshot().await;
+    } else if metrics.purged.is_none_or(|id| id.index < index) {
+        let _ = replica.raft.trigger().purge_log(index).await;
     }
 }
 

@@ -5,10 +5,13 @@
 //! entry immediately to any further follower costs a message, a sync and an apply without speeding
 //! up the commit. This is the "thrifty" mode of Moraru, Andersen and Kaminsky, SOSP 2013, §6.
 //!
+//! Learners are never part of a majority, and a large cluster consists mostly of them. Their batches
+//! grow with their number, and they are left out of the heartbeats that confirm a read.
+//!
 //! # Invariants
 //!
 //! This module changes the timing of appends, but never which entries a follower receives. A wrong
-//! estimate delays a follower by at most [`crate::replicate::BATCH_DELAY`].
+//! estimate delays a follower by at most [`Followers::batch_delay`].
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -17,9 +20,15 @@ use std::{
 
 use pacsvault_ports::env::MonoTime;
 
+/// How long entries and commit updates may be delayed for a follower when no request is waiting for
+/// them.
+pub(crate) const BATCH_DELAY: Duration = Duration::from_millis(25);
+/// The delay for a learner is one [`BATCH_DELAY`] for each group of this many learners.
+const LEARNERS_PER_DELAY: usize = 3;
+const LEARNER_DELAYS_MAX: usize = 8;
 /// After a reader has waited for an entry on a follower, the leader assumes for this long that more
 /// readers will wait there.
-const READER_WINDOW: Duration = Duration::from_millis(500);
+pub(crate) const READER_WINDOW: Duration = Duration::from_millis(500);
 /// The newest sample has a weight of `1 / SMOOTHING` in the moving average of a follower's latency.
 const SMOOTHING: u32 = 8;
 
@@ -61,6 +70,8 @@ pub(crate) struct Followers {
     /// The voters, including the leader. Empty unless this node is the leader.
     voters: BTreeSet<u64>,
     by_id: BTreeMap<u64, Follower>,
+    /// The learners that have been sent a heartbeat in the current interval.
+    contacted_learners: BTreeSet<u64>,
 }
 
 impl Followers {
@@ -73,9 +84,32 @@ impl Followers {
         if voters != self.voters {
             *self = Self {
                 voters,
-                by_id: BTreeMap::new(),
+                ..Self::default()
             };
         }
+    }
+
+    fn is_learner(&self, id: u64) -> bool {
+        !self.voters.is_empty() && !self.voters.contains(&id)
+    }
+
+    pub(crate) fn start_heartbeat_interval(&mut self) {
+        self.contacted_learners.clear();
+    }
+
+    /// Returns whether to send a heartbeat to `id`. A learner receives one in each interval.
+    pub(crate) fn admit_heartbeat(&mut self, id: u64) -> bool {
+        !self.is_learner(id) || self.contacted_learners.insert(id)
+    }
+
+    /// Returns the time between two appends to `id` while no request is waiting for it.
+    pub(crate) fn batch_delay(&self, id: u64) -> Duration {
+        if !self.is_learner(id) {
+            return BATCH_DELAY;
+        }
+        let learners = self.by_id.keys().filter(|id| self.is_learner(**id));
+        let delays = (learners.count() / LEARNERS_PER_DELAY).clamp(1, LEARNER_DELAYS_MAX);
+        BATCH_DELAY * u32::try_from(delays).unwrap_or(1)
     }
 
     /// Records when the oldest entries that `id` has not acknowledged were sent.
@@ -150,6 +184,16 @@ mod tests {
         (2..=6)
             .filter(|id| followers.waiter(*id, now) != Waiter::Idle)
             .collect()
+    }
+
+    #[test]
+    fn only_learners_are_limited_to_one_heartbeat_per_interval() {
+        let mut followers = measured_followers();
+        for _ in 0..2 {
+            followers.start_heartbeat_interval();
+            let admitted = [5, 5, 6, 6].map(|id| followers.admit_heartbeat(id));
+            assert_eq!(admitted, [true, true, true, false]);
+        }
     }
 
     #[test]

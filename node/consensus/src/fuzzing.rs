@@ -47,6 +47,7 @@ pub fn request(input: &[u8]) -> bool {
         }
         RequestBody::Probe(_)
         | RequestBody::Handshake(_)
+        | RequestBody::Reader(())
         | RequestBody::Confirm(_)
         | RequestBody::Membership(_) => true,
     }
@@ -67,6 +68,7 @@ pub fn response(input: &[u8]) -> bool {
         | ResponseBody::Probe(_)
         | ResponseBody::NewerReplica(_)
         | ResponseBody::Matched(_)
+        | ResponseBody::Reader(())
         | ResponseBody::Confirm(_) => true,
     }
 }

@@ -19,6 +19,7 @@ pub(crate) async fn run<R: AsyncRuntime>(weak_replica: Weak<LocalReplica<R>>) {
         let Some(replica) = weak_replica.upgrade() else {
             return;
         };
+        replica.net.followers().start_heartbeat_interval();
         if replica.raft.trigger().heartbeat().await.is_err() {
             return;
         }

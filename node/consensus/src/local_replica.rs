@@ -355,6 +355,9 @@ impl<R: AsyncRuntime> LocalReplica<R> {
         deadline: MonoTime,
     ) -> Result<LogIndex, RequestError> {
         if let Some(applied) = self.state.when_applied(index) {
+            if self.raft.server_metrics().borrow_watched().state == ServerState::Learner {
+                self.announce_reader();
+            }
             let lagging_error = || {
                 let message = format!(
                     "this replica did not apply log entry {index} before the timeout; try another \
@@ -370,6 +373,12 @@ impl<R: AsyncRuntime> LocalReplica<R> {
         self.ensure_serving()?;
         self.state.ensure_readable()?;
         Ok(self.state.published().applied)
+    }
+
+    fn announce_reader(&self) {
+        if let Some((leader, Some(member))) = self.leader() {
+            self.net.announce_reader(leader, member);
+        }
     }
 
     pub(crate) async fn wait(&self, freshness: Freshness) -> Result<LogIndex, RequestError> {

@@ -1,4 +1,5 @@
-//! Keeps the log entries that a follower needs after the snapshot that it is receiving.
+//! Adjusts the number of log entries that openraft keeps: fewer if they are large, and more for a
+//! follower that is receiving a snapshot.
 //!
 //! openraft purges the log during a snapshot transfer. If the transfer takes longer than the log
 //! takes to be purged, the follower needs another snapshot, and it never catches up. A purge always
@@ -18,6 +19,41 @@ use pacsvault_ports::env::MonoTime;
 /// transfer starts to receive entries within this period, and openraft then retains them itself.
 const GRACE_PERIOD: Duration = Duration::from_secs(3);
 const POSTPONED_ENTRIES_MAX: u64 = 500_000;
+const SPAN_BYTES: u64 = 16 << 20;
+/// Limits the log to about 2 GiB.
+const SPANS_MAX: usize = 128;
+
+/// Divides the end of the log into spans of [`SPAN_BYTES`], so that its size is known without
+/// reading it. Truncated entries still count, and a restart forgets the size of the open span.
+#[derive(Clone, PartialEq, prost::Message)]
+pub(crate) struct LogSpans {
+    /// The last index of each closed span, oldest first.
+    #[prost(uint64, repeated, tag = "1")]
+    ends: Vec<u64>,
+    #[prost(uint64, tag = "2")]
+    open_bytes: u64,
+}
+
+impl LogSpans {
+    /// Records an appended entry, and returns whether it closes a span.
+    pub(crate) fn append(&mut self, index: u64, size_bytes: usize) -> bool {
+        self.open_bytes += size_bytes as u64;
+        if self.open_bytes < SPAN_BYTES {
+            return false;
+        }
+        self.open_bytes -= SPAN_BYTES;
+        if self.ends.len() > SPANS_MAX {
+            self.ends.remove(0);
+        }
+        self.ends.push(index);
+        true
+    }
+
+    /// Returns the last entry that does not fit within the size limit.
+    pub(crate) fn last_excess_index(&self) -> Option<u64> {
+        self.ends.iter().rev().nth(SPANS_MAX).copied()
+    }
+}
 
 #[derive(Debug, Default)]
 pub(crate) struct LogRetention {
@@ -45,6 +81,16 @@ impl LogRetention {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn entries_beyond_the_size_limit_are_excess() {
+        let mut spans = LogSpans::default();
+        for index in 1..=5_000 {
+            spans.append(index, 1 << 20);
+            let kept_mib = index - spans.last_excess_index().unwrap_or(0);
+            assert!((index.min(2_048)..2_064).contains(&kept_mib), "{index}");
+        }
+    }
 
     #[test]
     fn suspension_temporarily_overrides_renewals() {

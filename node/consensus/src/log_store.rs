@@ -26,6 +26,7 @@
 //! | `c` | The committed position |
 //! | `p` | The purge position |
 //! | `t` | The first entry of each term |
+//! | `s` | The positions from which the size of the log is estimated |
 //! | `h` | The match indexes of other replicas |
 //! | `e` + big-endian index | A log entry |
 //! | `i` | The replica's identity, owned by the `identity` module |
@@ -60,6 +61,7 @@ use pacsvault_ports::{
 use tokio::sync::Notify;
 
 use crate::{
+    log_retention::LogSpans,
     messages::{MatchIndexRow, MatchIndexesRow, TermsRow},
     options::Error,
     rows::{
@@ -74,6 +76,7 @@ const VOTE: &[u8] = b"v";
 const COMMITTED: &[u8] = b"c";
 const PURGED: &[u8] = b"p";
 const TERMS: &[u8] = b"t";
+const SPANS: &[u8] = b"s";
 const MATCH_INDEXES: &[u8] = b"h";
 const ENTRY: u8 = b'e';
 const ENTRY_END: &[u8] = b"f";
@@ -150,6 +153,7 @@ struct Inner {
     purged: Option<LogId>,
     last: Option<LogId>,
     terms: TermIndex,
+    spans: LogSpans,
     /// The index of the first entry, if there is one. It is 0 until the first purge, except in
     /// openraft's storage suite.
     oldest_index: u64,
@@ -360,6 +364,11 @@ impl LogStore {
     pub(crate) fn is_purged_through(&self, index: LogIndex) -> bool {
         let inner = self.shared.lock();
         inner.purged.is_some_and(|id| id.index >= index.0) && inner.written_seq >= inner.purge_seq
+    }
+
+    /// Returns the last entry that must be purged to keep the log within its size limit.
+    pub(crate) fn last_excess_index(&self) -> Option<u64> {
+        self.shared.lock().spans.last_excess_index()
     }
 
     /// Fails if a write has failed or the log is closed.
@@ -785,7 +794,11 @@ fn load(kv: &dyn Kv) -> Result<Inner, Error> {
     // the remaining entries precede the recorded committed position and are committed too.
     let committed = committed.min(last);
     let durable_index = last.map_or(0, |id| id.index);
+    let spans = kv.get(SPANS)?.map(decode_row).transpose();
     Ok(Inner {
+        spans: spans
+            .map_err(corrupt_record("log size"))?
+            .unwrap_or_default(),
         vote,
         committed,
         purged,
@@ -1032,6 +1045,9 @@ impl<R: AsyncRuntime> RaftLogStorage<Types<R>> for LogStore {
                 starts_term |= inner.terms.append(entry.log_id);
                 if matches!(entry.payload, EntryPayload::Membership(_)) {
                     inner.membership_changed_at = Some(self.shared.env.now());
+                }
+                if inner.spans.append(index, value.len()) {
+                    changes.push(Change::Put(SPANS.to_vec(), encode_row(&inner.spans)));
                 }
                 inner.cache_entry(entry, value.len(), seq);
                 changes.push(Change::Put(entry_key(index), value));

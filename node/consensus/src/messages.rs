@@ -39,7 +39,7 @@ pub(crate) struct Envelope {
     /// The sender's replica ID.
     #[prost(uint64, tag = "4")]
     pub(crate) from: u64,
-    #[prost(oneof = "RequestBody", tags = "5, 6, 7, 8, 9, 10, 14, 20, 21")]
+    #[prost(oneof = "RequestBody", tags = "5, 6, 7, 8, 9, 10, 14, 20, 21, 22")]
     pub(crate) body: Option<RequestBody>,
     /// The sender's current `host:port`, which may be newer than the address in the layout.
     #[prost(string, tag = "11")]
@@ -78,6 +78,9 @@ pub(crate) enum RequestBody {
     Confirm(ConfirmRequest),
     #[prost(message, tag = "21")]
     Membership(MembershipRequest),
+    /// A reader on the sender is waiting for an entry.
+    #[prost(message, tag = "22")]
+    Reader(()),
 }
 
 /// Requests the latest membership in the recipient's log.
@@ -107,7 +110,7 @@ pub(crate) struct ConfirmReply {
 /// A response.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(crate) struct ResponseEnvelope {
-    #[prost(oneof = "ResponseBody", tags = "1, 2, 3, 4, 5, 7, 8, 20, 21")]
+    #[prost(oneof = "ResponseBody", tags = "1, 2, 3, 4, 5, 7, 8, 20, 21, 22")]
     pub(crate) body: Option<ResponseBody>,
     /// The responder's wall clock, in milliseconds since the Unix epoch.
     #[prost(uint64, tag = "6")]
@@ -142,6 +145,8 @@ pub(crate) enum ResponseBody {
     Confirm(ConfirmReply),
     #[prost(message, tag = "21")]
     Membership(MembershipRow),
+    #[prost(message, tag = "22")]
+    Reader(()),
 }
 
 /// The members to probe (in a request), or the members that responded (in a response).

@@ -35,10 +35,11 @@ use pacsvault_ports::{
     env::{MonoTime, SharedEnv, blocking, timeout},
     peer::{Call, Class, ErrorCode, GetStatus, Peer, PeerExt, RequestError, Target},
 };
+use tokio::sync::Notify;
 
 use crate::{
     clock::{Clocks, TimeEvidence},
-    followers::{Followers, Waiter},
+    followers::{Followers, READER_WINDOW, Waiter},
     identity::{Identity, Participation},
     log_store::LogStore,
     match_index::MatchIndexes,
@@ -111,6 +112,10 @@ pub(crate) struct Network {
     /// Like `last_leader_contact`, but cleared when the leader gives up its lease.
     lease_started_at: Mutex<Option<MonoTime>>,
     followers: Mutex<Followers>,
+    /// Notified on the leader when a learner announces a reader.
+    pub(crate) reader_announced: Notify,
+    /// The earliest time at which this replica announces another reader.
+    next_announcement_at: Mutex<MonoTime>,
 }
 
 /// The arguments of [`Network::new`].
@@ -175,6 +180,8 @@ impl Network {
             last_leader_contact: Mutex::default(),
             lease_started_at: Mutex::default(),
             followers: Mutex::default(),
+            reader_announced: Notify::new(),
+            next_announcement_at: Mutex::default(),
         }
     }
 
@@ -263,6 +270,23 @@ impl Network {
 
     pub(crate) fn followers(&self) -> MutexGuard<'_, Followers> {
         lock(&self.followers)
+    }
+
+    /// Asks the leader to stop delaying the entries of this replica, because a reader is waiting.
+    pub(crate) fn announce_reader(self: &Arc<Self>, leader: u64, member: Member) {
+        let now = self.env.now();
+        let mut next_at = lock(&self.next_announcement_at);
+        if now < *next_at {
+            return;
+        }
+        *next_at = MonoTime(now.0 + READER_WINDOW / 2);
+        let net = self.clone();
+        self.env.spawn(Box::pin(async move {
+            // If this fails, the entries arrive with the next batch.
+            let _ = net
+                .send(leader, &member, RequestBody::Reader(()), READER_WINDOW)
+                .await;
+        }));
     }
 
     /// Returns this replica's ID and wall clock.
@@ -647,6 +671,7 @@ pub(crate) struct Client {
     pub(crate) net: Arc<Network>,
     pub(crate) to: u64,
     pub(crate) member: Member,
+    pub(crate) is_for_heartbeats: bool,
 }
 
 impl Client {
@@ -752,6 +777,9 @@ impl Client {
     ) -> Result<Vote, RequestError> {
         self.net.storage.ensure_in_service()?;
         self.net.storage.ensure_intact()?;
+        // A checkpoint reads the entire catalog, so none is taken for a node that is down.
+        self.request(RequestBody::Probe(ReplicaIds::default()), ttl)
+            .await?;
         let (id, meta) = self.net.checkpoints.offer(min_log_id).await?;
         if meta
             .last_log_id
@@ -766,8 +794,6 @@ impl Client {
         let offer = self.offer(&id, &vote, &meta);
         let mut started_at = None;
         let result = self.repeat_offer(&offer, ttl, &mut started_at).await;
-        // An offer to an unreachable node is not a transfer, and is repeated for as long as that
-        // node is down.
         if let Some(started_at) = started_at {
             let to = self.net.name_of(self.to);
             let duration_ms = self

@@ -90,7 +90,8 @@ pub struct Options {
     /// default is 20,000.
     pub snapshot_every: u64,
     /// The number of entries that are kept although a snapshot covers them, so that a follower does
-    /// not need a snapshot after a brief outage. The default is 10,000.
+    /// not need a snapshot after an outage. The default is 1,000,000. Fewer are kept if they
+    /// exceed 2 GiB.
     pub log_keep: u64,
     /// The maximum number of entries in one replication message. The default is 64.
     /// `payload_bytes_max` also applies.
@@ -164,7 +165,7 @@ impl Options {
             election_min: Duration::from_millis(500),
             election_max: Duration::from_secs(1),
             snapshot_every: 20_000,
-            log_keep: 10_000,
+            log_keep: 1_000_000,
             payload_entries_max: 64,
             payload_bytes_max: 4 << 20,
             snapshot_chunk_bytes: CHUNK_BYTES_MAX,

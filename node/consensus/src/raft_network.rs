@@ -20,6 +20,7 @@ use openraft::{
 use pacsvault_ports::peer::RequestError;
 
 use crate::{
+    followers::Waiter,
     messages::{RequestBody, RequestVote, ResponseBody, Transfer},
     network::{Client, Network, invalid_response, undecodable_response},
     replicate::replicate,
@@ -38,6 +39,14 @@ impl<R: AsyncRuntime> RaftNetworkFactory<Types<R>> for ClientFactory {
             net: self.0.clone(),
             to: target,
             member: node.clone(),
+            is_for_heartbeats: false,
+        }
+    }
+
+    async fn new_heartbeat_client(&mut self, target: u64, node: &Member) -> Client {
+        Client {
+            is_for_heartbeats: true,
+            ..RaftNetworkFactory::<Types<R>>::new_client(self, target, node).await
         }
     }
 }
@@ -69,8 +78,14 @@ impl<R: AsyncRuntime> RaftNetworkV2<Types<R>> for Client {
     where
         S: Stream<Item = AppendEntriesRequest<Types<R>>> + OptionalSend + Unpin + 'static,
     {
-        let responses: BoxStream<'s, _> =
-            Box::pin(replicate(self.clone(), input, option.hard_ttl()).map_err(rpc_error));
+        let is_skipped = self.is_for_heartbeats
+            && self.waiter() != Waiter::Readers
+            && !self.net.followers().admit_heartbeat(self.to);
+        let responses: BoxStream<'s, _> = if is_skipped {
+            Box::pin(futures::stream::empty())
+        } else {
+            Box::pin(replicate(self.clone(), input, option.hard_ttl()).map_err(rpc_error))
+        };
         Box::pin(std::future::ready(Ok(responses)))
     }
 

@@ -34,14 +34,11 @@ use openraft::{
 use pacsvault_ports::{env::MonoTime, peer::RequestError};
 
 use crate::{
-    followers::Waiter,
+    followers::{BATCH_DELAY, Waiter},
     network::{Client, last_log_id_after},
     types::{Entry, LogId, Types},
 };
 
-/// How long entries and commit updates may be delayed for a follower when no request is waiting for
-/// them.
-pub(crate) const BATCH_DELAY: Duration = Duration::from_millis(25);
 /// How long new entries wait for the response to the previous append. Within a site, the response
 /// arrives sooner.
 const PIPELINE_AFTER: Duration = Duration::from_millis(5);
@@ -69,6 +66,7 @@ enum Event<R: AsyncRuntime> {
     Response(AppendResult<R>),
     NewAppend(Append<R>),
     LingerExpired,
+    ReaderAnnounced,
     InputEnded,
 }
 
@@ -142,6 +140,7 @@ impl<R: AsyncRuntime> Pipeline<R> {
                 }
                 Event::NewAppend(append) => self.accept_append(append),
                 Event::LingerExpired => self.send_lingering(),
+                Event::ReaderAnnounced => {}
                 Event::InputEnded => {
                     self.input = None;
                     self.send_lingering();
@@ -154,6 +153,8 @@ impl<R: AsyncRuntime> Pipeline<R> {
     /// Waits for the next event. openraft creates an append only when `input` is polled, and
     /// includes all entries available at that time.
     async fn next_event(&mut self) -> Event<R> {
+        let network = self.client.net.clone();
+        let reader_announced = pin!(network.reader_announced.notified());
         let delay = self.send_delay();
         let newest_index = self
             .in_flight
@@ -177,8 +178,10 @@ impl<R: AsyncRuntime> Pipeline<R> {
             let Some((input, delay)) = input.as_mut().zip(delay) else {
                 return pending().await;
             };
-            if !delay.is_zero() {
-                net.env.sleep(delay).await;
+            if !delay.is_zero()
+                && let Either::Right(_) = select(net.env.sleep(delay), reader_announced).await
+            {
+                return Event::ReaderAnnounced;
             }
             // If polled now, openraft might create an append without entries, which would supersede
             // the response to the append in flight.
@@ -246,7 +249,7 @@ impl<R: AsyncRuntime> Pipeline<R> {
         let batch_due = self
             .caught_up_at
             .filter(|_| self.client.waiter() == Waiter::Idle)
-            .map(|sent_at| sent_at.0 + BATCH_DELAY);
+            .map(|sent_at| sent_at.0 + self.client.net.followers().batch_delay(self.client.to));
         Some(
             pipeline_due
                 .max(batch_due)

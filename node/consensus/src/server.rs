@@ -86,6 +86,7 @@ fn named_sender(envelope: &Envelope) -> Option<u64> {
         RequestBody::Probe(_)
         | RequestBody::Handshake(_)
         | RequestBody::Confirm(_)
+        | RequestBody::Reader(())
         | RequestBody::Membership(_) => None,
     };
     vote.map(|vote| vote.node)
@@ -188,6 +189,13 @@ impl<R: AsyncRuntime> Server<R> {
                     let running_state = self.raft.metrics().borrow_watched().running_state.clone();
                     running_state.map_err(stopped)?;
                     ResponseBody::Confirm(confirm(&self.net, request).await?)
+                }
+                RequestBody::Reader(()) => {
+                    self.net
+                        .followers()
+                        .record_reader(envelope.from, self.net.env.now());
+                    self.net.reader_announced.notify_waiters();
+                    ResponseBody::Reader(())
                 }
                 RequestBody::Membership(_) => {
                     let metrics = self.raft.metrics();

@@ -45,6 +45,9 @@ const UNFETCHED_MAX: Duration = Duration::from_secs(5);
 /// The number of concurrent chunk requests. 8 MiB in flight sustain 100 MB/s at a round-trip time
 /// of 80 ms.
 pub const CHUNKS_IN_FLIGHT: usize = 8;
+/// The pause after a chunk of the maximum size. It limits a transfer to 50 MiB/s, because the
+/// leader's disk and link also serve every write.
+const CHUNK_PAUSE: Duration = Duration::from_millis(20);
 const CHUNK_DEADLINE: Duration = Duration::from_secs(30);
 
 struct RetainedCheckpoint {
@@ -335,6 +338,9 @@ impl SnapshotDownload {
             let len = chunk.len() as u64;
             installer = self.write(installer, file, offset, chunk).await?;
             offset += len;
+            if len == u64::from(CHUNK_BYTES_MAX) {
+                self.env.sleep(CHUNK_PAUSE).await;
+            }
             if !progress(offset) {
                 return Err(RequestError::new(
                     Class::Retry,

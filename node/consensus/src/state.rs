@@ -472,6 +472,8 @@ impl State {
     /// Takes a checkpoint of the current state and returns it with its metadata. Performs blocking
     /// I/O.
     pub(crate) fn checkpoint(&self) -> Result<(SnapshotMeta, Arc<dyn Checkpoint>), KvError> {
+        // This leaves little to flush while the lock keeps entries from being applied.
+        self.flush()?;
         let applied_state = lock(&self.applied_state);
         self.ensure_writable()?;
         let meta = applied_state.meta();

@@ -9,8 +9,10 @@
 //! - The queue of due studies is in the catalog, so any node can continue where another stopped.
 //! - A study whose encryption keys are missing stays due, and is therefore retained. It does not
 //!   delay other studies.
+//! - No request waits for the rescan of all studies that follows a change of the rules. The index of
+//!   patients does not depend on the rules.
 
-use pacsvault_catalog::{retention, state};
+use pacsvault_catalog::retention::{self, DueQueue, DueStudy};
 use pacsvault_model::{
     catalog::command::GovernanceCommand,
     ids::{LogIndex, ObjectScope, Tenant},
@@ -25,6 +27,73 @@ const BATCH_STUDIES: usize = 256;
 /// If a tenant has at least this many due studies, [`catch_up`] assesses none of them and leaves
 /// them to background maintenance.
 const BACKLOG_MAX: usize = 16 * BATCH_STUDIES;
+
+/// The number of polls without progress after which a follower assesses the due studies, because
+/// the leader may not have the keys.
+const FOLLOWER_TAKEOVER_POLLS: u32 = 5;
+
+/// A background pass over one queue of due studies.
+pub(crate) struct QueuePass {
+    queue: DueQueue,
+    /// The last study that this pass has handled, or `None` before it starts.
+    after: Option<DueStudy>,
+    /// The head of the queue at the last poll.
+    head: Option<DueStudy>,
+    /// The number of polls for which `head` has not changed.
+    stalled_polls: u32,
+}
+
+impl QueuePass {
+    pub(crate) fn new(queue: DueQueue) -> Self {
+        Self {
+            queue,
+            after: None,
+            head: None,
+            stalled_polls: 0,
+        }
+    }
+
+    /// Assesses the next batch, if that is this node's task. Returns whether more studies may follow.
+    pub(crate) async fn step(&mut self, node: &LocalNode, is_leader: bool) -> Result<bool, Error> {
+        if node.parts.keys.for_read().is_err() {
+            return Ok(false);
+        }
+        let queue = self.queue;
+        if !is_leader && self.after.is_none() {
+            let head = node
+                .scan(move |view| Ok(queue.read(view, None, None, 1)?.pop()))
+                .await?;
+            self.stalled_polls = if head.is_some() && head == self.head {
+                self.stalled_polls + 1
+            } else {
+                0
+            };
+            self.head = head;
+            if self.stalled_polls < FOLLOWER_TAKEOVER_POLLS {
+                return Ok(false);
+            }
+            self.stalled_polls = 0;
+        }
+        let after = self.after.clone();
+        let limit = match queue {
+            DueQueue::Changes => BATCH_STUDIES,
+            DueQueue::Rescan => retention::RESCAN_BATCH_STUDIES,
+        };
+        let batch = node
+            .scan(move |view| Ok(queue.read(view, None, after.as_ref(), limit)?))
+            .await?;
+        if let Some(last) = batch.last() {
+            assess(node, studies_in(&batch)).await?;
+            self.after = Some(last.clone());
+        }
+        Ok(batch.len() == limit)
+    }
+
+    /// Ends the pass. The next one retries the studies that could not be read.
+    pub(crate) fn finish(&mut self) {
+        self.after = None;
+    }
+}
 
 /// Evaluates the retention rules for `studies` and proposes the resulting dates. Returns `false` if
 /// this node could not read at least one of the studies.
@@ -69,59 +138,56 @@ pub async fn assess(node: &LocalNode, studies: Vec<ObjectScope>) -> Result<bool,
     Ok(all_assessed)
 }
 
-/// Assesses every due study of `tenant`, or of all tenants if it is `None`. Returns `false` if a
-/// study could not be read.
-pub async fn apply_rules(node: &LocalNode, tenant: Option<&Tenant>) -> Result<bool, Error> {
-    let mut after = None;
-    let mut all_assessed = true;
-    loop {
-        let tenant = tenant.cloned();
-        let due_studies = node
-            .scan(move |view| {
-                Ok(retention::pending_evaluations(
-                    view,
-                    tenant.as_ref(),
-                    after.as_ref(),
-                    BATCH_STUDIES,
-                )?)
-            })
-            .await?;
-        after = due_studies
-            .get(BATCH_STUDIES - 1)
-            .map(|(last, _)| last.clone());
-        all_assessed &= assess(
-            node,
-            due_studies.into_iter().map(|(study, _)| study).collect(),
-        )
-        .await?;
-        if after.is_none() {
-            return Ok(all_assessed);
-        }
-    }
-}
-
-/// Assesses the due studies of `tenant`, unless their number has reached [`BACKLOG_MAX`]. Returns
-/// `false` if any study may still be unassessed.
+/// Assesses the changed studies of `tenant`, unless their number has reached [`BACKLOG_MAX`].
+/// Returns `false` if any study may still be unassessed.
 pub async fn catch_up(node: &LocalNode, tenant: &Tenant) -> Result<bool, Error> {
     node.wait_for_acknowledged_writes().await?;
-    let replica = node.replica()?;
-    let owned_tenant = tenant.clone();
-    let all_queued = state::state(replica.view().as_ref())?
-        .retention_scan_cursor
-        .is_none();
-    let backlog = node
-        .scan(move |view| {
-            Ok(retention::pending_evaluations(view, Some(&owned_tenant), None, BACKLOG_MAX)?.len())
-        })
-        .await?;
-    let mut all_assessed = backlog < BACKLOG_MAX;
     // An assessment can make studies due whose conflicts depend on its result. Assessing those
     // makes no further studies due.
     for _round in 0..2 {
-        if backlog > 0 {
-            all_assessed = all_assessed && apply_rules(node, Some(tenant)).await?;
-            node.confirm_with_leader().await?;
+        let tenant = tenant.clone();
+        let backlog = node
+            .scan(move |view| Ok(DueQueue::Changes.read(view, Some(&tenant), None, BACKLOG_MAX)?))
+            .await?;
+        if backlog.is_empty() {
+            break;
+        }
+        if backlog.len() == BACKLOG_MAX || !assess_and_wait(node, &studies_in(&backlog)).await? {
+            return Ok(false);
         }
     }
-    Ok(all_assessed && all_queued)
+    Ok(true)
+}
+
+/// Assesses those of `scopes` whose retention dates may be outdated, even if a rescan has not reached
+/// them yet.
+pub(crate) async fn refresh(node: &LocalNode, scopes: Vec<ObjectScope>) -> Result<(), Error> {
+    let outdated = node.scan(move |view| {
+        let mut outdated = Vec::new();
+        for scope in scopes {
+            if retention::awaits_evaluation(view, &scope)? {
+                outdated.push(scope);
+            }
+        }
+        Ok(outdated)
+    });
+    let outdated = outdated.await?;
+    if !outdated.is_empty() {
+        assess_and_wait(node, &outdated).await?;
+    }
+    Ok(())
+}
+
+/// Like [`assess`], for any number of studies. The replica has applied the results when it returns.
+async fn assess_and_wait(node: &LocalNode, studies: &[ObjectScope]) -> Result<bool, Error> {
+    let mut all_assessed = true;
+    for batch in studies.chunks(BATCH_STUDIES) {
+        all_assessed &= assess(node, batch.to_vec()).await?;
+    }
+    node.confirm_with_leader().await?;
+    Ok(all_assessed)
+}
+
+fn studies_in(batch: &[DueStudy]) -> Vec<ObjectScope> {
+    batch.iter().map(|(study, _)| study.clone()).collect()
 }

@@ -36,8 +36,7 @@ pub async fn read_audit_log(
         .include_phi
         .then(|| context.node.parts.keys.for_read())
         .transpose()?;
-    let mut event =
-        context.describe_access(Method::ReadAuditLog.permission().action, scope.clone());
+    let mut event = context.describe_access(Method::ReadAuditLog.permission().action, scope);
     if request.include_phi {
         "with PHI".clone_into(&mut event.detail);
     }
@@ -59,10 +58,12 @@ pub async fn read_audit_log(
             request.first.clamp(request.from, size)..size,
             WallMillis(request.since_millis),
         )?;
-        let (records, next) = audit::page(view, scope.as_ref(), first..size)?;
-        let omitted_lines = |range| {
+        let filter = audit::Filter::for_request(&request);
+        let (records, next) = audit::filtered_page(view, &filter, first..size)?;
+        let mut reader = audit::Reader::new(view);
+        let mut omitted_lines = |range| {
             let lines = if request.proof {
-                audit::omission_lines(view, range)?
+                audit::omission_lines(&mut reader, range)?
             } else {
                 Vec::new()
             };
@@ -114,12 +115,14 @@ pub async fn read_audit_log(
                 size,
                 checkpoint: String::new(),
             },
-            audit::tree(view, size)?.root(),
+            (next == size)
+                .then(|| audit::tree(view, size))
+                .transpose()?,
         ))
     });
-    let (mut response, root) = page.await?;
-    if response.next == response.size {
-        response.checkpoint = context.node.parts.trust.sign(response.size, root);
+    let (mut response, tree) = page.await?;
+    if let Some(tree) = tree {
+        response.checkpoint = context.node.parts.trust.sign(response.size, tree.root());
     }
     Ok(Authorized::new(permit, response))
 }

@@ -219,12 +219,7 @@ impl RequestContext<'_> {
         let Err(denial) = decide(&policy, &self.requester, permission, scope) else {
             return Ok(());
         };
-        // Without a catalog, this node cannot know the grants. Another node may allow the request.
-        if !self.node.is_initialized() && policy.message().version == 0 {
-            let text = "this node is not a cluster member yet; an operator can run `pacsvault \
-                        cluster init` or `pacsvault cluster join`";
-            return Err(RequestError::new(Class::Retry, ErrorCode::NotMember, text).into());
-        }
+        self.node.ensure_has_policy()?;
         self.record_denial(AccessEvent {
             detail: detail.to_owned(),
             ..self.describe_access(permission.action, target.cloned())

@@ -153,6 +153,13 @@ impl Service for Guard {
                 _ => {}
             }
         }
+        // A write uses other nodes instead of waiting for a new node to receive the catalog.
+        if matches!(request, Request::PutShard(_))
+            && !matches!(certificate_only.principal, Principal::Node(_))
+            && let Err(error) = self.0.node.ensure_has_policy()
+        {
+            return Box::pin(std::future::ready(Err(error)));
+        }
         self.serve(certificate_only.principal, actor, request)
     }
 
@@ -469,9 +476,9 @@ async fn dispatch(
         Request::ReadFeed(request) => Box::pin(feed::read_feed(context, *request))
             .await?
             .into_reply(Reply::ReadFeed),
-        Request::ExportIdentity(request) => Box::pin(patients::export_identity(context, *request))
+        Request::ExportChanges(request) => Box::pin(protection::export_changes(context, *request))
             .await?
-            .into_reply(Reply::ExportIdentity),
+            .into_reply(Reply::ExportChanges),
         Request::VerifyErasure(request) => Box::pin(erasure::verify_erasure(context, *request))
             .await?
             .into_reply(Reply::VerifyErasure),

@@ -215,7 +215,9 @@ pub fn check_commits(node: &LocalNode, proposal: &Proposal) -> Result<(), Error>
     commits.try_for_each(|commit| check_commit(&node.parts.name, &keyring, commit))?;
     for command in proposal.iter() {
         if let Command::Pack(pack) = command
-            && let PackCommand::Import { commit, manifest } = pack.as_ref()
+            && let PackCommand::Import {
+                commit, manifest, ..
+            } = pack.as_ref()
         {
             check_members(&node.parts.name, &keyring, commit, manifest)?;
         }

@@ -187,6 +187,17 @@ impl LocalNode {
         let _ = timeout(self.parts.env.as_ref(), CATCH_UP_TIMEOUT, confirmation).await;
     }
 
+    /// Fails if this node has no catalog, and therefore cannot know the grants. Another node may
+    /// allow the request.
+    pub fn ensure_has_policy(&self) -> Result<(), RequestError> {
+        if self.is_initialized() || self.policy().message().version > 0 {
+            return Ok(());
+        }
+        let text = "this node is not a cluster member yet; an operator can run `pacsvault cluster \
+                    init` or `pacsvault cluster join`";
+        Err(RequestError::new(Class::Retry, ErrorCode::NotMember, text))
+    }
+
     pub fn is_confirmed_within(&self, max_age: Duration) -> bool {
         self.lock_state().confirmed_at.is_some_and(|confirmed_at| {
             self.parts.env.now().0.saturating_sub(confirmed_at) < max_age

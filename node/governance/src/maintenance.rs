@@ -12,28 +12,27 @@
 use std::time::Duration;
 
 use pacsvault_catalog::{
-    audit_batches, feed, object_lock, packs, purged_studies, retention, state, trash,
+    audit_batches, feed, object_lock, packs, purged_studies, retention::DueQueue, state, trash,
 };
-use pacsvault_model::{
-    catalog::command::GovernanceCommand,
-    ids::{LogIndex, ObjectScope, WallMillis},
-    layout::VolumeState,
-};
+use pacsvault_model::{catalog::command::GovernanceCommand, ids::WallMillis, layout::VolumeState};
 use pacsvault_ports::{
     env::tick,
     peer::{RequestError, check_outcomes},
     worker::{self, Worker, WorkerState},
 };
 
-use crate::{assessment, error::Error, failures, local::LocalNode};
+use crate::{assessment::QueuePass, error::Error, failures, local::LocalNode};
 
 /// The interval between polls. A study that is still being received is assessed again at each poll,
 /// which adds one Raft log entry each time.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The number of polls without progress after which a follower assesses the due studies, because
-/// the leader may not have the keys.
-const FOLLOWER_TAKEOVER_POLLS: u32 = 5;
+/// The pause after a step of a rescan, as a multiple of its duration. A rescan therefore slows down
+/// when the cluster is busy.
+const RESCAN_PAUSE_FACTOR: u32 = 3;
+
+/// The longest pause of a rescan. After a much longer one, the followers would take over.
+const RESCAN_PAUSE_MAX: Duration = Duration::from_secs(4);
 
 /// How often the retention clock advances when no purge or object lock expiry is due sooner.
 const IDLE_TICK_INTERVAL: Duration = Duration::from_secs(600);
@@ -52,11 +51,6 @@ struct MaintenanceProgress {
     catalog_millis: u64,
     /// The monotonic time at which `catalog_millis` was first observed.
     catalog_observed_at: Duration,
-    /// The head of the queue of due studies at the last poll. It has at most one element.
-    first_due: Vec<(ObjectScope, LogIndex)>,
-    /// The number of polls for which `first_due` has not changed, modulo
-    /// [`FOLLOWER_TAKEOVER_POLLS`].
-    stalled_polls: u32,
 }
 
 impl MaintenanceProgress {
@@ -88,14 +82,30 @@ pub async fn run(node: &LocalNode) {
         }
     };
     let progress = MaintenanceProgress::default();
-    let maintenance_loop = worker::run(env.as_ref(), MaintenanceWorker { node, progress });
+    let maintenance_loop = worker::run(
+        env.as_ref(),
+        MaintenanceWorker {
+            node,
+            progress,
+            pass: QueuePass::new(DueQueue::Changes),
+        },
+    );
+    let pass = QueuePass::new(DueQueue::Rescan);
+    let rescan_loop = worker::run(env.as_ref(), RescanWorker { node, pass });
     let failure_loop = failures::record_periodically(node, &node.failures.counter);
-    futures::future::join3(confirmation_loop, maintenance_loop, failure_loop).await;
+    futures::future::join4(
+        confirmation_loop,
+        maintenance_loop,
+        rescan_loop,
+        failure_loop,
+    )
+    .await;
 }
 
 struct MaintenanceWorker<'a> {
     node: &'a LocalNode,
     progress: MaintenanceProgress,
+    pass: QueuePass,
 }
 
 impl Worker for MaintenanceWorker<'_> {
@@ -106,15 +116,60 @@ impl Worker for MaintenanceWorker<'_> {
     }
 
     async fn work(&mut self) -> Result<WorkerState, RequestError> {
-        maintain(self.node, &mut self.progress)
+        maintain(self.node, &mut self.progress, &mut self.pass)
             .await
             .map_err(|Error(error)| error)
     }
 }
 
+/// Assesses all studies again after the rules have changed.
+struct RescanWorker<'a> {
+    node: &'a LocalNode,
+    pass: QueuePass,
+}
+
+impl Worker for RescanWorker<'_> {
+    const NAME: &'static str = "retention-rescan";
+
+    fn interval(&self) -> Duration {
+        POLL_INTERVAL
+    }
+
+    async fn work(&mut self) -> Result<WorkerState, RequestError> {
+        rescan(self.node, &mut self.pass)
+            .await
+            .map_err(|Error(error)| error)
+    }
+}
+
+async fn rescan(node: &LocalNode, pass: &mut QueuePass) -> Result<WorkerState, Error> {
+    if !node.is_initialized() {
+        return Ok(WorkerState::Idle);
+    }
+    let env = &node.parts.env;
+    let started_at = env.now().0;
+    let replica = node.replica()?;
+    let status = replica.status();
+    let is_leader = status.current_leader() == Some(status.node);
+    if !pass.step(node, is_leader).await? {
+        let state = state::state(replica.view().as_ref())?;
+        if !is_leader || state.retention_scan_cursor.is_none() {
+            pass.finish();
+            return Ok(WorkerState::Idle);
+        }
+        // Every tick queues a batch. This one does not advance the clock.
+        let command = GovernanceCommand::Tick(WallMillis(state.clock_millis), 0);
+        check_outcomes(&replica.propose_own_local(vec![command.into()]).await?)?;
+    }
+    let pause = env.now().0.saturating_sub(started_at) * RESCAN_PAUSE_FACTOR;
+    env.sleep(pause.min(RESCAN_PAUSE_MAX)).await;
+    Ok(WorkerState::Busy)
+}
+
 async fn maintain(
     node: &LocalNode,
     progress: &mut MaintenanceProgress,
+    pass: &mut QueuePass,
 ) -> Result<WorkerState, Error> {
     if !node.is_initialized() {
         return Ok(WorkerState::Idle);
@@ -128,38 +183,20 @@ async fn maintain(
         progress.clock_millis = state.clock_millis;
         progress.clock_observed_at = now;
     }
-    let first_due = node
-        .scan(|view| Ok(retention::pending_evaluations(view, None, None, 1)?))
-        .await?;
-    let stalled_polls = if first_due == progress.first_due {
-        progress.stalled_polls + 1
+    let worker_state = if pass.step(node, is_leader).await? {
+        WorkerState::Busy
     } else {
-        0
+        pass.finish();
+        WorkerState::Idle
     };
-    let should_assess =
-        !first_due.is_empty() && (is_leader || stalled_polls >= FOLLOWER_TAKEOVER_POLLS);
-    progress.first_due = first_due;
-    progress.stalled_polls = stalled_polls % FOLLOWER_TAKEOVER_POLLS;
-    if should_assess && node.parts.keys.for_read().is_ok() {
-        assessment::apply_rules(node, None).await?;
+    if is_leader {
+        advance_clock(node, progress).await?;
     }
-    let is_requeuing = state.retention_scan_cursor.is_some();
-    if is_leader && advance_clock(node, progress, is_requeuing).await? {
-        return Ok(WorkerState::Busy);
-    }
-    Ok(WorkerState::Idle)
+    Ok(worker_state)
 }
 
 /// Proposes a tick of the retention clock if one is due.
-///
-/// `is_requeuing` is true while the catalog is queuing all studies for assessment under new rules.
-/// Each tick then queues another batch. Returns `is_requeuing`, so that the caller continues with
-/// the next batch without waiting for a poll.
-async fn advance_clock(
-    node: &LocalNode,
-    progress: &mut MaintenanceProgress,
-    is_requeuing: bool,
-) -> Result<bool, Error> {
+async fn advance_clock(node: &LocalNode, progress: &mut MaintenanceProgress) -> Result<(), Error> {
     let clock_millis = progress.clock_millis;
     let elapsed = node
         .parts
@@ -186,10 +223,7 @@ async fn advance_clock(
                 (trash::next_purge(view)?, reachable_millis),
                 (object_lock::next_expiry(view)?, reachable_millis),
                 (packs::next_expiry(view)?, wall_millis),
-                (
-                    purged_studies::next_due(view)?.map(|(due, _)| due),
-                    wall_millis,
-                ),
+                (purged_studies::next_due(view)?, wall_millis),
                 (audit_batches::next_expiry(view)?, wall_millis),
                 (feed::next_stability_check(view)?, catalog_millis),
                 (feed::next_expiry(view, &policy)?, reachable_millis),
@@ -209,7 +243,7 @@ async fn advance_clock(
     } else {
         IDLE_TICK_INTERVAL
     };
-    if is_requeuing || is_deadline_reached || elapsed >= interval {
+    if is_deadline_reached || elapsed >= interval {
         let replica = node.replica()?;
         check_outcomes(
             &replica
@@ -221,5 +255,5 @@ async fn advance_clock(
         progress.clock_millis = state::state(replica.view().as_ref())?.clock_millis;
         progress.clock_observed_at = node.parts.env.now().0;
     }
-    Ok(is_requeuing)
+    Ok(())
 }

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use pacsvault_authz::{GrantScope, Permission};
-use pacsvault_catalog::{identity::export, patients};
+use pacsvault_catalog::patients;
 use pacsvault_dicom::patient_label;
 use pacsvault_keys::Keyring;
 use pacsvault_model::{
@@ -204,26 +204,4 @@ fn audit_reason(description: &str, reason: &str) -> String {
         .filter(|character| !character.is_control())
         .take(AUDIT_REASON_CHARS_MAX)
         .collect()
-}
-
-pub async fn export_identity(
-    context: &RequestContext<'_>,
-    request: v1::ExportIdentityRequest,
-) -> Result<Authorized<v1::ExportIdentityResponse>, Error> {
-    let tenant: Tenant = parse_text("tenant", &request.tenant)?;
-    let tenant_scope = ObjectScope::for_tenant(&tenant);
-    let permission = Method::ExportIdentity.permission();
-    let permit = context.require(permission, Some(&tenant_scope)).await?;
-    context
-        .record(context.describe_access(permission.action, [tenant_scope]))
-        .await?;
-    let (records, next_page_token) = context
-        .node
-        .scan(move |view| Ok(export::page(view, &tenant, &request.page_token)?))
-        .await?;
-    let response = v1::ExportIdentityResponse {
-        records: records.into_iter().map(Into::into).collect(),
-        next_page_token: next_page_token.into(),
-    };
-    Ok(Authorized::new(permit, response))
 }

@@ -1,5 +1,5 @@
 //! The status of backups, restore tests, offline media and the trash, and the warnings
-//! that follow from it.
+//! that follow from it. This module also exports the changes that a backup reads.
 //!
 //! # Invariants
 //!
@@ -8,11 +8,11 @@
 //!   would report a problem. The console and a metric still show that there is no backup.
 
 use pacsvault_authz::GrantScope;
-use pacsvault_catalog::backup::reports;
+use pacsvault_catalog::backup::{changes, reports};
 use pacsvault_model::{
     catalog::reports::{JobState, is_trash_nearly_full},
-    ids::{DisplayDuration, WallMillis},
-    wire::v1,
+    ids::{DisplayDuration, ObjectScope, WallMillis},
+    wire::{parse_text, v1},
 };
 use pacsvault_ports::peer::{ErrorCode, Method, Warning};
 
@@ -34,6 +34,25 @@ pub async fn get_protection_status(
         .await?;
     context.catch_up().await;
     Ok(Authorized::new(permit, status(context.node)?))
+}
+
+pub async fn export_changes(
+    context: &RequestContext<'_>,
+    request: v1::ExportChangesRequest,
+) -> Result<Authorized<v1::ExportChangesResponse>, Error> {
+    let tenant = parse_text("tenant", &request.tenant)?;
+    let tenant_scope = ObjectScope::for_tenant(&tenant);
+    let permission = Method::ExportChanges.permission();
+    let permit = context.require(permission, Some(&tenant_scope)).await?;
+    context.node.wait_for_acknowledged_writes().await?;
+    context
+        .record(context.describe_access(permission.action, [tenant_scope]))
+        .await?;
+    let page = context
+        .node
+        .scan(move |view| Ok(changes::page(view, &tenant, &request.cursor)?))
+        .await?;
+    Ok(Authorized::new(permit, page))
 }
 
 /// Returns the status according to this node's replica.

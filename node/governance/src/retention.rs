@@ -82,13 +82,20 @@ pub async fn explain_retention(
         .proposed_policy
         .iter()
         .try_for_each(|proposed| rules::check(&proposed.retention_rules))?;
+    let listed = request.clone();
+    let page = node.scan(move |view| {
+        selected.map_or_else(
+            || list_scopes(view, &scope.tenant, &listed),
+            |selected_scopes| Ok((selected_scopes, Bytes::new())),
+        )
+    });
+    let (scopes, next_token) = page.await?;
+    if keyring.is_ok() {
+        Box::pin(assessment::refresh(node, scopes.clone())).await?;
+    }
     let policy = node.policy();
     let now = node.now()?;
     let response = node.scan(move |view| {
-        let (scopes, next_token) = selected.map_or_else(
-            || list_scopes(view, &scope.tenant, &request),
-            |selected_scopes| Ok((selected_scopes, Bytes::new())),
-        )?;
         let mut statuses = Vec::new();
         for listed_scope in scopes {
             let mut status = retention_status(view, &policy, &listed_scope)?;

@@ -8,6 +8,7 @@
 //!
 //! - A shard is returned only to a caller that can read the tenant in its stored label.
 //! - A shard is accepted only from a caller that can write to the tenant in its label.
+//! - A shard is accepted from an operator only during a disaster recovery.
 //! - After a write has been committed, a shard with its ID is accepted only if it has the
 //!   committed key and bytes. A volume never replaces an intact shard, but without this rule a
 //!   caller could replace a corrupt one, or occupy the volumes that repair needs.
@@ -15,7 +16,7 @@
 //!   itself.
 
 use pacsvault_authz::{GrantScope, Permission, Requester, policy::decide};
-use pacsvault_catalog::objects;
+use pacsvault_catalog::{objects, state};
 use pacsvault_model::{
     catalog::CommitRecord,
     ids::{Digest, ObjectKey, ObjectScope, Tenant},
@@ -68,7 +69,9 @@ pub fn check_write(
     put: &PutShard,
 ) -> Option<WritableShard> {
     let key = labeled_key(&put.header).ok()?;
-    if !has_permission(node, requester, WRITE_SHARD, &ObjectScope::containing(&key)) {
+    if !may_send_shards(node, &requester.principal)
+        || !has_permission(node, requester, WRITE_SHARD, &ObjectScope::containing(&key))
+    {
         return None;
     }
     match compare_with_commit(node, &key, put).ok()? {
@@ -176,6 +179,14 @@ async fn authorize_write(
 ) -> Result<ShardUse, Error> {
     let scope = ObjectScope::containing(key);
     context.require(WRITE_SHARD, Some(&scope)).await?;
+    if !may_send_shards(context.node, &context.caller) {
+        context.catch_up().await;
+        if !may_send_shards(context.node, &context.caller) {
+            return Err(denied(
+                "an operator can write shards only during a disaster recovery",
+            ));
+        }
+    }
     let conflict = match compare_with_commit(context.node, key, put)? {
         Comparison::Consistent(shard_use) => return Ok(shard_use),
         Comparison::Conflict(scope) => scope,
@@ -186,6 +197,13 @@ async fn authorize_write(
         "cannot write shard {}: its write has already been committed with different content",
         put.header.id
     )))
+}
+
+fn may_send_shards(node: &LocalNode, caller: &Principal) -> bool {
+    !matches!(caller, Principal::Operator(_))
+        || node.view().is_ok_and(
+            |view| matches!(state::recovery(view.as_ref()), Ok(Some(recovery)) if !recovery.ended),
+        )
 }
 
 fn has_permission(

@@ -93,24 +93,6 @@ impl RocksKv {
             shared: Arc::new(shared),
         }
     }
-
-    /// Returns the bytes used by `(memtables, table files)`, as reported by RocksDB. Intended for
-    /// metrics.
-    pub fn usage_bytes(&self) -> (u64, u64) {
-        let generation = self.shared.active_generation();
-        let property = |name: &str| {
-            generation
-                .db()
-                .property_int_value(name)
-                .ok()
-                .flatten()
-                .unwrap_or(0)
-        };
-        (
-            property("rocksdb.cur-size-all-mem-tables"),
-            property("rocksdb.total-sst-files-size"),
-        )
-    }
 }
 
 fn create(directory: &Directory, number: u64, options: &Options) -> Result<Generation, KvError> {

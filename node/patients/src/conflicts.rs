@@ -223,7 +223,16 @@ fn compare(study: &Study<'_>, patient: &Patient) -> Result<Comparison, Error> {
         return Ok(comparison);
     };
     let members = patients::group(registry.view, registry.tenant, &registry.pseudonym(id)?)?;
-    let scopes = patients::studies_of(registry.view, registry.tenant, &members)?;
+    // A placeholder ID can have any number of studies, so only those that are compared are read.
+    let mut scopes = BTreeSet::new();
+    for member in &members {
+        scopes.extend(patients::own_studies(
+            registry.view,
+            registry.tenant,
+            member,
+            COMPARED_STUDIES_MAX + 1,
+        )?);
+    }
     let mut other_studies = scopes
         .iter()
         .filter_map(ObjectScope::study)

@@ -32,6 +32,9 @@ use pacsvault_ports::client_load::ClientLoad;
 pub const URGENT_RATE_MIN: u64 = 8 << 20;
 /// The minimum rate, in bytes per second, for all other work.
 pub const RATE_MIN: u64 = 1 << 20;
+/// The least that a request counts toward the adaptive rate. A tiny stripe still costs syncs and a
+/// commit, so its bytes alone would never be throttled.
+const REQUEST_BYTES_MIN: u64 = 256 << 10;
 /// The rate, in bytes per second, that applies when clients first become active.
 const INITIAL_RATE: u64 = 64 << 20;
 /// The smallest increase per adjustment after slow start, in bytes per second. The increase is one
@@ -182,6 +185,12 @@ impl Governor {
         if urgency == Urgency::Urgent {
             self.urgent_requested_at = Some(now);
         }
+        let is_adaptive = self.rate(now).is_some_and(|rate| rate != self.rate_limit);
+        let bytes = if is_adaptive {
+            bytes.max(REQUEST_BYTES_MIN)
+        } else {
+            bytes
+        };
         self.last_ticket_number += 1;
         let number = self.last_ticket_number;
         self.queue_mut(urgency).waiting.insert(number, bytes);
@@ -453,6 +462,13 @@ mod tests {
         }
         let mean = rates.iter().sum::<u64>() / rates.len() as u64;
         assert!((20 * MIB..50 * MIB).contains(&mean), "{} MiB/s", mean / MIB);
+    }
+
+    #[test]
+    fn tiny_requests_are_throttled_while_clients_are_active() {
+        let mut governor = governor_with_baseline(ms(10));
+        let tickets = [(); 100].map(|()| governor.enqueue(ms(5_000), Urgency::Urgent, 1));
+        assert!(governor.poll(ms(5_100), tickets[99]).is_some());
     }
 
     #[test]

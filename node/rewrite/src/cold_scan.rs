@@ -23,6 +23,9 @@ const SCAN_INTERVAL_MIN: Duration = Duration::from_secs(2);
 const SCAN_INTERVAL_MAX: Duration = Duration::from_secs(3_600);
 /// The scan interval for a rule that has only modalities or labels.
 const SCAN_INTERVAL_WITHOUT_PERIOD: Duration = Duration::from_secs(300);
+/// The least pause after a scan for each of its full pages, which keeps the average cost of scanning
+/// independent of the number of studies.
+const PAUSE_PER_PAGE: Duration = Duration::from_secs(5);
 /// The time within which a queued study is normally assessed, even if the leader has no keys.
 const ASSESSMENT_TIME: Duration = Duration::from_secs(60);
 
@@ -40,6 +43,7 @@ struct Progress {
     /// Whether all studies have been checked at least once under the current policy.
     has_completed: bool,
     token: Vec<u8>,
+    full_pages: u32,
     not_before: Duration,
 }
 
@@ -86,8 +90,11 @@ impl ColdScan {
         scan.token = page.next_page_token;
         scan.not_before = now;
         if scan.token.is_empty() {
-            scan.not_before += scan_interval(&rules, !scan.has_completed);
+            let pause = PAUSE_PER_PAGE * std::mem::take(&mut scan.full_pages);
+            scan.not_before += scan_interval(&rules, !scan.has_completed).max(pause);
             scan.has_completed = true;
+        } else {
+            scan.full_pages += 1;
         }
         let cool =
             |(study, rule)| GovernanceCommand::Tier(study, TierTransition::Cool(rule)).into();

@@ -7,7 +7,7 @@
 //!
 //! | Runs on | Modules |
 //! |---|---|
-//! | The leader | `scheduler` runs the loop, `survey` finds the work that is due, `cold_scan` applies the cold tier rules, `schedule` chooses tasks, `roster` tracks the nodes, `backoff` delays retries, and `report` describes the state |
+//! | The leader | `scheduler` runs the loop, `survey` finds the work that is due, `assignments` follows the assigned profiles, `cold_scan` applies the cold tier rules, `schedule` chooses tasks, `roster` tracks the nodes, `backoff` delays retries, and `report` describes the state |
 //! | Every node | `worker` runs one task at a time at the rate that `pacing` allows. `plan`, `write_task` and `verify_task` pack, and `reencode` re-encodes |
 //!
 //! # Invariants
@@ -23,6 +23,7 @@
 //! - Tasks read records from the local replica, so packing does not appear as a read in the audit
 //!   log and does not count as use of a study.
 
+mod assignments;
 mod backoff;
 mod cold_scan;
 mod context;

@@ -155,7 +155,6 @@ impl Schedule {
                     self.backoff.record_success(&job);
                     if job.is_packing() {
                         self.last_activated_at = now;
-                        self.survey.cursor.list_again(&job.collection);
                     }
                 }
                 // The delay prevents a busy loop if the node and the leader keep disagreeing.

@@ -8,25 +8,23 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use pacsvault_catalog::{packs::queue, tiering};
+use pacsvault_catalog::{QueuedScope, packs::queue, tiering};
 use pacsvault_model::{
     catalog::{Command, Error, View, command::GovernanceCommand, tiering::TierTransition},
     config::PackingConfig,
-    ids::{ObjectScope, ProfileName, Tenant, Uid, WallMillis},
-    layout::{Layout, profile::Code},
+    ids::{ObjectScope, ProfileName, WallMillis},
+    layout::Layout,
     wire::v1::TierState,
 };
 
-use crate::reencode::Listing;
+use crate::{
+    assignments::{Assignments, LISTED_STUDIES_MAX},
+    reencode::Listing,
+};
 
 /// The most studies, and the most rewrites, that one survey reads. Successive surveys read
 /// successive parts of a larger backlog.
 const PAGE_ROWS: usize = 1_024;
-/// The most studies of one source whose writes a survey lists. Listing 1,000 instances takes 10 ms.
-const LISTED_STUDIES_MAX: usize = 32;
-/// A study that has its assigned profile is listed again after the idle time or this time, whichever
-/// is less, because clients can still write to it with another profile.
-const RELIST_AFTER_MAX: Duration = Duration::from_secs(180);
 
 /// The cutoff of each request to pack now, by study. `None` stands for the whole cluster.
 pub(crate) type Requests = BTreeMap<Option<ObjectScope>, WallMillis>;
@@ -71,19 +69,10 @@ pub(crate) struct DueWork {
 /// The studies after which the next survey continues. `None` stands for the start of a queue.
 #[derive(Default)]
 pub(crate) struct Cursor {
-    backlog: Option<ObjectScope>,
-    rewrites: Option<ObjectScope>,
-    cooling: Option<ObjectScope>,
-    assignments: Option<(Tenant, Uid)>,
-    /// The studies that recently had their assigned profile and its code, and the time of that check.
-    settled: BTreeMap<(ObjectScope, ProfileName, Option<Code>), WallMillis>,
-}
-
-impl Cursor {
-    /// Forgets that `study` had its assigned profile.
-    pub(crate) fn list_again(&mut self, study: &ObjectScope) {
-        self.settled.retain(|(other, ..), _| other != study);
-    }
+    backlog: Option<queue::QueuedStudy>,
+    rewrites: Option<queue::QueuedRewrite>,
+    cooling: Option<QueuedScope>,
+    assignments: Assignments,
 }
 
 #[derive(Default)]
@@ -162,12 +151,12 @@ impl Survey {
             }
         }
         let cursor = Cursor {
+            // The backlog is in order of arrival, so no idle study follows a recent one.
             backlog: studies
                 .get(PAGE_ROWS - 1)
-                .map(|queued| queued.study.clone()),
-            rewrites: rewrites
-                .get(PAGE_ROWS - 1)
-                .map(|queued| queued.study.clone()),
+                .filter(|last| last.first_arrival <= idle_cutoff || requests.contains_key(&None))
+                .cloned(),
+            rewrites: rewrites.get(PAGE_ROWS - 1).cloned(),
             ..cursor
         };
         let mut survey = Self {
@@ -175,41 +164,21 @@ impl Survey {
             completions: Vec::new(),
             cursor,
         };
-        let relist_ms = millis(config.idle_after.min(RELIST_AFTER_MAX));
-        survey
+        for study in survey
             .cursor
-            .settled
-            .retain(|_, listed_at| now.0.abs_diff(listed_at.0) < relist_ms);
-        survey.read_assignments(view, layout, idle_cutoff, now)?;
-        survey.read_cooling(view, layout, idle_cutoff)?;
-        Ok(survey)
-    }
-
-    fn read_assignments(
-        &mut self,
-        view: &dyn View,
-        layout: &Layout,
-        idle_cutoff: WallMillis,
-        now: WallMillis,
-    ) -> Result<(), Error> {
-        let page = tiering::study_profiles(view, self.cursor.assignments.take(), PAGE_ROWS)?;
-        let mut listed = 0;
-        for (row, (tenant, uid, profile)) in (1..).zip(page) {
-            let study = ObjectScope::for_study(&tenant, uid.clone());
-            let code = layout.profiles.get(&profile).map(|profile| profile.code);
-            let assignment = (study.clone(), profile, code);
-            if !self.cursor.settled.contains_key(&assignment) {
-                listed += 1;
-                if self.list(view, layout, &study, idle_cutoff)?.due.is_empty() {
-                    self.cursor.settled.insert(assignment, now);
-                }
-            }
-            if listed == LISTED_STUDIES_MAX || row == PAGE_ROWS {
-                self.cursor.assignments = Some((tenant, uid));
-                break;
+            .assignments
+            .select(view, layout, config.idle_after, now)?
+        {
+            if !survey
+                .list(view, layout, &study, idle_cutoff)?
+                .due
+                .is_empty()
+            {
+                survey.cursor.assignments.list_again(study);
             }
         }
-        Ok(())
+        survey.read_cooling(view, layout, idle_cutoff)?;
+        Ok(survey)
     }
 
     fn read_cooling(
@@ -221,7 +190,7 @@ impl Survey {
         let page =
             tiering::cooling_studies(view, self.cursor.cooling.as_ref(), LISTED_STUDIES_MAX)?;
         self.cursor.cooling = page.get(LISTED_STUDIES_MAX - 1).cloned();
-        for study in page {
+        for (study, _) in page {
             // The catalog rejects the completion if the study changes after this read.
             let record = tiering::tier_record(view, &study)?;
             let listing = self.list(view, layout, &study, idle_cutoff)?;
@@ -244,7 +213,6 @@ impl Survey {
     ) -> Result<Listing, Error> {
         let listing = Listing::read(view, layout, study)?;
         if let Some(profile) = listing.profile.clone() {
-            self.cursor.list_again(study);
             let job = Job {
                 collection: study.clone(),
                 goal: Goal::Reencode(profile),

@@ -8,42 +8,61 @@
 //! - The file contains only data derived from the catalog. It is therefore deleted and rebuilt if
 //!   it cannot be opened with its key, has another schema version, belongs to another replica or
 //!   has no checkpoint.
+//! - The initial load needs a fixed amount of memory. It never sorts a whole table, because SQLite
+//!   would do that either in memory or in unencrypted temporary files.
 
 use std::{
-    fs,
+    fs::{self, File},
+    io,
     path::{Path, PathBuf},
     sync::{
         Mutex, MutexGuard, Once, PoisonError,
         atomic::{AtomicBool, Ordering},
     },
+    thread,
+    time::{Duration, Instant},
 };
 
 use pacsvault_dicom::{
     Vr,
     date_time::{normalize_date_time, parse_date},
     lookup_searchable,
-    matching::{fold_name, name_groups},
+    matching::{name_groups, split_words},
     tags,
 };
 use pacsvault_keys::Secret;
 use pacsvault_model::ids::{Digest, LogIndex, Tenant, Uid};
 use rusqlite::{
-    Connection, OpenFlags, OptionalExtension, Transaction, functions::FunctionFlags, params,
-    params_from_iter, types::Value,
+    Connection, OpenFlags, OptionalExtension, Transaction, params, params_from_iter, types::Value,
 };
 
 use crate::{
     rows::{Attributes, SeriesRow, StudyRow},
-    schema::{CREATE_INDEXES, CREATE_TABLES, SERIES_COLUMNS, STUDY_COLUMNS, WORD_TAGS},
+    schema::{CREATE_TABLES, NAME_WORD_KIND, SERIES_COLUMNS, STUDY_COLUMNS, WORD_TABLE, WORD_TAGS},
 };
 
 /// The version of the schema and of the stored values. A file with another version is rebuilt.
-const SCHEMA_VERSION: u32 = 7;
+const SCHEMA_VERSION: u32 = 8;
 /// The maximum number of concurrent searches, and of idle read connections.
 pub const READERS_MAX: usize = 4;
 /// Limits the page cache of a connection to 16 MiB. SQLite interprets a negative value as KiB. Each
 /// write invalidates the caches of the readers.
 const CACHE_SIZE_PRAGMA: &str = "PRAGMA cache_size = -16384";
+/// The time limit of the queries for one page.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(20);
+/// The number of SQLite virtual machine instructions between two checks of the time limit. They
+/// take a few milliseconds.
+const STEPS_PER_TIMEOUT_CHECK: i32 = 100_000;
+/// The initial load buffers words in this many pages of memory (16 MiB) and inserts them in order.
+/// Inserting each word directly would decrypt and encrypt a page of the file for it.
+const WORD_BUFFER_PAGES_MAX: u32 = 4_096;
+const FLUSH_WORDS: &str = "INSERT INTO word SELECT * FROM word_buffer; DELETE FROM word_buffer";
+/// A throttled load works for this long at a time.
+const WORK_INTERVAL: Duration = Duration::from_millis(50);
+/// A throttled load rests this many times as long as it has worked, up to `REST_MAX`.
+const REST_FACTOR: u32 = 3;
+const REST_MAX: Duration = Duration::from_secs(2);
+const STEPS_PER_THROTTLE_CHECK: i32 = 1_000;
 
 /// The tenant and UID of a study, and the rows that replace its current rows.
 pub type StudyUpdate = (Tenant, Uid, Vec<StudyRow>);
@@ -65,8 +84,8 @@ pub struct Database {
     key_pragma: String,
     writer: Mutex<Connection>,
     readers: Mutex<Vec<Connection>>,
-    /// Whether the initial load is complete, so that the indexes and the `word` table exist. Until
-    /// then, writes do not look for existing rows.
+    /// Whether the initial load is complete. Until then, writes buffer their words and do not look
+    /// for existing rows.
     is_loaded: AtomicBool,
 }
 
@@ -124,6 +143,9 @@ impl Database {
                 // discarded and needs no journal.
                 writer.execute_batch("PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF")?;
                 writer.execute_batch(CREATE_TABLES)?;
+                writer.execute_batch(&format!(
+                    "CREATE TABLE word {WORD_TABLE}; CREATE TEMP TABLE word_buffer {WORD_TABLE}"
+                ))?;
                 writer.execute("INSERT INTO about VALUES ('owner', ?1)", [&owner])?;
                 (writer, false)
             }
@@ -139,7 +161,7 @@ impl Database {
         })
     }
 
-    fn writer(&self) -> MutexGuard<'_, Connection> {
+    pub fn writer(&self) -> MutexGuard<'_, Connection> {
         self.writer.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -174,15 +196,18 @@ impl Database {
         checkpoint: Option<&CatalogCheckpoint>,
     ) -> rusqlite::Result<()> {
         let mut writer = self.writer();
+        let is_loaded = self.is_loaded.load(Ordering::Relaxed);
         let transaction = writer.transaction()?;
         for (tenant, uid, rows) in studies {
-            write_study(
-                &transaction,
-                tenant.as_str(),
-                uid.as_str(),
-                rows,
-                self.is_loaded.load(Ordering::Relaxed),
-            )?;
+            write_study(&transaction, tenant.as_str(), uid.as_str(), rows, is_loaded)?;
+        }
+        if !is_loaded {
+            let pages = |name| {
+                transaction.pragma_query_value(Some("temp"), name, |row| row.get::<_, u32>(0))
+            };
+            if pages("page_count")? - pages("freelist_count")? >= WORD_BUFFER_PAGES_MAX {
+                transaction.execute_batch(FLUSH_WORDS)?;
+            }
         }
         if let Some(CatalogCheckpoint { applied, digest }) = checkpoint {
             let applied = i64::try_from(applied.0).unwrap_or(i64::MAX);
@@ -195,46 +220,39 @@ impl Database {
         transaction.commit()
     }
 
-    /// Finishes the initial load by building the indexes and the `word` table in bulk. Before this
-    /// call, each study must be written at most once.
+    /// Makes the thread that performs the initial load rest for most of the time. The time between
+    /// its writes also counts as work.
+    pub fn throttle_load(&self) -> io::Result<()> {
+        let file = File::open(&self.path)?;
+        let mut resumed_at = Instant::now();
+        let rest = move || {
+            if resumed_at.elapsed() >= WORK_INTERVAL {
+                // One large sync at the end would delay the Raft log, which usually shares the disk.
+                if let Err(error) = file.sync_data() {
+                    tracing::warn!(%error, "cannot sync the new search database");
+                    return true;
+                }
+                thread::sleep((resumed_at.elapsed() * REST_FACTOR).min(REST_MAX));
+                resumed_at = Instant::now();
+            }
+            false
+        };
+        self.writer()
+            .progress_handler(STEPS_PER_THROTTLE_CHECK, Some(rest))
+            .map_err(io::Error::other)
+    }
+
+    /// Finishes the initial load. Before this call, each study must be written at most once.
     ///
     /// # Errors
     ///
     /// Fails if the disk is full or the file is corrupt.
     pub fn finish_load(&self) -> rusqlite::Result<()> {
         let mut writer = self.writer();
-        writer.create_scalar_function("name_group", 2, FunctionFlags::SQLITE_UTF8, |call| {
-            let mut groups = call.get_raw(0).as_str().unwrap_or_default().split('=');
-            Ok(groups
-                .nth(call.get::<u8>(1)?.into())
-                .map(fold_name)
-                .filter(|word| !word.is_empty()))
-        })?;
-        let transaction = writer.transaction()?;
-        let column_name = |tag: u32| {
-            STUDY_COLUMNS
-                .iter()
-                .find(|column| column.tag == tag)
-                .map_or("", |column| column.name)
-        };
-        for (tag, kind) in WORD_TAGS.into_iter().zip(0..) {
-            let (word, groups) = match column_name(tag) {
-                name if is_person_name(tag) => {
-                    (format!("name_group({name}, g.column1)"), "(0), (1), (2)")
-                }
-                text => (format!("nullif({text}, '')"), "(0)"),
-            };
-            // Inserting rows in sorted order is fast, because it appends to the B-tree. The sort
-            // runs in memory, so each kind is inserted separately to limit the memory use.
-            let sql = format!(
-                "INSERT OR IGNORE INTO word SELECT tenant, {kind}, {word} AS word, moment, id, \
-                 tie_breaker FROM study CROSS JOIN (VALUES {groups}) g WHERE word IS NOT NULL \
-                 ORDER BY word, moment, id"
-            );
-            transaction.execute(&sql, [])?;
-        }
-        transaction.execute_batch(CREATE_INDEXES)?;
-        transaction.commit()?;
+        writer.execute_batch(FLUSH_WORDS)?;
+        writer.progress_handler(0, None::<fn() -> bool>)?;
+        // Changing this setting drops the buffer and frees its memory.
+        writer.execute_batch("PRAGMA temp_store = DEFAULT; PRAGMA temp_store = MEMORY")?;
         // In WAL mode with `synchronous = NORMAL`, commits do not wait for the disk, and a power
         // loss rolls the file back to an earlier consistent state.
         writer.execute_batch("PRAGMA journal_mode = WAL; PRAGMA synchronous = NORMAL")?;
@@ -242,7 +260,8 @@ impl Database {
         Ok(())
     }
 
-    /// Runs `read` with exclusive use of a pooled read connection.
+    /// Runs `read` with exclusive use of a pooled read connection, whose queries fail after
+    /// `QUERY_TIMEOUT`.
     ///
     /// # Errors
     ///
@@ -260,6 +279,11 @@ impl Database {
             Some(reader) => reader,
             None => connect(&self.path, &self.key_pragma, false)?,
         };
+        let deadline = Instant::now() + QUERY_TIMEOUT;
+        reader.progress_handler(
+            STEPS_PER_TIMEOUT_CHECK,
+            Some(move || Instant::now() > deadline),
+        )?;
         let result = read(&mut reader);
         let mut readers = self.readers.lock().unwrap_or_else(PoisonError::into_inner);
         if result.is_ok() && readers.len() < READERS_MAX {
@@ -325,17 +349,24 @@ fn is_person_name(tag: u32) -> bool {
 /// value for a tag.
 fn for_each_word(
     text: impl Fn(u32) -> String,
-    mut visit: impl FnMut(i64, &str) -> rusqlite::Result<usize>,
+    mut visit: impl FnMut(Value, &str) -> rusqlite::Result<usize>,
 ) -> rusqlite::Result<()> {
     for (tag, kind) in WORD_TAGS.into_iter().zip(0..) {
         let text = text(tag);
         let groups = if is_person_name(tag) {
             name_groups(&text).into()
+        } else if tag == tags::STUDY_LABELS {
+            text.split('\\').map(str::to_owned).collect()
         } else {
             vec![text]
         };
         for word in groups.iter().filter(|word| !word.is_empty()) {
-            visit(kind, word)?;
+            visit(integer_value(kind), word)?;
+            if tag == tags::PATIENT_NAME {
+                for part in split_words(word) {
+                    visit(integer_value(NAME_WORD_KIND as u64), part)?;
+                }
+            }
         }
     }
     Ok(())
@@ -354,7 +385,8 @@ fn delete_study(
             .map_or("''", |column| column.name)
     });
     let sql = format!(
-        "SELECT id, moment, {} FROM study WHERE tenant = ?1 AND uid = ?2 ORDER BY id",
+        "SELECT id, moment, tie_breaker, {} FROM study INDEXED BY study_uid \
+         WHERE tenant = ?1 AND uid = ?2 ORDER BY id",
         columns.join(", ")
     );
     let mut statement = transaction.prepare_cached(&sql)?;
@@ -363,20 +395,21 @@ fn delete_study(
     while let Some(row) = rows.next()? {
         let id: i64 = row.get(0)?;
         let date_time: String = row.get(1)?;
+        let tie_breaker: i64 = row.get(2)?;
         ids.push(id);
         let mut delete_word = transaction.prepare_cached(
             "DELETE FROM word WHERE tenant = ?1 AND kind = ?2 AND word = ?3 AND moment = ?4 AND \
-             study = ?5",
+             tie_breaker = ?5 AND study = ?6",
         )?;
         let text = |tag| {
             let index = WORD_TAGS
                 .iter()
                 .position(|word| *word == tag)
-                .map_or(0, |index| index + 2);
+                .map_or(0, |index| index + 3);
             row.get(index).unwrap_or_default()
         };
         for_each_word(text, |kind, word| {
-            delete_word.execute(params![tenant, kind, word, date_time, id])
+            delete_word.execute(params![tenant, kind, word, date_time, tie_breaker, id])
         })?;
     }
     for id in &ids {
@@ -391,7 +424,7 @@ fn delete_study(
 }
 
 /// Replaces the rows of a study. During the initial load (`is_loaded` is false), the study has no
-/// rows yet, and its `word` rows are left to `finish_load`.
+/// rows yet, and its `word` rows are buffered.
 fn write_study(
     transaction: &Transaction<'_>,
     tenant: &str,
@@ -424,9 +457,9 @@ fn write_study(
                         .find_map(|series| series.attributes.get(&column.tag));
                     offset.cloned().unwrap_or_default().into()
                 }
-                tags::NUMBER_OF_STUDY_RELATED_SERIES => count_value(row.series.len() as u64),
+                tags::NUMBER_OF_STUDY_RELATED_SERIES => integer_value(row.series.len() as u64),
                 tags::NUMBER_OF_STUDY_RELATED_INSTANCES => {
-                    count_value(row.series.iter().map(|series| series.instances).sum())
+                    integer_value(row.series.iter().map(|series| series.instances).sum())
                 }
                 tag => column_value(&row.attributes, tag).into(),
             });
@@ -450,14 +483,13 @@ fn write_study(
             "id, tenant, moment, tie_breaker",
             values,
         )?;
-        if is_loaded {
-            let mut insert_word = transaction
-                .prepare_cached("INSERT OR IGNORE INTO word VALUES (?1, ?2, ?3, ?4, ?5, ?6)")?;
-            let text = |tag| column_value(&row.attributes, tag);
-            for_each_word(text, |kind, word| {
-                insert_word.execute(params![tenant, kind, word, date_time, id, tie_breaker])
-            })?;
-        }
+        let table = if is_loaded { "word" } else { "word_buffer" };
+        let sql = format!("INSERT OR IGNORE INTO {table} VALUES (?1, ?2, ?3, ?4, ?5, ?6)");
+        let mut insert_word = transaction.prepare_cached(&sql)?;
+        let text = |tag| column_value(&row.attributes, tag);
+        for_each_word(text, |kind, word| {
+            insert_word.execute(params![tenant, kind, word, date_time, tie_breaker, id])
+        })?;
         for series in &row.series {
             write_series(transaction, id, series)?;
         }
@@ -481,7 +513,7 @@ fn write_series(
     for column in &SERIES_COLUMNS {
         values.push(match column.tag {
             tags::SERIES_INSTANCE_UID => row.uid.clone().into(),
-            tags::NUMBER_OF_SERIES_RELATED_INSTANCES => count_value(row.instances),
+            tags::NUMBER_OF_SERIES_RELATED_INSTANCES => integer_value(row.instances),
             tag => column_value(&row.attributes, tag).into(),
         });
     }
@@ -523,6 +555,6 @@ fn insert_row(
     Ok(transaction.last_insert_rowid())
 }
 
-fn count_value(count: u64) -> Value {
-    Value::from(i64::try_from(count).unwrap_or(i64::MAX))
+fn integer_value(number: u64) -> Value {
+    Value::from(i64::try_from(number).unwrap_or(i64::MAX))
 }

@@ -6,11 +6,7 @@
 //! from a view that contains the entry. A study that changes again in the meantime is read again in
 //! the next round.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Mutex, PoisonError, mpsc},
-    thread,
-};
+use std::collections::BTreeMap;
 
 use pacsvault_catalog::{
     conflicts,
@@ -33,12 +29,12 @@ use crate::{
 
 /// The number of studies that are read and written in one batch.
 const STUDIES_PER_BATCH: usize = 512;
-/// The number of threads that read the catalog during the initial load. Reading a study takes four
-/// times as long as writing it.
-const LOAD_THREADS: usize = 3;
+/// If no study has changed, the checkpoint is written only once in this many log entries. Each search
+/// adds an audit entry, which would otherwise make every node write and discard its readers' caches.
+const ENTRIES_PER_IDLE_CHECKPOINT: u64 = 256;
 
 /// Writes all studies that changed after the log entry `from` to the database, and returns
-/// `applied`. `view` must include the entry `applied`. If `from` is 0, this performs the initial
+/// `applied`. `view` must include the entry `applied`. Without `from`, this performs the initial
 /// load.
 ///
 /// # Errors
@@ -50,22 +46,29 @@ pub fn catch_up(
     view: &dyn View,
     applied: LogIndex,
     keyring: &Keyring,
-    from: LogIndex,
+    from: Option<LogIndex>,
 ) -> Result<LogIndex, String> {
     let digest = digest_at(view, applied).map_err(|error| error.to_string())?;
     let checkpoint = CatalogCheckpoint {
         applied,
         digest: digest.map_or(Digest([0; 32]), |(_, digest)| digest),
     };
-    let mut from = from;
-    if from == LogIndex(0) {
+    let Some(from) = from else {
         load_all_studies(database, view, keyring)?;
-        from = applied;
-    }
+        database
+            .write(&[], Some(&checkpoint))
+            .map_err(|error| error.to_string())?;
+        return Ok(applied);
+    };
+    let is_checkpoint_due =
+        from.0 / ENTRIES_PER_IDLE_CHECKPOINT != applied.0 / ENTRIES_PER_IDLE_CHECKPOINT;
     let mut cursor = None;
     loop {
         let mut changed = changed_studies(view, from, cursor.as_ref(), STUDIES_PER_BATCH)
             .map_err(|error| error.to_string())?;
+        if changed.is_empty() && cursor.is_none() && !is_checkpoint_due {
+            return Ok(applied);
+        }
         let is_last_batch = changed.len() < STUDIES_PER_BATCH;
         let studies = read_studies(view, keyring, &changed)?;
         database
@@ -80,31 +83,18 @@ pub fn catch_up(
 
 /// Performs the initial load of an empty database.
 fn load_all_studies(database: &Database, view: &dyn View, keyring: &Keyring) -> Result<(), String> {
-    let cursor = Mutex::new(None);
-    let next_page = || {
-        let mut cursor = cursor.lock().unwrap_or_else(PoisonError::into_inner);
-        let studies = all_studies(view, cursor.as_ref(), STUDIES_PER_BATCH)
-            .map_err(|error| error.to_string());
-        if let Ok(studies) = &studies {
-            *cursor = Some(studies.last()?.clone());
+    let mut cursor = None;
+    loop {
+        let mut studies = all_studies(view, cursor.as_ref(), STUDIES_PER_BATCH)
+            .map_err(|error| error.to_string())?;
+        if studies.is_empty() {
+            return database.finish_load().map_err(|error| error.to_string());
         }
-        drop(cursor);
-        Some(studies.and_then(|studies| read_studies(view, keyring, &studies)))
-    };
-    thread::scope(|scope| {
-        let (sender, pages) = mpsc::sync_channel(LOAD_THREADS);
-        for sender in vec![sender; LOAD_THREADS] {
-            // The thread ends after the last study, or when the receiver is dropped.
-            scope
-                .spawn(move || std::iter::from_fn(next_page).all(|page| sender.send(page).is_ok()));
-        }
-        pages.into_iter().try_for_each(|page| {
-            database
-                .write(&page?, None)
-                .map_err(|error| error.to_string())
-        })
-    })?;
-    database.finish_load().map_err(|error| error.to_string())
+        database
+            .write(&read_studies(view, keyring, &studies)?, None)
+            .map_err(|error| error.to_string())?;
+        cursor = studies.pop();
+    }
 }
 
 fn read_studies(

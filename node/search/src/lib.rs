@@ -3,7 +3,7 @@
 //!
 //! ```text
 //! catalog ── studies changed since entry N ──▶ indexer ── decrypted rows ──▶ database ◀── query
-//! ◀── Find request ```
+//! ```
 //!
 //! # Invariants
 //!
@@ -20,14 +20,19 @@
 //! - `indexer` reads changed studies from the catalog, and `rows` merges their instances into rows.
 //! - `schema` defines the tables, `database` manages the file, and `directory` names and removes
 //!   it.
-//! - `query` translates a search to SQL, and `page` assembles the results.
+//! - `access_path` chooses the index for a search, `conditions` and `query` translate it to SQL, and
+//!   `page` assembles the results.
 
-pub mod database;
+mod access_path;
+mod conditions;
+mod database;
 mod directory;
-pub mod indexer;
+mod indexer;
 mod page;
-pub mod query;
-pub mod rows;
+mod query;
+mod rows;
+#[cfg(test)]
+mod scale_tests;
 mod schema;
 mod service;
 mod stall;

@@ -46,10 +46,7 @@ pub(crate) struct SearchContext<'a> {
 }
 
 impl SearchContext<'_> {
-    pub(crate) fn fetch_page(
-        &self,
-        connection: &mut rusqlite::Connection,
-    ) -> Result<FindPage, Error> {
+    pub(crate) fn fetch_page(&self, connection: &rusqlite::Connection) -> Result<FindPage, Error> {
         let mut parsed = ParsedQuery::parse(self.request)?;
         let instance_uids = std::mem::take(&mut parsed.instance_uids);
         if !instance_uids.is_empty() {
@@ -240,20 +237,14 @@ impl SearchContext<'_> {
                 ..InstanceCursor::default()
             });
         }
-        let invalid_token = || {
-            Error::Rejected(
-                "the page token belongs to a different search; restart the search without a token"
-                    .to_owned(),
-            )
-        };
-        decode_page_token(token).ok_or_else(invalid_token)
+        decode_page_token(token).ok_or_else(Error::invalid_token)
     }
 
     /// Returns a page of instances. The database selects the series, and the catalog lists the
     /// instances of each.
     fn scan_instances(
         &self,
-        connection: &mut rusqlite::Connection,
+        connection: &rusqlite::Connection,
         parsed: &ParsedQuery,
     ) -> Result<FindPage, Error> {
         let view = self.replica()?.view();
@@ -388,10 +379,7 @@ fn add_computed_attributes(instance: &mut Vec<Attribute>, series_row: &[Attribut
 
 fn from_catalog_error(error: pacsvault_model::catalog::Error) -> Error {
     match error {
-        pacsvault_model::catalog::Error::PageToken => Error::Rejected(
-            "the page token belongs to a different search; restart the search without a token"
-                .to_owned(),
-        ),
+        pacsvault_model::catalog::Error::PageToken => Error::invalid_token(),
         error => Error::Rejected(format!(
             "cannot read the catalog on this node: {error}; try another node"
         )),

@@ -1,8 +1,8 @@
 //! Translates DICOM query keys to SQL and runs the query.
 //!
 //! A search has two steps. The first selects the matching rows and reads little more than an index.
-//! The second reads the attributes of those rows. If the query has keys that the `word` table
-//! indexes, the first step normally starts from the most selective of those keys.
+//! The second reads the attributes of those rows. The first step starts from an [`AccessPath`]. In the
+//! SQL, `CROSS JOIN` fixes the order of the tables, and a unary `+` prevents the use of an index.
 //!
 //! # Invariants
 //!
@@ -12,13 +12,11 @@
 //!   no duplicates.
 //! - A page token means the same on every node, because any node can serve the next page.
 
-use std::time::{Duration, Instant};
+use std::collections::BTreeSet;
 
 use pacsvault_dicom::{
-    IndexedAttribute, Level, Vr,
-    date_time::format_date,
-    keyword,
-    matching::{AttributeMatcher, InvalidQueryKey, name_pattern_variants},
+    Level, keyword,
+    matching::{AttributeMatcher, InvalidQueryKey},
     query::{Condition, parse_conditions},
     tags,
 };
@@ -31,21 +29,14 @@ use rusqlite::{
     types::{Value, ValueRef},
 };
 
-use crate::schema::{
-    Column, LIST_TAGS, PATIENT_COUNT_TAGS, SERIES_COLUMNS, STUDY_COLUMNS, WORD_TAGS,
+use crate::{
+    access_path::{AccessPath, Index, Selectivity},
+    conditions::{ALTERNATIVES_MAX, ColumnFilter, Conditions, has_wildcard, repeat_joined},
+    schema::{Column, PATIENT_COUNT_TAGS, SERIES_COLUMNS, STUDY_COLUMNS},
 };
 
-/// The time limit of a query. The slowest query over a million studies takes a fraction of a
-/// second.
-const QUERY_TIMEOUT: Duration = Duration::from_secs(20);
-/// The number of SQLite virtual machine instructions between two checks of the time limit. They
-/// take a few milliseconds.
-const STEPS_PER_TIMEOUT_CHECK: i32 = 100_000;
-/// The maximum number of patterns that are joined with `OR`. SQLite limits the depth of an
-/// expression, so a longer list is evaluated by the function `accepted`.
-const ALTERNATIVES_MAX: usize = 100;
 /// The expressions that identify a patient. Without a Patient ID, each study has a patient of its own.
-const PATIENT_KEY: [&str; 3] = ["s.patient", "s.issuer", "(s.patient = '') * s.tie_breaker"];
+const PATIENT_KEY: [&str; 3] = ["s.patient", "s.issuer", "s.patient_tie_breaker"];
 /// Separates the parts of a page token.
 const TOKEN_SEPARATOR: char = '\0';
 
@@ -64,164 +55,16 @@ pub enum Error {
     Database(#[from] rusqlite::Error),
 }
 
+impl Error {
+    pub fn invalid_token() -> Self {
+        let message =
+            "the page token belongs to a different search; restart the search without a token";
+        Self::Rejected(message.to_owned())
+    }
+}
+
 /// Result rows, each with the page token that continues after it.
 pub type RowsWithTokens = Vec<(Vec<Attribute>, Vec<u8>)>;
-
-/// A conjunction of SQL conditions, with their parameter values in order.
-#[derive(Default)]
-struct Conditions {
-    clauses: Vec<String>,
-    values: Vec<Value>,
-    /// The conditions that SQL cannot express. The SQL function `accepted` refers to them by index.
-    matchers: Vec<Condition>,
-}
-
-/// Converts a DICOM wildcard pattern to a GLOB pattern by escaping `[`. The wildcards `*` and `?`
-/// have the same meaning in both.
-fn to_glob(pattern: &str) -> String {
-    pattern.replace('[', "[[]")
-}
-
-fn has_wildcard(pattern: &str) -> bool {
-    pattern.contains(['*', '?'])
-}
-
-fn repeat_joined(text: &str, count: usize, separator: &str) -> String {
-    vec![text; count].join(separator)
-}
-
-impl Conditions {
-    fn add(&mut self, condition: impl Into<String>, values: impl IntoIterator<Item = String>) {
-        self.clauses.push(condition.into());
-        self.values.extend(values.into_iter().map(Value::from));
-    }
-
-    /// Requires `condition` to accept `columns`, a comma-separated list in the order of
-    /// [`Condition::tags`].
-    fn add_matcher(&mut self, columns: &str, condition: Condition) {
-        self.clauses
-            .push(format!("accepted({}, {columns})", self.matchers.len()));
-        self.matchers.push(condition);
-    }
-
-    /// Requires a row of `table` to satisfy a condition on several of its `columns`.
-    fn add_compound(&mut self, table: &str, columns: &[Column], condition: &Condition) {
-        let argument = |tag: u32| match columns.iter().find(|column| column.tag == tag) {
-            Some(column) => format!("{table}.{}", column.name),
-            None => "''".to_owned(),
-        };
-        let arguments: Vec<String> = condition.tags().into_iter().map(argument).collect();
-        self.add_matcher(&arguments.join(", "), condition.clone());
-    }
-
-    /// Requires `column` to start with a date in the range of `matcher`, if that is a date range.
-    fn add_date_bounds(&mut self, column: &str, matcher: &AttributeMatcher) {
-        if let AttributeMatcher::Dates(dates) = matcher {
-            // `~` sorts after every digit, so the upper bound includes the times of the last day.
-            let end = format!("{}~", format_date(*dates.end()));
-            self.add(
-                format!("{column} BETWEEN ? AND ?"),
-                [format_date(*dates.start()), end],
-            );
-        }
-    }
-
-    /// Requires one of the values in the list `column` to match one of `patterns`. A wildcard can
-    /// match across values, so the caller must check such patterns again.
-    fn add_list_patterns(&mut self, column: &str, patterns: &[String]) {
-        let alternatives = repeat_joined(
-            &format!("'\\'||{column}||'\\' GLOB ?"),
-            patterns.len(),
-            " OR ",
-        );
-        self.add(
-            format!("({alternatives})"),
-            patterns
-                .iter()
-                .map(|pattern| format!("*\\{}\\*", to_glob(pattern))),
-        );
-    }
-
-    /// Requires `column` to match `pattern`. A literal prefix is also added as a range condition,
-    /// so that SQLite can use an index.
-    fn add_pattern(&mut self, column: &str, pattern: &str) {
-        let prefix = pattern
-            .find(['*', '?'])
-            .map_or(pattern, |position| &pattern[..position]);
-        if !has_wildcard(pattern) {
-            self.add(format!("{column} = ?"), [pattern.to_owned()]);
-            return;
-        }
-        if !prefix.is_empty() {
-            // U+10FFFF is the largest code point, so this bound sorts after the strings that have
-            // the prefix.
-            self.add(
-                format!("{column} >= ? AND {column} < ?"),
-                [prefix.to_owned(), format!("{prefix}\u{10ffff}")],
-            );
-        }
-        self.add(format!("{column} GLOB ?"), [to_glob(pattern)]);
-    }
-
-    /// Requires `column`, which stores `attribute`, to match `matcher`.
-    fn add_filter(
-        &mut self,
-        column: &str,
-        attribute: &'static IndexedAttribute,
-        matcher: AttributeMatcher,
-    ) {
-        let column = &match attribute.vr {
-            Vr::Is => format!("CAST({column} AS TEXT)"),
-            _ => column.to_owned(),
-        };
-        self.add_date_bounds(column, &matcher);
-        if let AttributeMatcher::Patterns(patterns) = &matcher {
-            let is_list = LIST_TAGS.contains(&attribute.tag);
-            let has_wildcards = patterns.iter().any(|pattern| has_wildcard(pattern));
-            let is_short = patterns.len() <= ALTERNATIVES_MAX;
-            if is_list && is_short {
-                self.add_list_patterns(column, patterns);
-                if !has_wildcards {
-                    return;
-                }
-            } else if !is_list && (is_short || !has_wildcards) {
-                self.add_patterns(column, patterns);
-                return;
-            }
-        }
-        self.add_matcher(column, Condition::Attribute(attribute, matcher));
-    }
-
-    /// Requires `column` to match one of `patterns`.
-    fn add_patterns(&mut self, column: &str, patterns: &[String]) {
-        match patterns {
-            [pattern] => self.add_pattern(column, pattern),
-            _ if patterns.iter().any(|pattern| has_wildcard(pattern)) => {
-                let alternatives =
-                    repeat_joined(&format!("{column} GLOB ?"), patterns.len(), " OR ");
-                self.add(
-                    format!("({alternatives})"),
-                    patterns.iter().map(|pattern| to_glob(pattern)),
-                );
-            }
-            _ => self.add(
-                format!("{column} IN ({})", repeat_joined("?", patterns.len(), ", ")),
-                patterns.iter().cloned(),
-            ),
-        }
-    }
-
-    fn to_sql(&self) -> String {
-        self.clauses.join(" AND ")
-    }
-}
-
-/// A query key and the column that it filters.
-struct ColumnFilter {
-    column: &'static Column,
-    attribute: &'static IndexedAttribute,
-    matcher: AttributeMatcher,
-}
 
 /// The keys of a request, grouped by the level that they filter.
 pub struct ParsedQuery {
@@ -233,7 +76,7 @@ pub struct ParsedQuery {
     pub instance_uids: Vec<String>,
     /// Restricts the search to these (study UID, series UID) pairs. It is set when a search above
     /// the instance level filters by SOP Instance UID.
-    pub within_series: Option<Vec<(String, String)>>,
+    pub within_series: Option<BTreeSet<(String, String)>>,
 }
 
 impl ParsedQuery {
@@ -301,138 +144,51 @@ struct QueryPlan {
     /// Whether the query starts from the `word` table, in which several rows of one study may
     /// match.
     uses_word_index: bool,
-}
-
-/// Estimates the selectivity of a filter: 0 for an exact match, 1 for a prefix and 2 for a
-/// substring. Returns `None` if the `word` table cannot serve the filter.
-fn selectivity_rank(filter: &ColumnFilter) -> Option<usize> {
-    WORD_TAGS.iter().position(|tag| *tag == filter.column.tag)?;
-    let pattern_rank = |pattern: &String| match pattern.find(['*', '?']) {
-        None => 0,
-        Some(1..) => 1,
-        Some(0) => 2,
-    };
-    match &filter.matcher {
-        AttributeMatcher::Patterns(patterns) => {
-            let rank = patterns.iter().map(pattern_rank).max();
-            rank.filter(|rank| *rank == 0 || patterns.len() <= ALTERNATIVES_MAX)
-        }
-        AttributeMatcher::PersonName(groups) => groups
-            .iter()
-            .filter(|group| !group.is_empty())
-            .map(pattern_rank)
-            .min(),
-        AttributeMatcher::FuzzyName { .. } => Some(2),
-        AttributeMatcher::Any
-        | AttributeMatcher::Numbers(_)
-        | AttributeMatcher::Dates(_)
-        | AttributeMatcher::Times(_) => None,
-    }
-}
-
-/// Returns the conditions on the `word` table (alias `w`) for `filter`, and whether they express
-/// the filter completely.
-fn word_conditions(request: &Find, filter: &ColumnFilter) -> (Conditions, bool) {
-    let mut conditions = Conditions::default();
-    let kind = WORD_TAGS
-        .iter()
-        .position(|tag| *tag == filter.column.tag)
-        .unwrap_or_default();
-    conditions.add(
-        format!("w.tenant = ? AND w.kind = {kind}"),
-        [request.tenant.to_string()],
-    );
-    let is_complete = match &filter.matcher {
-        AttributeMatcher::PersonName(groups) => {
-            let best_group = groups
-                .iter()
-                .filter(|group| !group.is_empty())
-                .min_by_key(|group| group.starts_with(['*', '?']));
-            let pattern = best_group.map_or("", String::as_str);
-            let shortest = name_pattern_variants(pattern).last().unwrap_or(pattern);
-            if shortest == pattern {
-                conditions.add_pattern("w.word", pattern);
-            } else {
-                conditions.add_pattern("w.word", &format!("{shortest}*"));
-            }
-            groups.len() == 1 && shortest == pattern
-        }
-        AttributeMatcher::FuzzyName { words, .. } => {
-            if let Some(word) = words.first() {
-                conditions.add_pattern("w.word", &format!("*{word}"));
-            }
-            false
-        }
-        AttributeMatcher::Patterns(patterns) => {
-            conditions.add_patterns("w.word", patterns);
-            true
-        }
-        AttributeMatcher::Any
-        | AttributeMatcher::Numbers(_)
-        | AttributeMatcher::Dates(_)
-        | AttributeMatcher::Times(_) => false,
-    };
-    (conditions, is_complete)
+    selectivity: Selectivity,
 }
 
 impl QueryPlan {
-    fn new(request: &Find, parsed: &ParsedQuery) -> Self {
-        let has_date = parsed
-            .study_filters
-            .iter()
-            .any(|filter| filter.column.tag == tags::STUDY_DATE);
-        let has_uid = parsed
-            .study_filters
-            .iter()
-            .any(|filter| filter.column.tag == tags::STUDY_INSTANCE_UID);
-        let ranked = parsed
-            .study_filters
-            .iter()
-            .enumerate()
-            .filter_map(|(position, filter)| Some((selectivity_rank(filter)?, position)));
-        // A study UID is more selective than any word, and a date is more selective than a
-        // substring.
-        let driving_filter = ranked
-            .min()
-            .filter(|(rank, _)| !(has_uid || has_date && *rank == 2))
-            .map(|(_, position)| position);
-        let by_patient = request.level == FindLevel::Patient;
-        let uses_word_index = driving_filter.is_some() && !by_patient;
+    fn new(connection: &Connection, request: &Find, parsed: &ParsedQuery) -> Result<Self, Error> {
+        let path = match &parsed.within_series {
+            Some(within) => {
+                let mut studies = Vec::from_iter(within.iter().map(|(study, _)| study.clone()));
+                studies.dedup();
+                AccessPath::for_uids(request, Index::Study("study_uid"), &studies)
+            }
+            None => AccessPath::choose(
+                connection,
+                request,
+                &parsed.study_filters,
+                &parsed.series_filters,
+            )?,
+        };
+        let uses_word_index = path.index == Index::Word && request.level != FindLevel::Patient;
         let (date_time_column, id_column) = if uses_word_index {
             ("w.moment", "w.study")
         } else {
             ("s.moment", "s.id")
         };
-        let mut conditions = Conditions::default();
-        let mut needs_study = !uses_word_index
-            || !matches!(
-                request.order,
-                None | Some((tags::STUDY_DATE | tags::STUDY_TIME, _))
-            );
-        if !uses_word_index {
+        let mut from = path.index.to_sql();
+        let mut conditions = path.range;
+        conditions.add_patterns("+w.word", &path.word_patterns);
+        if !uses_word_index && !matches!(path.index, Index::Study(_)) {
+            // The subquery yields each study once, however many of its entries match.
+            let range = conditions.to_sql();
+            conditions.clauses = vec![format!("s.id IN (SELECT study FROM {from} WHERE {range})")];
             conditions.add("s.tenant = ?", [request.tenant.to_string()]);
+            from = "study s NOT INDEXED".to_owned();
         }
+        let mut needs_study = !matches!(
+            request.order,
+            None | Some((tags::STUDY_DATE | tags::STUDY_TIME, _))
+        );
         for (position, filter) in parsed.study_filters.iter().enumerate() {
-            if driving_filter == Some(position) {
-                let (mut words, is_complete) = word_conditions(request, filter);
-                if by_patient {
-                    conditions.clauses.push(format!(
-                        "s.id IN (SELECT w.study FROM word w WHERE {})",
-                        words.to_sql()
-                    ));
-                } else {
-                    conditions.clauses.append(&mut words.clauses);
-                }
-                conditions.values.append(&mut words.values);
-                if is_complete {
-                    continue;
-                }
-            } else if filter.column.tag == tags::STUDY_DATE {
+            if path.satisfied_filter == Some(position) {
+                continue;
+            }
+            if filter.column.tag == tags::STUDY_DATE {
                 conditions.add_date_bounds(date_time_column, &filter.matcher);
                 continue;
-            } else if filter.column.tag == tags::STUDY_LABELS && !has_uid {
-                // SQLite uses the partial index `study_labels` only if a query repeats its condition.
-                conditions.add("s.labels <> ''", []);
             }
             needs_study = true;
             conditions.add_filter(
@@ -445,13 +201,9 @@ impl QueryPlan {
             needs_study = true;
             conditions.add_compound("s", &STUDY_COLUMNS, condition);
         }
-        needs_study |= parsed.within_series.is_some();
-        let mut from = match (uses_word_index, needs_study) {
-            (true, false) => "word w".to_owned(),
-            // `CROSS JOIN` prevents SQLite from reordering the tables.
-            (true, true) => "word w CROSS JOIN study s ON s.id = w.study".to_owned(),
-            (false, _) => "study s".to_owned(),
-        };
+        if uses_word_index && needs_study {
+            from += " CROSS JOIN study s NOT INDEXED ON s.id = w.study";
+        }
         let mut series_conditions = Conditions {
             matchers: std::mem::take(&mut conditions.matchers),
             ..Conditions::default()
@@ -472,7 +224,11 @@ impl QueryPlan {
             {
                 conditions.add_list_patterns("s.modalities", patterns);
             }
-            series_conditions.add_filter(&format!("r.{}", column.name), attribute, matcher.clone());
+            series_conditions.add_filter(
+                &format!("+r.{}", column.name),
+                attribute,
+                matcher.clone(),
+            );
         }
         for condition in parsed.compound_conditions(Level::Series) {
             series_conditions.add_compound("r", &SERIES_COLUMNS, condition);
@@ -482,10 +238,10 @@ impl QueryPlan {
             let values = within
                 .iter()
                 .flat_map(|(study, series)| [study.clone(), series.clone()]);
-            series_conditions.add(format!("(s.uid, r.uid) IN (VALUES {pairs})"), values);
+            series_conditions.add(format!("(+s.uid, +r.uid) IN (VALUES {pairs})"), values);
         }
         if matches!(request.level, FindLevel::Series | FindLevel::Instance) {
-            from = format!("{from} JOIN series r ON r.study = {id_column}");
+            from = format!("{from} CROSS JOIN series r ON r.study = {id_column}");
             conditions.clauses.append(&mut series_conditions.clauses);
         } else if !series_conditions.clauses.is_empty() {
             let text = series_conditions.to_sql();
@@ -495,13 +251,59 @@ impl QueryPlan {
         }
         conditions.values.append(&mut series_conditions.values);
         conditions.matchers = series_conditions.matchers;
-        Self {
+        Ok(Self {
             from,
             conditions,
             date_time_column,
             id_column,
             uses_word_index,
+            selectivity: path.selectivity,
+        })
+    }
+
+    /// Restricts the query to the rows that follow `token` in `order`.
+    fn continue_after(
+        &mut self,
+        request: &Find,
+        token: &[u8],
+        order: &[String],
+        descending: bool,
+    ) -> Result<(), Error> {
+        let comparison = if descending { "<" } else { ">" };
+        let compare = |expressions: &[String], or_equal: &str| {
+            let placeholders = repeat_joined("?", expressions.len(), ", ");
+            format!(
+                "({}) {comparison}{or_equal} ({placeholders})",
+                expressions.join(", ")
+            )
+        };
+        let mut position;
+        if let Some(study) = first_study(request, token) {
+            position = vec![Value::from(study.to_string())];
+        } else {
+            position = parse_token(token, order).ok_or_else(Error::invalid_token)?;
+            self.conditions
+                .add(format!("+({})", compare(order, "")), []);
+            self.conditions.values.extend(position.clone());
+            // An index can seek only to the part of the position that identifies the study.
+            if request.level != FindLevel::Patient {
+                position.truncate(2);
+            }
         }
+        // SQLite must seek to the position, and not to the start of a date range.
+        let range_start = format!("{} {comparison}= ?", order[0]);
+        for clause in &mut self.conditions.clauses {
+            if *clause == range_start {
+                clause.insert(0, '+');
+            }
+        }
+        let mut start = compare(&order[..position.len()], "=");
+        if self.selectivity == Selectivity::Uid {
+            start = format!("+({start})");
+        }
+        self.conditions.add(start, []);
+        self.conditions.values.extend(position);
+        Ok(())
     }
 
     /// Returns the sort expressions and whether the order is descending. The last expressions break
@@ -545,6 +347,22 @@ impl QueryPlan {
     }
 }
 
+/// Returns the values that `token` contains for the sort expressions `order`.
+fn parse_token(token: &[u8], order: &[String]) -> Option<Vec<Value>> {
+    let parts = std::str::from_utf8(token).ok()?.split(TOKEN_SEPARATOR);
+    if parts.clone().count() != order.len() {
+        return None;
+    }
+    let parse = |(part, expression): (&str, &String)| {
+        if expression.ends_with("place") || expression.ends_with("tie_breaker") {
+            part.parse().ok().map(Value::Integer)
+        } else {
+            Some(part.to_owned().into())
+        }
+    };
+    parts.zip(order).map(parse).collect()
+}
+
 /// Returns the study to start with, if `token` is a UID instead of the position of a row.
 pub(crate) fn first_study(request: &Find, token: &[u8]) -> Option<Uid> {
     let uid = std::str::from_utf8(token).ok()?.parse().ok()?;
@@ -553,12 +371,12 @@ pub(crate) fn first_study(request: &Find, token: &[u8]) -> Option<Uid> {
     is_sorted_by_uid.then_some(uid)
 }
 
-/// Registers the SQL function `accepted`, which evaluates `matchers`, and sets the time limit of
-/// the query.
-fn prepare_connection(
-    connection: &mut Connection,
-    matchers: Vec<Condition>,
-) -> rusqlite::Result<()> {
+/// Registers the SQL function `accepted`, which evaluates `matchers`.
+fn register_matchers(connection: &Connection, matchers: Vec<Condition>) -> rusqlite::Result<()> {
+    // Replacing a function invalidates all prepared statements.
+    if matchers.is_empty() {
+        return Ok(());
+    }
     let flags = FunctionFlags::SQLITE_UTF8 | FunctionFlags::SQLITE_DETERMINISTIC;
     let matchers: Vec<(Vec<u32>, Condition)> = matchers
         .into_iter()
@@ -573,12 +391,7 @@ fn prepare_connection(
                 value.unwrap_or_default()
             })
         }))
-    })?;
-    let deadline = Instant::now() + QUERY_TIMEOUT;
-    connection.progress_handler(
-        STEPS_PER_TIMEOUT_CHECK,
-        Some(move || Instant::now() > deadline),
-    )
+    })
 }
 
 fn value_to_string(value: ValueRef<'_>) -> String {
@@ -621,7 +434,7 @@ fn row_attributes(
 /// Fails if the token belongs to another search, the sort order is unsupported, the query exceeds
 /// its time limit, or the database fails.
 pub fn fetch_rows(
-    connection: &mut Connection,
+    connection: &Connection,
     request: &Find,
     parsed: &ParsedQuery,
     token: &[u8],
@@ -633,7 +446,8 @@ pub fn fetch_rows(
     loop {
         let rows_needed = limit - found.len();
         let skip = if found.is_empty() { skip } else { 0 };
-        let (scanned, batch) = fetch_batch(connection, request, parsed, &token, skip, rows_needed)?;
+        let query = page_query(connection, request, parsed, &token, skip, rows_needed)?;
+        let (scanned, batch) = fetch_batch(connection, request, &query)?;
         found.extend(batch);
         // Several words of one study may match. The duplicates are dropped, so a full batch can
         // leave the page short.
@@ -647,60 +461,33 @@ pub fn fetch_rows(
     }
 }
 
-/// Runs one SQL query. Returns the number of rows that it produced, including duplicates, and the
-/// distinct rows.
-fn fetch_batch(
-    connection: &mut Connection,
+/// The SQL statement that selects a page.
+pub struct PageQuery {
+    pub sql: String,
+    pub values: Vec<Value>,
+    /// The number of trailing columns that contain the sort key.
+    sort_column_count: usize,
+}
+
+/// Plans the query for one page, and prepares `connection` to run it.
+pub fn page_query(
+    connection: &Connection,
     request: &Find,
     parsed: &ParsedQuery,
     token: &[u8],
     skip: u64,
     limit: usize,
-) -> Result<(usize, RowsWithTokens), Error> {
-    let mut plan = QueryPlan::new(request, parsed);
+) -> Result<PageQuery, Error> {
+    let mut plan = QueryPlan::new(connection, request, parsed)?;
     let (order, descending) = plan.sort_order(request)?;
-    let (comparison, direction) = if descending {
-        ("<", "DESC")
-    } else {
-        (">", "ASC")
-    };
-    let conditions = &mut plan.conditions;
-    if let Some(study) = first_study(request, token) {
-        conditions.add(format!("s.uid {comparison}= ?"), [study.to_string()]);
-    } else if !token.is_empty() {
-        let parts: Vec<&str> = std::str::from_utf8(token)
-            .map(|token_text| token_text.split(TOKEN_SEPARATOR).collect())
-            .unwrap_or_default();
-        if parts.len() != order.len() {
-            return Err(Error::Rejected(
-                "the page token belongs to a different search; restart the search without a token"
-                    .to_owned(),
-            ));
-        }
-        let is_number = |expression: &String| {
-            expression.ends_with("place") || expression.ends_with("tie_breaker")
-        };
-        let placeholders: Vec<&str> = order
-            .iter()
-            .map(|expression| {
-                if is_number(expression) {
-                    "CAST(? AS INTEGER)"
-                } else {
-                    "?"
-                }
-            })
-            .collect();
-        let condition = format!(
-            "({}) {comparison} ({})",
-            order.join(", "),
-            placeholders.join(", ")
-        );
-        conditions.add(condition, parts.into_iter().map(str::to_owned));
+    let direction = if descending { "DESC" } else { "ASC" };
+    if !token.is_empty() {
+        plan.continue_after(request, token, &order, descending)?;
     }
-    prepare_connection(connection, std::mem::take(&mut conditions.matchers))?;
-    let is_patient = request.level == FindLevel::Patient;
+    let mut conditions = plan.conditions;
+    register_matchers(connection, std::mem::take(&mut conditions.matchers))?;
     // With `max()`, SQLite takes the patient's name, birth date and sex from the most recent study.
-    let (select_prefix, group_by) = if is_patient {
+    let (select_prefix, group_by) = if request.level == FindLevel::Patient {
         let patient_columns = "s.patient, s.issuer, s.name, s.birth, s.sex, count(*), \
                                sum(s.series), sum(s.instances), max(s.moment), ";
         (
@@ -727,14 +514,29 @@ fn fetch_batch(
         // SQLite's offset is a signed 64-bit integer.
         i64::try_from(skip).unwrap_or(i64::MAX)
     );
-    let mut statement = connection.prepare_cached(&sql)?;
+    Ok(PageQuery {
+        sql,
+        values: conditions.values,
+        sort_column_count: order.len(),
+    })
+}
+
+/// Runs `query`. Returns the number of rows that it produced, including duplicates, and the distinct
+/// rows.
+fn fetch_batch(
+    connection: &Connection,
+    request: &Find,
+    query: &PageQuery,
+) -> Result<(usize, RowsWithTokens), Error> {
+    let mut statement = connection.prepare_cached(&query.sql)?;
     let column_count = statement.column_count();
-    let mut rows = statement.query(params_from_iter(&conditions.values))?;
+    let sort_key_start = column_count - query.sort_column_count;
+    let mut rows = statement.query(params_from_iter(&query.values))?;
     let mut scanned = 0;
     let mut found = RowsWithTokens::new();
     while let Some(row) = rows.next()? {
         scanned += 1;
-        let sort_key: rusqlite::Result<Vec<String>> = (column_count - order.len()..column_count)
+        let sort_key: rusqlite::Result<Vec<String>> = (sort_key_start..column_count)
             .map(|position| row.get_ref(position).map(value_to_string))
             .collect();
         let sort_key = sort_key?;
@@ -742,7 +544,7 @@ fn fetch_batch(
         if found.last().is_some_and(|(_, last)| *last == row_token) {
             continue;
         }
-        let row = if is_patient {
+        let row = if request.level == FindLevel::Patient {
             let tags = [
                 tags::PATIENT_ID,
                 tags::ISSUER_OF_PATIENT_ID,
@@ -811,8 +613,8 @@ pub fn series_rows(
     study_uid: &str,
     series_uid: &str,
 ) -> Result<Vec<Vec<Attribute>>, Error> {
-    let sql = "SELECT s.id FROM study s CROSS JOIN series r ON r.study = s.id WHERE s.tenant = ? \
-               AND s.uid = ? AND r.uid = ?";
+    let sql = "SELECT s.id FROM study s INDEXED BY study_uid CROSS JOIN series r \
+               ON r.study = s.id WHERE s.tenant = ? AND s.uid = ? AND r.uid = ?";
     let mut statement = connection.prepare_cached(sql)?;
     let ids = statement.query_map([tenant, study_uid, series_uid], |row| row.get::<_, i64>(0))?;
     let series_uid = series_uid.to_owned();
@@ -826,7 +628,7 @@ pub fn series_rows(
 ///
 /// Fails if the database fails or the query exceeds its time limit.
 pub fn count_rows(
-    connection: &mut Connection,
+    connection: &Connection,
     request: &Find,
     parsed: &ParsedQuery,
 ) -> Result<u64, Error> {
@@ -836,12 +638,12 @@ pub fn count_rows(
         id_column,
         uses_word_index,
         ..
-    } = QueryPlan::new(request, parsed);
-    prepare_connection(connection, std::mem::take(&mut conditions.matchers))?;
+    } = QueryPlan::new(connection, request, parsed)?;
+    register_matchers(connection, std::mem::take(&mut conditions.matchers))?;
     let row = match request.level {
         FindLevel::Patient => format!("DISTINCT {}", PATIENT_KEY.join(", ")),
-        FindLevel::Study if uses_word_index => format!("DISTINCT {id_column}"),
-        FindLevel::Study => "1".to_owned(),
+        _ if !uses_word_index => "1".to_owned(),
+        FindLevel::Study => format!("DISTINCT {id_column}"),
         FindLevel::Series | FindLevel::Instance => format!("DISTINCT {id_column}, r.uid"),
     };
     let sql = format!(

@@ -5,7 +5,7 @@
 //! | `about` | Metadata item of the file | `name`, `value` |
 //! | `study` | Study and patient | `tenant`; `moment`: the study date and time, or empty if the date is invalid |
 //! | `series` | Series of a `study` row | `study`; `place`: the series number as a sort key |
-//! | `word` | Indexed text value, or case-folded component group of a person name | `kind`: an index into [`WORD_TAGS`]; `moment` and `study` of the `study` row |
+//! | `word` | Indexed text value, or case-folded component group of a person name | `kind`: an index into [`WORD_TAGS`], or [`NAME_WORD_KIND`]; `moment` and `study` of the `study` row |
 //!
 //! A missing value is stored as an empty string. Dates and times contain only digits, plus an
 //! optional fraction in times. The `word` table duplicates text from `study`, so that a substring
@@ -88,14 +88,19 @@ pub const LIST_TAGS: [u32; 5] = [
 
 /// The study attributes that the `word` table indexes. The position of a tag is stored in the
 /// `kind` column.
-pub const WORD_TAGS: [u32; 6] = [
+pub const WORD_TAGS: [u32; 8] = [
     tags::PATIENT_NAME,
     tags::REFERRING_PHYSICIAN_NAME,
     tags::STUDY_DESCRIPTION,
     tags::PATIENT_ID,
     tags::ACCESSION_NUMBER,
     tags::STUDY_ID,
+    tags::PATIENT_BIRTH_DATE,
+    tags::STUDY_LABELS,
 ];
+
+/// The `kind` of the individual words of a patient's name, which serve fuzzy matching.
+pub const NAME_WORD_KIND: usize = WORD_TAGS.len();
 
 /// A row ID depends on the order in which a node has indexed the studies. The column `tie_breaker`
 /// has the same value on every node, and orders the rows whose sort keys are equal.
@@ -107,7 +112,8 @@ CREATE TABLE study (
                                  TEXT, modalities TEXT, classes TEXT, referring TEXT,
   utc_offset TEXT,
   description TEXT, name TEXT, patient TEXT, issuer TEXT, birth TEXT, sex TEXT, age TEXT, number \
-                                 TEXT, series INTEGER, instances INTEGER, labels TEXT, conflicts TEXT
+                                 TEXT, series INTEGER, instances INTEGER, labels TEXT, conflicts TEXT,
+  patient_tie_breaker INTEGER AS ((patient = '') * tie_breaker) STORED
 );
 CREATE TABLE series (
   study INTEGER, uid TEXT, place INTEGER, class TEXT, date TEXT, time TEXT, modality TEXT, \
@@ -117,19 +123,18 @@ CREATE TABLE series (
   description TEXT, body_part TEXT, number TEXT, performed TEXT, instances INTEGER, PRIMARY KEY \
                                  (study, uid)
 ) WITHOUT ROWID;
-CREATE TABLE word (
-  tenant TEXT, kind INTEGER, word TEXT, moment TEXT, study INTEGER, tie_breaker INTEGER,
-  PRIMARY KEY (tenant, kind, \
-                                 word, moment, study)
-) WITHOUT ROWID;
+CREATE INDEX study_uid ON study (tenant, uid);
+CREATE INDEX study_moment ON study (tenant, moment, tie_breaker, modalities);
+CREATE INDEX study_labels ON study (tenant, moment, tie_breaker, labels)
+  WHERE labels <> '';
+CREATE INDEX study_conflicts ON study (tenant, moment, tie_breaker, conflicts)
+  WHERE conflicts <> '';
+CREATE INDEX study_patient ON study (tenant, patient, issuer, patient_tie_breaker);
+CREATE INDEX series_uid ON series (uid);
 ";
 
-/// The indexes are created after the initial load, which is much faster than maintaining them
-/// during it.
-pub const CREATE_INDEXES: &str = "
-CREATE INDEX IF NOT EXISTS study_uid ON study (tenant, uid);
-CREATE INDEX IF NOT EXISTS study_moment ON study (tenant, moment, tie_breaker, modalities);
-CREATE INDEX IF NOT EXISTS study_labels ON study (tenant, moment, tie_breaker, labels)
-  WHERE labels <> '';
-CREATE INDEX IF NOT EXISTS series_uid ON series (uid);
-";
+/// The definition of the `word` table, and of its buffer during the initial load.
+pub const WORD_TABLE: &str = "(
+  tenant TEXT, kind INTEGER, word TEXT, moment TEXT, tie_breaker INTEGER, study INTEGER,
+  PRIMARY KEY (tenant, kind, word, moment, tie_breaker, study)
+) WITHOUT ROWID";

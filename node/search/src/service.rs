@@ -5,14 +5,17 @@
 //!
 //! - A search waits until the database contains the log entry that it requires, or it fails.
 //! - Searches continue on the old database while its replacement is being built, after a key
-//!   rotation or for a sweep.
+//!   rotation or for a sweep. Such a build is throttled.
 //! - While the keyring lacks a generation that stored data uses, searches fail and indexing pauses.
 //!   Both would otherwise omit studies without an error.
 
 use std::{
     fs,
     path::{Path, PathBuf},
-    sync::{Arc, atomic::Ordering},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
     time::Duration,
 };
 
@@ -53,8 +56,11 @@ const KEY_POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// How long changes are batched while no search is waiting. With one transaction per log entry,
 /// indexing used more CPU time than all of a follower's other work for a write.
 const BATCH_INTERVAL: Duration = Duration::from_secs(1);
-/// How often a sweep checks whether the old database is gone.
-const SWEEP_POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// A build reads the catalog this many times: all studies first, and then those that changed during
+/// the previous pass. Searches would otherwise wait for these changes once the database is published.
+const BUILD_PASSES: usize = 3;
+/// How often a sweep checks whether the old database is gone, and a new node whether it has a catalog.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long a sweep waits for the new database. The rebuild continues after this time.
 const SWEEP_TIMEOUT: Duration = Duration::from_secs(3_600);
 
@@ -85,6 +91,8 @@ pub struct SearchDatabase {
     permits: Arc<Semaphore>,
     /// The database that serves searches, or `None` until the first one is ready.
     published: watch::Sender<Option<PublishedDatabase>>,
+    /// Whether a database is being built while no other one is kept up to date.
+    is_in_first_build: AtomicBool,
     /// Notified when a search is waiting, which ends the current batch interval.
     update_requested: Notify,
     replica: watch::Sender<Option<Arc<dyn Replica>>>,
@@ -108,6 +116,7 @@ impl SearchDatabase {
             dir,
             permits,
             published,
+            is_in_first_build: AtomicBool::new(false),
             update_requested,
             replica,
             sweep_target: watch::Sender::default(),
@@ -124,6 +133,10 @@ impl SearchDatabase {
             .as_ref()
             .map_or(at_least, |replica| replica.status().applied.max(at_least));
         for (index, limit) in [(at_least, WAIT_TIMEOUT), (newest, LATEST_ENTRY_TIMEOUT)] {
+            // A build can take minutes, so the client should try another node immediately.
+            if self.is_in_first_build.load(Ordering::Relaxed) {
+                break;
+            }
             // A timeout is not an error here. The applied index is checked below.
             let _ = timeout(self.env.as_ref(), limit, self.wait_for_entry(index)).await;
         }
@@ -174,6 +187,10 @@ impl SearchDatabase {
         };
         let monitoring = self.monitor.clone().run(self.env.clone(), behind_at);
         self.env.spawn(Box::pin(monitoring));
+        // A new node may be about to receive a snapshot, which a build indexes much faster than updates.
+        while replica.status().applied == LogIndex(0) {
+            tick(self.env.as_ref(), POLL_INTERVAL).await;
+        }
         let mut active = None;
         let mut pending = None;
         loop {
@@ -253,7 +270,7 @@ impl SearchDatabase {
             return Ok(());
         }
         let database = active.database.clone();
-        let from = active.applied;
+        let from = Some(active.applied);
         let replica = replica.clone();
         // Read the applied index before taking the view, so that the view includes at least that
         // entry.
@@ -355,22 +372,17 @@ impl SearchDatabase {
             let empty_database = database.clone();
             let replica = replica.clone();
             let work = move || {
-                let applied = replica.status().applied;
-                let view = replica.view();
-                check_keyring(view.as_ref(), &keyring).map_err(|error| error.to_string())?;
-                catch_up(
-                    &empty_database,
-                    view.as_ref(),
-                    applied,
-                    &keyring,
-                    LogIndex(0),
-                )
+                if !is_first {
+                    empty_database
+                        .throttle_load()
+                        .map_err(|error| error.to_string())?;
+                }
+                build(&empty_database, replica.as_ref(), &keyring)
             };
-            return Ok(active_at(
-                blocking(self.env.as_ref(), work)
-                    .await
-                    .ok_or("the node is shutting down")??,
-            ));
+            self.is_in_first_build.store(is_first, Ordering::Relaxed);
+            let built = blocking(self.env.as_ref(), work).await;
+            self.is_in_first_build.store(false, Ordering::Relaxed);
+            return Ok(active_at(built.ok_or("the node is shutting down")??));
         };
         // After a crash the replica replays the end of its log, so it may be behind the database.
         let has_caught_up = replica
@@ -388,6 +400,28 @@ impl SearchDatabase {
         }
         Ok(active_at(checkpoint.applied))
     }
+}
+
+/// Fills an empty database, and returns the last log entry that it includes.
+fn build(
+    database: &Database,
+    replica: &dyn Replica,
+    keyring: &Keyring,
+) -> Result<LogIndex, String> {
+    let mut indexed = None;
+    for _ in 0..BUILD_PASSES {
+        let applied = replica.status().applied;
+        let view = replica.view();
+        check_keyring(view.as_ref(), keyring).map_err(|error| error.to_string())?;
+        indexed = Some(catch_up(
+            database,
+            view.as_ref(),
+            applied,
+            keyring,
+            indexed,
+        )?);
+    }
+    Ok(indexed.unwrap_or(LogIndex(0)))
 }
 
 /// Fails if stored data uses a key generation that `keyring` lacks. The client then tries another
@@ -435,7 +469,7 @@ impl Search for SearchService {
             service.update_requested.notify_one();
             let swept = async {
                 while !service.is_swept(erasure).await {
-                    service.env.sleep(SWEEP_POLL_INTERVAL).await;
+                    service.env.sleep(POLL_INTERVAL).await;
                 }
             };
             let finished = timeout(service.env.as_ref(), SWEEP_TIMEOUT, swept).await;

@@ -93,6 +93,7 @@ fn random_study(rng: &mut TestRng, number: usize) -> StudyUpdate {
         rng.choose(&["CT Thorax [nativ]", "MR Kopf", "Thorax p.a.", ""])
             .to_owned(),
     );
+    add(tags::STUDY_INSTANCE_UID, format!("1.2.{number}"));
     let labels = ["", "teaching", "teaching\\trial-1", "trial-17"];
     add(tags::STUDY_LABELS, labels[number % labels.len()].to_owned());
     let series = (0..1 + rng.below(3)).map(|index| {
@@ -119,7 +120,7 @@ fn random_study(rng: &mut TestRng, number: usize) -> StudyUpdate {
 fn random_keys(rng: &mut TestRng) -> Vec<Attribute> {
     let mut keys = Vec::new();
     for _ in 0..1 + rng.below(3) {
-        let (tag, value) = match rng.below(11) {
+        let (tag, value) = match rng.below(15) {
             0 => (
                 0x0010_0010,
                 rng.choose(&[
@@ -137,7 +138,7 @@ fn random_keys(rng: &mut TestRng) -> Vec<Attribute> {
             ),
             1 => (
                 0x0010_0020,
-                rng.choose(&["P-1", "P-1*", "*7", "p-1", "P-?"]),
+                rng.choose(&["P-1", "P-1*", "*7", "p-1", "P-?", "P-1*\\P-2", "P-1\\P-12*"]),
             ),
             2 => (
                 0x0008_0020,
@@ -159,6 +160,18 @@ fn random_keys(rng: &mut TestRng) -> Vec<Attribute> {
                 tags::STUDY_LABELS,
                 rng.choose(&["trial-1", "teaching\\trial-17", "te*1", "?*", "*"]),
             ),
+            10 => (
+                tags::PATIENT_BIRTH_DATE,
+                rng.choose(&["19500312", "19600101-19601231", "-19300101"]),
+            ),
+            11 => (
+                tags::STUDY_INSTANCE_UID,
+                rng.choose(&["1.2.7", "1.2.8\\1.2.9\\9", "1.2.1*"]),
+            ),
+            12 | 13 => (
+                tags::PATIENT_NAME,
+                rng.choose(&["jo", "jo smi", "jones", "s*n", "*ller j", "太郎", "=山田"]),
+            ),
             _ => (0x0008_0050, rng.choose(&["A77", "A1*", "*"])),
         };
         if keys.iter().all(|existing: &Attribute| existing.tag != tag) {
@@ -172,13 +185,19 @@ fn random_keys(rng: &mut TestRng) -> Vec<Attribute> {
 }
 
 /// Returns the UIDs of the matching studies by scanning all of them.
-fn brute_force_search(studies: &[StudyUpdate], keys: &[Attribute]) -> Vec<String> {
-    let matchers: Vec<(u32, AttributeMatcher)> = keys
+fn brute_force_search(studies: &[StudyUpdate], request: &Find) -> Vec<String> {
+    let parse = if request.fuzzy {
+        AttributeMatcher::parse_fuzzy
+    } else {
+        AttributeMatcher::parse
+    };
+    let matchers: Vec<(u32, AttributeMatcher)> = request
+        .filters
         .iter()
         .map(|key| {
             (
                 key.tag,
-                AttributeMatcher::parse(
+                parse(
                     lookup_searchable(key.tag).expect("a searchable attribute"),
                     &key.value,
                 )
@@ -221,7 +240,7 @@ fn brute_force_search(studies: &[StudyUpdate], keys: &[Attribute]) -> Vec<String
     found.into_iter().map(|study| study.1.to_string()).collect()
 }
 
-fn open_database(dir: &std::path::Path) -> Database {
+pub fn open_database(dir: &std::path::Path) -> Database {
     let keyring = Keyring::initial(ClusterId([7; 16]), &RootKey::new([1; 32]));
     Database::open(
         dir,
@@ -234,7 +253,7 @@ fn open_database(dir: &std::path::Path) -> Database {
     .expect("the database opens")
 }
 
-fn study_request(filters: Vec<Attribute>) -> Find {
+pub fn study_request(filters: Vec<Attribute>) -> Find {
     Find {
         tenant: "main".parse::<Tenant>().expect("a name"),
         level: FindLevel::Study,
@@ -275,6 +294,7 @@ fn search_continues_on_another_node() {
         let database = open_database(dir.path());
         // The nodes assign different row IDs.
         studies.reverse();
+        database.throttle_load().expect("the file opens");
         database.write(&studies, None).expect("the write succeeds");
         database.finish_load().expect("the load finishes");
         (database, dir)
@@ -323,19 +343,28 @@ fn search_matches_a_brute_force_scan() {
     let dir = tempfile::tempdir().expect("a directory");
     let database = open_database(dir.path());
     let mut rng = TestRng(7);
-    let studies: Vec<StudyUpdate> = (0..4_000)
+    let mut studies: Vec<StudyUpdate> = (0..4_000)
         .map(|number| random_study(&mut rng, number))
         .collect();
     database
         .write(&studies, None)
         .expect("the studies are written");
     database.finish_load().expect("the load finishes");
+    for (number, study) in studies.iter_mut().enumerate().take(200) {
+        *study = random_study(&mut rng, number);
+    }
+    database
+        .write(&studies[..200], None)
+        .expect("the studies are replaced");
     let mut query_count = 0;
     let mut non_empty_count = 0;
     for round in 0..400 {
         let keys = random_keys(&mut rng);
-        let expected = brute_force_search(&studies, &keys);
-        let request = study_request(keys.clone());
+        let request = Find {
+            fuzzy: round % 2 == 0,
+            ..study_request(keys.clone())
+        };
+        let expected = brute_force_search(&studies, &request);
         let parsed = ParsedQuery::parse(&request).expect("valid keys");
         let limit = 1 + rng.below(700);
         // Fetch the results one page at a time.

@@ -4,6 +4,11 @@
 //! A volume is collected only if the catalog assigns it to this node. Each deletion names the log
 //! index that authorizes it.
 //!
+//! A *pass* checks every shard, so passes are rare and paced. Between passes, and between the pages
+//! of a pass, a *poll* follows the catalog's lists of deleted and released writes. The lists only
+//! select the shards to check; the rules for deleting them are those of a pass. The two never run
+//! concurrently, because [`crate::stale`] assumes a single collector.
+//!
 //! # Deleted versions
 //!
 //! The shards of a version that was deleted, or replaced by another encoding, are deleted on the
@@ -12,15 +17,12 @@
 //! # Released writes
 //!
 //! The switch-over to a pack *releases* the writes that it replaces, which gives them tombstones.
-//! This happens to almost every write, and a pass over all shards is too slow to run each time.
-//! Between passes, the collector therefore follows the catalog's list of released writes. The list
-//! only selects the shards to check; the rules for deleting them are those of a pass. The list and
-//! its tombstones expire, so a node that was down for longer finds these shards as orphans.
+//! These tombstones expire, so a node that was down for longer finds the shards as orphans.
 //!
 //! # Duplicates
 //!
 //! A write that the catalog has deduplicated can never be committed, so its shards are deleted
-//! without waiting. Between passes, the collector checks the most recent of these writes.
+//! without waiting. A poll checks the most recent of these writes.
 //!
 //! # Orphans
 //!
@@ -60,13 +62,13 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::Arc,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
 
 use metrics::counter;
 use pacsvault_catalog::{
-    access, deduplicated_since, is_deduplicated, objects, packs, retention, state,
+    access, deduplicated_since, is_deduplicated, objects, packs, repair, retention,
 };
 use pacsvault_model::{
     catalog::{CommittedVersion, Error, View},
@@ -83,6 +85,7 @@ use pacsvault_ports::{
         VerifyShards,
     },
 };
+use pacsvault_repair::maintenance::pacing::{PASS_PAGE_PAUSE, pass_interval};
 
 use crate::{
     slots::ReplicaSlot,
@@ -93,7 +96,7 @@ use crate::{
 /// The number of shards that are checked at a time. Paging keeps a pass from blocking a volume for
 /// long.
 const PAGE_SHARDS: usize = 1_000;
-/// How often an idle collector checks for purges and released writes.
+/// How often an idle collector checks for deleted and released writes.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// The number of entries in the list of released writes that are read at a time.
 const PAGE_RELEASES: usize = 32;
@@ -206,12 +209,39 @@ fn stale_copy_authority(
     is_superfluous.then_some(authority)
 }
 
+/// The positions up to which a volume has followed the catalog's lists.
+#[derive(Clone, Copy, Default)]
+struct Cursor {
+    released: LogIndex,
+    deleted: Option<(LogIndex, WriteId)>,
+}
+
+impl Cursor {
+    /// Returns the writes on the next page of each list, and moves past them. `view` must include
+    /// the entry `applied`.
+    fn advance(&mut self, view: &dyn View, applied: LogIndex) -> Result<BTreeSet<WriteId>, Error> {
+        let released = packs::released_after(view, self.released, PAGE_RELEASES)?;
+        let deleted = repair::deleted_writes(view, self.deleted, PAGE_SHARDS)?;
+        // At the end of a list, move past its expired rows, which the store would skip one by one.
+        self.released = released.last().map_or(applied, |(index, _)| *index);
+        self.deleted = deleted
+            .last()
+            .copied()
+            .or(Some((applied, WriteId([u8::MAX; 16]))));
+        let released = released.into_iter().flat_map(|(_, writes)| writes);
+        Ok(released
+            .chain(deleted.into_iter().map(|(_, write_id)| write_id))
+            .collect())
+    }
+}
+
 /// Deletes the shards that are no longer needed from the volumes of this node.
 pub struct GarbageCollector {
     env: SharedEnv,
     peer: Arc<dyn Peer>,
     replica: Arc<ReplicaSlot>,
     volumes: Arc<LocalVolumes>,
+    cursors: Mutex<BTreeMap<VolumeId, Cursor>>,
 }
 
 impl GarbageCollector {
@@ -226,6 +256,7 @@ impl GarbageCollector {
             peer,
             replica,
             volumes,
+            cursors: Mutex::default(),
         }
     }
 
@@ -234,12 +265,8 @@ impl GarbageCollector {
     /// a drain or rebalance.
     pub(crate) async fn run(&self, mut pause: Duration) {
         let mut full_volume_pause = FULL_VOLUME_PAUSE;
-        let mut purge_count = 0;
-        let mut release_cursors = BTreeMap::new();
         loop {
-            purge_count = self
-                .wait_for_next_pass(pause, full_volume_pause, purge_count, &mut release_cursors)
-                .await;
+            self.wait_for_next_pass(pause, full_volume_pause).await;
             let started_at = self.env.now().0;
             let mut freed = 0;
             for local_volume in self.volumes.all().values() {
@@ -269,43 +296,44 @@ impl GarbageCollector {
         }
     }
 
-    /// Sleeps for `pause`, or until the catalog's purge counter differs from `last_purge_count`,
-    /// because a user who requested a purge is waiting for the shards to be deleted. Returns the
-    /// current counter. Released writes are collected in the meantime.
-    async fn wait_for_next_pass(
-        &self,
-        mut pause: Duration,
-        mut full_volume_pause: Duration,
-        last_purge_count: u64,
-        release_cursors: &mut BTreeMap<VolumeId, LogIndex>,
-    ) -> u64 {
+    /// Polls for `pause` as extended by [`pass_interval`], or for `full_volume_pause` if a volume is full.
+    async fn wait_for_next_pass(&self, pause: Duration, full_volume_pause: Duration) {
+        let mut waited = Duration::ZERO;
         loop {
-            pause = pause.min(self.interval());
-            self.env.sleep(pause.min(POLL_INTERVAL)).await;
-            pause = pause.saturating_sub(POLL_INTERVAL);
-            full_volume_pause = full_volume_pause.saturating_sub(POLL_INTERVAL);
-            let needs_space = full_volume_pause.is_zero()
-                && self
-                    .volumes
+            let statuses = Vec::from_iter(
+                self.volumes
                     .all()
                     .values()
-                    .any(|local| local.volume.status().state == VolumeState::ReadOnly);
-            let state = self
-                .replica
-                .get()
-                .and_then(|replica| state::state(replica.view().as_ref()).ok());
-            let current_purge_count = state.map_or(last_purge_count, |state| state.purges);
-            if pause.is_zero() || needs_space || current_purge_count != last_purge_count {
-                return current_purge_count;
+                    .map(|local| local.volume.status()),
+            );
+            let shards = statuses.iter().map(|status| status.shards).sum();
+            let remaining =
+                pass_interval(pause.min(self.interval()), shards).saturating_sub(waited);
+            let is_full = statuses
+                .iter()
+                .any(|status| status.state == VolumeState::ReadOnly);
+            if is_full && waited >= full_volume_pause {
+                return;
             }
-            for local_volume in self.volumes.all().values() {
-                let volume = local_volume.volume.id();
-                let cursor = release_cursors.entry(volume).or_insert(LogIndex(0));
-                if let Err(error) = self.collect_released(local_volume, cursor).await {
-                    tracing::debug!(%volume, %error, "collection of released writes deferred");
-                }
+            self.env.sleep(remaining.min(POLL_INTERVAL)).await;
+            if remaining <= POLL_INTERVAL {
+                return;
+            }
+            waited += POLL_INTERVAL;
+            self.poll().await;
+        }
+    }
+
+    async fn poll(&self) {
+        for (volume, local_volume) in self.volumes.all() {
+            if let Err(error) = self.collect_listed(&local_volume).await {
+                tracing::debug!(%volume, %error, "collection of deleted writes deferred");
             }
         }
+    }
+
+    fn cursors(&self) -> MutexGuard<'_, BTreeMap<VolumeId, Cursor>> {
+        self.cursors.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn interval(&self) -> Duration {
@@ -317,13 +345,9 @@ impl GarbageCollector {
             .interval
     }
 
-    /// Deletes the shards of the writes that log entries after `cursor` have released, and advances
-    /// `cursor`. Also deletes those of recent duplicates.
-    async fn collect_released(
-        &self,
-        local_volume: &LocalVolume,
-        cursor: &mut LogIndex,
-    ) -> Result<(), RequestError> {
+    /// Deletes the shards of recent duplicates, and of the writes that were deleted or released
+    /// since the last call.
+    async fn collect_listed(&self, local_volume: &LocalVolume) -> Result<(), RequestError> {
         let tracker = &self.tracker(local_volume)?;
         // A deletion that fails would delay the other volumes at every poll.
         if matches!(
@@ -333,33 +357,32 @@ impl GarbageCollector {
             return Ok(());
         }
         self.collect_duplicates(local_volume, tracker).await?;
+        let id = local_volume.volume.id();
         for _ in 0..RELEASE_PAGES_MAX {
-            let view = self.replica.require()?.view();
+            let replica = self.replica.require()?;
+            let applied = replica.status().applied;
+            let view = replica.view();
             let volume = local_volume.volume.clone();
-            let after = *cursor;
+            let mut cursor = *self.cursors().entry(id).or_default();
             let find_shards = move || -> Result<_, Error> {
-                let releases = packs::released_after(view.as_ref(), after, PAGE_RELEASES)?;
-                let shards: BTreeSet<ShardId> = releases
+                let writes = cursor.advance(view.as_ref(), applied)?;
+                let shards = writes
                     .iter()
-                    .flat_map(|(_, writes)| writes)
-                    .flat_map(|write_id| volume.shards_of(*write_id))
-                    .collect();
-                Ok(releases
-                    .last()
-                    .map(|(index, _)| (*index, Vec::from_iter(shards))))
+                    .flat_map(|write_id| volume.shards_of(*write_id));
+                Ok((cursor, writes.is_empty(), Vec::from_iter(shards)))
             };
-            let found = blocking(self.env.as_ref(), find_shards)
+            let (cursor, is_end, shards) = blocking(self.env.as_ref(), find_shards)
                 .await
                 .ok_or_else(shutting_down)?
                 .map_err(catalog_error)?;
-            let Some((last_index, shards)) = found else {
-                break;
-            };
             for page in shards.chunks(PAGE_SHARDS) {
                 self.collect_page(local_volume, tracker, page.to_vec())
                     .await?;
             }
-            *cursor = last_index;
+            self.cursors().insert(id, cursor);
+            if is_end {
+                break;
+            }
         }
         Ok(())
     }
@@ -454,7 +477,12 @@ impl GarbageCollector {
                 return Ok(freed);
             };
             after = Some(last);
+            let is_full_page = page.len() == PAGE_SHARDS;
             freed += self.collect_page(local_volume, tracker, page).await?;
+            if is_full_page {
+                self.env.sleep(PASS_PAGE_PAUSE).await;
+                self.poll().await;
+            }
         }
     }
 

@@ -128,6 +128,7 @@ impl Node {
         let sweeper = ErasureSweeper::new(
             identity.name.clone(),
             env.clone(),
+            peer.clone(),
             replica.clone(),
             repair.clone(),
             volumes.clone(),

@@ -121,8 +121,11 @@ impl<'a> Verification<'a> {
         self.finish(&last_line.unwrap_or_default(), partial)
     }
 
-    /// Verifies the records that `request` selects, and saves the new checkpoint. Records may be
-    /// omitted only if `partial` is set or the request has a scope.
+    /// Verifies the records that `request` selects. Records may be omitted only if `partial` is set
+    /// or the request has a scope.
+    ///
+    /// With a checkpoint file, it reads no records. It verifies from O(log n) subtree hashes that
+    /// the Merkle tree extends the saved checkpoint, and saves the new checkpoint.
     ///
     /// # Errors
     ///
@@ -135,7 +138,8 @@ impl<'a> Verification<'a> {
         partial: bool,
         new_progress: impl Fn() -> P,
     ) -> Result<Verified, Error> {
-        let partial = partial || !request.scope.is_empty();
+        let hashes_only = self.checkpoint_file.is_some();
+        let partial = partial || hashes_only || !request.scope.is_empty();
         let boundary = self.previous_size.unwrap_or(0);
         let mut checkpoint_line = String::new();
         // The log is read in two parts, so that no subtree hash covers records on both sides of the
@@ -143,6 +147,7 @@ impl<'a> Verification<'a> {
         for (from, size) in [(0, Some(boundary)), (boundary, None)] {
             let part = ReadAuditLogRequest {
                 proof: true,
+                first: if hashes_only { u64::MAX } else { 0 },
                 from,
                 size,
                 ..request.clone()

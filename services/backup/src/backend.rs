@@ -34,6 +34,8 @@ pub enum AccessMode {
 
 pub struct Backend {
     store: Arc<dyn Store>,
+    /// The directory of the repository in the store.
+    prefix: String,
     mode: AccessMode,
     /// The description of the first failed write.
     pub write_error: OnceLock<String>,
@@ -42,24 +44,31 @@ pub struct Backend {
 }
 
 impl Backend {
-    pub fn new(store: Arc<dyn Store>, mode: AccessMode) -> Arc<Self> {
+    pub fn new(store: Arc<dyn Store>, prefix: &str, mode: AccessMode) -> Arc<Self> {
         Arc::new(Self {
             store,
+            prefix: prefix.to_owned(),
             mode,
             write_error: OnceLock::new(),
             written_snapshot: OnceLock::new(),
         })
     }
-}
 
-/// Returns the path of a file in the repository (SPEC: restic's "References", Repository Layout).
-fn file_path(kind: FileType, id: &Id) -> String {
-    let dir = kind.dirname();
-    let id = id.to_hex();
-    match kind {
-        FileType::Config => dir.to_owned(),
-        FileType::Pack => format!("{dir}/{}/{}", &id.as_str()[..2], id.as_str()),
-        FileType::Index | FileType::Key | FileType::Snapshot => format!("{dir}/{}", id.as_str()),
+    fn dir(&self, name: &str) -> String {
+        format!("{}{name}", self.prefix)
+    }
+
+    /// Returns the path of a file in the repository (SPEC: restic's "References", Repository Layout).
+    fn file_path(&self, kind: FileType, id: &Id) -> String {
+        let dir = self.dir(kind.dirname());
+        let id = id.to_hex();
+        match kind {
+            FileType::Config => dir,
+            FileType::Pack => format!("{dir}/{}/{}", &id.as_str()[..2], id.as_str()),
+            FileType::Index | FileType::Key | FileType::Snapshot => {
+                format!("{dir}/{}", id.as_str())
+            }
+        }
     }
 }
 
@@ -73,7 +82,7 @@ impl ReadBackend for Backend {
     }
 
     fn list_with_size(&self, kind: FileType) -> RusticResult<Vec<(Id, u32)>> {
-        let name = kind.dirname();
+        let name = &self.dir(kind.dirname());
         let saturate = |size_bytes| u32::try_from(size_bytes).unwrap_or(u32::MAX);
         if kind == FileType::Config {
             let size = self.store.size(name).map_err(backend_error(name))?;
@@ -89,7 +98,7 @@ impl ReadBackend for Backend {
     }
 
     fn read_full(&self, kind: FileType, id: &Id) -> RusticResult<Bytes> {
-        let path = file_path(kind, id);
+        let path = self.file_path(kind, id);
         self.store.read(&path, None).map_err(backend_error(&path))
     }
 
@@ -101,7 +110,7 @@ impl ReadBackend for Backend {
         offset: u32,
         length: u32,
     ) -> RusticResult<Bytes> {
-        let path = file_path(kind, id);
+        let path = self.file_path(kind, id);
         let offset = u64::from(offset);
         let length = u64::from(length);
         let bytes = self
@@ -116,7 +125,7 @@ impl ReadBackend for Backend {
     }
 
     fn warmup_path(&self, kind: FileType, id: &Id) -> String {
-        file_path(kind, id)
+        self.file_path(kind, id)
     }
 }
 
@@ -126,7 +135,11 @@ impl WriteBackend for Backend {
             .into_iter()
             .map(FileType::dirname)
             .chain(["locks"]);
-        dirs.try_for_each(|dir| self.store.create_dir(dir).map_err(backend_error(dir)))
+        dirs.try_for_each(|dir| {
+            self.store
+                .create_dir(&self.dir(dir))
+                .map_err(backend_error(dir))
+        })
     }
 
     fn write_bytes(
@@ -139,7 +152,7 @@ impl WriteBackend for Backend {
         if kind == FileType::Snapshot && self.mode == AccessMode::Archive {
             return Ok(());
         }
-        let path = file_path(kind, id);
+        let path = self.file_path(kind, id);
         let result = self.store.add(&path, content.into_vec());
         match &result {
             Err(error) => drop(self.write_error.set(format!("{path}: {error}"))),
@@ -150,7 +163,7 @@ impl WriteBackend for Backend {
     }
 
     fn remove(&self, kind: FileType, id: &Id, _cacheable: bool) -> RusticResult<()> {
-        let path = file_path(kind, id);
+        let path = self.file_path(kind, id);
         match self.mode {
             AccessMode::Prune => self.store.remove(&path).map_err(backend_error(&path)),
             AccessMode::Append | AccessMode::Archive => Err(backend_error(&path)(

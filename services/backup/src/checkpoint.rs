@@ -12,7 +12,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// The interval doubles up to this value, because each checkpoint lists the cluster again.
+/// The interval doubles up to this value, because each checkpoint exports the catalog again.
 const INTERVAL_MAX: Duration = Duration::from_secs(3_600);
 /// The round after this many checkpoints has no time limit, so that every backup ends.
 const CHECKPOINTS_MAX: u32 = 1_000;

@@ -1,24 +1,37 @@
-//! The table of contents that a snapshot has for each tenant, with one line of JSON per study or
-//! bucket.
+//! The table of contents of a snapshot, with one row per study or bucket.
 //!
 //! A backup uses it to detect changes, and a restore test uses it to find the oldest and the
-//! largest study. Neither has to open the directory of any study to do so.
+//! largest study. Neither has to open a part to do so.
 
-use std::io::BufReader;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io,
+};
 
-use pacsvault_model::ids::{ObjectScope, Tenant};
+use pacsvault_model::ids::ObjectScope;
 use serde::{Deserialize, Serialize};
 
-use crate::{Error, Snapshot, metadata};
+use crate::{
+    manifest::{Manifest, Part},
+    metadata::{self, RetentionDate, SnapshotFiles},
+    table::Table,
+};
 
-/// The file name in a tenant's directory. It sorts after the other entries of that directory.
-const TABLE_FILE: &str = "table-of-contents.jsonl";
+/// The number of blobs that a study or bucket counts in addition to its files. It is more than its
+/// directories need, so that it also limits the number of studies in a part.
+const COLLECTION_BLOBS: u64 = 20;
+/// The size of the blobs into which a part divides files.
+const BLOB_BYTES: u64 = 1 << 20;
 
 /// The summary of one study or bucket.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Serialize, Deserialize)]
 pub struct ContentsEntry {
     #[serde(with = "metadata::text")]
     pub scope: ObjectScope,
+    /// The number of the part to which it is assigned.
+    pub part: u32,
+    /// Whether it has a directory in that part.
+    pub saved: bool,
     /// The number of versions whose content is in the snapshot.
     pub objects: u64,
     /// The total size of these versions.
@@ -32,11 +45,14 @@ pub struct ContentsEntry {
     /// For a bucket, the Base64 position in its change feed up to which the snapshot has all changes.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub change_cursor: String,
+    /// The retention dates of a study, including dates from rules that have since been removed.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub retention: Vec<RetentionDate>,
 }
 
 /// The cluster's listing of a study or bucket. If the listing is unchanged, the content is
 /// unchanged.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CollectionListing {
     /// The index of the Raft log entry that last modified the study or bucket.
     pub last_change_index: u64,
@@ -46,41 +62,106 @@ pub struct CollectionListing {
     pub size_bytes: u64,
 }
 
-/// Returns the path of a tenant's table of contents.
-pub(crate) fn table_path(tenant: &Tenant) -> String {
-    format!(
-        "{}/{TABLE_FILE}",
-        metadata::scope_dir(&ObjectScope::for_tenant(tenant))
-    )
+/// A row of [`Table::ByPart`].
+#[derive(Serialize, Deserialize)]
+pub(crate) struct PartMember {
+    #[serde(with = "metadata::text")]
+    pub scope: ObjectScope,
 }
 
-impl Snapshot {
-    /// Returns the studies and buckets of one tenant, or of all tenants if `tenant_filter` is
-    /// `None`.
+impl ContentsEntry {
+    /// Returns the entry of a study or bucket that has not been saved.
+    pub(crate) fn new(scope: ObjectScope, part: u32, listing: CollectionListing) -> Self {
+        Self {
+            scope,
+            part,
+            saved: false,
+            objects: 0,
+            size_bytes: 0,
+            first_stored_millis: 0,
+            complete: false,
+            listing,
+            change_cursor: String::new(),
+            retention: Vec::new(),
+        }
+    }
+
+    pub(crate) fn is_study_with_files(&self) -> bool {
+        self.scope.study().is_some() && self.objects > 0
+    }
+}
+
+impl CollectionListing {
+    /// Returns the estimated number of blobs that the content adds to a part.
+    pub(crate) fn blobs(self) -> u64 {
+        match self.objects {
+            0 => 0,
+            objects => COLLECTION_BLOBS + objects + self.size_bytes / BLOB_BYTES,
+        }
+    }
+}
+
+impl Part {
+    /// Returns the studies and buckets in the part, in the order of their directories. They come from
+    /// a table instead of a directory listing, so that a missing directory is detected.
     ///
     /// # Errors
-    /// Returns [`Error::Corrupt`] if a table of contents is missing or unreadable.
-    pub fn contents(&self, tenant_filter: Option<&Tenant>) -> Result<Vec<ContentsEntry>, Error> {
-        let tenants = self
-            .entry()
-            .info
-            .iter()
-            .flat_map(|info| &info.tenants)
-            .filter_map(|name| name.parse().ok());
-        let mut entries = Vec::new();
-        for path in tenants
-            .filter(|tenant| tenant_filter.is_none_or(|tenant_filter| tenant_filter == tenant))
-            .map(|tenant| table_path(&tenant))
-        {
-            for entry in
-                serde_json::Deserializer::from_reader(BufReader::new(self.open(&path)?)).into_iter()
-            {
-                entries.push(
-                    entry
-                        .map_err(|error| Error::Corrupt(format!("cannot read {path}: {error}")))?,
-                );
-            }
+    /// Fails if the list is missing, unreadable or incomplete.
+    pub fn scopes(&self, root: &dyn SnapshotFiles) -> io::Result<Vec<ObjectScope>> {
+        let members: Vec<PartMember> = Table::ByPart.read(root, &self.shard())?;
+        let mut scopes = Vec::from_iter(members.into_iter().map(|member| member.scope));
+        scopes.sort_by_cached_key(metadata::scope_dir);
+        scopes.dedup();
+        if scopes.len() as u64 != self.collections {
+            let path = Table::ByPart.path(&self.shard());
+            return Err(metadata::invalid_data(&path, "does not match the manifest"));
         }
-        Ok(entries)
+        Ok(scopes)
     }
+
+    /// Returns the name of the part's shard in [`Table::ByPart`].
+    pub(crate) fn shard(&self) -> String {
+        format!("{:06}", self.number)
+    }
+}
+
+/// Returns the part that contains a study or bucket, or `None` if the snapshot lacks it.
+///
+/// # Errors
+/// Fails if the table of contents or the manifest is unreadable.
+pub fn locate(root: &dyn SnapshotFiles, scope: &ObjectScope) -> io::Result<Option<Part>> {
+    let mut manifest = Manifest::read(root)?;
+    let entry = find(root, std::slice::from_ref(scope))?.remove(scope);
+    Ok(entry
+        .filter(|entry| entry.saved)
+        .map(|entry| manifest.part_mut(entry.part).clone()))
+}
+
+/// Returns the entries that exist for `scopes`. Each shard is read at most once.
+pub(crate) fn find(
+    root: &dyn SnapshotFiles,
+    scopes: &[ObjectScope],
+) -> io::Result<BTreeMap<ObjectScope, ContentsEntry>> {
+    let mut keys_by_shard: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
+    for scope in scopes {
+        keys_by_shard
+            .entry(shard_of(scope))
+            .or_default()
+            .insert(scope.to_string());
+    }
+    let mut found = BTreeMap::new();
+    for (shard, keys) in keys_by_shard {
+        let entries: Vec<ContentsEntry> =
+            Table::Contents.select(root, &shard, |key| keys.contains(key))?;
+        found.extend(
+            entries
+                .into_iter()
+                .map(|entry| (entry.scope.clone(), entry)),
+        );
+    }
+    Ok(found)
+}
+
+pub(crate) fn shard_of(scope: &ObjectScope) -> String {
+    metadata::fanout_dir(&scope.to_string())
 }

@@ -33,7 +33,7 @@ impl Error {
     }
 
     /// Converts an error from reading a snapshot through [`io::Read`].
-    pub(crate) fn corrupt(error: io::Error) -> Self {
+    pub fn corrupt(error: io::Error) -> Self {
         Self::Corrupt(error.to_string())
     }
 

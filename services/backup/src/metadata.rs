@@ -13,9 +13,6 @@
 //! fan-out keeps directories small, because restic rewrites the entire listing of a directory when
 //! any entry changes.
 //!
-//! A backup calls [`scope_dir`] and [`fetch_collection`] for each study and bucket, and then
-//! [`export_catalog`]. A restore uses [`SnapshotFiles`] and [`read_collection`].
-//!
 //! # Invariants
 //!
 //! - Different versions have different paths, even on case-insensitive file systems.
@@ -38,6 +35,7 @@ use std::{
     fs,
     io::{self, Read},
     path::PathBuf,
+    sync::Arc,
 };
 
 use futures::{StreamExt, TryStreamExt, stream};
@@ -51,21 +49,22 @@ use pacsvault_model::{
 use pacsvault_ports::peer::{Class, ErrorCode, ListScope, RequestError};
 use serde::{Deserialize, Serialize};
 
-pub(crate) use self::json::text;
+use self::json::to_timestamp;
 pub use self::{
     bucket::{Bucket, VersionSettings},
     catalog::{
         AUDIT_DIR, CA_FILE, CATALOG_DIR, CHECKPOINT_FILE, CLUSTER_FILE, CONFIG_FILE, Cluster,
         HOLDS_FILE, LegalHold, POLICY_FILE, Profile, REASONS_DIR, REPORTS_FILE, RetentionDate,
-        StudyRetention, export_catalog, retention_file,
     },
     files::{CatalogFile, SnapshotFiles, read_json},
-    identity::{IdentityPage, read_identity_page},
+    identity::IdentityPage,
     json::{FORMAT_VERSION, to_wall_millis},
 };
-use self::{
+pub(crate) use self::{
+    catalog::{empty_tenants, export_catalog},
     files::invalid_data,
-    json::{pretty_json, to_timestamp},
+    identity::IdentityRow,
+    json::{pretty_json, text},
 };
 
 /// The name of the file that contains a [`Collection`], in the collection's [`scope_dir`].
@@ -367,7 +366,7 @@ pub fn version_path(key: &ObjectKey, noncurrent: Option<VersionNumber>) -> Strin
     }
 }
 
-fn fanout_dir(name: &str) -> String {
+pub(crate) fn fanout_dir(name: &str) -> String {
     Digest::of(name.as_bytes()).to_string()[..3].to_owned()
 }
 
@@ -440,10 +439,14 @@ fn file_name(name: &str, version: &str) -> String {
     )
 }
 
-/// A local directory to which `restic restore` has written a snapshot.
+/// A local directory to which `restic restore` has written a snapshot and all of its parts.
 pub struct RestoredDir(pub PathBuf);
 
 impl SnapshotFiles for RestoredDir {
+    fn open_part(&self, _: u32, _: &str) -> io::Result<Arc<dyn SnapshotFiles>> {
+        Ok(Arc::new(Self(self.0.clone())))
+    }
+
     fn list(&self, dir: &str) -> io::Result<Vec<String>> {
         fs::read_dir(self.0.join(dir))?
             .map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned()))

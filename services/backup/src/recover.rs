@@ -9,23 +9,26 @@
 //!   resumes the recovery.
 //! - The audit log, legal holds, retention dates, merges and rejections are restored before any
 //!   content. The original policy is restored last, and that step opens the cluster to clients.
+//! - The tables and the audit log are read one file at a time, and the content one part at a time.
 //! - If content is missing, the caller must finish the recovery only after the operator has
 //!   confirmed the loss.
 
 mod bucket;
+mod budget;
 mod content;
 mod identity;
+mod proposal;
 mod read;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     io::{self, Read},
     sync::Arc,
-    time::Duration,
 };
 
 use base64::{Engine, prelude::BASE64_STANDARD};
 use bytes::Bytes;
+use futures::TryStreamExt;
 use pacsvault_client::{
     Client,
     audit::{Verifier, parse_record, verification_error},
@@ -33,7 +36,7 @@ use pacsvault_client::{
 use pacsvault_model::{
     audit::Record,
     catalog::{
-        Command, buckets::RESERVED_PREFIX, command::GovernanceCommand, recovery::RecoveryStep,
+        buckets::RESERVED_PREFIX, command::GovernanceCommand, recovery::RecoveryStep,
         reports::Report,
     },
     config::ClusterConfig,
@@ -43,27 +46,28 @@ use pacsvault_model::{
     policy::Policy,
     wire::v1,
 };
-use pacsvault_ports::peer::{Class, ErrorCode, RequestError, check_outcomes};
+use pacsvault_ports::peer::{Class, ErrorCode, RequestError};
 
 pub(crate) use self::content::rehearse;
-use self::read::{corrupt, read_blocking};
 pub use self::{
-    content::{Copier, CopyTotals, CorruptFile},
+    content::{Copier, CopyTotals, CorruptFile, Selection},
     identity::{IdentityRecovery, IdentityTotals},
+};
+use self::{
+    proposal::propose,
+    read::{corrupt, load_json, read_blocking, read_table},
 };
 use crate::{
     Error,
-    contents::{ContentsEntry, table_path},
+    contents::ContentsEntry,
+    manifest::{Manifest, Part},
     metadata::{self, SnapshotFiles},
+    table::Table,
 };
 
 /// The size at which a batch of audit records is proposed. Batches are limited so that other Raft
 /// log entries can be committed between them.
 const AUDIT_BATCH_BYTES: usize = 1 << 20;
-/// The number of attempts for each proposal. With `RETRY_DELAY` between them, they outlast a leader
-/// election, which takes seconds.
-const PROPOSE_ATTEMPTS_MAX: u32 = 30;
-const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// The progress of a cluster's recovery from a snapshot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -79,10 +83,10 @@ pub struct DisasterRecovery {
     pub state: RecoveryState,
     /// The cluster that was backed up.
     pub cluster: metadata::Cluster,
-    /// The studies and buckets to restore.
-    pub scopes: Vec<ObjectScope>,
-    /// The studies that were erased while the backup was running. They are excluded from `scopes`.
-    pub erased: Vec<ObjectScope>,
+    /// The parts of the repository that have content.
+    pub parts: Vec<Part>,
+    /// The studies that were erased while the backup was running. They are not restored.
+    pub erased: BTreeSet<ObjectScope>,
     pub holds: Vec<metadata::LegalHold>,
     /// The merges, demographic updates, holds on patients and rejections.
     pub identity: IdentityRecovery,
@@ -108,17 +112,6 @@ pub struct DisasterRecovery {
 
 fn recovery_rejected(text: impl Into<String>) -> Error {
     RequestError::new(Class::Reject, ErrorCode::RecoveryIncomplete, text).into()
-}
-
-async fn load_json<T: serde::de::DeserializeOwned + Send + 'static>(
-    snapshot: &Arc<dyn SnapshotFiles>,
-    path: impl Into<String>,
-) -> Result<T, Error> {
-    let path = path.into();
-    read_blocking(snapshot, move |snapshot| {
-        metadata::read_json(snapshot, &path)
-    })
-    .await
 }
 
 async fn load_text(
@@ -200,57 +193,6 @@ struct VerifiedCheckpoint {
     time_millis: u64,
 }
 
-/// Returns all studies and buckets in the snapshot. They come from the tables of contents instead
-/// of a directory listing, so that a missing directory is detected.
-async fn list_scopes(
-    snapshot: &Arc<dyn SnapshotFiles>,
-    cluster: &metadata::Cluster,
-) -> Result<Vec<ObjectScope>, Error> {
-    let mut scopes = Vec::new();
-    for tenant in &cluster.tenants {
-        for line in load_text(snapshot, table_path(&tenant.parse().map_err(corrupt)?))
-            .await?
-            .lines()
-        {
-            scopes.push(
-                serde_json::from_str::<ContentsEntry>(line)
-                    .map_err(corrupt)?
-                    .scope,
-            );
-        }
-    }
-    Ok(scopes)
-}
-
-/// Proposes `commands` in batches, one log entry per batch. The commands must be idempotent,
-/// because a batch with an unknown outcome is retried.
-async fn propose(
-    client: &Client,
-    commands: impl IntoIterator<Item: Into<Command>>,
-) -> Result<(), RequestError> {
-    let commands: Vec<Command> = commands.into_iter().map(Into::into).collect();
-    for batch in commands.chunks(COMMANDS_PER_ENTRY_MAX) {
-        for attempts_left in (0..PROPOSE_ATTEMPTS_MAX).rev() {
-            match client
-                .coordinator()
-                .propose(batch.to_vec())
-                .await
-                .and_then(|outcomes| check_outcomes(&outcomes))
-            {
-                Ok(()) => break,
-                Err(error)
-                    if attempts_left > 0
-                        && matches!(error.class, Class::Retry | Class::Unknown) =>
-                {
-                    client.env().sleep(RETRY_DELAY).await;
-                }
-                Err(error) => return Err(error),
-            }
-        }
-    }
-    Ok(())
-}
-
 /// If `record` describes the deletion of a version, returns the step that prevents reuse of its
 /// version number.
 fn skip_deleted_version(record: &Record) -> Option<RecoveryStep> {
@@ -280,23 +222,19 @@ impl DisasterRecovery {
     ) -> Result<Self, Error> {
         let cluster: metadata::Cluster = load_json(&snapshot, metadata::CLUSTER_FILE).await?;
         metadata::check_format(metadata::CLUSTER_FILE, cluster.format).map_err(corrupt)?;
-        let (checkpoint, erased) = verify_audit_log(&snapshot, ca_pem).await?;
-        let (erased, scopes) = list_scopes(&snapshot, &cluster)
-            .await?
-            .into_iter()
-            .partition(|scope| erased.contains(&scope.to_string()));
-        // Read every retention file now, so that a missing or corrupt file is detected before the
-        // cluster is modified.
-        for number in 1.. {
-            let studies: Vec<metadata::StudyRetention> =
-                load_json(&snapshot, metadata::retention_file(number)).await?;
-            if studies.is_empty() {
-                break;
-            }
+        let (checkpoint, erasures) = verify_audit_log(&snapshot, ca_pem).await?;
+        let manifest = read_blocking(&snapshot, Manifest::read).await?;
+        // This also detects a missing or corrupt file before the cluster is modified.
+        let mut erased = BTreeSet::new();
+        let mut files = read_table::<ContentsEntry>(&snapshot, Table::Contents).await?;
+        while let Some(entries) = files.try_next().await? {
+            let scopes = entries.into_iter().map(|entry| entry.scope);
+            erased.extend(scopes.filter(|scope| erasures.contains(&scope.to_string())));
         }
+        drop(files);
         // A keyring belongs to one cluster ID.
         let has_original_keys = cluster.cluster == client.credentials().cluster().to_string();
-        let identity = IdentityRecovery::open(snapshot.clone(), has_original_keys).await?;
+        let identity = IdentityRecovery::open(&snapshot, has_original_keys).await?;
         let audit_root: Digest = checkpoint.root.parse().map_err(verification_error)?;
         let (state, restored_records) = Self::fetch_state(client, audit_root).await?;
         let mut policy: v1::Policy = load_json(&snapshot, metadata::POLICY_FILE).await?;
@@ -325,7 +263,7 @@ impl DisasterRecovery {
             )));
         }
         Ok(Self {
-            scopes,
+            parts: manifest.saved_parts().cloned().collect(),
             erased,
             identity,
             holds: load_json(&snapshot, metadata::HOLDS_FILE).await?,
@@ -342,6 +280,16 @@ impl DisasterRecovery {
             restored_records,
             snapshot,
         })
+    }
+
+    /// Returns the content to copy between [`Self::begin`] and [`Self::finish`]. It is valid for one
+    /// copy, so make a new plan after a failure.
+    pub fn selection(&self) -> Selection<'_> {
+        Selection::All {
+            parts: &self.parts,
+            erased: &self.erased,
+            is_cluster_empty: self.state == RecoveryState::NotStarted,
+        }
     }
 
     /// Returns the progress of the recovery that `audit_root` identifies, and the number of audit
@@ -446,29 +394,12 @@ impl DisasterRecovery {
         };
         self.apply_steps(self.holds.iter().cloned().map(to_hold_step))
             .await?;
-        for number in 1.. {
-            let studies: Vec<metadata::StudyRetention> =
-                load_json(&self.snapshot, metadata::retention_file(number)).await?;
-            if studies.is_empty() {
-                break;
+        self.restore_retention_dates().await?;
+        let mut files = read_table(&self.snapshot, Table::Identity).await?;
+        while let Some(pages) = files.try_next().await? {
+            for step in self.identity.steps(pages) {
+                self.apply_steps([step]).await?;
             }
-            let to_retention_date = |date: metadata::RetentionDate| v1::RetentionDate {
-                rule: date.rule,
-                until_millis: metadata::to_wall_millis(date.until).0,
-                if_latest: date.if_latest,
-            };
-            self.apply_steps(studies.into_iter().map(|retention| {
-                RecoveryStep::Dates(
-                    retention.study,
-                    retention.dates.into_iter().map(to_retention_date).collect(),
-                )
-            }))
-            .await?;
-        }
-        let mut number = 1;
-        while let Some(step) = self.identity.step(number).await? {
-            self.apply_steps([step]).await?;
-            number += 1;
         }
         let to_report_step = |record: &v1::JobReportRecord| {
             Some(RecoveryStep::Report(
@@ -479,6 +410,28 @@ impl DisasterRecovery {
         self.apply_steps(self.reports.iter().filter_map(to_report_step))
             .await?;
         self.restore_profiles().await
+    }
+
+    async fn restore_retention_dates(&self) -> Result<(), Error> {
+        let to_record = |date: metadata::RetentionDate| v1::RetentionDate {
+            rule: date.rule,
+            until_millis: metadata::to_wall_millis(date.until).0,
+            if_latest: date.if_latest,
+        };
+        let mut steps = Vec::new();
+        let mut files = read_table::<ContentsEntry>(&self.snapshot, Table::Contents).await?;
+        while let Some(entries) = files.try_next().await? {
+            for entry in entries {
+                if !entry.retention.is_empty() && !self.erased.contains(&entry.scope) {
+                    let dates = entry.retention.into_iter().map(to_record).collect();
+                    steps.push(RecoveryStep::Dates(entry.scope, dates));
+                }
+            }
+            if steps.len() >= COMMANDS_PER_ENTRY_MAX {
+                self.apply_steps(std::mem::take(&mut steps)).await?;
+            }
+        }
+        Ok(self.apply_steps(steps).await?)
     }
 
     async fn restore_audit_segment(

@@ -6,12 +6,11 @@
 //!   not prevent other snapshots from being listed.
 //! - No restic lock is taken, because releasing it would require permission to delete.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use jiff::{Span, Timestamp};
 use rustic_core::{
-    ConfigOptions, Credentials, FileType, KeyOptions, OpenStatus, PruneOptions, RepositoryBackends,
-    RepositoryOptions, RusticResult,
+    ConfigOptions, Credentials, FileType, KeyOptions, LimitOption, PruneOptions, RusticResult,
     repofile::{SnapshotFile, SnapshotId},
 };
 
@@ -19,10 +18,11 @@ use crate::{
     Error, Location, Snapshot,
     backend::{AccessMode, Backend},
     entry::{SnapshotEntry, SnapshotInfo},
+    manifest::{MANIFEST_FILE, Manifest},
     metadata::to_wall_millis,
     pruning::{CLOCK_SKEW_MAX_MILLIS, SnapshotState, classify},
     remote::RemoteStore,
-    snapshot::IndexedRepository,
+    restic::{self, Restic},
     store::{LocalStore, Store},
 };
 
@@ -32,15 +32,13 @@ pub(crate) const FORMAT_VERSION: u32 = 1;
 /// A repository that has not yet been opened with a key.
 type UnopenedRepository = rustic_core::Repository<()>;
 
-/// An open repository.
+/// An open backup repository, with all of its parts.
 pub struct Repository {
-    store: Arc<dyn Store>,
-    /// The master key, which was decrypted with the password.
-    key: Credentials,
+    pub(crate) root: Restic,
 }
 
 /// The space that [`Repository::forget`] reclaimed.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, Default)]
 pub struct PruneSummary {
     /// The space that this call freed.
     pub freed_bytes: u64,
@@ -65,13 +63,11 @@ impl Repository {
             &KeyOptions::default(),
             &ConfigOptions::default(),
         );
+        let key = repository
+            .map_err(Error::repository("create the repository"))?
+            .key();
         Ok(Self {
-            store,
-            key: Credentials::Masterkey(
-                repository
-                    .map_err(Error::repository("create the repository"))?
-                    .key(),
-            ),
+            root: Restic::root(store, Credentials::Masterkey(key)),
         })
     }
 
@@ -90,8 +86,7 @@ impl Repository {
         }
         match unopened.open(&Credentials::password(password)) {
             Ok(repository) => Ok(Self {
-                store,
-                key: Credentials::Masterkey(repository.key()),
+                root: Restic::root(store, Credentials::Masterkey(repository.key())),
             }),
             Err(error) if error.is_incorrect_password() => Err(Error::Repository(format!(
                 "cannot open the repository at {location}: wrong password"
@@ -105,36 +100,7 @@ impl Repository {
     /// # Errors
     /// Fails if the repository cannot be listed.
     pub fn snapshots(&self) -> Result<Vec<SnapshotEntry>, Error> {
-        let (repository, _) = self.open_with_mode(AccessMode::Append)?;
-        let files = self.store.list(FileType::Snapshot.dirname());
-        let files = files
-            .map_err(|error| Error::Repository(format!("cannot list the snapshots: {error}")))?;
-        let mut entries = Vec::new();
-        for stored_file in files {
-            let Ok(id) = stored_file.name.parse::<SnapshotId>() else {
-                continue;
-            };
-            let stored_at = stored_file
-                .modified
-                .and_then(|time| Timestamp::try_from(time).ok())
-                .map(to_wall_millis)
-                .unwrap_or_default();
-            let file = repository.get_file::<SnapshotFile>(&id).ok();
-            let info = file.as_ref().and_then(|file| {
-                serde_json::from_str::<SnapshotInfo>(file.description.as_ref()?).ok()
-            });
-            entries.push(SnapshotEntry {
-                id: stored_file.name,
-                time: file
-                    .as_ref()
-                    .map_or(stored_at, |file| to_wall_millis(file.time.timestamp())),
-                stored_at,
-                info: info.filter(|info| info.format == FORMAT_VERSION),
-                tree: file.map(|file| file.tree),
-            });
-        }
-        entries.sort_by(|left, right| (left.time, &left.id).cmp(&(right.time, &right.id)));
-        Ok(entries)
+        list_snapshots(&self.root)
     }
 
     /// Opens the snapshot whose ID starts with `id`.
@@ -184,7 +150,7 @@ impl Repository {
         Ok(Snapshot::new(
             entry.clone(),
             tree,
-            self.open_indexed(AccessMode::Append)?.0,
+            self.root.open_indexed()?,
         ))
     }
 
@@ -192,7 +158,8 @@ impl Repository {
     ///
     /// Unused packs (the files in which restic stores data) are first only marked for deletion. A
     /// call that runs at least `grace` later deletes them, or recovers them if a concurrent backup
-    /// has referenced them in the meantime.
+    /// has referenced them in the meantime. Likewise, a snapshot of a part is kept for `grace`
+    /// after it was stored, because a concurrent backup may be about to reference it.
     ///
     /// # Errors
     /// Fails if the credentials do not permit deletion, or if the repository is corrupt. Data that
@@ -202,53 +169,122 @@ impl Repository {
         entries: &[&SnapshotEntry],
         grace: Duration,
     ) -> Result<PruneSummary, Error> {
-        let (repository, _) = self.open_with_mode(AccessMode::Prune)?;
-        let ids: RusticResult<Vec<SnapshotId>> =
-            entries.iter().map(|entry| entry.id.parse()).collect();
-        ids.and_then(|ids| repository.delete_snapshots(&ids))
-            .map_err(Error::repository("remove the snapshots"))?;
+        let cutoff = Timestamp::now()
+            .checked_sub(grace)
+            .map_or(0, |time| to_wall_millis(time).0);
         let grace = Span::try_from(grace).map_err(|error| {
             Error::Repository(format!("the --grace period is too long: {error}"))
         })?;
-        let options = PruneOptions::default().keep_delete(grace);
-        let plan = repository
-            .prune_plan(&options)
-            .map_err(Error::repository("find unused data in the repository"))?;
-        let marked = plan.stats.size_to_delete;
-        let unused = plan.stats.size_sum();
-        let pending_bytes = marked.keep + unused.remove + unused.repack + plan.stats.size_unref;
-        repository
-            .prune(&options, plan)
-            .map_err(Error::repository("prune unused data"))?;
-        Ok(PruneSummary {
-            freed_bytes: marked.remove,
-            pending_bytes,
-        })
+        let mut summary = PruneSummary::default();
+        prune(&self.root, entries, grace, &mut summary)?;
+        let mut referenced = BTreeSet::new();
+        for (entry, manifest) in self.manifests()? {
+            let manifest = manifest.map_err(|error| {
+                let id = entry.short_id();
+                Error::Corrupt(format!(
+                    "cannot find the data that snapshot {id} needs: {error}; if it is corrupt, \
+                     remove it with --snapshot"
+                ))
+            })?;
+            referenced.extend(
+                manifest
+                    .parts
+                    .into_iter()
+                    .filter_map(|part| Some((part.number, part.snapshot?))),
+            );
+        }
+        let mut numbers = BTreeSet::from_iter(1..self.root.unused_part_after(0)?);
+        numbers.extend(referenced.iter().map(|(number, _)| *number));
+        for number in numbers {
+            let part = self.root.part(number);
+            if part.exists()? {
+                part.replace_keys(&self.root)?;
+                let snapshots = list_snapshots(&part)?;
+                let unused = snapshots.iter().filter(|entry| {
+                    entry.stored_at.0 <= cutoff && !referenced.contains(&(number, entry.id.clone()))
+                });
+                prune(&part, &Vec::from_iter(unused), grace, &mut summary)?;
+            }
+        }
+        Ok(summary)
     }
 
-    pub(crate) fn open_with_mode(
+    /// Returns each snapshot with its manifest, which is empty for a snapshot that has none.
+    pub(crate) fn manifests(
         &self,
-        mode: AccessMode,
-    ) -> Result<(rustic_core::Repository<OpenStatus>, Arc<Backend>), Error> {
-        let backend = Backend::new(self.store.clone(), mode);
-        let repository = unopened_repository(backend.clone())?
-            .open(&self.key)
-            .map_err(Error::repository("open the repository"))?;
-        Ok((repository, backend))
+    ) -> Result<impl Iterator<Item = (SnapshotEntry, Result<Manifest, Error>)>, Error> {
+        let entries = self.snapshots()?;
+        let indexed = self.root.open_indexed()?;
+        Ok(entries.into_iter().map(move |entry| {
+            let manifest = Snapshot::load(&indexed, &entry.id).and_then(|snapshot| match snapshot
+                .size(MANIFEST_FILE)?
+            {
+                Some(_) => Manifest::read(&snapshot).map_err(Error::corrupt),
+                None => Ok(Manifest::default()),
+            });
+            (entry, manifest)
+        }))
     }
+}
 
-    /// Opens the repository and loads its index. The caller must list the snapshots first, so that
-    /// the index covers all data that they reference.
-    pub(crate) fn open_indexed(
-        &self,
-        mode: AccessMode,
-    ) -> Result<(Arc<IndexedRepository>, Arc<Backend>), Error> {
-        let (repository, backend) = self.open_with_mode(mode)?;
-        let indexed = repository
-            .to_indexed()
-            .map_err(Error::reading("the repository index"))?;
-        Ok((Arc::new(indexed), backend))
+/// Returns the snapshots of the root or of a part, sorted by the start time that they claim.
+pub(crate) fn list_snapshots(restic: &Restic) -> Result<Vec<SnapshotEntry>, Error> {
+    let (repository, _) = restic.open(AccessMode::Append)?;
+    let files = restic.list(FileType::Snapshot)?;
+    let mut entries = Vec::new();
+    for stored_file in files {
+        let Ok(id) = stored_file.name.parse::<SnapshotId>() else {
+            continue;
+        };
+        let stored_at = stored_file
+            .modified
+            .and_then(|time| Timestamp::try_from(time).ok())
+            .map(to_wall_millis)
+            .unwrap_or_default();
+        let file = repository.get_file::<SnapshotFile>(&id).ok();
+        let info = file
+            .as_ref()
+            .and_then(|file| serde_json::from_str::<SnapshotInfo>(file.description.as_ref()?).ok());
+        entries.push(SnapshotEntry {
+            id: stored_file.name,
+            time: file
+                .as_ref()
+                .map_or(stored_at, |file| to_wall_millis(file.time.timestamp())),
+            stored_at,
+            info: info.filter(|info| info.format == FORMAT_VERSION),
+            tree: file.map(|file| file.tree),
+        });
     }
+    entries.sort_by(|left, right| (left.time, &left.id).cmp(&(right.time, &right.id)));
+    Ok(entries)
+}
+
+/// Removes snapshots and unused data from the root or from a part.
+fn prune(
+    restic: &Restic,
+    entries: &[&SnapshotEntry],
+    grace: Span,
+    summary: &mut PruneSummary,
+) -> Result<(), Error> {
+    let (repository, _) = restic.open(AccessMode::Prune)?;
+    let ids: RusticResult<Vec<SnapshotId>> = entries.iter().map(|entry| entry.id.parse()).collect();
+    ids.and_then(|ids| repository.delete_snapshots(&ids))
+        .map_err(Error::repository("remove the snapshots"))?;
+    // No unused data is tolerated, because it can belong to an erased study.
+    let options = PruneOptions::default()
+        .keep_delete(grace)
+        .max_unused(LimitOption::Percentage(0))
+        .max_repack(LimitOption::Unlimited);
+    let plan = repository
+        .prune_plan(&options)
+        .map_err(Error::repository("find unused data in the repository"))?;
+    let marked = plan.stats.size_to_delete;
+    let unused = plan.stats.size_sum();
+    summary.freed_bytes += marked.remove;
+    summary.pending_bytes += marked.keep + unused.remove + unused.repack + plan.stats.size_unref;
+    repository
+        .prune(&options, plan)
+        .map_err(Error::repository("prune unused data"))
 }
 
 /// Returns the entry whose ID starts with `id`.
@@ -335,15 +371,7 @@ fn connect(location: &Location) -> Result<(Arc<dyn Store>, UnopenedRepository, b
         .is_some();
     Ok((
         store.clone(),
-        unopened_repository(Backend::new(store, AccessMode::Append))?,
+        restic::unopened(Backend::new(store, "", AccessMode::Append))?,
         exists,
     ))
-}
-
-fn unopened_repository(backend: Arc<Backend>) -> Result<UnopenedRepository, Error> {
-    // A cache would hide corruption in the store, and would leave study identifiers on the local
-    // disk.
-    let options = RepositoryOptions::default().no_cache(true);
-    rustic_core::Repository::new(&options, &RepositoryBackends::new(backend, None))
-        .map_err(Error::repository("set up the repository backend"))
 }

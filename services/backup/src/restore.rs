@@ -6,10 +6,9 @@
 //! - The file of an object version receives its final name only if its digest matches the
 //!   snapshot's metadata. Metadata and catalog files have no recorded digest.
 //! - No existing file is overwritten, and no file is written outside the target directory.
-//! - Corruption in a study or bucket is recorded as a problem, and does not prevent other studies,
+//! - Corruption in a part, study or bucket is recorded as a problem, and does not prevent other studies,
 //!   buckets or versions from being restored. Corruption in `catalog/` is also recorded, but the
-//!   remaining files of that directory are then skipped. An unreadable table of contents fails the
-//!   restore.
+//!   remaining files of that directory are then skipped. An unreadable manifest fails the restore.
 
 use std::{
     fs::File,
@@ -24,8 +23,8 @@ use pacsvault_runtime::files::{IfExists, PendingFile, sync_parent_dir};
 
 use crate::{
     Error, JobProgress, Snapshot,
-    contents::table_path,
     key_paths::KeyPaths,
+    manifest::Manifest,
     metadata::{self, CATALOG_DIR, Collection, METADATA_FILE, POLICY_FILE, Version},
     redacted_name,
     store::create_private_dir,
@@ -42,42 +41,55 @@ impl Snapshot {
     /// layout. The objects of a bucket are named after their keys.
     ///
     /// # Errors
-    /// Fails if a table of contents cannot be read, or if `target` cannot be written.
+    /// Fails if the manifest cannot be read, or if `target` cannot be written.
     pub fn restore(
         &self,
         tenant_filter: Option<&Tenant>,
         target: &Path,
         progress: &JobProgress,
     ) -> Result<(), Error> {
-        let entries = self.contents(tenant_filter)?;
-        progress.total.fetch_add(entries.len() as u64, Relaxed);
-        for entry in &entries {
-            self.restore_collection(
-                &entry.scope,
-                &target.join(metadata::scope_dir(&entry.scope)),
-                progress,
-            )?;
+        self.for_each_collection(tenant_filter, progress, |part, scope| {
+            part.restore_collection(scope, &target.join(metadata::scope_dir(scope)), progress)
+                .map(drop)
+        })?;
+        if tenant_filter.is_none() {
+            let copy = |path: &str| self.copy_metadata_file(path, &target.join(path));
+            record_corruption(self.for_each_file(CATALOG_DIR, DEPTH_MAX, &copy), progress)?;
         }
-        if tenant_filter.is_some() {
-            return Ok(());
-        }
-        let tenants = self
-            .entry()
-            .info
-            .iter()
-            .flat_map(|info| &info.tenants)
-            .filter_map(|name| name.parse().ok());
-        let copy = |path: &str| self.copy_metadata_file(path, &target.join(path));
-        let mut other_paths = tenants
-            .map(|tenant| table_path(&tenant))
-            .chain([CATALOG_DIR.to_owned()]);
-        other_paths.try_for_each(|path| {
-            record_corruption(self.for_each_file(&path, DEPTH_MAX, &copy), progress).map(drop)
-        })
+        Ok(())
     }
 
-    /// Restores the files of a study or bucket to `target`. Returns its metadata, or `None` if the
-    /// metadata is unreadable.
+    /// Calls `visit` with each study and bucket and its open part. An unreadable part is recorded in
+    /// `progress` and skipped.
+    pub(crate) fn for_each_collection(
+        &self,
+        tenant_filter: Option<&Tenant>,
+        progress: &JobProgress,
+        mut visit: impl FnMut(&Self, &ObjectScope) -> Result<(), Error>,
+    ) -> Result<(), Error> {
+        let manifest = Manifest::read(self).map_err(Error::corrupt)?;
+        progress
+            .total
+            .fetch_add(manifest.total(|part| part.collections), Relaxed);
+        for part in manifest.saved_parts() {
+            let mut scopes =
+                record_corruption(part.scopes(self).map_err(Error::corrupt), progress)?
+                    .unwrap_or_default();
+            scopes.retain(|scope| tenant_filter.is_none_or(|tenant| *tenant == scope.tenant));
+            progress
+                .total
+                .fetch_sub(part.collections - scopes.len() as u64, Relaxed);
+            if !scopes.is_empty()
+                && let Some(content) = record_corruption(self.part(part), progress)?
+            {
+                scopes.iter().try_for_each(|scope| visit(&content, scope))?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Restores the files of a study or bucket in this part to `target`. Returns its metadata, or
+    /// `None` if the metadata is unreadable.
     ///
     /// # Errors
     /// Fails if `target` cannot be written.
@@ -285,7 +297,7 @@ fn create_file(
 
 /// If `result` reports corruption, records it as a problem and returns `None`. The message is not
 /// redacted, so it must not name a document, bucket or object. Other errors are propagated.
-fn record_corruption<T>(
+pub(crate) fn record_corruption<T>(
     result: Result<T, Error>,
     progress: &JobProgress,
 ) -> Result<Option<T>, Error> {

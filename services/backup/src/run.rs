@@ -1,41 +1,38 @@
-//! Creates a snapshot: first the content, then the catalog, and finally the snapshot file that
-//! references both.
+//! Creates a snapshot in rounds. Each round takes a bounded number of changes from the cluster, and
+//! writes first the affected parts and then the root. After the last change, further rounds retry
+//! what this backup or an earlier one could not save.
 //!
 //! # Invariants
 //!
-//! - The snapshot file is written last, when it is known whether the backup is complete. A run that
-//!   is killed earlier leaves its checkpoints, and packs (restic data files) and index files that
-//!   no snapshot needs.
-//! - The parent of an incremental backup (the snapshot whose unchanged data it reuses) is always a
-//!   snapshot of the same cluster. Changes are detected with the Raft log index of the last change
-//!   to each study or bucket, and the indexes of different clusters are not comparable.
+//! - The snapshot file of the root is written last, when it is known whether the backup is complete.
+//!   A run that is killed earlier leaves its checkpoints, and files that no snapshot of the root needs.
+//! - The parent of an incremental backup (the snapshot whose unchanged data it reuses) has the same
+//!   cluster and tenant filter.
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{
+    sync::{Arc, atomic::Ordering::Relaxed},
+    time::Duration,
+};
 
 use jiff::{SignedDuration, Timestamp, tz::TimeZone};
 use pacsvault_client::Client;
-use pacsvault_model::ids::{ObjectScope, Tenant};
+use pacsvault_model::ids::Tenant;
 use rustic_core::repofile::SnapshotFile;
 use tokio::runtime::Handle;
 
 use crate::{
     Error, JobProgress, Repository, Snapshot,
-    backend::AccessMode,
     checkpoint::CheckpointTimer,
-    contents::{ContentsEntry, table_path},
+    draft::{Draft, FeedState},
     entry::{SnapshotEntry, SnapshotInfo},
-    metadata::{self, CATALOG_DIR, to_wall_millis},
+    metadata::{self, AUDIT_DIR, REASONS_DIR, to_wall_millis},
     pruning::{SnapshotState, classify},
     repository::{FORMAT_VERSION, has_plausible_time},
-    snapshot::IndexedRepository,
-    source::{ClusterSource, Feed, archive},
-    walk::{Baseline, Walk},
+    source::{ClusterSource, Feed},
 };
 
-/// The maximum number of passes over the cluster. A second pass runs only if the first had
-/// problems, typically because versions were deleted concurrently. It reuses the studies and
-/// buckets that the first pass saved completely and that have not changed since.
-const PASSES_MAX: usize = 2;
+/// The value of [`Options::part_blobs_max`] outside of tests.
+pub const PART_BLOBS_MAX: u64 = 1_000_000;
 
 /// The options of a backup.
 #[derive(Debug, Clone)]
@@ -46,6 +43,8 @@ pub struct Options {
     pub force: bool,
     /// How long the backup reads content before it writes its first checkpoint.
     pub checkpoint_interval: Duration,
+    /// The estimated number of blobs at which a part stops accepting new studies and buckets.
+    pub part_blobs_max: u64,
 }
 
 /// The result of a backup. The amount of data read and any problems are in the [`JobProgress`].
@@ -61,6 +60,13 @@ pub struct BackupSummary {
     /// Whether this snapshot has less than half of the objects or bytes of an earlier one. Only the
     /// first of several consecutive complete snapshots of that kind sets this flag.
     pub has_shrunk: bool,
+}
+
+/// The source of the work for the next round.
+enum Phase {
+    Changes,
+    Retries { last_shard: String },
+    Done,
 }
 
 impl Repository {
@@ -91,7 +97,9 @@ impl Repository {
                 )));
             }
         }
-        tenants.sort_by_key(|tenant| metadata::scope_dir(&ObjectScope::for_tenant(tenant)));
+        tenants.sort();
+        let mut empty_tenants = runtime.block_on(metadata::empty_tenants(client))?;
+        empty_tenants.retain(|tenant| options.tenant_filter.is_none() && !tenants.contains(tenant));
         let mut info = SnapshotInfo {
             format: FORMAT_VERSION,
             cluster: layout.cluster.to_string(),
@@ -100,25 +108,64 @@ impl Repository {
             ..SnapshotInfo::default()
         };
         let mut entries = self.snapshots()?;
-        let parent = select_parent(&entries, &info)
-            .filter(|_| !options.force)
-            .cloned();
-        let mut changed = BTreeSet::new();
-        let mut round_parent = parent.clone();
+        let mut draft = Draft::new(
+            self.root.open_indexed()?,
+            &parent_candidates(&entries, &info),
+            options.part_blobs_max,
+        );
+        let is_included = |name: &String| {
+            tenants
+                .iter()
+                .chain(&empty_tenants)
+                .any(|tenant| tenant.as_str() == name)
+        };
+        if options.force || !draft.manifest.cursors.keys().all(is_included) {
+            draft.restart(!options.force);
+        }
+        draft.copy_new_keys()?;
+        let parent = draft.parent_id();
+        let mut phase = Phase::Changes;
         let mut timer = CheckpointTimer::new(options.checkpoint_interval);
         let entry = loop {
             let cluster =
                 ClusterSource::new(client.clone(), runtime.clone(), progress.clone(), timer);
-            let mut file = self.write_data(
-                &cluster,
-                &tenants,
-                round_parent.as_ref(),
-                &mut info,
-                &mut changed,
-            )?;
+            if draft.queue.is_empty() {
+                phase = phase.fill_queue(&mut draft, &cluster, &tenants, &empty_tenants)?;
+            }
+            let queued: u64 = draft
+                .queue
+                .values()
+                .map(|entry| entry.listing.objects)
+                .sum();
+            progress
+                .total
+                .store(progress.done.load(Relaxed) + queued, Relaxed);
+            draft.write_parts(&cluster, &info.cluster)?;
+            if !cluster.checkpoint.has_postponed() {
+                draft.queue.clear();
+            }
+            let is_finished = match phase {
+                Phase::Changes => false,
+                Phase::Retries { .. } => draft.manifest.pending == 0,
+                Phase::Done => draft.queue.is_empty(),
+            };
+            draft
+                .manifest
+                .restart
+                .take_if(|_| is_finished && !cluster.is_stopped());
+            let mut file = draft.write_root(&cluster, |parent, feed| {
+                feed_catalog(&cluster, &tenants, parent, feed)
+            })?;
             let has_problems = progress.problems().0 > 0;
-            info.checkpoint = cluster.checkpoint.has_postponed() && !cluster.is_stopped();
-            info.complete = !has_problems && !cluster.is_stopped() && !info.checkpoint;
+            info.checkpoint = !is_finished && !cluster.is_stopped();
+            info.complete = is_finished
+                && draft.manifest.pending == 0
+                && !has_problems
+                && !cluster.is_stopped();
+            info.studies = draft.manifest.total(|part| part.studies);
+            info.objects = draft.manifest.total(|part| part.objects);
+            info.size_bytes = draft.manifest.total(|part| part.size_bytes);
+            info.added_bytes += cluster.added_bytes.load(Relaxed);
             info.finished_millis = to_wall_millis(Timestamp::now()).0;
             file.time = started_at.to_zoned(TimeZone::UTC);
             let tree = Some(file.tree);
@@ -132,10 +179,10 @@ impl Repository {
             if !info.checkpoint {
                 break entry;
             }
-            // The next round tries the failed reads again.
+            // A later round tries the failed reads again.
             progress.clear_problems();
             timer = cluster.checkpoint.next_round(has_problems);
-            round_parent = Some(entry);
+            draft.rebase(&entry.id)?;
             // The snapshots of one backup must sort in the order in which they were written.
             started_at += SignedDuration::from_millis(1);
         };
@@ -154,104 +201,11 @@ impl Repository {
         let has_shrunk = info.complete && last_two == [SnapshotState::Shrunk, SnapshotState::Good];
         Ok(BackupSummary {
             id,
-            parent: parent.map(|parent| parent.id),
+            parent,
             info,
-            changed: changed.len() as u64,
+            changed: draft.changed,
             has_shrunk,
         })
-    }
-
-    /// Writes all data that the snapshot will reference, records the totals in `info`, and adds the
-    /// changed studies and buckets to `changed`. Returns the unsaved snapshot file.
-    fn write_data(
-        &self,
-        cluster: &Arc<ClusterSource>,
-        tenants: &[Tenant],
-        parent: Option<&SnapshotEntry>,
-        info: &mut SnapshotInfo,
-        changed: &mut BTreeSet<ObjectScope>,
-    ) -> Result<SnapshotFile, Error> {
-        let (mut repository, mut backend) = self.open_indexed(AccessMode::Archive)?;
-        let open_parent = |repository: &Arc<IndexedRepository>| {
-            let entry = parent?;
-            Some(Snapshot::new(
-                entry.clone(),
-                entry.tree?,
-                repository.clone(),
-            ))
-        };
-        // If the parent's tables of contents are unreadable, every study and bucket is treated as
-        // changed.
-        let mut baseline = open_parent(&repository).and_then(|snapshot| {
-            let table_entries = snapshot.contents(None).ok()?;
-            Some(Baseline::new(snapshot, table_entries))
-        });
-        let mut passes = 0;
-        let (content_snapshot, table_entries) = loop {
-            let mut walk = Walk::new(cluster, baseline.as_ref());
-            let feed_tenants = |feed: &mut Feed| {
-                tenants
-                    .iter()
-                    .try_for_each(|tenant| walk.feed_tenant(tenant, feed))
-            };
-            let ((), file) = archive(
-                &repository,
-                &backend,
-                cluster,
-                open_parent(&repository).as_ref(),
-                feed_tenants,
-            )?;
-            let table_entries = walk.finish(changed);
-            passes += 1;
-            info.added_bytes += added_bytes(&file);
-            // Reload the index so that it includes the new data. The old one is dropped first, so
-            // that only one is in memory at a time.
-            drop((baseline, repository, backend));
-            (repository, backend) = self.open_indexed(AccessMode::Archive)?;
-            let content_snapshot =
-                Snapshot::new(SnapshotEntry::default(), file.tree, repository.clone());
-            if passes == PASSES_MAX || cluster.progress.problems().0 == 0 || cluster.must_postpone()
-            {
-                break (content_snapshot, table_entries);
-            }
-            cluster.progress.clear_problems();
-            baseline = Some(Baseline::new(content_snapshot, table_entries));
-        };
-        let parent_snapshot = open_parent(&repository);
-        // The archiver needs sorted input, so `catalog/` is fed between the tenants that sort
-        // before and after it.
-        let catalog_position = tenants.partition_point(|tenant| {
-            metadata::scope_dir(&ObjectScope::for_tenant(tenant)).as_str() < CATALOG_DIR
-        });
-        let ((), file) = archive(
-            &repository,
-            &backend,
-            cluster,
-            parent_snapshot.as_ref(),
-            |feed| {
-                tenants[..catalog_position].iter().try_for_each(|tenant| {
-                    feed_tenant(tenant, &content_snapshot, &table_entries, feed)
-                })?;
-                feed_catalog(cluster, tenants, parent_snapshot.as_ref(), feed)?;
-                tenants[catalog_position..].iter().try_for_each(|tenant| {
-                    feed_tenant(tenant, &content_snapshot, &table_entries, feed)
-                })
-            },
-        )?;
-        info.added_bytes += added_bytes(&file);
-        info.studies = table_entries
-            .iter()
-            .filter(|table_entry| table_entry.scope.study().is_some() && table_entry.objects > 0)
-            .count() as u64;
-        info.objects = table_entries
-            .iter()
-            .map(|table_entry| table_entry.objects)
-            .sum();
-        info.size_bytes = table_entries
-            .iter()
-            .map(|table_entry| table_entry.size_bytes)
-            .sum();
-        Ok(file)
     }
 
     fn write_snapshot_file(
@@ -259,9 +213,6 @@ impl Repository {
         mut file: SnapshotFile,
         info: &SnapshotInfo,
     ) -> Result<String, Error> {
-        file.hostname.clone_from(&info.cluster);
-        file.program_version = concat!("pacsvault ", env!("CARGO_PKG_VERSION")).to_owned();
-        file.tags.add("pacsvault".to_owned());
         file.tags.add(
             if info.complete {
                 "complete"
@@ -278,74 +229,62 @@ impl Repository {
             .for_each(|tenant| file.tags.add(format!("only-{tenant}")));
         file.description =
             Some(serde_json::to_string(info).expect("strings and integers always serialize"));
-        // The archiver's summary covers only the last pass.
-        file.summary = None;
-        let (repository, backend) = self.open_with_mode(AccessMode::Append)?;
-        repository
-            .save_snapshots(vec![file])
-            .map_err(Error::repository("write the snapshot"))?;
-        Ok(backend
-            .written_snapshot
-            .get()
-            .expect("the backend records the ID of a saved snapshot")
-            .to_hex()
-            .to_string())
+        self.root.save_snapshot(file, &info.cluster)
     }
 }
 
-/// Returns the latest snapshot of the same cluster, preferring one that covers the requested
-/// tenants.
-fn select_parent<'a>(
-    entries: &'a [SnapshotEntry],
-    new_info: &SnapshotInfo,
-) -> Option<&'a SnapshotEntry> {
-    let candidates = entries
-        .iter()
-        .filter(|entry| has_plausible_time(entry))
-        .filter_map(|entry| Some((entry, entry.info.as_ref()?)));
-    let covers_tenants = |parent_info: &SnapshotInfo| {
-        parent_info.tenant_filter.is_none() || parent_info.tenant_filter == new_info.tenant_filter
+impl Phase {
+    /// Queues the work of one round, and returns the phase of the round that follows that work.
+    fn fill_queue(
+        self,
+        draft: &mut Draft,
+        cluster: &ClusterSource,
+        tenants: &[Tenant],
+        empty_tenants: &[Tenant],
+    ) -> Result<Self, Error> {
+        Ok(match self {
+            Self::Changes => {
+                let mut state = draft.read_changes(cluster, tenants, empty_tenants)?;
+                if state == FeedState::UnknownCursor {
+                    draft.restart(true);
+                    state = draft.read_changes(cluster, tenants, empty_tenants)?;
+                }
+                match state {
+                    FeedState::HasMore => Self::Changes,
+                    FeedState::AtEnd => Self::Retries {
+                        last_shard: String::new(),
+                    },
+                    FeedState::UnknownCursor => {
+                        let text = "the catalog was replaced during the backup; run it again";
+                        return Err(Error::Repository(text.to_owned()));
+                    }
+                }
+            }
+            Self::Retries { mut last_shard } => {
+                if draft.queue_retries(&mut last_shard)? {
+                    Self::Done
+                } else {
+                    Self::Retries { last_shard }
+                }
+            }
+            Self::Done => Self::Done,
+        })
+    }
+}
+
+/// Returns the IDs of the snapshots with the same cluster and tenant filter, latest first.
+fn parent_candidates<'a>(entries: &'a [SnapshotEntry], new: &SnapshotInfo) -> Vec<&'a str> {
+    let is_same_series = |info: &SnapshotInfo| {
+        info.cluster == new.cluster && info.tenant_filter == new.tenant_filter
     };
-    let candidates = candidates.filter(|(_, parent_info)| parent_info.cluster == new_info.cluster);
-    candidates
-        .max_by_key(|(entry, parent_info)| (covers_tenants(parent_info), entry.time))
-        .map(|(entry, _)| entry)
-}
-
-fn added_bytes(file: &SnapshotFile) -> u64 {
-    file.summary
-        .as_ref()
-        .map_or(0, |summary| summary.data_added_packed)
-}
-
-/// Sends the directories of `tenant` in `content_snapshot` to the archiver, followed by the
-/// tenant's table of contents.
-fn feed_tenant(
-    tenant: &Tenant,
-    content_snapshot: &Snapshot,
-    table_entries: &[ContentsEntry],
-    feed: &mut Feed,
-) -> Result<(), Error> {
-    let dir = metadata::scope_dir(&ObjectScope::for_tenant(tenant));
-    for path in content_snapshot
-        .list(&dir)?
+    entries
         .iter()
-        .map(|name| format!("{dir}/{name}"))
-    {
-        content_snapshot
-            .node(&path)?
-            .map_or(Ok(()), |node| feed.add_existing(&path, node))?;
-    }
-    let mut table = Vec::new();
-    for table_entry in table_entries
-        .iter()
-        .filter(|table_entry| table_entry.scope.tenant == *tenant)
-    {
-        serde_json::to_writer(&mut table, table_entry)
-            .expect("strings and integers always serialize");
-        table.push(b'\n');
-    }
-    feed.add_bytes(&table_path(tenant), table)
+        .rev()
+        .filter(|entry| {
+            has_plausible_time(entry) && entry.info.as_ref().is_some_and(is_same_series)
+        })
+        .map(|entry| entry.id.as_str())
+        .collect()
 }
 
 /// Sends the files of `catalog/` to the archiver. A failed cluster request is recorded as a
@@ -357,9 +296,20 @@ fn feed_catalog(
     feed: &mut Feed,
 ) -> Result<(), Error> {
     if cluster.is_stopped() {
-        return Ok(());
+        // The next backup would otherwise have to fetch the whole audit log.
+        feed.keep(parent_snapshot, AUDIT_DIR)?;
+        return feed.keep(parent_snapshot, REASONS_DIR);
     }
     let parent_node = |path: &str| parent_snapshot?.node(path).ok()?;
+    // The reasons are written after the audit log, so a segment that has them has both files.
+    let reasons_files = parent_snapshot
+        .and_then(|parent| parent.list(REASONS_DIR).ok())
+        .unwrap_or_default();
+    let saved_segments = Vec::from_iter(
+        reasons_files
+            .iter()
+            .filter_map(|name| name.strip_suffix(".json")),
+    );
     let feed_file = |metadata::CatalogFile { path, content }| match content {
         Some(bytes) => feed.add_bytes(&path, bytes),
         None => feed.add_existing(
@@ -370,7 +320,7 @@ fn feed_catalog(
     match cluster.runtime.block_on(metadata::export_catalog(
         &cluster.client,
         tenants,
-        |path| parent_node(path).is_some(),
+        &saved_segments,
         feed_file,
     )) {
         Err(Error::Cluster(error)) => cluster.record_failure("the catalog", &error),

@@ -14,50 +14,76 @@ use std::{
 
 use bytes::{Buf, Bytes};
 use rustic_core::{
-    DataId, IndexedFullStatus, TreeId,
-    repofile::{BlobType, Node},
+    DataId, FileType, TreeId,
+    repofile::{BlobType, Node, SnapshotFile},
 };
 
-use crate::{Error, entry::SnapshotEntry, metadata};
+use crate::{Error, entry::SnapshotEntry, manifest::Part, metadata, restic::Indexed};
 
 /// The number of cached directories, enough for the paths of all files that are read concurrently.
-const CACHED_DIRS_MAX: usize = 64;
+const CACHED_DIRS_MAX: usize = 256;
+/// The number of entries in all cached directories, apart from those of the most recent ones.
+const CACHED_ENTRIES_MAX: usize = 1 << 16;
+const CACHED_DIRS_MIN: usize = 16;
 
-pub(crate) type IndexedRepository = rustic_core::Repository<IndexedFullStatus>;
 type DirEntries = Arc<BTreeMap<String, Node>>;
+type DirCache = VecDeque<(TreeId, Arc<CachedDir>)>;
+/// Its lock ensures that a directory is fetched once, without blocking the readers of others.
+type CachedDir = Mutex<Option<DirEntries>>;
 
-/// An open snapshot, which is cheap to clone. Paths are relative to its root and have no leading
-/// slash.
+/// An open snapshot of the root or of a part, which is cheap to clone. Paths have no leading slash.
 #[derive(Clone)]
 pub struct Snapshot {
     entry: SnapshotEntry,
     root: TreeId,
-    repository: Arc<IndexedRepository>,
+    indexed: Arc<Indexed>,
     /// An LRU cache of directories, most recently used first.
-    dir_cache: Arc<Mutex<VecDeque<(TreeId, DirEntries)>>>,
+    dir_cache: Arc<Mutex<DirCache>>,
 }
 
 /// Reads a file in a snapshot, fetching its blobs on demand. Corruption is reported as an error of
 /// kind `InvalidData`.
 pub struct FileReader {
-    repository: Arc<IndexedRepository>,
+    indexed: Arc<Indexed>,
     path: String,
     blobs: vec::IntoIter<DataId>,
     chunk: Bytes,
 }
 
 impl Snapshot {
-    pub(crate) fn new(
-        entry: SnapshotEntry,
-        root: TreeId,
-        repository: Arc<IndexedRepository>,
-    ) -> Self {
+    pub(crate) fn new(entry: SnapshotEntry, root: TreeId, indexed: Arc<Indexed>) -> Self {
         Self {
             entry,
             root,
-            repository,
+            indexed,
             dir_cache: Arc::default(),
         }
+    }
+
+    /// Opens the snapshot with the full ID `id`. Its entry contains only the ID.
+    pub(crate) fn load(indexed: &Arc<Indexed>, id: &str) -> Result<Self, Error> {
+        let path = format!("{}/{id}", indexed.restic.path(FileType::Snapshot));
+        let file = id
+            .parse()
+            .and_then(|id| indexed.repository.get_file::<SnapshotFile>(&id))
+            .map_err(Error::reading(&path))?;
+        let entry = SnapshotEntry {
+            id: id.to_owned(),
+            ..SnapshotEntry::default()
+        };
+        Ok(Self::new(entry, file.tree, indexed.clone()))
+    }
+
+    /// Opens the content that this snapshot has in `part`, and loads the index of that part.
+    ///
+    /// # Errors
+    /// Returns [`Error::Corrupt`] if the part or its snapshot is missing or unreadable.
+    pub fn part(&self, part: &Part) -> Result<Self, Error> {
+        self.load_part(part.number, part.snapshot_id())
+    }
+
+    fn load_part(&self, number: u32, id: &str) -> Result<Self, Error> {
+        Self::load(&self.indexed.restic.part(number).open_indexed()?, id)
     }
 
     /// Returns the ID, time and description of the snapshot.
@@ -104,7 +130,7 @@ impl Snapshot {
             .and_then(|node| node.content)
             .ok_or_else(missing)?;
         Ok(FileReader {
-            repository: self.repository.clone(),
+            indexed: self.indexed.clone(),
             path: path.to_owned(),
             blobs: blobs.into_iter(),
             chunk: Bytes::new(),
@@ -134,33 +160,54 @@ impl Snapshot {
             .dir_cache
             .lock()
             .unwrap_or_else(PoisonError::into_inner);
-        let dir = match cache
-            .iter()
-            .position(|(cached_id, _)| *cached_id == id)
-            .and_then(|index| cache.remove(index))
-        {
-            Some((_, dir)) => dir,
-            None => {
-                let nodes = self
-                    .repository
-                    .get_tree(&id)
-                    .map_err(Error::reading("a directory in the snapshot"))?
-                    .nodes;
-                Arc::new(
-                    nodes
-                        .into_iter()
-                        .map(|node| (node.name().to_string_lossy().into_owned(), node))
-                        .collect(),
-                )
-            }
-        };
-        cache.push_front((id, dir.clone()));
-        cache.truncate(CACHED_DIRS_MAX);
-        Ok(dir)
+        let position = cache.iter().position(|(cached_id, _)| *cached_id == id);
+        let slot = position
+            .and_then(|position| cache.remove(position))
+            .map_or_else(Arc::default, |(_, slot)| slot);
+        cache.push_front((id, slot.clone()));
+        if position.is_none() {
+            let mut entries = 0;
+            let fitting = cache
+                .iter()
+                .take_while(|(_, slot)| {
+                    entries += slot
+                        .try_lock()
+                        .map_or(0, |dir| dir.as_ref().map_or(0, |dir| dir.len()));
+                    entries <= CACHED_ENTRIES_MAX
+                })
+                .count();
+            cache.truncate(fitting.clamp(CACHED_DIRS_MIN, CACHED_DIRS_MAX));
+        }
+        drop(cache);
+        let mut cached = slot.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(dir) = cached.as_ref() {
+            return Ok(dir.clone());
+        }
+        let tree = self
+            .indexed
+            .repository
+            .get_tree(&id)
+            .map_err(Error::reading("a directory in the snapshot"))?;
+        let named = tree
+            .nodes
+            .into_iter()
+            .map(|node| (node.name().to_string_lossy().into_owned(), node));
+        Ok(cached.insert(Arc::new(named.collect())).clone())
     }
 }
 
 impl metadata::SnapshotFiles for Snapshot {
+    fn open_part(
+        &self,
+        number: u32,
+        snapshot_id: &str,
+    ) -> io::Result<Arc<dyn metadata::SnapshotFiles>> {
+        Ok(Arc::new(
+            self.load_part(number, snapshot_id)
+                .map_err(io::Error::other)?,
+        ))
+    }
+
     fn list(&self, dir: &str) -> io::Result<Vec<String>> {
         let names = self
             .resolve_dir(dir)
@@ -186,6 +233,7 @@ impl Read for FileReader {
                 return Ok(0);
             };
             let blob = self
+                .indexed
                 .repository
                 .get_blob_cached(&(**id).into(), BlobType::Data)
                 .map_err(Error::reading(&self.path));

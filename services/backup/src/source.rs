@@ -34,19 +34,26 @@ use rustic_core::{
     BackupOptions, ReadSource, ReadSourceEntry, RusticResult,
     repofile::{Metadata, Node, NodeType, SnapshotFile},
 };
-use tokio::runtime::Handle;
+use tokio::{
+    runtime::Handle,
+    sync::{OwnedSemaphorePermit, Semaphore},
+    task::JoinError,
+};
 
 use crate::{
     Error, JobProgress, Snapshot,
     backend::Backend,
     checkpoint::CheckpointTimer,
     metadata::{Version, to_wall_millis},
-    snapshot::IndexedRepository,
+    restic::Indexed,
 };
 
-/// The maximum number of files queued for the archiver. Catalog files are held in memory and can
-/// be a few megabytes each.
-const QUEUED_FILES_MAX: usize = 32;
+/// The maximum number of files and directories that are queued for the archiver.
+const QUEUED_ENTRIES_MAX: usize = 1_024;
+/// The total size of the queued files that have content. Each size is rounded up to whole mebibytes.
+const QUEUED_MIB_MAX: usize = 64;
+/// The most that one file counts toward [`QUEUED_MIB_MAX`]. Larger versions are streamed.
+const FILE_MIB_MAX: u32 = 4;
 /// Versions up to this size are read while they are queued. The archiver reads only one file per CPU
 /// at a time, so the latency of each read would otherwise limit a backup of small objects.
 const PREFETCH_BYTES_MAX: u64 = 2 << 20;
@@ -82,6 +89,8 @@ pub struct ClusterSource {
     pub checkpoint: CheckpointTimer,
     /// The studies and buckets in which a file was skipped.
     incomplete_scopes: Mutex<BTreeMap<ObjectScope, Omitted>>,
+    /// The amount by which this round has grown the root and the parts.
+    pub added_bytes: AtomicU64,
     skipped_files: AtomicU64,
     /// The number of outage errors since the last successful read.
     outage_errors: AtomicU64,
@@ -100,6 +109,7 @@ impl ClusterSource {
             progress,
             checkpoint,
             incomplete_scopes: Mutex::default(),
+            added_bytes: 0.into(),
             skipped_files: 0.into(),
             outage_errors: 0.into(),
         })
@@ -182,41 +192,46 @@ impl ClusterSource {
 pub struct Feed {
     sender: SyncSender<Item>,
     backend: Arc<Backend>,
-    parent: Option<Snapshot>,
+    parents: Vec<Snapshot>,
+    queued_mib: Arc<Semaphore>,
     /// The path components of the archiver's current directory.
     current_dir: Vec<String>,
     /// The number of files and reused directory trees that were added.
     sent_entries: u64,
 }
 
-/// Runs one pass of the archiver, with `walk` providing the files. Returns the result of `walk` and
-/// the snapshot file, which has not been written to the repository.
+/// Runs one pass of the archiver, with `walk` providing the files. Returns the snapshot file,
+/// which has not been written to the repository.
 ///
-/// A file is not read if the `parent` snapshot has a file with the same path, size and modification
+/// A file is not read if one of the `parents` has a file with the same path, size and modification
 /// time.
-pub fn archive<T: Send>(
-    indexed: &Arc<IndexedRepository>,
-    backend: &Arc<Backend>,
+pub fn archive(
+    indexed: &Indexed,
     cluster: &ClusterSource,
-    parent: Option<&Snapshot>,
-    walk: impl FnOnce(&mut Feed) -> Result<T, Error> + Send,
-) -> Result<(T, SnapshotFile), Error> {
+    parents: Vec<Snapshot>,
+    walk: impl FnOnce(&mut Feed) -> Result<(), Error> + Send,
+) -> Result<SnapshotFile, Error> {
+    let backend = &indexed.backend;
     let mut options = BackupOptions::default().no_scan(true);
-    options.parent_opts.force = parent.is_none();
-    options.parent_opts.parents = Vec::from_iter(parent.map(|parent| parent.entry().id.clone()));
-    let (sender, receiver) = mpsc::sync_channel(QUEUED_FILES_MAX);
+    options.parent_opts.force = parents.is_empty();
+    options.parent_opts.parents =
+        Vec::from_iter(parents.iter().map(|parent| parent.entry().id.clone()));
+    let (sender, receiver) = mpsc::sync_channel(QUEUED_ENTRIES_MAX);
     let mut feed = Feed {
         sender,
         backend: backend.clone(),
-        parent: parent.cloned(),
+        parents,
+        queued_mib: Arc::new(Semaphore::new(QUEUED_MIB_MAX)),
         current_dir: Vec::new(),
         sent_entries: 0,
     };
     let (archive_result, walk_result) = thread::scope(|scope| {
-        let walker = scope.spawn(move || walk(&mut feed).map(|output| (output, feed.sent_entries)));
+        let walker = scope.spawn(move || walk(&mut feed).map(|()| feed.sent_entries));
         let source = ChannelSource(Mutex::new(Some(receiver)));
         let archive_result =
-            indexed.archive(&options, &source, SnapshotFile::default(), &["/".into()]);
+            indexed
+                .repository
+                .archive(&options, &source, SnapshotFile::default(), &["/".into()]);
         drop(source);
         (
             archive_result,
@@ -231,15 +246,15 @@ pub fn archive<T: Send>(
         )));
     }
     let file = archive_result.map_err(Error::repository("write to the repository"))?;
-    let (output, sent) = walk_result?;
-    let processed = file
-        .summary
-        .as_ref()
-        .map_or(0, |summary| summary.total_files_processed);
-    if processed + cluster.skipped_files.swap(0, Relaxed) != sent {
+    let sent = walk_result?;
+    let summary = file.summary.clone().unwrap_or_default();
+    cluster
+        .added_bytes
+        .fetch_add(summary.data_added_packed, Relaxed);
+    if summary.total_files_processed + cluster.skipped_files.swap(0, Relaxed) != sent {
         return Err(Error::damaged_parent());
     }
-    Ok((output, file))
+    Ok(file)
 }
 
 impl Feed {
@@ -261,12 +276,10 @@ impl Feed {
             version.time.checked_add(offset).ok(),
         );
         let is_in_parent = self
-            .parent
-            .as_ref()
-            .and_then(|parent| parent.node(path).ok()?)
-            .is_some_and(|saved| {
-                saved.meta.size == node.meta.size && saved.meta.mtime == node.meta.mtime
-            });
+            .parents
+            .iter()
+            .filter_map(|parent| parent.node(path).ok()?)
+            .any(|saved| saved.meta.size == node.meta.size && saved.meta.mtime == node.meta.mtime);
         if !is_in_parent {
             if cluster.must_postpone() {
                 cluster.mark_omitted(&version);
@@ -281,17 +294,7 @@ impl Feed {
             let prefetch = cluster
                 .runtime
                 .spawn(async move { open.await?.bytes().await });
-            stream::once(prefetch)
-                .map(|joined| {
-                    joined.unwrap_or_else(|error| {
-                        Err(RequestError::new(
-                            Class::Bug,
-                            ErrorCode::Internal,
-                            error.to_string(),
-                        ))
-                    })
-                })
-                .boxed()
+            stream::once(prefetch).map(task_result).boxed()
         };
         let hasher = blake3::Hasher::new();
         let chunk = Bytes::new();
@@ -326,6 +329,60 @@ impl Feed {
         self.send(path, node, None)
     }
 
+    /// Reuses `path` from `base`, if it exists there.
+    pub fn keep(&mut self, base: Option<&Snapshot>, path: &str) -> Result<(), Error> {
+        let node = base.map_or(Ok(None), |base| base.node(path));
+        node.map_err(|_| Error::damaged_parent())?
+            .map_or(Ok(()), |node| self.add_existing(path, node))
+    }
+
+    /// Adds `path` as it is in `base`, except that `replace` is called for each of the paths in
+    /// `changed`, which must be in depth-first order. Only the directories above them are read.
+    pub fn patch(
+        &mut self,
+        base: Option<&Snapshot>,
+        path: &str,
+        changed: &[String],
+        replace: &mut impl FnMut(&mut Self, &str) -> Result<(), Error>,
+    ) -> Result<(), Error> {
+        match changed {
+            [] => return self.keep(base, path),
+            [only] if only == path => return replace(self, path),
+            _ => {}
+        }
+        let prefix = if path.is_empty() {
+            String::new()
+        } else {
+            format!("{path}/")
+        };
+        let child_name = |path: &str| String::from_iter(path[prefix.len()..].split('/').next());
+        let names = base
+            .map_or(Ok(Vec::new()), |base| base.list(path))
+            .map_err(|_| Error::damaged_parent())?;
+        let mut children = BTreeMap::from_iter(names.into_iter().map(|name| (name, &changed[..0])));
+        for group in changed.chunk_by(|left, right| child_name(left) == child_name(right)) {
+            children.insert(child_name(&group[0]), group);
+        }
+        for (name, group) in children {
+            self.patch(base, &format!("{prefix}{name}"), group, replace)?;
+        }
+        Ok(())
+    }
+
+    /// Waits until the queue has room for a file.
+    fn reserve(&self, content: Content, size_bytes: u64) -> Content {
+        let mib = u32::try_from(size_bytes.div_ceil(1 << 20)).unwrap_or(u32::MAX);
+        let permit = self
+            .queued_mib
+            .clone()
+            .acquire_many_owned(mib.clamp(1, FILE_MIB_MAX));
+        Box::new(QueuedFile {
+            content,
+            _permit: futures::executor::block_on(tokio::task::unconstrained(permit))
+                .expect("the semaphore is never closed"),
+        })
+    }
+
     /// Queues `node`, preceded by any of its ancestor directories that the archiver has not yet
     /// entered.
     fn send(&mut self, path: &str, node: Node, content: Option<Content>) -> Result<(), Error> {
@@ -348,6 +405,7 @@ impl Feed {
             })?;
         }
         self.sent_entries += 1;
+        let content = content.map(|content| self.reserve(content, node.meta.size));
         // If a directory node is sent with the path of the current directory, the archiver does not
         // descend into it. It adds the node unchanged, including its subtree.
         self.enqueue(Item {
@@ -368,6 +426,25 @@ impl Feed {
             ))
         }
     }
+}
+
+/// A file that occupies room in the queue until the archiver drops it.
+struct QueuedFile {
+    content: Content,
+    _permit: OwnedSemaphorePermit,
+}
+
+impl Read for QueuedFile {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        self.content.read(buffer)
+    }
+}
+
+/// Returns the result of a task that has sent requests to the cluster.
+pub fn task_result<T>(
+    joined: Result<Result<T, RequestError>, JoinError>,
+) -> Result<T, RequestError> {
+    joined.map_err(|error| RequestError::new(Class::Bug, ErrorCode::Internal, error.to_string()))?
 }
 
 fn new_node(path: &str, kind: NodeType, size: u64, time: Option<Timestamp>) -> Node {

@@ -4,22 +4,22 @@
 //!
 //! Verification reads everything from the store, without a local cache, and writes nothing.
 
-use std::{
-    collections::{BTreeMap, BTreeSet, btree_map},
-    sync::atomic::Ordering::Relaxed,
-};
+use std::collections::{BTreeMap, BTreeSet, btree_map};
 
-use pacsvault_model::ids::Digest;
-use rustic_core::{CheckOptions, ReadSubsetOption, TreeId};
+use pacsvault_model::ids::{Digest, ObjectScope};
+use rustic_core::{CheckOptions, FileType, ReadSubsetOption, TreeId};
 
 use crate::{
     Error, JobProgress, Repository, Snapshot,
     backend::AccessMode,
     entry::SnapshotEntry,
     error::one_line_message,
+    manifest::{Manifest, Part},
     metadata,
-    repository::{find_by_prefix, find_latest},
-    restore::on_corruption,
+    repository::{find_by_prefix, find_latest, list_snapshots},
+    restic::Restic,
+    restore::record_corruption,
+    table::Table,
 };
 
 /// One of several partitions of the data that have roughly equal size. Together, the partitions
@@ -59,37 +59,31 @@ impl Repository {
         progress: &JobProgress,
     ) -> Result<Snapshot, Error> {
         let entries = self.snapshots()?;
-        for entry in entries.iter().filter(|entry| entry.tree.is_none()) {
-            progress.record_problem(format!("cannot read snapshot {}", entry.short_id()));
-        }
-        let DataSubset { part, parts } = data_subset.unwrap_or(DataSubset::ALL);
-        let subset = ReadSubsetOption::IdSubSet((part, parts));
-        let options = CheckOptions::default()
-            .read_data(data_subset.is_some())
-            .read_data_subset(subset);
-        let trees = entries.iter().filter_map(|entry| entry.tree).collect();
-        let results = self
-            .open_with_mode(AccessMode::Append)?
-            .0
-            .check_with_trees(options, trees)
-            .map_err(Error::reading("the repository"))?;
-        for finding in results.0 {
-            // Warnings, such as those about the leftovers of an interrupted run, are ignored. Only
-            // `is_ok` distinguishes them from errors, so it is called on each finding separately.
-            let single = rustic_core::CheckResults(vec![finding]);
-            if single.is_ok().is_err() {
-                progress.record_sensitive_problem(
-                    describe_finding(&single.0[0].1),
-                    "the repository check found damaged or missing data",
-                );
+        check(&self.root, &BTreeSet::new(), data_subset, progress)?;
+        let mut referenced: BTreeMap<u32, BTreeSet<String>> = BTreeMap::new();
+        for (_, manifest) in self.manifests()? {
+            for part in record_corruption(manifest, progress)?
+                .unwrap_or_default()
+                .saved_parts()
+            {
+                referenced
+                    .entry(part.number)
+                    .or_default()
+                    .extend(part.snapshot.clone());
             }
+        }
+        for (number, ids) in referenced {
+            record_corruption(
+                check(&self.root.part(number), &ids, data_subset, progress),
+                progress,
+            )?;
         }
         let entry = id.map_or_else(
             || find_latest(&entries, None),
             |id| find_by_prefix(&entries, id),
         )?;
         let snapshot = self.open_snapshot(entry)?;
-        snapshot.verify(data_subset, progress)?;
+        record_corruption(snapshot.verify(data_subset, progress), progress)?;
         Ok(snapshot)
     }
 
@@ -101,26 +95,113 @@ impl Repository {
     /// Fails if the repository or its index cannot be read.
     pub fn verified_snapshots(&self) -> Result<Vec<SnapshotEntry>, Error> {
         let mut entries = self.snapshots()?;
-        let (indexed, _) = self.open_indexed(AccessMode::Append)?;
-        let mut totals_cache = BTreeMap::new();
-        for entry in entries
-            .iter_mut()
-            .filter(|entry| entry.info.as_ref().is_some_and(|info| info.complete))
-        {
-            let snapshot = entry
-                .tree
-                .map(|tree| Snapshot::new(entry.clone(), tree, indexed.clone()));
-            let claimed = entry
+        let indexed = self.root.open_indexed()?;
+        let mut claims: BTreeMap<u32, Vec<(Snapshot, Part)>> = BTreeMap::new();
+        let mut invalid_ids = BTreeSet::new();
+        for entry in &entries {
+            let Some((info, tree)) = entry
                 .info
                 .as_ref()
-                .map(|info| (info.objects, info.size_bytes));
-            if snapshot.and_then(|snapshot| snapshot.actual_totals(&mut totals_cache)) != claimed {
-                entry.info = None;
-                entry.tree = None;
+                .filter(|info| info.complete)
+                .zip(entry.tree)
+            else {
+                continue;
+            };
+            let root = Snapshot::new(entry.clone(), tree, indexed.clone());
+            let manifest = Manifest::read(&root).ok().filter(|manifest| {
+                manifest.total(|part| part.objects) == info.objects
+                    && manifest.total(|part| part.size_bytes) == info.size_bytes
+                    && matches!(root.size(metadata::POLICY_FILE), Ok(Some(_)))
+            });
+            let Some(manifest) = manifest else {
+                invalid_ids.insert(entry.id.clone());
+                continue;
+            };
+            for part in manifest.saved_parts() {
+                claims
+                    .entry(part.number)
+                    .or_default()
+                    .push((root.clone(), part.clone()));
             }
+        }
+        for (number, claims) in claims {
+            let indexed = self.root.part(number).open_indexed().ok();
+            let mut tree_totals = BTreeMap::new();
+            let mut part_totals = BTreeMap::new();
+            let mut actual_totals = |root: &Snapshot, part: &Part| {
+                let list = root.node(&Table::ByPart.path(&part.shard())).ok()??.content;
+                *part_totals
+                    .entry((part.snapshot.clone(), part.collections, list))
+                    .or_insert_with(|| {
+                        let content = Snapshot::load(indexed.as_ref()?, part.snapshot_id()).ok()?;
+                        content.actual_totals(&part.scopes(root).ok()?, &mut tree_totals)
+                    })
+            };
+            for (root, part) in claims {
+                if actual_totals(&root, &part) != Some((part.objects, part.size_bytes)) {
+                    invalid_ids.insert(root.entry().id.clone());
+                }
+            }
+        }
+        for entry in entries
+            .iter_mut()
+            .filter(|entry| invalid_ids.contains(&entry.id))
+        {
+            entry.info = None;
+            entry.tree = None;
         }
         Ok(entries)
     }
+}
+
+/// Checks the structure of the root or of a part, which must contain the snapshots `required_ids`.
+fn check(
+    restic: &Restic,
+    required_ids: &BTreeSet<String>,
+    data_subset: Option<DataSubset>,
+    progress: &JobProgress,
+) -> Result<(), Error> {
+    let entries = list_snapshots(restic)?;
+    let mut unreadable = required_ids.clone();
+    for entry in &entries {
+        match entry.tree {
+            Some(_) => unreadable.remove(&entry.id),
+            None => unreadable.insert(entry.id.clone()),
+        };
+    }
+    for id in unreadable {
+        progress.record_problem(format!(
+            "cannot read {}/{id}",
+            restic.path(FileType::Snapshot)
+        ));
+    }
+    if restic.key_ids()?.is_empty() {
+        progress.record_problem(format!("{} is empty", restic.path(FileType::Key)));
+    }
+    let dir = restic.path(FileType::Pack);
+    let DataSubset { part, parts } = data_subset.unwrap_or(DataSubset::ALL);
+    let subset = ReadSubsetOption::IdSubSet((part, parts));
+    let options = CheckOptions::default()
+        .read_data(data_subset.is_some())
+        .read_data_subset(subset);
+    let trees = entries.iter().filter_map(|entry| entry.tree).collect();
+    let results = restic
+        .open(AccessMode::Append)?
+        .0
+        .check_with_trees(options, trees)
+        .map_err(Error::reading("the repository"))?;
+    for finding in results.0 {
+        // Warnings, such as those about the leftovers of an interrupted run, are ignored. Only
+        // `is_ok` distinguishes them from errors, so it is called on each finding separately.
+        let single = rustic_core::CheckResults(vec![finding]);
+        if single.is_ok().is_err() {
+            progress.record_sensitive_problem(
+                format!("{dir}: {}", describe_finding(&single.0[0].1)),
+                format!("{dir}: the repository check found damaged or missing data"),
+            );
+        }
+    }
+    Ok(())
 }
 
 /// Formats a finding of the repository check, and its cause, as one line.
@@ -146,13 +227,16 @@ impl Snapshot {
     /// Returns the actual number of versions and bytes, or `None` if a file is missing, unreadable
     /// or of the wrong size, or if two studies or buckets have the same tree ID. `totals_cache`
     /// stores the totals of directories that were already examined.
-    fn actual_totals(&self, totals_cache: &mut BTreeMap<TreeId, (u64, u64)>) -> Option<(u64, u64)> {
-        self.size(metadata::POLICY_FILE).ok()??;
+    fn actual_totals(
+        &self,
+        scopes: &[ObjectScope],
+        totals_cache: &mut BTreeMap<TreeId, (u64, u64)>,
+    ) -> Option<(u64, u64)> {
         let mut objects = 0_u64;
         let mut size_bytes = 0_u64;
         let mut seen = BTreeSet::new();
-        for table_entry in self.contents(None).ok()? {
-            let dir = metadata::scope_dir(&table_entry.scope);
+        for scope in scopes {
+            let dir = metadata::scope_dir(scope);
             let tree = self
                 .node(&dir)
                 .ok()??
@@ -161,9 +245,7 @@ impl Snapshot {
             let (collection_objects, collection_bytes) = match totals_cache.entry(tree) {
                 btree_map::Entry::Occupied(totals) => *totals.get(),
                 btree_map::Entry::Vacant(slot) => {
-                    let versions = metadata::read_collection(self, &table_entry.scope)
-                        .ok()?
-                        .versions;
+                    let versions = metadata::read_collection(self, scope).ok()?.versions;
                     let bytes = versions.iter().try_fold(0_u64, |sum, version| {
                         let size = self.size(&format!("{dir}/{}", version.path)).ok()?;
                         sum.checked_add(size.filter(|size| *size == version.size_bytes)?)
@@ -178,35 +260,31 @@ impl Snapshot {
     }
 
     fn verify(&self, data_subset: Option<DataSubset>, progress: &JobProgress) -> Result<(), Error> {
-        let record = |message| {
-            progress.record_sensitive_problem(
-                message,
-                "cannot read a table of contents of the snapshot",
-            )
-        };
-        let table_entries = on_corruption(self.contents(None), record)?.unwrap_or_default();
-        progress
-            .total
-            .fetch_add(table_entries.len() as u64, Relaxed);
-        for table_entry in table_entries {
+        for table in [Table::Contents, Table::Identity] {
+            for shard in table.shards(self).map_err(Error::corrupt)? {
+                table
+                    .read::<serde::de::IgnoredAny>(self, &shard)
+                    .map_err(Error::corrupt)?;
+            }
+        }
+        self.for_each_collection(None, progress, |part, scope| {
             let read_content =
-                data_subset.is_some_and(|subset| subset.contains(&table_entry.scope.to_string()));
-            let Some(collection) = self.load_collection(&table_entry.scope, progress)? else {
-                continue;
+                data_subset.is_some_and(|subset| subset.contains(&scope.to_string()));
+            let Some(collection) = part.load_collection(scope, progress)? else {
+                return Ok(());
             };
             Self::for_each_version(&collection, progress, |path, version| {
-                if self.size(path)? != Some(version.size_bytes) {
+                if part.size(path)? != Some(version.size_bytes) {
                     return Err(Error::Corrupt(format!(
                         "file is missing or has the wrong size: {path}"
                     )));
                 }
                 if read_content {
-                    self.read_verified(path, version.blake3, |_| Ok(()))?;
+                    part.read_verified(path, version.blake3, |_| Ok(()))?;
                     progress.record_version(version.size_bytes);
                 }
                 Ok(())
-            })?;
-        }
-        Ok(())
+            })
+        })
     }
 }

@@ -11,7 +11,7 @@ use std::{
     panic::AssertUnwindSafe,
 };
 
-use futures::{FutureExt, stream};
+use futures::{FutureExt, StreamExt, stream};
 use pacsvault_client::{Class, Client, ErrorCode, RequestError, Uid, import};
 use tokio::sync::Semaphore;
 
@@ -24,9 +24,14 @@ use crate::{
 
 /// The number of consecutive files that are grouped by study. Their attributes are held in memory.
 pub const WINDOW_FILES: usize = 8_192;
-/// The most packs that are written concurrently. Each buffers a stripe and its excerpts outside the
-/// memory budget of the client.
-pub const CONCURRENT_PACKS_MAX: usize = 8;
+/// An upload of this many files is assumed to contain complete studies, so small ones are packed too.
+pub const BULK_FILES_MIN: usize = 256;
+/// The total size of the packs that are written concurrently. Each buffers a stripe and its excerpts
+/// outside the memory budget of the client.
+pub const CONCURRENT_PACK_MIB: usize = 128;
+/// A larger pack needs no more memory than one of this size.
+const PACK_MIB_MAX: u32 = 16;
+const CONCURRENT_LISTINGS_MAX: usize = 64;
 
 /// Files that are stored together.
 pub enum Batch {
@@ -36,19 +41,36 @@ pub enum Batch {
 }
 
 /// Divides `files`, which must have distinct keys, into batches. The batches are in the order of
-/// their first files.
-pub async fn plan(client: &Client, studies: &StudyCache, files: Vec<InspectedFile>) -> Vec<Batch> {
+/// their first files. If `is_bulk` is set, a new study is packed however few instances it has.
+pub async fn plan(
+    client: &Client,
+    studies: &StudyCache,
+    files: Vec<InspectedFile>,
+    is_bulk: bool,
+) -> Vec<Batch> {
     // Maps the position of each packed file to the position of the first file of its pack.
     let mut pack_starts = BTreeMap::new();
-    for (study, mut instances) in packable_studies(&files) {
-        let study = studies.get_or_load(client, study).await;
+    let mut packable = packable_studies(&files);
+    packable.retain(|_, instances| is_bulk || instances.len() >= import::INSTANCES_MIN);
+    let uids: Vec<Uid> = packable.keys().map(|uid| (*uid).clone()).collect();
+    let listed: Vec<_> = stream::iter(uids)
+        .map(|uid| async move { studies.get_or_load(client, &uid).await })
+        .buffered(CONCURRENT_LISTINGS_MAX)
+        .collect()
+        .await;
+    for (study, mut instances) in listed.into_iter().zip(packable.into_values()) {
         instances.retain(|(_, item)| study.current_version(&item.header.key).is_none());
         let sizes = Vec::from_iter(
             instances
                 .iter()
                 .map(|(_, item)| (&item.header.key, item.size_bytes())),
         );
-        for pack in import::plan(client.mode(), &sizes) {
+        let packs = if is_bulk && study.is_empty() {
+            import::divide(&sizes)
+        } else {
+            import::plan(client.mode(), &sizes)
+        };
+        for pack in packs {
             let positions = pack.iter().map(|index| instances[*index].0);
             let start = positions.clone().min().unwrap_or_default();
             pack_starts.extend(positions.map(|position| (position, start)));
@@ -84,7 +106,11 @@ impl Batch {
         match self {
             Self::Single(file) => vec![*file],
             Self::Pack(mut items) => {
-                let _permit = pack_slots.acquire().await;
+                let size_bytes: u64 = items.iter().map(UploadItem::size_bytes).sum();
+                let size_mib = u32::try_from(size_bytes >> 20).unwrap_or(u32::MAX);
+                let _permit = pack_slots
+                    .acquire_many(size_mib.clamp(1, PACK_MIB_MAX))
+                    .await;
                 Box::pin(store_pack(client, progress, &mut items)).await;
                 items
                     .into_iter()
@@ -95,7 +121,7 @@ impl Batch {
     }
 }
 
-/// Returns the instances, with their positions, of each study that has enough of them for a pack.
+/// Returns the instances, with their positions, of each study.
 /// A study with a rejection note is omitted, because its result depends on the order of its files.
 fn packable_studies(files: &[InspectedFile]) -> BTreeMap<&Uid, Vec<(usize, &UploadItem)>> {
     let mut studies = BTreeMap::<&Uid, Vec<(usize, &UploadItem)>>::new();
@@ -111,9 +137,7 @@ fn packable_studies(files: &[InspectedFile]) -> BTreeMap<&Uid, Vec<(usize, &Uplo
             }
         }
     }
-    studies.retain(|study, instances| {
-        instances.len() >= import::INSTANCES_MIN && !excluded.contains(study)
-    });
+    studies.retain(|study, _| !excluded.contains(study));
     studies
 }
 

@@ -16,6 +16,7 @@ use pacsvault_model::ids::Uid;
 
 use crate::Error;
 
+const BATCH_PATHS: usize = 8_192;
 /// The lowercase names of metadata files that file managers create.
 const FILE_MANAGER_FILES: [&str; 4] = [".ds_store", "thumbs.db", "desktop.ini", ".directory"];
 
@@ -43,71 +44,113 @@ pub struct Scan {
     pub skipped: Vec<(PathBuf, &'static str)>,
 }
 
-impl Scan {
-    /// Scans the paths in order. Directories are scanned recursively.
-    pub fn new(paths: &[PathBuf]) -> Self {
-        let mut scan = Self::default();
-        let roots: Vec<PathBuf> = paths
-            .iter()
-            .filter_map(|path| fs::canonicalize(path).ok())
-            .collect();
-        for path in paths {
-            match fs::metadata(path) {
-                Ok(metadata) if metadata.is_dir() => scan.walk(path, &roots),
-                _ => scan.add_file(path, None),
-            }
+/// Scans paths in order, and yields the results in batches. Directories are scanned recursively.
+#[derive(Clone)]
+pub struct Scanner {
+    /// A batch ends with the directory in which it reaches this number of paths.
+    batch_paths: usize,
+    paths: std::vec::IntoIter<PathBuf>,
+    canonical_roots: Vec<PathBuf>,
+    current_root: PathBuf,
+    /// An explicit stack replaces recursion, because directories can be nested arbitrarily deep.
+    directories: Vec<PathBuf>,
+}
+
+impl Scanner {
+    /// If `output_dir` is under one of `paths`, there is only one batch, so that the scan does not
+    /// find the files that the upload writes.
+    pub fn new(paths: Vec<PathBuf>, output_dir: Option<&Path>) -> Self {
+        let canonical_roots =
+            Vec::from_iter(paths.iter().filter_map(|path| fs::canonicalize(path).ok()));
+        let scans_output = output_dir.is_some_and(|dir| is_under(dir, &canonical_roots));
+        Self {
+            batch_paths: if scans_output {
+                usize::MAX
+            } else {
+                BATCH_PATHS
+            },
+            paths: paths.into_iter(),
+            canonical_roots,
+            current_root: PathBuf::new(),
+            directories: Vec::new(),
         }
-        scan
     }
 
-    fn walk(&mut self, root: &Path, roots: &[PathBuf]) {
-        // Use an explicit stack instead of recursion, because directories can be nested arbitrarily
-        // deep.
-        let mut pending = vec![root.to_owned()];
-        while let Some(directory) = pending.pop() {
-            let listing =
-                fs::read_dir(&directory).and_then(Iterator::collect::<io::Result<Vec<_>>>);
-            let mut entries = match listing {
-                Ok(entries) => entries,
-                Err(error) => {
-                    let failure = Error::file("list", &directory, error);
-                    self.rejected.push((directory, failure));
-                    continue;
-                }
-            };
-            entries.sort_by_key(fs::DirEntry::file_name);
-            let mut subdirectories = Vec::new();
-            for entry in entries {
-                let path = entry.path();
-                match entry.file_type() {
-                    Ok(kind) if kind.is_dir() => subdirectories.push(path),
-                    Ok(kind) if kind.is_symlink() && path.is_dir() => {
-                        self.add_directory_link(path, roots)
-                    }
-                    _ if is_file_manager_metadata(&entry.file_name()) => {
-                        self.skipped.push((path, "file manager metadata"))
-                    }
-                    _ if is_noncurrent_version(&entry.file_name()) => {
-                        self.skipped.push((
-                            path,
-                            "non-current version from a backup; specify the file explicitly to \
-                             store it",
-                        ));
-                    }
-                    _ => self.add_file(&path, Some(root)),
-                }
+    fn scan_directory(&mut self, directory: PathBuf, scan: &mut Scan) {
+        let listing = fs::read_dir(&directory).and_then(Iterator::collect::<io::Result<Vec<_>>>);
+        let mut entries = match listing {
+            Ok(entries) => entries,
+            Err(error) => {
+                let failure = Error::file("list", &directory, error);
+                scan.rejected.push((directory, failure));
+                return;
             }
-            pending.extend(subdirectories.into_iter().rev());
+        };
+        entries.sort_by_cached_key(fs::DirEntry::file_name);
+        let mut subdirectories = Vec::new();
+        for entry in entries {
+            let path = entry.path();
+            match entry.file_type() {
+                Ok(kind) if kind.is_dir() => subdirectories.push(path),
+                Ok(kind) if kind.is_symlink() && path.is_dir() => {
+                    scan.add_directory_link(path, &self.canonical_roots)
+                }
+                _ if is_file_manager_metadata(&entry.file_name()) => {
+                    scan.skipped.push((path, "file manager metadata"))
+                }
+                _ if is_noncurrent_version(&entry.file_name()) => {
+                    scan.skipped.push((
+                        path,
+                        "non-current version from a backup; specify the file explicitly to \
+                         store it",
+                    ));
+                }
+                _ => scan.add_file(&path, Some(&self.current_root)),
+            }
         }
+        self.directories.extend(subdirectories.into_iter().rev());
+    }
+}
+
+impl Iterator for Scanner {
+    type Item = Scan;
+
+    fn next(&mut self) -> Option<Scan> {
+        let mut scan = Scan::default();
+        while scan.path_count() < self.batch_paths {
+            if let Some(directory) = self.directories.pop() {
+                self.scan_directory(directory, &mut scan);
+                continue;
+            }
+            let Some(path) = self.paths.next() else { break };
+            if path.is_dir() {
+                self.current_root.clone_from(&path);
+                self.directories.push(path);
+            } else {
+                scan.add_file(&path, None);
+            }
+        }
+        (scan.path_count() > 0).then_some(scan)
+    }
+}
+
+impl Scan {
+    /// Scans all paths as one batch.
+    pub fn new(paths: &[PathBuf]) -> Self {
+        let mut scanner = Scanner::new(paths.to_vec(), None);
+        scanner.batch_paths = usize::MAX;
+        scanner.next().unwrap_or_default()
+    }
+
+    fn path_count(&self) -> usize {
+        self.files.len() + self.rejected.len() + self.skipped.len()
     }
 
     /// Records a symbolic link to a directory. Such links are never followed, because they can form
     /// cycles. The link is skipped if its target is under one of `roots`. Otherwise it is rejected,
     /// because its contents would be missing from the upload.
     fn add_directory_link(&mut self, path: PathBuf, roots: &[PathBuf]) {
-        if fs::canonicalize(&path)
-            .is_ok_and(|directory| roots.iter().any(|root| directory.starts_with(root)))
-        {
+        if is_under(&path, roots) {
             self.skipped.push((
                 path,
                 "symbolic link to a directory that is already included",
@@ -140,6 +183,11 @@ impl Scan {
                 .push((path.to_owned(), Error::file("read", path, error))),
         }
     }
+}
+
+fn is_under(path: &Path, canonical_roots: &[PathBuf]) -> bool {
+    fs::canonicalize(path)
+        .is_ok_and(|path| canonical_roots.iter().any(|root| path.starts_with(root)))
 }
 
 fn is_file_manager_metadata(name: &OsStr) -> bool {
@@ -216,9 +264,11 @@ mod tests {
         ] {
             fs::write(path, "x").expect("the file is written");
         }
-        let paths: Vec<PathBuf> = Scan::new(&[dir.path().to_owned()])
-            .files
-            .into_iter()
+        let mut scanner = Scanner::new(vec![dir.path().to_owned()], None);
+        scanner.batch_paths = 1;
+        assert_eq!(scanner.clone().count(), 3);
+        let paths: Vec<PathBuf> = scanner
+            .flat_map(|scan| scan.files)
             .map(|file| file.path)
             .collect();
         assert_eq!(

@@ -27,6 +27,8 @@ use tokio::sync::OnceCell;
 /// The approximate capacity of the cache in objects, across all studies. It corresponds to about
 /// 100 MiB. An evicted study is listed again when it is needed.
 const OBJECTS_MAX: usize = 1 << 19;
+/// The memory of an empty study, as a number of objects.
+const STUDY_WEIGHT: usize = 16;
 
 /// The studies that one upload has accessed.
 #[derive(Default)]
@@ -96,9 +98,10 @@ impl Generations {
             return Arc::clone(entry);
         }
         let entry = self.previous.remove(study).unwrap_or_default();
-        self.recent_objects += entry
-            .get()
-            .map_or(0, |study| study.state().current_versions.len());
+        self.recent_objects += STUDY_WEIGHT
+            + entry
+                .get()
+                .map_or(0, |study| study.state().current_versions.len());
         self.recent.insert(study.clone(), Arc::clone(&entry));
         entry
     }
@@ -148,6 +151,10 @@ impl CachedStudy {
         self.state()
             .current_versions
             .insert(key.location.clone(), current);
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.state().current_versions.is_empty()
     }
 
     pub fn current_version(&self, key: &ObjectKey) -> Option<CurrentVersion> {

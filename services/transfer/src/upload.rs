@@ -20,6 +20,7 @@ use std::{
     collections::{BTreeMap, HashSet},
     fs::{self, File},
     future::ready,
+    hash::{BuildHasher, RandomState},
     io::{self, Seek, Write},
     panic::AssertUnwindSafe,
     path::{Path, PathBuf},
@@ -28,7 +29,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use futures::{FutureExt, StreamExt, stream};
+use futures::{FutureExt, Stream, StreamExt, stream};
 use pacsvault_client::{
     Client, Mode, PutOutput, Source, import::fallback_error, listing::distinct_older_versions,
     receipt, source::FileState,
@@ -41,8 +42,7 @@ use pacsvault_dicom::{
 use pacsvault_model::{
     catalog::{CommittedVersion, identity::reason_name},
     ids::{
-        self, BucketName, Digest, ObjectKey, ObjectLocation, ProfileName, StudyItem, Uid,
-        VersionNumber,
+        self, BucketName, ObjectKey, ObjectLocation, ProfileName, StudyItem, Uid, VersionNumber,
     },
     layout::{DurabilityTarget, survival::covers},
     receipt::Receipt,
@@ -56,7 +56,7 @@ use crate::{
     file_names::{FILE_MODE, FileNames},
     item::{InspectedFile, Inspection, UploadItem},
     progress::AttemptProgress,
-    scan::{Scan, ScannedFile},
+    scan::{Scan, ScannedFile, Scanner},
     study_cache::{CachedStudy, CurrentVersion, StudyCache},
 };
 
@@ -204,37 +204,37 @@ impl Summary {
     }
 }
 
-/// An upload whose files have been listed.
+/// An upload whose first files have been listed.
 pub struct Upload<'a> {
     options: &'a Options,
-    files: Vec<ScannedFile>,
+    first_scan: Scan,
+    /// Lists the remaining files while the upload runs.
+    scanner: Scanner,
     /// Whether the upload is a single file that was named explicitly. Its failure is then the
     /// failure of the upload.
     is_single_file: bool,
-    summary: Summary,
 }
 
 impl<'a> Upload<'a> {
-    /// Lists the files, and passes each path that is skipped or unreadable to `report`.
+    /// Lists the first files.
     ///
     /// # Errors
     /// Fails if a name is given but the upload does not have exactly one file, if the receipt
     /// directory cannot be created, or if the only file is unreadable.
-    pub fn prepare(
-        options: &'a Options,
-        mut report: impl FnMut(&Path, Outcome),
-    ) -> Result<Self, Error> {
+    pub fn prepare(options: &'a Options) -> Result<Self, Error> {
         if let Some(dir) = &options.receipts {
             fs::create_dir_all(dir)
                 .map_err(|error| Error::file("create the directory", dir, error))?;
         }
+        let mut scanner = Scanner::new(options.paths.clone(), options.receipts.as_deref());
+        let mut first_scan = scanner.next().unwrap_or_default();
         let Scan {
             files,
-            mut rejected,
+            rejected,
             skipped,
-        } = Scan::new(&options.paths);
+        } = &mut first_scan;
         let count = files.len() + rejected.len();
-        if options.name.is_some() && count != 1 {
+        if options.name.is_some() && (count != 1 || scanner.clone().next().is_some()) {
             return Err(Error::NameForManyFiles);
         }
         let is_single_file =
@@ -242,24 +242,19 @@ impl<'a> Upload<'a> {
         if is_single_file && let Some((_, error)) = rejected.pop() {
             return Err(error);
         }
-        let mut summary = Summary::default();
-        for (path, reason) in skipped {
-            summary.record(&path, FileResult::Skipped(reason.to_owned()), &mut report);
-        }
-        for (path, error) in rejected {
-            summary.record(&path, FileResult::Failed(error), &mut report);
-        }
         Ok(Self {
             options,
-            files,
+            first_scan,
+            scanner,
             is_single_file,
-            summary,
         })
     }
 
-    /// Returns the total size of the files.
+    /// Returns the total size of the files, which takes a scan of its own.
     pub fn size_bytes(&self) -> u64 {
-        self.files.iter().map(|file| file.size_bytes).sum()
+        let total = |files: &[ScannedFile]| files.iter().map(|file| file.size_bytes).sum::<u64>();
+        let remaining = self.scanner.clone().map(|scan| total(&scan.files));
+        total(&self.first_scan.files) + remaining.sum::<u64>()
     }
 
     /// Stores the files, and passes the result of each one to `report`.
@@ -275,12 +270,15 @@ impl<'a> Upload<'a> {
     ) -> Result<Summary, Error> {
         let Self {
             options,
-            files,
+            first_scan,
+            scanner,
             is_single_file,
-            mut summary,
         } = self;
+        let mut summary = Summary::default();
         let started_at = Instant::now();
         let jobs = usize::from(options.jobs);
+        let can_pack = options.pack && client.mode() == Mode::Direct;
+        let is_bulk = can_pack && first_scan.files.len() >= batch::BULK_FILES_MIN;
         let context = &UploadContext {
             client,
             options,
@@ -291,15 +289,17 @@ impl<'a> Upload<'a> {
         };
 
         // The first pass processes the first file of each key and defers the others.
+        // A hash collision only defers a file unnecessarily.
+        let hasher = RandomState::new();
         let mut seen_keys = HashSet::new();
         let mut deferred = BTreeMap::<ObjectKey, Vec<UploadItem>>::new();
-        let inspections = stream::iter(files)
-            .map(|file| context.inspect(file))
-            .buffered(jobs);
+        let inspections = stream::iter([first_scan])
+            .chain(scan_in_background(scanner))
+            .flat_map(|scan| context.inspect_all(scan));
         let first_files = inspections.filter_map(|(path, inspection)| {
             let inspection = match inspection {
                 Ok(Inspection::Store(item))
-                    if !seen_keys.insert(Digest::of(item.header.key.to_string().as_bytes())) =>
+                    if !seen_keys.insert(hasher.hash_one(&item.header.key)) =>
                 {
                     deferred
                         .entry(item.header.key.clone())
@@ -311,16 +311,12 @@ impl<'a> Upload<'a> {
             };
             ready(Some((path, inspection)))
         });
-        let window_files = if options.pack && client.mode() == Mode::Direct {
-            batch::WINDOW_FILES
-        } else {
-            1
-        };
+        let window_files = if can_pack { batch::WINDOW_FILES } else { 1 };
         let batches = first_files
             .chunks(window_files)
-            .then(|files| Box::pin(batch::plan(client, &context.studies, files)))
+            .then(|files| Box::pin(batch::plan(client, &context.studies, files, is_bulk)))
             .flat_map(stream::iter);
-        let pack_slots = &Semaphore::new(batch::CONCURRENT_PACKS_MAX);
+        let pack_slots = &Semaphore::new(batch::CONCURRENT_PACK_MIB);
         let process_batch = move |batch: batch::Batch| {
             let results = stream::once(batch.store_if_pack(client, progress, pack_slots))
                 .flat_map(stream::iter)
@@ -383,6 +379,13 @@ impl<'a> Upload<'a> {
     }
 }
 
+fn scan_in_background(scanner: Scanner) -> impl Stream<Item = Scan> {
+    stream::unfold(scanner, |mut scanner| async move {
+        let next = tokio::task::spawn_blocking(move || Some((scanner.next()?, scanner)));
+        next.await.expect("scanning does not panic")
+    })
+}
+
 /// The position of a file among the files of one upload that have the same key.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum KeyPosition {
@@ -427,6 +430,21 @@ struct UploadContext<'a> {
 }
 
 impl UploadContext<'_> {
+    fn inspect_all(&self, scan: Scan) -> impl Stream<Item = InspectedFile> {
+        let skipped = scan
+            .skipped
+            .into_iter()
+            .map(|(path, reason)| (path, Ok(Inspection::Skip(reason.to_owned()))));
+        let rejected = scan
+            .rejected
+            .into_iter()
+            .map(|(path, error)| (path, Err(error)));
+        let inspected = stream::iter(scan.files)
+            .map(|file| self.inspect(file))
+            .buffered(self.options.jobs.into());
+        stream::iter(Vec::from_iter(skipped.chain(rejected))).chain(inspected)
+    }
+
     async fn inspect(&self, file: ScannedFile) -> InspectedFile {
         let path = file.path.clone();
         (path, self.classify(file).await)
@@ -871,7 +889,7 @@ mod tests {
             version: VersionNumber(1),
             write_id: WriteId([write_id; 16]),
             size_bytes: 1,
-            digest: Digest::of(b"x"),
+            digest: ids::Digest::of(b"x"),
             profile: "standard".parse().expect("the name is valid"),
             profile_version: 1,
             code: "2+1".parse().expect("the code is valid"),
@@ -924,7 +942,7 @@ mod tests {
             "the version has only been packed"
         );
         let other_content = Receipt {
-            digest: Digest::of(b"y"),
+            digest: ids::Digest::of(b"y"),
             ..test_receipt(1, "1 node")
         };
         assert!(!has_stronger_receipt(&path, &other_content));

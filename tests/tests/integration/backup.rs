@@ -9,10 +9,13 @@ use std::{
     os::unix::fs::{FileExt, PermissionsExt},
     path::{Path, PathBuf},
     process::{Command, Stdio},
-    time::Instant,
+    sync::Arc,
+    time::{Duration, Instant},
 };
 
 use anyhow::{Context, Result, ensure};
+use pacsvault_backup::{Location, Repository, run::Options};
+use pacsvault_client::{Client, Config};
 use pacsvault_harness::output;
 use pacsvault_ports::crash::{CROSSED, run_until_crash};
 use pacsvault_testkit::{TestCluster, assertions::ensure_contains, is_full_run, python};
@@ -95,6 +98,46 @@ impl Fixture<'_> {
         )
     }
 
+    /// Runs restic on one part.
+    fn restic_in_part(&self, number: u32, line: &str) -> Result<String> {
+        let root = &self.environment["RESTIC_REPOSITORY"];
+        self.restic(&format!("--repo {root}/parts/{number:06} {line}"))
+    }
+
+    /// Restores a snapshot to `restored` with the commands in its own `README.txt`.
+    fn restore_with_restic(&self, snapshot: &str) -> Result<()> {
+        self.restic(&format!("restore {snapshot} --target restored"))?;
+        let script =
+            "sed -n '/^  jq /,/^  done/p' restored/catalog/README.txt > parts.sh && sh -e parts.sh";
+        let mut shell = self.prepare_command(Command::new("sh"), "-c");
+        output(shell.arg(script).env("RESTIC_CACHE_DIR", "cache")).map(drop)
+    }
+
+    /// Creates a snapshot in which each new study starts a new part.
+    fn back_up_to_small_parts(&self) -> Result<String> {
+        let runtime = self.cluster.runtime.handle();
+        let pki = self.cluster.processes.pki_dir();
+        let config = Config {
+            cert: pki.join("backup-main.pem"),
+            key: pki.join("backup-main.key"),
+            ..self.cluster.gateway_client_config()?
+        };
+        let client = runtime.block_on(async { Client::connect(config) })?;
+        let options = Options {
+            tenant_filter: None,
+            force: false,
+            checkpoint_interval: Duration::MAX,
+            part_blobs_max: 1,
+        };
+        let repository = Repository::open(
+            &Location::Local(self.dir.join("repository")),
+            "correct horse",
+        )?;
+        Ok(repository
+            .back_up(&client, runtime, &options, &Arc::default())?
+            .id)
+    }
+
     fn gateway(&self, line: &str) -> Result<String> {
         output(&mut self.prepare_command(self.cluster.processes.client(), line))
     }
@@ -135,7 +178,7 @@ impl Fixture<'_> {
     /// contents of the files in `sent`.
     fn ensure_same_contents(&self, dir: &str, sent: &str) -> Result<()> {
         let is_metadata = |path: &Path| {
-            ["catalog", "metadata.json", "table-of-contents.jsonl"]
+            ["catalog", "metadata.json"]
                 .map(Some)
                 .iter()
                 .any(|name| path.iter().any(|part| part.to_str() == *name))
@@ -228,7 +271,6 @@ fn incremental_backups_are_restorable_with_restic_alone() -> Result<()> {
         )?;
         fixture.store_text("plan", "--bucket plans")?;
         fixture.admin("access grant gateway/* writer --tenant archive")?;
-        // In a snapshot, the directory of this tenant sorts before the catalog directory.
         fixture.store_text("of-another-tenant", "--bucket plans --tenant archive")?;
         fixture.expect_failure("backup run", &["PV-BACKUP-REPOSITORY-ERROR", "backup init"])?;
         fixture.json_rows("backup init")?;
@@ -269,7 +311,7 @@ fn incremental_backups_are_restorable_with_restic_alone() -> Result<()> {
         );
         assert_eq!(
             work_counters(&fixture.last_row("backup run --tenant archive --repo-name archive")?),
-            [0, 0, 1]
+            [1, 1, 0]
         );
         let current_files = read_files(&fixture.dir.join("repository"))?;
         ensure!(
@@ -284,15 +326,11 @@ fn incremental_backups_are_restorable_with_restic_alone() -> Result<()> {
         assert_eq!(snapshots.len(), 6);
         fixture.restic("check --read-data")?;
         let started_at = Instant::now();
-        fixture.restic(&format!(
-            "restore {} --target by-restic",
-            snapshots[4]["short_id"].as_str().context("an id")?
-        ))?;
+        fixture.restore_with_restic(snapshots[4]["short_id"].as_str().context("an id")?)?;
         eprintln!("restic restored in {:?}", started_at.elapsed());
-        fixture.ensure_same_contents("by-restic", "sent")?;
-        let policy: Value = serde_json::from_slice(&fs::read(
-            fixture.dir.join("by-restic/catalog/policy.json"),
-        )?)?;
+        fixture.ensure_same_contents("restored", "sent")?;
+        let policy: Value =
+            serde_json::from_slice(&fs::read(fixture.dir.join("restored/catalog/policy.json"))?)?;
         ensure!(policy["grants"].is_array(), "{policy}");
 
         let partial = fixture.command("backup run --tenant archive").output()?;
@@ -309,7 +347,7 @@ fn incremental_backups_are_restorable_with_restic_alone() -> Result<()> {
         fixture.json_rows("backup restore --out by-pacsvault")?;
         ensure!(
             read_files(&fixture.dir.join("by-pacsvault"))?
-                == read_files(&fixture.dir.join("by-restic"))?,
+                == read_files(&fixture.dir.join("restored"))?,
             "the two restores differ"
         );
         let id = first["snapshot"].as_str().context("an id")?;
@@ -344,10 +382,57 @@ fn incremental_backups_are_restorable_with_restic_alone() -> Result<()> {
             prune_result["freed_bytes"].as_u64() > Some(0),
             "{prune_result}"
         );
-        fixture.restic("check --read-data")?;
+        fixture.restic_in_part(1, "check --read-data")?;
         fixture
             .json_rows("backup verify --read-data --offline")
             .map(drop)
+    })
+}
+
+#[test]
+fn parts_are_written_restored_and_pruned_separately() -> Result<()> {
+    with_fixture(|fixture| {
+        let studies = (1..=3)
+            .map(|seed| fixture.store_study(seed, 1))
+            .collect::<Result<Vec<_>>>()?;
+        fixture.json_rows("backup init")?;
+        let first = fixture.back_up_to_small_parts()?;
+        let parts = fixture.dir.join("repository/parts");
+        let sorted_file_counts = |kind: &str| -> Result<Vec<usize>> {
+            let mut counts = Vec::new();
+            for part in fs::read_dir(&parts)? {
+                counts.push(list_files(&part?.path().join(kind))?.len());
+            }
+            counts.sort_unstable();
+            Ok(counts)
+        };
+        fs::write(fixture.dir.join("new-password"), "battery staple")?;
+        fixture.restic("key passwd --new-password-file new-password")?;
+        fs::rename(
+            fixture.dir.join("new-password"),
+            fixture.dir.join("password"),
+        )?;
+        fixture.store_text("note", &format!("--study {} --name note", studies[0]))?;
+        fixture.gateway(&format!("study delete {} --yes", studies[1]))?;
+        fs::remove_dir_all(fixture.dir.join("sent/2"))?;
+        assert_eq!(work_counters(&fixture.last_row("backup run")?), [1, 1, 2]);
+        assert_eq!(sorted_file_counts("snapshots")?, [1, 1, 2]);
+        fixture.restore_with_restic("latest")?;
+        fixture.ensure_same_contents("restored", "sent")?;
+
+        // Nothing remains of the deleted study or of the old password.
+        fixture.json_rows(&format!("backup forget --snapshot {first} --grace 0 --yes"))?;
+        fixture.json_rows("backup forget --grace 0 --yes")?;
+        assert_eq!(sorted_file_counts("snapshots")?, [0, 1, 1]);
+        assert_eq!(sorted_file_counts("data")?[0], 0);
+        assert_eq!(sorted_file_counts("keys")?, [1, 1, 1]);
+        fixture.json_rows("backup test")?;
+
+        fs::remove_dir_all(&parts)?;
+        fixture.expect_failure("backup verify", &["PV-BACKUP-CORRUPT", "parts/00000"])?;
+        fixture.json_rows("backup run --force")?;
+        fixture.json_rows("backup restore --out back")?;
+        fixture.ensure_same_contents("back", "sent")
     })
 }
 
@@ -431,13 +516,13 @@ fn corrupt_repository_or_medium_fails_restore_test() -> Result<()> {
         );
 
         // Repair the repository as described in docs/operations/backup.md.
-        let packs = list_files(&fixture.dir.join("repository/data"))?.into_iter();
+        let packs = list_files(&fixture.dir.join("repository/parts/000001/data"))?.into_iter();
         fs::remove_file(
             packs
                 .max_by_key(|path| fs::metadata(path).map_or(0, |metadata| metadata.len()))
                 .context("a pack")?,
         )?;
-        fixture.restic("rebuild-index")?;
+        fixture.restic_in_part(1, "rebuild-index")?;
         fixture.json_rows("backup run --force")?;
         fixture.json_rows("backup test").map(drop)
     })
@@ -450,9 +535,9 @@ fn crashed_or_incomplete_backup_is_never_reported_as_good() -> Result<()> {
         fixture.json_rows("backup init")?;
         let first = fixture.last_row("backup run")?;
         fixture.store_study(2, 1)?;
-        // Crash one run after it writes a pack (a restic data file), and another after it writes
-        // the index that refers to its packs.
-        for crash_point in ["backup.1#1", "backup.1#3"] {
+        // Crash after a pack (a restic data file) of the part, after its index, and between the
+        // snapshots of the part and of the root.
+        for crash_point in ["backup.1#1", "backup.1#3", "backup.1#4"] {
             run_until_crash(&mut fixture.command("backup run"), crash_point)
                 .context("the backup did not crash")?;
             assert_eq!(fixture.json_rows("backup list")?.len(), 1);
@@ -499,9 +584,9 @@ fn crashed_or_incomplete_backup_is_never_reported_as_good() -> Result<()> {
         fixture.gateway(&format!("study delete {unreadable_study} --yes"))?;
         fs::remove_dir_all(fixture.dir.join("sent/3"))?;
         assert_eq!(work_counters(&fixture.last_row("backup run")?), [0, 0, 2]);
-        fixture.restic("check")?;
-        fixture.restic("restore latest --tag complete --target back")?;
-        fixture.ensure_same_contents("back", "sent")?;
+        fixture.restic_in_part(1, "check")?;
+        fixture.restore_with_restic("latest --tag complete")?;
+        fixture.ensure_same_contents("restored", "sent")?;
 
         // A recovery repairs the study if the cluster has noticed its loss, and must otherwise fail.
         match fixture.admin(&format!("backup recover --study {saved_study} --yes")) {
@@ -529,9 +614,9 @@ fn shrunk_or_unreadable_snapshot_is_not_reported_as_good() -> Result<()> {
         )?;
         // Create another snapshot and remove the index files that it added, so that its content is
         // lost but its metadata remains.
-        let before = list_files(&fixture.dir.join("repository/index"))?;
+        let before = list_files(&fixture.dir.join("repository/parts/000001/index"))?;
         fixture.json_rows("backup run")?;
-        list_files(&fixture.dir.join("repository/index"))?
+        list_files(&fixture.dir.join("repository/parts/000001/index"))?
             .iter()
             .filter(|path| !before.contains(path))
             .try_for_each(fs::remove_file)?;
@@ -566,7 +651,9 @@ fn check_append_only_repository(fixture: &Fixture) -> Result<()> {
         ["good", "good"]
     );
     fixture.json_rows("backup test")?;
-    fixture.restic("check --read-data --no-lock").map(drop)
+    fixture
+        .restic_in_part(1, "check --read-data --no-lock")
+        .map(drop)
 }
 
 /// The backup host has no CA certificates, which only HTTPS needs.

@@ -225,6 +225,19 @@ fn gateway_cannot_access_shards_of_another_tenant() -> anyhow::Result<()> {
                 "{name}: {code:?}"
             );
         }
+        let late_shard = PutShard {
+            volume: own.stripes[0].placement[0],
+            header: own_shard.header.clone(),
+            data: own_shard.data.clone(),
+            repair: false,
+            background: false,
+        };
+        let operator = Attacker::new(cluster, "operator-admin")?;
+        let result = operator.call_volume(late_shard.volume, Box::new(late_shard))?;
+        ensure!(
+            result.is_err_and(|error| error.message.contains("disaster recovery")),
+            "an operator must not write shards to a cluster that is in use"
+        );
         let code = put_elsewhere(&own, (own_shard.header, own_shard.data))?;
         ensure!(code.is_none(), "a late shard was rejected: {code:?}");
 

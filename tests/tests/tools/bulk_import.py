@@ -108,6 +108,14 @@ def only_new_instances_are_packed():
     check_content("1.3")
 
 
+def large_import_packs_small_studies():
+    write_instances("1.9", range(253))
+    write_instances("1.10", [0])
+    write_instances("1.11", [0, 1])
+    put("1.9 1.10 1.11 --jobs 64", files=256, packed=256)
+    check_content("1.10")
+
+
 def rejected_instance_fails_alone():
     write_instances("1.4", [90])
     put("1.4", files=1)
@@ -143,6 +151,7 @@ new_studies_are_packed()
 other_clusters_import_media_and_backups()
 deleted_studies_are_stored_with_single_writes()
 only_new_instances_are_packed()
+large_import_packs_small_studies()
 rejected_instance_fails_alone()
 conflicting_patients_are_not_packed()
 options_prevent_packing()

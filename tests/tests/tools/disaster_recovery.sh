@@ -96,7 +96,7 @@ back_up() {
   pacsvault --cert pki/backup-nightly.pem --key pki/backup-nightly.key backup run
   # The second backup reuses the complete audit log chunks of the first.
   pacsvault --cert pki/backup-nightly.pem --key pki/backup-nightly.key backup run
-  restic --no-cache stats latest --json | jq -r '"\(.total_size / 1048576 | floor) MiB"' > outside/size
+  pacsvault backup list --json | jq -rs '"\(last.bytes / 1048576 | floor) MiB"' > outside/size
   mkdir shares && cp paper/share-[135].txt shares/
 }
 
@@ -106,6 +106,9 @@ destroy_local_state() {
 }
 
 compare() {
+  # A packed study is recovered as a pack, although automatic packing is disabled.
+  pacsvault ls "$(study 3)" --json | jq -rs '.[:2][].key' | xargs -n 1 pacsvault object stat --json |
+    jq -se 'length == 2 and .[0].write_id == .[1].write_id'
   # Packing must preserve the original times and origins that the recovery has restored.
   pacsvault pack run "$(study 1)"
   capture_state after
@@ -142,7 +145,9 @@ recover_one_bucket() {
 recover_from_damaged_directory() {
   # The new cluster denies all access to data. The curator role lets the deletion below reach the recovery's own check.
   pacsvault access grant operator/admin reader curator --all-tenants --unattended
-  RESTIC_PASSWORD_FILE=pki/repository-password restic --no-cache restore latest --target files
+  export RESTIC_PASSWORD_FILE=pki/repository-password
+  restic --no-cache restore latest --target files
+  restic --no-cache --repo repository/parts/000001 restore "$(jq -r '.parts[0].snapshot' files/catalog/tables/manifest.json)" --target files
   # Delete markers and multipart upload parts are not files.
   [ "$(LC_ALL=C ls files/pacs/buckets/locked/objects | xargs)" = "empty~v1 gone~v1 held same same~v1" ]
   unset RESTIC_REPOSITORY RESTIC_PASSWORD_FILE
@@ -151,12 +156,12 @@ recover_from_damaged_directory() {
   expect_failure PV-AUDIT-VERIFICATION-FAILED pacsvault backup recover --from-dir files --trust-ca other/ca.pem --yes
   cp -r files/catalog catalog && sed -i 's/"hold"/"read"/' files/catalog/audit/0*.jsonl
   expect_failure PV-AUDIT-VERIFICATION-FAILED pacsvault backup recover --from-dir files --yes
-  cp catalog/audit/* files/catalog/audit/ && rm files/catalog/retention/000001.json
-  expect_failure 000001.json pacsvault backup recover --from-dir files --yes
-  cp catalog/retention/* files/catalog/retention/ && rm files/catalog/identity/000002.json
-  expect_failure identity/000002.json pacsvault backup recover --from-dir files --yes
+  cp catalog/audit/* files/catalog/audit/ && rm "$(ls files/catalog/tables/contents/* | tail -1)"
+  expect_failure tables/contents pacsvault backup recover --from-dir files --yes
+  cp -r catalog/tables files/catalog/ && rm "$(ls files/catalog/tables/identity/* | tail -1)"
+  expect_failure tables/identity pacsvault backup recover --from-dir files --yes
   # Under another cluster ID, the pseudonyms of the patients would match nothing.
-  cp catalog/identity/* files/catalog/identity/ && jq '.cluster = "other"' catalog/cluster.json > files/catalog/cluster.json
+  cp -r catalog/tables files/catalog/ && jq '.cluster = "other"' catalog/cluster.json > files/catalog/cluster.json
   expect_failure "cannot recover merges" pacsvault backup recover --from-dir files --yes
   cp catalog/cluster.json files/catalog/ && mv files/lab/buckets away
   local file=$(find files -name 'report~v1')
@@ -185,7 +190,8 @@ recover_from_damaged_directory() {
 # Backups continue in the same repository. They keep the complete audit log chunks, but omit erased reasons.
 back_up_again() {
   export RESTIC_PASSWORD_FILE=pki/repository-password
-  pacsvault backup run --force
+  # The recovered catalog does not know the cursors in the backup, so all studies are compared again.
+  pacsvault backup run --json | jq -e '.changed_studies_and_buckets >= .studies and .reused_objects > 0'
   restic --no-cache restore latest --include /catalog/reasons --target unerased
   local reasons=$(jq -s 'add | length' unerased/catalog/reasons/*.json)
   pacsvault patient erase --study "$(study 3)" --yes

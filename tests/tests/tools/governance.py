@@ -661,6 +661,10 @@ def audit():
     )
     assert {("export", "ae/VIEWER", "ae/PEER"), ("hold", "operator/admin", "HIDDEN-REASON")} <= set(reported), reported
 
+    Path("daily.json").write_text(Path("earlier.json").read_text())
+    [daily] = run_cli("audit verify --checkpoint daily.json")
+    assert daily["records"] == 0 and daily["omitted"] > daily["previous_checkpoint_size"] > 0, daily
+
     run_cli("audit export --out all.jsonl", cert=issue_certificate("auditor", "dpo"))
     run_cli("audit export --study 1.1 --out one.jsonl")
     assert (
@@ -684,6 +688,8 @@ def audit():
         Path("forged.jsonl").write_text("\n".join(forged) + "\n")
         assert not verifiers_accept("forged.jsonl", "earlier.json"), name
     assert verifiers_accept("forged.jsonl"), "only the earlier checkpoint shows a log that a node has rebuilt"
+    Path("daily.json").write_text(sign_again(changed, last, "node-a1")[-1])
+    run_cli("audit verify --checkpoint daily.json", "PV-AUDIT-VERIFICATION-FAILED")
 
     # Isolate the first node. It serves reads that are already in the audit log until its state is too stale, and
     # rejects all other reads.

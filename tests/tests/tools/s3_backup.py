@@ -28,7 +28,7 @@ def kill_backup_after_checkpoint():
 
 def bucket_backup():
     bucket = Bucket(s3_client(create_access_key("saved")), "saved").create()
-    files = {f"2026/{index % 12}/{index:X}A": b"%d" % index for index in range(11_000 if FULL else 200)}
+    files = {f"2026/{index % 12}/{index:X}A": b"%d" % index for index in range(11_000 if FULL else 400)}
     hostile = {key: key.encode() for key in HOSTILE_KEYS}
     with ThreadPoolExecutor(32) as pool:
         list(pool.map(lambda item: bucket.put(*item), (files | hostile).items()))
@@ -54,7 +54,7 @@ def bucket_backup():
     noncurrent = files.pop("2026/2/2A")
     [incremental] = backup("run")
     assert (incremental["listed_objects"], incremental["read_objects"]) == (4, 3), incremental
-    run("restic", "--no-cache", "check", env=ENV)
+    run("restic", "--no-cache", "--repo", "repository/parts/000001", "check", env=ENV)
 
     # Objects are restored under their keys, unless those are not safe paths.
     [restored] = backup("restore --study @saved --out restored")

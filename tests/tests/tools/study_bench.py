@@ -13,14 +13,13 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from injector.host import http_get
-from injector.system import run, wait_until
+from injector.system import run
 from real_images import insert_ct_pixels
-from study_clients import AE_TITLE, ASSOCIATIONS, DISCARD, KEEP, Clients, Server, Study
-from study_clients import gateway, start_process, store, store_in_parallel
+from study_clients import AE_TITLE, ASSOCIATIONS, DESTINATION_PORTS, Clients, Study
+from study_clients import gateway, start_orthanc, store, store_in_parallel
 from study_report import LIMITED_MBIT_PER_S, OPERATIONS, TARGET_ROUND_TRIP_MS, Case, Results, format_tables, plot
 from study_trials import TRIALS
-from testbed import DICOM_PORT, MANUAL_PACKING, SITE_CACHE, SITES, Testbed, UniformNetwork, peer_config
+from testbed import MANUAL_PACKING, SITE_CACHE, SITES, Testbed, UniformNetwork, peer_config
 
 EXAMPLES = """examples:
   cargo xtask bench studies --baseline ../previous/target/benchmark
@@ -31,8 +30,6 @@ RETRIEVALS = ["wado", "move", "get", "viewer"]
 PARTS = OPERATIONS | {"cache": "Adds a site cache to wado and viewer"}
 # Only this site has a site cache, so the same studies stay uncached in the other two.
 CACHE_SITE = "c"
-# The benchmark has its own network namespace, in which all ports are free.
-DESTINATION_PORTS = {DISCARD: 11113, KEEP: 11114}
 WARM_UP_SLICES = 16
 ADAPTATION_TIMEOUT_S = 45
 # The write path has adapted when it reaches this fraction of the rate of a newly started gateway.
@@ -67,7 +64,7 @@ class Benchmark:
         self.builds = {"": options.binaries} | ({"baseline": options.baseline} if options.baseline else {})
         self.testbeds = {}
         self.clients = Clients(cleanup, self.directory, max(options.slices, WARM_UP_SLICES), DESTINATION_PORTS)
-        self.orthanc, self.orthanc_process = self.start_orthanc()
+        self.orthanc, self.orthanc_process = start_orthanc(cleanup, self.directory)
 
         run(f"'{options.binaries}/pacsvault' study generate --slices 3", self.directory / "templates")
         templates = sorted(self.directory.glob("templates/*.dcm"))
@@ -89,23 +86,6 @@ class Benchmark:
         with Testbed(self.network, self.builds[build], self.options.out) as testbed:
             testbed.start(settings, lambda site: SITE_CACHE if has_cache and site == CACHE_SITE else "")
             yield testbed
-
-    def start_orthanc(self):
-        modalities = {**DESTINATION_PORTS, AE_TITLE: DESTINATION_PORTS[DISCARD]}
-        settings = {
-            "StorageDirectory": str(self.directory / "orthanc"),
-            "HttpPort": 8042,
-            "DicomPort": DICOM_PORT,
-            "MaximumPduLength": 131072,
-            "DicomModalities": {name: [name, "127.0.0.1", port] for name, port in modalities.items()},
-            "Plugins": [os.environ["PACSVAULT_TEST_ORTHANC_DICOMWEB"]],
-        }
-        path = self.directory / "orthanc.json"
-        path.write_text(json.dumps(settings))
-        process = start_process(self.cleanup, ["Orthanc", path], path.with_suffix(".log"))
-        server = Server(f"127.0.0.1:{settings['DicomPort']}", f"127.0.0.1:{settings['HttpPort']}", is_orthanc=True)
-        wait_until("Orthanc", lambda: http_get(server.web, "/system")[0] == 200)
-        return server, process
 
     def run(self):
         parts = self.options.parts

@@ -6,6 +6,7 @@ with the original afterward.
 
 import contextlib
 import http.client
+import json
 import os
 import re
 import shutil
@@ -16,6 +17,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 import pydicom
+from injector.host import http_get
 from injector.system import TIMEOUT_S, wait_until
 from testbed import CLIENT_SUBNET, DICOM_PORT, data_set_of, split_multipart
 
@@ -23,6 +25,8 @@ AE_TITLE = "BENCH"
 # The C-MOVE destinations. The first discards the instances, and the second writes them to files.
 DISCARD = "DISCARD"
 KEEP = "KEEP"
+# The benchmark has its own network namespace, in which all ports are free.
+DESTINATION_PORTS = {DISCARD: 11113, KEEP: 11114}
 # Without this setting, DCMTK waits for a delayed TCP acknowledgement after every instance.
 DCMTK_ENVIRONMENT = os.environ | {"TCP_NODELAY": "1"}
 PDU_OPTIONS = ["--max-pdu", "131072"]
@@ -126,6 +130,24 @@ def start_process(cleanup, command, log_path):
     cleanup.callback(process.wait)
     cleanup.callback(process.kill)
     return process
+
+
+def start_orthanc(cleanup, directory):
+    modalities = {**DESTINATION_PORTS, AE_TITLE: DESTINATION_PORTS[DISCARD]}
+    settings = {
+        "StorageDirectory": str(directory / "orthanc"),
+        "HttpPort": 8042,
+        "DicomPort": DICOM_PORT,
+        "MaximumPduLength": 131072,
+        "DicomModalities": {name: [name, "127.0.0.1", port] for name, port in modalities.items()},
+        "Plugins": [os.environ["PACSVAULT_TEST_ORTHANC_DICOMWEB"]],
+    }
+    path = directory / "orthanc.json"
+    path.write_text(json.dumps(settings))
+    process = start_process(cleanup, ["Orthanc", path], path.with_suffix(".log"))
+    server = Server(f"127.0.0.1:{settings['DicomPort']}", f"127.0.0.1:{settings['HttpPort']}", is_orthanc=True)
+    wait_until("Orthanc", lambda: http_get(server.web, "/system")[0] == 200)
+    return server, process
 
 
 def send_request(connection, path, part_type, headers=None):

@@ -120,21 +120,21 @@ def has_targets(row):
     return row["site"] in ("", "leader", "other") and (row["operation"], row["variant"]) != ("open", "packed")
 
 
+def check(value, comparison, limit):
+    if limit is None:
+        return None
+    if value is None:
+        verdict = "not measured"
+    else:
+        is_met = value >= limit if comparison == "≥" else value <= limit
+        verdict = "met" if is_met else "missed"
+    return {"comparison": comparison, "limit": limit, "verdict": verdict}
+
+
 def target(row, measure, comparison, required, goal):
     value = row[measure]
-
-    def check(limit):
-        if limit is None:
-            return None
-        if value is None:
-            verdict = "not measured"
-        else:
-            is_met = value >= limit if comparison == "≥" else value <= limit
-            verdict = "met" if is_met else "missed"
-        return {"comparison": comparison, "limit": limit, "verdict": verdict}
-
     labels = [OPERATIONS[row["operation"]], describe(row["site"], row["variant"]), MEASURES[measure]]
-    return {"labels": labels, "value": value, "required": check(required), "goal": check(goal)}
+    return {"labels": labels, "value": value, "required": check(value, comparison, required), "goal": check(value, comparison, goal)}
 
 
 def format_number(value):
@@ -233,14 +233,18 @@ def plot(rows):
     for operation, title in OPERATIONS.items():
         if members := [row for row in rows if row["operation"] == operation]:
             panels.append(plot_panel(title, members))
-    panels.append(plot_legend(rows))
-    size = f"{3 * PANEL_WIDTH} {math.ceil(len(panels) / 3) * PANEL_HEIGHT}"
+    return svg_panels("Images per second against the latency between sites", [*panels, plot_legend(rows)])
+
+
+def svg_panels(title, panels, legend_height=0):
+    height = PANEL_HEIGHT + legend_height
+    size = f"{3 * PANEL_WIDTH} {math.ceil(len(panels) / 3) * height}"
     lines = [
         f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {size}" font-family="sans-serif" font-size="12">',
-        "<title>Images per second against the latency between sites</title>",
+        f"<title>{title}</title>",
         '<rect width="100%" height="100%" fill="white"/>',
     ]
     for index, panel in enumerate(panels):
         row, column = divmod(index, 3)
-        lines += [f'<g transform="translate({column * PANEL_WIDTH + 66} {row * PANEL_HEIGHT + 38})">', *panel, "</g>"]
+        lines += [f'<g transform="translate({column * PANEL_WIDTH + 66} {row * height + 38})">', *panel, "</g>"]
     return "\n".join([*lines, "</svg>\n"])

@@ -68,21 +68,8 @@ enum Benchmark {
     Studies(studies::Options),
     /// Compare S3 puts, gets, multipart uploads and listings with another S3 server
     S3(s3::Options),
-    /// Measure searches in one million studies, and rebuilding the search index
-    Search,
-    /// Measure the catalog size per instance with and without packs
-    PackCatalog {
-        /// Number of imported instances; the other modes use 440,000
-        #[arg(long, default_value_t = 10_000_000)]
-        instances: u64,
-    },
-    /// Measure the catalog at one million instances and at each tenfold increase
-    Growth {
-        /// Largest catalog size; 10 million instances take minutes and 6 GB of disk, 100 million
-        /// take hours and 35 GB
-        #[arg(long, default_value_t = 10_000_000)]
-        instances: u64,
-    },
+    /// Fill a running cluster, and measure requests and maintenance tasks at each size
+    Scale(studies::Options),
 }
 
 /// Runs the selected benchmark, or the default set.
@@ -93,12 +80,8 @@ pub fn run(options: &Options) -> anyhow::Result<()> {
         Some(Benchmark::Packs(options)) => return packs::run(options),
         Some(Benchmark::ObjectStorage(options)) => return object_storage::run(options),
         Some(Benchmark::Migration(options)) => return migration::run(options),
-        Some(Benchmark::Studies(options)) => return studies::run(options),
-        Some(Benchmark::Search) => return run_example_in_target_dir("search_bench", &[]),
-        Some(Benchmark::Growth { instances }) => {
-            return run_example_in_target_dir("growth_bench", &[&instances.to_string()]);
-        }
-        Some(Benchmark::PackCatalog { instances }) => return bench_pack_catalog(*instances),
+        Some(Benchmark::Studies(options)) => return studies::run_transfers(options),
+        Some(Benchmark::Scale(options)) => return studies::run_scale(options),
         Some(Benchmark::S3(options)) => {
             Build::Benchmark.build_product()?;
             print_header()?;
@@ -121,51 +104,8 @@ pub fn run(options: &Options) -> anyhow::Result<()> {
     bench_catalog_commits(options)?;
     bench_upload_memory()?;
     println!("\n## Erasure coding, one core");
-    run_example("codec_bench", &[])?;
-    println!("\n## Catalog, in memory");
-    run_example("catalog_bench", &[])
-}
-
-fn bench_pack_catalog(imported_instances: u64) -> anyhow::Result<()> {
-    let imported = imported_instances.to_string();
-    for (mode, instances) in [
-        ("unpacked", "440000"),
-        ("packed", "440000"),
-        ("import", imported.as_str()),
-    ] {
-        run_example_in_target_dir(
-            "pack_catalog_bench",
-            &["--mode", mode, "--instances", instances],
-        )?;
-    }
-    Ok(())
-}
-
-/// Builds an example and runs it with the target directory as its first argument.
-fn run_example_in_target_dir(name: &str, arguments: &[&str]) -> anyhow::Result<()> {
-    tools::run(Build::Benchmark.cargo("build").args(["--example", name]))?;
-    print_header()?;
-    run_example(
-        name,
-        &[
-            &[tools::target_dir().display().to_string().as_str()],
-            arguments,
-        ]
-        .concat(),
-    )
-}
-
-/// Runs an example that has already been built.
-fn run_example(name: &str, arguments: &[&str]) -> anyhow::Result<()> {
-    tools::run(
-        Command::new(
-            tools::target_dir()
-                .join(Build::Benchmark.directory_name())
-                .join("examples")
-                .join(name),
-        )
-        .args(arguments),
-    )
+    let build_dir = tools::target_dir().join(Build::Benchmark.directory_name());
+    tools::run(&mut Command::new(build_dir.join("examples/codec_bench")))
 }
 
 fn bench_transfers(options: &Options) -> anyhow::Result<()> {

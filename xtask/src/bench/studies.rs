@@ -1,6 +1,5 @@
-//! `bench studies`: measures whole studies through the gateway over delayed, limited and lossy links,
-//! and compares the results with Orthanc. The measurements and their options are in
-//! `tests/tests/tools/study_bench.py`.
+//! `bench studies` and `bench scale`, which measure a cluster through its gateways and compare it
+//! with Orthanc. The measurements and their options are in scripts in `tests/tests/tools`.
 
 use clap::Args;
 
@@ -10,16 +9,25 @@ use crate::{build::Build, prerequisites, tools};
 #[derive(Args)]
 #[command(disable_help_flag = true)]
 pub struct Options {
-    /// Options of the benchmark; `cargo xtask bench studies --help` lists them
+    /// Options of the benchmark; `--help` lists them
     #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
     arguments: Vec<String>,
 }
 
-/// Runs the benchmark and prints its results.
-pub fn run(options: &Options) -> anyhow::Result<()> {
+/// Measures whole studies over delayed, limited and lossy links.
+pub fn run_transfers(options: &Options) -> anyhow::Result<()> {
+    run_script("study_bench.py", "bench-studies", options)
+}
+
+/// Measures requests and maintenance tasks while the archive grows.
+pub fn run_scale(options: &Options) -> anyhow::Result<()> {
+    run_script("scale_bench.py", "bench-scale", options)
+}
+
+fn run_script(script: &str, out_dir: &str, options: &Options) -> anyhow::Result<()> {
     prerequisites::PYTHON.provide()?;
     let mut command = prerequisites::python_command();
-    command.arg(tools::root().join("tests/tests/tools/study_bench.py"));
+    command.arg(tools::root().join("tests/tests/tools").join(script));
     if tools::requests_help(&options.arguments) {
         return tools::run(command.arg("--help"));
     }
@@ -30,9 +38,7 @@ pub fn run(options: &Options) -> anyhow::Result<()> {
     prerequisites::ORTHANC_DICOMWEB.provide()?;
     Build::Benchmark.build_product()?;
     command.arg("--binaries").arg(Build::Benchmark.bin_dir());
-    command
-        .arg("--out")
-        .arg(tools::target_dir().join("bench-studies"));
+    command.arg("--out").arg(tools::target_dir().join(out_dir));
     command.arg("--images").arg(provide_images()?);
     command.arg("--machine").arg(tools::describe_machine());
     command.arg("--commit").arg(tools::describe_commit()?);

@@ -15,6 +15,7 @@
 //! - A store that has failed, or that belongs to an earlier incarnation, returns an error from
 //!   every call.
 
+mod reads;
 mod rows;
 
 use std::{
@@ -27,7 +28,8 @@ use pacsvault_ports::kv::{
     InstallError, Kv, KvError, RemovalCheck, RewriteError, Row, Rows,
 };
 
-pub use crate::kv::rows::Content;
+use crate::kv::reads::ReadCounter;
+pub use crate::kv::{reads::ReadCounts, rows::Content};
 
 /// The error message of an injected failure.
 pub const INJECTED: &str = "injected failure";
@@ -81,6 +83,7 @@ struct State {
     on_fault: Option<KvFaultHook>,
     /// The key whose lookup reports corruption.
     corrupt_key: Option<Vec<u8>>,
+    reads: Option<ReadCounter>,
 }
 
 impl SimKvMedia {
@@ -138,6 +141,11 @@ impl SimKvMedia {
         self.lock().operation_count
     }
 
+    /// Returns the reads since the previous call. The first call starts the counting.
+    pub fn take_read_counts(&self) -> ReadCounts {
+        std::mem::take(&mut self.lock().reads.get_or_insert_default().counts)
+    }
+
     /// Sets the hook that is notified of injected failures.
     pub fn on_failure(&self, on_fault: KvFaultHook) {
         self.lock().on_fault = Some(on_fault);
@@ -188,7 +196,16 @@ impl State {
         }
     }
 
+    fn record_read(&mut self, from: &[u8], to: &[u8], rows: usize) {
+        if let Some(reads) = &mut self.reads {
+            reads.record_read(from, to, rows);
+        }
+    }
+
     fn write(&mut self, batch: Batch) {
+        if let Some(reads) = &mut self.reads {
+            reads.record_write(&batch);
+        }
         apply(&mut self.visible, batch.clone());
         self.pending.push(batch);
     }
@@ -247,7 +264,8 @@ impl SimKv {
 
 impl Kv for SimKv {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, KvError> {
-        let state = self.lock_if_usable("reading")?;
+        let mut state = self.lock_if_usable("reading")?;
+        state.record_read(key, key, 1);
         if state.corrupt_key.as_deref() == Some(key) {
             return Err(KvError {
                 is_corruption: true,
@@ -258,24 +276,33 @@ impl Kv for SimKv {
     }
 
     fn scan(&self, from: &[u8], to: &[u8], limit: usize) -> Result<Rows, KvError> {
-        let state = self.lock_if_usable("scanning")?;
+        let mut state = self.lock_if_usable("scanning")?;
         if from >= to {
             return Ok(Vec::new());
         }
         let range = state.visible.range::<[u8], _>(bounds(from, to));
-        Ok(range
+        let rows: Rows = range
             .take(limit)
             .map(|(key, value)| (key.clone(), value.clone()))
-            .collect())
+            .collect();
+        let end = if rows.len() < limit {
+            to
+        } else {
+            rows.last().map_or(from, |(key, _)| key)
+        };
+        state.record_read(from, end, rows.len());
+        Ok(rows)
     }
 
     fn last(&self, from: &[u8], to: &[u8]) -> Result<Option<Row>, KvError> {
-        let state = self.lock_if_usable("scanning")?;
+        let mut state = self.lock_if_usable("scanning")?;
         if from >= to {
             return Ok(None);
         }
         let last = state.visible.range::<[u8], _>(bounds(from, to)).next_back();
-        Ok(last.map(|(key, value)| (key.clone(), value.clone())))
+        let last = last.map(|(key, value)| (key.clone(), value.clone()));
+        state.record_read(last.as_ref().map_or(from, |(key, _)| key), to, 1);
+        Ok(last)
     }
 
     fn write(&self, batch: Batch, durability: Durability) -> Result<(), KvError> {

@@ -110,7 +110,9 @@ impl PackHistory {
             Command::Replace(replace) => self.record_write(&replace.commit),
             Command::Pack(command) => match &**command {
                 PackCommand::Prepare { commit, manifest }
-                | PackCommand::Import { commit, manifest }
+                | PackCommand::Import {
+                    commit, manifest, ..
+                }
                 | PackCommand::Recover { commit, manifest } => {
                     self.record_write(commit);
                     let pack = LoggedPack {

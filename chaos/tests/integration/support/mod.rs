@@ -66,6 +66,16 @@ pub async fn init_cluster(cluster: &Arc<Cluster>, policy: v1::Policy) {
     }
 }
 
+/// Returns a machine that considers itself the leader.
+pub fn leader(cluster: &Cluster) -> Option<usize> {
+    (0..cluster.machine_count()).find(|index| {
+        cluster
+            .replica(*index)
+            .map(|replica| replica.status())
+            .is_some_and(|status| status.leader == Some(status.node))
+    })
+}
+
 /// Returns whether `cargo xtask test --full` started this test.
 pub fn is_full_run() -> bool {
     std::env::var_os("PACSVAULT_FULL").is_some()

@@ -10,7 +10,7 @@ use std::{sync::Arc, time::Instant};
 
 use pacsvault_backup::{
     metadata::{self, RestoredDir, SnapshotFiles},
-    recover::{Copier, CopyTotals, CorruptFile, DisasterRecovery, RecoveryState},
+    recover::{Copier, CopyTotals, CorruptFile, DisasterRecovery, RecoveryState, Selection},
 };
 use pacsvault_cli_args::backup::Recover;
 use pacsvault_client::Client;
@@ -28,11 +28,17 @@ use crate::{
     resolve::object::parse_scope,
 };
 
+/// Leaves room for the index of the repository within 1 GiB.
+const STRIPE_MEMORY_BYTES: u64 = 256 << 20;
 const PARTIAL_HINT: &str = "a cluster can be recovered only once; choose another snapshot with \
                             --snapshot, or pass --partial to accept this one";
 
 pub async fn run(context: &Context, args: Recover) -> Result<(), Failure> {
-    let client = context.connect()?;
+    pacsvault_runtime::allocator::disable_huge_pages();
+    let mut client = context.connect()?;
+    if args.selection().is_empty() {
+        client = Client::connect_for_gateway(client.config().clone(), STRIPE_MEMORY_BYTES)?;
+    }
     let out = context.out;
     client.coordinator().check_keys()?;
     let OpenSnapshot {
@@ -43,34 +49,40 @@ pub async fn run(context: &Context, args: Recover) -> Result<(), Failure> {
     let bar = out
         .bytes_bar(0)
         .with_finish(indicatif::ProgressFinish::AndClear);
+    let mut scopes = Vec::new();
+    let recovery = if args.selection().is_empty() {
+        Some(plan_cluster_recovery(&client, snapshot.clone(), &args).await?)
+    } else {
+        scopes = resolve_selection(&client, &args.selection()).await?;
+        None
+    };
     let copier = Copier {
         client: &client,
-        snapshot: snapshot.clone(),
-        is_recovery: args.selection().is_empty(),
+        snapshot,
+        selection: recovery
+            .as_ref()
+            .map_or(Selection::Scopes(&scopes), DisasterRecovery::selection),
         skip_corrupt: args.skip_corrupt,
         jobs: args.jobs.into(),
         on_written: &|bytes| bar.inc(bytes),
     };
-    let recovery = if copier.is_recovery {
-        Some(plan_cluster_recovery(&client, snapshot, &args).await?)
-    } else {
-        None
-    };
-    let scopes = match &recovery {
-        Some(DisasterRecovery {
-            state: RecoveryState::Finished,
-            ..
-        }) => {
+    let parts = recovery.iter().flat_map(|recovery| &recovery.parts);
+    let planned_totals = match recovery.as_ref().map(|recovery| recovery.state) {
+        Some(RecoveryState::Finished) => {
             return report_done(out, format!("Recovery from {name} is already complete."));
         }
-        Some(recovery) => recovery.scopes.clone(),
-        None => resolve_selection(&copier, &args.selection()).await?,
+        // Everything will be copied, so the metadata need not be read twice.
+        Some(RecoveryState::NotStarted) if args.yes => CopyTotals {
+            versions: parts.clone().map(|part| part.objects).sum(),
+            size_bytes: parts.clone().map(|part| part.size_bytes).sum(),
+            ..CopyTotals::default()
+        },
+        Some(RecoveryState::NotStarted | RecoveryState::InProgress) | None => copier.plan().await?,
     };
-    let planned_totals = copier.plan(&scopes).await?;
     out.print(&RecoveryPlan {
         source: &name,
         recovery: recovery.as_ref(),
-        scope_count: scopes.len(),
+        scope_count: scopes.len() as u64 + parts.map(|part| part.collections).sum::<u64>(),
         totals: &planned_totals,
     });
     if !args.yes {
@@ -93,7 +105,7 @@ pub async fn run(context: &Context, args: Recover) -> Result<(), Failure> {
     }
     bar.set_length(planned_totals.size_bytes);
     let copied_totals = copier
-        .copy(&scopes)
+        .copy()
         .await
         .map_err(|error| match Failure::from(error) {
             failure if failure.code == ErrorCode::PermissionDenied => failure,
@@ -227,11 +239,7 @@ async fn plan_cluster_recovery(
 }
 
 /// Resolves the studies and buckets that were selected with `--study` and `--bucket`.
-async fn resolve_selection(
-    copier: &Copier<'_>,
-    names: &[String],
-) -> Result<Vec<ObjectScope>, Failure> {
-    let client = copier.client;
+async fn resolve_selection(client: &Client, names: &[String]) -> Result<Vec<ObjectScope>, Failure> {
     let overview = client.governance().overview().await?;
     if overview.recovery.is_some_and(|recovery| !recovery.ended) {
         return Err(Failure::new(
@@ -246,20 +254,6 @@ async fn resolve_selection(
         .collect::<Result<Vec<_>, _>>()?;
     scopes.sort();
     scopes.dedup();
-    for scope in &scopes {
-        let listing = tokio::task::block_in_place(|| {
-            metadata::list_sorted(copier.snapshot.as_ref(), &metadata::scope_dir(scope))
-        });
-        if listing.is_ok_and(|entries| entries.is_empty()) {
-            let hint =
-                "run `pacsvault backup list`, and choose an earlier snapshot with --snapshot";
-            return Err(Failure::new(
-                ErrorCode::NotFound,
-                format!("the snapshot does not contain {scope}"),
-            )
-            .with_hint(hint));
-        }
-    }
     Ok(scopes)
 }
 
@@ -275,7 +269,7 @@ struct RecoveryPlan<'a> {
     /// The cluster-wide state to restore, or `None` if only some studies and buckets are recovered.
     recovery: Option<&'a DisasterRecovery>,
     /// The number of studies and buckets.
-    scope_count: usize,
+    scope_count: u64,
     totals: &'a CopyTotals,
 }
 

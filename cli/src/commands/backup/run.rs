@@ -4,7 +4,7 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use pacsvault_backup::{
     job::Job,
-    run::{BackupSummary, Options},
+    run::{BackupSummary, Options, PART_BLOBS_MAX},
 };
 use pacsvault_cli_args::backup::{DEFAULT_REPO_NAME, Run};
 use pacsvault_model::{catalog::reports::JobKind, ids::DisplayDuration};
@@ -25,6 +25,7 @@ pub async fn run(context: &Context, args: Run) -> Result<(), Failure> {
         tenant_filter: tenant_filter(context)?,
         force: args.force,
         checkpoint_interval: args.checkpoint_interval,
+        part_blobs_max: PART_BLOBS_MAX,
     };
     if options.tenant_filter.is_some() && args.reporting.repo_name == DEFAULT_REPO_NAME {
         let text = "a single-tenant backup cannot use the default name, which identifies the \

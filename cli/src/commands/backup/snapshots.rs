@@ -8,7 +8,7 @@ use std::{
 };
 
 use pacsvault_backup::{
-    JobProgress, Snapshot,
+    Error, JobProgress, Snapshot, contents,
     entry::SnapshotEntry,
     job::Job,
     pruning::{self, PruningDecision, PruningRules, SnapshotState},
@@ -18,7 +18,7 @@ use pacsvault_backup::{
 use pacsvault_cli_args::backup::{Forget, Repo, Restore, Verify};
 use pacsvault_model::{
     catalog::reports::JobKind,
-    ids::{Collection, Date, DisplayDuration, Tenant},
+    ids::{Collection, Date, DisplayDuration, ObjectScope, Tenant},
 };
 use pacsvault_ports::peer::ErrorCode;
 use pacsvault_runtime::wall_now;
@@ -174,31 +174,45 @@ fn restore_selected(
     destination: &Path,
     progress: &JobProgress,
 ) -> Result<(), Failure> {
-    let contents = snapshot.contents(tenant)?;
-    let locate = |collection: &Collection| match Vec::from_iter(
-        contents
-            .iter()
-            .filter(|entry| entry.scope.collection.as_ref() == Some(collection)),
-    )[..]
-    {
-        [entry] => Ok((&entry.scope, destination.join(collection.to_string()))),
-        [] => Err(Failure::new(
-            ErrorCode::NotFound,
-            format!(
-                "snapshot {} does not contain {collection}",
-                snapshot.entry().short_id()
-            ),
-        )
-        .with_hint("run `pacsvault backup list`, and choose an earlier snapshot with --snapshot")),
-        _ => Err(Failure::usage(format!(
-            "{collection} exists in more than one tenant; choose one with --tenant"
-        ))),
+    let names = snapshot.entry().info.iter().flat_map(|info| &info.tenants);
+    let mut tenants: Vec<Tenant> = names.filter_map(|name| name.parse().ok()).collect();
+    tenants.retain(|candidate| tenant.is_none_or(|tenant| tenant == candidate));
+    let locate = |collection: &Collection| {
+        let mut found = Vec::new();
+        for tenant in &tenants {
+            let scope = ObjectScope {
+                tenant: tenant.clone(),
+                collection: Some(collection.clone()),
+            };
+            let part = contents::locate(snapshot, &scope).map_err(Error::corrupt)?;
+            found.extend(part.map(|part| (part, scope, destination.join(collection.to_string()))));
+        }
+        match &found[..] {
+            [location] => Ok(location.clone()),
+            [] => Err(Failure::new(
+                ErrorCode::NotFound,
+                format!(
+                    "snapshot {} does not contain {collection}",
+                    snapshot.entry().short_id()
+                ),
+            )
+            .with_hint(
+                "run `pacsvault backup list`, and choose an earlier snapshot with --snapshot",
+            )),
+            _ => Err(Failure::usage(format!(
+                "{collection} exists in more than one tenant; choose one with --tenant"
+            ))),
+        }
     };
     progress.total.store(selected.len() as u64, Relaxed);
     // All of them are located first, so that nothing is restored if one of them is missing.
-    let locations = selected.iter().map(locate).collect::<Result<Vec<_>, _>>()?;
-    for (scope, directory) in locations {
-        snapshot.restore_collection(scope, &directory, progress)?;
+    let mut locations = selected.iter().map(locate).collect::<Result<Vec<_>, _>>()?;
+    locations.sort_by_key(|(part, ..)| part.number);
+    for same_part in locations.chunk_by(|left, right| left.0 == right.0) {
+        let content = snapshot.part(&same_part[0].0)?;
+        for (_, scope, directory) in same_part {
+            content.restore_collection(scope, directory, progress)?;
+        }
     }
     Ok(())
 }

@@ -109,6 +109,8 @@ impl Report for Estimate {
             "repair_headroom": scenario.repair_headroom(),
             "buckets": scenario.bucket_count(),
             "total_cloud_cost": self.total_cost().map(two_decimals),
+            "cluster_studies_max": integer(self.cluster_studies_max()),
+            "second_cluster_year": self.second_cluster_year(),
             "years": years,
         })
     }
@@ -133,6 +135,8 @@ fn year_json(year: &Year, prices: Option<Prices>) -> Value {
         "node_memory_bytes": integer(year.node_memory_bytes),
         "inter_site_bits_per_second": integer(year.inter_site_bits_per_second),
         "node_rebuild_bytes": integer(year.node_rebuild_bytes),
+        "node_rebuild_seconds": integer(year.node_rebuild_seconds),
+        "recovery_seconds": integer(year.recovery_seconds),
         "cloud": year.cloud.as_ref().map(|usage| cloud_json(usage, prices)),
     })
 }

@@ -14,10 +14,16 @@ use crate::{
     output::{Output, Report, count_text, eprint_line, failures, path_text, size_text},
 };
 
+/// With more jobs, huge pages would multiply the memory of an upload of small files.
+const HUGE_PAGE_JOBS_MAX: u16 = 16;
+
 pub async fn run(context: &Context, options: Options) -> Result<(), Failure> {
     let client = context.connect()?;
     let out = context.out;
-    let upload = Upload::prepare(&options, |path, outcome| print_outcome(out, path, outcome))?;
+    if options.jobs > HUGE_PAGE_JOBS_MAX {
+        pacsvault_runtime::allocator::disable_huge_pages();
+    }
+    let upload = Upload::prepare(&options)?;
     let bar = TransferBar(out.bytes_bar(upload.size_bytes()));
     let summary = upload
         .run(&client, &bar, |path, outcome| {

@@ -240,6 +240,7 @@ fn pack_commands_match_the_table() {
     let import = |coordinator| PackCommand::Import {
         commit: commit_by(coordinator),
         manifest: PackManifest::default(),
+        original_writer: None,
     };
     let prepare = PackCommand::Prepare {
         commit: commit_by("n"),

@@ -235,6 +235,13 @@ impl<'a> PackWriter<'a> {
         Ok(compressed.digest)
     }
 
+    /// Replaces the times of the members that have been added, in order.
+    pub fn backdate(&mut self, times: &[WallMillis]) {
+        for (member, time) in self.manifest.members.iter_mut().zip(times) {
+            member.time = *time;
+        }
+    }
+
     /// Stores the rest of the pack and waits until it is durable. Nothing is proposed.
     ///
     /// # Errors
@@ -421,8 +428,10 @@ impl<'a> PackWriter<'a> {
             }
             let free_bytes = capacity - self.buffer.len();
             let (piece, rest) = plaintext.split_at(free_bytes.min(plaintext.len()));
-            // Untouched pages use no physical memory, so a small pack does not pay for this.
-            self.buffer.reserve_exact(free_bytes);
+            // Growing the buffer copies it, so a large one is allocated once.
+            if self.stripes.plaintext().0 > 0 || self.buffer.len() + piece.len() > capacity / 4 {
+                self.buffer.reserve_exact(free_bytes);
+            }
             self.buffer.extend_from_slice(piece);
             plaintext = rest;
         }

@@ -234,6 +234,27 @@ fn traffic_does_not_grow_with_the_number_of_nodes() {
 }
 
 #[test]
+fn healthy_link_is_measured_again_only_after_a_slow_transfer() {
+    let (network, _) = start(1);
+    let full_bytes = ProbeOptions::default().payload_bytes;
+    network.transferred_bytes.store(0, Ordering::Relaxed);
+    network.time.run_for(300);
+    assert!(network.transferred_bytes.swap(0, Ordering::Relaxed) < full_bytes);
+
+    let node = network.layout.nodes.values().next().expect("a node");
+    let slow_call = async {
+        network.time.run_for(1);
+        Ok(())
+    };
+    let transfer = network
+        .links
+        .measure(&network.time, node, Direction::Send, 1 << 20, slow_call);
+    assert!(transfer.now_or_never().is_some());
+    network.time.run_for(30);
+    assert!(network.transferred_bytes.load(Ordering::Relaxed) >= full_bytes);
+}
+
+#[test]
 fn shard_transfers_replace_the_large_probe() {
     let (network, prober) = start(1);
     let node = network.layout.nodes.values().next().expect("a node");

@@ -21,6 +21,7 @@ use crate::{
     encryption::{Encryption, PackState},
     ids::{Collection, Digest, ObjectKey, StudyItem, Tenant, VersionNumber, WallMillis, WriteId},
     limits::{MEDIA_TYPE_BYTES_MAX, OBJECT_BYTES_MAX, details_bytes_max},
+    origin::Origin,
 };
 
 pub use crate::limits::{
@@ -214,6 +215,9 @@ pub enum PackCommand {
     Import {
         commit: CommitRecord,
         manifest: PackManifest,
+        /// Set only by a disaster recovery. The members get this origin and keep the times in the
+        /// manifest.
+        original_writer: Option<Origin>,
     },
     /// Restores a pack that catalog recovery found on the volumes, with the listed members.
     Recover {

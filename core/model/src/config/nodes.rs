@@ -34,7 +34,8 @@ section! {
         repair_rate: Size = Size(0) => check_repair_rate;
         /// The period within which every shard is read and verified once.
         scrub_interval: Duration = 14 * DAY => between(MINUTE, 365 * DAY);
-        /// How often a node checks that its volumes contain the shards that the catalog lists.
+        /// The time between two checks that a volume contains the shards that the catalog lists, per
+        /// 100,000 shards on the volume.
         reconcile_interval: Duration = HOUR => between(SECOND, 30 * DAY);
         /// The percentage points by which the utilization of a volume may differ from the mean
         /// before rebalancing starts.
@@ -97,8 +98,8 @@ section! {
 section! {
     /// Garbage collection.
     GcConfig {
-        /// The longest time between two passes that free the shards of abandoned writes. Purged and
-        /// packed data is freed within seconds regardless.
+        /// The time between two passes that free the shards of abandoned writes, per 100,000 shards
+        /// on the node. Purged and packed data is freed within seconds regardless.
         interval: Duration = HOUR => between(SECOND, 7 * DAY);
     }
 }

@@ -175,12 +175,20 @@ impl From<&PackCommand> for v1::PackCommand {
         let written = |commit: &CommitRecord, manifest: &PackManifest| v1::WrittenPack {
             commit: Some(commit.into()),
             manifest: Some(manifest.into()),
+            original_writer: None,
         };
         let kind = match command {
             PackCommand::Prepare { commit, manifest } => Kind::Prepare(written(commit, manifest)),
             PackCommand::Activate { write_id } => Kind::Activate(copy_bytes(&write_id.0)),
             PackCommand::Discard { write_id } => Kind::Discard(copy_bytes(&write_id.0)),
-            PackCommand::Import { commit, manifest } => Kind::Import(written(commit, manifest)),
+            PackCommand::Import {
+                commit,
+                manifest,
+                original_writer,
+            } => Kind::Import(v1::WrittenPack {
+                original_writer: original_writer.as_ref().map(Into::into),
+                ..written(commit, manifest)
+            }),
             PackCommand::Recover { commit, manifest } => Kind::Recover(written(commit, manifest)),
         };
         Self { kind: Some(kind) }
@@ -206,6 +214,7 @@ impl TryFrom<v1::PackCommand> for PackCommand {
             Kind::Import(written) => Self::Import {
                 commit: parse("import.commit", written.commit)?,
                 manifest: parse("import.manifest", written.manifest)?,
+                original_writer: written.original_writer.map(TryInto::try_into).transpose()?,
             },
             Kind::Recover(written) => Self::Recover {
                 commit: parse("recover.commit", written.commit)?,

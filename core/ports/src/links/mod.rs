@@ -321,7 +321,8 @@ impl Links {
     }
 
     /// Measures the throughput with `call`, unless shard transfers have just shown that it is
-    /// sufficient. `call` transfers the given number of bytes, which is normally `payload_bytes`.
+    /// sufficient. `call` transfers the given number of bytes, which is `payload_bytes` for a
+    /// full measurement.
     pub async fn probe<F: Future<Output = Result<(), ErrorCode>>>(
         &self,
         env: &dyn Env,

@@ -3,6 +3,9 @@
 //! Concurrent transfers share the link. Each one therefore measures all the bytes that were
 //! delivered while it ran (Cheng et al., "Delivery Rate Estimation", 2017).
 //!
+//! Measuring an idle link takes much traffic. After a sufficient measurement, a probe is therefore
+//! only a *spot check* of a few packets, until one of them or a shard transfer is late.
+//!
 //! The probes of all processes could fill a slow link. After a failure, a probe therefore starts
 //! small. That cannot prove a recovery, because a rate limiter may let it pass as one burst.
 
@@ -10,7 +13,10 @@ use std::{collections::BTreeMap, time::Duration};
 
 use pacsvault_model::wire::v1;
 
-use super::{history::History, loss::PROMPT_DELAY_MAX};
+use super::{
+    history::History,
+    loss::{PROMPT_DELAY_MAX, STALL_DELAY_MIN},
+};
 use crate::{env::MonoTime, peer::ErrorCode};
 
 /// How long a transfer predicts others. A node that was slow is then tried again.
@@ -23,6 +29,10 @@ const MEASURED_BYTES_MIN: u64 = 64 << 10;
 const PROOF_BYTES_MIN: u64 = 512 << 10;
 /// How long a measurement replaces a probe, and takes precedence over slower transfers.
 const FRESH_FOR: Duration = Duration::from_secs(4);
+/// How long spot checks extend a sufficient measurement. They cannot detect a rate limiter.
+const PROOF_AGE_MAX: Duration = Duration::from_secs(3_600);
+/// More than a jumbo frame, and less than the initial congestion window.
+const SPOT_CHECK_BYTES: u64 = 12 << 10;
 /// The initial congestion window of TCP (RFC 6928), to which an idle connection returns.
 const INITIAL_WINDOW_BYTES: u64 = 14_600;
 /// A path is starved if it has less than this fraction of its required throughput. It has
@@ -84,6 +94,7 @@ pub(super) struct Probe {
     /// The size that the probe would have had on a link that is not known to be slow.
     full_bytes: u64,
     requirement: Requirement,
+    is_spot_check: bool,
     was_link_idle: bool,
     started_at: MonoTime,
 }
@@ -96,6 +107,9 @@ pub(super) struct Path {
     throughput: Option<(u64, MonoTime)>,
     /// The throughput behind the latest entry of `history`. `None` if large messages are lost.
     reported_bytes_per_s: Option<u64>,
+    /// The latest sufficient throughput and when it was measured, unless it has been put in doubt.
+    proof: Option<(u64, MonoTime)>,
+    is_repeating_spot_check: bool,
     /// The size of the next probe, if it is not the usual one. Zero selects the smallest.
     next_probe_bytes: Option<u64>,
     starved_probes: u32,
@@ -143,13 +157,19 @@ impl Path {
         {
             self.history.record(sample.finished_at.0, Ok(()));
             self.reported_bytes_per_s = Some(bytes_per_s);
+            self.proof = Some((bytes_per_s, sample.finished_at));
             self.starved_probes = 0;
+        } else if sample.duration.saturating_sub(PROMPT_DELAY_MAX)
+            > requirement.time_limit(len_bytes)
+        {
+            self.proof = None;
         }
     }
 
     /// Returns the time for `len_bytes` and the transfers in flight, or zero if it is unknown.
     pub fn time_to_deliver(&self, len_bytes: u64, now: MonoTime) -> Duration {
         self.recent_throughput(SAMPLE_AGE_MAX, now)
+            .or(self.proven_throughput(now))
             .map_or(Duration::ZERO, |bytes_per_s| {
                 sending_time(self.in_flight_bytes + len_bytes, bytes_per_s)
             })
@@ -172,9 +192,17 @@ impl Path {
         } else {
             payload_bytes.min(PROBE_BYTES_MAX)
         };
-        let len_bytes = self.next_probe_bytes.unwrap_or(full_bytes);
+        let is_spot_check = self.history.is_passing() && self.proven_throughput(now).is_some();
+        let len_bytes = if is_spot_check {
+            payload_bytes.min(SPOT_CHECK_BYTES)
+        } else {
+            self.next_probe_bytes
+                .unwrap_or(full_bytes)
+                .clamp(bytes_min, PROBE_BYTES_MAX)
+        };
         Some(Probe {
-            len_bytes: len_bytes.clamp(bytes_min, PROBE_BYTES_MAX),
+            len_bytes,
+            is_spot_check,
             full_bytes,
             requirement,
             was_link_idle,
@@ -182,7 +210,7 @@ impl Path {
         })
     }
 
-    /// Returns `false` if the probe must be repeated at its full size.
+    /// Returns `false` if the probe is inconclusive, so that another must follow.
     pub fn record_probe(
         &mut self,
         probe: &Probe,
@@ -190,6 +218,7 @@ impl Path {
         now: MonoTime,
     ) -> bool {
         if result.is_err() {
+            self.proof = None;
             self.history.record(now.0, result);
             self.reported_bytes_per_s
                 .take_if(|_| self.history.is_failing());
@@ -199,6 +228,9 @@ impl Path {
         let requirement = probe.requirement;
         let elapsed = now.0.saturating_sub(probe.started_at.0);
         let time_limit = requirement.time_limit(probe.len_bytes);
+        if probe.is_spot_check {
+            return self.record_spot_check(elapsed.saturating_sub(time_limit), now);
+        }
         self.next_probe_bytes = None;
         if probe.len_bytes < probe.full_bytes {
             let conclusive_after = if self.history.is_about_to_fail() {
@@ -222,12 +254,27 @@ impl Path {
             self.next_probe_bytes = Some(0);
         } else {
             self.history.record(now.0, Ok(()));
+            self.proof = (probe.len_bytes > SPOT_CHECK_BYTES).then_some((bytes_per_s, now));
         }
         true
     }
 
+    /// Returns whether the check has passed. Jitter can explain a short delay, but not twice.
+    fn record_spot_check(&mut self, delay: Duration, now: MonoTime) -> bool {
+        let was_repeated = std::mem::take(&mut self.is_repeating_spot_check);
+        if delay.is_zero() {
+            self.history.record(now.0, Ok(()));
+        } else if was_repeated || delay >= STALL_DELAY_MIN {
+            self.proof = None;
+        } else {
+            self.is_repeating_spot_check = true;
+        }
+        delay.is_zero()
+    }
+
     pub fn forget_probes(&mut self) {
         self.history = History::default();
+        self.proof = None;
         self.reported_bytes_per_s = None;
         self.next_probe_bytes = None;
         self.starved_probes = 0;
@@ -251,6 +298,11 @@ impl Path {
             impaired,
             throughput_bytes_per_s: self.reported_bytes_per_s,
         })
+    }
+
+    fn proven_throughput(&self, now: MonoTime) -> Option<u64> {
+        let (bytes_per_s, since) = self.proof?;
+        (now.0 < since.0 + PROOF_AGE_MAX).then_some(bytes_per_s)
     }
 
     fn recent_throughput(&self, age_max: Duration, now: MonoTime) -> Option<u64> {

@@ -89,7 +89,7 @@ declare_rpcs! {
         CheckShard = "/pacsvault.internal.v1.Shards/CheckShard" {
             request: CheckShard as Converted<v1::CheckShardRequest>,
             reply: v1::CheckShardResponse as Generated,
-            roles: RoleRule::WRITE_SHARDS, permission: Permission::STORE, check: AnyTenant,
+            roles: RoleRule::CHECK_SHARDS, permission: Permission::STORE, check: AnyTenant,
             effect: ReadOnly, policy: Local, actor: Never, lane: Bulk,
         }
         /// Returns the cluster layout with at least the given freshness.
@@ -503,11 +503,11 @@ declare_rpcs! {
             roles: RoleRule::READ_CATALOG, permission: Permission::READ_FEED, check: Handler,
             effect: ReadOnly, policy: Recent, actor: Always, lane: Control,
         }
-        /// Returns the identity records of a tenant, for a backup.
-        ExportIdentity = "/pacsvault.admin.v1.Governance/ExportIdentity" {
-            request: Box<v1::ExportIdentityRequest> as Generated,
-            reply: Box<v1::ExportIdentityResponse> as Generated,
-            roles: RoleRule::READ_GOVERNANCE, permission: Permission::EXPORT_IDENTITY, check: Handler,
+        /// Returns what has changed in a tenant, for a backup.
+        ExportChanges = "/pacsvault.admin.v1.Governance/ExportChanges" {
+            request: Box<v1::ExportChangesRequest> as Generated,
+            reply: Box<v1::ExportChangesResponse> as Generated,
+            roles: RoleRule::READ_GOVERNANCE, permission: Permission::EXPORT_CHANGES, check: Handler,
             effect: ReadOnly, policy: Latest, actor: Always, lane: Control,
         }
         /// Creates a share link for a study.

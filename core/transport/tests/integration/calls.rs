@@ -551,7 +551,7 @@ async fn roles_are_limited_to_their_methods() {
             Role::Gateway,
             Request::TransferLeader(TransferLeader { to: NodeId(1) }),
         ),
-        (Role::Operator, put_shard(Bytes::from_static(b"x"))),
+        (Role::Backup, put_shard(Bytes::from_static(b"x"))),
         (Role::Auditor, proposal(vec![Command::RetryQuarantined])),
     ];
     for (role, request) in denied {

@@ -1,4 +1,4 @@
-//! Disaster recovery, which restores a backup into an empty cluster. Ordinary writes restore the
+//! Disaster recovery, which restores a backup into an empty cluster. Writes and imports restore the
 //! content, and the steps in this module restore all other state.
 //!
 //! # Invariants
@@ -318,16 +318,15 @@ fn import_audit_records(
                 record.latest_time().unwrap_or(txn.context.time),
             )?;
         }
-        txn.audit
-            .push(txn.overlay, &record, line.clone().into_bytes(), reason);
+        txn.audit.push(txn.overlay, &record, line, reason);
     }
     for (record, reason) in local_records {
         let record = Record {
             number: txn.audit.size(),
             ..record
         };
-        let line = serde_json::to_vec(&record).expect("strings and numbers always serialize");
-        txn.audit.push(txn.overlay, &record, line, &reason);
+        let line = serde_json::to_string(&record).expect("strings and numbers always serialize");
+        txn.audit.push(txn.overlay, &record, &line, &reason);
     }
     state.inherited = tree.size();
     store(txn.overlay, &state);
@@ -443,7 +442,7 @@ fn backdate_version(
         return Ok(false);
     }
     if let Some(settings) = &after.settings {
-        object_lock::schedule_expiry(overlay, settings);
+        object_lock::schedule_expiry(overlay, settings)?;
     }
     let mut object = required("object", read_object(overlay, &name)?)?;
     if object

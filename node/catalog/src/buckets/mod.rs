@@ -641,7 +641,7 @@ fn update_version(
     };
     check_settings(&bucket, &settings)?;
 
-    schedule_expiry(txn.overlay, &settings);
+    schedule_expiry(txn.overlay, &settings)?;
     record.settings = Some(settings).filter(|settings| *settings != v1::VersionSettings::default());
     let object = read_object(txn.overlay, &name)?.unwrap_or_default();
     let current = if object

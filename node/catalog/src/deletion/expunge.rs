@@ -13,7 +13,6 @@ use crate::{
     audit_batches,
     context::{CommandError, not_allowed},
     evaluation_queue, keys, loss, objects, retention,
-    state::update_state,
     trash::{self, TrashEntry},
     txn::Txn,
     versions::Versions,
@@ -84,5 +83,5 @@ pub(crate) fn expunge(
     {
         retention::clear_dates(txn, &study)?;
     }
-    Ok(update_state(txn.overlay, |state| state.purges += 1)?)
+    Ok(())
 }

@@ -16,7 +16,7 @@ pub(crate) mod trash_limit;
 use std::collections::BTreeSet;
 
 use pacsvault_model::{
-    catalog::{Error, Outcome, Rejection, expunge::ExpungeReason, trash::VERSIONS_PER_COMMAND_MAX},
+    catalog::{Error, Outcome, Rejection, expunge::ExpungeReason},
     ids::{ObjectKey, ObjectScope, VersionNumber},
     wire::{encode_framed, required, v1},
 };
@@ -30,8 +30,7 @@ use crate::{
     evaluation_queue, keys, object_lock,
     objects::{is_protected, noncurrent_versions, precedence, read_object},
     purged_studies, retention,
-    state::{recovery_blocker, state, update_state},
-    tables::Table,
+    state::{recovery_blocker, state},
     trash::TrashEntry,
     txn::Txn,
     versions::Versions,
@@ -259,7 +258,7 @@ pub(crate) fn purge_version(
     key: &ObjectKey,
     record: v1::StoredVersion,
 ) -> Result<(), Error> {
-    purged_studies::schedule(txn, &ObjectScope::containing(key));
+    purged_studies::schedule(txn, &ObjectScope::containing(key))?;
     versions.tombstone(txn, &keys::object_name(key), record)
 }
 
@@ -298,7 +297,7 @@ pub(crate) fn purge(
     let entries = TrashEntry::batch(txn.overlay, scope)?;
     released_hold::check_purge(txn, &entries)?;
     purge_entries(txn, versions, &entries)?;
-    Ok(update_state(txn.overlay, |state| state.purges += 1)?)
+    Ok(())
 }
 
 /// Purges a batch of the versions whose time in the trash has ended. The batch never divides those of
@@ -307,13 +306,8 @@ pub(crate) fn purge(
 pub(crate) fn purge_expired(txn: &mut Txn<'_, '_>, versions: &mut Versions) -> Result<(), Error> {
     let now = state(txn.overlay)?.clock_millis;
     let is_due = |entry: &TrashEntry| entry.until_millis <= now;
-    let queue_head = TrashEntry::scan(
-        txn.overlay,
-        Table::PurgeQueue.key(&[]),
-        VERSIONS_PER_COMMAND_MAX,
-    )?;
     let mut studies = BTreeSet::new();
-    for first in queue_head.into_iter().take_while(is_due) {
+    for first in TrashEntry::due(txn.overlay, now)? {
         let scope = ObjectScope::containing(&first.key);
         let is_study = scope.study().is_some();
         if is_study && !studies.insert(scope.clone()) {

@@ -6,6 +6,9 @@
 //!
 //! A bucket is too large to be searched for its loose objects, so each of them has its own row.
 //!
+//! The rows of each study or bucket form a [`Queue`]. A further queue orders the studies and buckets
+//! by their first row.
+//!
 //! # Invariants
 //!
 //! A row whose count reaches 0 is deleted, so a study that is completely packed has no rows.
@@ -19,7 +22,13 @@ use pacsvault_model::{
     wire::{encode_framed, v1},
 };
 
-use crate::{derived::table::DerivedTable, keys, overlay::Overlay, tables::read_message};
+use crate::{
+    derived::table::DerivedTable,
+    keys,
+    overlay::Overlay,
+    queue::{self, Queue},
+    tables::read_message,
+};
 
 /// The net change to one row.
 #[derive(Default)]
@@ -57,6 +66,16 @@ pub(crate) fn backlog_key(record: &v1::StoredVersion) -> Option<Vec<u8>> {
     (commit.size_bytes > 0).then_some(row)
 }
 
+/// Returns the backlog of the study or bucket whose object names begin with `collection`.
+pub(crate) fn arrivals(collection: &[u8]) -> Queue {
+    Queue::derived(keys::pack_backlog(collection))
+}
+
+/// Returns the studies and buckets that have a backlog, by the second of their first arrival.
+pub(crate) fn collections() -> Queue {
+    Queue::derived(keys::pack_backlog(&[0]))
+}
+
 impl PackBacklogTable {
     fn count(&mut self, record: &v1::StoredVersion, sign: i128) {
         let Some((row, commit)) = backlog_key(record).zip(record.commit.as_ref()) else {
@@ -76,7 +95,7 @@ impl DerivedTable for PackBacklogTable {
     }
 
     fn version(&self) -> u32 {
-        2
+        3
     }
 
     fn key_range(&self) -> keys::Range {
@@ -98,6 +117,7 @@ impl DerivedTable for PackBacklogTable {
     }
 
     fn flush(&mut self, overlay: &mut Overlay<'_>, _index: LogIndex) -> Result<bool, Error> {
+        let mut old_heads = BTreeMap::new();
         for (row, change) in std::mem::take(&mut self.changes) {
             let before: v1::PackBacklogRecord = read_message(overlay, &row)?.unwrap_or_default();
             let instances = u64::try_from(i128::from(before.instances) + change.instances);
@@ -109,12 +129,37 @@ impl DerivedTable for PackBacklogTable {
                 instances,
                 size_bytes,
             };
-            if instances == 0 {
+            let collection = keys::collection_prefix(&row[1..]).to_vec();
+            let is_added_or_removed = (before.instances == 0) != (instances == 0);
+            if is_added_or_removed && !collection.is_empty() {
+                let queue = arrivals(&collection);
+                old_heads.entry(collection).or_insert(queue.head(overlay)?);
+                if instances == 0 {
+                    queue.delete(overlay, row)?;
+                } else {
+                    queue.put(overlay, row, encode_framed(&after))?;
+                }
+            } else if instances == 0 {
                 overlay.delete_outside_digest(row);
             } else if after != before {
                 overlay.put_outside_digest(row, encode_framed(&after));
             }
         }
+        queue::trim(overlay)?;
+        let order = collections();
+        for (collection, old_head) in old_heads {
+            let head = arrivals(&collection).head(overlay)?;
+            if head == old_head {
+                continue;
+            }
+            if let Some(second) = old_head {
+                order.delete(overlay, order.key(second, &collection))?;
+            }
+            if let Some(second) = head {
+                order.put(overlay, order.key(second, &collection), Vec::new())?;
+            }
+        }
+        queue::trim(overlay)?;
         Ok(true)
     }
 

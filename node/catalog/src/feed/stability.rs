@@ -17,7 +17,8 @@ use pacsvault_model::{
 
 use crate::{
     objects::object_count,
-    tables::{Table, parse_scope, read_message, scan_prefix, scope_prefix},
+    queue::Queue,
+    tables::{Table, read_message},
     txn::Txn,
 };
 
@@ -27,10 +28,7 @@ const CHECKS_PER_TICK_MAX: usize = 1_024;
 /// Returns the catalog time from which a tick may find a stable study, or `None` if all studies
 /// are stable.
 pub fn next_stability_check(view: &dyn View) -> Result<Option<WallMillis>, Error> {
-    let Some((row, _)) = scan_prefix(view, Table::StabilityCheck.key(&[]), 1)?.pop() else {
-        return Ok(None);
-    };
-    parse_check(&row).map(|(time, _)| Some(time))
+    Ok(Queue::of(Table::StabilityCheck).head(view)?.map(WallMillis))
 }
 
 pub(super) fn on_stored(
@@ -47,7 +45,7 @@ pub(super) fn on_stored(
     if previous.is_none() {
         txn.overlay.delete(Table::DeletedArrival.scope_key(study));
         let time = stable_at(txn, study, arrival);
-        txn.overlay.put(check_key(time, study), Vec::new());
+        schedule_check(txn, time, study)?;
     }
     txn.overlay.put(row, encode_framed(&arrival));
     Ok(())
@@ -67,12 +65,10 @@ pub(super) fn take_stable(
     txn: &mut Txn<'_, '_>,
 ) -> Result<Vec<(ObjectScope, v1::ArrivalRecord)>, Error> {
     let now = txn.context.time;
-    let from = Table::StabilityCheck.key(&[]);
-    let to = Table::StabilityCheck.key(&[&now.0.saturating_add(1).to_be_bytes()]);
+    let checks = Queue::of(Table::StabilityCheck);
     let mut stable = Vec::new();
-    for (check_row, _) in txn.overlay.scan(&from, &to, CHECKS_PER_TICK_MAX)? {
-        let (_, study) = parse_check(&check_row)?;
-        txn.overlay.delete(check_row);
+    for (study, due_millis) in checks.scopes(txn.overlay, None, now.0, CHECKS_PER_TICK_MAX)? {
+        checks.delete(txn.overlay, checks.scope_key(due_millis, &study))?;
         let row = Table::ArrivingStudy.scope_key(&study);
         let arrival = required("arrival record", read_message(txn.overlay, &row)?)?;
         let time = stable_at(txn, &study, arrival);
@@ -87,7 +83,7 @@ pub(super) fn take_stable(
                 );
             }
         } else {
-            txn.overlay.put(check_key(time, &study), Vec::new());
+            schedule_check(txn, time, &study)?;
         }
     }
     Ok(stable)
@@ -98,12 +94,11 @@ fn stable_at(txn: &Txn<'_, '_>, study: &ObjectScope, arrival: v1::ArrivalRecord)
     WallMillis(arrival.last_write_millis.saturating_add(delay_ms))
 }
 
-fn check_key(time: WallMillis, study: &ObjectScope) -> Vec<u8> {
-    Table::StabilityCheck.key(&[&time.0.to_be_bytes(), &scope_prefix(study)])
-}
-
-fn parse_check(row: &[u8]) -> Result<(WallMillis, ObjectScope), Error> {
-    let fields = &row[Table::StabilityCheck.key(&[]).len()..];
-    let (time, study) = required("time of a stability check", fields.split_first_chunk())?;
-    Ok((WallMillis(u64::from_be_bytes(*time)), parse_scope(study)?))
+fn schedule_check(
+    txn: &mut Txn<'_, '_>,
+    time: WallMillis,
+    study: &ObjectScope,
+) -> Result<(), Error> {
+    let checks = Queue::of(Table::StabilityCheck);
+    checks.put(txn.overlay, checks.scope_key(time.0, study), Vec::new())
 }

@@ -15,19 +15,19 @@ use pacsvault_model::{
 
 use super::hold_studies;
 use crate::{
-    conflicts, keys, labels, patient_holds, patients, rejections, retention, studies,
-    tables::Table, txn::Txn,
+    conflicts, labels, patient_holds, patients, rejections, retention, studies,
+    tables::{Table, scan_prefix},
+    txn::Txn,
 };
 
-/// The number of rows that are read for one page.
-const PAGE_ROWS: usize = 500;
-/// The size after which a page ends. One page must fit in the command that imports it.
-const PAGE_BYTES: usize = 256 << 10;
+/// The records of all patients whose pseudonyms share a prefix of this length form one set. The ID of
+/// a set outlives an erasure, so it must not identify a patient.
+const PSEUDONYM_PREFIX_BYTES: usize = 2;
 
 /// Decodes a row, given its key without the table and the tenant, and its value.
 type RowParser = fn(&[u8], &[u8]) -> Result<IdentityRecord, Error>;
 
-/// The exported tables, in key order.
+/// The exported tables.
 const TABLES: [(Table, RowParser); 5] = [
     (Table::PatientRecord, |key, value| {
         let patient = parse_fixed("pseudonym", key)?;
@@ -58,36 +58,46 @@ const TABLES: [(Table, RowParser); 5] = [
     }),
 ];
 
-/// Returns one page of the identity records of `tenant`, and the token of the next page. The token
-/// is empty for the first page and after the last one.
-pub fn page(
+fn is_keyed_by_patient(table: Table) -> bool {
+    matches!(table, Table::PatientRecord | Table::PatientHold)
+}
+
+/// Returns the ID of the set in which a row is exported, or `None` if its table is not exported. `key`
+/// omits the table and the tenant.
+pub(crate) fn set_id(table_byte: u8, key: &[u8]) -> Option<Vec<u8>> {
+    let (table, _) = TABLES
+        .iter()
+        .find(|(table, _)| *table as u8 == table_byte)?;
+    let prefix = if is_keyed_by_patient(*table) {
+        key.get(..PSEUDONYM_PREFIX_BYTES)?
+    } else {
+        key
+    };
+    Some([&[table_byte], prefix].concat())
+}
+
+/// Returns the records in the set `id`.
+pub(crate) fn read_set(
     view: &dyn View,
     tenant: &Tenant,
-    page_token: &[u8],
-) -> Result<(Vec<IdentityRecord>, Vec<u8>), Error> {
+    id: &[u8],
+) -> Result<Vec<IdentityRecord>, Error> {
+    let mut records = Vec::new();
     for (table, parse_row) in TABLES {
-        let prefix = table.tenant_key(tenant, &[]);
-        let (first, end) = keys::prefix_range(prefix.clone());
-        let from = first.max(page_token.to_vec());
-        if from >= end {
+        let Some(key) = id.strip_prefix(&[table as u8]) else {
             continue;
-        }
-        let mut records = Vec::new();
-        let mut next_token = Vec::new();
-        let mut size_bytes = 0;
-        for (key, value) in view.scan(&from, &end, PAGE_ROWS)? {
-            records.push(parse_row(&key[prefix.len()..], &value)?);
-            size_bytes += key.len() + value.len();
-            next_token = keys::after(key);
-            if size_bytes >= PAGE_BYTES {
-                break;
+        };
+        let row = table.tenant_key(tenant, &[key]);
+        if is_keyed_by_patient(table) {
+            let key_start = row.len() - key.len();
+            for (row, value) in scan_prefix(view, row, usize::MAX)? {
+                records.push(parse_row(&row[key_start..], &value)?);
             }
-        }
-        if !records.is_empty() {
-            return Ok((records, next_token));
+        } else if let Some(value) = view.get(&row)? {
+            records.push(parse_row(key, &value)?);
         }
     }
-    Ok((Vec::new(), Vec::new()))
+    Ok(records)
 }
 
 /// Stores `records`. The order of this step and the recovery of the content does not matter.

@@ -148,8 +148,12 @@ fn change_patient(
         });
     }
     // A study that has not been assessed may belong to the patient too.
-    let unassessed =
-        retention::pending_evaluations(txn.overlay, Some(tenant), None, UNASSESSED_STUDIES_MAX)?;
+    let unassessed = retention::DueQueue::Changes.read(
+        txn.overlay,
+        Some(tenant),
+        None,
+        UNASSESSED_STUDIES_MAX,
+    )?;
     for (study, _) in unassessed {
         studies::mark_view_changed(txn.overlay, txn.context, &study)?;
     }

@@ -8,6 +8,7 @@
 //! - An import never replaces content. It is rejected if one of its keys has ever had a version, or
 //!   if one of its SOP Instance UIDs is used in another series. The writer then uses single writes,
 //!   to which the rules of [`crate::replacement`] apply.
+//! - Only a disaster recovery can choose the times and the origin of the members.
 //! - The checks for a new study read a fixed number of rows, whatever the number of members.
 
 use std::collections::BTreeSet;
@@ -15,6 +16,7 @@ use std::collections::BTreeSet;
 use pacsvault_model::{
     catalog::{CommitRecord, Outcome, Rejection},
     ids::{ObjectKey, ObjectScope, VersionNumber},
+    origin::Origin,
     pack::{PackManifest, PackMember},
 };
 
@@ -32,7 +34,7 @@ use crate::{
     objects::{by_write_id, object_count, read_object},
     pack_usage,
     pending_packs::pending_pack,
-    rejections, storage_quota,
+    rejections, state, storage_quota,
     txn::Txn,
     validation::{already_committed, check_write_window, current_encoding},
     versions::{Versions, staging::Staging},
@@ -46,6 +48,7 @@ pub(crate) fn import(
     durability: &mut DurabilityChecker,
     commit: &CommitRecord,
     manifest: &PackManifest,
+    original_writer: Option<&Origin>,
 ) -> Result<Outcome, CommandError> {
     check_form(commit, manifest)?;
     if let Some(earlier) = by_write_id(txn.overlay, commit.write_id)? {
@@ -56,7 +59,11 @@ pub(crate) fn import(
     if pending_pack(txn.overlay, commit.write_id)?.is_some() {
         return Err(malformed("a pending pack has the same ID").into());
     }
-    let pack = check_pack(txn, durability, commit, manifest, commit.strict)?;
+    let mut pack = check_pack(txn, durability, commit, manifest, commit.strict)?;
+    if let Some(writer) = original_writer {
+        check_backdating(txn, manifest)?;
+        pack.origin = writer.clone();
+    }
     let study = ObjectScope::containing(&commit.key);
     let members = &manifest.members;
     let hidden_keys = hidden_keys(txn, &study, members)?;
@@ -68,8 +75,8 @@ pub(crate) fn import(
     let admission = write_quota::admit_pack(txn, commit, members)?;
 
     admission.count(txn);
-    let time = txn.context.time;
-    add_pack(txn, versions, &pack, members, Some(time))?;
+    let time = original_writer.is_none().then_some(txn.context.time);
+    add_pack(txn, versions, &pack, members, time)?;
     for key in hidden_keys {
         rejections::on_stored(txn, key)?;
     }
@@ -139,6 +146,20 @@ fn check_form(commit: &CommitRecord, manifest: &PackManifest) -> Result<(), Reje
         |member: &PackMember| member.version == VersionNumber(1) && member.source.is_none();
     if !manifest.members.iter().all(is_new) {
         return Err(malformed("a member is a copy of another version"));
+    }
+    Ok(())
+}
+
+fn check_backdating(txn: &Txn<'_, '_>, manifest: &PackManifest) -> Result<(), CommandError> {
+    if state::recovery_blocker(txn.overlay)?.is_none() {
+        return Err(malformed("no disaster recovery is in progress").into());
+    }
+    if manifest
+        .members
+        .iter()
+        .any(|member| member.time > txn.context.time)
+    {
+        return Err(malformed("the time of a member is in the future").into());
     }
     Ok(())
 }

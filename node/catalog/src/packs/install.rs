@@ -100,7 +100,7 @@ pub(super) fn add_pack(
 
     let member_keys: Vec<_> = members.iter().map(|member| &member.key).collect();
     packed_uids::insert(txn.overlay, &study, &member_keys)?;
-    retention::on_version_added(txn.overlay, txn.context, &scope);
+    retention::on_version_added(txn.overlay, txn.context, &scope)?;
     tiering::on_versions_changed(txn.overlay, &scope, txn.context.time)?;
     tiering::on_write(txn, &scope)
 }

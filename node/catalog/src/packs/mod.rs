@@ -66,9 +66,18 @@ pub(crate) fn apply(
             pending_packs::discard(txn, *write_id)?;
             Ok(Outcome::Done)
         }
-        PackCommand::Import { commit, manifest } => {
-            import::import(txn, versions, durability, commit, manifest)
-        }
+        PackCommand::Import {
+            commit,
+            manifest,
+            original_writer,
+        } => import::import(
+            txn,
+            versions,
+            durability,
+            commit,
+            manifest,
+            original_writer.as_ref(),
+        ),
         PackCommand::Recover { commit, manifest } => {
             import::recover(txn, versions, durability, commit, manifest)
         }

@@ -7,20 +7,23 @@
 //! A bucket is queued like a study, but no query reads all of its objects or packs.
 
 use pacsvault_model::{
-    catalog::{CommittedVersion, Error, Outcome, View, view::Rows},
+    catalog::{CommittedVersion, Error, Outcome, View},
     ids::{ObjectScope, WallMillis, WriteId},
     wire::{decode_framed, parse_fixed, required, v1},
 };
 
 use crate::{
-    derived::pack_backlog::backlog_key,
+    derived::pack_backlog::{arrivals, backlog_key, collections},
     keys, objects,
     overlay::Overlay,
+    queue::Queue,
     tables::{Table, parse_scope, read_message, scan_prefix, scope_prefix},
 };
 
 /// The most backlog rows that one count examines.
 const COUNTED_ROWS_MAX: usize = 16_384;
+/// The most studies that one count examines.
+const COUNTED_STUDIES_MAX: usize = 1_024;
 /// The number of rows that are read per scan.
 const SCAN_ROWS: usize = 128;
 
@@ -51,26 +54,24 @@ pub fn totals(view: &dyn View) -> Result<Backlog, Error> {
     Ok(read_message(view, &keys::pack_backlog(&[]))?.unwrap_or_default())
 }
 
-/// Returns up to `limit` of the studies in the backlog that follow the study `after`.
+/// Returns up to `limit` of the studies in the backlog that follow `after`, by their first arrival.
 pub fn studies(
     view: &dyn View,
-    after: Option<&ObjectScope>,
+    after: Option<&QueuedStudy>,
     limit: usize,
 ) -> Result<Vec<QueuedStudy>, Error> {
-    let (start, end) = backlog_range(None);
-    let mut from = after.map_or(start, |study| backlog_range(Some(study)).1);
+    let order = collections();
+    let after = after.map(|queued| order.scope_key(queued.first_arrival.0 / 1_000, &queued.study));
     let mut studies = Vec::new();
-    while studies.len() < limit
-        && let Some((first_key, _)) = view.scan(&from, &end, 1)?.pop()
-    {
-        let study = parse_scope(&first_key[1..])?;
-        from = backlog_range(Some(&study)).1;
-        // The study may have been packed since its first row was read.
-        if let Some((last_key, _)) = view.last(&first_key, &from)? {
+    for (study, first_second) in order.scopes(view, after, u64::MAX, limit)? {
+        let queue = arrivals(&scope_prefix(&study));
+        let last_row = view.last(&queue.key(first_second, &[]), &queue.key(u64::MAX, &[]))?;
+        // The study may have been packed since the queue was read.
+        if let Some((last_key, _)) = last_row {
             studies.push(QueuedStudy {
                 study,
-                first_arrival: parse_arrival(&first_key)?,
-                last_arrival: parse_arrival(&last_key)?,
+                first_arrival: WallMillis(first_second.saturating_mul(1_000)),
+                last_arrival: WallMillis(queue.split(&last_key)?.0.saturating_mul(1_000)),
             });
         }
     }
@@ -84,23 +85,23 @@ pub fn count_until(
     study: Option<&ObjectScope>,
     cutoff: WallMillis,
 ) -> Result<u64, Error> {
-    let (mut from, to) = backlog_range(study);
+    let second = cutoff.0 / 1_000;
+    let studies = match study {
+        Some(study) => vec![(study.clone(), second)],
+        None => collections().scopes(view, None, second, COUNTED_STUDIES_MAX)?,
+    };
     let mut count = 0;
-    for _ in 0..COUNTED_ROWS_MAX / SCAN_ROWS {
-        let rows = view.scan(&from, &to, SCAN_ROWS)?;
-        for (key, value) in &rows {
-            if parse_arrival(key)? <= cutoff {
-                count += decode_framed::<Backlog>("packing backlog record", value)?.instances;
-            }
+    let mut rows_left = COUNTED_ROWS_MAX;
+    for (study, _) in &studies {
+        for (_, value) in arrivals(&scope_prefix(study)).front(view, second, rows_left)? {
+            count += decode_framed::<Backlog>("packing backlog record", &value)?.instances;
+            rows_left -= 1;
         }
-        from = match rows.into_iter().nth(SCAN_ROWS - 1) {
-            Some((last, _)) if parse_arrival(&last)? <= cutoff => keys::after(last),
-            // The remaining rows of this study or bucket are even later.
-            Some((last, _)) => backlog_range(Some(&parse_scope(&last[1..])?)).1,
-            None => return Ok(count),
-        };
+        if rows_left == 0 || studies.len() == COUNTED_STUDIES_MAX {
+            return Ok(totals(view)?.instances);
+        }
     }
-    Ok(totals(view)?.instances)
+    Ok(count)
 }
 
 /// Returns up to `limit` of the versions in the backlog of `scope` that had arrived by `cutoff`.
@@ -113,20 +114,22 @@ pub fn loose_versions(
 ) -> Result<Vec<CommittedVersion>, Error> {
     let prefix = scope_prefix(scope);
     let is_bucket = scope.bucket().is_some();
-    let (mut from, to) = if is_bucket {
-        let (_, end) = keys::prefix_range(keys::pack_backlog_second(&prefix, cutoff.0));
-        (keys::pack_backlog(&prefix), end)
-    } else {
-        keys::prefix_range(keys::object(&prefix))
-    };
+    let queue = arrivals(&prefix);
+    let (start, end) = keys::prefix_range(keys::object(&prefix));
+    let mut after = None;
     let mut resolver = objects::Resolver::new(view);
     let mut versions = Vec::new();
     loop {
-        let rows = view.scan(&from, &to, SCAN_ROWS)?;
+        let rows = if is_bucket {
+            queue.scan(view, after.take(), cutoff.0.div_ceil(1_000), SCAN_ROWS)?
+        } else {
+            let from = after.take().map_or_else(|| start.clone(), keys::after);
+            view.scan(&from, &end, SCAN_ROWS)?
+        };
         let is_last_page = rows.len() < SCAN_ROWS;
         for (key, value) in rows {
             let object: v1::ObjectRecord = if is_bucket {
-                let (_, name) = split_backlog_key(&key)?;
+                let (_, name) = queue.split(&key)?;
                 objects::read_object(view, &[&prefix, name].concat())?.unwrap_or_default()
             } else {
                 decode_framed("object record", &value)?
@@ -138,7 +141,7 @@ pub fn loose_versions(
             {
                 versions.push(resolver.resolve(record)?);
             }
-            from = keys::after(key);
+            after = Some(key);
         }
         if is_last_page || versions.len() == limit {
             return Ok(versions);
@@ -152,35 +155,40 @@ pub fn rewrites(
     study: Option<&ObjectScope>,
     limit: usize,
 ) -> Result<Vec<QueuedRewrite>, Error> {
-    let table = Table::PackRewrite.key(&[]);
-    let prefix = study.map_or(table, |study| Table::PackRewrite.scope_key(study));
-    parse_rewrites(scan_prefix(view, prefix, limit)?)
+    let Some(study) = study else {
+        return rewrites_after(view, None, limit);
+    };
+    scan_prefix(view, Table::PackRewrite.scope_key(study), limit)?
+        .iter()
+        .map(|(row, time)| parse_rewrite(row, u64::from_be_bytes(parse_fixed("time", time)?)))
+        .collect()
 }
 
-/// Returns up to `limit` of the packs that must be rewritten in the studies that follow `after`.
+/// Returns up to `limit` of the packs that must be rewritten and follow `after`, oldest first.
 pub fn rewrites_after(
     view: &dyn View,
-    after: Option<&ObjectScope>,
+    after: Option<&QueuedRewrite>,
     limit: usize,
 ) -> Result<Vec<QueuedRewrite>, Error> {
-    let (start, end) = keys::prefix_range(Table::PackRewrite.key(&[]));
-    let from = after.map_or(start, |study| {
-        keys::prefix_range(Table::PackRewrite.scope_key(study)).1
+    let queue = Queue::of(Table::PackRewriteQueue);
+    let after = after.map(|rewrite| {
+        let row = Table::PackRewrite.key(&[&scope_prefix(&rewrite.study), &rewrite.pack_id.0]);
+        queue.key(rewrite.requested_at.0, &row)
     });
-    parse_rewrites(view.scan(&from, &end, limit)?)
-}
-
-fn parse_rewrites(rows: Rows) -> Result<Vec<QueuedRewrite>, Error> {
-    let table_bytes = Table::PackRewrite.key(&[]).len();
     let mut rewrites = Vec::new();
-    for (key, value) in rows {
-        rewrites.push(QueuedRewrite {
-            study: parse_scope(&key[table_bytes..])?,
-            pack_id: WriteId(parse_suffix(&key)?),
-            requested_at: WallMillis(u64::from_be_bytes(parse_fixed("time", &value)?)),
-        });
+    for (key, _) in queue.scan(view, after, u64::MAX, limit)? {
+        let (millis, row) = queue.split(&key)?;
+        rewrites.push(parse_rewrite(row, millis)?);
     }
     Ok(rewrites)
+}
+
+fn parse_rewrite(row: &[u8], requested_millis: u64) -> Result<QueuedRewrite, Error> {
+    Ok(QueuedRewrite {
+        study: parse_scope(&row[Table::PackRewrite.key(&[]).len()..])?,
+        pack_id: WriteId(*required("pack ID", row.last_chunk())?),
+        requested_at: WallMillis(requested_millis),
+    })
 }
 
 /// Returns whether an operator has paused automatic packing.
@@ -196,27 +204,4 @@ pub(crate) fn set_paused(overlay: &mut Overlay<'_>, paused: bool) -> Outcome {
         overlay.delete(row);
     }
     Outcome::Done
-}
-
-/// Returns the backlog rows of `study` or of all studies, without the row of the totals.
-fn backlog_range(study: Option<&ObjectScope>) -> keys::Range {
-    let prefix = keys::pack_backlog(&study.map(scope_prefix).unwrap_or_default());
-    let (from, to) = keys::prefix_range(prefix);
-    (keys::after(from), to)
-}
-
-/// Returns the second in the key of a backlog row and, in a bucket, the rest of the object name.
-fn split_backlog_key(key: &[u8]) -> Result<(u64, &[u8]), Error> {
-    let rest = &key[1 + keys::collection_prefix(&key[1..]).len()..];
-    let (second, name) = required("arrival", rest.split_first_chunk())?;
-    Ok((u64::from_be_bytes(*second), name))
-}
-
-fn parse_arrival(key: &[u8]) -> Result<WallMillis, Error> {
-    let (second, _) = split_backlog_key(key)?;
-    Ok(WallMillis(second.saturating_mul(1_000)))
-}
-
-fn parse_suffix<const N: usize>(key: &[u8]) -> Result<[u8; N], Error> {
-    Ok(parse_fixed("key", &key[key.len().saturating_sub(N)..])?)
 }

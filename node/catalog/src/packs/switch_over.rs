@@ -118,7 +118,7 @@ pub(super) fn prepare(
         ))
         .into());
     }
-    pending_packs::insert(txn.overlay, &packer, &pack, encoded_manifest);
+    pending_packs::insert(txn.overlay, &packer, &pack, encoded_manifest)?;
     Ok(Outcome::Done)
 }
 
@@ -159,7 +159,7 @@ pub(super) fn activate(
         live_members: moves.len() as u64,
         live_bytes: moves.iter().map(|planned| planned.member.size_bytes).sum(),
     };
-    pending_packs::remove(txn.overlay, write_id);
+    pending_packs::remove(txn.overlay, write_id)?;
     versions.store_pack(txn, &pack, &manifest.members, usage)?;
     apply_moves(txn, versions, &pack, moves)?;
     tiering::on_versions_changed(txn.overlay, &scope, txn.context.time)?;

@@ -31,6 +31,7 @@ use crate::{
     derived::stripe_totals::parse_totals,
     keys,
     objects::{PlacementReader, by_write_id, read_by_write_id},
+    versions::missing_index,
 };
 
 /// The number of rows read per scan.
@@ -291,11 +292,9 @@ pub fn missing_shards(
     after: Option<(WriteId, StripeIndex)>,
     limit: usize,
 ) -> Result<Vec<(WriteId, StripeIndex)>, Error> {
-    let (mut from, to) = keys::all_missing();
-    if let Some((write_id, stripe)) = after {
-        from = keys::after(keys::missing(write_id, stripe));
-    }
-    view.scan(&from, &to, limit)?
+    let after = after.map(|(write_id, stripe)| keys::missing(write_id, stripe));
+    missing_index()
+        .scan(view, after, u64::MAX, limit)?
         .iter()
         .map(|(key, _)| keys::parse_missing(key))
         .collect()

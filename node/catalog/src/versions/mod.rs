@@ -39,7 +39,9 @@ use crate::{
     feed, history, keys, object_changes, object_lock,
     objects::{live::LiveRecord, members, resolve, shared::intern_attributes},
     overlay::Overlay,
-    pack_usage, rejections, released, tenant_usage, tiering,
+    pack_usage,
+    queue::Queue,
+    rejections, released, tenant_usage, tiering,
     txn::Txn,
 };
 
@@ -76,7 +78,7 @@ impl Versions {
     ) -> Result<(), Error> {
         let commit = &committed.commit;
         let record = self.index_write(txn.overlay, name, committed)?;
-        object_lock::schedule_expiry(txn.overlay, &committed.settings);
+        object_lock::schedule_expiry(txn.overlay, &committed.settings)?;
         tenant_usage::on_versions_added(txn.overlay, &commit.key.tenant, commit.size_bytes)?;
         self.supersede(txn, &commit.key, name, &object, record)
     }
@@ -312,10 +314,11 @@ impl Versions {
                 let missing = v1::MissingRecord {
                     persisted: stripe.persisted,
                 };
-                overlay.put(
+                missing_index().put(
+                    overlay,
                     keys::missing(commit.write_id, StripeIndex(index)),
                     encode_framed(&missing),
-                );
+                )?;
             }
         }
         let index_record = v1::WriteRecord {
@@ -363,7 +366,7 @@ impl Versions {
             required("code", commit.code.as_ref()).map(|code| code.data + code.parity)?;
         for (stripe, index) in commit.stripes.iter().zip((0_u32..).map(StripeIndex)) {
             if stripe.persisted.count_ones() != shard_count {
-                overlay.delete(keys::missing(write_id, index));
+                missing_index().delete(overlay, keys::missing(write_id, index))?;
             }
             overlay.delete(keys::placement_stripe(
                 PlacementId(stripe.placement),
@@ -541,6 +544,10 @@ pub(crate) fn update_collection_totals(
     Ok(())
 }
 
+pub(crate) fn missing_index() -> Queue {
+    Queue::new(keys::all_missing().0)
+}
+
 /// Updates the index of stripes with missing shards to match `persisted`.
 pub(crate) fn update_missing_index(
     overlay: &mut Overlay<'_>,
@@ -551,9 +558,13 @@ pub(crate) fn update_missing_index(
 ) -> Result<(), Error> {
     let key = keys::missing(write_id, stripe);
     if persisted.count_ones() as usize != shard_count {
-        overlay.put(key, encode_framed(&v1::MissingRecord { persisted }));
+        missing_index().put(
+            overlay,
+            key,
+            encode_framed(&v1::MissingRecord { persisted }),
+        )?;
     } else if overlay.get(&key)?.is_some() {
-        overlay.delete(key);
+        missing_index().delete(overlay, key)?;
     }
     Ok(())
 }

@@ -1,5 +1,7 @@
-//! Tests the source, the target and the search terms of audit records.
+//! Tests the source, the target, the search terms and the storage of audit records.
 #![allow(clippy::unwrap_used, reason = "tests")]
+
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use pacsvault_catalog::{
     audit, audit_batches,
@@ -9,16 +11,17 @@ use pacsvault_catalog::{
     state,
 };
 use pacsvault_model::{
-    audit::Record,
+    audit::{Record, Tree, leaf_hash},
     catalog::{
-        Command, Outcome, View,
+        Command, Outcome, View, ViewError,
         audit::{AccessEvent, JournalEntry, SearchTerms},
         command::GovernanceCommand,
         staged::{CommitDecision, Settle},
+        view::{Row, Rows},
     },
     ids::{Digest, LogIndex, ObjectScope, WallMillis},
     origin::{Endpoint, Origin, RequestId, Source},
-    wire::{Proposal, copy_bytes},
+    wire::{Proposal, copy_bytes, v1},
 };
 
 use crate::catalog_support::{ALL, Replica, START, commit_record, key, origin, stage, write_id_at};
@@ -354,4 +357,223 @@ fn journal_does_not_restore_erased_search_terms() {
     );
     assert_eq!(records(&replica, "search").len(), 2);
     assert_eq!(stored_terms(&replica), ["patient of main/1.3"]);
+}
+
+/// The key prefixes of the tables that grow with the log. The tables of sessions, of uncompressed
+/// records and of the terms of broad searches have a fixed capacity.
+const SEGMENTS: [u8; 2] = [0x32, 190];
+const GROWING_TABLES: [[u8; 2]; 4] = [SEGMENTS, [0x32, 191], [0x32, 14], [0x32, 16]];
+
+/// Records one read for each of `numbers`, with properties that change at different rates.
+fn record_reads(replica: &mut Replica, numbers: std::ops::Range<u64>) {
+    for number in numbers {
+        let origin = Origin {
+            on_behalf_of: format!("user/u{}", number / 300),
+            ..origin_from(&format!("10.1.0.{}", number % 7))
+        };
+        let tenant = if number % 2 == 0 { "main" } else { "clinic" };
+        let event = AccessEvent {
+            action: "read".into(),
+            scopes: vec![format!("{tenant}/1.{}", number % 900).parse().unwrap()],
+            denied: number % 1_000 == 0,
+            detail: number.to_string(),
+            ..AccessEvent::default()
+        };
+        record(replica, origin, event);
+    }
+}
+
+fn read_all(view: &dyn View, request: &v1::ReadAuditLogRequest) -> Vec<(Record, String)> {
+    let filter = audit::Filter::for_request(request);
+    let size = audit::size(view).unwrap();
+    let mut records = Vec::new();
+    let mut from = request.from;
+    while from < size {
+        let (page, next) = audit::filtered_page(view, &filter, from..size).unwrap();
+        records.extend(page);
+        from = next;
+    }
+    records
+}
+
+#[test]
+fn filters_select_the_same_records_as_a_scan() {
+    type Case = (fn(&mut v1::ReadAuditLogRequest), fn(&Record) -> bool);
+    let mut replica = Replica::with_cluster();
+    record_reads(&mut replica, 0..2_200);
+    search(&mut replica, "main", "Doe*", &["1.2"]);
+    let all = read_all(&replica.state, &v1::ReadAuditLogRequest::default());
+    let cases: [Case; 8] = [
+        (
+            |request| request.scope = "main/1.2".into(),
+            |record| record.resource == "main/1.2" || record.action == "search",
+        ),
+        (
+            |request| request.scope = "clinic".into(),
+            |record| record.resource.starts_with("clinic"),
+        ),
+        (|request| request.scope = "clinic/1.2".into(), |_| false),
+        (
+            |request| request.actor = "u3".into(),
+            |record| record.on_behalf_of == "user/u3",
+        ),
+        (|request| request.actor = "ae/u3".into(), |_| false),
+        (
+            |request| request.action = "search".into(),
+            |record| record.action == "search",
+        ),
+        (|request| request.denied = true, |record| record.denied),
+        (
+            |request| {
+                request.actor = "user/u3".into();
+                request.address = "10.1.0.4".into();
+                request.from = 1_000;
+            },
+            |record| {
+                record.on_behalf_of == "user/u3"
+                    && record.client_address == "10.1.0.4"
+                    && record.number >= 1_000
+            },
+        ),
+    ];
+    for (configure, matches) in cases {
+        let mut request = v1::ReadAuditLogRequest::default();
+        configure(&mut request);
+        let expected = all.iter().filter(|(record, _)| matches(record));
+        assert!(
+            read_all(&replica.state, &request).iter().eq(expected),
+            "{request:?}"
+        );
+    }
+}
+
+#[test]
+fn large_records_close_a_segment_early_regardless_of_restarts() {
+    let fill = |restarts: bool| {
+        let mut replica = Replica::with_cluster();
+        for round in 1..=24 {
+            let studies = Vec::from_iter((0..1_000).map(|n| format!("1.{round}.1{n:050}")));
+            let studies = Vec::from_iter(studies.iter().map(String::as_str));
+            search(&mut replica, "main", "*", &studies);
+            if restarts && round % 7 == 0 {
+                replica.reload();
+            }
+        }
+        replica
+    };
+    let mut replica = fill(true);
+    assert_eq!(replica.machine.digest(), fill(false).machine.digest());
+    assert!(replica.state.keys().any(|key| key.starts_with(&SEGMENTS)));
+    record_reads(&mut replica, 0..600);
+    let mut tree = Tree::default();
+    for (_, line) in read_all(&replica.state, &v1::ReadAuditLogRequest::default()) {
+        tree.push(1, leaf_hash(line.as_bytes()), |_, _| ());
+    }
+    assert_eq!(
+        audit::tree(&replica.state, tree.size()).unwrap().root(),
+        tree.root()
+    );
+}
+
+/// A view that switches to a later state after a number of reads.
+struct ChangingView<'a> {
+    states: [&'a dyn View; 2],
+    switch_at: usize,
+    reads: AtomicUsize,
+}
+
+impl ChangingView<'_> {
+    fn current(&self) -> &dyn View {
+        self.states[usize::from(self.reads.fetch_add(1, Ordering::Relaxed) >= self.switch_at)]
+    }
+}
+
+impl View for ChangingView<'_> {
+    fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, ViewError> {
+        self.current().get(key)
+    }
+
+    fn scan(&self, from: &[u8], to: &[u8], limit: usize) -> Result<Rows, ViewError> {
+        self.current().scan(from, to, limit)
+    }
+
+    fn last(&self, from: &[u8], to: &[u8]) -> Result<Option<Row>, ViewError> {
+        self.current().last(from, to)
+    }
+}
+
+#[test]
+fn page_is_complete_if_its_segment_closes_during_the_read() {
+    let mut replica = Replica::with_cluster();
+    record_reads(&mut replica, 0..10);
+    let before = replica.state.clone();
+    let range = 0..audit::size(&before).unwrap();
+    let expected = audit::page(&before, None, range.clone()).unwrap();
+    record_reads(&mut replica, 10..300);
+    for switch_at in 0..=expected.0.len() {
+        let view = ChangingView {
+            states: [&before, &replica.state],
+            switch_at,
+            reads: AtomicUsize::new(0),
+        };
+        assert_eq!(audit::page(&view, None, range.clone()).unwrap(), expected);
+    }
+}
+
+/// Fifty workstations poll the 200 newest studies every minute, and 820 studies arrive each day.
+/// `docs/operations/audit-log.md` quotes the result.
+#[test]
+fn polled_worklist_adds_less_than_two_gigabytes_a_year() {
+    const DAY_MILLIS: u64 = 86_400_000;
+    let random = |seed: u64| Digest::of(&seed.to_be_bytes());
+    let study = |number| {
+        let uuid = u128::from_be_bytes(*random(number).0.first_chunk().unwrap());
+        format!("main/2.25.{uuid}").parse::<ObjectScope>().unwrap()
+    };
+    let studies = Vec::from_iter((0..300).map(study));
+    let mut replica = Replica::with_cluster();
+    // The time and the stored bytes at two ends of segments, after all workstations have started.
+    let sample_sizes = [512, 1_024];
+    let mut samples = Vec::new();
+    for poll in (0..5_000_u64).filter(|poll| poll / 50 >= poll % 50 % 15) {
+        let station = poll % 50;
+        let elapsed = poll * 1_200;
+        let oldest = usize::try_from(elapsed * 820 / DAY_MILLIS).unwrap();
+        let nonce = random(START + poll).0;
+        let origin = Origin {
+            on_behalf_of: format!("ae/STATION{station}"),
+            request: RequestId::new(u64::from_be_bytes(*nonce.first_chunk().unwrap())),
+            ..origin_from(&format!("10.1.0.{station}"))
+        };
+        let event = AccessEvent {
+            action: "search".into(),
+            scopes: [&["main".parse().unwrap()], &studies[oldest..oldest + 200]].concat(),
+            search_terms: Some(SearchTerms {
+                encrypted: copy_bytes(&nonce),
+                fingerprint: random(0),
+            }),
+            ..AccessEvent::default()
+        };
+        let proposal = Proposal::new(origin, [GovernanceCommand::Record(event).into()]);
+        assert_eq!(replica.propose(START + elapsed, proposal), [Outcome::Done]);
+        if audit::size(&replica.state).unwrap() == sample_sizes[samples.len()] {
+            let bytes: usize = replica
+                .state
+                .iter()
+                .filter(|(key, _)| GROWING_TABLES.iter().any(|table| key.starts_with(table)))
+                .map(|(key, value)| key.len() + value.len())
+                .sum();
+            samples.push((elapsed, bytes as u64));
+            if samples.len() == sample_sizes.len() {
+                break;
+            }
+        }
+    }
+    let millis = samples[1].0 - samples[0].0;
+    let daily_records = (sample_sizes[1] - sample_sizes[0]) * DAY_MILLIS / millis;
+    let yearly_bytes = (samples[1].1 - samples[0].1) * 365 * DAY_MILLIS / millis;
+    println!("{daily_records} records a day, {yearly_bytes} bytes a year");
+    // A workstation needs one record for each new study, and one every 15 minutes.
+    assert!(daily_records <= 50 * (820 + 96));
+    assert!(yearly_bytes < 2_000_000_000);
 }

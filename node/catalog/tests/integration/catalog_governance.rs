@@ -780,6 +780,74 @@ fn holds_and_retention_block_deletion_despite_clock_jumps() {
 }
 
 #[test]
+fn rescan_protects_each_study_until_it_is_evaluated() {
+    let mut replica = replica_with_policy(v1::TenantPolicy::default());
+    let mut studies = vec![study()];
+    for number in 100..300 {
+        let commit = commit_record(
+            &format!("main/2.{number}/1/{number}"),
+            "content",
+            write_id_at(START, number),
+        );
+        studies.push(ObjectScope::containing(&commit.key));
+        replica.expect_commit(START, commit);
+    }
+    let evaluate = |replica: &mut Replica, scope: &ObjectScope| {
+        let command = GovernanceCommand::Retain {
+            scope: scope.clone(),
+            evaluated_at: LogIndex(replica.index),
+            policy_version: replica.machine.policy().message().version,
+            retention: v1::Retention::default(),
+        };
+        expect_success(replica, command);
+    };
+    let protected_count = |replica: &Replica| {
+        let policy = replica.machine.policy();
+        studies
+            .iter()
+            .filter_map(|study| {
+                retention::deletion_blocker(&replica.state, &policy, study).unwrap()
+            })
+            .count()
+    };
+    for study in &studies {
+        evaluate(&mut replica, study);
+    }
+    // The second change invalidates the evaluation that was made ahead of the first rescan.
+    for years in [1, 2] {
+        let rule = v1::RetentionRule {
+            name: "all".into(),
+            years: Some(years),
+            ..Default::default()
+        };
+        let tenant = v1::TenantPolicy {
+            retention_rules: vec![rule],
+            ..Default::default()
+        };
+        expect_success(&mut replica, set_policy(policy(years.into(), tenant)));
+        assert_eq!(protected_count(&replica), 201);
+        evaluate(&mut replica, &studies[150]);
+    }
+    let mut remaining = 200;
+    for _batch in 0..4 {
+        assert_eq!(protected_count(&replica), remaining);
+        assert_eq!(
+            retention::DueQueue::Changes.read(&replica.state, None, None, 1),
+            Ok(Vec::new())
+        );
+        for (study, _) in retention::DueQueue::Rescan
+            .read(&replica.state, None, None, 999)
+            .unwrap()
+        {
+            evaluate(&mut replica, &study);
+            remaining -= 1;
+        }
+        tick(&mut replica, 0, 0);
+    }
+    assert_eq!(protected_count(&replica), 0);
+}
+
+#[test]
 fn retention_ends_only_by_time_or_a_newer_study() {
     let mut replica = replica_with_policy(v1::TenantPolicy::default());
     for (number, days, if_latest) in [(3, 100, false), (4, 1, false), (5, 200, true)] {
@@ -1041,7 +1109,7 @@ fn audit_log_of_study_lifecycle_survives_erasure() {
     // Replicas of different builds must write the same bytes for these commands.
     assert_eq!(
         replica.machine.digest().to_string(),
-        "7f1ea8a1f4ea3797db51063afa72b31a8be00a9c18c5211abedff0534f1a7914"
+        "315a5d3cb7fba9c2974ac405facb4f418d37f5338b3a4bb4d9be12cc8e77df2a"
     );
 }
 
@@ -1051,7 +1119,10 @@ fn erasure_destroys_the_keys_of_a_replaced_encoding() {
     replica.expect_commit(START, commit_record(KEY, "first", write_id_at(START, 1)));
     replica.apply(START, vec![re_encode(), delete(1)]);
     assert_eq!(
-        retention::pending_evaluations(&replica.state, None, None, 9).unwrap()[0].0,
+        retention::DueQueue::Changes
+            .read(&replica.state, None, None, 9)
+            .unwrap()[0]
+            .0,
         study()
     );
     expect_success(&mut replica, GovernanceCommand::erase_deleted(study()));

@@ -8,8 +8,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use pacsvault_catalog::{
-    approval, audit, conflicts,
-    identity::export,
+    approval, audit,
+    backup::changes,
+    conflicts,
     patients::{self, GROUP_PATIENTS_MAX},
     rejections, retention, studies,
 };
@@ -214,7 +215,9 @@ impl Catalog {
     }
 
     fn due_studies(&self) -> Vec<ObjectScope> {
-        let due = retention::pending_evaluations(&self.replica.state, None, None, 99).unwrap();
+        let due = retention::DueQueue::Changes
+            .read(&self.replica.state, None, None, 99)
+            .unwrap();
         due.into_iter().map(|(study, _)| study).collect()
     }
 
@@ -230,17 +233,24 @@ impl Catalog {
         page.into_iter().map(|(record, _)| record.action).collect()
     }
 
+    /// Returns the sets of identity records that are not empty, sorted by ID.
     fn export(&self) -> Vec<Vec<IdentityRecord>> {
-        let mut pages = Vec::new();
-        let mut token = Vec::new();
+        let mut sets = Vec::new();
+        let mut cursor = Bytes::new();
         loop {
-            let (records, next) = export::page(&self.replica.state, &tenant(), &token).unwrap();
-            if next.is_empty() {
-                return pages;
+            let page = changes::page(&self.replica.state, &tenant(), &cursor).unwrap();
+            sets.extend(page.identity_sets);
+            cursor = page.cursor;
+            if !page.truncated {
+                break;
             }
-            pages.push(records);
-            token = next;
         }
+        sets.retain(|set| !set.records.is_empty());
+        sets.sort_by_key(|set| set.id.clone());
+        let parse = |record: v1::IdentityRecord| record.try_into().unwrap();
+        sets.into_iter()
+            .map(|set| set.records.into_iter().map(parse).collect())
+            .collect()
     }
 
     fn recover(&mut self, step: RecoveryStep) {
@@ -658,9 +668,33 @@ fn export_returns_each_record_once_across_pages() {
         note: None,
         instances: instances.collect(),
     }));
-    let pages = catalog.export();
-    assert!(pages.len() > 2);
-    assert_eq!(pages.concat().len(), 1_201);
+    assert_eq!(catalog.export().concat().len(), 1_201);
+}
+
+#[test]
+fn export_after_a_cursor_returns_only_what_has_changed() {
+    let mut catalog = Catalog::new();
+    catalog.add_study(2, 2);
+    catalog.merge(2, 3);
+    let mut cursor = Bytes::new();
+    // Returns the objects in each changed study, and the records in each changed set.
+    let mut next = |catalog: &Catalog| {
+        let page = changes::page(&catalog.replica.state, &tenant(), &cursor).unwrap();
+        cursor = page.cursor;
+        let objects = page.collections.iter().map(|study| study.objects);
+        let records = page.identity_sets.iter().map(|set| set.records.len());
+        (Vec::from_iter(objects), Vec::from_iter(records))
+    };
+    next(&catalog);
+    catalog.store(1);
+    assert_eq!(next(&catalog), (vec![1], vec![]));
+    catalog.assess(1, 1, Vec::new());
+    assert_eq!(next(&catalog), (vec![1], vec![]));
+    catalog.reject(RejectionReason::Quality, None, INSTANCE);
+    assert_eq!(next(&catalog), (vec![], vec![1]));
+    catalog.erase(1);
+    assert_eq!(next(&catalog), (vec![0], vec![0]));
+    assert_eq!(next(&catalog), (vec![], vec![]));
 }
 
 const MODEL_PATIENTS: u16 = 5;

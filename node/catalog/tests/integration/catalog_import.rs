@@ -114,7 +114,11 @@ fn import_with(
 ) -> Command {
     let (mut commit, mut manifest) = pack(names);
     change(&mut commit, &mut manifest);
-    Command::Pack(Box::new(PackCommand::Import { commit, manifest }))
+    Command::Pack(Box::new(PackCommand::Import {
+        commit,
+        manifest,
+        original_writer: None,
+    }))
 }
 
 pub fn import(names: &[&str]) -> Command {
@@ -151,7 +155,8 @@ fn describe(replica: &Replica) -> String {
     });
     let count = objects::object_count(state, &study()).unwrap();
     let hidden = rejections::hidden_instances(state, &study(), None).unwrap();
-    let evaluations = retention::pending_evaluations(state, None, None, 10)
+    let evaluations = retention::DueQueue::Changes
+        .read(state, None, None, 10)
         .unwrap()
         .len();
     format!("{versions:?}, {count} objects, hidden: {hidden:?}, {evaluations} evaluations")
@@ -364,13 +369,55 @@ fn recovered_pack_is_rewritten_only_if_members_were_omitted() {
     }
 }
 
-#[test]
-fn disaster_recovery_backdates_only_the_named_member() {
+fn begin_recovery() -> Command {
     let begin = RecoveryStep::Begin {
         records: 0,
         root: audit::tree(&Replica::new().state, 0).unwrap().root(),
         blocked: Vec::new(),
     };
+    GovernanceCommand::Recover(begin).into()
+}
+
+#[test]
+fn only_disaster_recovery_imports_original_metadata() {
+    let import_at = |time| {
+        let (mut commit, mut manifest) = pack(&KEYS);
+        manifest
+            .members
+            .iter_mut()
+            .for_each(|member| member.time = WallMillis(time));
+        commit.stripes.last_mut().unwrap().stripe_bytes = manifest.encode().len() as u64;
+        Command::Pack(Box::new(PackCommand::Import {
+            commit,
+            manifest,
+            original_writer: Some(origin()),
+        }))
+    };
+    let mut operator = origin();
+    operator.principal = "operator/recovery".parse().unwrap();
+    let mut replica = Replica::with_cluster();
+    for (command, is_rejected) in [
+        (import_at(7), true),
+        (begin_recovery(), false),
+        (import_at(2 * START), true),
+        (import_at(7), false),
+    ] {
+        let outcomes = replica.propose(START, Proposal::new(operator.clone(), [command]));
+        assert_eq!(
+            matches!(outcomes[0], Outcome::Rejected(_)),
+            is_rejected,
+            "{outcomes:?}"
+        );
+    }
+    let member = objects::lookup(&replica.state, &key(KEYS[0]), None)
+        .unwrap()
+        .unwrap();
+    assert_eq!(member.time, WallMillis(7));
+    assert_eq!(member.origin.principal, origin().principal);
+}
+
+#[test]
+fn disaster_recovery_backdates_only_the_named_member() {
     let backdate = Command::from(GovernanceCommand::Recover(RecoveryStep::Backdate(vec![
         RecoveredVersion {
             key: key(KEYS[0]),
@@ -380,11 +427,10 @@ fn disaster_recovery_backdates_only_the_named_member() {
             settings: None,
         },
     ])));
-    let begin = GovernanceCommand::Recover(begin).into();
     let mut operator = origin();
     operator.principal = "operator/admin".parse().unwrap();
     let mut replica = Replica::with_cluster();
-    for command in [begin, import(&KEYS), backdate.clone(), backdate] {
+    for command in [begin_recovery(), import(&KEYS), backdate.clone(), backdate] {
         let outcome = replica
             .propose(START, Proposal::new(operator.clone(), [command]))
             .remove(0);

@@ -320,7 +320,8 @@ pub fn check_accounting(view: &dyn View, scope: &ObjectScope) {
     }
     assert_eq!(packs::totals(view).unwrap(), expected);
     let rewrites = packs::queue::rewrites(view, None, 100).unwrap();
-    let queued: Vec<WriteId> = rewrites.iter().map(|rewrite| rewrite.pack_id).collect();
+    let mut queued: Vec<WriteId> = rewrites.iter().map(|rewrite| rewrite.pack_id).collect();
+    queued.sort();
     assert_eq!(queued, incomplete);
     for version in objects::all_versions(view, scope).unwrap() {
         if version.deleted.is_none() {
@@ -366,6 +367,7 @@ fn check_derived_tables(replica: &mut Replica) {
             repair::groups(view).unwrap(),
             key_rotation::key_usage(view).unwrap(),
             packs::queue::totals(view).unwrap(),
+            packs::queue::studies(view, None, 9).unwrap(),
         )
     };
     assert_eq!(replica.machine.derived_rebuild_count(), 0);
@@ -569,7 +571,11 @@ fn pack_of_a_bucket_can_be_recovered_but_not_imported() {
     let outcome = send(
         &mut replica,
         PACKER,
-        PackCommand::Import { commit, manifest },
+        PackCommand::Import {
+            commit,
+            manifest,
+            original_writer: None,
+        },
     );
     assert_rejected(outcome, "only instances");
     let WrittenPack { commit, manifest } = written.clone();
@@ -946,7 +952,7 @@ fn state_digest_after_packing_is_stable() {
     pass_write_window(&mut replica);
     assert_eq!(
         replica.machine.digest().to_string(),
-        "60f52589ff41830e6191f37cfd30a995efcf4e139ae19883d5b8c6da77ac0c06"
+        "5d2f28ba54ede164c5e3e93d7fde3c4d004e588a8b2e65a09981ca17545b9038"
     );
 }
 

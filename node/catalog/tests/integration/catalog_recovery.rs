@@ -83,10 +83,11 @@ fn backdate_step() -> RecoveryStep {
 
 #[test]
 fn audit_log_import_preserves_old_and_local_records() {
-    let old = cluster_with_holds(100);
+    let old = cluster_with_holds(255);
     let old_lines = audit_lines(&old, None);
-    for chunk_size in [1, 7, 32, 1_000] {
-        let mut new = cluster_with_holds(40);
+    // Both the old and the renumbered records cross the end of a segment.
+    for (chunk_size, local_holds) in [(1, 4), (7, 40), (32, 254), (1_000, 40)] {
+        let mut new = cluster_with_holds(local_holds);
         assert!(accepts_step(&mut new, begin_step(&old)));
         let local_lines = audit_lines(&new, None);
         for chunk in old_lines.chunks(chunk_size) {

@@ -143,7 +143,12 @@ fn checked_state(replica: &Replica) -> TierState {
     let totals = tiering::totals(&replica.state, Some(&study().tenant)).unwrap();
     let is_cooling = state == TierState::Cooling;
     assert_eq!(
-        tiering::cooling_studies(&replica.state, None, 9).unwrap(),
+        Vec::from_iter(
+            tiering::cooling_studies(&replica.state, None, 9)
+                .unwrap()
+                .into_iter()
+                .map(|(study, _)| study)
+        ),
         Vec::from_iter(is_cooling.then(study))
     );
     assert_eq!(totals.cooling, u64::from(is_cooling));

@@ -163,10 +163,9 @@ async fn acked_commands_survive_power_loss_of_all_nodes() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn node_that_is_far_behind_fetches_a_snapshot() {
+async fn new_node_fetches_a_snapshot() {
     let mut cluster = TestCluster::init(|options| {
         options.snapshot_every = 30;
-        options.log_keep = 5;
         options.linger = Duration::ZERO;
     })
     .await;
@@ -237,6 +236,24 @@ async fn follower_catches_up_although_writes_outpace_its_snapshot() {
     tokio::time::timeout(WAIT_TIMEOUT, write_until_caught_up)
         .await
         .expect("the follower catches up");
+}
+
+#[tokio::test(start_paused = true)]
+async fn reader_on_a_learner_does_not_wait_for_the_next_batch() {
+    let mut cluster = TestCluster::init(default_options).await;
+    cluster.grow(2, 1).await;
+    tokio::time::sleep(Duration::from_secs(5)).await;
+    for number in 0..2 {
+        cluster
+            .replica(1)
+            .propose_own(add_volume(number))
+            .await
+            .expect("acked");
+        tokio::time::sleep(Duration::from_millis(2)).await;
+    }
+    let read = cluster.replica(2).wait(Freshness::Linearizable);
+    let read = tokio::time::timeout(Duration::from_millis(10), read).await;
+    assert!(matches!(read, Ok(Ok(_))), "{read:?}");
 }
 
 #[tokio::test(start_paused = true)]

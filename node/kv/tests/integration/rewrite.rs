@@ -34,6 +34,33 @@ fn is_in_files(dir: &Path, name: &str) -> bool {
 }
 
 #[test]
+fn rewrite_covers_every_key_range() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let options = Options::state().with_write_buffer_bytes(64 << 10);
+    let store = RocksKv::open(dir.path(), options).expect("the store opens");
+    let row_value = |number: u32, age: &str| value(&format!("{age} {number}"));
+    for age in ["old", "new"] {
+        for start in 0..3 {
+            let changes = (start..9_000_u32)
+                .step_by(3)
+                .map(|number| Change::Put(number.to_be_bytes().into(), row_value(number, age)))
+                .collect();
+            store
+                .write(Batch { changes }, Durability::Synced)
+                .expect("written");
+        }
+        drop(store.rewrite().expect("rewritten"));
+    }
+    drop(store);
+    for number in (0..9_000).step_by(999) {
+        assert!(
+            !is_in_files(dir.path(), &format!("old {number}")),
+            "{number}"
+        );
+    }
+}
+
+#[test]
 fn rewrite_removes_old_values_from_all_files() {
     for options in [Options::log(), Options::state()] {
         let dir = tempfile::tempdir().expect("a directory");

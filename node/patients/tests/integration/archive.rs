@@ -107,7 +107,9 @@ impl Archive {
     /// number is more recent.
     fn assess(&mut self) {
         let due = |replica: &Replica| {
-            retention::pending_evaluations(&replica.state, None, None, 99).unwrap()
+            retention::DueQueue::Changes
+                .read(&replica.state, None, None, 99)
+                .unwrap()
         };
         for _round in 0..2 {
             let evaluated_at = LogIndex(self.replica.index);

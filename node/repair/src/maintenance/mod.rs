@@ -12,6 +12,7 @@
 mod compaction;
 mod compaction_schedule;
 pub mod damage;
+pub mod pacing;
 mod reconcile;
 mod scrub;
 pub mod scrub_history;

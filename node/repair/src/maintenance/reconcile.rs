@@ -33,9 +33,11 @@ use pacsvault_ports::{
     peer::{Freshness, RequestError},
     worker::{self, Worker, WorkerState},
 };
+use pacsvault_volume::ShardVolume;
 
 use super::{
     damage::{DamageReporter, SHARDS_PER_REPORT_MAX, is_recorded_on},
+    pacing::{PASS_PAGE_PAUSE, pass_interval},
     scrub::Scrubber,
     volumes::{Eligibility, ManagedVolume, ManagedVolumes, VolumeTrust},
 };
@@ -43,7 +45,7 @@ use crate::catalog_reader::{catalog_read_failed, shutting_down};
 
 /// The number of stripes per page. Reading a page takes a few milliseconds.
 const PAGE_STRIPES: usize = 500;
-/// The pause between pages, which limits reconciliation to a fraction of one core.
+/// The pause between pages while the volume waits to enter service.
 const PAGE_PAUSE: Duration = Duration::from_millis(5);
 /// The longest pause between two checks of whether a volume needs a write test or a reconciliation.
 const POLL_INTERVAL_MAX: Duration = Duration::from_secs(5);
@@ -151,15 +153,12 @@ impl Reconciler {
         let mut reported = 0;
         loop {
             let view = self.replica.view();
+            let volume = managed.volume.clone();
             let page = blocking(self.env.as_ref(), move || {
-                expected_shards_page(view.as_ref(), id, cursor)
+                absent_shards_page(view.as_ref(), volume.as_ref(), cursor)
             })
             .await;
-            let (expected, next_cursor) = page.ok_or_else(shutting_down)??;
-            let missing: Vec<ShardId> = expected
-                .into_iter()
-                .filter(|shard| !managed.volume.contains(*shard))
-                .collect();
+            let (missing, next_cursor) = page.ok_or_else(shutting_down)??;
             for shards in missing.chunks(SHARDS_PER_REPORT_MAX) {
                 reported += self.damage.verify_and_report(id, shards.to_vec()).await?;
             }
@@ -169,25 +168,40 @@ impl Reconciler {
                 return Ok(reported);
             }
             cursor = next_cursor;
-            self.env.sleep(PAGE_PAUSE).await;
+            let pause = if self.is_reconciled(id) {
+                PASS_PAGE_PAUSE
+            } else {
+                PAGE_PAUSE
+            };
+            self.env.sleep(pause).await;
         }
     }
 }
 
-/// Returns the shards that the catalog records on `volume` in one page of stripes, and the position
-/// after which the next page starts.
-fn expected_shards_page(
+/// Returns the shards in one page of stripes that the catalog records on `volume` but that are absent
+/// from it, and the position after which the next page starts.
+fn absent_shards_page(
     view: &dyn View,
-    volume: VolumeId,
+    volume: &dyn ShardVolume,
     cursor: Option<StripePosition>,
 ) -> Result<(Vec<ShardId>, Option<StripePosition>), RequestError> {
-    let stripes = repair::stripes_on(view, volume, cursor, PAGE_STRIPES)
+    let stripes = repair::stripes_on(view, volume.id(), cursor, PAGE_STRIPES)
         .map_err(|error| catalog_read_failed(&error))?;
     let next_cursor = stripes.last().map(|stripe| stripe.position);
     let mut cached: Option<CommittedVersion> = None;
-    let mut expected = Vec::new();
+    let mut absent = Vec::new();
     for stripe in stripes {
         let write_id = stripe.position.write_id;
+        let ids = stripe.shards.iter().map(|shard| ShardId {
+            write_id,
+            stripe: stripe.position.stripe,
+            shard: *shard,
+        });
+        let mut ids = ids.filter(|id| !volume.contains(*id)).peekable();
+        // Reading a record costs far more than the rest of the check.
+        if ids.peek().is_none() {
+            continue;
+        }
         if cached
             .as_ref()
             .is_none_or(|cached| cached.commit.write_id != write_id)
@@ -196,14 +210,9 @@ fn expected_shards_page(
                 .map_err(|error| catalog_read_failed(&error))?;
         }
         let Some(version) = &cached else { continue };
-        let ids = stripe.shards.iter().map(|shard| ShardId {
-            write_id,
-            stripe: stripe.position.stripe,
-            shard: *shard,
-        });
-        expected.extend(ids.filter(|id| is_recorded_on(version, volume, *id)));
+        absent.extend(ids.filter(|id| is_recorded_on(version, volume.id(), *id)));
     }
-    Ok((expected, next_cursor))
+    Ok((absent, next_cursor))
 }
 
 struct ReconcileWorker<'a> {
@@ -224,7 +233,9 @@ impl Worker for ReconcileWorker<'_> {
     async fn work(&mut self) -> Result<WorkerState, RequestError> {
         let Self { reconciler, id, .. } = *self;
         let reconciled = &self.managed.reconciled;
-        let next_due = self.reconciled_at + reconciler.replica.config().healing.reconcile_interval;
+        let interval = reconciler.replica.config().healing.reconcile_interval;
+        let next_due =
+            self.reconciled_at + pass_interval(interval, self.managed.volume.status().shards);
         reconciler.test_unfenced_volume(id, self.managed).await;
         if reconciler.volumes.layout_state(id) == Some(VolumeState::Fenced) {
             reconciled.store(false, Ordering::Release);

@@ -35,6 +35,7 @@ use pacsvault_volume::Error;
 
 use super::{
     damage::{DamageReporter, matches_catalog},
+    pacing::pass_interval,
     scrub_history::{AgeHistogram, ScrubHistory, ScrubPass},
     volumes::{ManagedVolume, ManagedVolumes, ScrubRequest},
 };
@@ -47,8 +48,7 @@ const PAGE_SHARDS: usize = 128;
 /// The number of shard IDs per index query when the age histogram is computed.
 const AGE_PAGE_SHARDS: usize = 10_000;
 const SAVE_INTERVAL: Duration = Duration::from_secs(30);
-/// The base interval between updates of the age histogram. The actual interval grows by this amount
-/// for every 100,000 shards on the volume.
+/// The interval between updates of the age histogram, before [`pass_interval`] extends it.
 const AGE_UPDATE_INTERVAL: Duration = Duration::from_secs(30);
 /// The number of marks (see [`super::scrub_history`]) in a pass that takes its full target
 /// duration. With a deadline of 14 days, ages are accurate to 40 minutes.
@@ -424,8 +424,7 @@ impl VolumeScrub<'_> {
     async fn update_ages_if_due(&mut self) -> Result<(), RequestError> {
         let now = self.scrubber.env.now().0;
         let shards = self.managed.volume.status().shards;
-        let interval =
-            AGE_UPDATE_INTERVAL * u32::try_from(1 + shards / 100_000).unwrap_or(u32::MAX);
+        let interval = pass_interval(AGE_UPDATE_INTERVAL, shards);
         if self
             .ages_updated_at
             .is_some_and(|updated_at| now.saturating_sub(updated_at) < interval)

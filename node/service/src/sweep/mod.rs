@@ -11,10 +11,11 @@
 //!   after the bytes are gone. The status is read from these markers, so it is correct after a
 //!   crash, and a node that was offline finds its outstanding work when it starts.
 //!   The site cache needs no marker, because it is swept again after every start.
-//! - Nodes do not coordinate their sweeps, and a sweep proposes nothing.
+//! - A sweep proposes nothing, and another node can delay it only for a bounded time.
 //! - A store that cannot be swept is reported with the reason and tried again. It does not prevent
 //!   the sweep of the other stores.
 
+mod turns;
 mod volume;
 
 use std::{
@@ -30,17 +31,17 @@ use pacsvault_consensus::Replica;
 use pacsvault_model::{
     catalog::erasure::ErasurePoint,
     ids::{LogIndex, NodeName, VolumeId},
-    layout::VolumeState,
+    layout::{Node, NodeState, VolumeState},
     limits::RELOCATE_WINDOW_MILLIS,
     wire::v1::{self, ErasureLocationKind, ErasureLocationState},
 };
 use pacsvault_ports::{
     env::SharedEnv,
-    peer::{Class, ErrorCode, RequestError, Search},
+    peer::{Peer, RequestError, Search},
 };
 use pacsvault_site::cache::SiteCache;
 
-use self::volume::VolumeSweep;
+use self::{turns::Turns, volume::VolumeSweep};
 use crate::{
     slots::{RepairSlot, ReplicaSlot},
     volumes::LocalVolumes,
@@ -51,6 +52,10 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The longest wait between choosing the erasures of a sweep and starting it. In this time, shards
 /// that repair was moving arrive, and followers receive the log entries that will be purged.
 const SETTLE_MAX: Duration = Duration::from_millis(RELOCATE_WINDOW_MILLIS);
+/// The longest wait for the sweep of one other node.
+const TURN_MAX: Duration = Duration::from_secs(3_600);
+/// How long the log is kept for an absent node, which would otherwise need the entire catalog.
+const ABSENCE_MAX: Duration = Duration::from_secs(24 * 3_600);
 
 /// A part of this node that is swept separately.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -72,6 +77,7 @@ enum Activity {
 pub(crate) struct ErasureSweeper {
     name: NodeName,
     env: SharedEnv,
+    turns: Turns,
     replica: Arc<ReplicaSlot>,
     repair: Arc<RepairSlot>,
     volumes: Arc<LocalVolumes>,
@@ -87,12 +93,14 @@ impl ErasureSweeper {
     pub(crate) fn new(
         name: NodeName,
         env: SharedEnv,
+        peer: Arc<dyn Peer>,
         replica: Arc<ReplicaSlot>,
         repair: Arc<RepairSlot>,
         volumes: Arc<LocalVolumes>,
     ) -> Self {
         Self {
             name,
+            turns: Turns::new(env.clone(), peer),
             env,
             replica,
             repair,
@@ -126,6 +134,8 @@ impl ErasureSweeper {
         // that time. Installing a snapshot can replace the marker with an older one, and a
         // late disk can contain erased data.
         let mut settled = None;
+        // When a sweep first found that another node lacks the entries that it would purge.
+        let mut lagging_since = None;
         loop {
             self.env.sleep(POLL_INTERVAL).await;
             let Some(replica) = self.replica.get() else {
@@ -155,7 +165,30 @@ impl ErasureSweeper {
             // Later entries are purged too, because a rejected command can contain a wrapped key.
             let applied = replica.status().applied;
             self.env.sleep(delay.min(SETTLE_MAX)).await;
-            self.sweep(&replica, latest, applied).await;
+            // A delay that is too short for production also shortens the waits for other nodes.
+            let limit = |wait_max| if delay < SETTLE_MAX { delay } else { wait_max };
+            let others = other_nodes(replica.as_ref());
+            self.turns
+                .begin(replica.status().node, &others, limit(TURN_MAX))
+                .await;
+            let mut stores = self.unswept_stores(replica.as_ref(), latest).await;
+            let lagging = self.turns.find_lagging(&others, applied).await;
+            let now = self.env.now().0;
+            lagging_since = lagging.and(lagging_since.or(Some(now)));
+            if let Some((node, since)) = lagging.zip(lagging_since)
+                && now < since + limit(ABSENCE_MAX)
+                && stores.contains(&Store::Catalog)
+            {
+                let reason = format!(
+                    "the Raft log is kept for up to a day until node {} has caught up",
+                    node.name
+                );
+                self.activity()
+                    .insert(Store::Catalog, Activity::Failed(reason));
+                stores.retain(|store| *store != Store::Catalog);
+            }
+            self.sweep(&replica, stores, latest, applied).await;
+            self.turns.end();
         }
     }
 
@@ -164,15 +197,16 @@ impl ErasureSweeper {
         &self,
         request: v1::GetSweepStatusRequest,
     ) -> Result<v1::GetSweepStatusResponse, RequestError> {
-        let erasure = request.erasure.map(ErasurePoint::from).ok_or_else(|| {
-            RequestError::new(
-                Class::Reject,
-                ErrorCode::InvalidArgument,
-                "cannot report the sweep status: the request names no erasure",
-            )
-        })?;
         let replica = self.replica.require()?;
-        let mut locations = Vec::new();
+        let mut response = v1::GetSweepStatusResponse {
+            locations: Vec::new(),
+            queued_at_millis: self.turns.queued_at_millis(),
+            applied_index: replica.status().applied.0,
+        };
+        let Some(erasure) = request.erasure.map(ErasurePoint::from) else {
+            return Ok(response);
+        };
+        let locations = &mut response.locations;
         for store in self.stores() {
             let (state, detail) = if self.is_swept(replica.as_ref(), store, erasure).await {
                 (ErasureLocationState::Swept, String::new())
@@ -200,7 +234,7 @@ impl ErasureSweeper {
             state: ErasureLocationState::Pending.into(),
             detail: reason.clone(),
         }));
-        Ok(v1::GetSweepStatusResponse { locations })
+        Ok(response)
     }
 
     fn stores(&self) -> Vec<Store> {
@@ -279,11 +313,16 @@ impl ErasureSweeper {
         self.activity.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Sweeps all stores that may contain data of `erasure`. They are usually on different disks,
-    /// so they are swept concurrently.
-    async fn sweep(&self, replica: &Arc<dyn Replica>, erasure: ErasurePoint, applied: LogIndex) {
+    /// Sweeps `stores` concurrently, because they are usually on different disks.
+    async fn sweep(
+        &self,
+        replica: &Arc<dyn Replica>,
+        stores: Vec<Store>,
+        erasure: ErasurePoint,
+        applied: LogIndex,
+    ) {
         let mut sweeps = Vec::new();
-        for store in self.unswept_stores(replica.as_ref(), erasure).await {
+        for store in stores {
             sweeps.push(async move {
                 self.activity().insert(store, Activity::Running);
                 match self.sweep_store(replica, store, erasure, applied).await {
@@ -339,6 +378,16 @@ impl ErasureSweeper {
             }
         }
     }
+}
+
+fn other_nodes(replica: &dyn Replica) -> Vec<Node> {
+    let own_id = replica.status().node;
+    let layout = replica.layout();
+    let nodes = layout.iter().flat_map(|layout| layout.nodes.values());
+    nodes
+        .filter(|node| node.id != own_id && node.state != NodeState::Removed)
+        .cloned()
+        .collect()
 }
 
 /// Returns the latest erasure that `replica` has applied. Returns `None` if there is none or the

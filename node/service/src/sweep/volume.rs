@@ -35,6 +35,8 @@ const PAGE_SHARDS: usize = 1_000;
 const WRITE_PAUSE: Duration = Duration::from_millis(50);
 /// The pause after a step that only read, so that waiting writers can take the volume's lock.
 const READ_PAUSE: Duration = Duration::from_millis(2);
+/// The pause after a full page of shards, as a multiple of the time that checking it took.
+const PAGE_PAUSE_FACTOR: u32 = 3;
 
 /// Returns the latest erasure that has been swept from `volume`.
 pub(super) async fn swept(volume: &dyn ShardVolume) -> ErasurePoint {
@@ -109,7 +111,12 @@ impl VolumeSweep<'_> {
             if after.is_none() {
                 return Ok(undecided);
             }
+            let started_at = self.env.now();
             let classified = self.classify_page(&classifier, page).await?;
+            if classified.len() == PAGE_SHARDS {
+                let elapsed = self.env.now().0.saturating_sub(started_at.0);
+                self.env.sleep(elapsed * PAGE_PAUSE_FACTOR).await;
+            }
             let mut by_authority: BTreeMap<LogIndex, Vec<ShardId>> = BTreeMap::new();
             for (shard, disposition) in classified {
                 match disposition {

@@ -29,7 +29,6 @@ use serde::{Deserialize, Serialize};
 use super::{
     Bucket, bucket,
     files::CatalogFile,
-    identity::export_identity,
     json::{FORMAT_VERSION, pretty_json, text, to_timestamp},
 };
 
@@ -53,15 +52,11 @@ pub const CONFIG_FILE: &str = "catalog/config.json";
 pub const REASONS_DIR: &str = "catalog/reasons";
 /// The file that contains the latest job report of each repository and offline medium.
 pub const REPORTS_FILE: &str = "catalog/reports.json";
-/// The directory with the lists of [`StudyRetention`]. See [`retention_file`].
-const RETENTION_DIR: &str = "catalog/retention";
 
 const README: &str = include_str!("README.txt");
 /// The number of records in a full audit log segment, about 4 MiB. It is a power of two, so that
 /// each segment is a complete Merkle subtree with a single root.
 const SEGMENT_RECORDS: u64 = 1 << 14;
-/// The number of studies after which a new retention file is started. A file is then about 2 MiB.
-const RETENTION_FILE_STUDIES: usize = 10_000;
 /// The maximum number of legal holds that the cluster lists for one tenant.
 const HOLDS_MAX: usize = 50_000;
 
@@ -124,16 +119,6 @@ pub struct LegalHold {
     pub placed_at: jiff::Timestamp,
 }
 
-/// The retention dates of one study, including dates from rules that have since been removed.
-#[derive(Clone, Serialize, Deserialize)]
-pub struct StudyRetention {
-    #[serde(with = "text")]
-    pub study: ObjectScope,
-    /// One date per rule. The latest date takes effect.
-    #[serde(rename = "retention")]
-    pub dates: Vec<RetentionDate>,
-}
-
 /// The retention date that one rule assigned to a study.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct RetentionDate {
@@ -143,6 +128,16 @@ pub struct RetentionDate {
     pub until: jiff::Timestamp,
     /// Whether the date applies only while the rule retains no newer study of the same patient.
     pub if_latest: bool,
+}
+
+impl From<v1::RetentionDate> for RetentionDate {
+    fn from(date: v1::RetentionDate) -> Self {
+        Self {
+            rule: date.rule,
+            until: to_timestamp(date.until_millis),
+            if_latest: date.if_latest,
+        }
+    }
 }
 
 impl Profile {
@@ -206,21 +201,20 @@ impl Profile {
     }
 }
 
-/// Passes the files of `catalog/` to `emit` in depth-first order. The audit log and the retention
-/// dates are split into files of a few megabytes.
+/// Passes the files of `catalog/`, except for the tables, to `emit` in depth-first order.
 ///
-/// `is_in_parent` returns whether the parent snapshot contains a path. A full audit log segment
-/// that the parent contains is not fetched again, and is emitted without content. Call this
+/// `saved_segments` contains the sorted names of the audit log segments in the parent snapshot. A
+/// full segment among them is not fetched again, and is emitted without content. Call this
 /// function after reading the object content, so that the audit log has a record for every version
 /// in the snapshot.
 ///
 /// # Errors
 /// Fails if access is denied, if the cluster is unavailable, if the audit log does not match its
 /// checkpoint, or if `emit` fails.
-pub async fn export_catalog<E: From<RequestError>>(
+pub(crate) async fn export_catalog<E: From<RequestError>>(
     client: &Client,
     tenants: &[Tenant],
-    is_in_parent: impl Fn(&str) -> bool,
+    saved_segments: &[&str],
     mut emit: impl FnMut(CatalogFile) -> Result<(), E>,
 ) -> Result<(), E> {
     let new_file = |path: &str, content: Vec<u8>| CatalogFile {
@@ -228,35 +222,13 @@ pub async fn export_catalog<E: From<RequestError>>(
         content: Some(content),
     };
     emit(new_file("catalog/README.txt", README.into()))?;
-    let reasons = export_audit_log(client, is_in_parent, &mut emit).await?;
+    let reasons = export_audit_log(client, saved_segments, &mut emit).await?;
     emit(new_file(CA_FILE, client.credentials().ca_pem().into()))?;
     let layout = client.coordinator().linearizable_layout().await?;
-    let overview = client
-        .call(v1::GetOverviewRequest {
-            tenant: client.config().tenant.to_string(),
-            full_policy: true,
-        })
-        .await?;
+    let (overview, mentioned_tenants) = fetch_overview(client).await?;
     let policy = overview.policy.unwrap_or_default();
     let included_tenants = Vec::from_iter(tenants.iter().map(Tenant::to_string));
-    // A legal hold can be placed on a tenant before it has stored its first study.
-    let mentioned_tenants = policy
-        .grants
-        .iter()
-        .map(|grant| &grant.tenant)
-        .chain(policy.tenants.iter().map(|tenant| &tenant.name));
-    let mentioned_tenants = mentioned_tenants
-        .chain(&overview.tenants)
-        .filter_map(|name| name.parse().ok());
-    let mentioned_tenants: BTreeSet<Tenant> = mentioned_tenants
-        .chain([client.config().tenant.clone()])
-        .collect();
     let holds = fetch_holds(client, &mentioned_tenants).await?;
-    let empty_tenants: Vec<Tenant> = mentioned_tenants
-        .into_iter()
-        .filter(|tenant| !tenants.contains(tenant))
-        .filter(|tenant| !overview.tenants.contains(&tenant.to_string()))
-        .collect();
     let mut buckets = Vec::new();
     for tenant in tenants {
         buckets.extend(bucket::fetch_buckets(client, tenant).await?);
@@ -283,11 +255,41 @@ pub async fn export_catalog<E: From<RequestError>>(
     let config = pacsvault_client::cluster_config::get(client).await?;
     emit(new_file(CONFIG_FILE, pretty_json(&config.stored.settings)))?;
     emit(new_file(HOLDS_FILE, pretty_json(&holds)))?;
-    export_identity(client, tenants, &empty_tenants, &mut emit).await?;
     emit(new_file(POLICY_FILE, pretty_json(&policy)))?;
     reasons.into_iter().try_for_each(&mut emit)?;
-    emit(new_file(REPORTS_FILE, pretty_json(&overview.reports)))?;
-    export_retention(client, tenants, &mut emit).await
+    emit(new_file(REPORTS_FILE, pretty_json(&overview.reports)))
+}
+
+/// Returns the overview with the full policy, and all tenants that it mentions.
+async fn fetch_overview(
+    client: &Client,
+) -> Result<(v1::GetOverviewResponse, BTreeSet<Tenant>), RequestError> {
+    let own_tenant = client.config().tenant.clone();
+    let overview = client
+        .call(v1::GetOverviewRequest {
+            tenant: own_tenant.to_string(),
+            full_policy: true,
+        })
+        .await?;
+    let in_policy = overview.policy.iter().flat_map(|policy| {
+        let granted = policy.grants.iter().map(|grant| &grant.tenant);
+        granted.chain(policy.tenants.iter().map(|tenant| &tenant.name))
+    });
+    let tenants = in_policy
+        .chain(&overview.tenants)
+        .filter_map(|name| name.parse().ok())
+        .chain([own_tenant])
+        .collect();
+    Ok((overview, tenants))
+}
+
+/// Returns the tenants that have stored no data. They can already have holds, merges and rejections.
+pub(crate) async fn empty_tenants(client: &Client) -> Result<Vec<Tenant>, RequestError> {
+    let (overview, tenants) = fetch_overview(client).await?;
+    Ok(tenants
+        .into_iter()
+        .filter(|tenant| !overview.tenants.contains(&tenant.to_string()))
+        .collect())
 }
 
 /// Returns the legal holds on tenants, studies and buckets. The identity records contain those on
@@ -332,7 +334,7 @@ async fn fetch_holds(
 /// emitting them, because other files precede them in depth-first order.
 async fn export_audit_log<E: From<RequestError>>(
     client: &Client,
-    is_in_parent: impl Fn(&str) -> bool,
+    saved_segments: &[&str],
     emit: &mut impl FnMut(CatalogFile) -> Result<(), E>,
 ) -> Result<Vec<CatalogFile>, E> {
     let checkpoint_response = client
@@ -344,23 +346,26 @@ async fn export_audit_log<E: From<RequestError>>(
     let mut verifier = Verifier::default();
     let mut reasons = Vec::new();
     let mut erased_scopes = BTreeSet::new();
+    let reused = reusable_segments(client, saved_segments, checkpoint_response.size).await?;
+    for line in fetch_proof(client, 0..reused.len() as u64 * SEGMENT_RECORDS).await? {
+        verifier.push_line(&line.line)?;
+    }
+    let mut reused = reused.iter();
     for first in (0..checkpoint_response.size.div_ceil(SEGMENT_RECORDS))
         .map(|segment| segment * SEGMENT_RECORDS)
     {
         let records = first..checkpoint_response.size.min(first + SEGMENT_RECORDS);
-        let root = fetch_segment_root(client, &records).await?;
-        let name = match &root {
-            Some((_, omitted)) => {
-                format!("{first:012}-{}", omitted.hash.get(..32).unwrap_or_default())
-            }
-            None => format!("{first:012}"),
+        let reused_name = reused.next();
+        let name = match reused_name {
+            Some(name) => (*name).to_owned(),
+            None => segment_name(client, records.clone()).await?,
         };
         let paths = [
             format!("{AUDIT_DIR}/{name}.jsonl"),
             format!("{REASONS_DIR}/{name}.json"),
         ];
-        let contents = match root.filter(|_| paths.iter().all(|path| is_in_parent(path))) {
-            Some((line, _)) => verifier.push_line(&line).map(|()| [None, None])?,
+        let contents = match reused_name {
+            Some(_) => [None, None],
             None => {
                 let on_line = |line: &str| {
                     let record = parse_record(line)?;
@@ -416,33 +421,59 @@ async fn export_audit_log<E: From<RequestError>>(
     Ok(reasons)
 }
 
-/// Returns the line that replaces the records of a full segment in a Merkle proof, and the parsed
-/// line, which contains the Merkle root of the segment. Returns `None` for a partial segment.
-async fn fetch_segment_root(
+/// Returns the leading full segments of `saved` that belong to the cluster's log, which has `size`
+/// records. Histories never converge, so a segment that matches implies that all earlier ones do.
+async fn reusable_segments<'a>(
     client: &Client,
-    records: &Range<u64>,
-) -> Result<Option<(String, Omitted)>, RequestError> {
-    if records.end - records.start < SEGMENT_RECORDS {
-        return Ok(None);
+    saved: &'a [&'a str],
+    size: u64,
+) -> Result<&'a [&'a str], RequestError> {
+    let starts = (0..size / SEGMENT_RECORDS).map(|segment| segment * SEGMENT_RECORDS);
+    let full = starts
+        .zip(saved)
+        .take_while(|(first, name)| name.starts_with(&format!("{first:012}-")));
+    for index in (0..full.count()).rev() {
+        let first = index as u64 * SEGMENT_RECORDS;
+        if saved[index] == segment_name(client, first..first + SEGMENT_RECORDS).await? {
+            return Ok(&saved[..=index]);
+        }
     }
-    let from = records.start;
-    let size = Some(records.end);
-    let request = v1::ReadAuditLogRequest {
-        from,
-        size,
+    Ok(&[])
+}
+
+async fn segment_name(client: &Client, records: Range<u64>) -> Result<String, RequestError> {
+    let first = records.start;
+    if records.end - first < SEGMENT_RECORDS {
+        return Ok(format!("{first:012}"));
+    }
+    let root = fetch_proof(client, records)
+        .await?
+        .pop()
+        .unwrap_or_default();
+    let root: Omitted = serde_json::from_str(&root.line).map_err(verification_error)?;
+    Ok(format!(
+        "{first:012}-{}",
+        root.hash.get(..32).unwrap_or_default()
+    ))
+}
+
+/// Returns the lines with subtree hashes that replace `records` in a Merkle proof.
+async fn fetch_proof(
+    client: &Client,
+    records: Range<u64>,
+) -> Result<Vec<v1::AuditLine>, RequestError> {
+    let mut request = v1::ReadAuditLogRequest {
+        from: records.start,
+        size: Some(records.end),
         first: records.end,
         proof: true,
         ..v1::ReadAuditLogRequest::default()
     };
-    let line = client
-        .call(request)
-        .await?
-        .lines
-        .pop()
-        .unwrap_or_default()
-        .line;
-    let omitted = serde_json::from_str(&line).map_err(verification_error)?;
-    Ok(Some((line, omitted)))
+    let mut lines = Vec::new();
+    while request.from < records.end {
+        lines.extend(client.audit_log().read_page(&mut request).await?.lines);
+    }
+    Ok(lines)
 }
 
 /// Fetches a range of audit records, and returns the contents of the segment file and the reasons
@@ -472,64 +503,4 @@ async fn fetch_segment(
         }
     }
     Ok([lines, pretty_json(&reasons)])
-}
-
-/// Returns the path of a list of [`StudyRetention`]. Numbers start at 1. The last list is empty, so
-/// that a reader can detect missing files.
-pub fn retention_file(number: u32) -> String {
-    format!("{RETENTION_DIR}/{number:06}.json")
-}
-
-async fn export_retention<E: From<RequestError>>(
-    client: &Client,
-    tenants: &[Tenant],
-    emit: &mut impl FnMut(CatalogFile) -> Result<(), E>,
-) -> Result<(), E> {
-    let mut studies = Vec::new();
-    let mut file_number = 0;
-    let mut emit_file = |studies: Vec<StudyRetention>| {
-        file_number += 1;
-        emit(CatalogFile {
-            path: retention_file(file_number),
-            content: Some(pretty_json(&studies)),
-        })
-    };
-    let to_date = |date: v1::RetentionDate| RetentionDate {
-        rule: date.rule,
-        until: to_timestamp(date.until_millis),
-        if_latest: date.if_latest,
-    };
-    for tenant in tenants {
-        let mut request = v1::ExplainRetentionRequest {
-            scope: tenant.to_string(),
-            ..v1::ExplainRetentionRequest::default()
-        };
-        loop {
-            let page = client.call(request.clone()).await?;
-            for status in page
-                .statuses
-                .into_iter()
-                .filter(|status| !status.dates.is_empty())
-            {
-                let dates = status.dates.into_iter().map(to_date).collect();
-                studies.extend(
-                    status
-                        .scope
-                        .parse()
-                        .map(|study| StudyRetention { study, dates }),
-                );
-            }
-            if studies.len() >= RETENTION_FILE_STUDIES {
-                emit_file(std::mem::take(&mut studies))?;
-            }
-            request.page_token = page.next_page_token;
-            if request.page_token.is_empty() {
-                break;
-            }
-        }
-    }
-    if !studies.is_empty() {
-        emit_file(studies)?;
-    }
-    emit_file(Vec::new())
 }

@@ -1,6 +1,9 @@
 //! Access to the files of a snapshot.
 
-use std::io::{self, BufReader, Read};
+use std::{
+    io::{self, BufReader, Read},
+    sync::Arc,
+};
 
 use serde::de::DeserializeOwned;
 
@@ -28,6 +31,12 @@ pub trait SnapshotFiles: Send + Sync {
     /// # Errors
     /// Returns [`io::ErrorKind::NotFound`] if the file does not exist.
     fn open(&self, path: &str) -> io::Result<Box<dyn Read + Send>>;
+
+    /// Opens a snapshot of a part, which contains studies and buckets.
+    ///
+    /// # Errors
+    /// Fails if the part or its snapshot is missing or unreadable.
+    fn open_part(&self, number: u32, snapshot_id: &str) -> io::Result<Arc<dyn SnapshotFiles>>;
 }
 
 /// Reads and parses a JSON file.
@@ -51,6 +60,6 @@ pub fn read_json<T: DeserializeOwned>(snapshot: &dyn SnapshotFiles, path: &str) 
     })
 }
 
-pub(super) fn invalid_data(path: &str, reason: &str) -> io::Error {
+pub(crate) fn invalid_data(path: &str, reason: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, format!("{path}: {reason}"))
 }

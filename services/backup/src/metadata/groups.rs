@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 const DIGITS_BY_SIZE: [(usize, u64); 3] = [(1, 100), (2, 10_000), (3, 250_000)];
 
 /// The totals of a group, a bucket or a study.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Totals {
     /// The number of versions that have content.
     pub objects: u64,

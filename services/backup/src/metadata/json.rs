@@ -7,7 +7,7 @@ use serde::Serialize;
 /// version.
 pub const FORMAT_VERSION: u32 = 1;
 
-pub(super) fn pretty_json(value: &impl Serialize) -> Vec<u8> {
+pub(crate) fn pretty_json(value: &impl Serialize) -> Vec<u8> {
     let mut json = serde_json::to_vec_pretty(value).expect("strings and integers always serialize");
     json.push(b'\n');
     json

@@ -16,7 +16,10 @@ use pacsvault_model::{
 };
 use pacsvault_ports::peer::{ErrorCode, RequestError};
 
-use super::{load_json, propose, read::read_blocking};
+use super::{
+    proposal::propose,
+    read::{load_json, read_blocking},
+};
 use crate::{
     Error,
     metadata::{self, SnapshotFiles, Version, VersionSettings},

@@ -1,8 +1,7 @@
-//! Copies object versions from a snapshot into a cluster with ordinary writes.
+//! Copies object versions from a snapshot into a cluster, one part of the repository at a time.
 //!
-//! Many new instances of one study are imported as a pack if the client can write packs. A disaster
-//! recovery imports none, because it gives each version its original number, time and origin. The
-//! cluster packs these versions in the background.
+//! Instances without a history are written as packs, as in a bulk import. Everything else, and the
+//! members of a pack that fails, are stored with single writes.
 //!
 //! # Invariants
 //!
@@ -10,17 +9,20 @@
 //! - Nothing is deleted, and a version that the cluster already has is written again only if it is
 //!   current and unreadable.
 //! - The versions of one key are written sequentially.
-//! - Every version is read back from the cluster, even if the cluster already had it.
+//! - In a cluster that is in use, every version is read back, even if the cluster already had it. A
+//!   disaster recovery relies on the acknowledgments of the volumes, like any other writer. It reads
+//!   only the instances that the cluster has lost since an earlier run, in order to report them.
 //! - In a cluster that is in use, a correction is never replaced, and is written before the instances.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
+    future::ready,
     io::{self, Read},
     sync::Arc,
 };
 
 use bytes::Bytes;
-use futures::{StreamExt, TryStreamExt, stream};
+use futures::{Stream, StreamExt, TryStreamExt, future::join_all, stream};
 use pacsvault_client::{Client, Source, import, recovery::StudyCopy, write::profile_for_rewrite};
 use pacsvault_coordinator::{GetQuery, PutHeader};
 use pacsvault_model::{
@@ -34,18 +36,20 @@ use pacsvault_model::{
     layout::Layout,
     origin::{Origin, RequestId},
 };
-use pacsvault_ports::peer::{ErrorCode, Freshness, ListScope, RequestError};
-use tokio::sync::{Semaphore, mpsc};
+use pacsvault_ports::peer::{Class, ErrorCode, Freshness, ListScope, RequestError};
+use tokio::sync::mpsc;
 
-use super::{bucket, propose, read::read_blocking};
+use super::{bucket, budget::Budget, proposal::propose, read::read_blocking};
 use crate::{
-    Error,
-    metadata::{self, SnapshotFiles, Version, VersionSettings},
+    Error, contents,
+    manifest::Part,
+    metadata::{self, SnapshotFiles, Version, VersionSettings, groups},
 };
 
-/// The number of studies and buckets that are processed concurrently. The metadata of each one is
-/// in memory.
-const STUDY_CONCURRENCY: usize = 8;
+/// The number of files of a pack that are read concurrently, to hide the latency of the repository.
+const READ_AHEAD_FILES: usize = 4;
+/// A disaster recovery of this many studies also packs the small ones that were not packed before.
+const BULK_STUDIES_MIN: u64 = 256;
 const CHUNK_BYTES: u64 = 1 << 20;
 /// The number of versions in one `RecoveryStep::Backdate`, which restores their original times,
 /// origins and settings. One step takes about 80 KiB plus up to 4 MiB of tags.
@@ -92,6 +96,16 @@ pub struct CopyTotals {
 }
 
 impl CopyTotals {
+    fn unreadable(path: String, error: &Error) -> Self {
+        Self {
+            corrupt_files: vec![CorruptFile {
+                path,
+                reason: error.to_string(),
+            }],
+            ..Self::default()
+        }
+    }
+
     fn merge(mut self, other: Self) -> Self {
         self.versions += other.versions;
         self.size_bytes += other.size_bytes;
@@ -104,14 +118,27 @@ impl CopyTotals {
     }
 }
 
+/// The content to copy.
+#[derive(Clone, Copy)]
+pub enum Selection<'a> {
+    /// The entire snapshot. Versions keep their original numbers, times and origins.
+    All {
+        parts: &'a [Part],
+        /// The studies to omit.
+        erased: &'a BTreeSet<ObjectScope>,
+        /// Whether no earlier run can have written anything, so that the cluster need not be asked.
+        is_cluster_empty: bool,
+    },
+    /// These studies and buckets, as new versions in a cluster that is in use.
+    Scopes(&'a [ObjectScope]),
+}
+
 /// Copies studies and buckets from a snapshot into a cluster.
 pub struct Copier<'a> {
     /// A client that has the keyring. A disaster recovery requires an operator certificate.
     pub client: &'a Client,
     pub snapshot: Arc<dyn SnapshotFiles>,
-    /// Whether a disaster recovery is in progress. If so, versions keep their original numbers,
-    /// times and origins. Otherwise, they are stored as new versions.
-    pub is_recovery: bool,
+    pub selection: Selection<'a>,
     /// Whether to continue with the later versions of a key after a corrupt one. The corrupt
     /// version can then no longer be restored under its original number.
     pub skip_corrupt: bool,
@@ -121,13 +148,32 @@ pub struct Copier<'a> {
     pub on_written: &'a (dyn Fn(u64) + Sync),
 }
 
+/// Copies from one open part of the repository.
+struct PartCopier<'a> {
+    options: &'a Copier<'a>,
+    client: &'a Client,
+    part: Arc<dyn SnapshotFiles>,
+    layout: Arc<Layout>,
+    budget: Budget,
+    pass: Pass,
+    is_recovery: bool,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Pass {
+    Plan,
+    Copy,
+}
+
 /// The versions of one key in the snapshot and in the cluster, each sorted by version number.
 #[derive(Default)]
 struct ObjectVersions {
     in_snapshot: Vec<Version>,
     in_cluster: Vec<Version>,
+    /// Whether the catalog knows that the current version in the cluster is unreadable.
+    is_lost: bool,
     /// The result of the attempt to import the only version in a pack, if there was one.
-    pack_result: Option<Result<VersionNumber, RequestError>>,
+    pack_result: Option<Result<(), RequestError>>,
 }
 
 impl ObjectVersions {
@@ -154,40 +200,8 @@ impl Copier<'_> {
     ///
     /// # Errors
     /// Fails if a request to the cluster fails.
-    pub async fn plan(&self, scopes: &[ObjectScope]) -> Result<CopyTotals, Error> {
-        let plan_collection = |scope| async move {
-            let (objects, mut totals) = self.load_objects(scope).await?;
-            for object in objects {
-                for version in &object.in_snapshot {
-                    match self.find_existing(&object, version) {
-                        Some(_) => totals.present += 1,
-                        None => {
-                            totals.versions += 1;
-                            totals.size_bytes += version.size_bytes;
-                        }
-                    }
-                }
-                let current_digest = |versions: &[Version]| {
-                    versions
-                        .iter()
-                        .find(|version| version.current)
-                        .map(|version| version.blake3)
-                };
-                totals.replaced += u64::from(
-                    current_digest(&object.in_cluster)
-                        .is_some_and(|digest| Some(digest) != current_digest(&object.in_snapshot)),
-                );
-            }
-            Ok::<_, Error>(totals)
-        };
-        let results = stream::iter(scopes)
-            .map(plan_collection)
-            .buffer_unordered(STUDY_CONCURRENCY);
-        results
-            .try_fold(CopyTotals::default(), |totals, other| async {
-                Ok(totals.merge(other))
-            })
-            .await
+    pub async fn plan(&self) -> Result<CopyTotals, Error> {
+        self.run(Pass::Plan).await
     }
 
     /// Writes the versions that the cluster lacks, and makes the snapshot's current versions
@@ -195,69 +209,191 @@ impl Copier<'_> {
     /// [`CopyTotals::corrupt_files`].
     ///
     /// # Errors
-    /// Fails if a request to the cluster fails. Calling the method again resumes the copy.
-    pub async fn copy(&self, scopes: &[ObjectScope]) -> Result<CopyTotals, Error> {
-        let write_slots = Semaphore::new(self.jobs);
-        let layout = self.client.coordinator().linearizable_layout().await?;
-        let results =
-            stream::iter(scopes).map(|scope| self.copy_collection(scope, &layout, &write_slots));
-        results
-            .buffer_unordered(STUDY_CONCURRENCY)
-            .try_fold(CopyTotals::default(), |totals, other| async {
-                Ok(totals.merge(other))
+    /// Fails if a request to the cluster fails. A new copy continues where this one stopped.
+    pub async fn copy(&self) -> Result<CopyTotals, Error> {
+        self.run(Pass::Copy).await
+    }
+
+    async fn run(&self, pass: Pass) -> Result<CopyTotals, Error> {
+        let mut totals = CopyTotals::default();
+        match self.selection {
+            Selection::All { parts, erased, .. } => {
+                for part in parts {
+                    let listed = part.clone();
+                    let mut scopes =
+                        read_blocking(&self.snapshot, move |root| listed.scopes(root)).await?;
+                    scopes.retain(|scope| !erased.contains(scope));
+                    totals = totals.merge(self.run_part(pass, Some(part.clone()), &scopes).await?);
+                }
+            }
+            Selection::Scopes(scopes) => {
+                let mut parts = BTreeMap::new();
+                for scope in scopes {
+                    let part = self.locate(scope).await?;
+                    let number = part.as_ref().map(|part| part.number);
+                    let (_, members) = parts.entry(number).or_insert((part, Vec::new()));
+                    members.push(scope.clone());
+                    if pass == Pass::Copy {
+                        bucket::create_if_missing(self.client, &self.snapshot, scope).await?;
+                    }
+                }
+                for (part, scopes) in parts.into_values() {
+                    totals = totals.merge(self.run_part(pass, part, &scopes).await?);
+                }
+            }
+        }
+        Ok(totals)
+    }
+
+    /// Returns the part that contains `scope`, or `None` if it is in a restored directory.
+    async fn locate(&self, scope: &ObjectScope) -> Result<Option<Part>, Error> {
+        let wanted = scope.clone();
+        let found = read_blocking(&self.snapshot, move |root| {
+            if !metadata::list_sorted(root, &metadata::scope_dir(&wanted))?.is_empty() {
+                return Ok(Some(None));
+            }
+            if metadata::list_sorted(root, metadata::CATALOG_DIR)?.is_empty() {
+                return Ok(None);
+            }
+            Ok(contents::locate(root, &wanted)?.map(Some))
+        });
+        found.await?.ok_or_else(|| {
+            let text = format!(
+                "the snapshot does not contain {scope}; run `pacsvault backup list`, and choose an \
+             earlier snapshot with --snapshot"
+            );
+            RequestError::new(Class::NotFound, ErrorCode::NotFound, text).into()
+        })
+    }
+
+    async fn run_part(
+        &self,
+        pass: Pass,
+        part: Option<Part>,
+        scopes: &[ObjectScope],
+    ) -> Result<CopyTotals, Error> {
+        let part = match part {
+            Some(part) => {
+                let name = format!("parts/{:06}", part.number);
+                match read_blocking(&self.snapshot, move |root| {
+                    root.open_part(part.number, part.snapshot_id())
+                })
+                .await
+                {
+                    Ok(files) => files,
+                    Err(error) => return Ok(CopyTotals::unreadable(name, &error)),
+                }
+            }
+            None => self.snapshot.clone(),
+        };
+        let copier = PartCopier {
+            options: self,
+            client: self.client,
+            part,
+            layout: self.client.coordinator().linearizable_layout().await?,
+            budget: Budget::new(self.jobs),
+            pass,
+            is_recovery: matches!(self.selection, Selection::All { .. }),
+        };
+        stream::iter(scopes)
+            .map(|scope| copier.run(scope, None))
+            .buffer_unordered(self.jobs)
+            .try_fold(CopyTotals::default(), |totals, other| {
+                ready(Ok(totals.merge(other)))
             })
             .await
     }
+}
 
-    /// Returns the objects of a study or bucket in the snapshot, with their versions in the
-    /// cluster. If the snapshot's metadata is corrupt, returns no objects and reports the reason in
-    /// the totals.
+impl PartCopier<'_> {
+    /// Processes a study, a bucket, or one group of a large bucket.
+    async fn run(
+        &self,
+        scope: &ObjectScope,
+        group: Option<(String, groups::Totals)>,
+    ) -> Result<CopyTotals, Error> {
+        let is_group = group.is_some();
+        let dir = metadata::scope_dir(scope);
+        let file = format!("{dir}/{}", metadata::METADATA_FILE);
+        let wanted = scope.clone();
+        let read_permit = self.budget.admit_metadata_read().await;
+        let read = read_blocking(&self.part, move |part| match group {
+            Some((name, totals)) => metadata::read_group(part, &wanted, &name, totals),
+            None => metadata::read_metadata_file(part, &wanted, &file),
+        });
+        let collection = match read.await {
+            Ok(collection) => collection,
+            Err(error) => return Ok(CopyTotals::unreadable(dir, &error)),
+        };
+        if !is_group && !collection.groups.is_empty() {
+            drop(read_permit);
+            let mut totals = CopyTotals::default();
+            for group in collection.groups {
+                totals = totals.merge(Box::pin(self.run(scope, Some(group))).await?);
+            }
+            return Ok(totals);
+        }
+        let versions = Vec::from_iter(collection.into_versions());
+        let _permit = self.budget.admit_versions(versions.len()).await;
+        drop(read_permit);
+        let objects = Box::pin(self.load_objects(scope, versions)).await?;
+        match self.pass {
+            Pass::Plan => Ok(self.plan_objects(&objects)),
+            Pass::Copy => Box::pin(self.copy_objects(objects)).await,
+        }
+    }
+
+    fn plan_objects(&self, objects: &[ObjectVersions]) -> CopyTotals {
+        let current_digest = |versions: &[Version]| {
+            versions
+                .iter()
+                .find(|version| version.current)
+                .map(|version| version.blake3)
+        };
+        let mut totals = CopyTotals::default();
+        for object in objects {
+            for version in &object.in_snapshot {
+                match self.find_existing(object, version) {
+                    Some(_) => totals.present += 1,
+                    None => {
+                        totals.versions += 1;
+                        totals.size_bytes += version.size_bytes;
+                    }
+                }
+            }
+            totals.replaced += u64::from(
+                current_digest(&object.in_cluster)
+                    .is_some_and(|digest| Some(digest) != current_digest(&object.in_snapshot)),
+            );
+        }
+        totals
+    }
+
+    /// Groups versions of the snapshot by key, and adds the versions of these keys in the cluster.
     async fn load_objects(
         &self,
         scope: &ObjectScope,
-    ) -> Result<(Vec<ObjectVersions>, CopyTotals), Error> {
-        let owned_scope = scope.clone();
-        let mut snapshot_versions = match read_blocking(&self.snapshot, move |snapshot| {
-            metadata::read_collection(snapshot, &owned_scope)
-        })
-        .await
-        {
-            Ok(collection) => Vec::from_iter(collection.into_versions()),
-            Err(error) => {
-                let corrupt_files = vec![CorruptFile {
-                    path: metadata::scope_dir(scope),
-                    reason: error.to_string(),
-                }];
-                return Ok((
-                    Vec::new(),
-                    CopyTotals {
-                        corrupt_files,
-                        ..CopyTotals::default()
-                    },
-                ));
-            }
-        };
+        mut snapshot_versions: Vec<Version>,
+    ) -> Result<Vec<ObjectVersions>, Error> {
         if !self.is_recovery {
             self.keep_identity(scope, &mut snapshot_versions).await?;
         }
         let mut objects: BTreeMap<ObjectKey, ObjectVersions> = BTreeMap::new();
         for version in snapshot_versions {
-            objects
-                .entry(version.key.clone())
-                .or_default()
-                .in_snapshot
-                .push(version);
+            let object = objects.entry(version.key.clone()).or_default();
+            // Most keys have one version.
+            object.in_snapshot.reserve_exact(1);
+            object.in_snapshot.push(version);
         }
-        for version in metadata::fetch_collection(self.client, scope)
-            .await?
-            .into_versions()
-        {
-            if let Some(object) = objects.get_mut(&version.key) {
-                object.in_cluster.push(version);
+        let was_empty = matches!(
+            self.options.selection,
+            Selection::All {
+                is_cluster_empty: true,
+                ..
             }
-        }
-        if !self.is_recovery {
-            self.forget_unreadable(scope, &mut objects).await?;
+        );
+        if !was_empty {
+            self.add_stored_versions(scope, &mut objects).await?;
         }
         for versions in objects
             .values_mut()
@@ -265,7 +401,34 @@ impl Copier<'_> {
         {
             versions.sort_by_key(|version| version.version);
         }
-        Ok((objects.into_values().collect(), CopyTotals::default()))
+        Ok(objects.into_values().collect())
+    }
+
+    async fn add_stored_versions(
+        &self,
+        scope: &ObjectScope,
+        objects: &mut BTreeMap<ObjectKey, ObjectVersions>,
+    ) -> Result<(), RequestError> {
+        // A study is listed once. A bucket can be too large for that, so its objects are looked up.
+        let names = BTreeSet::from_iter(
+            objects
+                .keys()
+                .map(|key| key.object_name().map(|name| name.as_str().to_owned())),
+        );
+        let mut listings = stream::iter(&names)
+            .map(|name| metadata::fetch_versions(self.client, scope, name.as_deref()))
+            .buffer_unordered(metadata::LOOKUP_CONCURRENCY);
+        while let Some(versions) = listings.try_next().await? {
+            for version in versions {
+                if let Some(object) = objects.get_mut(&version.key) {
+                    object.in_cluster.push(version);
+                }
+            }
+        }
+        if objects.values().any(|object| !object.in_cluster.is_empty()) {
+            self.mark_lost(scope, objects).await?;
+        }
+        Ok(())
     }
 
     /// Removes the corrections that must not become current from `versions`. These include the
@@ -295,9 +458,9 @@ impl Copier<'_> {
         Ok(())
     }
 
-    /// Treats the unreadable current versions of a study as absent if the snapshot has their content,
-    /// because writing the same bytes again repairs a lost version.
-    async fn forget_unreadable(
+    /// Marks the unreadable current versions of a study whose content the snapshot has. In a cluster that
+    /// is in use, they count as absent, because writing the same bytes again repairs a lost version.
+    async fn mark_lost(
         &self,
         scope: &ObjectScope,
         objects: &mut BTreeMap<ObjectKey, ObjectVersions>,
@@ -323,7 +486,10 @@ impl Copier<'_> {
                         .durability
                         .is_empty()
                 {
-                    object.in_cluster.retain(|version| !version.current);
+                    object.is_lost = true;
+                    object
+                        .in_cluster
+                        .retain(|version| self.is_recovery || !version.current);
                 }
             }
             token = page.next_page_token;
@@ -361,35 +527,32 @@ impl Copier<'_> {
             .map(|version| version.version)
     }
 
-    async fn copy_collection(
-        &self,
-        scope: &ObjectScope,
-        layout: &Layout,
-        write_slots: &Semaphore,
-    ) -> Result<CopyTotals, Error> {
-        let (mut objects, mut totals) = self.load_objects(scope).await?;
-        if !self.is_recovery {
-            bucket::create_if_missing(self.client, &self.snapshot, scope).await?;
-            let _permit = write_slots.acquire().await;
-            if let Some(position) = objects.iter().position(ObjectVersions::is_correction) {
-                totals = self
-                    .copy_object(objects.remove(position), layout)
-                    .await?
-                    .totals;
-                if let Some(file) = totals.corrupt_files.first_mut() {
-                    file.reason += "; the study was skipped, because it needs this correction";
-                    return Ok(totals);
-                }
+    async fn copy_objects(&self, mut objects: Vec<ObjectVersions>) -> Result<CopyTotals, Error> {
+        let mut totals = CopyTotals::default();
+        if !self.is_recovery
+            && let Some(position) = objects.iter().position(ObjectVersions::is_correction)
+        {
+            totals = self.copy_object(objects.remove(position)).await?.totals;
+            if let Some(file) = totals.corrupt_files.first_mut() {
+                file.reason += "; the study was skipped, because it needs this correction";
+                return Ok(totals);
             }
-            Box::pin(self.import_packs(&mut objects, layout)).await;
         }
-        let copy_one = |object| async move {
-            let _permit = write_slots.acquire().await;
-            self.copy_object(object, layout).await
-        };
+        self.import_packs(&mut objects).await;
+        if self.is_recovery {
+            // These instances already have their original metadata.
+            for object in
+                objects.extract_if(.., |object| matches!(object.pack_result, Some(Ok(()))))
+            {
+                let size_bytes = object.in_snapshot[0].size_bytes;
+                (self.options.on_written)(size_bytes);
+                totals.versions += 1;
+                totals.size_bytes += size_bytes;
+            }
+        }
         let mut outcomes = stream::iter(objects)
-            .map(copy_one)
-            .buffer_unordered(self.jobs);
+            .map(|object| self.copy_object(object))
+            .buffer_unordered(self.options.jobs);
         let mut recovered = vec![];
         let mut reverts = vec![];
         while let Some(outcome) = outcomes.try_next().await? {
@@ -410,74 +573,140 @@ impl Copier<'_> {
         Ok(totals)
     }
 
-    /// Imports the instances that have one version in the snapshot and none in the cluster, and
-    /// records the results in `objects`. Stops at the first pack that fails, because the usual
-    /// cause, such as an earlier deletion of the study, also applies to the other packs.
+    /// Returns the positions in `objects` of the members of each pack. A member has one version in the
+    /// snapshot and none in the cluster.
+    fn plan_packs(&self, objects: &[ObjectVersions]) -> Vec<Vec<usize>> {
+        let mut groups = BTreeMap::<_, Vec<_>>::new();
+        for (position, object) in objects.iter().enumerate() {
+            if let [version] = &object.in_snapshot[..]
+                && version.key.is_instance()
+                && object.in_cluster.is_empty()
+                && (version.version == 1 || !self.is_recovery)
+            {
+                let profile = profile_for_rewrite(&self.layout, &version.profile);
+                let origin = &version.origin;
+                let writer = self
+                    .is_recovery
+                    .then_some((&origin.principal, &origin.on_behalf_of));
+                groups
+                    .entry((profile, writer))
+                    .or_default()
+                    .push((position, version));
+            }
+        }
+        let is_bulk = match self.options.selection {
+            Selection::All { parts, .. } => {
+                parts.iter().map(|part| part.studies).sum::<u64>() >= BULK_STUDIES_MIN
+            }
+            Selection::Scopes(_) => false,
+        };
+        let mut packs = Vec::new();
+        for group in groups.values() {
+            let sizes = Vec::from_iter(
+                group
+                    .iter()
+                    .map(|(_, version)| (&version.key, version.size_bytes)),
+            );
+            let was_packed = group
+                .iter()
+                .any(|(_, version)| version.origin.request_id == RequestId::PACKED);
+            let is_worth_packing = is_bulk || was_packed || group.len() >= import::INSTANCES_MIN;
+            let planned = if self.is_recovery && is_worth_packing && !self.client.config().via_node
+            {
+                import::divide(&sizes)
+            } else {
+                import::plan(self.client.mode(), &sizes)
+            };
+            for indexes in planned {
+                packs.push(indexes.into_iter().map(|index| group[index].0).collect());
+            }
+        }
+        packs
+    }
+
+    /// Writes the packs of a study, and records the results in `objects`.
+    async fn import_packs(&self, objects: &mut [ObjectVersions]) {
+        let packs = self.plan_packs(objects);
+        let imports = packs.iter().map(|positions| {
+            let members = positions
+                .iter()
+                .map(|position| &objects[*position].in_snapshot[0]);
+            self.import_pack(members.collect())
+        });
+        let results = join_all(imports).await;
+        for (positions, result) in packs.into_iter().zip(results) {
+            for position in positions {
+                objects[position].pack_result = Some(result.clone());
+            }
+        }
+    }
+
     #[expect(
         clippy::disallowed_methods,
         reason = "a recovery restores the stored bytes"
     )]
-    async fn import_packs(&self, objects: &mut [ObjectVersions], layout: &Layout) {
-        let mut versions = Vec::new();
-        let mut results = Vec::new();
-        for object in objects {
-            if let [version] = &object.in_snapshot[..]
-                && version.key.is_instance()
-                && object.in_cluster.is_empty()
-            {
-                versions.push(version);
-                results.push(&mut object.pack_result);
+    async fn import_pack(&self, members: Vec<&Version>) -> Result<(), RequestError> {
+        let _permit = self
+            .budget
+            .admit_write(total_bytes(members.iter().copied()))
+            .await;
+        let open = |position: usize| {
+            let version = members[position];
+            // A pack is not retried, so nothing is buffered for that.
+            let content =
+                Source::stream_with_budget(read_file(self.part.clone(), version), |_| false);
+            ready(Ok((put_header(version, &self.layout), content)))
+        };
+        let instances = stream::iter(0..members.len())
+            .map(open)
+            .buffered(READ_AHEAD_FILES);
+        match parse_origin(&members[0].origin).filter(|_| self.is_recovery) {
+            Some(writer) => {
+                let times = Vec::from_iter(
+                    members
+                        .iter()
+                        .map(|version| metadata::to_wall_millis(version.time)),
+                );
+                Box::pin(import::recover_pack(self.client, instances, writer, &times)).await
             }
-        }
-        let sizes = Vec::from_iter(
-            versions
-                .iter()
-                .map(|version| (&version.key, version.size_bytes)),
-        );
-        for positions in import::plan(self.client.mode(), &sizes) {
-            let instances = stream::iter(positions.clone()).map(|position| {
-                let version = versions[position];
-                let content = file_source(self.snapshot.clone(), snapshot_path(version));
-                Ok((put_header(version, layout), content))
-            });
-            match import::restore_pack(self.client, instances, &|_| {}).await {
-                Ok(outputs) => {
-                    for (position, output) in positions.into_iter().zip(outputs) {
-                        *results[position] = Some(Ok(output.receipt.version));
-                    }
-                }
-                Err(error) => {
-                    for position in positions {
-                        *results[position] = Some(Err(error.clone()));
-                    }
-                    return;
-                }
-            }
+            None => Box::pin(import::restore_pack(self.client, instances, &|_| {}))
+                .await
+                .map(drop),
         }
     }
 
     /// Writes the missing versions of one key in version order. The caller proposes the commands in
     /// the outcome.
-    async fn copy_object(
-        &self,
-        mut object: ObjectVersions,
-        layout: &Layout,
-    ) -> Result<ObjectOutcome, RequestError> {
+    async fn copy_object(&self, mut object: ObjectVersions) -> Result<ObjectOutcome, RequestError> {
+        let _permit = self
+            .budget
+            .admit_write(total_bytes(&object.in_snapshot))
+            .await;
         let mut outcome = ObjectOutcome::default();
         let mut current = None;
         for backed_up in std::mem::take(&mut object.in_snapshot) {
             let key = self.client.coordinator().catalog_key(&backed_up.key)?;
+            let is_backdated = object.in_cluster.iter().any(|stored| {
+                stored.version == backed_up.version
+                    && stored.time == backed_up.time
+                    && stored.origin.principal == backed_up.origin.principal
+                    && stored.blake3 == backed_up.blake3
+            });
             let number = if let Some(number) = self.find_existing(&object, &backed_up) {
                 outcome.totals.present += 1;
                 number
             } else {
-                let number = match self.write_version(&backed_up, &key, &object, layout).await {
+                let number = match Box::pin(self.write_version(&backed_up, &key, &object)).await {
                     Err(error) if CORRUPTION_CODES.contains(&error.code) => {
                         outcome.totals.corrupt_files.push(CorruptFile {
                             path: snapshot_path(&backed_up),
                             reason: error.message,
                         });
-                        if self.skip_corrupt { continue } else { break }
+                        if self.options.skip_corrupt {
+                            continue;
+                        } else {
+                            break;
+                        }
                     }
                     Err(error) if error.code == ErrorCode::InstanceRejected => {
                         outcome.totals.rejected += 1;
@@ -485,7 +714,7 @@ impl Copier<'_> {
                     }
                     written => written?,
                 };
-                (self.on_written)(backed_up.size_bytes);
+                (self.options.on_written)(backed_up.size_bytes);
                 outcome.totals.versions += 1;
                 outcome.totals.size_bytes += backed_up.size_bytes;
                 object
@@ -500,7 +729,7 @@ impl Copier<'_> {
                 });
                 number
             };
-            if !backed_up.is_delete_marker() {
+            if !backed_up.is_delete_marker() && (object.is_lost || !self.is_recovery) {
                 match read_back(self.client, &backed_up.key, VersionNumber(number)).await {
                     Err(error)
                         if error.code.is_unreadable()
@@ -531,7 +760,8 @@ impl Copier<'_> {
             }
             let version = VersionNumber(number);
             let time = metadata::to_wall_millis(backed_up.time);
-            let origin = parse_origin(&backed_up.origin).filter(|_| self.is_recovery);
+            let origin =
+                parse_origin(&backed_up.origin).filter(|_| self.is_recovery && !is_backdated);
             let settings = backed_up.settings.as_ref().map(VersionSettings::to_record);
             outcome
                 .recovered
@@ -567,10 +797,9 @@ impl Copier<'_> {
         version: &Version,
         key: &ObjectKey,
         object: &ObjectVersions,
-        layout: &Layout,
     ) -> Result<u32, RequestError> {
         let pack_error = match &object.pack_result {
-            Some(Ok(number)) => return Ok(number.0),
+            Some(Ok(())) => return Ok(1),
             Some(Err(error)) => Some(error),
             None => None,
         };
@@ -588,11 +817,11 @@ impl Copier<'_> {
             )
             .await?;
         }
-        let header = put_header(version, layout);
+        let header = put_header(version, &self.layout);
         let content = if version.is_delete_marker() {
             Source::stream(stream::empty())
         } else {
-            file_source(self.snapshot.clone(), snapshot_path(version))
+            Source::stream(read_file(self.part.clone(), version))
         };
         match self.client.put(header, &content, &|_| {}).await {
             Ok(output) => Ok(output.receipt.version.0),
@@ -621,7 +850,7 @@ pub(crate) async fn rehearse(
     header.key = key.clone();
     header.media_type = SCRATCH.to_owned();
     header.attributes.clear();
-    let content = file_source(snapshot, snapshot_path(version));
+    let content = Source::stream(read_file(snapshot, version));
     let number = client.put(header, &content, &|_| {}).await?.receipt.version;
     let result = read_back(client, &key, number).await;
     client.delete(key, Some(number)).await?;
@@ -677,14 +906,28 @@ fn parse_origin(saved: &metadata::Origin) -> Option<Origin> {
     })
 }
 
-/// Streams a file of the snapshot from a blocking task.
-fn file_source(snapshot: Arc<dyn SnapshotFiles>, path: String) -> Source {
+fn total_bytes<'a>(versions: impl IntoIterator<Item = &'a Version>) -> u64 {
+    versions
+        .into_iter()
+        .map(|version| version.size_bytes)
+        .fold(0, u64::saturating_add)
+}
+
+/// Streams the file of `version` from a blocking task, which starts immediately.
+fn read_file(
+    snapshot: Arc<dyn SnapshotFiles>,
+    version: &Version,
+) -> impl Stream<Item = io::Result<Bytes>> + use<> {
+    let path = snapshot_path(version);
+    let mut remaining_bytes = version.size_bytes;
     let (sender, mut receiver) = mpsc::channel(1);
     tokio::task::spawn_blocking(move || {
-        let send_all = || -> io::Result<()> {
+        let mut send_all = || -> io::Result<()> {
             let mut file = snapshot.open(&path)?;
             loop {
-                let mut chunk = Vec::new();
+                let expected_bytes = remaining_bytes.min(CHUNK_BYTES);
+                remaining_bytes -= expected_bytes;
+                let mut chunk = Vec::with_capacity(usize::try_from(expected_bytes).unwrap_or(0));
                 if file.by_ref().take(CHUNK_BYTES).read_to_end(&mut chunk)? == 0
                     || sender.blocking_send(Ok(Bytes::from(chunk))).is_err()
                 {
@@ -697,5 +940,5 @@ fn file_source(snapshot: Arc<dyn SnapshotFiles>, path: String) -> Source {
             let _ = sender.blocking_send(Err(error));
         }
     });
-    Source::stream(stream::poll_fn(move |context| receiver.poll_recv(context)))
+    stream::poll_fn(move |context| receiver.poll_recv(context))
 }

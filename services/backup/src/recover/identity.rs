@@ -2,13 +2,18 @@
 
 use std::sync::Arc;
 
+use futures::TryStreamExt;
 use pacsvault_model::catalog::{identity::IdentityRecord, recovery::RecoveryStep};
 
-use super::read::read_blocking;
+use super::read::read_table;
 use crate::{
     Error,
-    metadata::{IdentityPage, SnapshotFiles, read_identity_page},
+    metadata::{IdentityPage, SnapshotFiles},
+    table::Table,
 };
+
+/// The number of records at which a step is complete.
+const STEP_RECORDS: usize = 128;
 
 /// The numbers of identity records in a snapshot.
 #[derive(Debug, Clone, Copy, Default)]
@@ -27,20 +32,19 @@ pub struct IdentityRecovery {
     /// Whether the new cluster has the keyring of the original one. Otherwise, it cannot match the
     /// pseudonyms of patients or decrypt their records, and only rejections and labels are restored.
     has_original_keys: bool,
-    snapshot: Arc<dyn SnapshotFiles>,
 }
 
 impl IdentityRecovery {
     /// Reads every identity file, so that a missing or corrupt file is detected before the cluster
     /// is modified.
     pub(super) async fn open(
-        snapshot: Arc<dyn SnapshotFiles>,
+        snapshot: &Arc<dyn SnapshotFiles>,
         has_original_keys: bool,
     ) -> Result<Self, Error> {
         let mut totals = IdentityTotals::default();
-        let mut number = 1;
-        while let Some(page) = read_page(&snapshot, number).await? {
-            for record in page.records {
+        let mut files = read_table::<IdentityPage>(snapshot, Table::Identity).await?;
+        while let Some(pages) = files.try_next().await? {
+            for record in pages.into_iter().flat_map(|page| page.records) {
                 match record {
                     IdentityRecord::Patient(..) => totals.patients += 1,
                     IdentityRecord::Hold(_) => totals.holds += 1,
@@ -48,12 +52,10 @@ impl IdentityRecovery {
                     IdentityRecord::AcceptedConflict(_) | IdentityRecord::Labels(..) => {}
                 }
             }
-            number += 1;
         }
         Ok(Self {
             totals,
             has_original_keys,
-            snapshot,
         })
     }
 
@@ -63,11 +65,10 @@ impl IdentityRecovery {
         !self.has_original_keys && self.totals.patients + self.totals.holds > 0
     }
 
-    /// Returns the step that restores the file with this number, or `None` after the last file.
-    /// Numbers start at 1.
-    pub(super) async fn step(&self, number: u32) -> Result<Option<RecoveryStep>, Error> {
-        let page = read_page(&self.snapshot, number).await?;
-        Ok(page.map(|mut page| {
+    /// Returns the steps that restore the pages of one file.
+    pub(super) fn steps(&self, pages: Vec<IdentityPage>) -> Vec<RecoveryStep> {
+        let mut steps = Vec::new();
+        for mut page in pages {
             page.records.retain(|record| {
                 self.has_original_keys
                     || matches!(
@@ -75,17 +76,15 @@ impl IdentityRecovery {
                         IdentityRecord::Rejection { .. } | IdentityRecord::Labels(..)
                     )
             });
-            RecoveryStep::Identity(page.tenant, page.records)
-        }))
+            match steps.last_mut() {
+                Some(RecoveryStep::Identity(tenant, records))
+                    if *tenant == page.tenant && records.len() < STEP_RECORDS =>
+                {
+                    records.extend(page.records)
+                }
+                _ => steps.push(RecoveryStep::Identity(page.tenant, page.records)),
+            }
+        }
+        steps
     }
-}
-
-async fn read_page(
-    snapshot: &Arc<dyn SnapshotFiles>,
-    number: u32,
-) -> Result<Option<IdentityPage>, Error> {
-    read_blocking(snapshot, move |snapshot| {
-        read_identity_page(snapshot, number)
-    })
-    .await
 }

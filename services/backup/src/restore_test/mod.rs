@@ -39,7 +39,12 @@ use tempfile::TempDir;
 use tokio::runtime::Handle;
 
 use crate::{
-    JobProgress, Repository, Snapshot, contents::ContentsEntry, metadata, recover::rehearse,
+    JobProgress, Repository, Snapshot,
+    contents::{self, ContentsEntry},
+    manifest::Manifest,
+    metadata,
+    recover::rehearse,
+    table::Table,
 };
 
 const LOOKUP_CONCURRENCY: usize = 16;
@@ -208,7 +213,7 @@ impl RestoreTester {
         mut on_study: impl FnMut(StudyResult),
     ) -> Result<Summary, Error> {
         let client = self.client.as_ref();
-        let studies = source.studies()?;
+        let studies = source.shortlist()?;
         let samples = select_samples(&studies);
         if let Some(client) = client {
             self.runtime
@@ -218,7 +223,7 @@ impl RestoreTester {
         progress.done.store(0, Relaxed);
         let mut summary = Summary {
             restored_studies: samples.len(),
-            total_studies: studies.len(),
+            total_studies: studies.total_studies,
             reader: reader.name,
             instances: 0,
             matched_digests: 0,
@@ -265,13 +270,18 @@ impl RestoreTester {
             return read_only;
         }
         let mut profiles = BTreeSet::new();
-        for entry in snapshot.contents(None)? {
+        let root = snapshot.as_ref();
+        for part in Manifest::read(root)
+            .map_err(crate::Error::corrupt)?
+            .saved_parts()
+        {
+            let content = snapshot.part(part)?;
+            let scopes = part.scopes(root).map_err(crate::Error::corrupt)?;
             // `Source::snapshot` has already reported unreadable metadata.
-            let collection = metadata::read_collection(snapshot.as_ref(), &entry.scope);
-            for version in collection
-                .into_iter()
-                .flat_map(|collection| collection.versions)
-            {
+            let collections = scopes
+                .iter()
+                .filter_map(|scope| metadata::read_collection(&content, scope).ok());
+            for version in collections.flat_map(|collection| collection.versions) {
                 if profiles.contains(&version.profile) {
                     continue;
                 }
@@ -285,7 +295,7 @@ impl RestoreTester {
                 };
                 match self
                     .runtime
-                    .block_on(rehearse(client, Arc::new(*snapshot.clone()), &version))
+                    .block_on(rehearse(client, Arc::new(content.clone()), &version))
                 {
                     Err(error) if error.is_denial() => return read_only,
                     Err(error) => {
@@ -327,12 +337,53 @@ pub async fn record_medium_failure(client: &Client, name: &str) -> Result<(), Re
 }
 
 /// A study that can be selected as a sample.
+#[derive(Clone)]
 struct Candidate {
     scope: ObjectScope,
     size_bytes: u64,
     first_stored_millis: u64,
     /// The entry in the snapshot's table of contents, or `None` if the source is a medium.
     contents_entry: Option<ContentsEntry>,
+}
+
+/// The oldest study, the largest study, and a uniform sample of all studies. The sample is large
+/// enough to contain another study if there is one.
+#[derive(Default)]
+struct Shortlist {
+    oldest: Option<Candidate>,
+    largest: Option<Candidate>,
+    random: Vec<Candidate>,
+    total_studies: usize,
+}
+
+impl Shortlist {
+    const RANDOM_STUDIES: usize = 3;
+
+    fn add(&mut self, study: Candidate) {
+        self.total_studies += 1;
+        if self
+            .oldest
+            .as_ref()
+            .is_none_or(|oldest| study.first_stored_millis < oldest.first_stored_millis)
+        {
+            self.oldest = Some(study.clone());
+        }
+        if self
+            .largest
+            .as_ref()
+            .is_none_or(|largest| study.size_bytes >= largest.size_bytes)
+        {
+            self.largest = Some(study.clone());
+        }
+        if self.random.len() < Self::RANDOM_STUDIES {
+            self.random.push(study);
+        } else if let Some(slot) = self
+            .random
+            .get_mut(rand::random_range(0..self.total_studies))
+        {
+            *slot = study;
+        }
+    }
 }
 
 /// A file that was restored with the correct digest.
@@ -346,16 +397,19 @@ struct RestoredFile {
 
 /// Selects the oldest study, the largest study and a random one of the others, each with the
 /// reasons for its selection.
-fn select_samples(studies: &[Candidate]) -> Vec<(Vec<&'static str>, &Candidate)> {
-    let oldest = (0..studies.len()).min_by_key(|&index| studies[index].first_stored_millis);
-    let largest = (0..studies.len()).max_by_key(|&index| studies[index].size_bytes);
-    let others = Vec::from_iter(
-        (0..studies.len()).filter(|&index| ![oldest, largest].contains(&Some(index))),
-    );
+fn select_samples(studies: &Shortlist) -> Vec<(Vec<&'static str>, &Candidate)> {
+    let oldest = studies.oldest.as_ref();
+    let largest = studies.largest.as_ref();
+    let others = Vec::from_iter(studies.random.iter().filter(|study| {
+        oldest
+            .iter()
+            .chain(&largest)
+            .all(|selected| selected.scope != study.scope)
+    }));
     let random = (!others.is_empty()).then(|| others[rand::random_range(0..others.len())]);
     let mut samples: Vec<(Vec<&str>, &Candidate)> = Vec::new();
-    for (reason, index) in [("oldest", oldest), ("largest", largest), ("random", random)] {
-        match (samples.last_mut(), index.map(|index| &studies[index])) {
+    for (reason, study) in [("oldest", oldest), ("largest", largest), ("random", random)] {
+        match (samples.last_mut(), study) {
             (Some((reasons, last)), Some(study)) if last.scope == study.scope => {
                 reasons.push(reason)
             }
@@ -535,35 +589,43 @@ impl Source {
         }
     }
 
-    fn studies(&self) -> Result<Vec<Candidate>, Error> {
-        Ok(match self {
+    fn shortlist(&self) -> Result<Shortlist, Error> {
+        let mut shortlist = Shortlist::default();
+        match self {
             Self::Snapshot(snapshot) => {
-                let entries = snapshot
-                    .contents(None)?
-                    .into_iter()
-                    .filter(|entry| entry.scope.study().is_some());
-                entries
-                    .map(|entry| Candidate {
-                        scope: entry.scope.clone(),
-                        size_bytes: entry.size_bytes,
-                        first_stored_millis: entry.first_stored_millis,
-                        contents_entry: Some(entry),
-                    })
-                    .collect()
+                let root = snapshot.as_ref();
+                for shard in Table::Contents
+                    .shards(root)
+                    .map_err(crate::Error::corrupt)?
+                {
+                    let entries = Table::Contents
+                        .read(root, &shard)
+                        .map_err(crate::Error::corrupt)?;
+                    for entry in entries
+                        .into_iter()
+                        .filter(ContentsEntry::is_study_with_files)
+                    {
+                        shortlist.add(Candidate {
+                            scope: entry.scope.clone(),
+                            size_bytes: entry.size_bytes,
+                            first_stored_millis: entry.first_stored_millis,
+                            contents_entry: Some(entry),
+                        });
+                    }
+                }
             }
             Self::Medium(medium) => {
-                let study_scope = |uid| ObjectScope::for_study(&medium.label().tenant, uid);
-                let studies = medium.studies().into_iter();
-                studies
-                    .map(|study| Candidate {
-                        scope: study_scope(study.uid),
+                for study in medium.studies() {
+                    shortlist.add(Candidate {
+                        scope: ObjectScope::for_study(&medium.label().tenant, study.uid),
                         size_bytes: study.size_bytes,
                         first_stored_millis: study.time.0,
                         contents_entry: None,
-                    })
-                    .collect()
+                    });
+                }
             }
-        })
+        }
+        Ok(shortlist)
     }
 
     /// Restores a study to `target`, and returns the files that had the correct digest. The others
@@ -576,7 +638,13 @@ impl Source {
     ) -> Result<Vec<RestoredFile>, Error> {
         match self {
             Self::Snapshot(snapshot) => {
+                let part = contents::locate(snapshot.as_ref(), study)
+                    .map_err(crate::Error::corrupt)?
+                    .ok_or_else(|| {
+                        crate::Error::Corrupt(format!("no part contains study {study}"))
+                    })?;
                 let versions = snapshot
+                    .part(&part)?
                     .restore_collection(study, target, progress)?
                     .into_iter()
                     .flat_map(|collection| collection.versions);

@@ -158,6 +158,7 @@ fn pack_commands() -> Vec<Sample> {
     let import = PackCommand::Import {
         commit: commit_record(instance(), ""),
         manifest: PackManifest::default(),
+        original_writer: None,
     };
     let recover = PackCommand::Recover {
         commit: commit_record(instance(), ""),
