@@ -304,7 +304,7 @@ class Benchmark:
             "status": ("status", 2),
             "capacity": ("capacity", 2),
             "study history": (f"study history {random_study(self.size).uid}", 1),
-            "audit show --actor": ("audit show --actor user/nobody", 1),
+            "audit show --actor": ("audit show --actor user/unknown", 1),
             "audit verify --checkpoint": (checkpoint, 1),
         }
         for name, (line, count) in commands.items():
