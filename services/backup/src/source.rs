@@ -369,7 +369,7 @@ impl Feed {
         Ok(())
     }
 
-    /// Waits until the queue has room for a file.
+    /// Waits until the queue has capacity for a file.
     fn reserve(&self, content: Content, size_bytes: u64) -> Content {
         let mib = u32::try_from(size_bytes.div_ceil(1 << 20)).unwrap_or(u32::MAX);
         let permit = self
