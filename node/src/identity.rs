@@ -13,7 +13,7 @@
 //!
 //! # Layout
 //!
-//! The file is TOML so that an operator can read it. Its first key is `format = 1`.
+//! The file is TOML so that an operator can read it. Its first key is `format`.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -33,7 +33,7 @@ use pacsvault_service::{Membership, MembershipOrigin, Registry};
 use serde::{Deserialize, Serialize};
 
 const IDENTITY_FILE_NAME: &str = "identity.toml";
-const IDENTITY_FORMAT_VERSION: u32 = 1;
+const IDENTITY_FORMAT_VERSION: u32 = 2;
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -290,7 +290,7 @@ fn parse(
     if content.format != IDENTITY_FORMAT_VERSION {
         return Err(identity_error(format!(
             "{} has format version {}, but this binary supports version \
-             {IDENTITY_FORMAT_VERSION}; upgrade pacsvault-node",
+             {IDENTITY_FORMAT_VERSION}; use the release that wrote it",
             path.display(),
             content.format
         )));

@@ -15,6 +15,9 @@ use crate::{
 /// work resumes soon after an election.
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(2);
 
+/// The longest result of [`pause_after`], so that one stalled step does not stall the whole task.
+const PAUSE_MAX: Duration = Duration::from_secs(4);
+
 /// The result of a successful step.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum WorkerState {
@@ -60,6 +63,12 @@ pub async fn run<W: Worker>(env: &dyn Env, mut worker: W) {
             }
         }
     }
+}
+
+/// Returns how long a pass over the whole archive pauses after a step that took `elapsed`. The pass
+/// then works for a quarter of the time, and slows down when the node is busy.
+pub fn pause_after(elapsed: Duration) -> Duration {
+    (elapsed * 3).min(PAUSE_MAX)
 }
 
 fn log_failure(worker: &str, error: &RequestError) {

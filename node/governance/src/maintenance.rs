@@ -27,13 +27,6 @@ use crate::{assessment::QueuePass, error::Error, failures, local::LocalNode};
 /// which adds one Raft log entry each time.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The pause after a step of a rescan, as a multiple of its duration. A rescan therefore slows down
-/// when the cluster is busy.
-const RESCAN_PAUSE_FACTOR: u32 = 3;
-
-/// The longest pause of a rescan. After a much longer one, the followers would take over.
-const RESCAN_PAUSE_MAX: Duration = Duration::from_secs(4);
-
 /// How often the retention clock advances when no purge or object lock expiry is due sooner.
 const IDLE_TICK_INTERVAL: Duration = Duration::from_secs(600);
 
@@ -161,8 +154,8 @@ async fn rescan(node: &LocalNode, pass: &mut QueuePass) -> Result<WorkerState, E
         let command = GovernanceCommand::Tick(WallMillis(state.clock_millis), 0);
         check_outcomes(&replica.propose_own_local(vec![command.into()]).await?)?;
     }
-    let pause = env.now().0.saturating_sub(started_at) * RESCAN_PAUSE_FACTOR;
-    env.sleep(pause.min(RESCAN_PAUSE_MAX)).await;
+    let elapsed = env.now().0.saturating_sub(started_at);
+    env.sleep(worker::pause_after(elapsed)).await;
     Ok(WorkerState::Busy)
 }
 

@@ -25,6 +25,7 @@ use std::{
 use pacsvault_ports::{
     crash,
     kv::{RemovalCheck, RewriteError},
+    worker::pause_after,
 };
 use rocksdb::{BottommostLevelCompaction, CompactOptions, DB, LiveFile};
 
@@ -32,8 +33,6 @@ use crate::{directory::sync_dir, error::rocksdb_failed, shared::SharedState};
 
 /// The space that must remain free during a rewrite, for the writes that continue meanwhile.
 const FREE_MARGIN_BYTES: u64 = 256 << 20;
-/// The pause after each key range, as a multiple of the time that its compaction took.
-const PAUSE_FACTOR: u32 = 3;
 
 /// Implements [`pacsvault_ports::kv::Kv::rewrite`].
 pub(crate) fn rewrite(shared: &SharedState) -> Result<RemovalCheck, RewriteError> {
@@ -58,7 +57,7 @@ pub(crate) fn rewrite(shared: &SharedState) -> Result<RemovalCheck, RewriteError
         if let Some(mut key) = last_key {
             key.push(0);
             first_key = Some(key);
-            thread::sleep(started_at.elapsed() * PAUSE_FACTOR);
+            thread::sleep(pause_after(started_at.elapsed()));
         }
     }
 

@@ -32,6 +32,7 @@ use pacsvault_dicom::{
 };
 use pacsvault_keys::Secret;
 use pacsvault_model::ids::{Digest, LogIndex, Tenant, Uid};
+use pacsvault_ports::worker::pause_after;
 use rusqlite::{
     Connection, OpenFlags, OptionalExtension, Transaction, params, params_from_iter, types::Value,
 };
@@ -59,9 +60,6 @@ const WORD_BUFFER_PAGES_MAX: u32 = 4_096;
 const FLUSH_WORDS: &str = "INSERT INTO word SELECT * FROM word_buffer; DELETE FROM word_buffer";
 /// A throttled load works for this long at a time.
 const WORK_INTERVAL: Duration = Duration::from_millis(50);
-/// A throttled load rests this many times as long as it has worked, up to `REST_MAX`.
-const REST_FACTOR: u32 = 3;
-const REST_MAX: Duration = Duration::from_secs(2);
 const STEPS_PER_THROTTLE_CHECK: i32 = 1_000;
 
 /// The tenant and UID of a study, and the rows that replace its current rows.
@@ -232,7 +230,7 @@ impl Database {
                     tracing::warn!(%error, "cannot sync the new search database");
                     return true;
                 }
-                thread::sleep((resumed_at.elapsed() * REST_FACTOR).min(REST_MAX));
+                thread::sleep(pause_after(resumed_at.elapsed()));
                 resumed_at = Instant::now();
             }
             false

@@ -34,7 +34,6 @@ const PARTIAL_HINT: &str = "a cluster can be recovered only once; choose another
                             --snapshot, or pass --partial to accept this one";
 
 pub async fn run(context: &Context, args: Recover) -> Result<(), Failure> {
-    pacsvault_runtime::allocator::disable_huge_pages();
     let mut client = context.connect()?;
     if args.selection().is_empty() {
         client = Client::connect_for_gateway(client.config().clone(), STRIPE_MEMORY_BYTES)?;

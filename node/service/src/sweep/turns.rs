@@ -101,3 +101,83 @@ impl Turns {
             .unwrap_or_else(PoisonError::into_inner)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use futures::future::BoxFuture;
+    use pacsvault_model::{
+        ids::{NodeName, WallMillis},
+        layout::testing,
+    };
+    use pacsvault_ports::peer::{Reply, Request, RequestError};
+    use pacsvault_runtime::simulated::SimulatedEnv;
+
+    use super::*;
+
+    #[derive(Default)]
+    struct Nodes(Mutex<BTreeMap<NodeName, Arc<Turns>>>);
+
+    impl Peer for Nodes {
+        fn call(
+            &self,
+            target: &Target,
+            _: Request,
+            _: Duration,
+        ) -> BoxFuture<'static, Result<Reply, RequestError>> {
+            let name = target.name.as_ref().expect("a named target");
+            let response = v1::GetSweepStatusResponse {
+                queued_at_millis: self.0.lock().expect("no panic")[name].queued_at_millis(),
+                ..Default::default()
+            };
+            Box::pin(std::future::ready(Ok(Reply::GetSweepStatus(Box::new(
+                response,
+            )))))
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn nodes_sweep_in_the_order_in_which_they_became_ready() {
+        // For each node, the second in which it becomes ready and the one in which it may start. A
+        // sweep takes ten seconds.
+        for (turn_max_s, schedule) in [
+            (60, [(2, 20), (0, 0), (1, 10)]),
+            (3, [(2, 8), (0, 0), (1, 4)]),
+        ] {
+            let env: SharedEnv = SimulatedEnv::starting_at(WallMillis(0));
+            let peer = Arc::new(Nodes::default());
+            let nodes: Vec<Node> = testing::cluster(&[1, 1, 1], 1)
+                .nodes
+                .into_values()
+                .collect();
+            let sweeps = nodes
+                .iter()
+                .zip(schedule)
+                .map(|(node, (ready_s, start_s))| {
+                    let turns = Arc::new(Turns::new(env.clone(), peer.clone()));
+                    peer.0
+                        .lock()
+                        .expect("no panic")
+                        .insert(node.name.clone(), turns.clone());
+                    let mut others = nodes.clone();
+                    others.retain(|other| other.id != node.id);
+                    async move {
+                        turns.env.sleep(Duration::from_secs(ready_s)).await;
+                        turns
+                            .begin(node.id, &others, Duration::from_secs(turn_max_s))
+                            .await;
+                        let started_s = turns.env.now().0.as_secs();
+                        assert!(
+                            (start_s..=start_s + 1).contains(&started_s),
+                            "{} started after {started_s} s",
+                            node.name
+                        );
+                        turns.env.sleep(Duration::from_secs(10)).await;
+                        turns.end();
+                    }
+                });
+            join_all(sweeps).await;
+        }
+    }
+}

@@ -23,6 +23,7 @@ use pacsvault_model::{
 use pacsvault_ports::{
     env::{SharedEnv, blocking},
     peer::Freshness,
+    worker::pause_after,
 };
 use pacsvault_repair::maintenance::Maintenance;
 use pacsvault_volume::{ShardVolume, Sweep, SweepStep, Volume};
@@ -35,8 +36,6 @@ const PAGE_SHARDS: usize = 1_000;
 const WRITE_PAUSE: Duration = Duration::from_millis(50);
 /// The pause after a step that only read, so that waiting writers can take the volume's lock.
 const READ_PAUSE: Duration = Duration::from_millis(2);
-/// The pause after a full page of shards, as a multiple of the time that checking it took.
-const PAGE_PAUSE_FACTOR: u32 = 3;
 
 /// Returns the latest erasure that has been swept from `volume`.
 pub(super) async fn swept(volume: &dyn ShardVolume) -> ErasurePoint {
@@ -115,7 +114,7 @@ impl VolumeSweep<'_> {
             let classified = self.classify_page(&classifier, page).await?;
             if classified.len() == PAGE_SHARDS {
                 let elapsed = self.env.now().0.saturating_sub(started_at.0);
-                self.env.sleep(elapsed * PAGE_PAUSE_FACTOR).await;
+                self.env.sleep(pause_after(elapsed)).await;
             }
             let mut by_authority: BTreeMap<LogIndex, Vec<ShardId>> = BTreeMap::new();
             for (shard, disposition) in classified {
