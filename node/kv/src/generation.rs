@@ -22,9 +22,6 @@ use crate::{
     options::{Journal, Options},
 };
 
-/// A table file is compacted if it has this many deletions among twice as many consecutive keys.
-const TOMBSTONE_RUN_MAX: usize = 8_192;
-
 /// Whether to create a database or to open an existing one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum OpenMode {
@@ -116,12 +113,8 @@ fn rocksdb_options(options: &Options) -> rocksdb::Options {
     settings.set_memtable_whole_key_filtering(true);
     settings.set_memtable_prefix_bloom_ratio(0.02);
     settings.set_target_file_size_base(options.write_buffer_bytes as u64);
-    // A scan steps over every tombstone in its range, so files with long runs of them are compacted.
-    settings.add_compact_on_deletion_collector_factory(
-        2 * TOMBSTONE_RUN_MAX,
-        TOMBSTONE_RUN_MAX,
-        0.0,
-    );
+    // Compaction on deletion is not enabled. Nearly every flush has the tombstones of a queue and spans
+    // all keys, so each would cause a rewrite of the entire catalog.
     settings.set_paranoid_checks(true);
     // A crash must preserve a prefix of the batches (see the crate's first invariant), so writes
     // must be applied and recovered in order.
