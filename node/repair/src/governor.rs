@@ -35,6 +35,11 @@ pub const RATE_MIN: u64 = 1 << 20;
 /// The least that a request counts toward the adaptive rate. A tiny stripe still costs syncs and a
 /// commit, so its bytes alone would never be throttled.
 const REQUEST_BYTES_MIN: u64 = 256 << 10;
+/// The highest adaptive rate while all requests are tiny. Their commits delay those of clients in
+/// the Raft log, which the latency of shard requests does not show.
+const TINY_RATE_MAX: u64 = 128 * REQUEST_BYTES_MIN;
+/// The number of consecutive tiny requests after which `TINY_RATE_MAX` applies.
+const TINY_REQUESTS_MIN: u64 = 16;
 /// The rate, in bytes per second, that applies when clients first become active.
 const INITIAL_RATE: u64 = 64 << 20;
 /// The smallest increase per adjustment after slow start, in bytes per second. The increase is one
@@ -135,6 +140,8 @@ pub struct Governor {
     /// The last time at which background work requested or waited for bandwidth.
     requested_at: Option<Duration>,
     urgent_requested_at: Option<Duration>,
+    /// The number of requests since the last one of at least `REQUEST_BYTES_MIN`.
+    tiny_requests: u64,
     last_ticket_number: u64,
     urgent: WaitQueue,
     normal: WaitQueue,
@@ -158,6 +165,7 @@ impl Governor {
             samples_valid_from: now,
             requested_at: None,
             urgent_requested_at: None,
+            tiny_requests: 0,
             last_ticket_number: 0,
             urgent: WaitQueue::default(),
             normal: WaitQueue::default(),
@@ -185,6 +193,11 @@ impl Governor {
         if urgency == Urgency::Urgent {
             self.urgent_requested_at = Some(now);
         }
+        self.tiny_requests = if bytes < REQUEST_BYTES_MIN {
+            self.tiny_requests + 1
+        } else {
+            0
+        };
         let is_adaptive = self.rate(now).is_some_and(|rate| rate != self.rate_limit);
         let bytes = if is_adaptive {
             bytes.max(REQUEST_BYTES_MIN)
@@ -260,8 +273,16 @@ impl Governor {
                 .urgent_requested_at
                 .is_some_and(|requested_at| now.saturating_sub(requested_at) < URGENT_FOR);
         let rate_min = if urgent { URGENT_RATE_MIN } else { RATE_MIN };
-        let adaptive_rate = self.adaptive_rate.max(rate_min);
+        let adaptive_rate = self.adaptive_rate.clamp(rate_min, self.rate_max());
         Some(rate_limit.map_or(adaptive_rate, |rate_limit| rate_limit.min(adaptive_rate)))
+    }
+
+    fn rate_max(&self) -> u64 {
+        if self.tiny_requests >= TINY_REQUESTS_MIN {
+            TINY_RATE_MAX
+        } else {
+            RATE_MAX
+        }
     }
 
     /// Updates the baseline or the adaptive rate, at most once per `ADJUST_INTERVAL`.
@@ -307,7 +328,7 @@ impl Governor {
             } else {
                 RATE_STEP.max(self.adaptive_rate / 16)
             };
-            self.adaptive_rate = (self.adaptive_rate + step).min(RATE_MAX);
+            self.adaptive_rate = (self.adaptive_rate + step).min(self.rate_max());
             if self.in_slow_start {
                 // Evaluate the doubled rate only with samples that are taken at that rate.
                 self.samples_valid_from = now;
@@ -467,8 +488,12 @@ mod tests {
     #[test]
     fn tiny_requests_are_throttled_while_clients_are_active() {
         let mut governor = governor_with_baseline(ms(10));
-        let tickets = [(); 100].map(|()| governor.enqueue(ms(5_000), Urgency::Urgent, 1));
-        assert!(governor.poll(ms(5_100), tickets[99]).is_some());
+        let tickets = [(); 2_000].map(|()| governor.enqueue(ms(5_000), Urgency::Urgent, 1));
+        for millis in (5_000..15_000).step_by(10) {
+            governor.record_client_latency(ms(millis), ms(10));
+            assert!(governor.poll(ms(millis), tickets[1_400]).is_some());
+        }
+        assert!(governor.poll(ms(15_000), tickets[1_200]).is_none());
     }
 
     #[test]

@@ -5,7 +5,7 @@
 //!
 //! - A search waits until the database contains the log entry that it requires, or it fails.
 //! - Searches continue on the old database while its replacement is being built, after a key
-//!   rotation or for a sweep. Such a build is throttled.
+//!   rotation or for a sweep. Such a build is throttled, as is that of a node that has just joined.
 //! - While the keyring lacks a generation that stored data uses, searches fail and indexing pauses.
 //!   Both would otherwise omit studies without an error.
 
@@ -93,6 +93,8 @@ pub struct SearchDatabase {
     published: watch::Sender<Option<PublishedDatabase>>,
     /// Whether a database is being built while no other one is kept up to date.
     is_in_first_build: AtomicBool,
+    /// Whether the replica started without a catalog, in which case other nodes serve searches.
+    has_joined: AtomicBool,
     /// Notified when a search is waiting, which ends the current batch interval.
     update_requested: Notify,
     replica: watch::Sender<Option<Arc<dyn Replica>>>,
@@ -117,6 +119,7 @@ impl SearchDatabase {
             permits,
             published,
             is_in_first_build: AtomicBool::new(false),
+            has_joined: AtomicBool::new(false),
             update_requested,
             replica,
             sweep_target: watch::Sender::default(),
@@ -189,6 +192,7 @@ impl SearchDatabase {
         self.env.spawn(Box::pin(monitoring));
         // A new node may be about to receive a snapshot, which a build indexes much faster than updates.
         while replica.status().applied == LogIndex(0) {
+            self.has_joined.store(true, Ordering::Relaxed);
             tick(self.env.as_ref(), POLL_INTERVAL).await;
         }
         let mut active = None;
@@ -371,8 +375,9 @@ impl SearchDatabase {
         let Some(checkpoint) = checkpoint else {
             let empty_database = database.clone();
             let replica = replica.clone();
+            let is_throttled = !is_first || self.has_joined.load(Ordering::Relaxed);
             let work = move || {
-                if !is_first {
+                if is_throttled {
                     empty_database
                         .throttle_load()
                         .map_err(|error| error.to_string())?;

@@ -74,6 +74,8 @@ use crate::{
 /// The requested size of a step is clamped to this minimum and to `STEP_BYTES_MAX`.
 const STEP_BYTES_MIN: u64 = 64 << 10;
 const STEP_BYTES_MAX: u64 = 64 << 20;
+/// Writers wait for the batch of a step, and tiny records cost time regardless of their size.
+const STEP_RECORDS_MAX: usize = 512;
 /// The number of index entries that are scanned per lock acquisition, which takes about a
 /// millisecond.
 const SCAN_ENTRIES_MAX: usize = 1 << 14;
@@ -324,7 +326,8 @@ impl Compactor {
         let mut spans = Vec::new();
         let mut batch_bytes = 0;
         while let Some(&(id, location)) = source.pending.front() {
-            if batch_bytes > 0 && batch_bytes + location.span_bytes() > bytes_max {
+            let is_too_large = batch_bytes > 0 && batch_bytes + location.span_bytes() > bytes_max;
+            if is_too_large || spans.len() == STEP_RECORDS_MAX {
                 break;
             }
             source.pending.pop_front();

@@ -32,9 +32,9 @@ use pacsvault_volume::{ShardVolume, Sweep, SweepStep, Volume};
 const MARKER_FILE: &str = "swept";
 /// The number of shards that are checked at a time.
 const PAGE_SHARDS: usize = 1_000;
-/// The pause after a step that wrote 4 MiB, which limits a sweep to about 80 MiB/s.
+/// The shortest pause after a step that wrote 4 MiB, which limits a sweep to about 80 MiB/s.
 const WRITE_PAUSE: Duration = Duration::from_millis(50);
-/// The pause after a step that only read, so that waiting writers can take the volume's lock.
+/// The shortest pause after a step that only read, so that writers can take the volume's lock.
 const READ_PAUSE: Duration = Duration::from_millis(2);
 
 /// Returns the latest erasure that has been swept from `volume`.
@@ -189,6 +189,7 @@ impl VolumeSweep<'_> {
                 .is_none_or(|study| !matches!(erasure::of_study(view.as_ref(), &study), Ok(None)))
         }));
         loop {
+            let started_at = self.env.now();
             let stepped = disk.sweep_step(sweep).await;
             let (next, step) = stepped.map_err(|error| error.to_string())?;
             sweep = next;
@@ -206,7 +207,8 @@ impl VolumeSweep<'_> {
                     ));
                 }
             };
-            self.env.sleep(pause).await;
+            let elapsed = self.env.now().0.saturating_sub(started_at.0);
+            self.env.sleep(pause.max(pause_after(elapsed))).await;
         }
     }
 }
