@@ -101,8 +101,8 @@ pub fn tenant_entry<'a>(policy: &'a mut v1::Policy, name: &str) -> &'a mut v1::T
     &mut policy.tenants[index]
 }
 
-/// Prints the differences between `old` and `new`, and the retention dates that new rules would
-/// set. Applies `new` only if `yes` is set.
+/// Prints the differences between `old` and `new`, and applies `new` if `yes` is set. Otherwise
+/// prints the retention dates that new rules would set, which requires reading every study.
 pub async fn update(
     context: &Context,
     client: &Client,
@@ -146,15 +146,15 @@ pub async fn update(
             old_tenant.is_none_or(|old_tenant| !old_tenant.retention_rules.contains(rule))
         })
     };
-    for tenant in new
-        .message()
-        .tenants
-        .iter()
-        .filter(|tenant| has_new_rule(tenant))
-    {
-        preview_retention(context, client, tenant).await?;
-    }
     if !yes {
+        for tenant in new
+            .message()
+            .tenants
+            .iter()
+            .filter(|tenant| has_new_rule(tenant))
+        {
+            preview_retention(context, client, tenant).await?;
+        }
         return report_dry_run(context.out);
     }
     execute_or_request_approval(context, client, &[GovernanceCommand::SetPolicy(new).into()])
