@@ -25,7 +25,7 @@ use pacsvault_cli_args::{
     help, kubernetes::Kubernetes, media::Media,
 };
 use pacsvault_ports::peer::ErrorCode;
-use pacsvault_runtime::allocator::{Allocator, keep_freed_memory};
+use pacsvault_runtime::allocator::{Allocator, disable_huge_pages, keep_freed_memory};
 
 use crate::{context::Context, failure::Failure, output::Output};
 
@@ -33,7 +33,6 @@ use crate::{context::Context, failure::Failure, output::Output};
 static ALLOCATOR: Allocator = Allocator;
 
 fn main() -> ExitCode {
-    keep_freed_memory();
     let arguments: Vec<OsString> = std::env::args_os().collect();
     let Cli {
         mut global,
@@ -47,6 +46,12 @@ fn main() -> ExitCode {
     {
         // The log is the only output of these services.
         global.verbose = global.verbose.saturating_add(1);
+    }
+    // Backup jobs have many threads and a tight memory limit.
+    if matches!(command, Command::Protection(Protection::Backup(_))) {
+        disable_huge_pages();
+    } else {
+        keep_freed_memory();
     }
     log_to_stderr(global.verbose);
     if global.purpose.is_none() && copies_archive(&command) {

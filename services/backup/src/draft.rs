@@ -99,6 +99,18 @@ impl Draft {
         self.edits = Edits::default();
     }
 
+    /// Fails if a part has been lost. A backup does not open the parts that have no changes.
+    pub fn check_parts(&self) -> Result<(), Error> {
+        for part in &self.manifest.parts {
+            if let Some(id) = &part.snapshot
+                && !self.root.restic.part(part.number).has_snapshot(id)?
+            {
+                return Err(Error::damaged_parent());
+            }
+        }
+        Ok(())
+    }
+
     /// Gives all parts the passwords that were added to the root since the last backup.
     pub fn copy_new_keys(&mut self) -> Result<(), Error> {
         let root = &self.root.restic;

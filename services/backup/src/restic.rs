@@ -61,12 +61,11 @@ impl Restic {
     }
 
     pub fn exists(&self) -> Result<bool, Error> {
-        let path = self.path(FileType::Config);
-        Ok(self
-            .store
-            .size(&path)
-            .map_err(access_error(&path))?
-            .is_some())
+        self.has_file(&self.path(FileType::Config))
+    }
+
+    pub fn has_snapshot(&self, id: &str) -> Result<bool, Error> {
+        self.has_file(&format!("{}/{id}", self.path(FileType::Snapshot)))
     }
 
     /// Creates this part, unless it exists.
@@ -168,6 +167,10 @@ impl Restic {
     /// Returns the path in the store of the files of one kind.
     pub fn path(&self, kind: FileType) -> String {
         format!("{}{}", self.prefix, kind.dirname())
+    }
+
+    fn has_file(&self, path: &str) -> Result<bool, Error> {
+        Ok(self.store.size(path).map_err(access_error(path))?.is_some())
     }
 
     fn key_path(&self, id: &str) -> String {

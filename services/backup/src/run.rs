@@ -122,6 +122,7 @@ impl Repository {
         if options.force || !draft.manifest.cursors.keys().all(is_included) {
             draft.restart(!options.force);
         }
+        draft.check_parts()?;
         draft.copy_new_keys()?;
         let parent = draft.parent_id();
         let mut phase = Phase::Changes;

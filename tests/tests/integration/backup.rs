@@ -430,6 +430,7 @@ fn parts_are_written_restored_and_pruned_separately() -> Result<()> {
 
         fs::remove_dir_all(&parts)?;
         fixture.expect_failure("backup verify", &["PV-BACKUP-CORRUPT", "parts/00000"])?;
+        fixture.expect_failure("backup run", &["PV-BACKUP-CORRUPT", "--force"])?;
         fixture.json_rows("backup run --force")?;
         fixture.json_rows("backup restore --out back")?;
         fixture.ensure_same_contents("back", "sent")

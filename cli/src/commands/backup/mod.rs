@@ -19,7 +19,6 @@ use crate::{
 };
 
 pub async fn run(context: &Context, command: Backup) -> Result<(), Failure> {
-    pacsvault_runtime::allocator::disable_huge_pages();
     match command {
         Backup::Init(repo) => init(context.out, &repo),
         Backup::Run(args) => run::run(context, args).await,
