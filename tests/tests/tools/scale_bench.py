@@ -70,6 +70,8 @@ ROUND_REQUESTS = 100
 ROUND_S = 0.5
 # The work that follows a response, such as that of the followers, is counted for this long.
 AFTERMATH_S = 0.1
+# New studies are indexed and assessed for retention in batches.
+STORE_AFTERMATH_S = 2.5
 PROBES_PER_S = 20
 PROBE_STUDY_INSTANCES = 100
 # A longer task finishes without clients.
@@ -277,7 +279,7 @@ class Benchmark:
                         seconds.append(request(client, study))
                         if sum(seconds) > ROUND_S:
                             break
-                    time.sleep(AFTERMATH_S)
+                    time.sleep(STORE_AFTERMATH_S if name in STORES else AFTERMATH_S)
                 if name in UPDATES:
                     client.find_studies(study.of_same_patient(), PatientName=client.renamed)
                 if name in STORES:
@@ -340,15 +342,12 @@ class Benchmark:
         self.state["node_peak_mib"] = max(self.state["node_peak_mib"], cluster.node_peak_mib)
         shutil.rmtree(cluster.directory)
 
-    def recover(self, source, expected_files, limit_s=None):
+    def recover(self, source, expected_files):
         """`expected_files` maps the UIDs of some studies to their files."""
         with self.temporary_cluster(subnet=2) as target:
             target.create_with_keys_of(source)
             os.sync()
-            usage = target.measure(f"backup recover --yes {source.repository_options()}", limit_s=limit_s)
-            usage["recovered_share"] = target.content()[0] / source.content()[0]
-            if "stopped_after_s" in usage:
-                return usage
+            usage = target.measure(f"backup recover --yes {source.repository_options()}")
             assert target.content() == source.content(), "the recovered cluster has different totals"
             for uid, expected in expected_files.items():
                 target.cli(f"study get {uid} --out {uid}")
@@ -358,8 +357,8 @@ class Benchmark:
     def measure_recovery(self):
         self.cluster.back_up()
         studies = [random_study(self.size) for _ in range(4 * self.rounds)]
-        usage = self.recover(self.cluster, {study.uid: [study.file()] for study in studies}, self.options.task_seconds)
-        self.record("Recovery", {**usage, "studies_per_s": per_second(self.size * usage["recovered_share"], usage)})
+        usage = self.recover(self.cluster, {study.uid: [study.file()] for study in studies})
+        self.record("Recovery", {**usage, "studies_per_s": per_second(self.size, usage)})
 
     def probe_during(self, task):
         """Stores instances on a fixed schedule. Latencies start at the scheduled time, so a stall counts for all that it delays."""
@@ -401,6 +400,7 @@ class Benchmark:
             self.normal_p99_ms[self.size] = sample["store_p99_ms"]
         sample = self.probe_during(task)
         self.record(name, sample | {"store_p99_ratio": sample["store_p99_ms"] / self.normal_p99_ms[self.size]})
+        return sample
 
     def measure_rule(self):
         cluster = self.cluster
@@ -435,11 +435,13 @@ class Benchmark:
             client.find_studies([], StudyInstanceUID=study.uid)
 
     def measure_replacement(self):
-        def replace():
-            usage = self.cluster.replace_node(self.final_limit_s)
-            return {**usage, "studies_per_s": self.size * usage["rebuilt_share"] / usage["rebuild_s"]}
-
-        self.disturb("Node replacement", replace)
+        # Repair is slow during client traffic, so the clients leave a part of a small archive, too.
+        limit_s = min(PROBE_MAX_S, self.size // 500)
+        lost_mb = self.disturb("Node replacement", lambda: self.cluster.replace_node(limit_s))["lost_mb"]
+        for name in self.cluster.lost_nodes():
+            with self.cluster.usage() as usage:
+                usage.update(self.cluster.rebuild(name, self.final_limit_s))
+            self.record("Rebuild without clients", {**usage, "studies_per_s": self.size * usage["shard_mb_per_s"] / lost_mb})
         if not self.cluster.lost_nodes():
             for _ in range(4 * self.rounds):
                 self.cluster.cli(f"study verify {random_study(self.size).uid}")
@@ -524,7 +526,7 @@ def parse_options():
     add("--again", action="store_true", help="repeat finished parts, except at sizes that the cluster has passed")
     add("--quick", action="store_true", help="check the benchmark with few repetitions; the results are not meaningful")
     add("--orthanc-minutes", type=float, default=20, metavar="N", help="how long Orthanc loads (default: %(default)s)")
-    add("--task-seconds", type=int, default=180, metavar="N", help="limit of a recovery, rebuild or rescan; 0 for none (default: %(default)s)")
+    add("--task-seconds", type=int, default=180, metavar="N", help="limit of the last rebuild and rescan; 0 for none (default: %(default)s)")
     add("--report", action="store_true", help="only report the results so far")
     add("--out", type=path, metavar="DIR", help="where to keep the cluster and the results (default: target/bench-scale)")
     add("--json", action="store_true", help="print JSON instead of tables")

@@ -8,6 +8,7 @@ import contextlib
 import functools
 import http.client
 import json
+import random
 import socket
 import struct
 import time
@@ -197,13 +198,18 @@ class Client(contextlib.ExitStack):
         return time.perf_counter() - started_at, content
 
 
+def any_time():
+    """Matches every study. A small archive has few dates, and a repeated search would be cheaper because it is not audited."""
+    return f"000000-23{random.randrange(60):02}{random.randrange(60):02}"
+
+
 # Each search has the same number of results at every size.
 INDEXED_SEARCHES = {
     "C-FIND by study UID": lambda client, study: client.find_studies([study], StudyInstanceUID=study.uid),
     "C-FIND by accession number": lambda client, study: client.find_studies([study], AccessionNumber=study.accession_number),
     "C-FIND by patient ID": lambda client, study: client.find_studies(study.of_same_patient(), PatientID=study.patient_id),
     "C-FIND by name prefix": lambda client, study: client.find_studies(study.of_same_patient(), PatientName=f"{study.family_name}*"),
-    "C-FIND by study date": lambda client, study: client.find_studies(study.of_same_day(), StudyDate=study.date),
+    "C-FIND by study date": lambda client, study: client.find_studies(study.of_same_day(), StudyDate=study.date, StudyTime=any_time()),
     "C-FIND of a patient": lambda client, study: client.find("PATIENT", "PatientBirthDate", [study.birth_date], PatientID=study.patient_id),
     "C-FIND of a study's series": lambda client, study: client.find("SERIES", "SeriesInstanceUID", [study.series_uid], StudyInstanceUID=study.uid),
     "QIDO-RS by series UID": lambda client, study: client.query(f"series?SeriesInstanceUID={study.series_uid}", 1, study.uid),

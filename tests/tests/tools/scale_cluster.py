@@ -190,7 +190,7 @@ class ScaleCluster(Testbed):
         return sum(row["objects"] for row in rows), sum(row["content_bytes"] for row in rows)
 
     def replace_node(self, limit_s=None):
-        """Destroys the node of site c. The rates exclude the time until its replacement has joined."""
+        """Destroys the node of site c, and rebuilds its shards on a new one."""
         (host,) = self.select("node", site="c")
         self.take_peaks()
         host.stop()
@@ -198,15 +198,21 @@ class ScaleCluster(Testbed):
         shutil.rmtree(host.root)
         with self.usage() as usage:
             self._join_replacement(host.name)
-            lost_bytes = self.lost_bytes(host.name)
-            started_at = time.monotonic()
-            usage.update(self._remove(host.name, limit_s))
-            seconds = time.monotonic() - started_at
+            usage.update(self.rebuild(host.name, limit_s))
+        return usage
+
+    def rebuild(self, name, limit_s=None):
+        """Removes a lost node. After `limit_s`, repair is paused."""
+        lost_bytes = self.lost_bytes(name)
+        started_at = time.monotonic()
+        self.cli("repair resume")
+        usage, _ = self.run(f"node remove {name} --lost --yes --wait", limit_s=limit_s)
+        seconds = time.monotonic() - started_at
         rebuilt_bytes = lost_bytes
         if "stopped_after_s" in usage:
-            rebuilt_bytes -= self.lost_bytes(host.name)
+            rebuilt_bytes -= self.lost_bytes(name)
             self.cli("repair pause")
-        return {**usage, "rebuild_s": seconds, "rebuilt_share": rebuilt_bytes / lost_bytes, "shard_mb_per_s": rebuilt_bytes / 1e6 / seconds}
+        return {**usage, "lost_mb": lost_bytes / 1e6, "shard_mb_per_s": rebuilt_bytes / 1e6 / seconds}
 
     def lost_bytes(self, name):
         return self.report(f"node drain {name} --dry-run")["bytes_to_move"]
@@ -217,11 +223,7 @@ class ScaleCluster(Testbed):
     def finish_replacement(self):
         for name in self.lost_nodes():
             self._join_replacement(name)
-            self._remove(name)
-
-    def _remove(self, name, limit_s=None):
-        self.cli("repair resume")
-        return self.run(f"node remove {name} --lost --yes --wait", limit_s=limit_s)[0]
+            self.rebuild(name)
 
     def _join_replacement(self, name):
         def is_down():

@@ -70,10 +70,6 @@ class Results:
             return None
         return statistics.harmonic_mean([row["studies_per_s"] for row in batches], [row["studies"] for row in batches])
 
-    def describe(self, name):
-        limit_s = self.latest(name, "stopped_after_s")
-        return f"{name} (unfinished after {limit_s} s)" if limit_s else name
-
     def targets(self):
         yield target("Studies", self.state["studies"], "≥", 350_000, 1_000_000)
         yield target("Share of the studies that are in packs", self.latest("Space", "packed_share"), "≥", 0.5)
@@ -86,18 +82,12 @@ class Results:
         yield target("Ingest rate in the last tenth, relative to the first", divide(self.fill_rate(9), self.fill_rate(0)), "≥", 0.6, 0.9)
         yield target("Node: peak MiB", self.state["node_peak_mib"] or None, "≤", 2048, 1024)
         for name in BACKUP_TASKS:
-            peak = None
-            growth = None
-            # An unfinished task may not have reached its peak.
-            if self.latest(name, "client_mib") and not self.latest(name, "stopped_after_s"):
-                peak = max(self.values(name, "client_mib").values())
-                growth = self.growth(name, "client_mib", max)
-            yield target(f"{self.describe(name)}: peak MiB", peak, "≤", 1024, 512)
-            yield target(f"{self.describe(name)}: memory relative to the previous size", growth, "≤", LEVEL_RATIO)
+            yield target(f"{name}: peak MiB", max(self.values(name, "client_mib").values(), default=None), "≤", 1024, 512)
+            yield target(f"{name}: memory relative to the previous size", self.growth(name, "client_mib", max), "≤", LEVEL_RATIO)
         for name in ("CT backup", "CT recovery"):
             yield target(f"{name}: peak MiB", self.values(name, "client_mib").get(0), "≤", 1024, 512)
         for name in DISTURBANCES:
-            yield target(f"{self.describe(name)}: 99th percentile of C-STORE, relative to normal", self.latest(name, "store_p99_ratio"), "≤", 3, 1.5)
+            yield target(f"{name}: 99th percentile of C-STORE, relative to normal", self.latest(name, "store_p99_ratio"), "≤", 3, 1.5)
         rates = [self.values(name, "mb_per_s").get(0) for name in ("CT recovery", "CT import")]
         yield target("CT recovery: bytes per second relative to bulk import", divide(*rates), "≥", 0.7, 1)
         yield target("Idle traffic on six nodes, GB per day", self.values("Idle traffic", "gb_per_day").get(0), "≤", 10, 2)
@@ -142,7 +132,7 @@ class Results:
             "Reads, kB": lines("read_kb", *requests, "Idle minute"),
             "Writes, kB": lines("written_kb", *requests, "Idle minute"),
             "99th percentile of C-STORE, ms": lines("store_p99_ms", "Normal operation", *DISTURBANCES),
-            "Studies per second": lines("studies_per_s", "Fill", "Recovery", "Node replacement"),
+            "Studies per second": lines("studies_per_s", "Fill", "Recovery", "Rebuild without clients"),
             "Peak memory, MiB": {"Node during the fill": self.values("Fill", "node_mib")} | lines("client_mib", *BACKUP_TASKS),
             "Files of one node, MB": {label: self.values("Space", measure) for label, measure in files.items()},
         }
