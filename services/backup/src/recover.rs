@@ -22,7 +22,7 @@ mod read;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    io::{self, Read},
+    io,
     sync::Arc,
 };
 
@@ -47,6 +47,7 @@ use pacsvault_model::{
     wire::v1,
 };
 use pacsvault_ports::peer::{Class, ErrorCode, RequestError};
+use tokio::sync::mpsc;
 
 pub(crate) use self::content::rehearse;
 pub use self::{
@@ -114,37 +115,39 @@ fn recovery_rejected(text: impl Into<String>) -> Error {
     RequestError::new(Class::Reject, ErrorCode::RecoveryIncomplete, text).into()
 }
 
-async fn load_text(
-    snapshot: &Arc<dyn SnapshotFiles>,
-    path: impl Into<String>,
-) -> Result<String, Error> {
-    let path = path.into();
-    let mut text = String::new();
-    read_blocking(snapshot, move |snapshot| {
-        match snapshot
-            .open(&path)
-            .and_then(|mut file| file.read_to_string(&mut text))
-        {
-            Ok(_) => Ok(text),
-            Err(error) => Err(io::Error::other(format!("{path}: {error}"))),
-        }
-    })
-    .await
+fn read_text(snapshot: &dyn SnapshotFiles, path: &str) -> io::Result<String> {
+    snapshot
+        .open(path)
+        .and_then(io::read_to_string)
+        .map_err(|error| io::Error::other(format!("{path}: {error}")))
 }
 
-/// Returns the sorted names of the audit log segments, without their extension.
-async fn audit_segments(snapshot: &Arc<dyn SnapshotFiles>) -> Result<Vec<String>, Error> {
+/// Returns the name and the text of each segment of the audit log, in order.
+///
+/// One thread reads all segments. With a task for each, the allocator would keep the freed buffers
+/// of a segment in every idle thread of the pool.
+async fn audit_segments(
+    snapshot: &Arc<dyn SnapshotFiles>,
+) -> Result<mpsc::Receiver<Result<(String, String), Error>>, Error> {
     let names = read_blocking(snapshot, |snapshot| {
         metadata::list_sorted(snapshot, metadata::AUDIT_DIR)
     })
     .await?;
-    let numbered = names
-        .iter()
-        .filter(|name| name.starts_with(|c: char| c.is_ascii_digit()));
-    Ok(numbered
-        .filter_map(|name| name.strip_suffix(".jsonl"))
-        .map(str::to_owned)
-        .collect())
+    let (sender, receiver) = mpsc::channel(1);
+    let snapshot = snapshot.clone();
+    tokio::task::spawn_blocking(move || {
+        let numbered = names
+            .iter()
+            .filter(|name| name.starts_with(|c: char| c.is_ascii_digit()));
+        for name in numbered.filter_map(|name| name.strip_suffix(".jsonl")) {
+            let path = format!("{}/{name}.jsonl", metadata::AUDIT_DIR);
+            let segment = read_text(snapshot.as_ref(), &path).map(|text| (name.to_owned(), text));
+            if sender.blocking_send(segment.map_err(corrupt)).is_err() {
+                return;
+            }
+        }
+    });
+    Ok(receiver)
 }
 
 /// Verifies the audit log against its signed checkpoint. Returns the checkpoint, and the studies
@@ -155,11 +158,9 @@ async fn verify_audit_log(
 ) -> Result<(VerifiedCheckpoint, BTreeSet<String>), Error> {
     let mut verifier = Verifier::default();
     let mut erased = BTreeSet::new();
-    for segment in audit_segments(snapshot).await? {
-        for line in load_text(snapshot, format!("{}/{segment}.jsonl", metadata::AUDIT_DIR))
-            .await?
-            .lines()
-        {
+    let mut segments = audit_segments(snapshot).await?;
+    while let Some((_, text)) = segments.recv().await.transpose()? {
+        for line in text.lines() {
             verifier.push_line(line)?;
             let record = parse_record(line)?;
             match (record.action.as_str(), record.denied) {
@@ -173,7 +174,10 @@ async fn verify_audit_log(
         return Err(verification_error("the audit log in the snapshot omits records").into());
     }
     let checkpoint = verifier.finish(
-        &load_text(snapshot, metadata::CHECKPOINT_FILE).await?,
+        &read_blocking(snapshot, |files| {
+            read_text(files, metadata::CHECKPOINT_FILE)
+        })
+        .await?,
         ca_pem,
     )?;
     Ok((
@@ -383,8 +387,10 @@ impl DisasterRecovery {
             blocked: revoked,
         }])
         .await?;
-        for segment in audit_segments(&self.snapshot).await? {
-            self.restore_audit_segment(&segment, &on_progress).await?;
+        let mut segments = audit_segments(&self.snapshot).await?;
+        while let Some((segment, lines)) = segments.recv().await.transpose()? {
+            self.restore_audit_segment(&segment, &lines, &on_progress)
+                .await?;
         }
         let to_hold_step = |hold: metadata::LegalHold| RecoveryStep::Hold {
             scope: hold.scope,
@@ -437,13 +443,9 @@ impl DisasterRecovery {
     async fn restore_audit_segment(
         &self,
         segment: &str,
+        lines: &str,
         on_progress: &impl Fn(u64),
     ) -> Result<(), Error> {
-        let lines = load_text(
-            &self.snapshot,
-            format!("{}/{segment}.jsonl", metadata::AUDIT_DIR),
-        )
-        .await?;
         let reasons: BTreeMap<u64, String> = load_json(
             &self.snapshot,
             format!("{}/{segment}.json", metadata::REASONS_DIR),
@@ -520,12 +522,8 @@ impl DisasterRecovery {
     /// # Errors
     /// Fails if the snapshot is corrupt, or if the cluster rejects a step.
     pub async fn finish(&self) -> Result<Vec<(String, String)>, Error> {
-        for segment in audit_segments(&self.snapshot).await? {
-            let lines = load_text(
-                &self.snapshot,
-                format!("{}/{segment}.jsonl", metadata::AUDIT_DIR),
-            )
-            .await?;
+        let mut segments = audit_segments(&self.snapshot).await?;
+        while let Some((_, lines)) = segments.recv().await.transpose()? {
             self.apply_steps(
                 lines
                     .lines()
