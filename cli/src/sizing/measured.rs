@@ -3,22 +3,22 @@
 
 use crate::sizing::units::{GIB, MIB};
 
-pub(crate) const CATALOG_BYTES_PER_STUDY: f64 = 800.0;
+pub(crate) const CATALOG_BYTES_PER_STUDY: f64 = 2_500.0;
 pub(crate) const CATALOG_BYTES_PER_PACKED_INSTANCE: f64 = 100.0;
 pub(crate) const CATALOG_BYTES_PER_RECENT_INSTANCE: f64 = 800.0;
-pub(crate) const SEARCH_BYTES_PER_STUDY: f64 = 600.0;
+pub(crate) const SEARCH_BYTES_PER_STUDY: f64 = 1_200.0;
 /// The bounded buffers and caches of a node, which `docs/reference/limits.md` lists.
 pub(crate) const NODE_BASE_MEMORY_BYTES: f64 = 2.0 * GIB;
 pub(crate) const INDEX_BYTES_PER_SHARD: f64 = 63.0 * MIB / 1e6;
 /// Counts the bytes of the rebuilt shards.
 pub(crate) const REBUILD: Rate = Rate {
-    studies_per_second: 235.0,
+    studies_per_second: 400.0,
     bytes_per_second: 97e6,
 };
 /// Counts the bytes of the studies before compression.
 pub(crate) const RECOVERY: Rate = Rate {
-    studies_per_second: 266.0,
-    bytes_per_second: 200e6,
+    studies_per_second: 270.0,
+    bytes_per_second: 190e6,
 };
 
 /// The speed of a task that has a cost for each study and a cost for each byte.
