@@ -7,7 +7,7 @@ const METADATA_READS_MAX: usize = 16;
 /// The number of versions that are being copied. The metadata of each takes a few KiB.
 const VERSIONS_MAX: u32 = 16_384;
 /// The total size of the writes in progress.
-const TOTAL_WRITE_MIB: usize = 128;
+const TOTAL_WRITE_MIB: usize = 64;
 /// Content is streamed, so a larger write needs no more memory than one of this size.
 const WRITE_MIB_MAX: u32 = 16;
 
