@@ -20,6 +20,7 @@ use crate::{
     directory::remove_dir,
     error::{rocksdb_failed, step_failed},
     options::{Journal, Options},
+    throttle::ThrottleFactory,
 };
 
 /// Whether to create a database or to open an existing one.
@@ -126,6 +127,7 @@ fn rocksdb_options(options: &Options) -> rocksdb::Options {
         settings.set_max_total_wal_size(4 * options.write_buffer_bytes as u64);
     }
     settings.set_max_background_jobs(2);
+    settings.set_compaction_filter_factory(ThrottleFactory);
     // Smooths writeback of tables, so that a synced write does not queue behind a burst.
     settings.set_bytes_per_sync(1 << 20);
     settings.set_keep_log_file_num(2);

@@ -125,8 +125,7 @@ impl CheckpointInstaller for RocksInstaller {
                  received"
             )));
         }
-        // CRASH(kv.8): this write is not synced. A lost tail is sent again, and a corrupt tail
-        // fails verification.
+        // CRASH(kv.8): a lost tail is sent again, and a corrupt tail fails verification.
         crash::point("kv.8");
         let file = match OpenOptions::new().create(true).append(true).open(path) {
             // Starting another installation removes the directory of this one.
@@ -137,8 +136,9 @@ impl CheckpointInstaller for RocksInstaller {
             }
             file => file,
         };
+        // One large sync at the end would delay other writes to the disk.
         Ok(file
-            .and_then(|mut file| file.write_all(bytes))
+            .and_then(|mut file| file.write_all(bytes).and_then(|()| file.sync_data()))
             .map_err(step_failed(STEP))?)
     }
 

@@ -38,6 +38,7 @@ mod options;
 mod rewrite;
 mod shared;
 mod store;
+mod throttle;
 mod verify;
 
 pub use options::{Journal, Options};

@@ -3,8 +3,9 @@
 //! RocksDB keeps such values in its write-ahead log until the memtable is flushed, and in table
 //! files until a compaction happens to include them, which may be never. A flush followed by a
 //! compaction of all levels drops them, because the store takes no RocksDB snapshots.
-//! The compaction proceeds in small key ranges with pauses, so that it does not delay requests or
-//! RocksDB's own compactions.
+//!
+//! The store is compacted in one throttled pass. Separate key ranges would take quadratic time: each
+//! flushes the new writes, which span all keys and are then merged with most of the store.
 //!
 //! # Invariants
 //!
@@ -18,16 +19,13 @@ use std::{
     fs, io,
     path::{Path, PathBuf},
     sync::Arc,
-    thread,
-    time::Instant,
 };
 
 use pacsvault_ports::{
     crash,
     kv::{RemovalCheck, RewriteError},
-    worker::pause_after,
 };
-use rocksdb::{BottommostLevelCompaction, CompactOptions, DB, LiveFile};
+use rocksdb::{BottommostLevelCompaction, CompactOptions};
 
 use crate::{directory::sync_dir, error::rocksdb_failed, shared::SharedState};
 
@@ -49,52 +47,15 @@ pub(crate) fn rewrite(shared: &SharedState) -> Result<RemovalCheck, RewriteError
     let tables = db.live_files().map_err(deferred)?;
     check_free_space(&dir, tables.iter().map(|table| table.size as u64).sum())?;
 
-    let mut first_key = None;
-    for last_key in range_ends(tables).into_iter().map(Some).chain([None]) {
-        replaced.extend(list_nonempty(&dir, "sst").map_err(deferred)?);
-        let started_at = Instant::now();
-        compact(db, first_key.as_deref(), last_key.as_deref())?;
-        if let Some(mut key) = last_key {
-            key.push(0);
-            first_key = Some(key);
-            thread::sleep(pause_after(started_at.elapsed()));
-        }
-    }
-
-    // A listed file that is still live contains only compacted ranges and newer writes.
-    let remaining = db.live_files().map_err(deferred)?;
-    replaced.retain(|path| !remaining.iter().any(|table| is_named(path, &table.name)));
-    let copies = shared.directory().list_copies(generation.number());
-    replaced.extend(copies.map_err(deferred)?);
-    Ok(Arc::new(move || are_removed(&replaced)))
-}
-
-/// Returns the keys that divide the store into one range for each file of its last level.
-fn range_ends(mut tables: Vec<LiveFile>) -> BTreeSet<Vec<u8>> {
-    let last_level = tables.iter().map(|table| table.level).max();
-    tables.retain(|table| table.level > 0 && Some(table.level) == last_level);
-    let mut ends: BTreeSet<_> = tables
-        .into_iter()
-        .filter_map(|table| table.end_key)
-        .collect();
-    ends.pop_last();
-    ends
-}
-
-/// Compacts all levels of an inclusive key range. `None` leaves that end of the range open.
-fn compact(db: &DB, first_key: Option<&[u8]>, last_key: Option<&[u8]>) -> Result<(), RewriteError> {
-    let mut tables = db.live_files().map_err(deferred)?;
-    tables.retain(|table| {
-        table.end_key.as_deref() >= first_key
-            && (last_key.is_none() || table.start_key.as_deref() <= last_key)
-    });
+    replaced.extend(list_nonempty(&dir, "sst").map_err(deferred)?);
     let mut options = CompactOptions::default();
     options.set_exclusive_manual_compaction(false);
-    options.set_bottommost_level_compaction(BottommostLevelCompaction::Force);
+    options.set_bottommost_level_compaction(BottommostLevelCompaction::ForceOptimized);
     // CRASH(kv.15): RocksDB syncs each new table file and records it in the manifest before it
     // removes the files that it replaces. An interrupted compaction leaves the content unchanged.
     crash::point("kv.15");
-    db.compact_range_opt(first_key, last_key, &options);
+    db.compact_range_opt(None::<&[u8]>, None::<&[u8]>, &options);
+
     let remaining = db.live_files().map_err(deferred)?;
     let old_names: BTreeSet<_> = tables.iter().map(|table| &table.name).collect();
     if remaining
@@ -103,7 +64,24 @@ fn compact(db: &DB, first_key: Option<&[u8]>, last_key: Option<&[u8]>) -> Result
     {
         return Err(deferred("RocksDB did not compact all table files"));
     }
-    Ok(())
+    // A listed file that is still live contains only newer writes.
+    replaced.retain(|path| !remaining.iter().any(|table| is_named(path, &table.name)));
+    let copies = shared.directory().list_copies(generation.number());
+    replaced.extend(copies.map_err(deferred)?);
+    let generation = Arc::downgrade(&generation);
+    Ok(Arc::new(move || {
+        // If a lookup was the last user of a replaced file, RocksDB keeps the file until its next flush,
+        // or until deletions are enabled again.
+        if let Some(generation) = generation.upgrade()
+            && let Err(error) = generation
+                .db()
+                .disable_file_deletions()
+                .and_then(|()| generation.db().enable_file_deletions())
+        {
+            tracing::warn!(%error, "cannot remove replaced table files");
+        }
+        are_removed(&replaced)
+    }))
 }
 
 fn deferred(reason: impl ToString) -> RewriteError {

@@ -1,6 +1,6 @@
 //! Tests that a rewrite removes overwritten and deleted values from the raw files.
 
-use std::{fs, path::Path};
+use std::{fs, path::Path, thread};
 
 use pacsvault_kv::{Options, RocksKv};
 use pacsvault_ports::kv::{Batch, Change, Durability, Kv};
@@ -34,7 +34,7 @@ fn is_in_files(dir: &Path, name: &str) -> bool {
 }
 
 #[test]
-fn rewrite_covers_every_key_range() {
+fn rewrite_replaces_every_file_despite_lookups() {
     let dir = tempfile::tempdir().expect("a directory");
     let options = Options::state().with_write_buffer_bytes(64 << 10);
     let store = RocksKv::open(dir.path(), options).expect("the store opens");
@@ -49,7 +49,14 @@ fn rewrite_covers_every_key_range() {
                 .write(Batch { changes }, Durability::Synced)
                 .expect("written");
         }
-        drop(store.rewrite().expect("rewritten"));
+        let are_removed = thread::scope(|scope| {
+            let rewrite = scope.spawn(|| store.rewrite().expect("rewritten"));
+            while !rewrite.is_finished() {
+                store.get(&[0; 4]).expect("readable");
+            }
+            rewrite.join().expect("no panic")
+        });
+        assert!(are_removed());
     }
     drop(store);
     for number in (0..9_000).step_by(999) {
