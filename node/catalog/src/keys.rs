@@ -646,11 +646,6 @@ pub(crate) fn study_change(study: &[u8]) -> Vec<u8> {
     build(STUDY_CHANGE, &[study])
 }
 
-/// Returns the range that has one row for each study that was ever changed.
-pub(crate) fn study_changes() -> Range {
-    prefix_range(vec![STUDY_CHANGE])
-}
-
 /// `study` must be encoded by [`tenant_study`].
 pub(crate) fn changed_study(index: LogIndex, study: &[u8]) -> Vec<u8> {
     build(CHANGED_STUDY, &[&index.0.to_be_bytes(), study])

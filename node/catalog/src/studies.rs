@@ -83,43 +83,6 @@ fn parse_change((key, _): &(Vec<u8>, Vec<u8>)) -> Result<ChangedStudy, Error> {
     })
 }
 
-/// Returns all studies, each with the log index of its last change, in key order, continuing after
-/// `last`. It returns fewer than `limit` only at the end.
-///
-/// Each study appears once, even if the view changes between calls. The other rows of the studies
-/// are stored in the same order, so a caller that also reads those rows is much faster in key order
-/// than in log order.
-///
-/// # Errors
-///
-/// Fails if the stored state is unreadable.
-pub fn all_studies(
-    view: &dyn View,
-    last: Option<&ChangedStudy>,
-    limit: usize,
-) -> Result<Vec<ChangedStudy>, Error> {
-    let (mut from, to) = keys::study_changes();
-    if let Some(last) = last {
-        from = keys::after(keys::study_change(&keys::tenant_study(
-            last.tenant.as_str(),
-            last.study.as_str(),
-        )));
-    }
-    let parse_row = |(key, value): &(Vec<u8>, Vec<u8>)| {
-        let index =
-            LogIndex(decode_framed::<v1::StudyChangeRecord>("study change record", value)?.index);
-        keys::parse_tenant_study(key).map(|(tenant, study)| ChangedStudy {
-            index,
-            tenant,
-            study,
-        })
-    };
-    view.scan(&from, &to, limit)?
-        .iter()
-        .map(parse_row)
-        .collect()
-}
-
 /// Records that a rejection or a change to a patient has changed how `study` is presented, so that
 /// the search indexes read it again.
 pub(crate) fn mark_view_changed(

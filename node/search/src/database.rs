@@ -33,9 +33,7 @@ use pacsvault_dicom::{
 use pacsvault_keys::Secret;
 use pacsvault_model::ids::{Digest, LogIndex, Tenant, Uid};
 use pacsvault_ports::worker::pause_after;
-use rusqlite::{
-    Connection, OpenFlags, OptionalExtension, Transaction, params, params_from_iter, types::Value,
-};
+use rusqlite::{Connection, OpenFlags, OptionalExtension, params, params_from_iter, types::Value};
 
 use crate::{
     rows::{Attributes, SeriesRow, StudyRow},
@@ -49,6 +47,9 @@ pub const READERS_MAX: usize = 4;
 /// Limits the page cache of a connection to 16 MiB. SQLite interprets a negative value as KiB. Each
 /// write invalidates the caches of the readers.
 const CACHE_SIZE_PRAGMA: &str = "PRAGMA cache_size = -16384";
+/// The initial load is one transaction with a cache of 96 MiB. It updates the indexes in random
+/// order, so each commit would write many of their pages again.
+const BEGIN_LOAD: &str = "PRAGMA cache_size = -98304; BEGIN";
 /// The time limit of the queries for one page.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(20);
 /// The number of SQLite virtual machine instructions between two checks of the time limit. They
@@ -59,7 +60,7 @@ const STEPS_PER_TIMEOUT_CHECK: i32 = 100_000;
 const WORD_BUFFER_PAGES_MAX: u32 = 4_096;
 const FLUSH_WORDS: &str = "INSERT INTO word SELECT * FROM word_buffer; DELETE FROM word_buffer";
 /// A throttled load works for this long at a time.
-const WORK_INTERVAL: Duration = Duration::from_millis(50);
+const WORK_INTERVAL: Duration = Duration::from_millis(10);
 const STEPS_PER_THROTTLE_CHECK: i32 = 1_000;
 
 /// The tenant and UID of a study, and the rows that replace its current rows.
@@ -145,6 +146,7 @@ impl Database {
                     "CREATE TABLE word {WORD_TABLE}; CREATE TEMP TABLE word_buffer {WORD_TABLE}"
                 ))?;
                 writer.execute("INSERT INTO about VALUES ('owner', ?1)", [&owner])?;
+                writer.execute_batch(BEGIN_LOAD)?;
                 (writer, false)
             }
         };
@@ -195,7 +197,7 @@ impl Database {
     ) -> rusqlite::Result<()> {
         let mut writer = self.writer();
         let is_loaded = self.is_loaded.load(Ordering::Relaxed);
-        let transaction = writer.transaction()?;
+        let transaction = writer.savepoint()?;
         for (tenant, uid, rows) in studies {
             write_study(&transaction, tenant.as_str(), uid.as_str(), rows, is_loaded)?;
         }
@@ -247,13 +249,13 @@ impl Database {
     /// Fails if the disk is full or the file is corrupt.
     pub fn finish_load(&self) -> rusqlite::Result<()> {
         let mut writer = self.writer();
-        writer.execute_batch(FLUSH_WORDS)?;
+        writer.execute_batch(&format!("{FLUSH_WORDS}; COMMIT; {CACHE_SIZE_PRAGMA}"))?;
         writer.progress_handler(0, None::<fn() -> bool>)?;
         // Changing this setting drops the buffer and frees its memory.
         writer.execute_batch("PRAGMA temp_store = DEFAULT; PRAGMA temp_store = MEMORY")?;
         // In WAL mode with `synchronous = NORMAL`, commits do not wait for the disk, and a power
-        // loss rolls the file back to an earlier consistent state.
-        writer.execute_batch("PRAGMA journal_mode = WAL; PRAGMA synchronous = NORMAL")?;
+        // loss rolls the file back to an earlier consistent state. The change of mode syncs the load.
+        writer.execute_batch("PRAGMA synchronous = NORMAL; PRAGMA journal_mode = WAL")?;
         self.is_loaded.store(true, Ordering::Relaxed);
         Ok(())
     }
@@ -371,11 +373,7 @@ fn for_each_word(
 }
 
 /// Deletes all rows of a study and returns their IDs, which the replacement rows reuse.
-fn delete_study(
-    transaction: &Transaction<'_>,
-    tenant: &str,
-    uid: &str,
-) -> rusqlite::Result<Vec<i64>> {
+fn delete_study(transaction: &Connection, tenant: &str, uid: &str) -> rusqlite::Result<Vec<i64>> {
     let columns = WORD_TAGS.map(|tag| {
         STUDY_COLUMNS
             .iter()
@@ -424,7 +422,7 @@ fn delete_study(
 /// Replaces the rows of a study. During the initial load (`is_loaded` is false), the study has no
 /// rows yet, and its `word` rows are buffered.
 fn write_study(
-    transaction: &Transaction<'_>,
+    transaction: &Connection,
     tenant: &str,
     uid: &str,
     rows: &[StudyRow],
@@ -502,11 +500,7 @@ pub(crate) fn first_tie_breaker(uid: &str) -> i64 {
     i64::from_be_bytes(std::array::from_fn(|index| digest.0[index])) & (i64::MAX >> 1)
 }
 
-fn write_series(
-    transaction: &Transaction<'_>,
-    study_id: i64,
-    row: &SeriesRow,
-) -> rusqlite::Result<()> {
+fn write_series(transaction: &Connection, study_id: i64, row: &SeriesRow) -> rusqlite::Result<()> {
     let mut values: Vec<Value> = Vec::with_capacity(SERIES_COLUMNS.len() + 2);
     for column in &SERIES_COLUMNS {
         values.push(match column.tag {
@@ -536,7 +530,7 @@ fn write_series(
 /// Inserts one row and returns its row ID. `values` contains the values of `columns`, followed by
 /// those of the comma-separated `extra_columns`.
 fn insert_row(
-    transaction: &Transaction<'_>,
+    transaction: &Connection,
     table: &str,
     columns: &[&str],
     extra_columns: &str,

@@ -8,12 +8,7 @@
 
 use std::collections::BTreeMap;
 
-use pacsvault_catalog::{
-    conflicts,
-    digest::digest_at,
-    labels,
-    studies::{all_studies, changed_studies},
-};
+use pacsvault_catalog::{conflicts, digest::digest_at, labels, studies::changed_studies};
 use pacsvault_dicom::tags;
 use pacsvault_keys::Keyring;
 use pacsvault_model::{
@@ -53,15 +48,13 @@ pub fn catch_up(
         applied,
         digest: digest.map_or(Digest([0; 32]), |(_, digest)| digest),
     };
-    let Some(from) = from else {
-        load_all_studies(database, view, keyring)?;
-        database
-            .write(&[], Some(&checkpoint))
-            .map_err(|error| error.to_string())?;
-        return Ok(applied);
-    };
-    let is_checkpoint_due =
-        from.0 / ENTRIES_PER_IDLE_CHECKPOINT != applied.0 / ENTRIES_PER_IDLE_CHECKPOINT;
+    if from.is_none() {
+        load_studies(database, view, applied, keyring)?;
+    }
+    let is_checkpoint_due = from.is_none_or(|from| {
+        from.0 / ENTRIES_PER_IDLE_CHECKPOINT != applied.0 / ENTRIES_PER_IDLE_CHECKPOINT
+    });
+    let from = from.unwrap_or(applied);
     let mut cursor = None;
     loop {
         let mut changed = changed_studies(view, from, cursor.as_ref(), STUDIES_PER_BATCH)
@@ -81,12 +74,20 @@ pub fn catch_up(
     }
 }
 
-/// Performs the initial load of an empty database.
-fn load_all_studies(database: &Database, view: &dyn View, keyring: &Keyring) -> Result<(), String> {
+/// Loads an empty database with the studies that have not changed since the entry `applied`. In log
+/// order, the studies of one day share a few pages, as they do in a database that has grown over time.
+fn load_studies(
+    database: &Database,
+    view: &dyn View,
+    applied: LogIndex,
+    keyring: &Keyring,
+) -> Result<(), String> {
     let mut cursor = None;
     loop {
-        let mut studies = all_studies(view, cursor.as_ref(), STUDIES_PER_BATCH)
+        let mut studies = changed_studies(view, LogIndex(0), cursor.as_ref(), STUDIES_PER_BATCH)
             .map_err(|error| error.to_string())?;
+        // A study that changes during the load would otherwise be loaded twice.
+        studies.retain(|study| study.index <= applied);
         if studies.is_empty() {
             return database.finish_load().map_err(|error| error.to_string());
         }
