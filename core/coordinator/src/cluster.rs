@@ -437,7 +437,17 @@ impl Cluster {
             return Err(RequestError::new(Class::Bug, ErrorCode::Internal, message));
         }
         let layout_version = self.refresh_layout().await?.version;
-        let is_unchanged = current.commit == previous.commit
+        // The failed read causes a damage report for each shard. These reports offer no new location,
+        // and would use up the refreshes.
+        let mut without_reports = current.commit.clone();
+        for (stripe, before) in without_reports
+            .stripes
+            .iter_mut()
+            .zip(&previous.commit.stripes)
+        {
+            stripe.persisted |= before.persisted;
+        }
+        let is_unchanged = without_reports == previous.commit
             && old_layout_version
                 .is_none_or(|old_layout_version| old_layout_version == layout_version);
         Ok((!is_unchanged).then_some(current))

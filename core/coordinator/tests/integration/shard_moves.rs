@@ -70,6 +70,23 @@ async fn download_follows_repeated_shard_moves() {
 }
 
 #[tokio::test]
+async fn damage_report_is_not_mistaken_for_a_move() {
+    let cluster = TestCluster::new(4, 2);
+    let coordinator = cluster.coordinator(|_| {});
+    put(&coordinator, 1, &content(1_000)).await;
+    cluster.state().shards.clear();
+    let download = coordinator
+        .get(GetQuery::whole(key(1)))
+        .await
+        .expect("begins");
+    cluster.state().versions[0].commit.stripes[0].persisted &= !1;
+    cluster.state().lookups.clear();
+    let error = download.bytes().await.expect_err("has no shards");
+    assert_eq!(error.code, ErrorCode::ShardsMissing);
+    assert_eq!(cluster.state().lookups.len(), 1);
+}
+
+#[tokio::test]
 async fn read_falls_back_to_former_shard_locations() {
     let cluster = TestCluster::new(4, 2);
     let coordinator = cluster.coordinator(|_| {});
