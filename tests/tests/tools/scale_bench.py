@@ -74,8 +74,10 @@ AFTERMATH_S = 0.1
 STORE_AFTERMATH_S = 2.5
 PROBES_PER_S = 20
 PROBE_STUDY_INSTANCES = 100
+# The first task is preceded by a measurement of normal operation.
+NORMAL_S = 30
 # A longer task finishes without clients.
-PROBE_MAX_S = 300
+PROBE_MAX_S = 1200
 
 
 def progress(*values):
@@ -391,7 +393,7 @@ class Benchmark:
     def disturb(self, name, task):
         def wait():
             with self.cluster.usage() as usage:
-                time.sleep(self.choose(30, 3))
+                time.sleep(self.choose(NORMAL_S, 3))
             return usage
 
         if self.size not in self.normal_p99_ms:
@@ -428,15 +430,18 @@ class Benchmark:
         study.description = "Stored in error"
         with Client(self.server) as client:
             client.store(study)
-        # The default delay would fill the measurement with minutes in which nothing happens.
-        cluster.cli("config set erasure.delay=1s")
-        self.disturb("Erasure", lambda: cluster.measure(f"patient erase --patient {study.patient_id} --yes --wait"))
+        # With a shorter delay, the nodes would not take turns. Nothing happens until it has passed twice.
+        delay_s = self.choose(120, 1)
+        cluster.cli(f"config set erasure.delay={delay_s}s")
+        cluster.cli(f"patient erase --patient {study.patient_id} --yes")
+        time.sleep(max(0, 2 * delay_s - NORMAL_S))
+        self.disturb("Erasure", lambda: cluster.measure(f"patient erasure-status {study.uid} --wait"))
         with Client(self.server) as client:
             client.find_studies([], StudyInstanceUID=study.uid)
 
     def measure_replacement(self):
         # Repair is slow during client traffic, so the clients leave a part of a small archive, too.
-        limit_s = min(PROBE_MAX_S, self.size // 500)
+        limit_s = min(300, self.size // 500)
         lost_mb = self.disturb("Node replacement", lambda: self.cluster.replace_node(limit_s))["lost_mb"]
         for name in self.cluster.lost_nodes():
             with self.cluster.usage() as usage:
