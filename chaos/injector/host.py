@@ -54,6 +54,12 @@ class Host:
     def config(self):
         return tomllib.loads(self.config_path.read_text())
 
+    def set_recovery_window(self, window):
+        """Takes effect at the next start. `None` selects the default."""
+        lines = [line for line in self.config_path.read_text().splitlines(True) if not line.startswith("recovery_window")]
+        setting = f'recovery_window = "{window}"\n' if window else ""
+        self.config_path.write_text(setting + "".join(lines))
+
     def append_config(self, text):
         with self.config_path.open("a") as file:
             print(text, file=file)

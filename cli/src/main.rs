@@ -33,6 +33,7 @@ use crate::{context::Context, failure::Failure, output::Output};
 static ALLOCATOR: Allocator = Allocator;
 
 fn main() -> ExitCode {
+    pacsvault_runtime::resources::disable_core_dumps();
     let arguments: Vec<OsString> = std::env::args_os().collect();
     let Cli {
         mut global,

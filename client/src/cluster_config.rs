@@ -67,7 +67,7 @@ pub async fn update(
             return Ok(plan);
         }
         let command = GovernanceCommand::ChangeConfig(plan.change.clone());
-        match client.governance().execute(&[command.into()]).await {
+        match client.governance().execute_or_request(command.into()).await {
             Err(error) if error.code == ErrorCode::Conflict && attempt < ATTEMPTS_MAX => {
                 attempt += 1
             }

@@ -125,6 +125,25 @@ impl Governance {
         Ok(())
     }
 
+    /// Executes `command`, or requests two-person approval for it if that is required.
+    ///
+    /// # Errors
+    /// Fails like [`Self::execute`]. If approval is required, the error names the new request.
+    pub async fn execute_or_request(&self, command: Command) -> Result<(), RequestError> {
+        let commands = [command];
+        let mut result = self.execute(&commands).await;
+        if let Err(error) = &mut result
+            && error.code == ErrorCode::ApprovalRequired
+            && let Some(digest) = self.request_approval(&commands).await?.pop()
+        {
+            error.message = format!(
+                "{}; a second person must run `pacsvault approval approve {digest}`",
+                error.message
+            );
+        }
+        result
+    }
+
     /// Requests two-person approval for `commands`, and returns the digests that the approver must
     /// approve. One request is created for each job, or for every [`approval::COMMANDS_MAX`] commands.
     ///

@@ -98,24 +98,29 @@ async fn latest_correction(
         ..Default::default()
     };
     let mut document = String::new();
-    let mut latest = None;
+    let mut changes: Vec<(u64, Option<(u32, String)>)> = Vec::new();
     while request.size != Some(request.from) {
         for line in client.audit_log().read_page(&mut request).await?.lines {
             let record = parse_record(&line.line)?;
             let (name, version) = record.detail.rsplit_once(" v").unwrap_or_default();
             match (record.action.as_str(), version.parse()) {
                 _ if record.denied => {}
-                ("erase", _) => latest = None,
+                ("erase", _) => changes.push((record.number, None)),
+                ("rewind", _) => {
+                    let (_, first) = record.detail.rsplit_once(' ').unwrap_or_default();
+                    let first_undone: u64 = first.parse().unwrap_or(u64::MAX);
+                    changes.retain(|(number, _)| *number < first_undone);
+                }
                 ("correct", Ok(version)) => {
                     name.clone_into(&mut document);
-                    latest = Some((version, record.time));
+                    changes.push((record.number, Some((version, record.time))));
                 }
                 ("restore", Ok(version)) if name == document => {
-                    latest = Some((version, record.time))
+                    changes.push((record.number, Some((version, record.time))))
                 }
                 _ => {}
             }
         }
     }
-    Ok(latest)
+    Ok(changes.pop().and_then(|(_, latest)| latest))
 }

@@ -86,6 +86,7 @@ fn main() -> ExitCode {
     if let Some(status) = convert::run_decoder_process_if_requested() {
         return status;
     }
+    pacsvault_runtime::resources::disable_core_dumps();
     keep_freed_memory();
     let arguments = Arguments::parse();
     if arguments.conformance {

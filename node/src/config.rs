@@ -14,15 +14,17 @@
 use std::{
     net::{IpAddr, SocketAddr},
     path::{Path, PathBuf},
+    time::Duration,
 };
 
+use pacsvault_consensus::history::DEFAULT_WINDOW;
 use pacsvault_health::ProbeOptions;
 use pacsvault_model::networks::Networks;
 use pacsvault_model::{
     ids::{NodeName, SiteName},
     layout::Roles,
     networks::check_address,
-    units::SizeValue,
+    units::{DurationValue, SizeValue},
 };
 use pacsvault_ports::peer::Target;
 use pacsvault_runtime::environment;
@@ -82,6 +84,7 @@ struct RawConfig {
     join: RawAddresses,
     tls: RawTls,
     keyring: Option<PathBuf>,
+    recovery_window: Option<DurationValue>,
     #[serde(default)]
     network: RawNetwork,
     #[serde(default)]
@@ -253,6 +256,8 @@ pub struct Config {
     /// rejects such clients but otherwise works normally.
     pub keyring: Option<PathBuf>,
     pub volumes: Vec<VolumeConfig>,
+    /// How long released shards and catalog history are kept. Zero on a node that stores no shards.
+    pub recovery_window: Duration,
     /// The bucket of a node with the role `object-store`.
     pub object_store: Option<ObjectStoreConfig>,
     /// The capacity of the audit journal of isolated mode.
@@ -472,6 +477,12 @@ impl Config {
                 key: config_dir.join(raw.tls.key),
             },
             volumes,
+            recovery_window: if roles.stores_shards() {
+                raw.recovery_window
+                    .map_or(DEFAULT_WINDOW, |window| window.0)
+            } else {
+                Duration::ZERO
+            },
             object_store,
             journal_bytes_max,
             queue_bytes_max: raw
@@ -534,6 +545,14 @@ capacity = "2GiB"
         assert_eq!(config.volumes[0].path, Path::new("/etc/pacsvault/v1"));
         assert_eq!(config.volumes[0].capacity_bytes, Some(2 << 30));
         assert!(config.roles.storage && config.roles.voter);
+    }
+
+    #[test]
+    fn short_recovery_window_is_a_weak_setting() {
+        for (setting, weak_count) in [("", 0), ("recovery_window = '6d'", 1)] {
+            let config = parse(&format!("{setting}{MINIMAL_CONFIG}")).expect(setting);
+            assert_eq!(crate::weak_settings::find(&config).len(), weak_count);
+        }
     }
 
     #[test]

@@ -2,7 +2,7 @@
 //! it is stopped or fails.
 
 use std::{
-    path::PathBuf,
+    path::{Path, PathBuf},
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -11,12 +11,12 @@ use std::{
 };
 
 use anyhow::Context;
-use pacsvault_consensus::{Options, Quarantine, Replica};
+use pacsvault_consensus::{Options, Quarantine, Replica, history::History};
 use pacsvault_coordinator::{
     Coordinator, Options as CoordinatorOptions, rewrap_after_key_rotations,
 };
 use pacsvault_keys::{Keys, cache::reload_keys_periodically, file::KEYRING_FILE};
-use pacsvault_kv::RocksKv;
+use pacsvault_kv::{RocksDirectory, RocksKv};
 use pacsvault_model::ids::{ClusterId, Incarnation, NodeId};
 use pacsvault_ports::{
     BoxFuture,
@@ -30,7 +30,8 @@ use pacsvault_service::{
     FORMAT_VERSION, LoopbackPeer, MemberIdentity, Node, Registry, ReplicaStarter,
 };
 use pacsvault_transport::{
-    CertificateSigner, Server, ServerTls, TonicPeer, limits::CONNECTIONS_MAX, prefetch_addresses,
+    CertificateSigner, Server, ServerTls, TonicPeer, limits::CONNECTIONS_MAX,
+    link::format_error_chain, prefetch_addresses,
 };
 use pacsvault_volume::OpenDirectory;
 use tokio::{
@@ -81,11 +82,13 @@ pub enum ExitReason {
 
 /// Opens the stores in the data directory and starts the Raft replica on them.
 struct LocalReplicaStarter {
+    keys: Arc<Keys>,
     member: MemberIdentity,
     env: SharedEnv,
     peer: Arc<dyn Peer>,
     identity: Arc<IdentityFile>,
     data_dir: &'static OpenDirectory,
+    history: Option<Arc<History>>,
     quarantine: Arc<QuarantineDirectory>,
 }
 
@@ -102,20 +105,14 @@ impl ReplicaStarter for LocalReplicaStarter {
         );
         options.seeds.clone_from(&member.join);
         options.quarantine = Some(self.quarantine.clone());
+        options.history.clone_from(&self.history);
         let env = self.env.clone();
         let peer = self.peer.clone();
         let data_dir = self.data_dir;
         let identity = self.identity.clone();
         let start = async move {
-            let shutdown_error = || {
-                RequestError::new(
-                    Class::Retry,
-                    ErrorCode::ShuttingDown,
-                    "the node is shutting down",
-                )
-            };
             let opened = blocking(env.as_ref(), move || open_stores_at(data_dir, &identity)).await;
-            let stores = opened.ok_or_else(shutdown_error)??;
+            let stores = opened.ok_or_else(RequestError::shutting_down)??;
             let replica =
                 pacsvault_consensus::start(options, env, peer, stores.log, stores.state).await;
             replica.map_err(|error| {
@@ -129,12 +126,21 @@ impl ReplicaStarter for LocalReplicaStarter {
         };
         let env = self.env.clone();
         let quarantine = self.quarantine.clone();
+        let keys = self.keys.clone();
         Box::pin(async move {
             match start.await {
                 Err(error) if error.code == ErrorCode::CatalogCorrupt => {
                     Err(replace_unusable_replica(&env, quarantine, error).await)
                 }
-                result => result,
+                // The first request must not use a forged keyring. Governance repeats this check
+                // periodically, and reports an unreadable catalog.
+                result => result.inspect(|replica| {
+                    if let Ok(Some(key)) =
+                        pacsvault_catalog::root_key::pinned(replica.view().as_ref())
+                    {
+                        keys.pin(key, env.wall());
+                    }
+                }),
             }
         })
     }
@@ -173,7 +179,7 @@ pub(crate) struct Stores {
 /// RocksDB creates files by path. Files created in a different directory would be missing after a
 /// restart, so the replica would lose votes and log entries. The path that RocksDB receives is
 /// valid only while the handle is open, so `data_dir` must outlive the stores.
-pub(crate) fn open_stores_at(
+fn open_stores_at(
     data_dir: &'static OpenDirectory,
     identity: &IdentityFile,
 ) -> Result<Stores, RequestError> {
@@ -187,12 +193,18 @@ pub(crate) fn open_stores_at(
     })
 }
 
+/// Opens the stores for a recovery command. The directory stays open until the process exits.
+pub(crate) fn open_stores_offline(dir: &Path, identity: &IdentityFile) -> anyhow::Result<Stores> {
+    let data_dir = Box::leak(Box::new(OpenDirectory::open(dir)?));
+    Ok(open_stores_at(data_dir, identity)?)
+}
+
 /// Opens the stores in `dir`. A missing store is created, unless `identity` records that the stores
 /// were already created.
 ///
 /// A replica that lost its vote and its log could vote twice in one term or lose entries that it
 /// acknowledged, so it must not start under its old ID.
-fn open_stores(dir: &std::path::Path, identity: &IdentityFile) -> Result<Stores, RequestError> {
+fn open_stores(dir: &Path, identity: &IdentityFile) -> Result<Stores, RequestError> {
     let already_created = identity.has_stores();
     let open = |name: &str, options| {
         let path: PathBuf = dir.join(name);
@@ -234,19 +246,32 @@ fn open_stores(dir: &std::path::Path, identity: &IdentityFile) -> Result<Stores,
     Ok(stores)
 }
 
-/// Formats `error` and all of its sources on one line.
-fn format_error_chain(error: &dyn std::error::Error) -> String {
-    let mut text = error.to_string();
-    let mut source = error.source();
-    while let Some(error) = source {
-        text = format!("{text}: {error}");
-        source = error.source();
-    }
-    text
+/// Opens the catalog history in `data_dir`, or removes it if the node has no recovery window.
+pub(crate) fn open_history(
+    config: &Config,
+    data_dir: &Path,
+    env: &SharedEnv,
+) -> anyhow::Result<Option<Arc<History>>> {
+    let path = data_dir.join("history");
+    let open = || {
+        if config.recovery_window.is_zero() {
+            if path.exists() {
+                std::fs::remove_dir_all(&path)?;
+            }
+            return anyhow::Ok(None);
+        }
+        let directory = Arc::new(RocksDirectory::new(path.clone())?);
+        Ok(Some(History::open(
+            directory,
+            env.clone(),
+            config.recovery_window,
+        )?))
+    };
+    open().context("cannot open the `history` directory of data_dir")
 }
 
 /// Loads the keyring that this node uses to encrypt and decrypt data for clients. The result is
-/// empty if the node has no keyring.
+/// empty if the node has no keyring or is a witness.
 ///
 /// An unreachable key provider does not prevent startup, because a node needs no keys to store and
 /// repair shards.
@@ -256,6 +281,7 @@ fn format_error_chain(error: &dyn std::error::Error) -> String {
 /// Fails if the file is not a valid and complete keyring of this cluster.
 pub fn load_keys(config: &Config, cluster: ClusterId) -> anyhow::Result<Arc<Keys>> {
     let keys = match &config.keyring {
+        _ if !config.roles.stores_shards() => Ok(Keys::none()),
         Some(path) => Keys::load_complete(path, cluster, wall_now()),
         None => Keys::load_optional(
             &config.tls.ca.with_file_name(KEYRING_FILE),
@@ -365,12 +391,14 @@ pub async fn run(config: Config, config_path: PathBuf) -> anyhow::Result<ExitRea
     ));
     let peer = LoopbackPeer::new(config.name.clone(), env.clone(), remote.clone());
     let starter = Arc::new(LocalReplicaStarter {
+        keys: keys.clone(),
         member: member.clone(),
         env: env.clone(),
         peer: peer.clone(),
         identity: identity.clone(),
         data_dir,
         quarantine: quarantine.clone(),
+        history: open_history(&config, &data_dir.stable_path(), &env)?,
     });
     let registry: Arc<dyn Registry> = identity.clone();
     let descriptor_budget = DescriptorBudget::new(

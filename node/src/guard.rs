@@ -12,7 +12,7 @@ use pacsvault_model::{
 use pacsvault_ports::{
     BoxFuture, auth_failures,
     env::{SharedEnv, blocking},
-    peer::{Class, ErrorCode, Peer, RequestError},
+    peer::{ErrorCode, Peer, RequestError},
 };
 use pacsvault_runtime::wall_now;
 use pacsvault_security::{checkpoint::Checkpoint, oidc::Verifier};
@@ -36,13 +36,7 @@ impl TrustProvider for NodeTrustProvider {
         let token = token.to_owned();
         Box::pin(async move {
             let verified = blocking(env.as_ref(), move || verifier.verify(&oidc, &token)).await;
-            verified.ok_or_else(|| {
-                RequestError::new(
-                    Class::Retry,
-                    ErrorCode::ShuttingDown,
-                    "the node is shutting down",
-                )
-            })?
+            verified.ok_or_else(RequestError::shutting_down)?
         })
     }
 

@@ -23,6 +23,7 @@ use std::{
     sync::Mutex,
 };
 
+use anyhow::{Context, ensure};
 use pacsvault_model::ids::{ClusterId, Incarnation, NodeId, NodeName, VolumeId};
 use pacsvault_ports::{
     crash,
@@ -144,6 +145,22 @@ impl IdentityFile {
         };
         file.write()?;
         Ok(file)
+    }
+
+    /// Like [`Self::open`], but fails if the directory is unused.
+    pub(crate) fn open_existing(
+        dir: &Path,
+        name: &NodeName,
+        cluster: ClusterId,
+    ) -> anyhow::Result<Self> {
+        ensure!(
+            !is_unused(dir),
+            "{} contains no Raft data; check that its disk is mounted",
+            dir.display()
+        );
+        // The incarnation argument is ignored, because it is used only for an unused directory.
+        Self::open(dir, name, cluster, Incarnation([0; 16]))
+            .context("cannot open the data directory (the node must be stopped)")
     }
 
     fn content(&self) -> std::sync::MutexGuard<'_, IdentityRecord> {

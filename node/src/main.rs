@@ -9,14 +9,16 @@ use std::{
 
 use anyhow::Context;
 use clap::{Args, Parser, Subcommand};
-use pacsvault_model::ids::NodeName;
+use pacsvault_catalog::Survivors;
+use pacsvault_model::ids::{Date, NodeName};
 use pacsvault_model::units::parse_duration;
 use pacsvault_node::{
     config::Config,
     console, credentials,
     daemon::{self, ExitReason},
     disk_space::DiskSpaceMonitor,
-    ok_to_stop, quarantine, recover_catalog, recover_quorum, threads, volume_watcher, volumes,
+    ok_to_stop, quarantine, recover_catalog, recover_quorum, rewind, threads, volume_watcher,
+    volumes,
 };
 use pacsvault_ports::peer::{ErrorCode, RequestError};
 use pacsvault_runtime::{
@@ -55,7 +57,11 @@ Examples:
   pacsvault-node --config /etc/pacsvault/node.toml recover-catalog --inventory a1.inventory
 
   # Step 2: copy all inventories to one node and rebuild the catalog there
-  pacsvault-node --config /etc/pacsvault/node.toml recover-catalog --from *.inventory";
+  pacsvault-node --config /etc/pacsvault/node.toml recover-catalog --from *.inventory
+
+  # To rewind the cluster, add the same time to both steps
+  pacsvault-node recover-catalog --to 2027-03-01T14:00:00Z --inventory a1.inventory --yes
+  pacsvault-node recover-catalog --to 2027-03-01T14:00:00Z --from *.inventory --lost c2";
 
 /// Run a pacsvault node, which stores shards, votes in Raft elections, or both.
 ///
@@ -134,9 +140,9 @@ struct Arguments {
 /// Maintenance commands that run instead of the node.
 #[derive(Subcommand)]
 enum Command {
-    /// Rebuild the catalog from the volumes after it was lost on every node.
+    /// Rewind the catalog to an earlier time, or rebuild it from the volumes.
     ///
-    /// This is a last resort. Read docs/runbooks/catalog-lost.md before you use it.
+    /// Read docs/runbooks/rewind.md or docs/runbooks/catalog-lost.md before you use it.
     #[command(after_help = RECOVER_CATALOG_EXAMPLES)]
     RecoverCatalog(RecoverCatalog),
     /// Format an empty disk and add it to the running node
@@ -165,9 +171,39 @@ struct RecoverCatalog {
     /// Rebuild the catalog from the inventories of all nodes.
     #[arg(long, value_name = "FILE", num_args = 1..)]
     from: Vec<PathBuf>,
+    /// Return to this time within the recovery window, such as 2027-03-01T14:00:00Z.
+    #[arg(long, value_name = "TIME")]
+    to: Option<Date>,
+    /// Rewind without these compromised or unavailable nodes, and block them.
+    #[arg(long, value_name = "NODE", num_args = 0.., value_delimiter = ',', requires = "to", conflicts_with = "inventory")]
+    lost: Vec<NodeName>,
+    /// Block these subjects, such as operator/alice, in the rewound policy.
+    #[arg(long, value_name = "SUBJECT", num_args = 0.., requires = "to", conflicts_with = "inventory")]
+    block: Vec<String>,
+}
+
+impl RecoverCatalog {
+    async fn run(&self, config: &Config) -> anyhow::Result<()> {
+        match (&self.inventory, self.to) {
+            (Some(path), None) => recover_catalog::take_inventory(config, path, self.yes).await,
+            (None, None) => recover_catalog::rebuild(config, &self.from, self.yes).await,
+            (Some(path), Some(Date(to))) => {
+                rewind::take_inventory(config, to, path, self.yes).await
+            }
+            (None, Some(Date(to))) => {
+                let survivors = Survivors {
+                    lost: self.lost.clone(),
+                    blocked: self.block.clone(),
+                    ..Survivors::default()
+                };
+                rewind::rebuild(config, to, &self.from, survivors).await
+            }
+        }
+    }
 }
 
 fn main() -> ExitCode {
+    pacsvault_runtime::resources::disable_core_dumps();
     keep_freed_memory();
     let arguments = Arguments::parse();
     let filter = std::env::var("PACSVAULT_LOG").unwrap_or_else(|_| "info,openraft=warn".to_owned());
@@ -295,18 +331,7 @@ fn start(arguments: &Arguments, log_rate_limiter: log::LogRateLimiter) -> anyhow
         return runtime.block_on(recover_quorum::run(&config, &arguments.lost, arguments.yes));
     }
     if let Some(Command::RecoverCatalog(recover)) = &arguments.command {
-        return match &recover.inventory {
-            Some(output_path) => runtime.block_on(recover_catalog::take_inventory(
-                &config,
-                output_path,
-                recover.yes,
-            )),
-            None => runtime.block_on(recover_catalog::rebuild(
-                &config,
-                &recover.from,
-                recover.yes,
-            )),
-        };
+        return runtime.block_on(recover.run(&config));
     }
     runtime.spawn(log_rate_limiter.run_summaries());
     let exit_reason = runtime.block_on(daemon::run(config, arguments.config.clone()))?;

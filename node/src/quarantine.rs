@@ -26,14 +26,11 @@ use std::{
 use anyhow::{Context, ensure};
 use pacsvault_consensus::Quarantine;
 use pacsvault_kv::{Options, RocksKv};
-use pacsvault_model::ids::{ClusterId, Incarnation};
+use pacsvault_model::ids::ClusterId;
 use pacsvault_ports::crash;
 use pacsvault_runtime::{files::sync_parent_dir, wall_now};
 
-use crate::{
-    config::Config,
-    identity::{self, IdentityFile},
-};
+use crate::{config::Config, identity::IdentityFile};
 
 /// The name of the quarantine in the data directory.
 pub(crate) const QUARANTINE_DIR: &str = "quarantine";
@@ -198,22 +195,19 @@ impl Quarantine for QuarantineDirectory {
 ///
 /// Fails if the node is running or has never had a replica, or if the stores cannot be moved.
 pub fn reset_replica(config: &Config, cluster: ClusterId) -> anyhow::Result<()> {
-    let no_replica = format!(
+    let identity = IdentityFile::open_existing(&config.data_dir, &config.name, cluster)?;
+    ensure!(
+        identity.has_stores(),
         "{} has never contained a catalog replica; check that its disk is mounted",
         config.data_dir.display()
     );
-    ensure!(!identity::is_unused(&config.data_dir), no_replica);
-    // The incarnation argument is ignored, because it is used only for an unused directory.
-    let identity = IdentityFile::open(
-        &config.data_dir,
-        &config.name,
-        cluster,
-        Incarnation([0; 16]),
-    )
-    .context("cannot open the data directory (the node must be stopped)")?;
-    ensure!(identity.has_stores(), no_replica);
-    check_movable(&config.data_dir)
-        .and_then(|()| create_request(&config.data_dir))
+    request_reset(&config.data_dir)
+}
+
+/// Makes the next start replace the stores in `data_dir`, which the caller must have locked.
+pub(crate) fn request_reset(data_dir: &Path) -> anyhow::Result<()> {
+    check_movable(data_dir)
+        .and_then(|()| create_request(data_dir))
         .context("cannot reset the catalog replica")
 }
 

@@ -59,8 +59,9 @@ use pacsvault_model::{
     documents::is_disposable,
     encryption::Salt,
     ids::{
-        ClusterId, Digest, Incarnation, LayoutVersion, NodeId, ObjectKey, ObjectScope, ProfileName,
-        ShardIndex, SiteName, StripeIndex, VersionNumber, VolumeId, WallMillis, WriteId,
+        ClusterId, Digest, Incarnation, LayoutVersion, NodeId, NodeName, ObjectKey, ObjectScope,
+        ProfileName, ShardIndex, SiteName, StripeIndex, VersionNumber, VolumeId, WallMillis,
+        WriteId,
     },
     layout::{
         DurabilityTarget, Failures, Media, Profile,
@@ -81,16 +82,17 @@ use pacsvault_ports::{
     peer::{Class, ErrorCode, GetStatus, Peer, PeerExt, Reply, Request, RequestError, Target},
 };
 use pacsvault_runtime::{TokioEnv, wall_now};
+use pacsvault_security::identity::key_digest;
 use pacsvault_service::{Membership, MembershipOrigin, Registry};
 use pacsvault_transport::TonicPeer;
-use pacsvault_volume::{Identity, OpenDirectory, Purpose, ShardVolume, format::IDENTITY_NAME};
+use pacsvault_volume::{Identity, Purpose, ShardVolume, format::IDENTITY_NAME};
 use prost::Message;
 
 use self::plan::{Content, PackSources, Plan, Rank, ReadableWrite, ReadableWrites, Step};
 use crate::{
     config::Config,
     credentials,
-    daemon::open_stores_at,
+    daemon::{open_history, open_stores_offline},
     identity::{self, IdentityFile},
     object_store::IfUnused,
     quarantine::QUARANTINE_DIR,
@@ -165,11 +167,33 @@ pub async fn take_inventory(
         |volume_identity| volume_identity.incarnation,
     );
     let identity = IdentityFile::open(&config.data_dir, &config.name, cluster, incarnation)?;
-    let mut opened = volumes::open_all(config, cluster, &identity, &env)?;
+    if let Some(history) = open_history(config, &config.data_dir, &env)? {
+        history.begin_timeline(None)?;
+    }
+    write_inventory(config, &identity, output_path, None).await?;
+    println!(
+        "When you have an inventory from every node, run this on one node: pacsvault-node \
+         --config FILE recover-catalog --from INVENTORY..."
+    );
+    Ok(())
+}
+
+/// Describes this node and its shards in `output_path`. For a rewind, it lists only the IDs of
+/// recent shards.
+pub(crate) async fn write_inventory(
+    config: &Config,
+    identity: &IdentityFile,
+    output_path: &Path,
+    rewind: Option<v1::InventoryRewind>,
+) -> anyhow::Result<()> {
+    let credentials = credentials::load(config)?;
+    let cluster = credentials.cluster();
+    let env: SharedEnv = TokioEnv::current();
+    let mut opened = volumes::open_all(config, cluster, identity, &env)?;
     if let Some(object_store) = &config.object_store {
         let keys = crate::daemon::load_keys(config, cluster)?;
         let local =
-            crate::object_store::open(object_store, &keys, &identity, &env, IfUnused::Fail).await?;
+            crate::object_store::open(object_store, &keys, identity, &env, IfUnused::Fail).await?;
         local.volume.refresh_index(true).await?;
         opened.volumes.insert(local.volume.id(), local);
     }
@@ -192,12 +216,15 @@ pub async fn take_inventory(
             .map(|(id, local_volume)| (*id, local_volume.capacity_bytes))
             .collect(),
         version: COMMANDS_VERSION,
-        key: None,
+        key: Some(key_digest(credentials.chain())?),
     };
     let file = File::create(output_path)
         .with_context(|| format!("cannot write {}", output_path.display()))?;
     let mut file = BufWriter::new(file);
     write_part(&mut file, v1::inventory_part::Kind::Node((&join).into()))?;
+    if let Some(rewind) = &rewind {
+        write_part(&mut file, v1::inventory_part::Kind::Rewind(rewind.clone()))?;
+    }
     let mut shard_count = 0;
     for local_volume in opened.volumes.values() {
         let volume = local_volume.volume.as_ref();
@@ -207,7 +234,16 @@ pub async fn take_inventory(
             let Some(last) = ids.last() else { break };
             after = Some(*last);
             for id in ids {
-                match inventory_entry(volume, id).await {
+                let entry = match &rewind {
+                    Some(rewind) if id.write_id.time().0 < rewind.since_millis => continue,
+                    Some(_) => Ok(v1::InventoryShard {
+                        id: Some((&id).into()),
+                        volume: copy_bytes(&volume.id().0),
+                        ..Default::default()
+                    }),
+                    None => inventory_entry(volume, id).await,
+                };
+                match entry {
                     Ok(entry) => {
                         write_part(&mut file, v1::inventory_part::Kind::Shard(entry))?;
                         shard_count += 1;
@@ -234,10 +270,6 @@ pub async fn take_inventory(
         "Listed {shard_count} shards from {} volumes in {}",
         opened.volumes.len(),
         output_path.display()
-    );
-    println!(
-        "When you have an inventory from every node, run this on one node: pacsvault-node \
-         --config FILE recover-catalog --from INVENTORY..."
     );
     Ok(())
 }
@@ -322,12 +354,52 @@ struct RecoveredStripe {
 
 /// The merged inventories of all nodes.
 #[derive(Default)]
-struct Inventory {
-    nodes: Vec<JoinNode>,
+pub(crate) struct Inventory {
+    pub(crate) nodes: Vec<JoinNode>,
+    pub(crate) rewinds: BTreeMap<NodeName, v1::InventoryRewind>,
+    /// The shards in the inventories for a rewind, which add nothing to `writes`.
+    pub(crate) recent_shards: BTreeMap<ShardId, Vec<VolumeId>>,
     writes: BTreeMap<WriteId, RecoveredWrite>,
 }
 
 impl Inventory {
+    /// Reads the inventories. Fails if that of this node is missing, or if one of their nodes runs.
+    pub(crate) async fn load(config: &Config, inventories: &[PathBuf]) -> anyhow::Result<Self> {
+        let mut inventory = Self::default();
+        inventories
+            .iter()
+            .try_for_each(|path| inventory.read_file(path))?;
+        // Sort this node first, because the first node to join receives `FIRST_NODE_ID`.
+        inventory.nodes.sort_by_key(|node| node.name != config.name);
+        ensure!(
+            inventory
+                .nodes
+                .first()
+                .is_some_and(|node| node.name == config.name),
+            "the inventory of this node ({}) is missing; add it to --from",
+            config.name
+        );
+        let peer = TonicPeer::with_source(config.source_address, credentials::load(config)?);
+        let running = join_all(inventory.nodes[1..].iter().map(|node| async {
+            let target = Target {
+                address: node.address.clone(),
+                name: Some(node.name.clone()),
+            };
+            peer.invoke(&target, GetStatus, STATUS_TIMEOUT)
+                .await
+                .is_ok()
+                .then(|| node.name.to_string())
+        }));
+        let running: Vec<String> = running.await.into_iter().flatten().collect();
+        ensure!(
+            running.is_empty(),
+            "nodes are still running: {}; stop all nodes so that garbage collection cannot delete \
+             shards that are not yet in the catalog",
+            running.join(", ")
+        );
+        Ok(inventory)
+    }
+
     /// Adds the inventory file at `path`. Fails if the file is incomplete or if its node was
     /// already added.
     fn read_file(&mut self, path: &Path) -> anyhow::Result<()> {
@@ -350,6 +422,10 @@ impl Inventory {
                         node.name
                     );
                     self.nodes.push(node);
+                }
+                v1::inventory_part::Kind::Rewind(rewind) => {
+                    let node = self.nodes.last().with_context(incomplete_message)?;
+                    self.rewinds.insert(node.name.clone(), rewind);
                 }
                 v1::inventory_part::Kind::Shard(entry) => {
                     self.add_shard(entry).with_context(incomplete_message)?;
@@ -408,6 +484,10 @@ impl Inventory {
     fn add_shard(&mut self, entry: v1::InventoryShard) -> anyhow::Result<()> {
         let id: ShardId = parse("id", entry.id)?;
         let volume = VolumeId(parse_fixed("volume", &entry.volume)?);
+        if !self.rewinds.is_empty() {
+            self.recent_shards.entry(id).or_default().push(volume);
+            return Ok(());
+        }
         let root = Digest(parse_fixed("shard_root", &entry.shard_root)?);
         let code: Code = parse("code", entry.code)?;
         let label = Label::decode(&entry.label)?;
@@ -574,21 +654,11 @@ pub async fn rebuild(
     inventories: &[PathBuf],
     confirmed: bool,
 ) -> anyhow::Result<()> {
-    let credentials = credentials::load(config)?;
-    let cluster = credentials.cluster();
-    let mut inventory = Inventory::default();
-    inventories
-        .iter()
-        .try_for_each(|path| inventory.read_file(path))?;
-    // Sort this node first, because the first node to join receives `FIRST_NODE_ID`.
-    inventory.nodes.sort_by_key(|node| node.name != config.name);
+    let cluster = credentials::load(config)?.cluster();
+    let mut inventory = Inventory::load(config, inventories).await?;
     ensure!(
-        inventory
-            .nodes
-            .first()
-            .is_some_and(|node| node.name == config.name),
-        "the inventory of this node ({}) is missing; add it to --from",
-        config.name
+        inventory.rewinds.is_empty(),
+        "an inventory was created with --to; specify the same time in this step"
     );
     let identity = IdentityFile::open(
         &config.data_dir,
@@ -600,24 +670,6 @@ pub async fn rebuild(
     ensure!(
         !identity.has_stores(),
         "this node already has a catalog; first run `recover-catalog --inventory` on every node"
-    );
-    let peer = TonicPeer::with_source(config.source_address, credentials);
-    let running = join_all(inventory.nodes[1..].iter().map(|node| async {
-        let target = Target {
-            address: node.address.clone(),
-            name: Some(node.name.clone()),
-        };
-        peer.invoke(&target, GetStatus, STATUS_TIMEOUT)
-            .await
-            .is_ok()
-            .then(|| node.name.to_string())
-    }));
-    let running: Vec<String> = running.await.into_iter().flatten().collect();
-    ensure!(
-        running.is_empty(),
-        "nodes are still running: {}; stop all nodes so that garbage collection cannot delete \
-         shards that are not yet in the catalog",
-        running.join(", ")
     );
 
     let target_profiles = default_profiles_for(&inventory);
@@ -642,8 +694,7 @@ pub async fn rebuild(
         inner: TokioEnv::current(),
         wall_millis: clock.clone(),
     });
-    let data_dir = Box::leak(Box::new(OpenDirectory::open(&config.data_dir)?));
-    let stores = open_stores_at(data_dir, &identity)?;
+    let stores = open_stores_offline(&config.data_dir, &identity)?;
     let mut options = Options::new(
         FIRST_NODE_ID,
         cluster,

@@ -14,26 +14,18 @@ use std::{sync::Arc, time::Duration};
 
 use anyhow::{Context, bail, ensure};
 use futures::future::join_all;
-use pacsvault_consensus::{
-    Options,
-    rescue::{Survivor, SurvivorSummary},
-};
+use pacsvault_consensus::rescue::{Survivor, SurvivorSummary};
 use pacsvault_model::{
-    ids::{Date, Incarnation, NodeId, NodeName},
+    ids::{Date, NodeId, NodeName},
     layout::{Node, NodeState},
 };
 use pacsvault_ports::peer::{ErrorCode, GetStatus, NodeStatus, Peer, PeerExt, Target};
 use pacsvault_runtime::TokioEnv;
-use pacsvault_service::Registry;
 use pacsvault_transport::TonicPeer;
-use pacsvault_volume::OpenDirectory;
 
 use crate::{
-    config::Config,
-    credentials,
-    daemon::open_stores_at,
-    identity::{self, IdentityFile},
-    quarantine::is_replacement_pending,
+    config::Config, credentials, daemon::open_stores_offline, quarantine::is_replacement_pending,
+    stopped_member::StoppedMember,
 };
 
 /// The timeout of a status request. It is long enough that a member that is still starting is not
@@ -52,36 +44,15 @@ type MemberResponse<'a> = (&'a Node, Option<NodeStatus>);
 /// says what to do instead.
 pub async fn run(config: &Config, lost: &[NodeName], confirmed: bool) -> anyhow::Result<()> {
     let credentials = credentials::load(config)?;
-    ensure!(
-        !identity::is_unused(&config.data_dir),
-        "cannot recover the quorum: {} contains no Raft data",
-        config.data_dir.display()
-    );
-    let identity = IdentityFile::open(
-        &config.data_dir,
-        &config.name,
-        credentials.cluster(),
-        Incarnation([0; 16]),
-    )
-    .context("cannot open the data directory (the node must be stopped)")?;
-    let membership = identity
-        .load()?
-        .context("cannot recover the quorum: this node has never been a member of a cluster")?;
+    let StoppedMember { identity, options } =
+        StoppedMember::open(config).context("cannot recover the quorum")?;
+    let local_id = options.node;
     ensure!(
         !is_replacement_pending(&config.data_dir)?,
         "cannot recover the quorum from this node: its next start will set its catalog replica \
          aside; use another node, or see docs/runbooks/catalog-corruption.md"
     );
-    let data_dir = Box::leak(Box::new(OpenDirectory::open(&config.data_dir)?));
-    let stores = open_stores_at(data_dir, &identity)?;
-    let options = Options::new(
-        membership.node,
-        membership.cluster,
-        identity.incarnation()?,
-        config.name.clone(),
-        config.site.clone(),
-        config.advertise.clone(),
-    );
+    let stores = open_stores_offline(&config.data_dir, &identity)?;
     let survivor = Survivor::open(options, TokioEnv::current(), stores.log, stores.state)?;
     let local_state = survivor.summary()?;
     let peer = Arc::new(TonicPeer::with_source(config.source_address, credentials));
@@ -89,10 +60,9 @@ pub async fn run(config: &Config, lost: &[NodeName], confirmed: bool) -> anyhow:
         .layout
         .nodes
         .values()
-        .filter(|node| node.state != NodeState::Removed && node.id != membership.node);
+        .filter(|node| node.state != NodeState::Removed && node.id != local_id);
     let responses = join_all(others.map(|node| query_status(peer.as_ref(), node))).await;
-    check_preconditions(&local_state, membership.node, lost, &responses)
-        .map_err(anyhow::Error::msg)?;
+    check_preconditions(&local_state, local_id, lost, &responses).map_err(anyhow::Error::msg)?;
     let names: Vec<&str> = lost.iter().map(NodeName::as_str).collect();
     let (term, index) = local_state.last_entry;
     println!(
@@ -246,7 +216,7 @@ mod tests {
     use std::collections::{BTreeMap, BTreeSet};
 
     use pacsvault_model::{
-        ids::{ClusterId, Digest, LayoutVersion, LogIndex, Term, WallMillis},
+        ids::{ClusterId, Digest, Incarnation, LayoutVersion, LogIndex, Term, WallMillis},
         layout::{Layout, Roles},
     };
 

@@ -231,19 +231,7 @@ pub fn forget(config: &Config, cluster: ClusterId, path: &Path) -> anyhow::Resul
             path.display()
         );
     }
-    let is_unused = identity::is_unused(&config.data_dir);
-    ensure!(
-        !is_unused,
-        "{} has no record of any volume; check that the disk of data_dir is mounted",
-        config.data_dir.display()
-    );
-    // The incarnation argument is ignored, because it is used only for an unused directory.
-    let identity = IdentityFile::open(
-        &config.data_dir,
-        &config.name,
-        cluster,
-        Incarnation([0; 16]),
-    )?;
+    let identity = IdentityFile::open_existing(&config.data_dir, &config.name, cluster)?;
     identity.forget_volume(path)?.with_context(|| {
         format!(
             "this node has no record of a volume at {}; specify the path as it appears in the \

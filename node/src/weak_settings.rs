@@ -1,5 +1,6 @@
 //! Finds the settings of this node that `pacsvault security check` reports.
 
+use pacsvault_consensus::history::DEFAULT_WINDOW;
 use pacsvault_model::wire::v1::{Severity, WeakSetting};
 use pacsvault_security::weak_settings::WeakSettings;
 
@@ -9,6 +10,14 @@ use crate::config::Config;
 pub fn find(config: &Config) -> Vec<WeakSetting> {
     let mut found = WeakSettings::default();
     found.check_ca_key(&config.tls.ca);
+    if config.roles.stores_shards() && config.recovery_window < DEFAULT_WINDOW {
+        found.add(
+            Severity::Medium,
+            "short-recovery-window",
+            "the recovery window is shorter than seven days",
+            "remove recovery_window from the node's configuration file, and restart the node",
+        );
+    }
     if let Some(listen) = config.ops_listen {
         let access = &config.console_access;
         found.check_http_access("console", access);

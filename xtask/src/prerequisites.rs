@@ -388,7 +388,7 @@ pub const FOR_TESTS: &[Prerequisite] = &[
             programs: &["usr/bin/jq"],
             relocation: "",
         },
-        tests: "package(pacsvault-tests) & test(/^(disaster_recovery|runbooks)::|^s3::migration_/)",
+        tests: "package(pacsvault-tests) & test(/^(disaster_recovery|rewind|runbooks)::|^s3::migration_/)",
     },
     Prerequisite {
         name: "openssl",

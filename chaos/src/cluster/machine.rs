@@ -213,6 +213,8 @@ pub struct Machine {
     pub log: SimKvMedia,
     /// The storage for the catalog.
     pub state: SimKvMedia,
+    /// The storage for the recovery window.
+    pub history: simkv::SimKvDirectory,
     pub log_stall: DiskStall,
     pub catalog_stall: DiskStall,
     /// The latency of the machine's disks.
@@ -274,6 +276,7 @@ impl Machine {
             object_volume: None,
             log: new_store(Fault::FailingLogSync),
             state: new_store(Fault::FailingStateStore),
+            history: simkv::SimKvDirectory::default(),
             log_stall: DiskStall::default(),
             catalog_stall: DiskStall::default(),
             latency: BlockingLatency::new(HEALTHY_LATENCY_MICROS),

@@ -562,6 +562,7 @@ impl Cluster {
         if mode == StopMode::Power || already_exited {
             machine.log.crash(seeds[0]);
             machine.state.crash(seeds[1]);
+            machine.history.crash(seeds[0] ^ seeds[1]);
             for (volume, number) in machine.volumes.iter_mut().zip(0_u64..) {
                 volume.disk = volume
                     .disk

@@ -12,6 +12,7 @@ use std::{
 };
 
 use pacsvault_catalog::objects;
+use pacsvault_consensus::history::History;
 use pacsvault_governance::{Governance, GovernanceParts, Guard};
 use pacsvault_health::ProbeOptions;
 use pacsvault_keys::Keys;
@@ -147,6 +148,7 @@ impl Cluster {
             bug: self.scenario.bug,
             sim: self.sim.clone(),
         });
+        let stores_shards = member.roles.stores_shards();
         let name = member.name.clone();
         let outgoing = Arc::new(PackingPeer {
             inner: with_packing_bug(&self, outgoing),
@@ -184,7 +186,7 @@ impl Cluster {
             replica,
             free_bytes,
             peer: peer.clone(),
-            keys: keys(),
+            keys: if stores_shards { keys() } else { Keys::none() },
             trust,
             isolation: site.isolation,
             queue: site.queue,
@@ -305,7 +307,11 @@ impl Cluster {
         }
     }
 
-    fn member_identity(&self, machine: &Machine, machines: &[Machine]) -> MemberIdentity {
+    pub(crate) fn member_identity(
+        &self,
+        machine: &Machine,
+        machines: &[Machine],
+    ) -> MemberIdentity {
         let to_target = |other: &Machine| Target {
             address: self.net.address(other.host),
             name: Some(other.name.clone()),
@@ -337,6 +343,16 @@ impl Cluster {
         }
     }
 
+    /// Opens the history of a machine, unless it stores no shards.
+    pub(crate) fn open_history(&self, machine: &Machine, env: SharedEnv) -> Option<Arc<History>> {
+        let scenario = &self.scenario;
+        if scenario.is_witness(machine.site) && !scenario.is_object_store(machine.site) {
+            return None;
+        }
+        let history = History::open(machine.history.mount(), env, scenario.recovery_window);
+        Some(history.expect("the history opens after any crash"))
+    }
+
     fn starter(
         &self,
         machine: &Machine,
@@ -351,6 +367,7 @@ impl Cluster {
             peer: Arc::clone(peer) as Arc<dyn Peer>,
             log: machine.log.clone(),
             state: machine.state.clone(),
+            history: self.open_history(machine, env.for_disk(&machine.catalog_stall)),
             power_loss: Arc::clone(&machine.power_loss),
             log_history: Arc::clone(&self.logs),
             scenario: self.scenario.clone(),

@@ -5,7 +5,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use pacsvault_consensus::Replica;
+use pacsvault_consensus::{Replica, history::History};
 use pacsvault_model::ids::NodeId;
 use pacsvault_ports::{
     BoxFuture,
@@ -30,6 +30,7 @@ pub(super) struct SimReplicaStarter {
     pub(super) peer: Arc<dyn Peer>,
     pub(super) log: SimKvMedia,
     pub(super) state: SimKvMedia,
+    pub(super) history: Option<Arc<History>>,
     pub(super) power_loss: Arc<PowerLossCountdown>,
     pub(super) log_history: Arc<LogHistory>,
     pub(super) scenario: Scenario,
@@ -62,6 +63,7 @@ impl ReplicaStarter for SimReplicaStarter {
             member.site.clone(),
             member.address.clone(),
         );
+        options.history.clone_from(&self.history);
         options.snapshot_every = self.scenario.snapshot_interval_entries;
         options.log_keep = self.scenario.retained_log_entries;
         options.deadline = Duration::from_secs(4);

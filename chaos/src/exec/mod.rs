@@ -143,6 +143,11 @@ impl Sim {
         self.state().panics.clone()
     }
 
+    /// Like [`Sim::panics`], but also forgets them.
+    pub fn take_panics(&self) -> Vec<(ProcessId, String)> {
+        std::mem::take(&mut self.state().panics)
+    }
+
     /// Returns the true time since the start of the simulation.
     pub fn now(&self) -> Duration {
         Duration::from_nanos(self.state().now_nanos)

@@ -168,6 +168,8 @@ pub struct Scenario {
     pub operator_scrubs: bool,
     /// The interval between garbage collection passes.
     pub gc_interval: Duration,
+    /// The recovery window of every node that stores shards.
+    pub recovery_window: Duration,
     pub follow_up: FollowUp,
     /// The failure that persists during the liveness check, if the run has one.
     pub persistent_failure: Option<PersistentFailure>,
@@ -340,6 +342,7 @@ impl Scenario {
             faults.remove(&Fault::FullVolume);
         }
         let packing_rng = &mut SimRng::new(splitmix(seed ^ 0x9ac4_ed00));
+        let window_rng = &mut SimRng::new(splitmix(seed ^ 0x7e71_0d00));
         let mut scenario = Self {
             seed,
             sites,
@@ -367,6 +370,8 @@ impl Scenario {
             healing: draw_healing_config(rng, sites),
             operator_scrubs: true,
             gc_interval: Duration::from_millis(rng.range(500, 3_000)),
+            // The shortest window does not hide a premature deletion.
+            recovery_window: Duration::from_millis(*window_rng.pick(&[1, 2_000, 7_000])),
             follow_up: *rng.pick(&[
                 FollowUp::Nothing,
                 FollowUp::Nothing,

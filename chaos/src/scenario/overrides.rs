@@ -243,6 +243,9 @@ fn apply_healing_trial(trial: HealingTrial, scenario: &mut Scenario) {
     scenario.latency_micros = latencies(scenario.sites, |a, b| scenario.latency_micros[a][b]);
     scenario.healing.preferred_leader_site = None;
     scenario.stripe_bytes = 1 << 20;
+    if trial != HealingTrial::Duplicates {
+        scenario.recovery_window = pacsvault_consensus::history::DEFAULT_WINDOW;
+    }
     match trial {
         HealingTrial::ReadErrors
         | HealingTrial::DeletedFiles

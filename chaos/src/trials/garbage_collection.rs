@@ -77,7 +77,9 @@ impl OrphanAges {
 /// beforehand.
 pub(super) async fn run_trial(workload: &Arc<Workload>, rng: &mut SimRng) {
     let cluster = &workload.cluster;
-    let collection_time = 3 * (cluster.scenario.gc_interval + pass_duration(&cluster.scenario));
+    let pass_interval = cluster.scenario.gc_interval + pass_duration(&cluster.scenario);
+    // One more pass deletes the shards that have left the recovery window.
+    let collection_time = 4 * pass_interval + cluster.scenario.recovery_window;
     cluster.sim.hit("follow-up: volumes scanned for orphans");
     let mut ages = OrphanAges::default();
     for jump in 0..CLOCK_JUMPS {

@@ -36,6 +36,7 @@ mod packing;
 mod quorum_loss;
 mod reencoding;
 pub mod requests;
+pub mod rewind;
 pub mod self_healing;
 
 /// Heals the cluster and runs the trials that the scenario selects.

@@ -122,7 +122,7 @@ fn find_remaining_work(workload: &Workload, view: &dyn View) -> Result<Option<St
 /// reports a violation on timeout.
 pub(super) async fn wait_for_release(workload: &Workload, index: LogIndex) {
     let cluster = &workload.cluster;
-    let deadline = cluster.sim.now() + RELEASE_TIMEOUT;
+    let deadline = cluster.sim.now() + cluster.scenario.recovery_window + RELEASE_TIMEOUT;
     while let Err(reason) = check_released(cluster, index) {
         if cluster.sim.now() > deadline {
             return workload

@@ -260,12 +260,14 @@ impl Trial<'_> {
     async fn send_duplicates(&mut self) -> Result<(), String> {
         self.write_study().await?;
         self.wait_for_packs().await?;
+        let collection_time = self.cluster.scenario.recovery_window + REACTION_TIME;
+        self.cluster.sim.wait(collection_time).await;
         let shard_count = self.shard_count();
         for Instance { key, content, .. } in self.instances.iter().cycle().take(5 * STUDY_INSTANCES)
         {
             self.put(key, content, "for a duplicate").await?;
         }
-        self.cluster.sim.wait(REACTION_TIME).await;
+        self.cluster.sim.wait(collection_time).await;
         if self.shard_count() > shard_count {
             return Err("duplicates still occupy space".to_owned());
         }

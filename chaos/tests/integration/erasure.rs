@@ -9,7 +9,7 @@ use pacsvault_chaos::{
     checks::{disks::contains_text, workload::Workload},
     clients::Client,
     cluster::Cluster,
-    exec::Sim,
+    exec::{ProcessId, Sim},
     faults::Nemesis,
     scenario::{Fault, Scenario},
 };
@@ -23,7 +23,7 @@ use pacsvault_model::{
 };
 use pacsvault_ports::peer::{PeerExt, check_outcomes};
 
-use crate::support::init_cluster;
+use crate::support::{init_cluster, simulate};
 
 const FAULTS: [Fault; 6] = [
     Fault::Crash,
@@ -78,8 +78,10 @@ async fn try_erase(cluster: &Cluster, key: &ObjectKey) -> bool {
     false
 }
 
-/// Fails unless all nodes report that the data of `study` is gone.
-async fn check_complete(cluster: &Cluster, study: &ObjectScope) -> Result<(), String> {
+async fn locations(
+    cluster: &Cluster,
+    study: &ObjectScope,
+) -> Result<Vec<v1::ErasureLocation>, String> {
     let request = Box::new(v1::VerifyErasureRequest {
         scope: study.to_string(),
         ..Default::default()
@@ -87,7 +89,12 @@ async fn check_complete(cluster: &Cluster, study: &ObjectScope) -> Result<(), St
     let response = cluster
         .operator()
         .invoke(&cluster.target(0), request, REQUEST_TIMEOUT);
-    let locations = response.await.map_err(|error| error.message)?.locations;
+    Ok(response.await.map_err(|error| error.message)?.locations)
+}
+
+/// Fails unless all nodes report that the data of `study` is gone.
+async fn check_complete(cluster: &Cluster, study: &ObjectScope) -> Result<(), String> {
+    let locations = locations(cluster, study).await?;
     let is_swept =
         |location: &v1::ErasureLocation| location.state() == v1::ErasureLocationState::Swept;
     if !locations.is_empty() && locations.iter().all(is_swept) {
@@ -202,23 +209,68 @@ async fn run_scenario(sim: Sim, cluster: Arc<Cluster>) -> usize {
     erasure_count
 }
 
+/// Later erasures, whose shards are still kept, must not postpone the date.
+#[test]
+fn erased_data_leaves_the_disks_on_the_reported_date() {
+    const WINDOW: Duration = Duration::from_secs(70);
+    /// Covers one more segment of the history, and the sweeps themselves.
+    const TOLERANCE_MILLIS: u64 = 20_000;
+    let mut scenario = Scenario {
+        faults: [].into(),
+        clock_offset_millis: 0,
+        clock_ppm: 0,
+        gc_interval: Duration::from_millis(500),
+        recovery_window: WINDOW,
+        ..Scenario::draw(0)
+    };
+    scenario.resize(1);
+    scenario.packing.disable();
+    simulate(scenario, |sim, cluster| async move {
+        init_cluster(&cluster, Policy::development().message().clone()).await;
+        let client = Client::new(&Workload::new(cluster.clone()), 0).coordinator();
+        let store_and_erase = async |key: &ObjectKey| {
+            assert!(put(&client, key).await);
+            sim.wait(Duration::from_secs(4)).await;
+            assert!(try_erase(&cluster, key).await);
+        };
+        let erased = key(&format!("{ERASED_UID_PREFIX}1"), 1);
+        let study = ObjectScope::containing(&erased);
+        store_and_erase(&erased).await;
+        let window_end = sim.now() + WINDOW;
+        let pending = locations(&cluster, &study).await.expect("a status");
+        let dates = pending
+            .iter()
+            .filter_map(|place| place.expected_gone_millis);
+        let expected_millis = dates.max().expect("a date is reported");
+
+        let now_millis = || sim.wall_millis(ProcessId::HARNESS);
+        let mut number = 0;
+        while let Err(status) = check_complete(&cluster, &study).await {
+            assert!(
+                now_millis() < expected_millis + TOLERANCE_MILLIS,
+                "{status}"
+            );
+            assert!(sim.now() >= window_end || disks_contain(&cluster, ERASED_UID_PREFIX));
+            number += 1;
+            store_and_erase(&key(&format!("1.5.{number}"), 1)).await;
+        }
+        assert!(sim.now() >= window_end);
+        assert!(expected_millis < now_millis() + TOLERANCE_MILLIS);
+        assert!(!disks_contain(&cluster, ERASED_UID_PREFIX));
+    });
+}
+
 #[test]
 fn sweeps_under_faults_remove_only_erased_data() {
     let mut erasure_count = 0;
     for seed in 0..crate::support::seed_count(3, 48) {
-        println!("seed {seed}");
-        let sim = Sim::new(seed);
         // Without clock offsets, no write appears to have started after a later erasure.
         let scenario = Scenario {
             faults: FAULTS.into(),
             clock_offset_millis: 0,
             ..Scenario::draw(seed)
         };
-        let cluster = Cluster::new(&sim, scenario);
-        erasure_count += sim.block_on(run_scenario(sim.clone(), cluster.clone()));
-        assert!(sim.panics().is_empty(), "{:?}", sim.panics());
-        cluster.shutdown();
-        sim.shutdown();
+        erasure_count += simulate(scenario, run_scenario);
     }
     assert!(
         erasure_count >= 10,

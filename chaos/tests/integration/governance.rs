@@ -5,16 +5,23 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use pacsvault_catalog::audit;
 use pacsvault_chaos::{
-    checks::workload::Workload, clients::Client, cluster::Cluster, exec::Sim, faults::Nemesis,
-    scenario::Fault,
+    checks::workload::Workload,
+    clients::Client,
+    cluster::Cluster,
+    exec::{ProcessId, Sim},
+    faults::Nemesis,
+    scenario::{Fault, Scenario},
 };
 use pacsvault_coordinator::{Coordinator, GetQuery, PutHeader};
 use pacsvault_model::{
-    catalog::command::Attribute,
-    ids::{ObjectKey, ObjectScope, VersionNumber},
+    catalog::command::{Attribute, GovernanceCommand},
+    ids::{ObjectKey, ObjectScope, ShardIndex, StripeIndex, VersionNumber, VolumeId, WriteId},
+    origin::{Origin, Principal, RequestId},
     policy::Policy,
-    wire::v1,
+    shard::ShardId,
+    wire::{Proposal, v1},
 };
+use pacsvault_ports::peer::{ErrorCode, GetShard, Peer, Request};
 
 const FAULT_DURATION: Duration = Duration::from_secs(40);
 const HEALING_TIME: Duration = Duration::from_secs(30);
@@ -190,4 +197,64 @@ fn governance_controls_are_enforced_under_faults() {
     for seed in 0..crate::support::seed_count(3, 256) {
         crate::support::run_with_faults(seed, &fault_kinds, run_scenario);
     }
+}
+
+#[test]
+fn witness_has_no_access_to_shards_or_client_commands() {
+    let seed = (0..1_000)
+        .find(|seed| Scenario::draw(*seed).witness)
+        .expect("some seed has a witness");
+    crate::support::run_with_faults(seed, &[], |sim, cluster| async move {
+        crate::support::init_cluster(&cluster, policy(0, Vec::new())).await;
+        sim.wait(HEALING_TIME).await;
+        let witness = cluster.machine_count() - 1;
+        let leader = crate::support::leader(&cluster).expect("there is a leader");
+        let host = cluster.machines()[witness].host;
+        let name = cluster.machines()[witness].name.clone();
+        let stolen: Arc<dyn Peer> =
+            cluster
+                .net
+                .peer(host, ProcessId::HARNESS, Principal::Node(name));
+        let study: ObjectScope = "main/1.2".parse().expect("the scope is valid");
+        let propose = |command: GovernanceCommand| {
+            let origin = Origin::new(Principal::Operator("operator".into()), RequestId::new(1));
+            Request::Propose(Proposal::new(origin, [command.into()]))
+        };
+        let restore = propose(GovernanceCommand::Restore(study.clone()));
+        let read = Request::GetShard(GetShard {
+            volume: VolumeId([1; 16]),
+            id: ShardId {
+                write_id: WriteId([1; 16]),
+                stripe: StripeIndex(0),
+                shard: ShardIndex(0),
+            },
+            offset_bytes: 0,
+            len_bytes: 1,
+            background: false,
+        });
+        let error_of = |peer: Arc<dyn Peer>, machine, request| {
+            let call = peer.call(&cluster.target(machine), request, Duration::from_secs(5));
+            async { call.await.err().map(|error| error.code) }
+        };
+        for request in [read, restore.clone()] {
+            assert_eq!(
+                error_of(stolen.clone(), leader, request).await,
+                Some(ErrorCode::PermissionDenied)
+            );
+        }
+        let redirect = Some(ErrorCode::NotLeader);
+        assert_eq!(
+            error_of(cluster.operator(), witness, restore.clone()).await,
+            redirect
+        );
+
+        let [from, to] = [leader, witness].map(|index| cluster.replica(index).expect("it runs"));
+        from.transfer_leader(to.status().node)
+            .await
+            .expect("the witness takes over");
+        sim.wait(Duration::from_secs(1)).await;
+        let purge = propose(GovernanceCommand::Purge(study));
+        assert_eq!(error_of(cluster.operator(), witness, purge).await, redirect);
+        assert_eq!(error_of(cluster.operator(), witness, restore).await, None);
+    });
 }

@@ -10,6 +10,7 @@ mod jobs;
 mod object_storage;
 mod packing;
 mod restore;
+mod rewind;
 mod scale;
 mod seeds;
 mod self_healing;

@@ -180,4 +180,20 @@ pub enum Policy {
         #[arg(long)]
         yes: bool,
     },
+    /// Replace the access administrators by using the recovery shares
+    ///
+    /// Any operator certificate can run this command, even if it is blocked. The named certificates
+    /// are unblocked, and all other subjects lose the access-admin role.
+    #[command(after_help = examples(&[(
+        "End a lockout",
+        "pacsvault policy reset --admin operator/carol --admin operator/dave \\\n  share-1.txt share-4.txt share-5.txt",
+    )]))]
+    Reset {
+        /// Share files, recovery.key, or `-` for standard input
+        #[arg(required = true, value_name = "SHARE")]
+        shares: Vec<PathBuf>,
+        /// New administrator, as operator/NAME. Name two if changes need two-person approval
+        #[arg(long, required = true, value_name = "SUBJECT")]
+        admin: Vec<String>,
+    },
 }

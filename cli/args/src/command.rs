@@ -36,6 +36,7 @@ use crate::{
     repair::{Profile, Repair, ScrubCommand},
     research::Research,
     retention,
+    rewind::Rewind,
     security::SecurityCommand,
     share,
     study::Study,
@@ -283,6 +284,12 @@ pub enum Protection {
     /// Manage legal holds, which prevent deletion
     #[command(subcommand)]
     Hold(retention::Hold),
+    /// Review the changes that a rewind has undone
+    ///
+    /// `pacsvault-node recover-catalog --to TIME` rewinds the cluster. Deciding a later change
+    /// requires the `curator` role, or the `access-admin` role if it blocked a credential.
+    #[command(subcommand)]
+    Rewind(Rewind),
     /// Find stored formats that may become unreadable
     #[command(subcommand)]
     Format(Format),

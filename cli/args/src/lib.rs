@@ -51,6 +51,7 @@ mod repair;
 mod requests;
 pub mod research;
 pub mod retention;
+pub mod rewind;
 pub mod security;
 pub mod share;
 mod study;

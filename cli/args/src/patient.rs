@@ -53,7 +53,7 @@ pub enum Patient {
     /// Permanently erase a patient's studies (GDPR Article 17)
     ///
     /// The command deletes and purges the studies, removes their encryption keys from the catalog,
-    /// and then verifies that they can no longer be read. This cannot be undone. Studies under a
+    /// and then verifies that they can no longer be read. Studies under a
     /// legal hold or within their retention period are not erased, and neither are studies that
     /// also contain another patient's data.
     ///
@@ -61,13 +61,13 @@ pub enum Patient {
     /// their merges and updates. A patient ID that several issuers or several people use is
     /// rejected. If an erased study is stored again, it appears in `pacsvault conflict list`.
     ///
-    /// The erasure is then in progress until every node has removed the data from its disks. By
-    /// default, the nodes start to do so after 12 minutes. Backups and offline media are not
+    /// The erasure is then in progress until every node has removed the data from its disks,
+    /// which takes up to eight days with the default recovery window. The command prints the date.
+    /// Until then, only a rewind of the whole cluster can undo it. Backups and offline media are not
     /// changed. See docs/pacs/patient-erasure.md.
     #[command(after_help = examples(&[
         ("Show which studies would be erased", "pacsvault patient erase --patient 4711"),
         ("Erase them", "pacsvault patient erase --patient 4711 --yes"),
-        ("Erase them, and wait until the data has left all disks", "pacsvault patient erase --patient 4711 --yes --wait"),
     ]))]
     Erase {
         /// Patient whose studies are erased. Write ID@ISSUER to specify the issuer
@@ -113,7 +113,7 @@ pub enum Patient {
 
 #[derive(Debug, Args)]
 pub struct ErasureWait {
-    /// Wait until every node has removed the data from its disks
+    /// Wait until the recovery window has passed and every node has removed the data from its disks
     #[arg(long)]
     pub wait: bool,
     /// Stop waiting after this long, from 100ms to 24h [default: no limit]

@@ -128,6 +128,18 @@ fn describe_command(command: &Command, policy: &v1::Policy) -> Vec<String> {
         Command::Delete { key, version } => {
             format!("delete {key} v{}", version.unwrap_or_default())
         }
+        Command::SetProfile {
+            profile,
+            make_default,
+        } => format!(
+            "set profile {}: {} on {}, target {}, minimum {}, pack profile {}, default {make_default}",
+            profile.name,
+            profile.code,
+            profile.media.name(),
+            profile.durability_target,
+            profile.minimum_durability,
+            profile.pack_profile.as_ref().unwrap_or(&profile.name)
+        ),
         Command::Governance(governance_command) => match &**governance_command {
             GovernanceCommand::SetPolicy(new) => {
                 return differences(policy, new.message())
@@ -135,10 +147,27 @@ fn describe_command(command: &Command, policy: &v1::Policy) -> Vec<String> {
                     .map(|line| format!("policy {line}"))
                     .collect();
             }
+            GovernanceCommand::ChangeConfig(change) => {
+                let set = change
+                    .0
+                    .set
+                    .iter()
+                    .map(|new| format!("set {} = {}", new.key, new.value));
+                let unset = change.0.unset.iter().map(|key| format!("unset {key}"));
+                // The requester chose this text, which must not control the approver's terminal.
+                return set
+                    .chain(unset)
+                    .map(|line| line.replace(char::is_control, " "))
+                    .collect();
+            }
             GovernanceCommand::Release(scope, name) => {
                 format!("release legal hold {name} on {scope}")
             }
             GovernanceCommand::Host(command) => hosts::describe(command),
+            GovernanceCommand::Decide { item, replay } => {
+                let verb = if *replay { "replay" } else { "discard" };
+                format!("{verb} the change that `pacsvault rewind list {item}` shows")
+            }
             GovernanceCommand::Purge(scope) => format!("empty the trash of {scope}"),
             GovernanceCommand::Remove(Removal {
                 study,

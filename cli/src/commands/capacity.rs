@@ -44,6 +44,11 @@ impl Capacity {
             format!("Logical size:           {logical}"),
             format!("Stored size:            {stored}"),
             format!("Compression ratio:      {ratio}"),
+            format!(
+                "Recovery window:        {} of shards, and up to {} of catalog history per node",
+                size_text(usage.retained_bytes),
+                size_text(usage.history_bytes)
+            ),
             format!("Waiting for compaction: {reclaimable}"),
         ]
         .join("\n")

@@ -51,6 +51,7 @@ mod receipt;
 mod repair;
 mod research;
 mod retention;
+mod rewind;
 mod scrub;
 mod security;
 mod share;
@@ -116,6 +117,7 @@ async fn run_protection(context: &Context, command: Protection) -> Result<(), Fa
         Protection::Trash(command) => trash::run(context, command).await,
         Protection::Retention(command) => retention::run(context, command).await,
         Protection::Hold(command) => hold::run(context, command).await,
+        Protection::Rewind(command) => rewind::run(context, command).await,
         Protection::Format(command) => format::run(context, command).await,
     }
 }

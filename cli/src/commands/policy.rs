@@ -29,6 +29,13 @@ use crate::{
 
 pub async fn run(context: &Context, command: args::Policy) -> Result<(), Failure> {
     let client = context.connect()?;
+    if let args::Policy::Reset { shares, admin } = command {
+        pacsvault_admin::keyring::reset_policy(&client, &shares, admin).await?;
+        return report_done(
+            context.out,
+            "Replaced the access administrators. Review the policy with `pacsvault policy show`.",
+        );
+    }
     let old = fetch_full_policy(&client).await?;
     let args::Policy::Apply { file, yes } = command else {
         if old.version == 0 {

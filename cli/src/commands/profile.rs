@@ -3,6 +3,7 @@
 
 use pacsvault_cli_args::{MediaArg, Profile};
 use pacsvault_model::{
+    catalog::Command,
     ids::{ProfileName, Uid},
     layout::{
         DurabilityTarget, Failures, Layout, Media, Profile as StorageProfile, Topology,
@@ -12,7 +13,7 @@ use pacsvault_model::{
 use pacsvault_view::json;
 use serde_json::{Value, json};
 
-use super::shared::write_outage;
+use super::shared::{destructive::execute_or_request_approval, write_outage};
 use crate::{
     context::Context,
     failure::Failure,
@@ -70,7 +71,11 @@ pub async fn run(context: &Context, command: Profile) -> Result<(), Failure> {
             {
                 write_outage::check_profile(&profile, &topology)?;
             }
-            client.admin().set_profile(profile, default).await?;
+            let command = Command::SetProfile {
+                profile,
+                make_default: default,
+            };
+            execute_or_request_approval(context, &client, &[command]).await?;
             report_done(context.out, "Saved the profile. It applies to new writes.")
         }
     }

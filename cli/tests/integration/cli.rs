@@ -592,3 +592,22 @@ fn keyring_is_recovered_from_exported_shares() {
     );
     assert!(secrets(keyring()).contains("number = 2"));
 }
+
+#[test]
+fn aborted_process_dumps_no_core() {
+    use std::{os::unix::process::ExitStatusExt, process};
+
+    let dir = tempfile::tempdir().expect("create a temporary directory");
+    // Opening the pipe for writing blocks until the command has started to read its keyring.
+    let script = "ulimit -Sc $(ulimit -Hc); mkfifo pipe; (exec 3>pipe; kill -ABRT $$) & \
+                  exec \"$0\" key rotate --keyring pipe";
+    let status = process::Command::new("sh")
+        .args(["-c", script, env!("CARGO_BIN_EXE_pacsvault")])
+        .current_dir(&dir)
+        .status()
+        .expect("the shell starts");
+    assert!(
+        status.signal().is_some() && !status.core_dumped(),
+        "{status}"
+    );
+}

@@ -65,6 +65,11 @@ const RECOVER: &[Permission] = &[
     Permission::ADMINISTER_ACCESS.for_action("recover"),
 ];
 
+const DECIDE: &[Permission] = &[
+    Permission::DELETE.for_action("decide"),
+    Permission::ADMINISTER_ACCESS.for_action("decide"),
+];
+
 const MOVE: &[Permission] = &[Permission::CURATE.for_action("move"), Permission::STORE];
 
 /// The authorization rule of one command.
@@ -311,6 +316,7 @@ fn governance_rule(command: &GovernanceCommand) -> CommandRule<'_> {
         ),
         // A recovery grants its caller access to all data, and then installs a policy.
         GovernanceCommand::Recover(_) => (DirectToLeader, Requirement::All(RECOVER, Cluster)),
+        GovernanceCommand::Decide { .. } => (DirectToLeader, Requirement::All(DECIDE, Cluster)),
         GovernanceCommand::Request(commands) => (DirectToLeader, Requirement::Commands(commands)),
         // A gateway sees the tokens of its users, so it could otherwise act as both people.
         GovernanceCommand::Approve(digest) => {
@@ -355,6 +361,14 @@ fn governance_rule(command: &GovernanceCommand) -> CommandRule<'_> {
                 requirement: One(Permission::REPORT, Cluster),
             };
         }
+        // No role is sufficient. Each node on the route verifies the root key's signature instead.
+        GovernanceCommand::ResetPolicy(_) => {
+            return CommandRule {
+                roles: NODES_AND_OPERATORS,
+                route: AnyNode,
+                requirement: Internal,
+            };
+        }
         // `CreatedByNode` would let one node submit a journal in the name of another.
         GovernanceCommand::MergeJournal(_) => {
             return CommandRule {
@@ -369,6 +383,7 @@ fn governance_rule(command: &GovernanceCommand) -> CommandRule<'_> {
         | GovernanceCommand::Emergency(..) => (CreatedByNode, Internal),
         // The secret of a share link opens a study, so a node must not be able to choose one.
         GovernanceCommand::Share(_)
+        | GovernanceCommand::PinRootKey(_)
         | GovernanceCommand::Tick(..)
         | GovernanceCommand::AdvanceJob(_)
         | GovernanceCommand::Tier(
@@ -562,6 +577,9 @@ pub fn check_forwarded(
     let is_allowed = match (origin, command) {
         // A node that is not a member yet, or that knows no leader, registers through a member.
         (Principal::Node(name), Command::JoinNode(join)) => join.name == *name,
+        _ if layout.is_witness(sender) => {
+            matches!(origin, Principal::Node(name) if name == sender) && is_witness_duty(command)
+        }
         _ if rule.route == Route::CreatedByNode => true,
         (Principal::Node(name), _) if name != sender => false,
         (
@@ -579,8 +597,23 @@ pub fn check_forwarded(
     }
     Err(Error::denied(format!(
         "node {sender} cannot submit this catalog change on behalf of {origin}; a node can only \
-         register itself, report on its own volumes, repair shards and forward writes"
+         register itself and, unless it is a witness, report on its volumes, repair shards and \
+         forward writes"
     )))
+}
+
+fn is_witness_duty(command: &Command) -> bool {
+    matches!(
+        command,
+        Command::RegisterGateway { .. } | Command::ForgetGateway(_)
+    ) || matches!(
+        command.governance(),
+        Some(
+            GovernanceCommand::Record(_)
+                | GovernanceCommand::MergeJournal(_)
+                | GovernanceCommand::ResetPolicy(_)
+        )
+    )
 }
 
 /// Returns the commit record of a `Commit`, `Stage`, `Put` or pack import, or `None` for any other

@@ -144,8 +144,8 @@ checks! {
     }
     UnfinishedOperations {
         name: "unfinished-operations",
-        description: "Fails while a disaster recovery, a drain, a key rotation or an upgrade is \
-            incomplete, or a re-encoding is delayed.",
+        description: "Fails while a disaster recovery, a rewind, a drain, a key rotation or an \
+            upgrade is incomplete, or a re-encoding is delayed.",
         ok_summary: "No operation is waiting to be completed.",
         impact: "The operation does not have its full effect until it has finished.",
         next_step: "Wait if the operation is making progress. Otherwise, resume or cancel it.",

@@ -10,6 +10,7 @@
 //!   consecutive failure. Disabling the key at the provider therefore stops writes after about a
 //!   minute and reads after about an hour.
 //! - The cached keyring is never replaced by one whose newest generation is older.
+//! - After [`Keys::pin`], the cache never contains a keyring of another root key.
 //! - The cache of a node never contains a restricted keyring, because a node evaluates the
 //!   retention rules and maintains the search index of every tenant.
 
@@ -26,7 +27,7 @@ use pacsvault_ports::{
     peer::{Class, ErrorCode, RequestError, Warning},
 };
 
-use crate::{Error, Keyring, KeyringFile};
+use crate::{Error, Keyring, KeyringFile, signature::PublicKey};
 
 /// The interval between two reloads of the keyring file.
 pub const RELOAD_INTERVAL: Duration = Duration::from_secs(20);
@@ -39,6 +40,7 @@ const TOLERATED_RELOAD_FAILURES: u32 = 2;
 #[derive(Default)]
 struct CacheState {
     keyring: Option<Arc<Keyring>>,
+    pinned_key: Option<PublicKey>,
     /// Whether the file ends before the newest generation of `keyring`, which means that an older
     /// file was restored.
     is_file_outdated: bool,
@@ -177,11 +179,32 @@ impl Keys {
         }))
     }
 
+    /// Accepts only keyrings of the root key `key` from now on. The file alone cannot prove its
+    /// authenticity, because an attacker who can edit it can also sign it with another key.
+    pub fn pin(&self, key: PublicKey, now: WallMillis) {
+        let mut state = self.state.write().unwrap_or_else(PoisonError::into_inner);
+        state.pinned_key = Some(key);
+        let foreign = state
+            .keyring
+            .take_if(|keyring| keyring.root_public_key != key);
+        if foreign.is_some() {
+            state.reload_failures = Some(ReloadFailures {
+                count: 1,
+                since: now,
+                last_error: Error::ForeignRootKey.to_string(),
+            });
+        }
+    }
+
     /// Reloads the keyring file. Blocks until the provider, if there is one, has responded.
     pub fn reload(&self, cluster: ClusterId, now: WallMillis) {
         let Some(path) = &self.path else { return };
         let loaded = load_keyring(path, cluster, self.coverage);
         let mut state = self.state.write().unwrap_or_else(PoisonError::into_inner);
+        let loaded = loaded.and_then(|keyring| match state.pinned_key {
+            Some(key) if key != keyring.root_public_key => Err(Error::ForeignRootKey),
+            _ => Ok(keyring),
+        });
         match loaded {
             Err(Error::Read { .. }) if self.is_optional && state.keyring.is_none() => {}
             Ok(keyring) => {
@@ -398,6 +421,25 @@ mod tests {
     fn keyring_of_different_cluster_is_rejected() {
         let (_dir, path) = saved_keyring();
         assert!(Keys::load(&path, ClusterId([8; 16]), WallMillis(0)).is_err());
+    }
+
+    #[test]
+    fn keyring_of_another_root_key_is_never_used() {
+        let (_dir, path) = saved_keyring();
+        let foreign = Keyring::initial(CLUSTER, &RootKey::new([2; 32]));
+        save(&path, foreign.clone());
+        let keys = Keys::load(&path, CLUSTER, minutes(0)).expect("load the keyring");
+        keys.pin(initial_keyring().root_public_key, minutes(0));
+        assert!(keys.for_read().is_err());
+        for file in [initial_keyring(), foreign] {
+            save(&path, file);
+            keys.reload(CLUSTER, minutes(1));
+            assert_eq!(
+                *keys.for_write().expect("keys are cached"),
+                initial_keyring()
+            );
+        }
+        assert!(keys.warnings()[0].message.contains("root key"));
     }
 
     #[test]

@@ -52,6 +52,11 @@ pub enum Error {
          created by the same `pacsvault pki init`"
     )]
     RootKeyMismatch,
+    /// The keyring names another root key than the catalog.
+    #[error(
+        "the keyring is not signed by this cluster's root key; install the cluster's keyring.toml"
+    )]
+    ForeignRootKey,
     /// A key file cannot be read.
     #[error("cannot read {path}: {source}")]
     Read {

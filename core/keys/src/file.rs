@@ -8,6 +8,7 @@
 //!
 //! - Both files are created with mode 0600 and become visible atomically.
 //! - Saving `recovery.key` never overwrites an existing file.
+//! - A complete keyring is loaded only if the root key that it names has signed every generation.
 
 use std::{
     collections::BTreeMap,
@@ -70,6 +71,7 @@ struct KeyringToml {
 /// The secrets of a keyring in serializable form. Each secret is 64 hexadecimal digits.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Secrets {
+    root_public_key: String,
     /// The naming key, or the tenant naming keys.
     names: StoredKeys,
     generations: Vec<StoredGeneration>,
@@ -80,6 +82,8 @@ struct StoredGeneration {
     number: u32,
     /// The time at which the generation becomes active, in milliseconds since the Unix epoch.
     from_millis: u64,
+    #[serde(default)]
+    signature: String,
     /// The generation key, or the tenant keys.
     secret: StoredKeys,
 }
@@ -134,9 +138,11 @@ impl From<&Keyring> for Secrets {
         let to_stored = |(number, generation): (&u32, &Generation)| StoredGeneration {
             number: *number,
             from_millis: generation.active_from.0,
+            signature: hex::encode(&generation.signature),
             secret: StoredKeys::from(&generation.keys),
         };
         Self {
+            root_public_key: hex::encode(&keyring.root_public_key),
             names: StoredKeys::from(&keyring.naming_keys),
             generations: keyring.generations.iter().map(to_stored).collect(),
         }
@@ -156,6 +162,7 @@ impl Secrets {
                 stored.number,
                 Generation {
                     keys: stored.secret.parse()?,
+                    signature: hex::decode(&stored.signature)?,
                     active_from: WallMillis(stored.from_millis),
                 },
             ))
@@ -173,6 +180,7 @@ impl Secrets {
                 .all(|generation| generation.keys.tenants() == naming_keys.tenants());
         is_valid.then_some(Keyring {
             cluster,
+            root_public_key: hex::decode(&self.root_public_key)?.try_into().ok()?,
             generations,
             exported_at,
             naming_keys,
@@ -242,15 +250,18 @@ impl KeyringFile {
             }
         };
         let keyring = secrets.to_keyring(cluster, file.exported_millis.map(WallMillis));
-        Ok(Self {
-            keyring: keyring.ok_or_else(|| {
-                malformed(
-                    "each secret must be 64 hexadecimal digits, and each generation must cover \
-                     the same tenants as `names`",
-                )
-            })?,
-            provider,
-        })
+        let keyring = keyring.ok_or_else(|| {
+            malformed(
+                "each secret must be 64 hexadecimal digits, and each generation must cover the \
+                 same tenants as `names`",
+            )
+        })?;
+        if let Some(number) = keyring.find_forged_generation() {
+            return Err(malformed(&format!(
+                "generation {number} is not signed by the root key; install an unmodified keyring"
+            )));
+        }
+        Ok(Self { keyring, provider })
     }
 
     /// Writes the keyring file atomically. `if_exists` determines whether an existing file is
@@ -419,6 +430,33 @@ mod tests {
             .err()
             .expect("format 2 is unsupported");
         assert!(error.to_string().contains("upgrade"));
+    }
+
+    #[test]
+    fn edited_keyring_is_rejected() {
+        let dir = tempfile::tempdir().expect("create a temporary directory");
+        let path = dir.path().join(KEYRING_FILE);
+        let keyring = save_sample_keyring(&path).keyring;
+        let text = fs::read_to_string(&path).expect("read the file");
+        let forged = "07".repeat(32);
+        let replace = |keys: &TenantKeys| {
+            let secret = keys.parent().expect("the keyring is complete");
+            text.replace(&hex::encode(secret.expose()), &forged)
+        };
+        for edited in [
+            format!(
+                "{text}[[secrets.generations]]\nnumber = 4\nfrom_millis = 0\nsecret = '{forged}'"
+            ),
+            text.replace("number = 3", "number = 4"),
+            replace(&keyring.generations[&2].keys),
+            replace(&keyring.naming_keys),
+        ] {
+            fs::write(&path, edited).expect("write the file");
+            let error = KeyringFile::load(&path)
+                .err()
+                .expect("the file is rejected");
+            assert!(error.to_string().contains("not signed"), "{error}");
+        }
     }
 
     fn save_sample_keyring(path: &Path) -> KeyringFile {

@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! root key                    in recovery.key; generated once, kept offline, split into shares
+//!  ├─ signing key             signs generations and policy resets; not in the keyring
 //!  ├─ generation 1, 2, …      key rotation adds a generation
 //!  │   └─ tenant key          wraps data keys; encrypts shared attributes and S3 secrets
 //!  │       └─ data key        random; encrypts the content and details of one version or pack
@@ -51,6 +52,7 @@ use crate::{
     member::{MemberContext, encrypted_len},
     message::{decrypt, encrypt},
     secret::Secret,
+    signature::{self, PublicKey, Statement},
     tenant_keys::TenantKeys,
 };
 
@@ -92,9 +94,22 @@ impl RootKey {
         Self(Secret::new(bytes))
     }
 
-    /// Derives the secret of generation `number`. Generations are numbered from 1.
-    fn derive_generation(&self, number: u32) -> TenantKeys {
-        TenantKeys::All(self.0.derive("generation", &number.to_be_bytes()))
+    pub fn sign(&self, statement: &Statement) -> Vec<u8> {
+        statement.sign(&self.0)
+    }
+
+    fn naming_key(&self) -> Secret {
+        self.0.derive("names", &[])
+    }
+
+    /// Generations are numbered from 1.
+    fn derive_generation(&self, number: u32, active_from: WallMillis) -> Generation {
+        let key = self.0.derive("generation", &number.to_be_bytes());
+        Generation {
+            signature: self.sign(&Statement::generation(number, &key, &self.naming_key())),
+            keys: TenantKeys::All(key),
+            active_from,
+        }
     }
 }
 
@@ -102,6 +117,7 @@ impl RootKey {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Generation {
     pub(crate) keys: TenantKeys,
+    pub(crate) signature: Vec<u8>,
     /// The time from which new writes use this generation, unless a newer one is active. Every
     /// process should have received the generation by then.
     pub active_from: WallMillis,
@@ -111,6 +127,8 @@ pub struct Generation {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Keyring {
     pub cluster: ClusterId,
+    /// Verifies the signatures of the generations.
+    pub root_public_key: PublicKey,
     /// The generations by number. There is at least one.
     pub generations: BTreeMap<u32, Generation>,
     /// The time at which the root key was split into recovery shares, or `None` if no export was
@@ -158,15 +176,13 @@ fn shared_context(name: &SharedName) -> Vec<u8> {
 impl Keyring {
     /// Derives a cluster's initial keyring, which contains only generation 1.
     pub fn initial(cluster: ClusterId, root: &RootKey) -> Self {
-        let first = Generation {
-            keys: root.derive_generation(1),
-            active_from: WallMillis(0),
-        };
+        let first = root.derive_generation(1, WallMillis(0));
         Self {
             cluster,
+            root_public_key: signature::public_key(&root.0),
             generations: BTreeMap::from([(1, first)]),
             exported_at: None,
-            naming_keys: TenantKeys::All(root.0.derive("names", &[])),
+            naming_keys: TenantKeys::All(root.naming_key()),
         }
     }
 
@@ -180,12 +196,14 @@ impl Keyring {
         for (number, generation) in &self.generations {
             let restricted = Generation {
                 keys: generation.keys.restrict_to(tenants)?,
+                signature: generation.signature.clone(),
                 active_from: generation.active_from,
             };
             generations.insert(*number, restricted);
         }
         Ok(Self {
             cluster: self.cluster,
+            root_public_key: self.root_public_key,
             generations,
             exported_at: self.exported_at,
             naming_keys: self.naming_keys.restrict_to(tenants)?,
@@ -213,6 +231,19 @@ impl Keyring {
     /// Returns [`Error::Restricted`] otherwise.
     pub fn check_complete(&self) -> Result<(), Error> {
         self.naming_keys.parent().map(drop)
+    }
+
+    /// Returns a generation whose signature is invalid. A restricted keyring lacks the signed
+    /// secrets and cannot be checked, but nodes reject the writes that they cannot decrypt.
+    pub(crate) fn find_forged_generation(&self) -> Option<u32> {
+        let naming_key = self.naming_keys.parent().ok()?;
+        self.generations.iter().find_map(|(&number, generation)| {
+            let is_signed = generation.keys.parent().is_ok_and(|key| {
+                Statement::generation(number, key, naming_key)
+                    .is_signed_by(&self.root_public_key, &generation.signature)
+            });
+            (!is_signed).then_some(number)
+        })
     }
 
     /// Describes the keyring for the health checks.
@@ -255,17 +286,15 @@ impl Keyring {
         newest: u32,
         active_from: WallMillis,
     ) -> Result<Self, Error> {
-        if root.0.derive("names", &[]) != *self.naming_keys.parent()? {
+        if root.naming_key() != *self.naming_keys.parent()?
+            || signature::public_key(&root.0) != self.root_public_key
+        {
             return Err(Error::RootKeyMismatch);
         }
         for number in self.generations.keys().next().copied().unwrap_or(1)..=newest {
-            let derive_generation = || Generation {
-                keys: root.derive_generation(number),
-                active_from,
-            };
             self.generations
                 .entry(number)
-                .or_insert_with(derive_generation);
+                .or_insert_with(|| root.derive_generation(number, active_from));
         }
         Ok(self)
     }
@@ -594,6 +623,33 @@ impl Keyring {
     fn reason_key(&self, tenant: &Tenant) -> Result<Secret, Error> {
         let naming_key = self.naming_keys.parent()?;
         Ok(naming_key.derive("reason", tenant.as_str().as_bytes()))
+    }
+
+    /// Encrypts the patient of an instance that is about to be stored under `key`.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::MissingTenant`] if the keyring lacks the tenant.
+    pub fn encrypt_arrival(
+        &self,
+        key: &ObjectKey,
+        attributes: Vec<v1::Attribute>,
+    ) -> Result<Bytes, Error> {
+        let plaintext = v1::QueuedPatient { attributes }.encode_to_vec();
+        Ok(encrypt(&self.arrival_key(key)?, &[], &plaintext).into())
+    }
+
+    /// Decrypts the output of [`Keyring::encrypt_arrival`]. Returns `None` if decryption fails.
+    pub fn decrypt_arrival(&self, key: &ObjectKey, encrypted: &[u8]) -> Option<Vec<v1::Attribute>> {
+        let plaintext = decrypt(&self.arrival_key(key).ok()?, &[], encrypted).ok()?;
+        Some(v1::QueuedPatient::decode(&plaintext[..]).ok()?.attributes)
+    }
+
+    fn arrival_key(&self, key: &ObjectKey) -> Result<Secret, Error> {
+        Ok(self
+            .naming_keys
+            .key_of(&key.tenant)?
+            .derive("arrival", key.to_string().as_bytes()))
     }
 
     /// Encrypts bucket metadata: the tags of an object, or the description of a pending upload. The

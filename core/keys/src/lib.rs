@@ -27,6 +27,7 @@
 //! - [`mod@file`]: the keyring and root key files.
 //! - [`provider`]: external key providers that encrypt the keyring file.
 //! - [`shares`]: recovery shares of the root key.
+//! - [`signature`]: signatures of the root key.
 //! - [`cache`]: the in-memory keyring of a running process.
 //! - [`bundle`]: an encrypted backup of the keys and certificates.
 
@@ -46,6 +47,7 @@ pub mod provider;
 pub mod queue;
 mod secret;
 pub mod shares;
+pub mod signature;
 mod tenant_keys;
 
 pub use cache::Keys;

@@ -288,6 +288,17 @@ impl fmt::Display for DisplayDuration {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Date(pub WallMillis);
 
+impl FromStr for Date {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let time = DateTime::parse_from_rfc3339(text).ok();
+        time.and_then(|time| time.timestamp_millis().try_into().ok())
+            .map(|millis| Self(WallMillis(millis)))
+            .ok_or("expected a time such as 2027-03-01T14:00:00Z or 2027-03-01T15:00:00+01:00")
+    }
+}
+
 impl fmt::Display for Date {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         // Clients choose retention dates and the audit log records them, so formatting must succeed

@@ -40,6 +40,9 @@ pub const ROLES: [&str; 9] = [
 /// The role that can change the policy. Its holder can grant any role, so it is separate from the
 /// operator role, which must not lead to PHI.
 pub const ACCESS_ADMIN: &str = "access-admin";
+/// The roles and the kinds of subject that can give a two-person approval.
+const APPROVER_ROLES: [&str; 3] = ["curator", "operator", ACCESS_ADMIN];
+const APPROVER_KINDS: [&str; 3] = ["operator", "user", "group"];
 /// The name of the backup role and certificate kind. It is also the purpose recorded for every read
 /// by a backup certificate.
 pub const BACKUP: &str = "backup";
@@ -198,15 +201,38 @@ impl Policy {
     }
 
     fn administered_by(subject: String) -> Self {
-        let grant = v1::Grant {
-            subject,
-            tenant: WILDCARD.to_owned(),
-            roles: vec!["operator".to_owned(), ACCESS_ADMIN.to_owned()],
-            unattended: true,
-        };
         Self::new(v1::Policy {
-            grants: vec![grant],
+            grants: vec![administrator_grant(subject)],
             ..v1::Policy::default()
+        })
+    }
+
+    /// Returns a copy in which `subjects` are the only access administrators, and are not blocked.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the subjects are not certificates, or if none of them is an operator.
+    pub fn with_administrators(&self, subjects: &[String]) -> Parsed<Self> {
+        let grants = Vec::from_iter(subjects.iter().cloned().map(administrator_grant));
+        let mut message = self.message.clone();
+        message.grants.retain(|grant| !grants.contains(grant));
+        for grant in &mut message.grants {
+            grant.roles.retain(|role| role != ACCESS_ADMIN);
+        }
+        message.grants.retain(|grant| !grant.roles.is_empty());
+        message.grants.extend_from_slice(&grants);
+        for subject in subjects {
+            message
+                .blocked
+                .retain(|pattern| !matches_subject(pattern, subject));
+        }
+        // An attacker must not be able to prevent this by filling the policy to its size limit.
+        Self::try_from(message).or_else(|_| {
+            Self::try_from(v1::Policy {
+                version: self.message.version,
+                grants,
+                ..v1::Policy::default()
+            })
         })
     }
 
@@ -307,6 +333,42 @@ impl Policy {
         u64::from(seconds.unwrap_or(DEFAULT_FEED_RETENTION_S)) * 1_000
     }
 
+    /// Returns whether any tenant requires two-person approval.
+    pub fn requires_approval(&self) -> bool {
+        self.message
+            .tenants
+            .iter()
+            .any(|tenant| tenant.require_approval)
+    }
+
+    /// Returns whether `new` changes the approvers, or could weaken a tenant that requires approval.
+    /// Blocking a subject does not count, because the response to an incident cannot wait.
+    pub fn is_weakened_by(&self, new: &Self) -> bool {
+        let old = &self.message;
+        self.approvers() != new.approvers()
+            || old.oidc != new.message.oidc
+            || self.max_staleness_s() < new.max_staleness_s()
+            || old.blocked.iter().any(|subject| !new.is_blocked(subject))
+            || old.tenants.iter().any(|tenant| {
+                tenant.require_approval && new.overrides(&tenant.name) != Some(tenant)
+            })
+    }
+
+    /// Returns the subject, tenant, role and `unattended` flag of each right to approve.
+    fn approvers(&self) -> BTreeSet<(&String, &String, &String, bool)> {
+        let mut approvers = BTreeSet::new();
+        for grant in &self.message.grants {
+            for role in &grant.roles {
+                if APPROVER_KINDS.contains(&subject_kind(&grant.subject))
+                    && APPROVER_ROLES.contains(&role.as_str())
+                {
+                    approvers.insert((&grant.subject, &grant.tenant, role, grant.unattended));
+                }
+            }
+        }
+        approvers
+    }
+
     fn overrides(&self, tenant: &str) -> Option<&v1::TenantPolicy> {
         self.message
             .tenants
@@ -331,6 +393,32 @@ impl Policy {
     }
 }
 
+/// Returns whether two certificates or two users can request and approve a change of `policy`. A
+/// group or a wildcard is assumed to have several members.
+pub fn has_second_approver(policy: &v1::Policy) -> bool {
+    let mut first_of_kind = BTreeMap::new();
+    policy.grants.iter().any(|grant| {
+        let subject = &grant.subject;
+        let kind = subject_kind(subject);
+        let can_authenticate = match kind {
+            "operator" => grant.unattended,
+            "user" | "group" => policy.oidc.is_some(),
+            _ => false,
+        };
+        let can_approve = can_authenticate
+            && grant.tenant == WILDCARD
+            && grant.roles.iter().any(|role| role == ACCESS_ADMIN)
+            && !policy
+                .blocked
+                .iter()
+                .any(|pattern| matches_subject(pattern, subject));
+        can_approve
+            && (kind == "group"
+                || subject.ends_with(WILDCARD)
+                || *first_of_kind.entry(kind).or_insert(subject) != subject)
+    })
+}
+
 /// Returns whether `pattern`, which is a subject or `KIND/*`, matches `subject`.
 pub fn matches_subject(pattern: &str, subject: &str) -> bool {
     pattern == subject
@@ -352,6 +440,15 @@ pub fn is_safe_url(url: &str) -> bool {
         .and_then(|rest| rest.split('/').next()?.split_once(':'));
     url.starts_with("https://")
         || matches!(authority, Some(("127.0.0.1" | "localhost", port)) if port.parse::<u16>().is_ok())
+}
+
+fn administrator_grant(subject: String) -> v1::Grant {
+    v1::Grant {
+        subject,
+        tenant: WILDCARD.to_owned(),
+        roles: vec!["operator".to_owned(), ACCESS_ADMIN.to_owned()],
+        unattended: true,
+    }
 }
 
 fn check_grant(grant: &v1::Grant, kinds: &[&str]) -> Parsed<()> {

@@ -10,7 +10,7 @@
 //! - After a modification returns a [`KvError`], the store must not be used again, and the process
 //!   stops.
 
-use std::sync::Arc;
+use std::{path::Path, sync::Arc};
 
 pub use pacsvault_model::batch::{Batch, Change};
 use pacsvault_model::catalog::view::{self, View, ViewError};
@@ -133,6 +133,15 @@ pub trait Kv: Send + Sync {
     fn checkpoint(&self) -> Result<Arc<dyn Checkpoint>, KvError> {
         self.freeze()?()
     }
+    /// Creates the directory `target` with durable hard links to the files of the current state. Only
+    /// [`KvDirectory::copy`] calls this.
+    fn link_files(&self, _target: &Path) -> Result<(), KvError> {
+        Err(KvError {
+            step: "linking its files",
+            message: "the store has no files".to_owned(),
+            is_corruption: false,
+        })
+    }
     /// Starts or resumes receiving the checkpoint `id`. Data that was received for a different ID
     /// is discarded.
     fn begin_install(&self, id: &str) -> Result<Box<dyn CheckpointInstaller>, KvError>;
@@ -147,6 +156,21 @@ pub trait Kv: Send + Sync {
     fn verify(&self, _from: &[u8], _bytes_max: usize) -> Result<Option<Vec<u8>>, KvError> {
         Ok(None)
     }
+}
+
+/// A set of named stores. A store can be open only once at a time. All methods block.
+pub trait KvDirectory: Send + Sync {
+    fn list(&self) -> Result<Vec<String>, KvError>;
+    /// Opens or creates a store whose writes are cheap to sync.
+    fn open(&self, name: &str) -> Result<Arc<dyn Kv>, KvError>;
+    /// Durably creates the store `name` with the content of `source`. They share their unchanged files.
+    fn copy(&self, source: &dyn Kv, name: &str) -> Result<(), KvError>;
+    /// Opens a store that [`KvDirectory::copy`] has created.
+    fn open_copy(&self, name: &str) -> Result<Arc<dyn Kv>, KvError>;
+    /// Removes a closed store, atomically and durably.
+    fn remove(&self, name: &str) -> Result<(), KvError>;
+    /// Estimates the disk space that removing all stores would free.
+    fn size_bytes(&self) -> u64;
 }
 
 /// Adapts a [`Kv`] to the catalog's read-only [`View`]. Clones share the same store.

@@ -1,9 +1,9 @@
 //! Determines how much memory and how many file descriptors the operating system lets this process
-//! use.
+//! use, and disables core dumps.
 
 use std::{fs, path::Path};
 
-use rustix::process::{Resource, getrlimit, setrlimit};
+use rustix::process::{DumpableBehavior, Resource, getrlimit, set_dumpable_behavior, setrlimit};
 
 /// Returns the lowest memory limit of the cgroup of this process and of its ancestors, or `None` if
 /// there is none below the size of the machine's memory. Supports cgroup v1 and v2.
@@ -32,6 +32,18 @@ pub fn raise_descriptor_limit() -> u64 {
     // If the limit cannot be raised, the caller adapts to the lower one.
     let _ = setrlimit(Resource::Nofile, limit);
     getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX)
+}
+
+/// Prevents core dumps, which would contain keys and PHI. An operator can enable them again with
+/// `prlimit`.
+pub fn disable_core_dumps() {
+    let mut limit = getrlimit(Resource::Core);
+    // Linux ignores a limit of 0 when it pipes a dump to a program, but not a limit of 1 byte.
+    limit.current = Some(1);
+    if setrlimit(Resource::Core, limit).is_err() {
+        // The hard limit is 0. This alternative also prevents profiling, so it is not the default.
+        let _ = set_dumpable_behavior(DumpableBehavior::NotDumpable);
+    }
 }
 
 /// Returns the lowest limit of the cgroups in `memberships`, which has the format of

@@ -31,6 +31,8 @@ pub fn json(report: &v1::CapacityReport) -> Value {
         "compressed_bytes": usage.compressed_bytes,
         "stored_bytes": usage.stored_bytes,
         "reclaimable_bytes": usage.reclaimable_bytes,
+        "retained_bytes": usage.retained_bytes,
+        "history_bytes": usage.history_bytes,
         "packs": usage.packs,
         "packed_instances": usage.packed_instances,
         "packed_logical_bytes": usage.packed_logical_bytes,

@@ -46,6 +46,7 @@ impl From<RequestError> for HttpError {
         let status = match error.class {
             Class::Reject if error.code == ErrorCode::PermissionDenied => StatusCode::FORBIDDEN,
             Class::Reject if error.is_denial() => StatusCode::UNAUTHORIZED,
+            Class::Reject if error.code == ErrorCode::RecoveryIncomplete => StatusCode::CONFLICT,
             Class::NotFound => StatusCode::NOT_FOUND,
             Class::Reject => StatusCode::BAD_REQUEST,
             Class::Retry | Class::Unknown | Class::Exhausted => StatusCode::SERVICE_UNAVAILABLE,

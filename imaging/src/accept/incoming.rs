@@ -234,10 +234,20 @@ impl Incoming {
         let patient = attributes
             .iter()
             .filter(|attribute| lacks_issuer && queued::identifies_patient(attribute.tag));
-        let request = v1::DescribeArrivalRequest {
-            key: self.put_header.key.to_string(),
-            patient: patient.map(Into::into).collect(),
+        let key = &self.put_header.key;
+        let patient = patient.map(Into::into).collect();
+        let mut request = v1::DescribeArrivalRequest {
+            key: key.to_string(),
+            ..Default::default()
         };
+        match archive.coordinator().keyring() {
+            // If the keyring lacks the tenant, the write reports that.
+            Ok(keyring) => {
+                request.encrypted_patient =
+                    keyring.encrypt_arrival(key, patient).unwrap_or_default()
+            }
+            Err(_) => request.patient = patient,
+        }
         archive.call(request).await
     }
 

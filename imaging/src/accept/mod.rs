@@ -19,7 +19,7 @@ mod error;
 mod fingerprint;
 mod head;
 mod incoming;
-mod rejection_notes;
+pub(crate) mod rejection_notes;
 mod repeated;
 mod sender;
 mod spool;

@@ -36,7 +36,7 @@ use super::{error::AcceptError, sender::Sender};
 use crate::storage::{Archive, without_client};
 
 /// The maximum size of a rejection note. A note that lists the most instances has about 7 MiB.
-const NOTE_BYTES_MAX: usize = 16 << 20;
+pub(crate) const NOTE_BYTES_MAX: usize = 16 << 20;
 
 type Chunks = BoxStream<'static, io::Result<Bytes>>;
 
@@ -89,7 +89,7 @@ pub(super) async fn apply(
         return Err(AcceptError::RejectionNotAllowed(boxed_header()));
     }
     let cluster_error = |error: RequestError| AcceptError::Cluster(boxed_header(), error);
-    // A note is hidden permanently, and so would be an image with the same UID.
+    // A note is hidden, and so would be an image with the same UID.
     let uids = [header.instance.clone()];
     let namesakes = TraceContext::current()
         .with_actor(without_client())

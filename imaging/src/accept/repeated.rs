@@ -67,7 +67,11 @@ impl Repeated<'_> {
         let spool = match Spool::in_memory(file).await? {
             Ok(spool) => spool,
             Err(file) => {
-                if self.look_up().await.is_err_and(|error| error.is_denial()) {
+                if self
+                    .look_up()
+                    .await
+                    .is_err_and(|error| forbids_reading(&error))
+                {
                     // This certificate could not read a temporary object either.
                     return Ok((self.put(self.header.clone(), file).await?, false));
                 }
@@ -98,7 +102,7 @@ impl Repeated<'_> {
             }
         }
         let stored = match self.look_up().await {
-            Err(error) if error.is_denial() || error.class == Class::NotFound => None,
+            Err(error) if forbids_reading(&error) || error.class == Class::NotFound => None,
             result => Some(result?),
         };
         if let Some(stored) = stored {
@@ -254,6 +258,11 @@ impl Repeated<'_> {
             "the File Meta Information is missing or too long",
         ))
     }
+}
+
+/// Returns whether the certificate cannot read the study, or the study is withheld after a rewind.
+fn forbids_reading(error: &RequestError) -> bool {
+    error.is_denial() || error.code == ErrorCode::RecoveryIncomplete
 }
 
 fn syntax_of(attributes: &[Attribute]) -> &str {

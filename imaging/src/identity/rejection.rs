@@ -7,6 +7,12 @@
 
 use std::collections::BTreeSet;
 
+use futures::TryStreamExt;
+use pacsvault_dicom::{
+    attribute_value,
+    rejection_note::{self, KEY_OBJECT_SELECTION_CLASS},
+    tags,
+};
 use pacsvault_model::{
     catalog::{
         command::GovernanceCommand,
@@ -15,14 +21,18 @@ use pacsvault_model::{
     ids::Uid,
     wire::v1::RejectionReason,
 };
-use pacsvault_ports::peer::{RequestError, check_outcomes};
+use pacsvault_ports::peer::{ErrorCode, RequestError, check_outcomes};
 
 use super::{
     TenantArchive,
     copies::Copies,
+    rejected,
     selection::{Instance, Selection, SeriesSummary, StudyContents, uids_of},
 };
-use crate::open::listing::study_view;
+use crate::{
+    accept::rejection_notes::NOTE_BYTES_MAX,
+    open::{listing::study_view, retrieval},
+};
 
 /// The reason for which a move rejects its originals, and its reversal rejects the copies. It
 /// prevents a modality from storing the instances again.
@@ -84,6 +94,8 @@ impl Rejection {
 /// A planned withdrawal of rejections.
 pub struct Reinstatement {
     originals: Change,
+    /// The selected rejection notes, which are withdrawn but stay hidden.
+    notes: Vec<Uid>,
     copies: Vec<Change>,
 }
 
@@ -112,8 +124,21 @@ impl Reinstatement {
             }
         }
         selected.retain(|instance| !contents.is_visible(instance));
+        let mut originals = Change {
+            instances: Vec::new(),
+            ..Change::new(&contents, &selected)
+        };
+        let mut notes = Vec::new();
+        for instance in selected {
+            if Box::pin(is_note(archive, &instance)).await? {
+                notes.push(instance.uid);
+            } else {
+                originals.instances.push(instance.uid);
+            }
+        }
         Ok(Self {
-            originals: Change::new(&contents, &selected),
+            originals,
+            notes,
             copies,
         })
     }
@@ -143,10 +168,34 @@ impl Reinstatement {
             study, instances, ..
         } = &self.originals;
         let before = study_view(&archive, archive.tenant, study, Vec::new()).await?;
-        set_reason(archive, study, instances, RejectionReason::Withdrawn).await?;
+        set_reason(archive, study, &self.notes, RejectionReason::Withdrawn).await?;
+        set_reason(archive, study, instances, RejectionReason::Reinstated).await?;
         let after = study_view(&archive, archive.tenant, study, Vec::new()).await?;
+        if let Some(instance) = instances.iter().find(|uid| after.hidden.contains(*uid)) {
+            let text = format!(
+                "cannot reinstate instance {instance}: it has been rejected again; find the sender \
+                 with `pacsvault study history {study}`"
+            );
+            return Err(rejected(ErrorCode::InstanceRejected, text));
+        }
         Ok(before.hidden.difference(&after.hidden).count())
     }
+}
+
+/// Returns whether the stored file is a rejection note. The catalog has only a gateway's claim.
+async fn is_note(archive: TenantArchive<'_>, instance: &Instance) -> Result<bool, RequestError> {
+    let version = &instance.version;
+    let size_bytes = version.commit.size_bytes;
+    if attribute_value(version.attributes(), tags::SOP_CLASS_UID) != KEY_OBJECT_SELECTION_CLASS
+        || size_bytes > NOTE_BYTES_MAX as u64
+    {
+        return Ok(false);
+    }
+    let stored = retrieval::open(&archive, version, 0, None).await?;
+    let chunks: Vec<_> = stored.into_original().try_collect().await?;
+    let file = chunks.concat();
+    Ok(pacsvault_dicom::read(&file[..], size_bytes)
+        .is_ok_and(|header| matches!(rejection_note::read(&header, &file[..]), Ok(Some(_)))))
 }
 
 /// Rejects or reinstates `instances`. The change is atomic for up to [`REJECTED_INSTANCES_MAX`].

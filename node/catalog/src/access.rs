@@ -163,12 +163,9 @@ impl Access {
             ))
             .into());
         }
-        // Control of the identity provider allows impersonating any user, so a change of provider
-        // needs two-person approval if any tenant requires it for its own operations.
-        let changes_provider = old.message().oidc != new.message().oidc;
-        // Two users of the provider could also release a legal hold or expunge retained data. A
-        // disaster recovery only reinstates the provider of the lost cluster.
-        if changes_provider
+        // Two invented users of a new provider could release a legal hold or expunge retained data.
+        // A disaster recovery only reinstates the provider of the lost cluster.
+        if old.message().oidc != new.message().oidc
             && old.message().version > 0
             && state::recovery_blocker(txn.overlay)?.is_none()
             && retention::protects_any_data(txn.overlay)?
@@ -178,10 +175,8 @@ impl Access {
                 "changing the identity provider of a cluster that has legal holds or retention dates",
             )?;
         }
-        for tenant in &old.message().tenants {
-            if changes_provider || txn.settings(&tenant.name) != new.settings(&tenant.name) {
-                approval::check_approved(txn, &tenant.name)?;
-            }
+        if old.is_weakened_by(&new) {
+            approval::check_cluster_change(txn, "changing the approvers or a protection")?;
         }
         let has_new_rule = |tenant_policy: &v1::TenantPolicy| {
             tenant_policy.retention_rules.iter().any(|rule| {

@@ -29,7 +29,7 @@ use crate::{
     audit::AuditEvent,
     context::{CommandContext, CommandError},
     overlay::Overlay,
-    studies,
+    review, studies,
     tables::{Table, read_message, scan_messages},
     trash,
     txn::Txn,
@@ -132,6 +132,14 @@ pub(crate) fn check_approved(txn: &Txn<'_, '_>, tenant: &str) -> Result<(), Reje
     )))
 }
 
+/// Like [`check_approved`], for an operation that affects every tenant.
+pub(crate) fn check_cluster_change(txn: &Txn<'_, '_>, operation: &str) -> Result<(), Rejection> {
+    if txn.policy.requires_approval() {
+        require(txn, operation)?;
+    }
+    Ok(())
+}
+
 /// Rejects the current command unless it has been approved, regardless of the tenant's settings.
 /// `operation` describes the command in the error message.
 pub(crate) fn require(txn: &Txn<'_, '_>, operation: &str) -> Result<(), Rejection> {
@@ -184,6 +192,12 @@ pub(crate) fn submit(txn: &mut Txn<'_, '_>, commands: &[Command]) -> Result<(), 
         Table::ApprovalRequest.key(&[&digest(&request).0]),
         encode_framed(&request),
     );
+    for command in commands {
+        if let Some(mut item) = review::discarded_by(txn.overlay, command)? {
+            item.opposed_by.clone_from(&request.requested_by);
+            review::store(txn.overlay, &item);
+        }
+    }
     txn.record(audit_event("request-approval", &request));
     Ok(())
 }

@@ -122,7 +122,7 @@ pub(crate) fn commit(
     match replacement::check(txn, durability, commit, latest_profile, current)? {
         Decision::Store => {}
         Decision::RepairOriginal(original) => {
-            erasure::check_not_canceled(txn.overlay, commit)?;
+            erasure::check_not_canceled(txn, commit)?;
             let repaired = CommittedVersion {
                 version: original.version,
                 time: original.time,
@@ -167,7 +167,7 @@ pub(crate) fn commit(
     if object.current.is_none() {
         replacement::check_uid_reuse(txn, commit, &uid_claim)?;
     }
-    erasure::check_not_canceled(txn.overlay, commit)?;
+    erasure::check_not_canceled(txn, commit)?;
     storage_quota::check_commit(txn, &versions.staging, commit, current)?;
     let admission = write_quota::admit(txn, commit)?;
     let settings = buckets::default_settings(txn, commit)?;
@@ -242,7 +242,7 @@ pub(crate) fn stage(
     let assessment = durability.assess(layout, commit, latest_profile);
     rejections::check_storable(txn.overlay, &commit.key)?;
     key_rotation::check_not_retired(txn.overlay, commit)?;
-    erasure::check_not_canceled(txn.overlay, commit)?;
+    erasure::check_not_canceled(txn, commit)?;
     storage_quota::check_commit(txn, &versions.staging, commit, None)?;
     let admission = write_quota::admit(txn, commit)?;
     let uid_claim = instance_uids::claim(txn, &versions.staging, &commit.key)?;

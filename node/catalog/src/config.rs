@@ -7,6 +7,7 @@ use pacsvault_model::{
 };
 
 use crate::{
+    approval,
     audit::AuditEvent,
     context::{CommandError, not_allowed},
     tables::{Table, read_message, scan_messages},
@@ -41,6 +42,7 @@ pub(crate) fn apply(
     if change.0.base_version != old.stored.version {
         return Err(Rejection::Changed("the configuration".to_owned()).into());
     }
+    approval::check_cluster_change(txn, "changing the configuration")?;
     let version = old.stored.version + 1;
     new.stored.version = version;
     new.stored.changed_millis = txn.context.time.0.max(old.stored.changed_millis + 1);

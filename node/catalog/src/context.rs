@@ -55,9 +55,24 @@ pub(crate) struct CommandContext<'a> {
     pub bypasses_governance: bool,
     /// Whether the caller lacks the permission to replace the content of an object in a study.
     pub forbids_replacement: bool,
+    /// Whether the command comes from the review list (see `crate::replay`).
+    pub is_replay: bool,
 }
 
-impl CommandContext<'_> {
+impl<'a> CommandContext<'a> {
+    pub fn new(index: LogIndex, term: Term, time: WallMillis, origin: &'a Origin) -> Self {
+        Self {
+            index,
+            term,
+            time,
+            origin,
+            requested_by: None,
+            bypasses_governance: false,
+            forbids_replacement: false,
+            is_replay: false,
+        }
+    }
+
     /// Returns the marker for a version record that this command deletes or replaces.
     pub fn deletion(&self) -> v1::Deletion {
         v1::Deletion {

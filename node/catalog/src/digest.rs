@@ -8,7 +8,7 @@ use pacsvault_model::{
     wire::{copy_bytes, decode_framed, encode_framed, parse_fixed, v1},
 };
 
-use crate::{context::CommandError, keys, overlay::Overlay};
+use crate::{context::CommandError, keys, overlay::Overlay, tables::Table};
 
 /// The number of recent log entries whose digests are kept. Replicas compare digests every few
 /// seconds, and the log normally takes minutes to grow by 4,096 entries, because each entry batches
@@ -45,6 +45,37 @@ pub(crate) fn compare_digest(
         }));
     }
     Ok(Outcome::Done)
+}
+
+/// The number of rows that [`content_digest`] reads at a time.
+const SCAN_ROWS: usize = 256;
+
+/// Hashes all rows of a catalog, except those that can differ between correct replicas: the derived
+/// tables, and the compressed audit records, which the hashes of the audit log cover.
+///
+/// # Errors
+///
+/// Fails if the stored state is unreadable.
+pub fn content_digest(view: &dyn View) -> Result<Digest, Error> {
+    let compressed = Table::AuditSegment.key(&[]);
+    let mut hasher = blake3::Hasher::new();
+    let mut from = vec![*keys::FIRST_BYTES.start()];
+    loop {
+        let rows = view.scan(&from, &[keys::FIRST_BYTES.end() + 1], SCAN_ROWS)?;
+        let Some((last, _)) = rows.last() else {
+            return Ok(Digest(*hasher.finalize().as_bytes()));
+        };
+        from = keys::after(last.clone());
+        for (key, value) in rows {
+            if !keys::is_derived(&key) && !key.starts_with(&compressed) {
+                for part in [key, value] {
+                    hasher
+                        .update(&(part.len() as u64).to_be_bytes())
+                        .update(&part);
+                }
+            }
+        }
+    }
 }
 
 /// The most consecutive indexes that a digest search examines. Raft's own entries (elections and

@@ -39,7 +39,7 @@ pub(crate) fn apply(
 ) -> Result<(), CommandError> {
     let has_effect = match command {
         Kind::CreateToken(record) => {
-            check_approved(txn)?;
+            approval::check_cluster_change(txn, "creating a join token")?;
             create_token(txn, record)?
         }
         Kind::RevokeTokens(_) => {
@@ -51,7 +51,7 @@ pub(crate) fn apply(
             let principal = principal_of(host)?;
             let is_new = hosts::get(txn.overlay, &principal)?.is_none_or(|old| old.key != host.key);
             if is_new {
-                check_approved(txn)?;
+                approval::check_cluster_change(txn, "admitting a host")?;
                 txn.overlay
                     .put(hosts::row_key(&principal), encode_framed(host));
             }
@@ -61,13 +61,6 @@ pub(crate) fn apply(
     };
     if has_effect {
         txn.record(AuditEvent::new("enroll", None, describe(command)));
-    }
-    Ok(())
-}
-
-fn check_approved(txn: &Txn<'_, '_>) -> Result<(), CommandError> {
-    for tenant in &txn.policy.message().tenants {
-        approval::check_approved(txn, &tenant.name)?;
     }
     Ok(())
 }
@@ -238,7 +231,10 @@ fn all_terms(txn: &Txn<'_, '_>) -> Result<Vec<v1::JoinTerms>, CommandError> {
         .collect())
 }
 
-fn delete_tokens(txn: &mut Txn<'_, '_>, expired_by_millis: u64) -> Result<(), CommandError> {
+pub(crate) fn delete_tokens(
+    txn: &mut Txn<'_, '_>,
+    expired_by_millis: u64,
+) -> Result<(), CommandError> {
     for terms in all_terms(txn)? {
         if terms.expires_millis <= expired_by_millis {
             txn.overlay

@@ -121,11 +121,15 @@ pub fn cancels_write(erasure: ErasurePoint, write_id: WriteId) -> bool {
 /// Rejects a write that started before its study was erased. Every command that adds a write to the
 /// catalog must make this check, because nodes may already have deleted the shards.
 pub(crate) fn check_not_canceled(
-    view: &dyn View,
+    txn: &Txn<'_, '_>,
     commit: &CommitRecord,
 ) -> Result<(), CommandError> {
     let study = ObjectScope::containing(&commit.key);
-    if of_study(view, &study)?.is_some_and(|erasure| cancels_write(erasure, commit.write_id)) {
+    // A replayed write is pinned, and originally followed any erasure that was replayed before it.
+    if !txn.context.is_replay
+        && of_study(txn.overlay, &study)?
+            .is_some_and(|erasure| cancels_write(erasure, commit.write_id))
+    {
         return Err(Rejection::NotAllowed(format!(
             "cannot store {}: the study was erased after this write started; if the study should \
              be stored again, check the clock of the sending gateway or client and send it again",

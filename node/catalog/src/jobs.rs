@@ -32,12 +32,10 @@ use crate::{
     approval,
     audit::AuditEvent,
     context::{CommandError, not_allowed},
-    deletion::released_hold,
     keys,
     objects::object_count,
     overlay::Overlay,
     tables::{Table, delete_prefix, read_message, scan_messages, scan_prefix},
-    trash::TrashEntry,
     txn::Txn,
 };
 
@@ -95,10 +93,9 @@ pub(crate) fn start(
     if get(txn.overlay, id)?.is_some() {
         return Ok(());
     }
-    // The steps that purge a bucket are identical, and one check covers them all.
     steps
-        .chunk_by(PartialEq::eq)
-        .try_for_each(|equal| admit(txn, config, tenant, &equal[0]))?;
+        .iter()
+        .try_for_each(|step| admit(txn, config, tenant, step))?;
     make_room(txn, tenant)?;
 
     let detail = format!("{id} {}", kind_name(kind));
@@ -188,6 +185,16 @@ pub(crate) fn set_state(
         Some(ObjectScope::for_tenant(tenant)),
         format!("{id} {}", state_name(state)),
     ));
+    Ok(())
+}
+
+pub(crate) fn pause_all(overlay: &mut Overlay<'_>) -> Result<(), Error> {
+    for mut job in all(overlay)? {
+        if job.state() == JobState::Running {
+            job.set_state(JobState::Paused);
+            store(overlay, &job);
+        }
+    }
     Ok(())
 }
 
@@ -289,10 +296,6 @@ fn admit(
                 ..
             }),
         ) => approval::require(txn, "expunging data")?,
-        Some(GovernanceCommand::Purge(scope)) if scope.bucket().is_some() => {
-            approval::check_approved(txn, tenant.as_str())?;
-            released_hold::check_purge(txn, &TrashEntry::batch(txn.overlay, scope)?)?;
-        }
         _ => approval::check_approved(txn, tenant.as_str())?,
     }
     Ok(())

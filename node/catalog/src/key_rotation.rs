@@ -25,9 +25,10 @@ use pacsvault_model::{
 
 use crate::{
     access,
-    context::CommandError,
+    context::{CommandError, not_allowed},
     keys,
     objects::{live::LiveRecord, members::pack_id, shared},
+    review,
     tables::{Table, read_message, scope_prefix},
     txn::Txn,
     versions::Versions,
@@ -64,11 +65,21 @@ pub fn oldest_generation(view: &dyn View) -> Result<u32, Error> {
 
 /// Retires the generations before `oldest_generation`. The value can be lowered again, because a
 /// wrong one would otherwise stop all writes permanently.
-pub(crate) fn set_oldest_generation(txn: &mut Txn<'_, '_>, oldest_generation: u32) -> Outcome {
+pub(crate) fn set_oldest_generation(
+    txn: &mut Txn<'_, '_>,
+    oldest_generation: u32,
+) -> Result<Outcome, CommandError> {
+    if review::count(txn.overlay)? > 0 && oldest_generation > self::oldest_generation(txn.overlay)?
+    {
+        return Err(not_allowed(
+            "cannot retire keys that undecided writes may need; see `pacsvault rewind list`",
+        )
+        .into());
+    }
     let record = v1::KeyRetirementRecord { oldest_generation };
     txn.overlay
         .put(Table::KeyRetirement.key(&[]), encode_framed(&record));
-    Outcome::Done
+    Ok(Outcome::Done)
 }
 
 /// Rejects a write that uses a retired generation, which no current keyring can decrypt.

@@ -101,6 +101,14 @@ const TOMBSTONE: u8 = 0x30;
 const STUDY_PROFILE: u8 = 0x31;
 pub(crate) const TABLES: u8 = 0x32;
 
+/// Returns whether the row `key` belongs to a derived table.
+pub(crate) fn is_derived(key: &[u8]) -> bool {
+    matches!(
+        key.first(),
+        Some(&(STRIPE_TOTALS | KEY_USAGE..=PACK_BACKLOG))
+    )
+}
+
 /// A half-open key range: `from <= key < to`.
 pub(crate) type Range = (Vec<u8>, Vec<u8>);
 

@@ -26,11 +26,11 @@
 //! | Layer | Modules |
 //! |---|---|
 //! | Storage | `overlay`, `keys`, `tables`, `queue`, `context`, [`state`], [`digest`] |
-//! | Records | [`trash`], [`objects`], `derived`, [`studies`], [`patients`], `patient_holds`, [`audit`], `txn`, `provenance`, [`feed`] |
+//! | Records | [`trash`], [`objects`], `derived`, [`studies`], [`patients`], `patient_holds`, [`audit`], `txn`, `provenance`, [`review`], [`feed`] |
 //! | Rules | [`approval`], [`audit_batches`], [`conflicts`], [`retention`], [`rejections`], [`labels`], [`object_lock`], [`object_changes`], [`history`], [`tiering`], [`cold_rules`], [`shares`], `durability`, [`durability_floor`], `validation`, `write_quota`, [`tenant_usage`], `pack_usage`, `released`, `pending_packs` |
 //! | Versions and layout | `versions`, `cluster`, [`lease`] |
 //! | Operations | [`deletion`], [`erasure`], [`identity`], `restore`, [`buckets`], [`access`], [`backup`], `instance_uids`, `replacement`, `storage_quota`, `commit`, `reencode`, [`repair`], [`key_rotation`], [`packs`] |
-//! | Dispatch | `command_audit`, `machine` |
+//! | Dispatch | `command_audit`, `replay`, `machine`, [`rewind`] |
 
 pub mod access;
 pub mod approval;
@@ -51,6 +51,7 @@ mod context;
 pub mod deletion;
 pub mod deliveries;
 mod derived;
+pub mod destruction;
 pub mod digest;
 mod durability;
 pub mod durability_floor;
@@ -90,13 +91,18 @@ mod released;
 pub mod removal;
 pub mod repair;
 mod replacement;
+mod replay;
 mod restore;
 pub mod retention;
+pub mod review;
+pub mod rewind;
+pub mod root_key;
 pub mod search_terms;
 pub mod shares;
 pub mod state;
 mod storage_quota;
 pub mod studies;
+mod survivors;
 mod tables;
 pub mod tenant_usage;
 pub mod tiering;
@@ -112,3 +118,4 @@ pub use keys::FIRST_BYTES;
 pub use machine::Machine;
 pub use overlay::Overlay;
 pub use queue::QueuedScope;
+pub use survivors::Survivors;

@@ -25,6 +25,7 @@ use pacsvault_model::{
     config::ClusterConfig,
     ids::{Digest, LogIndex, Term, WallMillis},
     layout::{Layout, NodeState, VolumeState},
+    origin::Origin,
     policy::Policy,
     wire::{Entry, copy_bytes, decode_framed, encode_framed, parse, parse_fixed, v1},
 };
@@ -43,8 +44,9 @@ use crate::{
     object_changes::Position,
     object_lock,
     overlay::Overlay,
-    packs, provenance, purged_studies, queue, reencode, released, removal, repair, restore,
-    retention, search_terms, shares, state, tiering,
+    packs, provenance, purged_studies, queue, reencode, released, removal, repair,
+    replay::{self, Decision},
+    restore, retention, review, root_key, search_terms, shares, state, tiering,
     txn::Txn,
     usage_history,
     versions::Versions,
@@ -55,10 +57,24 @@ pub struct Machine {
     time: WallMillis,
     digest: Digest,
     applied: LogIndex,
-    cluster: Cluster,
+    pub(crate) cluster: Cluster,
     versions: Versions,
-    access: Access,
-    audit: AuditLog,
+    pub(crate) access: Access,
+    pub(crate) audit: AuditLog,
+    /// If set, collects the commands that succeed, including those of jobs and approvals.
+    pub(crate) trace: Option<Vec<Executed>>,
+}
+
+pub(crate) struct Executed {
+    pub command: Command,
+    pub outcome: Outcome,
+    pub origin: Origin,
+    /// The sender, or the requester of an approved command.
+    pub actor: String,
+    pub time: WallMillis,
+    pub is_replay: bool,
+    /// The item of the review list that the command has discarded.
+    pub discarded: Option<v1::ReviewItem>,
 }
 
 impl Machine {
@@ -81,6 +97,7 @@ impl Machine {
             versions: Versions::load(view, &meta)?,
             access: Access::load(view)?,
             audit: AuditLog::load(view)?,
+            trace: None,
         })
     }
 
@@ -93,6 +110,7 @@ impl Machine {
             versions: Versions::default(),
             access: Access::default(),
             audit: AuditLog::default(),
+            trace: None,
         }
     }
 
@@ -204,13 +222,8 @@ impl Machine {
         );
         for proposal in &entry.proposals {
             let context = CommandContext {
-                index,
-                term,
-                time: self.time,
-                origin: &proposal.origin,
-                requested_by: None,
-                bypasses_governance: false,
                 forbids_replacement: proposal.forbids_replacement,
+                ..CommandContext::new(index, term, self.time, &proposal.origin)
             };
             for command in proposal.iter() {
                 outcomes.push(match self.execute(overlay, context, command) {
@@ -238,7 +251,9 @@ impl Machine {
         context: CommandContext<'_>,
         command: &Command,
     ) -> Result<Outcome, CommandError> {
-        self.access.check_origin(context, command)?;
+        if !context.is_replay {
+            self.access.check_origin(context, command)?;
+        }
         // Resolving a staged commit removes it, so keep a copy for the audit record.
         let confirmed = match command {
             Command::Settle(settle) if settle.decision != CommitDecision::Abort => {
@@ -246,7 +261,21 @@ impl Machine {
             }
             _ => None,
         };
+        let discarded = review::discarded_by(overlay, command)?;
         let outcome = self.dispatch(overlay, context, command);
+        if let (Some(trace), Ok(outcome)) = (&mut self.trace, &outcome) {
+            trace.push(Executed {
+                command: command.clone(),
+                outcome: outcome.clone(),
+                origin: context.origin.clone(),
+                actor: context
+                    .requested_by
+                    .map_or_else(|| context.origin.sender(), str::to_owned),
+                time: context.time,
+                is_replay: context.is_replay,
+                discarded,
+            });
+        }
         let Some(layout) = self.cluster.layout() else {
             return outcome;
         };
@@ -265,7 +294,7 @@ impl Machine {
     /// Passes a command to the module that implements it.
     ///
     /// INVARIANT: a rejected command has changed neither the overlay nor the machine. For an
-    /// approval, this applies to each approved command separately.
+    /// approval or a replay, this applies to each of its commands separately.
     fn dispatch(
         &mut self,
         overlay: &mut Overlay<'_>,
@@ -350,7 +379,10 @@ impl Machine {
             Command::SetProfile {
                 profile,
                 make_default,
-            } => cluster.set_profile(overlay, profile, *make_default),
+            } => {
+                let approval = approval::check_cluster_change(&txn?, "changing a profile");
+                cluster.set_profile(overlay, profile, *make_default, approval)
+            }
             Command::Activate { version } => cluster.activate(overlay, *version),
             Command::GrantLease {
                 node,
@@ -376,7 +408,7 @@ impl Machine {
                 reencode::replace(&mut txn?, versions, cluster.durability(), replace)
             }
             Command::SetOldestKeyGeneration(number) => {
-                Ok(key_rotation::set_oldest_generation(&mut txn?, *number))
+                key_rotation::set_oldest_generation(&mut txn?, *number)
             }
             Command::SetPackingPaused(paused) => {
                 Ok(packs::queue::set_paused(txn?.overlay, *paused))
@@ -445,6 +477,8 @@ impl Machine {
                     .map_or(Ok(()), |reason| Err(Rejection::NotAllowed(reason)))?;
                 access.set_policy(txn, new_policy)
             }
+            GovernanceCommand::PinRootKey(key) => root_key::pin(txn, key),
+            GovernanceCommand::ResetPolicy(reset) => root_key::reset_policy(txn, access, reset),
             GovernanceCommand::Host(command) => enrollment::apply(txn, access, command),
             GovernanceCommand::ChangeConfig(change) => access.change_config(txn, change),
             GovernanceCommand::Emergency(tenant, patient, reason) => {
@@ -534,6 +568,44 @@ impl Machine {
                 backup::recovery::apply(txn, versions, access, step)
             }
             GovernanceCommand::Request(commands) => approval::submit(txn, commands),
+            GovernanceCommand::Decide { item, replay } => {
+                let Some(item) = review::item(txn.overlay, *item)? else {
+                    return Ok(());
+                };
+                let (mut decision, steps) = Decision::begin(txn, item, *replay)?;
+                let mut result = Ok(());
+                for step in steps {
+                    let txn = &mut Txn {
+                        overlay,
+                        context,
+                        layout: &layout,
+                        policy: &policy,
+                        audit: &mut self.audit,
+                    };
+                    let prepared = decision.prepare(txn, &self.versions.staging, &step);
+                    let executed = prepared.and_then(|command| match command {
+                        Some(command) => {
+                            self.execute(overlay, decision.context(context, &step), &command)
+                        }
+                        None => Ok(Outcome::Done),
+                    });
+                    match executed {
+                        Ok(_) => decision.complete(overlay, step),
+                        Err(CommandError::Rejected(rejection)) => {
+                            result = result.and(Err(rejection))
+                        }
+                        Err(fatal) => return Err(fatal),
+                    }
+                }
+                decision.finish(&mut Txn {
+                    overlay,
+                    context,
+                    layout: &layout,
+                    policy: &policy,
+                    audit: &mut self.audit,
+                })?;
+                Ok(result.map_err(replay::explain)?)
+            }
             GovernanceCommand::Decline(digest) => approval::decline(txn, *digest),
             GovernanceCommand::Approve(digest) => {
                 let approved = approval::approve(txn, *digest)?;

@@ -69,7 +69,7 @@ pub(crate) fn replace(
     }
     check_write_window(commit.write_id.time(), txn.context.time)?;
     check_fences(commit, layout)?;
-    erasure::check_not_canceled(txn.overlay, commit)?;
+    erasure::check_not_canceled(txn, commit)?;
     let tolerated = durability.check(layout, commit, latest_profile, true)?;
     durability_floor::check_encoding(txn.overlay, &stored, &tolerated)?;
     let committed = CommittedVersion {

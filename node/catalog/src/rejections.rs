@@ -7,6 +7,8 @@
 //!   arrives later.
 //! - Only a withdrawal can replace a rejection with a weaker one.
 //! - A rejection note takes effect once. Sending it again does not undo its withdrawal.
+//! - Every hidden instance can be reinstated. That includes a note, because the catalog cannot
+//!   verify that an instance is one.
 //! - A rejection changes no version, so legal holds and retention dates do not prevent it.
 
 use std::collections::BTreeSet;
@@ -117,14 +119,21 @@ pub(crate) fn apply(
     }
     let mut instances = BTreeSet::from_iter(&rejection.instances);
     let known = BTreeSet::from_iter(existing.iter().map(|(instance, _)| instance));
-    if known.union(&instances).count() >= STUDY_INSTANCES_MAX {
+    let is_reinstatement = rejection.reason == RejectionReason::Reinstated;
+    let reason = if is_reinstatement {
+        RejectionReason::Withdrawn
+    } else {
+        rejection.reason
+    };
+    let is_withdrawal = reason == RejectionReason::Withdrawn;
+    let adds_records = !is_withdrawal || note.is_some();
+    if adds_records && known.union(&instances).count() >= STUDY_INSTANCES_MAX {
         return Err(Rejection::NotAllowed(format!(
             "cannot reject the instances: {study} would have more than {STUDY_INSTANCES_MAX} \
              rejected instances; delete the study instead"
         ))
         .into());
     }
-    let is_withdrawal = rejection.reason == RejectionReason::Withdrawn;
     if is_withdrawal {
         let named = BTreeSet::from_iter(instances.iter().map(|instance| instance.as_str()));
         let is_from_named_note = |record: &v1::RejectionRecord| {
@@ -151,13 +160,14 @@ pub(crate) fn apply(
                 .events
                 .last()
                 .is_some_and(|event| !event.note.is_empty());
-            !matches!(current, RejectionReason::Withdrawn | RejectionReason::Note)
+            current != RejectionReason::Withdrawn
+                && (current != RejectionReason::Note || is_reinstatement)
                 && (note.is_none() || is_from_note)
         } else {
             severity(rejection.reason) > severity(current)
         };
         if is_changed {
-            append(txn, &study, instance, rejection.reason, note)?;
+            append(txn, &study, instance, reason, note)?;
             on_changed(txn, &study, instance, action, &cause)?;
         }
     }
@@ -186,7 +196,9 @@ fn forbids_storage(reason: RejectionReason) -> bool {
 
 fn severity(reason: RejectionReason) -> u8 {
     match reason {
-        RejectionReason::Unspecified | RejectionReason::Withdrawn => 0,
+        RejectionReason::Unspecified | RejectionReason::Withdrawn | RejectionReason::Reinstated => {
+            0
+        }
         RejectionReason::RetentionExpired => 1,
         RejectionReason::Quality => 2,
         RejectionReason::PatientSafety | RejectionReason::IncorrectWorklistEntry => 3,

@@ -33,7 +33,7 @@ use crate::{
     feed, history,
     objects::object_count,
     overlay::Overlay,
-    patient_holds, patients, rejections,
+    patient_holds, patients, rejections, review,
     state::{self, state, update_state},
     studies,
     tables::{Table, read_message, scan_messages, scan_prefix, scope_prefix},
@@ -371,9 +371,12 @@ fn on_patient_added(
     Ok(())
 }
 
-/// Rejects the command if [`deletion_blocker`] finds a reason.
+/// Rejects the command if [`deletion_blocker`] finds a reason, or if the scope awaits a review.
 pub(crate) fn check_deletable(txn: &Txn<'_, '_>, scope: &ObjectScope) -> Result<(), CommandError> {
-    deletion_blocker(txn.overlay, txn.policy, scope)?.map_or(Ok(()), |reason| Err(reason.into()))
+    deletion_blocker(txn.overlay, txn.policy, scope)?.map_or_else(
+        || review::check_deletable(txn, scope),
+        |reason| Err(reason.into()),
+    )
 }
 
 /// Stores the dates that a node computed from the study as of `evaluated_index`. The study stays

@@ -108,7 +108,7 @@ impl ShareLink {
     }
 }
 
-fn share_key(study: &ObjectScope, id: &str) -> Vec<u8> {
+pub(crate) fn share_key(study: &ObjectScope, id: &str) -> Vec<u8> {
     Table::Share.key(&[&scope_prefix(study), id.as_bytes()])
 }
 

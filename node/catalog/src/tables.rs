@@ -210,6 +210,14 @@ pub(crate) enum Table {
     JobStep = 162,
     /// Time u64, study whose records may be replaced by one at that time → empty.
     CompactionQueue = 163,
+    /// Item ID u64 → `ReviewItem`.
+    ReviewItem = 170,
+    /// Item ID u64, position u32 → `ReviewCommandRecord`.
+    ReviewCommand = 171,
+    /// Subject (a scope and 00, or a tenant, 01 and a pseudonym), class u8, item ID u64 → empty.
+    ReviewIndex = 172,
+    /// ID of a write in the review list → empty.
+    PinnedWrite = 173,
 }
 
 impl Table {

@@ -94,7 +94,10 @@ fn admit_bytes(
         .settings(tenant.as_str())
         .max_sender_bytes_per_day
         .unwrap_or_else(|| default_limit_bytes(txn));
-    if limit_bytes == 0 || !matches!(origin.principal, Principal::Gateway(_)) {
+    if limit_bytes == 0
+        || txn.context.is_replay
+        || !matches!(origin.principal, Principal::Gateway(_))
+    {
         return Ok(Admission(Vec::new()));
     }
     let certificate = origin.principal.to_string();

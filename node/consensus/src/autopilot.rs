@@ -35,6 +35,7 @@ use pacsvault_model::{
     catalog::{Command, Outcome, command::COMMANDS_VERSION},
     ids::{Digest, LogIndex, NodeId},
     layout::{Layout, Node, NodeState},
+    policy::Policy,
 };
 use pacsvault_ports::{
     env::{MonoTime, blocking, tick, timeout},
@@ -265,6 +266,7 @@ async fn reconcile<R: AsyncRuntime>(
         plan_change(
             metrics,
             &layout,
+            &replica.state.published().policy,
             state,
             now,
             replica.cluster_config().healing.voter_grace_period,
@@ -791,6 +793,7 @@ fn plan_rollback_removal<R: AsyncRuntime>(
 fn plan_change<R: AsyncRuntime>(
     metrics: &RaftMetrics<Types<R>>,
     layout: &Layout,
+    policy: &Policy,
     state: &AutopilotState,
     now: MonoTime,
     grace: Duration,
@@ -801,7 +804,10 @@ fn plan_change<R: AsyncRuntime>(
         return Some(MembershipChange::FinishJoint(last.clone()));
     }
     let voters: BTreeSet<u64> = membership.voter_ids().collect();
-    let is_active = |node: &&Node| node.state != NodeState::Removed;
+    // A node that a rewind has excluded is blocked, and must not receive the catalog.
+    let is_active = |node: &&Node| {
+        node.state != NodeState::Removed && !policy.is_blocked(&format!("node/{}", node.name))
+    };
     let members: BTreeMap<NodeId, u64> = membership
         .nodes()
         .map(|(id, _)| (node_of(*id), *id))
@@ -1293,6 +1299,7 @@ pub(crate) mod tests {
             plan_change(
                 &metrics,
                 &empty_layout,
+                &Policy::fallback(),
                 &AutopilotState::default(),
                 MonoTime::default(),
                 Duration::ZERO,

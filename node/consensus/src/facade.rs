@@ -9,7 +9,13 @@
 //! - A replica does not participate until the other members have responded or a timeout has passed
 //!   ([`crate::handshake`]).
 
-use std::sync::{Arc, Mutex, atomic::AtomicBool};
+use std::{
+    sync::{
+        Arc, Mutex, Weak,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
 
 use bytes::Bytes;
 use openraft::{AsyncRuntime, Raft, ServerState};
@@ -25,21 +31,24 @@ use pacsvault_model::{
 };
 use pacsvault_ports::{
     BoxFuture,
-    env::{SharedEnv, blocking, timeout},
+    env::{SharedEnv, blocking, tick, timeout},
     kv::{CheckpointFile, Kv},
     peer::{Class, ErrorCode, Freshness, Peer, RequestError},
 };
 use tokio::sync::mpsc;
 
 use crate::{
-    autopilot, handshake, heartbeats,
+    autopilot,
+    error::Error,
+    handshake, heartbeats,
+    history::History,
     identity::{Identity, Participation},
     isolation,
     local_replica::{LocalReplica, no_leader, validate_proposal},
     log_store::{LogLimits, LogStore},
     match_index::MatchIndexes,
     network::{self, Network},
-    options::{CHUNK_BYTES_MAX, Error, Options},
+    options::{CHUNK_BYTES_MAX, Options},
     persistence,
     propose::Batcher,
     raft_network::ClientFactory,
@@ -201,6 +210,14 @@ async fn start_on<R: AsyncRuntime>(
             quarantine,
         )));
     }
+    if let Some(history) = &inner.options.history {
+        let interval = history.upkeep_interval();
+        env.spawn(Box::pin(maintain_history(
+            Arc::downgrade(&inner),
+            env.clone(),
+            interval,
+        )));
+    }
     if inner.options.autopilot {
         env.spawn(Box::pin(autopilot::run(Arc::downgrade(&inner))));
     }
@@ -211,6 +228,26 @@ async fn start_on<R: AsyncRuntime>(
         }
     }
     Ok(Consensus { inner })
+}
+
+/// Runs until the replica is stopped or dropped.
+async fn maintain_history<R: AsyncRuntime>(
+    replica: Weak<LocalReplica<R>>,
+    env: SharedEnv,
+    interval: Duration,
+) {
+    loop {
+        tick(env.as_ref(), interval).await;
+        let running = replica
+            .upgrade()
+            .filter(|replica| !replica.stopped.load(Ordering::SeqCst));
+        let Some(state) = running.map(|replica| replica.state.clone()) else {
+            return;
+        };
+        let Some(Ok(())) = blocking(env.as_ref(), move || state.maintain_history()).await else {
+            return;
+        };
+    }
 }
 
 struct OpenedStores {
@@ -233,7 +270,10 @@ fn open(
         log.clone(),
         state.as_ref(),
     )?);
-    let state = State::open(state, env.clone())?;
+    let state = State::open_with_history(state, env.clone(), options.history.clone())?;
+    if let Some(history) = &options.history {
+        history.resume(log.as_ref(), state.last_applied_id())?;
+    }
     let bounds = LogLimits {
         cache_bytes_max: options.cache_bytes_max,
         payload_bytes_max: options.payload_bytes_max,
@@ -366,6 +406,10 @@ impl<R: AsyncRuntime> Replica for Consensus<R> {
 
     fn status(&self) -> Status {
         self.inner.status()
+    }
+
+    fn history(&self) -> Option<Arc<History>> {
+        self.inner.options.history.clone()
     }
 
     fn record_address(&self, node: NodeId, address: &str) {

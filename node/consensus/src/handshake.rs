@@ -289,20 +289,26 @@ async fn check_applied_indexes<R: AsyncRuntime>(
     applied.iter().all(Option::is_some)
 }
 
-/// Returns the addresses of other nodes, from the layout and from the configured seeds.
+/// Returns the addresses of other nodes, from the layout and from the configured seeds. It omits
+/// blocked nodes, which may still have a log that a rewind has abandoned.
 fn other_nodes<R: AsyncRuntime>(replica: &LocalReplica<R>) -> Vec<Target> {
-    let layout = replica.state.published().layout;
-    let nodes = layout.iter().flat_map(|layout| layout.nodes.values());
-    let layout_targets = nodes
+    let published = replica.state.published();
+    let nodes = published
+        .layout
+        .iter()
+        .flat_map(|layout| layout.nodes.values());
+    let (blocked, trusted): (Vec<_>, Vec<_>) = nodes
         .filter(|node| node.state != NodeState::Removed && node.id != replica.options.node)
-        .map(|node| Target {
-            address: node.address.clone(),
-            name: Some(node.name.clone()),
-        });
+        .partition(|node| published.policy.is_blocked(&format!("node/{}", node.name)));
+    let layout_targets = trusted.into_iter().map(|node| Target {
+        address: node.address.clone(),
+        name: Some(node.name.clone()),
+    });
     let targets = replica
         .options
         .seeds
         .iter()
+        .filter(|seed| blocked.iter().all(|node| node.address != seed.address))
         .cloned()
         .chain(layout_targets)
         .filter(|target| target.address != replica.options.address);

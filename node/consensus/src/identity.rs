@@ -47,8 +47,9 @@ use pacsvault_ports::{
 };
 
 use crate::{
+    error::Error,
     messages::MatchIndexesRow,
-    options::{Error, Options},
+    options::Options,
     rows::{decode_row, encode_row},
     state::APPLIED,
     types::node_of,

@@ -8,9 +8,9 @@
 //! 1. The node is up and not draining, and its site is not behind an impaired link.
 //! 2. It reaches a strict superset of the members that the leader reaches.
 //! 3. It reaches the same members, and its clock agrees with the majority.
-//! 4. It is equal in all of the above, and is in the preferred site.
+//! 4. It is equal in all of the above, and is a storage node in the preferred site.
 //! 5. It is equal in all of the above, and is a storage node while the leader is a witness. A
-//!    witness often has no keyring, which the leader needs for share links and key rotation.
+//!    witness has no keyring, and rejects the commands that weaken the protection of data.
 //!
 //! Two nodes that see the same layout and connectivity therefore never pass leadership back and
 //! forth. A transfer waits until its reason has persisted for a while, and waits longer after a
@@ -70,7 +70,8 @@ impl LeaderCandidate {
 
     /// Ranks nodes that reach the same members, by criteria 3 to 5. A greater value is better.
     fn suitability(&self, preferred_site: Option<&SiteName>) -> (bool, bool, bool) {
-        let is_preferred = preferred_site.is_some_and(|site| *site == self.site);
+        let is_preferred =
+            self.is_storage_node && preferred_site.is_some_and(|site| *site == self.site);
         (self.clock_in_sync, is_preferred, self.is_storage_node)
     }
 
@@ -301,7 +302,11 @@ mod tests {
             ..with_reach(voter(1, "cloud"), &[1, 2, 3])
         };
         let connected = [with_reach(voter(2, "a"), &[1, 2, 3])];
-        assert!(better_leader_exists(&witness, &connected, None));
+        assert!(better_leader_exists(
+            &witness,
+            &connected,
+            Some(&witness.site)
+        ));
         assert_eq!(best_successor(&witness, &connected, None), Some(NodeId(2)));
         let partitioned = [with_reach(voter(2, "a"), &[1, 2])];
         assert_eq!(best_successor(&witness, &partitioned, None), None);

@@ -17,6 +17,7 @@
 //!   new replica (`identity`).
 //! - A replica whose disk is stalled withdraws from Raft until the disk recovers (`storage`).
 //! - A corrupt replica is replaced by a new replica of the same node (`replacement`).
+//! - No leader can remove the recent states of the catalog from a node ([`history`]).
 //! - A restarted leader never resumes its term (openraft's leader restore is disabled).
 //!
 //! # Linearizable reads
@@ -30,6 +31,7 @@
 
 mod autopilot;
 mod clock;
+mod error;
 mod facade;
 mod followers;
 #[cfg(feature = "fuzzing")]
@@ -38,6 +40,7 @@ pub mod fuzzing;
 mod gate;
 mod handshake;
 mod heartbeats;
+pub mod history;
 mod identity;
 mod isolation;
 mod leadership;
@@ -57,6 +60,7 @@ mod replacement;
 pub mod replica;
 mod replicate;
 pub mod rescue;
+pub mod rewind;
 mod rows;
 mod scrub;
 mod server;
@@ -70,9 +74,10 @@ mod ticks;
 pub mod types;
 pub mod voters;
 
+pub use error::Error;
 pub use facade::{Consensus, start, start_with_log_env};
 pub use openraft_rt_tokio::TokioRuntime;
-pub use options::{Error, Options};
+pub use options::Options;
 pub use quarantine::Quarantine;
 pub use replica::{ClockOffset, MemberStatus, Replica, ReplicationState, Status, StorageStatus};
 pub use types::{Member, Types};

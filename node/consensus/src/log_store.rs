@@ -61,9 +61,9 @@ use pacsvault_ports::{
 use tokio::sync::Notify;
 
 use crate::{
+    error::Error,
     log_retention::LogSpans,
     messages::{MatchIndexRow, MatchIndexesRow, TermsRow},
-    options::Error,
     rows::{
         EntryRow, LogIdRow, PayloadRow, RowError, VoteRow, decode_row, encode_row, entry_from_row,
         entry_row,
@@ -74,7 +74,7 @@ use crate::{
 
 const VOTE: &[u8] = b"v";
 const COMMITTED: &[u8] = b"c";
-const PURGED: &[u8] = b"p";
+pub(crate) const PURGED: &[u8] = b"p";
 const TERMS: &[u8] = b"t";
 const SPANS: &[u8] = b"s";
 const MATCH_INDEXES: &[u8] = b"h";
@@ -282,8 +282,7 @@ impl LogStore {
 
     /// Returns whether the log contains `id`, or contained it before a purge.
     pub(crate) fn contains(&self, id: LogId) -> bool {
-        let inner = self.shared.lock();
-        inner.last.is_some_and(|last| id.index <= last.index) && inner.terms.matches(id)
+        self.shared.lock().contains(id)
     }
 
     /// Removes a tail that conflicts with `applied`, which is the last entry in the state. Call this
@@ -511,6 +510,10 @@ impl Inner {
         self.queue.push_back(write);
     }
 
+    fn contains(&self, id: LogId) -> bool {
+        self.last.is_some_and(|last| id.index <= last.index) && self.terms.matches(id)
+    }
+
     fn first_index(&self) -> u64 {
         self.purged.map_or(self.oldest_index, |id| id.index + 1)
     }
@@ -723,7 +726,7 @@ impl Shared {
     }
 }
 
-fn entry_key(index: u64) -> Vec<u8> {
+pub(crate) fn entry_key(index: u64) -> Vec<u8> {
     let mut key = Vec::with_capacity(9);
     key.push(ENTRY);
     key.extend_from_slice(&index.to_be_bytes());
@@ -755,18 +758,13 @@ fn load(kv: &dyn Kv) -> Result<Inner, Error> {
     };
     let committed = load_log_id(kv, COMMITTED, "committed position")?;
     let purged = load_log_id(kv, PURGED, "purge position")?;
-    let decode = |value: Vec<u8>| {
-        decode_row::<EntryRow>(value)
-            .and_then(entry_from_row)
-            .map_err(corrupt_record("log entry"))
-    };
     let last = match kv.last(&[ENTRY], ENTRY_END)? {
-        Some((_, value)) => Some(decode(value)?.log_id),
+        Some((_, value)) => Some(decode_entry(value)?.log_id),
         None => None,
     };
     let mut first = 0;
     if let Some((_, value)) = kv.scan(&[ENTRY], ENTRY_END, 1)?.pop() {
-        first = decode(value)?.log_id.index;
+        first = decode_entry(value)?.log_id.index;
         if let Some(expected) = purged
             .map(|id| id.index + 1)
             .filter(|expected| first != *expected)
@@ -824,6 +822,32 @@ pub(crate) fn read_last_log_id(kv: &dyn Kv) -> Result<LogId, Error> {
         record: "log".into(),
         reason: "the log is empty".into(),
     })
+}
+
+/// Returns whether the log in `kv` contains all `ids`, as defined by [`LogStore::contains`].
+pub(crate) fn read_contains(
+    kv: &dyn Kv,
+    mut ids: impl Iterator<Item = LogId>,
+) -> Result<bool, Error> {
+    let inner = load(kv)?;
+    Ok(ids.all(|id| inner.contains(id)))
+}
+
+/// Reads the entries in `kv` that follow `previous` without a gap.
+pub(crate) fn read_entries_after(
+    kv: &dyn Kv,
+    previous: Option<LogId>,
+) -> impl Iterator<Item = Result<Entry, Error>> {
+    let first = previous.map_or(0, |id| id.index.saturating_add(1));
+    (first..u64::MAX)
+        .map_while(|index| kv.get(&entry_key(index)).transpose())
+        .map(|value| decode_entry(value?))
+}
+
+fn decode_entry(value: Vec<u8>) -> Result<Entry, Error> {
+    decode_row(value)
+        .and_then(entry_from_row)
+        .map_err(corrupt_record("log entry"))
 }
 
 /// Returns the changes that make `replica_id` the sole member of the log in `kv`

@@ -1,4 +1,4 @@
-//! The configuration of a replica, and the errors that can prevent it from starting.
+//! The configuration of a replica.
 //!
 //! # Invariants
 //!
@@ -12,48 +12,12 @@ use std::{sync::Arc, time::Duration};
 use openraft::{Config, SnapshotPolicy, StepDownPolicy};
 use pacsvault_model::config::ClusterConfig;
 use pacsvault_model::ids::{ClusterId, Incarnation, NodeId, NodeName, SiteName};
-use pacsvault_ports::{
-    kv::{InstallError, KvError},
-    peer::Target,
-};
+use pacsvault_ports::peer::Target;
 
-use crate::{quarantine::Quarantine, types::Member};
+use crate::{error::Error, history::History, quarantine::Quarantine, types::Member};
 
 /// The maximum size of one chunk of a snapshot. 1 MiB fits within every message limit.
 pub(crate) const CHUNK_BYTES_MAX: u32 = 1 << 20;
-
-/// An error that prevents a replica from starting or forces it to stop.
-#[derive(Debug, Clone, thiserror::Error)]
-#[non_exhaustive]
-pub enum Error {
-    /// A store failed. It must be reopened before it is used again.
-    #[error("the Raft store failed")]
-    Store(#[from] KvError),
-    /// The files of a store failed verification. The replica must be replaced.
-    #[error("{0}")]
-    StoreCorrupt(String),
-    /// A snapshot could not be installed.
-    #[error("cannot install the catalog snapshot")]
-    Install(#[from] InstallError),
-    /// A stored record cannot be decoded. Either a newer release wrote it, or an operator must
-    /// reset this replica.
-    #[error("Raft record \"{record}\" is corrupt: {reason}")]
-    Corrupt { record: String, reason: String },
-    /// The options are inconsistent, for example because the heartbeat interval exceeds the
-    /// election timeout.
-    #[error("invalid Raft options: {0}")]
-    InvalidOptions(String),
-    /// The data belongs to another node, incarnation or cluster, or this node cannot use it, for
-    /// example because the Raft log is missing.
-    #[error("the Raft data in this directory belongs to {0}")]
-    ForeignData(String),
-    /// The node began to shut down during startup.
-    #[error("the node is shutting down")]
-    Stopping,
-    /// openraft stopped for the given reason.
-    #[error("the replica stopped: {0}")]
-    Fatal(String),
-}
 
 /// The identity, timeouts and limits of a replica.
 #[derive(Debug, Clone)]
@@ -140,6 +104,8 @@ pub struct Options {
     /// Keeps the files of a corrupt replica. Unset by default, in which case corruption is reported
     /// but the replica is not replaced.
     pub quarantine: Option<Arc<dyn Quarantine>>,
+    /// Records every applied entry. Unset by default, in which case the node has no recovery window.
+    pub history: Option<Arc<History>>,
 }
 
 impl Options {
@@ -181,6 +147,7 @@ impl Options {
             leader_settle: Duration::from_secs(10),
             compare_every: Duration::from_secs(30),
             quarantine: None,
+            history: None,
         }
     }
 

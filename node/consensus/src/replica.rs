@@ -28,6 +28,8 @@ use pacsvault_ports::{
     peer::{Freshness, RequestError},
 };
 
+use crate::history::History;
+
 /// The clock skew above which operators are warned and leadership moves to another node. It is far
 /// greater than any network delay, and far smaller than the time window for writes.
 pub(crate) const CLOCK_SKEW_MAX_MILLIS: u64 = 10_000;
@@ -220,6 +222,11 @@ pub trait Replica: Send + Sync + 'static {
     fn catalog_time(&self) -> WallMillis;
 
     fn status(&self) -> Status;
+
+    /// Returns this node's recovery window, if it has one.
+    fn history(&self) -> Option<Arc<History>> {
+        None
+    }
 
     /// Records that member `node` is at `address`, which may be newer than the layout.
     fn record_address(&self, node: NodeId, address: &str);

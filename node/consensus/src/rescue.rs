@@ -27,9 +27,10 @@ use pacsvault_ports::{
 };
 
 use crate::{
+    error::Error,
     identity, log_store,
     messages::MatchIndexRow,
-    options::{Error, Options},
+    options::Options,
     state::State,
     types::{Member, node_of},
 };
@@ -125,6 +126,11 @@ impl Survivor {
             .nodes
             .values()
             .filter(|node| node.state != NodeState::Removed && node.id != self.node);
+        self.become_sole_member(&Vec::from_iter(others.map(|node| node.id)), random)
+    }
+
+    /// Makes this replica the sole member, and assigns new replica IDs to `others`.
+    pub(crate) fn become_sole_member(&self, others: &[NodeId], random: u64) -> Result<(), Error> {
         let mut match_indexes = log_store::read_match_indexes(self.log.as_ref())?;
         match_indexes.replicas.extend(
             self.state
@@ -139,7 +145,7 @@ impl Survivor {
             new_id(self.node),
             random,
         )?;
-        let others = others.map(|node| new_id(node.id)).collect();
+        let others = others.iter().copied().map(new_id).collect();
         let mut changes =
             log_store::sole_member_changes(self.log.as_ref(), replica_id, &self.member, others)?;
         changes.push(identity_change);

@@ -90,14 +90,6 @@ fn install_error(state: &State, error: InstallError) -> RequestError {
     }
 }
 
-fn stopping() -> RequestError {
-    RequestError::new(
-        Class::Retry,
-        ErrorCode::ShuttingDown,
-        "the node is shutting down",
-    )
-}
-
 impl Checkpoints {
     pub(crate) fn new(state: Arc<State>, env: SharedEnv) -> Self {
         Self {
@@ -179,7 +171,7 @@ impl Checkpoints {
         let state = self.state.clone();
         let result = blocking(self.env.as_ref(), move || state.checkpoint())
             .await
-            .ok_or_else(stopping)?;
+            .ok_or_else(RequestError::shutting_down)?;
         let (meta, checkpoint) =
             result.map_err(|error: KvError| self.state.store_failed(&error))?;
         let (term, index) = meta
@@ -221,7 +213,7 @@ impl Checkpoints {
         let checkpoint = self.touch(id).ok_or_else(|| snapshot_unavailable(id))?;
         blocking(self.env.as_ref(), move || checkpoint.files().to_vec())
             .await
-            .ok_or_else(stopping)
+            .ok_or_else(RequestError::shutting_down)
     }
 
     pub(crate) async fn read(
@@ -246,7 +238,7 @@ impl Checkpoints {
         })
         .await;
         result
-            .ok_or_else(stopping)?
+            .ok_or_else(RequestError::shutting_down)?
             .map(Bytes::from)
             .map_err(|error| self.state.store_failed(&error))
     }
@@ -294,7 +286,7 @@ impl SnapshotDownload {
         let id = self.id.clone();
         let started = blocking(self.env.as_ref(), move || state.begin_install(&id)).await;
         let mut installer = started
-            .ok_or_else(stopping)?
+            .ok_or_else(RequestError::shutting_down)?
             .map_err(|error| self.state.store_failed(&error))?;
         let mut completed_bytes = 0_u64;
         for file in &files {
@@ -402,7 +394,7 @@ impl SnapshotDownload {
                 .map(|()| installer)
                 .map_err(|error| install_error(&state, error))
         });
-        written.await.ok_or_else(stopping)?
+        written.await.ok_or_else(RequestError::shutting_down)?
     }
 
     /// Discards all received data, because the file `name` is corrupt.

@@ -61,10 +61,11 @@ use pacsvault_ports::{
 };
 
 use crate::{
+    error::Error,
+    history::{History, Source},
     log_retention::LogRetention,
     log_store::{DurableState, SWEPT},
     machine::Catalog,
-    options::Error,
     rows::{LogIdRow, MembershipRow, decode_row, encode_row, membership_from_row, membership_row},
     types::{CommittedLeaderId, Entry, LogId, Member, SnapshotMeta, StoredMembership, Types},
 };
@@ -171,6 +172,7 @@ impl View for ConsistentView {
 pub struct State {
     kv: Arc<dyn Kv>,
     view: Arc<ConsistentView>,
+    history: Option<Arc<History>>,
     env: SharedEnv,
     /// Locked while a batch is applied and while a checkpoint is started, so that a checkpoint
     /// reflects exactly one position.
@@ -291,6 +293,14 @@ impl State {
     /// Returns [`Error::Store`] if `kv` fails, and [`Error::Corrupt`] if the catalog or a Raft
     /// record cannot be loaded.
     pub fn open(kv: Arc<dyn Kv>, env: SharedEnv) -> Result<Arc<Self>, Error> {
+        Self::open_with_history(kv, env, None)
+    }
+
+    pub(crate) fn open_with_history(
+        kv: Arc<dyn Kv>,
+        env: SharedEnv,
+        history: Option<Arc<History>>,
+    ) -> Result<Arc<Self>, Error> {
         let view = Arc::new(ConsistentView {
             store: KvView(kv.clone()),
             rebuild_seq: AtomicU64::new(0),
@@ -301,6 +311,7 @@ impl State {
         let durable_index = AtomicU64::new(published.applied.0);
         Ok(Arc::new(Self {
             view,
+            history,
             kv,
             env,
             applied_meta: Mutex::new(applied_state.meta()),
@@ -436,9 +447,41 @@ impl State {
         // previous flush.
         crash::point("consensus.4");
         self.ensure_writable()?;
+        self.update_history(History::flush)?;
         self.stop_on_error(self.kv.flush())?;
         self.durable_index.fetch_max(applied.0, Ordering::SeqCst);
         Ok(())
+    }
+
+    /// Expires old history, and begins a new segment if one is due. Performs blocking I/O.
+    pub(crate) fn maintain_history(&self) -> Result<(), KvError> {
+        self.update_history(|history| {
+            if history.now() >= history.next_segment_at() && self.last_applied_id().is_some() {
+                // This leaves little to flush while the lock keeps entries from being applied.
+                self.flush()?;
+                let applied_state = lock(&self.applied_state);
+                self.ensure_writable()?;
+                history.begin_segment(&self.history_source(&applied_state))?;
+            }
+            history.expire()
+        })
+    }
+
+    /// A failure stops the replica, which must not make changes that cannot be undone.
+    fn update_history(
+        &self,
+        update: impl FnOnce(&History) -> Result<(), KvError>,
+    ) -> Result<(), KvError> {
+        self.ensure_writable()?;
+        self.stop_on_error(self.history.as_deref().map_or(Ok(()), update))
+    }
+
+    fn history_source(&self, applied_state: &AppliedState) -> Source<'_> {
+        Source {
+            store: self.kv.as_ref(),
+            applied: applied_state.applied,
+            time: applied_state.catalog.time(),
+        }
     }
 
     /// Rewrites the store without the values that were overwritten or deleted up to `erasure`.
@@ -490,8 +533,9 @@ impl State {
         self.stop_on_error(self.kv.begin_install(id))
     }
 
-    fn apply_batch(&self, entries: &[Entry]) -> Result<Vec<Vec<Outcome>>, String> {
+    pub(crate) fn apply_batch(&self, entries: &[Entry]) -> Result<Vec<Vec<Outcome>>, String> {
         let mut applied_state = lock(&self.applied_state);
+        let source = self.history_source(&applied_state);
         let mut applied = applied_state.applied;
         let mut new_membership = None;
         let mut commands = Vec::with_capacity(entries.len());
@@ -521,6 +565,8 @@ impl State {
         if let Some(next) = &new_membership {
             batch.put(MEMBERSHIP, encode_row(&membership_row(next)));
         }
+        self.update_history(|history| history.record(&source, entries))
+            .map_err(|error| error.to_string())?;
         // CRASH(consensus.5): the effects, the position and the membership are one atomic batch. If
         // it is lost, so are all later batches, and the log is replayed from the position that
         // remains. The log is purged only up to the flushed position.
@@ -561,6 +607,7 @@ impl State {
         // state is ahead of the log and purges the log up to it.
         crash::point("consensus.6");
         self.ensure_writable()?;
+        self.update_history(History::flush)?;
         match data {
             SnapshotData::Received {
                 installer: install,
@@ -593,23 +640,31 @@ impl State {
 
     fn install_from_local(&self, meta: &SnapshotMeta, source: &Self) -> Result<(), InstallError> {
         let (_, checkpoint) = source.checkpoint()?;
-        let mut installer = self
+        let installer = self
             .kv
             .begin_install(&format!("local-{:?}", meta.last_log_id))?;
-        for file in checkpoint.files() {
-            let mut offset = installer.received(&file.name)?;
-            while offset < file.len_bytes {
-                let chunk = checkpoint.read(&file.name, offset, COPY_BYTES)?;
-                installer.write(&file.name, offset, &chunk)?;
-                offset += chunk.len() as u64;
-            }
-        }
-        installer.finish(checkpoint.files())
+        install_checkpoint(checkpoint.as_ref(), installer)
     }
 }
 
+/// Installs a checkpoint of another store in this process.
+pub(crate) fn install_checkpoint(
+    checkpoint: &dyn Checkpoint,
+    mut installer: Box<dyn CheckpointInstaller>,
+) -> Result<(), InstallError> {
+    for file in checkpoint.files() {
+        let mut offset = installer.received(&file.name)?;
+        while offset < file.len_bytes {
+            let chunk = checkpoint.read(&file.name, offset, COPY_BYTES)?;
+            installer.write(&file.name, offset, &chunk)?;
+            offset += chunk.len() as u64;
+        }
+    }
+    installer.finish(checkpoint.files())
+}
+
 /// Formats an error with all of its sources.
-fn error_chain(error: &dyn std::error::Error) -> String {
+pub(crate) fn error_chain(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut source = error.source();
     while let Some(next) = source {

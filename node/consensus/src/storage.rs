@@ -17,6 +17,7 @@
 //!   regardless of which component encounters it.
 //! - At most one probe accesses the disk at a time.
 
+use std::path::Path;
 use std::sync::{
     Arc, Mutex, OnceLock, PoisonError,
     atomic::{AtomicBool, Ordering},
@@ -255,6 +256,10 @@ impl Kv for MonitoredKv {
 
     fn freeze(&self) -> Result<CheckpointBuilder, KvError> {
         self.observe(self.inner.freeze())
+    }
+
+    fn link_files(&self, target: &Path) -> Result<(), KvError> {
+        self.observe(self.inner.link_files(target))
     }
 
     fn begin_install(&self, id: &str) -> Result<Box<dyn CheckpointInstaller>, KvError> {

@@ -36,14 +36,13 @@ pub async fn describe(
         .staged()
         .get(&key)
         .map(|staged| staged.record.commit.content_id);
-    let patient = Vec::from_iter(request.patient.into_iter().map(Attribute::from));
-    let keyring = context
-        .node
-        .parts
-        .keys
-        .for_read()
-        .ok()
-        .filter(|_| !patient.is_empty());
+    let keyring = context.node.parts.keys.for_read().ok();
+    let patient = keyring
+        .as_ref()
+        .and_then(|keyring| keyring.decrypt_arrival(&key, &request.encrypted_patient))
+        .unwrap_or(request.patient);
+    let patient = Vec::from_iter(patient.into_iter().map(Attribute::from));
+    let keyring = keyring.filter(|_| !patient.is_empty());
     let sender = context.requester.subject();
     let arrival = context.node.scan(move |view| {
         let stored = arrival::stored_instance(view, &study, &uid)?;

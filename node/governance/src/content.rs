@@ -25,7 +25,7 @@ use crate::{
     context::{Authorized, RequestContext},
     emergency::{EmergencyScope, study_uid_of},
     error::{Error, denied},
-    patients, search_keys, search_terms, study_view,
+    patients, review, search_keys, search_terms, study_view,
 };
 
 /// Authorizes a lookup, listing or search, passes it to the service, and records the result in the
@@ -97,12 +97,20 @@ pub async fn read(
     if let Some(emergency) = emergency_scope {
         reply = Box::pin(emergency.filter(context.node, reply)).await?;
     }
+    if let Reply::Find(page) = reply {
+        let tenant = scope.tenant.clone();
+        reply = Reply::Find(Box::pin(review::omit_withheld(context.node, tenant, page)).await?);
+    }
     event.scopes = returned_scopes(context, &reply, scope)?
         .into_iter()
         .collect();
     if let Some((tenant, terms)) = terms {
         let encrypted = search_terms::encrypt(context.node, &tenant, &terms, &event.scopes)?;
         event.search_terms = Some(encrypted);
+    } else {
+        for scope in &event.scopes {
+            review::check_not_withheld(context, scope)?;
+        }
     }
     if !event.scopes.is_empty() {
         context.record(event).await?;

@@ -114,6 +114,7 @@ async fn node_locations(
             name: String::new(),
             state: state.into(),
             detail: detail.to_owned(),
+            expected_gone_millis: None,
         };
     if node.state == NodeState::Removed {
         return vec![location(
@@ -181,6 +182,7 @@ fn backup_locations(view: &dyn View) -> Result<Vec<ErasureLocation>, CatalogErro
         name,
         state: ErasureLocationState::External.into(),
         detail: detail.to_owned(),
+        expected_gone_millis: None,
     };
     let mut locations = Vec::new();
     for record in reports::records(view, &[JobKind::Backup])? {

@@ -15,7 +15,7 @@ use crate::{
     jobs::{self, runner::StudyEditor},
     key_rotation,
     local::{GovernanceParts, LocalNode},
-    maintenance, protection, queue, usage,
+    maintenance, protection, queue, review, usage,
 };
 
 /// Access control, auditing and retention on one node. Serve requests through
@@ -94,6 +94,7 @@ impl Governance {
                     .chain(protection::warnings(&protection::status(&self.node)?))
                     .chain(usage::warnings(&self.node)?)
                     .chain(jobs::status::warnings(&self.node)?)
+                    .chain(review::warning(view.as_ref())?)
                     .collect(),
             )
         };

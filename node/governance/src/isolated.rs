@@ -96,6 +96,7 @@ pub fn add_status(node: &LocalNode, reply: &mut Reply) {
                 name: "audit journal".to_owned(),
                 state: v1::ErasureLocationState::Pending.into(),
                 detail: "the journal may contain search terms until it has been merged".to_owned(),
+                expected_gone_millis: None,
             });
         }
         _ => {}

@@ -56,6 +56,8 @@ mod quarantine;
 mod queue;
 mod recent_records;
 mod retention;
+mod review;
+mod root_key;
 pub mod rules;
 mod search_keys;
 mod search_terms;

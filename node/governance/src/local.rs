@@ -126,6 +126,10 @@ impl LocalNode {
         self.replica()?.layout().ok_or_else(not_member)
     }
 
+    pub fn is_witness(&self, name: &NodeName) -> bool {
+        self.layout().is_ok_and(|layout| layout.is_witness(name))
+    }
+
     pub fn view(&self) -> Result<Arc<dyn View>, RequestError> {
         Ok(self.replica()?.view())
     }
@@ -255,13 +259,7 @@ impl LocalNode {
     ) -> Result<T, Error> {
         let view = self.view()?;
         let result = blocking(self.parts.env.as_ref(), move || read(view.as_ref())).await;
-        result.ok_or_else(|| {
-            RequestError::new(
-                Class::Retry,
-                ErrorCode::ShuttingDown,
-                "the node is shutting down",
-            )
-        })?
+        result.ok_or_else(RequestError::shutting_down)?
     }
 }
 

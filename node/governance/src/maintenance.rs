@@ -21,7 +21,7 @@ use pacsvault_ports::{
     worker::{self, Worker, WorkerState},
 };
 
-use crate::{assessment::QueuePass, error::Error, failures, local::LocalNode};
+use crate::{assessment::QueuePass, error::Error, failures, local::LocalNode, root_key};
 
 /// The interval between polls. A study that is still being received is assessed again at each poll,
 /// which adds one Raft log entry each time.
@@ -172,6 +172,7 @@ async fn maintain(
     let status = replica.status();
     let state = state::state(replica.view().as_ref())?;
     let is_leader = status.current_leader() == Some(status.node);
+    root_key::maintain_pin(node, is_leader).await?;
     if progress.clock_millis != state.clock_millis {
         progress.clock_millis = state.clock_millis;
         progress.clock_observed_at = now;

@@ -73,11 +73,12 @@ pub async fn serve(
     match &mut request {
         // This replica may not know of a revocation yet. The catalog checks the key again.
         Request::Join(join) => join.key = key,
-        Request::Propose(proposal) => {
-            if let Some(outcomes) = Box::pin(forwarded::check(node, &sender, proposal)).await? {
-                return Ok(Reply::Propose(outcomes));
-            }
+        Request::GetShard(_) | Request::PutShard(_) if node.is_witness(&sender) => {
+            return Err(denied(format!(
+                "node {sender} is a witness, which cannot access shards"
+            )));
         }
+        Request::Propose(proposal) => Box::pin(forwarded::check(node, &sender, proposal)).await?,
         _ => {}
     }
     Ok(guard.handle(caller, request).await?)

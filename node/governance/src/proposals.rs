@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use pacsvault_authz::{
     GrantScope, Permission,
-    command::{self, Requirement},
+    command::{self, Requirement, Route},
     policy::check_not_blocked,
 };
 use pacsvault_catalog::{approval, audit, history, jobs, objects};
@@ -29,15 +29,18 @@ use pacsvault_model::{
     ids::{ObjectKey, ObjectScope, VersionNumber},
     limits::VIEW_LEASE_MILLIS,
     origin::{Principal, USER_PREFIX},
+    policy::has_second_approver,
     wire::{InvalidField, Proposal},
 };
-use pacsvault_ports::peer::{Method, Reply, Request, RequestError, rejection_to_error};
+use pacsvault_ports::peer::{
+    Class, ErrorCode, Method, Reply, Request, RequestError, rejection_to_error,
+};
 
 use crate::{
     assessment,
     context::{RequestContext, stamp_source},
     error::{Error, denied},
-    key_rotation, node_removal, rules,
+    key_rotation, node_removal, root_key, rules,
 };
 
 /// How long the response to a rejection or an erasure is delayed, so that every lease on an earlier
@@ -49,6 +52,14 @@ pub const LEASE_WAIT: Duration = Duration::from_millis(VIEW_LEASE_MILLIS * 5 / 4
 /// If the proposal sets retention dates and this node has the keyring, the node discards the
 /// proposed dates and evaluates the retention rules for those studies itself.
 pub async fn propose(context: &RequestContext<'_>, proposal: Proposal) -> Result<Reply, Error> {
+    for command in proposal.iter() {
+        if let Some(GovernanceCommand::ResetPolicy(reset)) = command.governance() {
+            if proposal.commands.len() > 1 {
+                return Err(denied("a policy reset must be submitted alone"));
+            }
+            return Box::pin(root_key::reset_policy(context.node, reset)).await;
+        }
+    }
     let must_outlast_leases = !is_forwarded(context) && proposal.iter().any(may_withdraw_instances);
     let reply = authorize_and_submit(context, proposal).await?;
     if must_outlast_leases {
@@ -154,6 +165,16 @@ async fn authorize_and_submit(
     if !requires_leader {
         return context.call_service(Request::Propose(proposal)).await;
     }
+    // A witness leads while the link between two sites is down, so it must serve routine commands.
+    if context.node.is_witness(&context.node.parts.name)
+        && proposal
+            .iter()
+            .any(|command| command::rule(command).route == Route::DirectToLeader)
+    {
+        let text = "a witness cannot perform this operation; if it is the leader, run `pacsvault \
+                    cluster transfer-leader NODE`";
+        return Err(RequestError::new(Class::Retry, ErrorCode::NotLeader, text).into());
+    }
     for command in proposal.iter() {
         Box::pin(node_removal::check_no_backlog(context.node, command)).await?;
     }
@@ -254,7 +275,7 @@ fn collect_permissions(
 }
 
 /// If `command` installs an access policy, validates the policy's retention rules. Also rejects a
-/// `SetPolicy` command that would block the requester.
+/// `SetPolicy` command that would block the requester, or turn on approval that nobody could give.
 fn check_new_policy(context: &RequestContext<'_>, command: &Command) -> Result<(), Error> {
     let Command::Governance(governance) = command else {
         return Ok(());
@@ -269,9 +290,21 @@ fn check_new_policy(context: &RequestContext<'_>, command: &Command) -> Result<(
         .tenants
         .iter()
         .try_for_each(|tenant| rules::check(&tenant.retention_rules))?;
-    if matches!(**governance, GovernanceCommand::SetPolicy(_))
-        && check_not_blocked(policy, &context.requester).is_err()
+    if !matches!(**governance, GovernanceCommand::SetPolicy(_)) {
+        return Ok(());
+    }
+    if policy.requires_approval()
+        && !context.node.policy().requires_approval()
+        && !has_second_approver(policy.message())
     {
+        return Err(InvalidField::new(
+            "require_approval",
+            "there is no second approver; first grant access-admin in all tenants to two users, \
+             or to two operator certificates with --unattended",
+        )
+        .into());
+    }
+    if check_not_blocked(policy, &context.requester).is_err() {
         return Err(InvalidField::new(
             "blocked",
             "you cannot block yourself; another access administrator must do it",

@@ -50,7 +50,7 @@ use crate::{
     error::{Error, denied},
     failures,
     local::LocalNode,
-    study_view,
+    review, study_view,
 };
 
 /// The maximum number of shares in one page. Listing a share requires reading its study.
@@ -461,7 +461,8 @@ impl ShareAccess<'_> {
             Some(link) => ShareState::from_link_and_study(view, &keyring, &link, now),
             None => Ok(ShareState::Revoked),
         });
-        self.require_open(action, state.await?).await
+        self.require_open(action, state.await?).await?;
+        review::check_not_withheld(&self.context, &self.link.share.study)
     }
 
     async fn require_open(&self, action: &str, state: ShareState) -> Result<(), Error> {

@@ -21,7 +21,7 @@ use pacsvault_patients::{
 };
 use pacsvault_ports::peer::{Freshness, List, ListScope};
 
-use crate::{assessment, context::RequestContext, error::Error, local::LocalNode};
+use crate::{assessment, context::RequestContext, error::Error, local::LocalNode, review};
 
 const QUEUED_PATIENTS_MAX: usize = 64;
 
@@ -50,6 +50,7 @@ pub async fn compute(
     let queued = queued_patients(request)?;
     let as_of = request.as_of_millis.map(WallMillis);
     wait_for_writes(node, &scope, as_of.map_or(freshness, Freshness::AsOf)).await?;
+    review::check_not_withheld(context, &scope)?;
     let finds_disputes = request.find_disputes;
     if finds_disputes && !context.is_stale && retention::is_pending(node.view()?.as_ref(), &scope)?
     {

@@ -15,11 +15,7 @@ use std::{
     sync::Arc,
 };
 
-use pacsvault_ports::{
-    crash,
-    kv::{Checkpoint, CheckpointFile, KvError},
-};
-use rocksdb::{DB, checkpoint};
+use pacsvault_ports::kv::{Checkpoint, CheckpointFile, KvError};
 
 use crate::{
     directory::remove_dir,
@@ -41,25 +37,14 @@ pub(crate) struct RocksCheckpoint {
 }
 
 impl RocksCheckpoint {
-    /// Creates a checkpoint of all previous writes in `path`, which must not exist. The file list
-    /// is empty until [`Self::hash_files`] is called.
-    pub(crate) fn create(
-        shared: Arc<SharedState>,
-        db: &DB,
-        path: PathBuf,
-    ) -> Result<Self, KvError> {
-        // CRASH(kv.6): a partial checkpoint has not been returned to any caller, and the next open
-        // removes it.
-        crash::point("kv.6");
-        checkpoint::Checkpoint::new(db)
-            .and_then(|builder| builder.create_checkpoint(&path))
-            .map_err(step_failed(CREATE_STEP))?;
-        // From here on, dropping the checkpoint removes its directory.
-        Ok(Self {
+    /// Takes ownership of the linked files in `path`. The file list is empty until
+    /// [`Self::hash_files`] is called.
+    pub(crate) fn new(shared: Arc<SharedState>, path: PathBuf) -> Self {
+        Self {
             path,
             files: Vec::new(),
             _shared: shared,
-        })
+        }
     }
 
     /// Reads every file of the checkpoint, and records its length and digest.

@@ -34,6 +34,7 @@ mod directory;
 mod error;
 mod generation;
 mod install;
+mod named;
 mod options;
 mod rewrite;
 mod shared;
@@ -41,5 +42,6 @@ mod store;
 mod throttle;
 mod verify;
 
+pub use named::RocksDirectory;
 pub use options::{Journal, Options};
 pub use store::RocksKv;

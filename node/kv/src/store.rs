@@ -12,7 +12,7 @@ use pacsvault_ports::{
         RemovalCheck, RewriteError, Row, Rows,
     },
 };
-use rocksdb::{DBRawIterator, ReadOptions, WriteBatch, WriteOptions};
+use rocksdb::{DBRawIterator, ReadOptions, WriteBatch, WriteOptions, checkpoint::Checkpoint};
 
 use crate::{
     checkpoint::RocksCheckpoint,
@@ -194,20 +194,26 @@ impl Kv for RocksKv {
         rewrite(&self.shared)
     }
 
+    fn link_files(&self, target: &Path) -> Result<(), KvError> {
+        let generation = self.shared.generation_for_read()?;
+        let link = || {
+            // RocksDB also flushes when it creates a checkpoint. The flush is explicit here because a
+            // store without a WAL depends on it: the checkpoint would otherwise lack the writes that
+            // are only in memtables.
+            generation.db().flush()?;
+            // CRASH(kv.6): nothing refers to a partial checkpoint, and its owner removes it later.
+            crash::point("kv.6");
+            Checkpoint::new(generation.db())?.create_checkpoint(target)
+        };
+        link()
+            .map_err(rocksdb_failed("creating a checkpoint"))
+            .inspect_err(|error| self.shared.poison(error))
+    }
+
     fn freeze(&self) -> Result<CheckpointBuilder, KvError> {
         let path = self.shared.next_checkpoint_path();
-        let generation = self.shared.generation_for_read()?;
-        // RocksDB also flushes when it creates a checkpoint. The flush is explicit here because a
-        // store without a WAL depends on it: the checkpoint would otherwise lack the writes that
-        // are only in memtables.
-        let flushed = generation
-            .db()
-            .flush()
-            .map_err(rocksdb_failed("creating a checkpoint"));
-        let checkpoint = flushed.and_then(|()| {
-            RocksCheckpoint::create(Arc::clone(&self.shared), generation.db(), path)
-        });
-        let checkpoint = checkpoint.inspect_err(|error| self.shared.poison(error))?;
+        self.link_files(&path)?;
+        let checkpoint = RocksCheckpoint::new(self.shared.clone(), path);
         let shared = self.shared.clone();
         Ok(Box::new(move || {
             Ok(Arc::new(

@@ -746,8 +746,8 @@ impl ShardVolume for ObjectVolume {
         })
     }
 
-    fn contains(&self, id: ShardId) -> bool {
-        lock(&self.0.index).object_bytes(id).is_some()
+    fn stored_bytes(&self, id: ShardId) -> Option<u64> {
+        lock(&self.0.index).object_bytes(id)
     }
 
     fn shards_of(&self, write_id: WriteId) -> Vec<ShardId> {

@@ -233,6 +233,14 @@ fn space_usage(
             .values()
             .map(|volume| volume.limits.reclaimable_bytes)
             .fold(0, u64::saturating_add),
+        retained_bytes: volumes
+            .values()
+            .map(|volume| volume.limits.retained_bytes)
+            .fold(0, u64::saturating_add),
+        history_bytes: volumes
+            .values()
+            .map(|volume| volume.limits.history_bytes)
+            .fold(0, u64::max),
         packs: packed.packs,
         packed_instances: packed.members,
         packed_logical_bytes: packed.content_bytes,

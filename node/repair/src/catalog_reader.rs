@@ -33,17 +33,9 @@ impl CatalogReader {
         let view = self.replica.view();
         let result = blocking(self.env.as_ref(), move || query(view.as_ref())).await;
         result
-            .ok_or_else(shutting_down)?
+            .ok_or_else(RequestError::shutting_down)?
             .map_err(|error| catalog_read_failed(&error))
     }
-}
-
-pub(crate) fn shutting_down() -> RequestError {
-    RequestError::new(
-        Class::Retry,
-        ErrorCode::ShuttingDown,
-        "the node is shutting down",
-    )
 }
 
 pub(crate) fn catalog_read_failed(error: &pacsvault_model::catalog::Error) -> RequestError {

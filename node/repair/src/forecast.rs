@@ -29,7 +29,7 @@ use pacsvault_ports::{
 };
 
 use crate::{
-    catalog_reader::{catalog_read_failed, shutting_down},
+    catalog_reader::catalog_read_failed,
     forward::{FORWARD_DEADLINE, node_target},
     leadership::Leadership,
     pass::read_stripes,
@@ -213,7 +213,7 @@ impl Forecaster {
         });
         result
             .await
-            .ok_or_else(shutting_down)?
+            .ok_or_else(RequestError::shutting_down)?
             .map_err(|error| catalog_read_failed(&error))
     }
 }

@@ -39,7 +39,7 @@ use pacsvault_ports::{
 };
 
 use crate::{
-    catalog_reader::{CatalogReader, catalog_read_failed, shutting_down},
+    catalog_reader::{CatalogReader, catalog_read_failed},
     forward::{FORWARD_DEADLINE, not_leader, remote_leader},
     leadership::Leadership,
     pass::{CatalogSurvey, INCOMPLETE_MAX, read_stripes},
@@ -119,7 +119,10 @@ impl LeaseManager {
     ) -> Result<StopDecision, RequestError> {
         self.replica.wait(Freshness::Linearizable).await?;
         let defer = |reason: String| Ok(StopDecision::Deferred(reason));
-        let layout = self.replica.layout().ok_or_else(shutting_down)?;
+        let layout = self
+            .replica
+            .layout()
+            .ok_or_else(RequestError::shutting_down)?;
         let members = || {
             layout
                 .nodes
@@ -236,7 +239,7 @@ impl LeaseManager {
         let view = self.replica.view();
         let result = blocking(self.env.as_ref(), move || lease::lease(view.as_ref())).await;
         let lease = result
-            .ok_or_else(shutting_down)?
+            .ok_or_else(RequestError::shutting_down)?
             .map_err(|error| catalog_read_failed(&error))?;
         let now = self.replica.catalog_time().max(self.env.wall());
         Ok(lease.filter(|lease| lease.until > now))
@@ -325,7 +328,7 @@ impl LeaseManager {
         });
         result
             .await
-            .ok_or_else(shutting_down)?
+            .ok_or_else(RequestError::shutting_down)?
             .map_err(|error| catalog_read_failed(&error))
     }
 

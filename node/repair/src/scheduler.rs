@@ -26,7 +26,7 @@ use pacsvault_ports::{
 };
 
 use crate::{
-    catalog_reader::{catalog_read_failed, shutting_down},
+    catalog_reader::catalog_read_failed,
     forward::node_target,
     leadership::Leadership,
     lease::LeaseManager,
@@ -224,7 +224,7 @@ impl Scheduler {
         .await;
         let catalog_survey = Arc::new(
             result
-                .ok_or_else(shutting_down)?
+                .ok_or_else(RequestError::shutting_down)?
                 .map_err(|error| catalog_read_failed(&error))?,
         );
         let now = self.env.now().0;
@@ -277,7 +277,7 @@ impl Scheduler {
             let batch = pass.plan_batch(view.as_ref(), &mut request);
             (pass, batch)
         });
-        let (pass, batch) = planned.await.ok_or_else(shutting_down)?;
+        let (pass, batch) = planned.await.ok_or_else(RequestError::shutting_down)?;
         let batch = match batch {
             Ok(batch) => batch,
             Err(error) => {

@@ -58,7 +58,6 @@ use pacsvault_ports::{
 use tokio::sync::{OnceCell, Semaphore, SemaphorePermit};
 
 use crate::{
-    catalog_reader::shutting_down,
     governor::{Governor, Ticket, Urgency},
     task_queue::{StripeKey, stripe_key},
 };
@@ -298,7 +297,7 @@ impl Worker {
         let _thread = self.threads.acquire().await;
         blocking(self.env.as_ref(), work)
             .await
-            .ok_or_else(shutting_down)
+            .ok_or_else(RequestError::shutting_down)
     }
 
     /// Executes `task`.

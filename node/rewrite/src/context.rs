@@ -42,7 +42,7 @@ pub trait Host: Send + Sync + 'static {
     fn propose_as_leader(&self, commands: Vec<Command>) -> BoxFuture<'_, Result<(), RequestError>>;
     /// Returns whether this node is running a repair task.
     fn is_repairing(&self) -> bool;
-    /// Returns the amount of content that can still be stored, by profile name. Returns `None` unless
+    /// Returns the amount of content that rewrites may store, by profile name. Returns `None` unless
     /// this node is the leader and has recent evidence.
     fn usable_bytes(&self) -> Option<BTreeMap<String, u64>>;
 }
@@ -106,12 +106,7 @@ impl RewriterParts {
     ) -> Result<T, RequestError> {
         let view = self.host.view();
         let Some(result) = blocking(self.env.as_ref(), move || query(view.as_ref())).await else {
-            let text = "the node is shutting down";
-            return Err(RequestError::new(
-                Class::Retry,
-                ErrorCode::ShuttingDown,
-                text,
-            ));
+            return Err(RequestError::shutting_down());
         };
         result.map_err(catalog_read_failed)
     }

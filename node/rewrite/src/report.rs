@@ -137,6 +137,9 @@ pub(crate) fn delay_reasons(schedule: &Schedule, now: Duration) -> Vec<String> {
         Goal::Reencode(profile) if !schedule.writable.contains(profile) => Some(format!(
             "re-encoding to profile {profile} is delayed: new writes cannot meet its durability target"
         )),
+        Goal::Reencode(profile) if schedule.is_full(profile) => Some(format!(
+            "re-encoding to profile {profile} is delayed: it has too little free space"
+        )),
         Goal::Reencode(_) => Some(format!(
             "re-encoding of study {} is delayed: {}",
             job.collection,

@@ -96,6 +96,8 @@ pub(crate) struct Schedule {
     pub has_packed_last: bool,
     /// The profiles whose durability target new writes can meet.
     pub writable: BTreeSet<ProfileName>,
+    /// The amount of content that rewrites may store, by profile name, if it is known.
+    pub usable_bytes: Option<BTreeMap<String, u64>>,
     /// The tasks in `running` that have a result.
     pub finished: Vec<(Assignment, TaskOutcome)>,
     pub is_paused: bool,
@@ -215,13 +217,15 @@ impl Schedule {
     pub(crate) fn pack_profiles(
         &self,
         layout: &Layout,
-        usable_bytes: Option<BTreeMap<String, u64>>,
     ) -> Result<Vec<v1::WritableProfile>, &'static str> {
         let packers = self.roster.available(layout, &Goal::Pack).len();
         if packers < NODES_REQUIRED {
             return Err("fewer than two nodes that have a keyring are reachable");
         }
-        let usable_bytes = usable_bytes.ok_or("the leader has not checked the stored data yet")?;
+        let usable_bytes = self
+            .usable_bytes
+            .as_ref()
+            .ok_or("the leader has not checked the stored data yet")?;
         if self.writable.is_empty() {
             return Err("new writes cannot meet their durability target");
         }
@@ -338,10 +342,15 @@ impl Schedule {
             && unverified.all(|other| other.collection != job.collection)
     }
 
+    pub(crate) fn is_full(&self, profile: &ProfileName) -> bool {
+        let usable_bytes = self.usable_bytes.as_ref();
+        usable_bytes.is_some_and(|bytes| bytes.get(profile.as_str()) == Some(&0))
+    }
+
     fn is_ready(&self, job: &Job, now: Duration) -> bool {
         let is_possible = match &job.goal {
             Goal::Pack => self.obstacle.is_none(),
-            Goal::Reencode(profile) => self.writable.contains(profile),
+            Goal::Reencode(profile) => self.writable.contains(profile) && !self.is_full(profile),
         };
         is_possible && !self.is_running(job) && self.backoff.is_ready(job, now)
     }

@@ -310,11 +310,13 @@ impl Scheduler {
         layout: &Layout,
     ) -> Result<(), RequestError> {
         let parts = &self.parts;
+        let has_jobs = self.schedule().jobs().next().is_some();
+        let usable_bytes = has_jobs.then(|| parts.host.usable_bytes()).flatten();
+        self.schedule().usable_bytes = usable_bytes;
         let has_packing = self.schedule().jobs().any(Job::is_packing);
         let mut profiles = Ok(Vec::new());
         if has_packing {
-            let usable_bytes = parts.host.usable_bytes();
-            profiles = self.schedule().pack_profiles(layout, usable_bytes);
+            profiles = self.schedule().pack_profiles(layout);
         }
         self.schedule().obstacle = profiles.as_ref().err().copied();
         // Each iteration occupies a node or removes a job from the survey.

@@ -82,6 +82,20 @@ pub(crate) fn remove_all_except(root: &Path, keep: Option<DatabaseName>) {
     }
 }
 
+/// Removes all databases in `root` while the node is stopped.
+///
+/// # Errors
+///
+/// Fails if a database may remain.
+pub fn remove_databases(root: &Path) -> io::Result<()> {
+    for (_, path) in list(root)? {
+        fs::remove_dir_all(path)?;
+        // A rewind writes its inventory only afterward, so the operator repeats an interrupted removal.
+        File::open(root)?.sync_all()?;
+    }
+    Ok(())
+}
+
 /// Returns whether no database in `root` can contain data of `erasure`, even after a power loss.
 pub(crate) fn is_swept(root: &Path, erasure: ErasurePoint) -> bool {
     let is_clean = list(root)

@@ -39,5 +39,6 @@ mod stall;
 #[cfg(test)]
 mod tests;
 
+pub use directory::remove_databases;
 pub use service::{SearchDatabase, SearchService};
 pub use stall::SearchMonitor;

@@ -2,12 +2,14 @@
 //! longer be committed, and the stale copies that moves and repairs leave behind.
 //!
 //! A volume is collected only if the catalog assigns it to this node. Each deletion names the log
-//! index that authorizes it.
+//! index that authorizes it, and waits for the recovery window (see `released`). The writes on the
+//! review list of a rewind are kept.
 //!
 //! A *pass* checks every shard, so passes are rare and paced. Between passes, and between the pages
-//! of a pass, a *poll* follows the catalog's lists of deleted and released writes. The lists only
-//! select the shards to check; the rules for deleting them are those of a pass. The two never run
-//! concurrently, because [`crate::stale`] assumes a single collector.
+//! of a pass, a *poll* follows the catalog's lists of deleted and released writes, and the node's
+//! ledger of released shards. The lists only select the shards to check; the rules for deleting them
+//! are those of a pass. The two never run concurrently, because [`crate::stale`] assumes a single
+//! collector.
 //!
 //! # Deleted versions
 //!
@@ -21,7 +23,7 @@
 //!
 //! # Duplicates
 //!
-//! A write that the catalog has deduplicated can never be committed, so its shards are deleted
+//! A write that the catalog has deduplicated can never be committed, so its shards are released
 //! without waiting. A poll checks the most recent of these writes.
 //!
 //! # Orphans
@@ -37,7 +39,8 @@
 //!
 //! Orphans are also kept while any member is not up. All reachable nodes may have been rolled back,
 //! in which case the second condition was checked against an outdated catalog, and only the
-//! unreachable member could reveal that.
+//! unreachable member could reveal that. This does not apply to shards that are already in the
+//! ledger. Their tombstones expire during the window, and an outage must not fill the volumes.
 //!
 //! # Stale copies
 //!
@@ -55,10 +58,6 @@
 //! repair will overwrite it. A reader with an outdated record finds no shard, looks the record up
 //! again and reads from the current location, so a deletion costs it only a retry. [`crate::stale`]
 //! shows why a copy that is about to be referenced again is never deleted.
-//!
-//! If the content is under legal hold or retention, a stale copy is deleted only after the node at
-//! the recorded location has verified its own copy, because a relocation is only one node's claim
-//! that the shard was stored.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -67,27 +66,23 @@ use std::{
 };
 
 use metrics::counter;
-use pacsvault_catalog::{
-    access, deduplicated_since, is_deduplicated, objects, packs, repair, retention,
-};
+use pacsvault_catalog::{deduplicated_since, is_deduplicated, objects, packs, repair, review};
 use pacsvault_model::{
     catalog::{CommittedVersion, Error, View},
     health::persisted_shards,
-    ids::{Digest, LogIndex, ObjectScope, VolumeId, WallMillis, WriteId},
+    ids::{LogIndex, VolumeId, WallMillis, WriteId},
     layout::{Layout, NodeState, VolumeState, survival::survives},
     limits::{RELOCATE_WINDOW_MILLIS, WRITE_WINDOW_MILLIS},
     shard::ShardId,
 };
 use pacsvault_ports::{
-    env::{SharedEnv, blocking},
-    peer::{
-        Class, ErrorCode, Freshness, Peer, PeerExt, RequestError, ShardVerification, Target,
-        VerifyShards,
-    },
+    env::SharedEnv,
+    peer::{Class, ErrorCode, Freshness, RequestError},
 };
 use pacsvault_repair::maintenance::pacing::{PASS_PAGE_PAUSE, pass_interval};
 
 use crate::{
+    queries::read_blocking,
     slots::ReplicaSlot,
     stale::StaleCopyTracker,
     volumes::{LocalVolume, LocalVolumes},
@@ -106,8 +101,6 @@ const RELEASE_PAGES_MAX: usize = 64;
 const RECENT_DUPLICATES_MILLIS: u64 = 60_000;
 /// The maximum number of those writes that one poll checks.
 const RECENT_DUPLICATES_MAX: usize = 4_096;
-/// How long to wait for another node to verify one shard.
-const VERIFY_TIMEOUT: Duration = Duration::from_secs(5);
 /// The delay after which a pass can delete the copies that the previous pass found stale. It
 /// includes a margin because catalog time lags behind real time.
 const STALE_RECHECK_DELAY: Duration = Duration::from_millis(RELOCATE_WINDOW_MILLIS + 15_000);
@@ -147,6 +140,10 @@ fn any_member_unavailable(layout: &Layout) -> bool {
         .any(|node| !matches!(node.state, NodeState::Up | NodeState::Removed))
 }
 
+fn is_write_expired(shard: ShardId, catalog: &LinearizableRead<'_>) -> bool {
+    shard.write_id.time().0 < catalog.time.0.saturating_sub(WRITE_WINDOW_MILLIS)
+}
+
 /// Decides what to do with a shard that is stored on `local_volume`. `record` is the catalog record
 /// of the shard's write, if there is one.
 pub fn classify_shard(
@@ -163,9 +160,7 @@ pub fn classify_shard(
         Some(record) => stale_copy_authority(shard, local_volume, record, catalog.layout)
             .map_or(Disposition::Keep, Disposition::Stale),
         None if any_member_unavailable(catalog.layout) => Disposition::Keep,
-        None if shard.write_id.time().0 < catalog.time.0.saturating_sub(WRITE_WINDOW_MILLIS) => {
-            Disposition::Delete(catalog.index)
-        }
+        None if is_write_expired(shard, catalog) => Disposition::Delete(catalog.index),
         None => Disposition::Keep,
     }
 }
@@ -184,7 +179,6 @@ fn stale_copy_authority(
         .map_or(record.index, |moved| moved.index);
     let commit = &record.commit;
     let stripe = commit.stripes.get(usize::try_from(shard.stripe.0).ok()?)?;
-    let recorded_volume = *stripe.placement.get(usize::from(shard.shard.0))?;
     let placed_shards = persisted_shards(&stripe.placement, stripe.persisted);
     let is_node_up = |volume| {
         layout
@@ -197,7 +191,7 @@ fn stale_copy_authority(
             .iter()
             .all(|placed| is_available(placed.volume));
     let durability_target = &layout.profiles.get(&commit.profile)?.durability_target;
-    let is_superfluous = recorded_volume != local_volume
+    let is_superfluous = recorded_volume(shard, record)? != local_volume
         && is_fully_redundant
         && survives(
             &placed_shards,
@@ -209,11 +203,19 @@ fn stale_copy_authority(
     is_superfluous.then_some(authority)
 }
 
-/// The positions up to which a volume has followed the catalog's lists.
+/// Where the collector found a page of shards.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Source {
+    Volume,
+    Ledger,
+}
+
+/// The positions up to which a volume has followed the catalog's lists and the ledger.
 #[derive(Clone, Copy, Default)]
 struct Cursor {
     released: LogIndex,
     deleted: Option<(LogIndex, WriteId)>,
+    ledger: Option<ShardId>,
 }
 
 impl Cursor {
@@ -238,7 +240,6 @@ impl Cursor {
 /// Deletes the shards that are no longer needed from the volumes of this node.
 pub struct GarbageCollector {
     env: SharedEnv,
-    peer: Arc<dyn Peer>,
     replica: Arc<ReplicaSlot>,
     volumes: Arc<LocalVolumes>,
     cursors: Mutex<BTreeMap<VolumeId, Cursor>>,
@@ -247,13 +248,11 @@ pub struct GarbageCollector {
 impl GarbageCollector {
     pub(crate) fn new(
         env: SharedEnv,
-        peer: Arc<dyn Peer>,
         replica: Arc<ReplicaSlot>,
         volumes: Arc<LocalVolumes>,
     ) -> Self {
         Self {
             env,
-            peer,
             replica,
             volumes,
             cursors: Mutex::default(),
@@ -316,11 +315,11 @@ impl GarbageCollector {
                 return;
             }
             self.env.sleep(remaining.min(POLL_INTERVAL)).await;
+            self.poll().await;
             if remaining <= POLL_INTERVAL {
                 return;
             }
             waited += POLL_INTERVAL;
-            self.poll().await;
         }
     }
 
@@ -345,8 +344,8 @@ impl GarbageCollector {
             .interval
     }
 
-    /// Deletes the shards of recent duplicates, and of the writes that were deleted or released
-    /// since the last call.
+    /// Checks the shards whose window has ended, those of recent duplicates, and those of the writes
+    /// that were deleted or released since the last call.
     async fn collect_listed(&self, local_volume: &LocalVolume) -> Result<(), RequestError> {
         let tracker = &self.tracker(local_volume)?;
         // A deletion that fails would delay the other volumes at every poll.
@@ -356,6 +355,7 @@ impl GarbageCollector {
         ) {
             return Ok(());
         }
+        self.collect_due(local_volume, tracker).await?;
         self.collect_duplicates(local_volume, tracker).await?;
         let id = local_volume.volume.id();
         for _ in 0..RELEASE_PAGES_MAX {
@@ -371,16 +371,40 @@ impl GarbageCollector {
                     .flat_map(|write_id| volume.shards_of(*write_id));
                 Ok((cursor, writes.is_empty(), Vec::from_iter(shards)))
             };
-            let (cursor, is_end, shards) = blocking(self.env.as_ref(), find_shards)
-                .await
-                .ok_or_else(shutting_down)?
-                .map_err(catalog_error)?;
+            let (cursor, is_end, shards) = read_blocking(&self.env, find_shards).await?;
             for page in shards.chunks(PAGE_SHARDS) {
-                self.collect_page(local_volume, tracker, page.to_vec())
+                self.collect_page(local_volume, tracker, page.to_vec(), Source::Volume)
                     .await?;
             }
             self.cursors().insert(id, cursor);
             if is_end {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks the next page of the ledger, and further pages as long as that frees shards.
+    async fn collect_due(
+        &self,
+        local_volume: &LocalVolume,
+        tracker: &StaleCopyTracker,
+    ) -> Result<(), RequestError> {
+        let volume = local_volume.volume.as_ref();
+        for _ in 0..RELEASE_PAGES_MAX {
+            let first = self.cursors().entry(volume.id()).or_default().ledger;
+            let (due, next) = self
+                .volumes
+                .released()
+                .due(volume, first, PAGE_SHARDS)
+                .await?;
+            self.cursors().entry(volume.id()).or_default().ledger = next;
+            if due.is_empty()
+                || self
+                    .collect_page(local_volume, tracker, due, Source::Ledger)
+                    .await?
+                    == 0
+            {
                 break;
             }
         }
@@ -408,12 +432,9 @@ impl GarbageCollector {
                 .flat_map(|write_id| volume.shards_of(write_id))
                 .collect())
         };
-        let shards = blocking(self.env.as_ref(), find_shards)
-            .await
-            .ok_or_else(shutting_down)?
-            .map_err(catalog_error)?;
+        let shards = read_blocking(&self.env, find_shards).await?;
         for page in shards.chunks(PAGE_SHARDS) {
-            self.collect_page(local_volume, tracker, page.to_vec())
+            self.collect_page(local_volume, tracker, page.to_vec(), Source::Volume)
                 .await?;
         }
         Ok(())
@@ -429,31 +450,6 @@ impl GarbageCollector {
                     "the volume is not on this node",
                 )
             })
-    }
-
-    /// Returns whether `volume` stores an intact copy of `shard` that matches the stripe's Merkle
-    /// root `root`.
-    async fn verify_recorded_copy(&self, shard: ShardId, volume: VolumeId, root: Digest) -> bool {
-        let layout = self.replica.get().and_then(|replica| replica.layout());
-        let Some(node) = layout.as_ref().and_then(|layout| layout.node_of(volume)) else {
-            return false;
-        };
-        let target = Target {
-            address: node.address.clone(),
-            name: Some(node.name.clone()),
-        };
-        let results = self
-            .peer
-            .invoke(
-                &target,
-                VerifyShards {
-                    volume,
-                    shards: vec![shard],
-                },
-                VERIFY_TIMEOUT,
-            )
-            .await;
-        results.is_ok_and(|results| results == [ShardVerification::Valid(root)])
     }
 
     /// Runs one pass over a volume, and returns the number of shards that were deleted.
@@ -478,7 +474,9 @@ impl GarbageCollector {
             };
             after = Some(last);
             let is_full_page = page.len() == PAGE_SHARDS;
-            freed += self.collect_page(local_volume, tracker, page).await?;
+            freed += self
+                .collect_page(local_volume, tracker, page, Source::Volume)
+                .await?;
             if is_full_page {
                 self.env.sleep(PASS_PAGE_PAUSE).await;
                 self.poll().await;
@@ -491,6 +489,7 @@ impl GarbageCollector {
         local_volume: &LocalVolume,
         tracker: &StaleCopyTracker,
         page: Vec<ShardId>,
+        source: Source,
     ) -> Result<u64, RequestError> {
         let replica = self.replica.require()?;
         let volume_id = local_volume.volume.id();
@@ -538,6 +537,7 @@ impl GarbageCollector {
             let classified = classify_page(
                 view.as_ref(),
                 &unstaged,
+                source,
                 volume_id,
                 &LinearizableRead {
                     index: read_index,
@@ -547,31 +547,26 @@ impl GarbageCollector {
             );
             classified.map(|classified| (page, classified))
         };
-        let classified = blocking(self.env.as_ref(), classify).await;
-        let (page, candidates) = classified
-            .ok_or_else(shutting_down)?
-            .map_err(catalog_error)?;
+        let (page, candidates) = read_blocking(&self.env, classify).await?;
         let DeletionCandidates {
-            by_authority,
-            mut stale_copies,
-            protected,
+            unreferenced,
+            stale_copies,
+            needed,
         } = candidates;
-        let deletable = tracker.record_check(
-            &page,
-            &stale_copies.keys().copied().collect::<BTreeSet<_>>(),
-            catalog_time,
+        let volume = local_volume.volume.as_ref();
+        let released = self.volumes.released();
+        let mut unneeded = BTreeMap::from_iter(unreferenced.keys().map(|shard| (*shard, None)));
+        unneeded.extend(
+            stale_copies
+                .iter()
+                .map(|(shard, index)| (*shard, Some(*index))),
         );
-        for (shard, &(volume, root)) in deletable
-            .iter()
-            .filter_map(|shard| protected.get_key_value(shard))
-            .collect::<Vec<_>>()
-        {
-            if !self.verify_recorded_copy(*shard, volume, root).await {
-                stale_copies.remove(shard);
-            }
-        }
+        let due = released.release(volume, unneeded).await?.deletable;
+        // A stale copy is watched only after its window, because the number of watches is limited.
+        let due_copies = due.iter().filter(|shard| stale_copies.contains_key(shard));
+        let deletable = tracker.record_check(&page, &due_copies.copied().collect(), catalog_time);
         let mut freed = 0;
-        for (authority, shards) in by_authority {
+        for (authority, shards) in group_by_authority(&due, &unreferenced) {
             freed += local_volume
                 .volume
                 .delete(shards, authority)
@@ -591,20 +586,11 @@ impl GarbageCollector {
         }
         counter!("pacsvault_gc_deleted_shards_total", "volume" => volume_id.to_string())
             .increment(freed);
+        let mut settled = page;
+        settled.retain(|shard| needed.contains(shard) || !volume.contains(*shard));
+        released.forget(volume, settled).await?;
         Ok(freed)
     }
-}
-
-fn shutting_down() -> RequestError {
-    RequestError::new(
-        Class::Retry,
-        ErrorCode::ShuttingDown,
-        "the node is shutting down",
-    )
-}
-
-fn catalog_error(error: Error) -> RequestError {
-    RequestError::new(Class::Bug, ErrorCode::CatalogReadFailed, error.to_string())
 }
 
 /// Returns the pause before the next pass. `pause` is the pause that preceded the last pass, and
@@ -629,57 +615,68 @@ fn next_pause(
 /// The shards of one page that are candidates for deletion.
 #[derive(Default)]
 struct DeletionCandidates {
-    /// The shards that can be deleted immediately, grouped by the log index that authorizes the
+    /// The shards of deleted and uncommitted writes, each with the log index that authorizes its
     /// deletion.
-    by_authority: BTreeMap<LogIndex, Vec<ShardId>>,
+    unreferenced: BTreeMap<ShardId, LogIndex>,
     /// The stale copies, each with the log index that authorizes its deletion.
     stale_copies: BTreeMap<ShardId, LogIndex>,
-    /// The stale copies whose content is under legal hold or retention, each with the shard's
-    /// recorded volume and the stripe's Merkle root.
-    protected: BTreeMap<ShardId, (VolumeId, Digest)>,
+    /// The shards that the catalog refers to.
+    needed: BTreeSet<ShardId>,
 }
 
-/// Records, for the simulator's coverage report, why a shard was kept.
-fn record_keep_coverage(shard: ShardId, local_volume: VolumeId, record: Option<&CommittedVersion>) {
-    let Some(record) = record else {
-        pacsvault_model::sometimes!("recovery: orphan kept: its write may still commit");
-        return;
-    };
-    let stripe = usize::try_from(shard.stripe.0)
-        .ok()
-        .and_then(|index| record.commit.stripes.get(index));
-    if stripe.is_some_and(|stripe| {
-        stripe.placement.get(usize::from(shard.shard.0)) != Some(&local_volume)
-    }) {
-        pacsvault_model::sometimes!("recovery: stale copy kept: its stripe still needs it");
-    }
+fn recorded_volume(shard: ShardId, record: &CommittedVersion) -> Option<VolumeId> {
+    let stripe = record
+        .commit
+        .stripes
+        .get(usize::try_from(shard.stripe.0).ok()?)?;
+    stripe.placement.get(usize::from(shard.shard.0)).copied()
 }
 
 /// Looks up and classifies each shard of a sorted page. This function blocks on catalog reads.
 fn classify_page(
     view: &dyn View,
     page: &[ShardId],
+    source: Source,
     local_volume: VolumeId,
     catalog: &LinearizableRead<'_>,
 ) -> Result<DeletionCandidates, Error> {
     let mut classified = DeletionCandidates::default();
-    let policy = access::policy(view)?;
     let mut cached: Option<(WriteId, Option<CommittedVersion>)> = None;
     for shard in page {
         if cached
             .as_ref()
             .is_none_or(|(write_id, _)| *write_id != shard.write_id)
         {
+            if review::is_pinned(view, shard.write_id)? {
+                classified.needed.insert(*shard);
+                continue;
+            }
             cached = Some((shard.write_id, objects::by_write_id(view, shard.write_id)?));
         }
         let record = cached.as_ref().and_then(|(_, record)| record.as_ref());
-        let disposition = if record.is_none() && is_deduplicated(view, shard.write_id)? {
-            Disposition::Delete(catalog.index)
-        } else {
-            classify_shard(*shard, local_volume, record, catalog)
-        };
+        let is_settled = source == Source::Ledger && is_write_expired(*shard, catalog);
+        let disposition =
+            if record.is_none() && (is_settled || is_deduplicated(view, shard.write_id)?) {
+                Disposition::Delete(catalog.index)
+            } else {
+                classify_shard(*shard, local_volume, record, catalog)
+            };
         match disposition {
-            Disposition::Keep => record_keep_coverage(*shard, local_volume, record),
+            Disposition::Keep => match record {
+                Some(record) if recorded_volume(*shard, record) == Some(local_volume) => {
+                    classified.needed.insert(*shard);
+                }
+                Some(_) => {
+                    pacsvault_model::sometimes!(
+                        "recovery: stale copy kept: its stripe still needs it"
+                    );
+                }
+                None => {
+                    pacsvault_model::sometimes!(
+                        "recovery: orphan kept: its write may still commit"
+                    );
+                }
+            },
             Disposition::Delete(authority) => {
                 if record.is_some() {
                     pacsvault_model::sometimes!(
@@ -690,31 +687,10 @@ fn classify_page(
                         "recovery: orphan of an uncommitted write garbage collected"
                     );
                 }
-                classified
-                    .by_authority
-                    .entry(authority)
-                    .or_default()
-                    .push(*shard);
+                classified.unreferenced.insert(*shard, authority);
             }
             Disposition::Stale(authority) => {
                 classified.stale_copies.insert(*shard, authority);
-                if let Some(CommittedVersion { commit, .. }) = record
-                    && retention::deletion_blocker(
-                        view,
-                        &policy,
-                        &ObjectScope::containing(&commit.key),
-                    )?
-                    .is_some()
-                {
-                    let stripe = &commit.stripes[shard.stripe.0 as usize];
-                    classified.protected.insert(
-                        *shard,
-                        (
-                            stripe.placement[usize::from(shard.shard.0)],
-                            stripe.shard_root,
-                        ),
-                    );
-                }
             }
         }
     }
@@ -723,11 +699,11 @@ fn classify_page(
 
 fn group_by_authority(
     deletable: &[ShardId],
-    stale_copies: &BTreeMap<ShardId, LogIndex>,
+    authorities: &BTreeMap<ShardId, LogIndex>,
 ) -> BTreeMap<LogIndex, Vec<ShardId>> {
     let mut groups: BTreeMap<LogIndex, Vec<ShardId>> = BTreeMap::new();
     for shard in deletable {
-        if let Some(authority) = stale_copies.get(shard) {
+        if let Some(authority) = authorities.get(shard) {
             groups.entry(*authority).or_default().push(*shard);
         }
     }

@@ -9,6 +9,7 @@
 //! - `queries` serves catalog queries, searches and proposals.
 //! - `volumes` tracks the state of the local volumes and fences those that fail.
 //! - [`gc`] deletes shards that are no longer needed.
+//! - `released` keeps those shards until the recovery window has passed.
 //! - `sweep` removes the bytes of erased studies from the disks.
 //! - `status` reports the node's status and warnings.
 //! - `health` runs the node's probes and evaluates the health checks.
@@ -35,6 +36,7 @@ pub mod loopback;
 mod membership;
 mod node;
 mod queries;
+mod released;
 mod rewrite;
 mod shards;
 mod site_cache;

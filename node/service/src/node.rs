@@ -133,8 +133,7 @@ impl Node {
             repair.clone(),
             volumes.clone(),
         );
-        let garbage_collector =
-            GarbageCollector::new(env, peer.clone(), replica.clone(), volumes.clone());
+        let garbage_collector = GarbageCollector::new(env, replica.clone(), volumes.clone());
         Arc::new(Self {
             identity,
             peer,

@@ -223,7 +223,19 @@ impl CatalogService {
             return replica.propose_local(proposal).await;
         }
         require_recent_leader(replica.as_ref())?;
-        let outcomes = replica.propose(proposal.clone()).await?;
+        // The leader would deny a client's proposal from a witness, so the client must try another node.
+        let can_forward = matches!(proposal.origin.principal, Principal::Node(_))
+            || !replica
+                .layout()
+                .is_some_and(|layout| layout.is_witness(&self.name));
+        let submit = |proposal| {
+            if can_forward {
+                replica.propose(proposal)
+            } else {
+                replica.propose_local(proposal)
+            }
+        };
+        let outcomes = submit(proposal.clone()).await?;
         let is_blocked_by_staged = outcomes
             .iter()
             .all(|outcome| matches!(outcome, Outcome::Rejected(Rejection::CommitPending)));
@@ -237,27 +249,27 @@ impl CatalogService {
             staged_key == key
         })
         .await?;
-        replica.propose(proposal).await
+        submit(proposal).await
     }
 
-    /// Runs a long catalog read on a blocking thread, so that it does not stall network I/O.
     async fn scan<T: Send + 'static>(
         &self,
         read: impl FnOnce(&dyn View) -> Result<T, catalog::Error> + Send + 'static,
     ) -> Result<T, RequestError> {
         let view = self.replica.require()?.view();
-        let result = blocking(self.env.as_ref(), move || read(view.as_ref())).await;
-        let shutting_down = || {
-            RequestError::new(
-                Class::Retry,
-                ErrorCode::ShuttingDown,
-                "the node is shutting down",
-            )
-        };
-        result
-            .ok_or_else(shutting_down)?
-            .map_err(|error| catalog_read_error(&error))
+        read_blocking(&self.env, move || read(view.as_ref())).await
     }
+}
+
+/// Runs a long catalog read on a blocking thread, so that it does not stall network I/O.
+pub(crate) async fn read_blocking<T: Send + 'static>(
+    env: &SharedEnv,
+    read: impl FnOnce() -> Result<T, catalog::Error> + Send + 'static,
+) -> Result<T, RequestError> {
+    blocking(env.as_ref(), read)
+        .await
+        .ok_or_else(RequestError::shutting_down)?
+        .map_err(|error| catalog_read_error(&error))
 }
 
 /// Looks up as many of the requested instances as fit in one response. Also returns whether every

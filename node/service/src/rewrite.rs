@@ -8,6 +8,7 @@ use pacsvault_model::{
     config::PackingConfig,
     ids::{NodeId, Term, WallMillis},
     layout::Layout,
+    wire::v1,
 };
 use pacsvault_ports::{
     BoxFuture,
@@ -17,6 +18,12 @@ use pacsvault_repair::Healer;
 use pacsvault_rewrite::Host;
 
 use crate::queries::wait_for_staged_commits;
+
+/// Rewrites pause when a profile has less than this share of its space left, which is before nodes
+/// reclaim young shards.
+const LOW_SPACE_PERCENT: u64 = 15;
+/// They continue while the recovery window uses at most this share, because waiting would not help.
+const RETAINED_PERCENT_MAX: u64 = 1;
 
 pub(crate) struct RewriteHost {
     pub(crate) replica: Arc<dyn Replica>,
@@ -67,17 +74,40 @@ impl Host for RewriteHost {
     }
 
     fn usable_bytes(&self) -> Option<BTreeMap<String, u64>> {
-        let profiles = self
-            .healer
-            .health()
-            .data_evidence()?
-            .capacity?
-            .profiles
-            .into_iter();
-        Some(
-            profiles
-                .map(|capacity| (capacity.profile, capacity.usable_bytes))
-                .collect(),
-        )
+        let report = self.healer.health().data_evidence()?.capacity?;
+        let retained_bytes = report.usage.unwrap_or_default().retained_bytes;
+        let profiles = report.profiles.iter().map(|capacity| {
+            (
+                capacity.profile.clone(),
+                rewritable_bytes(capacity, retained_bytes),
+            )
+        });
+        Some(profiles.collect())
+    }
+}
+
+fn rewritable_bytes(capacity: &v1::ProfileCapacity, retained_bytes: u64) -> u64 {
+    let percent_bytes = capacity.total_bytes / 100;
+    let is_paused = capacity.usable_bytes < percent_bytes * LOW_SPACE_PERCENT
+        && retained_bytes > percent_bytes * RETAINED_PERCENT_MAX;
+    if is_paused { 0 } else { capacity.usable_bytes }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rewrites_pause_while_the_window_uses_scarce_space() {
+        for (usable_bytes, retained_bytes, expected) in
+            [(150, 500, 150), (149, 11, 0), (149, 10, 149)]
+        {
+            let capacity = v1::ProfileCapacity {
+                usable_bytes,
+                total_bytes: 1_000,
+                ..Default::default()
+            };
+            assert_eq!(rewritable_bytes(&capacity, retained_bytes), expected);
+        }
     }
 }

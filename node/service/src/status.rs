@@ -84,6 +84,7 @@ impl StatusReporter {
             .unwrap_or_default();
         replica_warnings
             .chain(self.volumes.warnings())
+            .chain(self.volumes.released().warnings())
             .chain(repair_warnings)
             .chain(packing_warnings)
             .chain(sources.iter().flat_map(|source| source()))

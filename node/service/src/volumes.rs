@@ -33,6 +33,7 @@ use pacsvault_ports::{
 use pacsvault_volume::ShardVolume;
 
 use crate::{
+    released::ReleasedShards,
     slots::{RepairSlot, ReplicaSlot},
     stale::StaleCopyTracker,
 };
@@ -53,6 +54,7 @@ pub struct LocalVolumes {
     replica: Arc<ReplicaSlot>,
     repair: Arc<RepairSlot>,
     volumes: RwLock<BTreeMap<VolumeId, (LocalVolume, Arc<StaleCopyTracker>)>>,
+    released: ReleasedShards,
     paths: Mutex<BTreeMap<VolumeId, String>>,
     /// Volumes for which fencing has been requested, with the reason.
     fencing: Mutex<BTreeMap<VolumeId, String>>,
@@ -68,6 +70,7 @@ impl LocalVolumes {
         volumes: BTreeMap<VolumeId, LocalVolume>,
     ) -> Self {
         Self {
+            released: ReleasedShards::new(env.clone(), replica.clone()),
             fencing: Mutex::default(),
             previously_failed: RwLock::default(),
             env,
@@ -124,6 +127,10 @@ impl LocalVolumes {
     pub(crate) fn stale_tracker(&self, id: VolumeId) -> Option<Arc<StaleCopyTracker>> {
         let volumes = self.volumes.read().unwrap_or_else(PoisonError::into_inner);
         volumes.get(&id).map(|(_, tracker)| tracker.clone())
+    }
+
+    pub(crate) fn released(&self) -> &ReleasedShards {
+        &self.released
     }
 
     /// Returns a snapshot of the volumes.
@@ -186,7 +193,10 @@ impl LocalVolumes {
         local_volume: &LocalVolume,
         layout: Option<&Layout>,
     ) -> VolumeStatus {
-        let status = local_volume.volume.status();
+        let mut status = local_volume.volume.status();
+        let history = self.released.history();
+        status.limits.history_bytes = history.map_or(0, |history| history.size_bytes());
+        status.limits.retained_bytes = self.released.retained_bytes(id);
         let catalog_state = layout.and_then(|layout| catalog_state_of(layout, id));
         let is_reconciled = || {
             self.repair

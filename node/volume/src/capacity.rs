@@ -99,6 +99,7 @@ impl Capacity {
             file_system: space.and_then(|space| space.file_system),
             file_system_free_bytes: space.map_or(0, |space| space.free_bytes),
             reclaimable_bytes,
+            ..SpaceLimits::default()
         }
     }
 

@@ -79,7 +79,12 @@ pub trait ShardVolume: Send + Sync + 'static {
     }
 
     /// Returns whether the index lists the shard.
-    fn contains(&self, id: ShardId) -> bool;
+    fn contains(&self, id: ShardId) -> bool {
+        self.stored_bytes(id).is_some()
+    }
+
+    /// Returns the space that a shard uses, if the index lists it.
+    fn stored_bytes(&self, id: ShardId) -> Option<u64>;
 
     /// Returns the shards of one write that the index lists.
     fn shards_of(&self, write_id: WriteId) -> Vec<ShardId>;
@@ -178,8 +183,8 @@ impl ShardVolume for Volume {
         Self::list(self, after, limit)
     }
 
-    fn contains(&self, id: ShardId) -> bool {
-        self.store().contains(id)
+    fn stored_bytes(&self, id: ShardId) -> Option<u64> {
+        self.store().stored_bytes(id)
     }
 
     fn shards_of(&self, write_id: WriteId) -> Vec<ShardId> {

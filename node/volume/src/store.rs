@@ -301,6 +301,10 @@ impl Store {
         self.reader.contains(id)
     }
 
+    pub(crate) fn stored_bytes(&self, id: ShardId) -> Option<u64> {
+        Some(self.index.read().find(id)?.span_bytes())
+    }
+
     /// Reads and verifies the chunks that cover `len_bytes` from `offset_bytes`, or up to the end
     /// of the shard.
     ///

@@ -18,8 +18,10 @@ use pacsvault_keys::{
     Keyring, KeyringFile, RootKey,
     file::{KEYRING_FILE, ROOT_KEY_FILE},
     shares,
+    signature::Statement,
 };
 use pacsvault_model::{
+    catalog::command::GovernanceCommand,
     ids::{ClusterId, Tenant, WallMillis},
     text::list_text,
     wire::v1,
@@ -192,6 +194,27 @@ pub(crate) fn read_root_key(files: &[PathBuf], cluster: ClusterId) -> Result<Roo
         Ok,
     );
     root_key.map_err(Error::CombineShares)
+}
+
+/// Makes `administrators` the only access administrators, on the authority of the recovery shares in
+/// `files`. The client's certificate needs no role.
+pub async fn reset_policy(
+    client: &Client,
+    files: &[PathBuf],
+    administrators: Vec<String>,
+) -> Result<(), Error> {
+    let cluster = client.credentials().cluster();
+    let root_key = read_root_key(files, cluster)?;
+    let mut reset = v1::ResetPolicy {
+        administrators,
+        signed_millis: wall_now().0,
+        ..v1::ResetPolicy::default()
+    };
+    reset.signature = root_key
+        .sign(&Statement::policy_reset(cluster, &reset))
+        .into();
+    let commands = [GovernanceCommand::ResetPolicy(reset).into()];
+    Ok(client.governance().execute(&commands).await?)
 }
 
 /// Adds a key generation that becomes active at `active_from` to the keyring at `path`, and returns

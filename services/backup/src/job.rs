@@ -74,6 +74,7 @@ impl Job {
                 }
             }),
             retired: false,
+            append_only: self.progress.is_append_only.load(Relaxed),
         };
         client.reports().submit(report).await
     }

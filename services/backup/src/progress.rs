@@ -37,6 +37,8 @@ pub struct JobProgress {
     pub renamed: AtomicU64,
     /// Requests that a backup save the data that it has and stop.
     pub stop: AtomicBool,
+    /// Whether a backup has found that it cannot delete from the repository.
+    pub is_append_only: AtomicBool,
     /// The total number of problems, and the first `RETAINED_PROBLEMS_MAX` of them.
     problems: Mutex<(u64, Vec<Problem>)>,
 }

@@ -151,7 +151,7 @@ async fn audit_segments(
 }
 
 /// Verifies the audit log against its signed checkpoint. Returns the checkpoint, and the studies
-/// that were erased and not stored or corrected afterward.
+/// that were erased and not stored, corrected or rewound afterward.
 async fn verify_audit_log(
     snapshot: &Arc<dyn SnapshotFiles>,
     ca_pem: &str,
@@ -165,7 +165,7 @@ async fn verify_audit_log(
             let record = parse_record(line)?;
             match (record.action.as_str(), record.denied) {
                 ("erase", false) => erased.insert(record.resource),
-                ("store" | "correct", false) => erased.remove(&record.resource),
+                ("store" | "correct" | "rewind", false) => erased.remove(&record.resource),
                 _ => false,
             };
         }

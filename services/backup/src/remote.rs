@@ -211,5 +211,5 @@ fn to_io_error(error: opendal::Error) -> io::Error {
         text = format!("{text}: {source}");
         cause = source.source();
     }
-    io::Error::other(text.replace('\n', " "))
+    io::Error::new(io::Error::from(error).kind(), text.replace('\n', " "))
 }

@@ -45,6 +45,13 @@ impl Restic {
         }
     }
 
+    /// Tests the permission to delete, with a file that does not exist.
+    pub fn denies_deletion(&self) -> bool {
+        self.store
+            .remove("data/deletion-probe")
+            .is_err_and(|error| error.kind() == io::ErrorKind::PermissionDenied)
+    }
+
     pub fn part(&self, number: u32) -> Self {
         Self {
             prefix: format!("parts/{number:06}/"),

@@ -107,6 +107,9 @@ impl Repository {
             tenants: tenants.iter().map(Tenant::to_string).collect(),
             ..SnapshotInfo::default()
         };
+        progress
+            .is_append_only
+            .store(self.root.denies_deletion(), Relaxed);
         let mut entries = self.snapshots()?;
         let mut draft = Draft::new(
             self.root.open_indexed()?,

@@ -11,12 +11,11 @@ use std::{collections::BTreeMap, fs, path::Path};
 use pacsvault_admin::kubernetes::node_name;
 use pacsvault_client::Client;
 use pacsvault_model::{
-    catalog::{Command, command::GovernanceCommand},
+    catalog::command::GovernanceCommand,
     ids::Digest,
     layout::Layout,
     wire::v1::{self, HostRole, host_command},
 };
-use pacsvault_ports::peer::ErrorCode;
 use pacsvault_security::{
     Identity, Role, TrustStore, enrollment::parse_chain, identity::key_digest,
     pki::generate_node_key,
@@ -104,16 +103,9 @@ pub(crate) async fn admit_nodes(
 }
 
 async fn admit(client: &Client, host: v1::Host) -> Result<(), Error> {
-    let commands: [Command; 1] = [GovernanceCommand::Host(host_command::Kind::Admit(host)).into()];
-    match client.governance().execute(&commands).await {
-        Err(error) if error.code == ErrorCode::ApprovalRequired => {
-            client.governance().request_approval(&commands).await?;
-            Err(Error::Admission(
-                "waiting for two-person approval; see `pacsvault approval list`".to_owned(),
-            ))
-        }
-        result => result.map_err(|error| Error::Admission(error.to_string())),
-    }
+    let command = GovernanceCommand::Host(host_command::Kind::Admit(host));
+    let result = client.governance().execute_or_request(command.into()).await;
+    result.map_err(|error| Error::Admission(error.to_string()))
 }
 
 /// Returns the configured nodes whose pods have reported a key, by their record in [`State::nodes`].

@@ -13,6 +13,7 @@
 
 use pacsvault_client::Client;
 use pacsvault_model::{
+    catalog::Command,
     ids::ProfileName,
     layout::{DurabilityTarget, Failures, Media, Profile, profile::Code},
 };
@@ -112,7 +113,11 @@ impl Profiles for Client {
             name,
             reason: error.to_string(),
         };
-        let result = self.admin().set_profile(profile, false).await;
+        let command = Command::SetProfile {
+            profile,
+            make_default: false,
+        };
+        let result = self.governance().execute_or_request(command).await;
         result.map_err(failed)
     }
 }

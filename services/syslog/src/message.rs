@@ -200,7 +200,7 @@ fn classify_event(record: &Record, concerns_study: bool) -> (char, CodedValue, O
         ),
         "emergency" => ('E', alert, Some((110_127, "Emergency Override Started"))),
         "bypass-governance" => ('E', alert, Some((110_132, "Use of Restricted Function"))),
-        "set-policy" | "set-config" | "enroll" => {
+        "set-policy" | "reset-policy" | "set-config" | "enroll" => {
             ('E', alert, Some((110_129, "Security Configuration")))
         }
         "hold" | "hold-patient" | "release" | "retain" | "share" | "revoke-share" => (

@@ -2,7 +2,7 @@
 
 use std::{fs, path::Path};
 
-use pacsvault_keys::{KeyringFile, RootKey, bundle, shares};
+use pacsvault_keys::{Keyring, KeyringFile, RootKey, bundle, shares};
 use pacsvault_model::{
     checksum::crc32c,
     ids::{ClusterId, Digest, NodeName, ObjectKey, Tenant, Uid, VolumeId, WallMillis},
@@ -115,16 +115,21 @@ pub fn certificate(input: &[u8]) -> bool {
 
 pub fn key_seeds() -> Vec<Vec<u8>> {
     let secret = "01".repeat(32);
-    let keyring = |keys: &str| {
-        format!(
-            "format = 1\ncluster = \"{CLUSTER}\"\n[secrets]\nnames = {keys}\n\
-             [[secrets.generations]]\nnumber = 1\nfrom_millis = 0\nsecret = {keys}\n"
-        )
+    let complete = Keyring::initial(CLUSTER, &RootKey::new([1; 32]));
+    let restricted = complete.restrict_to(&["main".parse().expect("a tenant")]);
+    let to_text = |keyring| {
+        let file = KeyringFile {
+            keyring,
+            provider: None,
+        };
+        file.to_text(Path::new("seed"))
+            .expect("valid TOML")
+            .to_string()
     };
     let shares = shares::split(&RootKey::new([1; 32]), CLUSTER, 2, 2).expect("two shares");
     to_seeds(&[
-        keyring(&format!("\"{secret}\"")),
-        keyring(&format!("{{ main = \"{secret}\" }}")),
+        to_text(complete),
+        to_text(restricted.expect("a complete keyring")),
         format!("pacsvault-bundle-1 {CLUSTER}\n{secret}\n{secret}\n"),
         shares.join("\n"),
         secret.clone(),

@@ -292,6 +292,16 @@ impl Cluster {
         Ok(())
     }
 
+    /// Sets the recovery window of every node. Call this once, before the nodes start.
+    pub fn set_recovery_window(&mut self, window: &str) -> anyhow::Result<()> {
+        for node in &self.nodes {
+            let contents = fs::read_to_string(&node.config_path)?;
+            let setting = format!("recovery_window = \"{window}\"");
+            fs::write(&node.config_path, format!("{setting}\n{contents}"))?;
+        }
+        Ok(())
+    }
+
     /// Sets the capacity of every volume. Call this before the nodes first start.
     pub fn set_volume_capacity(&mut self, capacity: &str) -> anyhow::Result<()> {
         for node in &self.nodes {

@@ -27,6 +27,8 @@ for last; do :; done
 to=$(printf %s "${last#*:}" | sed "s|/etc/pacsvault|$TEST_CLUSTER_DIR/${last%%:*}|")
 while [ $# -gt 1 ]; do cp "$1" "$to" || exit; shift; done
 "#;
+/// Replaces `runuser -u USER --`. It runs the command as the current user.
+const RUNUSER: &str = "#!/bin/sh\nshift 3; exec \"$@\"\n";
 /// Replaces `systemctl`. It creates a request file and waits until the test has handled the request
 /// and removed the file.
 const SYSTEMCTL: &str = r#"#!/bin/sh
@@ -60,7 +62,12 @@ pub fn shell_blocks(page: &str) -> anyhow::Result<Vec<String>> {
 pub fn start_with_simulated_hosts(mut cluster: TestCluster) -> anyhow::Result<TestCluster> {
     cluster.processes.add_settings(FAST_HEALING_CONFIG);
     let cluster_dir = cluster.processes.dir.clone();
-    for (name, script) in [("ssh", SSH), ("scp", SCP), ("systemctl", SYSTEMCTL)] {
+    for (name, script) in [
+        ("ssh", SSH),
+        ("scp", SCP),
+        ("runuser", RUNUSER),
+        ("systemctl", SYSTEMCTL),
+    ] {
         let path = cluster_dir.join("scripts").join(name);
         fs::create_dir_all(cluster_dir.join("scripts"))?;
         fs::write(&path, script)?;

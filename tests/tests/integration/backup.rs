@@ -688,10 +688,25 @@ fn repository_on_s3_needs_no_delete_permission() -> Result<()> {
             &format!("backup init --repo s3:https://127.0.0.1:{port}/backups/vault"),
             &["PV-BACKUP-REPOSITORY-ERROR", "ca-certificates"],
         )?;
+        let lacks_immutable_backup = |fixture: &Fixture| -> Result<bool> {
+            let check = fixture
+                .cluster
+                .processes
+                .admin()
+                .args(["security", "check"])
+                .output()?;
+            let report = String::from_utf8(check.stdout)?;
+            ensure_contains(&report, &["backups"])?;
+            Ok(report.contains("backup-not-immutable"))
+        };
+        assert!(lacks_immutable_backup(fixture)?);
         check_append_only_repository(fixture)?;
+        assert!(!lacks_immutable_backup(fixture)?);
         fixture
             .environment
             .insert("AWS_ACCESS_KEY_ID", "admin".to_owned());
+        fixture.json_rows("backup run")?;
+        assert!(lacks_immutable_backup(fixture)?);
         let id = fixture.json_rows("backup list")?[0]["id"]
             .as_str()
             .context("an id")?

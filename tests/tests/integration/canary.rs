@@ -205,6 +205,11 @@ fn nodes_without_keyring_never_see_plaintext() -> anyhow::Result<()> {
         let canaries = plant_canaries(&study)?;
         fs::write(dir.join("letter"), NAMES[0].1.repeat(50))?;
         gateway(cluster, "study put study")?;
+        // Later requests would overwrite the buffers that the write has used.
+        for node in &cluster.processes.nodes {
+            let pid = cluster.processes.pid(&node.name);
+            canaries.scan_memory(pid.context("the node is not running")?)?;
+        }
         let listing = gateway(cluster, "ls --json")?;
         let uid = listing
             .split("\"study\":\"")

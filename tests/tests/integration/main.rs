@@ -50,6 +50,7 @@ mod packing;
 mod point_in_time_recovery;
 mod recover_catalog;
 mod reencode;
+mod rewind;
 mod rolling_upgrade;
 mod runbooks;
 mod s3;

@@ -125,6 +125,7 @@ fn verify_reads(cluster: &TestCluster) -> anyhow::Result<()> {
 fn packed_study_under_legal_hold_stays_cold_until_it_is_assigned_a_profile() -> anyhow::Result<()> {
     let mut cluster = TestCluster::prepare(TMP, 3, 1)?;
     cluster.processes.add_settings("[gc]\ninterval = '1s'\n");
+    cluster.processes.set_recovery_window("2s")?;
     cluster.processes.start(|_| true)?;
     cluster.initialize()?;
     cluster.run(|cluster| {
@@ -209,8 +210,9 @@ fn packed_study_under_legal_hold_stays_cold_until_it_is_assigned_a_profile() -> 
 }
 
 #[test]
-fn packing_returns_disk_space_with_default_settings() -> anyhow::Result<()> {
+fn packing_returns_disk_space_after_the_recovery_window() -> anyhow::Result<()> {
     let mut cluster = TestCluster::prepare(TMP, 3, 1)?;
+    cluster.processes.set_recovery_window("2s")?;
     cluster.processes.start(|_| true)?;
     cluster.initialize()?;
     cluster.run(|cluster| {

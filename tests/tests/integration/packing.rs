@@ -12,6 +12,7 @@ fn packing_is_invisible_to_clients() -> anyhow::Result<()> {
     let mut cluster = TestCluster::prepare(env!("CARGO_TARGET_TMPDIR"), 3, 2)?;
     cluster.processes.add_settings(MANUAL_PACKING_CONFIG);
     cluster.processes.add_settings("[erasure]\ndelay = '1s'\n");
+    cluster.processes.set_recovery_window("2s")?;
     // Small volumes have small segments, which the script searches for shards.
     cluster.processes.set_volume_capacity("1GiB")?;
     cluster.processes.start(|_| true)?;

@@ -141,6 +141,7 @@ fn erasure_removes_shards_and_keys_from_raw_files() -> anyhow::Result<()> {
     let mut cluster = TestCluster::prepare(TMP, 3, 1)?;
     cluster.processes.set_volume_capacity("256MiB")?;
     cluster.processes.add_settings("[erasure]\ndelay = '1s'\n");
+    cluster.processes.set_recovery_window("7s")?;
     cluster.processes.start(|_| true)?;
     cluster.initialize()?;
     cluster.run(|cluster| {
@@ -187,7 +188,9 @@ fn erasure_removes_shards_and_keys_from_raw_files() -> anyhow::Result<()> {
         }
         let found = files_containing(cluster, OFFLINE, &needles);
         ensure!(
-            found.iter().any(|path| path.starts_with("data/state")),
+            ["data/state", "data/history"]
+                .iter()
+                .all(|dir| found.iter().any(|path| path.starts_with(dir))),
             "{found:?}"
         );
         let shards = NODES
@@ -205,6 +208,8 @@ fn erasure_removes_shards_and_keys_from_raw_files() -> anyhow::Result<()> {
         ensure!(!succeeded && status["state"] == "not-erased", "{status}");
         let (succeeded, status) = admin(cluster, "patient erase --patient PHANTOM-9 --yes")?;
         ensure!(succeeded && status["state"] == "in-progress", "{status}");
+        let expected_gone_at = status["expected_gone_at"].as_str();
+        ensure!(expected_gone_at > status["erased_at"].as_str(), "{status}");
 
         cluster.wait_until(WAIT_TIMEOUT, "the running nodes to sweep", || {
             let (succeeded, status) = admin(cluster, &status_command)?;

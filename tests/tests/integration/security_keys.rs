@@ -6,18 +6,18 @@ use anyhow::{Context, bail, ensure};
 use bytes::Bytes;
 use pacsvault_client::{Client, Config};
 use pacsvault_harness::output;
-use pacsvault_keys::KeyringFile;
+use pacsvault_keys::{KeyringFile, RootKey, signature::Statement};
 use pacsvault_model::{
     catalog::{
         Command, CommitRecord, Outcome,
-        command::{Rewrap, WrappedItem},
+        command::{GovernanceCommand, Rewrap, WrappedItem},
         query::OutdatedItem,
     },
     ids::{ObjectKey, ObjectScope, ShardIndex, StripeIndex, VolumeId, WriteId},
     origin::{Origin, Principal, RequestId},
     shard::{Label, ShardHeader, ShardId, build_headers},
     site_cache::CACHE_VOLUME,
-    wire::Proposal,
+    wire::{Proposal, v1},
 };
 use pacsvault_ports::peer::{
     Call, ErrorCode, GetShard, ListCachedShards, OfferShards, PeerExt, PutShard, ReportStudyUse,
@@ -541,6 +541,98 @@ fn rotation_with_restricted_keyrings_leaves_nothing_unreadable() -> anyhow::Resu
             Ok(warnings
                 .iter()
                 .any(|warning| warning.message.contains("lacks key generations [3]")))
+        })
+    })
+}
+
+const RESET: &str = "policy reset --admin operator/admin";
+
+/// Waits until the leader has pinned the root key, without which a reset fails.
+fn wait_for_pin(cluster: &TestCluster) -> anyhow::Result<()> {
+    cluster.wait_until(WAIT_TIMEOUT, "the root key to be pinned", || {
+        admin(cluster, &format!("{RESET} pki/recovery.key")).map(|_| true)
+    })
+}
+
+/// An attacker blocks the only administrator, and then tries to misuse the reset.
+#[test]
+fn recovery_shares_end_a_lockout() -> anyhow::Result<()> {
+    let mut cluster = prepare()?;
+    admin(&cluster, "pki issue pki --role operator thief")?;
+    admin(&cluster, "key export --shares 2 --threshold 2 --out parts")?;
+    start(&mut cluster)?;
+    cluster.run(|cluster| {
+        wait_for_pin(cluster)?;
+        admin(cluster, "access grant operator/thief access-admin --all-tenants --unattended")?;
+        let block = "access block operator/admin --cert pki/operator-thief.pem --key pki/operator-thief.key";
+        admin(cluster, block)?;
+        ensure_fails(admin(cluster, "policy show"), &["blocked"])?;
+
+        let root = RootKey::load(&cluster.processes.pki_dir().join("recovery.key"))?;
+        let id = load_credentials(&cluster.processes.pki_dir(), "operator-admin")?.cluster();
+        let sign = |key: &RootKey, age_ms: u64| {
+            let mut reset = v1::ResetPolicy {
+                administrators: vec!["operator/thief".into()],
+                signed_millis: wall_now().0 - age_ms,
+                ..Default::default()
+            };
+            reset.signature = key.sign(&Statement::policy_reset(id, &reset)).into();
+            reset
+        };
+        let submit = |sender: &str, target: &str, reset| {
+            let origin = Origin::new(sender.parse()?, RequestId::new(0));
+            let proposal = Proposal::new(origin, [GovernanceCommand::ResetPolicy(reset).into()]);
+            let outcomes = Attacker::new(cluster, &sender.replace('/', "-"))?.call(target, proposal)?;
+            anyhow::Ok(format!("{outcomes:?}"))
+        };
+        let mut redirected = sign(&root, 0);
+        redirected.administrators.push("operator/other".into());
+        let mut renewed = sign(&root, 3_600_000);
+        renewed.signed_millis = wall_now().0;
+        for (reset, expected) in [
+            (sign(&RootKey::generate(), 0), "not signed"),
+            (redirected, "not signed"),
+            (renewed, "not signed"),
+            (sign(&root, 3_600_000), "expired"),
+        ] {
+            for sender in ["operator/thief", "node/b1"] {
+                ensure_fails(submit(sender, "a1", reset.clone()), &[expected])?;
+            }
+        }
+        // A blocked certificate cannot discover the leader, so every node must accept a reset.
+        for target in ["a1", "b1", "c1"] {
+            ensure_contains(&submit("operator/admin", target, sign(&root, 0))?, &["Done"])?;
+        }
+
+        admin(cluster, &format!("{RESET} parts/share-1.txt parts/share-2.txt"))?;
+        ensure_fails(admin(cluster, block), &["access-admin"])?;
+        ensure_contains(&admin(cluster, "audit show --action reset-policy")?, &["operator/admin"])
+    })
+}
+
+/// The keyring is replaced by one that is valid in itself, but has the attacker's root key.
+#[test]
+fn node_ignores_keyring_of_another_root_key() -> anyhow::Result<()> {
+    let mut cluster = prepare()?;
+    let dir = cluster.processes.dir.clone();
+    fs::create_dir(dir.join("forged"))?;
+    fs::copy(dir.join("pki/ca.pem"), dir.join("forged/ca.pem"))?;
+    fs::write(dir.join("forged/root"), "7".repeat(64))?;
+    admin(
+        &cluster,
+        "key import forged/root --keyring forged/keyring.toml",
+    )?;
+    start(&mut cluster)?;
+    cluster.run(|cluster| {
+        wait_for_pin(cluster)?;
+        restart_with_keyring(cluster, "forged/keyring.toml")?;
+        cluster.wait_until(WAIT_TIMEOUT, "a warning about the keyring", || {
+            let warnings = cluster.node_status("a1")?.warnings;
+            Ok(warnings.iter().any(|warning| {
+                warning
+                    .message
+                    .contains("not signed by this cluster's root key")
+            }))
         })
     })
 }

@@ -7,11 +7,11 @@ use bytes::Bytes;
 use pacsvault_harness::output;
 use pacsvault_model::{
     catalog::{
-        Command, CommitRecord, Outcome, Relocate,
+        Command, CommitRecord,
         command::{GovernanceCommand, JoinNode},
         shares::Share,
     },
-    ids::{Digest, Incarnation, LogIndex, ObjectKey, ShardIndex, StripeIndex, WallMillis, WriteId},
+    ids::{Digest, Incarnation, LogIndex, ObjectKey, ShardIndex, StripeIndex, WriteId},
     layout::{NodeState, Roles, VolumeState},
     origin::{Origin, RequestId},
     shard::ShardId,
@@ -178,8 +178,8 @@ fn node_certificate_cannot_read_phi(
     Ok(())
 }
 
-/// The holder of a member's certificate tries to delete an object, to take the other volumes out of
-/// service, and to record shard locations that do not store the shards.
+/// The holder of a member's certificate tries to delete an object, and to take the other volumes
+/// out of service.
 fn node_certificate_cannot_destroy_data(
     cluster: &TestCluster,
     commit: &CommitRecord,
@@ -221,28 +221,6 @@ fn node_certificate_cannot_destroy_data(
     foreign.key = "clinic/1.2/1.3/1.4".parse()?;
     let request = proposal("gateway/demo", Command::Commit(Box::new(foreign)))?;
     ensure_denied(attacker.call(cluster, &leader, request), "tenant clinic")?;
-
-    // Rotating the locations keeps the placement valid, but no shard is where the record says.
-    let stripe = &commit.stripes[0];
-    let mut rotated = stripe.placement.clone();
-    rotated.rotate_left(1);
-    let relocate = Relocate {
-        write_id: commit.write_id,
-        stripe: StripeIndex(0),
-        expected: stripe.placement.clone(),
-        persisted: stripe.persisted,
-        moves: (0..).map(ShardIndex).zip(rotated).collect(),
-        not_after: WallMillis(u64::MAX),
-    };
-    let request = proposal("node/c1", Command::Relocate(relocate))?;
-    let reply = attacker.call(cluster, &leader, request)?;
-    let Reply::Propose(outcomes) = reply else {
-        bail!("unexpected reply: {reply:?}");
-    };
-    let [Outcome::Rejected(rejection)] = &outcomes[..] else {
-        bail!("the relocation was accepted: {outcomes:?}");
-    };
-    ensure_contains(&rejection.to_string(), &["does not store an intact copy"])?;
     admin(cluster, &format!("object get {DOCUMENT} --out copy")).map(drop)
 }
 

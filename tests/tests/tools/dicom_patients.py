@@ -526,6 +526,24 @@ def study_put_applies_rejection_notes():
     cli("study put note.dcm")
     assert uids(retrieve(study)) == uids([kept, rejected])
 
+    # A note also hides its own UID in the other studies that it lists. Here, key images have that UID.
+    other = image("N1", JANE)
+    store(other)
+    other_study = other.StudyInstanceUID
+    note.SOPInstanceUID = generate_uid(None)
+    evidence = data_set(StudyInstanceUID=other_study, ReferencedSeriesSequence=[series])
+    note.CurrentRequestedProcedureEvidenceSequence.append(evidence)
+    note.save_as("note.dcm", enforce_file_format=True)
+    cli("study put note.dcm")
+    note.StudyInstanceUID = other_study
+    note.SeriesInstanceUID = generate_uid(None)
+    title.CodeValue = "113000"
+    note.save_as("key-images.dcm", enforce_file_format=True)
+    cli("study put key-images.dcm")
+    assert uids(retrieve(other_study)) == uids([other])
+    cli(f"study reinstate {other_study} --yes")
+    assert_prints(f"ls {other_study}", note.SOPInstanceUID)
+
 
 if __name__ == "__main__":
     for case in sys.argv[3:]:

@@ -155,6 +155,9 @@ def only_the_enrolled_key_of_a_node_obtains_a_certificate():
 
 def token_waits_for_approval():
     Path("policy.toml").write_text(run("policy show") + '[[tenants]]\nname = "main"\nrequire_approval = true\n')
+    run("policy apply policy.toml --yes", "no second approver")
+    with open("policy.toml", "a") as file:
+        file.write('[[grants]]\nsubject = "operator/second"\ntenant = "*"\nroles = ["access-admin"]\nunattended = true\n')
     run("policy apply policy.toml --yes")
     run(f"host join {token('gateway@b', 'PV-APPROVAL-REQUIRED')} --root late --name late", "awaits approval")
 

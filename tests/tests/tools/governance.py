@@ -65,7 +65,8 @@ CLEANUP = contextlib.ExitStack()
 
 
 def command(line, cert="operator-admin"):
-    return [f"{BIN_DIR}/pacsvault", *line.split(), "--json", "--cert", f"pki/{cert}.pem", "--key", f"pki/{cert}.key"]
+    words = line.split() if isinstance(line, str) else line
+    return [f"{BIN_DIR}/pacsvault", *words, "--json", "--cert", f"pki/{cert}.pem", "--key", f"pki/{cert}.key"]
 
 
 def run(line, cert="operator-admin", token=""):
@@ -600,6 +601,9 @@ def user_authentication():
         "audit show --denied --actor erin"
     )
     run_cli("retention add other --years 1 --yes", "PV-APPROVAL-REQUIRED")
+    approve_with_second_certificate(["profile", "set", "other=2+1:1 node", "--allow-write-outage"])
+    approve = re.search(r"approval approve \w+", run("config set healing.scrub_interval 90d").stderr)[0]
+    assert "set healing.scrub_interval" in str(run_cli(approve, cert=issue_certificate("operator", "reviewer")))
 
 
 def verifiers_accept(file, earlier=None, partial=""):

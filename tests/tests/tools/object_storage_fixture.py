@@ -37,6 +37,7 @@ name = "{name}"
 site = "{site}"
 roles = {roles}
 data_dir = "data"
+recovery_window = "2s"
 listen = "{address}"
 ops_listen = "{ops_address}"
 join = {endpoints}

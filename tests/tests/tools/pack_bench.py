@@ -65,6 +65,13 @@ class Cluster:
         self.info = json.loads(line)
         self.run("pack", "pause")
 
+    def disable_recovery_window(self):
+        """Restarts the cluster, so that the originals of a pack are freed immediately."""
+        self.stop()
+        for path in self.home.glob("data/nodes/*/node.toml"):
+            path.write_text('recovery_window = "0s"\n' + path.read_text())
+        self.start()
+
     def stop(self):
         if self.process:
             self.process.terminate()
@@ -166,6 +173,7 @@ class Benchmark:
             cluster = Cluster(self.options.binaries, Path(home), self.options.base_port)
             try:
                 cluster.start()
+                cluster.disable_recovery_window()
                 yield cluster
             except Exception:
                 for log in sorted(Path(home).glob("data/logs/*.log")):

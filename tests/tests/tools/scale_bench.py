@@ -425,6 +425,7 @@ class Benchmark:
 
     def measure_erasure(self):
         cluster = self.cluster
+        cluster.restart_with_recovery_window("0s")
         (study,) = self.new_studies(1)
         # The retention rule does not match this study.
         study.description = "Stored in error"
@@ -438,6 +439,7 @@ class Benchmark:
         self.disturb("Erasure", lambda: cluster.measure(f"patient erasure-status {study.uid} --wait"))
         with Client(self.server) as client:
             client.find_studies([], StudyInstanceUID=study.uid)
+        cluster.restart_with_recovery_window(None)
 
     def measure_replacement(self):
         # Repair is slow during client traffic, so the clients leave a part of a small archive, too.

@@ -106,6 +106,16 @@ class ScaleCluster(Testbed):
             host.start()
         wait_until("the cluster", self.is_up, SETTLE_TIMEOUT_S)
 
+    def restart_with_recovery_window(self, window):
+        leader = self.leader()
+        for host in self.select("node"):
+            host.stop(signal.SIGTERM)
+            host.set_recovery_window(window)
+            host.start()
+            wait_until("the cluster", self.is_up, SETTLE_TIMEOUT_S)
+        if self.leader() != leader:
+            self.cli(f"cluster transfer-leader {leader.name}")
+
     def acting_as(self, role):
         return f"--cert '{self.pki}/{role}-bench.pem' --key '{self.pki}/{role}-bench.key'"
 

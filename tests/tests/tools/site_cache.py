@@ -22,7 +22,7 @@ class Scenario:
         self.testbed = testbed
         testbed.network.set_round_trip(10)
         settings = MANUAL_PACKING + "[erasure]\ndelay = '1s'\n" + peer_config(STRICT)
-        testbed.start(settings, lambda site: SITE_CACHE if site == SITE else "")
+        testbed.start(settings, lambda site: SITE_CACHE if site == SITE else "", recovery_window="2s")
         self.nodes = testbed.select("node", site=SITE)
         self.local = Gateway(testbed, SITE)
         self.remote = Gateway(testbed, "b")

@@ -95,11 +95,12 @@ class Testbed(Cluster):
         else:
             shutil.rmtree(self.directory.parent)
 
-    def start(self, settings, node_config=lambda _site: ""):
+    def start(self, settings, node_config=lambda _site: "", recovery_window=None):
         """`settings` is the cluster configuration. `node_config` returns additional tables for the nodes of a site."""
 
         def prepare_host(host):
             if host.role == "node":
+                host.set_recovery_window(recovery_window)
                 host.append_config(node_config(host.site))
 
         self.prepare_host = prepare_host

@@ -25,7 +25,7 @@ use std::{
 
 use pacsvault_ports::kv::{
     Batch, Change, Checkpoint, CheckpointBuilder, CheckpointFile, CheckpointInstaller, Durability,
-    InstallError, Kv, KvError, RemovalCheck, RewriteError, Row, Rows,
+    InstallError, Kv, KvDirectory, KvError, RemovalCheck, RewriteError, Row, Rows,
 };
 
 use crate::kv::reads::ReadCounter;
@@ -372,6 +372,100 @@ impl Kv for SimKv {
             self.incarnation,
             id,
         )))
+    }
+}
+
+/// The disk of a simulated [`KvDirectory`]. Clones share the same stores.
+#[derive(Clone, Default)]
+pub struct SimKvDirectory {
+    state: Arc<Mutex<DirectoryState>>,
+}
+
+#[derive(Default)]
+struct DirectoryState {
+    stores: BTreeMap<String, SimKvMedia>,
+    crash_count: u64,
+}
+
+impl SimKvDirectory {
+    /// Returns a handle that is valid until the next crash.
+    pub fn mount(&self) -> Arc<dyn KvDirectory> {
+        Arc::new(MountedDirectory {
+            media: self.clone(),
+            crash_count: self.lock().crash_count,
+        })
+    }
+
+    /// Calls [`SimKvMedia::crash`] on every store.
+    pub fn crash(&self, seed: u64) {
+        let mut state = self.lock();
+        state.crash_count += 1;
+        state.stores.values().for_each(|store| store.crash(seed));
+    }
+
+    fn lock(&self) -> MutexGuard<'_, DirectoryState> {
+        self.state
+            .lock()
+            .unwrap_or_else(std::sync::PoisonError::into_inner)
+    }
+}
+
+struct MountedDirectory {
+    media: SimKvDirectory,
+    crash_count: u64,
+}
+
+impl MountedDirectory {
+    fn lock(&self) -> Result<MutexGuard<'_, DirectoryState>, KvError> {
+        let state = self.media.lock();
+        if state.crash_count != self.crash_count {
+            return Err(kv_error(
+                "accessing a directory",
+                "it was closed by a crash",
+            ));
+        }
+        Ok(state)
+    }
+}
+
+impl KvDirectory for MountedDirectory {
+    fn list(&self) -> Result<Vec<String>, KvError> {
+        Ok(self.lock()?.stores.keys().cloned().collect())
+    }
+
+    fn open(&self, name: &str) -> Result<Arc<dyn Kv>, KvError> {
+        Ok(self
+            .lock()?
+            .stores
+            .entry(name.to_owned())
+            .or_default()
+            .open())
+    }
+
+    fn copy(&self, source: &dyn Kv, name: &str) -> Result<(), KvError> {
+        let bytes = source.checkpoint()?.read(rows::FILE_NAME, 0, usize::MAX)?;
+        let mut batch = Batch::default();
+        for (key, value) in rows::decode(&bytes)? {
+            batch.put(key, value);
+        }
+        self.open(name)?.write(batch, Durability::Synced)
+    }
+
+    fn open_copy(&self, name: &str) -> Result<Arc<dyn Kv>, KvError> {
+        match self.lock()?.stores.get(name) {
+            Some(media) => Ok(media.open()),
+            None => Err(kv_error("opening a copy", "it does not exist")),
+        }
+    }
+
+    fn remove(&self, name: &str) -> Result<(), KvError> {
+        self.lock()?.stores.remove(name);
+        Ok(())
+    }
+
+    /// Simulated stores occupy no disk space.
+    fn size_bytes(&self) -> u64 {
+        0
     }
 }
 

@@ -92,8 +92,6 @@ pub fn run_with_faults<T: Send + 'static, F: Future<Output = T> + Send + 'static
     faults: &[Fault],
     run_scenario: impl Fn(Sim, Arc<Cluster>) -> F,
 ) -> T {
-    println!("seed {seed}");
-    let sim = Sim::new(seed);
     let mut scenario = Scenario {
         faults: faults.iter().copied().collect(),
         ..Scenario::draw(seed)
@@ -101,6 +99,16 @@ pub fn run_with_faults<T: Send + 'static, F: Future<Output = T> + Send + 'static
     if !seed.is_multiple_of(PACKING_SEED_INTERVAL) {
         scenario.packing.disable();
     }
+    simulate(scenario, run_scenario)
+}
+
+/// Runs `run_scenario` on a new cluster, and fails if one of its tasks panics.
+pub fn simulate<F: Future>(
+    scenario: Scenario,
+    run_scenario: impl Fn(Sim, Arc<Cluster>) -> F,
+) -> F::Output {
+    println!("seed {}", scenario.seed);
+    let sim = Sim::new(scenario.seed);
     let cluster = Cluster::new(&sim, scenario);
     let result = sim.block_on(run_scenario(sim.clone(), cluster.clone()));
     assert!(sim.panics().is_empty(), "{:?}", sim.panics());

@@ -420,8 +420,8 @@ impl Report for NodeRemoved<'_> {
 
     fn text(&self) -> String {
         let mut text = format!(
-            "Removed node {}. Stop its process, and sanitize its disks before you reuse or discard \
-             them. Run `pacsvault health` to check the redundancy of the remaining nodes.",
+            "Removed node {}. Stop its process. A rewind may need its disks until the recovery window \
+             has passed; then sanitize them. Run `pacsvault health` to check the redundancy of the remaining nodes.",
             self.node.name
         );
         if self.node.roles.object_store {

@@ -23,7 +23,9 @@ use crate::{
     output::{Report, eprint_line, format_table, time_text},
 };
 
-const POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// The interval grows with the time spent waiting, because each poll is audited.
+const POLL_INTERVAL_MIN: Duration = Duration::from_secs(2);
+const POLL_INTERVAL_MAX: Duration = Duration::from_secs(600);
 
 /// Returns the studies that `commands` or their jobs erase.
 pub fn erased_studies(commands: &[Command]) -> Vec<ObjectScope> {
@@ -52,8 +54,8 @@ pub async fn report_started(
     check_unreadable(&statuses)?;
     if !context.out.json && !statuses.iter().all(ErasureStatus::is_complete) {
         eprint_line(
-            "The nodes remove the data from their disks in the background. To wait for them, run \
-             `pacsvault patient erasure-status UID --wait`.",
+            "The nodes remove the data from their disks in the background. To verify this, run \
+             `pacsvault patient erasure-status UID`.",
         );
     }
     Ok(())
@@ -79,12 +81,14 @@ pub async fn require_complete(
         let Some(pending) = statuses.iter().find(|status| !status.is_complete()) else {
             break;
         };
-        let progress = pending.progress();
+        let swept_count = pending.count(ErasureLocationState::Swept);
+        let progress = (pending.study.clone(), swept_count);
         if !context.out.json && last_progress.as_ref() != Some(&progress) {
-            eprint_line(&progress);
+            eprint_line(pending.progress());
             last_progress = Some(progress);
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
+        let interval = (started_at.elapsed() / 100).clamp(POLL_INTERVAL_MIN, POLL_INTERVAL_MAX);
+        tokio::time::sleep(interval).await;
         for status in statuses.iter_mut().filter(|status| !status.is_complete()) {
             match client.governance().verify_erasure(&status.study).await {
                 Ok(response) => status.response = response,
@@ -175,13 +179,24 @@ impl ErasureStatus {
         }
     }
 
+    /// Returns when the last data that a recovery window keeps will be gone.
+    fn expected_gone_at(&self) -> Option<String> {
+        let locations = self.response.locations.iter();
+        let times = locations.filter_map(|location| location.expected_gone_millis);
+        times.max().map(time_text)
+    }
+
     fn progress(&self) -> String {
         let swept = self.count(ErasureLocationState::Swept);
         let total = swept + self.count(ErasureLocationState::Pending);
+        let forecast = self.expected_gone_at().map(|time| {
+            format!(" If all nodes keep running, the rest will be removed at about {time}.")
+        });
         format!(
             "Erasure of {} is in progress: the study is unreadable, and its data is gone from \
-             {swept} of {total} locations.",
-            self.study
+             {swept} of {total} locations.{}",
+            self.study,
+            forecast.unwrap_or_default()
         )
     }
 }
@@ -191,6 +206,7 @@ fn kind_name(kind: ErasureLocationKind) -> &'static str {
         ErasureLocationKind::Unspecified => "unknown",
         ErasureLocationKind::Node => "node",
         ErasureLocationKind::Catalog => "catalog",
+        ErasureLocationKind::History => "history",
         ErasureLocationKind::Search => "search",
         ErasureLocationKind::Cache => "cache",
         ErasureLocationKind::Volume => "volume",
@@ -223,6 +239,7 @@ impl Report for ErasureStatus {
             "study": self.study,
             "state": self.state_name(),
             "erased_at": self.response.erased_millis.map(time_text),
+            "expected_gone_at": self.expected_gone_at(),
             "records": self.response.records,
             "decryptable_records": self.response.decryptable,
             "locations": Vec::from_iter(self.response.locations.iter().map(location_json)),

@@ -393,6 +393,13 @@ fn governance_commands_match_the_table() {
             "o DirectToLeader PendingRequest",
         ),
         (
+            GovernanceCommand::Decide {
+                item: 1,
+                replay: true,
+            },
+            "go DirectToLeader decide:curator! decide:access-admin! cluster",
+        ),
+        (
             GovernanceCommand::Decline(digest),
             "go AnyNode PendingRequest",
         ),
@@ -418,6 +425,14 @@ fn governance_commands_match_the_table() {
         (
             GovernanceCommand::Tier(study(), tiering::TierTransition::Cool("default".into())),
             "go CreatedByLeader Internal",
+        ),
+        (
+            GovernanceCommand::PinRootKey([1; 32]),
+            "go CreatedByLeader Internal",
+        ),
+        (
+            GovernanceCommand::ResetPolicy(Default::default()),
+            "no AnyNode Internal",
         ),
         (
             GovernanceCommand::Tick(WallMillis(1), 1),

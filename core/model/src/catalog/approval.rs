@@ -53,6 +53,7 @@ fn command_tenant(command: &Command) -> Result<Option<&Tenant>, Rejection> {
             key,
             version: Some(_),
         } => Ok(Some(&key.tenant)),
+        Command::SetProfile { .. } => Ok(None),
         Command::Governance(governance) => match &**governance {
             GovernanceCommand::Release(scope, _)
             | GovernanceCommand::Purge(scope)
@@ -66,7 +67,10 @@ fn command_tenant(command: &Command) -> Result<Option<&Tenant>, Rejection> {
                 tenant,
                 kind: IdentityChange::ForgetPatient(_),
             }) => Ok(Some(tenant)),
-            GovernanceCommand::SetPolicy(_) | GovernanceCommand::Host(_) => Ok(None),
+            GovernanceCommand::SetPolicy(_)
+            | GovernanceCommand::Decide { .. }
+            | GovernanceCommand::ChangeConfig(_)
+            | GovernanceCommand::Host(_) => Ok(None),
             _ => reject(),
         },
         _ => reject(),

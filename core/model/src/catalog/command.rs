@@ -534,6 +534,10 @@ pub enum Outcome {
 pub enum GovernanceCommand {
     /// Replaces the policy, provided that the given policy has the current version number.
     SetPolicy(Policy),
+    /// Records the public key of the root key, unless one is already recorded.
+    PinRootKey([u8; 32]),
+    /// Replaces the access administrators on the authority of the root key.
+    ResetPolicy(v1::ResetPolicy),
     /// Changes the cluster configuration.
     ChangeConfig(ConfigChange),
     /// Changes which hosts may join. It is validated when it is applied.
@@ -609,6 +613,8 @@ pub enum GovernanceCommand {
     Approve(Digest),
     /// Discards the request with the given digest.
     Decline(Digest),
+    /// Replays or discards an item of the review list that a rewind has left.
+    Decide { item: u64, replay: bool },
     /// Advances the retention clock from the given time by the given number of milliseconds, and
     /// performs the work that has become due, such as purging the trash. The retention clock is the
     /// time with which the catalog compares retention dates.
@@ -637,6 +643,8 @@ impl GovernanceCommand {
             } => commands.iter().map(Command::version).fold(1, u32::max),
             Self::SetPolicy(_)
             | Self::Record(_)
+            | Self::PinRootKey(_)
+            | Self::ResetPolicy(_)
             | Self::MergeJournal(_)
             | Self::Retain { .. }
             | Self::Hold(..)
@@ -662,6 +670,7 @@ impl GovernanceCommand {
             | Self::Report(_)
             | Self::Approve(_)
             | Self::Decline(_)
+            | Self::Decide { .. }
             | Self::Tick(..) => 1,
         }
     }

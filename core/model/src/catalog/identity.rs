@@ -112,7 +112,7 @@ pub fn reason_name(reason: RejectionReason) -> &'static str {
         RejectionReason::PatientSafety => "patient-safety",
         RejectionReason::IncorrectWorklistEntry => "incorrect-worklist-entry",
         RejectionReason::RetentionExpired => "retention-expired",
-        RejectionReason::Withdrawn => "withdrawn",
+        RejectionReason::Withdrawn | RejectionReason::Reinstated => "withdrawn",
         RejectionReason::Note => "rejection-note",
     }
 }

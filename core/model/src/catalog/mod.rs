@@ -24,6 +24,7 @@ pub mod recovery;
 pub mod removal;
 pub mod reports;
 pub mod retention;
+pub mod review;
 pub mod shares;
 pub mod staged;
 pub mod tiering;

@@ -236,6 +236,10 @@ pub struct SpaceLimits {
     pub file_system_free_bytes: u64,
     /// The space of deleted shards that cannot be used until it has been compacted.
     pub reclaimable_bytes: u64,
+    /// The part of the used space that has released shards, which are kept for the recovery window.
+    pub retained_bytes: u64,
+    /// The size of the catalog history in the data directory of the volume's node.
+    pub history_bytes: u64,
 }
 
 /// The size of the stored data at one time.

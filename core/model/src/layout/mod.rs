@@ -171,6 +171,13 @@ impl Layout {
             .collect()
     }
 
+    /// Returns whether `name` is a member that stores no shards, neither on disks nor in a bucket.
+    pub fn is_witness(&self, name: &NodeName) -> bool {
+        self.nodes.values().any(|node| {
+            node.name == *name && node.state != NodeState::Removed && !node.roles.stores_shards()
+        })
+    }
+
     /// Returns the node that owns `volume`, if both are known.
     pub fn node_of(&self, volume: VolumeId) -> Option<&Node> {
         self.nodes.get(&self.volumes.get(&volume)?.node)

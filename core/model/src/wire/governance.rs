@@ -26,6 +26,8 @@ impl From<&GovernanceCommand> for v1::GovernanceCommand {
     fn from(command: &GovernanceCommand) -> Self {
         let kind = match command.clone() {
             GovernanceCommand::SetPolicy(policy) => Kind::SetPolicy(policy.message().clone()),
+            GovernanceCommand::PinRootKey(key) => Kind::PinRootKey(copy_bytes(&key)),
+            GovernanceCommand::ResetPolicy(reset) => Kind::ResetPolicy(reset),
             GovernanceCommand::Record(event) => Kind::Record(event.into()),
             GovernanceCommand::MergeJournal(entry) => Kind::MergeJournal(Box::new((*entry).into())),
             GovernanceCommand::Retain {
@@ -137,6 +139,9 @@ impl From<&GovernanceCommand> for v1::GovernanceCommand {
                 commands: commands.iter().map(v1::Command::from).collect(),
             }),
             GovernanceCommand::Approve(digest) => Kind::Approve(copy_bytes(&digest.0)),
+            GovernanceCommand::Decide { item, replay } => {
+                Kind::Decide(v1::ReviewDecision { item, replay })
+            }
             GovernanceCommand::Decline(digest) => Kind::Decline(copy_bytes(&digest.0)),
             GovernanceCommand::Tick(clock, elapsed_ms) => Kind::Tick(v1::Tick {
                 clock_millis: clock.0,
@@ -153,6 +158,8 @@ impl TryFrom<v1::GovernanceCommand> for GovernanceCommand {
         let parse_scope = |scope: &String| parse_text("scope", scope);
         Ok(match required("kind", message.kind)? {
             Kind::SetPolicy(policy) => Self::SetPolicy(parse("set_policy", Some(policy))?),
+            Kind::PinRootKey(key) => Self::PinRootKey(parse_fixed("pin_root_key", &key)?),
+            Kind::ResetPolicy(reset) => Self::ResetPolicy(reset),
             Kind::Record(event) => Self::Record(parse("record", Some(event))?),
             Kind::MergeJournal(entry) => {
                 Self::MergeJournal(Box::new(parse("merge_journal", Some(*entry))?))
@@ -235,6 +242,7 @@ impl TryFrom<v1::GovernanceCommand> for GovernanceCommand {
             Kind::Report(body) => Self::Report(parse("report", Some(body))?),
             Kind::Request(body) => Self::Request(parse_all("commands", body.commands)?),
             Kind::Approve(body) => Self::Approve(Digest(parse_fixed("approve", &body)?)),
+            Kind::Decide(v1::ReviewDecision { item, replay }) => Self::Decide { item, replay },
             Kind::Decline(body) => Self::Decline(Digest(parse_fixed("decline", &body)?)),
             Kind::Tick(body) => Self::Tick(WallMillis(body.clock_millis), body.elapsed_ms),
         })

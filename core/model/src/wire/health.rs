@@ -502,6 +502,8 @@ impl From<SpaceLimits> for v1::SpaceLimits {
             file_system: limits.file_system,
             file_system_free_bytes: limits.file_system_free_bytes,
             reclaimable_bytes: limits.reclaimable_bytes,
+            retained_bytes: limits.retained_bytes,
+            history_bytes: limits.history_bytes,
         }
     }
 }
@@ -513,6 +515,8 @@ impl From<v1::SpaceLimits> for SpaceLimits {
             file_system: limits.file_system,
             file_system_free_bytes: limits.file_system_free_bytes,
             reclaimable_bytes: limits.reclaimable_bytes,
+            retained_bytes: limits.retained_bytes,
+            history_bytes: limits.history_bytes,
         }
     }
 }

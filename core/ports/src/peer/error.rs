@@ -30,6 +30,15 @@ impl RequestError {
         }
     }
 
+    /// Creates the error for work that was not done because the node is shutting down.
+    pub fn shutting_down() -> Self {
+        Self::new(
+            Class::Retry,
+            ErrorCode::ShuttingDown,
+            "the node is shutting down",
+        )
+    }
+
     /// Returns whether the node could not be reached or did not respond.
     pub fn is_connection_failure(&self) -> bool {
         matches!(

@@ -496,6 +496,13 @@ declare_rpcs! {
             roles: RoleRule::READ_GOVERNANCE, permission: Permission::EXPLAIN_PATIENT, check: Handler,
             effect: ReadOnly, policy: Latest, actor: Always, lane: Control,
         }
+        /// Returns one page of the changes that await a decision after a rewind.
+        ListReviewItems = "/pacsvault.admin.v1.Governance/ListReviewItems" {
+            request: Box<v1::ListReviewItemsRequest> as Generated,
+            reply: Box<v1::ListReviewItemsResponse> as Generated,
+            roles: RoleRule::READ_GOVERNANCE, permission: Permission::EXPLAIN, check: Handler,
+            effect: ReadOnly, policy: Latest, actor: Always, lane: Control,
+        }
         /// Returns one page of a tenant's change feed.
         ReadFeed = "/pacsvault.admin.v1.Governance/ReadFeed" {
             request: Box<v1::ReadFeedRequest> as Generated,

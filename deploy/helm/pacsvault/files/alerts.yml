@@ -153,11 +153,11 @@ groups:
           runbook_url: docs/runbooks/s3-errors.md
 
       - alert: PacsvaultSecurityWarning
-        expr: max by (job, code) (pacsvault_warning{code=~"PV-EMERGENCY-ACCESS|PV-DELETIONS-SUSPENDED"}) == 1
+        expr: max by (job, code) (pacsvault_warning{code=~"PV-EMERGENCY-ACCESS|PV-DELETIONS-SUSPENDED|PV-DESTRUCTION-PENDING|PV-WINDOW-SHORTENED"}) == 1
         labels:
           severity: critical
         annotations:
-          summary: Emergency access was used, or deletions were suspended.
+          summary: Emergency access was used, or data is at risk of destruction.
           description: >-
             Cluster {{ $labels.job }} reports {{ $labels.code }}. Review the audit log to identify the user and confirm
             that the activity was authorized.

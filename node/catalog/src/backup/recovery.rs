@@ -318,6 +318,12 @@ fn import_audit_records(
                 record.latest_time().unwrap_or(txn.context.time),
             )?;
         }
+        if let Some(study) = record
+            .scope()
+            .filter(|_| record.action == "rewind" && !record.denied)
+        {
+            txn.overlay.delete(Table::Erasure.scope_key(&study));
+        }
         txn.audit.push(txn.overlay, &record, line, reason);
     }
     for (record, reason) in local_records {
@@ -335,7 +341,7 @@ fn import_audit_records(
 
 /// Raises the highest version number of `key` to `highest_version`, so that the next write gets the
 /// number that follows it.
-fn skip_versions(
+pub(crate) fn skip_versions(
     txn: &mut Txn<'_, '_>,
     staging: &Staging,
     key: &ObjectKey,

@@ -450,6 +450,7 @@ impl Cluster {
         overlay: &mut Overlay<'_>,
         profile: &Profile,
         make_default: bool,
+        approval: Result<(), Rejection>,
     ) -> Result<Outcome, CommandError> {
         let layout = self.require_layout()?;
         check_minimum_durability(profile)?;
@@ -476,6 +477,9 @@ impl Cluster {
                 ..latest.clone()
             } == next
         });
+        if !is_unchanged || make_default && layout.default_profile != profile.name {
+            approval?;
+        }
         if !is_unchanged {
             self.store_profile(overlay, &next);
             updated.profiles.insert(next.name.clone(), next);
@@ -490,6 +494,24 @@ impl Cluster {
             self.publish(updated);
         }
         Ok(Outcome::Done)
+    }
+
+    /// Stores the nodes and volumes of `members` without any checks, for a rewind.
+    pub(crate) fn set_members(
+        &mut self,
+        overlay: &mut Overlay<'_>,
+        members: &Layout,
+    ) -> Result<(), Rejection> {
+        let mut updated = Layout::clone(&*self.require_layout()?);
+        for node in members.nodes.values() {
+            self.next_node = self.next_node.max(NodeId(node.id.0 + 1));
+            store_node(overlay, &mut updated, node.clone());
+        }
+        for volume in members.volumes.values() {
+            store_volume(overlay, &mut updated, volume.clone());
+        }
+        self.publish(updated);
+        Ok(())
     }
 
     /// Makes `layout` the current layout, with the next version number.

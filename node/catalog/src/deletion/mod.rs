@@ -10,7 +10,6 @@
 
 pub(crate) mod expunge;
 pub mod rate_limit;
-pub(crate) mod released_hold;
 pub(crate) mod trash_limit;
 
 use std::collections::BTreeSet;
@@ -29,7 +28,7 @@ use crate::{
     context::CommandError,
     evaluation_queue, keys, object_lock,
     objects::{is_protected, noncurrent_versions, precedence, read_object},
-    purged_studies, retention,
+    purged_studies, retention, review,
     state::{recovery_blocker, state},
     trash::TrashEntry,
     txn::Txn,
@@ -58,6 +57,7 @@ pub(crate) fn authorize(
     if let Some(reason) = recovery_blocker(txn.overlay)? {
         return Err(Rejection::Retained(reason).into());
     }
+    review::check_deletable(txn, scope)?;
     Ok(approval::require(txn, "expunging data")?)
 }
 
@@ -221,17 +221,14 @@ pub(crate) fn move_to_trash(
 }
 
 /// Moves one version to the trash. It is purged immediately if it is disposable or the tenant has
-/// disabled the trash, unless [`released_hold`] keeps it recoverable.
+/// disabled the trash.
 pub(crate) fn trash_version(
     txn: &mut Txn<'_, '_>,
     versions: &mut Versions,
     key: &ObjectKey,
     record: v1::StoredVersion,
 ) -> Result<(), Error> {
-    let trash_ms = txn
-        .settings(key.tenant.as_str())
-        .trash_retention_ms
-        .max(released_hold::minimum_trash_ms(&record));
+    let trash_ms = txn.settings(key.tenant.as_str()).trash_retention_ms;
     if trash_ms == 0 || !is_protected(&record) {
         return purge_version(txn, versions, key, record);
     }
@@ -295,7 +292,6 @@ pub(crate) fn purge(
     check_not_suspended(txn.overlay, scope)?;
     authorize(txn, scope, None)?;
     let entries = TrashEntry::batch(txn.overlay, scope)?;
-    released_hold::check_purge(txn, &entries)?;
     purge_entries(txn, versions, &entries)?;
     Ok(())
 }

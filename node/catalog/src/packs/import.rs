@@ -22,6 +22,7 @@ use pacsvault_model::{
 
 use super::{
     install::{add_pack, existing_keys},
+    switch_over::move_members,
     validation::check_pack,
 };
 use crate::{
@@ -76,7 +77,7 @@ pub(crate) fn import(
 
     admission.count(txn);
     let time = original_writer.is_none().then_some(txn.context.time);
-    add_pack(txn, versions, &pack, members, time)?;
+    add_pack(txn, versions, &pack, manifest, members, time)?;
     for key in hidden_keys {
         rejections::on_stored(txn, key)?;
     }
@@ -89,8 +90,9 @@ pub(crate) fn import(
 }
 
 /// Adds the members of `manifest` as the newest versions of their keys, with the times that it
-/// states. Only catalog recovery proposes this, while no other writer runs and no garbage is
-/// collected, so the write window and the rules for writers do not apply.
+/// states. Only catalog recovery and the replay of a pinned pack use this,
+/// so the write window and the rules for writers do not apply. In a replay, a member with a source
+/// takes the place of that write instead.
 pub(crate) fn recover(
     txn: &mut Txn<'_, '_>,
     versions: &mut Versions,
@@ -104,15 +106,22 @@ pub(crate) fn recover(
     let pack = check_pack(txn, durability, commit, manifest, false)?;
     let study = ObjectScope::containing(&commit.key);
     versions.staging.check_none_staged(&study)?;
-    let members = &manifest.members;
-    for position in existing_keys(txn.overlay, members)? {
+    let (moved, members): (Vec<_>, Vec<_>) = manifest
+        .members
+        .iter()
+        .cloned()
+        .partition(|member| txn.context.is_replay && member.source.is_some());
+    for position in existing_keys(txn.overlay, &members)? {
         let member = &members[position];
         let object = read_object(txn.overlay, &keys::object_name(&member.key))?;
         if object.is_some_and(|object| object.highest_version >= member.version.0) {
             return Err(malformed("the version number of a member is already used").into());
         }
     }
-    add_pack(txn, versions, &pack, members, None)?;
+    add_pack(txn, versions, &pack, manifest, &members, None)?;
+    if !moved.is_empty() {
+        move_members(txn, versions, &pack, &moved)?;
+    }
     // The content of an omitted member must not outlive the version that was restored in its place.
     if !has_stored_size(commit, manifest) {
         // Counting a dead member queues the pack for rewriting.
@@ -120,7 +129,7 @@ pub(crate) fn recover(
         usage.members += 1;
         pack_usage::set(txn, &pack, usage)?;
     }
-    audit_batches::record_pack(txn, &study, members);
+    audit_batches::record_pack(txn, &study, &manifest.members);
     Ok(Outcome::Committed {
         version: Box::new(pack),
         created: true,

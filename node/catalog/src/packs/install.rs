@@ -5,7 +5,7 @@ use std::sync::Arc;
 use pacsvault_model::{
     catalog::{CommittedVersion, Error, View},
     ids::{ObjectKey, ObjectScope, Uid, WallMillis},
-    pack::PackMember,
+    pack::{PackManifest, PackMember},
     wire::{copy_bytes, v1},
 };
 
@@ -43,25 +43,31 @@ pub(super) fn existing_keys(view: &dyn View, members: &[PackMember]) -> Result<V
     Ok(positions)
 }
 
-/// Stores `pack` and makes each member the current version of its key. The version number of a
-/// member must exceed all that its key has had. `time` overrides the times of the members.
+/// Stores `pack` and makes each of `members` the current version of its key. The version number of a
+/// member must exceed all that its key has had. `time` overrides the times of the members. The caller
+/// must move the other members of `manifest` into the pack.
 pub(super) fn add_pack(
     txn: &mut Txn<'_, '_>,
     versions: &mut Versions,
     pack: &CommittedVersion,
+    manifest: &PackManifest,
     members: &[PackMember],
     time: Option<WallMillis>,
 ) -> Result<(), Error> {
     let scope = ObjectScope::containing(&pack.commit.key);
     let study = scope_prefix(&scope);
     let existing = existing_keys(txn.overlay, members)?;
+    let total_bytes = |members: &[PackMember]| members.iter().map(|member| member.size_bytes).sum();
     let usage = v1::PackUsage {
-        members: members.len() as u64,
-        live_members: members.len() as u64,
-        live_bytes: members.iter().map(|member| member.size_bytes).sum(),
+        members: manifest.members.len() as u64,
+        live_members: manifest.members.len() as u64,
+        live_bytes: total_bytes(&manifest.members),
     };
-    tenant_usage::on_versions_added(txn.overlay, &scope.tenant, usage.live_bytes)?;
-    versions.store_pack(txn, pack, members, usage)?;
+    tenant_usage::on_versions_added(txn.overlay, &scope.tenant, total_bytes(members))?;
+    versions.store_pack(txn, pack, &manifest.members, usage)?;
+    if members.is_empty() {
+        return Ok(());
+    }
 
     let entries = new_entries(txn.overlay, pack, members, time)?;
     if scope.bucket().is_some() {

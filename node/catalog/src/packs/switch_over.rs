@@ -276,6 +276,28 @@ fn plan_moves<'m>(
     Ok(moves)
 }
 
+/// Moves versions whose sources are unreadable into `pack`, which is better at any durability.
+pub(super) fn move_members(
+    txn: &mut Txn<'_, '_>,
+    versions: &mut Versions,
+    pack: &CommittedVersion,
+    members: &[PackMember],
+) -> Result<(), Error> {
+    let mut moves = Vec::new();
+    for member in members {
+        moves.push(Move {
+            member,
+            source: read_source(txn.overlay, member)?,
+        });
+    }
+    apply_moves(txn, versions, pack, moves)?;
+    tiering::on_versions_changed(
+        txn.overlay,
+        &ObjectScope::containing(&pack.commit.key),
+        txn.context.time,
+    )
+}
+
 /// Points the versions to `pack`, and releases the writes that are no longer needed.
 fn apply_moves(
     txn: &mut Txn<'_, '_>,

@@ -36,9 +36,13 @@ pub(super) fn check_pack(
     check_members(txn.overlay, manifest)?;
     check_unused(txn.overlay, commit)?;
     key_rotation::check_not_retired(txn.overlay, commit)?;
-    erasure::check_not_canceled(txn.overlay, commit)?;
-    check_fences(commit, layout)?;
-    let tolerated = durability.check(layout, commit, latest_profile, strict)?;
+    erasure::check_not_canceled(txn, commit)?;
+    let tolerated = if txn.context.is_replay {
+        durability.assess(layout, commit, latest_profile).tolerated
+    } else {
+        check_fences(commit, layout)?;
+        durability.check(layout, commit, latest_profile, strict)?
+    };
     Ok(new_version(
         txn.context,
         commit,

@@ -826,64 +826,6 @@ fn releasing_object_legal_hold_allows_delete() {
     .for_each(|command| expect_success(&mut replica, command));
 }
 
-/// Returns a replica without a trash period, in which one caller has turned off the legal hold of
-/// version 1 of `a` and deleted the version.
-fn replica_with_released_version() -> Replica {
-    let mut replica = replica_with_lock(LegalHold(true));
-    let no_trash = v1::Policy {
-        version: 1,
-        tenants: vec![v1::TenantPolicy {
-            name: "main".into(),
-            trash_retention_s: Some(0),
-            ..Default::default()
-        }],
-        ..Policy::development().message().clone()
-    };
-    for command in [
-        GovernanceCommand::SetPolicy(no_trash.try_into().unwrap()).into(),
-        update_version_command("a", 1, LegalHold(false), false),
-        delete("a", Some(1)),
-    ] {
-        expect_success(&mut replica, command);
-    }
-    replica
-}
-
-#[test]
-fn version_with_a_released_hold_stays_in_the_trash_for_30_days() {
-    let mut replica = replica_with_released_version();
-    tick(&mut replica, 29, 29);
-    assert_eq!(is_purged(&replica, 1), Some(false));
-    tick(&mut replica, 30, 1);
-    assert_eq!(is_purged(&replica, 1), Some(true));
-}
-
-#[test]
-fn purging_a_version_with_a_released_hold_needs_two_people() {
-    let mut replica = replica_with_released_version();
-    let purge = Command::from(GovernanceCommand::Purge(bucket()));
-    assert!(matches!(
-        replica.expect_rejection(START, purge.clone()),
-        Rejection::ApprovalRequired(_)
-    ));
-    assert_eq!(is_purged(&replica, 1), Some(false));
-
-    let proposal_by = |person: &str, command: GovernanceCommand| {
-        let origin = Origin {
-            on_behalf_of: person.into(),
-            ..origin()
-        };
-        Proposal::new(origin, [command.into()])
-    };
-    let request = GovernanceCommand::Request(vec![purge]);
-    replica.propose(START, proposal_by("user/alice", request));
-    let requests = approval::requests(&replica.state).unwrap();
-    let digest = pacsvault_model::catalog::approval::digest(&requests[0]);
-    let approve = GovernanceCommand::Approve(digest);
-    replica.propose(START, proposal_by("user/bob", approve));
-    assert_eq!(is_purged(&replica, 1), Some(true));
-}
-
 #[test]
 fn governance_bypass_is_audited() {
     let mut replica = replica_with_lock(Retention(retain_until(100, false)));

@@ -19,6 +19,7 @@ use pacsvault_model::{
         expunge::{Expunge, ExpungeReason},
         staged::{CommitDecision, Settle},
     },
+    config::ConfigChange,
     documents::{CORRECTION, DELETE_MARKER, SCRATCH},
     ids::{LogIndex, NodeId, ObjectScope, ShardIndex, StripeIndex, VersionNumber, WallMillis},
     layout::{Failures, NodeState, Profile, VolumeState},
@@ -929,6 +930,82 @@ fn trash_keeps_versions_for_30_days_or_while_deletions_are_suspended() {
 }
 
 #[test]
+fn changing_approvers_or_protections_needs_approval() {
+    let tenant = v1::TenantPolicy {
+        require_approval: true,
+        ..Default::default()
+    };
+    let base = v1::Policy {
+        blocked: vec!["operator/former".into()],
+        ..policy(1, tenant.clone())
+    };
+    let edit = |change: &dyn Fn(&mut v1::Policy)| {
+        let mut new = v1::Policy {
+            version: 2,
+            ..base.clone()
+        };
+        change(&mut new);
+        Command::from(set_policy(new))
+    };
+    let grant = |subject: &str, role: &str| {
+        edit(&|new| {
+            new.grants.push(v1::Grant {
+                subject: subject.into(),
+                tenant: "main".into(),
+                roles: vec![role.into()],
+                unattended: false,
+            })
+        })
+    };
+    let change_config = GovernanceCommand::ChangeConfig(ConfigChange(v1::ChangeConfig {
+        set: vec![v1::Setting {
+            key: "s3.allow_signature_v2".into(),
+            value: "true".into(),
+            ..Default::default()
+        }],
+        ..Default::default()
+    }));
+    let set_target = |durability_target| Command::SetProfile {
+        profile: Profile {
+            durability_target,
+            ..profile()
+        },
+        make_default: true,
+    };
+    for (command, needs_approval) in [
+        (grant("operator/accomplice", "curator"), true),
+        (grant("user/accomplice", "access-admin"), true),
+        (grant("group/accomplices", "operator"), true),
+        (grant("user/kim", "reader"), false),
+        (
+            edit(&|new| new.grants[0].roles.retain(|role| role != "curator")),
+            true,
+        ),
+        (edit(&|new| new.grants.reverse()), false),
+        (edit(&|new| new.blocked.clear()), true),
+        (
+            edit(&|new| new.blocked.push("operator/stolen".into())),
+            false,
+        ),
+        (edit(&|new| new.max_staleness_s = Some(9_000)), true),
+        (edit(&|new| new.tenants.clear()), true),
+        (
+            edit(&|new| new.tenants[0].max_deletions_per_hour = Some(0)),
+            true,
+        ),
+        (change_config.into(), true),
+        (set_target(profile().minimum_durability), true),
+        (set_target(profile().durability_target), false),
+    ] {
+        let mut replica = replica_with_policy(tenant.clone());
+        expect_success(&mut replica, set_policy(base.clone()));
+        let outcome = propose_as(&mut replica, "user/alice", command.clone());
+        assert_eq!(requires_approval(&outcome), needs_approval, "{command:?}");
+        assert_eq!(with_approval(&mut replica, command), Outcome::Done);
+    }
+}
+
+#[test]
 fn two_person_approval_is_single_use_within_a_day() {
     let tenant = v1::TenantPolicy {
         require_approval: true,
@@ -1206,4 +1283,60 @@ fn write_that_started_before_erasure_is_never_committed() {
         );
     }
     replica.expect_commit(START + 2, commit_record("main/2/1/1", "other study", early));
+}
+
+#[test]
+fn pinned_root_key_is_never_replaced() {
+    let mut replica = Replica::with_cluster();
+    for key in [[1; 32], [2; 32]] {
+        expect_success(&mut replica, GovernanceCommand::PinRootKey(key));
+    }
+    let pinned = pacsvault_catalog::root_key::pinned(&replica.state);
+    assert_eq!(pinned.unwrap(), Some([1; 32]));
+}
+
+#[test]
+fn policy_reset_takes_effect_once() {
+    let mut replica = replica_with_policy(v1::TenantPolicy {
+        require_approval: true,
+        ..Default::default()
+    });
+    for (name, signed_millis, expected_name, version) in [
+        ("operator/a", 1, "operator/a", 2),
+        ("operator/a", 1, "operator/a", 2),
+        ("user/invalid", 3, "operator/a", 2),
+        ("operator/b", 2, "operator/b", 3),
+        ("operator/a", 1, "operator/b", 3),
+    ] {
+        let reset = v1::ResetPolicy {
+            administrators: vec![name.into()],
+            signed_millis,
+            ..Default::default()
+        };
+        replica.apply_one(START, GovernanceCommand::ResetPolicy(reset).into());
+        let policy = access::policy(&replica.state).unwrap();
+        let administrators: Vec<&str> = policy
+            .message()
+            .grants
+            .iter()
+            .filter(|grant| grant.roles.iter().any(|role| role == "access-admin"))
+            .map(|grant| grant.subject.as_str())
+            .collect();
+        assert_eq!(administrators, [expected_name]);
+        assert_eq!(policy.message().version, version);
+        assert!(policy.settings("main").require_approval);
+    }
+}
+
+#[test]
+fn policy_at_its_size_limit_can_be_reset() {
+    let mut message = Policy::fallback().message().clone();
+    // Each entry is encoded in 8 bytes.
+    message.blocked = vec!["user/x".into(); (256 << 10) / 8];
+    while Policy::try_from(message.clone()).is_err() {
+        message.blocked.pop();
+    }
+    let full = Policy::try_from(message).unwrap();
+    let reset = full.with_administrators(&["operator/a".into()]).unwrap();
+    assert_eq!(reset.message().grants[0].subject, "operator/a");
 }

@@ -456,6 +456,28 @@ fn repeated_note_does_not_undo_its_withdrawal() {
 }
 
 #[test]
+fn instance_declared_to_be_a_note_can_be_reinstated() {
+    let mut catalog = Catalog::new();
+    // The attacker also uses up the study's limit on rejected instances.
+    for (numbers, note) in [
+        (1..20_000, None),
+        (20_000..40_000, None),
+        (40_000..50_000, Some(INSTANCE)),
+    ] {
+        let outcome = catalog.identity(IdentityChange::Reject(InstanceRejection {
+            study: uid("1.1"),
+            reason: RejectionReason::Quality,
+            note: note.map(uid),
+            instances: numbers.map(|number| uid(&format!("2.{number}"))).collect(),
+        }));
+        assert_eq!(outcome, Outcome::Done);
+    }
+    assert!(catalog.hidden(None).contains(&INSTANCE.to_owned()));
+    catalog.reject(RejectionReason::Reinstated, None, INSTANCE);
+    assert!(!catalog.hidden(None).contains(&INSTANCE.to_owned()));
+}
+
+#[test]
 fn note_cannot_withdraw_the_rejection_of_an_operator() {
     let mut catalog = Catalog::new();
     catalog.reject(RejectionReason::IncorrectWorklistEntry, None, INSTANCE);

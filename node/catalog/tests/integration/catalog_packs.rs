@@ -5,7 +5,10 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
 use pacsvault_catalog::{
-    Overlay, audit, buckets::listing, history, key_rotation, objects, packs, repair, state, studies,
+    Overlay, audit,
+    buckets::listing,
+    destruction::{Assessor, Effect},
+    history, key_rotation, objects, packs, repair, state, studies,
 };
 use pacsvault_model::{
     catalog::{
@@ -30,11 +33,12 @@ use pacsvault_model::{
     pack::{PackCommand, PackExtent, PackManifest, PackMember, is_member, pack_key},
     policy::Policy,
     shard::ShardId,
-    wire::{Proposal, v1},
+    wire::{Entry, Proposal, v1},
 };
 use proptest::prelude::*;
 
 use crate::{
+    catalog_rewind::{discard, replay, rewind_to},
     catalog_storage_quota::check_tenant_usage,
     catalog_support::{
         ALL, Replica, START, State,
@@ -968,6 +972,25 @@ fn pack_of_purged_versions_is_released_at_once() {
 }
 
 #[test]
+fn released_write_is_destruction_only_if_its_content_is_purged() {
+    let effect = |replica: &Replica, commit: &CommitRecord| {
+        let mut assessor = Assessor::new(&replica.state, WallMillis(START));
+        assessor.effect(commit.write_id).unwrap()
+    };
+    let mut replica = replica_with(2);
+    let first = pack(&mut replica, |position| position == 0);
+    let second = pack(&mut replica, |_| true);
+    assert_eq!(effect(&replica, &loose_write(0)), Effect::Harmless);
+    assert_eq!(effect(&replica, &first.commit), Effect::Harmless);
+
+    accept(&mut replica, delete(0));
+    accept(&mut replica, delete(1));
+    pass_write_window(&mut replica);
+    assert!(is_released(&replica, second.commit.write_id));
+    assert_eq!(effect(&replica, &second.commit), Effect::Destroys);
+}
+
+#[test]
 fn loose_version_stays_reachable_behind_a_packed_one() {
     let mut replica = replica_with(1);
     let second = commit_record(&instance(0).to_string(), "second", write_id_at(START, 9));
@@ -1060,4 +1083,42 @@ fn generation_of_shared_attributes_stays_in_use_after_packing() {
         }
         assert!(!uses_first_generation(&replica));
     }
+}
+
+#[test]
+fn rewind_uses_a_later_pack_for_reclaimed_originals() {
+    // Instances 0 and 1 precede the point, and instance 2 follows it. Only instance 0 still has shards.
+    let WrittenPack { commit, manifest } = WrittenPack::of(&replica_with(3), |_| true);
+    let write_id = commit.write_id;
+    let mut point = replica_with(2);
+    let later_write = Command::Commit(loose_write(2).into());
+    let original = current(&point, 0).commit.write_id;
+    let entries = [
+        ("gateway/main", later_write),
+        (
+            PACKER,
+            Command::Pack(PackCommand::Prepare { commit, manifest }.into()),
+        ),
+        (
+            VERIFIER,
+            Command::Pack(PackCommand::Activate { write_id }.into()),
+        ),
+    ]
+    .map(|(sender, command)| Entry {
+        time: WallMillis(START),
+        proposals: vec![Proposal::new(
+            Origin::new(sender.parse().unwrap(), RequestId::new(1)),
+            [command],
+        )],
+    });
+    (point, _) = rewind_to(point, &entries, &[original, write_id]);
+    assert_rejected(point.apply_one(START, discard(1)), "the only copy");
+    accept(&mut point, replay(1));
+    assert!(is_released(&point, loose_write(1).write_id));
+    assert_eq!(current(&point, 1).version.0, 1);
+    check_tenant_usage(&point.state, &[study()]);
+    assert_eq!(
+        [0, 1, 2].map(|number| current(&point, number).commit.write_id),
+        [original, write_id, write_id]
+    );
 }

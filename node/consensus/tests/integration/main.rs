@@ -4,6 +4,7 @@ mod autopilot;
 mod cluster;
 mod crash_points;
 mod detection;
+mod history;
 mod power_loss;
 mod replacement;
 mod rescue;

@@ -296,6 +296,7 @@ pub async fn erasure_location(
             "queued instances that may belong to the study or its patient: {count}; review them \
              with `pacsvault queue list`, and repeat a patient erasure when they are resolved"
         ),
+        expected_gone_millis: None,
     }))
 }
 

@@ -10,10 +10,10 @@ use std::{
     process::Command,
 };
 
-use pacsvault_kv::{Journal, Options, RocksKv};
+use pacsvault_kv::{Journal, Options, RocksDirectory, RocksKv};
 use pacsvault_ports::{
     crash::{CROSSED, run_until_crash, tags_in},
-    kv::{Batch, CheckpointFile, CheckpointInstaller, Durability, Kv},
+    kv::{Batch, CheckpointFile, CheckpointInstaller, Durability, Kv, KvDirectory},
 };
 
 const DIR_ENV_VAR: &str = "PACSVAULT_KV_TEST_DIR";
@@ -22,11 +22,12 @@ const INITIAL_ROWS: u64 = 5;
 /// The number of rows if the child process runs to completion.
 const FINAL_ROWS: u64 = 13;
 
-const SOURCES: [&str; 7] = [
+const SOURCES: [&str; 8] = [
     include_str!("../../src/checkpoint.rs"),
     include_str!("../../src/directory.rs"),
     include_str!("../../src/generation.rs"),
     include_str!("../../src/install.rs"),
+    include_str!("../../src/named.rs"),
     include_str!("../../src/rewrite.rs"),
     include_str!("../../src/shared.rs"),
     include_str!("../../src/store.rs"),
@@ -49,7 +50,13 @@ struct CrashReport<'a> {
     acked: Option<u64>,
 }
 
-const SCENARIOS: [Scenario; 5] = [
+const SCENARIOS: [Scenario; 6] = [
+    Scenario {
+        name: "copy",
+        prepare: |dir| fill(&dir.join("source"), "old"),
+        workload: copy_then_remove,
+        check: check_copies,
+    },
     Scenario {
         name: "make",
         prepare: |_| {},
@@ -353,7 +360,7 @@ fn install_and_ack(dir: &Path) {
     ack(1);
 }
 
-fn uniform_value(store: &RocksKv, location: &str) -> String {
+fn uniform_value(store: &dyn Kv, location: &str) -> String {
     let rows = store.scan(&[], &[0xff; 5], usize::MAX).expect("readable");
     assert_eq!(rows.len(), 300, "{location}");
     assert!(
@@ -392,6 +399,30 @@ fn check_installed(dir: &Path, crash: &CrashReport<'_>) {
         "{}",
         crash.location
     );
+}
+
+fn copy_then_remove(dir: &Path) {
+    let copies = RocksDirectory::new(dir.join("copies")).expect("created");
+    let source = open(&dir.join("source"), Journal::Off);
+    copies.copy(&source, "kept").expect("copied");
+    ack(0);
+    copies.copy(&source, "expired").expect("copied");
+    copies.remove("expired").expect("removed");
+}
+
+/// A complete copy outlives its source, and only then counts toward the size of the directory.
+fn check_copies(dir: &Path, crash: &CrashReport<'_>) {
+    let copies = RocksDirectory::new(dir.join("copies")).expect("opened");
+    let size_while_shared = copies.size_bytes();
+    fs::remove_dir_all(dir.join("source")).expect("removed");
+    if crash.tag == "kv.17" {
+        assert_eq!(copies.list().expect("listed"), ["kept"]);
+        assert!(copies.size_bytes() > size_while_shared);
+    }
+    match copies.open_copy("kept") {
+        Ok(copy) => assert_eq!(uniform_value(copy.as_ref(), crash.location), "old"),
+        Err(error) => assert_eq!(crash.acked, None, "{}: {error}", crash.location),
+    }
 }
 
 fn copy_dir(from: &Path, to: &Path) -> io::Result<()> {

@@ -36,7 +36,7 @@ use pacsvault_volume::{Error, ShardVolume};
 use tokio::sync::Notify;
 
 use super::volumes::{Eligibility, ManagedVolumes};
-use crate::catalog_reader::{catalog_read_failed, shutting_down};
+use crate::catalog_reader::catalog_read_failed;
 
 /// The maximum number of shards in one report. The catalog accepts up to 1,000.
 pub(crate) const SHARDS_PER_REPORT_MAX: usize = 500;
@@ -191,7 +191,7 @@ impl DamageReporter {
         let query = move || recorded_shards(view.as_ref(), volume, &shards);
         let recorded = blocking(self.env.as_ref(), query)
             .await
-            .ok_or_else(shutting_down)??;
+            .ok_or_else(RequestError::shutting_down)??;
         let shards: Vec<ShardId> = recorded.into_iter().map(|(shard, _)| shard).collect();
         if shards.is_empty() {
             Ok(0)
@@ -222,7 +222,7 @@ impl DamageReporter {
         let query = move || recorded_shards(view.as_ref(), volume, &shards);
         let recorded = blocking(self.env.as_ref(), query)
             .await
-            .ok_or_else(shutting_down)??;
+            .ok_or_else(RequestError::shutting_down)??;
         let mut damaged = Vec::new();
         let mut interruption = None;
         for (shard, version) in recorded {

@@ -41,7 +41,7 @@ use super::{
     scrub::Scrubber,
     volumes::{Eligibility, ManagedVolume, ManagedVolumes, VolumeTrust},
 };
-use crate::catalog_reader::{catalog_read_failed, shutting_down};
+use crate::catalog_reader::catalog_read_failed;
 
 /// The number of stripes per page. Reading a page takes a few milliseconds.
 const PAGE_STRIPES: usize = 500;
@@ -158,7 +158,7 @@ impl Reconciler {
                 absent_shards_page(view.as_ref(), volume.as_ref(), cursor)
             })
             .await;
-            let (missing, next_cursor) = page.ok_or_else(shutting_down)??;
+            let (missing, next_cursor) = page.ok_or_else(RequestError::shutting_down)??;
             for shards in missing.chunks(SHARDS_PER_REPORT_MAX) {
                 reported += self.damage.verify_and_report(id, shards.to_vec()).await?;
             }

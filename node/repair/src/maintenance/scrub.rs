@@ -39,7 +39,7 @@ use super::{
     scrub_history::{AgeHistogram, ScrubHistory, ScrubPass},
     volumes::{ManagedVolume, ManagedVolumes, ScrubRequest},
 };
-use crate::catalog_reader::{catalog_read_failed, shutting_down};
+use crate::catalog_reader::catalog_read_failed;
 
 /// The name of the volume's state file that stores the scrub history.
 const HISTORY_STATE_FILE: &str = "scrub";
@@ -335,7 +335,7 @@ impl VolumeScrub<'_> {
         let query = move || objects::by_write_id(view.as_ref(), shard.write_id);
         let version = blocking(self.scrubber.env.as_ref(), query)
             .await
-            .ok_or_else(shutting_down)?;
+            .ok_or_else(RequestError::shutting_down)?;
         let version = version.map_err(|error| catalog_read_failed(&error))?;
         let is_intact = match (&version, &verification) {
             (Some(version), verification) => matches_catalog(version, shard, verification),

@@ -153,6 +153,21 @@ async fn reencoding_waits_until_the_durability_target_can_be_met() {
 }
 
 #[tokio::test]
+async fn reencoding_waits_for_free_space() {
+    let cluster = cluster_with_study().await;
+    cluster.wait_until_packed().await;
+    let shard_count = cluster.state().shards.len();
+    let usable_bytes = std::mem::take(&mut cluster.state().usable_bytes);
+    assign_profile(&cluster);
+    cluster.env.sleep(MINUTE).await;
+    let reasons = cluster.leading_rewriter().delay_reasons().concat();
+    assert!(reasons.contains("free space"), "{reasons}");
+    assert_eq!(cluster.state().shards.len(), shard_count);
+    cluster.state().usable_bytes = usable_bytes;
+    wait_for_assigned_profile(&cluster).await;
+}
+
+#[tokio::test]
 async fn idle_study_becomes_one_pack() {
     let cluster = cluster_with_study().await;
     cluster.env.sleep(MINUTE - Duration::from_secs(1)).await;

@@ -5,6 +5,10 @@
 //! replica with its Raft log, the search database, the site cache, and each volume. Sweeps are
 //! expensive, so one sweep covers all erasures that were applied before it.
 //!
+//! A rewind needs the catalog history and the shards. The history is never swept: an erasure
+//! *expires* when the last segment that predates the catalog's sweep leaves the recovery window.
+//! The volumes are swept only up to the latest expired erasure.
+//!
 //! # Invariants
 //!
 //! - Each store durably records the latest erasure that has been swept from it, and does so only
@@ -70,6 +74,8 @@ enum Store {
 #[derive(Clone)]
 enum Activity {
     Running,
+    /// The recovery window keeps shards of an expired erasure until this monotonic time.
+    RetainedUntil(Duration),
     Failed(String),
 }
 
@@ -83,7 +89,7 @@ pub(crate) struct ErasureSweeper {
     volumes: Arc<LocalVolumes>,
     cache: OnceLock<Arc<SiteCache>>,
     search: OnceLock<Arc<dyn Search>>,
-    /// The stores that are being swept or whose last sweep failed.
+    /// The stores that are being swept or whose last sweep did not finish.
     activity: Mutex<BTreeMap<Store, Activity>>,
     /// The reason for each store that could not be opened.
     unopened: Mutex<Vec<String>>,
@@ -130,9 +136,8 @@ impl ErasureSweeper {
     pub(crate) async fn run(&self) {
         let pending_gauge = gauge!("pacsvault_erasure_pending");
         pending_gauge.set(0.0);
-        // The erasure for which all stores were last found to be swept, and the catalog's marker at
-        // that time. Installing a snapshot can replace the marker with an older one, and a
-        // late disk can contain erased data.
+        // The state in which no sweep was last found to be due. Installing a snapshot can replace
+        // the catalog's marker with an older one, and a late disk can contain erased data.
         let mut settled = None;
         // When a sweep first found that another node lacks the entries that it would purge.
         let mut lagging_since = None;
@@ -144,21 +149,24 @@ impl ErasureSweeper {
             let Some(latest) = latest_erasure(replica.as_ref()) else {
                 continue;
             };
-            let volumes = Vec::from_iter(self.volumes.all().into_keys());
-            let current = Some((latest, replica.swept().await, volumes));
+            let expired = latest_expired(replica.as_ref(), latest);
+            let mut ready = self.stores();
+            ready.retain(|store| self.retained_for(*store).is_zero());
+            let current = Some((latest, expired, replica.swept().await, ready.clone()));
             if settled == current {
                 continue;
             }
-            if self
-                .unswept_stores(replica.as_ref(), latest)
-                .await
-                .is_empty()
-            {
-                pending_gauge.set(0.0);
+            let unswept = self.unswept_stores(replica.as_ref(), latest).await;
+            pending_gauge.set(u8::from(!unswept.is_empty() || expired != latest));
+            let mut is_due = false;
+            for store in unswept.into_iter().filter(|store| ready.contains(store)) {
+                is_due |= !matches!(store, Store::Volume(_))
+                    || !self.is_swept(replica.as_ref(), store, expired).await;
+            }
+            if !is_due {
                 settled = current;
                 continue;
             }
-            pending_gauge.set(1.0);
             let delay = replica.config().erasure.delay;
             self.env.sleep(delay).await;
             let latest = latest_erasure(replica.as_ref()).unwrap_or(latest);
@@ -207,6 +215,21 @@ impl ErasureSweeper {
             return Ok(response);
         };
         let locations = &mut response.locations;
+        let mut until_expiry = Duration::ZERO;
+        if let Some(history) = replica.history() {
+            let mut location = v1::ErasureLocation {
+                kind: ErasureLocationKind::History.into(),
+                node: self.name.to_string(),
+                state: ErasureLocationState::Swept.into(),
+                ..Default::default()
+            };
+            if !history.swept().covers(erasure) {
+                until_expiry = history.time_until_swept(erasure);
+                self.report_retained(&mut location, until_expiry);
+            }
+            locations.push(location);
+        }
+        let delay = replica.config().erasure.delay;
         for store in self.stores() {
             let (state, detail) = if self.is_swept(replica.as_ref(), store, erasure).await {
                 (ErasureLocationState::Swept, String::new())
@@ -219,13 +242,22 @@ impl ErasureSweeper {
                 Store::Search => (ErasureLocationKind::Search, String::new()),
                 Store::Volume(id) => (ErasureLocationKind::Volume, id.to_string()),
             };
-            locations.push(v1::ErasureLocation {
+            let mut location = v1::ErasureLocation {
                 kind: kind.into(),
                 node: self.name.to_string(),
                 name,
                 state: state.into(),
                 detail,
-            });
+                expected_gone_millis: None,
+            };
+            let remaining = until_expiry.max(self.retained_for(store));
+            if kind == ErasureLocationKind::Volume
+                && state == ErasureLocationState::Pending
+                && !remaining.is_zero()
+            {
+                self.report_retained(&mut location, remaining + delay + delay.min(SETTLE_MAX));
+            }
+            locations.push(location);
         }
         locations.extend(self.unopened().iter().map(|reason| v1::ErasureLocation {
             kind: ErasureLocationKind::Node.into(),
@@ -233,8 +265,24 @@ impl ErasureSweeper {
             name: String::new(),
             state: ErasureLocationState::Pending.into(),
             detail: reason.clone(),
+            expected_gone_millis: None,
         }));
         Ok(response)
+    }
+
+    fn report_retained(&self, location: &mut v1::ErasureLocation, remaining: Duration) {
+        let remaining_millis = u64::try_from(remaining.as_millis()).unwrap_or(u64::MAX);
+        location.set_state(ErasureLocationState::Pending);
+        "kept for the recovery window".clone_into(&mut location.detail);
+        location.expected_gone_millis = Some(self.env.wall().0.saturating_add(remaining_millis));
+    }
+
+    /// Returns how long the shards that stopped the last sweep of `store` are still kept.
+    fn retained_for(&self, store: Store) -> Duration {
+        match self.activity().get(&store) {
+            Some(Activity::RetainedUntil(time)) => time.saturating_sub(self.env.now().0),
+            Some(Activity::Running | Activity::Failed(_)) | None => Duration::ZERO,
+        }
     }
 
     fn stores(&self) -> Vec<Store> {
@@ -302,7 +350,7 @@ impl ErasureSweeper {
             return (ErasureLocationState::External, detail.to_owned());
         }
         let detail = match self.activity().get(&store) {
-            None => "waiting for the next sweep".to_owned(),
+            None | Some(Activity::RetainedUntil(_)) => "waiting for the next sweep".to_owned(),
             Some(Activity::Running) => "the sweep is running".to_owned(),
             Some(Activity::Failed(reason)) => format!("the sweep will be retried: {reason}"),
         };
@@ -326,12 +374,12 @@ impl ErasureSweeper {
             sweeps.push(async move {
                 self.activity().insert(store, Activity::Running);
                 match self.sweep_store(replica, store, erasure, applied).await {
-                    Ok(()) => {
-                        tracing::info!(
-                            ?store,
-                            index = erasure.index.0,
-                            "removed erased data from the files"
-                        );
+                    Ok(Some(remaining)) => {
+                        let time = self.env.now().0 + remaining;
+                        self.activity().insert(store, Activity::RetainedUntil(time));
+                    }
+                    Ok(None) => {
+                        tracing::info!(?store, "removed erased data from the files");
                         self.activity().remove(&store);
                     }
                     Err(reason) => {
@@ -354,8 +402,8 @@ impl ErasureSweeper {
         store: Store,
         erasure: ErasurePoint,
         applied: LogIndex,
-    ) -> Result<(), String> {
-        match store {
+    ) -> Result<Option<Duration>, String> {
+        let result = match store {
             Store::Catalog => replica.sweep(erasure, applied).await,
             Store::Cache => match self.cache.get() {
                 Some(cache) => cache.sweep().await.map_err(|error| error.message),
@@ -372,12 +420,22 @@ impl ErasureSweeper {
                     env: &self.env,
                     replica,
                     volume: local.volume.as_ref(),
+                    released: self.volumes.released(),
                     maintenance: self.repair.maintenance(),
                 };
-                sweep.run(erasure).await
+                return sweep.run(latest_expired(replica.as_ref(), erasure)).await;
             }
-        }
+        };
+        result.map(|()| None)
     }
+}
+
+/// Returns the latest erasure, up to `latest`, whose data has left the catalog history.
+fn latest_expired(replica: &dyn Replica, latest: ErasurePoint) -> ErasurePoint {
+    let swept = replica.history().map(|history| history.swept());
+    swept
+        .filter(|swept| !swept.covers(latest))
+        .unwrap_or(latest)
 }
 
 fn other_nodes(replica: &dyn Replica) -> Vec<Node> {

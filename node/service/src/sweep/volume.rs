@@ -9,15 +9,17 @@
 //!   duplicate. The catalog rejects such a write from the erasure on, and it rejects an erasure
 //!   while a commit to the study is staged. The write can therefore never be acknowledged.
 //!
-//! Both conditions are permanent, so one linearizable read at the start is enough.
+//! Both conditions are permanent, so one linearizable read at the start is enough. The catalog
+//! may be forged, so the shard must also have spent the recovery window in [`crate::released`].
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use pacsvault_catalog::{erasure, objects};
+use pacsvault_catalog::{erasure, objects, review};
 use pacsvault_consensus::Replica;
 use pacsvault_model::{
     catalog::{Error, View, erasure::ErasurePoint},
     ids::{LogIndex, ObjectScope},
+    limits::WRITE_WINDOW_MILLIS,
     shard::{Label, ShardHeader, ShardId},
 };
 use pacsvault_ports::{
@@ -27,6 +29,8 @@ use pacsvault_ports::{
 };
 use pacsvault_repair::maintenance::Maintenance;
 use pacsvault_volume::{ShardVolume, Sweep, SweepStep, Volume};
+
+use crate::released::ReleasedShards;
 
 /// The state file that contains the latest erasure that has been swept from the volume.
 const MARKER_FILE: &str = "swept";
@@ -53,36 +57,54 @@ enum Disposition {
     Undecided,
 }
 
+/// The shards that prevent a sweep from finishing.
+#[derive(Default)]
+struct Remainder {
+    undecided: u64,
+    /// The time until the last released shard leaves the recovery window.
+    retained_for: Option<Duration>,
+}
+
 /// The sweep of one volume.
 pub(super) struct VolumeSweep<'a> {
     pub(super) env: &'a SharedEnv,
     pub(super) replica: &'a Arc<dyn Replica>,
     pub(super) volume: &'a dyn ShardVolume,
+    pub(super) released: &'a ReleasedShards,
     pub(super) maintenance: Option<Arc<Maintenance>>,
 }
 
 impl VolumeSweep<'_> {
     /// Removes the data of `erasure` and of all earlier erasures, and records this on the volume.
-    pub(super) async fn run(&self, erasure: ErasurePoint) -> Result<(), String> {
+    /// Also releases the shards of later erasures, which starts their recovery window. Returns the
+    /// time to wait if the window still keeps data.
+    pub(super) async fn run(&self, erasure: ErasurePoint) -> Result<Option<Duration>, String> {
         // An upload that timed out can have created an object that the index lacks.
         let altered = self.volume.refresh_index(true).await;
         self.mark_suspects(altered.map_err(|error| error.to_string())?);
-        let undecided = self.delete_erased_shards(erasure).await?;
+        let Remainder {
+            undecided,
+            retained_for,
+        } = self.delete_erased_shards(erasure).await?;
+        if retained_for.is_some() || swept(self.volume).await.covers(erasure) {
+            return Ok(Some(retained_for.unwrap_or_default()));
+        }
         if let Some(disk) = self.volume.as_disk() {
             self.remove_bytes(disk).await?;
         }
         if undecided > 0 {
             return Err(format!(
                 "{undecided} shards of uncommitted writes may belong to an erased study; garbage \
-                 collection deletes them 24 hours after they were written"
+                 collection releases them after 24 hours, unless `pacsvault rewind list` shows them"
             ));
         }
         let saved = self.volume.save_state_file(MARKER_FILE, erasure.to_bytes());
-        saved.await.map_err(|error| error.to_string())
+        saved.await.map_err(|error| error.to_string())?;
+        Ok(None)
     }
 
-    /// Deletes the shards of erased studies. Returns the number of undecided shards.
-    async fn delete_erased_shards(&self, erasure: ErasurePoint) -> Result<u64, String> {
+    /// Releases the shards of erased studies, and deletes those that have left the recovery window.
+    async fn delete_erased_shards(&self, erasure: ErasurePoint) -> Result<Remainder, String> {
         let read = self.replica.wait(Freshness::Linearizable).await;
         let read_index = read.map_err(|error| error.message)?;
         // A node that runs with the wrong ID, or with another cluster's catalog, must not use that
@@ -101,14 +123,14 @@ impl VolumeSweep<'_> {
             previous: swept(self.volume).await,
             target: erasure,
         });
-        let mut undecided = 0;
+        let mut remainder = Remainder::default();
         let mut after = None;
         loop {
             let page = self.volume.list(after, PAGE_SHARDS).await;
             let page = page.map_err(|error| error.to_string())?;
             after = page.last().copied();
             if after.is_none() {
-                return Ok(undecided);
+                return Ok(remainder);
             }
             let started_at = self.env.now();
             let classified = self.classify_page(&classifier, page).await?;
@@ -116,19 +138,30 @@ impl VolumeSweep<'_> {
                 let elapsed = self.env.now().0.saturating_sub(started_at.0);
                 self.env.sleep(pause_after(elapsed)).await;
             }
-            let mut by_authority: BTreeMap<LogIndex, Vec<ShardId>> = BTreeMap::new();
+            let mut by_authority: BTreeMap<LogIndex, BTreeMap<_, _>> = BTreeMap::new();
             for (shard, disposition) in classified {
                 match disposition {
                     Disposition::Keep => {}
                     Disposition::Delete(authority) => {
-                        by_authority.entry(authority).or_default().push(shard);
+                        by_authority
+                            .entry(authority)
+                            .or_default()
+                            .insert(shard, None);
                     }
-                    Disposition::Undecided => undecided += 1,
+                    Disposition::Undecided => remainder.undecided += 1,
                 }
             }
             for (authority, shards) in by_authority {
-                let deleted = self.volume.delete(shards, authority).await;
-                deleted.map_err(|error| error.to_string())?;
+                let shard_count = shards.len();
+                let released = self.released.release(self.volume, shards).await;
+                let released = released.map_err(|error| error.message)?;
+                if released.deletable.len() < shard_count && authority <= erasure.index {
+                    remainder.retained_for = remainder.retained_for.max(Some(released.remaining));
+                }
+                if !released.deletable.is_empty() {
+                    let deleted = self.volume.delete(released.deletable, authority).await;
+                    deleted.map_err(|error| error.to_string())?;
+                }
             }
         }
     }
@@ -257,14 +290,22 @@ impl Classifier {
         let Some(erased) = erasure::of_study(view, &study)? else {
             return Ok(Disposition::Keep);
         };
+        let write_id = header.id.write_id;
         // The missing record shows that the write is uncommitted only if the lookup followed the
         // erasure.
-        if erased.index <= self.read_index && erasure::cancels_write(erased, header.id.write_id) {
-            return Ok(Disposition::Delete(erased.index));
+        if erased.index <= self.read_index
+            && erasure::cancels_write(erased, write_id)
+            && !review::is_pinned(view, write_id)?
+        {
+            // A replay may have unpinned and committed the write since the first lookup.
+            return Ok(self
+                .classify_by_record(header.id)?
+                .unwrap_or(Disposition::Delete(erased.index)));
         }
         // The write seems to have started after the erasure, but the writer's clock may be ahead.
+        let may_be_earlier = write_id.time().0.saturating_sub(WRITE_WINDOW_MILLIS) <= erased.time.0;
         let is_part_of_sweep = self.target.covers(erased) && !self.previous.covers(erased);
-        Ok(if is_part_of_sweep {
+        Ok(if may_be_earlier && is_part_of_sweep {
             Disposition::Undecided
         } else {
             Disposition::Keep

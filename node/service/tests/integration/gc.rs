@@ -1,26 +1,34 @@
 //! End-to-end tests of garbage collection, with a real catalog and a real volume.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::{
+    collections::BTreeSet,
+    sync::{Arc, Mutex},
+    time::Duration,
+};
 
 use bytes::Bytes;
 use pacsvault_catalog::objects;
-use pacsvault_consensus::Replica;
+use pacsvault_consensus::{
+    Replica,
+    history::{DEFAULT_WINDOW, History},
+};
 use pacsvault_model::{
-    catalog::{
-        COMMANDS_VERSION, Command, Outcome, Relocate,
-        command::{GovernanceCommand, JoinNode},
-    },
+    catalog::{Command, Outcome, Relocate, command::GovernanceCommand},
     checksum::chunk_crcs,
     ids::{Digest, NodeId, ShardIndex, StripeIndex, VolumeId, WallMillis, WriteId},
     layout::{NodeState, VolumeState, profile::Code},
     limits::{RELOCATE_WINDOW_MILLIS, WRITE_WINDOW_MILLIS},
     shard::{ShardHeader, ShardId},
 };
-use pacsvault_ports::peer::{Class, ErrorCode, InitCluster, PutShard, Request};
+use pacsvault_ports::{
+    BoxFuture,
+    env::{Env, Job, MonoTime},
+    peer::{Class, ErrorCode, InitCluster, PutShard, Request},
+};
 use pacsvault_runtime::TokioEnv;
 use pacsvault_service::{LocalVolume, Membership, MembershipOrigin};
-use pacsvault_simdisk::SimDisk;
+use pacsvault_simdisk::{SimDisk, kv::SimKvDirectory};
 use pacsvault_volume::{Identity, Options, Owner, Purpose, Store, Volume};
 
 use crate::support::{
@@ -30,6 +38,7 @@ use crate::support::{
 };
 
 const SHARD_BYTES: usize = 1000;
+const CAPACITY_BYTES: u64 = 128 << 20;
 
 /// Returns the volume of `node-0`, on a simulated disk.
 fn local_volume() -> LocalVolume {
@@ -45,8 +54,8 @@ fn local_volume() -> LocalVolume {
     };
     Store::format(&disk, &identity).unwrap();
     let mut options = Options::new(77);
-    options.capacity_bytes = Some(64 << 20);
-    options.segment_bytes = Some(128 << 10);
+    options.capacity_bytes = Some(CAPACITY_BYTES);
+    options.segment_bytes = Some(4 << 20);
     let (store, _) = Store::open(
         Arc::new(disk),
         &Owner {
@@ -58,7 +67,7 @@ fn local_volume() -> LocalVolume {
     .unwrap();
     LocalVolume {
         volume: Arc::new(Volume::new(store, TokioEnv::current())),
-        capacity_bytes: 64 << 20,
+        capacity_bytes: CAPACITY_BYTES,
     }
 }
 
@@ -461,44 +470,6 @@ async fn stale_copy_is_collected_when_stripe_is_fully_redundant() {
 }
 
 #[tokio::test]
-async fn legal_hold_keeps_stale_copy_if_new_copy_is_unverified() {
-    let local = local_volume();
-    let (replica, fixture, write_id) = member_with_relocated_shard(&local).await;
-    let join = JoinNode {
-        version: COMMANDS_VERSION,
-        ..catalog::join(6)
-    };
-    assert_applied(&replica, START, Command::JoinNode(join));
-    assert_applied(
-        &replica,
-        START,
-        relocate(write_id, spare(0), ALL, volume(6)),
-    );
-    assert_applied(
-        &replica,
-        START,
-        GovernanceCommand::Hold("main".parse().unwrap(), "case".into(), Bytes::new()).into(),
-    );
-    assert_eq!(
-        collect_after_window(&replica, &fixture, &local, START).await,
-        0
-    );
-    assert_applied(
-        &replica,
-        START,
-        GovernanceCommand::Release("main".parse().unwrap(), "case".into()).into(),
-    );
-    assert_eq!(
-        fixture
-            .node
-            .garbage_collector()
-            .collect_volume(&local)
-            .await,
-        Ok(1)
-    );
-}
-
-#[tokio::test]
 async fn stale_copy_is_kept_while_stripe_is_degraded() {
     let local = local_volume();
     let (replica, fixture, write_id) = member_with_relocated_shard(&local).await;
@@ -745,4 +716,256 @@ async fn copy_abandoned_by_degraded_write_is_kept_for_repair() {
         0
     );
     assert_eq!(stored_writes(&local).await, BTreeSet::from([write_id]));
+}
+
+/// The clocks of a history. Only the test advances them.
+#[derive(Default)]
+struct ManualClock(Mutex<Duration>);
+
+impl Env for ManualClock {
+    fn now(&self) -> MonoTime {
+        MonoTime(*self.0.lock().unwrap())
+    }
+
+    fn wall(&self) -> WallMillis {
+        WallMillis(START - 1)
+    }
+
+    fn sleep(&self, _: Duration) -> BoxFuture<'static, ()> {
+        Box::pin(std::future::pending())
+    }
+
+    fn spawn(&self, _: BoxFuture<'static, ()>) {}
+
+    fn run_blocking(&self, job: Job) {
+        job();
+    }
+
+    fn random(&self) -> u64 {
+        0
+    }
+}
+
+/// A member with the default recovery window. Writes from `START` on are young.
+struct WindowFixture {
+    replica: Arc<FakeReplica>,
+    member: TestNode,
+    local: LocalVolume,
+    clock: Arc<ManualClock>,
+}
+
+impl WindowFixture {
+    fn new(replica: Arc<FakeReplica>, member: TestNode, local: LocalVolume) -> Self {
+        let clock = Arc::new(ManualClock::default());
+        let history = History::open(
+            SimKvDirectory::default().mount(),
+            clock.clone(),
+            DEFAULT_WINDOW,
+        );
+        *replica.history.lock().unwrap() = Some(history.unwrap());
+        Self {
+            replica,
+            member,
+            local,
+            clock,
+        }
+    }
+
+    async fn start() -> Self {
+        let local = local_volume();
+        let (replica, member) = start_member(1, &local).await;
+        Self::new(replica, member, local)
+    }
+
+    async fn store_and_purge(&self, name: &str, write_id: WriteId) {
+        store_shard(&self.local, write_id).await;
+        commit_write(&self.replica, name, write_id);
+        let key = key(name);
+        assert_applied(&self.replica, START, Command::Delete { key, version: None });
+    }
+
+    /// Stores uncommitted writes that started at `time`, until `mebibytes` or the volume's limit.
+    async fn fill(&self, time: u64, mebibytes: u8) {
+        let data = Bytes::from(vec![5; 1 << 20]);
+        let mut header = header(write_id_at(time, 99), &data);
+        for stripe in 0..mebibytes {
+            header.id.stripe = StripeIndex(stripe.into());
+            let stored = self
+                .local
+                .volume
+                .put(header.clone(), data.clone(), Purpose::Client)
+                .await;
+            assert!(matches!(
+                stored,
+                Ok(_) | Err(pacsvault_volume::Error::Full { .. })
+            ));
+        }
+    }
+
+    fn advance(&self, elapsed: Duration) {
+        *self.clock.0.lock().unwrap() += elapsed;
+    }
+
+    async fn collect(&self) -> u64 {
+        let collector = self.member.node.garbage_collector();
+        collector.collect_volume(&self.local).await.unwrap()
+    }
+
+    fn retained_bytes(&self) -> u64 {
+        self.member.node.volumes().statuses()[0]
+            .limits
+            .retained_bytes
+    }
+
+    fn reports(&self, code: ErrorCode) -> bool {
+        self.member
+            .node
+            .warnings()
+            .iter()
+            .any(|warning| warning.code == code)
+    }
+}
+
+#[tokio::test]
+async fn released_shard_is_kept_for_the_recovery_window() {
+    let fixture = WindowFixture::start().await;
+    fixture
+        .store_and_purge("main/1.2/1.3/1.4", write_id_at(START, 1))
+        .await;
+    assert_eq!(fixture.collect().await, 0);
+    assert_eq!(
+        fixture.retained_bytes(),
+        fixture.local.volume.status().used_bytes
+    );
+
+    fixture.replica.apply(2 * START, Vec::new());
+    fixture.advance(DEFAULT_WINDOW - Duration::from_secs(1));
+    assert_eq!(fixture.collect().await, 0, "catalog time has no effect");
+    fixture.advance(Duration::from_secs(1));
+    assert_eq!(fixture.collect().await, 1);
+    assert_eq!(fixture.retained_bytes(), 0);
+}
+
+#[tokio::test]
+async fn window_ends_while_a_member_is_down() {
+    let fixture = WindowFixture::start().await;
+    store_shard(&fixture.local, write_id_at(START, 1)).await;
+    let time = START + WRITE_WINDOW_MILLIS + 1;
+    fixture.replica.apply(time, Vec::new());
+    assert_eq!(fixture.collect().await, 0);
+    let down = Command::SetNodeState {
+        node: NodeId(2),
+        state: NodeState::Suspect,
+    };
+    assert_applied(&fixture.replica, time, down);
+    fixture.advance(DEFAULT_WINDOW);
+    tokio::spawn(
+        fixture
+            .member
+            .node
+            .clone()
+            .run_garbage_collector(Duration::ZERO),
+    );
+    wait_until(|| fixture.local.volume.status().shards == 0).await;
+}
+
+#[tokio::test]
+async fn window_restarts_if_a_stale_copy_was_used_again() {
+    let local = local_volume();
+    let (replica, member, write_id) = member_with_relocated_shard(&local).await;
+    let fixture = WindowFixture::new(replica.clone(), member, local);
+    assert_eq!(fixture.collect().await, 0);
+    fixture.advance(DEFAULT_WINDOW);
+    assert_applied(
+        &replica,
+        START,
+        relocate(write_id, spare(0), ALL, volume(0)),
+    );
+    assert_applied(
+        &replica,
+        START,
+        relocate(write_id, volume(0), ALL, spare(0)),
+    );
+    let collect = |time| collect_after_window(&replica, &fixture.member, &fixture.local, time);
+    assert_eq!(collect(START).await, 0);
+    fixture.advance(DEFAULT_WINDOW);
+    assert_eq!(collect(START + 2 * RELOCATE_WINDOW_MILLIS).await, 1);
+}
+
+#[tokio::test]
+async fn full_volume_reclaims_only_young_shards() {
+    let fixture = WindowFixture::start().await;
+    let old = write_id_at(START - 2, 1);
+    fixture.store_and_purge("main/1.2/1.3/1.4", old).await;
+    fixture
+        .store_and_purge("main/1.2/1.3/1.5", write_id_at(START, 2))
+        .await;
+    assert_eq!(fixture.collect().await, 0);
+    assert!(!fixture.reports(ErrorCode::WindowShortened));
+
+    fixture.fill(START, 128).await;
+    assert_eq!(fixture.collect().await, 1);
+    assert_eq!(fixture.local.volume.shards_of(old).len(), 1);
+    assert!(fixture.reports(ErrorCode::WindowShortened));
+}
+
+#[tokio::test]
+async fn purge_after_release_of_a_hold_raises_an_alert() {
+    let fixture = WindowFixture::start().await;
+    let study = || "main/1.2".parse().unwrap();
+    for command in [
+        GovernanceCommand::Hold(study(), "case".into(), Bytes::new()),
+        GovernanceCommand::Release(study(), "case".into()),
+    ] {
+        assert_applied(&fixture.replica, START, command.into());
+    }
+    for (name, number, is_reported) in [
+        ("main/1.9/1.3/1.4", 1, false),
+        ("main/1.2/1.3/1.5", 2, true),
+    ] {
+        fixture
+            .store_and_purge(name, write_id_at(START, number))
+            .await;
+        fixture.collect().await;
+        assert_eq!(fixture.reports(ErrorCode::DestructionPending), is_reported);
+    }
+    fixture.advance(Duration::from_secs(86_400));
+    assert!(!fixture.reports(ErrorCode::DestructionPending));
+}
+
+#[tokio::test]
+async fn many_orphans_raise_an_alert_only_if_they_are_old() {
+    for (time, is_reported) in [(START, false), (START - 2, true)] {
+        let fixture = WindowFixture::start().await;
+        fixture.fill(time, 65).await;
+        fixture
+            .replica
+            .apply(START + WRITE_WINDOW_MILLIS + 1, Vec::new());
+        assert_eq!(fixture.collect().await, 0);
+        assert!(fixture.retained_bytes() > 65 << 20);
+        assert_eq!(fixture.reports(ErrorCode::DestructionPending), is_reported);
+    }
+}
+
+#[tokio::test]
+async fn moving_most_old_shards_away_raises_an_alert() {
+    let local = local_volume();
+    let (replica, member, _) = member_with_relocated_shard(&local).await;
+    let fixture = WindowFixture::new(replica.clone(), member, local.clone());
+    let data = Bytes::from(vec![5; 1 << 20]);
+    for number in 0..65 {
+        let write_id = write_id_at(START - 2, number);
+        commit_write(&replica, &format!("main/1.2/1.3/2.{number}"), write_id);
+        assert_applied(
+            &replica,
+            START,
+            relocate(write_id, volume(0), ALL, spare(0)),
+        );
+        let stored = local
+            .volume
+            .put(header(write_id, &data), data.clone(), Purpose::Client);
+        stored.await.unwrap();
+    }
+    assert_eq!(fixture.collect().await, 0);
+    assert!(fixture.reports(ErrorCode::DestructionPending));
 }

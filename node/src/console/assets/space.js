@@ -43,6 +43,7 @@ function renderSizes(capacity) {
       share && h("span.quiet", null, ` with parity, ${share.toFixed(2)} × the logical size`),
     ),
     renderDefinition("Compression ratio", ratio ? `${ratio.toFixed(2)}:1` : "–"),
+    renderDefinition("Recovery window", formatBytes(capacity.retained_bytes)),
     renderDefinition("Waiting for compaction", formatBytes(capacity.reclaimable_bytes)),
   );
 }

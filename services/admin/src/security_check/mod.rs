@@ -12,18 +12,21 @@ use std::{collections::BTreeMap, time::Duration};
 use futures::future::join_all;
 use pacsvault_client::{Client, target_of};
 use pacsvault_model::{
+    catalog::reports::JobState,
+    ids::WallMillis,
     layout::NodeState,
     policy::{matches_subject, subject_kind},
     wire::v1,
 };
 use pacsvault_ports::peer::{PeerExt, RequestError};
+use pacsvault_security::weak_settings::WeakSettings;
 
 const NODE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A part of the deployment that has its own settings.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Component {
-    /// `policy`, or the subject of a node or gateway, such as `node/a1`.
+    /// `policy`, `backups`, or the subject of a node or gateway, such as `node/a1`.
     pub name: String,
     /// Distinguishes the gateways that share a certificate.
     pub instance: Option<String>,
@@ -60,8 +63,8 @@ impl Component {
     }
 }
 
-/// Examines the deployment. The policy is the first component, followed by the nodes and the
-/// gateways.
+/// Examines the deployment. The policy is the first component, followed by the backups, the nodes
+/// and the gateways.
 ///
 /// # Errors
 ///
@@ -84,7 +87,11 @@ pub async fn examine(client: &Client) -> Result<Vec<Component>, RequestError> {
             (format!("node/{}", node.name), response)
         });
     let policy_settings = policy::find(&policy, &overview.tenants);
-    let mut components = vec![Component::examined("policy", policy_settings)];
+    let protection = client.call(v1::GetProtectionStatusRequest {}).await?;
+    let mut components = vec![
+        Component::examined("policy", policy_settings),
+        backups(&protection),
+    ];
     let mut responses = Vec::new();
     for (name, result) in join_all(requests).await {
         match result {
@@ -102,6 +109,23 @@ pub async fn examine(client: &Client) -> Result<Vec<Component>, RequestError> {
     }
     components.extend(gateways(&policy, responses));
     Ok(components)
+}
+
+fn backups(protection: &v1::GetProtectionStatusResponse) -> Component {
+    let is_immutable = |record: &v1::JobReportRecord| {
+        JobState::from_record(record, WallMillis(protection.now_millis)) == JobState::Good
+            && record.last.as_ref().is_some_and(|last| last.append_only)
+    };
+    let mut found = WeakSettings::default();
+    if !protection.reports.iter().any(is_immutable) {
+        found.add(
+            v1::Severity::Medium,
+            "backup-not-immutable",
+            "there is no current backup in a repository that denies deletion",
+            "see docs/operations/backup.md#protect-backups-from-ransomware",
+        );
+    }
+    Component::examined("backups", found.into_vec())
 }
 
 /// Returns the newest report of each gateway, followed by the gateways that have no report.

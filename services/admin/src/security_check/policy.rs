@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use pacsvault_model::wire::v1::{Severity, WeakSetting};
 use pacsvault_model::{
-    policy::{ACCESS_ADMIN, BACKUP, WILDCARD, matches_subject, subject_kind},
+    policy::{ACCESS_ADMIN, BACKUP, WILDCARD, has_second_approver, matches_subject, subject_kind},
     wire::v1,
 };
 use pacsvault_security::weak_settings::WeakSettings;
@@ -22,6 +22,15 @@ pub(super) fn find(policy: &v1::Policy, tenants_with_data: &[String]) -> Vec<Wea
         if !blocked.any(|pattern| matches_subject(pattern, &grant.subject)) {
             check_grant(&mut found, policy, grant);
         }
+    }
+    if !has_second_approver(policy) {
+        found.add(
+            Severity::Medium,
+            "policy-no-second-approver",
+            "no second person can approve or undo a change of the policy",
+            "grant access-admin in all tenants to two users, or to two operator certificates with \
+             --unattended",
+        );
     }
     if policy.oidc.is_none() {
         found.add(
@@ -142,7 +151,7 @@ fn is_administrator(policy: &v1::Policy, subject: &str) -> bool {
 fn check_tenant(found: &mut WeakSettings, name: &str, settings: &v1::TenantPolicy) {
     if !settings.require_approval {
         found.add(
-            Severity::Low,
+            Severity::Medium,
             "tenant-no-approval",
             &format!("one person can delete data in tenant {name}"),
             &edit_policy(&format!(
@@ -204,6 +213,15 @@ fn revoke_command(grant: &v1::Grant, roles: &[&str]) -> String {
 mod tests {
     use super::*;
 
+    fn administrator(subject: &str) -> v1::Grant {
+        v1::Grant {
+            subject: subject.to_owned(),
+            tenant: WILDCARD.to_owned(),
+            roles: vec![ACCESS_ADMIN.to_owned()],
+            unattended: subject_kind(subject) == "operator",
+        }
+    }
+
     fn policy(grants: &[(&str, &str)]) -> v1::Policy {
         let grants = grants.iter().map(|(subject, role)| v1::Grant {
             subject: (*subject).to_owned(),
@@ -212,7 +230,7 @@ mod tests {
             unattended: false,
         });
         v1::Policy {
-            grants: grants.collect(),
+            grants: grants.chain([administrator("group/admins")]).collect(),
             oidc: Some(v1::Oidc::default()),
             ..v1::Policy::default()
         }
@@ -242,6 +260,27 @@ mod tests {
     fn roles_from_separate_grants_are_combined() {
         let policy = policy(&[("user/kim", "operator"), ("user/kim", "reader")]);
         assert_eq!(checks(&policy), ["policy-administrator-reads-data"]);
+    }
+
+    #[test]
+    fn missing_second_approver_is_reported() {
+        for (second, is_missing) in [
+            ("operator/second", false),
+            ("operator/first", true),
+            ("operator/blocked", true),
+            ("user/kim", true),
+        ] {
+            let policy = v1::Policy {
+                grants: ["operator/first", second].map(administrator).to_vec(),
+                blocked: vec!["operator/blocked".to_owned()],
+                ..policy(&[])
+            };
+            assert_eq!(
+                checks(&policy) == ["policy-no-second-approver"],
+                is_missing,
+                "{second}"
+            );
+        }
     }
 
     #[test]

@@ -61,7 +61,8 @@ pub fn check_ca_change(
     Ok(())
 }
 
-/// Checks that the new keyring only adds newer generations or removes retired ones.
+/// Checks that the new keyring removes only retired generations, and restores older ones only if
+/// the cluster needs them.
 pub async fn check_keyring_change(
     nodes: &Secret,
     source: &Secret,
@@ -81,7 +82,15 @@ pub async fn check_keyring_change(
     if common_keys(old, new) != common_keys(new, old) {
         return reject("has different keys than the nodes");
     }
-    if new.generations.keys().min() < old.generations.keys().min() {
+    if old.generations.keys().eq(new.generations.keys()) {
+        return Ok(());
+    }
+    let oldest_generation = oldest_generation.await;
+    // A rewind can undo a retirement.
+    let old_first = old.generations.keys().min();
+    if new.generations.keys().min() < old_first
+        && oldest_generation.is_none_or(|oldest| Some(&oldest) >= old_first)
+    {
         return reject("contains a retired key generation");
     }
     let removed = old
@@ -89,9 +98,7 @@ pub async fn check_keyring_change(
         .keys()
         .filter(|number| !new.generations.contains_key(number));
     if let Some(number) = removed.max()
-        && oldest_generation
-            .await
-            .is_none_or(|oldest| *number >= oldest)
+        && oldest_generation.is_none_or(|oldest| *number >= oldest)
     {
         return reject(&format!(
             "lacks generation {number}, which the cluster has not reported as retired"

@@ -277,7 +277,10 @@ async fn keyring_changes_only_by_rotation_or_retirement() -> Result<(), Error> {
         let distributed = read_keyring(&load(&api, NODES_SECRET).await)?;
         assert_eq!(distributed == keyring, is_accepted, "{change}");
     }
-    Ok(())
+    // A rewind has undone the retirement.
+    let nodes = load(&api, NODES_SECRET).await;
+    let restored = ClusterKeys::open(&source)?;
+    guard::check_keyring_change(&nodes, &source, &restored, async { Some(0) }).await
 }
 
 /// Returns the contents of the keys' Secret in the three steps of a CA rotation.

@@ -351,6 +351,11 @@ fn governance_commands() -> Vec<Sample> {
     let restore_point = RestorePoint::Version(VersionNumber(1));
     let commands = [
         ("`set_policy`", SetPolicy(Policy::fallback())),
+        ("`pin_root_key`", GovernanceCommand::PinRootKey([1; 32])),
+        (
+            "`reset_policy` (any node or operator certificate, only with the root key's signature)",
+            GovernanceCommand::ResetPolicy(Default::default()),
+        ),
         ("`recover`", Recover(RecoveryStep::End(Policy::fallback()))),
         ("`release`", Release(study(), "case".into())),
         (
@@ -379,6 +384,13 @@ fn governance_commands() -> Vec<Sample> {
         ("`request` (to erase)", Request(vec![erase()])),
         ("`approve` (an erasure)", Approve(Digest::of(b""))),
         ("`decline` (an erasure)", Decline(Digest::of(b""))),
+        (
+            "`decide`",
+            GovernanceCommand::Decide {
+                item: 1,
+                replay: true,
+            },
+        ),
         ("`restore`", Restore(study())),
         ("`revert`", Revert(instance(), restore_point)),
         ("`revoke_share`", RevokeShare(study(), "id".into())),

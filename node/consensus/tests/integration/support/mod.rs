@@ -12,7 +12,9 @@ use std::{
     time::Duration,
 };
 
-use pacsvault_consensus::{Error, Options, Quarantine, Replica, Status, rescue::Survivor, start};
+use pacsvault_consensus::{
+    Error, Options, Quarantine, Replica, Status, history::History, rescue::Survivor, start,
+};
 use pacsvault_model::{
     catalog::{Command, Outcome, command::JoinNode},
     ids::{ClusterId, Incarnation, NodeId, NodeName, SiteName, WallMillis},
@@ -29,8 +31,9 @@ use pacsvault_ports::{
     peer::{Class, ErrorCode, NodeStatus, Peer, Reply, Request, RequestError, Target},
 };
 use pacsvault_runtime::{simulated::SimulatedEnv, wall_now};
-use pacsvault_simdisk::kv::SimKvMedia;
+use pacsvault_simdisk::kv::{SimKvDirectory, SimKvMedia};
 
+pub const WINDOW: Duration = Duration::from_secs(140);
 pub const CLUSTER: ClusterId = ClusterId([9; 16]);
 /// The longest wait for an expected condition before the test fails.
 pub const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -243,6 +246,8 @@ pub struct TestCluster {
     pub moved_addresses: BTreeMap<u64, String>,
     /// The quarantines of the nodes that replace a corrupt replica.
     pub quarantines: BTreeMap<u64, Arc<dyn Quarantine>>,
+    /// The disks of the nodes that have a recovery window.
+    pub histories: BTreeMap<u64, SimKvDirectory>,
 }
 
 pub fn name(id: u64) -> String {
@@ -285,6 +290,7 @@ impl TestCluster {
             clocks: BTreeMap::new(),
             moved_addresses: BTreeMap::new(),
             quarantines: BTreeMap::new(),
+            histories: BTreeMap::new(),
         }
     }
 
@@ -331,7 +337,13 @@ impl TestCluster {
         );
     }
 
-    fn options(&self, id: u64, incarnation: u8) -> Options {
+    /// Opens the history of `id`, which must be stopped.
+    pub fn history(&self, id: u64) -> Arc<History> {
+        let env = Arc::new(SkewedEnv(self.env.clone(), self.clocks[&id].clone()));
+        History::open(self.histories[&id].mount(), env, WINDOW).expect("the history opens")
+    }
+
+    pub fn options(&self, id: u64, incarnation: u8) -> Options {
         let node_name = name(id).parse().expect("a name");
         let mut options = Options::new(
             NodeId(id),
@@ -395,7 +407,8 @@ impl TestCluster {
             from: name(id),
             links: self.links.clone(),
         });
-        let options = self.options(id, incarnation);
+        let mut options = self.options(id, incarnation);
+        options.history = self.histories.contains_key(&id).then(|| self.history(id));
         let replica = start(options, env, peer, log, state).await?;
         self.links
             .replicas
@@ -465,6 +478,9 @@ impl TestCluster {
         let node = self.nodes.get_mut(&id).expect("the node exists");
         node.log.crash(seed);
         node.state.crash(seed);
+        if let Some(history) = self.histories.get(&id) {
+            history.crash(seed);
+        }
         let replica = node.replica.take();
         self.links
             .replicas

@@ -16,7 +16,7 @@ use std::{
 
 use bytes::Bytes;
 use catalog::START;
-use pacsvault_consensus::{Replica, Status};
+use pacsvault_consensus::{Replica, Status, history::History};
 use pacsvault_model::{
     catalog::erasure::ErasurePoint,
     catalog::{Command, Outcome, View, staged::StagedCommits},
@@ -56,6 +56,7 @@ fn unsupported<T: Send + 'static>() -> BoxFuture<'static, Result<T, RequestError
 
 /// A replica that is its own leader and applies each proposal immediately.
 pub struct FakeReplica {
+    pub history: Mutex<Option<Arc<History>>>,
     pub config: Mutex<Arc<ClusterConfig>>,
     node_id: NodeId,
     catalog: Mutex<catalog::Replica>,
@@ -74,6 +75,7 @@ impl FakeReplica {
         Arc::new(Self {
             node_id: NodeId(node_id),
             config: Mutex::default(),
+            history: Mutex::default(),
             catalog: Mutex::new(catalog),
             clock: AtomicU64::new(START),
             initialized,
@@ -94,6 +96,10 @@ impl FakeReplica {
 }
 
 impl Replica for FakeReplica {
+    fn history(&self) -> Option<Arc<History>> {
+        self.history.lock().expect("no panic").clone()
+    }
+
     fn sweep(&self, _: ErasurePoint, _: LogIndex) -> BoxFuture<'static, Result<(), String>> {
         Box::pin(async { Err("this replica has no files".to_owned()) })
     }

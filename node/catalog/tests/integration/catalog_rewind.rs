@@ -1,0 +1,558 @@
+//! Tests what a rewind carries over from the later history, and the decisions on the review list.
+#![allow(clippy::unwrap_used, reason = "tests")]
+
+use bytes::Bytes;
+use pacsvault_catalog::{
+    Overlay, Survivors, approval, audit, erasure, jobs, objects, review,
+    rewind::{self, RecentShards, Restart, Rewind},
+};
+use pacsvault_model::{
+    catalog::{
+        Command, Outcome,
+        approval::digest,
+        command::GovernanceCommand,
+        identity::{IdentityChange, IdentityCommand, PatientChange},
+        recovery::RecoveryStep,
+        removal::{Removal, RemovalMode},
+    },
+    ids::{
+        Digest, LogIndex, NodeId, ObjectScope, ShardIndex, StripeIndex, Term, WallMillis, WriteId,
+    },
+    limits::WRITE_WINDOW_MILLIS,
+    origin::{Origin, RequestId},
+    policy::Policy,
+    shard::ShardId,
+    wire::{
+        Entry, Proposal, copy_bytes,
+        v1::{self, ReviewKind, bucket_change::Kind},
+    },
+};
+
+use crate::catalog_support::{
+    NODES, Replica, START,
+    buckets::{bucket_command, expect_success, is_purged, put},
+    commit_record, entry, join, key, origin, stage, volume, write_id_at,
+};
+
+/// Rewinds to `point`, which `entries` followed. Only four shards remain of each of the writes `found`,
+/// and none of any other write. Returns the rewound and the abandoned catalog.
+pub fn rewind_to(point: Replica, entries: &[Entry], found: &[WriteId]) -> (Replica, Replica) {
+    let checkpoint = copy_of(&point);
+    rewind_over(point, vec![(checkpoint, entries)], found)
+}
+
+fn copy_of(replica: &Replica) -> Replica {
+    let mut copy = Replica::new();
+    copy.state = replica.state.clone();
+    copy.index = replica.index;
+    copy
+}
+
+/// Like [`rewind_to`], for a later history of several segments.
+fn rewind_over(
+    mut point: Replica,
+    segments: Vec<(Replica, &[Entry])>,
+    found: &[WriteId],
+) -> (Replica, Replica) {
+    let mut shards = RecentShards::default();
+    for &write_id in found {
+        for stripe in [0, 1].map(StripeIndex) {
+            shards.volumes.extend((0..4).map(|node| {
+                (
+                    ShardId {
+                        write_id,
+                        stripe,
+                        shard: ShardIndex(node),
+                    },
+                    vec![volume(node)],
+                )
+            }));
+        }
+    }
+    let mut abandoned = Replica::new();
+    let mut rewind = Rewind::new(&point.state, shards).unwrap();
+    let mut rewound = Overlay::new(&point.state);
+    for (checkpoint, entries) in segments {
+        abandoned = checkpoint;
+        let mut later = Overlay::new(&abandoned.state);
+        rewind.begin_segment(&mut rewound, &later).unwrap();
+        for entry in entries {
+            abandoned.index += 1;
+            rewind
+                .observe(
+                    &mut rewound,
+                    &mut later,
+                    LogIndex(abandoned.index),
+                    Term(3),
+                    entry,
+                )
+                .unwrap();
+        }
+        let batch = later.into_batch();
+        abandoned.write(batch);
+        abandoned.reload();
+    }
+    point.index = abandoned.index + 1;
+    finish(
+        rewind,
+        &mut rewound,
+        &Overlay::new(&abandoned.state),
+        point.index,
+    );
+    let batch = rewound.into_batch();
+    point.write(batch);
+    point.reload();
+    (point, abandoned)
+}
+
+fn finish(rewind: Rewind, rewound: &mut Overlay<'_>, later: &Overlay<'_>, index: u64) {
+    let nodes = (0..NODES)
+        .map(|node| (NodeId(u64::from(node) + 1), join(node)))
+        .collect();
+    let end = Restart {
+        index: LogIndex(index),
+        term: Term(4),
+        now: WallMillis(START + 10),
+        origin: &origin(),
+        survivors: &Survivors {
+            nodes,
+            ..Survivors::default()
+        },
+    };
+    rewind.finish(rewound, later, &end).unwrap().unwrap();
+}
+
+/// Rewinds to `point`, which `commands` followed. The writes 0 to 9 are readable.
+fn undo(point: Replica, commands: Vec<Command>) -> (Replica, Replica) {
+    rewind_to(
+        point,
+        &[entry(START + 1, commands)],
+        &Vec::from_iter((0..10).map(write_id)),
+    )
+}
+
+fn write_id(number: u64) -> WriteId {
+    write_id_at(START, number)
+}
+
+fn study() -> ObjectScope {
+    "main/1.2".parse().unwrap()
+}
+
+fn instance(number: u64) -> String {
+    format!("main/1.2/1.3/1.4.{number}")
+}
+
+fn store(number: u64) -> Command {
+    Command::Commit(commit_record(&instance(number), &number.to_string(), write_id(number)).into())
+}
+
+fn erase() -> Command {
+    GovernanceCommand::Remove(Removal {
+        study: study(),
+        mode: RemovalMode::Erase(None),
+        contents: None,
+    })
+    .into()
+}
+
+fn hold() -> Command {
+    GovernanceCommand::Hold(study(), "case".into(), Bytes::from_static(b"reason")).into()
+}
+
+fn set_policy(replica: &Replica, change: impl FnOnce(&mut v1::Policy)) -> Command {
+    let mut policy = replica.machine.policy().message().clone();
+    change(&mut policy);
+    GovernanceCommand::SetPolicy(policy.try_into().unwrap()).into()
+}
+
+/// Returns a cluster that stores instance 0.
+fn archive() -> Replica {
+    let mut replica = Replica::with_cluster();
+    expect_success(
+        &mut replica,
+        GovernanceCommand::SetPolicy(Policy::development()).into(),
+    );
+    expect_success(&mut replica, store(0));
+    replica
+}
+
+pub fn replay(item: u64) -> Command {
+    GovernanceCommand::Decide { item, replay: true }.into()
+}
+
+pub fn discard(item: u64) -> Command {
+    GovernanceCommand::Decide {
+        item,
+        replay: false,
+    }
+    .into()
+}
+
+fn listed(replica: &Replica) -> Vec<(ReviewKind, u32)> {
+    let items = review::items(&replica.state, 0, 100).unwrap();
+    assert_eq!(review::count(&replica.state).unwrap(), items.len() as u64);
+    items.iter().map(|item| (item.kind(), item.count)).collect()
+}
+
+fn column(replica: &Replica, field: fn(v1::ReviewItem) -> String) -> Vec<String> {
+    review::items(&replica.state, 0, 100)
+        .unwrap()
+        .into_iter()
+        .map(field)
+        .collect()
+}
+
+fn is_withheld(replica: &Replica) -> bool {
+    review::is_withheld(&replica.state, &study()).unwrap()
+}
+
+#[track_caller]
+fn assert_rejected(replica: &mut Replica, command: Command, message: &str) {
+    let rejection = replica.expect_rejection(START, command).to_string();
+    assert!(rejection.contains(message), "{rejection}");
+}
+
+fn audit_lines(replica: &Replica) -> Vec<String> {
+    let (records, _) = audit::page(&replica.state, None, 0..u64::MAX).unwrap();
+    records.into_iter().map(|(_, line)| line).collect()
+}
+
+#[test]
+fn acknowledged_writes_are_replayed_after_the_write_window() {
+    let (mut replica, _) = undo(
+        archive(),
+        vec![
+            store(0),
+            store(1),
+            store(1),
+            store(99),
+            stage(&instance(2), write_id(2)),
+        ],
+    );
+    assert_eq!(listed(&replica), [(ReviewKind::Write, 2)]);
+    assert!(review::is_pinned(&replica.state, write_id(1)).unwrap());
+    assert!(!is_withheld(&replica));
+    assert_rejected(&mut replica, erase(), "item 1");
+    for _ in 0..2 {
+        assert_eq!(
+            replica.apply_one(START + 3 * WRITE_WINDOW_MILLIS, replay(1)),
+            Outcome::Done
+        );
+    }
+    for number in [1, 2] {
+        let stored = objects::by_write_id(&replica.state, write_id(number))
+            .unwrap()
+            .unwrap();
+        assert!(stored.degraded);
+        assert_eq!(stored.commit.stripes[0].persisted, 0b1111);
+        assert!(!review::is_pinned(&replica.state, write_id(number)).unwrap());
+    }
+    assert_eq!(listed(&replica), []);
+}
+
+#[test]
+fn items_of_a_study_are_replayed_in_order() {
+    let after_erasure = commit_record(&instance(2), "new", write_id_at(START + 2, 2));
+    let found = [write_id(1), after_erasure.write_id];
+    let commands = vec![store(1), erase(), Command::Commit(after_erasure.into())];
+    let (mut replica, _) = rewind_to(archive(), &[entry(START + 1, commands)], &found);
+    assert_rejected(&mut replica, replay(2), "discard item 1");
+    (1..=3).for_each(|item| expect_success(&mut replica, replay(item)));
+    let is_stored = |number| {
+        objects::lookup(&replica.state, &key(&instance(number)), None)
+            .unwrap()
+            .is_some()
+    };
+    assert_eq!([0, 1, 2].map(is_stored), [false, false, true]);
+}
+
+#[test]
+fn study_is_withheld_until_its_change_is_decided() {
+    let patient = [1; 16];
+    let merge = IdentityChange::ChangePatients {
+        changes: vec![PatientChange {
+            patient,
+            revision: 0,
+            merged_into: Some([2; 16]),
+            details: Bytes::from_static(&[1; 64]),
+        }],
+        reason: Bytes::new(),
+    };
+    for (kind, command) in [
+        (ReviewKind::Erasure, erase()),
+        (ReviewKind::Hold, hold()),
+        (
+            ReviewKind::Correction,
+            Command::Commit(commit_record(&instance(0), "falsified", write_id(1)).into()),
+        ),
+        (
+            ReviewKind::PatientChange,
+            GovernanceCommand::Identity(IdentityCommand {
+                tenant: study().tenant,
+                kind: merge,
+            })
+            .into(),
+        ),
+    ] {
+        for decision in [replay(1), discard(1)] {
+            let mut point = archive();
+            let retention = v1::Retention {
+                patients: vec![copy_bytes(&patient)],
+                ..v1::Retention::default()
+            };
+            let assess = GovernanceCommand::Retain {
+                scope: study(),
+                evaluated_at: LogIndex(point.index),
+                policy_version: 1,
+                retention,
+            };
+            expect_success(&mut point, assess.into());
+            let (mut replica, _) = undo(point, vec![command.clone()]);
+            assert_eq!(listed(&replica), [(kind, 1)]);
+            if kind == ReviewKind::PatientChange {
+                assert_eq!(
+                    column(&replica, |item| item.detail),
+                    ["merge the patient of main/1.2 into a patient with no known study"]
+                );
+            }
+            assert!(is_withheld(&replica), "{kind:?}");
+            assert!(!review::is_withheld(&replica.state, &"main/1.20".parse().unwrap()).unwrap());
+            assert_rejected(&mut replica, erase(), "item 1");
+            let erases = kind == ReviewKind::Erasure && decision == replay(1);
+            expect_success(&mut replica, decision);
+            assert!(!is_withheld(&replica), "{kind:?}");
+            assert_eq!(is_purged(&replica, 0), Some(erases));
+        }
+    }
+}
+
+#[test]
+fn replay_does_not_bypass_a_hold() {
+    let mut point = archive();
+    expect_success(&mut point, hold());
+    expect_success(
+        &mut point,
+        GovernanceCommand::Request(vec![
+            GovernanceCommand::Release(study(), "case".into()).into(),
+        ])
+        .into(),
+    );
+    let request = digest(&approval::requests(&point.state).unwrap()[0]);
+    let accomplice = Origin::new("operator/second".parse().unwrap(), RequestId::new(1));
+    let proposals = vec![Proposal::new(
+        accomplice,
+        [GovernanceCommand::Approve(request).into(), erase()],
+    )];
+    let (mut replica, _) = rewind_to(
+        point,
+        &[Entry {
+            time: WallMillis(START + 1),
+            proposals,
+        }],
+        &[],
+    );
+    assert_eq!(approval::requests(&replica.state).unwrap(), []);
+    assert_rejected(&mut replica, replay(1), "two-person approval");
+    expect_success(&mut replica, discard(1));
+    assert_rejected(&mut replica, replay(2), "legal hold");
+    assert_eq!(listed(&replica), [(ReviewKind::Erasure, 1)]);
+}
+
+#[test]
+fn discarding_a_write_needs_the_approval_that_deleting_it_needs() {
+    let mut point = archive();
+    let tenant = v1::TenantPolicy {
+        name: "main".into(),
+        require_approval: true,
+        ..v1::TenantPolicy::default()
+    };
+    let require_approval = set_policy(&point, |policy| policy.tenants = vec![tenant]);
+    expect_success(&mut point, require_approval);
+    let (mut replica, _) = undo(point, vec![store(1)]);
+    assert_rejected(&mut replica, discard(1), "two-person approval");
+    expect_success(
+        &mut replica,
+        GovernanceCommand::Request(vec![discard(1)]).into(),
+    );
+    assert_eq!(column(&replica, |item| item.opposed_by), ["gateway/main"]);
+}
+
+#[test]
+fn second_rewind_lists_each_change_once_and_marks_the_discarded_ones() {
+    let changes = [
+        entry(START + 1, vec![store(1)]),
+        entry(START + 2, vec![hold()]),
+    ];
+    let found = [write_id(1)];
+    let (first, _) = rewind_to(archive(), &changes, &found);
+    let decisions = [entry(START + 20, vec![discard(1), replay(2)])];
+    // The second rewind also undoes an earlier write, so the items receive other IDs.
+    let earlier = [entry(START, vec![store(2)])];
+    let segments = vec![
+        (archive(), &earlier[..]),
+        (archive(), &changes[..]),
+        (first, &decisions[..]),
+    ];
+    let (second, abandoned) = rewind_over(archive(), segments, &[write_id(1), write_id(2)]);
+    assert_eq!(listed(&abandoned), []);
+    assert_eq!(
+        column(&second, |item| item.opposed_by),
+        ["", "gateway/main", ""]
+    );
+}
+
+#[test]
+fn block_of_an_earlier_rewind_is_listed() {
+    let mut first = archive();
+    let block = set_policy(&first, |policy| policy.blocked.push("user/thief".into()));
+    expect_success(&mut first, block);
+    let (mut second, _) = rewind_over(archive(), vec![(first, &[][..])], &[]);
+    assert_eq!(listed(&second), [(ReviewKind::Block, 1)]);
+    expect_success(&mut second, replay(1));
+    assert!(second.machine.policy().is_blocked("user/thief"));
+}
+
+#[test]
+fn change_by_a_job_is_attributed_to_its_requester() {
+    let start = GovernanceCommand::StartJob {
+        id: "job".into(),
+        kind: v1::JobKind::Erase,
+        steps: vec![erase()],
+    };
+    let worker = Origin {
+        on_behalf_of: "job/job".into(),
+        ..Origin::new("node/node-0".parse().unwrap(), RequestId::new(1))
+    };
+    let mut later = entry(START + 1, vec![start.into()]);
+    later.proposals.push(Proposal::new(worker, [store(1)]));
+    let (replica, _) = rewind_to(archive(), &[later], &[write_id(1)]);
+    assert_eq!(column(&replica, |item| item.actor), ["gateway/main"]);
+}
+
+#[test]
+fn replay_does_not_overwrite_a_newer_object() {
+    let create = || bucket_command(Kind::Create(false));
+    let (mut replica, _) = undo(
+        archive(),
+        vec![create(), put("a", 1), put("b", 2), put("b", 3)],
+    );
+    expect_success(&mut replica, create());
+    expect_success(&mut replica, put("a", 4));
+    assert_rejected(&mut replica, replay(1), "written again");
+    assert_eq!(listed(&replica), [(ReviewKind::Write, 1)]);
+    assert_eq!(
+        [1, 3].map(|number| is_purged(&replica, number)),
+        [None, Some(false)]
+    );
+}
+
+#[test]
+fn only_the_blocks_of_a_later_policy_are_replayed() {
+    let point = archive();
+    let change = set_policy(&point, |policy| {
+        policy.blocked.push("user/thief".into());
+        policy.max_staleness_s = Some(999);
+    });
+    let (mut replica, abandoned) = undo(point, vec![change]);
+    assert!(
+        replica.machine.policy().message().version > abandoned.machine.policy().message().version
+    );
+    assert!(!replica.machine.policy().is_blocked("user/thief"));
+    expect_success(&mut replica, replay(1));
+    assert!(replica.machine.policy().is_blocked("user/thief"));
+    assert_ne!(replica.machine.policy().max_staleness_s(), 999);
+}
+
+#[test]
+fn rewind_pauses_running_jobs() {
+    let mut point = archive();
+    expect_success(
+        &mut point,
+        GovernanceCommand::StartJob {
+            id: "job".into(),
+            kind: v1::JobKind::Erase,
+            steps: vec![erase()],
+        }
+        .into(),
+    );
+    let (replica, _) = undo(point, Vec::new());
+    assert!(!jobs::any_running(&replica.state).unwrap());
+}
+
+#[test]
+fn later_audit_records_are_kept_unchanged() {
+    let (replica, abandoned) = undo(archive(), vec![store(1), erase()]);
+    let evidence = audit_lines(&abandoned);
+    let lines = audit_lines(&replica);
+    assert!(lines.starts_with(&evidence));
+    assert!(lines[evidence.len()].contains(r#""action":"rewind""#));
+}
+
+#[test]
+fn forged_snapshot_cannot_rewrite_the_audit_log() {
+    let mut point = archive();
+    let evidence = audit_lines(&point);
+    let mut forged = Replica::with_cluster();
+    forged.apply(START, vec![Command::SetRepairPaused(true); 10]);
+    let mut rewind = Rewind::new(&point.state, RecentShards::default()).unwrap();
+    let mut rewound = Overlay::new(&point.state);
+    let mut later = Overlay::new(&forged.state);
+    rewind.begin_segment(&mut rewound, &later).unwrap();
+    rewind
+        .observe(
+            &mut rewound,
+            &mut later,
+            LogIndex(50),
+            Term(3),
+            &entry(START, vec![hold()]),
+        )
+        .unwrap();
+    finish(rewind, &mut rewound, &later, rewind::advance(50, u64::MAX));
+    let batch = rewound.into_batch();
+    point.write(batch);
+    let lines = audit_lines(&point);
+    assert!(lines.starts_with(&evidence));
+    assert!(lines[evidence.len()].contains(r#""action":"hold""#));
+}
+
+#[test]
+fn disaster_recovery_ignores_an_undone_erasure() {
+    let (replica, _) = undo(archive(), vec![erase()]);
+    let lines = Vec::from_iter(
+        audit_lines(&replica)
+            .into_iter()
+            .map(|line| (line, Bytes::new())),
+    );
+    let records = lines.len() as u64;
+    let root: Digest = audit::tree(&replica.state, records).unwrap().root();
+    let steps = [
+        RecoveryStep::Begin {
+            records,
+            root,
+            blocked: Vec::new(),
+        },
+        RecoveryStep::Log(lines),
+    ];
+    let operator = Origin::new("operator/admin".parse().unwrap(), RequestId::new(1));
+    let mut recovered = Replica::with_cluster();
+    let outcomes = recovered.propose(
+        START,
+        Proposal::new(
+            operator,
+            steps.map(|step| Command::from(GovernanceCommand::Recover(step))),
+        ),
+    );
+    assert_eq!(outcomes, [Outcome::Done, Outcome::Done]);
+    assert_eq!(erasure::of_study(&recovered.state, &study()).unwrap(), None);
+}
+
+#[test]
+fn keys_are_not_retired_while_a_write_is_undecided() {
+    let (mut replica, _) = undo(archive(), vec![store(2)]);
+    assert_rejected(
+        &mut replica,
+        Command::SetOldestKeyGeneration(2),
+        "undecided",
+    );
+}
