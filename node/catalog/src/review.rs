@@ -15,7 +15,7 @@ use pacsvault_model::{
     ids::{ObjectScope, WriteId},
     pack::{PackCommand, PackMember},
     wire::{
-        decode_framed, encode_framed, parse_text,
+        decode_framed, encode_framed, parse_optional_text,
         v1::{self, ReviewKind},
     },
 };
@@ -195,9 +195,7 @@ pub(crate) fn original_of(
 }
 
 pub(crate) fn scope_of(item: &v1::ReviewItem) -> Result<Option<ObjectScope>, Error> {
-    Ok((!item.scope.is_empty())
-        .then(|| parse_text("scope", &item.scope))
-        .transpose()?)
+    Ok(parse_optional_text("scope", &item.scope)?)
 }
 
 pub(crate) fn pin_key(write_id: WriteId) -> Vec<u8> {

@@ -99,7 +99,7 @@ pub async fn read(
     }
     if let Reply::Find(page) = reply {
         let tenant = scope.tenant.clone();
-        reply = Reply::Find(Box::pin(review::omit_withheld(context.node, tenant, page)).await?);
+        reply = Reply::Find(Box::pin(review::omit_withheld(context, tenant, page)).await?);
     }
     event.scopes = returned_scopes(context, &reply, scope)?
         .into_iter()

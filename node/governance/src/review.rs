@@ -22,10 +22,10 @@ use pacsvault_model::{
 use pacsvault_ports::peer::{Class, ErrorCode, FindPage, Method, RequestError, Warning};
 
 use crate::{
+    assessment,
     context::{Authorized, RequestContext},
     emergency::study_uid_of,
     error::Error,
-    local::LocalNode,
 };
 
 const PAGE_ITEMS: usize = 500;
@@ -55,6 +55,22 @@ pub async fn list_items(
     Ok(Authorized::new(permit, response))
 }
 
+/// Determines the patients of those `studies` that have just changed. Until then, a study would not
+/// be withheld for an item that concerns its patient.
+pub async fn identify_patients(
+    context: &RequestContext<'_>,
+    studies: impl Iterator<Item = ObjectScope>,
+) -> Result<(), Error> {
+    let node = context.node;
+    if context.is_stale
+        || node.parts.keys.for_read().is_err()
+        || review::count(node.view()?.as_ref())? == 0
+    {
+        return Ok(());
+    }
+    Box::pin(assessment::refresh(node, studies.collect())).await
+}
+
 pub fn check_not_withheld(context: &RequestContext<'_>, scope: &ObjectScope) -> Result<(), Error> {
     if matches!(context.requester.principal, Principal::Backup(_))
         || !review::is_withheld(context.node.view()?.as_ref(), scope)?
@@ -70,13 +86,22 @@ pub fn check_not_withheld(context: &RequestContext<'_>, scope: &ObjectScope) -> 
 
 /// Removes the search results that describe a withheld study, or a patient who has no other study.
 pub async fn omit_withheld(
-    node: &LocalNode,
+    context: &RequestContext<'_>,
     tenant: Tenant,
     mut page: Box<FindPage>,
 ) -> Result<Box<FindPage>, Error> {
+    let node = context.node;
     if review::count(node.view()?.as_ref())? == 0 {
         return Ok(page);
     }
+    let studies = Vec::from_iter(page.rows.iter().filter_map(|row| study_uid_of(row)));
+    identify_patients(
+        context,
+        studies
+            .into_iter()
+            .map(|study| ObjectScope::for_study(&tenant, study)),
+    )
+    .await?;
     let keyring = node.parts.keys.for_read()?;
     node.scan(move |view| {
         for row in std::mem::take(&mut page.rows) {

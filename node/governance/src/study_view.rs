@@ -50,6 +50,7 @@ pub async fn compute(
     let queued = queued_patients(request)?;
     let as_of = request.as_of_millis.map(WallMillis);
     wait_for_writes(node, &scope, as_of.map_or(freshness, Freshness::AsOf)).await?;
+    review::identify_patients(context, [scope.clone()].into_iter()).await?;
     review::check_not_withheld(context, &scope)?;
     let finds_disputes = request.find_disputes;
     if finds_disputes && !context.is_stale && retention::is_pending(node.view()?.as_ref(), &scope)?

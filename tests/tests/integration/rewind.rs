@@ -66,7 +66,9 @@ fn forge_rejection_note(cluster: &TestCluster) -> anyhow::Result<()> {
 
 #[test]
 fn rewind_runbook_undoes_insider_attacks() -> anyhow::Result<()> {
-    let mut cluster = TestCluster::prepare(TMP, 3, 2)?;
+    // The cluster starts with five nodes, so that the witness becomes a voter.
+    let mut cluster = TestCluster::prepare(TMP, 3, 1)?;
+    cluster.processes.add_node("a")?;
     let witness = cluster.processes.add_node("w")?;
     let config_path = &cluster.node(&witness).config_path;
     let config = fs::read_to_string(config_path)?;
@@ -76,6 +78,11 @@ fn rewind_runbook_undoes_insider_attacks() -> anyhow::Result<()> {
         fs::write(cluster.processes.dir.join(format!("block-{number}")), block)?;
     }
     start_with_simulated_hosts(cluster)?.run(|cluster| {
+        for site in ["b", "c"] {
+            let name = cluster.processes.add_node(site)?;
+            cluster.processes.start(|node| node.name == name)?;
+        }
+        cluster.wait_until_ready(WAIT_TIMEOUT)?;
         run_step(cluster, "populate")?;
         forge_rejection_note(cluster)?;
         for step in ["attack", "follow_runbook", "verify"] {

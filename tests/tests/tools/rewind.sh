@@ -25,10 +25,10 @@ populate() {
   pacsvault pki issue pki --role gateway east
   pacsvault access grant operator/admin curator --all-tenants --unattended
   pacsvault access revoke 'operator/*' curator --all-tenants
-  for seed in 1 2 3 4 5 6 8; do pacsvault study generate study-$seed --seed $seed --slices 3; done
+  for seed in 0 1 2 3 4 5 6 8 9; do pacsvault study generate study-$seed --seed $seed --slices 3; done
   pacsvault study put study-1 study-2 --strict
   pacsvault pack run
-  pacsvault study put study-3 study-4 study-5 study-8 --strict
+  pacsvault study put study-0 study-3 study-4 study-5 study-8 --strict
   for seed in 2 3 4; do pacsvault hold place case-$seed "$(study $seed)"; done
   pacsvault ls "$(study 4)" --json | jq -rs '.[0].key' > victim
   pacsvault hold list --json > holds
@@ -57,6 +57,7 @@ attack() {
   # Legitimate work continues.
   pacsvault --config client.toml study put study-6 --strict
   pacsvault study correct "$(study 5)" AccessionNumber=CORRECTED --reason 'wrong order'
+  pacsvault patient update PHANTOM-0 PatientSex=F --yes
   pacsvault access block user/former
 
   # An administrator makes itself a curator, lifts the limits and erases a study.
@@ -108,6 +109,10 @@ check_withheld() {
   eventually is_found 8
   not is_found 5
   pacsvault study put study-5
+  # A new study of a patient with an undecided change is withheld from the start.
+  sed -i s/PHANTOM-9/PHANTOM-0/ study-9/*
+  pacsvault study put study-9
+  fails_with PV-RECOVERY-INCOMPLETE retrieve 9
   eventually fails_with PV-RECOVERY-INCOMPLETE pacsvault health
   pacsvault pki issue pki --role operator bystander
   fails_with PV-PERMISSION-DENIED as bystander rewind discard --kind correction --yes

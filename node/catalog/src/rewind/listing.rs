@@ -23,6 +23,7 @@ use pacsvault_model::{
         WriteId,
     },
     layout::Layout,
+    origin::Origin,
     pack::{PackCommand, PackManifest},
     policy::{Policy, access_keys::access_key_subject},
     shard::ShardId,
@@ -32,7 +33,6 @@ use pacsvault_model::{
     },
 };
 
-use super::Restart;
 use crate::{
     access, keys, machine::Executed, objects, overlay::Overlay, patients,
     pending_packs::pending_pack, review, shares,
@@ -106,7 +106,8 @@ impl Listing {
     pub fn add_unlisted_blocks(
         &self,
         overlay: &mut Overlay<'_>,
-        end: &Restart<'_>,
+        origin: &Origin,
+        now: WallMillis,
     ) -> Result<(), Error> {
         let policy = access::policy(overlay)?;
         for (subject, is_listed) in &self.blocks {
@@ -115,9 +116,9 @@ impl Listing {
             }
             let mut item = v1::ReviewItem {
                 kind: ReviewKind::Block.into(),
-                origin: Some(end.origin.into()),
+                origin: Some(origin.into()),
                 actor: "unknown".to_owned(),
-                time_millis: end.now.0,
+                time_millis: now.0,
                 detail: subject.clone(),
                 ..v1::ReviewItem::default()
             };

@@ -193,7 +193,8 @@ impl Rewind {
             later,
             end.survivors,
         )?;
-        self.listing.add_unlisted_blocks(overlay, end)?;
+        self.listing
+            .add_unlisted_blocks(overlay, end.origin, end.now)?;
         machine.apply(
             overlay,
             end.index,
