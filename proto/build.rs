@@ -30,6 +30,7 @@ const SERDE_MESSAGES: [&str; 11] = [
 /// The optional fields of those messages that are omitted from JSON, and therefore from audit
 /// records, while they are unset.
 const OMITTED_IF_UNSET: &[&str] = &[
+    "Oidc.audience",
     "TenantPolicy.max_trash_bytes",
     "TenantPolicy.cold_after_s",
     "TenantPolicy.cold_profile",

@@ -23,9 +23,6 @@ COMMAND_TIMEOUT_S = 900
 GATEWAY_LISTENERS = """
 [hl7]
 listen = "{address}:2575"
-[web]
-listen = "{address}:8042"
-token_file = "{token_file}"
 [s3]
 listen = "{address}:9000"
 """
@@ -190,7 +187,8 @@ class Cluster:
         # The operations port must be reachable from the router.
         host.config_path.write_text(host.config_path.read_text().replace('"127.0.0.1:', f'"{host.address}:'))
         if host.role == "gateway":
-            host.append_config(GATEWAY_LISTENERS.format(address=host.address, token_file=self.web_token_file))
+            host.append_config(GATEWAY_LISTENERS.format(address=host.address))
+            (host.keys_dir / "web-token").write_text(self.web_token_file.read_text())
         elif host.role == "node" and not host.disks:
             # The volume would otherwise reserve a tenth of the file system that it shares.
             host.append_config(f'capacity = "{SIZE_BYTES}"')

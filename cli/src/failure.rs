@@ -118,6 +118,9 @@ impl fmt::Display for Failure {
 
 impl From<RequestError> for Failure {
     fn from(error: RequestError) -> Self {
+        if error.code == ErrorCode::Usage {
+            return Self::usage(error.message);
+        }
         let exit = if error.class == Class::Unknown {
             ExitStatus::Unknown
         } else {

@@ -11,8 +11,20 @@ use pacsvault_model::{
 };
 use pacsvault_ports::peer::{Class, ErrorCode, RequestError};
 use pacsvault_security::checkpoint::Checkpoint;
+use serde_json::{Value, json};
 
 use crate::connection::call;
+
+/// The audit actions that disclose a patient's data or control its disclosure.
+pub const DISCLOSURE_ACTIONS: [&str; 7] = [
+    "search",
+    "list",
+    "read",
+    "export",
+    "emergency",
+    "share",
+    "revoke-share",
+];
 
 /// Creates a `PV-AUDIT-VERIFICATION-FAILED` error with the given message.
 pub fn verification_error(message: impl ToString) -> RequestError {
@@ -30,6 +42,73 @@ pub fn verification_error(message: impl ToString) -> RequestError {
 pub fn parse_record(line: &str) -> Result<Record, RequestError> {
     serde_json::from_str(line)
         .map_err(|error| verification_error(format!("a line is not a valid audit record: {error}")))
+}
+
+/// Converts a record to JSON, and adds the `actor`, `source`, `reason` and `search_terms` fields.
+/// The actor also names the subject that relayed the request (such as a gateway) and the approver,
+/// if any. If the record has no reason, its purpose is used instead.
+pub fn record_json(record: &Record, line: &v1::AuditLine) -> Value {
+    let mut value = json!(record);
+    if !record.accessed_at.is_empty() {
+        value["time"] = record.event_time().into();
+        value["merged_at"] = record.time.as_str().into();
+    }
+    value["source"] = record.source_address().into();
+    if !line.search_terms.is_empty() {
+        value["search_terms"] = line.search_terms.as_str().into();
+    }
+    let reason = line.reason.as_str();
+    let caller = if record.on_behalf_of.is_empty() {
+        record.principal.clone()
+    } else {
+        format!("{} via {}", record.on_behalf_of, record.principal)
+    };
+    value["actor"] = if record.requested_by.is_empty() {
+        caller
+    } else {
+        format!("{}, approved by {caller}", record.requested_by)
+    }
+    .into();
+    value["reason"] = if reason.is_empty() {
+        record.purpose.as_str()
+    } else {
+        reason
+    }
+    .into();
+    value
+}
+
+/// Adds the search terms and the count to the `detail` of a record, because the table has no
+/// columns for them.
+pub fn add_table_details(row: &mut Value) {
+    if let Some(terms) = row.get("search_terms").cloned() {
+        row["detail"] = terms;
+    } else if let Some(count) = row.get("count").and_then(Value::as_u64) {
+        let detail = row["detail"].as_str().unwrap_or_default();
+        let unit = if row["denied"] == true {
+            "attempts"
+        } else if row["action"] == "audit-gap" {
+            "missing entries"
+        } else {
+            "instances"
+        };
+        row["detail"] = format!("{detail} ({unit}: {count})").into();
+    }
+}
+
+/// Like [`record_json`], for a line in the history of the study `scope`.
+///
+/// # Errors
+/// See [`parse_record`].
+pub fn history_json(scope: &str, mut line: v1::AuditLine) -> Result<Value, RequestError> {
+    let mut record = parse_record(&line.line)?;
+    if !record.studies.is_empty() {
+        // The terms and the other results of a search can concern other patients.
+        scope.clone_into(&mut record.resource);
+        record.studies.clear();
+        line.search_terms.clear();
+    }
+    Ok(record_json(&record, &line))
 }
 
 /// Reads the audit log of a cluster. Returned by [`Client::audit_log`](crate::Client::audit_log).

@@ -17,7 +17,8 @@
 //! | [`Client::verification`] | Verifying stored versions and issuing receipts |
 //!
 //! The [`import`] module stores many instances of a study in one write.
-//! The [`feed`] module reads the changes to the studies of a tenant.
+//! The [`feed`] module reads the changes to the studies of a tenant. [`curation`], [`jobs`], [`peers`] and
+//! [`shares`] contain the procedures that the command line and the web application have in common.
 //!
 //! # Example
 //!
@@ -67,6 +68,7 @@
 //! Sizes and offsets are in bytes. Timestamps are in milliseconds since the Unix epoch.
 
 pub mod admin;
+pub mod approvals;
 pub mod audit;
 pub mod buckets;
 pub mod client;
@@ -75,6 +77,7 @@ pub mod config;
 mod connection;
 pub mod correction;
 mod credentials;
+pub mod curation;
 pub mod excerpts;
 pub mod feed;
 pub mod formats;
@@ -82,12 +85,15 @@ pub mod gateway;
 pub mod gateway_tasks;
 pub mod governance;
 pub mod import;
+pub mod jobs;
 pub mod labels;
 pub mod listing;
 pub mod patients;
+pub mod peers;
 pub mod receipt;
 pub mod recovery;
 pub mod report;
+pub mod shares;
 pub mod status;
 pub mod verify;
 mod via_node;

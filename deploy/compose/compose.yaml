@@ -11,7 +11,7 @@ services:
     # The DICOM port accepts every client, so the ports are published only to this machine.
     ports:
       - 127.0.0.1:11112:11112 # DICOM
-      - 127.0.0.1:11113:11113 # DICOMweb and the study browser
+      - 127.0.0.1:11113:11113 # DICOMweb and the web application
       - 127.0.0.1:11114:11114 # S3
       - 127.0.0.1:11116:11116 # The console of node a1
     volumes:

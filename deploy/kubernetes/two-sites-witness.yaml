@@ -306,8 +306,6 @@ metadata:
     app.kubernetes.io/name: pacsvault-gateway
     app.kubernetes.io/part-of: pacsvault
 spec:
-  # A browser session exists only in the pod that started it.
-  sessionAffinity: ClientIP
   selector: {app.kubernetes.io/name: pacsvault-gateway}
   ports:
     - {name: web, port: 8042, targetPort: web}

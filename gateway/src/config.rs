@@ -96,7 +96,7 @@ pub struct DicomSettings {
     pub max_associations: usize,
 }
 
-/// The settings of the endpoint that serves DICOMweb and the study browser.
+/// The settings of the endpoint that serves DICOMweb and the web application.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct WebSettings {
     pub listen: SocketAddr,

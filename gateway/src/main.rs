@@ -42,7 +42,7 @@ Example configuration:
   listen = "0.0.0.0:11112"      # DIMSE, with the AE title PACSVAULT
 
   [web]
-  listen = "127.0.0.1:8042"     # DICOMweb (/dicom-web) and the study browser
+  listen = "127.0.0.1:8042"     # DICOMweb (/dicom-web) and the web application
   token_file = "web-token"      # Create it with: openssl rand -hex 32
 
   [s3]
@@ -120,7 +120,7 @@ fn start(arguments: &Arguments) -> anyhow::Result<()> {
         let _guard = runtime.enter();
         connect(&config)?;
         if let Some(web) = &config.web {
-            HttpAuthenticator::new(Interface::Web, web.listen.port(), web.access.clone())?;
+            HttpAuthenticator::new(Interface::Web, web.access.clone(), None)?;
         }
         for settings in config.tls_settings() {
             tls::server_config(settings, &[]).map_err(anyhow::Error::msg)?;

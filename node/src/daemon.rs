@@ -34,6 +34,7 @@ use pacsvault_transport::{
     link::format_error_chain, prefetch_addresses,
 };
 use pacsvault_volume::OpenDirectory;
+use pacsvault_web::{Application, Backend, Host};
 use tokio::{
     net::TcpListener,
     signal::unix::{SignalKind, signal},
@@ -42,7 +43,6 @@ use tokio::{
 use crate::{
     certificates::CertificateManager,
     config::Config,
-    console::Console,
     credentials,
     descriptors::{self, DescriptorBudget},
     disk_space::DiskSpaceMonitor,
@@ -519,14 +519,16 @@ pub async fn run(config: Config, config_path: PathBuf) -> anyhow::Result<ExitRea
         coordinator.clone(),
         is_leader,
     )));
-    let console = Console::new(
+    let console = crate::console::routes(Arc::new(Application {
         authenticator,
-        node.clone(),
-        local_target,
-        peer,
-        coordinator.clone(),
-        cluster,
-    );
+        backend: Arc::new(Backend {
+            host: Host::Node(local_target),
+            name: config.name.to_string(),
+            cluster,
+            peer,
+            coordinator: coordinator.clone(),
+        }),
+    }));
     let tls = ServerTls::new(&credentials)?;
     let certificates = CertificateManager::new(credentials, tls.clone(), remote, signer);
     certificates.publish_key(&node);

@@ -56,12 +56,8 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(20);
 const HEALTH_INTERVAL: Duration = Duration::from_millis(500);
 
 use crate::{
-    certificates::CertificateManager,
-    console::{Console, RemoteAddress},
-    disk_space::DiskSpaceMonitor,
-    ops_connections::Connections,
-    telemetry::health::HealthExporter,
-    warnings::WarningReporter,
+    certificates::CertificateManager, console::RemoteAddress, disk_space::DiskSpaceMonitor,
+    ops_connections::Connections, telemetry::health::HealthExporter, warnings::WarningReporter,
 };
 
 /// The state shared by the request handlers.
@@ -75,7 +71,7 @@ pub struct OpsState {
     pub warnings: Arc<WarningReporter>,
     pub certificates: Arc<CertificateManager>,
     pub disk_space: Arc<DiskSpaceMonitor>,
-    pub console: Arc<Console>,
+    pub console: Router,
     /// Set when shutdown begins.
     pub stopping: Arc<AtomicBool>,
 }
@@ -111,7 +107,7 @@ impl OpsServer {
             .route("/readyz", get(handle_readyz))
             .route("/metrics", get(handle_metrics))
             .with_state(ops)
-            .merge(console.routes());
+            .merge(console);
         *self.routes.write().unwrap_or_else(PoisonError::into_inner) = routes;
     }
 

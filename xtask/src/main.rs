@@ -13,7 +13,6 @@ mod check;
 mod checkout;
 mod cluster_health;
 mod conda;
-mod console;
 mod controls;
 mod crash_points;
 mod cycles;
@@ -64,8 +63,6 @@ enum Command {
     Check(check::CheckOptions),
     /// Build the documentation site and check its links
     Docs(docs::Options),
-    /// Test the console and the study browser in headless Chromium
-    Console(console::Options),
     /// Format the code, and regenerate the plain Kubernetes manifests and the reference pages for
     /// metrics, alerts and the gRPC API
     Fix,
@@ -134,7 +131,6 @@ fn run(command: Command) -> anyhow::Result<()> {
         Command::Test(options) => test::run(&options),
         Command::Check(options) => check::run(&options),
         Command::Docs(options) => docs::run(&options),
-        Command::Console(options) => console::run(&options),
         Command::Fix => {
             observability::write()?;
             grpc_reference::write()?;

@@ -54,6 +54,8 @@ enum Source {
     },
     /// A Rust program from conda-forge, or compiled from crates.io if that fails.
     Crate { version: &'static str },
+    /// The files of an npm package, as `NAME@VERSION`, without its dependencies.
+    Npm { package: &'static str },
     /// The virtual environment described by `tests/requirements.txt`.
     Python,
     /// Only the machine's administrator can provide it.
@@ -161,7 +163,7 @@ pub const NAMESPACES: Prerequisite = Prerequisite {
     tests: NO_TESTS,
 };
 
-pub const CHROMIUM: Prerequisite = Prerequisite {
+const CHROMIUM: Prerequisite = Prerequisite {
     name: "chromium",
     probe: "chromium --version || chromium-browser --version || google-chrome --version",
     source: Source::Debian {
@@ -169,7 +171,7 @@ pub const CHROMIUM: Prerequisite = Prerequisite {
         programs: &["usr/lib/chromium/chromium"],
         relocation: r#"export FONTCONFIG_PATH="$prefix/etc/fonts" XDG_DATA_HOME="$prefix/usr/share""#,
     },
-    tests: "package(pacsvault-tests) & test(/^dicom_(browser|health_record)::/)",
+    tests: "package(pacsvault-tests) & test(/^dicom_(browser|health_record)::|^dicom_model::.*review/)",
 };
 
 const DICOM_DICTIONARY: &str = r#"for file in "$prefix"/usr/share/*dcmtk*/dicom.dic; do [ -f "$file" ] && export DCMDICTPATH="$file"; done"#;
@@ -303,6 +305,14 @@ pub const E2FSPROGS: Prerequisite = Prerequisite {
 pub const FOR_TESTS: &[Prerequisite] = &[
     BUF,
     CHROMIUM,
+    Prerequisite {
+        name: "axe-core",
+        probe: r#"test -f "$PACSVAULT_TEST_AXE""#,
+        source: Source::Npm {
+            package: "axe-core@4.14.1",
+        },
+        tests: CHROMIUM.tests,
+    },
     DCMTK,
     PYTHON,
     PROMTOOL,
@@ -534,6 +544,10 @@ impl Prerequisite {
                 })?;
                 write_launcher(&prefix.join("bin").join(self.name), "")
             }
+            Source::Npm { package } => cache::entry(self.name, package, |prefix| {
+                unpack_npm_package(package, prefix)
+            })
+            .map(drop),
             Source::Python => {
                 cache::entry(PYTHON_ENTRY, PYTHON_REQUIREMENTS, create_python_environment).map(drop)
             }
@@ -574,7 +588,7 @@ pub fn python_command() -> Command {
 
 /// Returns the variables through which tests and probes find the prerequisites that are not
 /// programs on `PATH`.
-pub fn environment() -> [(&'static str, PathBuf); 6] {
+pub fn environment() -> [(&'static str, PathBuf); 7] {
     let packaged = |entry: &str, relative: &str| {
         let system = Path::new("/").join(relative);
         if system.is_file() {
@@ -587,6 +601,10 @@ pub fn environment() -> [(&'static str, PathBuf); 6] {
         |entry: &str, file: &str| packaged(entry, &format!("{}/{file}", library_directory()));
     [
         ("PACSVAULT_TEST_PYTHON", python_program("python")),
+        (
+            "PACSVAULT_TEST_AXE",
+            cache::root().join("axe-core/package/axe.min.js"),
+        ),
         ("PYTHONPATH", tools::root().join("chaos")),
         (
             "PACSVAULT_TEST_ORTHANC_DICOMWEB",
@@ -681,6 +699,20 @@ fn cargo_install(name: &str, version: &str) -> anyhow::Result<PathBuf> {
                 .arg(prefix),
         )
     })
+}
+
+fn unpack_npm_package(package: &str, prefix: &Path) -> anyhow::Result<()> {
+    fs::create_dir_all(prefix)?;
+    let archive = tools::output(
+        tools::command("npm")
+            .args(["pack", "--silent", package])
+            .current_dir(prefix),
+    )?;
+    tools::run(
+        tools::command("tar")
+            .args(["-xf", archive.trim()])
+            .current_dir(prefix),
+    )
 }
 
 fn create_python_environment(prefix: &Path) -> anyhow::Result<()> {

@@ -116,8 +116,8 @@ pub enum Study {
     Restore(StudyRestore),
     /// Correct patient or study attributes, or list earlier corrections
     ///
-    /// Stored files are not modified. A correction applies immediately to searches and to all
-    /// instances that the archive sends, including instances that arrive later.
+    /// Stored files are not modified. A correction applies immediately to searches and to the
+    /// instances that the study has now.
     ///
     /// Changing PatientID or IssuerOfPatientID assigns the study to another patient, and removes all
     /// attributes of the original patient. If the archive has studies of the new patient, the name,

@@ -11,10 +11,9 @@ use pacsvault_authz::{GrantScope, Permission, policy::grants_allow};
 use pacsvault_cli_args::audit::{Audit, Forward, Show};
 use pacsvault_client::{
     Client,
-    audit::{parse_record, verification_error},
+    audit::{add_table_details, history_json, parse_record, record_json, verification_error},
 };
 use pacsvault_model::{
-    audit::Record,
     ids::{ObjectScope, Uid},
     wire::v1::{self, ReadAuditLogRequest},
 };
@@ -108,58 +107,6 @@ pub async fn run(context: &Context, command: Audit) -> Result<(), Failure> {
     }
 }
 
-/// Converts a record to JSON, and adds the `actor`, `source`, `reason` and `search_terms` fields.
-/// The actor also names the subject that relayed the request (such as a gateway) and the approver,
-/// if any. If the record has no reason, its purpose is used instead.
-fn record_json(record: &Record, line: &v1::AuditLine) -> Value {
-    let mut value = json!(record);
-    if !record.accessed_at.is_empty() {
-        value["time"] = record.event_time().into();
-        value["merged_at"] = record.time.as_str().into();
-    }
-    value["source"] = record.source_address().into();
-    if !line.search_terms.is_empty() {
-        value["search_terms"] = line.search_terms.as_str().into();
-    }
-    let reason = line.reason.as_str();
-    let caller = if record.on_behalf_of.is_empty() {
-        record.principal.clone()
-    } else {
-        format!("{} via {}", record.on_behalf_of, record.principal)
-    };
-    value["actor"] = if record.requested_by.is_empty() {
-        caller
-    } else {
-        format!("{}, approved by {caller}", record.requested_by)
-    }
-    .into();
-    value["reason"] = if reason.is_empty() {
-        record.purpose.as_str()
-    } else {
-        reason
-    }
-    .into();
-    value
-}
-
-/// Adds the search terms and the count to the `detail` of a record, because the table has no
-/// columns for them.
-pub(crate) fn add_table_details(row: &mut Value) {
-    if let Some(terms) = row.get("search_terms").cloned() {
-        row["detail"] = terms;
-    } else if let Some(count) = row.get("count").and_then(Value::as_u64) {
-        let detail = row["detail"].as_str().unwrap_or_default();
-        let unit = if row["denied"] == true {
-            "attempts"
-        } else if row["action"] == "audit-gap" {
-            "missing entries"
-        } else {
-            "instances"
-        };
-        row["detail"] = format!("{detail} ({unit}: {count})").into();
-    }
-}
-
 async fn show_records(context: &Context, args: Show) -> Result<(), Failure> {
     let client = context.connect()?;
     let since_millis = wall_now()
@@ -206,15 +153,8 @@ pub async fn read_history(
     scope: String,
 ) -> Result<Vec<Value>, Failure> {
     let mut records = Vec::new();
-    let on_line = |mut line: v1::AuditLine| -> Result<(), Failure> {
-        let mut record = parse_record(&line.line)?;
-        if !record.studies.is_empty() {
-            // The terms and the other results of a search can concern other patients.
-            record.resource.clone_from(&scope);
-            record.studies.clear();
-            line.search_terms.clear();
-        }
-        records.push(record_json(&record, &line));
+    let on_line = |line: v1::AuditLine| -> Result<(), Failure> {
+        records.push(history_json(&scope, line)?);
         Ok(())
     };
     let request = ReadAuditLogRequest {

@@ -63,14 +63,9 @@ async fn login(context: &Context, require_mfa: bool, port: u16) -> Result<(), Fa
         "http://{}/callback",
         listener.local_addr().map_err(listen_failure)?
     ));
-    let mut extra_params = vec![
-        ("max_age", "0".to_owned()),
-        ("acr_values", oidc.mfa_acr_values.join(" ")),
-    ];
-    extra_params.retain(|(_, value)| require_mfa && !value.is_empty());
     eprint_line(format!(
         "To sign in, open this URL in a browser:\n{}",
-        login.authorization_url(&oidc, &extra_params)?
+        login.authorization_url(&oidc, require_mfa)?
     ));
     let (query_sender, mut query_receiver) = mpsc::channel(1);
     let callback = move |RawQuery(query): RawQuery| async move {

@@ -1,32 +1,23 @@
 //! The `conflict` commands, which review the evidence that the patient of a study may be wrong.
 
-use pacsvault_admin::identity::pending;
 use pacsvault_cli_args::{Conflict, Keep};
-use pacsvault_client::Client;
+use pacsvault_client::curation::{
+    conflicts::{Acceptance, find, meaning},
+    patient::{summary_of, with_patient, with_patients},
+    pending,
+};
 use pacsvault_dicom::Patient;
 use pacsvault_model::{
-    catalog::{
-        CommittedVersion,
-        identity::{ConflictId, conflict_kind_name},
-    },
+    catalog::{CommittedVersion, identity::conflict_kind_name},
     wire::v1::{self, ConflictKind},
 };
-use pacsvault_ports::peer::ErrorCode;
 use serde_json::{Value, json};
 
-use super::shared::patient::{summary_of, with_patient, with_patients};
 use crate::{
     context::Context,
     failure::Failure,
     output::{Output, eprint_line, print_records, report_done, report_dry_run, time_text},
 };
-
-/// The meaning of a type of conflict, and its remedies.
-struct Advice {
-    meaning: &'static str,
-    /// Each possible cause, and the command that corrects it.
-    remedies: &'static [(&'static str, &'static str)],
-}
 
 pub async fn run(context: &Context, command: Conflict) -> Result<(), Failure> {
     let client = context.connect()?;
@@ -62,53 +53,21 @@ pub async fn run(context: &Context, command: Conflict) -> Result<(), Failure> {
             Ok(())
         }
         Conflict::Accept { id, keep, yes } => {
-            let conflict = find(&client, id).await?;
-            if keep.is_some() != (conflict.kind() == ConflictKind::PendingVersion) {
-                let message = "--use must be given for pending versions, and only for them";
-                let hint = format!("run `pacsvault conflict show {id}` to see the choices");
-                return Err(Failure::usage(message).with_hint(hint));
-            }
-            let versions = pending::versions(&client, &conflict).await?;
-            print_conflict(out, &conflict, &versions);
-            if keep == Some(Keep::Pending) {
-                for key in pending::check_promotion(&client, &versions).await? {
-                    eprint_line(format!(
-                        "warning: {key} stays visible, because its pending version is in another \
-                         series; remove it with `pacsvault object delete`"
-                    ));
-                }
+            let plan =
+                Acceptance::plan(&client, id, keep.map(|keep| keep == Keep::Pending)).await?;
+            print_conflict(out, &plan.conflict, &plan.pending_versions);
+            for warning in &plan.warnings {
+                eprint_line(format!("warning: {warning}"));
             }
             if !yes {
                 return report_dry_run(out);
             }
-            if keep == Some(Keep::Pending) {
-                let bar = out.bytes_bar(
-                    versions
-                        .iter()
-                        .map(|version| version.commit.size_bytes)
-                        .sum(),
-                );
-                for version in &versions {
-                    pending::promote(&client, version).await?;
-                    bar.inc(version.commit.size_bytes);
-                }
-                bar.finish_and_clear();
-            }
-            client.patients().accept_conflict(tenant, id).await?;
+            let bar = out.count_bar(plan.pending_versions.len() as u64);
+            plan.execute(&client, || bar.inc(1)).await?;
+            bar.finish_and_clear();
             report_done(out, format!("\nAccepted conflict {id}."))
         }
     }
-}
-
-async fn find(client: &Client, id: ConflictId) -> Result<v1::Conflict, Failure> {
-    let id = id.to_string();
-    let conflicts = client.patients().conflicts(&client.config().tenant).await?;
-    let found = conflicts.into_iter().find(|conflict| conflict.id == id);
-    found.ok_or_else(|| {
-        let message = format!("conflict {id} is not open; it may have been resolved or accepted");
-        Failure::new(ErrorCode::NotFound, message)
-            .with_hint("run `pacsvault conflict list` to list the open conflicts")
-    })
 }
 
 fn summary_row(conflict: &v1::Conflict) -> Value {
@@ -164,7 +123,7 @@ fn print_conflict(out: Output, conflict: &v1::Conflict, pending: &[CommittedVers
         conflict.id,
         conflict_kind_name(conflict.kind()),
         time_text(conflict.since_millis),
-        advice(conflict.kind()).meaning
+        meaning(conflict.kind())
     ));
     print_records(
         out,
@@ -201,7 +160,7 @@ fn remedies(conflict: &v1::Conflict) -> Vec<(&'static str, String)> {
             command.replace("STUDY_UID", study.unwrap_or("STUDY_UID")),
         )
     };
-    let mut remedies = Vec::from_iter(advice(conflict.kind()).remedies.iter().map(complete));
+    let mut remedies = Vec::from_iter(corrections(conflict.kind()).iter().map(complete));
     let accept = format!("pacsvault conflict accept {} --yes", conflict.id);
     if conflict.kind() == ConflictKind::PendingVersion {
         remedies.push((
@@ -218,93 +177,73 @@ fn remedies(conflict: &v1::Conflict) -> Vec<(&'static str, String)> {
     remedies
 }
 
-fn advice(kind: ConflictKind) -> Advice {
+/// Returns each possible cause of a conflict, and the command that corrects it.
+fn corrections(kind: ConflictKind) -> &'static [(&'static str, &'static str)] {
     match kind {
-        ConflictKind::MixedStudy => Advice {
-            meaning: "One study contains instances of several patients.",
-            remedies: &[
-                (
-                    "the images show two people",
-                    "pacsvault study split STUDY_UID --patient ID",
-                ),
-                (
-                    "the images show one person, and some have the ID of another",
-                    "pacsvault study correct STUDY_UID --original-patient WRONG_ID PatientID=ID --reason TEXT",
-                ),
-                (
-                    "both IDs belong to the same person",
-                    "pacsvault patient merge SOURCE TARGET",
-                ),
-            ],
-        },
-        ConflictKind::Demographics => Advice {
-            meaning: "Instances with the same patient ID have different names, birth dates or sexes.",
-            remedies: &[
-                (
-                    "a study belongs to another person",
-                    "pacsvault study correct STUDY_UID PatientID=ID --reason TEXT",
-                ),
-                (
-                    "two institutions use the ID for different people",
-                    "pacsvault study correct STUDY_UID IssuerOfPatientID=ISSUER --reason TEXT",
-                ),
-                (
-                    "one study contains both people (correct the new study afterward)",
-                    "pacsvault study split STUDY_UID --series SERIES_UID",
-                ),
-                (
-                    "the name has changed, or one value was mistyped",
-                    "pacsvault patient update ID PatientName=NAME",
-                ),
-                (
-                    "it is one person, but both the name and the birth date of a study are wrong",
-                    "pacsvault study correct STUDY_UID PatientName=NAME PatientBirthDate=DATE --reason TEXT",
-                ),
-            ],
-        },
-        ConflictKind::Name => Advice {
-            meaning: "Instances with the same patient ID, birth date and sex have different names.",
-            remedies: &[
-                (
-                    "the name has changed or is spelled differently",
-                    "pacsvault patient update ID PatientName=NAME",
-                ),
-                (
-                    "a study belongs to another person, such as a twin",
-                    "pacsvault study correct STUDY_UID PatientID=ID --reason TEXT",
-                ),
-            ],
-        },
-        ConflictKind::PendingVersion => Advice {
-            meaning: "Instances were sent again with other content. Readers still receive the current versions.",
-            remedies: &[(
-                "you want to compare the files",
-                "pacsvault study get STUDY_UID --original",
-            )],
-        },
-        ConflictKind::DuplicateInstance => Advice {
-            meaning: "The same SOP Instance UID is stored under different patients.",
-            remedies: &[
-                (
-                    "one study is an outdated copy under the wrong patient",
-                    "pacsvault study reject STUDY_UID --series SERIES_UID --reason-code incorrect-worklist-entry",
-                ),
-                (
-                    "both IDs belong to the same person",
-                    "pacsvault patient merge SOURCE TARGET",
-                ),
-            ],
-        },
-        ConflictKind::ErasedStudy => Advice {
-            meaning: "A study was stored again after it had been erased.",
-            remedies: &[(
-                "the erasure still applies (first remove the study from the system that sent it)",
-                "pacsvault patient erase --study STUDY_UID",
-            )],
-        },
-        ConflictKind::Unspecified => Advice {
-            meaning: "This version of the pacsvault command does not know this type of conflict.",
-            remedies: &[],
-        },
+        ConflictKind::MixedStudy => &[
+            (
+                "the images show two people",
+                "pacsvault study split STUDY_UID --patient ID",
+            ),
+            (
+                "the images show one person, and some have the ID of another",
+                "pacsvault study correct STUDY_UID --original-patient WRONG_ID PatientID=ID --reason TEXT",
+            ),
+            (
+                "both IDs belong to the same person",
+                "pacsvault patient merge SOURCE TARGET",
+            ),
+        ],
+        ConflictKind::Demographics => &[
+            (
+                "a study belongs to another person",
+                "pacsvault study correct STUDY_UID PatientID=ID --reason TEXT",
+            ),
+            (
+                "two institutions use the ID for different people",
+                "pacsvault study correct STUDY_UID IssuerOfPatientID=ISSUER --reason TEXT",
+            ),
+            (
+                "one study contains both people (correct the new study afterward)",
+                "pacsvault study split STUDY_UID --series SERIES_UID",
+            ),
+            (
+                "the name has changed, or one value was mistyped",
+                "pacsvault patient update ID PatientName=NAME",
+            ),
+            (
+                "it is one person, but both the name and the birth date of a study are wrong",
+                "pacsvault study correct STUDY_UID PatientName=NAME PatientBirthDate=DATE --reason TEXT",
+            ),
+        ],
+        ConflictKind::Name => &[
+            (
+                "the name has changed or is spelled differently",
+                "pacsvault patient update ID PatientName=NAME",
+            ),
+            (
+                "a study belongs to another person, such as a twin",
+                "pacsvault study correct STUDY_UID PatientID=ID --reason TEXT",
+            ),
+        ],
+        ConflictKind::PendingVersion => &[(
+            "you want to compare the files",
+            "pacsvault study get STUDY_UID --original",
+        )],
+        ConflictKind::DuplicateInstance => &[
+            (
+                "one study is an outdated copy under the wrong patient",
+                "pacsvault study reject STUDY_UID --series SERIES_UID --reason-code incorrect-worklist-entry",
+            ),
+            (
+                "both IDs belong to the same person",
+                "pacsvault patient merge SOURCE TARGET",
+            ),
+        ],
+        ConflictKind::ErasedStudy => &[(
+            "the erasure still applies (first remove the study from the system that sent it)",
+            "pacsvault patient erase --study STUDY_UID",
+        )],
+        ConflictKind::Unspecified => &[],
     }
 }

@@ -2,13 +2,12 @@
 
 use pacsvault_cli_args::retention::ExpireArgs;
 use pacsvault_client::Client;
+use pacsvault_client::curation::patient::with_patients;
+use pacsvault_client::jobs::plan_request;
 use pacsvault_model::wire::v1::{self, JobKind};
 use serde_json::{Value, json};
 
-use super::shared::{
-    jobs::{self, Plan},
-    patient::with_patients,
-};
+use super::shared::jobs;
 use crate::{
     context::Context,
     failure::Failure,
@@ -32,9 +31,9 @@ pub async fn run(context: &Context, client: &Client, args: ExpireArgs) -> Result
     let out = context.out;
     let request = v1::PlanJobRequest {
         include_imported: args.include_imported,
-        ..jobs::request(JobKind::Expire)
+        ..plan_request(JobKind::Expire)
     };
-    let mut plan = Plan::fetch(client, request, &[], None).await?;
+    let mut plan = jobs::fetch_plan(client, request, &[], None).await?;
     plan.items.sort_by_key(|item| !item.blocked_by.is_empty());
     print_records(
         out,

@@ -10,7 +10,7 @@ use pacsvault_model::{
 use pacsvault_ports::peer::ErrorCode;
 use serde_json::json;
 
-use super::shared::jobs::{self, Plan};
+use super::shared::jobs;
 use crate::{
     context::Context,
     failure::Failure,
@@ -34,7 +34,7 @@ pub async fn run(
             request.object = Some((&client.lookup(&key, None).await?.commit.key).into());
             scope = ObjectScope::containing(&key).to_string();
         }
-        let plan = Plan::fetch(client, request, &[scope], None).await?;
+        let plan = jobs::fetch_plan(client, request, &[scope], None).await?;
         plan.check_unblocked()?;
         steps.extend(plan.steps);
     }
@@ -43,7 +43,7 @@ pub async fn run(
 
 /// Lists the lost versions of the tenant. With `yes`, also requests approval to remove them.
 pub async fn declare_lost(context: &Context, client: &Client, yes: bool) -> Result<(), Failure> {
-    let plan = Plan::fetch(client, plan_request(ExpungeReason::Lost), &[], None).await?;
+    let plan = jobs::fetch_plan(client, plan_request(ExpungeReason::Lost), &[], None).await?;
     if plan.steps.is_empty() {
         let tenant = &client.config().tenant;
         let message = format!("tenant {tenant} has no data that is known to be lost");
@@ -58,7 +58,7 @@ pub async fn declare_lost(context: &Context, client: &Client, yes: bool) -> Resu
 fn plan_request(reason: ExpungeReason) -> v1::PlanJobRequest {
     v1::PlanJobRequest {
         reason: reason.to_string(),
-        ..jobs::request(JobKind::Expunge)
+        ..pacsvault_client::jobs::plan_request(JobKind::Expunge)
     }
 }
 

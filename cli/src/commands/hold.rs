@@ -2,6 +2,7 @@
 
 use pacsvault_cli_args::retention::{Hold, ScopeSelection};
 use pacsvault_client::Client;
+use pacsvault_client::curation::patient::with_patients;
 use pacsvault_model::{
     catalog::{Command, command::GovernanceCommand},
     wire::v1,
@@ -11,7 +12,6 @@ use serde_json::{Value, json};
 
 use super::shared::{
     destructive::execute_or_request_approval,
-    patient::with_patients,
     retention_status::{fetch_patient_statuses, fetch_selected_statuses},
 };
 use crate::{

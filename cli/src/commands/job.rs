@@ -3,22 +3,21 @@
 use std::time::Duration;
 
 use pacsvault_cli_args::Job;
-use pacsvault_client::Client;
+use pacsvault_client::{
+    Client,
+    jobs::{errors, fetch, row},
+};
 use pacsvault_model::{
-    catalog::{
-        command::GovernanceCommand,
-        jobs::{kind_name, state_name},
-    },
+    catalog::{command::GovernanceCommand, jobs::state_name},
     wire::v1::{self, JobKind, JobState},
 };
 use pacsvault_ports::peer::ErrorCode;
-use serde_json::{Value, json};
 
-use super::shared::jobs::{fetch, obstacle, progress, wait};
+use super::shared::jobs::wait;
 use crate::{
     context::Context,
     failure::Failure,
-    output::{print_records, report_done, time_text},
+    output::{print_records, report_done},
 };
 
 const FIELDS: [&str; 8] = [
@@ -100,25 +99,4 @@ async fn set_state(
     let command = GovernanceCommand::SetJobState(client.config().tenant.clone(), id, state);
     client.governance().execute(&[command.into()]).await?;
     report_done(context.out, message)
-}
-
-fn errors(job: &v1::Job) -> impl Iterator<Item = &v1::StepReport> {
-    job.failures.iter().chain(obstacle(job))
-}
-
-fn row(job: &v1::Job) -> Value {
-    let (done, total) = progress(job);
-    let describe =
-        |report: &v1::StepReport| json!({"code": report.error_code, "message": report.error});
-    json!({
-        "job": job.id,
-        "kind": kind_name(job.kind()),
-        "state": state_name(job.state()),
-        "done": (job.kind() != JobKind::Drain).then_some(done),
-        "remaining": total.saturating_sub(done),
-        "started": (job.started_millis > 0).then(|| time_text(job.started_millis)),
-        "requested_by": job.requested_by,
-        "approved_by": job.approved_by,
-        "errors": Vec::from_iter(errors(job).map(describe)),
-    })
 }

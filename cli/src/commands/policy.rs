@@ -135,7 +135,7 @@ pub async fn update(
         .clone()
         .filter(|oidc| Some(oidc) != old.oidc.as_ref())
         && let Ok(Err(error)) = tokio::task::spawn_blocking(move || {
-            Login::new(String::new()).authorization_url(&oidc, &[])
+            Login::new(String::new()).authorization_url(&oidc, false)
         })
         .await
     {

@@ -1,25 +1,19 @@
 //! The `share` commands, which manage the links that give external recipients temporary access to a
 //! study.
-//!
-//! # Invariants
-//!
-//! The secret of a link is generated here, and the cluster receives only its digest. A link can
-//! therefore be displayed only when it is created.
 
 use std::collections::BTreeSet;
 
 use pacsvault_cli_args::share::{Create, Share};
-use pacsvault_client::Client;
-use pacsvault_dicom::tags;
-use pacsvault_model::{
-    catalog::{
-        command::{Attribute, GovernanceCommand},
-        shares,
-    },
-    ids::{Digest, ObjectScope, Uid},
-    wire::{copy_bytes, v1},
+use pacsvault_client::{
+    Client,
+    shares::{self, NewShare, series_with_reports},
 };
-use pacsvault_ports::peer::{ErrorCode, ListScope};
+use pacsvault_model::{
+    catalog::command::GovernanceCommand,
+    ids::{ObjectScope, Uid},
+    wire::v1,
+};
+use pacsvault_ports::peer::ErrorCode;
 use serde_json::{Value, json};
 
 use crate::{
@@ -28,16 +22,6 @@ use crate::{
     output::{Output, Report, eprint_line, print_records, time_text},
     resolve::object::parse_scope,
 };
-
-/// The suffix of a link whose page must prompt for an access code. The full secret is the secret in
-/// the link, followed by the digits of the code.
-const ACCESS_CODE_SUFFIX: &str = "-code";
-/// The SOP Class UID prefixes of structured reports and encapsulated documents (`SPEC: PS3.4
-/// §B.5`).
-const REPORT_SOP_CLASS_PREFIXES: [&str; 2] = [
-    "1.2.840.10008.5.1.4.1.1.88.",
-    "1.2.840.10008.5.1.4.1.1.104.",
-];
 
 pub async fn run(context: &Context, command: Share) -> Result<(), Failure> {
     let client = context.connect()?;
@@ -113,58 +97,18 @@ async fn list_shares(
     }
 }
 
-/// Returns the UID of each series that the link would share and that contains a report.
-async fn series_with_reports(client: &Client, args: &Create) -> Result<BTreeSet<String>, Failure> {
-    let is_report = |attribute: &Attribute| {
-        attribute.tag == tags::SOP_CLASS_UID
-            && REPORT_SOP_CLASS_PREFIXES
-                .iter()
-                .any(|class| attribute.value.starts_with(class))
-    };
-    let versions = client
-        .list_instances(
-            &client.config().tenant,
-            ListScope::Study(args.study.clone()),
-        )
-        .await?;
-    let series = versions
-        .iter()
-        .filter(|version| version.attributes().iter().any(is_report))
-        .filter_map(|version| version.commit.key.series());
-    Ok(series
-        .filter(|uid| args.series.is_empty() || args.series.contains(uid))
-        .map(ToString::to_string)
-        .collect())
-}
-
 async fn create(client: &Client, out: Output, args: Create) -> Result<(), Failure> {
-    let report_series = series_with_reports(client, &args).await?;
-    let random = || client.env().random();
-    let link_secret = shares::secret(std::array::from_fn(|_| random().to_le_bytes()[0]))
-        + if args.require_code {
-            ACCESS_CODE_SUFFIX
-        } else {
-            ""
-        };
-    // A 16-digit code needs no limit on attempts: at 10,000 guesses per second for 90 days, the
-    // chance of finding it is about 1 in 100,000.
-    let code: Option<[String; 4]> = args
-        .require_code
-        .then(|| std::array::from_fn(|_| format!("{:04}", random() % 10_000)));
-    let secret = format!("{link_secret}{}", code.clone().unwrap_or_default().concat());
+    let report_series = series_with_reports(client, &args.study, &args.series).await?;
     let request = v1::CreateShareRequest {
         scope: ObjectScope::for_study(&client.config().tenant, args.study).to_string(),
-        digest: copy_bytes(&Digest::of(secret.as_bytes()).0),
         recipient: args.recipient,
         series: args.series.iter().map(ToString::to_string).collect(),
         download: args.download,
         duration_ms: u64::try_from(args.expires_in.as_millis()).unwrap_or(u64::MAX),
+        ..v1::CreateShareRequest::default()
     };
-    let share = client.call(request).await?;
-    // Browsers do not send the URL fragment, so the secret does not appear in proxy logs or in a
-    // `Referer` header.
-    let link = format!("{}/share#{link_secret}", args.gateway);
-    let code = code.map(|groups| groups.join(" "));
+    let NewShare { share, link, code } =
+        shares::create(client, request, &args.gateway, args.require_code).await?;
     if !out.json {
         let permission = if share.download {
             "view and download"

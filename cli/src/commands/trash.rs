@@ -2,6 +2,7 @@
 
 use pacsvault_cli_args::retention::{ScopeSelection, Trash};
 use pacsvault_client::Client;
+use pacsvault_client::jobs::plan_request;
 use pacsvault_model::{
     catalog::command::GovernanceCommand,
     wire::v1::{self, JobKind},
@@ -11,7 +12,7 @@ use serde_json::{Value, json};
 use super::{
     policy,
     shared::{
-        jobs::{self, Plan},
+        jobs,
         retention_status::{fetch_statuses, retention_request},
     },
 };
@@ -52,9 +53,9 @@ async fn run_job(
     yes: bool,
 ) -> Result<(), Failure> {
     let out = context.out;
-    let mut plan = Plan::fetch(
+    let mut plan = jobs::fetch_plan(
         client,
-        jobs::request(kind),
+        plan_request(kind),
         &selection.names,
         selection.patient,
     )

@@ -18,8 +18,8 @@ pub struct ClusterInfo {
     pub dicom: Dicom,
     /// The base URL of the DICOMweb service.
     pub dicomweb_url: String,
-    /// The URL of the study browser.
-    pub study_browser_url: String,
+    /// The URL of the web application.
+    pub web_url: String,
     /// The token for the web interfaces that are reachable from other machines, if there are any.
     pub web_token: Option<String>,
     /// The S3 endpoint of the gateway.

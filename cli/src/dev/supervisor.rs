@@ -357,7 +357,7 @@ impl Supervisor<'_> {
                 ae_title: AE_TITLE.to_owned(),
             },
             dicomweb_url: format!("http://{}/dicom-web", ports.web_address()),
-            study_browser_url: format!("http://{}", ports.web_address()),
+            web_url: format!("http://{}", ports.web_address()),
             web_token: self.directory.web_token(self.ports),
             s3: S3 {
                 endpoint_url: format!("http://{}", ports.s3_address()),

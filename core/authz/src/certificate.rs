@@ -144,8 +144,10 @@ impl RoleRule {
         Self::new("view security settings", &[Role::Operator, Role::Auditor]);
 
     /// Inspect peers and send to them through a gateway.
-    pub const GATEWAY_TASKS: Self =
-        Self::new("run tasks on gateways", &[Role::Operator, Role::Auditor]);
+    pub const GATEWAY_TASKS: Self = Self::new(
+        "run tasks on gateways",
+        &[Role::Gateway, Role::Operator, Role::Auditor],
+    );
 
     const fn new(operation: &'static str, roles: &'static [Role]) -> Self {
         Self { operation, roles }

@@ -287,7 +287,7 @@ fn governance_rule(command: &GovernanceCommand) -> CommandRule<'_> {
         }
         GovernanceCommand::Task(study, v1::job_task::Kind::Send(_)) => (
             AnyNode,
-            One(Permission::READ.for_action("export"), Scope(study)),
+            One(Permission::CURATE.for_action("export"), Scope(study)),
         ),
         GovernanceCommand::Task(study, v1::job_task::Kind::Move(_)) => {
             (AnyNode, Requirement::All(MOVE, Scope(study)))
@@ -318,13 +318,8 @@ fn governance_rule(command: &GovernanceCommand) -> CommandRule<'_> {
         GovernanceCommand::Recover(_) => (DirectToLeader, Requirement::All(RECOVER, Cluster)),
         GovernanceCommand::Decide { .. } => (DirectToLeader, Requirement::All(DECIDE, Cluster)),
         GovernanceCommand::Request(commands) => (DirectToLeader, Requirement::Commands(commands)),
-        // A gateway sees the tokens of its users, so it could otherwise act as both people.
         GovernanceCommand::Approve(digest) => {
-            return CommandRule {
-                roles: OPERATORS,
-                route: DirectToLeader,
-                requirement: Requirement::PendingRequest(*digest),
-            };
+            (DirectToLeader, Requirement::PendingRequest(*digest))
         }
         GovernanceCommand::Identity(command) => identity_rule(command),
         GovernanceCommand::Decline(digest) => (AnyNode, Requirement::PendingRequest(*digest)),

@@ -100,22 +100,15 @@ fn run_check(
 
 /// Orders the checks and sets the overall status. `report.checks` must be in declaration order.
 fn finish(mut report: v1::HealthReport) -> v1::HealthReport {
-    // An effect is often more severe than its cause, and is then listed first. It therefore refers
-    // to the first failed check, which is the most likely cause.
-    let first_failure = report
-        .checks
-        .iter()
-        .find(|check| check.status() >= HealthStatus::Warning);
-    let cause = first_failure
-        .filter(|check| check.status() == HealthStatus::Warning)
-        .map(|check| format!("Possible cause ({}): {}", check.name, check.summary));
-    for (check, result) in Check::ALL.iter().zip(&mut report.checks) {
-        if *check >= Check::Quorum && result.status() == HealthStatus::Critical {
-            result.details.extend(cause.clone());
-        }
-    }
-    report.checks.sort_by_key(|check| Reverse(check.status()));
-    let status = match report.checks.first().map(v1::HealthCheck::status) {
+    // An effect is often more severe than its cause, but the cause is what an operator must fix.
+    let mut checks = Vec::from_iter(Check::ALL.iter().zip(report.checks));
+    checks.sort_by_key(|(check, result)| {
+        let status = result.status();
+        let is_failed_cause = status >= HealthStatus::Warning && **check < Check::DataAvailability;
+        Reverse((is_failed_cause, status))
+    });
+    report.checks = checks.into_iter().map(|(_, result)| result).collect();
+    let status = match report.checks.iter().map(v1::HealthCheck::status).max() {
         Some(status @ (HealthStatus::Ok | HealthStatus::Critical)) => status,
         Some(HealthStatus::Unspecified | HealthStatus::Unknown | HealthStatus::Warning) | None => {
             HealthStatus::Warning

@@ -645,6 +645,15 @@ impl Keyring {
         Some(v1::QueuedPatient::decode(&plaintext[..]).ok()?.attributes)
     }
 
+    /// Returns the key with which the gateways of `tenant` encrypt browser sessions.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::MissingTenant`] if the keyring lacks the tenant.
+    pub fn session_key(&self, tenant: &Tenant) -> Result<Secret, Error> {
+        Ok(self.naming_keys.key_of(tenant)?.derive("session", &[]))
+    }
+
     fn arrival_key(&self, key: &ObjectKey) -> Result<Secret, Error> {
         Ok(self
             .naming_keys

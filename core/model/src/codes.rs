@@ -221,7 +221,6 @@ error_codes! {
     PolicyStale = "PV-POLICY-STALE",
     EmergencyAccess = "PV-EMERGENCY-ACCESS",
     WeakSettings = "PV-WEAK-SETTINGS",
-    ConsoleAccessDenied = "PV-CONSOLE-ACCESS-DENIED",
 
     // Retention, backups and offline media
     LegalHold = "PV-LEGAL-HOLD",

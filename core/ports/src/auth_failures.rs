@@ -63,7 +63,7 @@ pub fn process_counter() -> &'static FailureCounter {
 pub enum Interface {
     Grpc,
     Dimse,
-    /// DICOMweb, the study browser and share links.
+    /// DICOMweb, the web application and share links.
     Web,
     S3,
     Console,

@@ -1,4 +1,4 @@
-//! Collects the status of a cluster and formats it as text and JSON. The CLI and the web console
+//! Collects the status of a cluster and formats it as text and JSON. The CLI and the web application
 //! share this crate, so that they present the same information in the same way.
 //!
 //! # Invariants

@@ -36,7 +36,7 @@ mod worker;
 
 use std::io;
 
-use bytes::Bytes;
+use bytes::{Buf, Bytes};
 pub use error::ConvertError;
 use futures::{StreamExt, stream, stream::BoxStream};
 use job::{Declared, FrameSelector, Operation};
@@ -150,13 +150,20 @@ pub async fn compress_frame(file: InputFile, frame: FrameSource) -> Result<Bytes
     convert_frame(file, frame, |frame| Operation::Compress { frame }).await
 }
 
-/// Renders a frame as a JPEG or PNG image.
+/// Renders a frame as a JPEG or PNG image. For a grayscale frame, also returns the center and the
+/// width of its window.
 pub async fn render_frame(
     file: InputFile,
     frame: FrameSource,
     options: RenderOptions,
-) -> Result<Bytes, ConvertError> {
-    convert_frame(file, frame, |frame| Operation::Render { frame, options }).await
+) -> Result<(Bytes, Option<(f64, f64)>), ConvertError> {
+    let mut image =
+        convert_frame(file, frame, |frame| Operation::Render { frame, options }).await?;
+    let image_bytes = image.len().checked_sub(size_of::<[f64; 2]>());
+    let mut window = image.split_off(image_bytes.ok_or(ConvertError::InvalidResult)?);
+    let center = window.get_f64_le();
+    let width = window.get_f64_le();
+    Ok((image, (width > 0.0).then_some((center, width))))
 }
 
 async fn convert_frame(

@@ -22,7 +22,7 @@ use crate::{
     unreadable::{self, Omissions},
 };
 
-/// Serves the download links of the study browser.
+/// Serves the download links of the web application.
 pub async fn handler(
     State(state): State<WebState>,
     Path(path): Path<HashMap<String, String>>,

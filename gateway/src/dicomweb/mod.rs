@@ -1,14 +1,13 @@
-//! DICOMweb (`SPEC: PS3.18`), served under `/dicom-web`, and the study browser.
+//! DICOMweb (`SPEC: PS3.18`), served under `/dicom-web`, and the web application.
 //!
-//! `server` routes requests, and `auth` identifies the user. `store` implements STOW-RS, `search`
-//! implements QIDO-RS, and `retrieve` implements WADO-RS. `pages` serves the study browser, and
+//! `server` routes and authenticates requests. `store` implements STOW-RS, `search`
+//! implements QIDO-RS, and `retrieve` implements WADO-RS. `administration` and `pages` serve the web application, and
 //! `share` serves the recipients of share links. `media` parses `Accept` headers, `url` handles
 //! URLs, and `multipart` and [`zip`] encode response bodies.
 //!
 //! `retrieve` serves instances and their `metadata`. The other WADO-RS resources are in `frames`,
 //! `bulk_data`, `rendered`, `video` and `document`, which read stored bytes through `content`.
-//! `wado_uri` implements WADO-URI, and `compression` compresses JSON responses. `conflicts` serves
-//! the review queue of patient identity conflicts, and `feed` serves the change feed.
+//! `wado_uri` implements WADO-URI, and `compression` compresses JSON responses. `feed` serves the change feed.
 //! `health_record` serves Invoke Image Display links and FHIR.
 //!
 //! # Invariants
@@ -18,10 +17,9 @@
 //! - If a read fails partway, the response is aborted, so that a client cannot mistake it for a
 //!   complete one. [`crate::unreadable`] describes the handling of permanently unreadable instances.
 
-mod auth;
+mod administration;
 mod bulk_data;
 mod compression;
-mod conflicts;
 mod content;
 mod document;
 mod download;

@@ -1,119 +1,21 @@
-//! Serves the study browser: its embedded static files, and the routes outside DICOMweb that it
-//! uses.
+//! The data that the study view of the web application needs in addition to DICOMweb.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use axum::{
     extract::{Path, RawQuery, State},
-    http::{HeaderMap, StatusCode, header},
-    response::{Html, IntoResponse, Response},
+    http::StatusCode,
+    response::{IntoResponse, Response},
 };
 use pacsvault_model::{ids::Uid, layout::Failures};
-use pacsvault_ports::peer::{ListScope, RequestError};
-use pacsvault_security::http_auth::{HttpAuthError, with_error_message};
+use pacsvault_ports::peer::ListScope;
+use pacsvault_web::response::Json;
 use serde_json::json;
 
 use super::{response::HttpError, state::WebState, url::parse_query};
 
-/// Allows scripts, styles and media only from this gateway, and forbids embedding a page in a frame.
-/// A page can embed only the blobs that its own scripts create, which it does for PDF documents.
-const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; \
-                                       img-src 'self' blob: data:; media-src 'self' blob:; \
-                                       frame-src blob:; connect-src 'self'; form-action 'self'; \
-                                       base-uri 'none'; frame-ancestors 'none'";
-
-/// Pairs the name of each file in `assets/` with its content.
-macro_rules! embed {
-    ($($name:literal),* $(,)?) => { &[$(($name, include_str!(concat!("assets/", $name)))),*] };
-}
-
-/// The scripts and style sheets.
-const ASSETS: &[(&str, &str)] = embed![
-    "attributes.js",
-    "browser.css",
-    "browser.js",
-    "conflicts.js",
-    "controls.js",
-    "dicom.js",
-    "dom.js",
-    "frames.js",
-    "geometry.js",
-    "grayscale.js",
-    "http.js",
-    "image-view.js",
-    "link.js",
-    "media.js",
-    "patient.js",
-    "report.js",
-    "search.js",
-    "share.js",
-    "study.js",
-    "tags.js",
-    "viewer.css",
-    "viewport.js",
-];
-/// The comment that marks the place of the study view in a page.
-const VIEWER_PLACEHOLDER: &str = "<!-- viewer.html -->";
 /// The maximum number of tags in one request for keywords.
 const KEYWORDS_MAX: usize = 200;
-
-pub const SIGN_IN_FORM: &str = include_str!("assets/sign-in.html");
-pub const EMERGENCY_FORM: &str = include_str!("assets/emergency.html");
-
-/// Returns `form` again, with the message and the HTTP status of `error`.
-pub fn form_with_error(form: &str, error: RequestError) -> Response {
-    let page = page(with_error_message(form, &error.message));
-    (HttpError::from(error).status, page).into_response()
-}
-
-/// Returns an HTML response with the content security policy.
-pub fn page(text: impl IntoResponse) -> Response {
-    (
-        [(header::CONTENT_SECURITY_POLICY, CONTENT_SECURITY_POLICY)],
-        Html(text),
-    )
-        .into_response()
-}
-
-/// Returns a page that contains the study view, which the study browser and share links both use.
-fn page_with_viewer(text: &str) -> Response {
-    page(text.replace(VIEWER_PLACEHOLDER, include_str!("assets/viewer.html")))
-}
-
-pub async fn browser_page() -> Response {
-    page_with_viewer(include_str!("assets/index.html"))
-}
-
-pub async fn share_page() -> Response {
-    page_with_viewer(include_str!("assets/share.html"))
-}
-
-pub fn sign_in_page() -> Response {
-    page(SIGN_IN_FORM)
-}
-
-pub fn sign_in_page_with_error(error: HttpAuthError) -> Response {
-    let HttpError {
-        status, message, ..
-    } = error.into();
-    (status, page(with_error_message(SIGN_IN_FORM, &message))).into_response()
-}
-
-pub async fn emergency_page() -> Response {
-    page(EMERGENCY_FORM)
-}
-
-/// Serves an embedded script or style sheet.
-pub async fn asset(Path(name): Path<String>) -> Response {
-    let Some((_, text)) = ASSETS.iter().find(|(asset_name, _)| *asset_name == name) else {
-        return StatusCode::NOT_FOUND.into_response();
-    };
-    let content_type = match name.rsplit_once('.') {
-        Some((_, "css")) => "text/css",
-        _ => "text/javascript",
-    };
-    ([(header::CONTENT_TYPE, content_type)], *text).into_response()
-}
 
 /// Returns the keywords of the comma-separated tags in the query parameter `tags`, for the attribute
 /// view. Private and unknown tags are omitted.
@@ -129,8 +31,7 @@ pub async fn keywords(RawQuery(query): RawQuery) -> Result<Response, HttpError> 
     }
     let lookup = |text: &str| pacsvault_dicom::tags::keyword(u32::from_str_radix(text, 16).ok()?);
     let keywords: BTreeMap<&str, &str> = tags.filter_map(|tag| Some((tag, lookup(tag)?))).collect();
-    let content_type = [(header::CONTENT_TYPE, "application/json")];
-    Ok((content_type, json!(keywords).to_string()).into_response())
+    Ok(Json(json!(keywords)).into_response())
 }
 
 /// Describes a set of tolerated failures, for example as "any site and any 2 nodes".
@@ -151,11 +52,10 @@ fn describe_failures(failures: &Failures) -> String {
 }
 
 /// Returns the number of shards of a study in each site, the failures that its instances survive
-/// under the current layout, and the receipt of its last instance.
+/// under the current layout, their senders and times of arrival, and the receipt of its last instance.
 pub async fn placement(
     State(state): State<WebState>,
     Path(study): Path<String>,
-    _: HeaderMap,
 ) -> Result<Response, HttpError> {
     let study: Uid = study
         .parse()
@@ -171,6 +71,8 @@ pub async fn placement(
     let mut total_bytes = 0_u64;
     let mut degraded_count = 0_u64;
     let mut counted_writes = BTreeSet::new();
+    let mut senders = BTreeSet::new();
+    let mut arrivals = BTreeSet::new();
     let mut last_version = None;
     let mut page_token = Vec::new();
     let _page_memory = crate::listing::reserve_page().await?;
@@ -184,6 +86,8 @@ pub async fn placement(
             .filter(|version| version.commit.key.is_instance())
         {
             let version = version.with_current_durability(&layout);
+            senders.insert(version.origin.sender());
+            arrivals.insert(version.time.0);
             instance_count += 1;
             total_bytes += version.commit.size_bytes;
             degraded_count += u64::from(version.degraded);
@@ -233,10 +137,7 @@ pub async fn placement(
     });
     let body = json!({
         "images": instance_count, "bytes": total_bytes, "degraded": degraded_count, "shards_by_site": shards_by_site, "survives": instances_by_tolerance, "receipt": receipt,
+        "senders": senders, "first_arrival_ms": arrivals.first(), "last_arrival_ms": arrivals.last(),
     });
-    Ok((
-        [(header::CONTENT_TYPE, "application/json")],
-        body.to_string(),
-    )
-        .into_response())
+    Ok(Json(body).into_response())
 }

@@ -8,6 +8,7 @@ use axum::{
     http::{HeaderMap, header},
     response::{IntoResponse, Response},
 };
+use pacsvault_model::catalog::CommittedVersion;
 
 use super::{
     document,
@@ -27,6 +28,8 @@ use crate::{
 
 const JPEG: &str = "image/jpeg";
 const PNG: &str = "image/png";
+/// The response header with the center and the width of the window that was applied.
+const WINDOW_HEADER: &str = "pacsvault-window";
 const DEFAULT_QUALITY: u8 = 90;
 /// The default width and height of a thumbnail, in pixels.
 const THUMBNAIL_SIZE: (u32, u32) = (200, 200);
@@ -70,6 +73,20 @@ pub async fn thumbnail_handler(
     let version = representative_instance(&state, &path).await?;
     let image = Image::open(state, version).await?;
     render(&image, &numbers, &accepted_media(&headers, &query), options).await
+}
+
+/// Renders the first frame of `version` at thumbnail size.
+pub async fn thumbnail(state: WebState, version: CommittedVersion) -> Result<Response, HttpError> {
+    let mut options = parse_render_options(&[])?;
+    options.max_size = Some(THUMBNAIL_SIZE);
+    let image = Image::open(state, version).await?;
+    render(
+        &image,
+        &[1],
+        &accepted_media(&HeaderMap::new(), &[]),
+        options,
+    )
+    .await
 }
 
 /// Parses the `window`, `viewport` and `quality` query parameters (`SPEC: PS3.18 §8.3.5.1`).
@@ -156,8 +173,9 @@ async fn render(
     options.png = media_type == PNG;
     let (file, frame) = image.decoder_input(numbers[0] - 1).await?;
     let rendered = convert::render_frame(file, frame, options).await;
-    let bytes = rendered.map_err(conversion_failed)?;
-    Ok(([(header::CONTENT_TYPE, media_type)], bytes).into_response())
+    let (bytes, window) = rendered.map_err(conversion_failed)?;
+    let window = window.map(|(center, width)| [(WINDOW_HEADER, format!("{center:e},{width:e}"))]);
+    Ok(([(header::CONTENT_TYPE, media_type)], window, bytes).into_response())
 }
 
 #[cfg(test)]

@@ -3,14 +3,13 @@
 use std::net::Ipv4Addr;
 
 use axum::{
-    Extension,
     http::{HeaderMap, HeaderValue, StatusCode, header, uri::Authority},
     response::{IntoResponse, Response},
 };
 use pacsvault_net::budget::Exhausted;
-use pacsvault_ports::peer::{Class, ErrorCode, RequestError};
+use pacsvault_ports::peer::{ErrorCode, RequestError};
 use pacsvault_security::{http_auth::HttpAuthError, http_request::RequestSource};
-use serde_json::json;
+use pacsvault_web::response::{error_response, status_of};
 
 use crate::{convert::ConvertError, unreadable};
 
@@ -26,10 +25,6 @@ pub struct HttpError {
     pub code: Option<ErrorCode>,
 }
 
-/// The message of an [`HttpError`], as an extension of its response.
-#[derive(Clone)]
-pub struct ErrorMessage(pub String);
-
 impl HttpError {
     pub fn new(status: StatusCode, message: impl Into<String>) -> Self {
         Self {
@@ -43,17 +38,8 @@ impl HttpError {
 impl From<RequestError> for HttpError {
     fn from(error: RequestError) -> Self {
         let error = pacsvault_client::gateway::for_client(error);
-        let status = match error.class {
-            Class::Reject if error.code == ErrorCode::PermissionDenied => StatusCode::FORBIDDEN,
-            Class::Reject if error.is_denial() => StatusCode::UNAUTHORIZED,
-            Class::Reject if error.code == ErrorCode::RecoveryIncomplete => StatusCode::CONFLICT,
-            Class::NotFound => StatusCode::NOT_FOUND,
-            Class::Reject => StatusCode::BAD_REQUEST,
-            Class::Retry | Class::Unknown | Class::Exhausted => StatusCode::SERVICE_UNAVAILABLE,
-            Class::Corrupt | Class::Bug => StatusCode::INTERNAL_SERVER_ERROR,
-        };
         Self {
-            status,
+            status: status_of(&error),
             message: format!("{} [{}]", error.message, error.code),
             code: Some(error.code),
         }
@@ -62,9 +48,6 @@ impl From<RequestError> for HttpError {
 
 impl From<HttpAuthError> for HttpError {
     fn from(error: HttpAuthError) -> Self {
-        if let HttpAuthError::TokenFile(cause) = &error {
-            tracing::error!(error = %cause, "cannot check the shared token; denying access");
-        }
         Self::new(error.status(), error.to_string())
     }
 }
@@ -77,17 +60,7 @@ impl From<Exhausted> for HttpError {
 
 impl IntoResponse for HttpError {
     fn into_response(self) -> Response {
-        let body = json!({"error": self.message}).to_string();
-        let challenge = (self.status == StatusCode::UNAUTHORIZED)
-            .then_some([(header::WWW_AUTHENTICATE, "Bearer")]);
-        (
-            self.status,
-            challenge,
-            Extension(ErrorMessage(self.message)),
-            [(header::CONTENT_TYPE, "application/json")],
-            body,
-        )
-            .into_response()
+        error_response(self.status, self.message, self.code)
     }
 }
 

@@ -201,6 +201,7 @@ async fn run_search(
     let tenant = state.gateway.tenant().clone();
     let mut request = search_request(&tenant, level, parameters.filters, limit.max(1));
     request.fuzzy = parameters.fuzzy;
+    request.order = parameters.order;
     request.skip_rows = parameters.offset;
     let wants_xml = prefers_xml(headers, &query)?;
     // Each result is encoded immediately, because its JSON values are many times larger.

@@ -40,6 +40,8 @@ const IGNORED_NAME_CHARS_MAX: usize = 100;
 pub struct SearchParameters {
     pub filters: Vec<Attribute>,
     pub fuzzy: bool,
+    /// The tag to sort by, and whether the order is descending.
+    pub order: Option<(u32, bool)>,
     pub limit: usize,
     pub offset: u64,
     /// The requested attributes that the search index returns. A result contains them even if they
@@ -76,6 +78,12 @@ impl SearchParameters {
                 }
                 "offset" => parameters.offset = parse_count(name, text)?,
                 "fuzzymatching" => parameters.fuzzy = parse_flag(name, text)?,
+                "orderby" => {
+                    let name = text.trim_start_matches('-');
+                    let invalid =
+                        || bad_request("invalid orderby: expected one attribute".to_owned());
+                    parameters.order = Some((parse_tag(name).ok_or_else(invalid)?, name != text));
+                }
                 "accept" => {}
                 "includefield" => {
                     for field in text.split(',').map(str::trim) {
@@ -225,6 +233,7 @@ mod tests {
             "limit=",
             "offset=ten",
             "fuzzymatching=yes",
+            "orderby=-Nothing",
             "limit=0&StudyDate=2024-01-05",
             "StudyDate=20240101&StudyDate=20240102",
             "StudyDate=20240101&StudyTime=2200-0600",

@@ -9,32 +9,33 @@ use axum::{
     http::{HeaderValue, Method, StatusCode, header},
     middleware::{self, Next},
     response::{IntoResponse, Response},
-    routing::{get, post},
+    routing::get,
 };
 use pacsvault_net::{
     browser_policy,
     http_server::{self, Https},
+    limiter::AdmissionHandle,
     request_limits,
 };
-use pacsvault_ports::auth_failures;
-use pacsvault_runtime::wall_now;
-use pacsvault_security::http_auth::{
-    HttpAuthError, HttpAuthenticator, Interface, OIDC_PATH, WebRequest,
-};
+use pacsvault_ports::{auth_failures, peer::ErrorCode};
+use pacsvault_security::http_auth::{HttpAuthenticator, Interface, WebRequest};
+use pacsvault_web::{Application, Backend, Host, is_public};
 use tokio::net::TcpListener;
 
 use super::{
-    auth, bulk_data, compression, conflicts, download, feed, frames, health_record, pages,
-    rendered,
-    response::{HttpError, set_base_url},
+    administration, bulk_data, compression, download, feed, frames, health_record, pages, rendered,
+    response::{HttpError, add_warning, set_base_url},
     retrieve, search, share,
     state::WebState,
     store, wado_uri,
 };
-use crate::{config::WebSettings, gateway::Gateway};
+use crate::{
+    config::WebSettings,
+    gateway::Gateway,
+    isolation::{STALE_NOTICE, Staleness},
+};
 
-/// The size limit for buffered request bodies. Only forms are buffered. Instances are streamed, so
-/// this limit does not apply to them.
+/// The size limit for forms.
 const FORM_BYTES_MAX: usize = 4 << 10;
 
 fn routes() -> Router<WebState> {
@@ -101,19 +102,7 @@ fn routes() -> Router<WebState> {
             get(download::handler),
         )
         .route("/api/keywords", get(pages::keywords))
-        .route("/api/conflicts", get(conflicts::list))
         .route("/api/feed", get(feed::read))
-        .route("/", get(pages::browser_page))
-        .route("/conflicts", get(conflicts::page))
-        .route("/assets/{name}", get(pages::asset))
-        .route("/sign-in", post(auth::sign_in_with_token))
-        .route(OIDC_PATH, get(auth::sign_in_with_oidc))
-        .route("/api/account", get(auth::account))
-        .route("/sign-out", post(auth::sign_out))
-        .route(
-            "/emergency",
-            get(pages::emergency_page).post(auth::request_emergency_access),
-        )
 }
 
 /// Parses the credentials of every request, and adds the headers that every response needs.
@@ -124,9 +113,11 @@ async fn handle(
     next: Next,
 ) -> Response {
     let version = request.version();
-    let parsed = state
-        .authenticator
-        .parse(remote, state.is_tls, version, request.headers());
+    let parsed =
+        state
+            .application
+            .authenticator
+            .parse(remote, state.is_tls, version, request.headers());
     let mut response = match parsed {
         Ok(web_request) => apply_origin_policy(&state, web_request, request, next).await,
         Err(error) => HttpError::from(error).into_response(),
@@ -146,21 +137,32 @@ async fn authenticate(
     next: Next,
 ) -> Response {
     set_base_url(request.headers_mut(), &web_request.source, state.port);
+    request.extensions_mut().insert(web_request.clone());
     let path = request.uri().path();
-    if [share::PATH_PREFIX, "/sign-", "/assets/"]
-        .iter()
-        .any(|prefix| path.starts_with(prefix))
-    {
-        request.extensions_mut().insert(web_request);
+    if is_public(path) || path.starts_with(share::PATH_PREFIX) {
         return next.run(request).await;
     }
-    let is_start_page = request.method() == Method::GET && ["/", "/conflicts"].contains(&path);
-    match state.authenticator.authenticate(&web_request, wall_now()) {
-        Ok(actor) => auth::serve_as(state, &web_request, actor, request, next).await,
-        Err(HttpAuthError::CredentialsRequired(_)) if is_start_page => pages::sign_in_page(),
-        Err(error) if is_start_page => pages::sign_in_page_with_error(error),
-        Err(error) => HttpError::from(error).into_response(),
-    }
+    let staleness = Staleness::begin(&state.gateway.client);
+    let handler = |request: Request| async move {
+        // This exempts the connection from the limits of `PreAuthLimiter`.
+        request
+            .extensions()
+            .get()
+            .into_iter()
+            .for_each(AdmissionHandle::admit);
+        let mut response = next.run(request).await;
+        if staleness.is_stale() {
+            add_warning(
+                &mut response,
+                &format!("{STALE_NOTICE} [{}]", ErrorCode::SiteIsolated),
+            );
+        }
+        response
+    };
+    state
+        .application
+        .authenticate(&web_request, request, handler)
+        .await
 }
 
 /// Denies a cross-site request that could change state, and adds the CORS headers for allowed
@@ -181,10 +183,10 @@ async fn apply_origin_policy(
             .any(|allowed_origin| allowed_origin == "*" || allowed_origin == origin)
     });
     // Prevent cross-site request forgery: a page of another origin could otherwise make a browser
-    // store forged instances. Share links use no cookies, and their page withholds its origin.
+    // make changes. An allowed origin may only store instances. Share links use no cookies, and their page withholds its origin.
     let may_be_forged = request.method() == Method::POST
         && web_request.is_cross_origin
-        && cors_origin.is_none()
+        && (cors_origin.is_none() || !request.uri().path().starts_with("/dicom-web/"))
         && !request.uri().path().starts_with(share::PATH_PREFIX);
     let mut response = if request.method() == Method::OPTIONS {
         StatusCode::NO_CONTENT.into_response()
@@ -217,7 +219,7 @@ async fn apply_origin_policy(
     response
 }
 
-/// Serves DICOMweb and the study browser until the gateway stops.
+/// Serves DICOMweb and the web application until the gateway stops.
 ///
 /// # Errors
 ///
@@ -228,15 +230,34 @@ pub async fn serve(
     web: WebSettings,
 ) -> anyhow::Result<()> {
     let port = web.listen.port();
-    let authenticator = HttpAuthenticator::new(Interface::Web, port, web.access.clone())?;
+    let client = &gateway.client;
+    // Every gateway that can serve the tenant has this key, and can therefore resume a session.
+    let session_key = client
+        .coordinator()
+        .keyring()?
+        .session_key(gateway.tenant())
+        .ok();
+    let session_key = session_key.as_ref().map(|key| key.expose());
+    let application = Application {
+        authenticator: HttpAuthenticator::new(Interface::Web, web.access.clone(), session_key)?,
+        backend: Arc::new(Backend {
+            host: Host::Gateway(client.seeds()),
+            name: gateway.host.instance(),
+            cluster: client.credentials().cluster(),
+            peer: client.peer().clone(),
+            coordinator: client.coordinator().clone(),
+        }),
+    };
     let state = WebState {
         gateway: gateway.clone(),
-        authenticator: Arc::new(authenticator),
+        application: Arc::new(application),
         is_tls: web.tls.is_some(),
         port,
     };
     let auth_layer = middleware::from_fn_with_state(state.clone(), handle);
     let routes = routes()
+        .merge(pacsvault_web::routes(&state.application))
+        .merge(administration::routes())
         .merge(share::routes(&state))
         .merge(health_record::routes())
         .layer(DefaultBodyLimit::max(FORM_BYTES_MAX))

@@ -40,14 +40,12 @@ use pacsvault_ports::{
 };
 use pacsvault_runtime::wall_now;
 use pacsvault_security::http_auth::WebRequest;
+use pacsvault_web::{assets, respond_in_context, response::Json};
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 use tokio::time::Instant;
 
-use super::{
-    auth::respond_in_context, download, frames, pages, rendered, response::HttpError, retrieve,
-    state::WebState, zip,
-};
+use super::{download, pages, rendered, response::HttpError, retrieve, state::WebState, zip};
 use crate::listing::{self, Intent, Selection};
 
 /// The prefix of all share URLs. No other route uses it, so a reverse proxy can expose only these
@@ -67,7 +65,6 @@ struct ActiveShare {
 
 pub fn routes(state: &WebState) -> Router<WebState> {
     let series = "/share/studies/{study}/series/{series}";
-    let frames = format!("{series}/instances/{{instance}}/frames/{{frames}}");
     Router::new()
         .route("/share/state", get(link_status))
         .route("/share/study", get(study_summary))
@@ -84,16 +81,15 @@ pub fn routes(state: &WebState) -> Router<WebState> {
             get(rendered::rendered_handler),
         )
         .route("/share/keywords", get(pages::keywords))
-        .route(&frames, get(frames::frames_handler))
         .route(
-            &format!("{frames}/rendered"),
+            &format!("{series}/instances/{{instance}}/frames/{{frames}}/rendered"),
             get(rendered::rendered_handler),
         )
         .route_layer(middleware::from_fn_with_state(state.clone(), authenticate))
         .route("/share/download", post(download))
-        .route(PATH_PREFIX, get(pages::share_page))
+        .route(PATH_PREFIX, get(async || assets::page("share.html")))
         .route("/share/closed", get(async || invalid_link_page()))
-        .route("/share/assets/{name}", get(pages::asset))
+        .route("/share/assets/{*path}", get(assets::serve))
         .layer(middleware::map_response(harden_response))
 }
 
@@ -124,7 +120,7 @@ fn invalid_link() -> HttpError {
 }
 
 fn invalid_link_page() -> Response {
-    pages::page(include_str!("assets/share-closed.html"))
+    assets::page("share-closed.html")
 }
 
 /// Validates `secret` with the cluster. Returns the share, and the trace context in which all
@@ -144,7 +140,7 @@ async fn open_share(
         }
         return Err(invalid_link());
     }
-    let authenticator = &state.authenticator;
+    let authenticator = &state.application.authenticator;
     authenticator.admit_verification(web_request, secret, wall_now())?;
     let trace = TraceContext::current().with_actor(Some(Actor {
         token: secret.to_owned(),
@@ -261,11 +257,7 @@ async fn study_summary(
         "by": created_by, "until": Date(WallMillis(until_millis)).to_string(), "download": download, "uid": active_share.study.as_str(),
         "bytes": instances.iter().map(|instance| instance.commit.size_bytes).sum::<u64>(), "series": Vec::from_iter(series),
     });
-    Ok((
-        [(header::CONTENT_TYPE, "application/json")],
-        body.to_string(),
-    )
-        .into_response())
+    Ok(Json(body).into_response())
 }
 
 /// The form data of the download button. A form submission lets the browser stream the response to

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use pacsvault_security::http_auth::HttpAuthenticator;
+use pacsvault_web::Application;
 
 use crate::gateway::Gateway;
 
@@ -10,7 +10,7 @@ use crate::gateway::Gateway;
 #[derive(Clone)]
 pub struct WebState {
     pub gateway: Arc<Gateway>,
-    pub authenticator: Arc<HttpAuthenticator>,
+    pub application: Arc<Application>,
     pub is_tls: bool,
     /// The port of the listener.
     pub port: u16,

@@ -9,7 +9,7 @@ use futures::{
 };
 use pacsvault_client::{Client, excerpts::Piece};
 use pacsvault_dicom::part10::locate_data_set;
-use pacsvault_model::{catalog::CommittedVersion, ids::ObjectKey};
+use pacsvault_model::{catalog::CommittedVersion, documents::is_pending_version, ids::ObjectKey};
 use pacsvault_net::budget::{self, Exhausted, Reservation};
 use pacsvault_ports::peer::{Class, ErrorCode, RequestError};
 
@@ -82,6 +82,9 @@ pub async fn build_entry(
         pieces,
         read_range,
     };
+    if !scan.key.is_instance() && !is_pending_version(version) {
+        return Err(scan.not_dicom("the object is not a DICOM instance"));
+    }
     scan.run().await
 }
 
@@ -96,9 +99,6 @@ impl ScanScope {
 
 impl Scan {
     async fn run(&self) -> Result<Entry, RequestError> {
-        if !self.key.is_instance() {
-            return Err(self.not_dicom("the object is not a DICOM instance"));
-        }
         let mut reserved_bytes = 0;
         for _ in 0..BUILD_ATTEMPTS_MAX {
             let builder = self.start(budget::reserve(reserved_bytes).await?).await?;

@@ -2,8 +2,8 @@
 //!
 //! A client chooses the content of the objects that it stores and, with S3, their media type. A
 //! script in such an object would run on the gateway's host. Browsers share cookies between the
-//! ports of a host, so even a script from the S3 endpoint could set the session cookie of the study
-//! browser.
+//! ports of a host, so even a script from the S3 endpoint could set the session cookie of the web
+//! application.
 
 use axum::{
     http::{HeaderValue, header},

@@ -21,7 +21,7 @@ use pacsvault_model::{
     catalog::{Error, Rejection, View, retention::Pseudonym},
     ids::{Date, LogIndex, ObjectScope, Tenant, WallMillis},
     policy::Policy,
-    wire::{encode_framed, parse_fixed, v1},
+    wire::{decode_framed, encode_framed, parse_fixed, parse_text, v1},
 };
 
 use crate::{
@@ -31,6 +31,7 @@ use crate::{
     context::{CommandContext, CommandError},
     evaluation_queue::{self, continue_rescan, may_extend},
     feed, history,
+    keys::prefix_range,
     objects::object_count,
     overlay::Overlay,
     patient_holds, patients, rejections, review,
@@ -69,6 +70,22 @@ pub fn holds_in(view: &dyn View, tenant: &Tenant) -> Result<Vec<v1::HoldRecord>,
     let limit = HOLDS_MAX - holds.len();
     holds.extend(scan_messages(view, Table::Hold.scope_key(&scope), limit)?);
     Ok(holds)
+}
+
+/// Returns the first study or bucket of a tenant after `after` that has a legal hold of its own.
+pub fn next_held_scope(
+    view: &dyn View,
+    tenant: &Tenant,
+    after: Option<&ObjectScope>,
+) -> Result<Option<ObjectScope>, Error> {
+    let whole_tenant = ObjectScope::for_tenant(tenant);
+    let (start, end) = prefix_range(Table::Hold.scope_key(&whole_tenant));
+    let (_, from) = prefix_range(hold_key(after.unwrap_or(&whole_tenant), ""));
+    let Some((_, value)) = view.scan(&from.max(start), &end, 1)?.pop() else {
+        return Ok(None);
+    };
+    let hold: v1::HoldRecord = decode_framed("legal hold", &value)?;
+    Ok(Some(parse_text("scope", &hold.scope)?))
 }
 
 fn hold_key(scope: &ObjectScope, hold_name: &str) -> Vec<u8> {

@@ -41,6 +41,7 @@ pub(crate) struct TrashEntry {
     pub size_bytes: u64,
     /// The sender whose share of the trash the version uses.
     pub sender: Option<String>,
+    pub deleted_by: String,
 }
 
 impl TrashEntry {
@@ -65,6 +66,7 @@ impl TrashEntry {
                                 deleted_millis,
                                 size_bytes,
                                 sender,
+                                deleted_by,
                             }| {
             let target = required("what", target)?;
             let version = VersionNumber(target.version());
@@ -77,6 +79,7 @@ impl TrashEntry {
                 deleted_millis,
                 size_bytes,
                 sender: Some(sender).filter(|sender| !sender.is_empty()),
+                deleted_by,
             })
         };
         rows.iter()
@@ -151,6 +154,7 @@ impl TrashEntry {
             deleted_millis,
             size_bytes,
             sender: self.sender.clone().unwrap_or_default(),
+            deleted_by: self.deleted_by.clone(),
         });
         let [row, queue_row] = self.row_keys();
         overlay.put(row, record.clone());

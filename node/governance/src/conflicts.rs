@@ -30,11 +30,10 @@ pub async fn list_conflicts(
         .require(Method::ListConflicts.permission(), Some(&tenant_scope))
         .await?;
     context.node.parts.keys.for_read()?;
+    // During a bulk import, the conflicts that have been found so far are still useful.
+    assessment::catch_up(context.node, &tenant).await?;
     let mut after = None;
-    if request.page_token.is_empty() {
-        // During a bulk import, the conflicts that have been found so far are still useful.
-        assessment::catch_up(context.node, &tenant).await?;
-    } else {
+    if !request.page_token.is_empty() {
         after = Some(ConflictId(parse_fixed("page_token", &request.page_token)?));
     }
     let mut response = read_registry(context.node, &tenant, move |registry| {

@@ -7,11 +7,15 @@ use pacsvault_authz::{GrantScope, Permission};
 use pacsvault_catalog::{objects, retention, tiering, trash};
 use pacsvault_model::{
     catalog::{View, audit::AccessEvent, command::GovernanceCommand, identity::IdentityChange},
-    ids::{ObjectScope, Tenant},
+    ids::{ObjectScope, Tenant, WallMillis},
     policy::{Policy, check_label},
     wire::{InvalidField, parse_optional_text, parse_text, v1},
 };
-use pacsvault_patients::{describe, registry::parse_label, study::read_study};
+use pacsvault_patients::{
+    describe,
+    registry::parse_label,
+    study::{Study, read_study},
+};
 use pacsvault_ports::peer::{ListScope, Method};
 
 use crate::{
@@ -23,6 +27,8 @@ use crate::{
 
 /// The maximum number of studies in one page of a response.
 const PAGE_STUDIES: usize = 500;
+/// The same if their patients are described, which requires reading each study.
+const PAGE_DESCRIBED_STUDIES: usize = 50;
 
 /// Replaces a message that contains a retention date.
 pub const HIDDEN_DATES: &str = "it is retained; the roles curator and auditor can view the details";
@@ -115,7 +121,17 @@ pub async fn explain_retention(
                     .retain(|date| now.0 < date.until_millis && !retention::covers(&current, date));
             }
             if let Some(keyring) = keyring.as_ref().ok().filter(|_| describes_patients) {
-                status.patients = read_study(view, keyring, &listed_scope, describe::study)?;
+                status.patients = read_study(view, keyring, &listed_scope, |study| {
+                    // The correction of a deleted study is in the trash too.
+                    let before_deletion = status
+                        .deleted_millis
+                        .checked_sub(1)
+                        .filter(|_| status.objects == 0);
+                    let earlier = before_deletion.and_then(|time| {
+                        Study::load(study.registry, study.uid, Some(WallMillis(time))).ok()
+                    });
+                    describe::study(earlier.as_ref().unwrap_or(study))
+                })?;
                 if !shows_demographics {
                     describe::redact(&mut status.patients);
                 }
@@ -182,20 +198,24 @@ pub async fn place_hold(
     Ok(Authorized::new(permit, v1::PlaceHoldResponse {}))
 }
 
-/// Returns one page of the tenant's studies and the token of the next page. If `request.trashed` is
-/// set, returns the scopes that have versions in the trash instead.
+/// Returns one page of the scopes that `request` selects in a tenant, and the token of the next page.
 fn list_scopes(
     view: &dyn View,
     tenant: &Tenant,
     request: &v1::ExplainRetentionRequest,
 ) -> Result<(Vec<ObjectScope>, Bytes), Error> {
-    if !request.trashed {
+    let page_size = if request.describe_patients {
+        PAGE_DESCRIBED_STUDIES
+    } else {
+        PAGE_STUDIES
+    };
+    if !request.trashed && !request.held {
         let page = objects::list(
             view,
             tenant,
             &ListScope::Studies,
             &request.page_token,
-            PAGE_STUDIES,
+            page_size,
         )?;
         let scopes = page.collections.into_iter().map(|row| ObjectScope {
             tenant: tenant.clone(),
@@ -205,10 +225,15 @@ fn list_scopes(
     }
     let after = parse_optional_text("page_token", &String::from_utf8_lossy(&request.page_token))?;
     let mut scopes = Vec::new();
-    while let Some(scope) = trash::next_scope(view, tenant, scopes.last().or(after.as_ref()))? {
+    let next_scope = if request.held {
+        retention::next_held_scope
+    } else {
+        trash::next_scope
+    };
+    while let Some(scope) = next_scope(view, tenant, scopes.last().or(after.as_ref()))? {
         let token = scope.to_string();
         scopes.push(scope);
-        if scopes.len() == PAGE_STUDIES {
+        if scopes.len() == page_size {
             return Ok((scopes, token.into()));
         }
     }
@@ -231,7 +256,12 @@ fn retention_status(
 ) -> Result<v1::RetentionStatus, Error> {
     let retention = retention::retention(view, scope)?;
     let trash_entries = trash::list_trash(view, scope)?;
+    let last_deleted = trash_entries.iter().max_by_key(|entry| entry.index);
     Ok(v1::RetentionStatus {
+        deleted_millis: last_deleted.map_or(0, |entry| entry.deleted_millis),
+        deleted_by: last_deleted
+            .map(|entry| entry.deleted_by.clone())
+            .unwrap_or_default(),
         scope: scope.to_string(),
         objects: objects::object_count(view, scope)?,
         tier: Some(tiering::tier_record(view, scope)?),

@@ -19,7 +19,7 @@ use pacsvault_model::{
     wire::v1::{self, HostRole},
 };
 use pacsvault_runtime::files::{self, IfExists, PendingFile};
-use pacsvault_security::pki::HOST_CA_FILE;
+use pacsvault_security::{http_auth::generate_token, pki::HOST_CA_FILE};
 use serde_json::json;
 
 const NODE_PORT: u16 = 7400;
@@ -117,12 +117,14 @@ impl Installation {
             fs::create_dir_all(self.data_dir())?;
             transfer(&self.data_dir())?;
         }
+        let web_token = (self.role == HostRole::Gateway).then(generate_token);
         for (path, text) in [
             (dir.join("host.key"), key_pem),
             (self.certificate_path(), &enrollment.certificate),
             (dir.join("ca.pem"), &enrollment.ca),
             (dir.join(KEYRING_FILE), &enrollment.keyring),
             (dir.join(HOST_CA_FILE), &enrollment.host_ca),
+            (dir.join("web-token"), &web_token.unwrap_or_default()),
             (self.config_path(), &self.config_text(enrollment)),
         ] {
             if !text.is_empty() {
@@ -194,6 +196,7 @@ impl Installation {
                     "key": "gateway/host.key",
                 },
                 "dicom": {"listen": SocketAddr::new(public_ip, 11112)},
+                "web": {"listen": SocketAddr::new(private_ip, 8042), "token_file": "gateway/web-token"},
             })
         } else {
             let roles: &[&str] = if self.role == HostRole::Node {

@@ -8,7 +8,6 @@ pub mod discovery;
 pub mod drain;
 pub mod error;
 pub mod grants;
-pub mod identity;
 pub mod installation;
 pub mod key_bundle;
 pub mod keyring;

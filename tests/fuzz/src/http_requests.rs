@@ -93,7 +93,7 @@ pub fn web_authentication(input: &[u8]) -> bool {
         ..AccessSettings::default()
     };
     let authenticator =
-        HttpAuthenticator::new(Interface::Web, 8042, settings).expect("valid settings");
+        HttpAuthenticator::new(Interface::Web, settings, None).expect("valid settings");
     let parse = |address: [u8; 4]| {
         let remote = SocketAddr::from((address, 4000));
         authenticator.parse(remote, false, request.version(), request.headers())

@@ -1,8 +1,13 @@
-"""Controls one page of headless Chromium with the DevTools protocol, over a pipe."""
+"""Controls one page of headless Chromium with the DevTools protocol, over a pipe.
+
+If PACSVAULT_TEST_SCREENSHOTS is set, `Page.check` saves screenshots in the directory that it names.
+"""
 
 import base64
 import contextlib
 import json
+import os
+import select
 import shutil
 import subprocess
 import time
@@ -15,6 +20,11 @@ PIPE_WRAPPER = 'exec "$@" 3<&0 4>&1 0</dev/null 1>/dev/null 2>"$0"'
 FLAGS = """--headless=new --remote-debugging-pipe --disable-gpu --no-sandbox --disable-dev-shm-usage --no-first-run
 --disable-background-networking --disable-component-update --disable-sync --no-proxy-server""".split()
 SHIFT = 8
+SCREENSHOT_DIR = os.environ.get("PACSVAULT_TEST_SCREENSHOTS")
+DESKTOP, PHONE = (1366, 768), (390, 860)
+FIND_SERIOUS_VIOLATIONS = """axe.run({iframes: false, resultTypes: ["violations"]}).then(({violations}) => violations
+    .filter(({impact}) => ["serious", "critical"].includes(impact))
+    .map(({id, nodes}) => [id, nodes.map(({html, failureSummary}) => [html, failureSummary])]))"""
 # The DevTools error code of an evaluation whose document no longer exists.
 SERVER_ERROR = -32000
 
@@ -26,12 +36,12 @@ class DocumentReplaced(Exception):
 class Page:
     """A browser with one page. Leaving the context fails if there was a script error or a policy violation."""
 
-    def __init__(self, directory):
-        self.directory = Path(directory).resolve()
+    def __init__(self, *extra_flags):
+        self.directory = Path("chromium").resolve()
         self.directory.mkdir(exist_ok=True)
         program = next(filter(None, map(shutil.which, ["chromium", "chromium-browser", "google-chrome"])))
         profile = f"--user-data-dir={self.directory / 'profile'}"
-        command = ["sh", "-c", PIPE_WRAPPER, self.directory / "chromium.log", program, *FLAGS, profile]
+        command = ["sh", "-c", PIPE_WRAPPER, self.directory / "chromium.log", program, *FLAGS, *extra_flags, profile]
         self.process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
         self.received = b""
         self.last_id = 0
@@ -42,7 +52,7 @@ class Page:
         self.session = self.call("Target.attachToTarget", targetId=target["targetId"], flatten=True)
         for domain in ["Page", "Runtime", "Log"]:
             self.call(f"{domain}.enable")
-        self.resize(1280, 860)
+        self.resize(*DESKTOP)
 
     def __enter__(self):
         return self
@@ -70,7 +80,8 @@ class Page:
 
     def read_message(self):
         while b"\0" not in self.received:
-            chunk = self.process.stdout.read1()
+            assert select.select([self.process.stdout], [], [], TIMEOUT_SECONDS)[0], "Chromium does not respond"
+            chunk = os.read(self.process.stdout.fileno(), 1 << 20)
             assert chunk, f"Chromium exited; see {self.directory / 'chromium.log'}"
             self.received += chunk
         message, self.received = self.received.split(b"\0", 1)
@@ -92,6 +103,7 @@ class Page:
     def open(self, url):
         """Loads a new document, even if only the fragment of the URL changes."""
         self.call("Page.navigate", url="about:blank")
+        self.wait_for("location.protocol === 'about:' && document.readyState === 'complete'")
         self.call("Page.navigate", url=url)
         self.wait_for("location.protocol === 'http:' && document.readyState === 'complete'")
 
@@ -136,12 +148,14 @@ class Page:
         self.call("Input.dispatchMouseEvent", type="mouseReleased", button="left", clickCount=1, **end)
 
     def press(self, selector, key, modifiers=0):
+        self.wait_until(lambda: self.is_visible(selector), selector)
         self.get(selector, "focus()")
-        text = "\r" if key == "Enter" else ""
+        text = {"Enter": "\r", " ": " "}.get(key, "")
         self.call("Input.dispatchKeyEvent", type="keyDown", key=key, text=text, modifiers=modifiers)
         self.call("Input.dispatchKeyEvent", type="keyUp", key=key, modifiers=modifiers)
 
     def fill(self, selector, text):
+        self.wait_until(lambda: self.is_visible(selector), selector)
         self.get(selector, "focus()")
         self.get(selector, "select()")
         self.call("Input.insertText", text=text)
@@ -172,5 +186,21 @@ class Page:
         self.call("Emulation.setDeviceMetricsOverride", width=width, height=height, deviceScaleFactor=1, mobile=False)
 
     def save_screenshot(self, name):
-        screenshot = self.call("Page.captureScreenshot")
-        (self.directory / f"{name}.png").write_bytes(base64.b64decode(screenshot["data"]))
+        if SCREENSHOT_DIR:
+            screenshot = self.call("Page.captureScreenshot")
+            Path(SCREENSHOT_DIR, f"{name}.png").write_bytes(base64.b64decode(screenshot["data"]))
+
+    def check(self, name):
+        """Checks that no pane scrolls horizontally, and that axe-core finds no serious violation. The phone has the dark
+        theme.
+        """
+        if not self.evaluate("'axe' in window"):
+            self.evaluate(Path(os.environ["PACSVAULT_TEST_AXE"]).read_text())
+        for size, theme in [(PHONE, "dark"), (DESKTOP, "light")]:
+            self.resize(*size)
+            self.call("Emulation.setEmulatedMedia", features=[{"name": "prefers-color-scheme", "value": theme}])
+            self.save_screenshot(f"{name}-{size[0]}")
+            for selector in ["html", "#list", "#study", "#dialog"]:
+                assert (self.get(selector, "scrollWidth") or 0) <= (self.get(selector, "clientWidth") or 0), (name, selector)
+            violations = self.evaluate(FIND_SERIOUS_VIOLATIONS)
+            assert not violations, (name, theme, violations)

@@ -1,12 +1,10 @@
-"""Tests the study browser and the share viewer in headless Chromium.
+"""Tests the Studies page and the share viewer in headless Chromium.
 
-The arguments are the same as for governance.py. If PACSVAULT_TEST_SCREENSHOTS is set, a screenshot of each state is saved
-in the directory that it names, at the width of a desktop and of a phone.
+The arguments are the same as for governance.py.
 """
 
 import io
 import json
-import os
 import zipfile
 from pathlib import Path
 
@@ -18,7 +16,6 @@ from pydicom import Dataset, FileMetaDataset, dcmread, uid
 from pydicom.encaps import encapsulate
 from pydicom.pixels import apply_modality_lut, apply_voi_lut, pack_bits
 
-SCREENSHOT_DIR = os.environ.get("PACSVAULT_TEST_SCREENSHOTS")
 ANNA = {"PatientName": "Berger^Anna", "PatientID": "NODIGITS", "PatientBirthDate": "19611203", "PatientSex": "F"}
 TARO = {"PatientName": "=山田^太郎=やまだ^たろう", "PatientID": "4711", "PatientBirthDate": "19800229", "PatientSex": "M"}
 LONG = {"PatientName": "W" * 40 + "^" + "M" * 23, "PatientID": "8" * 64, "PatientBirthDate": "19990101"}
@@ -205,23 +202,13 @@ def store_studies():
     return {dataset.SOPInstanceUID: dataset for dataset in datasets}
 
 
-def check_layout(page, name):
-    """Checks that neither the page nor one of its panes scrolls horizontally, on a phone and on a desktop."""
-    for width in [390, 1280]:
-        page.resize(width, 860)
-        for selector in ["html", "#list", "#study"]:
-            assert (page.get(selector, "scrollWidth") or 0) <= (page.get(selector, "clientWidth") or 0), (name, selector)
-        if SCREENSHOT_DIR:
-            page.save_screenshot(f"{name}-{width}")
-
-
 def search(page, text):
     page.fill("#words", text)
     page.press("#words", "Enter")
 
 
 def listed_studies(page):
-    page.wait_until(lambda: page.text("#note") != "Searching…", "the end of the search")
+    page.wait_until(lambda: page.is_visible("#list") and page.text("#note") != "Searching…", "the end of the search")
     return page.evaluate("Array.from(document.querySelectorAll('#studies tr'), (row) => row.dataset.uid)")
 
 
@@ -261,7 +248,7 @@ def assert_patient_is_gone(page, patient):
 def search_finds_ids_names_and_accession_numbers(page, _):
     page.open(WEB)
     assert len(set(listed_studies(page))) == 5
-    check_layout(page, "list")
+    page.check("list")
     for text, expected in [
         ("NODIGITS", [ANNA_STUDY]),
         ("NODIG", [ANNA_STUDY]),
@@ -276,7 +263,7 @@ def search_finds_ids_names_and_accession_numbers(page, _):
     page.fill("#label", "Teaching")
     search(page, "4711")
     assert listed_studies(page) == [TARO_STUDY] and "Labels: teaching" in page.text("#studies")
-    check_layout(page, "label")
+    page.check("label")
     page.fill("#label", "")
 
 
@@ -285,10 +272,10 @@ def banner_identifies_the_patient(page, _):
     for expected in ["山田 太郎 = やまだ たろう", "4711 (issuer CLINIC-B)", "1980-02-29", "Male", "ACC-ONLY"]:
         assert expected in page.text("#banner"), expected
     assert "Not for diagnostic use" in page.text() and not page.is_visible("#conflict")
-    check_layout(page, "ideographic")
+    page.check("ideographic")
     select_study(page, LONG_STUDY)
     wait_for_position(page, "1 / 1")
-    check_layout(page, "long-name")
+    page.check("long-name")
 
 
 def new_search_removes_the_previous_patient(page, _):
@@ -305,7 +292,7 @@ def new_search_removes_the_previous_patient(page, _):
     page.wait_for_text("The search failed. Too few shards")
     page.release_requests()
     assert_patient_is_gone(page, ANNA)
-    check_layout(page, "search-failed")
+    page.check("search-failed")
 
 
 def history_navigation_removes_the_previous_patient(page, _):
@@ -323,11 +310,12 @@ def history_navigation_removes_the_previous_patient(page, _):
     page.evaluate("location.hash = '2.25.404'")
     page.wait_for_text("Study 2.25.404 was not found", "#viewer")
     assert_patient_is_gone(page, ANNA)
-    check_layout(page, "not-found")
+    page.check("not-found")
 
 
 def late_responses_are_discarded(page, _):
     page.open(WEB)
+    listed_studies(page)
     for pattern in ["series", "series/*/metadata", "series/*/frames/*"]:
         page.hold_requests(f"*/studies/{ANNA_STUDY}/{pattern}")
         select_study(page, ANNA_STUDY)
@@ -366,7 +354,7 @@ def banner_follows_the_instance_in_a_mixed_study(page, _):
     page.release_requests()
     page.wait_for_text("Second, Person", "#banner")
     assert "2001-01-01" in page.text("#banner") and displayed_bands(page) == [255, 170, 85, 0]
-    check_layout(page, "mixed")
+    page.check("mixed")
 
 
 def failures_are_explained_in_the_viewport(page, _):
@@ -381,7 +369,7 @@ def failures_are_explained_in_the_viewport(page, _):
         page.respond(503, SERVER_ERROR)
         page.wait_for_text(f"{message}. Too few shards", "#viewer")
         page.release_requests()
-        check_layout(page, "failure")
+        page.check("failure")
         page.click("#retry")
         page.wait_until(lambda: page.is_visible("#canvas"), "the image")
 
@@ -405,7 +393,7 @@ def partial_responses_are_reported(page, _):
             wait_for_position(page, "2 / 2")
             page.release_requests()
             assert expected in page.text("#warnings") and "only 2 of 3 instances" in page.text("#warnings")
-    check_layout(page, "share-partial")
+    page.check("share-partial")
 
 
 def stale_results_show_a_banner_until_the_next_search(page, _):
@@ -451,7 +439,7 @@ def markers_and_proportions_follow_the_image(page, _):
     wait_for_position(page, "1 / 3")
     assert (markers(), aspect_ratio()) == (["HL", "A", "FR", "P"], 0.5)
     assert "Laterality: Left" in page.text("#viewer")
-    check_layout(page, "markers")
+    page.check("markers")
     page.press("#viewer", "End")
     wait_for_position(page, "3 / 3")
     assert markers() == [""] * 4 and page.text("#image-facts") == "Orientation unknown"
@@ -473,9 +461,9 @@ def controls_change_the_view(page, _):
     page.press("#viewer", "ArrowRight", SHIFT)
     assert box()["x"] > zoomed["x"] and page.text("#position") == "1 / 4"
     page.drag("#image", 0, 60)
-    assert displayed_bands(page) != BANDS
+    page.wait_until(lambda: displayed_bands(page) != BANDS, "the new window")
     page.press("#viewer", "0")
-    assert box() == fitted and displayed_bands(page) == BANDS
+    page.wait_until(lambda: box() == fitted and displayed_bands(page) == BANDS, "the original view")
     page.evaluate(
         "window.positions = [];"
         "new MutationObserver(() => positions.push(position.textContent[0])).observe(position, {childList: true})"
@@ -493,22 +481,22 @@ def check_documents(page, prefix):
     page.wait_for_text("Radiology Report", "#viewer")
     for expected in ["Partial · Unverified", "Nodule <b>in</b> the left lung", "Diameter: 12.5 mm", "Margin: Smooth"]:
         assert expected in page.text("#viewer"), expected
-    check_layout(page, f"{prefix}-report")
+    page.check(f"{prefix}-report")
     select_series(page, 4)
     page.wait_for_text("Of Interest", "#viewer")
-    check_layout(page, f"{prefix}-key-objects")
+    page.check(f"{prefix}-key-objects")
     page.click("#document button")
     wait_for_position(page, "3 / 3")
     select_series(page, 5)
     page.wait_for("document.querySelector('#document iframe')?.contentDocument?.contentType === 'application/pdf'")
-    check_layout(page, f"{prefix}-pdf")
+    page.check(f"{prefix}-pdf")
     select_series(page, 6)
     page.wait_for_text("cannot play the format of the video", "#viewer")
     select_series(page, 7)
     page.wait_for_text("cannot display this type of object (RTPLAN", "#viewer")
     page.click("#show-attributes")
     page.wait_for_text("PatientBirthDate", "#attributes")
-    check_layout(page, f"{prefix}-attributes")
+    page.check(f"{prefix}-attributes")
     page.fill("#attribute-filter", "0010,0020")
     assert page.text("#attribute-rows").split() == ["PatientID", "(0010,0020)", "LO", "NODIGITS"]
 
@@ -560,7 +548,7 @@ CASES = [
 
 def all_cases():
     datasets = store_studies()
-    with Page(SCREENSHOT_DIR or "chromium") as page:
+    with Page() as page:
         for case in CASES:
             case(page, datasets)
 

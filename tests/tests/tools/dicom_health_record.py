@@ -1,21 +1,18 @@
 """Tests Invoke Image Display links in headless Chromium, and FHIR with the fhir.resources package.
 
-The arguments are the same as for governance.py. PACSVAULT_TEST_SCREENSHOTS works as for dicom_browser.py.
+The arguments are the same as for governance.py.
 """
 
 import json
-import socket
 import tempfile
 from pathlib import Path
 from urllib.parse import quote
 
 from chromium import Page
-from dicom_browser import BANDS, SCREENSHOT_DIR, bands, check_layout, instance, listed_studies, select_series, select_study
+from dicom_browser import BANDS, bands, instance, listed_studies, select_series, select_study
 from fhir.resources.R4B import get_fhir_model_class
 from governance import (
-    BIN_DIR,
     CLEANUP,
-    GATEWAY,
     HTTP,
     SCENARIO,
     SPARE_PORT,
@@ -23,8 +20,7 @@ from governance import (
     bearer,
     encode_dataset,
     run_cli,
-    start,
-    wait_until,
+    start_gateway,
 )
 
 WEB = f"http://127.0.0.1:{SPARE_PORT}"
@@ -59,27 +55,6 @@ def store_studies():
         instance(TEMPORARY_STUDY, 1, TEMPORARY, StudyDate="20100101"),
         instance(SPARSE, 1, {}, StudyDate="20241399", Modality="", SeriesNumber=-1),
     )
-
-
-def start_gateway():
-    """Starts a gateway that requires authentication."""
-    Path("gateway/token").write_text(TOKEN)
-    cluster = "\n".join(f"{key} = {json.dumps(value)}" for key, value in GATEWAY["cluster"].items())
-    Path("gateway/health-record.toml").write_text(f"""[cluster]
-{cluster}
-[web]
-listen = "127.0.0.1:{SPARE_PORT}"
-token_file = "token"
-""")
-    run_cli(f"config set web.patient_id_systems {NORTH}=NORTH")
-    log = CLEANUP.enter_context(open("gateway/health-record.log", "w"))
-    start([f"{BIN_DIR}/pacsvault-gateway", "--config", "gateway/health-record.toml"], stdout=log, stderr=log)
-
-    def is_listening():
-        with socket.socket() as connection:
-            return connection.connect_ex(("127.0.0.1", SPARE_PORT)) == 0
-
-    wait_until("the gateway", is_listening)
 
 
 def fhir(path, status=200, token=TOKEN, method="GET", **options):
@@ -198,11 +173,11 @@ def link_survives_sign_in(page):
     activate(page, 'input[name="sub"][required]', "alice")
     expect_anna(page)
     page.click("#sign-out")
-    page.wait_for_text("Gateway access token")
+    page.wait_for_text("Shared token")
 
     # An abandoned link must not replace a later one.
     follow_link(page, "requestType=PATIENT&patientID=100^^^SOUTH")
-    page.wait_for_text("Gateway access token")
+    page.wait_for_text("Shared token")
     follow_link(page, ANNA_LINK)
     activate(page, 'input[name="token"]', TOKEN)
     expect_anna(page)
@@ -217,7 +192,7 @@ def doubtful_link_shows_no_patient(page):
         follow_link(page, query)
         page.wait_for_text(message, "#note")
         assert not listed_studies(page) and not page.is_visible("#study")
-        check_layout(page, f"link-{name}")
+        page.check(f"link-{name}")
 
 
 def open_page_never_changes_its_patient(page):
@@ -226,7 +201,7 @@ def open_page_never_changes_its_patient(page):
     assert "1 study is withheld" in page.text("#link-warnings")
     select_series(page, 2)
     page.wait_for_text("1 / 1", "#position")
-    check_layout(page, "link-patient")
+    page.check("link-patient")
 
     # Another person's image arrives under the same ID and issuer, and the other study is reassigned.
     store(instance(NEW, 1, OMAR, 2, IssuerOfPatientID="NORTH"))
@@ -238,7 +213,7 @@ def open_page_never_changes_its_patient(page):
     select_study(page, OLD)
     page.wait_for_text("Cannot open the study. Its patient has changed", "#message")
     assert "Haddad" not in page.text() and not page.is_visible("#canvas")
-    check_layout(page, "link-changed")
+    page.check("link-changed")
 
 
 def results_follow_rejections_and_merges():
@@ -253,18 +228,19 @@ def all_cases():
     store_studies()
     provider = Provider().trust()
     run_cli("access grant web/token reader")
-    start_gateway()
+    run_cli(f"config set web.patient_id_systems {NORTH}=NORTH")
+    start_gateway(SPARE_PORT, TOKEN)
     fhir_describes_studies()
     fhir_finds_only_the_named_patient()
     fhir_pages_report_withheld_studies()
     requests_are_authorized_and_audited(provider)
     link_parameters_select_studies()
-    with Page(SCREENSHOT_DIR or "chromium") as page:
+    with Page() as page:
         link_survives_sign_in(page)
         doubtful_link_shows_no_patient(page)
         open_page_never_changes_its_patient(page)
     results_follow_rejections_and_merges()
-    assert "NORTH" not in Path("gateway/health-record.log").read_text()
+    assert "NORTH" not in Path("gateway/second.log").read_text()
 
 
 if __name__ == "__main__":

@@ -99,7 +99,7 @@ def list_conflicts():
     """Returns the kind and the study of each open conflict. The request also makes a node assess all changed studies."""
     page = HTTP.get(f"{WEB}/api/conflicts").raise_for_status().json()
     assert page["next"] is None
-    return [(conflict["kind"], study["uid"]) for conflict in page["conflicts"] for study in conflict["studies"]]
+    return [(row["kind"], study) for row in page["rows"] for study in {patient["study"] for patient in row["patients"]}]
 
 
 class Peer:
@@ -563,32 +563,29 @@ def review_queue():
     put("1.3", "12-3", PatientName=hostile_name, number=2)
     wait_until("the metric", lambda: open_conflict_metric() == {"demographics": 1, "mixed-study": 1})
     has_status = lambda status: lambda: HTTP.get(f"{WEB}/api/conflicts").status_code == status
-    with Page("browser") as page:
-        page.open(f"{WEB}/conflicts")
-        page.wait_for_text("HTTP 403", "#note")
+    with Page() as page:
+        page.open(f"{WEB}/#/review")
+        page.wait_for_text("HTTP 403", "#main")
 
         run_cli("access grant web/anonymous auditor")
-        wait_until("the grant", lambda: HTTP.get(f"{WEB}/api/account").json()["conflicts"])
         wait_until("the grant", has_status(200))
-        page.open(WEB)
-        page.click("#review")
-        for text in ["Archer, Ann", "1980-02-02", "NORTH", "<img src>, Eve", "Several patients in one study"]:
-            page.wait_for_text(text, "#conflicts")
-        page.save_screenshot("conflicts")
-        page.click('#conflicts a[href="/#1.2"]')
-        page.wait_for_text("Baker, Bob", "#banner")
+        page.open(f"{WEB}/#/review")
+        for text in ["Archer, Ann", "1980-02-02", "NORTH", "<img src>, Eve", "instances of several patients"]:
+            page.wait_for_text(text, "#main")
 
         run_cli("access revoke web/* reader")
-        page.open(f"{WEB}/conflicts")
-        page.wait_for_text("12-3", "#conflicts")
-        response = HTTP.get(f"{WEB}/api/conflicts").raise_for_status()
+        page.open(f"{WEB}/#/review")
+        page.wait_for_text("12-3", "#main")
         assert not re.search("Archer|Baker|Cook|1970-01-01|1980-02-02", page.text()), page.text()
-        assert not re.search("Archer|Baker|Cook|19700101|19800202", response.text), response.text
+        conflicts = [conflict["id"] for conflict in HTTP.get(f"{WEB}/api/conflicts").json()["rows"]]
+        for path in ["", *(f"/{conflict}" for conflict in conflicts)]:
+            response = HTTP.get(f"{WEB}/api/conflicts{path}").raise_for_status()
+            assert not re.search("Archer|Baker|Cook|19700101|19800202", response.text), response.text
 
-        for conflict in response.json()["conflicts"]:
-            run_cli(f"conflict accept {conflict['id']} --yes")
-        page.open(f"{WEB}/conflicts")
-        page.wait_for_text("No conflicts await review.", "#note")
+        for conflict in conflicts:
+            run_cli(f"conflict accept {conflict} --yes")
+        page.open(f"{WEB}/#/review")
+        page.wait_for_text("No conflicts await review.", "#main")
     wait_until("the metric", lambda: not open_conflict_metric())
 
 

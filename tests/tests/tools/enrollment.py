@@ -106,7 +106,7 @@ def hosts_join_with_one_command_each():
 
 
 def hosts_receive_only_the_secrets_of_their_role():
-    for name, secrets in [("b1", {"keyring.toml", "host-ca.key"}), ("gateway", {"keyring.toml"}), ("witness", set())]:
+    for name, secrets in [("b1", {"keyring.toml", "host-ca.key"}), ("gateway", {"keyring.toml", "web-token"}), ("witness", set())]:
         assert set(os.listdir(config_of(name).with_suffix(""))) == {"ca.pem", "host.pem", "host.key"} | secrets
     assert "gateway-complete-keyring" not in run("security check --json", fails="")
 

@@ -18,6 +18,7 @@ import re
 import resource
 import shutil
 import signal
+import socket
 import subprocess
 import sys
 import time
@@ -99,6 +100,22 @@ def wait_until(description, condition, seconds=60):
     while not condition():
         assert time.monotonic() < deadline, "timed out waiting for: " + description
         time.sleep(0.2)
+
+
+def start_gateway(port, token):
+    """Starts a second gateway, which has only a web endpoint and requires authentication."""
+    Path("gateway/token").write_text(token)
+    cluster = "\n".join(f"{key} = {json.dumps(value)}" for key, value in GATEWAY["cluster"].items())
+    Path("gateway/second.toml").write_text(f'[cluster]\n{cluster}\n[web]\nlisten = "127.0.0.1:{port}"\ntoken_file = "token"\n')
+    log = CLEANUP.enter_context(open("gateway/second.log", "a"))
+    process = start([f"{BIN_DIR}/pacsvault-gateway", "--config", "gateway/second.toml"], stdout=log, stderr=log)
+
+    def is_listening():
+        with socket.socket() as connection:
+            return connection.connect_ex(("127.0.0.1", port)) == 0
+
+    wait_until("the gateway", is_listening)
+    return process
 
 
 def issue_certificate(role, name):
@@ -553,10 +570,10 @@ def user_authentication():
     study_statuses = lambda: [erin.get(f"/dicom-web/studies/{study}").status_code for study in ["1.1", "1.2"]]
     assert (
         study_statuses() == [403, 403]
-        and erin.post("/emergency", data={"patient": "P1", "reason": " "}).status_code == 400
+        and erin.post("/api/emergency", json={"patient": "P1", "reason": " "}).status_code == 400
     )
     run_cli("access emergency --patient P1 --reason curious", "PV-PERMISSION-DENIED", token=provider.token("alice"))
-    assert erin.post("/emergency", data={"patient": "P1", "reason": "unconscious"}).status_code == 303
+    assert erin.post("/api/emergency", json={"patient": "P1", "reason": "unconscious"}).status_code == 200
     assert study_statuses() == [200, 403] and [
         row["0020000D"]["Value"] for row in erin.get("/dicom-web/studies").json()
     ] == [["1.1"]]

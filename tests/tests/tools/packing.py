@@ -356,7 +356,7 @@ class ReferenceStudy:
 
     def read_share(self):
         yield "shared files", shared_files(self.secret)
-        for path in ["/studies/1.1/series/1.1.2/metadata", path_of(self.multiframe[0]) + "/frames/9"]:
+        for path in ["/studies/1.1/series/1.1.2/metadata", path_of(self.multiframe[0]) + "/frames/9/rendered"]:
             yield f"shared {path}", summarize(OUTSIDE.get(f"/share{path}", headers=bearer(self.secret)))
 
     def read_grpc(self):
@@ -460,7 +460,7 @@ def share_link_does_not_expose_other_members():
     metadata = OUTSIDE.get("/share/studies/1.3/series/1.3.1/metadata", headers=bearer(secret))
     assert_equal(instance_uids(metadata), [shared.SOPInstanceUID])
     for dataset in [rejected, deleted, late, other_series]:
-        response = OUTSIDE.get(f"/share{path_of(dataset)}/frames/1", headers=bearer(secret))
+        response = OUTSIDE.get(f"/share{path_of(dataset)}/frames/1/rendered", headers=bearer(secret))
         assert_equal((key_of(dataset), response.status_code), (key_of(dataset), 404))
 
 

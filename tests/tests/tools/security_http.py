@@ -172,7 +172,7 @@ def browser_sessions():
         assert browser.post(target, headers={"origin": "http://attacker.example"}).status_code == 403, target
     assert browser.get("/api/account").status_code == 200
 
-    browser.post("/sign-out").raise_for_status()
+    assert browser.post("/sign-out").status_code == 303
     assert not browser.cookies
     assert attacker.get("/api/account").status_code == 401
 

@@ -107,7 +107,6 @@ def viewer_paths(study):
             series + "/metadata",
             series + "/thumbnail",
             instance + "/rendered",
-            instance + "/frames/1",
             instance + "/frames/1/rendered",
         ]
     ]
@@ -139,10 +138,9 @@ def staff_routes(study):
         f"/api/studies/{study}/placement",
         f"/api{study_path}/download",
         f"/api{series}/download",
-        "/emergency",
     ]
     return [("GET", path) for path in paths] + [
-        ("POST", path) for path in ["/dicom-web/studies", "/dicom-web" + study_path, "/emergency"]
+        ("POST", path) for path in ["/dicom-web/studies", "/dicom-web" + study_path, "/api/emergency"]
     ]
 
 

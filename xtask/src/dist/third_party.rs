@@ -1,7 +1,7 @@
 //! Generates the license notices and the software bill of materials (SBOM).
 //!
 //! Both cover every crate on which a product binary depends, excluding build and development
-//! dependencies. The list can include crates from which no code is linked, such as macros.
+//! dependencies, and the web application's library. The list can include crates from which no code is linked, such as macros.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -36,6 +36,7 @@ The pacsvault binaries contain the Rust standard library (MIT OR Apache-2.0,
 copyright The Rust Project Contributors) and the crates listed below, including
 the C and C++ libraries that those crates bundle. The unmodified source code of
 each crate is available from https://crates.io under its name and version.
+The web application contains the npm package preact.
 
 Where a choice of licenses includes Apache-2.0, as it does for RocksDB, pacsvault
 uses the software under that license. This software is based in part on the work
@@ -64,11 +65,18 @@ impl Crates {
             "--format-version=1",
             &platform,
         ]))?;
-        let packages = third_party_packages(&serde_json::from_str(&metadata)?);
+        let mut packages = third_party_packages(&serde_json::from_str(&metadata)?);
         ensure!(
             !packages.is_empty(),
             "`cargo metadata` names no dependencies of {PRODUCT_CRATES:?}"
         );
+        packages.push(json!({
+            "name": "preact",
+            "version": "10.29.8",
+            "license": "MIT",
+            "registry": "npm",
+            "manifest_path": tools::root().join("core/web/assets/vendor/preact/README.md"),
+        }));
         let notices = render_notices(&packages)?;
         Ok(Self { packages, notices })
     }
@@ -82,11 +90,12 @@ impl Crates {
         for package in &self.packages {
             let name = text(&package["name"]);
             let version = text(&package["version"]);
+            let registry = package["registry"].as_str().unwrap_or("cargo");
             let mut component = json!({
                 "type": "library",
                 "name": name,
                 "version": version,
-                "purl": format!("pkg:cargo/{name}@{version}").replace('+', "%2B"),
+                "purl": format!("pkg:{registry}/{name}@{version}").replace('+', "%2B"),
             });
             if let Some(expression) = license_expression(package) {
                 component["licenses"] = json!([{"expression": expression}]);

@@ -86,7 +86,7 @@ pub fn summary(info: &ClusterInfo, needs_export: bool) -> String {
     let mut lines = vec![
         format!("  DICOM           {host}:{port}, AE title {ae_title}"),
         format!("  DICOMweb        {}", info.dicomweb_url),
-        format!("  Study browser   {}", info.study_browser_url),
+        format!("  Web application {}", info.web_url),
         format!("  S3              {}", info.s3.endpoint_url),
         format!(
             "  Console         {}",

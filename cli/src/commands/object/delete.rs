@@ -2,6 +2,7 @@
 
 use pacsvault_cli_args::ObjectDelete;
 use pacsvault_client::Client;
+use pacsvault_client::jobs::plan_request;
 use pacsvault_model::{
     ids::{ObjectKey, VersionNumber},
     wire::v1::JobKind,
@@ -12,7 +13,7 @@ use serde_json::{Value, json};
 use crate::{
     commands::shared::{
         destructive::{execute_or_request_approval, request_deletion},
-        jobs::{self, Plan},
+        jobs,
     },
     context::Context,
     failure::Failure,
@@ -95,9 +96,9 @@ async fn delete_study(
     study: String,
     yes: bool,
 ) -> Result<(), Failure> {
-    let plan = Plan::fetch(
+    let plan = jobs::fetch_plan(
         client,
-        jobs::request(JobKind::Delete),
+        plan_request(JobKind::Delete),
         std::slice::from_ref(&study),
         None,
     )

@@ -1,6 +1,7 @@
 //! The `study restore` and `object restore` commands, which perform point-in-time recovery.
 
 use pacsvault_cli_args::Restore;
+use pacsvault_client::jobs::{Plan, plan_request};
 use pacsvault_model::{
     catalog::{command::GovernanceCommand, history::RestorePoint},
     ids::{ObjectKey, VersionNumber},
@@ -10,7 +11,7 @@ use pacsvault_ports::peer::{Class, ErrorCode};
 use serde_json::{Value, json};
 
 use crate::{
-    commands::shared::jobs::{self, Plan},
+    commands::shared::jobs,
     context::Context,
     failure::Failure,
     output::{
@@ -38,9 +39,9 @@ pub async fn run(context: &Context, args: Restore) -> Result<(), Failure> {
         as_of_millis: Some(time.0),
         delete_newer: args.delete_newer,
         undo_identity: args.undo_identity,
-        ..jobs::request(JobKind::Restore)
+        ..plan_request(JobKind::Restore)
     };
-    let mut plan = Plan::fetch(&client, request, &args.names, args.patient.clone()).await?;
+    let mut plan = jobs::fetch_plan(&client, request, &args.names, args.patient.clone()).await?;
     if plan.items.is_empty() && args.patient.is_some() {
         return Err(Failure::new(
             ErrorCode::NotFound,

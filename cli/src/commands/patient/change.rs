@@ -1,16 +1,19 @@
 //! The `patient merge` and `patient update` commands, which store standing rules.
 
 use pacsvault_cli_args::{Merge, PatientChange, PatientUpdate};
-use pacsvault_client::Client;
+use pacsvault_client::{
+    Client,
+    curation::{
+        merge::MergePlan,
+        patient::{label_text, parse_values, plan_rows},
+    },
+};
 use pacsvault_dicom::DEMOGRAPHIC_TAGS;
-use pacsvault_dicom::Demographics;
 use pacsvault_model::wire::v1::{self, change_patient_request::Change};
 use pacsvault_ports::peer::ErrorCode;
-use serde_json::{Value, json};
 
 use super::lookup::unknown_patient;
 use crate::{
-    commands::shared::patient::{label_text, parse_values, with_patient},
     context::Context,
     failure::Failure,
     output::{eprint_line, print_records, report_done, report_dry_run},
@@ -21,77 +24,18 @@ const PLAN_FIELDS: [&str; 6] = ["role", "patient", "name", "birth_date", "sex", 
 /// Merges a patient into another, or undoes such a merge. Without `--yes`, only shows both.
 pub async fn merge(context: &Context, args: Merge) -> Result<(), Failure> {
     let client = context.connect()?;
-    let change = |target: &str| {
-        if args.undo {
-            Change::UnmergeFrom(target.to_owned())
-        } else {
-            Change::MergeInto(target.to_owned())
+    let request = dry_run_request(&client, &args.from, &args.values, &args.confirmation)?;
+    let plan = MergePlan::new(&client, request, &args.into, args.undo).await?;
+    print_records(context.out, &PLAN_FIELDS, plan.rows.clone());
+    if plan.is_needed {
+        for warning in plan.warnings.iter().filter(|_| !context.out.json) {
+            eprint_line(format!("warning: {warning}"));
         }
-    };
-    let request = v1::ChangePatientRequest {
-        change: Some(change(&args.into)),
-        ..dry_run_request(&client, &args.from, &args.values, &args.confirmation)?
-    };
-    let plan = client.patients().change(request.clone()).await?;
-    let source = describe(&client, &plan.patient).await?;
-    let target = describe(&client, &plan.target).await?;
-    // The plan shows the demographics that the studies of the source have without the merge.
-    let source_demographics = if source.survivor == source.patient {
-        &source.presented
-    } else {
-        &source.received
-    };
-    let mut rows = plan_rows("source", &source, source_demographics);
-    rows.extend(plan_rows("target", &target, &target.presented));
-    print_records(context.out, &PLAN_FIELDS, rows);
-    let source_label = label_text(&plan.patient);
-    let target_label = label_text(&plan.target);
-    if !plan.changed {
-        let state = if args.undo { "not" } else { "already" };
-        let message = format!("\nPatient {source_label} is {state} merged into {target_label}.");
-        return report_done(context.out, message);
+        if !args.confirmation.yes {
+            return report_dry_run(context.out);
+        }
     }
-    if !args.undo && !context.out.json {
-        warn_about_demographics(&source, &target, args.values.is_empty());
-    }
-    if !args.confirmation.yes {
-        return report_dry_run(context.out);
-    }
-    // The exact labels select the patients in the plan, even if another issuer has appeared since.
-    let confirmed = v1::ChangePatientRequest {
-        patient: plan.patient,
-        change: Some(change(&plan.target)),
-        dry_run: false,
-        ..request
-    };
-    client.patients().change(confirmed).await?;
-    let message = if args.undo {
-        format!("\nUndid the merge of patient {source_label} into {target_label}.")
-    } else {
-        format!("\nMerged patient {source_label} into {target_label}.")
-    };
-    report_done(context.out, message)
-}
-
-fn warn_about_demographics(
-    source: &v1::PatientDescription,
-    target: &v1::PatientDescription,
-    copies_demographics: bool,
-) {
-    let has_other_birth_date = source.presented.iter().map(Demographics::from).any(|own| {
-        let mut others = target.presented.iter().map(Demographics::from);
-        others.any(|other| own.has_other_birth_date(&other))
-    });
-    if has_other_birth_date {
-        eprint_line("warning: the birth dates differ; check that both IDs belong to one person");
-    }
-    if copies_demographics && target.studies.is_empty() && !source.studies.is_empty() {
-        eprint_line(
-            "warning: the target has no studies, so the source keeps its name, birth date and sex; \
-             to change them, add PatientName=NAME and other values, or run `pacsvault patient \
-             update` later",
-        );
-    }
+    report_done(context.out, format!("\n{}", plan.execute(&client).await?))
 }
 
 /// Updates the demographics of a patient, or undoes all updates. Without `--yes`, only shows them.
@@ -181,29 +125,4 @@ fn dry_run_request(
 async fn describe(client: &Client, label: &str) -> Result<v1::PatientDescription, Failure> {
     let tenant = &client.config().tenant;
     Ok(client.patients().describe(tenant, label).await?)
-}
-
-/// Returns one row for each of `demographics`, or a single row if there are none.
-fn plan_rows(
-    role: &str,
-    patient: &v1::PatientDescription,
-    demographics: &[v1::PatientSummary],
-) -> Vec<Value> {
-    let unknown = [v1::PatientSummary::default()];
-    let demographics = if demographics.is_empty() {
-        &unknown
-    } else {
-        demographics
-    };
-    let to_row = |summary: &v1::PatientSummary| {
-        let summary = v1::PatientSummary {
-            patient: patient.patient.clone(),
-            ..summary.clone()
-        };
-        with_patient(
-            json!({"role": role, "studies": patient.studies.len()}),
-            &summary,
-        )
-    };
-    demographics.iter().map(to_row).collect()
 }

@@ -1,6 +1,8 @@
 //! The `patient erase` command.
 
 use pacsvault_cli_args::ErasureWait;
+use pacsvault_client::curation::patient::with_patients;
+use pacsvault_client::jobs::plan_request;
 use pacsvault_model::wire::v1::JobKind;
 use pacsvault_ports::peer::ErrorCode;
 use serde_json::json;
@@ -8,8 +10,7 @@ use serde_json::json;
 use crate::{
     commands::shared::{
         erasure::{erased_studies, report_started, require_complete},
-        jobs::{self, Plan},
-        patient::with_patients,
+        jobs,
     },
     context::Context,
     failure::Failure,
@@ -27,7 +28,7 @@ pub async fn run(
 ) -> Result<(), Failure> {
     let client = context.connect()?;
     let out = context.out;
-    let plan = Plan::fetch(&client, jobs::request(JobKind::Erase), studies, patient).await?;
+    let plan = jobs::fetch_plan(&client, plan_request(JobKind::Erase), studies, patient).await?;
     let rows = plan.statuses().map(|(status, item)| {
         let row = json!({
             "study": status.scope,
@@ -45,7 +46,7 @@ pub async fn run(
     if let Err(failure) = plan.check_unblocked()
         && failure.code == ErrorCode::AmbiguousPatient
     {
-        return Err(failure);
+        return Err(failure.into());
     }
     if !yes {
         return report_dry_run(out);

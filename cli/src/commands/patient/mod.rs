@@ -7,6 +7,7 @@ mod lookup;
 mod show;
 
 use pacsvault_cli_args::{ErasureWait, Patient};
+use pacsvault_client::audit::DISCLOSURE_ACTIONS;
 use pacsvault_model::ids::{ObjectScope, Uid};
 
 use super::{
@@ -14,17 +15,6 @@ use super::{
     shared::{erasure::require_complete, retention_status::fetch_patient_statuses},
 };
 use crate::{context::Context, failure::Failure, output::print_records};
-
-/// The audit actions that disclose a patient's data or control its disclosure.
-const DISCLOSURE_ACTIONS: [&str; 7] = [
-    "search",
-    "list",
-    "read",
-    "export",
-    "emergency",
-    "share",
-    "revoke-share",
-];
 
 pub async fn run(context: &Context, command: Patient) -> Result<(), Failure> {
     match command {

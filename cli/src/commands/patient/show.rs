@@ -1,14 +1,12 @@
 //! The `patient show` command.
 
+use pacsvault_client::curation::patient::{label_text, with_patient, with_patients};
 use pacsvault_model::wire::v1;
 use serde_json::{Value, json};
 
 use super::lookup::describe_survivor;
 use crate::{
-    commands::shared::{
-        patient::{label_text, with_patient, with_patients},
-        retention_status::fetch_patient_statuses,
-    },
+    commands::shared::retention_status::fetch_patient_statuses,
     context::Context,
     failure::Failure,
     output::{Output, print_records, time_text},

@@ -2,16 +2,15 @@
 
 use std::time::{Duration, Instant};
 
-use pacsvault_client::Client;
-use pacsvault_model::{
-    catalog::{Command, approval::COMMANDS_MAX, command::GovernanceCommand, jobs::state_name},
-    wire::{
-        parse_all,
-        v1::{self, JobKind, JobState},
-    },
+use pacsvault_client::{
+    Client,
+    jobs::{Plan, fetch, obstacle, progress, reported_error, start_commands},
 };
-use pacsvault_ports::peer::{Class, ErrorCode, RequestError};
-use pacsvault_transport::status::invalid_argument;
+use pacsvault_model::{
+    catalog::{Command, command::GovernanceCommand, jobs::state_name},
+    wire::v1::{self, JobKind, JobState},
+};
+use pacsvault_ports::peer::{Class, ErrorCode};
 use serde_json::{Value, json};
 
 use super::destructive::execute_or_request_approval;
@@ -27,104 +26,50 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How long a command waits for a job that is blocked, or for a cluster that does not respond.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// All pages of a plan.
-#[derive(Default)]
-pub struct Plan {
-    pub items: Vec<v1::PlanItem>,
-    pub steps: Vec<Command>,
-}
-
-impl Plan {
-    /// Plans `request` for the named studies and buckets, for `patient`, or else for the tenant.
-    pub async fn fetch(
-        client: &Client,
-        mut request: v1::PlanJobRequest,
-        names: &[String],
-        patient: Option<String>,
-    ) -> Result<Self, Failure> {
-        // An empty patient ID would select every study of the tenant.
-        if patient
-            .as_ref()
-            .is_some_and(|patient| patient.trim().is_empty())
-        {
-            return Err(Failure::usage("--patient must not be empty"));
-        }
-        request.patient = patient.unwrap_or_default();
-        let tenant = &client.config().tenant;
-        let mut plan = Self::default();
-        if names.is_empty() {
-            plan.add(client, request.clone(), tenant).await?;
-        }
-        for name in names {
-            let scope = parse_scope(client, name)?;
-            if scope.tenant != *tenant {
-                return Err(
-                    Failure::usage(format!("{scope} belongs to a different tenant"))
-                        .with_hint(format!("add --tenant {}", scope.tenant)),
-                );
-            }
-            let item_count = plan.items.len();
-            plan.add(client, request.clone(), &scope).await?;
-            if plan.items.len() == item_count {
-                let is_trash = matches!(request.kind(), JobKind::Restore | JobKind::Purge)
-                    && request.as_of_millis.is_none();
-                return Err(no_objects_failure(&if is_trash {
-                    format!("the trash of {name}")
-                } else {
-                    name.clone()
-                }));
-            }
-        }
-        Ok(plan)
+/// Plans `request` for the named studies and buckets, for `patient`, or else for the tenant.
+pub async fn fetch_plan(
+    client: &Client,
+    mut request: v1::PlanJobRequest,
+    names: &[String],
+    patient: Option<String>,
+) -> Result<Plan, Failure> {
+    // An empty patient ID would select every study of the tenant.
+    if patient
+        .as_ref()
+        .is_some_and(|patient| patient.trim().is_empty())
+    {
+        return Err(Failure::usage("--patient must not be empty"));
     }
-
-    /// Fails with the reason of the first item that the job omits.
-    pub fn check_unblocked(&self) -> Result<(), Failure> {
-        match self.items.iter().find(|item| !item.blocked_by.is_empty()) {
-            Some(item) => Err(reported_failure(
-                &item.blocked_code,
-                item.blocked_by.clone(),
-            )),
-            None => Ok(()),
-        }
+    request.patient = patient.unwrap_or_default();
+    let tenant = &client.config().tenant;
+    let mut plan = Plan::default();
+    if names.is_empty() {
+        plan.add(client, request.clone(), tenant).await?;
     }
-
-    pub fn statuses(&self) -> impl Iterator<Item = (&v1::RetentionStatus, &v1::PlanItem)> {
-        self.items
-            .iter()
-            .filter_map(|item| Some((item.status.as_ref()?, item)))
-    }
-
-    async fn add(
-        &mut self,
-        client: &Client,
-        mut request: v1::PlanJobRequest,
-        scope: &impl ToString,
-    ) -> Result<(), Failure> {
-        request.scope = scope.to_string();
-        loop {
-            let page = client.call(request.clone()).await?;
-            self.items.extend(page.items);
-            self.steps.append(
-                &mut parse_all("steps", page.steps)
-                    .map_err(|invalid| invalid_argument(&invalid))?,
+    for name in names {
+        let scope = parse_scope(client, name)?;
+        if scope.tenant != *tenant {
+            return Err(
+                Failure::usage(format!("{scope} belongs to a different tenant"))
+                    .with_hint(format!("add --tenant {}", scope.tenant)),
             );
-            request.page_token = page.next_page_token;
-            if request.page_token.is_empty() {
-                return Ok(());
-            }
+        }
+        let item_count = plan.items.len();
+        plan.add(client, request.clone(), &scope).await?;
+        if plan.items.len() == item_count {
+            let is_trash = matches!(request.kind(), JobKind::Restore | JobKind::Purge)
+                && request.as_of_millis.is_none();
+            return Err(no_objects_failure(&if is_trash {
+                format!("the trash of {name}")
+            } else {
+                name.clone()
+            }));
         }
     }
+    Ok(plan)
 }
 
-pub fn request(kind: JobKind) -> v1::PlanJobRequest {
-    v1::PlanJobRequest {
-        kind: kind.into(),
-        ..v1::PlanJobRequest::default()
-    }
-}
-
-/// Starts a job for every [`COMMANDS_MAX`] steps, and waits until they have succeeded. If they require
+/// Starts the jobs that execute `steps`, and waits until they have succeeded. If they require
 /// two-person approval, requests it and fails instead.
 pub async fn run(
     context: &Context,
@@ -132,15 +77,7 @@ pub async fn run(
     kind: JobKind,
     steps: &[Command],
 ) -> Result<Vec<v1::Job>, Failure> {
-    let start = |steps: &[Command]| {
-        GovernanceCommand::StartJob {
-            id: format!("{:012x}", client.env().random() >> 16),
-            kind,
-            steps: steps.to_vec(),
-        }
-        .into()
-    };
-    let commands: Vec<Command> = steps.chunks(COMMANDS_MAX).map(start).collect();
+    let commands = start_commands(client, kind, steps);
     execute_or_request_approval(context, client, &commands).await?;
     follow_started(context, client, &commands).await
 }
@@ -219,57 +156,11 @@ pub async fn wait(
     );
     let failure = match report {
         Some(report) => {
-            reported_failure(&report.error_code, format!("{summary}: {}", report.error))
+            reported_error(&report.error_code, format!("{summary}: {}", report.error)).into()
         }
         None => Failure::new(ErrorCode::JobIncomplete, summary),
     };
     Err(failure.with_hint(hint))
-}
-
-pub async fn fetch(client: &Client, id: &str) -> Result<v1::Job, RequestError> {
-    let tenant = &client.config().tenant;
-    let request = v1::ListJobsRequest {
-        tenant: tenant.to_string(),
-        id: id.to_owned(),
-    };
-    let not_found = || {
-        RequestError::new(
-            Class::NotFound,
-            ErrorCode::NotFound,
-            format!("job {id} not found in tenant {tenant}"),
-        )
-    };
-    client
-        .call(request)
-        .await?
-        .jobs
-        .pop()
-        .filter(|job| job.id == id)
-        .ok_or_else(not_found)
-}
-
-/// Returns the completed and the total work, in instances for a transfer and otherwise in steps.
-pub fn progress(job: &v1::Job) -> (u64, u64) {
-    match &job.current {
-        Some(report) if report.total_instances > 0 => {
-            (report.done_instances.into(), report.total_instances.into())
-        }
-        _ => (job.done, job.done + job.remaining),
-    }
-}
-
-/// Returns the error after which the current step is being retried.
-pub fn obstacle(job: &v1::Job) -> Option<&v1::StepReport> {
-    job.current
-        .as_ref()
-        .filter(|report| !report.finished && !report.error.is_empty())
-}
-
-fn reported_failure(code: &str, message: String) -> Failure {
-    Failure::new(
-        ErrorCode::from_name(code).unwrap_or(ErrorCode::Rejected),
-        message,
-    )
 }
 
 struct Started<'a>(&'a str);

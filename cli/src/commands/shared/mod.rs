@@ -7,7 +7,6 @@ pub mod health;
 pub mod health_report;
 pub mod jobs;
 pub mod keyring;
-pub mod patient;
 pub mod retention_status;
 pub mod version;
 pub mod view;

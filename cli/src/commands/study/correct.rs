@@ -1,23 +1,18 @@
 //! The `study correct` command, which overrides attributes without modifying the stored files.
 
-use std::collections::BTreeSet;
-
-use pacsvault_admin::identity::correction::CorrectableStudy;
 use pacsvault_cli_args::Correct;
 use pacsvault_client::{
-    Client,
     correction::{corrected_attributes, reason},
+    curation::correction::CorrectableStudy,
 };
 use pacsvault_dicom::{
-    PatientId,
     correction::{is_correctable, parse_target_patients},
-    keyword, patient_label, tags,
+    keyword,
 };
 use pacsvault_model::catalog::{CommittedVersion, command::Attribute};
 use serde_json::{Map, Value, json};
 
 use crate::{
-    commands::shared::patient::parse_values,
     context::Context,
     failure::Failure,
     output::{Listing, Row, eprint_line, time_text},
@@ -35,67 +30,6 @@ fn attributes_after(history: &[CommittedVersion], number: u32) -> Result<Vec<Att
         ))
         .with_hint("run `pacsvault study correct STUDY` to list the corrections")),
     }
-}
-
-/// Returns the original patient IDs whose instances a correction applies to.
-///
-/// `stored` contains the patient IDs with which the study's instances were stored, `previous` those
-/// that the active correction applies to, and `requested` those given with `--original-patient`. A
-/// study has only one active correction, so the result must include all of `previous`.
-fn select_original_patients(
-    stored: BTreeSet<String>,
-    previous: &BTreeSet<String>,
-    requested: &[String],
-) -> Result<BTreeSet<String>, Failure> {
-    let is_unambiguous = requested.is_empty() && (stored.len() == 1 || stored == *previous);
-    let selected = if is_unambiguous {
-        stored.clone()
-    } else {
-        let resolve = |text: &String| resolve_label(&stored, text);
-        requested.iter().map(resolve).collect()
-    };
-    if selected.is_empty() || !selected.is_subset(&stored) {
-        return Err(Failure::usage(format!(
-            "cannot determine which instances to correct: the study's instances were stored with \
-             the patient IDs {stored:?}"
-        ))
-        .with_hint(
-            "add --original-patient ID for each of these patient IDs that the correction applies \
-             to",
-        ));
-    }
-    if !previous.is_subset(&selected) {
-        return Err(Failure::usage(format!(
-            "cannot correct the study: it can have only one active correction, and the current \
-             one applies to the instances of {previous:?}"
-        ))
-        .with_hint(
-            "if these IDs belong to the same patient, specify each with --original-patient; \
-             otherwise remove the current correction with `--revert-to 0`",
-        ));
-    }
-    Ok(selected)
-}
-
-/// Returns the label in `stored` that `text` names, which is a label, an ID that only one issuer
-/// uses, or the name of a patient without an ID. Returns `text` if there is no such label.
-fn resolve_label(stored: &BTreeSet<String>, text: &str) -> String {
-    let wanted = PatientId::parse(text);
-    let has_same_id = |label: &&String| {
-        let pair = PatientId::parse(label).zip(wanted.as_ref());
-        !text.contains('@') && pair.is_some_and(|(own, wanted)| own.id == wanted.id)
-    };
-    let name = Attribute {
-        tag: tags::PATIENT_NAME,
-        value: text.to_owned(),
-    };
-    let mut candidates = Vec::from_iter(wanted.iter().map(PatientId::to_string));
-    if let [only] = Vec::from_iter(stored.iter().filter(has_same_id))[..] {
-        candidates.push(only.clone());
-    }
-    candidates.push(patient_label(&[name]));
-    let found = candidates.into_iter().find(|label| stored.contains(label));
-    found.unwrap_or_else(|| text.to_owned())
 }
 
 /// One correction of a study.
@@ -194,7 +128,15 @@ pub async fn correct(context: &Context, args: Correct) -> Result<(), Failure> {
     let study = CorrectableStudy::load(&client, &args.study).await?;
     let attributes = match args.revert_to {
         Some(number) => attributes_after(&history, number)?,
-        None => new_correction(&client, &study, &args).await?,
+        None => {
+            let correction = study
+                .plan(&client, &args.values, &args.original_patients)
+                .await?;
+            if let Some(warning) = correction.warning {
+                eprint_line(format!("warning: {warning}"));
+            }
+            correction.attributes
+        }
     };
     client
         .corrections()
@@ -202,83 +144,4 @@ pub async fn correct(context: &Context, args: Correct) -> Result<(), Failure> {
         .await?;
     print_corrections(context, &client.corrections().history(&args.study).await?);
     Ok(())
-}
-
-/// Returns the current correction of `study` with the values in `args` added.
-async fn new_correction(
-    client: &Client,
-    study: &CorrectableStudy,
-    args: &Correct,
-) -> Result<Vec<Attribute>, Failure> {
-    let values = parse_values(
-        &args.values,
-        is_correctable,
-        "only patient and study attributes can be corrected, such as PatientName, PatientID, \
-         StudyDate and AccessionNumber",
-    )?;
-    if values.is_empty() {
-        return Err(Failure::usage(
-            "specify at least one corrected value, for example PatientID=4711",
-        ));
-    }
-    if args.original_patients.is_empty() && study.has_late_instances() {
-        let message = "cannot determine which instances to correct: some arrived after the study was \
-                       reassigned, and may show the former patient";
-        let hint = "if they do, run `pacsvault study split` first; otherwise add --original-patient ID \
-                    to reassign them too";
-        return Err(Failure::usage(message).with_hint(hint));
-    }
-    let patients = select_original_patients(
-        study.original_patients(),
-        &study.corrected_patients(),
-        &args.original_patients,
-    )?;
-    let correction = study.correction_with(client, &patients, &values).await?;
-    if correction.removes_name {
-        eprint_line(
-            "warning: the correction leaves the study without a patient name; to add the \
-             demographics, correct PatientName, PatientBirthDate and PatientSex",
-        );
-    }
-    Ok(correction.attributes)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn later_correction_must_cover_the_same_original_patients() {
-        let id_set = |text: &str| {
-            text.split_whitespace()
-                .map(str::to_owned)
-                .collect::<BTreeSet<_>>()
-        };
-        let select = |stored, previous, requested| {
-            select_original_patients(
-                id_set(stored),
-                &id_set(previous),
-                &Vec::from_iter(id_set(requested)),
-            )
-            .ok()
-        };
-        assert_eq!(
-            [select("A", "", ""), select("A B", "A", "A")],
-            [Some(id_set("A")), Some(id_set("A"))]
-        );
-        assert_eq!(
-            select("A@North B @Doe", "", "A B@ Doe"),
-            Some(id_set("A@North B @Doe"))
-        );
-        assert_eq!(select("A@North A@South", "", "A"), None);
-        assert_eq!(
-            [
-                select("A B", "", ""),
-                select("A B", "A", ""),
-                select("A B", "A", "B"),
-                select("A", "", "Z")
-            ],
-            [const { None }; 4]
-        );
-    }
 }

@@ -1,11 +1,12 @@
 //! The `study history` command, which shows the audit records of a study.
 
+use pacsvault_client::audit::add_table_details;
 use pacsvault_model::ids::{ObjectScope, Uid};
 use pacsvault_ports::peer::ErrorCode;
 use serde_json::Value;
 
 use crate::{
-    commands::audit::{add_table_details, read_history},
+    commands::audit::read_history,
     context::Context,
     failure::Failure,
     output::{eprint_line, print_records},

@@ -2,23 +2,21 @@
 //! study presents.
 
 use pacsvault_cli_args::{InstanceSelection, ReasonCode};
+use pacsvault_client::curation::patient::{patient_text, series_rows, summary_of, with_patient};
 use pacsvault_client::identity::{
-    Selection, SeriesSummary,
+    Selection,
     rejection::{Reinstatement, Rejection},
     relocation::{self, Plan},
 };
+use pacsvault_client::jobs::move_step;
 use pacsvault_model::{
-    catalog::command::GovernanceCommand,
-    ids::{ObjectScope, Uid},
-    wire::v1::{JobKind, RejectionReason, job_task},
+    ids::Uid,
+    wire::v1::{JobKind, RejectionReason},
 };
 use serde_json::{Value, json};
 
 use crate::{
-    commands::shared::{
-        jobs,
-        patient::{patient_text, summary_of, with_patient},
-    },
+    commands::shared::jobs,
     context::Context,
     failure::Failure,
     output::{Report, count_text, print_records, report_done, report_dry_run},
@@ -47,7 +45,7 @@ pub async fn reject(
     print_records(
         context.out,
         &SERIES_FIELDS,
-        rows("reject", rejection.series()),
+        series_rows("reject", rejection.series()),
     );
     if !yes {
         return report_dry_run(context.out);
@@ -73,8 +71,8 @@ pub async fn reinstate(
     let client = context.connect()?;
     let reinstatement =
         Reinstatement::plan(client.tenant_archive(), &to_selection(selection)).await?;
-    let mut planned = rows("reinstate", reinstatement.hidden_series());
-    planned.extend(rows("reject-copy", reinstatement.copied_series()));
+    let mut planned = series_rows("reinstate", reinstatement.hidden_series());
+    planned.extend(series_rows("reject-copy", reinstatement.copied_series()));
     print_records(context.out, &SERIES_FIELDS, planned);
     if !yes {
         return report_dry_run(context.out);
@@ -107,7 +105,11 @@ pub async fn relocate(
                 return Ok(());
             }
         };
-    print_records(out, &SERIES_FIELDS, rows("move", &relocation.series()));
+    print_records(
+        out,
+        &SERIES_FIELDS,
+        series_rows("move", &relocation.series()),
+    );
     let study = relocation.target_study();
     let patient = summary_of(relocation.target_patient().as_ref());
     if out.json {
@@ -127,17 +129,9 @@ pub async fn relocate(
     if !yes {
         return report_dry_run(out);
     }
-    let instances = Vec::from_iter(relocation.instances().iter().map(Uid::to_string));
-    let instance_count = instances.len();
-    let task = job_task::Move {
-        instances,
-        target: target.map(|uid| uid.to_string()).unwrap_or_default(),
-    };
-    let step = GovernanceCommand::Task(
-        ObjectScope::for_study(&client.config().tenant, selection.study),
-        job_task::Kind::Move(task),
-    );
-    jobs::run(context, &client, JobKind::Move, &[step.into()]).await?;
+    let instance_count = relocation.instances().len();
+    let step = move_step(&client, selection.study, &relocation.instances(), target);
+    jobs::run(context, &client, JobKind::Move, &[step]).await?;
     out.print(&Moved {
         study,
         instance_count,
@@ -152,21 +146,6 @@ fn to_selection(args: InstanceSelection) -> Selection {
         instances: args.instances,
         patient: args.patient,
     }
-}
-
-fn rows<'a>(action: &str, series: impl IntoIterator<Item = &'a SeriesSummary>) -> Vec<Value> {
-    let to_row = |series: &SeriesSummary| {
-        let row = json!({
-            "action": action,
-            "study": series.study.as_str(),
-            "series": series.series.as_str(),
-            "modality": series.modality,
-            "description": series.description,
-            "instances": series.instance_count,
-        });
-        with_patient(row, &summary_of(series.patient.as_ref()))
-    };
-    series.into_iter().map(to_row).collect()
 }
 
 /// A completed move or split.

@@ -1,10 +1,7 @@
 //! The `study send` command, which has a gateway send a study to a peer.
 
-use pacsvault_model::{
-    catalog::command::GovernanceCommand,
-    ids::{ObjectScope, Uid},
-    wire::v1::{JobKind, job_task},
-};
+use pacsvault_client::jobs::{progress, send_step};
+use pacsvault_model::{ids::Uid, wire::v1::JobKind};
 
 use crate::{
     commands::shared::jobs,
@@ -20,22 +17,9 @@ pub async fn run(
     through: Option<String>,
 ) -> Result<(), Failure> {
     let client = context.connect()?;
-    let config = client.config();
-    let send = job_task::Send {
-        peer: peer.to_owned(),
-        gateway: through.unwrap_or_default(),
-        site: config
-            .site
-            .as_ref()
-            .map(ToString::to_string)
-            .unwrap_or_default(),
-    };
-    let step = GovernanceCommand::Task(
-        ObjectScope::for_study(&config.tenant, study.clone()),
-        job_task::Kind::Send(send),
-    );
-    let ended = jobs::run(context, &client, JobKind::Send, &[step.into()]).await?;
-    let count: u64 = ended.iter().map(|job| jobs::progress(job).0).sum();
+    let step = send_step(&client, study, peer, through);
+    let ended = jobs::run(context, &client, JobKind::Send, &[step]).await?;
+    let count: u64 = ended.iter().map(|job| progress(job).0).sum();
     report_done(
         context.out,
         format!("Sent {} to {peer}.", count_text(count, "instance")),

@@ -390,7 +390,7 @@ fn governance_commands_match_the_table() {
         ),
         (
             GovernanceCommand::Approve(digest),
-            "o DirectToLeader PendingRequest",
+            "go DirectToLeader PendingRequest",
         ),
         (
             GovernanceCommand::Decide {

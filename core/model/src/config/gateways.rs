@@ -68,6 +68,9 @@ section! {
         /// The Issuer of Patient ID for each FHIR identifier system, as `SYSTEM=ISSUER`. An empty
         /// issuer selects the patients that have none.
         patient_id_systems: BTreeMap<String, String> = BTreeMap::new() => check_id_systems;
+        /// The URL that opens a study in a viewer, in which `{study}` stands for the Study Instance
+        /// UID. The web application links each study to it.
+        viewer_url: Option<String> = None => optional(check_viewer_url);
     }
 }
 
@@ -303,6 +306,13 @@ fn optional(
 
 fn check_not_empty(text: &str) -> Result<(), String> {
     require(!text.is_empty(), "must not be empty")
+}
+
+fn check_viewer_url(url: &str) -> Result<(), String> {
+    require(
+        (url.starts_with("https://") || url.starts_with("http://")) && url.contains("{study}"),
+        "expected an HTTP or HTTPS URL that contains {study}",
+    )
 }
 
 fn check_region(region: &str) -> Result<(), String> {

@@ -1,5 +1,4 @@
-//! Authentication for the web interfaces: a node's console, and a gateway's DICOMweb endpoint and
-//! study browser.
+//! Authentication for the web application, which nodes and gateways serve, and for DICOMweb.
 //!
 //! # Invariants
 //!
@@ -28,6 +27,7 @@ use std::{
     fmt, fs,
     net::{IpAddr, SocketAddr},
     path::{Path, PathBuf},
+    time::Duration,
 };
 
 use http::{HeaderMap, StatusCode, Version};
@@ -40,7 +40,7 @@ use pacsvault_ports::{
 };
 
 use self::{
-    sessions::{SessionCredential, Sessions},
+    sessions::{Session, SessionCredential, Sessions, random},
     throttle::{Attempt, Throttle, Throttled},
     verification::VerificationThrottle,
 };
@@ -48,15 +48,23 @@ use crate::{
     http_request::{
         HeaderError, RequestSource, bearer_token, client_address, cookie, single_header,
     },
-    oidc::Login,
+    oidc::{Login, Tokens},
 };
 
 /// The path that starts an OpenID Connect sign-in and receives the provider's redirect.
 pub const OIDC_PATH: &str = "/sign-in/oidc";
+/// The query with which [`OIDC_PATH`] starts a multi-factor authentication. It also precedes the
+/// secret of that sign-in.
+const STEP_UP: &str = "mfa";
+/// Browsers limit a cookie to 4,096 bytes, so a session can occupy several.
+const COOKIE_VALUE_BYTES_MAX: usize = 3_900;
+const SESSION_COOKIES_MAX: usize = 6;
+/// How often the time of a session's last request is renewed.
+const ACTIVITY_INTERVAL_MS: u64 = 60_000;
 /// The minimum token length. 24 hexadecimal digits provide 96 bits, which are infeasible to guess
 /// over a network.
 const TOKEN_CHARS_MIN: usize = 24;
-/// The size limit of an ID token. A node accepts 16 KiB of request headers in total.
+/// The size limit of a user's token. A node accepts 16 KiB of request headers in total.
 const ID_TOKEN_BYTES_MAX: usize = 12 << 10;
 /// The size limit of the purpose of use. The cluster checks the value itself.
 const PURPOSE_BYTES_MAX: usize = 64;
@@ -196,7 +204,8 @@ pub struct WebRequest {
     /// Whether a browser sent the request on behalf of a page of another origin.
     pub is_cross_origin: bool,
     bearer_token: Option<String>,
-    session_id: Option<String>,
+    session_parts: Vec<String>,
+    activity: String,
     login_secret: Option<String>,
     purpose: String,
     /// Whether the request is addressed to a loopback name and shows no sign of a proxy.
@@ -228,7 +237,6 @@ pub struct SignInRedirect {
 /// Authenticates requests to a web interface. See the module documentation for the rules.
 pub struct HttpAuthenticator {
     interface: Interface,
-    port: u16,
     settings: AccessSettings,
     sessions: Sessions,
     token_throttle: Throttle,
@@ -237,31 +245,26 @@ pub struct HttpAuthenticator {
 }
 
 impl HttpAuthenticator {
-    /// Creates the authenticator of the interface that listens on `port`.
+    /// Creates an authenticator. Without a `session_key`, no other process can resume its sessions.
     ///
     /// # Errors
     ///
     /// Fails if the token file is unreadable or does not contain a valid token.
     pub fn new(
         interface: Interface,
-        port: u16,
         settings: AccessSettings,
+        session_key: Option<&[u8; 32]>,
     ) -> Result<Self, TokenFileError> {
         let authenticator = Self {
             interface,
-            port,
             settings,
-            sessions: Sessions::default(),
+            sessions: Sessions::new(session_key),
             token_throttle: Throttle::new(WRONG_TOKENS_MAX),
             oidc_throttle: Throttle::new(OIDC_REQUESTS_MAX),
             verification_throttle: VerificationThrottle::new(),
         };
         authenticator.token_digest()?;
         Ok(authenticator)
-    }
-
-    pub fn allows_anonymous(&self) -> bool {
-        self.settings.allow_anonymous
     }
 
     /// Reads the source and the credentials of a request that arrived on a connection from
@@ -304,7 +307,16 @@ impl HttpAuthenticator {
         // Browsers do not use HTTP/1.0, but some proxies do, without adding a header.
         let is_proxied = version < Version::HTTP_11
             || PROXY_HEADERS.iter().any(|name| headers.contains_key(*name));
-        let session_id = cookie(headers, &self.cookie_name("session", &source))?;
+        let mut session_parts = Vec::new();
+        while session_parts.len() < SESSION_COOKIES_MAX
+            && let Some(part) = cookie(
+                headers,
+                &self.cookie_name(&session_cookie(session_parts.len()), &source),
+            )?
+        {
+            session_parts.push(part.to_owned());
+        }
+        let activity = cookie(headers, &self.cookie_name("activity", &source))?;
         let login_secret = cookie(headers, &self.cookie_name("login", &source))?;
         let purpose = single_header(headers, "pacsvault-purpose")?;
         check_length("pacsvault-purpose header", purpose, PURPOSE_BYTES_MAX)?;
@@ -314,7 +326,8 @@ impl HttpAuthenticator {
             origin: origin.map(str::to_owned),
             is_cross_origin,
             bearer_token: token.map(str::to_owned),
-            session_id: session_id.map(str::to_owned),
+            session_parts,
+            activity: activity.unwrap_or_default().to_owned(),
             login_secret: login_secret.map(str::to_owned),
             purpose: purpose.unwrap_or_default().to_owned(),
             is_local: !is_proxied && source.address.is_loopback() && has_loopback_host(&source),
@@ -346,8 +359,8 @@ impl HttpAuthenticator {
             }
             return Ok(actor);
         }
-        match self.resume_session(request, now)? {
-            Some(SessionCredential::IdToken { token, .. }) => actor.token = token,
+        match self.session_credential(request, now)? {
+            Some(SessionCredential::User(tokens)) => actor.token = tokens.id_token,
             Some(SessionCredential::SharedToken(_)) => {
                 actor.client = format!("{}/token", self.interface);
             }
@@ -363,7 +376,7 @@ impl HttpAuthenticator {
         Ok(actor)
     }
 
-    /// Checks whether the client of `request` may have the cluster verify `token`, which is an ID
+    /// Checks whether the client of `request` may have the cluster verify `token`, which is a user's
     /// token or the secret of a share link.
     ///
     /// # Errors
@@ -409,16 +422,16 @@ impl HttpAuthenticator {
         now: WallMillis,
     ) -> Result<SignInRedirect, HttpAuthError> {
         let digest = self.check_token(request, token.trim(), now)?;
-        let cookie = self.start_session(request, SessionCredential::SharedToken(digest), now);
+        let credential = SessionCredential::SharedToken(digest.into());
         Ok(SignInRedirect {
             location: "/".to_owned(),
-            cookies: vec![cookie],
+            cookies: self.start_session(request, credential, now)?,
         })
     }
 
-    /// Handles a request for [`OIDC_PATH`]. An empty `query` starts a sign-in. Otherwise, `query`
-    /// is the provider's response and completes it. This function blocks on requests to the
-    /// provider.
+    /// Handles a request for [`OIDC_PATH`]. An empty `query` starts a sign-in, and `mfa` one with
+    /// multi-factor authentication. Any other query is the provider's response. This function blocks
+    /// on requests to the provider.
     ///
     /// # Errors
     ///
@@ -431,23 +444,14 @@ impl HttpAuthenticator {
         query: &str,
         now: WallMillis,
     ) -> Result<SignInRedirect, HttpAuthError> {
-        let rejected = |reason: &str| {
-            let message = format!("cannot sign in: {reason}");
-            let error = RequestError::new(Class::Reject, ErrorCode::Unauthenticated, message);
-            HttpAuthError::SignIn(error)
-        };
         let source = &request.source;
         self.throttle(&self.oidc_throttle, request, Attempt::Counted, now)?;
-        let oidc = oidc.ok_or_else(|| {
-            rejected(
-                "the access policy has no OpenID Connect provider; see \
-                 docs/operations/access-control.md",
-            )
-        })?;
+        let oidc = oidc.ok_or_else(no_provider)?;
         let mut login = Login::new(format!("{}{OIDC_PATH}", source.origin()));
-        if query.is_empty() {
+        if query.is_empty() || query == STEP_UP {
+            login.secret = format!("{query}.{}", login.secret);
             let location = login
-                .authorization_url(oidc, &[])
+                .authorization_url(oidc, query == STEP_UP)
                 .map_err(HttpAuthError::SignIn)?;
             let cookie = self.cookie("login", source, &login.secret, "Lax");
             return Ok(SignInRedirect {
@@ -462,70 +466,130 @@ impl HttpAuthenticator {
             }
             HttpAuthError::SignIn(error)
         })?;
-        if tokens.id_token.len() > ID_TOKEN_BYTES_MAX {
-            return Err(rejected(&format!(
-                "the ID token is larger than {ID_TOKEN_BYTES_MAX} bytes; configure the provider to \
-                 include fewer groups"
-            )));
-        }
-        if !is_jwt(&tokens.id_token) {
-            return Err(rejected("the provider's ID token is not a signed JWT"));
-        }
-        let credential = SessionCredential::IdToken {
-            subject: tokens.unverified_subject(),
-            token: tokens.id_token,
+        let mut cookies = self.start_session(request, user_credential(tokens)?, now)?;
+        cookies.push(self.expired_cookie("login", source));
+        let location = if login.secret.starts_with(STEP_UP) {
+            "/#/verified"
+        } else {
+            "/"
         };
         Ok(SignInRedirect {
-            location: "/".to_owned(),
-            cookies: vec![
-                self.start_session(request, credential, now),
-                self.expired_cookie("login", source),
-            ],
+            location: location.to_owned(),
+            cookies,
         })
     }
 
-    /// Ends the session of a request, and returns the `Set-Cookie` value that deletes its cookie.
-    pub fn sign_out(&self, request: &WebRequest) -> String {
-        if let Some(id) = &request.session_id {
-            self.sessions.end(id);
+    /// Returns the time until the ID token of the request's session expires, if it can be refreshed.
+    pub fn refreshable_for(&self, request: &WebRequest, now: WallMillis) -> Option<Duration> {
+        match self.resume(request, now)?.0.credential {
+            SessionCredential::User(tokens) if tokens.refresh_token.is_some() => {
+                Some(tokens.remaining_lifetime())
+            }
+            SessionCredential::User(_) | SessionCredential::SharedToken(_) => None,
         }
-        self.expired_cookie("session", &request.source)
     }
 
-    /// Replaces the session of a request with a new one, and returns the `Set-Cookie` value. The
-    /// cookie has no expiry, so that the browser does not keep it after it is closed.
+    /// Obtains new tokens for the session of a request, and returns the `Set-Cookie` values. This
+    /// extends none of its timeouts. The function blocks on requests to the provider.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`Self::oidc_sign_in`], or if the request has no session of a user.
+    pub fn refresh(
+        &self,
+        request: &WebRequest,
+        oidc: Option<&Oidc>,
+        now: WallMillis,
+    ) -> Result<Vec<String>, HttpAuthError> {
+        let no_session = HttpAuthError::CredentialsRequired(self.interface);
+        let (mut session, _) = self.resume(request, now).ok_or(no_session.clone())?;
+        let SessionCredential::User(tokens) = &session.credential else {
+            return Err(no_session);
+        };
+        self.throttle(&self.oidc_throttle, request, Attempt::Counted, now)?;
+        let tokens = tokens.refresh(oidc.ok_or_else(no_provider)?);
+        session.credential = user_credential(tokens.map_err(HttpAuthError::SignIn)?)?;
+        self.session_cookies(request, &session)
+    }
+
+    /// Returns the `Set-Cookie` value that restarts the idle timeout of the request's session, unless
+    /// that has just happened.
+    pub fn record_activity(&self, request: &WebRequest, now: WallMillis) -> Option<String> {
+        let (session, idle_ms) = self.resume(request, now)?;
+        (idle_ms >= ACTIVITY_INTERVAL_MS).then(|| self.activity_cookie(request, &session, now))
+    }
+
+    /// Ends the session of a request, and returns the `Set-Cookie` values that delete its cookies.
+    pub fn sign_out(&self, request: &WebRequest) -> Vec<String> {
+        self.sessions.end(&request.session_parts.concat());
+        let kinds = (0..request.session_parts.len().max(1)).map(session_cookie);
+        kinds
+            .chain(["activity".to_owned()])
+            .map(|kind| self.expired_cookie(&kind, &request.source))
+            .collect()
+    }
+
+    /// Replaces the session of a request with a new one, and returns the `Set-Cookie` values. The
+    /// cookies have no expiry, so that the browser does not keep them after it is closed.
     fn start_session(
         &self,
         request: &WebRequest,
         credential: SessionCredential,
         now: WallMillis,
-    ) -> String {
-        if let Some(previous_id) = &request.session_id {
-            self.sessions.end(previous_id);
+    ) -> Result<Vec<String>, HttpAuthError> {
+        self.sessions.end(&request.session_parts.concat());
+        let session = Session::new(credential, now);
+        let mut cookies = self.session_cookies(request, &session)?;
+        cookies.push(self.activity_cookie(request, &session, now));
+        Ok(cookies)
+    }
+
+    fn session_cookies(
+        &self,
+        request: &WebRequest,
+        session: &Session,
+    ) -> Result<Vec<String>, HttpAuthError> {
+        let source = &request.source;
+        let value = self.sessions.encode(session);
+        let mut cookies = Vec::new();
+        for (index, part) in value.as_bytes().chunks(COOKIE_VALUE_BYTES_MAX).enumerate() {
+            let part = String::from_utf8_lossy(part);
+            cookies.push(self.cookie(&session_cookie(index), source, &part, session.same_site()));
         }
-        let same_site = match credential {
-            SessionCredential::SharedToken(_) => "Strict",
-            // The browser arrives from the provider's site, and would withhold a strict cookie.
-            SessionCredential::IdToken { .. } => "Lax",
-        };
-        let id = self.sessions.start(credential, now);
-        self.cookie("session", &request.source, &id, same_site)
+        if cookies.len() > SESSION_COOKIES_MAX {
+            return Err(rejected("the provider's tokens are too large"));
+        }
+        for index in cookies.len()..request.session_parts.len() {
+            cookies.push(self.expired_cookie(&session_cookie(index), source));
+        }
+        Ok(cookies)
+    }
+
+    fn activity_cookie(&self, request: &WebRequest, session: &Session, now: WallMillis) -> String {
+        let value = self.sessions.encode_activity(session, now);
+        self.cookie("activity", &request.source, &value, session.same_site())
+    }
+
+    fn resume(&self, request: &WebRequest, now: WallMillis) -> Option<(Session, u64)> {
+        let cookie = request.session_parts.concat();
+        self.sessions.resume(&cookie, &request.activity, now)
     }
 
     /// Returns the credential of the request's session, unless the session has ended.
-    fn resume_session(
+    fn session_credential(
         &self,
         request: &WebRequest,
         now: WallMillis,
     ) -> Result<Option<SessionCredential>, HttpAuthError> {
-        let Some(id) = &request.session_id else {
+        if request.session_parts.is_empty() {
             return Ok(None);
-        };
-        let mut credential = self.sessions.resume(id, now);
-        if let Some(SessionCredential::SharedToken(digest)) = &credential
-            && self.token_digest().map_err(HttpAuthError::TokenFile)? != Some(*digest)
+        }
+        let mut credential = self
+            .resume(request, now)
+            .map(|(session, _)| session.credential);
+        if let Some(SessionCredential::SharedToken(digest)) = credential
+            && self.token_digest().map_err(HttpAuthError::TokenFile)? != Some(digest.into())
         {
-            self.sessions.end(id);
             credential = None;
         }
         if credential.is_none() {
@@ -599,11 +663,16 @@ impl HttpAuthenticator {
     }
 
     /// Returns the name of a cookie. Browsers share cookies between the ports of a host, so the
-    /// name contains the port. The prefix `__Host-` prevents other hosts in the domain, and
+    /// name contains the requested port. The prefix `__Host-` prevents other hosts in the domain, and
     /// unencrypted responses, from setting the cookie.
     fn cookie_name(&self, kind: &str, source: &RequestSource) -> String {
         let prefix = if source.is_https { "__Host-" } else { "" };
-        format!("{prefix}pacsvault_{}_{}_{kind}", self.interface, self.port)
+        let port = source.host.as_ref().and_then(|host| host.port_u16());
+        format!(
+            "{prefix}pacsvault_{}_{}_{kind}",
+            self.interface,
+            port.unwrap_or(0)
+        )
     }
 
     fn cookie(&self, kind: &str, source: &RequestSource, value: &str, same_site: &str) -> String {
@@ -615,6 +684,38 @@ impl HttpAuthenticator {
     fn expired_cookie(&self, kind: &str, source: &RequestSource) -> String {
         format!("{}; Max-Age=0", self.cookie(kind, source, "", "Lax"))
     }
+}
+
+fn session_cookie(index: usize) -> String {
+    format!("session{index}")
+}
+
+fn rejected(reason: &str) -> HttpAuthError {
+    let message = format!("cannot sign in: {reason}");
+    HttpAuthError::SignIn(RequestError::new(
+        Class::Reject,
+        ErrorCode::Unauthenticated,
+        message,
+    ))
+}
+
+fn no_provider() -> HttpAuthError {
+    rejected(
+        "the access policy has no OpenID Connect provider; see docs/operations/access-control.md",
+    )
+}
+
+fn user_credential(tokens: Tokens) -> Result<SessionCredential, HttpAuthError> {
+    if tokens.id_token.len() > ID_TOKEN_BYTES_MAX {
+        return Err(rejected(&format!(
+            "the ID token is larger than {ID_TOKEN_BYTES_MAX} bytes; configure the provider to \
+             include fewer groups"
+        )));
+    }
+    if !is_jwt(&tokens.id_token) {
+        return Err(rejected("the provider's ID token is not a signed JWT"));
+    }
+    Ok(SessionCredential::User(tokens))
 }
 
 /// Reads a file that contains a shared token, and returns the token's digest. Comparisons of
@@ -640,19 +741,7 @@ pub fn read_token_digest(path: &Path) -> Result<blake3::Hash, String> {
 
 /// Returns a new shared token of 48 hexadecimal digits.
 pub fn generate_token() -> String {
-    let mut random = [0; 24];
-    aws_lc_rs::rand::fill(&mut random).expect("the system random number generator is available");
-    random.iter().map(|byte| format!("{byte:02x}")).collect()
-}
-
-/// Inserts `reason`, escaped for HTML, as an alert below the page's heading.
-pub fn with_error_message(page: &str, reason: &str) -> String {
-    let reason = reason.replace('&', "&amp;").replace('<', "&lt;");
-    page.replacen(
-        "</h1>",
-        &format!("</h1><p class=\"trouble\" role=\"alert\">{reason}</p>"),
-        1,
-    )
+    random::<24>().map(|byte| format!("{byte:02x}")).concat()
 }
 
 fn check_length(

@@ -1,149 +1,143 @@
-//! Browser sessions, as described in the OWASP Session Management Cheat Sheet.
+//! Browser sessions, which are stored in encrypted cookies.
 //!
 //! # Invariants
 //!
-//! - The browser holds only a random ID that the server generated. The credential stays in the
-//!   memory of this process, so a session ends when it is removed here or the process exits.
-//! - The table is indexed by the digest of the ID, so the duration of a lookup reveals nothing
-//!   about valid IDs.
-//! - At most [`SESSIONS_MAX`] sessions exist. A user who signs in repeatedly displaces their own
-//!   sessions, not those of users who have fewer.
+//! - Every process with the same key can resume a session.
+//! - The key grants no access, because a session only carries a credential that is checked again for
+//!   each request.
+//! - The time of the last request has a cookie of its own. A slow response that renews it therefore
+//!   cannot overwrite tokens that were refreshed in the meantime.
+//! - A process remembers the last [`ENDED_SESSIONS_MAX`] sessions that it has ended. Other processes
+//!   do not learn of them.
 
 use std::{
-    collections::HashMap,
+    collections::VecDeque,
     sync::{Mutex, MutexGuard, PoisonError},
 };
 
+use aws_lc_rs::aead::{AES_256_GCM, Aad, NONCE_LEN, Nonce, RandomizedNonceKey};
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
 use pacsvault_model::ids::WallMillis;
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
+
+use crate::oidc::Tokens;
 
 /// A session ends after this time without a request.
 pub(super) const IDLE_TIMEOUT_MS: u64 = 30 * 60_000;
 /// A session ends this long after the sign-in, regardless of activity.
 pub(super) const ABSOLUTE_TIMEOUT_MS: u64 = 8 * 3_600_000;
-const SESSIONS_MAX: usize = 4_096;
+const ENDED_SESSIONS_MAX: usize = 16_384;
 
 /// The credential with which a session was started.
-#[derive(Clone)]
+#[derive(Serialize, Deserialize)]
 pub(super) enum SessionCredential {
     /// The digest of the shared token at the time of the sign-in.
-    SharedToken(blake3::Hash),
-    /// A user's ID token, which the cluster verifies for each request.
-    IdToken { subject: String, token: String },
+    SharedToken([u8; 32]),
+    User(Tokens),
 }
 
-impl SessionCredential {
-    /// Returns the user, or `None` for the holders of the shared token.
-    fn owner(&self) -> Option<&str> {
-        match self {
-            Self::SharedToken(_) => None,
-            Self::IdToken { subject, .. } => Some(subject),
-        }
-    }
-}
-
-struct Session {
-    credential: SessionCredential,
-    started_at: WallMillis,
-    last_used_at: WallMillis,
+#[derive(Serialize, Deserialize)]
+pub(super) struct Session {
+    id: u64,
+    started_ms: u64,
+    pub credential: SessionCredential,
 }
 
 impl Session {
-    /// Uses the absolute difference, so that setting the clock back does not revive a session.
-    fn is_active(&self, now: WallMillis) -> bool {
-        now.0.abs_diff(self.last_used_at.0) < IDLE_TIMEOUT_MS
-            && now.0.abs_diff(self.started_at.0) < ABSOLUTE_TIMEOUT_MS
+    pub(super) fn new(credential: SessionCredential, now: WallMillis) -> Self {
+        Self {
+            id: u64::from_be_bytes(random()),
+            started_ms: now.0,
+            credential,
+        }
+    }
+
+    pub(super) fn same_site(&self) -> &'static str {
+        match self.credential {
+            SessionCredential::SharedToken(_) => "Strict",
+            // The browser arrives from the provider's site, and would withhold a strict cookie.
+            SessionCredential::User(_) => "Lax",
+        }
     }
 }
 
-type SessionTable = HashMap<blake3::Hash, Session>;
-
-#[derive(Default)]
-pub(super) struct Sessions(Mutex<SessionTable>);
+pub(super) struct Sessions {
+    key: RandomizedNonceKey,
+    ended: Mutex<VecDeque<u64>>,
+}
 
 impl Sessions {
-    /// Starts a session and returns its ID.
-    pub(super) fn start(&self, credential: SessionCredential, now: WallMillis) -> String {
-        let mut random = [0; 32];
-        aws_lc_rs::rand::fill(&mut random)
-            .expect("the system random number generator is available");
-        let id = URL_SAFE_NO_PAD.encode(random);
-        let mut sessions = self.lock();
-        if sessions.len() >= SESSIONS_MAX {
-            sessions.retain(|_, session| session.is_active(now));
+    pub(super) fn new(key: Option<&[u8; 32]>) -> Self {
+        let key = RandomizedNonceKey::new(&AES_256_GCM, key.unwrap_or(&random()));
+        Self {
+            key: key.expect("the key has 256 bits"),
+            ended: Mutex::default(),
         }
-        if sessions.len() >= SESSIONS_MAX {
-            evict_one(&mut sessions);
-        }
-        let session = Session {
-            credential,
-            started_at: now,
-            last_used_at: now,
-        };
-        sessions.insert(blake3::hash(id.as_bytes()), session);
-        id
     }
 
-    /// Returns the credential of an active session, and restarts its idle timeout.
-    pub(super) fn resume(&self, id: &str, now: WallMillis) -> Option<SessionCredential> {
-        let key = blake3::hash(id.as_bytes());
-        let mut sessions = self.lock();
-        let session = sessions.get_mut(&key)?;
-        if !session.is_active(now) {
-            sessions.remove(&key);
-            return None;
+    /// Returns the value of the session cookie.
+    pub(super) fn encode(&self, session: &Session) -> String {
+        self.encrypt(&[], session)
+    }
+
+    /// Returns the value of the activity cookie.
+    pub(super) fn encode_activity(&self, session: &Session, now: WallMillis) -> String {
+        self.encrypt(&session.id.to_be_bytes(), &now.0)
+    }
+
+    /// Returns an active session and the milliseconds for which it has been idle.
+    pub(super) fn resume(
+        &self,
+        cookie: &str,
+        activity: &str,
+        now: WallMillis,
+    ) -> Option<(Session, u64)> {
+        let session: Session = self.decrypt(&[], cookie)?;
+        // The difference is absolute, because the clocks of two processes differ.
+        let idle_ms = now
+            .0
+            .abs_diff(self.decrypt(&session.id.to_be_bytes(), activity)?);
+        let is_active = idle_ms < IDLE_TIMEOUT_MS
+            && now.0.abs_diff(session.started_ms) < ABSOLUTE_TIMEOUT_MS
+            && !self.lock_ended().contains(&session.id);
+        is_active.then_some((session, idle_ms))
+    }
+
+    pub(super) fn end(&self, cookie: &str) {
+        let session = self.decrypt::<Session>(&[], cookie);
+        let mut ended = self.lock_ended();
+        if let Some(session) = session.filter(|session| !ended.contains(&session.id)) {
+            ended.push_front(session.id);
+            ended.truncate(ENDED_SESSIONS_MAX);
         }
-        session.last_used_at = now;
-        Some(session.credential.clone())
     }
 
-    pub(super) fn end(&self, id: &str) {
-        self.lock().remove(&blake3::hash(id.as_bytes()));
+    fn encrypt(&self, context: &[u8], value: &impl Serialize) -> String {
+        let mut bytes = serde_json::to_vec(value).expect("the value is serializable");
+        let nonce = self
+            .key
+            .seal_in_place_append_tag(Aad::from(context), &mut bytes)
+            .expect("the value is short");
+        URL_SAFE_NO_PAD.encode([&nonce.as_ref()[..], &bytes].concat())
     }
 
-    fn lock(&self) -> MutexGuard<'_, SessionTable> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    fn decrypt<T: DeserializeOwned>(&self, context: &[u8], text: &str) -> Option<T> {
+        let mut bytes = URL_SAFE_NO_PAD.decode(text).ok()?;
+        let (nonce, ciphertext) = bytes.split_first_chunk_mut::<NONCE_LEN>()?;
+        let nonce = Nonce::assume_unique_for_key(*nonce);
+        let plaintext = self
+            .key
+            .open_in_place(nonce, Aad::from(context), ciphertext);
+        serde_json::from_slice(plaintext.ok()?).ok()
+    }
+
+    fn lock_ended(&self) -> MutexGuard<'_, VecDeque<u64>> {
+        self.ended.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// Removes the least recently used session of the owner who has the most sessions.
-fn evict_one(sessions: &mut SessionTable) {
-    let mut counts: HashMap<Option<&str>, usize> = HashMap::new();
-    for session in sessions.values() {
-        *counts.entry(session.credential.owner()).or_default() += 1;
-    }
-    let evicted = sessions
-        .iter()
-        .max_by_key(|(_, session)| {
-            let count = counts.get(&session.credential.owner());
-            (count, std::cmp::Reverse(session.last_used_at.0))
-        })
-        .map(|(key, _)| *key);
-    if let Some(key) = evicted {
-        sessions.remove(&key);
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn user(subject: &str) -> SessionCredential {
-        SessionCredential::IdToken {
-            subject: subject.to_owned(),
-            token: String::new(),
-        }
-    }
-
-    /// A user signs in thousands of times, to exhaust memory or to end the sessions of others.
-    #[test]
-    fn repeated_sign_ins_displace_only_the_same_user() {
-        let sessions = Sessions::default();
-        let alice = sessions.start(user("alice"), WallMillis(0));
-        for _ in 0..SESSIONS_MAX + 3 {
-            sessions.start(user("mallory"), WallMillis(1));
-        }
-        assert_eq!(sessions.lock().len(), SESSIONS_MAX);
-        assert!(sessions.resume(&alice, WallMillis(2)).is_some());
-    }
+pub(super) fn random<const N: usize>() -> [u8; N] {
+    let mut bytes = [0; N];
+    aws_lc_rs::rand::fill(&mut bytes).expect("the system random number generator is available");
+    bytes
 }

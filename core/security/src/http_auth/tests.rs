@@ -25,8 +25,8 @@ impl Server {
         fs::write(&path, format!("{TOKEN}\n")).expect("write the token file");
         let mut settings = AccessSettings::default();
         configure(&mut settings, path);
-        let authenticator =
-            HttpAuthenticator::new(Interface::Web, 8042, settings).expect("valid settings");
+        let authenticator = HttpAuthenticator::new(Interface::Web, settings, Some(&[7; 32]))
+            .expect("valid settings");
         Self { authenticator, dir }
     }
 
@@ -56,9 +56,12 @@ impl Server {
     /// Signs in, and returns a request that has the cookie of the new session.
     fn sign_in(&self, request: &WebRequest) -> WebRequest {
         let redirect = self.authenticator.sign_in(request, TOKEN, NOW);
-        let cookies = redirect.expect("the token is correct").cookies;
-        let cookie = cookies[0].split(';').next().expect("a value");
-        self.request(REMOTE, &[("cookie", cookie)])
+        self.with_cookies(&redirect.expect("the token is correct").cookies)
+    }
+
+    fn with_cookies(&self, set_cookies: &[String]) -> WebRequest {
+        let pairs = set_cookies.iter().filter_map(|line| line.split(';').next());
+        self.request(REMOTE, &[("cookie", &Vec::from_iter(pairs).join("; "))])
     }
 
     fn session(&self) -> WebRequest {
@@ -152,12 +155,8 @@ fn sign_out_invalidates_the_session() {
     let server = Server::with_token();
     let session = server.session();
     let other_session = server.session();
-    assert!(
-        server
-            .authenticator
-            .sign_out(&session)
-            .ends_with("Max-Age=0")
-    );
+    let cookies = server.authenticator.sign_out(&session);
+    assert!(cookies.iter().all(|cookie| cookie.ends_with("Max-Age=0")));
     assert_eq!(server.subject(&session, NOW), "401");
     assert_eq!(server.subject(&other_session, NOW), "web/token");
 }
@@ -184,11 +183,49 @@ fn idle_session_expires() {
 #[test]
 fn active_session_expires_after_the_absolute_timeout() {
     let server = Server::with_token();
-    let session = server.session();
-    for elapsed_ms in (0..ABSOLUTE_TIMEOUT_MS).step_by(600_000) {
-        assert_eq!(server.subject(&session, after(elapsed_ms)), "web/token");
+    let mut session = server.session();
+    for now in (0..ABSOLUTE_TIMEOUT_MS).step_by(600_000).map(after) {
+        assert_eq!(server.subject(&session, now), "web/token");
+        if let Some(cookie) = server.authenticator.record_activity(&session, now) {
+            session.activity = server.with_cookies(&[cookie]).activity;
+        }
     }
     assert_eq!(server.subject(&session, after(ABSOLUTE_TIMEOUT_MS)), "401");
+}
+
+#[test]
+fn session_with_the_largest_token_resumes_only_with_the_same_key() {
+    let server = Server::with_token();
+    let id_token = format!("ey.a.{}", "a".repeat(ID_TOKEN_BYTES_MAX - 5));
+    let credential = SessionCredential::User(Tokens {
+        id_token: id_token.clone(),
+        refresh_token: Some("r".repeat(2_000)),
+    });
+    let cookies = server
+        .authenticator
+        .start_session(&server.request(REMOTE, &[]), credential, NOW);
+    let cookies = cookies.expect("the tokens fit");
+    assert!(cookies.iter().all(|cookie| cookie.len() <= 4_096));
+    let session = server.with_cookies(&cookies);
+    let resumed = Server::with_token()
+        .authenticator
+        .authenticate(&session, NOW);
+    assert!(resumed.is_ok_and(|actor| actor.token == id_token));
+    let stranger = HttpAuthenticator::new(Interface::Web, AccessSettings::default(), None);
+    assert!(
+        stranger
+            .expect("valid settings")
+            .authenticate(&session, NOW)
+            .is_err()
+    );
+}
+
+#[test]
+fn activity_of_another_session_does_not_extend_a_session() {
+    let server = Server::with_token();
+    let mut session = server.session();
+    session.activity = server.session().activity;
+    assert_eq!(server.subject(&session, NOW), "401");
 }
 
 #[test]

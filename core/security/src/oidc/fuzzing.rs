@@ -4,7 +4,7 @@ use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
 use jsonwebtoken::{Algorithm, DecodingKey, EncodingKey};
 use pacsvault_model::wire::v1::Oidc;
 
-use super::{person_from_claims, verify_claims};
+use super::verify_with_keys;
 
 const SECRET: &[u8] = b"a key that signs only fuzz inputs";
 
@@ -20,7 +20,7 @@ pub fn token(input: &[u8]) -> bool {
         ..Oidc::default()
     };
     let keys = [DecodingKey::from_secret(SECRET).expect("a valid secret")];
-    let verify = |token: &str| verify_claims(&oidc, token, &keys).ok().flatten();
+    let verify = |token: &str| verify_with_keys(&oidc, token, &keys).ok().flatten();
     assert!(verify(&String::from_utf8_lossy(input)).is_none());
 
     let parts: Vec<String> = input
@@ -32,5 +32,5 @@ pub fn token(input: &[u8]) -> bool {
     jsonwebtoken::crypto::sign(message.as_bytes(), &key, Algorithm::HS256)
         .ok()
         .and_then(|signature| verify(&format!("{message}.{signature}")))
-        .is_some_and(|claims| person_from_claims(&oidc, &claims).is_ok())
+        .is_some()
 }

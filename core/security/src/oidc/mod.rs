@@ -1,5 +1,5 @@
 //! User authentication with OpenID Connect: the authorization code flow with PKCE (RFC 7636), and
-//! ID token verification.
+//! the verification of ID tokens and JWT access tokens (RFC 9068).
 //!
 //! Functions in this module may block for up to [`REQUEST_TIMEOUT`] for each request to the
 //! identity provider.
@@ -8,8 +8,10 @@
 //!
 //! - A token is accepted only if one of the provider's public keys signed it, its issuer and
 //!   audience match the configuration, and it has not expired.
-//! - Only an ID token that was issued to the configured client is accepted. A provider signs other
-//!   tokens with the same keys and audience, and gives them to other parties.
+//! - A token must be an ID token that was issued to the configured client, or an access token for
+//!   pacsvault. A provider signs other tokens with the same keys and audience.
+//! - An access token never proves multi-factor authentication, so the application that holds it
+//!   cannot perform destructive operations.
 //! - The provider is contacted only over TLS or on the local machine.
 
 #[cfg(feature = "fuzzing")]
@@ -57,6 +59,10 @@ const MIN_FETCH_INTERVAL: Duration = Duration::from_secs(5);
 const FETCH_WAITERS_MAX: usize = 128;
 /// The values of the `typ` header that an ID token may have.
 const ID_TOKEN_TYPES: [&str; 3] = ["jwt", "application/jwt", "id_token+jwt"];
+/// The values of the `typ` header that identify an access token (`SPEC: RFC 9068 §2.1`).
+const ACCESS_TOKEN_TYPES: [&str; 2] = ["at+jwt", "application/at+jwt"];
+/// Precedes the client ID in the name of a service account. No user's name may start with it.
+const SERVICE_ACCOUNT_PREFIX: &str = "client:";
 /// The tolerated clock skew between the provider and this process, in seconds.
 const LEEWAY_S: u64 = 10;
 
@@ -172,13 +178,6 @@ impl Tokens {
         )
     }
 
-    /// Returns the unverified `sub` claim of the ID token.
-    pub(crate) fn unverified_subject(&self) -> String {
-        let claims: Value =
-            jsonwebtoken::dangerous::insecure_decode_claims(&self.id_token).unwrap_or_default();
-        claims["sub"].as_str().unwrap_or_default().to_owned()
-    }
-
     /// Obtains new tokens with the refresh token.
     ///
     /// # Errors
@@ -232,8 +231,8 @@ impl Login {
         ))
     }
 
-    /// Returns the authorization URL to open in the browser. `extra_params` are appended to the
-    /// query, for example to request step-up authentication.
+    /// Returns the authorization URL to open in the browser. With `requires_mfa`, the user must
+    /// authenticate again, with multiple factors.
     ///
     /// # Errors
     ///
@@ -241,7 +240,7 @@ impl Login {
     pub fn authorization_url(
         &self,
         oidc: &Oidc,
-        extra_params: &[(&str, String)],
+        requires_mfa: bool,
     ) -> Result<String, RequestError> {
         let url = discover_endpoint(oidc, "authorization_endpoint")?;
         let fields = [
@@ -254,6 +253,9 @@ impl Login {
             ("code_challenge", &self.derive_parameter("")),
             ("code_challenge_method", "S256"),
         ];
+        let acr_values = oidc.mfa_acr_values.join(" ");
+        let mut extra_params = vec![("max_age", "0"), ("acr_values", &acr_values)];
+        extra_params.retain(|(_, value)| requires_mfa && !value.is_empty());
         let query = Serializer::new(String::new())
             .extend_pairs(fields)
             .extend_pairs(extra_params)
@@ -317,7 +319,7 @@ type SigningKeys = Arc<Vec<DecodingKey>>;
 /// The provider configuration, the time and the result of the last key fetch.
 type LastFetch = Option<(Oidc, Instant, Result<(), RequestError>)>;
 
-/// Verifies ID tokens and caches the provider's signing keys.
+/// Verifies tokens and caches the provider's signing keys.
 #[derive(Default)]
 pub struct Verifier {
     /// The cached keys, with the provider configuration and the time at which they were fetched.
@@ -329,16 +331,17 @@ pub struct Verifier {
 }
 
 impl Verifier {
-    /// Verifies an ID token and returns the user that it identifies.
+    /// Verifies a token and returns the user that it identifies.
     ///
     /// # Errors
     ///
     /// Returns `PV-UNAUTHENTICATED`. The error has the class `Retry` if the provider's keys are
     /// currently unavailable.
     pub fn verify(&self, oidc: &Oidc, token: &str) -> Result<Person, RequestError> {
-        if let Some(claims) = verify_claims(oidc, token, &self.cached_keys(oidc, KEYS_REFRESH_AGE))?
+        if let Some(person) =
+            verify_with_keys(oidc, token, &self.cached_keys(oidc, KEYS_REFRESH_AGE))?
         {
-            return person_from_claims(oidc, &claims);
+            return Ok(person);
         }
         let last_fetch = match self.last_fetch.try_lock() {
             Ok(last_fetch) => last_fetch,
@@ -346,16 +349,16 @@ impl Verifier {
             Err(TryLockError::WouldBlock) => {
                 // Another request is fetching the keys. Wait only if the old keys are insufficient.
                 let old_keys = self.cached_keys(oidc, KEYS_MAX_AGE);
-                if let Some(claims) = verify_claims(oidc, token, &old_keys)? {
-                    return person_from_claims(oidc, &claims);
+                if let Some(person) = verify_with_keys(oidc, token, &old_keys)? {
+                    return Ok(person);
                 }
                 self.wait_for_fetch(oidc)?
             }
         };
         let fetch_result = self.fetch_keys(oidc, last_fetch);
         let keys = self.cached_keys(oidc, KEYS_MAX_AGE);
-        match verify_claims(oidc, token, &keys)? {
-            Some(claims) => person_from_claims(oidc, &claims),
+        match verify_with_keys(oidc, token, &keys)? {
+            Some(person) => Ok(person),
             None if keys.is_empty() => fetch_result.and(Err(provider_unavailable(
                 &oidc.issuer,
                 "its signing keys have not been fetched yet",
@@ -425,27 +428,40 @@ impl Verifier {
     }
 }
 
-/// Verifies a token and returns its claims, or `None` if none of `keys` signed it.
-fn verify_claims(
+/// Verifies a token and returns its user, or `None` if none of `keys` signed it.
+fn verify_with_keys(
     oidc: &Oidc,
     token: &str,
     keys: &[DecodingKey],
-) -> Result<Option<Value>, RequestError> {
+) -> Result<Option<Person>, RequestError> {
     let header = jsonwebtoken::decode_header(token)
         .map_err(|_| unauthenticated("the token is not a signed JWT"))?;
+    let header_type = header.typ.map(|name| name.to_ascii_lowercase());
+    // These claims only select the rules. They are used once the signature has been verified.
+    let claims: Value = jsonwebtoken::dangerous::insecure_decode_claims(token).unwrap_or_default();
+    let kind = TokenKind::of(header_type.as_deref(), &claims);
+    let mut issuers = vec![oidc.issuer.clone()];
+    let mut audiences = vec![oidc.client_id.clone()];
+    if kind == Some(TokenKind::Access) {
+        issuers.extend(entra_v1_issuer(&oidc.issuer));
+        audiences.push(format!("api://{}", oidc.client_id));
+        audiences.extend(oidc.audience.clone());
+    }
     for key in keys {
         let mut validation = Validation::new_for_family(key.family());
         validation.leeway = LEEWAY_S;
         validation.validate_nbf = true;
         validation.set_required_spec_claims(&["exp", "iss", "aud", "sub"]);
-        validation.set_issuer(&[&oidc.issuer]);
-        validation.set_audience(&[&oidc.client_id]);
-        match jsonwebtoken::decode(token, key, &validation)
+        validation.set_issuer(&issuers);
+        validation.set_audience(&audiences);
+        match jsonwebtoken::decode::<Value>(token, key, &validation)
             .map_err(jsonwebtoken::errors::Error::into_kind)
         {
             Ok(verified) => {
-                check_id_token(oidc, header.typ.as_deref(), &verified.claims)?;
-                return Ok(Some(verified.claims));
+                let kind = kind.ok_or_else(|| {
+                    unauthenticated("the token is neither an ID token nor a bearer access token")
+                })?;
+                return person_from_claims(oidc, kind, &verified.claims).map(Some);
             }
             Err(ErrorKind::ExpiredSignature | ErrorKind::ImmatureSignature) => {
                 return Err(unauthenticated("the token has expired or is not yet valid"));
@@ -465,25 +481,65 @@ fn verify_claims(
     Ok(None)
 }
 
-/// Checks that a verified token is an ID token, and that it was issued to the configured client
-/// (`SPEC: OpenID Connect Core §3.1.3.7`, `SPEC: RFC 8725 §3.11`).
-fn check_id_token(
-    oidc: &Oidc,
-    header_type: Option<&str>,
-    claims: &Value,
-) -> Result<(), RequestError> {
-    let has_id_token_type =
-        header_type.is_none_or(|name| ID_TOKEN_TYPES.contains(&name.to_ascii_lowercase().as_str()));
-    // Some providers use the header type `JWT` for all tokens. A logout token always has `events`.
-    // Keycloak states the type in the `typ` claim, and Amazon Cognito in `token_use`.
-    let has_id_token_claims = claims.get("events").is_none()
-        && claims.get("typ").is_none_or(|name| name == "ID")
-        && claims.get("token_use").is_none_or(|name| name == "id");
-    if !has_id_token_type || !has_id_token_claims {
-        return Err(unauthenticated(
-            "the token is not an ID token; access tokens and logout tokens are not accepted",
-        ));
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum TokenKind {
+    Id,
+    Access,
+}
+
+impl TokenKind {
+    /// Returns `None` for any other kind of token (`SPEC: RFC 8725 §3.11`).
+    fn of(header_type: Option<&str>, claims: &Value) -> Option<Self> {
+        let has = |name| claims.get(name).is_some();
+        // A logout token always has `events`. A token with `cnf` is valid only with a proof of
+        // possession.
+        if has("events") || has("cnf") {
+            return None;
+        }
+        if header_type.is_some_and(|name| ACCESS_TOKEN_TYPES.contains(&name)) {
+            return Some(Self::Access);
+        }
+        if header_type.is_some_and(|name| !ID_TOKEN_TYPES.contains(&name)) {
+            return None;
+        }
+        // Keycloak states the kind in the `typ` claim, and Amazon Cognito in `token_use`.
+        if let Some(name) = claims.get("typ").or(claims.get("token_use")) {
+            return match name.as_str()? {
+                "ID" | "id" => Some(Self::Id),
+                "Bearer" | "access" => Some(Self::Access),
+                _ => None,
+            };
+        }
+        // Microsoft Entra ID names the client only in access tokens. It gives any application a
+        // token for any audience, but then without scopes and roles.
+        if has("tid") && (has("azp") || has("appid")) {
+            return (has("scp") || has("roles")).then_some(Self::Access);
+        }
+        Some(Self::Id)
     }
+}
+
+/// Returns the issuer of the version 1 access tokens that Microsoft Entra ID issues by default.
+fn entra_v1_issuer(issuer: &str) -> Option<String> {
+    let path = issuer.strip_prefix("https://login.microsoftonline.com/")?;
+    Some(format!(
+        "https://sts.windows.net/{}/",
+        path.strip_suffix("/v2.0")?
+    ))
+}
+
+/// Returns the client ID if an access token was issued to an application without a user. Keycloak
+/// is not covered, because its service accounts are users.
+fn service_account(claims: &Value) -> Option<&str> {
+    let client = ["client_id", "azp", "appid"]
+        .into_iter()
+        .find_map(|name| claims[name].as_str())?;
+    (claims["sub"] == client || claims["sub"] == claims["oid"]).then_some(client)
+}
+
+/// Checks that an ID token was issued to the configured client (`SPEC: OpenID Connect Core
+/// §3.1.3.7`).
+fn check_authorized_party(oidc: &Oidc, claims: &Value) -> Result<(), RequestError> {
     let is_issued_to_client = match claims.get("azp") {
         Some(authorized_party) => *authorized_party == oidc.client_id,
         None => claims["aud"].as_array().is_none_or(|list| list.len() == 1),
@@ -497,20 +553,33 @@ fn check_id_token(
     Ok(())
 }
 
-/// Extracts the subject and the groups from verified claims, and determines whether the user
-/// recently used multi-factor authentication.
-fn person_from_claims(oidc: &Oidc, claims: &Value) -> Result<Person, RequestError> {
+fn user_name<'a>(oidc: &Oidc, claims: &'a Value) -> Result<&'a str, RequestError> {
     let claim = oidc.name_claim.as_deref().unwrap_or("sub");
     // Some providers, such as Amazon Cognito, send this claim as a string.
     let is_email_unverified =
         claims["email_verified"] == false || claims["email_verified"] == "false";
-    let name = claims[claim]
+    claims[claim]
         .as_str()
-        .filter(|name| !name.is_empty() && (claim != "email" || !is_email_unverified));
-    let name =
-        name.ok_or_else(|| unauthenticated(format!("the token has no verified {claim} claim")))?;
-    let subject = format!("{USER_PREFIX}{name}");
-    check_subject(claim, &subject, &["user"]).map_err(unauthenticated)?;
+        .filter(|name| !name.is_empty() && !name.starts_with(SERVICE_ACCOUNT_PREFIX))
+        .filter(|_| claim != "email" || !is_email_unverified)
+        .ok_or_else(|| unauthenticated(format!("the token has no verified {claim} claim")))
+}
+
+/// Extracts the subject and the groups from verified claims, and determines whether the user
+/// recently used multi-factor authentication.
+fn person_from_claims(
+    oidc: &Oidc,
+    kind: TokenKind,
+    claims: &Value,
+) -> Result<Person, RequestError> {
+    if kind == TokenKind::Id {
+        check_authorized_party(oidc, claims)?;
+    }
+    let subject = match service_account(claims).filter(|_| kind == TokenKind::Access) {
+        Some(client) => format!("{USER_PREFIX}{SERVICE_ACCOUNT_PREFIX}{client}"),
+        None => format!("{USER_PREFIX}{}", user_name(oidc, claims)?),
+    };
+    check_subject("name", &subject, &["user"]).map_err(unauthenticated)?;
     let claim_values = |claim: &str| {
         claims[claim]
             .as_array()
@@ -534,6 +603,6 @@ fn person_from_claims(oidc: &Oidc, claims: &Value) -> Result<Person, RequestErro
     Ok(Person {
         subject,
         groups,
-        has_recent_mfa: used_mfa && is_recent,
+        has_recent_mfa: kind == TokenKind::Id && used_mfa && is_recent,
     })
 }

@@ -75,40 +75,101 @@ impl Provider {
     }
 }
 
-/// Another application of the same provider presents a token that it received: one that was issued
-/// to that application, an access token, or a back-channel logout token.
+/// Includes the tokens that another application of the same provider receives.
 #[test]
-fn only_id_tokens_issued_to_this_client_are_accepted() {
-    let provider = Provider::new();
+fn only_tokens_for_pacsvault_are_accepted() {
+    let mut provider = Provider::new();
+    provider.oidc.audience = Some("https://pacs.example.org".to_owned());
     let verifier = Verifier::default();
     let verify = |token_type: &str, claims: &Value| {
         verifier.verify(&provider.oidc, &provider.token(token_type, claims))
     };
+    let mfa = json!({"amr": ["mfa"], "auth_time": jsonwebtoken::get_current_timestamp()});
     thread::scope(|scope| {
         scope.spawn(|| provider.serve_keys());
-        verify("JWT", &json!({})).expect("the token is valid");
+        assert!(verify("JWT", &mfa).is_ok_and(|person| person.has_recent_mfa));
     });
-    for claims in [
-        json!({"azp": "vault", "typ": "ID", "token_use": "id"}),
-        json!({"aud": ["vault"]}),
-        json!({"aud": ["vault", "other"], "azp": "vault"}),
-    ] {
-        assert!(verify("jwt", &claims).is_ok(), "{claims}");
-    }
+    assert!(verify("at+jwt", &mfa).is_ok_and(|person| !person.has_recent_mfa));
+    let alice = Ok("user/alice");
+    let router = Ok("user/client:router");
+    let rejected = Err(Class::Reject);
     let logout_event = json!({"http://schemas.openid.net/event/backchannel-logout": {}});
-    for (token_type, claims) in [
-        ("JWT", json!({"azp": "other"})),
-        ("JWT", json!({"azp": ["vault"]})),
-        ("JWT", json!({"aud": ["vault", "other"]})),
-        ("JWT", json!({"events": logout_event})),
-        ("JWT", json!({"typ": "Bearer"})),
-        ("JWT", json!({"token_use": "access"})),
-        ("logout+jwt", json!({})),
-        ("at+jwt", json!({})),
+    for (token_type, claims, expected) in [
+        (
+            "jwt",
+            json!({"azp": "vault", "typ": "ID", "token_use": "id"}),
+            alice,
+        ),
+        ("JWT", json!({"aud": ["vault"]}), alice),
+        (
+            "JWT",
+            json!({"aud": ["vault", "other"], "azp": "vault"}),
+            alice,
+        ),
+        ("JWT", json!({"azp": "other"}), rejected),
+        ("JWT", json!({"azp": ["vault"]}), rejected),
+        ("JWT", json!({"aud": ["vault", "other"]}), rejected),
+        ("JWT", json!({"aud": "https://pacs.example.org"}), rejected),
+        ("JWT", json!({"sub": "client:router"}), rejected),
+        ("JWT", json!({"events": logout_event}), rejected),
+        ("logout+jwt", json!({}), rejected),
+        // RFC 9068
+        (
+            "at+jwt",
+            json!({"aud": "https://pacs.example.org", "client_id": "ohif"}),
+            alice,
+        ),
+        (
+            "at+jwt",
+            json!({"sub": "router", "client_id": "router"}),
+            router,
+        ),
+        ("at+jwt", json!({"aud": "other"}), rejected),
+        ("at+jwt", json!({"cnf": {"jkt": "key"}}), rejected),
+        // Keycloak
+        (
+            "JWT",
+            json!({"typ": "Bearer", "aud": ["vault", "account"], "azp": "ohif"}),
+            alice,
+        ),
+        (
+            "JWT",
+            json!({"typ": "Bearer", "aud": "account", "azp": "vault"}),
+            rejected,
+        ),
+        (
+            "JWT",
+            json!({"typ": "ID", "aud": ["vault", "ohif"], "azp": "ohif"}),
+            rejected,
+        ),
+        ("JWT", json!({"typ": "Logout"}), rejected),
+        // Microsoft Entra ID
+        (
+            "JWT",
+            json!({"tid": "t", "azp": "ohif", "scp": "read"}),
+            alice,
+        ),
+        (
+            "JWT",
+            json!({"tid": "t", "aud": "api://vault", "appid": "router", "oid": "alice", "roles": ["read"]}),
+            router,
+        ),
+        (
+            "JWT",
+            json!({"tid": "t", "azp": "router", "oid": "alice"}),
+            rejected,
+        ),
     ] {
-        let error = verify(token_type, &claims).expect_err("the token is not an ID token");
-        assert_eq!(error.class, Class::Reject, "{token_type} {claims}");
+        let result = verify(token_type, &claims);
+        let subject = result.as_ref().map(|person| person.subject.as_str());
+        assert_eq!(
+            subject.map_err(|error| error.class),
+            expected,
+            "{token_type} {claims}"
+        );
     }
+    let v1_issuer = entra_v1_issuer("https://login.microsoftonline.com/t/v2.0");
+    assert_eq!(v1_issuer.as_deref(), Some("https://sts.windows.net/t/"));
 }
 
 #[test]
@@ -148,7 +209,7 @@ fn unverified_email_does_not_identify_a_user() {
     };
     let is_accepted = |email_verified: Value| {
         let claims = json!({"email": "alice@example.org", "email_verified": email_verified});
-        person_from_claims(&oidc, &claims).is_ok()
+        user_name(&oidc, &claims).is_ok()
     };
     assert!(is_accepted(json!(true)));
     assert!(is_accepted(Value::Null));

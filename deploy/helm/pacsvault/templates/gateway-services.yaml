@@ -78,10 +78,6 @@ metadata:
   labels:
     {{- include "pacsvault.labels" "pacsvault-gateway" | nindent 4 }}
 spec:
-  {{- if eq $name "web" }}
-  # A browser session exists only in the pod that started it.
-  sessionAffinity: ClientIP
-  {{- end }}
   {{- if $supportsZoneRouting }}
   trafficDistribution: PreferClose
   {{- end }}

@@ -43,8 +43,12 @@ enum VoiTransform {
     Table(Lut),
 }
 
-/// Returns the 8-bit gray level of each pixel of a monochrome frame.
-pub fn gray_levels(selection: &Selection, options: RenderOptions) -> anyhow::Result<Vec<u8>> {
+/// Returns the 8-bit gray level of each pixel of a monochrome frame, and the center and width of the
+/// window that was applied. For a VOI LUT, the window spans the values of the frame.
+pub fn gray_levels(
+    selection: &Selection,
+    options: RenderOptions,
+) -> anyhow::Result<(Vec<u8>, [f64; 2])> {
     let layout = &selection.frame.layout;
     let attributes = &selection.attributes;
     let values = || (0..layout.pixel_count()).map(|index| stored_value(selection, index));
@@ -96,7 +100,16 @@ pub fn gray_levels(selection: &Selection, options: RenderOptions) -> anyhow::Res
             fraction
         })
     };
-    Ok(values().map(gray_level).collect())
+    let linear = |low: f64, width: f64| [low + (width + 1.0) / 2.0, width + 1.0];
+    let window = match voi {
+        VoiTransform::Linear { low, width } => linear(low, width),
+        VoiTransform::Sigmoid { center, width } => [center, width],
+        VoiTransform::Table(_) => {
+            let range = range_of(image_values().map(|value| modality.apply(value)));
+            linear(*range.start(), range.end() - range.start())
+        }
+    };
+    Ok((values().map(gray_level).collect(), window))
 }
 
 /// Converts a fraction from 0 to 1 to the nearest 8-bit level.

@@ -15,15 +15,19 @@ use super::{
 };
 use crate::convert::job::RenderOptions;
 
+/// Returns the image, followed by the center and the width of its window as little-endian 64-bit
+/// floating-point numbers. Both are 0 for a color image.
 pub fn render(mut selection: Selection, options: RenderOptions) -> anyhow::Result<Vec<u8>> {
     selection.frame = selection.frame.into_interleaved()?;
     let layout = &selection.frame.layout;
     let width = layout.columns.into();
     let height = layout.rows.into();
     let color = |levels| RgbImage::from_raw(width, height, levels).map(DynamicImage::from);
+    let mut window = [0.0; 2];
     let image = match (layout.samples_per_pixel, layout.photometric.as_str()) {
         (1, "MONOCHROME1" | "MONOCHROME2") => {
-            let levels = gray_levels(&selection, options)?;
+            let levels;
+            (levels, window) = gray_levels(&selection, options)?;
             GrayImage::from_raw(width, height, levels).map(DynamicImage::from)
         }
         (1, "PALETTE COLOR") => color(apply_palette(&selection)?),
@@ -31,7 +35,9 @@ pub fn render(mut selection: Selection, options: RenderOptions) -> anyhow::Resul
         (3, YBR_FULL) => color(ybr_to_rgb(color_levels(selection.frame))),
         _ => bail!("rendering this Photometric Interpretation is not supported"),
     };
-    encode(image.context("the frame is incomplete")?, options)
+    let mut output = encode(image.context("the frame is incomplete")?, options)?;
+    output.extend(window.map(f64::to_le_bytes).as_flattened());
+    Ok(output)
 }
 
 fn apply_palette(selection: &Selection) -> anyhow::Result<Vec<u8>> {

@@ -144,7 +144,7 @@ async fn search(
     }))))
 }
 
-/// Fails in an isolated site, which may have missed a correction. The study browser shows a warning
+/// Fails in an isolated site, which may have missed a correction. The web application shows a warning
 /// in that case, but a FHIR client could store the result without showing one.
 async fn select_current(state: &WebState, selector: &Selector) -> Result<Selection, HttpError> {
     let staleness = Staleness::begin(&state.gateway.client);

@@ -1,4 +1,4 @@
-//! IHE Invoke Image Display (`SPEC: IHE RAD TF-2 §4.106`): links that open the study browser for one
+//! IHE Invoke Image Display (`SPEC: IHE RAD TF-2 §4.106`): links that open the web application for one
 //! patient or for specific studies.
 //!
 //! An unknown or repeated parameter is an error. It can be the rest of an identifier whose `&` was
@@ -24,7 +24,6 @@ use serde_json::{Value, json};
 use super::selection::{Literal, PatientKey, Row, Selector, study_start};
 use crate::{
     dicomweb::{
-        pages,
         response::{HttpError, bad_request},
         search::row_to_json,
         state::WebState,
@@ -195,14 +194,14 @@ impl DateBound {
     }
 }
 
-/// Returns the study browser. The HTTP status reports to the caller whether the link has a result.
+/// Returns the web application. The HTTP status reports to the caller whether the link has a result.
 pub async fn page(
     State(state): State<WebState>,
     RawQuery(query): RawQuery,
 ) -> Result<Response, HttpError> {
     let mut link = Link::parse(&parse_query(query.as_deref()))?;
     link.resolve(&state).await?;
-    Ok(pages::browser_page().await)
+    Ok(pacsvault_web::assets::page("index.html"))
 }
 
 /// Returns the studies of a link as DICOM JSON, and its warnings.

@@ -18,7 +18,9 @@ use axum::{
     Router, extract::Request, http::header, middleware::Next, response::Response, routing::get,
 };
 
-use super::{pages, response::ErrorMessage, state::WebState};
+use pacsvault_web::{assets, response::ErrorMessage};
+
+use super::state::WebState;
 
 const LINK_PATH: &str = "/IHEInvokeImageDisplay";
 
@@ -31,7 +33,7 @@ pub fn routes() -> Router<WebState> {
 
 /// Gives each error, including a failed authentication, the body that its client expects.
 ///
-/// A link always opens the study browser, which contains no patient data. Its script resolves the
+/// A link always opens the web application, which contains no patient data. Its script resolves the
 /// link again, and explains the error or starts the sign-in. That request also carries the
 /// `SameSite=Strict` cookie, which a browser withholds when it follows a link from another site.
 pub async fn present_errors(request: Request, next: Next) -> Response {
@@ -44,7 +46,7 @@ pub async fn present_errors(request: Request, next: Next) -> Response {
     }
     let (mut parts, _) = response.into_parts();
     let replacement = if is_link {
-        pages::browser_page().await
+        assets::page("index.html")
     } else {
         let message = parts.extensions.get::<ErrorMessage>();
         fhir::error_response(status, message.map(|message| message.0.as_str()))

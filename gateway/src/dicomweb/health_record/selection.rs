@@ -165,7 +165,7 @@ impl Selector {
         if !is_one_person(&rows) {
             return Err(conflict(
                 "the matching images may belong to more than one patient; search for the study in \
-                 the study browser, and report the conflict to the PACS administrator",
+                 the web application, and report the conflict to the PACS administrator",
             ));
         }
         rows.sort_by_cached_key(|row| (study_start(row), study_uid(row).to_owned()));

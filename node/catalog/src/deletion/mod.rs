@@ -245,6 +245,10 @@ pub(crate) fn trash_version(
         deleted_millis: txn.context.time.0,
         size_bytes: required("commit", record.commit)?.size_bytes,
         sender: trash_limit::charged_sender(txn, key),
+        deleted_by: txn
+            .context
+            .requested_by
+            .map_or_else(|| txn.context.origin.sender(), str::to_owned),
     }
     .put(txn.overlay)
 }

@@ -1186,7 +1186,7 @@ fn audit_log_of_study_lifecycle_survives_erasure() {
     // Replicas of different builds must write the same bytes for these commands.
     assert_eq!(
         replica.machine.digest().to_string(),
-        "315a5d3cb7fba9c2974ac405facb4f418d37f5338b3a4bb4d9be12cc8e77df2a"
+        "c940c639d5c01554afaabf9824c8d805da84250648569bbb464785d20fba3db6"
     );
 }
 

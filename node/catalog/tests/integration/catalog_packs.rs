@@ -956,7 +956,7 @@ fn state_digest_after_packing_is_stable() {
     pass_write_window(&mut replica);
     assert_eq!(
         replica.machine.digest().to_string(),
-        "5d2f28ba54ede164c5e3e93d7fde3c4d004e588a8b2e65a09981ca17545b9038"
+        "bdef2fbce129182460aaf6fa3f2b9403e64da3eeb4c193f1cacdbd8acd75916e"
     );
 }
 

@@ -119,7 +119,7 @@ async fn plan_selected(
         trashed: uses_trash,
         page_token: request.page_token.clone(),
         describe_patients: matches!(kind, JobKind::Erase | JobKind::Expire),
-        proposed_policy: None,
+        ..Default::default()
     };
     let page = explain_retention(context, selection).await?.into_inner();
     let mut patient = None;
