@@ -103,7 +103,7 @@ def sign_in_and_view():
     add_to_policy(f'[oidc]\nissuer = "{issuer}"\nclient_id = "pacsvault"\naudience = "{AUDIENCE}"\n')
     run_cli("access grant user/alice reader")
     run_cli(f"config set web.allowed_origins {viewer}")
-    start_gateway(SPARE_PORT, "a-shared-token-that-nobody-uses")
+    start_gateway(SPARE_PORT, "an-unused-shared-token-of-the-test")
     study = store_study()
     with Page("--enable-unsafe-swiftshader", "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1") as page:
         page.open(f"{viewer}/viewer?StudyInstanceUIDs={study}")

@@ -31,7 +31,7 @@ from pynetdicom import AE, evt
 with socket.create_server(("127.0.0.1", 0)) as listener:
     PORT = listener.getsockname()[1]
 WEB = f"http://127.0.0.1:{PORT}"
-TOKEN = "a-shared-token-that-nobody-uses"
+TOKEN = "an-unused-shared-token-of-the-test"
 ANNA = {"PatientName": "Berger^Anna", "PatientID": "100", "PatientBirthDate": "19611203", "PatientSex": "F"}
 OMAR = {"PatientName": "Haddad^Omar", "PatientID": "100", "PatientBirthDate": "19800229", "PatientSex": "M"}
 TEMPORARY = {"PatientName": "Trauma^Alpha", "PatientID": "TEMP1"}
