@@ -1,4 +1,4 @@
-// The jobs, and the requests that await a second person.
+// The jobs, and the requests that await approval.
 
 import { can } from "../account.js";
 import { renderAction } from "../dialog.js";

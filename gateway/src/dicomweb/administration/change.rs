@@ -44,7 +44,7 @@ pub struct Change<T>(pub T, pub Confirmation);
 
 pub struct Confirmation(Option<String>);
 
-/// What a change would do.
+/// The effects of a change.
 #[derive(Default)]
 pub struct Plan {
     pub summary: String,
