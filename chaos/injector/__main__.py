@@ -65,7 +65,7 @@ def create_cluster(options, is_root):
             host.append_config(SITE_CACHE)
         if host.role == "gateway":
             # The workload sends its token only over TLS. A node certificate is the only kind that is valid for a server.
-            cluster.cli(f"pki issue '{cluster.pki}' --role node web-{host.site} --host {host.address}")
+            cluster.cli(f"security pki issue '{cluster.pki}' --role node web-{host.site} --host {host.address}")
             host.append_config(WEB_TLS.format(cluster.pki / f"node-web-{host.site}"))
         elif "clock" in options.faults:
             host.preload_libfaketime(os.environ["PACSVAULT_TEST_FAKETIME"])
@@ -74,7 +74,7 @@ def create_cluster(options, is_root):
     topology = TOPOLOGIES[options.topology]
     cluster = Cluster(options.binaries.absolute(), options.out / "cluster", network, topology, is_root, prepare_host)
     cluster.create()
-    cluster.cli(f"config set tenants.main.issuer=HOSPITAL {INTERVALS}")
+    cluster.cli(f"cluster config set tenants.main.issuer=HOSPITAL {INTERVALS}")
     return cluster
 
 
@@ -153,7 +153,7 @@ def run_experiment(options, cluster):
         workload.stop()
         read_without_each_site(experiment)
     except (Failure, subprocess.TimeoutExpired):
-        for command in ["health", "status", "repair status"]:
+        for command in ["health", "status", "storage repair status"]:
             print(cluster.report(command), file=sys.stderr)
         workload.stop()
         workload.verify("After the failure", [])

@@ -66,16 +66,16 @@ TOPOLOGIES = {
         "ab",
         bucket_sites="c",
         commands=(
-            "profile set 'hybrid=2+1:1 site' --media hybrid",
-            "profile set 'standard=2+2:1 site' --pack-profile hybrid --default",
+            "storage profile set 'hybrid=2+1:1 site' --media hybrid",
+            "storage profile set 'standard=2+2:1 site' --pack-profile hybrid --default",
         ),
     ),
     "cold-tier": Topology(
         "abc",
         bucket_sites="de",
         commands=(
-            "profile set 'cloud-archive=1+1:1 site' --media object-store",
-            "tier enable --after 1m --profile cloud-archive --yes",
+            "storage profile set 'cloud-archive=1+1:1 site' --media object-store",
+            "storage tier enable --after 1m --profile cloud-archive --yes",
         ),
     ),
 }
@@ -130,7 +130,7 @@ class Cluster:
         return next(iter(self.cli(line, check=False)), {})
 
     def leader(self):
-        return wait_until("a leader", lambda: self.hosts.get(self.report("repair status").get("leader")))
+        return wait_until("a leader", lambda: self.hosts.get(self.report("storage repair status").get("leader")))
 
     def create(self):
         self.directory.mkdir(exist_ok=True)
@@ -180,8 +180,8 @@ class Cluster:
         return host
 
     def enroll(self, host):
-        [issued] = self.cli(f"host token {host.role}@{host.site}")
-        self._set_up(host, f"host join {issued['token']}")
+        [issued] = self.cli(f"cluster host token {host.role}@{host.site}")
+        self._set_up(host, f"cluster host join {issued['token']}")
 
     def add(self, host):
         # The operations port must be reachable from the router.
@@ -229,9 +229,9 @@ class Cluster:
 
         host = self.new_host(f"{site}1", site, "object-store")
         host.keys_dir.mkdir(parents=True)
-        self.cli(f"pki issue '{self.pki}' --role node {host.name} --host {host.address}")
-        self.cli(f"host admit '{self.pki}/node-{host.name}.pem'")
-        self.cli(f"key object-store --out '{host.keys_dir}/object-store.key'")
+        self.cli(f"security pki issue '{self.pki}' --role node {host.name} --host {host.address}")
+        self.cli(f"cluster host admit '{self.pki}/node-{host.name}.pem'")
+        self.cli(f"security key object-store --out '{host.keys_dir}/object-store.key'")
         for path in [self.pki / "ca.pem", *self.pki.glob(f"node-{host.name}.*")]:
             shutil.copy(path, host.keys_dir)
         roles = ["object-store", "voter"] if len(self.topology.storage_sites) == 2 else ["object-store"]

@@ -75,9 +75,9 @@ def choose_disk(cluster, random):
 
 def unfence(cluster, host):
     """Follows docs/runbooks/volume-down.md. Returns whether all hosts are up."""
-    for volume in cluster.report("repair status").get("volumes", []):
+    for volume in cluster.report("storage repair status").get("volumes", []):
         if volume["state"] == "fenced" and volume["id"] in (host.data_dir / "identity.toml").read_text():
-            cluster.cli(f"volume unfence {volume['id']}", check=False)
+            cluster.cli(f"node volume unfence {volume['id']}", check=False)
     return cluster.is_up()
 
 
@@ -243,7 +243,7 @@ def bit_flips(experiment, random):
         host.disks[host.volume_dir].flip_bits(random, count=30)
         experiment.hold(random, expects_warning=False)
         # The command fails because it finds corruption.
-        experiment.cluster.cli(f"scrub start --node {host.name} --wait", check=False)
+        experiment.cluster.cli(f"storage scrub start --node {host.name} --wait", check=False)
 
 
 @fault

@@ -28,13 +28,13 @@ class Maintenance:
     def prepare(self):
         cli = self.cluster.cli
         (self.cluster.directory / "backup-password").write_text("a password")
-        cli(f"pki issue '{self.cluster.pki}' --role backup main")
+        cli(f"security pki issue '{self.cluster.pki}' --role backup main")
         cli("access grant backup/main backup --all-tenants")
         cli(f"backup init {REPOSITORY}")
         cli(f"access grant operator/admin reader writer curator --unattended {LEGACY}")
         for tenant in ["", LEGACY]:
             cli(f"retention add baseline --years 10 --yes {tenant}")
-            cli(f"trash configure --window 1m --yes {tenant}")
+            cli(f"retention trash configure --window 1m --yes {tenant}")
 
     def run(self, tasks):
         for task in itertools.cycle(self.random.sample(tasks, len(tasks))):
@@ -76,8 +76,8 @@ class Maintenance:
 
     def rotate_keys(self):
         pki = self.cluster.pki
-        self.cli(f"key rotate --activate-after {KEY_ACTIVATION_DELAY_S}s")
-        self.cli(f"key restrict main --out '{pki}/gateway-keyring.toml'")
+        self.cli(f"security key rotate --activate-after {KEY_ACTIVATION_DELAY_S}s")
+        self.cli(f"security key restrict main --out '{pki}/gateway-keyring.toml'")
         for role, name in [("node", "keyring.toml"), ("gateway", "gateway-keyring.toml")]:
             for host in self.cluster.select(role):
                 shutil.copy(pki / name, host.keys_dir / "keyring.toml")

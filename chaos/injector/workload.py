@@ -1,4 +1,4 @@
-"""Runs `pacsvault-workload` against the cluster. See docs/operations/workload.md."""
+"""Runs `pacsvault-workload` against the cluster. See docs/operations/chaos-testing.md."""
 
 import contextlib
 import json
@@ -37,12 +37,12 @@ class Workload:
         cluster = self.cluster
         gateways = cluster.select("gateway")
         peer = f"WORKLOAD --source-addresses {cluster.network.client_address} --hl7-application WORKLOAD"
-        cluster.cli(f"peer add {peer} --allow store,commit,query,retrieve,reject,update,merge")
-        cluster.cli(f"pki issue '{cluster.pki}' --role gateway workload")
+        cluster.cli(f"gateway peer add {peer} --allow store,commit,query,retrieve,reject,update,merge")
+        cluster.cli(f"security pki issue '{cluster.pki}' --role gateway workload")
         cluster.cli("access grant gateway/workload reader writer")
         cluster.cli("access grant web/token reader")
         cluster.cli(f"access grant gateway/{gateways[0].name} curator --unattended")
-        [key] = cluster.cli("access-key create workload --bucket workload")
+        [key] = cluster.cli("access key create workload --bucket workload")
         session = boto3.Session(key["access_key_id"], key["secret_access_key"], region_name="us-east-1")
         options = {"endpoint_url": f"http://{gateways[0].address}:9000", "config": Config(proxies={})}
         session.client("s3", **options).create_bucket(Bucket="workload")

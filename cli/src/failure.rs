@@ -143,7 +143,7 @@ impl From<RequestError> for Failure {
 
 impl From<config::Error> for Failure {
     fn from(error: config::Error) -> Self {
-        let hint = "run `pacsvault options` to see how to configure the connection to a cluster; \
+        let hint = "run `pacsvault tools options` to see how to configure the connection to a cluster; \
                     to use a local cluster, run `pacsvault dev` and wait until it is ready";
         let hint = Some(hint.to_owned());
         Self {
@@ -195,7 +195,7 @@ impl From<receipt::Error> for Failure {
             }
             _ => "do not rely on this receipt",
         };
-        Self::new(ErrorCode::InvalidReceipt, error.to_string()).with_hint(hint)
+        Self::new(ErrorCode::VerificationFailed, error.to_string()).with_hint(hint)
     }
 }
 
@@ -236,9 +236,9 @@ fn specific_hint(class: Class, code: ErrorCode) -> Option<&'static str> {
             "check that --ca, --cert and --key name files that were issued for this cluster"
         }
         (_, ErrorCode::PermissionDenied) => {
-            "run `pacsvault auth whoami` to see your identity and roles; a missing role needs \
+            "run `pacsvault access whoami` to see your identity and roles; a missing role needs \
              `pacsvault access grant`, a blocked subject needs `pacsvault access unblock`, and a \
-             revoked or unsuitable certificate needs a replacement from `pacsvault pki issue`"
+             revoked or unsuitable certificate needs a replacement from `pacsvault security pki issue`"
         }
         (_, ErrorCode::NotFound) => {
             "run `pacsvault ls` to list studies and buckets, or `pacsvault ls STUDY` or `pacsvault \

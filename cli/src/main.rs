@@ -21,8 +21,8 @@ use std::{ffi::OsString, process::ExitCode};
 
 use clap::error::ContextKind;
 use pacsvault_cli_args::{
-    Cli, Command, Common, Data, Operations, Protection, Tools, backup::Backup, forward::Forward,
-    help, kubernetes::Kubernetes, media::Media,
+    Cli, ClusterGroup, Command, ExchangeGroup, ToolsGroup, backup::Backup, forward::Forward, help,
+    kubernetes::Kubernetes, media::Media,
 };
 use pacsvault_ports::peer::ErrorCode;
 use pacsvault_runtime::allocator::{Allocator, disable_huge_pages, keep_freed_memory};
@@ -42,14 +42,14 @@ fn main() -> ExitCode {
         Ok(cli) => cli,
         Err(error) => return report_usage_error(&error, &arguments),
     };
-    if let Command::Operations(Operations::Kubernetes(Kubernetes::Controller { .. }))
-    | Command::Data(Data::Forward(Forward::Run(_))) = &command
+    if let Command::Cluster(ClusterGroup::Kubernetes(Kubernetes::Controller { .. }))
+    | Command::Exchange(ExchangeGroup::Forward(Forward::Run(_))) = &command
     {
         // The log is the only output of these services.
         global.verbose = global.verbose.saturating_add(1);
     }
     // Backup jobs have many threads and a tight memory limit.
-    if matches!(command, Command::Protection(Protection::Backup(_))) {
+    if matches!(command, Command::Backup(_)) {
         disable_huge_pages();
     } else {
         keep_freed_memory();
@@ -102,12 +102,14 @@ fn main() -> ExitCode {
 /// closes.
 fn is_output_only(command: &Command) -> bool {
     match command {
-        Command::Common(Common::Status(args)) => args.watch,
+        Command::Status(args) => args.watch,
         other => matches!(
             other,
-            Command::Common(Common::Ls(_) | Common::Find(_) | Common::Explain { .. })
-                | Command::Data(Data::Feed(_))
-                | Command::Tools(Tools::Options)
+            Command::Ls(_)
+                | Command::Find(_)
+                | Command::Explain { .. }
+                | Command::Exchange(ExchangeGroup::Feed(_))
+                | Command::Tools(ToolsGroup::Options)
         ),
     }
 }
@@ -116,8 +118,8 @@ fn is_output_only(command: &Command) -> bool {
 /// of the cold tier.
 fn copies_archive(command: &Command) -> bool {
     match command {
-        Command::Protection(Protection::Backup(backup)) => !matches!(backup, Backup::Reports(_)),
-        Command::Data(Data::Media(Media::Export(args))) => {
+        Command::Backup(backup) => !matches!(backup, Backup::Reports(_)),
+        Command::Exchange(ExchangeGroup::Media(Media::Export(args))) => {
             args.patient.is_none() && args.study.is_empty()
         }
         _ => false,

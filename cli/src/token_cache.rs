@@ -90,7 +90,7 @@ pub fn resume_session(client: &Client, purpose: String) -> Result<(), Failure> {
     let loaded = fs::read(&path).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?));
     let mut saved: SavedTokens = loaded.map_err(|error| {
         Failure::file("read", &path, &error)
-            .with_hint("run `pacsvault auth login` to sign in again")
+            .with_hint("run `pacsvault access login` to sign in again")
     })?;
     saved.activate(&path, &purpose);
     thread::spawn(move || {

@@ -58,7 +58,7 @@ pub fn describe_command(command: &Command, policy: &v1::Policy) -> Vec<String> {
             GovernanceCommand::Host(command) => hosts::describe(command),
             GovernanceCommand::Decide { item, replay } => {
                 let verb = if *replay { "replay" } else { "discard" };
-                format!("{verb} the change that `pacsvault rewind list {item}` shows")
+                format!("{verb} the change that `pacsvault cluster rewind list {item}` shows")
             }
             GovernanceCommand::Purge(scope) => format!("empty the trash of {scope}"),
             GovernanceCommand::Remove(Removal {

@@ -67,7 +67,7 @@ pub enum Error {
     Keys(#[from] pacsvault_keys::Error),
     /// The named client would run in [`Mode::Direct`] but has no keyring.
     #[error(
-        "gateway {0} has no keyring; write one with `pacsvault key restrict`, and copy it as \
+        "gateway {0} has no keyring; write one with `pacsvault security key restrict`, and copy it as \
          keyring.toml to the directory of the CA certificate, or use --via-node to let a node \
          encrypt the data"
     )]

@@ -1,7 +1,7 @@
 //! Support for applications that act as a gateway.
 //!
 //! An application that runs a [`GatewayMonitor`] appears in `pacsvault health`, is reported when it
-//! disappears, and is considered by `pacsvault key retire`.
+//! disappears, and is considered by `pacsvault security key retire`.
 
 use std::sync::Arc;
 

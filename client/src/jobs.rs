@@ -141,7 +141,7 @@ pub fn errors(job: &v1::Job) -> impl Iterator<Item = &v1::StepReport> {
     job.failures.iter().chain(obstacle(job))
 }
 
-/// Returns a row of `pacsvault job list --json`.
+/// Returns a row of `pacsvault cluster job list --json`.
 pub fn row(job: &v1::Job) -> Value {
     let (done, total) = progress(job);
     let describe =

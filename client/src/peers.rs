@@ -57,7 +57,7 @@ impl System {
         })
     }
 
-    /// Returns the output of `pacsvault peer show --json`.
+    /// Returns the output of `pacsvault gateway peer show --json`.
     pub fn to_json(&self) -> Value {
         let event_json = |(event, gateway): &(v1::PeerEvent, String)| {
             json!({
@@ -91,7 +91,7 @@ pub fn add(
     if draft.base.peers.contains_key(name) {
         return Err(InvalidField::new(
             name,
-            "the peer exists; change it with `pacsvault peer set`",
+            "the peer exists; change it with `pacsvault gateway peer set`",
         ));
     }
     set_values(draft, name, values)
@@ -141,7 +141,7 @@ fn require_peer(draft: &Draft<'_>, name: &str) -> Result<(), InvalidField> {
     }
     Err(InvalidField::new(
         name,
-        "there is no such peer; see `pacsvault peer list`",
+        "there is no such peer; see `pacsvault gateway peer list`",
     ))
 }
 

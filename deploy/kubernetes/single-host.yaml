@@ -359,7 +359,7 @@ spec:
       annotations:
         kubectl.kubernetes.io/default-container: controller
         pacsvault.io/controller.toml: |-
-          revision = "fe80f82de2f171b3"
+          revision = "9d2e8f34606caec2"
           [cluster_config]
           document = "{\"dicom\":{\"ae_title\":\"PACSVAULT\"},\"peers\":{}}"
           manager = "helm"
@@ -491,7 +491,7 @@ spec:
             - {name: config, mountPath: /config, readOnly: true}
       containers:
         - name: controller
-          command: [/usr/local/bin/pacsvault, kubernetes, controller, /config/controller.toml]
+          command: [/usr/local/bin/pacsvault, cluster, kubernetes, controller, /config/controller.toml]
           image: "localhost/pacsvault:0.1.0"
           imagePullPolicy: IfNotPresent
           resources:
@@ -687,7 +687,7 @@ metadata:
     app.kubernetes.io/part-of: pacsvault
     pacsvault.io/site: "a"
   annotations:
-    pacsvault.io/revision: "fe80f82de2f171b3"
+    pacsvault.io/revision: "9d2e8f34606caec2"
     pacsvault.io/rollout-paused: "false"
     pacsvault.io/rollout-soak-seconds: "30"
     pacsvault.io/rollout-timeout-seconds: "600"
@@ -751,7 +751,7 @@ spec:
       terminationGracePeriodSeconds: 90
       initContainers:
         - name: create-key
-          command: [/usr/local/bin/pacsvault, kubernetes, create-key, $(PACSVAULT_NODE)]
+          command: [/usr/local/bin/pacsvault, cluster, kubernetes, create-key, $(PACSVAULT_NODE)]
           args:
             - $(PACSVAULT_NODE).pacsvault-peers.$(PACSVAULT_NAMESPACE).svc
             - pacsvault.$(PACSVAULT_NAMESPACE).svc
@@ -885,7 +885,7 @@ metadata:
     app.kubernetes.io/part-of: pacsvault
     pacsvault.io/site: "b"
   annotations:
-    pacsvault.io/revision: "fe80f82de2f171b3"
+    pacsvault.io/revision: "9d2e8f34606caec2"
     pacsvault.io/rollout-paused: "false"
     pacsvault.io/rollout-soak-seconds: "30"
     pacsvault.io/rollout-timeout-seconds: "600"
@@ -949,7 +949,7 @@ spec:
       terminationGracePeriodSeconds: 90
       initContainers:
         - name: create-key
-          command: [/usr/local/bin/pacsvault, kubernetes, create-key, $(PACSVAULT_NODE)]
+          command: [/usr/local/bin/pacsvault, cluster, kubernetes, create-key, $(PACSVAULT_NODE)]
           args:
             - $(PACSVAULT_NODE).pacsvault-peers.$(PACSVAULT_NAMESPACE).svc
             - pacsvault.$(PACSVAULT_NAMESPACE).svc
@@ -1083,7 +1083,7 @@ metadata:
     app.kubernetes.io/part-of: pacsvault
     pacsvault.io/site: "c"
   annotations:
-    pacsvault.io/revision: "fe80f82de2f171b3"
+    pacsvault.io/revision: "9d2e8f34606caec2"
     pacsvault.io/rollout-paused: "false"
     pacsvault.io/rollout-soak-seconds: "30"
     pacsvault.io/rollout-timeout-seconds: "600"
@@ -1147,7 +1147,7 @@ spec:
       terminationGracePeriodSeconds: 90
       initContainers:
         - name: create-key
-          command: [/usr/local/bin/pacsvault, kubernetes, create-key, $(PACSVAULT_NODE)]
+          command: [/usr/local/bin/pacsvault, cluster, kubernetes, create-key, $(PACSVAULT_NODE)]
           args:
             - $(PACSVAULT_NODE).pacsvault-peers.$(PACSVAULT_NAMESPACE).svc
             - pacsvault.$(PACSVAULT_NAMESPACE).svc

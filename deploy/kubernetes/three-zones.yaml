@@ -365,7 +365,7 @@ spec:
       annotations:
         kubectl.kubernetes.io/default-container: controller
         pacsvault.io/controller.toml: |-
-          revision = "31c0771388e0440a"
+          revision = "3eda20f15a82159b"
           [cluster_config]
           document = "{\"dicom\":{\"ae_title\":\"PACSVAULT\"},\"peers\":{}}"
           manager = "helm"
@@ -505,7 +505,7 @@ spec:
             - {name: config, mountPath: /config, readOnly: true}
       containers:
         - name: controller
-          command: [/usr/local/bin/pacsvault, kubernetes, controller, /config/controller.toml]
+          command: [/usr/local/bin/pacsvault, cluster, kubernetes, controller, /config/controller.toml]
           image: "localhost/pacsvault:0.1.0"
           imagePullPolicy: IfNotPresent
           resources:
@@ -963,7 +963,7 @@ metadata:
     app.kubernetes.io/part-of: pacsvault
     pacsvault.io/site: "a"
   annotations:
-    pacsvault.io/revision: "31c0771388e0440a"
+    pacsvault.io/revision: "3eda20f15a82159b"
     pacsvault.io/rollout-paused: "false"
     pacsvault.io/rollout-soak-seconds: "30"
     pacsvault.io/rollout-timeout-seconds: "600"
@@ -1035,7 +1035,7 @@ spec:
       terminationGracePeriodSeconds: 90
       initContainers:
         - name: create-key
-          command: [/usr/local/bin/pacsvault, kubernetes, create-key, $(PACSVAULT_NODE)]
+          command: [/usr/local/bin/pacsvault, cluster, kubernetes, create-key, $(PACSVAULT_NODE)]
           args:
             - $(PACSVAULT_NODE).pacsvault-peers.$(PACSVAULT_NAMESPACE).svc
             - pacsvault.$(PACSVAULT_NAMESPACE).svc
@@ -1169,7 +1169,7 @@ metadata:
     app.kubernetes.io/part-of: pacsvault
     pacsvault.io/site: "b"
   annotations:
-    pacsvault.io/revision: "31c0771388e0440a"
+    pacsvault.io/revision: "3eda20f15a82159b"
     pacsvault.io/rollout-paused: "false"
     pacsvault.io/rollout-soak-seconds: "30"
     pacsvault.io/rollout-timeout-seconds: "600"
@@ -1241,7 +1241,7 @@ spec:
       terminationGracePeriodSeconds: 90
       initContainers:
         - name: create-key
-          command: [/usr/local/bin/pacsvault, kubernetes, create-key, $(PACSVAULT_NODE)]
+          command: [/usr/local/bin/pacsvault, cluster, kubernetes, create-key, $(PACSVAULT_NODE)]
           args:
             - $(PACSVAULT_NODE).pacsvault-peers.$(PACSVAULT_NAMESPACE).svc
             - pacsvault.$(PACSVAULT_NAMESPACE).svc
@@ -1375,7 +1375,7 @@ metadata:
     app.kubernetes.io/part-of: pacsvault
     pacsvault.io/site: "c"
   annotations:
-    pacsvault.io/revision: "31c0771388e0440a"
+    pacsvault.io/revision: "3eda20f15a82159b"
     pacsvault.io/rollout-paused: "false"
     pacsvault.io/rollout-soak-seconds: "30"
     pacsvault.io/rollout-timeout-seconds: "600"
@@ -1447,7 +1447,7 @@ spec:
       terminationGracePeriodSeconds: 90
       initContainers:
         - name: create-key
-          command: [/usr/local/bin/pacsvault, kubernetes, create-key, $(PACSVAULT_NODE)]
+          command: [/usr/local/bin/pacsvault, cluster, kubernetes, create-key, $(PACSVAULT_NODE)]
           args:
             - $(PACSVAULT_NODE).pacsvault-peers.$(PACSVAULT_NAMESPACE).svc
             - pacsvault.$(PACSVAULT_NAMESPACE).svc

@@ -366,7 +366,7 @@ spec:
       annotations:
         kubectl.kubernetes.io/default-container: controller
         pacsvault.io/controller.toml: |-
-          revision = "aa2388a0d2efbc41"
+          revision = "98d14cddf4dc52d8"
           [cluster_config]
           document = "{\"dicom\":{\"ae_title\":\"PACSVAULT\"},\"peers\":{}}"
           manager = "helm"
@@ -554,7 +554,7 @@ spec:
             - {name: config, mountPath: /config, readOnly: true}
       containers:
         - name: controller
-          command: [/usr/local/bin/pacsvault, kubernetes, controller, /config/controller.toml]
+          command: [/usr/local/bin/pacsvault, cluster, kubernetes, controller, /config/controller.toml]
           image: "localhost/pacsvault:0.1.0"
           imagePullPolicy: IfNotPresent
           resources:
@@ -884,7 +884,7 @@ metadata:
     app.kubernetes.io/part-of: pacsvault
     pacsvault.io/site: "a"
   annotations:
-    pacsvault.io/revision: "aa2388a0d2efbc41"
+    pacsvault.io/revision: "98d14cddf4dc52d8"
     pacsvault.io/rollout-paused: "false"
     pacsvault.io/rollout-soak-seconds: "30"
     pacsvault.io/rollout-timeout-seconds: "600"
@@ -956,7 +956,7 @@ spec:
       terminationGracePeriodSeconds: 90
       initContainers:
         - name: create-key
-          command: [/usr/local/bin/pacsvault, kubernetes, create-key, $(PACSVAULT_NODE)]
+          command: [/usr/local/bin/pacsvault, cluster, kubernetes, create-key, $(PACSVAULT_NODE)]
           args:
             - $(PACSVAULT_NODE).pacsvault-peers.$(PACSVAULT_NAMESPACE).svc
             - pacsvault.$(PACSVAULT_NAMESPACE).svc
@@ -1090,7 +1090,7 @@ metadata:
     app.kubernetes.io/part-of: pacsvault
     pacsvault.io/site: "b"
   annotations:
-    pacsvault.io/revision: "aa2388a0d2efbc41"
+    pacsvault.io/revision: "98d14cddf4dc52d8"
     pacsvault.io/rollout-paused: "false"
     pacsvault.io/rollout-soak-seconds: "30"
     pacsvault.io/rollout-timeout-seconds: "600"
@@ -1162,7 +1162,7 @@ spec:
       terminationGracePeriodSeconds: 90
       initContainers:
         - name: create-key
-          command: [/usr/local/bin/pacsvault, kubernetes, create-key, $(PACSVAULT_NODE)]
+          command: [/usr/local/bin/pacsvault, cluster, kubernetes, create-key, $(PACSVAULT_NODE)]
           args:
             - $(PACSVAULT_NODE).pacsvault-peers.$(PACSVAULT_NAMESPACE).svc
             - pacsvault.$(PACSVAULT_NAMESPACE).svc
@@ -1296,7 +1296,7 @@ metadata:
     app.kubernetes.io/part-of: pacsvault
     pacsvault.io/site: "w"
   annotations:
-    pacsvault.io/revision: "aa2388a0d2efbc41"
+    pacsvault.io/revision: "98d14cddf4dc52d8"
     pacsvault.io/rollout-paused: "false"
     pacsvault.io/rollout-soak-seconds: "30"
     pacsvault.io/rollout-timeout-seconds: "600"
@@ -1366,7 +1366,7 @@ spec:
       terminationGracePeriodSeconds: 90
       initContainers:
         - name: create-key
-          command: [/usr/local/bin/pacsvault, kubernetes, create-key, $(PACSVAULT_NODE)]
+          command: [/usr/local/bin/pacsvault, cluster, kubernetes, create-key, $(PACSVAULT_NODE)]
           args:
             - $(PACSVAULT_NODE).pacsvault-peers.$(PACSVAULT_NAMESPACE).svc
             - pacsvault.$(PACSVAULT_NAMESPACE).svc

@@ -112,7 +112,7 @@ groups:
           summary: Data is at risk and repair is not making progress.
           description: >-
             One more node failure in cluster {{ $labels.job }} could lose {{ $value | humanize1024 }}B of data, and
-            repair has written nothing for 30 minutes. Run `pacsvault repair status` to find the cause, and add capacity
+            repair has written nothing for 30 minutes. Run `pacsvault storage repair status` to find the cause, and add capacity
             or nodes if necessary.
           runbook_url: docs/runbooks/repair-stalled.md
 
@@ -276,7 +276,7 @@ groups:
           summary: Images may be attributed to the wrong patient.
           description: >-
             Cluster {{ $labels.job }} has {{ $value }} patient identity conflicts of the kind {{ $labels.kind }} that
-            await review. Notify the PACS administrator, who can list them with `pacsvault conflict list`.
+            await review. Notify the PACS administrator, who can list them with `pacsvault patient conflict list`.
           runbook_url: docs/runbooks/identity-conflicts.md
 
       # The ranges bridge leader elections. A limit of 0 means that there is none, or that the node is a former leader.
@@ -291,7 +291,7 @@ groups:
           summary: A tenant has exceeded the soft limit of its storage quota.
           description: >-
             Tenant {{ $labels.tenant }} of cluster {{ $labels.job }} stores {{ $value | humanize1024 }}B, which is more
-            than its soft limit. Run `pacsvault quota list` to review its usage.
+            than its soft limit. Run `pacsvault storage quota list` to review its usage.
           runbook_url: docs/runbooks/storage-quota.md
 
       # Lifecycle rules run hourly, so a single failure does not trigger this alert.

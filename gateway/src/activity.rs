@@ -1,4 +1,4 @@
-//! The recent successes and failures of each remote system, for `pacsvault peer show`, the health
+//! The recent successes and failures of each remote system, for `pacsvault gateway peer show`, the health
 //! checks and the process log.
 //!
 //! # Invariants
@@ -158,7 +158,7 @@ impl ActivityLog {
             .map(|(system, _)| system.name.as_str())
             .collect();
         let action = format!(
-            "see the cause with `pacsvault peer show {}`",
+            "see the cause with `pacsvault gateway peer show {}`",
             failing.first()?
         );
         let text = format!(

@@ -48,7 +48,7 @@ Example configuration:
   [s3]
   listen = "127.0.0.1:9000"     # S3 API
 
-Add each modality with `pacsvault peer add`. Other AE titles are rejected.
+Add each modality with `pacsvault gateway peer add`. Other AE titles are rejected.
 
 Set PACSVAULT_LOG to change the log level, for example to info,pacsvault_gateway=debug.
 For all settings, see docs/reference/gateway-configuration.md."#;
@@ -144,7 +144,7 @@ fn connect(config: &Config) -> anyhow::Result<Client> {
         Client::connect_for_gateway(config.cluster.clone(), budget::allotments().stripe_bytes)?;
     anyhow::ensure!(
         client.mode() == Mode::Direct,
-        "the gateway requires a certificate with the gateway role; issue one with `pacsvault pki \
+        "the gateway requires a certificate with the gateway role; issue one with `pacsvault security pki \
          issue`"
     );
     // The check is skipped while the key provider is unavailable.

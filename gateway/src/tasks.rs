@@ -1,4 +1,4 @@
-//! Performs the tasks of `pacsvault peer` and `pacsvault study send`. A node has authorized them.
+//! Performs the tasks of `pacsvault gateway peer` and `pacsvault study send`. A node has authorized them.
 //!
 //! They run in a gateway because only gateways have the peers' network access and certificates.
 

@@ -144,7 +144,7 @@ fn check_peers(found: &mut WeakSettings, config: &ClusterConfig) {
                 "any system that can connect may use these operations: {}",
                 names.join(", ")
             ),
-            "run `pacsvault peer add` for each system, and unset dicom.default_allow",
+            "run `pacsvault gateway peer add` for each system, and unset dicom.default_allow",
         );
     }
     if let Some(peers) = peers_where(config, |peer| peer.store_and_forward) {
@@ -196,7 +196,7 @@ fn check_keyring(found: &mut WeakSettings, client: &Client) {
             Severity::Medium,
             "gateway-complete-keyring",
             "the gateway has the keys of every tenant",
-            "run `pacsvault key restrict TENANT --out keyring.toml` for the tenants that the \
+            "run `pacsvault security key restrict TENANT --out keyring.toml` for the tenants that the \
              gateway serves, install the file as its keyring, and restart the gateway",
         ),
         Err(_) => found.add(

@@ -123,7 +123,7 @@ async fn check_instances(
             instance_count = untrusted.len(),
             "storage commitment does not confirm instances that another sender stored; only if you \
              expect {sender} to send this peer's instances, add \"{sender}\" to the peer's `commitment_senders` \
-             with `pacsvault peer set`"
+             with `pacsvault gateway peer set`"
         );
     }
     stream::iter(versions)

@@ -94,8 +94,8 @@ impl CertificateManager {
         anyhow::ensure!(
             current_cluster == new_cluster,
             "the new certificates belong to cluster {new_cluster}, but this node belongs to \
-             cluster {current_cluster}; use `pacsvault pki rotate-ca` to replace the CA, because \
-             `pacsvault pki init` creates a different cluster"
+             cluster {current_cluster}; use `pacsvault security pki rotate-ca` to replace the CA, because \
+             `pacsvault security pki init` creates a different cluster"
         );
         // The two fallible steps come first. They reject the same inputs, so the second cannot fail
         // after the first has succeeded.
@@ -197,7 +197,10 @@ mod tests {
             .reload(issue_credentials(&foreign_ca))
             .expect_err("certificates of another cluster are rejected")
             .to_string();
-        assert!(error.contains("pacsvault pki rotate-ca"), "{error}");
+        assert!(
+            error.contains("pacsvault security pki rotate-ca"),
+            "{error}"
+        );
         assert!(Arc::ptr_eq(&manager.current(), &current));
         let renewed = issue_credentials(&cluster_ca);
         manager

@@ -119,7 +119,7 @@ impl ReplicaStarter for LocalReplicaStarter {
                 let code = if matches!(error, pacsvault_consensus::Error::StoreCorrupt(_)) {
                     ErrorCode::CatalogCorrupt
                 } else {
-                    ErrorCode::MetadataOpenFailed
+                    ErrorCode::CatalogReadFailed
                 };
                 RequestError::new(Class::Reject, code, format_error_chain(&error))
             })
@@ -228,7 +228,7 @@ fn open_stores(dir: &Path, identity: &IdentityFile) -> Result<Stores, RequestErr
             };
             RequestError::new(
                 Class::Reject,
-                ErrorCode::MetadataOpenFailed,
+                ErrorCode::CatalogReadFailed,
                 format!("cannot open {}: {error}{advice}", path.display()),
             )
         })?;
@@ -781,7 +781,7 @@ mod tests {
                 .expect("startup is rejected");
             assert_eq!(
                 (error.class, error.code),
-                (Class::Reject, ErrorCode::MetadataOpenFailed)
+                (Class::Reject, ErrorCode::CatalogReadFailed)
             );
             assert!(error.message.contains("--reset-replica"), "{error}");
             assert!(

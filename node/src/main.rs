@@ -295,7 +295,9 @@ fn start(arguments: &Arguments, log_rate_limiter: log::LogRateLimiter) -> anyhow
              next start creates a new volume there.",
             path.display()
         );
-        println!("To rebuild its shards immediately, run: pacsvault volume fence {volume} --yes");
+        println!(
+            "To rebuild its shards immediately, run: pacsvault node volume fence {volume} --yes"
+        );
         return Ok(());
     }
     if let Some(Command::AddVolume { path, replace }) = &arguments.command {

@@ -168,7 +168,7 @@ pub async fn rebuild(
         );
     }
     println!(
-        "Rewound the catalog to {}. Start the nodes, and review `pacsvault rewind list`.",
+        "Rewound the catalog to {}. Start the nodes, and review `pacsvault cluster rewind list`.",
         Date(to)
     );
     Ok(())

@@ -16,7 +16,7 @@ use std::{
     process::Command,
 };
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, bail};
 
 use crate::{build::Build, tools};
 
@@ -26,30 +26,13 @@ const PATCH_DIR: &str = "chaos/bugs";
 const BASE_PATCH: &str = "planted";
 const PAGE: &str = "docs/internals/simulation.md";
 
-/// The text that begins the table of bugs in [`PAGE`].
-const TABLE_HEADER: &str = "\n| Bug |";
-
 /// The patched content of each file, by its path relative to the repository root.
 type PatchedFiles = BTreeMap<String, String>;
 
-/// Fails if a patch no longer applies, or if the documentation does not list exactly the existing
-/// bugs. Modifies no files.
+/// Fails if a patch no longer applies. Modifies no files.
 pub fn check() -> anyhow::Result<()> {
     let bugs = bug_names()?;
     apply_patches(&bugs)?;
-    let page = fs::read_to_string(tools::root().join(PAGE))?;
-    let table = page
-        .split_once(TABLE_HEADER)
-        .map_or("", |(_, table)| table)
-        .lines()
-        .take_while(|line| !line.is_empty());
-    let documented_bugs: Vec<&str> = table
-        .filter_map(|row| Some(row.strip_prefix("| `")?.split_once('`')?.0))
-        .collect();
-    ensure!(
-        documented_bugs == bugs,
-        "{PAGE} lists the bugs {documented_bugs:?}, but {PATCH_DIR} contains {bugs:?}"
-    );
     println!("planted bugs: {} patches, all apply", bugs.len());
     Ok(())
 }

@@ -32,13 +32,13 @@ const SETTLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// A function that returns a `pacsvault` command with an operator's credentials.
 pub type OperatorCommand<'a> = &'a dyn Fn() -> Command;
 
-/// The leader's health report: the output of `pacsvault repair status --json`.
+/// The leader's health report: the output of `pacsvault storage repair status --json`.
 pub struct HealthReport(Value);
 
 impl HealthReport {
     /// Requests the current report from the leader.
     pub fn fetch(operator: OperatorCommand<'_>) -> anyhow::Result<Self> {
-        let text = tools::output(operator().args(["repair", "status", "--json"]))?;
+        let text = tools::output(operator().args(["storage", "repair", "status", "--json"]))?;
         Ok(Self(serde_json::from_str(text.trim())?))
     }
 
@@ -307,7 +307,11 @@ pub fn declare_lost(cluster: &Cluster, node: &str) -> anyhow::Result<u64> {
     let volumes = report.unfenced_volumes(node);
     ensure!(!volumes.is_empty(), "node {node} has no volume to fence");
     for volume in volumes {
-        tools::output(cluster.admin().args(["volume", "fence", volume, "--yes"]))?;
+        tools::output(
+            cluster
+                .admin()
+                .args(["node", "volume", "fence", volume, "--yes"]),
+        )?;
     }
     Ok(bytes)
 }

@@ -177,10 +177,16 @@ impl Demo {
     /// shards take.
     fn pack(&self, stored: &StoredFiles) -> anyhow::Result<()> {
         let timeout_s = TIMEOUT.as_secs() + stored.size_bytes / PACKING_BYTES_PER_S_MIN;
-        self.cluster
-            .run(&["pack", "run", "--timeout", &format!("{timeout_s}s")])?;
+        self.cluster.run(&[
+            "storage",
+            "pack",
+            "run",
+            "--timeout",
+            &format!("{timeout_s}s"),
+        ])?;
         self.report("Packed the files, which otherwise happens when a study has become idle.");
-        let capacity: Value = serde_json::from_str(&self.cluster.run(&["capacity", "--json"])?)?;
+        let capacity: Value =
+            serde_json::from_str(&self.cluster.run(&["storage", "capacity", "--json"])?)?;
         let (stored_bytes, ratio) = capacity["stored_bytes"]
             .as_u64()
             .zip(capacity["stored_per_logical_byte"].as_f64())
@@ -251,6 +257,7 @@ impl Demo {
             .first_key_value()
             .context("no file was stored")?;
         let fetch = [
+            "object",
             "receipt",
             "get",
             key,
@@ -428,7 +435,7 @@ impl Demo {
     fn show_receipt(&self, stored: &StoredFiles) -> anyhow::Result<()> {
         let mut command = self.cluster.command();
         command
-            .args(["receipt", "verify"])
+            .args(["object", "receipt", "verify"])
             .arg(&stored.last_receipt)
             .arg("--ca");
         let text = tools::output(command.arg(Path::new(DATA_DIR).join("pki/ca.pem")))?;
@@ -562,7 +569,7 @@ fn describe_guarantee(receipt: &Value) -> anyhow::Result<String> {
     Ok(failures.join(" or "))
 }
 
-/// A running `pacsvault bench probe` process, which writes and reads continuously and measures the
+/// A running `pacsvault tools bench probe` process, which writes and reads continuously and measures the
 /// longest interruption. It exits when its standard input is closed, which also happens when this
 /// value is dropped.
 struct Probe(Child);
@@ -570,7 +577,7 @@ struct Probe(Child);
 impl Probe {
     fn start(cluster: &DevCluster) -> anyhow::Result<Self> {
         let mut command = gateway_client(cluster);
-        command.args(["bench", "probe", "--json", "--study", "2.25.77"]);
+        command.args(["tools", "bench", "probe", "--json", "--study", "2.25.77"]);
         Ok(Self(
             command
                 .stdin(Stdio::piped())

@@ -83,7 +83,7 @@ impl Config {
         let path = dir.join(FILE_NAME);
         let failure = || {
             format!(
-                "cannot load {} (see docs/operations/workload.md)",
+                "cannot load {} (see docs/operations/chaos-testing.md)",
                 path.display()
             )
         };

@@ -1,4 +1,4 @@
-//! A hospital workload and its checker. `docs/operations/workload.md` is the user's guide.
+//! A hospital workload and its checker. `docs/operations/chaos-testing.md` is the user's guide.
 //!
 //! As in Jepsen, the workload, the fault injector and the checker are separate. This crate injects
 //! no faults and uses only public interfaces, so it works against any cluster.

@@ -42,7 +42,7 @@ Exit status:
   2  The command could not run, or no acknowledged instance was verified
   3  The data is intact, but a C-STORE failed or paused too long, or health was untruthful
 
-See docs/operations/workload.md for the test tenant and workload.toml.";
+See docs/operations/chaos-testing.md for the test tenant and workload.toml.";
 
 /// Use a cluster as a hospital does, and check that it loses nothing.
 #[derive(Parser)]

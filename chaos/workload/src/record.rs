@@ -1,4 +1,4 @@
-//! The records of the ledger. `docs/operations/workload.md` documents their JSON form.
+//! The records of the ledger.
 
 use serde::{Deserialize, Serialize};
 

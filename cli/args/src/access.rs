@@ -1,4 +1,4 @@
-//! Arguments of `pacsvault auth`, `pacsvault access`, `pacsvault approval` and `pacsvault policy`.
+//! Arguments of `pacsvault access`, `pacsvault access`, `pacsvault access approval` and `pacsvault access policy`.
 
 use std::path::PathBuf;
 
@@ -15,9 +15,9 @@ pub enum Auth {
     /// client certificate, and run with your roles. If you already have a token, set
     /// PACSVAULT_TOKEN instead.
     #[command(after_help = examples(&[
-        ("Sign in", "pacsvault auth login"),
-        ("Sign in with MFA before a destructive operation", "pacsvault auth login --mfa"),
-        ("Sign in on a remote machine, over `ssh -L 8250:127.0.0.1:8250`", "pacsvault auth login --port 8250"),
+        ("Sign in", "pacsvault access login"),
+        ("Sign in with MFA before a destructive operation", "pacsvault access login --mfa"),
+        ("Sign in on a remote machine, over `ssh -L 8250:127.0.0.1:8250`", "pacsvault access login --port 8250"),
     ]))]
     Login {
         /// Use multi-factor authentication (MFA), which destructive operations require
@@ -28,10 +28,10 @@ pub enum Auth {
         port: u16,
     },
     /// Delete your saved token
-    #[command(after_help = examples(&[("Sign out", "pacsvault auth logout")]))]
+    #[command(after_help = examples(&[("Sign out", "pacsvault access logout")]))]
     Logout,
     /// Show your identity and roles
-    #[command(after_help = examples(&[("Show who the cluster authenticates you as", "pacsvault auth whoami")]))]
+    #[command(after_help = examples(&[("Show who the cluster authenticates you as", "pacsvault access whoami")]))]
     Whoami,
 }
 
@@ -119,42 +119,42 @@ pub struct Roles {
 #[derive(Debug, Subcommand)]
 pub enum Approval {
     /// List the requests that are waiting for approval
-    #[command(after_help = examples(&[("List the tenant's requests", "pacsvault approval list")]))]
+    #[command(after_help = examples(&[("List the tenant's requests", "pacsvault access approval list")]))]
     List,
     /// Show every operation in a request
     #[command(after_help = examples(&[
         (
             "Review a request",
-            "pacsvault approval show \\\n  5be1c0de7a90f3b25be1c0de7a90f3b25be1c0de7a90f3b25be1c0de7a90f3b2",
+            "pacsvault access approval show \\\n  5be1c0de7a90f3b25be1c0de7a90f3b25be1c0de7a90f3b25be1c0de7a90f3b2",
         ),
     ]))]
     Show {
-        /// Digest of the request, as shown by `pacsvault approval list`
+        /// Digest of the request, as shown by `pacsvault access approval list`
         digest: Digest,
     },
     /// Approve a request and run its operations
     ///
-    /// The operations run immediately, so review them first with `pacsvault approval show`. You
+    /// The operations run immediately, so review them first with `pacsvault access approval show`. You
     /// need the same role as the requester, and you cannot approve your own request.
     #[command(after_help = examples(&[
         (
             "Approve a request",
-            "pacsvault approval approve \\\n  5be1c0de7a90f3b25be1c0de7a90f3b25be1c0de7a90f3b25be1c0de7a90f3b2",
+            "pacsvault access approval approve \\\n  5be1c0de7a90f3b25be1c0de7a90f3b25be1c0de7a90f3b25be1c0de7a90f3b2",
         ),
     ]))]
     Approve {
-        /// Digest of the request, as shown by `pacsvault approval list`
+        /// Digest of the request, as shown by `pacsvault access approval list`
         digest: Digest,
     },
     /// Discard a request without running it
     #[command(after_help = examples(&[
         (
             "Decline a request",
-            "pacsvault approval decline \\\n  5be1c0de7a90f3b25be1c0de7a90f3b25be1c0de7a90f3b25be1c0de7a90f3b2",
+            "pacsvault access approval decline \\\n  5be1c0de7a90f3b25be1c0de7a90f3b25be1c0de7a90f3b25be1c0de7a90f3b2",
         ),
     ]))]
     Decline {
-        /// Digest of the request, as shown by `pacsvault approval list`
+        /// Digest of the request, as shown by `pacsvault access approval list`
         digest: Digest,
     },
 }
@@ -162,7 +162,7 @@ pub enum Approval {
 #[derive(Debug, Subcommand)]
 pub enum Policy {
     /// Print the policy as TOML
-    #[command(after_help = examples(&[("Save the policy for editing", "pacsvault policy show > policy.toml")]))]
+    #[command(after_help = examples(&[("Save the policy for editing", "pacsvault access policy show > policy.toml")]))]
     Show,
     /// Replace the policy with the contents of a file
     ///
@@ -170,8 +170,8 @@ pub enum Policy {
     /// prevents you from overwriting a concurrent change. The keys are described in
     /// docs/reference/policy.md.
     #[command(after_help = examples(&[
-        ("Show what would change", "pacsvault policy apply policy.toml"),
-        ("Apply the file", "pacsvault policy apply policy.toml --yes"),
+        ("Show what would change", "pacsvault access policy apply policy.toml"),
+        ("Apply the file", "pacsvault access policy apply policy.toml --yes"),
     ]))]
     Apply {
         /// Policy file in TOML format
@@ -186,7 +186,7 @@ pub enum Policy {
     /// are unblocked, and all other subjects lose the access-admin role.
     #[command(after_help = examples(&[(
         "End a lockout",
-        "pacsvault policy reset --admin operator/carol --admin operator/dave \\\n  share-1.txt share-4.txt share-5.txt",
+        "pacsvault access policy reset --admin operator/carol --admin operator/dave \\\n  share-1.txt share-4.txt share-5.txt",
     )]))]
     Reset {
         /// Share files, recovery.key, or `-` for standard input

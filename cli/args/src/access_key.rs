@@ -1,4 +1,4 @@
-//! Arguments of `pacsvault access-key`.
+//! Arguments of `pacsvault access key`.
 
 use std::path::PathBuf;
 
@@ -17,31 +17,31 @@ pub enum AccessKey {
     /// extend retention. A curator can read and delete objects, remove legal holds, and create and
     /// configure buckets. An operator can bypass retention in governance mode.
     #[command(after_help = examples(&[
-        ("Create a key for all buckets of the tenant", "pacsvault access-key create admin"),
-        ("Create a key for selected buckets", "pacsvault access-key create pacs --bucket images --bucket 'pacs-*'"),
+        ("Create a key for all buckets of the tenant", "pacsvault access key create admin"),
+        ("Create a key for selected buckets", "pacsvault access key create pacs --bucket images --bucket 'pacs-*'"),
         (
             "Import existing credentials from another S3 service",
-            "pacsvault access-key create restic --bucket backups \\\n  --access-key-id OLDKEY --secret-file old.secret",
+            "pacsvault access key create restic --bucket backups \\\n  --access-key-id OLDKEY --secret-file old.secret",
         ),
     ]))]
     Create(Create),
     /// List access keys and their roles, without secrets
-    #[command(after_help = examples(&[("List the keys", "pacsvault access-key list")]))]
+    #[command(after_help = examples(&[("List the keys", "pacsvault access key list")]))]
     List,
     /// Grant roles in buckets to an access key
     #[command(after_help = examples(&[
         (
             "Let a key read and write another bucket",
-            "pacsvault access-key grant pacs --bucket reports --role reader,writer",
+            "pacsvault access key grant pacs --bucket reports --role reader,writer",
         ),
     ]))]
     Grant(BucketRoles),
     /// Revoke roles in buckets from an access key
     ///
     /// The command fails if a wildcard grant would still give the key one of the roles. To remove
-    /// the key itself, use `pacsvault access-key delete`.
+    /// the key itself, use `pacsvault access key delete`.
     #[command(after_help = examples(&[
-        ("Revoke the curator role in one bucket", "pacsvault access-key revoke pacs --bucket images --role curator"),
+        ("Revoke the curator role in one bucket", "pacsvault access key revoke pacs --bucket images --role curator"),
     ]))]
     Revoke(BucketRoles),
     /// Replace the secret of an access key
@@ -50,8 +50,8 @@ pub enum AccessKey {
     /// credentials without an interruption, create a second key instead. After disaster recovery,
     /// every access key must be rotated.
     #[command(after_help = examples(&[
-        ("Generate a new secret", "pacsvault access-key rotate pacs"),
-        ("Set the secret from a file", "pacsvault access-key rotate pacs --secret-file pacs.secret"),
+        ("Generate a new secret", "pacsvault access key rotate pacs"),
+        ("Set the secret from a file", "pacsvault access key rotate pacs --secret-file pacs.secret"),
     ]))]
     Rotate {
         /// Name of the access key
@@ -64,7 +64,7 @@ pub enum AccessKey {
     ///
     /// URLs that were presigned with the key stop working. Objects that were stored with it are not
     /// affected.
-    #[command(after_help = examples(&[("Delete a key", "pacsvault access-key delete pacs")]))]
+    #[command(after_help = examples(&[("Delete a key", "pacsvault access key delete pacs")]))]
     Delete {
         /// Name of the access key
         name: String,

@@ -1,4 +1,4 @@
-//! Arguments of `pacsvault audit`.
+//! Arguments of `pacsvault security audit`.
 
 use std::{path::PathBuf, time::Duration};
 
@@ -17,14 +17,14 @@ pub enum Audit {
     /// If you are an auditor of all tenants, the command shows the records of all tenants unless
     /// you set `--tenant`.
     #[command(after_help = examples(&[
-        ("Show the last 24 hours", "pacsvault audit show"),
+        ("Show the last 24 hours", "pacsvault security audit show"),
         (
             "Show what one user read in the last 30 days",
-            "pacsvault audit show --since 30d --actor user/alice --action read",
+            "pacsvault security audit show --since 30d --actor user/alice --action read",
         ),
-        ("Show failed authentications", "pacsvault audit show --action authenticate"),
-        ("Show the requests from one address", "pacsvault audit show --source 10.1.4.20"),
-        ("Show denied requests as JSON", "pacsvault audit show --denied --json"),
+        ("Show failed authentications", "pacsvault security audit show --action authenticate"),
+        ("Show the requests from one address", "pacsvault security audit show --source 10.1.4.20"),
+        ("Show denied requests as JSON", "pacsvault security audit show --denied --json"),
     ]))]
     Show(Show),
     /// Verify the audit log or an export against its signed checkpoint
@@ -35,16 +35,16 @@ pub enum Audit {
     ///
     /// In an export, every record is verified, which needs only the CA certificate (`--ca`).
     #[command(after_help = examples(&[
-        ("Verify every record", "pacsvault audit verify"),
-        ("Save the first checkpoint", "pacsvault audit verify --checkpoint last.json --create-checkpoint"),
-        ("Verify that the log extends the saved checkpoint", "pacsvault audit verify --checkpoint last.json"),
+        ("Verify every record", "pacsvault security audit verify"),
+        ("Save the first checkpoint", "pacsvault security audit verify --checkpoint last.json --create-checkpoint"),
+        ("Verify that the log extends the saved checkpoint", "pacsvault security audit verify --checkpoint last.json"),
         (
             "Verify the export of one study, without a cluster",
-            "pacsvault audit verify history.jsonl --partial --ca pki/ca.pem",
+            "pacsvault security audit verify history.jsonl --partial --ca pki/ca.pem",
         ),
     ]))]
     Verify {
-        /// File written by `pacsvault audit export` [default: the cluster's log]
+        /// File written by `pacsvault security audit export` [default: the cluster's log]
         file: Option<PathBuf>,
         /// Checkpoint that the log must extend. After verifying the cluster's log, the command
         /// updates this file
@@ -60,8 +60,8 @@ pub enum Audit {
     },
     /// Export audit records and their proof as JSON Lines
     #[command(after_help = examples(&[
-        ("Export the whole log", "pacsvault audit export --out audit.jsonl"),
-        ("Export the records of one study", "pacsvault audit export --study 1.2.840.1 --out history.jsonl"),
+        ("Export the whole log", "pacsvault security audit export --out audit.jsonl"),
+        ("Export the records of one study", "pacsvault security audit export --study 1.2.840.1 --out history.jsonl"),
     ]))]
     Export {
         /// File to create [default: standard output]
@@ -81,12 +81,12 @@ pub enum Audit {
     #[command(after_help = examples(&[
         (
             "Forward records continuously",
-            "pacsvault audit forward --server logs.example.org:6514 \\\n  \
+            "pacsvault security audit forward --server logs.example.org:6514 \\\n  \
              --server-ca logs-ca.pem --cursor audit.cursor",
         ),
         (
             "Resend the records that the server's log file is missing",
-            "pacsvault audit forward --server logs.example.org:6514 \\\n  \
+            "pacsvault security audit forward --server logs.example.org:6514 \\\n  \
              --server-ca logs-ca.pem --missing-in dicom-audit.log",
         ),
     ]))]

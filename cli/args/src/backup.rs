@@ -44,7 +44,7 @@ pub enum Backup {
     /// backup role, and never deletes anything from the repository.
     ///
     /// If some data cannot be read, or the command is interrupted, the rest is saved and the exit
-    /// code is 1 (PV-BACKUP-INCOMPLETE). The next run continues from there.
+    /// code is 1 (PV-TRANSFER-INCOMPLETE). The next run continues from there.
     #[command(after_help = examples(&[
         (
             "Run a daily backup, and have the cluster warn if the next one is late",
@@ -149,12 +149,12 @@ pub enum Reports {
     /// Show the last result and next due date of each backup job
     #[command(after_help = examples(&[
         ("Show the latest reports", "pacsvault backup status"),
-        ("Show earlier reports", "pacsvault audit show --action report --since 90d"),
+        ("Show earlier reports", "pacsvault security audit show --action report --since 90d"),
     ]))]
     Status,
     /// Stop expecting reports for a repository that is no longer used
     ///
-    /// The repository itself is not changed. For an offline medium, use `pacsvault media retire`.
+    /// The repository itself is not changed. For an offline medium, use `pacsvault exchange media retire`.
     #[command(after_help = examples(&[("Retire a repository", "pacsvault backup retire old-nas")]))]
     Retire {
         /// Name of the repository, as shown by `pacsvault backup status`

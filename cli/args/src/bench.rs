@@ -1,4 +1,4 @@
-//! Arguments of `pacsvault bench`.
+//! Arguments of `pacsvault tools bench`.
 
 use std::time::Duration;
 
@@ -20,7 +20,7 @@ pub enum Bench {
     /// longest interruption. It stops after `--duration`, on SIGINT or SIGTERM, or when standard
     /// input is a pipe and is closed. The documents remain in the study.
     #[command(after_help = examples(&[
-        ("Probe for 30 seconds while you stop a site", "pacsvault bench probe --study 2.25.99 --duration 30s"),
+        ("Probe for 30 seconds while you stop a site", "pacsvault tools bench probe --study 2.25.99 --duration 30s"),
     ]))]
     Probe(Probe),
 }
@@ -34,11 +34,11 @@ pub enum Benchmark {
     #[command(after_help = examples(&[
         (
             "Write objects of the size of a CT slice for ten seconds",
-            "pacsvault bench put --size 512KiB --clients 16 --duration 10s",
+            "pacsvault tools bench put --size 512KiB --clients 16 --duration 10s",
         ),
         (
             "Write 64 large objects through a node",
-            "pacsvault bench put --size 32MiB --clients 4 --requests 64 --via-node",
+            "pacsvault tools bench put --size 32MiB --clients 4 --requests 64 --via-node",
         ),
     ]))]
     Put(Load),
@@ -47,7 +47,7 @@ pub enum Benchmark {
     /// The command writes a set of objects, measures reading them in random order, and deletes them
     /// afterward.
     #[command(after_help = examples(&[
-        ("Read from a set of eight large objects", "pacsvault bench get --size 32MiB --clients 4 --objects 8"),
+        ("Read from a set of eight large objects", "pacsvault tools bench get --size 32MiB --clients 4 --objects 8"),
     ]))]
     Get {
         #[command(flatten)]
@@ -61,7 +61,7 @@ pub enum Benchmark {
     /// Each request deletes a key that does not exist, so it commits a Raft log entry without
     /// transferring any shards.
     #[command(after_help = examples(&[
-        ("Measure three levels of concurrency", "pacsvault bench metadata --clients 1,64,256 --duration 5s"),
+        ("Measure three levels of concurrency", "pacsvault tools bench metadata --clients 1,64,256 --duration 5s"),
     ]))]
     Metadata {
         /// Number of concurrent clients. A comma-separated list starts one run for each number

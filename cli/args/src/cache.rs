@@ -1,4 +1,4 @@
-//! Arguments of `pacsvault cache`.
+//! Arguments of `pacsvault storage cache`.
 
 use std::time::Duration;
 
@@ -10,15 +10,15 @@ use crate::{examples::examples, values::parse_duration};
 #[derive(Debug, Subcommand)]
 pub enum Cache {
     /// Show the size and the hit rate of each node's cache
-    #[command(after_help = examples(&[("Show the caches of all sites", "pacsvault cache status")]))]
+    #[command(after_help = examples(&[("Show the caches of all sites", "pacsvault storage cache status")]))]
     Status,
     /// Copy a study to the cache of a site
     ///
     /// The copy continues in the background if the command ends or is interrupted. The study can be
     /// evicted later, like any other.
     #[command(after_help = examples(&[
-        ("Cache a study and wait for the copy", "pacsvault cache warm 1.2.840.1 --in-site east --wait"),
-        ("Check whether a study is cached", "pacsvault cache warm 1.2.840.1 --in-site east --check"),
+        ("Cache a study and wait for the copy", "pacsvault storage cache warm 1.2.840.1 --in-site east --wait"),
+        ("Check whether a study is cached", "pacsvault storage cache warm 1.2.840.1 --in-site east --check"),
     ]))]
     Warm(Warm),
 }

@@ -3,44 +3,16 @@
 use std::path::PathBuf;
 
 use clap::{ArgAction, Args, Parser, Subcommand};
-use clap_complete::Shell;
 
 use crate::{
-    access, access_key, audit, backup,
-    bench::Bench,
+    backup,
     browse::{Find, Health, Ls, Status},
-    cache::Cache,
-    cluster::Cluster,
-    config::Config,
-    conflict::Conflict,
     dev,
     examples::examples,
-    feed::Feed,
-    format::Format,
-    forward::Forward,
-    gateway::Gateway,
-    host::Host,
-    job::Job,
-    keys::Key,
-    kubernetes::Kubernetes,
-    label::Label,
-    media, migrate,
-    node::{Node, Volume},
-    object::{Bucket, Object, Receipt},
-    pack::Pack,
-    patient::Patient,
-    peer::Peer,
-    pki::Pki,
-    queue::Queue,
-    quota::Quota,
-    repair::{Profile, Repair, ScrubCommand},
-    research::Research,
-    retention,
-    rewind::Rewind,
-    security::SecurityCommand,
-    share,
-    study::Study,
-    tier,
+    groups::{
+        AccessGroup, ClusterGroup, ExchangeGroup, GatewayGroup, NodeGroup, ObjectGroup,
+        PatientGroup, RetentionGroup, SecurityGroup, StorageGroup, StudyGroup, ToolsGroup,
+    },
 };
 
 /// Store medical images in a pacsvault cluster, and operate the cluster
@@ -103,25 +75,9 @@ pub struct Global {
     pub verbose: u8,
 }
 
-/// All top-level commands. Each variant is one section of `pacsvault --help`.
+/// The top-level commands. Their summaries must fit on one screen.
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    #[command(flatten)]
-    Common(Common),
-    #[command(flatten)]
-    Data(Data),
-    #[command(flatten)]
-    Protection(Protection),
-    #[command(flatten)]
-    Operations(Operations),
-    #[command(flatten)]
-    Security(Security),
-    #[command(flatten)]
-    Tools(Tools),
-}
-
-#[derive(Debug, Subcommand)]
-pub enum Common {
     /// Check whether the cluster can store, read and protect data
     ///
     /// The command prints OK, WARNING or CRITICAL. It shows whether each site can store and read
@@ -183,6 +139,47 @@ pub enum Common {
         ("Look up a study's UID", "pacsvault find AccessionNumber=A17 --json | jq -r .StudyInstanceUID"),
     ]))]
     Find(Find),
+    /// Store, retrieve, correct, label and delete DICOM studies
+    #[command(subcommand)]
+    Study(StudyGroup),
+    /// Merge, update and erase patients, and review identity conflicts
+    #[command(subcommand)]
+    Patient(PatientGroup),
+    /// Work with single instances, documents, buckets and receipts
+    ///
+    /// An object is identified by its key, which `pacsvault ls` prints. A DICOM instance has the
+    /// key `TENANT/STUDY/SERIES/INSTANCE`, a document that is attached to a study has
+    /// `TENANT/STUDY/@/NAME`, and an object in a bucket has `TENANT/@BUCKET/NAME`. You can omit the
+    /// tenant.
+    #[command(subcommand)]
+    Object(ObjectGroup),
+    /// Migrate, export, share and forward studies
+    #[command(subcommand)]
+    Exchange(ExchangeGroup),
+    /// Manage retention rules, legal holds and the trash
+    #[command(subcommand)]
+    Retention(RetentionGroup),
+    /// Back up to a restic repository, and test and restore backups
+    #[command(subcommand)]
+    Backup(backup::Backup),
+    /// Create and configure the cluster, add hosts and follow jobs
+    #[command(subcommand)]
+    Cluster(ClusterGroup),
+    /// Drain and remove nodes and their volumes
+    #[command(subcommand)]
+    Node(NodeGroup),
+    /// Manage gateways, modalities and queued instances
+    #[command(subcommand)]
+    Gateway(GatewayGroup),
+    /// Manage capacity, quotas, profiles, repair, packing and tiers
+    #[command(subcommand)]
+    Storage(StorageGroup),
+    /// Sign in, and manage roles, S3 keys, approvals and the policy
+    #[command(subcommand)]
+    Access(AccessGroup),
+    /// Manage certificates, encryption keys and the audit log
+    #[command(subcommand)]
+    Security(SecurityGroup),
     /// Explain an error code, or why a study cannot be deleted
     ///
     /// For an error code, the command describes the cause and what to do, and does not need a
@@ -201,247 +198,7 @@ pub enum Common {
     /// Run a three-site cluster on this machine, for evaluation
     #[command(after_help = dev::AFTER_HELP)]
     Dev(dev::Dev),
-}
-
-#[derive(Debug, Subcommand)]
-pub enum Data {
-    /// Store, retrieve, correct and delete DICOM studies
+    /// Run benchmarks, and generate man pages and shell completion
     #[command(subcommand)]
-    Study(Study),
-    /// Work with single instances, documents and bucket objects
-    ///
-    /// An object is identified by its key, which `pacsvault ls` prints. A DICOM instance has the
-    /// key `TENANT/STUDY/SERIES/INSTANCE`, a document that is attached to a study has
-    /// `TENANT/STUDY/@/NAME`, and an object in a bucket has `TENANT/@BUCKET/NAME`. You can omit the
-    /// tenant.
-    #[command(subcommand)]
-    Object(Object),
-    /// Show, merge, update or erase patients, and report who accessed their data
-    #[command(subcommand)]
-    Patient(Patient),
-    /// Group studies for searches, exports and forwarding
-    #[command(subcommand)]
-    Label(Label),
-    /// Review studies whose patient may be wrong
-    ///
-    /// A conflict is evidence of two people under one identity, of one image under two identities,
-    /// or of an erased study that was stored again. It closes automatically when its cause has been
-    /// corrected.
-    #[command(subcommand)]
-    Conflict(Conflict),
-    /// Review instances that were queued while a site was isolated
-    ///
-    /// Gateways forward queued instances automatically. An instance that the cluster rejects stays
-    /// in quarantine until a curator retries or discards it.
-    #[command(subcommand)]
-    Queue(Queue),
-    /// Call webhooks and send new studies to DICOM peers
-    ///
-    /// The forwarder follows the change feed of one tenant. Each route in its configuration file
-    /// has filters and one destination.
-    #[command(subcommand)]
-    Forward(Forward),
-    /// Read the change feed, which reports new, changed and deleted studies
-    #[command(subcommand)]
-    Feed(Feed),
-    /// List S3 buckets
-    #[command(subcommand)]
-    Bucket(Bucket),
-    /// Share a study with a consultant or a patient through a link
-    #[command(subcommand)]
-    Share(share::Share),
-    /// Export de-identified studies for research
-    #[command(subcommand)]
-    Research(Research),
-    /// Show, verify and download storage receipts
-    ///
-    /// A receipt is a signed statement that the cluster stored a version of an object with a
-    /// particular digest.
-    #[command(subcommand)]
-    Receipt(Receipt),
-    /// Export studies to offline media, and import or verify such media
-    #[command(subcommand)]
-    Media(media::Media),
-    /// Migrate studies from or to another archive, with a signed report
-    #[command(subcommand)]
-    Migrate(migrate::Migrate),
-}
-
-#[derive(Debug, Subcommand)]
-pub enum Protection {
-    /// Back up to a restic repository, and test and restore backups
-    #[command(subcommand)]
-    Backup(backup::Backup),
-    /// List, restore and purge deleted data
-    ///
-    /// Deleted versions stay in the trash for 30 days by default, and use capacity until they are
-    /// purged.
-    #[command(subcommand)]
-    Trash(retention::Trash),
-    /// Manage the rules that set how long studies must be kept
-    #[command(subcommand)]
-    Retention(retention::Retention),
-    /// Manage legal holds, which prevent deletion
-    #[command(subcommand)]
-    Hold(retention::Hold),
-    /// Review the changes that a rewind has undone
-    ///
-    /// `pacsvault-node recover-catalog --to TIME` rewinds the cluster. Deciding a later change
-    /// requires the `curator` role, or the `access-admin` role if it blocked a credential.
-    #[command(subcommand)]
-    Rewind(Rewind),
-    /// Find stored formats that may become unreadable
-    #[command(subcommand)]
-    Format(Format),
-}
-
-#[derive(Debug, Subcommand)]
-pub enum Operations {
-    /// Show the stored size, the usable space and the days until it is full
-    ///
-    /// The logical size is the size of the data as clients stored it. The stored size is its size
-    /// after compression, including parity.
-    ///
-    /// For each profile, the command shows how much more data can be stored at the durability
-    /// target, and which site runs out of space first. The profiles share the same disks, so their
-    /// values do not add up. The estimate of the remaining days needs three days of history.
-    #[command(after_help = examples(&[("Show the capacity", "pacsvault capacity")]))]
-    Capacity,
-    /// Report and limit the storage usage of tenants
-    #[command(subcommand)]
-    Quota(Quota),
-    /// Initialize a cluster, add nodes and plan for failures
-    #[command(subcommand)]
-    Cluster(Cluster),
-    /// Drain or remove a node, or check whether it can be stopped
-    #[command(subcommand)]
-    Node(Node),
-    /// Drain a volume or take it out of service
-    ///
-    /// To add or replace a disk, run `pacsvault-node add-volume` on its host.
-    #[command(subcommand)]
-    Volume(Volume),
-    /// List gateways, and forget those that no longer exist
-    #[command(subcommand)]
-    Gateway(Gateway),
-    /// Show and change the settings that all nodes and gateways share
-    #[command(subcommand)]
-    Config(Config),
-    /// Manage modalities and other DICOM and HL7 systems
-    #[command(subcommand)]
-    Peer(Peer),
-    /// Add nodes, witnesses and gateways with join tokens
-    #[command(subcommand)]
-    Host(Host),
-    /// Run the Kubernetes controller and back up its keys
-    ///
-    /// These commands run in the pods of the Helm chart. See docs/operations/kubernetes.md.
-    #[command(subcommand)]
-    Kubernetes(Kubernetes),
-    /// List and define storage profiles
-    ///
-    /// A profile combines an erasure code, such as 4+2, with the failures that data must survive,
-    /// such as the loss of one site.
-    #[command(subcommand)]
-    Profile(Profile),
-    /// Inspect and fill the site caches
-    ///
-    /// A site with a cache reads its recent studies without the other sites.
-    #[command(subcommand)]
-    Cache(Cache),
-    /// Monitor and control the packing of studies
-    ///
-    /// The cluster automatically combines the instances of each idle study into packs, which use
-    /// less memory and are faster to repair. Clients receive the same bytes as before.
-    #[command(subcommand)]
-    Pack(Pack),
-    /// Move rarely used studies to the cold tier
-    ///
-    /// Cold studies use a profile with less storage overhead. They remain readable, and reading
-    /// them does not move them back.
-    #[command(subcommand)]
-    Tier(tier::Tier),
-    /// Monitor automatic repair, and retry failed repairs
-    #[command(subcommand)]
-    Repair(Repair),
-    /// Check stored shards for corruption
-    #[command(subcommand)]
-    Scrub(ScrubCommand),
-    /// Follow and control long operations
-    ///
-    /// Erasing, expiring, expunging, restoring, moving and sending are jobs that the cluster runs. A job
-    /// continues if the command that started it is interrupted.
-    #[command(subcommand)]
-    Job(Job),
-}
-
-#[derive(Debug, Subcommand)]
-pub enum Security {
-    /// Sign in and out, and show your identity
-    #[command(subcommand)]
-    Auth(access::Auth),
-    /// Grant and revoke roles, block subjects and use emergency access
-    #[command(subcommand)]
-    Access(access::Access),
-    /// Manage S3 access keys and their roles
-    #[command(subcommand)]
-    AccessKey(access_key::AccessKey),
-    /// Review operations that require two-person approval
-    ///
-    /// If a tenant's policy sets `require_approval`, a destructive command creates a request
-    /// instead of running. A different person must approve the request within a day.
-    #[command(subcommand)]
-    Approval(access::Approval),
-    /// Show or replace the access and retention policy
-    #[command(subcommand)]
-    Policy(access::Policy),
-    /// Show, verify, export and forward the audit log
-    #[command(subcommand)]
-    Audit(audit::Audit),
-    /// Manage encryption keys and recovery shares
-    ///
-    /// These commands use the keyring that the global `--keyring` option selects.
-    #[command(subcommand)]
-    Key(Key),
-    /// Create a certificate authority and issue certificates
-    ///
-    /// These commands work on local files and do not contact a cluster.
-    #[command(subcommand)]
-    Pki(Pki),
-    /// Check a running deployment for weak security settings
-    #[command(subcommand, name = "security")]
-    Check(SecurityCommand),
-}
-
-#[derive(Debug, Subcommand)]
-pub enum Tools {
-    /// Measure throughput, latency and failover time
-    #[command(subcommand)]
-    Bench(Bench),
-    /// Print a shell completion script
-    #[command(after_help = examples(&[
-        ("Bash", "pacsvault completion bash > /etc/bash_completion.d/pacsvault"),
-        ("Zsh", "pacsvault completion zsh > \"${fpath[1]}/_pacsvault\""),
-        ("fish", "pacsvault completion fish > ~/.config/fish/completions/pacsvault.fish"),
-    ]))]
-    Completion {
-        /// Shell to generate the script for
-        shell: Shell,
-    },
-    /// Write a man page for every command
-    ///
-    /// Each page is named after its command, such as `pacsvault-study-put`. The page for the `node`
-    /// group is `pacsvault-node-commands`, because `pacsvault-node` is the name of the server
-    /// binary.
-    #[command(after_help = examples(&[
-        ("Install the pages and read one", "pacsvault man --out /usr/local/share/man/man1\nman pacsvault-study-put"),
-    ]))]
-    Man {
-        /// Directory for the pages. It is created if necessary
-        #[arg(long, short, value_name = "PATH")]
-        out: PathBuf,
-    },
-    /// Describe the global options, configuration file and exit codes
-    #[command(after_help = examples(&[("Show the options that every command accepts", "pacsvault options")]))]
-    Options,
+    Tools(ToolsGroup),
 }

@@ -1,4 +1,4 @@
-//! Arguments of `pacsvault config`.
+//! Arguments of `pacsvault cluster config`.
 
 use std::path::PathBuf;
 
@@ -10,12 +10,12 @@ use crate::examples::examples;
 pub enum Config {
     /// Show the cluster configuration
     ///
-    /// Without arguments, prints the values that have been set, as a file that `config apply`
+    /// Without arguments, prints the values that have been set, as a file that `cluster config apply`
     /// accepts.
     #[command(after_help = examples(&[
-        ("Save the configuration", "pacsvault config get > cluster.toml"),
-        ("Print one value", "pacsvault config get healing.down_after"),
-        ("List the settings of one table", "pacsvault config get healing"),
+        ("Save the configuration", "pacsvault cluster config get > cluster.toml"),
+        ("Print one value", "pacsvault cluster config get healing.down_after"),
+        ("List the settings of one table", "pacsvault cluster config get healing"),
     ]))]
     Get {
         /// Setting or table to show
@@ -29,8 +29,8 @@ pub enum Config {
     ///
     /// The values take effect together, or not at all. Separate the items of a list with commas.
     #[command(after_help = examples(&[
-        ("Set the home issuer of a tenant", "pacsvault config set tenants.main.issuer NORTH"),
-        ("Change two settings", "pacsvault config set healing.down_after=1m healing.repair_after=30m"),
+        ("Set the home issuer of a tenant", "pacsvault cluster config set tenants.main.issuer NORTH"),
+        ("Change two settings", "pacsvault cluster config set healing.down_after=1m healing.repair_after=30m"),
     ]))]
     Set {
         /// Settings and their values. A single one can also be written as `KEY VALUE`
@@ -38,7 +38,7 @@ pub enum Config {
         assignments: Vec<String>,
     },
     /// Return settings to their defaults
-    #[command(after_help = examples(&[("Remove the limit on repair", "pacsvault config unset healing.repair_rate")]))]
+    #[command(after_help = examples(&[("Remove the limit on repair", "pacsvault cluster config unset healing.repair_rate")]))]
     Unset {
         /// Settings to reset
         #[arg(required = true, value_name = "KEY")]
@@ -48,7 +48,7 @@ pub enum Config {
     ///
     /// Exits with 0 if there is no difference, with 1 if there is one, and with 2 if the file is
     /// invalid.
-    #[command(after_help = examples(&[("Preview a change", "pacsvault config diff cluster.toml")]))]
+    #[command(after_help = examples(&[("Preview a change", "pacsvault cluster config diff cluster.toml")]))]
     Diff {
         /// TOML file
         file: PathBuf,
@@ -56,13 +56,13 @@ pub enum Config {
     /// Apply the settings and the peers in a file
     ///
     /// A setting or a peer is removed only if a file with the same name contained it before.
-    /// Everything else is kept, including the peers that were added with `peer add`.
-    #[command(after_help = examples(&[("Apply a file from version control", "pacsvault config apply cluster.toml")]))]
+    /// Everything else is kept, including the peers that were added with `gateway peer add`.
+    #[command(after_help = examples(&[("Apply a file from version control", "pacsvault cluster config apply cluster.toml")]))]
     Apply {
         /// TOML file
         file: PathBuf,
     },
     /// Show the last 100 changes and who made them
-    #[command(after_help = examples(&[("Show the changes", "pacsvault config history")]))]
+    #[command(after_help = examples(&[("Show the changes", "pacsvault cluster config history")]))]
     History,
 }

@@ -1,4 +1,4 @@
-//! Arguments of `pacsvault conflict`.
+//! Arguments of `pacsvault patient conflict`.
 
 use clap::{Subcommand, ValueEnum};
 use pacsvault_model::catalog::identity::ConflictId;
@@ -9,14 +9,14 @@ use crate::examples::examples;
 pub enum Conflict {
     /// List the conflicts that await review
     #[command(after_help = examples(&[
-        ("List the conflicts", "pacsvault conflict list"),
-        ("Print only their IDs", "pacsvault conflict list --json | jq -r .conflict"),
+        ("List the conflicts", "pacsvault patient conflict list"),
+        ("Print only their IDs", "pacsvault patient conflict list --json | jq -r .conflict"),
     ]))]
     List,
     /// Show the studies of a conflict, and how to resolve it
-    #[command(after_help = examples(&[("Review a conflict", "pacsvault conflict show 3fa85f6457174562")]))]
+    #[command(after_help = examples(&[("Review a conflict", "pacsvault patient conflict show 3fa85f6457174562")]))]
     Show {
-        /// ID of the conflict, as shown by `pacsvault conflict list`
+        /// ID of the conflict, as shown by `pacsvault patient conflict list`
         #[arg(value_name = "CONFLICT")]
         id: ConflictId,
     },
@@ -29,11 +29,11 @@ pub enum Conflict {
     /// For pending versions, --use selects the content that readers receive. The other content stays
     /// stored.
     #[command(after_help = examples(&[
-        ("Accept a conflict", "pacsvault conflict accept 3fa85f6457174562 --yes"),
-        ("Accept the instances that were sent again", "pacsvault conflict accept 3fa85f6457174562 --use pending --yes"),
+        ("Accept a conflict", "pacsvault patient conflict accept 3fa85f6457174562 --yes"),
+        ("Accept the instances that were sent again", "pacsvault patient conflict accept 3fa85f6457174562 --use pending --yes"),
     ]))]
     Accept {
-        /// ID of the conflict, as shown by `pacsvault conflict list`
+        /// ID of the conflict, as shown by `pacsvault patient conflict list`
         #[arg(value_name = "CONFLICT")]
         id: ConflictId,
         /// The versions that are correct. Required for a conflict of the kind `pending-version`

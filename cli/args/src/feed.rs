@@ -1,4 +1,4 @@
-//! Arguments of `pacsvault feed`.
+//! Arguments of `pacsvault exchange feed`.
 
 use clap::Subcommand;
 
@@ -11,9 +11,9 @@ pub enum Feed {
     /// Each line starts with the cursor that continues after its event. The command requires the
     /// `reader`, `curator` or `backup` role.
     #[command(after_help = examples(&[
-        ("Show all retained events", "pacsvault feed show"),
-        ("Show new events as they occur", "pacsvault feed show --from-cursor latest --follow"),
-        ("Continue after an event", "pacsvault feed show --from-cursor 42-8c1f0e5a7b3d9264 --json"),
+        ("Show all retained events", "pacsvault exchange feed show"),
+        ("Show new events as they occur", "pacsvault exchange feed show --from-cursor latest --follow"),
+        ("Continue after an event", "pacsvault exchange feed show --from-cursor 42-8c1f0e5a7b3d9264 --json"),
     ]))]
     Show {
         /// Where to start: `oldest`, `latest`, or the cursor of the last event that you have seen

@@ -1,4 +1,4 @@
-//! Arguments of `pacsvault format`.
+//! Arguments of `pacsvault storage format`.
 
 use clap::Subcommand;
 
@@ -11,8 +11,8 @@ pub enum Format {
     /// The command flags retired, private and undecodable formats. It lists every study of the
     /// tenant, but reads no images.
     #[command(after_help = examples(&[
-        ("Show all formats", "pacsvault format inventory"),
-        ("Show only the flagged formats", "pacsvault format inventory --flagged"),
+        ("Show all formats", "pacsvault storage format inventory"),
+        ("Show only the flagged formats", "pacsvault storage format inventory --flagged"),
     ]))]
     Inventory {
         /// Show only retired, private, unknown and undecodable formats

@@ -1,4 +1,4 @@
-//! Arguments of `pacsvault forward`.
+//! Arguments of `pacsvault exchange forward`.
 
 use std::path::PathBuf;
 
@@ -14,21 +14,21 @@ pub enum Forward {
     /// The command runs until it is stopped, and continues from the same position when it is
     /// started again. A new route starts at the end of the change feed. Requires the `reader` role.
     #[command(after_help = examples(&[
-        ("Run the routes in a file", "pacsvault forward run --routes routes.toml"),
+        ("Run the routes in a file", "pacsvault exchange forward run --routes routes.toml"),
     ]))]
     Run(RoutesFile),
     /// Show the lag and the failing deliveries of each route
     ///
     /// The command reads the forwarder's state directory, and does not contact the cluster.
     #[command(after_help = examples(&[
-        ("Show all routes", "pacsvault forward status --routes routes.toml"),
+        ("Show all routes", "pacsvault exchange forward status --routes routes.toml"),
     ]))]
     Status(RoutesFile),
     /// Remove queued events from a route without delivering them
     ///
     /// An attempt that is in progress is not interrupted. Stored studies are not affected.
     #[command(after_help = examples(&[
-        ("Stop retrying one study", "pacsvault forward discard analysis 2.25.7 --yes"),
+        ("Stop retrying one study", "pacsvault exchange forward discard analysis 2.25.7 --yes"),
     ]))]
     Discard {
         /// Name of the route
@@ -45,7 +45,7 @@ pub enum Forward {
     ///
     /// Events that are already queued stay in the queue. The forwarder does not need a restart.
     #[command(after_help = examples(&[
-        ("Handle all events that the feed still contains", "pacsvault forward seek health-record oldest --yes"),
+        ("Handle all events that the feed still contains", "pacsvault exchange forward seek health-record oldest --yes"),
     ]))]
     Seek {
         /// Name of the route

@@ -4,46 +4,11 @@
 use std::ffi::OsString;
 
 use clap::{
-    Args, Command, CommandFactory, FromArgMatches, Subcommand,
+    Args, Command, CommandFactory, FromArgMatches,
     error::{ContextKind, ContextValue, ErrorKind},
 };
 
-use crate::command::{Cli, Common, Data, Global, Operations, Protection, Security, Tools};
-
-/// A section of the overview.
-pub(crate) struct Topic {
-    pub title: &'static str,
-    /// Returns whether the top-level command with the given name belongs to the section.
-    contains: fn(&str) -> bool,
-}
-
-pub(crate) const COMMON: Topic = Topic {
-    title: "Common commands",
-    contains: Common::has_subcommand,
-};
-
-pub(crate) const GROUP_TOPICS: [Topic; 5] = [
-    Topic {
-        title: "Data",
-        contains: Data::has_subcommand,
-    },
-    Topic {
-        title: "Protection",
-        contains: Protection::has_subcommand,
-    },
-    Topic {
-        title: "Cluster",
-        contains: Operations::has_subcommand,
-    },
-    Topic {
-        title: "Security",
-        contains: Security::has_subcommand,
-    },
-    Topic {
-        title: "Tools",
-        contains: Tools::has_subcommand,
-    },
-];
+use crate::command::{Cli, Global};
 
 /// Titles and bodies of the sections that follow the global options. Each body must be readable as
 /// plain text and also be valid Markdown.
@@ -94,19 +59,8 @@ it cannot request the checks.",
     ),
 ];
 
-/// The width of the overview, which is that of a standard terminal.
-const OVERVIEW_COLUMNS: usize = 80;
-
 const OPTIONS_HINT: &str =
-    "Run `pacsvault options` for global options, configuration and exit codes.";
-
-impl Topic {
-    pub fn commands<'a>(&self, root: &'a Command) -> Vec<&'a Command> {
-        root.get_subcommands()
-            .filter(|command| (self.contains)(command.get_name()))
-            .collect()
-    }
-}
+    "Run `pacsvault tools options` for global options, configuration and exit codes.";
 
 /// The text that follows a command's options, split up for the man pages and the reference.
 #[derive(Default)]
@@ -158,7 +112,7 @@ pub fn parse(arguments: &[OsString]) -> Result<Cli, clap::Error> {
     Cli::from_arg_matches_mut(&mut matches)
 }
 
-/// Returns the text that `pacsvault options` prints.
+/// Returns the text that `pacsvault tools options` prints.
 pub fn options_text() -> String {
     let mut options = global_options()
         .help_template("Global options:\n{options}")
@@ -209,46 +163,21 @@ pub(crate) fn summary(command: &Command) -> String {
 /// Returns the text of `pacsvault --help`, which must fit a terminal of 80 by 24 characters.
 fn overview(root: &Command) -> String {
     let mut text = format!(
-        "{}\n\nUsage: pacsvault [OPTIONS] <COMMAND>\n\n{}:\n",
-        summary(root),
-        COMMON.title
+        "{}\nUsage: pacsvault [OPTIONS] <COMMAND>\n\n",
+        summary(root)
     );
-    for command in COMMON.commands(root) {
+    for command in root.get_subcommands() {
         text.push_str(&format!(
-            "  {:<12} {}\n",
+            "  {:<10} {}\n",
             command.get_name(),
             summary(command)
         ));
     }
-    text.push_str("\nOther commands, by topic:\n");
-    for topic in GROUP_TOPICS {
-        let names: Vec<&str> = topic
-            .commands(root)
-            .into_iter()
-            .map(Command::get_name)
-            .collect();
-        text.push_str(&topic_lines(topic.title, &names));
-    }
-    text.push_str("\nRun `pacsvault COMMAND --help` for subcommands, options and examples.\n");
-    text.push_str(OPTIONS_HINT);
-    text
+    text + "\nRun `pacsvault COMMAND --help` for subcommands, options and examples."
 }
 
-/// Lists the commands of a topic, on several lines if they do not fit into one.
-fn topic_lines(title: &str, names: &[&str]) -> String {
-    let mut text = String::new();
-    let mut line = format!("  {title:<12}");
-    for word in names.join(", ").split(' ') {
-        if line.len() + 1 + word.len() > OVERVIEW_COLUMNS {
-            text.push_str(&format!("{line}\n"));
-            line = format!("  {:<12}", "");
-        }
-        line.push_str(&format!(" {word}"));
-    }
-    format!("{text}{line}\n")
-}
-
-/// If the user typed a verb without its group, adds the groups that have this verb to the error.
+/// If the user typed a noun or a verb without its group, adds the commands of that name to the
+/// error.
 fn suggest_groups(mut error: clap::Error, arguments: &[OsString]) -> clap::Error {
     if error.kind() != ErrorKind::InvalidSubcommand {
         return error;
@@ -261,14 +190,14 @@ fn suggest_groups(mut error: clap::Error, arguments: &[OsString]) -> clap::Error
     else {
         return error;
     };
-    let Some(verb) = matches.subcommand_name() else {
+    let Some(name) = matches.subcommand_name() else {
         return error;
     };
     let groups = root
         .get_subcommands()
-        .filter(|group| group.find_subcommand(verb).is_some());
+        .filter(|group| group.find_subcommand(name).is_some());
     let candidates: Vec<String> = groups
-        .map(|group| format!("'pacsvault {} {verb}'", group.get_name()))
+        .map(|group| format!("'pacsvault {} {name}'", group.get_name()))
         .collect();
     if !candidates.is_empty() {
         let tip = format!("did you mean {}?", candidates.join(" or "));

@@ -1,4 +1,4 @@
-//! Arguments of `pacsvault host` and `pacsvault cluster create`.
+//! Arguments of `pacsvault cluster host` and `pacsvault cluster create`.
 
 use std::{path::PathBuf, time::Duration};
 
@@ -17,8 +17,8 @@ pub enum Host {
     ///
     /// A token works once. Until then, treat it like the encryption keys to which it leads.
     #[command(after_help = examples(&[
-        ("Add two nodes and a gateway", "pacsvault host token node@west node@west gateway@west"),
-        ("Add a gateway for two tenants", "pacsvault host token gateway@east --tenants main,research"),
+        ("Add two nodes and a gateway", "pacsvault cluster host token node@west node@west gateway@west"),
+        ("Add a gateway for two tenants", "pacsvault cluster host token gateway@east --tenants main,research"),
     ]))]
     Token {
         /// Role and site of each host. The roles are node, witness and gateway
@@ -36,23 +36,23 @@ pub enum Host {
     /// Run it as root. The private key is generated on this host, and the certificate is renewed
     /// automatically.
     #[command(after_help = examples(&[
-        ("Add a storage node", "pacsvault host join TOKEN --disk /srv/pacsvault/disk-1"),
-        ("Add a gateway or a witness", "pacsvault host join TOKEN"),
+        ("Add a storage node", "pacsvault cluster host join TOKEN --disk /srv/pacsvault/disk-1"),
+        ("Add a gateway or a witness", "pacsvault cluster host join TOKEN"),
     ]))]
     Join {
-        /// Token from `pacsvault host token`
+        /// Token from `pacsvault cluster host token`
         #[arg(env = "PACSVAULT_JOIN_TOKEN", hide_env_values = true)]
         token: String,
         #[command(flatten)]
         host: HostOptions,
     },
     /// Invalidate all unused join tokens
-    #[command(after_help = examples(&[("Respond to a leaked token", "pacsvault host revoke-tokens")]))]
+    #[command(after_help = examples(&[("Respond to a leaked token", "pacsvault cluster host revoke-tokens")]))]
     RevokeTokens,
-    /// Let nodes join with certificates from `pki issue` or an external CA
+    /// Let nodes join with certificates from `security pki issue` or an external CA
     ///
     /// Once a cluster has enrolled or admitted any host, other node certificates cannot join it.
-    #[command(after_help = examples(&[("Admit an object store node", "pacsvault host admit pki/node-cloud-1.pem")]))]
+    #[command(after_help = examples(&[("Admit an object store node", "pacsvault cluster host admit pki/node-cloud-1.pem")]))]
     Admit {
         /// Node certificates
         #[arg(required = true, value_name = "CERTIFICATE")]

@@ -1,4 +1,4 @@
-//! Arguments of `pacsvault key`.
+//! Arguments of `pacsvault security key`.
 
 use std::{path::PathBuf, time::Duration};
 
@@ -14,7 +14,7 @@ pub enum Key {
     /// After a rotation, the number of versions that use the old generation falls to 0 as their
     /// keys are rewrapped.
     #[command(after_help = examples(&[
-        ("Show the state of a keyring", "pacsvault key status --keyring pki/keyring.toml"),
+        ("Show the state of a keyring", "pacsvault security key status --keyring pki/keyring.toml"),
     ]))]
     Status,
     /// Write a keyring that has only the keys of some tenants
@@ -27,9 +27,9 @@ pub enum Key {
     #[command(after_help = examples(&[
         (
             "Write the keyring of a gateway that serves the tenant main",
-            "pacsvault key restrict main --keyring pki/keyring.toml \\\n  --out pki/gateway-keyring.toml",
+            "pacsvault security key restrict main --keyring pki/keyring.toml \\\n  --out pki/gateway-keyring.toml",
         ),
-        ("Include two tenants", "pacsvault key restrict main clinic --out gateway-keyring.toml"),
+        ("Include two tenants", "pacsvault security key restrict main clinic --out gateway-keyring.toml"),
     ]))]
     Restrict {
         /// Tenants whose keys are included
@@ -45,7 +45,7 @@ pub enum Key {
     /// decrypt studies. It is derived from the keyring and never changes, so you can write it again
     /// at any time.
     #[command(after_help = examples(&[
-        ("Write the key", "pacsvault key object-store --keyring pki/keyring.toml --out object-store.key"),
+        ("Write the key", "pacsvault security key object-store --keyring pki/keyring.toml --out object-store.key"),
     ]))]
     ObjectStore {
         /// File to write the key to, which must not exist
@@ -54,15 +54,15 @@ pub enum Key {
     },
     /// Add a new key generation to the keyring
     ///
-    /// The command needs recovery.key next to the keyring; `pacsvault key import` recreates it from
+    /// The command needs recovery.key next to the keyring; `pacsvault security key import` recreates it from
     /// the recovery shares. Afterward, copy the new keyring.toml to every node that has one, and
-    /// renew the keyrings of gateways with `pacsvault key restrict`. Running processes reload their
+    /// renew the keyrings of gateways with `pacsvault security key restrict`. Running processes reload their
     /// keyring automatically.
     ///
     /// The keys of stored objects are rewrapped in the background. The data itself is not
     /// rewritten.
     #[command(after_help = examples(&[
-        ("Rotate, and allow one hour to distribute the keyring", "pacsvault key rotate --keyring pki/keyring.toml"),
+        ("Rotate, and allow one hour to distribute the keyring", "pacsvault security key rotate --keyring pki/keyring.toml"),
     ]))]
     Rotate {
         /// Delay before new writes use the generation, from 100ms to 24h. Distribute the keyring
@@ -79,11 +79,11 @@ pub enum Key {
     /// The command first checks that every node and gateway uses the active generation. Afterward,
     /// the cluster rejects writes that use a retired one.
     ///
-    /// You must first export recovery shares with `pacsvault key export`, because rebuilding a lost
+    /// You must first export recovery shares with `pacsvault security key export`, because rebuilding a lost
     /// catalog requires the old generations. Anyone who has the root key or enough shares can still
     /// derive them.
     #[command(after_help = examples(&[
-        ("Retire old generations after rewrapping has finished", "pacsvault key retire --keyring pki/keyring.toml"),
+        ("Retire old generations after rewrapping has finished", "pacsvault security key retire --keyring pki/keyring.toml"),
     ]))]
     Retire {
         /// Continue even if a node or gateway does not use the active generation or does not respond
@@ -94,15 +94,15 @@ pub enum Key {
     ///
     /// Print the shares and give them to different people in different buildings. Fewer shares than
     /// the threshold reveal nothing about the key. You can then delete recovery.key, because
-    /// `pacsvault key import` recreates it.
+    /// `pacsvault security key import` recreates it.
     ///
     /// Shares remain valid after a rotation. Shares from different exports cannot be combined.
     #[command(after_help = examples(&[
         (
             "Print five shares, any three of which recover the key",
-            "pacsvault key export --keyring pki/keyring.toml --shares 5 --threshold 3",
+            "pacsvault security key export --keyring pki/keyring.toml --shares 5 --threshold 3",
         ),
-        ("Write each share to a file", "pacsvault key export --out ./shares"),
+        ("Write each share to a file", "pacsvault security key export --out ./shares"),
     ]))]
     Export {
         /// Number of shares to create
@@ -122,10 +122,10 @@ pub enum Key {
     #[command(after_help = examples(&[
         (
             "Read three shares from files",
-            "pacsvault key import --keyring pki/keyring.toml \\\n  share-1.txt share-4.txt share-5.txt",
+            "pacsvault security key import --keyring pki/keyring.toml \\\n  share-1.txt share-4.txt share-5.txt",
         ),
-        ("Type the shares, one per line, and then press Ctrl-D", "pacsvault key import --keyring pki/keyring.toml -"),
-        ("Recreate the keyring from recovery.key", "pacsvault key import --keyring pki/keyring.toml pki/recovery.key"),
+        ("Type the shares, one per line, and then press Ctrl-D", "pacsvault security key import --keyring pki/keyring.toml -"),
+        ("Recreate the keyring from recovery.key", "pacsvault security key import --keyring pki/keyring.toml pki/recovery.key"),
     ]))]
     Import {
         /// Share files, recovery.key, or `-` for standard input
@@ -145,12 +145,12 @@ pub enum Key {
     #[command(after_help = examples(&[
         (
             "Create a bundle that includes the S3 credentials of the repository",
-            "pacsvault key backup --out keys.bundle --password-file password \\\n  \
+            "pacsvault security key backup --out keys.bundle --password-file password \\\n  \
              --repo s3:https://s3.example.org/backup --include s3.env",
         ),
         (
             "Create a bundle without access to recovery.key",
-            "pacsvault key backup --out keys.bundle share-1.txt share-4.txt share-5.txt",
+            "pacsvault security key backup --out keys.bundle share-1.txt share-4.txt share-5.txt",
         ),
     ]))]
     Backup(KeyBackup),
@@ -160,12 +160,12 @@ pub enum Key {
     #[command(after_help = examples(&[
         (
             "Decrypt a bundle with three share files",
-            "pacsvault key restore keys.bundle --out pki \\\n  share-1.txt share-4.txt share-5.txt",
+            "pacsvault security key restore keys.bundle --out pki \\\n  share-1.txt share-4.txt share-5.txt",
         ),
-        ("Type the shares, one per line, and then press Ctrl-D", "pacsvault key restore keys.bundle --out pki -"),
+        ("Type the shares, one per line, and then press Ctrl-D", "pacsvault security key restore keys.bundle --out pki -"),
     ]))]
     Restore {
-        /// File written by `pacsvault key backup`
+        /// File written by `pacsvault security key backup`
         bundle: PathBuf,
         /// Share files, recovery.key, or `-` for standard input
         #[arg(required = true, value_name = "SHARE")]
@@ -211,7 +211,7 @@ pub struct KeyBackup {
 pub enum Provider {
     /// Store the keys unencrypted in keyring.toml
     #[command(after_help = examples(&[
-        ("Stop using an external provider", "pacsvault key provider file --keyring pki/keyring.toml"),
+        ("Stop using an external provider", "pacsvault security key provider file --keyring pki/keyring.toml"),
     ]))]
     File,
     /// Protect the keyring with HashiCorp Vault or OpenBao
@@ -223,7 +223,7 @@ pub enum Provider {
         (
             "Create a Transit key and protect the keyring with it",
             "vault secrets enable transit && vault write -f transit/keys/pacsvault\n\
-             pacsvault key provider vault --keyring pki/keyring.toml \\\n  \
+             pacsvault security key provider vault --keyring pki/keyring.toml \\\n  \
              --address https://vault.example.org:8200 --key-name pacsvault \\\n  \
              --token-file /etc/pacsvault/vault-token \\\n  \
              --server-ca /etc/pacsvault/vault-ca.pem",
@@ -239,7 +239,7 @@ pub enum Provider {
             "Create an AES key in SoftHSM and protect the keyring with it",
             "pkcs11-tool --module /usr/lib/softhsm/libsofthsm2.so --login \\\n  \
              --keygen --key-type AES:32 --label pacsvault\n\
-             pacsvault key provider pkcs11 --keyring pki/keyring.toml \\\n  \
+             pacsvault security key provider pkcs11 --keyring pki/keyring.toml \\\n  \
              --module /usr/lib/softhsm/libsofthsm2.so --token-label hospital \\\n  \
              --key-name pacsvault --pin-file /etc/pacsvault/pin",
         ),

@@ -1,4 +1,4 @@
-//! Arguments of `pacsvault kubernetes`.
+//! Arguments of `pacsvault cluster kubernetes`.
 
 use std::{net::SocketAddr, path::PathBuf, time::Duration};
 
@@ -15,7 +15,7 @@ pub enum Kubernetes {
     /// the configured roles and updates the nodes one at a time. It is ready when all of this is
     /// complete. The cluster serves clients even while the controller is down.
     #[command(after_help = examples(&[
-        ("Run the controller", "pacsvault kubernetes controller /config/controller.toml"),
+        ("Run the controller", "pacsvault cluster kubernetes controller /config/controller.toml"),
     ]))]
     Controller {
         /// Configuration file, which the Helm chart generates
@@ -29,7 +29,7 @@ pub enum Kubernetes {
     /// This is the init container of a node's pod. It creates the files that --key and --cert name,
     /// unless they exist.
     #[command(after_help = examples(&[
-        ("Prepare a node", "pacsvault kubernetes create-key pacsvault-a-0 pacsvault.imaging.svc"),
+        ("Prepare a node", "pacsvault cluster kubernetes create-key pacsvault-a-0 pacsvault.imaging.svc"),
     ]))]
     CreateKey {
         /// Name of the node
@@ -43,16 +43,16 @@ pub enum Kubernetes {
     /// new file. The output is the manifest of the Secret pacsvault-keys. It is not encrypted, so
     /// store it offline. To restore the keys, pass the file to `kubectl create -f` before you
     /// install the chart.
-    #[command(after_help = examples(&[("Print the keys", "pacsvault kubernetes export-keys")]))]
+    #[command(after_help = examples(&[("Print the keys", "pacsvault cluster kubernetes export-keys")]))]
     ExportKeys,
     /// Verify a backup of the keys, and remove the root key from Kubernetes
     ///
     /// Run this command in the controller's pod with `kubectl exec -i`, and pass the saved output
-    /// of `pacsvault kubernetes export-keys` on standard input. If the backup is complete, the
+    /// of `pacsvault cluster kubernetes export-keys` on standard input. If the backup is complete, the
     /// cluster stops warning that its keys have not been exported. The backup then has the only
     /// copy of the root key, which you need to rotate the keys and to create recovery shares.
     #[command(after_help = examples(&[
-        ("Verify the backup on standard input", "pacsvault kubernetes confirm-key-backup"),
+        ("Verify the backup on standard input", "pacsvault cluster kubernetes confirm-key-backup"),
     ]))]
     ConfirmKeyBackup,
     /// Check that an installation can serve clients
@@ -60,7 +60,7 @@ pub enum Kubernetes {
     /// This is the command that `helm test` runs. It waits until the nodes are up, the gateways
     /// report that they can store and read, and no health check is critical. It stores no study.
     #[command(after_help = examples(&[
-        ("Check three sites", "pacsvault kubernetes test --node-count 6 --gateway-sites a,b,c"),
+        ("Check three sites", "pacsvault cluster kubernetes test --node-count 6 --gateway-sites a,b,c"),
     ]))]
     Test {
         /// Number of nodes that must be up, including any witness

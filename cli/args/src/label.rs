@@ -1,4 +1,4 @@
-//! Arguments of `pacsvault label`.
+//! Arguments of `pacsvault study label`.
 
 use clap::{Args, Subcommand};
 use pacsvault_model::ids::{StudyLabel, Uid};
@@ -13,17 +13,17 @@ pub enum Label {
     /// name a diagnosis. If a forwarding route selects the label, adding it discloses the study.
     /// This command requires the curator role.
     #[command(after_help = examples(&[
-        ("Label two studies", "pacsvault label add teaching 1.2.840.1 1.2.840.2"),
+        ("Label two studies", "pacsvault study label add teaching 1.2.840.1 1.2.840.2"),
         ("Find the labeled studies", "pacsvault find Label=teaching"),
     ]))]
     Add(LabelChange),
     /// Remove a label from studies
-    #[command(after_help = examples(&[("Remove a label", "pacsvault label remove teaching 1.2.840.1")]))]
+    #[command(after_help = examples(&[("Remove a label", "pacsvault study label remove teaching 1.2.840.1")]))]
     Remove(LabelChange),
     /// List the labels that are in use, or those of one study
     #[command(after_help = examples(&[
-        ("List all labels with their numbers of studies", "pacsvault label list"),
-        ("List the labels of a study", "pacsvault label list 1.2.840.1"),
+        ("List all labels with their numbers of studies", "pacsvault study label list"),
+        ("List the labels of a study", "pacsvault study label list 1.2.840.1"),
     ]))]
     List {
         /// Study Instance UID

@@ -1,7 +1,7 @@
 //! The command-line grammar and its help text.
 //!
-//! Commands have the form `pacsvault NOUN VERB`; only the few that are used daily are at the top
-//! level. The doc comments on commands and arguments are the help text: the first paragraph is the
+//! Commands have the form `pacsvault GROUP [NOUN] VERB`; only the few that are used daily are at the
+//! top level. The doc comments on commands and arguments are the help text: the first paragraph is the
 //! summary, and the rest is shown by `--help`. The man pages and `docs/reference/cli` are generated
 //! from the same definitions.
 //!
@@ -28,6 +28,7 @@ pub mod feed;
 mod format;
 pub mod forward;
 mod gateway;
+mod groups;
 pub mod help;
 pub mod host;
 mod job;
@@ -64,11 +65,15 @@ pub use self::{
     bench::{Bench, Benchmark, Load, Probe},
     browse::{AsOf, Find, Health, Ls, ResultLevel, Status},
     cluster::{Cluster, EvictionWebhook, Membership, Plan, WhatIf},
-    command::{Cli, Command, Common, Data, Global, Operations, Protection, Security, Tools},
+    command::{Cli, Command, Global},
     conflict::{Conflict, Keep},
     estimate::{Estimate, EstimateTopology},
     format::Format,
     gateway::Gateway,
+    groups::{
+        AccessGroup, ClusterGroup, ExchangeGroup, GatewayGroup, NodeGroup, ObjectGroup,
+        PatientGroup, RetentionGroup, SecurityGroup, StorageGroup, StudyGroup, ToolsGroup,
+    },
     job::Job,
     keys::{Key, KeyBackup, Provider},
     label::{Label, LabelChange},

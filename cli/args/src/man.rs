@@ -11,12 +11,10 @@ use clap_mangen::{
 
 use crate::help::{self, Epilog, GLOBAL_SECTIONS};
 
-/// The name of the server binary, which would also be the default name of the page for `pacsvault
-/// node`.
-const NODE_SERVER: &str = "pacsvault-node";
-/// The name of the page for `pacsvault node`. Putting the server's page in another manual section
-/// would not resolve the name conflict, because `man` searches section 1 first.
-const NODE_GROUP_PAGE: &str = "pacsvault-node-commands";
+/// The server binaries whose names would also be the default page names of command groups. The
+/// groups' pages get the suffix `-commands`. Putting a server's page in another manual section
+/// would not resolve the conflict, because `man` searches section 1 first.
+const SERVERS: [&str; 2] = ["pacsvault-node", "pacsvault-gateway"];
 
 /// Writes all pages to `dir`, which is created if necessary, and returns their number.
 ///
@@ -31,8 +29,10 @@ pub fn write_pages(dir: &Path) -> io::Result<usize> {
 
 fn write_tree(command: &Command, is_root: bool, dir: &Path) -> io::Result<usize> {
     let mut page_command = command.clone();
-    if command.get_display_name() == Some(NODE_SERVER) {
-        page_command = page_command.display_name(NODE_GROUP_PAGE);
+    if let Some(name) = command.get_display_name()
+        && SERVERS.contains(&name)
+    {
+        page_command = page_command.display_name(format!("{name}-commands"));
     }
     let man = Man::new(page_command).source(concat!("pacsvault ", env!("CARGO_PKG_VERSION")));
     let mut page = Vec::new();
@@ -59,13 +59,16 @@ fn write_tree(command: &Command, is_root: bool, dir: &Path) -> io::Result<usize>
 }
 
 /// Renders the references to the pages of the subcommands. `clap_mangen` derives each page name
-/// from the parent's name, so the reference to `NODE_SERVER` is replaced with `NODE_GROUP_PAGE`.
+/// from the parent's name, so the references to [`SERVERS`] are corrected.
 fn subcommands_section(command: &Command) -> io::Result<String> {
     let mut section = Vec::new();
     Man::new(command.clone()).render_subcommands_section(&mut section)?;
     let reference = |page: &str| format!("{}(1)", page.replace('-', "\\-"));
-    Ok(String::from_utf8_lossy(&section)
-        .replace(&reference(NODE_SERVER), &reference(NODE_GROUP_PAGE)))
+    let mut text = String::from_utf8_lossy(&section).into_owned();
+    for name in SERVERS {
+        text = text.replace(&reference(name), &reference(&format!("{name}-commands")));
+    }
+    Ok(text)
 }
 
 /// Renders the sections after the options. They are rendered here because `clap_mangen` would

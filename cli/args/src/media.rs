@@ -1,4 +1,4 @@
-//! Arguments of `pacsvault media`.
+//! Arguments of `pacsvault exchange media`.
 
 use std::path::PathBuf;
 
@@ -22,14 +22,14 @@ pub enum Media {
     /// Corrections, merges and demographic updates are applied to the files, and rejected instances
     /// are omitted. For an archive copy that has the stored bytes, add `--as-received`.
     #[command(after_help = examples(&[
-        ("Export one study to a USB drive", "pacsvault media export --study 1.2.840.1 --out /mnt/usb"),
+        ("Export one study to a USB drive", "pacsvault exchange media export --study 1.2.840.1 --out /mnt/usb"),
         (
             "Export a patient's studies to a disc that the patient keeps",
-            "pacsvault media export --patient 4711 --out ./disc --due-after 0 \\\n  --purpose patient-request",
+            "pacsvault exchange media export --patient 4711 --out ./disc --due-after 0 \\\n  --purpose patient-request",
         ),
         (
             "Archive one year on 25 GB discs",
-            "pacsvault media export --date 20240101-20241231 --out ./discs \\\n  --as-received --split 25GB --name year-2024",
+            "pacsvault exchange media export --date 20240101-20241231 --out ./discs \\\n  --as-received --split 25GB --name year-2024",
         ),
     ]))]
     Export(Export),
@@ -39,16 +39,16 @@ pub enum Media {
     /// If the cluster has different content under the same key, that content remains current unless
     /// you add `--replace`.
     ///
-    /// To store a disc that was not written by `pacsvault media export`, use `pacsvault study put`.
+    /// To store a disc that was not written by `pacsvault exchange media export`, use `pacsvault study put`.
     #[command(after_help = examples(&[
-        ("Show what would be imported", "pacsvault media import /mnt/disc"),
-        ("Import one study", "pacsvault media import /mnt/disc --study 1.2.840.1 --yes"),
+        ("Show what would be imported", "pacsvault exchange media import /mnt/disc"),
+        ("Import one study", "pacsvault exchange media import /mnt/disc --study 1.2.840.1 --yes"),
     ]))]
     Import(Import),
     /// List the media inventory with verification results and due dates
     #[command(after_help = examples(&[
-        ("List all media", "pacsvault media list"),
-        ("List the media that contain a study", "pacsvault media list --study 1.2.840.1"),
+        ("List all media", "pacsvault exchange media list"),
+        ("List the media that contain a study", "pacsvault exchange media list --study 1.2.840.1"),
     ]))]
     List {
         /// List only the media that this study was exported to. Requires the auditor role
@@ -59,16 +59,16 @@ pub enum Media {
     ///
     /// The command also works without a cluster. It then reports which checks it had to skip.
     #[command(after_help = examples(&[
-        ("Verify a medium", "pacsvault media verify /mnt/disc"),
-        ("Verify a medium without a cluster", "pacsvault media verify /mnt/disc --offline --ca ca.pem"),
+        ("Verify a medium", "pacsvault exchange media verify /mnt/disc"),
+        ("Verify a medium without a cluster", "pacsvault exchange media verify /mnt/disc --offline --ca ca.pem"),
     ]))]
     Verify(Verify),
     /// Remove a destroyed or handed-over medium from the inventory
     ///
     /// Afterward, the cluster can no longer confirm that the medium is unchanged.
-    #[command(after_help = examples(&[("Retire a medium", "pacsvault media retire year-2024-001 --yes")]))]
+    #[command(after_help = examples(&[("Retire a medium", "pacsvault exchange media retire year-2024-001 --yes")]))]
     Retire {
-        /// Name of the medium, as shown by `pacsvault media list`
+        /// Name of the medium, as shown by `pacsvault exchange media list`
         name: String,
         /// Confirm the removal
         #[arg(long)]

@@ -1,4 +1,4 @@
-//! Arguments of `pacsvault migrate`.
+//! Arguments of `pacsvault exchange migrate`.
 
 use std::{
     net::{IpAddr, SocketAddr},
@@ -25,9 +25,9 @@ pub enum Migrate {
     ///
     /// It requires the reader and writer roles, and the reconciler role for rejection notes.
     #[command(after_help = examples(&[
-        ("Try one day, with C-GET", "pacsvault migrate in OLDPACS@pacs.example.org:104 --state-dir trial --date 20240115"),
-        ("Copy everything at night, with C-MOVE", "pacsvault migrate in OLDPACS@pacs.example.org:104 --state-dir old-pacs --listen 0.0.0.0:11200 --schedule 19:00-06:00"),
-        ("Use DICOMweb", "pacsvault migrate in https://pacs.example.org/dicom-web --state-dir old-pacs --authorization-file token"),
+        ("Try one day, with C-GET", "pacsvault exchange migrate in OLDPACS@pacs.example.org:104 --state-dir trial --date 20240115"),
+        ("Copy everything at night, with C-MOVE", "pacsvault exchange migrate in OLDPACS@pacs.example.org:104 --state-dir old-pacs --listen 0.0.0.0:11200 --schedule 19:00-06:00"),
+        ("Use DICOMweb", "pacsvault exchange migrate in https://pacs.example.org/dicom-web --state-dir old-pacs --authorization-file token"),
     ]))]
     In {
         #[command(flatten)]
@@ -43,10 +43,10 @@ pub enum Migrate {
     },
     /// Copy studies from the cluster to another archive
     ///
-    /// The command works like `pacsvault migrate in`, and requires the reader role. Corrections are
+    /// The command works like `pacsvault exchange migrate in`, and requires the reader role. Corrections are
     /// applied, and rejected instances are not sent. The other archive must also allow queries.
     #[command(after_help = examples(&[
-        ("Copy everything at up to 50 MiB/s", "pacsvault migrate out NEWPACS@new.example.org:104 --state-dir new-pacs --rate 50MiB"),
+        ("Copy everything at up to 50 MiB/s", "pacsvault exchange migrate out NEWPACS@new.example.org:104 --state-dir new-pacs --rate 50MiB"),
     ]))]
     Out {
         #[command(flatten)]
@@ -54,7 +54,7 @@ pub enum Migrate {
     },
     /// Show the progress and the estimated finish of a migration
     #[command(after_help = examples(&[
-        ("Show the progress", "pacsvault migrate status --state-dir old-pacs"),
+        ("Show the progress", "pacsvault exchange migrate status --state-dir old-pacs"),
     ]))]
     Status {
         /// State directory of the migration
@@ -66,7 +66,7 @@ pub enum Migrate {
     /// The command needs only the cluster's CA certificate. The exit code is 0 if the report is
     /// authentic, even if it describes an incomplete migration.
     #[command(after_help = examples(&[
-        ("Verify a report", "pacsvault migrate verify old-pacs/report --ca ca.pem"),
+        ("Verify a report", "pacsvault exchange migrate verify old-pacs/report --ca ca.pem"),
     ]))]
     Verify {
         /// Directory that contains report.json, report.html and signature.json

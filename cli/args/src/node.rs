@@ -1,4 +1,4 @@
-//! Arguments of `pacsvault node` and `pacsvault volume`.
+//! Arguments of `pacsvault node` and `pacsvault node volume`.
 
 use std::time::Duration;
 
@@ -39,7 +39,7 @@ pub enum Node {
     },
     /// Permanently remove a drained or lost node
     ///
-    /// A node that still stores shards cannot be removed (PV-NODE-NOT-EMPTY). Drain it first or, if
+    /// A node that still stores shards cannot be removed. Drain it first or, if
     /// it has been destroyed, use `--lost`. Removal cannot be undone, and the node's ID is never
     /// reused.
     ///
@@ -88,8 +88,8 @@ pub enum Volume {
     /// The checks and guarantees are the same as for `pacsvault node drain`. When the volume is
     /// empty, fence it and remove it from the node's configuration.
     #[command(after_help = examples(&[
-        ("Show the plan", "pacsvault volume drain 13fd2e24 --dry-run"),
-        ("Drain a volume and wait until it is empty", "pacsvault volume drain 13fd2e24 --yes --wait"),
+        ("Show the plan", "pacsvault node volume drain 13fd2e24 --dry-run"),
+        ("Drain a volume and wait until it is empty", "pacsvault node volume drain 13fd2e24 --yes --wait"),
     ]))]
     Drain {
         /// Volume ID, or a unique prefix of at least four digits
@@ -98,7 +98,7 @@ pub enum Volume {
         options: DrainOptions,
     },
     /// Cancel a drain and store data on the volume again
-    #[command(after_help = examples(&[("Return a volume to service", "pacsvault volume undrain 13fd2e24")]))]
+    #[command(after_help = examples(&[("Return a volume to service", "pacsvault node volume undrain 13fd2e24")]))]
     Undrain {
         /// Volume ID, or a unique prefix of at least four digits
         volume: String,
@@ -106,11 +106,11 @@ pub enum Volume {
     /// Take a volume out of service
     ///
     /// The volume's shards immediately stop counting toward redundancy and are rebuilt on other
-    /// volumes. Repair can still read from the disk, so leave it in place until `pacsvault repair
+    /// volumes. Repair can still read from the disk, so leave it in place until `pacsvault storage repair
     /// status` shows no pending work.
     #[command(after_help = examples(&[
         ("Print the full volume IDs", "pacsvault status --json | jq -r '.nodes[].volumes[].id'"),
-        ("Fence a volume", "pacsvault volume fence 13fd2e242d1787ba5a623992e1784da1 --yes"),
+        ("Fence a volume", "pacsvault node volume fence 13fd2e242d1787ba5a623992e1784da1 --yes"),
     ]))]
     Fence {
         /// Full volume ID
@@ -127,7 +127,7 @@ pub enum Volume {
     /// Use this command only if the disk is intact. The volume counts toward redundancy again after
     /// its node has verified it.
     #[command(after_help = examples(&[
-        ("Unfence a volume", "pacsvault volume unfence 13fd2e242d1787ba5a623992e1784da1"),
+        ("Unfence a volume", "pacsvault node volume unfence 13fd2e242d1787ba5a623992e1784da1"),
     ]))]
     Unfence {
         /// Full volume ID

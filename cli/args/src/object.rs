@@ -1,4 +1,4 @@
-//! Arguments of `pacsvault object`, `pacsvault bucket` and `pacsvault receipt`.
+//! Arguments of `pacsvault object`, `pacsvault object bucket` and `pacsvault object receipt`.
 
 use std::path::PathBuf;
 
@@ -62,7 +62,7 @@ pub enum Object {
     Verify(Verify),
     /// Move an object, or the objects in a bucket, to the trash
     ///
-    /// Until the trash is purged, `pacsvault trash restore` can bring the objects back. Objects
+    /// Until the trash is purged, `pacsvault retention trash restore` can bring the objects back. Objects
     /// under a legal hold or within their retention period cannot be deleted.
     #[command(after_help = examples(&[
         ("Delete all versions of an object", "pacsvault object delete @backups/plan.txt --yes"),
@@ -304,7 +304,7 @@ pub enum Bucket {
     /// uploads. To create or configure a bucket, use an S3 client, for example `aws s3 mb
     /// s3://backups`.
     #[command(after_help = examples(&[
-        ("List the buckets", "pacsvault bucket list"),
+        ("List the buckets", "pacsvault object bucket list"),
         ("List the objects in one bucket", "pacsvault ls @backups"),
     ]))]
     List,
@@ -313,7 +313,7 @@ pub enum Bucket {
 #[derive(Debug, Subcommand)]
 pub enum Receipt {
     /// Show the contents of a receipt without verifying it
-    #[command(after_help = examples(&[("Show a receipt", "pacsvault receipt show slice.receipt")]))]
+    #[command(after_help = examples(&[("Show a receipt", "pacsvault object receipt show slice.receipt")]))]
     Show {
         /// Receipt file
         file: PathBuf,
@@ -323,7 +323,7 @@ pub enum Receipt {
     /// The command needs only the cluster's CA certificate (`--ca`), not a running cluster. The
     /// exit code is 0 only if every receipt was signed by a node or gateway of that cluster.
     #[command(after_help = examples(&[
-        ("Verify all receipts in a directory", "pacsvault receipt verify receipts/* --ca ca.pem"),
+        ("Verify all receipts in a directory", "pacsvault object receipt verify receipts/* --ca ca.pem"),
     ]))]
     Verify {
         /// Receipt files
@@ -332,7 +332,7 @@ pub enum Receipt {
     },
     /// Download a newly signed receipt for a stored object
     #[command(after_help = examples(&[
-        ("Get a receipt for a document", "pacsvault receipt get 1.2.840.1/@/report.pdf --out report.receipt"),
+        ("Get a receipt for a document", "pacsvault object receipt get 1.2.840.1/@/report.pdf --out report.receipt"),
     ]))]
     Get {
         /// Object key, as printed by `pacsvault ls`

@@ -1,4 +1,4 @@
-//! Arguments of `pacsvault pack`.
+//! Arguments of `pacsvault storage pack`.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use crate::{examples::examples, values::parse_duration};
 #[derive(Debug, Subcommand)]
 pub enum Pack {
     /// Show the backlog, and the reason if packing is blocked
-    #[command(after_help = examples(&[("Show the state of packing", "pacsvault pack status")]))]
+    #[command(after_help = examples(&[("Show the state of packing", "pacsvault storage pack status")]))]
     Status,
     /// Pack now, and wait for the result
     ///
@@ -19,8 +19,8 @@ pub enum Pack {
     /// still yields to clients and to repair. The command fails if packing stays blocked for a
     /// minute. It is safe to interrupt.
     #[command(after_help = examples(&[
-        ("Pack the studies and buckets of all tenants", "pacsvault pack run"),
-        ("Pack one study", "pacsvault pack run 1.2.840.1"),
+        ("Pack the studies and buckets of all tenants", "pacsvault storage pack run"),
+        ("Pack one study", "pacsvault storage pack run 1.2.840.1"),
     ]))]
     Run {
         /// Study or bucket [default: all studies and buckets]
@@ -34,9 +34,9 @@ pub enum Pack {
     ///
     /// Packs that are already being written are completed. The pause survives restarts. Purged
     /// instances stay in their packs until packing is resumed.
-    #[command(after_help = examples(&[("Pause packing", "pacsvault pack pause")]))]
+    #[command(after_help = examples(&[("Pause packing", "pacsvault storage pack pause")]))]
     Pause,
     /// Resume automatic packing
-    #[command(after_help = examples(&[("Resume packing", "pacsvault pack resume")]))]
+    #[command(after_help = examples(&[("Resume packing", "pacsvault storage pack resume")]))]
     Resume,
 }

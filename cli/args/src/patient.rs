@@ -59,7 +59,7 @@ pub enum Patient {
     ///
     /// `--patient` includes all patients that have been merged with that patient, and also erases
     /// their merges and updates. A patient ID that several issuers or several people use is
-    /// rejected. If an erased study is stored again, it appears in `pacsvault conflict list`.
+    /// rejected. If an erased study is stored again, it appears in `pacsvault patient conflict list`.
     ///
     /// The erasure is then in progress until every node has removed the data from its disks,
     /// which takes up to eight days with the default recovery window. The command prints the date.

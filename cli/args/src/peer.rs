@@ -1,4 +1,4 @@
-//! Arguments of `pacsvault peer`.
+//! Arguments of `pacsvault gateway peer`.
 
 use clap::{Arg, ArgMatches, Args, FromArgMatches, Subcommand};
 use pacsvault_model::config::{self, Field, Section};
@@ -11,11 +11,11 @@ pub enum Peer {
     ///
     /// The peer belongs to the tenant that `--tenant` selects. It needs no separate grant.
     #[command(after_help = examples(&[
-        ("Add a modality", "pacsvault peer add CT1 --address 10.1.7.11:104 --allow store,commit"),
-        ("Add a system that only receives studies", "pacsvault peer add VIEWER --address viewer.example.org:104"),
+        ("Add a modality", "pacsvault gateway peer add CT1 --address 10.1.7.11:104 --allow store,commit"),
+        ("Add a system that only receives studies", "pacsvault gateway peer add VIEWER --address viewer.example.org:104"),
         (
             "Add a hospital information system",
-            "pacsvault peer add HIS --source-addresses 10.1.9.4 \\\n  --hl7-application ADMISSIONS --allow update,merge",
+            "pacsvault gateway peer add HIS --source-addresses 10.1.9.4 \\\n  --hl7-application ADMISSIONS --allow update,merge",
         ),
     ]))]
     Add {
@@ -26,10 +26,10 @@ pub enum Peer {
     },
     /// Change the settings of a peer
     ///
-    /// To return a setting to its default, run `pacsvault config unset peers.NAME.SETTING`.
+    /// To return a setting to its default, run `pacsvault cluster config unset peers.NAME.SETTING`.
     #[command(after_help = examples(&[
-        ("Let a modality query", "pacsvault peer set CT1 --allow store,commit,query"),
-        ("Turn a setting off", "pacsvault peer set CT1 --store-and-forward=false"),
+        ("Let a modality query", "pacsvault gateway peer set CT1 --allow store,commit,query"),
+        ("Turn a setting off", "pacsvault gateway peer set CT1 --store-and-forward=false"),
     ]))]
     Set {
         /// AE title
@@ -38,24 +38,24 @@ pub enum Peer {
         settings: PeerSettings,
     },
     /// List the peers with their state, and the recent unknown callers
-    #[command(after_help = examples(&[("List all peers", "pacsvault peer list")]))]
+    #[command(after_help = examples(&[("List all peers", "pacsvault gateway peer list")]))]
     List,
     /// Show the settings, the last success and the recent failures of a peer
     ///
     /// Each gateway reports what it has observed since it started.
-    #[command(after_help = examples(&[("Find out why a scanner cannot send", "pacsvault peer show CT1")]))]
+    #[command(after_help = examples(&[("Find out why a scanner cannot send", "pacsvault gateway peer show CT1")]))]
     Show {
         /// AE title of a peer or of an unknown caller
         name: String,
     },
     /// Send a C-ECHO to a peer from every gateway
-    #[command(after_help = examples(&[("Test the connection", "pacsvault peer echo CT1")]))]
+    #[command(after_help = examples(&[("Test the connection", "pacsvault gateway peer echo CT1")]))]
     Echo {
         /// AE title
         name: String,
     },
     /// Remove a peer and its rights. Its studies are kept
-    #[command(after_help = examples(&[("Retire a modality", "pacsvault peer remove CT1")]))]
+    #[command(after_help = examples(&[("Retire a modality", "pacsvault gateway peer remove CT1")]))]
     Remove {
         /// AE title
         name: String,

@@ -1,4 +1,4 @@
-//! Arguments of `pacsvault pki`.
+//! Arguments of `pacsvault security pki`.
 
 use std::path::PathBuf;
 
@@ -13,7 +13,7 @@ pub enum Pki {
     /// Create the intermediate CA with which storage nodes enroll hosts
     ///
     /// `pacsvault cluster create` does this for you. Repeat it after a CA rotation.
-    #[command(after_help = examples(&[("Write new-pki/host-ca.key", "pacsvault pki host-ca new-pki")]))]
+    #[command(after_help = examples(&[("Write new-pki/host-ca.key", "pacsvault security pki host-ca new-pki")]))]
     HostCa {
         /// Directory of the root CA
         dir: PathBuf,
@@ -23,8 +23,8 @@ pub enum Pki {
     /// The command generates a cluster ID and writes four files. Give ca.pem to every node and
     /// client. Keep ca.key off the nodes, because it can issue a certificate for any role. Give
     /// keyring.toml to the gateways, and to nodes that serve clients without a keyring. Keep
-    /// recovery.key offline, and back it up with `pacsvault key export`.
-    #[command(after_help = examples(&[("Create the files in ./pki", "pacsvault pki init ./pki")]))]
+    /// recovery.key offline, and back it up with `pacsvault security key export`.
+    #[command(after_help = examples(&[("Create the files in ./pki", "pacsvault security pki init ./pki")]))]
     Init {
         /// Directory for ca.pem, ca.key, keyring.toml and recovery.key
         dir: PathBuf,
@@ -36,10 +36,10 @@ pub enum Pki {
     /// auditor cannot change anything. A backup certificate can read all data and report backup
     /// results, but cannot store or delete data.
     #[command(after_help = examples(&[
-        ("Issue a node certificate", "pacsvault pki issue ./pki --role node east-1 --host 10.1.0.5"),
+        ("Issue a node certificate", "pacsvault security pki issue ./pki --role node east-1 --host 10.1.0.5"),
         (
             "Issue an operator certificate into another directory",
-            "pacsvault pki issue ./out --ca-dir ./pki --role operator alice",
+            "pacsvault security pki issue ./out --ca-dir ./pki --role operator alice",
         ),
     ]))]
     Issue {
@@ -67,7 +67,7 @@ pub enum Pki {
     /// in place of the old files. A node reloads them on SIGHUP (`systemctl reload
     /// pacsvault-node`).
     #[command(after_help = examples(&[
-        ("Renew all node certificates into ./next", "pacsvault pki renew ./next --ca-dir ./pki ./pki/node-*.pem"),
+        ("Renew all node certificates into ./next", "pacsvault security pki renew ./next --ca-dir ./pki ./pki/node-*.pem"),
     ]))]
     Renew {
         /// Directory for the new files
@@ -85,7 +85,7 @@ pub enum Pki {
     /// List certificates and their expiration dates
     ///
     /// The exit code is 1 if a certificate has expired or expires within 30 days.
-    #[command(after_help = examples(&[("List the certificates in a directory", "pacsvault pki list ./pki")]))]
+    #[command(after_help = examples(&[("List the certificates in a directory", "pacsvault security pki list ./pki")]))]
     List {
         /// Certificates, or directories that contain them
         #[arg(required = true, value_name = "PATH")]
@@ -100,16 +100,16 @@ pub enum Pki {
     /// pacsvault-gateway-SITE. The CA, keys and certificates are created in the directory if they
     /// are missing and reused otherwise, so you can run the command again. Keep the directory safe.
     ///
-    /// The nodes renew their own certificates. To renew the others, run `pacsvault pki renew` into
+    /// The nodes renew their own certificates. To renew the others, run `pacsvault security pki renew` into
     /// another directory, move the new files over the old ones, and run this command again.
     #[command(after_help = examples(&[
         (
             "Create the Secrets for three sites in one Kubernetes cluster",
-            "pacsvault pki secrets ./pki --disk-sites a,b,c | kubectl apply -f -",
+            "pacsvault security pki secrets ./pki --disk-sites a,b,c | kubectl apply -f -",
         ),
         (
             "Create the Secrets for a site that has its own Kubernetes cluster",
-            "pacsvault pki secrets ./pki --disk-sites b | kubectl --context b apply -f -",
+            "pacsvault security pki secrets ./pki --disk-sites b | kubectl --context b apply -f -",
         ),
     ]))]
     Secrets {
@@ -158,7 +158,7 @@ pub enum Pki {
     /// The command prints the steps for switching without downtime: trust both CAs everywhere,
     /// renew every certificate, and then stop trusting the old CA. See
     /// docs/operations/certificates.md.
-    #[command(after_help = examples(&[("Create the next CA in ./pki-2", "pacsvault pki rotate-ca ./pki ./pki-2")]))]
+    #[command(after_help = examples(&[("Create the next CA in ./pki-2", "pacsvault security pki rotate-ca ./pki ./pki-2")]))]
     RotateCa {
         /// Directory that contains the current ca.pem and ca.key
         #[arg(value_name = "OLD_DIR")]

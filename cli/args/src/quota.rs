@@ -1,4 +1,4 @@
-//! Arguments of `pacsvault quota`.
+//! Arguments of `pacsvault storage quota`.
 
 use clap::Subcommand;
 
@@ -11,8 +11,8 @@ pub enum Quota {
     /// The report covers every tenant whose usage you are allowed to see. The stored size includes
     /// earlier versions and the trash. All sizes exclude parity and are taken before compression.
     #[command(after_help = examples(&[
-        ("Show the usage of all tenants", "pacsvault quota list"),
-        ("Export a month for chargeback", "pacsvault quota list --month 2026-03 --csv"),
+        ("Show the usage of all tenants", "pacsvault storage quota list"),
+        ("Export a month for chargeback", "pacsvault storage quota list --month 2026-03 --csv"),
     ]))]
     List {
         /// Also show the average and the peak of the daily samples in this month (UTC)
@@ -26,8 +26,8 @@ pub enum Quota {
     ///
     /// A limit that you omit keeps its value. No data is deleted if the tenant already stores more.
     #[command(after_help = examples(&[
-        ("Warn above 40 TiB and reject writes above 50 TiB", "pacsvault quota set --soft 40TiB --hard 50TiB --yes"),
-        ("Set a limit for another tenant", "pacsvault quota set --tenant research --hard 5TiB --yes"),
+        ("Warn above 40 TiB and reject writes above 50 TiB", "pacsvault storage quota set --soft 40TiB --hard 50TiB --yes"),
+        ("Set a limit for another tenant", "pacsvault storage quota set --tenant research --hard 5TiB --yes"),
     ]))]
     Set {
         /// Stored size above which the cluster reports a warning
@@ -41,7 +41,7 @@ pub enum Quota {
         yes: bool,
     },
     /// Remove both limits of a tenant
-    #[command(after_help = examples(&[("Remove the limits of a tenant", "pacsvault quota clear --tenant research --yes")]))]
+    #[command(after_help = examples(&[("Remove the limits of a tenant", "pacsvault storage quota clear --tenant research --yes")]))]
     Clear {
         /// Apply the change. Without this flag, the command only shows it
         #[arg(long)]

@@ -9,7 +9,7 @@ use std::{collections::BTreeMap, env, fs, path::Path};
 use clap::{Arg, ArgAction, Command};
 
 use crate::{
-    help::{self, COMMON, Epilog, GLOBAL_SECTIONS, GROUP_TOPICS},
+    help::{self, Epilog, GLOBAL_SECTIONS},
     tests::{built_tree, flatten, full_name},
 };
 
@@ -21,7 +21,7 @@ The `pacsvault` command stores and retrieves data and administers a cluster. Thi
                             every command with its
 options and examples. The same text is available from `pacsvault COMMAND --help` and, after you \
                             install them with
-[`pacsvault man`](man.md), from the man pages.
+[`pacsvault tools man`](tools.md#pacsvault-tools-man), from the man pages.
 
 Most commands consist of a noun and a verb, such as `pacsvault study get` or `pacsvault node \
                             drain`. Results are written
@@ -75,12 +75,10 @@ fn index_page(root: &Command) -> String {
         NOTICE.to_owned(),
         INTRODUCTION.to_owned(),
     ];
-    for topic in std::iter::once(COMMON).chain(GROUP_TOPICS) {
-        blocks.push(format!("## {}", topic.title));
-        blocks.push(command_table(&topic.commands(root), |command| {
-            format!("{}.md", command.get_name())
-        }));
-    }
+    let commands: Vec<&Command> = root.get_subcommands().collect();
+    blocks.push(command_table(&commands, |command| {
+        format!("{}.md", command.get_name())
+    }));
     let mut globals = help::global_options();
     globals.build();
     blocks.push("## Global options".to_owned());

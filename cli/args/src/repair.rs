@@ -1,4 +1,4 @@
-//! Arguments of `pacsvault profile`, `pacsvault repair` and `pacsvault scrub`.
+//! Arguments of `pacsvault storage profile`, `pacsvault storage repair` and `pacsvault storage scrub`.
 
 use clap::{Args, Subcommand};
 
@@ -7,7 +7,7 @@ use crate::{examples::examples, values::ProfileArg};
 #[derive(Debug, Subcommand)]
 pub enum Profile {
     /// List the cluster's profiles
-    #[command(after_help = examples(&[("List the profiles", "pacsvault profile list")]))]
+    #[command(after_help = examples(&[("List the profiles", "pacsvault storage profile list")]))]
     List,
     /// Add a profile, or change a profile for new writes
     ///
@@ -16,11 +16,11 @@ pub enum Profile {
     #[command(after_help = examples(&[
         (
             "Add a profile that survives the loss of a site, and make it the default",
-            "pacsvault profile set 'archive=4+2:1 site' --default",
+            "pacsvault storage profile set 'archive=4+2:1 site' --default",
         ),
         (
             "Add a profile for packs in two sites and a provider bucket",
-            "pacsvault profile set 'hybrid=2+1:1 site' --media hybrid",
+            "pacsvault storage profile set 'hybrid=2+1:1 site' --media hybrid",
         ),
     ]))]
     Set {
@@ -59,14 +59,14 @@ pub enum MediaArg {
 #[derive(Debug, Subcommand)]
 pub enum Repair {
     /// Show repair and rebalancing progress, and quarantined stripes
-    #[command(after_help = examples(&[("Show the progress", "pacsvault repair status")]))]
+    #[command(after_help = examples(&[("Show the progress", "pacsvault storage repair status")]))]
     Status,
     /// List the studies that have too few available shards to be read
     ///
     /// The command checks every study of the tenant against the catalog. It reads no shards, so it
     /// causes no egress, and it knows only about damage that has already been detected. A study is
     /// also listed while the nodes that store it are merely down.
-    #[command(after_help = examples(&[("List the affected studies", "pacsvault repair unreadable")]))]
+    #[command(after_help = examples(&[("List the affected studies", "pacsvault storage repair unreadable")]))]
     Unreadable,
     /// Permanently remove the records of data that cannot be rebuilt
     ///
@@ -75,8 +75,8 @@ pub enum Repair {
     /// of the tenant, up to 20,000 at a time. A second operator must approve their removal, which
     /// overrides legal holds, retention dates and Object Lock. The audit log records each version.
     #[command(after_help = examples(&[
-        ("List the lost versions", "pacsvault repair declare-lost"),
-        ("Request their removal", "pacsvault repair declare-lost --yes"),
+        ("List the lost versions", "pacsvault storage repair declare-lost"),
+        ("Request their removal", "pacsvault storage repair declare-lost --yes"),
     ]))]
     DeclareLost {
         /// Create the approval request. Without this flag, the command only lists the data
@@ -88,16 +88,16 @@ pub enum Repair {
     /// A stripe is quarantined when too few intact shards are reachable to rebuild it. Its repair
     /// is retried automatically when the cluster changes. This command retries it now, for example
     /// after you reconnect a disk.
-    #[command(after_help = examples(&[("Retry all quarantined stripes", "pacsvault repair retry")]))]
+    #[command(after_help = examples(&[("Retry all quarantined stripes", "pacsvault storage repair retry")]))]
     Retry,
     /// Pause repair, drains and rebalancing in the whole cluster
     ///
     /// Running tasks finish. Lost redundancy is not restored until you resume repair, so `pacsvault
     /// health` reports a warning in the meantime.
-    #[command(after_help = examples(&[("Pause repair", "pacsvault repair pause")]))]
+    #[command(after_help = examples(&[("Pause repair", "pacsvault storage repair pause")]))]
     Pause,
     /// Resume repair, drains and rebalancing
-    #[command(after_help = examples(&[("Resume repair", "pacsvault repair resume")]))]
+    #[command(after_help = examples(&[("Resume repair", "pacsvault storage repair resume")]))]
     Resume,
 }
 
@@ -107,14 +107,14 @@ pub enum ScrubCommand {
     ///
     /// Nodes normally verify every shard in the background within two weeks. This command starts a
     /// pass immediately. Corrupt shards are repaired automatically. With `--wait`, the exit code is
-    /// 1 (PV-CORRUPTION-DETECTED) if any were found.
+    /// 1 (PV-SHARD-CORRUPT) if any were found.
     #[command(after_help = examples(&[
-        ("Scrub the whole cluster and wait for the result", "pacsvault scrub start --wait"),
-        ("Scrub one node", "pacsvault scrub start --node east-1"),
+        ("Scrub the whole cluster and wait for the result", "pacsvault storage scrub start --wait"),
+        ("Scrub one node", "pacsvault storage scrub start --node east-1"),
     ]))]
     Start(Scrub),
     /// Show when the shards of each volume were last verified
-    #[command(after_help = examples(&[("Show all volumes", "pacsvault scrub status")]))]
+    #[command(after_help = examples(&[("Show all volumes", "pacsvault storage scrub status")]))]
     Status,
 }
 

@@ -1,4 +1,4 @@
-//! Arguments of `pacsvault research`.
+//! Arguments of `pacsvault exchange research`.
 
 use std::path::PathBuf;
 
@@ -15,7 +15,7 @@ pub enum Research {
     /// give it to the recipients of the data. The command does not replace an existing file, and
     /// does not need a cluster.
     #[command(after_help = examples(&[
-        ("Create a key", "pacsvault research create-key trial-17.key"),
+        ("Create a key", "pacsvault exchange research create-key trial-17.key"),
     ]))]
     CreateKey {
         /// File to create
@@ -32,8 +32,8 @@ pub enum Research {
     /// listed. The list contains original UIDs, so do not release it. Exclusions do not change the
     /// exit code.
     #[command(after_help = examples(&[
-        ("Export the studies that have a label", "pacsvault research export Label=trial-17 --project-key trial-17.key --out cohort"),
-        ("Keep the intervals between studies", "pacsvault research export PatientID=4711 --project-key a.key --retain shifted-dates --out case"),
+        ("Export the studies that have a label", "pacsvault exchange research export Label=trial-17 --project-key trial-17.key --out cohort"),
+        ("Keep the intervals between studies", "pacsvault exchange research export PatientID=4711 --project-key a.key --retain shifted-dates --out case"),
     ]))]
     Export(Export),
 }
@@ -49,7 +49,7 @@ pub struct Export {
     /// New or empty directory for the files
     #[arg(long, short, value_name = "PATH")]
     pub out: PathBuf,
-    /// Key file from `pacsvault research create-key`
+    /// Key file from `pacsvault exchange research create-key`
     #[arg(long, value_name = "FILE")]
     pub project_key: PathBuf,
     /// Comma-separated kinds of information to retain

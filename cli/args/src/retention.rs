@@ -1,4 +1,4 @@
-//! Arguments of `pacsvault trash`, `pacsvault retention` and `pacsvault hold`.
+//! Arguments of `pacsvault retention trash`, `pacsvault retention` and `pacsvault retention hold`.
 
 use std::time::Duration;
 
@@ -28,12 +28,12 @@ pub struct ScopeSelection {
 #[derive(Debug, Subcommand)]
 pub enum Trash {
     /// List deleted data and when it will be purged
-    #[command(after_help = examples(&[("List the tenant's trash", "pacsvault trash list")]))]
+    #[command(after_help = examples(&[("List the tenant's trash", "pacsvault retention trash list")]))]
     List,
     /// Restore deleted data from the trash
     #[command(after_help = examples(&[
-        ("Restore a deleted study", "pacsvault trash restore 1.2.840.1 --yes"),
-        ("List everything that can be restored", "pacsvault trash restore --all"),
+        ("Restore a deleted study", "pacsvault retention trash restore 1.2.840.1 --yes"),
+        ("List everything that can be restored", "pacsvault retention trash restore --all"),
     ]))]
     Restore {
         #[command(flatten)]
@@ -45,7 +45,7 @@ pub enum Trash {
     /// Permanently purge data from the trash
     ///
     /// Purged data can only be restored from a backup. Data under a legal hold is not purged.
-    #[command(after_help = examples(&[("Purge the tenant's trash", "pacsvault trash empty --all --yes")]))]
+    #[command(after_help = examples(&[("Purge the tenant's trash", "pacsvault retention trash empty --all --yes")]))]
     Empty {
         #[command(flatten)]
         selection: ScopeSelection,
@@ -58,8 +58,8 @@ pub enum Trash {
     /// A new period applies only to later deletions. When the trash is full, further deletions are
     /// rejected; nothing is purged early.
     #[command(after_help = examples(&[
-        ("Keep deleted data for 90 days", "pacsvault trash configure --window 90d --yes"),
-        ("Limit the trash to 2 TiB", "pacsvault trash configure --max-size 2TiB --yes"),
+        ("Keep deleted data for 90 days", "pacsvault retention trash configure --window 90d --yes"),
+        ("Limit the trash to 2 TiB", "pacsvault retention trash configure --max-size 2TiB --yes"),
     ]))]
     Configure {
         /// How long deleted data can be restored. With 0, deletions are immediately permanent,
@@ -78,7 +78,7 @@ pub enum Trash {
     ///
     /// If too many versions are deleted within an hour, the cluster suspends deleting and purging
     /// for the tenant. Find the cause before you resume; see docs/runbooks/security-warning.md.
-    #[command(after_help = examples(&[("Resume deletions for a tenant", "pacsvault trash resume --tenant main")]))]
+    #[command(after_help = examples(&[("Resume deletions for a tenant", "pacsvault retention trash resume --tenant main")]))]
     Resume,
 }
 
@@ -183,7 +183,7 @@ pub enum Hold {
     ///
     /// A hold on a patient has one row for the tenant that is marked `ON PATIENT`, and one row for
     /// each study of the patient.
-    #[command(after_help = examples(&[("List the holds", "pacsvault hold list")]))]
+    #[command(after_help = examples(&[("List the holds", "pacsvault retention hold list")]))]
     List,
     /// Place a legal hold on a patient, studies, buckets or the whole tenant
     ///
@@ -194,10 +194,10 @@ pub enum Hold {
     /// and those that a merge or a correction assigns to the patient. To hold a patient who has no
     /// studies yet, write ID@ISSUER, or ID@ for a patient without an issuer.
     #[command(after_help = examples(&[
-        ("Place a hold on a study", "pacsvault hold place case-17 1.2.840.1 --reason 'court order of May 3'"),
+        ("Place a hold on a study", "pacsvault retention hold place case-17 1.2.840.1 --reason 'court order of May 3'"),
         (
             "Show which studies a hold for a patient would cover",
-            "pacsvault hold place case-17 --patient 4711 --dry-run",
+            "pacsvault retention hold place case-17 --patient 4711 --dry-run",
         ),
     ]))]
     Place {
@@ -216,8 +216,8 @@ pub enum Hold {
     /// Release all legal holds with a given name
     ///
     /// The command creates an approval request. The holds end when a second curator approves it
-    /// with `pacsvault approval approve`.
-    #[command(after_help = examples(&[("Release the holds of a case", "pacsvault hold release case-17 --yes")]))]
+    /// with `pacsvault access approval approve`.
+    #[command(after_help = examples(&[("Release the holds of a case", "pacsvault retention hold release case-17 --yes")]))]
     Release {
         /// Name of the hold
         name: String,

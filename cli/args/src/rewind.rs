@@ -1,4 +1,4 @@
-//! Arguments of `pacsvault rewind`.
+//! Arguments of `pacsvault cluster rewind`.
 
 use clap::{Args, Subcommand};
 use pacsvault_model::{catalog::review::kind_name, wire::v1::ReviewKind};
@@ -8,25 +8,25 @@ use crate::examples::examples;
 #[derive(Debug, Subcommand)]
 pub enum Rewind {
     /// List the changes that await a decision, in all tenants
-    #[command(after_help = examples(&[("List the erasures", "pacsvault rewind list --kind erasure")]))]
+    #[command(after_help = examples(&[("List the erasures", "pacsvault cluster rewind list --kind erasure")]))]
     List(Filter),
     /// Make changes again, in their original order
     ///
     /// The earlier changes to the same study or patient must be decided first. Legal holds,
     /// retention rules and two-person approval apply.
-    #[command(after_help = examples(&[("Replay all remaining changes", "pacsvault rewind replay --all --yes")]))]
+    #[command(after_help = examples(&[("Replay all remaining changes", "pacsvault cluster rewind replay --all --yes")]))]
     Replay(Decision),
     /// Remove changes from the list without making them
     ///
     /// The content of a discarded write is deleted, although its sender has received an
     /// acknowledgement.
-    #[command(after_help = examples(&[("Discard the changes of one certificate", "pacsvault rewind discard --actor operator/mallory --yes")]))]
+    #[command(after_help = examples(&[("Discard the changes of one certificate", "pacsvault cluster rewind discard --actor operator/mallory --yes")]))]
     Discard(Decision),
 }
 
 #[derive(Debug, Args)]
 pub struct Filter {
-    /// IDs of items, as shown by `pacsvault rewind list`
+    /// IDs of items, as shown by `pacsvault cluster rewind list`
     #[arg(value_name = "ITEM")]
     pub items: Vec<u64>,
     /// Select the changes that this subject made, or that this certificate submitted

@@ -1,4 +1,4 @@
-//! Arguments of `pacsvault share`.
+//! Arguments of `pacsvault exchange share`.
 
 use std::time::Duration;
 
@@ -17,12 +17,12 @@ pub enum Share {
     #[command(after_help = examples(&[
         (
             "Share a study with a consultant for 14 days",
-            "pacsvault share create 1.2.840.1 --gateway https://images.example.org \\\n  \
+            "pacsvault exchange share create 1.2.840.1 --gateway https://images.example.org \\\n  \
              --recipient 'Dr. Weber' --purpose treatment",
         ),
         (
             "Let the patient download a study, protected by an access code",
-            "pacsvault share create 1.2.840.1 --gateway https://images.example.org \\\n  \
+            "pacsvault exchange share create 1.2.840.1 --gateway https://images.example.org \\\n  \
              --recipient patient --expires-in 30d --download --require-code",
         ),
     ]))]
@@ -32,8 +32,8 @@ pub enum Share {
     /// A link is suspended while its study is deleted or assigned to a different patient.
     /// `pacsvault study history` shows when a link was used.
     #[command(after_help = examples(&[
-        ("List the active links of the tenant", "pacsvault share list"),
-        ("List the links to one study, including inactive ones", "pacsvault share list 1.2.840.1 --all"),
+        ("List the active links of the tenant", "pacsvault exchange share list"),
+        ("List the links to one study, including inactive ones", "pacsvault exchange share list 1.2.840.1 --all"),
     ]))]
     List {
         /// List only the links to this study
@@ -48,11 +48,11 @@ pub enum Share {
     /// Revocation also applies to recipients who have the link open. It cannot be undone; create a
     /// new link instead.
     #[command(after_help = examples(&[
-        ("Revoke one link", "pacsvault share revoke 5be1c0de7a90f3b2"),
-        ("Revoke all links to a study", "pacsvault share revoke --study 1.2.840.1"),
+        ("Revoke one link", "pacsvault exchange share revoke 5be1c0de7a90f3b2"),
+        ("Revoke all links to a study", "pacsvault exchange share revoke --study 1.2.840.1"),
     ]))]
     Revoke {
-        /// Link IDs, as shown by `pacsvault share list`
+        /// Link IDs, as shown by `pacsvault exchange share list`
         #[arg(value_name = "ID", required_unless_present = "study")]
         ids: Vec<String>,
         /// Revoke all links to this study

@@ -78,7 +78,7 @@ pub enum Study {
     /// the shards are downloaded and verified locally.
     ///
     /// The exit code is 0 only if every shard was verified and every object meets its durability
-    /// target. Corrupt shards are reported as PV-CORRUPTION-DETECTED. Shards that are unreachable,
+    /// target. Corrupt shards are reported as PV-SHARD-CORRUPT. Shards that are unreachable,
     /// awaiting repair or spread over too few sites or nodes are reported as PV-DEGRADED.
     #[command(after_help = examples(&[("Verify a study", "pacsvault study verify 1.2.840.1")]))]
     Verify {
@@ -89,7 +89,7 @@ pub enum Study {
     /// Move a study to the trash
     ///
     /// All instances and documents of the study are deleted. Until the trash is purged, `pacsvault
-    /// trash restore` can bring them back. A study under a legal hold or within its retention
+    /// retention trash restore` can bring them back. A study under a legal hold or within its retention
     /// period cannot be deleted.
     #[command(after_help = examples(&[("Delete a study", "pacsvault study delete 1.2.840.1 --yes")]))]
     Delete {
@@ -107,7 +107,7 @@ pub enum Study {
     /// been purged from the trash can only be restored from a backup.
     ///
     /// Without a UID or `--patient`, the command restores the whole tenant, including its buckets.
-    /// To choose the time, use `pacsvault audit show` and `pacsvault ls --as-of TIME`.
+    /// To choose the time, use `pacsvault security audit show` and `pacsvault ls --as-of TIME`.
     #[command(after_help = examples(&[
         ("Show what would be restored", "pacsvault study restore 1.2.840.1 --as-of '2025-05-03 14:00'"),
         ("Undo the last two hours for one patient", "pacsvault study restore --patient 4711 --as-of 2h --yes"),
@@ -234,7 +234,7 @@ pub enum Study {
         ("Show who stored, read, changed or deleted a study", "pacsvault study history 1.2.840.1"),
         (
             "Export the same records with a cryptographic proof",
-            "pacsvault audit export --study 1.2.840.1 --out history.jsonl",
+            "pacsvault security audit export --study 1.2.840.1 --out history.jsonl",
         ),
     ]))]
     History {
@@ -254,7 +254,7 @@ pub enum Study {
         /// Study Instance UID
         #[arg(value_name = "UID", value_parser = parse_study)]
         study: Uid,
-        /// Name of a profile, as shown by `pacsvault profile list`
+        /// Name of a profile, as shown by `pacsvault storage profile list`
         #[arg(required_unless_present = "clear", conflicts_with = "clear")]
         profile: Option<ProfileName>,
         /// Remove the assignment. Each object keeps the profile that it has now

@@ -8,7 +8,7 @@ use std::{collections::BTreeMap, ffi::OsString, fs};
 use clap::{ArgAction, Command};
 
 use crate::{
-    Cli, Cluster, Operations,
+    Cli, Cluster, ClusterGroup,
     help::{self, Epilog},
     man,
 };
@@ -62,9 +62,8 @@ fn overview_fits_one_screen() {
         );
         for command in built_tree().get_subcommands() {
             assert!(
-                text.split([' ', ',', '\n'])
-                    .any(|word| word == command.get_name()),
-                "{command} is missing:\n{text}"
+                text.contains(&help::summary(command)),
+                "{command} is not described:\n{text}"
             );
         }
     }
@@ -74,7 +73,7 @@ fn overview_fits_one_screen() {
 fn global_options_are_described_only_by_the_options_topic() {
     let text = error_text("pacsvault study put --help");
     assert!(
-        text.contains("--receipts") && text.contains("pacsvault options"),
+        text.contains("--receipts") && text.contains("pacsvault tools options"),
         "{text}"
     );
     assert!(!text.contains("--endpoints"), "{text}");
@@ -173,11 +172,8 @@ fn verb_without_group_suggests_groups() {
         text.contains("'pacsvault study put' or 'pacsvault object put'"),
         "{text}"
     );
-    let text = error_text("pacsvault --site east drain east-1");
-    assert!(
-        text.contains("'pacsvault node drain' or 'pacsvault volume drain'"),
-        "{text}"
-    );
+    let text = error_text("pacsvault --site east scrub start");
+    assert!(text.contains("'pacsvault storage scrub'"), "{text}");
     let text = error_text("pacsvault study drain");
     assert!(!text.contains("node drain"), "{text}");
 }
@@ -202,7 +198,7 @@ fn lost_sites_are_separate_from_the_client_site() {
         parse("pacsvault cluster what-if --lose-site east --lose-site west,north --site south")
             .expect("the command line is valid");
     assert_eq!(cli.global.site.as_deref(), Some("south"));
-    let super::Command::Operations(Operations::Cluster(Cluster::WhatIf(loss))) = cli.command else {
+    let super::Command::Cluster(ClusterGroup::Cluster(Cluster::WhatIf(loss))) = cli.command else {
         panic!("unexpected command: {:?}", cli.command)
     };
     assert_eq!(loss.sites, ["east", "west", "north"]);
@@ -225,9 +221,9 @@ fn invalid_combinations_are_rejected() {
         "pacsvault object put x --bucket backups --study 1.2",
         "pacsvault object restore --as-of 1h",
         "pacsvault access revoke user/mallory",
-        "pacsvault access-key revoke pacs",
-        "pacsvault bench put --duration 5s --requests 10",
-        "pacsvault repair",
+        "pacsvault access key revoke pacs",
+        "pacsvault tools bench put --duration 5s --requests 10",
+        "pacsvault storage repair",
     ] {
         assert!(parse(line).is_err(), "{line}");
     }
@@ -247,10 +243,12 @@ fn every_command_has_a_man_page() {
     let read = |name: &str| fs::read_to_string(dir.path().join(name)).expect(name);
     assert!(read("pacsvault.1").contains("endpoints"));
     assert!(read("pacsvault-study-put.1").contains(".SH EXAMPLES"));
-    assert!(
-        !dir.path().join("pacsvault-node.1").exists(),
-        "this name belongs to the server binary"
-    );
+    for page in ["pacsvault-node.1", "pacsvault-gateway.1"] {
+        assert!(
+            !dir.path().join(page).exists(),
+            "{page} belongs to a server"
+        );
+    }
     assert!(read("pacsvault.1").contains(r"pacsvault\-node\-commands(1)"));
     assert!(read("pacsvault-node-commands.1").contains(r"pacsvault\-node\-drain(1)"));
 }

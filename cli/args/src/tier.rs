@@ -1,4 +1,4 @@
-//! Arguments of `pacsvault tier`.
+//! Arguments of `pacsvault storage tier`.
 
 use std::time::Duration;
 
@@ -17,9 +17,9 @@ pub enum Tier {
     /// A study is hot, cooling or cold, and can be read in every state. If a study remains in the
     /// cooling state, `pacsvault status` shows the reason.
     #[command(after_help = examples(&[
-        ("Show how much data is cold", "pacsvault tier status"),
-        ("Show the state of one study", "pacsvault tier status 1.2.840.1"),
-        ("List all studies that are not hot", "pacsvault tier status --list"),
+        ("Show how much data is cold", "pacsvault storage tier status"),
+        ("Show the state of one study", "pacsvault storage tier status 1.2.840.1"),
+        ("List all studies that are not hot", "pacsvault storage tier status --list"),
     ]))]
     Status {
         /// Study Instance UIDs
@@ -34,14 +34,14 @@ pub enum Tier {
     /// A study moves when it meets all conditions of at least one rule. Searches and backups do not
     /// count as reads. For help with choosing a profile, see docs/operations/cold-tier.md.
     #[command(after_help = examples(&[
-        ("Use the default profile after 180 days", "pacsvault tier enable --after 180d --yes"),
+        ("Use the default profile after 180 days", "pacsvault storage tier enable --after 180d --yes"),
         (
             "Use a dedicated profile for cold studies",
-            "pacsvault profile set 'archive=6+3:1 site'\npacsvault tier enable --after 180d --profile archive --yes",
+            "pacsvault storage profile set 'archive=6+3:1 site'\npacsvault storage tier enable --after 180d --profile archive --yes",
         ),
         (
             "Also move CT and MR studies that are two years old and unused for 30 days",
-            "pacsvault tier enable --rule old-scans --older-than 730d --after 30d --modality CT,MR --yes",
+            "pacsvault storage tier enable --rule old-scans --older-than 730d --after 30d --modality CT,MR --yes",
         ),
     ]))]
     Enable {
@@ -64,8 +64,8 @@ pub enum Tier {
     /// Studies that are already cold stay cold. To give one of them another profile, use
     /// `pacsvault study set-profile`.
     #[command(after_help = examples(&[
-        ("Disable automatic tiering", "pacsvault tier disable"),
-        ("Remove one rule", "pacsvault tier disable --rule old-scans"),
+        ("Disable automatic tiering", "pacsvault storage tier disable"),
+        ("Remove one rule", "pacsvault storage tier disable --rule old-scans"),
     ]))]
     Disable {
         /// Remove only this rule [default: all rules]
@@ -74,7 +74,7 @@ pub enum Tier {
     },
     /// Move studies to the cold tier now
     #[command(after_help = examples(&[
-        ("Move a study and wait for the result", "pacsvault tier freeze 1.2.840.1 --wait"),
+        ("Move a study and wait for the result", "pacsvault storage tier freeze 1.2.840.1 --wait"),
     ]))]
     Freeze {
         /// Study Instance UIDs

@@ -66,7 +66,7 @@ pub async fn run(context: &Context, command: Access) -> Result<(), Failure> {
                 "cannot change the tenant roles of an access key: its roles are granted per bucket",
             );
             Err(failure
-                .with_hint("use `pacsvault access-key grant` or `pacsvault access-key revoke`"))
+                .with_hint("use `pacsvault access key grant` or `pacsvault access key revoke`"))
         }
         Access::Grant { roles, unattended } => {
             let grant = v1::Grant {
@@ -100,7 +100,7 @@ pub async fn run(context: &Context, command: Access) -> Result<(), Failure> {
                     "{} still has one of these roles as a peer",
                     grant.subject
                 ))
-                .with_hint("change its rights with `pacsvault peer set`"));
+                .with_hint("change its rights with `pacsvault gateway peer set`"));
             }
             let wildcard_subject = format!("{}/*", subject_kind(&grant.subject));
             let still_grants_role = |other: &v1::Grant| {
@@ -132,7 +132,7 @@ pub async fn run(context: &Context, command: Access) -> Result<(), Failure> {
             }
             failure.with_hint(
                 "to block the last access administrator, issue another operator certificate \
-                     with `pacsvault pki issue`, run `pacsvault access grant operator/NAME \
+                     with `pacsvault security pki issue`, run `pacsvault access grant operator/NAME \
                      access-admin --all-tenants --unattended`, and repeat this command with the \
                      new certificate",
             )

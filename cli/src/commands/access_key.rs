@@ -1,4 +1,4 @@
-//! The `access-key` commands, which manage S3 access keys.
+//! The `access key` commands, which manage S3 access keys.
 //!
 //! # Invariants
 //!
@@ -141,7 +141,7 @@ async fn create(
             other.name, other.id
         );
         return Err(Failure::usage(text).with_hint(format!(
-            "choose a different name or ID, or run `pacsvault access-key delete {}` first",
+            "choose a different name or ID, or run `pacsvault access key delete {}` first",
             other.name
         )));
     }
@@ -282,7 +282,7 @@ fn access_key_index(policy: &v1::Policy, name: &str) -> Result<usize, Failure> {
                 ErrorCode::NotFound,
                 format!("access key {name} does not exist"),
             )
-            .with_hint("run `pacsvault access-key list` to list access keys")
+            .with_hint("run `pacsvault access key list` to list access keys")
         })
 }
 

@@ -67,7 +67,7 @@ async fn review(
         Failure::new(
             ErrorCode::ApprovalRequired,
             format!(
-                "approval request {digest} is not pending in tenant {}; run `pacsvault approval \
+                "approval request {digest} is not pending in tenant {}; run `pacsvault access approval \
                  list` to list pending requests",
                 client.config().tenant
             ),
@@ -140,7 +140,7 @@ impl Report for ApprovalPending {
 
     fn text(&self) -> String {
         format!(
-            "\nTo approve and execute this request, run `pacsvault approval approve {}`.",
+            "\nTo approve and execute this request, run `pacsvault access approval approve {}`.",
             self.digest
         )
     }

@@ -85,7 +85,7 @@ async fn login(context: &Context, require_mfa: bool, port: u16) -> Result<(), Fa
         &query.ok_or_else(|| {
             Failure::new(
                 ErrorCode::Unauthenticated,
-                "cannot sign in: timed out waiting for the browser; run `pacsvault auth login` \
+                "cannot sign in: timed out waiting for the browser; run `pacsvault access login` \
                  again",
             )
         })?,

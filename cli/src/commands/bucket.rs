@@ -1,4 +1,4 @@
-//! The `bucket list` command, which shows the settings and the size of each bucket of a tenant.
+//! The `object bucket list` command, which shows the settings and the size of each bucket of a tenant.
 
 use pacsvault_cli_args::Bucket;
 use pacsvault_client::listing::list_all;

@@ -66,7 +66,7 @@ async fn warm(client: &Client, arguments: Warm) -> Result<Progress, Failure> {
                 "to copy the study, run the command without --check".to_owned()
             } else {
                 format!(
-                    "check `pacsvault cache status` and the log of node {}",
+                    "check `pacsvault storage cache status` and the log of node {}",
                     response.node
                 )
             };

@@ -69,7 +69,7 @@ pub async fn run(context: &Context, command: Config) -> Result<(), Failure> {
                     "the configuration differs from the file",
                 )
                 .with_hint(format!(
-                    "apply the file with `pacsvault config apply {}`",
+                    "apply the file with `pacsvault cluster config apply {}`",
                     path_text(&file)
                 )));
             }
@@ -143,7 +143,7 @@ pub fn warn_about_silent_gateways(status: &v1::GatewayTaskStatus) {
     }
 }
 
-/// Formats a value as `config set` accepts it.
+/// Formats a value as `cluster config set` accepts it.
 pub fn value_text(value: &Value) -> String {
     match value {
         Value::Null => String::new(),
@@ -228,7 +228,7 @@ fn read_document(file: &Path) -> Result<(Value, String), Failure> {
         |cause: String| Failure::usage(format!("cannot read {}: {cause}", path_text(file)));
     let text = fs::read_to_string(file).map_err(|error| invalid(error.to_string()))?;
     let document: Value = toml::from_str(&text).map_err(|error| invalid(error.to_string()))?;
-    // A failed `config get > FILE` leaves such a file, which would remove everything that it managed.
+    // A failed `cluster config get > FILE` leaves such a file, which would remove everything that it managed.
     if text.trim().is_empty() {
         return Err(invalid("the file is empty".to_owned()));
     }
@@ -303,7 +303,7 @@ fn print_settings(
             "there is no setting {}",
             selection.unwrap_or_default()
         ))
-        .with_hint("list the settings with `pacsvault config get --all`"));
+        .with_hint("list the settings with `pacsvault cluster config get --all`"));
     }
     print_records(out, &["key", "value", "source"], rows);
     Ok(())
@@ -317,7 +317,7 @@ impl Report for ClusterConfig {
     fn text(&self) -> String {
         let tables = toml::to_string(&self.document()).expect("TOML can represent every setting");
         format!(
-            "# Version {}. `pacsvault config get --all` also lists the defaults.\n{}",
+            "# Version {}. `pacsvault cluster config get --all` also lists the defaults.\n{}",
             self.stored.version,
             tables.trim_end()
         )

@@ -33,7 +33,9 @@ pub async fn run(context: &Context, command: Conflict) -> Result<(), Failure> {
                 conflicts.iter().map(|conflict| list_row(out, conflict)),
             );
             if !out.json && !conflicts.is_empty() {
-                eprint_line("\nRun `pacsvault conflict show CONFLICT` to see how to resolve one.");
+                eprint_line(
+                    "\nRun `pacsvault patient conflict show CONFLICT` to see how to resolve one.",
+                );
             }
             Ok(())
         }
@@ -161,7 +163,7 @@ fn remedies(conflict: &v1::Conflict) -> Vec<(&'static str, String)> {
         )
     };
     let mut remedies = Vec::from_iter(corrections(conflict.kind()).iter().map(complete));
-    let accept = format!("pacsvault conflict accept {} --yes", conflict.id);
+    let accept = format!("pacsvault patient conflict accept {} --yes", conflict.id);
     if conflict.kind() == ConflictKind::PendingVersion {
         remedies.push((
             "the pending versions are correct",

@@ -56,7 +56,7 @@ pub async fn run(context: &Context, client: &Client, args: ExpireArgs) -> Result
     jobs::run(context, client, JobKind::Expire, &plan.steps).await?;
     report_done(
         out,
-        "\nDeleted the studies marked \"delete\". Run `pacsvault trash list` to see how long they \
+        "\nDeleted the studies marked \"delete\". Run `pacsvault retention trash list` to see how long they \
          remain restorable.",
     )
 }

@@ -1,4 +1,4 @@
-//! The `retention expunge` and `repair declare-lost` commands, which request the removal of
+//! The `retention expunge` and `storage repair declare-lost` commands, which request the removal of
 //! protected data.
 
 use pacsvault_client::Client;

@@ -1,4 +1,4 @@
-//! The `format inventory` command.
+//! The `storage format inventory` command.
 
 use pacsvault_cli_args::Format as FormatCommand;
 use pacsvault_client::formats::{self, Format, Risk, Totals};

@@ -13,7 +13,7 @@ use crate::{
     output::{Output, Report, count_text, eprint_line, report_done, report_dry_run, seconds_text},
 };
 
-/// The events that `forward discard` would remove.
+/// The events that `exchange forward discard` would remove.
 struct Selected {
     count: u64,
 }

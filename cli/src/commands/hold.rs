@@ -71,7 +71,7 @@ pub async fn run(context: &Context, command: Hold) -> Result<(), Failure> {
                 return Err(Failure::usage(format!(
                     "cannot release legal hold {name}: it does not exist"
                 ))
-                .with_hint("run `pacsvault hold list` to list legal holds"));
+                .with_hint("run `pacsvault retention hold list` to list legal holds"));
             }
             print_records(out, &HOLD_FIELDS, holds.iter().map(hold_json));
             if !yes {

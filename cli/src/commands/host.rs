@@ -230,7 +230,7 @@ async fn create_tokens(
     }
     let authority = authority.ok_or_else(|| {
         Failure::new(ErrorCode::Unavailable, "no running storage node has a host CA")
-            .with_hint("join tokens need a cluster from `pacsvault cluster create`; otherwise use `pacsvault host admit`")
+            .with_hint("join tokens need a cluster from `pacsvault cluster create`; otherwise use `pacsvault cluster host admit`")
     })?;
     let known_sites = BTreeSet::from_iter(layout.nodes.values().map(|node| node.site.to_string()));
     let new_sites =
@@ -290,7 +290,7 @@ impl Report for Token {
             ""
         };
         format!(
-            "# On a {} in site {}, before {}:\npacsvault host join {}{disk}\n",
+            "# On a {} in site {}, before {}:\npacsvault cluster host join {}{disk}\n",
             role_name(role),
             self.terms.site,
             time_text(self.terms.expires_millis),

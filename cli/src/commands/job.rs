@@ -84,7 +84,7 @@ async fn set_state(
     let job = fetch(client, &id).await?;
     if job.tenant.is_empty() {
         let hint = if job.kind() == JobKind::Drain {
-            "use `pacsvault repair pause`, `pacsvault node undrain` or `pacsvault volume undrain`"
+            "use `pacsvault storage repair pause`, `pacsvault node undrain` or `pacsvault node volume undrain`"
         } else {
             "a key rotation always runs to its end"
         };

@@ -111,7 +111,7 @@ async fn migrate(
         "resolve the findings in the report, and confirm the search with --expected-studies or \
          --study-list, using the source's own database"
     };
-    Err(Failure::new(ErrorCode::MigrationIncomplete, message).with_hint(hint))
+    Err(Failure::new(ErrorCode::TransferIncomplete, message).with_hint(hint))
 }
 
 async fn open_archive(args: &Transfer, receiver: Receiver) -> Result<RemoteArchive, Failure> {
@@ -294,14 +294,14 @@ impl From<Error> for Failure {
             Error::Cluster(error) => error.into(),
             Error::InvalidOption(_) => Self::usage(message),
             Error::File { .. } => Self::new(ErrorCode::FileError, message),
-            Error::InvalidReport(_) => Self::new(ErrorCode::InvalidReport, message),
+            Error::InvalidReport(_) => Self::new(ErrorCode::VerificationFailed, message),
             Error::Request(_)
             | Error::Unavailable { .. }
             | Error::Remote(_)
             | Error::StateDir { .. }
             | Error::Database(_)
             | Error::Record(_)
-            | Error::Signing(_) => Self::new(ErrorCode::MigrationFailed, message),
+            | Error::Signing(_) => Self::new(ErrorCode::TransferIncomplete, message),
         }
     }
 }

@@ -23,7 +23,7 @@ use crate::{
 };
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// How long `pack run` waits without progress while the cluster reports an obstacle. Without
+/// How long `storage pack run` waits without progress while the cluster reports an obstacle. Without
 /// `--timeout`, it also limits the wait for a cluster that does not respond.
 const BLOCKED_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -138,7 +138,7 @@ async fn pack_now(
                 message = format!("{message}: {reasons}");
             }
             let failure = Failure::new(ErrorCode::Timeout, message);
-            return Err(failure.with_hint("check the backlog with `pacsvault pack status`"));
+            return Err(failure.with_hint("check the backlog with `pacsvault storage pack status`"));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
@@ -192,7 +192,7 @@ impl Report for PauseChanged {
 
     fn text(&self) -> String {
         if self.paused {
-            "Paused automatic packing. Resume it with `pacsvault pack resume`.".to_owned()
+            "Paused automatic packing. Resume it with `pacsvault storage pack resume`.".to_owned()
         } else {
             "Resumed automatic packing.".to_owned()
         }

@@ -44,7 +44,7 @@ pub async fn run(context: &Context, command: args::Peer) -> Result<(), Failure> 
                     ErrorCode::NotFound,
                     format!("{name} is not a peer, and has not called recently"),
                 )
-                .with_hint("AE titles are case-sensitive; see `pacsvault peer list`"));
+                .with_hint("AE titles are case-sensitive; see `pacsvault gateway peer list`"));
             }
             systems.iter().for_each(|system| out.print(system));
         }

@@ -33,7 +33,7 @@ pub async fn run(context: &Context, command: args::Policy) -> Result<(), Failure
         pacsvault_admin::keyring::reset_policy(&client, &shares, admin).await?;
         return report_done(
             context.out,
-            "Replaced the access administrators. Review the policy with `pacsvault policy show`.",
+            "Replaced the access administrators. Review the policy with `pacsvault access policy show`.",
         );
     }
     let old = fetch_full_policy(&client).await?;
@@ -63,7 +63,7 @@ pub async fn run(context: &Context, command: args::Policy) -> Result<(), Failure
             old.version
         );
         return Err(Failure::usage(text).with_hint(
-            "export the current policy with `pacsvault policy show` and repeat your edits, so \
+            "export the current policy with `pacsvault access policy show` and repeat your edits, so \
              that recent changes such as revocations are preserved",
         ));
     }
@@ -120,7 +120,7 @@ pub async fn update(
     if *old == new && old.version > 0 {
         return report_done(
             context.out,
-            "The policy is unchanged. Run `pacsvault policy show` to display it.",
+            "The policy is unchanged. Run `pacsvault access policy show` to display it.",
         );
     }
     let new = Policy::try_from(new).map_err(|invalid| Failure::usage(invalid.to_string()))?;

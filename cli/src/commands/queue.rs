@@ -88,7 +88,7 @@ fn find(entries: &[Entry], id: WriteId) -> Result<&Entry, Failure> {
             ErrorCode::NotFound,
             format!("queue entry {id} does not exist"),
         )
-        .with_hint("list the entries of the tenant with `pacsvault queue list`")
+        .with_hint("list the entries of the tenant with `pacsvault gateway queue list`")
     })
 }
 

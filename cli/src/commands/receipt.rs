@@ -32,7 +32,7 @@ pub async fn run(context: &Context, command: Receipt) -> Result<(), Failure> {
             context.out.print(&receipt);
             if !context.out.json {
                 eprint_line(format!(
-                    "note: the signature was not checked; to verify it, run `pacsvault receipt \
+                    "note: the signature was not checked; to verify it, run `pacsvault object receipt \
                      verify {} --ca ca.pem`",
                     path_text(&file)
                 ));
@@ -93,7 +93,7 @@ fn verify(context: &Context, files: &[PathBuf]) -> Result<(), Failure> {
         "verification failed for {rejected_count} of {}",
         count_text(files.len(), "receipt")
     );
-    Err(Failure::new(ErrorCode::InvalidReceipt, text).with_hint("see the errors listed above"))
+    Err(Failure::new(ErrorCode::VerificationFailed, text).with_hint("see the errors listed above"))
 }
 
 fn verify_file<'a>(

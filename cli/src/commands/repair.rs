@@ -51,7 +51,7 @@ pub async fn run(context: &Context, command: Repair) -> Result<(), Failure> {
             let paused = matches!(command, Repair::Pause);
             client.admin().set_repair_paused(paused).await?;
             let message = if paused {
-                "Paused repair. Resume it with `pacsvault repair resume`."
+                "Paused repair. Resume it with `pacsvault storage repair resume`."
             } else {
                 "Resumed repair."
             };
@@ -108,7 +108,7 @@ impl Report for RepairStatus<'_> {
         let listed_count = health.quarantined.len() as u64;
         if health.quarantined_total > listed_count {
             lines.push(format!(
-                "and {} more; to list all affected studies, run `pacsvault repair unreadable`",
+                "and {} more; to list all affected studies, run `pacsvault storage repair unreadable`",
                 health.quarantined_total - listed_count
             ));
         }
@@ -119,7 +119,7 @@ impl Report for RepairStatus<'_> {
         );
         lines.push(
             "Quarantined stripes are retried when the cluster layout changes. To retry now, run \
-             `pacsvault repair retry`."
+             `pacsvault storage repair retry`."
                 .to_owned(),
         );
         lines.join("\n")
@@ -149,7 +149,7 @@ impl Report for RetryStarted {
 
     fn text(&self) -> String {
         "Retrying the repair of all quarantined stripes. Follow the progress with `pacsvault \
-         repair status`."
+         storage repair status`."
             .to_owned()
     }
 }

@@ -71,9 +71,9 @@ async fn start(context: &Context, args: &Scrub) -> Result<(), Failure> {
         "the scrub found {}",
         count_text(corrupt_count, "corrupt shard")
     );
-    let hint = "corrupt shards are repaired automatically (see `pacsvault repair status`); if one \
+    let hint = "corrupt shards are repaired automatically (see `pacsvault storage repair status`); if one \
                 volume has many, replace its disk";
-    Err(Failure::new(ErrorCode::CorruptionDetected, text).with_hint(hint))
+    Err(Failure::new(ErrorCode::ShardCorrupt, text).with_hint(hint))
 }
 
 /// Returns the nodes and volumes to scrub. An empty set of volumes selects every volume of that
@@ -130,9 +130,9 @@ impl From<WaitError> for Failure {
     fn from(error: WaitError) -> Self {
         let message = error.to_string();
         match error {
-            WaitError::NodeUnresponsive { .. } => Self::new(ErrorCode::NodesDown, message)
+            WaitError::NodeUnresponsive { .. } => Self::new(ErrorCode::NodeUnreachable, message)
                 .with_hint("scrub its volumes again when the node is back"),
-            WaitError::Interrupted => Self::new(ErrorCode::Interrupted, message),
+            WaitError::Interrupted => Self::new(ErrorCode::JobIncomplete, message),
         }
     }
 }
@@ -169,7 +169,7 @@ async fn print_status(context: &Context) -> Result<(), Failure> {
         return Ok(());
     }
     Err(Failure::new(
-        ErrorCode::NodesDown,
+        ErrorCode::NodeUnreachable,
         format!(
             "cannot get the scrub status of unreachable nodes: {}",
             unreachable.join(", ")
@@ -189,7 +189,7 @@ impl Report for ScrubStarted<'_> {
 
     fn text(&self) -> String {
         format!(
-            "Started scrubbing {} on {}. Follow the progress with `pacsvault scrub status`.",
+            "Started scrubbing {} on {}. Follow the progress with `pacsvault storage scrub status`.",
             count_text(self.shards, "shard"),
             count_text(self.volumes.len(), "volume")
         )

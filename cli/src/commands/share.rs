@@ -121,7 +121,7 @@ async fn create(client: &Client, out: Output, args: Create) -> Result<(), Failur
             share.id, share.recipient, share.scope
         ));
         eprint_line(format!(
-            "Copy the link now; it cannot be displayed again. To revoke it, run `pacsvault share \
+            "Copy the link now; it cannot be displayed again. To revoke it, run `pacsvault exchange share \
              revoke {}`.",
             share.id
         ));
@@ -161,7 +161,7 @@ async fn revoke(
             client.config().tenant
         );
         return Err(Failure::new(ErrorCode::NotFound, text)
-            .with_hint("run `pacsvault share list --all` to list the IDs"));
+            .with_hint("run `pacsvault exchange share list --all` to list the IDs"));
     }
     shares.retain(|share| {
         if ids.is_empty() {

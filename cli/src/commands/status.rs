@@ -137,13 +137,13 @@ fn check_cluster(snapshot: &StatusSnapshot) -> Result<(), Failure> {
             view.nodes.len(),
             unreachable.join(", ")
         );
-        return Err(Failure::new(ErrorCode::NodesDown, text));
+        return Err(Failure::new(ErrorCode::NodeUnreachable, text));
     }
     health_report::ensure_ok(&snapshot.health_report)?;
     match view.warnings().count() {
         0 => Ok(()),
         count => Err(Failure::new(
-            ErrorCode::ActiveWarnings,
+            ErrorCode::Unhealthy,
             format!("the cluster has {}", count_text(count, "active warning")),
         )),
     }
@@ -531,7 +531,7 @@ mod tests {
             .push(warning);
         assert!(
             check_cluster(&snapshot)
-                .is_err_and(|failure| failure.to_string().contains("PV-ACTIVE-WARNINGS"))
+                .is_err_and(|failure| failure.to_string().contains("active warning"))
         );
         assert!(
             status_text(&snapshot, 0).contains(

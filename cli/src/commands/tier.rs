@@ -183,8 +183,8 @@ fn print_profile_comparison(
     let find_profile = |name: &ProfileName| {
         layout.profiles.get(name).ok_or_else(|| {
             Failure::usage(format!("profile {name} does not exist")).with_hint(
-                "list profiles with `pacsvault profile list`, or create one with `pacsvault \
-                 profile set`",
+                "list profiles with `pacsvault storage profile list`, or create one with `pacsvault \
+                 storage profile set`",
             )
         })
     };
@@ -289,7 +289,7 @@ async fn disable(context: &Context, client: &Client, name: Option<String>) -> Re
         rules.remove(index.ok_or_else(|| {
             let message = format!("tenant {tenant_name} has no cold tier rule named {name:?}");
             Failure::new(ErrorCode::NotFound, message)
-                .with_hint("run `pacsvault tier status` to list the rules")
+                .with_hint("run `pacsvault storage tier status` to list the rules")
         })?);
     } else {
         rules.clear();
@@ -318,7 +318,7 @@ async fn freeze(
         bar.finish_and_clear();
         return report_done(
             out,
-            "The studies are cooling in the background and remain readable. Run `pacsvault tier \
+            "The studies are cooling in the background and remain readable. Run `pacsvault storage tier \
              status` to follow the progress.",
         );
     }
@@ -443,7 +443,7 @@ impl Report for TierSummary<'_> {
             bytes,
         } = *self;
         let summary = if rules.is_empty() {
-            "automatic tiering is disabled; enable it with `pacsvault tier enable --after 180d`"
+            "automatic tiering is disabled; enable it with `pacsvault storage tier enable --after 180d`"
                 .to_owned()
         } else {
             let heading =

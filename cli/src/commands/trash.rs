@@ -85,7 +85,7 @@ async fn run_job(
     {
         eprint_line(
             "note: the bytes of a packed instance remain until its pack is rewritten; to rewrite \
-             it now, run `pacsvault pack run`",
+             it now, run `pacsvault storage pack run`",
         );
     }
     report_done(out, format!("\nPermanently deleted {count}."))

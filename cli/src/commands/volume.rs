@@ -10,12 +10,12 @@ use pacsvault_ports::peer::{ErrorCode, Freshness};
 use super::shared::drain;
 use crate::{context::Context, failure::Failure, output::report_done};
 
-/// How long `volume unfence` waits for the volume to return to service. The node checks the volume
+/// How long `node volume unfence` waits for the volume to return to service. The node checks the volume
 /// every five seconds, and the leader then requires the volume to remain stable for a further
 /// period.
 const UNFENCE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The interval at which `volume unfence` polls the layout.
+/// The interval at which `node volume unfence` polls the layout.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 pub async fn run(context: &Context, command: Volume) -> Result<(), Failure> {
@@ -50,7 +50,7 @@ async fn fence(
 ) -> Result<(), Failure> {
     client.admin().fence_volume(volume, force).await?;
     let text = "Fenced the volume. Its shards are being moved to other volumes. Repair may still \
-                read from the disk, so keep it attached until `pacsvault repair status` shows \
+                read from the disk, so keep it attached until `pacsvault storage repair status` shows \
                 that repair is idle and nothing is waiting.";
     report_done(context.out, text)
 }

@@ -148,7 +148,14 @@ impl DataDirectory {
         }
         // An existing file is kept, because the user may have added tenants to it.
         if !self.path.join(topology::GATEWAY_KEYRING).exists() {
-            let restrict = ["key", "restrict", "main", "--keyring", "pki/keyring.toml"];
+            let restrict = [
+                "security",
+                "key",
+                "restrict",
+                "main",
+                "--keyring",
+                "pki/keyring.toml",
+            ];
             let out = ["--out", topology::GATEWAY_KEYRING];
             run_cli(&self.path, restrict.into_iter().chain(out)).await?;
         }
@@ -238,6 +245,7 @@ impl DataDirectory {
 
     async fn issue_certificate(&self, role: &str, name: &str) -> Result<(), Error> {
         let issue = [
+            "security",
             "pki",
             "issue",
             "pki",
@@ -263,11 +271,12 @@ impl DataDirectory {
     async fn create_keys(&self) -> Result<(), Error> {
         remove_directory(&self.path.join("pki"))?;
         create_private_directory(&self.path.join("pki"))?;
-        run_cli(&self.path, ["pki", "init", "pki"]).await?;
+        run_cli(&self.path, ["security", "pki", "init", "pki"]).await?;
         // The cluster reports a warning until its root key has been exported.
         run_cli(
             &self.path,
             [
+                "security",
                 "key",
                 "export",
                 "--keyring",

@@ -175,7 +175,9 @@ impl Supervisor<'_> {
                 } else {
                     run_cli(
                         self.directory.path(),
-                        ["config", "set"].into_iter().chain(CLUSTER_SETTINGS),
+                        ["cluster", "config", "set"]
+                            .into_iter()
+                            .chain(CLUSTER_SETTINGS),
                     )
                     .await?;
                 }
@@ -226,11 +228,11 @@ impl Supervisor<'_> {
         let data_dir = self.directory.path();
         let path = data_dir.join(ACCESS_KEY_FILE);
         if !path.exists() {
-            let json = match run_cli(data_dir, ["access-key", "create", "dev", "--json"]).await {
+            let json = match run_cli(data_dir, ["access", "key", "create", "dev", "--json"]).await {
                 Ok(json) => json,
                 // An earlier start may have created the key and been interrupted before it saved
                 // the secret.
-                Err(error) => run_cli(data_dir, ["access-key", "rotate", "dev", "--json"])
+                Err(error) => run_cli(data_dir, ["access", "key", "rotate", "dev", "--json"])
                     .await
                     .map_err(|_| error)?,
             };

@@ -629,7 +629,10 @@ async fn requests_to_an_unreachable_address_are_relayed() {
     );
     let verified = cluster.run("study verify 1.2.3").await;
     assert_eq!(verified.exit_code, Some(0), "{}", verified.message);
-    assert_eq!(cluster.run("scrub start --wait").await.exit_code, Some(0));
+    assert_eq!(
+        cluster.run("storage scrub start --wait").await.exit_code,
+        Some(0)
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -685,7 +688,7 @@ async fn drain_starts_only_after_confirmation() {
         cluster.take_proposed().is_empty(),
         "nothing happens without --yes"
     );
-    let result = cluster.run("volume drain 0202 --yes --wait").await;
+    let result = cluster.run("node volume drain 0202 --yes --wait").await;
     assert_eq!(result.exit_code, Some(0), "{}", result.message);
     assert_eq!(
         cluster.take_proposed(),
@@ -744,8 +747,9 @@ async fn only_an_empty_node_can_be_removed() {
     let rejected = cluster.run("node remove node-1 --yes").await;
     assert_eq!(
         (rejected.exit_code, rejected.error_code.as_deref()),
-        (Some(1), Some("PV-NODE-NOT-EMPTY"))
+        (Some(1), Some("PV-REJECTED"))
     );
+    assert!(rejected.message.contains("it still stores"));
     assert!(cluster.take_proposed().is_empty());
     let empty_cluster = TestCluster::start(|mock| mock.stripes_to_move = Mutex::new(0)).await;
     assert_eq!(
@@ -786,7 +790,7 @@ async fn study_verify_distinguishes_moved_shards_from_corrupt_shards() {
     let corrupt = cluster.run("study verify 1.2.3").await;
     assert_eq!(
         (corrupt.exit_code, corrupt.error_code.as_deref()),
-        (Some(1), Some("PV-CORRUPTION-DETECTED"))
+        (Some(1), Some("PV-SHARD-CORRUPT"))
     );
     let shard_error = &corrupt.values[0]["shard_errors"][0];
     assert_eq!(
@@ -798,7 +802,9 @@ async fn study_verify_distinguishes_moved_shards_from_corrupt_shards() {
 #[tokio::test(flavor = "multi_thread")]
 async fn scrub_reports_results_for_the_selected_volumes() {
     let cluster = TestCluster::start(|_| ()).await;
-    let result = cluster.run("scrub start --volume 0202 --wait").await;
+    let result = cluster
+        .run("storage scrub start --volume 0202 --wait")
+        .await;
     assert_eq!(result.exit_code, Some(0), "{}", result.message);
     assert_eq!(
         (result.values.len(), &result.values[0]["verified"]),
@@ -813,13 +819,13 @@ async fn scrub_reports_results_for_the_selected_volumes() {
         [Some(volume(2))]
     );
     let corrupt_cluster = TestCluster::start(|mock| mock.corrupt_shards = vec![0]).await;
-    let corrupt_result = corrupt_cluster.run("scrub start --wait").await;
+    let corrupt_result = corrupt_cluster.run("storage scrub start --wait").await;
     assert_eq!(
         (
             corrupt_result.exit_code,
             corrupt_result.error_code.as_deref()
         ),
-        (Some(1), Some("PV-CORRUPTION-DETECTED"))
+        (Some(1), Some("PV-SHARD-CORRUPT"))
     );
     assert_eq!(
         *corrupt_cluster
@@ -829,7 +835,7 @@ async fn scrub_reports_results_for_the_selected_volumes() {
             .expect("the mutex is not poisoned"),
         [None]
     );
-    let scrub_status = cluster.run("scrub status").await;
+    let scrub_status = cluster.run("storage scrub status").await;
     assert_eq!(
         (scrub_status.exit_code, scrub_status.values.len()),
         (Some(0), 4)
@@ -840,10 +846,10 @@ async fn scrub_reports_results_for_the_selected_volumes() {
 async fn repair_retry_proposes_retrying_quarantined_stripes() {
     let cluster = TestCluster::start(|_| ()).await;
     assert_eq!(
-        cluster.run("repair status").await.values[0]["lowest_redundancy"]["failures_tolerated"],
+        cluster.run("storage repair status").await.values[0]["lowest_redundancy"]["failures_tolerated"],
         0
     );
-    assert_eq!(cluster.run("repair retry").await.exit_code, Some(0));
+    assert_eq!(cluster.run("storage repair retry").await.exit_code, Some(0));
     assert_eq!(cluster.take_proposed(), [Command::RetryQuarantined]);
 }
 
@@ -851,7 +857,7 @@ async fn repair_retry_proposes_retrying_quarantined_stripes() {
 async fn set_profile_proposes_only_valid_assignments() {
     let cluster = TestCluster::start(|_| ()).await;
     assert_eq!(
-        cluster.run("profile list").await.values[0]["name"],
+        cluster.run("storage profile list").await.values[0]["name"],
         "standard"
     );
     assert_eq!(

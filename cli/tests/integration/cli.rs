@@ -29,20 +29,22 @@ fn stderr(output: &Output) -> String {
 #[test]
 fn pki_init_creates_a_usable_ca_only_once() {
     let dir = tempfile::tempdir().expect("a directory");
-    let created = pacsvault(dir.path(), &["pki", "init", "pki"]);
+    let created = pacsvault(dir.path(), &["security", "pki", "init", "pki"]);
     assert!(created.status.success(), "{}", stderr(&created));
     assert!(
-        stdout(&created).contains("pacsvault pki issue pki --role node"),
+        stdout(&created).contains("pacsvault security pki issue pki --role node"),
         "the output must name the next step"
     );
     let issued = pacsvault(
         dir.path(),
-        &["--json", "pki", "issue", "pki", "--role", "gateway", "main"],
+        &[
+            "--json", "security", "pki", "issue", "pki", "--role", "gateway", "main",
+        ],
     );
     let value: serde_json::Value = serde_json::from_slice(&issued.stdout).expect("one JSON object");
     assert_eq!(value["cert"], "pki/gateway-main.pem");
     assert!(dir.path().join("pki/gateway-main.key").is_file());
-    let repeated = pacsvault(dir.path(), &["pki", "init", "pki"]);
+    let repeated = pacsvault(dir.path(), &["security", "pki", "init", "pki"]);
     assert_eq!(repeated.status.code(), Some(1));
     assert!(
         stderr(&repeated).starts_with("error[PV-FILE-ERROR]: ")
@@ -58,7 +60,11 @@ fn gateway_secret_contains_the_certificate_with_the_requested_name() {
         (&["--gateway-name", "east-2"], "pki/gateway-east-2-a.pem"),
     ];
     for (flags, certificate_path) in cases {
-        let arguments = [&["pki", "secrets", "pki", "--disk-sites", "a"], flags].concat();
+        let arguments = [
+            &["security", "pki", "secrets", "pki", "--disk-sites", "a"],
+            flags,
+        ]
+        .concat();
         let output = pacsvault(dir.path(), &arguments);
         assert!(output.status.success(), "{}", stderr(&output));
         let list: serde_json::Value = serde_json::from_slice(&output.stdout).expect("JSON");
@@ -89,8 +95,9 @@ fn expiring_certificate_is_reported_until_renewed_under_a_new_ca() {
         );
         stdout(&output)
     };
-    run(&["pki", "init", "old"]);
+    run(&["security", "pki", "init", "old"]);
     run(&[
+        "security",
         "pki",
         "issue",
         "elsewhere",
@@ -113,7 +120,7 @@ fn expiring_certificate_is_reported_until_renewed_under_a_new_ca() {
         "not a certificate",
     )
     .expect("written");
-    let listed = pacsvault(dir.path(), &["pki", "list", "old", "elsewhere"]);
+    let listed = pacsvault(dir.path(), &["security", "pki", "list", "old", "elsewhere"]);
     assert_eq!(
         listed.status.code(),
         Some(1),
@@ -129,15 +136,18 @@ fn expiring_certificate_is_reported_until_renewed_under_a_new_ca() {
         stderr(&listed)
     );
     assert_eq!(
-        pacsvault(dir.path(), &["pki", "list", "elsewhere/invalid.pem"])
-            .status
-            .code(),
+        pacsvault(
+            dir.path(),
+            &["security", "pki", "list", "elsewhere/invalid.pem"]
+        )
+        .status
+        .code(),
         Some(1)
     );
     // Commands other than `status` also warn about the expiring certificate.
     let connection_flags = "--endpoints 127.0.0.1:1 --ca old/ca.pem --cert \
                             elsewhere/node-east-1.pem --key elsewhere/node-east-1.key";
-    let arguments: Vec<&str> = ["repair", "status"]
+    let arguments: Vec<&str> = ["storage", "repair", "status"]
         .into_iter()
         .chain(connection_flags.split(' '))
         .collect();
@@ -148,12 +158,13 @@ fn expiring_certificate_is_reported_until_renewed_under_a_new_ca() {
         ),
         "{warnings}"
     );
-    let rotation_output = run(&["pki", "rotate-ca", "old", "new"]);
+    let rotation_output = run(&["security", "pki", "rotate-ca", "old", "new"]);
     assert!(
         rotation_output.contains("cat new/ca.pem old/ca.pem"),
         "{rotation_output}"
     );
     run(&[
+        "security",
         "pki",
         "renew",
         "next",
@@ -165,7 +176,7 @@ fn expiring_certificate_is_reported_until_renewed_under_a_new_ca() {
         std::fs::read_to_string(dir.path().join(file)).expect("the CA certificate exists")
     });
     std::fs::write(dir.path().join("next/ca.pem"), ca_pems.concat()).expect("written");
-    let listed = run(&["pki", "list", "next"]);
+    let listed = run(&["security", "pki", "list", "next"]);
     assert!(
         listed.contains("node/east-1") && listed.matches("next/ca.pem").count() == 2,
         "{listed}"
@@ -199,7 +210,7 @@ fn usage_errors_exit_with_code_2_and_name_the_problem() {
         (&["status"][..], "--endpoints"),
         (&["study", "put"][..], "<PATH>"),
         (
-            &["pki", "issue", "pki", "--role", "unknown", "x"][..],
+            &["security", "pki", "issue", "pki", "--role", "unknown", "x"][..],
             "operator",
         ),
         (
@@ -222,7 +233,7 @@ fn usage_errors_exit_with_code_2_and_name_the_problem() {
             "500ms, 2s, 5m or 1h",
         ),
         (
-            &["scrub", "status", "--wait"][..],
+            &["storage", "scrub", "status", "--wait"][..],
             "unexpected argument '--wait'",
         ),
         (&["put", "x"][..], "pacsvault study put"),
@@ -357,18 +368,25 @@ fn exit_code_ignores_a_closed_pipe_but_reports_a_full_disk() {
 fn invalid_receipt_fails_verification() {
     let dir = tempfile::tempdir().expect("a directory");
     assert!(
-        pacsvault(dir.path(), &["pki", "init", "pki"])
+        pacsvault(dir.path(), &["security", "pki", "init", "pki"])
             .status
             .success()
     );
     std::fs::write(dir.path().join("x.receipt"), "hello").expect("written");
     let output = pacsvault(
         dir.path(),
-        &["receipt", "verify", "x.receipt", "--ca", "pki/ca.pem"],
+        &[
+            "object",
+            "receipt",
+            "verify",
+            "x.receipt",
+            "--ca",
+            "pki/ca.pem",
+        ],
     );
     assert_eq!(output.status.code(), Some(1));
     assert!(
-        stderr(&output).starts_with("error[PV-INVALID-RECEIPT]: "),
+        stderr(&output).starts_with("error[PV-VERIFICATION-FAILED]: "),
         "{}",
         stderr(&output)
     );
@@ -379,14 +397,16 @@ fn invalid_receipt_fails_verification() {
 fn status_of_unreachable_cluster_fails_with_a_hint() {
     let dir = tempfile::tempdir().expect("a directory");
     assert!(
-        pacsvault(dir.path(), &["pki", "init", "pki"])
+        pacsvault(dir.path(), &["security", "pki", "init", "pki"])
             .status
             .success()
     );
     assert!(
         pacsvault(
             dir.path(),
-            &["pki", "issue", "pki", "--role", "operator", "me"]
+            &[
+                "security", "pki", "issue", "pki", "--role", "operator", "me"
+            ]
         )
         .status
         .success()
@@ -419,14 +439,16 @@ fn status_of_unreachable_cluster_fails_with_a_hint() {
 fn repair_status_of_unreachable_cluster_fails_with_an_error_code() {
     let dir = tempfile::tempdir().expect("a directory");
     assert!(
-        pacsvault(dir.path(), &["pki", "init", "pki"])
+        pacsvault(dir.path(), &["security", "pki", "init", "pki"])
             .status
             .success()
     );
     assert!(
         pacsvault(
             dir.path(),
-            &["pki", "issue", "pki", "--role", "operator", "me"]
+            &[
+                "security", "pki", "issue", "pki", "--role", "operator", "me"
+            ]
         )
         .status
         .success()
@@ -434,7 +456,7 @@ fn repair_status_of_unreachable_cluster_fails_with_an_error_code() {
     let config = "endpoints = [\"127.0.0.1:1\"]\nca = \"pki/ca.pem\"\ncert = \
                   \"pki/operator-me.pem\"\nkey = \"pki/operator-me.key\"\n";
     std::fs::write(dir.path().join("pacsvault.toml"), config).expect("written");
-    let output = pacsvault(dir.path(), &["repair", "status", "--json"]);
+    let output = pacsvault(dir.path(), &["storage", "repair", "status", "--json"]);
     assert_eq!((output.status.code(), output.stdout.len()), (Some(1), 0));
     let error: serde_json::Value = serde_json::from_slice(&output.stderr).expect("one JSON object");
     assert!(
@@ -501,7 +523,7 @@ fn explain_prints_the_reference_entry_as_json() {
 fn completion_scripts_include_subcommands() {
     let dir = tempfile::tempdir().expect("a directory");
     for shell in ["bash", "zsh", "fish"] {
-        let script = stdout(&pacsvault(dir.path(), &["completion", shell]));
+        let script = stdout(&pacsvault(dir.path(), &["tools", "completion", shell]));
         for expected in [
             "probe",
             "transfer-leader",
@@ -518,13 +540,13 @@ fn completion_scripts_include_subcommands() {
 #[test]
 fn options_lists_environment_variables() {
     let dir = tempfile::tempdir().expect("a directory");
-    assert!(stdout(&pacsvault(dir.path(), &["options"])).contains("PACSVAULT_ENDPOINTS"));
+    assert!(stdout(&pacsvault(dir.path(), &["tools", "options"])).contains("PACSVAULT_ENDPOINTS"));
 }
 
 #[test]
 fn man_writes_pages_for_subcommands() {
     let dir = tempfile::tempdir().expect("a directory");
-    let written = pacsvault(dir.path(), &["man", "--out", "man1"]);
+    let written = pacsvault(dir.path(), &["tools", "man", "--out", "man1"]);
     assert!(written.status.success(), "{}", stderr(&written));
     assert!(dir.path().join("man1/pacsvault-node-drain.1").is_file());
 }
@@ -538,24 +560,25 @@ fn keyring_is_recovered_from_exported_shares() {
         assert!(output.status.success(), "{text}: {}", stderr(&output));
         stdout(&output)
     };
-    let created = run_ok("pki init pki");
+    let created = run_ok("security pki init pki");
     assert!(
         created.contains("all stored data is permanently lost")
-            && created.contains("pacsvault key export --keyring pki/keyring.toml")
+            && created.contains("pacsvault security key export --keyring pki/keyring.toml")
     );
-    assert!(run_ok("key status --keyring pki/keyring.toml").contains("NOT EXPORTED"));
-    run_ok("key export --keyring pki/keyring.toml --shares 3 --threshold 2 --out shares");
-    let status: serde_json::Value =
-        serde_json::from_str(&run_ok("--json key status --keyring pki/keyring.toml"))
-            .expect("one JSON object");
+    assert!(run_ok("security key status --keyring pki/keyring.toml").contains("NOT EXPORTED"));
+    run_ok("security key export --keyring pki/keyring.toml --shares 3 --threshold 2 --out shares");
+    let status: serde_json::Value = serde_json::from_str(&run_ok(
+        "--json security key status --keyring pki/keyring.toml",
+    ))
+    .expect("one JSON object");
     assert!(
         status["exported"].is_string() && status["active_generation"] == 1,
         "{status}"
     );
     std::fs::remove_file(dir.path().join("pki/recovery.key")).expect("the root key exists");
-    let rejected = run("key rotate --keyring pki/keyring.toml");
+    let rejected = run("security key rotate --keyring pki/keyring.toml");
     assert!(
-        !rejected.status.success() && stderr(&rejected).contains("pacsvault key import"),
+        !rejected.status.success() && stderr(&rejected).contains("pacsvault security key import"),
         "{}",
         stderr(&rejected)
     );
@@ -572,13 +595,13 @@ fn keyring_is_recovered_from_exported_shares() {
     let original_secrets = secrets(keyring());
     std::fs::remove_file(dir.path().join("pki/keyring.toml")).expect("the keyring exists");
     assert!(
-        !run("key import --keyring pki/keyring.toml shares/share-1.txt")
+        !run("security key import --keyring pki/keyring.toml shares/share-1.txt")
             .status
             .success(),
         "one share is below the threshold"
     );
     run_ok(
-        "key import --generations 1 --keyring pki/keyring.toml shares/share-1.txt \
+        "security key import --generations 1 --keyring pki/keyring.toml shares/share-1.txt \
          shares/share-3.txt",
     );
     assert_eq!(
@@ -587,7 +610,7 @@ fn keyring_is_recovered_from_exported_shares() {
         "the recovered keys must match the original keys"
     );
     assert!(
-        run_ok("key rotate --activate-after 1s --keyring pki/keyring.toml")
+        run_ok("security key rotate --activate-after 1s --keyring pki/keyring.toml")
             .contains("generation 2")
     );
     assert!(secrets(keyring()).contains("number = 2"));
@@ -600,7 +623,7 @@ fn aborted_process_dumps_no_core() {
     let dir = tempfile::tempdir().expect("create a temporary directory");
     // Opening the pipe for writing blocks until the command has started to read its keyring.
     let script = "ulimit -Sc $(ulimit -Hc); mkfifo pipe; (exec 3>pipe; kill -ABRT $$) & \
-                  exec \"$0\" key rotate --keyring pipe";
+                  exec \"$0\" security key rotate --keyring pipe";
     let status = process::Command::new("sh")
         .args(["-c", script, env!("CARGO_BIN_EXE_pacsvault")])
         .current_dir(&dir)

@@ -82,7 +82,7 @@ impl Acceptance {
         if uses_pending.is_some() != (conflict.kind() == ConflictKind::PendingVersion) {
             return Err(usage(format!(
                 "--use must be given for pending versions, and only for them; run `pacsvault \
-                 conflict show {id}` to see the choices"
+                 patient conflict show {id}` to see the choices"
             )));
         }
         let pending_versions = pending::versions(client, &conflict).await?;

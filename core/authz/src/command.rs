@@ -521,7 +521,7 @@ pub fn check_route(
             .all(|command| matches!(command, Command::Bucket(_)));
     if is_direct && role == Role::Gateway && requester.person.is_none() && !is_from_access_key {
         return Err(Error::denied(
-            "a gateway certificate alone cannot perform this operation; run `pacsvault auth \
+            "a gateway certificate alone cannot perform this operation; run `pacsvault access \
              login`, or use an operator certificate",
         ));
     }

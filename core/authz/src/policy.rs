@@ -104,7 +104,7 @@ impl Denial {
                 let acr = oidc.mfa_acr_values.join(" ");
                 Error::MfaRequired(format!(
                     "this operation requires recent multi-factor authentication; run `pacsvault \
-                     auth login --mfa` (Bearer error=\"insufficient_user_authentication\"{}, \
+                     access login --mfa` (Bearer error=\"insufficient_user_authentication\"{}, \
                      max_age=\"{}\")",
                     if acr.is_empty() {
                         String::new()
@@ -370,6 +370,6 @@ fn describe_missing_bucket_role(subject: &str, permission: Permission, bucket: &
     };
     format!(
         "{subject} does not have the role {role} in bucket {bucket}{note}; an access administrator \
-         can grant it with `pacsvault access-key grant {name} --bucket {bucket} --role {role}`"
+         can grant it with `pacsvault access key grant {name} --bucket {bucket} --role {role}`"
     )
 }

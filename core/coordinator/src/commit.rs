@@ -487,5 +487,5 @@ fn durability_unconfirmed(stored: &CommittedVersion) -> RequestError {
         "{} is stored but does not currently have the required redundancy; retry the write",
         stored.commit.key
     );
-    RequestError::new(Class::Unknown, ErrorCode::DurabilityUnconfirmed, message)
+    RequestError::new(Class::Unknown, ErrorCode::UnknownOutcome, message)
 }

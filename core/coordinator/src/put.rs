@@ -439,7 +439,7 @@ pub(crate) async fn resolve_profile(
         let available: Vec<_> = layout.profiles.keys().map(ToString::to_string).collect();
         RequestError::new(
             Class::Reject,
-            ErrorCode::ProfileNotFound,
+            ErrorCode::Rejected,
             format!(
                 "profile {name} does not exist; available profiles: {}",
                 available.join(", ")

@@ -191,7 +191,7 @@ impl Reencoder {
     ///
     /// # Errors
     ///
-    /// Returns `PV-REENCODE-FAILED` if they do not. Also fails if a volume is unavailable.
+    /// Returns `PV-REPAIR-FAILED` if they do not. Also fails if a volume is unavailable.
     pub async fn verify(
         &self,
         old: &CommittedVersion,
@@ -204,7 +204,7 @@ impl Reencoder {
                  {reason}",
                 commit.write_id
             );
-            RequestError::new(Class::Retry, ErrorCode::ReencodeFailed, message)
+            RequestError::new(Class::Retry, ErrorCode::RepairFailed, message)
         };
         let sizes = |commit: &CommitRecord| {
             Vec::from_iter(commit.stripes.iter().map(|stripe| stripe.stripe_bytes))

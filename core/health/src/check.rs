@@ -74,7 +74,7 @@ checks! {
         ok_summary: "No running process has an outdated or unreadable keyring.",
         impact: "Studies cannot be stored or read wherever their keys are missing.",
         next_step: "Take the action in the finding, or install the current keyring.toml on the \
-            named process. For a gateway, create the file with `pacsvault key \
+            named process. For a gateway, create the file with `pacsvault security key \
             restrict`.",
         runbook: "docs/runbooks/keyring-outdated.md",
     }
@@ -138,7 +138,7 @@ checks! {
         ok_summary: "There is enough free space.",
         impact: "When the space runs out, writes miss their durability target or are \
             rejected.",
-        next_step: "Run `pacsvault capacity`, and add volumes or nodes to the site that this \
+        next_step: "Run `pacsvault storage capacity`, and add volumes or nodes to the site that this \
             check names.",
         runbook: "docs/runbooks/low-disk-space.md",
     }
@@ -209,7 +209,7 @@ checks! {
         ok_summary: "Stored data and new writes meet their durability target.",
         impact: "The affected studies tolerate fewer failures than their profile requires.",
         next_step: "Restore the unavailable nodes, volumes or links, and follow the repair \
-            with `pacsvault repair status`.",
+            with `pacsvault storage repair status`.",
         runbook: "docs/runbooks/degraded-data.md",
     }
     Repair {
@@ -218,7 +218,7 @@ checks! {
             data is below its durability target.",
         ok_summary: "No necessary repair is blocked.",
         impact: "Lost redundancy is not being restored.",
-        next_step: "Run `pacsvault repair status`, and remove the cause that it reports.",
+        next_step: "Run `pacsvault storage repair status`, and remove the cause that it reports.",
         runbook: "docs/runbooks/repair-stalled.md",
     }
     SiteWrites {
@@ -258,7 +258,7 @@ checks! {
         ok_summary: "No running node has queued or quarantined instances.",
         impact: "Acknowledged instances are stored in only one site, have no receipt, and are \
             not backed up.",
-        next_step: "Review the entries with `pacsvault queue list`. Reconnect any isolated site.",
+        next_step: "Review the entries with `pacsvault gateway queue list`. Reconnect any isolated site.",
         runbook: "docs/runbooks/queued-instances.md",
     }
     Backups {

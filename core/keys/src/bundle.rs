@@ -101,7 +101,7 @@ impl Bundle {
         let lines: Vec<String> = encrypted.chunks(LINE_BYTES).map(hex::encode).collect();
         Ok(format!(
             "Encrypted backup of the keys and certificates of a pacsvault cluster. To restore it \
-             with the recovery shares, run:\npacsvault key restore THIS-FILE --out pki \
+             with the recovery shares, run:\npacsvault security key restore THIS-FILE --out pki \
              SHARE...\n\n{HEADER_PREFIX} {cluster}\n{}\n",
             lines.join("\n")
         ))

@@ -330,7 +330,7 @@ impl Keys {
                 ErrorCode::KeysNotExported,
                 "the encryption keys have no recovery shares; if the key files are lost, every \
                  study becomes unreadable",
-                "create recovery shares with `pacsvault key export` and store them on paper, then \
+                "create recovery shares with `pacsvault security key export` and store them on paper, then \
                  distribute the updated keyring.toml to every process",
             ));
         }

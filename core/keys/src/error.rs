@@ -27,7 +27,7 @@ pub enum Error {
     /// The keyring is restricted to other tenants.
     #[error(
         "this keyring has no keys for tenant {tenant}; if this process should serve that tenant, \
-         include it in `pacsvault key restrict` and install the new keyring"
+         include it in `pacsvault security key restrict` and install the new keyring"
     )]
     MissingTenant { tenant: Tenant },
     /// The operation needs the keys of all tenants, but the keyring is restricted.
@@ -49,7 +49,7 @@ pub enum Error {
     /// The keyring was not derived from the given root key.
     #[error(
         "the root key does not match the keyring; use the recovery.key and keyring.toml that were \
-         created by the same `pacsvault pki init`"
+         created by the same `pacsvault security pki init`"
     )]
     RootKeyMismatch,
     /// The keyring names another root key than the catalog.
@@ -88,7 +88,7 @@ fn explain_missing(number: u32, newest: u32) -> String {
     if number < newest {
         return format!(
             "it has been retired from this keyring; recreate the keyring from the recovery shares \
-             with `pacsvault key import --generations {newest}`"
+             with `pacsvault security key import --generations {newest}`"
         );
     }
     format!(

@@ -40,7 +40,7 @@ const FILE_MODE: u32 = 0o600;
 const HEADER_COMMENT: &str = "# Encryption keys of a pacsvault cluster. Anyone who can read this \
                               file can decrypt\n# the studies of every tenant that it covers. \
                               Protect it like a private key, and do not\n# store it on the disks \
-                              that hold shards. See `pacsvault key --help`.\n";
+                              that hold shards. See `pacsvault security key --help`.\n";
 
 /// Returns the default keyring path, next to the CA certificate `ca`, if a file exists there.
 pub fn find_keyring_next_to(ca: &Path) -> Option<PathBuf> {

@@ -21,7 +21,7 @@
 //!   the prefix or the threshold.
 //! - A set of shares that does not reconstruct the root key is rejected. This happens if there are
 //!   too few shares, or if they come from different clusters or different runs of
-//!   `pacsvault key export`.
+//!   `pacsvault security key export`.
 
 use blahaj::{Share, Sharks};
 use pacsvault_model::{checksum::crc32c, ids::ClusterId};
@@ -137,7 +137,7 @@ pub fn combine<'a>(
     });
     verified.ok_or_else(|| {
         shares_error(
-            "the recovery shares do not match; use shares from a single `pacsvault key export`"
+            "the recovery shares do not match; use shares from a single `pacsvault security key export`"
                 .to_owned(),
         )
     })

@@ -1,12 +1,14 @@
 //! Error codes and error classes.
 //!
-//! Every error and warning that reaches a user has an [`ErrorCode`], which identifies the cause. A
-//! failed request also has a [`Class`], which determines whether the caller may retry. Programs
-//! branch on these two values and never on message text.
+//! Every error and warning that reaches a user has an [`ErrorCode`], which identifies the action
+//! that resolves it. The message gives the specific cause. A failed request also has a [`Class`],
+//! which determines whether the caller may retry. Programs branch on the code and the class, and
+//! never on message text.
 //!
-//! To add a code, add a line to the list below and a section to a page in `docs/reference/errors/`.
-//! Those pages are the source of `pacsvault explain`, and a test of that command fails if a code
-//! has no section.
+//! Reuse a code unless the user must act differently or a program must tell the cases apart. To add
+//! a code, add a line to the list below and a section to a page in `docs/reference/errors/`. Those
+//! pages are the source of `pacsvault explain`, and a test of that command fails if a code has no
+//! section.
 
 use std::fmt;
 
@@ -47,7 +49,7 @@ impl Class {
 /// Declares [`ErrorCode`] together with the name of each variant, so that the two cannot diverge.
 macro_rules! error_codes {
     ($($variant:ident = $name:literal,)*) => {
-        /// Identifies the cause of an error or warning. The error reference in
+        /// Identifies how to resolve an error or warning. The error reference in
         /// `docs/reference/errors/` describes each code.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
         pub enum ErrorCode {
@@ -104,26 +106,22 @@ error_codes! {
     // Reading and writing data
     InsufficientRedundancy = "PV-INSUFFICIENT-REDUNDANCY",
     NoWritableVolumes = "PV-NO-WRITABLE-VOLUMES",
-    DurabilityUnconfirmed = "PV-DURABILITY-UNCONFIRMED",
     DataUnavailable = "PV-DATA-UNAVAILABLE",
     ShardsMissing = "PV-SHARDS-MISSING",
     Degraded = "PV-DEGRADED",
-    CorruptionDetected = "PV-CORRUPTION-DETECTED",
     ReadDigestMismatch = "PV-READ-DIGEST-MISMATCH",
     DigestMismatch = "PV-DIGEST-MISMATCH",
     SizeMismatch = "PV-SIZE-MISMATCH",
     ObjectTooLarge = "PV-OBJECT-TOO-LARGE",
     InvalidRange = "PV-INVALID-RANGE",
     DecryptionFailed = "PV-DECRYPTION-FAILED",
-    ProfileNotFound = "PV-PROFILE-NOT-FOUND",
     TargetUnachievable = "PV-TARGET-UNACHIEVABLE",
     WriteExpired = "PV-WRITE-EXPIRED",
     WriteDeleted = "PV-WRITE-DELETED",
     WriteFenced = "PV-WRITE-FENCED",
     UploadStalled = "PV-UPLOAD-STALLED",
     ReceiptMismatch = "PV-RECEIPT-MISMATCH",
-    InvalidReceipt = "PV-INVALID-RECEIPT",
-    ReencodeFailed = "PV-REENCODE-FAILED",
+    VerificationFailed = "PV-VERIFICATION-FAILED",
     RepairFailed = "PV-REPAIR-FAILED",
     PackingStalled = "PV-PACKING-STALLED",
     PackVerificationFailed = "PV-PACK-VERIFICATION-FAILED",
@@ -139,19 +137,13 @@ error_codes! {
 
     // Cluster membership and node health
     AlreadyMember = "PV-ALREADY-MEMBER",
-    AlreadyInitialized = "PV-ALREADY-INITIALIZED",
     NotMember = "PV-NOT-MEMBER",
     JoinRejected = "PV-JOIN-REJECTED",
-    DuplicateNode = "PV-DUPLICATE-NODE",
     NodeIdentityMismatch = "PV-NODE-IDENTITY-MISMATCH",
-    NodesDown = "PV-NODES-DOWN",
-    NodeNotEmpty = "PV-NODE-NOT-EMPTY",
-    NodeStillRunning = "PV-NODE-STILL-RUNNING",
     UnsafeToStop = "PV-UNSAFE-TO-STOP",
     WriteOutage = "PV-WRITE-OUTAGE",
     WouldBeUnreadable = "PV-WOULD-BE-UNREADABLE",
     Unhealthy = "PV-UNHEALTHY",
-    ActiveWarnings = "PV-ACTIVE-WARNINGS",
     ClockSkew = "PV-CLOCK-SKEW",
     ComponentFailed = "PV-COMPONENT-FAILED",
     DataDirFull = "PV-DATA-DIR-FULL",
@@ -165,15 +157,10 @@ error_codes! {
     // Raft and the catalog
     NoLeader = "PV-NO-LEADER",
     NotLeader = "PV-NOT-LEADER",
-    LeaderTransferFailed = "PV-LEADER-TRANSFER-FAILED",
     ReplicaLagging = "PV-REPLICA-LAGGING",
     ReplicationStalled = "PV-REPLICATION-STALLED",
-    ReplicaStopped = "PV-REPLICA-STOPPED",
     RollbackDetected = "PV-ROLLBACK-DETECTED",
-    SnapshotTransferFailed = "PV-SNAPSHOT-TRANSFER-FAILED",
-    RaftPeerMismatch = "PV-RAFT-PEER-MISMATCH",
     InvalidRaftMessage = "PV-INVALID-RAFT-MESSAGE",
-    MetadataOpenFailed = "PV-METADATA-OPEN-FAILED",
     CatalogReadFailed = "PV-CATALOG-READ-FAILED",
     CatalogCorrupt = "PV-CATALOG-CORRUPT",
     SiteIsolated = "PV-SITE-ISOLATED",
@@ -192,19 +179,14 @@ error_codes! {
     ObjectStoreDamaged = "PV-OBJECT-STORE-DAMAGED",
     ObjectStoreUnsupported = "PV-OBJECT-STORE-UNSUPPORTED",
     EgressBudget = "PV-EGRESS-BUDGET",
-    VolumeClosed = "PV-VOLUME-CLOSED",
     VolumeUnmounted = "PV-VOLUME-UNMOUNTED",
     VolumeFenced = "PV-VOLUME-FENCED",
     VolumeFull = "PV-VOLUME-FULL",
-    VolumeMismatch = "PV-VOLUME-MISMATCH",
-    VolumeIdentityCorrupt = "PV-VOLUME-IDENTITY-CORRUPT",
-    VolumeOpenFailed = "PV-VOLUME-OPEN-FAILED",
     VolumeReadOnly = "PV-VOLUME-READ-ONLY",
     VolumeIoError = "PV-VOLUME-IO-ERROR",
     UnknownVolume = "PV-UNKNOWN-VOLUME",
     ShardCorrupt = "PV-SHARD-CORRUPT",
     ShardNotFound = "PV-SHARD-NOT-FOUND",
-    InvalidShardRequest = "PV-INVALID-SHARD-REQUEST",
 
     // Authentication, authorization and keys
     PermissionDenied = "PV-PERMISSION-DENIED",
@@ -239,7 +221,6 @@ error_codes! {
     ErasureIncomplete = "PV-ERASURE-INCOMPLETE",
     JobIncomplete = "PV-JOB-INCOMPLETE",
     BackupCorrupt = "PV-BACKUP-CORRUPT",
-    BackupIncomplete = "PV-BACKUP-INCOMPLETE",
     BackupShrunk = "PV-BACKUP-SHRUNK",
     BackupRepositoryError = "PV-BACKUP-REPOSITORY-ERROR",
     BackupJobFailed = "PV-BACKUP-JOB-FAILED",
@@ -247,7 +228,6 @@ error_codes! {
     RestoreTestFailed = "PV-RESTORE-TEST-FAILED",
     RecoveryIncomplete = "PV-RECOVERY-INCOMPLETE",
     MediaVerificationDue = "PV-MEDIA-VERIFICATION-DUE",
-    InvalidMedium = "PV-INVALID-MEDIUM",
 
     // The command line
     Usage = "PV-USAGE",
@@ -256,14 +236,7 @@ error_codes! {
     FileChanged = "PV-FILE-CHANGED",
     InvalidDicom = "PV-INVALID-DICOM",
     TransferIncomplete = "PV-TRANSFER-INCOMPLETE",
-    MigrationIncomplete = "PV-MIGRATION-INCOMPLETE",
-    MigrationFailed = "PV-MIGRATION-FAILED",
-    InvalidReport = "PV-INVALID-REPORT",
-    Interrupted = "PV-INTERRUPTED",
     SystemError = "PV-SYSTEM-ERROR",
-    PortInUse = "PV-PORT-IN-USE",
-    DevClusterUnavailable = "PV-DEV-CLUSTER-UNAVAILABLE",
-    BenchmarkFailed = "PV-BENCHMARK-FAILED",
 }
 
 impl ErrorCode {
@@ -297,13 +270,9 @@ impl ErrorCode {
                 | Self::ObjectStoreDamaged
                 | Self::ObjectStoreUnsupported
                 | Self::EgressBudget
-                | Self::VolumeClosed
                 | Self::VolumeUnmounted
                 | Self::VolumeFenced
                 | Self::VolumeFull
-                | Self::VolumeMismatch
-                | Self::VolumeIdentityCorrupt
-                | Self::VolumeOpenFailed
                 | Self::VolumeReadOnly
                 | Self::VolumeIoError
         )

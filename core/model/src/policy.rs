@@ -510,7 +510,7 @@ fn check_tenant(tenant: &v1::TenantPolicy) -> Parsed<()> {
         ("tenants.hard_quota", tenant.hard_quota_bytes),
     ] {
         ensure(limit_bytes != Some(0), field, || {
-            "must be at least 1; omit it, or run `pacsvault quota clear`, to remove the limit"
+            "must be at least 1; omit it, or run `pacsvault storage quota clear`, to remove the limit"
                 .to_owned()
         })?;
     }

@@ -13,7 +13,7 @@ pub enum Error {
     /// A certificate or key file cannot be read.
     #[error(
         "cannot read {path} (check the path in the configuration, or create the file with \
-         `pacsvault pki issue`)"
+         `pacsvault security pki issue`)"
     )]
     ReadFile {
         path: PathBuf,
@@ -44,7 +44,7 @@ pub enum Error {
     #[error(
         "the certificate must contain exactly one URI of the form \
          pacsvault://<cluster>/<role>/<name>, but {found}; issue a certificate with `pacsvault \
-         pki issue`"
+         security pki issue`"
     )]
     Identity {
         /// A description of the URIs that the certificate contains.
@@ -98,13 +98,13 @@ pub enum Error {
     /// The private key does not match the certificate.
     #[error(
         "the private key does not match the certificate; use the two files that were created by \
-         the same `pacsvault pki issue`"
+         the same `pacsvault security pki issue`"
     )]
     KeyMismatch,
     /// The `ca.pem` in a directory contains no certificate that matches its `ca.key`.
     #[error(
         "ca.key and ca.pem in {dir} belong to different CAs; if the CA was rotated with \
-         `pacsvault pki rotate-ca`, specify the directory of the new CA"
+         `pacsvault security pki rotate-ca`, specify the directory of the new CA"
     )]
     CaKeyMismatch { dir: PathBuf },
     /// A name, host or validity period cannot be used in a certificate.

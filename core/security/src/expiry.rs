@@ -39,16 +39,16 @@ fn warning(
     let (subject, action) = match (kind, identity.role) {
         (CertificateKind::Own, Role::Node) => (
             format!("the certificate of {identity}"),
-            "renew it with `pacsvault pki renew`, replace the old files, and reload the node \
+            "renew it with `pacsvault security pki renew`, replace the old files, and reload the node \
              (`systemctl reload pacsvault-node` or SIGHUP)",
         ),
         (CertificateKind::Own, _) => (
             format!("the certificate of {identity}"),
-            "renew it with `pacsvault pki renew` and replace the old files",
+            "renew it with `pacsvault security pki renew` and replace the old files",
         ),
         (CertificateKind::Authority, _) => (
             "a cluster CA certificate".to_owned(),
-            "rotate the CA with `pacsvault pki rotate-ca`, or remove this certificate from ca.pem \
+            "rotate the CA with `pacsvault security pki rotate-ca`, or remove this certificate from ca.pem \
              if the rotation is complete; see docs/operations/certificates.md",
         ),
     };

@@ -328,7 +328,7 @@ impl Authority {
         let old_info = read_certificates(old_pem, "the certificate")?.swap_remove(0);
         let identity = old_info.identity.ok_or_else(|| Error::Malformed {
             what: "the certificate".to_owned(),
-            reason: "a CA certificate cannot be renewed; replace it with `pacsvault pki rotate-ca`"
+            reason: "a CA certificate cannot be renewed; replace it with `pacsvault security pki rotate-ca`"
                 .to_owned(),
         })?;
         let identity = identity.expect_cluster(self.cluster)?;

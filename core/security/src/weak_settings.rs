@@ -10,7 +10,7 @@ use pacsvault_model::wire::v1::{Severity, WeakSetting};
 
 use crate::http_auth::AccessSettings;
 
-/// The name of the CA's private key in the directory that `pacsvault pki init` creates.
+/// The name of the CA's private key in the directory that `pacsvault security pki init` creates.
 const CA_KEY_FILE: &str = "ca.key";
 
 /// The weak settings that have been found in one component.

@@ -34,7 +34,7 @@ impl Caller {
         }
         let text = format!(
             "the request was not processed because the certificate of {} has expired; renew it \
-             with `pacsvault pki renew`",
+             with `pacsvault security pki renew`",
             self.identity
         );
         Err(RequestError::new(

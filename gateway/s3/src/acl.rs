@@ -36,7 +36,7 @@ pub(crate) use check_private;
 pub fn unsupported_acl_error() -> S3Error {
     s3_error!(
         NotImplemented,
-        "only the private ACL is supported; grant access with `pacsvault access-key grant`"
+        "only the private ACL is supported; grant access with `pacsvault access key grant`"
     )
 }
 

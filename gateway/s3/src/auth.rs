@@ -122,7 +122,7 @@ impl AccessKeyCache {
             s3_error!(
                 InvalidAccessKeyId,
                 "the secret of this access key is missing or cannot be decrypted; check the \
-                 gateway's keyring, or issue a new secret with `pacsvault access-key rotate`"
+                 gateway's keyring, or issue a new secret with `pacsvault access key rotate`"
             )
         })?;
         let credential = Arc::new(Credential {
@@ -152,7 +152,7 @@ impl S3Access for AccessKeyCache {
             s3_error!(
                 AccessDenied,
                 "anonymous access is not allowed; sign the request with an access key from \
-                 `pacsvault access-key create`"
+                 `pacsvault access key create`"
             )
         };
         let credential = self

@@ -179,7 +179,7 @@ impl Attempt<'_> {
         } else {
             "TITLE"
         };
-        format!("if you trust this system, run `pacsvault peer {verb} '{name}' {options}`")
+        format!("if you trust this system, run `pacsvault gateway peer {verb} '{name}' {options}`")
     }
 
     /// Returns the rights of the peer together with those that it has requested. A peer that has
@@ -270,7 +270,9 @@ mod tests {
         assert_eq!(denial, Denial::Unlisted);
         assert_eq!(
             remedy.split('`').nth(1),
-            Some("pacsvault peer add 'MR 2' --source-addresses 10.9.9.9 --allow store,query")
+            Some(
+                "pacsvault gateway peer add 'MR 2' --source-addresses 10.9.9.9 --allow store,query"
+            )
         );
     }
 

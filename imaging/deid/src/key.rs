@@ -26,7 +26,7 @@ pub enum KeyError {
     Read { path: PathBuf, source: io::Error },
     #[error(
         "cannot use {} as a project key: expected 64 hexadecimal digits; create a key with \
-         `pacsvault research create-key`",
+         `pacsvault exchange research create-key`",
         path.display()
     )]
     Invalid { path: PathBuf },

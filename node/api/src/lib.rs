@@ -79,7 +79,7 @@ impl Service {
         match peer {
             Some(peer) if !peer.allow.contains(&right) => {
                 let message = format!(
-                    "the peer {} lacks the right `{}`; see `pacsvault peer set`",
+                    "the peer {} lacks the right `{}`; see `pacsvault gateway peer set`",
                     peer.ae_title,
                     right.as_str()
                 );

@@ -179,7 +179,7 @@ pub(crate) fn submit(txn: &mut Txn<'_, '_>, commands: &[Command]) -> Result<(), 
         .sum();
     if pending.len() >= PENDING_REQUESTS_MAX || pending_bytes > PENDING_BYTES_MAX {
         return Err(Rejection::NotAllowed(
-            "too many approval requests are pending; review them with `pacsvault approval list`"
+            "too many approval requests are pending; review them with `pacsvault access approval list`"
                 .to_owned(),
         )
         .into());

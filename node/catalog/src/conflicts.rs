@@ -180,7 +180,7 @@ pub(crate) fn accept(
             if pending_versions::conflict_id(&undecided) != id {
                 let message = format!(
                     "cannot close conflict {id}: the pending versions of {study} have changed; run \
-                     `pacsvault conflict list` again"
+                     `pacsvault patient conflict list` again"
                 );
                 return Err(Rejection::NotAllowed(message).into());
             }

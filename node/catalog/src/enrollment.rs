@@ -95,7 +95,7 @@ fn create_token(txn: &mut Txn<'_, '_>, record: &v1::JoinTokenRecord) -> Result<b
         >= TOKENS_MAX
     {
         return Err(refusal(
-            "there are too many join tokens; run `pacsvault host revoke-tokens`",
+            "there are too many join tokens; run `pacsvault cluster host revoke-tokens`",
         ));
     }
     delete_tokens(txn, now)?;

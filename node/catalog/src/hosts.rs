@@ -56,8 +56,8 @@ pub(crate) fn check_join(
         && !scan_prefix(view, Table::Host.key(&[]), 1)?.is_empty()
     {
         return Err(Rejection::ClusterState(format!(
-            "waiting for node {} to be admitted; enroll it with `pacsvault host token`, or admit its \
-             certificate with `pacsvault host admit`",
+            "waiting for node {} to be admitted; enroll it with `pacsvault cluster host token`, or admit its \
+             certificate with `pacsvault cluster host admit`",
             join.name
         ))
         .into());

@@ -271,7 +271,7 @@ fn admit(
                 .is_none_or(|peer| peer.tenant != *tenant)
             {
                 return Err(not_allowed(format!(
-                    "tenant {tenant} has no peer {:?}; see `pacsvault peer list`",
+                    "tenant {tenant} has no peer {:?}; see `pacsvault gateway peer list`",
                     send.peer
                 ))
                 .into());
@@ -311,8 +311,9 @@ fn make_room(txn: &mut Txn<'_, '_>, tenant: &Tenant) -> Result<(), CommandError>
         .iter()
         .filter(|job| !matches!(job.state(), JobState::Running | JobState::Paused));
     let oldest = ended.min_by_key(|job| (job.state() == JobState::Failed, job.updated_millis));
-    let oldest = oldest
-        .ok_or_else(|| not_allowed("too many jobs have not ended; see `pacsvault job list`"))?;
+    let oldest = oldest.ok_or_else(|| {
+        not_allowed("too many jobs have not ended; see `pacsvault cluster job list`")
+    })?;
     txn.overlay.delete(Table::Job.key(&[oldest.id.as_bytes()]));
     Ok(delete_prefix(txn.overlay, steps_prefix(&oldest.id))?)
 }

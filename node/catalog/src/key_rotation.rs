@@ -72,7 +72,7 @@ pub(crate) fn set_oldest_generation(
     if review::count(txn.overlay)? > 0 && oldest_generation > self::oldest_generation(txn.overlay)?
     {
         return Err(not_allowed(
-            "cannot retire keys that undecided writes may need; see `pacsvault rewind list`",
+            "cannot retire keys that undecided writes may need; see `pacsvault cluster rewind list`",
         )
         .into());
     }

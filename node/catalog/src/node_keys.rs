@@ -50,7 +50,7 @@ pub fn describe_revocation(name: &NodeName) -> String {
     format!(
         "node {name} has been removed from the cluster, which revoked its certificate; to join a \
          replacement, start it with an empty data directory and a new certificate from `pacsvault \
-         host join` or `pacsvault pki issue`"
+         cluster host join` or `pacsvault security pki issue`"
     )
 }
 

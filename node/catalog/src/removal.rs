@@ -168,7 +168,7 @@ fn check(txn: &Txn<'_, '_>, study: &ObjectScope, mode: RemovalMode) -> Result<()
 
 fn open_conflict(study: &ObjectScope) -> Rejection {
     not_allowed(format!(
-        "{study} may belong to another person; see `pacsvault conflict list`"
+        "{study} may belong to another person; see `pacsvault patient conflict list`"
     ))
 }
 

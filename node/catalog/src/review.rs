@@ -101,7 +101,7 @@ pub(crate) fn check_deletable(txn: &Txn<'_, '_>, scope: &ObjectScope) -> Result<
         &[Class::Withholding]
     };
     match first(txn.overlay, &subjects, classes)? {
-        Some(id) => Err(Rejection::Retained(format!("{scope} is withheld from deletion until item {id} of `pacsvault rewind list` is decided")).into()),
+        Some(id) => Err(Rejection::Retained(format!("{scope} is withheld from deletion until item {id} of `pacsvault cluster rewind list` is decided")).into()),
         None => Ok(()),
     }
 }

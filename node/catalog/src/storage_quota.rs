@@ -118,7 +118,7 @@ fn check(
     Err(Rejection::StorageQuotaExceeded(format!(
         "tenant {tenant} is out of storage quota: cannot store {added_bytes} more bytes, because \
          it uses {used_bytes} bytes and its hard limit is {limit_bytes} bytes; raise the limit \
-         with `pacsvault quota set`, or delete data and empty the trash"
+         with `pacsvault storage quota set`, or delete data and empty the trash"
     ))
     .into())
 }

@@ -490,7 +490,7 @@ async fn step_down<R: AsyncRuntime>(replica: &LocalReplica<R>) -> Result<(), Req
         let Some(to) = autopilot::transfer_target(replica).filter(|_| !remaining.is_zero()) else {
             return Err(RequestError::new(
                 Class::Retry,
-                ErrorCode::LeaderTransferFailed,
+                ErrorCode::Rejected,
                 "cannot transfer leadership: no other voter is ready to become the leader",
             ));
         };

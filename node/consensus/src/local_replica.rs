@@ -423,7 +423,7 @@ impl<R: AsyncRuntime> LocalReplica<R> {
         else {
             return Err(RequestError::new(
                 Class::Reject,
-                ErrorCode::LeaderTransferFailed,
+                ErrorCode::Rejected,
                 format!("cannot transfer leadership: node {name} is not a voter"),
             ));
         };
@@ -437,7 +437,7 @@ impl<R: AsyncRuntime> LocalReplica<R> {
             let error = || {
                 RequestError::new(
                     Class::Retry,
-                    ErrorCode::LeaderTransferFailed,
+                    ErrorCode::Rejected,
                     format!(
                         "cannot transfer leadership: node {name} did not become the leader before \
                          the timeout"
@@ -459,7 +459,7 @@ impl<R: AsyncRuntime> LocalReplica<R> {
         self.ensure_serving()?;
         let replica_id = self.net.identity.replica_id();
         let already_initialized =
-            |reason| RequestError::new(Class::Reject, ErrorCode::AlreadyInitialized, reason);
+            |reason| RequestError::new(Class::Reject, ErrorCode::AlreadyMember, reason);
         if node_of(replica_id).0 != replica_id {
             return Err(already_initialized(
                 "cannot initialize the cluster: this node was a member before it was rolled back; \

@@ -844,7 +844,7 @@ impl Client {
                 }) => {
                     return Err(RequestError::new(
                         Class::Retry,
-                        ErrorCode::SnapshotTransferFailed,
+                        ErrorCode::ReplicationStalled,
                         reason,
                     ));
                 }
@@ -876,7 +876,7 @@ impl Client {
             if self.net.env.now().0.saturating_sub(last_progress.0) > OFFER_STALL_TIMEOUT {
                 return Err(RequestError::new(
                     Class::Retry,
-                    ErrorCode::SnapshotTransferFailed,
+                    ErrorCode::ReplicationStalled,
                     "cannot send the snapshot: the receiver has stopped making progress",
                 ));
             }

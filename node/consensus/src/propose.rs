@@ -204,7 +204,7 @@ impl<R: AsyncRuntime> Batcher<R> {
         if let Err(stopped) = self.raft.client_write_ff(data, Some(responder)).await {
             let error = RequestError::new(
                 Class::Retry,
-                ErrorCode::ReplicaStopped,
+                ErrorCode::ShuttingDown,
                 format!("the replica has stopped: {stopped}"),
             );
             return respond(replies, Err(error));

@@ -7,7 +7,7 @@
 //! - An error of class `Retry` means that nothing was proposed. Class `Unknown` means that the
 //!   proposal may still be applied. Commands are safe to repeat.
 //! - After a fatal error, the replica fails proposals, reads and snapshot requests with
-//!   `PV-REPLICA-STOPPED`, and [`Replica::status`] reports the error. The view does not check for a
+//!   `PV-SHUTTING-DOWN`, and [`Replica::status`] reports the error. The view does not check for a
 //!   fatal error, so callers must call [`Replica::wait`] before each read of the view.
 
 use std::{sync::Arc, time::Duration};

@@ -228,7 +228,7 @@ impl<R: AsyncRuntime> Server<R> {
     ) -> Result<(), RequestError> {
         if envelope.cluster != self.net.cluster.0.as_slice() {
             return Err(rejection(
-                ErrorCode::RaftPeerMismatch,
+                ErrorCode::NodeIdentityMismatch,
                 "the Raft message is addressed to another cluster",
             ));
         }
@@ -241,7 +241,7 @@ impl<R: AsyncRuntime> Server<R> {
                 "the Raft message is addressed to another node or incarnation (recipient: node \
                  {to}, this node: {own_node})"
             );
-            return Err(rejection(ErrorCode::RaftPeerMismatch, message));
+            return Err(rejection(ErrorCode::NodeIdentityMismatch, message));
         }
         if let Some(named) = named_sender(envelope).filter(|named| *named != envelope.from) {
             let message = format!(
@@ -249,7 +249,7 @@ impl<R: AsyncRuntime> Server<R> {
                 self.net.name_of(envelope.from),
                 self.net.name_of(named)
             );
-            return Err(rejection(ErrorCode::RaftPeerMismatch, message));
+            return Err(rejection(ErrorCode::NodeIdentityMismatch, message));
         }
         let layout = self.net.state.published().layout;
         let sender = layout
@@ -261,7 +261,7 @@ impl<R: AsyncRuntime> Server<R> {
                     "the Raft message from {name} uses node ID {}, which belongs to {}",
                     node.id, node.name
                 );
-                Err(rejection(ErrorCode::RaftPeerMismatch, message))
+                Err(rejection(ErrorCode::NodeIdentityMismatch, message))
             }
             _ => Ok(()),
         }
@@ -340,7 +340,7 @@ impl<R: AsyncRuntime> Server<R> {
                 let message = "this replica is busy with another snapshot operation; retry shortly";
                 return Err(RequestError::new(
                     Class::Retry,
-                    ErrorCode::SnapshotTransferFailed,
+                    ErrorCode::ReplicationStalled,
                     message,
                 ));
             }

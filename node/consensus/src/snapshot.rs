@@ -75,7 +75,7 @@ fn total_bytes(files: &[CheckpointFile]) -> u64 {
 fn snapshot_unavailable(id: &str) -> RequestError {
     RequestError::new(
         Class::Retry,
-        ErrorCode::SnapshotTransferFailed,
+        ErrorCode::ReplicationStalled,
         format!("snapshot {id} is no longer available; wait for the leader to offer a new one"),
     )
 }
@@ -336,7 +336,7 @@ impl SnapshotDownload {
             if !progress(offset) {
                 return Err(RequestError::new(
                     Class::Retry,
-                    ErrorCode::SnapshotTransferFailed,
+                    ErrorCode::ReplicationStalled,
                     "the snapshot was superseded by a newer one",
                 ));
             }
@@ -408,7 +408,7 @@ impl SnapshotDownload {
         .await;
         RequestError::new(
             Class::Corrupt,
-            ErrorCode::SnapshotTransferFailed,
+            ErrorCode::ReplicationStalled,
             format!("checksum mismatch in received snapshot file {name}"),
         )
     }

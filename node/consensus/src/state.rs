@@ -196,7 +196,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 pub(crate) fn stopped(reason: impl std::fmt::Display) -> RequestError {
     RequestError::new(
         Class::Retry,
-        ErrorCode::ReplicaStopped,
+        ErrorCode::ShuttingDown,
         format!("the replica has stopped: {reason}"),
     )
 }

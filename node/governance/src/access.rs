@@ -198,7 +198,7 @@ pub async fn grant_emergency_access(
         .await?;
     if context.origin()?.authenticated_subject() != context.requester.subject() {
         return Err(denied(
-            "emergency access requires a signed-in user; run `pacsvault auth login`",
+            "emergency access requires a signed-in user; run `pacsvault access login`",
         ));
     }
     let reason = context.encrypt_text("reason", &tenant, &request.reason)?;

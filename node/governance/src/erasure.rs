@@ -196,7 +196,7 @@ fn backup_locations(view: &dyn View) -> Result<Vec<ErasureLocation>, CatalogErro
         locations.push(external(
             ErasureLocationKind::Media,
             String::new(),
-            "destroy the media that `pacsvault media list --study UID` lists",
+            "destroy the media that `pacsvault exchange media list --study UID` lists",
         ));
     }
     Ok(locations)

@@ -69,15 +69,15 @@ impl Governance {
                     Warning::new(
                         ErrorCode::EmergencyAccess,
                         text,
-                        "review the reason with `pacsvault audit show --action emergency`",
+                        "review the reason with `pacsvault security audit show --action emergency`",
                     )
                 });
             let suspensions = rate_limit::suspended_tenants(view.as_ref())?
                 .into_iter()
                 .map(|tenant| {
                     let action = format!(
-                        "review the deletions with `pacsvault audit show --action delete`, then \
-                         run `pacsvault trash resume --tenant {tenant}`"
+                        "review the deletions with `pacsvault security audit show --action delete`, then \
+                         run `pacsvault retention trash resume --tenant {tenant}`"
                     );
                     Warning::new(
                         ErrorCode::DeletionsSuspended,

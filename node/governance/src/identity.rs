@@ -75,7 +75,7 @@ pub async fn identify(
                 Class::Reject,
                 ErrorCode::Unauthenticated,
                 "cannot verify the token: the access policy has no OpenID Connect provider; run \
-                 `pacsvault auth logout` to use the certificate alone",
+                 `pacsvault access logout` to use the certificate alone",
             )
         };
         let verification = match &policy.message().oidc {

@@ -326,7 +326,7 @@ pub fn warning(node: &LocalNode) -> Result<Option<Warning>, Error> {
             version_counts.iter().sum::<u64>()
         );
         let action = "install the latest keyring.toml; if the generations were retired, recreate \
-                      the keyring with `pacsvault key import`";
+                      the keyring with `pacsvault security key import`";
         Warning::new(ErrorCode::KeysUnavailable, text, action)
     }))
 }

@@ -53,7 +53,7 @@ pub async fn check_no_backlog(node: &LocalNode, command: &Command) -> Result<(),
     for warning in &status.warnings {
         let backlog = match warning.code {
             ErrorCode::QueuePending | ErrorCode::QueueQuarantined => {
-                "queued or quarantined instances; review them with `pacsvault queue list`"
+                "queued or quarantined instances; review them with `pacsvault gateway queue list`"
             }
             ErrorCode::QueueUnavailable => {
                 "a failed queue that may contain instances; check the disk of its data_dir"
@@ -63,7 +63,7 @@ pub async fn check_no_backlog(node: &LocalNode, command: &Command) -> Result<(),
             }
             _ => continue,
         };
-        return Err(failure(Class::Reject, ErrorCode::NodeNotEmpty, backlog));
+        return Err(failure(Class::Reject, ErrorCode::Rejected, backlog));
     }
     Ok(())
 }

@@ -125,7 +125,7 @@ fn media_warning(media: &v1::MediaTotals) -> Option<Warning> {
         "offline media need attention: {failed} of {count} failed their last verification, and \
          {overdue} are due for verification"
     );
-    let action = "run `pacsvault media list` to find them, verify the media that are due, and \
+    let action = "run `pacsvault exchange media list` to find them, verify the media that are due, and \
                   export the failed media again";
     (failed + overdue > 0).then(|| Warning::new(ErrorCode::MediaVerificationDue, text, action))
 }
@@ -136,8 +136,8 @@ fn trash_warning(trash: &v1::TrashStatus) -> Option<Warning> {
         "the trash of tenant {} is at {percent}% of its size limit; deletions are rejected at 100%",
         trash.tenant
     );
-    let action = "review the deletions with `pacsvault audit show --action delete`; if they were \
-                  intended, wait for the trash to expire or raise the limit with `pacsvault trash \
+    let action = "review the deletions with `pacsvault security audit show --action delete`; if they were \
+                  intended, wait for the trash to expire or raise the limit with `pacsvault retention trash \
                   configure --max-size SIZE`";
     is_trash_nearly_full(trash).then(|| Warning::new(ErrorCode::TrashNearlyFull, text, action))
 }

@@ -79,7 +79,7 @@ pub fn check_not_withheld(context: &RequestContext<'_>, scope: &ObjectScope) -> 
     }
     let text = format!(
         "cannot read {scope}: it is withheld until the changes that a rewind has undone are \
-         replayed or discarded; see `pacsvault rewind list`"
+         replayed or discarded; see `pacsvault cluster rewind list`"
     );
     Err(RequestError::new(Class::Reject, ErrorCode::RecoveryIncomplete, text).into())
 }
@@ -134,6 +134,6 @@ pub fn warning(view: &dyn View) -> Result<Option<Warning>, Error> {
         "changes that a rewind has undone await a decision ({count} in total), so studies may be \
          missing or withheld"
     );
-    let action = "review them with `pacsvault rewind list`";
+    let action = "review them with `pacsvault cluster rewind list`";
     Ok((count > 0).then(|| Warning::new(ErrorCode::RecoveryIncomplete, text, action)))
 }

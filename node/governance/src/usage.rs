@@ -63,8 +63,8 @@ fn quota_warning(usage: &v1::TenantUsage) -> Option<Warning> {
         }
         _ => return None,
     };
-    let action = "review the usage with `pacsvault quota list`, then raise the limit with \
-                  `pacsvault quota set` or delete data";
+    let action = "review the usage with `pacsvault storage quota list`, then raise the limit with \
+                  `pacsvault storage quota set` or delete data";
     Some(Warning::new(ErrorCode::StorageQuotaLow, text, action))
 }
 

@@ -143,7 +143,7 @@ pub(crate) fn is_transient(kind: FailureKind) -> bool {
 fn remedy(kind: FailureKind) -> &'static str {
     match kind {
         FailureKind::NotFound | FailureKind::TooShort => {
-            "follow their repair with `pacsvault repair status`, and check the bucket's lifecycle \
+            "follow their repair with `pacsvault storage repair status`, and check the bucket's lifecycle \
              rules and who can write to it"
         }
         FailureKind::Throttled => {

@@ -150,7 +150,7 @@ impl Census {
         Err(Error::Ambiguous(format!(
             "cannot {operation}: studies with the same patient ID have different names, birth \
              dates or sexes, so they may belong to several people; review conflict {conflict} with \
-             `pacsvault conflict show {conflict}`"
+             `pacsvault patient conflict show {conflict}`"
         )))
     }
 }

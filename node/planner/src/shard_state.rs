@@ -405,7 +405,7 @@ impl<'a> ShardClassifier<'a> {
             Deferral::DependsOnFenced => "the data is readable only with shards on fenced \
                                           volumes, and no other volume can store those shards; \
                                           keep the fenced disks attached, and add volumes or run \
-                                          `pacsvault volume unfence`"
+                                          `pacsvault node volume unfence`"
                 .to_owned(),
             Deferral::NoDestination => {
                 let writable_count = layout

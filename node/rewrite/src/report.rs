@@ -125,7 +125,7 @@ pub(crate) fn stall_warning(schedule: &Schedule, now: Duration) -> Option<Warnin
         Some(reason) => format!("{problem}: {reason}"),
         None => problem.to_owned(),
     };
-    let action = "run `pacsvault pack status`, and remove the cause that it reports; see \
+    let action = "run `pacsvault storage pack status`, and remove the cause that it reports; see \
                   docs/runbooks/packing.md";
     Some(Warning::new(ErrorCode::PackingStalled, message, action))
 }

@@ -280,7 +280,9 @@ impl LocalVolumes {
                 warnings.push(Warning::new(
                     ErrorCode::VolumeFenced,
                     format!("volume {volume} in object storage is fenced: {reason}"),
-                    format!("if its bucket is intact, run `pacsvault volume unfence {volume}`"),
+                    format!(
+                        "if its bucket is intact, run `pacsvault node volume unfence {volume}`"
+                    ),
                 ));
                 continue;
             }
@@ -289,8 +291,8 @@ impl LocalVolumes {
                  shards remain readable"
             );
             let action = format!(
-                "if the disk is healthy, restart this node and run `pacsvault volume unfence \
-                 {volume}`; otherwise replace the disk, but only after `pacsvault repair status` \
+                "if the disk is healthy, restart this node and run `pacsvault node volume unfence \
+                 {volume}`; otherwise replace the disk, but only after `pacsvault storage repair status` \
                  shows no blocked repairs"
             );
             warnings.push(Warning::new(ErrorCode::VolumeFenced, message, action));

@@ -81,7 +81,7 @@ pub async fn open(
 fn load_key(config: &ObjectStoreConfig, keys: &Keys) -> anyhow::Result<ObjectStoreKey> {
     let Some(path) = &config.key_file else {
         let keyring = keys.for_read().context(
-            "an object store node needs a keyring, or object_store.key_file from `pacsvault key \
+            "an object store node needs a keyring, or object_store.key_file from `pacsvault security key \
              object-store`",
         )?;
         return Ok(ObjectStoreKey::derive(&keyring)?);
@@ -90,7 +90,7 @@ fn load_key(config: &ObjectStoreConfig, keys: &Keys) -> anyhow::Result<ObjectSto
         fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))?;
     ObjectStoreKey::from_text(&text).with_context(|| {
         format!(
-            "{} is not a key from `pacsvault key object-store`",
+            "{} is not a key from `pacsvault security key object-store`",
             path.display()
         )
     })

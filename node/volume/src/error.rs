@@ -170,15 +170,15 @@ impl Error {
 
     fn class_and_code(&self) -> (Class, ErrorCode) {
         match self {
-            Self::NotFormatted => (Class::Reject, ErrorCode::VolumeMismatch),
-            Self::NotEmpty { .. } => (Class::Reject, ErrorCode::VolumeMismatch),
-            Self::IdentityCorrupt { .. } => (Class::Corrupt, ErrorCode::VolumeIdentityCorrupt),
-            Self::WrongOwner { .. } => (Class::Reject, ErrorCode::VolumeMismatch),
-            Self::Open { .. } => (Class::Reject, ErrorCode::VolumeOpenFailed),
-            Self::Malformed { .. } => (Class::Reject, ErrorCode::InvalidShardRequest),
-            Self::Conflict { .. } => (Class::Reject, ErrorCode::InvalidShardRequest),
+            Self::NotFormatted
+            | Self::NotEmpty { .. }
+            | Self::WrongOwner { .. }
+            | Self::Open { .. } => (Class::Reject, ErrorCode::VolumeMissing),
+            Self::IdentityCorrupt { .. } => (Class::Corrupt, ErrorCode::VolumeMissing),
+            Self::Malformed { .. } | Self::Conflict { .. } | Self::Range { .. } => {
+                (Class::Reject, ErrorCode::Internal)
+            }
             Self::NotFound { .. } => (Class::NotFound, ErrorCode::ShardNotFound),
-            Self::Range { .. } => (Class::Reject, ErrorCode::InvalidShardRequest),
             Self::Corrupt { .. } => (Class::Corrupt, ErrorCode::ShardCorrupt),
             Self::Read { .. } => (Class::Corrupt, ErrorCode::VolumeIoError),
             Self::Write { .. } => (Class::Unknown, ErrorCode::VolumeIoError),
@@ -188,7 +188,7 @@ impl Error {
             Self::Busy { .. } => (Class::Exhausted, ErrorCode::VolumeBusy),
             Self::Stalled { .. } => (Class::Retry, ErrorCode::VolumeStalled),
             Self::ObjectStore { code, .. } => (Class::Retry, *code),
-            Self::Closed { .. } => (Class::Unknown, ErrorCode::VolumeClosed),
+            Self::Closed { .. } => (Class::Unknown, ErrorCode::VolumeBusy),
         }
     }
 

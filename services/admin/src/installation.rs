@@ -224,7 +224,7 @@ impl Installation {
         };
         let tables = toml::to_string(&settings).expect("the settings consist of strings");
         format!(
-            "# The settings of this host. For the shared ones, see `pacsvault config`.\n{tables}"
+            "# The settings of this host. For the shared ones, see `pacsvault cluster config`.\n{tables}"
         )
     }
 }

@@ -76,7 +76,7 @@ impl ShareExport {
         let format_share = |(number, line): (usize, &String)| {
             format!(
                 "pacsvault cluster {}: recovery share {number} of {count}\nAny {threshold} shares \
-                 can recover all encryption keys: pacsvault key import --keyring keyring.toml \
+                 can recover all encryption keys: pacsvault security key import --keyring keyring.toml \
                  FILE...\nKeep this share secret, and store it separately from the other \
                  shares.\n\n{line}\n",
                 keyring.cluster

@@ -26,7 +26,7 @@ pub enum Error {
     },
     #[error("another forwarder is using {}; stop it, or change state_dir", path_text(.0))]
     AlreadyRunning(PathBuf),
-    #[error("no forwarder has run in {} yet; start it with `pacsvault forward run`", path_text(.0))]
+    #[error("no forwarder has run in {} yet; start it with `pacsvault exchange forward run`", path_text(.0))]
     NoState(PathBuf),
     #[error(
         "the forwarder has never run a route named {0}; check the name, or restart the forwarder"

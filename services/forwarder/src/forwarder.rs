@@ -41,7 +41,7 @@ pub async fn run(client: &Client, config: &Config) -> Result<(), Error> {
             tracing::warn!(
                 route,
                 "a route that is no longer configured has queued events; restore the route, or \
-                 run `pacsvault forward discard`"
+                 run `pacsvault exchange forward discard`"
             );
         }
     }

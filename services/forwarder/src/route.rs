@@ -143,7 +143,8 @@ impl<'a> Route<'a> {
             Ok(page) => page,
             // Events may have been missed, so an operator must decide where to continue.
             Err(error) if error.code == ErrorCode::CursorExpired => {
-                let reason = format!("{error}; move the cursor with `pacsvault forward seek`");
+                let reason =
+                    format!("{error}; move the cursor with `pacsvault exchange forward seek`");
                 return Ok(ReadProgress::Stalled(reason));
             }
             Err(error) => return Ok(ReadProgress::Stalled(error.to_string())),

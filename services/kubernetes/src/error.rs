@@ -73,7 +73,7 @@ pub enum Error {
     )]
     Profile { name: String, reason: String },
     #[error(
-        "cannot confirm the key backup: {0}; pass the complete output of `pacsvault kubernetes \
+        "cannot confirm the key backup: {0}; pass the complete output of `pacsvault cluster kubernetes \
          export-keys` on standard input, with `kubectl exec -i`"
     )]
     InvalidBackup(String),

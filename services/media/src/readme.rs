@@ -72,18 +72,18 @@ Checking for corruption
   This directory is a BagIt bag (RFC 8493). Run one of these commands in it:
     sha256sum --quiet -c tagmanifest-sha256.txt manifest-sha256.txt
     bagit.py --validate .
-    pacsvault media verify .
+    pacsvault exchange media verify .
   If bagit.txt is missing, the export did not finish successfully. Do not rely on the medium.
 
 Checking authenticity
   The cluster's media inventory records the SHA-256 digest of tagmanifest-sha256.txt. The receipts
   directory contains a signed receipt for each exported file. To verify a receipt, run:
-    pacsvault receipt verify RECEIPT --ca ca.pem
+    pacsvault object receipt verify RECEIPT --ca ca.pem
   ca.pem is the cluster's CA certificate. Use your own copy if you have one, because an attacker
   who modifies the medium can also replace this file.
 
 Importing the medium into a pacsvault cluster
-    pacsvault media import .
+    pacsvault exchange media import .
 
 File index
   contents.jsonl has one line for each exported file. It gives the path on this medium, and the

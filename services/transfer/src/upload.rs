@@ -634,7 +634,7 @@ impl UploadContext<'_> {
         let is_pending = item.header.key.is_instance() && !output.receipt.key.is_instance();
         if is_pending {
             let note = "other content is already stored under this SOP Instance UID, so the file is a \
-                        pending version; review it with `pacsvault conflict list`";
+                        pending version; review it with `pacsvault patient conflict list`";
             item.notes.push(note.to_owned());
         }
         let supersedes = if output.created && !is_pending {

@@ -79,7 +79,7 @@ pub fn receipt_seeds() -> Vec<Vec<u8>> {
     seeds
 }
 
-/// `pacsvault receipt` can display a receipt whose signature has not been verified.
+/// `pacsvault object receipt` can display a receipt whose signature has not been verified.
 pub fn receipt(input: &[u8]) -> bool {
     let receipt = match SignedReceipt::decode(input) {
         Ok(signed) => Receipt::decode(&signed.payload),

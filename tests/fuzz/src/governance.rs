@@ -136,7 +136,7 @@ pub fn policy_seeds() -> Vec<Vec<u8>> {
     to_seeds(&[initial, complete, development].map(encode))
 }
 
-/// `pacsvault policy apply` parses a file, validates it and displays the changes.
+/// `pacsvault access policy apply` parses a file, validates it and displays the changes.
 pub fn policy_file(input: &[u8]) -> bool {
     let Ok(message) = toml::from_str::<v1::Policy>(&String::from_utf8_lossy(input)) else {
         return false;

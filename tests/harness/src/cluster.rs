@@ -175,13 +175,13 @@ impl Cluster {
         };
         output(
             client_command(bin_dir.join("pacsvault"))
-                .args(["pki", "init"])
+                .args(["security", "pki", "init"])
                 .arg(cluster.pki_dir()),
         )?;
         // The cluster reports a warning until the recovery shares have been exported.
         let mut export = client_command(bin_dir.join("pacsvault"));
         export
-            .args(["key", "export", "--keyring"])
+            .args(["security", "key", "export", "--keyring"])
             .arg(cluster.pki_dir().join("keyring.toml"));
         output(export.arg("--out").arg(dir.join("paper")))?;
         cluster.issue_certificate(&cluster.pki_dir(), "operator", "admin")?;
@@ -211,7 +211,7 @@ impl Cluster {
     pub fn issue_certificate(&self, pki: &Path, role: &str, name: &str) -> anyhow::Result<()> {
         let mut command = client_command(self.bin_dir.join("pacsvault"));
         command
-            .args(["pki", "issue"])
+            .args(["security", "pki", "issue"])
             .arg(pki)
             .args(["--role", role, name]);
         output(command.args(["--host", "127.0.0.1", "--host", "localhost"])).map(drop)
@@ -546,7 +546,7 @@ impl Cluster {
             .find(|path| !path.exists())
             .context("no unused file name")?;
         fs::write(&path, document)?;
-        output(self.admin().args(["config", "apply"]).arg(path)).map(drop)
+        output(self.admin().args(["cluster", "config", "apply"]).arg(path)).map(drop)
     }
 
     /// Waits until every node is up, a leader is elected, and the cluster has enough voters: five

@@ -1,4 +1,4 @@
-"""Runs `pacsvault-workload` behind the load balancer. See docs/operations/workload.md.
+"""Runs `pacsvault-workload` behind the load balancer. See docs/operations/chaos-testing.md.
 
 The ledger lasts as long as the installation, and the measurements cover one scenario. A *write interruption* is the time
 between two consecutive acknowledgments, so it includes the time that the modality spends waiting for a timeout.

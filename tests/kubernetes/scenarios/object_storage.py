@@ -195,9 +195,9 @@ def cold_tier_bucket_loss(env):
     study = env.traffic.earlier_studies()[0]
     # The workload could add a rejection note to the study.
     with env.traffic.paused():
-        pacsvault(env, "pack", "run", study, "--timeout", f"{PACKING_TIMEOUT_S}s")
-        pacsvault(env, "tier", "freeze", study, "--wait")
-        status = report(env, "tier", "status", study)
+        pacsvault(env, "storage", "pack", "run", study, "--timeout", f"{PACKING_TIMEOUT_S}s")
+        pacsvault(env, "storage", "tier", "freeze", study, "--wait")
+        status = report(env, "storage", "tier", "status", study)
     assert status["state"] == "cold" and status["cold_profile"] == "cloud-archive", status
     assert has_shards(s3, "cloud-1") and has_shards(s3, "cloud-2", prefix="pacsvault/")
 

@@ -391,7 +391,7 @@ def wait_for_full_health(env):
 
 
 def leader_machine(env):
-    leader = json.loads(pacsvault(env, "repair", "status", "--json", check=False))["leader"]
+    leader = json.loads(pacsvault(env, "storage", "repair", "status", "--json", check=False))["leader"]
     return env.get("pod", leader)["spec"]["nodeName"]
 
 

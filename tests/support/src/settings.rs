@@ -7,7 +7,7 @@ use std::time::Duration;
 /// benchmarks on dedicated machines.
 pub const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Node settings with which instances are packed only by `pacsvault pack run`. The inventory needs
+/// Node settings with which instances are packed only by `pacsvault storage pack run`. The inventory needs
 /// them, because it finds the shards of a version by the write ID in its receipt.
 pub const MANUAL_PACKING_CONFIG: &str = "[packing]\nidle_after = \"24h\"\nmax_wait = \"24h\"\n";
 

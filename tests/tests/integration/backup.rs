@@ -280,7 +280,7 @@ fn incremental_backups_are_restorable_with_restic_alone() -> Result<()> {
         assert_eq!(work_counters(&first), [collections, objects, 0]);
         let files_after_first_run = read_files(&fixture.dir.join("repository"))?;
         // Packing changes no version, so this backup and the following ones read none of them again.
-        fixture.admin("pack run")?;
+        fixture.admin("storage pack run")?;
         let second = fixture.last_row("backup run")?;
         assert_eq!(work_counters(&second), [0, 0, objects]);
         ensure!(second["added_bytes"].as_u64() < Some(200_000), "{second}");
@@ -445,12 +445,13 @@ fn corrupt_repository_or_medium_fails_restore_test() -> Result<()> {
         let random = fixture.store_study(3, 2)?;
         fixture.json_rows("backup init")?;
         // One study is packed before the backup, and the others while it runs.
-        fixture.admin(&format!("pack run {largest}"))?;
-        let mut packing = fixture.prepare_command(fixture.cluster.processes.admin(), "pack run");
+        fixture.admin(&format!("storage pack run {largest}"))?;
+        let mut packing =
+            fixture.prepare_command(fixture.cluster.processes.admin(), "storage pack run");
         let packing = std::thread::spawn(move || output(&mut packing));
         fixture.json_rows("backup run")?;
         packing.join().expect("the thread does not panic")?;
-        fixture.json_rows("media export --out medium --all")?;
+        fixture.json_rows("exchange media export --out medium --all")?;
         fs::create_dir(fixture.dir.join("scratch"))?;
         let restore_test = "backup test --medium medium --scratch scratch --expect-every 7d";
         let results = fixture.json_rows(restore_test)?;
@@ -473,7 +474,7 @@ fn corrupt_repository_or_medium_fails_restore_test() -> Result<()> {
         );
         ensure!(!fixture.status()?.contains("PV-"), "{}", fixture.status()?);
         ensure_contains(
-            &output(&mut fixture.command("audit export"))?,
+            &output(&mut fixture.command("security audit export"))?,
             &["restore-test main succeeded: 6 objects"],
         )?;
 
@@ -570,7 +571,7 @@ fn crashed_or_incomplete_backup_is_never_reported_as_good() -> Result<()> {
         for _ in 0..2 {
             fixture.expect_failure(
                 "backup run",
-                &["PV-BACKUP-INCOMPLETE", "1 problem", &unreadable_study],
+                &["PV-TRANSFER-INCOMPLETE", "1 problem", &unreadable_study],
             )?;
         }
         ensure_contains(&fixture.status()?, &["backup", "failed"])?;

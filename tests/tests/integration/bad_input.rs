@@ -260,7 +260,7 @@ fn invalid_uploads_store_nothing() -> anyhow::Result<()> {
             expect_rejection(&mut archive, vec![], Code::InvalidArgument, &["header"]).await?;
             let mut unknown_profile = put_header(&rejected_key);
             unknown_profile.profile = "platinum".to_owned();
-            let expected = ["PV-PROFILE-NOT-FOUND", "platinum", "available profiles"];
+            let expected = ["PV-REJECTED", "platinum", "available profiles"];
             expect_rejection(
                 &mut archive,
                 vec![Part::Header(unknown_profile), data_part(1)],

@@ -246,7 +246,7 @@ fn nodes_without_keyring_never_see_plaintext() -> anyhow::Result<()> {
         run(
             cluster,
             cluster.processes.admin(),
-            "profile set near=2+4:2\u{a0}sites",
+            "storage profile set near=2+4:2\u{a0}sites",
         )?;
         run(
             cluster,
@@ -263,7 +263,11 @@ fn nodes_without_keyring_never_see_plaintext() -> anyhow::Result<()> {
         cluster.wait_until_ready(WAIT_TIMEOUT)?;
         // The scrub triggers repair. Its result is ignored because it may report the corruption as
         // a failure.
-        let _ = run(cluster, cluster.processes.admin(), "scrub start --wait");
+        let _ = run(
+            cluster,
+            cluster.processes.admin(),
+            "storage scrub start --wait",
+        );
         cluster.wait_until(WAIT_TIMEOUT, "all shards to be repaired", || {
             Ok(gateway(cluster, &format!("study verify {uid}")).is_ok())
         })?;

@@ -179,11 +179,14 @@ fn study_round_trips_with_verifiable_receipts() -> anyhow::Result<()> {
     let ca = path_text(&fixture.dir.join("pki/ca.pem"));
     for (_, receipt) in files.values() {
         let mut offline = Command::new(fixture.cluster.processes.bin_dir.join("pacsvault"));
-        output(
-            offline
-                .env_clear()
-                .args(["receipt", "verify", &path_text(receipt), "--ca", &ca]),
-        )?;
+        output(offline.env_clear().args([
+            "object",
+            "receipt",
+            "verify",
+            &path_text(receipt),
+            "--ca",
+            &ca,
+        ]))?;
     }
     let (_, receipt_path) = files.values().next().context("a file")?;
     let mut modified_receipt = fs::read(receipt_path)?;
@@ -193,7 +196,14 @@ fn study_round_trips_with_verifiable_receipts() -> anyhow::Result<()> {
     fs::write(&forged, modified_receipt)?;
     fixture.expect_failure(
         fixture.cluster.processes.client(),
-        &["receipt", "verify", &path_text(&forged), "--ca", &ca],
+        &[
+            "object",
+            "receipt",
+            "verify",
+            &path_text(&forged),
+            "--ca",
+            &ca,
+        ],
     )?;
 
     // List, download and verify the study.
@@ -316,14 +326,21 @@ fn disk_corruption_is_tolerated_and_repaired() -> anyhow::Result<()> {
                 .cluster
                 .processes
                 .admin()
-                .args(["scrub", "start", "--node", corrupted_node, "--wait"])
+                .args([
+                    "storage",
+                    "scrub",
+                    "start",
+                    "--node",
+                    corrupted_node,
+                    "--wait",
+                ])
                 .output()?;
             let text = output(
                 fixture
                     .cluster
                     .processes
                     .admin()
-                    .args(["--json", "scrub", "status"]),
+                    .args(["--json", "storage", "scrub", "status"]),
             )?;
             let rows: Vec<Value> = text
                 .lines()
@@ -425,7 +442,7 @@ fn check_bucket_with_markers_and_locks(fixture: &Fixture) -> anyhow::Result<()> 
         )
     };
     ensure_contains(
-        &run("bucket list")?,
+        &run("object bucket list")?,
         &["locked", "enabled", "compliance, 30 days"],
     )?;
     ensure_contains(
@@ -473,28 +490,28 @@ fn check_access_key_commands(fixture: &Fixture) -> anyhow::Result<()> {
     let processes = &fixture.cluster.processes;
     let run = |line: &str| output(processes.admin().args(line.split(' ')));
     let created: Value =
-        serde_json::from_str(&run("access-key create pacs --bucket pacs-* --json")?)?;
+        serde_json::from_str(&run("access key create pacs --bucket pacs-* --json")?)?;
     let secret = string_field(&created, "secret_access_key")?;
     ensure_contains(
-        &run("access-key create other")?,
+        &run("access key create other")?,
         &["export AWS_ACCESS_KEY_ID=", "export AWS_SECRET_ACCESS_KEY="],
     )?;
-    run("access-key grant pacs --bucket reports --role writer,reader,curator")?;
+    run("access key grant pacs --bucket reports --role writer,reader,curator")?;
     ensure_contains(
-        &run("access-key revoke pacs --bucket reports --role curator")?,
+        &run("access key revoke pacs --bucket reports --role curator")?,
         &["reports  reader, writer\n"],
     )?;
     for (line, expected) in [
-        ("access-key create pacs", "already"),
+        ("access key create pacs", "already"),
         (
-            "access-key create third --bucket Wrong",
+            "access key create third --bucket Wrong",
             "lowercase letters",
         ),
         (
-            "access-key revoke pacs --bucket pacs-1 --role writer",
+            "access key revoke pacs --bucket pacs-1 --role writer",
             "'pacs-*' would still provide",
         ),
-        ("access grant s3/pacs reader", "access-key grant"),
+        ("access grant s3/pacs reader", "access key grant"),
     ] {
         ensure_contains(
             &fixture
@@ -504,10 +521,10 @@ fn check_access_key_commands(fixture: &Fixture) -> anyhow::Result<()> {
         )?;
     }
     for line in [
-        "access-key list",
+        "access key list",
         "access list --json",
-        "policy show",
-        "audit show --json",
+        "access policy show",
+        "security audit show --json",
     ] {
         let output_text = run(line)?;
         anyhow::ensure!(
@@ -527,13 +544,13 @@ fn check_access_key_commands(fixture: &Fixture) -> anyhow::Result<()> {
         policy.access_keys.is_empty(),
         "a curator can see the access keys"
     );
-    let rotated: Value = serde_json::from_str(&run("access-key rotate pacs --json")?)?;
+    let rotated: Value = serde_json::from_str(&run("access key rotate pacs --json")?)?;
     assert_eq!(rotated["access_key_id"], created["access_key_id"]);
     assert_ne!(rotated["secret_access_key"], created["secret_access_key"]);
-    run("access-key delete pacs")?;
+    run("access key delete pacs")?;
     ensure_contains(
         &fixture
-            .expect_failure(processes.admin(), &["access-key", "delete", "pacs"])?
+            .expect_failure(processes.admin(), &["access", "key", "delete", "pacs"])?
             .1,
         &["access key pacs does not exist"],
     )
@@ -705,7 +722,7 @@ fn check_mixed_valid_and_invalid_files(fixture: &Fixture) -> anyhow::Result<()> 
             .cluster
             .processes
             .client()
-            .args(["receipt", "verify"])
+            .args(["object", "receipt", "verify"])
             .arg(&receipt_files[0])
             .arg("--ca")
             .arg(ca),
@@ -960,7 +977,7 @@ fn errors_explain_their_cause() -> anyhow::Result<()> {
         &[
             "change the membership",
             "the role operator",
-            "pacsvault pki issue",
+            "pacsvault security pki issue",
         ],
     )?;
     let (_, stderr) = fixture.expect_failure(

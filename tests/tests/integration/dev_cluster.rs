@@ -131,7 +131,7 @@ fn stored_study_survives_site_outage_and_restart() -> Result<()> {
     installation.expect_failure(&["ls", "--ca", "production-ca.pem"], &["PV-INVALID-CONFIG"])?;
 
     cluster.run(&["dev", "stop", "a"])?;
-    installation.expect_failure(&["status"], &["PV-NODES-DOWN"])?;
+    installation.expect_failure(&["status"], &["PV-NODE-UNREACHABLE", "nodes unreachable"])?;
     assert_retrievable()?;
     cluster.run(&["dev", "restart", "a", "--down-for", "100ms"])?;
     cluster.run(&["dev", "stop", "c2", "--wipe"])?;
@@ -199,7 +199,7 @@ fn startup_errors_name_their_cause() -> Result<()> {
     let start = ["dev", "--base-port", &installation.base_port];
     installation.expect_failure(
         &start,
-        &["PV-PORT-IN-USE", &address, "for example with --base-port"],
+        &["PV-SYSTEM-ERROR", &address, "for example with --base-port"],
     )?;
     drop(listener);
 
@@ -212,5 +212,5 @@ fn startup_errors_name_their_cause() -> Result<()> {
     let node = installation.binary.with_file_name("pacsvault-node");
     fs::remove_file(&node)?;
     std::os::unix::fs::symlink("/bin/false", &node)?;
-    installation.expect_failure(&start, &["PV-DEV-CLUSTER-UNAVAILABLE", "exited", ".log"])
+    installation.expect_failure(&start, &["PV-SYSTEM-ERROR", "exited", ".log"])
 }

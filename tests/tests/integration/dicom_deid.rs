@@ -1,4 +1,4 @@
-//! Tests `pacsvault research export`. The steps are in `tools/dicom_deid.py`.
+//! Tests `pacsvault exchange research export`. The steps are in `tools/dicom_deid.py`.
 
 use std::{path::Path, process::Command};
 

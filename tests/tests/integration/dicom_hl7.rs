@@ -142,7 +142,7 @@ fn hl7_messages_change_patients_only_if_valid_and_authorized() -> anyhow::Result
         ensure_contains(&log, &["HL7 message failed"])?;
         ensure!(!log.contains("Secret"), "the log contains patient data");
         cluster.wait_until(WAIT_TIMEOUT, "the messages to be audited", || {
-            let records = admin(cluster, "audit show --json")?;
+            let records = admin(cluster, "security audit show --json")?;
             let expected = ["ae/HIS", "hl7 not-allowed ae/LAB", "hl7 unknown-identity"];
             Ok(expected.iter().all(|text| records.contains(text)))
         })

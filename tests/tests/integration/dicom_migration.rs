@@ -1,4 +1,4 @@
-//! Tests `pacsvault migrate` with other archives. The cases are in `tools/migration_*.py`.
+//! Tests `pacsvault exchange migrate` with other archives. The cases are in `tools/migration_*.py`.
 
 use std::{path::Path, process::Command};
 

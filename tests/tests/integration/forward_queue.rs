@@ -102,7 +102,10 @@ impl Site<'_> {
 
     fn expect_quarantine(&self, code: ErrorCode) -> anyhow::Result<()> {
         ensure!(self.forward()? == 0, "the instance was stored");
-        ensure_contains(&self.admin("queue list")?, &["quarantined", code.as_str()])
+        ensure_contains(
+            &self.admin("gateway queue list")?,
+            &["quarantined", code.as_str()],
+        )
     }
 }
 
@@ -161,7 +164,7 @@ fn entry_is_forwarded_from_the_intact_parts_of_its_copies(site: &Site<'_>) -> an
     let mut pieces = Vec::from_iter(runtime.block_on(reader.try_next())?);
 
     ensure!(site.forward()? == 1);
-    ensure!(site.admin("queue list --json")?.trim().is_empty());
+    ensure!(site.admin("gateway queue list --json")?.trim().is_empty());
     // The read that began in the queue continues from the stored version.
     pieces.extend(runtime.block_on(reader.try_collect::<Vec<Bytes>>())?);
     ensure!(pieces.concat() == content[7..], "the content has changed");
@@ -175,9 +178,9 @@ fn discard_is_audited(site: &Site<'_>) -> anyhow::Result<()> {
     let id = site.enqueue(key, b"queued")?;
     site.store(key, "newer")?;
     site.expect_quarantine(ErrorCode::ChangedWhileQueued)?;
-    site.admin(&format!("queue discard {id} --yes"))?;
-    ensure!(site.admin("queue list --json")?.trim().is_empty());
-    let records = site.admin("audit show --action queue-discard --json")?;
+    site.admin(&format!("gateway queue discard {id} --yes"))?;
+    ensure!(site.admin("gateway queue list --json")?.trim().is_empty());
+    let records = site.admin("security audit show --action queue-discard --json")?;
     ensure_contains(&records, &[id.to_string().as_str()])
 }
 
@@ -195,7 +198,10 @@ fn entry_is_kept_unless_the_catalog_has_its_content(site: &Site<'_>) -> anyhow::
     let id = site.enqueue(key, b"queued")?;
     let result = site.forward_to(&FaultyDestination);
     ensure!(result.is_err_and(|error| error.code == ErrorCode::Conflict));
-    site.expect_failure(&format!("queue discard {id} --yes"), "PV-QUEUE-PENDING")
+    site.expect_failure(
+        &format!("gateway queue discard {id} --yes"),
+        "PV-QUEUE-PENDING",
+    )
 }
 
 #[test]
@@ -204,18 +210,23 @@ fn conflicting_entry_waits_for_a_curator() -> anyhow::Result<()> {
         let id = site.enqueue(KEY, b"queued")?;
         site.store(KEY, "newer")?;
         site.expect_quarantine(ErrorCode::ChangedWhileQueued)?;
-        site.admin(&format!("queue export {id} review.dcm"))?;
+        site.admin(&format!("gateway queue export {id} review.dcm"))?;
         ensure!(fs::read(site.cluster.processes.dir.join("review.dcm"))? == b"queued");
         let node = site.cluster.member_id("a1")?;
         let removal = operator_proposal(&Command::ForceRemoveNode { node });
         let (_, leader) = site.cluster.leader()?;
         let result = site.cluster.call_node(&leader, removal, WAIT_TIMEOUT);
-        ensure!(result.is_err_and(|error| error.code == ErrorCode::NodeNotEmpty));
+        ensure!(result.is_err_and(|error| {
+            error.code == ErrorCode::Rejected && error.message.contains("quarantined instances")
+        }));
 
-        site.admin("hold place case-17 1.1 --reason review")?;
-        site.admin(&format!("queue retry {id}"))?;
+        site.admin("retention hold place case-17 1.1 --reason review")?;
+        site.admin(&format!("gateway queue retry {id}"))?;
         site.expect_quarantine(ErrorCode::ReplacementDenied)?;
-        site.expect_failure(&format!("queue discard {id} --yes"), "PV-LEGAL-HOLD")
+        site.expect_failure(
+            &format!("gateway queue discard {id} --yes"),
+            "PV-LEGAL-HOLD",
+        )
     })
 }
 
@@ -238,9 +249,9 @@ fn new_study_of_an_erased_patient_is_quarantined() -> anyhow::Result<()> {
             .output()?;
         ensure_contains(&String::from_utf8(status.stdout)?, &["queued instances"])?;
 
-        site.admin(&format!("queue retry {id}"))?;
+        site.admin(&format!("gateway queue retry {id}"))?;
         site.expect_quarantine(ErrorCode::ErasedWhileQueued)?;
-        site.admin(&format!("queue retry {id} --override-erasure"))?;
+        site.admin(&format!("gateway queue retry {id} --override-erasure"))?;
         ensure!(site.forward()? == 1);
         Ok(())
     })

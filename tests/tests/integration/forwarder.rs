@@ -1,4 +1,4 @@
-//! Tests `pacsvault forward` with standardwebhooks and pynetdicom. The test cases are in
+//! Tests `pacsvault exchange forward` with standardwebhooks and pynetdicom. The test cases are in
 //! `tools/forwarder.py`.
 
 use std::{path::Path, process::Command};

@@ -27,7 +27,7 @@ const DAY_MILLIS: u64 = 86_400_000;
 struct TestedGateway {
     process: Gateway,
     dir: PathBuf,
-    /// The JSON output of `pacsvault access-key create`.
+    /// The JSON output of `pacsvault access key create`.
     access_key: String,
 }
 
@@ -47,7 +47,7 @@ impl TestedGateway {
         let mut gateway = Self {
             process,
             dir: cluster.processes.dir.join("gateway"),
-            access_key: admin(cluster, "access-key create pacs --json")?,
+            access_key: admin(cluster, "access key create pacs --json")?,
         };
         gateway.install_files(cluster, keyring)?;
         gateway.process.spawn()?;
@@ -131,7 +131,7 @@ fn outdated_keyring_never_causes_a_silently_wrong_result() -> anyhow::Result<()>
     let mut cluster = TestCluster::prepare(TMP, 3, 1)?;
     let dir = cluster.processes.dir.clone();
     fs::copy(dir.join("pki/keyring.toml"), dir.join("old.toml"))?;
-    admin(&cluster, "key rotate --activate-after 100ms")?;
+    admin(&cluster, "security key rotate --activate-after 100ms")?;
     fs::copy(dir.join("pki/keyring.toml"), dir.join("new.toml"))?;
     cluster.processes.start(|_| true)?;
     cluster.initialize()?;
@@ -143,7 +143,7 @@ fn outdated_keyring_never_causes_a_silently_wrong_result() -> anyhow::Result<()>
             &format!("{NAME} lacks key generation 2"),
         )?;
         gateway.check_requests("c_store", "none")?;
-        let retire = "key retire --keyring new.toml";
+        let retire = "security key retire --keyring new.toml";
         ensure_fails(admin(cluster, retire), &[NAME, "uses generation 1"])?;
         // The command fails until the leader has rewrapped the keys.
         cluster.wait_until(WAIT_TIMEOUT, "the retirement", || {
@@ -170,7 +170,7 @@ fn outdated_keyring_never_causes_a_silently_wrong_result() -> anyhow::Result<()>
         fs::write(dir.join("foreign/root"), "7".repeat(64))?;
         admin(
             cluster,
-            "key import foreign/root --generations 2 --keyring foreign/keyring.toml",
+            "security key import foreign/root --generations 2 --keyring foreign/keyring.toml",
         )?;
         ensure_fails(put_with("foreign/keyring.toml"), &["same root key"])?;
 

@@ -162,7 +162,7 @@ fn extract_pack_from_volumes(cluster: &mut TestCluster) -> anyhow::Result<()> {
         cluster
             .processes
             .admin()
-            .args(["pack", "run", "--timeout", "120s"]),
+            .args(["storage", "pack", "run", "--timeout", "120s"]),
     )?;
     let keyring = cluster.processes.pki_dir().join("keyring.toml");
     // Compaction must not move records while the script reads the segment files.

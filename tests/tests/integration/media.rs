@@ -78,7 +78,7 @@ impl Fixture<'_> {
     }
 
     fn inventory_entry(&self, name: &str) -> Result<Value> {
-        self.json_rows("media list")?
+        self.json_rows("exchange media list")?
             .into_iter()
             .find(|row| row["name"] == name)
             .context("not in the inventory")
@@ -156,7 +156,7 @@ fn exported_media_round_trip_without_changes() -> Result<()> {
 }
 
 fn check_export_selection(fixture: &Fixture<'_>) -> Result<()> {
-    fixture.json_rows("media export --all --out whole --name whole")?;
+    fixture.json_rows("exchange media export --all --out whole --name whole")?;
     let report = fixture.validate_medium("whole")?;
     assert_eq!(report["images"], 23 + HEADERLESS_FILES.len());
     for name in [
@@ -171,11 +171,14 @@ fn check_export_selection(fixture: &Fixture<'_>) -> Result<()> {
             "{report}"
         );
     }
-    fixture.expect_failure("media export --all --out whole", "not empty")?;
-    fixture.expect_failure("media export --all --out again --name whole", "already")?;
+    fixture.expect_failure("exchange media export --all --out whole", "not empty")?;
+    fixture.expect_failure(
+        "exchange media export --all --out again --name whole",
+        "already",
+    )?;
     // One of the patient's studies also contains an instance of another patient.
     fixture.expect_failure(
-        "media export --patient P1 --out patient --name patient --due-after 0",
+        "exchange media export --patient P1 --out patient --name patient --due-after 0",
         "another patient",
     )?;
     assert_eq!(
@@ -187,12 +190,15 @@ fn check_export_selection(fixture: &Fixture<'_>) -> Result<()> {
             && fixture.inventory_entry("whole")?["due"].is_string()
     );
     assert_eq!(
-        fixture.listed_names("media list --study 1.2.1")?,
+        fixture.listed_names("exchange media list --study 1.2.1")?,
         ["patient", "whole"]
     );
-    assert_eq!(fixture.listed_names("media list --study 1.2.3")?, ["whole"]);
+    assert_eq!(
+        fixture.listed_names("exchange media list --study 1.2.3")?,
+        ["whole"]
+    );
     fixture.expect_failure(
-        "media export --study 1.2.4 --split 1MB --out small",
+        "exchange media export --study 1.2.4 --split 1MB --out small",
         "does not fit on one medium",
     )
 }
@@ -200,14 +206,14 @@ fn check_export_selection(fixture: &Fixture<'_>) -> Result<()> {
 fn check_export_of_corrected_study(fixture: &Fixture<'_>) -> Result<()> {
     fixture
         .json_rows("study correct 1.2.2 PatientID=P9 PatientName=Right^Rita --reason mixed-up")?;
-    fixture.json_rows("media export --patient P9 --out corrected --name corrected")?;
+    fixture.json_rows("exchange media export --patient P9 --out corrected --name corrected")?;
     assert_eq!(
         fixture.validate_medium("corrected")?["patients"],
         json!(["P9 Right^Rita"])
     );
     assert!(!fixture.path("corrected/data/CORRECT.TXT").exists());
     let media = fixture.listed_names(
-        "media export --date 20240301-20240303 --as-received --split 1MB --out discs --name disc",
+        "exchange media export --date 20240301-20240303 --as-received --split 1MB --out discs --name disc",
     )?;
     let mut images = 0;
     for name in &media {
@@ -238,7 +244,7 @@ fn check_export_of_corrected_study(fixture: &Fixture<'_>) -> Result<()> {
     assert_eq!(images, 22);
     let count_media_with = |study: &str| -> Result<usize> {
         Ok(fixture
-            .listed_names(&format!("media list --study {study}"))?
+            .listed_names(&format!("exchange media list --study {study}"))?
             .iter()
             .filter(|name| media.contains(name))
             .count())
@@ -265,16 +271,16 @@ fn command_group(collection: &str) -> &'static str {
 
 fn check_import(fixture: &Fixture<'_>) -> Result<()> {
     let before = fixture.download_all("before")?;
-    fixture.json_rows("media export --all --as-received --out last --name last")?;
+    fixture.json_rows("exchange media export --all --as-received --out last --name last")?;
     for collection in fixture.collections()? {
         fixture.json_rows(&format!(
             "{} delete {collection} --yes",
             command_group(&collection)
         ))?;
     }
-    fixture.json_rows("media import last")?;
+    fixture.json_rows("exchange media import last")?;
     assert!(fixture.collections()?.is_empty(), "a dry run stored data");
-    fixture.json_rows("media import last --yes")?;
+    fixture.json_rows("exchange media import last --yes")?;
     assert!(fixture.download_all("after")? == before);
     assert_eq!(
         fixture.json_rows("find PatientID=P9")?[0]["StudyInstanceUID"],
@@ -285,17 +291,17 @@ fn check_import(fixture: &Fixture<'_>) -> Result<()> {
     fixture.json_rows("object put report.txt --study 1.2.1")?;
     let report = || output(&mut fixture.command("object get main/1.2.1/@/report.txt --out -"));
     assert_eq!(
-        fixture.json_rows("media import last --study 1.2.1 --yes")?[0]["conflicting"],
+        fixture.json_rows("exchange media import last --study 1.2.1 --yes")?[0]["conflicting"],
         1
     );
     assert_eq!(report()?, "a fracture");
-    fixture.json_rows("media import last --study 1.2.1 --replace --yes")?;
+    fixture.json_rows("exchange media import last --study 1.2.1 --replace --yes")?;
     assert_eq!(report()?, "no finding");
-    fixture.expect_failure("media import in", "pacsvault study put")
+    fixture.expect_failure("exchange media import in", "pacsvault study put")
 }
 
 fn check_corruption_detection(fixture: &Fixture<'_>) -> Result<()> {
-    let mut offline = fixture.command("media verify patient");
+    let mut offline = fixture.command("exchange media verify patient");
     let offline: Value = serde_json::from_str(&output(offline.env_remove("PACSVAULT_CONFIG"))?)?;
     assert_eq!(
         offline["not_checked"].as_array().map(Vec::len),
@@ -310,20 +316,22 @@ fn check_corruption_detection(fixture: &Fixture<'_>) -> Result<()> {
     fixture.json_rows("study delete 1.2.1 --yes")?;
     let note = fixture.path("patient/data/OTHER/ST000001/FI000013.TXT");
     fs::write(&note, "No finding")?;
-    fixture.expect_failure("media import patient --yes", "digest")?;
+    fixture.expect_failure("exchange media import patient --yes", "digest")?;
     assert!(
         !fixture.collections()?.contains(&"1.2.1".to_owned()),
         "files of a corrupt study were imported"
     );
-    fixture.expect_failure("media verify patient", "PV-INVALID-MEDIUM")?;
+    fixture.expect_failure("exchange media verify patient", "PV-VERIFICATION-FAILED")?;
     assert_eq!(fixture.inventory_entry("patient")?["state"], "failed");
     fs::write(&note, "no finding")?;
-    fixture.json_rows("media verify patient")?;
+    fixture.json_rows("exchange media verify patient")?;
     assert_eq!(fixture.inventory_entry("patient")?["state"], "good");
 
-    fixture.json_rows("media retire patient --yes")?;
-    fixture.expect_failure("media import patient --yes", "--allow-unknown")?;
-    fixture.expect_failure("media verify patient", "--add-to-inventory")?;
-    fixture.json_rows("media verify patient --add-to-inventory")?;
-    fixture.json_rows("media import patient --yes").map(drop)
+    fixture.json_rows("exchange media retire patient --yes")?;
+    fixture.expect_failure("exchange media import patient --yes", "--allow-unknown")?;
+    fixture.expect_failure("exchange media verify patient", "--add-to-inventory")?;
+    fixture.json_rows("exchange media verify patient --add-to-inventory")?;
+    fixture
+        .json_rows("exchange media import patient --yes")
+        .map(drop)
 }

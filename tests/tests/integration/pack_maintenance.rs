@@ -43,7 +43,7 @@ fn wait_for_tier_state(cluster: &TestCluster, state: &str) -> anyhow::Result<()>
         &format!("the study to be {state}"),
         || {
             std::thread::sleep(Duration::from_millis(300));
-            Ok(admin(cluster, &format!("tier status {STUDY}"))?["state"] == state)
+            Ok(admin(cluster, &format!("storage tier status {STUDY}"))?["state"] == state)
         },
     )
 }
@@ -133,7 +133,7 @@ fn packed_study_under_legal_hold_stays_cold_until_it_is_assigned_a_profile() -> 
             cluster
                 .processes
                 .admin()
-                .args(["profile", "set", "near=1+2:2 sites"]),
+                .args(["storage", "profile", "set", "near=1+2:2 sites"]),
         )?;
         json_rows(
             cluster,
@@ -145,21 +145,21 @@ fn packed_study_under_legal_hold_stays_cold_until_it_is_assigned_a_profile() -> 
             cluster.processes.client(),
             "study put study --profile near",
         )?;
-        admin(cluster, &format!("hold place case {STUDY}"))?;
-        admin(cluster, "pack run")?;
+        admin(cluster, &format!("retention hold place case {STUDY}"))?;
+        admin(cluster, "storage pack run")?;
         let (properties, _) = list_versions(cluster)?;
         ensure!(
-            admin(cluster, "tier enable --after 2s")?["done"] == false
-                && admin(cluster, "tier status")?["rules"] == serde_json::json!([])
+            admin(cluster, "storage tier enable --after 2s")?["done"] == false
+                && admin(cluster, "storage tier status")?["rules"] == serde_json::json!([])
         );
-        admin(cluster, "tier enable --after 2s --yes")?;
+        admin(cluster, "storage tier enable --after 2s --yes")?;
         wait_for_tier_state(cluster, "cold")?;
-        admin(cluster, "tier disable")?;
+        admin(cluster, "storage tier disable")?;
 
-        let status = admin(cluster, "tier status")?;
+        let status = admin(cluster, "storage tier status")?;
         eprintln!("{status}");
         let content_bytes = status["content_bytes"].as_u64().unwrap_or(0);
-        let capacity = admin(cluster, "capacity")?;
+        let capacity = admin(cluster, "storage capacity")?;
         ensure!(status["cold"] == 1, "{status}");
         ensure!(capacity["packs"] == 1, "{capacity}");
         ensure!(
@@ -226,8 +226,8 @@ fn packing_returns_disk_space_after_the_recovery_window() -> anyhow::Result<()> 
         for entry in fs::read_dir(cluster.processes.dir.join("study"))? {
             file_bytes += entry?.metadata()?.len();
         }
-        admin(cluster, "pack run")?;
-        let capacity = admin(cluster, "capacity")?;
+        admin(cluster, "storage pack run")?;
+        let capacity = admin(cluster, "storage capacity")?;
         let logical_bytes = capacity["logical_bytes"].as_u64().unwrap_or(0);
         let stored_bytes = capacity["stored_bytes"].as_u64().unwrap_or(0);
         ensure!(
@@ -240,12 +240,12 @@ fn packing_returns_disk_space_after_the_recovery_window() -> anyhow::Result<()> 
         );
         let freed = cluster.wait_until(WAIT_TIMEOUT, "the space to be freed", || {
             Ok(allocated_bytes(cluster)? < stored_bytes * 11 / 10
-                && admin(cluster, "capacity")?["reclaimable_bytes"] == 0)
+                && admin(cluster, "storage capacity")?["reclaimable_bytes"] == 0)
         });
         eprintln!(
             "{} bytes are allocated: {}",
             allocated_bytes(cluster)?,
-            admin(cluster, "capacity")?
+            admin(cluster, "storage capacity")?
         );
         freed?;
         verify_reads(cluster)
@@ -258,7 +258,7 @@ fn only_operators_learn_the_study_of_a_lost_pack() -> anyhow::Result<()> {
         for command in ["study generate study --slices 32", "study put study"] {
             json_rows(cluster, cluster.processes.client(), command)?;
         }
-        admin(cluster, "pack run")?;
+        admin(cluster, "storage pack run")?;
         for node in &cluster.processes.nodes {
             disk::corrupt_volume(&node.config_path.with_file_name("volume"), 1, 100)?;
         }
@@ -273,7 +273,7 @@ fn only_operators_learn_the_study_of_a_lost_pack() -> anyhow::Result<()> {
             "{verification:?}"
         );
         let quarantined_stripe = |command| -> anyhow::Result<Value> {
-            Ok(json_rows(cluster, command, "repair status")?[0]["quarantined"][0].clone())
+            Ok(json_rows(cluster, command, "storage repair status")?[0]["quarantined"][0].clone())
         };
         cluster.wait_until(WAIT_TIMEOUT, "a stripe to be quarantined", || {
             Ok(quarantined_stripe(cluster.processes.admin())?["scope"] == format!("main/{STUDY}"))

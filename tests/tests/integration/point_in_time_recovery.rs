@@ -141,9 +141,9 @@ fn restore_undoes_attack_with_valid_credentials() -> anyhow::Result<()> {
         let no_deletion_limit = "\n[[tenants]]\nname = \"main\"\nmax_deletions_per_hour = 0\n";
         fs::write(
             &policy,
-            output(processes.admin().args(["policy", "show"]))? + no_deletion_limit,
+            output(processes.admin().args(["access", "policy", "show"]))? + no_deletion_limit,
         )?;
-        admin(&format!("policy apply {} --yes", policy.display()))?;
+        admin(&format!("access policy apply {} --yes", policy.display()))?;
         for seed in 1..=3 {
             admin(&format!(
                 "study generate {dir}/in{seed} --slices 4 --seed {seed}"
@@ -242,7 +242,7 @@ fn restore_undoes_attack_with_valid_credentials() -> anyhow::Result<()> {
                 "{mode} returned different content"
             );
         }
-        let trash = admin("trash list")?.pop().context("a summary")?;
+        let trash = admin("retention trash list")?.pop().context("a summary")?;
         ensure!(
             trash["summary"]["bytes"].as_u64() > Some(2 << 20)
                 && trash["summary"]["retention_s"] == 30 * 86_400,
@@ -361,9 +361,10 @@ fn restore_undoes_attack_with_valid_credentials() -> anyhow::Result<()> {
         // A client without the curator role cannot see deleted data.
         fs::write(
             &policy,
-            output(processes.admin().args(["policy", "show"]))?.replace("\"curator\"]", "]"),
+            output(processes.admin().args(["access", "policy", "show"]))?
+                .replace("\"curator\"]", "]"),
         )?;
-        admin(&format!("policy apply {} --yes", policy.display()))?;
+        admin(&format!("access policy apply {} --yes", policy.display()))?;
         cluster.wait_until_converged(Duration::from_secs(30))?;
         json_rows(processes.client(), "ls")?;
         for line in [

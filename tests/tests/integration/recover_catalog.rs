@@ -94,7 +94,7 @@ fn lost_catalog_is_rebuilt_from_volumes() -> anyhow::Result<()> {
         // The first slice gets a packed version between two loose ones.
         let packed_study = store_study(cluster, "packed", "--seed 1 --slices 6 --frames 20")?;
         store_new_version(cluster, "packed")?;
-        output(cluster.processes.admin().args(["pack", "run"]))?;
+        output(cluster.processes.admin().args(["storage", "pack", "run"]))?;
         store_new_version(cluster, "packed")?;
         // This study is imported as a pack, so only its manifest describes the first versions.
         let imported_study = store_study(cluster, "imported", "--seed 2 --slices 32 --frames 0")?;

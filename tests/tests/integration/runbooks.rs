@@ -115,14 +115,14 @@ fn run_as(cluster: &TestCluster, stem: &str, arguments: &[&str]) -> anyhow::Resu
 /// runbooks, none of them works, and the replacement of the gateway can read all data.
 #[test]
 fn incident_runbooks_revoke_stolen_credentials() -> anyhow::Result<()> {
-    const SETUP_SCRIPT: &str = "pacsvault pki issue pki --role gateway east; pacsvault pki issue \
-                                pki --role operator alice; pacsvault access-key create pacs";
+    const SETUP_SCRIPT: &str = "pacsvault security pki issue pki --role gateway east; pacsvault security pki issue \
+                                pki --role operator alice; pacsvault access key create pacs";
     const USE_REPLACEMENT_SCRIPT: &str = "sed -i s/gateway-demo/gateway-east-2/ client.toml";
     let stolen_credentials: [(&str, &[&str], &str); 3] = [
         ("gateway-east", &["ls"], "PV-PERMISSION-DENIED"),
         (
             "operator-alice",
-            &["policy", "show"],
+            &["access", "policy", "show"],
             "PV-PERMISSION-DENIED",
         ),
         ("node-c2", &["status"], "revoked its certificate"),
@@ -131,7 +131,7 @@ fn incident_runbooks_revoke_stolen_credentials() -> anyhow::Result<()> {
         run_script(cluster, "store", STORE_SCRIPT, &[])?;
         run_script(cluster, "setup", SETUP_SCRIPT, &[])?;
         run_as(cluster, "pki/gateway-east", &["ls"])?;
-        run_as(cluster, "pki/operator-alice", &["policy", "show"])?;
+        run_as(cluster, "pki/operator-alice", &["access", "policy", "show"])?;
 
         run_runbook(cluster, "stolen-gateway", &[])?;
         run_runbook(cluster, "leaked-credential", &[])?;
@@ -155,7 +155,11 @@ fn incident_runbooks_revoke_stolen_credentials() -> anyhow::Result<()> {
                 Ok(true)
             })?;
         }
-        run_as(cluster, "pki/operator-alice-2", &["policy", "show"])?;
+        run_as(
+            cluster,
+            "pki/operator-alice-2",
+            &["access", "policy", "show"],
+        )?;
         run_script(cluster, "replace", USE_REPLACEMENT_SCRIPT, &[])?;
         run_script(cluster, "read", READ_SCRIPT, &[])
     })

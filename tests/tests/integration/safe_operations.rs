@@ -44,11 +44,11 @@ fn store(cluster: &TestCluster, number: u64) -> anyhow::Result<()> {
     .map(drop)
 }
 
-/// Returns the entry of the default profile in `pacsvault capacity`, once all volumes have reported.
+/// Returns the entry of the default profile in `pacsvault storage capacity`, once all volumes have reported.
 fn standard_capacity(cluster: &TestCluster) -> anyhow::Result<Value> {
     let mut report = Value::Null;
     cluster.wait_until(WAIT_TIMEOUT, "all volumes to report their space", || {
-        report = serde_json::from_str(&admin(cluster, "capacity --json")?)?;
+        report = serde_json::from_str(&admin(cluster, "storage capacity --json")?)?;
         Ok(report["estimated_volumes"] == 0)
     })?;
     let mut profiles = report["profiles"].as_array().into_iter().flatten();
@@ -69,7 +69,7 @@ fn full_site_is_reported_before_it_costs_site_redundancy() -> anyhow::Result<()>
     cluster.run(|cluster| {
         let capacity = standard_capacity(cluster)?;
         ensure!(capacity["limiting_site"] == "c", "{capacity}");
-        ensure_contains(&admin(cluster, "capacity")?, &["site c", "unknown"])?;
+        ensure_contains(&admin(cluster, "storage capacity")?, &["site c", "unknown"])?;
         wait_for_check(cluster, "capacity", "ok")?;
 
         // The check must change from a warning to critical near the predicted amount.
@@ -101,7 +101,7 @@ fn capacity_report_waits_for_an_election() -> anyhow::Result<()> {
     cluster.run(|cluster| {
         let (_, leader) = cluster.leader()?;
         cluster.processes.kill(|node| node.name == leader)?;
-        admin(cluster, "capacity").map(drop)
+        admin(cluster, "storage capacity").map(drop)
     })
 }
 
@@ -124,7 +124,7 @@ fn three_single_node_sites_can_be_maintained_safely() -> anyhow::Result<()> {
 }
 
 fn stop_node_without_interrupting_writes(cluster: &mut TestCluster) -> anyhow::Result<()> {
-    let set_cheap_profile = "profile set cheap=2+1:1_site --default";
+    let set_cheap_profile = "storage profile set cheap=2+1:1_site --default";
     ensure_rejected(cluster, set_cheap_profile, &["PV-WRITE-OUTAGE"])?;
     admin(
         cluster,
@@ -133,10 +133,10 @@ fn stop_node_without_interrupting_writes(cluster: &mut TestCluster) -> anyhow::R
     let ok_to_stop = "node ok-to-stop c1 --timeout 90s";
     ensure_rejected(cluster, ok_to_stop, &["PV-WRITE-OUTAGE", "profile cheap"])?;
     let volume = cluster.unfenced_volumes(cluster.member_id("c1")?)?[0];
-    let fence = format!("volume fence {volume} --yes");
+    let fence = format!("node volume fence {volume} --yes");
     ensure_rejected(cluster, &fence, &["PV-TARGET-UNACHIEVABLE", "--force"])?;
 
-    admin(cluster, "profile set standard=2+2:1_site --default")?;
+    admin(cluster, "storage profile set standard=2+2:1_site --default")?;
     admin(cluster, ok_to_stop)?;
     cluster.processes.kill(|node| node.name == "c1")?;
     store(cluster, 1)

@@ -143,11 +143,11 @@ fn unlisted_ae_title_is_rejected_with_a_remedy(target: &Target<'_>) -> anyhow::R
     target.attack("unlisted_ae_title")?;
     ensure_contains(
         &fs::read_to_string(&target.gateway.log_path)?,
-        &["`pacsvault peer add 'STRANGER' --source-addresses 127.0.0.4 --allow store`"],
+        &["`pacsvault gateway peer add 'STRANGER' --source-addresses 127.0.0.4 --allow store`"],
     )?;
     let description = "the rejection to be audited";
     target.cluster.wait_until(WAIT_TIMEOUT, description, || {
-        let records = target.admin("audit show --json")?;
+        let records = target.admin("security audit show --json")?;
         let mut records = records.lines();
         Ok(records.any(|line| line.contains("ae/STRANGER") && line.contains("127.0.0.4")))
     })
@@ -255,7 +255,7 @@ fn security_check_reports_weak_settings_until_they_are_corrected() -> anyhow::Re
         output(
             cluster
                 .admin()
-                .args(["config", "unset", "dicom.default_allow"]),
+                .args(["cluster", "config", "unset", "dicom.default_allow"]),
         )?;
         wait_for_gateway(false)?;
         let arguments = ["access", "revoke", "ae/*", "reader", "writer"];

@@ -242,7 +242,7 @@ fn gateway_cannot_access_shards_of_another_tenant() -> anyhow::Result<()> {
         ensure!(code.is_none(), "a late shard was rejected: {code:?}");
 
         cluster.wait_until(WAIT_TIMEOUT, "the denials to be audited", || {
-            let log = admin(cluster, "audit show --tenant clinic --json")?;
+            let log = admin(cluster, "security audit show --tenant clinic --json")?;
             Ok(["read-shard", "write-shard"].iter().all(|action| {
                 log.lines()
                     .any(|line| line.contains(action) && line.contains("gateway/demo"))
@@ -302,7 +302,7 @@ fn gateway_cannot_misuse_site_cache() -> anyhow::Result<()> {
         admin(
             cluster,
             &format!(
-                "cache warm {STUDY} --tenant clinic --wait --in-site {}",
+                "storage cache warm {STUDY} --tenant clinic --wait --in-site {}",
                 node.site
             ),
         )?;
@@ -348,7 +348,7 @@ fn forged_rewrap_cannot_make_held_object_unreadable() -> anyhow::Result<()> {
     let mut cluster = prepare()?;
     let dir = cluster.processes.dir.clone();
     fs::copy(dir.join("pki/keyring.toml"), dir.join("old.toml"))?;
-    admin(&cluster, "key rotate --activate-after 100ms")?;
+    admin(&cluster, "security key rotate --activate-after 100ms")?;
     fs::copy(
         dir.join("pki/ca.pem"),
         dir.join(KEYLESS_NODE).join("ca.pem"),
@@ -359,7 +359,10 @@ fn forged_rewrap_cannot_make_held_object_unreadable() -> anyhow::Result<()> {
     start(&mut cluster)?;
     cluster.run(|cluster| {
         gateway(cluster, &(put_arguments("held") + " --keyring old.toml"))?;
-        admin(cluster, &format!("hold place case-1 {STUDY} --reason case"))?;
+        admin(
+            cluster,
+            &format!("retention hold place case-1 {STUDY} --reason case"),
+        )?;
         let commit = commit_record(cluster, "main", "held")?;
         let before = commit.encryption.key.clone();
         let forged = Rewrap {
@@ -429,7 +432,10 @@ fn fencing_every_volume_leaves_objects_readable() -> anyhow::Result<()> {
         gateway(cluster, &put_arguments("kept"))?;
         let layout = cluster.layout()?;
         for volume in layout.volumes.keys() {
-            admin(cluster, &format!("volume fence {volume} --yes --force"))?;
+            admin(
+                cluster,
+                &format!("node volume fence {volume} --yes --force"),
+            )?;
         }
         let operator = Attacker::new(cluster, "operator-admin")?;
         // Repair may have emptied the first volume before the others were fenced, so the
@@ -466,11 +472,14 @@ fn restart_with_keyring(cluster: &mut TestCluster, keyring: &str) -> anyhow::Res
 #[test]
 fn rotation_with_restricted_keyrings_leaves_nothing_unreadable() -> anyhow::Result<()> {
     let mut cluster = prepare()?;
-    admin(&cluster, "key restrict main --out old.toml")?;
-    admin(&cluster, "key rotate --activate-after 100ms")?;
-    admin(&cluster, "key restrict main --out new.toml")?;
+    admin(&cluster, "security key restrict main --out old.toml")?;
+    admin(&cluster, "security key rotate --activate-after 100ms")?;
+    admin(&cluster, "security key restrict main --out new.toml")?;
     ensure_fails(
-        admin(&cluster, "key restrict main --out pki/keyring.toml"),
+        admin(
+            &cluster,
+            "security key restrict main --out pki/keyring.toml",
+        ),
         &["not a restricted keyring"],
     )?;
     start(&mut cluster)?;
@@ -483,22 +492,22 @@ fn rotation_with_restricted_keyrings_leaves_nothing_unreadable() -> anyhow::Resu
             ),
             &["clinic"],
         )?;
-        admin(cluster, "access-key create viewer --keyring old.toml")?;
+        admin(cluster, "access key create viewer --keyring old.toml")?;
         cluster.wait_until(WAIT_TIMEOUT, "the leader to rewrap the keys", || {
             ensure_fails(
-                admin(cluster, "key retire"),
-                &["viewer", "access-key rotate"],
+                admin(cluster, "security key retire"),
+                &["viewer", "access key rotate"],
             )?;
             Ok(true)
         })?;
-        admin(cluster, "access-key rotate viewer")?;
-        ensure_contains(&admin(cluster, "key retire")?, &["Retired"])?;
+        admin(cluster, "access key rotate viewer")?;
+        ensure_contains(&admin(cluster, "security key retire")?, &["Retired"])?;
 
         // A restart is faster than waiting for the nodes to reload the keyring.
         cluster.processes.kill(|_| true)?;
         cluster.processes.start(|_| true)?;
         cluster.wait_until_ready(WAIT_TIMEOUT)?;
-        admin(cluster, "key restrict main --out new.toml")?;
+        admin(cluster, "security key restrict main --out new.toml")?;
         ensure_readable(cluster, "early", "new.toml")?;
         ensure_fails(
             gateway(cluster, &(put_arguments("late") + " --keyring old.toml")),
@@ -513,7 +522,7 @@ fn rotation_with_restricted_keyrings_leaves_nothing_unreadable() -> anyhow::Resu
         }
         admin(
             cluster,
-            "key rotate --activate-after 100ms --keyring next/keyring.toml",
+            "security key rotate --activate-after 100ms --keyring next/keyring.toml",
         )?;
         let put_next = put_arguments("next") + " --keyring next/keyring.toml";
         let mut attempt = 0;
@@ -545,7 +554,7 @@ fn rotation_with_restricted_keyrings_leaves_nothing_unreadable() -> anyhow::Resu
     })
 }
 
-const RESET: &str = "policy reset --admin operator/admin";
+const RESET: &str = "access policy reset --admin operator/admin";
 
 /// Waits until the leader has pinned the root key, without which a reset fails.
 fn wait_for_pin(cluster: &TestCluster) -> anyhow::Result<()> {
@@ -558,15 +567,18 @@ fn wait_for_pin(cluster: &TestCluster) -> anyhow::Result<()> {
 #[test]
 fn recovery_shares_end_a_lockout() -> anyhow::Result<()> {
     let mut cluster = prepare()?;
-    admin(&cluster, "pki issue pki --role operator thief")?;
-    admin(&cluster, "key export --shares 2 --threshold 2 --out parts")?;
+    admin(&cluster, "security pki issue pki --role operator thief")?;
+    admin(
+        &cluster,
+        "security key export --shares 2 --threshold 2 --out parts",
+    )?;
     start(&mut cluster)?;
     cluster.run(|cluster| {
         wait_for_pin(cluster)?;
         admin(cluster, "access grant operator/thief access-admin --all-tenants --unattended")?;
         let block = "access block operator/admin --cert pki/operator-thief.pem --key pki/operator-thief.key";
         admin(cluster, block)?;
-        ensure_fails(admin(cluster, "policy show"), &["blocked"])?;
+        ensure_fails(admin(cluster, "access policy show"), &["blocked"])?;
 
         let root = RootKey::load(&cluster.processes.pki_dir().join("recovery.key"))?;
         let id = load_credentials(&cluster.processes.pki_dir(), "operator-admin")?.cluster();
@@ -606,7 +618,7 @@ fn recovery_shares_end_a_lockout() -> anyhow::Result<()> {
 
         admin(cluster, &format!("{RESET} parts/share-1.txt parts/share-2.txt"))?;
         ensure_fails(admin(cluster, block), &["access-admin"])?;
-        ensure_contains(&admin(cluster, "audit show --action reset-policy")?, &["operator/admin"])
+        ensure_contains(&admin(cluster, "security audit show --action reset-policy")?, &["operator/admin"])
     })
 }
 
@@ -620,7 +632,7 @@ fn node_ignores_keyring_of_another_root_key() -> anyhow::Result<()> {
     fs::write(dir.join("forged/root"), "7".repeat(64))?;
     admin(
         &cluster,
-        "key import forged/root --keyring forged/keyring.toml",
+        "security key import forged/root --keyring forged/keyring.toml",
     )?;
     start(&mut cluster)?;
     cluster.run(|cluster| {

@@ -29,7 +29,7 @@ fn run_case(case: &str) -> anyhow::Result<()> {
             Ok(response.is_ok_and(|(status, _)| status == 200))
         })?;
 
-        let arguments = "access-key create hostile --json";
+        let arguments = "access key create hostile --json";
         let access_key = output(cluster.admin().args(arguments.split(' ')))?;
         let access_key: Value = serde_json::from_str(&access_key)?;
         let field = |name: &str| access_key[name].as_str().context("incomplete access key");

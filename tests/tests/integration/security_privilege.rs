@@ -143,10 +143,10 @@ fn node_certificate_cannot_read_phi(
         format!("study get {STUDY} --out stolen"),
         format!("object get {DOCUMENT} --out stolen-note"),
         format!(
-            "share create {STUDY} --gateway https://example.org --recipient thief --purpose treatment"
+            "exchange share create {STUDY} --gateway https://example.org --recipient thief --purpose treatment"
         ),
-        "audit show".to_owned(),
-        "policy show".to_owned(),
+        "security audit show".to_owned(),
+        "access policy show".to_owned(),
     ] {
         let denial = ["PV-PERMISSION-DENIED", "node/c1 cannot"];
         ensure_fails(run_as(cluster, "node-c1", &arguments), &denial).context(arguments)?;
@@ -378,10 +378,10 @@ fn operator_role_cannot_reach_phi() -> anyhow::Result<()> {
         for arguments in [
             "find PHANTOM".to_owned(),
             format!("study get {STUDY} --out stolen"),
-            format!("share create {STUDY} --gateway https://example.org --recipient thief --purpose treatment"),
-            "audit show".to_owned(),
+            format!("exchange share create {STUDY} --gateway https://example.org --recipient thief --purpose treatment"),
+            "security audit show".to_owned(),
             "access grant operator/ops reader".to_owned(),
-            "access-key create thief".to_owned(),
+            "access key create thief".to_owned(),
         ] {
             ensure_fails(operator(&arguments), &["PV-PERMISSION-DENIED"]).context(arguments)?;
         }
@@ -417,14 +417,14 @@ fn new_cluster_denies_by_default() -> anyhow::Result<()> {
     cluster.run(|cluster| {
         admin(cluster, "cluster init --if-not-exists --sites 1,1,1")?;
         cluster.wait_until_ready(WAIT_TIMEOUT)?;
-        let policy = admin(cluster, "policy show")?;
+        let policy = admin(cluster, "access policy show")?;
         ensure!(policy.matches("[[grants]]").count() == 1, "{policy}");
         let pki = cluster.processes.pki_dir();
         cluster
             .processes
             .issue_certificate(&pki, "operator", "other")?;
         for (stem, arguments) in [
-            ("operator-other", "policy show"),
+            ("operator-other", "access policy show"),
             ("operator-admin", "ls"),
             ("gateway-demo", PUT_DOCUMENT),
             ("gateway-demo", "ls"),

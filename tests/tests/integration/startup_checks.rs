@@ -96,7 +96,7 @@ fn wrong_certificate_prevents_startup() -> anyhow::Result<()> {
             cluster,
             "../pki/ca.pem",
             "../pki/none.pem",
-            &["none.pem", "pacsvault pki issue"],
+            &["none.pem", "pacsvault security pki issue"],
         )?;
         expect_config_error(
             cluster,

@@ -1,4 +1,4 @@
-"""Tests bulk imports with `study put`, `media import` and `backup recover`.
+"""Tests bulk imports with `study put`, `exchange media import` and `backup recover`.
 
 Usage: bulk_import.py BIN_DIR FIRST_CLUSTER_DIR SECOND_CLUSTER_DIR
 """
@@ -76,13 +76,13 @@ def new_studies_are_packed():
     check_one_pack("1.1")
     receipts = [str(path) for path in Path("receipts").iterdir()]
     assert len(receipts) == 2 * COUNT
-    cli(f"receipt verify {' '.join(receipts)}")
+    cli(f"object receipt verify {' '.join(receipts)}")
     put("1.1", files=COUNT, packed=0, already_stored=COUNT)
 
 
 def other_clusters_import_media_and_backups():
-    cli("media export --study 1.1 --as-received --out medium", config="admin")
-    cli(f"media import medium --allow-unknown --trust-ca {FIRST}/pki/ca.pem --yes", SECOND)
+    cli("exchange media export --study 1.1 --as-received --out medium", config="admin")
+    cli(f"exchange media import medium --allow-unknown --trust-ca {FIRST}/pki/ca.pem --yes", SECOND)
     check_one_pack("1.1", SECOND)
     Path("password").write_text("a password")
     cli("backup init", config="backup")
@@ -93,7 +93,7 @@ def other_clusters_import_media_and_backups():
 
 def deleted_studies_are_stored_with_single_writes():
     cli("access grant gateway/* auditor", config="admin")
-    for command in ("study put 1.1", "media import medium --yes", "backup recover --study 1.1 --yes"):
+    for command in ("study put 1.1", "exchange media import medium --yes", "backup recover --study 1.1 --yes"):
         cli("study delete 1.1 --yes")
         cli(command)
         check_content("1.1")
@@ -138,7 +138,7 @@ def options_prevent_packing():
 
 
 def patient_hold_protects_imported_study():
-    cli("hold place case-1 --patient P1.2 --reason litigation", config="admin")
+    cli("retention hold place case-1 --patient P1.2 --reason litigation", config="admin")
     write_instances("1.8", PatientID="P1.2")
     put("1.8", packed=COUNT)
     assert "case-1" in json.dumps(cli("explain 1.8", config="admin"))

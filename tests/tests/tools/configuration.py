@@ -46,21 +46,21 @@ def is_reported_as_failing():
 cli("access revoke ae/* reader writer")
 # pynetdicom reports a very quick rejection as an abort, so the record of the gateway is the evidence.
 assert not associate(FIRST).is_established
-caller = json.loads(cli("peer list --json"))
+caller = json.loads(cli("gateway peer list --json"))
 cli(caller["failures"][0]["detail"].split("`")[1].replace("'", "").removeprefix("pacsvault"))
 
 for _ in range(3):
     assert not associate(SECOND, PRIVATE_CLASS).is_established
-assert f"{PRIVATE_CLASS} (needs accept_private)" in cli("peer show CT1")
+assert f"{PRIVATE_CLASS} (needs accept_private)" in cli("gateway peer show CT1")
 wait_until("health names the peer", is_reported_as_failing)
 
 # A file keeps the other peers, and also applies to open associations.
 associations = [associate(FIRST), associate(SECOND)]
 Path("cluster.toml").write_text(f'tenants.main.issuer = "NORTH"\npeers.VIEWER.address = "127.0.0.1:{RECEIVER}"')
-assert "NORTH" in cli("config diff cluster.toml", 1)
-cli("config apply cluster.toml")
-cli("config set tenants.main.issuer=SOUTH healing.down_after=1ms", 2)
-cli("config diff cluster.toml")
+assert "NORTH" in cli("cluster config diff cluster.toml", 1)
+cli("cluster config apply cluster.toml")
+cli("cluster config set tenants.main.issuer=SOUTH healing.down_after=1ms", 2)
+cli("cluster config diff cluster.toml")
 assert [store(association, "1.1") for association in associations] == [0, 0]
 wait_until("health recovers", lambda: not is_reported_as_failing())
 
@@ -70,19 +70,19 @@ receiver = AE("VIEWER")
 receiver.add_supported_context(RawDataStorage, ImplicitVRLittleEndian)
 handlers = [(evt.EVT_C_STORE, lambda event: received.append(event.dataset.IssuerOfPatientID) or 0)]
 server = receiver.start_server(("127.0.0.1", RECEIVER), block=False, evt_handlers=handlers)
-assert cli("peer echo VIEWER", 1).count("does not support C-ECHO") == 2
+assert cli("gateway peer echo VIEWER", 1).count("does not support C-ECHO") == 2
 cli("study send 1.1 --to VIEWER")
 assert received == ["NORTH", "NORTH"], received
-assert "ae/VIEWER" in cli("audit show --action export --actor operator/admin --json")
+assert "ae/VIEWER" in cli("security audit show --action export --actor operator/admin --json")
 
 # Canceling a job stops its transfer.
 assert {store(associations[0], "1.2") for _ in range(40)} == {0}
 server.bind(evt.EVT_C_STORE, lambda _: received.append(time.sleep(0.5)) or 0)
-latest_job = lambda: json.loads(cli("job list --json").splitlines()[-1])
+latest_job = lambda: json.loads(cli("cluster job list --json").splitlines()[-1])
 with ThreadPoolExecutor() as executor:
     sending = executor.submit(cli, "study send 1.2 --to VIEWER", 1)
     wait_until("the job reports progress", lambda: (job := latest_job())["state"] == "running" and job["done"])
-    cli(f"job cancel {latest_job()['job']}")
+    cli(f"cluster job cancel {latest_job()['job']}")
     assert "canceled" in sending.result()
 wait_until("the transfer ends", lambda: not server.active_associations)
 assert len(received) < 40, len(received)
@@ -91,7 +91,7 @@ cli("access revoke operator/* reader curator --all-tenants")
 assert "PV-PERMISSION-DENIED" in cli("study send 1.1 --to VIEWER", 1)
 server.shutdown()
 
-cli("peer remove CT1")
+cli("gateway peer remove CT1")
 assert [store(association, "1.2") for association in associations] == [None, None]
-assert len(cli("config history --json").splitlines()) == 3
-assert len(cli("audit show --action set-config --json").splitlines()) == 3
+assert len(cli("cluster config history --json").splitlines()) == 3
+assert len(cli("security audit show --action set-config --json").splitlines()) == 3

@@ -69,7 +69,7 @@ def pixels(study):
 
 
 def decide(study, keep, fails=None):
-    cli(f"conflict accept {conflicts_of(study)['pending-version']['conflict']} --use {keep} --yes", fails)
+    cli(f"patient conflict accept {conflicts_of(study)['pending-version']['conflict']} --use {keep} --yes", fails)
 
 
 def of_patient(patient_id, **options):
@@ -108,7 +108,7 @@ def peer_supersedes_only_its_own_instances():
         study = original.StudyInstanceUID
         assert c_store(original, first) == 0
         if is_held:
-            cli(f"hold place case-1 {study}")
+            cli(f"retention hold place case-1 {study}")
         assert c_store(changed(original, PixelData=bytes(16)), "EDITOR") == 0
         assert (pixels(study) == [bytes(16)]) == is_replaced == (not conflicts_of(study))
     decide(study, "pending", fails="legal hold")
@@ -157,7 +157,7 @@ def orthanc_amends_and_returns_a_study():
     study = uid.generate_uid(None)
     for syntax in [uid.ExplicitVRLittleEndian, uid.ImplicitVRLittleEndian]:
         store(image("P7", JANE, study, syntax=syntax, Rows=32, Columns=32, PixelData=os.urandom(1024)))
-    changes = ["patient update P7 PatientName=Müller^Jane --yes", "patient merge P7 P8 --yes", f"pack run {study}", "status"]
+    changes = ["patient update P7 PatientName=Müller^Jane --yes", "patient merge P7 P8 --yes", f"storage pack run {study}", "status"]
     for count, change in enumerate(changes, 3):
         post("modalities/archive/move", json={"Level": "Study", "Resources": [{"StudyInstanceUID": study}]})
         [fetched] = post("tools/find", json={"Level": "Study", "Query": {}})

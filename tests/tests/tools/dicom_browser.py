@@ -259,7 +259,7 @@ def search_finds_ids_names_and_accession_numbers(page, _):
     ]:
         search(page, text)
         assert listed_studies(page) == expected, text
-    run_cli(f"label add teaching {TARO_STUDY}")
+    run_cli(f"study label add teaching {TARO_STUDY}")
     page.fill("#label", "Teaching")
     search(page, "4711")
     assert listed_studies(page) == [TARO_STUDY] and "Labels: teaching" in page.text("#studies")
@@ -375,7 +375,7 @@ def failures_are_explained_in_the_viewport(page, _):
 
 
 def create_link(options=""):
-    [share] = run_cli(f"share create {ANNA_STUDY} --recipient test --gateway {WEB} {options}")
+    [share] = run_cli(f"exchange share create {ANNA_STUDY} --recipient test --gateway {WEB} {options}")
     return share["link"]
 
 

@@ -1,4 +1,4 @@
-"""Tests `pacsvault research export` with a marker in every attribute of PS3.15 Table E.1-1.
+"""Tests `pacsvault exchange research export` with a marker in every attribute of PS3.15 Table E.1-1.
 
 The table comes from dicom-anonymizer. pydicom, Pillow, DCMTK and dciodvfy read the exported files.
 
@@ -62,7 +62,7 @@ class Export:
 
     def __init__(self, study, options="", key="trial.key"):
         self.directory = Path(f"export-{next(NUMBERS)}")
-        rows = cli(f"research export StudyInstanceUID={ROOT}.{study} --project-key {key} --out {self.directory} {options}")
+        rows = cli(f"exchange research export StudyInstanceUID={ROOT}.{study} --project-key {key} --out {self.directory} {options}")
         self.excluded = {int(row["key"].rsplit(".", 1)[1]): row["excluded"] for row in rows if "key" in row}
         self.losses = {Path(row["series"]): row["private_loss"] for row in rows if "series" in row}
         files = [path for path in self.directory.rglob("*") if path.is_file()]
@@ -266,8 +266,8 @@ def private_data_is_retained_or_reported():
 def key_determines_the_output():
     export = Export(1)
     assert Export(1, "--via-node").content() == export.content()
-    cli("research create-key other.key")
-    cli("research create-key other.key", exit_code=1)
+    cli("exchange research create-key other.key")
+    cli("exchange research create-key other.key", exit_code=1)
     assert Path("other.key").stat().st_mode & 0o077 == 0
     assert not set(Export(1, key="other.key").paths[0].parts) & set(export.paths[0].parts)
 
@@ -370,11 +370,11 @@ def unsafe_arguments_are_rejected():
         *(f"--all --out new --keep-attribute {name}" for name in ("PatientName", "00100020", "AccessionNumber", "InstitutionName", "Unknown")),
         f"--all --out new --reviewed-sop-class {uid.BasicTextSRStorage}",
     ):
-        cli(f"research export --project-key trial.key {arguments}", exit_code=2)
+        cli(f"exchange research export --project-key trial.key {arguments}", exit_code=2)
 
 
 def export_is_audited_under_the_original_study():
-    records = [row for row in cli("audit show --action export", "admin") if row["resource"] == f"main/{ROOT}.5"]
+    records = [row for row in cli("security audit show --action export", "admin") if row["resource"] == f"main/{ROOT}.5"]
     assert {row["detail"] for row in records} == {"project/trial", "project/trial+reviewed"}, records
     assert {row["purpose"] for row in records} == {"research"}
 

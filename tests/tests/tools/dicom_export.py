@@ -134,8 +134,8 @@ def command_line_applies_the_view():
     rows = run_cli(f"study get {study.uid} --original --out original")
     assert read_files("original") == study.stored
     [digest] = [row["digest"] for row in rows if row.get("key") == rejected_key]
-    run_cli(f"receipt get {rejected_key} --out rejected.receipt")
-    assert digest in json.dumps(run_cli("receipt verify rejected.receipt"))
+    run_cli(f"object receipt get {rejected_key} --out rejected.receipt")
+    assert digest in json.dumps(run_cli("object receipt verify rejected.receipt"))
 
 
 def medium_contents(name):
@@ -152,7 +152,7 @@ def default_medium_has_only_the_correct_patient():
     study.correct()
     # The audit log, which has whole seconds, must show that the correction preceded the export.
     time.sleep(1)
-    run_cli(f"media export --patient R{study.patient} --out edited --name edited")
+    run_cli(f"exchange media export --patient R{study.patient} --out edited --name edited")
     patients, files = medium_contents("edited")
     assert patients == {(f"R{study.patient}", RIGHT_NAME)} and set(files) == study.visible
     assert {str(parse(file).PatientName) for file in files.values()} == {RIGHT_NAME}
@@ -160,34 +160,34 @@ def default_medium_has_only_the_correct_patient():
     for path in filter(Path.is_file, Path("edited").rglob("*")):
         assert WRONG_NAME.encode() not in path.read_bytes(), path
     assert not Path("edited/data/OTHER").exists()
-    assert run_cli("media import edited")[0]["identical"] == 3
+    assert run_cli("exchange media import edited")[0]["identical"] == 3
     run_cli(f"study delete {study.uid} --yes")
-    run_cli("media import edited --yes")
+    run_cli("exchange media import edited --yes")
     run_cli(f"study get {study.uid} --out imported")
     assert read_files("imported") == files
 
     # Without the fingerprint, nothing authenticates the edited files.
-    run_cli("media retire edited --yes")
-    assert "cannot authenticate" in run_cli("media import edited --allow-unknown --yes", succeeds=False)
-    [report] = run_cli("media verify edited --offline")
+    run_cli("exchange media retire edited --yes")
+    assert "cannot authenticate" in run_cli("exchange media import edited --allow-unknown --yes", succeeds=False)
+    [report] = run_cli("exchange media verify edited --offline")
     assert any("corrections" in check for check in report["not_checked"]), report
 
 
 def archive_medium_restores_the_stored_bytes():
     study = Study()
     study.merge()
-    run_cli(f"media export --study {study.uid} --as-received --out archive --name archive")
+    run_cli(f"exchange media export --study {study.uid} --as-received --out archive --name archive")
     assert medium_contents("archive") == ({(f"R{study.patient}", RIGHT_NAME)}, study.stored)
     assert RIGHT_NAME in Path("archive/data/CORRECT.TXT").read_text()
     study.reject()
     before = study.wado_files()
     run_cli(f"study delete {study.uid} --yes")
-    assert run_cli("media import archive --yes")[-1]["rejected"] == 1
+    assert run_cli("exchange media import archive --yes")[-1]["rejected"] == 1
     run_cli(f"study get {study.uid} --original --out restored")
     assert read_files("restored") == {instance: study.stored[instance] for instance in before}
     # The merge applies only if the import has restored the assigned issuer.
     study.wado_files()
-    run_cli(f"media export --study {study.uid} --as-received --out later --name later")
+    run_cli(f"exchange media export --study {study.uid} --as-received --out later --name later")
     assert set(medium_contents("later")[1]) == study.visible
 
 

@@ -34,10 +34,10 @@ def cli(line):
 
 
 def shorten_stability_delay():
-    command = [BIN_DIR / "pacsvault", "--config", "admin.toml", "policy", "show"]
+    command = [BIN_DIR / "pacsvault", "--config", "admin.toml", "access", "policy", "show"]
     policy = subprocess.check_output(command, cwd=CLUSTER_DIR, text=True)
     (CLUSTER_DIR / "policy.toml").write_text(f'{policy}\n[[tenants]]\nname = "main"\nstudy_stable_after = "1s"\n')
-    cli("policy apply policy.toml --yes")
+    cli("access policy apply policy.toml --yes")
 
 
 class Gateway:
@@ -108,7 +108,7 @@ class Consumer:
 
 def check_failover(gateway, consumer):
     def kill_leader():
-        os.kill(int(NODE_PIDS[cli("repair status")[0]["leader"]]), signal.SIGKILL)
+        os.kill(int(NODE_PIDS[cli("storage repair status")[0]["leader"]]), signal.SIGKILL)
 
     def restart_gateway():
         gateway.kill()
@@ -126,7 +126,7 @@ def check_failover(gateway, consumer):
     assert sorted(consumer.stored()) == sorted(INSTANCES), consumer.stored()
     assert [event["sequence"] for event in consumer.events] == list(range(1, len(consumer.events) + 1))
     assert all(event["calling_ae_titles"] == ["CT1"] and not event["imported"] for event in consumer.events)
-    assert cli("feed show") == consumer.events
+    assert cli("exchange feed show") == consumer.events
 
 
 def check_cursors(consumer):
@@ -142,7 +142,7 @@ def check_cursors(consumer):
 def check_access():
     cli("access revoke web/* reader")
     wait_until("the denial", lambda: HTTP.get("/api/feed").status_code == 403)
-    records = cli("audit show --action read-feed")
+    records = cli("security audit show --action read-feed")
     assert any(record.get("on_behalf_of", "").startswith("web/") and not record.get("denied") for record in records)
 
 

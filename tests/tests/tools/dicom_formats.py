@@ -39,7 +39,7 @@ def store_studies():
 
 def inventory_flags_formats_at_risk():
     store_studies()
-    rows = run_cli("format inventory")
+    rows = run_cli("storage format inventory")
     fields = ["transfer_syntax", "year", "instances", "flags"]
     assert {row["sop_class"]: [row[field] for field in fields] for row in rows} == {
         uid.MRImageStorage: [uid.ExplicitVRBigEndian, 2004, 1, ["retired-syntax"]],
@@ -50,7 +50,7 @@ def inventory_flags_formats_at_risk():
         PRIVATE_CLASS: [PRIVATE_SYNTAX, None, 1, ["private-class", "private-syntax", "undecodable"]],
     }, rows
     assert sum(row["size_bytes"] for row in rows) == sum(path.stat().st_size for path in Path("formats").iterdir())
-    assert run_cli("format inventory --flagged") == [row for row in rows if row["flags"]]
+    assert run_cli("storage format inventory --flagged") == [row for row in rows if row["flags"]]
 
 
 if __name__ == "__main__":

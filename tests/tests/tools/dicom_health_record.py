@@ -123,7 +123,7 @@ def requests_are_authorized_and_audited(provider):
         fhir(ANNA_SEARCH, status, token)
         for path in ["IHEInvokeImageDisplay", "api/linked-studies"]:
             assert HTTP.get(f"{WEB}/{path}?{ANNA_LINK}", headers=bearer(token)).status_code == status
-    assert NEW in json.dumps(run_cli("audit show --action search --actor user/alice"))
+    assert NEW in json.dumps(run_cli("security audit show --action search --actor user/alice"))
 
 
 def link_parameters_select_studies():
@@ -228,7 +228,7 @@ def all_cases():
     store_studies()
     provider = Provider().trust()
     run_cli("access grant web/token reader")
-    run_cli(f"config set web.patient_id_systems {NORTH}=NORTH")
+    run_cli(f"cluster config set web.patient_id_systems {NORTH}=NORTH")
     start_gateway(SPARE_PORT, TOKEN)
     fhir_describes_studies()
     fhir_finds_only_the_named_patient()

@@ -291,9 +291,9 @@ def unauthorized_or_invalid_note_has_no_effect():
 def quality_rejections_can_be_exposed():
     blurred, unsafe = series(2)
     exposed = note(QUALITY, blurred)
-    admin("config set dicom.expose_quality_rejections true")
+    admin("cluster config set dicom.expose_quality_rejections true")
     store(blurred, unsafe, exposed, note(PATIENT_SAFETY, unsafe))
-    admin("config unset dicom.expose_quality_rejections")
+    admin("cluster config unset dicom.expose_quality_rejections")
     assert visible(blurred) == uids(blurred, exposed)
 
 

@@ -311,7 +311,7 @@ class Steps:
     def hold(self):
         patient = self.choose(self.model.patients)
         self.model.held_patients.add(patient)
-        return self.cli(f"hold place case-{next(self.numbers)} --patient {patient.label}")
+        return self.cli(f"retention hold place case-{next(self.numbers)} --patient {patient.label}")
 
     def erase(self):
         model = self.model
@@ -409,7 +409,7 @@ class Protocols:
         model = self.model
         if shareable := [study for study in model.studies if len(model.survivors(study, study.visible())) == 1]:
             study = self.rng.choice(shareable)
-            [created] = run_cli(f"share create {study.uid} --recipient Dr.Quist --download")
+            [created] = run_cli(f"exchange share create {study.uid} --recipient Dr.Quist --download")
             secret = created["link"].split("#")[1]
             self.links.append((secret, study, list(study.instances), model.survivors(study, study.visible())))
         for secret, study, instances, survivors in self.links:
@@ -434,16 +434,16 @@ class Protocols:
             run_cli(f"study get {study_uid} --out output/{study_uid}")
         self.check_files("study get", [dcmread(path) for path in Path("output").rglob("*.dcm")])
         selection = " ".join(f"--study {study_uid}" for study_uid in study_uids)
-        run_cli(f"media export {selection} --out output/medium")
+        run_cli(f"exchange media export {selection} --out output/medium")
         records = list(FileSet("output/medium/data/DICOMDIR"))
-        self.check_files("media export", [record.load() for record in records])
+        self.check_files("exchange media export", [record.load() for record in records])
         for record in records:
             assert (record.PatientID, record.PatientName) == (record.load().PatientID, record.load().PatientName)
         shutil.rmtree("output")
 
     def compare_holds(self):
-        held = {row["scope"].split("/")[-1] for row in run_cli("hold list")} & set(self.study_uids())
-        check_equal("hold list", held, [study.uid for study in self.model.studies if study.is_held])
+        held = {row["scope"].split("/")[-1] for row in run_cli("retention hold list")} & set(self.study_uids())
+        check_equal("retention hold list", held, [study.uid for study in self.model.studies if study.is_held])
 
     def wait_for_search_index(self):
         """The search index is updated asynchronously, so the searches are repeated until they match."""
@@ -496,7 +496,7 @@ class Failover:
 
     def kill_leader(self):
         wait_until("a healthy cluster", self.is_healthy, 120)
-        [status] = run_cli("repair status")
+        [status] = run_cli("storage repair status")
         self.name = status["leader"]
         os.kill(self.pids[self.name], signal.SIGKILL)
         wait_until("a new leader", lambda: HTTP.get(f"{WEB}/api/conflicts").status_code == 200, 120)
@@ -583,7 +583,7 @@ def review_queue():
             assert not re.search("Archer|Baker|Cook|19700101|19800202", response.text), response.text
 
         for conflict in conflicts:
-            run_cli(f"conflict accept {conflict} --yes")
+            run_cli(f"patient conflict accept {conflict} --yes")
         page.open(f"{WEB}/#/review")
         page.wait_for_text("No conflicts await review.", "#main")
     wait_until("the metric", lambda: not open_conflict_metric())

@@ -176,7 +176,7 @@ def custody(study):
 
 def conflicts_of(study):
     """Returns the open conflicts that involve a study, by kind."""
-    details = [cli(f"conflict show {row['conflict']}")[0] for row in cli("conflict list")]
+    details = [cli(f"patient conflict show {row['conflict']}")[0] for row in cli("patient conflict list")]
     return {
         conflict["kind"]: conflict
         for conflict in details
@@ -254,7 +254,7 @@ def shared_id_is_ambiguous():
     plan = cli("patient erase --patient 100 --yes", fails="PV-AMBIGUOUS-PATIENT")
     assert planned_people(plan) == {("Doe^Jane", "19800214"), ("Roe^John", "19500101")}, plan
     conflict = conflicts_of(johns)["demographics"]["conflict"]
-    assert_prints(f"conflict show {conflict}", "Roe^John", "IssuerOfPatientID=")
+    assert_prints(f"patient conflict show {conflict}", "Roe^John", "IssuerOfPatientID=")
 
     cli(f"study correct {johns} IssuerOfPatientID=SOUTH --reason 'other clinic'")
     assert not conflicts_of(janes) and identities(johns) == [("100", JOHN)]
@@ -290,17 +290,17 @@ def erased_study_is_flagged_when_it_returns():
     wait_until("the study is accepted", lambda: c_store(dataset) == 0)
     conflict = conflicts_of(study)["erased-study"]
     assert conflict["remedies"][0]["command"] == f"pacsvault patient erase --study {study}", conflict
-    cli(f"conflict accept {conflict['conflict']}")
+    cli(f"patient conflict accept {conflict['conflict']}")
     assert conflicts_of(study)
-    cli(f"conflict accept {conflict['conflict']} --yes")
+    cli(f"patient conflict accept {conflict['conflict']} --yes")
     assert not conflicts_of(study) and "accept-conflict" in custody(study)
 
 
 def hold_follows_the_patient():
     studies = [store(image("H1", JANE))]
-    assert planned_people(cli("hold place case-17 --patient H1")) == {("Doe^Jane", "19800214")}
-    cli("hold place case-18 --patient H2", fails="PV-NOT-FOUND")
-    cli("hold place case-18 --patient H2@")
+    assert planned_people(cli("retention hold place case-17 --patient H1")) == {("Doe^Jane", "19800214")}
+    cli("retention hold place case-18 --patient H2", fails="PV-NOT-FOUND")
+    cli("retention hold place case-18 --patient H2@")
     studies += [store(image("H1", JANE)), store(image("TEMP17", UNKNOWN)), store(image("H3", JOHN))]
     cli("patient merge TEMP17 H1 --yes")
     cli(f"study correct {studies[-1]} PatientID=H1 --reason mistaken")
@@ -308,7 +308,7 @@ def hold_follows_the_patient():
     cli("patient erase --patient H1 --yes", fails="4 of 4")
     cli("patient erase --patient H2 --yes", fails="1 of 1")
     assert all(retrieve(study) for study in [*studies, future])
-    holds = {(hold["scope"], hold["on_patient"]) for hold in cli("hold list") if hold["name"] == "case-17"}
+    holds = {(hold["scope"], hold["on_patient"]) for hold in cli("retention hold list") if hold["name"] == "case-17"}
     assert holds == {("main", True), *((f"main/{study}", False) for study in studies)}, holds
     assert all(study["holds"] == ["case-17"] for study in cli("patient show H1")[0]["studies"])
 
@@ -449,18 +449,18 @@ def interrupted_move_can_be_completed():
     store(bad)
     job = cli(f"study move {source} {target} --yes", fails="cannot copy")[-1]["job"]
     wait_until("the failure is reported", lambda: f"move job {job} has failed" in health_report())
-    assert_prints(f"job show {job}", "failed: cannot copy")
+    assert_prints(f"cluster job show {job}", "failed: cannot copy")
     assert len(retrieve(target)) > 1 and "reject" not in custody(source)
     cli(f"study split {source} --yes", fails="an interrupted move")
 
     cli(f"study reject {source} --instance {bad.SOPInstanceUID} --reason-code quality --yes")
     cli("patient merge I1 I3 --yes")
-    cli(f"job resume {job}")
-    cli(f"job wait {job}", fails="has changed since the plan")
+    cli(f"cluster job resume {job}")
+    cli(f"cluster job wait {job}", fails="has changed since the plan")
     cli("patient merge I1 I3 --undo --yes")
-    cli(f"job resume {job}")
-    cli(f"job wait {job}")
-    assert [row["done"] for row in cli("job list") if row["job"] == job] == [5]
+    cli(f"cluster job resume {job}")
+    cli(f"cluster job wait {job}")
+    assert [row["done"] for row in cli("cluster job list") if row["job"] == job] == [5]
     assert [copy.PixelData for copy in retrieve(target)[:-1]] == [original.PixelData for original in intact]
     assert not retrieve(source)
 

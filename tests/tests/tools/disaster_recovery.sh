@@ -19,7 +19,7 @@ populate() {
   mkdir -p outside/receipts && cp pki/gateway-demo.* outside/
   for seed in 1 2 3; do pacsvault study generate "study-$seed" --seed $seed --slices "$([ "$FULL" ] && echo 700 || echo 3)"; done
   gateway study put study-1 study-2 study-3 --receipts outside/receipts
-  pacsvault pack run
+  pacsvault storage pack run
   pacsvault ls --json | jq -r .study > outside/studies
   local kept=$(study 1)
   local changed=$(study 2)
@@ -29,7 +29,7 @@ populate() {
   put_note "$kept" old && sleep 1 && local then=$(date -u +%FT%TZ) && sleep 1
   put_note "$kept" new && pacsvault study restore "$kept" --as-of "$then" --yes
   pacsvault study correct "$changed" PatientID=RIGHT-7 --reason "wrong patient"
-  pacsvault profile set 'twice=1+1:1 node'
+  pacsvault storage profile set 'twice=1+1:1 node'
   pacsvault --tenant lab object put note.txt --bucket results --name '../a/B.txt' --profile twice
   : > empty && pacsvault --tenant lab object put empty --bucket results
   if [ "$FULL" ]; then mkdir many && (cd many && seq 17000 | split -l 1 -a 4) && pacsvault --tenant lab object put many --bucket many --jobs 32 > /dev/null; fi
@@ -37,14 +37,14 @@ populate() {
   pacsvault explain "$kept" --json | jq -e '.retention | length == 1'
   pacsvault retention remove gone --yes
   pacsvault retention add stays "StudyInstanceUID=$kept" --years 80 --yes
-  pacsvault --tenant lab hold place case-7 @results --reason "asked by the court"
-  pacsvault hold place brief "$(study 3)" --reason "to be erased"
-  expect_failure PV-APPROVAL-REQUIRED pacsvault hold release brief --yes
-  pacsvault pki issue pki --role operator second
-  pacsvault --cert pki/operator-second.pem --key pki/operator-second.key approval approve "$(pacsvault approval list --json | jq -r .request)"
+  pacsvault --tenant lab retention hold place case-7 @results --reason "asked by the court"
+  pacsvault retention hold place brief "$(study 3)" --reason "to be erased"
+  expect_failure PV-APPROVAL-REQUIRED pacsvault retention hold release brief --yes
+  pacsvault security pki issue pki --role operator second
+  pacsvault --cert pki/operator-second.pem --key pki/operator-second.key access approval approve "$(pacsvault access approval list --json | jq -r .request)"
   pacsvault access block gateway/stolen
   pacsvault access grant ae/CT1 writer
-  pacsvault pki issue pki --role backup nightly
+  pacsvault security pki issue pki --role backup nightly
   pacsvault study generate study-4 --seed 4 --slices 3
 }
 
@@ -56,16 +56,16 @@ change_identities() {
   local instance=$(pacsvault ls "$(study 4)" --json | jq -rs 'first.key | split("/") | last')
   pacsvault patient merge "$patient@NORTH" SURVIVOR@NORTH 'PatientName=Merged^Mia' --yes
   pacsvault patient update SURVIVOR@NORTH PatientBirthDate=19700131 --yes
-  pacsvault hold place case-8 --patient SURVIVOR@NORTH --reason "follows the patient"
+  pacsvault retention hold place case-8 --patient SURVIVOR@NORTH --reason "follows the patient"
   pacsvault study reject "$(study 4)" --instance "$instance" --reason-code patient-safety --yes
-  pacsvault label add teaching "$(study 4)"
+  pacsvault study label add teaching "$(study 4)"
 }
 
 # Captures all state that is visible to users.
 capture_state() {
   rm -rf "$1" && mkdir "$1"
   for tenant in main lab; do
-    pacsvault --tenant $tenant hold list --json
+    pacsvault --tenant $tenant retention hold list --json
     for place in $(pacsvault --tenant $tenant ls --json | jq -r '.study // "@" + .bucket'); do
       pacsvault --tenant $tenant ls "$place" --versions --json | jq -c 'del(.degraded, .survives)' | tee versions
       tail -n 5 versions | jq -r '"\(.version) \(.key)"' | while read -r version key; do
@@ -83,13 +83,13 @@ capture_state() {
   gateway find PatientID=RIGHT-7 --json | tee "$1/corrected" | grep "$(study 2)"
   gateway find PatientID=SURVIVOR PatientBirthDate=19700131 Label=teaching --json | grep "$(study 4)"
   [ "$(grep -rl Merged^Mia "$1/$(study 4)-current" | wc -l)" = 2 ]
-  pacsvault policy show --json | jq 'del(.version, .access_keys[]?.encrypted_secret) | .blocked -= ["node/a2"]' > "$1/policy"
+  pacsvault access policy show --json | jq 'del(.version, .access_keys[]?.encrypted_secret) | .blocked -= ["node/a2"]' > "$1/policy"
 }
 
 back_up() {
   capture_state outside/before
-  pacsvault audit verify --checkpoint outside/checkpoint --create-checkpoint
-  pacsvault audit export --out outside/audit
+  pacsvault security audit verify --checkpoint outside/checkpoint --create-checkpoint
+  pacsvault security audit export --out outside/audit
   pacsvault study history "$(study 2)" --json > outside/custody
   echo "a password" > password
   pacsvault backup init
@@ -102,7 +102,7 @@ back_up() {
 
 destroy_local_state() {
   rm -rf pki paper password admin.toml client.toml study-? many files [abc]1/*.pem [abc]1/*.key [abc]1/keyring.toml
-  expect_failure "2 provided, 3 required" pacsvault key restore keys.bundle --out pki shares/share-[13].txt
+  expect_failure "2 provided, 3 required" pacsvault security key restore keys.bundle --out pki shares/share-[13].txt
 }
 
 compare() {
@@ -110,17 +110,17 @@ compare() {
   pacsvault ls "$(study 3)" --json | jq -rs '.[:2][].key' | xargs -n 1 pacsvault object stat --json |
     jq -se 'length == 2 and .[0].write_id == .[1].write_id'
   # Packing must preserve the original times and origins that the recovery has restored.
-  pacsvault pack run "$(study 1)"
+  pacsvault storage pack run "$(study 1)"
   capture_state after
   diff -r outside/before after
-  cp outside/checkpoint checkpoint && pacsvault audit verify --checkpoint checkpoint
-  rm -f audit && pacsvault audit export --out audit
+  cp outside/checkpoint checkpoint && pacsvault security audit verify --checkpoint checkpoint
+  rm -f audit && pacsvault security audit export --out audit
   local records=$(($(wc -l < outside/audit) - 1))
   cmp <(head -n $records audit) <(head -n $records outside/audit)
   pacsvault study history "$(study 2)" --json > custody
   cmp outside/custody <(head -n "$(wc -l < outside/custody)" custody)
-  pacsvault audit show --action hold | grep "asked by the court"
-  pacsvault receipt verify outside/receipts/*
+  pacsvault security audit show --action hold | grep "asked by the court"
+  pacsvault object receipt verify outside/receipts/*
   expect_failure PV-UNDER-RETENTION pacsvault study delete "$(study 1)" --yes
   expect_failure PV-LEGAL-HOLD pacsvault --tenant lab object delete @results --yes
 }
@@ -152,7 +152,7 @@ recover_from_damaged_directory() {
   [ "$(LC_ALL=C ls files/pacs/buckets/locked/objects | xargs)" = "empty~v1 gone~v1 held same same~v1" ]
   unset RESTIC_REPOSITORY RESTIC_PASSWORD_FILE
   # A log signed under another CA, a modified log or an incomplete catalog must not put the cluster into recovery mode.
-  pacsvault pki init other
+  pacsvault security pki init other
   expect_failure PV-AUDIT-VERIFICATION-FAILED pacsvault backup recover --from-dir files --trust-ca other/ca.pem --yes
   cp -r files/catalog catalog && sed -i 's/"hold"/"read"/' files/catalog/audit/0*.jsonl
   expect_failure PV-AUDIT-VERIFICATION-FAILED pacsvault backup recover --from-dir files --yes
@@ -174,7 +174,7 @@ recover_from_damaged_directory() {
   [ "$(check_status unfinished-operations)" = critical ]
   expect_failure PV-RECOVERY-INCOMPLETE pacsvault backup recover --from-dir files --yes
   # Packing can free space before the recovery is resumed.
-  pacsvault pack run "$(study 1)"
+  pacsvault storage pack run "$(study 1)"
   grep 'report~v1' failure.txt && grep lab/buckets/results failure.txt || false
   expect_failure PV-PERMISSION-DENIED gateway ls
   expect_failure "disaster recovery is in progress" pacsvault study delete "$(study 3)" --yes
@@ -197,7 +197,7 @@ back_up_again() {
   pacsvault patient erase --study "$(study 3)" --yes
   pacsvault backup run
   restic --no-cache restore latest --include /catalog --target again
-  cat again/catalog/audit/*.jsonl > log && pacsvault audit verify log --checkpoint outside/checkpoint
+  cat again/catalog/audit/*.jsonl > log && pacsvault security audit verify log --checkpoint outside/checkpoint
   test -f again/catalog/audit/000000000000-*.jsonl
   jq -s -e "add | length == $reasons - 1" again/catalog/reasons/*.json
 }

@@ -61,7 +61,7 @@ def kill(*names):
 
 
 def token(arguments, fails=None):
-    return json.loads(run(f"host token {arguments} --json", fails).splitlines()[-1])["token"]
+    return json.loads(run(f"cluster host token {arguments} --json", fails).splitlines()[-1])["token"]
 
 
 def nodes():
@@ -95,14 +95,14 @@ def hosts_join_with_one_command_each():
     wait_until("the first configuration file", lambda: config_of("a1") or PROCESSES["create"].poll())
     start("a1")
     assert PROCESSES.pop("create").wait() == 0
-    run(f"config set certificates.lifetime {LIFETIME_S}s")
-    tokens = map(json.loads, run(f"host token {' '.join(HOSTS.values())} --json").splitlines())
+    run(f"cluster config set certificates.lifetime {LIFETIME_S}s")
+    tokens = map(json.loads, run(f"cluster host token {' '.join(HOSTS.values())} --json").splitlines())
     for name, issued in zip(HOSTS, tokens):
-        run(f"host join {issued['token']} {host_options(name, issued['role'])}")
+        run(f"cluster host join {issued['token']} {host_options(name, issued['role'])}")
         start(name)
-    run("peer add CT1 --source-addresses 127.0.0.0/8 --allow store")
+    run("gateway peer add CT1 --source-addresses 127.0.0.0/8 --allow store")
     wait_until("the first C-STORE", store)
-    run(f"host join {issued['token']} {host_options('spare', 'gateway')}", "already used by gateway")
+    run(f"cluster host join {issued['token']} {host_options('spare', 'gateway')}", "already used by gateway")
 
 
 def hosts_receive_only_the_secrets_of_their_role():
@@ -114,26 +114,26 @@ def hosts_receive_only_the_secrets_of_their_role():
 def bad_token_leaves_nothing_behind():
     options = host_options("spare")
     valid = token("node@a")
-    run(f"host join {valid[:-3]} {options}", "mistyped")
-    run(f"host join {valid} {options.replace('--name spare', '--name a1')}", "is in use")
-    run("host revoke-tokens")
-    run(f"host join {valid} {options}", "revoked")
+    run(f"cluster host join {valid[:-3]} {options}", "mistyped")
+    run(f"cluster host join {valid} {options.replace('--name spare', '--name a1')}", "is in use")
+    run("cluster host revoke-tokens")
+    run(f"cluster host join {valid} {options}", "revoked")
     assert not Path("spare").exists() and not os.listdir("spare-disk")
 
 
 def certificate_alone_cannot_join():
-    run(f"host join {token('witness@a')} {host_options('spare', 'witness')}")
+    run(f"cluster host join {token('witness@a')} {host_options('spare', 'witness')}")
     config = config_of("spare")
     config.write_text(config.read_text().replace('site = "a"', 'site = "b"'))
     run(f"--config {config}", "differ from those of its join token", "pacsvault-node")
     pki = Path(".config/pacsvault/pki")
-    run(f"pki issue {pki} --role node spare")
+    run(f"security pki issue {pki} --role node spare")
     for extension in ["pem", "key"]:
         shutil.copy(pki / f"node-spare.{extension}", config.with_suffix("") / f"host.{extension}")
     start("spare")
     wait_until("the refusal", lambda: "node spare to be admitted" in Path("spare.log").read_text())
     assert "spare" not in nodes()
-    run(f"host admit {pki}/node-spare.pem")
+    run(f"cluster host admit {pki}/node-spare.pem")
     wait_until("the admitted node", lambda: "spare" in nodes())
 
 
@@ -154,12 +154,12 @@ def only_the_enrolled_key_of_a_node_obtains_a_certificate():
 
 
 def token_waits_for_approval():
-    Path("policy.toml").write_text(run("policy show") + '[[tenants]]\nname = "main"\nrequire_approval = true\n')
-    run("policy apply policy.toml --yes", "no second approver")
+    Path("policy.toml").write_text(run("access policy show") + '[[tenants]]\nname = "main"\nrequire_approval = true\n')
+    run("access policy apply policy.toml --yes", "no second approver")
     with open("policy.toml", "a") as file:
         file.write('[[grants]]\nsubject = "operator/second"\ntenant = "*"\nroles = ["access-admin"]\nunattended = true\n')
-    run("policy apply policy.toml --yes")
-    run(f"host join {token('gateway@b', 'PV-APPROVAL-REQUIRED')} --root late --name late", "awaits approval")
+    run("access policy apply policy.toml --yes")
+    run(f"cluster host join {token('gateway@b', 'PV-APPROVAL-REQUIRED')} --root late --name late", "awaits approval")
 
 
 def disks_come_and_go_without_a_restart():

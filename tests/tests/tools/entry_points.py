@@ -158,7 +158,7 @@ class RemoteArchive(BaseHTTPRequestHandler):
 def migrate(direction, study, state_dir):
     Path("studies.txt").write_text(study)
     options = f"--state-dir {state_dir} --study-list studies.txt {APPLICATION}"
-    return cli(f"migrate {direction} http://127.0.0.1:{remote.server_port} {options}", check=False)
+    return cli(f"exchange migrate {direction} http://127.0.0.1:{remote.server_port} {options}", check=False)
 
 
 def c_store(port, path):
@@ -229,10 +229,10 @@ def migrate_out(study):
 
 def forward(study):
     def delivered():
-        return json.loads(cli("forward status --routes routes.toml --json").stdout)["delivered_count"]
+        return json.loads(cli("exchange forward status --routes routes.toml --json").stdout)["delivered_count"]
 
     before = delivered()
-    cli(f"label add forward {study}")
+    cli(f"study label add forward {study}")
     wait_until("the forwarder", lambda: delivered() > before)
 
 
@@ -243,7 +243,7 @@ ENTRY_POINTS = {
     "example gateway": lambda path: c_store(EXAMPLE_PORT, path),
     "direct study put": lambda path: cli(f"study put {path} {APPLICATION}", check=False).returncode == 0,
     "study put via a node": lambda path: cli(f"study put {path} {APPLICATION} --via-node", check=False).returncode == 0,
-    "migrate in": migrate_in,
+    "exchange migrate in": migrate_in,
 }
 OUTPUTS = {
     "C-GET": lambda study: c_get(GATEWAY_PORT, study),
@@ -255,8 +255,8 @@ OUTPUTS = {
     "example gateway": lambda study: c_get(EXAMPLE_PORT, study),
     "direct study get": lambda study: written_by(f"study get {study} {APPLICATION}", f"direct-{study}"),
     "study get via a node": lambda study: written_by(f"study get {study} {APPLICATION} --via-node", f"node-{study}"),
-    "media export": lambda study: written_by(f"media export --study {study}", f"medium-{study}"),
-    "migrate out": migrate_out,
+    "exchange media export": lambda study: written_by(f"exchange media export --study {study}", f"medium-{study}"),
+    "exchange migrate out": migrate_out,
     "forwarder": lambda study: collect(lambda: forward(study)),
 }
 
@@ -290,7 +290,7 @@ def originals_need_their_own_permission():
 
 
 def exports_name_their_recipient():
-    records = cli("audit show --actor gateway/application --action export --json").stdout
+    records = cli("security audit show --actor gateway/application --action export --json").stdout
     assert "ae/FORWARDED" in records and "web/127.0.0.1" in records, records
     cli("access block web/127.0.0.1")
     remote_files.clear()
@@ -304,7 +304,7 @@ def service_describes_itself():
 
 
 def peer_rights_apply_to_grpc():
-    cli("peer add BROWSER --source-addresses 127.0.0.1 --allow query")
+    cli("gateway peer add BROWSER --source-addresses 127.0.0.1 --allow query")
     peer = [("pacsvault-for", "ae/BROWSER")]
     assert node.Find(api.FindRequest(tenant=tenant), metadata=peer).matches
     missing = api.RetrieveRequest(tenant=tenant, study="2.25.99")
@@ -347,7 +347,7 @@ def example_gateway_stores_through_a_site_outage():
 
 
 tenant = tomllib.loads(Path("admin.toml").read_text()).get("tenant", "main")
-cli("pki issue pki --role gateway application")
+cli("security pki issue pki --role gateway application")
 cli("access revoke gateway/* curator")
 cli("access grant web/* reconciler")
 cli("access grant gateway/* reconciler")
@@ -375,7 +375,7 @@ processes = [
         env={f"PACSVAULT_{name}": value for name, value in settings.items()} | {"PYTHONPATH": "."},
     ),
     subprocess.Popen(
-        [BINARY, *f"--config admin.toml forward run --routes routes.toml {APPLICATION} --via-node".split()],
+        [BINARY, *f"--config admin.toml exchange forward run --routes routes.toml {APPLICATION} --via-node".split()],
         stderr=open("forwarder.log", "w"),
     ),
 ]

@@ -1,4 +1,4 @@
-"""Checks `pacsvault forward` against a webhook receiver and a storage SCP.
+"""Checks `pacsvault exchange forward` against a webhook receiver and a storage SCP.
 
 usage: forwarder.py PACSVAULT_BINARY DIMSE_PORT
 
@@ -119,7 +119,7 @@ def cli(line):
 
 
 class Forwarder:
-    COMMAND = CLI + "forward run --routes routes.toml --via-node".split()
+    COMMAND = CLI + "exchange forward run --routes routes.toml --via-node".split()
     COMMAND += "--cert pki/gateway-forwarder.pem --key pki/gateway-forwarder.key".split()
 
     def start(self):
@@ -139,7 +139,7 @@ class Forwarder:
 
 
 def statuses():
-    rows = map(json.loads, cli("forward status --routes routes.toml --json").splitlines())
+    rows = map(json.loads, cli("exchange forward status --routes routes.toml --json").splitlines())
     return {row["route"]: row for row in rows}
 
 
@@ -227,7 +227,7 @@ def peers_receive_the_outgoing_view():
     instances_by_ae_title["ANALYSIS"].clear()
     cli(f"study reject {CT} --instance {CT}.1 --reason-code quality --yes")
     cli(f"study correct {CT} PatientName=Canary^Corrected --reason test")
-    cli(f"label add teaching {CT}")
+    cli(f"study label add teaching {CT}")
     wait_for("analysis", delivered_count=4)
     wait_for("teaching", delivered_count=1)
     assert received("ANALYSIS") == [f"{CT}.2"]
@@ -238,10 +238,10 @@ def peers_receive_the_outgoing_view():
 
 def replayed_event_can_be_discarded():
     rejected_uids.add(FROM_CT2)
-    cli("forward seek ct2 oldest --yes --routes routes.toml")
+    cli("exchange forward seek ct2 oldest --yes --routes routes.toml")
     wait_for("ct2", queued_count=1, failing_count=1)
     for flag, remaining in [("", 1), ("--yes", 0)]:
-        cli(f"forward discard ct2 {FROM_CT2} --routes routes.toml {flag}")
+        cli(f"exchange forward discard ct2 {FROM_CT2} --routes routes.toml {flag}")
         assert statuses()["ct2"]["queued_count"] == remaining
 
 
@@ -251,10 +251,10 @@ def files_contain_no_patient_names():
 
 
 # The forwarder must work without the roles that the development policy grants to all gateways.
-policy = cli("policy show").replace("gateway/*", "gateway/demo")
+policy = cli("access policy show").replace("gateway/*", "gateway/demo")
 Path("policy.toml").write_text(policy + '\n[[tenants]]\nname = "main"\nstudy_stable_after = "1s"\n')
-cli("policy apply policy.toml --yes")
-cli("pki issue pki --role gateway forwarder")
+cli("access policy apply policy.toml --yes")
+cli("security pki issue pki --role gateway forwarder")
 cli("access grant gateway/forwarder reader")
 Path("secret").write_text("\n".join(SECRETS))
 Path("routes.toml").write_text(ROUTES.format(web_port=start_webhook_receiver(), peer_port=start_storage_scp()))
@@ -275,7 +275,7 @@ try:
         check()
         print(check.__name__, flush=True)
 except Exception:
-    print(LOG.read_text(), cli("forward status --routes routes.toml"), file=sys.stderr)
+    print(LOG.read_text(), cli("exchange forward status --routes routes.toml"), file=sys.stderr)
     raise
 finally:
     forwarder.kill()

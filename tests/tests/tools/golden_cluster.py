@@ -235,17 +235,17 @@ def make_instance(study, number=1):
 
 def write_configuration(cluster):
     endpoints = json.dumps([cluster.addresses[node] for node in NODES])
-    cluster.run("pki init pki")
+    cluster.run("security pki init pki")
     for role, name in [("operator", "admin"), ("gateway", "main"), *(("node", node) for node in NODES)]:
-        cluster.run(f"pki issue pki --role {role} {name}")
+        cluster.run(f"security pki issue pki --role {role} {name}")
     Path("pacsvault.toml").write_text(CLIENT_CONFIG.format(endpoints=endpoints, identity="operator-admin"))
     for node in NODES:
         config = NODE_CONFIG.format(name=node, address=cluster.addresses[node], endpoints=endpoints)
         Path(f"{node}.toml").write_text(config)
     client = CLIENT_CONFIG.format(endpoints=endpoints, identity="gateway-main")
     Path("gateway.toml").write_text(GATEWAY_CONFIG.format(client=client, **cluster.addresses))
-    cluster.run("key export --keyring pki/keyring.toml --out shares")
-    cluster.run("key restrict main --keyring pki/keyring.toml --out pki/gateway-keyring.toml")
+    cluster.run("security key export --keyring pki/keyring.toml --out shares")
+    cluster.run("security key restrict main --keyring pki/keyring.toml --out pki/gateway-keyring.toml")
 
 
 def write_studies(cluster):
@@ -255,12 +255,12 @@ def write_studies(cluster):
         for number in [1, 2, 3]:
             make_instance(study, number).save_as(directory / f"{number}.dcm", enforce_file_format=True)
         cluster.run(f"study put {directory} --no-pack --strict --receipts receipts")
-    cluster.run(f"pack run {PACKED}")
+    cluster.run(f"storage pack run {PACKED}")
     cluster.run(f"study delete {TRASHED} --yes")
     cluster.run(f"patient update P{UNPACKED} PatientName={CORRECTED_NAME} --reason test --yes")
-    cluster.run(f"hold place golden-hold --patient P{PACKED} --reason test")
+    cluster.run(f"retention hold place golden-hold --patient P{PACKED} --reason test")
     cluster.run("retention add golden-rule --years 10 --yes")
-    link = cluster.run(f"share create {PACKED} --gateway https://example.org --recipient test --download")
+    link = cluster.run(f"exchange share create {PACKED} --gateway https://example.org --recipient test --download")
     Path("share-link").write_text(link)
 
 
@@ -276,27 +276,27 @@ def write_bucket(cluster):
 
 def write_exports(cluster):
     Path("password").write_text("the password of the golden backup\n")
-    cluster.run(f"media export --patient P{PACKED} --as-received --out medium")
+    cluster.run(f"exchange media export --patient P{PACKED} --as-received --out medium")
     cluster.run(f"backup init {REPOSITORY}")
     cluster.run(f"backup run {REPOSITORY}")
-    cluster.run(f"key backup --keyring pki/keyring.toml --out keys.bundle {REPOSITORY}")
-    cluster.run("audit verify --checkpoint checkpoint.json --create-checkpoint")
-    cluster.run("audit export --out audit.jsonl")
+    cluster.run(f"security key backup --keyring pki/keyring.toml --out keys.bundle {REPOSITORY}")
+    cluster.run("security audit verify --checkpoint checkpoint.json --create-checkpoint")
+    cluster.run("security audit export --out audit.jsonl")
 
 
 def write_archive(cluster, archive):
     write_configuration(cluster)
     cluster.initialize()
-    cluster.run("config set packing.idle_after=1d packing.max_wait=1d")
-    cluster.run("peer add CT1 --source-addresses 127.0.0.1 --allow store --store-and-forward")
+    cluster.run("cluster config set packing.idle_after=1d packing.max_wait=1d")
+    cluster.run("gateway peer add CT1 --source-addresses 127.0.0.1 --allow store --store-and-forward")
     cluster.run("health --wait")
-    Path("access-key.json").write_text(cluster.run("access-key create golden --json"))
+    Path("access-key.json").write_text(cluster.run("access key create golden --json"))
     cluster.start("gateway")
     write_studies(cluster)
     write_bucket(cluster)
     write_exports(cluster)
     cluster.request(f"/dicom-web/studies/{PACKED}")
-    cluster.run("scrub start --wait")
+    cluster.run("storage scrub start --wait")
 
     # One node shuts down cleanly, and the others crash. The last node is isolated, so it leaves a queue entry
     # and an audit journal.
@@ -364,7 +364,7 @@ def check_contents(cluster):
     cluster.wait_until("a search finds the study", lambda: UNPACKED in cluster.run(search, check=False))
     assert "golden-hold" in cluster.run(f"explain {PACKED}")
     assert "golden-rule" in cluster.run("retention list")
-    assert "true" in cluster.run("config get peers.CT1.store_and_forward")
+    assert "true" in cluster.run("cluster config get peers.CT1.store_and_forward")
     with cluster.s3() as s3:
         for key, content in S3_OBJECTS.items():
             response = s3.get_object(Bucket="golden", Key=key)
@@ -378,7 +378,7 @@ def check_upgrade(cluster):
     cluster.start("gateway")
     check_contents(cluster)
 
-    cluster.run(f"trash restore {TRASHED} --yes")
+    cluster.run(f"retention trash restore {TRASHED} --yes")
     check_study(cluster, TRASHED)
 
     secret = Path("share-link").read_text().strip().partition("#")[2]
@@ -391,8 +391,8 @@ def check_upgrade(cluster):
         [content] = download(cluster, study)
         assert pydicom.dcmread(io.BytesIO(content)) == make_instance(study), f"study {study} differs"
 
-    cluster.wait_until("the journal is merged", lambda: "journaled_by" in cluster.run(f"audit export --study {QUEUED}"))
-    cluster.run("audit verify --checkpoint checkpoint.json")
+    cluster.wait_until("the journal is merged", lambda: "journaled_by" in cluster.run(f"security audit export --study {QUEUED}"))
+    cluster.run("security audit verify --checkpoint checkpoint.json")
     cluster.run(f"backup run {REPOSITORY}")
     # A node replaces a catalog that it cannot read with the leader's, which would hide an incompatibility.
     assert not list(Path().glob("nodes/*/data/quarantine/*")), "a node discarded its replica"
@@ -402,19 +402,19 @@ def check_recovery(cluster):
     shutil.rmtree("nodes")
     for name in ["keyring.toml", "recovery.key", "ca.pem", "ca.key"]:
         Path("pki", name).unlink()
-    cluster.run("key restore keys.bundle --out pki shares/share-1.txt shares/share-3.txt shares/share-5.txt")
+    cluster.run("security key restore keys.bundle --out pki shares/share-1.txt shares/share-3.txt shares/share-5.txt")
     cluster.initialize()
     cluster.run("backup recover --repo backup --password-file pki/repository-password --yes")
     cluster.start("gateway")
     check_contents(cluster)
-    cluster.run("audit verify")
+    cluster.run("security audit verify")
 
 
 def check_exports(cluster):
     receipts = shlex.join(str(path) for path in Path("receipts").iterdir())
-    cluster.run(f"receipt verify {receipts}")
-    cluster.run("audit verify audit.jsonl")
-    cluster.run("media verify medium --offline")
+    cluster.run(f"object receipt verify {receipts}")
+    cluster.run("security audit verify audit.jsonl")
+    cluster.run("exchange media verify medium --offline")
 
 
 CASES = {"upgrade": check_upgrade, "recover": check_recovery, "exports": check_exports}

@@ -119,21 +119,21 @@ def start_gateway(port, token):
 
 
 def issue_certificate(role, name):
-    run_cli(f"pki issue pki --role {role} {name}")
+    run_cli(f"security pki issue pki --role {role} {name}")
     return f"{role}-{name}"
 
 
 def approve_with_second_certificate(line):
     """Runs a command that requires two-person approval, and approves its request with another operator certificate."""
     [request] = [entry["request"] for entry in run_cli(line, "PV-APPROVAL-REQUIRED") if "request" in entry]
-    run_cli(f"approval approve {request}", "PV-APPROVAL-REQUIRED")
-    run_cli(f"approval approve {request}", cert=issue_certificate("operator", f"approver-{request[:8]}"))
+    run_cli(f"access approval approve {request}", "PV-APPROVAL-REQUIRED")
+    run_cli(f"access approval approve {request}", cert=issue_certificate("operator", f"approver-{request[:8]}"))
 
 
 def add_to_policy(text, top=""):
-    current_policy = subprocess.check_output([f"{BIN_DIR}/pacsvault", "policy", "show"], text=True)
+    current_policy = subprocess.check_output([f"{BIN_DIR}/pacsvault", "access", "policy", "show"], text=True)
     Path("policy.toml").write_text(top + current_policy + text)
-    run_cli("policy apply policy.toml --yes")
+    run_cli("access policy apply policy.toml --yes")
 
 
 def image(study, patient="P1", modality="CT", years_ago=0, number=1, **kwargs):
@@ -352,13 +352,13 @@ def access_matrix():
             via_grpc("Archive/Delete", {"key": object_key("1.3"), "version": 1}),
         ),
         ("audit", via_cli("study history 1.1"), via_grpc("Governance/ReadAuditLog", {"scope": "main"})),
-        ("operate", via_cli("trash resume"), via_grpc("Catalog/Propose", profile)),
+        ("operate", via_cli("retention trash resume"), via_grpc("Catalog/Propose", profile)),
         ("status", via_cli("cluster what-if --lose-node a1"), via_grpc("Admin/Health", {})),
         (
             "the whole cluster",
             via_grpc("Governance/ReadAuditLog", {}),
             via_grpc("Governance/GetKeyUsage", {"scan_before_generation": 2}),
-            via_cli("repair retry"),
+            via_cli("storage repair retry"),
         ),
     ]
     with_token = [
@@ -404,8 +404,8 @@ def access_matrix():
                 "INVALID_ARGUMENT",
             ]
     assert call("Archive/Delete", {"key": object_key("1.1"), "on_behalf_of": "user/curator"}) == "PERMISSION_DENIED"
-    assert run_cli("audit show --denied --actor user/nobody") and run_cli("audit show --action read --actor ae/reader")
-    run_cli("audit verify", cert="operator-auditor")
+    assert run_cli("security audit show --denied --actor user/nobody") and run_cli("security audit show --action read --actor ae/reader")
+    run_cli("security audit verify", cert="operator-auditor")
     run_cli("access block gateway/demo")
     wait_until(
         "a gateway with open connections is blocked",
@@ -423,10 +423,10 @@ def backup():
     assert protection()["backup_jobs"] == [], "a cluster that never had a backup must have no backup jobs"
     for option in ["", "--via-node"]:
         run_cli(f"study get 2.1 --tenant other --out back --purpose treatment {option}", **job)
-    assert {entry["purpose"] for entry in run_cli("audit show --actor backup/main --action read")} == {"backup"}
+    assert {entry["purpose"] for entry in run_cli("security audit show --actor backup/main --action read")} == {"backup"}
     assert send("Archive/Receipt", {"key": object_key("1.1")}).signed_receipt
     assert send("Governance/GetOverview", {"tenant": "main", "full_policy": True}).tenants == ["main", "other"]
-    for line in ["policy show", "hold list", "explain 1.1", "audit verify", "find PatientID=P1"]:
+    for line in ["access policy show", "retention hold list", "explain 1.1", "security audit verify", "find PatientID=P1"]:
         run_cli(line, **job)
 
     # Additional grants do not extend the permissions of a backup certificate.
@@ -480,7 +480,7 @@ def backup():
     assert re.search(r'^pacsvault_backup_job_state\{.*kind="restore-test",name="main".*\} 3$', reported, re.M), reported
     assert any(
         entry.get("detail", "").startswith("restore-test main failed")
-        for entry in run_cli("audit show --action report")
+        for entry in run_cli("security audit show --action report")
     )
     report("restore-test")
     report("verify")
@@ -491,7 +491,7 @@ def backup():
     expect_warnings()
     assert [entry["state"] for entry in run_cli("backup status")] == ["good"] * 3
 
-    run_cli(f"trash configure --tenant other --max-size {Path('image.dcm').stat().st_size * 9 // 8} --yes")
+    run_cli(f"retention trash configure --tenant other --max-size {Path('image.dcm').stat().st_size * 9 // 8} --yes")
     run_cli("study delete 2.1 --tenant other --yes")
     expect_warnings("PV-TRASH-NEARLY-FULL")
 
@@ -509,14 +509,14 @@ def user_authentication():
         run_cli("access grant " + line)
 
     def login(extra, **claims):
-        process = start(command("auth login" + extra), stderr=subprocess.PIPE, stdout=subprocess.PIPE)
+        process = start(command("access login" + extra), stderr=subprocess.PIPE, stdout=subprocess.PIPE)
         url = next(line.strip() for line in process.stderr if line.startswith("http"))
         assert ("acr_values=gold" in url and "max_age=0" in url) == bool(extra)
         HTTP.get(provider.consent(url, "carol", groups=["records"], **claims))
         assert process.wait() == 0, process.stderr.read()
 
     login("")
-    assert run_cli("auth whoami")[0]["subject"] == "user/carol"
+    assert run_cli("access whoami")[0]["subject"] == "user/carol"
     run_cli("study delete 1.3 --yes", "insufficient_user_authentication")
     run_cli(
         "study delete 1.3 --yes",
@@ -530,7 +530,7 @@ def user_authentication():
     )
     login(" --mfa", acr="gold", auth_time=int(time.time()))
     run_cli("study delete 1.3 --yes")
-    run_cli("auth logout")
+    run_cli("access logout")
 
     head, claims, _ = provider.token("alice").split(".")
     unsigned = base64.urlsafe_b64encode(b'{"alg":"none"} ').decode()
@@ -603,7 +603,7 @@ def user_authentication():
     bob = provider.mfa_token("bob")
     request = run_cli("study delete 1.2 --yes", "PV-APPROVAL-REQUIRED", token=alice)[0]["request"]
     put("1.2", "P2", number=2)
-    run_cli(f"approval approve {request}", "changed since the plan", token=bob)
+    run_cli(f"access approval approve {request}", "changed since the plan", token=bob)
     request = run_cli("study delete 1.2 --yes", "PV-APPROVAL-REQUIRED", token=alice)[0]["request"]
     for token, code in [
         (alice, "PV-APPROVAL-REQUIRED"),
@@ -611,20 +611,20 @@ def user_authentication():
         (provider.token("bob"), "PV-MFA-REQUIRED"),
         (provider.mfa_token("erin"), "PV-PERMISSION-DENIED"),
     ]:
-        run_cli(f"approval approve {request}", code, token=token)
-    run_cli(f"approval approve {request}", token=bob)
+        run_cli(f"access approval approve {request}", code, token=token)
+    run_cli(f"access approval approve {request}", token=bob)
     assert [run_cli("explain 1.2")[0][field] for field in ["objects", "trashed"]] == [0, 2]
-    assert run_cli("audit show --action delete --actor alice")[-1]["requested_by"] == "user/alice" and run_cli(
-        "audit show --denied --actor erin"
+    assert run_cli("security audit show --action delete --actor alice")[-1]["requested_by"] == "user/alice" and run_cli(
+        "security audit show --denied --actor erin"
     )
     run_cli("retention add other --years 1 --yes", "PV-APPROVAL-REQUIRED")
-    approve_with_second_certificate(["profile", "set", "other=2+1:1 node", "--allow-write-outage"])
-    approve = re.search(r"approval approve \w+", run("config set healing.scrub_interval 90d").stderr)[0]
+    approve_with_second_certificate(["storage", "profile", "set", "other=2+1:1 node", "--allow-write-outage"])
+    approve = re.search(r"access approval approve \w+", run("cluster config set healing.scrub_interval 90d").stderr)[0]
     assert "set healing.scrub_interval" in str(run_cli(approve, cert=issue_certificate("operator", "reviewer")))
 
 
 def verifiers_accept(file, earlier=None, partial=""):
-    cli_result = run(f"audit verify {file} {partial}" + (f" --checkpoint {earlier}" if earlier else ""))
+    cli_result = run(f"security audit verify {file} {partial}" + (f" --checkpoint {earlier}" if earlier else ""))
     other = subprocess.run(
         [sys.executable, VERIFIER, *filter(None, [partial, "pki/ca.pem", file, earlier])],
         capture_output=True,
@@ -660,8 +660,8 @@ def audit():
     run_cli("study generate many --slices 70 --frames 1")
     run_cli("study put many")
     put("1.2", "P2")
-    run_cli("audit verify --checkpoint earlier.json", "PV-FILE-ERROR")
-    run_cli("audit verify --checkpoint earlier.json --create-checkpoint")
+    run_cli("security audit verify --checkpoint earlier.json", "PV-FILE-ERROR")
+    run_cli("security audit verify --checkpoint earlier.json --create-checkpoint")
     for _ in range(3):
         run_cli("study get 1.1 --out back --purpose research")
     peer = AE("PEER")
@@ -672,7 +672,7 @@ def audit():
         ).shutdown
     )
     assert dimse("VIEWER", lambda association, query: association.send_c_move(query, "PEER", MOVE)) == 0
-    run_cli("hold place case-1 1.1 --reason HIDDEN-REASON")
+    run_cli("retention hold place case-1 1.1 --reason HIDDEN-REASON")
     reported = [
         (entry["action"], entry.get("on_behalf_of", entry["principal"]), entry["reason"] or entry.get("detail"))
         for entry in run_cli("study history 1.1")
@@ -683,11 +683,11 @@ def audit():
     assert {("export", "ae/VIEWER", "ae/PEER"), ("hold", "operator/admin", "HIDDEN-REASON")} <= set(reported), reported
 
     Path("daily.json").write_text(Path("earlier.json").read_text())
-    [daily] = run_cli("audit verify --checkpoint daily.json")
+    [daily] = run_cli("security audit verify --checkpoint daily.json")
     assert daily["records"] == 0 and daily["omitted"] > daily["previous_checkpoint_size"] > 0, daily
 
-    run_cli("audit export --out all.jsonl", cert=issue_certificate("auditor", "dpo"))
-    run_cli("audit export --study 1.1 --out one.jsonl")
+    run_cli("security audit export --out all.jsonl", cert=issue_certificate("auditor", "dpo"))
+    run_cli("security audit export --study 1.1 --out one.jsonl")
     assert (
         verifiers_accept("all.jsonl", "earlier.json")
         and verifiers_accept("one.jsonl", partial="--partial")
@@ -710,7 +710,7 @@ def audit():
         assert not verifiers_accept("forged.jsonl", "earlier.json"), name
     assert verifiers_accept("forged.jsonl"), "only the earlier checkpoint shows a log that a node has rebuilt"
     Path("daily.json").write_text(sign_again(changed, last, "node-a1")[-1])
-    run_cli("audit verify --checkpoint daily.json", "PV-AUDIT-VERIFICATION-FAILED")
+    run_cli("security audit verify --checkpoint daily.json", "PV-AUDIT-VERIFICATION-FAILED")
 
     # Isolate the first node. It serves reads that are already in the audit log until its state is too stale, and
     # rejects all other reads.
@@ -749,13 +749,13 @@ def syslog():
     def generate_records(study):
         for number in range(1, 6):
             put(study, "P<&>", number=number)
-        return set(run("audit export").stdout.splitlines()[:-1])
+        return set(run("security audit export").stdout.splitlines()[:-1])
 
     def cursor_passes(records):
         wait_until("the cursor moves", lambda: int(Path("cursor").read_text()) >= len(records))
 
     shutil.copy("pki/ca.pem", "logs-ca.pem")
-    forward = f"audit forward --server localhost:{SPARE_PORT} --server-ca logs-ca.pem"
+    forward = f"security audit forward --server localhost:{SPARE_PORT} --server-ca logs-ca.pem"
     cert = issue_certificate("auditor", "syslog")
     sender = lambda replay: start(
         command(f"{forward} --cursor cursor --replay {replay}", cert), stderr=open("forward.log", "a")
@@ -769,8 +769,8 @@ def syslog():
     records = generate_records("1.2")
     first.kill()
     first.wait()
-    run_cli("pki init other")
-    run_cli("pki issue other --role node a1 --host localhost")
+    run_cli("security pki init other")
+    run_cli("security pki issue other --role node a1 --host localhost")
     max_file_bytes = log.stat().st_size + 500
     second = receiver("other", max_file_bytes)
     wait_until("the certificate is rejected", lambda: "certificate" in Path("forward.log").read_text())
@@ -811,7 +811,7 @@ def retention():
     # An age limit does not make the new study of an adult expire.
     assert not run_cli("explain 1.2")[0]["retention"]
     assert not [entry for entry in run_cli("retention expire --include-imported --yes") if "study" in entry]
-    run_cli("hold place case-1 1.2 1.3 --reason HIDDEN-REASON")
+    run_cli("retention hold place case-1 1.2 1.3 --reason HIDDEN-REASON")
     assert "children" in run_cli("explain 1.4")[0]["blocked_by"]
     run_cli("retention remove children --yes")
 
@@ -885,11 +885,11 @@ def retention():
         assert (plan["study"], plan["action"], plan["rule"]) == ("main/1.1", action, "mammograms"), plan
         assert plan["patients"] and plan["study_date"] < plan["expired"] < plan["stored"], plan
     run_cli("ls 1.1", "PV-NOT-FOUND")
-    run_cli("trash restore --all --yes")
+    run_cli("retention trash restore --all --yes")
     run_cli("study get 1.1 --out restored")
 
     # Erasure takes corrections into account, and distinguishes equal patient IDs from different issuers.
-    approve_with_second_certificate("hold release case-1 --yes")
+    approve_with_second_certificate("retention hold release case-1 --yes")
     put("1.6", "P2")
     run_cli("study correct 1.6 PatientID=P6 --reason mistaken")
     put("1.7", "P2", IssuerOfPatientID="EAST")
@@ -899,20 +899,20 @@ def retention():
         put(study, "P9", number=number)
     assert all(entry["blocked_by"] for entry in run_cli("patient erase --patient P9 --yes", "2 of 2"))
     run_cli("study delete 1.3 --yes")
-    run_cli("audit verify --checkpoint earlier.json --create-checkpoint")
-    run_cli("audit export --study 1.2 --out proof.jsonl")
+    run_cli("security audit verify --checkpoint earlier.json --create-checkpoint")
+    run_cli("security audit export --study 1.2 --out proof.jsonl")
     run_cli("patient erase --patient P2 --yes", "more than one issuer")
     run_cli("patient erasure-status 1.2", "PV-ERASURE-INCOMPLETE")
     erased = run_cli("patient erase --patient P2@ --yes")
     assert [entry["study"] for entry in erased if entry.get("state") == "in-progress"] == ["main/1.2", "main/1.3"]
     assert [entry["StudyInstanceUID"] for entry in run_cli("find PatientID=P2")] == ["1.7"] and not run_cli(
-        "trash list"
+        "retention trash list"
     )[:-1]
     run_cli("patient access-report --patient P2@", "PV-NOT-FOUND")
     assert "HIDDEN" not in str(custody := run_cli("study history 1.2")) and "erase" in [
         entry["action"] for entry in custody
     ]
-    run_cli("audit export --out after.jsonl")
+    run_cli("security audit export --out after.jsonl")
     assert verifiers_accept("after.jsonl", "earlier.json") and verifiers_accept("proof.jsonl", partial="--partial")
 
     # A copy of the erased object's key, such as one on an old disk, can be decrypted until its generation is retired.
@@ -921,8 +921,8 @@ def retention():
         for entry in read_toml("pki/keyring.toml")["secrets"]["generations"]
     }
     content_key(generations(), "main/1.2/1.2.1/1.2.1.1", old.write_id, old.encryption.key)
-    run_cli("key rotate --activate-after 100ms")
-    wait_until("the old generation is retired", lambda: run("key retire") and list(generations()) == [2], seconds=180)
+    run_cli("security key rotate --activate-after 100ms")
+    wait_until("the old generation is retired", lambda: run("security key retire") and list(generations()) == [2], seconds=180)
     run_cli("study get 1.1 --out rotated", cert="gateway-demo")
 
 
@@ -930,7 +930,7 @@ def forged_instances():
     """A sender stores different pixels under the UIDs of a study that is under a legal hold."""
     run_cli("access grant ae/PACS curator")
     put("1.1")
-    run_cli("hold place case-1 1.1")
+    run_cli("retention hold place case-1 1.1")
     forged = image("1.1")
     forged.PixelData = b"\xff" * 64
     for sender in ["CT", "PACS"]:
@@ -940,14 +940,14 @@ def forged_instances():
     assert "/pending-" in run_cli("study put forged.dcm")[0]["key"]
     run_cli("study get 1.1 --out held")
     assert Path("held/1.1.1/1.1.1.1.dcm").read_bytes() == Path("image.dcm").read_bytes()
-    assert len(run_cli("audit show --action replace")) == 3
+    assert len(run_cli("security audit show --action replace")) == 3
 
     # The same data set is not a replacement, although C-STORE gives it other File Meta Information.
     assert dimse("CT", lambda association, _: association.send_c_store(image("1.1"))) == 0
     assert len(run_cli("ls 1.1 --versions")) == 1
 
     # Without the hold, only a sender with the curator role can replace the instance.
-    approve_with_second_certificate("hold release case-1 --yes")
+    approve_with_second_certificate("retention hold release case-1 --yes")
     for version_count, sender in enumerate(["CT", "PACS"], 1):
         assert dimse(sender, lambda association, _: association.send_c_store(forged)) == 0
         assert len(run_cli("ls 1.1 --versions")) == version_count
@@ -965,7 +965,7 @@ def junk_under_retention():
     run_cli("study delete 1.1 --yes", "PV-UNDER-RETENTION")
     approve_with_second_certificate("retention expunge 1.1 --cause unauthorized-sender --yes")
     run_cli("ls 1.1", "PV-NOT-FOUND")
-    records = run_cli("audit show --action expunge")
+    records = run_cli("security audit show --action expunge")
     assert any("1.1.1/1.1.1.1 v1 (unauthorized-sender)" in record["detail"] for record in records), records
 
 

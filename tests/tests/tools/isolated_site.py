@@ -309,7 +309,7 @@ class Scenario:
         for study in (VIEWED, PRIOR, UNCACHED):
             for number in range(4):
                 self.remote.store(STRICT, image(study, number, side=512))
-        self.testbed.cli(f"pack run {PRIOR}")
+        self.testbed.cli(f"storage pack run {PRIOR}")
         earlier = image(f"{MERGED}0", 1)
         earlier.PatientID = patient_of(MERGED)
         self.remote.store(STRICT, earlier)
@@ -504,13 +504,13 @@ class Scenario:
     def only_conflicting_instance_is_quarantined(self):
         queued = ("pacsvault_queue_instances", 'state="queued"')
         wait_until("forwarding", lambda: metric(self.nodes, *queued) == 0, RECOVERY_TIMEOUT_S, 1)
-        entries = self.testbed.cli("queue list")
+        entries = self.testbed.cli("gateway queue list")
         assert [entry["state"] for entry in entries] == ["quarantined"], entries
         assert f"/{CONFLICTING}/" in entries[0]["key"], entries
         quarantined, stored = self.images_of(CONFLICTING)
         assert self.local.wado(CONFLICTING).data_sets() == [encode(stored)]
         path = self.testbed.directory / "quarantined.dcm"
-        self.testbed.cli(f"queue export {entries[0]['id']} '{path}'")
+        self.testbed.cli(f"gateway queue export {entries[0]['id']} '{path}'")
         assert data_set_of(path.read_bytes()) == encode(quarantined)
 
     def acknowledged_instances_are_present(self, study):
@@ -528,7 +528,7 @@ class Scenario:
     def audit_log_is_complete(self):
         backlog = "pacsvault_audit_journal_bytes"
         wait_until("the merge", lambda: metric(self.nodes, backlog) == 0, RECOVERY_TIMEOUT_S, 1)
-        records = self.testbed.cli("audit show")
+        records = self.testbed.cli("security audit show")
         accesses = set()
         actions = set()
         for record in records:
@@ -544,9 +544,9 @@ class Scenario:
         self.log(f"Checked {len(self.local.accesses)} HTTP requests and {len(merged)} merged records")
 
     def audit_log_is_verifiable(self):
-        self.testbed.cli("audit verify")
+        self.testbed.cli("security audit verify")
         path = self.testbed.directory / "audit.jsonl"
-        self.testbed.cli(f"audit export --out '{path}'")
+        self.testbed.cli(f"security audit export --out '{path}'")
         subprocess.check_call([sys.executable, AUDIT_VERIFIER, self.testbed.pki / "ca.pem", path])
 
     def no_process_panicked(self):

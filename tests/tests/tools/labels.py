@@ -31,10 +31,10 @@ def find(conditions):
 
 
 def check_labels():
-    run_cli(f"label add trial-17 {' '.join(COHORT)}")
-    run_cli(f"label add teaching 1.1 {FIRST} {OUTSIDE}", "PV-NOT-FOUND")
-    assert run_cli("label list") == [{"label": "teaching", "studies": 2}, {"label": "trial-17", "studies": 6}]
-    assert run_cli(f"label list {OUTSIDE}") == [{"label": "teaching"}]
+    run_cli(f"study label add trial-17 {' '.join(COHORT)}")
+    run_cli(f"study label add teaching 1.1 {FIRST} {OUTSIDE}", "PV-NOT-FOUND")
+    assert run_cli("study label list") == [{"label": "teaching", "studies": 2}, {"label": "trial-17", "studies": 6}]
+    assert run_cli(f"study label list {OUTSIDE}") == [{"label": "teaching"}]
     assert find("Label=trial-17") == COHORT
     assert find("Label=trial-17 Label=teaching") == [FIRST]
     assert find(f"Label=trial-17 SOPInstanceUID={FIRST}.1.1\\{OUTSIDE}.1.1 --level instance") == [FIRST]
@@ -42,10 +42,10 @@ def check_labels():
     rows = client.search_for_studies(search_filters={LABELS_TAG: "teaching,other"})
     labels = {row.StudyInstanceUID: row.private_block(0x7071, "PACSVAULT")[1].value for row in map(Dataset.from_json, rows)}
     assert labels == {OUTSIDE: "teaching", FIRST: ["teaching", "trial-17"]}, labels
-    run_cli("media export --label teaching --out medium")
-    exported = {entry["resource"] for entry in run_cli("audit show --action export")}
+    run_cli("exchange media export --label teaching --out medium")
+    exported = {entry["resource"] for entry in run_cli("security audit show --action export")}
     assert exported == {f"main/{FIRST}", f"main/{OUTSIDE}"}, exported
-    run_cli(f"label remove trial-17 {FIRST}")
+    run_cli(f"study label remove trial-17 {FIRST}")
     assert find("Label=trial-17") == COHORT[1:]
 
 

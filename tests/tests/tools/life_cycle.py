@@ -60,7 +60,7 @@ class LifeCycle:
         answers = {
             "patients": patients,
             "C-FIND": sorted(matches),
-            "holds": self.cli("hold list"),
+            "holds": self.cli("retention hold list"),
             "survivor": self.cli("patient show SURVIVOR"),
         }
         for level in ["studies", "series", "instances"]:
@@ -92,7 +92,7 @@ class LifeCycle:
         for study in self.studies:
             store(self.server, study.paths, as_new_study=False)
         self.resend(self.merged)
-        self.cli(f"pack run --timeout {TIMEOUT_S}s")
+        self.cli(f"storage pack run --timeout {TIMEOUT_S}s")
         if self.cluster.buckets == [CLOUD]:
             self.cluster.wait_until_stored_in(self.merged, [*DISK_SITES, CLOUD])
         elif self.cluster.buckets:
@@ -109,22 +109,22 @@ class LifeCycle:
         self.correct(self.purged, "SECOND")
         self.cli(f"patient merge {patient_of(self.merged)} SURVIVOR PatientName=Merged^Mia --yes")
         self.cli(f"study reject {self.merged.uid} --instance {min(self.merged.data_sets)} --reason-code patient-safety --yes")
-        self.cli("hold place case-17 --patient SURVIVOR")
+        self.cli("retention hold place case-17 --patient SURVIVOR")
 
     def back_up(self):
         (self.cluster.directory / "password").write_text("a password")
-        self.cli("pki issue pki --role backup nightly")
+        self.cli("security pki issue pki --role backup nightly")
         self.cli(f"backup init {REPOSITORY}")
         self.cli(f"backup run {REPOSITORY} {BACKUP_CERTIFICATE}")
-        self.cli("media export --all --as-received --out received --name received")
-        self.cli(f"media export --study {self.reassigned.uid} --out edited --name edited")
+        self.cli("exchange media export --all --as-received --out received --name received")
+        self.cli(f"exchange media export --study {self.reassigned.uid} --out edited --name edited")
         before = self.cli("ls")
         detail = self.cli(f"backup test {REPOSITORY}")[-1]["detail"]
         assert f"samples of {2 if self.cluster.buckets else 1} profile" in detail, detail
         assert self.cli("ls") == before
 
     def recoveries(self, study):
-        return [f"{command} --study {study.uid} --yes" for command in [f"backup recover {REPOSITORY}", "media import received --replace"]]
+        return [f"{command} --study {study.uid} --yes" for command in [f"backup recover {REPOSITORY}", "exchange media import received --replace"]]
 
     def assert_not_recoverable(self, study, reason):
         for command in self.recoveries(study):
@@ -150,16 +150,16 @@ class LifeCycle:
         expected = self.answers()
         for command in self.recoveries(self.reassigned):
             self.remove(f"object delete {first_key(self.reassigned)}")
-            self.cluster.assert_fails("media import edited --yes", "lacks the correction")
+            self.cluster.assert_fails("exchange media import edited --yes", "lacks the correction")
             self.cli(command)
             self.assert_answers(expected)
 
         self.remove(f"study delete {self.purged.uid}")
-        self.remove(f"trash empty {self.purged.uid}")
+        self.remove(f"retention trash empty {self.purged.uid}")
         self.cli(self.recoveries(self.purged)[0])
         self.assert_answers(expected)
         self.correct(self.purged, "THIRD")
-        for command in ["study delete", "trash empty"]:
+        for command in ["study delete", "retention trash empty"]:
             self.remove(f"{command} {self.purged.uid}")
             self.assert_not_recoverable(self.purged, "lacks the correction")
 

@@ -1,4 +1,4 @@
-"""Measures the throughput and the peak memory of `pacsvault migrate in` at several archive sizes.
+"""Measures the throughput and the peak memory of `pacsvault exchange migrate in` at several archive sizes.
 
 Run it with `cargo xtask bench migration`. docs/evaluation/benchmarks.md describes the method.
 """
@@ -72,7 +72,7 @@ def measure(options, size):
         cluster.start()
 
         state_dir = home / "migration"
-        command = [cluster.binary, "--config", cluster.info["gateway_client_config"], "migrate", "in"]
+        command = [cluster.binary, "--config", cluster.info["gateway_client_config"], "exchange", "migrate", "in"]
         command += [f"{AE_TITLE}@127.0.0.1:{archive.server_address[1]}", "--listen", f"127.0.0.1:{receiver_port}"]
         command += ["--state-dir", state_dir, "--expected-studies", str(study_count)]
         started_at = time.monotonic()

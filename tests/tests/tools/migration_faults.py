@@ -212,12 +212,12 @@ def unknown_move_destination_is_explained():
     archive = FaultyArchive(make_study("6.1", 1))
     archive.knows_destination = False
     with archive.serve():
-        result = cli(f"migrate in {ARCHIVE} {WITH_MOVE} {study_list('6.1')} --state-dir unknown", exit_code=1)
+        result = cli(f"exchange migrate in {ARCHIVE} {WITH_MOVE} {study_list('6.1')} --state-dir unknown", exit_code=1)
     assert "register this AE title" in result.stdout + result.stderr, result
 
 
 def check_receiver_rejects(arguments, study_uid, cause):
-    result = cli(f"migrate {arguments} --state-dir rejected-{study_uid}", exit_code=1)
+    result = cli(f"exchange migrate {arguments} --state-dir rejected-{study_uid}", exit_code=1)
     assert cause in result.stdout + result.stderr, result
     assert study_uid not in cli(f"find StudyInstanceUID={study_uid}").stdout
 

@@ -97,7 +97,7 @@ def mixed_study(uid, **attributes):
 
 
 def complete_count(state_dir):
-    result = cli(f"migrate status --state-dir {state_dir}", exit_code=None)
+    result = cli(f"exchange migrate status --state-dir {state_dir}", exit_code=None)
     return json.loads(result.stdout)["studies"]["complete"] if result.returncode == 0 else 0
 
 
@@ -117,7 +117,7 @@ def killed_migration_resumes():
     replace_contents(instances)
 
     arguments = f"in {DIMSE} {WITH_MOVE}"
-    with subprocess.Popen(command(f"migrate {arguments} --state-dir move --jobs 1 --rate 4KiB")) as process:
+    with subprocess.Popen(command(f"exchange migrate {arguments} --state-dir move --jobs 1 --rate 4KiB")) as process:
         try:
             wait_until("the first study", lambda: process.poll() is not None or complete_count("move"), interval_s=0.5)
             assert process.poll() is None, "the migration has ended before it was killed"
@@ -185,7 +185,7 @@ def dicomweb_preserves_content():
 
 
 def missing_credentials_are_reported():
-    result = cli(f"migrate in {WEB_URL} --state-dir denied", exit_code=1)
+    result = cli(f"exchange migrate in {WEB_URL} --state-dir denied", exit_code=1)
     assert "requires valid credentials" in result.stdout + result.stderr, result
 
 

@@ -33,13 +33,13 @@ def cli(line, exit_code=0):
 
 def migrate(state_dir, arguments, exit_code=0):
     """Runs a migration, verifies the signature of its report, and returns the summary and the studies by UID."""
-    result = cli(f"migrate {arguments} --state-dir {state_dir}", exit_code=None)
+    result = cli(f"exchange migrate {arguments} --state-dir {state_dir}", exit_code=None)
     path = Path(state_dir, "report/report.json")
     assert path.exists(), (result.stdout, result.stderr)
     report = json.loads(path.read_text())
     defects = [study for study in report["studies"] if study["status"] != "complete"]
     assert result.returncode == exit_code, (result.stderr, report["summary"], defects)
-    cli(f"migrate verify {path.parent} --ca {CLUSTER}/pki/ca.pem")
+    cli(f"exchange migrate verify {path.parent} --ca {CLUSTER}/pki/ca.pem")
     return report["summary"], {study["study_uid"]: study for study in report["studies"]}
 
 

@@ -75,7 +75,7 @@ def assert_readable(cluster, study):
 
 def wait_until_intact(cluster, study):
     def is_intact():
-        below_target = cluster.report("repair status").get("below_target", {}).get("stripes")
+        below_target = cluster.report("storage repair status").get("below_target", {}).get("stripes")
         return below_target == 0 and cluster.run(f"study verify {study.uid}").returncode == 0
 
     cluster.wait_until(f"every shard of study {study.uid} is intact", is_intact)
@@ -100,8 +100,8 @@ def read_object(cluster, bucket, name):
 
 
 def add_hybrid_profile(cluster):
-    cluster.cli("profile set 'hybrid=2+1:1 site' --media hybrid --allow-write-outage")
-    cluster.cli("profile set 'standard=1+1:1 site' --pack-profile hybrid --default --allow-write-outage")
+    cluster.cli("storage profile set 'hybrid=2+1:1 site' --media hybrid --allow-write-outage")
+    cluster.cli("storage profile set 'standard=1+1:1 site' --pack-profile hybrid --default --allow-write-outage")
 
 
 def hybrid_study(cluster):
@@ -135,7 +135,7 @@ def bucket_holds_one_opaque_shard_of_each_pack_stripe(cluster):
     assert len(cluster.objects(CLOUD)) == len(stripes), cluster.objects(CLOUD)
 
     # After a complete scrub, no background read is due.
-    cluster.cli("scrub start --wait")
+    cluster.cli("storage scrub start --wait")
     cluster.proxy.requests.clear()
     assert_readable(cluster, study)
     shard_reads = [target for method, target in cluster.proxy.requests if method == "GET" and f"/{PREFIX}/shards/" in target]
@@ -168,7 +168,7 @@ def damaged_objects_are_repaired(cluster):
     original = read_object(cluster, CLOUD, name)
     corrupt = original[:1000] + bytes(100) + original[1100:]
     cluster.s3.put_object(Bucket=CLOUD, Key=name, Body=corrupt)
-    cluster.cli(f"scrub start --node {CLOUD}")
+    cluster.cli(f"storage scrub start --node {CLOUD}")
     assert_readable(cluster, study)
     wait_for_finding(cluster, "PV-OBJECT-STORE-DAMAGED")
 
@@ -200,7 +200,7 @@ def opaque_shards_in_a_slow_bucket_cover_a_site_loss(cluster):
     cluster.kill("b1")
     for study in [packed, unpacked]:
         assert_readable(cluster, study)
-    cluster.wait_until("site b is down", lambda: cluster.report("repair status").get("sites_down") == ["b"])
+    cluster.wait_until("site b is down", lambda: cluster.report("storage repair status").get("sites_down") == ["b"])
     for study in [packed, unpacked]:
         assert_readable(cluster, study)
 
@@ -297,9 +297,9 @@ def drain_moves_the_shards_to_another_bucket(cluster):
 def cluster_can_leave_the_provider(cluster):
     """Follows "Leave the provider" in docs/operations/object-storage.md."""
     study = hybrid_study(cluster)
-    cluster.cli("capacity")
-    cluster.cli("tier disable")
-    cluster.cli("profile set 'standard=1+1:1 site' --default --allow-write-outage")
+    cluster.cli("storage capacity")
+    cluster.cli("storage tier disable")
+    cluster.cli("storage profile set 'standard=1+1:1 site' --default --allow-write-outage")
     cluster.assert_fails(f"node drain {CLOUD} --yes", "PV-TARGET-UNACHIEVABLE")
     cluster.cli(f"study set-profile {study.uid} standard")
     cluster.add_node("witness", "c", ["voter"])
@@ -310,11 +310,11 @@ def cluster_can_leave_the_provider(cluster):
 
 
 def move_ct_studies_to_buckets(cluster, studies):
-    cluster.cli("profile set 'cloud-archive=1+1:1 site' --media object-store")
+    cluster.cli("storage profile set 'cloud-archive=1+1:1 site' --media object-store")
     # The idle period makes the leader check the rule every few seconds.
-    cluster.cli("tier enable --modality CT --after 2s --profile cloud-archive --yes")
+    cluster.cli("storage tier enable --modality CT --after 2s --profile cloud-archive --yes")
     # Polling one study would count as using it.
-    cluster.wait_until("the studies are cold", lambda: cluster.report("tier status").get("cold") == len(studies))
+    cluster.wait_until("the studies are cold", lambda: cluster.report("storage tier status").get("cold") == len(studies))
     for study in studies:
         cluster.wait_until_stored_in(study, TWO_CLOUDS)
 
@@ -340,8 +340,8 @@ def cold_study_survives_another_erasure_and_the_loss_of_a_bucket(cluster):
     assert mr_stripes == [DISK_SITES] * len(mr_stripes), mr_stripes
     cluster.wait_until("only the MR study is on the disks", lambda: cluster.shard_count_on_disks() == 2 * len(mr_stripes))
     assert_readable(cluster, ct)
-    assert cluster.cli(f"receipt get {first_key(ct)} --out cold.receipt")
-    assert cluster.cli("receipt show cold.receipt")[0]["single_provider"] is None
+    assert cluster.cli(f"object receipt get {first_key(ct)} --out cold.receipt")
+    assert cluster.cli("object receipt show cold.receipt")[0]["single_provider"] is None
 
     cluster.s3.delete_bucket(Bucket=TWO_CLOUDS[0])
     assert_readable(cluster, ct)
@@ -353,19 +353,19 @@ def cold_study_survives_another_erasure_and_the_loss_of_a_bucket(cluster):
 def round_trip_preserves_the_study_and_its_records(cluster):
     study = new_study(cluster, 0)
     cluster.store(study)
-    cluster.cli(f"hold place case-17 {study.uid}")
-    cluster.cli(f"receipt get {first_key(study)} --out original.receipt")
-    holds = cluster.cli("hold list")
+    cluster.cli(f"retention hold place case-17 {study.uid}")
+    cluster.cli(f"object receipt get {first_key(study)} --out original.receipt")
+    holds = cluster.cli("retention hold list")
     history = cluster.cli(f"study history {study.uid}")
     assert holds and history
 
     def assert_preserved():
         assert_readable(cluster, study)
-        assert cluster.cli("hold list") == holds
+        assert cluster.cli("retention hold list") == holds
         cluster.assert_fails(f"study delete {study.uid} --yes", "PV-LEGAL-HOLD")
         assert cluster.cli(f"study history {study.uid}")[: len(history)] == history
-        cluster.cli("audit verify")
-        cluster.cli("receipt verify original.receipt")
+        cluster.cli("security audit verify")
+        cluster.cli("object receipt verify original.receipt")
 
     move_ct_studies_to_buckets(cluster, [study])
     cluster.wait_until("the disks are empty", lambda: cluster.shard_count_on_disks() == 0)
@@ -383,7 +383,7 @@ def loss_of_a_single_provider_lists_the_affected_studies(cluster):
     lost, local = [new_study(cluster, index) for index in range(2)]
     cluster.store(lost)
     cluster.store(local)
-    set_profile = "profile set cloud-archive=2+1:none --media object-store"
+    set_profile = "storage profile set cloud-archive=2+1:none --media object-store"
     cluster.assert_fails(set_profile, "--accept-single-provider")
     cluster.cli(f"{set_profile} --accept-single-provider")
     cluster.cli(f"study set-profile {lost.uid} cloud-archive")
@@ -393,8 +393,8 @@ def loss_of_a_single_provider_lists_the_affected_studies(cluster):
     assert cluster.cli(f"ls {lost.uid} --versions") == versions
     assert_readable(cluster, lost)
     for study, provider in [(lost, CLOUD), (local, None)]:
-        cluster.cli(f"receipt get {first_key(study)} --out {study.uid}.receipt")
-        [receipt] = cluster.cli(f"receipt show {study.uid}.receipt")
+        cluster.cli(f"object receipt get {first_key(study)} --out {study.uid}.receipt")
+        [receipt] = cluster.cli(f"object receipt show {study.uid}.receipt")
         assert receipt["single_provider"] == provider, receipt
     prediction = cluster.report("cluster what-if --lose-site b")
     assert prediction["single_providers"] == [CLOUD], prediction
@@ -406,11 +406,11 @@ def loss_of_a_single_provider_lists_the_affected_studies(cluster):
     wait_until_bucket_is_out_of_service(cluster)
 
     def affected_scopes():
-        return " ".join(stripe["scope"] or "" for stripe in cluster.report("repair status").get("quarantined", []))
+        return " ".join(stripe["scope"] or "" for stripe in cluster.report("storage repair status").get("quarantined", []))
 
-    cluster.wait_until("`pacsvault repair status` lists the study", lambda: lost.uid in affected_scopes())
+    cluster.wait_until("`pacsvault storage repair status` lists the study", lambda: lost.uid in affected_scopes())
     assert local.uid not in affected_scopes()
-    unreadable = cluster.cli("repair unreadable")
+    unreadable = cluster.cli("storage repair unreadable")
     assert unreadable == [{"study": lost.uid, "affected_objects": 4, "objects": 4}], unreadable
     cluster.assert_fails(f"object get {first_key(lost)} --out lost.dcm", "PV-DATA-UNAVAILABLE", "PV-SHARDS-MISSING")
     assert not (cluster.directory / "lost.dcm").exists()

@@ -116,7 +116,7 @@ def main():
     slices = 16 if options.smoke else 500
     with running_cluster(options, BUCKETS) as cluster:
         cluster.proxy.latency_s = LATENCY_MS / 1000
-        cluster.cli("profile set 'cloud-archive=1+1:1 site' --media object-store")
+        cluster.cli("storage profile set 'cloud-archive=1+1:1 site' --media object-store")
         cluster.cli("study generate templates --slices 8")
         templates = sorted(cluster.directory.glob("templates/*.dcm"))
 

@@ -182,7 +182,7 @@ class Cluster:
             topology = "--sites 1,1,1"
         self.cli(f"cluster init {topology} --development-policy --if-not-exists")
         (self.directory / "cluster.toml").write_text(MANUAL_PACKING + self.node_settings)
-        self.cli("config apply cluster.toml")
+        self.cli("cluster config apply cluster.toml")
         self.wait_until_up()
         for grant in ["gateway/demo reader", "gateway/demo writer", "web/* reader"]:
             self.cli(f"access grant {grant} --tenant {TENANT}")
@@ -198,11 +198,11 @@ class Cluster:
 
     def write_configs(self):
         endpoints = [self.addresses[node] for node in DISK_NODES]
-        self.cli("pki init pki")
+        self.cli("security pki init pki")
         # Without recovery shares, `pacsvault health` never reports `OK`.
-        self.cli("key export --keyring pki/keyring.toml --out shares")
+        self.cli("security key export --keyring pki/keyring.toml --out shares")
         for role, name in [("operator", "admin"), ("gateway", "demo")]:
-            self.cli(f"pki issue pki --role {role} {name} --host 127.0.0.1")
+            self.cli(f"security pki issue pki --role {role} {name} --host 127.0.0.1")
         for file, identity in [("pacsvault.toml", "operator-admin"), ("client.toml", "gateway-demo")]:
             text = CLIENT_CONFIG.format(endpoints=endpoints, identity=identity, tenant=TENANT)
             (self.directory / file).write_text(text)
@@ -212,7 +212,7 @@ class Cluster:
             f'[dicom]\nlisten = "{self.addresses["dicom"]}"\n'
             f'[web]\nlisten = "{self.addresses["gateway"]}"\nallow_anonymous = true\n'
         )
-        self.cli("key object-store --out object-store.key")
+        self.cli("security key object-store --out object-store.key")
         for name in DISK_NODES:
             self.write_node_config(name, name[0], ["storage", "voter"])
         if self.site_c_roles:
@@ -221,7 +221,7 @@ class Cluster:
             self.write_node_config(name, name, ["object-store", "voter"] if name == self.buckets[0] else ["object-store"])
 
     def write_node_config(self, name, site, roles):
-        self.cli(f"pki issue pki --role node {name} --host 127.0.0.1")
+        self.cli(f"security pki issue pki --role node {name} --host 127.0.0.1")
         home = self.directory / name
         home.mkdir()
         if "storage" in roles:
@@ -308,7 +308,7 @@ class Cluster:
 
     def volumes_up(self):
         """Returns the IDs of the volumes that are up, by node."""
-        volumes = self.report("repair status").get("volumes", [])
+        volumes = self.report("storage repair status").get("volumes", [])
         return {volume["node"]: volume["id"] for volume in volumes if volume["state"] == "up"}
 
     def nodes_up(self):
@@ -328,7 +328,7 @@ class Cluster:
         self.cli(f"study put {study.directory} --config client.toml --strict --no-pack")
 
     def pack(self, study):
-        self.cli(f"pack run {study.uid} --timeout {TIMEOUT_S}s")
+        self.cli(f"storage pack run {study.uid} --timeout {TIMEOUT_S}s")
 
     def store(self, study):
         """Stores a study as packs. The client packs only large studies itself."""
@@ -358,7 +358,7 @@ class Cluster:
     def print_diagnostics(self):
         for log in sorted(self.directory.glob("*.log")):
             print(f"--- {log.name}", *log.read_text().splitlines()[-15:], sep="\n")
-        for command in ["health", "repair status"]:
+        for command in ["health", "storage repair status"]:
             print(f"--- {command}\n{self.run(command).stdout}")
         print(f"The cluster's files are in {self.directory}", flush=True)
 

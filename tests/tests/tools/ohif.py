@@ -102,7 +102,7 @@ def sign_in_and_view():
     start_provider(issuer, viewer)
     add_to_policy(f'[oidc]\nissuer = "{issuer}"\nclient_id = "pacsvault"\naudience = "{AUDIENCE}"\n')
     run_cli("access grant user/alice reader")
-    run_cli(f"config set web.allowed_origins {viewer}")
+    run_cli(f"cluster config set web.allowed_origins {viewer}")
     start_gateway(SPARE_PORT, "an-unused-shared-token-of-the-test")
     study = store_study()
     with Page("--enable-unsafe-swiftshader", "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE 127.0.0.1") as page:
@@ -120,7 +120,7 @@ def sign_in_and_view():
         open_series(page, "PDF")
         page.wait_for("""fetch(document.querySelector("object")?.data ?? "/").then((response) => response.text())
             .then((text) => text.startsWith("%PDF"))""")
-    wait_until("the audit record", lambda: study in json.dumps(run_cli("audit show --action read --actor user/alice")))
+    wait_until("the audit record", lambda: study in json.dumps(run_cli("security audit show --action read --actor user/alice")))
 
 
 if __name__ == "__main__":

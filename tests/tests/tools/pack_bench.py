@@ -63,7 +63,7 @@ class Cluster:
         if not line:
             raise RuntimeError(f"cannot start the cluster: {log_path.read_text()}")
         self.info = json.loads(line)
-        self.run("pack", "pause")
+        self.run("storage", "pack", "pause")
 
     def disable_recovery_window(self):
         """Restarts the cluster, so that the originals of a pack are freed immediately."""
@@ -93,7 +93,7 @@ class Cluster:
         self.info = self.report("dev", "info")
 
     def follower_site(self):
-        return "b" if self.report("repair", "status")["leader"].startswith("c") else "c"
+        return "b" if self.report("storage", "repair", "status")["leader"].startswith("c") else "c"
 
     def metric(self, name, only=None):
         """Returns the sum of the samples from all processes or from the process `only`."""
@@ -112,7 +112,7 @@ class Cluster:
         self.run("--config", self.info["gateway_client_config"], "study", "put", "--no-pack", str(study.directory))
 
     def pack(self, *studies):
-        self.run("pack", "run", *studies, "--timeout", f"{TIMEOUT_S}s")
+        self.run("storage", "pack", "run", *studies, "--timeout", f"{TIMEOUT_S}s")
 
     def volume_files(self):
         return [path for path in self.home.glob("data/nodes/*/volume/**/*") if path.is_file()]
@@ -214,13 +214,13 @@ def measure_space(benchmark):
 def time_rebuild(cluster):
     """Destroys a node, and returns the seconds from fencing its volume until the catalog lists no shard on it."""
     node = cluster.follower_site() + "2"
-    (volume,) = [row["id"] for row in cluster.report("repair", "status")["volumes"] if row["node"] == node]
+    (volume,) = [row["id"] for row in cluster.report("storage", "repair", "status")["volumes"] if row["node"] == node]
     lost_bytes = cluster.report("node", "drain", node, "--dry-run")["bytes_to_move"]
-    leader = cluster.report("repair", "status")["leader"]
+    leader = cluster.report("storage", "repair", "status")["leader"]
     cluster.evict_volumes_from_page_cache()
     cluster.kill(node)
     started_at = time.monotonic()
-    cluster.run("volume", "fence", volume, "--yes")
+    cluster.run("node", "volume", "fence", volume, "--yes")
     # Polling one metric takes much less CPU time from the rebuild than running a command.
     wait_until("the rebuild", lambda: cluster.metric("repair_written_bytes_total", only=leader) > 0.98 * lost_bytes)
     wait_until("the last shards", lambda: cluster.report("node", "drain", node, "--dry-run")["empty"], 0.05)

@@ -188,7 +188,7 @@ def commit_record(dataset):
 
 def pack(datasets):
     """Packs the study of `datasets`, and returns the ID of the one pack that must then contain all of them."""
-    run_cli(f"pack run {datasets[0].StudyInstanceUID} --timeout 120s")
+    run_cli(f"storage pack run {datasets[0].StudyInstanceUID} --timeout 120s")
     assert stat(datasets[0])["pack"], f"{key_of(datasets[0])} is not packed"
     [pack_id] = {commit_record(dataset).write_id for dataset in datasets}
     return pack_id
@@ -228,7 +228,7 @@ def header_read_count():
 
 
 def share(arguments):
-    [created] = run_cli(f"share create {arguments} --recipient Dr.Quist --download --gateway {WEB}")
+    [created] = run_cli(f"exchange share create {arguments} --recipient Dr.Quist --download --gateway {WEB}")
     return created["link"].split("#")[1]
 
 
@@ -294,7 +294,7 @@ class ReferenceStudy:
         self.deflated.file_meta.TransferSyntaxUID = uid.DeflatedExplicitVRLittleEndian
         self.datasets = [*self.slices, *self.multiframe, self.deflated]
         self.send()
-        run_cli(f"receipt get {key_of(self.slices[0])} --out before.receipt")
+        run_cli(f"object receipt get {key_of(self.slices[0])} --out before.receipt")
         self.secret = share("1.1")
         self.interfaces = [self.read_dicomweb, self.read_dimse, self.read_share, self.read_grpc]
         self.before = [dict(read()) for read in self.interfaces]
@@ -409,11 +409,11 @@ def storage_commitment_confirms_only_the_instances_of_the_sender():
 @step
 def receipts_stay_verifiable():
     key = key_of(reference_study().slices[0])
-    [before] = run_cli("receipt show before.receipt")
+    [before] = run_cli("object receipt show before.receipt")
     for cert in [THIN, THICK]:
-        run_cli(f"receipt get {key} --out {cert}.receipt", cert=cert)
-        run_cli(f"receipt verify before.receipt {cert}.receipt")
-        [after] = run_cli(f"receipt show {cert}.receipt")
+        run_cli(f"object receipt get {key} --out {cert}.receipt", cert=cert)
+        run_cli(f"object receipt verify before.receipt {cert}.receipt")
+        [after] = run_cli(f"object receipt show {cert}.receipt")
         for field in ["key", "version", "size_bytes", "digest", "time", "durability_target"]:
             assert_equal(after[field], before[field])
 
@@ -484,12 +484,12 @@ def versions_survive_repacking():
 def legal_hold_protects_members():
     datasets = [slice_of("1.5", number) for number in [1, 2]]
     store(datasets)
-    run_cli("hold place case-1 1.5")
+    run_cli("retention hold place case-1 1.5")
     pack(datasets)
     run_cli("study delete 1.5 --yes", "PV-LEGAL-HOLD")
     run_cli(f"object delete {key_of(datasets[0])} --yes", "PV-LEGAL-HOLD")
     assert_equal(download("1.5"), files_of(datasets))
-    approve_with_second_certificate("hold release case-1 --yes")
+    approve_with_second_certificate("retention hold release case-1 --yes")
     run_cli("study delete 1.5 --yes")
 
 
@@ -499,7 +499,7 @@ def deleted_study_is_restored_from_the_trash():
     run_cli("study delete 1.6 --yes")
     run_cli("ls 1.6", "PV-NOT-FOUND")
     assert_equal(web("/studies/1.6/metadata").status_code, 404)
-    run_cli("trash restore 1.6 --yes")
+    run_cli("retention trash restore 1.6 --yes")
     assert_equal(download("1.6"), files_of(datasets))
     assert_equal(instance_uids(web("/studies/1.6/instances")), sorted(files_of(datasets)))
 
@@ -526,13 +526,13 @@ def purging_a_member_rewrites_its_pack():
     purged, trashed, kept = packed_study("1.8")
     old_pack_id = pack([kept])
     # The rewrite must not start before the second instance is in the trash.
-    run_cli("pack pause")
+    run_cli("storage pack pause")
     run_cli(f"object delete {key_of(purged)} --yes")
-    run_cli("trash empty 1.8 --yes")
+    run_cli("retention trash empty 1.8 --yes")
     run_cli(f"object delete {key_of(trashed)} --yes")
-    run_cli("pack resume")
+    run_cli("storage pack resume")
     assert pack([kept]) != old_pack_id
-    run_cli("trash restore 1.8 --yes")
+    run_cli("retention trash restore 1.8 --yes")
     assert_equal(download("1.8"), files_of([trashed, kept]))
     assert_equal(stat(trashed)["pack"]["offset"], 0)
 
@@ -575,7 +575,7 @@ def node_without_keys_repairs_a_corrupt_pack_shard():
     restart_server(node)
     assert locations, "the shard is not in the segments of its node"
     assert_equal(download("1.9"), files_of(datasets))
-    run_cli(f"scrub start --node {node}")
+    run_cli(f"storage scrub start --node {node}")
     wait_until("the shard is repaired", lambda: run("study verify 1.9").returncode == 0, seconds=120)
     assert find_on_disk("c1", pattern) or find_on_disk("c2", pattern)
 
@@ -633,10 +633,10 @@ def responses_are_the_same_while_a_site_is_down():
 @step
 def packs_are_readable_after_their_key_generation_is_retired():
     study = reference_study()
-    run_cli("key rotate --activate-after 100ms")
+    run_cli("security key rotate --activate-after 100ms")
 
     def is_retired():
-        run("key retire")
+        run("security key retire")
         return [entry["number"] for entry in read_toml("pki/keyring.toml")["secrets"]["generations"]] == [2]
 
     wait_until("the old generation is retired", is_retired, seconds=180)

@@ -21,18 +21,18 @@ eventually() {
 }
 
 populate() {
-  for name in mallory accomplice; do pacsvault pki issue pki --role operator $name; done
-  pacsvault pki issue pki --role gateway east
+  for name in mallory accomplice; do pacsvault security pki issue pki --role operator $name; done
+  pacsvault security pki issue pki --role gateway east
   pacsvault access grant operator/admin curator --all-tenants --unattended
   pacsvault access revoke 'operator/*' curator --all-tenants
   for seed in 0 1 2 3 4 5 6 8 9; do pacsvault study generate study-$seed --seed $seed --slices 3; done
   pacsvault study put study-1 study-2 --strict
-  pacsvault pack run
+  pacsvault storage pack run
   pacsvault study put study-0 study-3 study-4 study-5 study-8 --strict
-  for seed in 2 3 4; do pacsvault hold place case-$seed "$(study $seed)"; done
+  for seed in 2 3 4; do pacsvault retention hold place case-$seed "$(study $seed)"; done
   pacsvault ls "$(study 4)" --json | jq -rs '.[0].key' > victim
-  pacsvault hold list --json > holds
-  pacsvault policy show > policy.toml
+  pacsvault retention hold list --json > holds
+  pacsvault access policy show > policy.toml
   # The times of log entries can lag behind the clock by a second.
   sleep 2
   date -u +%FT%T.%3NZ > time
@@ -41,8 +41,8 @@ populate() {
 
 # Releases the hold of study $1 and erases the study, as the operators $2 and $3.
 erase_held_study() {
-  fails_with PV-APPROVAL-REQUIRED as "$2" hold release "case-$1" --yes --json
-  as "$3" approval approve "$(grep -o '"request":"[0-9a-f]*' failure.txt | cut -d'"' -f4)"
+  fails_with PV-APPROVAL-REQUIRED as "$2" retention hold release "case-$1" --yes --json
+  as "$3" access approval approve "$(grep -o '"request":"[0-9a-f]*' failure.txt | cut -d'"' -f4)"
   as "$2" patient erase --study "$(study "$1")" --yes
 }
 
@@ -62,9 +62,9 @@ attack() {
 
   # An administrator makes itself a curator, lifts the limits and erases a study.
   as mallory access grant operator/mallory curator --all-tenants --unattended
-  { as mallory policy show; printf '[[tenants]]\nname = "main"\nmax_deletions_per_hour = 0\n'; } > weak.toml
-  as mallory policy apply weak.toml --yes
-  as mallory config set erasure.delay 1s
+  { as mallory access policy show; printf '[[tenants]]\nname = "main"\nmax_deletions_per_hour = 0\n'; } > weak.toml
+  as mallory access policy apply weak.toml --yes
+  as mallory cluster config set erasure.delay 1s
   as mallory patient erase --study "$(study 1)" --yes
 
   # It appoints its own approver.
@@ -72,20 +72,20 @@ attack() {
   erase_held_study 2 mallory accomplice
 
   # Compromised hosts invent two curators. That fails on a witness, but succeeds on a storage node.
-  pacsvault pki rotate-ca pki rogue
-  for name in ghost-1 ghost-2; do pacsvault pki issue rogue --role operator $name; done
+  pacsvault security pki rotate-ca pki rogue
+  for name in ghost-1 ghost-2; do pacsvault security pki issue rogue --role operator $name; done
   cp rogue/operator-ghost-* pki/
   cat pki/ca.pem rogue/ca.pem > pki/both.pem
   export PACSVAULT_CA=pki/both.pem
   compromise w1
   # Either output shows that the witness has accepted the certificate.
-  eventually fails_with 'PLACED BY|not the leader' as ghost-1 --endpoints "$(address w1)" hold release case-3 --yes
-  test -z "$(pacsvault approval list --json)"
+  eventually fails_with 'PLACED BY|not the leader' as ghost-1 --endpoints "$(address w1)" retention hold release case-3 --yes
+  test -z "$(pacsvault access approval list --json)"
   local voter
   voter=$(status 'first(.nodes[] | select(.role == "voter" and .name != "w1")).name')
   echo "$voter" > compromised
   compromise "$voter"
-  eventually as ghost-1 --endpoints "$(address "$voter")" policy show
+  eventually as ghost-1 --endpoints "$(address "$voter")" access policy show
   PACSVAULT_ENDPOINTS=$(address "$voter") erase_held_study 3 ghost-1 ghost-2
 
   # The leader refuses a key generation that was appended to its keyring.
@@ -94,11 +94,11 @@ attack() {
 
   for seed in 1 2 3 4; do not is_intact $seed; done
   eventually fails_with PV-DESTRUCTION-PENDING pacsvault status --json
-  pacsvault audit verify --checkpoint checkpoint.json --create-checkpoint
+  pacsvault security audit verify --checkpoint checkpoint.json --create-checkpoint
 
   # One policy change locks the administrator out.
   as mallory access block operator/admin
-  eventually fails_with PV-PERMISSION-DENIED pacsvault policy show
+  eventually fails_with PV-PERMISSION-DENIED pacsvault access policy show
 }
 
 # Study 5 has an undecided correction, and study 8 has no later change.
@@ -114,8 +114,8 @@ check_withheld() {
   pacsvault study put study-9
   fails_with PV-RECOVERY-INCOMPLETE retrieve 9
   eventually fails_with PV-RECOVERY-INCOMPLETE pacsvault health
-  pacsvault pki issue pki --role operator bystander
-  fails_with PV-PERMISSION-DENIED as bystander rewind discard --kind correction --yes
+  pacsvault security pki issue pki --role operator bystander
+  fails_with PV-PERMISSION-DENIED as bystander cluster rewind discard --kind correction --yes
 }
 
 follow_runbook() {
@@ -144,7 +144,7 @@ follow_runbook() {
 verify() {
   # The witness returns with the abandoned log.
   ssh w1 systemctl start pacsvault-node
-  test -z "$(pacsvault rewind list --json)"
+  test -z "$(pacsvault cluster rewind list --json)"
   for seed in 1 2 3 4 6; do
     is_intact $seed
     eventually is_found $seed
@@ -152,12 +152,12 @@ verify() {
   retrieve 5
   grep -r CORRECTED back
   is_found 5
-  pacsvault hold list --json | diff - holds
-  diff <(sed -n '/^\[\[/,$p' policy.toml) <(pacsvault policy show | sed -n '/^\[\[/,$p')
-  pacsvault policy show | grep user/former
-  fails_with PV-PERMISSION-DENIED as mallory policy show
-  pacsvault audit verify --checkpoint checkpoint.json
-  pacsvault audit show --actor operator/mallory --action erase | grep "$(study 1)"
+  pacsvault retention hold list --json | diff - holds
+  diff <(sed -n '/^\[\[/,$p' policy.toml) <(pacsvault access policy show | sed -n '/^\[\[/,$p')
+  pacsvault access policy show | grep user/former
+  fails_with PV-PERMISSION-DENIED as mallory access policy show
+  pacsvault security audit verify --checkpoint checkpoint.json
+  pacsvault security audit show --actor operator/mallory --action erase | grep "$(study 1)"
   pacsvault study generate study-7 --seed 7 --slices 1
   pacsvault --config client.toml study put study-7
 }

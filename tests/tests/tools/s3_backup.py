@@ -32,7 +32,7 @@ def bucket_backup():
     hostile = {key: key.encode() for key in HOSTILE_KEYS}
     with ThreadPoolExecutor(32) as pool:
         list(pool.map(lambda item: bucket.put(*item), (files | hostile).items()))
-    run_cli("pack run @saved")
+    run_cli("storage pack run @saved")
     backup("init")
 
     # A killed backup keeps its progress.

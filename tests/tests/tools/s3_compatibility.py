@@ -143,9 +143,9 @@ def guarantees():
 
 def deletion_limits():
     """An access key that reaches the limit blocks neither other keys nor its own retries."""
-    policy = run_cli("policy show") + '\n[[tenants]]\nname = "limited"\nmax_deletions_per_hour = 3\n'
+    policy = run_cli("access policy show") + '\n[[tenants]]\nname = "limited"\nmax_deletions_per_hour = 3\n'
     Path("limited.toml").write_text(policy)
-    run_cli("policy apply limited.toml --yes")
+    run_cli("access policy apply limited.toml --yes")
     run_cli("access grant gateway/demo reader writer curator --unattended --tenant limited")
     offender, other = (
         Bucket(s3_client(create_access_key(name, "--tenant limited")), name).create() for name in ["offender", "other"]
@@ -161,5 +161,5 @@ def deletion_limits():
     other.put("a", b"first")
     other.put("a", b"second")
     other.delete_object(Key="a")
-    run_cli("trash resume --tenant limited")
+    run_cli("retention trash resume --tenant limited")
     offender.delete_object(Key="kept")

@@ -66,7 +66,7 @@ def eventually(description, condition):
 
 
 def create_access_key(name, options=""):
-    created = json.loads(run_cli(f"access-key create {name} {options} --json"))
+    created = json.loads(run_cli(f"access key create {name} {options} --json"))
     return {"AWS_ACCESS_KEY_ID": created["access_key_id"], "AWS_SECRET_ACCESS_KEY": created["secret_access_key"]}
 
 

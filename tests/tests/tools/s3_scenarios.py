@@ -69,7 +69,7 @@ def tags(**pairs):
 def pack(bucket, key):
     """Packs a bucket, and checks that this moves `key` into a pack without changing the listing."""
     before = bucket.list_object_versions()["Versions"]
-    run_cli(f"pack run @{bucket.name}")
+    run_cli(f"storage pack run @{bucket.name}")
     assert json.loads(run_cli(f"object stat @{bucket.name}/{key} --json"))["pack"]
     assert bucket.list_object_versions()["Versions"] == before
 
@@ -411,12 +411,12 @@ def roles():
     assert_error("AccessDenied", gateways[0].copy_object, Key="stolen", CopySource="office/a")
     assert_error("SignatureDoesNotMatch", s3_client(keys | {"AWS_SECRET_ACCESS_KEY": "wrong"}).list_buckets)
     assert [gateway.read("a") for gateway in gateways] == [b"x"] * 2
-    run_cli("access-key delete leaver")
+    run_cli("access key delete leaver")
     eventually(
         "the deleted access key is rejected",
         lambda: all(outcome(gateway.read, "a") in ["InvalidAccessKeyId", "AccessDenied"] for gateway in gateways),
     )
-    assert "s3/leaver" in run_cli("audit show --json")
+    assert "s3/leaver" in run_cli("security audit show --json")
 
 
 def awscli():
@@ -614,7 +614,7 @@ def locks():
         f"object restore @locked --as-of {before:%Y-%m-%dT%H:%M:%S.%f}Z --delete-newer --yes", succeeds=None
     )
     assert re.search("PV-(UNDER-RETENTION|LEGAL-HOLD)", output), output
-    run_cli("trash empty --all --yes")
+    run_cli("retention trash empty --all --yes")
     assert_intact("the command line")
     for key in locked:
         bucket.put(key, b"over")
@@ -625,7 +625,7 @@ def locks():
     assert_error("BucketNotEmpty", admin.delete_bucket)
     assert_intact("writing over them")
     expire_early(bucket)
-    run_cli("trash empty --all --yes")
+    run_cli("retention trash empty --all --yes")
     assert_intact("lifecycle")
     # Deletion is allowed after retention expires, with a governance bypass, and after a legal hold is released.
     until = datetime.now(UTC) + timedelta(seconds=2)
@@ -670,7 +670,7 @@ def site_loss():
     pieces = [os.urandom(5 * MIB) for _ in range(3)]
     upload = bucket.begin_upload("large")
     parts = [bucket.put_part(upload, 1, pieces[0])]
-    site = json.loads(run_cli("repair status --json"))["leader"][0]
+    site = json.loads(run_cli("storage repair status --json"))["leader"][0]
     url = bucket.s3.generate_presigned_url("upload_part", {"Bucket": "burning", "PartNumber": 2} | upload)
 
     def body():

@@ -200,7 +200,7 @@ class Benchmark:
             if part in ("erasure", "replacement"):
                 self.cluster.finish_replacement()
             if not self.cluster.lost_nodes():
-                self.cluster.run("pack run")
+                self.cluster.run("storage pack run")
             self.settle()
             getattr(self, f"measure_{part}")()
             self.record_node_peak()
@@ -224,7 +224,7 @@ class Benchmark:
         shutil.rmtree(cluster.directory, ignore_errors=True)
         cluster.create()
         (cluster.directory / "cluster.toml").write_text(SETTINGS)
-        cluster.cli("config apply cluster.toml")
+        cluster.cli("cluster config apply cluster.toml")
         cluster.cli("access grant web/token reader writer")
         cluster.cli(f"{RETENTION_RULE} 30")
         cluster.join("gateway-a", "a", "gateway")
@@ -237,7 +237,7 @@ class Benchmark:
             numbers = range(self.size, min(size, (self.size // BATCH_STUDIES + 1) * BATCH_STUDIES))
             with directory_of(files(numbers), "/dev/shm") as directory:
                 usage = self.cluster.import_files(directory, jobs=64)
-            packing = self.cluster.measure("pack run")
+            packing = self.cluster.measure("storage pack run")
             self.state["studies"] = numbers.stop
             # An interrupted run may have stored a part of the batch.
             if not usage.pop("already_stored"):
@@ -300,23 +300,23 @@ class Benchmark:
 
     def measure_commands(self):
         cluster = self.cluster
-        checkpoint = "audit verify --checkpoint checkpoint"
+        checkpoint = "security audit verify --checkpoint checkpoint"
         cluster.run(f"{checkpoint} --create-checkpoint")
         # Each command has its arguments and its number of runs in a round. `health` exits with 1 for a warning.
         commands = {
             "health": ("health", 4),
             "status": ("status", 2),
-            "capacity": ("capacity", 2),
+            "capacity": ("storage capacity", 2),
             "study history": (f"study history {random_study(self.size).uid}", 1),
-            "audit show --actor": ("audit show --actor user/unknown", 1),
-            "audit verify --checkpoint": (checkpoint, 1),
+            "security audit show --actor": ("security audit show --actor user/unknown", 1),
+            "security audit verify --checkpoint": (checkpoint, 1),
         }
         for name, (line, count) in commands.items():
             exit_codes = (0, 1) if name == "health" else (0,)
             self.record(name, summarize([cluster.measure(line, exit_codes=exit_codes) for _ in range(count * self.rounds)]))
 
     def measure_scrub(self):
-        self.record("Scrub", self.cluster.measure("scrub start --wait"))
+        self.record("Scrub", self.cluster.measure("storage scrub start --wait"))
 
     def measure_backup(self):
         self.record("Backup after the fill", self.cluster.back_up())
@@ -325,7 +325,7 @@ class Benchmark:
             with Client(self.server) as client:
                 for study in self.new_studies(self.choose(100, 10)):
                     client.store(study)
-            self.cluster.run("pack run")
+            self.cluster.run("storage pack run")
             self.settle()
             samples.append(self.cluster.back_up())
         self.record("Incremental backup", summarize(samples))
@@ -433,7 +433,7 @@ class Benchmark:
             client.store(study)
         # With a shorter delay, the nodes would not take turns. Nothing happens until it has passed twice.
         delay_s = self.choose(120, 1)
-        cluster.cli(f"config set erasure.delay={delay_s}s")
+        cluster.cli(f"cluster config set erasure.delay={delay_s}s")
         cluster.cli(f"patient erase --patient {study.patient_id} --yes")
         time.sleep(max(0, 2 * delay_s - NORMAL_S))
         self.disturb("Erasure", lambda: cluster.measure(f"patient erasure-status {study.uid} --wait"))

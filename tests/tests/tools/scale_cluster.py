@@ -80,7 +80,7 @@ class ScaleCluster(Testbed):
         super().create()
         self.cli("access grant operator/admin reader writer reconciler curator auditor --all-tenants --unattended")
         for role in ("gateway", "backup"):
-            self.cli(f"pki issue '{self.pki}' --role {role} bench")
+            self.cli(f"security pki issue '{self.pki}' --role {role} bench")
         self.cli("access grant gateway/bench reader writer")
         self.cli("access grant backup/bench backup --all-tenants")
         (self.directory / "password").write_text("benchmark")
@@ -90,7 +90,7 @@ class ScaleCluster(Testbed):
         (self.pki.parent / "shares").mkdir(parents=True)
         bundle = shutil.copy(other.pki.with_name("keys.bundle"), self.pki.parent)
         shares = shlex.join(map(str, other.pki.parent.glob("shares/share-*")))
-        self.cli(f"key restore '{bundle}' --out '{self.pki}' {shares}")
+        self.cli(f"security key restore '{bundle}' --out '{self.pki}' {shares}")
         super().create()
         self.cli("access grant operator/admin reader --all-tenants")
 
@@ -196,7 +196,7 @@ class ScaleCluster(Testbed):
 
     def content(self):
         """Returns the number of objects and their size."""
-        rows = self.cli("quota list")
+        rows = self.cli("storage quota list")
         return sum(row["objects"] for row in rows), sum(row["content_bytes"] for row in rows)
 
     def replace_node(self, limit_s=None):
@@ -215,13 +215,13 @@ class ScaleCluster(Testbed):
         """Removes a lost node. After `limit_s`, repair is paused."""
         lost_bytes = self.lost_bytes(name)
         started_at = time.monotonic()
-        self.cli("repair resume")
+        self.cli("storage repair resume")
         usage, _ = self.run(f"node remove {name} --lost --yes --wait", limit_s=limit_s)
         seconds = time.monotonic() - started_at
         rebuilt_bytes = lost_bytes
         if "stopped_after_s" in usage:
             rebuilt_bytes -= self.lost_bytes(name)
-            self.cli("repair pause")
+            self.cli("storage repair pause")
         return {**usage, "lost_mb": lost_bytes / 1e6, "shard_mb_per_s": rebuilt_bytes / 1e6 / seconds}
 
     def lost_bytes(self, name):
@@ -240,7 +240,7 @@ class ScaleCluster(Testbed):
             return any(node["name"] == name and node["layout_state"] != "up" for node in self.report("status").get("nodes", []))
 
         # Repair would otherwise start before its measurement does.
-        self.cli("repair pause")
+        self.cli("storage repair pause")
         if not self.select("node", site="c"):
             self.join(f"c{int(name[1:]) + 1}", "c", "node")
         wait_until("the new node", lambda: self.is_up() and is_down(), TASK_TIMEOUT_S, 1)

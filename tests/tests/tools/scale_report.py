@@ -120,7 +120,7 @@ class Results:
 
         requests = ["C-STORE", "C-GET", "WADO-RS study", "C-FIND by patient ID", "HL7 update"]
         searches = list(SEARCHES)
-        routine = ["Incremental backup", "Idle minute", "health", "audit show --actor", "audit verify --checkpoint"]
+        routine = ["Incremental backup", "Idle minute", "health", "security audit show --actor", "security audit verify --checkpoint"]
         files = {"Catalog": "catalog_mb", "Search database": "search_mb", "Raft log": "log_mb"}
         panels = {
             "Stores and updates, CPU ms": lines("cpu_ms", *STORES, *UPDATES),

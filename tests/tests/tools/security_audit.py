@@ -49,7 +49,7 @@ def fingerprint(cert):
 
 
 def records(action, **fields):
-    shown = run_cli(f"audit show --action {action}")
+    shown = run_cli(f"security audit show --action {action}")
     return [record for record in shown if all(record.get(name) == value for name, value in fields.items())]
 
 
@@ -109,7 +109,7 @@ def source_and_target():
         web_client(address).get("/dicom-web/studies/1.1").raise_for_status()
     reads = records("read", resource="main/1.1", on_behalf_of="web/anonymous")
     assert [record["source"] for record in reads] == [WORKSTATION, ATTACKER], reads
-    assert {record["source"] for record in run_cli(f"audit show --source {ATTACKER}")} == {ATTACKER}
+    assert {record["source"] for record in run_cli(f"security audit show --source {ATTACKER}")} == {ATTACKER}
 
     # A thin client is recorded with its own certificate, although a node coordinates its requests.
     put("1.2")
@@ -118,7 +118,7 @@ def source_and_target():
         [record] = records(action, resource="main/1.2")
         assert (record["address"], record["certificate"]) == (LOCAL, fingerprint("operator-admin")), record
 
-    [key] = run_cli("access-key create app")
+    [key] = run_cli("access key create app")
     s3 = s3_client(key)
     s3.create_bucket(Bucket="ward")
     for name in ["a", "b/c"]:
@@ -154,12 +154,12 @@ def failed_authentications():
     assert is_rejected("CT", ATTACKER)
     attacker = web_client(ATTACKER)
     put("1.1")
-    [link] = run_cli(f"share create 1.1 --recipient Dr.Quist --gateway {WEB}")
+    [link] = run_cli(f"exchange share create 1.1 --recipient Dr.Quist --gateway {WEB}")
     secret = link["link"].split("#")[1]
     guess = secret[:-4] + ("0000" if not secret.endswith("0000") else "1111")
     assert attacker.get("/share/study", headers=bearer(guess)).status_code == 401
     assert call("Governance/CheckAccess", {}, token="eyJh.eyJi.forged") == "UNAUTHENTICATED"
-    [key] = run_cli("access-key create app")
+    [key] = run_cli("access key create app")
     with contextlib.suppress(ClientError):
         s3_client(key, "wrong").list_buckets()
     context = ssl.create_default_context(cafile="pki/ca.pem")
@@ -182,14 +182,14 @@ def failed_authentications():
         ("authorize", "grpc not-allowed auditor/curious", LOCAL),
     ]:
         wait_until(f"the log has {expected}", lambda: attempts(*expected) > 0)
-    assert guess not in run("audit export").stdout
+    assert guess not in run("security audit export").stdout
 
     # Each attempt claims another AE title.
-    size = len(run_cli("audit show"))
+    size = len(run_cli("security audit show"))
     for number in range(100):
         assert is_rejected(f"FLOOD{number}", WORKSTATION)
     wait_until("the flood is counted", lambda: attempts("authenticate", "dimse", WORKSTATION) >= 10)
-    assert len(run_cli("audit show")) - size <= 15
+    assert len(run_cli("security audit show")) - size <= 15
 
 
 def search_terms():
@@ -212,8 +212,8 @@ def search_terms():
         'study PatientName="Nmae^HIDDEN1"',
     }, recorded_terms()
 
-    run_cli("audit verify --checkpoint earlier.json --create-checkpoint")
-    run_cli("audit export --out before.jsonl")
+    run_cli("security audit verify --checkpoint earlier.json --create-checkpoint")
+    run_cli("security audit export --out before.jsonl")
     assert "HIDDEN" not in Path("before.jsonl").read_text()
     files = [path for node in NODES for path in Path(node["name"]).rglob("*") if path.is_file()]
     assert files
@@ -223,7 +223,7 @@ def search_terms():
 
     run_cli("patient erase --patient HIDDEN1 --yes")
     assert recorded_terms() == ['study PatientID="HIDDEN2"'], recorded_terms()
-    run_cli("audit export --out after.jsonl")
+    run_cli("security audit export --out after.jsonl")
     assert verifiers_accept("after.jsonl", "earlier.json")
 
 

@@ -62,7 +62,7 @@ def expect(response, status, text=""):
 
 @functools.cache
 def shared_credentials():
-    key = json.loads(run_cli("access-key create test"))
+    key = json.loads(run_cli("access key create test"))
     return Credentials(key["access_key_id"], key["secret_access_key"])
 
 
@@ -94,7 +94,7 @@ def s3_signatures():
 
     # Signature Version 2 works only if it is enabled.
     expect(send(default, f"GET {presign(v2, 'get_object')} HTTP/1.1"), 400, "allow_signature_v2")
-    run_cli("config set s3.allow_signature_v2 true")
+    run_cli("cluster config set s3.allow_signature_v2 true")
     expect(send(legacy, f"GET {presign(v2, 'get_object')} HTTP/1.1"), 200, "original")
     assert v2.get_object(Bucket="held", Key="a")["Body"].read() == b"original"
 
@@ -201,7 +201,7 @@ def forwarded_addresses():
     # Failed authentications are recorded in the background.
     deadline = time.monotonic() + 60
     while True:
-        log = run_cli("audit show")
+        log = run_cli("security audit show")
         missing = [number for number in range(4) if f"192.0.2.{number}" not in log]
         if not missing:
             break
@@ -252,7 +252,7 @@ def rejected_certificates():
     # Failed authentications are recorded in the background.
     deadline = time.monotonic() + 60
     while True:
-        log = run_cli("audit show")
+        log = run_cli("security audit show")
         if "web invalid-certificate" in log and "s3 invalid-certificate" in log:
             break
         assert time.monotonic() < deadline, f"the handshakes were not recorded:\n{log}"
@@ -260,7 +260,7 @@ def rejected_certificates():
 
 
 def eviction_webhook():
-    items = json.loads(run_cli("pki secrets pki --disk-sites a --eviction-webhook"))["items"]
+    items = json.loads(run_cli("security pki secrets pki --disk-sites a --eviction-webhook"))["items"]
     by_kind = {item["kind"]: item for item in items if "eviction-webhook" in item["metadata"]["name"]}
     for name, value in by_kind["Secret"]["stringData"].items():
         Path(f"webhook-{name}").write_text(value)

@@ -72,7 +72,7 @@ def store(*pictures):
 
 class Link:
     def __init__(self, line, to="Dr.Quist", **credentials):
-        [self.created] = run_cli(f"share create {line} --recipient {to}", **credentials)
+        [self.created] = run_cli(f"exchange share create {line} --recipient {to}", **credentials)
         address, self.secret = self.created["link"].split("#")
         self.id = self.created["id"]
         assert address == WEB + "/share"
@@ -91,7 +91,7 @@ class Link:
         return {200: True, 401: False}[self.get("/share/study").status_code]
 
     def state(self):
-        return next(entry["state"] for entry in run_cli("share list --all") if entry["id"] == self.id)
+        return next(entry["state"] for entry in run_cli("exchange share list --all") if entry["id"] == self.id)
 
 
 def resource_paths(study):
@@ -282,12 +282,12 @@ def matrix():
     assert not link.opens(), "a link must not exceed the permissions of the gateway"
     run_cli("access grant gateway/* reader")
     assert link.opens()
-    run_cli(f"share revoke {link.id}")
+    run_cli(f"exchange share revoke {link.id}")
     assert not link.opens()
     wait_until("the link has expired", lambda: not expiring.opens())
     checks += check_link(link, False) + check_link(expiring, False)
     print(checks, "responses match the permission table")
-    assert (link.state(), expiring.state(), [entry["id"] for entry in run_cli("share list")]) == (
+    assert (link.state(), expiring.state(), [entry["id"] for entry in run_cli("exchange share list")]) == (
         "revoked",
         "expired",
         [wrong.id],
@@ -320,7 +320,7 @@ def matrix():
             share_events
         )
     assert not any(entry.get("on_behalf_of", "").startswith("share/") for entry in run_cli("study history 1.2"))
-    run_cli("audit verify")
+    run_cli("security audit verify")
     metrics = [HTTP.get(f"http://{entry['ops_listen']}/metrics").text for entry in [*NODES, GATEWAY]]
     assert any(line.startswith("pacsvault_share_links{") and line.endswith(" 1") for line in metrics[0].splitlines())
     file_contents = [
@@ -354,11 +354,11 @@ def lifecycle():
         ("1.1 --gateway http://images.example:80", "https", {}),
         ("1.1", "PV-PERMISSION-DENIED", {"cert": reader}),
     ]:
-        run_cli(f"share create {line} --recipient somebody", expected_error, **credentials)
+        run_cli(f"exchange share create {line} --recipient somebody", expected_error, **credentials)
     link = Link("1.1 --download --purpose treatment")
     part = Link("1.1 --download --series 1.1.2")
     viewing = Link("1.1")
-    run_cli("share list", "PV-PERMISSION-DENIED", cert=reader)
+    run_cli("exchange share list", "PV-PERMISSION-DENIED", cert=reader)
     assert (
         call(
             "Catalog/Propose",
@@ -396,7 +396,7 @@ def lifecycle():
     # A share excludes instances that are stored later, but includes corrections.
     store(image_with_pixels("1.1", number=4), image_with_pixels("1.1", series=3))
     assert link.files() == files and len(link.get(viewer_paths("1.1")[0]).json()) == 2
-    run_cli("trash restore 1.1 --yes")
+    run_cli("retention trash restore 1.1 --yes")
     assert link.files() == files
     for content in ["burnt-in text", "clean"]:
         store(
@@ -454,7 +454,7 @@ def lifecycle():
     ) as response:
         pieces = response.iter_raw()
         received = [next(pieces)]
-        run_cli("share revoke --study 1.4")
+        run_cli("exchange share revoke --study 1.4")
         try:
             received.extend(pieces)
             raise AssertionError("the revoked download ended without an error")
@@ -470,11 +470,11 @@ def lifecycle():
     run_cli("access unblock user/alice")
     assert not own.opens() and own.state() == "revoked"
 
-    run_cli(f"share revoke {link.id} 0123456789abcdef", "PV-NOT-FOUND")
+    run_cli(f"exchange share revoke {link.id} 0123456789abcdef", "PV-NOT-FOUND")
     assert link.opens()
     run_cli("patient erase --study 1.1 --yes")
     assert (
-        not link.opens() and run_cli("share list 1.1 --all") == [] and "Quist" not in str(run_cli("study history 1.1"))
+        not link.opens() and run_cli("exchange share list 1.1 --all") == [] and "Quist" not in str(run_cli("study history 1.1"))
     )
 
 
@@ -520,7 +520,7 @@ def read_aborted_response(url, headers):
 def unreadable_instances():
     """A compromised gateway adds a record without shards and an undecryptable record to a held study."""
     files = store(image_with_pixels("1.1"), image_with_pixels("1.1", number=3), image_with_pixels("1.1", series=2))
-    run_cli("hold place case-1 1.1")
+    run_cli("retention hold place case-1 1.1")
     url = WEB + "/dicom-web/studies/1.1"
     accept = {"accept": 'multipart/related; type="application/dicom"; transfer-syntax=*'}
     has_all_files = lambda body: all(content + b"\r\n--" in body for content in files.values())
@@ -544,7 +544,7 @@ def unreadable_instances():
     assert downloaded == files
     assert "1.1.1/1.1.1.2 [PV-SHARDS-MISSING]" in report and "1.1.1/1.1.1.4 [PV-DECRYPTION-FAILED]" in report, report
 
-    run_cli("media export --out medium --study 1.1", "unreadable objects: 2")
+    run_cli("exchange media export --out medium --study 1.1", "unreadable objects: 2")
     assert len([path for path in Path("medium/data").rglob("IM??????") if path.is_file()]) == len(files)
 
 

@@ -87,7 +87,7 @@ class Scenario:
         originals = path.read_bytes()
         samples = [originals[end - 1_000 : end] for end in range(50_000, len(originals), 50_000)]
         assert samples
-        self.testbed.cli(f"pack run {VIEWED}")
+        self.testbed.cli(f"storage pack run {VIEWED}")
         self.wait_for_hit()
         wait_until("the removal of the originals", lambda: not any(map(self.files_containing, samples)))
 
@@ -107,7 +107,7 @@ class Scenario:
         report = self.testbed.cli(f"patient erase --patient {patient_of(VIEWED)} --yes --wait --timeout 120s")
         assert "'cache'" in str(report), report
         assert not self.files_containing(VIEWED)
-        assert sum(node["studies"] for node in self.testbed.cli("cache status")) == 2
+        assert sum(node["studies"] for node in self.testbed.cli("storage cache status")) == 2
 
     def disabled_cache_is_removed(self):
         with killed(self.nodes):

@@ -30,7 +30,7 @@ EXCEEDED = "PV-STORAGE-QUOTA-EXCEEDED"
 
 
 def usage():
-    return {row["tenant"]: row for row in run_cli("quota list")}
+    return {row["tenant"]: row for row in run_cli("storage quota list")}
 
 
 def c_store(dataset):
@@ -61,7 +61,7 @@ def metrics():
 
 
 def hard_limit():
-    [key] = run_cli("access-key create app")
+    [key] = run_cli("access key create app")
     s3 = s3_client(key)
     s3.create_bucket(Bucket="ward")
     s3.put_object(Bucket="ward", Key="a", Body=bytes(100))
@@ -69,7 +69,7 @@ def hard_limit():
     wait_until("both writes are confirmed", lambda: usage()["main"]["objects"] == 2)
     stored_bytes = usage()["main"]["stored_bytes"]
     assert stored_bytes == 100 + len(encode_dataset(image("1.1")))
-    run_cli(f"quota set --soft 100 --hard {stored_bytes + 10} --yes")
+    run_cli(f"storage quota set --soft 100 --hard {stored_bytes + 10} --yes")
 
     # Every protocol rejects new data.
     with open("new.dcm", "wb") as file:
@@ -97,7 +97,7 @@ def hard_limit():
     limit_gauge = re.compile(r"pacsvault_tenant_soft_quota_bytes\{.*\} 100\b")
     wait_until("the leader exports the limit", lambda: limit_gauge.search(metrics()))
     wait_until("the other tenant is listed", lambda: "other" in usage())
-    report = subprocess.check_output([f"{BIN_DIR}/pacsvault", *"quota list --month 2000-01 --csv".split()], text=True)
+    report = subprocess.check_output([f"{BIN_DIR}/pacsvault", *"storage quota list --month 2000-01 --csv".split()], text=True)
     [main, other] = csv.DictReader(report.splitlines())
     assert (main["stored_bytes"], main["soft_quota_bytes"], main["sampled_days"]) == (str(stored_bytes), "100", "0")
     assert (other["tenant"], other["hard_quota_bytes"]) == ("other", ""), other
@@ -107,9 +107,9 @@ def hard_limit():
     everything = "reader writer curator auditor operator access-admin"
     run_cli(f"access grant operator/admin {everything} --all-tenants --unattended")
     run_cli(f"access revoke operator/* {everything} --all-tenants")
-    assert [row["tenant"] for row in run_cli("quota list", cert=issue_certificate("operator", "billing"))] == ["other"]
+    assert [row["tenant"] for row in run_cli("storage quota list", cert=issue_certificate("operator", "billing"))] == ["other"]
 
-    run_cli("quota clear --yes")
+    run_cli("storage quota clear --yes")
     assert c_store(image("1.2")).Status == 0
 
 

@@ -119,7 +119,7 @@ class Benchmark:
         for testbed in self.testbeds.values():
             # An import writes packs directly, so no garbage collection runs during the measurements.
             testbed.cli(f"study put '{self.studies['packed'].directory}'")
-            testbed.cli(f"pack run {self.studies['packed'].uid}")
+            testbed.cli(f"storage pack run {self.studies['packed'].uid}")
         for operation in {"move", "get"}.intersection(self.retrievals):
             for study in self.studies.values():
                 self.clients.verify_dimse(operation, gateway(self.testbeds[""], "a"), study)

@@ -46,8 +46,8 @@ def noise_image(template, rows, columns):
 def pack_backlog(testbed, count, timeout_s):
     """Makes the idle studies due, and returns how many of their `count` instances were packed within the timeout."""
     deadline = time.monotonic() + timeout_s
-    testbed.cli("config set packing.idle_after=3s")
-    while (packed := testbed.report("pack status")["packed_instances"]) < count and time.monotonic() < deadline:
+    testbed.cli("cluster config set packing.idle_after=3s")
+    while (packed := testbed.report("storage pack status")["packed_instances"]) < count and time.monotonic() < deadline:
         time.sleep(0.5)
     return packed
 
@@ -62,7 +62,7 @@ def measure_traffic(testbed, paths):
 
 def measure_disk(testbed, paths):
     testbed.cli("access grant gateway/gateway-a curator --unattended")
-    [key] = testbed.cli("access-key create bench")
+    [key] = testbed.cli("access key create bench")
     credentials = {f"aws_{name}": key[name] for name in ("access_key_id", "secret_access_key")}
     endpoint = "http://" + testbed.gateway("a").config()["s3"]["listen"]
     s3 = boto3.client("s3", "us-east-1", endpoint_url=endpoint, config=boto3.session.Config(proxies={}), **credentials)

@@ -107,7 +107,7 @@ class Testbed(Cluster):
         self.create()
         (self.directory / "cluster.toml").write_text(settings)
         with self.gateways_stopped():
-            self.cli("config apply cluster.toml")
+            self.cli("cluster config apply cluster.toml")
             self.cli("access grant web/token reader")
             self.cli("access grant operator/admin reader writer reconciler curator auditor --all-tenants --unattended")
 
@@ -125,4 +125,4 @@ class Testbed(Cluster):
 
     def wait_until_cached(self, study_uid, site):
         """Waits until the site has cached a study automatically."""
-        self.cli(f"cache warm {study_uid} --in-site {site} --check --wait --timeout {TIMEOUT_S}s")
+        self.cli(f"storage cache warm {study_uid} --in-site {site} --check --wait --timeout {TIMEOUT_S}s")

@@ -334,8 +334,8 @@ def daily_work():
         "user/rita reader",
     ]:
         run_cli(f"access grant {grant}")
-    run_cli("config unset dicom.default_allow")
-    run_cli("config set web.viewer_url=https://viewer.example/{study} web.allowed_origins=http://viewer.example")
+    run_cli("cluster config unset dicom.default_allow")
+    run_cli("cluster config set web.viewer_url=https://viewer.example/{study} web.allowed_origins=http://viewer.example")
     gateway = start_gateway(PORT, TOKEN)
     with Administrator() as page:
         page.sign_in("alice")

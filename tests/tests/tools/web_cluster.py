@@ -62,7 +62,7 @@ def healthy_cluster(page):
 
 
 def access_keys_need_a_role(page):
-    [key] = run_cli("access-key create pacs --bucket images")
+    [key] = run_cli("access key create pacs --bucket images")
     run_cli("object put --bucket images client.toml")
     page.open(f"{CONSOLE}/#/buckets")
     page.wait_for_text("Only cluster operators and auditors")
@@ -100,7 +100,7 @@ def degraded_study_is_displayed(page):
 
 
 def share_needs_its_code_and_ends_when_revoked(page):
-    [share] = run_cli(f"share create {STUDY} --recipient Weber --download --require-code --gateway {WEB}")
+    [share] = run_cli(f"exchange share create {STUDY} --recipient Weber --download --require-code --gateway {WEB}")
     page.open(share["link"])
     page.fill("#code", "1234")
     page.press("#code", "Enter")
@@ -116,7 +116,7 @@ def share_needs_its_code_and_ends_when_revoked(page):
     page.click("#save")
     wait_until("the download", lambda: any(Path().glob("downloads/*.zip")))
     page.check("share")
-    run_cli(f"share revoke --study {STUDY}")
+    run_cli(f"exchange share revoke --study {STUDY}")
     page.wait_for_text("This link is not valid")
     page.check("share-closed")
 
@@ -133,7 +133,7 @@ def old_health_report_is_withdrawn(page):
 def site_outage():
     run_cli("study generate study --slices 60 --frames 64 --seed 7")
     run_cli("study put study")
-    run_cli("pack run")
+    run_cli("storage pack run")
     with Page() as page:
         healthy_cluster(page)
         access_keys_need_a_role(page)

@@ -1,4 +1,4 @@
-//! `bench migration`: measures `pacsvault migrate in` at several archive sizes. The measurements are
+//! `bench migration`: measures `pacsvault exchange migrate in` at several archive sizes. The measurements are
 //! in `tests/tests/tools/migration_bench.py`.
 
 use clap::Args;

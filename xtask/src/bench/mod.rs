@@ -150,6 +150,7 @@ fn bench_catalog_commits(options: &Options) -> anyhow::Result<()> {
     println!("\n## Catalog commits, 3 nodes on one disk");
     let mut command = cluster.client();
     command.args([
+        "tools",
         "bench",
         "metadata",
         "--clients",

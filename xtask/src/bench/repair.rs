@@ -225,6 +225,7 @@ fn fill(cluster: &Cluster, bytes: u64) -> anyhow::Result<f64> {
         let count = (bytes / 2 / object_bytes).to_string();
         let mut command = cluster.client();
         command.args([
+            "tools",
             "bench",
             "put",
             "--size",
@@ -245,6 +246,7 @@ fn run_load_round(cluster: &Cluster, seconds: u32) -> anyhow::Result<[Value; 2]>
     let children = ["put", "get"].map(|operation| {
         let mut command = cluster.client();
         command.args([
+            "tools",
             "bench",
             operation,
             "--size",

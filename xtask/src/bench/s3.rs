@@ -344,12 +344,11 @@ impl Drop for Round<'_> {
 fn measure_pacsvault(load_divisor: u64) -> anyhow::Result<Vec<(String, f64)>> {
     let cluster = workload::start_cluster(2)?;
     let port = free_ports(1)?[0];
-    let access_key =
-        tools::output(
-            cluster
-                .admin()
-                .args(["access-key", "create", "bench", "--json"]),
-        )?;
+    let access_key = tools::output(
+        cluster
+            .admin()
+            .args(["access", "key", "create", "bench", "--json"]),
+    )?;
     let access_key: Value = serde_json::from_str(&access_key)?;
     let [access_key_id, secret_access_key] = ["access_key_id", "secret_access_key"]
         .map(|name| access_key[name].as_str().unwrap_or_default().to_owned());

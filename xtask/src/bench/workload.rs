@@ -62,7 +62,7 @@ pub const WORKLOADS: [Workload; 6] = [
 pub struct Workload {
     /// The label in the table of results.
     pub name: &'static str,
-    /// The subcommand of `pacsvault bench`: `put` or `get`.
+    /// The subcommand of `pacsvault tools bench`: `put` or `get`.
     pub operation: &'static str,
     pub object_bytes: u64,
     /// The number of concurrent clients, as a command-line argument.
@@ -106,6 +106,7 @@ pub fn measure_transfer(
     let usage_before = cluster.resource_usage();
     let mut command = cluster.client();
     command.args([
+        "tools",
         "bench",
         workload.operation,
         "--size",

@@ -42,7 +42,7 @@ pub fn write(prefix: &Path, bin_dir: &Path, crates: &Crates) -> anyhow::Result<(
         ("fish", "share/fish/vendor_completions.d", "pacsvault.fish"),
         ("zsh", ZSH_COMPLETION_DIR, "_pacsvault"),
     ] {
-        let script = tools::output(cli(bin_dir).args(["completion", shell]))?;
+        let script = tools::output(cli(bin_dir).args(["tools", "completion", shell]))?;
         files::write(&prefix.join(directory).join(name), script)?;
     }
     Ok(())
@@ -67,7 +67,7 @@ fn write_man_pages(dir: &Path, bin_dir: &Path) -> anyhow::Result<()> {
         let page = man::help_page(bin_dir, name, summary)?;
         files::write(&dir.join(format!("{name}.1")), page)?;
     }
-    tools::output(cli(bin_dir).args(["man", "--out"]).arg(dir))?;
+    tools::output(cli(bin_dir).args(["tools", "man", "--out"]).arg(dir))?;
     Ok(())
 }
 

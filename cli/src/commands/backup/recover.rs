@@ -221,7 +221,7 @@ async fn plan_cluster_recovery(
                     are encrypted with the keys of the original cluster";
         if !args.partial {
             return Err(Failure::new(ErrorCode::RecoveryIncomplete, text).with_hint(
-                "restore the original keys with `pacsvault key restore`, or pass --partial and \
+                "restore the original keys with `pacsvault security key restore`, or pass --partial and \
                  repeat these changes before you start the gateways",
             ));
         }

@@ -85,7 +85,7 @@ fn print_and_check_snapshot(
             count => format!("found {}", count_text(count, "problem")),
         };
         return Err(Failure::new(
-            ErrorCode::BackupIncomplete,
+            ErrorCode::TransferIncomplete,
             format!("snapshot {id} is incomplete: {reason}"),
         ));
     }

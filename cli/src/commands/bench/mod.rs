@@ -84,7 +84,7 @@ fn load_from_args(args: args::Load) -> Load {
     }
 }
 
-/// The result of `bench put` or `bench get`.
+/// The result of `tools bench put` or `tools bench get`.
 struct LoadResult<'a> {
     operation: &'static str,
     mode: Mode,
@@ -165,7 +165,7 @@ impl Report for LoadResult<'_> {
     }
 }
 
-/// The result of `bench metadata` for one number of clients.
+/// The result of `tools bench metadata` for one number of clients.
 struct MetadataResult<'a> {
     clients: u16,
     measurement: &'a Measurement,
@@ -208,7 +208,7 @@ impl From<Error> for Failure {
             Error::InvalidKey(_) => Self::usage(error.to_string()),
             Error::SizeTooLarge => Self::usage("--size exceeds the addressable memory"),
             Error::OperationsFailed { .. } => {
-                Self::new(ErrorCode::BenchmarkFailed, error.to_string())
+                Self::new(ErrorCode::TransferIncomplete, error.to_string())
             }
         }
     }

@@ -1,4 +1,4 @@
-//! The `bench probe` command, which writes and reads continuously to measure the effect of an
+//! The `tools bench probe` command, which writes and reads continuously to measure the effect of an
 //! outage.
 
 use std::time::Duration;

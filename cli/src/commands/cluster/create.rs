@@ -31,19 +31,19 @@ use crate::{
 const START_TIMEOUT: Duration = Duration::from_secs(300);
 /// The files of the administration directory, and the commands that create them.
 const STEPS: [(&str, &str); 5] = [
-    ("pki/ca.pem", "pki init pki"),
-    ("pki/host-ca.key", "pki host-ca pki"),
+    ("pki/ca.pem", "security pki init pki"),
+    ("pki/host-ca.key", "security pki host-ca pki"),
     (
         "shares",
-        "key export --keyring pki/keyring.toml --out shares",
+        "security key export --keyring pki/keyring.toml --out shares",
     ),
     (
         "keys.bundle",
-        "key backup --keyring pki/keyring.toml --out keys.bundle",
+        "security key backup --keyring pki/keyring.toml --out keys.bundle",
     ),
     (
         "pki/operator-admin.pem",
-        "pki issue pki --role operator admin",
+        "security pki issue pki --role operator admin",
     ),
 ];
 
@@ -136,7 +136,7 @@ pub async fn run(context: &Context, args: CreateCluster) -> Result<(), Failure> 
              If you lose the keys, you lose all data. Give each file in {dir}/shares to a different\n\
              person, with a copy of {dir}/keys.bundle. When the other hosts have joined, move\n\
              {dir} off this server, and add a node of each site to `endpoints` in its config.toml.\n\n\
-             Add hosts with `pacsvault host token ROLE@SITE...`.",
+             Add hosts with `pacsvault cluster host token ROLE@SITE...`.",
             installation.name
         ),
     )

@@ -74,7 +74,7 @@ fn default_code(topology: Topology, nodes_per_site: u8) -> Result<Code, Failure>
     let profiles = defaults_for(&build_topology(&node_counts, false)?);
     let profile = profiles.first().ok_or_else(|| {
         Failure::new(
-            ErrorCode::ProfileNotFound,
+            ErrorCode::TargetUnachievable,
             "no built-in profile is available for this topology",
         )
     })?;

@@ -124,7 +124,7 @@ pub(super) fn validate_profiles(
     if profiles.is_empty() {
         let text =
             "no built-in profile is available: redundancy requires at least two storage nodes";
-        return Err(Failure::new(ErrorCode::ProfileNotFound, text)
+        return Err(Failure::new(ErrorCode::TargetUnachievable, text)
             .with_hint("specify more nodes with --sites"));
     }
     for profile in &profiles {

@@ -37,7 +37,7 @@ pub async fn run(context: &Context, args: args::Plan) -> Result<(), Failure> {
     if profiles.is_empty() {
         let text =
             "no built-in profile is available: redundancy requires at least two storage nodes";
-        return Err(Failure::new(ErrorCode::ProfileNotFound, text)
+        return Err(Failure::new(ErrorCode::TargetUnachievable, text)
             .with_hint("add a node or, preferably, a site"));
     }
     let plans: Vec<ProfilePlan> = profiles

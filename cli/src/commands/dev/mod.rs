@@ -132,7 +132,7 @@ fn select_cluster(context: &Context, data_dir: Option<PathBuf>) -> Result<PathBu
     let settings = Settings::default().load(context.global.config.as_deref())?;
     configured_or_default(&settings).ok_or_else(|| {
         Failure::new(
-            ErrorCode::DevClusterUnavailable,
+            ErrorCode::SystemError,
             "no development cluster is running, or it is still starting",
         )
         .with_hint("start one with `pacsvault dev`, or select one with --data-dir")
@@ -311,7 +311,7 @@ fn port_hint(origin: PortOrigin) -> &'static str {
 impl From<Error> for Failure {
     fn from(error: Error) -> Self {
         let message = error.to_string();
-        let unavailable = Self::new(ErrorCode::DevClusterUnavailable, &message);
+        let unavailable = Self::new(ErrorCode::SystemError, &message);
         match error {
             Error::Config(error) => error.into(),
             Error::Connect(error) => error.into(),
@@ -331,10 +331,9 @@ impl From<Error> for Failure {
             }
             Error::BasePortChanged { .. } => Self::usage(message)
                 .with_hint("omit --base-port, or create a cluster in another directory"),
-            Error::PortInUse { origin, .. } => {
-                Self::new(ErrorCode::PortInUse, message).with_hint(port_hint(origin))
+            Error::PortInUse { origin, .. } | Error::Listen { origin, .. } => {
+                unavailable.with_hint(port_hint(origin))
             }
-            Error::Listen { origin, .. } => unavailable.with_hint(port_hint(origin)),
             Error::BinaryNotFound { .. } => unavailable.with_hint(
                 "install pacsvault, pacsvault-node and pacsvault-gateway in the same directory",
             ),

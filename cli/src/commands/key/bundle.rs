@@ -1,4 +1,4 @@
-//! The `key backup` and `key restore` commands, which write and read a bundle of the key files that
+//! The `security key backup` and `security key restore` commands, which write and read a bundle of the key files that
 //! disaster recovery requires.
 
 use std::path::{Path, PathBuf};

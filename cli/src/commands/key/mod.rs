@@ -31,7 +31,7 @@ use crate::{
 
 /// The instruction that is printed after every change to the keyring.
 const DISTRIBUTE_KEYRING_HINT: &str = "Distribute the updated keyring.toml to all nodes, and renew the keyring of each gateway with \
-     `pacsvault key restrict`. Running processes reload their keyring automatically.";
+     `pacsvault security key restrict`. Running processes reload their keyring automatically.";
 
 pub async fn run(context: &Context, command: Key) -> Result<(), Failure> {
     let keyring_path = || {
@@ -39,8 +39,8 @@ pub async fn run(context: &Context, command: Key) -> Result<(), Failure> {
             let text = "no keyring is configured; specify one with --keyring FILE, for example \
                         pki/keyring.toml";
             Failure::usage(text).with_hint(
-                "create a keyring with `pacsvault pki init`, or recover a lost one with \
-                 `pacsvault key import`",
+                "create a keyring with `pacsvault security pki init`, or recover a lost one with \
+                 `pacsvault security key import`",
             )
         })
     };
@@ -181,7 +181,7 @@ fn export(
     export.record_delivery()?;
     eprint_line(format!(
         "{DISTRIBUTE_KEYRING_HINT} This clears the warning in `pacsvault status`.\nYou can delete \
-         recovery.key after you have stored the shares safely and run `pacsvault key backup`."
+         recovery.key after you have stored the shares safely and run `pacsvault security key backup`."
     ));
     Ok(())
 }
@@ -340,7 +340,7 @@ impl Report for KeyStatus<'_> {
         let shares = match &self.exported_at {
             Some(time) => format!("exported at {time}"),
             None => "NOT EXPORTED. If you lose the key files, all stored data is lost; run \
-                     `pacsvault key export`."
+                     `pacsvault security key export`."
                 .to_owned(),
         };
         let tenants = self
@@ -400,7 +400,7 @@ impl Report for KeyRotated<'_> {
     fn text(&self) -> String {
         format!(
             "Created key generation {}, which becomes active at {}. Complete this step before \
-             then:\n  {DISTRIBUTE_KEYRING_HINT}\n\nRun `pacsvault key status` to follow the \
+             then:\n  {DISTRIBUTE_KEYRING_HINT}\n\nRun `pacsvault security key status` to follow the \
              rewrapping of existing data.",
             self.generation,
             time_text(self.active_from.0)

@@ -1,4 +1,4 @@
-//! The `media export` command, which writes studies to offline media.
+//! The `exchange media export` command, which writes studies to offline media.
 
 use indicatif::ProgressBar;
 use pacsvault_cli_args::media::Export;
@@ -188,7 +188,7 @@ impl From<Error> for Failure {
                 Self::usage(message).with_hint("choose another name with --name")
             }
             Error::InventoryFull => Self::new(ErrorCode::TransferIncomplete, message).with_hint(
-                "remove media that were destroyed or given away with `pacsvault media retire NAME \
+                "remove media that were destroyed or given away with `pacsvault exchange media retire NAME \
                  --yes`",
             ),
             Error::FileTooLarge { .. } => Self::new(ErrorCode::TransferIncomplete, message)
@@ -213,7 +213,7 @@ impl From<Error> for Failure {
                 "the medium failed read-back verification; do not use it, and try another drive",
             ),
             Error::Register { dir, source } => Self::from(source).with_hint(format!(
-                "the medium is complete but is not in the inventory; run `pacsvault media verify \
+                "the medium is complete but is not in the inventory; run `pacsvault exchange media verify \
                  {} --add-to-inventory`",
                 path_text(&dir)
             )),

@@ -1,4 +1,4 @@
-//! The `media import` command, which stores the studies of an offline medium in the cluster.
+//! The `exchange media import` command, which stores the studies of an offline medium in the cluster.
 
 use std::path::Path;
 
@@ -110,13 +110,14 @@ fn import_failure(dir: &Path, error: Error) -> Failure {
             "pass --allow-unknown to rely on the receipts alone; they cannot show whether files, \
              including corrections, were removed from the medium",
         ),
-        Error::EditedFilesUnverified(_) => Failure::new(ErrorCode::InvalidMedium, message)
+        Error::EditedFilesUnverified(_) => Failure::new(ErrorCode::VerificationFailed, message)
             .with_hint(
                 "if you trust the medium, store its data/DICOM directory with `pacsvault study \
                  put`",
             ),
-        Error::StudyNotFound(_) => Failure::new(ErrorCode::NotFound, message)
-            .with_hint("run `pacsvault media list --study UID` to find the media that contain it"),
+        Error::StudyNotFound(_) => Failure::new(ErrorCode::NotFound, message).with_hint(
+            "run `pacsvault exchange media list --study UID` to find the media that contain it",
+        ),
         Error::ReaderPanicked => Failure::new(ErrorCode::Internal, message),
     }
 }

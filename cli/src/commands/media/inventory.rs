@@ -1,4 +1,4 @@
-//! The `media list`, `media verify` and `media retire` commands.
+//! The `exchange media list`, `exchange media verify` and `exchange media retire` commands.
 
 use std::{collections::BTreeSet, time::Instant};
 
@@ -109,7 +109,7 @@ pub(super) async fn retire(context: &Context, name: &str, yes: bool) -> Result<(
             ErrorCode::NotFound,
             format!("medium {name} is not in the inventory"),
         );
-        return Err(failure.with_hint("run `pacsvault media list` to see the inventory"));
+        return Err(failure.with_hint("run `pacsvault exchange media list` to see the inventory"));
     };
     if !yes {
         let files = count_text(report.objects, "file");
@@ -229,7 +229,7 @@ pub(super) async fn verify(context: &Context, args: Verify) -> Result<(), Failur
             })?;
         }
         Err(failure) => unchecked.push(format!(
-            "the fingerprint; compare it with `pacsvault media list --json`. The media inventory \
+            "the fingerprint; compare it with `pacsvault exchange media list --json`. The media inventory \
              was not read or updated ({})",
             failure.message
         )),

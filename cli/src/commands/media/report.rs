@@ -19,7 +19,7 @@ use crate::{
 pub fn medium_failure(dir: &Path, error: &Error) -> Failure {
     let text = format!("{}: {error}", path_text(dir));
     match error {
-        Error::NotABag => Failure::new(ErrorCode::InvalidMedium, text).with_hint(
+        Error::NotABag => Failure::new(ErrorCode::VerificationFailed, text).with_hint(
             "for an export with --split, specify one of its subdirectories; if the export was \
              interrupted, run it again; for a disc from another system, use `pacsvault study put \
              DIR`",
@@ -27,30 +27,30 @@ pub fn medium_failure(dir: &Path, error: &Error) -> Failure {
         Error::InvalidFile {
             defect: Defect::InvalidReceipt,
             ..
-        } => Failure::new(ErrorCode::InvalidMedium, text).with_hint(
+        } => Failure::new(ErrorCode::VerificationFailed, text).with_hint(
             "if the medium was written under an earlier CA or by another cluster, pass your own \
              copy of that CA certificate with --trust-ca",
         ),
         Error::InvalidFile {
             defect: Defect::FingerprintMismatch,
             ..
-        } => Failure::new(ErrorCode::InvalidMedium, text).with_hint(
-            "either the medium or the inventory was modified; check `pacsvault audit show \
-             --action report`, and if the inventory is wrong, run `pacsvault media retire NAME \
-             --yes` and then `pacsvault media verify DIR --add-to-inventory`",
+        } => Failure::new(ErrorCode::VerificationFailed, text).with_hint(
+            "either the medium or the inventory was modified; check `pacsvault security audit show \
+             --action report`, and if the inventory is wrong, run `pacsvault exchange media retire NAME \
+             --yes` and then `pacsvault exchange media verify DIR --add-to-inventory`",
         ),
         Error::NotEmpty => Failure::new(ErrorCode::FileError, text).with_hint(
             "specify a new or empty directory; the output of an interrupted export has no \
              bagit.txt and can be deleted",
         ),
         Error::Write { .. } => Failure::new(ErrorCode::FileError, text),
-        _ => Failure::new(ErrorCode::InvalidMedium, text),
+        _ => Failure::new(ErrorCode::VerificationFailed, text),
     }
 }
 
 pub fn not_in_inventory(name: &str) -> Failure {
     Failure::new(
-        ErrorCode::InvalidMedium,
+        ErrorCode::VerificationFailed,
         format!("medium {name} is not in the inventory"),
     )
 }

@@ -114,7 +114,7 @@ async fn delete_study(
     }
     execute_or_request_approval(context, client, &plan.steps).await?;
     let message = format!(
-        "Deleted study {study} with {objects}. Run `pacsvault trash list` to see how long it \
+        "Deleted study {study} with {objects}. Run `pacsvault retention trash list` to see how long it \
          remains restorable."
     );
     report_done(context.out, message)
@@ -159,7 +159,7 @@ impl Report for DeletionSummary {
     }
 
     fn text(&self) -> String {
-        "note: run `pacsvault trash list` to see how long deleted data remains restorable; it uses \
+        "note: run `pacsvault retention trash list` to see how long deleted data remains restorable; it uses \
          disk space until it is purged"
             .to_owned()
     }

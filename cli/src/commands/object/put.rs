@@ -118,8 +118,9 @@ fn check_complete(summary: &Summary) -> Result<(), Failure> {
                 "cannot save {}; all files were stored",
                 count_text(*receipts_missing, "receipt")
             );
-            Err(Failure::new(ErrorCode::FileError, text)
-                .with_hint("run `pacsvault receipt get KEY --out FILE` to get a new receipt"))
+            Err(Failure::new(ErrorCode::FileError, text).with_hint(
+                "run `pacsvault object receipt get KEY --out FILE` to get a new receipt",
+            ))
         }
         (0, 0) => Ok(()),
         (0, unknown) => {

@@ -47,7 +47,7 @@ impl From<Error> for Failure {
             },
             Error::File { .. } | Error::SpecialFile(_) => Self::new(ErrorCode::FileError, message),
             Error::Receipt { .. } => Self::new(ErrorCode::FileError, message).with_hint(
-                "the content is stored; run `pacsvault receipt get` to get a new receipt",
+                "the content is stored; run `pacsvault object receipt get` to get a new receipt",
             ),
             Error::NameTaken { .. } => {
                 Self::new(ErrorCode::FileError, message).with_hint(NAME_CONFLICT_HINT)

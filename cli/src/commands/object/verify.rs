@@ -127,8 +127,8 @@ fn check_fully_redundant(summary: &Summary) -> Result<(), Failure> {
             "verification found corrupt shards in {corrupt}; {unreadable} currently unreadable"
         );
         let hint = "reads skip corrupt shards, and repair rebuilds them automatically; follow its \
-                    progress with `pacsvault repair status`";
-        return Err(Failure::new(ErrorCode::CorruptionDetected, text).with_hint(hint));
+                    progress with `pacsvault storage repair status`";
+        return Err(Failure::new(ErrorCode::ShardCorrupt, text).with_hint(hint));
     }
     let degraded = count_text(summary.objects - summary.fully_redundant, "object");
     let text = match (summary.unreadable, summary.unreachable) {
@@ -161,7 +161,7 @@ fn check_fully_redundant(summary: &Summary) -> Result<(), Failure> {
         "run `pacsvault status` to find the nodes and volumes that are down, and verify again \
          after they recover"
     } else {
-        "run `pacsvault repair status` to see the progress of repair and whether it is blocked"
+        "run `pacsvault storage repair status` to see the progress of repair and whether it is blocked"
     };
     Err(Failure::new(ErrorCode::Degraded, text).with_hint(hint))
 }
@@ -419,7 +419,7 @@ mod tests {
             (
                 vec![unreachable(), ShardFinding::Corrupt("CRC".to_owned())],
                 "no failure",
-                ErrorCode::CorruptionDetected,
+                ErrorCode::ShardCorrupt,
                 "corrupt shards",
             ),
         ] {

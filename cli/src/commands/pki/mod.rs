@@ -227,7 +227,7 @@ fn list(context: &Context, paths: &[PathBuf]) -> Result<(), Failure> {
                 count_text(count, "certificate")
             );
             Err(Failure::new(ErrorCode::CertificateExpiring, text)
-                .with_hint("renew certificates with `pacsvault pki renew`"))
+                .with_hint("renew certificates with `pacsvault security pki renew`"))
         }
     }
 }
@@ -270,10 +270,10 @@ impl Report for AuthorityCreated<'_> {
              {dir}/keyring.toml  Encryption keys of all tenants; distribute them to nodes\n  \
              {dir}/recovery.key  Root key that can regenerate keyring.toml; keep it \
              offline\n\nWARNING: If you lose both keyring.toml and recovery.key, all stored data \
-             is permanently lost.\nExport recovery shares now:\n  pacsvault key export --keyring \
+             is permanently lost.\nExport recovery shares now:\n  pacsvault security key export --keyring \
              {dir}/keyring.toml --shares 5 --threshold 3\n\nThen issue a certificate for each \
-             node, operator and gateway:\n  pacsvault pki issue {dir} --role node NAME --host \
-             ADDRESS\n  pacsvault pki issue {dir} --role operator NAME\n  pacsvault pki issue \
+             node, operator and gateway:\n  pacsvault security pki issue {dir} --role node NAME --host \
+             ADDRESS\n  pacsvault security pki issue {dir} --role operator NAME\n  pacsvault security pki issue \
              {dir} --role gateway NAME"
         )
     }
@@ -308,12 +308,12 @@ impl Report for CertificateIssued<'_> {
                 format!(
                     "Copy these two files, ca.pem and keyring.toml to node {name}, then start \
                      pacsvault-node on it.\nDo not copy keyring.toml to the host of a cloud \
-                     provider. For an object store node, see `pacsvault key object-store`."
+                     provider. For an object store node, see `pacsvault security key object-store`."
                 )
             }
             Role::Gateway => {
                 format!(
-                    "Write a keyring for the tenants that gateway {name} serves:\n  pacsvault key \
+                    "Write a keyring for the tenants that gateway {name} serves:\n  pacsvault security key \
                      restrict main --keyring {0}/keyring.toml --out {0}/gateway-keyring.toml\nCopy \
                      these two files and ca.pem to the gateway, and install that keyring there as \
                      keyring.toml.\nA client that sets via_node, such as the forwarder, needs no \
@@ -391,8 +391,8 @@ impl Report for AuthorityRotated<'_> {
              reload their certificates on SIGHUP. Gateways reload them automatically within 10 \
              s.\n  1. Trust both CAs. Create this file and distribute it as ca.pem:\n       cat \
              {to}/ca.pem {from}/ca.pem > both.pem\n  2. Renew all certificates and distribute the \
-             new files:\n       pacsvault pki renew OUT --ca-dir {to} CERTIFICATE...\n     Enrolled \
-             hosts need `pacsvault pki host-ca {to}` instead; see\n     \
+             new files:\n       pacsvault security pki renew OUT --ca-dir {to} CERTIFICATE...\n     Enrolled \
+             hosts need `pacsvault security pki host-ca {to}` instead; see\n     \
              docs/operations/certificates.md#rotate-the-ca.\n  3. Stop \
              trusting the old CA: distribute {to}/ca.pem as ca.pem.\n\nKeep {from}/ca.pem. You \
              need it to verify receipts that were signed before the rotation."

@@ -1,4 +1,4 @@
-//! The `pki secrets` command, which prints the certificates of a cluster as Kubernetes Secrets.
+//! The `security pki secrets` command, which prints the certificates of a cluster as Kubernetes Secrets.
 
 use std::path::Path;
 
@@ -20,7 +20,7 @@ pub fn run(context: &Context, dir: &Path, options: &kubernetes::Options) -> Resu
         eprint_line(format!(
             "Created the CA and encryption keys for cluster {} in {1}. Keep this directory \
              secure.\nWARNING: If you lose the encryption keys, all stored data is permanently \
-             lost. Export recovery shares now:\n  pacsvault key export --keyring {1}/keyring.toml",
+             lost. Export recovery shares now:\n  pacsvault security key export --keyring {1}/keyring.toml",
             authority.cluster(),
             dir.display()
         ));

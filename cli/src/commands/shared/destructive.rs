@@ -36,9 +36,9 @@ pub async fn execute_or_request_approval(
                 context.out.print(&ApprovalRequested { digest });
             }
             Err(Failure::from(error).with_hint(format!(
-                "within 24 hours, a second authorized user must run `pacsvault approval approve \
+                "within 24 hours, a second authorized user must run `pacsvault access approval approve \
                  {}`",
-                digests.join("`, then `pacsvault approval approve ")
+                digests.join("`, then `pacsvault access approval approve ")
             )))
         }
         result => Ok(result?),

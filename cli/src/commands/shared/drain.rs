@@ -35,7 +35,7 @@ use crate::{
 const PROGRESS_LOG_INTERVAL: Duration = Duration::from_secs(10);
 /// The hint that is printed when the command stops waiting while the drain continues.
 const CANCEL_HINT: &str =
-    "to cancel the drain, run `pacsvault node undrain` or `pacsvault volume undrain`";
+    "to cancel the drain, run `pacsvault node undrain` or `pacsvault node volume undrain`";
 
 /// Prints the drain plan of a node or volume and, if it is safe and confirmed, starts the drain.
 pub async fn drain(context: &Context, args: Drain) -> Result<(), Failure> {
@@ -114,7 +114,7 @@ async fn wait_until_empty(
             _ = &mut interrupted => {
                 bar.abandon();
                 let text = "stopped waiting; data continues to move in the background";
-                return Err(Failure::new(ErrorCode::Interrupted, text).with_hint(next_step));
+                return Err(Failure::new(ErrorCode::JobIncomplete, text).with_hint(next_step));
             }
         }
     }
@@ -248,7 +248,7 @@ impl From<Error> for Failure {
                     "add a replacement to the same site first, or add --force to accept these \
                  consequences; see docs/runbooks/site-redundancy.md",
                 ),
-            Error::NodeStillRunning { node, .. } => Self::new(ErrorCode::NodeStillRunning, message)
+            Error::NodeStillRunning { node, .. } => Self::new(ErrorCode::Rejected, message)
                 .with_hint(format!(
                     "drain it with `pacsvault node drain {node} --yes --wait`, or shut it down \
                      and retry"
@@ -270,7 +270,7 @@ impl From<Error> for Failure {
                         format!("drain it first with `pacsvault node drain {node} --yes --wait`")
                     }
                 };
-                Self::new(ErrorCode::NodeNotEmpty, message).with_hint(hint)
+                Self::new(ErrorCode::Rejected, message).with_hint(hint)
             }
         }
     }
@@ -383,7 +383,7 @@ impl Report for DrainCompleted<'_> {
             }
             DrainTarget::Volume(volume) => {
                 format!(
-                    "Run `pacsvault volume fence {volume} --yes`, then remove it from the node's \
+                    "Run `pacsvault node volume fence {volume} --yes`, then remove it from the node's \
                      configuration."
                 )
             }
@@ -519,7 +519,7 @@ mod tests {
         let failure = check_empty(&sample_plan(true, false), up_node)
             .map_err(Failure::from)
             .expect_err("the node stores shards");
-        assert_eq!(failure.code, ErrorCode::NodeNotEmpty);
+        assert_eq!(failure.code, ErrorCode::Rejected);
         assert!(
             failure
                 .hint
@@ -554,7 +554,7 @@ mod tests {
             let failure = check_stopped(node, is_reachable)
                 .map_err(Failure::from)
                 .expect_err("the node is still running");
-            assert_eq!(failure.code, ErrorCode::NodeStillRunning);
+            assert_eq!(failure.code, ErrorCode::Rejected);
             assert!(failure.hint.expect("a hint").contains("drain west-1"));
         }
     }

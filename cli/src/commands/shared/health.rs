@@ -116,7 +116,7 @@ pub fn repair_lines(health: &Health) -> Vec<String> {
         lines.extend(labeled(
             "quarantined",
             [format!(
-                "{count} cannot be repaired; see `pacsvault repair status`"
+                "{count} cannot be repaired; see `pacsvault storage repair status`"
             )],
         ));
     }

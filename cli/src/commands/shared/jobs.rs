@@ -127,8 +127,9 @@ pub async fn wait(
             }
             Err(error) if error.class == Class::Retry && healthy_at.elapsed() < patience => {}
             Err(error) => {
-                return Err(Failure::from(error)
-                    .with_hint("a job does not depend on this command; see `pacsvault job list`"));
+                return Err(Failure::from(error).with_hint(
+                    "a job does not depend on this command; see `pacsvault cluster job list`",
+                ));
             }
         }
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -138,14 +139,16 @@ pub async fn wait(
         JobState::Succeeded => return Ok(job),
         JobState::Running => (
             obstacle(&job),
-            format!("the job keeps trying; follow it with `pacsvault job wait {id}`"),
+            format!("the job keeps trying; follow it with `pacsvault cluster job wait {id}`"),
         ),
         JobState::Failed => (
             job.failures.first(),
-            format!("retry with `pacsvault job resume {id}`, or run `pacsvault job cancel {id}`"),
+            format!(
+                "retry with `pacsvault cluster job resume {id}`, or run `pacsvault cluster job cancel {id}`"
+            ),
         ),
         JobState::Unspecified | JobState::Paused | JobState::Canceled => {
-            (None, format!("see `pacsvault job show {id}`"))
+            (None, format!("see `pacsvault cluster job show {id}`"))
         }
     };
     let summary = format!(

@@ -20,12 +20,13 @@ pub fn warn_unless_shares_exported(keyring: Option<&Path>) {
         Some((_, Some(_))) => return,
         Some((path, None)) => {
             format!(
-                "Export recovery shares with `pacsvault key export --keyring {}`.",
+                "Export recovery shares with `pacsvault security key export --keyring {}`.",
                 path_text(path)
             )
         }
         None => {
-            "If you have not exported recovery shares yet, run `pacsvault key export`.".to_owned()
+            "If you have not exported recovery shares yet, run `pacsvault security key export`."
+                .to_owned()
         }
     };
     eprint_line(format!(
@@ -44,11 +45,11 @@ impl From<Error> for Failure {
             Error::Keys(error) => error.into(),
             Error::LoadKeyring(error) => Self::from(error).with_hint(
                 "if the keyring is lost, recover it from the recovery shares or recovery.key with \
-                 `pacsvault key import`",
+                 `pacsvault security key import`",
             ),
             Error::LoadRootKey(error) => Self::from(error).with_hint(
                 "run this command on the machine that has recovery.key, or recover that file from \
-                 the recovery shares with `pacsvault key import`",
+                 the recovery shares with `pacsvault security key import`",
             ),
             Error::CombineShares(error) => Self::from(error).with_hint(
                 "provide distinct shares from the same export; each share states how many are \
@@ -62,11 +63,11 @@ impl From<Error> for Failure {
             Error::KeysExist(_) => Self::new(ErrorCode::FileError, message)
                 .with_hint("use a different directory for a new cluster"),
             Error::RetireWithoutShares | Error::BundleWithoutShares => {
-                Self::usage(message).with_hint("run `pacsvault key export` first")
+                Self::usage(message).with_hint("run `pacsvault security key export` first")
             }
             Error::GenerationInUse => Self::usage(message).with_hint(
                 "distribute the current keyring.toml to all nodes, gateways and clients, and run \
-                 this command again after the leader has rewrapped the keys; `pacsvault key \
+                 this command again after the leader has rewrapped the keys; `pacsvault security key \
                  status` shows the progress",
             ),
 Error::KeyringsNotCurrent(_) => Self::new(ErrorCode::KeysUnavailable, message).with_hint(
@@ -75,7 +76,7 @@ Error::KeyringsNotCurrent(_) => Self::new(ErrorCode::KeysUnavailable, message).w
                  can no longer store data",
 ),
             Error::OutdatedAccessKeys(_) => Self::usage(message).with_hint(
-                "run `pacsvault access-key rotate NAME` for each of them, then run this command \
+                "run `pacsvault access key rotate NAME` for each of them, then run this command \
                  again",
             ),
             Error::NotARestrictedKeyring(_) => {

@@ -99,6 +99,6 @@ impl Caller {
 }
 
 pub(super) fn invalid_entry(invalid: InvalidField) -> RequestError {
-    let text = format!("cannot use a queue entry: {invalid}; run `pacsvault queue list`");
+    let text = format!("cannot use a queue entry: {invalid}; run `pacsvault gateway queue list`");
     RequestError::new(Class::Corrupt, ErrorCode::QueueCorrupt, text)
 }

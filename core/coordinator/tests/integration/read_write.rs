@@ -285,9 +285,10 @@ async fn retried_write_with_insufficient_durability_is_not_acknowledged() {
         .expect_err("the minimum durability is the loss of one node");
     assert_eq!(
         (error.class, error.code),
-        (Class::Unknown, ErrorCode::DurabilityUnconfirmed),
+        (Class::Unknown, ErrorCode::UnknownOutcome),
         "{error}"
     );
+    assert!(error.message.contains("required redundancy"), "{error}");
     script_duplicate_commit(1, 1);
     let degraded = put(&coordinator, &content)
         .await
@@ -302,9 +303,10 @@ async fn retried_write_with_insufficient_durability_is_not_acknowledged() {
         .expect_err("the durability target is not met");
     assert_eq!(
         (error.class, error.code),
-        (Class::Unknown, ErrorCode::DurabilityUnconfirmed),
+        (Class::Unknown, ErrorCode::UnknownOutcome),
         "{error}"
     );
+    assert!(error.message.contains("required redundancy"), "{error}");
 }
 
 #[tokio::test]

@@ -280,7 +280,7 @@ async fn consistent_encoding_of_other_bytes_fails_verification() {
     old.commit.stripes[0].shard_root.0[0] ^= 1;
     let verified = reencoder.verify(&old, &new, &unthrottled).await;
     let error = verified.expect_err("the original differs");
-    assert_eq!(error.code, ErrorCode::ReencodeFailed, "{error}");
+    assert_eq!(error.code, ErrorCode::RepairFailed, "{error}");
 }
 
 #[tokio::test]
@@ -318,7 +318,7 @@ async fn old_encoding_is_kept_if_verification_fails() {
         let error = run_steps(&coordinator, &old, "hot", &throttle)
             .await
             .expect_err("the new encoding is damaged");
-        assert_eq!(error.code, ErrorCode::ReencodeFailed, "{error}");
+        assert_eq!(error.code, ErrorCode::RepairFailed, "{error}");
         assert_eq!(current_record(&cluster), old);
     }
 }

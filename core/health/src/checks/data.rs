@@ -55,7 +55,7 @@ pub(crate) fn repair(evidence: &ClusterEvidence, findings: &mut Findings) {
         ));
     }
     if data.repair_paused {
-        findings.warning("repair is paused; resume it with `pacsvault repair resume`");
+        findings.warning("repair is paused; resume it with `pacsvault storage repair resume`");
     }
     if describe_amount(data.below_target).is_none() {
         return;

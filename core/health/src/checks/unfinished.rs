@@ -23,13 +23,13 @@ pub(crate) fn unfinished_operations(evidence: &ClusterEvidence, findings: &mut F
     if data.versions_with_old_keys > 0 {
         findings.warning(format!(
             "a key rotation has not finished, because object versions still use an older key \
-             generation ({} in total); follow it with `pacsvault key status`",
+             generation ({} in total); follow it with `pacsvault security key status`",
             data.versions_with_old_keys
         ));
     }
     if data.rewrites_delayed {
         findings.warning(
-            "a re-encoding or a tier transition is delayed; `pacsvault repair status` shows the \
+            "a re-encoding or a tier transition is delayed; `pacsvault storage repair status` shows the \
              reason",
         );
     }
@@ -49,7 +49,7 @@ fn drains(evidence: &ClusterEvidence, findings: &mut Findings) {
             if volume.node == node.id && volume.draining && volume.state != VolumeState::Fenced {
                 findings.warning(format!(
                     "volume {} on node {name} is being drained; fence it when it is empty, or \
-                     cancel with `pacsvault volume undrain`",
+                     cancel with `pacsvault node volume undrain`",
                     volume.id
                 ));
             }

@@ -499,7 +499,7 @@ impl GatewayMonitor {
             .certificate_expiry
             .is_some_and(|expiry| expiry.0 / 1_000 < now.0 / 1_000)
         {
-            let text = "the gateway's certificate has expired; renew it with `pacsvault pki renew` \
+            let text = "the gateway's certificate has expired; renew it with `pacsvault security pki renew` \
                         and replace the old files";
             return Readiness::from_condition(Err(temporary(ErrorCode::CertificateExpired, text)));
         }

@@ -229,7 +229,7 @@ impl ClusterConfig {
             "dicom" => &mut self.dicom,
             "web" => &mut self.web,
             "s3" => &mut self.s3,
-            _ => return Err("unknown setting; see `pacsvault config get --all`".to_owned()),
+            _ => return Err("unknown setting; see `pacsvault cluster config get --all`".to_owned()),
         })
     }
 }

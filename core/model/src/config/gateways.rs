@@ -135,7 +135,7 @@ section! {
         /// The SHA-256 fingerprints of the client certificates that the peer may use.
         certificate_sha256: Vec<Fingerprint> = Vec::new();
         /// The CA certificates that verify the peer, in PEM format. With them, connections to the
-        /// peer use TLS. `peer add` and `peer set` take the name of a file.
+        /// peer use TLS. `gateway peer add` and `gateway peer set` take the name of a file.
         tls_ca: Option<String> = None => optional(check_certificates);
         /// The first component of MSH-3 in the peer's HL7 messages.
         hl7_application: Option<String> = None;
@@ -326,7 +326,7 @@ fn check_default_rights(rights: &[Right]) -> Result<(), String> {
     let is_allowed = |right| [Right::Store, Right::Query, Right::Retrieve].contains(right);
     require(
         rights.iter().all(is_allowed),
-        "only store, query and retrieve are available without `pacsvault peer add`",
+        "only store, query and retrieve are available without `pacsvault gateway peer add`",
     )
 }
 

@@ -61,7 +61,7 @@ fn invalid_setting_is_rejected_with_its_cause() {
         ("healing.preferred_leader_site", "mars", "no site mars"),
         ("packing.busy_duty_percent", "0", "between 1 and 100"),
         ("dicom.ae_title", "MUCH TOO LONG TITLE", "AE title"),
-        ("dicom.default_allow", "store,commit", "peer add"),
+        ("dicom.default_allow", "store,commit", "gateway peer add"),
         ("web.patient_id_systems", "NORTH=urn:north", "URI"),
         ("tenants.main.issuer", "NORTH ", "space"),
         ("peers.*.address", "10.0.0.1:104", "cannot contain *"),

@@ -83,7 +83,7 @@ pub(super) fn check(keys: &[v1::AccessKey]) -> Parsed<()> {
         })?;
         let rule = || {
             format!(
-                "is missing for access key {}; create access keys with `pacsvault access-key \
+                "is missing for access key {}; create access keys with `pacsvault access key \
                  create`",
                 key.name
             )

@@ -1,4 +1,4 @@
-//! What one process knows about its links to the nodes. See `docs/concepts/links.md`.
+//! What one process knows about its links to the nodes. See `docs/concepts/failover.md`.
 //!
 //! Shard transfers supply the evidence, and the health probes fill the gaps. Response times and
 //! failures are kept for each node. Throughput and packet loss are kept for each site, because its

@@ -70,7 +70,7 @@ fn unauthenticated(reason: impl std::fmt::Display) -> RequestError {
     RequestError::new(
         Class::Reject,
         ErrorCode::Unauthenticated,
-        format!("{reason}; sign in again with `pacsvault auth login`"),
+        format!("{reason}; sign in again with `pacsvault access login`"),
     )
 }
 

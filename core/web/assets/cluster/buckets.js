@@ -91,7 +91,7 @@ function renderBucketTable({ buckets, truncated }) {
     truncated &&
       renderHint(
         `Showing the first ${formatCount(buckets.length, "bucket")}. To list all buckets, run`,
-        "pacsvault bucket list",
+        "pacsvault object bucket list",
       ),
   );
 }
@@ -108,12 +108,12 @@ function renderAccessKeys(keys) {
     if (!keys)
       return renderHint(
         "Only cluster operators and auditors can view access keys. Sign in with one of these roles, or run",
-        "pacsvault access-key list",
+        "pacsvault access key list",
       );
     if (!keys.length)
       return renderHint(
         "This tenant has no access keys, so S3 clients cannot connect. To create one, run",
-        "pacsvault access-key create NAME",
+        "pacsvault access key create NAME",
       );
     return renderTable(
       "Access keys",

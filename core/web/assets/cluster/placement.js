@@ -274,14 +274,14 @@ function renderObjectDetails(object, status, query) {
               "p.quiet",
               null,
               "To verify it offline, run ",
-              h("code", null, "pacsvault receipt verify FILE --ca ca.pem"),
+              h("code", null, "pacsvault object receipt verify FILE --ca ca.pem"),
             ),
           ]
         : h(
             "p.quiet",
             null,
             "To download the signed receipt, run ",
-            h("code", null, "pacsvault receipt get"),
+            h("code", null, "pacsvault object receipt get"),
           ),
     ),
   );

@@ -234,7 +234,7 @@ pub(super) async fn object(
     json_response(result.await)
 }
 
-/// Returns the signed receipt as a file for `pacsvault receipt verify`. Documents are not
+/// Returns the signed receipt as a file for `pacsvault object receipt verify`. Documents are not
 /// supported, because their receipts contain their names.
 pub(super) async fn receipt(
     State(backend): State<Arc<Backend>>,
@@ -250,7 +250,7 @@ pub(super) async fn receipt(
         else {
             return Err(usage_error(
                 "cannot download the receipt of a document here; use `pacsvault \
-                 receipt get`",
+                 object receipt get`",
             ));
         };
         let (_, signed_receipt) = backend.coordinator.receipt(&version).await?;

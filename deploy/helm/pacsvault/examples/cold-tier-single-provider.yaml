@@ -1,7 +1,7 @@
 # The three default sites, and a cold tier in one provider bucket. Cold studies are lost if that bucket is lost.
 #
 # First create the bucket, and the Secret with the entries access-key-id and secret-access-key. After the installation,
-# run `pacsvault tier enable --after 365d --profile cloud-archive --yes`.
+# run `pacsvault storage tier enable --after 365d --profile cloud-archive --yes`.
 sites:
   cloud:
     zone: zone-a

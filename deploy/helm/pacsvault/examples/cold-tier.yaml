@@ -2,7 +2,7 @@
 # node needs a host of its own.
 #
 # First create the buckets, and the Secret with the entries access-key-id and secret-access-key. After the installation,
-# run `pacsvault tier enable --after 365d --profile cloud-archive --yes`.
+# run `pacsvault storage tier enable --after 365d --profile cloud-archive --yes`.
 sites:
   cloud-1:
     zone: zone-a

@@ -37,7 +37,7 @@ spec:
   terminationGracePeriodSeconds: 90
   initContainers:
     - name: create-key
-      command: [/usr/local/bin/pacsvault, kubernetes, create-key, $(PACSVAULT_NODE)]
+      command: [/usr/local/bin/pacsvault, cluster, kubernetes, create-key, $(PACSVAULT_NODE)]
       args:
         - $(PACSVAULT_NODE).pacsvault-peers.$(PACSVAULT_NAMESPACE).svc
         - pacsvault.$(PACSVAULT_NAMESPACE).svc

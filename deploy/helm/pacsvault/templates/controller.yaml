@@ -58,7 +58,7 @@ spec:
         {{- end }}
       containers:
         - name: controller
-          command: [/usr/local/bin/pacsvault, kubernetes, controller, /config/controller.toml]
+          command: [/usr/local/bin/pacsvault, cluster, kubernetes, controller, /config/controller.toml]
           {{- $container | nindent 10 }}
           workingDir: /tmp
           env:

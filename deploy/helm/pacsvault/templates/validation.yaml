@@ -48,6 +48,6 @@
   {{- if and $.Values.multiCluster.localSite (not .hasDisks) (include "pacsvault.managesSecrets" $) -}}
     {{- $problem := printf "the controller would need the keyring in the Kubernetes cluster of the site %s" .name -}}
     {{- $option := empty .objectStore | ternary "--witness-sites" "--object-store-sites" -}}
-    {{- fail (printf "%s; create its Secrets with `pacsvault pki secrets %s`, and set secrets.generate=false" $problem $option) -}}
+    {{- fail (printf "%s; create its Secrets with `pacsvault security pki secrets %s`, and set secrets.generate=false" $problem $option) -}}
   {{- end -}}
 {{- end -}}

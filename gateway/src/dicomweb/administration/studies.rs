@@ -263,7 +263,7 @@ pub async fn share(
     )
     .await?;
     let message = format!(
-        "Copy the link now; it cannot be displayed again. To revoke it, run `pacsvault share revoke {}`.",
+        "Copy the link now; it cannot be displayed again. To revoke it, run `pacsvault exchange share revoke {}`.",
         created.share.id
     );
     Ok(Json(

@@ -228,7 +228,9 @@ impl Reporter {
         if let Err(error) = &result {
             let next_step = match peer.address {
                 Some(_) => "will retry",
-                None => "to enable retries, set the peer's address with `pacsvault peer set`",
+                None => {
+                    "to enable retries, set the peer's address with `pacsvault gateway peer set`"
+                }
             };
             self.gateway.activity.record_failure(
                 &system,

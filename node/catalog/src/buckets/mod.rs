@@ -356,7 +356,7 @@ pub(crate) fn apply(
     if matches!(kind, Kind::Create(true) | Kind::Lock(_)) && txn.policy.message().version == 0 {
         return Err(not_allowed(
             "cannot enable Object Lock: the cluster has no access policy yet; `pacsvault \
-             access-key create` creates one",
+             access key create` creates one",
         )
         .into());
     }

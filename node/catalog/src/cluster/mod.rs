@@ -391,7 +391,7 @@ impl Cluster {
         }
         if current.state == VolumeState::Fenced {
             return Err(Rejection::NotAllowed(format!(
-                "volume {volume} is fenced; if its disk is healthy, run `pacsvault volume unfence \
+                "volume {volume} is fenced; if its disk is healthy, run `pacsvault node volume unfence \
                  {volume}`; otherwise, format a disk as a new volume"
             ))
             .into());

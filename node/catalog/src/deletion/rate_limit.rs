@@ -91,7 +91,7 @@ impl Counter {
         let tenant = &self.tenant;
         CommandError::from(Rejection::DeletionsSuspended(format!(
             "{} are suspended in tenant {tenant} because the hourly deletion limit was reached; an \
-             operator can resume them with `pacsvault trash resume --tenant {tenant}`",
+             operator can resume them with `pacsvault retention trash resume --tenant {tenant}`",
             self.description()
         )))
     }

@@ -29,7 +29,7 @@ pub(crate) fn check(
     }
     let full = |cause: String| {
         CommandError::from(Rejection::TrashFull(format!(
-            "cannot delete or overwrite: {cause}; review it with `pacsvault trash list --tenant \
+            "cannot delete or overwrite: {cause}; review it with `pacsvault retention trash list --tenant \
              {tenant}`"
         )))
     };

@@ -211,7 +211,7 @@ fn fenced_volume_returns_only_through_unfence() {
     // State changes that were in flight when the volume was fenced do not unfence it.
     for late in [VolumeState::Down, VolumeState::ReadOnly, VolumeState::Up] {
         assert!(
-            matches!(replica.expect_rejection(START, set(late)), Rejection::NotAllowed(reason) if reason.contains("volume unfence"))
+            matches!(replica.expect_rejection(START, set(late)), Rejection::NotAllowed(reason) if reason.contains("node volume unfence"))
         );
     }
     assert_eq!(

@@ -517,9 +517,10 @@ async fn replica_serves_nothing_after_fatal_error() {
         let error = error.unwrap_or_else(|| panic!("call {call} succeeded unexpectedly"));
         assert_eq!(
             (error.class, error.code),
-            (Class::Retry, ErrorCode::ReplicaStopped),
+            (Class::Retry, ErrorCode::ShuttingDown),
             "call {call}"
         );
+        assert!(error.message.contains("the replica has stopped"), "{error}");
     }
     assert!(replica.layout().is_none());
 }

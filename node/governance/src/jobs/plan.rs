@@ -347,7 +347,7 @@ fn block_other_people(
         if let Some(conflict) = conflicts.keys().next() {
             item.blocked_code = ErrorCode::AmbiguousPatient.to_string();
             item.blocked_by = format!(
-                "the patient ID may belong to several people; see `pacsvault conflict show {conflict}`, \
+                "the patient ID may belong to several people; see `pacsvault patient conflict show {conflict}`, \
                  or select individual studies with --study UID"
             );
         } else if let Some(rejection) = removal::other_patient(view, &scope_of(item)?, patient)? {

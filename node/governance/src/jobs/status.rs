@@ -87,8 +87,9 @@ pub fn warnings(node: &LocalNode) -> Result<Vec<Warning>, Error> {
             JobState::Unspecified | JobState::Succeeded | JobState::Canceled => return None,
         };
         let v1::Job { id, tenant, .. } = &job;
-        let action =
-            format!("see `pacsvault job show {id} --tenant {tenant}`, then resume or cancel it");
+        let action = format!(
+            "see `pacsvault cluster job show {id} --tenant {tenant}`, then resume or cancel it"
+        );
         Some(Warning::new(
             ErrorCode::JobIncomplete,
             format!("{} job {id} {problem}", kind_name(job.kind())),

@@ -187,7 +187,7 @@ pub async fn forward(
         Step::Claim(_) if is_erased => {
             let text = format!(
                 "cannot forward queue entry {}: its study or patient has been erased; review it \
-                 with `pacsvault queue list`",
+                 with `pacsvault gateway queue list`",
                 name.id
             );
             return Err(
@@ -294,7 +294,7 @@ pub async fn erasure_location(
         state: v1::ErasureLocationState::Pending.into(),
         detail: format!(
             "queued instances that may belong to the study or its patient: {count}; review them \
-             with `pacsvault queue list`, and repeat a patient erasure when they are resolved"
+             with `pacsvault gateway queue list`, and repeat a patient erasure when they are resolved"
         ),
         expected_gone_millis: None,
     }))

@@ -366,7 +366,7 @@ impl MembershipManager {
                 // `last_log` is 0 both for an empty log and for a log with only its first entry. If
                 // an earlier initialization was interrupted right after writing that entry,
                 // continue it.
-                Err(error) if error.code == ErrorCode::AlreadyInitialized => {}
+                Err(error) if error.code == ErrorCode::AlreadyMember => {}
                 result => result?,
             }
         }

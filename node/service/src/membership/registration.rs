@@ -141,7 +141,7 @@ impl Registrar {
                 );
                 return Err(RequestError::new(
                     Class::Reject,
-                    ErrorCode::DuplicateNode,
+                    ErrorCode::NodeIdentityMismatch,
                     text,
                 ));
             }

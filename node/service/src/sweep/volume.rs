@@ -95,7 +95,7 @@ impl VolumeSweep<'_> {
         if undecided > 0 {
             return Err(format!(
                 "{undecided} shards of uncommitted writes may belong to an erased study; garbage \
-                 collection releases them after 24 hours, unless `pacsvault rewind list` shows them"
+                 collection releases them after 24 hours, unless `pacsvault cluster rewind list` shows them"
             ));
         }
         let saved = self.volume.save_state_file(MARKER_FILE, erasure.to_bytes());

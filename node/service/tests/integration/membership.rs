@@ -333,7 +333,10 @@ async fn leaderless_member_serves_only_stale_reads() {
 #[tokio::test]
 async fn cloned_node_does_not_start_while_original_runs() {
     for (seed, code) in [
-        (SeedBehavior::Duplicate, Some(ErrorCode::DuplicateNode)),
+        (
+            SeedBehavior::Duplicate,
+            Some(ErrorCode::NodeIdentityMismatch),
+        ),
         (SeedBehavior::Moved, None),
     ] {
         let replica = FakeReplica::new(1, catalog::Replica::with_cluster());

@@ -74,8 +74,9 @@ fn target_of(node: &Node) -> Target {
 }
 
 fn unavailable(cause: impl std::fmt::Display) -> RequestError {
-    let message =
-        format!("cannot use the site cache: {cause}; check `pacsvault cache status` and retry");
+    let message = format!(
+        "cannot use the site cache: {cause}; check `pacsvault storage cache status` and retry"
+    );
     RequestError::new(Class::Retry, ErrorCode::Unavailable, message)
 }
 

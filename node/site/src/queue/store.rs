@@ -324,7 +324,7 @@ impl QueueStore {
             warnings.push(Warning::new(
                 ErrorCode::QueueQuarantined,
                 format!("queued instances in quarantine: {}", usage.quarantined),
-                "review them with `pacsvault queue list`",
+                "review them with `pacsvault gateway queue list`",
             ));
         }
         if let Some(failure) = self.failure.get() {

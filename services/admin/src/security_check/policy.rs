@@ -193,7 +193,9 @@ fn check_tenant(found: &mut WeakSettings, name: &str, settings: &v1::TenantPolic
 }
 
 fn edit_policy(change: &str) -> String {
-    format!("{change} in the output of `pacsvault policy show`, and run `pacsvault policy apply`")
+    format!(
+        "{change} in the output of `pacsvault access policy show`, and run `pacsvault access policy apply`"
+    )
 }
 
 fn revoke_command(grant: &v1::Grant, roles: &[&str]) -> String {

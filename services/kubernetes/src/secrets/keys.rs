@@ -1,4 +1,4 @@
-//! The Secret `pacsvault-keys`, which contains the files that `pacsvault pki init` creates.
+//! The Secret `pacsvault-keys`, which contains the files that `pacsvault security pki init` creates.
 //!
 //! The key libraries work with files, so this module uses private temporary directories. The chart
 //! keeps them in memory.
@@ -71,7 +71,7 @@ pub fn read_keyring(secret: &Secret) -> Result<Keyring, Error> {
     let file = KeyringFile::load(&path).map_err(|error| secret.unusable(error.to_string()))?;
     if file.provider.is_some() {
         return Err(secret.unusable(
-            "the controller does not support key providers; create the Secrets with `pacsvault pki \
+            "the controller does not support key providers; create the Secrets with `pacsvault security pki \
              secrets`, and set secrets.generate=false",
         ));
     }

@@ -78,7 +78,7 @@ impl Secrets<'_> {
                 let source = keys::generate(now)?;
                 source.save(api).await?;
                 tracing::warn!(
-                    "generated the keys; back them up with `pacsvault kubernetes export-keys`"
+                    "generated the keys; back them up with `pacsvault cluster kubernetes export-keys`"
                 );
                 source
             }

@@ -35,7 +35,7 @@ pub fn start(summary: &Summary, signer: &Identity) -> String {
         "<dt>Signed by</dt><dd>{} {}</dd>\n</dl>\n\
          <p>This report compares the SOP Instance UIDs and the patient attributes that both \
          archives reported. It does not compare pixel data. To check that it is authentic, run \
-         <code>pacsvault migrate verify DIRECTORY --ca ca.pem</code>.</p>\n",
+         <code>pacsvault exchange migrate verify DIRECTORY --ca ca.pem</code>.</p>\n",
         signer.role,
         escape(&signer.name)
     );

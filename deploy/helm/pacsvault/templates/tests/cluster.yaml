@@ -12,7 +12,7 @@ spec:
   activeDeadlineSeconds: 280
   containers:
     - name: test
-      command: [/usr/local/bin/pacsvault, kubernetes, test]
+      command: [/usr/local/bin/pacsvault, cluster, kubernetes, test]
       args:
         - --node-count={{ $topology.nodeCount }}
         {{- range $topology.gatewaySites }}

@@ -116,7 +116,7 @@ impl Replica for FakeReplica {
         let was_initialized = self.initialized.swap(true, Ordering::SeqCst);
         let already_initialized = RequestError::new(
             Class::Reject,
-            ErrorCode::AlreadyInitialized,
+            ErrorCode::AlreadyMember,
             "the Raft log is already initialized",
         );
         Box::pin(async move {
