@@ -52,7 +52,14 @@ impl Build {
             command.args(["--profile", self.directory_name()]);
         }
         if self == Self::Distribution {
-            command.arg("--locked");
+            let header = tools::root().join("xtask/src/dist/libstdcxx11.h");
+            command
+                .arg("--locked")
+                .env(
+                    "CXXFLAGS",
+                    format!("-include {}", tools::shell_quote(header)),
+                )
+                .env("CC_SHELL_ESCAPED_FLAGS", "1");
         }
         self.select_rocksdb(&mut command);
         command

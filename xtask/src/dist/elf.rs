@@ -23,6 +23,15 @@ const SYSTEM_LIBRARIES: [&str; 5] = [
     "libstdc++.so.6",
     "libcrypto.so.3",
 ];
+/// The newest symbol versions of these libraries in Red Hat Enterprise Linux 9, which is the oldest
+/// supported system.
+const NEWEST_SYMBOL_VERSIONS: [(&str, &[u32]); 5] = [
+    ("GLIBC_", &[2, 34]),
+    ("GLIBCXX_", &[3, 4, 29]),
+    ("CXXABI_", &[1, 3, 13]),
+    ("GCC_", &[7, 0, 0]),
+    ("OPENSSL_", &[3, 0, 0]),
+];
 const SYSTEM_LOADERS: [&str; 2] = ["/lib64/ld-linux-x86-64.so.2", "/lib/ld-linux-aarch64.so.1"];
 /// The environment variable that makes a binary with the `crash-injection` feature abort.
 const CRASH_VARIABLE: &str = "PACSVAULT_CRASH_AT";
@@ -35,13 +44,15 @@ pub struct Linkage {
     pub libraries: Vec<String>,
     /// The directories in `RPATH` and `RUNPATH`.
     pub search_path: Vec<PathBuf>,
+    /// The symbol versions that the libraries must provide, such as `GLIBC_2.34`.
+    symbol_versions: Vec<String>,
 }
 
 impl Linkage {
     pub fn read(path: &Path) -> anyhow::Result<Self> {
         let headers = tools::output(
             Command::new("readelf")
-                .args(["--dynamic", "--program-headers", "--wide"])
+                .args(["--dynamic", "--program-headers", "--version-info", "--wide"])
                 .arg(path)
                 .env("LC_ALL", "C"),
         )?;
@@ -62,6 +73,11 @@ impl Linkage {
                     .extend(value.split(':').map(PathBuf::from));
             }
         }
+        linkage.symbol_versions = headers
+            .lines()
+            .filter_map(|line| line.split_once("Name: ")?.1.split_once("  Flags:"))
+            .map(|(version, _)| version.to_owned())
+            .collect();
         linkage
     }
 
@@ -70,6 +86,12 @@ impl Linkage {
             ensure!(
                 SYSTEM_LIBRARIES.contains(&library.as_str()),
                 "it needs {library}"
+            );
+        }
+        for version in &self.symbol_versions {
+            ensure!(
+                is_supported(version),
+                "it needs {version}, which Red Hat Enterprise Linux 9 does not provide"
             );
         }
         if let Some(directory) = self.search_path.first() {
@@ -85,6 +107,15 @@ impl Linkage {
     }
 }
 
+fn is_supported(symbol_version: &str) -> bool {
+    NEWEST_SYMBOL_VERSIONS.iter().any(|(prefix, newest)| {
+        let numbers: Option<Vec<u32>> = symbol_version
+            .strip_prefix(prefix)
+            .and_then(|text| text.split('.').map(|part| part.parse().ok()).collect());
+        numbers.is_some_and(|numbers| numbers.as_slice() <= *newest)
+    })
+}
+
 /// Fails if a product binary depends on the build environment, contains crash injection or belongs
 /// to another version.
 pub fn check_distributable(bin_dir: &Path) -> anyhow::Result<()> {
@@ -92,8 +123,8 @@ pub fn check_distributable(bin_dir: &Path) -> anyhow::Result<()> {
         let path = bin_dir.join(name);
         Linkage::read(&path)?.check_system_only().with_context(|| {
             format!(
-                "cannot package {}, which depends on the build environment (rebuild it without \
-                 ROCKSDB_LIB_DIR and custom linker flags)",
+                "cannot package {}, which depends on the build environment (rebuild it with \
+                 `cargo xtask dist` on Debian 12, without custom linker flags)",
                 path.display()
             )
         })?;
@@ -154,10 +185,14 @@ mod tests {
     fn dependency_on_the_build_environment_is_rejected() {
         let portable = "  [Requesting program interpreter: /lib64/ld-linux-x86-64.so.2]\n\
                         0x01 (NEEDED) Shared library: [libc.so.6]\n\
-                        0x01 (NEEDED) Shared library: [ld-linux-x86-64.so.2]\n";
+                        0x01 (NEEDED) Shared library: [ld-linux-x86-64.so.2]\n\
+                        0x0010:   Name: GLIBC_2.4  Flags: none  Version: 2\n\
+                        0x0020:   Name: GLIBCXX_3.4.29  Flags: none  Version: 3\n";
         assert!(Linkage::parse(portable).check_system_only().is_ok());
         for line in [
             "0x01 (NEEDED) Shared library: [librocksdb.so.11]",
+            "0x0030:   Name: GLIBCXX_3.4.30  Flags: none  Version: 4",
+            "0x0030:   Name: GLIBC_ABI_DT_RELR  Flags: none  Version: 4",
             "0x1d (RUNPATH) Library runpath: [/home/alice/lib]",
             "0x0f (RPATH) Library rpath: [$ORIGIN]",
             "  [Requesting program interpreter: /opt/glibc/ld-linux-x86-64.so.2]",

@@ -2,7 +2,8 @@
 //!
 //! # Invariants
 //!
-//! - All artifacts contain the same binaries, and those need only Debian's run-time libraries.
+//! - All artifacts contain the same binaries, and those need only the run-time libraries of
+//!   Debian 12 or Red Hat Enterprise Linux 9.
 //! - No artifact contains crash injection.
 //! - `SHA256SUMS` is written last, so its presence shows that the set of artifacts is complete.
 
