@@ -25,7 +25,7 @@ use pacsvault_ports::peer::{ErrorCode, RequestError, check_outcomes};
 
 use super::{
     TenantArchive,
-    copies::Copies,
+    copies::{Copies, instance_uids},
     rejected,
     selection::{Instance, Selection, SeriesSummary, StudyContents, uids_of},
 };
@@ -96,12 +96,15 @@ pub struct Reinstatement {
     originals: Change,
     /// The selected rejection notes, which are withdrawn but stay hidden.
     notes: Vec<Uid>,
+    /// Rejected instances that are not stored. Their rejection prevents a recovery from a backup.
+    absent: Vec<Uid>,
     copies: Vec<Change>,
 }
 
 impl Reinstatement {
     /// Plans the reinstatement of the selected instances. It also discards the copies that an
-    /// interrupted move has made of instances that are still visible.
+    /// interrupted move has made of instances that are still visible. A selection of the whole
+    /// study includes its rejected instances that are not stored, unless they were moved.
     ///
     /// # Errors
     /// Returns `PV-NOT-FOUND` if a part of the selection matches no instance.
@@ -110,7 +113,16 @@ impl Reinstatement {
         selection: &Selection,
     ) -> Result<Self, RequestError> {
         let contents = StudyContents::load(archive, &selection.study).await?;
-        let mut selected = contents.select(selection)?;
+        let absent = if selection.is_whole_study() {
+            absent_instances(archive, &contents).await?
+        } else {
+            Vec::new()
+        };
+        let mut selected = if contents.instances.is_empty() && !absent.is_empty() {
+            Vec::new()
+        } else {
+            contents.select(selection)?
+        };
         let mut copies = Vec::new();
         let mut pending = vec![(contents.uid.clone(), uids_of(&selected))];
         while let Some((study, originals)) = pending.pop() {
@@ -139,6 +151,7 @@ impl Reinstatement {
         Ok(Self {
             originals,
             notes,
+            absent,
             copies,
         })
     }
@@ -149,13 +162,18 @@ impl Reinstatement {
         &self.originals.series
     }
 
+    /// Returns the number of instances that are not stored, and whose rejection is withdrawn.
+    pub fn absent_count(&self) -> usize {
+        self.absent.len()
+    }
+
     /// Returns the visible copies, which are rejected.
     pub fn copied_series(&self) -> impl Iterator<Item = &SeriesSummary> {
         self.copies.iter().flat_map(|change| &change.series)
     }
 
-    /// Rejects the copies and reinstates the originals. Returns the number of instances that have
-    /// become visible.
+    /// Rejects the copies and reinstates the originals. Returns the number of instances that are no
+    /// longer rejected.
     ///
     /// # Errors
     /// Requires the `reconciler` or `curator` role. After an error, plan and execute the
@@ -168,7 +186,10 @@ impl Reinstatement {
             study, instances, ..
         } = &self.originals;
         let before = study_view(&archive, archive.tenant, study, Vec::new()).await?;
-        set_reason(archive, study, &self.notes, RejectionReason::Withdrawn).await?;
+        // Unlike a reinstatement, a withdrawal never makes a rejection note visible.
+        for withdrawn in [&self.notes, &self.absent] {
+            set_reason(archive, study, withdrawn, RejectionReason::Withdrawn).await?;
+        }
         set_reason(archive, study, instances, RejectionReason::Reinstated).await?;
         let after = study_view(&archive, archive.tenant, study, Vec::new()).await?;
         if let Some(instance) = instances.iter().find(|uid| after.hidden.contains(*uid)) {
@@ -180,6 +201,20 @@ impl Reinstatement {
         }
         Ok(before.hidden.difference(&after.hidden).count())
     }
+}
+
+/// Returns the rejected instances that are stored neither in the study nor as a copy.
+async fn absent_instances(
+    archive: TenantArchive<'_>,
+    contents: &StudyContents,
+) -> Result<Vec<Uid>, RequestError> {
+    let study = &contents.uid;
+    let view = study_view(&archive, archive.tenant, study, Vec::new()).await?;
+    let stored = BTreeSet::from_iter(uids_of(&contents.instances));
+    let mut absent = Vec::from_iter(view.hidden.difference(&stored).cloned());
+    let copies = Copies::find(archive, study, &absent).await?;
+    absent.retain(|uid| !instance_uids(study, uid).any(|copy| copies.by_uid.contains_key(&copy)));
+    Ok(absent)
 }
 
 /// Returns whether the stored file is a rejection note. The catalog has only a gateway's claim.

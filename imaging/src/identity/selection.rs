@@ -25,6 +25,12 @@ pub struct Selection {
     pub patient: Option<String>,
 }
 
+impl Selection {
+    pub(super) fn is_whole_study(&self) -> bool {
+        self.series.is_empty() && self.instances.is_empty() && self.patient.is_none()
+    }
+}
+
 /// The instances of one series that are presented under one patient.
 pub struct SeriesSummary {
     pub study: Uid,

@@ -235,8 +235,14 @@ def as_of_now():
     return f"--as-of {datetime.now(UTC):%Y-%m-%dT%H:%M:%S.%f}Z"
 
 
+def purge(study):
+    cli(f"study delete {study} --yes")
+    cli(f"retention trash empty {study} --yes")
+
+
 def restore_offers_to_undo_a_merge():
-    study = store(image("W1", JANE))
+    original = image("W1", JANE)
+    study = store(original)
     store(image("W2", JOHN))
     restore = f"study restore --patient W1 {as_of_now()} --yes"
     cli("patient merge W1 W2 --yes")
@@ -245,6 +251,14 @@ def restore_offers_to_undo_a_merge():
     cli(restore + " --undo-identity")
     assert identities(study) == [("W1", JANE)]
     assert_prints(restore, "no changes")
+
+    # The merge is also undone if the only study has since been purged and stored again.
+    restore = f"study restore --patient W2 {as_of_now()} --undo-identity --yes"
+    cli("patient merge W1 W2 --yes")
+    purge(study)
+    store(original)
+    cli(restore, fails="purged")
+    assert identities(study) == [("W1", JANE)]
 
 
 def shared_id_is_ambiguous():
@@ -480,6 +494,13 @@ def rejection_can_be_withdrawn():
     assert not retrieve(study) and c_store(blurred) != 0
     assert_prints(f"study reinstate {study} --yes", "Reinstated 2 instances")
     assert retrieve(study) == [sharp, blurred]
+
+    # A purged instance can be reinstated and stored again, unless it has been moved to another study.
+    cli(f"study split {study} --instance {blurred.SOPInstanceUID} --yes")
+    cli(f"study reject {study} --reason-code patient-safety --yes")
+    purge(study)
+    assert_prints(f"study reinstate {study} --yes", "Reinstated 1 instance")
+    assert c_store(sharp) == 0 and c_store(blurred) != 0
 
 
 def viewer_sees_changes_to_buffered_images():

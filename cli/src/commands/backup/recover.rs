@@ -115,7 +115,8 @@ pub async fn run(context: &Context, args: Recover) -> Result<(), Failure> {
     print_unreadable(out, &copied_totals);
     if copied_totals.rejected > 0 {
         eprint_line(format!(
-            "note: skipped {}; to recover them, withdraw the rejection and run the command again",
+            "note: skipped {}; to recover them, run `pacsvault study reinstate UID` and then this \
+             command again",
             count_text(copied_totals.rejected, "rejected instance")
         ));
     }

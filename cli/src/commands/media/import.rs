@@ -54,7 +54,8 @@ pub(super) async fn run(context: &Context, args: Import) -> Result<(), Failure> 
     context.out.print(&summary);
     if summary.rejected > 0 && !context.out.json {
         eprint_line(format!(
-            "note: skipped {}; to import them, withdraw the rejection and run the command again",
+            "note: skipped {}; to import them, run `pacsvault study reinstate UID` and then this \
+             command again",
             count_text(summary.rejected, "rejected instance")
         ));
     }

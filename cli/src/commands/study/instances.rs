@@ -19,7 +19,7 @@ use crate::{
     commands::shared::jobs,
     context::Context,
     failure::Failure,
-    output::{Report, count_text, print_records, report_done, report_dry_run},
+    output::{Report, count_text, eprint_line, print_records, report_done, report_dry_run},
 };
 
 const SERIES_FIELDS: [&str; 9] = [
@@ -74,6 +74,12 @@ pub async fn reinstate(
     let mut planned = series_rows("reinstate", reinstatement.hidden_series());
     planned.extend(series_rows("reject-copy", reinstatement.copied_series()));
     print_records(context.out, &SERIES_FIELDS, planned);
+    if reinstatement.absent_count() > 0 {
+        eprint_line(format!(
+            "note: this also withdraws the rejection of {} that the cluster does not store",
+            count_text(reinstatement.absent_count(), "instance")
+        ));
+    }
     if !yes {
         return report_dry_run(context.out);
     }

@@ -113,16 +113,28 @@ impl Comparison<'_> {
         changes: &[ObjectChange],
     ) -> Result<IdentityChanges, Error> {
         let Self { view, time, .. } = *self;
+        let Some(uid) = scope.study() else {
+            return Ok(IdentityChanges::default());
+        };
+        let has_instances = |as_of| {
+            history::series_groups(view, scope, as_of, &|_| true).map(|groups| !groups.is_empty())
+        };
+        let was_purged = changes.iter().any(|change| change.purged)
+            || history::is_forgotten_since(view, scope, time)?;
+        // A study that was purged and then stored again has no history, but its patients do.
+        if was_purged && has_instances(None)? && !has_instances(Some(time))? {
+            return Ok(IdentityChanges {
+                patients: self.changed_patients(scope, uid, None)?,
+                ..IdentityChanges::default()
+            });
+        }
         let mut correction = changes.iter().find(|change| {
             change.correction
                 && change.previous_version
                     != change.current_version.or(Some(change.highest_version))
         });
         let may_differ = correction.is_some() || studies::is_view_changed_after(view, scope, time)?;
-        let Some(uid) = scope.study().filter(|_| may_differ) else {
-            return Ok(IdentityChanges::default());
-        };
-        if history::series_groups(view, scope, Some(time), &|_| true)?.is_empty() {
+        if !may_differ || !has_instances(Some(time))? {
             return Ok(IdentityChanges::default());
         }
         if correction.is_some_and(|change| {
@@ -132,22 +144,32 @@ impl Comparison<'_> {
             correction =
                 correction.filter(|_| values.iter().any(|value| is_correctable(value.tag)));
         }
-        let mut patients = Vec::new();
-        if records::has_records(view, &scope.tenant)? {
-            self.read(scope, uid, Some(time), |study| {
-                for patient in study.pseudonyms(&study.identifying_attributes()?)? {
-                    patients.extend(change::since(study.registry, &patient, time)?);
-                }
-                Ok(())
-            })?;
-        }
         let hidden = rejections::hidden_instances(view, scope, None)?;
         let hidden_earlier = rejections::hidden_instances(view, scope, Some(time))?;
         Ok(IdentityChanges {
             correction: correction.cloned(),
-            patients,
+            patients: self.changed_patients(scope, uid, Some(time))?,
             rejected_count: hidden.difference(&hidden_earlier).count(),
             reinstated_count: hidden_earlier.difference(&hidden).count(),
+        })
+    }
+
+    /// Returns the changes of the patients to which the study belonged at `as_of`.
+    fn changed_patients(
+        &self,
+        scope: &ObjectScope,
+        uid: &Uid,
+        as_of: Option<WallMillis>,
+    ) -> Result<Vec<ChangedPatient>, Error> {
+        if !records::has_records(self.view, &scope.tenant)? {
+            return Ok(Vec::new());
+        }
+        self.read(scope, uid, as_of, |study| {
+            let mut patients = Vec::new();
+            for patient in study.pseudonyms(&study.identifying_attributes()?)? {
+                patients.extend(change::since(study.registry, &patient, self.time)?);
+            }
+            Ok(patients)
         })
     }
 
