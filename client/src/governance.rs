@@ -137,7 +137,7 @@ impl Governance {
             && let Some(digest) = self.request_approval(&commands).await?.pop()
         {
             error.message = format!(
-                "{}; a second person must run `pacsvault access approval approve {digest}`",
+                "{}; another operator must run `pacsvault access approval approve {digest}`",
                 error.message
             );
         }

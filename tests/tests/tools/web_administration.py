@@ -289,7 +289,7 @@ def place_and_release_a_hold(page):
     page.open(f"{WEB}/#/holds")
     page.wait_for_row("case-17", "Berger, Anna", "user/alice")
     page.check("holds")
-    assert "second person" in page.change("Release")
+    assert "Another operator" in page.change("Release")
     page.activate("Jobs and approvals")
     page.request_plan("Approve")
     page.press("#confirm", "Enter")

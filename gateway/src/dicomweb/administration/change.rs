@@ -151,7 +151,7 @@ pub async fn execute(client: &Client, commands: &[Command], message: &str) -> Ou
         Err(error) if error.code == ErrorCode::ApprovalRequired => {
             client.governance().request_approval(commands).await?;
             Ok(done(
-                "Nothing has changed yet. A second person must approve this within 24 hours.",
+                "Nothing has changed yet. Another operator must approve this within 24 hours.",
             ))
         }
         result => Ok(result.map(|()| done(message))?),

@@ -27,7 +27,7 @@ pub(super) fn find(policy: &v1::Policy, tenants_with_data: &[String]) -> Vec<Wea
         found.add(
             Severity::Medium,
             "policy-no-second-approver",
-            "no second person can approve or undo a change of the policy",
+            "no other operator can approve or undo a change of the policy",
             "grant access-admin in all tenants to two users, or to two operator certificates with \
              --unattended",
         );
