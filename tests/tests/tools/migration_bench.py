@@ -1,6 +1,6 @@
 """Measures the throughput and the peak memory of `pacsvault exchange migrate in` at several archive sizes.
 
-Run it with `cargo xtask bench migration`. docs/evaluation/benchmarks.md describes the method.
+Run it with `cargo xtask bench migration`. docs/evaluation/benchmarks.md has the latest results.
 """
 
 import argparse

@@ -1,6 +1,6 @@
 """Compares packed and unpacked studies on a development cluster with three sites and the 4+2 code.
 
-Run it with `cargo xtask bench packs`. docs/evaluation/benchmarks.md describes the method.
+Run it with `cargo xtask bench packs`. docs/evaluation/benchmarks.md has the latest results.
 """
 
 import argparse

@@ -1,7 +1,7 @@
 """Fills a running cluster with tiny studies, and measures requests and maintenance tasks at each size.
 
 The output directory keeps the cluster and the results. Repeat the command to resume, or delete the directory to start
-again. docs/evaluation/benchmarks.md describes the method.
+again. docs/evaluation/benchmarks.md has the latest results.
 """
 
 import argparse

@@ -1,6 +1,6 @@
 """Stores and retrieves CT studies through the gateway over delayed, limited and lossy links, and compares with Orthanc.
 
-docs/evaluation/benchmarks.md describes the method.
+docs/evaluation/benchmarks.md has the latest results.
 """
 
 import argparse
