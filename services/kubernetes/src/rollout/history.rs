@@ -7,8 +7,9 @@ use std::{collections::BTreeMap, time::Duration};
 
 use super::snapshot::{Pod, PodState, Snapshot};
 
-/// After a longer gap between two observations, a disruption may have gone unnoticed.
-const OBSERVATION_GAP_MAX: Duration = Duration::from_secs(30);
+/// After a longer gap between two observations, another controller may have restarted a node
+/// unnoticed. It holds the lease for three steps, and then until the new pod is up.
+const OBSERVATION_GAP_MAX: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Default)]
 pub struct History {

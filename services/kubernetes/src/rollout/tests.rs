@@ -138,6 +138,17 @@ fn bad_revision_is_tried_once_per_kubernetes_cluster() {
 }
 
 #[test]
+fn delayed_controller_does_not_miss_a_restart() {
+    for start in (0..40).step_by(2) {
+        let mut world = running_cluster((3, 1));
+        world.upgrade(Behavior::CrashesAfterReady);
+        world.run(start);
+        world.duplicate_controller(3, 28);
+        world.run_until(has_failed);
+    }
+}
+
+#[test]
 fn release_whose_controller_cannot_start_stops_no_node() {
     let mut world = running_cluster((1, 2));
     world.upgrade(Behavior::BrokenImage);
