@@ -552,7 +552,8 @@ pub(crate) fn transfer_target<R: AsyncRuntime>(replica: &LocalReplica<R>) -> Opt
     )
 }
 
-/// Records which members this node and each healthy voter can reach.
+/// Records which members this node and each healthy voter can reach. A member sends its heartbeats
+/// and proposals to the leader, so it does not count if it cannot call that voter in return.
 async fn probe_connectivity<R: AsyncRuntime>(
     replica: &LocalReplica<R>,
     metrics: &RaftMetrics<Types<R>>,
@@ -600,9 +601,19 @@ async fn probe_connectivity<R: AsyncRuntime>(
             Some(async move { Some((id, net.probe_from(id, member, ids).await?)) })
         });
     let (own_report, other_reports) = join(own_probe, join_all(probes)).await;
-    let reports = other_reports.into_iter().chain([own_report]).flatten();
+    let reports: BTreeMap<u64, BTreeSet<u64>> = other_reports
+        .into_iter()
+        .chain([own_report])
+        .flatten()
+        .collect();
     let reachable_by_node = reports
-        .map(|(id, reached)| (node_of(id), reached.into_iter().map(node_of).collect()))
+        .iter()
+        .map(|(id, reached)| {
+            let mutual = reached
+                .iter()
+                .filter(|member| reports.get(member).is_none_or(|report| report.contains(id)));
+            (node_of(*id), mutual.copied().map(node_of).collect())
+        })
         .collect();
     tracing::debug!(node = metrics.id, reachable = ?reachable_by_node, "collected node connectivity");
     state.connectivity = Some((replica.env.now(), reachable_by_node));
@@ -617,11 +628,16 @@ fn is_active_member(layout: &Layout, id: u64) -> bool {
 }
 
 impl AutopilotState {
-    /// Returns whether any active member has been out of contact for at least `STABILIZATION_TIME`.
+    /// Returns whether any active member has stopped sending heartbeats, or has been out of contact
+    /// for at least `STABILIZATION_TIME`.
     fn has_unreachable_member(&self, layout: &Layout, now: MonoTime) -> bool {
-        self.silent_since.keys().any(|id| {
-            is_active_member(layout, *id) && self.silent_for(*id, now) >= Some(STABILIZATION_TIME)
-        })
+        let lacks_heartbeats =
+            |node: &Node| !matches!(node.state, NodeState::Up | NodeState::Removed);
+        layout.nodes.values().any(lacks_heartbeats)
+            || self.silent_since.keys().any(|id| {
+                is_active_member(layout, *id)
+                    && self.silent_for(*id, now) >= Some(STABILIZATION_TIME)
+            })
     }
 
     /// Returns how long a member has been out of contact, or `None` if it is in contact.

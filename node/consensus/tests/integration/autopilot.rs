@@ -243,6 +243,12 @@ async fn leadership_returns_to_the_preferred_site_once() {
 
 #[tokio::test(start_paused = true)]
 async fn best_connected_node_leads_during_partial_partition() {
+    assert_third_node_leads_while_partitioned(&[(1, 2), (2, 1)]).await;
+    // A firewall can block one direction. Replication to node 2 then continues.
+    assert_third_node_leads_while_partitioned(&[(2, 1)]).await;
+}
+
+async fn assert_third_node_leads_while_partitioned(pairs: &[(u64, u64)]) {
     let mut cluster = TestCluster::init(|options| {
         long_election_timeouts(options);
         // Leadership moves to the preferred site only when 30 times this duration has passed since
@@ -257,21 +263,26 @@ async fn best_connected_node_leads_during_partial_partition() {
     cluster
         .wait_until("node 1 leads", |cluster| cluster.leader() == Some(1))
         .await;
-    cluster.set_partitioned(1, 2, true);
+    cluster.set_partitioned(pairs);
+    // The failure detector does this when the heartbeats of node 2 stop arriving.
+    propose(&cluster, 1, set_node_state(2, NodeState::Suspect)).await;
     cluster
         .wait_until("node 3, which reaches both, leads", |cluster| {
             cluster.leader() == Some(3)
         })
         .await;
     let term = cluster.replica(3).status().term;
-    assert_eq!(propose(&cluster, 2, add_volume(1)).await, Outcome::Done);
+    assert_eq!(
+        propose(&cluster, 2, set_node_state(2, NodeState::Up)).await,
+        Outcome::Done
+    );
     // The preferred site reaches fewer members, so leadership does not return yet.
     tokio::time::sleep(Duration::from_secs(8)).await;
     assert_eq!(
         (cluster.leader(), cluster.replica(3).status().term),
         (Some(3), term)
     );
-    cluster.set_partitioned(1, 2, false);
+    cluster.set_partitioned(&[]);
     cluster
         .wait_until("node 1 leads again", |cluster| cluster.leader() == Some(1))
         .await;

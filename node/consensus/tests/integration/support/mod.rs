@@ -45,7 +45,7 @@ pub struct Links {
     drops_large_from: Mutex<Option<String>>,
     replicas: Mutex<BTreeMap<String, Arc<dyn Replica>>>,
     disconnected: Mutex<BTreeSet<String>>,
-    /// Sorted pairs of node names between which messages are silently dropped.
+    /// The `(caller, callee)` pairs of node names whose calls are silently dropped.
     partitioned: Mutex<BTreeSet<(String, String)>>,
     blackholed: Mutex<BTreeSet<String>>,
     /// The delay at the start of each snapshot transfer.
@@ -155,11 +155,7 @@ impl Peer for Loopback {
             let timeout_error =
                 RequestError::new(Class::Unknown, ErrorCode::Timeout, "no reply in time");
             let response = async {
-                let pair = if caller < callee {
-                    (caller.clone(), callee.clone())
-                } else {
-                    (callee.clone(), caller.clone())
-                };
+                let pair = (caller.clone(), callee.clone());
                 let is_dropped = || {
                     let is_blackholed = links
                         .blackholed
@@ -453,15 +449,12 @@ impl TestCluster {
             .insert(name(id));
     }
 
-    /// Starts or stops silently dropping messages between two nodes.
-    pub fn set_partitioned(&self, first: u64, second: u64, partitioned: bool) {
-        let pair = (name(first.min(second)), name(first.max(second)));
-        let mut pairs = self.links.partitioned.lock().expect("no panic");
-        if partitioned {
-            pairs.insert(pair)
-        } else {
-            pairs.remove(&pair)
-        };
+    /// Silently drops the calls of exactly these `(caller, callee)` pairs.
+    pub fn set_partitioned(&self, pairs: &[(u64, u64)]) {
+        *self.links.partitioned.lock().expect("no panic") = pairs
+            .iter()
+            .map(|(caller, callee)| (name(*caller), name(*callee)))
+            .collect();
     }
 
     pub fn reconnect(&self, id: u64) {
