@@ -92,7 +92,11 @@ fn runbook_restores_destroyed_cluster_from_backup() -> anyhow::Result<()> {
                 runbook.len()
             );
         };
-        let create_cluster = format!("{restore_keys}\n{start_nodes}\n{initialize}");
+        // A recovery restores the configuration last, so the new cluster would pack until then.
+        let disable_packing =
+            format!("pacsvault cluster config apply <(echo '{MANUAL_PACKING_CONFIG}')");
+        let create_cluster =
+            format!("{restore_keys}\n{start_nodes}\n{initialize}\n{disable_packing}");
         let endpoints = NODES
             .map(|node| format!("{:?}", cluster.node(node).address))
             .join(", ");
