@@ -224,7 +224,7 @@ pub fn signature_v2_disabled() -> S3Error {
     s3_error!(
         InvalidRequest,
         "Signature Version 2 is disabled; configure the client to use Signature Version 4 \
-         (AWS4-HMAC-SHA256, called s3v4 in boto3), or set `s3.allow_signature_v2` in the gateway \
+         (AWS4-HMAC-SHA256, called s3v4 in boto3), or set `s3.allow_signature_v2` in the cluster \
          configuration"
     )
 }

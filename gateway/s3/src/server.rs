@@ -8,7 +8,6 @@ use std::{
 
 use axum::{
     Router,
-    body::HttpBody,
     extract::{ConnectInfo, Request, State},
     middleware,
     response::Response,
@@ -210,7 +209,6 @@ async fn handle(State(server): State<Arc<S3Server>>, mut request: Request) -> Re
     let authenticated = Arc::new(OnceLock::<AuthenticatedRequest>::new());
     let request_id = RequestId::new(server.client.env().random());
     request.extensions_mut().insert(authenticated.clone());
-    let has_body = !request.body().is_end_stream();
     let respond = TraceContext::new(request_id.clone(), "S3").attach(async {
         let cors_request = cors::CorsRequest::from_request(&request, &server.domains);
         if request.method() == Method::OPTIONS {
@@ -241,13 +239,6 @@ async fn handle(State(server): State<Arc<S3Server>>, mut request: Request) -> Re
         response
     });
     let mut response = respond.await;
-    // The connection is closed if the request body was not read. Without this header, the
-    // client would reuse the connection and its next request would fail.
-    if has_body && !response.status().is_success() {
-        response
-            .headers_mut()
-            .insert(header::CONNECTION, HeaderValue::from_static("close"));
-    }
     if response.status() == StatusCode::OK && response.headers().contains_key(header::CONTENT_RANGE)
     {
         *response.status_mut() = StatusCode::PARTIAL_CONTENT;

@@ -9,8 +9,11 @@ use std::{net::SocketAddr, time::Duration};
 
 use axum::{
     Router,
-    extract::ConnectInfo,
+    body::HttpBody,
+    extract::{ConnectInfo, Request},
     http::{HeaderValue, header},
+    middleware::{Next, from_fn},
+    response::Response,
 };
 use hyper::server::conn::http1;
 use hyper_util::{
@@ -56,6 +59,7 @@ pub async fn serve(
     if let Some(https) = &https {
         tls::server_config(&https.settings, &[]).map_err(anyhow::Error::msg)?;
     }
+    let routes = routes.layer(from_fn(close_after_rejected_body));
     let mut stopped = std::pin::pin!(stopped);
     let shutdown = GracefulShutdown::new();
     let mut limiter = PreAuthLimiter::new(listener);
@@ -96,6 +100,19 @@ pub async fn serve(
     drop(limiter);
     shutdown.shutdown().await;
     Ok(())
+}
+
+/// The connection is closed if the request body was not read. Without this header, the client
+/// would reuse the connection and its next request would fail.
+async fn close_after_rejected_body(request: Request, next: Next) -> Response {
+    let has_body = !request.body().is_end_stream();
+    let mut response = next.run(request).await;
+    if has_body && !response.status().is_success() {
+        response
+            .headers_mut()
+            .insert(header::CONNECTION, HeaderValue::from_static("close"));
+    }
+    response
 }
 
 /// The properties of a connection that are attached to each of its requests.
@@ -151,8 +168,8 @@ mod tests {
 
     use super::*;
 
-    /// Sends `request` to a new server, and returns the first bytes of its response, if any.
-    async fn start_of_response(request: &[u8]) -> Option<[u8; 8]> {
+    /// Sends `request` to a new server, and returns what it sends until it closes the connection.
+    async fn response_to(request: &[u8]) -> String {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a free port");
         let address = listener.local_addr().expect("an address");
         tokio::spawn(serve(std::future::pending(), listener, None, Router::new()));
@@ -161,16 +178,22 @@ mod tests {
             .write_all(request)
             .await
             .expect("the request is sent");
-        let mut start = [0; 8];
-        stream.read_exact(&mut start).await.ok()?;
-        Some(start)
+        let mut response = String::new();
+        // The server may reset the connection.
+        let _ = stream.read_to_string(&mut response).await;
+        response
     }
 
     #[tokio::test]
     async fn http2_with_prior_knowledge_is_rejected() {
-        let http1_request = b"GET / HTTP/1.1\r\nhost: gateway\r\n\r\n";
-        assert_eq!(start_of_response(http1_request).await, Some(*b"HTTP/1.1"));
         let http2_preface = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
-        assert_eq!(start_of_response(http2_preface).await, None);
+        assert_eq!(response_to(http2_preface).await, "");
+    }
+
+    #[tokio::test]
+    async fn response_before_the_body_announces_the_close() {
+        let head = b"POST / HTTP/1.1\r\nhost: gateway\r\ncontent-length: 9\r\n\r\n";
+        let response = response_to(head).await;
+        assert!(response.contains("connection: close"), "{response}");
     }
 }

@@ -57,8 +57,8 @@ use tokio_rustls::{
 /// How long a failed check is retried. This covers a leader election, and is below the default
 /// webhook timeout of Kubernetes, which is ten seconds.
 const ELECTION_RETRY_TIMEOUT: Duration = Duration::from_secs(4);
-/// The maximum lifetime of a connection. The Kubernetes API server keeps connections open, and
-/// reconnects when they are closed.
+/// The maximum lifetime of a connection. Each one serves a single request, because a connection
+/// cannot be reused after a request is denied before its body is read.
 const CONNECTION_LIFETIME_MAX: Duration = Duration::from_secs(300);
 /// The size of the read buffer of a connection, which also limits the request headers.
 const BUFFER_BYTES_MAX: usize = 64 << 10;
@@ -203,6 +203,7 @@ async fn serve(acceptor: TlsAcceptor, socket: TcpStream, router: Router) {
         Ok(stream) => {
             drop(
                 http1::Builder::new()
+                    .keep_alive(false)
                     .max_buf_size(BUFFER_BYTES_MAX)
                     .serve_connection(TokioIo::new(stream), TowerToHyperService::new(router))
                     .await,
