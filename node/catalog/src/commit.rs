@@ -108,9 +108,14 @@ pub(crate) fn commit(
         && (!is_disposable(&duplicate.commit.media_type) || is_disposable(&commit.media_type))
         // A delete marker has the same content as an empty object, but is not equivalent to one.
         && (duplicate.commit.media_type == DELETE_MARKER) == (commit.media_type == DELETE_MARKER)
-&& let Some(duplicate) = durability.check_duplicate( layout, duplicate, commit.strict, placement_profile.unwrap_or(latest_profile),
-    &assessment.tolerated,
-) {
+        && let Some(duplicate) = durability.check_duplicate(
+            layout,
+            duplicate,
+            commit.strict,
+            placement_profile.unwrap_or(latest_profile),
+            &assessment.tolerated,
+        )
+    {
         pacsvault_model::sometimes!("recovery: put deduplicated by its content");
         record_deduplication(txn.overlay, txn.context, commit.write_id, &duplicate)?;
         return Ok(Outcome::Committed {
