@@ -253,6 +253,7 @@ impl History {
                 self.index_change(index, patient);
             }
             Operation::Resend { .. }
+            | Operation::ResendRejected { .. }
             | Operation::Commit { .. }
             | Operation::Find
             | Operation::Retrieve { .. }

@@ -78,6 +78,11 @@ pub enum Operation {
     Resend {
         instance: String,
     },
+    /// Does not count toward availability. A site acknowledges only a stored copy that it can
+    /// reach, and the workload cannot read a rejected instance to find out whether it can.
+    ResendRejected {
+        instance: String,
+    },
     Reject {
         study: String,
         instance: String,
@@ -194,6 +199,7 @@ impl Operation {
             Self::Store(_) => "store",
             Self::GrpcStore(_) => "grpc_store",
             Self::Resend { .. } => "resend",
+            Self::ResendRejected { .. } => "resend_rejected",
             Self::Reject { .. } => "reject",
             Self::Update { .. } => "update",
             Self::Merge { .. } => "merge",

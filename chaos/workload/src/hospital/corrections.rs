@@ -46,7 +46,11 @@ pub async fn resend_studies(mut actor: Actor<'_>) -> Result<()> {
                 .is_some_and(|sent| sent.rejection.is_some());
             if actor.is_running() && (is_present || is_rejected) {
                 let image = Instance::image(&study, number);
-                let operation = Operation::Resend { instance: uid };
+                let operation = if is_present {
+                    Operation::Resend { instance: uid }
+                } else {
+                    Operation::ResendRejected { instance: uid }
+                };
                 if site
                     .perform(operation, transfer.store(&image))
                     .await?

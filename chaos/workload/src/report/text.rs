@@ -21,11 +21,11 @@ impl fmt::Display for Report {
                 "\nSite {name}: longest pause {}",
                 seconds(site.longest_pause_ms)
             )?;
-            writeln!(f, "  REQUEST        SUCCEEDED  FAILED  EXCUSED")?;
+            writeln!(f, "  REQUEST         SUCCEEDED  FAILED  EXCUSED")?;
             for (kind, counts) in &site.requests {
                 writeln!(
                     f,
-                    "  {kind:<14} {:>9} {:>7} {:>8}",
+                    "  {kind:<15} {:>9} {:>7} {:>8}",
                     counts.succeeded, counts.failed, counts.excused
                 )?;
             }
