@@ -26,7 +26,7 @@ use pacsvault_model::{
     origin::{Origin, Principal, RequestId},
     wire::Proposal,
 };
-use pacsvault_ports::peer::{Reply, Request};
+use pacsvault_ports::peer::{ErrorCode, Reply, Request};
 
 use crate::{
     cluster::{Cluster, StopMode, supervisor::Supervisor},
@@ -116,7 +116,8 @@ impl Operator {
         !self.retries_stopped.load(Ordering::Relaxed)
     }
 
-    /// Sends `request` to a random running machine. Returns `None` if the call fails.
+    /// Sends `request` to a random running machine, and then to the leader if only the leader accepts
+    /// it. Returns `None` if the call fails.
     async fn call_any_node(&self, request: Request) -> Option<Reply> {
         let running: Vec<usize> = (0..self.cluster.machine_count())
             .filter(|index| !self.cluster.is_down(*index))
@@ -125,11 +126,19 @@ impl Operator {
             return None;
         }
         let index = self.cluster.sim.random(|rng| *rng.pick(&running));
-        self.cluster
-            .operator()
-            .call(&self.cluster.target(index), request, CALL_TIMEOUT)
-            .await
-            .ok()
+        let peer = self.cluster.operator();
+        let target = self.cluster.target(index);
+        match peer.call(&target, request.clone(), CALL_TIMEOUT).await {
+            Err(error) if error.code == ErrorCode::NotLeader => {
+                let leader = self.leader_status()?.node;
+                let index = running
+                    .into_iter()
+                    .find(|index| self.node_id(*index) == Some(leader))?;
+                let target = self.cluster.target(index);
+                peer.call(&target, request, CALL_TIMEOUT).await.ok()
+            }
+            result => result.ok(),
+        }
     }
 
     /// Proposes `command`, retrying until it has an outcome. Returns `None` if retries were stopped
