@@ -19,9 +19,10 @@ use crate::support::{is_full_run, run_passing_seed, seed_count};
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 /// Seeds that found a defect in the product. Add a seed here when you fix what it found.
-const REGRESSION_SEEDS: [u64; 2] = [
-    145, // With pipelined appends, a node received its snapshot too late.
-    570, // A voter did not know the membership that included the only viable candidate.
+const REGRESSION_SEEDS: [u64; 3] = [
+    145,        // With pipelined appends, a node received its snapshot too late.
+    570,        // A voter did not know the membership that included the only viable candidate.
+    20_270_124, // A retried commit was acknowledged just after its volume had been fenced.
 ];
 const FULL_RUN_SEEDS: u64 = FULL_COVERAGE_SEEDS as u64;
 /// Number of seeds that a full run explores, starting at `PACSVAULT_SIM_FROM`.

@@ -219,7 +219,7 @@ impl Committer {
                 created: false,
             }) if (strict && committed.degraded)
                 || !(meets_minimum_durability(&committed, layout)
-                    || committed.is_surviving_outage(layout)) =>
+                    || Box::pin(self.is_surviving_outage(&committed)).await) =>
             {
                 pacsvault_model::sometimes!(
                     "recovery: earlier record of a retried write is no longer durable enough"
@@ -247,6 +247,12 @@ impl Committer {
                 "internal error: unexpected response to a commit",
             ))),
         }
+    }
+
+    /// The cached layout cannot decide this, because it may predate the fencing of a volume.
+    async fn is_surviving_outage(&self, committed: &CommittedVersion) -> bool {
+        let layout = self.cluster.linearizable_layout().await;
+        layout.is_ok_and(|layout| committed.is_surviving_outage(&layout))
     }
 
     /// Builds the result of a write whose shards are durable and whose commit record the catalog
