@@ -24,7 +24,7 @@ use pacsvault_ports::peer::Freshness;
 
 use super::{
     disks::{ExpectedShards, ShardLocation, Stores, open_crash_images, persisted_shards, survives},
-    model::{RequiredVersion, WriteAttempt},
+    model::{AttemptOutcome, RequiredVersion, WriteAttempt},
     orphans::{Orphan, find_orphans_in},
     packs::{check_activations, contains_member, read_plaintext},
     workload::Workload,
@@ -487,7 +487,7 @@ fn required_durability<'a>(
     })
 }
 
-/// The on-disk state of a version that must be readable.
+/// The on-disk state of a version.
 pub(crate) struct VersionHealth {
     /// The index of the key in the scenario.
     pub key: usize,
@@ -513,6 +513,45 @@ pub(crate) fn version_health(workload: &Workload) -> Option<Vec<VersionHealth>> 
 /// `include` returns `true`.
 pub(crate) fn version_health_on(
     workload: &Workload,
+    include: impl Fn(usize) -> bool,
+) -> Option<Vec<VersionHealth>> {
+    let versions = workload.with_model(|model| model.required_versions());
+    inspect_versions(workload, versions, include)
+}
+
+/// Returns the lost versions that ADR 0005 permits: the leader confirmed a staged write without all
+/// of its shards, no client received a receipt for the version, and too few shards remain.
+pub(crate) fn lost_unacknowledged_versions(workload: &Workload) -> Vec<VersionHealth> {
+    let cluster = &workload.cluster;
+    let Some(replica) = cluster.newest_replica() else {
+        return Vec::new();
+    };
+    let attempts = workload.with_model(|model| model.attempts().to_vec());
+    let unacknowledged_version = |attempt: &WriteAttempt| {
+        let committed = record_by_write_id(replica.as_ref(), attempt.write_id)?;
+        let is_acked = attempts.iter().any(|other| {
+            matches!(&other.outcome, AttemptOutcome::Acked { record, .. }
+                if other.key == attempt.key && record.version == committed.version)
+        });
+        (!is_acked).then(|| RequiredVersion {
+            key: attempt.key,
+            acked_record: committed,
+            content: attempt.content.clone(),
+        })
+    };
+    let versions = attempts
+        .iter()
+        .filter(|attempt| cluster.logs.is_incomplete_write(attempt.write_id))
+        .filter_map(unacknowledged_version)
+        .collect();
+    let mut lost = inspect_versions(workload, versions, |_| true).unwrap_or_default();
+    lost.retain(|health| !health.recoverable && !health.lost_stripes.is_empty());
+    lost
+}
+
+fn inspect_versions(
+    workload: &Workload,
+    versions: Vec<RequiredVersion>,
     include: impl Fn(usize) -> bool,
 ) -> Option<Vec<VersionHealth>> {
     let replica = workload.cluster.newest_replica_among(&include)?;
@@ -576,13 +615,7 @@ pub(crate) fn version_health_on(
             lost_stripes,
         })
     };
-    Some(
-        workload
-            .with_model(|model| model.required_versions())
-            .into_iter()
-            .filter_map(inspect)
-            .collect(),
-    )
+    Some(versions.into_iter().filter_map(inspect).collect())
 }
 
 #[cfg(test)]

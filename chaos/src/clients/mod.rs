@@ -548,7 +548,7 @@ impl Client {
         }
     }
 
-    async fn delete_version(&mut self, key: usize, version: Option<u32>) {
+    pub(crate) async fn delete_version(&mut self, key: usize, version: Option<u32>) {
         let workload = Arc::clone(&self.workload);
         let name = key_name(key);
         let delete =

@@ -2,8 +2,15 @@
 
 use std::{sync::Arc, time::Duration};
 
+use pacsvault_model::{catalog::command::GovernanceCommand, ids::ObjectScope};
+
 use crate::{
-    checks::{durability::check_full_redundancy, orphans::OrphanReason, workload::Workload},
+    checks::{
+        durability::{check_full_redundancy, lost_unacknowledged_versions},
+        orphans::OrphanReason,
+        workload::Workload,
+    },
+    clients::Client,
     cluster::Cluster,
     faults::{Nemesis, operator::Operator},
 };
@@ -26,6 +33,17 @@ fn unaided_period(cluster: &Cluster) -> Duration {
     }
 }
 
+/// Deletes and purges the unacknowledged versions that can never be repaired.
+async fn remove_lost_versions(workload: &Arc<Workload>) {
+    for lost in lost_unacknowledged_versions(workload) {
+        Client::new(workload, 0)
+            .delete_version(lost.key, Some(lost.record.version.0))
+            .await;
+        let purge = GovernanceCommand::Purge(ObjectScope::containing(&lost.record.commit.key));
+        workload.cluster.propose_to_leader(purge.into()).await;
+    }
+}
+
 /// Waits until the cluster is fully redundant. Reports a violation and returns `false` on timeout.
 ///
 /// In every scenario, the operator replaces or unfences fenced volumes. Depending on the scenario,
@@ -41,6 +59,7 @@ pub(crate) async fn wait_for_healing(workload: &Arc<Workload>, nemesis: &Arc<Nem
         operator.handle_fenced_volume();
         if sim.now() >= next_intervention {
             next_intervention = sim.now() + INTERVENTION_INTERVAL;
+            remove_lost_versions(workload).await;
             if workload.cluster.scenario.operator_scrubs {
                 operator.spawn_job(Operator::scrub);
             } else {

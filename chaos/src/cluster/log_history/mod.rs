@@ -86,6 +86,8 @@ struct HistoryState {
     staged: BTreeMap<WriteId, Vec<VolumeId>>,
     /// Volumes that lacked their shard when a staged write was confirmed.
     incomplete: BTreeSet<VolumeId>,
+    /// Staged writes that were confirmed without all of their shards.
+    incomplete_writes: BTreeSet<WriteId>,
     packs: PackHistory,
 }
 
@@ -214,6 +216,9 @@ impl HistoryState {
                 .enumerate()
                 .filter(|(shard, _)| (persisted | unreachable) & (1 << shard) == 0);
             self.incomplete.extend(missing.map(|(_, volume)| *volume));
+            if (persisted.count_ones() as usize) < placement.len() {
+                self.incomplete_writes.insert(settle.write_id);
+            }
         }
     }
 }
@@ -382,6 +387,11 @@ impl LogHistory {
     /// them.
     pub fn take_incomplete_volumes(&self) -> BTreeSet<VolumeId> {
         std::mem::take(&mut self.state().incomplete)
+    }
+
+    /// Returns whether `write_id` was staged, and then confirmed without all of its shards.
+    pub fn is_incomplete_write(&self, write_id: WriteId) -> bool {
+        self.state().incomplete_writes.contains(&write_id)
     }
 
     /// Returns the index of the last entry that explicitly fenced `volume`, unless a later entry
