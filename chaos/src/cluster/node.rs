@@ -239,11 +239,11 @@ impl Cluster {
             .map_err(|error| format!("{}: {error}", error.code))
     }
 
-    /// Returns the production settings in a health trial. In other runs, the probes are scaled down
-    /// like the objects, which makes them too small to measure throughput.
+    /// Returns the production settings in health and self-healing trials. In other runs, the probes
+    /// are scaled down like the objects, which makes them too small to measure throughput.
     fn probe_options(&self) -> ProbeOptions {
         let mut options = ProbeOptions::default();
-        if self.scenario.health_trial.is_none() {
+        if self.scenario.health_trial.is_none() && self.scenario.healing_trial.is_none() {
             options.payload_bytes = 2 << 10;
             options.min_throughput_bytes_per_s = 0;
         }

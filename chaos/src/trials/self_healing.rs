@@ -67,6 +67,8 @@ struct Trial<'a> {
 
 /// Runs the trial on an initialized cluster, and reports its violations to `workload`.
 pub async fn run_trial(workload: &Arc<Workload>, nemesis: &Nemesis, kind: HealingTrial) {
+    // Writes that avoid a node which is still joining would start a repair before the event.
+    Arc::clone(workload).record_settling_time().await;
     let cluster = &workload.cluster;
     let mut rng = cluster.sim.random(SimRng::fork);
     let client_site = rng.index(cluster.scenario.sites);
