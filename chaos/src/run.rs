@@ -190,6 +190,9 @@ async fn run_phases(workload: Arc<Workload>) {
     if packing.has_trash && !enable_trash(&cluster).await {
         return workload.report_violation("the new cluster does not accept a policy");
     }
+    while !cluster.scenario.starts_with_one_voter() && cluster.voter_count() < 3 {
+        sim.wait(Duration::from_millis(200)).await;
+    }
     let mut until = sim.now() + cluster.scenario.fault_time;
     let mut clients = Vec::new();
     if packing.has_modality {

@@ -225,6 +225,12 @@ impl Scenario {
             .all(|fault| self.disabled_faults.contains(fault))
     }
 
+    /// Returns whether the faults begin before the other nodes have been promoted to voters. Faults
+    /// usually prevent the promotion, so such a run has no elections until they end.
+    pub fn starts_with_one_voter(&self) -> bool {
+        self.seed % 5 == 4
+    }
+
     /// Returns the default profile, followed by the alternate profile if there is one.
     pub fn profiles(&self) -> impl Iterator<Item = &Profile> + Clone {
         [&self.profile].into_iter().chain(&self.alternate_profile)
