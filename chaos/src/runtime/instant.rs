@@ -29,6 +29,16 @@ impl openraft_rt::Instant for SimInstant {
     fn now() -> Self {
         Self(Sim::current().monotonic_nanos(Sim::current_process()) + ORIGIN_NANOS)
     }
+
+    fn checked_add(&self, duration: Duration) -> Option<Self> {
+        let nanos = u64::try_from(duration.as_nanos()).ok()?;
+        self.0.checked_add(nanos).map(Self)
+    }
+
+    fn checked_sub(&self, duration: Duration) -> Option<Self> {
+        let nanos = u64::try_from(duration.as_nanos()).ok()?;
+        self.0.checked_sub(nanos).map(Self)
+    }
 }
 
 impl Add<Duration> for SimInstant {

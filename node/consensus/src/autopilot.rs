@@ -845,7 +845,7 @@ fn plan_change<R: AsyncRuntime>(
             .get(&node_of(*id))
             .is_some_and(|node| node.state == NodeState::Removed)
     };
-    if let Some(id) = membership.learner_ids().find(is_removed) {
+    if let Some(id) = membership.non_write_voter_ids().find(is_removed) {
         pacsvault_model::sometimes!("recovery: removed node dropped from the Raft group");
         return Some(MembershipChange::RemoveLearner(id));
     }
@@ -1160,8 +1160,8 @@ async fn stored_digest<R: AsyncRuntime>(
 pub(crate) mod tests {
     use std::sync::Arc;
 
+    use crate::TokioRuntime;
     use bytes::Bytes;
-    use openraft_rt_tokio::TokioRuntime;
     use pacsvault_model::ids::{ClusterId, Incarnation};
     use pacsvault_ports::{
         BoxFuture,

@@ -40,7 +40,7 @@ use tokio::sync::mpsc;
 use crate::{
     autopilot,
     error::Error,
-    handshake, heartbeats,
+    handshake,
     history::History,
     identity::{Identity, Participation},
     isolation,
@@ -58,7 +58,7 @@ use crate::{
     server::Server,
     state::{State, StateMachine, stopped},
     storage::Storage,
-    sweep, ticks,
+    sweep,
     types::Types,
 };
 
@@ -155,6 +155,7 @@ async fn start_on<R: AsyncRuntime>(
         storage: storage.clone(),
         log: log.clone(),
         match_indexes,
+        heartbeat_deadline: options.election_min,
         append_deadline: options.append_deadline,
         chunk_bytes: options.snapshot_chunk_bytes.clamp(1, CHUNK_BYTES_MAX),
     }));
@@ -192,9 +193,7 @@ async fn start_on<R: AsyncRuntime>(
         autopilot_report: Mutex::default(),
         replacement: Mutex::default(),
     });
-    env.spawn(Box::pin(heartbeats::run(Arc::downgrade(&inner))));
     env.spawn(Box::pin(isolation::run(Arc::downgrade(&inner))));
-    env.spawn(Box::pin(ticks::run(Arc::downgrade(&inner))));
     env.spawn(storage.detect_stalls());
     let scrubber = Scrubber {
         replica: Arc::downgrade(&inner),

@@ -6,7 +6,7 @@
 //! up the commit. This is the "thrifty" mode of Moraru, Andersen and Kaminsky, SOSP 2013, §6.
 //!
 //! Learners are never part of a majority, and a large cluster consists mostly of them. Their batches
-//! grow with their number, and they are left out of the heartbeats that confirm a read.
+//! grow with their number, and they receive few of the heartbeats that confirm reads.
 //!
 //! # Invariants
 //!
@@ -70,8 +70,6 @@ pub(crate) struct Followers {
     /// The voters, including the leader. Empty unless this node is the leader.
     voters: BTreeSet<u64>,
     by_id: BTreeMap<u64, Follower>,
-    /// The learners that have been sent a heartbeat in the current interval.
-    contacted_learners: BTreeSet<u64>,
 }
 
 impl Followers {
@@ -89,17 +87,8 @@ impl Followers {
         }
     }
 
-    fn is_learner(&self, id: u64) -> bool {
+    pub(crate) fn is_learner(&self, id: u64) -> bool {
         !self.voters.is_empty() && !self.voters.contains(&id)
-    }
-
-    pub(crate) fn start_heartbeat_interval(&mut self) {
-        self.contacted_learners.clear();
-    }
-
-    /// Returns whether to send a heartbeat to `id`. A learner receives one in each interval.
-    pub(crate) fn admit_heartbeat(&mut self, id: u64) -> bool {
-        !self.is_learner(id) || self.contacted_learners.insert(id)
     }
 
     /// Returns the time between two appends to `id` while no request is waiting for it.
@@ -184,16 +173,6 @@ mod tests {
         (2..=6)
             .filter(|id| followers.waiter(*id, now) != Waiter::Idle)
             .collect()
-    }
-
-    #[test]
-    fn only_learners_are_limited_to_one_heartbeat_per_interval() {
-        let mut followers = measured_followers();
-        for _ in 0..2 {
-            followers.start_heartbeat_interval();
-            let admitted = [5, 5, 6, 6].map(|id| followers.admit_heartbeat(id));
-            assert_eq!(admitted, [true, true, true, false]);
-        }
     }
 
     #[test]

@@ -60,7 +60,9 @@ pub fn response(input: &[u8]) -> bool {
         return false;
     };
     match body {
-        ResponseBody::Append(reply) => reply.into_response::<TokioRuntime>().is_ok(),
+        ResponseBody::Append(reply) => reply
+            .into_response::<TokioRuntime>(Some(LOG_ID.into()), None)
+            .is_ok(),
         ResponseBody::Vote(reply) => reply.into_response::<TokioRuntime>().is_ok(),
         ResponseBody::Transfer(reply) => reply.into_response::<TokioRuntime>().is_ok(),
         ResponseBody::Membership(row) => membership_from_row(row).is_ok(),
@@ -100,7 +102,7 @@ pub fn request_seeds() -> Vec<Vec<u8>> {
         RequestBody::Vote(RequestVote {
             vote: Some(VOTE),
             last: Some(LOG_ID),
-            transfer: true,
+            transfer_from: None,
         }),
         RequestBody::Transfer(Transfer {
             vote: Some(VOTE),
@@ -129,7 +131,7 @@ pub fn response_seeds() -> Vec<Vec<u8>> {
     let bodies = [
         ResponseBody::Append(AppendReply {
             kind: AppendReplyKind::HigherVote.into(),
-            matching: Some(LOG_ID),
+            conflict_hint: vec![LOG_ID],
             vote: Some(VOTE),
         }),
         ResponseBody::Vote(VoteReply {

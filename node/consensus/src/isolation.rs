@@ -18,11 +18,11 @@ use std::{
 };
 
 use futures::future::join_all;
-use openraft::{AsyncRuntime, Instant};
+use openraft::{AsyncRuntime, Instant, ServerState, async_runtime::watch::WatchReceiver};
 use pacsvault_model::text::list_text;
 use pacsvault_ports::{env::tick, peer::probe_link};
 
-use crate::{heartbeats::wait_for_leadership, local_replica::LocalReplica};
+use crate::local_replica::LocalReplica;
 
 /// The maximum number of voters that a log message names.
 const NAMES_MAX: usize = 7;
@@ -68,6 +68,15 @@ pub(crate) async fn run<R: AsyncRuntime>(weak_replica: Weak<LocalReplica<R>>) {
         drop(replica);
         pause.await;
     }
+}
+
+/// Waits until the replica is the leader. Returns `None` if it is stopped or dropped first.
+async fn wait_for_leadership<R: AsyncRuntime>(weak_replica: &Weak<LocalReplica<R>>) -> Option<()> {
+    let mut server_metrics = weak_replica.upgrade()?.raft.server_metrics();
+    while server_metrics.borrow_and_update().state != ServerState::Leader {
+        server_metrics.changed().await.ok()?;
+    }
+    Some(())
 }
 
 /// Returns the index of the oldest uncommitted entry, if this replica is a leader with a lease.

@@ -39,7 +39,6 @@ mod followers;
 pub mod fuzzing;
 mod gate;
 mod handshake;
-mod heartbeats;
 pub mod history;
 mod identity;
 mod isolation;
@@ -70,7 +69,6 @@ mod storage;
 pub mod suite;
 mod sweep;
 mod terms;
-mod ticks;
 pub mod types;
 pub mod voters;
 

@@ -19,7 +19,7 @@ use futures::future::{Either, select};
 use openraft::{
     AsyncRuntime, Instant, Raft, RaftMetrics, ReadPolicy, ServerState,
     async_runtime::watch::WatchReceiver,
-    errors::{InitializeError, LinearizableReadError, RaftError},
+    errors::{LinearizableReadError, RaftError},
 };
 use pacsvault_model::{
     catalog::{Command, Outcome, Rejection},
@@ -470,9 +470,7 @@ impl<R: AsyncRuntime> LocalReplica<R> {
         let members = std::collections::BTreeMap::from([(replica_id, self.options.member())]);
         match self.raft.initialize(members).await {
             Ok(()) => Ok(()),
-            Err(RaftError::APIError(
-                error @ (InitializeError::NotAllowed(_) | InitializeError::NotInMembers(_)),
-            )) => Err(already_initialized(error.to_string())),
+            Err(RaftError::APIError(error)) => Err(already_initialized(error.to_string())),
             Err(RaftError::Fatal(fatal)) => Err(stopped(fatal)),
         }
     }
@@ -604,7 +602,11 @@ impl<R: AsyncRuntime> LocalReplica<R> {
             applied: published.applied,
             digest: published.digest,
             voters: membership.voter_ids().map(node_of).collect(),
-            learners: membership.membership().learner_ids().map(node_of).collect(),
+            learners: membership
+                .membership()
+                .non_write_voter_ids()
+                .map(node_of)
+                .collect(),
             joint,
             fatal,
             reset_pending,

@@ -58,7 +58,6 @@ use pacsvault_ports::{
     env::{MonoTime, SharedEnv, blocking},
     kv::{Batch, Change, Durability, Kv, KvError, RemovalCheck, RewriteError},
 };
-use tokio::sync::Notify;
 
 use crate::{
     error::Error,
@@ -181,8 +180,6 @@ struct Inner {
 
 struct Shared {
     inner: Mutex<Inner>,
-    /// Notified when entries are appended.
-    appended: Notify,
     kv: Arc<dyn Kv>,
     env: SharedEnv,
     state: Arc<dyn DurableState>,
@@ -242,7 +239,6 @@ impl LogStore {
         } = limits;
         let shared = Shared {
             inner: Mutex::new(inner),
-            appended: Notify::new(),
             kv,
             env,
             state,
@@ -257,17 +253,6 @@ impl LogStore {
     /// Returns the index of the last entry, whether or not it is durable, or 0 if the log is empty.
     pub(crate) fn last_index(&self) -> u64 {
         self.last().map_or(0, |id| id.index)
-    }
-
-    /// Waits until the log has an entry after `index`.
-    pub(crate) async fn wait_for_entry_after(&self, index: u64) {
-        loop {
-            let appended = self.shared.appended.notified();
-            if self.last_index() > index {
-                return;
-            }
-            appended.await;
-        }
     }
 
     /// Returns the index up to which entries are durable on this replica.
@@ -1090,7 +1075,6 @@ impl<R: AsyncRuntime> RaftLogStorage<Types<R>> for LogStore {
                 on_complete: Some(done),
             }
         });
-        self.shared.appended.notify_waiters();
         Ok(())
     }
 

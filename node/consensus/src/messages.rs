@@ -13,8 +13,8 @@ use bytes::Bytes;
 use openraft::{
     AsyncRuntime,
     raft::{
-        AppendEntriesRequest, AppendEntriesResponse, TransferLeaderError, TransferLeaderRequest,
-        TransferLeaderResponse, VoteRequest, VoteResponse,
+        AppendEntriesRequest, AppendError, AppendResult, ConflictHint, TransferLeaderError,
+        TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
     },
 };
 
@@ -204,8 +204,10 @@ pub(crate) struct TermsRow {
 pub(crate) struct AppendReply {
     #[prost(enumeration = "AppendReplyKind", tag = "1")]
     pub(crate) kind: i32,
-    #[prost(message, optional, tag = "2")]
-    pub(crate) matching: Option<LogIdRow>,
+    /// After a conflict: samples of the follower's log, which shorten the leader's search for the
+    /// last matching entry.
+    #[prost(message, repeated, tag = "2")]
+    pub(crate) conflict_hint: Vec<LogIdRow>,
     #[prost(message, optional, tag = "3")]
     pub(crate) vote: Option<VoteRow>,
 }
@@ -216,7 +218,6 @@ pub(crate) struct AppendReply {
 pub(crate) enum AppendReplyKind {
     Unknown = 0,
     Success = 1,
-    Partial = 2,
     Conflict = 3,
     HigherVote = 4,
 }
@@ -228,8 +229,9 @@ pub(crate) struct RequestVote {
     pub(crate) vote: Option<VoteRow>,
     #[prost(message, optional, tag = "2")]
     pub(crate) last: Option<LogIdRow>,
-    #[prost(bool, tag = "3")]
-    pub(crate) transfer: bool,
+    /// The vote of the leader that requested this election, in a leadership transfer.
+    #[prost(message, optional, tag = "3")]
+    pub(crate) transfer_from: Option<VoteRow>,
 }
 
 /// The response to a vote or pre-vote request.
@@ -364,36 +366,41 @@ impl Append {
 }
 
 impl AppendReply {
-    pub(crate) fn new<R: AsyncRuntime>(response: &AppendEntriesResponse<Types<R>>) -> Self {
-        let (kind, matching, vote) = match response {
-            AppendEntriesResponse::Success => (AppendReplyKind::Success, None, None),
-            AppendEntriesResponse::PartialSuccess(id) => {
-                (AppendReplyKind::Partial, optional_log_id_row(id), None)
+    pub(crate) fn new<R: AsyncRuntime>(response: &AppendResult<Types<R>>) -> Self {
+        let mut reply = Self::default();
+        match response {
+            Ok(_) => reply.set_kind(AppendReplyKind::Success),
+            Err(AppendError::Conflict { log_id: _, hint }) => {
+                reply.set_kind(AppendReplyKind::Conflict);
+                let samples = hint.iter().flat_map(|hint| &hint.log_ids);
+                reply.conflict_hint = samples.map(LogIdRow::from).collect();
             }
-            AppendEntriesResponse::Conflict => (AppendReplyKind::Conflict, None, None),
-            AppendEntriesResponse::HigherVote(vote) => {
-                (AppendReplyKind::HigherVote, None, Some(vote.into()))
+            Err(AppendError::HigherVote(vote)) => {
+                reply.set_kind(AppendReplyKind::HigherVote);
+                reply.vote = Some(vote.into());
             }
-        };
-        Self {
-            kind: kind.into(),
-            matching,
-            vote,
         }
+        reply
     }
 
+    /// Converts the reply to an append of the entries after `previous`, up to `last`.
     pub(crate) fn into_response<R: AsyncRuntime>(
         self,
-    ) -> Result<AppendEntriesResponse<Types<R>>, RowError> {
+        previous: Option<LogId>,
+        last: Option<LogId>,
+    ) -> Result<AppendResult<Types<R>>, RowError> {
         match self.kind() {
             AppendReplyKind::Unknown => Err(RowError::InvalidField("append result")),
-            AppendReplyKind::Success => Ok(AppendEntriesResponse::Success),
-            AppendReplyKind::Partial => Ok(AppendEntriesResponse::PartialSuccess(
-                self.matching.map(LogId::from),
-            )),
-            AppendReplyKind::Conflict => Ok(AppendEntriesResponse::Conflict),
+            AppendReplyKind::Success => Ok(Ok(last)),
+            AppendReplyKind::Conflict => {
+                let samples = self.conflict_hint.into_iter().map(LogId::from);
+                Ok(Err(AppendError::Conflict {
+                    log_id: required(previous, "append result")?,
+                    hint: Some(ConflictHint::new(samples.collect())),
+                }))
+            }
             AppendReplyKind::HigherVote => {
-                Ok(AppendEntriesResponse::HigherVote(required_vote(self.vote)?))
+                Ok(Err(AppendError::HigherVote(required_vote(self.vote)?)))
             }
         }
     }
@@ -404,13 +411,13 @@ impl RequestVote {
         Self {
             vote: Some((&request.vote).into()),
             last: optional_log_id_row(&request.last_log_id),
-            transfer: request.leadership_transfer,
+            transfer_from: request.leadership_transfer_from.as_ref().map(VoteRow::from),
         }
     }
 
     pub(crate) fn into_request<R: AsyncRuntime>(self) -> Result<VoteRequest<Types<R>>, RowError> {
         let mut request = VoteRequest::new(required_vote(self.vote)?, self.last.map(LogId::from));
-        request.leadership_transfer = self.transfer;
+        request.leadership_transfer_from = self.transfer_from.map(Vote::from);
         Ok(request)
     }
 }

@@ -25,7 +25,7 @@ use futures::future::join_all;
 use openraft::{
     AsyncRuntime,
     base::BoxFuture,
-    raft::{AppendEntriesRequest, AppendEntriesResponse},
+    raft::{AppendEntriesRequest, AppendResult},
 };
 use pacsvault_model::{
     ids::{ClusterId, NodeId, WallMillis},
@@ -86,6 +86,9 @@ pub(crate) struct Network {
     pub(crate) state: Arc<State>,
     pub(crate) storage: Arc<Storage>,
     pub(crate) checkpoints: Checkpoints,
+    /// The timeout of an append without entries. It exceeds the heartbeat interval, because shard
+    /// transfers can raise the round-trip time of a slow link above that interval.
+    pub(crate) heartbeat_deadline: Duration,
     pub(crate) append_deadline: Duration,
     /// The chunk size for snapshot transfers.
     pub(crate) chunk_bytes: u32,
@@ -109,8 +112,6 @@ pub(crate) struct Network {
     started_at: MonoTime,
     /// The time of the last contact with a leader.
     last_leader_contact: Mutex<Option<MonoTime>>,
-    /// Like `last_leader_contact`, but cleared when the leader gives up its lease.
-    lease_started_at: Mutex<Option<MonoTime>>,
     followers: Mutex<Followers>,
     /// Notified on the leader when a learner announces a reader.
     pub(crate) reader_announced: Notify,
@@ -130,6 +131,7 @@ pub(crate) struct NetworkParts {
     pub(crate) storage: Arc<Storage>,
     pub(crate) log: LogStore,
     pub(crate) match_indexes: MatchIndexes,
+    pub(crate) heartbeat_deadline: Duration,
     pub(crate) append_deadline: Duration,
     pub(crate) chunk_bytes: u32,
 }
@@ -151,6 +153,7 @@ impl Network {
             storage,
             log,
             match_indexes,
+            heartbeat_deadline,
             append_deadline,
             chunk_bytes,
         } = parts;
@@ -166,6 +169,7 @@ impl Network {
             peer,
             state,
             storage,
+            heartbeat_deadline,
             append_deadline,
             chunk_bytes,
             log,
@@ -178,7 +182,6 @@ impl Network {
             is_withdrawn: AtomicBool::new(false),
             address_overrides: Mutex::default(),
             last_leader_contact: Mutex::default(),
-            lease_started_at: Mutex::default(),
             followers: Mutex::default(),
             reader_announced: Notify::new(),
             next_announcement_at: Mutex::default(),
@@ -240,21 +243,7 @@ impl Network {
     }
 
     pub(crate) fn record_leader_contact(&self) {
-        let now = Some(self.env.now());
-        *lock(&self.last_leader_contact) = now;
-        *lock(&self.lease_started_at) = now;
-    }
-
-    /// Records that the leader is transferring leadership, so an election may start at any time.
-    pub(crate) fn end_lease(&self) {
-        *lock(&self.lease_started_at) = None;
-    }
-
-    /// Calls `action` with the age of the leader's lease. The lease cannot be ended during the
-    /// call.
-    pub(crate) fn with_lease_age(&self, action: impl FnOnce(Option<Duration>)) {
-        let started_at = lock(&self.lease_started_at);
-        action(started_at.map(|since| self.env.now().0.saturating_sub(since.0)));
+        *lock(&self.last_leader_contact) = Some(self.env.now());
     }
 
     /// Returns the time since the last contact with a leader, or `None` if there has been none.
@@ -689,18 +678,17 @@ impl Client {
         self.net.followers().waiter(self.to, now)
     }
 
-    /// Sends one append. `ttl` is openraft's timeout for a heartbeat. It is too short for a sync on
-    /// a busy disk, so an append with entries gets at least
-    /// `append_deadline`.
+    /// Sends one append. A follower responds in order, so an append that `is_queued` behind others
+    /// needs as much time as they do.
     pub(crate) fn append<R: AsyncRuntime>(
         &self,
         rpc: &AppendEntriesRequest<Types<R>>,
-        ttl: Duration,
-    ) -> BoxFuture<'static, Result<AppendEntriesResponse<Types<R>>, RequestError>> {
-        let deadline = if rpc.entries.is_empty() {
-            ttl
+        is_queued: bool,
+    ) -> BoxFuture<'static, Result<AppendResult<Types<R>>, RequestError>> {
+        let deadline = if rpc.entries.is_empty() && !is_queued {
+            self.net.heartbeat_deadline
         } else {
-            self.net.append_deadline.max(ttl)
+            self.net.append_deadline.max(self.net.heartbeat_deadline)
         };
         self.record_commit(rpc);
         let mut append = Append::new(rpc);
@@ -708,12 +696,16 @@ impl Client {
             append.match_indexes = self.net.heartbeat_match_indexes(rpc.leader_commit);
         }
         let client = self.clone();
+        let previous = rpc.prev_log_id;
+        let last = rpc.last_log_id();
         Box::pin(async move {
             match client
                 .request(RequestBody::Append(append), deadline)
                 .await?
             {
-                ResponseBody::Append(row) => row.into_response().map_err(undecodable_response),
+                ResponseBody::Append(row) => row
+                    .into_response(previous, last)
+                    .map_err(undecodable_response),
                 _ => Err(invalid_response("unexpected response type")),
             }
         })
@@ -723,14 +715,9 @@ impl Client {
     pub(crate) fn record_response<R: AsyncRuntime>(
         &self,
         rpc: &AppendEntriesRequest<Types<R>>,
-        response: &AppendEntriesResponse<Types<R>>,
+        response: &AppendResult<Types<R>>,
     ) {
-        let acknowledged = match response {
-            AppendEntriesResponse::Success => last_log_id_after(rpc),
-            AppendEntriesResponse::PartialSuccess(up_to) => *up_to,
-            AppendEntriesResponse::Conflict | AppendEntriesResponse::HigherVote(_) => None,
-        };
-        if let Some(up_to) = acknowledged {
+        if let Ok(Some(up_to)) = *response {
             self.net
                 .match_indexes
                 .record_ack(self.to, rpc.vote.leader_id.term, up_to);
@@ -883,15 +870,4 @@ impl Client {
             self.net.env.sleep(OFFER_INTERVAL).await;
         }
     }
-}
-
-/// Returns the last entry that matches the leader's log after a follower has accepted `append`.
-pub(crate) fn last_log_id_after<R: AsyncRuntime>(
-    append: &AppendEntriesRequest<Types<R>>,
-) -> Option<LogId> {
-    append
-        .entries
-        .last()
-        .map(|entry| entry.log_id)
-        .or(append.prev_log_id)
 }

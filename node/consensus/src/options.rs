@@ -39,7 +39,7 @@ pub struct Options {
     /// before it becomes the leader. Empty by default.
     pub seeds: Vec<Target>,
     /// The heartbeat interval. The default of 200 ms fits five times into a lease. A heartbeat times
-    /// out just before `election_min`.
+    /// out after `election_min`.
     pub heartbeat: Duration,
     /// The minimum election timeout. The default of 500 ms covers six round trips of 80 ms, of
     /// which an election needs two.
@@ -174,24 +174,13 @@ impl Options {
         let election_max = millis(self.election_max);
         let config = Config {
             cluster_name: self.cluster.to_string(),
-            // This is only the timeout of a heartbeat (see `heartbeats.rs`). Validation rejects it if
-            // `heartbeat` is not below `election_min`.
-            heartbeat_interval: millis(self.election_min)
-                .saturating_sub(1)
-                .max(millis(self.heartbeat)),
-            enable_heartbeat: false,
+            heartbeat_interval: millis(self.heartbeat),
             election_timeout_min: millis(self.election_min),
             election_timeout_max: election_max,
             install_snapshot_timeout: millis(self.append_deadline),
             max_payload_entries: self.payload_entries_max,
             // Limits the size of one merged append: by default, 64 entries of at most 256 KiB each.
             max_append_entries: Some(self.payload_entries_max),
-            // OpenRaft considers a learner to have caught up when it is within this many entries
-            // of the leader. The value has no effect on when a snapshot is sent.
-            replication_lag_threshold: self
-                .snapshot_every
-                .saturating_add(self.log_keep)
-                .saturating_mul(4),
             snapshot_policy: SnapshotPolicy::LogsSinceLast(self.snapshot_every),
             max_in_snapshot_log_to_keep: self.log_keep,
             purge_batch_size: (self.log_keep / 8).clamp(1, 256),
@@ -202,6 +191,7 @@ impl Options {
             // Otherwise, a follower that still receives its heartbeats would not vote for another
             // candidate.
             quorum_loss_probe_interval: Some(election_max.saturating_mul(2)),
+            backoff: Some("50ms ...800ms".to_owned()),
             enable_pre_vote: Some(true),
             // The startup handshake enables elections (`handshake.rs`).
             enable_elect: false,

@@ -1,20 +1,21 @@
 //! Implements the network traits of openraft with the messages of `network` and the append pipeline
 //! of `replicate`.
 
-use std::{sync::Arc, time::Duration};
+use std::sync::Arc;
 
 use futures::{
-    Stream, TryStreamExt,
+    FutureExt, Stream, StreamExt, TryStreamExt,
     future::{Either, select},
+    stream,
 };
 use openraft::{
     AsyncRuntime, OptionalSend, Snapshot,
     base::{BoxFuture, BoxStream},
     errors::{RPCError, ReplicationClosed, StreamingError, Unreachable},
-    network::{Backoff, RPCOption, RaftNetworkFactory, RaftNetworkV2},
+    network::{RPCOption, RaftNetworkFactory, RaftNetworkV2},
     raft::{
-        AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult,
-        TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
+        AppendEntriesRequest, AppendResult, SnapshotResponse, TransferLeaderRequest,
+        TransferLeaderResponse, VoteRequest, VoteResponse,
     },
 };
 use pacsvault_ports::peer::RequestError;
@@ -25,7 +26,7 @@ use crate::{
     network::{Client, Network, invalid_response, undecodable_response},
     replicate::replicate,
     state::SnapshotData,
-    types::{CommittedLeaderId, Member, Types, Vote},
+    types::{CommittedLeaderId, Member, Membership, Types, Vote},
 };
 
 /// Creates a [`Client`] for each peer.
@@ -54,10 +55,7 @@ impl<R: AsyncRuntime> RaftNetworkFactory<Types<R>> for ClientFactory {
 /// The responses to a stream of appends.
 type AppendResponses<'s, R> = BoxFuture<
     's,
-    Result<
-        BoxStream<'s, Result<StreamAppendResult<Types<R>>, RPCError<Types<R>>>>,
-        RPCError<Types<R>>,
-    >,
+    Result<BoxStream<'s, Result<AppendResult<Types<R>>, RPCError<Types<R>>>>, RPCError<Types<R>>>,
 >;
 
 impl<R: AsyncRuntime> RaftNetworkV2<Types<R>> for Client {
@@ -66,9 +64,9 @@ impl<R: AsyncRuntime> RaftNetworkV2<Types<R>> for Client {
     async fn append_entries(
         &mut self,
         rpc: AppendEntriesRequest<Types<R>>,
-        option: RPCOption,
-    ) -> Result<AppendEntriesResponse<Types<R>>, RPCError<Types<R>>> {
-        let response = self.append(&rpc, option.hard_ttl()).await;
+        _: RPCOption,
+    ) -> Result<AppendResult<Types<R>>, RPCError<Types<R>>> {
+        let response = self.append(&rpc, false).await;
         response
             .inspect(|response| self.record_response(&rpc, response))
             .map_err(rpc_error)
@@ -78,14 +76,16 @@ impl<R: AsyncRuntime> RaftNetworkV2<Types<R>> for Client {
     where
         S: Stream<Item = AppendEntriesRequest<Types<R>>> + OptionalSend + Unpin + 'static,
     {
-        let is_skipped = self.is_for_heartbeats
+        // Each linearizable read triggers a heartbeat to every member, although it needs only the
+        // voters. openraft sends no other heartbeat while the stream of one is open, so a pause at
+        // its end limits a learner to two in each interval.
+        let is_limited = self.is_for_heartbeats
             && self.waiter() != Waiter::Readers
-            && !self.net.followers().admit_heartbeat(self.to);
-        let responses: BoxStream<'s, _> = if is_skipped {
-            Box::pin(futures::stream::empty())
-        } else {
-            Box::pin(replicate(self.clone(), input, option.hard_ttl()).map_err(rpc_error))
-        };
+            && self.net.followers().is_learner(self.to);
+        let pause = is_limited.then(|| self.net.env.sleep(option.hard_ttl() / 2));
+        let pause = stream::iter(pause).filter_map(|pause| pause.map(|()| None));
+        let responses = replicate(self.clone(), input).map_err(rpc_error);
+        let responses: BoxStream<'s, _> = Box::pin(responses.chain(pause));
         Box::pin(std::future::ready(Ok(responses)))
     }
 
@@ -129,7 +129,7 @@ impl<R: AsyncRuntime> RaftNetworkV2<Types<R>> for Client {
     async fn full_snapshot(
         &mut self,
         vote: Vote,
-        snapshot: Snapshot<CommittedLeaderId, u64, Member, SnapshotData>,
+        snapshot: Snapshot<CommittedLeaderId, Membership, SnapshotData>,
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         option: RPCOption,
     ) -> Result<SnapshotResponse<Types<R>>, StreamingError<Types<R>>> {
@@ -159,13 +159,6 @@ impl<R: AsyncRuntime> RaftNetworkV2<Types<R>> for Client {
                 .map_err(|error| rpc_error(undecodable_response(error))),
             _ => Err(rpc_error(invalid_response("unexpected response type"))),
         }
-    }
-
-    fn backoff(&self) -> Option<Backoff> {
-        let delays_ms = [50_u64, 100, 200, 400]
-            .into_iter()
-            .chain(std::iter::repeat(800));
-        Some(Backoff::new(delays_ms.map(Duration::from_millis)))
     }
 }
 

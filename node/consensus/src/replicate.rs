@@ -9,11 +9,7 @@
 //! # Invariants
 //!
 //! - Responses reach openraft in the order of their appends. The stream ends after the first
-//!   response that is not a full success.
-//! - A success is withheld from openraft if a later append without entries has been created.
-//!   openraft would treat the success as the response to both appends, because they end at the same
-//!   entry. It would then conclude, without evidence, that this node was still the leader when the
-//!   later append was created. Linearizable reads rely on that conclusion.
+//!   response that is not a success.
 //! - A conflict is reported only for an append that was sent after all earlier ones had completed.
 //!   Any other append may have overtaken its predecessors.
 //! - At most [`IN_FLIGHT_MAX`] appends are in flight. Their total size is at most
@@ -29,13 +25,13 @@ use futures::{
 use openraft::{
     AsyncRuntime, EntryPayload, OptionalSend,
     base::{BoxFuture, BoxStream},
-    raft::{AppendEntriesRequest, AppendEntriesResponse, StreamAppendResult},
+    raft::{AppendEntriesRequest, AppendError, AppendResult},
 };
 use pacsvault_ports::{env::MonoTime, peer::RequestError};
 
 use crate::{
     followers::{BATCH_DELAY, Waiter},
-    network::{Client, last_log_id_after},
+    network::Client,
     types::{Entry, LogId, Types},
 };
 
@@ -50,7 +46,7 @@ const IN_FLIGHT_MAX: usize = 32;
 const IN_FLIGHT_BYTES_MAX: usize = 1 << 20;
 
 type Append<R> = AppendEntriesRequest<Types<R>>;
-type AppendResult<R> = Result<AppendEntriesResponse<Types<R>>, RequestError>;
+type Response<R> = Result<AppendResult<Types<R>>, RequestError>;
 
 struct InFlightAppend<R: AsyncRuntime> {
     append: Append<R>,
@@ -58,12 +54,10 @@ struct InFlightAppend<R: AsyncRuntime> {
     size_bytes: usize,
     /// Whether other appends were in flight when this one was sent.
     may_overtake: bool,
-    /// Whether a later append has been created that ends at the same entry.
-    is_superseded: bool,
 }
 
 enum Event<R: AsyncRuntime> {
-    Response(AppendResult<R>),
+    Response(Response<R>),
     NewAppend(Append<R>),
     LingerExpired,
     ReaderAnnounced,
@@ -72,8 +66,6 @@ enum Event<R: AsyncRuntime> {
 
 struct Pipeline<R: AsyncRuntime> {
     client: Client,
-    /// openraft's timeout for one call.
-    ttl: Duration,
     /// The appends that openraft creates. `None` after the stream has ended.
     input: Option<BoxStream<'static, Append<R>>>,
     /// A delayed append without entries, and the time at which it must be sent. It carries only a
@@ -81,7 +73,7 @@ struct Pipeline<R: AsyncRuntime> {
     lingering: Option<(Append<R>, MonoTime)>,
     in_flight: VecDeque<InFlightAppend<R>>,
     /// One future for each element of `in_flight`.
-    responses: FuturesOrdered<BoxFuture<'static, AppendResult<R>>>,
+    responses: FuturesOrdered<BoxFuture<'static, Response<R>>>,
     /// When the last append with entries was sent, if it reached the end of the log.
     caught_up_at: Option<MonoTime>,
     /// The commit position that was last sent, and the time at which it was sent.
@@ -93,16 +85,12 @@ struct Pipeline<R: AsyncRuntime> {
 pub(crate) fn replicate<R: AsyncRuntime>(
     client: Client,
     input: impl Stream<Item = Append<R>> + OptionalSend + Unpin + 'static,
-    ttl: Duration,
-) -> BoxStream<'static, Result<StreamAppendResult<Types<R>>, RequestError>> {
-    let pipeline = Pipeline::new(client, Box::pin(input), ttl);
+) -> BoxStream<'static, Response<R>> {
+    let pipeline = Pipeline::new(client, Box::pin(input));
     Box::pin(stream::unfold(Some(pipeline), |pipeline| async move {
         let mut pipeline = pipeline?;
-        let (append, response) = pipeline.next_response().await?;
-        let should_continue = matches!(response, Ok(AppendEntriesResponse::Success));
-        let response = response.map(|response| {
-            response.into_stream_result(append.prev_log_id, last_log_id_after(&append))
-        });
+        let response = pipeline.next_response().await?;
+        let should_continue = matches!(response, Ok(Ok(_)));
         Some((response, should_continue.then_some(pipeline)))
     }))
 }
@@ -115,10 +103,9 @@ fn payload_bytes(entry: &Entry) -> usize {
 }
 
 impl<R: AsyncRuntime> Pipeline<R> {
-    fn new(client: Client, input: BoxStream<'static, Append<R>>, ttl: Duration) -> Self {
+    fn new(client: Client, input: BoxStream<'static, Append<R>>) -> Self {
         Self {
             client,
-            ttl,
             input: Some(input),
             lingering: None,
             in_flight: VecDeque::new(),
@@ -130,7 +117,7 @@ impl<R: AsyncRuntime> Pipeline<R> {
 
     /// Sends appends as they become due, until there is a response to report. Returns `None` when
     /// the input has ended and nothing is in flight.
-    async fn next_response(&mut self) -> Option<(Append<R>, AppendResult<R>)> {
+    async fn next_response(&mut self) -> Option<Response<R>> {
         while self.input.is_some() || !self.in_flight.is_empty() {
             match self.next_event().await {
                 Event::Response(response) => {
@@ -156,11 +143,6 @@ impl<R: AsyncRuntime> Pipeline<R> {
         let network = self.client.net.clone();
         let reader_announced = pin!(network.reader_announced.notified());
         let delay = self.send_delay();
-        let newest_index = self
-            .in_flight
-            .back()
-            .and_then(|sent| sent.append.entries.last())
-            .map(|entry| entry.log_id.index);
         let lingers_until = self.lingering.as_ref().map(|(_, until)| until.0);
         let Self {
             client: Client { net, .. },
@@ -182,11 +164,6 @@ impl<R: AsyncRuntime> Pipeline<R> {
                 && let Either::Right(_) = select(net.env.sleep(delay), reader_announced).await
             {
                 return Event::ReaderAnnounced;
-            }
-            // If polled now, openraft might create an append without entries, which would supersede
-            // the response to the append in flight.
-            if let Some(newest_index) = newest_index {
-                net.log.wait_for_entry_after(newest_index).await;
             }
             input
                 .next()
@@ -216,16 +193,11 @@ impl<R: AsyncRuntime> Pipeline<R> {
             MonoTime(self.client.net.env.now().0 + BATCH_DELAY),
             |(_, until)| until,
         );
-        if append.entries.is_empty() {
-            if let Some(sent) = self.in_flight.back_mut() {
-                sent.is_superseded = true;
-            }
-            // Delay a commit update only for a follower that writers wait for. Readers need it
-            // immediately, and appends to an idle follower are already delayed.
-            if self.entry_send_times().next().is_none() && self.client.waiter() == Waiter::Writers {
-                self.lingering = Some((append, until));
-                return;
-            }
+        // Delay a commit update only for a follower that writers wait for. Readers need it
+        // immediately, and appends to an idle follower are already delayed.
+        if append.entries.is_empty() && self.client.waiter() == Waiter::Writers {
+            self.lingering = Some((append, until));
+            return;
         }
         self.send(append);
     }
@@ -266,16 +238,6 @@ impl<R: AsyncRuntime> Pipeline<R> {
             .map(|sent| sent.sent_at)
     }
 
-    /// Returns the minimum timeout for the next append. A follower responds in order, so an append
-    /// behind others needs as much time as they do.
-    fn deadline(&self) -> Duration {
-        if self.in_flight.is_empty() {
-            self.ttl
-        } else {
-            self.ttl.max(self.client.net.append_deadline)
-        }
-    }
-
     fn send(&mut self, mut append: Append<R>) {
         let net = self.client.net.clone();
         let sent_at = net.env.now();
@@ -287,16 +249,15 @@ impl<R: AsyncRuntime> Pipeline<R> {
                 self.entry_send_times().next().or(Some(sent_at)),
             );
         }
-        self.responses
-            .push_back(self.client.append(&append, self.deadline()));
-        let bytes = append.entries.iter().map(payload_bytes).sum();
         let may_overtake = !self.in_flight.is_empty();
+        self.responses
+            .push_back(self.client.append(&append, may_overtake));
+        let bytes = append.entries.iter().map(payload_bytes).sum();
         self.in_flight.push_back(InFlightAppend {
             append,
             sent_at,
             size_bytes: bytes,
             may_overtake,
-            is_superseded: false,
         });
     }
 
@@ -330,10 +291,8 @@ impl<R: AsyncRuntime> Pipeline<R> {
             first.append.entries.extend(later.append.entries);
             first.append.leader_commit = later.append.leader_commit;
             first.size_bytes += later.size_bytes;
-            first.is_superseded = later.is_superseded;
         }
-        self.responses =
-            FuturesOrdered::from_iter([self.client.append(&first.append, self.deadline())]);
+        self.responses = FuturesOrdered::from_iter([self.client.append(&first.append, false)]);
         self.in_flight.push_back(InFlightAppend {
             may_overtake: false,
             ..first
@@ -341,39 +300,31 @@ impl<R: AsyncRuntime> Pipeline<R> {
     }
 
     /// Handles the response to the oldest append. Returns the result for openraft, unless the
-    /// append was resent or its success must be withheld.
-    fn handle_response(
-        &mut self,
-        response: AppendResult<R>,
-    ) -> Option<(Append<R>, AppendResult<R>)> {
+    /// append was resent.
+    fn handle_response(&mut self, response: Response<R>) -> Option<Response<R>> {
         let sent = self
             .in_flight
             .pop_front()
             .expect("every response has an append in flight");
-        if sent.may_overtake && matches!(response, Ok(AppendEntriesResponse::Conflict)) {
+        if sent.may_overtake && matches!(response, Ok(Err(AppendError::Conflict { .. }))) {
             self.resend_merged(sent);
             return None;
         }
         let InFlightAppend {
-            append,
-            sent_at,
-            is_superseded,
-            ..
+            append, sent_at, ..
         } = sent;
-        let is_success = matches!(response, Ok(AppendEntriesResponse::Success));
         let Client { net, to, .. } = &self.client;
         if let Ok(response) = &response {
             self.client.record_response(&append, response);
         }
         let mut followers = net.followers();
-        if !is_success {
+        if !matches!(response, Ok(Ok(_))) {
             followers.record_failure(*to);
         } else if !append.entries.is_empty() {
             followers.record_latency(*to, net.env.now().0.saturating_sub(sent_at.0));
             followers.set_unacked_since(*to, self.entry_send_times().next());
         }
-        let is_withheld = is_success && is_superseded;
-        (!is_withheld).then_some((append, response))
+        Some(response)
     }
 }
 
@@ -389,13 +340,13 @@ mod tests {
     use super::*;
     use crate::{
         autopilot::tests::start_test_replica,
-        messages::{self, AppendReply, Envelope, RequestBody, ResponseBody},
+        messages::{self, AppendReply, AppendReplyKind, Envelope, RequestBody, ResponseBody},
         raft_network::ClientFactory,
         rows::{decode_row, encode_row},
         types::{Member, Vote, log_id},
     };
 
-    type Responses = Vec<AppendEntriesResponse<Types<TokioRuntime>>>;
+    type Responses = Vec<AppendReplyKind>;
 
     /// A follower that returns scripted responses (stored in reverse order) and records the number
     /// of entries in each append.
@@ -420,7 +371,10 @@ mod tests {
                 let Some(response) = responses.pop() else {
                     return Box::pin(pending());
                 };
-                ResponseBody::Append(AppendReply::new(&response))
+                ResponseBody::Append(AppendReply {
+                    kind: response.into(),
+                    ..Default::default()
+                })
             } else {
                 ResponseBody::Matched(Default::default())
             };
@@ -449,11 +403,7 @@ mod tests {
             &Member::default(),
         )
         .await;
-        let mut pipeline = Pipeline::<TokioRuntime>::new(
-            client,
-            Box::pin(stream::empty()),
-            Duration::from_secs(1),
-        );
+        let mut pipeline = Pipeline::<TokioRuntime>::new(client, Box::pin(stream::empty()));
         for &(after, last) in ranges {
             let entries = (after + 1..=last).map(|index| Entry {
                 log_id: log_id(1, index),
@@ -469,34 +419,15 @@ mod tests {
             });
         }
         let mut successes = Vec::new();
-        while let Some((append, Ok(AppendEntriesResponse::Success))) =
-            pipeline.next_response().await
-        {
-            successes.extend(last_log_id_after(&append).map(|last| last.index));
+        while let Some(Ok(Ok(last))) = pipeline.next_response().await {
+            successes.extend(last.map(|last| last.index));
         }
         (successes, follower.0.lock().expect("no panic").1.clone())
     }
 
     #[tokio::test]
-    async fn earlier_response_does_not_acknowledge_later_heartbeat() {
-        use AppendEntriesResponse::Success;
-        assert_eq!(
-            run_pipeline(&[(1, 2), (2, 3), (3, 3)], vec![Success, Success])
-                .await
-                .0,
-            [2]
-        );
-        assert_eq!(
-            run_pipeline(&[(1, 2), (2, 3), (3, 3)], vec![Success, Success, Success])
-                .await
-                .0,
-            [2, 3]
-        );
-    }
-
-    #[tokio::test]
     async fn reordered_appends_are_resent_as_one() {
-        use AppendEntriesResponse::{Conflict, Success};
+        use AppendReplyKind::{Conflict, Success};
         let (successes, entry_counts) = run_pipeline(
             &[(1, 2), (2, 3), (3, 4)],
             vec![Success, Conflict, Success, Success],

@@ -18,7 +18,7 @@ use std::{
 
 use bytes::Bytes;
 use openraft::{
-    AsyncRuntime, Raft, Snapshot, async_runtime::watch::WatchReceiver, raft::AppendEntriesResponse,
+    AsyncRuntime, Raft, Snapshot, async_runtime::watch::WatchReceiver, raft::AppendError,
 };
 use pacsvault_model::ids::{Incarnation, LogIndex, NodeName};
 use pacsvault_ports::{
@@ -180,8 +180,6 @@ impl<R: AsyncRuntime> Server<R> {
                         .handle_transfer_leader(request)
                         .await
                         .map_err(stopped)?;
-                    self.net.end_lease();
-                    self.raft.runtime_config().tick(true);
                     ResponseBody::Transfer(TransferReply::new(&response))
                 }
                 RequestBody::Offer(offer) => ResponseBody::Offer(self.clone().handle_offer(offer)?),
@@ -281,7 +279,7 @@ impl<R: AsyncRuntime> Server<R> {
         let match_indexes = append.match_indexes.clone();
         let request = append.into_request::<R>().map_err(undecodable_request)?;
         let response = self.raft.append_entries(request).await.map_err(stopped)?;
-        if !matches!(response, AppendEntriesResponse::HigherVote(_)) {
+        if !matches!(response, Err(AppendError::HigherVote(_))) {
             self.net.record_leader_contact();
             self.net.match_indexes.merge(&match_indexes);
         }

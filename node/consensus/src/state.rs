@@ -67,7 +67,7 @@ use crate::{
     log_store::{DurableState, SWEPT},
     machine::Catalog,
     rows::{LogIdRow, MembershipRow, decode_row, encode_row, membership_from_row, membership_row},
-    types::{CommittedLeaderId, Entry, LogId, Member, SnapshotMeta, StoredMembership, Types},
+    types::{CommittedLeaderId, Entry, LogId, Membership, SnapshotMeta, StoredMembership, Types},
 };
 
 pub(crate) const APPLIED: &[u8] = b"~raft/applied";
@@ -697,7 +697,7 @@ impl DurableState for State {
 /// Implements openraft's state machine trait for a [`State`].
 pub struct StateMachine(pub Arc<State>);
 
-type RaftSnapshot = Snapshot<CommittedLeaderId, u64, Member, SnapshotData>;
+type RaftSnapshot = Snapshot<CommittedLeaderId, Membership, SnapshotData>;
 
 impl StateMachine {
     async fn apply_chunk<R: AsyncRuntime>(

@@ -31,14 +31,14 @@ pub type CommittedLeaderId = <LeaderId as RaftLeaderId>::Committed;
 pub type LogId = openraft::LogId<CommittedLeaderId>;
 /// A vote. It is marked as committed once a quorum has granted it.
 pub type Vote = openraft::Vote<LeaderId>;
-pub type Payload = EntryPayload<EncodedEntry, u64, Member>;
+pub type Payload = EntryPayload<EncodedEntry, Membership>;
 pub type Entry = openraft::Entry<CommittedLeaderId, Payload>;
 /// Voters and learners.
 pub type Membership = openraft::Membership<u64, Member>;
 /// A membership with the log ID of the entry that set it.
-pub type StoredMembership = openraft::StoredMembership<CommittedLeaderId, u64, Member>;
+pub type StoredMembership = openraft::StoredMembership<CommittedLeaderId, Membership>;
 /// The last log ID and the membership that a snapshot covers.
-pub type SnapshotMeta = openraft::SnapshotMeta<CommittedLeaderId, u64, Member>;
+pub type SnapshotMeta = openraft::SnapshotMeta<CommittedLeaderId, Membership>;
 
 pub fn log_id(term: u64, index: u64) -> LogId {
     LogId::new(CommittedLeaderId::new(term), index)
@@ -153,6 +153,8 @@ impl<R: AsyncRuntime> RaftTypeConfig for Types<R> {
     type Term = u64;
     type LeaderId = LeaderId;
     type Vote = Vote;
+    type Membership = Membership;
+    type MembershipEdit = openraft::ChangeMembers<u64, Member>;
     type Payload = Payload;
     type Entry = Entry;
     type AsyncRuntime = R;
