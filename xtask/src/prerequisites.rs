@@ -432,6 +432,16 @@ fi"#,
     },
     FAKETIME,
     Prerequisite {
+        name: "qemu",
+        probe: "qemu-x86_64 -version",
+        source: Source::Debian {
+            packages: &["qemu-user"],
+            programs: &["usr/bin/qemu-x86_64"],
+            relocation: "",
+        },
+        tests: "package(pacsvault-model) & test(/^codec_golden::minimum_processor_/)",
+    },
+    Prerequisite {
         name: "softhsm",
         probe: r#"softhsm2-util --version && test -f "$PACSVAULT_TEST_SOFTHSM""#,
         source: Source::Debian {

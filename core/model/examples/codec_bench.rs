@@ -1,5 +1,5 @@
-//! Measures the single-core throughput of encoding and decoding with each kernel (a CPU-specific
-//! implementation of the erasure code), and of BLAKE3 and CRC32C, in GB/s of content.
+//! Measures the single-core throughput of encoding and decoding, and of BLAKE3 and CRC32C, in GB/s
+//! of content.
 //!
 //! Each result is the median of several rounds. Every round runs each case once, so that background
 //! load and CPU frequency changes affect all cases equally. The optional argument is the number of
@@ -11,12 +11,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use pacsvault_model::{
-    checksum::chunk_crcs,
-    codec::{Coder, KernelKind},
-    ids::Digest,
-    layout::profile::Code,
-};
+use pacsvault_model::{checksum::chunk_crcs, codec::Coder, ids::Digest, layout::profile::Code};
 
 /// The minimum duration of one measurement. At 5 GB/s, it covers about 400 small stripes or a dozen
 /// large ones.
@@ -41,10 +36,7 @@ fn main() {
             case.rates.push(rate);
         }
     }
-    println!(
-        "Fastest kernel on this CPU: {}; median GB/s of content over {rounds} rounds (min, max)",
-        KernelKind::best()
-    );
+    println!("Median GB/s of content over {rounds} rounds (min, max)");
     for case in &mut cases {
         case.rates.sort_by(f64::total_cmp);
         let lowest = case.rates[0];
@@ -73,37 +65,33 @@ fn cases(stripe_bytes: u32) -> Vec<Case> {
         rates: Vec::new(),
     };
     let mut cases = Vec::new();
-    for kind in KernelKind::ALL {
-        let Some(coder) = Coder::with_kernel(code, kind) else {
-            continue;
-        };
-        let shards = coder.encode(stripe.clone()).expect("the size is valid");
-        let encoder = coder.clone();
-        let content = stripe.clone();
+    let coder = Coder::new(code);
+    let shards = coder.encode(stripe.clone()).expect("the size is valid");
+    let encoder = coder.clone();
+    let content = stripe.clone();
+    cases.push(case(
+        format!("{code} encode"),
+        Box::new(move || {
+            drop(black_box(
+                encoder.encode(content.clone()).expect("the size is valid"),
+            ))
+        }),
+    ));
+    for lost in 1..=2 {
+        let remaining: Vec<_> = shards
+            .iter()
+            .enumerate()
+            .map(|(index, shard)| (index >= lost).then(|| shard.clone()))
+            .collect();
+        let coder = coder.clone();
         cases.push(case(
-            format!("{code} encode, {kind}"),
+            format!("{code} decode {lost} lost data"),
             Box::new(move || {
                 drop(black_box(
-                    encoder.encode(content.clone()).expect("the size is valid"),
+                    coder.data_shards(&remaining).expect("k shards remain"),
                 ))
             }),
         ));
-        for lost in 1..=2 {
-            let remaining: Vec<_> = shards
-                .iter()
-                .enumerate()
-                .map(|(index, shard)| (index >= lost).then(|| shard.clone()))
-                .collect();
-            let coder = coder.clone();
-            cases.push(case(
-                format!("{code} decode {lost} lost data, {kind}"),
-                Box::new(move || {
-                    drop(black_box(
-                        coder.data_shards(&remaining).expect("k shards remain"),
-                    ))
-                }),
-            ));
-        }
     }
     let content = stripe.clone();
     cases.push(case(

@@ -1,8 +1,8 @@
 //! The erasure code, with which any `k` of `k + m` shards reconstruct a stripe.
 //!
-//! The code is systematic Reed–Solomon over GF(2⁸) with the polynomial 0x11D. The generator is the
-//! Vandermonde matrix rᶜ multiplied by the inverse of its top square. The output therefore equals
-//! that of the `reed-solomon-erasure` crate, which the tests use as a reference.
+//! The code is systematic Reed–Solomon over GF(2⁸) with the polynomial 0x11D, as implemented by the
+//! `reed-solomon-erasure` crate. The generator is the Vandermonde matrix rᶜ multiplied by the
+//! inverse of its top square.
 //!
 //! This module does not verify its input, and a corrupt shard produces corrupt output. Callers must
 //! check digests or CRCs before and after decoding.
@@ -11,40 +11,22 @@
 //!
 //! - The data shards are the stripe itself, split into `k` pieces of `ceil(len / k)` bytes and
 //!   padded with zeros at the end.
-//! - The same stripe and code produce the same shards on every machine and with every kernel.
+//! - The same stripe and code produce the same shards on every machine.
 //! - Each byte offset is coded independently, so the same range of any `k` shards reconstructs that
 //!   range of the other shards.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, Mutex, PoisonError},
-};
+use std::{ops::Range, sync::Arc};
 
 use bytes::Bytes;
+use reed_solomon_erasure::galois_8::ReedSolomon;
 
-use crate::{
-    ids::ShardIndex,
-    layout::profile::Code,
-    limits::{SHARDS_MAX, STRIPE_BYTES_MAX},
-};
+use crate::{ids::ShardIndex, layout::profile::Code, limits::STRIPE_BYTES_MAX};
 
-mod combine;
-mod field;
-mod kernel;
 mod pool;
-#[cfg(target_arch = "x86_64")]
-mod x86;
 
-pub use kernel::KernelKind;
-
-/// The number of bytes of each shard that are processed in one block. The blocks of two output rows
-/// fill half of a 32 KiB L1 cache, which leaves space for the input being read. A kernel reads the
-/// inputs again for each group of output rows. Even the 31 inputs of the widest code (248 KiB) stay
-/// in the L2 cache between those passes.
-const BLOCK_BYTES: usize = 8 << 10;
-/// The maximum number of inverted matrices that a coder caches, each of at most 961 bytes. Each
-/// distinct pattern of missing shards needs one matrix.
-const INVERSES_MAX: usize = 256;
+/// The number of bytes of each shard that are coded in one call. The library makes one pass for each
+/// pair of an input and an output, which is several times faster while both are in the CPU cache.
+const BLOCK_BYTES: usize = 16 << 10;
 
 /// An encoding or decoding error. Retrying with the same input cannot succeed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -88,52 +70,25 @@ pub enum Error {
 
 /// Encodes and decodes stripes with one erasure code. Clones are cheap and share their caches.
 #[derive(Clone)]
-pub struct Coder(Arc<Inner>);
-
-struct Inner {
+pub struct Coder {
     code: Code,
-    kind: KernelKind,
-    kernel: Box<dyn combine::Kernel>,
-    generator: field::Matrix,
-    /// Cached decoding matrices. The key is a bitmask of `k` shards, and the value is the inverse
-    /// of the corresponding generator rows.
-    inverses: Mutex<BTreeMap<u32, Arc<field::Matrix>>>,
+    reed_solomon: Arc<ReedSolomon>,
     pool: pool::Pool,
 }
 
-impl std::fmt::Debug for Coder {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "Coder({} by {})", self.0.code, self.0.kind)
-    }
-}
-
 impl Coder {
-    /// Creates a coder that uses the fastest kernel available on this CPU.
     pub fn new(code: Code) -> Self {
-        Self::with_kernel(code, KernelKind::best()).expect("the best kernel is available")
-    }
-
-    /// Creates a coder that uses the given kernel. Returns `None` if this CPU does not support it.
-    pub fn with_kernel(code: Code, kind: KernelKind) -> Option<Self> {
-        let kernel = kernel::create_kernel(kind)?;
-        let generator = field::generator(code);
-        Some(Self(Arc::new(Inner {
+        let reed_solomon = ReedSolomon::new(code.data(), code.parity())
+            .expect("a code has data and parity shards, and at most 256 in total");
+        Self {
             code,
-            kind,
-            kernel,
-            generator,
-            inverses: Mutex::default(),
+            reed_solomon: Arc::new(reed_solomon),
             pool: pool::Pool::default(),
-        })))
+        }
     }
 
     pub fn code(&self) -> Code {
-        self.0.code
-    }
-
-    /// Returns the kernel that this coder uses.
-    pub fn kernel(&self) -> KernelKind {
-        self.0.kind
+        self.code
     }
 
     /// Splits `stripe` into `k` data shards and appends `m` parity shards.
@@ -146,9 +101,7 @@ impl Coder {
     ///
     /// Returns [`Error::StripeTooLong`] if `stripe` exceeds [`STRIPE_BYTES_MAX`].
     pub fn encode(&self, stripe: Bytes) -> Result<Vec<Bytes>, Error> {
-        let Inner {
-            code, generator, ..
-        } = &*self.0;
+        let code = self.code;
         let too_long = || Error::StripeTooLong { have: stripe.len() };
         let stripe_bytes = u64::try_from(stripe.len()).map_err(|_| too_long())?;
         if stripe_bytes > STRIPE_BYTES_MAX {
@@ -156,14 +109,19 @@ impl Coder {
         }
         let width = usize::try_from(code.shard_bytes(stripe_bytes)).map_err(|_| too_long())?;
         let mut shards = self.split(&stripe, width);
-        let inputs: Vec<&[u8]> = shards.iter().map(|shard| &shard[..]).collect();
-        let parity = self.combine(generator.rows_from(code.data()), &inputs, width);
-        shards.extend(parity);
-        assert_eq!(
-            shards.len(),
-            code.total(),
-            "encoding must produce k + m shards"
-        );
+        let mut parity: Vec<Vec<u8>> = (0..code.parity()).map(|_| self.pool.take(width)).collect();
+        for block in blocks(width) {
+            let inputs: Vec<&[u8]> = shards.iter().map(|shard| &shard[block.clone()]).collect();
+            let mut outputs = Vec::with_capacity(parity.len());
+            for shard in &mut parity {
+                shard.resize(block.end, 0);
+                outputs.push(&mut shard[block.clone()]);
+            }
+            self.reed_solomon
+                .encode_sep(&inputs, &mut outputs)
+                .expect("there are k + m blocks of the same length");
+        }
+        shards.extend(parity.into_iter().map(|shard| self.pool.freeze(shard)));
         Ok(shards)
     }
 
@@ -178,7 +136,7 @@ impl Coder {
     /// Returns [`Error::TooFewShards`] if fewer than `k` shards are present. Any other error
     /// indicates a bug in the caller.
     pub fn data_shards(&self, shards: &[Option<Bytes>]) -> Result<Vec<Bytes>, Error> {
-        let wanted: Vec<ShardIndex> = (0..self.0.code.data_u8()).map(ShardIndex).collect();
+        let wanted: Vec<ShardIndex> = (0..self.code.data_u8()).map(ShardIndex).collect();
         self.rebuild(shards, &wanted)
     }
 
@@ -197,7 +155,7 @@ impl Coder {
         shards: &[Option<Bytes>],
         wanted: &[ShardIndex],
     ) -> Result<Vec<Bytes>, Error> {
-        let code = self.0.code;
+        let code = self.code;
         let width = checked_width(code, shards)?;
         let mut missing: Vec<ShardIndex> = Vec::new();
         for &shard in wanted {
@@ -234,92 +192,39 @@ impl Coder {
         missing: &[ShardIndex],
         width: usize,
     ) -> Result<Vec<Bytes>, Error> {
-        let Inner {
-            code, generator, ..
-        } = &*self.0;
-        let present = shards
+        let have = shards.iter().flatten().count();
+        let need = self.code.data();
+        if have < need {
+            return Err(Error::TooFewShards { have, need });
+        }
+        let needs_parity = missing.iter().any(|shard| usize::from(shard.0) >= need);
+        let mut outputs: Vec<Vec<u8>> = missing.iter().map(|_| self.pool.take(width)).collect();
+        // The library works in place, so each block is copied. The flag marks a present shard.
+        let mut copies: Vec<(Vec<u8>, bool)> = shards
             .iter()
-            .enumerate()
-            .filter_map(|(index, shard)| Some((index, &shard.as_ref()?[..])));
-        let (sources, inputs): (Vec<usize>, Vec<&[u8]>) = present.take(code.data()).unzip();
-        if sources.len() < code.data() {
-            return Err(Error::TooFewShards {
-                have: sources.len(),
-                need: code.data(),
-            });
-        }
-        let inverse = self.inverse(&sources);
-        let row = |shard: &ShardIndex| inverse.left_multiplied(generator.row(usize::from(shard.0)));
-        let coefficients: Vec<u8> = missing.iter().flat_map(row).collect();
-        Ok(self.combine(&coefficients, &inputs, width))
-    }
-
-    /// Returns the matrix that reconstructs the data shards from the shards with the indexes in
-    /// `sources`.
-    fn inverse(&self, sources: &[usize]) -> Arc<field::Matrix> {
-        let mask = sources.iter().fold(0_u32, |mask, &index| mask | 1 << index);
-        // Poisoning can be ignored, because only complete matrices are inserted into the cache.
-        let mut inverses = self
-            .0
-            .inverses
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
-        if let Some(inverse) = inverses.get(&mask) {
-            return Arc::clone(inverse);
-        }
-        let inverse = self
-            .0
-            .generator
-            .select(sources)
-            .inverted()
-            .expect("any k rows of the generator are independent");
-        let inverse = Arc::new(inverse);
-        if inverses.len() >= INVERSES_MAX {
-            inverses.pop_first();
-        }
-        inverses.insert(mask, Arc::clone(&inverse));
-        inverse
-    }
-
-    /// Computes one shard of `width` bytes for each row of `coefficients`, as the linear
-    /// combination of `inputs` with that row.
-    ///
-    /// The inputs are processed in blocks through a small buffer. Sums are therefore accumulated in
-    /// the CPU cache, and the output memory is written once without being zeroed first.
-    fn combine(&self, coefficients: &[u8], inputs: &[&[u8]], width: usize) -> Vec<Bytes> {
-        assert!(
-            (1..=SHARDS_MAX).contains(&inputs.len()),
-            "there must be 1 to SHARDS_MAX inputs"
-        );
-        assert!(
-            inputs.iter().all(|input| input.len() == width),
-            "all inputs must have the same length"
-        );
-        let rows = coefficients.len() / inputs.len();
-        assert_eq!(
-            coefficients.len(),
-            rows * inputs.len(),
-            "the coefficients must form complete rows"
-        );
-        let mut outputs: Vec<Vec<u8>> = (0..rows).map(|_| self.0.pool.take(width)).collect();
-        let mut sums = vec![0; rows * width.min(BLOCK_BYTES)];
-        let mut blocks: Vec<&[u8]> = Vec::with_capacity(inputs.len());
-        for start in (0..width).step_by(BLOCK_BYTES) {
-            let block_bytes = BLOCK_BYTES.min(width - start);
-            blocks.clear();
-            blocks.extend(inputs.iter().map(|input| &input[start..][..block_bytes]));
-            let sums = &mut sums[..rows * block_bytes];
-            self.0
-                .kernel
-                .combine(coefficients, &blocks, block_bytes, sums);
-            for (output, sum) in outputs.iter_mut().zip(sums.chunks_exact(block_bytes)) {
-                output.extend_from_slice(sum);
+            .map(|shard| (Vec::new(), shard.is_some()))
+            .collect();
+        for block in blocks(width) {
+            for ((copy, _), shard) in copies.iter_mut().zip(shards) {
+                copy.resize(block.len(), 0);
+                if let Some(shard) = shard {
+                    copy.copy_from_slice(&shard[block.clone()]);
+                }
+            }
+            let result = if needs_parity {
+                self.reed_solomon.reconstruct(&mut copies)
+            } else {
+                self.reed_solomon.reconstruct_data(&mut copies)
+            };
+            result.expect("at least k blocks of the same length are present");
+            for (output, shard) in outputs.iter_mut().zip(missing) {
+                output.extend_from_slice(&copies[usize::from(shard.0)].0);
             }
         }
-        outputs
+        Ok(outputs
             .into_iter()
-            .map(|output| self.0.pool.freeze(output))
-            .collect()
+            .map(|output| self.pool.freeze(output))
+            .collect())
     }
 
     /// Splits `stripe` into `k` pieces of `width` bytes. Pieces that extend past its end are copied
@@ -331,13 +236,20 @@ impl Coder {
             if end - start == width {
                 return stripe.slice(start..end);
             }
-            let mut padded = self.0.pool.take(width);
+            let mut padded = self.pool.take(width);
             padded.extend_from_slice(&stripe[start..end]);
             padded.resize(width, 0);
-            self.0.pool.freeze(padded)
+            self.pool.freeze(padded)
         };
-        (0..self.0.code.data()).map(piece).collect()
+        (0..self.code.data()).map(piece).collect()
     }
+}
+
+/// Divides a shard of `width` bytes into blocks of at most [`BLOCK_BYTES`].
+fn blocks(width: usize) -> impl Iterator<Item = Range<usize>> {
+    (0..width)
+        .step_by(BLOCK_BYTES)
+        .map(move |start| start..width.min(start + BLOCK_BYTES))
 }
 
 /// Validates `shards` and returns the common length of the present shards, or 0 if none is present.
@@ -364,41 +276,4 @@ fn checked_width(code: Code, shards: &[Option<Bytes>]) -> Result<usize, Error> {
         }
     }
     Ok(width.unwrap_or(0))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn decoding_stays_correct_when_the_inverse_cache_is_full() {
-        let coder = Coder::new(Code::new(8, 8).expect("8+8 is a valid code"));
-        let shards = coder
-            .encode(Bytes::from_static(b"every pattern of loss of a wide code"))
-            .expect("the stripe is within the size limit");
-        let patterns = (0..1_u32 << 16)
-            .filter(|mask| mask.count_ones() == 8)
-            .step_by(7)
-            .take(2 * INVERSES_MAX);
-        for mask in patterns {
-            let remaining: Vec<_> = shards
-                .iter()
-                .enumerate()
-                .map(|(index, shard)| (mask >> index & 1 == 1).then(|| shard.clone()))
-                .collect();
-            assert_eq!(
-                coder.data_shards(&remaining).expect("k shards remain"),
-                shards[..8]
-            );
-        }
-        assert_eq!(
-            coder
-                .0
-                .inverses
-                .lock()
-                .expect("the lock is not poisoned")
-                .len(),
-            INVERSES_MAX
-        );
-    }
 }

@@ -1,26 +1,17 @@
-//! Tests that every kernel available on this CPU reconstructs the original shards after the loss of
-//! any `m` shards.
+//! Tests that the erasure code reconstructs the original shards after the loss of any `m` shards.
 
 use bytes::Bytes;
-use pacsvault_model::codec::{Coder, Error, KernelKind};
+use pacsvault_model::codec::{Coder, Error};
 use pacsvault_model::ids::ShardIndex;
 use pacsvault_model::layout::profile::Code;
 use pacsvault_model::limits::STRIPE_BYTES_MAX;
 use proptest::prelude::*;
-use reed_solomon_erasure::galois_8::ReedSolomon;
 
 const DEFAULT_CODES: [(u8, u8); 5] = [(4, 2), (5, 4), (3, 3), (2, 2), (2, 4)];
 const LENGTHS: [usize; 8] = [1, 2, 3, 63, 64, 65, 1_000, 65_537];
 
 fn code(data: u8, parity: u8) -> Code {
     Code::new(data, parity).expect("the code is valid")
-}
-
-fn coders(code: Code) -> Vec<Coder> {
-    KernelKind::ALL
-        .into_iter()
-        .filter_map(|kind| Coder::with_kernel(code, kind))
-        .collect()
 }
 
 fn content(len: usize) -> Bytes {
@@ -48,36 +39,35 @@ fn all_indices(code: Code) -> Vec<ShardIndex> {
 }
 
 #[test]
-fn every_kernel_recovers_from_loss_of_up_to_m_shards() {
+fn loss_of_up_to_m_shards_is_recoverable() {
     for (data, parity) in DEFAULT_CODES {
         let code = code(data, parity);
-        for coder in coders(code) {
-            for len in LENGTHS {
-                let stripe = content(len);
-                let shards = coder.encode(stripe.clone()).expect("the stripe encodes");
+        let coder = Coder::new(code);
+        for len in LENGTHS {
+            let stripe = content(len);
+            let shards = coder.encode(stripe.clone()).expect("the stripe encodes");
+            assert_eq!(
+                &shards[..code.data()].concat()[..len],
+                stripe,
+                "data shards are the stripe"
+            );
+            for lost in
+                (0..1_u32 << code.total()).filter(|lost| lost.count_ones() <= u32::from(parity))
+            {
+                let remaining = without(&shards, lost);
+                let describe_case = || format!("{code}, {len} bytes, lost {lost:b}");
                 assert_eq!(
-                    &shards[..code.data()].concat()[..len],
-                    stripe,
-                    "data shards are the stripe"
+                    coder.data_shards(&remaining).as_deref(),
+                    Ok(&shards[..code.data()]),
+                    "{}",
+                    describe_case()
                 );
-                for lost in
-                    (0..1_u32 << code.total()).filter(|lost| lost.count_ones() <= u32::from(parity))
-                {
-                    let remaining = without(&shards, lost);
-                    let describe_case = || format!("{coder:?}, {len} bytes, lost {lost:b}");
-                    assert_eq!(
-                        coder.data_shards(&remaining).as_deref(),
-                        Ok(&shards[..code.data()]),
-                        "{}",
-                        describe_case()
-                    );
-                    assert_eq!(
-                        coder.rebuild(&remaining, &all_indices(code)).as_ref(),
-                        Ok(&shards),
-                        "{}",
-                        describe_case()
-                    );
-                }
+                assert_eq!(
+                    coder.rebuild(&remaining, &all_indices(code)).as_ref(),
+                    Ok(&shards),
+                    "{}",
+                    describe_case()
+                );
             }
         }
     }
@@ -208,7 +198,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(128))]
 
     #[test]
-    fn all_kernels_match_the_reference_crate(
+    fn any_k_shards_reconstruct_any_range(
         data in 1..=31_u8,
         parity in 1..=31_u8,
         stripe in prop::collection::vec(any::<u8>(), 1..40_000),
@@ -216,28 +206,19 @@ proptest! {
         range in any::<(prop::sample::Index, prop::sample::Index)>(),
     ) {
         let code = code(data, parity.min(32 - data));
-        let mut reference: Vec<Vec<u8>> = {
-            let width = stripe.len().div_ceil(code.data());
-            let mut padded = stripe.clone();
-            padded.resize(width * code.total(), 0);
-            padded.chunks(width).map(<[u8]>::to_vec).collect()
-        };
-        ReedSolomon::new(code.data(), code.parity()).expect("the code is valid").encode(&mut reference).expect("all shards have the same length");
+        let coder = Coder::new(code);
+        let shards = coder.encode(Bytes::from(stripe)).expect("the stripe encodes");
 
         let mut indexes: Vec<usize> = (0..code.total()).collect();
         indexes.sort_by_key(|&position| order[position]);
         let lost = indexes[..code.parity()].iter().fold(0, |lost, &position| lost | 1_u32 << position);
-        let width = reference[0].len();
+        let width = shards[0].len();
         let a = range.0.index(width);
         let b = range.1.index(width);
         let start = a.min(b);
         let end = a.max(b) + 1;
-        for coder in coders(code) {
-            let shards = coder.encode(Bytes::from(stripe.clone())).expect("the stripe encodes");
-            prop_assert_eq!(&shards, &reference, "{:?}", coder);
-            let ranges: Vec<Bytes> = shards.iter().map(|shard| shard.slice(start..end)).collect();
-            let rebuilt = coder.rebuild(&without(&ranges, lost), &all_indices(code)).expect("k shards remain");
-            prop_assert_eq!(rebuilt, ranges, "{:?}", coder);
-        }
+        let ranges: Vec<Bytes> = shards.iter().map(|shard| shard.slice(start..end)).collect();
+        let rebuilt = coder.rebuild(&without(&ranges, lost), &all_indices(code)).expect("k shards remain");
+        prop_assert_eq!(rebuilt, ranges);
     }
 }

@@ -1,5 +1,4 @@
-//! Golden tests that keep the stored shard format identical to the output of the
-//! `reed-solomon-erasure` crate.
+//! Golden tests that keep the stored shard format unchanged.
 //!
 //! `codec_golden.txt` has one line per stripe. A line contains the code, the length, and either the
 //! parity bytes (for short stripes) or the BLAKE3 digest of each parity shard. The content is
@@ -8,9 +7,8 @@
 use std::fmt::Write as _;
 
 use bytes::Bytes;
-use pacsvault_model::codec::{Coder, KernelKind};
+use pacsvault_model::codec::Coder;
 use pacsvault_model::layout::profile::Code;
-use reed_solomon_erasure::galois_8::ReedSolomon;
 
 const GOLDEN: &str = include_str!("codec_golden.txt");
 const CODES: [(u8, u8); 8] = [
@@ -35,7 +33,7 @@ fn content(len: usize) -> Vec<u8> {
     bytes
 }
 
-fn line(code: Code, len: usize, parity: &[Vec<u8>]) -> String {
+fn line(code: Code, len: usize, parity: &[Bytes]) -> String {
     let mut line = format!("{code} {len}");
     for shard in parity {
         line.push(' ');
@@ -51,53 +49,32 @@ fn line(code: Code, len: usize, parity: &[Vec<u8>]) -> String {
     line
 }
 
-fn all_lines(parity: impl Fn(Code, Vec<u8>) -> Vec<Vec<u8>>) -> Vec<String> {
-    let codes = CODES.map(|(data, parity)| Code::new(data, parity).expect("the code is valid"));
-    let stripes = codes
-        .into_iter()
-        .flat_map(|code| LENGTHS.map(|len| (code, len)));
-    stripes
-        .map(|(code, len)| line(code, len, &parity(code, content(len))))
-        .collect()
-}
-
 #[test]
-fn reference_crate_matches_golden_vectors() {
-    let lines = all_lines(|code, mut content| {
-        let reference_coder = ReedSolomon::new(code.data(), code.parity())
-            .expect("the reference crate supports every valid code");
-        let width = content.len().div_ceil(code.data());
-        content.resize(width * code.total(), 0);
-        let mut shards: Vec<Vec<u8>> = content.chunks(width).map(<[u8]>::to_vec).collect();
-        reference_coder
-            .encode(&mut shards)
-            .expect("all shards have the same length");
-        shards.split_off(code.data())
-    });
-    assert_eq!(
-        lines,
-        GOLDEN.lines().collect::<Vec<_>>(),
-        "\n{}\n",
-        lines.join("\n")
-    );
-}
-
-#[test]
-fn every_kernel_matches_golden_vectors() {
-    for kind in KernelKind::ALL
-        .into_iter()
-        .filter(|kind| kind.is_available())
-    {
-        let lines = all_lines(|code, content| {
-            let coder = Coder::with_kernel(code, kind).expect("the kernel is available");
+fn shards_match_golden_vectors() {
+    let mut lines = Vec::new();
+    for (data, parity) in CODES {
+        let code = Code::new(data, parity).expect("the code is valid");
+        let coder = Coder::new(code);
+        for len in LENGTHS {
             let shards = coder
-                .encode(Bytes::from(content))
+                .encode(content(len).into())
                 .expect("the stripe encodes");
-            shards[code.data()..]
-                .iter()
-                .map(|shard| shard.to_vec())
-                .collect()
-        });
-        assert_eq!(lines, GOLDEN.lines().collect::<Vec<_>>(), "kernel {kind}");
+            lines.push(line(code, len, &shards[code.data()..]));
+        }
     }
+    assert_eq!(lines, GOLDEN.lines().collect::<Vec<_>>());
+}
+
+/// The library selects its instructions when it is compiled, and by default it requires AVX2.
+#[cfg(target_arch = "x86_64")]
+#[test]
+fn minimum_processor_computes_the_same_shards() {
+    let output = std::process::Command::new("qemu-x86_64")
+        .args(["-cpu", "Nehalem"])
+        .arg(std::env::current_exe().expect("the test binary has a path"))
+        .arg("shards_match_golden_vectors")
+        .output()
+        .expect("qemu-x86_64 is installed");
+    let report = String::from_utf8_lossy(&output.stdout);
+    assert!(report.contains("ok. 1 passed"), "{output:?}");
 }
